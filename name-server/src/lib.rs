@@ -125,11 +125,10 @@ fn look_up(name: &str, query: &Query, zones: &[&Zone], turn: usize) -> Found {
         let v6 = v6.into_iter().map(|address| RData::AAAA(AAAA(address)));
         return Found::Records(v4.into_iter().map(|address| RData::A(A(address))).chain(v6).collect());
     }
-    // Names without a dot and names of tasks cannot exist outside the cluster, and need not be
-    // forwarded.
-    let ours = !name_without_dot.contains('.')
-        || name_without_dot.strip_prefix("tasks.").is_some_and(|service| !service.contains('.'));
-    if ours && !name_without_dot.is_empty() { Found::NoSuchName } else { Found::NotOurs }
+    // Single-label names do not exist in the public DNS, but an unknown `tasks.NAME` may. For known
+    // services, the zone contains `tasks.NAME` even while they have no tasks.
+    let is_single_label = !name_without_dot.contains('.');
+    if is_single_label && !name_without_dot.is_empty() { Found::NoSuchName } else { Found::NotOurs }
 }
 
 fn rotated<A: Clone>(addresses: Option<&Vec<A>>, turn: usize) -> Vec<A> {
@@ -189,6 +188,7 @@ mod tests {
             names: [
                 ("web".to_owned(), vec![address(2)]),
                 ("tasks.web".to_owned(), vec![address(3), address(4)]),
+                ("tasks.idle".to_owned(), Vec::new()),
                 ("many".to_owned(), (1..200).map(address).collect()),
             ]
             .into(),
@@ -230,11 +230,17 @@ mod tests {
         check(&format!("2.0.{zeros}0.0.d.f.ip6.arpa."), RecordType::PTR, "NoError web.1.abc.");
         check(&format!("3.0.{zeros}0.0.d.f.ip6.arpa."), RecordType::PTR, "ask others");
         check("tasks.web.", RecordType::A, "NoError 10.0.1.4 10.0.1.3");
-        check("tasks.nope.", RecordType::A, "NXDomain");
         check("nope.", RecordType::A, "NXDomain");
         check("example.com.", RecordType::A, "ask others");
         check("3.1.0.10.in-addr.arpa.", RecordType::PTR, "NoError web.1.abc.");
         check("9.9.9.9.in-addr.arpa.", RecordType::PTR, "ask others");
+    }
+
+    #[test]
+    fn tasks_query_is_forwarded_unless_the_service_is_known() {
+        check("tasks.org.", RecordType::A, "ask others");
+        check("tasks.idle.", RecordType::A, "NoError");
+        check("tasks.idle.front.net.", RecordType::AAAA, "NoError");
     }
 
     #[test]

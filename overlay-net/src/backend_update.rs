@@ -275,4 +275,16 @@ mod tests {
         check(Some(&one), &task(0, 1, true), false);
         check(Some(&network(1)), &network(1), false);
     }
+
+    /// The DNS server would forward queries for a missing name to upstream servers.
+    #[test]
+    fn service_without_tasks_keeps_its_dns_names() {
+        let (locals, indexes) = (BTreeMap::new(), BTreeMap::new());
+        let objects = objects(&[], &[]);
+        let desired = plan(&input(&objects, &locals, &indexes, &[]));
+        let zone = &desired.path.zones[&ZoneKey::Network(NetworkId::from_u128(2))];
+        for id in [0, 1].map(ServiceId::from_u128) {
+            assert_eq!(zone.names.get(&format!("tasks.web{id}").to_lowercase()), Some(&Vec::new()));
+        }
+    }
 }
