@@ -198,7 +198,10 @@ fn lock(data_root: &Path) -> anyhow::Result<std::fs::File> {
 
 fn daemon_id(data_root: &Path) -> anyhow::Result<String> {
     let path = data_root.join("daemon-id");
-    if let Ok(id) = std::fs::read_to_string(&path) {
+    // A power cut or a full disk during the first start may have left an empty file.
+    if let Ok(id) = std::fs::read_to_string(&path)
+        && !id.trim().is_empty()
+    {
         return Ok(id.trim().to_owned());
     }
     let bytes: [u8; 16] = rand::random();
@@ -228,4 +231,18 @@ async fn uses_kernel_wireguard(way: DataPathMode) -> anyhow::Result<bool> {
         "cannot use data-path kernel: this kernel has no WireGuard: load it (modprobe wireguard), or use auto or userspace"
     );
     Ok(available)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn empty_id_file_is_replaced() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("daemon-id"), "").unwrap();
+        let id = daemon_id(dir.path()).unwrap();
+        assert!(!id.is_empty());
+        assert_eq!(daemon_id(dir.path()).unwrap(), id);
+    }
 }
