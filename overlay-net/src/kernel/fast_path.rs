@@ -44,6 +44,8 @@ pub(crate) enum FastPath {
     Loaded(Box<Loaded>),
     /// The kernel does not support the fast path.
     Absent,
+    /// The environment variable `SKEP_NO_EBPF` is set, for benchmarks or debugging.
+    Disabled,
 }
 
 impl FastPath {
@@ -52,6 +54,7 @@ impl FastPath {
     pub(super) const fn description(&self) -> Option<&'static str> {
         match self {
             Self::Idle => None,
+            Self::Disabled => Some("all packets pass through the rules: SKEP_NO_EBPF disables the fast path"),
             Self::Loaded(_) => Some("packets of known flows take the fast path, which bypasses the rules"),
             Self::Absent => {
                 Some("all packets pass through the rules: this kernel has no fast path, which needs Linux 6.6")
@@ -64,8 +67,12 @@ impl FastPath {
     pub(super) async fn set(&mut self, links: &Links, peer_interfaces: PeerInterfaces, wanted: &FastPathState) {
         let idle = wanted.locals.is_empty() || wanted.remotes.is_empty();
         let set = match self {
-            Self::Absent => return,
+            Self::Absent | Self::Disabled => return,
             Self::Idle if idle => return,
+            Self::Idle if std::env::var_os("SKEP_NO_EBPF").is_some() => {
+                *self = Self::Disabled;
+                return;
+            }
             Self::Idle => Loaded::new(links.netns()).await.map(|loaded| *self = Self::Loaded(Box::new(loaded))),
             Self::Loaded(_) => Ok(()),
         };

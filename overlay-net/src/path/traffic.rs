@@ -7,6 +7,7 @@
 //! earlier versions only receive messages that they understand. A key is used no longer than a
 //! WireGuard session (ADR 33). SECURITY.md describes the protocol.
 
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
@@ -48,8 +49,16 @@ pub(crate) fn receiver(queue: QueueNumber, key: KeyNumber) -> u32 {
     u32::from(queue) << KEY_BITS | u32::from(key)
 }
 
+/// Returns whether this node offers and accepts traffic keys. Setting the environment variable
+/// `SKEP_NO_AES` disables them, for benchmarks and debugging.
+pub(crate) fn is_enabled() -> bool {
+    static ENABLED: LazyLock<bool> =
+        LazyLock::new(|| has_aes_instructions() && std::env::var_os("SKEP_NO_AES").is_none());
+    *ENABLED
+}
+
 /// Returns whether this processor has instructions for AES-GCM.
-pub(crate) fn has_aes_instructions() -> bool {
+fn has_aes_instructions() -> bool {
     #[cfg(target_arch = "x86_64")]
     return is_x86_feature_detected!("aes") && is_x86_feature_detected!("pclmulqdq");
     #[cfg(target_arch = "aarch64")]

@@ -122,7 +122,7 @@ impl Tunnels {
         scratch: &mut [u8],
     ) {
         match message {
-            ControlMessage::Offer { queue, number, key } if traffic::has_aes_instructions() => {
+            ControlMessage::Offer { queue, number, key } if traffic::is_enabled() => {
                 let Some(taken) = pair.incoming(queue).accept(&key, Instant::now()) else { return };
                 let receiver = peer.receiver(pair, queue, taken);
                 let answer = ControlMessage::Confirm { queue, number, receiver };
@@ -241,7 +241,7 @@ impl Tunnels {
     fn renew_traffic_keys(&self, peer: &Peer, scratch: &mut [u8]) {
         let now = Instant::now();
         peer.pairs().for_each(|pair| pair.expire(now));
-        let Some(pair) = peer.in_use().filter(|_| traffic::has_aes_instructions()) else { return };
+        let Some(pair) = peer.in_use().filter(|_| traffic::is_enabled()) else { return };
         // Earlier versions reply to the source port of an offer. The first offer is therefore sent
         // from the main port, which can receive the reply.
         let ready = if peer.supports_traffic_keys() { usize::MAX } else { 1 };
