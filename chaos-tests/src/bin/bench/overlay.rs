@@ -122,8 +122,9 @@ fn stream(namespace: &str, addr: &str, args: &[&str]) -> (f64, f64) {
     let end = &report["end"];
     let received = if end["sum_received"]["bytes"].is_null() { &end["sum"] } else { &end["sum_received"] };
     let number = |value: &serde_json::Value| value.as_f64();
-    // For UDP, subtract the lost datagrams.
-    let arrived = 1.0 - number(&end["sum"]["lost_percent"]).unwrap_or(0.0) / 100.0;
+    // Older versions of iperf3 have no `sum_received` for UDP, and `sum` includes lost datagrams.
+    let lost_percent = number(&end["sum"]["lost_percent"]).filter(|_| end["sum_received"]["bytes"].is_null());
+    let arrived = 1.0 - lost_percent.unwrap_or(0.0) / 100.0;
     let measured = number(&received["bits_per_second"]).zip(number(&received["bytes"]));
     let (rate, bytes) = measured.unwrap_or_else(|| panic!("no rate to {addr}: {report}"));
     (rate * arrived / 1e9, busy / (bytes * arrived * 8.0 / 1e9))
