@@ -19,6 +19,14 @@ pub fn has_docker() -> bool {
     found
 }
 
+/// Returns whether this machine's processor has instructions for AES-GCM.
+#[must_use]
+pub fn has_aes_instructions() -> bool {
+    let cpuinfo = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
+    let has_flag = |name: &str| cpuinfo.split_whitespace().any(|flag| flag == name);
+    has_flag("aes") && (has_flag("pclmulqdq") || has_flag("pmull"))
+}
+
 /// Prints that a test is skipped, with the reason. The test harness does not capture this output.
 pub fn skip(reason: &str) {
     // The output may be closed.

@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::os::fd::AsRawFd as _;
 use std::time::{Duration, Instant};
 
-use skep_chaos_tests::{Host, TestCluster, require_root, skip, wait_until, within_network_of};
+use skep_chaos_tests::{Host, TestCluster, has_aes_instructions, require_root, skip, wait_until, within_network_of};
 
 /// Returns the PID of a container on a host. `task` is the beginning of its name.
 fn pid_of(host: &Host, task: &str) -> u32 {
@@ -163,22 +163,11 @@ fn upgraded_daemon_replaces_the_data_path_and_keeps_connections() {
     }
 }
 
-/// Returns whether this machine's processor has AES instructions.
-fn has_aes() -> bool {
-    let cpuinfo = std::fs::read_to_string("/proc/cpuinfo").unwrap();
-    let has_flag = |word: &str| cpuinfo.split_whitespace().any(|flag| flag == word);
-    let has = has_flag("aes") && (has_flag("pclmulqdq") || has_flag("pmull"));
-    if !has {
-        skip("this processor has no AES instructions");
-    }
-    has
-}
-
 #[test]
 fn data_path_encrypts_connections_in_parallel_queues() {
     require_root!();
-    if !has_aes() {
-        return;
+    if !has_aes_instructions() {
+        return skip("this processor has no AES instructions");
     }
     let cluster = TestCluster::new(2);
     let (first, second) = (cluster.host(1), cluster.host(2));

@@ -6,6 +6,7 @@
 mod engine;
 mod mesh;
 mod overlay;
+mod packet_paths;
 mod peer;
 mod sharing;
 mod swarm;
@@ -19,7 +20,7 @@ use skep_chaos_tests::{is_root, program};
 fn main() {
     assert!(is_root(), "the benchmark creates namespaces and containers and needs root");
     println!("binary: {}", program().display());
-    let benchmarks: [(&str, fn()); 15] = [
+    let benchmarks: [(&str, fn()); 16] = [
         ("one-node", swarm::one_node),
         ("leader-killed", swarm::leader_killed),
         ("leader-cut", swarm::leader_cut),
@@ -30,6 +31,7 @@ fn main() {
         ("workers", workers::workers),
         ("rejoin", swarm::rejoin),
         ("overlay", overlay::overlay),
+        ("packet-paths", packet_paths::packet_paths),
         ("mesh", mesh::mesh),
         ("withdrawal", withdrawal::withdrawal),
         ("engine", engine::engine),

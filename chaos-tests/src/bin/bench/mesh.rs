@@ -19,7 +19,7 @@ const PROXY_PORT: u16 = 8081;
 const FLOWS_PORT: u16 = 8082;
 
 pub(crate) fn mesh() {
-    let cluster = two_hosts();
+    let cluster = two_hosts(Host::start_daemon);
     let first = cluster.host(1);
     // HAProxy needs many local ports for its connections to the backend. These are the usual
     // settings for a proxy. The range excludes the ports from 20000 that `reused_ports` binds.

@@ -9,9 +9,12 @@ use skep_chaos_tests::{Host, TestCluster, within_network_of};
 
 /// Addresses of the two hosts on the link between them.
 pub(crate) const HOST_ADDRS: [&str; 2] = ["10.97.0.1", "10.97.0.2"];
+/// Flags that make iperf3 send datagrams of 1,300 bytes as fast as possible.
+pub(crate) const UDP_FLAGS: &[&str] = &["-u", "-b", "0", "-l", "1300"];
 
 /// Creates a swarm of two hosts that are connected directly by a veth pair, without a bridge.
-pub(crate) fn two_hosts() -> TestCluster {
+/// `start_daemon` is called for each host.
+pub(crate) fn two_hosts(start_daemon: impl Fn(&Host)) -> TestCluster {
     let cluster = TestCluster::new(2);
     let (first, second) = (cluster.host(1), cluster.host(2));
     let second_pid = second.holder_pid().to_string();
@@ -25,7 +28,7 @@ pub(crate) fn two_hosts() -> TestCluster {
         ok(host, &format!("addr add {addr}/24 dev wire"));
         ok(host, "link set wire up");
     }
-    cluster.hosts().for_each(Host::start_daemon);
+    cluster.hosts().for_each(start_daemon);
     first.ok(&["swarm", "init", "--advertise-addr", HOST_ADDRS[0]]);
     let token = first.ok(&["swarm", "join-token", "-q", "worker"]).trim().to_owned();
     let leader = format!("{}:2377", HOST_ADDRS[0]);
@@ -39,7 +42,7 @@ pub(crate) fn two_hosts() -> TestCluster {
 /// disturbance on this machine affects them equally.
 pub(crate) fn overlay() {
     const ROUNDS: usize = 5;
-    let cluster = two_hosts();
+    let cluster = two_hosts(Host::start_daemon);
     let (first, second) = (cluster.host(1), cluster.host(2));
     for (network, option) in [("green", "encrypted=true"), ("plain", "encrypted=false")] {
         first.ok(&["network", "create", "-d", "overlay", "--opt", option, network]);
@@ -76,11 +79,11 @@ pub(crate) fn overlay() {
         let micros = |share: usize| times[times.len() * share / 100].as_secs_f64() * 1e6;
         println!("exchange, {name:<46} median {:.0} µs, p99 {:.0} µs of {}", micros(50), micros(99), times.len());
     }
-    for (kind, args) in [("TCP", [].as_slice()), ("UDP", &["-u", "-b", "0", "-l", "1300"])] {
+    for (kind, args) in [("TCP", [].as_slice()), ("UDP", UDP_FLAGS)] {
         let mut measured = vec![Vec::new(); paths.len()];
         for _ in 0..ROUNDS {
             for ((_, client, _, addr), measured) in paths.iter().zip(&mut measured) {
-                measured.push(stream(client, addr, args));
+                measured.push(stream(client, addr, "3", args));
             }
         }
         for ((name, ..), measured) in paths.iter().zip(measured) {
@@ -101,7 +104,7 @@ pub(crate) fn pid_of(host: &Host, service: &str) -> String {
     found.expect("the service runs on this host").1.to_string()
 }
 
-fn serve_iperf(host: &Host, namespace: &str) {
+pub(crate) fn serve_iperf(host: &Host, namespace: &str) {
     let file = host.dir().join(format!("iperf-{namespace}")).display().to_string();
     let args = ["-t", namespace, "-n", "iperf3", "-s", "-D", "-I", &file];
     let started = Command::new("nsenter").args(args).status();
@@ -111,11 +114,11 @@ fn serve_iperf(host: &Host, namespace: &str) {
     );
 }
 
-/// Sends one stream for 3 s. Returns the received Gbit/s, and the CPU seconds of the whole machine
+/// Sends one iperf3 stream. Returns the received Gbit/s, and the CPU seconds of the whole machine
 /// per Gbit.
-fn stream(namespace: &str, addr: &str, args: &[&str]) -> (f64, f64) {
+pub(crate) fn stream(namespace: &str, addr: &str, seconds: &str, args: &[&str]) -> (f64, f64) {
     let before = busy_seconds();
-    let args = [&["-t", namespace, "-n", "iperf3", "-c", addr, "-t", "3", "-J"], args].concat();
+    let args = [&["-t", namespace, "-n", "iperf3", "-c", addr, "-t", seconds, "-J"], args].concat();
     let output = Command::new("nsenter").args(args).output().expect("iperf3 runs");
     let busy = busy_seconds() - before;
     let report: serde_json::Value = serde_json::from_slice(&output.stdout).expect("iperf3 prints JSON");
@@ -131,7 +134,7 @@ fn stream(namespace: &str, addr: &str, args: &[&str]) -> (f64, f64) {
 }
 
 /// Returns the round-trip times of single bytes over one TCP connection.
-fn exchanges(client: &str, server: &str, addr: &str) -> Vec<Duration> {
+pub(crate) fn exchanges(client: &str, server: &str, addr: &str) -> Vec<Duration> {
     const COUNT: usize = 10_000;
     let pid = |text: &str| text.parse().expect("a PID");
     let listener = within_network_of(pid(server), || TcpListener::bind(("0.0.0.0", 0)).expect("a port is free"));
