@@ -1,0 +1,67 @@
+//! Checks rules for the repository's layout that clippy cannot check.
+#![allow(clippy::unwrap_used, reason = "a test may panic")]
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+const LINES_MAX: usize = 600;
+
+#[test]
+fn source_files_are_not_too_long() {
+    let lengths = source_files().map(|file| (read(&file).lines().count(), file));
+    let too_long: Vec<_> = lengths.filter(|(lines, _)| *lines > LINES_MAX).collect();
+    assert!(too_long.is_empty(), "split these files, which have more than {LINES_MAX} lines: {too_long:#?}");
+}
+
+/// After a fuzz target is moved or renamed, the inputs in its old directory are silently ignored.
+#[test]
+fn fuzz_directories_belong_to_fuzz_targets() {
+    let expected: BTreeSet<PathBuf> = source_files().flat_map(|file| fuzz_directories(&file)).collect();
+    // Git leaves empty directories behind, so only those that contain files count.
+    let stale: BTreeSet<PathBuf> = files_below(root())
+        .iter()
+        .flat_map(|file| file.ancestors().skip(1))
+        .filter(|dir| dir.parent().is_some_and(|parent| parent.ends_with("__fuzz__")) && !expected.contains(*dir))
+        .map(Path::to_owned)
+        .collect();
+    assert!(stale.is_empty(), "no fuzz target uses {stale:#?}; the valid directories are {expected:#?}");
+}
+
+/// Returns the input directory of each fuzz target in `file`, named as in `scripts/fuzz`.
+fn fuzz_directories(file: &Path) -> Vec<PathBuf> {
+    let Some((_, module)) = file.to_str().unwrap().split_once("/src/") else { return Vec::new() };
+    let module = module.trim_end_matches(".rs").replace('/', "__");
+    let source = read(file);
+    let targets = source.lines().filter_map(|line| line.strip_prefix("fn fuzz_")?.split_once("()"));
+    targets.map(|(name, _)| file.with_file_name("__fuzz__").join(format!("{module}__{name}"))).collect()
+}
+
+fn source_files() -> impl Iterator<Item = PathBuf> {
+    files_below(root()).into_iter().filter(|file| file.extension().is_some_and(|extension| extension == "rs"))
+}
+
+/// Lists files recursively, relative to the repository. Skips hidden and generated files.
+fn files_below(dir: &Path) -> Vec<PathBuf> {
+    let mut files = Vec::new();
+    for entry in fs::read_dir(dir).unwrap().map(Result::unwrap) {
+        let (name, path) = (entry.file_name(), entry.path());
+        if name.to_string_lossy().starts_with('.') || name == "generated" || path == root().join("target") {
+            continue;
+        }
+        if entry.file_type().unwrap().is_dir() {
+            files.extend(files_below(&path));
+        } else {
+            files.push(path.strip_prefix(root()).unwrap().to_owned());
+        }
+    }
+    files
+}
+
+fn read(file: &Path) -> String {
+    fs::read_to_string(root().join(file)).unwrap()
+}
+
+fn root() -> &'static Path {
+    Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap()
+}
