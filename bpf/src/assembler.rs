@@ -57,19 +57,19 @@ pub enum Helper {
 
 /// The meaning of the operand of a 64-bit load instruction.
 #[derive(Clone, Copy, Debug)]
-enum Wide {
+enum WideOperand {
     Map = 1,
     MapValue = 2,
 }
 
-type Name = Cow<'static, str>;
+type Label = Cow<'static, str>;
 
 /// A program under construction. Jumps refer to labels, which may be defined later.
 #[derive(Debug, Default)]
 pub struct Assembler {
     instructions: Vec<u64>,
-    places: BTreeMap<Name, usize>,
-    jumps: Vec<(usize, Name)>,
+    labels: BTreeMap<Label, usize>,
+    jumps: Vec<(usize, Label)>,
 }
 
 impl Assembler {
@@ -81,10 +81,10 @@ impl Assembler {
     }
 
     /// Defines a label for the next instruction.
-    pub fn place(&mut self, name: impl Into<Name>) {
+    pub fn place(&mut self, name: impl Into<Label>) {
         let name = name.into();
-        let before = self.places.insert(name.clone(), self.instructions.len());
-        assert!(before.is_none(), "two places are called {name}");
+        let before = self.labels.insert(name.clone(), self.instructions.len());
+        assert!(before.is_none(), "duplicate label {name}");
     }
 
     pub fn set(&mut self, to: Reg, value: i32) {
@@ -132,33 +132,33 @@ impl Assembler {
         self.emit(0x62 | width as u8, (to, R0), offset, value);
     }
 
-    pub fn jump(&mut self, place: impl Into<Name>) {
+    pub fn jump(&mut self, place: impl Into<Label>) {
         self.jumps.push((self.instructions.len(), place.into()));
         self.emit(0x05, (R0, R0), 0, 0);
     }
 
-    pub fn jump_if(&mut self, reg: Reg, when: When, value: i32, place: impl Into<Name>) {
+    pub fn jump_if(&mut self, reg: Reg, when: When, value: i32, place: impl Into<Label>) {
         self.jumps.push((self.instructions.len(), place.into()));
         self.emit(0x05 | when as u8, (reg, R0), 0, value);
     }
 
-    pub fn jump_if_reg(&mut self, reg: Reg, when: When, other: Reg, place: impl Into<Name>) {
+    pub fn jump_if_reg(&mut self, reg: Reg, when: When, other: Reg, place: impl Into<Label>) {
         self.jumps.push((self.instructions.len(), place.into()));
         self.emit(0x0d | when as u8, (reg, other), 0, 0);
     }
 
     /// Loads a reference to a map, as an argument for helper functions.
     pub fn map(&mut self, to: Reg, map: i32) {
-        self.wide(to, Wide::Map, map);
+        self.wide(to, WideOperand::Map, map);
     }
 
     /// Loads the address of the first value in an array map.
     pub fn map_value(&mut self, to: Reg, map: i32) {
-        self.wide(to, Wide::MapValue, map);
+        self.wide(to, WideOperand::MapValue, map);
     }
 
-    fn wide(&mut self, to: Reg, what: Wide, low: i32) {
-        self.emit(0x18, (to, Reg(what as u8)), 0, low);
+    fn wide(&mut self, to: Reg, operand: WideOperand, low: i32) {
+        self.emit(0x18, (to, Reg(operand as u8)), 0, low);
         self.emit(0x00, (R0, R0), 0, 0);
     }
 
@@ -173,7 +173,7 @@ impl Assembler {
     /// Resolves the labels and returns the instructions.
     pub fn finish(mut self) -> Vec<u64> {
         for (at, name) in self.jumps {
-            let place = self.places.get(&name).unwrap_or_else(|| panic!("no place is called {name}"));
+            let place = self.labels.get(&name).unwrap_or_else(|| panic!("undefined label {name}"));
             let distance = i16::try_from(*place as isize - at as isize - 1).expect("programs are short");
             self.instructions[at] |= u64::from(distance.cast_unsigned()) << 16;
         }
@@ -186,7 +186,7 @@ mod tests {
     use super::{Assembler, R1, R2, When, Width};
 
     #[test]
-    fn jumps_lead_to_their_places_in_both_directions() {
+    fn forward_and_backward_jumps_reach_their_labels() {
         let mut code = Assembler::default();
         code.place("start");
         code.jump_if(R1, When::Equal, 6, "end");

@@ -1,6 +1,6 @@
 //! The `bpf` system call (`linux/bpf.h`).
 
-#![expect(unsafe_code, reason = "this is the one place of the crate for it; one operation a block")]
+#![expect(unsafe_code, reason = "all unsafe code of this crate is here, with one operation per block")]
 
 use std::ffi::CStr;
 use std::io;
@@ -18,7 +18,7 @@ const LINK_CREATE: libc::c_int = 28;
 const CGROUP_DEVICE: u32 = 6;
 /// `BPF_F_ALLOW_MULTI`: further programs can be attached. Access requires the permission of all of
 /// them.
-const BESIDE_OTHERS: u32 = 2;
+const ALLOW_MULTI: u32 = 2;
 /// Maximum size of the verifier's log in bytes.
 const LOG_LEN_MAX: usize = 64 << 10;
 
@@ -33,11 +33,11 @@ pub enum ProgramKind {
 
 /// The direction of the packets that a program processes. Requires Linux 6.6.
 #[derive(Clone, Copy, Debug)]
-pub enum LinkSide {
+pub enum LinkDirection {
     /// Received packets, before the rest of the network stack processes them (`BPF_TCX_INGRESS`).
-    In = 46,
+    Ingress = 46,
     /// Sent packets, after the rest of the network stack has processed them (`BPF_TCX_EGRESS`).
-    Out = 47,
+    Egress = 47,
 }
 
 /// The type of a map.
@@ -48,7 +48,7 @@ pub enum MapKind {
     /// An array.
     Array,
     /// A hash table that evicts the least recently used entries when it is full.
-    Recent,
+    LruHash,
 }
 
 impl MapKind {
@@ -58,7 +58,7 @@ impl MapKind {
         match self {
             Self::Hash => (1, 1),
             Self::Array => (2, 0),
-            Self::Recent => (9, 0),
+            Self::LruHash => (9, 0),
         }
     }
 }
@@ -69,7 +69,7 @@ pub struct Map<const K: usize, const V: usize>(OwnedFd);
 
 #[repr(C)]
 #[derive(Default)]
-struct MapShape {
+struct MapCreateAttr {
     kind: u32,
     key_len: u32,
     value_len: u32,
@@ -78,7 +78,7 @@ struct MapShape {
 }
 
 #[repr(C)]
-struct MapEntry {
+struct MapElementAttr {
     map: u32,
     pad: u32,
     key: u64,
@@ -90,8 +90,8 @@ impl<const K: usize, const V: usize> Map<K, V> {
     pub fn new(kind: MapKind, entries_max: u32) -> io::Result<Self> {
         let len = |bytes: usize| u32::try_from(bytes).map_err(io::Error::other);
         let (kind, flags) = kind.number();
-        let shape = MapShape { kind, key_len: len(K)?, value_len: len(V)?, entries_max, flags };
-        descriptor(call(MAP_CREATE, &shape)?).map(Self)
+        let attributes = MapCreateAttr { kind, key_len: len(K)?, value_len: len(V)?, entries_max, flags };
+        descriptor(call(MAP_CREATE, &attributes)?).map(Self)
     }
 
     pub fn set(&self, key: &[u8; K], value: &[u8; V]) -> io::Result<()> {
@@ -107,18 +107,18 @@ impl<const K: usize, const V: usize> Map<K, V> {
     }
 
     /// Returns the file descriptor, by which programs refer to the map.
-    pub fn number(&self) -> i32 {
+    pub fn raw_fd(&self) -> i32 {
         self.0.as_raw_fd()
     }
 
-    fn entry(&self, key: &[u8; K], value: *const u8) -> MapEntry {
+    fn entry(&self, key: &[u8; K], value: *const u8) -> MapElementAttr {
         let map = self.0.as_raw_fd().cast_unsigned();
-        MapEntry { map, pad: 0, key: address(key.as_ptr()), value: address(value), flags: 0 }
+        MapElementAttr { map, pad: 0, key: address(key.as_ptr()), value: address(value), flags: 0 }
     }
 }
 
 #[repr(C)]
-struct ProgramToLoad {
+struct ProgramLoadAttr {
     kind: u32,
     instructions_count: u32,
     instructions: u64,
@@ -136,30 +136,30 @@ impl Program {
     /// Loads a program into the kernel. If the verifier rejects it, the error contains the end of
     /// the verifier's log.
     pub fn load(kind: ProgramKind, instructions: &[u64]) -> io::Result<Self> {
-        let loaded = Self::hand_over(kind, instructions, &mut []).or_else(|error| {
+        let loaded = Self::load_with_log(kind, instructions, &mut []).or_else(|error| {
             if error.kind() != io::ErrorKind::PermissionDenied {
                 return Err(error);
             }
             // Before Linux 5.11, programs count towards the limit for locked memory.
-            lock_any_memory()?;
-            Self::hand_over(kind, instructions, &mut [])
+            remove_memlock_limit()?;
+            Self::load_with_log(kind, instructions, &mut [])
         });
         loaded.or_else(|_| {
             // Writing the log is slow, so it is only requested after a failure.
             let mut log = vec![0_u8; LOG_LEN_MAX];
-            Self::hand_over(kind, instructions, &mut log).map_err(|error| {
-                let said = String::from_utf8_lossy(&log);
-                let last = said.trim_end_matches('\0').lines().rev().take(3).collect::<Vec<_>>().join("; ");
+            Self::load_with_log(kind, instructions, &mut log).map_err(|error| {
+                let verifier_log = String::from_utf8_lossy(&log);
+                let last = verifier_log.trim_end_matches('\0').lines().rev().take(3).collect::<Vec<_>>().join("; ");
                 if last.is_empty() { error } else { io::Error::new(error.kind(), format!("{error}: {last}")) }
             })
         })
     }
 
-    fn hand_over(kind: ProgramKind, instructions: &[u64], log: &mut [u8]) -> io::Result<Self> {
+    fn load_with_log(kind: ProgramKind, instructions: &[u64], log: &mut [u8]) -> io::Result<Self> {
         /// The license determines which helper functions are available. The programs need none that
         /// are reserved for GPL programs.
         const LICENSE: &CStr = c"Apache-2.0";
-        let to_load = ProgramToLoad {
+        let attributes = ProgramLoadAttr {
             kind: kind as u32,
             instructions_count: u32::try_from(instructions.len()).map_err(io::Error::other)?,
             instructions: address(instructions.as_ptr()),
@@ -168,22 +168,23 @@ impl Program {
             log_len: u32::try_from(log.len()).map_err(io::Error::other)?,
             log: if log.is_empty() { 0 } else { address(log.as_mut_ptr()) },
         };
-        descriptor(call(PROG_LOAD, &to_load)?).map(Self)
+        descriptor(call(PROG_LOAD, &attributes)?).map(Self)
     }
 
     /// Attaches the program to a network interface in the network namespace of the calling thread.
     /// It is detached when the returned file descriptor is closed.
-    pub fn attach_to_link(&self, link: u32, side: LinkSide) -> io::Result<OwnedFd> {
+    pub fn attach_to_link(&self, link: u32, side: LinkDirection) -> io::Result<OwnedFd> {
         #[repr(C)]
-        struct Attachment {
+        struct AttachAttr {
             program: u32,
             link: u32,
             side: u32,
             flags: u32,
-            beside: [u64; 2],
+            relative_to: [u64; 2],
         }
         let program = self.0.as_raw_fd().cast_unsigned();
-        let attached = call(LINK_CREATE, &Attachment { program, link, side: side as u32, flags: 0, beside: [0; 2] })?;
+        let attached =
+            call(LINK_CREATE, &AttachAttr { program, link, side: side as u32, flags: 0, relative_to: [0; 2] })?;
         descriptor(attached)
     }
 
@@ -191,21 +192,21 @@ impl Program {
     /// is its directory in the cgroup v2 file system.
     pub fn attach_to_cgroup(&self, cgroup: impl AsFd) -> io::Result<()> {
         #[repr(C)]
-        struct Attachment {
+        struct AttachAttr {
             cgroup: u32,
             program: u32,
-            when: u32,
+            attach_type: u32,
             flags: u32,
         }
         let [cgroup, program] = [cgroup.as_fd(), self.0.as_fd()].map(|fd| fd.as_raw_fd().cast_unsigned());
-        call(PROG_ATTACH, &Attachment { cgroup, program, when: CGROUP_DEVICE, flags: BESIDE_OTHERS }).map(drop)
+        call(PROG_ATTACH, &AttachAttr { cgroup, program, attach_type: CGROUP_DEVICE, flags: ALLOW_MULTI }).map(drop)
     }
 }
 
-fn lock_any_memory() -> io::Result<()> {
-    let any = libc::rlimit { rlim_cur: libc::RLIM_INFINITY, rlim_max: libc::RLIM_INFINITY };
+fn remove_memlock_limit() -> io::Result<()> {
+    let unlimited = libc::rlimit { rlim_cur: libc::RLIM_INFINITY, rlim_max: libc::RLIM_INFINITY };
     // SAFETY: the kernel only reads the struct, which is valid during the call.
-    let result = unsafe { libc::setrlimit(libc::RLIMIT_MEMLOCK, &raw const any) };
+    let result = unsafe { libc::setrlimit(libc::RLIMIT_MEMLOCK, &raw const unlimited) };
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 

@@ -43,19 +43,19 @@ pub fn admit(devices: &BTreeSet<String>) -> io::Result<Vec<String>> {
     let filter = PacketFilter::open()?;
     let chains = foreign_chains(&filter)?;
     let mut problems = Vec::new();
-    let mut note = |firewall: &str, done: io::Result<()>| {
+    let mut record_error = |firewall: &str, done: io::Result<()>| {
         if let Err(error) = done {
             problems.push(format!("{firewall}: {error}"));
         }
     };
     for program in iptables_programs(&chains) {
-        note(program, admit_by_iptables(program, devices));
+        record_error(program, allow_in_iptables(program, devices));
     }
     if chains.iter().any(|chain| chain.table == FIREWALLD) {
-        note(FIREWALLD, admit_by_firewalld(devices));
+        record_error(FIREWALLD, allow_in_firewalld(devices));
     }
-    for chain in chains.iter().filter(|chain| !is_of_iptables(chain) && chain.table != FIREWALLD) {
-        note(&format!("nftables table {}", chain.table), admit_in_chain(&filter, chain, devices));
+    for chain in chains.iter().filter(|chain| !belongs_to_iptables(chain) && chain.table != FIREWALLD) {
+        record_error(&format!("nftables table {}", chain.table), allow_in_chain(&filter, chain, devices));
     }
     Ok(problems)
 }
@@ -70,8 +70,8 @@ pub fn withdraw() -> io::Result<()> {
             restore(program, &script)?;
         }
     }
-    for chain in chains.iter().filter(|chain| !is_of_iptables(chain) && chain.table != FIREWALLD) {
-        admit_in_chain(&filter, chain, &BTreeSet::new())?;
+    for chain in chains.iter().filter(|chain| !belongs_to_iptables(chain) && chain.table != FIREWALLD) {
+        allow_in_chain(&filter, chain, &BTreeSet::new())?;
     }
     Ok(())
 }
@@ -89,7 +89,7 @@ fn foreign_chains(filter: &PacketFilter) -> io::Result<Vec<BaseChain>> {
 
 /// Returns the programs that manage the host's iptables rules, if it has any.
 fn iptables_programs(chains: &[BaseChain]) -> BTreeSet<&'static str> {
-    let by_nftables = chains.iter().filter(|chain| is_of_iptables(chain));
+    let by_nftables = chains.iter().filter(|chain| belongs_to_iptables(chain));
     let mut programs: BTreeSet<_> =
         by_nftables.map(|chain| if chain.family == IPV4 { "iptables-nft" } else { "ip6tables-nft" }).collect();
     for (file, program) in
@@ -103,7 +103,7 @@ fn iptables_programs(chains: &[BaseChain]) -> BTreeSet<&'static str> {
     programs
 }
 
-fn admit_by_iptables(program: &str, devices: &BTreeSet<String>) -> io::Result<()> {
+fn allow_in_iptables(program: &str, devices: &BTreeSet<String>) -> io::Result<()> {
     let rules = run(program, &["-w", "5", "-S"])?;
     let Some(script) = iptables_script(&rules, devices) else { return Ok(()) };
     if !rules.lines().any(|line| line == format!("-N {USER_CHAIN}")) {
@@ -125,7 +125,7 @@ fn iptables_script(rules: &str, devices: &BTreeSet<String>) -> Option<String> {
         .collect();
     let jumps: Vec<String> = [CHAIN, USER_CHAIN].iter().map(|chain| format!("-A FORWARD -j {chain}")).collect();
     let missing = jumps.iter().filter(|jump| !rules.lines().any(|line| line == *jump));
-    // Rules are inserted at the top. The last one ends up first.
+    // Each rule is inserted at the top, so the last rule in the list ends up first.
     let inserts: Vec<String> = missing.map(|jump| jump.replacen("-A", "-I", 1)).collect();
     if is_open || (inserts.is_empty() && lines_starting_with(&format!("-A {CHAIN} ")) == wanted) {
         return None;
@@ -134,7 +134,7 @@ fn iptables_script(rules: &str, devices: &BTreeSet<String>) -> Option<String> {
     Some(format!("*filter\n:{CHAIN} - [0:0]\n{lines}\nCOMMIT\n"))
 }
 
-fn admit_by_firewalld(devices: &BTreeSet<String>) -> io::Result<()> {
+fn allow_in_firewalld(devices: &BTreeSet<String>) -> io::Result<()> {
     let zone = format!("--zone={TRUSTED_ZONE}");
     let interfaces = run("firewall-cmd", &[&zone, "--list-interfaces"])?;
     for device in devices.iter().filter(|device| !interfaces.split_whitespace().any(|name| name == *device)) {
@@ -143,11 +143,11 @@ fn admit_by_firewalld(devices: &BTreeSet<String>) -> io::Result<()> {
     Ok(())
 }
 
-fn is_of_iptables(chain: &BaseChain) -> bool {
+fn belongs_to_iptables(chain: &BaseChain) -> bool {
     chain.table == "filter" && chain.name == "FORWARD" && chain.family != INET
 }
 
-fn admit_in_chain(filter: &PacketFilter, chain: &BaseChain, devices: &BTreeSet<String>) -> io::Result<()> {
+fn allow_in_chain(filter: &PacketFilter, chain: &BaseChain, devices: &BTreeSet<String>) -> io::Result<()> {
     let rules = nftables::foreign_rules(filter, chain)?;
     let Some((outdated, wanted)) = changes(chain.hook.drops, &rules, devices) else { return Ok(()) };
     let mut batch = Batch::default();

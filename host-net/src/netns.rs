@@ -22,8 +22,8 @@ impl Netns {
         let target = path.to_owned();
         on_own_thread(move || {
             unshare(CloneFlags::CLONE_NEWNET)?;
-            // Without this, every interface assigns itself an IPv6 address. The file does not exist
-            // if the kernel does not support IPv6.
+            // Disable IPv6, or every interface would assign itself an address. The file does not
+            // exist if the kernel does not support IPv6.
             let _ = fs::write("/proc/sys/net/ipv6/conf/default/disable_ipv6", "1");
             File::create(&target)?;
             mount(Some("/proc/thread-self/ns/net"), &target, None::<&str>, MsFlags::MS_BIND, None::<&str>)?;

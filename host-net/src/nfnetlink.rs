@@ -37,7 +37,7 @@ pub fn messages(bytes: &[u8]) -> Vec<(u16, &[u8])> {
 #[must_use]
 pub fn messages_with_ports(mut bytes: &[u8]) -> Vec<(u16, u32, &[u8])> {
     let mut parsed = Vec::new();
-    while let (Some(len), Some(kind), Some(port)) = (u32_at(bytes, 0), u16_at(bytes, 4), u32_at(bytes, PORT_AT)) {
+    while let (Some(len), Some(kind), Some(port)) = (u32_at(bytes, 0), u16_at(bytes, 4), u32_at(bytes, PORT_OFFSET)) {
         let Ok(len) = usize::try_from(len) else { break };
         let Some(body) = bytes.get(HEADER_LEN..len) else { break };
         parsed.push((kind, port, body));
@@ -129,9 +129,9 @@ const BATCH_END: u16 = 17;
 const NFTABLES: u16 = 10;
 const BATCH_GENERIC: [u8; GENERIC_LEN] = [0, 0, NFTABLES.to_be_bytes()[0], NFTABLES.to_be_bytes()[1]];
 /// Positions of the flags and of the sender's port in a message.
-const FLAGS_AT: usize = 6;
-const PORT_AT: usize = 12;
-const ANSWER_LIMIT_SECS: i64 = 10;
+const FLAGS_OFFSET: usize = 6;
+const PORT_OFFSET: usize = 12;
+const RESPONSE_TIMEOUT_SECS: i64 = 10;
 /// Maximum length of a batch, in bytes. The kernel refuses longer ones.
 const BATCH_LEN_MAX: usize = 16 << 20;
 
@@ -139,7 +139,7 @@ const BATCH_LEN_MAX: usize = 16 << 20;
 #[derive(Clone, Debug, Default)]
 pub struct Batch {
     bytes: Vec<u8>,
-    /// Position of the last change.
+    /// Offset of the last message in `bytes`.
     last: usize,
     count: u32,
 }
@@ -172,7 +172,7 @@ impl Batch {
 
     /// Returns the encoded batch. Only the last change requests an acknowledgement.
     fn finish(mut self) -> Vec<u8> {
-        let flags = self.last + FLAGS_AT;
+        let flags = self.last + FLAGS_OFFSET;
         for (flag, wanted) in self.bytes.iter_mut().skip(flags).zip(ACKNOWLEDGE.to_ne_bytes()) {
             *flag |= wanted;
         }
@@ -200,7 +200,7 @@ pub struct PacketFilter(Option<OwnedFd>);
 impl PacketFilter {
     pub fn open() -> io::Result<Self> {
         let socket = open()?;
-        setsockopt(&socket, sockopt::ReceiveTimeout, &TimeVal::seconds(ANSWER_LIMIT_SECS))?;
+        setsockopt(&socket, sockopt::ReceiveTimeout, &TimeVal::seconds(RESPONSE_TIMEOUT_SECS))?;
         // The kernel only accepts a batch as a single message.
         setsockopt(&socket, sockopt::SndBufForce, &BATCH_LEN_MAX)?;
         Ok(Self(Some(socket)))
@@ -288,7 +288,8 @@ mod tests {
         let parts = attributes(&body[GENERIC_LEN..]);
         assert_eq!((parts[0].0, parts[0].2), (1, &b"skep\0"[..]));
         assert_eq!(attributes(parts[1].2)[0].2, 7u32.to_be_bytes());
-        let flags: Vec<u16> = [20, 20 + 20 + 12 + 12].iter().map(|at| u16_at(&bytes, at + FLAGS_AT).unwrap()).collect();
+        let flags: Vec<u16> =
+            [20, 20 + 20 + 12 + 12].iter().map(|at| u16_at(&bytes, at + FLAGS_OFFSET).unwrap()).collect();
         assert_eq!(flags, [REQUEST | 0x400, REQUEST | ACKNOWLEDGE], "only the last change requests an acknowledgement");
     }
 }

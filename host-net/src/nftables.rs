@@ -1,4 +1,4 @@
-//! Tables of nftables as values, and their changes in the kernel over netlink.
+//! A model of nftables tables, and the netlink messages that apply them in the kernel.
 //!
 //! A [`Table`] has sets, chains and rules. [`Table::replace`] and [`Table::update`] add the
 //! messages for a change to a [`Batch`], which the kernel applies in one transaction: packets see
@@ -20,7 +20,7 @@ use encode::{
     Element, NFT_MSG_NEWSET, NFT_MSG_NEWSETELEM, NFT_SET_CONCAT, NFT_SET_INTERVAL, NFT_SET_MAP, NFTA_LIST_ELEM,
     NLM_F_CREATE, TYPE_MARK, byte_orders, field_lens, key_layout, push_elements,
 };
-use existing::Existing;
+use existing::ExistingTable;
 
 const NFT_MSG_NEWTABLE: u16 = 0;
 const NFT_MSG_DELTABLE: u16 = 2;
@@ -60,12 +60,12 @@ impl Family {
     }
 }
 
-/// The value of the elements of a map.
+/// The type of the values in a map.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MapKind {
     Address,
     Mark,
-    /// A chain with the next rules.
+    /// A `goto` to a chain.
     Verdict,
 }
 
@@ -74,21 +74,21 @@ pub enum MapKind {
 pub struct Set {
     /// The fields that make up the key.
     pub key: Vec<Field>,
-    /// `None` for sets.
+    /// The type of the values of a map; `None` for a set.
     pub value: Option<MapKind>,
     /// Whether elements are subnets.
     pub has_subnets: bool,
     pub elements: BTreeMap<Vec<Value>, Option<Value>>,
 }
 
-/// The point at which packets pass through a chain.
+/// The netfilter hook of a base chain, with the chain's type, priority and policy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Hook {
     pub kind: ChainKind,
     pub point: HookPoint,
     /// Chains with lower numbers come first.
     pub priority: i32,
-    /// Whether packets are dropped if no rule decides.
+    /// Whether the chain's policy is `drop` instead of `accept`.
     pub drops: bool,
 }
 
@@ -141,7 +141,7 @@ impl Hook {
     }
 }
 
-/// A list of rules. Without a hook, other chains refer to it.
+/// A list of rules. A chain without a hook is only reached by `jump` or `goto`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Chain {
     pub hook: Option<Hook>,
@@ -173,12 +173,12 @@ impl Table {
         self.sets.insert(name, Set { key: key.to_vec(), value: None, has_subnets: true, elements: BTreeMap::new() });
     }
 
-    /// Adds a chain that packets pass through.
+    /// Adds a base chain, which is attached to a netfilter hook.
     pub fn hook(&mut self, name: &str, hook: Hook, rules: Vec<Rule>) {
         self.chains.insert(name.to_owned(), Chain { hook: Some(hook), rules });
     }
 
-    /// Adds a chain that other chains refer to.
+    /// Adds a regular chain, which is the target of `jump` or `goto`.
     pub fn chain(&mut self, name: &str, rules: Vec<Rule>) {
         self.chains.insert(name.to_owned(), Chain { hook: None, rules });
     }
@@ -246,7 +246,7 @@ impl Table {
     /// different, because new sets of subnets only start to match some time after the rules that
     /// use them become active.
     pub fn restore(&self, filter: &crate::nfnetlink::PacketFilter, batch: &mut Batch) -> std::io::Result<()> {
-        let existing = Existing::read(filter, self.family, self.name)?;
+        let existing = ExistingTable::read(filter, self.family, self.name)?;
         let Some(existing) = existing.filter(|existing| existing.has_structure_of(self)) else {
             self.replace(batch);
             return Ok(());
@@ -291,7 +291,7 @@ impl Table {
     }
 
     fn push_set(&self, name: &str, set: &Set, batch: &mut Batch) {
-        let layout = SetLayout::of(set, self.family);
+        let layout = SetLayout::new(set, self.family);
         let mut attributes = vec![
             text(2, name),
             number(3, layout.flags),
@@ -313,12 +313,12 @@ impl Table {
 
     fn update_elements(&self, name: &str, set: &Set, existing: &BTreeSet<Element>, batch: &mut Batch) {
         let wanted = elements(set);
-        let place = (self.family, self.name, name);
+        let location = (self.family, self.name, name);
         let has_many_fields = set.key.len() > 1;
         for (message, changed) in
             [(NFT_MSG_DELSETELEM, existing.difference(&wanted)), (NFT_MSG_NEWSETELEM, wanted.difference(existing))]
         {
-            push_elements(batch, message, place, has_many_fields, &changed.cloned().collect::<Vec<_>>());
+            push_elements(batch, message, location, has_many_fields, &changed.cloned().collect::<Vec<_>>());
         }
     }
 
@@ -333,7 +333,7 @@ fn elements(set: &Set) -> BTreeSet<Element> {
 
 /// Deletes a table, if it exists.
 pub fn delete_table(family: Family, name: &str, batch: &mut Batch) {
-    // Deleting would fail if the table did not exist.
+    // Create the table first, because deleting a missing table would fail the whole batch.
     batch.push(NFT_MSG_NEWTABLE, NLM_F_CREATE, family.number(), &[text(1, name)]);
     batch.push(NFT_MSG_DELTABLE, 0, family.number(), &[text(1, name)]);
 }
@@ -349,7 +349,7 @@ struct SetLayout {
 }
 
 impl SetLayout {
-    fn of(set: &Set, family: Family) -> Self {
+    fn new(set: &Set, family: Family) -> Self {
         let (key_type, key_len) = key_layout(&set.key, family);
         let is_concatenated = set.has_subnets && set.key.len() > 1;
         let flags = [

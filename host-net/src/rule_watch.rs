@@ -16,12 +16,11 @@ use crate::nfnetlink::{GENERIC_LEN, attributes, messages_with_ports};
 /// The kernel sends it after each transaction.
 const NEW_GENERATION: u16 = 10 << 8 | 15;
 /// Size of a watch's receive buffer, in bytes.
-const WATCHED_LEN_MAX: usize = 16 << 20;
+const RECEIVE_BUFFER_LEN: usize = 16 << 20;
 /// `NFNLGRP_NFTABLES` of `linux/netfilter/nfnetlink.h`.
 const CHANGES_GROUP: u32 = 7;
 
-/// Opens a socket that becomes readable when any program changes rules in the calling thread's
-/// namespace.
+/// Like [`changes`], but registers the socket with tokio.
 pub fn changes() -> io::Result<OwnedFd> {
     let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
     let protocol = SockProtocol::NetlinkNetFilter;
@@ -64,27 +63,27 @@ impl RuleWatch {
     pub fn open(table: &'static str, own: u32) -> io::Result<Self> {
         let socket = changes()?;
         // There is one notification for each element of a set, and large sets have many.
-        setsockopt(&socket, sockopt::RcvBufForce, &WATCHED_LEN_MAX)?;
+        setsockopt(&socket, sockopt::RcvBufForce, &RECEIVE_BUFFER_LEN)?;
         Ok(Self { socket, table, own })
     }
 
     /// Returns whether another program has changed the table since the last call.
-    pub fn touched_by_others(&mut self) -> bool {
+    pub fn changed_externally(&mut self) -> bool {
         let mut buffer = vec![0; 64 << 10];
-        let mut touched = false;
+        let mut is_changed = false;
         loop {
             match recv(self.socket.as_raw_fd(), &mut buffer, MsgFlags::empty()) {
                 Ok(len) => {
-                    touched |=
+                    is_changed |=
                         messages_with_ports(&buffer[..len]).iter().any(|&message| self.is_foreign_change(message))
                 }
                 Err(Errno::EINTR) => {}
                 // Notifications were lost. They may have been about changes by other programs.
-                Err(Errno::ENOBUFS) => touched = true,
+                Err(Errno::ENOBUFS) => is_changed = true,
                 Err(_) => break,
             }
         }
-        touched
+        is_changed
     }
 
     fn is_foreign_change(&self, (kind, port, body): (u16, u32, &[u8])) -> bool {

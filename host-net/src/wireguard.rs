@@ -44,11 +44,12 @@ pub struct PeerStatus {
     pub public_key: Key,
     /// Source address of the last valid packet.
     pub endpoint: Option<SocketAddr>,
-    /// `None` if there was no handshake.
+    /// Time of the last handshake; `None` if there was none.
     pub last_handshake: Option<SystemTime>,
     pub received_bytes: u64,
     pub sent_bytes: u64,
-    /// Addresses of the peer: it may send from them, and receives packets to them.
+    /// The peer's allowed IPs: packets to them are sent to the peer, and the peer may send from
+    /// them.
     pub addresses: Vec<IpAddr>,
 }
 

@@ -59,7 +59,7 @@ fn subnet(family: Family, number: u8) -> Value {
 }
 
 /// Returns a table with every kind of set and expression.
-fn everything(family: Family) -> Table {
+fn full_table(family: Family) -> Table {
     use Expression::*;
     use Field::*;
     let mut table = Table::new(family, "skep_test");
@@ -141,11 +141,11 @@ fn replace(table: &Table) {
 fn netlink_and_nft_create_the_same_table() {
     for family in [Family::V4, Family::V6] {
         let ours = in_namespace(move || {
-            replace(&everything(family));
+            replace(&full_table(family));
             list()
         });
         let theirs = in_namespace(move || {
-            apply_by_nft(&everything(family).to_string());
+            apply_by_nft(&full_table(family).to_string());
             list()
         });
         let (Some(ours), Some(theirs)) = (ours, theirs) else { return };
@@ -156,9 +156,9 @@ fn netlink_and_nft_create_the_same_table() {
     }
 }
 
-/// Returns a table that differs from [`everything`] in elements, chains and rules.
+/// Returns a table that differs from [`full_table`] in elements, chains and rules.
 fn changed(family: Family) -> Table {
-    let mut table = everything(family);
+    let mut table = full_table(family);
     for set in table.sets.values_mut() {
         set.elements.clear();
     }
@@ -179,7 +179,7 @@ fn changed(family: Family) -> Table {
 fn changed_and_restored_tables_equal_new_ones() {
     for family in [Family::V4, Family::V6] {
         let lists = in_namespace(move || {
-            let (before, after) = (everything(family), changed(family));
+            let (before, after) = (full_table(family), changed(family));
             replace(&after);
             let wanted = list();
             let mut lists = BTreeSet::new();

@@ -31,7 +31,8 @@ const REVERSE_SUFFIX_V6: &str = ".ip6.arpa.";
 /// The names of a network, in lower case and without a trailing dot.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Zone {
-    /// Name of the network. It may follow other names, as in `web.front`, unless it is empty.
+    /// Name of the network, or an empty string. Queries may use it as a suffix: `web.front` is
+    /// `web` in the network `front`.
     pub network: String,
     pub names: BTreeMap<String, Vec<Ipv4Addr>>,
     pub reverse: BTreeMap<Ipv4Addr, String>,
@@ -44,7 +45,7 @@ pub struct Zone {
 pub enum Answer {
     Reply(Vec<u8>),
     /// The name does not belong to these zones: forward the query.
-    AskOthers,
+    Forward,
     /// The message is invalid, or not a query.
     Ignore,
 }
@@ -56,45 +57,45 @@ pub enum Transport {
     Tcp,
 }
 
-/// Answers a query from a container in the networks of `zones`. `turn` selects the address that
-/// comes first, so that clients that always use the first address are distributed.
+/// Answers a query from a container in the networks of `zones`. The addresses are rotated by `rotation`
+/// positions (round-robin DNS).
 #[must_use]
-pub fn answer(question: &[u8], zones: &[&Zone], transport: Transport, turn: usize) -> Answer {
-    let Some(message) = parse_question(question) else { return Answer::Ignore };
+pub fn answer(request: &[u8], zones: &[&Zone], transport: Transport, rotation: usize) -> Answer {
+    let Some(message) = parse_query(request) else { return Answer::Ignore };
     let [query] = message.queries.as_slice() else { return Answer::Ignore };
     if message.metadata.op_code != OpCode::Query || query.query_class() != DNSClass::IN {
-        return Answer::AskOthers;
+        return Answer::Forward;
     }
     let name = query.name().to_ascii().to_lowercase();
-    match look_up(&name, query, zones, turn) {
-        Found::Records(records) => reply(&message, query, ResponseCode::NoError, records, transport),
-        Found::NoSuchName => reply(&message, query, ResponseCode::NXDomain, Vec::new(), transport),
-        Found::NotOurs => Answer::AskOthers,
+    match look_up(&name, query, zones, rotation) {
+        Lookup::Records(records) => reply(&message, query, ResponseCode::NoError, records, transport),
+        Lookup::NoSuchName => reply(&message, query, ResponseCode::NXDomain, Vec::new(), transport),
+        Lookup::External => Answer::Forward,
     }
 }
 
 /// Returns a reply without records, for queries that cannot be forwarded or that no upstream server
 /// has answered.
-pub(crate) fn refuse(question: &[u8], code: ResponseCode, transport: Transport) -> Answer {
-    let Some(message) = parse_question(question) else { return Answer::Ignore };
+pub(crate) fn error_reply(request: &[u8], code: ResponseCode, transport: Transport) -> Answer {
+    let Some(message) = parse_query(request) else { return Answer::Ignore };
     let Some(query) = message.queries.first() else { return Answer::Ignore };
     reply(&message, query, code, Vec::new(), transport)
 }
 
 /// Parses a query. Returns `None` for a reply, because two servers that answer each other's replies
 /// would never stop.
-fn parse_question(bytes: &[u8]) -> Option<Message> {
+fn parse_query(bytes: &[u8]) -> Option<Message> {
     Message::from_vec(bytes).ok().filter(|message| message.metadata.message_type == MessageType::Query)
 }
 
-enum Found {
+enum Lookup {
     /// The name exists, but there may be no records of the requested type.
     Records(Vec<RData>),
     NoSuchName,
-    NotOurs,
+    External,
 }
 
-fn look_up(name: &str, query: &Query, zones: &[&Zone], turn: usize) -> Found {
+fn look_up(name: &str, query: &Query, zones: &[&Zone], rotation: usize) -> Lookup {
     let reversed = name.strip_suffix(REVERSE_SUFFIX).map(|reversed| {
         let address = reversed_address(reversed);
         address.and_then(|address| zones.iter().find_map(|zone| zone.reverse.get(&address)))
@@ -105,9 +106,9 @@ fn look_up(name: &str, query: &Query, zones: &[&Zone], turn: usize) -> Found {
     });
     if let Some(found) = reversed {
         return match found.and_then(|name| Name::from_ascii(format!("{name}.")).ok()) {
-            Some(name) if query.query_type() == RecordType::PTR => Found::Records(vec![RData::PTR(PTR(name))]),
-            Some(_) => Found::Records(Vec::new()),
-            None => Found::NotOurs,
+            Some(name) if query.query_type() == RecordType::PTR => Lookup::Records(vec![RData::PTR(PTR(name))]),
+            Some(_) => Lookup::Records(Vec::new()),
+            None => Lookup::External,
         };
     }
     let name_without_dot = name.trim_end_matches('.');
@@ -119,22 +120,22 @@ fn look_up(name: &str, query: &Query, zones: &[&Zone], turn: usize) -> Found {
         named.filter_map(|zone| Some((zone, within(zone)?))).find(|(zone, name)| has(zone, name))
     });
     if let Some((zone, name)) = with_name {
-        let asked = |kind| [kind, RecordType::ANY].contains(&query.query_type());
-        let v4 = rotated(zone.names.get(name).filter(|_| asked(RecordType::A)), turn);
-        let v6 = rotated(zone.names_v6.get(name).filter(|_| asked(RecordType::AAAA)), turn);
+        let is_requested = |kind| [kind, RecordType::ANY].contains(&query.query_type());
+        let v4 = rotated(zone.names.get(name).filter(|_| is_requested(RecordType::A)), rotation);
+        let v6 = rotated(zone.names_v6.get(name).filter(|_| is_requested(RecordType::AAAA)), rotation);
         let v6 = v6.into_iter().map(|address| RData::AAAA(AAAA(address)));
-        return Found::Records(v4.into_iter().map(|address| RData::A(A(address))).chain(v6).collect());
+        return Lookup::Records(v4.into_iter().map(|address| RData::A(A(address))).chain(v6).collect());
     }
     // Single-label names do not exist in the public DNS, but an unknown `tasks.NAME` may. For known
     // services, the zone contains `tasks.NAME` even while they have no tasks.
     let is_single_label = !name_without_dot.contains('.');
-    if is_single_label && !name_without_dot.is_empty() { Found::NoSuchName } else { Found::NotOurs }
+    if is_single_label && !name_without_dot.is_empty() { Lookup::NoSuchName } else { Lookup::External }
 }
 
-fn rotated<A: Clone>(addresses: Option<&Vec<A>>, turn: usize) -> Vec<A> {
+fn rotated<A: Clone>(addresses: Option<&Vec<A>>, rotation: usize) -> Vec<A> {
     let mut addresses = addresses.cloned().unwrap_or_default();
     if !addresses.is_empty() {
-        let first = turn % addresses.len();
+        let first = rotation % addresses.len();
         addresses.rotate_left(first);
     }
     addresses
@@ -153,15 +154,15 @@ fn reversed_address(text: &str) -> Option<Ipv4Addr> {
     Some(Ipv4Addr::new(d, c, b, a))
 }
 
-fn reply(question: &Message, query: &Query, code: ResponseCode, data: Vec<RData>, transport: Transport) -> Answer {
-    let mut message = Message::response(question.metadata.id, OpCode::Query);
-    message.metadata.recursion_desired = question.metadata.recursion_desired;
+fn reply(request: &Message, query: &Query, code: ResponseCode, data: Vec<RData>, transport: Transport) -> Answer {
+    let mut message = Message::response(request.metadata.id, OpCode::Query);
+    message.metadata.recursion_desired = request.metadata.recursion_desired;
     message.metadata.recursion_available = true;
     message.metadata.response_code = code;
     message.add_query(query.clone());
     message.add_answers(data.into_iter().map(|data| Record::from_rdata(query.name().clone(), TTL_SECS, data)));
     let Ok(mut bytes) = message.to_vec() else { return Answer::Ignore };
-    let limit = usize::from(question.max_payload().max(UDP_LEN));
+    let limit = usize::from(request.max_payload().max(UDP_LEN));
     while transport == Transport::Udp && bytes.len() > limit && !message.answers.is_empty() {
         // Most clients ask again over TCP. Others, such as Alpine Linux before 3.18, use the answers that fit.
         message.metadata.truncation = true;
@@ -198,7 +199,7 @@ mod tests {
         }
     }
 
-    fn ask(name: &str, kind: RecordType, transport: Transport) -> Answer {
+    fn resolve(name: &str, kind: RecordType, transport: Transport) -> Answer {
         let mut message = Message::query();
         message.metadata.id = 7;
         message.add_query(Query::query(Name::from_ascii(name).unwrap(), kind));
@@ -207,14 +208,14 @@ mod tests {
 
     #[track_caller]
     fn check(name: &str, kind: RecordType, want: &str) {
-        let got = match ask(name, kind, Transport::Udp) {
+        let got = match resolve(name, kind, Transport::Udp) {
             Answer::Reply(bytes) => {
                 let message = Message::from_vec(&bytes).unwrap();
                 assert_eq!(message.metadata.id, 7);
                 let data: Vec<_> = message.answers.iter().map(|record| record.data.to_string()).collect();
                 format!("{:?} {}", message.metadata.response_code, data.join(" "))
             }
-            Answer::AskOthers => "ask others".to_owned(),
+            Answer::Forward => "forward".to_owned(),
             Answer::Ignore => "ignore".to_owned(),
         };
         assert_eq!(got.trim(), want, "{name} {kind}");
@@ -228,24 +229,24 @@ mod tests {
         check("tasks.web.", RecordType::AAAA, "NoError");
         let zeros = "0.".repeat(26);
         check(&format!("2.0.{zeros}0.0.d.f.ip6.arpa."), RecordType::PTR, "NoError web.1.abc.");
-        check(&format!("3.0.{zeros}0.0.d.f.ip6.arpa."), RecordType::PTR, "ask others");
+        check(&format!("3.0.{zeros}0.0.d.f.ip6.arpa."), RecordType::PTR, "forward");
         check("tasks.web.", RecordType::A, "NoError 10.0.1.4 10.0.1.3");
         check("nope.", RecordType::A, "NXDomain");
-        check("example.com.", RecordType::A, "ask others");
+        check("example.com.", RecordType::A, "forward");
         check("3.1.0.10.in-addr.arpa.", RecordType::PTR, "NoError web.1.abc.");
-        check("9.9.9.9.in-addr.arpa.", RecordType::PTR, "ask others");
+        check("9.9.9.9.in-addr.arpa.", RecordType::PTR, "forward");
     }
 
     #[test]
     fn tasks_query_is_forwarded_unless_the_service_is_known() {
-        check("tasks.org.", RecordType::A, "ask others");
+        check("tasks.org.", RecordType::A, "forward");
         check("tasks.idle.", RecordType::A, "NoError");
         check("tasks.idle.front.net.", RecordType::AAAA, "NoError");
     }
 
     #[test]
     fn long_replies_are_only_truncated_over_udp() {
-        let message = |transport| match ask("many.", RecordType::A, transport) {
+        let message = |transport| match resolve("many.", RecordType::A, transport) {
             Answer::Reply(bytes) => Message::from_vec(&bytes).unwrap(),
             other => panic!("{other:?}"),
         };

@@ -20,13 +20,13 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::{Answer, Transport, Zone, answer, refuse};
+use crate::{Answer, Transport, Zone, answer, error_reply};
 
 /// Address of the DNS server inside each container.
 pub const ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 const PORT: u16 = 53;
 /// How long to wait for an upstream server.
-const UPSTREAM_LIMIT: Duration = Duration::from_secs(2);
+const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of upstream servers per query.
 const UPSTREAMS_MAX: usize = 3;
 // The following limits apply to each container. They bound the memory and the sockets of this
@@ -36,18 +36,18 @@ const UPSTREAMS_MAX: usize = 3;
 const FORWARDS_MAX: usize = 64;
 /// Maximum number of UDP queries that are waiting or being forwarded. Further ones are dropped, and
 /// the container sends them again.
-const QUESTIONS_MAX: usize = 256;
+const QUERIES_MAX: usize = 256;
 /// Maximum number of TCP connections. Further ones wait to be accepted.
 const CONNECTIONS_MAX: usize = 16;
 /// Maximum length of a query, in bytes. Usual ones have less than 512.
-const QUESTION_LEN_MAX: usize = 4096;
+const QUERY_LEN_MAX: usize = 4096;
 
-const CONNECTION_LIMIT: Duration = Duration::from_secs(10);
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay after a socket error, for example because there are too many open files.
-const FAILURE_PAUSE: Duration = Duration::from_millis(50);
+const ERROR_DELAY: Duration = Duration::from_millis(50);
 const MESSAGE_LEN_MAX: usize = 65_535;
 
-/// A container that uses this DNS server. `K` is the type of the keys of zones.
+/// The settings of one container's DNS server. `K` is the type of the keys of zones.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Served<K> {
     pub netns: PathBuf,
@@ -65,7 +65,7 @@ type Zones<K> = Arc<RwLock<BTreeMap<K, Arc<Zone>>>>;
 /// The DNS servers of all containers.
 pub struct NameServers<K> {
     zones: Zones<K>,
-    running: BTreeMap<String, Running<K>>,
+    running: BTreeMap<String, RunningServer<K>>,
 }
 
 impl<K> Default for NameServers<K> {
@@ -100,25 +100,25 @@ impl<K: Ord + Clone + Send + Sync + 'static> NameServers<K> {
             let mut zones = self.zones.write().unwrap_or_else(std::sync::PoisonError::into_inner);
             zones.retain(|id, _| wanted_zones.contains_key(id));
             for (id, zone) in wanted_zones {
-                if zones.get(id).is_none_or(|held| **held != *zone) {
+                if zones.get(id).is_none_or(|current| **current != *zone) {
                     zones.insert(id.clone(), Arc::new(zone.clone()));
                 }
             }
         }
-        let is_outdated = |(id, running): &(&String, &Running<K>)| {
-            wanted.get(*id).is_none_or(|served| served.netns != running.server.served().netns)
+        let is_outdated = |(id, running): &(&String, &RunningServer<K>)| {
+            wanted.get(*id).is_none_or(|config| config.netns != running.server.config().netns)
         };
         let outdated: Vec<String> = self.running.iter().filter(is_outdated).map(|(id, _)| id.clone()).collect();
         for running in outdated.iter().filter_map(|id| self.running.remove(id)) {
             running.stop_and_wait().await;
         }
         let mut failed = Vec::new();
-        for (id, served) in wanted {
+        for (id, config) in wanted {
             if let Some(running) = self.running.get(id) {
-                running.server.configure(served);
+                running.server.configure(config);
                 continue;
             }
-            match Running::start(served.clone(), self.zones.clone()).await {
+            match RunningServer::start(config.clone(), self.zones.clone()).await {
                 Ok(running) => drop(self.running.insert(id.clone(), running)),
                 Err(error) => failed.push((id.clone(), error)),
             }
@@ -137,7 +137,7 @@ fn bind() -> io::Result<(std::net::UdpSocket, std::net::TcpListener)> {
     let udp = std::net::UdpSocket::bind((ADDRESS, port))?;
     match commit(port_rules(port)) {
         Ok(()) => Ok((udp, tcp)),
-        // Without these rules, names are more important than a free port.
+        // The rules cannot be installed. Listen on port 53 itself, so that DNS still works.
         Err(_) => Ok((std::net::UdpSocket::bind((ADDRESS, PORT))?, std::net::TcpListener::bind((ADDRESS, PORT))?)),
     }
 }
@@ -169,7 +169,7 @@ fn port_rules(port: u16) -> Batch {
 }
 
 /// A server with its background tasks.
-struct Running<K> {
+struct RunningServer<K> {
     server: Arc<Server<K>>,
     stop: CancellationToken,
     tasks: TaskTracker,
@@ -177,17 +177,17 @@ struct Running<K> {
 
 /// The server of one container.
 struct Server<K> {
-    served: RwLock<Arc<Served<K>>>,
+    config: RwLock<Arc<Served<K>>>,
     zones: Zones<K>,
-    turn: AtomicUsize,
+    rotation: AtomicUsize,
     forwards: Semaphore,
-    questions: Arc<Semaphore>,
+    pending_queries: Arc<Semaphore>,
     connections: Arc<Semaphore>,
 }
 
-impl<K: Ord + Clone + Send + Sync + 'static> Running<K> {
-    async fn start(served: Served<K>, zones: Zones<K>) -> io::Result<Self> {
-        let netns = Netns::open(&served.netns)?;
+impl<K: Ord + Clone + Send + Sync + 'static> RunningServer<K> {
+    async fn start(config: Served<K>, zones: Zones<K>) -> io::Result<Self> {
+        let netns = Netns::open(&config.netns)?;
         let (udp, tcp) = netns
             .run(|| {
                 let (udp, tcp) = bind()?;
@@ -197,7 +197,7 @@ impl<K: Ord + Clone + Send + Sync + 'static> Running<K> {
             })
             .await?;
         let (udp, tcp) = (Arc::new(UdpSocket::from_std(udp)?), TcpListener::from_std(tcp)?);
-        let server = Arc::new(Server::new(served, zones));
+        let server = Arc::new(Server::new(config, zones));
         let running = Self { server, stop: CancellationToken::new(), tasks: TaskTracker::new() };
         let (server, tasks) = (running.server.clone(), running.tasks.clone());
         running.spawn(server.clone().serve_tcp(tcp));
@@ -219,48 +219,48 @@ impl<K: Ord + Clone + Send + Sync + 'static> Running<K> {
 }
 
 impl<K: Ord + Clone + Send + Sync + 'static> Server<K> {
-    fn new(served: Served<K>, zones: Zones<K>) -> Self {
+    fn new(config: Served<K>, zones: Zones<K>) -> Self {
         Self {
-            served: RwLock::new(Arc::new(served)),
+            config: RwLock::new(Arc::new(config)),
             zones,
-            turn: AtomicUsize::new(0),
+            rotation: AtomicUsize::new(0),
             forwards: Semaphore::new(FORWARDS_MAX),
-            questions: Arc::new(Semaphore::new(QUESTIONS_MAX)),
+            pending_queries: Arc::new(Semaphore::new(QUERIES_MAX)),
             connections: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
         }
     }
 
-    fn served(&self) -> Arc<Served<K>> {
-        self.served.read().unwrap_or_else(std::sync::PoisonError::into_inner).clone()
+    fn config(&self) -> Arc<Served<K>> {
+        self.config.read().unwrap_or_else(std::sync::PoisonError::into_inner).clone()
     }
 
     /// Changes the settings of the server.
     fn configure(&self, wanted: &Served<K>) {
-        let mut served = self.served.write().unwrap_or_else(std::sync::PoisonError::into_inner);
-        if **served != *wanted {
-            *served = Arc::new(wanted.clone());
+        let mut config = self.config.write().unwrap_or_else(std::sync::PoisonError::into_inner);
+        if **config != *wanted {
+            *config = Arc::new(wanted.clone());
         }
     }
 
     async fn serve_udp(self: Arc<Self>, socket: Arc<UdpSocket>, tasks: TaskTracker, stop: CancellationToken) {
-        let mut buffer = vec![0; QUESTION_LEN_MAX];
+        let mut buffer = vec![0; QUERY_LEN_MAX];
         loop {
             let Ok((len, from)) = socket.recv_from(&mut buffer).await else {
-                tokio::time::sleep(FAILURE_PAUSE).await;
+                tokio::time::sleep(ERROR_DELAY).await;
                 continue;
             };
-            let question = &buffer[..len];
-            match self.answer(question, Transport::Udp) {
+            let query = &buffer[..len];
+            match self.answer(query, Transport::Udp) {
                 // If the reply is lost, the container sends its query again.
                 Answer::Reply(reply) => drop(socket.try_send_to(&reply, from)),
                 Answer::Ignore => {}
-                Answer::AskOthers => {
-                    let Ok(permit) = self.questions.clone().try_acquire_owned() else { continue };
+                Answer::Forward => {
+                    let Ok(permit) = self.pending_queries.clone().try_acquire_owned() else { continue };
                     let (server, socket, stop) = (self.clone(), socket.clone(), stop.clone());
-                    let question = question.to_vec();
+                    let query = query.to_vec();
                     tasks.spawn(async move {
                         let _permit = permit;
-                        let forwarding = server.forward(&question, Transport::Udp);
+                        let forwarding = server.forward(&query, Transport::Udp);
                         if let Some(Some(reply)) = stop.run_until_cancelled(forwarding).await {
                             drop(socket.send_to(&reply, from).await);
                         }
@@ -275,13 +275,13 @@ impl<K: Ord + Clone + Send + Sync + 'static> Server<K> {
             // The semaphore is never closed.
             let Ok(permit) = self.connections.clone().acquire_owned().await else { return };
             let Ok((stream, _)) = listener.accept().await else {
-                tokio::time::sleep(FAILURE_PAUSE).await;
+                tokio::time::sleep(ERROR_DELAY).await;
                 continue;
             };
             let server = self.clone();
             tokio::spawn(async move {
                 let _permit = permit;
-                drop(tokio::time::timeout(CONNECTION_LIMIT, server.serve_connection(stream)).await);
+                drop(tokio::time::timeout(CONNECTION_TIMEOUT, server.serve_connection(stream)).await);
             });
         }
     }
@@ -290,66 +290,66 @@ impl<K: Ord + Clone + Send + Sync + 'static> Server<K> {
         loop {
             let Ok(len) = stream.read_u16().await else { return Ok(()) };
             let len = usize::from(len);
-            if len > QUESTION_LEN_MAX {
+            if len > QUERY_LEN_MAX {
                 return Ok(());
             }
-            let mut question = vec![0; len];
-            stream.read_exact(&mut question).await?;
-            let reply = match self.answer(&question, Transport::Tcp) {
+            let mut query = vec![0; len];
+            stream.read_exact(&mut query).await?;
+            let reply = match self.answer(&query, Transport::Tcp) {
                 Answer::Reply(reply) => Some(reply),
                 Answer::Ignore => None,
-                Answer::AskOthers => self.forward(&question, Transport::Tcp).await,
+                Answer::Forward => self.forward(&query, Transport::Tcp).await,
             };
             let Some(reply) = reply else { return Ok(()) };
             write_message(&mut stream, &reply).await?;
         }
     }
 
-    fn answer(&self, question: &[u8], transport: Transport) -> Answer {
+    fn answer(&self, query: &[u8], transport: Transport) -> Answer {
         let zones: Vec<Arc<Zone>> = {
             let zones = self.zones.read().unwrap_or_else(std::sync::PoisonError::into_inner);
-            self.served().networks.iter().filter_map(|network| zones.get(network).cloned()).collect()
+            self.config().networks.iter().filter_map(|network| zones.get(network).cloned()).collect()
         };
         let zones: Vec<&Zone> = zones.iter().map(AsRef::as_ref).collect();
-        answer(question, &zones, transport, self.turn.fetch_add(1, Ordering::Relaxed))
+        answer(query, &zones, transport, self.rotation.fetch_add(1, Ordering::Relaxed))
     }
 
     /// Forwards a query to the upstream servers, one after the other.
-    async fn forward(&self, question: &[u8], transport: Transport) -> Option<Vec<u8>> {
-        let refusal = |code| match refuse(question, code, transport) {
+    async fn forward(&self, query: &[u8], transport: Transport) -> Option<Vec<u8>> {
+        let reply_with = |code| match error_reply(query, code, transport) {
             Answer::Reply(reply) => Some(reply),
-            Answer::AskOthers | Answer::Ignore => None,
+            Answer::Forward | Answer::Ignore => None,
         };
-        let served = self.served();
-        if !served.forward {
+        let config = self.config();
+        if !config.forward {
             // Containers in internal networks must not reach the outside, not even through DNS.
-            return refusal(ResponseCode::NXDomain);
+            return reply_with(ResponseCode::NXDomain);
         }
         let _permit = self.forwards.acquire().await.ok()?;
-        let resolvers = if served.resolvers.is_empty() { host_resolvers() } else { served.resolvers.clone() };
+        let resolvers = if config.resolvers.is_empty() { host_resolvers() } else { config.resolvers.clone() };
         for resolver in resolvers.into_iter().take(UPSTREAMS_MAX) {
             let to = SocketAddr::new(resolver, PORT);
             let forwarding = async {
                 match transport {
-                    Transport::Udp => ask_udp(to, question).await,
-                    Transport::Tcp => ask_tcp(to, question).await,
+                    Transport::Udp => forward_udp(to, query).await,
+                    Transport::Tcp => forward_tcp(to, query).await,
                 }
             };
-            if let Ok(Ok(reply)) = tokio::time::timeout(UPSTREAM_LIMIT, forwarding).await {
+            if let Ok(Ok(reply)) = tokio::time::timeout(UPSTREAM_TIMEOUT, forwarding).await {
                 return Some(reply);
             }
         }
-        refusal(ResponseCode::ServFail)
+        reply_with(ResponseCode::ServFail)
     }
 }
 
-async fn ask_udp(to: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
+async fn forward_udp(to: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
     let any: IpAddr = if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { std::net::Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind((any, 0)).await?;
     socket.connect(to).await?;
-    socket.send(question).await?;
+    socket.send(query).await?;
     loop {
-        // The buffer is large, and only needed when there is a reply.
+        // Allocate the large buffer only once a reply has arrived.
         socket.readable().await?;
         let mut reply = vec![0; MESSAGE_LEN_MAX];
         let len = match socket.try_recv(&mut reply) {
@@ -358,15 +358,15 @@ async fn ask_udp(to: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
             Err(error) => return Err(error),
         };
         // Ignore replies to other queries.
-        if len >= 2 && reply[..2] == question[..2] {
+        if len >= 2 && reply[..2] == query[..2] {
             return Ok(reply[..len].to_vec());
         }
     }
 }
 
-async fn ask_tcp(to: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
+async fn forward_tcp(to: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
     let mut stream = TcpStream::connect(to).await?;
-    write_message(&mut stream, question).await?;
+    write_message(&mut stream, query).await?;
     let len = stream.read_u16().await?;
     let mut reply = vec![0; usize::from(len)];
     stream.read_exact(&mut reply).await?;
@@ -393,7 +393,7 @@ mod tests {
 
     use super::*;
 
-    fn question(name: &str) -> Vec<u8> {
+    fn query(name: &str) -> Vec<u8> {
         let mut message = Message::query();
         message.add_query(Query::query(Name::from_ascii(name).unwrap(), RecordType::A));
         message.to_vec().unwrap()
@@ -402,9 +402,9 @@ mod tests {
     #[tokio::test]
     async fn forwarded_queries_are_limited_and_do_not_delay_other_replies() {
         let zone = Zone { names: [("web".to_owned(), vec![Ipv4Addr::new(10, 0, 1, 2)])].into(), ..Zone::default() };
-        let served = Served { netns: PathBuf::new(), networks: vec![1], forward: true, resolvers: Vec::new() };
+        let config = Served { netns: PathBuf::new(), networks: vec![1], forward: true, resolvers: Vec::new() };
         let zones: Zones<i32> = Arc::new(RwLock::new([(1, Arc::new(zone))].into()));
-        let server = Arc::new(Server::new(served, zones));
+        let server = Arc::new(Server::new(config, zones));
         // Pretend that all upstream servers are slow.
         let _busy = server.forwards.acquire_many(u32::try_from(FORWARDS_MAX).unwrap()).await.unwrap();
         let socket = Arc::new(UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap());
@@ -412,18 +412,18 @@ mod tests {
         let serving = tokio::spawn(server.clone().serve_udp(socket, tasks.clone(), stop));
 
         let container = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
-        let (ours, others) = (question("web."), question("example.com."));
+        let (internal, external) = (query("web."), query("example.com."));
         let mut reply = [0; 512];
         for _ in 0..100 {
             for _ in 0..10 {
-                container.send_to(&others, addr).await.unwrap();
+                container.send_to(&external, addr).await.unwrap();
             }
             // This reply shows that the server has read all earlier queries.
-            container.send_to(&ours, addr).await.unwrap();
-            let len = tokio::time::timeout(CONNECTION_LIMIT, container.recv(&mut reply)).await.unwrap().unwrap();
+            container.send_to(&internal, addr).await.unwrap();
+            let len = tokio::time::timeout(CONNECTION_TIMEOUT, container.recv(&mut reply)).await.unwrap().unwrap();
             assert_eq!(Message::from_vec(&reply[..len]).unwrap().answers.len(), 1);
         }
-        assert_eq!(tasks.len(), QUESTIONS_MAX);
+        assert_eq!(tasks.len(), QUERIES_MAX);
         serving.abort();
     }
 }

@@ -10,8 +10,8 @@ use skep_api::overlay::{NetworkObject, OverlayService, OverlayTask};
 use skep_host_net::nfnetlink::Batch;
 use skep_host_net::nftables::{Chain, Family};
 
-use crate::path::message::{Names, PathChange, ZoneKey};
-use crate::plan::{Backends, Desired, PlanInput, names_of, port_chain, vip_chain};
+use crate::path::message::{DataPathChange, NameUpdates, ZoneKey};
+use crate::plan::{Backends, DataPlaneConfig, PlanInput, port_chain, service_names, vip_chain};
 use crate::rules::Tables;
 
 /// How the network state has changed since it was last applied.
@@ -46,11 +46,11 @@ impl PendingChanges {
     }
 }
 
-/// The changes to rules and DNS names that are necessary when other tasks of a service receive
-/// connections.
+/// The changes to rules and DNS names after the backends of services have changed. A backend is a
+/// task that receives new connections.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct BackendUpdate {
-    pub(crate) names: BTreeMap<ZoneKey, Names>,
+    pub(crate) names: BTreeMap<ZoneKey, NameUpdates>,
     /// Chains of the overlay namespace, by family and name.
     pub(crate) chains: Vec<(Family, String, Chain)>,
 }
@@ -59,13 +59,13 @@ impl BackendUpdate {
     /// Applies this update to `desired`, and returns the changes to send to the data path and to
     /// the kernel. Returns `None`, without changing anything, if chains would have to be added or
     /// deleted.
-    pub(crate) fn apply_to(self, desired: &mut Desired) -> Option<(PathChange, Batch)> {
+    pub(crate) fn apply_to(self, desired: &mut DataPlaneConfig) -> Option<(DataPathChange, Batch)> {
         let Tables { v4, v6 } = &mut desired.overlay_rules;
         let mut rules = [Some(v4), v6.as_mut()];
-        let is_there = |(family, name, _): &(Family, String, Chain)| {
+        let chain_exists = |(family, name, _): &(Family, String, Chain)| {
             rules[*family as usize].as_ref().is_some_and(|rules| rules.chains.contains_key(name))
         };
-        if !self.chains.iter().all(is_there) {
+        if !self.chains.iter().all(chain_exists) {
             return None;
         }
         let mut batch = Batch::default();
@@ -74,7 +74,7 @@ impl BackendUpdate {
             rules.replace_rules(&name, &chain, &mut batch);
             rules.chains.insert(name, chain);
         }
-        let change = PathChange { names: self.names, ..PathChange::default() };
+        let change = DataPathChange { names: self.names, ..DataPathChange::default() };
         desired.path.apply(change.clone());
         Some((change, batch))
     }
@@ -82,50 +82,55 @@ impl BackendUpdate {
 
 /// Computes the update for `services`. Returns `None` if a complete plan is necessary.
 pub(crate) fn plan_update(input: &PlanInput<'_>, services: &BTreeSet<ServiceId>) -> Option<BackendUpdate> {
-    let hosts = input.backends(|service| services.contains(&service));
+    let backend_ips = input.backends(|service| services.contains(&service));
     let mut update = BackendUpdate::default();
     for service in input.services().filter(|service| services.contains(&service.id)) {
-        add(input, &mut update, service, &hosts)?;
+        add(input, &mut update, service, &backend_ips)?;
     }
     Some(update)
 }
 
-fn add(input: &PlanInput<'_>, update: &mut BackendUpdate, service: &OverlayService, hosts: &Backends) -> Option<()> {
+fn add(
+    input: &PlanInput<'_>,
+    update: &mut BackendUpdate,
+    service: &OverlayService,
+    backend_ips: &Backends,
+) -> Option<()> {
     let families = [Family::V4, Family::V6];
     for joined in &service.networks {
         let network = input.network(joined.network)?;
         // Elements of maps also change when the last task stops receiving connections or the first
         // one starts. This requires a complete plan.
-        let hosts = hosts.get(&(service.id, network.id))?;
+        let backend_ips = backend_ips.get(&(service.id, network.id))?;
         let chains = families.into_iter().filter_map(|family| {
-            let (_, name, chain) = vip_chain(family, network, joined, hosts)?;
+            let (_, name, chain) = vip_chain(family, network, joined, backend_ips)?;
             Some((family, name, chain?))
         });
         update.chains.extend(chains);
         if network.ingress {
             for port in service.ports.iter().filter(|port| port.published_port != 0) {
                 for family in families.into_iter().filter(|&family| family == Family::V4 || network.v6.is_some()) {
-                    let (name, chain) = port_chain(family, network, port, hosts);
+                    let (name, chain) = port_chain(family, network, port, backend_ips);
                     update.chains.push((family, name, chain?));
                 }
             }
             continue;
         }
-        let tasks: Vec<Ipv4Addr> = hosts.iter().copied().collect();
-        let of_service = names_of(service, joined, &tasks);
+        let tasks: Vec<Ipv4Addr> = backend_ips.iter().copied().collect();
+        let records = service_names(service, joined, &tasks);
         let is_taken = |other: &OverlayService| {
-            let places = other.networks.iter().filter(|place| place.network == network.id);
-            let mut names = places.flat_map(|place| std::iter::once(&other.name).chain(&place.aliases));
-            other.id != service.id && names.any(|name| of_service.iter().any(|(own, _)| own.eq_ignore_ascii_case(name)))
+            let attachments = other.networks.iter().filter(|attachment| attachment.network == network.id);
+            let mut names = attachments.flat_map(|attachment| std::iter::once(&other.name).chain(&attachment.aliases));
+            other.id != service.id && names.any(|name| records.iter().any(|(own, _)| own.eq_ignore_ascii_case(name)))
         };
         if input.services().any(is_taken) {
             return None;
         }
         let names = update.names.entry(ZoneKey::Network(network.id)).or_default();
-        for (name, addresses) in of_service {
-            let follow = addresses.iter().filter_map(|&at| network.address_v6(at)).collect();
+        for (name, addresses) in records {
+            let addresses_v6 = addresses.iter().filter_map(|&at| network.address_v6(at)).collect();
             if network.v6.is_some() {
-                names.v6.insert(name.to_lowercase(), follow);
+                names.v6.insert(name.to_lowercase(), addresses_v6);
             }
             names.v4.insert(name.to_lowercase(), addresses);
         }
@@ -144,7 +149,7 @@ mod tests {
     use crate::plan::plan;
 
     const TASKS: u128 = 3;
-    const OWN: NodeId = NodeId::from_u128(1);
+    const THIS_NODE: NodeId = NodeId::from_u128(1);
 
     fn network(id: u128) -> NetworkObject {
         let subnet: Subnet = format!("10.0.{id}.0/24").parse().unwrap();
@@ -212,7 +217,7 @@ mod tests {
         keys: &'a [SecretBytes],
     ) -> PlanInput<'a> {
         static AVOIDED: BTreeSet<NodeId> = BTreeSet::new();
-        PlanInput { own: OWN, keys, port: 1, in_kernel: false, objects, locals, indexes, avoided: &AVOIDED }
+        PlanInput { own: THIS_NODE, keys, port: 1, in_kernel: false, objects, locals, indexes, avoided: &AVOIDED }
     }
 
     proptest! {
@@ -222,18 +227,18 @@ mod tests {
             after in proptest::collection::vec(any::<bool>(), 6),
         ) {
             let (locals, indexes) = (BTreeMap::new(), BTreeMap::new());
-            let (existing, wanted) = (objects(&before, &[]), objects(&after, &[]));
+            let (existing, updated) = (objects(&before, &[]), objects(&after, &[]));
             // Unchanged objects are not recorded.
             let mut changes = PendingChanges::none();
-            let differ = wanted.iter().filter(|(key, object)| existing.get(key) != Some(object));
+            let differ = updated.iter().filter(|(key, object)| existing.get(key) != Some(object));
             differ.for_each(|(key, object)| changes.record(existing.get(key), object));
             let PendingChanges::Backends(services) = changes else { panic!("only `serving` of some tasks differs") };
             let mut desired = plan(&input(&existing, &locals, &indexes, &[]));
-            let input = input(&wanted, &locals, &indexes, &[]);
+            let input = input(&updated, &locals, &indexes, &[]);
             let has_backends = |flags: &[bool], service: usize| flags[service * 3..][..3].contains(&true);
             let possible = (0..2).all(|service| {
-                let touched = services.contains(&ServiceId::from_u128(service as u128));
-                !touched || (has_backends(&before, service) && has_backends(&after, service))
+                let is_changed = services.contains(&ServiceId::from_u128(service as u128));
+                !is_changed || (has_backends(&before, service) && has_backends(&after, service))
             });
             let applied = plan_update(&input, &services).and_then(|update| update.apply_to(&mut desired));
             prop_assert_eq!(applied.is_some(), possible);
@@ -250,9 +255,13 @@ mod tests {
         let avoided = [NodeId::from_u128(1)].into();
         let input = PlanInput { avoided: &avoided, ..input(&objects, &locals, &indexes, &[]) };
         let backends = input.backends(|_| true);
-        let of = |service: u128| &backends[&(ServiceId::from_u128(service), NetworkId::from_u128(1))];
-        assert_eq!(*of(0), [address(1, 0, 0)].into());
-        assert_eq!(*of(1), [address(1, 1, 1)].into(), "the only task receives connections although its node is silent");
+        let backends_of = |service: u128| &backends[&(ServiceId::from_u128(service), NetworkId::from_u128(1))];
+        assert_eq!(*backends_of(0), [address(1, 0, 0)].into());
+        assert_eq!(
+            *backends_of(1),
+            [address(1, 1, 1)].into(),
+            "the only task receives connections although its node is silent"
+        );
     }
 
     #[test]

@@ -11,9 +11,9 @@ use skep_host_net::nfnetlink::Batch;
 
 use crate::backend_update::plan_update;
 use crate::path::message::PeerIndex;
-use crate::plan::{Desired, PlanInput, plan};
+use crate::plan::{DataPlaneConfig, PlanInput, plan};
 
-const OWN: NodeId = NodeId::from_u128(0);
+const THIS_NODE: NodeId = NodeId::from_u128(0);
 const NODES: u16 = 25;
 const NETWORK: NetworkId = NetworkId::from_u128(1);
 
@@ -23,7 +23,7 @@ pub struct ManyServices {
     objects: BTreeMap<NetworkObjectKey, NetworkObject>,
     indexes: BTreeMap<NodeId, PeerIndex>,
     keys: Vec<SecretBytes>,
-    planned: Desired,
+    planned: DataPlaneConfig,
 }
 
 impl ManyServices {
@@ -34,7 +34,7 @@ impl ManyServices {
             objects: BTreeMap::new(),
             indexes: (1..NODES).map(|index| (NodeId::from_u128(index.into()), index)).collect(),
             keys: vec![SecretBytes::new(vec![1; 32])],
-            planned: Desired::default(),
+            planned: DataPlaneConfig::default(),
         };
         let subnet = "10.0.0.0/12".parse().expect("valid subnet");
         let gateway = Ipv4Addr::new(10, 0, 0, 1);
@@ -86,11 +86,11 @@ impl ManyServices {
         self.objects.insert(object.key(), object);
     }
 
-    fn plan(&self) -> Desired {
+    fn plan(&self) -> DataPlaneConfig {
         let locals = BTreeMap::new();
         let (keys, objects, indexes) = (&self.keys, &self.objects, &self.indexes);
         plan(&PlanInput {
-            own: OWN,
+            own: THIS_NODE,
             keys,
             port: 4789,
             in_kernel: false,
@@ -121,7 +121,7 @@ impl ManyServices {
         let (keys, objects, indexes) = (&self.keys, &self.objects, &self.indexes);
         let update = plan_update(
             &PlanInput {
-                own: OWN,
+                own: THIS_NODE,
                 keys,
                 port: 4789,
                 in_kernel: false,

@@ -104,7 +104,7 @@ impl ConntrackCleaner {
                 }
                 own.addresses().in_progress.clear();
                 own.done.notify_waiters();
-                // Ends early if a caller waits in `wait_until_removed`.
+                // The delay ends early if a caller waits in `wait_until_removed`.
                 drop(tokio::time::timeout(SCAN_INTERVAL, own.urgent.notified()).await);
             }
         });
@@ -164,16 +164,15 @@ struct Entry {
     /// The attribute with the tuple of the reply direction, as encoded by the kernel. It identifies
     /// the connection to be deleted. The tuple of the original direction would also match a new
     /// connection that the client opens from the same port in the meantime.
-    replies: Vec<u8>,
+    reply_tuple: Vec<u8>,
     /// The address family: `AF_INET` or `AF_INET6`.
     family: u8,
     addresses: Vec<IpAddr>,
 }
 
 impl Entry {
-    /// Returns whether the connection belongs to one of `addresses`. For the addresses in
-    /// [`UNASSIGNED`], this is only the case if no task was assigned to the connection, which means
-    /// that the address itself would have to reply.
+    /// Returns whether the connection uses one of `addresses`. An address in [`UNASSIGNED`] only
+    /// counts as the source of replies, which means that no task was assigned to the connection.
     fn belongs_to(&self, addresses: &BTreeSet<IpAddr>) -> bool {
         let ends = self.addresses.iter().enumerate();
         ends.filter(|(_, address)| addresses.contains(address))
@@ -198,7 +197,7 @@ fn list(socket: &OwnedFd) -> io::Result<Vec<Entry>> {
 }
 
 fn delete(socket: &OwnedFd, entry: &Entry) -> io::Result<()> {
-    send(socket, &request(DELETE, ACKNOWLEDGE, 0, [entry.family, 0, 0, 0], &entry.replies))?;
+    send(socket, &request(DELETE, ACKNOWLEDGE, 0, [entry.family, 0, 0, 0], &entry.reply_tuple))?;
     let mut buffer = vec![0; BUFFER_LEN];
     // Errors are ignored: the connection may have ended in the meantime.
     recv(socket.as_raw_fd(), &mut buffer, MsgFlags::empty())?;
@@ -207,15 +206,15 @@ fn delete(socket: &OwnedFd, entry: &Entry) -> io::Result<()> {
 
 fn entry(body: &[u8]) -> Option<Entry> {
     let attributes_of_entry = attributes(body.get(GENERIC_LEN..)?);
-    let find = |wanted: u16| attributes_of_entry.iter().find(|(kind, ..)| *kind == wanted);
-    let (_, replies, _) = find(TUPLE_REPLY)?;
+    let find = |wanted_kind: u16| attributes_of_entry.iter().find(|(kind, ..)| *kind == wanted_kind);
+    let (_, reply_tuple, _) = find(TUPLE_REPLY)?;
     let mut addresses = Vec::new();
     for (_, _, value) in [find(TUPLE_ORIGINAL), find(TUPLE_REPLY)].into_iter().flatten() {
         for (_, _, ip) in attributes(value).into_iter().filter(|(kind, ..)| *kind == TUPLE_IP) {
             addresses.extend(attributes(ip).into_iter().filter_map(|(kind, _, octets)| address(kind, octets)));
         }
     }
-    Some(Entry { replies: replies.to_vec(), family: *body.first()?, addresses })
+    Some(Entry { reply_tuple: reply_tuple.to_vec(), family: *body.first()?, addresses })
 }
 
 fn address(kind: u16, octets: &[u8]) -> Option<IpAddr> {
@@ -238,10 +237,10 @@ mod tests {
             nested(TUPLE_IP, &[attribute(kinds[0], source), attribute(kinds[1], destination)])
         };
         let original = nested(TUPLE_ORIGINAL, &[ip(ends[0])]);
-        let replies = nested(TUPLE_REPLY, &[ip(ends[1])]);
-        let body = [vec![family, 0, 0, 0], original, replies.clone()].concat();
+        let reply_tuple = nested(TUPLE_REPLY, &[ip(ends[1])]);
+        let body = [vec![family, 0, 0, 0], original, reply_tuple.clone()].concat();
         let entry = entry(&body).unwrap();
-        assert_eq!((entry.replies, entry.family), (replies, family));
+        assert_eq!((entry.reply_tuple, entry.family), (reply_tuple, family));
         assert_eq!(entry.addresses.len(), 4);
         assert!(entry.addresses.contains(&want.parse().unwrap()));
         assert!(super::entry(&body[..7]).is_none());

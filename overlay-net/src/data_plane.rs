@@ -15,17 +15,17 @@ use skep_host_net::nfnetlink::{Batch, PacketFilter};
 
 use crate::backend_update::BackendUpdate;
 use crate::conntrack::{ConntrackCleaner, UNASSIGNED};
-use crate::kernel::Kernel;
-use crate::path::client::PathClient;
+use crate::kernel::KernelNetwork;
+use crate::path::client::DataPathClient;
 use crate::path::message::PeerIndex;
-use crate::plan::{Desired, LocalContainer};
+use crate::plan::{DataPlaneConfig, LocalContainer};
 use crate::rules::{MESH_TABLE, TABLE, Tables};
 
 /// The data plane of this node. It exists as long as the node needs any overlay network.
 pub(crate) struct DataPlane {
-    pub(crate) kernel: Kernel,
-    pub(crate) path: PathClient,
-    applied: Desired,
+    pub(crate) kernel: KernelNetwork,
+    pub(crate) path: DataPathClient,
+    applied: DataPlaneConfig,
     /// Watchers that detect changes to the nftables rules by other programs: in the overlay
     /// namespace, and in the host's.
     watches: [RuleWatch; 2],
@@ -38,11 +38,11 @@ pub(crate) struct DataPlane {
 }
 
 impl DataPlane {
-    /// Creates the value without reading the current configuration of the kernel and the data path.
-    /// The first call of [`apply`](Self::apply) must therefore set `fresh`.
+    /// Creates the data plane without reading the current configuration of the kernel and the data
+    /// path. The first call of [`apply`](Self::apply) must therefore set `is_fresh`.
     pub(crate) async fn new(
-        kernel: Kernel,
-        path: PathClient,
+        kernel: KernelNetwork,
+        path: DataPathClient,
         indexes: BTreeMap<NodeId, PeerIndex>,
     ) -> io::Result<Self> {
         let filters = [kernel.netns().run(PacketFilter::open).await?, PacketFilter::open()?].map(Arc::new);
@@ -54,7 +54,7 @@ impl DataPlane {
             kernel,
             path,
             conntrack,
-            applied: Desired::default(),
+            applied: DataPlaneConfig::default(),
             watches: [overlay_rules, host_rules],
             filters,
             indexes,
@@ -62,8 +62,8 @@ impl DataPlane {
         })
     }
 
-    pub(crate) async fn apply(&mut self, desired: Desired, fresh: bool) -> io::Result<()> {
-        if fresh {
+    pub(crate) async fn apply(&mut self, desired: DataPlaneConfig, is_fresh: bool) -> io::Result<()> {
+        if is_fresh {
             // The configuration of a process that was already running is unknown.
             self.path.replace(desired.path.clone()).await?;
         } else {
@@ -76,7 +76,7 @@ impl DataPlane {
         self.kernel.set_routes(peers, desired.path.subnets.clone()).await?;
         self.kernel.set_vxlan(desired.vxlan.clone()).await?;
         self.kernel.set_wireguard(desired.wireguard.clone()).await;
-        let applied = (!fresh).then_some(&self.applied);
+        let applied = (!is_fresh).then_some(&self.applied);
         let [overlay, host] = &self.filters;
         change_rules(overlay, &desired.overlay_rules, applied.map(|applied| &applied.overlay_rules)).await?;
         change_rules(host, &desired.host_rules, applied.map(|applied| &applied.host_rules)).await?;
@@ -106,7 +106,7 @@ impl DataPlane {
         self.kernel.check_tunnel_device().await?;
         self.kernel.check_wireguard(&self.applied.wireguard).await;
         // Query both watchers, because each of them reports a change only once.
-        let [overlay_rules, host_rules] = self.watches.each_mut().map(RuleWatch::touched_by_others);
+        let [overlay_rules, host_rules] = self.watches.each_mut().map(RuleWatch::changed_externally);
         if overlay_rules || host_rules {
             return Err(io::Error::other("another program has changed the nftables rules"));
         }
@@ -115,12 +115,12 @@ impl DataPlane {
 }
 
 /// Changes the rules of one namespace. `before` is `None` if the rules in the kernel are unknown.
-async fn change_rules(filter: &Arc<PacketFilter>, wanted: &Tables, before: Option<&Tables>) -> io::Result<()> {
+async fn change_rules(filter: &Arc<PacketFilter>, desired: &Tables, before: Option<&Tables>) -> io::Result<()> {
     let batch = match before {
-        Some(before) => wanted.changes(before),
+        Some(before) => desired.changes(before),
         None => {
-            let (filter, wanted) = (filter.clone(), wanted.clone());
-            tokio::task::spawn_blocking(move || wanted.changes_since_restart(&filter))
+            let (filter, desired) = (filter.clone(), desired.clone());
+            tokio::task::spawn_blocking(move || desired.changes_since_restart(&filter))
                 .await
                 .map_err(io::Error::other)??
         }
@@ -135,8 +135,8 @@ async fn commit(filter: &Arc<PacketFilter>, batch: Batch) -> io::Result<()> {
     tokio::task::spawn_blocking(move || filter.commit(batch)).await.map_err(io::Error::other)?
 }
 
-/// Assigns a number to each new peer. A number is never reused for another node.
-pub(crate) fn number_peers(
+/// Assigns an index to each new peer. An index is never reused for another node.
+pub(crate) fn assign_peer_indexes(
     indexes: &mut BTreeMap<NodeId, PeerIndex>,
     objects: &BTreeMap<NetworkObjectKey, NetworkObject>,
     own: NodeId,
@@ -157,7 +157,7 @@ pub(crate) fn load_indexes(path: &Path) -> BTreeMap<NodeId, PeerIndex> {
     fs::read(path).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default()
 }
 
-/// Saves the numbers of peers. They must stay the same when the daemon restarts, because entries in
+/// Saves the peer indexes. They must survive a restart of the daemon, because connection marks in
 /// the kernel's conntrack table contain them.
 pub(crate) fn save_indexes(path: &Path, indexes: &BTreeMap<NodeId, PeerIndex>) -> io::Result<()> {
     if load_indexes(path) == *indexes {

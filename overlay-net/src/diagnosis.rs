@@ -81,7 +81,7 @@ pub(crate) fn describe_wireguard(
         Some(Finding::new(
             match reachable {
                 true => format!("packets to {hostname} pass through the kernel's WireGuard"),
-                // This is not a problem: all packets still arrive.
+                // Falling back to the data path is no error: all packets still arrive.
                 false => format!("packets to {hostname} pass through the data path: UDP port {port} does not answer"),
             },
             None,

@@ -13,12 +13,12 @@ pub(crate) struct FastPathState {
     /// Network of each local container, by interface and address.
     pub(crate) locals: BTreeMap<(String, IpAddr), NetworkId>,
     /// Network of each container on other nodes, by address.
-    pub(crate) remotes: BTreeMap<IpAddr, (NetworkId, Via)>,
+    pub(crate) remotes: BTreeMap<IpAddr, (NetworkId, RemotePath)>,
 }
 
 /// How packets reach an address on another node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Via {
+pub(crate) enum RemotePath {
     /// Through the data path, which selects the peer by the address.
     Tunnel,
     /// Through VXLAN, to this peer.

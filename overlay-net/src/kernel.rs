@@ -20,7 +20,7 @@ use std::sync::Arc;
 
 use fast_path::{FastPath, PeerInterfaces};
 use futures::TryStreamExt as _;
-use links::Links;
+use links::ContainerLinks;
 use rtnetlink::packet_route::link::{InfoData, InfoVeth, LinkAttribute, LinkFlags};
 use rtnetlink::packet_route::neighbour::NeighbourState;
 use rtnetlink::packet_route::route::RouteMessage;
@@ -38,7 +38,7 @@ use wireguard::{KernelWireguard, WireguardState};
 use crate::fast_path_state::FastPathState;
 use crate::path::DEVICE;
 use crate::path::message::PeerIndex;
-use crate::path::peers::{BY_ADDRESS, OWN, mac};
+use crate::path::peers::{BY_ADDRESS, THIS_NODE, mac};
 
 /// The veth pair between the namespaces: `skep-mesh` is the end in the host's namespace, and
 /// `uplink` the end in the overlay namespace.
@@ -58,8 +58,8 @@ const NODE_ADDRESS: Ipv4Addr = Ipv4Addr::new(169, 254, 78, 1);
 /// Number of the first routing table for replies to connections that arrived through a peer. Each
 /// peer has its own table.
 const TABLE_BASE: u32 = 20_000;
-/// Priority of the routing rules that select these tables. The kernel evaluates them before the
-/// rule for the main table.
+/// Priority of the routing rules that select the per-peer tables. The kernel evaluates these rules
+/// before the rule for the main table.
 const RULE_PRIORITY: u32 = 20_000;
 
 /// Returns the address in the overlay namespace to which published ports of the host are forwarded.
@@ -84,8 +84,8 @@ fn next_hop_v6(index: PeerIndex) -> Ipv6Addr {
 }
 
 /// The overlay's interfaces and routes in the kernel.
-pub(crate) struct Kernel {
-    links: Arc<Links>,
+pub(crate) struct KernelNetwork {
+    links: Arc<ContainerLinks>,
     uplink: u32,
     tunnel_device: Option<u32>,
     vxlan: Vxlan,
@@ -97,18 +97,18 @@ pub(crate) struct Kernel {
     subnets: BTreeSet<IpSubnet>,
 }
 
-impl Kernel {
+impl KernelNetwork {
     /// Creates the overlay namespace and connects it to the host's, or opens the existing one.
     pub(crate) async fn open(netns: &Path) -> io::Result<Self> {
         let (netns, new) = Netns::ensure(netns).await?;
-        netns.run(without_ipv6).await?;
+        netns.run(disable_ipv6_by_default).await?;
         let (overlay, host) = (Netlink::open_in(&netns).await?, Netlink::open()?);
-        let mtu = Mtu::of_host(host.handle()).await?;
+        let mtu = Mtu::from_host(host.handle()).await?;
         if new || link_index(overlay.handle(), UPLINK).await.is_none() {
             connect_namespaces(&host, &overlay, &netns).await.map_err(io::Error::other)?;
         }
-        netns.run(|| set_all(&OVERLAY_SYSCTLS)).await?;
-        set_all(&HOST_SYSCTLS)?;
+        netns.run(|| set_sysctls(&OVERLAY_SYSCTLS)).await?;
+        set_sysctls(&HOST_SYSCTLS)?;
         if has_ipv6() {
             connect_namespaces_v6(&host, &overlay, &netns).await?;
         }
@@ -117,7 +117,7 @@ impl Kernel {
             .ok_or_else(|| io::Error::other(format!("the interface {UPLINK} is missing")))?;
         let (peers, subnets) = (BTreeSet::new(), BTreeSet::new());
         Ok(Self {
-            links: Arc::new(Links::new(netns, overlay)),
+            links: Arc::new(ContainerLinks::new(netns, overlay)),
             uplink,
             tunnel_device: None,
             vxlan: Vxlan::default(),
@@ -184,7 +184,8 @@ impl Kernel {
     }
 
     async fn configure_tunnel_device(&self, handle: &Handle, tunnel_device: u32) -> Result<(), rtnetlink::Error> {
-        let link = LinkUnspec::new_with_index(tunnel_device).address(mac(OWN).to_vec()).mtu(self.mtu.tunnel_bytes).up();
+        let link =
+            LinkUnspec::new_with_index(tunnel_device).address(mac(THIS_NODE).to_vec()).mtu(self.mtu.tunnel_bytes).up();
         handle.link().set(link.build()).execute().await?;
         add_existing_is_fine(handle.address().add(tunnel_device, NODE_ADDRESS.into(), 32).execute().await)?;
         add_neighbour(handle, tunnel_device, BY_ADDRESS).await
@@ -202,7 +203,7 @@ impl Kernel {
         let handle = self.links.netlink().handle();
         for &index in peers.difference(&self.peers) {
             add_neighbour(handle, tunnel_device, index).await.map_err(io::Error::other)?;
-            return_route(handle, tunnel_device, index, index.into()).await.map_err(io::Error::other)?;
+            add_return_route(handle, tunnel_device, index, index.into()).await.map_err(io::Error::other)?;
         }
         for &subnet in subnets.difference(&self.subnets) {
             handle
@@ -217,27 +218,26 @@ impl Kernel {
             // An error is harmless: the route disappears with the device at the latest.
             drop(handle.route().del(subnet_route(tunnel_device, subnet)).execute().await);
         }
-        // Routes to removed peers are kept. The numbers of these peers are not reused, and the
-        // routes cost nothing.
+        // Routes to removed peers are harmless and stay, because peer indexes are never reused.
         self.peers.extend(peers);
         self.subnets = subnets;
         Ok(())
     }
 
     /// Updates the VXLAN device for unencrypted networks.
-    pub(crate) async fn set_vxlan(&mut self, wanted: VxlanState) -> io::Result<()> {
-        self.vxlan.set(self.links.netlink(), self.links.netns(), self.mtu.vxlan_bytes, wanted).await
+    pub(crate) async fn set_vxlan(&mut self, desired: VxlanState) -> io::Result<()> {
+        self.vxlan.set(self.links.netlink(), self.links.netns(), self.mtu.vxlan_bytes, desired).await
     }
 
     /// Updates the kernel's WireGuard device. If that fails, the error is logged, and all packets
     /// pass through the data path.
-    pub(crate) async fn set_wireguard(&mut self, wanted: WireguardState) {
+    pub(crate) async fn set_wireguard(&mut self, desired: WireguardState) {
         if let Err(error) =
-            self.wireguard.set(self.links.netlink(), self.links.netns(), self.mtu.tunnel_bytes, wanted).await
+            self.wireguard.set(self.links.netlink(), self.links.netns(), self.mtu.tunnel_bytes, desired).await
         {
             tracing::warn!(%error, "cannot use the kernel's WireGuard: packets pass through the data path");
             self.wireguard = KernelWireguard::default();
-            // The device may not exist.
+            // Delete the device. An error is harmless: the device may not exist.
             drop(
                 self.wireguard
                     .set(self.links.netlink(), self.links.netns(), self.mtu.tunnel_bytes, WireguardState::default())
@@ -248,9 +248,9 @@ impl Kernel {
 
     /// Updates the addresses that may use the fast path. Packets of all other addresses pass
     /// through the nftables rules.
-    pub(crate) async fn set_fast_path(&mut self, wanted: &FastPathState) {
+    pub(crate) async fn set_fast_path(&mut self, desired: &FastPathState) {
         let out = PeerInterfaces { tunnel: self.tunnel_device, vxlan: self.vxlan.index(), mtu: self.mtu };
-        self.fast_path.set(&self.links, out, wanted).await;
+        self.fast_path.set(&self.links, out, desired).await;
     }
 
     pub(crate) const fn describe_fast_path(&self) -> Option<&'static str> {
@@ -258,12 +258,12 @@ impl Kernel {
     }
 
     /// Checks which peers are reachable through the kernel's WireGuard. If its device does not
-    /// exist any more, it is created again from `wanted`.
-    pub(crate) async fn check_wireguard(&mut self, wanted: &WireguardState) {
+    /// exist any more, it is created again from `desired`.
+    pub(crate) async fn check_wireguard(&mut self, desired: &WireguardState) {
         if let Err(error) = self.wireguard.check_peers(self.links.netlink()).await {
             tracing::warn!(%error, "creating the WireGuard device again");
             self.wireguard = KernelWireguard::default();
-            self.set_wireguard(wanted.clone()).await;
+            self.set_wireguard(desired.clone()).await;
         }
     }
 
@@ -272,9 +272,9 @@ impl Kernel {
         self.wireguard.reachable_peers()
     }
 
-    /// Returns the manager of the containers' interfaces. Callers can use it while other tasks
-    /// change the rest of the kernel's configuration.
-    pub(crate) fn links(&self) -> Arc<Links> {
+    /// Returns a handle for creating and deleting the interfaces of containers. The handle can be
+    /// used without locking the data plane.
+    pub(crate) fn links(&self) -> Arc<ContainerLinks> {
         self.links.clone()
     }
 
@@ -285,8 +285,8 @@ impl Kernel {
 
 /// Creates the veth pair between the overlay namespace and the host's.
 async fn connect_namespaces(host: &Netlink, overlay: &Netlink, netns: &Netns) -> Result<(), rtnetlink::Error> {
-    if let Some(left_over) = link_index(host.handle(), MESH_DEVICE).await {
-        host.handle().link().del(left_over).execute().await?;
+    if let Some(stale) = link_index(host.handle(), MESH_DEVICE).await {
+        host.handle().link().del(stale).execute().await?;
     }
     let peer = LinkUnspec::new_with_name(UPLINK).setns_by_fd(netns.as_raw_fd());
     let pair = LinkVeth::new(MESH_DEVICE, UPLINK).set_info_data(InfoData::Veth(InfoVeth::Peer(peer.build()))).up();
@@ -346,7 +346,7 @@ fn subnet_route(tunnel_device: u32, subnet: IpSubnet) -> RouteMessage {
 
 /// Adds a route to a peer through `device`, for replies to connections that arrived from this peer
 /// through this device. `mark` is the mark of these connections.
-async fn return_route(handle: &Handle, device: u32, index: PeerIndex, mark: u32) -> Result<(), rtnetlink::Error> {
+async fn add_return_route(handle: &Handle, device: u32, index: PeerIndex, mark: u32) -> Result<(), rtnetlink::Error> {
     let table = TABLE_BASE + mark;
     let route = RouteMessageBuilder::<Ipv4Addr>::new().gateway(next_hop(index)).output_interface(device).onlink();
     handle.route().add(route.table_id(table).build()).replace().execute().await?;
@@ -373,7 +373,7 @@ async fn add_neighbour(handle: &Handle, tunnel_device: u32, index: PeerIndex) ->
 
 /// Disables IPv6 by default, which prevents new interfaces from assigning themselves addresses. It
 /// is enabled later for interfaces in networks that use IPv6.
-fn without_ipv6() -> io::Result<()> {
+fn disable_ipv6_by_default() -> io::Result<()> {
     let path = "/proc/sys/net/ipv6/conf/default/disable_ipv6";
     if Path::new(path).exists() { std::fs::write(path, "1") } else { Ok(()) }
 }
@@ -389,7 +389,7 @@ const HOST_SYSCTLS: [(&str, &str); 3] = [
     ("net/ipv4/conf/skep-mesh/rp_filter", "2"),
 ];
 
-fn set_all(sysctls: &[(&str, &str)]) -> io::Result<()> {
+fn set_sysctls(sysctls: &[(&str, &str)]) -> io::Result<()> {
     for (name, value) in sysctls {
         let path = format!("/proc/sys/{name}");
         let current = std::fs::read_to_string(&path).unwrap_or_default();
@@ -410,7 +410,7 @@ pub(crate) struct Mtu {
 impl Mtu {
     /// Subtracts the overhead of tunnels (80 bytes for IPv6, UDP and encryption) and of VXLAN (70
     /// bytes, also with IPv6) from the MTU of the host.
-    async fn of_host(host: &Handle) -> io::Result<Self> {
+    async fn from_host(host: &Handle) -> io::Result<Self> {
         const TUNNEL_LEN: u32 = 80;
         const VXLAN_LEN: u32 = 70;
         let host = host_mtu_bytes(host).await.map_err(io::Error::other)?.max(576 + TUNNEL_LEN);
@@ -420,7 +420,7 @@ impl Mtu {
 
 /// Returns the smallest MTU of all interfaces that may connect to other nodes.
 async fn host_mtu_bytes(host: &Handle) -> Result<u32, rtnetlink::Error> {
-    const USUAL: u32 = 1500;
+    const ETHERNET_MTU: u32 = 1500;
     let mut links = host.link().get().execute();
     let mut smallest = None;
     while let Some(link) = links.try_next().await? {
@@ -441,5 +441,5 @@ async fn host_mtu_bytes(host: &Handle) -> Result<u32, rtnetlink::Error> {
             smallest = Some(smallest.map_or(mtu, |before: u32| before.min(mtu)));
         }
     }
-    Ok(smallest.unwrap_or(USUAL))
+    Ok(smallest.unwrap_or(ETHERNET_MTU))
 }

@@ -18,9 +18,9 @@ const OVERLAP: Duration = Duration::from_secs(60);
 
 /// The phase of the key rotation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Phase {
+enum RotationPhase {
     /// There is only one key.
-    Settled,
+    Idle,
     /// The second key is the next one. Peers learn about it, but it is not used yet.
     Announced,
     /// The second key is the previous one. It is still accepted, until peers use the new one.
@@ -32,7 +32,7 @@ enum Phase {
 pub(crate) struct KeyRing {
     file: PathBuf,
     keys: Vec<SecretBytes>,
-    phase: Phase,
+    phase: RotationPhase,
 }
 
 impl KeyRing {
@@ -58,9 +58,9 @@ impl KeyRing {
                 first
             }
         };
-        // The second key may be the next or the previous one. It is safe to drop it in both cases:
-        // if it was the next one, another rotation follows.
-        let phase = if keys.len() == 2 { Phase::Replaced } else { Phase::Settled };
+        // The file does not record whether the second key is the next or the previous one. Dropping
+        // it is safe in both cases: the next rotation creates a new key.
+        let phase = if keys.len() == 2 { RotationPhase::Replaced } else { RotationPhase::Idle };
         Ok(Self { file: file.to_owned(), keys, phase })
     }
 
@@ -75,11 +75,11 @@ impl KeyRing {
 
     /// Returns the time until the next [`step`](Self::step) if keys are rotated every `period`.
     /// Returns `None` if there is no next step, because `period` is zero.
-    pub(crate) fn pause(&self, period: Duration) -> Option<Duration> {
+    pub(crate) fn next_step_delay(&self, period: Duration) -> Option<Duration> {
         let overlap = OVERLAP.min(period / 4);
         match self.phase {
-            Phase::Settled => (!period.is_zero()).then(|| period.saturating_sub(overlap * 2)),
-            Phase::Announced | Phase::Replaced => Some(overlap),
+            RotationPhase::Idle => (!period.is_zero()).then(|| period.saturating_sub(overlap * 2)),
+            RotationPhase::Announced | RotationPhase::Replaced => Some(overlap),
         }
     }
 
@@ -88,17 +88,17 @@ impl KeyRing {
     pub(crate) fn step(&mut self) -> io::Result<()> {
         let mut keys = self.keys.clone();
         let phase = match self.phase {
-            Phase::Settled => {
+            RotationPhase::Idle => {
                 keys.push(new_key());
-                Phase::Announced
+                RotationPhase::Announced
             }
-            Phase::Announced => {
+            RotationPhase::Announced => {
                 keys.reverse();
-                Phase::Replaced
+                RotationPhase::Replaced
             }
-            Phase::Replaced => {
+            RotationPhase::Replaced => {
                 keys.truncate(1);
-                Phase::Settled
+                RotationPhase::Idle
             }
         };
         save(&self.file, &keys)?;
@@ -136,16 +136,16 @@ mod tests {
     #[test]
     fn key_that_cannot_be_saved_is_not_used() {
         let dir = tempfile::tempdir().unwrap();
-        let place = dir.path().join("swarm");
-        let mut ring = KeyRing::open(&place.join("overlay.key")).unwrap();
+        let key_dir = dir.path().join("swarm");
+        let mut ring = KeyRing::open(&key_dir.join("overlay.key")).unwrap();
         let before = ring.public();
-        fs::remove_dir_all(&place).unwrap();
-        fs::write(&place, "in the way").unwrap();
+        fs::remove_dir_all(&key_dir).unwrap();
+        fs::write(&key_dir, "in the way").unwrap();
         for _ in 0..3 {
             assert!(ring.step().is_err());
-            assert_eq!((ring.public(), ring.phase), (before.clone(), Phase::Settled));
+            assert_eq!((ring.public(), ring.phase), (before.clone(), RotationPhase::Idle));
         }
-        fs::remove_file(&place).unwrap();
+        fs::remove_file(&key_dir).unwrap();
         ring.step().unwrap();
         assert_eq!((ring.public().len(), ring.public()[0]), (2, before[0]));
     }
@@ -166,8 +166,8 @@ mod tests {
         assert_eq!(KeyRing::open(&file).unwrap().public(), ring.public());
         ring.step().unwrap();
         assert_eq!(ring.public(), [both[1]]);
-        assert_eq!(ring.pause(Duration::ZERO), None);
-        assert_eq!(ring.pause(Duration::from_secs(8)), Some(Duration::from_secs(4)));
+        assert_eq!(ring.next_step_delay(Duration::ZERO), None);
+        assert_eq!(ring.next_step_delay(Duration::from_secs(8)), Some(Duration::from_secs(4)));
         fs::write(&file, [1; 33]).unwrap();
         let renewed = KeyRing::open(&file).unwrap().public();
         assert!(renewed.len() == 1 && renewed != ring.public(), "a damaged file is replaced");

@@ -18,24 +18,24 @@ use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::backend_update::{PendingChanges, plan_update};
-use crate::data_plane::{DataPlane, load_indexes, number_peers, save_indexes};
+use crate::data_plane::{DataPlane, assign_peer_indexes, load_indexes, save_indexes};
 use crate::diagnosis::{Finding, check_tunnels, describe_wireguard};
-use crate::kernel::links::{Endpoint, Links, add_default_routes, endpoints};
-use crate::kernel::{Kernel, Mtu, OVERLAY_ADDRESS};
+use crate::kernel::links::{ContainerLinks, Endpoint, add_default_routes, endpoints};
+use crate::kernel::{KernelNetwork, Mtu, OVERLAY_ADDRESS};
 use crate::keys::KeyRing;
-use crate::path::client::{PathClient, end_process};
+use crate::path::client::{DataPathClient, terminate_process};
 use crate::path::message::PeerIndex;
-use crate::path::{PathConfig, PeerReport};
+use crate::path::{DataPathConfig, PeerReport};
 use crate::plan::{LocalContainer, LocalPort, NetworkAddress, PlanInput, kernel_port, plan};
 use crate::rules::delete_host_tables;
 use crate::silent_nodes::SilentNodes;
 
 /// How long a starting container waits until the managers have described its networks.
-const FACTS_LIMIT: Duration = Duration::from_secs(30);
+const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Delay before retrying after an error.
-const RETRY_PAUSE: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// How often the kernel and the data path are checked for unexpected changes.
-const AUDIT_EVERY: Duration = Duration::from_secs(2);
+const AUDIT_INTERVAL: Duration = Duration::from_secs(2);
 
 static NO_NODES: BTreeSet<NodeId> = BTreeSet::new();
 
@@ -166,7 +166,7 @@ impl Overlay {
     /// Rotates the node's key at the configured interval, forever.
     async fn rotate_keys(&self) {
         loop {
-            let pause = self.keys().pause(self.config.key_period);
+            let pause = self.keys().next_step_delay(self.config.key_period);
             let Some(pause) = pause else { return std::future::pending().await };
             tokio::time::sleep(pause).await;
             let rotated = {
@@ -291,7 +291,7 @@ impl Overlay {
                 () = stop.cancelled() => return,
                 () = &mut rotating => {}
                 () = self.wakeup.notified() => {}
-                () = tokio::time::sleep(AUDIT_EVERY) => {
+                () = tokio::time::sleep(AUDIT_INTERVAL) => {
                     if self.is_up_to_date().await {
                         continue;
                     }
@@ -301,7 +301,7 @@ impl Overlay {
                 tracing::error!(%error, "cannot configure the overlay networks");
                 tokio::select! {
                     () = stop.cancelled() => return,
-                    () = tokio::time::sleep(RETRY_PAUSE) => {}
+                    () = tokio::time::sleep(RETRY_DELAY) => {}
                 }
             }
         }
@@ -344,12 +344,12 @@ impl Overlay {
             before.clone_from(&silent_nodes.reported);
             changed
         });
-        let is_other = inputs.silent_nodes.avoided != silent_nodes.avoided;
+        let has_changed = inputs.silent_nodes.avoided != silent_nodes.avoided;
         inputs.silent_nodes = silent_nodes;
-        if is_other {
+        if has_changed {
             inputs.changed = PendingChanges::Other;
         }
-        is_other
+        has_changed
     }
 
     async fn reconcile(&self) -> io::Result<()> {
@@ -386,8 +386,8 @@ impl Overlay {
         applied.map(|()| revision)
     }
 
-    /// Applies pending changes the fast way, if they only affect which tasks receive connections.
-    /// Returns the new revision, or `None` if there are other changes.
+    /// Applies pending changes incrementally if they only affect which tasks receive connections.
+    /// Returns the new revision, or `None` if a complete plan is necessary.
     async fn apply_backend_changes(&self, current: &mut Option<DataPlane>) -> io::Result<Option<u64>> {
         let Some(data_plane) = current else { return Ok(None) };
         let keys = self.keys().keys().to_vec();
@@ -422,16 +422,16 @@ impl Overlay {
         locals: &BTreeMap<String, LocalContainer>,
         avoided: &BTreeSet<NodeId>,
     ) -> io::Result<()> {
-        let fresh = data_plane.is_none();
+        let is_fresh = data_plane.is_none();
         let data_plane = match data_plane {
             Some(data_plane) => data_plane,
             None => data_plane.insert(self.set_up().await?),
         };
-        number_peers(&mut data_plane.indexes, objects, self.config.node);
+        assign_peer_indexes(&mut data_plane.indexes, objects, self.config.node);
         save_indexes(&self.indexes_file(), &data_plane.indexes)?;
         let keys = self.keys().keys().to_vec();
         let desired = plan(&PlanInput { avoided, ..self.plan_input(&keys, objects, locals, &data_plane.indexes) });
-        data_plane.apply(desired, fresh).await?;
+        data_plane.apply(desired, is_fresh).await?;
         data_plane.planned_for = (locals.clone(), keys);
         Ok(())
     }
@@ -450,10 +450,10 @@ impl Overlay {
     async fn set_up(&self) -> io::Result<DataPlane> {
         fs::create_dir_all(&self.config.run_dir)?;
         let netns = self.netns_path();
-        let mut kernel = Kernel::open(&netns).await?;
+        let mut kernel = KernelNetwork::open(&netns).await?;
         let OverlayConfig { port, queues, .. } = self.config;
-        let config = PathConfig { netns, socket: self.config.run_dir.join("datapath.sock"), port, queues };
-        let (mut path, mut new) = PathClient::open(&self.config.program, &self.config.run_dir, &config).await?;
+        let config = DataPathConfig { netns, socket: self.config.run_dir.join("datapath.sock"), port, queues };
+        let (mut path, mut new) = DataPathClient::open(&self.config.program, &self.config.run_dir, &config).await?;
         if let Err(error) = kernel.set_up_tunnel_device().await {
             if new {
                 return Err(error);
@@ -463,8 +463,8 @@ impl Overlay {
             // systemd unit.
             tracing::info!(%error, "replacing the data path process, which serves another network namespace");
             drop(path);
-            end_process(&config.socket).await;
-            (path, new) = PathClient::open(&self.config.program, &self.config.run_dir, &config).await?;
+            terminate_process(&config.socket).await;
+            (path, new) = DataPathClient::open(&self.config.program, &self.config.run_dir, &config).await?;
             kernel.set_up_tunnel_device().await?;
         }
         tracing::info!(new, uplink = kernel.uplink(), "the data path to other nodes is up");
@@ -494,10 +494,10 @@ impl Overlay {
     /// Attaches a container to its networks. Skips networks that the container has already joined.
     /// Returns the address to which the host has to forward the container's published ports.
     pub async fn attach(&self, container: &str, joining: &Joining) -> io::Result<Ipv4Addr> {
-        tokio::time::timeout(FACTS_LIMIT, self.wait_for_networks(joining)).await.map_err(|_| {
+        tokio::time::timeout(ANNOUNCEMENT_TIMEOUT, self.wait_for_networks(joining)).await.map_err(|_| {
             io::Error::new(
                 io::ErrorKind::TimedOut,
-                format!("the managers have not announced the container's networks within {FACTS_LIMIT:?}"),
+                format!("the managers have not announced the container's networks within {ANNOUNCEMENT_TIMEOUT:?}"),
             )
         })?;
         let _guard = AttachGuard::new(self);
@@ -506,7 +506,7 @@ impl Overlay {
         let endpoints = endpoints(&self.inputs().objects, &joining.places, mtu)
             .ok_or_else(|| io::Error::other("one of the container's networks has just been removed"))?;
         let attached = self.inputs().locals.get(container).map(|local| local.places.clone()).unwrap_or_default();
-        let is_new = |endpoint: &&Endpoint| !attached.iter().any(|place| place.link == endpoint.link);
+        let is_new = |endpoint: &&Endpoint| !attached.iter().any(|interface| interface.link == endpoint.link);
         let new: Vec<Endpoint> = endpoints.iter().filter(is_new).copied().collect();
         let connected = async {
             links.attach(container, &netns, &new).await?;
@@ -521,10 +521,9 @@ impl Overlay {
         Ok(OVERLAY_ADDRESS)
     }
 
-    /// Applies pending changes, and returns the manager of the containers' interfaces and the MTU.
-    /// Callers must not hold the lock of the data plane while they create interfaces: the kernel
-    /// needs a long time for that, which would delay changes of rules.
-    async fn links(&self) -> io::Result<(Arc<Links>, Mtu)> {
+    /// Applies pending changes, and returns the handle for the containers' interfaces and the MTU.
+    /// Creating interfaces is slow, so callers must not hold the lock of the data plane meanwhile.
+    async fn links(&self) -> io::Result<(Arc<ContainerLinks>, Mtu)> {
         let mut data_plane = self.data_plane.lock().await;
         self.apply(&mut data_plane).await?;
         let data_plane = data_plane
@@ -545,8 +544,9 @@ impl Overlay {
     async fn wait_for_networks(&self, joining: &Joining) {
         let mut revision = self.announced_revision.subscribe();
         loop {
-            let is_known =
-                |place: &NetworkAddress| self.inputs().objects.contains_key(&NetworkObjectKey::Network(place.network));
+            let is_known = |interface: &NetworkAddress| {
+                self.inputs().objects.contains_key(&NetworkObjectKey::Network(interface.network))
+            };
             if joining.places.iter().all(is_known) {
                 return;
             }
@@ -565,7 +565,7 @@ impl Overlay {
     /// Detaches a container from all its networks. Does nothing if it is not attached.
     pub async fn detach(&self, container: &str) -> io::Result<()> {
         let Some(local) = self.inputs().locals.remove(container) else { return Ok(()) };
-        self.delete_links(container, local.places.iter().map(|place| place.link)).await
+        self.delete_links(container, local.places.iter().map(|interface| interface.link)).await
     }
 
     /// Detaches a running container from one network, and stops resolving the names of this network
@@ -574,13 +574,13 @@ impl Overlay {
         let links: Vec<u32> = {
             let mut inputs = self.inputs();
             let Some(local) = inputs.locals.get_mut(container) else { return Ok(()) };
-            let (removed, left) = local.places.iter().partition(|place| place.network == network);
+            let (removed, left) = local.places.iter().partition(|interface| interface.network == network);
             local.places = left;
             if local.places.is_empty() {
                 inputs.locals.remove(container);
             }
             let removed: Vec<NetworkAddress> = removed;
-            removed.iter().map(|place| place.link).collect()
+            removed.iter().map(|interface| interface.link).collect()
         };
         self.delete_links(container, links.into_iter()).await?;
         self.reconcile().await
@@ -659,7 +659,7 @@ impl Drop for AttachGuard<'_> {
     fn drop(&mut self) {
         let mut inputs = self.0.inputs();
         inputs.attaching -= 1;
-        // Perhaps no network is needed any more. The deletion was postponed until now.
+        // This guard may have prevented the deletion of unused networks. Reconcile again.
         if inputs.attaching == 0 && inputs.locals.is_empty() {
             self.0.wakeup.notify_one();
         }
@@ -680,8 +680,8 @@ fn without_unsupported_ipv6(object: NetworkObject) -> NetworkObject {
 /// if it is already deleted.
 pub async fn remove(run_dir: &Path) -> io::Result<()> {
     let socket = run_dir.join("datapath.sock");
-    end_process(&socket).await;
-    Kernel::remove(&run_dir.join("netns")).await?;
+    terminate_process(&socket).await;
+    KernelNetwork::remove(&run_dir.join("netns")).await?;
     tokio::task::spawn_blocking(|| nfnetlink::commit(delete_host_tables())).await.map_err(io::Error::other)??;
     for file in [socket, run_dir.join("peers.json")] {
         // The file may not exist.

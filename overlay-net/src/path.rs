@@ -26,7 +26,7 @@ use tokio::net::{UnixListener, UnixStream};
 use crate::kernel::wireguard;
 use crate::sys;
 pub(crate) use message::PeerReport;
-use message::{FromPath, PathState, ToPath, ZoneKey, receive, send};
+use message::{DataPathRequest, DataPathResponse, DataPathState, ZoneKey, receive, send};
 use queue::Queue;
 use skep_name_server::NameServers;
 pub use traffic::DATA_PATH_QUEUES_MAX;
@@ -36,11 +36,11 @@ use tunnels::Tunnels;
 pub(crate) const DEVICE: &str = "wire0";
 
 /// Delay after an error while accepting a connection of the daemon.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// The configuration of the process.
+/// The startup configuration of the data path process.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct PathConfig {
+pub(crate) struct DataPathConfig {
     /// The overlay namespace. The encrypted packets use the host's namespace.
     pub(crate) netns: PathBuf,
     /// Unix socket for the daemon.
@@ -77,7 +77,7 @@ pub fn path_main(config: &Path) -> i32 {
 }
 
 async fn run(config: &Path) -> io::Result<()> {
-    let config: PathConfig = serde_json::from_slice(&fs::read(config)?)?;
+    let config: DataPathConfig = serde_json::from_slice(&fs::read(config)?)?;
     // Leave the daemon's session by starting a new one. This fails if the process is already a
     // session leader, which is fine.
     let _ = nix::unistd::setsid();
@@ -96,7 +96,7 @@ async fn run(config: &Path) -> io::Result<()> {
         _ => {}
     }
     let listener = UnixListener::bind(&config.socket)?;
-    let mut data_path = DataPath { tunnels, state: PathState::default(), names: NameServers::default() };
+    let mut data_path = DataPath { tunnels, state: DataPathState::default(), names: NameServers::default() };
     let mut terminate = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
     loop {
         let stream = tokio::select! {
@@ -104,8 +104,9 @@ async fn run(config: &Path) -> io::Result<()> {
             accepted = listener.accept() => match accepted {
                 Ok((stream, _)) => stream,
                 Err(_) => {
-                    // Perhaps the file descriptors are exhausted. Packets are not affected.
-                    tokio::time::sleep(ACCEPT_PAUSE).await;
+                    // The process may be out of file descriptors. Packet forwarding is not
+                    // affected.
+                    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                     continue;
                 }
             },
@@ -115,31 +116,31 @@ async fn run(config: &Path) -> io::Result<()> {
             // Errors are ignored: a daemon that restarts sends its complete configuration again.
             ended = data_path.serve_daemon(stream) => drop(ended),
         }
-        // Only the daemon checks whether peers are reachable through the kernel's WireGuard. The
-        // data path works without it.
+        // Without the daemon, nobody would notice if a peer became unreachable through the kernel's
+        // WireGuard. Route all packets through the data path until the daemon is back.
         if let Err(error) = wireguard::remove_routes(&netns).await {
             eprintln!("cannot remove the routes through the kernel's WireGuard: {error}");
         }
     }
 }
 
-/// The state that the daemon changes.
+/// The state of the data path process, which the daemon configures.
 struct DataPath {
     tunnels: Arc<Tunnels>,
-    state: PathState,
+    state: DataPathState,
     names: NameServers<ZoneKey>,
 }
 
 impl DataPath {
     async fn serve_daemon(&mut self, mut stream: UnixStream) -> io::Result<()> {
-        send(&mut stream, &FromPath::Ready).await?;
+        send(&mut stream, &DataPathResponse::Ready).await?;
         while let Some(message) = receive(&mut stream).await? {
             match message {
-                ToPath::Replace(state) => {
+                DataPathRequest::Replace(state) => {
                     self.state = *state;
                     self.apply().await;
                 }
-                ToPath::Change(change) => match change.only_names() {
+                DataPathRequest::Change(change) => match change.only_names() {
                     Some(names) => {
                         names.iter().for_each(|(key, names)| self.names.change(key, |zone| names.apply_to(zone)));
                         self.state.apply(*change);
@@ -149,8 +150,10 @@ impl DataPath {
                         self.apply().await;
                     }
                 },
-                ToPath::Sync(token) => send(&mut stream, &FromPath::Synced(token)).await?,
-                ToPath::Report => send(&mut stream, &FromPath::Report(self.tunnels.peers().reports())).await?,
+                DataPathRequest::Sync(token) => send(&mut stream, &DataPathResponse::Synced(token)).await?,
+                DataPathRequest::Report => {
+                    send(&mut stream, &DataPathResponse::Report(self.tunnels.peers().reports())).await?
+                }
             }
         }
         Ok(())
@@ -158,7 +161,7 @@ impl DataPath {
 
     async fn apply(&mut self) {
         self.tunnels.replace_peers(&self.state);
-        for (id, error) in self.names.update(&self.state.zones, &self.state.served).await {
+        for (id, error) in self.names.update(&self.state.zones, &self.state.dns_servers).await {
             // The container may have just exited.
             eprintln!("cannot serve DNS to container {id}: {error}");
         }

@@ -19,10 +19,10 @@ use skep_name_server::Zone;
 
 use crate::kernel::vxlan::{self, VxlanState};
 use crate::kernel::wireguard::WireguardState;
-use crate::path::message::{PathState, PeerConfig, PeerIndex, ServedContainer, ZoneKey};
+use crate::path::message::{ContainerDns, DataPathState, PeerConfig, PeerIndex, ZoneKey};
 use crate::path::peers::mac;
 use crate::rules::{Tables, distribute, host_table, overlay_table, protocol, subnet};
-pub(crate) use names::names_of;
+pub(crate) use names::service_names;
 use names::zone;
 use skep_api::port::{PortConfig, Protocol};
 
@@ -63,8 +63,8 @@ pub struct LocalPort {
 
 /// The complete configuration of the kernel and the data path.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Desired {
-    pub(crate) path: PathState,
+pub(crate) struct DataPlaneConfig {
+    pub(crate) path: DataPathState,
     pub(crate) vxlan: VxlanState,
     pub(crate) wireguard: WireguardState,
     pub(crate) fast_path: FastPathState,
@@ -203,35 +203,35 @@ fn address_in(family: Family, network: &OverlayNetwork, host: Ipv4Addr) -> Optio
 fn subnet_in(family: Family, network: &OverlayNetwork) -> Option<IpSubnet> {
     match family {
         Family::V4 => Some(IpSubnet::V4(network.subnet)),
-        Family::V6 => network.v6.map(|side| IpSubnet::V6(side.subnet)),
+        Family::V6 => network.v6.map(|ipv6| IpSubnet::V6(ipv6.subnet)),
     }
 }
 
 fn gateway_in(family: Family, network: &OverlayNetwork) -> Option<IpAddr> {
     match family {
         Family::V4 => Some(network.gateway.into()),
-        Family::V6 => network.v6.map(|side| side.gateway.into()),
+        Family::V6 => network.v6.map(|ipv6| ipv6.gateway.into()),
     }
 }
 
-/// Calls `of` for IPv4 and IPv6, and returns the results that are not `None`.
+/// Calls `value_in` for IPv4 and IPv6, and returns the results that are not `None`.
 fn for_each_family<T>(
     network: &OverlayNetwork,
-    of: impl Fn(Family, &OverlayNetwork) -> Option<T>,
+    value_in: impl Fn(Family, &OverlayNetwork) -> Option<T>,
 ) -> impl Iterator<Item = T> {
-    [of(Family::V4, network), of(Family::V6, network)].into_iter().flatten()
+    [value_in(Family::V4, network), value_in(Family::V6, network)].into_iter().flatten()
 }
 
 /// Addresses of the tasks that receive connections, by service and network.
 pub(crate) type Backends = BTreeMap<(ServiceId, NetworkId), BTreeSet<Ipv4Addr>>;
 
-pub(crate) fn plan(input: &PlanInput<'_>) -> Desired {
+pub(crate) fn plan(input: &PlanInput<'_>) -> DataPlaneConfig {
     let backends = input.backends(|_| true);
     let live_addresses = input.container_addresses().map(|(_, _, address)| address).collect();
     let v6 = input.networks().any(|network| network.v6.is_some());
     let (vxlan, wireguard) = (vxlan_state(input), wireguard_state(input));
-    Desired {
-        path: path_state(input, &backends),
+    DataPlaneConfig {
+        path: data_path_state(input, &backends),
         fast_path: fast_path_state(input, &vxlan, &wireguard),
         vxlan,
         wireguard,
@@ -249,13 +249,13 @@ pub(crate) const fn kernel_port(port: u16) -> u16 {
     port + 2
 }
 
-fn path_state(input: &PlanInput<'_>, backends: &Backends) -> PathState {
+fn data_path_state(input: &PlanInput<'_>, backends: &Backends) -> DataPathState {
     let peers = input
         .peers()
         .map(|(index, peer, endpoint)| (index, PeerConfig { node: peer.node, keys: peer.keys.clone(), endpoint }));
     let encrypted = || input.networks().filter(|network| network.encrypted);
     let zones = input.networks().filter(|network| !network.ingress);
-    PathState {
+    DataPathState {
         keys: input.keys.to_vec(),
         peers: peers.collect(),
         addresses: remote_addresses(input, |network| network.encrypted).collect(),
@@ -268,24 +268,24 @@ fn path_state(input: &PlanInput<'_>, backends: &Backends) -> PathState {
             .collect(),
         zones: zones
             .map(|network| (ZoneKey::Network(network.id), zone(input, network, backends)))
-            .chain(input.locals.iter().filter_map(|(id, local)| neighbours(id, local)))
+            .chain(input.locals.iter().filter_map(|(id, local)| local_zone(id, local)))
             .collect(),
-        served: input.locals.iter().map(|(id, local)| (id.clone(), served(input, id, local))).collect(),
+        dns_servers: input.locals.iter().map(|(id, local)| (id.clone(), container_dns(input, id, local))).collect(),
     }
 }
 
 /// Returns the DNS zone with the names in a container's other networks, unless it is empty.
-fn neighbours(id: &str, local: &LocalContainer) -> Option<(ZoneKey, Zone)> {
+fn local_zone(id: &str, local: &LocalContainer) -> Option<(ZoneKey, Zone)> {
     let has_names = local.neighbours != Zone::default();
     has_names.then(|| (ZoneKey::Container(id.to_owned()), local.neighbours.clone()))
 }
 
-fn served(input: &PlanInput<'_>, id: &str, local: &LocalContainer) -> ServedContainer {
-    let joined = || local.places.iter().filter_map(|place| input.network(place.network));
+fn container_dns(input: &PlanInput<'_>, id: &str, local: &LocalContainer) -> ContainerDns {
+    let joined = || local.places.iter().filter_map(|interface| input.network(interface.network));
     let networks = joined().filter(|network| !network.ingress).map(|network| ZoneKey::Network(network.id));
-    ServedContainer {
+    ContainerDns {
         netns: local.netns.clone(),
-        networks: networks.chain(neighbours(id, local).map(|(key, _)| key)).collect(),
+        networks: networks.chain(local_zone(id, local).map(|(key, _)| key)).collect(),
         forward: !local.leads_out || joined().any(|network| !network.internal),
         resolvers: local.resolvers.clone(),
     }
@@ -326,10 +326,10 @@ fn overlay_rules(input: &PlanInput<'_>, backends: &Backends, family: Family) -> 
                 add_own_vip(input, &mut rules, task, joined);
             }
         }
-        let hosts = |network: &OverlayNetwork| backends.get(&(service.id, network.id));
+        let backend_ips = |network: &OverlayNetwork| backends.get(&(service.id, network.id));
         for port in service.ports.iter().filter(|port| port.published_port != 0) {
-            if let Some((ingress, hosts)) = ingress.and_then(|ingress| Some((ingress, hosts(ingress)?))) {
-                let (name, chain) = port_chain(family, ingress, port, hosts);
+            if let Some((ingress, backend_ips)) = ingress.and_then(|ingress| Some((ingress, backend_ips(ingress)?))) {
+                let (name, chain) = port_chain(family, ingress, port, backend_ips);
                 publish(&mut rules, (port.protocol, port.published_port), name, chain);
             }
         }
@@ -340,13 +340,13 @@ fn overlay_rules(input: &PlanInput<'_>, backends: &Backends, family: Family) -> 
 /// Adds the rules for a container on this node.
 fn local_rules(input: &PlanInput<'_>, rules: &mut Table, (id, local): (&str, &LocalContainer)) {
     let family = rules.family;
-    let own = |place: &NetworkAddress| {
-        let network = input.network(place.network)?;
-        Some((network, address_in(family, network, place.address)?))
+    let own = |interface: &NetworkAddress| {
+        let network = input.network(interface.network)?;
+        Some((network, address_in(family, network, interface.address)?))
     };
-    for place in &local.places {
-        let Some((network, address)) = own(place) else { continue };
-        rules.insert("own", [Value::Device(link_name(id, place.link)), address.into()]);
+    for interface in &local.places {
+        let Some((network, address)) = own(interface) else { continue };
+        rules.insert("own", [Value::Device(link_name(id, interface.link)), address.into()]);
         rules.insert("itself", [address.into(), address.into()]);
         if let Some(gateway) = gateway_in(family, network) {
             rules.map("gateway_of", [address.into()], gateway.into());
@@ -368,8 +368,8 @@ fn add_vip(
 ) {
     let Some(network) = input.network(joined.network) else { return };
     let no_tasks = BTreeSet::new();
-    let hosts = backends.get(&(service.id, joined.network)).unwrap_or(&no_tasks);
-    let Some((vip, name, chain)) = vip_chain(rules.family, network, joined, hosts) else { return };
+    let backend_ips = backends.get(&(service.id, joined.network)).unwrap_or(&no_tasks);
+    let Some((vip, name, chain)) = vip_chain(rules.family, network, joined, backend_ips) else { return };
     rules.insert("vips", [vip.into()]);
     if let Some(chain) = chain {
         rules.map("virtual", [vip.into()], Value::Goto(name.clone()));
@@ -397,25 +397,25 @@ pub(crate) fn vip_chain(
     family: Family,
     network: &OverlayNetwork,
     joined: &ServiceNetwork,
-    hosts: &BTreeSet<Ipv4Addr>,
+    backend_ips: &BTreeSet<Ipv4Addr>,
 ) -> Option<(IpAddr, String, Option<Chain>)> {
     let vip = joined.vip.and_then(|vip| address_in(family, network, vip))?;
-    let targets = hosts.iter().filter_map(|&host| address_in(family, network, host));
+    let targets = backend_ips.iter().filter_map(|&host| address_in(family, network, host));
     let targets: Vec<_> = targets.map(|address| Target { address, port: None }).collect();
     let name = format!("vip-{vip}").replace(['.', ':'], "-");
     Some((vip, name, (!targets.is_empty()).then(|| distribute(None, targets))))
 }
 
 /// Returns the name and content of the chain that distributes connections to a published port. The
-/// content is `None` if no task receives connections. `hosts` are the IPv4 addresses of the tasks
+/// content is `None` if no task receives connections. `backend_ips` are the IPv4 addresses of the tasks
 /// in the ingress network.
 pub(crate) fn port_chain(
     family: Family,
     ingress: &OverlayNetwork,
     port: &PortConfig,
-    hosts: &BTreeSet<Ipv4Addr>,
+    backend_ips: &BTreeSet<Ipv4Addr>,
 ) -> (String, Option<Chain>) {
-    let targets = hosts.iter().filter_map(|&host| address_in(family, ingress, host));
+    let targets = backend_ips.iter().filter_map(|&host| address_in(family, ingress, host));
     let targets: Vec<_> = targets.map(|address| Target { address, port: Some(port.target_port) }).collect();
     let name = format!("port-{}-{}", port.protocol.as_str(), port.published_port);
     (name, (!targets.is_empty()).then(|| distribute(Some(port.protocol), targets)))
@@ -447,7 +447,10 @@ fn host_rules(input: &PlanInput<'_>, family: Family) -> Table {
     }
     // For IPv4, the caller of `Overlay::attach` forwards these ports.
     let has_v6 = |local: &&LocalContainer| {
-        local.places.iter().any(|place| input.network(place.network).is_some_and(|network| network.v6.is_some()))
+        local
+            .places
+            .iter()
+            .any(|interface| input.network(interface.network).is_some_and(|network| network.v6.is_some()))
     };
     let locals = input.locals.values().filter(has_v6).filter(|_| family == Family::V6);
     for port in locals.flat_map(|local| &local.ports).filter(|port| port.everywhere) {

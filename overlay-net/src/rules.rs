@@ -23,7 +23,7 @@ pub(crate) const TABLE: &str = "skep";
 /// Name of the table in the host's namespace.
 pub(crate) const MESH_TABLE: &str = "skep_mesh";
 /// Interface for unencrypted networks.
-const PLAIN: &str = "plain0";
+const VXLAN_DEVICE: &str = "plain0";
 /// Name pattern of the interfaces that connect to containers.
 const CONTAINERS: &str = "skv*";
 
@@ -125,22 +125,22 @@ pub(crate) fn overlay_table(family: Family) -> Table {
     let (source, destination) = (|| vec![Source], || vec![Destination]);
     let mut spoofed = vec![
         vec![from(CONTAINERS), NotIn(vec![InputDevice, Source], "own"), Drop],
-        vec![from(PLAIN), NotIn(source(), "plain"), NotIn(destination(), "plain_entry"), Drop],
-        vec![from(PLAIN), NotIn(destination(), "plain"), NotIn(source(), "plain_entry"), Drop],
+        vec![from(VXLAN_DEVICE), NotIn(source(), "plain"), NotIn(destination(), "plain_entry"), Drop],
+        vec![from(VXLAN_DEVICE), NotIn(destination(), "plain"), NotIn(source(), "plain_entry"), Drop],
     ];
     if family == Family::V6 {
-        // Containers and their gateways find each other with these messages. A container that sends
-        // false answers only harms its own interface.
+        // Allow neighbor discovery between containers and their gateways. A container that sends
+        // false advertisements only harms its own interface.
         spoofed.insert(0, vec![from(CONTAINERS), IsNeighborDiscovery, Accept]);
     }
     table.hook("spoofed", Hook::filter(HookPoint::Prerouting, -300), spoofed);
     let mark_entry =
         |device| vec![from(device), In(destination(), "entry"), IsNewConnection, SetConnectionMark("peer_of")];
-    let not_from_peers = [IsNot(InputDevice, DEVICE.into()), IsNot(InputDevice, PLAIN.into())];
+    let not_from_peers = [IsNot(InputDevice, DEVICE.into()), IsNot(InputDevice, VXLAN_DEVICE.into())];
     let returning = vec![
-        vec![from(PLAIN), NotIn(destination(), "plain"), IsUnknownConnection, Drop],
+        vec![from(VXLAN_DEVICE), NotIn(destination(), "plain"), IsUnknownConnection, Drop],
         mark_entry(DEVICE),
-        mark_entry(PLAIN),
+        mark_entry(VXLAN_DEVICE),
         [&not_from_peers[..], &[IsReply, HasConnectionMark, RestoreMark]].concat(),
     ];
     table.hook("returning", Hook::filter(HookPoint::Prerouting, -150), returning);
@@ -159,17 +159,17 @@ pub(crate) fn overlay_table(family: Family) -> Table {
         vec![In(vec![Source, Destination], "same_network"), NotIn(destination(), "vips"), Accept],
         vec![from(UPLINK), IsTranslated, Accept],
         accept_entry(DEVICE),
-        accept_entry(PLAIN),
+        accept_entry(VXLAN_DEVICE),
         vec![Is(OutputDevice, UPLINK.into()), In(source(), "egress"), Accept],
         vec![In(destination(), "vips"), ResetTcpConnection],
         vec![In(destination(), "vips"), Reject],
     ];
     table.hook("reach", Hook { drops: true, ..Hook::filter(HookPoint::Forward, 0) }, reach);
-    let itself_again = vec![
+    let hairpin = vec![
         vec![In(vec![Source, Destination], "itself"), SourceNatByMap("gateway_of")],
         vec![Is(OutputDevice, UPLINK.into()), Masquerade],
     ];
-    table.hook("itself_again", Hook::nat(HookPoint::Postrouting, 100), itself_again);
+    table.hook("itself_again", Hook::nat(HookPoint::Postrouting, 100), hairpin);
     table
 }
 

@@ -22,11 +22,11 @@ const TUN_F_USO6: libc::c_ulong = 0x40;
 /// Each frame starts with a virtio header. The kernel may pass large packets without segmenting
 /// them, and with incomplete checksums.
 pub(crate) fn open_tap(name: &str, queues: u8) -> io::Result<Vec<File>> {
-    let several = if queues > 1 { libc::IFF_MULTI_QUEUE } else { 0 };
-    (0..queues).map(|_| open_queue(name, several)).collect()
+    let multi_queue_flag = if queues > 1 { libc::IFF_MULTI_QUEUE } else { 0 };
+    (0..queues).map(|_| open_queue(name, multi_queue_flag)).collect()
 }
 
-fn open_queue(name: &str, several: libc::c_int) -> io::Result<File> {
+fn open_queue(name: &str, multi_queue_flag: libc::c_int) -> io::Result<File> {
     let file = OpenOptions::new()
         .read(true)
         .write(true)
@@ -38,8 +38,9 @@ fn open_queue(name: &str, several: libc::c_int) -> io::Result<File> {
     for (to, from) in request.ifr_name.iter_mut().take(room).zip(name.bytes()) {
         *to = libc::c_char::from_ne_bytes([from]);
     }
-    request.ifr_ifru.ifru_flags = i16::try_from(libc::IFF_TAP | libc::IFF_NO_PI | libc::IFF_VNET_HDR | several)
-        .map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
+    request.ifr_ifru.ifru_flags =
+        i16::try_from(libc::IFF_TAP | libc::IFF_NO_PI | libc::IFF_VNET_HDR | multi_queue_flag)
+            .map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
     // SAFETY: the request lives until the call is over; the kernel reads and writes within it.
     if unsafe { libc::ioctl(file.as_raw_fd(), TUNSETIFF, &raw mut request) } < 0 {
         return Err(io::Error::last_os_error());

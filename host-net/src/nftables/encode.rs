@@ -154,7 +154,7 @@ impl Value {
         }
     }
 
-    /// Returns the last value: for subnets, the last address.
+    /// Encodes the last address of a subnet. Other values are encoded as by [`bytes`](Self::bytes).
     fn last_bytes(&self) -> Vec<u8> {
         match self {
             Self::Subnet(address, prefix_len) => {
@@ -170,7 +170,7 @@ impl Value {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Element {
     pub(super) key: Vec<u8>,
-    /// The last key, if the set has subnets.
+    /// The last key of the element's range, in sets of subnets.
     pub(super) last: Option<Vec<u8>>,
     pub(super) value: Option<ElementValue>,
 }
@@ -214,7 +214,7 @@ impl Element {
     }
 }
 
-/// Returns the next number, or `None` if there is none of this length.
+/// Adds 1 to a big-endian number. Returns `None` on overflow.
 pub(super) fn successor(bytes: &[u8]) -> Option<Vec<u8>> {
     let at = bytes.iter().rposition(|&byte| byte != u8::MAX)?;
     let mut next = bytes.to_vec();
@@ -285,8 +285,8 @@ fn expression(name: &str, data: &[Vec<u8>]) -> Vec<u8> {
     nested(NFTA_LIST_ELEM, &[text(1, name), nested(2, data)])
 }
 
-fn compare(register: u32, how: u32, value: &[u8]) -> Vec<u8> {
-    expression("cmp", &[number(1, register), number(2, how), nested(3, &[attribute(1, value)])])
+fn compare(register: u32, operator: u32, value: &[u8]) -> Vec<u8> {
+    expression("cmp", &[number(1, register), number(2, operator), nested(3, &[attribute(1, value)])])
 }
 
 /// Clears all bits of a register that `mask` does not have.
@@ -306,7 +306,7 @@ fn verdict(code: u32, chain: Option<&str>) -> Vec<u8> {
     nested(2, &parts)
 }
 
-fn end_with(code: u32, chain: Option<&str>) -> Vec<Vec<u8>> {
+fn verdict_expression(code: u32, chain: Option<&str>) -> Vec<Vec<u8>> {
     vec![expression("immediate", &[number(1, NFT_REG_VERDICT), nested(2, &[verdict(code, chain)])])]
 }
 
@@ -327,18 +327,18 @@ fn look_up(fields: &[Field], family: Family, set: &str, more: &[Vec<u8>]) -> Vec
 }
 
 /// Loads a property of the connection, given by its key in the kernel.
-fn connection(key: u32) -> Vec<u8> {
+fn load_conntrack(key: u32) -> Vec<u8> {
     expression("ct", &[number(2, key), number(1, NFT_REG_1)])
 }
 
 /// Checks whether a property of the connection has any bit of `mask`.
 fn connection_has(key: u32, mask: u32, expected: bool) -> Vec<Vec<u8>> {
-    let how = if expected { NOT_EQUAL } else { EQUAL };
-    vec![connection(key), keep_bits(&mask.to_ne_bytes()), compare(NFT_REG_1, how, &[0; 4])]
+    let operator = if expected { NOT_EQUAL } else { EQUAL };
+    vec![load_conntrack(key), keep_bits(&mask.to_ne_bytes()), compare(NFT_REG_1, operator, &[0; 4])]
 }
 
 /// Compares a field with a single value.
-fn check(field: Field, family: Family, how: u32, value: &Value) -> Vec<Vec<u8>> {
+fn check(field: Field, family: Family, operator: u32, value: &Value) -> Vec<Vec<u8>> {
     let mut expressions = field.load(family, NFT_REG_1);
     let bytes = match value {
         Value::Device(name) if name.ends_with('*') => name.trim_end_matches('*').as_bytes().to_vec(),
@@ -348,7 +348,7 @@ fn check(field: Field, family: Family, how: u32, value: &Value) -> Vec<Vec<u8>> 
         }
         _ => value.bytes(),
     };
-    expressions.push(compare(NFT_REG_1, how, &bytes));
+    expressions.push(compare(NFT_REG_1, operator, &bytes));
     expressions
 }
 
@@ -390,21 +390,21 @@ impl Expression {
             Self::IsNewConnection => connection_has(STATE, STATE_NEW, true),
             Self::IsKnownConnection => connection_has(STATE, STATE_KNOWN, true),
             Self::IsUnknownConnection => connection_has(STATE, STATE_KNOWN, false),
-            Self::IsReply => vec![connection(DIRECTION), compare(NFT_REG_1, EQUAL, &[1])],
+            Self::IsReply => vec![load_conntrack(DIRECTION), compare(NFT_REG_1, EQUAL, &[1])],
             Self::IsTranslated => connection_has(STATUS, STATUS_DNAT, true),
-            Self::HasConnectionMark => vec![connection(MARK), compare(NFT_REG_1, NOT_EQUAL, &[0; 4])],
+            Self::HasConnectionMark => vec![load_conntrack(MARK), compare(NFT_REG_1, NOT_EQUAL, &[0; 4])],
             Self::ClampSegmentSize => clamp_segment_size(family),
             Self::SetConnectionMark(map) => {
                 let set = expression("ct", &[number(2, MARK), number(4, NFT_REG32_00)]);
                 let mark = look_up(&[Field::SourceMac], family, map, &[into_register(NFT_REG32_00)]);
                 [mark, vec![set]].concat()
             }
-            Self::RestoreMark => vec![connection(MARK), expression("meta", &[number(2, 3), number(3, NFT_REG_1)])],
+            Self::RestoreMark => vec![load_conntrack(MARK), expression("meta", &[number(2, 3), number(3, NFT_REG_1)])],
             Self::SetPort(protocol, field, port) => set_port(*protocol, *field, *port),
-            Self::Accept => end_with(NF_ACCEPT, None),
-            Self::Drop => end_with(NF_DROP, None),
-            Self::Return => end_with(NFT_RETURN, None),
-            Self::Jump(chain) => end_with(NFT_JUMP, Some(chain)),
+            Self::Accept => verdict_expression(NF_ACCEPT, None),
+            Self::Drop => verdict_expression(NF_DROP, None),
+            Self::Return => verdict_expression(NFT_RETURN, None),
+            Self::Jump(chain) => verdict_expression(NFT_JUMP, Some(chain)),
             Self::GotoByMap(fields, map) => look_up(fields, family, map, &[into_register(NFT_REG_VERDICT)]),
             Self::Reject => {
                 let port_unreachable = if family == Family::V4 { 3 } else { 4 };

@@ -33,14 +33,14 @@ fn text_in(attributes: &Attributes<'_>, kind: u16) -> Option<String> {
 }
 
 /// The structure of a table in the kernel.
-pub(super) struct Existing {
+pub(super) struct ExistingTable {
     /// The chains of the table. `None` if a chain has no hook.
     pub(super) chains: BTreeMap<String, Option<Hook>>,
     sets: BTreeMap<String, SetLayout>,
 }
 
-impl Existing {
-    /// Returns `None` if the table does not exist.
+impl ExistingTable {
+    /// Reads the chains and sets of a table. Returns `None` if the table does not exist.
     pub(super) fn read(filter: &PacketFilter, family: Family, table: &str) -> io::Result<Option<Self>> {
         if !table_exists(filter, family, table)? {
             return Ok(None);
@@ -71,7 +71,7 @@ impl Existing {
     /// Returns whether the table has the same sets and hooks as `wanted`.
     pub(super) fn has_structure_of(&self, wanted: &Table) -> bool {
         let layouts = wanted.sets.iter().map(|(name, set)| {
-            let layout = SetLayout::of(set, wanted.family);
+            let layout = SetLayout::new(set, wanted.family);
             ((*name).to_owned(), SetLayout { flags: layout.flags & SET_FLAGS, ..layout })
         });
         let hooks = |chains: &BTreeMap<String, Option<Hook>>| {
@@ -84,9 +84,9 @@ impl Existing {
 
     /// Reads the elements of a set of `table`.
     pub(super) fn elements(&self, filter: &PacketFilter, table: &Table, set: &str) -> io::Result<BTreeSet<Element>> {
-        let place = [text(1, table.name), text(2, set)];
+        let location = [text(1, table.name), text(2, set)];
         let mut elements = Vec::new();
-        for body in filter.list(NFT_MSG_GETSETELEM, table.family.number(), &place)? {
+        for body in filter.list(NFT_MSG_GETSETELEM, table.family.number(), &location)? {
             let list = parse(&body);
             for (_, _, element) in attributes(list.get(&3).copied().unwrap_or_default()) {
                 elements.extend(parse_element(&parse(element)));
@@ -123,7 +123,7 @@ fn parse_element(element: &Attributes<'_>) -> Option<(Element, bool)> {
     Some((Element { key: bytes(1)?, last: bytes(10), value }, is_end))
 }
 
-/// Joins the first address of each subnet with the following end.
+/// Combines the kernel's two elements for each subnet, its start and its end, into one element.
 fn join_ends(mut elements: Vec<(Element, bool)>) -> BTreeSet<Element> {
     // The end of a subnet has the same key as the start of the next one, and comes first.
     elements.sort_by(|(a, a_is_end), (b, b_is_end)| (&a.key, !a_is_end).cmp(&(&b.key, !b_is_end)));
@@ -142,7 +142,7 @@ fn join_ends(mut elements: Vec<(Element, bool)>) -> BTreeSet<Element> {
     joined
 }
 
-/// Returns the previous number.
+/// Subtracts 1 from a big-endian number.
 fn predecessor(bytes: &[u8]) -> Vec<u8> {
     let mut previous = bytes.to_vec();
     for byte in previous.iter_mut().rev() {
@@ -161,13 +161,13 @@ pub fn table_exists(filter: &PacketFilter, family: Family, table: &str) -> io::R
     Ok(tables.iter().any(|body| text_in(&parse(body), 1).as_deref() == Some(table)))
 }
 
-/// Returns the interfaces that the rules of a table compare with.
+/// Returns the interface names that the rules of a table match on.
 pub fn device_names(filter: &PacketFilter, family: Family, table: &str) -> io::Result<BTreeSet<String>> {
     let rules = filter.list(NFT_MSG_GETRULE, family.number(), &[text(1, table)])?;
     Ok(rules.iter().flat_map(|body| devices_in(&parse(body)).collect::<Vec<_>>()).collect())
 }
 
-/// Returns the interfaces that a rule compares with.
+/// Returns the interface names that a rule matches on.
 fn devices_in(rule: &Attributes<'_>) -> impl Iterator<Item = String> {
     const DEVICE_LEN: usize = 16;
     let compared = expressions(rule).into_iter().filter(|(name, _)| name == "cmp");
@@ -218,9 +218,9 @@ impl BaseChain {
     pub fn insert_rule(&self, rule: &[Expression], comment: &str, batch: &mut Batch) {
         let encode = |expression: &Expression| expression.encode((Family::V4, &self.table), batch);
         let expressions: Vec<Vec<u8>> = rule.iter().flat_map(encode).collect();
-        let place = [text(1, &self.table), text(2, &self.name)];
+        let location = [text(1, &self.table), text(2, &self.name)];
         let content = [nested(4, &expressions), encode_comment(comment)];
-        batch.push(NFT_MSG_NEWRULE, NLM_F_CREATE, self.family, &[place, content].concat());
+        batch.push(NFT_MSG_NEWRULE, NLM_F_CREATE, self.family, &[location, content].concat());
     }
 
     pub fn delete_rule(&self, handle: u64, batch: &mut Batch) {
@@ -229,14 +229,14 @@ impl BaseChain {
     }
 }
 
-/// A rule of any program.
+/// A rule that was read from the kernel. Another program may have created it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ForeignRule {
     /// Identifies the rule in its chain.
     pub handle: u64,
     /// The comment, as given with `comment` in `nft`.
     pub comment: String,
-    /// The first interface that the rule compares with.
+    /// The first interface name that the rule matches on.
     pub device: Option<String>,
     /// Whether the rule may drop packets, or refers to other rules that may.
     pub restricts: bool,
@@ -244,8 +244,8 @@ pub struct ForeignRule {
 
 /// Returns the rules of a chain.
 pub fn foreign_rules(filter: &PacketFilter, chain: &BaseChain) -> io::Result<Vec<ForeignRule>> {
-    let place = [text(1, &chain.table), text(2, &chain.name)];
-    let rules = filter.list(NFT_MSG_GETRULE, chain.family, &place)?;
+    let location = [text(1, &chain.table), text(2, &chain.name)];
+    let rules = filter.list(NFT_MSG_GETRULE, chain.family, &location)?;
     let rule = |body: &Vec<u8>| {
         let rule = parse(body);
         Some(ForeignRule {

@@ -37,7 +37,7 @@ pub enum Value {
     Protocol(u8),
     Port(u16),
     Mark(u32),
-    /// In maps: the chain with the next rules.
+    /// In verdict maps: a `goto` to this chain.
     Goto(String),
 }
 
@@ -66,7 +66,7 @@ pub enum Expression {
     Is(Field, Value),
     IsNot(Field, Value),
     IsOneOf(Field, Vec<Value>),
-    /// The fields are an element of the set.
+    /// Matches if the named set contains the concatenated fields.
     In(Vec<Field>, &'static str),
     NotIn(Vec<Field>, &'static str),
     /// The destination is an address of this host.
@@ -86,7 +86,8 @@ pub enum Expression {
 
     /// Limits the segment size of new TCP connections to the MTU of the route.
     ClampSegmentSize,
-    /// Sets the connection's mark to the value of the source MAC address in a map.
+    /// Looks up the source MAC address in the named map, and uses the result as the connection's
+    /// mark.
     SetConnectionMark(&'static str),
     /// Sets the packet's mark to the connection's mark.
     RestoreMark,
@@ -97,14 +98,14 @@ pub enum Expression {
     Drop,
     Return,
     Jump(&'static str),
-    /// Continues in the chain that a map has for the fields, if there is one.
+    /// Looks up the fields in the named verdict map, and continues in the resulting chain, if any.
     GotoByMap(Vec<Field>, &'static str),
     /// Answers with an ICMP error.
     Reject,
     ResetTcpConnection,
     Masquerade,
     SourceNat(IpAddr),
-    /// Sets the source address to the value that a map has for the old one.
+    /// Looks up the source address in the named map, and translates it to the result.
     SourceNatByMap(&'static str),
     /// Distributes connections to the targets, in round-robin order.
     DestinationNat(Vec<Target>),

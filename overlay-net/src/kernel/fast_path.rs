@@ -15,16 +15,16 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
 use program::{
-    FLOW_KEY_LEN, FLOW_LEN, LOCAL_KEY_LEN, LOCAL_LEN, Maps, REMOTE_KEY_LEN, REMOTE_LEN, Remote, local, local_key,
-    remote_key,
+    FLOW_KEY_LEN, FLOW_LEN, LOCAL_KEY_LEN, LOCAL_LEN, Maps, REMOTE_KEY_LEN, REMOTE_LEN, RemoteRoute, local_key,
+    local_value, remote_key,
 };
 use skep_api::NetworkId;
-use skep_bpf::{LinkSide, Map, MapKind, Program, ProgramKind};
+use skep_bpf::{LinkDirection, Map, MapKind, Program, ProgramKind};
 use skep_host_net::Netns;
 
-use super::links::Links;
-use super::{Mtu, next_hop, next_hop_v6, set_all};
-use crate::fast_path_state::{FastPathState, Via};
+use super::links::ContainerLinks;
+use super::{Mtu, next_hop, next_hop_v6, set_sysctls};
+use crate::fast_path_state::{FastPathState, RemotePath};
 use crate::path::peers::BY_ADDRESS;
 
 /// Maximum number of addresses of local containers. Further addresses do not use the fast path.
@@ -41,9 +41,9 @@ pub(crate) enum FastPath {
     /// No container has needed the fast path yet.
     #[default]
     Idle,
-    Loaded(Box<Loaded>),
+    Loaded(Box<LoadedFastPath>),
     /// The kernel does not support the fast path.
-    Absent,
+    Unsupported,
     /// The environment variable `SKEP_NO_EBPF` is set, for benchmarks or debugging.
     Disabled,
 }
@@ -56,7 +56,7 @@ impl FastPath {
             Self::Idle => None,
             Self::Disabled => Some("all packets pass through the rules: SKEP_NO_EBPF disables the fast path"),
             Self::Loaded(_) => Some("packets of known flows take the fast path, which bypasses the rules"),
-            Self::Absent => {
+            Self::Unsupported => {
                 Some("all packets pass through the rules: this kernel has no fast path, which needs Linux 6.6")
             }
         }
@@ -64,20 +64,25 @@ impl FastPath {
 
     /// Updates the fast path. If that fails, the error is logged, and all packets pass through the
     /// rules.
-    pub(super) async fn set(&mut self, links: &Links, peer_interfaces: PeerInterfaces, wanted: &FastPathState) {
-        let idle = wanted.locals.is_empty() || wanted.remotes.is_empty();
+    pub(super) async fn set(
+        &mut self,
+        links: &ContainerLinks,
+        peer_interfaces: PeerInterfaces,
+        desired: &FastPathState,
+    ) {
+        let idle = desired.locals.is_empty() || desired.remotes.is_empty();
         let set = match self {
-            Self::Absent | Self::Disabled => return,
+            Self::Unsupported | Self::Disabled => return,
             Self::Idle if idle => return,
             Self::Idle if std::env::var_os("SKEP_NO_EBPF").is_some() => {
                 *self = Self::Disabled;
                 return;
             }
-            Self::Idle => Loaded::new(links.netns()).await.map(|loaded| *self = Self::Loaded(Box::new(loaded))),
+            Self::Idle => LoadedFastPath::new(links.netns()).await.map(|loaded| *self = Self::Loaded(Box::new(loaded))),
             Self::Loaded(_) => Ok(()),
         };
         let set = match (set, &mut *self) {
-            (Ok(()), Self::Loaded(loaded)) => loaded.set(links, peer_interfaces, wanted).await,
+            (Ok(()), Self::Loaded(loaded)) => loaded.set(links, peer_interfaces, desired).await,
             (set, _) => set,
         };
         if let Err(error) = set {
@@ -85,7 +90,7 @@ impl FastPath {
                 %error,
                 "cannot use the fast path, which needs Linux 6.6: all packets pass through the rules"
             );
-            *self = Self::Absent;
+            *self = Self::Unsupported;
         }
     }
 }
@@ -100,7 +105,7 @@ pub(super) struct PeerInterfaces {
 
 /// The programs in the kernel, and the content of their maps.
 #[derive(Debug)]
-pub(crate) struct Loaded {
+pub(crate) struct LoadedFastPath {
     locals: Map<LOCAL_KEY_LEN, LOCAL_LEN>,
     remotes: Map<REMOTE_KEY_LEN, REMOTE_LEN>,
     epochs: Map<4, 8>,
@@ -108,45 +113,49 @@ pub(crate) struct Loaded {
     programs: Arc<Programs>,
     /// The attached programs of each interface. They are detached when their files are closed.
     attached: BTreeMap<u32, Vec<OwnedFd>>,
-    applied: Resolved,
+    applied: ResolvedState,
 }
 
 #[derive(Debug)]
 struct Programs {
-    leaving: Program,
-    learning: Program,
-    arriving: Program,
+    from_container: Program,
+    flow_learner: Program,
+    from_peer: Program,
 }
 
-/// A [`FastPathState`] with the indexes of its interfaces.
+/// A [`FastPathState`] in which interface names are resolved to interface indexes.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Resolved {
+struct ResolvedState {
     locals: BTreeMap<(u32, IpAddr), NetworkId>,
-    remotes: BTreeMap<IpAddr, Remote>,
+    remotes: BTreeMap<IpAddr, RemoteRoute>,
     /// The interfaces that connect to other nodes.
     peer_interfaces: BTreeSet<u32>,
 }
 
-impl Resolved {
+impl ResolvedState {
     /// Looks up the interfaces. Leaves out addresses whose interface does not exist, and those that
     /// exceed the limits.
-    async fn of(wanted: &FastPathState, links: &Links, PeerInterfaces { tunnel, vxlan, mtu }: PeerInterfaces) -> Self {
+    async fn resolve(
+        desired: &FastPathState,
+        links: &ContainerLinks,
+        PeerInterfaces { tunnel, vxlan, mtu }: PeerInterfaces,
+    ) -> Self {
         let mut locals = BTreeMap::new();
-        for ((link, address), network) in wanted.locals.iter().take(LOCALS_MAX as usize) {
+        for ((link, address), network) in desired.locals.iter().take(LOCALS_MAX as usize) {
             if let Some(number) = links.index(link).await {
                 locals.insert((number, *address), *network);
             }
         }
-        let remotes = wanted.remotes.iter().filter_map(|(&address, &(network, via))| {
+        let remotes = desired.remotes.iter().filter_map(|(&address, &(network, via))| {
             let (link, peer, mtu_bytes) = match via {
-                Via::Tunnel => (tunnel?, BY_ADDRESS, mtu.tunnel_bytes),
-                Via::Vxlan(peer) => (vxlan?, peer, mtu.vxlan_bytes),
+                RemotePath::Tunnel => (tunnel?, BY_ADDRESS, mtu.tunnel_bytes),
+                RemotePath::Vxlan(peer) => (vxlan?, peer, mtu.vxlan_bytes),
             };
             let next_hop = match address {
                 IpAddr::V4(_) => next_hop(peer).into(),
                 IpAddr::V6(_) => next_hop_v6(peer).into(),
             };
-            Some((address, Remote { network, link, next_hop, mtu_bytes, tcp_only: via == Via::Tunnel }))
+            Some((address, RemoteRoute { network, link, next_hop, mtu_bytes, tcp_only: via == RemotePath::Tunnel }))
         });
         let remotes = remotes.take(REMOTES_MAX as usize).collect();
         Self { locals, remotes, peer_interfaces: [tunnel, vxlan].into_iter().flatten().collect() }
@@ -159,11 +168,11 @@ impl Resolved {
 
 impl Programs {
     /// Attaches the programs to an interface in the calling thread's namespace.
-    fn attach(&self, link: u32, leads_out: bool) -> io::Result<Vec<OwnedFd>> {
-        let programs: &[(&Program, LinkSide)] = if leads_out {
-            &[(&self.arriving, LinkSide::In), (&self.learning, LinkSide::Out)]
+    fn attach(&self, link: u32, is_peer_interface: bool) -> io::Result<Vec<OwnedFd>> {
+        let programs: &[(&Program, LinkDirection)] = if is_peer_interface {
+            &[(&self.from_peer, LinkDirection::Ingress), (&self.flow_learner, LinkDirection::Egress)]
         } else {
-            &[(&self.leaving, LinkSide::In)]
+            &[(&self.from_container, LinkDirection::Ingress)]
         };
         let attached = programs.iter().map(|(program, side)| program.attach_to_link(link, *side)).collect();
         match attached {
@@ -174,23 +183,23 @@ impl Programs {
     }
 }
 
-impl Loaded {
+impl LoadedFastPath {
     /// Loads the programs for a namespace whose rules are already active.
     async fn new(netns: &Netns) -> io::Result<Self> {
         // On the fast path, conntrack only sees the first and the last packets of a connection.
         // This setting prevents it from treating the last ones as invalid.
-        netns.run(|| set_all(&[("net/netfilter/nf_conntrack_tcp_be_liberal", "1")])).await?;
+        netns.run(|| set_sysctls(&[("net/netfilter/nf_conntrack_tcp_be_liberal", "1")])).await?;
         let locals = Map::new(MapKind::Hash, LOCALS_MAX)?;
         let remotes = Map::new(MapKind::Hash, REMOTES_MAX)?;
-        // Only the programs use this map. They keep it open.
-        let flows: Map<FLOW_KEY_LEN, FLOW_LEN> = Map::new(MapKind::Recent, FLOWS_MAX)?;
+        // The programs keep this map alive, so the daemon need not store its file descriptor.
+        let flows: Map<FLOW_KEY_LEN, FLOW_LEN> = Map::new(MapKind::LruHash, FLOWS_MAX)?;
         let epochs = Map::new(MapKind::Array, 1)?;
         let maps =
-            Maps { locals: locals.number(), remotes: remotes.number(), flows: flows.number(), epoch: epochs.number() };
+            Maps { locals: locals.raw_fd(), remotes: remotes.raw_fd(), flows: flows.raw_fd(), epoch: epochs.raw_fd() };
         let programs = Programs {
-            leaving: Program::load(ProgramKind::Packets, &program::leaving(maps))?,
-            learning: Program::load(ProgramKind::Packets, &program::learning(maps))?,
-            arriving: Program::load(ProgramKind::Packets, &program::arriving(maps))?,
+            from_container: Program::load(ProgramKind::Packets, &program::from_container(maps))?,
+            flow_learner: Program::load(ProgramKind::Packets, &program::flow_learner(maps))?,
+            from_peer: Program::load(ProgramKind::Packets, &program::from_peer(maps))?,
         };
         Ok(Self {
             locals,
@@ -199,18 +208,23 @@ impl Loaded {
             epoch: 0,
             programs: Arc::new(programs),
             attached: BTreeMap::new(),
-            applied: Resolved::default(),
+            applied: ResolvedState::default(),
         })
     }
 
     /// Updates the maps, and attaches or detaches the programs of each interface.
-    async fn set(&mut self, links: &Links, peer_interfaces: PeerInterfaces, wanted: &FastPathState) -> io::Result<()> {
-        let wanted = Resolved::of(wanted, links, peer_interfaces).await;
-        if wanted == self.applied {
+    async fn set(
+        &mut self,
+        links: &ContainerLinks,
+        peer_interfaces: PeerInterfaces,
+        desired: &FastPathState,
+    ) -> io::Result<()> {
+        let desired = ResolvedState::resolve(desired, links, peer_interfaces).await;
+        if desired == self.applied {
             return Ok(());
         }
-        self.write(&wanted)?;
-        self.applied = wanted;
+        self.write(&desired)?;
+        self.applied = desired;
         let current = self.applied.links();
         self.attached.retain(|link, _| current.contains(link));
         let new: Vec<(u32, bool)> = current
@@ -220,23 +234,24 @@ impl Loaded {
             .collect();
         if !new.is_empty() {
             let programs = self.programs.clone();
-            let attach = move |&(link, leads_out): &(u32, bool)| Ok((link, programs.attach(link, leads_out)?));
+            let attach =
+                move |&(link, is_peer_interface): &(u32, bool)| Ok((link, programs.attach(link, is_peer_interface)?));
             let attached = links.netns().run(move || new.iter().map(attach).collect::<io::Result<Vec<_>>>());
             self.attached.extend(attached.await?);
         }
         Ok(())
     }
 
-    fn write(&mut self, wanted: &Resolved) -> io::Result<()> {
+    fn write(&mut self, desired: &ResolvedState) -> io::Result<()> {
         let mut removed = false;
         for (key @ (link, address), network) in &self.applied.locals {
-            if wanted.locals.get(key) != Some(network) {
+            if desired.locals.get(key) != Some(network) {
                 self.locals.remove(&local_key(*link, *address))?;
                 removed = true;
             }
         }
         for (address, remote) in &self.applied.remotes {
-            if wanted.remotes.get(address) != Some(remote) {
+            if desired.remotes.get(address) != Some(remote) {
                 self.remotes.remove(&remote_key(*address))?;
                 removed = true;
             }
@@ -247,12 +262,12 @@ impl Loaded {
             self.epoch += 1;
             self.epochs.set(&0_u32.to_ne_bytes(), &self.epoch.to_ne_bytes())?;
         }
-        for (key @ (link, address), network) in &wanted.locals {
+        for (key @ (link, address), network) in &desired.locals {
             if self.applied.locals.get(key) != Some(network) {
-                self.locals.set(&local_key(*link, *address), &local(*network))?;
+                self.locals.set(&local_key(*link, *address), &local_value(*network))?;
             }
         }
-        for (address, remote) in &wanted.remotes {
+        for (address, remote) in &desired.remotes {
             if self.applied.remotes.get(address) != Some(remote) {
                 self.remotes.set(&remote_key(*address), &remote.bytes())?;
             }

@@ -17,9 +17,9 @@ use skep_host_net::{
     LOOPBACK_INDEX, Netlink, Netns, Reach, add_existing_is_fine, add_ipv6_address, allow_ipv6_in, link_index,
 };
 
-use super::{Mtu, without_ipv6};
+use super::{Mtu, disable_ipv6_by_default};
 use crate::path::batches::{SEGMENTS_MAX, SEND_LEN_MAX};
-use crate::path::traffic::SEAL_LEN;
+use crate::path::traffic::ENCRYPTION_OVERHEAD;
 use crate::plan::{NetworkAddress, link_name};
 
 /// A container's endpoint in a network, with all settings that its interface needs.
@@ -41,7 +41,7 @@ pub(crate) struct Endpoint {
 impl Endpoint {
     /// Returns the network's IPv6 settings, and the container's address in it.
     fn v6(&self) -> Option<(Ipv6Side, Ipv6Addr)> {
-        self.v6.map(|side| (side, side.address(self.subnet, self.address)))
+        self.v6.map(|ipv6| (ipv6, ipv6.address(self.subnet, self.address)))
     }
 }
 
@@ -57,7 +57,7 @@ pub(crate) fn endpoints(
         };
         let (subnet, gateway) = (network.subnet, network.gateway);
         let mtu_max = if network.encrypted { mtu.tunnel_bytes } else { mtu.vxlan_bytes };
-        let mtu_bytes = network.mtu_bytes.map_or(mtu_max, |wanted| wanted.min(mtu_max));
+        let mtu_bytes = network.mtu_bytes.map_or(mtu_max, |desired| desired.min(mtu_max));
         let v6 = network.v6.filter(|_| mtu_bytes >= IPV6_MTU_BYTES_MIN);
         let (internal, encrypted) = (network.internal, network.encrypted);
         Some(Endpoint { link: at.link, address: at.address, subnet, gateway, v6, internal, mtu_bytes, encrypted })
@@ -65,17 +65,16 @@ pub(crate) fn endpoints(
     addresses.iter().map(endpoint).collect()
 }
 
-/// The manager of the containers' interfaces. It can create and delete interfaces of several
-/// containers at the same time.
+/// A handle for creating and deleting the veth pairs of containers, also concurrently.
 #[derive(Debug)]
-pub(crate) struct Links {
+pub(crate) struct ContainerLinks {
     netns: Netns,
     netlink: Netlink,
     /// Interface indexes that are already known, by name.
     indexes: Mutex<BTreeMap<String, u32>>,
 }
 
-impl Links {
+impl ContainerLinks {
     pub(super) fn new(netns: Netns, netlink: Netlink) -> Self {
         Self { netns, netlink, indexes: Mutex::default() }
     }
@@ -105,7 +104,7 @@ impl Links {
 
     /// Connects a container to networks, with one interface each.
     pub(crate) async fn attach(&self, container: &str, netns: &Netns, endpoints: &[Endpoint]) -> io::Result<()> {
-        netns.run(without_ipv6).await?;
+        netns.run(disable_ipv6_by_default).await?;
         for endpoint in endpoints {
             self.create_link(container, netns, endpoint).await.map_err(io::Error::other)?;
             if endpoint.v6.is_some() {
@@ -122,12 +121,12 @@ impl Links {
     async fn create_link(&self, container: &str, netns: &Netns, endpoint: &Endpoint) -> Result<(), rtnetlink::Error> {
         let handle = self.netlink.handle();
         let (name, eth) = (link_name(container, endpoint.link), format!("eth{}", endpoint.link));
-        if let Some(left_over) = link_index(handle, &name).await {
-            handle.link().del(left_over).execute().await?;
+        if let Some(stale) = link_index(handle, &name).await {
+            handle.link().del(stale).execute().await?;
         }
         let peer = LinkUnspec::new_with_name(&eth).mtu(endpoint.mtu_bytes).setns_by_fd(netns.as_raw_fd());
         let peer = if endpoint.encrypted {
-            peer.append_extra_attribute(LinkAttribute::GsoMaxSize(batch_bytes(endpoint.mtu_bytes)))
+            peer.append_extra_attribute(LinkAttribute::GsoMaxSize(gso_max_bytes(endpoint.mtu_bytes)))
         } else {
             peer
         };
@@ -148,8 +147,8 @@ impl Links {
         let to =
             RouteMessageBuilder::<Ipv4Addr>::new().destination_prefix(endpoint.address, 32).output_interface(index);
         handle.route().add(to.scope(RouteScope::Link).build()).replace().execute().await?;
-        let Some((side, address)) = endpoint.v6() else { return Ok(()) };
-        add_ipv6_address(handle, index, side.gateway, Reach::Shown(128)).await?;
+        let Some((ipv6, address)) = endpoint.v6() else { return Ok(()) };
+        add_ipv6_address(handle, index, ipv6.gateway, Reach::Shown(128)).await?;
         let to = RouteMessageBuilder::<Ipv6Addr>::new().destination_prefix(address, 128).output_interface(index);
         handle.route().add(to.build()).replace().execute().await
     }
@@ -190,14 +189,14 @@ async fn configure_container(handle: &Handle, endpoints: &[Endpoint]) -> Result<
             .output_interface(index)
             .pref_source(endpoint.address);
         handle.route().add(network.build()).execute().await?;
-        let Some((side, address)) = endpoint.v6() else { continue };
-        add_ipv6_address(handle, index, address, Reach::Shown(side.subnet.prefix_len())).await?;
+        let Some((ipv6, address)) = endpoint.v6() else { continue };
+        add_ipv6_address(handle, index, address, Reach::Shown(ipv6.subnet.prefix_len())).await?;
         let gateway =
-            RouteMessageBuilder::<Ipv6Addr>::new().destination_prefix(side.gateway, 128).output_interface(index);
+            RouteMessageBuilder::<Ipv6Addr>::new().destination_prefix(ipv6.gateway, 128).output_interface(index);
         handle.route().add(gateway.build()).execute().await?;
         let network = RouteMessageBuilder::<Ipv6Addr>::new()
-            .destination_prefix(side.subnet.base(), side.subnet.prefix_len())
-            .gateway(side.gateway)
+            .destination_prefix(ipv6.subnet.base(), ipv6.subnet.prefix_len())
+            .gateway(ipv6.gateway)
             .output_interface(index)
             .pref_source(address);
         handle.route().add(network.build()).execute().await?;
@@ -215,8 +214,8 @@ pub(crate) async fn add_default_routes(netns: &Netns, endpoints: &[Endpoint]) ->
         let route = RouteMessageBuilder::<Ipv4Addr>::new().gateway(endpoint.gateway).build();
         add_existing_is_fine(routes.add(route).execute().await).map_err(io::Error::other)?;
     }
-    if let Some(side) = external().find_map(|endpoint| endpoint.v6) {
-        let route = RouteMessageBuilder::<Ipv6Addr>::new().gateway(side.gateway).build();
+    if let Some(ipv6) = external().find_map(|endpoint| endpoint.v6) {
+        let route = RouteMessageBuilder::<Ipv6Addr>::new().gateway(ipv6.gateway).build();
         add_existing_is_fine(routes.add(route).execute().await).map_err(io::Error::other)?;
     }
     Ok(())
@@ -224,10 +223,10 @@ pub(crate) async fn add_default_routes(netns: &Netns, endpoints: &[Endpoint]) ->
 
 /// Returns the maximum size of packets that a container may pass to the kernel without segmenting
 /// them. The data path can send the segments of such a packet in one system call.
-fn batch_bytes(mtu_bytes: u32) -> u32 {
+fn gso_max_bytes(mtu_bytes: u32) -> u32 {
     /// Length of the IP and TCP headers in each packet, with options.
     const HEADERS_LEN: u32 = 60;
-    let datagram_len = mtu_bytes + u32::try_from(SEAL_LEN).unwrap_or(0);
+    let datagram_len = mtu_bytes + u32::try_from(ENCRYPTION_OVERHEAD).unwrap_or(0);
     let count = u32::try_from(SEND_LEN_MAX / datagram_len as usize).unwrap_or(1).clamp(1, SEGMENTS_MAX as u32);
     count * mtu_bytes.saturating_sub(HEADERS_LEN)
 }

@@ -12,7 +12,7 @@ use rtnetlink::{Handle, LinkUnspec, LinkVxlan, RouteMessageBuilder};
 use skep_api::NodeId;
 use skep_host_net::{Netlink, Netns, add_existing_is_fine, allow_ipv6_in, has_ipv6, link_index};
 
-use super::{NODE_ADDRESS, next_hop, next_hop_v6, return_route};
+use super::{NODE_ADDRESS, add_return_route, next_hop, next_hop_v6};
 use crate::path::message::PeerIndex;
 
 pub(crate) const DEVICE: &str = "plain0";
@@ -47,7 +47,7 @@ pub(crate) fn mac(node: NodeId) -> [u8; 6] {
 
 /// Returns the mark of connections that arrived from a peer over VXLAN.
 pub(crate) fn mark(peer: PeerIndex) -> u32 {
-    /// Higher than the marks of all connections that arrive through tunnels.
+    /// Offset that keeps these marks distinct from those of connections through tunnels.
     const BASE: u32 = 1 << 16;
     BASE + u32::from(peer)
 }
@@ -72,44 +72,44 @@ impl Vxlan {
         netlink: &Netlink,
         netns: &Netns,
         mtu_bytes: u32,
-        wanted: VxlanState,
+        desired: VxlanState,
     ) -> io::Result<()> {
-        if !wanted.needed {
+        if !desired.needed {
             return self.remove(netlink).await;
         }
-        if self.applied == wanted {
+        if self.applied == desired {
             return Ok(());
         }
-        if self.index.is_some() && self.applied.over_ipv6 != wanted.over_ipv6 {
-            // The address of this node now belongs to the other address family.
+        if self.index.is_some() && self.applied.over_ipv6 != desired.over_ipv6 {
+            // This node's address has changed between IPv4 and IPv6, which needs a new device.
             self.remove(netlink).await?;
         }
         let adopted = self.index.is_none() && link_index(netlink.handle(), DEVICE).await.is_some();
-        let mut written = self.make_and_write(netlink, netns, mtu_bytes, &wanted).await;
+        let mut written = self.create_and_configure(netlink, netns, mtu_bytes, &desired).await;
         if written.is_err() && adopted {
-            // The kernel does not report the address family of an existing device. It may be from a
-            // time when the node had another address.
+            // The device from an earlier daemon may have the wrong address family, which the kernel
+            // does not report. Create the device again.
             self.remove(netlink).await?;
-            written = self.make_and_write(netlink, netns, mtu_bytes, &wanted).await;
+            written = self.create_and_configure(netlink, netns, mtu_bytes, &desired).await;
         }
         written?;
-        self.applied = wanted;
+        self.applied = desired;
         Ok(())
     }
 
-    async fn make_and_write(
+    async fn create_and_configure(
         &mut self,
         netlink: &Netlink,
         netns: &Netns,
         mtu_bytes: u32,
-        wanted: &VxlanState,
+        desired: &VxlanState,
     ) -> io::Result<()> {
         let index = match self.index {
             Some(index) => index,
-            None => ensure_device(netlink, netns, mtu_bytes, wanted).await?,
+            None => ensure_device(netlink, netns, mtu_bytes, desired).await?,
         };
         self.index = Some(index);
-        self.write(netlink.handle(), index, wanted).await.map_err(io::Error::other)
+        self.write(netlink.handle(), index, desired).await.map_err(io::Error::other)
     }
 
     async fn remove(&mut self, netlink: &Netlink) -> io::Result<()> {
@@ -120,8 +120,8 @@ impl Vxlan {
         Ok(())
     }
 
-    async fn write(&self, handle: &Handle, index: u32, wanted: &VxlanState) -> Result<(), rtnetlink::Error> {
-        for (&number, peer) in wanted.peers.iter().filter(|(n, peer)| self.applied.peers.get(n) != Some(peer)) {
+    async fn write(&self, handle: &Handle, index: u32, desired: &VxlanState) -> Result<(), rtnetlink::Error> {
+        for (&number, peer) in desired.peers.iter().filter(|(n, peer)| self.applied.peers.get(n) != Some(peer)) {
             let entry = handle.neighbours().add_bridge(index, &peer.mac).destination(peer.host);
             entry.flags(NeighbourFlags::Own).replace().execute().await?;
             let v6 = has_ipv6().then(|| next_hop_v6(number).into());
@@ -129,12 +129,12 @@ impl Vxlan {
                 let hop = handle.neighbours().add(index, hop).link_layer_address(&peer.mac);
                 hop.state(NeighbourState::Permanent).replace().execute().await?;
             }
-            return_route(handle, index, number, mark(number)).await?;
+            add_return_route(handle, index, number, mark(number)).await?;
         }
-        for (&address, &number) in wanted.addresses.iter().filter(|(a, n)| self.applied.addresses.get(a) != Some(n)) {
+        for (&address, &number) in desired.addresses.iter().filter(|(a, n)| self.applied.addresses.get(a) != Some(n)) {
             handle.route().add(route(index, address, Some(number))).replace().execute().await?;
         }
-        for &address in self.applied.addresses.keys().filter(|address| !wanted.addresses.contains_key(address)) {
+        for &address in self.applied.addresses.keys().filter(|address| !desired.addresses.contains_key(address)) {
             // An error is harmless: the route disappears with the device at the latest.
             drop(handle.route().del(route(index, address, None)).execute().await);
         }
@@ -159,11 +159,11 @@ fn route(device: u32, address: IpAddr, peer: Option<PeerIndex>) -> RouteMessage 
 
 /// Creates the device unless it exists. It is created from the host's namespace and then moved to
 /// the overlay namespace, so that its UDP packets use the host's network.
-async fn ensure_device(netlink: &Netlink, netns: &Netns, mtu_bytes: u32, wanted: &VxlanState) -> io::Result<u32> {
+async fn ensure_device(netlink: &Netlink, netns: &Netns, mtu_bytes: u32, desired: &VxlanState) -> io::Result<u32> {
     let handle = netlink.handle();
     if link_index(handle, DEVICE).await.is_none() {
-        let device = LinkVxlan::new(DEVICE, VNI).port(wanted.port).learning(false).address(wanted.own_mac.to_vec());
-        let device = if wanted.over_ipv6 { device.local6(Ipv6Addr::UNSPECIFIED) } else { device };
+        let device = LinkVxlan::new(DEVICE, VNI).port(desired.port).learning(false).address(desired.own_mac.to_vec());
+        let device = if desired.over_ipv6 { device.local6(Ipv6Addr::UNSPECIFIED) } else { device };
         let device = device.setns_by_fd(netns.as_raw_fd()).build();
         Netlink::open()?.handle().link().add(device).execute().await.map_err(io::Error::other)?;
     }

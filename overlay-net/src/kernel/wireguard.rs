@@ -25,11 +25,11 @@ pub(crate) const DEVICE: &str = "wireguard0";
 const KEEPALIVE: Duration = Duration::from_secs(10);
 /// How long a peer may leave data unanswered before it is considered unreachable. WireGuard answers
 /// within ten seconds, with an empty packet if there is no data to send.
-const ANSWER_LIMIT: Duration = Duration::from_secs(12);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(12);
 /// Lifetime of a WireGuard session.
-const SESSION_LIMIT: Duration = Duration::from_secs(180);
+const SESSION_LIFETIME: Duration = Duration::from_secs(180);
 /// Length of an encrypted empty packet.
-const EMPTY_LEN: u64 = 32;
+const KEEPALIVE_LEN: u64 = 32;
 /// Public key of a temporary peer for deleting addresses. Older kernels cannot remove single
 /// addresses from a peer. So the addresses are moved to this peer, which is then deleted.
 const DISCARDED_PEER: Key = [0x5b; 32];
@@ -58,7 +58,7 @@ pub(crate) struct WireguardPeer {
 
 impl WireguardState {
     fn addresses_of(&self, index: PeerIndex) -> BTreeSet<IpAddr> {
-        self.addresses.iter().filter(|(_, holder)| **holder == index).map(|(address, _)| *address).collect()
+        self.addresses.iter().filter(|(_, owner)| **owner == index).map(|(address, _)| *address).collect()
     }
 }
 
@@ -92,23 +92,23 @@ struct PeerActivity {
 impl PeerActivity {
     /// Evaluates the current counters of a peer. `before` is the result of the previous check, if
     /// there was one.
-    fn after(
+    fn updated(
         before: Option<&Self>,
         status: &PeerStatus,
         key_set_at: SystemTime,
-        (now, today): (Instant, SystemTime),
+        (now, wall_clock): (Instant, SystemTime),
     ) -> Self {
         let unanswered = before.and_then(|before| {
             let answered = status.received_bytes != before.received_bytes;
             let sent = status.sent_bytes.saturating_sub(before.sent_bytes);
-            // Empty packets are not answered.
-            let asked = (sent != 0 && sent != EMPTY_LEN).then_some(now);
-            before.unanswered.or(asked).filter(|_| !answered)
+            // WireGuard does not answer keepalives, which are empty packets.
+            let sent_data_at = (sent != 0 && sent != KEEPALIVE_LEN).then_some(now);
+            before.unanswered.or(sent_data_at).filter(|_| !answered)
         });
-        let in_session = status
-            .last_handshake
-            .is_some_and(|at| at >= key_set_at && today.duration_since(at).is_ok_and(|age| age < SESSION_LIMIT));
-        let silent = unanswered.is_some_and(|since| now.duration_since(since) >= ANSWER_LIMIT);
+        let in_session = status.last_handshake.is_some_and(|at| {
+            at >= key_set_at && wall_clock.duration_since(at).is_ok_and(|age| age < SESSION_LIFETIME)
+        });
+        let silent = unanswered.is_some_and(|since| now.duration_since(since) >= RESPONSE_TIMEOUT);
         let (received_bytes, sent_bytes) = (status.received_bytes, status.sent_bytes);
         Self { received_bytes, sent_bytes, unanswered, reachable: in_session && !silent }
     }
@@ -122,42 +122,43 @@ impl KernelWireguard {
         netlink: &Netlink,
         netns: &Netns,
         mtu_bytes: u32,
-        wanted: WireguardState,
+        desired: WireguardState,
     ) -> io::Result<()> {
-        let Some(key) = &wanted.key else {
+        let Some(key) = &desired.key else {
             if let Some(index) = link_index(netlink.handle(), DEVICE).await {
                 netlink.handle().link().del(index).execute().await.map_err(io::Error::other)?;
             }
             *self = Self::default();
             return Ok(());
         };
-        if self.applied == wanted {
+        if self.applied == desired {
             return Ok(());
         }
         let key =
             Key::try_from(key.expose()).map_err(|_| io::Error::other("the node's key is not a valid WireGuard key"))?;
         if self.device.is_none() {
-            self.open_device(netlink, netns, mtu_bytes, &wanted).await?;
+            self.open_device(netlink, netns, mtu_bytes, &desired).await?;
         }
         // Packets to addresses whose configuration changes use the tunnels of the data path in the
         // meantime.
         let (before, device) = (&self.applied, self.device.as_mut().ok_or_else(device_is_gone)?);
-        let same_key = before.key == wanted.key;
-        device.activity.retain(|index, _| same_key && before.peers.get(index) == wanted.peers.get(index));
-        let kept = before.addresses.iter().filter(|(address, index)| wanted.addresses.get(address) == Some(index));
-        let kept: BTreeMap<IpAddr, PeerIndex> = kept.map(|(address, index)| (*address, *index)).collect();
-        update_routes(netlink.handle(), device, &mut self.routed, &kept).await?;
-        if !same_key || before.port != wanted.port {
-            device.wireguard.set_up(DEVICE, key, wanted.port).await?;
+        let same_key = before.key == desired.key;
+        device.activity.retain(|index, _| same_key && before.peers.get(index) == desired.peers.get(index));
+        let unchanged =
+            before.addresses.iter().filter(|(address, index)| desired.addresses.get(address) == Some(index));
+        let unchanged: BTreeMap<IpAddr, PeerIndex> = unchanged.map(|(address, index)| (*address, *index)).collect();
+        update_routes(netlink.handle(), device, &mut self.routed, &unchanged).await?;
+        if !same_key || before.port != desired.port {
+            device.wireguard.set_up(DEVICE, key, desired.port).await?;
             device.key_set_at = SystemTime::now();
         }
         let up = LinkUnspec::new_with_index(device.index).mtu(mtu_bytes).up().build();
         netlink.handle().link().set(up).execute().await.map_err(|error| {
-            io::Error::other(format!("cannot use UDP port {} for the kernel's WireGuard: {error}", wanted.port))
+            io::Error::other(format!("cannot use UDP port {} for the kernel's WireGuard: {error}", desired.port))
         })?;
-        device.configure_peers(before, &wanted).await?;
-        update_routes(netlink.handle(), device, &mut self.routed, &wanted.addresses).await?;
-        self.applied = wanted;
+        device.configure_peers(before, &desired).await?;
+        update_routes(netlink.handle(), device, &mut self.routed, &desired.addresses).await?;
+        self.applied = desired;
         Ok(())
     }
 
@@ -174,7 +175,7 @@ impl KernelWireguard {
             let Some(status) = status.peers.iter().find(|status| status.public_key == peer.key) else {
                 return Err(io::Error::other("a peer is missing in the WireGuard device"));
             };
-            let activity = PeerActivity::after(device.activity.get(&index), status, device.key_set_at, at);
+            let activity = PeerActivity::updated(device.activity.get(&index), status, device.key_set_at, at);
             device.activity.insert(index, activity);
         }
         update_routes(netlink.handle(), device, &mut self.routed, &self.applied.addresses).await
@@ -194,7 +195,7 @@ impl KernelWireguard {
         netlink: &Netlink,
         netns: &Netns,
         mtu_bytes: u32,
-        wanted: &WireguardState,
+        desired: &WireguardState,
     ) -> io::Result<()> {
         let wireguard = WireGuard::open_in(netns).await?;
         let mut wireguard =
@@ -210,33 +211,36 @@ impl KernelWireguard {
             allow_ipv6_in(netns, DEVICE.to_owned()).await?;
         }
         let status = wireguard.status(DEVICE).await?;
-        for left in status.peers.iter().filter(|left| !wanted.peers.values().any(|peer| peer.key == left.public_key)) {
+        for left in status.peers.iter().filter(|left| !desired.peers.values().any(|peer| peer.key == left.public_key)) {
             wireguard.remove_peer(DEVICE, left.public_key).await?;
         }
         self.routed = status.peers.iter().flat_map(|peer| peer.addresses.iter().copied()).collect();
-        self.applied = read_configuration(&status, wanted);
+        self.applied = read_configuration(&status, desired);
         self.device = Some(Device { index, wireguard, key_set_at: SystemTime::UNIX_EPOCH, activity: BTreeMap::new() });
         Ok(())
     }
 }
 
 impl Device {
-    async fn configure_peers(&mut self, before: &WireguardState, wanted: &WireguardState) -> io::Result<()> {
-        let removed = before.addresses.keys().filter(|address| !wanted.addresses.contains_key(address));
+    async fn configure_peers(&mut self, before: &WireguardState, desired: &WireguardState) -> io::Result<()> {
+        let removed = before.addresses.keys().filter(|address| !desired.addresses.contains_key(address));
         let removed: Vec<IpAddr> = removed.copied().collect();
         if !removed.is_empty() {
             self.wireguard.add_peer(DEVICE, (DISCARDED_PEER, None), Duration::ZERO, &removed).await?;
             self.wireguard.remove_peer(DEVICE, DISCARDED_PEER).await?;
         }
-        for peer in before.peers.values().filter(|peer| !wanted.peers.values().any(|next| next.key == peer.key)) {
+        for peer in before.peers.values().filter(|peer| !desired.peers.values().any(|next| next.key == peer.key)) {
             self.wireguard.remove_peer(DEVICE, peer.key).await?;
         }
-        for (&index, peer) in &wanted.peers {
-            let (had, has) = (before.addresses_of(index), wanted.addresses_of(index));
+        for (&index, peer) in &desired.peers {
+            let (old_addresses, new_addresses) = (before.addresses_of(index), desired.addresses_of(index));
             let same = before.peers.get(&index) == Some(peer);
             // The device has no addresses yet for a new or changed peer.
-            let new: Vec<IpAddr> =
-                if same { has.difference(&had).copied().collect() } else { has.into_iter().collect() };
+            let new: Vec<IpAddr> = if same {
+                new_addresses.difference(&old_addresses).copied().collect()
+            } else {
+                new_addresses.into_iter().collect()
+            };
             if !same || !new.is_empty() {
                 let endpoint = Some(peer.endpoint).filter(|_| !same);
                 self.wireguard.add_peer(DEVICE, (peer.key, endpoint), KEEPALIVE, &new).await?;
@@ -246,15 +250,15 @@ impl Device {
     }
 }
 
-/// Returns the configuration of an existing device, with the peer numbers of `wanted`.
-fn read_configuration(status: &DeviceStatus, wanted: &WireguardState) -> WireguardState {
+/// Returns the configuration of an existing device, with the peer numbers of `desired`.
+fn read_configuration(status: &DeviceStatus, desired: &WireguardState) -> WireguardState {
     let mut existing =
         WireguardState { key: status.private_key.map(|key| SecretBytes::new(key.to_vec())), ..Default::default() };
-    if existing.key == wanted.key {
-        // The port is assumed to be unchanged as well.
-        existing.port = wanted.port;
+    if existing.key == desired.key {
+        // Assume that a device with the same key also has the same port.
+        existing.port = desired.port;
     }
-    for (&index, peer) in &wanted.peers {
+    for (&index, peer) in &desired.peers {
         let Some(known) = status.peers.iter().find(|known| known.public_key == peer.key) else { continue };
         // The device keeps its own endpoint for the peer: the address of the last valid packet.
         existing.peers.insert(index, WireguardPeer { key: peer.key, endpoint: peer.endpoint });
@@ -288,17 +292,17 @@ async fn update_routes(
     addresses: &BTreeMap<IpAddr, PeerIndex>,
 ) -> io::Result<()> {
     let reachable = |index| device.activity.get(index).is_some_and(|activity| activity.reachable);
-    let wanted: BTreeSet<IpAddr> =
+    let desired: BTreeSet<IpAddr> =
         addresses.iter().filter(|(_, index)| reachable(index)).map(|(address, _)| *address).collect();
-    for &address in routed.difference(&wanted) {
+    for &address in routed.difference(&desired) {
         // This fails if the device was created again, because the old device's routes were deleted
         // with it.
         drop(handle.route().del(route(device.index, address)).execute().await);
     }
-    for &address in wanted.difference(routed) {
+    for &address in desired.difference(routed) {
         handle.route().add(route(device.index, address)).replace().execute().await.map_err(io::Error::other)?;
     }
-    *routed = wanted;
+    *routed = desired;
     Ok(())
 }
 
@@ -325,25 +329,25 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    /// Checks a peer once per second. `looks` contains the bytes that were received and sent
+    /// Checks a peer once per second. `samples` contains the bytes that were received and sent
     /// between two checks.
     #[track_caller]
-    fn check(handshake_age: Duration, looks: &[(u64, u64)], want: bool) {
-        let (began, today) = (Instant::now(), SystemTime::now());
-        let key_set_at = today - 100 * SECOND;
+    fn check(handshake_age: Duration, samples: &[(u64, u64)], want: bool) {
+        let (start, wall_clock) = (Instant::now(), SystemTime::now());
+        let key_set_at = wall_clock - 100 * SECOND;
         let mut status = PeerStatus {
             public_key: [1; 32],
             endpoint: None,
-            last_handshake: Some(today - handshake_age),
+            last_handshake: Some(wall_clock - handshake_age),
             received_bytes: 0,
             sent_bytes: 0,
             addresses: Vec::new(),
         };
-        let mut activity = PeerActivity::after(None, &status, key_set_at, (began, today));
-        for (&(received, sent), n) in looks.iter().zip(1..) {
+        let mut activity = PeerActivity::updated(None, &status, key_set_at, (start, wall_clock));
+        for (&(received, sent), n) in samples.iter().zip(1..) {
             status.received_bytes += received;
             status.sent_bytes += sent;
-            activity = PeerActivity::after(Some(&activity), &status, key_set_at, (began + n * SECOND, today));
+            activity = PeerActivity::updated(Some(&activity), &status, key_set_at, (start + n * SECOND, wall_clock));
         }
         assert_eq!(activity.reachable, want, "{activity:?}");
     }
@@ -355,29 +359,29 @@ mod tests {
         check(SECOND, &[(0, 1000); 12], true);
         check(SECOND, &[(0, 1000); 13], false);
         // Empty packets need no answer.
-        check(SECOND, &[(0, EMPTY_LEN); 60], true);
-        check(SECOND, &[[(0, 1000); 11], [(EMPTY_LEN, 1000); 11]].concat(), true);
-        check(SECOND, &[&[(0, 1000); 20][..], &[(EMPTY_LEN, 148)]].concat(), true);
+        check(SECOND, &[(0, KEEPALIVE_LEN); 60], true);
+        check(SECOND, &[[(0, 1000); 11], [(KEEPALIVE_LEN, 1000); 11]].concat(), true);
+        check(SECOND, &[&[(0, 1000); 20][..], &[(KEEPALIVE_LEN, 148)]].concat(), true);
         // Data was sent once and never answered.
         check(SECOND, &[&[(0, 1000)][..], &[(0, 0); 12]].concat(), false);
     }
 
     #[test]
     fn session_of_previous_key_is_invalid() {
-        let today = SystemTime::now();
+        let wall_clock = SystemTime::now();
         let status = PeerStatus {
             public_key: [1; 32],
             endpoint: None,
-            last_handshake: Some(today - 2 * SECOND),
+            last_handshake: Some(wall_clock - 2 * SECOND),
             received_bytes: 1,
             sent_bytes: 1,
             addresses: Vec::new(),
         };
-        let at = (Instant::now(), today);
-        assert!(PeerActivity::after(None, &status, today - 3 * SECOND, at).reachable);
-        assert!(!PeerActivity::after(None, &status, today - SECOND, at).reachable);
+        let at = (Instant::now(), wall_clock);
+        assert!(PeerActivity::updated(None, &status, wall_clock - 3 * SECOND, at).reachable);
+        assert!(!PeerActivity::updated(None, &status, wall_clock - SECOND, at).reachable);
         assert!(
-            !PeerActivity::after(None, &PeerStatus { last_handshake: None, ..status }, SystemTime::UNIX_EPOCH, at)
+            !PeerActivity::updated(None, &PeerStatus { last_handshake: None, ..status }, SystemTime::UNIX_EPOCH, at)
                 .reachable
         );
     }
@@ -386,7 +390,7 @@ mod tests {
     fn configuration_of_existing_device_is_read() {
         let peer = |n: u8| WireguardPeer { key: [n; 32], endpoint: SocketAddr::new([192, 0, 2, n].into(), 4791) };
         let address = |n: u8| IpAddr::from([10, 0, 1, n]);
-        let wanted = WireguardState {
+        let desired = WireguardState {
             key: Some(SecretBytes::new(vec![9; 32])),
             port: 4791,
             peers: [(1, peer(1)), (2, peer(2))].into(),
@@ -401,8 +405,8 @@ mod tests {
             addresses,
         };
         let peers = vec![known(1, vec![address(1), address(7)]), known(3, vec![address(3)])];
-        let existing = read_configuration(&DeviceStatus { private_key: Some([9; 32]), peers }, &wanted);
+        let existing = read_configuration(&DeviceStatus { private_key: Some([9; 32]), peers }, &desired);
         let addresses = [(address(1), 1), (address(7), 1)].into();
-        assert_eq!(existing, WireguardState { peers: [(1, peer(1))].into(), addresses, ..wanted });
+        assert_eq!(existing, WireguardState { peers: [(1, peer(1))].into(), addresses, ..desired });
     }
 }

@@ -32,12 +32,12 @@ impl BatchSocket {
 
     fn new(socket: UdpSocket) -> io::Result<Self> {
         let state = UdpSocketState::new(UdpSockRef::from(&socket))?;
-        for grown in [
+        for resized in [
             state.set_recv_buffer_size(UdpSockRef::from(&socket), BUFFER_LEN),
             state.set_send_buffer_size(UdpSockRef::from(&socket), BUFFER_LEN),
         ] {
-            // The host may have a lower limit. Packets are slower then, but still arrive.
-            drop(grown);
+            // The host may limit buffer sizes. Smaller buffers only reduce throughput.
+            drop(resized);
         }
         Ok(Self { socket, state })
     }

@@ -7,10 +7,10 @@ use std::net::SocketAddr;
 
 use super::batch_socket::BatchSocket;
 use super::frame::{ETHERNET_LEN, ethertype};
-use super::merge::Merged;
+use super::merge::MergedFrame;
 use super::message::PeerIndex;
-use super::peers::{OWN, mac};
-use crate::path::traffic::SEAL_LEN;
+use super::peers::{THIS_NODE, mac};
+use crate::path::traffic::ENCRYPTION_OVERHEAD;
 
 /// Maximum number of datagrams per system call.
 pub(crate) const SEGMENTS_MAX: usize = 64;
@@ -47,29 +47,29 @@ impl<'a> SendBatch<'a> {
         }
     }
 
-    /// Adds a datagram for a packet of `len` bytes. `seal` writes the encrypted packet to the given
-    /// buffer, and returns its length. If `seal` writes another message instead, such as a
+    /// Adds a datagram for a packet of `len` bytes. `encrypt` writes the encrypted packet to the given
+    /// buffer, and returns its length. If `encrypt` writes another message instead, such as a
     /// handshake, that message is sent separately.
-    pub(crate) fn add(&mut self, len: usize, seal: impl FnOnce(&mut [u8]) -> usize) {
-        let sealed_len = len + SEAL_LEN;
-        let full = self.len + sealed_len > SEND_LEN_MAX || self.count == SEGMENTS_MAX;
-        if self.count > 0 && (full || sealed_len > self.size) {
+    pub(crate) fn add(&mut self, len: usize, encrypt: impl FnOnce(&mut [u8]) -> usize) {
+        let encrypted_len = len + ENCRYPTION_OVERHEAD;
+        let full = self.len + encrypted_len > SEND_LEN_MAX || self.count == SEGMENTS_MAX;
+        if self.count > 0 && (full || encrypted_len > self.size) {
             self.flush();
         }
-        match seal(&mut self.buffer[self.len..]) {
+        match encrypt(&mut self.buffer[self.len..]) {
             0 => {}
-            made if made == sealed_len => {
+            written if written == encrypted_len => {
                 if self.count == 0 {
-                    self.size = sealed_len;
+                    self.size = encrypted_len;
                 }
-                self.len += sealed_len;
+                self.len += encrypted_len;
                 self.count += 1;
                 // Only the last datagram may be shorter.
-                if sealed_len < self.size {
+                if encrypted_len < self.size {
                     self.flush();
                 }
             }
-            made => self.socket.send(self.to, &self.buffer[self.len..self.len + made], made),
+            written => self.socket.send(self.to, &self.buffer[self.len..self.len + written], written),
         }
     }
 
@@ -84,13 +84,13 @@ impl<'a> SendBatch<'a> {
 /// Decrypted packets that will be written to the tunnel device.
 pub(crate) struct ReceiveBatch {
     pub(crate) scratch: Vec<u8>,
-    merged: Vec<Merged>,
+    merged: Vec<MergedFrame>,
     used: usize,
 }
 
-/// The place where a packet is decrypted.
+/// The position in a [`ReceiveBatch`] to which a packet is decrypted.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Slot {
+pub(crate) enum BatchPosition {
     /// Directly after the last frame, in case the packet continues it.
     Append,
     /// At the start of a new frame.
@@ -99,18 +99,18 @@ pub(crate) enum Slot {
 
 impl ReceiveBatch {
     pub(crate) fn new() -> Self {
-        let merged = (0..MERGED_MAX).map(|_| Merged::with_slack(SEAL_LEN)).collect();
+        let merged = (0..MERGED_MAX).map(|_| MergedFrame::with_slack(ENCRYPTION_OVERHEAD)).collect();
         Self { scratch: vec![0; SCRATCH_LEN], merged, used: 0 }
     }
 
     /// Chooses where to decrypt a datagram of `len` bytes.
-    pub(crate) fn choose_slot(&mut self, len: usize, tap: &File) -> Slot {
+    pub(crate) fn choose_position(&mut self, len: usize, tap: &File) -> BatchPosition {
         let last = self.merged[..self.used].last_mut();
         if last.is_some_and(|last| last.prepare_next(len)) {
-            return Slot::Append;
+            return BatchPosition::Append;
         }
         self.flush_if_full(tap);
-        Slot::New
+        BatchPosition::New
     }
 
     fn flush_if_full(&mut self, tap: &File) {
@@ -119,34 +119,34 @@ impl ReceiveBatch {
         }
     }
 
-    pub(crate) fn buffer(&mut self, slot: Slot) -> &mut [u8] {
-        match slot {
-            Slot::Append => self.merged[self.used - 1].next_buffer(),
-            Slot::New => self.merged[self.used].buffer(),
+    pub(crate) fn buffer(&mut self, position: BatchPosition) -> &mut [u8] {
+        match position {
+            BatchPosition::Append => self.merged[self.used - 1].next_buffer(),
+            BatchPosition::New => self.merged[self.used].buffer(),
         }
     }
 
-    pub(crate) fn packet(&mut self, slot: Slot, len: usize) -> &[u8] {
-        match slot {
-            Slot::Append => self.merged[self.used - 1].next_packet(len),
-            Slot::New => &self.merged[self.used].buffer()[..len],
+    pub(crate) fn packet(&mut self, position: BatchPosition, len: usize) -> &[u8] {
+        match position {
+            BatchPosition::Append => self.merged[self.used - 1].next_packet(len),
+            BatchPosition::New => &self.merged[self.used].buffer()[..len],
         }
     }
 
-    /// Discards the packet that was decrypted in `slot`.
-    pub(crate) fn discard(&mut self, slot: Slot) {
-        if matches!(slot, Slot::Append) {
+    /// Discards the packet that was decrypted in `position`.
+    pub(crate) fn discard(&mut self, position: BatchPosition) {
+        if matches!(position, BatchPosition::Append) {
             self.merged[self.used - 1].restore_tail();
         }
     }
 
-    /// Adds a packet of `len` bytes from `peer`, which was decrypted in `slot`.
-    pub(crate) fn push(&mut self, slot: Slot, peer: PeerIndex, len: usize, tap: &File) {
+    /// Adds a packet of `len` bytes from `peer`, which was decrypted in `position`.
+    pub(crate) fn push(&mut self, position: BatchPosition, peer: PeerIndex, len: usize, tap: &File) {
         let mut ethernet = [0; ETHERNET_LEN];
-        ethernet[..6].copy_from_slice(&mac(OWN));
+        ethernet[..6].copy_from_slice(&mac(THIS_NODE));
         ethernet[6..12].copy_from_slice(&mac(peer));
-        ethernet[12..].copy_from_slice(&ethertype(self.packet(slot, len)));
-        if matches!(slot, Slot::Append) {
+        ethernet[12..].copy_from_slice(&ethertype(self.packet(position, len)));
+        if matches!(position, BatchPosition::Append) {
             let last = &mut self.merged[self.used - 1];
             if last.extend_in_place(&ethernet, len) {
                 return;
@@ -156,10 +156,10 @@ impl ReceiveBatch {
             self.flush_if_full(tap);
             self.merged[self.used].buffer()[..len].copy_from_slice(&self.scratch[..len]);
         }
-        let (begun, rest) = self.merged.split_at_mut(self.used);
+        let (started, rest) = self.merged.split_at_mut(self.used);
         let packet = &rest[0].buffer()[..len];
         // Only the newest frame of a stream may grow. Otherwise, packets would be reordered.
-        let newest = begun.iter_mut().rev().find(|merged| merged.is_same_stream(&ethernet, packet));
+        let newest = started.iter_mut().rev().find(|merged| merged.is_same_stream(&ethernet, packet));
         if newest.is_some_and(|merged| merged.extend(&ethernet, packet)) {
             return;
         }

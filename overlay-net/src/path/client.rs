@@ -12,35 +12,35 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tokio::net::UnixStream;
 
-use super::PathConfig;
-use super::message::{FromPath, PathChange, PathState, PeerReport, ToPath, receive, send};
+use super::DataPathConfig;
+use super::message::{DataPathChange, DataPathRequest, DataPathResponse, DataPathState, PeerReport, receive, send};
 
-const START_LIMIT: Duration = Duration::from_secs(5);
-const START_PAUSE: Duration = Duration::from_millis(10);
-const ANSWER_LIMIT: Duration = Duration::from_secs(5);
+const START_TIMEOUT: Duration = Duration::from_secs(5);
+const START_POLL_INTERVAL: Duration = Duration::from_millis(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the process may take to exit before it is killed.
-const END_LIMIT: Duration = Duration::from_secs(2);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A connection to the data path's process.
-pub(crate) struct PathClient {
+pub(crate) struct DataPathClient {
     stream: UnixStream,
     /// The configuration that was sent to the process.
-    sent: PathState,
+    sent: DataPathState,
     token: u64,
 }
 
-impl PathClient {
+impl DataPathClient {
     /// Connects to the running process or starts a new one, and returns whether it is new. A
     /// process of another Skep build is replaced. That delays packets for a moment, but breaks no
     /// connections.
-    pub(crate) async fn open(program: &Path, dir: &Path, config: &PathConfig) -> io::Result<(Self, bool)> {
+    pub(crate) async fn open(program: &Path, dir: &Path, config: &DataPathConfig) -> io::Result<(Self, bool)> {
         if let Ok(client) = Self::connect(&config.socket).await {
-            if is_of_this_build(&client.stream) {
+            if runs_same_binary(&client.stream) {
                 return Ok((client, false));
             }
             tracing::info!("replacing the data path process, which belongs to another build");
             drop(client);
-            end_process(&config.socket).await;
+            terminate_process(&config.socket).await;
         }
         let file = dir.join("datapath.json");
         fs::write(&file, serde_json::to_vec(config)?)?;
@@ -53,28 +53,28 @@ impl PathClient {
             .stderr(log)
             .current_dir("/")
             .spawn()?;
-        let deadline = tokio::time::Instant::now() + START_LIMIT;
+        let deadline = tokio::time::Instant::now() + START_TIMEOUT;
         loop {
             if let Ok(client) = Self::connect(&config.socket).await {
-                // The process survives the daemon. This task only prevents that it becomes a
-                // zombie.
+                // The data path process may outlive the daemon. This task only reaps it if it exits
+                // earlier.
                 tokio::spawn(async move { drop(child.wait().await) });
                 return Ok((client, true));
             }
             if let Some(status) = child.try_wait()? {
-                return Err(io::Error::other(format!("the data path exited ({status}): {}", last_line(dir))));
+                return Err(io::Error::other(format!("the data path exited ({status}): {}", last_log_line(dir))));
             }
             if tokio::time::Instant::now() >= deadline {
                 return Err(io::Error::new(io::ErrorKind::TimedOut, "timed out while starting the data path"));
             }
-            tokio::time::sleep(START_PAUSE).await;
+            tokio::time::sleep(START_POLL_INTERVAL).await;
         }
     }
 
     async fn connect(socket: &Path) -> io::Result<Self> {
         let mut stream = UnixStream::connect(socket).await?;
-        match tokio::time::timeout(ANSWER_LIMIT, receive(&mut stream)).await {
-            Ok(Ok(Some(FromPath::Ready))) => Ok(Self { stream, sent: PathState::default(), token: 0 }),
+        match tokio::time::timeout(RESPONSE_TIMEOUT, receive(&mut stream)).await {
+            Ok(Ok(Some(DataPathResponse::Ready))) => Ok(Self { stream, sent: DataPathState::default(), token: 0 }),
             Ok(Ok(_)) => Err(io::Error::other("the data path sent an unexpected message")),
             Ok(Err(error)) => Err(error),
             Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, "the data path does not answer")),
@@ -82,69 +82,70 @@ impl PathClient {
     }
 
     /// Sends the complete configuration, and waits until it is applied.
-    pub(crate) async fn replace(&mut self, state: PathState) -> io::Result<()> {
-        send(&mut self.stream, &ToPath::Replace(Box::new(state.clone()))).await?;
+    pub(crate) async fn replace(&mut self, state: DataPathState) -> io::Result<()> {
+        send(&mut self.stream, &DataPathRequest::Replace(Box::new(state.clone()))).await?;
         self.sent = state;
         self.sync().await
     }
 
     /// Sends the changes since the last configuration, and waits until they are applied.
-    pub(crate) async fn update(&mut self, state: PathState) -> io::Result<()> {
+    pub(crate) async fn update(&mut self, state: DataPathState) -> io::Result<()> {
         let Some(change) = self.sent.change_to(&state) else { return Ok(()) };
-        send(&mut self.stream, &ToPath::Change(Box::new(change))).await?;
+        send(&mut self.stream, &DataPathRequest::Change(Box::new(change))).await?;
         self.sent = state;
         self.sync().await
     }
 
     /// Sends a change that the caller has computed, and waits until it is applied.
-    pub(crate) async fn change(&mut self, change: PathChange) -> io::Result<()> {
-        if change == PathChange::default() {
+    pub(crate) async fn change(&mut self, change: DataPathChange) -> io::Result<()> {
+        if change == DataPathChange::default() {
             return Ok(());
         }
         self.sent.apply(change.clone());
-        send(&mut self.stream, &ToPath::Change(Box::new(change))).await?;
+        send(&mut self.stream, &DataPathRequest::Change(Box::new(change))).await?;
         self.sync().await
     }
 
     /// Waits until everything that was sent is applied.
     pub(crate) async fn sync(&mut self) -> io::Result<()> {
         self.token += 1;
-        send(&mut self.stream, &ToPath::Sync(self.token)).await?;
+        send(&mut self.stream, &DataPathRequest::Sync(self.token)).await?;
         loop {
-            match self.answer().await? {
-                FromPath::Synced(token) if token == self.token => return Ok(()),
-                FromPath::Synced(_) | FromPath::Ready | FromPath::Report(_) => {}
+            match self.response().await? {
+                DataPathResponse::Synced(token) if token == self.token => return Ok(()),
+                DataPathResponse::Synced(_) | DataPathResponse::Ready | DataPathResponse::Report(_) => {}
             }
         }
     }
 
     /// Returns the state of all tunnels.
     pub(crate) async fn report(&mut self) -> io::Result<Vec<PeerReport>> {
-        send(&mut self.stream, &ToPath::Report).await?;
+        send(&mut self.stream, &DataPathRequest::Report).await?;
         loop {
-            match self.answer().await? {
-                FromPath::Report(reports) => return Ok(reports),
-                FromPath::Synced(_) | FromPath::Ready => {}
+            match self.response().await? {
+                DataPathResponse::Report(reports) => return Ok(reports),
+                DataPathResponse::Synced(_) | DataPathResponse::Ready => {}
             }
         }
     }
 
-    async fn answer(&mut self) -> io::Result<FromPath> {
-        let answer = tokio::time::timeout(ANSWER_LIMIT, receive(&mut self.stream)).await;
-        let answer = answer.map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "the data path does not answer"))??;
-        answer.ok_or_else(|| io::Error::new(io::ErrorKind::UnexpectedEof, "the data path has exited"))
+    async fn response(&mut self) -> io::Result<DataPathResponse> {
+        let response = tokio::time::timeout(RESPONSE_TIMEOUT, receive(&mut self.stream)).await;
+        let response =
+            response.map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "the data path does not answer"))??;
+        response.ok_or_else(|| io::Error::new(io::ErrorKind::UnexpectedEof, "the data path has exited"))
     }
 }
 
 /// Terminates the data path process that listens on `socket`. Afterwards, its UDP port is free.
-pub(crate) async fn end_process(socket: &Path) {
+pub(crate) async fn terminate_process(socket: &Path) {
     let Ok(stream) = UnixStream::connect(socket).await else { return };
-    // The id is 0 for a process that is not visible in this PID namespace.
+    // The PID is 0 if the process is not visible in this PID namespace.
     let Some(pid) = stream.peer_cred().ok().and_then(|peer| peer.pid()).filter(|&pid| pid > 0) else { return };
     for signal in [Signal::SIGTERM, Signal::SIGKILL] {
         // The process may already have exited.
         let _ = kill(Pid::from_raw(pid), signal);
-        let deadline = tokio::time::Instant::now() + END_LIMIT;
+        let deadline = tokio::time::Instant::now() + EXIT_TIMEOUT;
         while is_running(pid) && tokio::time::Instant::now() < deadline {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
@@ -160,14 +161,14 @@ fn is_running(pid: i32) -> bool {
 }
 
 /// Returns whether the process at the other end runs the same program file as this one.
-fn is_of_this_build(stream: &UnixStream) -> bool {
+fn runs_same_binary(stream: &UnixStream) -> bool {
     let file = |process: &str| fs::metadata(format!("/proc/{process}/exe")).map(|meta| (meta.dev(), meta.ino()));
     let peer = stream.peer_cred().ok().and_then(|peer| file(&peer.pid()?.to_string()).ok());
     // If the program file is unknown, keep the process: replacing it would delay packets.
     peer.is_none() || peer == file("self").ok()
 }
 
-fn last_line(dir: &Path) -> String {
+fn last_log_line(dir: &Path) -> String {
     let log: PathBuf = dir.join("datapath.log");
     let text = fs::read_to_string(log).unwrap_or_default();
     text.lines().last().unwrap_or("its log is empty").to_owned()

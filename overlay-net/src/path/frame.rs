@@ -88,26 +88,26 @@ impl VnetHeader {
 
 /// An Internet checksum (RFC 1071) that is not folded to 16 bits yet. Words are read and written in
 /// native byte order, which gives the right result on every machine.
-pub(super) type Sum = u64;
+pub(super) type PartialChecksum = u64;
 
-fn add(total: Sum, word: u64) -> Sum {
+fn add(total: PartialChecksum, word: u64) -> PartialChecksum {
     // Sums of 32-bit words and of 16-bit words fold to the same result.
     total + (word & 0xffff_ffff) + (word >> 32)
 }
 
-fn sum_rest(rest: &[u8]) -> Sum {
+fn sum_rest(rest: &[u8]) -> PartialChecksum {
     let mut last = [0; 8];
     last[..rest.len()].copy_from_slice(rest);
     add(0, u64::from_ne_bytes(last))
 }
 
-pub(super) fn sum(bytes: &[u8]) -> Sum {
+pub(super) fn sum(bytes: &[u8]) -> PartialChecksum {
     let (words, rest) = bytes.as_chunks::<8>();
     words.iter().fold(sum_rest(rest), |total, word| add(total, u64::from_ne_bytes(*word)))
 }
 
 /// Copies bytes and returns their sum, to read them only once.
-pub(super) fn copy_and_sum(to: &mut [u8], from: &[u8]) -> Sum {
+pub(super) fn copy_and_sum(to: &mut [u8], from: &[u8]) -> PartialChecksum {
     let (words, rest) = from.as_chunks::<8>();
     let (to_words, to_rest) = to.as_chunks_mut::<8>();
     let mut total = 0;
@@ -119,7 +119,7 @@ pub(super) fn copy_and_sum(to: &mut [u8], from: &[u8]) -> Sum {
     total + sum_rest(rest)
 }
 
-pub(super) fn fold(mut total: Sum) -> u16 {
+pub(super) fn fold(mut total: PartialChecksum) -> u16 {
     while total > 0xffff {
         total = (total & 0xffff) + (total >> 16);
     }
@@ -127,7 +127,7 @@ pub(super) fn fold(mut total: Sum) -> u16 {
 }
 
 /// Returns the part of a TCP or UDP checksum that covers addresses, protocol and length.
-pub(super) fn pseudo_header(packet: &[u8], protocol: u8, len: usize) -> Sum {
+pub(super) fn pseudo_header(packet: &[u8], protocol: u8, len: usize) -> PartialChecksum {
     let len = u16::try_from(len).unwrap_or(u16::MAX);
     sum(&packet[address_range(packet)])
         + u64::from(u16::from_ne_bytes([0, protocol]))
@@ -217,20 +217,20 @@ pub(crate) fn segment(header: VnetHeader, packet: &mut [u8], scratch: &mut [u8],
 
 fn segment_tcp(header: VnetHeader, packet: &[u8], ip_len: usize, scratch: &mut [u8], mut emit: impl FnMut(&[u8])) {
     let tcp_len = usize::from(packet[ip_len + 12] >> 4) * 4;
-    let head_len = ip_len + tcp_len;
+    let headers_len = ip_len + tcp_len;
     let size = usize::from(header.gso_size);
-    if tcp_len < 20 || packet.len() < head_len || size == 0 || head_len + size > scratch.len() {
+    if tcp_len < 20 || packet.len() < headers_len || size == 0 || headers_len + size > scratch.len() {
         return;
     }
     let sequence = u32::from_be_bytes([packet[ip_len + 4], packet[ip_len + 5], packet[ip_len + 6], packet[ip_len + 7]]);
     let id = u16::from_be_bytes([packet[4], packet[5]]);
     let flags = packet[ip_len + 13];
-    let payload = &packet[head_len..];
+    let payload = &packet[headers_len..];
     let count = payload.len().div_ceil(size).max(1);
     let mut offset: u32 = 0;
     let mut number: u16 = 0;
     for (index, part) in payload.chunks(size).enumerate() {
-        let (out, payload_sum) = begin_segment(scratch, &packet[..head_len], part, ip_len, id.wrapping_add(number));
+        let (out, payload_sum) = begin_segment(scratch, &packet[..headers_len], part, ip_len, id.wrapping_add(number));
         out[ip_len + 4..ip_len + 8].copy_from_slice(&sequence.wrapping_add(offset).to_be_bytes());
         let mut own = flags;
         if index > 0 {
@@ -240,7 +240,7 @@ fn segment_tcp(header: VnetHeader, packet: &[u8], ip_len: usize, scratch: &mut [
             own &= !(FIN | PSH);
         }
         out[ip_len + 13] = own;
-        finish_transport(out, PROTOCOL_TCP, ip_len..head_len, payload_sum);
+        finish_transport(out, PROTOCOL_TCP, ip_len..headers_len, payload_sum);
         emit(out);
         offset = offset.wrapping_add(u32::try_from(part.len()).unwrap_or(0));
         number = number.wrapping_add(1);
@@ -248,18 +248,18 @@ fn segment_tcp(header: VnetHeader, packet: &[u8], ip_len: usize, scratch: &mut [
 }
 
 fn segment_udp(header: VnetHeader, packet: &[u8], ip_len: usize, scratch: &mut [u8], mut emit: impl FnMut(&[u8])) {
-    let head_len = ip_len + 8;
+    let headers_len = ip_len + 8;
     let size = usize::from(header.gso_size);
-    if size == 0 || head_len + size > scratch.len() {
+    if size == 0 || headers_len + size > scratch.len() {
         return;
     }
     let id = u16::from_be_bytes([packet[4], packet[5]]);
     let mut number: u16 = 0;
-    for part in packet[head_len..].chunks(size) {
-        let (out, payload_sum) = begin_segment(scratch, &packet[..head_len], part, ip_len, id.wrapping_add(number));
+    for part in packet[headers_len..].chunks(size) {
+        let (out, payload_sum) = begin_segment(scratch, &packet[..headers_len], part, ip_len, id.wrapping_add(number));
         let udp_len = u16::try_from(out.len() - ip_len).unwrap_or(u16::MAX);
         out[ip_len + 4..ip_len + 6].copy_from_slice(&udp_len.to_be_bytes());
-        finish_transport(out, PROTOCOL_UDP, ip_len..head_len, payload_sum);
+        finish_transport(out, PROTOCOL_UDP, ip_len..headers_len, payload_sum);
         emit(out);
         number = number.wrapping_add(1);
     }
@@ -267,7 +267,13 @@ fn segment_udp(header: VnetHeader, packet: &[u8], ip_len: usize, scratch: &mut [
 
 /// Creates an IP packet from the headers of a large packet and a part of its payload. Also returns
 /// the sum of the payload.
-fn begin_segment<'a>(scratch: &'a mut [u8], head: &[u8], part: &[u8], ip_len: usize, id: u16) -> (&'a mut [u8], Sum) {
+fn begin_segment<'a>(
+    scratch: &'a mut [u8],
+    head: &[u8],
+    part: &[u8],
+    ip_len: usize,
+    id: u16,
+) -> (&'a mut [u8], PartialChecksum) {
     let len = head.len() + part.len();
     let out = &mut scratch[..len];
     out[..head.len()].copy_from_slice(head);
@@ -287,7 +293,7 @@ pub(super) fn write_len(packet: &mut [u8], len: usize) {
 }
 
 /// Writes the checksum into the TCP or UDP header at `header`.
-pub(super) fn finish_transport(packet: &mut [u8], protocol: u8, header: Range<usize>, payload_sum: Sum) {
+pub(super) fn finish_transport(packet: &mut [u8], protocol: u8, header: Range<usize>, payload_sum: PartialChecksum) {
     let at = header.start + if protocol == PROTOCOL_TCP { TCP_CSUM_OFFSET } else { UDP_CSUM_OFFSET };
     packet[at..at + 2].fill(0);
     let pseudo = pseudo_header(packet, protocol, packet.len() - header.start);
@@ -295,7 +301,7 @@ pub(super) fn finish_transport(packet: &mut [u8], protocol: u8, header: Range<us
     write_checksum(packet, protocol, at, total);
 }
 
-fn write_checksum(packet: &mut [u8], protocol: u8, at: usize, total: Sum) {
+fn write_checksum(packet: &mut [u8], protocol: u8, at: usize, total: PartialChecksum) {
     let checksum = !fold(total);
     // In UDP, zero means that there is no checksum.
     let checksum = if checksum == 0 && protocol == PROTOCOL_UDP { u16::MAX } else { checksum };

@@ -6,15 +6,15 @@ use std::ops::Range;
 
 use super::frame::{
     ACK, ETHERNET_LEN, GSO_TCPV4, GSO_TCPV6, GSO_UDP_L4, HEAD_LEN, IPV6_LEN, NEEDS_CSUM, PACKET_LEN_MAX, PROTOCOL_TCP,
-    PROTOCOL_UDP, PSH, Sum, TCP_CSUM_OFFSET, UDP_CSUM_OFFSET, VNET_LEN, VnetHeader, address_range, copy_and_sum, fold,
-    ip_header_len, is_ipv6, protocol, pseudo_header, sum, u16_at, write_ipv4_checksum, write_len,
+    PROTOCOL_UDP, PSH, PartialChecksum, TCP_CSUM_OFFSET, UDP_CSUM_OFFSET, VNET_LEN, VnetHeader, address_range,
+    copy_and_sum, fold, ip_header_len, is_ipv6, protocol, pseudo_header, sum, u16_at, write_ipv4_checksum, write_len,
 };
 
 /// The properties of a TCP or UDP packet that are needed to merge it with others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Segment {
     protocol: u8,
-    head_len: usize,
+    headers_len: usize,
     ip_len: usize,
     /// TCP sequence number; zero for UDP.
     sequence: u32,
@@ -52,8 +52,8 @@ impl Segment {
 
     fn read_tcp(packet: &[u8], ip_len: usize) -> Option<Self> {
         let tcp_len = usize::from(*packet.get(ip_len + 12)? >> 4) * 4;
-        let head_len = ip_len + tcp_len;
-        if tcp_len < 20 || packet.len() <= head_len {
+        let headers_len = ip_len + tcp_len;
+        if tcp_len < 20 || packet.len() <= headers_len {
             return None;
         }
         let flags = packet[ip_len + 13];
@@ -61,20 +61,21 @@ impl Segment {
             return None;
         }
         let sequence = u32::from_be_bytes(*packet.get(ip_len + 4..)?.first_chunk()?);
-        Some(Self { protocol: PROTOCOL_TCP, head_len, ip_len, sequence, flags })
+        Some(Self { protocol: PROTOCOL_TCP, headers_len, ip_len, sequence, flags })
     }
 
     fn read_udp(packet: &[u8], ip_len: usize) -> Option<Self> {
-        let head_len = ip_len + UDP_LEN;
-        let whole = packet.len() > head_len && u16_at(packet, ip_len + 4) == packet.len() - ip_len;
-        // Zero means that there is no checksum. Merging would add one.
+        let headers_len = ip_len + UDP_LEN;
+        let whole = packet.len() > headers_len && u16_at(packet, ip_len + 4) == packet.len() - ip_len;
+        // A UDP checksum of zero means "no checksum". Such datagrams are not merged, as that would
+        // add one.
         let has_checksum = whole && u16_at(packet, ip_len + UDP_CSUM_OFFSET) != 0;
-        has_checksum.then_some(Self { protocol: PROTOCOL_UDP, head_len, ip_len, sequence: 0, flags: 0 })
+        has_checksum.then_some(Self { protocol: PROTOCOL_UDP, headers_len, ip_len, sequence: 0, flags: 0 })
     }
 
-    fn is_intact(&self, packet: &[u8], payload_sum: Sum) -> bool {
+    fn has_valid_checksum(&self, packet: &[u8], payload_sum: PartialChecksum) -> bool {
         let pseudo = pseudo_header(packet, self.protocol, packet.len() - self.ip_len);
-        fold(pseudo + sum(&packet[self.ip_len..self.head_len]) + payload_sum) == u16::MAX
+        fold(pseudo + sum(&packet[self.ip_len..self.headers_len]) + payload_sum) == u16::MAX
     }
 
     const fn csum_offset(&self) -> usize {
@@ -82,12 +83,12 @@ impl Segment {
     }
 }
 
-/// A frame for the kernel. It grows as long as the next segments of the same stream follow.
+/// A large frame for the kernel, built from consecutive segments of one stream.
 ///
-/// The next packet should be decrypted in [`next_buffer`](Self::next_buffer). If it continues the
-/// stream, its payload is then already in the right place.
+/// The caller should decrypt the next packet into [`next_buffer`](Self::next_buffer). If the packet
+/// continues the stream, its payload then does not have to be copied.
 #[derive(Debug)]
-pub(crate) struct Merged {
+pub(crate) struct MergedFrame {
     /// [`HEAD_LEN`] bytes and then the IP packet, `len` bytes in total. The rest is free.
     frame: Box<[u8]>,
     len: usize,
@@ -101,7 +102,7 @@ pub(crate) struct Merged {
     saved_tail: [u8; SEGMENT_HEAD_LEN_MAX],
 }
 
-impl Merged {
+impl MergedFrame {
     /// Creates an empty frame. `slack` bytes may be written after a packet of the maximum length.
     pub(crate) fn with_slack(slack: usize) -> Self {
         let frame = vec![0; HEAD_LEN + PACKET_LEN_MAX + slack].into_boxed_slice();
@@ -117,12 +118,13 @@ impl Merged {
     /// Starts the frame with the packet of `len` bytes in [`buffer`](Self::buffer).
     pub(crate) fn begin(&mut self, ethernet: &[u8; ETHERNET_LEN], len: usize) {
         let packet = &self.frame[HEAD_LEN..HEAD_LEN + len];
-        let read = Segment::read(packet).filter(|read| read.is_intact(packet, sum(&packet[read.head_len..])));
+        let read =
+            Segment::read(packet).filter(|read| read.has_valid_checksum(packet, sum(&packet[read.headers_len..])));
         self.frame[..VNET_LEN].fill(0);
         self.frame[VNET_LEN..HEAD_LEN].copy_from_slice(ethernet);
         self.len = HEAD_LEN + len;
         self.segment = read;
-        self.size = read.map_or(0, |segment| len - segment.head_len);
+        self.size = read.map_or(0, |segment| len - segment.headers_len);
         self.count = 1;
         self.closed = read.is_none_or(|segment| segment.flags & PSH != 0);
     }
@@ -131,24 +133,24 @@ impl Merged {
     /// the frame cannot grow.
     pub(crate) fn prepare_next(&mut self, len: usize) -> bool {
         let Some(segment) = self.segment.filter(|_| !self.closed) else { return false };
-        let at = self.len - segment.head_len;
+        let at = self.len - segment.headers_len;
         if at + len > self.frame.len() {
             return false;
         }
-        self.saved_tail[..segment.head_len].copy_from_slice(&self.frame[at..self.len]);
+        self.saved_tail[..segment.headers_len].copy_from_slice(&self.frame[at..self.len]);
         true
     }
 
     /// Returns the buffer for the next packet. The packet's headers overwrite the end of the frame,
     /// so that its payload directly follows the existing payload.
     pub(crate) fn next_buffer(&mut self) -> &mut [u8] {
-        let at = self.len - self.segment.map_or(0, |segment| segment.head_len);
+        let at = self.len - self.segment.map_or(0, |segment| segment.headers_len);
         &mut self.frame[at..]
     }
 
     /// Returns the packet of `len` bytes in [`next_buffer`](Self::next_buffer).
     pub(crate) fn next_packet(&self, len: usize) -> &[u8] {
-        let at = self.len - self.segment.map_or(0, |segment| segment.head_len);
+        let at = self.len - self.segment.map_or(0, |segment| segment.headers_len);
         &self.frame[at..at + len]
     }
 
@@ -158,19 +160,20 @@ impl Merged {
     pub(crate) fn extend_in_place(&mut self, ethernet: &[u8; ETHERNET_LEN], len: usize) -> bool {
         let packet = self.next_packet(len);
         let Some(next) = Segment::read(packet) else { return false };
-        let intact = || next.is_intact(packet, sum(&packet[next.head_len..]));
+        let intact = || next.has_valid_checksum(packet, sum(&packet[next.headers_len..]));
         if !self.continues(ethernet, packet, next) || !intact() {
             return false;
         }
         self.restore_tail();
-        self.grow(len - next.head_len, next);
+        self.grow(len - next.headers_len, next);
         true
     }
 
     /// Restores the end of the frame, which the headers of the next packet have overwritten.
     pub(crate) fn restore_tail(&mut self) {
         if let Some(segment) = self.segment {
-            self.frame[self.len - segment.head_len..self.len].copy_from_slice(&self.saved_tail[..segment.head_len]);
+            self.frame[self.len - segment.headers_len..self.len]
+                .copy_from_slice(&self.saved_tail[..segment.headers_len]);
         }
     }
 
@@ -180,9 +183,9 @@ impl Merged {
         if !self.continues(ethernet, packet, next) {
             return false;
         }
-        let payload = &packet[next.head_len..];
+        let payload = &packet[next.headers_len..];
         let payload_sum = copy_and_sum(&mut self.frame[self.len..self.len + payload.len()], payload);
-        if !next.is_intact(packet, payload_sum) {
+        if !next.has_valid_checksum(packet, payload_sum) {
             return false;
         }
         self.grow(payload.len(), next);
@@ -205,27 +208,27 @@ impl Merged {
 
     /// Returns whether a packet is the next one of the same stream.
     fn continues(&self, ethernet: &[u8; ETHERNET_LEN], packet: &[u8], next: Segment) -> bool {
-        let Some(mine) = self.segment.filter(|_| !self.closed) else { return false };
-        let current = &self.frame[HEAD_LEN..HEAD_LEN + mine.head_len];
-        let (current_len, payload_len) = (self.len - HEAD_LEN, packet.len() - next.head_len);
+        let Some(first) = self.segment.filter(|_| !self.closed) else { return false };
+        let current = &self.frame[HEAD_LEN..HEAD_LEN + first.headers_len];
+        let (current_len, payload_len) = (self.len - HEAD_LEN, packet.len() - next.headers_len);
         let same = |range: Range<usize>| current[range.clone()] == packet[range];
         let shared = self.is_same_stream(ethernet, packet)
-            && next.head_len == mine.head_len
+            && next.headers_len == first.headers_len
             && payload_len <= self.size
             && current_len + payload_len <= PACKET_LEN_MAX
             // IPv6: version, traffic class, flow label and hop limit. IPv4: type of service and
             // TTL.
             && if is_ipv6(packet) { same(0..4) && same(7..8) } else { same(1..2) && same(8..9) };
-        if mine.protocol == PROTOCOL_UDP {
+        if first.protocol == PROTOCOL_UDP {
             return shared && self.count < UDP_SEGMENTS_MAX;
         }
-        let expected = mine.sequence.wrapping_add(u32::try_from(current_len - mine.head_len).unwrap_or(0));
+        let expected = first.sequence.wrapping_add(u32::try_from(current_len - first.headers_len).unwrap_or(0));
         shared
             && next.sequence == expected
             // Acknowledgement number, window, urgent pointer and options.
             && same(next.ip_len + 8..next.ip_len + 12)
             && same(next.ip_len + 14..next.ip_len + 16)
-            && same(next.ip_len + 18..next.head_len)
+            && same(next.ip_len + 18..next.headers_len)
     }
 
     fn grow(&mut self, payload_len: usize, next: Segment) {
@@ -268,7 +271,7 @@ impl Merged {
                 csum_start: u16::try_from(ETHERNET_LEN + segment.ip_len).unwrap_or(0),
                 csum_offset: u16::try_from(segment.csum_offset()).unwrap_or(0),
             };
-            header.write(&mut self.frame, ETHERNET_LEN + segment.head_len);
+            header.write(&mut self.frame, ETHERNET_LEN + segment.headers_len);
         }
         &self.frame[..self.len]
     }
@@ -301,9 +304,9 @@ mod tests {
     }
 
     /// Returns a packet with ports, but without any other content.
-    fn ip(version: Version, protocol: u8, head_len: usize) -> Vec<u8> {
+    fn ip(version: Version, protocol: u8, headers_len: usize) -> Vec<u8> {
         let ip_len = version.ip_len();
-        let mut packet = vec![0; ip_len + head_len];
+        let mut packet = vec![0; ip_len + headers_len];
         match version {
             V4 => {
                 packet[0] = 0x45;
@@ -351,15 +354,15 @@ mod tests {
         (header, tcp(version, payload, ACK))
     }
 
-    fn begin(packet: &[u8]) -> Merged {
-        let mut merged = Merged::with_slack(2048);
+    fn begin(packet: &[u8]) -> MergedFrame {
+        let mut merged = MergedFrame::with_slack(2048);
         merged.buffer()[..packet.len()].copy_from_slice(packet);
         merged.begin(&ETHERNET, packet.len());
         merged
     }
 
-    /// Appends a packet that was written to [`Merged::next_buffer`].
-    fn extend_in_place(merged: &mut Merged, ethernet: &[u8; ETHERNET_LEN], packet: &[u8]) -> bool {
+    /// Appends a packet that was written to [`MergedFrame::next_buffer`].
+    fn extend_in_place(merged: &mut MergedFrame, ethernet: &[u8; ETHERNET_LEN], packet: &[u8]) -> bool {
         if !merged.prepare_next(packet.len()) {
             return false;
         }
@@ -383,8 +386,9 @@ mod tests {
         packet
     }
 
-    fn is_intact(packet: &[u8]) -> bool {
-        Segment::read(packet).is_some_and(|segment| segment.is_intact(packet, sum(&packet[segment.head_len..])))
+    fn has_valid_checksum(packet: &[u8]) -> bool {
+        Segment::read(packet)
+            .is_some_and(|segment| segment.has_valid_checksum(packet, sum(&packet[segment.headers_len..])))
     }
 
     fn segments(header: VnetHeader, mut packet: Vec<u8>) -> Vec<Vec<u8>> {
@@ -448,7 +452,8 @@ mod tests {
         damaged[ip_len + 80] ^= 1;
         let mut peer = ETHERNET;
         peer[11] = 9;
-        for extend in [Merged::extend, extend_in_place as fn(&mut Merged, &[u8; ETHERNET_LEN], &[u8]) -> bool] {
+        for extend in [MergedFrame::extend, extend_in_place as fn(&mut MergedFrame, &[u8; ETHERNET_LEN], &[u8]) -> bool]
+        {
             assert!(!extend(&mut merged, &ETHERNET, &parts[2]), "a segment is missing");
             assert!(!extend(&mut merged, &ETHERNET, &other), "another port, and therefore a wrong checksum");
             assert!(!extend(&mut merged, &ETHERNET, &damaged), "damaged");
@@ -481,7 +486,7 @@ mod tests {
         let parts = segments(VnetHeader::read(&frame).unwrap(), frame[HEAD_LEN..].to_vec());
         let payloads: Vec<_> = parts.iter().map(|part| (part[payload_at], part.len() - payload_at)).collect();
         assert_eq!(payloads, [(1, 500), (2, 500), (3, 100)]);
-        assert!(parts.iter().all(|part| is_intact(part)));
+        assert!(parts.iter().all(|part| has_valid_checksum(part)));
     }
 
     #[test]
@@ -498,7 +503,7 @@ mod tests {
         packet[ip_len + 16..ip_len + 18].copy_from_slice(&partial.to_ne_bytes());
         let csum_start = u16::try_from(ETHERNET_LEN + ip_len).unwrap();
         let header = VnetHeader { flags: NEEDS_CSUM, csum_start, csum_offset: 16, ..VnetHeader::default() };
-        assert!(is_intact(&segments(header, packet)[0]), "the checksum is valid");
+        assert!(has_valid_checksum(&segments(header, packet)[0]), "the checksum is valid");
     }
 
     #[test]

@@ -10,7 +10,7 @@ use skep_api::{IpSubnet, NetworkId, NodeId, SecretBytes, encoding};
 use skep_name_server::{Served, Zone};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
-/// The number of a peer. Each node numbers its peers itself, starting from 1.
+/// The index of a peer. Each node assigns its own indexes, starting from 1.
 pub(crate) type PeerIndex = u16;
 
 /// Maximum length of a message, in bytes.
@@ -34,11 +34,11 @@ pub(crate) enum ZoneKey {
 }
 
 /// A container that uses the DNS server of the data path.
-pub(crate) type ServedContainer = Served<ZoneKey>;
+pub(crate) type ContainerDns = Served<ZoneKey>;
 
 /// The complete configuration of the data path.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub(crate) struct PathState {
+pub(crate) struct DataPathState {
     /// Private keys of this node. The first is the one in use.
     pub(crate) keys: Vec<SecretBytes>,
     pub(crate) peers: BTreeMap<PeerIndex, PeerConfig>,
@@ -49,42 +49,42 @@ pub(crate) struct PathState {
     /// Subnets of ingress networks, which accept connections from outside the cluster.
     pub(crate) ingress: BTreeSet<IpSubnet>,
     pub(crate) zones: BTreeMap<ZoneKey, Zone>,
-    pub(crate) served: BTreeMap<String, ServedContainer>,
+    pub(crate) dns_servers: BTreeMap<String, ContainerDns>,
 }
 
 /// A message from the daemon.
 #[derive(Clone, Debug, Encode, Decode)]
-pub(crate) enum ToPath {
+pub(crate) enum DataPathRequest {
     /// Replaces the complete configuration.
-    Replace(Box<PathState>),
-    Change(Box<PathChange>),
-    /// Requests [`FromPath::Synced`] after all earlier messages are applied.
+    Replace(Box<DataPathState>),
+    Change(Box<DataPathChange>),
+    /// Requests [`DataPathResponse::Synced`] after all earlier messages are applied.
     Sync(u64),
     Report,
 }
 
 /// A change of the configuration. Fields that are `None` or empty stay the same.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub(crate) struct PathChange {
+pub(crate) struct DataPathChange {
     pub(crate) keys: Option<Vec<SecretBytes>>,
     pub(crate) peers: Option<BTreeMap<PeerIndex, PeerConfig>>,
-    /// `None` if the address was removed.
+    /// Changed addresses, each with its new peer, or with `None` if the address was removed.
     pub(crate) addresses: BTreeMap<IpAddr, Option<PeerIndex>>,
     pub(crate) networks: Option<(BTreeSet<IpSubnet>, BTreeSet<IpAddr>, BTreeSet<IpSubnet>)>,
     pub(crate) zones: BTreeMap<ZoneKey, Option<Zone>>,
     /// Changed names in existing zones.
-    pub(crate) names: BTreeMap<ZoneKey, Names>,
-    pub(crate) served: BTreeMap<String, Option<ServedContainer>>,
+    pub(crate) names: BTreeMap<ZoneKey, NameUpdates>,
+    pub(crate) dns_servers: BTreeMap<String, Option<ContainerDns>>,
 }
 
 /// DNS names with their new addresses.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub(crate) struct Names {
+pub(crate) struct NameUpdates {
     pub(crate) v4: BTreeMap<String, Vec<Ipv4Addr>>,
     pub(crate) v6: BTreeMap<String, Vec<Ipv6Addr>>,
 }
 
-impl Names {
+impl NameUpdates {
     /// Updates the names in their zone.
     pub(crate) fn apply_to(&self, zone: &mut Zone) {
         zone.names.extend(self.v4.clone());
@@ -92,19 +92,19 @@ impl Names {
     }
 }
 
-impl PathChange {
+impl DataPathChange {
     /// Returns the changed names, or `None` if anything else has changed.
-    pub(crate) fn only_names(&self) -> Option<&BTreeMap<ZoneKey, Names>> {
-        let Self { keys: None, peers: None, addresses, networks: None, zones, names, served } = self else {
+    pub(crate) fn only_names(&self) -> Option<&BTreeMap<ZoneKey, NameUpdates>> {
+        let Self { keys: None, peers: None, addresses, networks: None, zones, names, dns_servers } = self else {
             return None;
         };
-        (addresses.is_empty() && zones.is_empty() && served.is_empty()).then_some(names)
+        (addresses.is_empty() && zones.is_empty() && dns_servers.is_empty()).then_some(names)
     }
 }
 
 /// A message from the data path.
 #[derive(Clone, Debug, Encode, Decode)]
-pub(crate) enum FromPath {
+pub(crate) enum DataPathResponse {
     /// The process is ready: its tunnel device exists.
     Ready,
     Synced(u64),
@@ -126,23 +126,23 @@ pub(crate) struct PeerReport {
     pub(crate) received_bytes: u64,
 }
 
-impl PathState {
+impl DataPathState {
     /// Returns the changes from this state to `next`, or `None` if they are equal.
-    pub(crate) fn change_to(&self, next: &Self) -> Option<PathChange> {
+    pub(crate) fn change_to(&self, next: &Self) -> Option<DataPathChange> {
         let networks = |state: &Self| (state.subnets.clone(), state.gateways.clone(), state.ingress.clone());
-        let change = PathChange {
+        let change = DataPathChange {
             keys: (self.keys != next.keys).then(|| next.keys.clone()),
             peers: (self.peers != next.peers).then(|| next.peers.clone()),
             addresses: changes(&self.addresses, &next.addresses),
             networks: (networks(self) != networks(next)).then(|| networks(next)),
             zones: changes(&self.zones, &next.zones),
             names: BTreeMap::new(),
-            served: changes(&self.served, &next.served),
+            dns_servers: changes(&self.dns_servers, &next.dns_servers),
         };
-        (change != PathChange::default()).then_some(change)
+        (change != DataPathChange::default()).then_some(change)
     }
 
-    pub(crate) fn apply(&mut self, change: PathChange) {
+    pub(crate) fn apply(&mut self, change: DataPathChange) {
         if let Some(keys) = change.keys {
             self.keys = keys;
         }
@@ -159,7 +159,7 @@ impl PathState {
                 names.apply_to(zone);
             }
         }
-        merge(&mut self.served, change.served);
+        merge(&mut self.dns_servers, change.dns_servers);
     }
 }
 
@@ -216,11 +216,11 @@ mod tests {
             keys: vec![[1; 32]],
             endpoint: SocketAddr::new([127, 0, 0, 1].into(), port),
         };
-        let before = PathState {
+        let before = DataPathState {
             peers: [(1, peer(1))].into(),
             addresses: [(IpAddr::from([10, 0, 1, 2]), 1), (IpAddr::from([10, 0, 1, 3]), 1)].into(),
             zones: [(ZoneKey::Network(NetworkId::from_u128(1)), Zone::default())].into(),
-            ..PathState::default()
+            ..DataPathState::default()
         };
         let mut after = before.clone();
         after.peers.insert(2, peer(2));

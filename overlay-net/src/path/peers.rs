@@ -16,8 +16,8 @@ use boringtun::x25519::{PublicKey, StaticSecret};
 use skep_api::{IpSubnet, NodeId, SecretBytes};
 
 use super::frame;
-use super::message::{PathState, PeerConfig, PeerIndex, PeerReport};
-use super::traffic::{self, DATA_PATH_QUEUES_MAX, Incoming, KeyNumber, Outgoing, QueueNumber};
+use super::message::{DataPathState, PeerConfig, PeerIndex, PeerReport};
+use super::traffic::{self, DATA_PATH_QUEUES_MAX, KeyNumber, QueueNumber, ReceivingKeys, SendingKeys};
 use crate::keys::private_key;
 
 /// Interval of keepalive packets, in seconds. They keep the mappings of NAT gateways alive while
@@ -25,14 +25,14 @@ use crate::keys::private_key;
 const KEEPALIVE_SECS: u16 = 25;
 /// Minimum time between two handshakes with a peer. Without it, two peers would answer each other's
 /// handshakes forever.
-const HANDSHAKE_PAUSE: Duration = Duration::from_millis(500);
+const HANDSHAKE_INTERVAL_MIN: Duration = Duration::from_millis(500);
 /// Prefix of the MAC addresses that represent peers on the tunnel device. The number of the peer
 /// follows.
 const MAC_PREFIX: [u8; 4] = [0x02, 0x73, 0x6b, 0x70];
-/// A special number for the peer to which the destination address of a packet belongs.
+/// A reserved peer index that means: select the peer by the packet's destination address.
 pub(crate) const BY_ADDRESS: PeerIndex = PeerIndex::MAX;
-/// The number that represents this node.
-pub(crate) const OWN: PeerIndex = 0;
+/// The reserved peer index of this node.
+pub(crate) const THIS_NODE: PeerIndex = 0;
 
 /// Returns the MAC address that represents a peer on the tunnel device.
 pub(crate) fn mac(index: PeerIndex) -> [u8; 6] {
@@ -54,7 +54,8 @@ pub(crate) fn peer_of_mac(mac: &[u8]) -> Option<PeerIndex> {
 pub(crate) struct Peer {
     pub(crate) node: NodeId,
     pub(crate) index: PeerIndex,
-    /// The first is the preferred one. The others only exist during a key rotation.
+    /// The tunnel pairs, with the preferred one first. There are several only during a key
+    /// rotation.
     pairs: Vec<Arc<TunnelPair>>,
     state: Arc<PeerState>,
 }
@@ -67,14 +68,14 @@ pub(crate) struct Peer {
 /// too.
 pub(crate) struct TunnelPair {
     own_key: [u8; 32],
-    their_key: [u8; 32],
-    /// Distinguishes the pairs of a peer.
+    remote_key: [u8; 32],
+    /// Number of this pair among the pairs of the same peer.
     number: u8,
-    outward: Mutex<Tunn>,
-    inward: Mutex<Tunn>,
+    outbound: Mutex<Tunn>,
+    inbound: Mutex<Tunn>,
     /// The traffic keys, for each queue of the sender.
-    outgoing: [Mutex<Outgoing>; DATA_PATH_QUEUES_MAX as usize],
-    incoming: [Mutex<Incoming>; DATA_PATH_QUEUES_MAX as usize],
+    outgoing: [Mutex<SendingKeys>; DATA_PATH_QUEUES_MAX as usize],
+    incoming: [Mutex<ReceivingKeys>; DATA_PATH_QUEUES_MAX as usize],
 }
 
 /// The state of a peer that does not depend on its keys.
@@ -95,11 +96,11 @@ struct PeerState {
 }
 
 impl TunnelPair {
-    fn new(index: PeerIndex, number: u8, keys: &Keys, their_key: [u8; 32]) -> Self {
+    fn new(index: PeerIndex, number: u8, keys: &KeyPair, remote_key: [u8; 32]) -> Self {
         let tunnel = |keepalive, direction: Direction| {
             Mutex::new(Tunn::new(
                 keys.private.clone(),
-                PublicKey::from(their_key),
+                PublicKey::from(remote_key),
                 None,
                 keepalive,
                 tunnel_number(index, number, direction),
@@ -108,20 +109,20 @@ impl TunnelPair {
         };
         Self {
             own_key: *keys.public.as_bytes(),
-            their_key,
+            remote_key,
             number,
-            outward: tunnel(Some(KEEPALIVE_SECS), Direction::Outward),
-            inward: tunnel(None, Direction::Inward),
+            outbound: tunnel(Some(KEEPALIVE_SECS), Direction::Outbound),
+            inbound: tunnel(None, Direction::Inbound),
             outgoing: Default::default(),
             incoming: Default::default(),
         }
     }
 
-    pub(crate) fn outgoing(&self, queue: QueueNumber) -> MutexGuard<'_, Outgoing> {
+    pub(crate) fn outgoing(&self, queue: QueueNumber) -> MutexGuard<'_, SendingKeys> {
         self.outgoing[usize::from(queue)].lock().expect("no thread panics while holding the lock")
     }
 
-    pub(crate) fn incoming(&self, queue: QueueNumber) -> MutexGuard<'_, Incoming> {
+    pub(crate) fn incoming(&self, queue: QueueNumber) -> MutexGuard<'_, ReceivingKeys> {
         self.incoming[usize::from(queue)].lock().expect("no thread panics while holding the lock")
     }
 
@@ -132,31 +133,31 @@ impl TunnelPair {
 
     pub(crate) fn tunnel(&self, direction: Direction) -> MutexGuard<'_, Tunn> {
         let tunnel = match direction {
-            Direction::Outward => &self.outward,
-            Direction::Inward => &self.inward,
+            Direction::Outbound => &self.outbound,
+            Direction::Inbound => &self.inbound,
         };
         tunnel.lock().expect("no thread panics while holding the lock")
     }
 
     fn last_handshake(&self) -> Option<Duration> {
-        self.tunnel(Direction::Outward).stats().0
+        self.tunnel(Direction::Outbound).stats().0
     }
 }
 
 impl Peer {
     /// Creates the peer from `config`, and keeps the existing tunnels of `before`.
-    fn new(index: PeerIndex, config: &PeerConfig, before: Option<&Self>, keys: &[Arc<Keys>]) -> Self {
+    fn new(index: PeerIndex, config: &PeerConfig, before: Option<&Self>, keys: &[Arc<KeyPair>]) -> Self {
         let existing = before.map_or(&[][..], |before| &before.pairs);
         let mut pairs: Vec<Arc<TunnelPair>> = Vec::new();
         for keys in keys {
-            for &their_key in &config.keys {
+            for &remote_key in &config.keys {
                 let has_same_key =
-                    |pair: &&Arc<TunnelPair>| pair.own_key == *keys.public.as_bytes() && pair.their_key == their_key;
+                    |pair: &&Arc<TunnelPair>| pair.own_key == *keys.public.as_bytes() && pair.remote_key == remote_key;
                 let known = existing.iter().find(has_same_key).cloned();
                 pairs.push(known.unwrap_or_else(|| {
                     let taken = |number: &u8| existing.iter().chain(&pairs).any(|pair| pair.number == *number);
                     let number = (0..PAIRS_MAX).find(|number| !taken(number)).unwrap_or(0);
-                    Arc::new(TunnelPair::new(index, number, keys, their_key))
+                    Arc::new(TunnelPair::new(index, number, keys, remote_key))
                 }));
             }
         }
@@ -201,7 +202,7 @@ impl Peer {
     pub(crate) fn discard_traffic_keys(&self) {
         self.state.supports_traffic_keys.store(false, Ordering::Relaxed);
         for pair in self.pairs() {
-            (0..DATA_PATH_QUEUES_MAX).for_each(|queue| pair.outgoing(queue).forget());
+            (0..DATA_PATH_QUEUES_MAX).for_each(|queue| pair.outgoing(queue).clear());
         }
     }
 
@@ -217,7 +218,7 @@ impl Peer {
     /// Returns the receiver id that the peer has to use in messages. It identifies the tunnel, the
     /// peer's queue, and the traffic key of this queue.
     pub(crate) fn receiver(&self, pair: &TunnelPair, queue: QueueNumber, key: KeyNumber) -> u32 {
-        tunnel_number(self.index, pair.number, Direction::Inward) << 8 | traffic::receiver(queue, key)
+        tunnel_number(self.index, pair.number, Direction::Inbound) << 8 | traffic::receiver(queue, key)
     }
 
     /// Returns the tunnels of the current keys.
@@ -228,10 +229,10 @@ impl Peer {
     /// Returns the tunnels whose timers have to be updated. Tunnels with old keys must not start
     /// new handshakes.
     pub(crate) fn live_tunnels(&self) -> impl Iterator<Item = MutexGuard<'_, Tunn>> {
-        let begins = |at: usize, pair: &TunnelPair| at == 0 || pair.last_handshake().is_some();
+        let may_initiate = |at: usize, pair: &TunnelPair| at == 0 || pair.last_handshake().is_some();
         self.pairs.iter().enumerate().flat_map(move |(at, pair)| {
-            let outward = begins(at, pair).then_some(Direction::Outward);
-            outward.into_iter().chain([Direction::Inward]).map(|direction| pair.tunnel(direction))
+            let outbound = may_initiate(at, pair).then_some(Direction::Outbound);
+            outbound.into_iter().chain([Direction::Inbound]).map(|direction| pair.tunnel(direction))
         })
     }
 
@@ -245,12 +246,12 @@ impl Peer {
         let handshake = self.preferred().and_then(|pair| pair.last_handshake());
         let mut handshake_answered =
             self.state.handshake_answered.lock().expect("no thread panics while holding the lock");
-        let fresh = handshake.is_some_and(|since| since < HANDSHAKE_PAUSE)
-            || handshake_answered.is_some_and(|at| at.elapsed() < HANDSHAKE_PAUSE);
-        if !fresh {
+        let is_fresh = handshake.is_some_and(|since| since < HANDSHAKE_INTERVAL_MIN)
+            || handshake_answered.is_some_and(|at| at.elapsed() < HANDSHAKE_INTERVAL_MIN);
+        if !is_fresh {
             *handshake_answered = Some(Instant::now());
         }
-        !fresh
+        !is_fresh
     }
 
     /// Returns the address that the managers have announced.
@@ -261,11 +262,11 @@ impl Peer {
     /// Stores a new address that the managers have announced, and uses it for sending.
     fn announce(&self, endpoint: SocketAddr) {
         *self.state.announced.lock().expect("no thread panics while holding the lock") = endpoint;
-        self.move_to(endpoint);
+        self.set_endpoint(endpoint);
     }
 
     /// Changes the address to which packets are sent.
-    pub(crate) fn move_to(&self, endpoint: SocketAddr) {
+    pub(crate) fn set_endpoint(&self, endpoint: SocketAddr) {
         *self.state.endpoint.lock().expect("no thread panics while holding the lock") = endpoint;
     }
 
@@ -277,7 +278,7 @@ impl Peer {
         self.state.received.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
-    pub(crate) fn note_answer(&self) {
+    pub(crate) fn record_pong(&self) {
         *self.state.answered.lock().expect("no thread panics while holding the lock") = Some(Instant::now());
     }
 
@@ -290,7 +291,7 @@ impl Peer {
     fn report(&self) -> Option<PeerReport> {
         Some(PeerReport {
             node: self.node,
-            public_key: self.preferred()?.their_key,
+            public_key: self.preferred()?.remote_key,
             endpoint: self.endpoint(),
             handshake_secs: self.in_use()?.last_handshake().map(|since| since.as_secs()),
             silence_secs: self.silence().as_secs(),
@@ -303,21 +304,21 @@ impl Peer {
 /// Selects one of the tunnels of a pair.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Direction {
-    Outward,
-    Inward,
+    Outbound,
+    Inbound,
 }
 
-/// Maximum number of pairs of one peer.
+/// Maximum number of tunnel pairs per peer.
 const PAIRS_MAX: u8 = 128;
 
 /// Returns the number of a tunnel, which is unique on this node. Each message from the peer
 /// contains these 24 bits.
 fn tunnel_number(index: PeerIndex, pair: u8, direction: Direction) -> u32 {
-    u32::from(pair) << 17 | u32::from(index) << 1 | u32::from(direction == Direction::Inward)
+    u32::from(pair) << 17 | u32::from(index) << 1 | u32::from(direction == Direction::Inbound)
 }
 
 /// A key pair of this node.
-pub(crate) struct Keys {
+pub(crate) struct KeyPair {
     secret: SecretBytes,
     pub(crate) private: StaticSecret,
     pub(crate) public: PublicKey,
@@ -328,7 +329,7 @@ pub(crate) struct Keys {
 /// address.
 const HANDSHAKES_PER_SECOND: u64 = 200;
 
-impl Keys {
+impl KeyPair {
     fn new(key: &SecretBytes) -> Option<Self> {
         let private = private_key(key)?;
         let public = PublicKey::from(&private);
@@ -337,13 +338,13 @@ impl Keys {
     }
 }
 
-/// The tunnel of a message.
+/// A reference to one tunnel: its peer, its pair, and its direction within the pair.
 pub(crate) type TunnelRef<'a> = (&'a Arc<Peer>, &'a Arc<TunnelPair>, Direction);
 
 /// All tunnels and addresses. This value never changes; a new configuration replaces it.
 #[derive(Default)]
 pub(crate) struct Peers {
-    keys: Vec<Arc<Keys>>,
+    keys: Vec<Arc<KeyPair>>,
     by_index: BTreeMap<PeerIndex, Arc<Peer>>,
     addresses: HashMap<IpAddr, PeerIndex>,
     subnets: Vec<IpSubnet>,
@@ -353,12 +354,12 @@ pub(crate) struct Peers {
 
 impl Peers {
     /// Creates the tunnels of `state`. Tunnels of `before` are kept if their keys have not changed.
-    pub(crate) fn new(state: &PathState, before: &Self) -> Self {
+    pub(crate) fn new(state: &DataPathState, before: &Self) -> Self {
         let keys = state.keys.iter().filter_map(|key| {
             let known = before.keys.iter().find(|keys| keys.secret == *key).cloned();
-            known.or_else(|| Keys::new(key).map(Arc::new))
+            known.or_else(|| KeyPair::new(key).map(Arc::new))
         });
-        let keys: Vec<Arc<Keys>> = keys.collect();
+        let keys: Vec<Arc<KeyPair>> = keys.collect();
         let by_index = state.peers.iter().map(|(&index, config)| {
             let known = before.by_index.get(&index).filter(|peer| peer.node == config.node);
             (index, Arc::new(Peer::new(index, config, known.map(AsRef::as_ref), &keys)))
@@ -377,7 +378,7 @@ impl Peers {
         self.by_index.get(&index)
     }
 
-    pub(crate) fn keys(&self) -> &[Arc<Keys>] {
+    pub(crate) fn keys(&self) -> &[Arc<KeyPair>] {
         &self.keys
     }
 
@@ -385,18 +386,18 @@ impl Peers {
     /// number of the tunnel and, in the lowest byte, the number of the session.
     pub(crate) fn by_receiver(&self, receiver: u32) -> Option<TunnelRef<'_>> {
         let number = receiver >> 8;
-        let direction = if number & 1 == 1 { Direction::Inward } else { Direction::Outward };
+        let direction = if number & 1 == 1 { Direction::Inbound } else { Direction::Outbound };
         let peer = self.get(PeerIndex::try_from(number >> 1 & u32::from(PeerIndex::MAX)).ok()?)?;
         let pair = peer.pairs.iter().find(|pair| u32::from(pair.number) == number >> 17)?;
         Some((peer, pair, direction))
     }
 
     /// Returns the tunnel for a handshake that was started by the peer with the key `peer_key`.
-    pub(crate) fn by_keys(&self, own: &Keys, peer_key: &[u8; 32]) -> Option<TunnelRef<'_>> {
+    pub(crate) fn by_keys(&self, own: &KeyPair, peer_key: &[u8; 32]) -> Option<TunnelRef<'_>> {
         let own = own.public.as_bytes();
         self.iter().find_map(|peer| {
-            let pair = peer.pairs.iter().find(|pair| pair.own_key == *own && pair.their_key == *peer_key)?;
-            Some((peer, pair, Direction::Inward))
+            let pair = peer.pairs.iter().find(|pair| pair.own_key == *own && pair.remote_key == *peer_key)?;
+            Some((peer, pair, Direction::Inbound))
         })
     }
 
@@ -421,7 +422,7 @@ impl Peers {
     /// Returns whether `peer` may send a packet. Allowed are packets from addresses of its own
     /// tasks, ICMP messages from gateways, and packets from outside the cluster to ingress
     /// networks.
-    pub(crate) fn admits(&self, peer: PeerIndex, packet: &[u8]) -> bool {
+    pub(crate) fn accepts(&self, peer: PeerIndex, packet: &[u8]) -> bool {
         let Some((source, destination)) = frame::addresses(packet) else { return false };
         if self.addresses.get(&source) == Some(&peer) {
             return true;
@@ -475,29 +476,29 @@ mod tests {
     /// addresses. The first is an ingress network. In the second one, two peers have the addresses
     /// 2 and 3.
     #[track_caller]
-    fn check_admission([entry, inner]: [&str; 2], subnets: [IpSubnet; 2], stranger: &str, (icmp, other): (u8, u8)) {
+    fn check_admission([entry, inner]: [&str; 2], subnets: [IpSubnet; 2], external: &str, (icmp, other): (u8, u8)) {
         let [gateway, first, second, local] = [1, 2, 3, 9].map(|host| format!("{inner}{host}"));
         let published = format!("{entry}9");
         let address = |text: &str| text.parse::<IpAddr>().unwrap();
-        let state = PathState {
+        let state = DataPathState {
             peers: [(1, peer(1)), (2, peer(2))].into(),
             addresses: [(address(&first), 1), (address(&second), 2)].into(),
             subnets: subnets.into(),
             gateways: [address(&gateway)].into(),
             ingress: [subnets[0]].into(),
             keys: vec![key(7)],
-            ..PathState::default()
+            ..DataPathState::default()
         };
         let peers = Peers::new(&state, &Peers::default());
         let own = packet(&first, &local, 6);
-        assert!(peers.admits(1, &own) && !peers.admits(2, &own));
-        assert!(!peers.admits(1, &packet(&format!("{inner}7"), &local, 6)), "an unused address");
-        assert!(peers.admits(1, &packet(stranger, &published, 6)), "a client from outside, to the ingress network");
-        assert!(!peers.admits(1, &packet(stranger, &local, 6)), "from outside into a network");
-        assert!(peers.admits(1, &packet(&gateway, &local, icmp)), "an ICMP message from a gateway");
-        assert!(!peers.admits(1, &packet(&gateway, &local, 6)), "a connection from a gateway");
-        assert!(!peers.admits(1, &packet(&gateway, &local, other)), "an ICMP message of the other address family");
-        assert!(!peers.admits(1, &own[..own.len() - 1]), "a truncated packet");
+        assert!(peers.accepts(1, &own) && !peers.accepts(2, &own));
+        assert!(!peers.accepts(1, &packet(&format!("{inner}7"), &local, 6)), "an unused address");
+        assert!(peers.accepts(1, &packet(external, &published, 6)), "a client from outside, to the ingress network");
+        assert!(!peers.accepts(1, &packet(external, &local, 6)), "from outside into a network");
+        assert!(peers.accepts(1, &packet(&gateway, &local, icmp)), "an ICMP message from a gateway");
+        assert!(!peers.accepts(1, &packet(&gateway, &local, 6)), "a connection from a gateway");
+        assert!(!peers.accepts(1, &packet(&gateway, &local, other)), "an ICMP message of the other address family");
+        assert!(!peers.accepts(1, &own[..own.len() - 1]), "a truncated packet");
         let to = |packet: &[u8]| peers.route(BY_ADDRESS, packet).map(|peer| peer.index);
         assert_eq!(to(&packet(&local, &second, 6)), Some(2));
         assert_eq!(to(&packet(&local, &format!("{inner}8"), 6)), None);
@@ -516,19 +517,19 @@ mod tests {
         SecretBytes::new(vec![number; 32])
     }
 
-    fn one_peer(own: &[u8], peer_key: &[u8]) -> PathState {
+    fn one_peer(own: &[u8], peer_key: &[u8]) -> DataPathState {
         let config = PeerConfig {
             node: NodeId::from_u128(1),
             keys: peer_key.iter().map(|&number| [number; 32]).collect(),
             endpoint: SocketAddr::from(([127, 0, 0, 1], 1)),
         };
         let keys = own.iter().map(|&number| key(number)).collect();
-        PathState { keys, peers: [(300, config)].into(), ..PathState::default() }
+        DataPathState { keys, peers: [(300, config)].into(), ..DataPathState::default() }
     }
 
     #[test]
     fn peer_that_completed_a_handshake_but_answers_no_ping_is_silent() {
-        let public = |number| *Keys::new(&key(number)).unwrap().public.as_bytes();
+        let public = |number| *KeyPair::new(&key(number)).unwrap().public.as_bytes();
         let with_peer_key = |own: u8, other: u8| {
             let mut state = one_peer(&[own], &[0]);
             state.peers.get_mut(&300).unwrap().keys = vec![public(other)];
@@ -537,19 +538,19 @@ mod tests {
         let (own, other) = (with_peer_key(7, 8), with_peer_key(8, 7));
         let (peer, other) = (own.get(300).unwrap(), other.get(300).unwrap());
         let (mut request, mut reply, mut end) = ([0; 148], [0; 148], [0; 148]);
-        let mut outward = peer.pairs[0].tunnel(Direction::Outward);
-        let TunnResult::WriteToNetwork(request) = outward.format_handshake_initiation(&mut request, true) else {
+        let mut outbound = peer.pairs[0].tunnel(Direction::Outbound);
+        let TunnResult::WriteToNetwork(request) = outbound.format_handshake_initiation(&mut request, true) else {
             panic!("no handshake")
         };
-        let mut inward = other.pairs[0].tunnel(Direction::Inward);
-        let TunnResult::WriteToNetwork(reply) = inward.decapsulate(None, request, &mut reply) else {
+        let mut inbound = other.pairs[0].tunnel(Direction::Inbound);
+        let TunnResult::WriteToNetwork(reply) = inbound.decapsulate(None, request, &mut reply) else {
             panic!("no reply")
         };
-        assert!(matches!(outward.decapsulate(None, reply, &mut end), TunnResult::WriteToNetwork(_)));
-        drop(outward);
+        assert!(matches!(outbound.decapsulate(None, reply, &mut end), TunnResult::WriteToNetwork(_)));
+        drop(outbound);
         assert!(peer.pairs[0].last_handshake().is_some());
         assert!(peer.silence() > Duration::ZERO);
-        peer.note_answer();
+        peer.record_pong();
         assert!(peer.silence() < peer.state.known_since.elapsed());
     }
 
@@ -558,14 +559,14 @@ mod tests {
         let peers = Peers::new(&one_peer(&[7], &[1, 2]), &Peers::default());
         for (at, pair) in peers.get(300).unwrap().pairs.iter().enumerate() {
             assert_eq!(usize::from(pair.number), at);
-            for direction in [Direction::Outward, Direction::Inward] {
+            for direction in [Direction::Outbound, Direction::Inbound] {
                 let receiver = tunnel_number(300, pair.number, direction) << 8 | 5;
                 let (peer, found, found_direction) = peers.by_receiver(receiver).unwrap();
                 assert!(peer.index == 300 && Arc::ptr_eq(found, pair) && found_direction == direction);
             }
         }
-        assert!(peers.by_receiver(tunnel_number(7, 0, Direction::Inward) << 8).is_none());
-        assert!(peers.by_receiver(tunnel_number(300, 9, Direction::Inward) << 8).is_none());
+        assert!(peers.by_receiver(tunnel_number(7, 0, Direction::Inbound) << 8).is_none());
+        assert!(peers.by_receiver(tunnel_number(300, 9, Direction::Inbound) << 8).is_none());
     }
 
     #[test]

@@ -45,14 +45,15 @@ impl Queue {
     /// Starts the threads, which run until the process exits.
     pub(crate) fn start(self) -> io::Result<()> {
         let queue = Arc::new(self);
-        for (name, run) in [("seal", Self::seal_all as fn(&Self)), ("open", Self::open_all as fn(&Self))] {
+        for (name, run) in [("encrypt", Self::encrypt_loop as fn(&Self)), ("decrypt", Self::decrypt_loop as fn(&Self))]
+        {
             let queue = queue.clone();
             std::thread::Builder::new().name(name.into()).spawn(move || run(&queue))?;
         }
         Ok(())
     }
 
-    fn seal_all(&self) {
+    fn encrypt_loop(&self) {
         let mut frame = vec![0; HEAD_LEN + PACKET_LEN_MAX + 1];
         let mut scratch = vec![0; SCRATCH_LEN];
         let mut batch = SendBatch::new(self.tunnels.main_socket());
@@ -61,10 +62,11 @@ impl Queue {
             match (&self.tap).read(&mut frame) {
                 Ok(len) => {
                     poll.packets_arrived();
-                    self.seal(&mut frame[..len], &mut scratch, &mut batch);
+                    self.encrypt(&mut frame[..len], &mut scratch, &mut batch);
                 }
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                // Send batches only when no packets are left, which also combines small packets.
+                // Flush only when the device has no more packets, so that small packets are
+                // batched, too.
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     batch.flush();
                     poll.wait(&self.tap);
@@ -76,7 +78,7 @@ impl Queue {
     }
 
     /// Encrypts and sends a frame from the kernel.
-    fn seal<'a>(&'a self, frame: &mut [u8], scratch: &mut [u8], batch: &mut SendBatch<'a>) {
+    fn encrypt<'a>(&'a self, frame: &mut [u8], scratch: &mut [u8], batch: &mut SendBatch<'a>) {
         let Some(header) = VnetHeader::read(frame) else { return };
         if frame.len() <= HEAD_LEN || frame[VNET_LEN + 12..HEAD_LEN] != ethertype(&frame[HEAD_LEN..]) {
             return;
@@ -91,21 +93,21 @@ impl Queue {
         let Some(pair) = peer.in_use() else { return };
         let mut sent = 0;
         let mut outgoing = pair.outgoing(self.number);
-        if let Some(sealer) = outgoing.sealer() {
+        if let Some(sending_key) = outgoing.sending_key() {
             batch.set_destination(peer.endpoint(), self.tunnels.send_socket(self.number));
             segment(header, packet, scratch, |part| {
                 sent += part.len();
-                batch.add(part.len(), |buffer| sealer.seal(part, buffer));
+                batch.add(part.len(), |buffer| sending_key.encrypt(part, buffer));
             });
         } else {
             drop(outgoing);
             batch.set_destination(peer.endpoint(), self.tunnels.main_socket());
-            let mut tunnel = pair.tunnel(Direction::Outward);
+            let mut tunnel = pair.tunnel(Direction::Outbound);
             segment(header, packet, scratch, |part| {
                 sent += part.len();
                 batch.add(part.len(), |buffer| match tunnel.encapsulate(part, buffer) {
-                    // An encrypted packet. If there is no session yet, it is a handshake, and the
-                    // packet waits inside the tunnel.
+                    // The message is the encrypted packet, or a handshake if there is no session
+                    // yet. In that case, boringtun queues the packet.
                     TunnResult::WriteToNetwork(message) => message.len(),
                     TunnResult::Done
                     | TunnResult::Err(_)
@@ -117,7 +119,7 @@ impl Queue {
         peer.count_sent(sent);
     }
 
-    fn open_all(&self) {
+    fn decrypt_loop(&self) {
         let socket: &BatchSocket = self.tunnels.receive_socket(self.number);
         let mut storage = vec![vec![0; SCRATCH_LEN]; RECEIVED_MAX];
         let mut metas = [RecvMeta::default(); RECEIVED_MAX];
@@ -131,13 +133,13 @@ impl Queue {
                     poll.wait(socket);
                     continue;
                 }
-                // For example, the port of a peer is closed.
+                // Errors are transient, such as an ICMP error from a peer whose port is closed.
                 Err(_) => continue,
             };
             for (meta, buffer) in metas.iter().zip(&storage).take(received) {
                 let from = SocketAddr::new(meta.addr.ip().to_canonical(), meta.addr.port());
                 for datagram in buffer[..meta.len].chunks(meta.stride.max(1)) {
-                    self.open(datagram, from, &mut batch);
+                    self.decrypt(datagram, from, &mut batch);
                 }
             }
             batch.flush(&self.tap);
@@ -146,19 +148,20 @@ impl Queue {
     }
 
     /// Decrypts a datagram.
-    fn open(&self, datagram: &[u8], from: SocketAddr, batch: &mut ReceiveBatch) {
+    fn decrypt(&self, datagram: &[u8], from: SocketAddr, batch: &mut ReceiveBatch) {
         let peers = self.tunnels.peers();
         if let Some(message) = DataMessage::parse(datagram) {
             if let Some(tunnel) = peers.by_receiver(message.receiver) {
-                let open = |pair: &TunnelPair, buffer: &mut [u8]| {
-                    let len = pair.incoming(message.queue()).open(message, buffer)?;
-                    // Only the first queue of a sender uses a port that can receive packets.
+                let decrypt = |pair: &TunnelPair, buffer: &mut [u8]| {
+                    let len = pair.incoming(message.queue()).decrypt(message, buffer)?;
+                    // Update the peer's endpoint only for its first queue: the source ports of its
+                    // other queues do not receive packets.
                     if message.queue() == FIRST_QUEUE {
-                        tunnel.0.move_to(from);
+                        tunnel.0.set_endpoint(from);
                     }
                     Some(len)
                 };
-                self.open_data(&peers, tunnel, datagram.len(), batch, open);
+                self.decrypt_data(&peers, tunnel, datagram.len(), batch, decrypt);
             }
             return;
         }
@@ -167,50 +170,52 @@ impl Queue {
             return self.tunnels.handle_handshake(&parsed, (datagram, from), &mut batch.scratch);
         };
         let Some(tunnel) = peers.by_receiver(data.receiver_idx) else { return };
-        let open = |pair: &TunnelPair, buffer: &mut [u8]| {
-            let opened = pair.tunnel(tunnel.2).decapsulate(Some(from.ip()), datagram, buffer);
-            let (TunnResult::WriteToTunnelV4(packet, _) | TunnResult::WriteToTunnelV6(packet, _)) = opened else {
+        let decrypt = |pair: &TunnelPair, buffer: &mut [u8]| {
+            let decrypted = pair.tunnel(tunnel.2).decapsulate(Some(from.ip()), datagram, buffer);
+            let (TunnResult::WriteToTunnelV4(packet, _) | TunnResult::WriteToTunnelV6(packet, _)) = decrypted else {
                 // The packet is invalid or a duplicate.
                 return None;
             };
-            // Control messages may come from a port that cannot receive packets.
+            // Do not update the peer's endpoint for control messages: their source port may not
+            // receive packets.
             if !ControlMessage::matches(packet) {
-                tunnel.0.move_to(from);
+                tunnel.0.set_endpoint(from);
             }
             Some(packet.len())
         };
-        self.open_data(&peers, tunnel, datagram.len(), batch, open);
+        self.decrypt_data(&peers, tunnel, datagram.len(), batch, decrypt);
     }
 
-    /// Decrypts a message of `len` bytes with `open`. Adds the packet to the batch if the peer may
+    /// Decrypts a message of `len` bytes with `decrypt`. Adds the packet to the batch if the peer may
     /// send it.
-    fn open_data(
+    fn decrypt_data(
         &self,
         peers: &Peers,
         tunnel: TunnelRef<'_>,
         len: usize,
         batch: &mut ReceiveBatch,
-        open: impl FnOnce(&TunnelPair, &mut [u8]) -> Option<usize>,
+        decrypt: impl FnOnce(&TunnelPair, &mut [u8]) -> Option<usize>,
     ) {
         let (peer, pair, _) = tunnel;
-        let slot = batch.choose_slot(len, &self.tap);
-        let Some(len) = open(pair, batch.buffer(slot)) else { return batch.discard(slot) };
+        let position = batch.choose_position(len, &self.tap);
+        let Some(len) = decrypt(pair, batch.buffer(position)) else { return batch.discard(position) };
         peer.count_received(len);
-        if peers.admits(peer.index, batch.packet(slot, len)) {
-            return batch.push(slot, peer.index, len, &self.tap);
+        if peers.accepts(peer.index, batch.packet(position, len)) {
+            return batch.push(position, peer.index, len, &self.tap);
         }
-        match ControlMessage::decode(batch.packet(slot, len)) {
+        match ControlMessage::decode(batch.packet(position, len)) {
             Some(message) => self.tunnels.handle_control_message(tunnel, message, &mut batch.scratch),
             None => drop(self.tunnels.drops.refused.fetch_add(1, Ordering::Relaxed)),
         }
-        batch.discard(slot);
+        batch.discard(position);
     }
 }
 
-/// Waits for packets by polling, or by sleeping until the kernel reports that there are some.
+/// A strategy for waiting for packets: busy polling, or sleeping in `poll`.
 ///
-/// Waking up takes tens of microseconds, so polling is better if packets arrive soon. Whether that
-/// is likely depends on the previous attempts. Polling yields the processor to other threads.
+/// Waking up takes tens of microseconds, so busy polling is faster if packets arrive soon. After
+/// unsuccessful attempts, busy polling is tried less often. It yields the processor to other
+/// threads.
 #[derive(Default)]
 struct AdaptivePoll {
     idle_since: Option<Instant>,
@@ -222,7 +227,7 @@ struct AdaptivePoll {
 }
 
 /// How long to poll before sleeping.
-const POLL_LIMIT: Duration = Duration::from_micros(200);
+const BUSY_POLL_DURATION: Duration = Duration::from_micros(200);
 /// Limits how rarely polling is tried: at least one of 2^7 waits starts with polling.
 const FAILED_POLLS_MAX: u32 = 7;
 
@@ -235,7 +240,7 @@ impl AdaptivePoll {
             self.skipped_polls = self.skipped_polls.saturating_sub(1);
             Instant::now()
         });
-        if self.polling && idle_since.elapsed() < POLL_LIMIT {
+        if self.polling && idle_since.elapsed() < BUSY_POLL_DURATION {
             return std::thread::yield_now();
         }
         if std::mem::take(&mut self.polling) {

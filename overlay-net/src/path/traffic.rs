@@ -14,13 +14,13 @@ use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use skep_api::SecretBytes;
 
 /// Overhead of encryption: type, receiver id, counter and tag.
-pub(crate) const SEAL_LEN: usize = 32;
+pub(crate) const ENCRYPTION_OVERHEAD: usize = 32;
 
 /// Type of messages with traffic keys. WireGuard uses 1 to 4 (§5.4 of its paper).
 const TYPE: [u8; 4] = [5, 0, 0, 0];
 /// Length of type, receiver id and counter.
 const HEADER_LEN: usize = 16;
-const TAG_LEN: usize = SEAL_LEN - HEADER_LEN;
+const TAG_LEN: usize = ENCRYPTION_OVERHEAD - HEADER_LEN;
 pub(crate) const KEY_LEN: usize = 32;
 /// Age at which a key is replaced. WireGuard uses the same age for its sessions (§6.1).
 const RENEW_AFTER: Duration = Duration::from_secs(120);
@@ -37,7 +37,7 @@ const _: () = assert!(SEND_LIFETIME.as_secs() < RECEIVE_LIFETIME.as_secs());
 pub(crate) type QueueNumber = u8;
 pub(crate) const FIRST_QUEUE: QueueNumber = 0;
 pub const DATA_PATH_QUEUES_MAX: QueueNumber = 8;
-/// Distinguishes the keys of a queue.
+/// The number of a traffic key among the keys of one queue.
 pub(crate) type KeyNumber = u8;
 const KEY_BITS: u32 = 5;
 
@@ -79,17 +79,17 @@ fn nonce(counter: [u8; 8]) -> Nonce {
 
 /// The traffic keys for sending to a peer.
 #[derive(Default)]
-pub(crate) struct Outgoing {
-    sealer: Option<Sealer>,
-    offered: Option<Offered>,
+pub(crate) struct SendingKeys {
+    sending_key: Option<SendingKey>,
+    offered: Option<PendingOffer>,
     /// Number of offers so far. It is also the number of the latest offer.
     offers: u32,
     /// Whether a traffic key was requested since the last call of [`poll_offer`](Self::poll_offer).
     key_wanted: bool,
 }
 
-/// A key that the peer has confirmed.
-pub(crate) struct Sealer {
+/// A traffic key for encrypting packets, which the peer has confirmed.
+pub(crate) struct SendingKey {
     key: LessSafeKey,
     /// The receiver id that the peer has assigned to the key.
     receiver: [u8; 4],
@@ -97,16 +97,16 @@ pub(crate) struct Sealer {
     since: Instant,
 }
 
-struct Offered {
+struct PendingOffer {
     key: SecretBytes,
     at: Instant,
 }
 
-impl Outgoing {
+impl SendingKeys {
     /// Returns the key for encrypting packets. If there is none, packets have to use the tunnel.
-    pub(crate) fn sealer(&mut self) -> Option<&mut Sealer> {
+    pub(crate) fn sending_key(&mut self) -> Option<&mut SendingKey> {
         self.request_key();
-        self.sealer.as_mut()
+        self.sending_key.as_mut()
     }
 
     /// Requests a traffic key. The next call of [`poll_offer`](Self::poll_offer) offers one to the
@@ -120,23 +120,23 @@ impl Outgoing {
     }
 
     /// Discards all keys, because the peer may have restarted.
-    pub(crate) fn forget(&mut self) {
-        (self.sealer, self.offered) = (None, None);
+    pub(crate) fn clear(&mut self) {
+        (self.sending_key, self.offered) = (None, None);
     }
 
     /// Returns a key to offer to the peer, and the number of the offer, if a new key is needed.
     /// `key` generates it.
     pub(crate) fn poll_offer(&mut self, now: Instant, key: impl FnOnce() -> SecretBytes) -> Option<(u32, SecretBytes)> {
         let age = |since: Instant| now.saturating_duration_since(since);
-        self.sealer.take_if(|sealer| age(sealer.since) >= SEND_LIFETIME);
+        self.sending_key.take_if(|sending_key| age(sending_key.since) >= SEND_LIFETIME);
         self.offered.take_if(|offered| age(offered.at) >= OFFER_TIMEOUT);
-        let due = self.sealer.as_ref().is_none_or(|sealer| age(sealer.since) >= RENEW_AFTER);
+        let due = self.sending_key.as_ref().is_none_or(|sending_key| age(sending_key.since) >= RENEW_AFTER);
         if !std::mem::take(&mut self.key_wanted) || !due || self.offered.is_some() {
             return None;
         }
         let key = key();
         self.offers = self.offers.wrapping_add(1);
-        self.offered = Some(Offered { key: key.clone(), at: now });
+        self.offered = Some(PendingOffer { key: key.clone(), at: now });
         Some((self.offers, key))
     }
 
@@ -147,28 +147,28 @@ impl Outgoing {
             return;
         }
         if let Some(offered) = self.offered.take() {
-            let sealer = |key| Sealer { key, receiver: receiver.to_le_bytes(), counter: 0, since: offered.at };
-            self.sealer = aes(&offered.key).map(sealer);
+            let sending_key = |key| SendingKey { key, receiver: receiver.to_le_bytes(), counter: 0, since: offered.at };
+            self.sending_key = aes(&offered.key).map(sending_key);
         }
     }
 }
 
-impl Sealer {
-    /// Encrypts `packet` into `buffer`, and returns the length of the message: [`SEAL_LEN`] bytes
+impl SendingKey {
+    /// Encrypts `packet` into `buffer`, and returns the length of the message: [`ENCRYPTION_OVERHEAD`] bytes
     /// more than the packet.
-    pub(crate) fn seal(&mut self, packet: &[u8], buffer: &mut [u8]) -> usize {
+    pub(crate) fn encrypt(&mut self, packet: &[u8], buffer: &mut [u8]) -> usize {
         // Invariant: no two packets have the same key and counter.
         let counter = self.counter.to_le_bytes();
         self.counter += 1;
         buffer[..4].copy_from_slice(&TYPE);
         buffer[4..8].copy_from_slice(&self.receiver);
         buffer[8..HEADER_LEN].copy_from_slice(&counter);
-        let (sealed, rest) = buffer[HEADER_LEN..].split_at_mut(packet.len());
-        sealed.copy_from_slice(packet);
-        let tag = self.key.seal_in_place_separate_tag(nonce(counter), Aad::empty(), sealed);
+        let (encrypted, rest) = buffer[HEADER_LEN..].split_at_mut(packet.len());
+        encrypted.copy_from_slice(packet);
+        let tag = self.key.seal_in_place_separate_tag(nonce(counter), Aad::empty(), encrypted);
         let tag = tag.expect("packets are shorter than the limit of the cipher");
         rest[..TAG_LEN].copy_from_slice(tag.as_ref());
-        packet.len() + SEAL_LEN
+        packet.len() + ENCRYPTION_OVERHEAD
     }
 }
 
@@ -200,7 +200,7 @@ impl<'a> DataMessage<'a> {
 /// The traffic keys for receiving from a peer: the current one, and the previous one for delayed
 /// packets.
 #[derive(Default)]
-pub(crate) struct Incoming {
+pub(crate) struct ReceivingKeys {
     keys: [Option<Box<ReceivingKey>>; 2],
     latest: KeyNumber,
 }
@@ -209,14 +209,15 @@ struct ReceivingKey {
     key: LessSafeKey,
     number: KeyNumber,
     since: Instant,
-    window: Window,
+    window: ReplayWindow,
 }
 
-impl Incoming {
+impl ReceivingKeys {
     /// Accepts a key that the peer offers, and returns its number.
     pub(crate) fn accept(&mut self, key: &SecretBytes, now: Instant) -> Option<KeyNumber> {
         self.latest = (self.latest + 1) % (1 << KEY_BITS);
-        let accepted = ReceivingKey { key: aes(key)?, number: self.latest, since: now, window: Window::default() };
+        let accepted =
+            ReceivingKey { key: aes(key)?, number: self.latest, since: now, window: ReplayWindow::default() };
         self.keys.swap(0, 1);
         self.keys[0] = Some(Box::new(accepted));
         Some(self.latest)
@@ -231,17 +232,17 @@ impl Incoming {
 
     /// Decrypts a message into `buffer`, and returns the length of the packet. Returns `None` if
     /// the message is invalid or a duplicate.
-    pub(crate) fn open(&mut self, message: DataMessage<'_>, buffer: &mut [u8]) -> Option<usize> {
+    pub(crate) fn decrypt(&mut self, message: DataMessage<'_>, buffer: &mut [u8]) -> Option<usize> {
         let number = message.receiver.to_le_bytes()[0] % (1 << KEY_BITS);
-        let opener = self.keys.iter_mut().flatten().find(|opener| opener.number == number)?;
+        let receiving_key = self.keys.iter_mut().flatten().find(|receiving_key| receiving_key.number == number)?;
         let counter = u64::from_le_bytes(message.counter);
-        if !opener.window.admits(counter) {
+        if !receiving_key.window.accepts(counter) {
             return None;
         }
         let buffer = &mut buffer[..message.contents.len()];
         buffer.copy_from_slice(message.contents);
-        let len = opener.key.open_in_place(nonce(message.counter), Aad::empty(), buffer).ok()?.len();
-        opener.window.mark(counter);
+        let len = receiving_key.key.open_in_place(nonce(message.counter), Aad::empty(), buffer).ok()?.len();
+        receiving_key.window.mark(counter);
         Some(len)
     }
 }
@@ -249,26 +250,26 @@ impl Incoming {
 const WORDS: u64 = 32;
 const WORD_BITS: u64 = 64;
 /// Maximum difference between a counter and the newest one. Lower counters are rejected.
-const LATE_MAX: u64 = (WORDS - 1) * WORD_BITS;
+const REORDER_MAX: u64 = (WORDS - 1) * WORD_BITS;
 
-/// Detects duplicates (RFC 6479). There is one bit for each of the latest counters, in a ring of
+/// An anti-replay window (RFC 6479). It has one bit for each of the latest counters, in a ring of
 /// words. A word is cleared when the newest counter reaches it.
 #[derive(Default)]
-struct Window {
+struct ReplayWindow {
     next: u64,
     seen: [u64; WORDS as usize],
 }
 
-impl Window {
-    fn place(number: u64) -> (usize, u64) {
+impl ReplayWindow {
+    fn bit_position(number: u64) -> (usize, u64) {
         ((number / WORD_BITS % WORDS) as usize, 1 << (number % WORD_BITS))
     }
 
     /// Returns whether a counter is valid: it has not been received yet, and is not too old for
     /// this window.
-    fn admits(&self, number: u64) -> bool {
-        let (word, bit) = Self::place(number);
-        number >= self.next || (self.next - number <= LATE_MAX && self.seen[word] & bit == 0)
+    fn accepts(&self, number: u64) -> bool {
+        let (word, bit) = Self::bit_position(number);
+        number >= self.next || (self.next - number <= REORDER_MAX && self.seen[word] & bit == 0)
     }
 
     fn mark(&mut self, number: u64) {
@@ -276,7 +277,7 @@ impl Window {
         for word in entered.take(self.seen.len()) {
             self.seen[(word % WORDS) as usize] = 0;
         }
-        let (word, bit) = Self::place(number);
+        let (word, bit) = Self::bit_position(number);
         self.seen[word] |= bit;
         self.next = self.next.max(number.saturating_add(1));
     }
@@ -371,13 +372,13 @@ mod tests {
 
     /// A sender and a receiver, which exchange keys directly.
     #[derive(Default)]
-    struct Ends {
-        outgoing: Outgoing,
-        incoming: Incoming,
+    struct SenderAndReceiver {
+        outgoing: SendingKeys,
+        incoming: ReceivingKeys,
         offers: u8,
     }
 
-    impl Ends {
+    impl SenderAndReceiver {
         /// Offers a key if a new one is needed at `now`, and confirms it. Returns whether there was
         /// an offer.
         fn agree(&mut self, now: Instant) -> bool {
@@ -390,65 +391,65 @@ mod tests {
         }
 
         fn offer(&mut self, now: Instant) -> Option<(u32, SecretBytes)> {
-            let _ = self.outgoing.sealer();
+            let _ = self.outgoing.sending_key();
             self.offers += 1;
             self.outgoing.poll_offer(now, || key(self.offers))
         }
 
-        fn seal(&mut self, packet: &[u8]) -> Option<Vec<u8>> {
-            let mut buffer = vec![0; packet.len() + SEAL_LEN];
-            let len = self.outgoing.sealer()?.seal(packet, &mut buffer);
+        fn encrypt(&mut self, packet: &[u8]) -> Option<Vec<u8>> {
+            let mut buffer = vec![0; packet.len() + ENCRYPTION_OVERHEAD];
+            let len = self.outgoing.sending_key()?.encrypt(packet, &mut buffer);
             assert_eq!(len, buffer.len());
             Some(buffer)
         }
 
-        fn open(&mut self, datagram: &[u8]) -> Option<Vec<u8>> {
+        fn decrypt(&mut self, datagram: &[u8]) -> Option<Vec<u8>> {
             let mut buffer = vec![0; datagram.len()];
-            let len = self.incoming.open(DataMessage::parse(datagram)?, &mut buffer)?;
+            let len = self.incoming.decrypt(DataMessage::parse(datagram)?, &mut buffer)?;
             Some(buffer[..len].to_vec())
         }
     }
 
     #[test]
     fn message_is_only_accepted_once_and_unmodified() {
-        let mut ends = Ends::default();
-        assert_eq!(ends.seal(b"too early"), None);
+        let mut ends = SenderAndReceiver::default();
+        assert_eq!(ends.encrypt(b"too early"), None);
         assert!(ends.agree(Instant::now()));
-        let sealed = ends.seal(b"a packet").unwrap();
-        assert!(!sealed.windows(8).any(|part| part == b"a packet"));
-        let parsed = DataMessage::parse(&sealed).unwrap();
+        let encrypted = ends.encrypt(b"a packet").unwrap();
+        assert!(!encrypted.windows(8).any(|part| part == b"a packet"));
+        let parsed = DataMessage::parse(&encrypted).unwrap();
         assert_eq!((parsed.receiver, parsed.queue()), (0x0102_03c1, 6));
         // The other bytes of the receiver id select the peer, not the key.
-        for at in (0..sealed.len()).filter(|at| !(5..8).contains(at)) {
-            let mut changed = sealed.clone();
+        for at in (0..encrypted.len()).filter(|at| !(5..8).contains(at)) {
+            let mut changed = encrypted.clone();
             changed[at] ^= 1;
-            assert_eq!(ends.open(&changed), None, "byte {at} was changed");
-            assert_eq!(ends.open(&sealed[..at]), None, "truncated after {at} bytes");
+            assert_eq!(ends.decrypt(&changed), None, "byte {at} was changed");
+            assert_eq!(ends.decrypt(&encrypted[..at]), None, "truncated after {at} bytes");
         }
-        assert_eq!(ends.open(&sealed).unwrap(), b"a packet");
-        assert_eq!(ends.open(&sealed), None, "a duplicate");
-        let again = ends.seal(b"a packet").unwrap();
-        assert_ne!(again[HEADER_LEN..], sealed[HEADER_LEN..]);
-        assert_eq!(ends.open(&again).unwrap(), b"a packet");
+        assert_eq!(ends.decrypt(&encrypted).unwrap(), b"a packet");
+        assert_eq!(ends.decrypt(&encrypted), None, "a duplicate");
+        let again = ends.encrypt(b"a packet").unwrap();
+        assert_ne!(again[HEADER_LEN..], encrypted[HEADER_LEN..]);
+        assert_eq!(ends.decrypt(&again).unwrap(), b"a packet");
     }
 
     #[test]
     fn keys_are_replaced_without_interruption() {
-        let begun = Instant::now();
-        let at = |secs| begun + Duration::from_secs(secs);
-        let mut ends = Ends::default();
+        let started = Instant::now();
+        let at = |secs| started + Duration::from_secs(secs);
+        let mut ends = SenderAndReceiver::default();
         assert!(ends.agree(at(0)) && !ends.agree(at(119)), "the first key is still valid");
-        let late = ends.seal(b"late").unwrap();
+        let late = ends.encrypt(b"late").unwrap();
         assert!(ends.agree(at(120)));
-        let next = ends.seal(b"next").unwrap();
-        assert_eq!((ends.open(&next).unwrap(), ends.open(&late).unwrap()), (b"next".to_vec(), b"late".to_vec()));
+        let next = ends.encrypt(b"next").unwrap();
+        assert_eq!((ends.decrypt(&next).unwrap(), ends.decrypt(&late).unwrap()), (b"next".to_vec(), b"late".to_vec()));
         for idle in [200, 250] {
             assert_eq!(ends.outgoing.poll_offer(at(idle), || panic!("no packets to send")), None);
         }
         // The next key is not confirmed. The current one stays in use until it expires.
-        assert!(ends.offer(at(251)).is_some() && ends.offer(at(252)).is_none() && ends.seal(b"still").is_some());
+        assert!(ends.offer(at(251)).is_some() && ends.offer(at(252)).is_none() && ends.encrypt(b"still").is_some());
         assert!(ends.offer(at(290)).is_some());
-        assert_eq!(ends.seal(b"too late"), None);
+        assert_eq!(ends.encrypt(b"too late"), None);
         ends.incoming.expire(at(120) + RECEIVE_LIFETIME);
         assert!(ends.incoming.keys.iter().all(Option::is_none));
     }
@@ -456,15 +457,15 @@ mod tests {
     #[test]
     fn only_latest_offer_can_be_confirmed() {
         let now = Instant::now();
-        let mut ends = Ends::default();
+        let mut ends = SenderAndReceiver::default();
         let (first, _) = ends.offer(now).unwrap();
         let (second, _) = ends.offer(now + OFFER_TIMEOUT).unwrap();
         ends.outgoing.handle_confirmation(first, 1);
-        assert!(ends.outgoing.sealer().is_none(), "a confirmation of an earlier offer");
-        ends.outgoing.forget();
+        assert!(ends.outgoing.sending_key().is_none(), "a confirmation of an earlier offer");
+        ends.outgoing.clear();
         ends.outgoing.handle_confirmation(second, 1);
-        assert!(ends.outgoing.sealer().is_none(), "the peer has restarted since");
-        assert!(ends.agree(now + OFFER_TIMEOUT) && ends.outgoing.sealer().is_some());
+        assert!(ends.outgoing.sending_key().is_none(), "the peer has restarted since");
+        assert!(ends.agree(now + OFFER_TIMEOUT) && ends.outgoing.sending_key().is_some());
     }
 
     #[test]
@@ -486,13 +487,13 @@ mod tests {
         /// Compares the window with a set of all counters.
         #[test]
         fn no_counter_is_accepted_twice(steps in prop::collection::vec((0..3000u64, any::<bool>()), 1..400)) {
-            let (mut window, mut seen, mut newest) = (Window::default(), BTreeSet::new(), 0);
+            let (mut window, mut seen, mut newest) = (ReplayWindow::default(), BTreeSet::new(), 0);
             for (step, ahead) in steps {
                 let number: u64 = if ahead { newest + step % 200 * (step % 17) } else { newest.saturating_sub(step) };
                 let next = seen.last().map_or(0, |last| last + 1);
-                let late = next > number && next - number > LATE_MAX;
-                prop_assert_eq!(window.admits(number), !late && !seen.contains(&number));
-                if window.admits(number) {
+                let late = next > number && next - number > REORDER_MAX;
+                prop_assert_eq!(window.accepts(number), !late && !seen.contains(&number));
+                if window.accepts(number) {
                     window.mark(number);
                     seen.insert(number);
                     newest = newest.max(number);

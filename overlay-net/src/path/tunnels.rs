@@ -13,8 +13,8 @@ use boringtun::noise::{Packet, Tunn, TunnResult};
 
 use super::batch_socket::BatchSocket;
 use super::batches::SCRATCH_LEN;
-use super::message::{PathState, PeerIndex};
-use super::peers::{Direction, Keys, Peer, Peers, TunnelPair, TunnelRef};
+use super::message::{DataPathState, PeerIndex};
+use super::peers::{Direction, KeyPair, Peer, Peers, TunnelPair, TunnelRef};
 use super::traffic::{self, ControlMessage, FIRST_QUEUE, QueueNumber};
 use crate::keys::new_key;
 
@@ -26,7 +26,7 @@ const PING_PERIODS: PeerIndex = 8;
 
 /// Counters of dropped packets.
 #[derive(Debug, Default)]
-pub(crate) struct Drops {
+pub(crate) struct DropCounters {
     /// Packets to unknown addresses.
     pub(crate) unroutable: AtomicU64,
     /// Packets that the peer was not allowed to send.
@@ -40,7 +40,7 @@ pub(crate) struct Tunnels {
     /// queue uses the data path's port.
     send_sockets: Vec<BatchSocket>,
     peers: ArcSwap<Peers>,
-    pub(crate) drops: Drops,
+    pub(crate) drops: DropCounters,
 }
 
 impl Tunnels {
@@ -48,7 +48,7 @@ impl Tunnels {
     pub(crate) fn listen(port: u16, queues: u8) -> io::Result<Arc<Self>> {
         let receive_sockets = BatchSocket::shared(port, queues)?;
         let send_sockets = (1..queues).map(|_| BatchSocket::with_random_port()).collect::<io::Result<_>>()?;
-        Ok(Arc::new(Self { receive_sockets, send_sockets, peers: ArcSwap::default(), drops: Drops::default() }))
+        Ok(Arc::new(Self { receive_sockets, send_sockets, peers: ArcSwap::default(), drops: DropCounters::default() }))
     }
 
     /// Starts the timer thread, which runs until the process exits.
@@ -81,7 +81,7 @@ impl Tunnels {
     }
 
     /// Applies a new configuration of the tunnels.
-    pub(crate) fn replace_peers(&self, state: &PathState) {
+    pub(crate) fn replace_peers(&self, state: &DataPathState) {
         let before = self.peers.load();
         let next = Arc::new(Peers::new(state, &before));
         self.peers.store(next.clone());
@@ -101,7 +101,7 @@ impl Tunnels {
     fn start_handshake(&self, peer: &Peer, scratch: &mut [u8]) {
         let endpoint = peer.endpoint();
         let Some(pair) = peer.preferred() else { return };
-        let mut tunnel = pair.tunnel(Direction::Outward);
+        let mut tunnel = pair.tunnel(Direction::Outbound);
         if let TunnResult::WriteToNetwork(message) = tunnel.format_handshake_initiation(scratch, true) {
             self.main_socket().send(endpoint, message, message.len());
         }
@@ -123,17 +123,17 @@ impl Tunnels {
     ) {
         match message {
             ControlMessage::Offer { queue, number, key } if traffic::is_enabled() => {
-                let Some(taken) = pair.incoming(queue).accept(&key, Instant::now()) else { return };
-                let receiver = peer.receiver(pair, queue, taken);
+                let Some(key_number) = pair.incoming(queue).accept(&key, Instant::now()) else { return };
+                let receiver = peer.receiver(pair, queue, key_number);
                 let answer = ControlMessage::Confirm { queue, number, receiver };
                 self.send_control_message(&answer, peer, (pair, direction), self.main_socket(), scratch);
             }
-            // Without an answer, the peer continues to use the tunnel.
+            // AES-GCM is unavailable, so ignore the offer. The peer continues to use the tunnel.
             ControlMessage::Offer { .. } => {}
             ControlMessage::Ping => {
                 self.send_control_message(&ControlMessage::Pong, peer, (pair, direction), self.main_socket(), scratch)
             }
-            ControlMessage::Pong => peer.note_answer(),
+            ControlMessage::Pong => peer.record_pong(),
             ControlMessage::Confirm { queue, number, receiver } => {
                 peer.record_confirmation();
                 pair.outgoing(queue).handle_confirmation(number, receiver);
@@ -153,7 +153,7 @@ impl Tunnels {
         let mut input = datagram;
         while let TunnResult::WriteToNetwork(reply) = tunnel.decapsulate(Some(from.ip()), input, scratch) {
             // The handshake proves that the sender has the peer's key. Use its address for sending.
-            peer.move_to(from);
+            peer.set_endpoint(from);
             self.main_socket().send(from, reply, reply.len());
             if matches!(message, Packet::HandshakeInit(_)) {
                 drop(tunnel);
@@ -189,7 +189,7 @@ impl Tunnels {
     fn initiator<'a>(
         &self,
         peers: &'a Peers,
-        keys: &Keys,
+        keys: &KeyPair,
         (datagram, from): (&[u8], SocketAddr),
         scratch: &mut [u8],
     ) -> Option<TunnelRef<'a>> {
@@ -229,7 +229,7 @@ impl Tunnels {
                     self.send_control_message(
                         &ControlMessage::Ping,
                         peer,
-                        (pair, Direction::Outward),
+                        (pair, Direction::Outbound),
                         self.main_socket(),
                         &mut scratch,
                     );
@@ -254,7 +254,7 @@ impl Tunnels {
                 // The offer uses the same port as the packets that will follow. If a firewall
                 // blocks it, the key is not confirmed and not used.
                 let offer = ControlMessage::Offer { queue, number, key };
-                self.send_control_message(&offer, peer, (pair, Direction::Outward), self.send_socket(queue), scratch);
+                self.send_control_message(&offer, peer, (pair, Direction::Outbound), self.send_socket(queue), scratch);
             }
         }
     }
@@ -268,9 +268,10 @@ impl Tunnels {
         socket: &BatchSocket,
         scratch: &mut [u8],
     ) {
-        let sealed = pair.tunnel(direction).encapsulate(message.encode().expose(), scratch);
-        if let TunnResult::WriteToNetwork(message) = sealed {
-            // If there is no session, this is a handshake. Its answer has to reach the main port.
+        let encrypted = pair.tunnel(direction).encapsulate(message.encode().expose(), scratch);
+        if let TunnResult::WriteToNetwork(message) = encrypted {
+            // Without a session, the message is a handshake, whose response must reach the main
+            // port.
             let has_session = matches!(Tunn::parse_incoming_packet(message), Ok(Packet::PacketData(_)));
             let socket = if has_session { socket } else { self.main_socket() };
             socket.send(peer.endpoint(), message, message.len());

@@ -7,19 +7,20 @@ use skep_api::overlay::{NetworkObject, NetworkObjectKey, OverlayNetwork};
 use skep_host_net::nftables::Family;
 
 use super::{PlanInput, address_in, kernel_port};
-use crate::fast_path_state::{FastPathState, Via};
+use crate::fast_path_state::{FastPathState, RemotePath};
 use crate::kernel::vxlan::{self, VxlanPeer, VxlanState};
 use crate::kernel::wireguard::{WireguardPeer, WireguardState};
 use crate::path::message::PeerIndex;
 use crate::plan::link_name;
 
-/// Returns the addresses that other nodes have in the networks selected by `of`, with the peer that
+/// Returns the addresses that other nodes have in the networks selected by `is_selected`, with the peer that
 /// each address belongs to.
 pub(super) fn remote_addresses<'a>(
     input: &'a PlanInput<'_>,
-    of: impl Fn(&OverlayNetwork) -> bool + 'a,
+    is_selected: impl Fn(&OverlayNetwork) -> bool + 'a,
 ) -> impl Iterator<Item = (IpAddr, PeerIndex)> + 'a {
-    let remote = input.container_addresses().filter(move |(node, network, _)| *node != input.own && of(network));
+    let remote =
+        input.container_addresses().filter(move |(node, network, _)| *node != input.own && is_selected(network));
     remote.filter_map(|(node, _, address)| Some((address, *input.indexes.get(&node)?)))
 }
 
@@ -66,11 +67,11 @@ pub(super) fn wireguard_state(input: &PlanInput<'_>) -> WireguardState {
         remote_addresses(input, |network| network.encrypted && !network.ingress)
             .filter(|(_, index)| peers.contains_key(index))
             .collect();
-    let holders: BTreeSet<PeerIndex> = addresses.values().copied().collect();
+    let owners: BTreeSet<PeerIndex> = addresses.values().copied().collect();
     WireguardState {
-        key: input.keys.first().filter(|_| !holders.is_empty()).cloned(),
+        key: input.keys.first().filter(|_| !owners.is_empty()).cloned(),
         port: kernel_port(input.port),
-        peers: peers.into_iter().filter(|(index, _)| holders.contains(index)).collect(),
+        peers: peers.into_iter().filter(|(index, _)| owners.contains(index)).collect(),
         addresses,
     }
 }
@@ -80,19 +81,21 @@ pub(super) fn wireguard_state(input: &PlanInput<'_>) -> WireguardState {
 /// routed by rules. Addresses that are reached through the kernel's WireGuard are excluded, too.
 pub(super) fn fast_path_state(input: &PlanInput<'_>, vxlan: &VxlanState, wireguard: &WireguardState) -> FastPathState {
     let mut state = FastPathState::default();
-    for (id, place) in input.locals.iter().flat_map(|(id, local)| local.places.iter().map(move |place| (id, place))) {
-        let Some(network) = input.network(place.network).filter(|network| !network.ingress) else { continue };
+    for (id, interface) in
+        input.locals.iter().flat_map(|(id, local)| local.places.iter().map(move |interface| (id, interface)))
+    {
+        let Some(network) = input.network(interface.network).filter(|network| !network.ingress) else { continue };
         for address in
-            [Family::V4, Family::V6].into_iter().filter_map(|family| address_in(family, network, place.address))
+            [Family::V4, Family::V6].into_iter().filter_map(|family| address_in(family, network, interface.address))
         {
-            state.locals.insert((link_name(id, place.link), address), network.id);
+            state.locals.insert((link_name(id, interface.link), address), network.id);
         }
     }
     for (node, network, address) in input.container_addresses().filter(|(_, network, _)| !network.ingress) {
         let via = match network.encrypted {
             _ if node == input.own => None,
-            true => Some(Via::Tunnel).filter(|_| !wireguard.addresses.contains_key(&address)),
-            false => vxlan.addresses.get(&address).map(|peer| Via::Vxlan(*peer)),
+            true => Some(RemotePath::Tunnel).filter(|_| !wireguard.addresses.contains_key(&address)),
+            false => vxlan.addresses.get(&address).map(|peer| RemotePath::Vxlan(*peer)),
         };
         state.remotes.extend(via.map(|via| (address, (network.id, via))));
     }

@@ -21,7 +21,7 @@ pub(super) fn zone(input: &PlanInput<'_>, network: &OverlayNetwork, backends: &B
     for service in input.services() {
         let Some(joined) = service.networks.iter().find(|joined| joined.network == network.id) else { continue };
         let tasks: Vec<Ipv4Addr> = backends.get(&(service.id, network.id)).into_iter().flatten().copied().collect();
-        for (name, addresses) in names_of(service, joined, &tasks) {
+        for (name, addresses) in service_names(service, joined, &tasks) {
             add(&name, &addresses);
         }
     }
@@ -47,11 +47,11 @@ pub(super) fn zone(input: &PlanInput<'_>, network: &OverlayNetwork, backends: &B
     }
     zone.reverse =
         reverse_names(input, network.id).map(|(at, name)| (at, format!("{name}.{}", network.name))).collect();
-    if let Some(side) = network.v6 {
-        let follows = |&at: &Ipv4Addr| side.address(network.subnet, at);
-        let of_name = |(name, at): (&String, &Vec<Ipv4Addr>)| (name.clone(), at.iter().map(follows).collect());
-        zone.names_v6 = zone.names.iter().map(of_name).collect();
-        zone.reverse_v6 = zone.reverse.iter().map(|(at, name)| (follows(at), name.clone())).collect();
+    if let Some(ipv6) = network.v6 {
+        let to_v6 = |&at: &Ipv4Addr| ipv6.address(network.subnet, at);
+        let record_v6 = |(name, at): (&String, &Vec<Ipv4Addr>)| (name.clone(), at.iter().map(to_v6).collect());
+        zone.names_v6 = zone.names.iter().map(record_v6).collect();
+        zone.reverse_v6 = zone.reverse.iter().map(|(at, name)| (to_v6(at), name.clone())).collect();
     }
     zone
 }
@@ -59,7 +59,7 @@ pub(super) fn zone(input: &PlanInput<'_>, network: &OverlayNetwork, backends: &B
 /// Returns the DNS names of a service in a network, with the addresses of each. The name and the
 /// aliases have the address of the VIP, or of all tasks if there is no VIP. `tasks.NAME` always has
 /// the addresses of all tasks.
-pub(crate) fn names_of(
+pub(crate) fn service_names(
     service: &OverlayService,
     joined: &ServiceNetwork,
     tasks: &[Ipv4Addr],

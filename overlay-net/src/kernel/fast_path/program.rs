@@ -67,7 +67,7 @@ pub(super) fn local_key(link: u32, address: IpAddr) -> [u8; LOCAL_KEY_LEN] {
     key
 }
 
-pub(super) fn local(network: NetworkId) -> [u8; LOCAL_LEN] {
+pub(super) fn local_value(network: NetworkId) -> [u8; LOCAL_LEN] {
     let bytes = network.to_bytes();
     // Half of the id is enough to identify the network, because the id is random.
     std::array::from_fn(|at| bytes[at + LOCAL_LEN])
@@ -83,7 +83,7 @@ pub(super) fn remote_key(address: IpAddr) -> [u8; REMOTE_KEY_LEN] {
 
 /// How an address on another node is reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Remote {
+pub(super) struct RemoteRoute {
     pub(super) network: NetworkId,
     /// Index of the interface that connects to the other node.
     pub(super) link: u32,
@@ -94,7 +94,7 @@ pub(super) struct Remote {
     pub(super) tcp_only: bool,
 }
 
-impl Remote {
+impl RemoteRoute {
     /// Encodes the map entry, in native byte order: network, interface, maximum frame length,
     /// maximum segment length, `tcp_only`, and the next hop with its address family (`struct
     /// bpf_redir_neigh`).
@@ -107,7 +107,7 @@ impl Remote {
         let segment_len = self.mtu_bytes.saturating_sub(headers_len);
         let words = [self.link, frame_len, segment_len, self.tcp_only.into(), family.cast_unsigned()];
         let mut bytes = [0; REMOTE_LEN];
-        bytes[..8].copy_from_slice(&local(self.network));
+        bytes[..8].copy_from_slice(&local_value(self.network));
         for (word, to) in words.iter().zip(bytes[8..28].chunks_exact_mut(4)) {
             to.copy_from_slice(&word.to_ne_bytes());
         }
@@ -162,7 +162,7 @@ enum Direction {
 
 /// Returns the program for packets that leave a container. It passes packets of known flows to the
 /// interface that connects to the other node, and marks packets whose flow may be learned.
-pub(super) fn leaving(maps: Maps) -> Vec<u64> {
+pub(super) fn from_container(maps: Maps) -> Vec<u64> {
     let mut code = Assembler::default();
     read_key(&mut code, Direction::Out);
     find_flow(&mut code, maps, "unknown");
@@ -172,15 +172,15 @@ pub(super) fn leaving(maps: Maps) -> Vec<u64> {
     code.load(Width::Word, R1, R7, TCP_ONLY);
     code.jump_if(R1, When::Different, 0, "pass");
     code.load(Width::Word, R1, R6, packet::GSO_SIZE);
-    code.jump_if(R1, When::Equal, 0, "whole");
+    code.jump_if(R1, When::Equal, 0, "unsegmented");
     code.load(Width::Word, R2, R7, SEGMENT_LEN);
     code.jump_if_reg(R1, When::Greater, R2, "pass");
-    code.jump("go");
-    code.place("whole");
+    code.jump("redirect");
+    code.place("unsegmented");
     code.load(Width::Word, R1, R6, packet::LEN);
     code.load(Width::Word, R2, R7, FRAME_LEN);
     code.jump_if_reg(R1, When::Greater, R2, "pass");
-    code.place("go");
+    code.place("redirect");
     code.load(Width::Word, R1, R7, OUT);
     code.copy(R2, R7);
     code.add(R2, NEXT_HOP.into());
@@ -200,7 +200,7 @@ pub(super) fn leaving(maps: Maps) -> Vec<u64> {
 
 /// Returns the program that learns flows. It sees packets to other nodes after they have passed the
 /// rules.
-pub(super) fn learning(maps: Maps) -> Vec<u64> {
+pub(super) fn flow_learner(maps: Maps) -> Vec<u64> {
     let mut code = Assembler::default();
     read_key(&mut code, Direction::Out);
     code.load(Width::Word, R1, R6, packet::MARK);
@@ -216,7 +216,7 @@ pub(super) fn learning(maps: Maps) -> Vec<u64> {
 
 /// Returns the program for packets from other nodes. It passes packets of known flows to their
 /// containers.
-pub(super) fn arriving(maps: Maps) -> Vec<u64> {
+pub(super) fn from_peer(maps: Maps) -> Vec<u64> {
     let mut code = Assembler::default();
     read_key(&mut code, Direction::In);
     find_flow(&mut code, maps, "pass");
@@ -261,10 +261,10 @@ fn compute_mark(code: &mut Assembler) {
 }
 
 /// Jumps to `otherwise` unless the flow's field at offset `at` equals the packet's field at offset
-/// `of_packet`.
-fn require_equal(code: &mut Assembler, at: i16, of_packet: i16, otherwise: &'static str) {
+/// `packet_offset`.
+fn require_equal(code: &mut Assembler, at: i16, packet_offset: i16, otherwise: &'static str) {
     code.load(Width::Word, R1, R7, at);
-    code.load(Width::Word, R2, R6, of_packet);
+    code.load(Width::Word, R2, R6, packet_offset);
     code.jump_if_reg(R1, When::Different, R2, otherwise);
 }
 
@@ -313,7 +313,7 @@ fn read_key(code: &mut Assembler, direction: Direction) {
 
     code.place("ipv6");
     require_len(code, R7, ETHER_LEN + IPV6_LEN + 8);
-    // With extension headers, this is neither TCP nor UDP.
+    // A packet with extension headers has another protocol number here, and skips the fast path.
     code.load(Width::Byte, R9, R7, ETHER_LEN + 6);
     for (key, at) in [(from, 8), (to, 24)] {
         for word in [0, 4, 8, 12] {
@@ -326,13 +326,13 @@ fn read_key(code: &mut Assembler, direction: Direction) {
 
     code.place("ports");
     code.load(Width::Word, R4, R5, 0);
-    code.jump_if(R9, When::Equal, UDP, "keyed");
+    code.jump_if(R9, When::Equal, UDP, "store_ports");
     code.jump_if(R9, When::Different, TCP, "pass");
     require_len(code, R5, 14);
     code.load(Width::Byte, R1, R5, 13);
     code.jump_if(R1, When::AnyOf, FIN_SYN_RST, "pass");
 
-    code.place("keyed");
+    code.place("store_ports");
     if direction == Direction::In {
         code.swap_halves(R4, R3);
     }
@@ -376,9 +376,9 @@ fn learn_flow(code: &mut Assembler, maps: Maps) {
         code.store(Width::Word, FRAME, FLOW + word, R1);
     }
     code.load(Width::Word, R1, R0, TCP_ONLY);
-    code.jump_if(R9, When::Different, TCP, "noted");
+    code.jump_if(R9, When::Different, TCP, "store_tcp_only");
     code.set(R1, 0);
-    code.place("noted");
+    code.place("store_tcp_only");
     code.store(Width::Word, FRAME, FLOW + TCP_ONLY, R1);
     code.call(Helper::CoarseTime);
     code.store(Width::Double, FRAME, FLOW + LEARNED_AT, R0);

@@ -11,11 +11,11 @@ use super::super::frame::{
     IPV6_LEN, PROTOCOL_TCP, PROTOCOL_UDP, PSH, TCP_CSUM_OFFSET, UDP_CSUM_OFFSET, finish_transport, ip_header_len,
     is_ipv6, protocol, sum, u16_at,
 };
-use super::super::message::{PathState, PeerConfig, PeerIndex};
-use super::super::traffic::Outgoing;
+use super::super::message::{DataPathState, PeerConfig, PeerIndex};
+use super::super::traffic::SendingKeys;
 use super::*;
 use crate::keys::new_key;
-use crate::path::traffic::SEAL_LEN;
+use crate::path::traffic::ENCRYPTION_OVERHEAD;
 
 const OWN_KEY: [u8; 32] = [7; 32];
 const PEER_KEY: [u8; 32] = [8; 32];
@@ -28,13 +28,13 @@ struct Node {
     queue: Queue,
     /// The kernel's end of the device.
     kernel: UnixDatagram,
-    used: Mutex<Used>,
+    used: Mutex<FuzzState>,
 }
 
-struct Used {
+struct FuzzState {
     batch: ReceiveBatch,
     /// Encrypts packets in the role of the peer.
-    peer: Outgoing,
+    peer: SendingKeys,
 }
 
 impl Node {
@@ -44,31 +44,31 @@ impl Node {
             keys: vec![*PublicKey::from(&StaticSecret::from(PEER_KEY)).as_bytes()],
             endpoint: SocketAddr::from(([127, 0, 0, 1], 9)),
         };
-        let state = PathState {
+        let state = DataPathState {
             keys: vec![SecretBytes::new(OWN_KEY.to_vec())],
             peers: [(PEER, peer)].into(),
             addresses: ["10.0.1.2", "fd00:1::2"].map(|address| (address.parse().unwrap(), PEER)).into(),
             subnets: [IpSubnet::V4("10.0.1.0/24".parse().unwrap()), IpSubnet::V6("fd00:1::/64".parse().unwrap())]
                 .into(),
-            ..PathState::default()
+            ..DataPathState::default()
         };
         let tunnels = Tunnels::listen(0, 1).unwrap();
         tunnels.replace_peers(&state);
         let (kernel, tap) = UnixDatagram::pair().unwrap();
         kernel.set_nonblocking(true).unwrap();
-        let used = Mutex::new(Used { batch: ReceiveBatch::new(), peer: agree_on_key(&tunnels) });
+        let used = Mutex::new(FuzzState { batch: ReceiveBatch::new(), peer: agree_on_key(&tunnels) });
         Self { queue: Queue { number: FIRST_QUEUE, tap: File::from(OwnedFd::from(tap)), tunnels }, kernel, used }
     }
 
-    /// Encrypts packets with `seal`, passes them to the data path, and returns the frames for the
+    /// Encrypts packets with `encrypt`, passes them to the data path, and returns the frames for the
     /// kernel.
-    fn open(&self, packets: &[Vec<u8>], seal: impl Fn(&mut Outgoing, &[u8]) -> Vec<u8>) -> Vec<Vec<u8>> {
+    fn decrypt(&self, packets: &[Vec<u8>], encrypt: impl Fn(&mut SendingKeys, &[u8]) -> Vec<u8>) -> Vec<Vec<u8>> {
         // After a failure, bolero runs shorter versions of the same input.
         let mut used = self.used.lock().unwrap_or_else(PoisonError::into_inner);
-        let Used { batch, peer } = &mut *used;
+        let FuzzState { batch, peer } = &mut *used;
         for packet in packets {
             let from = SocketAddr::from(([127, 0, 0, 1], 9));
-            self.queue.open(&seal(peer, packet), from, batch);
+            self.queue.decrypt(&encrypt(peer, packet), from, batch);
         }
         batch.flush(&self.queue.tap);
         let mut frame = vec![0; HEAD_LEN + PACKET_LEN_MAX];
@@ -78,15 +78,15 @@ impl Node {
 }
 
 /// Exchanges a traffic key between both ends.
-fn agree_on_key(tunnels: &Tunnels) -> Outgoing {
+fn agree_on_key(tunnels: &Tunnels) -> SendingKeys {
     let (peers, now) = (tunnels.peers(), Instant::now());
     let peer = peers.get(PEER).unwrap();
     let pair = peer.preferred().unwrap();
-    let mut outgoing = Outgoing::default();
+    let mut outgoing = SendingKeys::default();
     outgoing.request_key();
     let (offer, key) = outgoing.poll_offer(now, new_key).unwrap();
-    let taken = pair.incoming(FIRST_QUEUE).accept(&key, now).unwrap();
-    outgoing.handle_confirmation(offer, peer.receiver(pair, FIRST_QUEUE, taken));
+    let key_number = pair.incoming(FIRST_QUEUE).accept(&key, now).unwrap();
+    outgoing.handle_confirmation(offer, peer.receiver(pair, FIRST_QUEUE, key_number));
     outgoing
 }
 
@@ -108,12 +108,12 @@ fn packets(mut bytes: &[u8]) -> Vec<Vec<u8>> {
 
 /// Returns the position of the TCP or UDP checksum. `ip_len` is the length of the IP header.
 fn checksum_offset(packet: &[u8], ip_len: usize) -> Option<usize> {
-    let (offset, head_len) = match protocol(packet) {
+    let (offset, headers_len) = match protocol(packet) {
         PROTOCOL_TCP => (TCP_CSUM_OFFSET, 20),
         PROTOCOL_UDP => (UDP_CSUM_OFFSET, 8),
         _ => return None,
     };
-    (packet.len() >= ip_len + head_len).then_some(ip_len + offset)
+    (packet.len() >= ip_len + headers_len).then_some(ip_len + offset)
 }
 
 /// Corrects the checksum of a packet, unless it is zero. Otherwise, the data path would reject most
@@ -123,9 +123,9 @@ fn with_checksum(packet: &[u8]) -> Vec<u8> {
     let Some(ip_len) = ip_header_len(&packet) else { return packet };
     if checksum_offset(&packet, ip_len).is_some_and(|at| u16_at(&packet, at) != 0) {
         let protocol = protocol(&packet);
-        let head_len = if protocol == PROTOCOL_TCP { 20 } else { 8 };
-        let payload = sum(&packet[ip_len + head_len..]);
-        finish_transport(&mut packet, protocol, ip_len..ip_len + head_len, payload);
+        let headers_len = if protocol == PROTOCOL_TCP { 20 } else { 8 };
+        let payload = sum(&packet[ip_len + headers_len..]);
+        finish_transport(&mut packet, protocol, ip_len..ip_len + headers_len, payload);
     }
     packet
 }
@@ -152,7 +152,7 @@ fn normalized(packet: &[u8]) -> Vec<u8> {
 fn fuzz_datagrams() {
     static NODE: LazyLock<Node> = LazyLock::new(Node::new);
     bolero::check!().with_iterations(2_000).for_each(|datagram: &[u8]| {
-        let frames = NODE.open(&[datagram.to_vec()], |_, datagram| datagram.to_vec());
+        let frames = NODE.decrypt(&[datagram.to_vec()], |_, datagram| datagram.to_vec());
         assert!(frames.is_empty(), "the kernel got a packet that was not encrypted with a valid key");
     });
 }
@@ -163,10 +163,10 @@ fn fuzz_packets_of_peers() {
     bolero::check!().with_iterations(1_000).for_each(|bytes: &[u8]| {
         // Control messages would change the keys.
         let packets: Vec<_> = packets(bytes).into_iter().filter(|packet| !ControlMessage::matches(packet)).collect();
-        let frames = NODE.open(&packets, |peer, packet| {
-            let mut sealed = vec![0; packet.len() + SEAL_LEN];
-            peer.sealer().unwrap().seal(packet, &mut sealed);
-            sealed
+        let frames = NODE.decrypt(&packets, |peer, packet| {
+            let mut encrypted = vec![0; packet.len() + ENCRYPTION_OVERHEAD];
+            peer.sending_key().unwrap().encrypt(packet, &mut encrypted);
+            encrypted
         });
         let mut arrived = Vec::new();
         for mut frame in frames {
@@ -175,7 +175,7 @@ fn fuzz_packets_of_peers() {
             segment(header, &mut frame[HEAD_LEN..], &mut scratch, |packet| arrived.push(normalized(packet)));
         }
         let peers = NODE.queue.tunnels.peers();
-        let admitted = packets.iter().filter(|packet| peers.admits(PEER, packet));
+        let admitted = packets.iter().filter(|packet| peers.accepts(PEER, packet));
         let mut sent: Vec<_> = admitted.map(|packet| normalized(packet)).collect();
         // Packets of different streams may be reordered.
         sent.sort();
