@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-/// Flags of `skep daemon`. Names are dockerd's where both have the thing.
+/// Flags of `skep daemon`. Flags that dockerd also has use the same names.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct DaemonArgs {
     /// Daemon socket to listen on: unix://PATH, tcp://HOST:PORT, or fd:// for systemd socket
@@ -192,7 +192,7 @@ pub struct DaemonArgs {
     pub raft_heartbeat: Option<String>,
     /// Encryption of traffic between nodes: auto (kernel WireGuard if both nodes support it),
     /// userspace, or kernel (do not start the daemon without kernel support) [default: auto]
-    #[arg(long, value_name = "WAY")]
+    #[arg(long, value_name = "MODE")]
     pub data_path: Option<String>,
     /// Number of threads that encrypt, and number of threads that decrypt, traffic between nodes (1
     /// to 8) [default: half the number of CPUs]
@@ -368,7 +368,7 @@ pub(super) struct ProxiesJson {
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase", deny_unknown_fields)]
 pub(super) struct UlimitJson {
-    /// Optional, as it is also the key of the entry.
+    /// The name of the limit. Defaults to the key of the entry in `default-ulimits`.
     #[serde(default)]
     pub(super) name: String,
     pub(super) hard: i64,

@@ -28,14 +28,15 @@ pub struct ContainerSettings {
 
 impl ContainerSettings {
     pub(super) fn read(args: &DaemonArgs, file: &ConfigFile, problems: &mut Vec<String>) -> Self {
-        let mut mode = |name: &str, asked: Option<&String>, known: [&str; 2]| match asked.map_or("", String::as_str) {
-            "" => false,
-            text if known.contains(&text) => text == known[1],
-            text => {
-                problems.push(format!("unknown {name} {text:?}: use {} or {}", known[0], known[1]));
-                false
-            }
-        };
+        let mut mode =
+            |name: &str, configured: Option<&String>, known: [&str; 2]| match configured.map_or("", String::as_str) {
+                "" => false,
+                text if known.contains(&text) => text == known[1],
+                text => {
+                    problems.push(format!("unknown {name} {text:?}: use {} or {}", known[0], known[1]));
+                    false
+                }
+            };
         let ipc = args.default_ipc_mode.as_ref().or(file.default_ipc_mode.as_ref());
         let cgroupns = args.default_cgroupns_mode.as_ref().or(file.default_cgroupns_mode.as_ref());
         let shares_memory = mode("default-ipc-mode", ipc, ["private", "shareable"]);
@@ -86,8 +87,9 @@ fn cgroup_driver(options: &[String], problems: &mut Vec<String>) -> CgroupDriver
             }
         };
     }
-    if let Err(why) = driver.check() {
-        problems.push(format!("cannot use exec-opts native.cgroupdriver={}: {why}: remove the option", driver.name()));
+    if let Err(reason) = driver.check() {
+        problems
+            .push(format!("cannot use exec-opts native.cgroupdriver={}: {reason}: remove the option", driver.name()));
     }
     driver
 }
@@ -107,11 +109,11 @@ fn cdi_dirs(args: &DaemonArgs, file: &ConfigFile) -> Vec<PathBuf> {
 }
 
 fn ulimits(args: &DaemonArgs, file: &ConfigFile, problems: &mut Vec<String>) -> Vec<Ulimit> {
-    let of_file = file.default_ulimits.iter().map(|(name, limit)| {
+    let from_file = file.default_ulimits.iter().map(|(name, limit)| {
         let name = if limit.name.is_empty() { name.clone() } else { limit.name.clone() };
         Ulimit { name, hard: limit.hard, soft: limit.soft }
     });
-    let mut all: Vec<Ulimit> = of_file.collect();
+    let mut all: Vec<Ulimit> = from_file.collect();
     for text in &args.default_ulimits {
         match text.parse() {
             Ok(limit) => all.push(limit),
@@ -141,8 +143,8 @@ fn seccomp(path: &Path, problems: &mut Vec<String>) -> Value {
     let read = std::fs::read_to_string(path).map_err(|error| error.to_string());
     let read = read.and_then(|text| serde_json::from_str::<Value>(&text).map_err(|error| error.to_string()));
     let profile = read.and_then(|profile| skep_engine::seccomp_profile(&profile));
-    profile.unwrap_or_else(|why| {
-        problems.push(format!("cannot use seccomp-profile {}: {why}", path.display()));
+    profile.unwrap_or_else(|reason| {
+        problems.push(format!("cannot use seccomp-profile {}: {reason}", path.display()));
         Value::Null
     })
 }

@@ -6,7 +6,7 @@ use serde_json::{Map, Value};
 use super::args::{ConfigFile, DaemonArgs};
 
 /// The accepted values of a setting.
-enum Accepts {
+enum AcceptedValues {
     /// Any value. The setting has no effect.
     Any,
     /// One of these values, which are equivalent to omitting the setting.
@@ -18,44 +18,44 @@ enum Accepts {
 }
 
 /// The settings with their accepted values, and the reason why others are rejected.
-const FIXED: [(&str, Accepts, &str); 25] = [
-    ("allow-nondistributable-artifacts", Accepts::Any, ""),
-    ("authorization-plugins", Accepts::Empty, "plugins are not supported"),
+const FIXED: [(&str, AcceptedValues, &str); 25] = [
+    ("allow-nondistributable-artifacts", AcceptedValues::Any, ""),
+    ("authorization-plugins", AcceptedValues::Empty, "plugins are not supported"),
     // The build cache is only pruned on request.
-    ("builder", Accepts::Any, ""),
-    ("bridge", Accepts::OneOf(&["", "skep0", "none"]), "the default bridge is skep0; set its address with bip"),
-    ("containerd", Accepts::Empty, "containerd is not used: the daemon starts containers itself"),
-    ("cpu-rt-period", Accepts::OneOf(&["0"]), "real-time scheduling is not supported"),
-    ("cpu-rt-runtime", Accepts::OneOf(&["0"]), "real-time scheduling is not supported"),
-    ("default-gateway", Accepts::Empty, "it is always the default bridge's own address: set bip"),
-    ("default-gateway-v6", Accepts::Empty, "it is always the first address of fixed-cidr-v6"),
-    ("experimental", Accepts::Any, ""),
-    // They turn parts of dockerd on and off.
-    ("features", Accepts::Any, ""),
-    ("firewall-backend", Accepts::OneOf(&["nftables"]), "port publishing and masquerading need nftables"),
-    ("ip-forward", Accepts::NotFalse, "traffic to and from containers needs IP forwarding"),
-    ("ip-forward-no-drop", Accepts::Any, ""),
+    ("builder", AcceptedValues::Any, ""),
+    ("bridge", AcceptedValues::OneOf(&["", "skep0", "none"]), "the default bridge is skep0; set its address with bip"),
+    ("containerd", AcceptedValues::Empty, "containerd is not used: the daemon starts containers itself"),
+    ("cpu-rt-period", AcceptedValues::OneOf(&["0"]), "real-time scheduling is not supported"),
+    ("cpu-rt-runtime", AcceptedValues::OneOf(&["0"]), "real-time scheduling is not supported"),
+    ("default-gateway", AcceptedValues::Empty, "it is always the default bridge's own address: set bip"),
+    ("default-gateway-v6", AcceptedValues::Empty, "it is always the first address of fixed-cidr-v6"),
+    ("experimental", AcceptedValues::Any, ""),
+    // Feature flags of dockerd. Only `cdi` has an effect in Skep.
+    ("features", AcceptedValues::Any, ""),
+    ("firewall-backend", AcceptedValues::OneOf(&["nftables"]), "port publishing and masquerading need nftables"),
+    ("ip-forward", AcceptedValues::NotFalse, "traffic to and from containers needs IP forwarding"),
+    ("ip-forward-no-drop", AcceptedValues::Any, ""),
     (
         "ip-masq",
-        Accepts::NotFalse,
+        AcceptedValues::NotFalse,
         "create a network with the option com.docker.network.bridge.enable_ip_masquerade=false instead",
     ),
-    ("ip6tables", Accepts::Any, ""),
+    ("ip6tables", AcceptedValues::Any, ""),
     // Read by `NetworkSettings`.
-    ("iptables", Accepts::Any, ""),
-    ("max-download-attempts", Accepts::Any, ""),
-    ("network-control-plane-mtu", Accepts::Any, ""),
-    ("raw-logs", Accepts::Any, ""),
-    ("selinux-enabled", Accepts::NotTrue, "SELinux is not supported"),
+    ("iptables", AcceptedValues::Any, ""),
+    ("max-download-attempts", AcceptedValues::Any, ""),
+    ("network-control-plane-mtu", AcceptedValues::Any, ""),
+    ("raw-logs", AcceptedValues::Any, ""),
+    ("selinux-enabled", AcceptedValues::NotTrue, "SELinux is not supported"),
     // Containers keep running without the daemon.
-    ("shutdown-timeout", Accepts::Any, ""),
-    ("storage-opts", Accepts::Empty, "storage drivers have no options"),
+    ("shutdown-timeout", AcceptedValues::Any, ""),
+    ("storage-opts", AcceptedValues::Empty, "storage drivers have no options"),
     (
         "tls",
-        Accepts::NotTrue,
+        AcceptedValues::NotTrue,
         "without tlsverify, anyone who can connect to the port controls this machine: set tlsverify instead",
     ),
-    ("userland-proxy-path", Accepts::Any, ""),
+    ("userland-proxy-path", AcceptedValues::Any, ""),
 ];
 
 /// Reports settings with rejected values, and settings with unknown names.
@@ -64,30 +64,30 @@ pub(super) fn check(args: &DaemonArgs, file: &ConfigFile, problems: &mut Vec<Str
         serde_json::to_value(&args.fixed).ok().and_then(|given| given.as_object().cloned()).unwrap_or_default();
     let verifies = args.tlsverify.unwrap_or(file.tlsverify);
     for (name, value) in flags.iter().chain(&file.others) {
-        let Some((_, accepts, why)) = FIXED.iter().find(|(known, ..)| known == name) else {
+        let Some((_, accepts, reason)) = FIXED.iter().find(|(known, ..)| known == name) else {
             problems.push(format!("unknown setting {name}: see 'skep daemon --help'"));
             continue;
         };
         // `tlsverify` already implies `tls`.
         let is_implied = name == "tls" && verifies;
         if !is_implied && !accepts.allows(value) {
-            problems.push(format!("{name}: {} is not supported: {why}", plain(value)));
+            problems.push(format!("{name}: {} is not supported: {reason}", unquoted(value)));
         }
     }
 }
 
 /// Formats a value for a message: strings without quotes.
-fn plain(value: &Value) -> String {
+fn unquoted(value: &Value) -> String {
     value.as_str().map_or_else(|| value.to_string(), str::to_owned)
 }
 
-impl Accepts {
+impl AcceptedValues {
     fn allows(&self, value: &Value) -> bool {
         match self {
             Self::Any => true,
             Self::OneOf(known) => match value {
-                Value::Array(all) => all.iter().all(|one| known.contains(&plain(one).as_str())),
-                one => known.contains(&plain(one).as_str()),
+                Value::Array(all) => all.iter().all(|one| known.contains(&unquoted(one).as_str())),
+                one => known.contains(&unquoted(one).as_str()),
             },
             Self::NotTrue => *value != Value::Bool(true),
             Self::NotFalse => *value != Value::Bool(false),

@@ -84,7 +84,7 @@ pub struct DaemonConfig {
     pub raft_heartbeat: Duration,
     pub data_path: DataPathMode,
     pub data_path_queues: Option<NonZeroU8>,
-    /// The flags. [`DaemonConfig::reload`] combines them with the file again.
+    /// The command-line flags, which [`DaemonConfig::reload`] combines with the changed file.
     args: Box<DaemonArgs>,
 }
 
@@ -149,33 +149,34 @@ impl DaemonConfig {
         let given = Box::new(args.clone());
         let file = read_file(args.config_file.clone())?;
         let mut problems = Vec::new();
-        let twice = |name: &str, flag: bool, file: bool| {
+        let conflict = |name: &str, flag: bool, file: bool| {
             (flag && file)
                 .then(|| format!("{name} is set both by a flag and in the configuration file: remove one of them"))
         };
-        problems.extend(twice("data-root", args.data_root.is_some(), file.data_root.is_some()));
-        problems.extend(twice("exec-root", args.exec_root.is_some(), file.exec_root.is_some()));
-        problems.extend(twice("hosts", !args.hosts.is_empty(), !file.hosts.is_empty()));
-        problems.extend(twice("log-level", args.log_level.is_some(), file.log_level.is_some()));
+        problems.extend(conflict("data-root", args.data_root.is_some(), file.data_root.is_some()));
+        problems.extend(conflict("exec-root", args.exec_root.is_some(), file.exec_root.is_some()));
+        problems.extend(conflict("hosts", !args.hosts.is_empty(), !file.hosts.is_empty()));
+        problems.extend(conflict("log-level", args.log_level.is_some(), file.log_level.is_some()));
         fixed::check(&args, &file, &mut problems);
         let networks = NetworkSettings::read(&args, &file, &mut problems);
         let containers = ContainerSettings::read(&args, &file, &mut problems);
         let registries = registries(&args, &file, &mut problems);
-        let usual_level = if args.debug || file.debug { "debug" } else { "info" };
-        let log_level = args.log_level.or(file.log_level).unwrap_or_else(|| usual_level.into());
+        let default_level = if args.debug || file.debug { "debug" } else { "info" };
+        let log_level = args.log_level.or(file.log_level).unwrap_or_else(|| default_level.into());
         if !["debug", "info", "warn", "error", "fatal", "trace"].contains(&log_level.as_str()) {
             problems.push(format!("unknown log-level {log_level:?}: use debug, info, warn, error or fatal"));
         }
         let exec_root = args.exec_root.or(file.exec_root).unwrap_or_else(|| EXEC_ROOT.into());
         let hosts = [args.hosts, file.hosts].concat();
         // An explicit `tls=false` allows an unprotected TCP port.
-        let forced = args.fixed.tls == Some(false) || file.others.get("tls") == Some(&serde_json::Value::Bool(false));
+        let is_tls_disabled =
+            args.fixed.tls == Some(false) || file.others.get("tls") == Some(&serde_json::Value::Bool(false));
         let tls = api_tls(
             args.tlsverify.unwrap_or(file.tlsverify),
             [args.tlscacert.or(file.tlscacert), args.tlscert.or(file.tlscert), args.tlskey.or(file.tlskey)],
             &mut problems,
         );
-        let listeners = listeners(&hosts, &exec_root, tls.is_some() || forced, &mut problems);
+        let listeners = listeners(&hosts, &exec_root, tls.is_some() || is_tls_disabled, &mut problems);
         let runtimes = runtimes(&args.add_runtimes, file.runtimes, &mut problems);
         let default_runtime = args.default_runtime.or(file.default_runtime).unwrap_or_else(|| BUILT_IN_RUNTIME.into());
         if !BUILT_IN_NAMES.contains(&default_runtime.as_str()) && !runtimes.contains_key(&default_runtime) {
@@ -292,7 +293,7 @@ fn is_json(format: Option<String>, problems: &mut Vec<String>) -> bool {
 
 /// Reads the settings for access to registries.
 fn registries(args: &DaemonArgs, file: &args::ConfigFile, problems: &mut Vec<String>) -> RegistryConfig {
-    let usual = RegistryConfig::default();
+    let defaults = RegistryConfig::default();
     let proxy = |flag: &Option<String>, file: &Option<String>| flag.clone().or_else(|| file.clone());
     let insecure: Vec<_> = args.insecure_registries.iter().chain(&file.insecure_registries).collect();
     let registries = RegistryConfig {
@@ -311,13 +312,16 @@ fn registries(args: &DaemonArgs, file: &args::ConfigFile, problems: &mut Vec<Str
         downloads_at_once: args
             .max_concurrent_downloads
             .or(file.max_concurrent_downloads)
-            .unwrap_or(usual.downloads_at_once),
-        uploads_at_once: args.max_concurrent_uploads.or(file.max_concurrent_uploads).unwrap_or(usual.uploads_at_once),
+            .unwrap_or(defaults.downloads_at_once),
+        uploads_at_once: args
+            .max_concurrent_uploads
+            .or(file.max_concurrent_uploads)
+            .unwrap_or(defaults.uploads_at_once),
         image_upload_rate: match args.image_upload_rate.as_ref().or(file.image_upload_rate.as_ref()) {
-            None => usual.image_upload_rate,
+            None => defaults.image_upload_rate,
             Some(text) => skep_api::units::parse_size(text).unwrap_or_else(|| {
                 problems.push(format!("invalid image-upload-rate {text:?}: use a size such as 50m, or -1"));
-                usual.image_upload_rate
+                defaults.image_upload_rate
             }),
         },
     };

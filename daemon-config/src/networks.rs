@@ -58,9 +58,9 @@ impl NetworkSettings {
 }
 
 fn pools(args: &DaemonArgs, file: &ConfigFile, problems: &mut Vec<String>) -> Vec<AddressPool> {
-    let of_file = file.default_address_pools.iter().map(|pool| format!("base={},size={}", pool.base, pool.size));
+    let from_file = file.default_address_pools.iter().map(|pool| format!("base={},size={}", pool.base, pool.size));
     let mut pools = Vec::new();
-    for text in args.default_address_pools.iter().cloned().chain(of_file) {
+    for text in args.default_address_pools.iter().cloned().chain(from_file) {
         let field = |name: &str| text.split(',').find_map(|part| part.strip_prefix(name)?.strip_prefix('='));
         let base = field("base").and_then(|base| base.parse::<Subnet>().ok());
         let size = field("size").and_then(|size| size.parse::<u8>().ok()).filter(|size| (8..=29).contains(size));
@@ -105,8 +105,8 @@ fn bridge(args: &DaemonArgs, file: &ConfigFile, pools: &[AddressPool], problems:
         opens_firewalls: args.fixed.iptables != Some(false) && file.others.get("iptables") != Some(&false.into()),
         ..BridgeConfig::default()
     };
-    let is_named = !args.default_address_pools.is_empty() || !file.default_address_pools.is_empty();
-    let first = pools.first().filter(|_| is_named).and_then(|pool| pool.base.parts(pool.prefix_len).next());
+    let has_custom_pools = !args.default_address_pools.is_empty() || !file.default_address_pools.is_empty();
+    let first = pools.first().filter(|_| has_custom_pools).and_then(|pool| pool.base.parts(pool.prefix_len).next());
     if let Some(subnet) = first {
         bridge.gateway = subnet.nth(1).unwrap_or(bridge.gateway);
         bridge.prefix_len = subnet.prefix_len();
@@ -125,7 +125,7 @@ fn bridge(args: &DaemonArgs, file: &ConfigFile, pools: &[AddressPool], problems:
     if let Some(fixed) = fixed.filter(|fixed| !has_bip && fixed.prefix_len() <= 29)
         && !Subnet::new(bridge.gateway, bridge.prefix_len).is_some_and(|all| all.contains(fixed.base()))
     {
-        // Like in dockerd, `fixed-cidr` is then the whole subnet.
+        // Without `bip`, `fixed-cidr` is the bridge's whole subnet, as in dockerd.
         bridge.gateway = fixed.nth(1).unwrap_or(bridge.gateway);
         bridge.prefix_len = fixed.prefix_len();
     }
@@ -151,7 +151,7 @@ fn bridge(args: &DaemonArgs, file: &ConfigFile, pools: &[AddressPool], problems:
     }
     let fixed_v6 = args.fixed_cidr_v6.as_ref().or(file.fixed_cidr_v6.as_ref());
     if args.ipv6.or(file.ipv6).unwrap_or(false) {
-        match fixed_v6.map_or_else(|| Ok(own_subnet()), |text| text.parse::<SubnetV6>()) {
+        match fixed_v6.map_or_else(|| Ok(machine_ipv6_subnet()), |text| text.parse::<SubnetV6>()) {
             Ok(subnet) => bridge.v6 = Some(Ipv6Side::new(subnet, None)),
             Err(error) => problems.push(format!("fixed-cidr-v6: {error}")),
         }
@@ -163,7 +163,7 @@ fn bridge(args: &DaemonArgs, file: &ConfigFile, pools: &[AddressPool], problems:
 
 /// Returns a subnet of unique local addresses (RFC 4193). It is derived from the machine id, so
 /// that it stays the same after restarts and differs between hosts.
-fn own_subnet() -> SubnetV6 {
+fn machine_ipv6_subnet() -> SubnetV6 {
     let id = std::fs::read_to_string("/etc/machine-id").unwrap_or_default();
     let digest = Sha256::digest(format!("skep bridge {}", id.trim()));
     let groups: Vec<String> = digest[..7].chunks(2).map(hex).collect();
@@ -204,7 +204,7 @@ mod tests {
         assert_eq!(settings.bridge.options[MTU], "1400");
         assert_eq!(settings.bridge.range.unwrap().to_string(), "192.168.5.128/25");
         let subnet = settings.bridge.v6.unwrap().subnet;
-        assert!(subnet.to_string().starts_with("fd") && own_subnet() == subnet, "{subnet}");
+        assert!(subnet.to_string().starts_with("fd") && machine_ipv6_subnet() == subnet, "{subnet}");
     }
 
     #[test]

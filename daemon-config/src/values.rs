@@ -67,23 +67,24 @@ pub(super) fn log(
     })
 }
 
-pub(super) fn storage(asked: Option<String>, problems: &mut Vec<String>) -> Option<StorageDriver> {
-    let asked = asked.filter(|name| !name.is_empty())?;
-    let driver = StorageDriver::from_name(&asked);
+pub(super) fn storage(configured: Option<String>, problems: &mut Vec<String>) -> Option<StorageDriver> {
+    let configured = configured.filter(|name| !name.is_empty())?;
+    let driver = StorageDriver::from_name(&configured);
     if driver.is_none() {
-        problems.push(format!("storage-driver {asked:?} is not supported: use overlay2, btrfs or vfs"));
+        problems.push(format!("storage-driver {configured:?} is not supported: use overlay2, btrfs or vfs"));
     }
     driver
 }
 
-pub(super) fn id_map(asked: Option<String>, problems: &mut Vec<String>) -> Option<IdMap> {
-    let asked = asked.filter(|text| !text.is_empty())?;
-    let map = IdMap::resolve(&asked).map_err(|error| problems.push(format!("userns-remap: {}", with_causes(&error))));
+pub(super) fn id_map(configured: Option<String>, problems: &mut Vec<String>) -> Option<IdMap> {
+    let configured = configured.filter(|text| !text.is_empty())?;
+    let map =
+        IdMap::resolve(&configured).map_err(|error| problems.push(format!("userns-remap: {}", with_causes(&error))));
     map.ok()
 }
 
-pub(super) fn data_path(asked: Option<String>, problems: &mut Vec<String>) -> DataPathMode {
-    match asked.as_deref().unwrap_or_default() {
+pub(super) fn data_path(configured: Option<String>, problems: &mut Vec<String>) -> DataPathMode {
+    match configured.as_deref().unwrap_or_default() {
         "" | "auto" => DataPathMode::Auto,
         "userspace" => DataPathMode::Userspace,
         "kernel" => DataPathMode::Kernel,
@@ -94,21 +95,21 @@ pub(super) fn data_path(asked: Option<String>, problems: &mut Vec<String>) -> Da
     }
 }
 
-pub(super) fn data_path_queues(asked: Option<u8>, problems: &mut Vec<String>) -> Option<NonZeroU8> {
-    let asked = asked?;
-    let queues = NonZeroU8::new(asked).filter(|queues| queues.get() <= DATA_PATH_QUEUES_MAX);
+pub(super) fn data_path_queues(configured: Option<u8>, problems: &mut Vec<String>) -> Option<NonZeroU8> {
+    let configured = configured?;
+    let queues = NonZeroU8::new(configured).filter(|queues| queues.get() <= DATA_PATH_QUEUES_MAX);
     if queues.is_none() {
-        problems.push(format!("invalid data-path-queues {asked}: must be from 1 to {DATA_PATH_QUEUES_MAX}"));
+        problems.push(format!("invalid data-path-queues {configured}: must be from 1 to {DATA_PATH_QUEUES_MAX}"));
     }
     queues
 }
 
 /// Parses the interval between rotations of the WireGuard keys. It has a minimum, as peers must
 /// receive a new key before it is used.
-pub(super) fn key_period(asked: Option<String>, problems: &mut Vec<String>) -> Duration {
+pub(super) fn key_period(configured: Option<String>, problems: &mut Vec<String>) -> Duration {
     const DEFAULT: Duration = Duration::from_secs(12 * 3600);
     const MIN: Duration = Duration::from_secs(4);
-    let Some(text) = asked else { return DEFAULT };
+    let Some(text) = configured else { return DEFAULT };
     match parse_duration(&text) {
         Some(period) if period.is_zero() || period >= MIN => period,
         _ => {
@@ -120,25 +121,25 @@ pub(super) fn key_period(asked: Option<String>, problems: &mut Vec<String>) -> D
     }
 }
 
-pub(super) fn raft_heartbeat(asked: Option<String>, problems: &mut Vec<String>) -> Duration {
+pub(super) fn raft_heartbeat(configured: Option<String>, problems: &mut Vec<String>) -> Duration {
     const DEFAULT: Duration = Duration::from_millis(50);
-    const USABLE: std::ops::RangeInclusive<Duration> = Duration::from_millis(20)..=Duration::from_secs(5);
-    let Some(text) = asked else { return DEFAULT };
-    parse_duration(&text).filter(|period| USABLE.contains(period)).unwrap_or_else(|| {
+    const VALID_RANGE: std::ops::RangeInclusive<Duration> = Duration::from_millis(20)..=Duration::from_secs(5);
+    let Some(text) = configured else { return DEFAULT };
+    parse_duration(&text).filter(|period| VALID_RANGE.contains(period)).unwrap_or_else(|| {
         problems.push(format!("invalid raft-heartbeat {text:?}: use a duration from 20ms to 5s"));
         DEFAULT
     })
 }
 
 pub(super) fn read_file(path: Option<PathBuf>) -> Result<ConfigFile, ConfigError> {
-    let wanted = path.is_some();
+    let is_explicit = path.is_some();
     let path = path.unwrap_or_else(|| DEFAULT_FILE.into());
     let failed = |reason: String| ConfigError::File { path: path.clone(), reason };
     match std::fs::read(&path) {
         // An empty file is valid, although it is not valid JSON.
         Ok(bytes) if bytes.trim_ascii().is_empty() => Ok(ConfigFile::default()),
         Ok(bytes) => serde_json::from_slice(&bytes).map_err(|error| failed(error.to_string())),
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound && !wanted => Ok(ConfigFile::default()),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound && !is_explicit => Ok(ConfigFile::default()),
         Err(error) => Err(failed(error.to_string())),
     }
 }

@@ -19,9 +19,9 @@ use tokio_util::task::TaskTracker;
 use crate::{listeners, metrics};
 
 const RELEASE_MEMORY_INTERVAL: Duration = Duration::from_secs(10);
-const DRAIN_LIMIT: Duration = Duration::from_secs(3);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for asking systemd whether the host is shutting down.
-const SYSTEMD_LIMIT: Duration = Duration::from_secs(2);
+const SYSTEMD_TIMEOUT: Duration = Duration::from_secs(2);
 
 fn engine_config(config: &DaemonConfig, api_sockets: Vec<PathBuf>) -> anyhow::Result<EngineConfig> {
     let mut engine = EngineConfig::new(
@@ -69,7 +69,7 @@ pub async fn run(config: DaemonConfig, set_log_level: impl Fn(&str)) -> anyhow::
     // The default TLS provider. Installing it again fails, which is harmless.
     drop(rustls::crypto::ring::default_provider().install_default());
     anyhow::ensure!(nix::unistd::geteuid().is_root(), "the daemon must run as root: start it with sudo");
-    make_dirs(&config)?;
+    create_dirs(&config)?;
     let _lock = lock(&config.data_root)?;
     // Open the sockets first: the engine starts containers that mount them. Clients that connect now
     // get a response once the daemon is ready.
@@ -95,10 +95,10 @@ pub async fn run(config: DaemonConfig, set_log_level: impl Fn(&str)) -> anyhow::
     tracing::info!(version = skep_api::VERSION, "the daemon is ready");
     notify_service_manager(&NotifyState::Ready);
     let mut hangup = signal(SignalKind::hangup())?;
-    let mut ended = std::pin::pin!(wait_for_signal());
+    let mut shutdown = std::pin::pin!(wait_for_signal());
     loop {
         tokio::select! {
-            ended = &mut ended => break ended?,
+            shutdown = &mut shutdown => break shutdown?,
             _ = hangup.recv() => reload(&daemon, &set_log_level),
         }
     }
@@ -109,12 +109,12 @@ pub async fn run(config: DaemonConfig, set_log_level: impl Fn(&str)) -> anyhow::
     daemon.stop.cancel();
     servers.close();
     // Clients may keep streams open, so waiting has a time limit.
-    drop(tokio::time::timeout(DRAIN_LIMIT, servers.wait()).await);
+    drop(tokio::time::timeout(DRAIN_TIMEOUT, servers.wait()).await);
     engine.close(Duration::from_millis(100)).await;
     if stops_containers {
         // The shims record the exit status. The next daemon applies the restart policies.
-        let left = Uninstall::new(&daemon.config.data_root, &daemon.config.exec_root);
-        match tokio::task::spawn_blocking(move || left.stop_containers()).await? {
+        let cleanup = Uninstall::new(&daemon.config.data_root, &daemon.config.exec_root);
+        match tokio::task::spawn_blocking(move || cleanup.stop_containers()).await? {
             Ok(count) => tracing::info!(count, "stopped the containers"),
             Err(error) => tracing::error!(%error, "cannot stop all containers"),
         }
@@ -128,20 +128,20 @@ pub async fn run(config: DaemonConfig, set_log_level: impl Fn(&str)) -> anyhow::
 /// Returns whether systemd stops the daemon because the host is shutting down. Containers must then
 /// be stopped here, as systemd would wait for them until its timeout and kill them.
 async fn host_is_shutting_down() -> bool {
-    let asked = tokio::process::Command::new("systemctl").arg("is-system-running").kill_on_drop(true).output();
-    let answer = tokio::time::timeout(SYSTEMD_LIMIT, asked).await;
+    let systemctl = tokio::process::Command::new("systemctl").arg("is-system-running").kill_on_drop(true).output();
+    let answer = tokio::time::timeout(SYSTEMD_TIMEOUT, systemctl).await;
     matches!(answer, Ok(Ok(output)) if output.stdout.trim_ascii() == b"stopping")
 }
 
 /// Creates the daemon's directories. Only root can read the data root. The exec root can be
 /// traversed by others, as it contains the API's socket.
-fn make_dirs(config: &DaemonConfig) -> anyhow::Result<()> {
+fn create_dirs(config: &DaemonConfig) -> anyhow::Result<()> {
     let (data, run) = (&config.data_root, &config.exec_root);
     // The `csi` directory is mounted into the containers of CSI plugins, which create their sockets
     // there.
     for (dir, mode) in [(data, 0o700), (run, 0o711), (&run.join("csi"), 0o700), (&run.join("overlay"), 0o700)] {
-        let made = std::fs::DirBuilder::new().recursive(true).mode(mode).create(dir);
-        made.with_context(|| format!("cannot create {}", dir.display()))?;
+        let created = std::fs::DirBuilder::new().recursive(true).mode(mode).create(dir);
+        created.with_context(|| format!("cannot create {}", dir.display()))?;
     }
     // Earlier versions created these directories with wider permissions.
     for dir in [data, &run.join("overlay")] {
@@ -163,12 +163,12 @@ fn reload(daemon: &DaemonState, set_log_level: &impl Fn(&str)) {
         Ok(next) => {
             set_log_level(&next.log_level);
             daemon.reload(&next);
-            let later = daemon.config.needing_restart(&next);
-            if later.is_empty() {
+            let needs_restart = daemon.config.needing_restart(&next);
+            if needs_restart.is_empty() {
                 tracing::info!("reloaded the configuration");
             } else {
                 tracing::warn!(
-                    settings = later.join(", "),
+                    settings = needs_restart.join(", "),
                     "reloaded the configuration; some changed settings need a restart"
                 );
             }
@@ -186,11 +186,11 @@ async fn release_memory(stop: CancellationToken) {
 }
 
 /// The lock file in the data root.
-pub(crate) const LOCK: &str = "daemon.lock";
+pub(crate) const LOCK_FILE: &str = "daemon.lock";
 
 /// Locks the data root, so that no second daemon can use and corrupt it.
 fn lock(data_root: &Path) -> anyhow::Result<std::fs::File> {
-    let path = data_root.join(LOCK);
+    let path = data_root.join(LOCK_FILE);
     let file = std::fs::OpenOptions::new().create(true).truncate(false).write(true).open(&path)?;
     file.try_lock().map_err(|_| anyhow::anyhow!("another daemon is using {}: stop it first", data_root.display()))?;
     Ok(file)
@@ -224,10 +224,10 @@ async fn wait_for_signal() -> anyhow::Result<()> {
 
 /// Returns whether to use the kernel's WireGuard. Fails if the configuration requires it and the
 /// kernel has none.
-async fn uses_kernel_wireguard(way: DataPathMode) -> anyhow::Result<bool> {
-    let available = way != DataPathMode::Userspace && skep_overlay_net::has_kernel_wireguard().await;
+async fn uses_kernel_wireguard(mode: DataPathMode) -> anyhow::Result<bool> {
+    let available = mode != DataPathMode::Userspace && skep_overlay_net::has_kernel_wireguard().await;
     anyhow::ensure!(
-        available || way != DataPathMode::Kernel,
+        available || mode != DataPathMode::Kernel,
         "cannot use data-path kernel: this kernel has no WireGuard: load it (modprobe wireguard), or use auto or userspace"
     );
     Ok(available)

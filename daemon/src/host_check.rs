@@ -15,7 +15,7 @@ use crate::uninstall::daemon_pid;
 /// Oldest kernel version with which Skep is tested.
 const KERNEL_MIN: (u32, u32) = (6, 1);
 const DISK_BYTES_MIN: u64 = 300 << 20;
-const DISK_BYTES_ENOUGH: u64 = 2 << 30;
+const DISK_BYTES_RECOMMENDED: u64 = 2 << 30;
 /// Number of the nftables request that lists tables.
 const LIST_TABLES: u16 = 1;
 /// UDP ports of the data path: `WireGuard` in user space, unencrypted networks, and `WireGuard` in
@@ -173,7 +173,7 @@ fn check_disk(data: &Path) -> Finding {
             let text = format!("{} MiB are free for {}", free >> 20, data.display());
             if free < DISK_BYTES_MIN {
                 (Severity::Error, format!("only {text}: delete files, or use another data-root"))
-            } else if free < DISK_BYTES_ENOUGH {
+            } else if free < DISK_BYTES_RECOMMENDED {
                 (Severity::Warning, format!("only {text}"))
             } else {
                 (Severity::Fine, text)

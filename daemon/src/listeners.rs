@@ -14,7 +14,7 @@ use tokio_util::task::TaskTracker;
 use crate::tls_listener::TlsListener;
 
 /// The file descriptor number of the first passed socket.
-const FIRST_PASSED: usize = 3;
+const LISTEN_FDS_START: usize = 3;
 
 pub(crate) enum Socket {
     Unix(UnixListener),
@@ -24,7 +24,7 @@ pub(crate) enum Socket {
 /// Opens all sockets in the configuration. This must happen before the daemon starts other
 /// processes, which could inherit the sockets passed by systemd.
 pub(crate) async fn open(config: &DaemonConfig) -> anyhow::Result<Vec<Socket>> {
-    let mut sockets = take_passed(config)?;
+    let mut sockets = take_systemd_sockets(config)?;
     for listener in &config.listeners {
         sockets.push(match listener {
             Listener::Unix(path) => Socket::Unix(bind_unix(path, config.group.as_deref())?),
@@ -45,10 +45,10 @@ pub(crate) fn unix_paths(sockets: &[Socket]) -> Vec<PathBuf> {
 }
 
 /// Takes the sockets passed by systemd that the configuration selects with `fd://`.
-fn take_passed(config: &DaemonConfig) -> anyhow::Result<Vec<Socket>> {
-    let asked = |number: usize| {
-        let is_asked = |wanted: &Option<usize>| wanted.is_none_or(|wanted| wanted == number);
-        config.listeners.iter().any(|listener| matches!(listener, Listener::Passed(wanted) if is_asked(wanted)))
+fn take_systemd_sockets(config: &DaemonConfig) -> anyhow::Result<Vec<Socket>> {
+    let is_selected = |number: usize| {
+        let matches_number = |wanted: &Option<usize>| wanted.is_none_or(|wanted| wanted == number);
+        config.listeners.iter().any(|listener| matches!(listener, Listener::Passed(wanted) if matches_number(wanted)))
     };
     if !config.listeners.iter().any(|listener| matches!(listener, Listener::Passed(_))) {
         return Ok(Vec::new());
@@ -73,7 +73,7 @@ fn take_passed(config: &DaemonConfig) -> anyhow::Result<Vec<Socket>> {
                 Socket::Tcp(listener)
             }
         };
-        if asked(index + FIRST_PASSED) {
+        if is_selected(index + LISTEN_FDS_START) {
             sockets.push(socket);
         }
     }
@@ -87,7 +87,7 @@ fn take_passed(config: &DaemonConfig) -> anyhow::Result<Vec<Socket>> {
 
 /// Serves the API on the sockets.
 pub(crate) fn serve(daemon: &Arc<DaemonState>, sockets: Vec<Socket>, servers: &TaskTracker) -> anyhow::Result<()> {
-    sockets.into_iter().try_for_each(|socket| serve_by(daemon, socket, servers))
+    sockets.into_iter().try_for_each(|socket| serve_socket(daemon, socket, servers))
 }
 
 /// The Unix sockets that the daemon has created. Dropping this removes them from the file system.
@@ -111,7 +111,7 @@ impl Drop for SocketFiles {
     }
 }
 
-fn serve_by(daemon: &Arc<DaemonState>, socket: Socket, servers: &TaskTracker) -> anyhow::Result<()> {
+fn serve_socket(daemon: &Arc<DaemonState>, socket: Socket, servers: &TaskTracker) -> anyhow::Result<()> {
     let stop = daemon.stop.clone().cancelled_owned();
     let service = skep_api_server::service(daemon.clone());
     match (socket, &daemon.config.tls) {

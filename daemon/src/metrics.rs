@@ -20,7 +20,7 @@ use skep_api_server::DaemonState;
 use skep_engine::ContainerState;
 use skep_manager::Manager;
 
-const TEXT: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+const OPENMETRICS_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 /// A manager counts as unreachable if it has not responded to the leader for this long.
 const REACHABLE_WITHIN: Duration = Duration::from_secs(3);
 
@@ -28,10 +28,10 @@ type ByState = Family<Vec<(&'static str, String)>, Gauge>;
 
 /// Serves `/metrics`.
 pub(crate) fn router(daemon: Arc<DaemonState>) -> Router {
-    Router::new().route("/metrics", get(show)).with_state(daemon)
+    Router::new().route("/metrics", get(render_metrics)).with_state(daemon)
 }
 
-async fn show(State(daemon): State<Arc<DaemonState>>) -> impl IntoResponse {
+async fn render_metrics(State(daemon): State<Arc<DaemonState>>) -> impl IntoResponse {
     let mut registry = Registry::default();
     engine(&daemon, &mut registry);
     let node = daemon.swarm.active().await;
@@ -46,7 +46,7 @@ async fn show(State(daemon): State<Arc<DaemonState>>) -> impl IntoResponse {
     }
     let mut text = String::new();
     encode(&mut text, &registry).expect("writing to a string does not fail");
-    ([(CONTENT_TYPE, TEXT)], text)
+    ([(CONTENT_TYPE, OPENMETRICS_TYPE)], text)
 }
 
 fn gauge(registry: &mut Registry, name: &str, help: &str, value: u64) {

@@ -18,8 +18,8 @@ use tokio::sync::mpsc;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
-const HANDSHAKE_LIMIT: Duration = Duration::from_secs(10);
-const ACCEPTED_WAITING_MAX: usize = 64;
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+const ACCEPT_QUEUE_LEN: usize = 64;
 
 pub(crate) struct TlsListener {
     accepted: mpsc::Receiver<(TlsStream<TcpStream>, SocketAddr)>,
@@ -38,7 +38,7 @@ impl TlsListener {
         let config = ServerConfig::builder().with_client_cert_verifier(clients).with_single_cert(chain, key)?;
         let acceptor = TlsAcceptor::from(Arc::new(config));
         let addr = listener.local_addr()?;
-        let (sender, accepted) = mpsc::channel(ACCEPTED_WAITING_MAX);
+        let (sender, accepted) = mpsc::channel(ACCEPT_QUEUE_LEN);
         let handshakes = AnonymousPeers::default();
         tokio::spawn(async move {
             while !sender.is_closed() {
@@ -48,7 +48,7 @@ impl TlsListener {
                 let (acceptor, sender) = (acceptor.clone(), sender.clone());
                 tokio::spawn(async move {
                     let handshake = anonymous.unless_replaced(acceptor.accept(stream));
-                    let accepted = tokio::time::timeout(HANDSHAKE_LIMIT, handshake).await;
+                    let accepted = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await;
                     drop(anonymous);
                     if let Ok(Some(Ok(stream))) = accepted {
                         drop(sender.send((stream, peer)).await);

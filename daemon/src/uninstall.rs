@@ -10,45 +10,45 @@ use nix::unistd::Pid;
 use skep_daemon_config::Roots;
 use skep_engine::Uninstall;
 
-use crate::daemon::LOCK;
+use crate::daemon::LOCK_FILE;
 
 /// Timeout for stopping the daemon.
-const STOP_LIMIT: Duration = Duration::from_secs(60);
-const STOP_PAUSE: Duration = Duration::from_millis(20);
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
+const STOP_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The systemd service from `packaging/skep.service`.
 const SERVICE: &str = "skep.service";
 
 /// Stops the daemon and all containers, and removes their resources on this host: processes,
 /// cgroups, mounts, network interfaces, firewall rules and the exec root. Only deletes the data
-/// root if `delete_data` is set. Calls `tell` with progress messages.
+/// root if `delete_data` is set. Calls `report_progress` with progress messages.
 ///
 /// # Errors
 ///
 /// Fails if something cannot be removed, or if something is mounted in a directory that would be
 /// deleted. The operation can be repeated.
-pub async fn uninstall(roots: &Roots, delete_data: bool, tell: &dyn Fn(&str)) -> anyhow::Result<()> {
+pub async fn uninstall(roots: &Roots, delete_data: bool, report_progress: &dyn Fn(&str)) -> anyhow::Result<()> {
     anyhow::ensure!(nix::unistd::geteuid().is_root(), "uninstalling requires root: use sudo");
     let data = roots.data.display();
     if stop_daemon(roots)? {
-        tell("Stopped the daemon.");
+        report_progress("Stopped the daemon.");
     }
-    let left = Uninstall::new(&roots.data, &roots.exec);
-    let count = left.stop_containers().context("cannot stop the containers")?;
-    tell(&format!("Stopped {count} containers."));
-    left.end_helpers();
+    let cleanup = Uninstall::new(&roots.data, &roots.exec);
+    let count = cleanup.stop_containers().context("cannot stop the containers")?;
+    report_progress(&format!("Stopped {count} containers."));
+    cleanup.end_helpers();
     skep_overlay_net::remove(&roots.exec.join("overlay")).await.context("cannot remove the swarm's networks")?;
-    left.unmount().context("cannot unmount the containers' file systems")?;
-    let bridges = left.remove_networks().await.context("cannot remove the host's networks")?;
-    left.delete_runtime_files()?;
-    tell(&format!("Removed processes, mounts, networks, firewall rules, and {}.", roots.exec.display()));
+    cleanup.unmount().context("cannot unmount the containers' file systems")?;
+    let bridges = cleanup.remove_networks().await.context("cannot remove the host's networks")?;
+    cleanup.delete_runtime_files()?;
+    report_progress(&format!("Removed processes, mounts, networks, firewall rules, and {}.", roots.exec.display()));
     if !bridges.is_empty() {
-        tell(&format!("Kept {}: other interfaces are attached.", bridges.join(", ")));
+        report_progress(&format!("Kept {}: other interfaces are attached.", bridges.join(", ")));
     }
     if delete_data {
-        left.delete_data()?;
-        tell(&format!("Deleted {data}."));
+        cleanup.delete_data()?;
+        report_progress(&format!("Deleted {data}."));
     } else if roots.data.exists() {
-        tell(&format!("Kept {data} with images, volumes and the node's keys: --delete-data deletes it."));
+        report_progress(&format!("Kept {data} with images, volumes and the node's keys: --delete-data deletes it."));
     }
     Ok(())
 }
@@ -65,13 +65,13 @@ fn stop_daemon(roots: &Roots) -> anyhow::Result<bool> {
     let Some(pid) = running else { return Ok(false) };
     // The daemon may have stopped with its service.
     let _ = kill(Pid::from_raw(pid), Signal::SIGTERM);
-    let deadline = Instant::now() + STOP_LIMIT;
+    let deadline = Instant::now() + STOP_TIMEOUT;
     while let Some(pid) = daemon_pid(&roots.data) {
         anyhow::ensure!(
             Instant::now() < deadline,
             "the daemon (process {pid}) does not stop, or is restarted: stop the service that restarts it"
         );
-        std::thread::sleep(STOP_PAUSE);
+        std::thread::sleep(STOP_POLL_INTERVAL);
     }
     Ok(true)
 }
@@ -80,7 +80,7 @@ fn stop_daemon(roots: &Roots) -> anyhow::Result<bool> {
 /// deleted.
 #[must_use]
 pub fn daemon_pid(data_root: &Path) -> Option<i32> {
-    let lock = data_root.canonicalize().unwrap_or_else(|_| data_root.to_owned()).join(LOCK);
+    let lock = data_root.canonicalize().unwrap_or_else(|_| data_root.to_owned()).join(LOCK_FILE);
     let entries = std::fs::read_dir("/proc").ok()?.flatten();
     let mut pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok());
     pids.find(|pid| {
@@ -94,6 +94,7 @@ pub fn daemon_pid(data_root: &Path) -> Option<i32> {
 fn service_of(pid: i32) -> Option<String> {
     let cgroups = std::fs::read_to_string(format!("/proc/{pid}/cgroup")).ok()?;
     let service = cgroups.lines().find_map(|line| line.rsplit('/').next().filter(|name| name.ends_with(".service")))?;
-    let asked = Command::new("systemctl").args(["show", "--property", "MainPID", "--value", service]).output().ok()?;
-    (String::from_utf8_lossy(&asked.stdout).trim() == pid.to_string()).then(|| service.to_owned())
+    let systemctl =
+        Command::new("systemctl").args(["show", "--property", "MainPID", "--value", service]).output().ok()?;
+    (String::from_utf8_lossy(&systemctl.stdout).trim() == pid.to_string()).then(|| service.to_owned())
 }
