@@ -57,13 +57,13 @@ impl Api {
         if !self.validates {
             return Ok(response);
         }
-        let faults = schema::faults(method, path, response.status, &response.body);
+        let violations = schema::violations(method, path, response.status, &response.body);
         assert!(
-            faults.is_empty(),
+            violations.is_empty(),
             "{method} {path} returned {} with {}, which does not match the schema:\n{}",
             response.status,
             response.body,
-            faults.join("\n")
+            violations.join("\n")
         );
         Ok(response)
     }

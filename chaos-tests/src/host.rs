@@ -13,16 +13,15 @@ use serde_json::Value;
 
 use crate::{Api, LIMIT, processes, wait_until};
 
-const START_LIMIT: Duration = Duration::from_secs(20);
+const START_TIMEOUT: Duration = Duration::from_secs(20);
 const PRINTED_LOG_LINES: usize = 60;
-const STOP_LIMIT: Duration = Duration::from_secs(20);
+const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 /// Address of the daemon's metrics. Each host has its own loopback interface.
 const METRICS: &str = "127.0.0.1:9323";
 
 /// Library of the package faketime. The dynamic linker replaces `$LIB`.
 const FAKETIME: &str = "/usr/$LIB/faketime/libfaketimeMT.so.1";
 
-/// The settings of a host.
 pub(crate) struct HostSettings {
     pub(crate) name: String,
     pub(crate) addr: String,
@@ -48,7 +47,7 @@ impl std::fmt::Debug for Host {
     }
 }
 
-/// The result of a command.
+/// The exit status and output of a finished command.
 #[derive(Clone, Debug)]
 pub struct Ran {
     pub success: bool,
@@ -90,7 +89,7 @@ impl Host {
         Api::connect_validating(&self.settings.dir.join("skep.sock")).expect("the daemon runs")
     }
 
-    /// Returns the PID of a process in the host's namespaces.
+    /// Returns the PID of the idle process that keeps the host's namespaces alive.
     #[must_use]
     pub fn holder_pid(&self) -> u32 {
         self.holder.id()
@@ -125,12 +124,12 @@ impl Host {
     /// Starts the daemon with additional flags and waits until it responds.
     pub fn start_daemon_with(&self, flags: &[&str]) {
         self.spawn_daemon_with(flags);
-        wait_until("the daemon responds", START_LIMIT, || (self.run(&["version"]).success, self.log()));
+        wait_until("the daemon responds", START_TIMEOUT, || (self.run(&["version"]).success, self.log()));
     }
 
     /// Sets an environment variable for daemons that are started later.
     pub fn set_daemon_env(&self, name: &str, value: &str) {
-        self.env.lock().expect("no test panics while holding it").insert(name.to_owned(), value.to_owned());
+        self.env.lock().expect("no test panics while holding the lock").insert(name.to_owned(), value.to_owned());
     }
 
     /// Starts the daemon without waiting until it responds.
@@ -146,8 +145,9 @@ impl Host {
             .append(true)
             .open(dir.join("log"))
             .expect("the host's directory is writable");
-        let upgraded = self.upgraded();
-        let mut daemon = self.command(if upgraded.exists() { &upgraded } else { &self.settings.program });
+        let upgraded_program = self.upgraded_program();
+        let mut daemon =
+            self.command(if upgraded_program.exists() { &upgraded_program } else { &self.settings.program });
         if self.clock_file().exists() {
             daemon
                 .env("LD_PRELOAD", FAKETIME)
@@ -169,13 +169,13 @@ impl Host {
             .args(flags)
             .args(std::env::var("SKEP_DAEMON_FLAGS").unwrap_or_default().split_whitespace())
             .env("SKEP_SNAPSHOT_INTERVAL", std::env::var("SKEP_SNAPSHOT_INTERVAL").unwrap_or_else(|_| "200".into()))
-            .envs(&*self.env.lock().expect("no test panics while holding it"))
+            .envs(&*self.env.lock().expect("no test panics while holding the lock"))
             .stdin(empty_config())
             .stdout(Stdio::null())
             .stderr(log)
             .spawn()
             .expect("nsenter runs (package util-linux)");
-        *self.daemon.lock().expect("no test panics while holding it") = Some(child);
+        *self.daemon.lock().expect("no test panics while holding the lock") = Some(child);
     }
 
     /// Returns the daemon's PID. Panics if it does not run.
@@ -203,7 +203,7 @@ impl Host {
     /// Stops the daemon with SIGTERM and waits until it has exited.
     pub fn stop_daemon(&self) {
         signal_all(&self.daemon_pids(), Signal::SIGTERM);
-        wait_until("the daemon exits", STOP_LIMIT, || {
+        wait_until("the daemon exits", STOP_TIMEOUT, || {
             let pids = self.daemon_pids();
             (pids.is_empty() || self.has_exited(), format!("{pids:?}\n{}", self.log()))
         });
@@ -211,20 +211,20 @@ impl Host {
     }
 
     fn has_exited(&self) -> bool {
-        let mut daemon = self.daemon.lock().expect("no test panics while holding it");
+        let mut daemon = self.daemon.lock().expect("no test panics while holding the lock");
         daemon.as_mut().is_none_or(|child| matches!(child.try_wait(), Ok(Some(_))))
     }
 
     fn reap(&self) {
-        if let Some(mut child) = self.daemon.lock().expect("no test panics while holding it").take() {
-            // The process has already received a signal to exit.
+        if let Some(mut child) = self.daemon.lock().expect("no test panics while holding the lock").take() {
+            // Waiting is short: the caller has already sent the daemon a signal to exit.
             let _ = child.wait();
         }
     }
 
     /// Waits until a daemon that cannot start has exited.
     pub fn wait_daemon_failed(&self) {
-        wait_until("the daemon exits with an error", START_LIMIT, || (self.has_exited(), self.log()));
+        wait_until("the daemon exits with an error", START_TIMEOUT, || (self.has_exited(), self.log()));
     }
 
     /// Pauses the daemon with SIGSTOP, or resumes it.
@@ -235,7 +235,10 @@ impl Host {
 
     /// Disconnects the host from the network, or connects it again.
     pub fn cut(&self, cut: bool) {
-        enter(self.settings.switch, &["ip", "link", "set", &self.settings.port, if cut { "down" } else { "up" }]);
+        run_in_namespaces(
+            self.settings.switch,
+            &["ip", "link", "set", &self.settings.port, if cut { "down" } else { "up" }],
+        );
     }
 
     /// Limits the bandwidth of the host's link in both directions, for example to `2mbit`. `None`
@@ -247,7 +250,7 @@ impl Host {
             let limit = rate.map(limit).into_iter().flatten();
             let command: Vec<String> =
                 words.map(str::to_owned).into_iter().chain(rate.map(|_| "tbf".to_owned())).chain(limit).collect();
-            enter(pid, &command.iter().map(String::as_str).collect::<Vec<_>>());
+            run_in_namespaces(pid, &command.iter().map(String::as_str).collect::<Vec<_>>());
         };
         set(self.settings.switch, &self.settings.port);
         set(self.holder.id(), "eth0");
@@ -273,10 +276,10 @@ impl Host {
 
     /// Makes the next daemon start from a new copy of the program, as after an upgrade.
     pub fn upgrade(&self) {
-        fs::copy(&self.settings.program, self.upgraded()).expect("there is space for a copy of the program");
+        fs::copy(&self.settings.program, self.upgraded_program()).expect("there is space for a copy of the program");
     }
 
-    fn upgraded(&self) -> PathBuf {
+    fn upgraded_program(&self) -> PathBuf {
         self.settings.dir.join("skep")
     }
 
@@ -463,7 +466,7 @@ impl Host {
     }
 
     pub(crate) fn release(&mut self) {
-        // This fails if the process has already exited.
+        // Killing fails if the process has already exited.
         let _ = self.holder.kill();
         let _ = self.holder.wait();
         self.reap();
@@ -478,7 +481,8 @@ impl Drop for Host {
     }
 }
 
-/// Returns an empty configuration, so that the one of this machine does not affect tests.
+/// Returns a pipe with an empty `daemon.json`, so that this machine's configuration does not affect
+/// tests.
 fn empty_config() -> Stdio {
     let (reader, mut writer) = std::io::pipe().expect("a pipe can be created");
     std::io::Write::write_all(&mut writer, b"{}").expect("a pipe has space for two bytes");
@@ -502,7 +506,7 @@ fn within_namespace<T: Send>(path: &Path, work: impl FnOnce() -> T + Send) -> T 
 }
 
 /// Runs a command in the namespaces of `pid`. Panics if it fails.
-pub(crate) fn enter(pid: u32, command: &[&str]) {
+pub(crate) fn run_in_namespaces(pid: u32, command: &[&str]) {
     let output = Command::new("nsenter")
         .args(["-t", &pid.to_string(), "-n", "-m", "-u"])
         .args(command)

@@ -17,7 +17,7 @@ mod wait;
 
 pub use api::{Api, ApiResponse};
 pub use host::{Host, Ran, within_network_of};
-pub use requirements::{Running, has_aes_instructions, has_docker, is_root, skip, start_test};
+pub use requirements::{TestGuard, has_aes_instructions, has_docker, is_root, skip, start_test};
 pub use security_fixture::{SECRET, SecurityFixture};
 pub use test_cluster::{TestCluster, program};
 pub use wait::{LIMIT, wait_for, wait_until};

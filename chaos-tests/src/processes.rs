@@ -49,7 +49,7 @@ fn kill_below(dir: &Path) {
     }
     let text = fs::read_to_string(dir.join("cgroup.procs")).unwrap_or_default();
     for pid in text.lines().filter_map(|line| line.parse().ok()).map(Pid::from_raw) {
-        // This fails if the process has already exited.
+        // Killing fails if the process has already exited.
         let _ = kill(pid, Signal::SIGKILL);
     }
     for sub in subdirs(dir) {
@@ -61,7 +61,7 @@ fn remove_below(dir: &Path) {
     for sub in subdirs(dir) {
         remove_below(&sub);
     }
-    // This fails until the last process has been reaped. The caller retries.
+    // Removing a cgroup fails until its last process has been reaped. The caller retries.
     let _ = fs::remove_dir(dir);
 }
 

@@ -29,28 +29,29 @@ pub fn has_aes_instructions() -> bool {
 
 /// Prints that a test is skipped, with the reason. The test harness does not capture this output.
 pub fn skip(reason: &str) {
-    // The output may be closed.
+    // Ignore errors: standard error may be closed.
     let _ = writeln!(std::io::stderr(), "SKIPPED: {reason}");
 }
 
-/// Held for reading by tests that run in parallel, and for writing by those that run alone.
-static RUNNING: RwLock<()> = RwLock::new(());
+/// A lock that lets some tests run alone: they lock it for writing, and all others for reading.
+static TEST_LOCK: RwLock<()> = RwLock::new(());
 
-/// Keeps tests that have to run alone from starting. Dropped at the end of a test.
+/// The lock guard that a test holds until it ends. See [`start_test`].
 #[derive(Debug)]
 #[allow(dead_code, reason = "only dropped")]
-pub enum Running {
+pub enum TestGuard {
     Parallel(RwLockReadGuard<'static, ()>),
     Alone(RwLockWriteGuard<'static, ()>),
 }
 
-/// Waits until a test may start. Tests that depend on short delays run `alone`.
+/// Waits until a test may start. If `alone` is set, no other test runs at the same time, which
+/// timing-sensitive tests need.
 #[must_use]
-pub fn start_test(alone: bool) -> Running {
-    // A test that panicked has removed its hosts, too.
+pub fn start_test(alone: bool) -> TestGuard {
+    // Ignore poisoning: a test that panics still removes its hosts.
     match alone {
-        true => Running::Alone(RUNNING.write().unwrap_or_else(PoisonError::into_inner)),
-        false => Running::Parallel(RUNNING.read().unwrap_or_else(PoisonError::into_inner)),
+        true => TestGuard::Alone(TEST_LOCK.write().unwrap_or_else(PoisonError::into_inner)),
+        false => TestGuard::Parallel(TEST_LOCK.read().unwrap_or_else(PoisonError::into_inner)),
     }
 }
 

@@ -4,41 +4,41 @@ use std::sync::OnceLock;
 
 use serde_json::{Map, Value, json};
 
-const DESCRIBED: &str = include_str!("../schema/engine-api-1.56.json");
+const API_SPEC: &str = include_str!("../schema/engine-api-1.56.json");
 
 /// Requests whose response contains `ID` instead of `Id`. The schema is wrong here: dockerd and its
 /// clients use `ID`.
-const SAYS_ID: [&str; 2] = ["/secrets/create", "/configs/create"];
+const UPPERCASE_ID_PATHS: [&str; 2] = ["/secrets/create", "/configs/create"];
 
 /// Returns all differences between a response and its schema. The list is empty if there is no
 /// schema for it.
-pub(crate) fn faults(method: &str, path: &str, status: u16, body: &Value) -> Vec<String> {
-    let described = described();
+pub(crate) fn violations(method: &str, path: &str, status: u16, body: &Value) -> Vec<String> {
+    let api_spec = api_spec();
     let path = path.split('?').next().unwrap_or_default();
     // Responses in older API versions may have fields that the current schema does not contain.
     if path.starts_with("/v1.") {
         return Vec::new();
     }
     let fixed = |pattern: &str| pattern.split('/').filter(|part| !part.starts_with('{')).count();
-    let paths = described["paths"].as_object().map(Map::iter).into_iter().flatten();
+    let paths = api_spec["paths"].as_object().map(Map::iter).into_iter().flatten();
     let matching = paths.filter(|(pattern, _)| matches(&segments(pattern), &segments(path)));
     let Some((_, methods)) = matching.max_by_key(|(pattern, _)| fixed(pattern)) else { return Vec::new() };
-    if SAYS_ID.contains(&path) && status == 201 {
+    if UPPERCASE_ID_PATHS.contains(&path) && status == 201 {
         return if body["ID"].is_string() { Vec::new() } else { vec!["no ID".to_owned()] };
     }
-    let shape = match &methods[method][status.to_string()] {
+    let response_schema = match &methods[method][status.to_string()] {
         Value::Null if status >= 400 => &json!({ "$ref": "#/definitions/ErrorResponse" }),
         Value::Null => return Vec::new(),
-        shape => shape,
+        response_schema => response_schema,
     };
-    let schema = json!({ "allOf": [shape], "definitions": described["definitions"] });
-    let validator = jsonschema::draft4::new(&schema).expect("the description is a schema");
+    let schema = json!({ "allOf": [response_schema], "definitions": api_spec["definitions"] });
+    let validator = jsonschema::draft4::new(&schema).expect("the API specification is a schema");
     validator.iter_errors(body).map(|error| format!("{}: {error}", error.instance_path())).collect()
 }
 
-fn described() -> &'static Value {
+fn api_spec() -> &'static Value {
     static PARSED: OnceLock<Value> = OnceLock::new();
-    PARSED.get_or_init(|| serde_json::from_str(DESCRIBED).expect("the description is JSON"))
+    PARSED.get_or_init(|| serde_json::from_str(API_SPEC).expect("the API specification is JSON"))
 }
 
 fn segments(path: &str) -> Vec<&str> {
@@ -63,13 +63,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_of_another_shape_is_found() {
+    fn schema_violations_are_detected() {
         let network = json!({ "Name": "web", "Id": "7", "Created": "2026-01-01T00:00:00Z", "Containers": {} });
-        assert_eq!(faults("GET", "/networks/web?verbose=1", 200, &network), Vec::<String>::new());
+        assert_eq!(violations("GET", "/networks/web?verbose=1", 200, &network), Vec::<String>::new());
         let wrong = json!({ "Name": 7 });
-        assert_eq!(faults("GET", "/networks/web", 200, &wrong).len(), 1);
-        assert_eq!(faults("GET", "/images/a/b/c/json", 404, &json!({})).len(), 1, "errors have a message");
-        assert_eq!(faults("GET", "/networks", 200, &json!([wrong])).len(), 1);
-        assert_eq!(faults("GET", "/networks", 200, &json!({})).len(), 1);
+        assert_eq!(violations("GET", "/networks/web", 200, &wrong).len(), 1);
+        assert_eq!(violations("GET", "/images/a/b/c/json", 404, &json!({})).len(), 1, "errors have a message");
+        assert_eq!(violations("GET", "/networks", 200, &json!([wrong])).len(), 1);
+        assert_eq!(violations("GET", "/networks", 200, &json!({})).len(), 1);
     }
 }

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use nix::sys::signal::{Signal, kill};
 
-use crate::host::{Host, HostSettings, enter};
+use crate::host::{Host, HostSettings, run_in_namespaces};
 use crate::{has_docker, processes};
 
 /// Simulated hosts, connected by a bridge. Dropping it kills their processes and removes their
@@ -59,8 +59,8 @@ impl TestCluster {
         fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o711)).expect("this process owns the directory");
         let switch = spawn_namespace_holder(&["--net"]);
         let switch_pid = switch.id();
-        enter(switch_pid, &["ip", "link", "add", "br0", "type", "bridge"]);
-        enter(switch_pid, &["ip", "link", "set", "br0", "up"]);
+        run_in_namespaces(switch_pid, &["ip", "link", "add", "br0", "type", "bridge"]);
+        run_in_namespaces(switch_pid, &["ip", "link", "set", "br0", "up"]);
         let mut cluster = Self { hosts: Vec::new(), switch, dir, cgroup };
         for number in 1..=count {
             cluster.add_host(number, &program);
@@ -73,13 +73,16 @@ impl TestCluster {
         let (pid, switch) = (holder.id(), self.switch.id());
         let port = format!("port{number}");
         let pid_text = pid.to_string();
-        enter(switch, &["ip", "link", "add", &port, "type", "veth", "peer", "name", "eth0", "netns", &pid_text]);
-        enter(switch, &["ip", "link", "set", &port, "master", "br0", "up"]);
+        run_in_namespaces(
+            switch,
+            &["ip", "link", "add", &port, "type", "veth", "peer", "name", "eth0", "netns", &pid_text],
+        );
+        run_in_namespaces(switch, &["ip", "link", "set", &port, "master", "br0", "up"]);
         let name = format!("n{number}");
-        enter(pid, &["hostname", &name]);
-        enter(pid, &["ip", "link", "set", "lo", "up"]);
-        enter(pid, &["ip", "addr", "add", &format!("10.77.0.{number}/24"), "dev", "eth0"]);
-        enter(pid, &["ip", "link", "set", "eth0", "up"]);
+        run_in_namespaces(pid, &["hostname", &name]);
+        run_in_namespaces(pid, &["ip", "link", "set", "lo", "up"]);
+        run_in_namespaces(pid, &["ip", "addr", "add", &format!("10.77.0.{number}/24"), "dev", "eth0"]);
+        run_in_namespaces(pid, &["ip", "link", "set", "eth0", "up"]);
         let settings = HostSettings {
             name,
             addr: format!("10.77.0.{number}"),
@@ -106,10 +109,10 @@ impl TestCluster {
     pub fn set_mtu(&self, bytes: u32) {
         let bytes = bytes.to_string();
         for (number, host) in (1..).zip(&self.hosts) {
-            enter(self.switch.id(), &["ip", "link", "set", &format!("port{number}"), "mtu", &bytes]);
-            enter(host.holder_pid(), &["ip", "link", "set", "eth0", "mtu", &bytes]);
+            run_in_namespaces(self.switch.id(), &["ip", "link", "set", &format!("port{number}"), "mtu", &bytes]);
+            run_in_namespaces(host.holder_pid(), &["ip", "link", "set", "eth0", "mtu", &bytes]);
         }
-        enter(self.switch.id(), &["ip", "link", "set", "br0", "mtu", &bytes]);
+        run_in_namespaces(self.switch.id(), &["ip", "link", "set", "br0", "mtu", &bytes]);
     }
 
     /// Returns a host by its number, starting at 1.
@@ -195,7 +198,7 @@ impl Drop for TestCluster {
             self.hosts().for_each(Host::print_log);
         }
         for pid in processes::find_by_path(self.dir.path()) {
-            // This fails if the process has already exited.
+            // Killing fails if the process has already exited.
             let _ = kill(pid, Signal::SIGKILL);
         }
         processes::clear_cgroups(&self.cgroup);

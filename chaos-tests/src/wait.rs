@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-/// Default timeout. It is longer than any condition should take.
+/// Default timeout for [`wait_for`] and [`wait_until`]. Only a failing test should reach it.
 pub const LIMIT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 

@@ -12,18 +12,18 @@ use skep_raft_store::{Store, Tables};
 
 /// Collects the states of managers and workers, and keeps the first violation of an invariant.
 #[derive(Clone, Default)]
-pub(crate) struct Checks(Arc<Mutex<Observed>>);
+pub(crate) struct InvariantChecker(Arc<Mutex<Observations>>);
 
 #[derive(Default)]
-struct Observed {
+struct Observations {
     violation: Option<String>,
     /// Index of the newest state that was checked.
     index: u64,
     states: BTreeMap<TaskId, TaskState>,
 }
 
-impl Checks {
-    fn observed(&self) -> MutexGuard<'_, Observed> {
+impl InvariantChecker {
+    fn observed(&self) -> MutexGuard<'_, Observations> {
         self.0.lock().expect("no thread panics while holding the lock")
     }
 

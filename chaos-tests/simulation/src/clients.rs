@@ -28,10 +28,10 @@ const REPLICAS_MAX: u64 = 4;
 /// The running clients.
 pub(crate) struct Clients {
     running: JoinSet<()>,
-    shared: Arc<Shared>,
+    shared: Arc<ClientState>,
 }
 
-struct Shared {
+struct ClientState {
     cluster: Arc<Cluster>,
     is_stopped: AtomicBool,
     /// A logical clock. It numbers all calls and responses, and provides unique values to write.
@@ -72,7 +72,7 @@ impl Clients {
     pub(crate) async fn start(cluster: &Arc<Cluster>, count: usize) -> Result<Self, String> {
         let (manager, _) = cluster.hosts[0].manager().ok_or("the first manager does not run")?;
         create_objects(&manager).await.map_err(|error| format!("cannot create the objects for the test: {error}"))?;
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(ClientState {
             cluster: cluster.clone(),
             is_stopped: AtomicBool::new(false),
             clock: AtomicU64::new(1),
@@ -126,7 +126,7 @@ fn service(name: &str, order: UpdateOrder, secret_id: SecretId) -> ServiceSpec {
     spec
 }
 
-impl Shared {
+impl ClientState {
     fn tick(&self) -> u64 {
         self.clock.fetch_add(1, Ordering::Relaxed)
     }
@@ -145,20 +145,20 @@ impl Shared {
         while !self.is_stopped.load(Ordering::Relaxed) {
             tokio::time::sleep(Duration::from_millis(rand::random_range(0..PAUSE_MILLIS_MAX))).await;
             let host = &self.cluster.hosts[rand::random_range(0..self.cluster.hosts.len())];
-            let Some((manager, life)) = host.manager() else { continue };
+            let Some((manager, killed)) = host.manager() else { continue };
             if rand::random_range(0..4) == 0 {
-                life.run_until_cancelled(change_service(&manager)).await;
+                killed.run_until_cancelled(change_service(&manager)).await;
             } else {
-                self.access_register(&manager, &life).await;
+                self.access_register(&manager, &killed).await;
             }
         }
     }
 
     /// Reads a register, and sometimes replaces the value that was read.
-    async fn access_register(&self, manager: &Manager, life: &CancellationToken) {
+    async fn access_register(&self, manager: &Manager, killed: &CancellationToken) {
         let register = rand::random_range(0..REGISTERS);
         let called = self.tick();
-        let Some(Ok(tables)) = life.run_until_cancelled(manager.read()).await else { return };
+        let Some(Ok(tables)) = killed.run_until_cancelled(manager.read()).await else { return };
         let Some(config) = register_of(&tables, register) else { return };
         let from = value_of(config);
         self.record(register, Event { operation: Operation::Read(from), called, responded: Some(self.tick()) });
@@ -169,7 +169,7 @@ impl Shared {
         let (mut spec, operation) = (config.spec.clone(), Operation::Change { from, to: called });
         spec.labels.insert(VALUE.into(), called.to_string());
         let update = Command::UpdateConfig { id: config.id, version: config.meta.version, spec };
-        match life.run_until_cancelled(manager.execute(update)).await {
+        match killed.run_until_cancelled(manager.execute(update)).await {
             Some(Ok(_)) => self.record(register, Event { operation, called, responded: Some(self.tick()) }),
             // The response is missing. The change may be applied, now or later.
             None | Some(Err(ControlError { reason: Reason::Unknown, .. })) => {

@@ -16,7 +16,7 @@ use skep_manager::control::Command;
 use skep_pki::{PendingIdentity, RootAuthority, Subject, TlsIdentity};
 use tokio::time::Instant;
 
-use crate::checks::{Checks, unmet_condition};
+use crate::checks::{InvariantChecker, unmet_condition};
 use crate::clients::Clients;
 use crate::host::Host;
 use crate::network::Network;
@@ -36,7 +36,7 @@ const DAY_SECONDS: u64 = 24 * 3600;
 pub(crate) struct Cluster {
     pub(crate) hosts: Vec<Arc<Host>>,
     pub(crate) network: Network,
-    checks: Checks,
+    checks: InvariantChecker,
 }
 
 pub(crate) async fn run() -> Result<Summary, String> {
@@ -73,7 +73,7 @@ impl Cluster {
             Arc::new(Host::new(addr, number.into(), identity(&root, subject, now)))
         };
         let hosts = (1..=managers + workers).map(host).collect();
-        let cluster = Self { hosts, network: Network::default(), checks: Checks::default() };
+        let cluster = Self { hosts, network: Network::default(), checks: InvariantChecker::default() };
         cluster.network.set_delay(Duration::from_millis(5));
         cluster.start_daemons();
         cluster.form_cluster(cluster_object(id, &root, key_pem)).await?;

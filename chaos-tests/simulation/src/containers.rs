@@ -14,7 +14,7 @@ pub(crate) enum Container {
 }
 
 /// Exit code of a container whose host lost power.
-const LOST: i32 = 255;
+const POWER_LOSS_EXIT_CODE: i32 = 255;
 
 #[derive(Clone, Default)]
 pub(crate) struct Containers(Arc<Mutex<BTreeMap<TaskId, watch::Sender<Container>>>>);
@@ -49,7 +49,7 @@ impl Containers {
 
     pub(crate) fn cut_power(&self) {
         for task in self.running() {
-            self.exit(task, LOST);
+            self.exit(task, POWER_LOSS_EXIT_CODE);
         }
     }
 }

@@ -13,38 +13,40 @@ const FREE_BYTES: u64 = 1 << 30;
 
 /// The disk of one host.
 #[derive(Clone, Default)]
-pub(crate) struct Disk(Arc<Mutex<Content>>);
+pub(crate) struct Disk(Arc<Mutex<DiskState>>);
 
 #[derive(Default)]
-struct Content {
+struct DiskState {
     tables: BTreeMap<String, BTreeMap<Vec<u8>, Vec<u8>>>,
     /// Changes that are not durable yet, oldest first.
-    unsynced: Vec<Change>,
+    unsynced: Vec<UndoRecord>,
     /// Number of durable changes.
     synced: usize,
-    /// The current watermark, and the durable one.
+    /// The store's watermark (the recorded length of its log): the value in memory, and the value
+    /// that survives a power cut.
     watermark: (u64, u64),
     is_full: bool,
-    /// Number of the process that may use the disk. Earlier processes were killed.
+    /// Generation of the process that may use the disk. Processes of earlier generations were
+    /// killed.
     process: u64,
 }
 
 /// The information that is needed to undo a change.
-struct Change {
+struct UndoRecord {
     table: String,
     key: Vec<u8>,
     before: Option<Vec<u8>>,
 }
 
 impl Disk {
-    fn content(&self) -> MutexGuard<'_, Content> {
+    fn content(&self) -> MutexGuard<'_, DiskState> {
         self.0.lock().expect("no thread panics while holding the lock")
     }
 
     /// Returns the disk for a new process. Earlier ones can no longer use it.
     pub(crate) fn open(&self) -> Arc<dyn skep_raft_store::Disk> {
         let process = self.close();
-        Arc::new(Handle { disk: self.clone(), process })
+        Arc::new(DiskHandle { disk: self.clone(), process })
     }
 
     /// Blocks the current process from using the disk, because it was killed.
@@ -58,9 +60,9 @@ impl Disk {
     /// durable.
     pub(crate) fn cut_power(&self) {
         let mut content = self.content();
-        let kept = rand::random_range(0..=content.unsynced.len());
-        while content.unsynced.len() > kept {
-            let Some(Change { table, key, before }) = content.unsynced.pop() else { break };
+        let surviving = rand::random_range(0..=content.unsynced.len());
+        while content.unsynced.len() > surviving {
+            let Some(UndoRecord { table, key, before }) = content.unsynced.pop() else { break };
             let table = content.tables.entry(table).or_default();
             match before {
                 Some(value) => drop(table.insert(key, value)),
@@ -80,37 +82,37 @@ impl Disk {
     }
 }
 
-impl Content {
+impl DiskState {
     fn change(&mut self, table: &str, key: &[u8], value: Option<&[u8]>) {
         let records = self.tables.entry(table.to_owned()).or_default();
         let before = match value {
             Some(value) => records.insert(key.to_vec(), value.to_vec()),
             None => records.remove(key),
         };
-        self.unsynced.push(Change { table: table.to_owned(), key: key.to_vec(), before });
+        self.unsynced.push(UndoRecord { table: table.to_owned(), key: key.to_vec(), before });
     }
 }
 
 /// The disk as one process uses it. All operations fail after the process was killed.
 #[derive(Clone)]
-struct Handle {
+struct DiskHandle {
     disk: Disk,
     process: u64,
 }
 
-impl Handle {
-    fn content(&self) -> io::Result<MutexGuard<'_, Content>> {
+impl DiskHandle {
+    fn content(&self) -> io::Result<MutexGuard<'_, DiskState>> {
         let content = self.disk.content();
         if content.process == self.process { Ok(content) } else { Err(io::Error::other("this process was killed")) }
     }
 
-    fn writable(&self) -> io::Result<MutexGuard<'_, Content>> {
+    fn writable(&self) -> io::Result<MutexGuard<'_, DiskState>> {
         let content = self.content()?;
         if content.is_full { Err(io::ErrorKind::StorageFull.into()) } else { Ok(content) }
     }
 }
 
-impl skep_raft_store::Disk for Handle {
+impl skep_raft_store::Disk for DiskHandle {
     fn table(&self, name: &str) -> io::Result<Arc<dyn DiskTable>> {
         Ok(Arc::new(Table { handle: self.clone(), name: name.to_owned() }))
     }
@@ -148,7 +150,7 @@ impl skep_raft_store::Disk for Handle {
 }
 
 struct Table {
-    handle: Handle,
+    handle: DiskHandle,
     name: String,
 }
 

@@ -11,19 +11,19 @@ use skep_pki::TlsIdentity;
 use skep_raft_store::{DataKey, OpenError};
 use tokio_util::sync::CancellationToken;
 
-use crate::checks::Checks;
+use crate::checks::InvariantChecker;
 use crate::containers::Containers;
 use crate::disk::Disk;
 use crate::network::{Endpoint, Network};
 use crate::worker::Worker;
 
 const HEARTBEAT: Duration = Duration::from_millis(50);
-/// This is small, so that even a short run creates several snapshots, and sends some to other
-/// managers.
+/// Number of log entries between snapshots. It is small, so that even a short run creates several
+/// snapshots and sends some to other managers.
 const SNAPSHOT_INTERVAL: u64 = 60;
 const LOG_ENTRIES_KEPT: u64 = 20;
 /// Delay before a failed manager is restarted.
-const RESTART_PAUSE: Duration = Duration::from_secs(1);
+const RESTART_DELAY: Duration = Duration::from_secs(1);
 
 pub(crate) struct Host {
     pub(crate) addr: SocketAddr,
@@ -38,7 +38,7 @@ pub(crate) struct Host {
 /// A running daemon.
 #[derive(Clone)]
 struct Daemon {
-    life: CancellationToken,
+    killed: CancellationToken,
     manager: Arc<Mutex<Option<Manager>>>,
 }
 
@@ -69,23 +69,23 @@ impl Host {
     pub(crate) fn manager(&self) -> Option<(Manager, CancellationToken)> {
         let daemon = self.daemon().clone()?;
         let manager = daemon.manager.lock().expect("no thread panics while holding the lock").clone()?;
-        Some((manager, daemon.life))
+        Some((manager, daemon.killed))
     }
 
     /// Starts the daemon unless it is already running.
-    pub(crate) fn start(self: &Arc<Self>, network: &Network, checks: &Checks, managers: &[String]) {
+    pub(crate) fn start(self: &Arc<Self>, network: &Network, checks: &InvariantChecker, managers: &[String]) {
         let mut daemon = self.daemon();
         if daemon.is_some() {
             return;
         }
-        let started = Daemon { life: CancellationToken::new(), manager: Arc::default() };
-        let (life, identity) = (started.life.clone(), self.tls.peer());
-        let endpoint = Endpoint { network: network.clone(), addr: self.addr, identity, life: life.clone() };
+        let started = Daemon { killed: CancellationToken::new(), manager: Arc::default() };
+        let (killed, identity) = (started.killed.clone(), self.tls.peer());
+        let endpoint = Endpoint { network: network.clone(), addr: self.addr, identity, killed: killed.clone() };
         if self.is_manager() {
             tokio::spawn(self.clone().supervise_manager(endpoint.clone(), started.clone(), checks.clone()));
         }
         let worker = Worker::new(endpoint, self.containers.clone(), checks.clone(), managers.to_vec());
-        tokio::spawn(async move { life.run_until_cancelled(worker.run()).await });
+        tokio::spawn(async move { killed.run_until_cancelled(worker.run()).await });
         *daemon = Some(started);
     }
 
@@ -93,36 +93,37 @@ impl Host {
     pub(crate) fn kill(&self) {
         if let Some(daemon) = self.daemon().take() {
             self.disk.close();
-            daemon.life.cancel();
+            daemon.killed.cancel();
         }
     }
 
     /// Restarts the manager whenever it fails, until the daemon is killed.
-    async fn supervise_manager(self: Arc<Self>, endpoint: Endpoint, daemon: Daemon, checks: Checks) {
+    async fn supervise_manager(self: Arc<Self>, endpoint: Endpoint, daemon: Daemon, checks: InvariantChecker) {
         let publish = |manager| *daemon.manager.lock().expect("no thread panics while holding the lock") = manager;
-        while !daemon.life.is_cancelled() {
+        while !daemon.killed.is_cancelled() {
             let network = Arc::new(endpoint.clone());
             let config = self.config(network.clone());
             match Manager::simulate(config, self.key.clone(), self.disk.open(), network).await {
                 Ok(manager) => {
-                    endpoint.network.listen(self.addr, manager.clone(), daemon.life.clone());
+                    endpoint.network.listen(self.addr, manager.clone(), daemon.killed.clone());
                     tokio::spawn(checks.clone().follow(manager.store().clone()));
                     publish(Some(manager.clone()));
                     tokio::select! {
                         failure = manager.failed() => tracing::info!(addr = %self.addr, failure, "a manager failed"),
-                        () = daemon.life.cancelled() => {}
+                        () = daemon.killed.cancelled() => {}
                     }
                     publish(None);
                     endpoint.network.close(self.addr);
-                    // A killed manager cannot reach anything. Stopping it only frees its memory.
+                    // A killed manager has no access to disk and network. Stopping it only frees
+                    // its memory.
                     tokio::spawn(async move { manager.stop().await });
                 }
                 Err(ManagerError::Store(OpenError::Full { .. })) => {}
-                Err(error) => checks.require(daemon.life.is_cancelled(), || {
+                Err(error) => checks.require(daemon.killed.is_cancelled(), || {
                     format!("manager {} does not start: {}", self.addr, skep_api::with_causes(&error))
                 }),
             }
-            tokio::time::sleep(RESTART_PAUSE).await;
+            tokio::time::sleep(RESTART_DELAY).await;
         }
     }
 

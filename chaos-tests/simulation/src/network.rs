@@ -19,19 +19,19 @@ use tonic::codegen::http::{Request, Response};
 use tower::util::BoxCloneService;
 use tower::{BoxError, ServiceExt as _};
 
-/// Time for which a host retries to reach another one before their connection is lost.
+/// How long a partition may last before established connections across it break.
 const CONNECTION_TIMEOUT: Duration = Duration::from_millis(2500);
 /// Timeout for new connections.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-const RETRY_PAUSE: Duration = Duration::from_millis(50);
-const CONNECTION_LEN: usize = 1 << 20;
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+const CONNECTION_BUFFER_LEN: usize = 1 << 20;
 
 /// The network that connects all hosts.
 #[derive(Clone, Default)]
-pub(crate) struct Network(Arc<Mutex<Links>>);
+pub(crate) struct Network(Arc<Mutex<NetworkState>>);
 
 #[derive(Default)]
-struct Links {
+struct NetworkState {
     /// Listening managers by address.
     listeners: BTreeMap<String, Listener>,
     /// Partition of each host. Hosts in different partitions cannot reach each other.
@@ -43,11 +43,11 @@ struct Links {
 #[derive(Clone)]
 struct Listener {
     manager: Manager,
-    life: CancellationToken,
+    killed: CancellationToken,
 }
 
 impl Network {
-    fn links(&self) -> MutexGuard<'_, Links> {
+    fn links(&self) -> MutexGuard<'_, NetworkState> {
         self.0.lock().expect("no thread panics while holding the lock")
     }
 
@@ -60,8 +60,8 @@ impl Network {
     }
 
     /// Lets a manager listen at `addr` until its process is killed.
-    pub(crate) fn listen(&self, addr: SocketAddr, manager: Manager, life: CancellationToken) {
-        self.links().listeners.insert(addr.to_string(), Listener { manager, life });
+    pub(crate) fn listen(&self, addr: SocketAddr, manager: Manager, killed: CancellationToken) {
+        self.links().listeners.insert(addr.to_string(), Listener { manager, killed });
     }
 
     pub(crate) fn close(&self, addr: SocketAddr) {
@@ -88,7 +88,7 @@ impl Network {
             if sent.elapsed() > limit {
                 return false;
             }
-            tokio::time::sleep(RETRY_PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
         true
     }
@@ -100,7 +100,7 @@ pub(crate) struct Endpoint {
     pub(crate) network: Network,
     pub(crate) addr: SocketAddr,
     pub(crate) identity: PeerIdentity,
-    pub(crate) life: CancellationToken,
+    pub(crate) killed: CancellationToken,
 }
 
 impl Endpoint {
@@ -111,7 +111,7 @@ impl Endpoint {
     /// Connects to the manager at `addr`. If this fails, no request was sent.
     async fn connect(&self, addr: &str) -> io::Result<(SocketAddr, Listener)> {
         let to: SocketAddr = addr.parse().map_err(io::Error::other)?;
-        if self.life.is_cancelled() || !self.network.deliver(self.addr, to, CONNECT_TIMEOUT).await {
+        if self.killed.is_cancelled() || !self.network.deliver(self.addr, to, CONNECT_TIMEOUT).await {
             return Err(io::ErrorKind::TimedOut.into());
         }
         Ok((to, self.network.listener(addr).ok_or(io::ErrorKind::ConnectionRefused)?))
@@ -126,9 +126,9 @@ impl Endpoint {
         let lost = || io::Error::from(io::ErrorKind::ConnectionReset);
         let response = tokio::select! {
             response = response => response?,
-            () = listener.life.cancelled() => return Err(lost().into()),
+            () = listener.killed.cancelled() => return Err(lost().into()),
         };
-        if self.life.is_cancelled() || !self.network.deliver(to, self.addr, CONNECTION_TIMEOUT).await {
+        if self.killed.is_cancelled() || !self.network.deliver(to, self.addr, CONNECTION_TIMEOUT).await {
             return Err(lost().into());
         }
         Ok(response?)
@@ -137,7 +137,8 @@ impl Endpoint {
     /// Opens a worker's session with the manager at `addr`.
     pub(crate) async fn open_session(&self, addr: &str) -> io::Result<Box<dyn Connection>> {
         let (to, listener) = self.connect(addr).await?;
-        let (worker_side, manager_side) = (tokio::io::duplex(CONNECTION_LEN), tokio::io::duplex(CONNECTION_LEN));
+        let (worker_side, manager_side) =
+            (tokio::io::duplex(CONNECTION_BUFFER_LEN), tokio::io::duplex(CONNECTION_BUFFER_LEN));
         let (from_worker, to_worker) = tokio::io::split(worker_side.1);
         let (from_manager, to_manager) = tokio::io::split(manager_side.1);
         let (endpoint, peer) = (self.clone(), self.peer());
@@ -145,8 +146,8 @@ impl Endpoint {
             tokio::select! {
                 () = endpoint.forward(from_worker, to_manager, endpoint.addr, to) => {}
                 () = endpoint.forward(from_manager, to_worker, to, endpoint.addr) => {}
-                () = endpoint.life.cancelled() => {}
-                () = listener.life.cancelled() => {}
+                () = endpoint.killed.cancelled() => {}
+                () = listener.killed.cancelled() => {}
             }
         });
         tokio::spawn(async move { listener.manager.serve_session(peer, Box::new(manager_side.0)).await });
@@ -198,7 +199,7 @@ impl BulkTransport for Endpoint {
             }
             let response = tokio::select! {
                 response = store.handle_snapshot(envelope.addressee(store), &header, parts) => response,
-                () = listener.life.cancelled() => return Err("the connection was lost".to_owned()),
+                () = listener.killed.cancelled() => return Err("the connection was lost".to_owned()),
             };
             if !self.network.deliver(to, self.addr, CONNECTION_TIMEOUT).await {
                 return Err("the connection was lost".to_owned());

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 /// The state of a simulated thread.
 #[derive(Clone, Copy)]
-struct Simulated {
+struct ThreadState {
     random: u64,
     /// Monotonic time in nanoseconds.
     nanos: u64,
@@ -23,7 +23,7 @@ struct Simulated {
     wall_offset_nanos: i64,
 }
 
-impl Simulated {
+impl ThreadState {
     const fn advance(&mut self, millis: u64) {
         self.nanos += millis * 1_000_000;
         self.reads = 0;
@@ -31,7 +31,7 @@ impl Simulated {
 }
 
 thread_local! {
-    static SIMULATED: Cell<Option<Simulated>> = const { Cell::new(None) };
+    static SIMULATED: Cell<Option<ThreadState>> = const { Cell::new(None) };
 }
 
 /// Initial time of the wall clock: 2026-01-01.
@@ -46,7 +46,12 @@ const STACK_LEN: usize = 8 << 20;
 /// Runs a future on a new thread, on which time and randomness depend only on `seed`.
 pub(crate) fn simulate<F: Future<Output = T>, T: Send>(seed: u64, work: impl FnOnce() -> F + Send) -> T {
     let simulated = move || {
-        SIMULATED.set(Some(Simulated { random: seed, nanos: 1_000_000_000, reads: 0, wall_offset_nanos: START_NANOS }));
+        SIMULATED.set(Some(ThreadState {
+            random: seed,
+            nanos: 1_000_000_000,
+            reads: 0,
+            wall_offset_nanos: START_NANOS,
+        }));
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.expect("the process has free file descriptors");
         let result = runtime.block_on(work());
@@ -69,7 +74,7 @@ pub(crate) fn move_wall_clock(by: Duration, is_forward: bool) {
     change(|simulated| simulated.wall_offset_nanos += if is_forward { nanos } else { -nanos });
 }
 
-fn change<T>(change: impl FnOnce(&mut Simulated) -> T) -> Option<T> {
+fn change<T>(change: impl FnOnce(&mut ThreadState) -> T) -> Option<T> {
     let mut simulated = SIMULATED.try_with(Cell::get).ok().flatten()?;
     let result = change(&mut simulated);
     SIMULATED.set(Some(simulated));
@@ -134,8 +139,8 @@ unsafe extern "C" fn clock_gettime(clock: libc::clockid_t, time: *mut libc::time
 #[unsafe(no_mangle)]
 unsafe extern "C" fn epoll_wait(epoll: c_int, events: *mut libc::epoll_event, max: c_int, timeout: c_int) -> c_int {
     let millis = u64::try_from(timeout).ok();
-    // Without a timeout, there are no timers. Only another thread can wake this one, so really
-    // wait.
+    // An infinite timeout means that tokio has no timers. Only another thread can wake this one, so
+    // call the real `epoll_wait`.
     let advanced = millis.and_then(|millis| change(|simulated| simulated.advance(millis)));
     if advanced.is_some() {
         return 0;

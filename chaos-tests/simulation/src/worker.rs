@@ -16,11 +16,11 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::checks::Checks;
+use crate::checks::InvariantChecker;
 use crate::containers::{Container, Containers};
 use crate::network::Endpoint;
 
-const RETRY_PAUSE: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// Longest time that it takes to prepare, start or stop a container.
 const STEP_MILLIS_MAX: u64 = 300;
@@ -28,7 +28,7 @@ const STEP_MILLIS_MAX: u64 = 300;
 pub(crate) struct Worker {
     endpoint: Endpoint,
     containers: Containers,
-    checks: Checks,
+    checks: InvariantChecker,
     managers: Vec<String>,
     reporter: Reporter,
     runners: BTreeMap<TaskId, Runner>,
@@ -43,7 +43,12 @@ struct Runner {
 }
 
 impl Worker {
-    pub(crate) fn new(endpoint: Endpoint, containers: Containers, checks: Checks, managers: Vec<String>) -> Self {
+    pub(crate) fn new(
+        endpoint: Endpoint,
+        containers: Containers,
+        checks: InvariantChecker,
+        managers: Vec<String>,
+    ) -> Self {
         Self {
             endpoint,
             containers,
@@ -59,10 +64,10 @@ impl Worker {
     /// Keeps a session with the leader until the process ends.
     pub(crate) async fn run(mut self) {
         let mut next = None;
-        for turn in 0.. {
-            let target = next.take().unwrap_or_else(|| self.managers[turn % self.managers.len()].clone());
+        for attempt in 0.. {
+            let target = next.take().unwrap_or_else(|| self.managers[attempt % self.managers.len()].clone());
             next = self.session(&target).await.ok().flatten().filter(|leader| !leader.is_empty());
-            tokio::time::sleep(RETRY_PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 
@@ -78,7 +83,7 @@ impl Worker {
         let hello = Hello { description: encoding::encode(&self.description()), bulk_port: 7946 };
         to_manager.send(&message(worker_message::Kind::Hello(hello))).await?;
         let reporter = self.reporter.clone();
-        let (mut is_welcome, mut last_received, mut next_heartbeat) =
+        let (mut is_established, mut last_received, mut next_heartbeat) =
             (false, Instant::now(), Instant::now() + HEARTBEAT_INTERVAL);
         loop {
             let response = tokio::select! {
@@ -87,7 +92,7 @@ impl Worker {
                     let Some(ManagerMessage { kind }) = received? else { return Ok(None) };
                     match kind {
                         Some(manager_message::Kind::Welcome(_)) => {
-                            is_welcome = true;
+                            is_established = true;
                             reporter.begin_session();
                             None
                         }
@@ -108,8 +113,8 @@ impl Worker {
                         _ => None,
                     }
                 }
-                batch = reporter.next_batch(), if is_welcome => Some(worker_message::Kind::Statuses(batch)),
-                () = tokio::time::sleep_until(next_heartbeat), if is_welcome => {
+                batch = reporter.next_batch(), if is_established => Some(worker_message::Kind::Statuses(batch)),
+                () = tokio::time::sleep_until(next_heartbeat), if is_established => {
                     next_heartbeat += HEARTBEAT_INTERVAL;
                     if last_received.elapsed() > session::SILENCE + session::ANSWER_LIMIT {
                         return Err(io::ErrorKind::TimedOut.into());
@@ -121,7 +126,7 @@ impl Worker {
                         worker_message::Kind::Heartbeat(Heartbeat {})
                     })
                 }
-                () = tokio::time::sleep_until(last_received + HEARTBEAT_INTERVAL * 2), if !is_welcome => {
+                () = tokio::time::sleep_until(last_received + HEARTBEAT_INTERVAL * 2), if !is_established => {
                     return Err(io::ErrorKind::TimedOut.into());
                 }
             };
@@ -137,7 +142,7 @@ impl Worker {
         let tasks = tasks.map_err(io::Error::other)?;
         if part.complete {
             let assigned: BTreeSet<TaskId> = tasks.iter().map(|task| task.id).collect();
-            // Simulated clusters are small: a complete set has one part.
+            // Simulated clusters are so small that all assignments of a node fit into one message.
             assert!(part.last, "a complete set in several parts");
             self.runners.retain(|id, _| assigned.contains(id));
             self.used.clear();

@@ -1,11 +1,11 @@
-//! A CSI storage driver for tests that rejects every call that the specification allows it to
-//! reject.
+//! A strict CSI driver for tests: it checks every precondition in the CSI specification.
 //!
 //! Usage: `csi-test-driver SOCKET DIRECTORY NODE [ZONE]`. All hosts share `DIRECTORY`:
 //!
-//! - `DIRECTORY/NAME` is a volume. A block volume is the file `DIRECTORY/NAME/disk`, attached to a loop
-//!   device.
+//! - `DIRECTORY/NAME` is a volume. A block volume is a loop device for `DIRECTORY/NAME/disk`.
+//!
 //! - `DIRECTORY/NAME.nodes/NODE` exists while the volume is published to a node.
+//!
 //! - `DIRECTORY/calls` lists the calls that the driver received.
 
 use std::collections::HashMap;
@@ -27,7 +27,7 @@ use tokio_stream::wrappers::UnixListenerStream;
 use tonic::transport::Server;
 use tonic::{Request, Response, Status};
 
-/// Secret that a volume with the parameter `locked` requires under the key `key`.
+/// The password for volumes with the parameter `locked`. Requests must pass it as the secret `key`.
 const PASSWORD: &str = "sesame";
 const DISK: &str = "disk";
 const DISK_LEN: u64 = 8 << 20;

@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 
 use skep_chaos_tests::{Host, TestCluster, require_root};
 
-/// A web server that needs a database and a migration. Each task of `web` serves a file that is next
-/// to the Compose file.
+/// A Compose file with a web server that depends on a database and a migration. The server serves
+/// the file `page` from the directory of the Compose file.
 const SHOP: &str = r#"
 services:
   web:
@@ -57,9 +57,9 @@ fn application_is_built_deployed_updated_and_removed() {
     let change = |name: &str, text: &str| std::fs::write(file.with_file_name(name), text).unwrap();
     change("Dockerfile", "FROM busybox\nRUN mkdir /www");
     change("page", "one");
-    let told = up(host, &file);
-    assert_eq!(told.matches("Building image shop-web").count(), 1, "{told}");
-    assert!(told.contains(&format!("http://{}:8080", host.addr())) && !told.contains("debug"), "{told}");
+    let output = up(host, &file);
+    assert_eq!(output.matches("Building image shop-web").count(), 1, "{output}");
+    assert!(output.contains(&format!("http://{}:8080", host.addr())) && !output.contains("debug"), "{output}");
     let pages = || cluster.hosts().map(|host| host.curl("http://127.0.0.1:8080/page")).collect::<Vec<_>>();
     assert_eq!(pages(), ["one"; 3]);
 
@@ -79,8 +79,8 @@ fn application_is_built_deployed_updated_and_removed() {
     assert!(down(&[]).contains("is not deployed"));
 }
 
-/// A server that needs what `docker compose` provides: an address of its own behind its name, and a
-/// volume that keeps its data.
+/// A Compose file with a server that relies on two features of `docker compose`: the service name
+/// resolves to the container's own address, and anonymous volumes survive updates.
 const STORE: &str = r#"
 services:
   store:
@@ -111,8 +111,8 @@ fn rebuilt_image_is_deployed_and_keeps_the_data_of_its_volumes() {
     };
     up("one");
     assert_eq!(host.ok(&["service", "ls", "--format", "{{.Name}}"]), "shop_store\n");
-    let told = up("two");
-    assert_eq!(host.curl("http://127.0.0.1:8081/version"), "two\n", "{told}");
+    let output = up("two");
+    assert_eq!(host.curl("http://127.0.0.1:8081/version"), "two\n", "{output}");
     assert_eq!(host.curl("http://127.0.0.1:8081/starts"), "one\ntwo\n", "the volume is still the same");
     assert!(host.ok(&["logs", "store"]).contains("shop_store.1"), "the log of a service has the names of its tasks");
     let up = ["up", "-f", file.to_str().unwrap(), "--scale", "other=2"];

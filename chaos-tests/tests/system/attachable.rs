@@ -44,11 +44,11 @@ fn containers_on_any_node_can_join_an_attachable_network() {
     let by_port = third.exec("curl", &["-s", "-m", "3", &format!("http://{}:8080/", third.addr())]).stdout;
     assert!(by_port.contains("Hostname:"), "{by_port}");
 
-    // A network alias cannot take over the name of a service. The error messages contain the
-    // reason.
+    // A network alias cannot take over the name of a service.
     run(second, "thief", &["--network", "open", "--network-alias", "web"]);
     let vip = third.look_up("app", "web");
     assert!(vip.len() == 1 && !vip.contains(second.look_up("db", "thief").first().unwrap()), "{vip:?}");
+    // Invalid attachments are rejected with their reason.
     for (host, args, want) in [
         (second, ["--network", "closed"].as_slice(), "not manually attachable"),
         (manager, &["--network", "closed"], "not manually attachable"),
@@ -112,7 +112,7 @@ fn running_container_joins_and_leaves_bridge_and_overlay_networks() {
     assert!(networks.contains("\"wide\"") && networks.contains("\"near\""), "{networks}");
     assert!(worker.ok(&["ps", "-q", "--filter", "network=wide"]).lines().count() == 1);
 
-    // After it has left the bridge network, all of its traffic uses the overlay network.
+    // After the container has left the bridge network, all of its traffic uses the overlay network.
     worker.ok(&["network", "disconnect", "near", "both"]);
     connect_by_name(worker, "both", "far");
     assert!(worker.look_up("both", "side").is_empty());
@@ -151,8 +151,8 @@ fn attached_container_stays_reachable_when_daemons_and_leaders_restart() {
     cluster.host(2).start_daemon();
     first.kill_daemon();
     first.start_daemon();
-    // The worker reports its containers to the restarted manager. Their addresses are not
-    // assigned to others in the meantime.
+    // The restarted manager must keep the addresses of the worker's containers reserved until the
+    // worker reports them again.
     wait_until("the manager accepts commands again", LIMIT, || {
         let ran = first.run(&["node", "ls"]);
         (ran.success, ran.stderr)
@@ -169,8 +169,7 @@ fn attached_container_stays_reachable_when_daemons_and_leaders_restart() {
     assert!(worker.exec("kill", &["-9", &pid.to_string()]).success);
     worker.start_daemon();
     connect_by_name(first, "client", "server");
-    // As after a reboot of the host, the overlay networks are only available some time after the
-    // daemon has started.
+    // Simulate a reboot: the restart policy must wait until the overlay network is available.
     worker.ok(&["stop", "-t", "0", "server"]);
     worker.stop_daemon();
     worker.start_daemon();

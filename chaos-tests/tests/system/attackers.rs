@@ -26,7 +26,8 @@ use skep_pki::{NodeIdentity, PendingIdentity, RootAuthority, Subject, TlsIdentit
 use tonic::{Code, Status};
 
 const MANAGER: &str = "10.77.0.1:2377";
-/// Status codes at a client whose connection is closed during or right after the TLS handshake.
+/// The gRPC status codes that a client may get if the server closes the connection during or right
+/// after the TLS handshake.
 const CLOSED: [Code; 3] = [Code::Unavailable, Code::Unknown, Code::Cancelled];
 
 /// Runs an attack from a host's network namespace.
@@ -176,7 +177,7 @@ async fn is_accepted_for_bulk(identity: NodeIdentity, host: &str) -> bool {
         Err(_) => connect("swarm-worker").await.unwrap(),
     };
     let Ok((mut send, mut recv)) = connection.open_bi().await else { return false };
-    // This is not a valid request. A node that accepts the peer only closes the stream, not the
+    // Send an invalid request. A node that accepts the peer only closes the stream, not the
     // connection.
     drop(send.write_all(&[0; 4]).await);
     drop(recv.read_to_end(1).await);

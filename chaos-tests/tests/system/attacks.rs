@@ -11,7 +11,8 @@ use std::time::{Duration, Instant};
 
 use skep_chaos_tests::{Host, LIMIT, SECRET, SecurityFixture, TestCluster, require_root, skip, wait_until};
 
-/// Opens all programs in `/proc/PID/exe` other than itself, and tries to write to them.
+/// A C program that opens the executables of other processes through `/proc/PID/exe`, and tries to
+/// write to them.
 const WRITER: &str = r#"
 #include <dirent.h>
 #include <errno.h>
@@ -81,8 +82,8 @@ fn containers_cannot_overwrite_the_host_s_runtime() {
     });
     drop(host.run(&["run", "--rm", "hostile", "/bin/again"]));
     let log = host.ok(&["logs", "attacker"]);
-    // The kernel does not allow writing to a running program. The read-only mount also protects it
-    // afterwards.
+    // The runtime's executable must always be on a read-only mount, and opening it for writing must
+    // always fail.
     for line in log.lines().skip(1) {
         let words: Vec<_> = line.split(' ').collect();
         assert!(words[1] == words[3] && words[5] == "0", "{line}");
@@ -278,8 +279,8 @@ fn ports_published_on_localhost_are_unreachable_from_other_hosts() {
     host.start_daemon();
     check("after the daemon restarted");
     assert!(host.exec("nft", &["flush", "ruleset"]).success);
-    // A userspace proxy always serves the published port. So wait for the firewall rules
-    // themselves.
+    // The userland proxy serves the published port even without firewall rules. So a successful
+    // request does not show that the rules are restored.
     assert!(reaches(other, &url(8089)));
     wait_until("the daemon restores its firewall rules", LIMIT, || {
         let rules = host.exec("nft", &["list", "table", "ip", "skep"]).stdout;
@@ -307,7 +308,7 @@ fn networks_without_ipv6_have_no_ipv6_addresses() {
     host.ok(&["network", "rm", "front"]);
 }
 
-/// Tries to open sockets of the families `AF_ALG` and `AF_VSOCK`, with 64-bit and 32-bit system
+/// A C program that tries to open `AF_ALG` and `AF_VSOCK` sockets, with 64-bit and 32-bit system
 /// calls.
 const SOCKETS: &str = r#"
 #include <stdio.h>
@@ -382,7 +383,7 @@ fn containers_can_only_use_the_devices_they_were_given() {
     require_root!();
     let fixture = SecurityFixture::new(1);
     let host = fixture.host();
-    // Use `/dev/fuse` as an example. Opening it always succeeds if access is allowed.
+    // Test with `/dev/fuse` (10:229), which can always be opened if the device rules allow it.
     let [read, write] =
         ["<", ">>"].map(|redirect| format!("mknod /fuse c 10 229 && : {redirect} /fuse && echo opened"));
     let given = ["--device-cgroup-rule", "c 10:229 r"];
@@ -425,14 +426,15 @@ fn local_users_cannot_access_container_files_or_sockets() {
     let socket = host.socket();
     let mode = fs::metadata(socket.trim_start_matches("unix://")).unwrap().permissions().mode();
     assert_eq!(mode & 0o7, 0, "other users can access the socket: {mode:o}");
-    // Every process in the same network namespace could connect to abstract sockets.
+    // The daemon and shims must not use abstract sockets, which containers in the host's network
+    // could connect to.
     let sockets = host.ok(&["run", "--rm", "--network", "host", "busybox", "cat", "/proc/net/unix"]);
     assert!(!sockets.contains('@'), "{sockets}");
     host.ok(&["rm", "-f", "box"]);
 }
 
-/// Tests that local users cannot read secrets and files of containers. Their file modes only
-/// protect them within the container.
+/// Tests that unprivileged users of the host cannot read secrets and files of containers, even if
+/// the files themselves are world-readable.
 #[test]
 fn local_users_cannot_read_any_file_of_the_daemon() {
     require_root!();

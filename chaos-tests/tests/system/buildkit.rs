@@ -16,14 +16,14 @@ const PLUGINS: [&str; 4] = [
 ];
 
 /// A host with a busybox image, and a `docker` client with plugins.
-struct Scene {
+struct BuildFixture {
     cluster: TestCluster,
     config: PathBuf,
     context: PathBuf,
 }
 
-impl Scene {
-    /// Returns `None` if the plugins are not installed.
+impl BuildFixture {
+    /// Starts the host. Returns `None` if the `docker` client or its plugins are not installed.
     fn new() -> Option<Self> {
         if !has_docker() {
             return None;
@@ -78,8 +78,8 @@ impl Scene {
 
     fn fails(&self, args: &[&str], want: &str) {
         let ran = self.run(args);
-        let said = ran.stdout + &ran.stderr;
-        assert!(!ran.success && said.contains(want), "docker {args:?} should say {want:?}: {said}");
+        let printed = ran.stdout + &ran.stderr;
+        assert!(!ran.success && printed.contains(want), "docker {args:?} should print {want:?}: {printed}");
     }
 }
 
@@ -101,15 +101,15 @@ CMD ["find", ".", "-type", "f"]
 "#;
 
 #[test]
-fn the_stock_client_builds_with_buildkit() {
+fn docker_client_builds_with_buildkit() {
     require_root!();
-    let Some(scene) = Scene::new() else { return };
-    scene.write("elsewhere/own.Dockerfile", STAGES);
-    scene.write("app/.dockerignore", "*.log\n!kept.log\nsecret\n");
+    let Some(fixture) = BuildFixture::new() else { return };
+    fixture.write("elsewhere/own.Dockerfile", STAGES);
+    fixture.write("app/.dockerignore", "*.log\n!kept.log\nsecret\n");
     for file in ["app/a.txt", "app/b.log", "app/kept.log", "app/secret/key", "app/deep/er/c", "lib/part"] {
-        scene.write(file, file);
+        fixture.write(file, file);
     }
-    scene.write("pass", "hush");
+    fixture.write("pass", "hush");
     let build = [
         "build",
         "-t",
@@ -132,60 +132,60 @@ fn the_stock_client_builds_with_buildkit() {
         "iid",
         "app",
     ];
-    let told = scene.docker(&build);
+    let printed = fixture.docker(&build);
     for part in
         ["using docker driver", "[words 2/2] RUN echo $WORD", "said", "wrong", "naming to docker.io/library/one:latest"]
     {
-        assert!(told.contains(part), "{part:?} is not told: {told}");
+        assert!(printed.contains(part), "{part:?} is missing in the output: {printed}");
     }
-    let host = scene.cluster.host(1);
+    let host = fixture.cluster.host(1);
     let mut files: Vec<_> = host.ok(&["run", "--rm", "two:x"]).lines().map(str::to_owned).collect();
     files.sort();
     let want = ["./.dockerignore", "./a.txt", "./deep/er/c", "./kept.log", "./lib/part", "./pass", "./seen", "./word"];
     assert_eq!(files, want);
-    let id = fs::read_to_string(scene.context.join("iid")).unwrap();
-    let facts = host.ok(&["image", "inspect", &id, "--format", "{{.RepoTags}} {{.Config.Labels}}"]);
-    assert_eq!(facts.trim(), "[one:latest two:x] map[colour:red size:big]");
-    let again = scene.docker(&build);
+    let id = fs::read_to_string(fixture.context.join("iid")).unwrap();
+    let inspected = host.ok(&["image", "inspect", &id, "--format", "{{.RepoTags}} {{.Config.Labels}}"]);
+    assert_eq!(inspected.trim(), "[one:latest two:x] map[colour:red size:big]");
+    let again = fixture.docker(&build);
     assert_eq!(again.matches("CACHED").count(), 8, "{again}");
-    assert_eq!(fs::read_to_string(scene.context.join("iid")).unwrap(), id);
+    assert_eq!(fs::read_to_string(fixture.context.join("iid")).unwrap(), id);
     // After a change to one file, only the steps that depend on it run again.
-    scene.write("app/a.txt", "other");
-    let changed = scene.docker(&build);
+    fixture.write("app/a.txt", "other");
+    let changed = fixture.docker(&build);
     assert_eq!(changed.matches("CACHED").count(), 3, "{changed}");
     assert_eq!(host.ok(&["run", "--rm", "one", "cat", "a.txt", "word", "pass"]), "otherspoken\nhush");
 }
 
 #[test]
-fn what_goes_wrong_is_told_and_leaves_nothing() {
+fn failed_builds_report_the_cause_and_clean_up() {
     require_root!();
-    let Some(scene) = Scene::new() else { return };
-    let host = scene.cluster.host(1);
-    scene.write("Dockerfile", "FROM busybox AS base\nRUN echo before; exit 3\nFROM base AS fine\n");
-    scene.fails(&["build", "."], "did not complete successfully: exit code: 3");
-    scene.write("Dockerfile", "FROM busybox\nRUN true\nRANU true\n");
-    scene.fails(&["build", "."], "RANU");
-    scene.write("Dockerfile", "FROM busybox\nCOPY none /\n");
-    scene.fails(&["build", "."], "none");
-    scene.fails(&["build", "-f", "Nofile", "."], "Nofile");
-    scene.write("Dockerfile", "FROM busybox\nRUN --mount=type=secret,id=pass,required true\n");
-    scene.fails(&["build", "."], "pass: not found");
-    scene.fails(&["build", "--target", "nosuch", "."], "nosuch");
-    scene.fails(&["build", "--output", "type=registry", "."], "tag is needed");
+    let Some(fixture) = BuildFixture::new() else { return };
+    let host = fixture.cluster.host(1);
+    fixture.write("Dockerfile", "FROM busybox AS base\nRUN echo before; exit 3\nFROM base AS fine\n");
+    fixture.fails(&["build", "."], "did not complete successfully: exit code: 3");
+    fixture.write("Dockerfile", "FROM busybox\nRUN true\nRANU true\n");
+    fixture.fails(&["build", "."], "RANU");
+    fixture.write("Dockerfile", "FROM busybox\nCOPY none /\n");
+    fixture.fails(&["build", "."], "none");
+    fixture.fails(&["build", "-f", "Nofile", "."], "Nofile");
+    fixture.write("Dockerfile", "FROM busybox\nRUN --mount=type=secret,id=pass,required true\n");
+    fixture.fails(&["build", "."], "pass: not found");
+    fixture.fails(&["build", "--target", "nosuch", "."], "nosuch");
+    fixture.fails(&["build", "--output", "type=registry", "."], "tag is needed");
     // If the client disconnects, the step's container is removed, even if it prints nothing.
-    scene.write("Dockerfile", "FROM busybox\nRUN echo begun; sleep 1000\n");
-    let client = scene.client(&["build", "."]).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
-    let client = Ending(client);
+    fixture.write("Dockerfile", "FROM busybox\nRUN echo begun; sleep 1000\n");
+    let client = fixture.client(&["build", "."]).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
+    let client = KillOnDrop(client);
     wait_until("the step runs", LIMIT, || {
         let list = host.ok(&["ps", "-q"]);
         (!list.is_empty(), list)
     });
     drop(client);
-    wait_until("the step is gone", LIMIT, || {
+    wait_until("the step's container is removed", LIMIT, || {
         let list = host.ok(&["ps", "-a", "-q"]);
         (list.is_empty(), list)
     });
-    wait_until("what it was built of is gone", LIMIT, || {
+    wait_until("the temporary build files are removed", LIMIT, || {
         let left = fs::read_dir(host.data().join("tmp")).unwrap().count();
         (left == 0, left.to_string())
     });
@@ -194,31 +194,32 @@ fn what_goes_wrong_is_told_and_leaves_nothing() {
 #[test]
 fn named_contexts_replace_stages_and_images() {
     require_root!();
-    let Some(scene) = Scene::new() else { return };
-    scene.write("lib/part", "part");
+    let Some(fixture) = BuildFixture::new() else { return };
+    fixture.write("lib/part", "part");
     // The first stage is not built, because a directory replaces it.
-    scene.write("Dockerfile", "FROM busybox AS lib\nRUN false\nFROM busybox\nCOPY --from=lib part /\nCMD cat /part\n");
-    scene.docker(&["build", "--build-context", "lib=lib", "-t", "replaced", "."]);
-    assert_eq!(scene.cluster.host(1).ok(&["run", "--rm", "replaced"]), "part");
-    scene.write("Dockerfile", "FROM busybox\nCOPY lib/part /\n");
-    scene.docker(&["build", "--build-context", "busybox=docker-image://scratch", "--output", "got", "."]);
-    assert_eq!(fs::read_dir(scene.context.join("got")).unwrap().count(), 1);
+    fixture
+        .write("Dockerfile", "FROM busybox AS lib\nRUN false\nFROM busybox\nCOPY --from=lib part /\nCMD cat /part\n");
+    fixture.docker(&["build", "--build-context", "lib=lib", "-t", "replaced", "."]);
+    assert_eq!(fixture.cluster.host(1).ok(&["run", "--rm", "replaced"]), "part");
+    fixture.write("Dockerfile", "FROM busybox\nCOPY lib/part /\n");
+    fixture.docker(&["build", "--build-context", "busybox=docker-image://scratch", "--output", "got", "."]);
+    assert_eq!(fs::read_dir(fixture.context.join("got")).unwrap().count(), 1);
 }
 
 #[test]
 fn cache_can_be_ignored_for_one_stage() {
     require_root!();
-    let Some(scene) = Scene::new() else { return };
+    let Some(fixture) = BuildFixture::new() else { return };
     let random = "cat /proc/sys/kernel/random/uuid";
     let lines = format!(
         "FROM busybox AS one\nRUN {random} > /one\nFROM busybox AS two\nRUN {random} > /two\n\
          FROM busybox\nCOPY --from=one /one /\nCOPY --from=two /two /\nCMD cat /one /two\n"
     );
-    scene.write("Dockerfile", &lines);
+    fixture.write("Dockerfile", &lines);
     let build = |flags: &[&str]| {
-        scene.docker(&[&["buildx", "build", "-t", "stages"], flags, &["."]].concat());
-        let told = scene.cluster.host(1).ok(&["run", "--rm", "stages"]);
-        told.lines().map(str::to_owned).collect::<Vec<_>>()
+        fixture.docker(&[&["buildx", "build", "-t", "stages"], flags, &["."]].concat());
+        let printed = fixture.cluster.host(1).ok(&["run", "--rm", "stages"]);
+        printed.lines().map(str::to_owned).collect::<Vec<_>>()
     };
     let (first, again) = (build(&[]), build(&["--no-cache-filter", "one"]));
     assert!(first[0] != again[0] && first[1] == again[1], "{first:?} {again:?}");
@@ -227,46 +228,47 @@ fn cache_can_be_ignored_for_one_stage() {
 /// A Dockerfile may come from an untrusted author, so it cannot use the host's network without
 /// permission.
 #[test]
-fn steps_have_the_host_s_network_only_if_the_client_allows_it() {
+fn host_network_in_build_steps_requires_an_entitlement() {
     require_root!();
-    let Some(scene) = Scene::new() else { return };
-    let own = scene.cluster.host(1).exec("readlink", &["/proc/self/ns/net"]).stdout;
-    scene.write("Dockerfile", "FROM busybox\nRUN --network=host readlink /proc/self/ns/net\n");
-    scene.fails(&["build", "."], "--allow network.host");
-    let told = scene.docker(&["build", "--allow", "network.host", "."]);
-    assert!(told.contains(own.trim()), "{told}");
-    // Cached steps need the permission, too.
-    scene.fails(&["build", "."], "--allow network.host");
-    scene.fails(
+    let Some(fixture) = BuildFixture::new() else { return };
+    let own = fixture.cluster.host(1).exec("readlink", &["/proc/self/ns/net"]).stdout;
+    fixture.write("Dockerfile", "FROM busybox\nRUN --network=host readlink /proc/self/ns/net\n");
+    fixture.fails(&["build", "."], "--allow network.host");
+    let printed = fixture.docker(&["build", "--allow", "network.host", "."]);
+    assert!(printed.contains(own.trim()), "{printed}");
+    // Cached steps need the entitlement `network.host`, too.
+    fixture.fails(&["build", "."], "--allow network.host");
+    fixture.fails(
         &["build", "--allow", "security.insecure", "."],
         "granting entitlement security.insecure is not allowed",
     );
-    scene.write("Dockerfile", "FROM busybox\nRUN --security=insecure true\n");
-    scene.fails(&["build", "."], "--security");
-    // Setting the network for all steps includes the permission.
-    scene.write("Dockerfile", "FROM busybox\nRUN echo all; readlink /proc/self/ns/net\n");
-    let told = scene.docker(&["build", "--network", "host", "."]);
-    assert!(told.contains(own.trim()), "{told}");
+    fixture.write("Dockerfile", "FROM busybox\nRUN --security=insecure true\n");
+    fixture.fails(&["build", "."], "--security");
+    // `--network host` implies the entitlement `network.host`.
+    fixture.write("Dockerfile", "FROM busybox\nRUN echo all; readlink /proc/self/ns/net\n");
+    let printed = fixture.docker(&["build", "--network", "host", "."]);
+    assert!(printed.contains(own.trim()), "{printed}");
 }
 
 #[test]
-fn a_build_s_files_go_to_the_client() {
+fn build_output_is_exported_to_the_client() {
     require_root!();
-    let Some(scene) = Scene::new() else { return };
-    scene.write("Dockerfile", "FROM busybox AS made\nRUN mkdir -p /out/d && echo x > /out/d/f && chmod 750 /out/d/f && ln -s f /out/d/l\nFROM scratch\nCOPY --from=made /out /\n");
-    scene.docker(&["build", "--output", "got", "."]);
-    let got = scene.context.join("got");
+    let Some(fixture) = BuildFixture::new() else { return };
+    fixture.write("Dockerfile", "FROM busybox AS made\nRUN mkdir -p /out/d && echo x > /out/d/f && chmod 750 /out/d/f && ln -s f /out/d/l\nFROM scratch\nCOPY --from=made /out /\n");
+    fixture.docker(&["build", "--output", "got", "."]);
+    let got = fixture.context.join("got");
     assert_eq!(fs::read_to_string(got.join("d/l")).unwrap(), "x\n");
     assert_eq!(fs::read_link(got.join("d/l")).unwrap(), Path::new("f"));
     let mode = std::os::unix::fs::PermissionsExt::mode(&fs::metadata(got.join("d/f")).unwrap().permissions());
     assert_eq!(mode & 0o777, 0o750);
-    scene.docker(&["build", "--output", "type=tar,dest=got.tar", "."]);
-    let listed = Command::new("tar").arg("tf").arg(scene.context.join("got.tar")).output().unwrap();
+    fixture.docker(&["build", "--output", "type=tar,dest=got.tar", "."]);
+    let listed = Command::new("tar").arg("tf").arg(fixture.context.join("got.tar")).output().unwrap();
     assert_eq!(String::from_utf8_lossy(&listed.stdout), "d/\nd/f\nd/l\n");
 }
 
-/// A stage that runs on the build platform and creates files for other platforms.
-const FOR_EACH: &str = r#"
+/// A Dockerfile whose first stage runs on the build platform and creates a file for the target
+/// platform.
+const MULTI_PLATFORM_DOCKERFILE: &str = r#"
 FROM --platform=$BUILDPLATFORM busybox AS made
 ARG TARGETARCH
 RUN echo "for $TARGETARCH" > /for
@@ -276,135 +278,148 @@ CMD ["/for"]
 "#;
 
 #[test]
-fn an_image_is_built_for_several_processors_and_pushed_as_one() {
+fn multi_platform_image_is_built_and_pushed() {
     require_root!();
-    let Some(scene) = Scene::new() else { return };
-    let host = scene.cluster.host(1);
+    let Some(fixture) = BuildFixture::new() else { return };
+    let host = fixture.cluster.host(1);
     host.start_registry();
-    scene.write("Dockerfile", FOR_EACH);
+    fixture.write("Dockerfile", MULTI_PLATFORM_DOCKERFILE);
     let build = ["buildx", "build", "--platform", "linux/amd64,linux/arm64"];
-    let told = scene.docker(&[&build[..], &["-t", "both:1", "."]].concat());
-    assert!(told.contains("[linux/amd64 made 2/2] RUN") && told.contains("[linux/arm64 made 2/2] RUN"), "{told}");
-    let tree = scene.docker(&["image", "ls", "--tree", "both"]);
+    let printed = fixture.docker(&[&build[..], &["-t", "both:1", "."]].concat());
+    assert!(
+        printed.contains("[linux/amd64 made 2/2] RUN") && printed.contains("[linux/arm64 made 2/2] RUN"),
+        "{printed}"
+    );
+    let tree = fixture.docker(&["image", "ls", "--tree", "both"]);
     assert!(tree.contains("linux/amd64") && tree.contains("linux/arm64"), "{tree}");
     let content = |image: &str, platform: &str| {
-        let name = scene.docker(&["create", "--platform", platform, image]).lines().last().unwrap().to_owned();
-        scene.docker(&["cp", &format!("{name}:/for"), "got"]);
-        scene.docker(&["rm", &name]);
-        fs::read_to_string(scene.context.join("got")).unwrap()
+        let name = fixture.docker(&["create", "--platform", platform, image]).lines().last().unwrap().to_owned();
+        fixture.docker(&["cp", &format!("{name}:/for"), "got"]);
+        fixture.docker(&["rm", &name]);
+        fs::read_to_string(fixture.context.join("got")).unwrap()
     };
     assert_eq!(content("both:1", "linux/amd64"), "for amd64\n");
     assert_eq!(content("both:1", "linux/arm64"), "for arm64\n");
     // The image can also be exported to an archive, or pushed to a registry.
-    scene.docker(&[&build[..], &["-t", "both:2", "-o", "type=oci,dest=both.tar", "."]].concat());
-    assert_eq!(scene.docker(&["load", "-i", "both.tar"]).trim(), "Loaded image: both:2");
+    fixture.docker(&[&build[..], &["-t", "both:2", "-o", "type=oci,dest=both.tar", "."]].concat());
+    assert_eq!(fixture.docker(&["load", "-i", "both.tar"]).trim(), "Loaded image: both:2");
     assert_eq!(content("both:2", "linux/arm64"), "for arm64\n");
     let name = "10.77.0.1:5000/both:3";
-    scene.docker(&[&build[..], &["-t", name, "--push", "."]].concat());
-    scene.docker(&["image", "rm", name]);
-    scene.docker(&["pull", "--platform", "linux/arm64", name]);
+    fixture.docker(&[&build[..], &["-t", name, "--push", "."]].concat());
+    fixture.docker(&["image", "rm", name]);
+    fixture.docker(&["pull", "--platform", "linux/arm64", name]);
     assert_eq!(content(name, "linux/arm64"), "for arm64\n");
     // The classic builder supports several platforms, too.
-    host.ok(&["build", "--platform", "linux/arm64,linux/amd64", "-t", "both:4", &scene.context.display().to_string()]);
+    host.ok(&[
+        "build",
+        "--platform",
+        "linux/arm64,linux/amd64",
+        "-t",
+        "both:4",
+        &fixture.context.display().to_string(),
+    ]);
     assert_eq!(content("both:4", "linux/amd64") + &content("both:4", "linux/arm64"), "for amd64\nfor arm64\n");
-    scene.fails(&[&build[..], &["-o", "files", "."]].concat(), "several platforms");
+    fixture.fails(&[&build[..], &["-o", "files", "."]].concat(), "several platforms");
 }
 
 #[test]
-fn what_was_built_elsewhere_is_not_built_again() {
+fn build_cache_is_shared_through_a_registry() {
     require_root!();
-    let Some(scene) = Scene::new() else { return };
-    let (here, elsewhere) = (scene.cluster.host(1), scene.cluster.host(2));
-    here.start_registry();
-    elsewhere.start_daemon();
-    here.ok(&["tag", "busybox", "10.77.0.1:5000/busybox"]);
-    here.ok(&["push", "10.77.0.1:5000/busybox"]);
-    scene.write("file", "content");
+    let Some(fixture) = BuildFixture::new() else { return };
+    let (first_host, second_host) = (fixture.cluster.host(1), fixture.cluster.host(2));
+    first_host.start_registry();
+    second_host.start_daemon();
+    first_host.ok(&["tag", "busybox", "10.77.0.1:5000/busybox"]);
+    first_host.ok(&["push", "10.77.0.1:5000/busybox"]);
+    fixture.write("file", "content");
     let random = "cat /proc/sys/kernel/random/uuid";
     let lines = format!(
         "FROM 10.77.0.1:5000/busybox AS made\nENV A=b\nCOPY file /\nRUN {random} > /made\n\
          FROM 10.77.0.1:5000/busybox\nCOPY --from=made /made /\nRUN {random} > /own\nCMD cat /made /own\n"
     );
-    scene.write("Dockerfile", &lines);
+    fixture.write("Dockerfile", &lines);
     let build = |host: &Host, flags: &[&str]| {
         let args = [&["buildx", "build", "-t", "app"], flags, &["."]].concat();
-        let output = scene.client(&args).env("DOCKER_HOST", host.socket()).output().unwrap();
-        let told = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert!(output.status.success(), "{told}");
-        (told, host.ok(&["run", "--rm", "app"]))
+        let output = fixture.client(&args).env("DOCKER_HOST", host.socket()).output().unwrap();
+        let printed = String::from_utf8_lossy(&output.stderr).into_owned();
+        assert!(output.status.success(), "{printed}");
+        (printed, host.ok(&["run", "--rm", "app"]))
     };
     let cache = "type=registry,ref=10.77.0.1:5000/cache";
-    let (_, first) = build(here, &["--cache-to", &format!("{cache},mode=max")]);
-    let (told, again) = build(elsewhere, &["--cache-from", cache]);
-    assert_eq!(again, first, "{told}");
-    assert_eq!(told.matches("CACHED").count(), 4, "{told}");
+    let (_, first) = build(first_host, &["--cache-to", &format!("{cache},mode=max")]);
+    let (printed, again) = build(second_host, &["--cache-from", cache]);
+    assert_eq!(again, first, "{printed}");
+    assert_eq!(printed.matches("CACHED").count(), 4, "{printed}");
     // Without `--cache-from`, the steps run again.
-    elsewhere.ok(&["builder", "prune", "-f"]);
-    assert_ne!(build(elsewhere, &[]).1, first);
-    // An image can contain the cache for its own steps.
-    scene.write("Dockerfile", &format!("FROM 10.77.0.1:5000/busybox\nRUN {random} > /own\nCMD cat /own\n"));
+    second_host.ok(&["builder", "prune", "-f"]);
+    assert_ne!(build(second_host, &[]).1, first);
+    // With an inline cache, the pushed image itself is the cache source.
+    fixture.write("Dockerfile", &format!("FROM 10.77.0.1:5000/busybox\nRUN {random} > /own\nCMD cat /own\n"));
     let name = "10.77.0.1:5000/app";
-    let (_, first) = build(here, &["--no-cache", "--cache-to", "type=inline", "-t", name]);
-    here.ok(&["push", name]);
-    let (told, again) = build(elsewhere, &["--cache-from", name]);
-    assert_eq!(again, first, "{told}");
-    let (told, _) = build(elsewhere, &["--cache-from", "type=registry,ref=10.77.0.1:5000/none"]);
-    assert!(told.contains("importing cache manifest from 10.77.0.1:5000/none") && told.contains("not found"), "{told}");
-    scene.fails(&["buildx", "build", "--cache-to", "type=local,dest=x", "."], "type=local is not supported");
+    let (_, first) = build(first_host, &["--no-cache", "--cache-to", "type=inline", "-t", name]);
+    first_host.ok(&["push", name]);
+    let (printed, again) = build(second_host, &["--cache-from", name]);
+    assert_eq!(again, first, "{printed}");
+    let (printed, _) = build(second_host, &["--cache-from", "type=registry,ref=10.77.0.1:5000/none"]);
+    assert!(
+        printed.contains("importing cache manifest from 10.77.0.1:5000/none") && printed.contains("not found"),
+        "{printed}"
+    );
+    fixture.fails(&["buildx", "build", "--cache-to", "type=local,dest=x", "."], "type=local is not supported");
 }
 
 #[test]
-fn what_builds_keep_goes_when_it_is_said_to() {
+fn build_cache_is_pruned_by_age_and_size() {
     require_root!();
-    let Some(scene) = Scene::new() else { return };
+    let Some(fixture) = BuildFixture::new() else { return };
     let build = |id: &str, megabytes: u32| {
         let fill = format!("head -c {megabytes}m /dev/zero > /c/file");
-        scene.write("Dockerfile", &format!("FROM busybox\nRUN --mount=type=cache,id={id},target=/c {fill}\n"));
-        scene.docker(&["buildx", "build", "."]);
+        fixture.write("Dockerfile", &format!("FROM busybox\nRUN --mount=type=cache,id={id},target=/c {fill}\n"));
+        fixture.docker(&["buildx", "build", "."]);
     };
-    let kept = || {
-        let told = scene.cluster.host(1).api().get("/system/df?type=build-cache&verbose=true").unwrap().body;
-        let items = told["BuildCacheUsage"]["Items"].as_array().unwrap().clone();
+    let cache_sizes_mb = || {
+        let usage = fixture.cluster.host(1).api().get("/system/df?type=build-cache&verbose=true").unwrap().body;
+        let items = usage["BuildCacheUsage"]["Items"].as_array().unwrap().clone();
         let mounts = items.iter().filter(|item| item["Type"] == "exec.cachemount");
         mounts.map(|item| item["Size"].as_u64().unwrap() >> 20).collect::<Vec<_>>()
     };
     build("old", 9);
     build("new", 5);
-    scene.docker(&["buildx", "prune", "-f", "--filter", "until=1h"]);
-    assert_eq!(kept().iter().sum::<u64>(), 14);
-    scene.docker(&["buildx", "prune", "-f", "--keep-storage", "8mb"]);
-    assert_eq!(kept(), [5], "what was used last stays");
-    scene.docker(&["builder", "prune", "-f"]);
-    assert!(kept().is_empty());
+    fixture.docker(&["buildx", "prune", "-f", "--filter", "until=1h"]);
+    assert_eq!(cache_sizes_mb().iter().sum::<u64>(), 14);
+    fixture.docker(&["buildx", "prune", "-f", "--keep-storage", "8mb"]);
+    assert_eq!(cache_sizes_mb(), [5], "the most recently used cache is kept");
+    fixture.docker(&["builder", "prune", "-f"]);
+    assert!(cache_sizes_mb().is_empty());
 }
 
 #[test]
-fn an_image_tells_how_it_was_built_wherever_it_goes() {
+fn provenance_survives_push_pull_save_and_load() {
     require_root!();
-    let Some(scene) = Scene::new() else { return };
-    let (here, elsewhere) = (scene.cluster.host(1), scene.cluster.host(2));
-    here.start_registry();
-    elsewhere.start_daemon();
-    scene.write("Dockerfile", "FROM busybox\nARG WORD\nRUN echo $WORD > /word\n");
-    let said = |host: &Host, query: &str| {
+    let Some(fixture) = BuildFixture::new() else { return };
+    let (first_host, second_host) = (fixture.cluster.host(1), fixture.cluster.host(2));
+    first_host.start_registry();
+    second_host.start_daemon();
+    fixture.write("Dockerfile", "FROM busybox\nARG WORD\nRUN echo $WORD > /word\n");
+    let attestations = |host: &Host, query: &str| {
         let path = format!("/images/10.77.0.1:5000/app/attestations?statement=true{query}");
         host.api().get(&path).unwrap().body
     };
     let name = "10.77.0.1:5000/app";
     let build = ["buildx", "build", "--build-arg", "WORD=spoken", "-t", name];
     // By default, an image that is not pushed has no attestations.
-    scene.docker(&[&build[..], &["."]].concat());
-    assert_eq!(said(here, ""), serde_json::json!([]));
-    scene.docker(&[&build[..], &["--provenance", "mode=max", "--push", "--metadata-file", "told", "."]].concat());
-    let told = said(here, "&type=https://slsa.dev/provenance/v0.2");
-    let statement = &told[0]["Statement"];
-    assert_eq!(statement["predicate"]["invocation"]["parameters"]["args"]["build-arg:WORD"], "spoken", "{told}");
+    fixture.docker(&[&build[..], &["."]].concat());
+    assert_eq!(attestations(first_host, ""), serde_json::json!([]));
+    fixture.docker(&[&build[..], &["--provenance", "mode=max", "--push", "--metadata-file", "told", "."]].concat());
+    let provenance = attestations(first_host, "&type=https://slsa.dev/provenance/v0.2");
+    let statement = &provenance[0]["Statement"];
+    assert_eq!(statement["predicate"]["invocation"]["parameters"]["args"]["build-arg:WORD"], "spoken", "{provenance}");
     let base = statement["predicate"]["materials"][0]["uri"].as_str().unwrap();
     assert!(base.starts_with("pkg:docker/busybox@latest?platform=linux%2F"), "{base}");
-    assert_eq!(said(here, "&type=https://spdx.dev/Document"), serde_json::json!([]));
+    assert_eq!(attestations(first_host, "&type=https://spdx.dev/Document"), serde_json::json!([]));
     // In the registry, the attestation is stored as BuildKit does it, with a reference to the
     // image's manifest.
-    let index = elsewhere.exec(
+    let index = second_host.exec(
         "curl",
         &[
             "-s",
@@ -419,33 +434,33 @@ fn an_image_tells_how_it_was_built_wherever_it_goes() {
     let subject = statement["subject"][0]["digest"]["sha256"].as_str().unwrap();
     assert_eq!(image, format!("sha256:{subject}"));
     let metadata: serde_json::Value =
-        serde_json::from_str(&fs::read_to_string(scene.context.join("told")).unwrap()).unwrap();
+        serde_json::from_str(&fs::read_to_string(fixture.context.join("told")).unwrap()).unwrap();
     let pinned = format!("{name}@{}", metadata["containerimage.digest"].as_str().unwrap());
-    elsewhere.ok(&["pull", &pinned]);
+    second_host.ok(&["pull", &pinned]);
     // Pulling, pushing and saving an image keeps its attestations unchanged.
-    elsewhere.ok(&["pull", name]);
-    assert_eq!(said(elsewhere, ""), told);
-    let digests = |name: &str| elsewhere.ok(&["image", "inspect", "-f", "{{json .RepoDigests}}", name]);
-    elsewhere.ok(&["tag", name, "10.77.0.1:5000/copy"]);
-    elsewhere.ok(&["push", "10.77.0.1:5000/copy"]);
+    second_host.ok(&["pull", name]);
+    assert_eq!(attestations(second_host, ""), provenance);
+    let digests = |name: &str| second_host.ok(&["image", "inspect", "-f", "{{json .RepoDigests}}", name]);
+    second_host.ok(&["tag", name, "10.77.0.1:5000/copy"]);
+    second_host.ok(&["push", "10.77.0.1:5000/copy"]);
     let pinned: Vec<String> = serde_json::from_str(&digests(name)).unwrap();
     let pinned: std::collections::BTreeSet<_> =
         pinned.iter().filter_map(|name| name.split_once('@')).map(|(_, digest)| digest).collect();
-    assert_eq!(pinned.len(), 1, "it was pushed as it came: {pinned:?}");
-    let saved = elsewhere.dir().join("saved").display().to_string();
-    elsewhere.ok(&["save", "-o", &saved, name]);
-    elsewhere.ok(&["image", "rm", "-f", name, "10.77.0.1:5000/copy"]);
-    elsewhere.ok(&["load", "-i", &saved]);
-    assert_eq!(said(elsewhere, ""), told);
-    scene.fails(&["buildx", "build", "--sbom", "true", "."], "attest:sbom is not supported");
+    assert_eq!(pinned.len(), 1, "pushing must not change the digest: {pinned:?}");
+    let saved = second_host.dir().join("saved").display().to_string();
+    second_host.ok(&["save", "-o", &saved, name]);
+    second_host.ok(&["image", "rm", "-f", name, "10.77.0.1:5000/copy"]);
+    second_host.ok(&["load", "-i", &saved]);
+    assert_eq!(attestations(second_host, ""), provenance);
+    fixture.fails(&["buildx", "build", "--sbom", "true", "."], "attest:sbom is not supported");
 }
 
 /// A child process that is killed at the end of its test.
-struct Ending(Child);
+struct KillOnDrop(Child);
 
-impl Drop for Ending {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
-        // This fails if the process has already exited.
+        // Killing fails if the process has already exited.
         drop(self.0.kill());
         drop(self.0.wait());
     }
@@ -454,13 +469,13 @@ impl Drop for Ending {
 #[test]
 fn steps_reach_the_client_s_ssh_agent() {
     require_root!();
-    let Some(scene) = Scene::new() else { return };
-    let agent = scene.context.join("agent");
+    let Some(fixture) = BuildFixture::new() else { return };
+    let agent = fixture.context.join("agent");
     let serving = Command::new("ssh-agent").arg("-D").arg("-a").arg(&agent).stdout(Stdio::null()).spawn().unwrap();
-    let _serving = Ending(serving);
+    let _serving = KillOnDrop(serving);
     wait_until("the agent runs", LIMIT, || (agent.exists(), String::new()));
     let run = |program: &str, args: &[&str]| {
-        let ran = Command::new(program).args(args).env("SSH_AUTH_SOCK", &agent).current_dir(&scene.context).output();
+        let ran = Command::new(program).args(args).env("SSH_AUTH_SOCK", &agent).current_dir(&fixture.context).output();
         let ran = ran.expect("OpenSSH is installed (package openssh-client)");
         assert!(ran.status.success(), "{program} {args:?}: {}", String::from_utf8_lossy(&ran.stderr));
         String::from_utf8_lossy(&ran.stdout).into_owned()
@@ -470,19 +485,19 @@ fn steps_reach_the_client_s_ssh_agent() {
     // The build needs `ssh-add` to query the agent, and the libraries of that program.
     let libraries = run("ldd", &["/usr/bin/ssh-add"]);
     for path in libraries.split_whitespace().filter(|word| word.starts_with('/')).chain(["/usr/bin/ssh-add"]) {
-        let inside = scene.context.join(path.trim_start_matches('/'));
+        let inside = fixture.context.join(path.trim_start_matches('/'));
         fs::create_dir_all(inside.parent().unwrap()).unwrap();
         fs::copy(path, inside).unwrap();
     }
-    scene.write(
+    fixture.write(
         "Dockerfile",
         "FROM busybox\nCOPY . /\nRUN --mount=type=ssh /usr/bin/ssh-add -l | grep 'a key'\nRUN test -z \"$SSH_AUTH_SOCK\" && ! ls /run/buildkit\n",
     );
     let socket = format!("default={}", agent.display());
-    let told = scene.docker(&["build", "--ssh", &socket, "."]);
-    assert!(told.contains("a key (ED25519)"), "{told}");
-    scene.write("Dockerfile", "FROM busybox\nRUN --mount=type=ssh,required true\n");
-    scene.fails(&["build", "."], "SSH agent default: not found");
+    let printed = fixture.docker(&["build", "--ssh", &socket, "."]);
+    assert!(printed.contains("a key (ED25519)"), "{printed}");
+    fixture.write("Dockerfile", "FROM busybox\nRUN --mount=type=ssh,required true\n");
+    fixture.fails(&["build", "."], "SSH agent default: not found");
 }
 
 const PROJECT: &str = r#"
@@ -506,27 +521,27 @@ configs:
 "#;
 
 #[test]
-fn a_project_of_compose_s_plugin_is_built_and_comes_up() {
+fn compose_plugin_builds_and_starts_a_project() {
     require_root!();
-    let Some(scene) = Scene::new() else { return };
-    scene.write("compose.yml", PROJECT);
-    scene.write("lib/part", "part");
-    scene.write(
+    let Some(fixture) = BuildFixture::new() else { return };
+    fixture.write("compose.yml", PROJECT);
+    fixture.write("lib/part", "part");
+    fixture.write(
         "Dockerfile",
         "FROM busybox\nARG WORD\nRUN mkdir /www && echo $WORD > /www/word\nCOPY --from=lib part /www/\n",
     );
-    scene.docker(&["compose", "up", "--build", "--wait", "--wait-timeout", "60", "web"]);
-    let host = scene.cluster.host(1);
+    fixture.docker(&["compose", "up", "--build", "--wait", "--wait-timeout", "60", "web"]);
+    let host = fixture.cluster.host(1);
     assert_eq!(host.curl("http://127.0.0.1:8080/part"), "part");
-    assert_eq!(scene.docker(&["compose", "exec", "-T", "web", "cat", "/etc/settings"]), "mode=fast");
-    let told = scene.docker(&["compose", "up", "--no-log-prefix", "--exit-code-from", "asks", "asks"]);
-    assert!(told.contains("hello"), "{told}");
-    // `skep` supports the same plugins.
-    let config = scene.config.display().to_string();
+    assert_eq!(fixture.docker(&["compose", "exec", "-T", "web", "cat", "/etc/settings"]), "mode=fast");
+    let printed = fixture.docker(&["compose", "up", "--no-log-prefix", "--exit-code-from", "asks", "asks"]);
+    assert!(printed.contains("hello"), "{printed}");
+    // The `skep` client can run Docker's CLI plugins, too.
+    let config = fixture.config.display().to_string();
     assert!(host.ok(&["--config", &config, "buildx", "ls"]).contains("running"));
-    let project = format!("{}/compose.yml", scene.context.display());
+    let project = format!("{}/compose.yml", fixture.context.display());
     assert!(host.ok(&["--config", &config, "compose", "-f", &project, "ps"]).contains("shop-web-1"));
     assert!(host.fails(&["--config", &config, "composer", "up"]).contains("no plugin docker-composer"));
-    scene.docker(&["compose", "down", "-t", "0"]);
+    fixture.docker(&["compose", "down", "-t", "0"]);
     assert!(host.ok(&["ps", "-a", "-q"]).is_empty());
 }

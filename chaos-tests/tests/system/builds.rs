@@ -17,11 +17,10 @@ fn fixture(dockerfile: &str) -> (TestCluster, tempfile::TempDir) {
     (cluster, context)
 }
 
-/// The first two stages communicate with each other, so they must be built concurrently.
+/// A Dockerfile whose first two stages connect to each other, so they must be built concurrently.
 ///
-/// With `-e`, `nc` does not read its own standard input, which is empty. Otherwise it would exit
-/// before it has received anything.
-const TALKING: &str = r#"
+/// The flag `-e` keeps the listening `nc` from exiting at the end of its empty standard input.
+const CONCURRENT_STAGES: &str = r#"
 FROM busybox AS listens
 RUN --network=host timeout 20 nc -l -p 7790 -e tee /heard
 
@@ -38,9 +37,9 @@ CMD ["cat", "/twice"]
 "#;
 
 #[test]
-fn stages_that_do_not_need_each_other_are_built_at_once() {
+fn independent_stages_are_built_concurrently() {
     require_root!();
-    let (cluster, context) = fixture(TALKING);
+    let (cluster, context) = fixture(CONCURRENT_STAGES);
     let host = cluster.host(1);
     // Using the host's network needs a permission, because the Dockerfile may come from an
     // untrusted author.
@@ -49,13 +48,13 @@ fn stages_that_do_not_need_each_other_are_built_at_once() {
     let refused = host.fails(&["build", "--allow", "security.insecure", context.path().to_str().unwrap()]);
     assert!(refused.contains("granting entitlement security.insecure is not allowed"), "{refused}");
     let allow = ["build", "--allow", "network.host", "-t"];
-    let told = host.ok(&[&allow[..], &["talking", context.path().to_str().unwrap()]].concat());
+    let output = host.ok(&[&allow[..], &["talking", context.path().to_str().unwrap()]].concat());
     assert_eq!(host.ok(&["run", "--rm", "talking"]), "hello\nhello\n");
-    let steps: Vec<&str> = told.lines().filter_map(|line| line.split_once("Step ")?.1.split(' ').next()).collect();
+    let steps: Vec<&str> = output.lines().filter_map(|line| line.split_once("Step ")?.1.split(' ').next()).collect();
     let wanted: Vec<String> = (1..=10).map(|step| format!("{step}/10")).collect();
-    assert_eq!(steps, wanted, "steps are told in the order of the file:\n{told}");
+    assert_eq!(steps, wanted, "steps are printed in the order of the file:\n{output}");
     let again = host.ok(&[&allow[..], &["again", context.path().to_str().unwrap()]].concat());
-    assert_eq!(again.matches("Using cache").count(), 6, "every step but FROM was done before:\n{again}");
+    assert_eq!(again.matches("Using cache").count(), 6, "all steps except FROM are cached:\n{again}");
 }
 
 /// Tests an image that contains a single program, as is common for Go.
@@ -71,7 +70,7 @@ fn an_image_can_begin_with_nothing() {
 }
 
 #[test]
-fn a_stage_that_fails_ends_those_beside_it() {
+fn failed_stage_cancels_concurrent_stages() {
     require_root!();
     let (cluster, context) = fixture(
         "FROM busybox AS slow\nRUN sleep 1000\n\
@@ -79,9 +78,9 @@ fn a_stage_that_fails_ends_those_beside_it() {
          FROM busybox\nCOPY --from=slow / /slow\nCOPY --from=bad / /bad\n",
     );
     let host = cluster.host(1);
-    let told = host.fails(&["build", context.path().to_str().unwrap()]);
-    assert!(told.contains("returned a non-zero code: 3"), "{told}");
-    wait_until("its containers are gone", LIMIT, || {
+    let output = host.fails(&["build", context.path().to_str().unwrap()]);
+    assert!(output.contains("returned a non-zero code: 3"), "{output}");
+    wait_until("the build containers are removed", LIMIT, || {
         let list = host.ok(&["ps", "-a", "-q"]);
         (list.is_empty(), list)
     });
@@ -96,7 +95,7 @@ fn git(dir: &Path, args: &[&str]) {
 }
 
 #[test]
-fn repositories_are_contexts() {
+fn git_repositories_can_be_build_contexts() {
     require_root!();
     let (cluster, _) = fixture("");
     let host = cluster.host(1);
@@ -120,18 +119,22 @@ fn repositories_are_contexts() {
         (ran.success, ran.stderr)
     });
     host.ok(&["build", "-t", "whole", url]);
-    // This also works with a static file server, which does not support shallow clones.
+    // Cloning also works from a static HTTP server, which does not support shallow clones.
     git(&repository, &["update-server-info"]);
     let served = repository.parent().unwrap().join("plain");
     std::fs::create_dir(&served).unwrap();
     std::os::unix::fs::symlink(repository.join(".git"), served.join("shop.git")).unwrap();
     host.spawn("busybox", &["httpd", "-f", "-p", "127.0.0.1:8098", "-h", &served.display().to_string()]);
-    wait_until("the files are served, and built from", LIMIT, || {
+    wait_until("the build from the HTTP server succeeds", LIMIT, || {
         let built = host.run(&["build", "-t", "plain", "http://127.0.0.1:8098/shop.git#main"]);
         (built.success, built.stderr)
     });
     let files = host.ok(&["run", "--rm", "whole", "ls", "-A", "/src"]);
-    assert_eq!(files.split_whitespace().collect::<Vec<_>>(), ["Dockerfile", "out", "sub"], "and no .git");
+    assert_eq!(
+        files.split_whitespace().collect::<Vec<_>>(),
+        ["Dockerfile", "out", "sub"],
+        "the context has no .git directory"
+    );
     let age = |context: &str| {
         host.ok(&["build", "-t", "part", &format!("{url}#{context}")]);
         host.ok(&["run", "--rm", "part", "cat", "/age"])
@@ -144,10 +147,10 @@ fn repositories_are_contexts() {
     host.ok(&["build", "-t", "added", added.path().to_str().unwrap()]);
     let files = host.ok(&["run", "--rm", "added", "ls", "-A", "/sub", "/all"]);
     assert_eq!(files, "/all:\n.git\nDockerfile\nout\nsub\n\n/sub:\nDockerfile\n");
-    // The commit can be checked, also if the URL names a branch or tag.
+    // `ADD --checksum` verifies the commit to which a branch or tag points.
     let commit = |name: &str| {
-        let told = host.exec("git", &["-C", &repository.display().to_string(), "rev-parse", name]).stdout;
-        told.trim().to_owned()
+        let output = host.exec("git", &["-C", &repository.display().to_string(), "rev-parse", name]).stdout;
+        output.trim().to_owned()
     };
     let add = |checksum: &str| {
         let lines = format!("FROM busybox\nADD --checksum={checksum} {url}?tag=v1&subdir=sub /sub\n");
@@ -159,12 +162,13 @@ fn repositories_are_contexts() {
     let other = add(&commit("main"));
     assert!(!other.success && other.stderr.contains("expected checksum to match"), "{}", other.stderr);
     host.ok(&["build", &format!("{url}#{}", &commit("main")[..10])]);
-    for (wrong, why) in [("#none", "none"), ("#:out", "not a directory"), ("#--upload-pack=x", "invalid git reference")]
+    for (wrong, reason) in
+        [("#none", "none"), ("#:out", "not a directory"), ("#--upload-pack=x", "invalid git reference")]
     {
         let refused = host.fails(&["build", &format!("{url}{wrong}")]);
-        assert!(refused.contains(why), "{wrong}: {refused}");
+        assert!(refused.contains(reason), "{wrong}: {refused}");
     }
-    assert_eq!(std::fs::read_dir(host.data().join("tmp")).map_or(0, Iterator::count), 0, "nothing is left");
+    assert_eq!(std::fs::read_dir(host.data().join("tmp")).map_or(0, Iterator::count), 0, "no temporary files are left");
 }
 
 /// Tests common patterns of official Dockerfiles: optional lock files, `WORKDIR` after `USER`, and
@@ -191,15 +195,15 @@ fn optional_files_directories_of_users_and_parts_of_variables() {
     assert_eq!(host.ok(&["run", "--rm", "app"]), "package.json\nyarn.lock\n1000\n1000\n1000\n1.2.3 v1\n");
 }
 
-/// Dockerfiles whose steps check the behaviour of BuildKit's frontend. If the build must fail, the
-/// second part is contained in the error.
-const LIKE_BUILDKIT: &[(&str, &str)] = &[
+/// Dockerfiles that must build as they do with BuildKit, each with a part of the expected error
+/// message. An empty message means that the build must succeed.
+const BUILDKIT_CASES: &[(&str, &str)] = &[
     // Arguments: the name of the target, defaults that are not used, and inherited arguments.
     ("FROM busybox AS base\nARG TARGETSTAGE\nRUN test $TARGETSTAGE = last\nFROM base AS last", ""),
     ("FROM busybox\nARG GIVEN=${MISSING:?unneeded}\nRUN test $GIVEN = yes", ""),
     ("FROM busybox\nARG OTHER=${MISSING:?needed}", "MISSING: needed"),
     ("FROM busybox AS base\nARG A=1\nFROM base\nRUN test $A = 1", ""),
-    // ONBUILD instructions of a stage and of an image, which need another stage.
+    // ONBUILD instructions that refer to another stage, inherited from a stage and from an image.
     (
         "FROM busybox AS src\nRUN echo 1 > /f\nFROM busybox AS base\nONBUILD COPY --from=src /f /g\n\
          FROM base\nRUN test -f /g",
@@ -207,7 +211,7 @@ const LIKE_BUILDKIT: &[(&str, &str)] = &[
     ),
     ("FROM busybox\nONBUILD RUN --mount=from=tools,target=/x <<EOF\ncp /x/f /g\nEOF", ""),
     ("FROM busybox AS tools\nRUN echo 1 > /f\nFROM before\nRUN test -f /g", ""),
-    // A cache mount with another owner is another cache.
+    // Cache mounts with different owners do not share their content.
     ("FROM busybox\nRUN --mount=type=cache,target=/c touch /c/root", ""),
     ("FROM busybox\nUSER 1001\nRUN --mount=type=cache,target=/c,uid=1001 touch /c/own && test ! -e /c/root", ""),
     ("FROM busybox\nWORKDIR /w\nRUN --mount=target=. test -f Dockerfile", ""),
@@ -221,17 +225,17 @@ fn dockerfiles_build_like_with_buildkit() {
     require_root!();
     let (cluster, context) = fixture("");
     let host = cluster.host(1);
-    for (lines, want) in LIKE_BUILDKIT {
+    for (lines, want) in BUILDKIT_CASES {
         std::fs::write(context.path().join("Dockerfile"), lines).unwrap();
         let args = ["build", "--build-arg", "GIVEN=yes", "-t", "built", context.path().to_str().unwrap()];
         let built = host.run(&args);
-        let told = built.stdout + &built.stderr;
-        assert!(built.success == want.is_empty() && told.contains(want), "{lines}\n{told}");
+        let output = built.stdout + &built.stderr;
+        assert!(built.success == want.is_empty() && output.contains(want), "{lines}\n{output}");
         if built.success {
             host.ok(&["tag", "built", "before"]);
         }
     }
-    // With a fixed time, the same Dockerfile results in the same image.
+    // With `SOURCE_DATE_EPOCH`, building the same Dockerfile twice gives the same image id.
     std::fs::write(context.path().join("Dockerfile"), "FROM scratch\nENV A=b\n").unwrap();
     let build = |more: &[&str]| {
         let args = ["build", "-q", "--build-arg", "SOURCE_DATE_EPOCH=1000000000"];
@@ -270,7 +274,7 @@ fn owners_modes_and_dates_are_kept() {
         std::fs::write(context.path().join("Dockerfile"), lines.join("\n")).unwrap();
         host.run(&["build", "-t", "kept", context.path().to_str().unwrap()])
     };
-    wait_until("the file is served, and added", LIMIT, || {
+    wait_until("ADD downloads the file", LIMIT, || {
         let built = build(digest);
         (built.success, built.stderr)
     });
@@ -284,7 +288,7 @@ fn owners_modes_and_dates_are_kept() {
 /// Copies only the package lists of a source tree, as many Dockerfiles do before they install
 /// dependencies.
 #[test]
-fn files_are_copied_with_their_directories_and_without_what_is_not_wanted() {
+fn copy_supports_parents_exclude_and_chmod() {
     require_root!();
     let lines = [
         "FROM busybox",
@@ -315,7 +319,7 @@ fn files_are_copied_with_their_directories_and_without_what_is_not_wanted() {
     assert!(refused.contains("line 3") && refused.contains("invalid --chmod"), "{refused}");
 }
 
-const MOUNTED: &str = r#"
+const MOUNTS_DOCKERFILE: &str = r#"
 FROM busybox AS tools
 RUN mkdir /opt && echo tool > /opt/tool
 
@@ -337,7 +341,7 @@ fn check_mounts(flags: &[&str]) {
     host.import_busybox();
     let context = tempfile::tempdir().unwrap();
     let write = |name: &str, text: &str| std::fs::write(context.path().join(name), text).unwrap();
-    write("Dockerfile", MOUNTED);
+    write("Dockerfile", MOUNTS_DOCKERFILE);
     write("note", "from the context\n");
     write("pass", "hush");
     let (dir, pass) = (context.path().display().to_string(), format!("id=pass,src={}/pass", context.path().display()));
@@ -353,12 +357,12 @@ fn check_mounts(flags: &[&str]) {
     let path = std::env::var("PATH").unwrap();
     assert_eq!(read("/told"), format!("440\nhush{path}\n"));
     let left = host.ok(&["run", "--rm", "mounted", "sh", "-c", "ls -d /root/.cache /mnt /scratch /run/secrets; true"]);
-    assert_eq!(left, "", "where something was mounted");
-    // Bound files are part of the cache key of a step. The content of cache mounts is not, and it
+    assert_eq!(left, "", "the image contains no mount points");
+    // Bind-mounted files are part of a step's cache key. The content of cache mounts is not, and
     // persists between builds.
     assert_eq!(build(&[]).matches("Using cache").count(), 6, "{flags:?}");
     write("note", "changed\n");
-    assert_eq!(build(&[]).matches("Using cache").count(), 2, "up to the step that binds it");
+    assert_eq!(build(&[]).matches("Using cache").count(), 2, "only the steps before the bind mount are cached");
     assert_eq!(read("/both"), "changed\ntool\n");
     host.kill_daemon();
     host.start_daemon_with(flags);
@@ -367,18 +371,18 @@ fn check_mounts(flags: &[&str]) {
     assert!(host.ok(&["system", "df"]).lines().any(|line| line.starts_with("Build Cache") && line.contains(" 1 ")));
     host.ok(&["builder", "prune", "-f"]);
     build(&["--no-cache"]);
-    assert_eq!(read("/count").trim(), "1", "the cache is gone");
+    assert_eq!(read("/count").trim(), "1", "pruning empties the cache mount");
 }
 
 #[test]
-fn steps_mount_what_no_layer_has() {
+fn run_mounts_are_usable_and_not_stored_in_layers() {
     require_root!();
     check_mounts(&[]);
     check_mounts(&["--userns-remap", "default"]);
     check_mounts(&["--storage-driver", "vfs"]);
 }
 
-const SEEDED: &str = r#"
+const SEEDED_CACHE: &str = r#"
 FROM busybox AS seeds
 RUN mkdir /seeds && echo seed > /seeds/one
 
@@ -388,12 +392,12 @@ RUN --mount=type=cache,target=/cache,from=seeds,source=/seeds cp /cache/one /fir
 CMD ["cat", "/first"]
 "#;
 
-/// Tests cache mounts with initial content. If this content changes, the step gets a new cache. The
-/// history shows the step's build arguments.
+/// Tests cache mounts that are initialized from a stage. If the stage's files change, the step gets
+/// a new cache mount.
 #[test]
-fn caches_begin_with_what_they_are_given() {
+fn cache_mounts_are_initialized_from_their_source() {
     require_root!();
-    let (cluster, context) = fixture(SEEDED);
+    let (cluster, context) = fixture(SEEDED_CACHE);
     let host = cluster.host(1);
     let build = |lines: &str, who: &str| {
         std::fs::write(context.path().join("Dockerfile"), lines).unwrap();
@@ -401,15 +405,15 @@ fn caches_begin_with_what_they_are_given() {
         host.ok(&["build", "--build-arg", &who, "-t", "seeded", context.path().to_str().unwrap()]);
         host.ok(&["run", "--rm", "seeded"])
     };
-    assert_eq!(build(SEEDED, "bees"), "seed\n");
-    assert_eq!(build(SEEDED, "ants"), "seed\nbees\n", "it is kept");
-    assert_eq!(build(&SEEDED.replace("echo seed", "echo other"), "bees"), "other\n");
+    assert_eq!(build(SEEDED_CACHE, "bees"), "seed\n");
+    assert_eq!(build(SEEDED_CACHE, "ants"), "seed\nbees\n", "the cache mount persists between builds");
+    assert_eq!(build(&SEEDED_CACHE.replace("echo seed", "echo other"), "bees"), "other\n");
     let steps = host.ok(&["history", "--no-trunc", "--format", "{{.CreatedBy}}", "seeded"]);
     assert!(steps.contains("|1 WHO=bees /bin/sh -c cp /cache/one"), "{steps}");
 }
 
 #[test]
-fn mounts_that_cannot_be_are_refused_by_name() {
+fn invalid_run_mounts_are_named_in_errors() {
     require_root!();
     for (mount, want) in [
         ("type=secret,id=pass,required", "secret pass: not found: add --secret id=pass,src=FILE"),
@@ -419,14 +423,14 @@ fn mounts_that_cannot_be_are_refused_by_name() {
         ("type=bind,source=../../etc,target=/mnt", "etc"),
     ] {
         let (cluster, context) = fixture(&format!("FROM busybox\nRUN --mount={mount} cat /mnt/passwd\n"));
-        let why = cluster.host(1).fails(&["build", context.path().to_str().unwrap()]);
-        assert!(why.contains(want), "{mount}: {why}");
+        let reason = cluster.host(1).fails(&["build", context.path().to_str().unwrap()]);
+        assert!(reason.contains(want), "{mount}: {reason}");
     }
 }
 
 /// One step mounts the same locked cache twice, and two concurrent stages lock two caches in
 /// opposite order. There must be no deadlock.
-const LOCKED: &str = r#"
+const LOCKED_CACHES: &str = r#"
 FROM busybox AS one
 RUN --mount=type=cache,id=x,target=/x,sharing=locked --mount=type=cache,id=y,target=/y,sharing=locked \
     --mount=type=cache,id=x,target=/z,sharing=locked touch /x/one && sleep 0.3 && test -e /z/one
@@ -440,9 +444,9 @@ COPY --from=two /bin/busybox /two
 "#;
 
 #[test]
-fn steps_that_want_caches_for_themselves_do_not_wait_for_ever() {
+fn locked_cache_mounts_do_not_deadlock() {
     require_root!();
-    let (cluster, context) = fixture(LOCKED);
+    let (cluster, context) = fixture(LOCKED_CACHES);
     let host = cluster.host(1);
     let (skep, dir) = (program().display().to_string(), context.path().display().to_string());
     let ran = host.exec("timeout", &["60", &skep, "-H", &host.socket(), "build", &dir]);

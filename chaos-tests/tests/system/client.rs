@@ -98,7 +98,7 @@ fn client_copies_files_and_manages_containers_and_images() {
     for want in ["container create", "container start", "container commit", "container update", "image load"] {
         assert!(events.contains(want), "event {want} is missing: {events}");
     }
-    // There is no terminal to ask for confirmation.
+    // Without a terminal, the client cannot ask for confirmation and requires `--force`.
     assert!(host.fails(&["system", "prune"]).contains("--force"));
     host.ok(&["rm", "-f", "web"]);
     let pruned = host.ok(&["system", "prune", "-f", "-a"]);
@@ -386,7 +386,8 @@ fn audit_reports_insecure_settings_of_a_host() {
         assert!(found == "WARN" && detail.starts_with("open: "), "{id}: {found} {detail}");
     }
     for id in ["2.5", "2.14", "2.15", "3.16", "5.10", "5.22", "7.1", "7.3", "7.7"] {
-        // The test's registry is insecure, and containers may gain privileges by default.
+        // Two checks must warn: the test daemon has an insecure registry (2.5) and lacks
+        // `no-new-privileges` (2.14).
         let want = if matches!(id, "2.5" | "2.14") { "WARN" } else { "PASS" };
         assert_eq!(result(id).0, want, "{id}");
     }
@@ -445,7 +446,7 @@ fn parse_help(help: &str) -> (Vec<String>, Vec<String>) {
         let mut words = line.split_whitespace();
         let first = words.next().unwrap_or_default();
         let flag = if first.len() == 3 && first.ends_with(',') { words.next() } else { Some(first) };
-        // A line in a description may also start with a flag.
+        // Skip lines of a description that happen to start with the name of a flag.
         let flag = flag.and_then(|word| word.strip_prefix("--")).filter(|flag| !flag.ends_with([')', '.']));
         flags.extend(flag.map(|flag| flag.trim_end_matches(',').to_owned()).filter(|_| line.starts_with(' ')));
     }
@@ -512,7 +513,7 @@ fn client_imports_images_and_shows_disk_usage_and_history() {
     require_root!();
     let cluster = one_host();
     let host = cluster.host(1);
-    // The daemon can download an archive itself.
+    // When importing from a URL, the daemon downloads the archive.
     host.ok(&["run", "--name", "made", "-v", "data:/data", "box", "sh", "-c", "echo honey > /jar"]);
     host.ok(&["export", "-o", &host.dir().join("jar.tar").display().to_string(), "made"]);
     let dir = host.dir().display().to_string();

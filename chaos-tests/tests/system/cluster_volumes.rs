@@ -1,6 +1,5 @@
-//! Tests cluster volumes with the CSI driver `csi-test-driver`, which rejects every call that the
-//! specification allows it to reject. Volumes must move with their tasks, and must not stay on
-//! other nodes.
+//! Tests cluster volumes with the strict CSI driver `csi-test-driver`. A volume must move with its
+//! task, and must be detached from the previous node.
 
 use std::path::PathBuf;
 
@@ -119,7 +118,7 @@ fn volume_moves_with_its_task_and_is_only_attached_there() {
     swarm.await_on("keeper", second);
     assert!(manager.fails(&["volume", "rm", "data"]).contains("in use by 1 task(s), including keeper.1."));
 
-    // Tasks of another service stay pending, with the reason.
+    // A task of another service that needs the same volume stays pending and reports why.
     manager.docker(&service("other", ANYWHERE, DATA, &SLEEP));
     swarm.await_pending_reason("other", "volume data is in use by another task");
     manager.docker(&["service", "rm", "other"]);
@@ -397,8 +396,8 @@ fn driver_errors_are_reported_and_retried() {
     let wrong =
         manager.docker_fails(&["volume", "create", "-d", "disks", "--type", "mount", "--secret", "key=none", "x"]);
     assert!(wrong.contains("secret none does not exist: create it first"), "{wrong}");
-    // Tasks that wait for such a volume show the same reason. The volume can be removed at any
-    // time.
+    // A task that waits for a failed volume shows the driver's error. The volume can still be
+    // removed.
     manager.ok(&service("waiting", ANYWHERE, "type=cluster,src=full,dst=/data", &SLEEP));
     swarm.await_pending_reason(
         "waiting",

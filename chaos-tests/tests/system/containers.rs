@@ -22,7 +22,7 @@ fn docker_client_runs_containers() {
         (list.is_empty(), list)
     });
 
-    // In the background, with a published port, a memory limit and an environment variable.
+    // Run a detached container with a published port, a memory limit and an environment variable.
     let id = ok(&[
         "run",
         "-d",
@@ -72,8 +72,8 @@ fn connections_of_killed_clients_are_closed_even_if_the_container_is_silent() {
     let connections = || list().lines().filter(|line| line.contains(path)).count();
     let mut client = Command::new("docker").arg("-H").arg(host.socket()).args(["attach", "web"]).spawn().unwrap();
     wait_until("the client is attached", LIMIT, || (connections() > 0, list()));
-    // Wait for longer than the daemon's interval between checks for disconnected clients. They must
-    // not affect a connected one.
+    // The daemon periodically looks for disconnected clients. Wait for one such check, which must
+    // not affect a connected client.
     std::thread::sleep(std::time::Duration::from_secs(6));
     assert!(client.try_wait().unwrap().is_none(), "the client is still connected");
     client.kill().unwrap();
@@ -89,7 +89,7 @@ fn docker_client_uses_streams_terminals_and_execs() {
     let ok = |args: &[&str]| ok(&cluster, args);
     cluster.host(1).import_busybox();
     let host = cluster.host(1);
-    // Standard input and output of a container, and of an additional process in it.
+    // Standard input and output work for both `run` and `exec`.
     assert_eq!(docker_with_input(&cluster, &["run", "--rm", "-i", "busybox", "cat"], b"to the end").1, "to the end");
     let terminal = ok(&["run", "--rm", "-t", "busybox", "sh", "-c", "tty; echo $TERM"]);
     assert_eq!(terminal, "/dev/pts/0\r\nxterm\r\n");
@@ -378,7 +378,7 @@ fn volumes_keep_data_and_invalid_options_are_named_in_errors() {
     ok(&["rm", "-v", "user"]);
     assert_eq!(ok(&["volume", "ls", "-q"]), "data\nfrom-image\n");
     ok(&["volume", "rm", "data", "from-image"]);
-    for (args, why) in [
+    for (args, reason) in [
         (vec!["run", "--rm", "--gpus", "all", "busybox"], "--gpus"),
         (vec!["run", "-d", "--restart", "sometimes", "busybox"], "sometimes"),
         (vec!["run", "-m", "1m", "busybox"], "6MB"),
@@ -388,7 +388,7 @@ fn volumes_keep_data_and_invalid_options_are_named_in_errors() {
         (vec!["volume", "create", "../up"], "../up"),
     ] {
         let (code, _, stderr) = docker(&cluster, &args);
-        assert!(code != 0 && stderr.contains(why), "{args:?}: {code} {stderr}");
+        assert!(code != 0 && stderr.contains(reason), "{args:?}: {code} {stderr}");
     }
     assert_eq!(ok(&["ps", "-a", "-q"]), "");
 }
@@ -453,7 +453,7 @@ fn bridge_networks_resolve_names_and_are_isolated() {
     assert_eq!(ok(&["port", "page"]), "80/tcp -> 127.0.0.1:8088\n");
     let routes = ok(&["run", "--rm", "--network", "internal", "busybox", "ip", "route"]);
     assert!(!routes.contains("default"), "{routes}");
-    for (args, why) in [
+    for (args, reason) in [
         (vec!["network", "create", "--subnet", "10.50.0.0/16", "wide"], "overlaps"),
         (vec!["network", "create", "back"], "already exists"),
         (vec!["network", "create", "-d", "ipvlan", "flat"], "macvlan"),
@@ -462,7 +462,7 @@ fn bridge_networks_resolve_names_and_are_isolated() {
         (vec!["run", "--network", "nowhere", "busybox"], "not found"),
     ] {
         let (code, _, stderr) = docker(&cluster, &args);
-        assert!(code != 0 && stderr.contains(why), "{args:?}: {code} {stderr}");
+        assert!(code != 0 && stderr.contains(reason), "{args:?}: {code} {stderr}");
     }
     ok(&["rm", "-f", "renamed", "client", "db", "page"]);
     ok(&["container", "prune", "-f"]);
@@ -526,8 +526,8 @@ fn bridge_keeps_its_mac_address_when_containers_change() {
     run("stays");
     let first = mac_address();
     assert_eq!(first, "02:42:0a:44:00:01");
-    // By default, a bridge has the lowest MAC address of its ports. These are random, so some of
-    // them are lower than the first one.
+    // By default, a bridge uses the lowest MAC address of its ports. Add enough ports with random
+    // addresses that the lowest one would change.
     let names = ["c1", "c2", "c3", "c4", "c5", "c6", "c7", "c8"];
     for name in names {
         run(name);
@@ -604,7 +604,7 @@ fn failed_container_start_reports_the_cause() {
     std::fs::write(context.path().join("Dockerfile"), lines).unwrap();
     host.ok(&["build", "-t", "broken", context.path().to_str().unwrap()]);
     let program_path = skep_chaos_tests::program();
-    for (program, code, why) in [
+    for (program, code, reason) in [
         ("/crlf", "127", "exec /crlf: no such file or directory: the file has Windows line endings (CRLF)"),
         ("/bash", "127", "exec /bash: no such file or directory: its interpreter /usr/bin/bash is not in the image"),
         ("/text", "126", "exec /text: exec format error"),
@@ -618,22 +618,22 @@ fn failed_container_start_reports_the_cause() {
                 &format!("{} -H {} run --name xx broken {program}; echo $?", program_path.display(), host.socket()),
             ],
         );
-        assert!(ran.stderr.contains(why) && ran.stdout.trim() == code, "{program}: {ran:?}");
+        assert!(ran.stderr.contains(reason) && ran.stdout.trim() == code, "{program}: {ran:?}");
         let state = host.ok(&["inspect", "-f", "{{.State.ExitCode}} {{.State.Error}}", "xx"]);
-        assert!(state.starts_with(code) && state.contains(why), "{state}");
+        assert!(state.starts_with(code) && state.contains(reason), "{state}");
         host.ok(&["rm", "xx"]);
     }
     // Users other than root can write to the standard streams, and can gain privileges through
     // setuid programs.
     let script = "echo out > /dev/stdout; grep NoNewPrivs /proc/self/status";
     assert_eq!(host.ok(&["run", "--rm", "-u", "1000", "busybox", "sh", "-c", script]), "out\nNoNewPrivs:\t0\n");
-    // A device can be mounted over another one.
+    // A bind mount can replace one of the container's default devices.
     let random = ["run", "--rm", "-v", "/dev/zero:/dev/random:ro", "busybox", "head", "-c", "3", "/dev/random"];
     assert_eq!(host.ok(&random), "\0\0\0");
 }
 
-/// Tests that the daemon notices disconnected clients of a container without output, to which it
-/// never writes.
+/// Tests that the daemon closes the connections of killed clients. The containers print nothing, so
+/// no failed write reveals that a client is gone.
 #[test]
 fn connections_of_disconnected_clients_are_closed() {
     require_root!();
@@ -707,11 +707,11 @@ fn stopped_container_does_not_start_again() {
     let host = cluster.host(1);
     host.start_daemon();
     host.import_busybox();
-    // The first run fails, and the second one lasts.
+    // The container exits on its first start, and keeps running after the restart.
     let script = "[ -e /failed ] && exec sleep 1000; touch /failed";
     for attempt in 0..20 {
         host.ok(&["run", "-d", "--name", "box", "--restart", "always", "busybox", "sh", "-c", script]);
-        // The stop arrives in different phases of the automatic restart.
+        // Vary the delay, so that `stop` hits different phases of the automatic restart.
         std::thread::sleep(std::time::Duration::from_millis(60 + attempt * 10));
         host.ok(&["stop", "-t", "0", "box"]);
         std::thread::sleep(std::time::Duration::from_millis(100));

@@ -178,7 +178,7 @@ fn data_path_encrypts_connections_in_parallel_queues() {
     create_global_service(first, "a", "wide", &[]);
     let pids = [pid_of(first, "a"), pid_of(second, "a")];
     let addresses = [addresses_of(first, "a")[0], addresses_of(second, "a")[0]];
-    // Messages that are encrypted with the data path's own keys start with 5.
+    // Capture the packets that are encrypted with AES-GCM, which have message type 5.
     let capture = first.dir().join("capture");
     let script =
         format!("exec tcpdump -lnn -i eth0 'udp dst port 4789 and udp[8:4] = 0x05000000' > {} 2>&1", capture.display());
@@ -261,7 +261,7 @@ fn kernel_wireguard_is_used_if_both_hosts_support_it() {
     }
     third.start_daemon_with(&["--data-path", "userspace"]);
     cluster.form_swarm(1);
-    // A node must keep its tasks while its daemon is down for some seconds.
+    // Use a long heartbeat period, so that tasks are not replaced while the test restarts daemons.
     first.ok(&["swarm", "update", "--dispatcher-heartbeat", "30s"]);
     first.ok(&["network", "create", "-d", "overlay", "--ipv6", "wide"]);
     first.ok(&["service", "create", "-d", "--name", "a", "--mode", "global", "--network", "wide", "skep/whoami"]);
@@ -307,10 +307,11 @@ fn kernel_wireguard_is_used_if_both_hosts_support_it() {
     await_kernel_wireguard(first, &[second], true);
 }
 
-/// The expected result of [`missing_replies`].
+/// The result of [`missing_replies`] if no packet was lost.
 const NO_LOSSES: &[Duration] = &[];
 
-/// Flags that disable the kernel's WireGuard. Its packets do not use the fast path.
+/// Daemon flags that disable the kernel's WireGuard, which would bypass the data path and the fast
+/// path.
 const USERSPACE_DATA_PATH: [&str; 2] = ["--data-path", "userspace"];
 
 /// Creates a swarm with one manager that does not use the kernel's WireGuard.
@@ -372,7 +373,7 @@ fn traffic_between_nodes_uses_the_fast_path_while_daemons_run() {
     require_root!();
     let cluster = userspace_swarm(2);
     let (first, second) = (cluster.host(1), cluster.host(2));
-    // A node must keep its tasks while its daemon is down for some seconds.
+    // Use a long heartbeat period, so that tasks are not replaced while the test restarts daemons.
     first.ok(&["swarm", "update", "--dispatcher-heartbeat", "30s"]);
     for (name, encrypted) in [("hidden", true), ("open", false)] {
         create_global_service(first, name, name, &["--ipv6", "--opt", &format!("encrypted={encrypted}")]);
@@ -424,7 +425,7 @@ fn socket_of(pid: u32, port: u16) -> UdpSocket {
     socket
 }
 
-/// A client and a server in two containers. Both nodes already know the flow between them.
+/// A UDP client and server in containers on two nodes. The eBPF fast path has learned their flow.
 struct Flow {
     client: UdpSocket,
     server: UdpSocket,
@@ -486,8 +487,8 @@ fn forged_packets_cannot_use_a_known_flow() {
     assert!(forged.is_err(), "a forged datagram from another container has arrived: {forged:?}");
     open.exchange().unwrap();
 
-    // The node sends packets for the encrypted network outside of the tunnel. The other node must
-    // drop them. The unencrypted network shows that such packets can arrive.
+    // Send packets for the encrypted network over VXLAN instead of the tunnel. The other node must
+    // drop them. As a control, the same forgery must succeed in the unencrypted network.
     let (hidden, hidden_client) = flow("hidden");
     let netns = format!("--net={}", first.dir().join("run/overlay/netns").display());
     let ip = |words: &str| {

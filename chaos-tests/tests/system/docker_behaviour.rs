@@ -1,5 +1,5 @@
-//! Tests behaviour that users and scripts expect from a single host, beyond the help texts. The
-//! cases were found by running the test suites of Docker's clients.
+//! Tests undocumented behaviour of Docker that users and scripts rely on. The cases come from the
+//! test suites of Docker's clients.
 
 use std::process::Command;
 
@@ -49,7 +49,8 @@ fn links_make_containers_available_under_an_alias() {
     host.docker(&["rm", "--link", "/app/db"]);
     assert_eq!(host.docker(&["inspect", "-f", "{{json .HostConfig.Links}}", "app"]).trim(), "null");
 
-    // In other networks, a link is a DNS name for one container. Its target may be created later.
+    // In user-defined networks, a link is a DNS alias that only the linking container can resolve.
+    // The target may be created later.
     host.docker(&["network", "create", "front"]);
     let linked = ["run", "-d", "--name", "reader", "--net", "front", "--link", "late:store", "busybox", "sleep", "600"];
     host.docker(&linked);
@@ -58,7 +59,7 @@ fn links_make_containers_available_under_an_alias() {
     let late = host.docker(&["inspect", "-f", late, "late"]).trim().to_owned();
     assert!(host.look_up("reader", "store").contains(&late));
     assert!(host.look_up("late", "store").is_empty());
-    // A name can be followed by the name of the network.
+    // Names of the form `CONTAINER.NETWORK` resolve, too.
     assert!(host.look_up("reader", "late.front").contains(&late));
     host.docker(&["swarm", "init", "--advertise-addr", host.addr()]);
     host.docker(&["network", "create", "-d", "overlay", "--attachable", "wide"]);
@@ -80,7 +81,7 @@ fn containers_start_with_the_requested_directory_command_and_hosts() {
     // A missing working directory is created, also in a volume.
     assert_eq!(run(host, &["-w", "/not/there/yet", "busybox", "pwd"]).trim(), "/not/there/yet");
     assert_eq!(run(host, &["-v", "data:/data", "-w", "/data/below", "busybox", "pwd"]).trim(), "/data/below");
-    // It is not created in a read-only volume.
+    // A missing working directory is not created in a read-only volume.
     host.docker_fails(&["run", "--rm", "-v", "data:/data:ro", "-w", "/data/kept/out", "busybox", "true"]);
     assert!(!run(host, &["-v", "data:/data", "busybox", "ls", "/data"]).contains("kept"));
     assert!(host.docker_fails(&["run", "--rm", "-w", "/bin/busybox", "busybox", "true"]).contains("/bin/busybox"));
@@ -91,7 +92,8 @@ fn containers_start_with_the_requested_directory_command_and_hosts() {
     assert!(host.docker_fails(&["run", "--rm", "--entrypoint", "", "entered"]).contains("no command specified"));
     let env = run(host, &["-e", "COLOUR", "-e", "HOSTNAME", "--entrypoint", "env", "entered"]);
     assert!(!env.contains("COLOUR") && !env.contains("HOSTNAME"), "{env}");
-    // Containers have their own names in `/etc/hosts`, or share them together with the network.
+    // `/etc/hosts` contains the container's host name. Containers that share a network namespace
+    // also share this name.
     let hosts =
         run(host, &["-h", "bee.hive.example", "--add-host", "home:host-gateway", "busybox", "cat", "/etc/hosts"]);
     assert!(hosts.contains("bee.hive.example bee") && hosts.contains("\thome"), "{hosts}");
@@ -125,7 +127,7 @@ fn shared_memory_is_only_available_in_the_same_ipc_namespace() {
     assert!(joined.contains("non-shareable IPC"), "{joined}");
     let none = run(host, &["--ipc", "none", "busybox", "sh", "-c", "grep -c /dev/shm /proc/mounts || true"]);
     assert_eq!(none.trim(), "0");
-    // This also works on a host that has not mounted `/dev/mqueue`.
+    // `--ipc host` works even if the host has not mounted `/dev/mqueue`.
     run(host, &["--ipc", "host", "busybox", "ls", "/dev/mqueue", "/dev/shm"]);
     let count_shm_mounts = || {
         let mounts = std::fs::read_to_string(format!("/proc/{}/mounts", host.daemon_pid())).unwrap();
@@ -166,7 +168,7 @@ fn mounts_have_the_requested_content_and_options() {
     );
     let out = ["run", "--rm", "--mount", "type=volume,src=data,dst=/p,volume-subpath=out", "busybox", "true"];
     assert!(host.docker_fails(&out).contains("out"), "links out of the volume are not followed");
-    // Volumes of another container replace anonymous volumes, and are not filled from this image.
+    // `--volumes-from` takes precedence over an anonymous volume at the same path.
     host.docker(&["create", "--name", "owner", "-v", "data:/data", "busybox", "true"]);
     assert!(run(host, &["--volumes-from", "owner", "-v", "/data", "busybox", "ls", "/data"]).contains('a'));
     assert!(host.docker_fails(&["run", "--rm", "--volumes-from", "owner:bar", "busybox", "true"]).contains("bar"));
@@ -185,7 +187,7 @@ fn mounts_have_the_requested_content_and_options() {
     assert_eq!(mounts, ["/d ro ", "/data  rslave"].into(), "the tmpfs is not listed");
     let private = format!("{root}:private");
     assert!(host.docker_fails(&["create", "-v", &private, "busybox", "true"]).contains("rslave"));
-    // Mounts below a bound directory are included. They are read-only, too.
+    // A read-only bind mount includes submounts, and makes them read-only, too.
     let outer = host.dir().join("outer");
     std::fs::create_dir_all(outer.join("below")).unwrap();
     let below = outer.join("below").display().to_string();
@@ -290,7 +292,8 @@ fn operations_complete_although_the_container_or_client_exits() {
         let state = host.docker(&["inspect", "-f", "{{.State.Status}} {{.State.ExitCode}}", "stubborn"]);
         (state.trim() == "exited 137", state)
     });
-    // A container that restarts all the time can be removed. One with `--rm` can be restarted.
+    // A container in a restart loop can be removed. Restarting a container with `--rm` does not
+    // remove it.
     host.docker(&["run", "-d", "--name", "busy", "--restart", "always", "busybox", "false"]);
     host.docker(&["rm", "-f", "busy"]);
     host.docker(&["run", "-d", "--name", "passing", "--rm", "busybox", "sleep", "600"]);
@@ -560,8 +563,8 @@ fn error_texts_match_those_that_clients_expect() {
         (&["volume", "rm", "jar"], "volume is in use"),
         (&["pull", "127.0.0.1:1/absent"], "127.0.0.1:1/absent"),
     ] {
-        let why = host.docker_fails(args);
-        assert!(why.contains(want), "docker {args:?} should print {want:?}: {why}");
+        let reason = host.docker_fails(args);
+        assert!(reason.contains(want), "docker {args:?} should print {want:?}: {reason}");
     }
     let socket = host.socket();
     let socket = socket.trim_start_matches("unix://");

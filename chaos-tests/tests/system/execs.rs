@@ -1,4 +1,4 @@
-//! Tests additional processes in running containers.
+//! Tests `exec`, which starts additional processes in running containers.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ fn execs_have_the_same_restrictions_as_the_first_process() {
     let cluster = TestCluster::new(1);
     let host = cluster.host(1);
     host.own_etc();
-    // If both cgroup versions have controllers, crun uses neither. This mount may not exist.
+    // crun fails on hosts with both cgroup v1 and v2 controllers, so unmount v2 if it is mounted.
     let _ = host.exec("umount", &["/sys/fs/cgroup/unified"]);
     let profile = host.dir().join("profile.json");
     let text = r#"{"defaultAction":"SCMP_ACT_ALLOW","syscalls":[{"names":["chroot"],"action":"SCMP_ACT_ERRNO"}]}"#;
@@ -37,7 +37,7 @@ fn execs_have_the_same_restrictions_as_the_first_process() {
             &["--ulimit", "nofile=100:200", "--ulimit", "core=0", "--memory", "64m", "--pids-limit", "50"],
             &["--privileged", "--userns", "host"],
             &["--runtime", "runc", confined[0], confined[1]],
-            // Runc itself sometimes raises the soft limit to the hard limit.
+            // Use equal soft and hard limits, because runc sometimes raises the soft limit.
             &["--runtime", "runc", "--ulimit", "nofile=200:200", "--security-opt", &profile],
             &["--runtime", "crun", confined[0], confined[1]],
         ] {
@@ -47,8 +47,8 @@ fn execs_have_the_same_restrictions_as_the_first_process() {
     }
 }
 
-/// Prints the restrictions of a process from `/proc`. The other fields of `status` differ between
-/// processes.
+/// A script that prints the restrictions of a process from `/proc`. It omits the fields of `status`
+/// that always differ between processes.
 const PRINT_RESTRICTIONS: &str = "cd /proc/$1 && grep -E '^(Umask|Uid|Gid|Groups|Cap...|NoNewPrivs|Seccomp.*|Cpus_allowed|Mems_allowed):' status \
                     && cat limits cgroup oom_score_adj && for ns in ns/*; do readlink $ns; done";
 
@@ -59,8 +59,8 @@ fn check_confinement(host: &Host, options: &[&str]) {
         format!("set -- self; ({PRINT_RESTRICTIONS}) > /dev/shm/first 2>&1; touch /dev/shm/ready; exec sleep 1000");
     let health = ["--health-cmd", &check, "--health-interval", "1s"];
     host.ok(&[&["run", "-d", "--name", "box"], &health[..], options, &["busybox", "sh", "-c", &first]].concat());
-    // Change the limits of the daemon itself. They must not affect its containers. Raising a hard
-    // limit needs a privilege that not every machine has.
+    // Change the daemon's own soft limits, which execs must not inherit. The hard limits stay,
+    // because not every machine allows raising them.
     let own = host.daemon_pid().to_string();
     assert!(host.exec("prlimit", &["--pid", &own, "--nofile=4000:", "--core=1:"]).success);
     let exec = || host.run(&["exec", "box", "sh", "-c", &format!("set -- self; {PRINT_RESTRICTIONS}")]);

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use skep_chaos_tests::{Host, LIMIT, TestCluster, require_root, skip, wait_until};
 
-/// Tests clocks that jump. An hour has no effect. If the certificates are not valid at a node's
-/// time, errors mention the clocks, and everything works again once the time is right.
+/// Tests clock jumps. A jump of one hour has no effect. A jump beyond the validity of the
+/// certificates causes errors that mention the clocks, until the clock is corrected.
 #[test]
 fn clock_jumps_stop_no_task_and_are_named_in_errors() {
     const FAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime";
@@ -39,7 +39,7 @@ fn clock_jumps_stop_no_task_and_are_named_in_errors() {
     });
     first.set_clock("+0");
     third.ok(&["config", "create", "late", "/etc/hostname"]);
-    // Wait for longer than a node may be silent before it counts as down.
+    // Wait for longer than the heartbeat timeout, after which a node would be marked as down.
     std::thread::sleep(Duration::from_secs(4));
     third.await_replicas("web", "6/6");
     assert_eq!(cluster.running(), before);
@@ -92,7 +92,7 @@ fn fill_disk(host: &Host, kib: u64) {
     assert!(host.exec("rm", &["-f", &file]).success);
     let free = host.exec("df", &["--output=avail", host.data().to_str().unwrap()]).stdout;
     let free: u64 = free.lines().last().unwrap().trim().parse().unwrap();
-    // This fails at the end if the daemon writes at the same time.
+    // `dd` may run out of space if the daemon writes at the same time, which is harmless.
     let _ = host.exec("dd", &["if=/dev/zero", &format!("of={file}"), "bs=1k", &format!("count={}", free - kib)]);
 }
 
@@ -104,7 +104,7 @@ fn leader_with_a_full_disk_transfers_leadership_to_a_manager_with_space() {
     cluster.hosts().for_each(Host::start_daemon);
     cluster.form_swarm(3);
     let [first, second, third] = [1, 2, 3].map(|number| cluster.host(number));
-    // The second manager must not become the leader.
+    // Fill the second manager's disk, too, so that only the third one can take over.
     [first, second].into_iter().for_each(|host| fill_disk(host, 8 << 10));
     for number in 0..5 {
         first.ok(&["config", "create", &format!("c{number}"), "/etc/hostname"]);
@@ -167,7 +167,7 @@ fn manager_with_a_slow_link_delays_no_other() {
     for number in 0..CONFIGS {
         cluster.host(leader).ok(&["config", "create", &format!("c{number}"), file.to_str().unwrap()]);
     }
-    // The slow link needs 25 s for all of them.
+    // The writes would take 25 s if they waited for the slow manager.
     assert!(start.elapsed() < Duration::from_secs(15), "{:?}", start.elapsed());
     let nodes = cluster.host(leader).ok(&["node", "ls", "--format", "{{.Hostname}} {{.Status}} {{.ManagerStatus}}"]);
     assert!(nodes.contains(&format!("n{leader} Ready Leader")) && nodes.matches("Ready").count() == 3, "{nodes}");
@@ -243,7 +243,8 @@ fn manager_that_lost_its_store_rejoins_as_a_new_member() {
         let logs = [first, second, third].map(Host::log).concat();
         (logs.contains("removed a Raft member that belonged to no node"), logs)
     });
-    // Two of three managers are a majority. Two of four would not be.
+    // Writes only succeed if the stale Raft member was removed: two of three members are a quorum,
+    // but two of four are not.
     second.kill_daemon();
     wait_until("two of three managers accept writes", LIMIT, || {
         let ran = first.run(&["config", "create", "after", "/etc/hostname"]);
@@ -434,7 +435,7 @@ fn cluster_is_restored_from_a_copy_of_a_manager_s_directory() {
     let copied = std::process::Command::new("cp").arg("-a").args([&from, &to]).status().unwrap();
     assert!(copied.success());
     new.start_daemon();
-    // A failed attempt changes nothing.
+    // A recovery with an invalid listen address fails, and can be repeated.
     let init = ["swarm", "init", "--force-new-cluster", "--advertise-addr", new.addr()];
     let nowhere = new.fails(&[&init[..], &["--listen-addr", "10.123.0.1:2377"]].concat());
     assert!(nowhere.contains("10.123.0.1") && nowhere.contains("cannot listen on"), "{nowhere}");

@@ -2,7 +2,7 @@
 
 use skep_chaos_tests::{Host, LIMIT, TestCluster, require_root, wait_until};
 
-/// Starts `firewalld` with a separate D-Bus daemon for the host.
+/// A script that starts `firewalld`, with a separate D-Bus daemon for the host.
 const START_FIREWALLD: &str = "mkdir -p /run/dbus && mount -t tmpfs dbus /run/dbus && dbus-daemon --system --fork
     firewalld --nofork --nopid >/dev/null 2>&1 </dev/null & echo $! >/run/dbus/firewalld
     timeout 20 sh -c 'until firewall-cmd --state; do sleep 0.1; done'";
@@ -66,14 +66,17 @@ fn container_traffic_passes_other_firewalls() {
         works(&format!("traffic passes {name}, started before the daemon"));
         run(host, take_down);
     }
-    // A firewall that cannot be changed is reported. Every change of the rules is a reason to check them.
+    // The node reports a firewall that it cannot configure. Adding a table makes the daemon check
+    // the firewalls again.
     run(host, "iptables -P FORWARD DROP; mount --bind /bin/false $(readlink -f /usr/sbin/iptables-nft)");
     run(host, "nft add table inet changed");
     let problem = || host.ok(&["node", "inspect", "n1"]);
-    wait_until("the node names the firewall", LIMIT, || (problem().contains("containers: iptables-nft"), problem()));
+    wait_until("the node reports the firewall problem", LIMIT, || {
+        (problem().contains("containers: iptables-nft"), problem())
+    });
     run(host, "umount $(readlink -f /usr/sbin/iptables-nft); nft delete table inet changed");
-    wait_until("the firewall is no problem any more", LIMIT, || (!problem().contains("iptables-nft"), problem()));
-    // Rules that users add must still be applied.
+    wait_until("the node no longer reports the firewall", LIMIT, || (!problem().contains("iptables-nft"), problem()));
+    // Rules in the chain DOCKER-USER take precedence over Skep's rules.
     run(host, "iptables -P FORWARD DROP");
     wait_until("the chain DOCKER-USER exists", LIMIT, || {
         let added = host.exec("iptables", &["-I", "DOCKER-USER", "-p", "tcp", "--dport", "8000", "-j", "DROP"]);

@@ -49,7 +49,7 @@ fn links_in_an_image_cannot_redirect_mounts_to_the_host() {
         host.import(&image, &[], |root| {
             let path = root.join(path_in_image);
             fs::create_dir_all(path.parent().unwrap()).unwrap();
-            // Most of these paths do not exist yet.
+            // Removing fails if the path does not exist in the image, which is fine.
             let _ = fs::remove_dir_all(&path);
             symlink(&up, &path).unwrap();
         });
@@ -87,7 +87,7 @@ fn images_and_volumes_cannot_replace_proc_or_sys() {
         let mounts = host.run(&["run", "--rm", "links", "cat", "/proc/self/mounts"]).stdout;
         assert!(!ran.success || mounts.contains(&format!(" /{directory} ")), "{directory}: {ran:?}\n{mounts}");
     }
-    // With a shared volume, the runtime must still write to the kernel's own files.
+    // In a container with a volume, `/proc` must still be the real procfs.
     let kind =
         host.ok(&["run", "--rm", "-v", "shared:/v", "busybox", "sh", "-c", "stat -f -c %T /proc/self/attr /proc/sys"]);
     assert_eq!(kind, "proc\nproc\n");
@@ -177,7 +177,7 @@ fn archive_of(entries: &[(tar::EntryType, &str, &str)]) -> Vec<u8> {
         header.set_gid(0);
         header.set_mtime(0);
         header.set_size(content.len() as u64);
-        // `set_path` rejects such paths.
+        // Write the header fields directly, because `set_path` rejects absolute paths and `..`.
         let old = header.as_old_mut();
         old.name[..name.len()].copy_from_slice(name.as_bytes());
         old.linkname[..link.len()].copy_from_slice(link.as_bytes());
@@ -297,7 +297,7 @@ fn build_steps_cannot_mount_host_files_or_gain_privileges() {
         let ran = build(steps, None);
         assert!(!ran.success && ran.stderr.contains(want), "{steps}: {ran:?}");
     }
-    // The root of the build context cannot be left, not even through a link in it.
+    // A bind mount cannot escape from the build context, not even through a symbolic link.
     for (source, link) in [("/", None), ("../../..", None), ("out", Some("/")), ("out", Some(fixture.path().as_str()))]
     {
         let step =
@@ -336,7 +336,7 @@ fn removing_mount_points_after_a_build_step_follows_no_links() {
     );
     fs::write(context.path().join("Dockerfile"), steps).unwrap();
     fs::write(context.path().join("note"), "here").unwrap();
-    // The last step may succeed or fail, but must not change anything outside.
+    // The last step may succeed or fail, but must not change any file of the host.
     let ran = host.run(&["build", "-t", "swapped", context.path().to_str().unwrap()]);
     assert!(ran.stdout.contains("Step 4/4"), "the build should reach its last step: {ran:?}");
     assert!(empty.join("dir").is_dir() && empty.join("file").is_file(), "the build removed files of the host");
@@ -361,8 +361,8 @@ fn volume_paths_in_an_image_cannot_lead_to_host_files() {
     }
 }
 
-/// CVE-2017-14992 and similar attacks: small inputs need a lot of memory, or numbers are parsed in
-/// different ways.
+/// CVE-2017-14992 and similar attacks: a decompression bomb exhausts the daemon's memory, or an
+/// unusual user id is parsed as root.
 #[test]
 fn malicious_input_needs_little_memory_and_numbers_are_unambiguous() {
     require_root!();

@@ -10,7 +10,7 @@ const LAYERS: usize = 20;
 
 const CREATE: [&str; 7] = ["service", "create", "-d", "--name", "shop", "--stop-grace-period", "1s"];
 
-/// Builds the image `shop` on a host, from busybox. Its first command prints `version`.
+/// Builds the image `shop` on a host. Its containers print `version` when they start.
 fn build(host: &Host, version: &str) {
     let context = tempfile::tempdir().unwrap();
     let mut text = "FROM busybox\n".to_owned();
@@ -41,9 +41,13 @@ fn image_of_one_node_runs_on_all_nodes() {
 
     let start = Instant::now();
     let create = [&CREATE[..], &["--mode", "global", "--update-parallelism", "0", "shop"]].concat();
-    let told = if has_docker() { host.docker(&create) } else { host.ok(&create) };
-    assert!(!told.contains("could not be accessed") && !told.contains("cannot resolve"), "{told}");
-    assert!(start.elapsed() < Duration::from_secs(5), "it does not wait for a registry: {:?}", start.elapsed());
+    let output = if has_docker() { host.docker(&create) } else { host.ok(&create) };
+    assert!(!output.contains("could not be accessed") && !output.contains("cannot resolve"), "{output}");
+    assert!(
+        start.elapsed() < Duration::from_secs(5),
+        "the command must not wait for a registry: {:?}",
+        start.elapsed()
+    );
     host.await_replicas("shop", "3/3");
     await_logs(host, "version 1", 3);
     let image = || host.ok(&["service", "inspect", "--format", "{{.Spec.TaskTemplate.ContainerSpec.Image}}", "shop"]);
@@ -51,7 +55,7 @@ fn image_of_one_node_runs_on_all_nodes() {
     let (first_image, first_tasks) = (image(), tasks());
     assert!(first_image.starts_with("shop:latest@sha256:"), "{first_image}");
 
-    // The same image again changes nothing, whether or not the client resolves the digest.
+    // An update to the same image restarts no task, whether or not the client resolves the digest.
     for flags in [&["--image", "shop"][..], &["--no-resolve-image", "--image", "shop"]] {
         host.ok(&[&["service", "update", "-d"], flags, &["shop"]].concat());
         assert_eq!((image(), tasks()), (first_image.clone(), first_tasks.clone()));
@@ -95,8 +99,8 @@ fn image_is_distributed_in_advance() {
     let host = cluster.host(1);
     host.import_busybox();
     build(host, "1");
-    let told = host.ok(&["image", "distribute", "shop"]);
-    assert!(told.contains("n2: Complete") && told.contains("n3: Complete"), "{told}");
+    let output = host.ok(&["image", "distribute", "shop"]);
+    assert!(output.contains("n2: Complete") && output.contains("n3: Complete"), "{output}");
     let id = |host: &Host| host.ok(&["image", "inspect", "--format", "{{.Id}}", "shop"]);
     assert_eq!([id(cluster.host(2)), id(cluster.host(3))], [id(host), id(host)]);
 

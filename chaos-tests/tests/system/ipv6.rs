@@ -34,7 +34,7 @@ fn containers_get_ipv6_from_their_network() {
     host.ok(&web);
     host.ok(&["run", "-d", "--name", "box", "--network", "six", "busybox", "sleep", "1000"]);
 
-    // Neighbours can use the container's name or address. It sees their own addresses.
+    // Containers in the same network resolve each other's names and connect over IPv6, without NAT.
     let inside = |command: &[&str]| host.ok(&[&["exec", "box"], command].concat());
     let names = inside(&["nslookup", "-type=aaaa", "web", "127.0.0.11"]);
     assert!(names.contains("fd60::50"), "{names}");
@@ -66,8 +66,7 @@ fn containers_get_ipv6_from_their_network() {
     let ports = host.ok(&["port", "web"]);
     assert_eq!(ports.lines().collect::<Vec<_>>(), ["8000/tcp -> 0.0.0.0:8080", "8000/tcp -> [::]:8080"]);
 
-    // Containers in other networks cannot connect to it. A network without IPv6 has no such
-    // addresses.
+    // Containers in other networks cannot connect to `web`. Networks without IPv6 reject `--ip6`.
     host.ok(&[&create[..], &["other"]].concat());
     host.ok(&["run", "-d", "--name", "outsider", "--network", "other", "busybox", "sleep", "1000"]);
     let subnets = host.ok(&["network", "inspect", "--format", "{{json .IPAM.Config}}", "other"]);
@@ -149,7 +148,7 @@ fn bridge_networks_can_be_ipv6_only() {
     host.kill_daemon();
     host.start_daemon();
     check();
-    // A container can be in this network and in one with IPv4 at the same time.
+    // A container can be in an IPv6-only network and an IPv4 network at the same time.
     host.ok(&["network", "create", "-d", "bridge", "--subnet", "10.66.0.0/24", "four"]);
     host.ok(&["network", "connect", "four", "box"]);
     let addresses = host.ok(&["exec", "box", "ip", "-o", "addr"]);
@@ -162,8 +161,8 @@ fn bridge_networks_can_be_ipv6_only() {
         ),
         (&["run", "--network", "six", "--ip", "10.66.0.9", "busybox", "true"], "only has IPv6"),
     ] {
-        let why = host.fails(wrong);
-        assert!(why.contains(want), "{want}: {why}");
+        let reason = host.fails(wrong);
+        assert!(reason.contains(want), "{want}: {reason}");
     }
     host.ok(&["rm", "-f", "web", "box"]);
     host.ok(&["network", "rm", "six", "four"]);
@@ -407,7 +406,7 @@ fn gateway_modes_decide_how_other_hosts_reach_containers() {
     let run = |name: &str, ports: &[&str]| {
         host.ok(&[&["run", "-d", "--name", name, "--network", name], ports, &["skep/whoami"]].concat());
     };
-    // Two containers can publish the same port, because it is not opened on the host.
+    // In routed mode, two containers can publish the same port, because no host port is opened.
     run("routed", &["-p", "8000:8000", "-p", "8001"]);
     host.ok(&[
         "run",

@@ -44,7 +44,7 @@ fn output_is_stored_in_rotated_files() {
     assert!(numbers.len() > 1000 && numbers.is_sorted() && numbers.last() == Some(&2999), "{}", numbers.len());
     assert_eq!(host.ok(&["logs", "--tail", "2", "local"]), "line 2999\n", "the last two lines are one of each stream");
 
-    // The file of the `json-file` driver is where other programs expect it.
+    // The `json-file` driver uses Docker's file name and format, which log shippers rely on.
     host.ok(&["run", "--name", "plain", "--log-driver", "json-file", "busybox", "echo", "shipped"]);
     let log = host.ok(&["inspect", "-f", "{{.Id}} {{.LogPath}}", "plain"]);
     let (id, path) = log.trim().split_once(' ').unwrap();
@@ -54,8 +54,8 @@ fn output_is_stored_in_rotated_files() {
 
     let none = host.ok(&["run", "-d", "--log-driver", "none", "busybox", "echo", "unheard"]);
     assert!(host.fails(&["logs", none.trim()]).contains("does not support reading"));
-    let why = host.fails(&["run", "--log-driver", "etwlogs", "busybox", "true"]);
-    assert!(why.contains("no log driver named 'etwlogs'"), "{why}");
+    let reason = host.fails(&["run", "--log-driver", "etwlogs", "busybox", "true"]);
+    assert!(reason.contains("no log driver named 'etwlogs'"), "{reason}");
 }
 
 fn with_busybox() -> TestCluster {
@@ -98,8 +98,8 @@ fn output_is_sent_to_syslog_and_the_journal_and_stored_locally() {
     let line = String::from_utf8_lossy(&buffer[..len]).into_owned();
     assert!(line.starts_with("<190>1 2") && line.ends_with(" - by UDP\n"), "{line}");
     let refused = ["run", "--log-driver", "syslog", "--log-opt", "syslog-address=tcp://127.0.0.1:1", "busybox", "true"];
-    let why = host.fails(&refused);
-    assert!(why.contains("tcp://127.0.0.1:1") && why.contains("refused"), "{why}");
+    let reason = host.fails(&refused);
+    assert!(reason.contains("tcp://127.0.0.1:1") && reason.contains("refused"), "{reason}");
 
     // Replace the journal of this machine by a socket that speaks the same protocol.
     let hidden = "mkdir -p /run/systemd/journal && mount -t tmpfs none /run/systemd/journal";
@@ -213,8 +213,8 @@ fn output_is_sent_to_graylog_and_fluentd() {
     assert_eq!((tag.as_str(), record["log"].as_str(), record["source"].as_str()), ("fluent", "to fluentd", "stderr"));
     // If there is no server, the container does not start, unless the driver is asynchronous.
     let without_server = ["run", "--rm", "--log-driver", "fluentd", "--log-opt=fluentd-address=127.0.0.1:1"];
-    let why = host.fails(&[&without_server[..], &["busybox", "true"]].concat());
-    assert!(why.contains("tcp://127.0.0.1:1") && why.contains("refused"), "{why}");
+    let reason = host.fails(&[&without_server[..], &["busybox", "true"]].concat());
+    assert!(reason.contains("tcp://127.0.0.1:1") && reason.contains("refused"), "{reason}");
     host.ok(&[&without_server[..], &["--log-opt=fluentd-async=true", "busybox", "true"]].concat());
 }
 
@@ -253,7 +253,8 @@ fn output_is_sent_to_a_splunk_collector() {
     let address = format!("--log-opt=splunk-url=http://{}", listener.local_addr().unwrap());
     let server = std::thread::spawn(move || {
         let mut clients = listener.incoming().flatten();
-        // The driver first checks whether the token is valid. Reject it once.
+        // The driver checks its token before the container starts. Reject the first check and
+        // accept the second.
         assert!(serve(&mut clients.next().unwrap(), "403 Forbidden").unwrap().0.starts_with("OPTIONS /services/"));
         serve(&mut clients.next().unwrap(), "200 OK").unwrap();
         let mut client = clients.next().unwrap();
@@ -315,14 +316,14 @@ fn output_is_sent_to_amazon_cloudwatch() {
     static GROUP_CREATED: std::sync::Once = std::sync::Once::new();
     let cluster = TestCluster::new(1);
     let host = cluster.host(1);
-    // The log group does not exist yet. The driver only creates it if an option allows that.
+    // Simulate a missing log group. The driver only creates it with `awslogs-create-group=true`.
     let (address, requests) = start_cloud_server(host, |head, _| {
         if head.contains(".CreateLogGroup") {
             GROUP_CREATED.call_once(|| ());
         }
-        let why = r#"{"__type":"ResourceNotFoundException","message":"no such group"}"#;
+        let reason = r#"{"__type":"ResourceNotFoundException","message":"no such group"}"#;
         let is_missing = head.contains(".CreateLogStream") && !GROUP_CREATED.is_completed();
-        if is_missing { ("400 Bad Request", why.into()) } else { ("200 OK", "{}".into()) }
+        if is_missing { ("400 Bad Request", reason.into()) } else { ("200 OK", "{}".into()) }
     });
     let variables = [("AWS_ACCESS_KEY_ID", "KEY"), ("AWS_SECRET_ACCESS_KEY", "secret"), ("AWS_REGION", "eu-west-1")];
     variables.iter().for_each(|(name, value)| host.set_daemon_env(name, value));
@@ -331,8 +332,8 @@ fn output_is_sent_to_amazon_cloudwatch() {
 
     let endpoint = format!("--log-opt=awslogs-endpoint=http://{address}");
     let run = ["run", "--rm", "--log-driver", "awslogs", &endpoint, "--log-opt=awslogs-group=hive"];
-    let why = host.fails(&[&run[..], &["busybox", "true"]].concat());
-    assert!(why.contains("log driver awslogs") && why.contains("no such group"), "{why}");
+    let reason = host.fails(&[&run[..], &["busybox", "true"]].concat());
+    assert!(reason.contains("log driver awslogs") && reason.contains("no such group"), "{reason}");
     let options = ["--name=chatty", "--log-opt=tag={{.Name}}", "--log-opt=awslogs-create-group=true"];
     host.ok(&[&run[..], &options, &["busybox", "seq", "1", "1000"]].concat());
     // All lines have been sent when the container has exited.

@@ -35,8 +35,8 @@ fn macvlan_containers_are_reachable_in_the_host_s_network() {
     wait_until("another host connects to the container's own address", LIMIT, || {
         (responds(other, "10.77.0.50"), String::new())
     });
-    // Neighbours can use each other's names. The kernel does not allow connections between the host
-    // and its macvlan containers.
+    // Containers in the network resolve each other's names. The kernel does not allow connections
+    // between the host and its macvlan containers.
     assert_eq!(host.ok(&["exec", "more", "nc", "-w", "2", "web", "80"]), "hello\n");
     assert!(!responds(host, "10.77.0.50"));
     let route = host.ok(&["exec", "web", "ip", "route"]);

@@ -10,7 +10,7 @@ use skep_chaos_tests::{Host, LIMIT, TestCluster, require_root, skip, wait_until,
 use socket2::{Domain, Protocol, SockAddr, Socket, Type};
 
 #[test]
-fn every_node_serves_a_published_port_and_the_client_is_seen_as_it_is() {
+fn every_node_serves_a_published_port_and_preserves_the_client_address() {
     require_root!();
     let cluster = TestCluster::swarm(3, 1);
     let manager = cluster.host(1);
@@ -32,9 +32,9 @@ fn every_node_serves_a_published_port_and_the_client_is_seen_as_it_is() {
     ]);
     manager.await_replicas("web", "2/2");
     // Send requests through nodes with and without a task.
-    for (asked, from) in [(1, 2), (2, 3), (3, 1), (1, 3)] {
-        let url = format!("http://{}:8080/", cluster.host(asked).addr());
-        wait_until("the port answers", LIMIT, || {
+    for (entry_node, from) in [(1, 2), (2, 3), (3, 1), (1, 3)] {
+        let url = format!("http://{}:8080/", cluster.host(entry_node).addr());
+        wait_until("the published port responds", LIMIT, || {
             let answer = cluster.host(from).curl(&url);
             (
                 answer.contains(&format!("RemoteAddr: {}:", cluster.host(from).addr())),
@@ -54,14 +54,14 @@ fn every_node_serves_a_published_port_and_the_client_is_seen_as_it_is() {
     }
     manager.ok(&["service", "rm", "web"]);
     cluster.await_no_container();
-    wait_until("nothing is left of the mesh", LIMIT, || {
+    wait_until("the interface of the routing mesh is removed", LIMIT, || {
         let links = cluster.host(2).exec("ip", &["-br", "link"]).stdout;
         (!links.contains("skep-mesh"), links)
     });
 }
 
 #[test]
-fn a_published_port_is_opened_where_it_was_asked_for_and_held_by_one_service() {
+fn published_port_uses_the_requested_address_and_belongs_to_one_service() {
     require_root!();
     let cluster = TestCluster::swarm(2, 1);
     let (first, second) = (cluster.host(1), cluster.host(2));
@@ -69,7 +69,7 @@ fn a_published_port_is_opened_where_it_was_asked_for_and_held_by_one_service() {
     first.ok(&["service", "create", "-d", "--name", "any", "--publish", "8000", "skep/whoami"]);
     first.await_replicas("local", "1/1");
     first.await_replicas("any", "1/1");
-    wait_until("the port answers where it is", LIMIT, || {
+    wait_until("the port responds on the loopback address", LIMIT, || {
         let answer = first.curl("http://127.0.0.1:8080/");
         (answer.contains("Hostname:"), answer)
     });
@@ -79,7 +79,7 @@ fn a_published_port_is_opened_where_it_was_asked_for_and_held_by_one_service() {
     let port: serde_json::Value = serde_json::from_str(&port).unwrap();
     let number = port[0]["PublishedPort"].as_u64().unwrap();
     assert!((30_000..=32_767).contains(&number), "{port}");
-    wait_until("the picked port answers", LIMIT, || {
+    wait_until("the automatically assigned port responds", LIMIT, || {
         let answer = first.curl(&format!("http://{}:{number}/", second.addr()));
         (answer.contains("Hostname:"), answer)
     });
@@ -90,7 +90,7 @@ fn a_published_port_is_opened_where_it_was_asked_for_and_held_by_one_service() {
         let run = [&["run", "-d"], flags, &["skep/whoami"]].concat();
         assert!(first.fails(&run).contains(expected), "{flags:?}");
     }
-    // The service publishes the port on another address.
+    // A container can publish the same port as a service if it uses another host address.
     let address = format!("{}:8080:8000", first.addr());
     first.ok(&["run", "-d", "--name", "beside", "-p", &address, "skep/whoami"]);
     first.ok(&["rm", "-f", "beside"]);
@@ -155,7 +155,7 @@ fn echo(pid: u32, port: u16) -> std::thread::JoinHandle<()> {
 }
 
 #[test]
-fn an_update_that_is_rolled_back_by_itself_gives_the_port_back() {
+fn automatic_rollback_restores_the_published_port() {
     require_root!();
     let cluster = TestCluster::swarm(1, 1);
     let host = cluster.host(1);
@@ -166,7 +166,7 @@ fn an_update_that_is_rolled_back_by_itself_gives_the_port_back() {
     host.ok(&[&["service", "update", "-d"], &change[..], &["web"]].concat());
     host.await_update("web", "rollback_completed");
     let answers = |port: u16| host.curl(&format!("http://{}:{port}/", host.addr())).contains("Hostname:");
-    wait_until("the port is the one of before", LIMIT, || {
+    wait_until("only the original port is published", LIMIT, || {
         ((answers(8081), answers(8082)) == (true, false), host.log())
     });
 }
@@ -181,18 +181,18 @@ fn datagrams_reach_a_published_port_through_any_node() {
     manager.await_replicas("echo", "2/2");
     let pid = |number: usize| u32::try_from(cluster.host(number).running()[0].1).unwrap();
     let servers = [echo(pid(2), 9000), echo(pid(3), 9000)];
-    for asked in 1..=3 {
-        let asker = cluster.host(if asked == 3 { 2 } else { 3 });
+    for entry_node in 1..=3 {
+        let client = cluster.host(if entry_node == 3 { 2 } else { 3 });
         let answers: BTreeSet<String> = (0..4)
             .map(|_| {
-                let socket = asker.within_network(|| UdpSocket::bind((asker.addr(), 0)).unwrap());
+                let socket = client.within_network(|| UdpSocket::bind((client.addr(), 0)).unwrap());
                 socket.set_read_timeout(Some(Duration::from_secs(3))).unwrap();
-                socket.send_to(b"who am I?", (cluster.host(asked).addr(), 9000)).unwrap();
+                socket.send_to(b"who am I?", (cluster.host(entry_node).addr(), 9000)).unwrap();
                 let mut buffer = [0; 64];
-                let (len, from) = socket.recv_from(&mut buffer).expect("an answer comes");
-                assert_eq!(from.ip().to_string(), cluster.host(asked).addr());
+                let (len, from) = socket.recv_from(&mut buffer).expect("the server replies");
+                assert_eq!(from.ip().to_string(), cluster.host(entry_node).addr());
                 let seen = String::from_utf8_lossy(&buffer[..len]).into_owned();
-                assert_eq!(seen, socket.local_addr().unwrap().to_string(), "the asker is seen as it is");
+                assert_eq!(seen, socket.local_addr().unwrap().to_string(), "the task sees the client's address");
                 seen
             })
             .collect();
@@ -204,7 +204,7 @@ fn datagrams_reach_a_published_port_through_any_node() {
 /// Tests a UDP client that never pauses, so that its entry in the kernel's connection tracking
 /// table does not expire.
 #[test]
-fn datagrams_of_one_client_reach_a_service_that_was_stopped_meanwhile() {
+fn udp_client_reaches_a_service_again_after_scaling_to_zero_and_back() {
     require_root!();
     let cluster = TestCluster::swarm(2, 1);
     let [manager, client] = [1, 2].map(|number| cluster.host(number));
@@ -260,16 +260,16 @@ fn sctp_reaches_a_published_port_through_any_node() {
             }
         });
     }
-    for asked in 1..=3 {
-        let asker = cluster.host(if asked == 3 { 2 } else { 3 });
+    for entry_node in 1..=3 {
+        let client = cluster.host(if entry_node == 3 { 2 } else { 3 });
         for _ in 0..4 {
-            let mut stream = asker.within_network(|| sctp().unwrap());
-            stream.connect(&address(cluster.host(asked).addr(), 9000)).unwrap();
+            let mut stream = client.within_network(|| sctp().unwrap());
+            stream.connect(&address(cluster.host(entry_node).addr(), 9000)).unwrap();
             let mut seen = [0; 64];
-            let len = stream.read(&mut seen).expect("an answer comes");
+            let len = stream.read(&mut seen).expect("the server replies");
             let own = stream.local_addr().unwrap().as_socket().unwrap();
-            assert_eq!(own.ip().to_string(), asker.addr());
-            assert_eq!(String::from_utf8_lossy(&seen[..len]), own.to_string(), "the asker is seen as it is");
+            assert_eq!(own.ip().to_string(), client.addr());
+            assert_eq!(String::from_utf8_lossy(&seen[..len]), own.to_string(), "the task sees the client's address");
         }
     }
 }
@@ -283,7 +283,7 @@ fn rules(host: &Host) -> String {
 }
 
 #[test]
-fn rules_that_were_changed_step_by_step_are_those_that_are_made_anew() {
+fn incrementally_updated_rules_equal_rebuilt_rules() {
     require_root!();
     let cluster = TestCluster::swarm(2, 1);
     let host = cluster.host(1);
@@ -303,26 +303,26 @@ fn rules_that_were_changed_step_by_step_are_those_that_are_made_anew() {
     let other = ["service", "create", "-d", "--name", "b", "--network", "green", "--replicas", "1"];
     host.ok(&[&other[..], &["--publish", "8081:8000", "skep/whoami"]].concat());
     host.await_replicas("b", "1/1");
-    for (replicas, of_b) in [(4, 0), (7, 2), (2, 0), (5, 1), (3, 3)] {
-        host.ok(&["service", "scale", "-d", &format!("a={replicas}"), &format!("b={of_b}")]);
+    for (replicas, replicas_b) in [(4, 0), (7, 2), (2, 0), (5, 1), (3, 3)] {
+        host.ok(&["service", "scale", "-d", &format!("a={replicas}"), &format!("b={replicas_b}")]);
         host.await_replicas("a", &format!("{replicas}/{replicas}"));
-        host.await_replicas("b", &format!("{of_b}/{of_b}"));
+        host.await_replicas("b", &format!("{replicas_b}/{replicas_b}"));
     }
     host.ok(&["service", "rm", "b"]);
-    // Wait until the rules only contain the remaining tasks. Each of their interfaces has an IPv4
-    // and an IPv6 address.
+    // Wait until the rules only contain the remaining tasks. Each task has two interfaces, each
+    // with an IPv4 and an IPv6 address.
     let settled = |host: &Host| {
-        let (there, links) = (rules(host), host.running().len() * 2);
-        let own = there.matches("\"skv").count() - there.matches("\"skv*").count();
-        (there.contains("mod 3 map") && own == links * 2, format!("{links} links: {there}"))
+        let (ruleset, links) = (rules(host), host.running().len() * 2);
+        let own = ruleset.matches("\"skv").count() - ruleset.matches("\"skv*").count();
+        (ruleset.contains("mod 3 map") && own == links * 2, format!("{links} links: {ruleset}"))
     };
-    let ours = || cluster.hosts().map(|host| host.running().len()).sum::<usize>();
-    wait_until("three tasks are left", LIMIT, || (ours() == 3, ours().to_string()));
-    wait_until("the rules are theirs", LIMIT, || settled(host));
+    let task_count = || cluster.hosts().map(|host| host.running().len()).sum::<usize>();
+    wait_until("three tasks are left", LIMIT, || (task_count() == 3, task_count().to_string()));
+    wait_until("the rules only contain the remaining tasks", LIMIT, || settled(host));
     let generations = std::fs::read_to_string(&monitor).unwrap_or_default();
-    let by_itself = generations.lines().filter(|line| line.contains("new generation") && !line.contains("(nft)"));
-    assert!(by_itself.count() > 10, "the daemon changes rules itself:\n{generations}");
-    assert!(!generations.contains("(nft)"), "no script is needed:\n{generations}");
+    let by_daemon = generations.lines().filter(|line| line.contains("new generation") && !line.contains("(nft)"));
+    assert!(by_daemon.count() > 10, "the daemon changes rules itself:\n{generations}");
+    assert!(!generations.contains("(nft)"), "the daemon must not run nft:\n{generations}");
     for host in cluster.hosts() {
         assert!(!host.log().contains("cannot configure the overlay networks"), "{}", host.log());
     }
@@ -332,7 +332,7 @@ fn rules_that_were_changed_step_by_step_are_those_that_are_made_anew() {
     }
     host.kill_daemon();
     host.start_daemon();
-    wait_until("the daemon has taken up its networks", LIMIT, || {
+    wait_until("the daemon has restored its networks", LIMIT, || {
         let log = host.log();
         (log.matches("the data path to other nodes is up").count() > 1, log)
     });
@@ -341,14 +341,14 @@ fn rules_that_were_changed_step_by_step_are_those_that_are_made_anew() {
         words.sort();
         words
     };
-    wait_until("the rules that are made anew are the same", LIMIT, || {
+    wait_until("the rebuilt rules equal the previous ones", LIMIT, || {
         let after = rules(host);
         (sorted(&before) == sorted(&after), format!("before: {before}\nafter: {after}"))
     });
 }
 
-/// Returns a VXLAN packet that contains a UDP datagram from any address to any other.
-fn forged(macs: [[u8; 6]; 2], from: Ipv4Addr, to: Ipv4Addr, port: u16) -> Vec<u8> {
+/// Returns a forged VXLAN packet that contains a UDP datagram with the given addresses.
+fn forged_packet(macs: [[u8; 6]; 2], from: Ipv4Addr, to: Ipv4Addr, port: u16) -> Vec<u8> {
     const VNI: [u8; 8] = [0x08, 0, 0, 0, 0, 0x10, 0, 0];
     let word = b"forged";
     let mut ip = [0x45, 0, 0, 0, 0, 1, 0, 0, 64, 17, 0, 0].to_vec();
@@ -363,7 +363,7 @@ fn forged(macs: [[u8; 6]; 2], from: Ipv4Addr, to: Ipv4Addr, port: u16) -> Vec<u8
 }
 
 #[test]
-fn an_ingress_network_without_encryption_takes_clients_in_and_nothing_else() {
+fn unencrypted_ingress_network_only_accepts_client_traffic() {
     require_root!();
     let cluster = TestCluster::swarm(3, 1);
     let manager = cluster.host(1);
@@ -373,15 +373,15 @@ fn an_ingress_network_without_encryption_takes_clients_in_and_nothing_else() {
     let create = ["service", "create", "-d", "--name", "web", "--mode", "global", "--constraint", "node.hostname!=n1"];
     manager.ok(&[&create[..], &["--publish", "8080:8000", "--network", "secret", "skep/whoami"]].concat());
     manager.await_replicas("web", "2/2");
-    for (asked, from) in [(1, 2), (2, 3), (3, 1), (1, 3)] {
-        let (url, from) = (format!("http://{}:8080/", cluster.host(asked).addr()), cluster.host(from));
+    for (entry_node, from) in [(1, 2), (2, 3), (3, 1), (1, 3)] {
+        let (url, from) = (format!("http://{}:8080/", cluster.host(entry_node).addr()), cluster.host(from));
         let seen = format!("RemoteAddr: {}:", from.addr());
-        wait_until("the port answers", LIMIT, || {
+        wait_until("the published port responds", LIMIT, || {
             let answer = from.curl(&url);
             (answer.contains(&seen), format!("{url} from {}: {answer}", from.name()))
         });
     }
-    // The third host sends packets that no correct node would send.
+    // The third host acts as a compromised node and sends forged VXLAN packets.
     let mac = |host: &Host| {
         let netns = format!("--net={}", host.dir().join("run/overlay/netns").display());
         let link = host.exec("nsenter", &[&netns, "ip", "-o", "link", "show", "plain0"]).stdout;
@@ -389,42 +389,43 @@ fn an_ingress_network_without_encryption_takes_clients_in_and_nothing_else() {
         let bytes: Vec<u8> = mac[..17].split(':').map(|byte| u8::from_str_radix(byte, 16).unwrap()).collect();
         <[u8; 6]>::try_from(bytes).unwrap()
     };
-    let (liar, victim) = (cluster.host(3), cluster.host(2));
-    let macs = [mac(victim), mac(liar)];
+    let (attacker, victim) = (cluster.host(3), cluster.host(2));
+    let macs = [mac(victim), mac(attacker)];
     let tasks = manager.api().get("/tasks").unwrap().body;
     let pid = u32::try_from(victim.running()[0].1).unwrap();
     let task = tasks.as_array().unwrap().iter().find(|task| task["Status"]["ContainerStatus"]["PID"] == pid).unwrap();
     let address = |network: &str| -> Ipv4Addr {
         let attachments = task["NetworksAttachments"].as_array().unwrap();
-        let place = attachments.iter().find(|place| place["Network"]["Spec"]["Name"] == network).unwrap();
-        place["Addresses"][0].as_str().unwrap().split('/').next().unwrap().parse().unwrap()
+        let attachment =
+            attachments.iter().find(|attachment| attachment["Network"]["Spec"]["Name"] == network).unwrap();
+        attachment["Addresses"][0].as_str().unwrap().split('/').next().unwrap().parse().unwrap()
     };
     let listen = || {
         let socket = UdpSocket::bind(("0.0.0.0", 7000)).unwrap();
         socket.set_read_timeout(Some(Duration::from_secs(1))).unwrap();
         socket
     };
-    let ears = [within_network_of(pid, listen), manager.within_network(listen)];
-    let mouth = liar.within_network(|| UdpSocket::bind((liar.addr(), 0)).unwrap());
-    let (client, other): (Ipv4Addr, Ipv4Addr) = (liar.addr().parse().unwrap(), manager.addr().parse().unwrap());
-    for (what, from, to, taken) in [
-        ("as a client's that came in there", client, address("entry"), true),
-        ("a task's, to outside", address("entry"), other, false),
-        ("a client's, to outside", client, other, false),
-        ("a client's, to an encrypted network", client, address("secret"), false),
-        ("of the encrypted network", address("secret"), address("secret"), false),
-        ("a task's, to an encrypted network", address("entry"), address("secret"), false),
+    let receivers = [within_network_of(pid, listen), manager.within_network(listen)];
+    let sender = attacker.within_network(|| UdpSocket::bind((attacker.addr(), 0)).unwrap());
+    let (client, other): (Ipv4Addr, Ipv4Addr) = (attacker.addr().parse().unwrap(), manager.addr().parse().unwrap());
+    for (case, from, to, taken) in [
+        ("client to ingress network", client, address("entry"), true),
+        ("task to external host", address("entry"), other, false),
+        ("client to external host", client, other, false),
+        ("client to encrypted network", client, address("secret"), false),
+        ("within the encrypted network", address("secret"), address("secret"), false),
+        ("task to encrypted network", address("entry"), address("secret"), false),
     ] {
-        mouth.send_to(&forged(macs, from, to, 7000), (victim.addr(), 4790)).unwrap();
-        let heard = ears.iter().any(|ear| ear.recv(&mut [0; 64]).is_ok());
-        assert_eq!(heard, taken, "{what}: from {from} to {to}");
+        sender.send_to(&forged_packet(macs, from, to, 7000), (victim.addr(), 4790)).unwrap();
+        let has_arrived = receivers.iter().any(|receiver| receiver.recv(&mut [0; 64]).is_ok());
+        assert_eq!(has_arrived, taken, "{case}: from {from} to {to}");
     }
 }
 
-/// Tests failures that only the nodes themselves can notice: a firewall between them, and a lost
-/// node in a cluster without a leader.
+/// Tests failures that managers cannot handle: a firewall that only blocks the data path, and a
+/// lost node in a cluster without a leader.
 #[test]
-fn requests_go_around_nodes_that_do_not_answer() {
+fn requests_avoid_unreachable_nodes() {
     require_root!();
     let cluster = TestCluster::swarm(3, 2);
     let [first, second, third] = [1, 2, 3].map(|number| cluster.host(number));
@@ -435,28 +436,28 @@ fn requests_go_around_nodes_that_do_not_answer() {
         let failed = (0..12).filter(|_| !from.curl(&url).contains("Hostname:")).count();
         (failed == 0, format!("{failed} of 12 requests failed"))
     };
-    wait_until("all answer", LIMIT, || answers(third, first));
+    wait_until("all requests succeed", LIMIT, || answers(third, first));
     let rule = "nft add table inet block; nft 'add chain inet block in { type filter hook input priority 0; }';
                 nft add rule inet block in udp dport 4789 drop";
     assert!(second.exec("sh", &["-c", rule]).success);
-    wait_until("requests go around the node behind a firewall", LIMIT, || answers(third, first));
-    wait_until("the problem is named", LIMIT, || {
+    wait_until("requests avoid the node behind a firewall", LIMIT, || answers(third, first));
+    wait_until("node ls reports the blocked port", LIMIT, || {
         let nodes = first.ok(&["node", "ls"]);
         (nodes.contains("no answer on UDP port 4789 from n2: check the firewalls"), nodes)
     });
-    // Another node may have named it first.
+    // Wait for the log line, because `node ls` may have shown the report of another node.
     wait_until("the node logs the problem", LIMIT, || {
         let log = first.log();
         (log.contains("requests go to other nodes"), log)
     });
     assert!(second.exec("nft", &["delete", "table", "inet", "block"]).success);
-    wait_until("the problem is gone", LIMIT, || {
+    wait_until("node ls reports no problem", LIMIT, || {
         let nodes = first.ok(&["node", "ls"]);
         (!nodes.contains("PROBLEM"), nodes)
     });
     // With only one of two managers, there is no leader.
     second.cut(true);
-    wait_until("requests go around the lost node without a leader", LIMIT, || answers(first, third));
+    wait_until("requests avoid the lost node without a leader", LIMIT, || answers(first, third));
     assert!(first.fails(&["service", "ls"]).contains("does not have a leader"));
     second.cut(false);
 }

@@ -83,7 +83,7 @@ fn services_connect_by_name_and_networks_are_isolated() {
     }
 }
 
-/// HTTP requests to a port of the first host, with new or persistent connections.
+/// A `wrk` process that continuously sends HTTP requests to a port of the first host.
 struct Load(std::process::Child);
 
 impl Load {
@@ -421,8 +421,8 @@ async fn report_wrong_state(identity: NodeIdentity, manager: &str) {
     let description = encoding::encode(&skep_api::NodeDescription::default());
     let hello = worker_message::Kind::Hello(Hello { description, bulk_port: 1 });
     to_manager.send(&WorkerMessage { kind: Some(hello) }).await.unwrap();
-    // Waits up to 3 s for objects about networks, and sends heartbeats. A node that is silent for
-    // that long counts as down.
+    // Waits up to 3 s for network objects. Sends heartbeats meanwhile, so that the node is not
+    // marked as down.
     let mut receive_objects = async |to_manager: &mut Outgoing<_>| {
         let beat = WorkerMessage { kind: Some(worker_message::Kind::Heartbeat(Heartbeat {})) };
         for _ in 0..6 {
@@ -445,8 +445,8 @@ async fn report_wrong_state(identity: NodeIdentity, manager: &str) {
     let objects: Vec<NetworkObject> = first.objects.iter().map(|bytes| encoding::decode(bytes).unwrap()).collect();
     let mut digests: Digests = objects.iter().collect();
     let report = |digests: &Digests| {
-        let held = NetworkObjectsApplied { revision: first.revision, digests: encoding::encode(digests) };
-        WorkerMessage { kind: Some(worker_message::Kind::NetworkObjectsApplied(held)) }
+        let applied = NetworkObjectsApplied { revision: first.revision, digests: encoding::encode(digests) };
+        WorkerMessage { kind: Some(worker_message::Kind::NetworkObjectsApplied(applied)) }
     };
     to_manager.send(&report(&digests)).await.unwrap();
     assert_eq!(receive_objects(&mut to_manager).await, None, "the manager sends nothing if the state is correct");
@@ -467,16 +467,16 @@ fn service_gets_the_virtual_ip_it_requests() {
         host.run(&[&["service", "create", "-d", "--name", name, "--network", network], mode, &["skep/whoami"]].concat())
     };
     assert!(create("a", "name=wide,ip=10.50.0.77", &[]).success);
-    for (network, mode, why) in [
+    for (network, mode, reason) in [
         ("name=wide,ip=10.50.0.77", "vip", "10.50.0.77 of network wide is in use"),
         ("name=wide,ip=10.51.0.1", "vip", "not a host address in subnet 10.50.0.0/24 of network wide"),
         ("name=wide,ip=x", "vip", "invalid IPv4 address"),
         ("name=wide,ip=10.50.0.78", "dnsrr", "dnsrr has no virtual address"),
     ] {
         let refused = create("b", network, &["--endpoint-mode", mode]);
-        assert!(!refused.success && refused.stderr.contains(why), "{network}: {refused:?}");
+        assert!(!refused.success && refused.stderr.contains(reason), "{network}: {refused:?}");
     }
-    // This is the syntax of the `docker` client.
+    // The `docker` client has no `ip` key, and passes the address as `driver-opt`.
     assert!(create("b", "name=wide,driver-opt=ip=10.50.0.78", &[]).success);
     host.await_replicas("a", "1/1");
     host.await_replicas("b", "1/1");
@@ -553,8 +553,8 @@ fn network_can_be_recreated_right_after_its_removal() {
     assert!(!host.log().contains("cannot configure the overlay networks"), "{}", host.log());
 }
 
-/// Tests that other nodes send packets to the new address of a node, even if their data path has
-/// never received any from it.
+/// Tests that nodes learn the new address of a peer from the managers, even if they have never
+/// received a packet from it.
 #[test]
 fn node_is_reachable_after_its_address_changed() {
     require_root!();
@@ -572,7 +572,7 @@ fn node_is_reachable_after_its_address_changed() {
         manager.ok(&[&create[..], &["skep/whoami"]].concat());
         manager.await_replicas(network, "1/1");
     }
-    // The kernel may delete the second address together with the first one, so add it again.
+    // Deleting the primary address may also delete the secondary one, so add the new address twice.
     let add = "ip addr replace 10.77.0.77/24 dev eth0";
     let changed = moved.exec("sh", &["-c", &format!("{add} && ip addr del 10.77.0.2/24 dev eth0 && {add}")]);
     assert!(changed.success, "{changed:?}");
@@ -591,7 +591,7 @@ fn node_is_reachable_after_its_address_changed() {
     }
     let own = |host: &Host| host.docker(&["info", "--format", "{{.Swarm.NodeAddr}}"]);
     assert_eq!(own(moved).trim(), "10.77.0.77");
-    // The leader's address must not be one that only works on its own host.
+    // The leader must report its advertised address, not a loopback address.
     let leader = manager.ok(&["node", "inspect", "self"]);
     assert!(leader.contains("\"Addr\": \"10.77.0.1\""), "{leader}");
 }

@@ -7,7 +7,7 @@ use skep_chaos_tests::{Host, LIMIT, SecurityFixture, TestCluster, require_root, 
 
 /// Returns the PID of the userland proxy, if it is running. There is one for all published ports of
 /// a host.
-fn listener_pid(host: &Host) -> Option<String> {
+fn proxy_pid(host: &Host) -> Option<String> {
     let socket = host.dir().join("run/ports.sock").display().to_string();
     let found = host.exec("pgrep", &["-f", &format!("forward {socket}")]).stdout;
     found.lines().next().map(str::to_owned)
@@ -35,7 +35,7 @@ fn service_cannot_take_a_port_from_a_program_of_the_host() {
 }
 
 #[test]
-fn clients_of_ipv6_reach_a_container_that_has_none() {
+fn ipv6_clients_reach_an_ipv4_only_container() {
     require_root!();
     let fixture = SecurityFixture::new(2);
     let (host, other) = (fixture.host(), fixture.cluster.host(2));
@@ -59,16 +59,16 @@ fn clients_of_ipv6_reach_a_container_that_has_none() {
         "skep/whoami",
     ]);
     let answers = |host: &Host, url: &str| host.curl(url).contains("Hostname:");
-    let here = |url: &'static str| {
+    let await_response = |url: &'static str| {
         wait_until(&format!("{url} answers"), LIMIT, || (answers(host, url), host.log()));
     };
-    here("http://[::1]:8080/");
-    here("http://[::1]:8081/");
-    here("http://127.0.0.1:8080/");
+    await_response("http://[::1]:8080/");
+    await_response("http://[::1]:8081/");
+    await_response("http://127.0.0.1:8080/");
     assert!(answers(other, "http://[fd77::1]:8080/"));
     // A port that is published on one address is only available there.
-    assert!(!answers(other, "http://[fd77::1]:8081/"), "::1 is for the host alone");
-    assert!(!answers(host, "http://127.0.0.1:8081/"), "IPv6 was asked for");
+    assert!(!answers(other, "http://[fd77::1]:8081/"), "a port on ::1 is unreachable from other hosts");
+    assert!(!answers(host, "http://127.0.0.1:8081/"), "a port on ::1 is unreachable over IPv4");
     let ports = host.ok(&["port", "web"]);
     for line in ["8000/tcp -> 0.0.0.0:8080", "8000/tcp -> [::]:8080", "8000/tcp -> [::1]:8081"] {
         assert!(ports.contains(line), "{ports}");
@@ -78,9 +78,9 @@ fn clients_of_ipv6_reach_a_container_that_has_none() {
     let pid: u32 = host.ok(&["inspect", "-f", "{{.State.Pid}}", "web"]).trim().parse().unwrap();
     let echo = within_network_of(pid, || UdpSocket::bind("0.0.0.0:9000").unwrap());
     std::thread::spawn(move || {
-        let mut word = [0; 64];
-        while let Ok((len, from)) = echo.recv_from(&mut word) {
-            echo.send_to(&word[..len], from).unwrap();
+        let mut buffer = [0; 64];
+        while let Ok((len, from)) = echo.recv_from(&mut buffer) {
+            echo.send_to(&buffer[..len], from).unwrap();
         }
     });
     let clients: Vec<_> =
@@ -90,9 +90,9 @@ fn clients_of_ipv6_reach_a_container_that_has_none() {
         client.send_to(&[number; 3], "[fd77::1]:9000").unwrap();
     }
     for (number, client) in (0..).zip(&clients) {
-        let mut word = [9; 64];
-        assert_eq!(client.recv(&mut word).unwrap(), 3);
-        assert_eq!(word[..3], [number; 3]);
+        let mut buffer = [9; 64];
+        assert_eq!(client.recv(&mut buffer).unwrap(), 3);
+        assert_eq!(buffer[..3], [number; 3]);
     }
 
     // Ports stay available without the daemon, after its restart, and after the proxy was killed.
@@ -100,21 +100,21 @@ fn clients_of_ipv6_reach_a_container_that_has_none() {
     assert!(answers(other, "http://[fd77::1]:8080/"));
     host.start_daemon();
     assert!(answers(other, "http://[fd77::1]:8080/"));
-    let first = listener_pid(host).unwrap();
+    let first = proxy_pid(host).unwrap();
     assert!(host.exec("kill", &["-9", &first]).success);
-    here("http://[::1]:8081/");
-    assert_ne!(listener_pid(host), Some(first));
+    await_response("http://[::1]:8081/");
+    assert_ne!(proxy_pid(host), Some(first));
     assert!(!is_free(host, 8080));
     host.ok(&["restart", "-t", "0", "web"]);
-    here("http://[::1]:8080/");
+    await_response("http://[::1]:8080/");
 
     host.ok(&["rm", "-f", "web"]);
     assert!(is_free(host, 8080) && is_free(host, 8081));
-    wait_until("nobody listens for nothing", LIMIT, || (listener_pid(host).is_none(), host.log()));
+    wait_until("the unused userland proxy exits", LIMIT, || (proxy_pid(host).is_none(), host.log()));
 }
 
 #[test]
-fn ports_lead_into_a_container_once_it_is_in_a_network_that_they_reach() {
+fn ports_are_only_published_while_the_container_has_a_non_internal_network() {
     require_root!();
     let fixture = SecurityFixture::new(1);
     let host = fixture.host();
@@ -139,8 +139,8 @@ fn ports_lead_into_a_container_once_it_is_in_a_network_that_they_reach() {
     for url in ["http://127.0.0.1:8080/", "http://[::1]:8080/"] {
         wait_until(&format!("{url} answers"), LIMIT, || (host.curl(url).contains("Hostname:"), host.log()));
     }
-    let told = host.ok(&["port", "web"]);
-    assert!(told.contains("8000/tcp -> 0.0.0.0:8080") && told.contains("8000/tcp -> 127.0.0.1:8081"), "{told}");
+    let output = host.ok(&["port", "web"]);
+    assert!(output.contains("8000/tcp -> 0.0.0.0:8080") && output.contains("8000/tcp -> 127.0.0.1:8081"), "{output}");
     host.ok(&["network", "disconnect", "outer", "web"]);
     assert_eq!(host.curl("http://127.0.0.1:8080/") + &host.curl("http://[::1]:8080/"), "");
 }
@@ -148,7 +148,7 @@ fn ports_lead_into_a_container_once_it_is_in_a_network_that_they_reach() {
 /// Tests ports that are published on the gateway address of a network. The host only has this
 /// address while the network has containers.
 #[test]
-fn a_network_s_own_gateway_publishes_its_ports() {
+fn ports_can_be_published_on_the_gateway_address() {
     require_root!();
     let fixture = SecurityFixture::new(1);
     let host = fixture.host();
@@ -163,23 +163,23 @@ fn a_network_s_own_gateway_publishes_its_ports() {
         assert_eq!(host.curl("http://127.0.0.1:5000/"), "");
         host.ok(&["rm", "-f", "web"]);
     }
-    // There, too, a port cannot be published twice.
+    // A port cannot be published twice on the gateway address.
     host.ok(&["run", "-d", "--name", "web", "--network", "bound", "-p", "5000:8000", "skep/whoami"]);
     let again = host.run(&["run", "-d", "--network", "bound", "-p", "5000:8000", "skep/whoami"]).stderr;
     assert!(again.contains("Bind for 10.60.0.1:5000 failed: port is already allocated"), "{again}");
 }
 
 #[test]
-fn what_another_program_of_the_host_has_is_not_taken() {
+fn ports_used_by_other_programs_cannot_be_published() {
     require_root!();
     let fixture = SecurityFixture::new(1);
     let host = fixture.host();
-    let held = host.within_network(|| TcpListener::bind((Ipv4Addr::LOCALHOST, 7000)).unwrap());
+    let listener = host.within_network(|| TcpListener::bind((Ipv4Addr::LOCALHOST, 7000)).unwrap());
     let run = |ports: &str| host.run(&["run", "-d", "--name", "web", "-p", ports, "skep/whoami"]);
     let refused = run("7000:8000").stderr;
     assert!(refused.contains("7000/tcp: address already in use"), "{refused}");
     host.ok(&["rm", "-f", "web"]);
-    // From a range, the daemon chooses a free port.
+    // Given a range of host ports, the daemon chooses one that is free.
     let ran = run("7000-7001:8000");
     assert!(ran.success, "{}", ran.stderr);
     assert_eq!(host.ok(&["port", "web", "8000"]).lines().next(), Some("0.0.0.0:7001"));
@@ -187,31 +187,31 @@ fn what_another_program_of_the_host_has_is_not_taken() {
     let refused = run("192.0.2.9:7002:8000").stderr;
     assert!(refused.contains("cannot assign requested address"), "{refused}");
     host.ok(&["rm", "-f", "web"]);
-    drop(held);
+    drop(listener);
     assert!(run("7000:8000").success);
-    assert!(!is_free(host, 7000), "what is published is nobody else's");
+    assert!(!is_free(host, 7000), "other programs cannot bind a published port");
     host.ok(&["rm", "-f", "web"]);
 
     // With `--userland-proxy=false`, no process listens on published ports, including existing
     // ones. The daemon still detects conflicts with other programs.
     host.ok(&["run", "-d", "--name", "before", "-p", "7003:8000", "skep/whoami"]);
-    assert!(listener_pid(host).is_some());
+    assert!(proxy_pid(host).is_some());
     host.kill_daemon();
     host.start_daemon_with(&["--userland-proxy=false"]);
-    wait_until("nobody listens any more", LIMIT, || (listener_pid(host).is_none(), host.log()));
+    wait_until("the userland proxy exits", LIMIT, || (proxy_pid(host).is_none(), host.log()));
     assert!(host.curl("http://127.0.0.1:7003/").contains("Hostname:"));
     assert!(run("7000:8000").success);
     assert_eq!(host.ok(&["port", "web", "8000"]).trim(), "0.0.0.0:7000");
-    assert_eq!((listener_pid(host), is_free(host, 7000)), (None, true));
+    assert_eq!((proxy_pid(host), is_free(host, 7000)), (None, true));
     host.ok(&["rm", "-f", "web"]);
-    let held = host.within_network(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, 7000)).unwrap());
+    let listener = host.within_network(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, 7000)).unwrap());
     assert!(run("7000:8000").stderr.contains("address already in use"));
-    drop(held);
+    drop(listener);
 }
 
-/// Sends packets for 127.0.0.0/8, and for an internal address of the host's overlay, to the gateway
-/// `$1` instead of the local loopback interface. `$2` is their source address.
-const LEAD_AWAY: &str = "ip addr flush dev lo; ip route flush table local 127.0.0.0/8; ip route del 127.0.0.0/8 2>/dev/null; \
+/// A script that routes 127.0.0.0/8 and the address of the overlay namespace to the gateway `$1`,
+/// with the source address `$2`.
+const REROUTE_LOOPBACK: &str = "ip addr flush dev lo; ip route flush table local 127.0.0.0/8; ip route del 127.0.0.0/8 2>/dev/null; \
                          echo 1 > /proc/sys/net/ipv4/conf/all/route_localnet; echo 1 > /proc/sys/net/ipv4/conf/eth0/route_localnet; \
                          ip route add 127.0.0.0/8 via $1 dev eth0 src $2 && ip route replace 169.254.77.2 via $1 dev eth0";
 
@@ -220,7 +220,7 @@ const LEAD_AWAY: &str = "ip addr flush dev lo; ip route flush table local 127.0.
 /// They try to route packets to 127.0.0.1, and to the address through which the host forwards ports
 /// to overlay networks.
 #[test]
-fn what_is_published_for_the_host_alone_is_reached_by_no_detour() {
+fn loopback_ports_are_unreachable_through_crafted_routes() {
     require_root!();
     let fixture = SecurityFixture::new(2);
     let (host, other) = (fixture.host(), fixture.cluster.host(2));
@@ -228,7 +228,7 @@ fn what_is_published_for_the_host_alone_is_reached_by_no_detour() {
     host.ok(&["network", "create", "-d", "overlay", "--attachable", "--ipv6", "--subnet", "fd00:7::/64", "wide"]);
     host.ok(&["run", "-d", "-p", "127.0.0.1:8080:8000", "skep/whoami"]);
     host.ok(&["run", "-d", "--network", "wide", "-p", "127.0.0.1:8081:8000", "-p", "[::1]:8082:8000", "skep/whoami"]);
-    // Another service on the host that is only meant for local users.
+    // Start a server on the host itself that only listens on the loopback interface.
     host.spawn("busybox", &["httpd", "-f", "-p", "127.0.0.1:8083", "-h", host.dir().to_str().unwrap()]);
     std::fs::write(host.dir().join("index.html"), "Hostname: none").unwrap();
     let own = ["127.0.0.1:8080", "127.0.0.1:8081", "[::1]:8082", "127.0.0.1:8083"];
@@ -245,16 +245,16 @@ fn what_is_published_for_the_host_alone_is_reached_by_no_detour() {
         )
         .collect();
 
-    let lead = |run: &dyn Fn(&[&str]) -> String, gateway: &str, own: &str| {
-        let told = run(&["sh", "-c", LEAD_AWAY, "sh", gateway, own]);
+    let reroute = |run: &dyn Fn(&[&str]) -> String, gateway: &str, own: &str| {
+        let output = run(&["sh", "-c", REROUTE_LOOPBACK, "sh", gateway, own]);
         let routes = run(&["ip", "route", "get", "127.0.0.1"]);
-        assert!(routes.contains(gateway), "{told}{routes}");
+        assert!(routes.contains(gateway), "{output}{routes}");
     };
     let neighbour = |command: &[&str]| {
         let ran = other.exec(command[0], &command[1..]);
         ran.stdout + &ran.stderr
     };
-    lead(&neighbour, host.addr(), other.addr());
+    reroute(&neighbour, host.addr(), other.addr());
     let link = host.exec("ip", &["-6", "addr", "add", "fd77::1/64", "dev", "eth0", "nodad"]);
     assert!(link.success && other.exec("ip", &["-6", "addr", "add", "fd77::2/64", "dev", "eth0", "nodad"]).success);
     assert!(other.exec("ip", &["-6", "route", "add", "fd73:6b65:7077::/126", "via", "fd77::1"]).success);
@@ -266,13 +266,13 @@ fn what_is_published_for_the_host_alone_is_reached_by_no_detour() {
         let format = format!("{{{{range .NetworkSettings.Networks}}}}{{{{.{field}}}}}{{{{end}}}}");
         host.ok(&["inspect", "-f", &format, "attacker"]).trim().to_owned()
     };
-    lead(&container, &address("Gateway"), &address("IPAddress"));
+    reroute(&container, &address("Gateway"), &address("IPAddress"));
 
     for at in &attempts {
         let url = format!("http://{at}/");
-        let ask = ["curl", "-s", "-g", "-m", "2", &url];
-        for (who, told) in [("a neighbour", neighbour(&ask)), ("a container", container(&ask))] {
-            assert!(!told.contains("Hostname:"), "{who} reaches {at}");
+        let curl = ["curl", "-s", "-g", "-m", "2", &url];
+        for (who, output) in [("a neighbour", neighbour(&curl)), ("a container", container(&curl))] {
+            assert!(!output.contains("Hostname:"), "{who} reaches {at}");
         }
     }
 }
@@ -280,7 +280,7 @@ fn what_is_published_for_the_host_alone_is_reached_by_no_detour() {
 /// Tests the example in the guide: the host's own firewall rules can restrict access to published
 /// ports.
 #[test]
-fn the_host_s_own_rules_come_first() {
+fn host_firewall_rules_can_restrict_published_ports() {
     require_root!();
     let fixture = SecurityFixture::new(2);
     let (host, other) = (fixture.host(), fixture.cluster.host(2));
@@ -290,7 +290,7 @@ fn the_host_s_own_rules_come_first() {
     let reached = |from: &Host| {
         [8080, 8081].map(|port| from.curl(&format!("http://{}:{port}/", host.addr())).contains("Hostname:"))
     };
-    wait_until("both answer", LIMIT, || (reached(other) == [true; 2], host.log()));
+    wait_until("both published ports respond", LIMIT, || (reached(other) == [true; 2], host.log()));
     let guide = include_str!("../../../docs/guide/networks.md");
     let rules = guide.split("```nft\n").nth(1).unwrap().split("```").next().unwrap();
     let file = host.dir().join("own.nft");

@@ -13,7 +13,7 @@ use skep_chaos_tests::{Host, LIMIT, TestCluster, has_docker, require_root, wait_
 #[test]
 fn services_pull_from_a_registry_and_pin_the_digest() {
     require_root!();
-    if !has(&["docker-registry", "skopeo", "umoci", "busybox"]) {
+    if !has_tools(&["docker-registry", "skopeo", "umoci", "busybox"]) {
         return;
     }
     let cluster = TestCluster::swarm(2, 1);
@@ -112,7 +112,7 @@ fn make_certificate(host: &Host, cert: &str, key: &str) {
 #[test]
 fn insecure_registry_is_tried_with_tls_first() {
     require_root!();
-    if !has(&["docker-registry", "openssl"]) {
+    if !has_tools(&["docker-registry", "openssl"]) {
         return;
     }
     let cluster = TestCluster::new(1);
@@ -137,7 +137,7 @@ fn insecure_registry_is_tried_with_tls_first() {
 #[test]
 fn certificates_in_certs_d_are_trusted() {
     require_root!();
-    if !has(&["docker-registry", "openssl"]) {
+    if !has_tools(&["docker-registry", "openssl"]) {
         return;
     }
     let cluster = TestCluster::new(1);
@@ -196,7 +196,7 @@ fn start_limited_proxy(at: &str, to: &'static str, bytes: u64) -> Arc<AtomicU64>
 fn interrupted_pull_resumes_its_downloads() {
     const LEN: u64 = 10 << 20;
     require_root!();
-    if !has(&["docker-registry"]) {
+    if !has_tools(&["docker-registry"]) {
         return;
     }
     let cluster = TestCluster::new(1);
@@ -227,7 +227,7 @@ fn interrupted_pull_resumes_its_downloads() {
 fn tasks_with_the_same_image_share_one_pull() {
     const LEN: u64 = 4 << 20;
     require_root!();
-    if !has(&["docker-registry"]) {
+    if !has_tools(&["docker-registry"]) {
         return;
     }
     let cluster = TestCluster::swarm(1, 1);
@@ -274,7 +274,7 @@ CMD ["/for"]
 #[test]
 fn images_for_other_platforms_are_built_stored_and_selected() {
     require_root!();
-    if !has(&["docker-registry", "docker"]) {
+    if !has_tools(&["docker-registry", "docker"]) {
         return;
     }
     let cluster = TestCluster::new(1);
@@ -299,8 +299,8 @@ fn images_for_other_platforms_are_built_stored_and_selected() {
         assert_eq!(platform_of(&name(tag)), format!("{reported} {platform}"));
         host.docker(&["push", &name(tag)]);
     }
-    // An image for another platform is stored, although it cannot run here. Its files were created
-    // on this platform.
+    // Containers can be created from an image for another platform. Its first stage ran on the
+    // build platform.
     host.docker(&["create", "--name", "foreign", &name("arm64")]);
     host.docker(&["cp", "foreign:/on", &dir]);
     host.docker(&["cp", "foreign:/for", &dir]);
@@ -372,7 +372,7 @@ fn check_multi_platform_image(host: &Host, name: &dyn Fn(&str) -> String, dir: &
     host.docker(&[&["rm", "-f"], &containers.split_whitespace().collect::<Vec<_>>()[..]].concat());
     for from in ["the registry", "the archive"] {
         for tag in ["1", "2", "arm64", "arm"] {
-            // Some of these tags do not exist in both rounds.
+            // Ignore errors: some tags were already removed in the first round.
             drop(host.run(&["image", "rm", &name(tag)]));
         }
         assert!(host.fails(&["image", "inspect", &name("2")]).contains("No such image"));
@@ -393,7 +393,7 @@ fn check_multi_platform_image(host: &Host, name: &dyn Fn(&str) -> String, dir: &
 }
 
 /// Returns whether the tools are installed. Prints a message if one is missing.
-fn has(tools: &[&str]) -> bool {
+fn has_tools(tools: &[&str]) -> bool {
     let missing = |tool: &&&str| !Command::new("which").arg(tool).output().is_ok_and(|found| found.status.success());
     let missing = tools.iter().find(missing);
     if let Some(tool) = missing {

@@ -9,7 +9,7 @@ use serde_json::json;
 use skep_chaos_tests::{Api, LIMIT, TestCluster, has_docker, require_root, wait_until};
 
 #[test]
-fn a_reload_is_told_and_in_force() {
+fn reload_applies_settings_and_emits_an_event() {
     require_root!();
     if !has_docker() {
         return;
@@ -19,16 +19,16 @@ fn a_reload_is_told_and_in_force() {
     let file = host.dir().join("daemon.json");
     std::fs::write(&file, "{}").unwrap();
     host.start_daemon_with(&["--config-file", &file.display().to_string(), "--tlsverify=false", "-l", "debug"]);
-    let told = "{{.RegistryConfig.Mirrors}} {{.RegistryConfig.InsecureRegistryCIDRs}}";
-    assert_eq!(host.docker(&["info", "-f", told]).trim(), "[] [127.0.0.0/8]");
+    let template = "{{.RegistryConfig.Mirrors}} {{.RegistryConfig.InsecureRegistryCIDRs}}";
+    assert_eq!(host.docker(&["info", "-f", template]).trim(), "[] [127.0.0.0/8]");
     std::fs::write(&file, r#"{"registry-mirrors": ["http://mirror:5000"], "insecure-registries": ["10.9.0.0/16"]}"#)
         .unwrap();
     assert!(host.exec("kill", &["-HUP", &host.daemon_pid().to_string()]).success);
-    wait_until("it is in force", LIMIT, || {
-        let now = host.docker(&["info", "-f", told]);
+    wait_until("the new settings are applied", LIMIT, || {
+        let now = host.docker(&["info", "-f", template]);
         (now.trim() == "[http://mirror:5000/] [10.9.0.0/16 127.0.0.0/8]", now)
     });
-    wait_until("the reload is told of", LIMIT, || {
+    wait_until("the daemon emits a reload event", LIMIT, || {
         let event = host.docker(&["events", "--since", "1m", "--until", "0s", "--filter", "type=daemon"]);
         let mirrors = "registry-mirrors=[\"http://mirror:5000\"]";
         (event.contains(" daemon reload ") && event.contains(mirrors), event)
@@ -37,7 +37,7 @@ fn a_reload_is_told_and_in_force() {
 }
 
 #[test]
-fn containers_stay_within_the_hierarchy_of_cgroups() {
+fn cgroup_parent_cannot_escape_the_cgroup_hierarchy() {
     require_root!();
     let Some(cluster) = TestCluster::with_docker_and_busybox() else { return };
     let host = cluster.host(1);
@@ -49,7 +49,7 @@ fn containers_stay_within_the_hierarchy_of_cgroups() {
     assert!(!std::path::Path::new("/skep-climbed").exists());
     host.docker(&["rm", "-f", "climber"]);
     for entry in std::fs::read_dir("/sys/fs/cgroup").unwrap().flatten() {
-        // This fails if the hierarchy does not contain the cgroup.
+        // Clean up. Not every cgroup hierarchy contains the directory.
         let _ = std::fs::remove_dir(entry.path().join("skep-climbed"));
     }
     let _ = std::fs::remove_dir("/sys/fs/cgroup/skep-climbed");
@@ -58,36 +58,36 @@ fn containers_stay_within_the_hierarchy_of_cgroups() {
 /// Tests socket activation: a service manager creates the socket, and is notified when the daemon
 /// is ready.
 #[test]
-fn the_api_is_served_by_a_socket_that_is_passed_on() {
+fn api_supports_socket_activation() {
     require_root!();
     let cluster = TestCluster::new(1);
     let host = cluster.host(1);
-    let why = |flags: &[&str]| {
+    let startup_error = |flags: &[&str]| {
         host.spawn_daemon_with(flags);
-        wait_until("it says why it does not start", LIMIT, || (host.log().contains("fd://"), host.log()));
+        wait_until("the daemon logs why it cannot start", LIMIT, || (host.log().contains("fd://"), host.log()));
         host.kill_daemon();
         host.log()
     };
-    assert!(why(&["-H", "fd://"]).contains("no socket was passed for fd://"));
+    assert!(startup_error(&["-H", "fd://"]).contains("no socket was passed for fd://"));
     let path = host.dir().join("held.sock");
-    let held = UnixListener::bind(&path).unwrap();
-    fcntl(&held, FcntlArg::F_SETFD(FdFlag::empty())).unwrap();
+    let listener = UnixListener::bind(&path).unwrap();
+    fcntl(&listener, FcntlArg::F_SETFD(FdFlag::empty())).unwrap();
     let manager = UnixDatagram::bind(host.dir().join("manager")).unwrap();
     manager.set_read_timeout(Some(LIMIT)).unwrap();
     host.set_daemon_env("LISTEN_FDS", "1");
-    host.set_daemon_env("LISTEN_FDS_FIRST_FD", &held.as_raw_fd().to_string());
+    host.set_daemon_env("LISTEN_FDS_FIRST_FD", &listener.as_raw_fd().to_string());
     host.set_daemon_env("NOTIFY_SOCKET", host.dir().join("manager").to_str().unwrap());
     host.start_daemon_with(&["-H", "fd://"]);
-    let mut told = [0; 64];
-    let len = manager.recv(&mut told).unwrap();
-    assert_eq!(std::str::from_utf8(&told[..len]).unwrap().trim_end(), "READY=1");
+    let mut output = [0; 64];
+    let len = manager.recv(&mut output).unwrap();
+    assert_eq!(std::str::from_utf8(&output[..len]).unwrap().trim_end(), "READY=1");
     assert_eq!(Api::connect(&path).unwrap().get("/_ping").unwrap().status, 200);
 }
 
-/// Tests containers that share the network of another one. That one may be created later, or share
-/// a network itself.
+/// Tests `--network container:NAME`. The named container may be created later, and may itself use
+/// the network of a third one.
 #[test]
-fn networks_are_shared_from_container_to_container() {
+fn containers_can_share_a_network_namespace() {
     require_root!();
     let Some(cluster) = TestCluster::with_docker_and_busybox() else { return };
     let host = cluster.host(1);
@@ -104,7 +104,7 @@ fn networks_are_shared_from_container_to_container() {
 
 /// Tests that a network can be removed as soon as the processes of its containers have exited.
 #[test]
-fn a_network_is_free_as_soon_as_its_containers_have_ended() {
+fn network_can_be_removed_as_soon_as_its_containers_exit() {
     require_root!();
     let Some(cluster) = TestCluster::with_docker_and_busybox() else { return };
     let host = cluster.host(1);
@@ -116,7 +116,7 @@ fn a_network_is_free_as_soon_as_its_containers_have_ended() {
         let process = format!("/proc/{}/stat", pid.trim());
         // An exited process remains as a zombie for a moment.
         let has_ended = || std::fs::read_to_string(&process).map_or(true, |stat| stat.contains(") Z "));
-        wait_until("its process has ended", LIMIT, || (has_ended(), String::new()));
+        wait_until("the container's process has exited", LIMIT, || (has_ended(), String::new()));
         let removed = api.delete("/networks/front").unwrap();
         assert_eq!(removed.status, 204, "{}", removed.body);
         host.docker(&["rm", "-f", "box"]);
@@ -135,7 +135,7 @@ fn a_network_is_free_as_soon_as_its_containers_have_ended() {
 /// This must also work if the kernel applies firewall rules to bridged packets. Other container
 /// engines enable this setting.
 #[test]
-fn a_container_reaches_its_own_port_by_the_host() {
+fn container_reaches_its_published_port_through_the_host_address() {
     require_root!();
     let Some(cluster) = TestCluster::with_docker_and_busybox() else { return };
     let host = cluster.host(1);
@@ -147,16 +147,20 @@ fn a_container_reaches_its_own_port_by_the_host() {
         }
         let serve = "while true; do echo it works | nc -lp 80; done";
         host.docker(&["run", "-d", "--name", "web", "-p", "8080:80", "busybox", "sh", "-c", serve]);
-        let ask = ["sh", "-c", &format!("nc -w 5 {} 8080 < /dev/null", host.addr())].map(str::to_owned);
-        let ask: Vec<&str> = ask.iter().map(String::as_str).collect();
-        assert_eq!(host.docker(&[&["run", "--rm", "busybox"], &ask[..]].concat()), "it works\n", "filters: {filters}");
-        assert_eq!(host.docker(&[&["exec", "web"], &ask[..]].concat()), "it works\n", "filters: {filters}");
+        let connect = ["sh", "-c", &format!("nc -w 5 {} 8080 < /dev/null", host.addr())].map(str::to_owned);
+        let connect: Vec<&str> = connect.iter().map(String::as_str).collect();
+        assert_eq!(
+            host.docker(&[&["run", "--rm", "busybox"], &connect[..]].concat()),
+            "it works\n",
+            "filters: {filters}"
+        );
+        assert_eq!(host.docker(&[&["exec", "web"], &connect[..]].concat()), "it works\n", "filters: {filters}");
         host.docker(&["rm", "-f", "web"]);
     }
 }
 
 #[test]
-fn what_is_asked_before_a_container_runs_is_as_it_will_be() {
+fn created_containers_behave_as_in_docker_for_each_api_version() {
     require_root!();
     let Some(cluster) = TestCluster::with_docker_and_busybox() else { return };
     let host = cluster.host(1);
@@ -191,7 +195,7 @@ fn what_is_asked_before_a_container_runs_is_as_it_will_be() {
     assert_eq!(api.post("/v1.44/containers/create", &named("bridge")).unwrap().status, 400);
     // Old API versions show the short id as an alias, and create containers with shareable IPC.
     let at = |version: &str, name: &str| host.api().get(&format!("/v1.{version}/containers/{name}/json")).unwrap().body;
-    let made = |version: &str, name: &str| {
+    let create = |version: &str, name: &str| {
         let body = json!({"Image": "busybox", "Cmd": ["true"], "WorkingDir": "/tmp//x/", "HostConfig": {"NetworkMode": "front"}});
         assert_eq!(
             host.api().post(&format!("/v1.{version}/containers/create?name={name}"), &body).unwrap().status,
@@ -199,8 +203,8 @@ fn what_is_asked_before_a_container_runs_is_as_it_will_be() {
         );
         at("44", name)
     };
-    let (old, new) = (made("39", "old"), made("44", "new"));
-    assert_eq!([&old, &new].map(|made| made["HostConfig"]["IpcMode"].as_str().unwrap()), ["shareable", "private"]);
+    let (old, new) = (create("39", "old"), create("44", "new"));
+    assert_eq!([&old, &new].map(|create| create["HostConfig"]["IpcMode"].as_str().unwrap()), ["shareable", "private"]);
     assert_eq!(new["Config"]["WorkingDir"], "/tmp/x");
     let short = &new["Id"].as_str().unwrap()[..12];
     let aliases = |version: &str| at(version, "new")["NetworkSettings"]["Networks"]["front"]["Aliases"].clone();
@@ -226,17 +230,18 @@ fn what_is_asked_before_a_container_runs_is_as_it_will_be() {
 
 /// Tests that `network inspect` returns the options that were passed to `network create`.
 #[test]
-fn networks_are_told_as_they_were_asked_for() {
+fn network_inspect_returns_the_requested_options() {
     require_root!();
     let Some(cluster) = TestCluster::with_docker_and_busybox() else { return };
     let host = cluster.host(1);
     let create =
         ["network", "create", "--attachable", "--ipam-opt", "a=b", "--ipv6", "--subnet", "fd71:0:0a::/64", "net"];
     host.docker(&create);
-    let told =
+    let output =
         host.docker(&["network", "inspect", "-f", "{{.Attachable}} {{.IPAM.Options}} {{json .IPAM.Config}}", "net"]);
-    assert!(told.starts_with("true map[a:b] ") && told.contains("fd71:0:0a::/64"), "{told}");
-    // The container's address has the canonical form.
+    assert!(output.starts_with("true map[a:b] ") && output.contains("fd71:0:0a::/64"), "{output}");
+    // The container's IPv6 address is shown in canonical form, although the subnet was not given in
+    // it.
     host.docker(&["run", "-d", "--name", "in", "--network", "net", "busybox", "sleep", "600"]);
     let address = host.docker(&["inspect", "-f", "{{.NetworkSettings.Networks.net.GlobalIPv6Address}}", "in"]);
     assert_eq!(address.trim(), "fd71:0:a::2");
@@ -247,9 +252,9 @@ fn networks_are_told_as_they_were_asked_for() {
 
 /// Tests that images in use cannot be removed, with the error messages that clients look for.
 ///
-/// The program contains the image `skep/whoami`, which only appears once it is used.
+/// The built-in image `skep/whoami` is only listed after its first use.
 #[test]
-fn images_go_when_nobody_needs_them() {
+fn images_in_use_cannot_be_removed() {
     require_root!();
     let Some(cluster) = TestCluster::with_docker_and_busybox() else { return };
     let host = cluster.host(1);

@@ -67,8 +67,7 @@ fn containers_run_with_runc_and_crun() {
     let flags = ["--add-runtime", &runtimes[0], "--add-runtime", &runtimes[1], "--default-runtime", "crun"];
     host.start_daemon_with(&flags);
     host.import_busybox();
-    // If both cgroup versions have controllers, crun uses neither. So leave only version 1 on this
-    // host.
+    // crun fails on hosts with both cgroup v1 and v2 controllers, so unmount v2.
     let unified = "/sys/fs/cgroup/unified";
     if std::fs::read_to_string(format!("{unified}/cgroup.controllers")).is_ok_and(|text| !text.trim().is_empty()) {
         assert!(host.exec("umount", &[unified]).success);
@@ -196,11 +195,11 @@ fn disk_bandwidth_of_containers_is_limited() {
     assert!(limits().contains("2097152"), "{}", limits());
     assert_eq!(update(json!([])), "[]\n");
     assert!(!limits().contains(&device), "{}", limits());
-    for (flag, why) in
+    for (flag, reason) in
         [("/not/there:1mb", "/not/there"), ("/dev/null:1mb", "not a block device"), ("disk", "PATH:AMOUNT")]
     {
         let refused = host.fails(&["run", "--rm", "--device-read-bps", flag, "busybox", "true"]);
-        assert!(refused.contains(why), "{refused}");
+        assert!(refused.contains(reason), "{refused}");
     }
     host.ok(&["rm", "-f", "slow"]);
 }

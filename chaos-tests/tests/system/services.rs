@@ -40,7 +40,7 @@ fn services_are_created_scaled_updated_rolled_back_and_removed() {
         "skep/whoami",
     ]);
     first.await_replicas("web", "6/6");
-    check_payloads(&cluster);
+    check_secret_and_config(&cluster);
 
     cluster.host(2).ok(&["service", "scale", "-d", "web=10"]);
     cluster.host(3).await_replicas("web", "10/10");
@@ -68,7 +68,7 @@ fn services_are_created_scaled_updated_rolled_back_and_removed() {
 
 /// Checks that each container has the secret with the requested owner and mode, and that no disk
 /// contains it unencrypted.
-fn check_payloads(cluster: &TestCluster) {
+fn check_secret_and_config(cluster: &TestCluster) {
     use std::os::unix::fs::MetadataExt as _;
     for (name, pid) in cluster.running() {
         let root = format!("/proc/{pid}/root");
@@ -159,7 +159,7 @@ fn invalid_input_is_rejected_with_its_reason_and_changes_nothing() {
         [&["service", "create", "-d", "--name", "web"], more, &["skep/whoami"]].concat()
     }
     host.ok(&create(&[]));
-    for (args, why) in [
+    for (args, reason) in [
         (create(&[]), "already exists"),
         (create(&["--replicas", "99999999"]), "too many"),
         (create(&["--constraint", "zone==a"]), "not known"),
@@ -193,7 +193,7 @@ fn invalid_input_is_rejected_with_its_reason_and_changes_nothing() {
         (vec!["swarm", "leave"], "--force"),
     ] {
         let refused = host.fails(&args);
-        assert!(refused.contains(why), "{args:?}: {refused}");
+        assert!(refused.contains(reason), "{args:?}: {refused}");
     }
     let big = host.dir().join("big");
     std::fs::write(&big, vec![7; 512_000]).unwrap();
@@ -405,11 +405,11 @@ fn template_errors_are_reported_without_secret_content() {
     let host = cluster.host(1);
     host.import_busybox();
     let file = |name: &str, text: &str| file(host, name, text);
-    for (name, driver, text, why) in
+    for (name, driver, text, reason) in
         [("wrong", "golang", "{{if}", "}}"), ("wrong", "jinja", "{{ x }}", "unrecognized template driver")]
     {
         let refused = host.fails(&["config", "create", "--template-driver", driver, name, &file(name, text)]);
-        assert!(refused.contains(why), "{refused}");
+        assert!(refused.contains(reason), "{refused}");
     }
     // If a template cannot be expanded, the task is rejected with the reason.
     host.ok(&["config", "create", "--template-driver", "golang", "missing", &file("missing", "{{secret \"nope\"}}")]);
@@ -631,8 +631,8 @@ fn tasks_reserve_named_and_counted_generic_resources() {
         let env = env_of(first, "two");
         (env.contains(r#""DOCKER_RESOURCE_CARD=a,b""#) && !env.contains("SLOT"), env)
     });
-    for (wrong, why) in [("card=a", "reserve a number"), ("card", "write KIND=NUMBER"), ("card=0", "cannot be 0")] {
+    for (wrong, reason) in [("card=a", "reserve a number"), ("card", "write KIND=NUMBER"), ("card=0", "cannot be 0")] {
         let refused = first.fails(&["service", "create", "-d", "--generic-resource", wrong, "skep/whoami"]);
-        assert!(refused.contains(why), "{wrong}: {refused}");
+        assert!(refused.contains(reason), "{wrong}: {refused}");
     }
 }

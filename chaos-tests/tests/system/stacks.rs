@@ -126,7 +126,7 @@ fn specs_of(host: &Host, stack: &str) -> BTreeMap<String, Value> {
                     }
                     if object["IPAM"]["Config"][0]["Subnet"].as_str().is_some_and(|subnet| subnet.starts_with("10.0."))
                     {
-                        // The swarm has chosen this subnet.
+                        // Ignore automatically allocated subnets, which differ between deployments.
                         object["IPAM"]["Config"].take();
                     }
                     (id, object)
@@ -235,12 +235,13 @@ fn stacks_are_deployed_updated_and_removed() {
         assert!(deployed.stdout.contains(line), "{line}: {}", deployed.stdout);
     }
     assert!(!deployed.stdout.contains("unused"), "{}", deployed.stdout);
-    // The command has waited until the tasks are running.
+    // `stack deploy` only returns once the tasks are running.
     assert_eq!(
         host.ok(&["stack", "services", "--format", "{{.Name}} {{.Replicas}}", "shop"]),
         "shop_web 2/2\nshop_worker 1/1\n"
     );
-    // The `docker` client does not support these keys, or ignores them.
+    // Check the keys that only `skep` supports: `content` of configs, `environment` of secrets, and
+    // `restart`.
     let data = host.ok(&["config", "inspect", "-f", "{{.Spec.Data}}", "shop_motd"]);
     assert_eq!(data.trim(), "aGVsbG8=");
     let (_, pid) = host.running().into_iter().find(|(name, _)| name.starts_with("shop_web.")).unwrap();
@@ -266,7 +267,7 @@ fn stacks_are_deployed_updated_and_removed() {
     let config = host.ok(&["stack", "config", "--skip-interpolation", "-c", &shop]);
     assert!(config.contains("${COLOUR}"), "{config}");
 
-    // The content of a secret cannot change, so the service gets another one.
+    // Secrets are immutable, so changed content creates a new secret with a numbered name.
     write(host, "note", "another");
     let updated = host.ok(&deploy);
     assert!(updated.contains("Creating secret shop_key.2"), "{updated}");

@@ -3,7 +3,8 @@
 
 use skep_chaos_tests::{Host, TestCluster, require_root};
 
-/// Each line creates files that a storage driver could handle wrongly.
+/// A Dockerfile with difficult cases for storage drivers: links, special files, and deleted or
+/// replaced directories.
 const DOCKERFILE: &str = "\
 FROM busybox
 RUN mkdir /d /gone /kept && echo one > /d/one && echo two > /d/two && echo x > /gone/x && echo y > /kept/y

@@ -53,8 +53,8 @@ fn tasks_keep_running_when_leaders_fail() {
     }
 }
 
-/// Tests a leader that hangs. The kernel keeps its connections open and acknowledges packets, so
-/// workers only notice that it is silent.
+/// Tests a leader whose process hangs. Its kernel keeps the TCP connections open, so workers must
+/// detect the failure by a timeout.
 #[test]
 fn workers_leave_a_leader_that_hangs() {
     require_root!();
@@ -155,7 +155,8 @@ fn restarted_leader_creates_no_duplicate_tasks() {
         });
         host.kill_daemon();
         host.start_daemon();
-        // This change makes the leader check all services again. It would not remove surplus tasks.
+        // Updating a node makes the orchestrator reconcile all services. Any duplicate tasks would
+        // remain and be counted.
         host.ok(&["node", "update", "--label-add", &format!("round={round}"), "n1"]);
         assert_eq!(tasks_of(host, "many"), replicas);
     }
@@ -246,7 +247,8 @@ fn invalid_and_rotated_join_tokens_are_rejected() {
     let refused = second.fails(&["swarm", "join", "--token", &forged, &target]);
     assert!(refused.contains("a valid join token is necessary"), "{refused}");
 
-    // With a token of another swarm, the node does not even send it to the manager.
+    // The node detects a token of another swarm by its CA digest, and does not send it to the
+    // manager.
     third.ok(&["swarm", "init", "--advertise-addr", third.addr()]);
     let other = third.ok(&["swarm", "join-token", "-q", "worker"]).trim().to_owned();
     let refused = second.fails(&["swarm", "join", "--token", &other, &target]);
@@ -427,7 +429,7 @@ fn restarted_managers_of_a_locked_swarm_wait_for_its_key() {
     let before = second.running();
     restart(second);
     assert_eq!((state_of(second).as_str(), second.running()), ("locked", before));
-    // Its firewall rules and tunnels still forward requests between all nodes.
+    // The locked node still forwards requests through the routing mesh.
     let responses: Vec<_> = (0..8).map(|_| cluster.host(4).curl(&format!("http://{}:8080/", second.addr()))).collect();
     assert!(responses.iter().all(|response| response.contains(cluster.host(4).addr())), "{responses:?}");
     for args in [&["node", "ls"][..], &["service", "ls"], &["swarm", "init"], &["swarm", "leave"]] {

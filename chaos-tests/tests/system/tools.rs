@@ -1,4 +1,4 @@
-//! Replays what tools written for Docker send to the daemon, and checks the answers that they rely on.
+//! Replays the requests of tools written for Docker, and checks the responses that they rely on.
 
 use serde_json::{Value, json};
 use skep_chaos_tests::{Host, TestCluster, program, require_root};

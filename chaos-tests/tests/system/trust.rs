@@ -142,7 +142,7 @@ fn valid_custom_root_certificates_are_accepted() {
     std::fs::write(file("both.crt"), [std::fs::read(&good).unwrap(), std::fs::read(&leaf).unwrap()].concat()).unwrap();
     std::fs::write(file("junk"), "junk").unwrap();
     let before = swarm_of(first)["TLSInfo"].clone();
-    for (cert, key, why) in [
+    for (cert, key, reason) in [
         (&leaf, &leaf_key, "it does not belong to a CA"),
         (&good, &leaf_key, "the key is another one's"),
         (&twice, &twice_key, "its name has a part twice"),
@@ -152,7 +152,7 @@ fn valid_custom_root_certificates_are_accepted() {
         (&file("nothing"), &key, "cannot read"),
     ] {
         let stderr = first.fails(&["swarm", "ca", "--rotate", "--ca-cert", cert, "--ca-key", key]);
-        assert!(stderr.contains(why), "{cert}: {stderr}");
+        assert!(stderr.contains(reason), "{cert}: {stderr}");
     }
     assert!(first.fails(&["swarm", "ca", "--rotate", "--ca-cert", &good]).contains("--ca-key"));
     assert_eq!(swarm_of(first)["TLSInfo"], before);
@@ -160,8 +160,8 @@ fn valid_custom_root_certificates_are_accepted() {
     let output = first.ok(&["swarm", "ca", "--rotate", "--ca-cert", &good, "--ca-key", &key]);
     assert_eq!(output.trim(), std::fs::read_to_string(&good).unwrap().trim());
     await_root(&cluster);
-    // The response does not contain the CA's key. Sending it back with another setting does not
-    // change the root.
+    // `swarm inspect` omits the CA's private key. An update that sends this spec back must not
+    // change the root CA.
     let swarm = swarm_of(first);
     assert!(swarm["Spec"]["CAConfig"].get("SigningCAKey").is_none(), "{swarm}");
     first.ok(&["swarm", "update", "--task-history-limit", "3"]);

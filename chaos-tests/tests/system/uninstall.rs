@@ -75,7 +75,8 @@ fn uninstall_removes_everything_but_the_data() {
         // Running the command again is harmless.
         assert!(uninstall(host, &[]).success);
 
-        // A user may have mounted another disk for a volume.
+        // Data is not deleted while something is mounted in it, such as a separate disk for a
+        // volume.
         let disk = host.data().join("volumes/kept").display().to_string();
         assert!(host.exec("mount", &["--bind", bound.to_str().unwrap(), &disk]).success);
         let refused = uninstall(host, &["--delete-data"]);

@@ -39,7 +39,7 @@ fn container_root_has_no_privileges_on_the_host() {
     let host = cluster.host(1);
     host.start_daemon_with(&REMAPPED);
     import_box(host);
-    // The daemon allocates the ids after those of the other user.
+    // The daemon allocates its subordinate ids after the range of the existing user.
     assert_eq!(host.exec("grep", &["skepremap", "/etc/subuid"]).stdout, "skepremap:165536:65536\n");
     assert_eq!(host.exec("grep", &["skepremap", "/etc/subgid"]).stdout, "skepremap:365536:65536\n");
     let secret = host.dir().join("secret");
@@ -120,7 +120,7 @@ fn file_owners_are_the_same_in_all_containers() {
     assert_eq!(owners("box", &["-v", "kept:/data"]), "file 1000:1000\n");
     host.ok(&["run", "--rm", "-v", "kept:/data", "box", "touch", "/data/made"]);
     assert_eq!(owners("box", &["-v", "kept:/data", "--userns", "host"]), "file 1000:1000\nmade 0:0\n");
-    // A volume can be a separate file system.
+    // User namespaces also work with a volume that is a separate file system.
     host.ok(&["volume", "create", "-o", "type=tmpfs", "-o", "device=tmpfs", "-o", "o=uid=165536", "light"]);
     host.ok(&["run", "--rm", "-v", "light:/light", "box", "touch", "/light/made"]);
 

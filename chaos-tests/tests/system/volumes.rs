@@ -48,8 +48,8 @@ fn bound_directory_survives_the_removal_of_its_volume() {
     }
 }
 
-/// Tests what users do to remove Docker: they stop the daemon and delete its directories while
-/// containers are running. Directories of the host that volumes bind must not be deleted.
+/// Tests `rm -rf` of the daemon's directories while containers are running. It must not delete host
+/// directories that are bind-mounted as volumes.
 #[test]
 fn bound_directories_survive_the_deletion_of_the_daemon_s_directories() {
     require_root!();
@@ -62,7 +62,8 @@ fn bound_directories_survive_the_deletion_of_the_daemon_s_directories() {
         let cluster = TestCluster::new(1);
         let host = cluster.host(1);
         host.own_etc();
-        // If both cgroup versions have controllers, crun uses neither. This mount may not exist.
+        // crun fails on hosts with both cgroup v1 and v2 controllers, so unmount v2 if it is
+        // mounted.
         let _ = host.exec("umount", &["/sys/fs/cgroup/unified"]);
         // Make all mounts shared, as systemd does.
         let bound = host.dir().join("bound");
@@ -99,7 +100,7 @@ fn bound_directories_survive_the_deletion_of_the_daemon_s_directories() {
             "the volume is mounted at the reported mountpoint"
         );
         host.stop_daemon();
-        // This fails for the mounts of running containers.
+        // `rm` reports errors for the mount points of running containers.
         let _ = host.exec("rm", &["-rf", host.data().to_str().unwrap(), host.dir().join("run").to_str().unwrap()]);
         assert!(!host.data().join("volumes").exists(), "the daemon's directories should be deleted");
         for file in ["mine", "part/mine", "below/mine"] {
@@ -241,7 +242,7 @@ fn containers_can_mount_files_of_other_images() {
         assert_eq!(run("", "cat /tools/opt/deep/tool && ls / | grep -c opt").stdout, "tool\n0\n");
         assert_eq!(run(",image-subpath=opt/deep", "ls /tools").stdout, "tool\n");
         assert!(run(",image-subpath=nowhere", "true").stderr.contains("cannot access path nowhere of image tools"));
-        // A link is resolved within the image.
+        // A symbolic link in the subpath is resolved within the image, not on the host.
         assert!(run(",image-subpath=opt/out", "ls /tools").stdout.contains("passwd"));
         assert!(run(",image-subpath=../..", "true").stderr.contains("relative path"));
         assert!(run(",readonly", "touch /tools/new").stderr.contains("Read-only"));
@@ -319,7 +320,8 @@ fn volumes_cannot_exceed_their_size_limit() {
     assert!(host.exec("umount", &["-l", &data]).success);
 }
 
-/// Checks that the database waits for its node, and runs without interruption when it returns.
+/// Disconnects the node `home`, which has the volume of the service `db`. Checks that the task is
+/// neither moved nor restarted.
 fn check_outage(cluster: &TestCluster, home: &str) {
     let (lost, others): (Vec<&Host>, Vec<&Host>) = cluster.hosts().partition(|host| host.name() == home);
     let refused = others[0].fails(&["node", "remove", home]);
@@ -390,7 +392,7 @@ fn containers_can_use_the_api_also_after_a_restart_of_the_daemon() {
     let cluster = TestCluster::new(1);
     let host = cluster.host(1);
     assert!(host.exec("mount", &["-t", "tmpfs", "tmpfs", "/run"]).success);
-    // An earlier mount of the missing socket has left a directory.
+    // Simulate the empty directory that Docker creates when a container mounts a missing socket.
     assert!(host.exec("mkdir", &["/run/docker.sock"]).success);
     host.start_daemon();
     host.import_busybox();

@@ -7,41 +7,41 @@ use std::time::{Duration, Instant};
 
 use skep_chaos_tests::TestCluster;
 
-use crate::peer::{Implementation, Peer, REGISTRY};
+use crate::daemon::{Daemon, Implementation, REGISTRY};
 use crate::report;
 
-const PAIRS: usize = 15;
-const PARALLEL: usize = 200;
+const ROUNDS: usize = 15;
+const PARALLEL_CONTAINERS: usize = 200;
 /// Number of lines that a container writes to measure log throughput.
 const LINES: usize = 400_000;
 
 pub(crate) fn engine() {
     let cluster = TestCluster::new(2);
-    let skep = Peer::with_docker_client(cluster.host(1));
+    let skep = Daemon::with_docker_client(cluster.host(1));
     skep.start();
-    let own_client = Peer::new(cluster.host(1), Implementation::Skep);
+    let own_client = Daemon::new(cluster.host(1), Implementation::Skep);
     let docker = Implementation::all()
         .contains(&Implementation::Docker)
-        .then(|| Peer::new(cluster.host(2), Implementation::Docker));
-    docker.iter().for_each(Peer::start);
-    let daemons: Vec<&Peer<'_>> = [Some(&skep), docker.as_ref()].into_iter().flatten().collect();
-    let all: Vec<&Peer<'_>> = [Some(&skep), Some(&own_client), docker.as_ref()].into_iter().flatten().collect();
-    for peer in &daemons {
-        peer.import_busybox();
+        .then(|| Daemon::new(cluster.host(2), Implementation::Docker));
+    docker.iter().for_each(Daemon::start);
+    let servers: Vec<&Daemon<'_>> = [Some(&skep), docker.as_ref()].into_iter().flatten().collect();
+    let all: Vec<&Daemon<'_>> = [Some(&skep), Some(&own_client), docker.as_ref()].into_iter().flatten().collect();
+    for daemon in &servers {
+        daemon.import_busybox();
     }
-    compare("run --rm --network none busybox true", &all, |peer| {
-        peer.run(&["run", "--rm", "--network", "none", "busybox", "true"])
+    compare("run --rm --network none busybox true", &all, |daemon| {
+        daemon.run(&["run", "--rm", "--network", "none", "busybox", "true"])
     });
-    compare("run --rm busybox true, on the bridge", &all, |peer| peer.run(&["run", "--rm", "busybox", "true"]));
-    for peer in &daemons {
-        peer.run(&["run", "-d", "--name", "box", "busybox", "sleep", "100000"]);
+    compare("run --rm busybox true, on the bridge", &all, |daemon| daemon.run(&["run", "--rm", "busybox", "true"]));
+    for daemon in &servers {
+        daemon.run(&["run", "-d", "--name", "box", "busybox", "sleep", "100000"]);
     }
-    compare("exec box true", &all, |peer| peer.run(&["exec", "box", "true"]));
+    compare("exec box true", &all, |daemon| daemon.run(&["exec", "box", "true"]));
     build(&all, cluster.host(1).dir());
-    for peer in &daemons {
-        parallel(peer);
-        log_throughput(peer);
-        peer.run(&["rm", "-f", "box"]);
+    for daemon in &servers {
+        parallel(daemon);
+        log_throughput(daemon);
+        daemon.run(&["rm", "-f", "box"]);
     }
 }
 
@@ -51,39 +51,39 @@ pub(crate) fn pull() {
     const LAYERS: usize = 10;
     const LAYER_LEN: usize = 50 << 20;
     let cluster = TestCluster::new(2);
-    let skep = Peer::new(cluster.host(1), Implementation::Skep);
+    let skep = Daemon::new(cluster.host(1), Implementation::Skep);
     skep.start();
     let docker = Implementation::all()
         .contains(&Implementation::Docker)
-        .then(|| Peer::new(cluster.host(2), Implementation::Docker));
-    docker.iter().for_each(Peer::start);
+        .then(|| Daemon::new(cluster.host(2), Implementation::Docker));
+    docker.iter().for_each(Daemon::start);
     cluster.host(1).start_registry();
     let image = format!("{REGISTRY}/large:1");
     push_large(&skep, cluster.host(1).dir(), &image, LAYERS, LAYER_LEN);
-    let peers: Vec<&Peer<'_>> = [Some(&skep), docker.as_ref()].into_iter().flatten().collect();
-    let mut times = vec![Vec::new(); peers.len() + 1];
+    let daemons: Vec<&Daemon<'_>> = [Some(&skep), docker.as_ref()].into_iter().flatten().collect();
+    let mut times = vec![Vec::new(); daemons.len() + 1];
     for _ in 0..5 {
-        for (peer, times) in peers.iter().zip(&mut times) {
-            times.push(peer.run(&["pull", &image]));
-            peer.run(&["rmi", &image]);
+        for (daemon, times) in daemons.iter().zip(&mut times) {
+            times.push(daemon.run(&["pull", &image]));
+            daemon.run(&["rmi", &image]);
         }
-        times[peers.len()].push(untar(cluster.host(1).dir()));
+        times[daemons.len()].push(untar(cluster.host(1).dir()));
     }
-    let names = peers.iter().map(|peer| peer.name).chain(["tar x of the same layers, one by one"]);
+    let names = daemons.iter().map(|daemon| daemon.name).chain(["tar x of the same layers, one by one"]);
     for (name, times) in names.zip(times) {
         report(&format!("{} layers of {} MiB: {name}", LAYERS, LAYER_LEN >> 20), times);
     }
 }
 
-fn push_large(peer: &Peer<'_>, dir: &Path, image: &str, layers: usize, layer_len: usize) {
-    build_large(peer, dir, image, layers, layer_len);
-    peer.run(&["push", image]);
-    peer.run(&["rmi", image]);
-    peer.run(&["system", "prune", "-a", "-f"]);
+fn push_large(daemon: &Daemon<'_>, dir: &Path, image: &str, layers: usize, layer_len: usize) {
+    build_large(daemon, dir, image, layers, layer_len);
+    daemon.run(&["push", image]);
+    daemon.run(&["rmi", image]);
+    daemon.run(&["system", "prune", "-a", "-f"]);
 }
 
 /// Builds an image of 1 MiB files. Half of each file is random, and half can be compressed.
-pub(crate) fn build_large(peer: &Peer<'_>, dir: &Path, image: &str, layers: usize, layer_len: usize) {
+pub(crate) fn build_large(daemon: &Daemon<'_>, dir: &Path, image: &str, layers: usize, layer_len: usize) {
     const FILE_LEN: usize = 1 << 20;
     let context = dir.join("large");
     let mut text = "FROM scratch\n".to_owned();
@@ -101,7 +101,7 @@ pub(crate) fn build_large(peer: &Peer<'_>, dir: &Path, image: &str, layers: usiz
         writeln!(text, "COPY layer{layer} /layer{layer}").expect("writing to a string never fails");
     }
     std::fs::write(context.join("Dockerfile"), text).expect("the host's directory is writable");
-    peer.run(&["build", "-q", "-t", image, &context.display().to_string()]);
+    daemon.run(&["build", "-q", "-t", image, &context.display().to_string()]);
     std::fs::remove_dir_all(&context).expect("this process owns the directory");
 }
 
@@ -123,22 +123,21 @@ fn untar(dir: &Path) -> Duration {
     duration
 }
 
-/// Measures all peers in turn, several times. A disturbance on this machine then affects them
-/// equally.
-fn compare(name: &str, peers: &[&Peer<'_>], work: impl Fn(&Peer<'_>) -> Duration) {
-    let mut times = vec![Vec::new(); peers.len()];
-    for _ in 0..PAIRS {
-        for (peer, times) in peers.iter().zip(&mut times) {
-            times.push(work(peer));
+/// Measures all daemons in turn, several times, so that noise on this machine affects them equally.
+fn compare(name: &str, daemons: &[&Daemon<'_>], work: impl Fn(&Daemon<'_>) -> Duration) {
+    let mut times = vec![Vec::new(); daemons.len()];
+    for _ in 0..ROUNDS {
+        for (daemon, times) in daemons.iter().zip(&mut times) {
+            times.push(work(daemon));
         }
     }
-    for (peer, times) in peers.iter().zip(times) {
-        report(&format!("{name}: {}", peer.name), times);
+    for (daemon, times) in daemons.iter().zip(times) {
+        report(&format!("{name}: {}", daemon.name), times);
     }
 }
 
 /// Builds a Dockerfile of 20 steps without and with the build cache.
-fn build(peers: &[&Peer<'_>], dir: &Path) {
+fn build(daemons: &[&Daemon<'_>], dir: &Path) {
     let context = dir.join("twenty");
     std::fs::create_dir_all(&context).expect("the host's directory is writable");
     let mut text = "FROM busybox\n".to_owned();
@@ -149,51 +148,54 @@ fn build(peers: &[&Peer<'_>], dir: &Path) {
     std::fs::write(context.join("Dockerfile"), text).expect("the host's directory is writable");
     let context = context.display().to_string();
     for (cache, flags) in [("cold", &["--no-cache"][..]), ("cached", &[])] {
-        let mut times = vec![Vec::new(); peers.len()];
+        let mut times = vec![Vec::new(); daemons.len()];
         for _ in 0..5 {
-            for (peer, times) in peers.iter().zip(&mut times) {
-                times.push(peer.run(&[&["build", "-q", "-t", "twenty"], flags, &[context.as_str()]].concat()));
+            for (daemon, times) in daemons.iter().zip(&mut times) {
+                times.push(daemon.run(&[&["build", "-q", "-t", "twenty"], flags, &[context.as_str()]].concat()));
             }
         }
-        for (peer, times) in peers.iter().zip(times) {
-            report(&format!("build of 20 steps, {cache}: {}", peer.name), times);
+        for (daemon, times) in daemons.iter().zip(times) {
+            report(&format!("build of 20 steps, {cache}: {}", daemon.name), times);
         }
     }
 }
 
 /// Starts containers from several clients concurrently.
-fn parallel(peer: &Peer<'_>) {
+fn parallel(daemon: &Daemon<'_>) {
     const CLIENTS: usize = 8;
     let start = Instant::now();
     std::thread::scope(|scope| {
         for client in 0..CLIENTS {
             scope.spawn(move || {
-                for number in (client..PARALLEL).step_by(CLIENTS) {
-                    peer.run(&["run", "-d", "--name", &format!("many{number}"), "busybox", "sleep", "100000"]);
+                for number in (client..PARALLEL_CONTAINERS).step_by(CLIENTS) {
+                    daemon.run(&["run", "-d", "--name", &format!("many{number}"), "busybox", "sleep", "100000"]);
                 }
             });
         }
     });
-    let rate = PARALLEL as f64 / start.elapsed().as_secs_f64();
-    println!("{:<58} {rate:.1} per second", format!("{PARALLEL} containers by {CLIENTS} clients: {}", peer.name));
-    let names: Vec<String> = (0..PARALLEL).map(|number| format!("many{number}")).collect();
+    let rate = PARALLEL_CONTAINERS as f64 / start.elapsed().as_secs_f64();
+    println!(
+        "{:<58} {rate:.1} per second",
+        format!("{PARALLEL_CONTAINERS} containers by {CLIENTS} clients: {}", daemon.name)
+    );
+    let names: Vec<String> = (0..PARALLEL_CONTAINERS).map(|number| format!("many{number}")).collect();
     let names: Vec<&str> = ["rm", "-f"].into_iter().chain(names.iter().map(String::as_str)).collect();
-    peer.run(&names);
+    daemon.run(&names);
 }
 
 /// Measures how fast one container can write log lines, and counts the lines that were stored.
-fn log_throughput(peer: &Peer<'_>) {
+fn log_throughput(daemon: &Daemon<'_>) {
     let script = format!("yes 'a log line of about sixty bytes, which is a typical length here' | head -n {LINES}");
     let start = Instant::now();
-    peer.run(&["run", "--name", "writer", "-d", "busybox", "sh", "-c", &script]);
-    peer.run(&["wait", "writer"]);
+    daemon.run(&["run", "--name", "writer", "-d", "busybox", "sh", "-c", &script]);
+    daemon.run(&["wait", "writer"]);
     let duration = start.elapsed().as_secs_f64();
-    let output = peer.command(&["logs", "writer"]).output().expect("the client runs").stdout;
-    let kept = output.iter().filter(|&&byte| byte == b'\n').count();
+    let output = daemon.command(&["logs", "writer"]).output().expect("the client runs").stdout;
+    let stored = output.iter().filter(|&&byte| byte == b'\n').count();
     let rate = LINES as f64 / duration;
     println!(
-        "{:<58} {rate:.0} lines per second, {kept} of {LINES} stored",
-        format!("output of one container: {}", peer.name)
+        "{:<58} {rate:.0} lines per second, {stored} of {LINES} stored",
+        format!("output of one container: {}", daemon.name)
     );
-    peer.run(&["rm", "writer"]);
+    daemon.run(&["rm", "writer"]);
 }

@@ -3,12 +3,12 @@
 
 #![allow(clippy::print_stdout, reason = "a benchmark prints its results")]
 
+mod daemon;
 mod engine;
+mod image_sharing;
 mod mesh;
 mod overlay;
 mod packet_paths;
-mod peer;
-mod sharing;
 mod swarm;
 mod withdrawal;
 mod workers;
@@ -36,7 +36,7 @@ fn main() {
         ("withdrawal", withdrawal::withdrawal),
         ("engine", engine::engine),
         ("pull", engine::pull),
-        ("image-sharing", sharing::image_sharing),
+        ("image-sharing", image_sharing::image_sharing),
     ];
     let only = std::env::args().nth(1);
     let names = benchmarks.map(|(name, _)| name);

@@ -27,7 +27,7 @@ pub(crate) fn mesh() {
         assert!(first.exec("sysctl", &["-qw", setting]).success, "{setting}");
     }
     first_responses(&cluster);
-    first.ok(&[&ON_SECOND[..], &["--name", "direct", "--network", "host", "skep/whoami"]].concat());
+    first.ok(&[&CREATE_ON_SECOND_HOST[..], &["--name", "direct", "--network", "host", "skep/whoami"]].concat());
     first.await_replicas("direct", "1/1");
     proxy(first);
     publish(first);
@@ -46,7 +46,7 @@ pub(crate) fn mesh() {
 
 fn publish(host: &Host) {
     let published = ["--name", "mesh", "--publish", "8080:8000", "--publish", "8080:8000/udp", "skep/whoami"];
-    host.ok(&[&ON_SECOND[..], &published].concat());
+    host.ok(&[&CREATE_ON_SECOND_HOST[..], &published].concat());
     host.await_replicas("mesh", "1/1");
     let to = SocketAddr::new(HOST_ADDRS[0].parse().expect("an address"), MESH_PORT);
     host.within_network(|| {
@@ -56,7 +56,7 @@ fn publish(host: &Host) {
     });
 }
 
-const ON_SECOND: [&str; 5] = ["service", "create", "-d", "--constraint", "node.hostname==n2"];
+const CREATE_ON_SECOND_HOST: [&str; 5] = ["service", "create", "-d", "--constraint", "node.hostname==n2"];
 
 fn measure(first: &Host, mesh: &str) {
     let paths = [
@@ -159,7 +159,7 @@ fn flows(cluster: &TestCluster) {
     }
     for ((name, ..), mut measured) in paths.iter().zip(measured) {
         measured.sort_by(|a, b| a.rate.total_cmp(&b.rate));
-        let Flows { rate, p99, cpu, .. } = measured[ROUNDS / 2];
+        let FlowStats { rate, p99, cpu, .. } = measured[ROUNDS / 2];
         let lost: usize = measured.iter().map(|flows| flows.lost).sum();
         println!(
             "new UDP flows, {name:<44} median {rate:.0} per second, p99 {:.2} ms, {:.0} CPU µs per flow, {lost} lost, of {ROUNDS}",
@@ -171,7 +171,7 @@ fn flows(cluster: &TestCluster) {
 
 /// The result of measuring UDP flows for one second.
 #[derive(Clone, Copy)]
-struct Flows {
+struct FlowStats {
     rate: f64,
     p99: Duration,
     /// CPU seconds of the whole machine per flow.
@@ -179,7 +179,7 @@ struct Flows {
     lost: usize,
 }
 
-fn flows_to(to: SocketAddr) -> Flows {
+fn flows_to(to: SocketAddr) -> FlowStats {
     const CLIENTS: usize = 16;
     const DURATION: Duration = Duration::from_secs(1);
     let (start, busy) = (Instant::now(), busy_seconds());
@@ -211,7 +211,7 @@ fn flows_to(to: SocketAddr) -> Flows {
     times.sort();
     let count = times.len().max(1);
     let p99 = times.get(count * 99 / 100).copied().unwrap_or_default();
-    Flows { rate: times.len() as f64 / seconds, p99, cpu: busy / count as f64, lost: all.len() - times.len() }
+    FlowStats { rate: times.len() as f64 / seconds, p99, cpu: busy / count as f64, lost: all.len() - times.len() }
 }
 
 fn proxy(host: &Host) {

@@ -74,7 +74,7 @@ pub(crate) fn overlay() {
         serve_iperf(second, server);
     }
     for (name, client, server, addr) in &paths {
-        let mut times = exchanges(client, server, addr);
+        let mut times = round_trip_times(client, server, addr);
         times.sort();
         let micros = |share: usize| times[times.len() * share / 100].as_secs_f64() * 1e6;
         println!("exchange, {name:<46} median {:.0} µs, p99 {:.0} µs of {}", micros(50), micros(99), times.len());
@@ -83,7 +83,7 @@ pub(crate) fn overlay() {
         let mut measured = vec![Vec::new(); paths.len()];
         for _ in 0..ROUNDS {
             for ((_, client, _, addr), measured) in paths.iter().zip(&mut measured) {
-                measured.push(stream(client, addr, "3", args));
+                measured.push(run_iperf(client, addr, "3", args));
             }
         }
         for ((name, ..), measured) in paths.iter().zip(measured) {
@@ -116,7 +116,7 @@ pub(crate) fn serve_iperf(host: &Host, namespace: &str) {
 
 /// Sends one iperf3 stream. Returns the received Gbit/s, and the CPU seconds of the whole machine
 /// per Gbit.
-pub(crate) fn stream(namespace: &str, addr: &str, seconds: &str, args: &[&str]) -> (f64, f64) {
+pub(crate) fn run_iperf(namespace: &str, addr: &str, seconds: &str, args: &[&str]) -> (f64, f64) {
     let before = busy_seconds();
     let args = [&["-t", namespace, "-n", "iperf3", "-c", addr, "-t", seconds, "-J"], args].concat();
     let output = Command::new("nsenter").args(args).output().expect("iperf3 runs");
@@ -134,7 +134,7 @@ pub(crate) fn stream(namespace: &str, addr: &str, seconds: &str, args: &[&str]) 
 }
 
 /// Returns the round-trip times of single bytes over one TCP connection.
-pub(crate) fn exchanges(client: &str, server: &str, addr: &str) -> Vec<Duration> {
+pub(crate) fn round_trip_times(client: &str, server: &str, addr: &str) -> Vec<Duration> {
     const COUNT: usize = 10_000;
     let pid = |text: &str| text.parse().expect("a PID");
     let listener = within_network_of(pid(server), || TcpListener::bind(("0.0.0.0", 0)).expect("a port is free"));
@@ -185,7 +185,7 @@ fn create_vxlan(cluster: &TestCluster) {
 }
 
 /// A build of wireguard-go and the settings of its tunnel.
-pub(crate) struct Variant {
+pub(crate) struct WireguardGoBuild {
     program: &'static str,
     device: &'static str,
     /// First three octets of the tunnel's addresses.
@@ -194,10 +194,10 @@ pub(crate) struct Variant {
 }
 
 /// The build in the installed Debian release.
-pub(crate) const DEBIAN_BUILD: Variant =
-    Variant { program: "wireguard-go", device: "skepbench", subnet: "10.99.0", port: 51820 };
+pub(crate) const DEBIAN_BUILD: WireguardGoBuild =
+    WireguardGoBuild { program: "wireguard-go", device: "skepbench", subnet: "10.99.0", port: 51820 };
 /// The build in Debian's newest packages. `scripts/bootstrap bench` installs it.
-const NEWEST_BUILD: Variant = Variant {
+const NEWEST_BUILD: WireguardGoBuild = WireguardGoBuild {
     program: concat!(env!("CARGO_MANIFEST_DIR"), "/../target/newest/wireguard-go"),
     device: "skepnewest",
     subnet: "10.96.0",
@@ -211,7 +211,10 @@ pub(crate) struct WireguardGo {
 }
 
 impl WireguardGo {
-    pub(crate) fn start(cluster: &TestCluster, Variant { program, device, subnet, port }: &Variant) -> Self {
+    pub(crate) fn start(
+        cluster: &TestCluster,
+        WireguardGoBuild { program, device, subnet, port }: &WireguardGoBuild,
+    ) -> Self {
         let tunnel = Self { device };
         tunnel.stop();
         let key = |host: &Host| host.exec("sh", &["-c", "wg genkey"]).stdout.trim().to_owned();
@@ -220,7 +223,7 @@ impl WireguardGo {
             cluster.host(1).exec("sh", &["-c", &format!("echo {key} | wg pubkey")]).stdout.trim().to_owned()
         };
         for (own, other) in [(1, 2), (2, 1)] {
-            let (host, peer) = (cluster.host(own), HOST_ADDRS[other - 1]);
+            let (host, peer_addr) = (cluster.host(own), HOST_ADDRS[other - 1]);
             let script = format!(
                 "set -e; umask 077; echo {} > {dir}/wg-key; {program} {device}{own}; \
                  for try in 1 2 3 4 5 6 7 8 9 10; do \
@@ -229,7 +232,7 @@ impl WireguardGo {
                  ip addr add {subnet}.{own}/24 dev {device}{own}; ip link set {device}{own} up mtu 1420",
                 keys[own - 1],
                 public(&keys[other - 1]),
-                peer,
+                peer_addr,
                 dir = host.dir().display(),
             );
             let ran = host.exec("sh", &["-c", &script]);
@@ -241,7 +244,7 @@ impl WireguardGo {
     /// Stops the tunnel's processes and removes their sockets. Both would outlive the simulated
     /// hosts.
     fn stop(&self) {
-        // This fails if no tunnel is running.
+        // `pkill` fails if no tunnel is running.
         drop(Command::new("pkill").args(["-f", &format!("wireguard-go {}", self.device)]).status());
         for own in [1, 2] {
             drop(std::fs::remove_file(format!("/var/run/wireguard/{}{own}.sock", self.device)));

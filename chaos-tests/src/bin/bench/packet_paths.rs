@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use skep_chaos_tests::{Host, LIMIT, has_aes_instructions, wait_for};
 
-use crate::overlay::{UDP_FLAGS, exchanges, pid_of, serve_iperf, stream, two_hosts};
+use crate::overlay::{UDP_FLAGS, pid_of, round_trip_times, run_iperf, serve_iperf, two_hosts};
 
 const ROUNDS: usize = 3;
 const STREAM_SECONDS: &str = "2";
@@ -82,15 +82,15 @@ impl PacketPath {
         let address = second.inside("web", &["hostname", "-I"]).trim().to_owned();
         serve_iperf(second, &server);
         // Warm up: AES-GCM keys are only exchanged once there is traffic.
-        exchanges(&client, &server, &address);
+        round_trip_times(&client, &server, &address);
         std::thread::sleep(KEY_EXCHANGE_DELAY);
 
-        let mut times = exchanges(&client, &server, &address);
+        let mut times = round_trip_times(&client, &server, &address);
         times.sort();
         let median_gbits = |flags: &[&str]| {
             let mut rates: [f64; ROUNDS] = std::array::from_fn(|_| {
                 std::thread::sleep(SERVER_DELAY);
-                stream(&client, &address, STREAM_SECONDS, flags).0
+                run_iperf(&client, &address, STREAM_SECONDS, flags).0
             });
             rates.sort_by(f64::total_cmp);
             rates[ROUNDS / 2]

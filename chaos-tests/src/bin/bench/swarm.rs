@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use serde_json::json;
 use skep_chaos_tests::{LIMIT, TestCluster, wait_until};
 
-use crate::peer::{Implementation, Peer, await_nodes, form_swarm, leader};
+use crate::daemon::{Daemon, Implementation, await_nodes, form_swarm, leader};
 use crate::{kilobytes, memory, report};
 
 /// Returns the number of trials. Docker gets only 3, because it needs about a minute for each
@@ -21,101 +21,105 @@ const SLEEPER: [&str; 3] = ["busybox", "sleep", "100000"];
 
 pub(crate) fn one_node() {
     let cluster = TestCluster::new(2);
-    let peers: Vec<Peer<'_>> = Implementation::all()
+    let daemons: Vec<Daemon<'_>> = Implementation::all()
         .into_iter()
         .zip(cluster.hosts())
-        .map(|(implementation, host)| Peer::new(host, implementation))
+        .map(|(implementation, host)| Daemon::new(host, implementation))
         .collect();
-    for peer in &peers {
-        peer.start();
-        form_swarm(std::slice::from_ref(peer), 1);
+    for daemon in &daemons {
+        daemon.start();
+        form_swarm(std::slice::from_ref(daemon), 1);
     }
     std::thread::sleep(Duration::from_secs(3));
-    for peer in &peers {
-        println!("idle manager and worker: {}: {}", peer.name, memory(&peer.daemon_pids()));
-        peer.import_busybox();
+    for daemon in &daemons {
+        println!("idle manager and worker: {}: {}", daemon.name, memory(&daemon.daemon_pids()));
+        daemon.import_busybox();
     }
-    let mut times = vec![Vec::new(); peers.len()];
+    let mut times = vec![Vec::new(); daemons.len()];
     for round in 0..10 {
-        for (peer, times) in peers.iter().zip(&mut times) {
+        for (daemon, times) in daemons.iter().zip(&mut times) {
             let name = format!("one{round}");
             let create = ["service", "create", "-d", "--no-resolve-image", "--name", &name];
             let start = Instant::now();
-            peer.run(&[&create[..], &SLEEPER].concat());
-            peer.await_replicas(&name, 1);
+            daemon.run(&[&create[..], &SLEEPER].concat());
+            daemon.await_replicas(&name, 1);
             times.push(start.elapsed());
         }
     }
-    for (peer, times) in peers.iter().zip(times) {
-        report(&format!("service create, image present, to 1/1: {}", peer.name), times);
+    for (daemon, times) in daemons.iter().zip(times) {
+        report(&format!("service create, image present, to 1/1: {}", daemon.name), times);
     }
-    for peer in &peers {
+    for daemon in &daemons {
         let start = Instant::now();
-        peer.run(&["service", "scale", "-d", "one0=100"]);
-        peer.await_replicas("one0", 100);
-        println!("{:<58} {:.2} s", format!("scale 1 to 100 on one node: {}", peer.name), start.elapsed().as_secs_f64());
-        let shims = peer.shim_pids();
-        println!("one of {} shims: {}: {}", shims.len(), peer.name, memory(&shims[..1]));
-        println!("daemon with 109 containers: {}: {}", peer.name, memory(&peer.daemon_pids()));
+        daemon.run(&["service", "scale", "-d", "one0=100"]);
+        daemon.await_replicas("one0", 100);
+        println!(
+            "{:<58} {:.2} s",
+            format!("scale 1 to 100 on one node: {}", daemon.name),
+            start.elapsed().as_secs_f64()
+        );
+        let shims = daemon.shim_pids();
+        println!("one of {} shims: {}: {}", shims.len(), daemon.name, memory(&shims[..1]));
+        println!("daemon with 109 containers: {}: {}", daemon.name, memory(&daemon.daemon_pids()));
         let services: Vec<String> = (0..10).map(|round| format!("one{round}")).collect();
         let remove = ["service", "rm"].into_iter().chain(services.iter().map(String::as_str));
-        peer.run(&remove.collect::<Vec<_>>());
-        wait_until("all containers are removed", LIMIT * 4, || (peer.running() == 0, peer.running().to_string()));
+        daemon.run(&remove.collect::<Vec<_>>());
+        wait_until("all containers are removed", LIMIT * 4, || (daemon.running() == 0, daemon.running().to_string()));
     }
 }
 
 /// Starts the same implementation on all hosts, and creates a swarm of them.
-fn swarm(cluster: &TestCluster, implementation: Implementation, managers: usize) -> Vec<Peer<'_>> {
-    let peers: Vec<Peer<'_>> = cluster.hosts().map(|host| Peer::new(host, implementation)).collect();
-    for peer in &peers {
-        peer.start();
-        peer.import_busybox();
+fn swarm(cluster: &TestCluster, implementation: Implementation, managers: usize) -> Vec<Daemon<'_>> {
+    let daemons: Vec<Daemon<'_>> = cluster.hosts().map(|host| Daemon::new(host, implementation)).collect();
+    for daemon in &daemons {
+        daemon.start();
+        daemon.import_busybox();
     }
-    form_swarm(&peers, managers);
-    peers
+    form_swarm(&daemons, managers);
+    daemons
 }
 
 /// Creates a service without replicas. Benchmarks of writes update its labels.
-fn create_empty_service(peer: &Peer<'_>) {
+fn create_empty_service(daemon: &Daemon<'_>) {
     let create = ["service", "create", "-d", "--no-resolve-image", "--name", "web", "--replicas", "0"];
-    peer.run(&[&create[..], &SLEEPER].concat());
+    daemon.run(&[&create[..], &SLEEPER].concat());
 }
 
 /// Updates a label of the service over the API. Returns whether the write succeeded.
-fn write(peer: &Peer<'_>, value: &str) -> bool {
-    let Some(mut service) = peer.get("/v1.41/services/web") else { return false };
+fn write(daemon: &Daemon<'_>, value: &str) -> bool {
+    let Some(mut service) = daemon.get("/v1.41/services/web") else { return false };
     service["Spec"]["Labels"]["written"] = value.into();
     let path = format!("/v1.41/services/web/update?version={}", service["Version"]["Index"]);
-    peer.api().post(&path, &service["Spec"]).is_ok_and(|response| response.status == 200)
+    daemon.api().post(&path, &service["Spec"]).is_ok_and(|response| response.status == 200)
 }
 
 pub(crate) fn leader_killed() {
-    lost_leader("kill -9", |peer| peer.kill(), |peer| peer.start());
+    lost_leader("kill -9", |daemon| daemon.kill(), |daemon| daemon.start());
 }
 
 pub(crate) fn leader_cut() {
-    lost_leader("link down", |peer| peer.host.cut(true), |peer| peer.host.cut(false));
+    lost_leader("link down", |daemon| daemon.host.cut(true), |daemon| daemon.host.cut(false));
 }
 
 /// Time that the kernel needs to resolve the address of a reconnected host again (ARP retries take
 /// 1 s). Without this pause, the next trial would measure that delay.
 const ARP_DELAY: Duration = Duration::from_millis(1500);
 
-fn lost_leader(failure: &str, fail: fn(&Peer<'_>), restore: fn(&Peer<'_>)) {
+fn lost_leader(failure: &str, fail: fn(&Daemon<'_>), restore: fn(&Daemon<'_>)) {
     for implementation in Implementation::all() {
         let cluster = TestCluster::new(3);
-        let peers = swarm(&cluster, implementation, 3);
-        create_empty_service(&peers[0]);
+        let daemons = swarm(&cluster, implementation, 3);
+        create_empty_service(&daemons[0]);
         let mut times = Vec::new();
         for trial in 0..trials(implementation, 30) {
-            let lost = leader(&peers);
-            let other = &peers[usize::from(lost == 0)];
-            fail(&peers[lost]);
+            let lost = leader(&daemons);
+            let other = &daemons[usize::from(lost == 0)];
+            fail(&daemons[lost]);
             let start = Instant::now();
             wait_until("a write is accepted", LIMIT * 4, || (write(other, &trial.to_string()), String::new()));
             times.push(start.elapsed());
-            restore(&peers[lost]);
-            await_nodes(&peers[lost], 3);
+            restore(&daemons[lost]);
+            await_nodes(&daemons[lost], 3);
             std::thread::sleep(ARP_DELAY);
         }
         report(&format!("first write after losing the leader of 3 ({failure}): {}", implementation.name()), times);
@@ -124,19 +128,19 @@ fn lost_leader(failure: &str, fail: fn(&Peer<'_>), restore: fn(&Peer<'_>)) {
 
 pub(crate) fn clean_stop() {
     /// Time for which writes continue after the leader has stopped.
-    const AFTERWARDS: Duration = Duration::from_millis(500);
+    const WRITE_AFTER_STOP: Duration = Duration::from_millis(500);
     let cluster = TestCluster::new(3);
-    let peers = swarm(&cluster, Implementation::Skep, 3);
-    create_empty_service(&peers[0]);
+    let daemons = swarm(&cluster, Implementation::Skep, 3);
+    create_empty_service(&daemons[0]);
     let mut times = Vec::new();
     let mut writes = 0;
     for trial in 0..30 {
-        let leader = leader(&peers);
-        let mut writer = peers[usize::from(leader == 0)].api();
+        let leader = leader(&daemons);
+        let mut writer = daemons[usize::from(leader == 0)].api();
         std::thread::scope(|scope| {
             let stop = scope.spawn(|| {
-                peers[leader].host.stop_daemon();
-                std::thread::sleep(AFTERWARDS);
+                daemons[leader].host.stop_daemon();
+                std::thread::sleep(WRITE_AFTER_STOP);
             });
             let mut worst = Duration::ZERO;
             while !stop.is_finished() {
@@ -151,8 +155,8 @@ pub(crate) fn clean_stop() {
             }
             times.push(worst);
         });
-        peers[leader].start();
-        await_nodes(&peers[leader], 3);
+        daemons[leader].start();
+        await_nodes(&daemons[leader], 3);
     }
     report(&format!("slowest of {writes} writes around a clean stop of the leader"), times);
 }
@@ -162,14 +166,14 @@ pub(crate) fn lost_node() {
         let mut times = Vec::new();
         for _ in 0..trials(implementation, 5) {
             let cluster = TestCluster::new(3);
-            let peers = swarm(&cluster, implementation, 1);
+            let daemons = swarm(&cluster, implementation, 1);
             let create = ["service", "create", "-d", "--no-resolve-image", "--name", "web", "--replicas", "6"];
-            peers[0].run(&[&create[..], &SLEEPER].concat());
-            peers[0].await_replicas("web", 6);
+            daemons[0].run(&[&create[..], &SLEEPER].concat());
+            daemons[0].await_replicas("web", 6);
             cluster.host(3).cut(true);
             let start = Instant::now();
             wait_until("six replicas are running again", LIMIT * 4, || {
-                let count: usize = peers[..2].iter().map(Peer::running).sum();
+                let count: usize = daemons[..2].iter().map(Daemon::running).sum();
                 (count == 6, count.to_string())
             });
             times.push(start.elapsed());
@@ -184,19 +188,19 @@ pub(crate) fn writes() {
     const DURATION: Duration = Duration::from_secs(5);
     for implementation in Implementation::all() {
         let cluster = TestCluster::new(3);
-        let peers = swarm(&cluster, implementation, 3);
-        let leader_peer = &peers[leader(&peers)];
+        let daemons = swarm(&cluster, implementation, 3);
+        let leader_daemon = &daemons[leader(&daemons)];
         for clients in [1, 64, 1024] {
-            let before = log_activity(leader_peer);
+            let before = log_activity(leader_daemon);
             let start = Instant::now();
             let written: usize = std::thread::scope(|scope| {
                 let writers: Vec<_> = (0..clients)
-                    .map(|client| scope.spawn(move || write_configs(leader_peer, clients, client, start + DURATION)))
+                    .map(|client| scope.spawn(move || write_configs(leader_daemon, clients, client, start + DURATION)))
                     .collect();
                 writers.into_iter().map(|writer| writer.join().expect("no writer panics")).sum()
             });
             let seconds = start.elapsed().as_secs_f64();
-            let after = log_activity(leader_peer);
+            let after = log_activity(leader_daemon);
             let (entries, flushes) = (after.0 - before.0, after.1 - before.1);
             println!(
                 "{:<58} {:.0} per second{}",
@@ -215,8 +219,8 @@ pub(crate) fn writes() {
     }
 }
 
-fn write_configs(peer: &Peer<'_>, clients: usize, client: usize, until: Instant) -> usize {
-    let mut api = peer.api();
+fn write_configs(daemon: &Daemon<'_>, clients: usize, client: usize, until: Instant) -> usize {
+    let mut api = daemon.api();
     let mut written = 0;
     while Instant::now() < until {
         let config = json!({ "Name": format!("c{clients}-{client}-{written}"), "Data": "c2l4dGVlbiBieXRlcy4u" });
@@ -228,8 +232,9 @@ fn write_configs(peer: &Peer<'_>, clients: usize, client: usize, until: Instant)
 }
 
 /// Returns the numbers of log entries and flushes since the daemon started.
-fn log_activity(peer: &Peer<'_>) -> (f64, f64) {
-    let metrics = if peer.implementation == Implementation::Skep { peer.host.metrics() } else { Default::default() };
+fn log_activity(daemon: &Daemon<'_>) -> (f64, f64) {
+    let metrics =
+        if daemon.implementation == Implementation::Skep { daemon.host.metrics() } else { Default::default() };
     let counter = |name: &str| metrics.iter().find(|(key, _)| key.starts_with(name)).map_or(0.0, |(_, value)| *value);
     (counter("swarm_raft_log_entries"), counter("swarm_raft_log_flushes"))
 }
@@ -239,9 +244,9 @@ pub(crate) fn stored_tasks() {
     const TASKS: u32 = 100_000;
     let cluster = TestCluster::swarm(1, 1);
     let host = cluster.host(1);
-    let peer = Peer::new(host, Implementation::Skep);
+    let daemon = Daemon::new(host, Implementation::Skep);
     std::thread::sleep(Duration::from_secs(3));
-    let before = kilobytes(&peer.daemon_pids(), "Rss:");
+    let before = kilobytes(&daemon.daemon_pids(), "Rss:");
     let count = TASKS.to_string();
     let nowhere = ["--constraint", "node.labels.nowhere==1", "--replicas", &count];
     host.ok(&[&["service", "create", "-d", "--name", "many"], &nowhere[..], &["skep/whoami"]].concat());
@@ -253,7 +258,7 @@ pub(crate) fn stored_tasks() {
     });
     // Wait until the daemon has returned temporary memory to the system.
     std::thread::sleep(Duration::from_secs(25));
-    let after = kilobytes(&peer.daemon_pids(), "Rss:");
+    let after = kilobytes(&daemon.daemon_pids(), "Rss:");
     let per_task = (after - before) * 1000.0 / f64::from(TASKS);
     println!(
         "{:<58} {per_task:.0} bytes ({before:.0} kB before, {after:.0} kB with {TASKS})",
@@ -274,10 +279,10 @@ pub(crate) fn rejoin() {
     let create = ["service", "create", "-d", "--name", "old", "--replicas"];
     let (replicas, image) = (REPLICAS.to_string(), "10.77.0.1:5000/none:1");
     manager.ok(&[&create[..], &[&replicas], &on_worker, &without_delay, &[image]].concat());
-    let peer = Peer::new(manager, Implementation::Skep);
+    let daemon = Daemon::new(manager, Implementation::Skep);
     for round in 1..=ROUNDS {
         wait_until("the tasks of a round are rejected", LIMIT * 4, || {
-            let tasks = peer.get("/tasks?filters=%7B%22service%22%3A%5B%22old%22%5D%7D").unwrap_or_default();
+            let tasks = daemon.get("/tasks?filters=%7B%22service%22%3A%5B%22old%22%5D%7D").unwrap_or_default();
             let all = tasks.as_array().map_or(&[][..], Vec::as_slice);
             let rejected = all.iter().filter(|task| task["Status"]["State"] == "rejected").count();
             (rejected == round * REPLICAS, format!("{rejected} of {}", all.len()))
@@ -289,16 +294,16 @@ pub(crate) fn rejoin() {
     let mut times = Vec::new();
     for _ in 0..5 {
         worker.kill_daemon();
-        wait_until("the node is down", LIMIT, || (node_state(&peer, "n2") == "down", String::new()));
+        wait_until("the node is down", LIMIT, || (node_state(&daemon, "n2") == "down", String::new()));
         let start = Instant::now();
         worker.spawn_daemon();
-        wait_until("the node is ready", LIMIT, || (node_state(&peer, "n2") == "ready", String::new()));
+        wait_until("the node is ready", LIMIT, || (node_state(&daemon, "n2") == "ready", String::new()));
         times.push(start.elapsed());
     }
     report(&format!("restart of a worker with {} old tasks", ROUNDS * REPLICAS), times);
 }
 
-fn node_state(peer: &Peer<'_>, name: &str) -> String {
-    let node = peer.get(&format!("/nodes/{name}")).unwrap_or_default();
+fn node_state(daemon: &Daemon<'_>, name: &str) -> String {
+    let node = daemon.get(&format!("/nodes/{name}")).unwrap_or_default();
     node["Status"]["State"].as_str().unwrap_or_default().to_owned()
 }

@@ -24,8 +24,8 @@ const MANAGERS: usize = 3;
 const REPLICAS: usize = 10;
 const ROUNDS: usize = 40;
 /// Time to wait for earlier changes to settle.
-const SETTLE: Duration = Duration::from_millis(500);
-const LISTEN: Duration = Duration::from_millis(1500);
+const SETTLE_TIME: Duration = Duration::from_millis(500);
+const WATCH_DURATION: Duration = Duration::from_millis(1500);
 /// Longest time to wait for a task to stop.
 const LIMIT: Duration = Duration::from_secs(10);
 /// Interval between requests. It is long enough not to slow down the measured daemons.
@@ -71,9 +71,9 @@ fn measure(host: &Host, changes: &[OwnedFd], name: &str) {
         host.ok(&["service", "scale", "-d", &format!("web={REPLICAS}")]);
         host.await_replicas("web", &format!("{REPLICAS}/{REPLICAS}"));
         let before = endpoints(host);
-        drop(collect_changes(changes, SETTLE));
+        drop(collect_changes(changes, SETTLE_TIME));
         let (start, committed, removed, stopped_after, collected) = std::thread::scope(|scope| {
-            let listening = scope.spawn(|| collect_changes(changes, LISTEN));
+            let listening = scope.spawn(|| collect_changes(changes, WATCH_DURATION));
             let mut api = host.api();
             let service = api.get("/services/web").expect("the daemon responds").body;
             let mut spec = service["Spec"].clone();
@@ -158,12 +158,12 @@ fn watch_rules(host: &Host) -> OwnedFd {
 }
 
 /// Rules and set elements that the kernel reported at the same time.
-struct Change {
+struct RuleChange {
     at: Instant,
     new: Vec<u8>,
 }
 
-impl Change {
+impl RuleChange {
     /// Returns whether this change sends connections to other endpoints, but not to `removed`.
     fn removes_endpoint(&self, endpoints: &[(String, Ipv4Addr)], removed: Ipv4Addr) -> bool {
         let contains = |address: Ipv4Addr| self.new.windows(4).any(|window| window == address.octets());
@@ -172,11 +172,11 @@ impl Change {
 }
 
 /// Collects the changes that each socket reports until the time limit.
-fn collect_changes(changes: &[OwnedFd], limit: Duration) -> Vec<Vec<Change>> {
+fn collect_changes(changes: &[OwnedFd], limit: Duration) -> Vec<Vec<RuleChange>> {
     // This thread takes the timestamps. It needs a high priority, as the nodes keep the CPUs busy.
     let own = nix::unistd::gettid().to_string();
     drop(Command::new("renice").args(["-n", "-15", "-p", &own]).output());
-    let mut collected: Vec<Vec<Change>> = changes.iter().map(|_| Vec::new()).collect();
+    let mut collected: Vec<Vec<RuleChange>> = changes.iter().map(|_| Vec::new()).collect();
     let mut buffer = vec![0; 256 << 10];
     let until = Instant::now() + limit;
     while Instant::now() < until {
@@ -185,7 +185,7 @@ fn collect_changes(changes: &[OwnedFd], limit: Duration) -> Vec<Vec<Change>> {
         poll(&mut descriptors, PollTimeout::from(20u8)).expect("poll supports sockets");
         let at = Instant::now();
         for (socket, collected) in changes.iter().zip(&mut collected) {
-            let mut change = Change { at, new: Vec::new() };
+            let mut change = RuleChange { at, new: Vec::new() };
             while let Ok(len) = recv(socket.as_raw_fd(), &mut buffer, MsgFlags::MSG_DONTWAIT) {
                 for (kind, body) in messages(&buffer[..len]) {
                     if matches!(kind, NEW_RULE | NEW_ELEMENT) {

@@ -13,24 +13,24 @@ use skep_pki::{PendingIdentity, TlsIdentity, pinned_client_config};
 use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
 
+use crate::daemon::{Daemon, Implementation};
 use crate::kilobytes;
-use crate::peer::{Implementation, Peer};
 
 const MANAGER: &str = "10.77.0.1:2377";
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// Time in which the manager returns temporary memory to the system.
-const SETTLE: Duration = Duration::from_secs(25);
+const SETTLE_TIME: Duration = Duration::from_secs(25);
 
 pub(crate) fn workers() {
     const WORKERS: u32 = 500;
     let cluster = TestCluster::swarm(2, 1);
-    let manager = Peer::new(cluster.host(1), Implementation::Skep);
+    let manager = Daemon::new(cluster.host(1), Implementation::Skep);
     let token = cluster.host(1).ok(&["swarm", "join-token", "-q", "worker"]).trim().to_owned();
     cluster.host(2).within_network(|| {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
         runtime.block_on(async {
             let resident = async || {
-                tokio::time::sleep(SETTLE).await;
+                tokio::time::sleep(SETTLE_TIME).await;
                 kilobytes(&manager.daemon_pids(), "Rss:")
             };
             // The first sessions allocate memory that all sessions share.

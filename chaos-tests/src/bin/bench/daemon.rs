@@ -38,31 +38,31 @@ impl Implementation {
 }
 
 /// A daemon on a host, and the client that sends commands to it.
-pub(crate) struct Peer<'a> {
+pub(crate) struct Daemon<'a> {
     pub(crate) host: &'a Host,
     pub(crate) implementation: Implementation,
     pub(crate) name: &'static str,
     client: Vec<String>,
 }
 
-impl<'a> Peer<'a> {
+impl<'a> Daemon<'a> {
     /// Returns a daemon that is used with the client of the same project.
     pub(crate) fn new(host: &'a Host, implementation: Implementation) -> Self {
-        let mut peer = Self { host, implementation, name: implementation.name(), client: Vec::new() };
+        let mut daemon = Self { host, implementation, name: implementation.name(), client: Vec::new() };
         let client = match implementation {
             Implementation::Skep => program().display().to_string(),
             Implementation::Docker => "docker".to_owned(),
         };
-        peer.client = vec![client, "-H".to_owned(), format!("unix://{}", peer.socket().display())];
-        peer
+        daemon.client = vec![client, "-H".to_owned(), format!("unix://{}", daemon.socket().display())];
+        daemon
     }
 
     /// Returns a Skep daemon that is used with the `docker` client.
     pub(crate) fn with_docker_client(host: &'a Host) -> Self {
-        let mut peer = Self::new(host, Implementation::Skep);
-        "docker".clone_into(&mut peer.client[0]);
-        peer.name = "skep, docker client";
-        peer
+        let mut daemon = Self::new(host, Implementation::Skep);
+        "docker".clone_into(&mut daemon.client[0]);
+        daemon.name = "skep, docker client";
+        daemon
     }
 
     pub(crate) fn run(&self, args: &[&str]) -> Duration {
@@ -184,7 +184,7 @@ impl<'a> Peer<'a> {
 
     fn stop_dockerd(&self, signal: &str) {
         let pattern = format!("dockerd.*{}", self.docker_dir().display());
-        // This fails if the daemon has already exited.
+        // `pkill` fails if the daemon has already exited.
         let _ = Command::new("pkill").args([signal, "-f", &pattern]).status();
         wait_until("dockerd has exited", LIMIT, || {
             let left = Command::new("pgrep").args(["-f", &pattern]).output().is_ok_and(|found| found.status.success());
@@ -193,7 +193,7 @@ impl<'a> Peer<'a> {
     }
 }
 
-impl Drop for Peer<'_> {
+impl Drop for Daemon<'_> {
     /// Stops dockerd, which stops its containerd. Skep's daemon is stopped when the `TestCluster` is
     /// dropped.
     fn drop(&mut self) {
@@ -204,8 +204,8 @@ impl Drop for Peer<'_> {
 }
 
 /// Creates a swarm of running daemons. The first `managers` of them become managers.
-pub(crate) fn form_swarm(peers: &[Peer<'_>], managers: usize) {
-    let first = &peers[0];
+pub(crate) fn form_swarm(daemons: &[Daemon<'_>], managers: usize) {
+    let first = &daemons[0];
     first.run(&["swarm", "init", "--advertise-addr", first.host.addr()]);
     let token = |role: &str| {
         let output = first.command(&["swarm", "join-token", "-q", role]).output().expect("the client runs");
@@ -213,15 +213,15 @@ pub(crate) fn form_swarm(peers: &[Peer<'_>], managers: usize) {
     };
     let (manager, worker) = (token("manager"), token("worker"));
     let target = format!("{}:2377", first.host.addr());
-    for (index, peer) in peers.iter().enumerate().skip(1) {
+    for (index, daemon) in daemons.iter().enumerate().skip(1) {
         let token = if index < managers { &manager } else { &worker };
-        peer.run(&["swarm", "join", "--token", token, "--advertise-addr", peer.host.addr(), &target]);
+        daemon.run(&["swarm", "join", "--token", token, "--advertise-addr", daemon.host.addr(), &target]);
     }
-    await_nodes(first, peers.len());
+    await_nodes(first, daemons.len());
 }
 
 /// Waits until `count` nodes are ready and all managers are reachable.
-pub(crate) fn await_nodes(manager: &Peer<'_>, count: usize) {
+pub(crate) fn await_nodes(manager: &Daemon<'_>, count: usize) {
     wait_until("every node is ready", SWARM_TIMEOUT, || {
         let nodes = manager.get("/v1.41/nodes").unwrap_or_default();
         let all = nodes.as_array().map_or(&[][..], Vec::as_slice);
@@ -233,13 +233,13 @@ pub(crate) fn await_nodes(manager: &Peer<'_>, count: usize) {
     });
 }
 
-/// Returns the index of the leader in `peers`.
-pub(crate) fn leader(peers: &[Peer<'_>]) -> usize {
+/// Returns the index of the leader in `daemons`.
+pub(crate) fn leader(daemons: &[Daemon<'_>]) -> usize {
     wait_for("a leader is elected", SWARM_TIMEOUT, || {
-        let nodes = peers.iter().find_map(|peer| peer.get("/v1.41/nodes")).unwrap_or_default();
+        let nodes = daemons.iter().find_map(|daemon| daemon.get("/v1.41/nodes")).unwrap_or_default();
         let all = nodes.as_array().map_or(&[][..], Vec::as_slice);
         let leader = all.iter().find(|node| node["ManagerStatus"]["Leader"] == true);
         let name = leader.and_then(|node| node["Description"]["Hostname"].as_str());
-        peers.iter().position(|peer| Some(peer.host.name()) == name).ok_or_else(|| nodes.to_string())
+        daemons.iter().position(|daemon| Some(daemon.host.name()) == name).ok_or_else(|| nodes.to_string())
     })
 }

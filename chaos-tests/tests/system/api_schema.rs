@@ -22,7 +22,7 @@ fn post(api: &mut Api, path: &str, body: &Value) -> String {
 }
 
 #[test]
-fn answers_of_one_host_have_their_shapes() {
+fn engine_responses_match_the_schema() {
     require_root!();
     let fixture = SecurityFixture::new(1);
     let api = &mut fixture.host().api();
@@ -48,7 +48,7 @@ fn answers_of_one_host_have_their_shapes() {
     );
     get(api, &format!("/containers/{container}/json"));
     post(api, &format!("/containers/{container}/start"), &json!({}));
-    wait_until("it is healthy", LIMIT, || {
+    wait_until("the container is healthy", LIMIT, || {
         let state = get(api, "/containers/web/json")["State"].clone();
         (state["Health"]["Status"] == "healthy", state.to_string())
     });
@@ -121,7 +121,7 @@ fn web(secret: &str, config: &str, network: &str) -> Value {
 }
 
 #[test]
-fn answers_of_a_swarm_have_their_shapes() {
+fn swarm_responses_match_the_schema() {
     require_root!();
     let cluster = TestCluster::new(1);
     let host = cluster.host(1);
@@ -135,7 +135,7 @@ fn answers_of_a_swarm_have_their_shapes() {
     let config = post(api, "/configs/create", &json!({ "Name": "conf", "Data": "aGVsbG8=", "Labels": { "a": "b" } }));
     let network = post(api, "/networks/create", &json!({ "Name": "web-net", "Driver": "overlay", "Attachable": true }));
     let service = post(api, "/services/create", &web(&secret, &config, &network));
-    wait_until("both run", LIMIT, || {
+    wait_until("both tasks are running", LIMIT, || {
         let tasks = get(api, "/tasks?filters=%7B%22desired-state%22%3A%5B%22running%22%5D%7D");
         let running = tasks.as_array().unwrap().iter().filter(|task| task["Status"]["State"] == "running").count();
         (running == 2, tasks.to_string())
@@ -188,7 +188,7 @@ fn answers_of_a_swarm_have_their_shapes() {
 /// Tests filters, and the statuses of requests that the API's specification does not describe.
 /// Scripts and SDKs rely on what dockerd returns for them.
 #[test]
-fn unusual_requests_are_answered_like_by_dockerd() {
+fn unusual_requests_get_the_same_status_as_from_dockerd() {
     require_root!();
     let cluster = TestCluster::new(1);
     let host = cluster.host(1);

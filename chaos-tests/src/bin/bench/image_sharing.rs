@@ -5,12 +5,12 @@ use std::time::{Duration, Instant};
 
 use skep_chaos_tests::TestCluster;
 
+use crate::daemon::{Daemon, Implementation, REGISTRY};
 use crate::engine::build_large;
-use crate::peer::{Implementation, Peer, REGISTRY};
 use crate::report;
 
 const NODES: u8 = 10;
-/// The image has 1 GB.
+/// Number of layers in the image, which has 1 GB in total.
 const LAYERS: usize = 20;
 const LAYER_LEN: usize = 50 << 20;
 /// The bandwidth of each node's link. Without a limit, the processors of this machine, which all nodes
@@ -20,16 +20,16 @@ const BANDWIDTH: &str = "200mbit";
 pub(crate) fn image_sharing() {
     let cluster = TestCluster::swarm(NODES, 1);
     cluster.host(1).start_registry();
-    let peers: Vec<Peer<'_>> = cluster.hosts().map(|host| Peer::new(host, Implementation::Skep)).collect();
+    let daemons: Vec<Daemon<'_>> = cluster.hosts().map(|host| Daemon::new(host, Implementation::Skep)).collect();
     cluster.hosts().for_each(|host| host.slow(Some(BANDWIDTH)));
-    let direct = measure(&peers, "large:1", |image| {
-        peers[0].run(&["image", "distribute", image]);
+    let direct = measure(&daemons, "large:1", |image| {
+        daemons[0].run(&["image", "distribute", image]);
     });
-    let registry = measure(&peers, &format!("{REGISTRY}/large:1"), |image| {
-        peers[0].run(&["push", image]);
+    let registry = measure(&daemons, &format!("{REGISTRY}/large:1"), |image| {
+        daemons[0].run(&["push", image]);
         std::thread::scope(|scope| {
-            for peer in &peers[1..] {
-                scope.spawn(move || peer.run(&["pull", image]));
+            for daemon in &daemons[1..] {
+                scope.spawn(move || daemon.run(&["pull", image]));
             }
         });
     });
@@ -38,14 +38,14 @@ pub(crate) fn image_sharing() {
 }
 
 /// Builds a new image on the first node, and measures how long it takes to copy it.
-fn measure(peers: &[Peer<'_>], image: &str, copy: impl Fn(&str)) -> Duration {
-    build_large(&peers[0], peers[0].host.dir(), image, LAYERS, LAYER_LEN);
+fn measure(daemons: &[Daemon<'_>], image: &str, copy: impl Fn(&str)) -> Duration {
+    build_large(&daemons[0], daemons[0].host.dir(), image, LAYERS, LAYER_LEN);
     let start = Instant::now();
     copy(image);
     let duration = start.elapsed();
-    for peer in peers {
-        peer.run(&["rmi", image]);
-        peer.run(&["system", "prune", "-a", "-f"]);
+    for daemon in daemons {
+        daemon.run(&["rmi", image]);
+        daemon.run(&["system", "prune", "-a", "-f"]);
     }
     duration
 }
