@@ -291,23 +291,6 @@ fn ports_published_on_localhost_are_unreachable_from_other_hosts() {
     host.ok(&["rm", "-f", "own", "open"]);
 }
 
-/// CVE-2020-13401 and CVE-2024-32473: containers get IPv6 addresses although their network has no
-/// IPv6.
-#[test]
-fn networks_without_ipv6_have_no_ipv6_addresses() {
-    require_root!();
-    let fixture = SecurityFixture::new(1);
-    let host = fixture.host();
-    host.ok(&["network", "create", "-d", "bridge", "front"]);
-    host.ok(&["run", "-d", "--name", "box", "--network", "front", "busybox", "sleep", "1000"]);
-    let inside = host.ok(&["exec", "box", "cat", "/proc/net/if_inet6"]);
-    assert!(inside.lines().all(|line| line.ends_with(" lo")), "{inside}");
-    let list = host.exec("ip", &["-6", "-o", "addr"]).stdout;
-    assert!(!list.contains("br-") && !list.contains("veth"), "{list}");
-    host.ok(&["rm", "-f", "box"]);
-    host.ok(&["network", "rm", "front"]);
-}
-
 /// A C program that tries to open `AF_ALG` and `AF_VSOCK` sockets, with 64-bit and 32-bit system
 /// calls.
 const SOCKETS: &str = r#"
@@ -332,47 +315,6 @@ int main(void) {
     return 0;
 }
 "#;
-
-/// CVE-2026-31431: containers exploit the kernel through `AF_ALG` sockets.
-#[test]
-fn af_alg_and_vsock_sockets_are_denied() {
-    require_root!();
-    let fixture = SecurityFixture::new(1);
-    let host = fixture.host();
-    let program = fixture.compile("sockets", SOCKETS);
-    host.import("hostile", &[], |root| {
-        fs::copy(&program, root.join("bin/sockets")).unwrap();
-    });
-    // A kernel without support for 32-bit programs kills the program at its first 32-bit system
-    // call.
-    let output = host.run(&["run", "--rm", "hostile", "sockets"]).stdout;
-    assert!(!output.is_empty() && output.lines().all(|line| line == "0"), "{output}");
-}
-
-/// CVE-2022-0492 and CVE-2022-24769: containers escape through `release_agent`, or start with
-/// inheritable capabilities.
-#[test]
-fn containers_cannot_write_to_cgroups_or_inherit_capabilities() {
-    require_root!();
-    let fixture = SecurityFixture::new(1);
-    let host = fixture.host();
-    let attempt = "mkdir /tmp/c; mount -t cgroup -o memory none /tmp/c && echo mounted; \
-                   unshare -UrmC sh -c 'mount -t cgroup -o rdma none /tmp/c && echo mounted'; \
-                   for file in $(find / -name release_agent 2>/dev/null); do echo /evil > $file && echo written $file; done; \
-                   for file in notify_on_release memory.limit_in_bytes cgroup.procs devices.allow memory.max; do \
-                   find /sys/fs/cgroup -name $file | while read path; do echo 1 > $path && echo written $path; done; done; \
-                   true";
-    for user in ["0", "1000"] {
-        let ran = host.ok(&["run", "--rm", "-u", user, "busybox", "sh", "-c", attempt]);
-        assert_eq!(ran, "", "user {user}");
-        let sets = host.ok(&["run", "--rm", "-u", user, "busybox", "grep", "-E", "CapInh|CapAmb", "/proc/self/status"]);
-        assert!(sets.lines().all(|line| line.ends_with("\t0000000000000000")), "{sets}");
-        host.ok(&["run", "-d", "--name", "box", "busybox", "sleep", "1000"]);
-        let sets = host.ok(&["exec", "-u", user, "box", "grep", "-E", "CapInh|CapAmb", "/proc/self/status"]);
-        assert!(sets.lines().all(|line| line.ends_with("\t0000000000000000")), "exec: {sets}");
-        host.ok(&["rm", "-f", "box"]);
-    }
-}
 
 /// Tests the device rules of containers.
 ///
@@ -409,12 +351,68 @@ fn containers_can_only_use_the_devices_they_were_given() {
     }
 }
 
-/// CVE-2021-41091 and CVE-2020-15257: local users access the files of containers, or the sockets of
-/// their shims.
 #[test]
-fn local_users_cannot_access_container_files_or_sockets() {
+fn containers_and_local_users_are_confined_by_default() {
     require_root!();
     let fixture = SecurityFixture::new(1);
+    check_no_unrequested_ipv6_addresses(&fixture);
+    check_af_alg_and_vsock_are_denied(&fixture);
+    check_cgroups_and_inheritable_capabilities(&fixture);
+    check_local_users_have_no_access(&fixture);
+}
+
+/// CVE-2020-13401 and CVE-2024-32473: containers get IPv6 addresses although their network has no
+/// IPv6.
+fn check_no_unrequested_ipv6_addresses(fixture: &SecurityFixture) {
+    let host = fixture.host();
+    host.ok(&["network", "create", "-d", "bridge", "front"]);
+    host.ok(&["run", "-d", "--name", "box", "--network", "front", "busybox", "sleep", "1000"]);
+    let inside = host.ok(&["exec", "box", "cat", "/proc/net/if_inet6"]);
+    assert!(inside.lines().all(|line| line.ends_with(" lo")), "{inside}");
+    let list = host.exec("ip", &["-6", "-o", "addr"]).stdout;
+    assert!(!list.contains("br-") && !list.contains("veth"), "{list}");
+    host.ok(&["rm", "-f", "box"]);
+    host.ok(&["network", "rm", "front"]);
+}
+
+/// CVE-2026-31431: containers exploit the kernel through `AF_ALG` sockets.
+fn check_af_alg_and_vsock_are_denied(fixture: &SecurityFixture) {
+    let host = fixture.host();
+    let program = fixture.compile("sockets", SOCKETS);
+    host.import("hostile", &[], |root| {
+        fs::copy(&program, root.join("bin/sockets")).unwrap();
+    });
+    // A kernel without support for 32-bit programs kills the program at its first 32-bit system
+    // call.
+    let output = host.run(&["run", "--rm", "hostile", "sockets"]).stdout;
+    assert!(!output.is_empty() && output.lines().all(|line| line == "0"), "{output}");
+}
+
+/// CVE-2022-0492 and CVE-2022-24769: containers escape through `release_agent`, or start with
+/// inheritable capabilities.
+fn check_cgroups_and_inheritable_capabilities(fixture: &SecurityFixture) {
+    let host = fixture.host();
+    let attempt = "mkdir /tmp/c; mount -t cgroup -o memory none /tmp/c && echo mounted; \
+                   unshare -UrmC sh -c 'mount -t cgroup -o rdma none /tmp/c && echo mounted'; \
+                   for file in $(find / -name release_agent 2>/dev/null); do echo /evil > $file && echo written $file; done; \
+                   for file in notify_on_release memory.limit_in_bytes cgroup.procs devices.allow memory.max; do \
+                   find /sys/fs/cgroup -name $file | while read path; do echo 1 > $path && echo written $path; done; done; \
+                   true";
+    for user in ["0", "1000"] {
+        let ran = host.ok(&["run", "--rm", "-u", user, "busybox", "sh", "-c", attempt]);
+        assert_eq!(ran, "", "user {user}");
+        let sets = host.ok(&["run", "--rm", "-u", user, "busybox", "grep", "-E", "CapInh|CapAmb", "/proc/self/status"]);
+        assert!(sets.lines().all(|line| line.ends_with("\t0000000000000000")), "{sets}");
+        host.ok(&["run", "-d", "--name", "box", "busybox", "sleep", "1000"]);
+        let sets = host.ok(&["exec", "-u", user, "box", "grep", "-E", "CapInh|CapAmb", "/proc/self/status"]);
+        assert!(sets.lines().all(|line| line.ends_with("\t0000000000000000")), "exec: {sets}");
+        host.ok(&["rm", "-f", "box"]);
+    }
+}
+
+/// CVE-2021-41091 and CVE-2020-15257: local users access the files of containers, or the sockets of
+/// their shims.
+fn check_local_users_have_no_access(fixture: &SecurityFixture) {
     let host = fixture.host();
     host.ok(&["run", "-d", "--name", "box", "busybox", "sleep", "1000"]);
     let data = host.data();

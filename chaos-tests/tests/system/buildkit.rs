@@ -192,9 +192,16 @@ fn failed_builds_report_the_cause_and_clean_up() {
 }
 
 #[test]
-fn named_contexts_replace_stages_and_images() {
+fn build_flags_select_contexts_cache_network_and_output() {
     require_root!();
     let Some(fixture) = BuildFixture::new() else { return };
+    check_named_contexts_replace_stages_and_images(&fixture);
+    check_no_cache_filter(&fixture);
+    check_host_network_requires_an_entitlement(&fixture);
+    check_output_is_exported_to_the_client(&fixture);
+}
+
+fn check_named_contexts_replace_stages_and_images(fixture: &BuildFixture) {
     fixture.write("lib/part", "part");
     // The first stage is not built, because a directory replaces it.
     fixture
@@ -206,10 +213,7 @@ fn named_contexts_replace_stages_and_images() {
     assert_eq!(fs::read_dir(fixture.context.join("got")).unwrap().count(), 1);
 }
 
-#[test]
-fn cache_can_be_ignored_for_one_stage() {
-    require_root!();
-    let Some(fixture) = BuildFixture::new() else { return };
+fn check_no_cache_filter(fixture: &BuildFixture) {
     let random = "cat /proc/sys/kernel/random/uuid";
     let lines = format!(
         "FROM busybox AS one\nRUN {random} > /one\nFROM busybox AS two\nRUN {random} > /two\n\
@@ -227,10 +231,7 @@ fn cache_can_be_ignored_for_one_stage() {
 
 /// A Dockerfile may come from an untrusted author, so it cannot use the host's network without
 /// permission.
-#[test]
-fn host_network_in_build_steps_requires_an_entitlement() {
-    require_root!();
-    let Some(fixture) = BuildFixture::new() else { return };
+fn check_host_network_requires_an_entitlement(fixture: &BuildFixture) {
     let own = fixture.cluster.host(1).exec("readlink", &["/proc/self/ns/net"]).stdout;
     fixture.write("Dockerfile", "FROM busybox\nRUN --network=host readlink /proc/self/ns/net\n");
     fixture.fails(&["build", "."], "--allow network.host");
@@ -250,10 +251,7 @@ fn host_network_in_build_steps_requires_an_entitlement() {
     assert!(printed.contains(own.trim()), "{printed}");
 }
 
-#[test]
-fn build_output_is_exported_to_the_client() {
-    require_root!();
-    let Some(fixture) = BuildFixture::new() else { return };
+fn check_output_is_exported_to_the_client(fixture: &BuildFixture) {
     fixture.write("Dockerfile", "FROM busybox AS made\nRUN mkdir -p /out/d && echo x > /out/d/f && chmod 750 /out/d/f && ln -s f /out/d/l\nFROM scratch\nCOPY --from=made /out /\n");
     fixture.docker(&["build", "--output", "got", "."]);
     let got = fixture.context.join("got");

@@ -12,9 +12,14 @@ fn fixture(dockerfile: &str) -> (TestCluster, tempfile::TempDir) {
     let cluster = TestCluster::new(1);
     cluster.host(1).start_daemon();
     cluster.host(1).import_busybox();
+    (cluster, build_context(dockerfile))
+}
+
+/// Creates a directory that contains a Dockerfile.
+fn build_context(dockerfile: &str) -> tempfile::TempDir {
     let context = tempfile::tempdir().unwrap();
     std::fs::write(context.path().join("Dockerfile"), dockerfile).unwrap();
-    (cluster, context)
+    context
 }
 
 /// A Dockerfile whose first two stages connect to each other, so they must be built concurrently.
@@ -57,12 +62,62 @@ fn independent_stages_are_built_concurrently() {
     assert_eq!(again.matches("Using cache").count(), 6, "all steps except FROM are cached:\n{again}");
 }
 
-/// Tests an image that contains a single program, as is common for Go.
 #[test]
-fn an_image_can_begin_with_nothing() {
+fn small_dockerfiles_build_or_fail_as_expected() {
     require_root!();
-    let (cluster, context) =
-        fixture("FROM scratch\nCOPY bin /bin\nWORKDIR /work\nCMD [\"/bin/busybox\", \"ls\", \"/\"]\n");
+    let (cluster, _) = fixture("");
+    check_heredoc_with_shebang(&cluster);
+    check_invalid_mounts_are_named_in_errors(&cluster);
+    check_patterns_of_official_images(&cluster);
+    check_image_from_scratch(&cluster);
+}
+
+fn check_heredoc_with_shebang(cluster: &TestCluster) {
+    let script = "#!/bin/busybox awk -f\nBEGIN { print \"written by awk\" > \"/file\" }";
+    let context = build_context(&format!("FROM busybox\nRUN <<EOF\n{script}\nEOF\nCMD cat /file\n"));
+    cluster.host(1).ok(&["build", "-t", "script", context.path().to_str().unwrap()]);
+    assert_eq!(cluster.host(1).ok(&["run", "--rm", "script"]), "written by awk\n");
+}
+
+fn check_invalid_mounts_are_named_in_errors(cluster: &TestCluster) {
+    for (mount, want) in [
+        ("type=secret,id=pass,required", "secret pass: not found: add --secret id=pass,src=FILE"),
+        ("type=ssh,required", "SSH agent default: not found"),
+        ("type=bind,source=absent,target=/mnt", "absent"),
+        ("type=volume,target=/mnt", "unsupported mount type \"volume\""),
+        ("type=bind,source=../../etc,target=/mnt", "etc"),
+    ] {
+        let context = build_context(&format!("FROM busybox\nRUN --mount={mount} cat /mnt/passwd\n"));
+        let reason = cluster.host(1).fails(&["build", context.path().to_str().unwrap()]);
+        assert!(reason.contains(want), "{mount}: {reason}");
+    }
+}
+
+/// Checks common patterns of official Dockerfiles: optional lock files, `WORKDIR` after `USER`, and
+/// parts of a version number.
+fn check_patterns_of_official_images(cluster: &TestCluster) {
+    let lines = [
+        "FROM busybox",
+        "ARG VERSION=v1.2.3",
+        "ENV PLAIN=${VERSION#v} MAJOR=${VERSION%%.*}",
+        "COPY package.json yarn.lock* pnpm-lock.yaml* /lists/",
+        "USER 1000",
+        "WORKDIR /app/deep",
+        "RUN touch mine && stat -c %u . .. mine > owners",
+        "CMD ls /lists && cat owners && echo $PLAIN $MAJOR",
+    ];
+    let context = build_context(&lines.join("\n"));
+    let host = cluster.host(1);
+    for file in ["package.json", "yarn.lock"] {
+        std::fs::write(context.path().join(file), "{}").unwrap();
+    }
+    host.ok(&["build", "-t", "app", context.path().to_str().unwrap()]);
+    assert_eq!(host.ok(&["run", "--rm", "app"]), "package.json\nyarn.lock\n1000\n1000\n1000\n1.2.3 v1\n");
+}
+
+/// Checks an image that contains a single program, as is common for Go.
+fn check_image_from_scratch(cluster: &TestCluster) {
+    let context = build_context("FROM scratch\nCOPY bin /bin\nWORKDIR /work\nCMD [\"/bin/busybox\", \"ls\", \"/\"]\n");
     std::fs::create_dir(context.path().join("bin")).unwrap();
     std::fs::copy("/bin/busybox", context.path().join("bin/busybox")).unwrap();
     cluster.host(1).ok(&["build", "-t", "tiny", context.path().to_str().unwrap()]);
@@ -169,30 +224,6 @@ fn git_repositories_can_be_build_contexts() {
         assert!(refused.contains(reason), "{wrong}: {refused}");
     }
     assert_eq!(std::fs::read_dir(host.data().join("tmp")).map_or(0, Iterator::count), 0, "no temporary files are left");
-}
-
-/// Tests common patterns of official Dockerfiles: optional lock files, `WORKDIR` after `USER`, and
-/// parts of a version number.
-#[test]
-fn optional_files_directories_of_users_and_parts_of_variables() {
-    require_root!();
-    let lines = [
-        "FROM busybox",
-        "ARG VERSION=v1.2.3",
-        "ENV PLAIN=${VERSION#v} MAJOR=${VERSION%%.*}",
-        "COPY package.json yarn.lock* pnpm-lock.yaml* /lists/",
-        "USER 1000",
-        "WORKDIR /app/deep",
-        "RUN touch mine && stat -c %u . .. mine > owners",
-        "CMD ls /lists && cat owners && echo $PLAIN $MAJOR",
-    ];
-    let (cluster, context) = fixture(&lines.join("\n"));
-    let host = cluster.host(1);
-    for file in ["package.json", "yarn.lock"] {
-        std::fs::write(context.path().join(file), "{}").unwrap();
-    }
-    host.ok(&["build", "-t", "app", context.path().to_str().unwrap()]);
-    assert_eq!(host.ok(&["run", "--rm", "app"]), "package.json\nyarn.lock\n1000\n1000\n1000\n1.2.3 v1\n");
 }
 
 /// Dockerfiles that must build as they do with BuildKit, each with a part of the expected error
@@ -412,22 +443,6 @@ fn cache_mounts_are_initialized_from_their_source() {
     assert!(steps.contains("|1 WHO=bees /bin/sh -c cp /cache/one"), "{steps}");
 }
 
-#[test]
-fn invalid_run_mounts_are_named_in_errors() {
-    require_root!();
-    for (mount, want) in [
-        ("type=secret,id=pass,required", "secret pass: not found: add --secret id=pass,src=FILE"),
-        ("type=ssh,required", "SSH agent default: not found"),
-        ("type=bind,source=absent,target=/mnt", "absent"),
-        ("type=volume,target=/mnt", "unsupported mount type \"volume\""),
-        ("type=bind,source=../../etc,target=/mnt", "etc"),
-    ] {
-        let (cluster, context) = fixture(&format!("FROM busybox\nRUN --mount={mount} cat /mnt/passwd\n"));
-        let reason = cluster.host(1).fails(&["build", context.path().to_str().unwrap()]);
-        assert!(reason.contains(want), "{mount}: {reason}");
-    }
-}
-
 /// One step mounts the same locked cache twice, and two concurrent stages lock two caches in
 /// opposite order. There must be no deadlock.
 const LOCKED_CACHES: &str = r#"
@@ -508,13 +523,4 @@ fn a_build_stops_when_its_client_disconnects() {
     let containers = || host.ok(&["ps", "-aq"]);
     wait_until("the step runs", LIMIT, || (!containers().is_empty(), String::new()));
     wait_until("the step's container is removed", LIMIT, || (containers().is_empty(), containers()));
-}
-
-#[test]
-fn a_heredoc_can_name_its_interpreter() {
-    require_root!();
-    let script = "#!/bin/busybox awk -f\nBEGIN { print \"written by awk\" > \"/file\" }";
-    let (cluster, context) = fixture(&format!("FROM busybox\nRUN <<EOF\n{script}\nEOF\nCMD cat /file\n"));
-    cluster.host(1).ok(&["build", "-t", "script", context.path().to_str().unwrap()]);
-    assert_eq!(cluster.host(1).ok(&["run", "--rm", "script"]), "written by awk\n");
 }

@@ -3,7 +3,7 @@
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Command, Stdio};
 
-use skep_chaos_tests::{LIMIT, TestCluster, has_docker, require_root, wait_until, within_network_of};
+use skep_chaos_tests::{Host, LIMIT, TestCluster, has_docker, require_root, wait_until};
 
 #[test]
 fn docker_client_runs_containers() {
@@ -393,158 +393,7 @@ fn volumes_keep_data_and_invalid_options_are_named_in_errors() {
     assert_eq!(ok(&["ps", "-a", "-q"]), "");
 }
 
-#[test]
-fn bridge_networks_resolve_names_and_are_isolated() {
-    require_root!();
-    let Some(cluster) = one_host() else { return };
-    let host = cluster.host(1);
-    let ok = |args: &[&str]| ok(&cluster, args);
-    cluster.host(1).import_busybox();
-    let reaches = |from: &str, to: &str| docker(&cluster, &["exec", from, "ping", "-c", "1", "-W", "1", to]).0 == 0;
-    ok(&["network", "create", "front"]);
-    ok(&["network", "create", "--subnet", "10.50.0.0/24", "--gateway", "10.50.0.254", "back"]);
-    ok(&["network", "create", "--internal", "internal"]);
-    ok(&["run", "-d", "--name", "web", "--network", "front", "--network-alias", "www", "busybox", "sleep", "1000"]);
-    ok(&["run", "-d", "--name", "client", "--network", "front", "busybox", "sleep", "1000"]);
-    ok(&["run", "-d", "--name", "db", "--network", "back", "--ip", "10.50.0.77", "busybox", "sleep", "1000"]);
-    assert!(reaches("client", "web") && reaches("client", "www"));
-    assert!(
-        !reaches("client", "db") && !reaches("client", "10.50.0.77"),
-        "containers in other networks are unreachable"
-    );
-    ok(&["network", "connect", "--alias", "frontend", "back", "client"]);
-    assert!(reaches("client", "db") && reaches("db", "frontend"));
-
-    // Killing the daemon does not interrupt the network. DNS works again after the restart.
-    host.kill_daemon();
-    host.start_daemon();
-    wait_until("container names resolve again", LIMIT, || {
-        (reaches("client", "web") && reaches("db", "frontend"), host.log())
-    });
-    ok(&["rename", "web", "renamed"]);
-    assert!(reaches("client", "renamed") && !reaches("client", "web"));
-    let (code, _, stderr) = docker(&cluster, &["network", "rm", "back"]);
-    assert!(code != 0 && stderr.contains("active endpoints"), "{stderr}");
-    ok(&["network", "disconnect", "back", "client"]);
-    assert!(!reaches("client", "db") && reaches("client", "renamed"));
-
-    // A port that is published on one address is not available on others. An internal network has
-    // no default route.
-    ok(&[
-        "run",
-        "-d",
-        "--name",
-        "page",
-        "--network",
-        "front",
-        "-p",
-        "127.0.0.1:8088:80",
-        "busybox",
-        "httpd",
-        "-f",
-        "-h",
-        "/etc",
-    ]);
-    let responds = |address: &str| {
-        host.exec("curl", &["-s", "-m", "2", &format!("http://{address}:8088/passwd")]).stdout.contains("root")
-    };
-    wait_until("the web server responds", LIMIT, || (responds("127.0.0.1"), host.log()));
-    assert!(!responds(host.addr()), "the port is only published on 127.0.0.1");
-    assert_eq!(ok(&["port", "page"]), "80/tcp -> 127.0.0.1:8088\n");
-    let routes = ok(&["run", "--rm", "--network", "internal", "busybox", "ip", "route"]);
-    assert!(!routes.contains("default"), "{routes}");
-    for (args, reason) in [
-        (vec!["network", "create", "--subnet", "10.50.0.0/16", "wide"], "overlaps"),
-        (vec!["network", "create", "back"], "already exists"),
-        (vec!["network", "create", "-d", "ipvlan", "flat"], "macvlan"),
-        (vec!["network", "rm", "bridge"], "pre-defined"),
-        (vec!["run", "--network", "back", "--ip", "10.50.0.77", "busybox", "true"], "in use"),
-        (vec!["run", "--network", "nowhere", "busybox"], "not found"),
-    ] {
-        let (code, _, stderr) = docker(&cluster, &args);
-        assert!(code != 0 && stderr.contains(reason), "{args:?}: {code} {stderr}");
-    }
-    ok(&["rm", "-f", "renamed", "client", "db", "page"]);
-    ok(&["container", "prune", "-f"]);
-    assert_eq!(ok(&["network", "prune", "-f"]).matches('\n').count(), 5, "three networks are removed");
-    let links = host.exec("ip", &["-o", "link"]).stdout;
-    assert!(!links.contains("br-") && !links.contains("veth"), "{links}");
-}
-
-#[test]
-fn containers_are_isolated_in_networks_with_icc_disabled() {
-    require_root!();
-    let cluster = TestCluster::new(1);
-    let host = cluster.host(1);
-    host.start_daemon();
-    host.import_busybox();
-    let option = "com.docker.network.bridge.enable_icc=false";
-    host.ok(&["network", "create", "-d", "bridge", "-o", option, "apart"]);
-    host.ok(&["network", "create", "-d", "bridge", "together"]);
-    for network in ["apart", "together"] {
-        let address = |name: &str| {
-            host.ok(&["run", "-d", "--name", name, "--network", network, "busybox", "sleep", "1000"]);
-            let template = format!("{{{{.NetworkSettings.Networks.{network}.IPAddress}}}}");
-            host.ok(&["inspect", "-f", &template, name]).trim().to_owned()
-        };
-        let (_, second) = (address("first"), address("second"));
-        let reached = host.run(&["exec", "first", "ping", "-c", "1", "-W", "1", &second]).success;
-        assert_eq!(reached, network == "together", "{network}");
-        let gateway = second.rsplit_once('.').unwrap().0.to_owned() + ".1";
-        assert!(host.run(&["exec", "first", "ping", "-c", "1", "-W", "2", &gateway]).success, "{network}");
-        host.ok(&["rm", "-f", "first", "second"]);
-    }
-    host.ok(&["network", "rm", "apart", "together"]);
-}
-
-/// Tests that a bridge keeps its MAC address. Containers have it in their ARP caches, and would
-/// lose packets if it changed.
-#[test]
-fn bridge_keeps_its_mac_address_when_containers_change() {
-    require_root!();
-    let cluster = TestCluster::new(1);
-    let host = cluster.host(1);
-    host.start_daemon();
-    host.import_busybox();
-    host.ok(&[
-        "network",
-        "create",
-        "-d",
-        "bridge",
-        "--subnet",
-        "10.68.0.0/24",
-        "-o",
-        "com.docker.network.bridge.name=br-one",
-        "one",
-    ]);
-    let mac_address = || {
-        let link = host.exec("ip", &["-br", "link", "show", "br-one"]).stdout;
-        link.split_whitespace().nth(2).unwrap_or_default().to_owned()
-    };
-    let run_flags = ["run", "-d", "--network", "one", "--name"];
-    let run = |name: &str| host.ok(&[&run_flags[..], &[name, "busybox", "sleep", "1000"]].concat());
-    run("stays");
-    let first = mac_address();
-    assert_eq!(first, "02:42:0a:44:00:01");
-    // By default, a bridge uses the lowest MAC address of its ports. Add enough ports with random
-    // addresses that the lowest one would change.
-    let names = ["c1", "c2", "c3", "c4", "c5", "c6", "c7", "c8"];
-    for name in names {
-        run(name);
-        assert_eq!(mac_address(), first);
-    }
-    host.kill_daemon();
-    host.start_daemon();
-    for name in names {
-        host.ok(&["rm", "-f", name]);
-        assert_eq!(mac_address(), first);
-        host.ok(&["exec", "stays", "ping", "-c", "1", "-W", "2", "10.68.0.1"]);
-    }
-    host.ok(&["rm", "-f", "stays"]);
-    host.ok(&["network", "rm", "one"]);
-}
-
-fn ok(cluster: &TestCluster, args: &[&str]) -> String {
+pub(crate) fn ok(cluster: &TestCluster, args: &[&str]) -> String {
     let (code, stdout, stderr) = docker(cluster, args);
     assert_eq!(code, 0, "docker {args:?}: {stderr}");
     stdout
@@ -565,7 +414,7 @@ fn exit_code_and_output(output: &std::process::Output) -> (i32, String, String) 
 }
 
 /// Runs the `docker` client. Returns its exit code, output and errors.
-fn docker(cluster: &TestCluster, args: &[&str]) -> (i32, String, String) {
+pub(crate) fn docker(cluster: &TestCluster, args: &[&str]) -> (i32, String, String) {
     let mut client = Command::new("docker");
     // Use the classic builder. Without this variable, the client may print a warning about
     // BuildKit.
@@ -574,7 +423,7 @@ fn docker(cluster: &TestCluster, args: &[&str]) -> (i32, String, String) {
 }
 
 /// Starts a host with a daemon. Returns `None` if the `docker` client is not installed.
-fn one_host() -> Option<TestCluster> {
+pub(crate) fn one_host() -> Option<TestCluster> {
     if !has_docker() {
         return None;
     }
@@ -584,12 +433,31 @@ fn one_host() -> Option<TestCluster> {
 }
 
 #[test]
-fn failed_container_start_reports_the_cause() {
+fn failed_starts_report_their_cause_and_exit_code() {
     require_root!();
     let cluster = TestCluster::new(1);
     let host = cluster.host(1);
     host.start_daemon();
     host.import_busybox();
+    check_exit_codes_of_run(host);
+    check_start_errors(host);
+}
+
+fn check_exit_codes_of_run(host: &Host) {
+    let program = skep_chaos_tests::program();
+    let run = |args: &str| {
+        let script =
+            format!("cd {}; {} -H {} run {args}; echo $?", host.dir().display(), program.display(), host.socket());
+        host.exec("sh", &["-c", &script]).stdout.lines().last().unwrap_or_default().to_owned()
+    };
+    assert_eq!(run("--pull never no/such-image"), "125");
+    assert_eq!(run("-d busybox no-such-program"), "127");
+    assert_eq!(run("-d --rm busybox /etc"), "126");
+    assert_eq!(run("--rm -v ./new:/data busybox touch /data/file"), "0");
+    assert!(host.dir().join("new/file").exists());
+}
+
+fn check_start_errors(host: &Host) {
     let context = tempfile::tempdir().unwrap();
     let files = [
         ("crlf", "#!/bin/sh\r\necho\r\n"),
@@ -660,44 +528,6 @@ fn connections_of_disconnected_clients_are_closed() {
     wait_until("the connections of exited clients are closed", LIMIT, || {
         (open_files() < before + 5, open_files().to_string())
     });
-}
-
-#[test]
-fn container_can_run_its_own_dns_server() {
-    require_root!();
-    let cluster = TestCluster::new(1);
-    let host = cluster.host(1);
-    host.start_daemon();
-    host.import_busybox();
-    host.ok(&["network", "create", "own"]);
-    for name in ["dns", "neighbour"] {
-        host.ok(&["run", "-d", "--name", name, "--network", "own", "busybox", "sleep", "1000"]);
-    }
-    let pid = host.ok(&["inspect", "-f", "{{.State.Pid}}", "dns"]).trim().parse().unwrap();
-    let _sockets = within_network_of(pid, || {
-        (std::net::UdpSocket::bind("0.0.0.0:53").unwrap(), std::net::TcpListener::bind("[::]:53").unwrap())
-    });
-    assert_eq!(host.look_up("dns", "neighbour").len(), 1);
-}
-
-#[test]
-fn run_reports_failed_starts_and_creates_missing_directories() {
-    require_root!();
-    let cluster = TestCluster::new(1);
-    let host = cluster.host(1);
-    host.start_daemon();
-    host.import_busybox();
-    let program = skep_chaos_tests::program();
-    let run = |args: &str| {
-        let script =
-            format!("cd {}; {} -H {} run {args}; echo $?", host.dir().display(), program.display(), host.socket());
-        host.exec("sh", &["-c", &script]).stdout.lines().last().unwrap_or_default().to_owned()
-    };
-    assert_eq!(run("--pull never no/such-image"), "125");
-    assert_eq!(run("-d busybox no-such-program"), "127");
-    assert_eq!(run("-d --rm busybox /etc"), "126");
-    assert_eq!(run("--rm -v ./new:/data busybox touch /data/file"), "0");
-    assert!(host.dir().join("new/file").exists());
 }
 
 #[test]

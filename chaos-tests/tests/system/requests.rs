@@ -6,7 +6,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use serde_json::json;
-use skep_chaos_tests::{Api, LIMIT, TestCluster, has_docker, require_root, wait_until};
+use skep_chaos_tests::{Api, Host, LIMIT, TestCluster, has_docker, require_root, wait_until};
 
 #[test]
 fn reload_applies_settings_and_emits_an_event() {
@@ -36,25 +36,6 @@ fn reload_applies_settings_and_emits_an_event() {
     assert!(host.log().contains("Calling GET "), "{}", host.log());
 }
 
-#[test]
-fn cgroup_parent_cannot_escape_the_cgroup_hierarchy() {
-    require_root!();
-    let Some(cluster) = TestCluster::with_docker_and_busybox() else { return };
-    let host = cluster.host(1);
-    let climbing = "../../../../../../skep-climbed";
-    host.docker(&["run", "-d", "--name", "climber", "--cgroup-parent", climbing, "busybox", "sleep", "600"]);
-    let pid = host.docker(&["inspect", "-f", "{{.State.Pid}}", "climber"]);
-    let cgroups = std::fs::read_to_string(format!("/proc/{}/cgroup", pid.trim())).unwrap();
-    assert!(cgroups.contains(":/skep-climbed/") && !cgroups.contains(".."), "{cgroups}");
-    assert!(!std::path::Path::new("/skep-climbed").exists());
-    host.docker(&["rm", "-f", "climber"]);
-    for entry in std::fs::read_dir("/sys/fs/cgroup").unwrap().flatten() {
-        // Clean up. Not every cgroup hierarchy contains the directory.
-        let _ = std::fs::remove_dir(entry.path().join("skep-climbed"));
-    }
-    let _ = std::fs::remove_dir("/sys/fs/cgroup/skep-climbed");
-}
-
 /// Tests socket activation: a service manager creates the socket, and is notified when the daemon
 /// is ready.
 #[test]
@@ -82,24 +63,6 @@ fn api_supports_socket_activation() {
     let len = manager.recv(&mut output).unwrap();
     assert_eq!(std::str::from_utf8(&output[..len]).unwrap().trim_end(), "READY=1");
     assert_eq!(Api::connect(&path).unwrap().get("/_ping").unwrap().status, 200);
-}
-
-/// Tests `--network container:NAME`. The named container may be created later, and may itself use
-/// the network of a third one.
-#[test]
-fn containers_can_share_a_network_namespace() {
-    require_root!();
-    let Some(cluster) = TestCluster::with_docker_and_busybox() else { return };
-    let host = cluster.host(1);
-    host.docker(&["create", "--name", "third", "--net", "container:second", "busybox", "cat", "/etc/hosts"]);
-    assert!(host.docker_fails(&["start", "-a", "third"]).contains("No such container: second"));
-    host.docker(&["run", "-d", "--name", "first", "-h", "first-host", "busybox", "sleep", "600"]);
-    host.docker(&["run", "-d", "--name", "second", "--net", "container:first", "busybox", "sleep", "600"]);
-    assert!(host.docker(&["start", "-a", "third"]).contains("first-host"));
-    let myself = host.docker_fails(&["run", "--name", "me", "--net", "container:me", "busybox", "true"]);
-    assert!(myself.contains("cannot join own network"), "{myself}");
-    host.docker(&["stop", "-t", "0", "second"]);
-    assert!(host.docker_fails(&["start", "-a", "third"]).contains("cannot join network of a non running container"));
 }
 
 /// Tests that a network can be removed as soon as the processes of its containers have exited.
@@ -228,12 +191,47 @@ fn created_containers_behave_as_in_docker_for_each_api_version() {
     assert_eq!(api.get("/system/df?type=everything").unwrap().status, 400);
 }
 
-/// Tests that `network inspect` returns the options that were passed to `network create`.
 #[test]
-fn network_inspect_returns_the_requested_options() {
+fn cgroup_and_network_options_behave_as_in_docker() {
     require_root!();
     let Some(cluster) = TestCluster::with_docker_and_busybox() else { return };
     let host = cluster.host(1);
+    check_cgroup_parent_cannot_escape(host);
+    check_shared_network_namespaces(host);
+    check_network_inspect(host);
+}
+
+fn check_cgroup_parent_cannot_escape(host: &Host) {
+    let climbing = "../../../../../../skep-climbed";
+    host.docker(&["run", "-d", "--name", "climber", "--cgroup-parent", climbing, "busybox", "sleep", "600"]);
+    let pid = host.docker(&["inspect", "-f", "{{.State.Pid}}", "climber"]);
+    let cgroups = std::fs::read_to_string(format!("/proc/{}/cgroup", pid.trim())).unwrap();
+    assert!(cgroups.contains(":/skep-climbed/") && !cgroups.contains(".."), "{cgroups}");
+    assert!(!std::path::Path::new("/skep-climbed").exists());
+    host.docker(&["rm", "-f", "climber"]);
+    for entry in std::fs::read_dir("/sys/fs/cgroup").unwrap().flatten() {
+        // Clean up. Not every cgroup hierarchy contains the directory.
+        let _ = std::fs::remove_dir(entry.path().join("skep-climbed"));
+    }
+    let _ = std::fs::remove_dir("/sys/fs/cgroup/skep-climbed");
+}
+
+/// Checks `--network container:NAME`. The named container may be created later, and may itself use
+/// the network of a third one.
+fn check_shared_network_namespaces(host: &Host) {
+    host.docker(&["create", "--name", "third", "--net", "container:second", "busybox", "cat", "/etc/hosts"]);
+    assert!(host.docker_fails(&["start", "-a", "third"]).contains("No such container: second"));
+    host.docker(&["run", "-d", "--name", "first", "-h", "first-host", "busybox", "sleep", "600"]);
+    host.docker(&["run", "-d", "--name", "second", "--net", "container:first", "busybox", "sleep", "600"]);
+    assert!(host.docker(&["start", "-a", "third"]).contains("first-host"));
+    let myself = host.docker_fails(&["run", "--name", "me", "--net", "container:me", "busybox", "true"]);
+    assert!(myself.contains("cannot join own network"), "{myself}");
+    host.docker(&["stop", "-t", "0", "second"]);
+    assert!(host.docker_fails(&["start", "-a", "third"]).contains("cannot join network of a non running container"));
+}
+
+/// Checks that `network inspect` returns the options that were passed to `network create`.
+fn check_network_inspect(host: &Host) {
     let create =
         ["network", "create", "--attachable", "--ipam-opt", "a=b", "--ipv6", "--subnet", "fd71:0:0a::/64", "net"];
     host.docker(&create);
