@@ -3,7 +3,6 @@
 use base64::alphabet::URL_SAFE;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use base64::{DecodeError, Engine as _};
-use oci_client::secrets::RegistryAuth;
 use serde::Deserialize;
 use skep_api::SecretBytes;
 
@@ -22,7 +21,7 @@ pub enum Credentials {
         username: String,
         password: SecretBytes,
     },
-    /// An identity token, sent as a bearer token.
+    /// An identity token: an OAuth 2 refresh token for the registry's token server.
     Token(SecretBytes),
 }
 
@@ -40,16 +39,6 @@ impl Credentials {
         }
         let Some(username) = auth.username.filter(|name| !name.is_empty()) else { return Ok(Self::Anonymous) };
         Ok(Self::Basic { username, password: SecretBytes::new(auth.password.unwrap_or_default().into_bytes()) })
-    }
-
-    pub(crate) fn to_auth(&self) -> RegistryAuth {
-        match self {
-            Self::Anonymous => RegistryAuth::Anonymous,
-            Self::Token(token) => RegistryAuth::Bearer(String::from_utf8_lossy(token.expose()).into_owned()),
-            Self::Basic { username, password } => {
-                RegistryAuth::Basic(username.clone(), String::from_utf8_lossy(password.expose()).into_owned())
-            }
-        }
     }
 }
 

@@ -3,17 +3,14 @@
 use std::io::{self, SeekFrom};
 use std::time::Duration;
 
-use futures::StreamExt as _;
-use futures::stream::BoxStream;
-use oci_client::client::BlobResponse;
-use oci_client::errors::OciDistributionError;
-use oci_client::{Client, Reference};
+use reqwest::{Response, StatusCode};
 use sha2::{Digest as _, Sha256};
 use skep_api::with_causes;
 use tokio::fs::File;
 use tokio::io::{AsyncSeekExt as _, AsyncWriteExt as _};
 
 use crate::digest::Digest;
+use crate::registry::{RegistryClient, RegistryError};
 
 /// A download fails after this many consecutive attempts without new data.
 const ATTEMPTS_MAX: u32 = 5;
@@ -25,7 +22,7 @@ const STALL_LIMIT: Duration = Duration::from_secs(30);
 #[derive(Debug, thiserror::Error)]
 pub(super) enum DownloadError {
     #[error(transparent)]
-    Registry(#[from] OciDistributionError),
+    Registry(#[from] RegistryError),
     #[error("cannot download layer {digest}: {ATTEMPTS_MAX} attempts failed, the last one with: {reason}")]
     Broken { digest: Digest, reason: String },
     #[error("layer {digest} is damaged: {reason}")]
@@ -36,8 +33,7 @@ pub(super) enum DownloadError {
 
 /// A download of one layer into a file.
 pub(super) struct Download<'a> {
-    client: &'a Client,
-    place: &'a Reference,
+    client: &'a RegistryClient,
     digest: &'a Digest,
     /// The length according to the manifest, if known.
     len: Option<u64>,
@@ -46,17 +42,9 @@ pub(super) struct Download<'a> {
     done: u64,
 }
 
-type Chunks = BoxStream<'static, io::Result<bytes::Bytes>>;
-
 impl<'a> Download<'a> {
-    pub(super) fn new(
-        client: &'a Client,
-        place: &'a Reference,
-        digest: &'a Digest,
-        len: Option<u64>,
-        file: &'a mut File,
-    ) -> Self {
-        Self { client, place, digest, len, file, hash: Sha256::new(), done: 0 }
+    pub(super) fn new(client: &'a RegistryClient, digest: &'a Digest, len: Option<u64>, file: &'a mut File) -> Self {
+        Self { client, digest, len, file, hash: Sha256::new(), done: 0 }
     }
 
     /// Downloads the layer, verifies its digest and returns its length in bytes. Calls
@@ -65,8 +53,8 @@ impl<'a> Download<'a> {
         let mut attempts = 0;
         loop {
             let before = self.done;
-            let ended = match self.chunks().await {
-                Ok(chunks) => self.receive(chunks, &on_progress).await?,
+            let ended = match self.request().await {
+                Ok(response) => self.receive(response, &on_progress).await?,
                 // The request failed before any data was received, so there is no download to
                 // resume.
                 Err(DownloadError::Registry(error)) if self.done == 0 => return Err(error.into()),
@@ -76,9 +64,7 @@ impl<'a> Download<'a> {
             let reason = match ended {
                 Ok(()) if self.is_whole() => return self.finish().await,
                 Ok(()) => "the connection was closed".to_owned(),
-                // The client may report a wrong digest here. `finish` checks the digest again and
-                // returns a clearer error.
-                Err(_) if self.is_whole() => return self.finish().await,
+                Err(_) if self.len == Some(self.done) => return self.finish().await,
                 Err(reason) => reason,
             };
             attempts = if self.done > before { 1 } else { attempts + 1 };
@@ -92,34 +78,29 @@ impl<'a> Download<'a> {
 
     /// Requests the rest of the layer. Starts again from the beginning if the registry does not
     /// support range requests.
-    async fn chunks(&mut self) -> Result<Chunks, DownloadError> {
-        if self.done == 0 {
-            return Ok(self.client.pull_blob_stream(self.place, self.digest.as_str()).await?.stream);
+    async fn request(&mut self) -> Result<Response, DownloadError> {
+        let response = self.client.blob(self.digest, self.done).await?;
+        if self.done > 0 && response.status() != StatusCode::PARTIAL_CONTENT {
+            self.file.set_len(0).await.map_err(DownloadError::Disk)?;
+            self.file.seek(SeekFrom::Start(0)).await.map_err(DownloadError::Disk)?;
+            (self.hash, self.done) = (Sha256::new(), 0);
         }
-        match self.client.pull_blob_stream_partial(self.place, self.digest.as_str(), self.done, None).await? {
-            BlobResponse::Partial(rest) => Ok(rest.stream),
-            BlobResponse::Full(all) => {
-                self.file.set_len(0).await.map_err(DownloadError::Disk)?;
-                self.file.seek(SeekFrom::Start(0)).await.map_err(DownloadError::Disk)?;
-                (self.hash, self.done) = (Sha256::new(), 0);
-                Ok(all.stream)
-            }
-        }
+        Ok(response)
     }
 
     /// Writes the received data to the file until the stream ends. The inner error is a lost
     /// connection, after which the download can be resumed.
     async fn receive(
         &mut self,
-        mut chunks: Chunks,
+        mut response: Response,
         on_progress: &impl Fn(u64),
     ) -> Result<Result<(), String>, DownloadError> {
         loop {
-            let chunk = match tokio::time::timeout(STALL_LIMIT, chunks.next()).await {
+            let chunk = match tokio::time::timeout(STALL_LIMIT, response.chunk()).await {
                 Err(_) => return Ok(Err(format!("received no data for {STALL_LIMIT:?}"))),
-                Ok(None) => return Ok(Ok(())),
-                Ok(Some(Err(error))) => return Ok(Err(with_causes(&error))),
-                Ok(Some(Ok(chunk))) => chunk,
+                Ok(Ok(None)) => return Ok(Ok(())),
+                Ok(Err(error)) => return Ok(Err(with_causes(&error))),
+                Ok(Ok(Some(chunk))) => chunk,
             };
             self.file.write_all(&chunk).await.map_err(DownloadError::Disk)?;
             self.hash.update(&chunk);
@@ -147,28 +128,4 @@ impl<'a> Download<'a> {
     fn damaged(&self, reason: String) -> DownloadError {
         DownloadError::Damaged { digest: self.digest.clone(), reason }
     }
-}
-
-/// Downloads a blob into memory and verifies its digest. Returns an error if it is larger than
-/// `len_max` bytes.
-pub(super) async fn small_blob(
-    client: &Client,
-    place: &Reference,
-    digest: &Digest,
-    len_max: usize,
-) -> Result<Vec<u8>, OciDistributionError> {
-    let mut chunks = client.pull_blob_stream(place, digest.as_str()).await?.stream;
-    let mut bytes = Vec::new();
-    while let Some(chunk) = chunks.next().await {
-        bytes.extend_from_slice(&chunk?);
-        if bytes.len() > len_max {
-            let why = format!("{digest} is larger than the limit of {len_max} bytes");
-            return Err(io::Error::new(io::ErrorKind::FileTooLarge, why).into());
-        }
-    }
-    let found = Digest::of(&bytes);
-    if found == *digest {
-        return Ok(bytes);
-    }
-    Err(io::Error::new(io::ErrorKind::InvalidData, format!("the content of {digest} has the digest {found}")).into())
 }

@@ -5,16 +5,16 @@ use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
-use oci_client::manifest::OciManifest;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tempfile::TempDir;
 
 use crate::digest::Digest;
 use crate::manifest::Document;
+use crate::oci::{ManifestContent, ManifestOrIndex};
 use crate::platform::Platform;
 use crate::store::{ConfigBlob, Image, ImageStore};
-use crate::{answer, archive, familiar, normalize, unpack};
+use crate::{archive, familiar, manifest_fetch, normalize, unpack};
 
 /// Asserts that a value does not change when it is encoded as JSON and decoded again.
 fn check_encoding<T: Serialize + DeserializeOwned>(value: &T) {
@@ -34,10 +34,10 @@ fn fuzz_image_documents() {
         if let Ok(image) = serde_json::from_slice::<Image>(bytes) {
             check_encoding(&image);
         }
-        if let Ok(OciManifest::ImageIndex(index)) = serde_json::from_slice(bytes)
-            && let Ok(chosen) = answer::choose("image", &Platform::own(), &index.manifests)
+        if let Ok(ManifestOrIndex { content: ManifestContent::Index(index), .. }) = serde_json::from_slice(bytes)
+            && let Ok(chosen) = manifest_fetch::choose("image", &Platform::own(), &index)
         {
-            assert!(answer::platform_of(chosen).is_some_and(|platform| Platform::own().accepts(&platform)));
+            assert!(chosen.platform().is_some_and(|platform| Platform::own().accepts(&platform)));
         }
         if let Some(document) = Document::as_it_came(bytes.to_vec(), &Digest::of(b""), &[]) {
             assert_eq!(document.digest, Digest::of(bytes));

@@ -4,7 +4,6 @@ pub mod archive;
 pub mod attestation;
 mod attributes;
 pub mod builtin;
-mod certs;
 pub mod credentials;
 pub mod digest;
 pub mod dockerfile;
@@ -15,13 +14,13 @@ pub mod keyed_mutex;
 pub mod layer;
 pub mod layers;
 pub mod manifest;
-pub mod manifest_fetch;
+mod manifest_fetch;
+pub mod oci;
 pub mod platform;
 pub mod pull;
 pub mod pull_error;
 pub mod push;
-mod registry_errors;
-mod registry_proxy;
+mod registry;
 pub mod sharing;
 pub mod signal;
 pub mod store;
@@ -30,9 +29,7 @@ pub mod unpack;
 #[cfg(test)]
 mod fuzz;
 
-#[cfg(test)]
-use manifest_fetch as answer;
-use oci_client::Reference;
+use oci_spec::distribution::Reference;
 
 pub use entries::OPAQUE;
 pub use platform::{Platform, architecture};

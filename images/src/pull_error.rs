@@ -1,5 +1,9 @@
 //! The reasons why an image could not be pulled or pushed.
 
+use reqwest::StatusCode;
+use skep_api::with_causes;
+
+use crate::registry::RegistryError;
 use crate::unpack::UnpackError;
 
 /// The reason why an image could not be pulled or pushed.
@@ -10,15 +14,15 @@ pub enum PullError {
     #[error("cannot pull image {image:?}: {reason}")]
     Registry { image: String, reason: String },
     /// The registry has no such image, or denies access to it.
-    #[error("cannot pull image {image:?}: {why}: {reason}")]
-    Absent { image: String, why: String, reason: String },
+    #[error("cannot pull image {image:?}: {reason}")]
+    Absent { image: String, reason: String },
     /// The image could not be fetched from other nodes.
     #[error("cannot get image {image:?} from other nodes: {reason}")]
     Peers { image: String, reason: String },
     #[error("cannot push image {image:?}: {reason}")]
     Push { image: String, reason: String },
-    #[error("login attempt to {url} failed: {reason}")]
-    Login { url: String, reason: String },
+    #[error("login attempt to {registry} failed: {reason}")]
+    Login { registry: String, reason: String },
     #[error("image {image} has no variant for {platform}; it has {variants}")]
     Platform { image: String, platform: String, variants: String },
     #[error("image {image} is damaged: {reason}")]
@@ -31,4 +35,27 @@ pub enum PullError {
         #[source]
         cause: std::io::Error,
     },
+}
+
+impl PullError {
+    pub(crate) fn from_registry(image: &str, error: &dyn std::error::Error) -> Self {
+        Self::Registry { image: image.to_owned(), reason: with_causes(error) }
+    }
+
+    /// Converts an error from looking up an image's name, with the texts that Docker's clients expect.
+    pub(crate) fn from_lookup(image: &str, error: &RegistryError) -> Self {
+        let reason = match error {
+            RegistryError::Status { status: StatusCode::NOT_FOUND, code, .. } if code != "NAME_UNKNOWN" => {
+                format!("manifest for {image} not found: manifest unknown")
+            }
+            RegistryError::NoCredentials => format!("pull access denied: {error}"),
+            RegistryError::Status { status, .. } if matches!(status.as_u16(), 401 | 403 | 404) => {
+                format!(
+                    "pull access denied for {image}, repository does not exist or may require 'docker login': {error}"
+                )
+            }
+            _ => return Self::from_registry(image, error),
+        };
+        Self::Absent { image: image.to_owned(), reason }
+    }
 }

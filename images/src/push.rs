@@ -4,25 +4,26 @@
 //! repository, followed by the configuration and the manifest.
 
 use std::fs::File;
-use std::io;
+use std::io::{self, Write as _};
+use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use futures::future::BoxFuture;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
-use oci_client::{Client, Reference, RegistryOperation};
+use oci_spec::distribution::Reference;
 use sha2::{Digest as _, Sha256};
+use skep_api::with_causes;
 use tokio::sync::mpsc;
-use tokio_util::io::ReaderStream;
 
 use crate::credentials::Credentials;
 use crate::digest::Digest;
 use crate::layer::{self, Hashed, LayerBlob};
 use crate::manifest::{Document, Variant};
-use crate::pull::{PullProgress, Puller, Transport};
+use crate::pull::{PullProgress, Puller};
 use crate::pull_error::PullError;
-use crate::registry_errors::describe;
+use crate::registry::{Access, RegistryClient, RegistryError};
 use crate::store::{Image, ImageStore};
 
 /// The compression level of layers. Higher levels take much longer and save little space.
@@ -50,12 +51,12 @@ impl Puller {
     ) -> Result<Pushed, PullError> {
         let reference: Reference = name.parse().map_err(|_| PullError::Name(name.to_owned()))?;
         let disk = |cause| PullError::Disk { image: name.to_owned(), cause };
-        let push =
-            Push { puller: self, store, client: self.client(&reference, self.transport(&reference).await), reference };
         let failed = |reason| PullError::Push { image: name.to_owned(), reason };
-        let auth = credentials.to_auth();
-        let allowed = push.client.auth(&push.reference, &auth, RegistryOperation::Push).await;
-        allowed.map_err(|error| failed(describe(&error)))?;
+        let client =
+            RegistryClient::connect(&self.config.load_full(), &reference, None, Access::Push, credentials).await;
+        let client = client.map_err(|error| failed(with_causes(&error)))?;
+        let tag = reference.tag().unwrap_or("latest").to_owned();
+        let push = Push { puller: self, store, client, reference };
         let mut variants = Vec::new();
         for image in images {
             variants.push(push.image(image, progress).await.map_err(failed)?);
@@ -64,10 +65,9 @@ impl Puller {
         let attestation_manifests = variants.iter().filter_map(|variant| Some(&variant.attested.as_ref()?.manifest));
         let parts = variants.iter().map(|variant| &variant.manifest).chain(attestation_manifests);
         for part in parts.filter(|part| part.digest != whole.digest) {
-            let pinned = push.reference.clone_with_digest(part.digest.to_string());
-            push.manifest(&pinned, part).await.map_err(failed)?;
+            push.manifest(&part.digest, part).await.map_err(failed)?;
         }
-        push.manifest(&push.reference, &whole).await.map_err(failed)?;
+        push.manifest(push.reference.digest().unwrap_or(&tag), &whole).await.map_err(failed)?;
         store.keep_root(&whole.bytes).map_err(disk)?;
         for image in images {
             let mut known = image.clone();
@@ -76,7 +76,6 @@ impl Puller {
             known.digests.insert(published);
             store.keep(known).map_err(disk)?;
         }
-        let tag = push.reference.tag().unwrap_or("latest").to_owned();
         Ok(Pushed { tag, digest: whole.digest.into(), size_bytes: whole.bytes.len() as u64 })
     }
 
@@ -84,17 +83,20 @@ impl Puller {
     pub async fn login(&self, registry: &str, credentials: &Credentials) -> Result<(), PullError> {
         let bare = registry.trim_start_matches("https://").trim_start_matches("http://");
         let host = bare.split('/').next().unwrap_or(bare);
-        let host = if matches!(host, "" | "docker.io") { "index.docker.io" } else { host };
-        // Only the registry matters here. The version endpoint `/v2/` needs no repository.
-        let reference = Reference::with_tag(host.to_owned(), "none".to_owned(), "latest".to_owned());
-        let transport = self.transport(&reference).await;
-        let scheme = if transport == Transport::Plain { "http" } else { "https" };
-        let url = format!("{scheme}://{host}/v2/");
-        let result = match self.http_client(&reference, transport) {
-            Ok(client) => check_credentials(&client, &url, credentials).await,
-            Err(error) => Err(describe(&error)),
+        let host = if matches!(host, "" | "index.docker.io") { "docker.io" } else { host };
+        let reference = Reference::with_tag(host.to_owned(), String::new(), String::new());
+        let failed = |error| {
+            let reason = match error {
+                RegistryError::Status { status: status @ reqwest::StatusCode::UNAUTHORIZED, .. } => {
+                    format!("unauthorized: incorrect username or password ({status})")
+                }
+                error => with_causes(&error),
+            };
+            PullError::Login { registry: host.to_owned(), reason }
         };
-        result.map_err(|reason| PullError::Login { url, reason })
+        let client =
+            RegistryClient::connect(&self.config.load_full(), &reference, None, Access::Login, credentials).await;
+        client.map_err(failed)?.check_credentials().await.map_err(failed)
     }
 }
 
@@ -102,7 +104,7 @@ impl Puller {
 struct Push<'a> {
     puller: &'a Puller,
     store: &'a ImageStore,
-    client: Client,
+    client: RegistryClient,
     reference: Reference,
 }
 
@@ -116,7 +118,7 @@ impl Push<'_> {
         let known = self.store.list();
         let push = |diff_id| {
             let sources = sources(&known, diff_id, &self.reference);
-            push_layer(self.store, &self.client, &self.reference, sources, diff_id, progress)
+            push_layer(self.store, &self.client, sources, diff_id, progress)
         };
         let pushes: Vec<BoxFuture<'_, _>> = image.layers.iter().map(|diff_id| push(diff_id).boxed()).collect();
         let pushed = futures::stream::iter(pushes).buffered(self.puller.uploads_at_once()).try_collect();
@@ -135,52 +137,16 @@ impl Push<'_> {
     }
 
     async fn blob(&self, digest: &Digest, bytes: Vec<u8>) -> Result<(), String> {
-        if !self.client.blob_exists(&self.reference, digest).await.map_err(|error| describe(&error))? {
-            self.client.push_blob(&self.reference, bytes, digest).await.map_err(|error| describe(&error))?;
+        if !self.client.has_blob(digest).await.map_err(|error| with_causes(&error))? {
+            self.client.upload_bytes(digest, &bytes).await.map_err(|error| with_causes(&error))?;
         }
         Ok(())
     }
 
-    async fn manifest(&self, reference: &Reference, manifest: &Document) -> Result<(), String> {
-        let kind = manifest.media_type.parse().map_err(|_| "invalid media type".to_owned())?;
-        let pushed = self.client.push_manifest_raw(reference, manifest.bytes.clone(), kind).await;
-        pushed.map(drop).map_err(|error| describe(&error))
+    async fn manifest(&self, tag_or_digest: &str, manifest: &Document) -> Result<(), String> {
+        let uploaded = self.client.upload_manifest(tag_or_digest, &manifest.media_type, &manifest.bytes).await;
+        uploaded.map_err(|error| with_causes(&error))
     }
-}
-
-/// Sends a request to the registry's version endpoint, and authenticates as the registry demands.
-async fn check_credentials(client: &reqwest::Client, url: &str, credentials: &Credentials) -> Result<(), String> {
-    let failed = |error: reqwest::Error| describe(&error);
-    let first = client.get(url).send().await.map_err(failed)?;
-    if first.status().is_success() {
-        return Ok(());
-    }
-    let challenge = first.headers().get("www-authenticate").and_then(|value| value.to_str().ok()).unwrap_or_default();
-    let (kind, params) = challenge.split_once(' ').unwrap_or((challenge, ""));
-    let param = |name: &str| {
-        params
-            .split(',')
-            .find_map(|part| Some(part.trim().strip_prefix(name)?.strip_prefix('=')?.trim_matches('"').to_owned()))
-    };
-    let request = match (kind.to_ascii_lowercase().as_str(), param("realm")) {
-        ("basic", _) => client.get(url),
-        ("bearer", Some(realm)) => client.get(realm).query(&[("service", param("service").unwrap_or_default())]),
-        _ => {
-            return Err(format!(
-                "the registry responded with {} but without a supported authentication method",
-                first.status()
-            ));
-        }
-    };
-    let request = match credentials {
-        Credentials::Anonymous => request,
-        Credentials::Basic { username, password } => {
-            request.basic_auth(username, Some(String::from_utf8_lossy(password.expose())))
-        }
-        Credentials::Token(token) => request.bearer_auth(String::from_utf8_lossy(token.expose())),
-    };
-    let status = request.send().await.map_err(failed)?.status();
-    if status.is_success() { Ok(()) } else { Err(format!("unauthorized: incorrect username or password ({status})")) }
 }
 
 /// Returns other repositories of the same registry that contain a layer, from which it can be
@@ -193,8 +159,7 @@ fn sources(images: &[Image], diff_id: &Digest, to: &Reference) -> Vec<Reference>
 
 async fn push_layer(
     store: &ImageStore,
-    client: &Client,
-    reference: &Reference,
+    client: &RegistryClient,
     sources: Vec<Reference>,
     diff_id: &Digest,
     progress: &mpsc::Sender<PullProgress>,
@@ -204,23 +169,18 @@ async fn push_layer(
     let report = |status: String| drop(progress.try_send(PullProgress { id: id.clone(), status, bytes: None }));
     report("Preparing".into());
     let (path, blob) = compressed(store, diff_id).await.map_err(|error| error.to_string())?;
-    if client.blob_exists(reference, &blob.digest).await.map_err(|error| describe(&error))? {
+    if client.has_blob(&blob.digest).await.map_err(|error| with_causes(&error))? {
         report("Layer already exists".into());
         return Ok(blob);
     }
     for source in sources {
-        if client.mount_blob(reference, &source, &blob.digest).await.is_ok() {
+        if client.try_mount_blob(&blob.digest, source.repository()).await {
             report(format!("Mounted from {}", source.repository()));
             return Ok(blob);
         }
     }
     report("Pushing".into());
-    let file = tokio::fs::File::open(&path).await.map_err(|error| error.to_string())?;
-    let pieces = ReaderStream::with_capacity(file, 1 << 20).map_err(Into::into);
-    client
-        .push_blob_stream(reference, pieces, &blob.digest, Some(blob.size_bytes))
-        .await
-        .map_err(|error| describe(&error))?;
+    client.upload_file(&blob.digest, &path, blob.size_bytes).await.map_err(|error| with_causes(&error))?;
     report("Pushed".into());
     Ok(blob)
 }
@@ -247,9 +207,44 @@ pub async fn compressed(store: &ImageStore, diff_id: &Digest) -> io::Result<(Pat
 }
 
 fn compress(from: &Path, into: &Path) -> io::Result<LayerBlob> {
+    let archive = File::open(from)?;
+    let level = if is_compressible(&archive)? { LEVEL } else { Compression::none() };
     let hashed = Hashed { inner: File::create(into)?, hash: Sha256::new(), len: 0 };
-    let mut encoder = GzEncoder::new(hashed, LEVEL);
-    io::copy(&mut File::open(from)?, &mut encoder)?;
+    let mut encoder = GzEncoder::new(hashed, level);
+    io::copy(&mut io::BufReader::with_capacity(1 << 20, archive), &mut encoder)?;
     let hashed = encoder.finish()?;
     Ok(LayerBlob { digest: Digest::finish(hashed.hash), media_type: layer::TAR_GZIP.into(), size_bytes: hashed.len })
+}
+
+/// Estimates from samples whether compression saves at least 3 %. Compressing data that is already
+/// compressed, such as JAR files or videos, takes a long time and saves nothing.
+fn is_compressible(archive: &File) -> io::Result<bool> {
+    const SAMPLES: u64 = 64;
+    const SAMPLE_LEN: u64 = 16 << 10;
+    let distance = archive.metadata()?.len() / SAMPLES;
+    if distance < SAMPLE_LEN {
+        return Ok(true);
+    }
+    let mut encoder = GzEncoder::new(Vec::new(), LEVEL);
+    let mut sample = [0; SAMPLE_LEN as usize];
+    for index in 0..SAMPLES {
+        archive.read_exact_at(&mut sample, index * distance)?;
+        encoder.write_all(&sample)?;
+    }
+    Ok((encoder.finish()?.len() as u64) < SAMPLES * SAMPLE_LEN * 97 / 100)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn compression_is_skipped_only_if_it_saves_nothing() {
+        let (mut file, mut random) = (tempfile::tempfile().unwrap(), vec![0u8; 2 << 20]);
+        rand::fill(&mut random[..]);
+        file.write_all(&random).unwrap();
+        assert!(!is_compressible(&file).unwrap());
+        file.write_all(&b"text".repeat(50_000)).unwrap();
+        assert!(is_compressible(&file).unwrap());
+    }
 }

@@ -25,12 +25,12 @@ use std::time::Duration;
 use download::{LayerDownload, LayerError};
 use futures::future::BoxFuture;
 use futures::{StreamExt as _, TryStreamExt as _};
-use oci_client::manifest::{OciImageManifest, OciManifest};
 use skep_api::with_causes;
 
 use crate::digest::Digest;
 use crate::incoming::IncomingLayer;
 use crate::manifest_fetch::choose;
+use crate::oci::{Descriptor, ImageManifest, ManifestContent, ManifestOrIndex};
 use crate::platform::Platform;
 use crate::pull::Puller;
 use crate::store::{ConfigBlob, Image, ImageDocuments, ImageStore};
@@ -105,23 +105,22 @@ impl Description {
             documents.into_iter().map(|bytes| (Digest::of(&bytes), bytes)).collect();
         let mut take = |digest: &Digest| documents.remove(digest).ok_or_else(|| format!("{digest} is missing"));
         let invalid = |error: serde_json::Error| format!("invalid manifest or configuration: {error}");
-        let digest = |text: &str| text.parse::<Digest>().map_err(|error| error.to_string());
         let root = take(root)?;
-        let manifest = match serde_json::from_slice(&root).map_err(invalid)? {
-            OciManifest::Image(_) => root.clone(),
-            OciManifest::ImageIndex(index) => {
-                let entry = choose(image, &Platform::own(), &index.manifests).map_err(|error| error.to_string())?;
-                take(&digest(&entry.digest)?)?
+        let manifest = match serde_json::from_slice::<ManifestOrIndex>(&root).map_err(invalid)?.content {
+            ManifestContent::Image(_) => root.clone(),
+            ManifestContent::Index(index) => {
+                let entry = choose(image, &Platform::own(), &index).map_err(|error| error.to_string())?;
+                take(&entry.digest)?
             }
         };
-        let parsed: OciImageManifest = serde_json::from_slice(&manifest).map_err(invalid)?;
-        let config = take(&digest(&parsed.config.digest)?)?;
+        let parsed: ImageManifest = serde_json::from_slice(&manifest).map_err(invalid)?;
+        let config = take(&parsed.config.digest)?;
         let described: ConfigBlob = serde_json::from_slice(&config).map_err(invalid)?;
         described.check_layers(parsed.layers.len())?;
-        let layer = |(descriptor, diff_id): (&oci_client::manifest::OciDescriptor, &Digest)| {
+        let layer = |(descriptor, diff_id): (&Descriptor, &Digest)| {
             let size_bytes = u64::try_from(descriptor.size).ok().filter(|size| (1..=LAYER_LEN_MAX).contains(size));
             let size_bytes = size_bytes.ok_or_else(|| format!("invalid layer size {}", descriptor.size))?;
-            Ok(SharedLayer { diff_id: diff_id.clone(), digest: digest(&descriptor.digest)?, size_bytes })
+            Ok(SharedLayer { diff_id: diff_id.clone(), digest: descriptor.digest.clone(), size_bytes })
         };
         let layers = parsed.layers.iter().zip(&described.rootfs.diff_ids).map(layer).collect::<Result<_, String>>()?;
         Ok(Self { root, manifest, config, layers, is_unpublished })

@@ -1,6 +1,5 @@
 use std::collections::BTreeMap;
-use std::io::{Read as _, Write as _};
-use std::net::TcpListener;
+use std::net::SocketAddr;
 
 use base64::Engine as _;
 use serde_json::{Value, json};
@@ -9,37 +8,15 @@ use super::*;
 
 /// Starts a registry that serves `files` by path. Returns its address.
 fn serve(files: BTreeMap<String, Vec<u8>>) -> SocketAddr {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let addr = listener.local_addr().unwrap();
-    std::thread::spawn(move || {
-        for mut connection in listener.incoming().flatten() {
-            let mut request = vec![0; 4096];
-            let len = connection.read(&mut request).unwrap_or(0);
-            let request = String::from_utf8_lossy(&request[..len]);
-            // Ignore connections that start a TLS handshake.
-            let Some(path) = request.strip_prefix("GET ").and_then(|rest| rest.split(' ').next()) else { continue };
-            let (status, body) = match files.get(path) {
-                Some(body) => ("200 OK", body.as_slice()),
-                None if path == "/v2/" => ("200 OK", &b"{}"[..]),
-                None => ("404 Not Found", &b"{}"[..]),
-            };
-            let head = format!(
-                "HTTP/1.1 {status}\r\nContent-Type: application/vnd.oci.image.manifest.v1+json\r\n\
-                 Content-Length: {}\r\nConnection: close\r\n\r\n",
-                body.len()
-            );
-            // The client may close the connection early.
-            let _ = connection.write_all(head.as_bytes()).and_then(|()| connection.write_all(body));
-        }
-    });
-    addr
+    crate::registry::tests::serve(move |request| match request.split(' ').nth(1).and_then(|path| files.get(path)) {
+        Some(body) => ("200".into(), body.clone()),
+        None => ("404".into(), Vec::new()),
+    })
 }
 
 /// Pulls an image with one layer from a test registry. `change` can modify its configuration and
 /// manifest.
 async fn pull(store: &Arc<ImageStore>, change: impl Fn(&str, &mut Value)) -> Result<Image, PullError> {
-    // Fails if another test has already installed the provider.
-    let _ = rustls::crypto::ring::default_provider().install_default();
     let mut files = BTreeMap::new();
     let mut add = |kind: &str, bytes: Vec<u8>| {
         let digest = Digest::of(&bytes);
@@ -82,7 +59,7 @@ async fn invalid_digests_from_a_registry_are_refused() {
             }
         });
         let error = pulled.await.unwrap_err();
-        assert!(matches!(&error, PullError::Damaged { reason, .. } if reason.contains("invalid digest")), "{error:?}");
+        assert!(error.to_string().contains("invalid digest"), "{error:?}");
         assert!(store.list().is_empty() && outside.exists());
     }
     let image = pull(&store, |_, _| ()).await.unwrap();

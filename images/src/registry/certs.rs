@@ -3,17 +3,27 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{WebPkiServerVerifier, verify_server_name};
+use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use rustls::crypto::ring::default_provider;
+use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
 
 const DIRS: [&str; 2] = ["/etc/skep/certs.d", "/etc/docker/certs.d"];
+
+/// The host's CA certificates. They are read only once, because there are hundreds of files.
+static HOST_ROOTS: LazyLock<RootCertStore> = LazyLock::new(|| {
+    let loaded = rustls_native_certs::load_native_certs();
+    loaded.errors.iter().for_each(|error| tracing::warn!(%error, "cannot read some of the host's CA certificates"));
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(loaded.certs);
+    roots
+});
 
 /// The certificates for connections to one registry.
 #[derive(Debug, Default, PartialEq)]
@@ -27,10 +37,9 @@ pub(crate) struct RegistryCerts {
 
 impl RegistryCerts {
     /// Reads the certificates for a registry (`HOST[:PORT]`): `certs.d/HOST[:PORT]/*.crt`, and a
-    /// `NAME.cert` with its `NAME.key`. Returns `None` if there are none.
-    pub(crate) fn of(registry: &str) -> Option<Self> {
-        let dirs = DIRS.map(|dir| Path::new(dir).join(registry));
-        Some(Self::read(&dirs)).filter(|certs| *certs != Self::default())
+    /// `NAME.cert` with its `NAME.key`.
+    pub(crate) fn load(registry: &str) -> Self {
+        Self::read(&DIRS.map(|dir| Path::new(dir).join(registry)))
     }
 
     fn read(dirs: &[PathBuf]) -> Self {
@@ -57,25 +66,18 @@ impl RegistryCerts {
         certs
     }
 
-    /// Returns the TLS configuration for connections to the registry.
-    pub(crate) fn tls(&self) -> Result<ClientConfig, String> {
-        let text = |error: &dyn std::fmt::Display| error.to_string();
-        let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-        roots.add_parsable_certificates(self.trusted.iter().cloned());
+    /// Returns the TLS configuration for connections to the registry. The certificate of an
+    /// insecure registry is not verified.
+    pub(crate) fn into_tls_config(self, is_insecure: bool) -> Result<ClientConfig, rustls::Error> {
         let provider = Arc::new(default_provider());
-        let default = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider.clone()).build();
-        let verifier = Verifier { default: default.map_err(|error| text(&error))?, trusted: self.trusted.clone() };
+        let algorithms = provider.signature_verification_algorithms;
         let config = ClientConfig::builder_with_provider(provider)
-            .with_safe_default_protocol_versions()
-            .map_err(|error| text(&error))?
+            .with_safe_default_protocol_versions()?
             .dangerous()
-            .with_custom_certificate_verifier(Arc::new(verifier));
-        match &self.client_identity {
+            .with_custom_certificate_verifier(Arc::new(Verifier { algorithms, trusted: self.trusted, is_insecure }));
+        match self.client_identity {
             None => Ok(config.with_no_client_auth()),
-            Some((chain, key)) => {
-                config.with_client_auth_cert(chain.clone(), key.clone_key()).map_err(|error| text(&error))
-            }
+            Some((chain, key)) => config.with_client_auth_cert(chain, key),
         }
     }
 }
@@ -94,7 +96,8 @@ fn read_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String
 /// these.
 #[derive(Debug)]
 struct Verifier {
-    default: Arc<WebPkiServerVerifier>,
+    algorithms: WebPkiSupportedAlgorithms,
+    is_insecure: bool,
     trusted: Vec<CertificateDer<'static>>,
 }
 
@@ -104,14 +107,20 @@ impl ServerCertVerifier for Verifier {
         end_entity: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         server_name: &ServerName<'_>,
-        ocsp_response: &[u8],
+        _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        if self.trusted.contains(end_entity) {
-            verify_server_name(&ParsedCertificate::try_from(end_entity)?, server_name)?;
+        if self.is_insecure {
             return Ok(ServerCertVerified::assertion());
         }
-        self.default.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now)
+        let parsed = ParsedCertificate::try_from(end_entity)?;
+        if !self.trusted.contains(end_entity) {
+            let mut roots = HOST_ROOTS.clone();
+            roots.add_parsable_certificates(self.trusted.iter().cloned());
+            verify_server_cert_signed_by_trust_anchor(&parsed, &roots, intermediates, now, self.algorithms.all)?;
+        }
+        verify_server_name(&parsed, server_name)?;
+        Ok(ServerCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
@@ -120,7 +129,7 @@ impl ServerCertVerifier for Verifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.default.verify_tls12_signature(message, cert, dss)
+        verify_tls12_signature(message, cert, dss, &self.algorithms)
     }
 
     fn verify_tls13_signature(
@@ -129,11 +138,11 @@ impl ServerCertVerifier for Verifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.default.verify_tls13_signature(message, cert, dss)
+        verify_tls13_signature(message, cert, dss, &self.algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.default.supported_verify_schemes()
+        self.algorithms.supported_schemes()
     }
 }
 
@@ -150,6 +159,5 @@ mod tests {
         let dirs = [dir.path().to_owned(), "/not/there".into()];
         assert_eq!(RegistryCerts::read(&dirs), RegistryCerts::default(), "the key is missing");
         assert!(read_certificates(&dir.path().join("a.crt")).unwrap_err().contains("no certificate"));
-        assert!(RegistryCerts::of("hive.invalid:5000").is_none());
     }
 }

@@ -1,0 +1,267 @@
+//! A client for the HTTP API of registries (OCI distribution specification).
+//!
+//! Handles TLS, proxies and authentication, and limits the size of everything that it reads into
+//! memory. It knows nothing about the image store.
+
+mod auth;
+mod certs;
+pub(crate) mod config;
+mod error;
+mod response;
+
+use std::path::Path;
+use std::time::Duration;
+
+use arc_swap::ArcSwapOption;
+use futures::TryFutureExt as _;
+use oci_spec::distribution::Reference;
+use reqwest::header::{ACCEPT, CONTENT_LENGTH, CONTENT_TYPE, LINK, LOCATION, RANGE};
+use reqwest::{Body, Method, NoProxy, Proxy, RequestBuilder, Response, StatusCode, Url};
+use serde::Deserialize;
+use tokio_util::io::ReaderStream;
+
+use crate::credentials::Credentials;
+use crate::digest::Digest;
+use auth::Authorization;
+use certs::RegistryCerts;
+use config::RegistryConfig;
+pub(crate) use error::RegistryError;
+use response::{header, read_body, require_success};
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time within which a registry must start to respond.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+/// An upload times out if it is slower than this on average, in bytes per second.
+const UPLOAD_RATE_MIN: u64 = 10_000;
+/// The maximum size of a manifest or of a page of tags, in bytes.
+const DOCUMENT_LEN_MAX: usize = 16 << 20;
+/// No further page of tags is requested after this many tags.
+const TAGS_MAX: usize = 20_000;
+const MANIFEST_MEDIA_TYPES: &str = "application/vnd.oci.image.manifest.v1+json, \
+    application/vnd.oci.image.index.v1+json, \
+    application/vnd.docker.distribution.manifest.v2+json, \
+    application/vnd.docker.distribution.manifest.list.v2+json";
+
+/// The permissions that a client requests from a registry's token server.
+#[derive(Clone, Copy)]
+pub(crate) enum Access {
+    /// No access to a repository: only the credentials are checked.
+    Login,
+    Pull,
+    Push,
+}
+
+/// A client for one repository of a registry.
+pub(crate) struct RegistryClient {
+    http: reqwest::Client,
+    /// The root of the API, such as `https://registry.example/v2/`.
+    root: Url,
+    repository: String,
+    access: Access,
+    credentials: Credentials,
+    /// The response to the registry's latest authentication challenge.
+    authorization: ArcSwapOption<Authorization>,
+}
+
+impl RegistryClient {
+    /// Creates a client for the repository of `reference`, in its own registry or in a `mirror`
+    /// (a URL). Falls back to HTTP if the registry is configured as insecure and has no TLS.
+    pub(crate) async fn connect(
+        config: &RegistryConfig,
+        reference: &Reference,
+        mirror: Option<&str>,
+        access: Access,
+        credentials: &Credentials,
+    ) -> Result<Self, RegistryError> {
+        let root_of = |base: &str| {
+            Url::parse(&format!("{}/v2/", base.trim_end_matches('/')))
+                .map_err(|error| RegistryError::Invalid(format!("invalid registry address {base:?}: {error}")))
+        };
+        let address = if reference.registry() == "docker.io" { "registry-1.docker.io" } else { reference.registry() };
+        let mut root = root_of(mirror.unwrap_or(&format!("https://{address}")))?;
+        let host = if mirror.is_some() { root.authority() } else { reference.registry() };
+        let http = http_client(config, host)?;
+        if mirror.is_none()
+            && config.is_insecure(host)
+            && http.get(root.clone()).timeout(CONNECT_TIMEOUT).send().await.is_err()
+        {
+            root = root_of(&format!("http://{address}"))?;
+        }
+        let (repository, credentials) = (reference.repository().to_owned(), credentials.clone());
+        Ok(Self { http, root, repository, access, credentials, authorization: ArcSwapOption::empty() })
+    }
+
+    /// Returns an error if the registry does not accept the credentials.
+    pub(crate) async fn check_credentials(&self) -> Result<(), RegistryError> {
+        self.send(Method::GET, self.root.clone(), &|request| request).await.map(drop)
+    }
+
+    /// Returns the tags of the repository.
+    pub(crate) async fn tags(&self) -> Result<Vec<String>, RegistryError> {
+        #[derive(Deserialize)]
+        struct Page {
+            tags: Option<Vec<String>>,
+        }
+        let (mut tags, mut next) = (Vec::new(), Some(self.url("tags/list")));
+        while let Some(url) = next.take().filter(|_| tags.len() < TAGS_MAX) {
+            let response = self.send(Method::GET, url, &|request| request).await?;
+            let link = header(&response, LINK).and_then(|link| link.split(['<', '>']).nth(1));
+            let link = link.and_then(|link| response.url().join(link).ok());
+            let page: Page = serde_json::from_slice(&read_body(response, DOCUMENT_LEN_MAX).await?)
+                .map_err(|error| RegistryError::Invalid(format!("invalid list of tags: {error}")))?;
+            let page = page.tags.unwrap_or_default();
+            next = link.filter(|_| !page.is_empty());
+            tags.extend(page);
+        }
+        Ok(tags)
+    }
+
+    /// Downloads a manifest or an index. Verifies it if it is requested by digest.
+    pub(crate) async fn manifest(&self, tag_or_digest: &str) -> Result<Vec<u8>, RegistryError> {
+        let url = self.url(&format!("manifests/{tag_or_digest}"));
+        let response = self.send(Method::GET, url, &|request| request.header(ACCEPT, MANIFEST_MEDIA_TYPES)).await?;
+        let bytes = read_body(response, DOCUMENT_LEN_MAX).await?;
+        if tag_or_digest.contains(':') { verify(bytes, tag_or_digest) } else { Ok(bytes) }
+    }
+
+    /// Downloads a blob of at most `len_max` bytes into memory, and verifies its digest.
+    pub(crate) async fn small_blob(&self, digest: &Digest, len_max: usize) -> Result<Vec<u8>, RegistryError> {
+        verify(read_body(self.blob(digest, 0).await?, len_max).await?, digest)
+    }
+
+    /// Requests a blob, starting at byte `offset`. A registry without support for ranges sends the
+    /// whole blob, with status 200 instead of 206.
+    pub(crate) async fn blob(&self, digest: &Digest, offset: u64) -> Result<Response, RegistryError> {
+        let range = |request: RequestBuilder| match offset {
+            0 => request,
+            _ => request.header(RANGE, format!("bytes={offset}-")),
+        };
+        self.send(Method::GET, self.url(&format!("blobs/{digest}")), &range).await
+    }
+
+    /// Returns whether the repository has a blob. Any error status counts as "no", because a
+    /// response to `HEAD` has no message, and the upload that follows reports the error with one.
+    pub(crate) async fn has_blob(&self, digest: &Digest) -> Result<bool, RegistryError> {
+        match self.send(Method::HEAD, self.url(&format!("blobs/{digest}")), &|request| request).await {
+            Ok(_) => Ok(true),
+            Err(RegistryError::Status { .. }) => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Asks the registry to reuse a blob of the repository `from`. Returns whether it did.
+    pub(crate) async fn try_mount_blob(&self, digest: &Digest, from: &str) -> bool {
+        let started = self.start_upload(&[("mount", digest), ("from", from)]).await;
+        started.is_ok_and(|response| response.status() == StatusCode::CREATED)
+    }
+
+    pub(crate) async fn upload_bytes(&self, digest: &Digest, bytes: &[u8]) -> Result<(), RegistryError> {
+        self.upload(digest, bytes.len() as u64, &|| bytes.to_vec().into()).await
+    }
+
+    pub(crate) async fn upload_file(&self, digest: &Digest, path: &Path, len: u64) -> Result<(), RegistryError> {
+        let body = || {
+            let file = tokio::fs::File::open(path.to_owned());
+            Body::wrap_stream(file.map_ok(|file| ReaderStream::with_capacity(file, 1 << 20)).try_flatten_stream())
+        };
+        self.upload(digest, len, &body).await
+    }
+
+    pub(crate) async fn upload_manifest(
+        &self,
+        tag_or_digest: &str,
+        media_type: &str,
+        bytes: &[u8],
+    ) -> Result<(), RegistryError> {
+        let content = |request: RequestBuilder| request.header(CONTENT_TYPE, media_type).body(bytes.to_vec());
+        self.send(Method::PUT, self.url(&format!("manifests/{tag_or_digest}")), &content).await.map(drop)
+    }
+
+    async fn start_upload(&self, query: &[(&str, &str)]) -> Result<Response, RegistryError> {
+        let url = self.url("blobs/uploads/");
+        self.send(Method::POST, url, &|request| request.query(query).header(CONTENT_LENGTH, 0)).await
+    }
+
+    /// Uploads a blob in a single `PUT` request, as containerd does.
+    async fn upload(&self, digest: &Digest, len: u64, body: &(dyn Fn() -> Body + Sync)) -> Result<(), RegistryError> {
+        let started = self.start_upload(&[]).await?;
+        let url = header(&started, LOCATION).and_then(|location| started.url().join(location).ok());
+        let url = url.ok_or_else(|| RegistryError::Invalid("the registry sent no URL for the upload".into()))?;
+        let content = |request: RequestBuilder| {
+            request
+                .query(&[("digest", digest.as_str())])
+                .header(CONTENT_TYPE, "application/octet-stream")
+                .header(CONTENT_LENGTH, len)
+                .timeout(RESPONSE_TIMEOUT + Duration::from_secs(len / UPLOAD_RATE_MIN))
+                .body(body())
+        };
+        self.send(Method::PUT, url, &content).await.map(drop)
+    }
+
+    fn url(&self, path: &str) -> Url {
+        let mut url = self.root.clone();
+        url.set_path(&format!("{}{}/{path}", self.root.path(), self.repository));
+        url
+    }
+
+    /// Sends a request to which `prepare` adds headers and a body. After status 401, authenticates
+    /// and retries once, which also replaces an expired token.
+    async fn send(
+        &self,
+        method: Method,
+        url: Url,
+        prepare: &(dyn Fn(RequestBuilder) -> RequestBuilder + Sync),
+    ) -> Result<Response, RegistryError> {
+        let request = || prepare(self.http.request(method.clone(), url.clone()));
+        // Registries redirect to storage servers, which must not receive or request credentials.
+        let is_registry = |url: &Url| url.origin() == self.root.origin();
+        let cached = self.authorization.load_full().filter(|_| is_registry(&url));
+        let mut response = self.execute(cached.map_or_else(request, |cached| cached.add_to(request()))).await?;
+        if response.status() == StatusCode::UNAUTHORIZED && is_registry(&url) && is_registry(response.url()) {
+            let scope = match self.access {
+                Access::Login => None,
+                Access::Pull => Some(format!("repository:{}:pull", self.repository)),
+                Access::Push => Some(format!("repository:{}:pull,push", self.repository)),
+            };
+            if let Some(new) = auth::authenticate(&self.http, response.headers(), scope, &self.credentials).await? {
+                let request = new.add_to(request());
+                self.authorization.store(Some(new.into()));
+                response = self.execute(request).await?;
+            }
+        }
+        require_success(response).await
+    }
+
+    async fn execute(&self, request: RequestBuilder) -> Result<Response, RegistryError> {
+        let request = request.build()?;
+        let timeout = request.timeout().copied().unwrap_or(RESPONSE_TIMEOUT);
+        let response = tokio::time::timeout(timeout, self.http.execute(request)).await;
+        Ok(response.map_err(|_| RegistryError::Timeout(timeout))??)
+    }
+}
+
+fn http_client(config: &RegistryConfig, host: &str) -> Result<reqwest::Client, RegistryError> {
+    let tls = RegistryCerts::load(host)
+        .into_tls_config(config.is_insecure(host))
+        .map_err(|error| RegistryError::Invalid(format!("cannot use the client certificate for {host}: {error}")))?;
+    let mut client = reqwest::Client::builder()
+        .user_agent(concat!("skep/", env!("CARGO_PKG_VERSION")))
+        .connect_timeout(CONNECT_TIMEOUT)
+        .tls_backend_preconfigured(tls);
+    let proxies = &config.proxies;
+    for proxy in proxies.http.iter().map(Proxy::http).chain(proxies.https.iter().map(Proxy::https)) {
+        client = client.proxy(proxy?.no_proxy(proxies.none_for.as_deref().and_then(NoProxy::from_string)));
+    }
+    Ok(client.build()?)
+}
+
+fn verify(bytes: Vec<u8>, expected: &str) -> Result<Vec<u8>, RegistryError> {
+    let actual = Digest::of(&bytes);
+    if actual.as_str() != expected {
+        return Err(RegistryError::Invalid(format!("requested {expected}, but received data with digest {actual}")));
+    }
+    Ok(bytes)
+}
+
+#[cfg(test)]
+pub(crate) mod tests;

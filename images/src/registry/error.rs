@@ -1,0 +1,54 @@
+//! Errors of requests to registries, with the texts that Docker's clients look for.
+
+use std::error::Error;
+use std::io;
+use std::time::Duration;
+
+use reqwest::StatusCode;
+use rustls::CertificateError;
+
+/// The reason why a request to a registry or to its token server failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum RegistryError {
+    /// The server responded with an error status. `code` is the error code of the OCI distribution
+    /// specification, such as `NAME_UNKNOWN`, or empty.
+    #[error("{message}")]
+    Status { status: StatusCode, code: String, message: String },
+    #[error("no basic auth credentials: log in with 'docker login' first")]
+    NoCredentials,
+    #[error("server gave HTTP response to HTTPS client: add the registry to insecure-registries to allow this")]
+    NoTls,
+    #[error("certificate signed by unknown authority: copy the CA certificate to /etc/skep/certs.d/{host}/ca.crt")]
+    UnknownCa { host: String },
+    #[error("the registry did not respond within {0:?}")]
+    Timeout(Duration),
+    #[error(transparent)]
+    Connection(reqwest::Error),
+    /// A setting or a response is invalid.
+    #[error("{0}")]
+    Invalid(String),
+}
+
+impl From<reqwest::Error> for RegistryError {
+    fn from(error: reqwest::Error) -> Self {
+        match find_cause(&error) {
+            Some(rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType)) => Self::NoTls,
+            Some(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
+                Self::UnknownCa { host: error.url().map_or("HOST", |url| url.authority()).to_owned() }
+            }
+            _ => Self::Connection(error),
+        }
+    }
+}
+
+/// Returns the first error of type `T` in the chain of causes.
+pub(super) fn find_cause<'a, T: Error + 'static>(mut error: &'a (dyn Error + 'static)) -> Option<&'a T> {
+    while !error.is::<T>() {
+        // `io::Error::source` skips the error that it wraps.
+        error = match error.downcast_ref::<io::Error>() {
+            Some(wrapper) => wrapper.get_ref()?,
+            None => error.source()?,
+        };
+    }
+    error.downcast_ref()
+}

@@ -1,0 +1,116 @@
+use std::io::{Read as _, Write as _};
+use std::net::{SocketAddr, TcpListener};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use skep_api::SecretBytes;
+
+use super::*;
+
+/// Starts an HTTP server. `respond` gets the text of a request, and returns the status (optionally
+/// followed by header lines) and the body.
+pub(crate) fn serve(respond: impl Fn(&str) -> (String, Vec<u8>) + Send + 'static) -> SocketAddr {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let addr = listener.local_addr().unwrap();
+    std::thread::spawn(move || {
+        for mut connection in listener.incoming().flatten() {
+            let mut request = vec![0; 4096];
+            let mut len = connection.read(&mut request).unwrap_or(0);
+            if request.starts_with(b"POST /token") && request[..len].ends_with(b"\r\n\r\n") {
+                len += connection.read(&mut request[len..]).unwrap();
+            }
+            let (status, body) = match std::str::from_utf8(&request[..len]) {
+                Ok(request) => respond(request),
+                // The start of a TLS handshake.
+                Err(_) => ("400".into(), Vec::new()),
+            };
+            let head = format!("HTTP/1.1 {status}\r\nContent-Length: {}\r\nConnection: close\r\n\r\n", body.len());
+            // The client may close the connection early.
+            let _ = connection.write_all(head.as_bytes()).and_then(|()| connection.write_all(&body));
+        }
+    });
+    addr
+}
+
+fn password() -> Credentials {
+    Credentials::Basic { username: "a".into(), password: SecretBytes::new(b"b".to_vec()) }
+}
+
+async fn client(registry: SocketAddr, credentials: Credentials) -> RegistryClient {
+    let reference = format!("{registry}/app").parse().unwrap();
+    RegistryClient::connect(&RegistryConfig::default(), &reference, None, Access::Pull, &credentials).await.unwrap()
+}
+
+#[tokio::test]
+async fn tokens_are_reused_until_they_expire() {
+    for (credentials, proof) in [
+        (Credentials::Anonymous, "GET /token"),
+        (password(), "authorization: Basic YTpi"),
+        (Credentials::Token(SecretBytes::new(b"id".to_vec())), "&refresh_token=id&"),
+    ] {
+        let issued = Arc::new(AtomicU32::new(0));
+        let counter = issued.clone();
+        let token_server = serve(move |request| {
+            for part in [proof, "scope=repository%3Aapp%3Apull", "service=x%2Cy"] {
+                assert!(request.contains(part), "{part}: {request}");
+            }
+            ("200".into(), format!(r#"{{"token": "t{}"}}"#, counter.fetch_add(1, Ordering::SeqCst)).into())
+        });
+        // Each token is valid for two requests.
+        let served = AtomicU32::new(0);
+        let registry = serve(move |request| {
+            if request.contains(&format!("Bearer t{}", served.load(Ordering::SeqCst) / 2)) {
+                served.fetch_add(1, Ordering::SeqCst);
+                return ("200".into(), "{}".into());
+            }
+            (format!("401\r\nWWW-Authenticate: Bearer realm=\"http://{token_server}/token\",service=\"x,y\""), vec![])
+        });
+        let client = client(registry, credentials).await;
+        for _ in 0..4 {
+            assert_eq!(client.manifest("latest").await.unwrap(), b"{}");
+        }
+        assert_eq!(issued.load(Ordering::SeqCst), 2);
+    }
+}
+
+#[tokio::test]
+async fn storage_servers_never_receive_credentials() {
+    let storage = serve(|request| (if request.contains("authorization") { "400" } else { "200" }.into(), vec![]));
+    let registry = serve(move |request| match (request.contains("Basic YTpi"), request.starts_with("POST")) {
+        (false, _) => ("401\r\nWWW-Authenticate: Basic realm=\"r\"".into(), vec![]),
+        (true, true) => (format!("202\r\nLocation: http://{storage}/upload"), vec![]),
+        (true, false) => (format!("307\r\nLocation: http://{storage}/blob"), vec![]),
+    });
+    let client = client(registry, password()).await;
+    client.small_blob(&Digest::of(b""), 1).await.unwrap();
+    client.upload_bytes(&Digest::of(b""), b"").await.unwrap();
+}
+
+#[tokio::test]
+async fn all_pages_of_tags_are_read() {
+    let registry = serve(|request| match request.contains("last=1") {
+        false => ("200\r\nLink: </v2/app/tags/list?last=1>; rel=\"next\"".into(), r#"{"tags": ["1"]}"#.into()),
+        true => ("200".into(), r#"{"tags": ["2"]}"#.into()),
+    });
+    assert_eq!(client(registry, Credentials::Anonymous).await.tags().await.unwrap(), ["1", "2"]);
+}
+
+#[tokio::test]
+async fn errors_name_their_cause() {
+    for (status, body, expected) in [
+        ("401", r#"{"errors": [{"Code": "UNAUTHORIZED", "message": "a message"}]}"#, "unauthorized: a message"),
+        ("401", r#"{"details": "wrong password"}"#, "401 unauthorized: wrong password"),
+        ("401\r\nWWW-Authenticate: Basic realm=\"r\"", "", "no basic auth credentials"),
+        ("502", "<html>", "502 bad gateway"),
+        ("200", "too long", "larger than the limit of 5 bytes"),
+        ("200", "other", "but received data with digest"),
+    ] {
+        let client = client(serve(move |_| (status.into(), body.into())), Credentials::Anonymous).await;
+        let error = client.small_blob(&Digest::of(b""), 5).await.unwrap_err().to_string();
+        assert!(error.contains(expected), "{error}");
+    }
+    let mut client = client(serve(|_| ("200".into(), "{}".into())), Credentials::Anonymous).await;
+    assert!(matches!(client.manifest(&Digest::of(b"")).await, Err(RegistryError::Invalid(_))));
+    client.root.set_scheme("https").unwrap();
+    assert!(matches!(client.manifest("latest").await, Err(RegistryError::NoTls)));
+}
