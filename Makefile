@@ -10,7 +10,7 @@ PROTO := $(wildcard api/proto/*.proto api/proto/buildkit/*.proto csi/proto/*.pro
 SEED ?= 1
 SECONDS ?= 60
 
-.PHONY: help build dist try-readme demo test soak fuzz grpc format lint bench clean
+.PHONY: help build dist try-readme demo test soak fuzz grpc format dependencies lint bench clean
 
 help: ## Show this
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 14
@@ -58,7 +58,10 @@ format: ## Check the format of the code, and whether generated code is up to dat
 	cargo fmt --all --check
 	@sha256sum --check --quiet scripts/generate-grpc/sources.sha256 || { echo "run 'make grpc'" >&2; exit 1; }
 
-lint: format ## Check format and lints, warnings as errors
+dependencies: ## Check licences, duplicate versions and security advisories of dependencies
+	@scripts/check-dependencies
+
+lint: format dependencies ## Check format and lints, warnings as errors
 	cargo clippy --locked --workspace --all-targets -- -D warnings
 
 bench: ## Measure; figures stand in docs/PERFORMANCE.md
