@@ -1,7 +1,8 @@
 //! Files of containers: `skep cp`, `diff`, `export` and `commit`.
 
+use std::collections::BTreeSet;
 use std::io::{IsTerminal as _, Read};
-use std::path::{Component, Path, PathBuf};
+use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use base64::Engine as _;
@@ -122,17 +123,30 @@ async fn copy_out(client: &Client, args: &CopyArgs, name: &str, path: &str, targ
     Ok(())
 }
 
-/// Extracts an archive with a single file or directory, and renames it to `target`.
+/// Extracts an archive with a single file or directory, and renames it to `target`. Only writes to
+/// directories of the archive itself, so that links in it cannot lead to other local files.
 fn unpack_as(mut tar: tar::Archive<impl Read>, target: &Path) -> anyhow::Result<()> {
     let failed = || format!("cannot write {}", target.display());
+    let mut directories: BTreeSet<PathBuf> = BTreeSet::new();
     for entry in tar.entries()? {
         let mut entry = entry?;
-        let inner: PathBuf = entry.path()?.components().skip(1).collect();
-        // Protects local files from a malicious daemon.
-        let is_safe = inner.components().all(|part| matches!(part, Component::Normal(_)));
-        anyhow::ensure!(is_safe, "the archive contains an unsafe path: {}", inner.display());
-        let path = if inner.as_os_str().is_empty() { target.to_owned() } else { target.join(&inner) };
-        entry.unpack(&path).with_context(failed)?;
+        let local_path = |archived: &Path| {
+            let path: PathBuf = target.components().chain(archived.components().skip(1)).collect();
+            let is_inside = path.file_name().is_some() && path.parent().is_some_and(|dir| directories.contains(dir));
+            anyhow::ensure!(path == target || is_inside, "the archive contains an unsafe path: {}", archived.display());
+            Ok(path)
+        };
+        let (path, kind) = (local_path(&entry.path()?)?, entry.header().entry_type());
+        if path.is_symlink() {
+            std::fs::remove_file(&path).with_context(failed)?;
+        }
+        if kind.is_hard_link() {
+            let original = local_path(&entry.link_name()?.unwrap_or_default())?;
+            std::fs::hard_link(original, &path).with_context(failed)?;
+        } else {
+            entry.unpack(&path).with_context(failed)?;
+        }
+        directories.extend(kind.is_dir().then_some(path));
     }
     Ok(())
 }
@@ -284,5 +298,29 @@ mod tests {
         ] {
             assert_eq!(parse(text), want);
         }
+    }
+
+    #[test]
+    fn links_in_copied_archives_stay_inside_the_target() {
+        use tar::EntryType::{Directory, Link, Regular, Symlink};
+        let top = tempfile::tempdir().unwrap();
+        let secret = top.path().join("secret");
+        std::fs::write(&secret, "unchanged").unwrap();
+        let unpack = |target: &str, entries: &[(tar::EntryType, &str, &str)]| {
+            let mut archive = tar::Builder::new(Vec::new());
+            for &(kind, path, link) in [(Directory, "d", "-")].iter().chain(entries) {
+                let mut header = tar::Header::new_gnu();
+                header.set_entry_type(kind);
+                header.set_size(0);
+                header.set_mode(0o755);
+                archive.append_link(&mut header, path, link).unwrap();
+            }
+            unpack_as(tar::Archive::new(archive.into_inner().unwrap().as_slice()), &top.path().join(target))
+        };
+        assert!(unpack("symbolic", &[(Symlink, "d/up", ".."), (Regular, "d/up/secret", "-")]).is_err());
+        assert!(unpack("hard", &[(Link, "d/stolen", secret.to_str().unwrap())]).is_err());
+        assert_eq!(std::fs::read_to_string(&secret).unwrap(), "unchanged");
+        unpack("valid", &[(Regular, "d/a", "-"), (Link, "d/b", "d/a")]).unwrap();
+        assert!(top.path().join("valid/b").is_file());
     }
 }
