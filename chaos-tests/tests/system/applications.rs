@@ -85,6 +85,7 @@ const STORE: &str = r#"
 services:
   store:
     build: .
+    pull_policy: never
     ports: [":8081:80"]
     healthcheck: {test: "wget -q -O - http://$$(cat /own):81/version", interval: 200ms, retries: 50}
     stop_grace_period: 0s

@@ -24,6 +24,9 @@ const SYSTEM_DIRS: [&str; 4] = [
 pub(crate) fn run(target: &Target, command: &[OsString], line: &[OsString]) -> anyhow::Result<ExitCode> {
     let name = command.first().and_then(|name| name.to_str()).unwrap_or_default();
     let Some(program) = find(name)? else {
+        if name == "compose" {
+            bail!("the plugin docker-compose is not installed: use 'skep up' and 'skep down' instead");
+        }
         bail!("unknown command {name:?}, and no plugin docker-{name} is installed: see 'skep --help'");
     };
     let mut plugin = Command::new(program);

@@ -179,8 +179,10 @@ impl<'a> From<&'a Service> for ServiceRow<'a> {
             }
             ServiceMode::GlobalJob => format!(" ({completed}/{} completed)", status.desired_tasks + completed),
         };
-        let port =
-            |port: &PortConfig| format!("*:{}->{}/{}", port.published_port, port.target_port, port.protocol.as_str());
+        let port = |port: &PortConfig| {
+            let host = port.host_ip.map_or_else(|| "*".to_owned(), |ip| ip.to_string());
+            format!("{host}:{}->{}/{}", port.published_port, port.target_port, port.protocol.as_str())
+        };
         Self {
             id: &service.id,
             name: &spec.name,

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use skep_api::service::UpdateState;
 use skep_api::{Availability, TaskState};
 use skep_engine_api::node::Node;
 use skep_engine_api::service::Service;
@@ -15,22 +16,32 @@ pub(crate) async fn run(client: &Client) -> anyhow::Result<()> {
     let info: Info = client.get("/info").await?;
     match info.swarm.local_node_state.as_str() {
         "active" if info.swarm.control_available => {}
-        "active" => return line("This host is a worker of a cluster. Run 'skep status' on a manager."),
+        "active" => {
+            line("This host is a worker of a cluster. Run 'skep status' on a manager:")?;
+            return info
+                .swarm
+                .remote_managers
+                .iter()
+                .flatten()
+                .try_for_each(|manager| line(&format!("  {}", manager.addr)));
+        }
         "locked" => return line("This manager is locked. Enter its key with 'skep swarm unlock'."),
         "error" => return line(&format!("This host is in a cluster, but has a problem: {}", info.swarm.error)),
         _ => {
             return line(&format!(
-                "This host is not in a cluster. {} containers run here: see 'skep ps'. 'skep init' creates a cluster.",
+                "This host is not in a cluster. Running containers: {}. 'skep init' creates a cluster.",
                 info.containers_running
             ));
         }
     }
-    let nodes: Vec<Node> = match client.get("/nodes").await {
+    let mut nodes: Vec<Node> = match client.get("/nodes").await {
         Ok(nodes) => nodes,
         Err(error) => return print_without_majority(&info, &error),
     };
-    let services: Vec<Service> = client.get("/services?status=true").await?;
+    let mut services: Vec<Service> = client.get("/services?status=true").await?;
     let tasks: Vec<Task> = client.get("/tasks").await?;
+    nodes.sort_by(|a, b| a.description.hostname.cmp(&b.description.hostname));
+    services.sort_by(|a, b| a.spec.name.cmp(&b.spec.name));
     print_nodes(&nodes, &services, &tasks, &info.swarm.node_id)?;
     if !services.is_empty() {
         line("")?;
@@ -45,7 +56,7 @@ pub(crate) async fn run(client: &Client) -> anyhow::Result<()> {
 
 /// Explains why this manager does not know the state of the cluster.
 fn print_without_majority(info: &Info, error: &anyhow::Error) -> anyhow::Result<()> {
-    line(&format!("{error:#}\n\n{} containers run on this host. The managers are:", info.containers_running))?;
+    line(&format!("{error:#}\n\nContainers running on this host: {}. The managers are:", info.containers_running))?;
     for manager in info.swarm.remote_managers.iter().flatten() {
         let mark = if manager.node_id == info.swarm.node_id { " (this host)" } else { "" };
         line(&format!("  {}{mark}", manager.addr))?;
@@ -91,8 +102,10 @@ fn print_services(services: &[Service]) -> anyhow::Result<()> {
     for service in services {
         let status = service.service_status.unwrap_or_default();
         let ports = service.endpoint.ports.iter().filter(|port| port.published_port > 0);
-        let ports =
-            ports.map(|port| format!("{} → {}/{}", port.published_port, port.target_port, port.protocol.as_str()));
+        let ports = ports.map(|port| {
+            let host = port.host_ip.map(|ip| format!("{ip}:")).unwrap_or_default();
+            format!("{host}{} → {}/{}", port.published_port, port.target_port, port.protocol.as_str())
+        });
         let running = if service.job_status.is_some() {
             format!("{} completed", status.completed_tasks)
         } else {
@@ -124,6 +137,11 @@ fn problems(nodes: &[Node], services: &[Service], tasks: &[Task]) -> Vec<String>
                 own().filter(|task| task.status.state == TaskState::Failed).max_by_key(|task| task.status.timestamp);
             problems.extend(failed.map(|task| format!("job {} has failed: {}", service.spec.name, task.status.error)));
         }
+        if let Some(update) =
+            service.update_status.as_ref().filter(|update| update.state.is_some_and(UpdateState::is_paused))
+        {
+            problems.push(format!("service {} has an unfinished update: {}", service.spec.name, update.message));
+        }
         if service.missing_tasks() == 0 {
             continue;
         }
@@ -151,10 +169,14 @@ fn missing_reason<'a>(nodes: &[Node], tasks: impl Iterator<Item = &'a Task>) -> 
             }
             (true, _) => None,
             // The task that a starting one replaces may have failed.
-            (false, _) => {
-                let failed = tasks.iter().take(2).find(|task| !task.status.error.is_empty())?;
-                Some((failed.status.timestamp, failed.status.error.clone()))
-            }
+            (false, _) => tasks.iter().take(2).find_map(|task| {
+                let reason = match task.status.state {
+                    _ if !task.status.error.is_empty() => &task.status.error,
+                    TaskState::Complete => "its command has exited with code 0",
+                    _ => return None,
+                };
+                Some((task.status.timestamp, reason.to_owned()))
+            }),
         }
     };
     let latest = slots.into_values().filter_map(reason).max();
@@ -181,5 +203,20 @@ mod tests {
         )
         .unwrap();
         assert_eq!(problems(&[], &services, &tasks), ["service web runs 1 of 2 tasks: no such image"]);
+    }
+
+    #[test]
+    fn paused_updates_and_finished_commands_are_reported() {
+        let services: Vec<Service> = json::read(
+            br#"[{"ID":"a","Spec":{"Name":"web"},"ServiceStatus":{"DesiredTasks":1}},
+                {"ID":"b","Spec":{"Name":"db"},"UpdateStatus":{"State":"paused","Message":"a task failed"}}]"#,
+        )
+        .unwrap();
+        let tasks: Vec<Task> = json::read(br#"[{"ServiceID":"a","Status":{"State":"complete"}}]"#).unwrap();
+        let expected = [
+            "service web runs 0 of 1 tasks: its command has exited with code 0",
+            "service db has an unfinished update: a task failed",
+        ];
+        assert_eq!(problems(&[], &services, &tasks), expected);
     }
 }

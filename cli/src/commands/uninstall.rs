@@ -31,8 +31,11 @@ pub(crate) struct UninstallArgs {
 
 pub(crate) fn run(args: UninstallArgs) -> anyhow::Result<()> {
     let roots = skep_daemon_config::Roots::find(args.data_root, args.exec_root, args.config_file)?;
-    if roots.has_cluster_data() && !args.force {
-        line("This host is a node of a cluster: first run 'skep node remove' on another manager.")?;
+    if roots.has_cluster_data() {
+        line(
+            "This host is a node of a cluster. If the cluster has other managers, remove the node there with 'skep node \
+             remove'. If this is the only manager, the workers keep running but can no longer be managed.",
+        )?;
     }
     let what = "the daemon and all containers and networks of this host";
     let data = format!("all data in {}", roots.data.display());

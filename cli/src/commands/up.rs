@@ -245,6 +245,8 @@ pub(crate) async fn down(client: &Client, mut args: DownArgs) -> anyhow::Result<
     let has_removed_volumes = args.volumes && volumes::remove(client, &name, &volumes).await?;
     if !has_removed_services && !has_removed_volumes {
         line(&format!("Application {name} is not deployed: there is nothing to remove."))?;
+    } else if !args.volumes && !volumes.is_empty() {
+        line("The volumes were kept. 'skep down --volumes' deletes them.")?;
     }
     Ok(())
 }

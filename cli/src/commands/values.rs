@@ -36,6 +36,9 @@ pub(crate) fn replace<T>(setting: &mut T, given: Option<T>) {
 /// Parses a duration such as `1h30m`, `500ms` or `10s`, and returns it in nanoseconds.
 pub(crate) fn duration(text: &str) -> anyhow::Result<i64> {
     let invalid = || anyhow::anyhow!("invalid duration {text:?}: use a value such as 500ms, 10s, 5m or 1h30m");
+    if text == "0" {
+        return Ok(0);
+    }
     let mut total = 0f64;
     let mut rest = text;
     while !rest.is_empty() {
@@ -291,7 +294,7 @@ mod tests {
 
     #[test]
     fn durations_are_parsed_as_in_go() {
-        for (text, want) in [("500ms", 500_000_000), ("1h30m", 5_400_000_000_000), ("1.5s", 1_500_000_000)] {
+        for (text, want) in [("0", 0), ("500ms", 500_000_000), ("1h30m", 5_400_000_000_000), ("1.5s", 1_500_000_000)] {
             assert_eq!(duration(text).unwrap(), want, "{text}");
         }
         for text in ["", "5", "x", "5 s", "-1s"] {

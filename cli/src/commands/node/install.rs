@@ -20,6 +20,11 @@ impl Program {
     pub(crate) fn read(path: Option<PathBuf>) -> anyhow::Result<Self> {
         let path = path.map_or_else(std::env::current_exe, Ok)?;
         let content = std::fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
+        anyhow::ensure!(
+            content.starts_with(b"\x7fELF"),
+            "{} is not a Linux executable: specify the skep binary",
+            path.display()
+        );
         let digest = Sha256::digest(&content).iter().map(|byte| format!("{byte:02x}")).collect();
         Ok(Self { path, digest })
     }

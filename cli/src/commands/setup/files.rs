@@ -85,7 +85,7 @@ impl Layout {
     }
 
     /// Writes all files. Returns whether the program was new or different.
-    pub(super) fn write(&self, mut command: clap::Command) -> anyhow::Result<bool> {
+    pub(super) fn write(&self, command: clap::Command) -> anyhow::Result<bool> {
         let running = fs::read(std::env::current_exe()?).context("cannot read this program")?;
         let installed = self.path(&self.program.display().to_string());
         let is_new = fs::read(&installed).ok().is_none_or(|before| before != running);
@@ -99,7 +99,7 @@ impl Layout {
         write(&self.path(self.service), service.as_bytes(), 0o644)?;
         for (shell, path) in self.completions() {
             let mut script = Vec::new();
-            clap_complete::generate(shell, &mut command, "skep", &mut script);
+            clap_complete::generate(shell, &mut command.clone(), "skep", &mut script);
             write(&path, &script, 0o644)?;
         }
         let manual = self.manual();

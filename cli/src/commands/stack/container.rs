@@ -13,7 +13,7 @@ use skep_api::container::{
 use super::document::{Field, Keys, Kind};
 use super::environment;
 use super::project::Declared;
-use super::scheduling::gpus;
+use super::scheduling::{gpus, reserved_devices};
 use crate::commands::values::{file_lines, words};
 
 /// Permissions of a directory in which all users can create files, but only delete their own.
@@ -58,8 +58,13 @@ pub(super) fn read(declared: &Declared<'_>, keys: &mut Keys<'_>) -> anyhow::Resu
         container.devices.push(device(&field)?);
     }
     if let Some(field) = keys.take("gpus") {
-        let count = if field.node.map().is_none() { field.text() } else { Ok("all".to_owned()) };
-        container.devices.extend(gpus(&field, &count?, Vec::new())?);
+        if let Kind::List(_) = field.node.kind {
+            for request in field.items()? {
+                container.devices.extend(reserved_devices(&request)?);
+            }
+        } else {
+            container.devices.extend(gpus(&field, &field.text()?, Vec::new())?);
+        }
     }
     if let Some(size_bytes) = keys.bytes("shm_size")? {
         let options = TmpfsOptions { size_bytes, mode: Some(SHARED_DIR_MODE) };

@@ -225,8 +225,8 @@ async fn image(client: &Client, default: ResolveImage, service: &Service, existi
     let resolve = match service.pull_policy {
         PullPolicy::Unset | PullPolicy::Build => default,
         PullPolicy::Always => ResolveImage::Always,
-        PullPolicy::Missing => ResolveImage::Missing,
-        PullPolicy::Never => ResolveImage::Never,
+        PullPolicy::Never if matches!(find_local(client, image).await, LocalImage::Missing) => ResolveImage::Never,
+        PullPolicy::Missing | PullPolicy::Never => ResolveImage::Missing,
     };
     let unchanged = existing.filter(|existing| existing.spec.labels.get(IMAGE_LABEL) == Some(image));
     match (resolve, unchanged) {

@@ -97,7 +97,10 @@ fn identity(key: &str, node: &Node) -> String {
             parts.next().unwrap_or(first).to_owned()
         }
         ("secrets" | "configs", Kind::Map(map)) => member(map, "source"),
-        ("ports", Kind::Map(map)) => format!("{}:{}", member(map, "published"), member(map, "target")),
+        ("ports", Kind::Map(map)) => {
+            let protocol = map.get("protocol").map_or_else(|| "tcp".to_owned(), as_text);
+            format!("{}:{}:{}/{protocol}", member(map, "host_ip"), member(map, "published"), member(map, "target"))
+        }
         _ => as_text(node),
     }
 }

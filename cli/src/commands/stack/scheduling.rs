@@ -82,12 +82,11 @@ pub(super) fn apply_service_keys(
             }
         }
     }
-    if let Some(text) = keys.text("platform")? {
-        let (os, rest) = text.split_once('/').map_or((None, text.as_str()), |(os, rest)| (Some(os), rest));
-        let architecture = rest.split('/').next().unwrap_or_default();
-        let os = os.map(|os| format!("node.platform.os=={os}"));
-        task.placement.constraints.extend(os);
-        task.placement.constraints.push(format!("node.platform.arch=={architecture}"));
+    if let Some(field) = keys.take("platform") {
+        let platforms = skep_images::Platform::parse_list(&field.text()?).map_err(|error| field.error_here(error))?;
+        for skep_images::Platform { os, architecture, .. } in platforms {
+            task.placement.platforms.push(skep_api::resources::Platform { os, architecture });
+        }
     }
     let resources = &mut task.resources;
     let (cpus, memory, pids) = (keys.take("cpus"), keys.bytes("mem_limit")?, keys.number("pids_limit")?);
@@ -181,7 +180,7 @@ fn generic_resource(field: &Field<'_>) -> anyhow::Result<GenericResource> {
 }
 
 /// Converts an entry of `resources.reservations.devices`. Only GPUs of NVIDIA are known.
-fn reserved_devices(field: &Field<'_>) -> anyhow::Result<Vec<DeviceMapping>> {
+pub(super) fn reserved_devices(field: &Field<'_>) -> anyhow::Result<Vec<DeviceMapping>> {
     let mut keys = field.keys()?;
     let driver = keys.text("driver")?;
     let (count, ids) = (keys.text("count")?, keys.texts("device_ids")?);

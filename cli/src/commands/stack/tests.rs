@@ -55,11 +55,7 @@ fn mistakes_that_the_cluster_would_refuse_are_found_in_the_file() {
 
 #[test]
 fn keys_of_a_single_host_apply_to_the_cluster() {
-    check(
-        "platform: linux/arm64/v8",
-        "/Placement/Constraints",
-        &json!(["node.platform.os==linux", "node.platform.arch==arm64"]),
-    );
+    check("platform: linux/arm64/v8", "/Placement/Platforms", &json!([{"OS": "linux", "Architecture": "arm64"}]));
     check(
         "mem_limit: 64m, cpus: 0.5, pids_limit: 9",
         "/Resources/Limits",
@@ -80,6 +76,7 @@ fn keys_of_a_single_host_apply_to_the_cluster() {
         {"PathOnHost": "/dev/a", "PathInContainer": "/dev/b", "CgroupPermissions": "r"}, {"PathOnHost": "/dev/c"}]),
     );
     check("gpus: all", "/ContainerSpec/Devices", &json!([{"PathOnHost": "nvidia.com/gpu=all"}]));
+    check("gpus: [{driver: nvidia, count: 1}]", "/ContainerSpec/Devices", &json!([{"PathOnHost": "nvidia.com/gpu=0"}]));
     let devices = "deploy: {resources: {reservations: {devices: [{driver: nvidia, count: 2, capabilities: [gpu]}]}}}";
     check(devices, "/ContainerSpec/Devices/1/PathOnHost", &json!("nvidia.com/gpu=1"));
     check(
@@ -112,6 +109,7 @@ fn keys_without_effect_are_reported_with_the_reason() {
     for (key, want) in [
         ("network_mode: 'service:vpn'", "tasks cannot share the network of another container"),
         ("volumes_from: [db]", "list the same volumes in both services"),
+        ("platform: amd46", "unknown operating system or architecture"),
         ("colour: red", "unknown key \"colour\" in services.web"),
         ("pull_policy: often", "invalid policy \"often\""),
         ("build: {context: ., ssh: [default]}", "services.web.build.ssh: not supported"),
@@ -259,4 +257,12 @@ fn images_are_built_with_the_options_in_the_file() {
     assert_eq!(build.options, ["--file", "D", "--target", "t", "--build-arg", "A=1", "--no-cache"]);
     let error = project.use_existing_images().unwrap_err().to_string();
     assert!(error.contains("services.web.build: image is missing: 'skep up' builds images"), "{error}");
+}
+
+#[test]
+fn merged_ports_with_different_protocols_are_both_published() {
+    let text = "services:
+  base: {image: a, profiles: [never], ports: [{published: 53, target: 53}]}
+  dns: {extends: {service: base}, profiles: [dns], ports: [{published: 53, target: 53, protocol: udp}]}";
+    assert_eq!(spec(&read(text, &["dns"]).unwrap(), "dns")["EndpointSpec"]["Ports"].as_array().unwrap().len(), 2);
 }

@@ -1,6 +1,7 @@
 //! Prepares services as `docker compose` does: pulls their images, and keeps the volumes of the images.
 
 use skep_api::container::{Mount, MountKind, VolumeOptions};
+use skep_api::service::DependencyCondition;
 use skep_engine_api::image::Image;
 use skep_engine_api::volume::VolumeList;
 
@@ -14,6 +15,11 @@ use crate::output::line;
 /// would otherwise start with new, empty ones after each update.
 pub(super) async fn prepare_images(client: &Client, project: &mut Project) -> anyhow::Result<()> {
     let stack = project.name.clone();
+    let dependencies = project.services.iter().flat_map(|service| &service.spec.depends_on);
+    let must_be_healthy: Vec<String> = dependencies
+        .filter(|dependency| dependency.condition == DependencyCondition::ServiceHealthy)
+        .map(|dependency| dependency.service.clone())
+        .collect();
     for service in &mut project.services {
         if skep_images::builtin::is_builtin(&image::with_default_tag(&service.image)) {
             continue;
@@ -24,8 +30,16 @@ pub(super) async fn prepare_images(client: &Client, project: &mut Project) -> an
             line(&format!("Pulling image {}", service.image))?;
             match image::pull_for_run(client, &service.image, "", true).await {
                 Ok(()) => found = client.find(&path).await?,
-                Err(error) => eprintln!("warning: cannot pull image {}: {error:#}", service.image),
+                Err(error) => eprintln!("warning: {error:#}"),
             }
+        }
+        if must_be_healthy.contains(&service.spec.name)
+            && found.as_ref().is_some_and(|image| !has_health_check(service, image))
+        {
+            eprintln!(
+                "warning: service {} has no health check: service_healthy only waits until it runs",
+                service.name()
+            );
         }
         if let Some(image) = found.filter(|_| service.is_single()) {
             // The `VOLUME` instructions of the Dockerfile.
@@ -33,6 +47,11 @@ pub(super) async fn prepare_images(client: &Client, project: &mut Project) -> an
         }
     }
     Ok(())
+}
+
+fn has_health_check(service: &Service, image: &Image) -> bool {
+    let checks = [&service.spec.task_template.container.healthcheck, &image.config.healthcheck];
+    checks.into_iter().flatten().find_map(|check| check.test.first()).is_some_and(|kind| kind != "NONE")
 }
 
 fn add_volumes(stack: &str, service: &mut Service, targets: impl Iterator<Item = String>) {

@@ -36,23 +36,25 @@ pub(super) async fn of_stack(
     Ok(deployed.chain(declared).filter(is_own).map(|mount| mount.source.clone()).collect())
 }
 
-/// Removes volumes from this node. Prints which ones are on others. Returns whether there were any.
+/// Removes volumes from this node. Returns whether there were any, or an error if some remain on
+/// other nodes.
 pub(super) async fn remove(client: &Client, stack: &str, names: &BTreeSet<String>) -> anyhow::Result<bool> {
     let (info, nodes): (Info, Vec<Node>) = (client.get("/info").await?, client.get("/nodes").await?);
     let own = nodes.iter().find(|node| node.id == info.swarm.node_id).map(|node| &node.description.hostname);
     let found: VolumeList = client.get("/volumes?nodes=all").await?;
     let is_labelled = |volume: &Volume| volume.labels.get(NAMESPACE_LABEL).is_some_and(|name| name == stack);
     let own_volumes = found.volumes.iter().filter(|volume| names.contains(&volume.name) || is_labelled(volume));
-    let mut found_any = false;
+    let (mut found_any, mut remaining) = (false, String::new());
     for Volume { name, node, .. } in own_volumes {
         found_any = true;
         match node {
             Some(node) if Some(node) != own => {
-                eprintln!("volume {name} is on node {node}: run 'skep volume rm {name}' there");
+                remaining += &format!("\n  on node {node}: skep volume rm {name}");
             }
             Some(_) | None => remove_one(client, name).await?,
         }
     }
+    anyhow::ensure!(remaining.is_empty(), "volumes remain on other nodes. To remove them, run:{remaining}");
     Ok(found_any)
 }
 
