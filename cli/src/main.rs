@@ -326,4 +326,16 @@ mod tests {
     fn command_line_definition_is_valid() {
         Cli::command().debug_assert();
     }
+
+    #[test]
+    fn all_commands_are_in_the_compatibility_table() {
+        let page = include_str!("../../docs/COMPATIBILITY.md");
+        for group in Cli::command().get_subcommands() {
+            let subcommands = group.get_subcommands().filter(|command| !command.is_hide_set());
+            let names = subcommands.map(|command| format!("{group} {command}"));
+            for name in names.chain((!group.has_subcommands()).then(|| group.to_string())) {
+                assert!(page.contains(&format!("| `{name}` |")), "{name} is missing: run scripts/compare-commands");
+            }
+        }
+    }
 }

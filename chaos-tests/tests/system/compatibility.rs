@@ -16,7 +16,7 @@ fn api_operations_match_the_compatibility_table() {
     let host = cluster.host(1);
     host.start_daemon();
     host.ok(&["swarm", "init"]);
-    let rows: Vec<(&str, &str)> = TABLE.lines().filter_map(row).collect();
+    let rows: Vec<(&str, &str)> = TABLE.lines().skip_while(|line| *line != "## Operations").filter_map(row).collect();
     assert_eq!(rows.len(), OPERATIONS);
     let mut mismatches = Vec::new();
     for (operation, documented) in rows.into_iter().filter(|(operation, _)| !SKIPPED.contains(operation)) {
