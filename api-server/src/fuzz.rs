@@ -17,7 +17,7 @@ use crate::logs::LogParams;
 /// Asserts that a valid request body stays the same when it is stored and loaded.
 fn check_stored<T>(body: &[u8])
 where
-    T: DeserializeOwned + bincode::Encode + bincode::Decode<()> + PartialEq + Debug,
+    T: DeserializeOwned + encoding::Encode + encoding::Decode<()> + PartialEq + Debug,
 {
     let Ok(spec) = json::parse::<T>(body) else { return };
     assert_eq!(encoding::decode::<T>(&encoding::encode(&spec)).unwrap(), spec);

@@ -5,12 +5,25 @@
 //!
 //! New fields and enum variants do not need a new format version (see [`extensible`]). Any other
 //! change of a type does. Data with another version is rejected.
+//!
+//! This is the only module that uses bincode, which is no longer maintained. All other code uses
+//! the traits and derive macros that this module exports.
 
 pub mod extensible;
 #[cfg(test)]
 mod fuzz;
 
 use bincode::config::{Configuration, Limit, LittleEndian, Varint};
+pub use bincode::de::Decode;
+pub use bincode::enc::Encode;
+pub use skep_api_derive::{Decode, Encode};
+
+/// The types that implementations of `Encode` and `Decode` need.
+pub mod codec {
+    pub use bincode::de::Decoder;
+    pub use bincode::enc::Encoder;
+    pub use bincode::error::{DecodeError, EncodeError};
+}
 
 /// The format version that this build reads and writes. Version 1 was used before the first
 /// release, and did not store the length of named fields.
@@ -42,7 +55,7 @@ pub enum DecodeError {
 }
 
 /// Encodes a value.
-pub fn encode<T: bincode::Encode>(value: &T) -> Vec<u8> {
+pub fn encode<T: Encode>(value: &T) -> Vec<u8> {
     let mut bytes = vec![FORMAT_VERSION];
     bincode::encode_into_std_write(value, &mut bytes, bincode::config::standard())
         .expect("writing to memory does not fail");
@@ -58,7 +71,7 @@ pub struct ListEncoder {
 }
 
 impl ListEncoder {
-    pub fn push<T: bincode::Encode>(&mut self, item: &T) {
+    pub fn push<T: Encode>(&mut self, item: &T) {
         bincode::encode_into_std_write(item, &mut self.items, bincode::config::standard())
             .expect("writing to memory does not fail");
         self.count += 1;
@@ -79,7 +92,7 @@ impl ListEncoder {
 }
 
 /// Decodes a value encoded by [`encode`].
-pub fn decode<T: bincode::Decode<()>>(bytes: &[u8]) -> Result<T, DecodeError> {
+pub fn decode<T: Decode<()>>(bytes: &[u8]) -> Result<T, DecodeError> {
     let body = body(bytes)?;
     let (value, len) = bincode::decode_from_slice(body, CONFIG).map_err(DecodeError::Damaged)?;
     whole(value, body.len() - len)
@@ -148,5 +161,18 @@ mod tests {
     fn a_length_beyond_the_limit_allocates_nothing() {
         let huge = [FORMAT_VERSION, 253, 0, 0, 0, 0, 0, 0, 0, 1];
         assert!(decode::<Vec<u8>>(&huge).is_err());
+    }
+
+    #[test]
+    fn fixed_types_are_encoded_without_a_length() {
+        #[derive(Debug, PartialEq, Encode, Decode)]
+        enum Message<T> {
+            Empty,
+            Pair { number: u16, value: T },
+        }
+        let messages = vec![Message::Empty, Message::Pair { number: 300, value: true }];
+        let bytes = [FORMAT_VERSION, 2, 0, 1, 251, 44, 1, 1];
+        assert_eq!(encode(&messages), bytes);
+        assert_eq!(decode::<Vec<Message<bool>>>(&bytes).unwrap(), messages);
     }
 }

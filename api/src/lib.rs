@@ -1,7 +1,7 @@
 //! The shared types of Skep: the object model (cluster, node, service, task, secret, config and so
 //! on), IDs, encodings and the gRPC services between nodes.
 //!
-//! Objects are encoded with bincode internally, and as JSON in the Engine API.
+//! Objects use the binary format of [`encoding`] internally, and JSON in the Engine API.
 //!
 //! Specs are validated when they enter the system: code that gets a [`ServiceSpec`] may rely on
 //! [`validate`](service::ServiceSpec::validate) having succeeded. Except for [`session`], this

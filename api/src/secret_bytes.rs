@@ -7,6 +7,8 @@ use base64::{DecodeError, Engine as _};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use zeroize::Zeroizing;
 
+use crate::encoding::{Decode, Encode, codec};
+
 /// The content of a secret, or a private key. Encoded as Base64 in JSON, as in the Engine API.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct SecretBytes(Zeroizing<Vec<u8>>);
@@ -59,19 +61,17 @@ impl<'de> Deserialize<'de> for SecretBytes {
     }
 }
 
-impl bincode::Encode for SecretBytes {
-    fn encode<E: bincode::enc::Encoder>(&self, encoder: &mut E) -> Result<(), bincode::error::EncodeError> {
+impl Encode for SecretBytes {
+    fn encode<E: codec::Encoder>(&self, encoder: &mut E) -> Result<(), codec::EncodeError> {
         self.0.as_slice().encode(encoder)
     }
 }
 
-impl<C> bincode::Decode<C> for SecretBytes {
-    fn decode<D: bincode::de::Decoder<Context = C>>(decoder: &mut D) -> Result<Self, bincode::error::DecodeError> {
+impl<C> Decode<C> for SecretBytes {
+    fn decode<D: codec::Decoder<Context = C>>(decoder: &mut D) -> Result<Self, codec::DecodeError> {
         Vec::<u8>::decode(decoder).map(Self::new)
     }
 }
-
-bincode::impl_borrow_decode!(SecretBytes);
 
 #[cfg(test)]
 mod tests {

@@ -4,8 +4,9 @@ use std::fmt;
 use std::net::Ipv4Addr;
 use std::str::FromStr;
 
-use bincode::{Decode, Encode};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use crate::encoding::{Decode, Encode};
 
 /// The error for text that is not an IPv4 subnet.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

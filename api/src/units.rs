@@ -4,11 +4,13 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::encoding::{Decode, Encode};
+
 macro_rules! quantities {
     ($($(#[$doc:meta])* $name:ident),* $(,)?) => {$(
         $(#[$doc])*
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash,
-                 Serialize, Deserialize, bincode::Encode, bincode::Decode)]
+                 Serialize, Deserialize, Encode, Decode)]
         #[serde(transparent)]
         pub struct $name(pub i64);
 

@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, RwLock};
 use std::time::Duration;
 
-use bincode::{Decode, Encode};
 use hickory_proto::op::ResponseCode;
+use skep_api::encoding::{Decode, Encode};
 use skep_host_net::Netns;
 use skep_host_net::nfnetlink::{Batch, commit};
 use skep_host_net::nftables::{Expression, Family, Field, Hook, HookPoint, TCP, Table, UDP, Value};

@@ -1,12 +1,11 @@
-//! The derive macro `Extensible`: implements bincode's `Encode` and `Decode` for types that can get
-//! new fields in later versions of Skep. The encoding is described in
-//! `skep_api::encoding::extensible`.
+//! Derive macros for the binary encoding of `skep_api::encoding`: `Extensible` for types that can
+//! get new fields in later versions of Skep, and `Encode` and `Decode` for types that cannot.
 
 use proc_macro2::TokenStream;
 use quote::{format_ident, quote};
 use syn::{Attribute, Data, DeriveInput, Error, Field, Fields, Ident, Result, Type, parse_macro_input};
 
-/// Implements `bincode::Encode` and `bincode::Decode<()>`.
+/// Implements `Encode` and `Decode` for a type that can get new fields.
 ///
 /// Named fields are encoded with their total length, so that new fields can be appended. A field
 /// that was added after the first release of its type has the attribute `#[added]`. Its type must
@@ -20,14 +19,42 @@ pub fn derive_extensible(input: proc_macro::TokenStream) -> proc_macro::TokenStr
     expand(&input).unwrap_or_else(Error::into_compile_error).into()
 }
 
+/// Implements `Encode` for a type whose fields never change. Encodes the fields in order, without
+/// their total length.
+#[proc_macro_derive(Encode)]
+pub fn derive_encode(input: proc_macro::TokenStream) -> proc_macro::TokenStream {
+    let input = parse_macro_input!(input as DeriveInput);
+    implementations(&input, Framing::None).map_or_else(Error::into_compile_error, |(encode, _)| encode).into()
+}
+
+/// Implements `Decode` for a type that derives `Encode`.
+#[proc_macro_derive(Decode)]
+pub fn derive_decode(input: proc_macro::TokenStream) -> proc_macro::TokenStream {
+    let input = parse_macro_input!(input as DeriveInput);
+    implementations(&input, Framing::None).map_or_else(Error::into_compile_error, |(_, decode)| decode).into()
+}
+
+/// Whether named fields are preceded by their total length.
+#[derive(Clone, Copy)]
+enum Framing {
+    None,
+    LengthPrefix,
+}
+
 fn expand(input: &DeriveInput) -> Result<TokenStream> {
     if !input.generics.params.is_empty() {
         return Err(Error::new_spanned(&input.generics, "types with parameters cannot be extensible"));
     }
+    let (encode, decode) = implementations(input, Framing::LengthPrefix)?;
+    Ok(quote!(#encode #decode))
+}
+
+/// Returns the implementations of `Encode` and `Decode`.
+fn implementations(input: &DeriveInput, framing: Framing) -> Result<(TokenStream, TokenStream)> {
     let name = &input.ident;
     let (encode, decode) = match &input.data {
         Data::Struct(data) => {
-            let layout = Layout::of(&data.fields)?;
+            let layout = Layout::new(&data.fields, framing)?;
             let (pattern, encode, decode) = (layout.pattern(), layout.encode(), layout.decode(&quote!(Self)));
             (quote!(let Self #pattern = self; #encode), decode)
         }
@@ -35,43 +62,48 @@ fn expand(input: &DeriveInput) -> Result<TokenStream> {
             let mut arms = Vec::new();
             let mut variants = Vec::new();
             for (index, variant) in (0u32..).zip(&data.variants) {
-                let layout = Layout::of(&variant.fields)?;
+                let layout = Layout::new(&variant.fields, framing)?;
                 let variant = &variant.ident;
                 let (pattern, encode, decode) =
                     (layout.pattern(), layout.encode(), layout.decode(&quote!(Self::#variant)));
                 arms.push(quote! {
-                    Self::#variant #pattern => { ::bincode::Encode::encode(&#index, encoder)?; #encode }
+                    Self::#variant #pattern => { ::skep_api::encoding::Encode::encode(&#index, encoder)?; #encode }
                 });
                 variants.push(quote!(#index => { #decode }));
             }
             let decode = quote! {
-                match <u32 as ::bincode::Decode<()>>::decode(decoder)? {
+                match <u32 as ::skep_api::encoding::Decode<()>>::decode(decoder)? {
                     #(#variants)*
                     found => Err(::skep_api::encoding::extensible::unknown_variant(::std::any::type_name::<Self>(), found)),
                 }
             };
             (quote!(match self { #(#arms)* }), decode)
         }
-        Data::Union(_) => return Err(Error::new_spanned(name, "a union cannot be extensible")),
+        Data::Union(_) => return Err(Error::new_spanned(name, "a union cannot be encoded")),
     };
-    Ok(quote! {
-        impl ::bincode::Encode for #name {
-            fn encode<E: ::bincode::enc::Encoder>(
+    let parameters: Vec<_> = input.generics.type_params().map(|parameter| &parameter.ident).collect();
+    let encode = quote! {
+        impl<#(#parameters: ::skep_api::encoding::Encode),*> ::skep_api::encoding::Encode for #name<#(#parameters),*> {
+            fn encode<E: ::skep_api::encoding::codec::Encoder>(
                 &self,
                 encoder: &mut E,
-            ) -> ::std::result::Result<(), ::bincode::error::EncodeError> {
+            ) -> ::std::result::Result<(), ::skep_api::encoding::codec::EncodeError> {
                 #encode
             }
         }
-        impl ::bincode::Decode<()> for #name {
-            fn decode<D: ::bincode::de::Decoder<Context = ()>>(
+    };
+    let decode = quote! {
+        impl<#(#parameters: ::skep_api::encoding::Decode<()>),*> ::skep_api::encoding::Decode<()>
+            for #name<#(#parameters),*>
+        {
+            fn decode<D: ::skep_api::encoding::codec::Decoder<Context = ()>>(
                 decoder: &mut D,
-            ) -> ::std::result::Result<Self, ::bincode::error::DecodeError> {
+            ) -> ::std::result::Result<Self, ::skep_api::encoding::codec::DecodeError> {
                 #decode
             }
         }
-        ::bincode::impl_borrow_decode_with_context!(#name, ());
-    })
+    };
+    Ok((encode, decode))
 }
 
 /// The fields of a struct or of an enum's variant.
@@ -79,6 +111,8 @@ enum Layout<'a> {
     Unit,
     /// Tuple fields, encoded one after another without a length. No fields can be added.
     Tuple(Vec<(Ident, &'a Type)>),
+    /// Named fields, encoded like tuple fields.
+    Fixed(Vec<NamedField<'a>>),
     /// Named fields, preceded by their total length.
     Named(Vec<NamedField<'a>>),
 }
@@ -90,7 +124,7 @@ struct NamedField<'a> {
 }
 
 impl<'a> Layout<'a> {
-    fn of(fields: &'a Fields) -> Result<Self> {
+    fn new(fields: &'a Fields, framing: Framing) -> Result<Self> {
         match fields {
             Fields::Unit => Ok(Self::Unit),
             Fields::Unnamed(fields) => {
@@ -110,7 +144,10 @@ impl<'a> Layout<'a> {
                     let name = field.ident.as_ref().expect("the field has a name");
                     named.push(NamedField { name, ty: &field.ty, added });
                 }
-                Ok(Self::Named(named))
+                Ok(match framing {
+                    Framing::None => Self::Fixed(named),
+                    Framing::LengthPrefix => Self::Named(named),
+                })
             }
         }
     }
@@ -123,7 +160,7 @@ impl<'a> Layout<'a> {
                 let names = fields.iter().map(|(name, _)| name);
                 quote!((#(#names),*))
             }
-            Self::Named(fields) => {
+            Self::Fixed(fields) | Self::Named(fields) => {
                 let names = fields.iter().map(|field| field.name);
                 quote!({ #(#names),* })
             }
@@ -135,13 +172,17 @@ impl<'a> Layout<'a> {
             Self::Unit => quote!(Ok(())),
             Self::Tuple(fields) => {
                 let names = fields.iter().map(|(name, _)| name);
-                quote!(#(::bincode::Encode::encode(#names, encoder)?;)* Ok(()))
+                quote!(#(::skep_api::encoding::Encode::encode(#names, encoder)?;)* Ok(()))
+            }
+            Self::Fixed(fields) => {
+                let names = fields.iter().map(|field| field.name);
+                quote!(#(::skep_api::encoding::Encode::encode(#names, encoder)?;)* Ok(()))
             }
             Self::Named(fields) => {
                 let names = fields.iter().map(|field| field.name);
                 quote! {
                     ::skep_api::encoding::extensible::encode_frame(encoder, |encoder| {
-                        #(::bincode::Encode::encode(#names, encoder)?;)*
+                        #(::skep_api::encoding::Encode::encode(#names, encoder)?;)*
                         Ok(())
                     })
                 }
@@ -154,7 +195,11 @@ impl<'a> Layout<'a> {
             Self::Unit => quote!(Ok(#constructor)),
             Self::Tuple(fields) => {
                 let types = fields.iter().map(|(_, ty)| ty);
-                quote!(Ok(#constructor(#(<#types as ::bincode::Decode<()>>::decode(decoder)?),*)))
+                quote!(Ok(#constructor(#(<#types as ::skep_api::encoding::Decode<()>>::decode(decoder)?),*)))
+            }
+            Self::Fixed(fields) => {
+                let names = fields.iter().map(|field| field.name);
+                quote!(Ok(#constructor { #(#names: ::skep_api::encoding::Decode::decode(decoder)?),* }))
             }
             Self::Named(fields) => {
                 let fields = fields.iter().map(|NamedField { name, ty, added }| {

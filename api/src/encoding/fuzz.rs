@@ -4,10 +4,10 @@ use skep_api::overlay::{Digests, NetworkObject, NetworkObjectKey};
 use skep_api::volume::VolumeAssignment;
 use skep_api::{AttachmentGrant, AttachmentRequest, Config, NodeDescription, Object, Secret, Task, TaskStatus};
 
-use super::{decode, encode};
+use super::{Decode, Encode, decode, encode};
 
 /// Asserts that a value stays the same if it is decoded, encoded and decoded again.
-fn check<T: bincode::Encode + bincode::Decode<()>>(bytes: &[u8]) {
+fn check<T: Encode + Decode<()>>(bytes: &[u8]) {
     let Ok(value) = decode::<T>(bytes) else { return };
     let encoded = encode(&value);
     // Compares the encoded bytes, as a value can contain NaN, which does not equal itself.
