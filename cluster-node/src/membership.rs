@@ -4,39 +4,40 @@
 mod active;
 mod address;
 mod admission;
+mod autolock_keys;
 mod events;
+mod init;
+mod join;
 mod locking;
 mod recovery;
 mod state;
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
 use std::num::NonZeroU8;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, Weak};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
-use skep_api::cluster::{JoinTokens, RootCa};
+use skep_api::NodeDescription;
 use skep_api::generic_resource::GenericResource;
-use skep_api::node::{EngineDescription, NodeStatus, TlsInfo};
+use skep_api::node::{EngineDescription, TlsInfo};
+use skep_api::resources::{Platform, Resources};
 use skep_api::units::{ByteSize, NanoCpus};
-use skep_api::{
-    Availability, Cluster, ClusterId, ClusterSpec, Meta, Node, NodeDescription, NodeId, NodeRole, NodeSpec, SecretBytes,
-};
 use skep_csi::Drivers;
 use skep_engine::Engine;
 use skep_manager::Manager;
 use skep_overlay_net::{Overlay, OverlayConfig};
-use skep_pki::{JoinToken, KeyLock, LockError, NodeIdentity, PendingIdentity, RootAuthority, Subject, UnlockKey};
+use skep_pki::{KeyLock, LockError, NodeIdentity, UnlockKey};
 use skep_worker::{TASK_ID_LABEL, Volumes};
 use tokio::sync::{Notify, RwLock};
 
 pub use active::ActiveNode;
-use address::{advertise_addr, listen_addr, match_address_family};
+use autolock_keys::Locked;
 use events::EventLog;
 pub use events::SwarmEvent;
-use locking::{LOCK_FILE, Locked};
-use skep_api::resources::{Platform, Resources};
+pub use init::InitRequest;
+pub use join::JoinRequest;
+use locking::LOCK_FILE;
 use state::NodeStateFile;
 
 /// TCP port for control traffic.
@@ -47,33 +48,8 @@ pub const DATA_PATH_PORT: u16 = 4789;
 
 /// Timeout for unmounting volumes when the node leaves the cluster.
 const VOLUMES_LIMIT: Duration = Duration::from_secs(30);
-const JOIN_LIMIT: Duration = Duration::from_secs(20);
 /// Delay between attempts to start the manager and the agent after a failure.
 const RESUME_PAUSE: Duration = Duration::from_secs(5);
-
-/// The parameters of `swarm init`.
-#[derive(Clone, Debug, Default)]
-pub struct InitRequest {
-    pub listen: String,
-    pub advertise: String,
-    pub availability: Availability,
-    pub spec: ClusterSpec,
-    pub pools: Vec<String>,
-    pub subnet_size: u8,
-    pub data_path_addr: String,
-    pub data_path_port: u16,
-}
-
-/// The parameters of `swarm join`.
-#[derive(Clone, Debug, Default)]
-pub struct JoinRequest {
-    pub listen: String,
-    pub advertise: String,
-    pub data_path_addr: String,
-    pub availability: String,
-    pub token: String,
-    pub managers: Vec<String>,
-}
 
 /// An error of an operation that needs or changes the swarm membership.
 #[derive(Debug, thiserror::Error)]
@@ -399,146 +375,6 @@ impl Swarm {
             .ok_or_else(|| active.manager_failure().map_or(SwarmError::NotManager, SwarmError::ManagerNotRunning))
     }
 
-    /// Creates a new swarm with this node as its first manager. Returns the node's id.
-    pub async fn init(&self, request: InitRequest) -> Result<String, SwarmError> {
-        let _guard = self.change.lock().await;
-        self.require_not_member().await?;
-        let mut spec = request.spec.clone();
-        spec.validate().map_err(|error| SwarmError::Invalid(error.to_string()))?;
-        if spec.name.is_empty() {
-            "default".clone_into(&mut spec.name);
-        }
-        let listen = listen_addr(&request.listen)?;
-        let advertise = advertise_addr(&request.advertise, listen)?;
-        let listen = match_address_family(listen, &advertise);
-        let doing = failed("creating the swarm");
-        let now = SystemTime::now();
-        let (root, root_key) = RootAuthority::generate(now).map_err(|error| doing(&error))?;
-        let (node, cluster) = (NodeId::random(), ClusterId::random());
-        let pending = PendingIdentity::generate().map_err(|error| doing(&error))?;
-        let subject = Subject { node, role: NodeRole::Manager, cluster };
-        let csr = pending.request_pem().map_err(|error| doing(&error))?;
-        let life = spec.ca.node_cert_expiry.duration();
-        let certificate = root.sign(&csr, subject, 0, life, now).map_err(|error| doing(&error))?;
-        let identity = pending.certified(&certificate, root.certificate_pem()).map_err(|error| doing(&error))?;
-        let token = || SecretBytes::new(JoinToken::generate(root.digest()).expose().into_bytes());
-        let cluster = Cluster {
-            id: cluster,
-            meta: Meta::default(),
-            root_ca: RootCa {
-                certificate_pem: root.certificate_pem().to_owned(),
-                key_pem: root_key,
-                cross_signed_pem: String::new(),
-            },
-            join_tokens: JoinTokens { worker: token(), manager: token() },
-            unlock_key: match spec.encryption_config.auto_lock_managers {
-                true => UnlockKey::generate().expose(),
-                false => SecretBytes::default(),
-            },
-            removed_nodes: BTreeSet::new(),
-            data_path_port: check_data_path_port(request.data_path_port)?,
-            default_addr_pool: if request.pools.is_empty() { vec!["10.0.0.0/8".into()] } else { request.pools },
-            subnet_size: if request.subnet_size == 0 { 24 } else { request.subnet_size },
-            incarnation: 0,
-            next_root: None,
-            spec,
-        };
-        let data_path = data_path(&request.data_path_addr, cluster.data_path_port)?;
-        let state = NodeStateFile::new(node, listen, &advertise, vec![advertise.clone()], data_path);
-        let first = Node {
-            id: node,
-            meta: Meta::default(),
-            spec: NodeSpec { role: NodeRole::Manager, availability: request.availability, ..NodeSpec::default() },
-            description: self.description(active::tls_info(&identity).map_err(|error| doing(&error))?),
-            status: NodeStatus::default(),
-            raft: None,
-            bulk_port: BULK_PORT,
-        };
-        let started = self.create_first_node(identity, state, &advertise, cluster, first).await;
-        if let Err(error) = started {
-            self.wipe();
-            return Err(doing(&format!("{error:#}")));
-        }
-        Ok(node.to_string())
-    }
-
-    async fn create_first_node(
-        &self,
-        identity: NodeIdentity,
-        state: NodeStateFile,
-        advertise: &str,
-        cluster: Cluster,
-        first: Node,
-    ) -> anyhow::Result<()> {
-        identity.save(&self.certificates(), None)?;
-        state.save(&self.config.dir)?;
-        let node = ActiveNode::start(self, identity, state, None)?;
-        let manager = node.start_manager().await?;
-        let unlock_key = cluster.unlock_key.clone();
-        let bootstrapped = async {
-            manager.bootstrap(advertise, cluster, first).await?;
-            node.lock_keys(&unlock_key).await
-        };
-        if let Err(error) = bootstrapped.await {
-            node.stop().await;
-            return Err(error);
-        }
-        node.start_agent();
-        node.await_ready(&manager).await;
-        *self.active.write().await = Some(node);
-        Ok(())
-    }
-
-    /// Joins a swarm. The token determines whether this node becomes a manager or a worker.
-    pub async fn join(&self, request: JoinRequest) -> Result<(), SwarmError> {
-        let _guard = self.change.lock().await;
-        self.require_not_member().await?;
-        if request.token.is_empty() {
-            let text = "join token is necessary to join a cluster: get it from 'swarm join-token' on a manager";
-            return Err(SwarmError::Invalid(text.into()));
-        }
-        let token: JoinToken =
-            request.token.parse().map_err(|error: skep_pki::JoinTokenError| SwarmError::Invalid(error.to_string()))?;
-        request.availability.parse::<Availability>().map_err(|error| SwarmError::Invalid(error.to_string()))?;
-        let listen = listen_addr(&request.listen)?;
-        let as_seen = || format!(":{}", listen.port());
-        let advertise = advertise_addr(&request.advertise, listen)
-            .or_else(|error| if request.advertise.is_empty() { Ok(as_seen()) } else { Err(error) })?;
-        if request.managers.is_empty() {
-            return Err(SwarmError::Invalid("the manager's address is missing: use HOST:2377".into()));
-        }
-        let listen = match_address_family(match_address_family(listen, &advertise), &request.managers[0]);
-        let managers: Vec<String> = request.managers.iter().map(|addr| with_port(addr)).collect();
-        let admitted = admission::join(&managers, &token, &request.token, &request.availability, JOIN_LIMIT).await?;
-        let peer = &admitted.identity.peer;
-        let node_id = peer.node();
-        // If a worker has no advertised address, other nodes use the address from which it
-        // connects, even if that changes.
-        let is_dynamic = request.advertise.is_empty() && peer.role() == NodeRole::Worker;
-        let advertise = if is_dynamic { as_seen() } else { advertise };
-        let data_path = data_path(&request.data_path_addr, check_data_path_port(admitted.data_path_port)?)?;
-        let state = NodeStateFile::new(node_id, listen, &advertise, managers, data_path);
-        let started = self.start_joined_node(admitted.identity, state).await;
-        if let Err(error) = started {
-            self.wipe();
-            return Err(failed("joining the swarm")(&format!("{error:#}")));
-        }
-        Ok(())
-    }
-
-    async fn start_joined_node(&self, identity: NodeIdentity, state: NodeStateFile) -> anyhow::Result<()> {
-        identity.save(&self.certificates(), None)?;
-        state.save(&self.config.dir)?;
-        let node = ActiveNode::start(self, identity, state, None)?;
-        if let Err(error) = node.start_manager_if_due().await {
-            node.stop().await;
-            return Err(error);
-        }
-        node.start_agent();
-        *self.active.write().await = Some(node);
-        Ok(())
-    }
-
     /// Leaves the swarm. Returns an error if this node is a manager and `force` is false.
     pub async fn leave(&self, force: bool) -> Result<(), SwarmError> {
         let _guard = self.change.lock().await;
@@ -682,10 +518,4 @@ fn leave_warning(manager: Option<&Manager>) -> String {
         _ => "Demote the node first, or use `--force` to leave anyway.",
     };
     format!("You are attempting to leave the swarm on a node that is participating as a manager. {what}")
-}
-
-fn with_port(addr: &str) -> String {
-    let has_port =
-        addr.parse::<SocketAddr>().is_ok() || addr.rsplit_once(':').is_some_and(|(host, _)| !host.contains(':'));
-    if has_port { addr.to_owned() } else { format!("{addr}:{CONTROL_PORT}") }
 }

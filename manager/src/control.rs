@@ -21,8 +21,8 @@ use skep_raft_store::{ProposeError, Refusal, UpdateError};
 pub(crate) use execute::change;
 pub(crate) use execute::execute;
 pub use network::PREDEFINED as PREDEFINED_NETWORKS;
+pub(crate) use payload::check_references;
 pub(crate) use request::{RequestId, outcome_after};
-pub(crate) use service::check_references;
 
 /// A change that a client requests. Any manager accepts it, and the leader executes it.
 #[derive(Clone, Debug, PartialEq, Extensible)]

@@ -10,8 +10,8 @@ use futures::stream::FuturesUnordered;
 use skep_api::grpc::FreeSpaceRequest;
 use skep_api::grpc::control_client::ControlClient;
 
+use crate::context::Shared;
 use crate::control::{ControlError, Reason};
-use crate::manager::Shared;
 
 /// Minimum free space in bytes for storing new objects. The reserve is for updates, and for
 /// removing objects.

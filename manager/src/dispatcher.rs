@@ -20,8 +20,8 @@ use std::time::{Duration, SystemTime};
 
 use skep_api::cluster::OrchestrationConfig;
 use skep_api::grpc::{
-    End, Heartbeat, HeartbeatPeriod, Hello, ManagerMessage, Managers, Ping, Pong, Redirect, Trust, Welcome,
-    WorkerMessage, manager_message, worker_message,
+    Heartbeat, HeartbeatPeriod, Hello, ManagerMessage, Managers, Ping, Pong, Trust, Welcome, WorkerMessage,
+    manager_message, worker_message,
 };
 use skep_api::node::NodeStatus;
 use skep_api::{Node, NodeId, NodeState, Timestamp, VolumeId, encoding, session};
@@ -38,9 +38,7 @@ use claims::{ClaimError, check_keys, read_description};
 use network_objects::{NetworkObjectChanges, SentObjects};
 pub(crate) use statuses::StatusWriter;
 
-use crate::authority::{Needs, is_manager};
-use crate::manager::Shared;
-use crate::transport::PeerInfo;
+use crate::authority::is_manager;
 use crate::volumes;
 
 /// Missed heartbeats after which a node counts as down.
@@ -59,8 +57,8 @@ const HELLO_LIMIT: Duration = Duration::from_secs(5);
 /// asks for a reply if it receives nothing itself.
 const SILENCE_MAX: Duration = Duration::from_secs(15);
 
-type FromWorker = session::Incoming<Box<dyn session::Connection>, WorkerMessage>;
-type ToWorker = session::Outgoing<Box<dyn session::Connection>>;
+pub(crate) type FromWorker = session::Incoming<Box<dyn session::Connection>, WorkerMessage>;
+pub(crate) type ToWorker = session::Outgoing<Box<dyn session::Connection>>;
 
 /// Returns the interval of workers' heartbeats. Unless it is configured, it grows with the number
 /// of workers.
@@ -178,7 +176,7 @@ impl Dispatcher {
     ///
     /// There may be thousands of sessions, most of them idle. Futures that are rarely needed are
     /// boxed to keep the memory of an idle session small.
-    async fn session(
+    pub(crate) async fn session(
         &self,
         id: NodeId,
         addr: SocketAddr,
@@ -505,39 +503,10 @@ async fn next(from_worker: &mut FromWorker) -> Result<Option<WorkerMessage>, Sta
     from_worker.next().await.map_err(|error| Status::cancelled(format!("lost the connection to the worker: {error}")))
 }
 
-async fn send(to_worker: &mut ToWorker, kind: manager_message::Kind) -> Result<(), Status> {
+pub(crate) async fn send(to_worker: &mut ToWorker, kind: manager_message::Kind) -> Result<(), Status> {
     let message = ManagerMessage { kind: Some(kind) };
     to_worker
         .send(&message)
         .await
         .map_err(|error| Status::cancelled(format!("lost the connection to the worker: {error}")))
-}
-
-/// Serves a connection that a worker opened for its session. The last message is a redirect to the
-/// leader, or the reason why the session ended.
-pub(crate) async fn serve(shared: Arc<Shared>, info: PeerInfo, connection: Box<dyn session::Connection>) {
-    let (from_worker, mut to_worker) = session::split_with_limit(connection, session::WORKER_MESSAGE_LEN_MAX);
-    let last = match serve_if_leader(&shared, &info, from_worker, &mut to_worker).await {
-        Ok(None) => return,
-        Ok(Some(leader_addr)) => manager_message::Kind::Redirect(Redirect { leader_addr }),
-        Err(status) => {
-            tracing::debug!(addr = %info.addr, %status, "a session ended");
-            manager_message::Kind::End(End { code: status.code().into(), message: status.message().to_owned() })
-        }
-    };
-    // The worker may have disconnected already.
-    drop(send(&mut to_worker, last).await);
-}
-
-/// Serves the session of an authorized worker. Returns the address for a redirect if this manager
-/// is not the leader.
-async fn serve_if_leader(
-    shared: &Shared,
-    info: &PeerInfo,
-    from_worker: FromWorker,
-    to_worker: &mut ToWorker,
-) -> Result<Option<String>, Status> {
-    let peer = shared.check(info, Needs::AnyNode)?;
-    let Some(dispatcher) = shared.dispatcher() else { return Ok(Some(shared.redirect_target())) };
-    dispatcher.session(peer.node(), info.addr, from_worker, to_worker).await.map(|()| None)
 }

@@ -12,15 +12,11 @@ use skep_api::grpc::ControlMessage;
 use skep_api::grpc::control_client::ControlClient;
 use tonic::{Code, Status};
 
+use crate::context::{LEADER_LIMIT, LEADER_PAUSE, Shared};
 use crate::control::{self, Command, ControlError, Outcome, Reason, RequestId};
-use crate::manager::Shared;
 use crate::raft_transport::MESSAGE_LEN_MAX;
 use crate::transport::was_not_sent;
 
-/// How long a command waits for a leader.
-pub(crate) const LEADER_LIMIT: Duration = Duration::from_secs(5);
-/// Delay between attempts.
-pub(crate) const LEADER_PAUSE: Duration = Duration::from_millis(20);
 /// How long the leader may work on a command.
 pub(crate) const FORWARD_LIMIT: Duration = Duration::from_secs(15);
 /// How long to wait for a late reply of a leader after another one was elected.

@@ -11,6 +11,7 @@ pub mod control;
 
 mod allocator;
 mod ca_server;
+mod context;
 mod disk_space;
 mod dispatcher;
 #[cfg(test)]
@@ -21,6 +22,7 @@ mod orchestrator;
 mod raft_transport;
 mod roles;
 mod rpc;
+mod session_server;
 mod snapshots;
 pub mod transport;
 mod trust;
@@ -29,7 +31,8 @@ mod volumes;
 mod manager;
 
 pub use allocator::address_usage;
+pub use context::ReadError;
 pub use dispatcher::image_sources::{ImageSource, choose_sources, image_sources, service_images, sources_of_services};
-pub use manager::{Manager, ManagerConfig, ManagerError, ReadError};
+pub use manager::{Manager, ManagerConfig, ManagerError};
 pub use orchestrator::local_volumes::names as local_volumes;
 pub use raft_transport::{BulkReply, BulkTransport, Envelope};

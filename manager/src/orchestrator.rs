@@ -10,6 +10,7 @@ mod dependencies;
 pub(crate) mod local_volumes;
 mod placement;
 mod reaper;
+mod reconcile;
 mod restart;
 mod service_plan;
 mod updater;
@@ -134,7 +135,7 @@ pub(crate) fn plan(tables: &Tables, now: Timestamp, ids: TaskIds<'_>) -> Plan {
     let mut changes = Vec::new();
     for service in tables.services.iter() {
         let mut plan = ServicePlan::new(&cluster, service);
-        plan.run(&cluster, ids, &mut wakeup);
+        reconcile::reconcile_service(&mut plan, &cluster, ids, &mut wakeup);
         // Only a rollback changes the spec here.
         if !Arc::ptr_eq(service, &plan.service) && plan.service.spec != service.spec {
             return rolled_back(&cluster, service, plan.service);
@@ -190,5 +191,3 @@ fn write_service(transaction: &mut Transaction, before: &Arc<Service>, after: Ar
 
 #[cfg(test)]
 mod tests;
-#[cfg(test)]
-mod updates;

@@ -17,8 +17,8 @@ use tonic::{Request, Response, Status};
 
 use crate::authority::Needs;
 use crate::ca_server::{self, Decision};
+use crate::context::{REACHABLE_WITHIN, ReadError, Shared};
 use crate::control::{Command, Reason, RequestId};
-use crate::manager::{REACHABLE_WITHIN, ReadError, Shared};
 use crate::raft_transport::Envelope;
 use crate::transport::PeerInfo;
 

@@ -13,8 +13,8 @@ use bytes::Bytes;
 use skep_api::encoding;
 
 use crate::blocking;
-use crate::machine::{Machine, encode_parts};
-use crate::raft_types::{Raft, SnapshotMeta, SnapshotParts};
+use crate::machine::{Machine, Raft, encode_parts};
+use crate::raft_types::{SnapshotMeta, SnapshotParts};
 use crate::seal::{DataKey, Sealer};
 
 /// Table name for the encryption of the records; see [`Sealer`].

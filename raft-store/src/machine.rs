@@ -25,6 +25,8 @@ const COMMITS_KEPT: usize = 4096;
 /// Approximate size of a snapshot part in bytes.
 const PART_LEN: usize = 1 << 20;
 
+pub(crate) type Raft = openraft::Raft<Types, Machine>;
+
 /// The part of the state machine that readers and watchers have access to.
 pub(crate) struct Published {
     pub(crate) tables: ArcSwap<Tables>,

@@ -38,4 +38,3 @@ pub(crate) type SnapshotMeta = openraft::alias::SnapshotMetaOf<Types>;
 /// The parts of a snapshot. Each is an encoded list of objects with a size of about 1 MiB.
 pub(crate) type SnapshotParts = Vec<Bytes>;
 pub(crate) type Snapshot = openraft::alias::SnapshotOf<Types, SnapshotParts>;
-pub(crate) type Raft = openraft::Raft<Types, crate::machine::Machine>;

@@ -5,27 +5,28 @@
 //! would compile openraft again, which takes a minute each.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use openraft::async_runtime::WatchReceiver as _;
-use openraft::errors::{ChangeMembershipError, ClientWriteError, Fatal, RaftError};
+use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::{BasicNode, ChangeMembers, Instant as _, ReadPolicy, SnapshotPolicy};
-use skep_api::{encoding, with_causes};
+use skep_api::encoding;
 use tokio::sync::{RwLock, broadcast, watch};
 
 use crate::activity::{Activity, ActivityCounts};
 use crate::backup::Backup;
 use crate::config::{OpenError, StoreConfig};
 use crate::disk::Disk;
+use crate::leadership::{Leadership, follow_leadership};
 use crate::loading::{self, Parts, unusable};
 use crate::log::Damage;
-use crate::machine::Published;
+use crate::machine::{Published, Raft};
 use crate::peers::{OtherMember, Peers, RpcKind};
-use crate::raft_types::{Proposal, Raft, RaftId, Snapshot, Types};
+use crate::raft_types::{Proposal, RaftId, Snapshot, Types};
 use crate::rpc::{PeerFactory, SnapshotHeader};
 use crate::tables::Tables;
 use crate::transaction::{Commit, Refusal, Transaction};
@@ -57,18 +58,6 @@ pub enum UpdateError<E> {
     Propose(#[from] ProposeError),
     #[error(transparent)]
     Caller(E),
-}
-
-/// The current leader, as known to this manager.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Leadership {
-    pub term: u64,
-    pub is_leader: bool,
-    pub leader: Option<RaftId>,
-    pub leader_addr: Option<String>,
-    /// The reason why Raft has stopped on this manager, such as a full disk. The data on disk is
-    /// intact: the store can be opened again.
-    pub failure: Option<String>,
 }
 
 /// A handle to the replicated store. Clones refer to the same store.
@@ -332,7 +321,7 @@ impl Store {
         })
     }
 
-    /// Returns the IDs and addresses of all members of the Raft group, voters first.
+    /// Returns the IDs and addresses of all members of the Raft group.
     #[must_use]
     pub fn members(&self) -> Vec<(RaftId, String)> {
         let metrics = self.raft.metrics().borrow_watched().clone();
@@ -546,58 +535,6 @@ fn raft_config(config: &StoreConfig) -> Result<openraft::Config, openraft::Confi
         ..openraft::Config::default()
     }
     .validate()
-}
-
-/// Watches the metrics of openraft and publishes changes of the leadership.
-///
-/// A leader without a reply from a majority for `timeout` is no longer reported as leader, as there
-/// may be a new one.
-fn follow_leadership(
-    raft: &Raft,
-    disk_failure: Arc<OnceLock<String>>,
-    timeout: Duration,
-) -> watch::Receiver<Leadership> {
-    let mut metrics = raft.metrics();
-    let (sender, leadership) = watch::channel(Leadership::default());
-    tokio::spawn(async move {
-        let mut leader_since = tokio::time::Instant::now();
-        loop {
-            let (is_leading, now) = {
-                let metrics = metrics.borrow_watched();
-                let failure = metrics.running_state.as_ref().err().filter(|fatal| !matches!(fatal, Fatal::Stopped));
-                let nodes = metrics.membership_config.membership();
-                let is_leading = metrics.state.is_leader();
-                if !is_leading {
-                    leader_since = tokio::time::Instant::now();
-                }
-                let since_ack = metrics.last_quorum_acked.map_or(Duration::MAX, |at| at.elapsed());
-                let silence = since_ack.min(leader_since.elapsed());
-                let has_quorum = !is_leading || nodes.voter_ids().count() < 2 || silence < timeout;
-                let leader = metrics.current_leader.filter(|_| failure.is_none() && has_quorum);
-                let now = Leadership {
-                    term: metrics.current_term,
-                    is_leader: is_leading && leader == Some(metrics.id),
-                    leader,
-                    leader_addr: leader.and_then(|id| nodes.get_node(&id)).map(|node| node.addr.clone()),
-                    failure: failure.map(|fatal| disk_failure.get().cloned().unwrap_or_else(|| with_causes(fatal))),
-                };
-                (is_leading, now)
-            };
-            sender.send_if_modified(|before| {
-                let changed = *before != now;
-                *before = now;
-                changed
-            });
-            // The metrics do not change if there are no replies, so a leader also checks them
-            // regularly.
-            let interval = if is_leading { timeout / 4 } else { Duration::MAX };
-            let changed = tokio::time::timeout(interval, metrics.changed()).await;
-            if matches!(changed, Ok(Err(_))) || sender.is_closed() {
-                return;
-            }
-        }
-    });
-    leadership
 }
 
 #[cfg(test)]

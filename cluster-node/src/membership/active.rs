@@ -20,8 +20,8 @@ use tokio::sync::{Notify, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::address::local_addr_towards;
+use super::autolock_keys::Locked;
 use super::events::EventLog;
-use super::locking::Locked;
 use super::state::NodeStateFile;
 use super::{BULK_PORT, Swarm, admission};
 use crate::bulk::Bulk;

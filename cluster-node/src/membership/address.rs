@@ -67,6 +67,13 @@ fn choose(addrs: &[IpAddr], default: Option<IpAddr>) -> Option<IpAddr> {
     default.filter(|addr| preferred.contains(addr)).or_else(|| preferred.first().copied())
 }
 
+/// Appends the default control port to a manager's address if it has no port.
+pub(super) fn with_port(addr: &str) -> String {
+    let has_port =
+        addr.parse::<SocketAddr>().is_ok() || addr.rsplit_once(':').is_some_and(|(host, _)| !host.contains(':'));
+    if has_port { addr.to_owned() } else { format!("{addr}:{CONTROL_PORT}") }
+}
+
 fn split(text: &str) -> Result<(String, u16), SwarmError> {
     if let Ok(addr) = text.parse::<SocketAddr>() {
         return Ok((addr.ip().to_string(), addr.port()));

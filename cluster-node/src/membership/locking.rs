@@ -11,31 +11,13 @@ use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::RecvError;
 
 use super::active::ActiveNode;
+use super::autolock_keys::Locked;
 
 /// The name of the file with the encrypted [`KeyLock`], in the directory for certificates. The file
 /// exists while the keys are encrypted.
 pub(super) const LOCK_FILE: &str = "swarm-node.lock";
 /// Interval at which the unlock key is checked even if no change was reported.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-
-/// The lock that encrypts this manager's keys, and the unlock key that encrypts the lock.
-pub(super) struct Locked {
-    lock: KeyLock,
-    /// The unlock key as text, in the form that users enter.
-    key: SecretBytes,
-    /// Whether all keys on disk are encrypted.
-    complete: bool,
-}
-
-impl Locked {
-    pub(super) const fn new(lock: KeyLock, key: SecretBytes) -> Self {
-        Self { lock, key, complete: false }
-    }
-
-    pub(super) const fn lock(&self) -> &KeyLock {
-        &self.lock
-    }
-}
 
 impl ActiveNode {
     /// Encrypts this manager's keys on disk. After a restart, the manager then needs the unlock key

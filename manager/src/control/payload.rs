@@ -1,7 +1,7 @@
 //! Creates, updates and removes secrets and configs.
 
 use skep_api::secret::PayloadError;
-use skep_api::{Config, ConfigId, ConfigSpec, Meta, ObjectKey, Secret, SecretId, SecretSpec, Service};
+use skep_api::{Config, ConfigId, ConfigSpec, Meta, ObjectKey, Secret, SecretId, SecretSpec, Service, ServiceSpec};
 use skep_raft_store::{Tables, Transaction};
 
 use super::{ControlError, Outcome, Reason};
@@ -109,4 +109,26 @@ fn check_unused(tables: &Tables, kind: &str, name: &str, uses: impl Fn(&Service)
         "{kind} '{name}' is in use by the following {noun}: {}; remove it from there first",
         users.join(", ")
     )))
+}
+
+/// Fails if the spec refers to a secret or config that does not exist.
+pub(crate) fn check_references(tables: &Tables, spec: &ServiceSpec) -> Result<(), ControlError> {
+    let container = &spec.task_template.container;
+    for reference in &container.secrets {
+        if tables.secrets.get(reference.secret_id).is_none() {
+            return Err(ControlError::invalid(format!(
+                "secret {} ({}) does not exist: create it first",
+                reference.secret_name, reference.secret_id
+            )));
+        }
+    }
+    for reference in &container.configs {
+        if tables.configs.get(reference.config_id).is_none() {
+            return Err(ControlError::invalid(format!(
+                "config {} ({}) does not exist: create it first",
+                reference.config_name, reference.config_id
+            )));
+        }
+    }
+    Ok(())
 }

@@ -9,6 +9,7 @@ use skep_api::spec_error::ServiceSpecError;
 use skep_api::{JobStatus, Meta, Node, Service, ServiceId, ServiceMode, ServiceSpec, Timestamp};
 use skep_raft_store::{Tables, Transaction};
 
+use super::payload::check_references;
 use super::{ControlError, Outcome, Reason, ServiceChange, network};
 use crate::allocator::endpoint;
 use crate::orchestrator::{local_volumes, roll_back, start_rollback, start_update};
@@ -67,28 +68,6 @@ pub(super) fn create(
         removed: false,
     });
     Ok(Outcome::Created(id.to_string()))
-}
-
-/// Fails if the spec refers to a secret or config that does not exist.
-pub(crate) fn check_references(tables: &Tables, spec: &ServiceSpec) -> Result<(), ControlError> {
-    let container = &spec.task_template.container;
-    for reference in &container.secrets {
-        if tables.secrets.get(reference.secret_id).is_none() {
-            return Err(ControlError::invalid(format!(
-                "secret {} ({}) does not exist: create it first",
-                reference.secret_name, reference.secret_id
-            )));
-        }
-    }
-    for reference in &container.configs {
-        if tables.configs.get(reference.config_id).is_none() {
-            return Err(ControlError::invalid(format!(
-                "config {} ({}) does not exist: create it first",
-                reference.config_name, reference.config_id
-            )));
-        }
-    }
-    Ok(())
 }
 
 /// Rejects constraints that keep a replicated service away from the local volumes that it needs.

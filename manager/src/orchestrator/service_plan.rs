@@ -8,9 +8,7 @@ use skep_api::constraint::Constraint;
 use skep_api::task::{Slot, TaskStatus};
 use skep_api::{Node, NodeId, Service, ServiceMode, ServiceSpec, Task, TaskState};
 
-use super::{
-    ClusterSnapshot, Edit, NextWakeup, TaskChange, TaskIds, dependencies, local_volumes, reaper, restart, updater,
-};
+use super::{ClusterSnapshot, Edit, NextWakeup, TaskChange, TaskIds, local_volumes};
 
 /// A service and its tasks, with the changes planned so far.
 pub(crate) struct ServicePlan {
@@ -34,35 +32,9 @@ impl ServicePlan {
         plan
     }
 
-    pub(crate) fn run(&mut self, cluster: &ClusterSnapshot<'_>, ids: TaskIds<'_>, wakeup: &mut NextWakeup) {
-        self.release_lost(cluster);
-        if self.service.removed {
-            self.changes.iter_mut().for_each(|change| change.advance_desired_state(TaskState::Remove));
-        } else {
-            let dependency = dependencies::waiting_reason(cluster.tables, &self.service);
-            if self.service.awaits_dependencies && dependency.is_none() {
-                updater::stop_waiting(Arc::make_mut(&mut self.service), cluster.now);
-            }
-            self.retire_older_runs();
-            self.stop_misplaced_tasks(cluster, wakeup);
-            self.retire_duplicates();
-            let wanted = self.wanted_slots(cluster);
-            self.retire_slots(&wanted);
-            restart::refill(self, cluster, &wanted, ids, wakeup);
-            match dependency.filter(|_| dependencies::has_run(cluster.tables, &self.service)) {
-                _ if self.is_job() => {}
-                Some(reason) => updater::postpone(self, cluster, &reason),
-                None => updater::advance(self, cluster, ids, wakeup),
-            }
-            restart::promote(self, cluster, wakeup);
-        }
-        reaper::reap(self, cluster);
-        self.changes.retain(|change| change.edit != Edit::Delete || change.task.meta.version != 0);
-    }
-
     /// Marks tasks as ORPHANED if their node was removed from the swarm, as nothing will report
     /// their state any more.
-    fn release_lost(&mut self, cluster: &ClusterSnapshot<'_>) {
+    pub(super) fn release_lost(&mut self, cluster: &ClusterSnapshot<'_>) {
         for change in &mut self.changes {
             let gone = change.task.node_id.is_some_and(|node| !cluster.nodes.contains_key(&node));
             if gone && !change.task.status.state.is_terminal() {
@@ -104,7 +76,7 @@ impl ServicePlan {
 
     /// Removes the tasks of a job's previous runs, even if they have not ended. Each update starts
     /// a new run.
-    fn retire_older_runs(&mut self) {
+    pub(super) fn retire_older_runs(&mut self) {
         let iteration = self.iteration();
         for change in self.changes.iter_mut().filter(|change| change.task.job_iteration != iteration) {
             change.advance_desired_state(TaskState::Remove);
@@ -116,7 +88,7 @@ impl ServicePlan {
     /// If the constraints themselves have changed, the update replaces the tasks step by step. If a
     /// lost node has the volumes of a task, the task stays: only this node can run it, and it may still
     /// be running when the node returns.
-    fn stop_misplaced_tasks(&mut self, cluster: &ClusterSnapshot<'_>, wakeup: &mut NextWakeup) {
+    pub(super) fn stop_misplaced_tasks(&mut self, cluster: &ClusterSnapshot<'_>, wakeup: &mut NextWakeup) {
         let allows_fresh_volumes = local_volumes::allows_fresh_volumes(&self.service.spec);
         let constraints = self.constraints();
         let newly_excluded = std::mem::take(&mut self.newly_excluded);
@@ -150,7 +122,7 @@ impl ServicePlan {
     /// Keeps at most one task of the current spec and one of an older spec in each slot. There can
     /// be more if another update started before the tasks of the last one ran, or if the leader
     /// repeated a write that had succeeded.
-    fn retire_duplicates(&mut self) {
+    pub(super) fn retire_duplicates(&mut self) {
         let mut kept: BTreeMap<(Slot, bool), usize> = BTreeMap::new();
         for at in 0..self.changes.len() {
             let task = &self.changes[at].task;
@@ -177,7 +149,7 @@ impl ServicePlan {
     }
 
     /// Returns the slots that should have a task.
-    fn wanted_slots(&self, cluster: &ClusterSnapshot<'_>) -> BTreeSet<Slot> {
+    pub(super) fn wanted_slots(&self, cluster: &ClusterSnapshot<'_>) -> BTreeSet<Slot> {
         match self.service.spec.mode {
             ServiceMode::Global => self.fitting_nodes(cluster).collect(),
             ServiceMode::GlobalJob => {
@@ -252,7 +224,7 @@ impl ServicePlan {
         ranked.into_iter().take(replicas).map(|(_, _, slot)| slot).collect()
     }
 
-    fn retire_slots(&mut self, wanted: &BTreeSet<Slot>) {
+    pub(super) fn retire_slots(&mut self, wanted: &BTreeSet<Slot>) {
         for change in self.changes.iter_mut().filter(|change| !wanted.contains(&change.task.slot)) {
             change.advance_desired_state(TaskState::Remove);
         }

@@ -13,9 +13,9 @@ use skep_api::units::Nanos;
 use skep_api::{Availability, NodeId, NodeState, ServiceMode, Task, TaskId, TaskState};
 use skep_raft_store::Action;
 
-use super::tests::{World, with_update};
-use super::{Plan, plan};
+use super::{World, with_update};
 use crate::control::{Command, RequestId, ServiceChange, change};
+use crate::orchestrator::{Plan, plan};
 
 const NODES: u128 = 4;
 const SEEDS: u64 = 400;

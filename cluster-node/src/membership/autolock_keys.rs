@@ -1,0 +1,23 @@
+//! The keys that a manager holds in memory while autolock is on.
+
+use skep_api::SecretBytes;
+use skep_pki::KeyLock;
+
+/// The lock that encrypts this manager's keys, and the unlock key that encrypts the lock.
+pub(super) struct Locked {
+    pub(super) lock: KeyLock,
+    /// The unlock key as text, in the form that users enter.
+    pub(super) key: SecretBytes,
+    /// Whether all keys on disk are encrypted.
+    pub(super) complete: bool,
+}
+
+impl Locked {
+    pub(super) const fn new(lock: KeyLock, key: SecretBytes) -> Self {
+        Self { lock, key, complete: false }
+    }
+
+    pub(super) const fn lock(&self) -> &KeyLock {
+        &self.lock
+    }
+}

@@ -1,0 +1,119 @@
+//! Creates a new swarm (`swarm init`).
+
+use std::collections::BTreeSet;
+use std::time::SystemTime;
+
+use skep_api::cluster::{JoinTokens, RootCa};
+use skep_api::node::NodeStatus;
+use skep_api::{Availability, Cluster, ClusterId, ClusterSpec, Meta, Node, NodeId, NodeRole, NodeSpec, SecretBytes};
+use skep_pki::{JoinToken, NodeIdentity, PendingIdentity, RootAuthority, Subject, UnlockKey};
+
+use super::active::{self, ActiveNode};
+use super::address::{advertise_addr, listen_addr, match_address_family};
+use super::state::NodeStateFile;
+use super::{BULK_PORT, Swarm, SwarmError, check_data_path_port, data_path, failed};
+
+/// The parameters of `swarm init`.
+#[derive(Clone, Debug, Default)]
+pub struct InitRequest {
+    pub listen: String,
+    pub advertise: String,
+    pub availability: Availability,
+    pub spec: ClusterSpec,
+    pub pools: Vec<String>,
+    pub subnet_size: u8,
+    pub data_path_addr: String,
+    pub data_path_port: u16,
+}
+
+impl Swarm {
+    /// Creates a new swarm with this node as its first manager. Returns the node's id.
+    pub async fn init(&self, request: InitRequest) -> Result<String, SwarmError> {
+        let _guard = self.change.lock().await;
+        self.require_not_member().await?;
+        let mut spec = request.spec.clone();
+        spec.validate().map_err(|error| SwarmError::Invalid(error.to_string()))?;
+        if spec.name.is_empty() {
+            "default".clone_into(&mut spec.name);
+        }
+        let listen = listen_addr(&request.listen)?;
+        let advertise = advertise_addr(&request.advertise, listen)?;
+        let listen = match_address_family(listen, &advertise);
+        let doing = failed("creating the swarm");
+        let now = SystemTime::now();
+        let (root, root_key) = RootAuthority::generate(now).map_err(|error| doing(&error))?;
+        let (node, cluster) = (NodeId::random(), ClusterId::random());
+        let pending = PendingIdentity::generate().map_err(|error| doing(&error))?;
+        let subject = Subject { node, role: NodeRole::Manager, cluster };
+        let csr = pending.request_pem().map_err(|error| doing(&error))?;
+        let life = spec.ca.node_cert_expiry.duration();
+        let certificate = root.sign(&csr, subject, 0, life, now).map_err(|error| doing(&error))?;
+        let identity = pending.certified(&certificate, root.certificate_pem()).map_err(|error| doing(&error))?;
+        let token = || SecretBytes::new(JoinToken::generate(root.digest()).expose().into_bytes());
+        let cluster = Cluster {
+            id: cluster,
+            meta: Meta::default(),
+            root_ca: RootCa {
+                certificate_pem: root.certificate_pem().to_owned(),
+                key_pem: root_key,
+                cross_signed_pem: String::new(),
+            },
+            join_tokens: JoinTokens { worker: token(), manager: token() },
+            unlock_key: match spec.encryption_config.auto_lock_managers {
+                true => UnlockKey::generate().expose(),
+                false => SecretBytes::default(),
+            },
+            removed_nodes: BTreeSet::new(),
+            data_path_port: check_data_path_port(request.data_path_port)?,
+            default_addr_pool: if request.pools.is_empty() { vec!["10.0.0.0/8".into()] } else { request.pools },
+            subnet_size: if request.subnet_size == 0 { 24 } else { request.subnet_size },
+            incarnation: 0,
+            next_root: None,
+            spec,
+        };
+        let data_path = data_path(&request.data_path_addr, cluster.data_path_port)?;
+        let state = NodeStateFile::new(node, listen, &advertise, vec![advertise.clone()], data_path);
+        let first = Node {
+            id: node,
+            meta: Meta::default(),
+            spec: NodeSpec { role: NodeRole::Manager, availability: request.availability, ..NodeSpec::default() },
+            description: self.description(active::tls_info(&identity).map_err(|error| doing(&error))?),
+            status: NodeStatus::default(),
+            raft: None,
+            bulk_port: BULK_PORT,
+        };
+        let started = self.create_first_node(identity, state, &advertise, cluster, first).await;
+        if let Err(error) = started {
+            self.wipe();
+            return Err(doing(&format!("{error:#}")));
+        }
+        Ok(node.to_string())
+    }
+
+    async fn create_first_node(
+        &self,
+        identity: NodeIdentity,
+        state: NodeStateFile,
+        advertise: &str,
+        cluster: Cluster,
+        first: Node,
+    ) -> anyhow::Result<()> {
+        identity.save(&self.certificates(), None)?;
+        state.save(&self.config.dir)?;
+        let node = ActiveNode::start(self, identity, state, None)?;
+        let manager = node.start_manager().await?;
+        let unlock_key = cluster.unlock_key.clone();
+        let bootstrapped = async {
+            manager.bootstrap(advertise, cluster, first).await?;
+            node.lock_keys(&unlock_key).await
+        };
+        if let Err(error) = bootstrapped.await {
+            node.stop().await;
+            return Err(error);
+        }
+        node.start_agent();
+        node.await_ready(&manager).await;
+        *self.active.write().await = Some(node);
+        Ok(())
+    }
+}

@@ -1,0 +1,76 @@
+//! Joins an existing swarm (`swarm join`).
+
+use std::time::Duration;
+
+use skep_api::{Availability, NodeRole};
+use skep_pki::{JoinToken, NodeIdentity};
+
+use super::active::ActiveNode;
+use super::address::{advertise_addr, listen_addr, match_address_family, with_port};
+use super::state::NodeStateFile;
+use super::{Swarm, SwarmError, admission, check_data_path_port, data_path, failed};
+
+const JOIN_LIMIT: Duration = Duration::from_secs(20);
+
+/// The parameters of `swarm join`.
+#[derive(Clone, Debug, Default)]
+pub struct JoinRequest {
+    pub listen: String,
+    pub advertise: String,
+    pub data_path_addr: String,
+    pub availability: String,
+    pub token: String,
+    pub managers: Vec<String>,
+}
+
+impl Swarm {
+    /// Joins a swarm. The token determines whether this node becomes a manager or a worker.
+    pub async fn join(&self, request: JoinRequest) -> Result<(), SwarmError> {
+        let _guard = self.change.lock().await;
+        self.require_not_member().await?;
+        if request.token.is_empty() {
+            let text = "join token is necessary to join a cluster: get it from 'swarm join-token' on a manager";
+            return Err(SwarmError::Invalid(text.into()));
+        }
+        let token: JoinToken =
+            request.token.parse().map_err(|error: skep_pki::JoinTokenError| SwarmError::Invalid(error.to_string()))?;
+        request.availability.parse::<Availability>().map_err(|error| SwarmError::Invalid(error.to_string()))?;
+        let listen = listen_addr(&request.listen)?;
+        let as_seen = || format!(":{}", listen.port());
+        let advertise = advertise_addr(&request.advertise, listen)
+            .or_else(|error| if request.advertise.is_empty() { Ok(as_seen()) } else { Err(error) })?;
+        if request.managers.is_empty() {
+            return Err(SwarmError::Invalid("the manager's address is missing: use HOST:2377".into()));
+        }
+        let listen = match_address_family(match_address_family(listen, &advertise), &request.managers[0]);
+        let managers: Vec<String> = request.managers.iter().map(|addr| with_port(addr)).collect();
+        let admitted = admission::join(&managers, &token, &request.token, &request.availability, JOIN_LIMIT).await?;
+        let peer = &admitted.identity.peer;
+        let node_id = peer.node();
+        // If a worker has no advertised address, other nodes use the address from which it
+        // connects, even if that changes.
+        let is_dynamic = request.advertise.is_empty() && peer.role() == NodeRole::Worker;
+        let advertise = if is_dynamic { as_seen() } else { advertise };
+        let data_path = data_path(&request.data_path_addr, check_data_path_port(admitted.data_path_port)?)?;
+        let state = NodeStateFile::new(node_id, listen, &advertise, managers, data_path);
+        let started = self.start_joined_node(admitted.identity, state).await;
+        if let Err(error) = started {
+            self.wipe();
+            return Err(failed("joining the swarm")(&format!("{error:#}")));
+        }
+        Ok(())
+    }
+
+    async fn start_joined_node(&self, identity: NodeIdentity, state: NodeStateFile) -> anyhow::Result<()> {
+        identity.save(&self.certificates(), None)?;
+        state.save(&self.config.dir)?;
+        let node = ActiveNode::start(self, identity, state, None)?;
+        if let Err(error) = node.start_manager_if_due().await {
+            node.stop().await;
+            return Err(error);
+        }
+        node.start_agent();
+        *self.active.write().await = Some(node);
+        Ok(())
+    }
+}

@@ -1,0 +1,42 @@
+//! Accepts the sessions of workers: passes them to the dispatcher on the leader, and redirects
+//! them to the leader on other managers.
+
+use std::sync::Arc;
+
+use skep_api::grpc::{End, Redirect, manager_message};
+use skep_api::session;
+use tonic::Status;
+
+use crate::authority::Needs;
+use crate::context::Shared;
+use crate::dispatcher::{FromWorker, ToWorker, send};
+use crate::transport::PeerInfo;
+
+/// Serves a connection that a worker opened for its session. The last message is a redirect to the
+/// leader, or the reason why the session ended.
+pub(crate) async fn serve(shared: Arc<Shared>, info: PeerInfo, connection: Box<dyn session::Connection>) {
+    let (from_worker, mut to_worker) = session::split_with_limit(connection, session::WORKER_MESSAGE_LEN_MAX);
+    let last = match serve_if_leader(&shared, &info, from_worker, &mut to_worker).await {
+        Ok(None) => return,
+        Ok(Some(leader_addr)) => manager_message::Kind::Redirect(Redirect { leader_addr }),
+        Err(status) => {
+            tracing::debug!(addr = %info.addr, %status, "a session ended");
+            manager_message::Kind::End(End { code: status.code().into(), message: status.message().to_owned() })
+        }
+    };
+    // The worker may have disconnected already.
+    drop(send(&mut to_worker, last).await);
+}
+
+/// Serves the session of an authorized worker. Returns the address for a redirect if this manager
+/// is not the leader.
+async fn serve_if_leader(
+    shared: &Shared,
+    info: &PeerInfo,
+    from_worker: FromWorker,
+    to_worker: &mut ToWorker,
+) -> Result<Option<String>, Status> {
+    let peer = shared.check(info, Needs::AnyNode)?;
+    let Some(dispatcher) = shared.dispatcher() else { return Ok(Some(shared.redirect_target())) };
+    dispatcher.session(peer.node(), info.addr, from_worker, to_worker).await.map(|()| None)
+}

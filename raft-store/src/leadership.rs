@@ -1,0 +1,77 @@
+//! Tracks which manager is the leader.
+
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use openraft::Instant as _;
+use openraft::async_runtime::WatchReceiver as _;
+use openraft::errors::Fatal;
+use skep_api::with_causes;
+use tokio::sync::watch;
+
+use crate::machine::Raft;
+use crate::raft_types::RaftId;
+
+/// The current leader, as known to this manager.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Leadership {
+    pub term: u64,
+    pub is_leader: bool,
+    pub leader: Option<RaftId>,
+    pub leader_addr: Option<String>,
+    /// The reason why Raft has stopped on this manager, such as a full disk. The data on disk is
+    /// intact: the store can be opened again.
+    pub failure: Option<String>,
+}
+
+/// Watches the metrics of openraft and publishes changes of the leadership.
+///
+/// A leader without a reply from a majority for `timeout` is no longer reported as leader, as there
+/// may be a new one.
+pub(crate) fn follow_leadership(
+    raft: &Raft,
+    disk_failure: Arc<OnceLock<String>>,
+    timeout: Duration,
+) -> watch::Receiver<Leadership> {
+    let mut metrics = raft.metrics();
+    let (sender, leadership) = watch::channel(Leadership::default());
+    tokio::spawn(async move {
+        let mut leader_since = tokio::time::Instant::now();
+        loop {
+            let (is_leading, now) = {
+                let metrics = metrics.borrow_watched();
+                let failure = metrics.running_state.as_ref().err().filter(|fatal| !matches!(fatal, Fatal::Stopped));
+                let nodes = metrics.membership_config.membership();
+                let is_leading = metrics.state.is_leader();
+                if !is_leading {
+                    leader_since = tokio::time::Instant::now();
+                }
+                let since_ack = metrics.last_quorum_acked.map_or(Duration::MAX, |at| at.elapsed());
+                let silence = since_ack.min(leader_since.elapsed());
+                let has_quorum = !is_leading || nodes.voter_ids().count() < 2 || silence < timeout;
+                let leader = metrics.current_leader.filter(|_| failure.is_none() && has_quorum);
+                let now = Leadership {
+                    term: metrics.current_term,
+                    is_leader: is_leading && leader == Some(metrics.id),
+                    leader,
+                    leader_addr: leader.and_then(|id| nodes.get_node(&id)).map(|node| node.addr.clone()),
+                    failure: failure.map(|fatal| disk_failure.get().cloned().unwrap_or_else(|| with_causes(fatal))),
+                };
+                (is_leading, now)
+            };
+            sender.send_if_modified(|before| {
+                let changed = *before != now;
+                *before = now;
+                changed
+            });
+            // The metrics do not change if there are no replies, so a leader also checks them
+            // regularly.
+            let interval = if is_leading { timeout / 4 } else { Duration::MAX };
+            let changed = tokio::time::timeout(interval, metrics.changed()).await;
+            if matches!(changed, Ok(Err(_))) || sender.is_closed() {
+                return;
+            }
+        }
+    });
+    leadership
+}
