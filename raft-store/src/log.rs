@@ -13,11 +13,11 @@ use openraft::{EntryPayload, OptionalSend, RaftLogReader};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use skep_api::encoding;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Mutex, mpsc, oneshot};
 
 use crate::activity::Activity;
 use crate::disk::{Disk, KeyRange, Table};
-use crate::raft_types::{Entry, LogId, Types, Vote};
+use crate::raft_types::{Entry, LogId, SnapshotMeta, Types, Vote};
 use crate::seal::{DataKey, Sealer};
 
 #[cfg(test)]
@@ -44,6 +44,8 @@ pub(crate) struct LogStore {
     log: Arc<dyn Table>,
     meta: Arc<dyn Table>,
     snapshot: Arc<dyn Table>,
+    /// Held while the snapshot is read or replaced, which takes several disk operations.
+    snapshot_lock: Arc<Mutex<()>>,
     sealer: Sealer,
     disk: Arc<dyn Disk>,
     pending: mpsc::Sender<Pending>,
@@ -74,6 +76,18 @@ struct SnapshotHead<M> {
     parts: u32,
 }
 
+/// The metadata of a snapshot.
+pub(crate) trait SnapshotMetadata: Serialize + DeserializeOwned {
+    /// Returns the index of the last log entry included in the snapshot.
+    fn last_index(&self) -> Option<u64>;
+}
+
+impl SnapshotMetadata for SnapshotMeta {
+    fn last_index(&self) -> Option<u64> {
+        self.last_log_id.map(|id| id.index)
+    }
+}
+
 impl LogStore {
     /// Opens the store on `disk` and verifies all log entries.
     pub(crate) fn open(disk: Arc<dyn Disk>, key: &DataKey, damage: Damage) -> io::Result<Self> {
@@ -82,6 +96,7 @@ impl LogStore {
             log: disk.table(LOG)?,
             meta: disk.table(META)?,
             snapshot: disk.table(SNAPSHOT)?,
+            snapshot_lock: Arc::default(),
             sealer: Sealer::new(key),
             disk: disk.clone(),
             pending,
@@ -166,11 +181,16 @@ impl LogStore {
     }
 
     /// Replaces the snapshot atomically: after a crash, there is either the old or the new one.
-    pub(crate) async fn save_snapshot<M>(&self, meta: &M, parts: &[bytes::Bytes]) -> io::Result<()>
-    where
-        M: Serialize + DeserializeOwned,
-    {
-        let generation = self.snapshot_head::<M>()?.map_or(0, |before| before.generation + 1);
+    ///
+    /// Does nothing if the stored snapshot is newer. The leader can install a snapshot while this
+    /// manager is still building an older one.
+    pub(crate) async fn save_snapshot<M: SnapshotMetadata>(&self, meta: &M, parts: &[bytes::Bytes]) -> io::Result<()> {
+        let _guard = self.snapshot_lock.lock().await;
+        let stored = self.snapshot_head::<M>()?;
+        if stored.as_ref().is_some_and(|stored| stored.meta.last_index() > meta.last_index()) {
+            return Ok(());
+        }
+        let generation = stored.map_or(0, |stored| stored.generation + 1);
         // Deletes the parts of a snapshot that was interrupted by a crash.
         self.snapshot.remove(keys(generation.to_be_bytes()..))?;
         let mut count = 0;
@@ -183,6 +203,12 @@ impl LogStore {
         self.write_meta(HEAD, &SnapshotHead { meta, generation, parts: count })?;
         self.sync().await?;
         self.snapshot.remove(keys(..generation.to_be_bytes()))
+    }
+
+    /// Like [`load_snapshot`](Self::load_snapshot), but waits while the snapshot is being replaced.
+    pub(crate) async fn current_snapshot(&self) -> io::Result<Option<(SnapshotMeta, Vec<bytes::Bytes>)>> {
+        let _guard = self.snapshot_lock.lock().await;
+        self.load_snapshot()
     }
 
     /// Returns the metadata and parts of the snapshot, if there is one.
@@ -356,5 +382,29 @@ impl RaftLogStorage<Types> for LogStore {
         self.write_meta("purged", &log_id)?;
         self.sync().await?;
         self.log.remove(keys(..=log_id.index.to_be_bytes()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::disk::SledDisk;
+
+    /// Tests use only the log index as metadata.
+    impl SnapshotMetadata for u64 {
+        fn last_index(&self) -> Option<u64> {
+            Some(*self)
+        }
+    }
+
+    #[tokio::test]
+    async fn older_snapshot_does_not_replace_a_newer_one() {
+        let dir = tempfile::tempdir().unwrap();
+        let disk = Arc::new(SledDisk::open(dir.path()).unwrap());
+        let store = LogStore::open(disk, &DataKey::generate(), Damage::Refuse).unwrap();
+        let [newer, older] = ["newer", "older"].map(|text| vec![bytes::Bytes::from(text)]);
+        tokio::try_join!(store.save_snapshot(&9u64, &newer), store.save_snapshot(&5u64, &older)).unwrap();
+        store.save_snapshot(&5u64, &older).await.unwrap();
+        assert_eq!(store.load_snapshot::<u64>().unwrap(), Some((9, newer)));
     }
 }

@@ -190,7 +190,7 @@ impl RaftStateMachine<Types> for Machine {
     }
 
     async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
-        let snapshot = self.disk.load_snapshot::<SnapshotMeta>()?;
+        let snapshot = self.disk.current_snapshot().await?;
         Ok(snapshot.map(|(meta, snapshot)| Snapshot { meta, snapshot }))
     }
 }
