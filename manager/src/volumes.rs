@@ -122,6 +122,18 @@ fn required_calls(tables: &Tables) -> BTreeMap<Call, Arc<Volume>> {
 }
 
 async fn call_driver(drivers: &Drivers, tables: &Tables, volume: &Volume, step: Step) -> Result<Answer, CsiError> {
+    // Nodes report their CSI node IDs themselves. Detaching a volume by an ID that two nodes report
+    // would take the volume from both, so only the last of them causes a call to the driver.
+    match step {
+        Step::Unpublish(node) if shares_csi_node_id(volume, node) => return Ok(Answer::Done),
+        Step::Fence(node) if shares_csi_node_id(volume, node) => {
+            return Ok(Answer::Waits(format!(
+                "cannot detach the volume from node {node}, which is down: another node with the same CSI node ID \
+                 uses the volume; restart the node, or remove it from the swarm"
+            )));
+        }
+        _ => {}
+    }
     let Some(info) = &volume.info else {
         return match step {
             Step::Create => {
@@ -154,6 +166,12 @@ async fn call_driver(drivers: &Drivers, tables: &Tables, volume: &Volume, step: 
             driver.controller_unpublish(info, name, secrets).await.map(|()| Answer::Done)
         }
     }
+}
+
+/// Returns whether the volume is also published to another node with the same CSI node ID.
+fn shares_csi_node_id(volume: &Volume, node: NodeId) -> bool {
+    let Some(id) = driver_node_id(volume, node) else { return false };
+    volume.publish_status.iter().any(|other| other.node != node && other.driver_node == id)
 }
 
 fn driver_node_id(volume: &Volume, node: NodeId) -> Option<&str> {
@@ -225,5 +243,38 @@ pub(crate) fn record_unpublished(tables: &Tables, tx: &mut Transaction, node: No
             status.state = PublishState::PendingControllerUnpublish;
             tx.update(volume);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use skep_api::volume::PublishStatus;
+    use skep_api::{Meta, VolumeSpec};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn node_cannot_detach_a_volume_by_reporting_the_csi_id_of_another() {
+        let [victim, attacker] = [1, 2].map(NodeId::from_u128);
+        let status = |node, state| PublishStatus { node, driver_node: "a".into(), state, publish_context: [].into() };
+        let mut volume = Volume {
+            id: VolumeId::from_u128(1),
+            meta: Meta::default(),
+            spec: VolumeSpec::default(),
+            info: Some(VolumeInfo::default()),
+            publish_status: vec![
+                status(victim, PublishState::Published),
+                status(attacker, PublishState::PendingControllerUnpublish),
+            ],
+            pending_delete: false,
+            problem: String::new(),
+        };
+        // No driver exists, so every attempt to call one returns an error.
+        let (drivers, tables) = (Drivers::new("/nonexistent".as_ref()), Tables::default());
+        let call = async |volume: &Volume, step| call_driver(&drivers, &tables, volume, step).await;
+        assert!(matches!(call(&volume, Step::Unpublish(attacker)).await, Ok(Answer::Done)));
+        assert!(matches!(call(&volume, Step::Fence(attacker)).await, Ok(Answer::Waits(_))));
+        volume.publish_status.pop();
+        assert!(call(&volume, Step::Unpublish(victim)).await.is_err(), "the driver is called for the last node");
     }
 }
