@@ -146,6 +146,7 @@ pub(crate) fn plan(tables: &Tables, now: Timestamp, ids: TaskIds<'_>) -> Plan {
     addressing::assign_addresses(&cluster, &mut changes, &mut transaction);
     placement::place(&cluster, &mut changes, &mut wakeup);
     volumes::update_publish_status(&cluster, &changes, &mut transaction);
+    addressing::delete_orphaned_attachments(&cluster, &mut transaction);
     for TaskChange { task, edit } in changes {
         match edit {
             Edit::Keep => {}

@@ -1,7 +1,8 @@
-//! Allocates the network addresses of new tasks, which can then be assigned to a node.
+//! Allocates the network addresses of new tasks, which can then be assigned to a node. Frees the
+//! addresses of standalone containers on removed nodes.
 
 use skep_api::task::{Attachment, TaskStatus};
-use skep_api::{Task, TaskState};
+use skep_api::{ObjectKey, Task, TaskState};
 use skep_raft_store::Transaction;
 
 use super::{ClusterSnapshot, Edit, TaskChange};
@@ -38,6 +39,16 @@ pub(super) fn assign_addresses(cluster: &ClusterSnapshot<'_>, changes: &mut [Tas
     addresses.write(cluster.tables, tx);
 }
 
+/// Deletes the network attachments of removed nodes. The removal of a node misses attachments that
+/// the node requests at the same time.
+pub(super) fn delete_orphaned_attachments(cluster: &ClusterSnapshot<'_>, tx: &mut Transaction) {
+    for attachment in cluster.tables.attachments.iter() {
+        if !cluster.nodes.contains_key(&attachment.node) {
+            tx.delete(ObjectKey::NetworkAttachment(attachment.id), attachment.meta.version);
+        }
+    }
+}
+
 /// Allocates an address in each network that the task joins. The ingress network comes first.
 fn attachments(
     cluster: &ClusterSnapshot<'_>,
@@ -61,4 +72,32 @@ fn attachments(
         Ok(Attachment { network: network.id, address })
     };
     networks.into_iter().map(attach).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use skep_api::{AttachmentId, Meta, NetworkAttachment, NetworkId, NodeId};
+    use skep_raft_store::Action;
+
+    use crate::orchestrator::tests::{World, replicated};
+
+    #[test]
+    fn attachments_of_removed_nodes_are_deleted() {
+        let mut world = World::new(1, replicated(0));
+        for number in [1u8, 2] {
+            let attachment = NetworkAttachment {
+                id: AttachmentId::from_u128(number.into()),
+                meta: Meta::default(),
+                node: NodeId::from_u128(number.into()),
+                container: "db".into(),
+                network: NetworkId::from_u128(1),
+                address: [10, 0, 1, number].into(),
+                names: Vec::new(),
+            };
+            world.write(vec![Action::Create(attachment.into())]);
+        }
+        world.settle();
+        let nodes: Vec<_> = world.tables.attachments.iter().map(|attachment| attachment.node).collect();
+        assert_eq!(nodes, [NodeId::from_u128(1)]);
+    }
 }
