@@ -277,6 +277,12 @@ impl Node {
         if self.raft.is_some() { NodeRole::Manager } else { self.spec.role }
     }
 
+    /// Returns whether the node has ever opened a session with a leader.
+    #[must_use]
+    pub fn has_connected(&self) -> bool {
+        self.status.state == NodeState::Ready || !self.status.addr.is_empty()
+    }
+
     /// Returns whether new tasks may be placed on the node.
     #[must_use]
     pub fn takes_tasks(&self) -> bool {

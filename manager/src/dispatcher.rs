@@ -61,13 +61,14 @@ pub(crate) type FromWorker = session::Incoming<Box<dyn session::Connection>, Wor
 pub(crate) type ToWorker = session::Outgoing<Box<dyn session::Connection>>;
 
 /// Returns the interval of workers' heartbeats. Unless it is configured, it grows with the number
-/// of workers.
+/// of workers. Nodes that have never connected do not count.
 pub(crate) fn heartbeat_period(tables: &Tables) -> Duration {
     let asked = tables.cluster().map(|cluster| cluster.spec.dispatcher.heartbeat_period.duration());
     match asked {
         Some(asked) if !asked.is_zero() => asked,
         _ => {
-            let workers = u32::try_from(tables.nodes.len()).unwrap_or(u32::MAX);
+            let workers = tables.nodes.iter().filter(|node| node.has_connected()).count();
+            let workers = u32::try_from(workers).unwrap_or(u32::MAX);
             PERIOD_MIN.max(Duration::from_secs(u64::from(workers / BEATS_PER_SECOND)))
         }
     }
@@ -191,7 +192,7 @@ impl Dispatcher {
         };
         let session: u64 = rand::random();
         Box::pin(self.register(id, addr, hello)).await?;
-        self.extend_deadline(id, session, true);
+        self.extend_deadline(id, session, heartbeat_period(&self.store.view()), true);
         self.applied_revisions.add_session(id, session);
         let ended = self.run_session(id, session, &mut from_worker, to_worker).await;
         self.applied_revisions.remove_session(id, session);
@@ -331,8 +332,8 @@ impl Dispatcher {
 
     /// Extends the node's deadline if `session` is its newest one. `new` is true if the session has
     /// just started.
-    fn extend_deadline(&self, id: NodeId, session: u64, new: bool) {
-        let at = Instant::now() + heartbeat_period(&self.store.view()) * GRACE_PERIODS;
+    fn extend_deadline(&self, id: NodeId, session: u64, period: Duration, new: bool) {
+        let at = Instant::now() + period * GRACE_PERIODS;
         let mut deadlines = self.deadlines();
         if new || deadlines.get(&id).is_some_and(|deadline| deadline.session == session) {
             deadlines.insert(id, Deadline { at, session });
@@ -356,7 +357,7 @@ impl Dispatcher {
         if current.is_none() || is_down {
             return Err(Status::aborted("the node was marked as down: start a new session"));
         }
-        self.extend_deadline(id, session, false);
+        self.extend_deadline(id, session, sent.period, false);
         match message.kind {
             Some(worker_message::Kind::Heartbeat(Heartbeat {})) => Ok(()),
             Some(worker_message::Kind::Ping(Ping {})) => send(to_worker, manager_message::Kind::Pong(Pong {})).await,

@@ -47,7 +47,7 @@ pub(crate) fn change(tables: &Tables, request: RequestId, command: Command, now:
         Command::RemoveService { id } => service::remove(tables, tx, id),
         Command::UpdateNode { id, version, spec } => node::update(tables, tx, id, version, spec),
         Command::RemoveNode { id, force } => node::remove(tables, tx, id, force),
-        Command::AdmitNode { id, role, availability } => node::admit(tx, id, role, availability),
+        Command::AdmitNode { id, role, availability } => node::admit(tables, tx, id, role, availability),
         Command::CreateSecret { spec } => payload::create_secret(tx, SecretId::from_u128(new), spec),
         Command::UpdateSecret { id, version, spec } => payload::update_secret(tables, tx, id, version, spec),
         Command::RemoveSecret { id } => payload::remove_secret(tables, tx, id),

@@ -6,12 +6,28 @@ use skep_raft_store::{Tables, Transaction};
 
 use super::{ControlError, Outcome, Reason};
 
+/// Maximum number of nodes that have joined but never connected. Further joins are rejected.
+/// Joins that are already in progress can exceed the limit.
+const UNCONNECTED_NODES_MAX: usize = 1000;
+
+/// Adds a node that has presented a valid join token.
 pub(super) fn admit(
+    tables: &Tables,
     tx: &mut Transaction,
     id: NodeId,
     role: NodeRole,
     availability: Availability,
 ) -> Result<Outcome, ControlError> {
+    let unconnected = tables.nodes.iter().filter(|node| !node.has_connected()).count();
+    if unconnected >= UNCONNECTED_NODES_MAX {
+        return Err(ControlError::new(
+            Reason::Conflict,
+            format!(
+                "cannot add a node: {unconnected} nodes have joined but never connected; remove them with 'node rm' \
+                 and rotate the join tokens"
+            ),
+        ));
+    }
     tx.create(Node {
         id,
         meta: Meta::default(),
@@ -85,4 +101,42 @@ pub(super) fn remove(tables: &Tables, tx: &mut Transaction, id: NodeId, force: b
     }
     tx.delete(ObjectKey::Node(id), node.meta.version);
     Ok(Outcome::Done)
+}
+
+#[cfg(test)]
+mod tests {
+    use skep_api::Timestamp;
+
+    use super::*;
+    use crate::dispatcher::heartbeat_period;
+
+    fn join(tables: &mut Tables) -> Result<(), ControlError> {
+        let mut tx = Transaction::new(Timestamp::NEVER);
+        admit(tables, &mut tx, NodeId::random(), NodeRole::Worker, Availability::Active)?;
+        tables.apply_for_test(tables.index + 1, tx).map_err(Into::into)
+    }
+
+    fn swarm_at_the_limit() -> Tables {
+        let mut tables = Tables::default();
+        (0..UNCONNECTED_NODES_MAX).for_each(|_| join(&mut tables).unwrap());
+        tables
+    }
+
+    #[test]
+    fn number_of_nodes_that_never_connected_is_limited() {
+        let mut tables = swarm_at_the_limit();
+        assert_eq!(join(&mut tables).unwrap_err().reason, Reason::Conflict);
+
+        let mut connected = Node::clone(tables.nodes.iter().next().unwrap());
+        connected.status.addr = "10.0.0.1".into();
+        let mut tx = Transaction::new(Timestamp::NEVER);
+        tx.update(connected);
+        tables.apply_for_test(tables.index + 1, tx).unwrap();
+        join(&mut tables).unwrap();
+    }
+
+    #[test]
+    fn nodes_that_never_connected_do_not_slow_down_heartbeats() {
+        assert_eq!(heartbeat_period(&swarm_at_the_limit()), heartbeat_period(&Tables::default()));
+    }
 }
