@@ -122,7 +122,7 @@ fn port(port: &skep_api::port::PortConfig) -> PublishedPort {
     PublishedPort {
         protocol: port.protocol,
         container_port: port.target_port,
-        host_ip: None,
+        host_ip: port.host_ip.map(Into::into),
         host_port: port.published_port,
         host_port_last: 0,
     }
@@ -273,5 +273,11 @@ mod tests {
         let check = health_check(Some(&config(&[], 7)), Some(&config(&["CMD-SHELL", "test -f /ok"], 9))).unwrap();
         assert_eq!(check.command, ["/bin/sh", "-c", "test -f /ok"]);
         assert_eq!((check.interval, check.retries), (Duration::from_secs(7), 3));
+    }
+
+    #[test]
+    fn host_mode_port_is_published_only_on_its_host_ip() {
+        let config = skep_api::port::PortConfig { host_ip: Some([127, 0, 0, 1].into()), ..Default::default() };
+        assert_eq!(port(&config).host_ip, Some([127, 0, 0, 1].into()));
     }
 }
