@@ -41,6 +41,7 @@ mod services;
 mod stacks;
 mod storage;
 mod swarm;
+mod swarm_init;
 mod templates;
 mod tools;
 mod trust;

@@ -101,16 +101,20 @@ impl Swarm {
         identity.save(&self.certificates(), None)?;
         state.save(&self.config.dir)?;
         let node = ActiveNode::start(self, identity, state, None)?;
-        let manager = node.start_manager().await?;
         let unlock_key = cluster.unlock_key.clone();
         let bootstrapped = async {
+            let manager = node.start_manager().await?;
             manager.bootstrap(advertise, cluster, first).await?;
-            node.lock_keys(&unlock_key).await
+            node.lock_keys(&unlock_key).await?;
+            anyhow::Ok(manager)
         };
-        if let Err(error) = bootstrapped.await {
-            node.stop().await;
-            return Err(error);
-        }
+        let manager = match bootstrapped.await {
+            Ok(manager) => manager,
+            Err(error) => {
+                node.stop().await;
+                return Err(error);
+            }
+        };
         node.start_agent();
         node.await_ready(&manager).await;
         *self.active.write().await = Some(node);
