@@ -477,6 +477,8 @@ struct SentState {
 /// The leader's own worker connects through the loopback interface. In this case, returns the
 /// address of its manager.
 fn address_of(node: &Node, addr: IpAddr) -> IpAddr {
+    // A socket that listens on `[::]` reports IPv4 peers as `::ffff:a.b.c.d`.
+    let addr = addr.to_canonical();
     let as_manager = || node.raft.as_ref()?.addr.parse::<SocketAddr>().ok().map(|addr| addr.ip());
     if addr.is_loopback() { as_manager().unwrap_or(addr) } else { addr }
 }
@@ -510,4 +512,17 @@ pub(crate) async fn send(to_worker: &mut ToWorker, kind: manager_message::Kind) 
         .send(&message)
         .await
         .map_err(|error| Status::cancelled(format!("lost the connection to the worker: {error}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use skep_api::node::{RaftMember, testing};
+
+    use super::*;
+
+    #[test]
+    fn leader_that_listens_on_ipv6_is_not_listed_with_a_loopback_address() {
+        let node = Node { raft: Some(RaftMember { raft_id: 1, addr: "[fd00::1]:2377".into() }), ..testing::node(1) };
+        assert_eq!(address_of(&node, "::ffff:127.0.0.1".parse().unwrap()).to_string(), "fd00::1");
+    }
 }

@@ -1,6 +1,7 @@
 //! The gRPC services of a manager. [`Services::guard`] checks callers before the body of a call is
 //! read.
 
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::SystemTime;
 
@@ -49,6 +50,12 @@ impl Services {
         let body = answered.map_err(|error| Status::failed_precondition(error.to_string()))?;
         Ok(Response::new(RaftMessage { body, incarnation: message.incarnation, to: 0 }))
     }
+}
+
+/// Adds the caller's IP address to an address without a host, such as `:2377`.
+fn complete_addr(addr: String, caller: IpAddr) -> String {
+    let port = addr.strip_prefix(':').and_then(|port| port.parse().ok());
+    port.map_or(addr, |port| SocketAddr::new(caller.to_canonical(), port).to_string())
 }
 
 fn info<T>(request: &Request<T>) -> Result<PeerInfo, Status> {
@@ -146,14 +153,19 @@ impl Control for Services {
         let info = info(&request)?;
         let peer = self.0.check(&info, Needs::Manager)?;
         let request = request.into_inner();
-        // For an address without a host, such as `:2377`, use the host that the caller connects
-        // from.
-        let addr = match request.addr.strip_prefix(':') {
-            Some(port) => format!("{}:{port}", info.addr.ip()),
-            None => request.addr,
-        };
+        let addr = complete_addr(request.addr, info.addr.ip());
         self.0.join_raft(peer.node(), request.raft_id, &addr).await?;
         let managers = self.0.store.members().into_iter().map(|(_, addr)| addr).collect();
         Ok(Response::new(JoinRaftReply { managers }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn address_without_a_host_gets_the_ip_of_the_caller() {
+        for (caller, expected) in [("fd00::1", "[fd00::1]:2377"), ("::ffff:10.0.0.1", "10.0.0.1:2377")] {
+            assert_eq!(super::complete_addr(":2377".into(), caller.parse().unwrap()), expected);
+        }
     }
 }

@@ -19,7 +19,7 @@ use skep_worker::{Agent, AgentConfig, AgentEvent, Attachments, Connect, Connecti
 use tokio::sync::{Notify, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
-use super::address::local_addr_towards;
+use super::address::{local_addr_towards, local_manager_addr};
 use super::autolock_keys::Locked;
 use super::events::EventLog;
 use super::state::NodeStateFile;
@@ -321,12 +321,7 @@ impl ActiveNode {
     /// one.
     fn known_managers(&self) -> Vec<String> {
         let state = self.state();
-        let own = self.manager().map(|_| {
-            let port = state.listen.port();
-            let ip =
-                if state.listen.ip().is_unspecified() { "127.0.0.1".to_owned() } else { state.listen.ip().to_string() };
-            format!("{ip}:{port}")
-        });
+        let own = self.manager().map(|_| local_manager_addr(state.listen));
         own.into_iter().chain(state.managers).collect()
     }
 

@@ -13,8 +13,8 @@ pub(super) fn listen_addr(text: &str) -> Result<SocketAddr, SwarmError> {
     if text.is_empty() {
         return Ok(SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), CONTROL_PORT));
     }
-    let (host, port) = split(text)?;
-    Ok(SocketAddr::new(resolve(&host, "listen-addr")?, port))
+    let (host, port) = split_host_port(text)?;
+    Ok(SocketAddr::new(resolve(&host, "listen-addr")?, port.unwrap_or(CONTROL_PORT)))
 }
 
 /// Returns `listen`, or `[::]` with the same port if `listen` is `0.0.0.0` and `others` is an IPv6
@@ -30,9 +30,9 @@ pub(super) fn match_address_family(listen: SocketAddr, others: &str) -> SocketAd
 /// Parses `--advertise-addr`. Without it, chooses one of the host's addresses.
 pub(super) fn advertise_addr(text: &str, listen: SocketAddr) -> Result<String, SwarmError> {
     if !text.is_empty() {
-        let (host, _) = split(text)?;
+        let (host, port) = split_host_port(text)?;
         let addr = resolve_reachable(&host, "advertise-addr")?;
-        let port = if text.parse::<SocketAddr>().is_ok() { split(text)?.1 } else { listen.port() };
+        let port = port.unwrap_or_else(|| listen.port());
         return Ok(SocketAddr::new(addr, port).to_string());
     }
     if !listen.ip().is_unspecified() {
@@ -69,24 +69,38 @@ fn choose(addrs: &[IpAddr], default: Option<IpAddr>) -> Option<IpAddr> {
 
 /// Appends the default control port to a manager's address if it has no port.
 pub(super) fn with_port(addr: &str) -> String {
-    let has_port =
-        addr.parse::<SocketAddr>().is_ok() || addr.rsplit_once(':').is_some_and(|(host, _)| !host.contains(':'));
-    if has_port { addr.to_owned() } else { format!("{addr}:{CONTROL_PORT}") }
+    match parse_ip(addr) {
+        Some(ip) => SocketAddr::new(ip, CONTROL_PORT).to_string(),
+        None if addr.contains(':') => addr.to_owned(),
+        None => format!("{addr}:{CONTROL_PORT}"),
+    }
 }
 
-fn split(text: &str) -> Result<(String, u16), SwarmError> {
+/// Returns the address at which this node connects to its own manager, which listens on `listen`.
+pub(super) fn local_manager_addr(listen: SocketAddr) -> String {
+    let ip = if listen.ip().is_unspecified() { Ipv4Addr::LOCALHOST.into() } else { listen.ip() };
+    SocketAddr::new(ip, listen.port()).to_string()
+}
+
+/// Parses an IP address without a port. An IPv6 address may be in brackets.
+fn parse_ip(text: &str) -> Option<IpAddr> {
+    match text.strip_prefix('[') {
+        Some(rest) => rest.strip_suffix(']')?.parse().ok().map(IpAddr::V6),
+        None => text.parse().ok(),
+    }
+}
+
+/// Splits `HOST[:PORT]` into its parts.
+fn split_host_port(text: &str) -> Result<(String, Option<u16>), SwarmError> {
     if let Ok(addr) = text.parse::<SocketAddr>() {
-        return Ok((addr.ip().to_string(), addr.port()));
+        return Ok((addr.ip().to_string(), Some(addr.port())));
     }
-    if text.parse::<IpAddr>().is_ok() {
-        return Ok((text.to_owned(), CONTROL_PORT));
-    }
-    match text.rsplit_once(':') {
+    match text.rsplit_once(':').filter(|_| parse_ip(text).is_none()) {
         Some((host, port)) => {
             let port = port.parse().map_err(|_| SwarmError::Invalid(format!("invalid port {port:?} in {text:?}")))?;
-            Ok((host.to_owned(), port))
+            Ok((host.to_owned(), Some(port)))
         }
-        None => Ok((text.to_owned(), CONTROL_PORT)),
+        None => Ok((text.to_owned(), None)),
     }
 }
 
@@ -114,7 +128,7 @@ pub(super) fn resolve_reachable(host: &str, flag: &str) -> Result<IpAddr, SwarmE
 }
 
 fn resolve(host: &str, flag: &str) -> Result<IpAddr, SwarmError> {
-    if let Ok(addr) = host.parse() {
+    if let Some(addr) = parse_ip(host) {
         return Ok(addr);
     }
     // Accept all interfaces here, including loopback interfaces and container bridges.
@@ -168,5 +182,25 @@ mod tests {
             let addrs: Vec<IpAddr> = addrs.split_whitespace().map(|addr| addr.parse().unwrap()).collect();
             assert_eq!(choose(&addrs, default.parse().ok()), chosen.map(|addr| addr.parse().unwrap()), "{addrs:?}");
         }
+    }
+
+    #[test]
+    fn ipv6_addresses_are_accepted_with_and_without_brackets() {
+        for (text, expected) in [
+            ("fd00::1", "[fd00::1]:2377"),
+            ("[fd00::1]", "[fd00::1]:2377"),
+            ("[fd00::1]:2400", "[fd00::1]:2400"),
+            ("10.0.0.1", "10.0.0.1:2377"),
+        ] {
+            assert_eq!(with_port(text), expected);
+            assert_eq!(local_manager_addr(listen_addr(text).unwrap()), expected);
+            assert_eq!(advertise_addr(text, listen_addr("").unwrap()).unwrap(), expected);
+        }
+        assert_eq!(["host", "host:2400"].map(with_port), ["host:2377", "host:2400"]);
+    }
+
+    #[test]
+    fn advertised_interface_keeps_its_port() {
+        assert_eq!(advertise_addr("lo:2400", listen_addr("").unwrap()).unwrap(), "127.0.0.1:2400");
     }
 }

@@ -42,8 +42,8 @@ impl Swarm {
         if request.managers.is_empty() {
             return Err(SwarmError::Invalid("the manager's address is missing: use HOST:2377".into()));
         }
-        let listen = match_address_family(match_address_family(listen, &advertise), &request.managers[0]);
         let managers: Vec<String> = request.managers.iter().map(|addr| with_port(addr)).collect();
+        let listen = match_address_family(match_address_family(listen, &advertise), &managers[0]);
         let admitted = admission::join(&managers, &token, &request.token, &request.availability, JOIN_LIMIT).await?;
         let peer = &admitted.identity.peer;
         let node_id = peer.node();

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::active::ActiveNode;
-use super::address::{advertise_addr, listen_addr};
+use super::address::{advertise_addr, listen_addr, match_address_family};
 use super::state::NodeStateFile;
 use super::{BULK_PORT, Inactive, InitRequest, Swarm, SwarmError, data_path, failed};
 
@@ -77,6 +77,7 @@ impl NodeStateFile {
         if !request.advertise.is_empty() || self.advertise.parse::<SocketAddr>().is_err() {
             self.advertise = advertise_addr(&request.advertise, self.listen)?;
         }
+        self.listen = match_address_family(self.listen, &self.advertise);
         if !request.data_path_addr.is_empty() {
             self.data_path_addr = data_path(&request.data_path_addr, self.data_path_port)?.0;
         }
@@ -97,5 +98,18 @@ async fn wait_for_shutdown(node: Arc<ActiveNode>) {
     };
     if tokio::time::timeout(END_LIMIT, port_is_back).await.is_err() {
         tracing::warn!(%addr, "the node's previous swarm membership has not shut down completely");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn recovered_manager_listens_on_ipv6_if_it_advertises_ipv6() {
+        let (node, listen) = (skep_api::NodeId::from_u128(1), "[::]:2377".parse().unwrap());
+        let mut state = NodeStateFile::new(node, listen, "[fd00::1]:2377", Vec::new(), (String::new(), 4789));
+        state.apply_addresses(&InitRequest { listen: "0.0.0.0:2377".into(), ..InitRequest::default() }).unwrap();
+        assert_eq!(state.listen, listen);
     }
 }
