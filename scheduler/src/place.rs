@@ -101,7 +101,8 @@ pub fn check_node(view: &ClusterView, node: NodeId, group: &Group) -> Result<(),
     match view.find(node) {
         None => Err("no suitable node (the task's node left the swarm)".to_owned()),
         Some(index) => {
-            let obstacle = filters.obstacle(view.node(index), 0);
+            let replicas = view.replicas_on(index, group.occupant.service);
+            let obstacle = filters.obstacle(view.node(index), u64::from(replicas));
             obstacle.map_or(Ok(()), |obstacle| Err(with_volumes(view, group, explain(std::iter::once(obstacle)))))
         }
     }

@@ -212,6 +212,11 @@ impl ClusterView {
         self.by_load.iter().map(|&(_, index)| index)
     }
 
+    /// Returns the number of tasks of `service` on one node.
+    pub(crate) fn replicas_on(&self, index: NodeIndex, service: ServiceId) -> u32 {
+        self.by_service.get(&service).and_then(|counts| counts.get(&index)).copied().unwrap_or(0)
+    }
+
     /// Returns the number of tasks of `service` on each node that runs any.
     pub(crate) fn of_service(&self, service: ServiceId) -> BTreeMap<NodeIndex, u32> {
         self.by_service.get(&service).cloned().unwrap_or_default()

@@ -13,7 +13,7 @@ use skep_api::resources::Resources;
 use skep_api::task::{PlacementPreference, SpreadOver, TaskSpec};
 use skep_api::units::{ByteSize, NanoCpus};
 use skep_api::{Availability, NodeId, NodeState, ServiceId, TaskId};
-use skep_scheduler::{ClusterView, Group, Occupant, Plan, place};
+use skep_scheduler::{ClusterView, Group, Occupant, Plan, check_node, place};
 
 /// Parses a cluster such as `n1 cpu=2 web=1 zone=a; n2 drain`. `web=1` is the number of running
 /// tasks of the service `web`.
@@ -183,6 +183,13 @@ fn avoided_node_gets_a_task_only_if_no_other_node_can_run_it() {
 fn node_where_the_service_keeps_failing_is_the_last_choice() {
     check("n1 failing; n2 web=3", "web*1", "n2:1");
     check("n1 failing; n2 drain", "web*1", "n1:1");
+}
+
+#[test]
+fn preselected_node_respects_max_replicas() {
+    let check = |tasks| check_node(&cluster("n1 web=1"), NodeId::from_u128(1), &group(tasks));
+    assert_eq!(check("web*1 max=2"), Ok(()));
+    assert!(check("web*1 max=1").unwrap_err().contains("max replicas per node"));
 }
 
 proptest! {
