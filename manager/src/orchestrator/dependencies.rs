@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use skep_api::service::{Dependency, DependencyCondition};
+use skep_api::service::{Dependency, DependencyCondition, UpdateState};
 use skep_api::task::RestartCondition;
 use skep_api::{Service, ServiceMode, Task, TaskState};
 use skep_raft_store::Tables;
@@ -24,6 +24,21 @@ pub(super) fn waiting_reason(tables: &Tables, service: &Service) -> Option<Strin
 /// Returns whether a service runs already. Then only its update waits for the dependencies.
 pub(super) fn has_run(tables: &Tables, service: &Service) -> bool {
     !service.spec.mode.is_job() && tables.tasks_of_service(service.id).any(|task| task.running_since.is_some())
+}
+
+/// Returns the service with the task template and ports from before its postponed update. Returns
+/// `None` if there is no update, or if the update has already created tasks.
+pub(super) fn version_before_update(tables: &Tables, service: &Service) -> Option<Arc<Service>> {
+    let update = service.update_status.as_ref().filter(|status| status.state == UpdateState::Updating)?;
+    let is_updated = |task: &Arc<Task>| task.meta.created_at >= update.started_at && !is_dirty(service, task);
+    if tables.tasks_of_service(service.id).any(is_updated) {
+        return None;
+    }
+    let mut service = service.clone();
+    let previous = service.previous_spec.take()?;
+    service.spec.task_template = previous.task_template;
+    service.spec.endpoint_spec = previous.endpoint_spec;
+    Some(Arc::new(service))
 }
 
 /// Describes a dependency if its condition is not met.
@@ -210,5 +225,35 @@ mod tests {
         let mut world = world(DependencyCondition::ServiceStarted, true);
         world.settle();
         assert_eq!(world.state(), "running", "the other service does not exist");
+    }
+
+    #[test]
+    fn task_that_restarts_during_a_postponed_update_keeps_the_old_version() {
+        let mut world = world(DependencyCondition::ServiceCompletedSuccessfully, false);
+        world.create_other(ServiceMode::ReplicatedJob { max_concurrent: 1, total_completions: 1 });
+        world.outcome = |task| if task.service_id == OTHER { TaskState::Complete } else { TaskState::Running };
+        world.settle();
+        let run_job_again = |world: &mut World| {
+            let job_status = world.other().job_status.map(|status| status.next(world.now));
+            world.write(vec![Action::Update(Service { job_status, ..world.other() }.into())]);
+        };
+        let live_tasks = |world: &World| {
+            let tasks = world.tables.tasks_of_service(world.service().id).filter(|task| task.is_runnable());
+            tasks.map(|task| (task.spec.force_update, task.status.state)).collect::<Vec<_>>()
+        };
+
+        // Both the job and the running task of the dependent service fail.
+        run_job_again(&mut world);
+        world.update(|spec| spec.force_update = 1);
+        world.outcome = |_| TaskState::Failed;
+        world.settle();
+        assert_eq!(live_tasks(&world), [(0, TaskState::Ready)], "the restart delay applies");
+        world.outcome = |task| if task.service_id == OTHER { TaskState::Complete } else { TaskState::Running };
+        world.pass(std::time::Duration::from_secs(60));
+        assert_eq!(live_tasks(&world), [(0, TaskState::Running)]);
+
+        run_job_again(&mut world);
+        world.pass(std::time::Duration::from_secs(60));
+        assert_eq!(live_tasks(&world), [(1, TaskState::Running)]);
     }
 }

@@ -1,8 +1,10 @@
 //! Runs the steps that reconcile one service with its tasks, in the required order.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use skep_api::TaskState;
+use skep_api::task::Slot;
 
 use super::service_plan::ServicePlan;
 use super::{ClusterSnapshot, Edit, NextWakeup, TaskIds, dependencies, reaper, restart, updater};
@@ -27,14 +29,37 @@ pub(super) fn reconcile_service(
         plan.retire_duplicates();
         let wanted = plan.wanted_slots(cluster);
         plan.retire_slots(&wanted);
-        restart::refill(plan, cluster, &wanted, ids, wakeup);
-        match dependency.filter(|_| dependencies::has_run(cluster.tables, &plan.service)) {
-            _ if plan.is_job() => {}
-            Some(reason) => updater::postpone(plan, cluster, &reason),
-            None => updater::advance(plan, cluster, ids, wakeup),
+        if let Some(reason) = dependency.filter(|_| dependencies::has_run(cluster.tables, &plan.service)) {
+            restart_with_previous_version(plan, cluster, &wanted, ids, wakeup);
+            updater::postpone(plan, cluster, &reason);
+        } else {
+            restart::refill(plan, cluster, &wanted, ids, wakeup);
+            if !plan.is_job() {
+                updater::advance(plan, cluster, ids, wakeup);
+            }
+            restart::promote(plan, cluster, wakeup);
         }
-        restart::promote(plan, cluster, wakeup);
     }
     reaper::reap(plan, cluster);
     plan.changes.retain(|change| change.edit != Edit::Delete || change.task.meta.version != 0);
+}
+
+/// Fills the empty slots of a service whose update waits for a dependency.
+///
+/// The new version must not run yet: it may need a database migration that has failed. New tasks
+/// therefore use the previous version, including its restart policy.
+fn restart_with_previous_version(
+    plan: &mut ServicePlan,
+    cluster: &ClusterSnapshot<'_>,
+    slots: &BTreeSet<Slot>,
+    ids: TaskIds<'_>,
+    wakeup: &mut NextWakeup,
+) {
+    let current = plan.service.clone();
+    if let Some(previous) = dependencies::version_before_update(cluster.tables, &current) {
+        plan.service = previous;
+    }
+    restart::refill(plan, cluster, slots, ids, wakeup);
+    restart::promote(plan, cluster, wakeup);
+    plan.service = current;
 }
