@@ -8,7 +8,7 @@ use skep_engine::{EngineError, VolumeError};
 use skep_engine_api::ErrorMessage;
 use skep_images::pull_error::PullError;
 use skep_manager::ReadError;
-use skep_manager::control::{ControlError, Reason};
+use skep_manager::control::{ControlError, ControlErrorKind};
 
 /// An error response for a client.
 #[derive(Debug)]
@@ -108,13 +108,15 @@ impl From<SwarmError> for ApiError {
 impl From<ControlError> for ApiError {
     fn from(error: ControlError) -> Self {
         let status = match error.reason {
-            Reason::Invalid => StatusCode::BAD_REQUEST,
-            Reason::NotFound => StatusCode::NOT_FOUND,
-            Reason::Conflict | Reason::Settling => StatusCode::CONFLICT,
+            ControlErrorKind::Invalid => StatusCode::BAD_REQUEST,
+            ControlErrorKind::NotFound => StatusCode::NOT_FOUND,
+            ControlErrorKind::Conflict | ControlErrorKind::TemporarilyInUse => StatusCode::CONFLICT,
             // Docker returns status 500, and clients match on the text.
-            Reason::Stale => StatusCode::INTERNAL_SERVER_ERROR,
-            Reason::Unsupported => StatusCode::NOT_IMPLEMENTED,
-            Reason::NotLeader | Reason::Unavailable | Reason::Unknown => StatusCode::SERVICE_UNAVAILABLE,
+            ControlErrorKind::Stale => StatusCode::INTERNAL_SERVER_ERROR,
+            ControlErrorKind::Unsupported => StatusCode::NOT_IMPLEMENTED,
+            ControlErrorKind::NotLeader | ControlErrorKind::Unavailable | ControlErrorKind::Unknown => {
+                StatusCode::SERVICE_UNAVAILABLE
+            }
         };
         Self::new(status, error.message)
     }

@@ -156,7 +156,7 @@ impl EventStream {
                     Err(broadcast::error::RecvError::Closed) => return,
                 },
                 commit = next(&mut self.commits) => {
-                    let events = commit.map(|commit| SwarmEvent::of(&commit)).unwrap_or_default();
+                    let events = commit.map(|commit| SwarmEvent::from_commit(&commit)).unwrap_or_default();
                     events.iter().filter(|event| event.at > self.last_swarm_event).map(swarm_event).collect()
                 }
             };

@@ -140,7 +140,7 @@ pub(super) fn parse_service(body: &[u8]) -> Result<ServiceSpec, ApiError> {
     }
     check_seccomp_profile(&spec).map_err(ApiError::bad_request)?;
     let sample = TemplateContext::sample(&spec.name, &spec.labels);
-    spec.task_template.container.filled(&sample).map_err(ApiError::bad_request)?;
+    spec.task_template.container.expanded(&sample).map_err(ApiError::bad_request)?;
     Ok(spec)
 }
 

@@ -231,7 +231,7 @@ impl Relay {
                     }
                 }
             }
-            let tables = manager.view();
+            let tables = manager.stale_view();
             if tables.services.get(service).is_none_or(|service| service.removed) {
                 return;
             }

@@ -19,7 +19,7 @@ use skep_api::{IpSubnet, Network, NetworkId, SubnetUsage};
 use skep_engine::{ContainerState, DEFAULT_NETWORK, Endpoint, Engine, Inspection, LocalNetwork, NetworkMode};
 use skep_engine_api::network as api;
 use skep_manager::address_usage;
-use skep_manager::control::{Command, Reason};
+use skep_manager::control::{Command, ControlErrorKind};
 use skep_raft_store::Tables;
 
 use super::query::{Query, parse_flag};
@@ -160,7 +160,7 @@ pub(super) fn subnet(subnet: impl ToString, gateway: impl ToString) -> api::Ipam
 }
 
 /// Returns the IPv4 subnet of a network, followed by its IPv6 subnet if it has one.
-pub(super) fn with_ipv6(v4: api::IpamConfig, side: Option<skep_api::Ipv6Side>) -> Vec<api::IpamConfig> {
+pub(super) fn with_ipv6(v4: api::IpamConfig, side: Option<skep_api::OverlayIpv6>) -> Vec<api::IpamConfig> {
     std::iter::once(v4).chain(side.map(|side| subnet(side.subnet, side.gateway))).collect()
 }
 
@@ -292,7 +292,7 @@ pub(super) async fn inspect(
     };
     described.containers = containers(&state, id);
     if let Ok(manager) = state.swarm.manager().await {
-        let tables = manager.view();
+        let tables = manager.stale_view();
         if let KnownNetwork::Stored(network) = &network {
             described.status = Some(status(address_usage(&tables, network)));
         }
@@ -428,11 +428,13 @@ pub(super) async fn remove(state: State, Path(name): Path<String>) -> Result<Sta
     let deadline = tokio::time::Instant::now() + SETTLING_LIMIT;
     loop {
         match state.swarm.manager().await?.execute(Command::RemoveNetwork { id }).await {
-            Err(error) if error.reason == Reason::Settling && tokio::time::Instant::now() < deadline => {
+            Err(error)
+                if error.reason == ControlErrorKind::TemporarilyInUse && tokio::time::Instant::now() < deadline =>
+            {
                 tokio::time::sleep(SETTLING_PAUSE).await;
             }
             // Like dockerd, return status 400 for networks in use.
-            Err(error) if matches!(error.reason, Reason::Conflict | Reason::Settling) => {
+            Err(error) if matches!(error.reason, ControlErrorKind::Conflict | ControlErrorKind::TemporarilyInUse) => {
                 return Err(ApiError::bad_request(error.message));
             }
             other => {

@@ -8,7 +8,7 @@ use skep_api::object::Record;
 use skep_api::{Config, ConfigSpec, Secret, SecretSpec};
 use skep_engine_api::CreatedObject;
 use skep_engine_api::payload::Payload;
-use skep_manager::control::{Command, ControlError, Reason};
+use skep_manager::control::{Command, ControlError, ControlErrorKind};
 use skep_raft_store::Table;
 
 use super::json::{JsonBody, parse};
@@ -93,10 +93,12 @@ fn find<'a, T: NamedObject>(table: &'a Table<T>, name: &str) -> Result<&'a std::
 /// protocol. Some programs compare them literally.
 fn docker_error(error: ControlError, kind: &str, name: &str) -> ApiError {
     match error.reason {
-        Reason::Conflict => {
+        ControlErrorKind::Conflict => {
             ApiError::conflict(format!("rpc error: code = AlreadyExists desc = {kind} {name} already exists"))
         }
-        Reason::Invalid => ApiError::bad_request(format!("rpc error: code = InvalidArgument desc = {}", error.message)),
+        ControlErrorKind::Invalid => {
+            ApiError::bad_request(format!("rpc error: code = InvalidArgument desc = {}", error.message))
+        }
         _ => error.into(),
     }
 }

@@ -20,7 +20,7 @@ use super::{ApiError, State};
 
 /// Converts the cluster for a client, without its join tokens.
 pub(super) fn describe(cluster: &Cluster) -> Swarm {
-    let issuer = IssuerInfo::of_pem(&cluster.signing_root().certificate_pem).ok();
+    let issuer = IssuerInfo::from_pem(&cluster.signing_root().certificate_pem).ok();
     let (cert_issuer_subject, cert_issuer_public_key) =
         issuer.map(|issuer| (issuer.subject, issuer.public_key)).unwrap_or_default();
     Swarm {
@@ -119,7 +119,7 @@ async fn apply_spec(state: &State, requested: SwarmSpec) -> Result<(), ApiError>
     // the join tokens contain the root's digest.
     let rotated = async {
         let mut applied = manager.store().applied();
-        while manager.view().cluster().is_some_and(|cluster| cluster.next_root.is_some()) {
+        while manager.stale_view().cluster().is_some_and(|cluster| cluster.next_root.is_some()) {
             if applied.changed().await.is_err() {
                 return;
             }

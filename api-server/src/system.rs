@@ -266,7 +266,7 @@ async fn swarm_info(daemon: &DaemonState) -> SwarmInfo {
         ..SwarmInfo::default()
     };
     let Some(manager) = node.manager() else { return info };
-    let tables = manager.view();
+    let tables = manager.stale_view();
     SwarmInfo {
         nodes: Some(tables.nodes.len()),
         managers: Some(tables.nodes.iter().filter(|node| node.role() == NodeRole::Manager).count()),

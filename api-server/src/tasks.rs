@@ -4,7 +4,7 @@ use axum::Json;
 use axum::extract::Path;
 use axum::response::Response;
 use serde::Deserialize;
-use skep_api::task::Attachment;
+use skep_api::task::TaskAddress;
 use skep_api::{Network, Task, TaskState};
 use skep_engine_api::{Version, task as api};
 use skep_raft_store::Tables;
@@ -53,7 +53,7 @@ pub(super) async fn list(state: State, Query(query): Query<ListQuery>) -> Result
 
 /// Converts a task for a client. Includes the details of its networks.
 fn describe(task: &Task, tables: &Tables) -> api::Task {
-    let attachment = |place: &Attachment| {
+    let attachment = |place: &TaskAddress| {
         let network = tables.networks.get(place.network)?;
         let v4 = format!("{}/{}", place.address, network.subnet.prefix_len());
         // Docker's ingress network only has IPv4 addresses. Traefik connects to the last one.

@@ -56,11 +56,11 @@ pub struct AttachmentGrant {
 impl AttachmentRequest {
     /// Checks everything that does not depend on the existing networks.
     pub fn validate(&self) -> Result<(), String> {
-        let name_is_fine = |name: &String| !name.is_empty() && name.chars().count() <= NAME_CHARS_MAX;
+        let is_valid_name = |name: &String| !name.is_empty() && name.chars().count() <= NAME_CHARS_MAX;
         if self.container.is_empty() || self.container.len() > NAME_CHARS_MAX {
             return Err("the container's id is missing or too long".into());
         }
-        if self.names.len() > NAMES_MAX || !self.names.iter().all(name_is_fine) {
+        if self.names.len() > NAMES_MAX || !self.names.iter().all(is_valid_name) {
             return Err(format!(
                 "a container has at most {NAMES_MAX} names in a network, of 1 to {NAME_CHARS_MAX} characters"
             ));

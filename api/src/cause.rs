@@ -8,9 +8,9 @@ pub fn with_causes(error: &dyn Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
     while let Some(cause) = source {
-        let said = cause.to_string();
-        if !text.contains(&said) {
-            text = format!("{text}: {said}");
+        let message = cause.to_string();
+        if !text.contains(&message) {
+            text = format!("{text}: {message}");
         }
         source = cause.source();
     }
@@ -30,7 +30,7 @@ mod tests {
     }
 
     #[test]
-    fn causes_follow_and_repetitions_do_not() {
+    fn causes_are_appended_without_duplicates() {
         let layer = |text, cause: Option<Layer>| Layer { text, cause: cause.map(Box::new) };
         let error = layer("a failed", Some(layer("b failed", Some(layer("a failed", None)))));
         assert_eq!(with_causes(&error), "a failed: b failed");

@@ -124,13 +124,13 @@ pub struct TaskDefaults {
 /// The reason why cluster settings are invalid.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 pub enum ClusterSpecError {
-    #[error("cert-expiry of {0:?} is too short: a certificate lives at least 1 hour")]
+    #[error("cert-expiry of {0:?} is too short: must be at least 1 hour")]
     CertExpiry(std::time::Duration),
-    #[error("a snapshot interval of 0 is not possible: set at least 1 entry")]
+    #[error("invalid snapshot interval 0: must be at least 1 entry")]
     SnapshotInterval,
-    #[error("a node-down delay of {0:?} is not possible: set 0 to 24 hours")]
+    #[error("invalid node-down delay {0:?}: must be 0 to 24 hours")]
     NodeDownDelay(std::time::Duration),
-    #[error("a heartbeat period of {0:?} is not possible: set 100 ms to 1 minute, or 0 to let it adapt")]
+    #[error("invalid heartbeat period {0:?}: must be 100 ms to 1 minute, or 0 for automatic")]
     HeartbeatPeriod(std::time::Duration),
 }
 

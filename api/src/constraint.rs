@@ -14,7 +14,7 @@ pub enum ParseConstraintError {
          node.platform.os, node.platform.arch, node.labels.KEY or engine.labels.KEY"
     )]
     UnknownKey { text: String, key: String },
-    #[error("constraint {0:?} compares with nothing: put a value behind == or !=")]
+    #[error("constraint {0:?} has no value: add one after == or !=")]
     NoValue(String),
     #[error("constraint {text:?}: {value:?} is neither an address nor a network such as 10.0.0.0/24")]
     NotAnAddress { text: String, value: String },
@@ -89,7 +89,7 @@ impl Constraint {
     /// Returns whether `node` satisfies the constraint. As in Swarm, values are compared
     /// case-insensitively.
     #[must_use]
-    pub fn admits(&self, node: &Node) -> bool {
+    pub fn is_satisfied_by(&self, node: &Node) -> bool {
         let same = |actual: &str| actual.eq_ignore_ascii_case(&self.value);
         let matches = match &self.key {
             Key::Id => same(&node.id.to_string()),
@@ -135,11 +135,11 @@ mod tests {
         node.description.hostname = "Alpha".into();
         node.status.addr = "10.1.2.3".into();
         node.spec.labels.insert("Zone".into(), "a".into());
-        assert_eq!(constraint.parse::<Constraint>().unwrap().admits(&node), want, "{constraint}");
+        assert_eq!(constraint.parse::<Constraint>().unwrap().is_satisfied_by(&node), want, "{constraint}");
     }
 
     #[test]
-    fn constraints_compare_what_they_name() {
+    fn constraints_match_node_properties() {
         check("node.hostname==alpha", true);
         check("node.hostname!=alpha", false);
         check("node.labels.Zone == A", true);
@@ -154,16 +154,16 @@ mod tests {
     }
 
     #[test]
-    fn unreadable_constraints_say_why() {
-        for (text, why) in [
+    fn invalid_constraints_are_rejected_with_a_reason() {
+        for (text, reason) in [
             ("node.role=worker", "no == or !="),
             ("zone==a", "not known"),
-            ("node.role==", "nothing"),
+            ("node.role==", "no value"),
             ("node.labels.==a", "not known"),
             ("node.ip==10.0.0.0/99", "neither"),
         ] {
             let error = text.parse::<Constraint>().unwrap_err().to_string();
-            assert!(error.contains(why), "{text}: {error}");
+            assert!(error.contains(reason), "{text}: {error}");
         }
     }
 }

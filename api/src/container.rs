@@ -103,7 +103,8 @@ pub struct DeviceMapping {
 }
 
 impl Privileges {
-    /// Returns whether the options change nothing. Some clients send default values, others nothing.
+    /// Returns whether the options change nothing. Some clients send default values, others
+    /// nothing.
     #[must_use]
     pub fn are_default(options: Option<&Self>) -> bool {
         options.is_none_or(|options| {
@@ -149,7 +150,7 @@ pub struct SelinuxContext {
 impl SelinuxContext {
     /// Returns whether any part of the label is set.
     #[must_use]
-    pub fn names_any(&self) -> bool {
+    pub fn has_label(&self) -> bool {
         [&self.user, &self.role, &self.r#type, &self.level].iter().any(|part| !part.is_empty())
     }
 }
@@ -197,12 +198,12 @@ impl SeccompOptions {
         match (self.mode, self.profile.as_str()) {
             (SeccompMode::Default | SeccompMode::Unconfined, "") => Ok(None),
             (SeccompMode::Default | SeccompMode::Unconfined, _) => {
-                Err("a seccomp profile is given: it needs mode custom".into())
+                Err("a seccomp profile requires seccomp mode custom".into())
             }
             (SeccompMode::Custom, "") => Err("seccomp mode custom needs a profile".into()),
             (SeccompMode::Custom, text) => {
-                let json = BASE64_STANDARD.decode(text).map_err(|error| format!("the seccomp profile: {error}"))?;
-                serde_json::from_slice(&json).map(Some).map_err(|error| format!("the seccomp profile: {error}"))
+                let json = BASE64_STANDARD.decode(text).map_err(|error| format!("invalid seccomp profile: {error}"))?;
+                serde_json::from_slice(&json).map(Some).map_err(|error| format!("invalid seccomp profile: {error}"))
             }
         }
     }

@@ -50,7 +50,7 @@ pub enum DecodeError {
     Older { found: u8 },
     #[error("the data is damaged")]
     Damaged(#[source] bincode::error::DecodeError),
-    #[error("the data has {0} bytes too many")]
+    #[error("the data has {0} trailing bytes")]
     Trailing(usize),
 }
 
@@ -95,7 +95,7 @@ impl ListEncoder {
 pub fn decode<T: Decode<()>>(bytes: &[u8]) -> Result<T, DecodeError> {
     let body = body(bytes)?;
     let (value, len) = bincode::decode_from_slice(body, CONFIG).map_err(DecodeError::Damaged)?;
-    whole(value, body.len() - len)
+    reject_trailing_bytes(value, body.len() - len)
 }
 
 /// Encodes a value whose type only supports serde, such as the types of the Raft library.
@@ -110,7 +110,7 @@ pub fn encode_serde<T: serde::Serialize>(value: &T) -> Vec<u8> {
 pub fn decode_serde<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
     let body = body(bytes)?;
     let (value, len) = bincode::serde::decode_from_slice(body, CONFIG).map_err(DecodeError::Damaged)?;
-    whole(value, body.len() - len)
+    reject_trailing_bytes(value, body.len() - len)
 }
 
 fn body(bytes: &[u8]) -> Result<&[u8], DecodeError> {
@@ -122,7 +122,7 @@ fn body(bytes: &[u8]) -> Result<&[u8], DecodeError> {
     }
 }
 
-fn whole<T>(value: T, left: usize) -> Result<T, DecodeError> {
+fn reject_trailing_bytes<T>(value: T, left: usize) -> Result<T, DecodeError> {
     if left == 0 { Ok(value) } else { Err(DecodeError::Trailing(left)) }
 }
 
@@ -131,13 +131,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_newer_format_is_named() {
+    fn newer_format_asks_for_an_upgrade() {
         let error = decode::<u64>(&[FORMAT_VERSION + 1, 0]).unwrap_err();
         assert!(error.to_string().contains("upgrade skep"), "{error}");
     }
 
     #[test]
-    fn a_list_is_the_same_item_by_item() {
+    fn list_encoder_produces_the_same_bytes_as_a_vec() {
         for count in [0, 1, 250, 251, 70_000] {
             let items: Vec<(u32, String)> = (0..count).map(|n| (n, n.to_string())).collect();
             let mut list = ListEncoder::default();
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn cut_or_lengthened_data_is_refused() {
+    fn truncated_data_and_trailing_bytes_are_rejected() {
         let mut bytes = encode(&("web".to_owned(), 7u64));
         bytes.push(0);
         assert!(matches!(decode::<(String, u64)>(&bytes), Err(DecodeError::Trailing(1))));

@@ -63,17 +63,17 @@ impl TemplateContext {
 }
 
 /// The value of a secret, config or environment variable, or the reason why it cannot be read.
-pub type Found = Result<String, String>;
+pub type LookupResult = Result<String, String>;
 
 impl TemplateContext {
     /// Evaluates the template in a secret or config.
     ///
     /// These templates can also call `secret "TARGET"`, `config "TARGET"` and `env "NAME"`. The
     /// function `other` gets the name and the argument of such a call, and returns the value.
-    pub fn fill_payload(
+    pub fn expand_payload(
         &self,
         text: &str,
-        other: &dyn Fn(&str, &str) -> Option<Found>,
+        other: &dyn Fn(&str, &str) -> Option<LookupResult>,
     ) -> Result<String, TemplateError> {
         render_with(text, &self.0, &|function, arguments| {
             let [Value::String(name)] = arguments else { return None };
@@ -86,7 +86,7 @@ impl ContainerSpec {
     /// Returns whether a task may need template evaluation. True for any task with secrets or
     /// configs, as these have their own setting for it.
     #[must_use]
-    pub fn may_be_filled(&self) -> bool {
+    pub fn may_need_expansion(&self) -> bool {
         self.has_templates() || !self.secrets.is_empty() || !self.configs.is_empty()
     }
 
@@ -104,7 +104,7 @@ impl ContainerSpec {
     }
 
     /// Returns a copy with all templates evaluated.
-    pub fn filled(&self, context: &TemplateContext) -> Result<Self, TemplateError> {
+    pub fn expanded(&self, context: &TemplateContext) -> Result<Self, TemplateError> {
         let mut spec = self.clone();
         let fill = |text: &mut String| {
             if is_template(text) {
@@ -134,7 +134,7 @@ mod tests {
     use crate::container::{Mount, VolumeOptions};
 
     #[test]
-    fn what_differs_is_filled_in_and_the_rest_left_alone() {
+    fn templates_are_expanded_only_in_supported_fields() {
         let spec = ContainerSpec {
             env: vec!["SERVICE={{.Service.Name}}".into(), r"PLAIN=a\tb".into()],
             hostname: "{{.Node.Hostname}}-{{.Task.Slot}}".into(),
@@ -147,23 +147,23 @@ mod tests {
             ..ContainerSpec::default()
         };
         let labels = [("of-whom".to_owned(), "bees".to_owned())].into();
-        let filled = spec.filled(&TemplateContext::sample("web", &labels)).unwrap();
-        assert_eq!(filled.env, ["SERVICE=web", r"PLAIN=a\tb"]);
-        assert_eq!(filled.hostname, "node-1");
-        assert_eq!((filled.mounts[0].source.as_str(), filled.mounts[0].target.as_str()), ("data-bees", "/linux"));
-        assert_eq!(filled.args, spec.args, "as Docker has it");
-        assert!(spec.has_templates() && !filled.has_templates());
+        let expanded = spec.expanded(&TemplateContext::sample("web", &labels)).unwrap();
+        assert_eq!(expanded.env, ["SERVICE=web", r"PLAIN=a\tb"]);
+        assert_eq!(expanded.hostname, "node-1");
+        assert_eq!((expanded.mounts[0].source.as_str(), expanded.mounts[0].target.as_str()), ("data-bees", "/linux"));
+        assert_eq!(expanded.args, spec.args, "Docker does not expand arguments");
+        assert!(spec.has_templates() && !expanded.has_templates());
         let options =
             VolumeOptions { labels: [("of".into(), "{{.Task.ID}}".into())].into(), ..VolumeOptions::default() };
         let volume = Mount { volume_options: Some(options), ..Mount::default() };
         let spec = ContainerSpec { mounts: vec![volume], ..ContainerSpec::default() };
         assert!(
-            spec.has_templates() && !spec.filled(&TemplateContext::sample("web", &labels)).unwrap().has_templates()
+            spec.has_templates() && !spec.expanded(&TemplateContext::sample("web", &labels)).unwrap().has_templates()
         );
-        for (wrong, why) in [("{{.Service.Colour}}", "Colour"), ("{{.Task.Slot", "}}"), ("{{nope}}", "nope")] {
+        for (wrong, reason) in [("{{.Service.Colour}}", "Colour"), ("{{.Task.Slot", "}}"), ("{{nope}}", "nope")] {
             let spec = ContainerSpec { hostname: wrong.into(), ..ContainerSpec::default() };
-            let error = spec.filled(&TemplateContext::sample("web", &labels)).unwrap_err().to_string();
-            assert!(error.contains(why), "{wrong}: {error}");
+            let error = spec.expanded(&TemplateContext::sample("web", &labels)).unwrap_err().to_string();
+            assert!(error.contains(reason), "{wrong}: {error}");
         }
     }
 }

@@ -22,15 +22,15 @@ pub enum GenericResource {
 /// The reason why generic resources are invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum GenericResourceError {
-    #[error("generic resource {0:?} cannot be read: write KIND=NUMBER, or KIND=NAME for one of its own")]
+    #[error("invalid generic resource {0:?}: use KIND=NUMBER or KIND=NAME")]
     Unreadable(String),
-    #[error("there cannot be {count} of generic resource {kind}: from 1 to {COUNT_MAX} are possible")]
+    #[error("invalid count {count} for generic resource {kind:?}: must be between 1 and {COUNT_MAX}")]
     Count { kind: String, count: i64 },
-    #[error("generic resource {0} is named and counted: a node's are one or the other")]
-    Both(String),
-    #[error("generic resource {0} is there twice")]
-    Twice(String),
-    #[error("generic resource {kind}={value} names one of a node's: reserve a number, such as {kind}=1")]
+    #[error("generic resource {0} has both names and a count: use only one of the two forms")]
+    NamedAndDiscrete(String),
+    #[error("generic resource {0} is listed twice")]
+    Duplicate(String),
+    #[error("cannot reserve generic resource {kind}={value} by name: reserve a number, such as {kind}=1")]
     Reserved { kind: String, value: String },
 }
 
@@ -79,7 +79,7 @@ impl FromStr for GenericResource {
 }
 
 /// Validates the generic resources of a node.
-pub fn check_of_node(resources: &[GenericResource]) -> Result<(), GenericResourceError> {
+pub fn validate_node_resources(resources: &[GenericResource]) -> Result<(), GenericResourceError> {
     let mut seen = BTreeMap::<&str, bool>::new();
     let mut all = BTreeSet::new();
     for resource in resources {
@@ -87,19 +87,19 @@ pub fn check_of_node(resources: &[GenericResource]) -> Result<(), GenericResourc
         let kind = resource.kind();
         check_count(resource)?;
         match seen.insert(kind, is_named) {
-            Some(before) if before != is_named => return Err(GenericResourceError::Both(kind.to_owned())),
-            Some(false) => return Err(GenericResourceError::Twice(kind.to_owned())),
+            Some(before) if before != is_named => return Err(GenericResourceError::NamedAndDiscrete(kind.to_owned())),
+            Some(false) => return Err(GenericResourceError::Duplicate(kind.to_owned())),
             Some(true) | None => {}
         }
         if !all.insert(resource) {
-            return Err(GenericResourceError::Twice(resource.to_string()));
+            return Err(GenericResourceError::Duplicate(resource.to_string()));
         }
     }
     Ok(())
 }
 
 /// Validates the reservations of a task. They must be numbers, with one entry per kind.
-pub fn check_reserved(resources: &[GenericResource]) -> Result<(), GenericResourceError> {
+pub fn validate_reservations(resources: &[GenericResource]) -> Result<(), GenericResourceError> {
     let mut seen = BTreeSet::new();
     for resource in resources {
         if let GenericResource::Named { kind, value } = resource {
@@ -107,7 +107,7 @@ pub fn check_reserved(resources: &[GenericResource]) -> Result<(), GenericResour
         }
         check_count(resource)?;
         if !seen.insert(resource.kind()) {
-            return Err(GenericResourceError::Twice(resource.kind().to_owned()));
+            return Err(GenericResourceError::Duplicate(resource.kind().to_owned()));
         }
     }
     Ok(())
@@ -132,14 +132,14 @@ pub fn count_of(resources: &[GenericResource], kind: &str) -> i64 {
 /// For named resources, these are the first ones not in `taken`.
 #[must_use]
 pub fn assign<'a>(
-    of_node: &[GenericResource],
+    node_resources: &[GenericResource],
     taken: impl Iterator<Item = &'a GenericResource>,
     reserved: &[GenericResource],
 ) -> Vec<GenericResource> {
     let taken: BTreeSet<_> = taken.collect();
     let mut assigned = Vec::new();
     for wanted in reserved {
-        let of_kind = of_node.iter().filter(|has| has.kind() == wanted.kind());
+        let of_kind = node_resources.iter().filter(|has| has.kind() == wanted.kind());
         let mut named = of_kind.filter(|has| matches!(has, GenericResource::Named { .. })).peekable();
         if named.peek().is_none() {
             assigned.push(wanted.clone());
@@ -175,28 +175,29 @@ mod tests {
     }
 
     #[track_caller]
-    fn refused(of_node: &[&str], want: &str) {
-        let told = check_of_node(&read(of_node)).map_or_else(|error| error.to_string(), |()| "taken".to_owned());
-        assert!(told.contains(want), "{of_node:?}: {told}");
+    fn refused(node_resources: &[&str], want: &str) {
+        let message = validate_node_resources(&read(node_resources))
+            .map_or_else(|error| error.to_string(), |()| "taken".to_owned());
+        assert!(message.contains(want), "{node_resources:?}: {message}");
     }
 
     #[test]
-    fn what_a_node_has_is_named_or_counted() {
+    fn node_resources_are_either_named_or_discrete() {
         refused(&["gpu=a", "gpu=b", "ssd=3"], "taken");
-        refused(&["gpu=a", "gpu=2"], "named and counted");
+        refused(&["gpu=a", "gpu=2"], "both names and a count");
         refused(&["ssd=1", "ssd=2"], "twice");
         refused(&["gpu=a", "gpu=a"], "twice");
-        refused(&["ssd=0"], "there cannot be 0");
+        refused(&["ssd=0"], "invalid count 0");
         for text in ["gpu", "=a", "gpu=", "gpu=a,b", "a b=c"] {
             assert!(text.parse::<GenericResource>().is_err(), "{text}");
         }
-        assert!(check_reserved(&read(&["gpu=2", "ssd=1"])).is_ok());
-        assert!(check_reserved(&read(&["gpu=a"])).unwrap_err().to_string().contains("reserve a number"));
-        assert!(check_reserved(&read(&["gpu=1", "gpu=1"])).is_err());
+        assert!(validate_reservations(&read(&["gpu=2", "ssd=1"])).is_ok());
+        assert!(validate_reservations(&read(&["gpu=a"])).unwrap_err().to_string().contains("reserve a number"));
+        assert!(validate_reservations(&read(&["gpu=1", "gpu=1"])).is_err());
     }
 
     #[test]
-    fn tasks_get_what_nobody_has() {
+    fn tasks_get_unassigned_resources() {
         let node = read(&["gpu=a", "gpu=b", "gpu=c", "ssd=3"]);
         let first = assign(&node, [].iter(), &read(&["gpu=2", "ssd=1"]));
         assert_eq!(first, read(&["gpu=a", "gpu=b", "ssd=1"]));
@@ -207,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn resources_are_told_as_the_api_has_them() {
+    fn resources_use_the_json_format_of_the_engine_api() {
         let json = serde_json::to_string(&read(&["gpu=a", "ssd=3"])).expect("it is JSON");
         assert_eq!(
             json,

@@ -16,7 +16,7 @@ const DIGITS: &[u8; 36] = b"0123456789abcdefghijklmnopqrstuvwxyz";
 
 /// The error for text that is not an ID.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0:?} is not an id: 25 characters of 0-9 and a-z are wanted")]
+#[error("invalid ID {0:?}: must be 25 characters of 0-9 and a-z")]
 pub struct ParseIdError(pub String);
 
 /// Formats `value` in base 36, most significant digit first, padded to 25 characters.
@@ -110,7 +110,7 @@ ids! {
     ClusterId,
     /// The ID of a node, used as common name (CN) in its certificate.
     NodeId,
-    /// The ID of a service. Stays the same if the service is renamed.
+    /// The ID of a service.
     ServiceId,
     /// The ID of a task. Never reused.
     TaskId,
@@ -133,7 +133,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn an_id_reads_back_as_it_was_written(value: u128) {
+        fn ids_round_trip(value: u128) {
             let id = NodeId::from_u128(value);
             prop_assert_eq!(id.to_string().len(), ID_CHARS);
             prop_assert_eq!(id.to_string().parse::<NodeId>(), Ok(id));
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_id_is_refused() {
+    fn invalid_ids_are_rejected() {
         for text in ["", "abc", "0123456789012345678901234A", "zzzzzzzzzzzzzzzzzzzzzzzzz"] {
             assert!(text.parse::<TaskId>().is_err(), "{text:?}");
         }

@@ -15,7 +15,7 @@ use crate::subnet::Subnet;
 
 /// The error for text that is not an IPv6 subnet.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0:?} is no IPv6 network: write it as fd00:1::/64")]
+#[error("invalid IPv6 subnet {0:?}: use a value such as fd00:1::/64")]
 pub struct ParseSubnetV6Error(pub String);
 
 /// An IPv6 subnet. The bits of `base` after the prefix are zero.
@@ -105,12 +105,12 @@ impl<'de> Deserialize<'de> for SubnetV6 {
 /// The IPv6 subnet and gateway of a network. The container with the n-th IPv4 address of the
 /// network has the n-th IPv6 address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
-pub struct Ipv6Side {
+pub struct OverlayIpv6 {
     pub subnet: SubnetV6,
     pub gateway: Ipv6Addr,
 }
 
-impl Ipv6Side {
+impl OverlayIpv6 {
     /// Creates the IPv6 settings of a network with the IPv4 subnet `v4`. By default, the gateway is
     /// derived from `gateway_v4`.
     ///
@@ -122,15 +122,15 @@ impl Ipv6Side {
         if 128 - subnet.prefix_len < 32 - v4.prefix_len() {
             return Err(format!("subnet {subnet} has fewer addresses than {v4}: choose a larger one"));
         }
-        let follows = address(subnet, v4, gateway_v4);
-        let gateway = gateway.unwrap_or(follows);
+        let derived = address(subnet, v4, gateway_v4);
+        let gateway = gateway.unwrap_or(derived);
         if !subnet.contains(gateway) || gateway == subnet.base {
-            return Err(format!("gateway {gateway} is no host's address in subnet {subnet}"));
+            return Err(format!("gateway {gateway} is not a host address in subnet {subnet}"));
         }
-        if gateway != follows && subnet.offset(gateway) < u128::from(v4.len()) {
+        if gateway != derived && subnet.offset(gateway) < u128::from(v4.len()) {
             return Err(format!(
-                "gateway {gateway} would be a task's address, too, as those follow from {v4}: choose {follows}, or one \
-                 behind the first {} of subnet {subnet}",
+                "gateway {gateway} is in the range of task addresses derived from {v4}: choose {derived}, or one \
+                 after the first {} addresses of subnet {subnet}",
                 v4.len()
             ));
         }
@@ -234,32 +234,32 @@ mod tests {
 
     const GATEWAY_V4: Ipv4Addr = Ipv4Addr::new(10, 5, 0, 1);
 
-    fn side(subnet: &str, gateway: Option<&str>) -> Result<Ipv6Side, String> {
+    fn config(subnet: &str, gateway: Option<&str>) -> Result<OverlayIpv6, String> {
         let gateway = gateway.map(|text| text.parse().unwrap());
-        Ipv6Side::new(subnet.parse().unwrap(), gateway, "10.5.0.0/24".parse().unwrap(), GATEWAY_V4)
+        OverlayIpv6::new(subnet.parse().unwrap(), gateway, "10.5.0.0/24".parse().unwrap(), GATEWAY_V4)
     }
 
     #[test]
-    fn addresses_follow_from_ipv4_and_lead_back() {
+    fn addresses_map_between_ipv4_and_ipv6() {
         let v4 = "10.5.0.0/24".parse().unwrap();
-        let side = side("fd00:5::7/64", None).unwrap();
-        assert_eq!((side.subnet.to_string(), side.gateway.to_string()), ("fd00:5::/64".into(), "fd00:5::1".into()));
+        let config = config("fd00:5::7/64", None).unwrap();
+        assert_eq!((config.subnet.to_string(), config.gateway.to_string()), ("fd00:5::/64".into(), "fd00:5::1".into()));
         let host = Ipv4Addr::new(10, 5, 0, 200);
-        let address = side.address(v4, host);
+        let address = config.address(v4, host);
         assert_eq!(address.to_string(), "fd00:5::c8");
-        assert_eq!(side.host(v4, address), Some(host));
-        assert_eq!(side.host(v4, "fd00:5::1:0".parse().unwrap()), None);
-        assert_eq!(side.host(v4, "fd00:6::2".parse().unwrap()), None);
+        assert_eq!(config.host(v4, address), Some(host));
+        assert_eq!(config.host(v4, "fd00:5::1:0".parse().unwrap()), None);
+        assert_eq!(config.host(v4, "fd00:6::2".parse().unwrap()), None);
     }
 
     #[test]
-    fn what_would_give_an_address_twice_is_refused() {
-        let refused = |subnet: &str, gateway: Option<&str>| side(subnet, gateway).unwrap_err();
+    fn settings_that_cause_duplicate_addresses_are_rejected() {
+        let refused = |subnet: &str, gateway: Option<&str>| config(subnet, gateway).unwrap_err();
         assert!(refused("fd00:5::/121", None).contains("fewer addresses than 10.5.0.0/24"));
         assert!(refused("fd00:5::/64", Some("fd00:5::7")).contains("choose fd00:5::1"));
-        assert!(refused("fd00:5::/64", Some("fd00:6::1")).contains("no host's address"));
-        assert_eq!(side("fd00:5::/120", None).unwrap().gateway.to_string(), "fd00:5::1");
-        assert_eq!(side("fd00:5::/64", Some("fd00:5::1:0")).unwrap().gateway.to_string(), "fd00:5::1:0");
+        assert!(refused("fd00:5::/64", Some("fd00:6::1")).contains("not a host address"));
+        assert_eq!(config("fd00:5::/120", None).unwrap().gateway.to_string(), "fd00:5::1");
+        assert_eq!(config("fd00:5::/64", Some("fd00:5::1:0")).unwrap().gateway.to_string(), "fd00:5::1:0");
     }
 
     #[track_caller]
@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_taken_and_left_is_counted_as_docker_counts_it() {
+    fn address_usage_is_counted_as_in_docker() {
         check_usage("172.17.0.0/16", None, &["172.17.0.1"], (3, 65533));
         check_usage("10.5.0.0/24", None, &["10.5.0.1", "10.5.0.7", "10.5.0.7", "fd00::1"], (4, 252));
         check_usage("10.5.0.0/24", Some("10.5.0.8/30"), &["10.5.0.1", "10.5.0.9"], (4, 3));
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn networks_are_read_and_chosen() {
+    fn subnets_are_parsed_and_generated() {
         for wrong in ["fd00::", "fd00::/129", "10.0.0.0/8", "x/64"] {
             assert!(wrong.parse::<SubnetV6>().is_err(), "{wrong}");
         }

@@ -55,7 +55,7 @@ pub mod session;
 pub use cause::with_causes;
 pub use escape::escape;
 pub use id::{AttachmentId, ClusterId, ConfigId, NetworkId, NodeId, SecretId, ServiceId, TaskId, VolumeId};
-pub use ipv6::{IpSubnet, Ipv6Side, SubnetUsage, SubnetV6};
+pub use ipv6::{IpSubnet, OverlayIpv6, SubnetUsage, SubnetV6};
 pub use meta::Meta;
 pub use object::{Object, ObjectKey};
 pub use secret_bytes::SecretBytes;

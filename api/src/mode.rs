@@ -64,7 +64,7 @@ impl ServiceMode {
             Self::ReplicatedJob { max_concurrent: 0, total_completions: 1.. } => Err(ServiceSpecError::OutOfRange {
                 field: "max-concurrent",
                 value: "0".into(),
-                rule: "a job of which no task may run never ends: at least 1 is needed",
+                rule: "must be at least 1",
             }),
             Self::Replicated { .. } | Self::ReplicatedJob { .. } => Ok(()),
         }
@@ -102,14 +102,14 @@ struct Indexed {
 }
 
 /// Serializes a number as a version in the Engine API: `{"Index": 1}`. For `serialize_with`.
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde hands a reference")]
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
 pub(crate) fn indexed<S: Serializer>(index: &u64, serializer: S) -> Result<S::Ok, S::Error> {
     Indexed { index: *index }.serialize(serializer)
 }
 
 /// Like [`indexed`], but for an optional number.
-#[expect(clippy::ref_option, reason = "serde hands a reference")]
-pub(crate) fn indexed_if_any<S: Serializer>(index: &Option<u64>, serializer: S) -> Result<S::Ok, S::Error> {
+#[expect(clippy::ref_option, reason = "serde passes a reference")]
+pub(crate) fn optional_indexed<S: Serializer>(index: &Option<u64>, serializer: S) -> Result<S::Ok, S::Error> {
     index.map(|index| Indexed { index }).serialize(serializer)
 }
 
@@ -168,12 +168,12 @@ impl TryFrom<ModeJson> for ServiceMode {
 
 impl From<ServiceMode> for ModeJson {
     fn from(mode: ServiceMode) -> Self {
-        let there = || Some(BTreeMap::new());
+        let present = || Some(BTreeMap::new());
         match mode {
             ServiceMode::Replicated { replicas } => {
                 Self { replicated: Some(ReplicatedJson { replicas: Some(replicas) }), ..Self::default() }
             }
-            ServiceMode::Global => Self { global: there(), ..Self::default() },
+            ServiceMode::Global => Self { global: present(), ..Self::default() },
             ServiceMode::ReplicatedJob { max_concurrent, total_completions } => {
                 let json = ReplicatedJobJson {
                     max_concurrent: Some(max_concurrent),
@@ -181,7 +181,7 @@ impl From<ServiceMode> for ModeJson {
                 };
                 Self { replicated_job: Some(json), ..Self::default() }
             }
-            ServiceMode::GlobalJob => Self { global_job: there(), ..Self::default() },
+            ServiceMode::GlobalJob => Self { global_job: present(), ..Self::default() },
         }
     }
 }
@@ -191,7 +191,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mode_reads_and_writes_as_docker_does() {
+    fn modes_use_the_json_format_of_the_engine_api() {
         let read = |json: &str| serde_json::from_str::<ServiceMode>(json);
         assert_eq!(read(r#"{"Global":{}}"#).unwrap(), ServiceMode::Global);
         assert_eq!(read(r#"{"Replicated":{"Replicas":3}}"#).unwrap(), ServiceMode::Replicated { replicas: 3 });
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_that_cannot_be_are_refused() {
+    fn invalid_task_counts_are_rejected() {
         let job = |max_concurrent, total_completions| ServiceMode::ReplicatedJob { max_concurrent, total_completions };
         assert!(job(0, 0).validate().is_ok());
         assert!(job(0, 1).validate().unwrap_err().to_string().contains("at least 1"));

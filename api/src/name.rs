@@ -5,9 +5,9 @@
 pub enum NameError {
     #[error("a {kind} needs a name")]
     Missing { kind: &'static str },
-    #[error("{name:?} is no name for a {kind}: at most {len_max} characters are allowed, it has {len}")]
+    #[error("invalid {kind} name {name:?}: at most {len_max} characters are allowed, it has {len}")]
     TooLong { kind: &'static str, name: String, len: usize, len_max: usize },
-    #[error("{name:?} is no name for a {kind}: {rule}")]
+    #[error("invalid {kind} name {name:?}: {rule}")]
     Characters { kind: &'static str, name: String, rule: &'static str },
 }
 

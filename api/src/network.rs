@@ -7,7 +7,7 @@ use skep_api_derive::Extensible;
 
 use crate::container::Driver;
 use crate::id::NetworkId;
-use crate::ipv6::{Ipv6Side, SubnetV6};
+use crate::ipv6::{OverlayIpv6, SubnetV6};
 use crate::meta::Meta;
 use crate::name::{NameError, check_network_name};
 use crate::subnet::Subnet;
@@ -64,7 +64,7 @@ pub struct Network {
     pub spec: NetworkSpec,
     pub subnet: Subnet,
     pub gateway: Ipv4Addr,
-    pub v6: Option<Ipv6Side>,
+    pub v6: Option<OverlayIpv6>,
     /// Position in the subnet where the search for a free address starts.
     ///
     /// Only a hint: the addresses in use are determined from the services and tasks. Each
@@ -94,7 +94,7 @@ impl Network {
     /// Returns the IPv6 address of the container with the IPv4 address `host`.
     #[must_use]
     pub fn address_v6(&self, host: Ipv4Addr) -> Option<Ipv6Addr> {
-        self.v6.map(|side| side.address(self.subnet, host))
+        self.v6.map(|config| config.address(self.subnet, host))
     }
 
     /// Returns the subnet or part of it from which addresses are allocated.
@@ -161,11 +161,11 @@ impl NetworkSpec {
         if let Some(text) = self.driver.options.get(MTU)
             && !text.parse().is_ok_and(|mtu: u32| MTU_BYTES.contains(&mtu))
         {
-            return Err(invalid(format!("option {MTU}={text:?} is no packet size from 576 to 65000 bytes")));
+            return Err(invalid(format!("invalid option {MTU}={text:?}: must be from 576 to 65000 bytes")));
         }
         if self.ipv6 && self.mtu_bytes().is_some_and(|bytes| bytes < IPV6_MTU_BYTES_MIN) {
             return Err(invalid(format!(
-                "IPv6 takes packets of {IPV6_MTU_BYTES_MIN} bytes: set {MTU} to as many or more"
+                "IPv6 requires an MTU of at least {IPV6_MTU_BYTES_MIN} bytes: increase {MTU}"
             )));
         }
         self.validate_addresses()
@@ -174,30 +174,30 @@ impl NetworkSpec {
     fn validate_addresses(&self) -> Result<(), NetworkSpecError> {
         let Ipam { subnet, range, gateway, reserved, subnet_v6, gateway_v6, .. } = &self.ipam;
         if let Some(subnet) = subnet_v6.filter(|_| !self.ipv6) {
-            return Err(invalid(format!("subnet {subnet} is of IPv6: ask for that by EnableIPv6 (--ipv6)")));
+            return Err(invalid(format!("subnet {subnet} is an IPv6 subnet: set EnableIPv6 (--ipv6)")));
         }
         if let Some(gateway) = gateway_v6.filter(|_| subnet_v6.is_none()) {
-            return Err(invalid(format!("gateway {gateway} needs an IPv6 --subnet beside it")));
+            return Err(invalid(format!("gateway {gateway} needs an IPv6 --subnet")));
         }
         let Some(subnet) = subnet else {
             if range.is_some() || gateway.is_some() || !reserved.is_empty() {
-                return Err(invalid("--ip-range, --gateway and --aux-address need --subnet beside them".into()));
+                return Err(invalid("--ip-range, --gateway and --aux-address need --subnet".into()));
             }
             return Ok(());
         };
         if !(8..=PREFIX_LEN_MAX).contains(&subnet.prefix_len()) {
-            return Err(invalid(format!("subnet {subnet} is not possible: from /8 to /{PREFIX_LEN_MAX} are")));
+            return Err(invalid(format!("invalid subnet {subnet}: the prefix must be from /8 to /{PREFIX_LEN_MAX}")));
         }
         if let Some(range) = range
             && !(subnet.contains(range.base()) && range.prefix_len() >= subnet.prefix_len())
         {
-            return Err(invalid(format!("--ip-range {range} does not lie in subnet {subnet}")));
+            return Err(invalid(format!("--ip-range {range} is not within subnet {subnet}")));
         }
         for (what, addr) in
             gateway.iter().map(|addr| ("gateway", addr)).chain(reserved.values().map(|a| ("address", a)))
         {
             if !subnet.contains(*addr) || *addr == subnet.base() || *addr == subnet.last() {
-                return Err(invalid(format!("{what} {addr} is no host's address in subnet {subnet}")));
+                return Err(invalid(format!("{what} {addr} is not a host address in subnet {subnet}")));
             }
         }
         Ok(())
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn networks_are_checked_at_the_edge() {
+    fn invalid_network_specs_are_rejected() {
         let subnet = |text: &str| Some(text.parse().unwrap());
         check(|_| {}, "ok");
         check(|spec| spec.name.clear(), "needs a name");
@@ -236,7 +236,7 @@ mod tests {
                 spec.ipam.subnet = subnet("10.5.0.0/24");
                 spec.ipam.range = subnet("10.5.1.0/25");
             },
-            "does not lie in",
+            "is not within",
         );
         check(|spec| drop(spec.driver.options.insert("encrypted".into(), "maybe".into())), "neither true nor false");
         check(|spec| spec.ipam.subnet_v6 = Some("fd00::/64".parse().unwrap()), "--ipv6");
@@ -247,12 +247,12 @@ mod tests {
                 drop(spec.driver.options.insert(MTU.into(), bytes.into()));
             }
         };
-        check(with_mtu("1279"), "IPv6 takes packets of 1280 bytes");
+        check(with_mtu("1279"), "IPv6 requires an MTU of at least 1280 bytes");
         check(with_mtu("1280"), "ok");
     }
 
     #[test]
-    fn traffic_is_encrypted_unless_the_user_says_no() {
+    fn traffic_is_encrypted_by_default() {
         let with = |value: Option<&str>| {
             let mut spec = NetworkSpec::default();
             spec.driver.options.extend(value.map(|value| ("encrypted".to_owned(), value.to_owned())));

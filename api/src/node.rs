@@ -71,7 +71,7 @@ pub enum Availability {
 
 /// The error for text that is not an availability.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0:?} is no availability: use active, pause or drain")]
+#[error("invalid availability {0:?}: use active, pause or drain")]
 pub struct ParseAvailabilityError(pub String);
 
 impl FromStr for Availability {
@@ -285,7 +285,7 @@ impl Node {
 
     /// Returns whether new tasks may be placed on the node.
     #[must_use]
-    pub fn takes_tasks(&self) -> bool {
+    pub fn accepts_tasks(&self) -> bool {
         self.status.state == NodeState::Ready && self.spec.availability == Availability::Active
     }
 }
@@ -345,8 +345,8 @@ pub struct Topology {
 }
 
 impl Topology {
-    /// Returns whether the location `place` is part of this one.
-    pub(crate) fn contains(&self, place: &Self) -> bool {
-        self.segments.iter().all(|(domain, segment)| place.segments.get(domain) == Some(segment))
+    /// Returns whether the location `location` is part of this one.
+    pub(crate) fn contains(&self, location: &Self) -> bool {
+        self.segments.iter().all(|(domain, segment)| location.segments.get(domain) == Some(segment))
     }
 }

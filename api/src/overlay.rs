@@ -11,7 +11,7 @@ use skep_api_derive::Extensible;
 
 use crate::encoding;
 use crate::id::{AttachmentId, NetworkId, NodeId, ServiceId, TaskId};
-use crate::ipv6::Ipv6Side;
+use crate::ipv6::OverlayIpv6;
 use crate::port::PortConfig;
 use crate::subnet::Subnet;
 
@@ -72,9 +72,9 @@ impl NetworkObject {
 
 /// Checksums of a set of objects, one per network.
 ///
-/// Two sets with the same objects have the same checksums, regardless of order. Comparing them shows
-/// which networks a node has outdated objects about. NetworkObjects without a network (peers) are summed up
-/// under `None`.
+/// Two sets with the same objects have the same checksums, regardless of order. Comparing them
+/// shows for which networks a node has outdated objects. Objects without a network (peers) are
+/// summed up under `None`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Extensible)]
 pub struct Digests(BTreeMap<Option<NetworkId>, u64>);
 
@@ -142,7 +142,7 @@ pub struct OverlayNetwork {
     pub name: String,
     pub subnet: Subnet,
     pub gateway: Ipv4Addr,
-    pub v6: Option<Ipv6Side>,
+    pub v6: Option<OverlayIpv6>,
     pub encrypted: bool,
     pub internal: bool,
     pub ingress: bool,
@@ -153,7 +153,7 @@ impl OverlayNetwork {
     /// Returns the IPv6 address of the container with the IPv4 address `host`.
     #[must_use]
     pub fn address_v6(&self, host: Ipv4Addr) -> Option<Ipv6Addr> {
-        self.v6.map(|side| side.address(self.subnet, host))
+        self.v6.map(|config| config.address(self.subnet, host))
     }
 }
 
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn digests_tell_which_network_is_otherwise() {
+    fn digests_identify_the_networks_that_differ() {
         let objects = [task(1, &[1, 2], true), task(2, &[2], true), task(3, &[3], true)];
         let digests: Digests = objects.iter().collect();
         assert_eq!(digests, objects.iter().rev().collect(), "the order does not count");
@@ -234,6 +234,6 @@ mod tests {
         other.add(&objects[0]);
         assert_eq!(digests, other);
         objects.iter().for_each(|object| other.remove(object));
-        assert_eq!(other, Digests::default(), "nothing is left of what is gone");
+        assert_eq!(other, Digests::default(), "removing all objects leaves no checksums");
     }
 }

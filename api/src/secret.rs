@@ -51,8 +51,8 @@ pub enum PayloadError {
     TooLarge { kind: &'static str, name: String, len: usize, len_max: usize },
     #[error("{kind} {name}: {what} is not supported yet")]
     Unsupported { kind: &'static str, name: String, what: &'static str },
-    #[error("{kind} {name} cannot be filled in: {why}")]
-    Template { kind: &'static str, name: String, why: String },
+    #[error("invalid template in {kind} {name}: {reason}")]
+    Template { kind: &'static str, name: String, reason: String },
 }
 
 pub(crate) fn check_payload(
@@ -72,10 +72,10 @@ pub(crate) fn check_payload(
     let Some(driver) = templating else { return Ok(()) };
     let checked = match (driver.name.as_str(), std::str::from_utf8(data.expose())) {
         (TEMPLATE_DRIVER, Ok(text)) => template::check(text).map_err(|error| error.to_string()),
-        (TEMPLATE_DRIVER, Err(_)) => Err("a template is text in UTF-8".into()),
+        (TEMPLATE_DRIVER, Err(_)) => Err("a template must be valid UTF-8".into()),
         (other, _) => Err(format!("unrecognized template driver {other:?}: use {TEMPLATE_DRIVER}")),
     };
-    checked.map_err(|why| PayloadError::Template { kind, name, why })
+    checked.map_err(|reason| PayloadError::Template { kind, name, reason })
 }
 
 impl SecretSpec {

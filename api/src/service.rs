@@ -81,14 +81,14 @@ pub struct UpdateConfig {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub monitor: Option<Nanos>,
     /// The fraction of failed tasks, from 0 to 1, that is tolerated during an update.
-    #[serde(serialize_with = "as_written")]
+    #[serde(serialize_with = "serialize_shortest")]
     pub max_failure_ratio: f32,
     pub order: UpdateOrder,
 }
 
 /// Serializes a number with as few digits as possible. A direct conversion to `f64` would add
 /// digits: 0.1 would become 0.10000000149011612.
-fn as_written<S: serde::Serializer>(number: &f32, serializer: S) -> Result<S::Ok, S::Error> {
+fn serialize_shortest<S: serde::Serializer>(number: &f32, serializer: S) -> Result<S::Ok, S::Error> {
     serializer.serialize_f64(number.to_string().parse().unwrap_or_default())
 }
 
@@ -277,7 +277,7 @@ impl ServiceSpec {
                 .any(|prefix| descriptor.strip_prefix(prefix).is_some_and(|label| !label.is_empty()))
         };
         let warning = |descriptor: &str| {
-            format!("spread over {descriptor:?} changes nothing: name a label as node.labels.KEY or engine.labels.KEY")
+            format!("spread over {descriptor:?} has no effect: use node.labels.KEY or engine.labels.KEY")
         };
         descriptors.filter(|descriptor| !is_label(descriptor)).map(warning).collect()
     }
@@ -292,7 +292,7 @@ impl ServiceSpec {
         self.mode.validate()?;
         if self.mode.is_job() && (self.update_config.is_some() || self.rollback_config.is_some()) {
             return Err(ServiceSpecError::Invalid(
-                "update and rollback configuration is not supported for jobs: an update begins the job anew".into(),
+                "update and rollback configuration is not supported for jobs: an update runs the job again".into(),
             ));
         }
         for text in &self.task_template.placement.constraints {
@@ -331,26 +331,25 @@ impl ServiceSpec {
             check_cpu("limit-cpu", limits.nano_cpus.0)?;
             check_memory("limit-memory", limits.memory_bytes.0)?;
             if limits.pids < 0 {
-                return Err(out_of_range("limit-pids", limits.pids, "a positive number, or 0 for no limit"));
+                return Err(out_of_range("limit-pids", limits.pids, "must be positive, or 0 for no limit"));
             }
         }
         let memory_bytes = resources.limits.as_ref().map_or(0, |limits| limits.memory_bytes.0);
         match resources.swap_bytes {
             Some(bytes) if bytes < -1 => {
-                return Err(out_of_range("memory-swap", bytes, "a size, or -1 for as much as there is"));
+                return Err(out_of_range("memory-swap", bytes, "must be a size, or -1 for unlimited"));
             }
             Some(_) if memory_bytes == 0 => {
-                return Err(ServiceSpecError::Invalid(
-                    "memory-swap limits nothing without a limit of memory: give limit-memory, too".into(),
-                ));
+                return Err(ServiceSpecError::Invalid("memory-swap requires a memory limit: set limit-memory".into()));
             }
             Some(_) | None => {}
         }
         if let Some(value) = resources.memory_swappiness.filter(|value| !(-1..=100).contains(value)) {
-            return Err(out_of_range("memory-swappiness", value, "0 to 100, or -1 for the host's own"));
+            return Err(out_of_range("memory-swappiness", value, "must be 0 to 100, or -1 for the host's setting"));
         }
         let Resources { nano_cpus, memory_bytes, generic } = resources.reserved();
-        generic_resource::check_reserved(&generic).map_err(|error| ServiceSpecError::Invalid(error.to_string()))?;
+        generic_resource::validate_reservations(&generic)
+            .map_err(|error| ServiceSpecError::Invalid(error.to_string()))?;
         check_cpu("reserve-cpu", nano_cpus.0)?;
         check_memory("reserve-memory", memory_bytes.0)
     }
@@ -363,7 +362,7 @@ impl ServiceSpec {
             ("stop-grace-period", self.task_template.container.stop_grace_period),
         ];
         match durations.into_iter().find_map(|(field, value)| Some((field, value.filter(|nanos| nanos.0 < 0)?))) {
-            Some((field, value)) => Err(out_of_range(field, value.0, "a length of time is not negative")),
+            Some((field, value)) => Err(out_of_range(field, value.0, "must not be negative")),
             None => Ok(()),
         }
     }
@@ -373,7 +372,7 @@ impl ServiceSpec {
         let mut seen = std::collections::BTreeSet::new();
         for port in &endpoint.ports {
             if port.target_port == 0 {
-                return Err(out_of_range("target port", 0, "a port from 1 to 65535"));
+                return Err(out_of_range("target port", 0, "must be from 1 to 65535"));
             }
             match (port.publish_mode, endpoint.mode) {
                 (PublishMode::Ingress, EndpointMode::Dnsrr) => {
@@ -443,10 +442,10 @@ fn check_memory(field: &'static str, bytes: i64) -> Result<(), ServiceSpecError>
 
 fn check_update_config(config: &UpdateConfig) -> Result<(), ServiceSpecError> {
     if !(0.0..=1.0).contains(&config.max_failure_ratio) {
-        return Err(out_of_range("max-failure-ratio", config.max_failure_ratio, "a share from 0 to 1"));
+        return Err(out_of_range("max-failure-ratio", config.max_failure_ratio, "must be from 0 to 1"));
     }
     if config.delay.0 < 0 || config.monitor.is_some_and(|monitor| monitor.0 < 0) {
-        return Err(out_of_range("delay or monitor", "less than 0", "a length of time is not negative"));
+        return Err(out_of_range("delay or monitor", "less than 0", "must not be negative"));
     }
     Ok(())
 }
@@ -461,7 +460,7 @@ fn check_files(container: &crate::container::ContainerSpec) -> Result<(), Servic
     for (kind, name, file) in files {
         if file.name.is_empty() || file.name.split('/').any(|part| part == "..") {
             return Err(ServiceSpecError::Invalid(format!(
-                "{kind} {name} cannot appear as {:?}: a file name or an absolute path without .. is needed",
+                "invalid target {:?} for {kind} {name}: must be a file name or an absolute path without ..",
                 file.name
             )));
         }
@@ -550,7 +549,7 @@ mod tests {
     }
 
     #[test]
-    fn specs_are_checked_at_the_edge() {
+    fn invalid_service_specs_are_rejected() {
         let with =
             |rest: &str| format!(r#"{{"Name":"web","TaskTemplate":{{"ContainerSpec":{{"Image":"nginx"}}{rest}}}}}"#);
         check(&with(""), "ok");
@@ -559,7 +558,7 @@ mod tests {
         check(&with(r#","Placement":{"Constraints":["zone=a"]}"#), "zone=a");
         check(&with(r#","Resources":{"Reservations":{"NanoCPUs":5}}"#), "0.001 CPU");
         check(&with(r#","Resources":{"Limits":{"MemoryBytes":4096}}"#), "4 MiB");
-        check(&with(r#","Resources":{"SwapBytes":5000000}"#), "give limit-memory");
+        check(&with(r#","Resources":{"SwapBytes":5000000}"#), "set limit-memory");
         check(&with(r#","Resources":{"SwapBytes":-2}"#), "memory-swap");
         let mount = |driver: &str| {
             let options = format!(r#"{{"DriverConfig":{{"Name":"{driver}"}}}}"#);
@@ -569,7 +568,7 @@ mod tests {
         check(&mount("local"), "ok");
         check(&mount("rexray/ebs"), "volume driver \"rexray/ebs\" of the mount at /d is not available");
         check(&with(r#","Resources":{"MemorySwappiness":101}"#), "0 to 100");
-        check(&with(r#","RestartPolicy":{"Delay":-1}"#), "not negative");
+        check(&with(r#","RestartPolicy":{"Delay":-1}"#), "not be negative");
         let device = |fields: &str| {
             format!(r#"{{"Name":"w","TaskTemplate":{{"ContainerSpec":{{"Image":"a","Devices":[{{{fields}}}]}}}}}}"#)
         };
@@ -578,7 +577,7 @@ mod tests {
         check(&device(r#""PathOnHost":"kvm""#), "absolute path");
         check(&device(r#""PathOnHost":"/dev/kvm","CgroupPermissions":"all""#), "combination of r, w and m");
         let grace = r#"{"Name":"w","TaskTemplate":{"ContainerSpec":{"Image":"a","StopGracePeriod":-1}}}"#;
-        check(grace, "not negative");
+        check(grace, "not be negative");
         check(
             r#"{"Name":"w","TaskTemplate":{"ContainerSpec":{"Image":"a"}},"EndpointSpec":{"Mode":"dnsrr","Ports":[{"TargetPort":80}]}}"#,
             "dnsrr",

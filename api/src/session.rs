@@ -21,14 +21,14 @@ pub const MESSAGE_LEN_MAX: usize = 64 << 20;
 /// Maximum size of a message from a worker to a manager, in bytes.
 pub const WORKER_MESSAGE_LEN_MAX: usize = 8 << 20;
 /// Time without a message from the peer after which a ping is sent.
-pub const SILENCE: Duration = Duration::from_secs(1);
+pub const PING_AFTER: Duration = Duration::from_secs(1);
 /// Timeout for the reply to a ping. Short enough for a worker to find a new leader before that
 /// leader considers the node down.
-pub const ANSWER_LIMIT: Duration = Duration::from_millis(1500);
+pub const REPLY_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Timeout for sending one message.
-const SEND_LIMIT: Duration = Duration::from_secs(10);
+const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 /// Initial buffer size in bytes, enough for most messages.
-const USUAL_LEN: usize = 256;
+const INITIAL_BUFFER_LEN: usize = 256;
 const PREFIX_LEN: usize = size_of::<u32>();
 
 /// The transport of a session.
@@ -47,13 +47,13 @@ pub fn split_with_limit<C: Connection, In: Message + Default>(
     len_max: usize,
 ) -> (Incoming<C, In>, Outgoing<C>) {
     let (read, write) = tokio::io::split(connection);
-    let messages = Messages { len_max, message: PhantomData };
-    (Incoming(FramedRead::with_capacity(read, messages, USUAL_LEN)), Outgoing(write))
+    let messages = MessageDecoder { len_max, message: PhantomData };
+    (Incoming(FramedRead::with_capacity(read, messages, INITIAL_BUFFER_LEN)), Outgoing(write))
 }
 
 /// The receiving half of a session.
 #[derive(Debug)]
-pub struct Incoming<C, M>(FramedRead<ReadHalf<C>, Messages<M>>);
+pub struct Incoming<C, M>(FramedRead<ReadHalf<C>, MessageDecoder<M>>);
 
 impl<C: Connection, M: Message + Default> Incoming<C, M> {
     /// Receives the next message. Returns `None` once the peer has closed the connection.
@@ -84,18 +84,18 @@ impl<C: Connection> Outgoing<C> {
             self.0.write_all(&bytes).await?;
             self.0.flush().await
         };
-        tokio::time::timeout(SEND_LIMIT, sent).await?
+        tokio::time::timeout(SEND_TIMEOUT, sent).await?
     }
 }
 
 /// A decoder that splits the received bytes into messages.
 #[derive(Debug)]
-struct Messages<M> {
+struct MessageDecoder<M> {
     len_max: usize,
     message: PhantomData<fn() -> M>,
 }
 
-impl<M: Message + Default> Decoder for Messages<M> {
+impl<M: Message + Default> Decoder for MessageDecoder<M> {
     type Item = M;
     type Error = io::Error;
 
@@ -113,14 +113,14 @@ impl<M: Message + Default> Decoder for Messages<M> {
         let message = M::decode(bytes.split_to(len))?;
         if bytes.is_empty() {
             // Frees the memory of a long message.
-            *bytes = BytesMut::with_capacity(USUAL_LEN);
+            *bytes = BytesMut::with_capacity(INITIAL_BUFFER_LEN);
         }
         Ok(Some(message))
     }
 }
 
 fn too_long(len: usize, len_max: usize) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("a message of {len} bytes, of {len_max} at most"))
+    io::Error::new(io::ErrorKind::InvalidData, format!("message of {len} bytes exceeds the limit of {len_max}"))
 }
 
 #[cfg(test)]
@@ -151,11 +151,11 @@ mod tests {
     #[tokio::test]
     async fn a_message_that_is_cut_off_or_too_long_is_an_error() {
         let mut cut = &[0, 0, 0, 9, 1][..];
-        let mut decoder = Messages::<Redirect> { len_max: 8, message: PhantomData };
+        let mut decoder = MessageDecoder::<Redirect> { len_max: 8, message: PhantomData };
         assert!(decoder.decode_eof(&mut BytesMut::from(cut)).is_err());
         cut = &[255, 255, 255, 255, 1];
         assert!(decoder.decode(&mut BytesMut::from(cut)).is_err());
-        assert!(decoder.decode(&mut BytesMut::from(&[0, 0, 0, 9][..])).is_err(), "it is refused before it has come");
+        assert!(decoder.decode(&mut BytesMut::from(&[0, 0, 0, 9][..])).is_err(), "the announced length is too large");
         assert!(decoder.decode(&mut BytesMut::from(&[0, 0, 0, 2, 255, 255][..])).is_err(), "no message");
     }
 }

@@ -17,7 +17,7 @@ pub enum ServiceSpecError {
     Replicas(u64),
     #[error(transparent)]
     Constraint(#[from] ParseConstraintError),
-    #[error("{field} of {value} is not possible: {rule}")]
+    #[error("invalid {field} ({value}): {rule}")]
     OutOfRange { field: &'static str, value: String, rule: &'static str },
     #[error("{0}")]
     Invalid(String),

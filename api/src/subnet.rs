@@ -10,7 +10,7 @@ use crate::encoding::{Decode, Encode};
 
 /// The error for text that is not an IPv4 subnet.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0:?} is no IPv4 network: write it as 10.0.1.0/24")]
+#[error("invalid IPv4 subnet {0:?}: use a value such as 10.0.1.0/24")]
 pub struct ParseSubnetError(pub String);
 
 /// An IPv4 subnet. The bits of `base` after the prefix are zero.
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn networks_are_read_and_written() {
+    fn subnets_are_parsed_and_formatted() {
         assert_eq!(subnet("10.0.1.7/24").to_string(), "10.0.1.0/24");
         assert_eq!(subnet("10.0.1.0/24").last(), Ipv4Addr::new(10, 0, 1, 255));
         for wrong in ["10.0.1.0", "10.0.1.0/33", "x/8", "fd00::/64"] {
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_network_gives_nothing_and_a_small_one_what_it_has() {
+    fn search_for_a_free_host_wraps_around_and_fails_if_full() {
         let tiny = subnet("10.0.0.0/30");
         assert_eq!(tiny.free_host(0, |_| false), Some(Ipv4Addr::new(10, 0, 0, 1)));
         assert_eq!(tiny.free_host(2, |addr| addr == Ipv4Addr::new(10, 0, 0, 2)), Some(Ipv4Addr::new(10, 0, 0, 1)));

@@ -160,7 +160,7 @@ impl NetworkAttachmentConfig {
 
 /// The address of a task in a network. It stays allocated until the task has ended.
 #[derive(Clone, Debug, PartialEq, Eq, Extensible)]
-pub struct Attachment {
+pub struct TaskAddress {
     pub network: NetworkId,
     pub address: std::net::Ipv4Addr,
 }
@@ -285,13 +285,13 @@ pub struct Task {
     /// The task's addresses, with the one in the ingress network first. Empty before they are
     /// allocated, and if the task joins no network of the swarm.
     #[serde(skip)]
-    pub networks: Vec<Attachment>,
+    pub networks: Vec<TaskAddress>,
     #[serde(rename = "NodeID", skip_serializing_if = "Option::is_none")]
     pub node_id: Option<NodeId>,
     pub status: TaskStatus,
     pub desired_state: TaskState,
     /// The run of the job that this task belongs to. `None` if the service is not a job.
-    #[serde(serialize_with = "crate::mode::indexed_if_any", skip_serializing_if = "Option::is_none")]
+    #[serde(serialize_with = "crate::mode::optional_indexed", skip_serializing_if = "Option::is_none")]
     pub job_iteration: Option<u64>,
     /// Time when the task was first reported as running.
     #[serde(skip)]
@@ -299,7 +299,7 @@ pub struct Task {
     /// The swarm's default log driver when the task was created. Used if the spec contains none.
     #[added]
     #[serde(skip)]
-    pub usual_log_driver: Option<Driver>,
+    pub default_log_driver: Option<Driver>,
     /// The generic resources of the node that were assigned to this task.
     #[added]
     #[serde(rename = "AssignedGenericResources", skip_serializing_if = "Vec::is_empty")]
@@ -308,7 +308,8 @@ pub struct Task {
     #[added]
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub volumes: Vec<VolumeAttachment>,
-    /// Names of the service that mean this task in its own container, because there is no other one.
+    /// DNS names that resolve to the task's own address inside its container. Only set for services
+    /// with one replica.
     #[added]
     #[serde(skip)]
     pub own_names: Vec<String>,
@@ -318,7 +319,7 @@ impl Task {
     /// Returns the log driver, or `None` for the default of the node.
     #[must_use]
     pub fn log_driver(&self) -> Option<&Driver> {
-        self.spec.log_driver.as_ref().or(self.usual_log_driver.as_ref())
+        self.spec.log_driver.as_ref().or(self.default_log_driver.as_ref())
     }
 }
 

@@ -30,8 +30,8 @@ pub type Functions<'a> = &'a dyn Fn(&str, &[Value]) -> Option<Result<Value, Stri
 
 /// Evaluates a template with the given data.
 pub fn render(template: &str, value: &Value) -> Result<String, TemplateError> {
-    let filled = render_with(template, value, &|_, _| None);
-    filled.map_err(|error| TemplateError(error.0.context(format!("template {template:?}"))))
+    let expanded = render_with(template, value, &|_, _| None);
+    expanded.map_err(|error| TemplateError(error.0.context(format!("template {template:?}"))))
 }
 
 /// Checks the syntax of a template. Does not check whether the fields exist.
@@ -42,21 +42,21 @@ pub fn check(template: &str) -> Result<(), TemplateError> {
 fn nodes(template: &str) -> anyhow::Result<Vec<Node>> {
     let pieces = pieces(template)?;
     let (nodes, end) = parse(&mut pieces.as_slice(), 0)?;
-    ensure!(end.is_none(), "{{{{{}}}}} without a beginning", end.unwrap_or_default());
+    ensure!(end.is_none(), "{{{{{}}}}} without a matching if, with or range", end.unwrap_or_default());
     Ok(nodes)
 }
 
 /// Evaluates a template with additional functions. The template may be a secret, so error messages
 /// do not contain its full text.
 pub fn render_with(template: &str, value: &Value, functions: Functions<'_>) -> Result<String, TemplateError> {
-    let filled = || {
+    let expanded = || {
         let nodes = nodes(template)?;
         let mut scope = Scope { variables: vec![("$".to_owned(), value.clone())], functions, steps: 0 };
         let mut text = String::new();
         execute(&nodes, value, &mut scope, &mut text)?;
         anyhow::Ok(text)
     };
-    filled().map_err(TemplateError)
+    expanded().map_err(TemplateError)
 }
 
 /// A part of a template: literal text, or the content of `{{…}}`.
@@ -114,7 +114,7 @@ enum Node {
 
 /// Parses until the next `end` or `else` of the surrounding block, and also returns that action.
 fn parse(rest: &mut &[Piece], depth: usize) -> anyhow::Result<(Vec<Node>, Option<String>)> {
-    ensure!(depth < DEPTH_MAX, "it is nested too deeply");
+    ensure!(depth < DEPTH_MAX, "the template is nested too deeply");
     let mut nodes = Vec::new();
     while let Some((piece, after)) = rest.split_first() {
         *rest = after;
@@ -137,7 +137,7 @@ fn parse(rest: &mut &[Piece], depth: usize) -> anyhow::Result<(Vec<Node>, Option
                     [] => Node::Print(pipeline),
                     [name] if operator == "=" => Node::Assign((*name).to_owned(), pipeline),
                     [name] => Node::Declare((*name).to_owned(), pipeline),
-                    _ => bail!("{{{{{action}}}}} sets several variables: range alone does"),
+                    _ => bail!("{{{{{action}}}}} sets several variables: only range can do that"),
                 });
             }
         }
@@ -172,8 +172,8 @@ fn parse_block(word: &str, head: &str, rest: &mut &[Piece], depth: usize) -> any
     })
 }
 
-/// Splits `$a, $b := pipeline` or `$a = pipeline` into the variables, the operator and the pipeline.
-/// There are no variables if the text is only a pipeline.
+/// Splits `$a, $b := pipeline` or `$a = pipeline` into the variables, the operator and the
+/// pipeline. There are no variables if the text is only a pipeline.
 fn split_assignment(text: &str) -> (Vec<&str>, &str, &str) {
     let is_variable = |name: &&str| {
         name.strip_prefix('$').is_some_and(|name| name.chars().all(|char| char.is_alphanumeric() || char == '_'))
@@ -192,7 +192,7 @@ fn parse_pipeline(text: &str) -> anyhow::Result<Pipeline> {
     let tokens = tokens(text)?;
     let mut rest = tokens.as_slice();
     let pipeline = Pipeline::parse(&mut rest, 0)?;
-    ensure!(rest.is_empty(), "{text:?} goes on after its end");
+    ensure!(rest.is_empty(), "unexpected ) in {text:?}");
     Ok(pipeline)
 }
 
@@ -224,7 +224,7 @@ fn tokens(text: &str) -> anyhow::Result<Vec<Token>> {
                 chars.next();
                 let mut string = String::new();
                 loop {
-                    match chars.next().with_context(|| format!("{text:?} has a text without an end"))? {
+                    match chars.next().with_context(|| format!("unterminated string in {text:?}"))? {
                         end if end == next => break,
                         '\\' if next == '"' => string.push(match chars.next().unwrap_or('\\') {
                             'n' => '\n',
@@ -264,14 +264,14 @@ enum Operand {
 
 impl Pipeline {
     fn parse(rest: &mut &[Token], depth: usize) -> anyhow::Result<Self> {
-        ensure!(depth < DEPTH_MAX, "it is nested too deeply");
+        ensure!(depth < DEPTH_MAX, "the template is nested too deeply");
         let mut commands = vec![Vec::new()];
         while let Some((token, after)) = rest.split_first() {
             if *token == Token::Close {
                 break;
             }
             *rest = after;
-            let command = commands.last_mut().expect("there is always one");
+            let command = commands.last_mut().expect("the list starts with one command");
             match token {
                 Token::Pipe => commands.push(Vec::new()),
                 Token::Word(word) => command.push(Operand::Word(word.clone())),
@@ -291,10 +291,7 @@ impl Pipeline {
                 }
             }
         }
-        ensure!(
-            commands.iter().all(|command| !command.is_empty()),
-            "{{{{}}}} says nothing: write a field such as .Name"
-        );
+        ensure!(commands.iter().all(|command| !command.is_empty()), "{{{{}}}} is empty: write a field such as .Name");
         Ok(Self(commands))
     }
 
@@ -305,7 +302,8 @@ impl Pipeline {
             last = Some(match command.as_slice() {
                 [Operand::Word(name), arguments @ ..] if is_function(name) => {
                     let arguments = arguments.iter().map(|argument| match (argument.value(dot, scope), argument) {
-                        // Optional members are missing in responses of the API. Docker prints `null`.
+                        // Optional members are missing in responses of the API. Docker prints
+                        // `null`.
                         (Err(_), Operand::Word(word)) if name == "json" && word.starts_with('.') => Ok(Value::Null),
                         (value, _) => value,
                     });
@@ -316,7 +314,7 @@ impl Pipeline {
                 _ => bail!("a function is missing before its arguments: one of {}", FUNCTIONS.join(", ")),
             });
             let len = last.as_ref().and_then(Value::as_str).map_or(0, str::len);
-            ensure!(len <= LEN_MAX, "a text becomes longer than {LEN_MAX} bytes");
+            ensure!(len <= LEN_MAX, "a string is longer than {LEN_MAX} bytes");
         }
         Ok(last.unwrap_or_default())
     }
@@ -367,7 +365,7 @@ impl Scope<'_> {
 
     fn get(&self, name: &str) -> anyhow::Result<&Value> {
         let found = self.variables.iter().rev().find(|(known, _)| known == name);
-        found.map(|(_, value)| value).with_context(|| format!("there is no variable {name}: set it by {name} := …"))
+        found.map(|(_, value)| value).with_context(|| format!("undefined variable {name}: declare it with {name} := …"))
     }
 }
 
@@ -375,7 +373,7 @@ fn execute(nodes: &[Node], dot: &Value, scope: &mut Scope<'_>, out: &mut String)
     let outer = scope.variables.len();
     for node in nodes {
         scope.steps += 1;
-        ensure!(scope.steps <= STEPS_MAX && out.len() <= LEN_MAX, "it does not come to an end");
+        ensure!(scope.steps <= STEPS_MAX && out.len() <= LEN_MAX, "the template exceeds the step or output limit");
         match node {
             Node::Text(text) => *out += text,
             Node::Print(pipeline) => *out += &printed(&pipeline.run(dot, scope)?),
@@ -430,7 +428,7 @@ fn entries(value: Value) -> anyhow::Result<Vec<(Value, Value)>> {
             // Iterates in the order of the keys, as Go does.
             map.into_iter().collect::<BTreeMap<_, _>>().into_iter().map(|(key, value)| (json!(key), value)).collect()
         }
-        other => bail!("range goes over lists and maps, and {other} is neither"),
+        other => bail!("cannot range over {other}: it is neither a list nor a map"),
     })
 }
 
@@ -483,7 +481,7 @@ mod tests {
     }
 
     #[test]
-    fn templates_are_filled_as_go_fills_them() {
+    fn templates_are_evaluated_as_in_go() {
         for (template, want) in [
             ("{{.Name}}\t{{json .Spec.Labels}}", "web\t{\"a\":\"1\",\"b\":\"2\"}"),
             ("{{range .Networks}}{{.IPAddress}} {{end}}", "10.0.1.2 10.0.0.2 "),
@@ -513,14 +511,14 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_told() {
-        for (template, why) in [
+    fn invalid_templates_are_rejected_with_a_reason() {
+        for (template, reason) in [
             ("{{.Nope}}", "Name"),
             ("{{range .Cmd}}", "{{end}}"),
             ("{{.Name", "}}"),
-            ("{{end}}", "without a beginning"),
+            ("{{end}}", "without a matching if, with or range"),
             ("{{nope .Name}}", "nope"),
-            ("{{}}", "says nothing"),
+            ("{{}}", "is empty"),
             ("{{$x}}", "$x"),
             ("{{(.Name}}", ")"),
             ("{{index .Cmd 7}}", "beyond"),
@@ -528,16 +526,16 @@ mod tests {
             ("{{.Name .Count}}", "function"),
         ] {
             let error = render(template, &value()).unwrap_err().to_string();
-            assert!(error.contains(why) && error.contains("template"), "{template}: {error}");
+            assert!(error.contains(reason) && error.contains("template"), "{template}: {error}");
         }
-        for (endless, why) in [
-            (r#"{{printf "%99999999s" .Name}}"#.to_owned(), "no width"),
+        for (endless, reason) in [
+            (r#"{{printf "%99999999s" .Name}}"#.to_owned(), "invalid width"),
             (r#"{{pad .Name 99999999 1}}"#.to_owned(), "padded"),
             (format!("{{{{$a := .Name}}}}{}", r#"{{$a := printf "%s%s" $a $a}}"#.repeat(40)), "longer"),
-            ("{{range .Cmd}}".repeat(30) + &"{{end}}".repeat(30), "an end"),
+            ("{{range .Cmd}}".repeat(30) + &"{{end}}".repeat(30), "output limit"),
         ] {
             let nested = endless.replace(".Cmd", "$.Cmd");
-            assert!(render(&nested, &value()).unwrap_err().to_string().contains(why), "{endless}");
+            assert!(render(&nested, &value()).unwrap_err().to_string().contains(reason), "{endless}");
         }
         let deep = "{{if true}}".repeat(200) + &"{{end}}".repeat(200);
         assert!(render(&deep, &value()).is_err());

@@ -14,7 +14,7 @@ pub struct Timestamp(i64);
 const NEVER: &str = "0001-01-01T00:00:00Z";
 
 /// Maximum expected difference between the clocks of two nodes.
-const CLOCKS_DIFFER_MAX: Duration = Duration::from_secs(10);
+const CLOCK_SKEW_MAX: Duration = Duration::from_secs(10);
 
 impl Timestamp {
     pub const NEVER: Self = Self(0);
@@ -49,7 +49,7 @@ impl Timestamp {
     #[must_use]
     pub fn end_of_wait(self, start: Self, duration: Duration) -> Option<Self> {
         let end = start.plus(duration);
-        (start <= self.plus(CLOCKS_DIFFER_MAX) && self < end).then_some(end)
+        (start <= self.plus(CLOCK_SKEW_MAX) && self < end).then_some(end)
     }
 
     #[must_use]
@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_read_back_and_never_is_gos_zero() {
+    fn timestamps_round_trip_and_zero_is_formatted_as_in_go() {
         let time = Timestamp::from_nanos(1_700_000_000_123_456_789);
         assert_eq!(time.to_string(), "2023-11-14T22:13:20.123456789Z");
         assert_eq!(Timestamp::parse(&time.to_string()), Some(time));

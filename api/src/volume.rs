@@ -160,7 +160,7 @@ pub struct PublishStatus {
     /// The node's ID in the CSI driver. Stored here because it is still needed after the node was
     /// removed.
     #[serde(skip)]
-    pub driver_node: String,
+    pub csi_node_id: String,
     pub state: PublishState,
     /// Data that the controller service passes to the node service of the CSI driver.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -210,25 +210,25 @@ pub enum VolumeSpecError {
 
 impl VolumeSpec {
     pub fn validate(&self) -> Result<(), VolumeSpecError> {
-        let invalid = |why: &str| Err(VolumeSpecError::Invalid(format!("volume {}: {why}", self.name)));
+        let invalid = |reason: &str| Err(VolumeSpecError::Invalid(format!("volume {}: {reason}", self.name)));
         check_object_name("volume", &self.name)?;
         if self.driver.name.is_empty() || self.driver.name == "local" {
-            return invalid("a cluster volume needs a storage driver that speaks CSI: name it by --driver");
+            return invalid("a cluster volume needs a CSI driver: set --driver");
         }
         // The name is also part of the path of the driver's socket.
         check_object_name("volume driver", &self.driver.name)?;
         let mode = &self.cluster.access_mode;
         match (&mode.mount_volume, &mode.block_volume) {
             (Some(_), None) | (None, Some(_)) => {}
-            (Some(_), Some(_)) => return invalid("it is to be mounted or to be a block device, not both"),
-            (None, None) => return invalid("say whether it is to be mounted or a block device (--type mount|block)"),
+            (Some(_), Some(_)) => return invalid("the access type must be mount or block, not both"),
+            (None, None) => return invalid("the access type is missing (--type mount|block)"),
         }
         let range = self.cluster.capacity_range.unwrap_or_default();
         if range.required_bytes < 0 || range.limit_bytes < 0 {
-            return invalid("a capacity is less than nothing");
+            return invalid("the capacity must not be negative");
         }
         if range.limit_bytes != 0 && range.required_bytes > range.limit_bytes {
-            return invalid("the capacity that is required is more than the limit");
+            return invalid("the required capacity is more than the limit");
         }
         if self.cluster.secrets.iter().any(|secret| secret.key.is_empty() || secret.secret.is_empty()) {
             return invalid("a secret needs the storage driver's key for it and its name: KEY=NAME");
@@ -246,7 +246,7 @@ impl Volume {
 
     /// Returns whether the source of a mount refers to this volume by name or by group.
     #[must_use]
-    pub fn is_meant_by(&self, source: &str) -> bool {
+    pub fn matches_source(&self, source: &str) -> bool {
         match source.strip_prefix(GROUP_PREFIX) {
             Some(group) => self.spec.cluster.group == group,
             None => self.spec.name == source,
@@ -256,7 +256,7 @@ impl Volume {
     /// Returns whether the volume is accessible from `node`, according to the topology that the CSI
     /// driver reported for both.
     #[must_use]
-    pub fn is_reached_from(&self, node: &crate::Node) -> bool {
+    pub fn is_accessible_from(&self, node: &crate::Node) -> bool {
         let Some(driver) = node.description.csi_driver(&self.spec.driver.name) else { return false };
         let anywhere = |info: &VolumeInfo| info.accessible_topology.is_empty();
         let here = driver.accessible_topology.clone().unwrap_or_default();
@@ -287,12 +287,12 @@ mod tests {
     }
 
     #[test]
-    fn a_spec_that_cannot_be_kept_is_refused_with_the_reason() {
+    fn invalid_volume_specs_are_rejected() {
         assert_eq!(spec().validate(), Ok(()));
         type Change = fn(&mut VolumeSpec);
         let wrong: [(Change, &str); 7] = [
             (|spec| spec.name = "a/b".into(), "a/b"),
-            (|spec| spec.driver.name = "local".into(), "speaks CSI"),
+            (|spec| spec.driver.name = "local".into(), "CSI driver"),
             (|spec| spec.driver.name = "../x".into(), "../x"),
             (|spec| spec.cluster.access_mode.mount_volume = None, "--type"),
             (|spec| spec.cluster.access_mode.block_volume = Some(BlockAccess {}), "not both"),
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_is_reached_from_nodes_within_its_topology() {
+    fn volume_is_accessible_only_within_its_topology() {
         let zone = |name: &str| Topology { segments: [("zone".to_owned(), name.to_owned())].into() };
         let mut node = crate::node::testing::node(1);
         let mut volume = Volume {
@@ -323,14 +323,14 @@ mod tests {
             pending_delete: false,
             problem: String::new(),
         };
-        assert!(!volume.is_reached_from(&node), "the node has no such driver");
+        assert!(!volume.is_accessible_from(&node), "the node has no such driver");
         node.description.csi.push(NodeCsiInfo { plugin_name: "disks".into(), ..NodeCsiInfo::default() });
-        assert!(!volume.is_reached_from(&node), "the node is nowhere");
+        assert!(!volume.is_accessible_from(&node), "the node reports no topology");
         node.description.csi[0].accessible_topology = Some(zone("b"));
-        assert!(volume.is_reached_from(&node));
+        assert!(volume.is_accessible_from(&node));
         node.description.csi[0].accessible_topology = Some(zone("c"));
-        assert!(!volume.is_reached_from(&node));
+        assert!(!volume.is_accessible_from(&node));
         volume.info = Some(VolumeInfo::default());
-        assert!(volume.is_reached_from(&node), "reached from everywhere");
+        assert!(volume.is_accessible_from(&node), "a volume without a topology is accessible from all nodes");
     }
 }

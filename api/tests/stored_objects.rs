@@ -15,10 +15,10 @@ use skep_api::node::{
 use skep_api::port::Protocol;
 use skep_api::resources::{Platform, Resources};
 use skep_api::service::{Endpoint, Service, ServiceSpec, UpdateState, UpdateStatus, VirtualIp};
-use skep_api::task::{Attachment, ContainerStatus, PortStatus, Slot, Task, TaskState, TaskStatus};
+use skep_api::task::{ContainerStatus, PortStatus, Slot, Task, TaskAddress, TaskState, TaskStatus};
 use skep_api::units::{ByteSize, NanoCpus};
 use skep_api::{
-    AttachmentId, ClusterId, Config, ConfigId, ConfigSpec, Ipv6Side, JobStatus, Meta, NetworkId, NodeId, Object,
+    AttachmentId, ClusterId, Config, ConfigId, ConfigSpec, JobStatus, Meta, NetworkId, NodeId, Object, OverlayIpv6,
     Secret, SecretBytes, SecretId, SecretSpec, ServiceId, TaskId, Timestamp, encoding,
 };
 
@@ -139,7 +139,7 @@ fn task() -> Task {
         ports: ports.clone(),
         slot: Slot::Replica(3),
         mesh_ports: vec![(Protocol::Udp, 53)],
-        networks: vec![Attachment { network: NetworkId::from_u128(1), address: [10, 0, 1, 3].into() }],
+        networks: vec![TaskAddress { network: NetworkId::from_u128(1), address: [10, 0, 1, 3].into() }],
         node_id: Some(NodeId::from_u128(3)),
         status: TaskStatus {
             timestamp: Timestamp::from_nanos(6),
@@ -152,7 +152,7 @@ fn task() -> Task {
         desired_state: TaskState::Shutdown,
         job_iteration: Some(2),
         running_since: Some(Timestamp::from_nanos(7)),
-        usual_log_driver: None,
+        default_log_driver: None,
         assigned: Vec::new(),
         volumes: Vec::new(),
         own_names: Vec::new(),
@@ -187,7 +187,7 @@ fn network() -> Network {
         },
         subnet,
         gateway: [10, 0, 1, 1].into(),
-        v6: Some(Ipv6Side { subnet: subnet_v6, gateway: gateway_v6 }),
+        v6: Some(OverlayIpv6 { subnet: subnet_v6, gateway: gateway_v6 }),
         cursor: 11,
     }
 }
@@ -224,14 +224,14 @@ fn objects() -> Vec<Object> {
 }
 
 #[test]
-fn what_the_first_build_of_the_format_stored_is_read() {
+fn objects_stored_by_the_first_release_are_readable() {
     let stored = std::fs::read(STORED).expect("the file is there");
     let read: Vec<Object> = encoding::decode(&stored).expect("this build reads it");
     assert_eq!(read, objects());
 }
 
 #[test]
-fn cut_or_changed_objects_are_refused_without_a_panic() {
+fn truncated_or_corrupt_objects_cause_no_panic() {
     let stored = std::fs::read(STORED).expect("the file is there");
     for len in 0..stored.len() {
         assert!(encoding::decode::<Vec<Object>>(&stored[..len]).is_err(), "cut at {len}");

@@ -10,7 +10,7 @@ use rustls::crypto::ring;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
-use skep_pki::AnyServer;
+use skep_pki::AcceptAnyServerCert;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::process::Command;
@@ -147,7 +147,7 @@ impl TlsFiles {
         let provider = Arc::new(ring::default_provider());
         let builder = ClientConfig::builder_with_provider(provider.clone()).with_safe_default_protocol_versions()?;
         let builder = if self.skip_verify {
-            builder.dangerous().with_custom_certificate_verifier(AnyServer::new(provider))
+            builder.dangerous().with_custom_certificate_verifier(AcceptAnyServerCert::new(provider))
         } else {
             let ca = self.ca.as_ref().context(
                 "the CA certificate to verify the daemon is missing: use --tlscacert, or put ca.pem into \

@@ -1,5 +1,6 @@
-//! Bulk traffic between nodes over QUIC (7946/udp) with mutual TLS: Raft snapshots from manager to
-//! manager, task logs from workers to managers, and images between all nodes.
+//! Large transfers ("bulk traffic") between nodes over QUIC (7946/udp) with mutual TLS: Raft
+//! snapshots from manager to manager, task logs from workers to managers, and images between all
+//! nodes.
 //!
 //! Each request uses its own bidirectional stream, which carries frames with a length prefix. The
 //! first frame contains the request. The frames with the data follow: the client sends them for a
@@ -23,7 +24,7 @@ use quinn::crypto::rustls::{HandshakeData, QuicClientConfig, QuicServerConfig};
 use quinn::{ClientConfig, Connection, Endpoint, RecvStream, SendStream, ServerConfig, TransportConfig};
 use skep_api::{Extensible, NodeId, TaskId, Timestamp, encoding};
 use skep_engine::Engine;
-use skep_manager::authority::{Needs, Roster, check};
+use skep_manager::authorization::{ManagerList, Permission, check};
 use skep_manager::transport::AnonymousPeers;
 use skep_manager::{BulkReply, BulkTransport, Envelope};
 use skep_pki::{PeerIdentity, TlsIdentity};
@@ -32,7 +33,7 @@ use skep_worker::TASK_ID_LABEL;
 use tokio::sync::mpsc;
 use tokio_util::task::AbortOnDropHandle;
 
-pub use distribution::{FetchStep, ImageOrder};
+pub use distribution::{FetchImageRequest, FetchProgress};
 use images::ImageTraffic;
 use skep_log_drivers::reader::LogOptions;
 use skep_log_drivers::{LogLine, Stream as LogSource};
@@ -40,23 +41,23 @@ use skep_log_drivers::{LogLine, Stream as LogSource};
 /// The ALPN protocol for requests that only managers may make.
 const ALPN: &[u8] = b"skep-bulk/1";
 const FRAME_LEN_MAX: usize = 16 << 20;
-const IDLE_LIMIT: Duration = Duration::from_secs(10);
-const KEEPALIVE_EVERY: Duration = Duration::from_secs(3);
-const HANDSHAKE_LIMIT: Duration = Duration::from_secs(5);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Limit of open streams per peer.
 const STREAMS_MAX: u32 = 256;
 /// Flow control limit: bytes that a peer may send before this node has read them.
 const RECEIVE_WINDOW: u32 = 8 << 20;
-const LINES_AHEAD: usize = 256;
+const LOG_QUEUE_LEN: usize = 256;
 /// Maximum time to wait until the peers have acknowledged that the connections are closed.
-const CLOSE_LIMIT: Duration = Duration::from_millis(500);
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A request from another manager.
+/// A request that a manager sends to another node.
 #[derive(Debug, Extensible)]
 enum Request {
     /// Asks for the logs of a task. The reply is one frame per line.
     TaskLogs { task: TaskId, query: LogQuery },
-    /// Transfers a Raft snapshot in this number of frames. The reply is one frame.
+    /// Transfers a Raft snapshot, which follows in `parts` frames. The reply is one frame.
     Snapshot {
         header: Vec<u8>,
         parts: u32,
@@ -68,7 +69,7 @@ enum Request {
     },
     /// Asks the node to fetch an image from other nodes. The reply is one frame per progress
     /// message.
-    FetchImage { order: ImageOrder },
+    FetchImage { request: FetchImageRequest },
 }
 
 /// Selects log lines of a task.
@@ -96,15 +97,15 @@ impl LogQuery {
 }
 
 #[derive(Extensible)]
-struct WireLine {
+struct LogFrame {
     text: String,
     stderr: bool,
     time: Timestamp,
 }
 
-/// A node's QUIC endpoint.
+/// A node's QUIC endpoint, which transfers Raft snapshots, task logs and images.
 #[derive(Clone)]
-pub struct Bulk {
+pub struct BulkEndpoint {
     endpoint: Endpoint,
     tls: Arc<TlsIdentity>,
     engine: Arc<Engine>,
@@ -122,13 +123,13 @@ pub struct Bulk {
     anonymous: AnonymousPeers,
 }
 
-impl std::fmt::Debug for Bulk {
+impl std::fmt::Debug for BulkEndpoint {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Bulk").finish_non_exhaustive()
+        f.debug_struct("BulkEndpoint").finish_non_exhaustive()
     }
 }
 
-impl Bulk {
+impl BulkEndpoint {
     /// Listens on `addr` and serves requests in the background.
     pub(crate) fn listen(addr: SocketAddr, tls: Arc<TlsIdentity>, engine: Arc<Engine>) -> anyhow::Result<Self> {
         let config = QuicServerConfig::try_from(tls.members_server_config(&[ALPN, images::ALPN])?)?;
@@ -177,14 +178,14 @@ impl Bulk {
         self.store.lock().expect("no thread panics while holding the lock").clone()
     }
 
-    /// Returns an error if the peer does not currently have the permission `needs`.
-    fn check(&self, peer: &PeerIdentity, needs: Needs) -> Result<(), tonic::Status> {
+    /// Returns an error if the peer does not currently have the permission `required`.
+    fn check(&self, peer: &PeerIdentity, required: Permission) -> Result<(), tonic::Status> {
         let now = SystemTime::now();
         match self.store() {
-            Some(store) => check(Some(peer), needs, Roster::Tables(&store.view()), now),
+            Some(store) => check(Some(peer), required, ManagerList::Tables(&store.view()), now),
             None => {
                 let managers = self.managers.lock().expect("no thread panics while holding the lock");
-                check(Some(peer), needs, Roster::Managers(&managers), now)
+                check(Some(peer), required, ManagerList::Managers(&managers), now)
             }
         }
         .map(drop)
@@ -194,7 +195,7 @@ impl Bulk {
     pub(crate) async fn close(&self) {
         self.endpoint.close(0u32.into(), b"the node is shutting down");
         // Peers that do not respond in time close the connection after their idle timeout.
-        drop(tokio::time::timeout(CLOSE_LIMIT, self.endpoint.wait_idle()).await);
+        drop(tokio::time::timeout(CLOSE_TIMEOUT, self.endpoint.wait_idle()).await);
         let rebound = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).and_then(|socket| self.endpoint.rebind(socket));
         if let Err(error) = rebound {
             tracing::warn!(%error, "cannot release the port for bulk traffic");
@@ -211,7 +212,7 @@ impl Bulk {
             let anonymous = self.anonymous.admit(incoming.remote_address().ip());
             let bulk = self.clone();
             tokio::spawn(async move {
-                let connection = tokio::time::timeout(HANDSHAKE_LIMIT, anonymous.unless_replaced(incoming)).await;
+                let connection = tokio::time::timeout(HANDSHAKE_TIMEOUT, anonymous.unless_replaced(incoming)).await;
                 drop(anonymous);
                 if let Ok(Some(Ok(connection))) = connection {
                     bulk.serve(&connection).await;
@@ -227,7 +228,7 @@ impl Bulk {
             return self.serve_images(peer, connection).await;
         }
         loop {
-            if let Err(status) = self.check(&peer, Needs::Manager) {
+            if let Err(status) = self.check(&peer, Permission::Manager) {
                 tracing::debug!(peer = %peer.node(), %status, "rejected a bulk connection");
                 connection.close(1u32.into(), status.message().as_bytes());
                 return;
@@ -235,15 +236,20 @@ impl Bulk {
             let Ok((send, recv)) = connection.accept_bi().await else { return };
             let bulk = self.clone();
             tokio::spawn(async move {
-                if let Err(error) = bulk.answer(peer, send, recv).await {
+                if let Err(error) = bulk.handle_request(peer, send, recv).await {
                     tracing::debug!(peer = %peer.node(), %error, "bulk request failed");
                 }
             });
         }
     }
 
-    async fn answer(&self, peer: PeerIdentity, mut send: SendStream, mut recv: RecvStream) -> anyhow::Result<()> {
-        self.check(&peer, Needs::Manager)?;
+    async fn handle_request(
+        &self,
+        peer: PeerIdentity,
+        mut send: SendStream,
+        mut recv: RecvStream,
+    ) -> anyhow::Result<()> {
+        self.check(&peer, Permission::Manager)?;
         let request: Request = encoding::decode(&read_frame(&mut recv, FRAME_LEN_MAX).await?)?;
         match request {
             Request::TaskLogs { task, query } => self.send_logs(&peer, task, &query, &mut send).await?,
@@ -252,16 +258,16 @@ impl Bulk {
                 let envelope = Envelope { to, incarnation };
                 anyhow::ensure!(
                     envelope.other_incarnation(&store).is_none(),
-                    "the snapshot is from another incarnation of the cluster"
+                    "rejected a snapshot: the sender or this manager has missed a disaster recovery"
                 );
                 let mut received = Vec::new();
                 for _ in 0..parts {
                     received.push(Bytes::from(read_frame(&mut recv, FRAME_LEN_MAX).await?));
                 }
-                let reply = store.handle_snapshot(envelope.addressee(&store), &header, received).await?;
+                let reply = store.handle_snapshot(envelope.recipient(&store), &header, received).await?;
                 write_frame(&mut send, &reply).await?;
             }
-            Request::FetchImage { order } => self.fetch_image(order, &mut send).await?,
+            Request::FetchImage { request } => self.fetch_image(request, &mut send).await?,
         }
         send.finish()?;
         Ok(())
@@ -284,8 +290,8 @@ impl Bulk {
             };
             let Some(line) = line else { return Ok(()) };
             // The peer may have been demoted since it started to follow the logs.
-            self.check(peer, Needs::Manager)?;
-            let line = WireLine { text: line.text, stderr: line.stream == LogSource::Stderr, time: line.time };
+            self.check(peer, Permission::Manager)?;
+            let line = LogFrame { text: line.text, stderr: line.stream == LogSource::Stderr, time: line.time };
             write_frame(send, &encoding::encode(&line)).await?;
         }
     }
@@ -309,12 +315,12 @@ impl Bulk {
         let (mut send, mut recv) = connection.open_bi().await?;
         write_frame(&mut send, &encoding::encode(&Request::TaskLogs { task, query })).await?;
         send.finish()?;
-        let (lines, stream) = mpsc::channel(LINES_AHEAD);
+        let (lines, stream) = mpsc::channel(LOG_QUEUE_LEN);
         tokio::spawn(async move {
             // Dropping the connection would close the stream.
             let _connection = connection;
             while let Ok(frame) = read_frame(&mut recv, FRAME_LEN_MAX).await {
-                let Ok(line) = encoding::decode::<WireLine>(&frame) else { return };
+                let Ok(line) = encoding::decode::<LogFrame>(&frame) else { return };
                 let stream = if line.stderr { LogSource::Stderr } else { LogSource::Stdout };
                 if lines.send(LogLine { text: line.text, stream, time: line.time }).await.is_err() {
                     return;
@@ -332,7 +338,7 @@ pub fn find_container(engine: &Engine, task: TaskId) -> Option<String> {
     found.map(|container| container.id)
 }
 
-impl BulkTransport for Bulk {
+impl BulkTransport for BulkEndpoint {
     fn send_snapshot<'a>(
         &'a self,
         addr: &'a str,
@@ -346,7 +352,7 @@ impl BulkTransport for Bulk {
     }
 }
 
-impl Bulk {
+impl BulkEndpoint {
     /// Connects to the manager with the control address `addr`.
     async fn connect_to_manager(&self, addr: &str, protocol: &[u8]) -> anyhow::Result<Connection> {
         let control: SocketAddr =
@@ -378,8 +384,8 @@ fn transport() -> Arc<TransportConfig> {
     config.max_concurrent_bidi_streams(STREAMS_MAX.into());
     config.max_concurrent_uni_streams(0u32.into());
     config.receive_window(RECEIVE_WINDOW.into());
-    config.max_idle_timeout(Some(IDLE_LIMIT.try_into().expect("a short time fits")));
-    config.keep_alive_interval(Some(KEEPALIVE_EVERY));
+    config.max_idle_timeout(Some(IDLE_TIMEOUT.try_into().expect("the timeout is within the range that QUIC allows")));
+    config.keep_alive_interval(Some(KEEPALIVE_INTERVAL));
     Arc::new(config)
 }
 

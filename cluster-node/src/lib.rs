@@ -8,7 +8,7 @@
 mod bulk;
 mod membership;
 
-pub use bulk::{FetchStep, ImageOrder, LogQuery, find_container};
+pub use bulk::{FetchImageRequest, FetchProgress, LogQuery, find_container};
 pub use membership::{
     ActiveNode, BULK_PORT, CONTROL_PORT, DATA_PATH_PORT, Inactive, InitRequest, JoinRequest, Swarm, SwarmConfig,
     SwarmError, SwarmEvent,

@@ -32,7 +32,7 @@ use skep_worker::{TASK_ID_LABEL, Volumes};
 use tokio::sync::{Notify, RwLock};
 
 pub use active::ActiveNode;
-use autolock_keys::Locked;
+use autolock_keys::AutolockKeys;
 use events::EventLog;
 pub use events::SwarmEvent;
 pub use init::InitRequest;
@@ -47,9 +47,9 @@ pub const BULK_PORT: u16 = 7946;
 pub const DATA_PATH_PORT: u16 = 4789;
 
 /// Timeout for unmounting volumes when the node leaves the cluster.
-const VOLUMES_LIMIT: Duration = Duration::from_secs(30);
+const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Delay between attempts to start the manager and the agent after a failure.
-const RESUME_PAUSE: Duration = Duration::from_secs(5);
+const RESUME_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// An error of an operation that needs or changes the swarm membership.
 #[derive(Debug, thiserror::Error)]
@@ -89,8 +89,8 @@ pub enum SwarmError {
          leave --force\" to give up its membership."
     )]
     CannotResume(String),
-    #[error("{doing} failed: {reason}")]
-    Failed { doing: &'static str, reason: String },
+    #[error("{operation} failed: {reason}")]
+    Failed { operation: &'static str, reason: String },
 }
 
 impl From<Inactive> for SwarmError {
@@ -102,8 +102,8 @@ impl From<Inactive> for SwarmError {
     }
 }
 
-pub(crate) fn failed(doing: &'static str) -> impl Fn(&dyn std::fmt::Display) -> SwarmError {
-    move |reason| SwarmError::Failed { doing, reason: reason.to_string() }
+pub(crate) fn failed(operation: &'static str) -> impl Fn(&dyn std::fmt::Display) -> SwarmError {
+    move |reason| SwarmError::Failed { operation, reason: reason.to_string() }
 }
 
 /// The settings for this node's swarm membership.
@@ -124,7 +124,8 @@ pub struct SwarmConfig {
     pub heartbeat: Duration,
     /// Whether to use the WireGuard implementation of the kernel.
     pub in_kernel: bool,
-    /// The number of data path threads for each direction. `None` for the default.
+    /// The number of threads that send overlay traffic, and of threads that receive it. `None` for
+    /// the default.
     pub queues: Option<NonZeroU8>,
 }
 
@@ -152,8 +153,8 @@ pub struct Swarm {
     events: EventLog,
     drivers: Drivers,
     volumes: Volumes,
-    /// Held while the membership changes.
-    change: tokio::sync::Mutex<()>,
+    /// Serializes init, join, leave, unlock and recovery.
+    membership_lock: tokio::sync::Mutex<()>,
     /// Notified when another manager has removed this node from the cluster.
     removed: Arc<Notify>,
 }
@@ -170,7 +171,7 @@ impl Swarm {
     /// If this fails, the daemon still starts, and users can manage standalone containers. The node
     /// retries in the background.
     pub async fn resume(config: SwarmConfig, engine: Arc<Engine>) -> Arc<Self> {
-        let (active, events, change) = (RwLock::default(), EventLog::default(), tokio::sync::Mutex::default());
+        let (active, events, membership_lock) = (RwLock::default(), EventLog::default(), tokio::sync::Mutex::default());
         let drivers = Drivers::new(&config.run_dir.join("csi"));
         let volumes =
             Volumes::new(engine.clone(), drivers.clone(), config.volumes_dir.clone(), config.volume_mounts_dir.clone());
@@ -184,19 +185,19 @@ impl Swarm {
             events,
             drivers,
             volumes,
-            change,
+            membership_lock,
             removed: removed.clone(),
         });
         swarm.try_resume().await;
         tokio::spawn(leave_when_removed(Arc::downgrade(&swarm), removed));
-        // This loop also retries after a failed recovery.
+        // Retry in the background whenever the node has failed to start, here or in `recover`.
         let weak = Arc::downgrade(&swarm);
         tokio::spawn(async move {
             loop {
-                tokio::time::sleep(RESUME_PAUSE).await;
+                tokio::time::sleep(RESUME_RETRY_DELAY).await;
                 let Some(swarm) = weak.upgrade() else { return };
                 if matches!(swarm.inactive(), Some(Inactive::Failed(_))) {
-                    let _guard = swarm.change.lock().await;
+                    let _guard = swarm.membership_lock.lock().await;
                     if matches!(swarm.inactive(), Some(Inactive::Failed(_))) {
                         swarm.try_resume().await;
                     }
@@ -219,7 +220,7 @@ impl Swarm {
             Ok(None) => {
                 // Unmount the remaining volumes of a cluster that this node has left.
                 let volumes = self.volumes.clone();
-                tokio::spawn(async move { volumes.let_go(VOLUMES_LIMIT).await });
+                tokio::spawn(async move { volumes.unmount_all(UNMOUNT_TIMEOUT).await });
                 Ok(())
             }
             Err(error) => Err(error),
@@ -233,40 +234,41 @@ impl Swarm {
         self.set_inactive(failure);
     }
 
-    /// Starts the manager and the agent. If `recover_at` is set, recovers the cluster with this
-    /// node as its only manager. `recover_at` is the node's advertised address.
+    /// Starts the manager and the agent. If `recovery_addr` is set, recovers the cluster with this
+    /// node as its only manager. `recovery_addr` is the node's advertised address.
     async fn start_node(
         &self,
         state: NodeStateFile,
-        locked: Option<Locked>,
-        recover_at: Option<String>,
+        autolock: Option<AutolockKeys>,
+        recovery_addr: Option<String>,
     ) -> anyhow::Result<()> {
-        let identity =
-            NodeIdentity::load(&self.certificates(), locked.as_ref().map(Locked::lock))?.ok_or_else(|| {
+        let identity = NodeIdentity::load(&self.certificates(), autolock.as_ref().map(AutolockKeys::lock))?
+            .ok_or_else(|| {
                 anyhow::anyhow!(
                     "{} contains no certificate: restore it, or remove {} and join again",
                     self.certificates().display(),
                     self.config.dir.display()
                 )
             })?;
-        let node = ActiveNode::start(self, identity, state, locked)?;
-        match recover_at {
+        let node = ActiveNode::start(self, identity, state, autolock)?;
+        match recovery_addr {
             Some(addr) => {
-                if let Err(error) = node.start_manager_as(Some(addr)).await {
+                if let Err(error) = node.start_manager_with_recovery(Some(addr)).await {
                     node.stop().await;
                     return Err(error);
                 }
             }
             // Do not wait until this manager has joined the Raft group, because that can take long
-            // and the agent works without it. `keep_manager` starts the manager in the background.
-            None if node.has_to_join_managers() => {
+            // and the agent works without it. `supervise_manager` starts the manager in the
+            // background.
+            None if node.must_join_raft() => {
                 node.set_failure(Some(
                     "its copy of the cluster state is missing. It joins again as soon as another manager responds. If there is \
                      none, restore a backup, or create a new cluster after 'swarm leave --force'"
                         .into(),
                 ));
             }
-            None => node.set_failure(node.start_manager_if_due().await.err().map(|error| format!("{error:#}"))),
+            None => node.set_failure(node.ensure_manager().await.err().map(|error| format!("{error:#}"))),
         }
         node.start_agent();
         *self.active.write().await = Some(node);
@@ -275,20 +277,21 @@ impl Swarm {
 
     /// Decrypts this manager's keys with the swarm's unlock key and starts the node.
     pub async fn unlock(&self, key: &str) -> Result<(), SwarmError> {
-        let _guard = self.change.lock().await;
+        let _guard = self.membership_lock.lock().await;
         if !self.is_locked() {
             let is_member = self.active.read().await.is_some();
             return Err(if is_member { SwarmError::NotLocked } else { SwarmError::NotMember });
         }
-        let wrong =
-            |why: LockError| SwarmError::Invalid(format!("swarm could not be unlocked: invalid key provided: {why}"));
-        let opens: UnlockKey = key.parse().map_err(wrong)?;
-        let lock = KeyLock::load(&self.lock_file(), &opens).map_err(wrong)?;
-        let doing = failed("unlocking the swarm");
-        let state = NodeStateFile::load(&self.config.dir).map_err(|error| doing(&format!("{error:#}")))?;
-        let state = state.ok_or_else(|| doing(&"the node's state file is missing"))?;
-        let started = self.start_node(state, Some(Locked::new(lock, opens.expose())), None).await;
-        started.map_err(|error| doing(&format!("{error:#}")))?;
+        let wrong = |reason: LockError| {
+            SwarmError::Invalid(format!("swarm could not be unlocked: invalid key provided: {reason}"))
+        };
+        let unlock_key: UnlockKey = key.parse().map_err(wrong)?;
+        let lock = KeyLock::load(&self.lock_file(), &unlock_key).map_err(wrong)?;
+        let to_error = failed("unlocking the swarm");
+        let state = NodeStateFile::load(&self.config.dir).map_err(|error| to_error(&format!("{error:#}")))?;
+        let state = state.ok_or_else(|| to_error(&"the node's state file is missing"))?;
+        let started = self.start_node(state, Some(AutolockKeys::new(lock, unlock_key.expose())), None).await;
+        started.map_err(|error| to_error(&format!("{error:#}")))?;
         self.set_inactive(None);
         Ok(())
     }
@@ -377,7 +380,7 @@ impl Swarm {
 
     /// Leaves the swarm. Returns an error if this node is a manager and `force` is false.
     pub async fn leave(&self, force: bool) -> Result<(), SwarmError> {
-        let _guard = self.change.lock().await;
+        let _guard = self.membership_lock.lock().await;
         if let Some(inactive) = self.inactive() {
             return self.leave_inactive(&inactive, force).await;
         }
@@ -391,8 +394,8 @@ impl Swarm {
         *self.active.write().await = None;
         node.stop().await;
         self.remove_containers(node.overlay()).await;
-        self.volumes.let_go(VOLUMES_LIMIT).await;
-        self.wipe();
+        self.volumes.unmount_all(UNMOUNT_TIMEOUT).await;
+        self.delete_state();
         Ok(())
     }
 
@@ -421,8 +424,8 @@ impl Swarm {
                 Err(error) => tracing::warn!(error = format!("{error:#}"), "cannot remove the overlay networks"),
             }
         }
-        self.volumes.let_go(VOLUMES_LIMIT).await;
-        self.wipe();
+        self.volumes.unmount_all(UNMOUNT_TIMEOUT).await;
+        self.delete_state();
         self.set_inactive(None);
         Ok(())
     }
@@ -434,7 +437,7 @@ impl Swarm {
         }
     }
 
-    fn wipe(&self) {
+    fn delete_state(&self) {
         if let Err(error) = skep_host_files::removal::remove_tree(&self.config.dir) {
             tracing::warn!(dir = %self.config.dir.display(), %error, "cannot delete the node's swarm state");
         }

@@ -23,8 +23,8 @@ use crate::interface::{
 use crate::{CsiError, interface as csi};
 
 /// Time limit of one call. Creating a volume can take long in some storage systems.
-const CALL_LIMIT: Duration = Duration::from_secs(120);
-const CONNECT_LIMIT: Duration = Duration::from_secs(5);
+const CALL_TIMEOUT: Duration = Duration::from_secs(120);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The secrets for a call, by the keys that the driver expects.
 pub type Secrets = BTreeMap<String, SecretBytes>;
@@ -38,7 +38,7 @@ pub struct Driver {
 
 /// The capabilities of a driver's controller.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Controls {
+pub struct ControllerCapabilities {
     /// Creates and deletes volumes. Otherwise, volumes are expected to exist under their name.
     pub creates: bool,
     /// Publishes volumes to nodes, and unpublishes them.
@@ -53,7 +53,7 @@ impl Driver {
             async move { UnixStream::connect(path).await.map(TokioIo::new) }
         });
         // tonic requires an address, although it is not used for a Unix socket.
-        let endpoint = Endpoint::from_static("http://localhost").connect_timeout(CONNECT_LIMIT);
+        let endpoint = Endpoint::from_static("http://localhost").connect_timeout(CONNECT_TIMEOUT);
         let channel = endpoint.connect_with_connector(connector).await?;
         Ok(Self { name: name.to_owned(), channel })
     }
@@ -66,15 +66,15 @@ impl Driver {
     async fn call<T>(
         &self,
         call: &'static str,
-        answer: impl Future<Output = Result<Response<T>, Status>>,
+        response: impl Future<Output = Result<Response<T>, Status>>,
     ) -> Result<T, CsiError> {
         let name = self.name.clone();
-        match tokio::time::timeout(CALL_LIMIT, answer).await {
-            Ok(Ok(answer)) => Ok(answer.into_inner()),
+        match tokio::time::timeout(CALL_TIMEOUT, response).await {
+            Ok(Ok(response)) => Ok(response.into_inner()),
             Ok(Err(status)) => {
                 Err(CsiError::Refused { name, call, message: status.message().to_owned(), code: status.code() })
             }
-            Err(_) => Err(CsiError::TimedOut { name, call, seconds: CALL_LIMIT.as_secs() }),
+            Err(_) => Err(CsiError::TimedOut { name, call, seconds: CALL_TIMEOUT.as_secs() }),
         }
     }
 
@@ -91,29 +91,29 @@ impl Driver {
     /// # Errors
     ///
     /// Fails if a call to the driver fails, like all methods below.
-    pub async fn controls(&self) -> Result<Controls, CsiError> {
+    pub async fn capabilities(&self) -> Result<ControllerCapabilities, CsiError> {
         let mut identity = IdentityClient::new(self.channel.clone());
-        let asked = identity.get_plugin_capabilities(csi::GetPluginCapabilitiesRequest {});
-        let plugin = self.call("GetPluginCapabilities", asked).await?.capabilities;
+        let request = identity.get_plugin_capabilities(csi::GetPluginCapabilitiesRequest {});
+        let plugin = self.call("GetPluginCapabilities", request).await?.capabilities;
         let has_controller = plugin.into_iter().any(|capability| match capability.r#type {
             Some(plugin::Type::Service(service)) => service.r#type() == plugin::service::Type::ControllerService,
             None => false,
         });
         if !has_controller {
-            return Ok(Controls::default());
+            return Ok(ControllerCapabilities::default());
         }
         let mut controller = self.controller();
-        let asked = controller.controller_get_capabilities(csi::ControllerGetCapabilitiesRequest {});
-        let mut controls = Controls::default();
-        for capability in self.call("ControllerGetCapabilities", asked).await?.capabilities {
+        let request = controller.controller_get_capabilities(csi::ControllerGetCapabilitiesRequest {});
+        let mut capabilities = ControllerCapabilities::default();
+        for capability in self.call("ControllerGetCapabilities", request).await?.capabilities {
             let Some(controller::Type::Rpc(rpc)) = capability.r#type else { continue };
             match rpc.r#type() {
-                controller::rpc::Type::CreateDeleteVolume => controls.creates = true,
-                controller::rpc::Type::PublishUnpublishVolume => controls.publishes = true,
+                controller::rpc::Type::CreateDeleteVolume => capabilities.creates = true,
+                controller::rpc::Type::PublishUnpublishVolume => capabilities.publishes = true,
                 controller::rpc::Type::Unknown => {}
             }
         }
-        Ok(controls)
+        Ok(capabilities)
     }
 
     /// Creates a volume, or returns the existing one. The volume's unique id in the swarm
@@ -121,7 +121,7 @@ impl Driver {
     pub async fn create(&self, volume: &Volume, secrets: Secrets) -> Result<VolumeInfo, CsiError> {
         let spec = &volume.spec;
         let parameters = spec.driver.options.clone().into_iter().collect();
-        if !self.controls().await?.creates {
+        if !self.capabilities().await?.creates {
             let volume_context = spec.driver.options.clone();
             return Ok(VolumeInfo { volume_id: spec.name.clone(), volume_context, ..VolumeInfo::default() });
         }
@@ -138,23 +138,23 @@ impl Driver {
             accessibility_requirements: spec.cluster.accessibility_requirements.clone().map(requirement),
         };
         let call = "CreateVolume";
-        let made = self.call(call, self.controller().create_volume(request)).await?.volume;
+        let created = self.call(call, self.controller().create_volume(request)).await?.volume;
         let incomplete = |missing| CsiError::Incomplete { name: self.name.clone(), call, missing };
-        let made = made.ok_or_else(|| incomplete("a volume"))?;
-        if made.volume_id.is_empty() {
+        let created = created.ok_or_else(|| incomplete("a volume"))?;
+        if created.volume_id.is_empty() {
             return Err(incomplete("the volume's id"));
         }
         Ok(VolumeInfo {
-            capacity_bytes: made.capacity_bytes,
-            volume_context: made.volume_context.into_iter().collect(),
-            volume_id: made.volume_id,
-            accessible_topology: made.accessible_topology.into_iter().map(place).collect(),
+            capacity_bytes: created.capacity_bytes,
+            volume_context: created.volume_context.into_iter().collect(),
+            volume_id: created.volume_id,
+            accessible_topology: created.accessible_topology.into_iter().map(convert_topology).collect(),
         })
     }
 
     /// Deletes a volume and its data.
     pub async fn delete(&self, info: &VolumeInfo, secrets: Secrets) -> Result<(), CsiError> {
-        if !self.controls().await?.creates {
+        if !self.capabilities().await?.creates {
             return Ok(());
         }
         let request = csi::DeleteVolumeRequest { volume_id: info.volume_id.clone(), secrets: exposed(secrets) };
@@ -169,7 +169,7 @@ impl Driver {
         node_id: &str,
         secrets: Secrets,
     ) -> Result<BTreeMap<String, String>, CsiError> {
-        if !self.controls().await?.publishes {
+        if !self.capabilities().await?.publishes {
             return Ok(BTreeMap::new());
         }
         let request = csi::ControllerPublishVolumeRequest {
@@ -193,7 +193,7 @@ impl Driver {
         node_id: &str,
         secrets: Secrets,
     ) -> Result<(), CsiError> {
-        if !self.controls().await?.publishes {
+        if !self.capabilities().await?.publishes {
             return Ok(());
         }
         let request = csi::ControllerUnpublishVolumeRequest {
@@ -213,14 +213,14 @@ impl Driver {
             plugin_name: self.name.clone(),
             node_id: info.node_id,
             max_volumes_per_node: info.max_volumes_per_node.max(0),
-            accessible_topology: info.accessible_topology.map(place),
+            accessible_topology: info.accessible_topology.map(convert_topology),
         })
     }
 
     /// Returns whether a volume has to be staged on a node before it can be published there.
-    async fn stages(&self) -> Result<bool, CsiError> {
-        let asked = csi::NodeGetCapabilitiesRequest {};
-        let capabilities = self.call("NodeGetCapabilities", self.node().node_get_capabilities(asked)).await?;
+    async fn needs_staging(&self) -> Result<bool, CsiError> {
+        let request = csi::NodeGetCapabilitiesRequest {};
+        let capabilities = self.call("NodeGetCapabilities", self.node().node_get_capabilities(request)).await?;
         Ok(capabilities.capabilities.into_iter().any(|capability| match capability.r#type {
             Some(node::Type::Rpc(rpc)) => rpc.r#type() == node::rpc::Type::StageUnstageVolume,
             None => false,
@@ -230,12 +230,12 @@ impl Driver {
     /// Mounts a volume on this node at `target`, whose parent directory must exist. `staging` is a
     /// directory for drivers that stage volumes first.
     pub async fn node_publish(&self, volume: &VolumeAssignment, staging: &Path, target: &Path) -> Result<(), CsiError> {
-        let stages = self.stages().await?;
+        let needs_staging = self.needs_staging().await?;
         let staging = text(staging);
         let capability = capability(&volume.access_mode);
         let context: std::collections::HashMap<_, _> = volume.volume_context.clone().into_iter().collect();
         let publish_context: std::collections::HashMap<_, _> = volume.publish_context.clone().into_iter().collect();
-        if stages {
+        if needs_staging {
             let request = csi::NodeStageVolumeRequest {
                 volume_id: volume.volume_id.clone(),
                 publish_context: publish_context.clone(),
@@ -249,7 +249,7 @@ impl Driver {
         let request = csi::NodePublishVolumeRequest {
             volume_id: volume.volume_id.clone(),
             publish_context,
-            staging_target_path: if stages { staging } else { String::new() },
+            staging_target_path: if needs_staging { staging } else { String::new() },
             target_path: text(target),
             volume_capability: Some(capability),
             readonly: volume.access_mode.sharing == Sharing::ReadOnly,
@@ -263,7 +263,7 @@ impl Driver {
     pub async fn node_unpublish(&self, volume_id: &str, staging: &Path, target: &Path) -> Result<(), CsiError> {
         let request = csi::NodeUnpublishVolumeRequest { volume_id: volume_id.to_owned(), target_path: text(target) };
         self.call("NodeUnpublishVolume", self.node().node_unpublish_volume(request)).await?;
-        if self.stages().await? {
+        if self.needs_staging().await? {
             let request =
                 csi::NodeUnstageVolumeRequest { volume_id: volume_id.to_owned(), staging_target_path: text(staging) };
             self.call("NodeUnstageVolume", self.node().node_unstage_volume(request)).await?;
@@ -281,15 +281,18 @@ fn exposed(secrets: Secrets) -> std::collections::HashMap<String, String> {
     secrets.into_iter().map(|(key, secret)| (key, exposed(secret))).collect()
 }
 
-fn place(topology: csi::Topology) -> Topology {
+fn convert_topology(topology: csi::Topology) -> Topology {
     Topology { segments: topology.segments.into_iter().collect() }
 }
 
 fn requirement(wanted: TopologyRequirement) -> csi::TopologyRequirement {
-    let places = |places: Vec<Topology>| -> Vec<csi::Topology> {
-        places.into_iter().map(|place| csi::Topology { segments: place.segments.into_iter().collect() }).collect()
+    let topologies = |topologies: Vec<Topology>| -> Vec<csi::Topology> {
+        topologies
+            .into_iter()
+            .map(|convert_topology| csi::Topology { segments: convert_topology.segments.into_iter().collect() })
+            .collect()
     };
-    csi::TopologyRequirement { requisite: places(wanted.requisite), preferred: places(wanted.preferred) }
+    csi::TopologyRequirement { requisite: topologies(wanted.requisite), preferred: topologies(wanted.preferred) }
 }
 
 fn capability(access: &AccessMode) -> csi::VolumeCapability {

@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use skep_api::with_causes;
 
-pub use driver::{Controls, Driver, Secrets};
+pub use driver::{ControllerCapabilities, Driver, Secrets};
 
 /// The directory with the sockets of the storage drivers.
 #[derive(Clone, Debug)]

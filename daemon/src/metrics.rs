@@ -82,7 +82,7 @@ fn engine(daemon: &DaemonState, registry: &mut Registry) {
 }
 
 fn swarm(manager: &Manager, registry: &mut Registry) {
-    let (tables, store) = (manager.view(), manager.store());
+    let (tables, store) = (manager.stale_view(), manager.store());
     gauge(registry, "swarm_manager_leader", "Whether this manager is the leader", u64::from(manager.is_leader()));
     let nodes = tables.nodes.iter().map(|node| node.status.state.as_str());
     by_state(registry, "swarm_manager_nodes", "Nodes of the swarm", nodes);

@@ -1,6 +1,6 @@
 //! Tests that a file has either its old or its new content after a power cut.
 
-#![allow(clippy::unwrap_used, reason = "a test fails where it stands")]
+#![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 use skep_power_loss::Recording;
 
@@ -34,6 +34,6 @@ fn a_power_cut_leaves_the_old_content_or_the_new_one() {
         let allowed = [last.map(content), (next < 10).then(|| content(next))];
         assert!(allowed.contains(&found), "after {last:?}: {:?}", found.map(|text| text[..10].to_owned()));
     };
-    let cuts = Recording::of_test("writer", 1).unwrap().cut_power(20, check).unwrap();
+    let cuts = Recording::record_test("writer", 1).unwrap().cut_power(20, check).unwrap();
     assert!(cuts > 500, "only {cuts} cuts: strace recorded too little");
 }

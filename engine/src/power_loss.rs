@@ -89,6 +89,6 @@ fn check(directory: &Path, output: &[String]) {
 
 #[test]
 fn power_failure_loses_no_image_and_no_volume() {
-    let cuts = Recording::of_test("power_loss::writer", 1).unwrap().cut_power(2, check).unwrap();
+    let cuts = Recording::record_test("power_loss::writer", 1).unwrap().cut_power(2, check).unwrap();
     assert!(cuts > 200, "only {cuts} cuts: strace recorded too little");
 }

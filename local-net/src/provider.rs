@@ -49,7 +49,7 @@ pub struct ProvidedNetwork {
     pub name: String,
     pub subnet: Subnet,
     pub gateway: Ipv4Addr,
-    pub v6: Option<skep_api::Ipv6Side>,
+    pub v6: Option<skep_api::OverlayIpv6>,
     /// Whether the network is isolated from other networks.
     pub internal: bool,
 }

@@ -3,8 +3,9 @@
 //! There is no separate list of allocations: the stored objects show which addresses are in use.
 //! Nothing can leak, and a new leader needs no further state.
 //!
-//! Invariant: a transaction that allocates an address also updates the cursor of its network.
-//! Concurrent allocations therefore conflict, and the later one is computed again.
+//! Invariant: a transaction that allocates an address also updates `Network::cursor`, the position
+//! of the next address to try. Concurrent allocations therefore conflict, and the later one is
+//! computed again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -13,15 +14,15 @@ use std::sync::Arc;
 use skep_api::port::{PortConfig, Protocol, PublishMode};
 use skep_api::service::{Endpoint, EndpointMode, VirtualIp};
 use skep_api::{
-    Cluster, IpSubnet, Ipv6Side, Network, NetworkId, NetworkSpec, Service, ServiceId, ServiceSpec, Subnet, SubnetUsage,
-    SubnetV6, Task,
+    Cluster, IpSubnet, Network, NetworkId, NetworkSpec, OverlayIpv6, Service, ServiceId, ServiceSpec, Subnet,
+    SubnetUsage, SubnetV6, Task,
 };
 use skep_raft_store::{Tables, Transaction};
 
-use crate::control::{ControlError, Reason};
+use crate::control::{ControlError, ControlErrorKind};
 
 /// Published ports that are assigned automatically if a service does not choose one.
-const PICKED_PORTS: std::ops::RangeInclusive<u16> = 30_000..=32_767;
+const DYNAMIC_PORTS: std::ops::RangeInclusive<u16> = 30_000..=32_767;
 
 /// Returns a network's subnet and gateway: those in its spec, or free ones.
 pub(crate) fn subnet(
@@ -29,12 +30,13 @@ pub(crate) fn subnet(
     cluster: &Cluster,
     spec: &NetworkSpec,
 ) -> Result<(Subnet, Ipv4Addr), ControlError> {
-    let clash = |wanted: &Subnet| others.iter().map(|other| other.subnet).find(|taken| taken.overlaps(*wanted));
+    let conflict =
+        |requested: &Subnet| others.iter().map(|other| other.subnet).find(|taken| taken.overlaps(*requested));
     let subnet = match spec.ipam.subnet {
-        Some(subnet) => match clash(&subnet) {
+        Some(subnet) => match conflict(&subnet) {
             Some(taken) => {
                 return Err(ControlError::new(
-                    Reason::Conflict,
+                    ControlErrorKind::Conflict,
                     format!("subnet {subnet} overlaps with {taken} of another network: choose another subnet"),
                 ));
             }
@@ -43,9 +45,9 @@ pub(crate) fn subnet(
         None => {
             let pools = cluster.default_addr_pool.iter().filter_map(|pool| pool.parse::<Subnet>().ok());
             let mut parts = pools.flat_map(|pool| pool.parts(cluster.subnet_size));
-            parts.find(|part| clash(part).is_none()).ok_or_else(|| {
+            parts.find(|part| conflict(part).is_none()).ok_or_else(|| {
                 ControlError::new(
-                    Reason::Conflict,
+                    ControlErrorKind::Conflict,
                     format!(
                         "no free /{} subnet in the address pools ({}): remove networks, or choose a subnet with --subnet",
                         cluster.subnet_size,
@@ -65,32 +67,32 @@ pub(crate) fn subnet(
 
 /// Returns a network's IPv6 subnet and gateway. Without a subnet in the spec, generates a unique
 /// local one.
-pub(crate) fn ipv6_side(
+pub(crate) fn ipv6_config(
     others: &[&Network],
     spec: &NetworkSpec,
     subnet: Subnet,
     gateway: Ipv4Addr,
-) -> Result<Ipv6Side, ControlError> {
-    let wanted = spec.ipam.subnet_v6.unwrap_or_else(SubnetV6::unique_local);
+) -> Result<OverlayIpv6, ControlError> {
+    let requested = spec.ipam.subnet_v6.unwrap_or_else(SubnetV6::unique_local);
     let taken = others.iter().filter_map(|other| Some((other, other.v6?.subnet)));
-    if let Some((other, taken)) = taken.into_iter().find(|(_, taken)| taken.overlaps(wanted)) {
+    if let Some((other, taken)) = taken.into_iter().find(|(_, taken)| taken.overlaps(requested)) {
         let name = &other.spec.name;
         return Err(ControlError::new(
-            Reason::Conflict,
-            format!("subnet {wanted} overlaps with {taken} of network {name}: choose another subnet"),
+            ControlErrorKind::Conflict,
+            format!("subnet {requested} overlaps with {taken} of network {name}: choose another subnet"),
         ));
     }
-    Ipv6Side::new(wanted, spec.ipam.gateway_v6, subnet, gateway).map_err(ControlError::invalid)
+    OverlayIpv6::new(requested, spec.ipam.gateway_v6, subnet, gateway).map_err(ControlError::invalid)
 }
 
 /// The addresses in use in each network, including those allocated by the current transaction.
 #[derive(Debug, Default)]
-pub(crate) struct Addresses {
+pub(crate) struct AddressAllocator {
     used: BTreeMap<NetworkId, BTreeSet<Ipv4Addr>>,
     cursors: BTreeMap<NetworkId, u64>,
 }
 
-impl Addresses {
+impl AddressAllocator {
     /// Collects the addresses of services, tasks and standalone containers.
     pub(crate) fn read<'a>(tables: &Tables, tasks: impl Iterator<Item = &'a Task>) -> Self {
         let mut used: BTreeMap<NetworkId, BTreeSet<Ipv4Addr>> =
@@ -161,23 +163,23 @@ impl Addresses {
 /// Returns the numbers of used and available addresses in each subnet of a network.
 #[must_use]
 pub fn address_usage(tables: &Tables, network: &Network) -> Vec<(IpSubnet, SubnetUsage)> {
-    let mut addresses = Addresses::read(tables, tables.tasks.iter().map(AsRef::as_ref));
+    let mut addresses = AddressAllocator::read(tables, tables.tasks.iter().map(AsRef::as_ref));
     let taken = addresses.used.remove(&network.id).unwrap_or_default();
     let range = network.spec.ipam.range.map(IpSubnet::V4);
     let v4 = IpSubnet::V4(network.subnet);
     let usage = v4.usage(range, taken.iter().copied().map(IpAddr::from));
-    let v6 = network.v6.map(|side| {
-        let hosts = taken.iter().map(|&host| side.address(network.subnet, host)).chain([side.gateway]);
-        let subnet = IpSubnet::V6(side.subnet);
-        // Each IPv6 address is derived from an IPv4 address. Their number is therefore limited by
-        // IPv4.
+    let v6 = network.v6.map(|config| {
+        let hosts = taken.iter().map(|&host| config.address(network.subnet, host)).chain([config.gateway]);
+        let subnet = IpSubnet::V6(config.subnet);
+        // Each IPv6 address is derived from an IPv4 address, so both subnets have the same number
+        // of free addresses.
         (subnet, SubnetUsage { available: usage.available, ..subnet.usage(None, hosts.map(IpAddr::from)) })
     });
     std::iter::once((v4, usage)).chain(v6).collect()
 }
 
 /// Returns the error message for a network without free addresses.
-pub(crate) fn is_full(network: &Network) -> String {
+pub(crate) fn no_free_address_message(network: &Network) -> String {
     format!(
         "no free address in network {} ({}): remove tasks, or use a network with a larger subnet",
         network.spec.name,
@@ -196,14 +198,15 @@ pub(crate) fn ports(
     tables: &Tables,
     service: ServiceId,
     before: &[PortConfig],
-    wanted: &[PortConfig],
+    requested: &[PortConfig],
 ) -> Result<Vec<PortConfig>, ControlError> {
     let others = || tables.services.iter().filter(|other| !other.removed && other.id != service);
     let mut taken: BTreeSet<(Protocol, u16)> = BTreeSet::new();
-    let fixed = others().flat_map(|other| &other.endpoint.ports).chain(wanted).filter(|port| port.published_port != 0);
+    let fixed =
+        others().flat_map(|other| &other.endpoint.ports).chain(requested).filter(|port| port.published_port != 0);
     taken.extend(fixed.map(|port| (port.protocol, port.published_port)));
     let mut ports = Vec::new();
-    for port in wanted {
+    for port in requested {
         let mut port = port.clone();
         match port.publish_mode {
             PublishMode::Host => {}
@@ -211,14 +214,14 @@ pub(crate) fn ports(
                 let same = |old: &&PortConfig| {
                     old.publish_mode == PublishMode::Ingress
                         && (old.protocol, old.target_port) == (port.protocol, port.target_port)
-                        && PICKED_PORTS.contains(&old.published_port)
+                        && DYNAMIC_PORTS.contains(&old.published_port)
                         && !taken.contains(&(old.protocol, old.published_port))
                 };
-                let kept = before.iter().find(same).map(|old| old.published_port);
-                let free = || PICKED_PORTS.into_iter().find(|&number| !taken.contains(&(port.protocol, number)));
-                port.published_port = kept.or_else(free).ok_or_else(|| {
+                let existing = before.iter().find(same).map(|old| old.published_port);
+                let free = || DYNAMIC_PORTS.into_iter().find(|&number| !taken.contains(&(port.protocol, number)));
+                port.published_port = existing.or_else(free).ok_or_else(|| {
                     ControlError::new(
-                        Reason::Conflict,
+                        ControlErrorKind::Conflict,
                         "no free port from 30000 to 32767: choose the published port yourself",
                     )
                 })?;
@@ -226,10 +229,10 @@ pub(crate) fn ports(
             }
             PublishMode::Ingress => {}
         }
-        if let Some((other, theirs)) =
-            others().find_map(|other| port_conflict(other, &port).map(|theirs| (other, theirs)))
+        if let Some((other, other_mode)) =
+            others().find_map(|other| port_conflict(other, &port).map(|other_mode| (other, other_mode)))
         {
-            let how = match theirs {
+            let how = match other_mode {
                 PublishMode::Ingress => "as an ingress port",
                 PublishMode::Host => "as a host-published port",
             };
@@ -251,51 +254,56 @@ pub(crate) fn endpoint(
     before: &Endpoint,
     spec: &ServiceSpec,
 ) -> Result<Endpoint, ControlError> {
-    let wanted = spec.endpoint_spec.clone().unwrap_or_default();
-    let ports = ports(tables, id, &before.ports, &wanted.ports)?;
-    let mut addresses = Addresses::read(tables, tables.tasks.iter().map(AsRef::as_ref));
+    let requested = spec.endpoint_spec.clone().unwrap_or_default();
+    let ports = ports(tables, id, &before.ports, &requested.ports)?;
+    let mut addresses = AddressAllocator::read(tables, tables.tasks.iter().map(AsRef::as_ref));
     let mut virtual_ips = Vec::new();
     match spec.endpoint_mode() {
         EndpointMode::Dnsrr => {}
         EndpointMode::Vip => {
-            for network in joined_by(tables, spec) {
-                // Published ports count as allocations in the ingress network, even if the address
-                // is kept.
+            for network in networks_of_service(tables, spec) {
+                // Update the network even if the VIP stays the same. Two transactions that publish
+                // the same port then conflict on the ingress network.
                 addresses.touch(network);
-                let kept = before.virtual_ips.iter().find(|vip| vip.network == network.id).map(|vip| vip.address);
-                let address = match spec.address_in(network.id).filter(|wanted| kept != Some(*wanted)) {
-                    Some(wanted) => addresses.allocate_exact(network, wanted),
-                    None => kept.or_else(|| addresses.allocate(network)).ok_or_else(|| is_full(network)),
+                let existing = before.virtual_ips.iter().find(|vip| vip.network == network.id).map(|vip| vip.address);
+                let address = match spec.address_in(network.id).filter(|requested| existing != Some(*requested)) {
+                    Some(requested) => addresses.allocate_exact(network, requested),
+                    None => {
+                        existing.or_else(|| addresses.allocate(network)).ok_or_else(|| no_free_address_message(network))
+                    }
                 };
-                let address = address.map_err(|why| ControlError::new(Reason::Conflict, why))?;
+                let address = address.map_err(|reason| ControlError::new(ControlErrorKind::Conflict, reason))?;
                 let prefix_len = network.subnet.prefix_len();
                 virtual_ips.push(VirtualIp { network: network.id, address, prefix_len });
             }
         }
     }
     addresses.write(tables, tx);
-    Ok(Endpoint { spec: wanted, ports, virtual_ips })
+    Ok(Endpoint { spec: requested, ports, virtual_ips })
 }
 
-/// Returns how `service` publishes a port that conflicts with `wanted`, if it does. Two host-mode
-/// ports do not conflict here, as the scheduler places their tasks on different nodes.
-fn port_conflict(service: &Service, wanted: &PortConfig) -> Option<PublishMode> {
+/// Returns how `service` publishes a port that conflicts with `requested`, if it does. Two
+/// host-mode ports do not conflict here, as the scheduler places their tasks on different nodes.
+fn port_conflict(service: &Service, requested: &PortConfig) -> Option<PublishMode> {
     let same = |port: &&PortConfig| {
-        let apart = port.host_ip.is_some() && wanted.host_ip.is_some() && port.host_ip != wanted.host_ip;
-        let both_host = port.publish_mode == PublishMode::Host && wanted.publish_mode == PublishMode::Host;
-        wanted.published_port != 0
-            && (port.protocol, port.published_port) == (wanted.protocol, wanted.published_port)
-            && !apart
+        let different_ips = port.host_ip.is_some() && requested.host_ip.is_some() && port.host_ip != requested.host_ip;
+        let both_host = port.publish_mode == PublishMode::Host && requested.publish_mode == PublishMode::Host;
+        requested.published_port != 0
+            && (port.protocol, port.published_port) == (requested.protocol, requested.published_port)
+            && !different_ips
             && !both_host
     };
     service.endpoint.ports.iter().find(same).map(|port| port.publish_mode)
 }
 
 /// Returns the overlay networks that a service's tasks join, the ingress network first.
-pub(crate) fn joined_by<'a>(tables: &'a Tables, spec: &'a ServiceSpec) -> impl Iterator<Item = &'a Arc<Network>> {
+pub(crate) fn networks_of_service<'a>(
+    tables: &'a Tables,
+    spec: &'a ServiceSpec,
+) -> impl Iterator<Item = &'a Arc<Network>> {
     let ingress = spec.ingress_ports().next().and_then(|_| ingress(tables));
     let named =
-        spec.task_template.networks.iter().filter_map(|wanted| tables.networks.get(wanted.target.parse().ok()?));
+        spec.task_template.networks.iter().filter_map(|requested| tables.networks.get(requested.target.parse().ok()?));
     ingress.into_iter().chain(named)
 }
 
@@ -315,7 +323,7 @@ mod tests {
 
     #[track_caller]
     fn check(network: &Network, count: usize, want: &[&str]) {
-        let mut addresses = Addresses::default();
+        let mut addresses = AddressAllocator::default();
         addresses.used.insert(network.id, network.reserved());
         let got: Vec<_> = (0..count).map_while(|_| addresses.allocate(network)).map(|addr| addr.to_string()).collect();
         assert_eq!(got, want);

@@ -11,35 +11,35 @@ use skep_pki::{JoinToken, PeerIdentity, RootAuthority, Subject};
 use skep_raft_store::Tables;
 use tonic::Status;
 
-use crate::authority::{self, Needs, Roster};
+use crate::authorization::{self, ManagerList, Permission};
 use crate::control::Command;
 
 /// The action for a valid certificate request.
 #[derive(Debug)]
-pub(crate) enum Decision {
+pub(crate) enum CertificateDecision {
     /// Issue a certificate to a node of the swarm.
     Renew(Subject),
     /// Add a new node to the swarm, then issue its certificate.
     Admit { command: Box<Command>, subject: Subject },
 }
 
-/// Checks the proof in a request: a valid certificate of this swarm, or a join token.
+/// Authenticates a certificate request by the caller's current certificate or by its join token.
 pub(crate) fn decide(
     request: &CertificateRequest,
     peer: Option<&PeerIdentity>,
     tables: &Tables,
     now: SystemTime,
-) -> Result<Decision, Status> {
+) -> Result<CertificateDecision, Status> {
     let cluster = tables.cluster().ok_or_else(|| Status::unavailable(crate::control::NO_LEADER))?;
     if request.join_token.is_empty() {
-        let peer = authority::check(peer, Needs::AnyNode, Roster::Tables(tables), now)?;
+        let peer = authorization::check(peer, Permission::AnyNode, ManagerList::Tables(tables), now)?;
         let node = tables
             .nodes
             .get(peer.node())
             .ok_or_else(|| Status::permission_denied(format!("node {} is not known to the swarm", peer.node())))?;
         // Invariant: the role is read from the cluster state, never from the request.
         let subject = Subject { node: node.id, role: node.spec.role, cluster: cluster.id };
-        return Ok(Decision::Renew(subject));
+        return Ok(CertificateDecision::Renew(subject));
     }
     let role = role_of_token(&request.join_token, tables)?;
     let availability: Availability = request
@@ -47,7 +47,7 @@ pub(crate) fn decide(
         .parse()
         .map_err(|error: skep_api::node::ParseAvailabilityError| Status::invalid_argument(error.to_string()))?;
     let id = NodeId::random();
-    Ok(Decision::Admit {
+    Ok(CertificateDecision::Admit {
         command: Box::new(Command::AdmitNode { id, role, availability }),
         subject: Subject { node: id, role, cluster: cluster.id },
     })
@@ -81,9 +81,9 @@ pub(crate) fn sign(
     let signing = cluster.signing_root();
     let root = RootAuthority::load(&signing.certificate_pem, &signing.key_pem).map_err(internal)?;
     let csr = String::from_utf8_lossy(&request.csr_pem);
-    let life = cluster.spec.ca.node_cert_expiry.duration();
+    let validity = cluster.spec.ca.node_cert_expiry.duration();
     let certificate = root
-        .sign(&csr, subject, tables.index, life, now)
+        .sign(&csr, subject, tables.index, validity, now)
         .map_err(|error| Status::invalid_argument(error.to_string()))?;
     tracing::info!(node = %subject.node, role = subject.role.as_str(), at = %Timestamp::from_system(now), "issued a certificate");
     Ok(IssuedCertificate {

@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::{Code, Status};
 
-use crate::authority::{self, Needs, Roster};
+use crate::authorization::{self, ManagerList, Permission};
 use crate::control::{self, Command, ControlError, Outcome, RequestId};
 use crate::dispatcher::Dispatcher;
 use crate::leader;
@@ -25,16 +25,16 @@ use crate::raft_transport::RaftTransport;
 use crate::transport::{Channels, PeerInfo};
 
 /// How long a command waits for a leader.
-pub(crate) const LEADER_LIMIT: Duration = Duration::from_secs(5);
+pub(crate) const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay between attempts.
-pub(crate) const LEADER_PAUSE: Duration = Duration::from_millis(20);
+pub(crate) const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// A member that has not answered the leader for this long counts as unreachable.
 pub(crate) const REACHABLE_WITHIN: Duration = Duration::from_secs(3);
-const READ_LIMIT: Duration = Duration::from_secs(5);
-/// Time without a leader after which this manager redirects nodes to a swarm that was recovered
-/// without it. Much longer than an election: as long as the old majority works, nodes should stay
-/// with it.
-const LEADERLESS_LIMIT: Duration = Duration::from_secs(10);
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time without a leader after which this manager redirects workers to a manager that has run
+/// `swarm init --force-new-cluster`. Much longer than an election, so that workers are not
+/// redirected while the original managers still have a quorum.
+const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The error of a read that no leader confirmed in time.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -42,7 +42,7 @@ const LEADERLESS_LIMIT: Duration = Duration::from_secs(10);
 pub struct ReadError;
 
 /// State shared by the services and background tasks of a manager.
-pub(crate) struct Shared {
+pub(crate) struct ManagerContext {
     pub(crate) store: Store,
     pub(crate) tls: Arc<TlsIdentity>,
     pub(crate) channels: Channels,
@@ -55,7 +55,7 @@ pub(crate) struct Shared {
     pub(crate) stop: CancellationToken,
 }
 
-impl Shared {
+impl ManagerContext {
     pub(crate) fn new(
         store: Store,
         tls: Arc<TlsIdentity>,
@@ -82,9 +82,9 @@ impl Shared {
     }
 
     /// Checks whether `peer` may make a call, based on this manager's copy of the cluster state.
-    pub(crate) fn check(&self, peer: &PeerInfo, needs: Needs) -> Result<PeerIdentity, Status> {
+    pub(crate) fn check(&self, peer: &PeerInfo, required: Permission) -> Result<PeerIdentity, Status> {
         let tables = self.store.view();
-        authority::check(peer.identity.as_ref(), needs, Roster::Tables(&tables), SystemTime::now())
+        authorization::check(peer.identity.as_ref(), required, ManagerList::Tables(&tables), SystemTime::now())
     }
 
     pub(crate) fn leader_addr(&self) -> Option<String> {
@@ -94,14 +94,14 @@ impl Shared {
     /// Returns the address to which this manager redirects nodes while another manager is the
     /// leader.
     ///
-    /// This is the leader's address. After [`LEADERLESS_LIMIT`] without a leader, it is the address
-    /// of a swarm that was recovered without this manager. Empty if neither is known.
+    /// This is the leader's address. After [`LEADERLESS_TIMEOUT`] without a leader, it is the
+    /// address of a swarm that was recovered without this manager. Empty if neither is known.
     pub(crate) fn redirect_target(&self) -> String {
         let leaderless_since = *self.leaderless_since.lock().expect("no thread panics while holding the lock");
         let recovered = || {
             self.raft_transport
                 .recovered()
-                .filter(|_| leaderless_since.is_some_and(|at| at.elapsed() >= LEADERLESS_LIMIT))
+                .filter(|_| leaderless_since.is_some_and(|at| at.elapsed() >= LEADERLESS_TIMEOUT))
         };
         self.leader_addr().or_else(recovered).unwrap_or_default()
     }
@@ -116,24 +116,24 @@ impl Shared {
 
     /// Returns a linearizable view of the cluster state. Fails if no leader confirms it in time.
     pub(crate) async fn read(&self) -> Result<Arc<Tables>, ReadError> {
-        let deadline = Instant::now() + LEADER_LIMIT;
+        let deadline = Instant::now() + LEADER_TIMEOUT;
         loop {
             if let Some(index) = self.read_index().await
-                && self.store.wait_applied(index, READ_LIMIT).await
+                && self.store.wait_applied(index, READ_TIMEOUT).await
             {
                 return Ok(self.store.view());
             }
             if Instant::now() >= deadline {
                 return Err(ReadError);
             }
-            tokio::time::sleep(LEADER_PAUSE).await;
+            tokio::time::sleep(LEADER_POLL_INTERVAL).await;
         }
     }
 
     async fn read_index(&self) -> Option<u64> {
         let leadership = self.store.leadership().borrow().clone();
         if leadership.is_leader {
-            return tokio::time::timeout(READ_LIMIT, self.store.read_index()).await.ok()?.ok();
+            return tokio::time::timeout(READ_TIMEOUT, self.store.read_index()).await.ok()?.ok();
         }
         Some(self.ask_leader(&leadership.leader_addr?).await?.index)
     }
@@ -155,18 +155,19 @@ impl Shared {
 
     async fn ask_leader(&self, addr: &str) -> Option<ReadIndexReply> {
         let mut client = ControlClient::new(self.channels.to(addr).ok()?);
-        let call = tokio::time::timeout(READ_LIMIT, client.read_index(ReadIndexRequest {}));
+        let call = tokio::time::timeout(READ_TIMEOUT, client.read_index(ReadIndexRequest {}));
         tokio::select! {
             reply = call => Some(reply.ok()?.ok()?.into_inner()),
             // A leader that failed will not answer. The caller retries with the next one.
-            () = self.leader_moves_from(addr) => None,
+            () = self.wait_for_leader_change(addr) => None,
         }
     }
 
     /// Waits until the leader that this manager knows is no longer the one at `addr`.
-    pub(crate) async fn leader_moves_from(&self, addr: &str) {
+    pub(crate) async fn wait_for_leader_change(&self, addr: &str) {
         let mut leadership = self.store.leadership();
-        // The store was closed. Callers that wait here notice the shutdown in other ways.
+        // An error means that the store was closed. Keep waiting: the caller's own timeout ends the
+        // call.
         if leadership.wait_for(|now| now.leader_addr.as_deref() != Some(addr)).await.is_err() {
             std::future::pending().await
         }
@@ -189,8 +190,8 @@ impl Shared {
             )));
         }
         let unavailable = |error: ProposeError| Status::unavailable(error.to_string());
-        // Store the member with its node before adding it: the leader removes members that belong
-        // to no node.
+        // Record the Raft ID in the node object first, because the leader removes Raft members that
+        // no node refers to.
         let member = RaftMember { raft_id, addr: addr.to_owned() };
         let written = self.store.update(|tables| {
             let mut transaction = Transaction::new(Timestamp::from_system(SystemTime::now()));
@@ -205,9 +206,9 @@ impl Shared {
         self.store.add_member(raft_id, addr).await.map_err(unavailable)
     }
 
-    /// Passes the swarm's incarnation to the Raft transport once it is known. Only a disaster
-    /// recovery changes it afterwards, and that reopens the store.
-    pub(crate) async fn learn_incarnation(self: Arc<Self>) {
+    /// Waits for the cluster object, and passes its incarnation (the number of disaster recoveries)
+    /// to the Raft transport. The number cannot change while the store is open.
+    pub(crate) async fn publish_incarnation(self: Arc<Self>) {
         let mut applied = self.store.applied();
         loop {
             if let Some(cluster) = self.store.view().cluster() {
@@ -226,17 +227,17 @@ impl Shared {
     async fn catch_up(&self) {
         loop {
             if let Ok(index) = self.store.read_index().await
-                && self.store.wait_applied(index, READ_LIMIT).await
+                && self.store.wait_applied(index, READ_TIMEOUT).await
             {
                 return;
             }
-            tokio::time::sleep(LEADER_PAUSE).await;
+            tokio::time::sleep(LEADER_POLL_INTERVAL).await;
         }
     }
 
     fn record_leader(&self, is_known: bool) {
         let mut leaderless_since = self.leaderless_since.lock().expect("no thread panics while holding the lock");
-        // A new term without a leader keeps the original time.
+        // A failed election does not reset the time since the leader was lost.
         *leaderless_since = if is_known { None } else { leaderless_since.or_else(|| Some(Instant::now())) };
     }
 
@@ -255,8 +256,9 @@ impl Shared {
                 };
             if ready {
                 let stop = self.stop.child_token();
-                // If there was no other leader since this manager started, the whole cluster was restarted.
-                let is_restart = !has_led && !self.store.has_followed();
+                // If there was no other leader since this manager started, the whole cluster was
+                // restarted.
+                let is_restart = !has_led && !self.store.has_seen_other_leader();
                 has_led = true;
                 let dispatcher = Dispatcher::new(self.store.clone(), is_restart, stop.clone());
                 *self.dispatcher.lock().expect("no thread panics while holding the lock") = Some(dispatcher.clone());

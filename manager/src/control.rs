@@ -15,14 +15,14 @@ use skep_api::{
     Availability, ClusterSpec, ConfigId, ConfigSpec, Extensible, Meta, NetworkId, NetworkSpec, NodeId, NodeRole,
     NodeSpec, SecretBytes, SecretId, SecretSpec, ServiceId, ServiceSpec, VolumeId, VolumeSpec,
 };
-use skep_raft_store::{ProposeError, Refusal, UpdateError};
+use skep_raft_store::{ProposeError, TransactionError, UpdateError};
 
 #[cfg(test)]
 pub(crate) use execute::change;
 pub(crate) use execute::execute;
 pub use network::PREDEFINED as PREDEFINED_NETWORKS;
 pub(crate) use payload::check_references;
-pub(crate) use request::{RequestId, outcome_after};
+pub(crate) use request::{RequestId, outcome_after_retry};
 
 /// A change that a client requests. Any manager accepts it, and the leader executes it.
 #[derive(Clone, Debug, PartialEq, Extensible)]
@@ -117,7 +117,7 @@ impl Command {
             | Self::CreateNetwork { .. }
             | Self::CreateVolume { .. }
             | Self::AdmitNode { .. } => true,
-            // These make only small changes, or free space.
+            // These commands add little data, or delete data.
             Self::UpdateCluster { .. }
             | Self::UpdateNode { .. }
             | Self::UpdateSecret { .. }
@@ -150,7 +150,7 @@ pub enum Outcome {
 
 /// The kind of a [`ControlError`]. Callers handle each kind differently.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Extensible)]
-pub enum Reason {
+pub enum ControlErrorKind {
     Invalid,
     NotFound,
     /// The object already exists, is in use, or is in a state that does not allow the change.
@@ -164,7 +164,7 @@ pub enum Reason {
     Unavailable,
     /// The object is still in use by something that is being removed. The same command will succeed
     /// soon.
-    Settling,
+    TemporarilyInUse,
     /// The leader was lost while it worked on the command, which may have been executed.
     Unknown,
 }
@@ -173,7 +173,7 @@ pub enum Reason {
 #[derive(Clone, Debug, PartialEq, Eq, Extensible, thiserror::Error)]
 #[error("{message}")]
 pub struct ControlError {
-    pub reason: Reason,
+    pub reason: ControlErrorKind,
     pub message: String,
 }
 
@@ -182,37 +182,37 @@ pub const NO_LEADER: &str = "The swarm does not have a leader. It's possible tha
                              Make sure more than half of the managers are online.";
 
 impl ControlError {
-    pub(crate) fn new(reason: Reason, message: impl ToString) -> Self {
+    pub(crate) fn new(reason: ControlErrorKind, message: impl ToString) -> Self {
         Self { reason, message: message.to_string() }
     }
 
     pub(crate) fn invalid(message: impl ToString) -> Self {
-        Self::new(Reason::Invalid, message)
+        Self::new(ControlErrorKind::Invalid, message)
     }
 
     pub(crate) fn no_leader() -> Self {
-        Self::new(Reason::Unavailable, NO_LEADER)
+        Self::new(ControlErrorKind::Unavailable, NO_LEADER)
     }
 
     pub(crate) fn not_leader() -> Self {
-        Self::new(Reason::NotLeader, "this manager is not the leader")
+        Self::new(ControlErrorKind::NotLeader, "this manager is not the leader")
     }
 
     pub(crate) fn not_found(kind: &str, id: impl std::fmt::Display) -> Self {
-        Self::new(Reason::NotFound, format!("{kind} {id} not found"))
+        Self::new(ControlErrorKind::NotFound, format!("{kind} {id} not found"))
     }
 
-    /// Fails if the object's spec has changed since the user read it in the version `asked`. Other
-    /// changes of the object, for example of its status, do not count.
-    pub(crate) fn check_version(kind: &str, asked: u64, meta: &Meta) -> Result<(), Self> {
-        if (meta.spec_version..=meta.version).contains(&asked) {
+    /// Fails if the object's spec has changed since the user read it in the version `requested`.
+    /// Other changes of the object, for example of its status, do not count.
+    pub(crate) fn check_version(kind: &str, requested: u64, meta: &Meta) -> Result<(), Self> {
+        if (meta.spec_version..=meta.version).contains(&requested) {
             return Ok(());
         }
         let found = meta.version;
         Err(Self::new(
-            Reason::Stale,
+            ControlErrorKind::Stale,
             format!(
-                "update out of sequence: the {kind} has version {found}, not {asked}; read the current version and try again"
+                "update out of sequence: the {kind} has version {found}, not {requested}; read the current version and try again"
             ),
         ))
     }
@@ -221,32 +221,32 @@ impl ControlError {
 impl From<ProposeError> for ControlError {
     fn from(error: ProposeError) -> Self {
         match error {
-            ProposeError::Refused(refusal) => refusal.into(),
-            ProposeError::NotLeader { .. } => Self::new(Reason::NotLeader, error),
+            ProposeError::Refused(rejection) => rejection.into(),
+            ProposeError::NotLeader { .. } => Self::new(ControlErrorKind::NotLeader, error),
             ProposeError::TooLarge(_) => Self::invalid(error),
-            ProposeError::TimedOut(_) | ProposeError::Stopped(_) => Self::new(Reason::Unknown, error),
+            ProposeError::TimedOut(_) | ProposeError::Stopped(_) => Self::new(ControlErrorKind::Unknown, error),
         }
     }
 }
 
-impl From<Refusal> for ControlError {
-    fn from(refusal: Refusal) -> Self {
-        let reason = match refusal {
-            Refusal::Stale { .. } => Reason::Stale,
-            Refusal::Missing(_) => Reason::NotFound,
-            Refusal::Exists(_) => Reason::Conflict,
-            Refusal::NameTaken { ref name, key } => {
+impl From<TransactionError> for ControlError {
+    fn from(rejection: TransactionError) -> Self {
+        let reason = match rejection {
+            TransactionError::Stale { .. } => ControlErrorKind::Stale,
+            TransactionError::Missing(_) => ControlErrorKind::NotFound,
+            TransactionError::Exists(_) => ControlErrorKind::Conflict,
+            TransactionError::NameTaken { ref name, key } => {
                 let kind = key.kind().to_lowercase();
                 return Self::new(
-                    Reason::Conflict,
+                    ControlErrorKind::Conflict,
                     format!(
                         "name conflicts with an existing object: {kind} {name} already exists; choose another name"
                     ),
                 );
             }
-            Refusal::TooLarge(_) | Refusal::Unreadable(_) => Reason::Invalid,
+            TransactionError::TooLarge(_) | TransactionError::Unreadable(_) => ControlErrorKind::Invalid,
         };
-        Self::new(reason, refusal)
+        Self::new(reason, rejection)
     }
 }
 

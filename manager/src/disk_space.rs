@@ -10,25 +10,25 @@ use futures::stream::FuturesUnordered;
 use skep_api::grpc::FreeSpaceRequest;
 use skep_api::grpc::control_client::ControlClient;
 
-use crate::context::Shared;
-use crate::control::{ControlError, Reason};
+use crate::context::ManagerContext;
+use crate::control::{ControlError, ControlErrorKind};
 
 /// Minimum free space in bytes for storing new objects. The reserve is for updates, and for
 /// removing objects.
-const RESERVED: u64 = 16 << 20;
+const FREE_BYTES_MIN: u64 = 16 << 20;
 /// How long to wait for the answers of other managers.
-const ANSWER_LIMIT: Duration = Duration::from_secs(1);
-const HANDOVER_LIMIT: Duration = Duration::from_secs(2);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
+const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 
-impl Shared {
-    /// Checks that this manager has space for a new object. It must be the leader.
+impl ManagerContext {
+    /// Checks that this manager has space for a new object. Only called on the leader.
     pub(crate) async fn check_space(&self) -> Result<(), ControlError> {
-        let Ok(free @ ..RESERVED) = self.store.free_bytes() else { return Ok(()) };
+        let Ok(free @ ..FREE_BYTES_MIN) = self.store.free_bytes() else { return Ok(()) };
         if let Some((id, addr)) = self.manager_with_space().await {
             tracing::warn!(free, to = addr, "the disk is full: handing leadership to a manager with more space");
-            self.store.transfer_leadership_to(id, HANDOVER_LIMIT).await;
+            self.store.transfer_leadership_to(id, LEADERSHIP_TRANSFER_TIMEOUT).await;
         }
-        // Another command may have done the same.
+        // This command or a concurrent one may have transferred leadership.
         if !self.store.leadership().borrow().is_leader {
             return Err(ControlError::not_leader());
         }
@@ -36,9 +36,9 @@ impl Shared {
             "the disk of the leading manager is full: it has {} KiB left and needs {} KiB to store anything new. Free some \
              space there",
             free >> 10,
-            RESERVED >> 10
+            FREE_BYTES_MIN >> 10
         );
-        Err(ControlError::new(Reason::Unavailable, message))
+        Err(ControlError::new(ControlErrorKind::Unavailable, message))
     }
 
     /// Returns the first manager that reports enough space.
@@ -46,8 +46,9 @@ impl Shared {
         let others = self.store.members().into_iter().filter(|(id, _)| *id != self.store.raft_id());
         let ask = |(id, addr): (u64, String)| async move {
             let mut client = ControlClient::new(self.channels.to(&addr).ok()?);
-            let answer = tokio::time::timeout(ANSWER_LIMIT, client.free_space(FreeSpaceRequest {})).await.ok()?.ok()?;
-            (answer.into_inner().bytes >= RESERVED).then_some((id, addr))
+            let answer =
+                tokio::time::timeout(REPLY_TIMEOUT, client.free_space(FreeSpaceRequest {})).await.ok()?.ok()?;
+            (answer.into_inner().bytes >= FREE_BYTES_MIN).then_some((id, addr))
         };
         let answers = others.map(ask).collect::<FuturesUnordered<_>>();
         std::pin::pin!(answers.filter_map(std::future::ready)).next().await

@@ -6,11 +6,11 @@
 mod applied_revisions;
 mod assignments;
 mod attachments;
-mod claims;
 #[cfg(test)]
 mod fuzz;
 pub(crate) mod image_sources;
 mod network_objects;
+mod node_description;
 mod statuses;
 
 use std::collections::BTreeMap;
@@ -34,11 +34,11 @@ use tonic::Status;
 
 use applied_revisions::AppliedRevisions;
 use assignments::SentAssignments;
-use claims::{ClaimError, check_keys, read_description};
 use network_objects::{NetworkObjectChanges, SentObjects};
+use node_description::{DescriptionError, check_keys, read_description};
 pub(crate) use statuses::StatusWriter;
 
-use crate::authority::is_manager;
+use crate::authorization::is_manager;
 use crate::volumes;
 
 /// Missed heartbeats after which a node counts as down.
@@ -46,16 +46,16 @@ const GRACE_PERIODS: u32 = 3;
 const PERIOD_MIN: Duration = Duration::from_secs(1);
 /// Approximate number of heartbeats per second that the leader receives from a large swarm. The
 /// heartbeat period grows with the number of workers.
-const BEATS_PER_SECOND: u32 = 200;
+const HEARTBEATS_PER_SECOND: u32 = 200;
 /// Additional time that nodes have to connect to a new leader.
 const TAKEOVER_GRACE: Duration = Duration::from_secs(4);
 /// How long nodes may take to return after the whole cluster was restarted, before their tasks are
 /// replaced.
 const RESTART_GRACE: Duration = Duration::from_secs(60);
-const HELLO_LIMIT: Duration = Duration::from_secs(5);
-/// Minimum time without any message after which a session ends. A live worker sends heartbeats, and
-/// asks for a reply if it receives nothing itself.
-const SILENCE_MAX: Duration = Duration::from_secs(15);
+const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
+/// The leader closes a session after this time without a message from the worker, or after
+/// [`GRACE_PERIODS`] heartbeat periods if that is longer.
+const IDLE_TIMEOUT_MIN: Duration = Duration::from_secs(15);
 
 pub(crate) type FromWorker = session::Incoming<Box<dyn session::Connection>, WorkerMessage>;
 pub(crate) type ToWorker = session::Outgoing<Box<dyn session::Connection>>;
@@ -63,13 +63,13 @@ pub(crate) type ToWorker = session::Outgoing<Box<dyn session::Connection>>;
 /// Returns the interval of workers' heartbeats. Unless it is configured, it grows with the number
 /// of workers. Nodes that have never connected do not count.
 pub(crate) fn heartbeat_period(tables: &Tables) -> Duration {
-    let asked = tables.cluster().map(|cluster| cluster.spec.dispatcher.heartbeat_period.duration());
-    match asked {
-        Some(asked) if !asked.is_zero() => asked,
+    let requested = tables.cluster().map(|cluster| cluster.spec.dispatcher.heartbeat_period.duration());
+    match requested {
+        Some(requested) if !requested.is_zero() => requested,
         _ => {
             let workers = tables.nodes.iter().filter(|node| node.has_connected()).count();
             let workers = u32::try_from(workers).unwrap_or(u32::MAX);
-            PERIOD_MIN.max(Duration::from_secs(u64::from(workers / BEATS_PER_SECOND)))
+            PERIOD_MIN.max(Duration::from_secs(u64::from(workers / HEARTBEATS_PER_SECOND)))
         }
     }
 }
@@ -81,8 +81,8 @@ pub(crate) struct Dispatcher {
     statuses: StatusWriter,
     applied_revisions: AppliedRevisions,
     deadlines: Arc<Mutex<BTreeMap<NodeId, Deadline>>>,
-    /// Set after a restart of the whole cluster: until then, the tasks of nodes that have not
-    /// connected to this leader yet are not replaced.
+    /// The end of the grace period after a restart of the whole cluster. Until this time, nodes
+    /// that have not reconnected keep their tasks.
     restarted_until: Option<Instant>,
     stop: CancellationToken,
 }
@@ -184,7 +184,7 @@ impl Dispatcher {
         mut from_worker: FromWorker,
         to_worker: &mut ToWorker,
     ) -> Result<(), Status> {
-        let first = tokio::time::timeout(HELLO_LIMIT, next(&mut from_worker))
+        let first = tokio::time::timeout(HELLO_TIMEOUT, next(&mut from_worker))
             .await
             .map_err(|_| Status::deadline_exceeded("received no hello message in time"))??;
         let Some(WorkerMessage { kind: Some(worker_message::Kind::Hello(hello)) }) = first else {
@@ -222,9 +222,9 @@ impl Dispatcher {
         Box::pin(self.send_changes(id, &mut assigned, &mut sent, to_worker)).await?;
         loop {
             let waiting = assigned.waits_until();
-            let silence = SILENCE_MAX.max(sent.period * GRACE_PERIODS);
+            let silence = IDLE_TIMEOUT_MIN.max(sent.period * GRACE_PERIODS);
             tokio::select! {
-                // Received messages are handled before the timeout for silence applies.
+                // Handle received messages before checking the idle timeout.
                 biased;
                 () = self.stop.cancelled() => return Err(Status::unavailable("this manager is no longer the leader")),
                 message = next(from_worker) => match message? {
@@ -244,7 +244,7 @@ impl Dispatcher {
                     };
                     // All pending commits are handled together.
                     while let Some(commit) = next {
-                        tasks |= commit.as_ref().is_none_or(|commit| assignments::concerns(commit, id));
+                        tasks |= commit.as_ref().is_none_or(|commit| assignments::affects_node(commit, id));
                         changes.add(commit.as_deref());
                         next = match commits.try_recv() {
                             Ok(commit) => Some(Some(commit)),
@@ -260,8 +260,8 @@ impl Dispatcher {
                         Box::pin(self.send_changes(id, &mut assigned, &mut sent, to_worker)).await?;
                     }
                 }
-                // A delayed stop of a task may be due: other nodes have caught up, or the maximum
-                // delay has passed.
+                // A task is stopped only after all nodes have stopped routing to it, or after a
+                // timeout. The next two branches wait for these events.
                 _ = lowest.changed(), if waiting.is_some() => {
                     Box::pin(self.send_changes(id, &mut assigned, &mut sent, to_worker)).await?;
                 }
@@ -352,7 +352,7 @@ impl Dispatcher {
         if current.is_some_and(|current| current != session) {
             return Err(Status::aborted("the node has started a newer session"));
         }
-        // If writing takes long, the node may be marked as down after this session has started.
+        // A slow write by `mark_down` can complete after the node has opened this session.
         let is_down = self.store.view().nodes.get(id).is_some_and(|node| node.status.state == NodeState::Down);
         if current.is_none() || is_down {
             return Err(Status::aborted("the node was marked as down: start a new session"));
@@ -372,21 +372,21 @@ impl Dispatcher {
                 }
                 Ok(())
             }
-            Some(worker_message::Kind::NetworkObjectsApplied(held)) => {
-                if sent.unapplied.is_some_and(|unapplied| unapplied <= held.revision) {
+            Some(worker_message::Kind::NetworkObjectsApplied(applied)) => {
+                if sent.unapplied.is_some_and(|unapplied| unapplied <= applied.revision) {
                     sent.unapplied = None;
                 }
-                self.applied_revisions.record(id, session, held.revision);
-                if held.digests.is_empty() {
+                self.applied_revisions.record(id, session, applied.revision);
+                if applied.digests.is_empty() {
                     return Ok(());
                 }
                 let digests =
-                    encoding::decode(&held.digests).map_err(|error| Status::invalid_argument(error.to_string()))?;
-                let different = sent.objects.differences(held.revision, &digests);
+                    encoding::decode(&applied.digests).map_err(|error| Status::invalid_argument(error.to_string()))?;
+                let different = sent.objects.differences(applied.revision, &digests);
                 if different.is_empty() {
                     return Ok(());
                 }
-                tracing::warn!(node = %id, networks = different.join(", "), "a node has a wrong state of its networks: sending all of it again");
+                tracing::warn!(node = %id, networks = different.join(", "), "a node's network state differs from the leader's: resending the full state");
                 sent.objects = SentObjects::default();
                 self.send_objects(id, session, sent, &NetworkObjectChanges::everything(), to_worker).await
             }
@@ -421,7 +421,7 @@ impl Dispatcher {
         };
         let lowest = *self.applied_revisions.lowest().borrow();
         let now = Timestamp::from_system(SystemTime::now());
-        for part in assigned.update(&tables, id, |task| applied_revisions::must_wait(task, lowest, now)) {
+        for part in assigned.update(&tables, id, |task| applied_revisions::stop_delayed_until(task, lowest, now)) {
             send(to_worker, manager_message::Kind::Assignments(part)).await?;
         }
         let managers = Managers {
@@ -441,7 +441,7 @@ impl Dispatcher {
         if let Some(cluster) = tables.cluster() {
             let (root, signing) = (&cluster.root_ca.certificate_pem, &cluster.signing_root().certificate_pem);
             if (root, signing) != (&sent.trust.0, &sent.trust.1) {
-                let issuer = IssuerInfo::of_pem(signing).map_err(|error| Status::internal(error.to_string()))?;
+                let issuer = IssuerInfo::from_pem(signing).map_err(|error| Status::internal(error.to_string()))?;
                 let trust =
                     Trust { root_certificate_pem: root.clone().into_bytes(), issuer_public_key: issuer.public_key };
                 send(to_worker, manager_message::Kind::Trust(trust)).await?;
@@ -485,7 +485,7 @@ fn address_of(node: &Node, addr: IpAddr) -> IpAddr {
 
 /// Rejects a node's description. Logs the node, as only a faulty or compromised node sends an
 /// invalid description.
-fn reject(node: NodeId, error: &ClaimError) -> Status {
+fn reject(node: NodeId, error: &DescriptionError) -> Status {
     tracing::warn!(%node, %error, "rejected a node's description");
     Status::invalid_argument(error.to_string())
 }

@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use skep_api::cluster::{JoinTokens, RootCa};
-use skep_api::task::{Attachment, Slot};
+use skep_api::task::{Slot, TaskAddress};
 use skep_api::{
     Cluster, ClusterId, ClusterSpec, Meta, NetworkId, NodeId, SecretBytes, ServiceId, Task, TaskId, TaskState,
     TaskStatus,
@@ -39,7 +39,7 @@ pub(crate) fn task(id: u8, node: u128, network: u128) -> Task {
         id: TaskId::from_u128(id.into()),
         service_id: ServiceId::from_u128(1),
         node_id: Some(NodeId::from_u128(node)),
-        networks: vec![Attachment { network: NetworkId::from_u128(network), address: Ipv4Addr::new(10, 0, 1, id) }],
+        networks: vec![TaskAddress { network: NetworkId::from_u128(network), address: Ipv4Addr::new(10, 0, 1, id) }],
         status: TaskStatus { state: TaskState::Running, ..TaskStatus::default() },
         desired_state: TaskState::Running,
         job_iteration: None,
@@ -51,7 +51,7 @@ pub(crate) fn task(id: u8, node: u128, network: u128) -> Task {
         slot: Slot::Replica(1),
         mesh_ports: Vec::new(),
         running_since: None,
-        usual_log_driver: None,
+        default_log_driver: None,
         assigned: Vec::new(),
         volumes: Vec::new(),
         own_names: Vec::new(),

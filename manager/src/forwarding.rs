@@ -12,21 +12,21 @@ use skep_api::grpc::ControlMessage;
 use skep_api::grpc::control_client::ControlClient;
 use tonic::{Code, Status};
 
-use crate::context::{LEADER_LIMIT, LEADER_PAUSE, Shared};
-use crate::control::{self, Command, ControlError, Outcome, Reason, RequestId};
+use crate::context::{LEADER_POLL_INTERVAL, LEADER_TIMEOUT, ManagerContext};
+use crate::control::{self, Command, ControlError, ControlErrorKind, Outcome, RequestId};
 use crate::raft_transport::MESSAGE_LEN_MAX;
 use crate::transport::was_not_sent;
 
 /// How long the leader may work on a command.
-pub(crate) const FORWARD_LIMIT: Duration = Duration::from_secs(15);
+pub(crate) const FORWARD_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long to wait for a late reply of a leader after another one was elected.
-const LAST_WORDS: Duration = Duration::from_millis(20);
+const LATE_REPLY_TIMEOUT: Duration = Duration::from_millis(20);
 
-impl Shared {
+impl ManagerContext {
     /// Executes a command on the leader; waits for an election if there is none.
     pub(crate) async fn execute(&self, command: Command) -> Result<Outcome, ControlError> {
         let request = RequestId::random();
-        let deadline = tokio::time::Instant::now() + LEADER_LIMIT;
+        let deadline = tokio::time::Instant::now() + LEADER_TIMEOUT;
         let mut unknown = None;
         loop {
             let error = match self.try_execute(request, &command).await {
@@ -34,27 +34,27 @@ impl Shared {
                 Err(error) => error,
             };
             match error.reason {
-                Reason::NotLeader => {}
-                Reason::Unknown => unknown = Some(error),
+                ControlErrorKind::NotLeader => {}
+                ControlErrorKind::Unknown => unknown = Some(error),
                 // An earlier attempt with an unknown outcome may have succeeded, and caused this
                 // error.
                 _ => match unknown {
                     None => return Err(error),
                     Some(unknown) => {
                         let Ok(tables) = self.read().await else { return Err(unknown) };
-                        return control::outcome_after(&tables, request, &command, error, unknown);
+                        return control::outcome_after_retry(&tables, request, &command, error, unknown);
                     }
                 },
             }
             if tokio::time::Instant::now() >= deadline {
                 return Err(unknown.unwrap_or_else(ControlError::no_leader));
             }
-            tokio::time::sleep(LEADER_PAUSE).await;
+            tokio::time::sleep(LEADER_POLL_INTERVAL).await;
         }
     }
 
     /// Sends a command to the leader that this manager knows. The error's reason is
-    /// [`NotLeader`](Reason::NotLeader) only if the command certainly had no effect.
+    /// [`NotLeader`](ControlErrorKind::NotLeader) only if the command certainly had no effect.
     async fn try_execute(&self, request: RequestId, command: &Command) -> Result<Outcome, ControlError> {
         let leadership = self.store.leadership().borrow().clone();
         if leadership.is_leader {
@@ -65,21 +65,22 @@ impl Shared {
             };
         }
         let addr = leadership.leader_addr.ok_or_else(ControlError::not_leader)?;
-        let channel = self.channels.to(&addr).map_err(|error| ControlError::new(Reason::Unavailable, error))?;
+        let channel =
+            self.channels.to(&addr).map_err(|error| ControlError::new(ControlErrorKind::Unavailable, error))?;
         let mut client = ControlClient::new(channel).max_decoding_message_size(MESSAGE_LEN_MAX);
         let message = ControlMessage { body: encoding::encode(command), request_id: request.to_bytes().to_vec() };
         let answer = tokio::select! {
-            answer = tokio::time::timeout(FORWARD_LIMIT, client.execute(message)) => answer,
+            answer = tokio::time::timeout(FORWARD_TIMEOUT, client.execute(message)) => answer,
             () = async {
-                self.leader_moves_from(&addr).await;
-                tokio::time::sleep(LAST_WORDS).await;
+                self.wait_for_leader_change(&addr).await;
+                tokio::time::sleep(LATE_REPLY_TIMEOUT).await;
             } => return Err(unknown_outcome("another manager was elected")),
         };
         match answer {
             Ok(Ok(reply)) => encoding::decode::<Result<Outcome, ControlError>>(&reply.into_inner().body)
-                .map_err(|error| ControlError::new(Reason::Unavailable, error))?,
+                .map_err(|error| ControlError::new(ControlErrorKind::Unavailable, error))?,
             Ok(Err(status)) => Err(failed_call(&status)),
-            Err(_) => Err(unknown_outcome(&format!("it did not answer within {FORWARD_LIMIT:?}"))),
+            Err(_) => Err(unknown_outcome(&format!("it did not answer within {FORWARD_TIMEOUT:?}"))),
         }
     }
 }
@@ -94,14 +95,14 @@ fn failed_call(status: &Status) -> ControlError {
         | Code::PermissionDenied
         | Code::NotFound
         | Code::InvalidArgument
-        | Code::Unimplemented => ControlError::new(Reason::Unavailable, status.message()),
+        | Code::Unimplemented => ControlError::new(ControlErrorKind::Unavailable, status.message()),
         _ => unknown_outcome(status.message()),
     }
 }
 
-fn unknown_outcome(why: &str) -> ControlError {
+fn unknown_outcome(reason: &str) -> ControlError {
     let message = format!(
-        "lost the leader while it executed this command ({why}): check whether the change was made before you repeat it"
+        "lost the leader while it executed this command ({reason}): check whether the change was made before you repeat it"
     );
-    ControlError::new(Reason::Unknown, message)
+    ControlError::new(ControlErrorKind::Unknown, message)
 }

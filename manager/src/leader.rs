@@ -12,10 +12,10 @@ use crate::dispatcher::Dispatcher;
 use crate::{orchestrator, roles, trust, volumes};
 
 /// Delay after the store rejected a plan.
-const RETRY_PAUSE: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Delay after a failed change of Raft membership or of the root CA.
-const ROLE_PAUSE: Duration = Duration::from_millis(500);
-/// Changes are collected for this long before nodes are checked again.
+const ROLE_RETRY_DELAY: Duration = Duration::from_millis(500);
+/// Delay between a change of the store and the next check of the nodes. Batches bursts of changes.
 const DEBOUNCE: Duration = Duration::from_millis(10);
 /// Maximum number of actions in one log entry.
 const ACTIONS_PER_ENTRY_MAX: usize = 2000;
@@ -41,7 +41,7 @@ async fn reconcile_nodes(store: &Store) {
     let mut applied = store.applied();
     loop {
         applied.mark_unchanged();
-        let pause = match (roles::release_next(store).await, trust::complete_ca_rotation(store).await) {
+        let delay = match (roles::remove_next_member(store).await, trust::complete_ca_rotation(store).await) {
             (Ok(true), Ok(())) => continue,
             (Ok(false), Ok(())) => {
                 if applied.changed().await.is_err() {
@@ -49,9 +49,9 @@ async fn reconcile_nodes(store: &Store) {
                 }
                 DEBOUNCE
             }
-            (Err(_), _) | (_, Err(_)) => ROLE_PAUSE,
+            (Err(_), _) | (_, Err(_)) => ROLE_RETRY_DELAY,
         };
-        tokio::time::sleep(pause).await;
+        tokio::time::sleep(delay).await;
     }
 }
 
@@ -64,11 +64,11 @@ async fn orchestrate(store: &Store) {
         if !plan.transaction.is_empty() {
             if let Err(error) = write(store, plan.transaction).await {
                 tracing::debug!(%error, "discarded a plan of the orchestrator: the store rejected it");
-                tokio::time::sleep(RETRY_PAUSE).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
             continue;
         }
-        let pause = plan.next_run.map_or(Duration::from_secs(3600), |at| at.since(now));
+        let delay = plan.next_run.map_or(Duration::from_secs(3600), |at| at.since(now));
         tokio::select! {
             commit = commits.recv() => {
                 if let Err(broadcast::error::RecvError::Closed) = commit {
@@ -77,7 +77,7 @@ async fn orchestrate(store: &Store) {
                 // The next plan covers all commits received so far.
                 while commits.try_recv().is_ok() {}
             }
-            () = tokio::time::sleep(pause) => {}
+            () = tokio::time::sleep(delay) => {}
         }
     }
 }

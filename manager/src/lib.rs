@@ -2,11 +2,11 @@
 //!
 //! Every manager replicates the state, answers reads and accepts commands. Only the leader runs the
 //! orchestrator and the scheduler, serves the workers' sessions, and adjusts Raft membership to the
-//! nodes' roles. [`authority`] decides from a peer's certificate which calls it may make.
+//! nodes' roles. [`authorization`] decides from a peer's certificate which calls it may make.
 //!
 //! Managers only handle tasks. Workers turn tasks into containers.
 
-pub mod authority;
+pub mod authorization;
 pub mod control;
 
 mod allocator;

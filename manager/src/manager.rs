@@ -24,24 +24,24 @@ use tonic::service::Routes;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Server;
 
-use crate::authority::Needs;
-use crate::context::{LEADER_LIMIT, LEADER_PAUSE, ReadError, Shared};
+use crate::authorization::Permission;
+use crate::context::{LEADER_POLL_INTERVAL, LEADER_TIMEOUT, ManagerContext, ReadError};
 use crate::control::{self, Command, ControlError, Outcome};
-use crate::forwarding::FORWARD_LIMIT;
+use crate::forwarding::FORWARD_TIMEOUT;
 use crate::raft_transport::{BulkTransport, MESSAGE_LEN_MAX, RaftTransport};
-use crate::rpc::Services;
+use crate::rpc::GrpcServices;
 use crate::session_server;
 use crate::snapshots;
-use crate::transport::{Accepted, Channels, Network, PeerInfo, accept};
+use crate::transport::{AcceptedConnections, Channels, Network, PeerInfo, accept};
 
 /// The election timeout of a follower, in heartbeats.
 const MISSED_HEARTBEATS: u32 = 2;
 /// Name of the file with the store's encryption key.
 const DATA_KEY: &str = "data.key";
-const HANDOVER_LIMIT: Duration = Duration::from_secs(2);
+const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Keepalive of incoming HTTP/2 connections: the interval of pings, and the time limit for replies.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
-const KEEPALIVE_LIMIT: Duration = Duration::from_secs(10);
+const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of a certificate request in bytes. Small, because anyone may send one.
 const CERTIFICATE_REQUEST_LEN_MAX: usize = 32 << 10;
 
@@ -64,7 +64,7 @@ pub struct ManagerConfig {
     pub drivers: Drivers,
     /// Set for disaster recovery, when the other managers are lost: this manager continues as the
     /// only one, with this address.
-    pub alone: Option<String>,
+    pub recovery_addr: Option<String>,
 }
 
 impl std::fmt::Debug for ManagerConfig {
@@ -135,7 +135,7 @@ fn recover(tables: &Tables, node: NodeId, own: &RaftMember) -> Transaction {
 /// A handle to a running manager.
 #[derive(Clone)]
 pub struct Manager {
-    shared: Arc<Shared>,
+    context: Arc<ManagerContext>,
     raft_id: u64,
 }
 
@@ -146,7 +146,8 @@ impl std::fmt::Debug for Manager {
 }
 
 impl Manager {
-    /// Replaces the lock of the store's key in `dir`. `None` means that the key is not locked.
+    /// Re-encrypts the store's data key in `dir` for autolock: decrypts it with `before` and
+    /// encrypts it with `after`. `None` means unencrypted.
     pub fn lock_store(dir: &Path, before: Option<&KeyLock>, after: Option<&KeyLock>) -> Result<(), ManagerError> {
         let path = dir.join(DATA_KEY);
         Ok(DataKey::load_or_create(&path, before)?.save(&path, after)?)
@@ -165,12 +166,12 @@ impl Manager {
             .map_err(|cause| ManagerError::Listen { addr: config.listen, cause })?;
         let raft_transport = RaftTransport::new(channels.clone(), config.bulk.clone());
         let peers = Arc::new(raft_transport.clone());
-        let store = match &config.alone {
+        let store = match &config.recovery_addr {
             None => Store::open(config.store(key), peers).await?,
             Some(addr) => {
                 let own = RaftMember { raft_id: config.raft_id, addr: addr.clone() };
                 let change = move |tables: &Tables| recover(tables, config.node, &own);
-                Store::open_alone(config.store(key), peers, addr, Box::new(change)).await?
+                Store::open_for_recovery(config.store(key), peers, addr, Box::new(change)).await?
             }
         };
         let manager = Self::run(config, store, channels, raft_transport);
@@ -192,34 +193,34 @@ impl Manager {
     }
 
     fn run(config: ManagerConfig, store: Store, channels: Channels, raft_transport: RaftTransport) -> Self {
-        let shared = Arc::new(Shared::new(store, config.tls, channels, raft_transport, config.drivers));
-        shared.tasks.spawn(shared.clone().follow_leadership());
-        shared.tasks.spawn(snapshots::take_snapshots(shared.store.clone(), shared.stop.clone()));
-        shared.tasks.spawn(snapshots::write_backups(shared.store.clone(), shared.stop.clone()));
-        shared.tasks.spawn(shared.clone().learn_incarnation());
-        Self { shared, raft_id: config.raft_id }
+        let context = Arc::new(ManagerContext::new(store, config.tls, channels, raft_transport, config.drivers));
+        context.tasks.spawn(context.clone().follow_leadership());
+        context.tasks.spawn(snapshots::take_snapshots(context.store.clone(), context.stop.clone()));
+        context.tasks.spawn(snapshots::write_backups(context.store.clone(), context.stop.clone()));
+        context.tasks.spawn(context.clone().publish_incarnation());
+        Self { context, raft_id: config.raft_id }
     }
 
     /// Serves the connections of other nodes until this manager stops.
     fn listen(&self, listener: TcpListener) -> Result<(), ManagerError> {
-        let shared = &self.shared;
-        let Accepted { grpc, mut sessions } = accept(listener, &shared.tls, shared.stop.clone())?;
+        let context = &self.context;
+        let AcceptedConnections { grpc, mut sessions } = accept(listener, &context.tls, context.stop.clone())?;
         let server = Server::builder()
             .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
-            .http2_keepalive_timeout(Some(KEEPALIVE_LIMIT))
+            .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
             .add_routes(self.routes());
-        let stopped = shared.stop.clone().cancelled_owned();
-        shared.tasks.spawn(async move {
+        let stopped = context.stop.clone().cancelled_owned();
+        context.tasks.spawn(async move {
             if let Err(error) = server.serve_with_incoming_shutdown(ReceiverStream::new(grpc), stopped).await {
                 tracing::error!(%error, "the server on the control port failed");
             }
         });
         let manager = self.clone();
-        shared.tasks.spawn(async move {
+        context.tasks.spawn(async move {
             // Ends when the listener stops.
             while let Some(stream) = sessions.recv().await {
                 let serving = manager.clone();
-                manager.shared.tasks.spawn(async move {
+                manager.context.tasks.spawn(async move {
                     let peer = stream.info().clone();
                     serving.serve_session(peer, Box::new(stream)).await;
                 });
@@ -231,48 +232,48 @@ impl Manager {
     /// Returns the gRPC services. Each request needs the caller's [`PeerInfo`] as an extension.
     #[must_use]
     pub fn routes(&self) -> Routes {
-        let services = Services(self.shared.clone());
+        let services = GrpcServices(self.context.clone());
         let raft = RaftServer::new(services.clone()).max_decoding_message_size(MESSAGE_LEN_MAX);
         let control = ControlServer::new(services.clone()).max_decoding_message_size(MESSAGE_LEN_MAX);
         let ca = NodeCaServer::new(services.clone()).max_decoding_message_size(CERTIFICATE_REQUEST_LEN_MAX);
         Routes::new(ca)
-            .add_service(InterceptedService::new(raft, services.guard(Needs::ManagerCertificate)))
-            .add_service(InterceptedService::new(control, services.guard(Needs::Manager)))
+            .add_service(InterceptedService::new(raft, services.guard(Permission::ManagerCertificate)))
+            .add_service(InterceptedService::new(control, services.guard(Permission::Manager)))
     }
 
     /// Serves the session of a worker until it ends.
     pub async fn serve_session(&self, peer: PeerInfo, connection: Box<dyn session::Connection>) {
-        session_server::serve(self.shared.clone(), peer, connection).await;
+        session_server::serve(self.context.clone(), peer, connection).await;
     }
 
     /// Creates a new swarm with this node as its only manager.
     pub async fn bootstrap(&self, addr: &str, cluster: Cluster, node: Node) -> Result<(), ManagerError> {
         let failed = |error: ProposeError| ManagerError::Bootstrap(error.into());
-        self.shared.store.initialize(addr).await.map_err(failed)?;
-        let mut leadership = self.shared.store.leadership();
-        let led = tokio::time::timeout(LEADER_LIMIT, leadership.wait_for(|now| now.is_leader)).await.is_ok();
+        self.context.store.initialize(addr).await.map_err(failed)?;
+        let mut leadership = self.context.store.leadership();
+        let led = tokio::time::timeout(LEADER_TIMEOUT, leadership.wait_for(|now| now.is_leader)).await.is_ok();
         if !led {
             return Err(ManagerError::Bootstrap(ControlError::no_leader()));
         }
         let mut transaction = Transaction::new(Timestamp::from_system(SystemTime::now()));
-        let ingress = control::network::make(&[], &cluster, skep_api::NetworkSpec::ingress());
+        let ingress = control::network::build_network(&[], &cluster, skep_api::NetworkSpec::ingress());
         transaction.create(ingress.map_err(ManagerError::Bootstrap)?);
         transaction.create(cluster);
         let member = RaftMember { raft_id: self.raft_id, addr: addr.to_owned() };
         transaction.create(Node { raft: Some(member), ..node });
-        self.shared.store.propose(&transaction).await.map_err(failed)?;
+        self.context.store.propose(&transaction).await.map_err(failed)?;
         Ok(())
     }
 
     /// Adds this manager to the Raft group of a swarm, through any of the managers in `via`.
-    pub async fn join(&self, via: &[String], addr: &str, limit: Duration) -> Result<(), ManagerError> {
-        let deadline = Instant::now() + limit;
+    pub async fn join(&self, via: &[String], addr: &str, timeout: Duration) -> Result<(), ManagerError> {
+        let deadline = Instant::now() + timeout;
         let mut targets: Vec<String> = via.to_vec();
         let mut last = String::from("no manager is known");
         while let Some(target) = targets.first().cloned() {
-            let mut client = ControlClient::new(self.shared.channels.to(&target)?);
+            let mut client = ControlClient::new(self.context.channels.to(&target)?);
             let request = JoinRaftRequest { raft_id: self.raft_id, addr: addr.to_owned() };
-            match tokio::time::timeout(FORWARD_LIMIT, client.join_raft(request)).await {
+            match tokio::time::timeout(FORWARD_TIMEOUT, client.join_raft(request)).await {
                 Ok(Ok(_)) => return Ok(()),
                 Ok(Err(status)) if status.code() == Code::FailedPrecondition => {
                     targets.insert(0, String::from_utf8_lossy(status.details()).into_owned());
@@ -286,43 +287,43 @@ impl Manager {
             if Instant::now() >= deadline {
                 break;
             }
-            tokio::time::sleep(LEADER_PAUSE * 5).await;
+            tokio::time::sleep(LEADER_POLL_INTERVAL * 5).await;
         }
         Err(ManagerError::Join { addr: via.join(", "), reason: last })
     }
 
     /// Executes a command on the leader, which may be another manager.
     pub async fn execute(&self, command: Command) -> Result<Outcome, ControlError> {
-        self.shared.execute(command).await
+        self.context.execute(command).await
     }
 
     /// Returns a linearizable view of the cluster state: it contains every change that was
     /// acknowledged before the call.
     pub async fn read(&self) -> Result<Arc<Tables>, ReadError> {
-        self.shared.read().await
+        self.context.read().await
     }
 
     /// Returns the Raft ids of the managers that answer the leader.
     pub async fn reachable(&self) -> BTreeSet<u64> {
-        self.shared.reachable().await
+        self.context.reachable().await
     }
 
     /// Returns this manager's copy of the cluster state, which may be out of date.
     #[must_use]
-    pub fn view(&self) -> Arc<Tables> {
-        self.shared.store.view()
+    pub fn stale_view(&self) -> Arc<Tables> {
+        self.context.store.view()
     }
 
     /// Returns the store, for watching changes and for Raft snapshots received over QUIC.
     #[must_use]
     pub fn store(&self) -> &Store {
-        &self.shared.store
+        &self.context.store
     }
 
     /// Waits until the manager has failed, and returns the reason. The caller should stop it and
     /// may start a new one.
     pub async fn failed(&self) -> String {
-        let mut leadership = self.shared.store.leadership();
+        let mut leadership = self.context.store.leadership();
         let failed = leadership.wait_for(|now| now.failure.is_some()).await;
         match failed.map(|now| now.failure.clone()) {
             Ok(Some(failure)) => failure,
@@ -338,18 +339,18 @@ impl Manager {
 
     #[must_use]
     pub fn is_leader(&self) -> bool {
-        self.shared.dispatcher().is_some()
+        self.context.dispatcher().is_some()
     }
 
     /// Transfers leadership if this manager is the leader, then stops it. Tasks keep running.
     pub async fn stop(&self) {
-        if self.shared.store.leadership().borrow().is_leader && self.shared.store.members().len() > 1 {
-            let transferred = self.shared.store.transfer_leadership(HANDOVER_LIMIT).await;
+        if self.context.store.leadership().borrow().is_leader && self.context.store.members().len() > 1 {
+            let transferred = self.context.store.transfer_leadership(LEADERSHIP_TRANSFER_TIMEOUT).await;
             tracing::info!(transferred, "asked another manager to become the leader");
         }
-        self.shared.stop.cancel();
-        self.shared.store.shutdown().await;
-        self.shared.tasks.close();
-        drop(tokio::time::timeout(HANDOVER_LIMIT, self.shared.tasks.wait()).await);
+        self.context.stop.cancel();
+        self.context.store.shutdown().await;
+        self.context.tasks.close();
+        drop(tokio::time::timeout(LEADERSHIP_TRANSFER_TIMEOUT, self.context.tasks.wait()).await);
     }
 }

@@ -28,7 +28,7 @@ use service_plan::ServicePlan;
 pub(crate) use updater::{roll_back, start_rollback, start_update};
 
 /// Generates the ids of new tasks. Tests use a fixed sequence to make runs repeatable.
-pub(crate) type TaskIds<'a> = &'a mut dyn FnMut() -> TaskId;
+pub(crate) type TaskIdGenerator<'a> = &'a mut dyn FnMut() -> TaskId;
 
 /// The changes to write, and the time of the next run if nothing happens before.
 #[derive(Debug)]
@@ -41,11 +41,11 @@ pub(crate) struct Plan {
 #[derive(Clone, Debug)]
 pub(crate) struct TaskChange {
     pub(crate) task: Arc<Task>,
-    pub(crate) edit: Edit,
+    pub(crate) operation: StoreOperation,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Edit {
+pub(crate) enum StoreOperation {
     Keep,
     Create,
     Update,
@@ -54,13 +54,13 @@ pub(crate) enum Edit {
 
 impl TaskChange {
     fn stored(task: &Arc<Task>) -> Self {
-        Self { task: task.clone(), edit: Edit::Keep }
+        Self { task: task.clone(), operation: StoreOperation::Keep }
     }
 
     pub(crate) fn modify(&mut self, change: impl FnOnce(&mut Task)) {
         change(Arc::make_mut(&mut self.task));
-        if self.edit == Edit::Keep {
-            self.edit = Edit::Update;
+        if self.operation == StoreOperation::Keep {
+            self.operation = StoreOperation::Update;
         }
     }
 
@@ -72,7 +72,7 @@ impl TaskChange {
     }
 
     pub(crate) fn is_live(&self) -> bool {
-        self.edit != Edit::Delete && self.task.is_runnable()
+        self.operation != StoreOperation::Delete && self.task.is_runnable()
     }
 }
 
@@ -98,7 +98,7 @@ pub(crate) struct ClusterSnapshot<'a> {
 
 impl ClusterSnapshot<'_> {
     /// Returns whether the node's tasks must be replaced: the node is lost, drained or removed.
-    pub(crate) fn gives_up_tasks(&self, node: NodeId) -> bool {
+    pub(crate) fn must_evict_tasks(&self, node: NodeId) -> bool {
         self.is_lost(node)
             || self.nodes.get(&node).is_some_and(|node| node.spec.availability == skep_api::Availability::Drain)
     }
@@ -117,7 +117,7 @@ impl ClusterSnapshot<'_> {
 }
 
 /// Compares all services with their tasks and returns the necessary changes.
-pub(crate) fn plan(tables: &Tables, now: Timestamp, ids: TaskIds<'_>) -> Plan {
+pub(crate) fn plan(tables: &Tables, now: Timestamp, ids: TaskIdGenerator<'_>) -> Plan {
     let history_limit = tables.cluster().map_or(5, |c| c.spec.orchestration.task_history_retention_limit);
     let mut wakeup = NextWakeup::default();
     let down = tables.nodes.iter().filter(|node| node.status.state == skep_api::NodeState::Down);
@@ -138,7 +138,7 @@ pub(crate) fn plan(tables: &Tables, now: Timestamp, ids: TaskIds<'_>) -> Plan {
         reconcile::reconcile_service(&mut plan, &cluster, ids, &mut wakeup);
         // Only a rollback changes the spec here.
         if !Arc::ptr_eq(service, &plan.service) && plan.service.spec != service.spec {
-            return rolled_back(&cluster, service, plan.service);
+            return rollback_plan(&cluster, service, plan.service);
         }
         write_service(&mut transaction, service, plan.service, plan.changes.is_empty());
         changes.extend(plan.changes);
@@ -147,12 +147,12 @@ pub(crate) fn plan(tables: &Tables, now: Timestamp, ids: TaskIds<'_>) -> Plan {
     placement::place(&cluster, &mut changes, &mut wakeup);
     volumes::update_publish_status(&cluster, &changes, &mut transaction);
     addressing::delete_orphaned_attachments(&cluster, &mut transaction);
-    for TaskChange { task, edit } in changes {
-        match edit {
-            Edit::Keep => {}
-            Edit::Create => transaction.create(skep_api::Object::Task(task)),
-            Edit::Update => transaction.update(skep_api::Object::Task(task)),
-            Edit::Delete => transaction.delete(ObjectKey::Task(task.id), task.meta.version),
+    for TaskChange { task, operation } in changes {
+        match operation {
+            StoreOperation::Keep => {}
+            StoreOperation::Create => transaction.create(skep_api::Object::Task(task)),
+            StoreOperation::Update => transaction.update(skep_api::Object::Task(task)),
+            StoreOperation::Delete => transaction.delete(ObjectKey::Task(task.id), task.meta.version),
         }
     }
     Plan { transaction, next_run: wakeup.0 }
@@ -163,13 +163,13 @@ pub(crate) fn plan(tables: &Tables, now: Timestamp, ids: TaskIds<'_>) -> Plan {
 ///
 /// All other changes wait for the next run, because addresses can be allocated only once per
 /// transaction.
-fn rolled_back(cluster: &ClusterSnapshot<'_>, before: &Service, mut after: Arc<Service>) -> Plan {
+fn rollback_plan(cluster: &ClusterSnapshot<'_>, before: &Service, mut after: Arc<Service>) -> Plan {
     let mut transaction = Transaction::new(cluster.now);
     let endpoint = allocator::endpoint(cluster.tables, &mut transaction, after.id, &before.endpoint, &after.spec);
     let service = Arc::make_mut(&mut after);
     match endpoint {
         Ok(endpoint) => service.endpoint = endpoint,
-        // Another service uses them now.
+        // Another service has taken the old ports or addresses in the meantime.
         Err(error) => {
             if let Some(status) = &mut service.update_status {
                 status.message =

@@ -16,7 +16,7 @@ use tonic::Code;
 
 use crate::transport::Channels;
 
-/// Managers that do not answer for less than this time are not worth a message in the log.
+/// Outages of other managers that are shorter than this are not logged.
 const SHORT_INTERRUPTION: Duration = Duration::from_secs(1);
 
 /// Maximum size of a received message in bytes.
@@ -35,12 +35,13 @@ pub struct Envelope {
 impl Envelope {
     /// Returns the Raft id of the receiver, for a message that has arrived at `store`.
     #[must_use]
-    pub fn addressee(&self, store: &Store) -> u64 {
+    pub fn recipient(&self, store: &Store) -> u64 {
         if self.to == 0 { store.raft_id() } else { self.to }
     }
 
-    /// Returns the incarnation of `store` if the sender has a different one. Invariant: messages
-    /// from before a disaster recovery never overwrite the state of the recovered swarm.
+    /// Returns the incarnation (number of disaster recoveries) of `store` if the sender has a
+    /// different one. Invariant: messages from before a disaster recovery never overwrite the state
+    /// of the recovered swarm.
     #[must_use]
     pub fn other_incarnation(&self, store: &Store) -> Option<u64> {
         let own = store.view().cluster().map(|cluster| cluster.incarnation);
@@ -68,18 +69,18 @@ pub trait BulkTransport: Send + Sync + 'static {
 pub(crate) struct RaftTransport {
     channels: Channels,
     bulk: Arc<dyn BulkTransport>,
-    /// The incarnation of the swarm that messages carry.
+    /// The number of disaster recoveries of this swarm. Sent with every message.
     incarnation: Arc<AtomicU64>,
     /// Managers whose last call failed.
-    failing: Arc<Mutex<BTreeMap<String, Failing>>>,
-    /// Address of a manager that answered with a later incarnation.
+    failing: Arc<Mutex<BTreeMap<String, FailingPeer>>>,
+    /// Address of a manager that has performed a disaster recovery without this one.
     recovered: Arc<Mutex<Option<String>>>,
 }
 
 /// A manager whose last call failed.
-struct Failing {
+struct FailingPeer {
     since: Instant,
-    /// The logged problem: whether the manager refuses calls.
+    /// The last problem that was logged: `true` for rejected calls, `false` for no connection.
     logged: Option<bool>,
 }
 
@@ -95,7 +96,7 @@ impl RaftTransport {
         Self { channels, bulk, incarnation: Arc::default(), failing: Arc::default(), recovered: Arc::default() }
     }
 
-    /// Sets the incarnation that messages carry.
+    /// Sets the number of disaster recoveries, which is sent with every message.
     pub(crate) fn set_incarnation(&self, incarnation: u64) {
         self.incarnation.store(incarnation, Ordering::Relaxed);
     }
@@ -120,7 +121,8 @@ impl RaftTransport {
             }
             return;
         };
-        let problem = failing.entry(addr.to_owned()).or_insert_with(|| Failing { since: Instant::now(), logged: None });
+        let problem =
+            failing.entry(addr.to_owned()).or_insert_with(|| FailingPeer { since: Instant::now(), logged: None });
         if problem.logged == Some(*is_refused) || problem.since.elapsed() < SHORT_INTERRUPTION {
             return;
         }
@@ -134,7 +136,7 @@ impl RaftTransport {
         member: &RaftMember,
         kind: RpcKind,
         body: Vec<u8>,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<Vec<u8>, CallFailure> {
         let failure = |reason: String, is_refused| {
             let error = PeerError { addr: member.addr.clone(), reason };
@@ -153,7 +155,7 @@ impl RaftTransport {
                 RpcKind::TransferLeader => client.transfer_leader(message).await,
             }
         };
-        match tokio::time::timeout(limit, call).await {
+        match tokio::time::timeout(timeout, call).await {
             Ok(Ok(reply)) if reply.get_ref().incarnation == incarnation => Ok(reply.into_inner().body),
             Ok(Ok(reply)) => {
                 let is_later = reply.get_ref().incarnation > incarnation;
@@ -170,15 +172,21 @@ impl RaftTransport {
                 Err(failure(reason.to_owned(), true))
             }
             Ok(Err(status)) => Err(failure(status.to_string(), status.code() == Code::FailedPrecondition)),
-            Err(_) => Err(error(format!("no answer within {limit:?}"))),
+            Err(_) => Err(error(format!("no answer within {timeout:?}"))),
         }
     }
 }
 
 #[tonic::async_trait]
 impl Peers for RaftTransport {
-    async fn call(&self, to: &RaftMember, kind: RpcKind, body: Vec<u8>, limit: Duration) -> Result<Vec<u8>, PeerError> {
-        let called = self.try_call(to, kind, body, limit).await;
+    async fn call(
+        &self,
+        to: &RaftMember,
+        kind: RpcKind,
+        body: Vec<u8>,
+        timeout: Duration,
+    ) -> Result<Vec<u8>, PeerError> {
+        let called = self.try_call(to, kind, body, timeout).await;
         self.log_change(&to.addr, &called);
         called.map_err(|failure| failure.error)
     }
@@ -188,13 +196,13 @@ impl Peers for RaftTransport {
         to: &RaftMember,
         header: Vec<u8>,
         parts: Vec<Bytes>,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<Vec<u8>, PeerError> {
         let error = |reason: String| PeerError { addr: to.addr.clone(), reason };
         let sent = self.bulk.send_snapshot(&to.addr, self.envelope(to), header, parts);
-        match tokio::time::timeout(limit, sent).await {
+        match tokio::time::timeout(timeout, sent).await {
             Ok(sent) => sent.map_err(error),
-            Err(_) => Err(error(format!("no answer within {limit:?}"))),
+            Err(_) => Err(error(format!("no answer within {timeout:?}"))),
         }
     }
 }

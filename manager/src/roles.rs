@@ -1,16 +1,17 @@
 //! Removes demoted managers from the Raft group, and members that no longer belong to a node.
 //!
-//! Promoted nodes are not added here: they ask for it once they have a manager's certificate.
+//! Promoted nodes are not added here: they send a `JoinRaft` request once they have a manager's
+//! certificate.
 
 use std::time::{Duration, SystemTime};
 
 use skep_api::{NodeId, NodeRole, Timestamp};
 use skep_raft_store::{ProposeError, Store, Tables, Transaction, UpdateError};
 
-const HANDOVER_LIMIT: Duration = Duration::from_secs(3);
+const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Removes one member that should not be in the Raft group. Returns whether there was one.
-pub(crate) async fn release_next(store: &Store) -> Result<bool, ProposeError> {
+pub(crate) async fn remove_next_member(store: &Store) -> Result<bool, ProposeError> {
     // The members must be read before the tables: a new member is stored with its node before it is
     // added to the group.
     let members = store.members();
@@ -33,7 +34,7 @@ pub(crate) async fn release_next(store: &Store) -> Result<bool, ProposeError> {
 /// Returns a member that belongs to no node, such as the old member of a manager that lost its
 /// store. It would count towards the quorum, but never vote.
 fn unclaimed_member(tables: &Tables, members: &[(u64, String)]) -> Option<u64> {
-    // A new cluster writes its first node after it has its first member.
+    // During `swarm init`, the first Raft member exists before its node object does.
     tables.cluster()?;
     let is_claimed =
         |id: u64| tables.nodes.iter().any(|node| node.raft.as_ref().is_some_and(|raft| raft.raft_id == id));
@@ -43,7 +44,7 @@ fn unclaimed_member(tables: &Tables, members: &[(u64, String)]) -> Option<u64> {
 async fn release(store: &Store, id: NodeId, raft_id: u64) -> Result<(), ProposeError> {
     if store.leadership().borrow().leader == Some(raft_id) {
         // The leader cannot remove itself: another manager has to take over first.
-        store.transfer_leadership(HANDOVER_LIMIT).await;
+        store.transfer_leadership(LEADERSHIP_TRANSFER_TIMEOUT).await;
         return Err(ProposeError::NotLeader { leader_addr: None });
     }
     if store.members().iter().any(|(member, _)| *member == raft_id) {

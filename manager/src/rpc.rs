@@ -1,5 +1,5 @@
-//! The gRPC services of a manager. [`Services::guard`] checks callers before the body of a call is
-//! read.
+//! The gRPC services of a manager. [`GrpcServices::guard`] checks callers before the body of a call
+//! is read.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -16,24 +16,27 @@ use skep_api::grpc::{
 use skep_raft_store::RpcKind;
 use tonic::{Request, Response, Status};
 
-use crate::authority::Needs;
-use crate::ca_server::{self, Decision};
-use crate::context::{REACHABLE_WITHIN, ReadError, Shared};
-use crate::control::{Command, Reason, RequestId};
+use crate::authorization::Permission;
+use crate::ca_server::{self, CertificateDecision};
+use crate::context::{ManagerContext, REACHABLE_WITHIN, ReadError};
+use crate::control::{Command, ControlErrorKind, RequestId};
 use crate::raft_transport::Envelope;
 use crate::transport::PeerInfo;
 
 /// All services of one manager.
 #[derive(Clone)]
-pub(crate) struct Services(pub(crate) Arc<Shared>);
+pub(crate) struct GrpcServices(pub(crate) Arc<ManagerContext>);
 
-impl Services {
+impl GrpcServices {
     /// Returns an interceptor that checks a service's callers. It runs before the service reads
     /// anything of a call's body.
-    pub(crate) fn guard(&self, needs: Needs) -> impl Fn(Request<()>) -> Result<Request<()>, Status> + Clone + use<> {
-        let shared = self.0.clone();
+    pub(crate) fn guard(
+        &self,
+        required: Permission,
+    ) -> impl Fn(Request<()>) -> Result<Request<()>, Status> + Clone + use<> {
+        let context = self.0.clone();
         move |request| {
-            shared.check(&info(&request)?, needs)?;
+            context.check(&info(&request)?, required)?;
             Ok(request)
         }
     }
@@ -45,8 +48,8 @@ impl Services {
         if let Some(incarnation) = envelope.other_incarnation(store) {
             return Ok(Response::new(RaftMessage { incarnation, ..RaftMessage::default() }));
         }
-        self.0.check(&info, Needs::Manager)?;
-        let answered = store.handle_rpc(envelope.addressee(store), kind, &message.body).await;
+        self.0.check(&info, Permission::Manager)?;
+        let answered = store.handle_rpc(envelope.recipient(store), kind, &message.body).await;
         let body = answered.map_err(|error| Status::failed_precondition(error.to_string()))?;
         Ok(Response::new(RaftMessage { body, incarnation: message.incarnation, to: 0 }))
     }
@@ -67,13 +70,13 @@ fn info<T>(request: &Request<T>) -> Result<PeerInfo, Status> {
 }
 
 #[tonic::async_trait]
-impl NodeCa for Services {
+impl NodeCa for GrpcServices {
     async fn get_root_certificate(
         &self,
         _request: Request<RootCertificateRequest>,
     ) -> Result<Response<RootCertificate>, Status> {
-        // Join tokens contain the digest of this certificate. The root that this manager itself
-        // trusts may change a moment later.
+        // Prefer the root certificate in the store, because join tokens contain its digest. After a
+        // CA rotation, this manager's TLS configuration can lag behind.
         let root_pem = self.0.store.view().cluster().map(|cluster| cluster.root_ca.certificate_pem.clone());
         let certificate_pem = root_pem.unwrap_or_else(|| self.0.tls.identity().root_pem).into_bytes();
         Ok(Response::new(RootCertificate { certificate_pem }))
@@ -90,8 +93,8 @@ impl NodeCa for Services {
         let unavailable = |error: ReadError| Status::unavailable(error.to_string());
         let tables = self.0.read().await.map_err(unavailable)?;
         let (subject, tables) = match ca_server::decide(&request, info.identity.as_ref(), &tables, SystemTime::now())? {
-            Decision::Renew(subject) => (subject, tables),
-            Decision::Admit { command, subject } => {
+            CertificateDecision::Renew(subject) => (subject, tables),
+            CertificateDecision::Admit { command, subject } => {
                 self.0.execute(*command).await.map_err(|error| Status::unavailable(error.message))?;
                 // The certificate contains a log index. The node must already be in the list of
                 // nodes at that index.
@@ -103,7 +106,7 @@ impl NodeCa for Services {
 }
 
 #[tonic::async_trait]
-impl Raft for Services {
+impl Raft for GrpcServices {
     async fn append_entries(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
         self.raft(RpcKind::AppendEntries, request).await
     }
@@ -119,7 +122,7 @@ impl Raft for Services {
 }
 
 #[tonic::async_trait]
-impl Control for Services {
+impl Control for GrpcServices {
     async fn execute(&self, request: Request<ControlMessage>) -> Result<Response<ControlMessage>, Status> {
         let message = request.into_inner();
         let command: Command =
@@ -131,7 +134,7 @@ impl Control for Services {
         }
         let result = self.0.execute_locally(id, command).await;
         if let Err(error) = &result
-            && error.reason == Reason::NotLeader
+            && error.reason == ControlErrorKind::NotLeader
         {
             return Err(Status::failed_precondition(&error.message));
         }
@@ -151,7 +154,7 @@ impl Control for Services {
 
     async fn join_raft(&self, request: Request<JoinRaftRequest>) -> Result<Response<JoinRaftReply>, Status> {
         let info = info(&request)?;
-        let peer = self.0.check(&info, Needs::Manager)?;
+        let peer = self.0.check(&info, Permission::Manager)?;
         let request = request.into_inner();
         let addr = complete_addr(request.addr, info.addr.ip());
         self.0.join_raft(peer.node(), request.raft_id, &addr).await?;

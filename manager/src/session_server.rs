@@ -7,16 +7,16 @@ use skep_api::grpc::{End, Redirect, manager_message};
 use skep_api::session;
 use tonic::Status;
 
-use crate::authority::Needs;
-use crate::context::Shared;
+use crate::authorization::Permission;
+use crate::context::ManagerContext;
 use crate::dispatcher::{FromWorker, ToWorker, send};
 use crate::transport::PeerInfo;
 
 /// Serves a connection that a worker opened for its session. The last message is a redirect to the
 /// leader, or the reason why the session ended.
-pub(crate) async fn serve(shared: Arc<Shared>, info: PeerInfo, connection: Box<dyn session::Connection>) {
+pub(crate) async fn serve(context: Arc<ManagerContext>, info: PeerInfo, connection: Box<dyn session::Connection>) {
     let (from_worker, mut to_worker) = session::split_with_limit(connection, session::WORKER_MESSAGE_LEN_MAX);
-    let last = match serve_if_leader(&shared, &info, from_worker, &mut to_worker).await {
+    let last = match serve_if_leader(&context, &info, from_worker, &mut to_worker).await {
         Ok(None) => return,
         Ok(Some(leader_addr)) => manager_message::Kind::Redirect(Redirect { leader_addr }),
         Err(status) => {
@@ -31,12 +31,12 @@ pub(crate) async fn serve(shared: Arc<Shared>, info: PeerInfo, connection: Box<d
 /// Serves the session of an authorized worker. Returns the address for a redirect if this manager
 /// is not the leader.
 async fn serve_if_leader(
-    shared: &Shared,
+    context: &ManagerContext,
     info: &PeerInfo,
     from_worker: FromWorker,
     to_worker: &mut ToWorker,
 ) -> Result<Option<String>, Status> {
-    let peer = shared.check(info, Needs::AnyNode)?;
-    let Some(dispatcher) = shared.dispatcher() else { return Ok(Some(shared.redirect_target())) };
+    let peer = context.check(info, Permission::AnyNode)?;
+    let Some(dispatcher) = context.dispatcher() else { return Ok(Some(context.redirect_target())) };
     dispatcher.session(peer.node(), info.addr, from_worker, to_worker).await.map(|()| None)
 }

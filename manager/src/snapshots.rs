@@ -7,12 +7,12 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 /// The minimum delay between two checks whether a snapshot is due.
-const SNAPSHOT_PAUSE: Duration = Duration::from_millis(100);
+const SNAPSHOT_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// The delay between a change and the next backup.
-const BACKUP_PAUSE: Duration = Duration::from_secs(10);
-/// The minimum delay as a multiple of the time that the last backup took. It keeps the cost of a
-/// large state's backups low.
-const BACKUP_SHARE: u32 = 100;
+const BACKUP_DELAY: Duration = Duration::from_secs(10);
+/// The delay between backups is at least this multiple of the last backup's duration, so that
+/// backups of a large store take at most 1 % of the time.
+const BACKUP_DELAY_FACTOR: u32 = 100;
 
 /// Takes a snapshot whenever the cluster's `--snapshot-interval` has passed. The store also takes
 /// snapshots on its own, but may wait longer.
@@ -31,14 +31,14 @@ pub(crate) async fn take_snapshots(store: Store, stop: CancellationToken) {
             store.take_snapshot().await;
             tracing::info!(index = last, "took a snapshot");
         }
-        tokio::time::sleep(SNAPSHOT_PAUSE).await;
+        tokio::time::sleep(SNAPSHOT_CHECK_INTERVAL).await;
     }
 }
 
 /// Writes a backup soon after each change.
 pub(crate) async fn write_backups(store: Store, stop: CancellationToken) {
     let mut applied = store.applied();
-    let mut pause = BACKUP_PAUSE;
+    let mut delay = BACKUP_DELAY;
     loop {
         tokio::select! {
             () = stop.cancelled() => return,
@@ -46,11 +46,11 @@ pub(crate) async fn write_backups(store: Store, stop: CancellationToken) {
         }
         tokio::select! {
             () = stop.cancelled() => return,
-            () = tokio::time::sleep(pause) => {}
+            () = tokio::time::sleep(delay) => {}
         }
         applied.mark_unchanged();
         let start = Instant::now();
         store.write_backup().await;
-        pause = BACKUP_PAUSE.max(start.elapsed() * BACKUP_SHARE);
+        delay = BACKUP_DELAY.max(start.elapsed() * BACKUP_DELAY_FACTOR);
     }
 }

@@ -32,22 +32,22 @@ use tonic::transport::{Endpoint, Uri};
 use tower::util::BoxCloneService;
 use tower::{BoxError, ServiceExt as _};
 
-use anonymous::{Allowance, replaced};
 pub use anonymous::{AnonymousPeer, AnonymousPeers};
+use anonymous::{ConnectionQuota, replaced};
 
 const GRPC: &[u8] = b"h2";
-const CONNECT_LIMIT: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay before a further connection attempt starts in parallel.
 const ATTEMPT_INTERVAL: Duration = Duration::from_millis(250);
-const HANDSHAKE_LIMIT: Duration = Duration::from_secs(5);
-/// A dead connection is detected within the sum of both limits. A worker then still has enough time
-/// to find the new leader before its node counts as down.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// A dead connection is detected within this interval plus [`KEEPALIVE_TIMEOUT`]. A worker then
+/// still has enough time to find the new leader before its node counts as down.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
-const KEEPALIVE_LIMIT: Duration = Duration::from_millis(1500);
-const ACCEPTED_WAITING_MAX: usize = 256;
+const KEEPALIVE_TIMEOUT: Duration = Duration::from_millis(1500);
+const ACCEPT_QUEUE_LEN: usize = 256;
 /// Delay after a connection could not be accepted, for example because the process has no file
 /// descriptors left.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The peer of an accepted connection.
 #[derive(Clone, Debug)]
@@ -58,7 +58,7 @@ pub struct PeerInfo {
 }
 
 /// The connections accepted on the control port: gRPC connections and worker sessions.
-pub(crate) struct Accepted {
+pub(crate) struct AcceptedConnections {
     pub(crate) grpc: mpsc::Receiver<io::Result<PeerStream>>,
     pub(crate) sessions: mpsc::Receiver<PeerStream>,
 }
@@ -67,8 +67,8 @@ pub(crate) struct Accepted {
 pub struct PeerStream {
     inner: server::TlsStream<TcpStream>,
     info: PeerInfo,
-    /// The remaining limits of a peer without a certificate.
-    allowance: Option<Allowance>,
+    /// The quota of a peer without a certificate. `None` for authenticated peers.
+    quota: Option<ConnectionQuota>,
 }
 
 impl std::fmt::Debug for PeerStream {
@@ -96,12 +96,12 @@ impl Connected for PeerStream {
 
 impl AsyncRead for PeerStream {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let Self { inner, allowance, .. } = &mut *self;
-        let Some(allowance) = allowance else { return Pin::new(inner).poll_read(cx, buf) };
-        allowance.check_age(cx)?;
+        let Self { inner, quota, .. } = &mut *self;
+        let Some(quota) = quota else { return Pin::new(inner).poll_read(cx, buf) };
+        quota.check_age(cx)?;
         let before = buf.filled().len();
         ready!(Pin::new(inner).poll_read(cx, buf))?;
-        Poll::Ready(allowance.take(buf.filled().len() - before))
+        Poll::Ready(quota.take(buf.filled().len() - before))
     }
 }
 
@@ -122,10 +122,10 @@ pub(crate) fn accept(
     listener: TcpListener,
     tls: &Arc<TlsIdentity>,
     stop: CancellationToken,
-) -> Result<Accepted, TlsError> {
+) -> Result<AcceptedConnections, TlsError> {
     let config: Arc<ServerConfig> = Arc::new(tls.server_config(&[GRPC, session::ALPN])?);
-    let (to_grpc, grpc) = mpsc::channel(ACCEPTED_WAITING_MAX);
-    let (to_sessions, sessions) = mpsc::channel(ACCEPTED_WAITING_MAX);
+    let (to_grpc, grpc) = mpsc::channel(ACCEPT_QUEUE_LEN);
+    let (to_sessions, sessions) = mpsc::channel(ACCEPT_QUEUE_LEN);
     let anonymous = AnonymousPeers::default();
     tokio::spawn(async move {
         loop {
@@ -137,7 +137,7 @@ pub(crate) fn accept(
                 Ok(accepted) => accepted,
                 Err(error) => {
                     tracing::warn!(%error, "cannot accept a connection to the control port");
-                    tokio::time::sleep(ACCEPT_PAUSE).await;
+                    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                     continue;
                 }
             };
@@ -145,7 +145,7 @@ pub(crate) fn accept(
             let acceptor = TlsAcceptor::from(config.clone());
             let (to_grpc, to_sessions) = (to_grpc.clone(), to_sessions.clone());
             tokio::spawn(async move {
-                match tokio::time::timeout(HANDSHAKE_LIMIT, handshake(acceptor, stream, addr, peer)).await {
+                match tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake(acceptor, stream, addr, peer)).await {
                     // Sending fails only if the manager is shutting down.
                     Ok(Ok(stream)) if stream.is_session() => drop(to_sessions.send(stream).await),
                     Ok(Ok(stream)) => drop(to_grpc.send(Ok(stream)).await),
@@ -155,7 +155,7 @@ pub(crate) fn accept(
             });
         }
     });
-    Ok(Accepted { grpc, sessions })
+    Ok(AcceptedConnections { grpc, sessions })
 }
 
 async fn handshake(
@@ -168,8 +168,8 @@ async fn handshake(
     let inner = peer.unless_replaced(acceptor.accept(stream)).await.ok_or_else(replaced)??;
     let certificate = inner.get_ref().1.peer_certificates().and_then(<[_]>::first);
     let identity = certificate.map(PeerIdentity::from_certificate).transpose().map_err(io::Error::other)?;
-    let allowance = identity.is_none().then(|| Allowance::new(peer));
-    Ok(PeerStream { inner, info: PeerInfo { identity, addr }, allowance })
+    let quota = identity.is_none().then(|| ConnectionQuota::new(peer));
+    Ok(PeerStream { inner, info: PeerInfo { identity, addr }, quota })
 }
 
 /// Sends gRPC calls to one manager.
@@ -273,7 +273,7 @@ async fn dial(addr: &str) -> io::Result<TcpStream> {
 
 /// Connects to the manager at `addr` for a worker session, with the TLS settings in `config`.
 pub async fn session_connection(config: Arc<ClientConfig>, addr: &str) -> io::Result<client::TlsStream<TcpStream>> {
-    tokio::time::timeout(CONNECT_LIMIT, connect(addr, config)).await?
+    tokio::time::timeout(CONNECT_TIMEOUT, connect(addr, config)).await?
 }
 
 /// Connects to a manager. Fails if the peer's certificate is not a manager's.
@@ -301,9 +301,9 @@ pub fn channel(addr: &str, config: Arc<ClientConfig>) -> ManagerChannel {
     });
     let channel = Endpoint::from_shared(format!("http://{addr}"))
         .unwrap_or_else(|_| Endpoint::from_static("http://invalid"))
-        .connect_timeout(CONNECT_LIMIT)
+        .connect_timeout(CONNECT_TIMEOUT)
         .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
-        .keep_alive_timeout(KEEPALIVE_LIMIT)
+        .keep_alive_timeout(KEEPALIVE_TIMEOUT)
         .keep_alive_while_idle(true)
         .connect_with_connector_lazy(connector);
     BoxCloneService::new(channel.map_err(|error| CallError(error.into())))
@@ -337,7 +337,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = listener.local_addr().unwrap().to_string();
         let stop = CancellationToken::new();
-        let Accepted { mut grpc, .. } = accept(listener, &tls, stop.clone()).unwrap();
+        let AcceptedConnections { mut grpc, .. } = accept(listener, &tls, stop.clone()).unwrap();
         let channels = Channels::new(tls);
         let call = async || {
             let mut client = ControlClient::new(channels.to(&addr).unwrap());

@@ -16,7 +16,7 @@ pub(crate) async fn complete_ca_rotation(store: &Store) -> Result<(), UpdateErro
     let done = store.update(|tables| {
         let mut transaction = Transaction::new(Timestamp::from_system(SystemTime::now()));
         if let Some(cluster) = completed(tables) {
-            tracing::info!(root = %CaDigest::of_pem(&cluster.root_ca.certificate_pem), "rotated the root CA of the swarm");
+            tracing::info!(root = %CaDigest::from_pem(&cluster.root_ca.certificate_pem), "rotated the root CA of the swarm");
             transaction.update(cluster);
         }
         Ok((transaction, ()))
@@ -30,13 +30,13 @@ pub(crate) async fn complete_ca_rotation(store: &Store) -> Result<(), UpdateErro
 fn completed(tables: &Tables) -> Option<Cluster> {
     let cluster = tables.cluster()?;
     let next = cluster.next_root.clone()?;
-    let issuer = IssuerInfo::of_pem(&next.certificate_pem).ok()?;
-    let has_it = |node: &skep_api::Node| node.description.tls.cert_issuer_public_key == issuer.public_key;
-    if !tables.nodes.iter().all(|node| has_it(node)) {
+    let issuer = IssuerInfo::from_pem(&next.certificate_pem).ok()?;
+    let has_new_certificate = |node: &skep_api::Node| node.description.tls.cert_issuer_public_key == issuer.public_key;
+    if !tables.nodes.iter().all(|node| has_new_certificate(node)) {
         return None;
     }
     let mut cluster = (**cluster).clone();
-    let digest = CaDigest::of_pem(&next.certificate_pem);
+    let digest = CaDigest::from_pem(&next.certificate_pem);
     let token = || SecretBytes::new(JoinToken::generate(digest).expose().into_bytes());
     (cluster.join_tokens.worker, cluster.join_tokens.manager) = (token(), token());
     cluster.root_ca = next;

@@ -1,6 +1,6 @@
 //! Calls the controllers of storage drivers (CSI) to create, publish, unpublish and delete volumes.
 //!
-//! The necessary calls follow only from the stored volumes, and each can be repeated: a new leader
+//! The calls are derived from the stored volumes and are idempotent: a new leader
 //! continues where the last one stopped. Failed calls are retried with increasing delays, and the
 //! reason is stored in the volume.
 
@@ -17,55 +17,56 @@ use tokio::time::Instant;
 
 /// The first and the longest delay before a failed call is retried.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(30));
-/// Changes are collected for this long before the volumes are checked again.
+/// Delay between a change of the store and the next check of the volumes. Batches bursts of
+/// changes.
 const DEBOUNCE: Duration = Duration::from_millis(10);
-const CALLS_AT_ONCE: usize = 16;
+const CONCURRENT_CALLS_MAX: usize = 16;
 /// Maximum length of the error message stored in a volume.
 const PROBLEM_CHARS_MAX: usize = 500;
 
 /// A call to the controller of a storage driver.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Step {
+enum ControllerCall {
     Create,
     Delete,
     Publish(NodeId),
     Unpublish(NodeId),
     /// Unpublishes the volume from a node that is down, if the driver can do that without the node.
-    Fence(NodeId),
+    ForceUnpublish(NodeId),
 }
 
-type Call = (VolumeId, Step);
+type VolumeCall = (VolumeId, ControllerCall);
 
 /// The result of a call.
-enum Answer {
+enum CallOutcome {
     Created(VolumeInfo),
     Published(BTreeMap<String, String>),
     Done,
     /// The call is not possible yet, for this reason.
-    Waits(String),
+    Blocked(String),
 }
 
 /// Makes the calls that the stored volumes require, until the task is cancelled.
 pub(crate) async fn reconcile(store: &Store, drivers: &Drivers) {
     let mut applied = store.applied();
-    let mut calls: JoinSet<(Call, Result<Answer, CsiError>)> = JoinSet::new();
+    let mut calls: JoinSet<(VolumeCall, Result<CallOutcome, CsiError>)> = JoinSet::new();
     // Volumes with a call in progress. There is only one call per volume at a time.
     let mut running: BTreeSet<VolumeId> = BTreeSet::new();
-    let mut later: BTreeMap<Call, (Instant, Duration)> = BTreeMap::new();
+    let mut retries: BTreeMap<VolumeCall, (Instant, Duration)> = BTreeMap::new();
     loop {
         applied.mark_unchanged();
         let tables = store.view();
         let calls_needed = required_calls(&tables);
-        later.retain(|call, _| calls_needed.contains_key(call));
+        retries.retain(|call, _| calls_needed.contains_key(call));
         let now = Instant::now();
         for (&call, volume) in &calls_needed {
-            let waits = later.get(&call).is_some_and(|(at, _)| *at > now);
-            if !waits && running.len() < CALLS_AT_ONCE && running.insert(call.0) {
+            let waits = retries.get(&call).is_some_and(|(at, _)| *at > now);
+            if !waits && running.len() < CONCURRENT_CALLS_MAX && running.insert(call.0) {
                 let (drivers, volume, tables) = (drivers.clone(), volume.clone(), tables.clone());
                 calls.spawn(async move { (call, call_driver(&drivers, &tables, &volume, call.1).await) });
             }
         }
-        let next = later.values().map(|(at, _)| *at).filter(|at| *at > now).min();
+        let next = retries.values().map(|(at, _)| *at).filter(|at| *at > now).min();
         tokio::select! {
             changed = applied.changed() => {
                 if changed.is_err() {
@@ -73,17 +74,17 @@ pub(crate) async fn reconcile(store: &Store, drivers: &Drivers) {
                 }
                 tokio::time::sleep(DEBOUNCE).await;
             }
-            Some(Ok((call, answer))) = calls.join_next(), if !calls.is_empty() => {
+            Some(Ok((call, outcome))) = calls.join_next(), if !calls.is_empty() => {
                 running.remove(&call.0);
-                let failed = match write(store, call, &answer).await {
-                    Ok(()) => !matches!(answer, Ok(Answer::Created(_) | Answer::Published(_) | Answer::Done)),
+                let failed = match write(store, call, &outcome).await {
+                    Ok(()) => !matches!(outcome, Ok(CallOutcome::Created(_) | CallOutcome::Published(_) | CallOutcome::Done)),
                     Err(_) => true,
                 };
                 if failed {
-                    let pause = later.get(&call).map_or(BACKOFF.0, |(_, pause)| (*pause * 2).min(BACKOFF.1));
-                    later.insert(call, (Instant::now() + pause, pause));
+                    let delay = retries.get(&call).map_or(BACKOFF.0, |(_, delay)| (*delay * 2).min(BACKOFF.1));
+                    retries.insert(call, (Instant::now() + delay, delay));
                 } else {
-                    later.remove(&call);
+                    retries.remove(&call);
                 }
             }
             () = sleep_until(next) => {}
@@ -99,21 +100,23 @@ async fn sleep_until(at: Option<Instant>) {
 }
 
 /// Returns the calls that bring the volumes closer to their desired state.
-fn required_calls(tables: &Tables) -> BTreeMap<Call, Arc<Volume>> {
+fn required_calls(tables: &Tables) -> BTreeMap<VolumeCall, Arc<Volume>> {
     let mut calls = BTreeMap::new();
     for volume in tables.volumes.iter() {
         let mut require = |step| calls.insert((volume.id, step), volume.clone());
         if volume.pending_delete && volume.publish_status.is_empty() {
-            require(Step::Delete);
+            require(ControllerCall::Delete);
         } else if volume.info.is_none() && !volume.pending_delete {
-            require(Step::Create);
+            require(ControllerCall::Create);
         }
         for status in &volume.publish_status {
             let is_lost = tables.nodes.get(status.node).is_some_and(|node| node.status.state == NodeState::Down);
             match status.state {
-                PublishState::PendingPublish => drop(require(Step::Publish(status.node))),
-                PublishState::PendingControllerUnpublish => drop(require(Step::Unpublish(status.node))),
-                PublishState::PendingNodeUnpublish if is_lost => drop(require(Step::Fence(status.node))),
+                PublishState::PendingPublish => drop(require(ControllerCall::Publish(status.node))),
+                PublishState::PendingControllerUnpublish => drop(require(ControllerCall::Unpublish(status.node))),
+                PublishState::PendingNodeUnpublish if is_lost => {
+                    drop(require(ControllerCall::ForceUnpublish(status.node)))
+                }
                 PublishState::PendingNodeUnpublish | PublishState::Published => {}
             }
         }
@@ -121,13 +124,18 @@ fn required_calls(tables: &Tables) -> BTreeMap<Call, Arc<Volume>> {
     calls
 }
 
-async fn call_driver(drivers: &Drivers, tables: &Tables, volume: &Volume, step: Step) -> Result<Answer, CsiError> {
+async fn call_driver(
+    drivers: &Drivers,
+    tables: &Tables,
+    volume: &Volume,
+    step: ControllerCall,
+) -> Result<CallOutcome, CsiError> {
     // Nodes report their CSI node IDs themselves. Detaching a volume by an ID that two nodes report
     // would take the volume from both, so only the last of them causes a call to the driver.
     match step {
-        Step::Unpublish(node) if shares_csi_node_id(volume, node) => return Ok(Answer::Done),
-        Step::Fence(node) if shares_csi_node_id(volume, node) => {
-            return Ok(Answer::Waits(format!(
+        ControllerCall::Unpublish(node) if shares_csi_node_id(volume, node) => return Ok(CallOutcome::Done),
+        ControllerCall::ForceUnpublish(node) if shares_csi_node_id(volume, node) => {
+            return Ok(CallOutcome::Blocked(format!(
                 "cannot detach the volume from node {node}, which is down: another node with the same CSI node ID \
                  uses the volume; restart the node, or remove it from the swarm"
             )));
@@ -136,46 +144,50 @@ async fn call_driver(drivers: &Drivers, tables: &Tables, volume: &Volume, step: 
     }
     let Some(info) = &volume.info else {
         return match step {
-            Step::Create => {
+            ControllerCall::Create => {
                 let driver = drivers.connect(&volume.spec.driver.name).await?;
-                driver.create(volume, secrets(tables, volume)).await.map(Answer::Created)
+                driver.create(volume, secrets(tables, volume)).await.map(CallOutcome::Created)
             }
             // No driver has confirmed that the volume exists.
-            Step::Delete | Step::Unpublish(_) | Step::Fence(_) => Ok(Answer::Done),
-            Step::Publish(_) => Ok(Answer::Waits(String::new())),
+            ControllerCall::Delete | ControllerCall::Unpublish(_) | ControllerCall::ForceUnpublish(_) => {
+                Ok(CallOutcome::Done)
+            }
+            ControllerCall::Publish(_) => Ok(CallOutcome::Blocked(String::new())),
         };
     };
     let driver = drivers.connect(&volume.spec.driver.name).await?;
     let secrets = secrets(tables, volume);
     match step {
-        Step::Create => Ok(Answer::Done),
-        Step::Delete => driver.delete(info, secrets).await.map(|()| Answer::Done),
-        Step::Publish(node) => match driver_node_id(volume, node) {
-            Some(name) => driver.controller_publish(volume, info, name, secrets).await.map(Answer::Published),
-            None => Ok(Answer::Waits(format!("storage driver {} does not run on node {node}", driver.name()))),
+        ControllerCall::Create => Ok(CallOutcome::Done),
+        ControllerCall::Delete => driver.delete(info, secrets).await.map(|()| CallOutcome::Done),
+        ControllerCall::Publish(node) => match csi_node_id(volume, node) {
+            Some(name) => driver.controller_publish(volume, info, name, secrets).await.map(CallOutcome::Published),
+            None => Ok(CallOutcome::Blocked(format!("storage driver {} does not run on node {node}", driver.name()))),
         },
-        Step::Fence(node) if !driver.controls().await?.publishes => Ok(Answer::Waits(format!(
-            "node {node} is down, and storage driver {} cannot detach the volume without it: restart the node, or remove \
+        ControllerCall::ForceUnpublish(node) if !driver.capabilities().await?.publishes => {
+            Ok(CallOutcome::Blocked(format!(
+                "node {node} is down, and storage driver {} cannot detach the volume without it: restart the node, or remove \
              it from the swarm",
-            driver.name()
-        ))),
-        Step::Unpublish(node) | Step::Fence(node) => {
+                driver.name()
+            )))
+        }
+        ControllerCall::Unpublish(node) | ControllerCall::ForceUnpublish(node) => {
             // Without a node id, the driver would detach the volume from all nodes. A volume is
             // never published to a node without an id.
-            let Some(name) = driver_node_id(volume, node) else { return Ok(Answer::Done) };
-            driver.controller_unpublish(info, name, secrets).await.map(|()| Answer::Done)
+            let Some(name) = csi_node_id(volume, node) else { return Ok(CallOutcome::Done) };
+            driver.controller_unpublish(info, name, secrets).await.map(|()| CallOutcome::Done)
         }
     }
 }
 
 /// Returns whether the volume is also published to another node with the same CSI node ID.
 fn shares_csi_node_id(volume: &Volume, node: NodeId) -> bool {
-    let Some(id) = driver_node_id(volume, node) else { return false };
-    volume.publish_status.iter().any(|other| other.node != node && other.driver_node == id)
+    let Some(id) = csi_node_id(volume, node) else { return false };
+    volume.publish_status.iter().any(|other| other.node != node && other.csi_node_id == id)
 }
 
-fn driver_node_id(volume: &Volume, node: NodeId) -> Option<&str> {
-    volume.status_on(node).map(|status| status.driver_node.as_str()).filter(|name| !name.is_empty())
+fn csi_node_id(volume: &Volume, node: NodeId) -> Option<&str> {
+    volume.status_on(node).map(|status| status.csi_node_id.as_str()).filter(|name| !name.is_empty())
 }
 
 /// Returns the secrets that a volume's storage driver needs, by their names in the volume's spec.
@@ -185,9 +197,9 @@ pub(crate) fn secrets(tables: &Tables, volume: &Volume) -> Secrets {
 }
 
 /// Stores the result of a call in the volume, if that still exists.
-async fn write(store: &Store, (id, step): Call, answer: &Result<Answer, CsiError>) -> Result<(), ()> {
-    let problem = match answer {
-        Ok(Answer::Waits(reason)) => reason.clone(),
+async fn write(store: &Store, (id, step): VolumeCall, outcome: &Result<CallOutcome, CsiError>) -> Result<(), ()> {
+    let problem = match outcome {
+        Ok(CallOutcome::Blocked(reason)) => reason.clone(),
         Ok(_) => String::new(),
         Err(error) => error.to_string().chars().take(PROBLEM_CHARS_MAX).collect(),
     };
@@ -197,11 +209,11 @@ async fn write(store: &Store, (id, step): Call, answer: &Result<Answer, CsiError
     let written = store.update(|tables| {
         let mut tx = Transaction::new(Timestamp::from_system(SystemTime::now()));
         let Some(before) = tables.volumes.get(id) else { return Ok((tx, ())) };
-        if matches!((answer, step), (Ok(Answer::Done), Step::Delete)) {
+        if matches!((outcome, step), (Ok(CallOutcome::Done), ControllerCall::Delete)) {
             tx.delete(ObjectKey::Volume(id), before.meta.version);
             return Ok((tx, ()));
         }
-        let volume = updated_volume(before, step, answer, &problem);
+        let volume = updated_volume(before, step, outcome, &problem);
         if volume != **before {
             tx.update(volume);
         }
@@ -210,11 +222,16 @@ async fn write(store: &Store, (id, step): Call, answer: &Result<Answer, CsiError
     written.await.map_err(|error| tracing::debug!(volume = %id, %error, "cannot store the state of a volume"))
 }
 
-fn updated_volume(before: &Volume, step: Step, answer: &Result<Answer, CsiError>, problem: &str) -> Volume {
+fn updated_volume(
+    before: &Volume,
+    step: ControllerCall,
+    outcome: &Result<CallOutcome, CsiError>,
+    problem: &str,
+) -> Volume {
     let mut volume = Volume { problem: problem.to_owned(), ..before.clone() };
-    match (step, answer) {
-        (Step::Create, Ok(Answer::Created(info))) => volume.info = Some(info.clone()),
-        (Step::Publish(node), Ok(Answer::Published(context))) => {
+    match (step, outcome) {
+        (ControllerCall::Create, Ok(CallOutcome::Created(info))) => volume.info = Some(info.clone()),
+        (ControllerCall::Publish(node), Ok(CallOutcome::Published(context))) => {
             let mut statuses = volume.publish_status.iter_mut();
             let status = statuses.find(|s| s.node == node && s.state == PublishState::PendingPublish);
             if let Some(status) = status {
@@ -222,10 +239,10 @@ fn updated_volume(before: &Volume, step: Step, answer: &Result<Answer, CsiError>
                 status.publish_context.clone_from(context);
             }
         }
-        (Step::Unpublish(node), Ok(Answer::Done)) => volume
+        (ControllerCall::Unpublish(node), Ok(CallOutcome::Done)) => volume
             .publish_status
             .retain(|status| status.node != node || status.state != PublishState::PendingControllerUnpublish),
-        (Step::Fence(node), Ok(Answer::Done)) => volume
+        (ControllerCall::ForceUnpublish(node), Ok(CallOutcome::Done)) => volume
             .publish_status
             .retain(|status| status.node != node || status.state != PublishState::PendingNodeUnpublish),
         _ => {}
@@ -256,7 +273,7 @@ mod tests {
     #[tokio::test]
     async fn node_cannot_detach_a_volume_by_reporting_the_csi_id_of_another() {
         let [victim, attacker] = [1, 2].map(NodeId::from_u128);
-        let status = |node, state| PublishStatus { node, driver_node: "a".into(), state, publish_context: [].into() };
+        let status = |node, state| PublishStatus { node, csi_node_id: "a".into(), state, publish_context: [].into() };
         let mut volume = Volume {
             id: VolumeId::from_u128(1),
             meta: Meta::default(),
@@ -272,9 +289,12 @@ mod tests {
         // No driver exists, so every attempt to call one returns an error.
         let (drivers, tables) = (Drivers::new("/nonexistent".as_ref()), Tables::default());
         let call = async |volume: &Volume, step| call_driver(&drivers, &tables, volume, step).await;
-        assert!(matches!(call(&volume, Step::Unpublish(attacker)).await, Ok(Answer::Done)));
-        assert!(matches!(call(&volume, Step::Fence(attacker)).await, Ok(Answer::Waits(_))));
+        assert!(matches!(call(&volume, ControllerCall::Unpublish(attacker)).await, Ok(CallOutcome::Done)));
+        assert!(matches!(call(&volume, ControllerCall::ForceUnpublish(attacker)).await, Ok(CallOutcome::Blocked(_))));
         volume.publish_status.pop();
-        assert!(call(&volume, Step::Unpublish(victim)).await.is_err(), "the driver is called for the last node");
+        assert!(
+            call(&volume, ControllerCall::Unpublish(victim)).await.is_err(),
+            "the driver is called for the last node"
+        );
     }
 }

@@ -143,7 +143,7 @@ mod tests {
     use proptest::prelude::*;
     use skep_api::overlay::{NetworkObjectKey, OverlayNetwork, ServiceNetwork};
     use skep_api::port::PortConfig;
-    use skep_api::{Ipv6Side, NetworkId, NodeId, SecretBytes, Subnet, TaskId};
+    use skep_api::{NetworkId, NodeId, OverlayIpv6, SecretBytes, Subnet, TaskId};
 
     use super::*;
     use crate::plan::plan;
@@ -154,7 +154,7 @@ mod tests {
     fn network(id: u128) -> NetworkObject {
         let subnet: Subnet = format!("10.0.{id}.0/24").parse().unwrap();
         let gateway = subnet.nth(1).unwrap();
-        let v6 = Ipv6Side::new(format!("fd00:{id}::/64").parse().unwrap(), None, subnet, gateway).ok();
+        let v6 = OverlayIpv6::new(format!("fd00:{id}::/64").parse().unwrap(), None, subnet, gateway).ok();
         let (id, ingress) = (NetworkId::from_u128(id), id == 0);
         let v6 = v6.filter(|_| id != NetworkId::from_u128(2));
         let name = id.to_string();

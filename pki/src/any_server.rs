@@ -10,16 +10,16 @@ use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 /// A verifier that accepts any server certificate, but checks that the server has the private key
 /// for it. Only use it for connections for which the user has disabled certificate verification.
 #[derive(Debug)]
-pub struct AnyServer(Arc<CryptoProvider>);
+pub struct AcceptAnyServerCert(Arc<CryptoProvider>);
 
-impl AnyServer {
+impl AcceptAnyServerCert {
     #[must_use]
     pub fn new(provider: Arc<CryptoProvider>) -> Arc<Self> {
         Arc::new(Self(provider))
     }
 }
 
-impl ServerCertVerifier for AnyServer {
+impl ServerCertVerifier for AcceptAnyServerCert {
     fn verify_server_cert(
         &self,
         _end_entity: &CertificateDer<'_>,

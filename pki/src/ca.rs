@@ -20,7 +20,7 @@ use x509_parser::prelude::{FromDer as _, X509Certificate};
 use x509_parser::time::ASN1Time;
 
 /// Validity of a root certificate.
-const ROOT_LIFE: Duration = Duration::from_secs(20 * 365 * 24 * 3600);
+const ROOT_VALIDITY: Duration = Duration::from_secs(20 * 365 * 24 * 3600);
 /// Duration between the start of a certificate's validity and the time of its issue. Tolerates
 /// clock differences between nodes.
 const BACKDATE: Duration = Duration::from_secs(3600);
@@ -33,7 +33,7 @@ pub struct CaDigest(pub [u8; 32]);
 
 impl CaDigest {
     #[must_use]
-    pub fn of_pem(pem: &str) -> Self {
+    pub fn from_pem(pem: &str) -> Self {
         Self(Sha256::digest(pem.as_bytes()).into())
     }
 }
@@ -57,12 +57,12 @@ pub enum CaError {
     Root(#[source] rcgen::Error),
     #[error("the certificate request cannot be read or is not signed by its own key")]
     Request(#[source] rcgen::Error),
-    #[error("the certificate request has {0} bytes, at most {PEM_LEN_MAX} are read")]
+    #[error("the certificate request has {0} bytes, at most {PEM_LEN_MAX} are allowed")]
     RequestTooLarge(usize),
-    #[error("the certificate could not be made")]
+    #[error("cannot sign the certificate")]
     Sign(#[source] rcgen::Error),
     #[error("the root certificate is not usable: {0}")]
-    Unfit(&'static str),
+    InvalidRoot(&'static str),
 }
 
 /// The node that a certificate identifies.
@@ -81,32 +81,32 @@ pub fn tls_name(node: NodeId) -> String {
 }
 
 fn parse<'a>(der: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, CaError> {
-    let parsed = X509Certificate::from_der(der).map_err(|_| CaError::Unfit("it is no X.509 certificate"))?;
+    let parsed = X509Certificate::from_der(der).map_err(|_| CaError::InvalidRoot("it is not an X.509 certificate"))?;
     Ok(parsed.1)
 }
 
 /// Returns the subject of a certificate.
-fn name_of(certificate: &X509Certificate<'_>) -> Result<DistinguishedName, CaError> {
-    let unfit = || CaError::Unfit("its name is empty, or has parts that are no single text");
+fn subject_name(certificate: &X509Certificate<'_>) -> Result<DistinguishedName, CaError> {
+    let invalid = || CaError::InvalidRoot("its subject is empty, or has an attribute that is not a single string");
     let mut name = DistinguishedName::new();
     for part in certificate.subject().iter() {
         let mut values = part.iter();
-        let (Some(value), None) = (values.next(), values.next()) else { return Err(unfit()) };
-        let kind: Vec<u64> = value.attr_type().iter().ok_or_else(unfit)?.collect();
+        let (Some(value), None) = (values.next(), values.next()) else { return Err(invalid()) };
+        let kind: Vec<u64> = value.attr_type().iter().ok_or_else(invalid)?.collect();
         if !matches!(kind[..], [0 | 1, 0..40, ..] | [2, ..]) {
-            return Err(CaError::Unfit("its name has a part with an invalid object identifier"));
+            return Err(CaError::InvalidRoot("its subject has an attribute with an invalid object identifier"));
         }
         let kind = DnType::from_oid(&kind);
-        let text = value.as_str().map_err(|_| unfit())?;
+        let text = value.as_str().map_err(|_| invalid())?;
         match value.attr_value().header.tag() {
             Tag::Utf8String => name.push(kind, text),
             Tag::PrintableString => {
-                name.push(kind, DnValue::PrintableString(text.try_into().map_err(|_| unfit())?));
+                name.push(kind, DnValue::PrintableString(text.try_into().map_err(|_| invalid())?));
             }
-            _ => return Err(unfit()),
+            _ => return Err(invalid()),
         }
     }
-    if name.iter().next().is_none() { Err(unfit()) } else { Ok(name) }
+    if name.iter().next().is_none() { Err(invalid()) } else { Ok(name) }
 }
 
 /// The subject and public key of the CA that issued a node's certificate, both as Base64 of the DER
@@ -119,9 +119,9 @@ pub struct IssuerInfo {
 
 impl IssuerInfo {
     /// Reads the subject and public key of a CA certificate.
-    pub fn of_pem(certificate_pem: &str) -> Result<Self, CaError> {
-        let der =
-            CertificateDer::from_pem_slice(certificate_pem.as_bytes()).map_err(|_| CaError::Unfit("it is not PEM"))?;
+    pub fn from_pem(certificate_pem: &str) -> Result<Self, CaError> {
+        let der = CertificateDer::from_pem_slice(certificate_pem.as_bytes())
+            .map_err(|_| CaError::InvalidRoot("it is not PEM"))?;
         let certificate = parse(&der)?;
         Ok(Self {
             subject: BASE64_STANDARD.encode(certificate.subject().as_raw()),
@@ -153,7 +153,7 @@ impl RootAuthority {
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(1));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         params.not_before = (now - BACKDATE).into();
-        params.not_after = (now + ROOT_LIFE).into();
+        params.not_after = (now + ROOT_VALIDITY).into();
         let certificate = params.self_signed(&key).map_err(CaError::Root)?;
         let root = Self::load(&certificate.pem(), &key_pem)?;
         Ok((root, key_pem))
@@ -170,31 +170,32 @@ impl RootAuthority {
     /// certificate is not suitable, for example because it has expired.
     pub fn import(certificate_pem: &str, key_pem: &SecretBytes, now: SystemTime) -> Result<Self, CaError> {
         if certificate_pem.len() > PEM_LEN_MAX {
-            return Err(CaError::Unfit("it is larger than 16 KiB"));
+            return Err(CaError::InvalidRoot("it is larger than 16 KiB"));
         }
         let der = CertificateDer::pem_slice_iter(certificate_pem.as_bytes()).collect::<Result<Vec<_>, _>>();
-        let [der] = <[_; 1]>::try_from(der.map_err(|_| CaError::Unfit("it is not PEM"))?)
-            .map_err(|_| CaError::Unfit("exactly one certificate is expected"))?;
+        let [der] = <[_; 1]>::try_from(der.map_err(|_| CaError::InvalidRoot("it is not PEM"))?)
+            .map_err(|_| CaError::InvalidRoot("exactly one certificate is expected"))?;
         let certificate = parse(&der)?;
         if !certificate.is_ca() {
-            return Err(CaError::Unfit("it does not belong to a CA"));
+            return Err(CaError::InvalidRoot("it does not belong to a CA"));
         }
         let now_asn1 = ASN1Time::from_timestamp(Timestamp::from_system(now).as_nanos() / 1_000_000_000);
         if !now_asn1.is_ok_and(|now| certificate.validity().is_valid_at(now)) {
-            return Err(CaError::Unfit("it is not valid now"));
+            return Err(CaError::InvalidRoot("it has expired or is not valid yet"));
         }
-        name_of(&certificate)?;
+        subject_name(&certificate)?;
         // Normalize whitespace, because root certificates are compared as text.
         let root = Self::load(&format!("{}\n", certificate_pem.trim()), key_pem)?;
         if root.issuer.key().subject_public_key_info() != certificate.public_key().raw {
-            return Err(CaError::Unfit("the key is another one's"));
+            return Err(CaError::InvalidRoot("the private key does not match the certificate"));
         }
         // Issue a certificate to check that its issuer is identical to the subject of this root.
         // TLS libraries compare these names byte by byte.
-        let signed = CertificateDer::from_pem_slice(root.cross_sign(&root, now)?.as_bytes()).expect("it was just made");
+        let signed = CertificateDer::from_pem_slice(root.cross_sign(&root, now)?.as_bytes())
+            .expect("cross_sign returns valid PEM");
         let signed = parse(&signed)?;
         if [signed.subject().as_raw(), signed.issuer().as_raw()] != [certificate.subject().as_raw(); 2] {
-            return Err(CaError::Unfit("its name has a part twice"));
+            return Err(CaError::InvalidRoot("its subject has a duplicate attribute"));
         }
         Ok(root)
     }
@@ -205,10 +206,10 @@ impl RootAuthority {
     /// of such a certificate must send the cross-signed certificate together with it.
     pub fn cross_sign(&self, other: &Self, now: SystemTime) -> Result<String, CaError> {
         let der = CertificateDer::from_pem_slice(other.certificate_pem.as_bytes())
-            .map_err(|_| CaError::Unfit("it is not PEM"))?;
+            .map_err(|_| CaError::InvalidRoot("it is not PEM"))?;
         let certificate = parse(&der)?;
         let mut params = CertificateParams::default();
-        params.distinguished_name = name_of(&certificate)?;
+        params.distinguished_name = subject_name(&certificate)?;
         let identifier = certificate.extensions().iter().find_map(|extension| match extension.parsed_extension() {
             ParsedExtension::SubjectKeyIdentifier(identifier) => Some(identifier.0.to_vec()),
             _ => None,
@@ -219,7 +220,7 @@ impl RootAuthority {
         params.use_authority_key_identifier_extension = true;
         params.serial_number = Some(SerialNumber::from_slice(&rand::random::<[u8; 16]>()));
         params.not_before = (now - BACKDATE).into();
-        params.not_after = (now + ROOT_LIFE).into();
+        params.not_after = (now + ROOT_VALIDITY).into();
         let certificate = params.signed_by(other.issuer.key(), &self.issuer).map_err(CaError::Sign)?;
         Ok(certificate.pem())
     }
@@ -231,7 +232,7 @@ impl RootAuthority {
 
     #[must_use]
     pub fn digest(&self) -> CaDigest {
-        CaDigest::of_pem(&self.certificate_pem)
+        CaDigest::from_pem(&self.certificate_pem)
     }
 
     /// Issues a certificate for the public key in a request. Ignores the other fields of the
@@ -246,7 +247,7 @@ impl RootAuthority {
         csr_pem: &str,
         subject: Subject,
         log_index: u64,
-        life: Duration,
+        validity: Duration,
         now: SystemTime,
     ) -> Result<String, CaError> {
         if csr_pem.len() > PEM_LEN_MAX {
@@ -266,7 +267,7 @@ impl RootAuthority {
         params.use_authority_key_identifier_extension = true;
         params.serial_number = Some(SerialNumber::from_slice(&serial_number(log_index)));
         params.not_before = (now - BACKDATE).into();
-        params.not_after = (now + life).into();
+        params.not_after = (now + validity).into();
         let certificate = params.signed_by(&request.public_key, &self.issuer).map_err(CaError::Sign)?;
         Ok(certificate.pem())
     }
@@ -302,14 +303,16 @@ const P384: &[u64] = &[1, 3, 132, 0, 34];
 /// Reads a private key in PKCS #8, PKCS #1 (RSA) or SEC 1 (elliptic curve) format.
 fn read_key(pem: &SecretBytes) -> Result<KeyPair, CaError> {
     let read = |pkcs8: &[u8]| KeyPair::try_from(pkcs8).map_err(CaError::Root);
-    match PrivateKeyDer::from_pem_slice(pem.expose()).map_err(|_| CaError::Unfit("the key is no private key in PEM"))? {
+    match PrivateKeyDer::from_pem_slice(pem.expose())
+        .map_err(|_| CaError::InvalidRoot("the key is not a private key in PEM format"))?
+    {
         PrivateKeyDer::Pkcs8(key) => read(key.secret_pkcs8_der()),
         PrivateKeyDer::Pkcs1(key) => read(&as_pkcs8(RSA_KEY, None, key.secret_pkcs1_der())),
         PrivateKeyDer::Sec1(key) => {
             let of_curve = |curve| read(&as_pkcs8(EC_KEY, Some(curve), key.secret_sec1_der()));
             of_curve(P256).or_else(|_| of_curve(P384))
         }
-        _ => Err(CaError::Unfit("the key is of a form that is not known")),
+        _ => Err(CaError::InvalidRoot("the key has an unsupported format")),
     }
 }
 

@@ -124,8 +124,8 @@ impl NodeIdentity {
     /// CA, which the trusted root CA has cross-signed.
     pub fn issuer(&self) -> Result<IssuerInfo, CaError> {
         const END: &str = "-----END CERTIFICATE-----";
-        let vouched = self.certificate_pem.split_once(END).map_or("", |(_, rest)| rest.trim());
-        IssuerInfo::of_pem(if vouched.is_empty() { &self.root_pem } else { vouched })
+        let cross_signed = self.certificate_pem.split_once(END).map_or("", |(_, rest)| rest.trim());
+        IssuerInfo::from_pem(if cross_signed.is_empty() { &self.root_pem } else { cross_signed })
     }
 
     /// Returns the same identity with another trusted root certificate.
@@ -140,8 +140,8 @@ impl NodeIdentity {
     /// a random `jitter`, the nodes of a swarm renew their certificates at different times.
     #[must_use]
     pub fn renew_after(&self, now: SystemTime, jitter: f64) -> Duration {
-        let life = self.peer.not_after.since(self.peer.not_before);
-        let at = self.peer.not_before.plus(life.mul_f64(0.5 + 0.3 * jitter.clamp(0.0, 1.0)));
+        let validity = self.peer.not_after.since(self.peer.not_before);
+        let at = self.peer.not_before.plus(validity.mul_f64(0.5 + 0.3 * jitter.clamp(0.0, 1.0)));
         at.since(Timestamp::from_system(now))
     }
 }

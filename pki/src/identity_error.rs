@@ -7,7 +7,7 @@ use crate::peer::PeerIdentityError;
 /// The reason why a node's certificate or private key cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
-    #[error("{path} cannot be read or written")]
+    #[error("cannot read or write {path}")]
     Io {
         path: PathBuf,
         #[source]
@@ -17,6 +17,6 @@ pub enum IdentityError {
     Certificate(#[from] PeerIdentityError),
     #[error("the node's certificate file holds no certificate")]
     NoCertificate,
-    #[error("a key could not be made")]
+    #[error("cannot generate a private key or certificate request")]
     Key(#[source] rcgen::Error),
 }

@@ -19,7 +19,7 @@ pub mod peer;
 pub mod tls;
 pub mod token;
 
-pub use any_server::AnyServer;
+pub use any_server::AcceptAnyServerCert;
 pub use ca::{CaDigest, CaError, IssuerInfo, RootAuthority, Subject};
 pub use cipher::Cipher;
 pub use identity::{NodeIdentity, PendingIdentity};

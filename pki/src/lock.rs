@@ -27,10 +27,10 @@ const LOCK: &str = "lock";
 /// The reason why data cannot be decrypted.
 #[derive(Debug, thiserror::Error)]
 pub enum LockError {
-    #[error("an unlock key is {PREFIX} and 43 letters: get it from 'swarm unlock-key' on another manager")]
-    NotAKey,
-    #[error("{0} does not open: another key locked it, or it was changed")]
-    DoesNotOpen(String),
+    #[error("expected {PREFIX} followed by 43 characters: get it from 'swarm unlock-key' on another manager")]
+    InvalidKey,
+    #[error("cannot decrypt {0}: the key is wrong, or the file was modified")]
+    Decrypt(String),
     #[error(transparent)]
     File(#[from] IdentityError),
 }
@@ -63,9 +63,9 @@ impl FromStr for UnlockKey {
     type Err = LockError;
 
     fn from_str(text: &str) -> Result<Self, LockError> {
-        let encoded = text.trim().strip_prefix(PREFIX).ok_or(LockError::NotAKey)?;
-        let bytes = Zeroizing::new(BASE64_STANDARD_NO_PAD.decode(encoded).map_err(|_| LockError::NotAKey)?);
-        let bytes = bytes.as_slice().try_into().map_err(|_| LockError::NotAKey)?;
+        let encoded = text.trim().strip_prefix(PREFIX).ok_or(LockError::InvalidKey)?;
+        let bytes = Zeroizing::new(BASE64_STANDARD_NO_PAD.decode(encoded).map_err(|_| LockError::InvalidKey)?);
+        let bytes = bytes.as_slice().try_into().map_err(|_| LockError::InvalidKey)?;
         Ok(Self(Zeroizing::new(bytes)))
     }
 }
@@ -90,7 +90,7 @@ impl KeyLock {
     pub fn load(path: &Path, key: &UnlockKey) -> Result<Self, LockError> {
         let text = fs::read_to_string(path).map_err(|cause| IdentityError::Io { path: path.to_owned(), cause })?;
         let inner = open(&key.0, LOCK, &text)?;
-        let inner = inner.expose().try_into().map_err(|_| LockError::DoesNotOpen(LOCK.into()))?;
+        let inner = inner.expose().try_into().map_err(|_| LockError::Decrypt(LOCK.into()))?;
         Ok(Self(Zeroizing::new(inner)))
     }
 
@@ -111,7 +111,7 @@ impl KeyLock {
     pub fn open(lock: Option<&Self>, name: &str, text: SecretBytes) -> Result<SecretBytes, LockError> {
         match (std::str::from_utf8(text.expose()), lock) {
             (Ok(locked), Some(lock)) if locked.starts_with(HEADER) => open(&lock.0, name, locked),
-            (Ok(locked), None) if locked.starts_with(HEADER) => Err(LockError::DoesNotOpen(name.to_owned())),
+            (Ok(locked), None) if locked.starts_with(HEADER) => Err(LockError::Decrypt(name.to_owned())),
             _ => Ok(text),
         }
     }
@@ -128,7 +128,7 @@ fn open(key: &[u8; KEY_LEN], name: &str, text: &str) -> Result<SecretBytes, Lock
         let sealed = BASE64_STANDARD_NO_PAD.decode(body.trim()).ok().filter(|_| header == HEADER)?;
         Cipher::new(key).open(name.as_bytes(), &sealed)
     };
-    opened().map(|plain| SecretBytes::new(plain.to_vec())).ok_or_else(|| LockError::DoesNotOpen(name.to_owned()))
+    opened().map(|plain| SecretBytes::new(plain.to_vec())).ok_or_else(|| LockError::Decrypt(name.to_owned()))
 }
 
 #[cfg(test)]
@@ -136,7 +136,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_locked_opens_with_its_key_alone_and_in_its_place() {
+    fn decryption_requires_the_same_key_and_file_name() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("lock");
         let (key, other) = (UnlockKey::generate(), UnlockKey::generate());
@@ -148,7 +148,7 @@ mod tests {
         let again = KeyLock::load(&path, &key).unwrap();
         let sealed = || SecretBytes::new(lock.seal("a", b"plain").into_bytes());
         assert_eq!(KeyLock::open(Some(&again), "a", sealed()).unwrap().expose(), b"plain");
-        assert!(KeyLock::open(Some(&again), "b", sealed()).is_err(), "another place");
+        assert!(KeyLock::open(Some(&again), "b", sealed()).is_err(), "the file name differs");
         assert!(KeyLock::open(None, "a", sealed()).is_err());
         assert!(!sealed().expose().windows(5).any(|part| part == b"plain"));
         let plain = SecretBytes::new(b"plain".to_vec());

@@ -25,7 +25,7 @@ pub struct PeerIdentity {
 pub enum PeerIdentityError {
     #[error("the certificate cannot be read")]
     Unreadable,
-    #[error("the certificate's subject names no node, role and swarm")]
+    #[error("the certificate's subject lacks a valid node ID, role or cluster ID")]
     Subject,
 }
 

@@ -37,11 +37,11 @@ pub enum TlsError {
 /// with the next handshake.
 #[derive(Debug)]
 pub struct TlsIdentity {
-    current: ArcSwap<Current>,
+    current: ArcSwap<LoadedIdentity>,
 }
 
 #[derive(Debug)]
-struct Current {
+struct LoadedIdentity {
     identity: NodeIdentity,
     key: Arc<CertifiedKey>,
     /// The verifiers for the certificates of clients and servers.
@@ -62,7 +62,7 @@ fn roots(pem: &str) -> Result<Arc<RootCertStore>, TlsError> {
     Ok(Arc::new(roots))
 }
 
-impl Current {
+impl LoadedIdentity {
     fn new(identity: NodeIdentity) -> Result<Self, TlsError> {
         let chain = CertificateDer::pem_slice_iter(identity.certificate_pem.as_bytes()).collect::<Result<_, _>>()?;
         let key = PrivateKeyDer::from_pem_slice(identity.key_pem.expose())?;
@@ -77,12 +77,12 @@ impl Current {
 
 impl TlsIdentity {
     pub fn new(identity: NodeIdentity) -> Result<Arc<Self>, TlsError> {
-        Ok(Arc::new(Self { current: ArcSwap::from_pointee(Current::new(identity)?) }))
+        Ok(Arc::new(Self { current: ArcSwap::from_pointee(LoadedIdentity::new(identity)?) }))
     }
 
     /// Replaces the certificate or the trusted root.
     pub fn replace(&self, identity: NodeIdentity) -> Result<(), TlsError> {
-        self.current.store(Arc::new(Current::new(identity)?));
+        self.current.store(Arc::new(LoadedIdentity::new(identity)?));
         Ok(())
     }
 
@@ -111,7 +111,7 @@ impl TlsIdentity {
         let mut config = ServerConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&rustls::version::TLS13])?
             .with_client_cert_verifier(Arc::new(ClientVerifier { identity: self.clone(), clients }))
-            .with_cert_resolver(Arc::new(Follower(self.clone())));
+            .with_cert_resolver(Arc::new(CurrentCertificates(self.clone())));
         config.alpn_protocols = alpn.iter().map(|protocol| protocol.to_vec()).collect();
         // Disable session resumption, because the certificate must be verified for every
         // connection.
@@ -125,8 +125,8 @@ impl TlsIdentity {
         let mut config = ClientConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&rustls::version::TLS13])?
             .dangerous()
-            .with_custom_certificate_verifier(Arc::new(Follower(self.clone())))
-            .with_client_cert_resolver(Arc::new(Follower(self.clone())));
+            .with_custom_certificate_verifier(Arc::new(CurrentCertificates(self.clone())))
+            .with_client_cert_resolver(Arc::new(CurrentCertificates(self.clone())));
         config.alpn_protocols = alpn.iter().map(|protocol| protocol.to_vec()).collect();
         config.resumption = Resumption::disabled();
         Ok(config)
@@ -136,15 +136,15 @@ impl TlsIdentity {
 /// A certificate resolver and verifier for TLS configurations. It always uses the current
 /// certificate and root certificate of the node.
 #[derive(Debug)]
-struct Follower(Arc<TlsIdentity>);
+struct CurrentCertificates(Arc<TlsIdentity>);
 
-impl ResolvesServerCert for Follower {
+impl ResolvesServerCert for CurrentCertificates {
     fn resolve(&self, _hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         Some(self.0.current.load().key.clone())
     }
 }
 
-impl ResolvesClientCert for Follower {
+impl ResolvesClientCert for CurrentCertificates {
     fn resolve(&self, _hints: &[&[u8]], _schemes: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
         Some(self.0.current.load().key.clone())
     }
@@ -216,7 +216,7 @@ impl ClientCertVerifier for ClientVerifier {
     }
 }
 
-impl ServerCertVerifier for Follower {
+impl ServerCertVerifier for CurrentCertificates {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -255,10 +255,10 @@ impl ServerCertVerifier for Follower {
 /// Returns the configuration for the first connection of a joining node, which does not have the
 /// root certificate yet.
 ///
-/// It accepts any server certificate. The caller must verify it with [`SeenServer::is_manager_of`]
-/// after receiving the root certificate.
-pub fn pinned_client_config(alpn: &[&[u8]]) -> Result<(ClientConfig, Arc<SeenServer>), TlsError> {
-    let seen = Arc::new(SeenServer { provider: provider(), chain: Mutex::default() });
+/// It accepts any server certificate. The caller must verify it with
+/// [`UnverifiedServer::is_manager_of`] after receiving the root certificate.
+pub fn pinned_client_config(alpn: &[&[u8]]) -> Result<(ClientConfig, Arc<UnverifiedServer>), TlsError> {
+    let seen = Arc::new(UnverifiedServer { provider: provider(), chain: Mutex::default() });
     let mut config = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .dangerous()
@@ -271,18 +271,18 @@ pub fn pinned_client_config(alpn: &[&[u8]]) -> Result<(ClientConfig, Arc<SeenSer
 
 /// The server certificate of a connection that was established without verification.
 #[derive(Debug)]
-pub struct SeenServer {
+pub struct UnverifiedServer {
     provider: Arc<CryptoProvider>,
     chain: Mutex<Vec<CertificateDer<'static>>>,
 }
 
-impl SeenServer {
+impl UnverifiedServer {
     /// Returns whether `root_pem` has the given digest, and has issued the certificate of the
     /// server, which must be a manager.
     ///
     /// The join token must not be sent before this check succeeds.
     pub fn is_manager_of(&self, root_pem: &str, digest: CaDigest, now: UnixTime) -> Result<bool, TlsError> {
-        if CaDigest::of_pem(root_pem) != digest {
+        if CaDigest::from_pem(root_pem) != digest {
             return Ok(false);
         }
         let chain = self.chain.lock().expect("no thread panics while holding the lock").clone();
@@ -293,7 +293,7 @@ impl SeenServer {
     }
 }
 
-impl ServerCertVerifier for SeenServer {
+impl ServerCertVerifier for UnverifiedServer {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,

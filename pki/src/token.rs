@@ -22,9 +22,9 @@ pub struct JoinToken {
 /// The reason why a join token is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum JoinTokenError {
-    #[error("invalid join token: it should read SWMTKN-1-…-…; get it from 'swarm join-token' on a manager")]
+    #[error("invalid join token: expected SWMTKN-1-…-…; get it from 'swarm join-token' on a manager")]
     Malformed,
-    #[error("join tokens of version {0} are not supported: this swarm makes version 1")]
+    #[error("join tokens of version {0} are not supported: expected version 1")]
     Version(String),
 }
 
@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_reads_back_and_has_docker_s_shape() {
+    fn tokens_round_trip_in_docker_format() {
         for _ in 0..100 {
             let token = JoinToken::generate(CaDigest(rand::random()));
             let text = token.expose();
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_token_is_refused() {
+    fn invalid_tokens_are_rejected() {
         for text in ["", "SWMTKN-1-abc-def", "SWMTKN-1", "hello", &"SWMTKN-1-".repeat(20)] {
             assert_eq!(text.parse::<JoinToken>().unwrap_err(), JoinTokenError::Malformed, "{text}");
         }

@@ -1,6 +1,6 @@
 //! Tests for issuing certificates, and for TLS handshakes between nodes in memory.
 
-#![allow(clippy::unwrap_used, reason = "a test fails where it stands")]
+#![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 use std::io::{Read as _, Write as _};
 use std::sync::Arc;
@@ -26,10 +26,14 @@ fn identity(root: &RootAuthority, node: u128, role: NodeRole, now: SystemTime) -
 
 /// Performs a handshake. Returns whether the server received a client certificate.
 fn handshake(client: &Arc<TlsIdentity>, server: &Arc<TlsIdentity>, name: &str) -> Result<bool, rustls::Error> {
-    shake(Arc::new(client.client_config(&[b"h2"]).unwrap()), Arc::new(server.server_config(&[b"h2"]).unwrap()), name)
+    handshake_with(
+        Arc::new(client.client_config(&[b"h2"]).unwrap()),
+        Arc::new(server.server_config(&[b"h2"]).unwrap()),
+        name,
+    )
 }
 
-fn shake(client: Arc<ClientConfig>, server: Arc<ServerConfig>, name: &str) -> Result<bool, rustls::Error> {
+fn handshake_with(client: Arc<ClientConfig>, server: Arc<ServerConfig>, name: &str) -> Result<bool, rustls::Error> {
     let name = ServerName::try_from(name.to_owned()).unwrap();
     let mut client = ClientConnection::new(client, name).unwrap();
     let mut server = ServerConnection::new(server).unwrap();
@@ -54,7 +58,7 @@ fn shake(client: Arc<ClientConfig>, server: Arc<ServerConfig>, name: &str) -> Re
 }
 
 #[test]
-fn the_subject_is_the_cas_and_not_the_requests() {
+fn ca_ignores_the_subject_in_a_request() {
     let now = SystemTime::now();
     let (root, _) = RootAuthority::generate(now).unwrap();
     let key = rcgen::KeyPair::generate().unwrap();
@@ -71,7 +75,7 @@ fn the_subject_is_the_cas_and_not_the_requests() {
 }
 
 #[test]
-fn nodes_of_one_swarm_know_each_other_and_no_others() {
+fn nodes_accept_only_valid_certificates_of_their_swarm() {
     let now = SystemTime::now();
     let (ours, _) = RootAuthority::generate(now).unwrap();
     let (theirs, _) = RootAuthority::generate(now).unwrap();
@@ -97,13 +101,13 @@ fn a_server_for_members_refuses_clients_without_a_certificate() {
     let (root, _) = RootAuthority::generate(now).unwrap();
     let server = TlsIdentity::new(identity(&root, 1, NodeRole::Manager, now)).unwrap();
     let client = || Arc::new(pinned_client_config(&[b"h2"]).unwrap().0);
-    let refused = shake(client(), Arc::new(server.members_server_config(&[b"h2"]).unwrap()), "swarm-manager");
+    let refused = handshake_with(client(), Arc::new(server.members_server_config(&[b"h2"]).unwrap()), "swarm-manager");
     assert_eq!(refused, Err(rustls::Error::NoCertificatesPresented));
-    assert_eq!(shake(client(), Arc::new(server.server_config(&[b"h2"]).unwrap()), "swarm-manager"), Ok(false));
+    assert_eq!(handshake_with(client(), Arc::new(server.server_config(&[b"h2"]).unwrap()), "swarm-manager"), Ok(false));
 }
 
 #[test]
-fn a_joining_node_trusts_the_pinned_root_alone() {
+fn joining_node_trusts_only_the_pinned_root() {
     let now = SystemTime::now();
     let (ours, _) = RootAuthority::generate(now).unwrap();
     let (theirs, _) = RootAuthority::generate(now).unwrap();
@@ -130,7 +134,7 @@ fn a_joining_node_trusts_the_pinned_root_alone() {
 }
 
 #[test]
-fn an_identity_survives_on_disk_with_its_key_closed_to_others() {
+fn identity_is_saved_with_a_key_that_only_the_owner_can_read() {
     use std::os::unix::fs::PermissionsExt as _;
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path().join("certificates");
@@ -148,32 +152,34 @@ fn an_identity_survives_on_disk_with_its_key_closed_to_others() {
 }
 
 #[test]
-fn while_the_root_changes_all_know_each_other_and_afterwards_the_old_root_is_nothing() {
+fn old_root_is_trusted_during_a_rotation_but_not_after_it() {
     let now = SystemTime::now();
     let [(old, _), (new, _)] = [RootAuthority::generate(now).unwrap(), RootAuthority::generate(now).unwrap()];
-    let vouched = old.cross_sign(&new, now).unwrap();
+    let cross_signed = old.cross_sign(&new, now).unwrap();
     // Issued by the next root CA, and sent with its cross-signed certificate.
     let reissued = |node: u128| {
         let pending = PendingIdentity::generate().unwrap();
         let request = pending.request_pem().unwrap();
         let certificate = new.sign(&request, subject(node, NodeRole::Manager), 0, DAY, now).unwrap();
-        pending.certified(&(certificate + &vouched), old.certificate_pem()).unwrap()
+        pending.certified(&(certificate + &cross_signed), old.certificate_pem()).unwrap()
     };
     let tls = |identity: NodeIdentity| TlsIdentity::new(identity).unwrap();
     let before = tls(identity(&old, 1, NodeRole::Manager, now));
     let between = tls(reissued(2));
     let after = tls(reissued(3).with_root(new.certificate_pem()));
-    let knows =
+    let can_connect =
         |client: &Arc<TlsIdentity>, server: &Arc<TlsIdentity>| handshake(client, server, "swarm-manager").is_ok();
     for (client, server) in [(&before, &between), (&between, &before), (&between, &after), (&after, &between)] {
-        assert!(knows(client, server));
+        assert!(can_connect(client, server));
     }
-    assert!(!knows(&after, &before) && !knows(&before.clone(), &tls(identity(&new, 4, NodeRole::Manager, now))));
+    assert!(
+        !can_connect(&after, &before) && !can_connect(&before.clone(), &tls(identity(&new, 4, NodeRole::Manager, now)))
+    );
 
     // Existing configurations use the new identity.
     let server = Arc::new(between.server_config(&[b"h2"]).unwrap());
     let client = Arc::new(after.client_config(&[b"h2"]).unwrap());
-    let in_use = || shake(client.clone(), server.clone(), "swarm-manager");
+    let in_use = || handshake_with(client.clone(), server.clone(), "swarm-manager");
     assert!(in_use().is_ok());
     after.replace(after.identity().with_root(old.certificate_pem())).unwrap();
     between.replace(identity(&old, 2, NodeRole::Manager, now)).unwrap();
@@ -185,5 +191,5 @@ fn while_the_root_changes_all_know_each_other_and_afterwards_the_old_root_is_not
         between.identity().issuer().unwrap().public_key,
         identity(&old, 1, NodeRole::Worker, now).issuer().unwrap().public_key
     );
-    assert_eq!(reissued(2).issuer().unwrap(), skep_pki::IssuerInfo::of_pem(new.certificate_pem()).unwrap());
+    assert_eq!(reissued(2).issuer().unwrap(), skep_pki::IssuerInfo::from_pem(new.certificate_pem()).unwrap());
 }

@@ -1,6 +1,6 @@
 //! Tests that a node's private key and certificate match after a power cut during a renewal.
 
-#![allow(clippy::unwrap_used, reason = "a test fails where it stands")]
+#![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 use std::path::Path;
 use std::time::{Duration, SystemTime};
@@ -24,8 +24,8 @@ fn writer() {
         let pending = PendingIdentity::generate().unwrap();
         let subject =
             Subject { node: NodeId::from_u128(number), role: NodeRole::Manager, cluster: ClusterId::from_u128(1) };
-        let life = Duration::from_secs(90 * 24 * 3600);
-        let certificate = root.sign(&pending.request_pem().unwrap(), subject, 0, life, now).unwrap();
+        let validity = Duration::from_secs(90 * 24 * 3600);
+        let certificate = root.sign(&pending.request_pem().unwrap(), subject, 0, validity, now).unwrap();
         let identity = pending.certified(&certificate, root.certificate_pem()).unwrap();
         if number == 2 {
             lock.save(&dir.join("lock"), &KEY.parse().unwrap()).unwrap();
@@ -52,6 +52,6 @@ fn check(directory: &Path, output: &[String]) {
 
 #[test]
 fn a_power_cut_leaves_a_key_that_belongs_to_the_certificate() {
-    let cuts = Recording::of_test("writer", 1).unwrap().cut_power(10, check).unwrap();
+    let cuts = Recording::record_test("writer", 1).unwrap().cut_power(10, check).unwrap();
     assert!(cuts > 500, "only {cuts} cuts: strace recorded too little");
 }

@@ -18,7 +18,7 @@
 //!
 //! #[test]
 //! fn a_power_cut_loses_nothing() {
-//!     let recording = Recording::of_test("writer", 1)?;
+//!     let recording = Recording::record_test("writer", 1)?;
 //!     recording.cut_power(10, |directory, output| {
 //!         assert!(load(directory) == "content" || !output.contains(&"stored".into()));
 //!     })?;

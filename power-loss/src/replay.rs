@@ -17,7 +17,7 @@ use crate::trace::{self, Call, Event};
 const DIRECTORY: &str = "SKEP_POWER_LOSS_DIRECTORY";
 const SEED: &str = "SKEP_POWER_LOSS_SEED";
 
-/// The instructions for a test that was started by [`Recording::of_test`].
+/// The instructions for a test that was started by [`Recording::record_test`].
 #[derive(Clone, Debug)]
 pub struct Writer {
     /// An empty directory. Operations on files in it are recorded.
@@ -48,7 +48,7 @@ impl Recording {
     /// # Errors
     ///
     /// Returns an error if `strace` is missing or the test fails.
-    pub fn of_test(name: &str, seed: u64) -> io::Result<Self> {
+    pub fn record_test(name: &str, seed: u64) -> io::Result<Self> {
         let directory = scratch_directory()?;
         let root = directory.path().canonicalize()?;
         let output = tempfile::NamedTempFile::new()?;
@@ -57,9 +57,9 @@ impl Recording {
         traced.arg(format!("-etrace={}", trace::CALLS)).arg("-o").arg(output.path());
         traced.arg(std::env::current_exe()?).args(["--exact", name, "--nocapture", "--test-threads=1"]);
         let ran = traced.env(DIRECTORY, &root).env(SEED, seed.to_string()).output()?;
-        let said = format!("{}{}", String::from_utf8_lossy(&ran.stdout), String::from_utf8_lossy(&ran.stderr));
-        if !ran.status.success() || !said.contains("1 passed") {
-            return Err(io::Error::other(format!("test {name} failed under strace: {said}")));
+        let printed = format!("{}{}", String::from_utf8_lossy(&ran.stdout), String::from_utf8_lossy(&ran.stderr));
+        if !ran.status.success() || !printed.contains("1 passed") {
+            return Err(io::Error::other(format!("test {name} failed under strace: {printed}")));
         }
         Ok(Self { root, events: trace::parse(&fs::read_to_string(output.path())?), seed })
     }
@@ -103,7 +103,7 @@ fn scratch_directory() -> io::Result<tempfile::TempDir> {
 
 /// An open file or directory.
 #[derive(Clone, Debug)]
-struct Open {
+struct OpenFile {
     path: PathBuf,
     /// `None` for directories and for files that are not recorded.
     file: Option<FileId>,
@@ -116,7 +116,7 @@ struct Replay<'a> {
     recording: &'a Recording,
     next: usize,
     disk: Disk,
-    open: BTreeMap<i64, Open>,
+    open: BTreeMap<i64, OpenFile>,
     /// Syncs in progress, by thread.
     syncs: BTreeMap<String, Sync>,
     output: Vec<u8>,
@@ -149,7 +149,7 @@ impl Replay<'_> {
         let sync = match call.name.as_str() {
             "sync" | "syncfs" => self.disk.begin_sync_of_everything(),
             "fsync" | "fdatasync" => match self.open.get(&call.number(0)) {
-                Some(Open { file: Some(file), .. }) => self.disk.begin_sync_of_file(*file),
+                Some(OpenFile { file: Some(file), .. }) => self.disk.begin_sync_of_file(*file),
                 Some(open) => match open.path.strip_prefix(&self.recording.root) {
                     Ok(directory) => self.disk.begin_sync_of_directory(directory),
                     Err(_) => return,
@@ -227,7 +227,7 @@ impl Replay<'_> {
             self.disk.resize(file, 0);
             changed = true;
         }
-        self.open.insert(call.result, Open { path, file, position: 0, appends: has("O_APPEND") });
+        self.open.insert(call.result, OpenFile { path, file, position: 0, appends: has("O_APPEND") });
         changed
     }
 

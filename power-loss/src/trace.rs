@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn interrupted_calls_are_put_together_and_failed_ones_are_left_out() {
+    fn interrupted_calls_are_merged_and_failed_calls_are_skipped() {
         let events = parse(concat!(
             "7 pwrite64(3, \"\\x41\\x42\", 2, 512 <unfinished ...>\n",
             "8 writev(4, [{iov_base=\"\\x43\", iov_len=1}, {iov_base=\"\\x44\", iov_len=1}], 2) = 2\n",

@@ -13,29 +13,29 @@ use bytes::Bytes;
 use skep_api::encoding;
 
 use crate::blocking;
-use crate::machine::{Machine, Raft, encode_parts};
+use crate::machine::{Raft, StateMachine, encode_parts};
 use crate::raft_types::{SnapshotMeta, SnapshotParts};
-use crate::seal::{DataKey, Sealer};
+use crate::seal::{DataKey, RecordCipher};
 
-/// Table name for the encryption of the records; see [`Sealer`].
+/// Table name for the encryption of the records; see [`RecordCipher`].
 const TABLE: &str = "backup";
 
 /// The backup file of a store.
 #[derive(Clone)]
 pub(crate) struct Backup {
     path: PathBuf,
-    sealer: Sealer,
+    cipher: RecordCipher,
 }
 
 impl Backup {
     /// Returns the backup of the store in `directory`. Does not access the file.
     pub(crate) fn new(directory: &Path, key: &DataKey) -> Self {
-        Self { path: directory.join("backup"), sealer: Sealer::new(key) }
+        Self { path: directory.join("backup"), cipher: RecordCipher::new(key) }
     }
 
     /// Writes the current state. Does nothing if Raft has stopped.
     pub(crate) async fn write(&self, raft: &Raft) -> io::Result<()> {
-        let state = raft.with_state_machine(|machine: &mut Machine| {
+        let state = raft.with_state_machine(|machine: &mut StateMachine| {
             let state = (machine.snapshot_meta(), machine.tables());
             Box::pin(async { state })
         });
@@ -48,7 +48,7 @@ impl Backup {
         let mut file = Vec::new();
         let head = encoding::encode_serde(&(meta, parts.len()));
         for (number, record) in std::iter::once(head.as_slice()).chain(parts.iter().map(|part| &part[..])).enumerate() {
-            let sealed = self.sealer.seal(TABLE, &number.to_be_bytes(), record);
+            let sealed = self.cipher.seal(TABLE, &number.to_be_bytes(), record);
             let len = u32::try_from(sealed.len()).map_err(io::Error::other)?;
             file.extend_from_slice(&len.to_be_bytes());
             file.extend_from_slice(&sealed);
@@ -69,7 +69,7 @@ impl Backup {
             let len = usize::try_from(u32::from_be_bytes(*len)).map_err(io::Error::other)?;
             let (sealed, after) = after.split_at_checked(len).ok_or_else(damaged)?;
             rest = after;
-            self.sealer.open(TABLE, &number.to_be_bytes(), sealed).map_err(|_| damaged())
+            self.cipher.open(TABLE, &number.to_be_bytes(), sealed).map_err(|_| damaged())
         });
         let head = records.next().ok_or_else(damaged)??;
         let (meta, count): (SnapshotMeta, usize) = encoding::decode_serde(&head).map_err(io::Error::other)?;

@@ -90,12 +90,12 @@ struct Syncer {
     db: sled::Db,
     /// A second file handle for sled's file.
     file: Arc<File>,
-    progress: Arc<Progress>,
+    progress: Arc<SyncProgress>,
 }
 
 /// Numbers of bytes written and synced since the database was opened.
 #[derive(Default)]
-struct Progress {
+struct SyncProgress {
     written: AtomicU64,
     synced: AtomicU64,
 }
@@ -233,8 +233,8 @@ struct SledTable {
     syncer: Syncer,
 }
 
-/// Length of the number of parts. Other records are always longer, as each contains a nonce and a
-/// checksum.
+/// Size in bytes of a record that contains only a part count. Records with data are always longer,
+/// as each contains a nonce and a checksum.
 const COUNT_LEN: usize = 4;
 
 impl Table for SledTable {

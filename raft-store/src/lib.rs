@@ -34,13 +34,13 @@ pub use activity::ActivityCounts;
 pub use config::{OpenError, StoreConfig};
 pub use disk::{Disk, KeyRange, PART_LEN, Syncing, Table as DiskTable};
 pub use leadership::Leadership;
-pub use peers::{OtherMember, PeerError, Peers, RpcKind};
+pub use peers::{PeerError, Peers, RpcKind, WrongRecipient};
 pub use raft_types::RaftId;
 pub use rpc::SnapshotHeader;
 pub use seal::{DataKey, DataKeyError};
 pub use store::{ProposeError, Store, UpdateError};
 pub use tables::{Table, Tables};
-pub use transaction::{Action, Change, Commit, Refusal, Transaction};
+pub use transaction::{Action, Change, Commit, Transaction, TransactionError};
 
 /// Runs blocking or slow work on a separate thread.
 ///

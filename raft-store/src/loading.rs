@@ -11,29 +11,33 @@ use crate::backup::Backup;
 use crate::blocking;
 use crate::config::{OpenError, StoreConfig};
 use crate::disk::{Disk, SledDisk, rename_damaged_database};
-use crate::log::{Damage, LogStore};
-use crate::machine::{Machine, Published};
+use crate::log::{LogStore, OnCorruption};
+use crate::machine::{PublishedState, StateMachine};
 use crate::raft_types::Vote;
 
 /// Maximum time to wait until the store is closed by this or another process.
-const CLOSE_LIMIT: Duration = Duration::from_secs(15);
-const CLOSE_PAUSE: Duration = Duration::from_millis(100);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(15);
+const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The parts of a store that was loaded from disk, before Raft starts.
-pub(crate) struct Parts {
+/// A store that has been loaded from disk, before Raft starts.
+pub(crate) struct LoadedStore {
     pub disk: Arc<dyn Disk>,
     pub log: LogStore,
-    pub machine: Machine,
-    pub published: Arc<Published>,
+    pub machine: StateMachine,
+    pub published: Arc<PublishedState>,
 }
 
-impl Parts {
-    pub(crate) async fn load(config: &StoreConfig, disk: Arc<dyn Disk>, damage: Damage) -> Result<Self, OpenError> {
+impl LoadedStore {
+    pub(crate) async fn load(
+        config: &StoreConfig,
+        disk: Arc<dyn Disk>,
+        damage: OnCorruption,
+    ) -> Result<Self, OpenError> {
         let key = config.key.clone();
         let load = move || {
-            let published = Arc::new(Published::new());
+            let published = Arc::new(PublishedState::new());
             let log = LogStore::open(disk.clone(), &key, damage)?;
-            let machine = Machine::load(log.clone(), published.clone())?;
+            let machine = StateMachine::load(log.clone(), published.clone())?;
             Ok(Self { disk, log, machine, published })
         };
         blocking(load).await.map_err(|cause| unusable(&config.dir, cause))
@@ -41,7 +45,7 @@ impl Parts {
 }
 
 pub(crate) async fn open_disk(dir: &Path) -> Result<Arc<dyn Disk>, OpenError> {
-    let deadline = tokio::time::Instant::now() + CLOSE_LIMIT;
+    let deadline = tokio::time::Instant::now() + CLOSE_TIMEOUT;
     loop {
         let path = dir.to_owned();
         match blocking(move || SledDisk::open(&path)).await {
@@ -52,7 +56,7 @@ pub(crate) async fn open_disk(dir: &Path) -> Result<Arc<dyn Disk>, OpenError> {
                 if tokio::time::Instant::now() > deadline {
                     return Err(OpenError::InUse { dir: dir.to_owned() });
                 }
-                tokio::time::sleep(CLOSE_PAUSE).await;
+                tokio::time::sleep(CLOSE_POLL_INTERVAL).await;
             }
             Err(cause) => return Err(unusable(dir, cause)),
         }
@@ -61,7 +65,7 @@ pub(crate) async fn open_disk(dir: &Path) -> Result<Arc<dyn Disk>, OpenError> {
 
 /// Loads the available state of a store that may be damaged, from the database or, if that contains
 /// less, from the backup.
-pub(crate) async fn recover(config: &StoreConfig) -> Result<Parts, OpenError> {
+pub(crate) async fn recover(config: &StoreConfig) -> Result<LoadedStore, OpenError> {
     let backup = Backup::new(&config.dir, &config.key);
     let saved = backup.load();
     let cause = match load_with_log(config).await {
@@ -91,7 +95,7 @@ pub(crate) async fn recover(config: &StoreConfig) -> Result<Parts, OpenError> {
         "recovering the cluster's state from a backup that is {} s old: later changes are lost",
         age.as_secs()
     );
-    let mut parts = Parts::load(config, open_disk(&config.dir).await?, Damage::Truncate).await?;
+    let mut parts = LoadedStore::load(config, open_disk(&config.dir).await?, OnCorruption::Truncate).await?;
     let restored = match parts.machine.restore(&meta, &state) {
         // The new term must be at least as high as the one in the backup. Otherwise, new entries
         // would be considered older than the backup.
@@ -105,8 +109,8 @@ pub(crate) async fn recover(config: &StoreConfig) -> Result<Parts, OpenError> {
     Ok(parts)
 }
 
-async fn load_with_log(config: &StoreConfig) -> Result<Parts, OpenError> {
-    let mut parts = Parts::load(config, open_disk(&config.dir).await?, Damage::Truncate).await?;
+async fn load_with_log(config: &StoreConfig) -> Result<LoadedStore, OpenError> {
+    let mut parts = LoadedStore::load(config, open_disk(&config.dir).await?, OnCorruption::Truncate).await?;
     parts.machine.apply_log().await.map_err(|cause| unusable(&config.dir, cause))?;
     Ok(parts)
 }
@@ -128,7 +132,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let before = open_disk(dir.path()).await.unwrap();
         let close = async {
-            tokio::time::sleep(CLOSE_PAUSE * 3).await;
+            tokio::time::sleep(CLOSE_POLL_INTERVAL * 3).await;
             drop(before);
         };
         let (opened, ()) = tokio::join!(open_disk(dir.path()), close);

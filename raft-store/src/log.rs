@@ -17,8 +17,8 @@ use tokio::sync::{Mutex, mpsc, oneshot};
 
 use crate::activity::Activity;
 use crate::disk::{Disk, KeyRange, Table};
-use crate::raft_types::{Entry, LogId, SnapshotMeta, Types, Vote};
-use crate::seal::{DataKey, Sealer};
+use crate::raft_types::{Entry, LogId, SnapshotMeta, TypeConfig, Vote};
+use crate::seal::{DataKey, RecordCipher};
 
 #[cfg(test)]
 mod power_loss;
@@ -33,8 +33,8 @@ const SNAPSHOT: &str = "snapshot";
 const MESSAGE_LEN: usize = 256 << 10;
 
 /// A write that is waiting for the next sync.
-enum Pending {
-    Append { last: u64, done: IOFlushed<Types> },
+enum PendingWrite {
+    Append { last: u64, done: IOFlushed<TypeConfig> },
     Sync(oneshot::Sender<io::Result<()>>),
 }
 
@@ -46,9 +46,9 @@ pub(crate) struct LogStore {
     snapshot: Arc<dyn Table>,
     /// Held while the snapshot is read or replaced, which takes several disk operations.
     snapshot_lock: Arc<Mutex<()>>,
-    sealer: Sealer,
+    cipher: RecordCipher,
     disk: Arc<dyn Disk>,
-    pending: mpsc::Sender<Pending>,
+    pending: mpsc::Sender<PendingWrite>,
     pub(crate) activity: Arc<Activity>,
     /// The first disk error. Raft stops after it.
     pub(crate) failure: Arc<OnceLock<String>>,
@@ -59,9 +59,9 @@ const PENDING_MAX: usize = 4096;
 
 /// The behavior if log entries are damaged or missing.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) enum Damage {
+pub(crate) enum OnCorruption {
     /// Returns an error, as this manager may have acknowledged the missing entries.
-    Refuse,
+    Fail,
     /// Deletes all entries from the first damaged one. Only for disaster recovery, when there is no
     /// better copy.
     Truncate,
@@ -90,14 +90,14 @@ impl SnapshotMetadata for SnapshotMeta {
 
 impl LogStore {
     /// Opens the store on `disk` and verifies all log entries.
-    pub(crate) fn open(disk: Arc<dyn Disk>, key: &DataKey, damage: Damage) -> io::Result<Self> {
+    pub(crate) fn open(disk: Arc<dyn Disk>, key: &DataKey, damage: OnCorruption) -> io::Result<Self> {
         let (pending, waiting) = mpsc::channel(PENDING_MAX);
         let store = Self {
             log: disk.table(LOG)?,
             meta: disk.table(META)?,
             snapshot: disk.table(SNAPSHOT)?,
             snapshot_lock: Arc::default(),
-            sealer: Sealer::new(key),
+            cipher: RecordCipher::new(key),
             disk: disk.clone(),
             pending,
             activity: Arc::default(),
@@ -105,7 +105,7 @@ impl LogStore {
         };
         store.finish_purge()?;
         match (store.verify(), damage) {
-            (Err((next, cause)), Damage::Truncate) => {
+            (Err((next, cause)), OnCorruption::Truncate) => {
                 tracing::warn!(%cause, "the log is damaged: deleting all entries from {next} on");
                 store.disk.lower_watermark(next)?;
                 store.log.remove(keys(next.to_be_bytes()..))?;
@@ -148,7 +148,7 @@ impl LogStore {
     }
 
     fn unseal<T: DeserializeOwned>(&self, table: &str, key: &[u8], sealed: &[u8]) -> io::Result<T> {
-        let plain = self.sealer.open(table, key, sealed).map_err(|error| damaged(error.to_string()))?;
+        let plain = self.cipher.open(table, key, sealed).map_err(|error| damaged(error.to_string()))?;
         encoding::decode_serde(&plain).map_err(|error| damaged(error.to_string()))
     }
 
@@ -158,7 +158,7 @@ impl LogStore {
     }
 
     fn write_meta<T: Serialize>(&self, key: &str, value: &T) -> io::Result<()> {
-        let sealed = self.sealer.seal(META, key.as_bytes(), &encoding::encode_serde(value));
+        let sealed = self.cipher.seal(META, key.as_bytes(), &encoding::encode_serde(value));
         self.record_failure(self.meta.insert(key.as_bytes(), &sealed))
     }
 
@@ -176,7 +176,7 @@ impl LogStore {
     /// Waits until all previous writes are on the disk.
     async fn sync(&self) -> io::Result<()> {
         let (done, wait) = oneshot::channel();
-        self.pending.send(Pending::Sync(done)).await.map_err(|_| closed())?;
+        self.pending.send(PendingWrite::Sync(done)).await.map_err(|_| closed())?;
         wait.await.map_err(io::Error::other)?
     }
 
@@ -196,7 +196,7 @@ impl LogStore {
         let mut count = 0;
         for part in parts {
             let key = part_key(generation, count);
-            self.snapshot.insert(&key, &self.sealer.seal(SNAPSHOT, &key, part))?;
+            self.snapshot.insert(&key, &self.cipher.seal(SNAPSHOT, &key, part))?;
             count += 1;
         }
         self.sync().await?;
@@ -218,7 +218,7 @@ impl LogStore {
             let key = part_key(head.generation, number);
             let missing = || damaged(format!("part {number} of the snapshot is missing"));
             let sealed = self.snapshot.get(&key)?.ok_or_else(missing)?;
-            let plain = self.sealer.open(SNAPSHOT, &key, &sealed).map_err(|error| damaged(error.to_string()))?;
+            let plain = self.cipher.open(SNAPSHOT, &key, &sealed).map_err(|error| damaged(error.to_string()))?;
             Ok(plain.into())
         };
         let parts = (0..head.parts).map(part).collect::<io::Result<_>>()?;
@@ -263,15 +263,15 @@ fn closed() -> io::Error {
 /// Syncs the disk whenever there are waiting writes, until the store is closed.
 async fn sync_writes(
     disk: Arc<dyn Disk>,
-    mut waiting: mpsc::Receiver<Pending>,
+    mut waiting: mpsc::Receiver<PendingWrite>,
     activity: Arc<Activity>,
     failure: Arc<OnceLock<String>>,
 ) {
     let mut batch = Vec::new();
     while waiting.recv_many(&mut batch, PENDING_MAX).await > 0 {
         let last = batch.iter().filter_map(|pending| match pending {
-            Pending::Append { last, .. } => Some(*last),
-            Pending::Sync(_) => None,
+            PendingWrite::Append { last, .. } => Some(*last),
+            PendingWrite::Sync(_) => None,
         });
         let last = last.max();
         let result = disk.sync().await.and_then(|()| last.map_or(Ok(()), |last| disk.raise_watermark(last + 1)));
@@ -282,15 +282,15 @@ async fn sync_writes(
         for pending in batch.drain(..) {
             let result = result.as_ref().map(|&()| ()).map_err(|error| io::Error::new(error.kind(), error.to_string()));
             match pending {
-                Pending::Append { done, .. } => done.io_completed(result),
+                PendingWrite::Append { done, .. } => done.io_completed(result),
                 // The receiver may no longer exist.
-                Pending::Sync(done) => drop(done.send(result)),
+                PendingWrite::Sync(done) => drop(done.send(result)),
             }
         }
     }
 }
 
-impl RaftLogReader<Types> for LogStore {
+impl RaftLogReader<TypeConfig> for LogStore {
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,
@@ -322,10 +322,10 @@ impl RaftLogReader<Types> for LogStore {
     }
 }
 
-impl RaftLogStorage<Types> for LogStore {
+impl RaftLogStorage<TypeConfig> for LogStore {
     type LogReader = Self;
 
-    async fn get_log_state(&mut self) -> io::Result<LogState<Types>> {
+    async fn get_log_state(&mut self) -> io::Result<LogState<TypeConfig>> {
         let last_purged_log_id = self.purged()?;
         let last = self.log.last_key()?.map(|key| self.entry(&key)).transpose()?;
         Ok(LogState { last_purged_log_id, last_log_id: last.map(|entry| entry.log_id).or(last_purged_log_id) })
@@ -349,7 +349,7 @@ impl RaftLogStorage<Types> for LogStore {
         self.read_meta::<Option<LogId>>("committed").map(Option::flatten)
     }
 
-    async fn append<I>(&mut self, entries: I, callback: IOFlushed<Types>) -> io::Result<()>
+    async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> io::Result<()>
     where
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
@@ -359,10 +359,10 @@ impl RaftLogStorage<Types> for LogStore {
             last = entry.log_id.index;
             count += 1;
             let key = last.to_be_bytes();
-            self.record_failure(self.log.insert(&key, &self.sealer.seal(LOG, &key, &encoding::encode_serde(&entry))))?;
+            self.record_failure(self.log.insert(&key, &self.cipher.seal(LOG, &key, &encoding::encode_serde(&entry))))?;
         }
         self.activity.count_entries(count);
-        self.pending.send(Pending::Append { last, done: callback }).await.map_err(|_| closed())
+        self.pending.send(PendingWrite::Append { last, done: callback }).await.map_err(|_| closed())
     }
 
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> io::Result<()> {
@@ -401,7 +401,7 @@ mod tests {
     async fn older_snapshot_does_not_replace_a_newer_one() {
         let dir = tempfile::tempdir().unwrap();
         let disk = Arc::new(SledDisk::open(dir.path()).unwrap());
-        let store = LogStore::open(disk, &DataKey::generate(), Damage::Refuse).unwrap();
+        let store = LogStore::open(disk, &DataKey::generate(), OnCorruption::Fail).unwrap();
         let [newer, older] = ["newer", "older"].map(|text| vec![bytes::Bytes::from(text)]);
         tokio::try_join!(store.save_snapshot(&9u64, &newer), store.save_snapshot(&5u64, &older)).unwrap();
         store.save_snapshot(&5u64, &older).await.unwrap();

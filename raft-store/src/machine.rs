@@ -15,28 +15,28 @@ use tokio::sync::{broadcast, watch};
 
 use crate::blocking;
 use crate::log::LogStore;
-use crate::raft_types::{LogId, Proposal, RaftId, Snapshot, SnapshotMeta, SnapshotParts, StoredMembership, Types};
+use crate::raft_types::{LogId, Proposal, RaftId, Snapshot, SnapshotMeta, SnapshotParts, StoredMembership, TypeConfig};
 use crate::tables::Tables;
-use crate::transaction::{Commit, Refusal, Transaction};
+use crate::transaction::{Commit, Transaction, TransactionError};
 
 /// Number of commits that are buffered for slow watchers. If a watcher falls further behind, it is
 /// notified that it missed some.
-const COMMITS_KEPT: usize = 4096;
+const COMMIT_QUEUE_LEN: usize = 4096;
 /// Approximate size of a snapshot part in bytes.
 const PART_LEN: usize = 1 << 20;
 
-pub(crate) type Raft = openraft::Raft<Types, Machine>;
+pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
 
 /// The part of the state machine that readers and watchers have access to.
-pub(crate) struct Published {
+pub(crate) struct PublishedState {
     pub(crate) tables: ArcSwap<Tables>,
     pub(crate) commits: broadcast::Sender<Arc<Commit>>,
     pub(crate) index: watch::Sender<u64>,
 }
 
-impl Published {
+impl PublishedState {
     pub(crate) fn new() -> Self {
-        Self { tables: ArcSwap::default(), commits: broadcast::channel(COMMITS_KEPT).0, index: watch::channel(0).0 }
+        Self { tables: ArcSwap::default(), commits: broadcast::channel(COMMIT_QUEUE_LEN).0, index: watch::channel(0).0 }
     }
 
     /// Publishes `tables`, and then notifies watchers of the commit that led to them.
@@ -51,18 +51,18 @@ impl Published {
     }
 }
 
-/// The state machine for openraft. Only this type updates [`Published`].
-pub(crate) struct Machine {
+/// The state machine for openraft. Only this type updates [`PublishedState`].
+pub(crate) struct StateMachine {
     tables: Tables,
     applied: Option<LogId>,
     membership: StoredMembership,
-    published: Arc<Published>,
+    published: Arc<PublishedState>,
     disk: LogStore,
 }
 
-impl Machine {
+impl StateMachine {
     /// Loads the snapshot from disk. Openraft then applies the log entries after it.
-    pub(crate) fn load(disk: LogStore, published: Arc<Published>) -> io::Result<Self> {
+    pub(crate) fn load(disk: LogStore, published: Arc<PublishedState>) -> io::Result<Self> {
         let mut machine =
             Self { tables: Tables::default(), applied: None, membership: StoredMembership::default(), published, disk };
         if let Some((meta, parts)) = machine.disk.load_snapshot::<SnapshotMeta>()? {
@@ -132,9 +132,9 @@ impl Machine {
         Ok(())
     }
 
-    fn apply_entry(&mut self, index: u64, proposal: &Proposal) -> Result<Commit, Refusal> {
+    fn apply_entry(&mut self, index: u64, proposal: &Proposal) -> Result<Commit, TransactionError> {
         let transaction: Transaction =
-            encoding::decode(&proposal.0).map_err(|error| Refusal::Unreadable(error.to_string()))?;
+            encoding::decode(&proposal.0).map_err(|error| TransactionError::Unreadable(error.to_string()))?;
         let at = transaction.at;
         let changes = self.tables.apply(index, transaction)?;
         Ok(Commit { index, at, changes })
@@ -145,7 +145,7 @@ fn invalid(error: impl std::error::Error + Send + Sync + 'static) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, error)
 }
 
-impl RaftStateMachine<Types> for Machine {
+impl RaftStateMachine<TypeConfig> for StateMachine {
     type SnapshotData = SnapshotParts;
     type SnapshotBuilder = SnapshotWriter;
 
@@ -155,7 +155,7 @@ impl RaftStateMachine<Types> for Machine {
 
     async fn apply<Strm>(&mut self, mut entries: Strm) -> io::Result<()>
     where
-        Strm: Stream<Item = Result<EntryResponder<Types>, io::Error>> + Unpin + OptionalSend,
+        Strm: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
         while let Some((entry, responder)) = entries.try_next().await? {
             let index = entry.log_id.index;
@@ -163,7 +163,7 @@ impl RaftStateMachine<Types> for Machine {
                 EntryPayload::Blank => (None, Ok(index)),
                 EntryPayload::Normal(proposal) => match self.apply_entry(index, &proposal) {
                     Ok(commit) => (Some(commit), Ok(index)),
-                    Err(refusal) => (None, Err(refusal)),
+                    Err(rejection) => (None, Err(rejection)),
                 },
                 EntryPayload::Membership(membership) => {
                     self.membership = StoredMembership::new(Some(entry.log_id), membership);
@@ -203,7 +203,7 @@ pub(crate) struct SnapshotWriter {
     disk: LogStore,
 }
 
-impl RaftSnapshotBuilder<Types> for SnapshotWriter {
+impl RaftSnapshotBuilder<TypeConfig> for SnapshotWriter {
     type SnapshotData = SnapshotParts;
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {

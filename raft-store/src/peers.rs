@@ -31,7 +31,7 @@ pub struct PeerError {
 /// This happens if a new member uses the address of a former one.
 #[derive(Debug, thiserror::Error)]
 #[error("this address now belongs to Raft member {own:x}, not {to:x}: remove the former member")]
-pub struct OtherMember {
+pub struct WrongRecipient {
     pub to: RaftId,
     pub own: RaftId,
 }
@@ -40,7 +40,13 @@ pub struct OtherMember {
 #[async_trait]
 pub trait Peers: Send + Sync + 'static {
     /// Sends a message to a manager and returns its reply.
-    async fn call(&self, to: &RaftMember, kind: RpcKind, body: Vec<u8>, limit: Duration) -> Result<Vec<u8>, PeerError>;
+    async fn call(
+        &self,
+        to: &RaftMember,
+        kind: RpcKind,
+        body: Vec<u8>,
+        timeout: Duration,
+    ) -> Result<Vec<u8>, PeerError>;
 
     /// Sends a snapshot to a manager and returns its reply.
     async fn send_snapshot(
@@ -48,6 +54,6 @@ pub trait Peers: Send + Sync + 'static {
         to: &RaftMember,
         header: Vec<u8>,
         parts: Vec<Bytes>,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<Vec<u8>, PeerError>;
 }

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::transaction::Refusal;
+use crate::transaction::TransactionError;
 
 /// The ID of a member in the Raft group. Generated for each promotion and never reused.
 pub type RaftId = u64;
@@ -19,22 +19,22 @@ impl std::fmt::Display for Proposal {
 }
 
 /// The result of applying an entry: its log index, or the reason why it was rejected.
-pub(crate) type Outcome = Result<u64, Refusal>;
+pub(crate) type ApplyResult = Result<u64, TransactionError>;
 
 openraft::declare_raft_types!(
-    pub(crate) Types:
+    pub(crate) TypeConfig:
         D = Proposal,
-        R = Outcome,
+        R = ApplyResult,
         NodeId = RaftId,
         Node = openraft::BasicNode,
 );
 
-pub(crate) type Entry = openraft::alias::EntryOf<Types>;
-pub(crate) type LogId = openraft::alias::LogIdOf<Types>;
-pub(crate) type Vote = openraft::alias::VoteOf<Types>;
-pub(crate) type StoredMembership = openraft::alias::StoredMembershipOf<Types>;
-pub(crate) type SnapshotMeta = openraft::alias::SnapshotMetaOf<Types>;
+pub(crate) type Entry = openraft::alias::EntryOf<TypeConfig>;
+pub(crate) type LogId = openraft::alias::LogIdOf<TypeConfig>;
+pub(crate) type Vote = openraft::alias::VoteOf<TypeConfig>;
+pub(crate) type StoredMembership = openraft::alias::StoredMembershipOf<TypeConfig>;
+pub(crate) type SnapshotMeta = openraft::alias::SnapshotMetaOf<TypeConfig>;
 
 /// The parts of a snapshot. Each is an encoded list of objects with a size of about 1 MiB.
 pub(crate) type SnapshotParts = Vec<Bytes>;
-pub(crate) type Snapshot = openraft::alias::SnapshotOf<Types, SnapshotParts>;
+pub(crate) type Snapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotParts>;

@@ -18,7 +18,7 @@ use skep_api::encoding;
 use skep_api::node::RaftMember;
 
 use crate::peers::{PeerError, Peers, RpcKind};
-use crate::raft_types::{RaftId, Snapshot, SnapshotMeta, SnapshotParts, Types, Vote};
+use crate::raft_types::{RaftId, Snapshot, SnapshotMeta, SnapshotParts, TypeConfig, Vote};
 
 /// Minimum supported bandwidth between managers, in bytes per second: 1 Mbit/s minus headers.
 const MIN_BANDWIDTH: u64 = 120_000;
@@ -39,7 +39,7 @@ pub(crate) struct PeerConnection {
     to: RaftMember,
 }
 
-impl RaftNetworkFactory<Types> for PeerFactory {
+impl RaftNetworkFactory<TypeConfig> for PeerFactory {
     type Network = PeerConnection;
 
     async fn new_client(&mut self, target: RaftId, node: &BasicNode) -> PeerConnection {
@@ -48,14 +48,14 @@ impl RaftNetworkFactory<Types> for PeerFactory {
 }
 
 impl PeerConnection {
-    async fn call<Q, R>(&self, kind: RpcKind, request: &Q, option: &RPCOption) -> Result<R, RPCError<Types>>
+    async fn call<Q, R>(&self, kind: RpcKind, request: &Q, option: &RPCOption) -> Result<R, RPCError<TypeConfig>>
     where
         Q: Serialize + Sync,
         R: DeserializeOwned,
     {
         let body = encoding::encode_serde(request);
-        let limit = option.hard_ttl() + transfer_time(body.len());
-        let reply = self.peers.call(&self.to, kind, body, limit).await.map_err(unreachable)?;
+        let timeout = option.hard_ttl() + transfer_time(body.len());
+        let reply = self.peers.call(&self.to, kind, body, timeout).await.map_err(unreachable)?;
         decode_reply(&self.to.addr, &reply)
     }
 }
@@ -67,40 +67,40 @@ fn transfer_time(len: usize) -> Duration {
 }
 
 /// Decodes a reply. It contains the result, or an error as text.
-fn decode_reply<R: DeserializeOwned>(addr: &str, reply: &[u8]) -> Result<R, RPCError<Types>> {
+fn decode_reply<R: DeserializeOwned>(addr: &str, reply: &[u8]) -> Result<R, RPCError<TypeConfig>> {
     let failed = |reason: String| unreachable(PeerError { addr: addr.to_owned(), reason });
     let result: Result<R, String> = encoding::decode_serde(reply).map_err(|error| failed(error.to_string()))?;
     result.map_err(failed)
 }
 
-fn unreachable(error: PeerError) -> RPCError<Types> {
+fn unreachable(error: PeerError) -> RPCError<TypeConfig> {
     RPCError::Unreachable(Unreachable::new(&error))
 }
 
-impl RaftNetworkV2<Types> for PeerConnection {
+impl RaftNetworkV2<TypeConfig> for PeerConnection {
     type SnapshotData = SnapshotParts;
 
     async fn append_entries(
         &mut self,
-        rpc: AppendEntriesRequest<Types>,
+        rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
+    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
         self.call(RpcKind::AppendEntries, &rpc, &option).await
     }
 
     async fn vote(
         &mut self,
-        rpc: VoteRequest<Types>,
+        rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<VoteResponse<Types>, RPCError<Types>> {
+    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         self.call(RpcKind::Vote, &rpc, &option).await
     }
 
     async fn pre_vote(
         &mut self,
-        rpc: VoteRequest<Types>,
+        rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<VoteResponse<Types>, RPCError<Types>> {
+    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         self.call(RpcKind::PreVote, &rpc, &option).await
     }
 
@@ -110,11 +110,11 @@ impl RaftNetworkV2<Types> for PeerConnection {
         snapshot: Snapshot,
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         option: RPCOption,
-    ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
+    ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let header = encoding::encode_serde(&SnapshotHeader { vote, meta: snapshot.meta });
         let parts = snapshot.snapshot;
-        let limit = option.hard_ttl() + transfer_time(parts.iter().map(Bytes::len).sum());
-        let sent = self.peers.send_snapshot(&self.to, header, parts, limit);
+        let timeout = option.hard_ttl() + transfer_time(parts.iter().map(Bytes::len).sum());
+        let sent = self.peers.send_snapshot(&self.to, header, parts, timeout);
         tokio::select! {
             reply = sent => {
                 let reply = reply.map_err(unreachable)?;
@@ -126,9 +126,9 @@ impl RaftNetworkV2<Types> for PeerConnection {
 
     async fn transfer_leader(
         &mut self,
-        req: TransferLeaderRequest<Types>,
+        req: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<TransferLeaderResponse<Types>, RPCError<Types>> {
+    ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
         self.call(RpcKind::TransferLeader, &req, &option).await
     }
 

@@ -98,9 +98,9 @@ pub(crate) struct DecryptError {
 
 /// Encrypts and decrypts records.
 #[derive(Clone)]
-pub(crate) struct Sealer(Cipher);
+pub(crate) struct RecordCipher(Cipher);
 
-impl Sealer {
+impl RecordCipher {
     pub(crate) fn new(key: &DataKey) -> Self {
         Self(Cipher::new(&key.0))
     }
@@ -129,16 +129,16 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let key = DataKey::load_or_create(&dir.path().join("key"), None).unwrap();
         let again = DataKey::load_or_create(&dir.path().join("key"), None).unwrap();
-        let sealed = Sealer::new(&key).seal("log", &[1], b"plain");
-        assert_eq!(Sealer::new(&again).open("log", &[1], &sealed).unwrap(), b"plain");
+        let sealed = RecordCipher::new(&key).seal("log", &[1], b"plain");
+        assert_eq!(RecordCipher::new(&again).open("log", &[1], &sealed).unwrap(), b"plain");
         assert!(!sealed.windows(5).any(|w| w == b"plain"));
-        assert!(Sealer::new(&key).open("log", &[2], &sealed).is_err(), "the record has another key");
+        assert!(RecordCipher::new(&key).open("log", &[2], &sealed).is_err(), "the record has another key");
         for at in 0..sealed.len() {
             let mut changed = sealed.clone();
             changed[at] ^= 1;
-            assert!(Sealer::new(&key).open("log", &[1], &changed).is_err(), "byte {at} is modified");
+            assert!(RecordCipher::new(&key).open("log", &[1], &changed).is_err(), "byte {at} is modified");
         }
-        assert!(Sealer::new(&key).open("log", &[1], &sealed[..7]).is_err(), "the record is truncated");
+        assert!(RecordCipher::new(&key).open("log", &[1], &sealed[..7]).is_err(), "the record is truncated");
     }
 
     #[test]

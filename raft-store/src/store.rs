@@ -22,14 +22,14 @@ use crate::backup::Backup;
 use crate::config::{OpenError, StoreConfig};
 use crate::disk::Disk;
 use crate::leadership::{Leadership, follow_leadership};
-use crate::loading::{self, Parts, unusable};
-use crate::log::Damage;
-use crate::machine::{Published, Raft};
-use crate::peers::{OtherMember, Peers, RpcKind};
-use crate::raft_types::{Proposal, RaftId, Snapshot, Types};
+use crate::loading::{self, LoadedStore, unusable};
+use crate::log::OnCorruption;
+use crate::machine::{PublishedState, Raft};
+use crate::peers::{Peers, RpcKind, WrongRecipient};
+use crate::raft_types::{Proposal, RaftId, Snapshot, TypeConfig};
 use crate::rpc::{PeerFactory, SnapshotHeader};
 use crate::tables::Tables;
-use crate::transaction::{Commit, Refusal, Transaction};
+use crate::transaction::{Commit, Transaction, TransactionError};
 
 /// The maximum length of an encoded transaction. The limit for decoding is twice as high.
 const PROPOSAL_LEN_MAX: usize = encoding::DECODED_LEN_MAX / 2;
@@ -38,7 +38,7 @@ const PROPOSAL_LEN_MAX: usize = encoding::DECODED_LEN_MAX / 2;
 #[derive(Debug, thiserror::Error)]
 pub enum ProposeError {
     #[error(transparent)]
-    Refused(Refusal),
+    Refused(TransactionError),
     /// The proposal had no effect.
     #[error("this manager is not the leader")]
     NotLeader { leader_addr: Option<String> },
@@ -64,7 +64,7 @@ pub enum UpdateError<E> {
 #[derive(Clone)]
 pub struct Store {
     raft: Raft,
-    published: Arc<Published>,
+    published: Arc<PublishedState>,
     leadership: watch::Receiver<Leadership>,
     activity: Arc<Activity>,
     disk: Arc<dyn Disk>,
@@ -73,7 +73,7 @@ pub struct Store {
     transfer_lock: Arc<RwLock<()>>,
     heartbeat: Duration,
     /// Set when another manager that is the leader sends a message.
-    has_followed: Arc<AtomicBool>,
+    has_seen_other_leader: Arc<AtomicBool>,
 }
 
 impl std::fmt::Debug for Store {
@@ -83,7 +83,7 @@ impl std::fmt::Debug for Store {
 }
 
 /// Timeout for a proposal.
-const PROPOSE_LIMIT: Duration = Duration::from_secs(10);
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay before a membership change is retried while another one is in progress.
 const MEMBERSHIP_RETRY_DELAY: Duration = Duration::from_millis(20);
 /// A member is preferred as the next leader if it has replied within this number of heartbeat
@@ -100,7 +100,7 @@ impl Store {
     pub fn open(config: StoreConfig, peers: Arc<dyn Peers>) -> BoxFuture<'static, Result<Self, OpenError>> {
         Box::pin(async move {
             let disk = loading::open_disk(&config.dir).await?;
-            let parts = Parts::load(&config, disk, Damage::Refuse).await?;
+            let parts = LoadedStore::load(&config, disk, OnCorruption::Fail).await?;
             Self::run(&config, parts, peers, Some(Backup::new(&config.dir, &config.key))).await
         })
     }
@@ -112,7 +112,7 @@ impl Store {
         peers: Arc<dyn Peers>,
     ) -> BoxFuture<'static, Result<Self, OpenError>> {
         Box::pin(async move {
-            let parts = Parts::load(&config, disk, Damage::Refuse).await?;
+            let parts = LoadedStore::load(&config, disk, OnCorruption::Fail).await?;
             Self::run(&config, parts, peers, None).await
         })
     }
@@ -128,7 +128,7 @@ impl Store {
     ///
     /// The other managers must not be started again with their old data, as they could form a
     /// majority without this one.
-    pub fn open_alone<'a>(
+    pub fn open_for_recovery<'a>(
         config: StoreConfig,
         peers: Arc<dyn Peers>,
         addr: &'a str,
@@ -144,12 +144,12 @@ impl Store {
 
     fn run(
         config: &StoreConfig,
-        parts: Parts,
+        parts: LoadedStore,
         peers: Arc<dyn Peers>,
         backup: Option<Backup>,
     ) -> BoxFuture<'_, Result<Self, OpenError>> {
         Box::pin(async move {
-            let Parts { disk, log, machine, published } = parts;
+            let LoadedStore { disk, log, machine, published } = parts;
             let raft_config = Arc::new(raft_config(config).map_err(|error| OpenError::Raft(error.to_string()))?);
             let (activity, disk_failure) = (log.activity.clone(), log.failure.clone());
             let raft = Raft::new(config.raft_id, raft_config, PeerFactory(peers), log, machine)
@@ -175,13 +175,13 @@ impl Store {
                 backup,
                 transfer_lock,
                 heartbeat,
-                has_followed: Arc::default(),
+                has_seen_other_leader: Arc::default(),
             })
         })
     }
 
-    /// Writes a backup of the state, from which [`open_alone`](Self::open_alone) can recover if the
-    /// database is damaged. Does nothing for simulated disks.
+    /// Writes a backup of the state, from which [`open_for_recovery`](Self::open_for_recovery) can
+    /// recover if the database is damaged. Does nothing for simulated disks.
     pub fn write_backup(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             let Some(backup) = &self.backup else { return };
@@ -235,8 +235,8 @@ impl Store {
     ///
     /// [`Leadership`] cannot tell: after a restart, it contains the last leader, which may not run.
     #[must_use]
-    pub fn has_followed(&self) -> bool {
-        self.has_followed.load(Ordering::Relaxed)
+    pub fn has_seen_other_leader(&self) -> bool {
+        self.has_seen_other_leader.load(Ordering::Relaxed)
     }
 
     /// Replicates and applies `transaction`. Returns its log index.
@@ -250,9 +250,9 @@ impl Store {
                 return Err(ProposeError::TooLarge(encoded.len()));
             }
             let proposal = Proposal(encoded.into());
-            let write = tokio::time::timeout(PROPOSE_LIMIT, self.raft.client_write(proposal));
+            let write = tokio::time::timeout(PROPOSE_TIMEOUT, self.raft.client_write(proposal));
             match write.await {
-                Err(_) => Err(ProposeError::TimedOut(PROPOSE_LIMIT)),
+                Err(_) => Err(ProposeError::TimedOut(PROPOSE_TIMEOUT)),
                 Ok(Ok(response)) => response.data.map_err(ProposeError::Refused),
                 Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward)))) => {
                     Err(ProposeError::NotLeader { leader_addr: forward.leader_node.map(|node| node.addr) })
@@ -279,7 +279,8 @@ impl Store {
             tries += 1;
             match self.propose(&transaction).await {
                 Ok(_) => return Ok(value),
-                Err(ProposeError::Refused(Refusal::Stale { .. } | Refusal::Missing(_))) if tries < UPDATE_TRIES => {}
+                Err(ProposeError::Refused(TransactionError::Stale { .. } | TransactionError::Missing(_)))
+                    if tries < UPDATE_TRIES => {}
                 Err(error) => return Err(error.into()),
             }
         }
@@ -289,9 +290,9 @@ impl Store {
     /// leader.
     pub fn read_index(&self) -> BoxFuture<'_, Result<u64, ProposeError>> {
         Box::pin(async move {
-            let read = tokio::time::timeout(PROPOSE_LIMIT, self.raft.get_read_log_id(ReadPolicy::ReadIndex));
+            let read = tokio::time::timeout(PROPOSE_TIMEOUT, self.raft.get_read_log_id(ReadPolicy::ReadIndex));
             match read.await {
-                Err(_) => Err(ProposeError::TimedOut(PROPOSE_LIMIT)),
+                Err(_) => Err(ProposeError::TimedOut(PROPOSE_TIMEOUT)),
                 Ok(Ok((read, _))) => Ok(read.index()),
                 Ok(Err(_)) => {
                     Err(ProposeError::NotLeader { leader_addr: self.leadership.borrow().leader_addr.clone() })
@@ -300,10 +301,10 @@ impl Store {
         })
     }
 
-    /// Waits until this manager has applied `index`. Returns false after the timeout `limit`.
-    pub async fn wait_applied(&self, index: u64, limit: Duration) -> bool {
+    /// Waits until this manager has applied `index`. Returns false after the timeout `timeout`.
+    pub async fn wait_applied(&self, index: u64, timeout: Duration) -> bool {
         let mut applied = self.applied();
-        let reached = tokio::time::timeout(limit, applied.wait_for(|&applied| applied >= index)).await;
+        let reached = tokio::time::timeout(timeout, applied.wait_for(|&applied| applied >= index)).await;
         matches!(reached, Ok(Ok(_)))
     }
 
@@ -363,32 +364,34 @@ impl Store {
     /// entries. See [`transfer_leadership_to`].
     ///
     /// [`transfer_leadership_to`]: Self::transfer_leadership_to
-    pub async fn transfer_leadership(&self, limit: Duration) -> bool {
+    pub async fn transfer_leadership(&self, timeout: Duration) -> bool {
         let metrics = self.raft.metrics().borrow_watched().clone();
         let mut replication = metrics.replication.unwrap_or_default();
         // A learner cannot become the leader.
         let voters: BTreeSet<RaftId> = metrics.membership_config.membership().voter_ids().collect();
         replication.retain(|id, _| voters.contains(id));
         match successor(metrics.id, &replication, &self.reachable(self.heartbeat * RECENT_HEARTBEATS)) {
-            Some(target) => self.transfer_leadership_to(target, limit).await,
+            Some(target) => self.transfer_leadership_to(target, timeout).await,
             None => false,
         }
     }
 
     /// Transfers leadership to another member. Returns true once there is a new leader, or false
-    /// after the timeout `limit`.
+    /// after the timeout `timeout`.
     ///
     /// Waits for current proposals first, as their outcome would otherwise be unknown. New
     /// proposals are rejected during the transfer.
-    pub fn transfer_leadership_to(&self, target: RaftId, limit: Duration) -> BoxFuture<'_, bool> {
+    pub fn transfer_leadership_to(&self, target: RaftId, timeout: Duration) -> BoxFuture<'_, bool> {
         Box::pin(async move {
-            let Ok(_transferring) = tokio::time::timeout(limit, self.transfer_lock.write()).await else { return false };
+            let Ok(_transferring) = tokio::time::timeout(timeout, self.transfer_lock.write()).await else {
+                return false;
+            };
             if self.raft.trigger().transfer_leader(target).await.is_err() {
                 return false;
             }
             let mut leadership = self.leadership.clone();
             let transferred =
-                tokio::time::timeout(limit, leadership.wait_for(|now| !now.is_leader && now.leader.is_some()));
+                tokio::time::timeout(timeout, leadership.wait_for(|now| !now.is_leader && now.leader.is_some()));
             transferred.await.is_ok()
         })
     }
@@ -400,13 +403,13 @@ impl Store {
         to: RaftId,
         kind: RpcKind,
         body: &'a [u8],
-    ) -> BoxFuture<'a, Result<Vec<u8>, OtherMember>> {
+    ) -> BoxFuture<'a, Result<Vec<u8>, WrongRecipient>> {
         Box::pin(async move {
-            self.check_addressee(to)?;
+            self.check_recipient(to)?;
             Ok(match kind {
                 RpcKind::AppendEntries => match encoding::decode_serde(body) {
                     Ok(request) => {
-                        self.has_followed.store(true, Ordering::Relaxed);
+                        self.has_seen_other_leader.store(true, Ordering::Relaxed);
                         reply(self.raft.append_entries(request).await)
                     }
                     Err(error) => reply::<(), _>(Err(error)),
@@ -434,9 +437,9 @@ impl Store {
         to: RaftId,
         header: &'a [u8],
         parts: Vec<Bytes>,
-    ) -> BoxFuture<'a, Result<Vec<u8>, OtherMember>> {
+    ) -> BoxFuture<'a, Result<Vec<u8>, WrongRecipient>> {
         Box::pin(async move {
-            self.check_addressee(to)?;
+            self.check_recipient(to)?;
             Ok(match encoding::decode_serde::<SnapshotHeader>(header) {
                 Ok(SnapshotHeader { vote, meta }) => {
                     reply(self.raft.install_full_snapshot(vote, Snapshot { meta, snapshot: parts }).await)
@@ -451,9 +454,9 @@ impl Store {
     /// Invariant: a member only replies to its own messages. Otherwise, a new member with the
     /// address of a former one could vote twice, and would be assumed to have log entries that only
     /// the former one had.
-    fn check_addressee(&self, to: RaftId) -> Result<(), OtherMember> {
+    fn check_recipient(&self, to: RaftId) -> Result<(), WrongRecipient> {
         let own = self.raft_id();
-        if to == own { Ok(()) } else { Err(OtherMember { to, own }) }
+        if to == own { Ok(()) } else { Err(WrongRecipient { to, own }) }
     }
 
     /// Triggers a snapshot.
@@ -490,9 +493,9 @@ fn reply<T: serde::Serialize, E: std::fmt::Display>(result: Result<T, E>) -> Vec
 /// Changes the membership. Retries while another change is in progress.
 async fn retry_membership_change<F, T>(mut change: impl FnMut() -> F) -> Result<(), ProposeError>
 where
-    F: Future<Output = Result<T, RaftError<Types, ClientWriteError<Types>>>>,
+    F: Future<Output = Result<T, RaftError<TypeConfig, ClientWriteError<TypeConfig>>>>,
 {
-    let deadline = tokio::time::Instant::now() + PROPOSE_LIMIT;
+    let deadline = tokio::time::Instant::now() + PROPOSE_TIMEOUT;
     loop {
         match change().await {
             Ok(_) => return Ok(()),
@@ -506,7 +509,7 @@ where
     }
 }
 
-fn change_error(error: RaftError<Types, ClientWriteError<Types>>) -> ProposeError {
+fn change_error(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> ProposeError {
     match error {
         RaftError::APIError(ClientWriteError::ForwardToLeader(forward)) => {
             ProposeError::NotLeader { leader_addr: forward.leader_node.map(|node| node.addr) }

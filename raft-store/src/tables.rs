@@ -12,7 +12,7 @@ use skep_api::{
     TaskId, Volume,
 };
 
-use crate::transaction::{ACTIONS_MAX, Action, Change, Refusal, Transaction};
+use crate::transaction::{ACTIONS_MAX, Action, Change, Transaction, TransactionError};
 
 /// All objects of one kind, indexed by ID and name.
 #[derive(Clone, Debug)]
@@ -165,10 +165,10 @@ impl Tables {
     /// that the index advances.
     ///
     /// Invariant: the result only depends on `self`, `index` and `transaction`.
-    pub(crate) fn apply(&mut self, index: u64, transaction: Transaction) -> Result<Vec<Change>, Refusal> {
+    pub(crate) fn apply(&mut self, index: u64, transaction: Transaction) -> Result<Vec<Change>, TransactionError> {
         if transaction.actions.len() > ACTIONS_MAX {
             self.index = index;
-            return Err(Refusal::TooLarge(transaction.actions.len()));
+            return Err(TransactionError::TooLarge(transaction.actions.len()));
         }
         let mut next = self.clone();
         next.index = index;
@@ -179,25 +179,30 @@ impl Tables {
                 *self = next;
                 Ok(changes)
             }
-            Err(refusal) => {
+            Err(rejection) => {
                 self.index = index;
-                Err(refusal)
+                Err(rejection)
             }
         }
     }
 
     /// Applies a transaction without Raft, for tests in other crates.
     #[doc(hidden)]
-    pub fn apply_for_test(&mut self, index: u64, transaction: Transaction) -> Result<(), Refusal> {
+    pub fn apply_for_test(&mut self, index: u64, transaction: Transaction) -> Result<(), TransactionError> {
         self.apply(index, transaction).map(drop)
     }
 
-    fn apply_action(&mut self, index: u64, at: skep_api::Timestamp, action: Action) -> Result<Change, Refusal> {
+    fn apply_action(
+        &mut self,
+        index: u64,
+        at: skep_api::Timestamp,
+        action: Action,
+    ) -> Result<Change, TransactionError> {
         match action {
             Action::Create(object) => {
                 let key = object.key();
                 if self.get(key).is_some() {
-                    return Err(Refusal::Exists(key));
+                    return Err(TransactionError::Exists(key));
                 }
                 let object = with_meta(object, |meta| {
                     *meta = skep_api::Meta { version: index, spec_version: index, created_at: at, updated_at: at };
@@ -207,7 +212,7 @@ impl Tables {
             }
             Action::Update(object) => {
                 let key = object.key();
-                let before = self.get(key).ok_or(Refusal::Missing(key))?;
+                let before = self.get(key).ok_or(TransactionError::Missing(key))?;
                 check_version(key, meta(&object).version, &before)?;
                 let skep_api::Meta { created_at, spec_version, .. } = meta(&before);
                 let spec_version = if has_same_spec(&before, &object) { spec_version } else { index };
@@ -218,7 +223,7 @@ impl Tables {
                 Ok(Change { key, before: Some(before), after: Some(object) })
             }
             Action::Delete(key, version) => {
-                let before = self.get(key).ok_or(Refusal::Missing(key))?;
+                let before = self.get(key).ok_or(TransactionError::Missing(key))?;
                 check_version(key, version, &before)?;
                 self.take(key);
                 Ok(Change { key, before: Some(before), after: None })
@@ -227,11 +232,11 @@ impl Tables {
     }
 
     /// Adds an object from a snapshot, with its metadata unchanged.
-    pub(crate) fn restore(&mut self, object: Object) -> Result<(), Refusal> {
+    pub(crate) fn restore(&mut self, object: Object) -> Result<(), TransactionError> {
         self.put(object)
     }
 
-    fn put(&mut self, object: Object) -> Result<(), Refusal> {
+    fn put(&mut self, object: Object) -> Result<(), TransactionError> {
         match object {
             Object::Cluster(cluster) => self.clusters.put(cluster),
             Object::Node(node) => self.nodes.put(node),
@@ -323,9 +328,9 @@ impl Tables {
     }
 }
 
-fn check_version(key: ObjectKey, expected: u64, before: &Object) -> Result<(), Refusal> {
+fn check_version(key: ObjectKey, expected: u64, before: &Object) -> Result<(), TransactionError> {
     let found = meta(before).version;
-    if expected == found { Ok(()) } else { Err(Refusal::Stale { key, expected, found }) }
+    if expected == found { Ok(()) } else { Err(TransactionError::Stale { key, expected, found }) }
 }
 
 /// Returns whether two versions of an object have the same spec. Always false for kinds of objects
@@ -340,11 +345,11 @@ fn has_same_spec(before: &Object, after: &Object) -> bool {
     }
 }
 
-fn check_name<T: Record>(table: &Table<T>, object: &T, key: fn(T::Id) -> ObjectKey) -> Result<(), Refusal> {
+fn check_name<T: Record>(table: &Table<T>, object: &T, key: fn(T::Id) -> ObjectKey) -> Result<(), TransactionError> {
     let Some(name) = object.unique_name() else { return Ok(()) };
     match table.by_name(name) {
         Some(other) if other.id() != object.id() => {
-            Err(Refusal::NameTaken { name: name.to_owned(), key: key(other.id()) })
+            Err(TransactionError::NameTaken { name: name.to_owned(), key: key(other.id()) })
         }
         _ => Ok(()),
     }
@@ -394,7 +399,7 @@ mod tests {
         }
     }
 
-    fn apply(tables: &mut Tables, action: Action) -> Result<Vec<Change>, Refusal> {
+    fn apply(tables: &mut Tables, action: Action) -> Result<Vec<Change>, TransactionError> {
         let index = tables.index + 1;
         tables.apply(index, Transaction { at: Timestamp::from_nanos(7), actions: vec![action] })
     }
@@ -405,8 +410,8 @@ mod tests {
         apply(&mut tables, Action::Create(secret(1, "a").into())).unwrap();
         let read = tables.secrets.by_name("A").unwrap().as_ref().clone();
         apply(&mut tables, Action::Update(read.clone().into())).unwrap();
-        let refusal = apply(&mut tables, Action::Update(read.into())).unwrap_err();
-        assert!(matches!(refusal, Refusal::Stale { expected: 1, found: 2, .. }), "{refusal}");
+        let rejection = apply(&mut tables, Action::Update(read.into())).unwrap_err();
+        assert!(matches!(rejection, TransactionError::Stale { expected: 1, found: 2, .. }), "{rejection}");
         assert_eq!(tables.index, 3, "a rejected transaction advances the index");
     }
 
@@ -440,7 +445,10 @@ mod tests {
     fn name_is_reserved_until_its_object_is_deleted() {
         let mut tables = Tables::default();
         apply(&mut tables, Action::Create(secret(1, "a").into())).unwrap();
-        assert!(matches!(apply(&mut tables, Action::Create(secret(2, "A").into())), Err(Refusal::NameTaken { .. })));
+        assert!(matches!(
+            apply(&mut tables, Action::Create(secret(2, "A").into())),
+            Err(TransactionError::NameTaken { .. })
+        ));
         apply(&mut tables, Action::Delete(ObjectKey::Secret(SecretId::from_u128(1)), 1)).unwrap();
         apply(&mut tables, Action::Create(secret(2, "A").into())).unwrap();
     }

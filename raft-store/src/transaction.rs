@@ -6,8 +6,8 @@ use skep_api::{Extensible, Object, ObjectKey, Timestamp};
 /// A list of objects to create, update and delete atomically.
 #[derive(Clone, Debug, Default, PartialEq, Extensible)]
 pub struct Transaction {
-    /// The current time of the author. All managers use it as creation and update time of the
-    /// objects.
+    /// The time on the manager that created the transaction. All managers use it as creation and
+    /// update time of the objects.
     pub at: Timestamp,
     pub actions: Vec<Action>,
 }
@@ -50,7 +50,7 @@ impl Transaction {
 
 /// The reason why a transaction was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
-pub enum Refusal {
+pub enum TransactionError {
     #[error("{key} was changed concurrently: expected version {expected}, found {found}; read it again and retry")]
     Stale { key: ObjectKey, expected: u64, found: u64 },
     #[error("{0} does not exist")]

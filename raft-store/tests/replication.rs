@@ -13,7 +13,7 @@ use std::time::Duration;
 use skep_api::node::RaftMember;
 use skep_api::{Secret, SecretBytes, SecretId, SecretSpec, Timestamp};
 use skep_raft_store::{
-    DataKey, OtherMember, PeerError, Peers, ProposeError, Refusal, RpcKind, Store, StoreConfig, Transaction,
+    DataKey, PeerError, Peers, ProposeError, RpcKind, Store, StoreConfig, Transaction, TransactionError, WrongRecipient,
 };
 
 const LIMIT: Duration = Duration::from_secs(20);
@@ -65,7 +65,7 @@ impl Peers for TestNetwork {
     }
 }
 
-fn refused(to: &RaftMember, error: &OtherMember) -> PeerError {
+fn refused(to: &RaftMember, error: &WrongRecipient) -> PeerError {
     PeerError { addr: to.addr.clone(), reason: error.to_string() }
 }
 
@@ -239,14 +239,14 @@ async fn leader_restarted_before_an_election_serves_no_stale_reads() {
     assert!(read >= last, "a read needs only entry {read}, but {last} was acknowledged");
 }
 
-/// Tests that a leader can find out whether it replaces a lost leader, or is the first one after all
-/// managers were restarted.
+/// Tests that a leader can find out whether it replaces a lost leader, or is the first one after
+/// all managers were restarted.
 #[tokio::test(flavor = "multi_thread")]
 async fn first_leader_after_a_complete_restart_has_followed_nobody() {
     let swarm = Swarm::new().await;
     let last_leader = swarm.leader(&[1, 2, 3]).await.raft_id();
     let others: Vec<u64> = (1..=3).filter(|&id| id != last_leader).collect();
-    assert!(others.iter().all(|&id| swarm.store(id).has_followed()));
+    assert!(others.iter().all(|&id| swarm.store(id).has_seen_other_leader()));
     for id in 1..=3 {
         let store = swarm.shared.lock().unwrap().stores.remove(&format!("m{id}")).unwrap();
         store.shutdown().await;
@@ -257,7 +257,7 @@ async fn first_leader_after_a_complete_restart_has_followed_nobody() {
         swarm.start(id).await;
     }
     let leader = swarm.leader(&others).await;
-    assert!(!leader.has_followed(), "the last leader is not running");
+    assert!(!leader.has_seen_other_leader(), "the last leader is not running");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -330,7 +330,7 @@ async fn restarted_manager_has_all_acknowledged_writes_and_conflicting_writes_fa
     let mut change = Transaction::new(Timestamp::from_nanos(2));
     change.update(read);
     let (one, two) = tokio::join!(store.propose(&change), store.propose(&change));
-    let stale = |r: &Result<u64, ProposeError>| matches!(r, Err(ProposeError::Refused(Refusal::Stale { .. })));
+    let stale = |r: &Result<u64, ProposeError>| matches!(r, Err(ProposeError::Refused(TransactionError::Stale { .. })));
     assert!(one.is_ok() && stale(&two) || two.is_ok() && stale(&one), "{one:?} {two:?}");
     store.shutdown().await;
     drop(store);
@@ -442,7 +442,8 @@ async fn damaged_database_is_recovered_from_its_backup() {
         let recover = async || {
             let peers = Arc::new(TestNetwork { from: "recovered".into(), shared: Arc::default() });
             let config = config(&copy, id, Duration::from_millis(150));
-            Store::open_alone(config, peers, "alone", Box::new(|_| Transaction::new(Timestamp::from_nanos(1)))).await
+            Store::open_for_recovery(config, peers, "alone", Box::new(|_| Transaction::new(Timestamp::from_nanos(1))))
+                .await
         };
         let store = recover().await.unwrap_or_else(|error| panic!("{damage}: {error:?}"));
         assert_eq!(store.view().secrets.len(), 180, "{damage}");

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use skep_api::task::TaskSpec;
 use skep_api::{ServiceId, TaskId, node::testing};
-use skep_scheduler::{ClusterView, Group, Occupant, place};
+use skep_scheduler::{ClusterView, Group, TaskRequirements, place};
 
 fn cluster(nodes: u128, labels: bool) -> ClusterView {
     let mut view = ClusterView::default();
@@ -30,7 +30,11 @@ fn groups(tasks: u128, services: u128, constraint: Option<&str>) -> Vec<Group> {
     let spec = Arc::new(spec);
     (0..services)
         .map(|service| Group {
-            occupant: Occupant { service: ServiceId::from_u128(service), spec: spec.clone(), ports: vec![] },
+            requirements: TaskRequirements {
+                service: ServiceId::from_u128(service),
+                spec: spec.clone(),
+                ports: vec![],
+            },
             tasks: (0..tasks / services).map(|n| TaskId::from_u128(service << 64 | n)).collect(),
             avoided: BTreeSet::new(),
         })
@@ -44,7 +48,7 @@ fn measure(name: &str, view: &ClusterView, groups: &[Group], rounds: usize) {
             let start = Instant::now();
             let plan = place(&mut view, groups);
             let took = start.elapsed();
-            assert!(plan.refusals.is_empty(), "every task is placed");
+            assert!(plan.unplaced.is_empty(), "every task is placed");
             took
         })
         .collect();

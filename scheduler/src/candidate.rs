@@ -2,54 +2,55 @@
 
 use skep_api::generic_resource::GenericResource;
 
-use crate::filter::{Filters, Obstacle};
+use crate::filter::{FilterFailure, Filters};
 use crate::group::Group;
 use crate::view::{NodeIndex, NodeView};
 
+/// The sort key of a candidate node. Fields are compared in order, and the lowest rank wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Rank {
     pub(crate) avoided: bool,
     pub(crate) failing: bool,
-    of_service: u32,
+    service_tasks: u32,
     load: u32,
     pub(crate) index: NodeIndex,
 }
 
-/// A node that may get tasks of a group, with the number that it has got so far.
+/// A node that may get tasks of a group, with the number of tasks assigned to it so far.
 pub(crate) struct Candidate<'a> {
     node: &'a NodeView,
     filters: &'a Filters<'a>,
     group: &'a Group,
-    of_service: u32,
+    service_tasks: u32,
     new_tasks: u32,
 }
 
 impl<'a> Candidate<'a> {
-    pub(crate) fn new(node: &'a NodeView, filters: &'a Filters<'a>, group: &'a Group, of_service: u32) -> Self {
-        Self { node, filters, group, of_service, new_tasks: 0 }
+    pub(crate) fn new(node: &'a NodeView, filters: &'a Filters<'a>, group: &'a Group, service_tasks: u32) -> Self {
+        Self { node, filters, group, service_tasks, new_tasks: 0 }
     }
 
-    /// Returns why the node cannot run one more task, considering those that it has got so far.
-    pub(crate) fn obstacle(&self) -> Option<Obstacle> {
+    /// Returns why the node cannot run one more task, counting the tasks assigned to it so far.
+    pub(crate) fn rejection(&self) -> Option<FilterFailure> {
         if self.new_tasks == 0 {
-            return self.filters.obstacle(self.node, u64::from(self.of_service));
+            return self.filters.rejection(self.node, u64::from(self.service_tasks));
         }
-        let fixed_port = self.group.occupant.ports.iter().any(|port| port.published_port != 0);
+        let fixed_port = self.group.requirements.ports.iter().any(|port| port.published_port != 0);
         if fixed_port {
-            return Some(Obstacle::HostPort);
+            return Some(FilterFailure::HostPort);
         }
-        let reserved = self.group.occupant.spec.resources.reserved();
-        let max = self.group.occupant.spec.placement.max_replicas;
-        if max != 0 && u64::from(self.of_service + self.new_tasks) >= max {
-            return Some(Obstacle::MaxReplicas);
+        let reserved = self.group.requirements.spec.resources.reserved();
+        let max = self.group.requirements.spec.placement.max_replicas;
+        if max != 0 && u64::from(self.service_tasks + self.new_tasks) >= max {
+            return Some(FilterFailure::MaxReplicas);
         }
         let times = i64::from(self.new_tasks) + 1;
         let all = skep_api::resources::Resources {
             nano_cpus: skep_api::units::NanoCpus(reserved.nano_cpus.0 * times),
             memory_bytes: skep_api::units::ByteSize(reserved.memory_bytes.0 * times),
-            generic: reserved.generic.iter().map(|resource| times_as_many(resource, times)).collect(),
+            generic: reserved.generic.iter().map(|resource| multiply(resource, times)).collect(),
         };
-        (!self.node.fits(&all)).then_some(Obstacle::Resources)
+        (!self.node.fits(&all)).then_some(FilterFailure::Resources)
     }
 
     pub(crate) fn add_task(&mut self) {
@@ -60,14 +61,14 @@ impl<'a> Candidate<'a> {
     pub(crate) fn rank(&self, index: NodeIndex) -> Rank {
         Rank {
             avoided: self.group.avoided.contains(&self.node.node.id),
-            failing: self.node.failing.contains(&self.group.occupant.service),
-            of_service: self.of_service + self.new_tasks,
+            failing: self.node.failing.contains(&self.group.requirements.service),
+            service_tasks: self.service_tasks + self.new_tasks,
             load: self.node.tasks + self.new_tasks,
             index,
         }
     }
 }
 
-fn times_as_many(resource: &GenericResource, times: i64) -> GenericResource {
+fn multiply(resource: &GenericResource, times: i64) -> GenericResource {
     GenericResource::Discrete { kind: resource.kind().to_owned(), value: resource.count() * times }
 }

@@ -12,7 +12,7 @@ use crate::volumes::{self, Volumes};
 
 /// The reason why a node cannot run a task. The filters are applied in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Obstacle {
+pub enum FilterFailure {
     NotReady,
     Resources,
     Constraints,
@@ -22,8 +22,8 @@ pub enum Obstacle {
     MaxReplicas,
 }
 
-impl Obstacle {
-    /// Describes the obstacle for `count` nodes, in the words of Docker Swarm.
+impl FilterFailure {
+    /// Describes the failure for `count` nodes, in the words of Docker Swarm.
     fn describe(self, count: usize) -> String {
         let nodes = if count == 1 { "1 node".to_owned() } else { format!("{count} nodes") };
         match self {
@@ -38,16 +38,16 @@ impl Obstacle {
     }
 }
 
-/// Summarizes the obstacles of all nodes in one message.
-pub(crate) fn explain(obstacles: impl Iterator<Item = Obstacle>) -> String {
-    let mut counts: BTreeMap<Obstacle, usize> = BTreeMap::new();
-    for obstacle in obstacles {
-        *counts.entry(obstacle).or_default() += 1;
+/// Summarizes the filter failures of all nodes in one message.
+pub(crate) fn explain(rejections: impl Iterator<Item = FilterFailure>) -> String {
+    let mut counts: BTreeMap<FilterFailure, usize> = BTreeMap::new();
+    for rejection in rejections {
+        *counts.entry(rejection).or_default() += 1;
     }
     if counts.is_empty() {
         return "no suitable node (the swarm has no nodes)".to_owned();
     }
-    let clauses: Vec<_> = counts.into_iter().map(|(obstacle, count)| obstacle.describe(count)).collect();
+    let clauses: Vec<_> = counts.into_iter().map(|(rejection, count)| rejection.describe(count)).collect();
     format!("no suitable node ({})", clauses.join("; "))
 }
 
@@ -63,7 +63,7 @@ pub(crate) struct Filters<'a> {
 
 impl<'a> Filters<'a> {
     pub(crate) fn new(volumes: &'a Volumes, group: &'a Group) -> Self {
-        let spec: &TaskSpec = &group.occupant.spec;
+        let spec: &TaskSpec = &group.requirements.spec;
         Self {
             // Constraints are validated when a service is created. A constraint that cannot be
             // parsed excludes all nodes.
@@ -76,35 +76,35 @@ impl<'a> Filters<'a> {
     }
 
     /// Returns why `node`, which runs `count` tasks of the service, cannot run one more.
-    pub(crate) fn obstacle(&self, node: &NodeView, count: u64) -> Option<Obstacle> {
-        if !node.node.takes_tasks() {
-            return Some(Obstacle::NotReady);
+    pub(crate) fn rejection(&self, node: &NodeView, count: u64) -> Option<FilterFailure> {
+        if !node.node.accepts_tasks() {
+            return Some(FilterFailure::NotReady);
         }
-        self.obstacle_when_ready(node, count)
+        self.rejection_if_ready(node, count)
     }
 
-    /// Like [`obstacle`](Self::obstacle), but does not check whether the node accepts new tasks.
-    pub(crate) fn obstacle_when_ready(&self, node: &NodeView, count: u64) -> Option<Obstacle> {
-        let spec = &self.group.occupant.spec;
+    /// Like [`rejection`](Self::rejection), but does not check whether the node accepts new tasks.
+    pub(crate) fn rejection_if_ready(&self, node: &NodeView, count: u64) -> Option<FilterFailure> {
+        let spec = &self.group.requirements.spec;
         if !node.fits(&self.reserved) {
-            return Some(Obstacle::Resources);
+            return Some(FilterFailure::Resources);
         }
         if self.constraints.len() != spec.placement.constraints.len()
-            || !self.constraints.iter().all(|constraint| constraint.admits(&node.node))
+            || !self.constraints.iter().all(|constraint| constraint.is_satisfied_by(&node.node))
         {
-            return Some(Obstacle::Constraints);
+            return Some(FilterFailure::Constraints);
         }
         let platforms = &spec.placement.platforms;
         let platform = &node.node.description.platform;
         if !platforms.is_empty() && !platforms.iter().any(|wanted| wanted.runs_on(platform)) {
-            return Some(Obstacle::Platform);
+            return Some(FilterFailure::Platform);
         }
-        if !node.ports_free(&self.group.occupant.ports) {
-            return Some(Obstacle::HostPort);
+        if !node.ports_free(&self.group.requirements.ports) {
+            return Some(FilterFailure::HostPort);
         }
         if self.volumes.is_some_and(|volumes| volumes.choose(&node.node, spec).is_none()) {
-            return Some(Obstacle::Volumes);
+            return Some(FilterFailure::Volumes);
         }
-        (self.max_replicas != 0 && count >= self.max_replicas).then_some(Obstacle::MaxReplicas)
+        (self.max_replicas != 0 && count >= self.max_replicas).then_some(FilterFailure::MaxReplicas)
     }
 }

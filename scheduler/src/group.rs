@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 
 use skep_api::{NodeId, TaskId};
 
-use crate::view::Occupant;
+use crate::view::TaskRequirements;
 
 /// Pending tasks of one service with the same spec.
 #[derive(Clone, Debug)]
 pub struct Group {
-    pub occupant: Occupant,
+    pub requirements: TaskRequirements,
     pub tasks: Vec<TaskId>,
     /// Nodes that only get a task if no other node can take it.
     pub avoided: BTreeSet<NodeId>,

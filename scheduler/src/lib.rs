@@ -19,7 +19,7 @@ mod spread;
 mod view;
 mod volumes;
 
-pub use filter::Obstacle;
+pub use filter::FilterFailure;
 pub use group::Group;
-pub use place::{Plan, Refusal, check_node, place};
-pub use view::{ClusterView, Occupant};
+pub use place::{Plan, UnplacedTasks, check_node, place};
+pub use view::{ClusterView, TaskRequirements};

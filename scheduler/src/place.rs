@@ -19,12 +19,12 @@ pub struct Plan {
     pub placements: Vec<(TaskId, NodeId)>,
     /// The cluster volumes that each placed task uses. Contains only tasks with cluster volumes.
     pub volumes: BTreeMap<TaskId, Vec<VolumeAttachment>>,
-    pub refusals: Vec<Refusal>,
+    pub unplaced: Vec<UnplacedTasks>,
 }
 
 /// Tasks that no node can run at the moment, and the reason.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Refusal {
+pub struct UnplacedTasks {
     pub tasks: Vec<TaskId>,
     pub reason: String,
 }
@@ -33,7 +33,7 @@ pub struct Refusal {
 pub fn place(view: &mut ClusterView, groups: &[Group]) -> Plan {
     let mut plan = Plan::default();
     for group in groups {
-        if volumes::mounts(&group.occupant.spec).next().is_none() {
+        if volumes::mounts(&group.requirements.spec).next().is_none() {
             place_group(view, group, &mut plan);
             continue;
         }
@@ -46,7 +46,7 @@ pub fn place(view: &mut ClusterView, groups: &[Group]) -> Plan {
 }
 
 fn place_group(view: &mut ClusterView, group: &Group, plan: &mut Plan) {
-    let spec = &group.occupant.spec;
+    let spec = &group.requirements.spec;
     let chosen = choose(view, group);
     let placed = chosen.len();
     let mut counts: BTreeMap<NodeIndex, u32> = BTreeMap::new();
@@ -55,23 +55,23 @@ fn place_group(view: &mut ClusterView, group: &Group, plan: &mut Plan) {
         plan.placements.push((task, node));
         *counts.entry(index).or_default() += 1;
         if let Some(attachments) = view.choose_volumes(node, spec).filter(|attachments| !attachments.is_empty()) {
-            view.take_volumes(node, spec, &attachments);
+            view.reserve_volumes(node, spec, &attachments);
             plan.volumes.insert(task, attachments);
         }
     }
     for (index, count) in counts {
-        view.occupy(index, &group.occupant, count);
+        view.add_tasks(index, &group.requirements, count);
     }
     if placed < group.tasks.len() {
-        plan.refusals.push(Refusal { tasks: group.tasks[placed..].to_vec(), reason: refusal(view, group) });
+        plan.unplaced.push(UnplacedTasks { tasks: group.tasks[placed..].to_vec(), reason: refusal(view, group) });
     }
 }
 
 /// Returns a node for each task of the group, as long as there are suitable ones.
 fn choose(view: &ClusterView, group: &Group) -> Vec<NodeIndex> {
     let filters = Filters::new(&view.volumes, group);
-    if group.occupant.spec.placement.preferences.is_empty() {
-        Round::new(view, group, &filters).run()
+    if group.requirements.spec.placement.preferences.is_empty() {
+        GroupPlacement::new(view, group, &filters).run()
     } else {
         SpreadTree::new(view, group, &filters).run()
     }
@@ -79,18 +79,18 @@ fn choose(view: &ClusterView, group: &Group) -> Vec<NodeIndex> {
 
 fn refusal(view: &ClusterView, group: &Group) -> String {
     let filters = Filters::new(&view.volumes, group);
-    let counts = view.of_service(group.occupant.service);
+    let counts = view.service_tasks(group.requirements.service);
     let reason = explain(view.by_load().filter_map(|index| {
         let count = counts.get(&index).copied().unwrap_or(0);
-        filters.obstacle(view.node(index), u64::from(count))
+        filters.rejection(view.node(index), u64::from(count))
     }));
     with_volumes(view, group, reason)
 }
 
 /// Adds to `reason` why the group's cluster volumes are not available on any node.
 fn with_volumes(view: &ClusterView, group: &Group, reason: String) -> String {
-    match view.volumes.obstacle_everywhere(&group.occupant.spec) {
-        Some(obstacle) => format!("{reason}: {obstacle}"),
+    match view.volumes.unavailability_reason(&group.requirements.spec) {
+        Some(rejection) => format!("{reason}: {rejection}"),
         None => reason,
     }
 }
@@ -101,16 +101,16 @@ pub fn check_node(view: &ClusterView, node: NodeId, group: &Group) -> Result<(),
     match view.find(node) {
         None => Err("no suitable node (the task's node left the swarm)".to_owned()),
         Some(index) => {
-            let replicas = view.replicas_on(index, group.occupant.service);
-            let obstacle = filters.obstacle(view.node(index), u64::from(replicas));
-            obstacle.map_or(Ok(()), |obstacle| Err(with_volumes(view, group, explain(std::iter::once(obstacle)))))
+            let replicas = view.replicas_on(index, group.requirements.service);
+            let rejection = filters.rejection(view.node(index), u64::from(replicas));
+            rejection.map_or(Ok(()), |rejection| Err(with_volumes(view, group, explain(std::iter::once(rejection)))))
         }
     }
 }
 
 /// Places one group without placement preferences: first on nodes that run no task of the service,
 /// starting with the least loaded, then always on the node with the fewest tasks of the service.
-struct Round<'a> {
+struct GroupPlacement<'a> {
     view: &'a ClusterView,
     group: &'a Group,
     filters: &'a Filters<'a>,
@@ -119,13 +119,13 @@ struct Round<'a> {
     chosen: Vec<NodeIndex>,
 }
 
-impl<'a> Round<'a> {
+impl<'a> GroupPlacement<'a> {
     fn new(view: &'a ClusterView, group: &'a Group, filters: &'a Filters<'a>) -> Self {
         Self { view, group, filters, candidates: BTreeMap::new(), heap: BinaryHeap::new(), chosen: Vec::new() }
     }
 
     fn run(mut self) -> Vec<NodeIndex> {
-        let counts = self.view.of_service(self.group.occupant.service);
+        let counts = self.view.service_tasks(self.group.requirements.service);
         for (&index, &count) in &counts {
             self.add_candidate(index, count);
         }
@@ -140,7 +140,7 @@ impl<'a> Round<'a> {
         while self.chosen.len() < self.group.tasks.len() {
             let Some(Reverse(rank)) = self.heap.pop() else { break };
             let Some(candidate) = self.candidates.get_mut(&rank.index) else { continue };
-            if candidate.obstacle().is_some() {
+            if candidate.rejection().is_some() {
                 continue;
             }
             candidate.add_task();
@@ -154,7 +154,7 @@ impl<'a> Round<'a> {
     /// avoided or the service keeps failing there.
     fn try_unused_node(&mut self, index: NodeIndex) {
         let mut candidate = Candidate::new(self.view.node(index), self.filters, self.group, 0);
-        if candidate.obstacle().is_some() {
+        if candidate.rejection().is_some() {
             return;
         }
         let rank = candidate.rank(index);

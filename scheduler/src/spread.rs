@@ -30,9 +30,9 @@ enum Children<'a> {
 impl<'a> SpreadTree<'a> {
     pub(crate) fn new(view: &'a ClusterView, group: &'a Group, filters: &'a Filters<'a>) -> Self {
         let levels: Vec<&str> =
-            group.occupant.spec.placement.preferences.iter().map(|p| p.spread.spread_descriptor.as_str()).collect();
+            group.requirements.spec.placement.preferences.iter().map(|p| p.spread.spread_descriptor.as_str()).collect();
         let mut root = Branch::new(&levels);
-        let counts = view.of_service(group.occupant.service);
+        let counts = view.service_tasks(group.requirements.service);
         for index in view.by_load() {
             let count = counts.get(&index).copied().unwrap_or(0);
             let candidate = Candidate::new(view.node(index), filters, group, count);
@@ -66,7 +66,7 @@ impl<'a> Branch<'a> {
             (Children::Nodes { heap, candidates }, _) => {
                 // A node that cannot run more tasks is no candidate, but its tasks still count for
                 // its label values.
-                if candidate.obstacle().is_none() {
+                if candidate.rejection().is_none() {
                     heap.push(Reverse(candidate.rank(index)));
                     candidates.insert(index, candidate);
                 }
@@ -86,7 +86,7 @@ impl<'a> Branch<'a> {
             Children::Nodes { heap, candidates } => loop {
                 let Reverse(rank) = heap.pop()?;
                 let Some(node) = candidates.get_mut(&rank.index) else { continue };
-                if node.obstacle().is_none() {
+                if node.rejection().is_none() {
                     node.add_task();
                     heap.push(Reverse(node.rank(rank.index)));
                     break rank.index;

@@ -43,8 +43,8 @@ impl NodeView {
     }
 
     /// Reserves the resources of `times` identical tasks, or releases them if `times` is negative.
-    fn reserve(&mut self, occupant: &Occupant, times: i64) {
-        let Some(reserved) = &occupant.spec.resources.reservations else { return };
+    fn reserve(&mut self, requirements: &TaskRequirements, times: i64) {
+        let Some(reserved) = &requirements.spec.resources.reservations else { return };
         self.reserved.nano_cpus.0 += reserved.nano_cpus.0 * times;
         self.reserved.memory_bytes.0 += reserved.memory_bytes.0 * times;
         for resource in &reserved.generic {
@@ -63,7 +63,7 @@ fn fixed_ports(ports: &[PortConfig]) -> impl Iterator<Item = (Protocol, u16)> + 
 
 /// The resources that a task uses on its node.
 #[derive(Clone, Debug)]
-pub struct Occupant {
+pub struct TaskRequirements {
     pub service: ServiceId,
     pub spec: Arc<TaskSpec>,
     /// The host-mode ports of the task.
@@ -127,7 +127,7 @@ impl ClusterView {
 
     /// Records which cluster volumes a task uses. The task itself is added by
     /// [`add_task`](Self::add_task).
-    pub fn take_volumes(&mut self, node: NodeId, spec: &TaskSpec, attachments: &[VolumeAttachment]) {
+    pub fn reserve_volumes(&mut self, node: NodeId, spec: &TaskSpec, attachments: &[VolumeAttachment]) {
         self.volumes.take(node, spec, attachments);
     }
 
@@ -139,26 +139,26 @@ impl ClusterView {
     }
 
     /// Adds a task that runs on `node`, or is assigned to it.
-    pub fn add_task(&mut self, node: NodeId, occupant: &Occupant) {
+    pub fn add_task(&mut self, node: NodeId, requirements: &TaskRequirements) {
         if let Some(&index) = self.by_id.get(&node) {
-            self.occupy(index, occupant, 1);
+            self.add_tasks(index, requirements, 1);
         }
     }
 
     /// Reserves the resources of a task that is about to stop, but does not count the task itself,
     /// so that its replacement can be placed on the same node.
-    pub fn add_leaving_task(&mut self, node: NodeId, occupant: &Occupant) {
+    pub fn add_stopping_task(&mut self, node: NodeId, requirements: &TaskRequirements) {
         let Some(view) = self.by_id.get(&node).and_then(|&index| self.nodes[index as usize].as_mut()) else { return };
-        view.reserve(occupant, 1);
-        view.host_ports.extend(fixed_ports(&occupant.ports));
+        view.reserve(requirements, 1);
+        view.host_ports.extend(fixed_ports(&requirements.ports));
     }
 
     /// Removes a task that was added by [`add_task`](Self::add_task).
-    pub fn remove_task(&mut self, node: NodeId, occupant: &Occupant) {
+    pub fn remove_task(&mut self, node: NodeId, requirements: &TaskRequirements) {
         let Some(&index) = self.by_id.get(&node) else { return };
         let Some(view) = &mut self.nodes[index as usize] else { return };
-        view.reserve(occupant, -1);
-        for port in fixed_ports(&occupant.ports) {
+        view.reserve(requirements, -1);
+        for port in fixed_ports(&requirements.ports) {
             view.host_ports.remove(&port);
         }
         let before = view.tasks;
@@ -166,13 +166,13 @@ impl ClusterView {
         let after = view.tasks;
         self.by_load.remove(&(before, index));
         self.by_load.insert((after, index));
-        if let Some(counts) = self.by_service.get_mut(&occupant.service) {
+        if let Some(counts) = self.by_service.get_mut(&requirements.service) {
             match counts.get_mut(&index) {
                 Some(count) if *count > 1 => *count -= 1,
                 _ => drop(counts.remove(&index)),
             }
             if counts.is_empty() {
-                self.by_service.remove(&occupant.service);
+                self.by_service.remove(&requirements.service);
             }
         }
     }
@@ -188,15 +188,15 @@ impl ClusterView {
     }
 
     /// Adds `count` identical tasks to the node at `index`.
-    pub(crate) fn occupy(&mut self, index: NodeIndex, occupant: &Occupant, count: u32) {
+    pub(crate) fn add_tasks(&mut self, index: NodeIndex, requirements: &TaskRequirements, count: u32) {
         let Some(view) = &mut self.nodes[index as usize] else { return };
-        view.reserve(occupant, i64::from(count));
-        view.host_ports.extend(fixed_ports(&occupant.ports));
+        view.reserve(requirements, i64::from(count));
+        view.host_ports.extend(fixed_ports(&requirements.ports));
         let before = view.tasks;
         view.tasks += count;
         self.by_load.remove(&(before, index));
         self.by_load.insert((before + count, index));
-        *self.by_service.entry(occupant.service).or_default().entry(index).or_default() += count;
+        *self.by_service.entry(requirements.service).or_default().entry(index).or_default() += count;
     }
 
     pub(crate) fn node(&self, index: NodeIndex) -> &NodeView {
@@ -218,7 +218,7 @@ impl ClusterView {
     }
 
     /// Returns the number of tasks of `service` on each node that runs any.
-    pub(crate) fn of_service(&self, service: ServiceId) -> BTreeMap<NodeIndex, u32> {
+    pub(crate) fn service_tasks(&self, service: ServiceId) -> BTreeMap<NodeIndex, u32> {
         self.by_service.get(&service).cloned().unwrap_or_default()
     }
 }

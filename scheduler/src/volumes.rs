@@ -47,11 +47,11 @@ impl Volumes {
         let mut chosen: Vec<VolumeAttachment> = Vec::new();
         for mount in mounts(spec) {
             let fits = |view: &&VolumeView| {
-                view.volume.is_meant_by(&mount.source)
+                view.volume.matches_source(&mount.source)
                     && !chosen.iter().any(|taken| taken.id == view.volume.id)
-                    && view.obstacle(mount.read_only).is_none()
-                    && view.can_be_on(node)
-                    && self.has_room(view, node)
+                    && view.rejection(mount.read_only).is_none()
+                    && view.can_publish_to(node)
+                    && self.has_capacity(view, node)
             };
             // Prefer a volume that is already published to the node.
             let here = |view: &&VolumeView| view.volume.status_on(node.id).is_some();
@@ -67,24 +67,24 @@ impl Volumes {
     }
 
     /// Returns whether the storage driver on the node can attach one more volume.
-    fn has_room(&self, wanted: &VolumeView, node: &Node) -> bool {
+    fn has_capacity(&self, wanted: &VolumeView, node: &Node) -> bool {
         let name = &wanted.volume.spec.driver.name;
-        let most = node.description.csi_driver(name).map_or(0, |driver| driver.max_volumes_per_node);
+        let volumes_max = node.description.csi_driver(name).map_or(0, |driver| driver.max_volumes_per_node);
         let is_here = |view: &VolumeView| {
             view.volume.status_on(node.id).is_some() || view.uses.iter().any(|&(user, _)| user == node.id)
         };
-        if most == 0 || is_here(wanted) {
+        if volumes_max == 0 || is_here(wanted) {
             return true;
         }
         let others = self.0.values().filter(|view| view.volume.spec.driver.name == *name && is_here(view)).count();
-        i64::try_from(others).is_ok_and(|others| others < most)
+        i64::try_from(others).is_ok_and(|others| others < volumes_max)
     }
 
     /// Returns why a task's volumes are not available on any node. `None` if that depends on the
     /// node.
-    pub(crate) fn obstacle_everywhere(&self, spec: &TaskSpec) -> Option<String> {
+    pub(crate) fn unavailability_reason(&self, spec: &TaskSpec) -> Option<String> {
         mounts(spec).find_map(|mount| {
-            let mut matching = self.0.values().filter(|view| view.volume.is_meant_by(&mount.source)).peekable();
+            let mut matching = self.0.values().filter(|view| view.volume.matches_source(&mount.source)).peekable();
             if matching.peek().is_none() {
                 return Some(match mount.source.strip_prefix(GROUP_PREFIX) {
                     Some(group) => format!("there is no cluster volume in group {group:?}"),
@@ -93,7 +93,7 @@ impl Volumes {
             }
             let mut reasons = BTreeSet::new();
             for view in matching {
-                reasons.insert(view.obstacle(mount.read_only).or_else(|| view.trouble())?);
+                reasons.insert(view.rejection(mount.read_only).or_else(|| view.driver_error())?);
             }
             Some(reasons.into_iter().collect::<Vec<_>>().join("; "))
         })
@@ -102,15 +102,15 @@ impl Volumes {
 
 impl VolumeView {
     /// Returns why no further task can use the volume, independent of the node.
-    fn obstacle(&self, read_only: bool) -> Option<String> {
+    fn rejection(&self, read_only: bool) -> Option<String> {
         let (spec, name) = (&self.volume.spec.cluster, &self.volume.spec.name);
         if self.volume.pending_delete {
             return Some(format!("volume {name} is being removed"));
         }
         if self.volume.info.is_none() {
             let problem = &self.volume.problem;
-            let why = if problem.is_empty() { String::new() } else { format!(": {problem}") };
-            return Some(format!("volume {name} is not created yet{why}"));
+            let reason = if problem.is_empty() { String::new() } else { format!(": {problem}") };
+            return Some(format!("volume {name} is not created yet{reason}"));
         }
         match spec.availability {
             Availability::Active => {}
@@ -118,29 +118,29 @@ impl VolumeView {
             Availability::Drain => return Some(format!("volume {name} is drained")),
         }
         let mut uses = self.uses.iter();
-        let clash = match spec.access_mode.sharing {
+        let conflict = match spec.access_mode.sharing {
             Sharing::None => uses.next().is_some(),
             Sharing::ReadOnly if !read_only => return Some(format!("volume {name} can only be mounted read-only")),
             Sharing::OneWriter => !read_only && uses.any(|&(_, writes)| writes),
             Sharing::ReadOnly | Sharing::All => false,
         };
-        clash.then(|| format!("volume {name} is in use by another task"))
+        conflict.then(|| format!("volume {name} is in use by another task"))
     }
 
     /// Returns the last error of the storage driver for a volume that was created.
-    fn trouble(&self) -> Option<String> {
+    fn driver_error(&self) -> Option<String> {
         let Volume { spec, problem, .. } = &*self.volume;
         (!problem.is_empty()).then(|| format!("volume {}: {problem}", spec.name))
     }
 
-    /// Returns whether the volume can be published to `node`. A volume for a single node can not if
-    /// it is in use on another one.
-    fn can_be_on(&self, node: &Node) -> bool {
+    /// Returns whether the volume can be published to `node`. Returns false for a single-node
+    /// volume that another node uses.
+    fn can_publish_to(&self, node: &Node) -> bool {
         let elsewhere = || {
             self.volume.publish_status.iter().any(|status| status.node != node.id)
                 || self.uses.iter().any(|&(user, _)| user != node.id)
         };
         let scope = self.volume.spec.cluster.access_mode.scope;
-        self.volume.is_reached_from(node) && !(scope == Scope::Single && elsewhere())
+        self.volume.is_accessible_from(node) && !(scope == Scope::Single && elsewhere())
     }
 }

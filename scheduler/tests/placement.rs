@@ -1,7 +1,7 @@
 //! Table tests of the placement: a text describes the nodes and tasks, and another the expected
 //! plan.
 
-#![allow(clippy::unwrap_used, reason = "a test fails where it stands")]
+#![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use skep_api::resources::Resources;
 use skep_api::task::{PlacementPreference, SpreadOver, TaskSpec};
 use skep_api::units::{ByteSize, NanoCpus};
 use skep_api::{Availability, NodeId, NodeState, ServiceId, TaskId};
-use skep_scheduler::{ClusterView, Group, Occupant, Plan, check_node, place};
+use skep_scheduler::{ClusterView, Group, Plan, TaskRequirements, check_node, place};
 
 /// Parses a cluster such as `n1 cpu=2 web=1 zone=a; n2 drain`. `web=1` is the number of running
 /// tasks of the service `web`.
@@ -41,7 +41,7 @@ fn cluster(text: &str) -> ClusterView {
         view.set_node(Arc::new(node));
         for (service, cpus, count) in running {
             for _ in 0..count {
-                view.add_task(id, &occupant(service, spec(&format!("cpu={}", cpus as f64 / 1e9)), vec![]));
+                view.add_task(id, &requirements(service, spec(&format!("cpu={}", cpus as f64 / 1e9)), vec![]));
             }
         }
         view.set_failing(id, service("web"), failing);
@@ -57,8 +57,8 @@ fn service(name: &str) -> ServiceId {
     ServiceId::from_u128(name.bytes().map(u128::from).sum())
 }
 
-fn occupant(service: ServiceId, spec: TaskSpec, ports: Vec<PortConfig>) -> Occupant {
-    Occupant { service, spec: Arc::new(spec), ports }
+fn requirements(service: ServiceId, spec: TaskSpec, ports: Vec<PortConfig>) -> TaskRequirements {
+    TaskRequirements { service, spec: Arc::new(spec), ports }
 }
 
 fn spec(words: &str) -> TaskSpec {
@@ -101,7 +101,7 @@ fn group(text: &str) -> Group {
     });
     Group {
         tasks: (1..=count.parse().unwrap()).map(TaskId::from_u128).collect(),
-        occupant: occupant(service(name), spec(rest), ports.collect()),
+        requirements: requirements(service(name), spec(rest), ports.collect()),
         avoided: rest
             .split_whitespace()
             .filter_map(|word| word.strip_prefix("avoid=n"))
@@ -118,7 +118,7 @@ fn summary(plan: &Plan) -> String {
     }
     let name = |id: &NodeId| format!("n{}", u128::from_be_bytes(id.to_bytes()));
     let placed = counts.iter().map(|(node, count)| format!("{}:{count}", name(node)));
-    let waits = plan.refusals.iter().map(|refusal| format!("{} wait: {}", refusal.tasks.len(), refusal.reason));
+    let waits = plan.unplaced.iter().map(|refusal| format!("{} wait: {}", refusal.tasks.len(), refusal.reason));
     placed.chain(waits).collect::<Vec<_>>().join(" ")
 }
 
@@ -202,7 +202,7 @@ proptest! {
         let text = format!("web*{tasks} cpu={cpu}");
         let plan = place(&mut cluster(&nodes.join(";")), &[group(&text)]);
         prop_assert_eq!(&plan, &place(&mut cluster(&nodes.join(";")), &[group(&text)]));
-        let waiting: usize = plan.refusals.iter().map(|r| r.tasks.len()).sum();
+        let waiting: usize = plan.unplaced.iter().map(|r| r.tasks.len()).sum();
         prop_assert_eq!(plan.placements.len() + waiting, tasks);
         let mut per_node = vec![0usize; cpus.len()];
         for (_, node) in &plan.placements {
@@ -212,8 +212,8 @@ proptest! {
             prop_assert!(count * usize::from(cpu) <= usize::from(*cpus));
         }
         if cpu == 0 {
-            let (least, most) = (per_node.iter().min().unwrap(), per_node.iter().max().unwrap());
-            prop_assert!(most - least <= 1);
+            let (least, volumes_max) = (per_node.iter().min().unwrap(), per_node.iter().max().unwrap());
+            prop_assert!(volumes_max - least <= 1);
         } else if waiting > 0 {
             // No task waits while a node has enough CPUs.
             prop_assert!(per_node.iter().zip(&cpus).all(|(n, c)| (n + 1) * usize::from(cpu) > usize::from(*c)));
@@ -226,8 +226,8 @@ proptest! {
         let mut view = cluster("n1 cpu=4; n2 cpu=4");
         let group = group(&format!("web*1 cpu={cpu} port={port}"));
         let before = summary(&place(&mut view.clone(), std::slice::from_ref(&group)));
-        view.add_task(NodeId::from_u128(1), &group.occupant);
-        view.remove_task(NodeId::from_u128(1), &group.occupant);
+        view.add_task(NodeId::from_u128(1), &group.requirements);
+        view.remove_task(NodeId::from_u128(1), &group.requirements);
         prop_assert_eq!(before, summary(&place(&mut view, &[group])));
     }
 }

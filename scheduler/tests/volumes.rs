@@ -1,6 +1,6 @@
 //! Tests which cluster volumes tasks get, how volumes are shared, and on how many nodes.
 
-#![allow(clippy::unwrap_used, reason = "a test fails where it stands")]
+#![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use skep_api::volume::{
     AccessMode, ClusterVolumeSpec, MountAccess, PublishState, PublishStatus, Scope, Sharing, VolumeInfo,
 };
 use skep_api::{Availability, Meta, NodeId, ServiceId, TaskId, Volume, VolumeId, VolumeSpec};
-use skep_scheduler::{ClusterView, Group, Occupant, Plan, place};
+use skep_scheduler::{ClusterView, Group, Plan, TaskRequirements, place};
 
 fn volume(number: u128, name: &str, scope: Scope, sharing: Sharing) -> Volume {
     let access_mode = AccessMode { scope, sharing, mount_volume: Some(MountAccess::default()), block_volume: None };
@@ -29,14 +29,17 @@ fn volume(number: u128, name: &str, scope: Scope, sharing: Sharing) -> Volume {
 }
 
 /// Returns a cluster with two nodes that run the storage driver, and one that does not. The driver
-/// attaches at most `most` volumes per node; 0 means no limit.
-fn cluster(volumes: Vec<Volume>, most: i64) -> ClusterView {
+/// attaches at most `volumes_max` volumes per node; 0 means no limit.
+fn cluster(volumes: Vec<Volume>, volumes_max: i64) -> ClusterView {
     let mut view = ClusterView::default();
     for number in 1..=3 {
         let mut node = testing::node(number);
         if number < 3 {
-            let driver =
-                NodeCsiInfo { plugin_name: "disks".into(), max_volumes_per_node: most, ..NodeCsiInfo::default() };
+            let driver = NodeCsiInfo {
+                plugin_name: "disks".into(),
+                max_volumes_per_node: volumes_max,
+                ..NodeCsiInfo::default()
+            };
             node.description.csi.push(driver);
         }
         view.set_node(Arc::new(node));
@@ -50,8 +53,11 @@ fn place_tasks(view: &mut ClusterView, source: &str, read_only: bool, count: u12
     let mount =
         Mount { kind: MountKind::Cluster, source: source.into(), target: "/d".into(), read_only, ..Mount::default() };
     spec.container.mounts.push(mount);
-    let occupant = Occupant { service: ServiceId::from_u128(1), spec: Arc::new(spec), ports: Vec::new() };
-    place(view, &[Group { occupant, tasks: (1..=count).map(TaskId::from_u128).collect(), avoided: BTreeSet::new() }])
+    let requirements = TaskRequirements { service: ServiceId::from_u128(1), spec: Arc::new(spec), ports: Vec::new() };
+    place(
+        view,
+        &[Group { requirements, tasks: (1..=count).map(TaskId::from_u128).collect(), avoided: BTreeSet::new() }],
+    )
 }
 
 fn nodes(plan: &Plan) -> BTreeSet<NodeId> {
@@ -109,7 +115,7 @@ fn unavailable_volume_is_reported_with_the_reason() {
         let mut wanted = volume(1, "data", Scope::Single, Sharing::None);
         change(&mut wanted);
         let plan = place_tasks(&mut cluster(vec![wanted], 0), "data", false, 1);
-        assert!(plan.placements.is_empty() && plan.refusals[0].reason.contains(reason), "{plan:?}");
+        assert!(plan.placements.is_empty() && plan.unplaced[0].reason.contains(reason), "{plan:?}");
     }
 }
 
@@ -117,7 +123,7 @@ fn unavailable_volume_is_reported_with_the_reason() {
 fn single_node_volume_is_only_used_on_the_node_that_still_has_it() {
     let mut held = volume(1, "data", Scope::Single, Sharing::None);
     let (node, state) = (NodeId::from_u128(2), PublishState::PendingNodeUnpublish);
-    held.publish_status.push(PublishStatus { node, driver_node: "n2".into(), state, publish_context: [].into() });
+    held.publish_status.push(PublishStatus { node, csi_node_id: "n2".into(), state, publish_context: [].into() });
     let plan = place_tasks(&mut cluster(vec![held], 0), "data", false, 1);
     assert_eq!(nodes(&plan), [node].into(), "the node that still has the volume may use it again: {plan:?}");
 }

@@ -18,13 +18,13 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 use tonic::Status;
 
-use crate::assignments::{Inbox, Payloads, Update};
+use crate::assignments::{AssignmentsInbox, AssignmentsUpdate, Payloads};
 use crate::attachments::Attachments;
 use crate::conversion::TASK_ID_LABEL;
 use crate::images::{ImagePeers, Images};
 use crate::networks::NetworkObjectsInbox;
 use crate::reporter::Reporter;
-use crate::runner::Runner;
+use crate::runner::TaskRunner;
 use crate::volumes::Volumes;
 
 /// The first and the longest delay between connection attempts.
@@ -34,11 +34,11 @@ use crate::volumes::Volumes;
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_millis(500));
 /// Interval at which digests of this node's network state are sent to the manager, which compares
 /// them with its own.
-const COMPARE_MILLIS: u64 = 2000;
-const MESSAGES_AHEAD: usize = 64;
+const DIGEST_INTERVAL_MILLIS: u64 = 2000;
+const SEND_QUEUE_LEN: usize = 64;
 /// Number of messages in the queue that are reserved for heartbeats and similar messages.
-const MESSAGES_KEPT_FREE: usize = 16;
-const WELCOME_LIMIT: Duration = Duration::from_secs(2);
+const SEND_QUEUE_RESERVE: usize = 16;
+const WELCOME_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum size of the list of volumes in a node's description, in bytes. Managers accept
 /// descriptions of up to 256 KiB.
 const VOLUMES_LEN_MAX: usize = 128 << 10;
@@ -134,16 +134,16 @@ impl Agent {
     pub async fn run(mut self, stop: CancellationToken) {
         let volumes = self.config.volumes.clone();
         let _watcher = AbortOnDropHandle::new(tokio::spawn(async move { volumes.watch_drivers().await }));
-        let mut pause = BACKOFF.0;
+        let mut delay = BACKOFF.0;
         let mut next: Option<String> = None;
-        let mut turn = 0;
+        let mut attempt = 0;
         while !stop.is_cancelled() {
             let managers = &self.config.managers;
             if managers.is_empty() {
                 return;
             }
-            let target = next.take().unwrap_or_else(|| managers[turn % managers.len()].clone());
-            turn += 1;
+            let target = next.take().unwrap_or_else(|| managers[attempt % managers.len()].clone());
+            attempt += 1;
             let end = tokio::select! {
                 () = stop.cancelled() => return,
                 end = self.session(&target) => end,
@@ -151,21 +151,21 @@ impl Agent {
             match end {
                 SessionEnd::Redirect(leader) if !leader.is_empty() && leader != target => {
                     next = Some(leader);
-                    pause = BACKOFF.0;
+                    delay = BACKOFF.0;
                 }
-                SessionEnd::Lost { welcomed: true } => pause = BACKOFF.0,
+                SessionEnd::Lost { welcomed: true } => delay = BACKOFF.0,
                 SessionEnd::Redirect(_) | SessionEnd::Lost { welcomed: false } => {}
-                SessionEnd::Refused(why) => {
+                SessionEnd::Refused(reason) => {
                     // Sending fails only if the daemon is shutting down.
-                    drop(self.events.send(AgentEvent::Refused(why)).await);
+                    drop(self.events.send(AgentEvent::Refused(reason)).await);
                 }
                 SessionEnd::Removed => drop(self.events.send(AgentEvent::Removed).await),
             }
             tokio::select! {
                 () = stop.cancelled() => return,
-                () = tokio::time::sleep(pause) => {}
+                () = tokio::time::sleep(delay) => {}
             }
-            pause = (pause * 2).min(BACKOFF.1);
+            delay = (delay * 2).min(BACKOFF.1);
         }
     }
 
@@ -190,45 +190,46 @@ impl Agent {
     async fn run_session(&mut self, addr: &str, welcomed: &mut bool) -> Result<SessionEnd, Status> {
         let connection = self.config.connect.connect(addr).await.map_err(lost)?;
         let (mut from_manager, writing) = session::split::<_, ManagerMessage>(connection);
-        let (to_manager, messages) = mpsc::channel(MESSAGES_AHEAD);
-        // Stops with the session. If it fails, the next attempt to send a message notices it.
+        let (to_manager, messages) = mpsc::channel(SEND_QUEUE_LEN);
+        // The writer task is aborted when the session ends. If it fails earlier, the next `send`
+        // returns an error.
         let _writer = AbortOnDropHandle::new(tokio::spawn(write(writing, messages)));
-        let mut news = News::new(&self.config, self.reporter.clone());
-        let hello = Hello { description: news.description(), bulk_port: u32::from(self.config.bulk_port) };
+        let mut updates = NodeUpdates::new(&self.config, self.reporter.clone());
+        let hello = Hello { description: updates.description(), bulk_port: u32::from(self.config.bulk_port) };
         send(&to_manager, worker_message::Kind::Hello(hello))?;
-        let mut inbox = Inbox::default();
+        let mut inbox = AssignmentsInbox::default();
         let mut objects = NetworkObjectsInbox::default();
-        let mut beat = tokio::time::interval(Duration::from_secs(1));
-        let (mut last_message, mut asked) = (tokio::time::Instant::now(), None);
+        let mut heartbeat = tokio::time::interval(Duration::from_secs(1));
+        let (mut last_message, mut ping_sent_at) = (tokio::time::Instant::now(), None);
         loop {
             // Sending never blocks: the manager may itself be waiting for this side to read.
-            let room = *welcomed && to_manager.capacity() > MESSAGES_KEPT_FREE;
+            let room = *welcomed && to_manager.capacity() > SEND_QUEUE_RESERVE;
             tokio::select! {
-                // Received messages are handled before the timeout for silence applies.
+                // Handle received messages before checking the idle timeout.
                 biased;
-                _ = beat.tick(), if *welcomed => {
+                _ = heartbeat.tick(), if *welcomed => {
                     send(&to_manager, worker_message::Kind::Heartbeat(Heartbeat {}))?;
                 }
                 message = from_manager.next() => {
                     let Some(message) = message.map_err(lost)? else { return Ok(SessionEnd::Lost { welcomed: *welcomed }) };
-                    (last_message, asked) = (tokio::time::Instant::now(), None);
+                    (last_message, ping_sent_at) = (tokio::time::Instant::now(), None);
                     if let Some(manager_message::Kind::NetworkObjects(part)) = message.kind {
-                        if let Some(update) = objects.take(part).map_err(|e| Status::invalid_argument(e.to_string()))? {
+                        if let Some(update) = objects.receive(part).map_err(|e| Status::invalid_argument(e.to_string()))? {
                             self.config.overlay.take(update);
                         }
-                    } else if let Some(end) = self.handle(message, &mut inbox, &mut beat, welcomed).await? {
+                    } else if let Some(end) = self.handle(message, &mut inbox, &mut heartbeat, welcomed).await? {
                         return Ok(end);
                     }
                 }
-                kind = news.next(), if room => send(&to_manager, kind)?,
-                () = tokio::time::sleep_until(last_message + session::SILENCE), if *welcomed && asked.is_none() => {
-                    asked = Some(tokio::time::Instant::now());
+                kind = updates.next(), if room => send(&to_manager, kind)?,
+                () = tokio::time::sleep_until(last_message + session::PING_AFTER), if *welcomed && ping_sent_at.is_none() => {
+                    ping_sent_at = Some(tokio::time::Instant::now());
                     send(&to_manager, worker_message::Kind::Ping(Ping {}))?;
                 }
-                () = tokio::time::sleep_until(asked.unwrap_or(last_message) + session::ANSWER_LIMIT), if *welcomed && asked.is_some() => {
+                () = tokio::time::sleep_until(ping_sent_at.unwrap_or(last_message) + session::REPLY_TIMEOUT), if *welcomed && ping_sent_at.is_some() => {
                     return Err(Status::deadline_exceeded("the manager does not respond"));
                 }
-                () = tokio::time::sleep_until(last_message + WELCOME_LIMIT), if !*welcomed => {
+                () = tokio::time::sleep_until(last_message + WELCOME_TIMEOUT), if !*welcomed => {
                     return Err(Status::deadline_exceeded("received no welcome message in time"));
                 }
             }
@@ -238,8 +239,8 @@ impl Agent {
     async fn handle(
         &mut self,
         message: ManagerMessage,
-        inbox: &mut Inbox,
-        beat: &mut tokio::time::Interval,
+        inbox: &mut AssignmentsInbox,
+        heartbeat: &mut tokio::time::Interval,
         welcomed: &mut bool,
     ) -> Result<Option<SessionEnd>, Status> {
         match message.kind {
@@ -251,11 +252,11 @@ impl Agent {
                 self.reporter.begin_session();
                 self.config.attachments.begin_session();
                 if let Some(period) = welcome.heartbeat_period {
-                    *beat = interval(period.milliseconds);
+                    *heartbeat = interval(period.milliseconds);
                 }
                 tracing::info!(session = welcome.session_id, "opened a session with the leader");
             }
-            Some(manager_message::Kind::HeartbeatPeriod(period)) => *beat = interval(period.milliseconds),
+            Some(manager_message::Kind::HeartbeatPeriod(period)) => *heartbeat = interval(period.milliseconds),
             Some(manager_message::Kind::Managers(managers)) => {
                 self.config.managers.clone_from(&managers.addrs);
                 let ids = managers.ids.iter().filter_map(|id| NodeId::from_bytes(id)).collect();
@@ -271,17 +272,19 @@ impl Agent {
                 self.notify(AgentEvent::Trust { root_pem, issuer_public_key: trust.issuer_public_key }).await;
             }
             Some(manager_message::Kind::Assignments(part)) => {
-                let update = inbox.take(part, &self.payloads).map_err(|e| Status::invalid_argument(e.to_string()))?;
+                let update =
+                    inbox.receive(part, &self.payloads).map_err(|e| Status::invalid_argument(e.to_string()))?;
                 if let Some(update) = update {
                     self.apply(update);
                 }
             }
             Some(manager_message::Kind::Attachment(reply)) => {
-                self.config.attachments.take(&reply).map_err(|e| Status::invalid_argument(e.to_string()))?;
+                self.config.attachments.handle_reply(&reply).map_err(|e| Status::invalid_argument(e.to_string()))?;
             }
             Some(manager_message::Kind::Pong(Pong {})) => {}
             Some(manager_message::Kind::End(end)) => return Err(Status::new(end.code.into(), end.message)),
-            // Network objects are handled by the caller. Messages that only later versions know are ignored.
+            // Network objects are handled by the caller. Messages that only later versions know are
+            // ignored.
             Some(manager_message::Kind::NetworkObjects(_)) | None => {}
         }
         Ok(None)
@@ -293,7 +296,7 @@ impl Agent {
     }
 
     /// Starts, changes and removes runners so that they match the assigned tasks.
-    fn apply(&mut self, update: Update) {
+    fn apply(&mut self, update: AssignmentsUpdate) {
         let named: BTreeSet<TaskId> = update.tasks.iter().map(|task| task.id).collect();
         let mut removed = update.removed;
         if update.complete {
@@ -321,7 +324,7 @@ impl Agent {
             }
             let (sender, desired) = watch::channel(task.desired_state);
             self.runners.insert(id, sender);
-            let runner = Runner {
+            let runner = TaskRunner {
                 task,
                 node: self.config.node,
                 engine: self.config.engine.clone(),
@@ -364,7 +367,7 @@ enum SessionEnd {
 }
 
 /// Collects the changes on this node that have to be reported to the manager.
-struct News {
+struct NodeUpdates {
     description: NodeDescription,
     tls: watch::Receiver<TlsInfo>,
     overlay: Arc<Overlay>,
@@ -381,10 +384,10 @@ struct News {
     attachments: Attachments,
 }
 
-impl News {
+impl NodeUpdates {
     fn new(config: &AgentConfig, reporter: Reporter) -> Self {
         let (overlay, attachments) = (config.overlay.clone(), config.attachments.clone());
-        let (keys, held, compare) = (overlay.public_keys(), overlay.held(), interval(COMPARE_MILLIS));
+        let (keys, held, compare) = (overlay.public_keys(), overlay.held(), interval(DIGEST_INTERVAL_MILLIS));
         let (description, tls) = (config.description.clone(), config.tls.clone());
         let (volumes, drivers) = (config.volumes.clone(), config.volumes.drivers());
         let (engine, local_volumes) = (config.engine.clone(), config.engine.volume_changes());

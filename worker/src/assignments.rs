@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 
 use skep_api::config::CONFIG_LEN_MAX;
 use skep_api::container::{ContainerSpec, FileTarget};
-use skep_api::expansion::{Found, TemplateContext, TemplateNode};
+use skep_api::expansion::{LookupResult, TemplateContext, TemplateNode};
 use skep_api::grpc::Assignments;
 use skep_api::secret::SECRET_LEN_MAX;
 use skep_api::volume::VolumeAssignment;
@@ -17,10 +17,10 @@ use skep_engine::Payload;
 
 /// The current secrets and configs. Shared with the runners.
 #[derive(Clone, Default)]
-pub(crate) struct Payloads(Arc<Mutex<Held>>);
+pub(crate) struct Payloads(Arc<Mutex<PayloadStore>>);
 
 #[derive(Default)]
-struct Held {
+struct PayloadStore {
     secrets: BTreeMap<SecretId, Content>,
     configs: BTreeMap<ConfigId, Content>,
 }
@@ -34,10 +34,11 @@ struct Content {
     len_max: usize,
 }
 
-/// The changes in a complete set of messages.
+/// One update of the assignments, which the leader may have split into several messages.
 #[derive(Debug, Default)]
-pub(crate) struct Update {
-    /// The set contains all current assignments. Everything else has to be removed.
+pub(crate) struct AssignmentsUpdate {
+    /// Whether the update lists all assignments. If so, the worker removes those that are not
+    /// listed.
     pub(crate) complete: bool,
     pub(crate) tasks: Vec<Task>,
     pub(crate) removed: Vec<TaskId>,
@@ -45,55 +46,55 @@ pub(crate) struct Update {
     pub(crate) removed_volumes: Vec<VolumeId>,
 }
 
-/// Combines the messages of a set into one update.
+/// Reassembles an update that the leader has split into several messages.
 #[derive(Debug, Default)]
-pub(crate) struct Inbox {
-    update: Update,
-    /// The secrets and configs received with this set so far.
+pub(crate) struct AssignmentsInbox {
+    update: AssignmentsUpdate,
+    /// The secrets and configs received with this update so far.
     secrets: BTreeSet<SecretId>,
     configs: BTreeSet<ConfigId>,
 }
 
 impl Payloads {
-    fn lock(&self) -> std::sync::MutexGuard<'_, Held> {
+    fn lock(&self) -> std::sync::MutexGuard<'_, PayloadStore> {
         self.0.lock().expect("no thread panics while holding the lock")
     }
 
     /// Returns the secret and config files for a task's container, with templates expanded.
     pub(crate) fn for_task(&self, task: &Task, node: &TemplateNode) -> Result<Vec<Payload>, String> {
-        let held = self.lock();
+        let stored = self.lock();
         let context = TemplateContext::new(task, node);
-        let container = task.spec.container.filled(&context).map_err(|error| error.to_string())?;
+        let container = task.spec.container.expanded(&context).map_err(|error| error.to_string())?;
         let fill = |content: &Content, name: &str| {
             if !content.is_template {
                 return Ok(content.bytes.clone());
             }
             // This error must not contain secrets: everybody who can see the task can read it.
-            let (quiet, missing) = (Cell::new(content.is_secret), RefCell::new(None));
+            let (hide_details, missing) = (Cell::new(content.is_secret), RefCell::new(None));
             let other = |kind: &str, name: &str| {
-                let found = held.of_container(&container, kind, name);
-                quiet.set(quiet.get() || kind == "secret");
-                if let Some(Err(why)) = &found {
-                    missing.replace(Some(why.clone()));
+                let found = stored.template_lookup(&container, kind, name);
+                hide_details.set(hide_details.get() || kind == "secret");
+                if let Some(Err(reason)) = &found {
+                    missing.replace(Some(reason.clone()));
                 }
                 found
             };
-            let filled = context.fill_payload(text(&content.bytes, name)?, &other).map_err(|error| {
-                let why = match (missing.take(), quiet.get()) {
-                    (Some(why), _) => why,
+            let expanded = context.expand_payload(text(&content.bytes, name)?, &other).map_err(|error| {
+                let reason = match (missing.take(), hide_details.get()) {
+                    (Some(reason), _) => reason,
                     (None, true) => {
                         "its template refers to something that does not exist, or contains an invalid expression".into()
                     }
                     (None, false) => error.to_string(),
                 };
-                format!("cannot expand the template of {name}: {why}")
+                format!("cannot expand the template of {name}: {reason}")
             })?;
-            match filled.len() {
+            match expanded.len() {
                 len if len > content.len_max => Err(format!(
                     "{name} has {len} bytes after template expansion: at most {} are allowed",
                     content.len_max
                 )),
-                _ => Ok(SecretBytes::new(filled.into_bytes())),
+                _ => Ok(SecretBytes::new(expanded.into_bytes())),
             }
         };
         let file = |dir: &str, file: &FileTarget, content: Option<&Content>, name: &str| {
@@ -101,20 +102,19 @@ impl Payloads {
             payload(dir, file, fill(content, name)?, name)
         };
         let secrets = container.secrets.iter().map(|reference| {
-            file("/run/secrets", &reference.file, held.secrets.get(&reference.secret_id), &reference.secret_name)
+            file("/run/secrets", &reference.file, stored.secrets.get(&reference.secret_id), &reference.secret_name)
         });
-        let configs = container
-            .configs
-            .iter()
-            .map(|reference| file("", &reference.file, held.configs.get(&reference.config_id), &reference.config_name));
+        let configs = container.configs.iter().map(|reference| {
+            file("", &reference.file, stored.configs.get(&reference.config_id), &reference.config_name)
+        });
         secrets.chain(configs).collect()
     }
 }
 
-impl Held {
+impl PayloadStore {
     /// Returns the result of the template functions `secret "TARGET"`, `config "TARGET"` and `env
     /// "NAME"`, or `None` for other functions.
-    fn of_container(&self, container: &ContainerSpec, kind: &str, name: &str) -> Option<Found> {
+    fn template_lookup(&self, container: &ContainerSpec, kind: &str, name: &str) -> Option<LookupResult> {
         let content = match kind {
             "secret" => {
                 let found = container.secrets.iter().find(|reference| reference.file.name == name);
@@ -145,22 +145,22 @@ fn payload(default_dir: &str, file: &FileTarget, bytes: SecretBytes, name: &str)
     Ok(Payload { target, bytes, uid: number(&file.uid)?, gid: number(&file.gid)?, mode: file.mode })
 }
 
-impl Inbox {
+impl AssignmentsInbox {
     /// Adds one message. Returns the complete update after its last part.
-    pub(crate) fn take(
+    pub(crate) fn receive(
         &mut self,
         part: Assignments,
         payloads: &Payloads,
-    ) -> Result<Option<Update>, encoding::DecodeError> {
+    ) -> Result<Option<AssignmentsUpdate>, encoding::DecodeError> {
         {
-            let mut held = payloads.lock();
+            let mut stored = payloads.lock();
             for bytes in &part.secrets {
                 let secret: Secret = encoding::decode(bytes)?;
                 let SecretSpec { data: bytes, templating, .. } = secret.spec;
                 let content =
                     Content { bytes, is_template: templating.is_some(), is_secret: true, len_max: SECRET_LEN_MAX };
                 self.secrets.insert(secret.id);
-                held.secrets.insert(secret.id, content);
+                stored.secrets.insert(secret.id, content);
             }
             for bytes in &part.configs {
                 let config: Config = encoding::decode(bytes)?;
@@ -168,13 +168,13 @@ impl Inbox {
                 let content =
                     Content { bytes, is_template: templating.is_some(), is_secret: false, len_max: CONFIG_LEN_MAX };
                 self.configs.insert(config.id);
-                held.configs.insert(config.id, content);
+                stored.configs.insert(config.id, content);
             }
             for id in part.removed_secrets.iter().filter_map(|bytes| SecretId::from_bytes(bytes)) {
-                held.secrets.remove(&id);
+                stored.secrets.remove(&id);
             }
             for id in part.removed_configs.iter().filter_map(|bytes| ConfigId::from_bytes(bytes)) {
-                held.configs.remove(&id);
+                stored.configs.remove(&id);
             }
         }
         let update = &mut self.update;
@@ -192,10 +192,10 @@ impl Inbox {
         }
         let Self { update, secrets, configs } = std::mem::take(self);
         if update.complete {
-            // The node may have lost access to the others while it was disconnected.
-            let mut held = payloads.lock();
-            held.secrets.retain(|id, _| secrets.contains(id));
-            held.configs.retain(|id, _| configs.contains(id));
+            // Delete secrets and configs that were unassigned while the node was disconnected.
+            let mut stored = payloads.lock();
+            stored.secrets.retain(|id, _| secrets.contains(id));
+            stored.configs.retain(|id, _| configs.contains(id));
         }
         Ok(Some(update))
     }
@@ -216,21 +216,21 @@ mod tests {
         Assignments { complete, last, secrets: secrets.iter().map(secret).collect(), ..Assignments::default() }
     }
 
-    fn held(payloads: &Payloads) -> Vec<u8> {
+    fn stored(payloads: &Payloads) -> Vec<u8> {
         payloads.lock().secrets.keys().map(|id| id.to_bytes()[15]).collect()
     }
 
     #[test]
     fn complete_set_removes_secrets_that_it_does_not_contain() {
-        let (mut inbox, payloads) = (Inbox::default(), Payloads::default());
-        inbox.take(message(true, true, &[1, 2]), &payloads).unwrap().unwrap();
-        inbox.take(message(false, true, &[3]), &payloads).unwrap().unwrap();
-        assert_eq!(held(&payloads), [1, 2, 3]);
+        let (mut inbox, payloads) = (AssignmentsInbox::default(), Payloads::default());
+        inbox.receive(message(true, true, &[1, 2]), &payloads).unwrap().unwrap();
+        inbox.receive(message(false, true, &[3]), &payloads).unwrap().unwrap();
+        assert_eq!(stored(&payloads), [1, 2, 3]);
 
         // All secrets stay until the last part has arrived, as running tasks may need them.
-        assert!(inbox.take(message(true, false, &[2]), &payloads).unwrap().is_none());
-        assert_eq!(held(&payloads), [1, 2, 3]);
-        inbox.take(message(true, true, &[4]), &payloads).unwrap().unwrap();
-        assert_eq!(held(&payloads), [2, 4]);
+        assert!(inbox.receive(message(true, false, &[2]), &payloads).unwrap().is_none());
+        assert_eq!(stored(&payloads), [1, 2, 3]);
+        inbox.receive(message(true, true, &[4]), &payloads).unwrap().unwrap();
+        assert_eq!(stored(&payloads), [2, 4]);
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use skep_api::container::{AppArmorMode, ContainerSpec, DeviceMapping, HealthConfig, Mount, MountKind, SeccompMode};
 use skep_api::expansion::{TemplateContext, TemplateNode};
-use skep_api::task::Attachment;
+use skep_api::task::TaskAddress;
 use skep_api::units::Nanos;
 use skep_api::{NodeId, Task};
 use skep_engine::{
@@ -29,20 +29,21 @@ pub(crate) fn container_config(
     image: &ImageConfig,
     log: LogConfig,
 ) -> Result<ContainerConfig, String> {
-    let filled = task.spec.container.filled(&TemplateContext::new(task, node)).map_err(|error| error.to_string())?;
-    let spec = &filled;
+    let expanded =
+        task.spec.container.expanded(&TemplateContext::new(task, node)).map_err(|error| error.to_string())?;
+    let spec = &expanded;
     let privileges = spec.privileges.clone().unwrap_or_default();
     let seccomp = privileges.seccomp.unwrap_or_default();
     let custom = seccomp.custom()?.map(|profile| skep_engine::seccomp_profile(&profile)).transpose()?;
     let apparmor = privileges.apparmor.unwrap_or_default();
-    if privileges.selinux.is_some_and(|context| context.names_any()) && skep_engine::has_selinux() {
+    if privileges.selinux.is_some_and(|context| context.has_label()) && skep_engine::has_selinux() {
         return Err(
             "cannot set an SELinux label on this node, as SELinux is not supported yet: remove it from the service"
                 .into(),
         );
     }
     let dns = spec.dns.clone().unwrap_or_default();
-    let mounts: Vec<Mount> = spec.mounts.iter().map(|mount| located(mount, volumes)).collect();
+    let mounts: Vec<Mount> = spec.mounts.iter().map(|mount| with_host_path(mount, volumes)).collect();
     let (volumes, mounts) = mounts.iter().partition::<Vec<_>, _>(|mount| is_block_device(mount));
     let (cdi_devices, devices) =
         spec.devices.iter().partition::<Vec<_>, _>(|device| skep_engine::is_cdi_name(&device.path_on_host));
@@ -103,10 +104,10 @@ fn hosts(spec: &ContainerSpec, task: &Task) -> Vec<String> {
 fn network(task: &Task) -> NetworkMode {
     let named = |name: &str| task.spec.networks.iter().any(|wanted| wanted.target == name);
     if !task.networks.is_empty() {
-        let joined = |place: &Attachment| JoinedNetwork {
-            id: place.network.to_string(),
-            address: place.address,
-            is_ingress: !task.named_networks().any(|network| network == place.network),
+        let joined = |attachment: &TaskAddress| JoinedNetwork {
+            id: attachment.network.to_string(),
+            address: attachment.address,
+            is_ingress: !task.named_networks().any(|network| network == attachment.network),
         };
         NetworkMode::Joined(task.networks.iter().map(joined).collect())
     } else if named("host") {
@@ -145,7 +146,7 @@ fn labels(task: &Task, node: NodeId) -> BTreeMap<String, String> {
 
 /// Returns the mount with the host path of its cluster volume as its source. Other mounts stay the
 /// same.
-fn located(mount: &Mount, volumes: &BTreeMap<String, PathBuf>) -> Mount {
+fn with_host_path(mount: &Mount, volumes: &BTreeMap<String, PathBuf>) -> Mount {
     let source = volumes.get(&mount.target).filter(|_| mount.kind == MountKind::Cluster);
     let source = source.map_or_else(|| mount.source.clone(), |path| path.display().to_string());
     Mount { source, ..mount.clone() }

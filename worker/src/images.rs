@@ -19,8 +19,8 @@ type Pull = Pin<Box<dyn Future<Output = Result<Arc<ImageConfig>, String>> + Send
 
 /// Finds other nodes that may have an image. The daemon implements it.
 pub trait ImagePeers: Send + Sync + 'static {
-    /// Returns nodes that may have the image of one of this node's tasks. `image` is its name with a
-    /// digest.
+    /// Returns nodes that may have the image of one of this node's tasks. `image` is its name with
+    /// a digest.
     fn find<'a>(&'a self, image: &'a str) -> BoxFuture<'a, Vec<Arc<dyn ImagePeer>>>;
 }
 

@@ -19,7 +19,7 @@ pub(crate) struct NetworkObjectsInbox(NetworkObjectsUpdate);
 
 impl NetworkObjectsInbox {
     /// Adds one message. Returns the complete update after its last part.
-    pub(crate) fn take(
+    pub(crate) fn receive(
         &mut self,
         part: grpc::NetworkObjects,
     ) -> Result<Option<NetworkObjectsUpdate>, encoding::DecodeError> {
@@ -102,9 +102,9 @@ impl NetworkProvider for SwarmNetworks {
     fn disconnect<'a>(&'a self, container: &'a str, network: &'a str) -> ProviderReply<'a, ()> {
         Box::pin(async move {
             let Ok(network) = network.parse() else { return Ok(()) };
-            let parted = self.overlay.disconnect(container, network).await;
+            let disconnected = self.overlay.disconnect(container, network).await;
             self.attachments.release(container, Some(network));
-            parted
+            disconnected
         })
     }
 
@@ -118,7 +118,8 @@ impl NetworkProvider for SwarmNetworks {
 }
 
 impl SwarmNetworks {
-    /// Keeps the attachments that a container already has.
+    /// Registers a container's existing attachments, so that the managers do not free their
+    /// addresses.
     fn keep_attachments(&self, container: &str, joining: &Joining) {
         for endpoint in &joining.endpoints {
             if let Some(id) = endpoint.grant.as_ref().and_then(|grant| grant.id.parse().ok()) {

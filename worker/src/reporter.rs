@@ -23,60 +23,60 @@ impl std::fmt::Debug for Reporter {
 
 #[derive(Default)]
 struct Inner {
-    held: Mutex<Held>,
-    news: Notify,
+    queue: Mutex<StatusQueue>,
+    updates: Notify,
 }
 
 #[derive(Default)]
-struct Held {
+struct StatusQueue {
     newest: BTreeMap<TaskId, TaskStatus>,
     unsent: BTreeMap<TaskId, TaskStatus>,
 }
 
 impl Reporter {
-    fn lock(&self) -> std::sync::MutexGuard<'_, Held> {
-        self.0.held.lock().expect("no thread panics while holding the lock")
+    fn lock(&self) -> std::sync::MutexGuard<'_, StatusQueue> {
+        self.0.queue.lock().expect("no thread panics while holding the lock")
     }
 
     pub fn report(&self, id: TaskId, status: TaskStatus) {
-        let mut held = self.lock();
-        held.newest.insert(id, status.clone());
-        held.unsent.insert(id, status);
-        drop(held);
-        self.0.news.notify_one();
+        let mut queue = self.lock();
+        queue.newest.insert(id, status.clone());
+        queue.unsent.insert(id, status);
+        drop(queue);
+        self.0.updates.notify_one();
     }
 
     pub fn forget(&self, id: TaskId) {
-        let mut held = self.lock();
-        held.newest.remove(&id);
-        held.unsent.remove(&id);
+        let mut queue = self.lock();
+        queue.newest.remove(&id);
+        queue.unsent.remove(&id);
     }
 
     /// Queues all statuses again for a new session, as the previous manager may not have stored
     /// them.
     pub fn begin_session(&self) {
-        let mut held = self.lock();
-        held.unsent = held.newest.clone();
-        drop(held);
-        self.0.news.notify_one();
+        let mut queue = self.lock();
+        queue.unsent = queue.newest.clone();
+        drop(queue);
+        self.0.updates.notify_one();
     }
 
     /// Waits until there are statuses to send.
     pub async fn next_batch(&self) -> StatusBatch {
         loop {
             {
-                let mut held = self.lock();
-                let ids: Vec<TaskId> = held.unsent.keys().take(BATCH_MAX).copied().collect();
+                let mut queue = self.lock();
+                let ids: Vec<TaskId> = queue.unsent.keys().take(BATCH_MAX).copied().collect();
                 if !ids.is_empty() {
                     let update = |id: &TaskId, status: &TaskStatus| TaskStatusUpdate {
                         task_id: id.to_bytes().to_vec(),
                         status: encoding::encode(status),
                     };
-                    let updates = ids.iter().filter_map(|id| held.unsent.remove(id).map(|s| update(id, &s)));
+                    let updates = ids.iter().filter_map(|id| queue.unsent.remove(id).map(|s| update(id, &s)));
                     return StatusBatch { updates: updates.collect() };
                 }
             }
-            self.0.news.notified().await;
+            self.0.updates.notified().await;
         }
     }
 }

@@ -26,15 +26,15 @@ use crate::volumes::Volumes;
 const ERROR_LEN_MAX: usize = 4096;
 const STOP_GRACE: Duration = Duration::from_secs(10);
 /// How long a task waits for the removal of containers that may still use its volume.
-const REMOVAL_LIMIT: Duration = Duration::from_secs(30);
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a task may take to listen on its ports before it counts as running anyway.
-const LISTENING_LIMIT: Duration = Duration::from_secs(10);
+const LISTEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a task that listens on one of its ports may take to listen on the others.
-const OTHER_PORTS_LIMIT: Duration = Duration::from_secs(1);
-const LISTENING_PAUSE: Duration = Duration::from_millis(10);
+const OTHER_PORTS_TIMEOUT: Duration = Duration::from_secs(1);
+const LISTEN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Runs one task.
-pub(crate) struct Runner {
+pub(crate) struct TaskRunner {
     pub(crate) task: Task,
     pub(crate) node: NodeId,
     pub(crate) engine: Arc<Engine>,
@@ -46,7 +46,7 @@ pub(crate) struct Runner {
     pub(crate) desired: watch::Receiver<TaskState>,
 }
 
-impl Runner {
+impl TaskRunner {
     /// Runs the task until it has ended.
     ///
     /// A change of the desired state takes effect at the next step. It interrupts a pull of the
@@ -193,32 +193,32 @@ impl Runner {
     async fn start(&mut self) {
         self.report(TaskState::Starting, "starting");
         if self.task.spec.container.mounts.iter().any(|mount| mount.local_volume().is_some()) {
-            // If the node was disconnected for long, the previous task of a database may be one of
-            // the removed containers.
-            let _ = tokio::time::timeout(REMOVAL_LIMIT, self.removals.wait()).await;
+            // Wait until the containers of deleted tasks are removed. One of them may still write
+            // to the same volume.
+            let _ = tokio::time::timeout(REMOVAL_TIMEOUT, self.removals.wait()).await;
         }
         if let Err(error) = self.start_container().await {
             self.report_error(TaskState::Failed, "starting", error);
             return;
         }
         if self.engine.inspect(&self.name()).is_ok_and(|inspection| is_starting(&inspection.state)) {
-            // Services that only wait for the start of this one can begin.
+            // This report releases services that depend on this one with `service_started`.
             self.report(TaskState::Starting, "waiting until the container is healthy");
         }
         // A container with a health check counts as running once it is healthy.
         match self.await_state(|state| !is_starting(state)).await {
-            Awaited::State(ContainerState::Running(running)) if running.health != HealthStatus::Unhealthy => {
+            WaitOutcome::State(ContainerState::Running(running)) if running.health != HealthStatus::Unhealthy => {
                 self.await_listening(running.pid).await;
                 self.report(TaskState::Running, "started");
             }
-            Awaited::State(state) => self.report_end(&state).await,
-            Awaited::Gone => self.report_gone("starting"),
-            Awaited::ShouldStop => {}
+            WaitOutcome::State(state) => self.report_end(&state).await,
+            WaitOutcome::Removed => self.report_gone("starting"),
+            WaitOutcome::ShouldStop => {}
         }
     }
 
     /// Waits until the task listens on its published ports, as it receives connections once it
-    /// counts as running. Gives up after [`LISTENING_LIMIT`], as a task may listen later on
+    /// counts as running. Gives up after [`LISTEN_TIMEOUT`], as a task may listen later on
     /// purpose.
     async fn await_listening(&self, pid: i32) {
         let ports = self.task.mesh_ports.iter().filter(|(protocol, _)| *protocol == Protocol::Tcp);
@@ -227,13 +227,14 @@ impl Runner {
             let mut first_seen = None;
             while !ports.is_empty() {
                 let count = listening::count(pid, &ports);
-                // A port may never get a listener, such as 443 of a web server without a certificate.
+                // A port may never get a listener, such as 443 of a web server without a
+                // certificate.
                 if count == ports.len()
-                    || count > 0 && first_seen.get_or_insert_with(Instant::now).elapsed() > OTHER_PORTS_LIMIT
+                    || count > 0 && first_seen.get_or_insert_with(Instant::now).elapsed() > OTHER_PORTS_TIMEOUT
                 {
                     break;
                 }
-                tokio::time::sleep(LISTENING_PAUSE).await;
+                tokio::time::sleep(LISTEN_POLL_INTERVAL).await;
             }
         };
         let mut desired = self.desired.clone();
@@ -242,7 +243,7 @@ impl Runner {
             // The container has ended.
             _ = self.await_state(has_ended) => {}
             _ = desired.wait_for(|&desired| !desired.is_wanted()) => {}
-            () = tokio::time::sleep(LISTENING_LIMIT) => {}
+            () = tokio::time::sleep(LISTEN_TIMEOUT) => {}
         }
     }
 
@@ -259,22 +260,22 @@ impl Runner {
 
     async fn watch(&mut self) {
         match self.await_state(has_ended).await {
-            Awaited::State(state) => self.report_end(&state).await,
-            Awaited::Gone => self.report_gone("started"),
-            Awaited::ShouldStop => {}
+            WaitOutcome::State(state) => self.report_end(&state).await,
+            WaitOutcome::Removed => self.report_gone("started"),
+            WaitOutcome::ShouldStop => {}
         }
     }
 
     /// Waits until the container is in a state that `wanted` accepts, or until the task should
     /// stop.
-    async fn await_state(&self, wanted: fn(&ContainerState) -> bool) -> Awaited {
-        let Ok(mut state) = self.engine.watch(&self.name()) else { return Awaited::Gone };
+    async fn await_state(&self, wanted: fn(&ContainerState) -> bool) -> WaitOutcome {
+        let Ok(mut state) = self.engine.watch(&self.name()) else { return WaitOutcome::Removed };
         let mut desired = self.desired.clone();
         tokio::select! {
             found = state.wait_for(wanted) => {
-                found.map_or(Awaited::Gone, |state| Awaited::State(state.clone()))
+                found.map_or(WaitOutcome::Removed, |state| WaitOutcome::State(state.clone()))
             }
-            _ = desired.wait_for(|&desired| !desired.is_wanted()) => Awaited::ShouldStop,
+            _ = desired.wait_for(|&desired| !desired.is_wanted()) => WaitOutcome::ShouldStop,
         }
     }
 
@@ -327,12 +328,12 @@ impl Runner {
 }
 
 /// The result of waiting for a container's state.
-enum Awaited {
+enum WaitOutcome {
     State(ContainerState),
     /// The task should stop, or the agent has stopped.
     ShouldStop,
     /// The container does not exist.
-    Gone,
+    Removed,
 }
 
 fn is_starting(state: &ContainerState) -> bool {

@@ -22,7 +22,7 @@ use tokio::sync::{Notify, watch};
 /// The first and the longest delay between attempts.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(10));
 /// How long a task waits for its volumes before it fails.
-const READY_LIMIT: Duration = Duration::from_secs(300);
+const READY_TIMEOUT: Duration = Duration::from_secs(300);
 /// Interval of checking whether containers still use a volume that has to be unmounted.
 const USERS_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval of looking for new storage drivers.
@@ -43,23 +43,23 @@ struct Inner {
     dir: PathBuf,
     mounts: PathBuf,
     /// The desired state of each volume.
-    desired: Mutex<BTreeMap<VolumeId, watch::Sender<Desired>>>,
-    states: watch::Sender<BTreeMap<VolumeId, State>>,
+    desired: Mutex<BTreeMap<VolumeId, watch::Sender<DesiredState>>>,
+    states: watch::Sender<BTreeMap<VolumeId, MountState>>,
     /// Unmounted volumes that still have to be reported to the managers.
     released: Mutex<BTreeSet<VolumeId>>,
-    news: Notify,
+    updates: Notify,
     driver_infos: watch::Sender<Vec<NodeCsiInfo>>,
 }
 
 #[derive(Clone, Debug, PartialEq)]
-enum Desired {
+enum DesiredState {
     Mounted(Box<VolumeAssignment>),
     Unmounted,
 }
 
 /// The observed state of a volume that should be mounted.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum State {
+enum MountState {
     /// Not mounted yet. Contains the error of the last attempt.
     Pending(String),
     Mounted,
@@ -67,7 +67,7 @@ enum State {
 
 impl Volumes {
     /// Records volumes in `dir`, and mounts them below `mounts`. Volumes of an earlier daemon stay
-    /// mounted until the managers decide about them.
+    /// mounted until the leader sends the first assignments.
     #[must_use]
     pub fn new(engine: Arc<Engine>, drivers: Drivers, dir: PathBuf, mounts: PathBuf) -> Self {
         Self(Arc::new(Inner {
@@ -78,12 +78,12 @@ impl Volumes {
             desired: Mutex::default(),
             states: watch::Sender::default(),
             released: Mutex::default(),
-            news: Notify::new(),
+            updates: Notify::new(),
             driver_infos: watch::Sender::default(),
         }))
     }
 
-    fn desired(&self) -> MutexGuard<'_, BTreeMap<VolumeId, watch::Sender<Desired>>> {
+    fn desired(&self) -> MutexGuard<'_, BTreeMap<VolumeId, watch::Sender<DesiredState>>> {
         self.0.desired.lock().expect("no thread panics while holding the lock")
     }
 
@@ -101,14 +101,14 @@ impl Volumes {
             gone.retain(|id| assigned.iter().all(|volume| volume.id != *id));
         }
         for id in gone {
-            self.set_desired(id, Desired::Unmounted);
+            self.set_desired(id, DesiredState::Unmounted);
         }
         for volume in assigned {
-            self.set_desired(volume.id, Desired::Mounted(Box::new(volume)));
+            self.set_desired(volume.id, DesiredState::Mounted(Box::new(volume)));
         }
     }
 
-    fn set_desired(&self, id: VolumeId, desired: Desired) {
+    fn set_desired(&self, id: VolumeId, desired: DesiredState) {
         let mut wanted = self.desired();
         if let Some(sender) = wanted.get(&id) {
             sender.send_if_modified(|before| {
@@ -130,7 +130,7 @@ impl Volumes {
         entries.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect()
     }
 
-    fn set_state(&self, id: VolumeId, state: Option<State>) {
+    fn set_state(&self, id: VolumeId, state: Option<MountState>) {
         self.0.states.send_modify(|states| match state {
             Some(state) => drop(states.insert(id, state)),
             None => drop(states.remove(&id)),
@@ -138,26 +138,26 @@ impl Volumes {
     }
 
     /// Reconciles one volume with its desired state until the volume is unmounted for good.
-    async fn reconcile(self, id: VolumeId, mut changes: watch::Receiver<Desired>) {
-        let mut pause = BACKOFF.0;
+    async fn reconcile(self, id: VolumeId, mut changes: watch::Receiver<DesiredState>) {
+        let mut delay = BACKOFF.0;
         loop {
             let desired = changes.borrow_and_update().clone();
             let done = match &desired {
-                Desired::Mounted(volume) => self.mount(volume).await,
-                Desired::Unmounted => {
+                DesiredState::Mounted(volume) => self.mount(volume).await,
+                DesiredState::Unmounted => {
                     self.set_state(id, None);
                     self.unmount(id).await
                 }
             };
             match (done, desired) {
-                (Ok(()), Desired::Mounted(_)) => {
-                    self.set_state(id, Some(State::Mounted));
-                    pause = BACKOFF.0;
+                (Ok(()), DesiredState::Mounted(_)) => {
+                    self.set_state(id, Some(MountState::Mounted));
+                    delay = BACKOFF.0;
                     if changes.changed().await.is_err() {
                         return;
                     }
                 }
-                (Ok(()), Desired::Unmounted) => {
+                (Ok(()), DesiredState::Unmounted) => {
                     let mut wanted = self.desired();
                     // The volume was assigned again in the meantime.
                     if changes.has_changed().unwrap_or(false) {
@@ -166,16 +166,16 @@ impl Volumes {
                     wanted.remove(&id);
                     drop(wanted);
                     self.released().insert(id);
-                    self.0.news.notify_one();
+                    self.0.updates.notify_one();
                     return;
                 }
                 (Err(problem), desired) => {
                     tracing::warn!(volume = %id, problem, "cannot mount or unmount a cluster volume, retrying");
-                    if let Desired::Mounted(_) = desired {
-                        self.set_state(id, Some(State::Pending(problem)));
+                    if let DesiredState::Mounted(_) = desired {
+                        self.set_state(id, Some(MountState::Pending(problem)));
                     }
                     tokio::select! {
-                        () = tokio::time::sleep(pause) => pause = (pause * 2).min(BACKOFF.1),
+                        () = tokio::time::sleep(delay) => delay = (delay * 2).min(BACKOFF.1),
                         changed = changes.changed() => if changed.is_err() { return },
                     }
                 }
@@ -193,7 +193,7 @@ impl Volumes {
     }
 
     async fn mount(&self, volume: &VolumeAssignment) -> Result<(), String> {
-        let (dir, [staging, place]) = (self.dir_of(volume.id), self.directories_of(volume.id));
+        let (dir, [staging, mount_point]) = (self.dir_of(volume.id), self.directories_of(volume.id));
         let failed = |error: std::io::Error| format!("{}: {error}", dir.display());
         std::fs::create_dir_all(&dir).map_err(failed)?;
         std::fs::create_dir_all(&staging).map_err(|error| format!("{}: {error}", staging.display()))?;
@@ -203,12 +203,12 @@ impl Volumes {
         // unmounted.
         skep_host_files::disk::write_whole(&dir.join(RECORD), &encoding::encode(&record)).map_err(failed)?;
         let driver = self.0.drivers.connect(&volume.driver).await.map_err(|error| error.to_string())?;
-        let published = driver.node_publish(volume, &staging, &place).await;
+        let published = driver.node_publish(volume, &staging, &mount_point).await;
         published.map_err(|error| error.to_string())
     }
 
     async fn unmount(&self, id: VolumeId) -> Result<(), String> {
-        let (dir, [staging, place]) = (self.dir_of(id), self.directories_of(id));
+        let (dir, [staging, mount_point]) = (self.dir_of(id), self.directories_of(id));
         let failed = |error: std::io::Error| format!("{}: {error}", dir.display());
         let record = match std::fs::read(dir.join(RECORD)) {
             Ok(record) => record,
@@ -219,20 +219,20 @@ impl Volumes {
             Err(error) => return Err(failed(error)),
         };
         let volume: VolumeAssignment = encoding::decode(&record).map_err(|error| error.to_string())?;
-        while self.is_used(&place) {
+        while self.is_used(&mount_point) {
             tokio::time::sleep(USERS_CHECK_INTERVAL).await;
         }
         let driver = self.0.drivers.connect(&volume.driver).await.map_err(|error| error.to_string())?;
-        let taken = driver.node_unpublish(&volume.volume_id, &staging, &place).await;
-        taken.map_err(|error| error.to_string())?;
+        let unpublished = driver.node_unpublish(&volume.volume_id, &staging, &mount_point).await;
+        unpublished.map_err(|error| error.to_string())?;
         self.remove(id).map_err(failed)
     }
 
     /// Removes the directories of a volume. To protect its data, fails if one of them contains
     /// other files or is still a mount point.
     fn remove(&self, id: VolumeId) -> std::io::Result<()> {
-        let (dir, [staging, place]) = (self.dir_of(id), self.directories_of(id));
-        for dir in [&staging, &place, &self.0.mounts.join(id.to_string())] {
+        let (dir, [staging, mount_point]) = (self.dir_of(id), self.directories_of(id));
+        for dir in [&staging, &mount_point, &self.0.mounts.join(id.to_string())] {
             remove_dir(dir)?;
         }
         // The record, and temporary files of an interrupted write.
@@ -247,14 +247,14 @@ impl Volumes {
     /// Returns whether a running container has mounted `path` or something below it.
     fn is_used(&self, path: &Path) -> bool {
         self.0.engine.list().iter().any(|container| {
-            let shows = |source: &MountSource| match source {
-                MountSource::Bind { path: shown, .. } => Path::new(shown).starts_with(path),
+            let uses_path = |source: &MountSource| match source {
+                MountSource::Bind { path: source_path, .. } => Path::new(source_path).starts_with(path),
                 MountSource::Volume { .. } | MountSource::Tmpfs { .. } | MountSource::Image { .. } => false,
             };
             let devices =
                 || container.config.devices.iter().any(|device| Path::new(&device.host_path).starts_with(path));
             matches!(container.state, ContainerState::Running(_))
-                && (container.config.mounts.iter().any(|mount| shows(&mount.source)) || devices())
+                && (container.config.mounts.iter().any(|mount| uses_path(&mount.source)) || devices())
         })
     }
 
@@ -263,36 +263,39 @@ impl Volumes {
     pub(crate) async fn ready(&self, wanted: &[VolumeAttachment]) -> Result<BTreeMap<String, PathBuf>, String> {
         let mut states = self.0.states.subscribe();
         let all_mounted =
-            states.wait_for(|states| wanted.iter().all(|volume| states.get(&volume.id) == Some(&State::Mounted)));
-        let waited = tokio::time::timeout(READY_LIMIT, all_mounted).await.map(drop);
+            states.wait_for(|states| wanted.iter().all(|volume| states.get(&volume.id) == Some(&MountState::Mounted)));
+        let waited = tokio::time::timeout(READY_TIMEOUT, all_mounted).await.map(drop);
         if waited.is_ok() {
             let path = |volume: &VolumeAttachment| {
-                let [_, place] = self.directories_of(volume.id);
-                (volume.target.clone(), place)
+                let [_, mount_point] = self.directories_of(volume.id);
+                (volume.target.clone(), mount_point)
             };
             return Ok(wanted.iter().map(path).collect());
         }
         let states = self.0.states.borrow();
-        let late = wanted.iter().find(|volume| states.get(&volume.id) != Some(&State::Mounted));
-        let (source, why) = late.map_or(("", ""), |volume| {
-            let why = match states.get(&volume.id) {
-                Some(State::Pending(problem)) if !problem.is_empty() => problem.as_str(),
+        let late = wanted.iter().find(|volume| states.get(&volume.id) != Some(&MountState::Mounted));
+        let (source, reason) = late.map_or(("", ""), |volume| {
+            let reason = match states.get(&volume.id) {
+                Some(MountState::Pending(problem)) if !problem.is_empty() => problem.as_str(),
                 _ => "the managers have not published it to this node",
             };
-            (volume.source.as_str(), why)
+            (volume.source.as_str(), reason)
         });
-        Err(format!("cluster volume {source} is not available on this node after {} s: {why}", READY_LIMIT.as_secs()))
+        Err(format!(
+            "cluster volume {source} is not available on this node after {} s: {reason}",
+            READY_TIMEOUT.as_secs()
+        ))
     }
 
-    /// Unmounts all volumes because this node leaves its swarm. Gives up after `limit`.
-    pub async fn let_go(&self, limit: Duration) {
+    /// Unmounts all volumes because this node leaves its swarm. Gives up after `timeout`.
+    pub async fn unmount_all(&self, timeout: Duration) {
         self.apply(true, Vec::new(), &[]);
         let gone = async {
             while !self.desired().is_empty() {
                 tokio::time::sleep(USERS_CHECK_INTERVAL).await;
             }
         };
-        if tokio::time::timeout(limit, gone).await.is_err() {
+        if tokio::time::timeout(timeout, gone).await.is_err() {
             let left: Vec<String> = self.desired().keys().map(|&id| self.dir_of(id).display().to_string()).collect();
             tracing::warn!(dirs = left.join(", "), "cannot unmount all cluster volumes from this node");
         }
@@ -305,7 +308,7 @@ impl Volumes {
             if !released.is_empty() {
                 return VolumesReleased { ids: released.iter().map(|id| id.to_bytes().to_vec()).collect() };
             }
-            self.0.news.notified().await;
+            self.0.updates.notified().await;
         }
     }
 
@@ -325,8 +328,8 @@ impl Volumes {
                 if known.get(&name).is_some_and(|(_, at)| at.elapsed() < DRIVER_INFO_INTERVAL) {
                     continue;
                 }
-                let asked = async { self.0.drivers.connect(&name).await?.node_info().await };
-                match asked.await {
+                let requested = async { self.0.drivers.connect(&name).await?.node_info().await };
+                match requested.await {
                     Ok(info) => drop(known.insert(name, (info, tokio::time::Instant::now()))),
                     Err(error) => {
                         tracing::debug!(%error, "cannot get a storage driver's information about this node");

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use axum::response::Response;
 use futures::StreamExt as _;
 use skep_api::{Node, NodeState};
-use skep_cluster_node::{ActiveNode, ImageOrder};
+use skep_cluster_node::{ActiveNode, FetchImageRequest};
 use skep_engine_api::progress::{Progress, ProgressDetail};
 use skep_images::normalize;
 use skep_manager::choose_sources;
@@ -32,7 +32,7 @@ pub(super) async fn run(state: &State, name: &str) -> Result<Response, ApiError>
     let order = move |to: &Node| {
         // This host comes first. The others may already have received parts of the image.
         let sources = choose_sources(&tables, to.id, |source| source.id != own);
-        ImageOrder { image: image.clone(), tag: tag.clone(), sources }
+        FetchImageRequest { image: image.clone(), tag: tag.clone(), sources }
     };
     let (lines, stream) = mpsc::channel::<Progress>(PROGRESS_AHEAD);
     tokio::spawn(async move {
@@ -56,7 +56,7 @@ pub(super) async fn run(state: &State, name: &str) -> Result<Response, ApiError>
 async fn send_to(
     node: Arc<ActiveNode>,
     to: Arc<Node>,
-    order: ImageOrder,
+    order: FetchImageRequest,
     lines: mpsc::Sender<Progress>,
 ) -> Option<String> {
     let name = to.description.hostname.clone();
@@ -69,7 +69,7 @@ async fn send_to(
         if to.status.state == NodeState::Down {
             return Err("the node is down".to_owned());
         }
-        node.bulk().order_image(&to, order, &steps).await.map_err(|error| format!("{error:#}"))
+        node.bulk().request_image_fetch(&to, order, &steps).await.map_err(|error| format!("{error:#}"))
     };
     let relayed = async {
         while let Some((current, total)) = progress.recv().await {

@@ -174,7 +174,7 @@ fn read<T: FromStr<Err: std::fmt::Display>>(text: &str) -> Result<Option<T>, Api
 /// unambiguous.
 async fn require_free_name(state: &State, name: &str) -> Result<(), ApiError> {
     let of_swarm = match state.swarm.manager().await {
-        Ok(manager) => manager.view().networks.by_name(name).is_some(),
+        Ok(manager) => manager.stale_view().networks.by_name(name).is_some(),
         Err(_) => false,
     };
     if of_swarm || state.engine.networks().iter().any(|network| network.name == name) {

@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn what_could_not_be_read_by_others_does_not_compile() {
+    fn incompatible_layouts_do_not_compile() {
         let between = parse_quote! { struct A { a: u8, #[added] b: u8, c: u8 } };
         assert!(refused(&between).contains("come after all others"));
         assert!(refused(&parse_quote! { struct A(#[added] u8); }).contains("only fields with names"));

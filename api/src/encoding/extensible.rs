@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_field_that_is_not_known_is_passed_over() {
+    fn unknown_fields_are_skipped() {
         let read: Vec<Earlier> = decode(&encode(&vec![later("web"), later("db")])).unwrap();
         assert_eq!(read, [earlier("web"), earlier("db")]);
         let actions = vec![LaterAction::Set { value: 7, forced: true }, LaterAction::Stop];
@@ -186,14 +186,14 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_variant_is_named_with_the_way_out() {
+    fn unknown_variant_asks_for_an_upgrade() {
         let error = decode::<EarlierAction>(&encode(&LaterAction::Name("x".into()))).unwrap_err();
         let error = crate::with_causes(&error);
         assert!(error.contains("EarlierAction has no variant 2") && error.contains("upgrade skep"), "{error}");
     }
 
     #[test]
-    fn a_frame_beyond_the_data_or_its_fields_is_refused() {
+    fn frame_with_a_wrong_length_is_rejected() {
         let mut bytes = encode(&earlier("web"));
         bytes[1] += 1;
         assert!(decode::<Earlier>(&bytes).is_err(), "it is longer than the data");

@@ -9,7 +9,7 @@ const LEN_MAX: usize = 4096;
 
 /// Decodes a stream that arrives in chunks of `piece_len` bytes. Stops at the first error.
 fn decode<M: Message + Default>(stream: &[u8], piece_len: usize) -> (Vec<M>, bool) {
-    let mut decoder = Messages::<M> { len_max: LEN_MAX, message: PhantomData };
+    let mut decoder = MessageDecoder::<M> { len_max: LEN_MAX, message: PhantomData };
     let (mut received, mut messages) = (BytesMut::new(), Vec::new());
     for piece in stream.chunks(piece_len) {
         received.extend_from_slice(piece);

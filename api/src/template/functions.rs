@@ -31,7 +31,10 @@ pub(super) fn call(name: &str, arguments: &[Value]) -> anyhow::Result<Value> {
         ("truncate", [_, _]) => json!(text(0).chars().take(number(1).unwrap_or(0)).collect::<String>()),
         ("pad", [_, _, _]) => {
             let (before, after) = (number(1).unwrap_or(0), number(2).unwrap_or(0));
-            ensure!(before <= WIDTH_MAX && after <= WIDTH_MAX, "nothing is padded by more than {WIDTH_MAX}");
+            ensure!(
+                before <= WIDTH_MAX && after <= WIDTH_MAX,
+                "a value can be padded by at most {WIDTH_MAX} characters"
+            );
             json!(format!("{:before$}{}{:after$}", "", text(0), ""))
         }
         ("len", [value]) => json!(match value {
@@ -135,7 +138,7 @@ fn formatted(format: &str, values: &[Value]) -> anyhow::Result<String> {
         };
         let digits = width.trim_start_matches('-');
         let len = if digits.is_empty() { Some(0) } else { digits.parse().ok().filter(|&len| len <= WIDTH_MAX) };
-        let len = len.with_context(|| format!("%{width} in {format:?} is no width up to {WIDTH_MAX}"))?;
+        let len = len.with_context(|| format!("invalid width %{width} in {format:?}: must be at most {WIDTH_MAX}"))?;
         if width.starts_with('-') { write!(text, "{cell:<len$}")? } else { write!(text, "{cell:>len$}")? }
     }
     Ok(text)

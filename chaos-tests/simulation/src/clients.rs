@@ -12,7 +12,7 @@ use skep_api::container::{FileTarget, SecretReference};
 use skep_api::service::{UpdateConfig, UpdateOrder};
 use skep_api::{Availability, Config, ConfigSpec, SecretBytes, SecretId, SecretSpec, ServiceMode, ServiceSpec};
 use skep_manager::Manager;
-use skep_manager::control::{Command, ControlError, Outcome, Reason, ServiceChange};
+use skep_manager::control::{Command, ControlError, ControlErrorKind, Outcome, ServiceChange};
 use skep_raft_store::Tables;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -172,7 +172,7 @@ impl ClientState {
         match killed.run_until_cancelled(manager.execute(update)).await {
             Some(Ok(_)) => self.record(register, Event { operation, called, responded: Some(self.tick()) }),
             // The response is missing. The change may be applied, now or later.
-            None | Some(Err(ControlError { reason: Reason::Unknown, .. })) => {
+            None | Some(Err(ControlError { reason: ControlErrorKind::Unknown, .. })) => {
                 self.record(register, Event { operation, called, responded: None });
             }
             // Any other error means that nothing was changed. The recorded reads must confirm this.

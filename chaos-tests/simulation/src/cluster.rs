@@ -48,7 +48,7 @@ pub(crate) async fn run() -> Result<Summary, String> {
     cluster.recover().await?;
     cluster.checks.violation().map_or(Ok(()), Err)?;
     history.check()?;
-    let entries = cluster.hosts.iter().find_map(|host| Some(host.manager()?.0.view().index));
+    let entries = cluster.hosts.iter().find_map(|host| Some(host.manager()?.0.stale_view().index));
     Ok(Summary {
         acknowledged: history.acknowledged(),
         reads: history.reads(),

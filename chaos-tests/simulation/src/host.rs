@@ -140,7 +140,7 @@ impl Host {
             snapshot_interval: SNAPSHOT_INTERVAL,
             log_entries_kept: LOG_ENTRIES_KEPT,
             drivers: Drivers::new(&PathBuf::from("/nonexistent")),
-            alone: None,
+            recovery_addr: None,
         }
     }
 }

@@ -116,10 +116,10 @@ impl Worker {
                 batch = reporter.next_batch(), if is_established => Some(worker_message::Kind::Statuses(batch)),
                 () = tokio::time::sleep_until(next_heartbeat), if is_established => {
                     next_heartbeat += HEARTBEAT_INTERVAL;
-                    if last_received.elapsed() > session::SILENCE + session::ANSWER_LIMIT {
+                    if last_received.elapsed() > session::PING_AFTER + session::REPLY_TIMEOUT {
                         return Err(io::ErrorKind::TimedOut.into());
                     }
-                    let is_silent = last_received.elapsed() > session::SILENCE;
+                    let is_silent = last_received.elapsed() > session::PING_AFTER;
                     Some(if is_silent {
                         worker_message::Kind::Ping(Ping {})
                     } else {

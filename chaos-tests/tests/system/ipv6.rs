@@ -308,7 +308,7 @@ fn invalid_ipv6_settings_are_rejected_with_a_reason() {
     assert_rejected(&["--subnet", "fd62::/64"], "--ipv6");
     assert_rejected(&["--ipv6", "--subnet", "fd61::/60"], "of network six");
     assert_rejected(&["--ipv6", "--subnet", "fd62::/124"], "fewer addresses");
-    assert_rejected(&["--ipv6", "--subnet", "fd62::/64", "--gateway", "fd62::9"], "a task's address");
+    assert_rejected(&["--ipv6", "--subnet", "fd62::/64", "--gateway", "fd62::9"], "range of task addresses");
     assert_rejected(&["--ipv6", "--subnet", "fd62::/64", "--subnet", "fd63::/64"], "more than one IPv6 subnet");
     assert_rejected(&["--ipv6", "--opt", "com.docker.network.driver.mtu=1000"], "1280");
     host.import_busybox();

@@ -28,7 +28,7 @@ fn node_with_wrong_network_state_receives_the_full_state_again() {
     });
     wait_until("the manager logs the wrong state", LIMIT, || {
         let log = manager.log();
-        (log.contains("has a wrong state of its networks") && log.contains("networks=\"network "), log)
+        (log.contains("network state differs") && log.contains("networks=\"network "), log)
     });
 }
 

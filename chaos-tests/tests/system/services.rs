@@ -304,7 +304,7 @@ fn tasks_have_the_security_options_of_their_service() {
     for (seccomp, want) in [
         (json!({"Mode": "custom"}), "needs a profile"),
         (json!({"Mode": "custom", "Profile": "e30="}), "cannot use the seccomp profile"),
-        (json!({"Mode": "default", "Profile": "e30="}), "needs mode custom"),
+        (json!({"Mode": "default", "Profile": "e30="}), "requires seccomp mode custom"),
         (json!({"Mode": "other"}), "other"),
     ] {
         let container = json!({"Image": "skep/whoami", "Privileges": {"Seccomp": seccomp}});
@@ -496,7 +496,8 @@ fn tasks_reserve_named_and_counted_generic_resources() {
         let env = env_of(first, "two");
         (env.contains(r#""DOCKER_RESOURCE_CARD=a,b""#) && !env.contains("SLOT"), env)
     });
-    for (wrong, reason) in [("card=a", "reserve a number"), ("card", "write KIND=NUMBER"), ("card=0", "cannot be 0")] {
+    for (wrong, reason) in [("card=a", "reserve a number"), ("card", "use KIND=NUMBER"), ("card=0", "invalid count 0")]
+    {
         let refused = first.fails(&["service", "create", "-d", "--generic-resource", wrong, "skep/whoami"]);
         assert!(refused.contains(reason), "{wrong}: {refused}");
     }

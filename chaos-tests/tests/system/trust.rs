@@ -144,11 +144,11 @@ fn valid_custom_root_certificates_are_accepted() {
     let before = swarm_of(first)["TLSInfo"].clone();
     for (cert, key, reason) in [
         (&leaf, &leaf_key, "it does not belong to a CA"),
-        (&good, &leaf_key, "the key is another one's"),
-        (&twice, &twice_key, "its name has a part twice"),
+        (&good, &leaf_key, "does not match the certificate"),
+        (&twice, &twice_key, "duplicate attribute"),
         (&file("both.crt"), &key, "exactly one certificate"),
         (&file("junk"), &key, "exactly one certificate"),
-        (&good, &file("junk"), "the key is no private key"),
+        (&good, &file("junk"), "the key is not a private key"),
         (&file("nothing"), &key, "cannot read"),
     ] {
         let stderr = first.fails(&["swarm", "ca", "--rotate", "--ca-cert", cert, "--ca-key", key]);

@@ -1,4 +1,4 @@
-//! Copies images to all managers if services use them, but no registry has them. The images then
+//! Replicates the service images that are in no registry to all managers. These images then
 //! remain available if the node that built them fails.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,7 +13,7 @@ use skep_manager::{service_images, sources_of_services};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::Bulk;
+use super::BulkEndpoint;
 
 /// Minimum delay between two checks of which images services need. One check handles all changes
 /// that were made during the delay.
@@ -23,7 +23,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The images that this manager has copied, and those it still has to copy.
 #[derive(Default)]
-struct Copies {
+struct ImageCopies {
     /// The time of the next attempt for each image that could not be copied. `None` if no copy is
     /// necessary, because a registry has the image.
     next_attempts: BTreeMap<String, Option<Instant>>,
@@ -31,7 +31,7 @@ struct Copies {
     copied: BTreeSet<String>,
 }
 
-impl Copies {
+impl ImageCopies {
     /// Returns the copied images that no service needs any more, and forgets them.
     fn take_unused(&mut self, needed: &BTreeSet<String>) -> Vec<String> {
         self.next_attempts.retain(|image, _| needed.contains(image));
@@ -43,11 +43,11 @@ impl Copies {
     }
 }
 
-impl Bulk {
+impl BulkEndpoint {
     /// Copies images until the node stops being a manager. `applied` signals changes of the cluster
     /// state.
     pub(super) async fn copy_images(self, mut applied: watch::Receiver<u64>) {
-        let mut copies = Copies::default();
+        let mut copies = ImageCopies::default();
         loop {
             self.check_images(&mut copies).await;
             tokio::time::sleep(CHECK_INTERVAL).await;
@@ -59,7 +59,7 @@ impl Bulk {
         }
     }
 
-    async fn check_images(&self, copies: &mut Copies) {
+    async fn check_images(&self, copies: &mut ImageCopies) {
         let Some(tables) = self.store().map(|store| store.view()) else { return };
         let needed = service_images(&tables);
         for image in copies.take_unused(&needed.keys().map(|&image| image.to_owned()).collect()) {
@@ -119,7 +119,7 @@ fn delete_copy(engine: &Engine, image: &str) {
     if engine.image(image).is_ok_and(|copy| copy.tags.is_empty())
         && let Err(error) = engine.remove_image(image, &[], false)
     {
-        tracing::debug!(image, %error, "kept a copied image");
+        tracing::debug!(image, %error, "cannot delete an unused copy of a service image");
     }
 }
 
@@ -130,7 +130,7 @@ mod tests {
     #[test]
     fn copies_are_deleted_with_their_last_service() {
         let start = Instant::now();
-        let mut copies = Copies::default();
+        let mut copies = ImageCopies::default();
         copies.copied.extend(["a".to_owned(), "b".to_owned()]);
         copies.next_attempts.insert("c".to_owned(), Some(start + RETRY_INTERVAL));
         copies.next_attempts.insert("published".to_owned(), None);

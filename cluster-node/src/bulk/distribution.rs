@@ -11,15 +11,15 @@ use skep_manager::ImageSource;
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 
-use super::{ALPN, Bulk, FRAME_LEN_MAX, Request, read_frame, write_frame};
+use super::{ALPN, BulkEndpoint, FRAME_LEN_MAX, Request, read_frame, write_frame};
 
-const CONNECT_LIMIT: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between progress messages.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A request to a node to fetch an image from other nodes.
 #[derive(Clone, Debug, Extensible)]
-pub struct ImageOrder {
+pub struct FetchImageRequest {
     /// The name of the image with its digest.
     pub image: String,
     /// The tag that the node gives the image.
@@ -29,7 +29,7 @@ pub struct ImageOrder {
 
 /// A progress message from a node that is fetching an image.
 #[derive(Clone, Debug, PartialEq, Eq, Extensible)]
-pub enum FetchStep {
+pub enum FetchProgress {
     /// The number of bytes received so far, and the total number.
     Progress {
         received: u64,
@@ -41,67 +41,67 @@ pub enum FetchStep {
     },
 }
 
-impl Bulk {
+impl BulkEndpoint {
     /// Asks a node to fetch an image, and waits until the node has finished. Sends the numbers of
     /// received and total bytes to `steps`.
-    pub async fn order_image(
+    pub async fn request_image_fetch(
         &self,
         node: &Node,
-        order: ImageOrder,
+        request: FetchImageRequest,
         steps: &mpsc::Sender<(u64, u64)>,
     ) -> anyhow::Result<()> {
         let addr = std::net::SocketAddr::new(node.status.addr.parse()?, node.bulk_port);
-        let connection = timeout(CONNECT_LIMIT, self.connect(addr, &skep_pki::ca::tls_name(node.id), ALPN)).await??;
+        let connection = timeout(CONNECT_TIMEOUT, self.connect(addr, &skep_pki::ca::tls_name(node.id), ALPN)).await??;
         let (mut send, mut recv) = connection.open_bi().await?;
-        write_frame(&mut send, &encoding::encode(&Request::FetchImage { order })).await?;
+        write_frame(&mut send, &encoding::encode(&Request::FetchImage { request })).await?;
         send.finish()?;
         loop {
             match next_step(&mut recv).await? {
                 // Ignore errors: the node continues to fetch the image even if the receiver was
                 // dropped.
-                FetchStep::Progress { received, total } => drop(steps.send((received, total)).await),
-                FetchStep::Done => return Ok(()),
-                FetchStep::Failed { reason } => anyhow::bail!(reason),
+                FetchProgress::Progress { received, total } => drop(steps.send((received, total)).await),
+                FetchProgress::Done => return Ok(()),
+                FetchProgress::Failed { reason } => anyhow::bail!(reason),
             }
         }
     }
 
     /// Fetches an image for a manager, and reports the progress.
-    pub(super) async fn fetch_image(&self, order: ImageOrder, send: &mut SendStream) -> anyhow::Result<()> {
-        let peers: Vec<_> = order.sources.iter().map(|source| self.image_peer(source.clone())).collect();
+    pub(super) async fn fetch_image(&self, request: FetchImageRequest, send: &mut SendStream) -> anyhow::Result<()> {
+        let peers: Vec<_> = request.sources.iter().map(|source| self.image_peer(source.clone())).collect();
         let (progress, mut changes) = watch::channel((0, 0));
-        let mut fetch = std::pin::pin!(fetch(&self.engine, &order, &peers, &progress));
+        let mut fetch = std::pin::pin!(fetch(&self.engine, &request, &peers, &progress));
         let last = loop {
             tokio::select! {
                 fetched = &mut fetch => break match fetched {
-                    Ok(()) => FetchStep::Done,
-                    Err(error) => FetchStep::Failed { reason: with_causes(&error) },
+                    Ok(()) => FetchProgress::Done,
+                    Err(error) => FetchProgress::Failed { reason: with_causes(&error) },
                 },
                 () = tokio::time::sleep(PROGRESS_INTERVAL) => {}
             }
             if changes.has_changed().unwrap_or(false) {
                 let (received, total) = *changes.borrow_and_update();
-                write_frame(send, &encoding::encode(&FetchStep::Progress { received, total })).await?;
+                write_frame(send, &encoding::encode(&FetchProgress::Progress { received, total })).await?;
             }
         };
         write_frame(send, &encoding::encode(&last)).await
     }
 }
 
-async fn next_step(recv: &mut RecvStream) -> anyhow::Result<FetchStep> {
+async fn next_step(recv: &mut RecvStream) -> anyhow::Result<FetchProgress> {
     Ok(encoding::decode(&read_frame(recv, FRAME_LEN_MAX).await?)?)
 }
 
 async fn fetch(
     engine: &Engine,
-    order: &ImageOrder,
+    request: &FetchImageRequest,
     peers: &[Arc<dyn ImagePeer>],
     progress: &watch::Sender<(u64, u64)>,
 ) -> Result<(), EngineError> {
     let on_progress = |received, total| {
         progress.send_replace((received, total));
     };
-    let image = &order.image;
+    let image = &request.image;
     engine.pull_from_peers(PeerPull { image, peers, on_progress: &on_progress }).await?;
-    engine.tag(image, &order.tag)
+    engine.tag(image, &request.tag)
 }

@@ -15,15 +15,15 @@ use skep_api::{Extensible, NodeId, encoding};
 use skep_images::digest::Digest;
 use skep_images::sharing::{DOCUMENTS_LEN_MAX, ImagePeer, LayerPiece, PIECE_LEN, SharedLayer};
 use skep_images::store::ImageDocuments;
-use skep_manager::authority::Needs;
+use skep_manager::authorization::Permission;
 use skep_manager::{ImageSource, image_sources};
 use skep_pki::PeerIdentity;
 use skep_worker::ImagePeers;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use super::limits::{Pace, PerNodeLimit};
-use super::{Bulk, read_frame, write_frame};
+use super::limits::{PerNodeLimit, RateLimiter};
+use super::{BulkEndpoint, read_frame, write_frame};
 
 pub(super) const ALPN: &[u8] = b"skep-images/1";
 /// The maximum size of a request. Anyone with a node certificate can send one.
@@ -40,19 +40,19 @@ const CONNECTIONS_MAX: (usize, usize) = (4, 4096);
 const PIECES_MAX: (usize, usize) = (3, 4);
 /// The maximum number of replies to [`ImageRequest::Documents`] that are sent at the same time.
 const DOCUMENTS_MAX: usize = 4;
-const CONNECT_LIMIT: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for asking a manager for the sources of an image.
-const SOURCES_LIMIT: Duration = Duration::from_secs(3);
+const SOURCES_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for answering a request, including the time that the client needs to receive the reply.
-const SEND_LIMIT: Duration = Duration::from_secs(60);
+const SEND_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Extensible)]
 enum ImageRequest {
     /// Asks a manager which nodes may have an image that one of the client's tasks uses.
     Sources { image: String },
-    /// Asks for the documents that describe the image with this digest, such as its manifest.
+    /// Asks for the JSON documents (index, manifest and config) of the image with this digest.
     Documents { digest: String },
-    /// Asks for a piece of a layer, and for the list of pieces that the node has. Without a
+    /// Asks for one 1 MiB piece of a layer, and for the list of pieces that the node has. Without a
     /// `number`, only asks for the list. See [`SharedLayer`].
     Piece { diff_id: String, digest: String, size_bytes: u64, number: Option<u32> },
 }
@@ -76,12 +76,12 @@ struct PieceReply {
     has_data: bool,
 }
 
-/// The limits for requests from other nodes, and the connections for requests to other nodes.
+/// The state of image transfers: limits for uploads, and open connections for downloads.
 pub(super) struct ImageTraffic {
     connections: Arc<PerNodeLimit>,
     pieces: Arc<PerNodeLimit>,
     documents: Semaphore,
-    pace: Pace,
+    rate_limiter: RateLimiter,
     /// The nodes from which this node fetches images. All pulls share their connections.
     peers: Mutex<BTreeMap<NodeId, Weak<NodePeer>>>,
 }
@@ -92,24 +92,24 @@ impl Default for ImageTraffic {
             connections: PerNodeLimit::new(CONNECTIONS_MAX.0, CONNECTIONS_MAX.1),
             pieces: PerNodeLimit::new(PIECES_MAX.0, PIECES_MAX.1),
             documents: Semaphore::new(DOCUMENTS_MAX),
-            pace: Pace::default(),
+            rate_limiter: RateLimiter::default(),
             peers: Mutex::default(),
         }
     }
 }
 
-impl Bulk {
+impl BulkEndpoint {
     /// Serves the image requests of one node.
     pub(super) async fn serve_images(&self, peer: PeerIdentity, connection: &Connection) {
         let Some(_connected) = self.images.connections.acquire(peer.node()) else {
             connection.close(1u32.into(), b"too many connections");
             return;
         };
-        while self.check(&peer, Needs::AnyNode).is_ok() {
+        while self.check(&peer, Permission::AnyNode).is_ok() {
             let Ok((mut send, mut recv)) = connection.accept_bi().await else { return };
             let bulk = self.clone();
             tokio::spawn(async move {
-                let answered = timeout(SEND_LIMIT, bulk.answer_image_request(peer, &mut send, &mut recv)).await;
+                let answered = timeout(SEND_TIMEOUT, bulk.handle_image_request(peer, &mut send, &mut recv)).await;
                 if let Ok(Err(error)) = answered {
                     tracing::debug!(peer = %peer.node(), %error, "image request failed");
                 }
@@ -118,7 +118,7 @@ impl Bulk {
         connection.close(1u32.into(), b"this node does not accept your certificate");
     }
 
-    async fn answer_image_request(
+    async fn handle_image_request(
         &self,
         peer: PeerIdentity,
         send: &mut SendStream,
@@ -131,7 +131,7 @@ impl Bulk {
                 write_frame(send, &encoding::encode(&Sources { nodes })).await?;
             }
             ImageRequest::Documents { digest } => {
-                let _turn = self.images.documents.acquire().await?;
+                let _permit = self.images.documents.acquire().await?;
                 let (engine, digest) = (self.engine.clone(), digest.parse::<Digest>()?);
                 let found = tokio::task::spawn_blocking(move || engine.shared_documents(&digest)).await?;
                 let ImageDocuments { mut documents, is_unpublished } = found;
@@ -143,14 +143,14 @@ impl Bulk {
             ImageRequest::Piece { diff_id, digest, size_bytes, number } => {
                 let layer = SharedLayer { diff_id: diff_id.parse()?, digest: digest.parse()?, size_bytes };
                 // If too many pieces are being sent, only return the list of pieces, without data.
-                let turn = self.images.pieces.acquire(peer.node());
-                let (engine, number) = (self.engine.clone(), number.filter(|_| turn.is_some()));
+                let permit = self.images.pieces.acquire(peer.node());
+                let (engine, number) = (self.engine.clone(), number.filter(|_| permit.is_some()));
                 let LayerPiece { held, data } =
                     tokio::task::spawn_blocking(move || engine.shared_piece(&layer, number)).await??;
                 let reply = PieceReply { held: held.as_bytes().to_vec(), has_data: data.is_some() };
                 write_frame(send, &encoding::encode(&reply)).await?;
                 if let Some(data) = data {
-                    self.images.pace.wait(data.len(), self.engine.image_upload_rate()).await;
+                    self.images.rate_limiter.wait(data.len(), self.engine.image_upload_rate()).await;
                     write_frame(send, &data).await?;
                 }
             }
@@ -183,7 +183,7 @@ impl Bulk {
             anyhow::Ok(encoding::decode::<Sources>(&reply)?.nodes)
         };
         let mut replies: FuturesUnordered<_> =
-            managers.into_iter().map(|addr| timeout(SOURCES_LIMIT, ask(addr))).collect();
+            managers.into_iter().map(|addr| timeout(SOURCES_TIMEOUT, ask(addr))).collect();
         while let Some(reply) = replies.next().await {
             match reply {
                 Ok(Ok(nodes)) if !nodes.is_empty() => return nodes,
@@ -195,7 +195,7 @@ impl Bulk {
     }
 }
 
-impl ImagePeers for Bulk {
+impl ImagePeers for BulkEndpoint {
     fn find<'a>(&'a self, image: &'a str) -> BoxFuture<'a, Vec<Arc<dyn ImagePeer>>> {
         async move {
             let own = self.store().map(|store| image_sources(&store.view(), self.tls.peer().node(), image));
@@ -219,7 +219,7 @@ async fn send_request(connection: &Connection, request: &ImageRequest) -> anyhow
 
 /// A client that fetches images from another node.
 struct NodePeer {
-    bulk: Bulk,
+    bulk: BulkEndpoint,
     source: ImageSource,
     connection: tokio::sync::Mutex<Option<Connection>>,
 }
@@ -232,7 +232,7 @@ impl NodePeer {
             None => {
                 let addr = SocketAddr::new(self.source.addr.parse()?, self.source.bulk_port);
                 let name = skep_pki::ca::tls_name(self.source.node);
-                let new = timeout(CONNECT_LIMIT, self.bulk.connect(addr, &name, ALPN)).await??;
+                let new = timeout(CONNECT_TIMEOUT, self.bulk.connect(addr, &name, ALPN)).await??;
                 connection.insert(new).clone()
             }
         };

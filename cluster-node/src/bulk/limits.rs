@@ -52,9 +52,9 @@ impl Drop for Permit {
 
 /// A limit for the rate at which data is sent.
 #[derive(Default)]
-pub(super) struct Pace(Mutex<Option<Instant>>);
+pub(super) struct RateLimiter(Mutex<Option<Instant>>);
 
-impl Pace {
+impl RateLimiter {
     /// Waits until `len` more bytes may be sent at `rate` bytes per second.
     pub(super) async fn wait(&self, len: usize, rate: u64) {
         tokio::time::sleep_until(self.reserve(Instant::now(), len, rate)).await;
@@ -87,12 +87,12 @@ mod tests {
 
     #[test]
     fn data_is_sent_at_the_given_rate() {
-        let (pace, start) = (Pace::default(), Instant::now());
-        assert_eq!(pace.reserve(start, 1000, 1000), start);
-        assert_eq!(pace.reserve(start, 500, 1000), start + Duration::from_secs(1));
-        // Time without traffic does not allow a higher rate later.
+        let (rate_limiter, start) = (RateLimiter::default(), Instant::now());
+        assert_eq!(rate_limiter.reserve(start, 1000, 1000), start);
+        assert_eq!(rate_limiter.reserve(start, 500, 1000), start + Duration::from_secs(1));
+        // Idle time does not allow a burst later.
         let later = start + Duration::from_secs(9);
-        assert_eq!(pace.reserve(later, 1000, 1000), later);
-        assert_eq!(pace.reserve(later, 1000, 1000), later + Duration::from_secs(1));
+        assert_eq!(rate_limiter.reserve(later, 1000, 1000), later);
+        assert_eq!(rate_limiter.reserve(later, 1000, 1000), later + Duration::from_secs(1));
     }
 }

@@ -20,27 +20,27 @@ use tokio::sync::{Notify, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::address::{local_addr_towards, local_manager_addr};
-use super::autolock_keys::Locked;
+use super::autolock_keys::AutolockKeys;
 use super::events::EventLog;
 use super::state::NodeStateFile;
 use super::{BULK_PORT, Swarm, admission};
-use crate::bulk::Bulk;
+use crate::bulk::BulkEndpoint;
 
-const EVENTS_AHEAD: usize = 16;
-const JOIN_LIMIT: Duration = Duration::from_secs(20);
-const DEMOTE_LIMIT: Duration = Duration::from_secs(5);
-const READY_LIMIT: Duration = Duration::from_secs(5);
-const READY_PAUSE: Duration = Duration::from_millis(10);
+const EVENT_QUEUE_LEN: usize = 16;
+const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
+const DEMOTE_TIMEOUT: Duration = Duration::from_secs(5);
+const READY_TIMEOUT: Duration = Duration::from_secs(5);
+const READY_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Delay before a failed manager is restarted.
-const RESTART_PAUSE: Duration = Duration::from_secs(2);
+const RESTART_DELAY: Duration = Duration::from_secs(2);
 /// Timeout for obtaining a certificate for a new role. Several attempts can be necessary, because
 /// some managers may not know the new role yet.
-const ROLE_LIMIT: Duration = Duration::from_secs(10);
-const ROLE_PAUSE: Duration = Duration::from_millis(100);
+const ROLE_CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
+const ROLE_RETRY_DELAY: Duration = Duration::from_millis(100);
 const RENEW_RETRY: Duration = Duration::from_secs(30);
-/// After a rotation of the root CA: the maximum random delay before renewing the certificate, and
-/// the delay between retries.
-const REISSUE_SPREAD: Duration = Duration::from_millis(500);
+/// Maximum random delay before renewing the certificate after a rotation of the root CA.
+const REISSUE_JITTER: Duration = Duration::from_millis(500);
+/// Delay between attempts to get a certificate from a new root CA.
 const REISSUE_RETRY: Duration = Duration::from_secs(2);
 const SNAPSHOT_INTERVAL: u64 = 10_000;
 const LOG_ENTRIES_KEPT: u64 = 500;
@@ -50,9 +50,9 @@ pub struct ActiveNode {
     dir: PathBuf,
     pub(super) certificates: PathBuf,
     pub(super) tls: Arc<TlsIdentity>,
-    /// The lock that encrypts this manager's keys on disk if autolock is on. The mutex is held
-    /// while keys are written.
-    pub(super) locked: tokio::sync::Mutex<Option<Locked>>,
+    /// The keys that encrypt this manager's key files. `None` if autolock is off. The mutex is held
+    /// while key files are written.
+    pub(super) autolock: tokio::sync::Mutex<Option<AutolockKeys>>,
     channels: Channels,
     engine: Arc<Engine>,
     description: NodeDescription,
@@ -60,7 +60,7 @@ pub struct ActiveNode {
     pub(super) manager: watch::Sender<Option<Manager>>,
     /// The reason why this node's manager is not running although it should.
     failure: Mutex<Option<String>>,
-    bulk: Bulk,
+    bulk: BulkEndpoint,
     /// The heartbeat interval of this node's manager.
     heartbeat: Duration,
     events: EventLog,
@@ -71,11 +71,11 @@ pub struct ActiveNode {
     tls_info: watch::Sender<TlsInfo>,
     /// The public key of the CA that should sign the node's certificate. Empty until a manager has
     /// sent it.
-    wanted_issuer: watch::Sender<String>,
-    refused: Mutex<Option<String>>,
+    expected_issuer: watch::Sender<String>,
+    rejection_reason: Mutex<Option<String>>,
     /// Notified when another manager has removed this node from the cluster.
     removed: Arc<Notify>,
-    /// Held while the role changes, and while the node stops. No role change starts after that.
+    /// Serializes promotions, demotions and the shutdown of the node.
     role: tokio::sync::Mutex<()>,
     pub(super) stop: CancellationToken,
 }
@@ -86,9 +86,9 @@ impl std::fmt::Debug for ActiveNode {
     }
 }
 
-struct Dialer(Channels);
+struct SessionConnector(Channels);
 
-impl Connect for Dialer {
+impl Connect for SessionConnector {
     fn connect<'a>(&'a self, addr: &'a str) -> Connecting<'a> {
         Box::pin(async {
             let stream = self.0.session(addr).await?;
@@ -97,8 +97,8 @@ impl Connect for Dialer {
     }
 }
 
-/// Delay before releasing memory that the node only needs to join a swarm.
-const JOINED_PAUSE: Duration = Duration::from_secs(1);
+/// Delay after the agent has started before unused pages of the executable are released.
+const MEMORY_RELEASE_DELAY: Duration = Duration::from_secs(1);
 
 impl ActiveNode {
     /// Creates the node and opens the endpoint for bulk traffic. Starts neither the manager nor the
@@ -107,7 +107,7 @@ impl ActiveNode {
         swarm: &Swarm,
         identity: NodeIdentity,
         state: NodeStateFile,
-        locked: Option<Locked>,
+        autolock: Option<AutolockKeys>,
     ) -> anyhow::Result<Arc<Self>> {
         let overlay = swarm.open_overlay(&state)?;
         let tls_info = tls_info(&identity)?;
@@ -116,13 +116,13 @@ impl ActiveNode {
         description.data_path = Some(DataPath { keys: Vec::new(), addr: state.tunnel_addr(), port, kernel_port });
         let tls = TlsIdentity::new(identity)?;
         let bulk_addr = SocketAddr::new(state.listen.ip(), BULK_PORT);
-        let bulk = Bulk::listen(bulk_addr, tls.clone(), swarm.engine().clone())?;
+        let bulk = BulkEndpoint::listen(bulk_addr, tls.clone(), swarm.engine().clone())?;
         Ok(Arc::new(Self {
             dir: swarm.config.dir.clone(),
             heartbeat: swarm.config.heartbeat,
             events: swarm.events.clone(),
             certificates: swarm.certificates(),
-            locked: tokio::sync::Mutex::new(locked),
+            autolock: tokio::sync::Mutex::new(autolock),
             channels: Channels::new(tls.clone()),
             tls,
             engine: swarm.engine().clone(),
@@ -135,8 +135,8 @@ impl ActiveNode {
             drivers: swarm.drivers.clone(),
             volumes: swarm.volumes.clone(),
             tls_info: watch::Sender::new(tls_info),
-            wanted_issuer: watch::Sender::default(),
-            refused: Mutex::default(),
+            expected_issuer: watch::Sender::default(),
+            rejection_reason: Mutex::default(),
             removed: swarm.removed.clone(),
             role: tokio::sync::Mutex::default(),
             stop: CancellationToken::new(),
@@ -173,12 +173,12 @@ impl ActiveNode {
         &self.overlay
     }
 
-    pub fn bulk(&self) -> &Bulk {
+    pub fn bulk(&self) -> &BulkEndpoint {
         &self.bulk
     }
 
     pub fn is_refused(&self) -> bool {
-        self.refused.lock().expect("no thread panics while holding the lock").is_some()
+        self.rejection_reason.lock().expect("no thread panics while holding the lock").is_some()
     }
 
     fn change_state(&self, change: impl FnOnce(&mut NodeStateFile)) {
@@ -195,12 +195,12 @@ impl ActiveNode {
 
     /// Starts the manager. Does not add it to the Raft group of the other managers.
     pub(super) async fn start_manager(&self) -> anyhow::Result<Manager> {
-        self.start_manager_as(None).await
+        self.start_manager_with_recovery(None).await
     }
 
-    /// Starts the manager. If `recover_at` is set, the manager becomes the only member of the Raft
-    /// group, with this address. This is necessary if the other managers are lost permanently.
-    pub(super) async fn start_manager_as(&self, recover_at: Option<String>) -> anyhow::Result<Manager> {
+    /// Starts the manager. If `recovery_addr` is set, the manager becomes the only member of the
+    /// Raft group, with this address. This is necessary if the other managers are lost permanently.
+    pub(super) async fn start_manager_with_recovery(&self, recovery_addr: Option<String>) -> anyhow::Result<Manager> {
         let state = self.state();
         let snapshot_interval = std::env::var("SKEP_SNAPSHOT_INTERVAL").ok().and_then(|n| n.parse().ok());
         let manager = Manager::start(ManagerConfig {
@@ -208,14 +208,14 @@ impl ActiveNode {
             raft_id: state.raft_id,
             tls: self.tls.clone(),
             dir: self.raft_dir(),
-            lock: self.locked.lock().await.as_ref().map(|locked| locked.lock().clone()),
+            lock: self.autolock.lock().await.as_ref().map(|autolock| autolock.lock().clone()),
             listen: state.listen,
             bulk: Arc::new(self.bulk.clone()),
             heartbeat: self.heartbeat,
             snapshot_interval: snapshot_interval.unwrap_or(SNAPSHOT_INTERVAL),
             log_entries_kept: LOG_ENTRIES_KEPT,
             drivers: self.drivers.clone(),
-            alone: recover_at,
+            recovery_addr,
         })
         .await?;
         self.bulk.set_store(Some(manager.store().clone()));
@@ -228,13 +228,13 @@ impl ActiveNode {
 
     /// Returns whether this node is a manager that is not in the Raft group yet, or has lost its
     /// Raft data. The other managers must then add it to the group before it can work.
-    pub(super) fn has_to_join_managers(&self) -> bool {
+    pub(super) fn must_join_raft(&self) -> bool {
         self.is_manager() && !(self.state().in_raft && self.raft_dir().exists())
     }
 
     /// Starts the manager if the certificate has the manager role. Joins the Raft group if
     /// necessary.
-    pub(super) async fn start_manager_if_due(&self) -> anyhow::Result<()> {
+    pub(super) async fn ensure_manager(&self) -> anyhow::Result<()> {
         if self.tls.peer().role() != NodeRole::Manager || self.manager().is_some() {
             return Ok(());
         }
@@ -252,7 +252,7 @@ impl ActiveNode {
             return Ok(());
         }
         let joined = tokio::select! {
-            joined = manager.join(&before.managers, &before.advertise, JOIN_LIMIT) => joined.map_err(Into::into),
+            joined = manager.join(&before.managers, &before.advertise, JOIN_TIMEOUT) => joined.map_err(Into::into),
             () = self.stop.cancelled() => Err(anyhow::anyhow!("the node is stopping")),
         };
         if joined.is_err() {
@@ -272,7 +272,7 @@ impl ActiveNode {
 
     /// Starts the agent and the background tasks that maintain the certificate and the manager.
     pub(super) fn start_agent(self: &Arc<Self>) {
-        let (events, from_agent) = mpsc::channel(EVENTS_AHEAD);
+        let (events, from_agent) = mpsc::channel(EVENT_QUEUE_LEN);
         let attachments = Attachments::default();
         self.bulk.set_manager_addrs(self.state().managers);
         let config = AgentConfig {
@@ -285,21 +285,21 @@ impl ActiveNode {
             overlay: self.overlay.clone(),
             attachments: attachments.clone(),
             volumes: self.volumes.clone(),
-            connect: Arc::new(Dialer(self.channels.clone())),
+            connect: Arc::new(SessionConnector(self.channels.clone())),
             image_peers: Arc::new(self.bulk.clone()),
         };
         let networks = SwarmNetworks { overlay: self.overlay.clone(), attachments };
         self.engine.set_network_provider(Some(Arc::new(networks)));
         tokio::spawn(self.overlay.clone().run(self.stop.clone()));
         tokio::spawn(Agent::new(config, events).run(self.stop.clone()));
-        tokio::spawn(Self::follow(Arc::clone(self), from_agent));
-        tokio::spawn(Self::keep_certificate(Arc::clone(self)));
-        tokio::spawn(Self::keep_manager(Arc::clone(self)));
-        tokio::spawn(Self::keep_locked(Arc::clone(self)));
+        tokio::spawn(Self::handle_agent_events(Arc::clone(self), from_agent));
+        tokio::spawn(Self::run_certificate_renewal(Arc::clone(self)));
+        tokio::spawn(Self::supervise_manager(Arc::clone(self)));
+        tokio::spawn(Self::follow_autolock(Arc::clone(self)));
         tokio::spawn(async {
-            // Release the memory of program code that was only needed for joining. An error has no
-            // consequences.
-            tokio::time::sleep(JOINED_PAUSE).await;
+            // Drop the pages of the executable that only joining needed, to reduce resident memory.
+            // This is only an optimization, so errors are ignored.
+            tokio::time::sleep(MEMORY_RELEASE_DELAY).await;
             drop(skep_engine::release_code_pages());
         });
     }
@@ -326,7 +326,7 @@ impl ActiveNode {
     }
 
     /// Handles the events of the agent.
-    async fn follow(self: Arc<Self>, mut events: mpsc::Receiver<AgentEvent>) {
+    async fn handle_agent_events(self: Arc<Self>, mut events: mpsc::Receiver<AgentEvent>) {
         loop {
             let event = tokio::select! {
                 () = self.stop.cancelled() => return,
@@ -349,15 +349,15 @@ impl ActiveNode {
                     }
                 }
                 Some(AgentEvent::Trust { root_pem, issuer_public_key }) => {
-                    if let Err(error) = self.trust(&root_pem).await {
+                    if let Err(error) = self.trust_root_certificate(&root_pem).await {
                         tracing::error!(error = format!("{error:#}"), "cannot change the trusted root certificate");
                     }
-                    self.wanted_issuer.send_replace(issuer_public_key);
+                    self.expected_issuer.send_replace(issuer_public_key);
                 }
                 Some(AgentEvent::Removed) => self.removed.notify_one(),
-                Some(AgentEvent::Refused(why)) => {
-                    tracing::error!(why, "the swarm rejected this node");
-                    *self.refused.lock().expect("no thread panics while holding the lock") = Some(why);
+                Some(AgentEvent::Refused(reason)) => {
+                    tracing::error!(reason, "the swarm rejected this node");
+                    *self.rejection_reason.lock().expect("no thread panics while holding the lock") = Some(reason);
                 }
             }
         }
@@ -370,15 +370,15 @@ impl ActiveNode {
             return Ok(());
         }
         if self.tls.peer().role() != role {
-            let deadline = tokio::time::Instant::now() + ROLE_LIMIT;
+            let deadline = tokio::time::Instant::now() + ROLE_CHANGE_TIMEOUT;
             while let Err(error) = self.renew(Some(role)).await {
                 anyhow::ensure!(tokio::time::Instant::now() < deadline && !self.stop.is_cancelled(), "{error:#}");
-                tokio::time::sleep(ROLE_PAUSE).await;
+                tokio::time::sleep(ROLE_RETRY_DELAY).await;
             }
             tracing::info!(role = role.as_str(), "received a certificate for the new role");
         }
         match role {
-            NodeRole::Manager => self.start_manager_if_due().await?,
+            NodeRole::Manager => self.ensure_manager().await?,
             NodeRole::Worker => {
                 // A failed manager has already stopped, but its data is still on disk.
                 if self.raft_dir().exists() {
@@ -395,7 +395,7 @@ impl ActiveNode {
     }
 
     /// Restarts the manager after a failure, for example after the disk was full.
-    async fn keep_manager(self: Arc<Self>) {
+    async fn supervise_manager(self: Arc<Self>) {
         let mut manager = self.manager.subscribe();
         loop {
             let current = manager.borrow_and_update().clone();
@@ -414,9 +414,9 @@ impl ActiveNode {
                     let _guard = self.role.lock().await;
                     self.stop_manager().await;
                 }
-                () = tokio::time::sleep(RESTART_PAUSE), if self.manager_failure().is_some() => {
+                () = tokio::time::sleep(RESTART_DELAY), if self.manager_failure().is_some() => {
                     let _guard = self.role.lock().await;
-                    let started = self.start_manager_if_due().await;
+                    let started = self.ensure_manager().await;
                     self.set_failure(started.err().map(|error| format!("{error:#}")));
                 }
             }
@@ -439,21 +439,21 @@ impl ActiveNode {
     }
 
     /// Replaces the trusted root certificate. All later TLS handshakes use the new one.
-    async fn trust(&self, root_pem: &str) -> anyhow::Result<()> {
+    async fn trust_root_certificate(&self, root_pem: &str) -> anyhow::Result<()> {
         if self.tls.identity().root_pem == root_pem {
             return Ok(());
         }
         self.replace_identity(|before| before.with_root(root_pem)).await?;
-        tracing::info!(root = %CaDigest::of_pem(root_pem), "changed the trusted root certificate");
+        tracing::info!(root = %CaDigest::from_pem(root_pem), "changed the trusted root certificate");
         Ok(())
     }
 
     /// Replaces the node's identity, first on disk and then in memory.
     async fn replace_identity(&self, change: impl FnOnce(NodeIdentity) -> NodeIdentity) -> anyhow::Result<()> {
-        let locked = self.locked.lock().await;
+        let autolock = self.autolock.lock().await;
         let identity = change(self.tls.identity());
         let tls_info = tls_info(&identity)?;
-        identity.save(&self.certificates, locked.as_ref().map(Locked::lock))?;
+        identity.save(&self.certificates, autolock.as_ref().map(AutolockKeys::lock))?;
         self.tls.replace(identity)?;
         self.tls_info.send_replace(tls_info);
         Ok(())
@@ -461,19 +461,19 @@ impl ActiveNode {
 
     /// Returns whether the certificate must be renewed because the root CA has changed.
     fn has_old_issuer(&self) -> bool {
-        let wanted = self.wanted_issuer.borrow();
+        let wanted = self.expected_issuer.borrow();
         !wanted.is_empty() && *wanted != self.tls_info.borrow().cert_issuer_public_key
     }
 
     /// Renews the certificate before it expires, and when the root CA changes.
-    async fn keep_certificate(self: Arc<Self>) {
-        let mut wanted = self.wanted_issuer.subscribe();
+    async fn run_certificate_renewal(self: Arc<Self>) {
+        let mut wanted = self.expected_issuer.subscribe();
         let mut retry = Duration::ZERO;
         loop {
             let due = match self.has_old_issuer() {
                 // Choose a random delay, because all nodes renew their certificates after a change
                 // of the root CA.
-                true => REISSUE_SPREAD.mul_f64(rand::random()),
+                true => REISSUE_JITTER.mul_f64(rand::random()),
                 false => self.tls.identity().renew_after(SystemTime::now(), rand::random()),
             };
             tokio::select! {
@@ -505,10 +505,10 @@ impl ActiveNode {
                 if state.is_some_and(|state| state == skep_api::NodeState::Ready) {
                     return;
                 }
-                tokio::time::sleep(READY_PAUSE).await;
+                tokio::time::sleep(READY_POLL_INTERVAL).await;
             }
         };
-        if tokio::time::timeout(READY_LIMIT, ready).await.is_err() {
+        if tokio::time::timeout(READY_TIMEOUT, ready).await.is_err() {
             tracing::warn!("the swarm was created, but this node's agent has not connected to its manager yet");
         }
     }
@@ -519,7 +519,7 @@ impl ActiveNode {
         if manager.store().members().len() < 2 {
             return;
         }
-        let demoted = tokio::time::timeout(DEMOTE_LIMIT, async {
+        let demoted = tokio::time::timeout(DEMOTE_TIMEOUT, async {
             let tables = manager.read().await.ok()?;
             let node = tables.nodes.get(self.id())?;
             let spec = skep_api::NodeSpec { role: NodeRole::Worker, ..node.spec.clone() };

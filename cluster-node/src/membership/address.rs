@@ -68,7 +68,7 @@ fn choose(addrs: &[IpAddr], default: Option<IpAddr>) -> Option<IpAddr> {
 }
 
 /// Appends the default control port to a manager's address if it has no port.
-pub(super) fn with_port(addr: &str) -> String {
+pub(super) fn with_default_port(addr: &str) -> String {
     match parse_ip(addr) {
         Some(ip) => SocketAddr::new(ip, CONTROL_PORT).to_string(),
         None if addr.contains(':') => addr.to_owned(),
@@ -192,11 +192,11 @@ mod tests {
             ("[fd00::1]:2400", "[fd00::1]:2400"),
             ("10.0.0.1", "10.0.0.1:2377"),
         ] {
-            assert_eq!(with_port(text), expected);
+            assert_eq!(with_default_port(text), expected);
             assert_eq!(local_manager_addr(listen_addr(text).unwrap()), expected);
             assert_eq!(advertise_addr(text, listen_addr("").unwrap()).unwrap(), expected);
         }
-        assert_eq!(["host", "host:2400"].map(with_port), ["host:2377", "host:2400"]);
+        assert_eq!(["host", "host:2400"].map(with_default_port), ["host:2377", "host:2400"]);
     }
 
     #[test]

@@ -16,63 +16,68 @@ use tonic::Code;
 
 use super::{SwarmError, failed};
 
-const RETRY_PAUSE: Duration = Duration::from_millis(300);
-const CALL_LIMIT: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_millis(300);
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Obtains the certificate for a new node. Retries with all managers until `limit`.
+/// Obtains the certificate for a new node. Retries with all managers until `timeout`.
 pub(super) async fn join(
     managers: &[String],
     token: &JoinToken,
     token_text: &str,
     availability: &str,
-    limit: Duration,
-) -> Result<Admitted, SwarmError> {
-    let deadline = tokio::time::Instant::now() + limit;
+    timeout: Duration,
+) -> Result<JoinResponse, SwarmError> {
+    let deadline = tokio::time::Instant::now() + timeout;
     loop {
         let mut last = String::new();
         for addr in managers {
             match try_join(addr, token, token_text, availability).await {
                 Ok(admitted) => return Ok(admitted),
-                Err(Attempt::Final(error)) => return Err(error),
-                Err(Attempt::Retry(reason)) => last = format!("manager {addr}: {reason}"),
+                Err(JoinAttemptError::Fatal(error)) => return Err(error),
+                Err(JoinAttemptError::Retry(reason)) => last = format!("manager {addr}: {reason}"),
             }
         }
         if tokio::time::Instant::now() >= deadline {
             return Err(SwarmError::Failed {
-                doing: "joining the swarm",
-                reason: format!("no manager accepted this node within {limit:?}: {last}"),
+                operation: "joining the swarm",
+                reason: format!("no manager accepted this node within {timeout:?}: {last}"),
             });
         }
-        tokio::time::sleep(RETRY_PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
-/// The response to a node that joined.
-pub(super) struct Admitted {
+/// The certificate and settings that a joining node receives from a manager.
+pub(super) struct JoinResponse {
     pub(super) identity: NodeIdentity,
     pub(super) data_path_port: u16,
 }
 
-enum Attempt {
-    Final(SwarmError),
+enum JoinAttemptError {
+    Fatal(SwarmError),
     Retry(String),
 }
 
-async fn try_join(addr: &str, token: &JoinToken, token_text: &str, availability: &str) -> Result<Admitted, Attempt> {
-    let fatal = |error: &dyn std::fmt::Display| Attempt::Final(failed("joining the swarm")(error));
+async fn try_join(
+    addr: &str,
+    token: &JoinToken,
+    token_text: &str,
+    availability: &str,
+) -> Result<JoinResponse, JoinAttemptError> {
+    let fatal = |error: &dyn std::fmt::Display| JoinAttemptError::Fatal(failed("joining the swarm")(error));
     let (config, seen) = pinned_client_config(&[b"h2"]).map_err(|error| fatal(&error))?;
     let mut client = NodeCaClient::new(channel(addr, Arc::new(config)));
-    let root = call_with_limit(client.get_root_certificate(RootCertificateRequest {})).await?;
+    let root = call_with_timeout(client.get_root_certificate(RootCertificateRequest {})).await?;
     let root_pem = String::from_utf8_lossy(&root.certificate_pem).into_owned();
     // Invariant: the token is only sent to a manager whose certificate was signed by the pinned
     // root.
     let trusted = seen.is_manager_of(&root_pem, token.ca_digest(), UnixTime::now()).map_err(|error| fatal(&error))?;
     if !trusted {
-        return Err(Attempt::Final(SwarmError::Refused(format!(
+        return Err(JoinAttemptError::Fatal(SwarmError::Refused(format!(
             "remote CA does not match fingerprint: the join token belongs to another swarm (token for CA {}, manager \
              {addr} has CA {}): get the token with 'swarm join-token' on a manager of the intended swarm",
             token.ca_digest(),
-            CaDigest::of_pem(&root_pem)
+            CaDigest::from_pem(&root_pem)
         ))));
     }
     let pending = PendingIdentity::generate().map_err(|error| fatal(&error))?;
@@ -81,26 +86,26 @@ async fn try_join(addr: &str, token: &JoinToken, token_text: &str, availability:
         join_token: token_text.trim().to_owned(),
         availability: availability.to_owned(),
     };
-    let issued = call_with_limit(client.issue_certificate(request)).await?;
+    let issued = call_with_timeout(client.issue_certificate(request)).await?;
     let certificate = String::from_utf8_lossy(&issued.certificate_pem).into_owned();
     let identity = pending.certified(&certificate, &root_pem).map_err(|error| fatal(&error))?;
     let data_path_port = u16::try_from(issued.data_path_port).map_err(|error| fatal(&error))?;
-    Ok(Admitted { identity, data_path_port })
+    Ok(JoinResponse { identity, data_path_port })
 }
 
 /// Waits for a call with a time limit. Classifies errors as final or retryable.
-async fn call_with_limit<T>(
+async fn call_with_timeout<T>(
     call: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>,
-) -> Result<T, Attempt> {
-    match tokio::time::timeout(CALL_LIMIT, call).await {
+) -> Result<T, JoinAttemptError> {
+    match tokio::time::timeout(CALL_TIMEOUT, call).await {
         Ok(Ok(response)) => Ok(response.into_inner()),
         Ok(Err(status)) => match status.code() {
             Code::PermissionDenied | Code::NotFound | Code::InvalidArgument | Code::Unauthenticated => {
-                Err(Attempt::Final(SwarmError::Refused(status.message().to_owned())))
+                Err(JoinAttemptError::Fatal(SwarmError::Refused(status.message().to_owned())))
             }
-            _ => Err(Attempt::Retry(status.message().to_owned())),
+            _ => Err(JoinAttemptError::Retry(status.message().to_owned())),
         },
-        Err(_) => Err(Attempt::Retry(format!("no response within {CALL_LIMIT:?}"))),
+        Err(_) => Err(JoinAttemptError::Retry(format!("no response within {CALL_TIMEOUT:?}"))),
     }
 }
 
@@ -120,7 +125,7 @@ pub(super) async fn renew(
         let csr_pem = pending.request_pem()?.into_bytes();
         let request = CertificateRequest { csr_pem, join_token: String::new(), availability: String::new() };
         let mut client = NodeCaClient::new(channels.to(addr)?);
-        match tokio::time::timeout(CALL_LIMIT, client.issue_certificate(request)).await {
+        match tokio::time::timeout(CALL_TIMEOUT, client.issue_certificate(request)).await {
             Ok(Ok(issued)) => {
                 let certificate = String::from_utf8_lossy(&issued.get_ref().certificate_pem).into_owned();
                 let identity = pending.certified(&certificate, root_pem)?;
@@ -131,7 +136,7 @@ pub(super) async fn renew(
                 continue;
             }
             Ok(Err(status)) => last = anyhow::anyhow!("manager {addr}: {}", status.message()),
-            Err(_) => last = anyhow::anyhow!("manager {addr} did not respond within {CALL_LIMIT:?}"),
+            Err(_) => last = anyhow::anyhow!("manager {addr} did not respond within {CALL_TIMEOUT:?}"),
         }
         channels.forget(addr);
     }

@@ -3,8 +3,9 @@
 use skep_api::SecretBytes;
 use skep_pki::KeyLock;
 
-/// The lock that encrypts this manager's keys, and the unlock key that encrypts the lock.
-pub(super) struct Locked {
+/// The two keys of autolock: `lock` encrypts this manager's key files, and the user's unlock key
+/// encrypts `lock`.
+pub(super) struct AutolockKeys {
     pub(super) lock: KeyLock,
     /// The unlock key as text, in the form that users enter.
     pub(super) key: SecretBytes,
@@ -12,7 +13,7 @@ pub(super) struct Locked {
     pub(super) complete: bool,
 }
 
-impl Locked {
+impl AutolockKeys {
     pub(super) const fn new(lock: KeyLock, key: SecretBytes) -> Self {
         Self { lock, key, complete: false }
     }

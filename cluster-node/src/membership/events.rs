@@ -1,5 +1,5 @@
-//! Events of the swarm. Managers derive them from changes of the cluster state and keep the latest
-//! ones.
+//! The swarm events that `docker events` shows. Managers derive them from changes of the cluster
+//! state and keep the latest ones.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
@@ -9,8 +9,8 @@ use skep_raft_store::{Change, Commit};
 use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::RecvError;
 
-/// The maximum number of events that are kept. The limit for events of the host is the same.
-const EVENTS_KEPT: usize = 1024;
+/// The maximum number of events that are kept. Older events are dropped.
+const EVENTS_MAX: usize = 1024;
 
 /// A change of an object in the cluster state.
 #[derive(Clone, Debug)]
@@ -25,17 +25,17 @@ pub struct SwarmEvent {
 
 impl SwarmEvent {
     /// Returns the events for a commit.
-    pub fn of(commit: &Commit) -> Vec<Self> {
+    pub fn from_commit(commit: &Commit) -> Vec<Self> {
         commit.changes.iter().filter_map(|change| event(change, commit.at)).collect()
     }
 }
 
 fn event(change: &Change, at: Timestamp) -> Option<SwarmEvent> {
-    let gone = |object: &Object| matches!(object, Object::Service(service) if service.removed);
+    let is_removed = |object: &Object| matches!(object, Object::Service(service) if service.removed);
     let action = match (&change.before, &change.after) {
         (None, Some(_)) => "create",
-        (Some(before), Some(after)) if gone(after) && !gone(before) => "remove",
-        (Some(before), _) if gone(before) => return None,
+        (Some(before), Some(after)) if is_removed(after) && !is_removed(before) => "remove",
+        (Some(before), _) if is_removed(before) => return None,
         (Some(_), Some(_)) => "update",
         (Some(_), None) => "remove",
         (None, None) => return None,
@@ -126,7 +126,7 @@ impl EventLog {
     pub(super) async fn follow(self, mut commits: Receiver<Arc<Commit>>) {
         loop {
             match commits.recv().await {
-                Ok(commit) => self.record(SwarmEvent::of(&commit)),
+                Ok(commit) => self.record(SwarmEvent::from_commit(&commit)),
                 Err(RecvError::Lagged(_)) => {}
                 Err(RecvError::Closed) => return,
             }
@@ -136,7 +136,7 @@ impl EventLog {
     fn record(&self, events: Vec<SwarmEvent>) {
         let mut past = self.0.lock().expect("no thread panics while holding the lock");
         past.extend(events);
-        let too_many = past.len().saturating_sub(EVENTS_KEPT);
+        let too_many = past.len().saturating_sub(EVENTS_MAX);
         past.drain(..too_many);
     }
 

@@ -29,7 +29,7 @@ pub struct InitRequest {
 impl Swarm {
     /// Creates a new swarm with this node as its first manager. Returns the node's id.
     pub async fn init(&self, request: InitRequest) -> Result<String, SwarmError> {
-        let _guard = self.change.lock().await;
+        let _guard = self.membership_lock.lock().await;
         self.require_not_member().await?;
         let mut spec = request.spec.clone();
         spec.validate().map_err(|error| SwarmError::Invalid(error.to_string()))?;
@@ -39,16 +39,16 @@ impl Swarm {
         let listen = listen_addr(&request.listen)?;
         let advertise = advertise_addr(&request.advertise, listen)?;
         let listen = match_address_family(listen, &advertise);
-        let doing = failed("creating the swarm");
+        let to_error = failed("creating the swarm");
         let now = SystemTime::now();
-        let (root, root_key) = RootAuthority::generate(now).map_err(|error| doing(&error))?;
+        let (root, root_key) = RootAuthority::generate(now).map_err(|error| to_error(&error))?;
         let (node, cluster) = (NodeId::random(), ClusterId::random());
-        let pending = PendingIdentity::generate().map_err(|error| doing(&error))?;
+        let pending = PendingIdentity::generate().map_err(|error| to_error(&error))?;
         let subject = Subject { node, role: NodeRole::Manager, cluster };
-        let csr = pending.request_pem().map_err(|error| doing(&error))?;
-        let life = spec.ca.node_cert_expiry.duration();
-        let certificate = root.sign(&csr, subject, 0, life, now).map_err(|error| doing(&error))?;
-        let identity = pending.certified(&certificate, root.certificate_pem()).map_err(|error| doing(&error))?;
+        let csr = pending.request_pem().map_err(|error| to_error(&error))?;
+        let validity = spec.ca.node_cert_expiry.duration();
+        let certificate = root.sign(&csr, subject, 0, validity, now).map_err(|error| to_error(&error))?;
+        let identity = pending.certified(&certificate, root.certificate_pem()).map_err(|error| to_error(&error))?;
         let token = || SecretBytes::new(JoinToken::generate(root.digest()).expose().into_bytes());
         let cluster = Cluster {
             id: cluster,
@@ -77,15 +77,15 @@ impl Swarm {
             id: node,
             meta: Meta::default(),
             spec: NodeSpec { role: NodeRole::Manager, availability: request.availability, ..NodeSpec::default() },
-            description: self.description(active::tls_info(&identity).map_err(|error| doing(&error))?),
+            description: self.description(active::tls_info(&identity).map_err(|error| to_error(&error))?),
             status: NodeStatus::default(),
             raft: None,
             bulk_port: BULK_PORT,
         };
         let started = self.create_first_node(identity, state, &advertise, cluster, first).await;
         if let Err(error) = started {
-            self.wipe();
-            return Err(doing(&format!("{error:#}")));
+            self.delete_state();
+            return Err(to_error(&format!("{error:#}")));
         }
         Ok(node.to_string())
     }

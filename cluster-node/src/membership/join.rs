@@ -6,11 +6,11 @@ use skep_api::{Availability, NodeRole};
 use skep_pki::{JoinToken, NodeIdentity};
 
 use super::active::ActiveNode;
-use super::address::{advertise_addr, listen_addr, match_address_family, with_port};
+use super::address::{advertise_addr, listen_addr, match_address_family, with_default_port};
 use super::state::NodeStateFile;
 use super::{Swarm, SwarmError, admission, check_data_path_port, data_path, failed};
 
-const JOIN_LIMIT: Duration = Duration::from_secs(20);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The parameters of `swarm join`.
 #[derive(Clone, Debug, Default)]
@@ -26,7 +26,7 @@ pub struct JoinRequest {
 impl Swarm {
     /// Joins a swarm. The token determines whether this node becomes a manager or a worker.
     pub async fn join(&self, request: JoinRequest) -> Result<(), SwarmError> {
-        let _guard = self.change.lock().await;
+        let _guard = self.membership_lock.lock().await;
         self.require_not_member().await?;
         if request.token.is_empty() {
             let text = "join token is necessary to join a cluster: get it from 'swarm join-token' on a manager";
@@ -36,26 +36,26 @@ impl Swarm {
             request.token.parse().map_err(|error: skep_pki::JoinTokenError| SwarmError::Invalid(error.to_string()))?;
         request.availability.parse::<Availability>().map_err(|error| SwarmError::Invalid(error.to_string()))?;
         let listen = listen_addr(&request.listen)?;
-        let as_seen = || format!(":{}", listen.port());
+        let port_only = || format!(":{}", listen.port());
         let advertise = advertise_addr(&request.advertise, listen)
-            .or_else(|error| if request.advertise.is_empty() { Ok(as_seen()) } else { Err(error) })?;
+            .or_else(|error| if request.advertise.is_empty() { Ok(port_only()) } else { Err(error) })?;
         if request.managers.is_empty() {
             return Err(SwarmError::Invalid("the manager's address is missing: use HOST:2377".into()));
         }
-        let managers: Vec<String> = request.managers.iter().map(|addr| with_port(addr)).collect();
+        let managers: Vec<String> = request.managers.iter().map(|addr| with_default_port(addr)).collect();
         let listen = match_address_family(match_address_family(listen, &advertise), &managers[0]);
-        let admitted = admission::join(&managers, &token, &request.token, &request.availability, JOIN_LIMIT).await?;
+        let admitted = admission::join(&managers, &token, &request.token, &request.availability, JOIN_TIMEOUT).await?;
         let peer = &admitted.identity.peer;
         let node_id = peer.node();
         // If a worker has no advertised address, other nodes use the address from which it
         // connects, even if that changes.
         let is_dynamic = request.advertise.is_empty() && peer.role() == NodeRole::Worker;
-        let advertise = if is_dynamic { as_seen() } else { advertise };
+        let advertise = if is_dynamic { port_only() } else { advertise };
         let data_path = data_path(&request.data_path_addr, check_data_path_port(admitted.data_path_port)?)?;
         let state = NodeStateFile::new(node_id, listen, &advertise, managers, data_path);
         let started = self.start_joined_node(admitted.identity, state).await;
         if let Err(error) = started {
-            self.wipe();
+            self.delete_state();
             return Err(failed("joining the swarm")(&format!("{error:#}")));
         }
         Ok(())
@@ -65,7 +65,7 @@ impl Swarm {
         identity.save(&self.certificates(), None)?;
         state.save(&self.config.dir)?;
         let node = ActiveNode::start(self, identity, state, None)?;
-        if let Err(error) = node.start_manager_if_due().await {
+        if let Err(error) = node.ensure_manager().await {
             node.stop().await;
             return Err(error);
         }

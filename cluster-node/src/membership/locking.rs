@@ -11,7 +11,7 @@ use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::RecvError;
 
 use super::active::ActiveNode;
-use super::autolock_keys::Locked;
+use super::autolock_keys::AutolockKeys;
 
 /// The name of the file with the encrypted [`KeyLock`], in the directory for certificates. The file
 /// exists while the keys are encrypted.
@@ -23,28 +23,28 @@ impl ActiveNode {
     /// Encrypts this manager's keys on disk. After a restart, the manager then needs the unlock key
     /// `key`. If `key` is empty, decrypts the keys on disk instead.
     pub(super) async fn lock_keys(&self, key: &SecretBytes) -> anyhow::Result<()> {
-        let mut locked = self.locked.lock().await;
+        let mut autolock = self.autolock.lock().await;
         let file = self.certificates.join(LOCK_FILE);
         if key.is_empty() {
-            if let Some(current) = locked.as_ref() {
+            if let Some(current) = autolock.as_ref() {
                 self.write_keys(Some(&current.lock), None)?;
                 skep_durable_file::remove(&file)?;
-                *locked = None;
+                *autolock = None;
                 tracing::info!("unlocked this manager's keys");
             }
             return Ok(());
         }
-        if locked.as_ref().is_some_and(|current| current.key == *key && current.complete) {
+        if autolock.as_ref().is_some_and(|current| current.key == *key && current.complete) {
             return Ok(());
         }
-        let opens: UnlockKey = std::str::from_utf8(key.expose())?.parse()?;
-        let lock = locked.as_ref().map_or_else(KeyLock::generate, |current| current.lock.clone());
-        if locked.as_ref().is_none_or(|current| current.key != *key) {
-            // Save the lock before encrypting any keys with it. Otherwise, a crash could leave keys
-            // that cannot be decrypted.
-            lock.save(&file, &opens)?;
+        let unlock_key: UnlockKey = std::str::from_utf8(key.expose())?.parse()?;
+        let lock = autolock.as_ref().map_or_else(KeyLock::generate, |current| current.lock.clone());
+        if autolock.as_ref().is_none_or(|current| current.key != *key) {
+            // Save the encryption key before encrypting any key files with it. Otherwise, a crash
+            // could leave keys that cannot be decrypted.
+            lock.save(&file, &unlock_key)?;
         }
-        let current = locked.insert(Locked::new(lock, key.clone()));
+        let current = autolock.insert(AutolockKeys::new(lock, key.clone()));
         self.write_keys(Some(&current.lock), Some(&current.lock))?;
         current.complete = true;
         tracing::info!("locked this manager's keys");
@@ -60,13 +60,13 @@ impl ActiveNode {
     }
 
     /// Applies changes of the swarm's unlock key while this node is a manager.
-    pub(super) async fn keep_locked(self: Arc<Self>) {
+    pub(super) async fn follow_autolock(self: Arc<Self>) {
         let mut managers = self.manager.subscribe();
         loop {
             let manager = managers.borrow_and_update().clone();
             let mut commits = manager.as_ref().map(|manager| manager.store().watch());
             loop {
-                let key = manager.as_ref().and_then(|manager| Some(manager.view().cluster()?.unlock_key.clone()));
+                let key = manager.as_ref().and_then(|manager| Some(manager.stale_view().cluster()?.unlock_key.clone()));
                 if let Some(key) = key
                     && let Err(error) = self.lock_keys(&key).await
                 {

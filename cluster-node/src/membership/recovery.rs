@@ -9,9 +9,9 @@ use super::address::{advertise_addr, listen_addr, match_address_family};
 use super::state::NodeStateFile;
 use super::{BULK_PORT, Inactive, InitRequest, Swarm, SwarmError, data_path, failed};
 
-/// Timeout for the shutdown of the node's previous membership.
-const END_LIMIT: Duration = Duration::from_secs(5);
-const END_PAUSE: Duration = Duration::from_millis(10);
+/// Timeout for the old manager and agent to stop before the recovery starts new ones.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
+const SHUTDOWN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 impl Swarm {
     /// Recovers the cluster from this manager's data after a majority of the managers was lost
@@ -19,8 +19,8 @@ impl Swarm {
     ///
     /// If this node is not in a swarm, creates a new one.
     pub async fn recover(&self, request: InitRequest) -> Result<String, SwarmError> {
-        let guard = self.change.lock().await;
-        let doing = failed("recovering the swarm");
+        let guard = self.membership_lock.lock().await;
+        let to_error = failed("recovering the swarm");
         let active = self.active.read().await.clone();
         let state = match &active {
             _ if self.is_locked() => return Err(SwarmError::Locked),
@@ -31,7 +31,7 @@ impl Swarm {
             }
             Some(node) => Some(node.state()),
             // Use the state on disk if an earlier recovery failed.
-            None => NodeStateFile::load(&self.config.dir).map_err(|error| doing(&format!("{error:#}")))?,
+            None => NodeStateFile::load(&self.config.dir).map_err(|error| to_error(&format!("{error:#}")))?,
         };
         let Some(mut state) = state else {
             drop(guard);
@@ -39,23 +39,23 @@ impl Swarm {
         };
         state.apply_addresses(&request)?;
         let addr = state.advertise.clone();
-        let locked = match active {
+        let autolock = match active {
             None => None,
             Some(node) => {
                 *self.active.write().await = None;
                 node.stop().await;
-                let locked = node.locked.lock().await.take();
+                let autolock = node.autolock.lock().await.take();
                 wait_for_shutdown(node).await;
-                locked
+                autolock
             }
         };
-        if let Err(error) = self.start_node(state, locked, Some(addr)).await {
+        if let Err(error) = self.start_node(state, autolock, Some(addr)).await {
             let error = format!("{error:#}");
             self.set_inactive(Some(match self.lock_file().exists() {
                 true => Inactive::Locked,
                 false => Inactive::Failed(error.clone()),
             }));
-            return Err(doing(&error));
+            return Err(to_error(&error));
         }
         self.set_inactive(None);
         let node = self.node().await?;
@@ -86,18 +86,18 @@ impl NodeStateFile {
     }
 }
 
-/// Waits until all background tasks of a stopped node have ended. They release the port for bulk
-/// traffic last.
+/// Waits until all background tasks of a stopped node have ended. Detects this by binding the QUIC
+/// port, which is released last.
 async fn wait_for_shutdown(node: Arc<ActiveNode>) {
     let addr = SocketAddr::new(node.state().listen.ip(), BULK_PORT);
     drop(node);
-    let port_is_back = async {
+    let port_released = async {
         while std::net::UdpSocket::bind(addr).is_err() {
-            tokio::time::sleep(END_PAUSE).await;
+            tokio::time::sleep(SHUTDOWN_POLL_INTERVAL).await;
         }
     };
-    if tokio::time::timeout(END_LIMIT, port_is_back).await.is_err() {
-        tracing::warn!(%addr, "the node's previous swarm membership has not shut down completely");
+    if tokio::time::timeout(SHUTDOWN_TIMEOUT, port_released).await.is_err() {
+        tracing::warn!(%addr, "the QUIC port is still in use after stopping the node for recovery");
     }
 }
 

@@ -10,7 +10,7 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 use serde::{Deserialize, Serialize};
-use skep_pki::AnyServer;
+use skep_pki::AcceptAnyServerCert;
 
 /// The TLS settings of a connection to a log server.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,7 +51,7 @@ impl Tls {
         let builder = ClientConfig::builder_with_provider(provider.clone()).with_safe_default_protocol_versions();
         let builder = builder.map_err(io::Error::other)?;
         let builder = if self.trusts_any {
-            builder.dangerous().with_custom_certificate_verifier(AnyServer::new(provider))
+            builder.dangerous().with_custom_certificate_verifier(AcceptAnyServerCert::new(provider))
         } else {
             let mut roots = RootCertStore::empty();
             match &self.authorities {

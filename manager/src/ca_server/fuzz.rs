@@ -49,11 +49,11 @@ fn fuzz_join_requests() {
         for peer in [None, Some(member())] {
             let subject = match decide(&request, peer.as_ref(), &SWARM, SystemTime::now()) {
                 Err(_) => continue,
-                Ok(Decision::Renew(subject)) => {
+                Ok(CertificateDecision::Renew(subject)) => {
                     assert_eq!(Some(subject), peer.map(|peer| peer.subject));
                     subject
                 }
-                Ok(Decision::Admit { subject, .. }) => {
+                Ok(CertificateDecision::Admit { subject, .. }) => {
                     let token = if subject.role == NodeRole::Manager { MANAGER_TOKEN } else { WORKER_TOKEN };
                     assert_eq!(request.join_token.trim(), token);
                     subject

@@ -9,7 +9,8 @@ use skep_raft_store::{Tables, Transaction};
 
 use super::{ControlError, Outcome};
 
-pub(super) struct Rotate {
+/// The join tokens and keys that an update of the swarm replaces.
+pub(super) struct KeyRotation {
     pub(super) worker: bool,
     pub(super) manager: bool,
     pub(super) unlock_key: bool,
@@ -23,7 +24,7 @@ pub(super) fn update(
     tx: &mut Transaction,
     version: u64,
     mut spec: ClusterSpec,
-    rotate: &Rotate,
+    rotate: &KeyRotation,
 ) -> Result<Outcome, ControlError> {
     let cluster = tables.cluster().ok_or_else(ControlError::no_leader)?;
     ControlError::check_version("swarm", version, &cluster.meta)?;
@@ -37,7 +38,7 @@ pub(super) fn update(
     let mut cluster = (**cluster).clone();
     cluster.next_root = next_root(&cluster, &spec, rotate)?;
     cluster.spec = spec;
-    let digest = CaDigest::of_pem(&cluster.root_ca.certificate_pem);
+    let digest = CaDigest::from_pem(&cluster.root_ca.certificate_pem);
     let token = || SecretBytes::new(JoinToken::generate(digest).expose().into_bytes());
     if rotate.worker {
         cluster.join_tokens.worker = token();
@@ -56,7 +57,7 @@ pub(super) fn update(
 
 /// Returns the root CA that replaces the current one, if this change starts a rotation or one is in
 /// progress.
-fn next_root(cluster: &Cluster, spec: &ClusterSpec, rotate: &Rotate) -> Result<Option<RootCa>, ControlError> {
+fn next_root(cluster: &Cluster, spec: &ClusterSpec, rotate: &KeyRotation) -> Result<Option<RootCa>, ControlError> {
     let given = spec.ca.signing_ca_cert.trim();
     let now = SystemTime::UNIX_EPOCH + rotate.now.since(Timestamp::from_nanos(0));
     let invalid = |error: CaError| ControlError::invalid(skep_api::with_causes(&error));

@@ -33,7 +33,7 @@ pub(crate) fn change(tables: &Tables, request: RequestId, command: Command, now:
             rotate_unlock_key,
             root_key,
         } => {
-            let rotate = cluster::Rotate {
+            let rotate = cluster::KeyRotation {
                 worker: rotate_worker_token,
                 manager: rotate_manager_token,
                 unlock_key: rotate_unlock_key,

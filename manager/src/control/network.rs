@@ -7,8 +7,8 @@ use skep_api::task::NetworkAttachmentConfig;
 use skep_api::{Cluster, Meta, Network, NetworkId, NetworkSpec, ObjectKey, ServiceSpec};
 use skep_raft_store::{Tables, Transaction};
 
-use super::{ControlError, Outcome, Reason};
-use crate::allocator::{self, joined_by};
+use super::{ControlError, ControlErrorKind, Outcome};
+use crate::allocator::{self, networks_of_service};
 
 /// Networks that exist on every node. Services can use them by name.
 pub const PREDEFINED: [&str; 3] = ["bridge", "host", "none"];
@@ -16,8 +16,8 @@ pub const PREDEFINED: [&str; 3] = ["bridge", "host", "none"];
 impl From<NetworkSpecError> for ControlError {
     fn from(error: NetworkSpecError) -> Self {
         let reason = match error {
-            NetworkSpecError::Unsupported { .. } => Reason::Unsupported,
-            NetworkSpecError::Name(_) | NetworkSpecError::Invalid(_) => Reason::Invalid,
+            NetworkSpecError::Unsupported { .. } => ControlErrorKind::Unsupported,
+            NetworkSpecError::Name(_) | NetworkSpecError::Invalid(_) => ControlErrorKind::Invalid,
         };
         Self::new(reason, error)
     }
@@ -32,7 +32,7 @@ pub(super) fn create(
     spec.validate()?;
     if PREDEFINED.contains(&spec.name.as_str()) {
         return Err(ControlError::new(
-            Reason::Conflict,
+            ControlErrorKind::Conflict,
             format!("network {} is predefined on every node: choose another name", spec.name),
         ));
     }
@@ -40,13 +40,13 @@ pub(super) fn create(
         && let Some(other) = allocator::ingress(tables)
     {
         return Err(ControlError::new(
-            Reason::Conflict,
+            ControlErrorKind::Conflict,
             format!("ingress network ({}) is already present: remove it first", other.spec.name),
         ));
     }
     let cluster = tables.cluster().ok_or_else(ControlError::no_leader)?;
     let others: Vec<&Network> = tables.networks.iter().map(AsRef::as_ref).collect();
-    tx.create(Network { id, ..make(&others, cluster, spec)? });
+    tx.create(Network { id, ..build_network(&others, cluster, spec)? });
     // Update an existing object, which makes concurrent creations conflict. Otherwise, two new
     // networks could get the same subnet.
     match tables.networks.iter().next() {
@@ -57,9 +57,13 @@ pub(super) fn create(
 }
 
 /// Returns a new network with free addresses. `others` are the existing networks.
-pub(crate) fn make(others: &[&Network], cluster: &Cluster, spec: NetworkSpec) -> Result<Network, ControlError> {
+pub(crate) fn build_network(
+    others: &[&Network],
+    cluster: &Cluster,
+    spec: NetworkSpec,
+) -> Result<Network, ControlError> {
     let (subnet, gateway) = allocator::subnet(others, cluster, &spec)?;
-    let v6 = if spec.ipv6 { Some(allocator::ipv6_side(others, &spec, subnet, gateway)?) } else { None };
+    let v6 = if spec.ipv6 { Some(allocator::ipv6_config(others, &spec, subnet, gateway)?) } else { None };
     Ok(Network { id: NetworkId::random(), meta: Meta::default(), spec, subnet, gateway, v6, cursor: 0 })
 }
 
@@ -68,7 +72,7 @@ pub(super) fn remove(tables: &Tables, tx: &mut Transaction, id: NetworkId) -> Re
     let name = &network.spec.name;
     let uses = |service: &&Arc<skep_api::Service>| {
         service.endpoint.virtual_ips.iter().any(|vip| vip.network == id)
-            || joined_by(tables, &service.spec).any(|wanted| wanted.id == id)
+            || networks_of_service(tables, &service.spec).any(|wanted| wanted.id == id)
     };
     if let Some(service) = tables.services.iter().filter(|service| !service.removed).find(uses) {
         let user = &service.spec.name;
@@ -78,20 +82,20 @@ pub(super) fn remove(tables: &Tables, tx: &mut Transaction, id: NetworkId) -> Re
             ),
             false => format!("network {name} is in use by service {user}: disconnect the service first"),
         };
-        return Err(ControlError::new(Reason::Conflict, message));
+        return Err(ControlError::new(ControlErrorKind::Conflict, message));
     }
     let live = |task: &&Arc<skep_api::Task>| {
         !task.status.state.is_terminal() && task.networks.iter().any(|attachment| attachment.network == id)
     };
     if let Some(task) = tables.tasks.iter().find(live) {
         return Err(ControlError::new(
-            Reason::Settling,
+            ControlErrorKind::TemporarilyInUse,
             format!("network {name} is in use by task {}: wait until it has stopped", task.name()),
         ));
     }
     if let Some(attachment) = tables.attachments.iter().find(|attachment| attachment.network == id) {
         return Err(ControlError::new(
-            Reason::Conflict,
+            ControlErrorKind::Conflict,
             format!(
                 "network {name} is in use by container {} on node {}: disconnect it first",
                 attachment.names.first().unwrap_or(&attachment.container),
@@ -101,7 +105,7 @@ pub(super) fn remove(tables: &Tables, tx: &mut Transaction, id: NetworkId) -> Re
     }
     if let Some(service) = tables.services.iter().find(uses) {
         return Err(ControlError::new(
-            Reason::Settling,
+            ControlErrorKind::TemporarilyInUse,
             format!("network {name} is in use by service {}, which is being removed", service.spec.name),
         ));
     }
@@ -150,9 +154,9 @@ fn resolve_one(tables: &Tables, wanted: &mut NetworkAttachmentConfig) -> Result<
     }
     let by_id = wanted.target.parse().ok().and_then(|id| tables.networks.get(id));
     let network = by_id.or_else(|| tables.networks.by_name(&wanted.target)).ok_or_else(|| {
-        ControlError::not_found(
-            "network",
-            format!("{}: create it with 'network create -d overlay' first;", wanted.target),
+        ControlError::new(
+            ControlErrorKind::NotFound,
+            format!("network {} not found: create it with 'network create -d overlay' first", wanted.target),
         )
     })?;
     if network.spec.ingress {

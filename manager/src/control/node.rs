@@ -4,7 +4,7 @@ use skep_api::node::NodeStatus;
 use skep_api::{Availability, Meta, Node, NodeDescription, NodeId, NodeRole, NodeSpec, NodeState, ObjectKey};
 use skep_raft_store::{Tables, Transaction};
 
-use super::{ControlError, Outcome, Reason};
+use super::{ControlError, ControlErrorKind, Outcome};
 
 /// Maximum number of nodes that have joined but never connected. Further joins are rejected.
 /// Joins that are already in progress can exceed the limit.
@@ -21,7 +21,7 @@ pub(super) fn admit(
     let unconnected = tables.nodes.iter().filter(|node| !node.has_connected()).count();
     if unconnected >= UNCONNECTED_NODES_MAX {
         return Err(ControlError::new(
-            Reason::Conflict,
+            ControlErrorKind::Conflict,
             format!(
                 "cannot add a node: {unconnected} nodes have joined but never connected; remove them with 'node rm' \
                  and rotate the join tokens"
@@ -64,14 +64,14 @@ fn check_demotion(tables: &Tables, id: NodeId) -> Result<(), ControlError> {
     let rest: Vec<_> = managers.filter(|node| node.id != id).collect();
     if rest.is_empty() {
         return Err(ControlError::new(
-            Reason::Invalid,
+            ControlErrorKind::Invalid,
             format!("attempting to demote the last manager of the swarm (node {id}): promote another node first"),
         ));
     }
     let ready = rest.iter().filter(|node| node.status.state == NodeState::Ready).count();
     if ready < rest.len() / 2 + 1 {
         return Err(ControlError::new(
-            Reason::Invalid,
+            ControlErrorKind::Invalid,
             format!(
                 "without node {id} only {ready} of {} managers would be reachable, and the swarm would lose its \
                  majority: restart the other managers first",
@@ -84,7 +84,7 @@ fn check_demotion(tables: &Tables, id: NodeId) -> Result<(), ControlError> {
 
 pub(super) fn remove(tables: &Tables, tx: &mut Transaction, id: NodeId, force: bool) -> Result<Outcome, ControlError> {
     let node = tables.nodes.get(id).ok_or_else(|| ControlError::not_found("node", id))?;
-    let refuse = |message: String| Err(ControlError::new(Reason::Invalid, message));
+    let refuse = |message: String| Err(ControlError::new(ControlErrorKind::Invalid, message));
     if node.raft.is_some() || node.spec.role == NodeRole::Manager {
         return refuse(format!(
             "node {id} is a cluster manager and is a member of the raft cluster. It must be demoted to worker before removal"
@@ -125,7 +125,7 @@ mod tests {
     #[test]
     fn number_of_nodes_that_never_connected_is_limited() {
         let mut tables = swarm_at_the_limit();
-        assert_eq!(join(&mut tables).unwrap_err().reason, Reason::Conflict);
+        assert_eq!(join(&mut tables).unwrap_err().reason, ControlErrorKind::Conflict);
 
         let mut connected = Node::clone(tables.nodes.iter().next().unwrap());
         connected.status.addr = "10.0.0.1".into();

@@ -4,16 +4,16 @@ use skep_api::secret::PayloadError;
 use skep_api::{Config, ConfigId, ConfigSpec, Meta, ObjectKey, Secret, SecretId, SecretSpec, Service, ServiceSpec};
 use skep_raft_store::{Tables, Transaction};
 
-use super::{ControlError, Outcome, Reason};
+use super::{ControlError, ControlErrorKind, Outcome};
 
 impl From<PayloadError> for ControlError {
     fn from(error: PayloadError) -> Self {
         let reason = match error {
-            PayloadError::Unsupported { .. } => Reason::Unsupported,
+            PayloadError::Unsupported { .. } => ControlErrorKind::Unsupported,
             PayloadError::Name(_)
             | PayloadError::Empty { .. }
             | PayloadError::TooLarge { .. }
-            | PayloadError::Template { .. } => Reason::Invalid,
+            | PayloadError::Template { .. } => ControlErrorKind::Invalid,
         };
         Self::new(reason, error)
     }

@@ -3,7 +3,7 @@
 use skep_api::{ConfigId, NetworkId, SecretId, ServiceId, VolumeId};
 use skep_raft_store::Tables;
 
-use super::{Command, ControlError, Outcome, Reason, ServiceChange, network};
+use super::{Command, ControlError, ControlErrorKind, Outcome, ServiceChange, network};
 
 /// The id of a client's request. It stays the same when the request's command is sent again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,7 +30,7 @@ impl RequestId {
 
 /// Returns the result of a command whose first attempt had an unknown outcome, and whose second
 /// attempt failed.
-pub(crate) fn outcome_after(
+pub(crate) fn outcome_after_retry(
     tables: &Tables,
     request: RequestId,
     command: &Command,
@@ -40,7 +40,7 @@ pub(crate) fn outcome_after(
     match existing_outcome(tables, request, command) {
         Some(outcome) => Ok(outcome),
         // Another client changed the object. The first attempt may have succeeded before that.
-        None if error.reason == Reason::Stale => Err(unknown),
+        None if error.reason == ControlErrorKind::Stale => Err(unknown),
         None => Err(error),
     }
 }
@@ -129,10 +129,11 @@ mod tests {
         let spec = ConfigSpec { labels: [("by".into(), "us".into())].into(), ..spec };
         let update = Command::UpdateConfig { id, version: 0, spec };
         let answer = |reason| {
-            let (error, unknown) = (ControlError::new(reason, "second"), ControlError::new(Reason::Unknown, "first"));
-            outcome_after(&tables, RequestId::random(), &update, error, unknown).unwrap_err().reason
+            let (error, unknown) =
+                (ControlError::new(reason, "second"), ControlError::new(ControlErrorKind::Unknown, "first"));
+            outcome_after_retry(&tables, RequestId::random(), &update, error, unknown).unwrap_err().reason
         };
-        assert_eq!(answer(Reason::Stale), Reason::Unknown);
-        assert_eq!(answer(Reason::Invalid), Reason::Invalid);
+        assert_eq!(answer(ControlErrorKind::Stale), ControlErrorKind::Unknown);
+        assert_eq!(answer(ControlErrorKind::Invalid), ControlErrorKind::Invalid);
     }
 }

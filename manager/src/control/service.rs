@@ -10,7 +10,7 @@ use skep_api::{JobStatus, Meta, Node, Service, ServiceId, ServiceMode, ServiceSp
 use skep_raft_store::{Tables, Transaction};
 
 use super::payload::check_references;
-use super::{ControlError, Outcome, Reason, ServiceChange, network};
+use super::{ControlError, ControlErrorKind, Outcome, ServiceChange, network};
 use crate::allocator::endpoint;
 use crate::orchestrator::{local_volumes, roll_back, start_rollback, start_update};
 
@@ -20,13 +20,13 @@ const GENERATED_NAME_LEN: usize = 12;
 impl From<ServiceSpecError> for ControlError {
     fn from(error: ServiceSpecError) -> Self {
         let reason = match error {
-            ServiceSpecError::Unsupported(_) => Reason::Unsupported,
+            ServiceSpecError::Unsupported(_) => ControlErrorKind::Unsupported,
             ServiceSpecError::Name(_)
             | ServiceSpecError::NoImage
             | ServiceSpecError::Replicas(_)
             | ServiceSpecError::Constraint(_)
             | ServiceSpecError::OutOfRange { .. }
-            | ServiceSpecError::Invalid(_) => Reason::Invalid,
+            | ServiceSpecError::Invalid(_) => ControlErrorKind::Invalid,
         };
         Self::new(reason, error)
     }
@@ -47,7 +47,7 @@ pub(super) fn create(
     check_volumes(tables, None, &spec)?;
     if let Some(other) = tables.services.by_name(&spec.name) {
         return Err(ControlError::new(
-            Reason::Conflict,
+            ControlErrorKind::Conflict,
             format!(
                 "name conflicts with an existing object: service {} already exists; choose another name",
                 other.spec.name
@@ -94,10 +94,11 @@ fn check_volumes(tables: &Tables, service: Option<&Arc<Service>>, spec: &Service
         }
         let excluded = |node: &Arc<Node>| {
             let mut constraints = placement.constraints.iter();
-            constraints.find(|text| text.parse::<Constraint>().is_ok_and(|constraint| !constraint.admits(node)))
+            constraints
+                .find(|text| text.parse::<Constraint>().is_ok_and(|constraint| !constraint.is_satisfied_by(node)))
         };
-        // Each replica needs the volume that it uses already. A new service can begin with any of
-        // them.
+        // If replicas use the volume, the constraints must allow all their nodes. Otherwise, they
+        // must allow at least one node that has the volume.
         let mut refusals = nodes.iter().map(|node| excluded(node).map(|constraint| (node, constraint)));
         let refusal = if is_used {
             refusals.flatten().next()
@@ -109,7 +110,7 @@ fn check_volumes(tables: &Tables, service: Option<&Arc<Service>>, spec: &Service
             return Err(ControlError::invalid(format!(
                 "volume {volume:?} is on node {}, which the constraint {constraint:?} excludes: remove the constraint, or set \
                  the service's label {}=true to start with an empty volume",
-                local_volumes::name_of(node),
+                local_volumes::display_name(node),
                 local_volumes::FRESH_VOLUMES_LABEL
             )));
         }
@@ -131,7 +132,7 @@ pub(super) fn update(
         ServiceChange::RollBack => {
             let Some(previous) = &service.previous_spec else {
                 return Err(ControlError::new(
-                    Reason::Invalid,
+                    ControlErrorKind::Invalid,
                     format!("service {} was never updated: there is nothing to roll back to", service.spec.name),
                 ));
             };
@@ -159,8 +160,8 @@ pub(super) fn update(
     Ok(Outcome::Done)
 }
 
-/// Keeps the privileges of the existing spec if both are the defaults. Otherwise, using `docker` and
-/// `skep` alternately would restart all tasks.
+/// Keeps the old privileges if both the old and the new ones mean "default". The `docker` and
+/// `skep` clients encode the default differently, and that difference must not restart tasks.
 fn keep_default_privileges(before: &ServiceSpec, spec: &mut ServiceSpec) {
     let [before, after] = [before, spec].map(|spec| &spec.task_template.container.privileges);
     if before != after && [before, after].into_iter().all(|options| Privileges::are_default(options.as_ref())) {
@@ -178,16 +179,16 @@ fn replace_spec(service: &mut Service, mut spec: ServiceSpec, now: Timestamp) {
             Some(UpdateState::Paused) => start_update(service, now),
             Some(UpdateState::RollbackPaused) => start_rollback(service, now, "rollback resumed"),
             Some(UpdateState::Updating | UpdateState::RollbackStarted) | None => {}
-            // Clients that wait for this update would mistake the earlier result for its own.
+            // Clear the status, or clients would take it for the result of this update.
             Some(UpdateState::Completed | UpdateState::RollbackCompleted) => service.update_status = None,
         }
         service.spec = spec;
         return;
     }
-    let opens = |spec: &ServiceSpec| spec.ingress_ports().next().is_some();
+    let has_ingress_ports = |spec: &ServiceSpec| spec.ingress_ports().next().is_some();
     let replaces_tasks = *spec.task_template != *before.task_template
         || spec.host_ports().ne(before.host_ports())
-        || (opens(&spec) && !opens(&before));
+        || (has_ingress_ports(&spec) && !has_ingress_ports(&before));
     // A rollback must not return to a version whose update has not succeeded: keep the version
     // before it. Use the other settings of the new spec, so that a rollback does not change the
     // number of replicas.
@@ -202,7 +203,7 @@ fn replace_spec(service: &mut Service, mut spec: ServiceSpec, now: Timestamp) {
     if replaces_tasks {
         start_update(service, now);
     } else {
-        // Tasks share this value, which makes comparing them fast.
+        // Keep the `Arc` that the tasks share, so that their specs can be compared by pointer.
         spec.task_template = before.task_template;
         // An update that is in progress or paused keeps its state.
         if !matches!(state, Some(state) if state.is_in_progress() || state.is_paused()) {
@@ -224,13 +225,13 @@ fn is_same(before: &ServiceSpec, after: &ServiceSpec) -> bool {
 fn check_unchangeable(before: &ServiceSpec, after: &ServiceSpec) -> Result<(), ControlError> {
     if before.name != after.name {
         return Err(ControlError::new(
-            Reason::Unsupported,
+            ControlErrorKind::Unsupported,
             format!("renaming services is not supported: {} cannot become {}", before.name, after.name),
         ));
     }
     if std::mem::discriminant(&before.mode) != std::mem::discriminant(&after.mode) {
         return Err(ControlError::new(
-            Reason::Unsupported,
+            ControlErrorKind::Unsupported,
             format!("service mode change is not allowed: remove service {} and create it again", before.name),
         ));
     }

@@ -7,7 +7,7 @@ use skep_api::volume::VolumeSpecError;
 use skep_api::{Meta, NodeId, NodeState, ObjectKey, Volume, VolumeSpec};
 use skep_raft_store::{Tables, Transaction};
 
-use super::{ControlError, Outcome, Reason};
+use super::{ControlError, ControlErrorKind, Outcome};
 
 impl From<VolumeSpecError> for ControlError {
     fn from(error: VolumeSpecError) -> Self {
@@ -87,7 +87,7 @@ pub(super) fn remove(
         .collect();
     if let Some(user) = users.first() {
         return Err(ControlError::new(
-            Reason::Conflict,
+            ControlErrorKind::Conflict,
             format!(
                 "volume {} is in use by {} task(s), including {user}: drain it (volume update --availability drain), or \
                  remove their services first",

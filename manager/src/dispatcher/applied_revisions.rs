@@ -2,7 +2,7 @@
 //!
 //! This allows tasks to stop without losing connections. First, all nodes learn that they must not
 //! send new connections to the task. The task's own node is told to stop it once all connected
-//! nodes have applied that change, or after [`WITHDRAW_LIMIT`].
+//! nodes have applied that change, or after [`STOP_DELAY_MAX`].
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -11,8 +11,8 @@ use std::time::Duration;
 use skep_api::{NodeId, Task, TaskState, Timestamp};
 use tokio::sync::watch;
 
-/// How long the stop of a task waits at most for other nodes.
-pub(super) const WITHDRAW_LIMIT: Duration = Duration::from_secs(2);
+/// Maximum time to delay stopping a task while other nodes still route connections to it.
+pub(super) const STOP_DELAY_MAX: Duration = Duration::from_secs(2);
 
 /// The revision that each connected node has applied.
 #[derive(Clone)]
@@ -71,12 +71,12 @@ impl AppliedRevisions {
     }
 }
 
-/// Returns until when the stop of a task has to wait, because other nodes may still send
-/// connections to it. `None` if it may stop now.
-pub(super) fn must_wait(task: &Task, lowest: u64, now: Timestamp) -> Option<Timestamp> {
+/// Returns the time until which a task must keep running because other nodes may still route
+/// connections to it. Returns `None` if the task may stop now.
+pub(super) fn stop_delayed_until(task: &Task, lowest: u64, now: Timestamp) -> Option<Timestamp> {
     let served = task.status.state == TaskState::Running && !task.networks.is_empty();
     let waits = served && !task.desired_state.is_wanted() && lowest < task.meta.version;
-    now.end_of_wait(task.meta.updated_at, WITHDRAW_LIMIT).filter(|_| waits)
+    now.end_of_wait(task.meta.updated_at, STOP_DELAY_MAX).filter(|_| waits)
 }
 
 #[cfg(test)]

@@ -16,21 +16,21 @@ use skep_raft_store::{Commit, Tables};
 const PART_LEN: usize = 512 << 10;
 
 /// Returns whether the worker on `node` may need an update after a commit.
-pub(super) fn concerns(commit: &Commit, node: NodeId) -> bool {
+pub(super) fn affects_node(commit: &Commit, node: NodeId) -> bool {
     commit.changes.iter().any(|change| match change.key {
         ObjectKey::Task(_) => {
-            let of_node = |object: &Option<Object>| match object {
+            let is_on_node = |object: &Option<Object>| match object {
                 Some(Object::Task(task)) => task.node_id == Some(node),
                 _ => false,
             };
-            of_node(&change.before) || of_node(&change.after)
+            is_on_node(&change.before) || is_on_node(&change.after)
         }
         ObjectKey::Volume(_) => {
-            let of_node = |object: &Option<Object>| match object {
+            let is_on_node = |object: &Option<Object>| match object {
                 Some(Object::Volume(volume)) => volume.status_on(node).is_some(),
                 _ => false,
             };
-            of_node(&change.before) || of_node(&change.after)
+            is_on_node(&change.before) || is_on_node(&change.after)
         }
         ObjectKey::Node(_) | ObjectKey::Cluster(_) => true,
         ObjectKey::Service(_)
@@ -54,24 +54,26 @@ pub(super) struct SentAssignments {
 }
 
 impl SentAssignments {
-    /// Returns when the first delayed stop of a task has to be sent at the latest, if there is one.
+    /// Returns the earliest deadline among the tasks whose stop is being delayed for connection
+    /// draining.
     pub(super) fn waits_until(&self) -> Option<Timestamp> {
         self.waits_until
     }
 
-    /// Returns the messages that bring the worker up to date, if any are necessary. `must_wait`
-    /// returns until when the stop of a task has to be delayed.
+    /// Returns the messages that bring the worker up to date, if any are necessary.
+    /// `stop_delayed_until` returns until when the stop of a task has to be delayed.
     pub(super) fn update(
         &mut self,
         tables: &Tables,
         node: NodeId,
-        must_wait: impl Fn(&Task) -> Option<Timestamp>,
+        stop_delayed_until: impl Fn(&Task) -> Option<Timestamp>,
     ) -> Vec<Assignments> {
         let complete = !self.is_initialized;
         self.is_initialized = true;
-        let mut parts = Parts::new(complete);
-        let mine: Vec<_> = tables.tasks_of_node(node).filter(|task| task.status.state >= TaskState::Assigned).collect();
-        let (secrets, configs) = used_payloads(mine.iter().copied().map(AsRef::as_ref));
+        let mut parts = MessageBuilder::new(complete);
+        let node_tasks: Vec<_> =
+            tables.tasks_of_node(node).filter(|task| task.status.state >= TaskState::Assigned).collect();
+        let (secrets, configs) = used_payloads(node_tasks.iter().copied().map(AsRef::as_ref));
         // Secrets and configs come before the tasks that need them.
         for secret in secrets.difference(&self.secrets).filter_map(|&id| tables.secrets.get(id)) {
             parts.push(|part| &mut part.secrets, encoding::encode(&**secret));
@@ -82,10 +84,10 @@ impl SentAssignments {
         self.update_volumes(tables, node, &mut parts);
         let mut tasks = BTreeMap::new();
         self.waits_until = None;
-        for task in mine {
+        for task in node_tasks {
             if let Some(&sent) = self.tasks.get(&task.id)
                 && sent.is_wanted()
-                && let Some(until) = must_wait(task)
+                && let Some(until) = stop_delayed_until(task)
             {
                 self.waits_until = Some(self.waits_until.map_or(until, |earliest| earliest.min(until)));
                 tasks.insert(task.id, sent);
@@ -96,14 +98,14 @@ impl SentAssignments {
             }
             tasks.insert(task.id, task.desired_state);
         }
-        for gone in self.tasks.keys().filter(|id| !tasks.contains_key(id)) {
-            parts.push(|part| &mut part.removed_tasks, gone.to_bytes().to_vec());
+        for removed in self.tasks.keys().filter(|id| !tasks.contains_key(id)) {
+            parts.push(|part| &mut part.removed_tasks, removed.to_bytes().to_vec());
         }
-        for gone in self.secrets.difference(&secrets) {
-            parts.push(|part| &mut part.removed_secrets, gone.to_bytes().to_vec());
+        for removed in self.secrets.difference(&secrets) {
+            parts.push(|part| &mut part.removed_secrets, removed.to_bytes().to_vec());
         }
-        for gone in self.configs.difference(&configs) {
-            parts.push(|part| &mut part.removed_configs, gone.to_bytes().to_vec());
+        for removed in self.configs.difference(&configs) {
+            parts.push(|part| &mut part.removed_configs, removed.to_bytes().to_vec());
         }
         self.tasks = tasks;
         self.secrets = secrets;
@@ -111,7 +113,7 @@ impl SentAssignments {
         parts.finish()
     }
 
-    fn update_volumes(&mut self, tables: &Tables, node: NodeId, parts: &mut Parts) {
+    fn update_volumes(&mut self, tables: &Tables, node: NodeId, parts: &mut MessageBuilder) {
         let mut now = BTreeMap::new();
         for volume in tables.volumes.iter() {
             let Some(status) = volume.status_on(node) else { continue };
@@ -134,8 +136,8 @@ impl SentAssignments {
             }
         }
         // Volumes that were removed by force, or unpublished from the node in the meantime.
-        for (&gone, _) in self.volumes.iter().filter(|&(id, &held)| held && !now.contains_key(id)) {
-            parts.push(|part| &mut part.removed_volumes, gone.to_bytes().to_vec());
+        for (&removed, _) in self.volumes.iter().filter(|&(id, &is_published)| is_published && !now.contains_key(id)) {
+            parts.push(|part| &mut part.removed_volumes, removed.to_bytes().to_vec());
         }
         self.volumes = now;
     }
@@ -166,14 +168,14 @@ fn used_payloads<'a>(tasks: impl Iterator<Item = &'a Task>) -> (BTreeSet<SecretI
 }
 
 /// Splits assignments into messages of limited size.
-struct Parts {
+struct MessageBuilder {
     complete: bool,
     done: Vec<Assignments>,
     open: Assignments,
     len: usize,
 }
 
-impl Parts {
+impl MessageBuilder {
     fn new(complete: bool) -> Self {
         Self { complete, done: Vec::new(), open: Assignments { complete, ..Assignments::default() }, len: 0 }
     }

@@ -13,7 +13,7 @@ use skep_api::{
 use skep_raft_store::{Store, Tables, Transaction, UpdateError};
 use tonic::Status;
 
-use crate::allocator::{self, Addresses};
+use crate::allocator::{self, AddressAllocator};
 
 /// Stores the attachments that a node requests, and deletes the ones that it no longer needs.
 /// Returns one reply per request.
@@ -36,10 +36,10 @@ pub(super) async fn handle(
 
 /// Decodes the requested attachments and the ids of those to release.
 pub(super) fn read(wanted: &AttachmentRequests) -> Result<(Vec<AttachmentRequest>, BTreeSet<AttachmentId>), Status> {
-    let invalid = |why: &str| Status::invalid_argument(why.to_owned());
+    let invalid = |reason: &str| Status::invalid_argument(reason.to_owned());
     let request = |bytes: &Vec<u8>| encoding::decode(bytes).map_err(|error| invalid(&error.to_string()));
     let requests = wanted.requests.iter().map(request).collect::<Result<_, _>>()?;
-    let id = |bytes: &Vec<u8>| AttachmentId::from_bytes(bytes).ok_or_else(|| invalid("no attachment id"));
+    let id = |bytes: &Vec<u8>| AttachmentId::from_bytes(bytes).ok_or_else(|| invalid("invalid attachment ID"));
     let released = wanted.released.iter().map(id).collect::<Result<_, _>>()?;
     Ok((requests, released))
 }
@@ -52,7 +52,7 @@ fn reply(id: AttachmentId, answer: Result<AttachmentGrant, String>) -> Attachmen
     AttachmentReply { id: id.to_bytes().to_vec(), grant, refusal }
 }
 
-pub(super) type Answer = Result<AttachmentGrant, String>;
+pub(super) type AttachResult = Result<AttachmentGrant, String>;
 
 /// Returns the changes to write, and the answer to each request. `complete` is true if `requests`
 /// contains all attachments that the node needs.
@@ -63,18 +63,18 @@ pub(super) fn plan(
     released: &BTreeSet<AttachmentId>,
     complete: bool,
     now: Timestamp,
-) -> (Transaction, Vec<Answer>) {
+) -> (Transaction, Vec<AttachResult>) {
     let mut tx = Transaction::new(now);
     let wanted: BTreeSet<AttachmentId> = requests.iter().map(|request| request.id).collect();
     let of_node = || tables.attachments.iter().filter(|attachment| attachment.node == node);
-    let is_over = |attachment: &NetworkAttachment| {
+    let is_obsolete = |attachment: &NetworkAttachment| {
         released.contains(&attachment.id) || (complete && !wanted.contains(&attachment.id))
     };
-    for over in of_node().filter(|attachment| is_over(attachment)) {
-        tx.delete(ObjectKey::NetworkAttachment(over.id), over.meta.version);
+    for obsolete in of_node().filter(|attachment| is_obsolete(attachment)) {
+        tx.delete(ObjectKey::NetworkAttachment(obsolete.id), obsolete.meta.version);
     }
-    let mut held = of_node().filter(|attachment| !is_over(attachment)).count();
-    let mut addresses = Addresses::read(tables, tables.tasks.iter().map(AsRef::as_ref));
+    let mut existing = of_node().filter(|attachment| !is_obsolete(attachment)).count();
+    let mut addresses = AddressAllocator::read(tables, tables.tasks.iter().map(AsRef::as_ref));
     let answers = requests.iter().map(|request| {
         if let Some(attachment) = tables.attachments.get(request.id).filter(|attachment| attachment.node == node) {
             let network = tables.networks.get(attachment.network).ok_or("the network was removed")?;
@@ -84,8 +84,8 @@ pub(super) fn plan(
             }
             return Ok(grant(network, attachment));
         }
-        let (attachment, network) = attach(tables, node, request, held, &mut addresses)?;
-        held += 1;
+        let (attachment, network) = attach(tables, node, request, existing, &mut addresses)?;
+        existing += 1;
         let granted = grant(network, &attachment);
         tx.create(attachment);
         Ok(granted)
@@ -99,15 +99,17 @@ fn attach<'a>(
     tables: &'a Tables,
     node: NodeId,
     request: &AttachmentRequest,
-    held: usize,
-    addresses: &mut Addresses,
+    existing: usize,
+    addresses: &mut AddressAllocator,
 ) -> Result<(NetworkAttachment, &'a Network), String> {
     request.validate()?;
     if tables.attachments.get(request.id).is_some() {
         return Err("the attachment id belongs to another node".into());
     }
-    if held >= PER_NODE_MAX {
-        return Err(format!("this node has {held} standalone containers in overlay networks, which is the maximum"));
+    if existing >= PER_NODE_MAX {
+        return Err(format!(
+            "this node has {existing} standalone containers in overlay networks, which is the maximum"
+        ));
     }
     let by_id = request.network.parse().ok().and_then(|id| tables.networks.get(id));
     let network = by_id.or_else(|| tables.networks.by_name(&request.network));
@@ -120,7 +122,7 @@ fn attach<'a>(
     }
     let address = match request.address {
         Some(address) => addresses.allocate_exact(network, address)?,
-        None => addresses.allocate(network).ok_or_else(|| allocator::is_full(network))?,
+        None => addresses.allocate(network).ok_or_else(|| allocator::no_free_address_message(network))?,
     };
     let attachment = NetworkAttachment {
         id: request.id,
@@ -180,15 +182,19 @@ mod tests {
             requests: &[AttachmentRequest],
             released: &[u128],
             complete: bool,
-        ) -> Vec<Answer> {
+        ) -> Vec<AttachResult> {
             let released = released.iter().map(|&id| AttachmentId::from_u128(id)).collect();
             let (tx, answers) = plan(&self.tables, node, requests, &released, complete, Timestamp::NEVER);
             self.tables.apply_for_test(self.tables.index + 1, tx).unwrap();
             answers
         }
 
-        fn held(&self) -> Vec<String> {
-            self.tables.attachments.iter().map(|held| format!("{} {}", held.container, held.address)).collect()
+        fn existing(&self) -> Vec<String> {
+            self.tables
+                .attachments
+                .iter()
+                .map(|existing| format!("{} {}", existing.container, existing.address))
+                .collect()
         }
     }
 
@@ -210,24 +216,24 @@ mod tests {
         // A repeated request, for example after a change of the leader, gets the same answer.
         let again = swarm.apply(NODE, &[request(1, "open", None), request(2, "open", None)], &[], true);
         assert_eq!(again, first);
-        assert_eq!(swarm.held(), ["c1 10.0.1.2", "c2 10.0.1.5"]);
+        assert_eq!(swarm.existing(), ["c1 10.0.1.2", "c2 10.0.1.5"]);
         swarm.apply(NODE, &[], &[1], false);
-        assert_eq!(swarm.held(), ["c2 10.0.1.5"]);
+        assert_eq!(swarm.existing(), ["c2 10.0.1.5"]);
         // Another node cannot take over or release the attachment.
         let theirs = swarm.apply(NodeId::from_u128(2), &[request(2, "open", None)], &[2], true);
         assert!(theirs[0].is_err());
-        assert_eq!(swarm.held(), ["c2 10.0.1.5"]);
+        assert_eq!(swarm.existing(), ["c2 10.0.1.5"]);
         swarm.apply(NODE, &[], &[], true);
-        assert!(swarm.held().is_empty());
+        assert!(swarm.existing().is_empty());
     }
 
     #[track_caller]
-    fn refused(request: AttachmentRequest, why: &str) {
+    fn refused(request: AttachmentRequest, reason: &str) {
         let mut swarm = Swarm::new();
         swarm.apply(NODE, &[self::request(9, "open", Some("10.0.1.4"))], &[], false);
         let answer = swarm.apply(NODE, &[request], &[], false).remove(0).unwrap_err();
-        assert!(answer.contains(why), "{answer}");
-        assert_eq!(swarm.held().len(), 1);
+        assert!(answer.contains(reason), "{answer}");
+        assert_eq!(swarm.existing().len(), 1);
     }
 
     #[test]

@@ -20,7 +20,7 @@ const SENDER: NodeId = NodeId::from_u128(1);
 static SWARM: LazyLock<Tables> = LazyLock::new(|| {
     let ipam = Ipam { subnet: Some("10.0.1.0/24".parse().unwrap()), ..Ipam::default() };
     let spec = NetworkSpec { name: "front".into(), attachable: true, ipam, ..NetworkSpec::default() };
-    let network = network::make(&[], &fixtures::cluster(), spec).unwrap();
+    let network = network::build_network(&[], &fixtures::cluster(), spec).unwrap();
     let mut objects = Transaction::new(NOW);
     objects.create(fixtures::cluster());
     objects.create(skep_api::Network { id: NetworkId::from_u128(1), ..network });
@@ -41,9 +41,9 @@ fn fuzz_worker_messages() {
             }
             worker_message::Kind::Statuses(batch) => check_statuses(batch),
             worker_message::Kind::Attachments(requests) => check_attachments(&requests),
-            worker_message::Kind::NetworkObjectsApplied(held) => {
-                if let Ok(digests) = encoding::decode::<Digests>(&held.digests) {
-                    SentObjects::default().differences(held.revision, &digests);
+            worker_message::Kind::NetworkObjectsApplied(applied) => {
+                if let Ok(digests) = encoding::decode::<Digests>(&applied.digests) {
+                    SentObjects::default().differences(applied.revision, &digests);
                 }
             }
             worker_message::Kind::VolumesReleased(_)

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use skep_api::{Extensible, Node, NodeId, NodeState, ServiceId};
 use skep_raft_store::Tables;
 
-use crate::authority::is_manager;
+use crate::authorization::is_manager;
 
 /// The maximum number of nodes that one node fetches an image from.
 const SOURCES_MAX: usize = 32;
@@ -61,19 +61,19 @@ pub fn sources_of_services(
 }
 
 /// Returns up to 32 nodes that are ready, without `node`. Prefers those with the lowest rank.
-/// Chooses among the others at random, so that the load is spread in a large cluster.
+/// Breaks ties at random, so that the load is spread in a large cluster.
 pub fn choose_sources<R: Ord>(tables: &Tables, node: NodeId, rank: impl Fn(&Node) -> R) -> Vec<ImageSource> {
     let is_ready = |other: &&Node| other.status.state == NodeState::Ready && other.id != node;
     let others = tables.nodes.iter().map(AsRef::as_ref).filter(is_ready);
     let mut ranked: Vec<(R, u32, &Node)> = others.map(|other| (rank(other), rand::random(), other)).collect();
     ranked.sort_by(|a, b| (&a.0, a.1).cmp(&(&b.0, b.1)));
     ranked.truncate(SOURCES_MAX);
-    ranked.into_iter().map(|(_, _, other)| ImageSource::of(other)).collect()
+    ranked.into_iter().map(|(_, _, other)| ImageSource::from_node(other)).collect()
 }
 
 impl ImageSource {
     #[must_use]
-    pub fn of(node: &Node) -> Self {
+    pub fn from_node(node: &Node) -> Self {
         Self {
             node: node.id,
             hostname: node.description.hostname.clone(),

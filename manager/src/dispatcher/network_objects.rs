@@ -28,9 +28,10 @@ const SHORT_ID_LEN: usize = 12;
 /// Approximate maximum size of one message in bytes.
 const PART_LEN: usize = 512 << 10;
 
-/// The objects that some commits may have changed.
+/// The keys of the network objects that a batch of commits may have changed.
 ///
-/// Only these are computed again: the cost does not depend on the size of the cluster.
+/// The dispatcher recomputes only these objects, so the cost does not depend on the size of the
+/// cluster.
 #[derive(Debug, Default)]
 pub(super) struct NetworkObjectChanges {
     /// Set if any object may have changed.
@@ -99,8 +100,8 @@ impl NetworkObjectChanges {
     fn all_keys(&self, tables: &Tables) -> BTreeSet<NetworkObjectKey> {
         let of_nodes = self.nodes.iter().flat_map(|&node| {
             let tasks = tables.tasks_of_node(node).map(|task| NetworkObjectKey::Task(task.id));
-            let attachments = tables.attachments.iter().filter(move |held| held.node == node);
-            tasks.chain(attachments.map(|held| NetworkObjectKey::Attachment(held.id)))
+            let attachments = tables.attachments.iter().filter(move |stored| stored.node == node);
+            tasks.chain(attachments.map(|stored| NetworkObjectKey::Attachment(stored.id)))
         });
         self.keys.iter().copied().chain(of_nodes).collect()
     }
@@ -154,7 +155,7 @@ impl SentObjects {
         self.networks = ids;
         // The tables may be newer than the last commit in `changes`.
         self.revision = self.revision.max(if all { tables.index } else { changes.index });
-        let mut parts = Parts::new(complete, self.revision);
+        let mut parts = MessageBuilder::new(complete, self.revision);
         for (key, object) in now {
             match object {
                 Some(object) if self.objects.get(&key) != Some(&object) => {
@@ -195,13 +196,13 @@ impl SentObjects {
 }
 
 /// Splits objects into messages of limited size.
-struct Parts {
+struct MessageBuilder {
     done: Vec<grpc::NetworkObjects>,
     open: grpc::NetworkObjects,
     len: usize,
 }
 
-impl Parts {
+impl MessageBuilder {
     fn new(complete: bool, revision: u64) -> Self {
         Self {
             done: Vec::new(),
@@ -236,7 +237,8 @@ impl Parts {
     }
 }
 
-/// Returns all objects for a node that takes part in `networks`. `ids` are the ids of these networks.
+/// Returns all objects for a node that takes part in `networks`. `ids` are the ids of these
+/// networks.
 fn all_objects(
     tables: &Tables,
     networks: Vec<OverlayNetwork>,
@@ -248,7 +250,7 @@ fn all_objects(
     let peers = tables.nodes.iter().map(|node| NetworkObjectKey::Peer(node.id));
     let services = tables.services.iter().map(|service| NetworkObjectKey::Service(service.id));
     let tasks = tables.tasks.iter().map(|task| NetworkObjectKey::Task(task.id));
-    let attachments = tables.attachments.iter().map(|held| NetworkObjectKey::Attachment(held.id));
+    let attachments = tables.attachments.iter().map(|stored| NetworkObjectKey::Attachment(stored.id));
     let others = peers.chain(services).chain(tasks).chain(attachments);
     let others = others.filter_map(|key| object(tables, key, ids));
     networks.into_iter().map(NetworkObject::Network).chain(others).map(|object| (object.key(), object)).collect()
@@ -266,8 +268,8 @@ fn object(tables: &Tables, key: NetworkObjectKey, networks: &BTreeSet<NetworkId>
         }
         NetworkObjectKey::Task(id) => task_object(tables, tables.tasks.get(id)?, networks).map(NetworkObject::Task),
         NetworkObjectKey::Attachment(id) => {
-            let held = tables.attachments.get(id).filter(|held| networks.contains(&held.network))?;
-            Some(NetworkObject::Attachment(attachment_object(tables, held)))
+            let stored = tables.attachments.get(id).filter(|stored| networks.contains(&stored.network))?;
+            Some(NetworkObject::Attachment(attachment_object(tables, stored)))
         }
     }
 }
@@ -277,9 +279,9 @@ fn object(tables: &Tables, key: NetworkObjectKey, networks: &BTreeSet<NetworkId>
 fn networks_of(tables: &Tables, node: NodeId) -> Vec<OverlayNetwork> {
     let live = tables.tasks_of_node(node).filter(|task| !task.status.state.is_terminal());
     let mut ids: BTreeSet<NetworkId> = live.flat_map(|task| &task.networks).map(|joined| joined.network).collect();
-    ids.extend(tables.attachments.iter().filter(|attachment| attachment.node == node).map(|held| held.network));
-    let opens = |service: &Arc<Service>| !service.removed && service.spec.ingress_ports().next().is_some();
-    if tables.services.iter().any(opens) {
+    ids.extend(tables.attachments.iter().filter(|attachment| attachment.node == node).map(|stored| stored.network));
+    let has_ingress_ports = |service: &Arc<Service>| !service.removed && service.spec.ingress_ports().next().is_some();
+    if tables.services.iter().any(has_ingress_ports) {
         ids.extend(allocator::ingress(tables).map(|network| network.id));
     }
     ids.into_iter().filter_map(|id| tables.networks.get(id)).map(|network| network_object(network)).collect()
@@ -339,8 +341,8 @@ fn task_object(tables: &Tables, task: &Task, networks: &BTreeSet<NetworkId>) -> 
     let node = task.node_id.filter(|_| !task.status.state.is_terminal())?;
     let joined = task.networks.iter().filter(|joined| networks.contains(&joined.network));
     let addresses: Vec<_> = joined.map(|joined| (joined.network, joined.address)).collect();
-    let reached = tables.nodes.get(node).is_some_and(|node| node.status.state != NodeState::Down);
-    let serving = reached && task.status.state == TaskState::Running && task.desired_state.is_wanted();
+    let is_node_up = tables.nodes.get(node).is_some_and(|node| node.status.state != NodeState::Down);
+    let serving = is_node_up && task.status.state == TaskState::Running && task.desired_state.is_wanted();
     let object = OverlayTask {
         id: task.id,
         service: task.service_id,
@@ -356,7 +358,7 @@ fn task_object(tables: &Tables, task: &Task, networks: &BTreeSet<NetworkId>) -> 
 /// Returns the host name and the short id of a task's container.
 fn other_names(tables: &Tables, task: &Task, node: NodeId) -> Vec<String> {
     let id = task.status.container_status.as_ref().and_then(|status| status.container_id.get(..SHORT_ID_LEN));
-    // A compromised node must not choose other names.
+    // Accept only hex digits, so that a compromised node cannot register arbitrary DNS names.
     let id = id.filter(|id| id.bytes().all(|byte| byte.is_ascii_hexdigit()));
     let hostname = &task.spec.container.hostname;
     let hostname = match tables.nodes.get(node).filter(|_| hostname.contains("{{")) {
@@ -369,7 +371,7 @@ fn other_names(tables: &Tables, task: &Task, node: NodeId) -> Vec<String> {
                 architecture: node.description.platform.architecture.clone(),
             };
             // Specs with invalid templates are rejected when they are created.
-            TemplateContext::new(task, &node).fill_payload(hostname, &|_, _| None).ok()
+            TemplateContext::new(task, &node).expand_payload(hostname, &|_, _| None).ok()
         }
     };
     hostname.into_iter().filter(|name| !name.is_empty()).chain(id.map(str::to_owned)).collect()
@@ -378,8 +380,14 @@ fn other_names(tables: &Tables, task: &Task, node: NodeId) -> Vec<String> {
 /// Converts an attachment. A container whose node is down loses its DNS names.
 fn attachment_object(tables: &Tables, attachment: &NetworkAttachment) -> OverlayAttachment {
     let NetworkAttachment { id, node, network, address, .. } = *attachment;
-    let reached = tables.nodes.get(node).is_some_and(|node| node.status.state != NodeState::Down);
-    OverlayAttachment { id, node, network, address, names: if reached { attachment.names.clone() } else { Vec::new() } }
+    let is_node_up = tables.nodes.get(node).is_some_and(|node| node.status.state != NodeState::Down);
+    OverlayAttachment {
+        id,
+        node,
+        network,
+        address,
+        names: if is_node_up { attachment.names.clone() } else { Vec::new() },
+    }
 }
 
 #[cfg(test)]
@@ -474,13 +482,13 @@ mod tests {
             tx.create(network(1));
             tx.create(task(6, 1, 1));
         });
-        let held = comparison.incremental.revision();
+        let stored = comparison.incremental.revision();
         let seen = commit(&mut comparison.tables, |_, tx| tx.create(task(7, 2, 1)));
         commit(&mut comparison.tables, |_, tx| tx.create(task(8, 2, 1)));
         let mut changes = NetworkObjectChanges::default();
         changes.add(Some(&seen));
         let parts = comparison.incremental.update(&comparison.tables, NodeId::from_u128(1), &changes);
-        assert_eq!((parts[0].revision, parts[0].objects.len()), (held + 1, 1));
+        assert_eq!((parts[0].revision, parts[0].objects.len()), (stored + 1, 1));
     }
 
     #[test]
@@ -491,14 +499,14 @@ mod tests {
             tx.create(task(6, 1, 1));
         });
         let sent = &comparison.incremental;
-        let mut held = sent.digests.clone();
-        assert!(sent.differences(sent.sent_revision, &held).is_empty());
+        let mut stored = sent.digests.clone();
+        assert!(sent.differences(sent.sent_revision, &stored).is_empty());
         let wrong =
             OverlayTask { serving: false, ..task_object(&comparison.tables, &task(6, 1, 1), &sent.networks).unwrap() };
-        held.add(&NetworkObject::Task(wrong));
-        assert_eq!(sent.differences(sent.sent_revision, &held), ["network n1"]);
+        stored.add(&NetworkObject::Task(wrong));
+        assert_eq!(sent.differences(sent.sent_revision, &stored), ["network n1"]);
         assert!(
-            sent.differences(sent.sent_revision - 1, &held).is_empty(),
+            sent.differences(sent.sent_revision - 1, &stored).is_empty(),
             "the node has not applied the last message yet"
         );
     }

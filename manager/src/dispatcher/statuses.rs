@@ -20,7 +20,7 @@ const BATCH_MAX: usize = 5000;
 /// The largest status of a task, in bytes. Every manager stores it.
 const STATUS_LEN_MAX: usize = 64 << 10;
 /// Delay before a failed write is repeated.
-const RETRY_PAUSE: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 struct Report {
     node: NodeId,
@@ -60,7 +60,7 @@ pub(super) fn read(batch: StatusBatch) -> Result<Vec<(TaskId, TaskStatus)>, Stat
         return Err(invalid("too many task states in one message"));
     }
     let status = |update: TaskStatusUpdate| {
-        let id = TaskId::from_bytes(&update.task_id).ok_or_else(|| invalid("no task id"))?;
+        let id = TaskId::from_bytes(&update.task_id).ok_or_else(|| invalid("invalid task ID"))?;
         if update.status.len() > STATUS_LEN_MAX {
             return Err(invalid("the status of a task is too long"));
         }
@@ -72,10 +72,10 @@ pub(super) fn read(batch: StatusBatch) -> Result<Vec<(TaskId, TaskStatus)>, Stat
 
 /// The newest status of each task, for each node that reported it. A node may report tasks that are
 /// not its own. That must not replace the report of the task's own node.
-type Newest = BTreeMap<(TaskId, NodeId), TaskStatus>;
+type LatestStatuses = BTreeMap<(TaskId, NodeId), TaskStatus>;
 
 async fn write_all(store: &Store, mut reports: mpsc::Receiver<Report>) {
-    let (mut newest, mut is_logged) = (Newest::new(), false);
+    let (mut newest, mut is_logged) = (LatestStatuses::new(), false);
     loop {
         if newest.is_empty() {
             let Some(report) = reports.recv().await else { return };
@@ -89,7 +89,7 @@ async fn write_all(store: &Store, mut reports: mpsc::Receiver<Report>) {
         let written = store.update(|tables| Ok::<_, std::convert::Infallible>(transaction(tables, &newest)));
         match written.await {
             Ok(rest) => {
-                newest = rest.map_or_else(Newest::new, |first| newest.split_off(&first));
+                newest = rest.map_or_else(LatestStatuses::new, |first| newest.split_off(&first));
                 is_logged = false;
             }
             // Workers do not repeat reports within a session. Keep them until they are written, or
@@ -99,13 +99,13 @@ async fn write_all(store: &Store, mut reports: mpsc::Receiver<Report>) {
                     tracing::warn!(%error, "cannot write the task states that workers reported, retrying");
                     is_logged = true;
                 }
-                tokio::time::sleep(RETRY_PAUSE).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
         }
     }
 }
 
-fn merge(newest: &mut Newest, Report { node, statuses }: Report) {
+fn merge(newest: &mut LatestStatuses, Report { node, statuses }: Report) {
     for (id, status) in statuses {
         let newer = newest.get(&(id, node)).is_none_or(|before| before.state <= status.state);
         if newer {
@@ -116,7 +116,7 @@ fn merge(newest: &mut Newest, Report { node, statuses }: Report) {
 
 /// Returns the changes to write, and the key of the first status that has to wait for the next log
 /// entry. Task states only move forward, and only the task's own node may change them.
-fn transaction(tables: &Tables, newest: &Newest) -> (Transaction, Option<(TaskId, NodeId)>) {
+fn transaction(tables: &Tables, newest: &LatestStatuses) -> (Transaction, Option<(TaskId, NodeId)>) {
     let now = Timestamp::from_system(SystemTime::now());
     let (mut transaction, mut len) = (Transaction::new(now), 0);
     for (&(id, node), status) in newest {
@@ -139,7 +139,7 @@ fn transaction(tables: &Tables, newest: &Newest) -> (Transaction, Option<(TaskId
 /// Returns the changes to write for the task states that one node reports.
 #[cfg(test)]
 pub(super) fn write(tables: &Tables, node: NodeId, statuses: Vec<(TaskId, TaskStatus)>) -> Transaction {
-    let mut newest = Newest::new();
+    let mut newest = LatestStatuses::new();
     merge(&mut newest, Report { node, statuses });
     transaction(tables, &newest).0
 }
@@ -151,7 +151,7 @@ mod tests {
 
     #[test]
     fn large_statuses_are_written_in_several_entries() {
-        let (mut tables, mut newest) = (Tables::default(), Newest::new());
+        let (mut tables, mut newest) = (Tables::default(), LatestStatuses::new());
         let mut assigned = Transaction::new(Timestamp::from_nanos(1));
         for number in 1..=200 {
             let task = fixtures::task(number, 1, 1);
@@ -179,7 +179,7 @@ mod tests {
             let status = TaskStatus { state, ..TaskStatus::default() };
             Report { node: NodeId::from_u128(node), statuses: vec![(task.id, status)] }
         };
-        let mut newest = Newest::new();
+        let mut newest = LatestStatuses::new();
         merge(&mut newest, report(1, TaskState::Complete));
         merge(&mut newest, report(2, TaskState::Failed));
         tables.apply_for_test(2, transaction(&tables, &newest).0).unwrap();

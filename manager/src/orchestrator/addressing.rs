@@ -1,12 +1,12 @@
 //! Allocates the network addresses of new tasks, which can then be assigned to a node. Frees the
 //! addresses of standalone containers on removed nodes.
 
-use skep_api::task::{Attachment, TaskStatus};
+use skep_api::task::{TaskAddress, TaskStatus};
 use skep_api::{ObjectKey, Task, TaskState};
 use skep_raft_store::Transaction;
 
-use super::{ClusterSnapshot, Edit, TaskChange};
-use crate::allocator::{self, Addresses};
+use super::{ClusterSnapshot, StoreOperation, TaskChange};
+use crate::allocator::{self, AddressAllocator};
 
 /// Moves new tasks to PENDING, with an address in each of their networks. If a task cannot get one,
 /// stores the reason in its status.
@@ -15,8 +15,9 @@ pub(super) fn assign_addresses(cluster: &ClusterSnapshot<'_>, changes: &mut [Tas
     if !changes.iter().any(is_new) {
         return;
     }
-    let taken = changes.iter().filter(|change| change.edit != Edit::Delete).map(|change| change.task.as_ref());
-    let mut addresses = Addresses::read(cluster.tables, taken);
+    let taken =
+        changes.iter().filter(|change| change.operation != StoreOperation::Delete).map(|change| change.task.as_ref());
+    let mut addresses = AddressAllocator::read(cluster.tables, taken);
     for change in changes.iter_mut().filter(|change| is_new(change)) {
         match attachments(cluster, &change.task, &mut addresses) {
             Ok(networks) => change.modify(|task| {
@@ -28,7 +29,7 @@ pub(super) fn assign_addresses(cluster: &ClusterSnapshot<'_>, changes: &mut [Tas
                     ..TaskStatus::default()
                 };
             }),
-            // Written only if the reason has changed.
+            // Update the task only if the reason has changed.
             Err(reason) if change.task.status.error != reason => change.modify(|task| {
                 task.status.timestamp = cluster.now;
                 task.status.error = reason;
@@ -53,8 +54,8 @@ pub(super) fn delete_orphaned_attachments(cluster: &ClusterSnapshot<'_>, tx: &mu
 fn attachments(
     cluster: &ClusterSnapshot<'_>,
     task: &Task,
-    addresses: &mut Addresses,
-) -> Result<Vec<Attachment>, String> {
+    addresses: &mut AddressAllocator,
+) -> Result<Vec<TaskAddress>, String> {
     let mut networks = Vec::new();
     if !task.mesh_ports.is_empty() {
         networks.push(
@@ -68,8 +69,8 @@ fn attachments(
             .push(network.ok_or_else(|| format!("network {id} was removed: update the service to use another one"))?);
     }
     let attach = |network: &std::sync::Arc<skep_api::Network>| {
-        let address = addresses.allocate(network).ok_or_else(|| allocator::is_full(network))?;
-        Ok(Attachment { network: network.id, address })
+        let address = addresses.allocate(network).ok_or_else(|| allocator::no_free_address_message(network))?;
+        Ok(TaskAddress { network: network.id, address })
     };
     networks.into_iter().map(attach).collect()
 }

@@ -1,8 +1,8 @@
-//! Holds back services until the services that they depend on are ready.
+//! Delays services until the services that they depend on are ready.
 //!
-//! This concerns the first tasks of a service, each run of a job, and the start of an update. Tasks
-//! that replace others never wait, so that a failure of one service cannot keep others from
-//! recovering.
+//! The delay applies to the first tasks of a service, each run of a job, and the start of an
+//! update. Tasks that replace others never wait, so that a failure of one service cannot keep
+//! others from recovering.
 
 use std::sync::Arc;
 
@@ -21,7 +21,8 @@ pub(super) fn waiting_reason(tables: &Tables, service: &Service) -> Option<Strin
     service.spec.depends_on.iter().find_map(|dependency| unmet(tables, dependency))
 }
 
-/// Returns whether a service runs already. Then only its update waits for the dependencies.
+/// Returns whether a task of the service has ever run. If so, dependencies delay only updates, not
+/// restarts. Always false for jobs.
 pub(super) fn has_run(tables: &Tables, service: &Service) -> bool {
     !service.spec.mode.is_job() && tables.tasks_of_service(service.id).any(|task| task.running_since.is_some())
 }
@@ -76,7 +77,7 @@ fn is_met(condition: DependencyCondition, service: &Service, tasks: &[&Arc<Task>
         }),
         // A task that was healthy and has completed its work counts, too.
         DependencyCondition::ServiceHealthy => tasks.iter().any(|task| {
-            // The node of a running task with an error is down.
+            // A running task has an error only while its node is down.
             let runs = task.is_runnable() && task.status.state == TaskState::Running && task.status.error.is_empty();
             runs || (task.status.state == TaskState::Complete && task.running_since.is_some())
         }),

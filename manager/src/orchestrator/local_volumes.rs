@@ -35,14 +35,14 @@ pub(super) struct VolumeMap {
 
 /// The nodes on which a task should run because of its volumes.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Location {
+pub(super) struct VolumeAffinity {
     /// Nodes with the volumes, the best one first. Empty if there is none, or if no node has all
     /// volumes.
     pub(super) nodes: Vec<NodeId>,
-    /// The volumes that the task must not lose, and the nodes that have them. Empty if it may run
-    /// on other nodes.
-    bound_by: Vec<(String, Vec<NodeId>)>,
-    /// Nodes that are the last choice, as they have a volume of another slot.
+    /// The existing volumes that the task must use, each with the nodes that have it. Empty if the
+    /// task may run on any node.
+    required_volumes: Vec<(String, Vec<NodeId>)>,
+    /// Nodes to avoid if possible, because another replica may use the volume there.
     pub(super) avoided: BTreeSet<NodeId>,
 }
 
@@ -68,7 +68,7 @@ impl VolumeMap {
             map.nodes.insert(name.to_owned(), found.into_iter().map(|(_, node)| node).collect());
         }
         // The oldest tasks of a slot come first. The newest one overwrites their entries.
-        for change in changes.iter().filter(|change| change.edit != super::Edit::Delete) {
+        for change in changes.iter().filter(|change| change.operation != super::StoreOperation::Delete) {
             let Some(node) = change.task.node_id.and_then(|id| cluster.nodes.get(&id)) else { continue };
             for name in names(&change.task) {
                 let ended = change.task.status.state.is_terminal();
@@ -96,25 +96,25 @@ impl VolumeMap {
     }
 
     /// Returns where a new task of a service should run.
-    pub(super) fn locate(&self, service: Option<&ServiceSpec>, task: &Task) -> Location {
-        let mut location = Location::default();
+    pub(super) fn locate(&self, service: Option<&ServiceSpec>, task: &Task) -> VolumeAffinity {
+        let mut affinity = VolumeAffinity::default();
         let mut unused = Vec::new();
         for name in names(task) {
             let Some(nodes) = self.nodes.get(&name) else { continue };
             let by_slots = self.used.get(&(task.service_id, name.clone()));
             if let Some(&node) = by_slots.and_then(|slots| slots.get(&task.slot)) {
-                location.bound_by.push((name, vec![node]));
+                affinity.required_volumes.push((name, vec![node]));
                 continue;
             }
             let used: BTreeSet<NodeId> = by_slots.into_iter().flat_map(BTreeMap::values).copied().collect();
             if used.is_empty() {
-                location.bound_by.push((name, nodes.clone()));
+                affinity.required_volumes.push((name, nodes.clone()));
             } else {
                 unused.extend(nodes.iter().copied().filter(|node| !used.contains(node)));
-                location.avoided.extend(nodes);
+                affinity.avoided.extend(nodes);
             }
         }
-        location.nodes = match location.bound_by.split_first() {
+        affinity.nodes = match affinity.required_volumes.split_first() {
             None => unused,
             Some(((_, first), others)) => {
                 let has_all = |node: &&NodeId| others.iter().all(|(_, nodes)| nodes.contains(node));
@@ -122,16 +122,16 @@ impl VolumeMap {
             }
         };
         if service.is_some_and(allows_fresh_volumes) {
-            location.bound_by.clear();
+            affinity.required_volumes.clear();
         }
-        location
+        affinity
     }
 }
 
-impl Location {
+impl VolumeAffinity {
     /// Returns whether the task has to wait if none of the nodes can take it.
-    pub(super) const fn is_binding(&self) -> bool {
-        !self.bound_by.is_empty()
+    pub(super) const fn is_required(&self) -> bool {
+        !self.required_volumes.is_empty()
     }
 
     /// Explains why the task waits. `refusals` says why the scheduler refuses nodes that are ready.
@@ -144,9 +144,9 @@ impl Location {
         let describe = |(volume, nodes): &(String, Vec<NodeId>)| {
             let nodes = nodes.iter().filter_map(|id| cluster.nodes.get(id));
             let nodes = nodes.map(|node| {
-                let host = name_of(node);
-                match (obstacle(node, cluster.now, wakeup), refusals.get(&node.id)) {
-                    (Some(obstacle), _) => format!("on node {host}, which {obstacle}"),
+                let host = display_name(node);
+                match (unavailability_reason(node, cluster.now, wakeup), refusals.get(&node.id)) {
+                    (Some(unavailability_reason), _) => format!("on node {host}, which {unavailability_reason}"),
                     (None, Some(refusal)) => format!("on node {host}: {refusal}"),
                     (None, None) => format!("on node {host}"),
                 }
@@ -154,10 +154,10 @@ impl Location {
             format!("volume {volume:?} is {}", nodes.collect::<Vec<_>>().join("; "))
         };
         if self.nodes.is_empty() {
-            let volumes: Vec<_> = self.bound_by.iter().map(describe).collect();
+            let volumes: Vec<_> = self.required_volumes.iter().map(describe).collect();
             return format!("no node has all volumes of the task: {}", volumes.join(", "));
         }
-        self.bound_by.first().map(describe).unwrap_or_default()
+        self.required_volumes.first().map(describe).unwrap_or_default()
     }
 }
 
@@ -167,11 +167,11 @@ pub(super) fn outage(cluster: &ClusterSnapshot<'_>, task: &Task, wakeup: &mut Ne
     let node = cluster.nodes.get(&task.node_id?).filter(|node| node.spec.availability != Availability::Drain)?;
     let volume = names(task).into_iter().next()?;
     let outage = describe_outage(node.status.since, cluster.now, wakeup);
-    Some(format!("volume {volume:?} is on node {}, which {outage}", name_of(node)))
+    Some(format!("volume {volume:?} is on node {}, which {outage}", display_name(node)))
 }
 
 /// Returns why a node takes no new tasks.
-fn obstacle(node: &Node, now: Timestamp, wakeup: &mut NextWakeup) -> Option<String> {
+fn unavailability_reason(node: &Node, now: Timestamp, wakeup: &mut NextWakeup) -> Option<String> {
     match (node.status.state, node.spec.availability) {
         (NodeState::Down, _) => Some(describe_outage(node.status.since, now, wakeup)),
         (NodeState::Unknown, _) => Some("has not connected to a manager yet".to_owned()),
@@ -197,7 +197,7 @@ fn describe_outage(since: Timestamp, now: Timestamp, wakeup: &mut NextWakeup) ->
 }
 
 /// Returns the host name of a node, or its id if it has none.
-pub(crate) fn name_of(node: &Node) -> String {
+pub(crate) fn display_name(node: &Node) -> String {
     let hostname = &node.description.hostname;
     if hostname.is_empty() { node.id.to_string() } else { hostname.clone() }
 }
@@ -225,7 +225,7 @@ pub fn names(task: &Task) -> BTreeSet<String> {
             architecture: String::new(),
         };
         let context = TemplateContext::new(task, &node);
-        if source.contains(".Node") { None } else { context.fill_payload(source, &|_, _| None).ok() }
+        if source.contains(".Node") { None } else { context.expand_payload(source, &|_, _| None).ok() }
     });
     named.collect()
 }

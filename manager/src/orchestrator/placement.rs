@@ -6,17 +6,17 @@ use std::sync::Arc;
 use skep_api::generic_resource::{self, GenericResource};
 use skep_api::task::{Slot, TaskStatus, VolumeAttachment};
 use skep_api::{NodeId, ServiceId, Task, TaskId, TaskState};
-use skep_scheduler::{ClusterView, Group, Occupant, check_node, place as schedule};
+use skep_scheduler::{ClusterView, Group, TaskRequirements, check_node, place as schedule};
 
 use super::local_volumes::VolumeMap;
-use super::{ClusterSnapshot, Edit, NextWakeup, TaskChange, dependencies};
+use super::{ClusterSnapshot, NextWakeup, StoreOperation, TaskChange, dependencies};
 
 /// A node is the last choice for a service after this many failures within [`FAILING_WINDOW`].
 const FAILING_COUNT: usize = 5;
 const FAILING_WINDOW: std::time::Duration = std::time::Duration::from_secs(300);
 
 /// The node for a task, and the cluster volumes that the task uses there.
-struct Place {
+struct NodeAssignment {
     node: NodeId,
     volumes: Vec<VolumeAttachment>,
 }
@@ -32,10 +32,11 @@ pub(super) fn place(cluster: &ClusterSnapshot<'_>, changes: &mut [TaskChange], w
     let mut volumes = VolumeMap::new(cluster, changes, waiting());
     let mut view = cluster_view(cluster, changes);
     let mut groups: BTreeMap<(ServiceId, usize), Group> = BTreeMap::new();
-    let mut decisions: BTreeMap<TaskId, Result<Place, String>> = BTreeMap::new();
-    // Replacements of tasks that still exist come first: they take over the places of these tasks.
+    let mut decisions: BTreeMap<TaskId, Result<NodeAssignment, String>> = BTreeMap::new();
+    // Schedule replacements for existing tasks first, so that other new tasks do not take the nodes
+    // that are becoming free.
     let is_lost = |task: &Task| task.node_id.is_none_or(|node| cluster.is_lost(node));
-    let existing = changes.iter().filter(|change| occupies(change) && !is_lost(&change.task));
+    let existing = changes.iter().filter(|change| uses_node_resources(change) && !is_lost(&change.task));
     let occupied: BTreeSet<(ServiceId, Slot)> =
         existing.map(|change| (change.task.service_id, change.task.slot)).collect();
     let is_first = |task: &&Task| occupied.contains(&(task.service_id, task.slot));
@@ -51,9 +52,9 @@ pub(super) fn place(cluster: &ClusterSnapshot<'_>, changes: &mut [TaskChange], w
             decisions.insert(task.id, place_on(&mut view, node, task));
             continue;
         }
-        let location = volumes.locate(service.map(|service| &service.spec), task);
+        let affinity = volumes.locate(service.map(|service| &service.spec), task);
         let mut refusals = BTreeMap::new();
-        let found = location.nodes.iter().find_map(|&node| match place_on(&mut view, node, task) {
+        let found = affinity.nodes.iter().find_map(|&node| match place_on(&mut view, node, task) {
             Ok(place) => Some(place),
             Err(reason) => {
                 refusals.insert(node, reason);
@@ -63,21 +64,21 @@ pub(super) fn place(cluster: &ClusterSnapshot<'_>, changes: &mut [TaskChange], w
         if let Some(place) = found {
             volumes.record_placement(task, place.node);
             decisions.insert(task.id, Ok(place));
-        } else if location.is_binding() {
-            decisions.insert(task.id, Err(location.explain(cluster, &refusals, wakeup)));
+        } else if affinity.is_required() {
+            decisions.insert(task.id, Err(affinity.explain(cluster, &refusals, wakeup)));
         } else {
             let key = (task.service_id, Arc::as_ptr(&task.spec) as usize);
             let group = groups.entry(key).or_insert_with(|| group_of(task));
             group.tasks.push(task.id);
-            group.avoided.extend(location.avoided);
+            group.avoided.extend(affinity.avoided);
         }
     }
     let groups: Vec<Group> = groups.into_values().collect();
     let mut plan = schedule(&mut view, &groups);
     for (task, node) in plan.placements {
-        decisions.insert(task, Ok(Place { node, volumes: plan.volumes.remove(&task).unwrap_or_default() }));
+        decisions.insert(task, Ok(NodeAssignment { node, volumes: plan.volumes.remove(&task).unwrap_or_default() }));
     }
-    for refusal in plan.refusals {
+    for refusal in plan.unplaced {
         decisions.extend(refusal.tasks.into_iter().map(|task| (task, Err(refusal.reason.clone()))));
     }
     for change in changes.iter_mut() {
@@ -89,18 +90,18 @@ pub(super) fn place(cluster: &ClusterSnapshot<'_>, changes: &mut [TaskChange], w
 }
 
 /// Places a task on `node`, or returns why that is not possible.
-fn place_on(view: &mut ClusterView, node: NodeId, task: &Task) -> Result<Place, String> {
+fn place_on(view: &mut ClusterView, node: NodeId, task: &Task) -> Result<NodeAssignment, String> {
     let group = group_of(task);
     check_node(view, node, &group)?;
     let volumes = view.choose_volumes(node, &task.spec).unwrap_or_default();
-    view.add_task(node, &group.occupant);
-    view.take_volumes(node, &task.spec, &volumes);
-    Ok(Place { node, volumes })
+    view.add_task(node, &group.requirements);
+    view.reserve_volumes(node, &task.spec, &volumes);
+    Ok(NodeAssignment { node, volumes })
 }
 
 /// Returns a scheduling group for tasks like this one. The group has no tasks yet.
 fn group_of(task: &Task) -> Group {
-    Group { occupant: occupant(task), tasks: Vec::new(), avoided: BTreeSet::new() }
+    Group { requirements: requirements(task), tasks: Vec::new(), avoided: BTreeSet::new() }
 }
 
 /// Assigns generic resources to tasks that just got a node and reserve some.
@@ -113,7 +114,7 @@ fn assign_resources(cluster: &ClusterSnapshot<'_>, changes: &mut [TaskChange]) {
         return;
     }
     let mut taken: BTreeMap<NodeId, Vec<GenericResource>> = BTreeMap::new();
-    for change in changes.iter().filter(|change| occupies(change)) {
+    for change in changes.iter().filter(|change| uses_node_resources(change)) {
         if let Some(node) = change.task.node_id {
             taken.entry(node).or_default().extend(change.task.assigned.iter().cloned());
         }
@@ -130,14 +131,14 @@ fn assign_resources(cluster: &ClusterSnapshot<'_>, changes: &mut [TaskChange]) {
 }
 
 /// Returns whether a task uses resources of its node.
-pub(super) fn occupies(TaskChange { task, edit }: &TaskChange) -> bool {
+pub(super) fn uses_node_resources(TaskChange { task, operation }: &TaskChange) -> bool {
     let state = task.status.state;
-    state >= TaskState::Assigned && !state.is_terminal() && *edit != Edit::Delete
+    state >= TaskState::Assigned && !state.is_terminal() && *operation != StoreOperation::Delete
 }
 
-fn write_decision(cluster: &ClusterSnapshot<'_>, change: &mut TaskChange, decision: Result<Place, String>) {
+fn write_decision(cluster: &ClusterSnapshot<'_>, change: &mut TaskChange, decision: Result<NodeAssignment, String>) {
     match decision {
-        Ok(Place { node, volumes }) => change.modify(|task| {
+        Ok(NodeAssignment { node, volumes }) => change.modify(|task| {
             task.node_id = Some(node);
             task.volumes = volumes;
             task.status = TaskStatus {
@@ -147,7 +148,7 @@ fn write_decision(cluster: &ClusterSnapshot<'_>, change: &mut TaskChange, decisi
                 ..TaskStatus::default()
             };
         }),
-        // Written only if the reason has changed.
+        // Update the task only if the reason has changed.
         Err(reason) if change.task.status.error != reason => change.modify(|task| {
             task.status.timestamp = cluster.now;
             task.status.error = reason;
@@ -158,13 +159,13 @@ fn write_decision(cluster: &ClusterSnapshot<'_>, change: &mut TaskChange, decisi
 
 /// Returns whether a node may still be using a volume. A lost node may, until the volume is
 /// unpublished from it.
-fn holds(cluster: &ClusterSnapshot<'_>, node: NodeId, attached: &VolumeAttachment) -> bool {
+fn may_still_use(cluster: &ClusterSnapshot<'_>, node: NodeId, attached: &VolumeAttachment) -> bool {
     let volume = cluster.tables.volumes.get(attached.id);
     !cluster.is_lost(node) || volume.is_some_and(|volume| volume.status_on(node).is_some())
 }
 
-fn occupant(task: &Task) -> Occupant {
-    Occupant { service: task.service_id, spec: task.spec.clone(), ports: task.ports.clone() }
+fn requirements(task: &Task) -> TaskRequirements {
+    TaskRequirements { service: task.service_id, spec: task.spec.clone(), ports: task.ports.clone() }
 }
 
 fn cluster_view(cluster: &ClusterSnapshot<'_>, changes: &[TaskChange]) -> ClusterView {
@@ -184,15 +185,19 @@ fn cluster_view(cluster: &ClusterSnapshot<'_>, changes: &[TaskChange]) -> Cluste
         let task = &change.task;
         let Some(node) = task.node_id else { continue };
         let status = &task.status;
-        if occupies(change) {
+        if uses_node_resources(change) {
             if staying.get(&(task.service_id, task.slot)) == Some(&task.id) {
-                view.add_task(node, &occupant(task));
+                view.add_task(node, &requirements(task));
             } else {
-                view.add_leaving_task(node, &occupant(task));
+                view.add_stopping_task(node, &requirements(task));
             }
-            let held =
-                task.volumes.iter().filter(|attached| holds(cluster, node, attached)).cloned().collect::<Vec<_>>();
-            view.take_volumes(node, &task.spec, &held);
+            let held = task
+                .volumes
+                .iter()
+                .filter(|attached| may_still_use(cluster, node, attached))
+                .cloned()
+                .collect::<Vec<_>>();
+            view.reserve_volumes(node, &task.spec, &held);
         }
         let failed = matches!(status.state, TaskState::Failed | TaskState::Rejected);
         if failed && cluster.now.end_of_wait(status.timestamp, FAILING_WINDOW).is_some() {

@@ -8,35 +8,36 @@ use skep_api::task::Slot;
 
 use super::local_volumes::uses_local_volumes;
 use super::service_plan::ServicePlan;
-use super::{ClusterSnapshot, Edit};
+use super::{ClusterSnapshot, StoreOperation};
 
 pub(super) fn reap(plan: &mut ServicePlan, cluster: &ClusterSnapshot<'_>) {
     for change in &mut plan.changes {
         let state = change.task.status.state;
         let lost = change.task.node_id.is_none_or(|node| cluster.is_lost(node));
-        let over = state.is_terminal() || state < TaskState::Assigned || lost;
-        if change.task.desired_state == TaskState::Remove && over {
-            change.edit = Edit::Delete;
+        let has_ended = state.is_terminal() || state < TaskState::Assigned || lost;
+        if change.task.desired_state == TaskState::Remove && has_ended {
+            change.operation = StoreOperation::Delete;
         }
     }
     if cluster.history_limit < 0 {
         return;
     }
     let attempts = plan.service.spec.task_template.restart_policy.as_ref().and_then(|policy| policy.max_attempts);
-    // Keep as many tasks as the restart policy has to count.
+    // Keep enough history to enforce `max_attempts`, which counts the ended tasks.
     let counted = attempts.map_or(0, |attempts| usize::try_from(attempts).unwrap_or(usize::MAX).saturating_add(1));
     let limit = usize::try_from(cluster.history_limit).unwrap_or(0).max(counted).max(1);
     let mut per_slot: BTreeMap<Slot, usize> = BTreeMap::new();
-    for change in plan.changes.iter_mut().rev().filter(|change| change.edit != Edit::Delete) {
+    for change in plan.changes.iter_mut().rev().filter(|change| change.operation != StoreOperation::Delete) {
         let seen = per_slot.entry(change.task.slot).or_default();
         *seen += 1;
         let lost = change.task.node_id.is_none_or(|node| cluster.is_lost(node));
-        // A task with a local volume may still run when its node returns. While it is in the store,
-        // its successor does not start.
+        // A task with a local volume may still run when its node returns. Keep the task in the
+        // store, because that prevents its replacement from starting.
         let lost = lost && !uses_local_volumes(&change.task);
-        let over = change.task.status.state.is_terminal() || (lost && change.task.desired_state > TaskState::Running);
-        if *seen > limit && over {
-            change.edit = Edit::Delete;
+        let has_ended =
+            change.task.status.state.is_terminal() || (lost && change.task.desired_state > TaskState::Running);
+        if *seen > limit && has_ended {
+            change.operation = StoreOperation::Delete;
         }
     }
 }

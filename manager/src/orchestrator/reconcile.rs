@@ -7,16 +7,16 @@ use skep_api::TaskState;
 use skep_api::task::Slot;
 
 use super::service_plan::ServicePlan;
-use super::{ClusterSnapshot, Edit, NextWakeup, TaskIds, dependencies, reaper, restart, updater};
+use super::{ClusterSnapshot, NextWakeup, StoreOperation, TaskIdGenerator, dependencies, reaper, restart, updater};
 
 /// Adds all changes that the service and its tasks need to `plan`.
 pub(super) fn reconcile_service(
     plan: &mut ServicePlan,
     cluster: &ClusterSnapshot<'_>,
-    ids: TaskIds<'_>,
+    ids: TaskIdGenerator<'_>,
     wakeup: &mut NextWakeup,
 ) {
-    plan.release_lost(cluster);
+    plan.mark_orphans(cluster);
     if plan.service.removed {
         plan.changes.iter_mut().for_each(|change| change.advance_desired_state(TaskState::Remove));
     } else {
@@ -24,24 +24,24 @@ pub(super) fn reconcile_service(
         if plan.service.awaits_dependencies && dependency.is_none() {
             updater::stop_waiting(Arc::make_mut(&mut plan.service), cluster.now);
         }
-        plan.retire_older_runs();
+        plan.remove_previous_job_runs();
         plan.stop_misplaced_tasks(cluster, wakeup);
-        plan.retire_duplicates();
-        let wanted = plan.wanted_slots(cluster);
-        plan.retire_slots(&wanted);
+        plan.stop_duplicates();
+        let wanted = plan.desired_slots(cluster);
+        plan.remove_surplus_slots(&wanted);
         if let Some(reason) = dependency.filter(|_| dependencies::has_run(cluster.tables, &plan.service)) {
             restart_with_previous_version(plan, cluster, &wanted, ids, wakeup);
             updater::postpone(plan, cluster, &reason);
         } else {
-            restart::refill(plan, cluster, &wanted, ids, wakeup);
+            restart::fill_empty_slots(plan, cluster, &wanted, ids, wakeup);
             if !plan.is_job() {
                 updater::advance(plan, cluster, ids, wakeup);
             }
-            restart::promote(plan, cluster, wakeup);
+            restart::start_replacements(plan, cluster, wakeup);
         }
     }
     reaper::reap(plan, cluster);
-    plan.changes.retain(|change| change.edit != Edit::Delete || change.task.meta.version != 0);
+    plan.changes.retain(|change| change.operation != StoreOperation::Delete || change.task.meta.version != 0);
 }
 
 /// Fills the empty slots of a service whose update waits for a dependency.
@@ -52,14 +52,14 @@ fn restart_with_previous_version(
     plan: &mut ServicePlan,
     cluster: &ClusterSnapshot<'_>,
     slots: &BTreeSet<Slot>,
-    ids: TaskIds<'_>,
+    ids: TaskIdGenerator<'_>,
     wakeup: &mut NextWakeup,
 ) {
     let current = plan.service.clone();
     if let Some(previous) = dependencies::version_before_update(cluster.tables, &current) {
         plan.service = previous;
     }
-    restart::refill(plan, cluster, slots, ids, wakeup);
-    restart::promote(plan, cluster, wakeup);
+    restart::fill_empty_slots(plan, cluster, slots, ids, wakeup);
+    restart::start_replacements(plan, cluster, wakeup);
     plan.service = current;
 }

@@ -17,7 +17,7 @@ use skep_api::{Task, TaskState, Timestamp};
 
 use super::local_volumes::uses_local_volumes;
 use super::service_plan::ServicePlan;
-use super::{ClusterSnapshot, Edit, NextWakeup, TaskIds};
+use super::{ClusterSnapshot, NextWakeup, StoreOperation, TaskIdGenerator};
 
 const DELAY: Duration = Duration::from_secs(5);
 /// Number of failures after which each further one doubles the delay, up to [`DELAY_MAX`].
@@ -30,11 +30,11 @@ const NEW_TASKS_MAX: usize = 5000;
 
 /// Creates a task for each slot in `wanted` that has none. If that takes more than
 /// [`NEW_TASKS_MAX`] tasks, the next runs create the rest.
-pub(super) fn refill(
+pub(super) fn fill_empty_slots(
     plan: &mut ServicePlan,
     cluster: &ClusterSnapshot<'_>,
     wanted: &BTreeSet<Slot>,
-    ids: TaskIds<'_>,
+    ids: TaskIdGenerator<'_>,
     wakeup: &mut NextWakeup,
 ) {
     for change in &mut plan.changes {
@@ -49,27 +49,27 @@ pub(super) fn refill(
         plan.changes.iter().filter(|change| change.is_live()).map(|change| change.task.slot).collect();
     let kept = plan.changes.iter().filter(|change| change.task.desired_state < TaskState::Remove);
     let newest: BTreeMap<Slot, &Task> = kept.map(|change| (change.task.slot, &*change.task)).collect();
-    let unended = plan.changes.iter().filter(|change| blocks_slot(cluster, &change.task));
-    let occupied: BTreeSet<Slot> = unended.map(|change| change.task.slot).collect();
-    let made = wanted.difference(&filled).filter_map(|&slot| {
+    let unfinished = plan.changes.iter().filter(|change| blocks_slot(cluster, &change.task));
+    let occupied: BTreeSet<Slot> = unfinished.map(|change| change.task.slot).collect();
+    let new_tasks = wanted.difference(&filled).filter_map(|&slot| {
         let desired = match newest.get(&slot) {
             // Tasks of the job's previous run may still be stopping in this slot.
             None if plan.is_job() && occupied.contains(&slot) => TaskState::Ready,
-            None => plan.goal(),
+            None => plan.target_state(),
             Some(newest) if !may_restart(plan, cluster, newest, wakeup) => return None,
             Some(newest) if waits_after_rejection(plan, cluster, newest, wakeup) => return None,
             Some(_) => TaskState::Ready,
         };
         let mut change = plan.new_task(cluster, slot, desired, ids);
-        prefill_node(&mut change.task, slot);
+        assign_global_task(&mut change.task, slot);
         Some(change)
     });
-    let made: Vec<_> = made.take(plan.room().min(NEW_TASKS_MAX)).collect();
-    plan.changes.extend(made);
+    let new_tasks: Vec<_> = new_tasks.take(plan.free_capacity().min(NEW_TASKS_MAX)).collect();
+    plan.changes.extend(new_tasks);
 }
 
 /// Assigns a task of a global service to the node of its slot.
-pub(super) fn prefill_node(task: &mut std::sync::Arc<Task>, slot: Slot) {
+pub(super) fn assign_global_task(task: &mut std::sync::Arc<Task>, slot: Slot) {
     if let Slot::Node(node) = slot {
         std::sync::Arc::make_mut(task).node_id = Some(node);
     }
@@ -142,8 +142,8 @@ fn failures_in_a_row(plan: &ServicePlan, cluster: &ClusterSnapshot<'_>, slot: Sl
             let end = task.status.timestamp;
             let ran = task.running_since.map_or(Duration::ZERO, |since| end.since(since));
             let node = task.node_id.and_then(|node| cluster.nodes.get(&node));
-            let was_node_away = node.is_some_and(|node| node.status.since > end);
-            ran < SUCCESSFUL_RUN && !was_node_away
+            let was_node_down = node.is_some_and(|node| node.status.since > end);
+            ran < SUCCESSFUL_RUN && !was_node_down
         })
         .count()
 }
@@ -158,10 +158,13 @@ fn failures(plan: &ServicePlan, slot: Slot) -> impl Iterator<Item = Timestamp> +
 }
 
 /// Starts prepared replacements whose delay has passed and whose slot is free.
-pub(super) fn promote(plan: &mut ServicePlan, cluster: &ClusterSnapshot<'_>, wakeup: &mut NextWakeup) {
+pub(super) fn start_replacements(plan: &mut ServicePlan, cluster: &ClusterSnapshot<'_>, wakeup: &mut NextWakeup) {
     for index in 0..plan.changes.len() {
         let change = &plan.changes[index];
-        if change.edit == Edit::Delete || change.task.desired_state != TaskState::Ready || !change.is_live() {
+        if change.operation == StoreOperation::Delete
+            || change.task.desired_state != TaskState::Ready
+            || !change.is_live()
+        {
             continue;
         }
         let slot = change.task.slot;
@@ -181,8 +184,8 @@ pub(super) fn promote(plan: &mut ServicePlan, cluster: &ClusterSnapshot<'_>, wak
                 && (blocks_slot(cluster, &change.task) || (waits_for_node && may_run(&change.task)))
         });
         if !occupied {
-            let goal = plan.goal();
-            plan.changes[index].advance_desired_state(goal);
+            let target_state = plan.target_state();
+            plan.changes[index].advance_desired_state(target_state);
         }
     }
 }
@@ -198,7 +201,7 @@ fn delay(plan: &ServicePlan, cluster: &ClusterSnapshot<'_>, slot: Slot) -> Durat
     let was_not_stopped = predecessor(plan, slot).is_some_and(|task| {
         ended_without_stop(task)
             && !plan.is_dirty(task)
-            && task.node_id.is_none_or(|node| !cluster.gives_up_tasks(node))
+            && task.node_id.is_none_or(|node| !cluster.must_evict_tasks(node))
     });
     if !was_not_stopped {
         return Duration::ZERO;

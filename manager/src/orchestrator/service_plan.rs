@@ -8,7 +8,7 @@ use skep_api::constraint::Constraint;
 use skep_api::task::{Slot, TaskStatus};
 use skep_api::{Node, NodeId, Service, ServiceMode, ServiceSpec, Task, TaskState};
 
-use super::{ClusterSnapshot, Edit, NextWakeup, TaskChange, TaskIds, local_volumes};
+use super::{ClusterSnapshot, NextWakeup, StoreOperation, TaskChange, TaskIdGenerator, local_volumes};
 
 /// A service and its tasks, with the changes planned so far.
 pub(crate) struct ServicePlan {
@@ -26,7 +26,8 @@ impl ServicePlan {
         let mut plan = Self { service: service.clone(), changes, newly_excluded: BTreeSet::new() };
         if plan.changes.iter().any(|change| plan.has_other_placement(&change.task)) {
             let constraints = plan.constraints();
-            let is_excluded = |node: &&Arc<Node>| constraints.iter().any(|constraint| !constraint.admits(node));
+            let is_excluded =
+                |node: &&Arc<Node>| constraints.iter().any(|constraint| !constraint.is_satisfied_by(node));
             plan.newly_excluded = cluster.nodes.values().copied().filter(is_excluded).map(|node| node.id).collect();
         }
         plan
@@ -34,7 +35,7 @@ impl ServicePlan {
 
     /// Marks tasks as ORPHANED if their node was removed from the swarm, as nothing will report
     /// their state any more.
-    pub(super) fn release_lost(&mut self, cluster: &ClusterSnapshot<'_>) {
+    pub(super) fn mark_orphans(&mut self, cluster: &ClusterSnapshot<'_>) {
         for change in &mut self.changes {
             let gone = change.task.node_id.is_some_and(|node| !cluster.nodes.contains_key(&node));
             if gone && !change.task.status.state.is_terminal() {
@@ -55,7 +56,7 @@ impl ServicePlan {
     }
 
     /// Returns the desired state of tasks that may run: COMPLETE for jobs, RUNNING for others.
-    pub(crate) fn goal(&self) -> TaskState {
+    pub(crate) fn target_state(&self) -> TaskState {
         if self.is_job() { TaskState::Complete } else { TaskState::Running }
     }
 
@@ -64,7 +65,7 @@ impl ServicePlan {
     }
 
     /// Returns how many more tasks may run at the same time. Only replicated jobs have a limit.
-    pub(crate) fn room(&self) -> usize {
+    pub(crate) fn free_capacity(&self) -> usize {
         match self.service.spec.mode {
             ServiceMode::Replicated { .. } | ServiceMode::Global | ServiceMode::GlobalJob => usize::MAX,
             ServiceMode::ReplicatedJob { max_concurrent, .. } => {
@@ -76,7 +77,7 @@ impl ServicePlan {
 
     /// Removes the tasks of a job's previous runs, even if they have not ended. Each update starts
     /// a new run.
-    pub(super) fn retire_older_runs(&mut self) {
+    pub(super) fn remove_previous_job_runs(&mut self) {
         let iteration = self.iteration();
         for change in self.changes.iter_mut().filter(|change| change.task.job_iteration != iteration) {
             change.advance_desired_state(TaskState::Remove);
@@ -86,18 +87,18 @@ impl ServicePlan {
     /// Stops tasks that may no longer run on their node. Their slots get new tasks.
     ///
     /// If the constraints themselves have changed, the update replaces the tasks step by step. If a
-    /// lost node has the volumes of a task, the task stays: only this node can run it, and it may still
-    /// be running when the node returns.
+    /// lost node has the volumes of a task, the task stays: only this node can run it, and it may
+    /// still be running when the node returns.
     pub(super) fn stop_misplaced_tasks(&mut self, cluster: &ClusterSnapshot<'_>, wakeup: &mut NextWakeup) {
         let allows_fresh_volumes = local_volumes::allows_fresh_volumes(&self.service.spec);
         let constraints = self.constraints();
         let newly_excluded = std::mem::take(&mut self.newly_excluded);
         for change in self.changes.iter_mut().filter(|change| change.is_live()) {
             let Some(node_id) = change.task.node_id else { continue };
-            let misfit = cluster.nodes.get(&node_id).is_some_and(|node| {
+            let violates_constraints = cluster.nodes.get(&node_id).is_some_and(|node| {
                 node.spec.availability == skep_api::Availability::Active
                     && !newly_excluded.contains(&node_id)
-                    && constraints.iter().any(|constraint| !constraint.admits(node))
+                    && constraints.iter().any(|constraint| !constraint.is_satisfied_by(node))
             });
             let drained = change.task.volumes.iter().any(|attached| {
                 let volume = cluster.tables.volumes.get(attached.id);
@@ -110,7 +111,7 @@ impl ServicePlan {
             match waits {
                 Some(reason) if !drained && change.task.status.error == reason => {}
                 Some(reason) if !drained => change.modify(|task| task.status.error = reason),
-                _ if misfit || drained || cluster.gives_up_tasks(node_id) => {
+                _ if violates_constraints || drained || cluster.must_evict_tasks(node_id) => {
                     change.advance_desired_state(TaskState::Shutdown);
                 }
                 _ => {}
@@ -122,7 +123,7 @@ impl ServicePlan {
     /// Keeps at most one task of the current spec and one of an older spec in each slot. There can
     /// be more if another update started before the tasks of the last one ran, or if the leader
     /// repeated a write that had succeeded.
-    pub(super) fn retire_duplicates(&mut self) {
+    pub(super) fn stop_duplicates(&mut self) {
         let mut kept: BTreeMap<(Slot, bool), usize> = BTreeMap::new();
         for at in 0..self.changes.len() {
             let task = &self.changes[at].task;
@@ -149,14 +150,14 @@ impl ServicePlan {
     }
 
     /// Returns the slots that should have a task.
-    pub(super) fn wanted_slots(&self, cluster: &ClusterSnapshot<'_>) -> BTreeSet<Slot> {
+    pub(super) fn desired_slots(&self, cluster: &ClusterSnapshot<'_>) -> BTreeSet<Slot> {
         match self.service.spec.mode {
-            ServiceMode::Global => self.fitting_nodes(cluster).collect(),
+            ServiceMode::Global => self.eligible_node_slots(cluster).collect(),
             ServiceMode::GlobalJob => {
                 let on_member = |task: &Task| task.node_id.is_some_and(|node| cluster.nodes.contains_key(&node));
                 let tasks = self.changes.iter().map(|change| &change.task);
                 let done = tasks.filter(|task| task.is_done() && on_member(task)).map(|task| task.slot);
-                self.fitting_nodes(cluster).chain(done).collect()
+                self.eligible_node_slots(cluster).chain(done).collect()
             }
             ServiceMode::ReplicatedJob { total_completions, .. } => {
                 // Unlike replicas, these slots start at 0: the Docker CLI relies on it.
@@ -185,12 +186,12 @@ impl ServicePlan {
 
     /// Returns the slots of a global service: one for each suitable node. A paused node keeps its
     /// task, but gets no new one.
-    fn fitting_nodes<'a>(&self, cluster: &'a ClusterSnapshot<'_>) -> impl Iterator<Item = Slot> + use<'a> {
+    fn eligible_node_slots<'a>(&self, cluster: &'a ClusterSnapshot<'_>) -> impl Iterator<Item = Slot> + use<'a> {
         let (constraints, live) = (self.constraints(), self.live_slots());
         let fits = move |node: &Node| {
-            !cluster.gives_up_tasks(node.id)
+            !cluster.must_evict_tasks(node.id)
                 && (!cluster.is_paused(Slot::Node(node.id)) || live.contains(&Slot::Node(node.id)))
-                && constraints.iter().all(|constraint| constraint.admits(node))
+                && constraints.iter().all(|constraint| constraint.is_satisfied_by(node))
         };
         cluster.nodes.iter().filter(move |(_, node)| fits(node)).map(|(&id, _)| Slot::Node(id))
     }
@@ -218,13 +219,13 @@ impl ServicePlan {
             });
             ranked.push((node.is_none(), nth, slot));
         }
-        // A slot's rank is its position among the slots of its node: each node keeps its first
-        // ones.
+        // Sort the first slot of every node before the second slot of any node, so that the
+        // remaining slots are evenly spread.
         ranked.sort_unstable();
         ranked.into_iter().take(replicas).map(|(_, _, slot)| slot).collect()
     }
 
-    pub(super) fn retire_slots(&mut self, wanted: &BTreeSet<Slot>) {
+    pub(super) fn remove_surplus_slots(&mut self, wanted: &BTreeSet<Slot>) {
         for change in self.changes.iter_mut().filter(|change| !wanted.contains(&change.task.slot)) {
             change.advance_desired_state(TaskState::Remove);
         }
@@ -236,7 +237,7 @@ impl ServicePlan {
         cluster: &ClusterSnapshot<'_>,
         slot: Slot,
         desired_state: TaskState,
-        ids: TaskIds<'_>,
+        ids: TaskIdGenerator<'_>,
     ) -> TaskChange {
         let spec = &self.service.spec;
         let task = Task {
@@ -245,7 +246,11 @@ impl ServicePlan {
             // newest.
             meta: skep_api::Meta { version: 0, spec_version: 0, created_at: cluster.now, updated_at: cluster.now },
             // The labels are only needed to expand templates in the container spec.
-            labels: if spec.task_template.container.may_be_filled() { spec.labels.clone() } else { BTreeMap::new() },
+            labels: if spec.task_template.container.may_need_expansion() {
+                spec.labels.clone()
+            } else {
+                BTreeMap::new()
+            },
             spec: self.service.spec.task_template.clone(),
             service_id: self.service.id,
             service_name: self.service.spec.name.clone(),
@@ -263,7 +268,7 @@ impl ServicePlan {
             desired_state,
             job_iteration: self.iteration(),
             running_since: None,
-            usual_log_driver: cluster
+            default_log_driver: cluster
                 .tables
                 .cluster()
                 .and_then(|cluster| cluster.spec.task_defaults.log_driver.clone()),
@@ -271,10 +276,11 @@ impl ServicePlan {
             volumes: Vec::new(),
             own_names: own_names(spec),
         };
-        TaskChange { task: Arc::new(task), edit: Edit::Create }
+        TaskChange { task: Arc::new(task), operation: StoreOperation::Create }
     }
 
-    /// Returns whether the task has to be replaced because it differs from the service's current spec.
+    /// Returns whether the task has to be replaced because it differs from the service's current
+    /// spec.
     pub(crate) fn is_dirty(&self, task: &Task) -> bool {
         let is_misplaced = || task.node_id.is_none_or(|node| self.newly_excluded.contains(&node));
         is_dirty(&self.service, task) || (self.has_other_placement(task) && is_misplaced())
@@ -286,8 +292,8 @@ impl ServicePlan {
     }
 }
 
-/// Returns the names of a service with one replica. Its program can listen on them, and its health
-/// check can connect to them.
+/// Returns the DNS names that resolve to the task's own address inside its container: the name and
+/// aliases of a service with one replica. The program can then bind to these names.
 fn own_names(spec: &ServiceSpec) -> Vec<String> {
     if spec.mode != (ServiceMode::Replicated { replicas: 1 }) {
         return Vec::new();
@@ -312,8 +318,8 @@ pub(super) fn is_dirty(service: &Service, task: &Task) -> bool {
     if Arc::ptr_eq(&task.spec, wanted) && task.ports == ports {
         return false;
     }
-    // A change of the placement does not replace tasks that still fit. New registry credentials do not
-    // either, because the node already has the image.
+    // A change of the placement does not replace tasks that still fit. New registry credentials do
+    // not either, because the node already has the image.
     let mut now = (**wanted).clone();
     now.container.registry_auth = task.spec.container.registry_auth.clone();
     now.placement = task.spec.placement.clone();

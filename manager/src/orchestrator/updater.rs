@@ -14,25 +14,25 @@ use skep_api::task::{RestartCondition, Slot};
 use skep_api::{Service, Task, TaskState, Timestamp};
 
 use super::local_volumes::allows_fresh_volumes;
-use super::restart::{may_restart, prefill_node};
+use super::restart::{assign_global_task, may_restart};
 use super::service_plan::ServicePlan;
-use super::{ClusterSnapshot, NextWakeup, TaskChange, TaskIds};
+use super::{ClusterSnapshot, NextWakeup, TaskChange, TaskIdGenerator};
 use crate::control::check_references;
 
 /// The progress of an update.
 #[derive(Default)]
-struct Progress {
+struct UpdateProgress {
     /// Slots that still have to be updated: they have a live task of an older spec and none of the
     /// current one. Those without a running task come first.
     dirty: Vec<Slot>,
-    /// Slots whose new task has ended while the old one still exists.
-    unreplaced: Vec<Slot>,
-    /// The same, where the old task runs and must not stop before a new one runs. It stays.
-    kept: Vec<Slot>,
-    /// Number of slots whose new task is not running yet, or not for the configured delay yet.
+    /// Slots whose new task has already ended, and whose old task must now be stopped.
+    to_stop: Vec<Slot>,
+    /// Slots of a start-first update whose new task has failed. Their old task keeps running.
+    still_on_old_task: Vec<Slot>,
+    /// Number of slots whose new task is still starting, or has run for less than the update delay.
     in_flight: usize,
     /// When the monitoring of the last new task ends.
-    watched_until: Option<Timestamp>,
+    monitored_until: Option<Timestamp>,
     failures: usize,
     slots: usize,
 }
@@ -41,7 +41,7 @@ struct Progress {
 pub(super) fn advance(
     plan: &mut ServicePlan,
     cluster: &ClusterSnapshot<'_>,
-    ids: TaskIds<'_>,
+    ids: TaskIdGenerator<'_>,
     wakeup: &mut NextWakeup,
 ) {
     finish_start_first(plan);
@@ -62,22 +62,22 @@ pub(super) fn advance(
     let rolling_back = state == Some(UpdateState::RollbackStarted);
     let config = config(&plan.service, rolling_back);
     replace_by_prepared_tasks(plan, config.order);
-    let progress = measure(plan, cluster, &config, started_at, wakeup);
+    let progress = measure_progress(plan, cluster, &config, started_at, wakeup);
     if too_many_failures(&progress, &config) && handle_failure(plan, cluster, &config, rolling_back) {
         return;
     }
-    for slot in &progress.unreplaced {
+    for slot in &progress.to_stop {
         stop_live(plan, *slot);
     }
     if progress.dirty.is_empty() && progress.in_flight == 0 {
         finish(plan, cluster, &progress, rolling_back, wakeup);
         return;
     }
-    let room = match config.parallelism {
+    let free_capacity = match config.parallelism {
         0 => usize::MAX,
         limit => usize::try_from(limit).unwrap_or(usize::MAX).saturating_sub(progress.in_flight),
     };
-    for &slot in progress.dirty.iter().take(room) {
+    for &slot in progress.dirty.iter().take(free_capacity) {
         replace_task(plan, cluster, slot, config.order, ids);
     }
 }
@@ -121,8 +121,8 @@ fn start(service: &mut Service, now: Timestamp, state: UpdateState, message: &st
 
 /// Returns the rules of an update or rollback.
 ///
-/// Tasks with local volumes stop first, whatever the service asks for. The new task uses the same volume as the old one, and
-/// two databases that write to the same files destroy them.
+/// Tasks with local volumes stop first, whatever the service asks for. The new task uses the same
+/// volume as the old one, and two databases that write to the same files destroy them.
 fn config(service: &Service, rolling_back: bool) -> UpdateConfig {
     let config = if rolling_back { &service.spec.rollback_config } else { &service.spec.update_config };
     let mut config = config.clone().unwrap_or(UpdateConfig::ABSENT);
@@ -138,13 +138,13 @@ fn monitor(config: &UpdateConfig) -> Duration {
     config.monitor.unwrap_or(UpdateConfig::MONITOR_DEFAULT).duration()
 }
 
-fn measure(
+fn measure_progress(
     plan: &ServicePlan,
     cluster: &ClusterSnapshot<'_>,
     config: &UpdateConfig,
     started_at: Timestamp,
     wakeup: &mut NextWakeup,
-) -> Progress {
+) -> UpdateProgress {
     let mut slots: BTreeMap<Slot, Vec<&Task>> = BTreeMap::new();
     let counts =
         |change: &&TaskChange| change.task.desired_state < TaskState::Remove && !cluster.is_paused(change.task.slot);
@@ -153,16 +153,16 @@ fn measure(
     }
     // A task has also failed if it ends after the monitoring period, but before the update
     // continues.
-    let watched = monitor(config).max(config.delay.duration());
+    let failure_window = monitor(config).max(config.delay.duration());
     let runs = |task: &&&Task| task.status.state == TaskState::Running;
     let policy = plan.service.spec.task_template.restart_policy.as_ref();
     let may_complete = policy.is_some_and(|policy| policy.condition != RestartCondition::Any);
     let mut running_dirty = Vec::new();
-    let mut progress = Progress { slots: slots.len(), ..Progress::default() };
+    let mut progress = UpdateProgress { slots: slots.len(), ..UpdateProgress::default() };
     let mut failed: BTreeSet<Slot> = BTreeSet::new();
-    // If there are fewer suitable nodes than slots, some slots are down before the update, and must not
-    // keep others from being updated. During the update, they can get the nodes of others: `revived`
-    // slots run again, and `displaced` ones wait for a node.
+    // With fewer suitable nodes than slots, some slots are pending before the update starts. Such a
+    // slot can take the node that an updated slot has freed. The former then counts as `revived`,
+    // the latter as `displaced`. Only the net loss counts towards the update's parallelism.
     let (mut revived, mut displaced) = (0, 0_usize);
     let was_stopped_by_update = |tasks: &[&Task]| {
         tasks.iter().any(|task| {
@@ -173,19 +173,20 @@ fn measure(
     for (slot, tasks) in slots {
         let live = tasks.iter().filter(|task| task.is_runnable());
         let (old, new): (Vec<&&Task>, Vec<&&Task>) = live.partition(|task| plan.is_dirty(task));
-        let of_update = |task: &&Task| !plan.is_dirty(task) && task.meta.created_at >= started_at;
+        let is_from_update = |task: &&Task| !plan.is_dirty(task) && task.meta.created_at >= started_at;
         let is_complete = |task: &Task| may_complete && task.status.state == TaskState::Complete;
-        let has_failed = tasks.iter().any(|task| of_update(task) && !is_complete(task) && has_failed(task, watched));
-        let has_completed = tasks.iter().any(|task| of_update(task) && is_complete(task));
+        let has_failed =
+            tasks.iter().any(|task| is_from_update(task) && !is_complete(task) && has_failed(task, failure_window));
+        let has_completed = tasks.iter().any(|task| is_from_update(task) && is_complete(task));
         if has_failed {
             failed.insert(slot);
         }
-        match (old.is_empty(), new.iter().rev().find(|task| of_update(task))) {
-            (false, None) if new.is_empty() && has_completed => progress.unreplaced.push(slot),
+        match (old.is_empty(), new.iter().rev().find(|task| is_from_update(task))) {
+            (false, None) if new.is_empty() && has_completed => progress.to_stop.push(slot),
             (false, None) if new.is_empty() && has_failed => match config.order {
-                UpdateOrder::StartFirst if old.iter().any(runs) => progress.kept.push(slot),
+                UpdateOrder::StartFirst if old.iter().any(runs) => progress.still_on_old_task.push(slot),
                 // The restart policy replaces the new task, and the update does not wait for that.
-                UpdateOrder::StartFirst | UpdateOrder::StopFirst => progress.unreplaced.push(slot),
+                UpdateOrder::StartFirst | UpdateOrder::StopFirst => progress.to_stop.push(slot),
             },
             (false, None) if new.is_empty() && old.iter().any(runs) => running_dirty.push(slot),
             (false, None) if new.is_empty() => progress.dirty.push(slot),
@@ -201,12 +202,12 @@ fn measure(
                         progress.in_flight += 1;
                         wakeup.request(settled);
                     }
-                    progress.watched_until =
-                        progress.watched_until.max(cluster.now.end_of_wait(since, monitor(config)));
+                    progress.monitored_until =
+                        progress.monitored_until.max(cluster.now.end_of_wait(since, monitor(config)));
                 }
             },
-            // An earlier attempt at the same update has replaced this task. Further ones are only
-            // replaced once it runs.
+            // An earlier attempt at the same update has replaced this task. The slot counts as in
+            // flight until the replacement runs.
             (true, None) if !new.iter().any(runs) => {
                 let newest = tasks.iter().rev().find(|task| !plan.is_dirty(task));
                 progress.in_flight +=
@@ -241,7 +242,7 @@ fn has_failed(task: &Task, monitor: Duration) -> bool {
     ended && task.running_since.is_none_or(|since| task.status.timestamp.since(since) <= monitor)
 }
 
-fn too_many_failures(progress: &Progress, config: &UpdateConfig) -> bool {
+fn too_many_failures(progress: &UpdateProgress, config: &UpdateConfig) -> bool {
     #[expect(clippy::cast_precision_loss, reason = "a ratio of small counts")]
     let ratio = progress.failures as f32 / progress.slots.max(1) as f32;
     ratio > config.max_failure_ratio
@@ -254,27 +255,27 @@ fn handle_failure(
     config: &UpdateConfig,
     rolling_back: bool,
 ) -> bool {
-    let why = "too many tasks failed";
+    let reason = "too many tasks failed";
     let previous = plan.service.previous_spec.as_ref();
-    let obstacle = previous.and_then(|previous| check_references(cluster.tables, previous).err());
+    let rollback_error = previous.and_then(|previous| check_references(cluster.tables, previous).err());
     match (config.failure_action, rolling_back) {
-        (FailureAction::Rollback, false) if obstacle.is_some() => {
-            let obstacle = obstacle.map(|error| error.to_string()).unwrap_or_default();
-            let message = format!("update paused: {why}, and the previous version cannot return: {obstacle}");
+        (FailureAction::Rollback, false) if rollback_error.is_some() => {
+            let rollback_error = rollback_error.map(|error| error.to_string()).unwrap_or_default();
+            let message = format!("update paused: {reason}, and a rollback is not possible: {rollback_error}");
             set_status(plan, cluster, UpdateState::Paused, &message);
             true
         }
         (FailureAction::Continue, _) => false,
         (FailureAction::Rollback, false) if plan.service.previous_spec.is_some() => {
-            roll_back(Arc::make_mut(&mut plan.service), cluster.now, &format!("update rolled back: {why}"));
+            roll_back(Arc::make_mut(&mut plan.service), cluster.now, &format!("update rolled back: {reason}"));
             true
         }
         (_, true) => {
-            set_status(plan, cluster, UpdateState::RollbackPaused, &format!("rollback paused: {why}"));
+            set_status(plan, cluster, UpdateState::RollbackPaused, &format!("rollback paused: {reason}"));
             true
         }
         (FailureAction::Pause | FailureAction::Rollback, false) => {
-            set_status(plan, cluster, UpdateState::Paused, &format!("update paused: {why}"));
+            set_status(plan, cluster, UpdateState::Paused, &format!("update paused: {reason}"));
             true
         }
     }
@@ -299,23 +300,28 @@ fn set_status(plan: &mut ServicePlan, cluster: &ClusterSnapshot<'_>, state: Upda
 fn finish(
     plan: &mut ServicePlan,
     cluster: &ClusterSnapshot<'_>,
-    progress: &Progress,
+    progress: &UpdateProgress,
     rolling_back: bool,
     wakeup: &mut NextWakeup,
 ) {
-    if let Some(until) = progress.watched_until {
+    if let Some(until) = progress.monitored_until {
         wakeup.request(until);
         return;
     }
-    let kept = progress.kept.len();
-    let (state, message) = match (rolling_back, kept) {
+    let still_on_old_task = progress.still_on_old_task.len();
+    let (state, message) = match (rolling_back, still_on_old_task) {
         (false, 0) => (UpdateState::Completed, "update completed".to_owned()),
         (true, 0) => (UpdateState::RollbackCompleted, "rollback completed".to_owned()),
-        (_, kept) => {
+        (_, still_on_old_task) => {
             let (state, name) =
                 if rolling_back { (UpdateState::RollbackPaused, "rollback") } else { (UpdateState::Paused, "update") };
             let slots = progress.slots;
-            (state, format!("{name} paused: {kept} of {slots} new tasks failed, and the old ones keep running"))
+            (
+                state,
+                format!(
+                    "{name} paused: {still_on_old_task} of {slots} new tasks failed, and the old ones keep running"
+                ),
+            )
         }
     };
     set_status(plan, cluster, state, &message);
@@ -327,7 +333,7 @@ fn replace_task(
     cluster: &ClusterSnapshot<'_>,
     slot: Slot,
     order: UpdateOrder,
-    ids: TaskIds<'_>,
+    ids: TaskIdGenerator<'_>,
 ) {
     let desired = match order {
         UpdateOrder::StopFirst => {
@@ -344,7 +350,7 @@ fn replace_task(
         }
     };
     let mut change = plan.new_task(cluster, slot, desired, ids);
-    prefill_node(&mut change.task, slot);
+    assign_global_task(&mut change.task, slot);
     plan.changes.push(change);
 }
 
@@ -354,9 +360,9 @@ fn stop_live(plan: &mut ServicePlan, slot: Slot) {
     }
 }
 
-/// Resolves slots with a running task of an older spec and one of the current spec that waits for
-/// its end. They exist if a rollback makes a prepared task current again, and if the user changes
-/// the order to stop-first because the new task needs a port or memory of the old one.
+/// Unblocks slots in which a new task waits for an old task that nothing would stop. This happens
+/// if a rollback makes a prepared task current again, and if the user changes the order to
+/// stop-first because the new task needs a port or memory of the old one.
 fn replace_by_prepared_tasks(plan: &mut ServicePlan, order: UpdateOrder) {
     let waits = |change: &TaskChange| {
         let waits = match order {

@@ -12,7 +12,7 @@ use skep_api::id::VolumeId;
 use skep_api::volume::{PublishState, PublishStatus, Volume};
 use skep_raft_store::Transaction;
 
-use super::placement::occupies;
+use super::placement::uses_node_resources;
 use super::{ClusterSnapshot, TaskChange};
 
 /// Updates the publish status of volumes whose tasks have changed.
@@ -25,7 +25,7 @@ pub(super) fn update_publish_status(
         return;
     }
     let mut users: BTreeMap<VolumeId, BTreeSet<NodeId>> = BTreeMap::new();
-    for change in changes.iter().filter(|change| occupies(change)) {
+    for change in changes.iter().filter(|change| uses_node_resources(change)) {
         let Some(node) = change.task.node_id.filter(|&node| !cluster.is_lost(node)) else { continue };
         for attachment in &change.task.volumes {
             users.entry(attachment.id).or_default().insert(node);
@@ -59,9 +59,9 @@ fn statuses(cluster: &ClusterSnapshot<'_>, volume: &Arc<Volume>, users: &BTreeSe
     }
     for &node in users.iter().filter(|&&node| volume.status_on(node).is_none()) {
         let driver = cluster.nodes.get(&node).and_then(|node| node.description.csi_driver(&volume.spec.driver.name));
-        let driver_node = driver.map(|driver| driver.node_id.clone()).unwrap_or_default();
+        let csi_node_id = driver.map(|driver| driver.node_id.clone()).unwrap_or_default();
         let (state, publish_context) = (PublishState::PendingPublish, BTreeMap::new());
-        statuses.push(PublishStatus { node, driver_node, state, publish_context });
+        statuses.push(PublishStatus { node, csi_node_id, state, publish_context });
     }
     statuses
 }

@@ -20,7 +20,7 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 const CONNECTIONS_PER_ADDRESS: usize = 64;
 const CONNECTIONS_MAX: usize = 512;
 /// Maximum lifetime of a connection. Joining takes two small calls, which may wait for an election.
-const LIFE_MAX: Duration = Duration::from_secs(30);
+const LIFETIME_MAX: Duration = Duration::from_secs(30);
 /// Maximum number of bytes received on a connection. Joining takes about 2 KiB.
 const RECEIVED_BYTES_MAX: usize = 64 << 10;
 /// Addresses in the same /64 network count as one, because an IPv6 host can use all of them.
@@ -76,7 +76,7 @@ impl Connections {
     }
 }
 
-/// One admitted connection.
+/// A connection without a certificate. It counts towards the limits until it is dropped.
 #[derive(Debug)]
 pub struct AnonymousPeer {
     peers: AnonymousPeers,
@@ -112,18 +112,18 @@ pub(super) fn replaced() -> io::Error {
     )
 }
 
-/// The remaining limits of a connection without a certificate.
+/// The time and the number of bytes that a connection without a certificate may still use.
 #[derive(Debug)]
-pub(super) struct Allowance {
+pub(super) struct ConnectionQuota {
     bytes: usize,
     end: Pin<Box<Sleep>>,
     replaced: Pin<Box<WaitForCancellationFutureOwned>>,
     _peer: AnonymousPeer,
 }
 
-impl Allowance {
+impl ConnectionQuota {
     pub(super) fn new(peer: AnonymousPeer) -> Self {
-        let (end, replaced) = (tokio::time::sleep(LIFE_MAX), peer.replaced.clone().cancelled_owned());
+        let (end, replaced) = (tokio::time::sleep(LIFETIME_MAX), peer.replaced.clone().cancelled_owned());
         Self { bytes: RECEIVED_BYTES_MAX, end: Box::pin(end), replaced: Box::pin(replaced), _peer: peer }
     }
 
@@ -184,12 +184,12 @@ mod tests {
     #[tokio::test]
     async fn connection_is_limited_in_time_and_received_bytes() {
         let peer = AnonymousPeers::default().admit("10.0.0.1".parse().unwrap());
-        let mut allowance = Allowance::new(peer);
-        assert!(std::future::poll_fn(|cx| Poll::Ready(allowance.check_age(cx))).await.is_ok());
-        assert!(allowance.take(RECEIVED_BYTES_MAX).is_ok());
-        assert!(allowance.take(1).is_err());
-        allowance.end.as_mut().reset(tokio::time::Instant::now());
-        let old = std::future::poll_fn(|cx| match allowance.check_age(cx) {
+        let mut quota = ConnectionQuota::new(peer);
+        assert!(std::future::poll_fn(|cx| Poll::Ready(quota.check_age(cx))).await.is_ok());
+        assert!(quota.take(RECEIVED_BYTES_MAX).is_ok());
+        assert!(quota.take(1).is_err());
+        quota.end.as_mut().reset(tokio::time::Instant::now());
+        let old = std::future::poll_fn(|cx| match quota.check_age(cx) {
             Ok(()) => Poll::Pending,
             Err(error) => Poll::Ready(error),
         });

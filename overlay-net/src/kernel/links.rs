@@ -12,7 +12,7 @@ use rtnetlink::packet_route::route::RouteScope;
 use rtnetlink::{Handle, LinkUnspec, LinkVeth, RouteMessageBuilder};
 use skep_api::network::IPV6_MTU_BYTES_MIN;
 use skep_api::overlay::{NetworkObject, NetworkObjectKey};
-use skep_api::{Ipv6Side, Subnet};
+use skep_api::{OverlayIpv6, Subnet};
 use skep_host_net::{
     LOOPBACK_INDEX, Netlink, Netns, Reach, add_existing_is_fine, add_ipv6_address, allow_ipv6_in, link_index,
 };
@@ -30,7 +30,7 @@ pub(crate) struct Endpoint {
     pub(crate) address: Ipv4Addr,
     pub(crate) subnet: Subnet,
     pub(crate) gateway: Ipv4Addr,
-    pub(crate) v6: Option<Ipv6Side>,
+    pub(crate) v6: Option<OverlayIpv6>,
     /// Whether the network has no access to the outside.
     pub(crate) internal: bool,
     pub(crate) mtu_bytes: u32,
@@ -40,7 +40,7 @@ pub(crate) struct Endpoint {
 
 impl Endpoint {
     /// Returns the network's IPv6 settings, and the container's address in it.
-    fn v6(&self) -> Option<(Ipv6Side, Ipv6Addr)> {
+    fn v6(&self) -> Option<(OverlayIpv6, Ipv6Addr)> {
         self.v6.map(|ipv6| (ipv6, ipv6.address(self.subnet, self.address)))
     }
 }

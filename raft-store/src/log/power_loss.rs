@@ -14,9 +14,9 @@ use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use skep_power_loss::Recording;
 
-use super::{Damage, LogStore};
+use super::{LogStore, OnCorruption};
 use crate::disk::SledDisk;
-use crate::raft_types::{Entry, LogId, Proposal, Types, Vote};
+use crate::raft_types::{Entry, LogId, Proposal, TypeConfig, Vote};
 use crate::seal::DataKey;
 
 const OPERATIONS: u64 = 60;
@@ -51,7 +51,7 @@ impl Acknowledged {
 
 fn entry(index: u64, number: u64, len: usize) -> Entry {
     let content = [number.to_be_bytes().to_vec(), vec![7; len]].concat();
-    Entry { log_id: log_id::<Types>(1, 1, index), payload: EntryPayload::Normal(Proposal(content.into())) }
+    Entry { log_id: log_id::<TypeConfig>(1, 1, index), payload: EntryPayload::Normal(Proposal(content.into())) }
 }
 
 fn number(entry: &Entry) -> u64 {
@@ -68,7 +68,7 @@ fn snapshot_parts(index: u64) -> Vec<Bytes> {
 }
 
 async fn append(store: &mut LogStore, entries: Vec<Entry>) {
-    let (done, synced) = Types::oneshot();
+    let (done, synced) = TypeConfig::oneshot();
     store.append(entries, IOFlushed::signal(done)).await.unwrap();
     synced.await.unwrap().unwrap();
 }
@@ -92,7 +92,7 @@ async fn writer() {
             2 if next > purged + 4 => {
                 next -= random.random_range(1..4);
                 println!("truncating-after {}", next - 1);
-                store.truncate_after(Some(log_id::<Types>(1, 1, next - 1))).await.unwrap();
+                store.truncate_after(Some(log_id::<TypeConfig>(1, 1, next - 1))).await.unwrap();
             }
             3 | 4 if next > 1 => {
                 let last = next - 1;
@@ -100,7 +100,7 @@ async fn writer() {
                 println!("snapshot {last}");
                 purged = purged.max(last - last.min(random.random_range(0..3)));
                 println!("purging-to {purged}");
-                store.purge(log_id::<Types>(1, 1, purged)).await.unwrap();
+                store.purge(log_id::<TypeConfig>(1, 1, purged)).await.unwrap();
             }
             _ => {
                 let len = *[10, 10, 300, 300, 9000, 60_000].get(random.random_range(0..6)).unwrap();
@@ -117,7 +117,7 @@ async fn writer() {
 
 fn open(dir: &Path) -> std::io::Result<LogStore> {
     let disk = Arc::new(SledDisk::open(&dir.join("store"))?);
-    LogStore::open(disk, &DataKey::load_or_create(&dir.join("key"), None).unwrap(), Damage::Refuse)
+    LogStore::open(disk, &DataKey::load_or_create(&dir.join("key"), None).unwrap(), OnCorruption::Fail)
 }
 
 /// Opens a store after a power cut, compares it with the acknowledged state, and checks that it can
@@ -151,7 +151,7 @@ fn power_cuts_lose_no_acknowledged_data() {
     let variable = |name: &str, default| std::env::var(name).map_or(default, |text| text.parse().unwrap());
     let (first, runs) = (variable("SKEP_TEST_SEED", 1), variable("SKEP_TEST_RUNS", 8));
     for seed in first..first + runs {
-        let recording = Recording::of_test("log::power_loss::writer", seed).unwrap();
+        let recording = Recording::record_test("log::power_loss::writer", seed).unwrap();
         let check = |dir: &Path, output: &[String]| runtime.block_on(check(dir, &Acknowledged::read(output)));
         let cuts = recording.cut_power(1, check).unwrap();
         assert!(cuts > 200, "only {cuts} simulated power cuts: strace recorded too few operations");

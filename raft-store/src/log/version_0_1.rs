@@ -6,10 +6,10 @@ use openraft::testing::log_id;
 use openraft::{EntryPayload, RaftLogReader as _};
 use skep_api::encoding;
 
-use super::{Damage, LOG, LogStore, META, SNAPSHOT, part_key};
+use super::{LOG, LogStore, META, OnCorruption, SNAPSHOT, part_key};
 use crate::disk::SledDisk;
-use crate::raft_types::{Entry, Proposal, Types};
-use crate::seal::{DataKey, Sealer};
+use crate::raft_types::{Entry, Proposal, TypeConfig};
+use crate::seal::{DataKey, RecordCipher};
 
 /// Version 0.1 stored this as a single record. Such long records are now split.
 static PART: [u8; 100_000] = [7; 100_000];
@@ -19,14 +19,14 @@ async fn store_with_an_interrupted_purge_opens_with_its_snapshot() {
     let dir = tempfile::tempdir().unwrap();
     let key = DataKey::load_or_create(&dir.path().join("key"), None).unwrap();
     {
-        let sealer = Sealer::new(&key);
+        let cipher = RecordCipher::new(&key);
         let db = sled::open(dir.path().join("store/db")).unwrap();
         let write = |tree: &str, key: &[u8], plain: &[u8]| {
-            db.open_tree(tree).unwrap().insert(key, sealer.seal(tree, key, plain)).unwrap();
+            db.open_tree(tree).unwrap().insert(key, cipher.seal(tree, key, plain)).unwrap();
         };
         for index in 0..=6u64 {
             let entry = Entry {
-                log_id: log_id::<Types>(1, 1, index),
+                log_id: log_id::<TypeConfig>(1, 1, index),
                 payload: EntryPayload::Normal(Proposal(vec![1, 2, 3].into())),
             };
             write(LOG, &index.to_be_bytes(), &encoding::encode_serde(&entry));
@@ -36,12 +36,12 @@ async fn store_with_an_interrupted_purge_opens_with_its_snapshot() {
         write(META, b"snapshot-parts", &encoding::encode_serde(&(3u64, 1u32)));
         // Version 0.1 then deleted the entries up to this one. This simulates a power cut before
         // the deletion was durable.
-        write(META, b"purged", &encoding::encode_serde(&log_id::<Types>(1, 1, 4)));
+        write(META, b"purged", &encoding::encode_serde(&log_id::<TypeConfig>(1, 1, 4)));
         db.flush().unwrap();
     }
 
     let disk = Arc::new(SledDisk::open(&dir.path().join("store")).unwrap());
-    let mut store = LogStore::open(disk, &key, Damage::Refuse).unwrap();
+    let mut store = LogStore::open(disk, &key, OnCorruption::Fail).unwrap();
     let entries = store.try_get_log_entries(..).await.unwrap();
     assert_eq!(entries.iter().map(|entry| entry.log_id.index).collect::<Vec<_>>(), [5, 6]);
     assert_eq!(store.load_snapshot::<u64>().unwrap(), Some((5, vec![PART.to_vec().into()])));

@@ -255,7 +255,8 @@ fn updates_respect_their_limits_and_always_end() {
             "{}",
             run.history.join("\n")
         );
-        // With `continue`, a failing version keeps failing until it is replaced. Its nodes are avoided.
+        // With `continue`, a failing version keeps failing until it is replaced. Its nodes are
+        // avoided.
         let config = run.world.service().spec.update_config.clone().unwrap();
         if config.failure_action != FailureAction::Continue {
             assert_eq!(on_nodes.len() as u64, replicas.min(NODES as u64), "{}", run.history.join("\n"));

@@ -13,24 +13,25 @@ use tonic::Status;
 
 /// The permission that a call requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Needs {
+pub enum Permission {
     AnyNode,
-    /// A manager's certificate, even if the node was demoted since. Sufficient for Raft calls: a
-    /// manager that missed a disaster recovery of the swarm learns about it from the reply.
+    /// The caller needs a manager certificate, but may have been demoted since it was issued. The
+    /// Raft service accepts such callers, so that it can tell a former manager that the swarm was
+    /// recovered without it (`--force-new-cluster`).
     ManagerCertificate,
     Manager,
 }
 
-/// The source from which this node knows the managers of the swarm.
+/// The list in which this node looks up whether a peer is a manager.
 #[derive(Clone, Copy, Debug)]
-pub enum Roster<'a> {
+pub enum ManagerList<'a> {
     /// The replicated state, on a manager. May be out of date.
     Tables(&'a Tables),
     /// The managers in the list that the leader sent, on a worker.
     Managers(&'a BTreeSet<NodeId>),
 }
 
-impl Roster<'_> {
+impl ManagerList<'_> {
     /// Returns whether a peer with a manager's certificate is still a manager.
     fn has_manager(self, peer: &PeerIdentity) -> bool {
         match self {
@@ -56,8 +57,8 @@ pub(crate) fn is_manager(node: &Node) -> bool {
 /// certificate, and `PermissionDenied` if it may not make the call.
 pub fn check(
     peer: Option<&PeerIdentity>,
-    needs: Needs,
-    roster: Roster<'_>,
+    required: Permission,
+    manager_list: ManagerList<'_>,
     now: SystemTime,
 ) -> Result<PeerIdentity, Status> {
     let peer = peer.ok_or_else(|| Status::unauthenticated("a node certificate is needed: join the swarm first"))?;
@@ -70,7 +71,7 @@ pub fn check(
             Timestamp::from_system(now)
         )));
     }
-    if let Roster::Tables(tables) = roster
+    if let ManagerList::Tables(tables) = manager_list
         && let Some(cluster) = tables.cluster()
     {
         if cluster.id != peer.subject.cluster {
@@ -80,10 +81,10 @@ pub fn check(
             return Err(Status::not_found(format!("node {node} was removed from the swarm")));
         }
     }
-    let is_allowed = match needs {
-        Needs::AnyNode => true,
-        Needs::ManagerCertificate => peer.role() == NodeRole::Manager,
-        Needs::Manager => peer.role() == NodeRole::Manager && roster.has_manager(peer),
+    let is_allowed = match required {
+        Permission::AnyNode => true,
+        Permission::ManagerCertificate => peer.role() == NodeRole::Manager,
+        Permission::Manager => peer.role() == NodeRole::Manager && manager_list.has_manager(peer),
     };
     if !is_allowed {
         return Err(Status::permission_denied(format!("node {node} is a worker: only managers may make this call")));
@@ -123,7 +124,7 @@ mod tests {
             not_before: Timestamp::from_nanos(0),
             not_after: Timestamp::from_nanos(i64::MAX),
         };
-        let checked = check(Some(&peer), Needs::Manager, Roster::Tables(&tables), SystemTime::now());
+        let checked = check(Some(&peer), Permission::Manager, ManagerList::Tables(&tables), SystemTime::now());
         assert_eq!(checked.is_ok(), is_allowed, "{checked:?}");
     }
 
@@ -133,7 +134,7 @@ mod tests {
         check_call(manager, 5, node(manager, true), true);
         check_call(manager, 5, node(worker, false), false);
         check_call(manager, 0, node(worker, false), false);
-        // It has not left the Raft group yet.
+        // The demoted node has not left the Raft group yet.
         check_call(manager, 5, node(worker, true), true);
         // The certificate is newer than the list of nodes: the node may have been promoted in
         // between.
@@ -150,7 +151,7 @@ mod tests {
             not_after: Timestamp::from_nanos(i64::MAX),
         };
         let call = |managers: &BTreeSet<NodeId>| {
-            check(Some(&peer), Needs::Manager, Roster::Managers(managers), SystemTime::now()).is_ok()
+            check(Some(&peer), Permission::Manager, ManagerList::Managers(managers), SystemTime::now()).is_ok()
         };
         assert!(call(&BTreeSet::from([ID])));
         assert!(!call(&BTreeSet::new()));

@@ -4,15 +4,15 @@
 //! - Its address is that of the session's connection.
 //! - Its tunnel keys must differ from those of other nodes. Otherwise, packets for another node
 //!   would go to this one.
-//! - The address of its data path must be the address of a host. Packets that are sent there can
+//! - Its data path address must be a unicast address. Packets that are sent there can
 //!   only be read with the node's key.
-//! - Its resources must be possible amounts.
+//! - Its generic resources must have valid counts.
 //! - Its host name, engine labels and platform are trusted. Constraints that keep secrets from a
 //!   node should therefore use node labels.
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use skep_api::generic_resource::check_of_node;
+use skep_api::generic_resource::validate_node_resources;
 use skep_api::node::DataPath;
 use skep_api::{Node, NodeDescription, encoding};
 use skep_raft_store::Tables;
@@ -24,7 +24,7 @@ const DESCRIPTION_LEN_MAX: usize = 256 << 10;
 
 /// The reason why a node's description is rejected.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum ClaimError {
+pub(super) enum DescriptionError {
     #[error("the description has {0} bytes, at most {DESCRIPTION_LEN_MAX} are allowed")]
     TooLong(usize),
     #[error("cannot read the description: {0}")]
@@ -40,36 +40,37 @@ pub(super) enum ClaimError {
 }
 
 /// Decodes a description and validates everything that does not depend on other nodes.
-pub(super) fn read_description(bytes: &[u8]) -> Result<NodeDescription, ClaimError> {
+pub(super) fn read_description(bytes: &[u8]) -> Result<NodeDescription, DescriptionError> {
     if bytes.len() > DESCRIPTION_LEN_MAX {
-        return Err(ClaimError::TooLong(bytes.len()));
+        return Err(DescriptionError::TooLong(bytes.len()));
     }
     let description: NodeDescription =
-        encoding::decode(bytes).map_err(|error| ClaimError::Unreadable(error.to_string()))?;
-    check_of_node(&description.resources.generic).map_err(|error| ClaimError::Resources(error.to_string()))?;
+        encoding::decode(bytes).map_err(|error| DescriptionError::Unreadable(error.to_string()))?;
+    validate_node_resources(&description.resources.generic)
+        .map_err(|error| DescriptionError::Resources(error.to_string()))?;
     if let Some(DataPath { keys, addr, .. }) = &description.data_path {
         if keys.len() > KEYS_MAX {
-            return Err(ClaimError::Keys(keys.len()));
+            return Err(DescriptionError::Keys(keys.len()));
         }
         // An empty address means that the session's address is used.
-        if !addr.is_empty() && !addr.parse().is_ok_and(is_of_host) {
-            return Err(ClaimError::Address(addr.clone()));
+        if !addr.is_empty() && !addr.parse().is_ok_and(is_unicast) {
+            return Err(DescriptionError::Address(addr.clone()));
         }
     }
     Ok(description)
 }
 
-fn is_of_host(addr: IpAddr) -> bool {
+fn is_unicast(addr: IpAddr) -> bool {
     !addr.is_unspecified() && !addr.is_multicast() && addr != IpAddr::from(Ipv4Addr::BROADCAST)
 }
 
 /// Fails if `node` has a tunnel key that another node has.
-pub(super) fn check_keys(tables: &Tables, node: &Node) -> Result<(), ClaimError> {
+pub(super) fn check_keys(tables: &Tables, node: &Node) -> Result<(), DescriptionError> {
     let keys_of = |node: &Node| node.description.data_path.clone().map_or_else(Vec::new, |path| path.keys);
     let keys = keys_of(node);
     let mut others = tables.nodes.iter().filter(|other| other.id != node.id);
     let is_taken = others.any(|other| keys_of(other).iter().any(|key| keys.contains(key)));
-    if is_taken { Err(ClaimError::KeyTaken) } else { Ok(()) }
+    if is_taken { Err(DescriptionError::KeyTaken) } else { Ok(()) }
 }
 
 #[cfg(test)]
@@ -99,10 +100,10 @@ mod tests {
         tables.apply_for_test(1, transaction).unwrap();
         assert_eq!(
             check_keys(&tables, &node(2, &[1])),
-            Err(ClaimError::KeyTaken),
+            Err(DescriptionError::KeyTaken),
             "the key that the other node is replacing"
         );
-        assert_eq!(check_keys(&tables, &node(2, &[4, 2])), Err(ClaimError::KeyTaken));
+        assert_eq!(check_keys(&tables, &node(2, &[4, 2])), Err(DescriptionError::KeyTaken));
         assert_eq!(check_keys(&tables, &node(2, &[4, 3])), Ok(()));
         assert_eq!(check_keys(&tables, &node(1, &[2])), Ok(()), "the node's own key");
     }
@@ -111,11 +112,11 @@ mod tests {
     fn invalid_descriptions_are_rejected() {
         let read = |description: &NodeDescription| read_description(&encoding::encode(description)).map(drop);
         assert_eq!(read(&description(&[1, 2], "10.0.0.1")), Ok(()));
-        assert_eq!(read(&description(&[1, 2, 3], "")), Err(ClaimError::Keys(3)));
+        assert_eq!(read(&description(&[1, 2, 3], "")), Err(DescriptionError::Keys(3)));
         for addr in ["224.0.0.1", "255.255.255.255", "0.0.0.0", "ff02::1", "host"] {
-            assert_eq!(read(&description(&[1], addr)), Err(ClaimError::Address(addr.to_owned())));
+            assert_eq!(read(&description(&[1], addr)), Err(DescriptionError::Address(addr.to_owned())));
         }
         let long = NodeDescription { hostname: "n".repeat(DESCRIPTION_LEN_MAX), ..NodeDescription::default() };
-        assert!(matches!(read(&long), Err(ClaimError::TooLong(_))));
+        assert!(matches!(read(&long), Err(DescriptionError::TooLong(_))));
     }
 }
