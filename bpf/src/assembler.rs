@@ -37,12 +37,12 @@ pub enum Width {
 
 /// The condition of a jump.
 #[derive(Clone, Copy, Debug)]
-pub enum When {
+pub enum JumpCondition {
     Equal = 0x10,
     Greater = 0x20,
     /// At least one of the given bits is set.
-    AnyOf = 0x40,
-    Different = 0x50,
+    AnyBitSet = 0x40,
+    NotEqual = 0x50,
 }
 
 /// Helper functions provided by the kernel.
@@ -81,7 +81,7 @@ impl Assembler {
     }
 
     /// Defines a label for the next instruction.
-    pub fn place(&mut self, name: impl Into<Label>) {
+    pub fn label(&mut self, name: impl Into<Label>) {
         let name = name.into();
         let before = self.labels.insert(name.clone(), self.instructions.len());
         assert!(before.is_none(), "duplicate label {name}");
@@ -132,19 +132,19 @@ impl Assembler {
         self.emit(0x62 | width as u8, (to, R0), offset, value);
     }
 
-    pub fn jump(&mut self, place: impl Into<Label>) {
-        self.jumps.push((self.instructions.len(), place.into()));
+    pub fn jump(&mut self, label: impl Into<Label>) {
+        self.jumps.push((self.instructions.len(), label.into()));
         self.emit(0x05, (R0, R0), 0, 0);
     }
 
-    pub fn jump_if(&mut self, reg: Reg, when: When, value: i32, place: impl Into<Label>) {
-        self.jumps.push((self.instructions.len(), place.into()));
-        self.emit(0x05 | when as u8, (reg, R0), 0, value);
+    pub fn jump_if(&mut self, reg: Reg, condition: JumpCondition, value: i32, label: impl Into<Label>) {
+        self.jumps.push((self.instructions.len(), label.into()));
+        self.emit(0x05 | condition as u8, (reg, R0), 0, value);
     }
 
-    pub fn jump_if_reg(&mut self, reg: Reg, when: When, other: Reg, place: impl Into<Label>) {
-        self.jumps.push((self.instructions.len(), place.into()));
-        self.emit(0x0d | when as u8, (reg, other), 0, 0);
+    pub fn jump_if_reg(&mut self, reg: Reg, condition: JumpCondition, other: Reg, label: impl Into<Label>) {
+        self.jumps.push((self.instructions.len(), label.into()));
+        self.emit(0x0d | condition as u8, (reg, other), 0, 0);
     }
 
     /// Loads a reference to a map, as an argument for helper functions.
@@ -173,8 +173,8 @@ impl Assembler {
     /// Resolves the labels and returns the instructions.
     pub fn finish(mut self) -> Vec<u64> {
         for (at, name) in self.jumps {
-            let place = self.labels.get(&name).unwrap_or_else(|| panic!("undefined label {name}"));
-            let distance = i16::try_from(*place as isize - at as isize - 1).expect("programs are short");
+            let label = self.labels.get(&name).unwrap_or_else(|| panic!("undefined label {name}"));
+            let distance = i16::try_from(*label as isize - at as isize - 1).expect("programs are short");
             self.instructions[at] |= u64::from(distance.cast_unsigned()) << 16;
         }
         self.instructions
@@ -183,16 +183,16 @@ impl Assembler {
 
 #[cfg(test)]
 mod tests {
-    use super::{Assembler, R1, R2, When, Width};
+    use super::{Assembler, JumpCondition, R1, R2, Width};
 
     #[test]
     fn forward_and_backward_jumps_reach_their_labels() {
         let mut code = Assembler::default();
-        code.place("start");
-        code.jump_if(R1, When::Equal, 6, "end");
+        code.label("start");
+        code.jump_if(R1, JumpCondition::Equal, 6, "end");
         code.load(Width::Half, R2, R1, -2);
         code.jump("start");
-        code.place("end");
+        code.label("end");
         code.exit();
         // From the lowest bits: opcode, registers, jump offset and immediate value.
         let wanted = [0x0000_0006_0002_0115, 0x0000_0000_fffe_1269, 0x0000_0000_fffd_0005, 0x95];

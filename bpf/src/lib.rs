@@ -9,5 +9,5 @@
 mod assembler;
 mod sys;
 
-pub use assembler::{Assembler, FRAME, Helper, R0, R1, R2, R3, R4, R5, R6, R7, R8, R9, Reg, When, Width};
+pub use assembler::{Assembler, FRAME, Helper, JumpCondition, R0, R1, R2, R3, R4, R5, R6, R7, R8, R9, Reg, Width};
 pub use sys::{LinkDirection, Map, MapKind, Program, ProgramKind};

@@ -228,7 +228,7 @@ fn run_helper(args: &[OsString]) -> Option<ExitCode> {
         "archive-out" => skep_engine::archive_out_main(path(2)?, path(3)?, path(4)?, text(5)?),
         "forward" => skep_local_net::forward_main(path(2)?),
         "hold-namespace" => skep_helper_process::hold_namespace_main(path(2)),
-        "datapath" => skep_overlay_net::path_main(path(2)?),
+        "datapath" => skep_overlay_net::data_path_main(path(2)?),
         _ => return None,
     };
     Some(ExitCode::from(u8::try_from(code).unwrap_or(1)))

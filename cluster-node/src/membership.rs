@@ -123,7 +123,7 @@ pub struct SwarmConfig {
     /// Interval between the Raft heartbeats of a leader.
     pub heartbeat: Duration,
     /// Whether to use the WireGuard implementation of the kernel.
-    pub in_kernel: bool,
+    pub kernel_wireguard: bool,
     /// The number of threads that send overlay traffic, and of threads that receive it. `None` for
     /// the default.
     pub queues: Option<NonZeroU8>,
@@ -323,7 +323,7 @@ impl Swarm {
             program: self.engine.program().to_owned(),
             port: state.data_path_port,
             queues: self.config.queues,
-            in_kernel: self.config.in_kernel,
+            kernel_wireguard: self.config.kernel_wireguard,
         })?)
     }
 

@@ -16,9 +16,9 @@ const CDI_DIRS: [&str; 2] = ["/etc/cdi", "/var/run/cdi"];
 pub struct ContainerSettings {
     pub defaults: ContainerDefaults,
     /// Whether the default IPC mode is `shareable` instead of `private`.
-    pub shares_memory: bool,
+    pub is_ipc_shareable: bool,
     /// Whether the default cgroup namespace mode is `host` instead of `private`.
-    pub sees_cgroups: bool,
+    pub uses_host_cgroupns: bool,
     pub cgroup_driver: CgroupDriver,
     pub cgroup_parent: String,
     pub init_path: Option<PathBuf>,
@@ -39,8 +39,8 @@ impl ContainerSettings {
             };
         let ipc = args.default_ipc_mode.as_ref().or(file.default_ipc_mode.as_ref());
         let cgroupns = args.default_cgroupns_mode.as_ref().or(file.default_cgroupns_mode.as_ref());
-        let shares_memory = mode("default-ipc-mode", ipc, ["private", "shareable"]);
-        let sees_cgroups = mode("default-cgroupns-mode", cgroupns, ["private", "host"]);
+        let is_ipc_shareable = mode("default-ipc-mode", ipc, ["private", "shareable"]);
+        let uses_host_cgroupns = mode("default-cgroupns-mode", cgroupns, ["private", "host"]);
         let init_path = args.init_path.clone().or_else(|| file.init_path.clone());
         if let Some(path) = init_path.as_ref().filter(|path| !path.is_absolute() || !path.is_file()) {
             problems.push(format!("init-path {} is not a program: use the absolute path of one", path.display()));
@@ -68,7 +68,7 @@ impl ContainerSettings {
         let cgroup_parent = cgroup_parent.map_or_else(|| cgroup_driver.usual_parent().to_owned(), String::clone);
         problems.extend(cgroup_driver.check_parent(&cgroup_parent).err());
         let cdi_dirs = cdi_dirs(args, file);
-        Self { defaults, shares_memory, sees_cgroups, cgroup_driver, cgroup_parent, init_path, cdi_dirs }
+        Self { defaults, is_ipc_shareable, uses_host_cgroupns, cgroup_driver, cgroup_parent, init_path, cdi_dirs }
     }
 }
 
@@ -172,7 +172,7 @@ mod tests {
         let limits: Vec<_> = settings.defaults.ulimits.iter().map(|l| (l.name.as_str(), l.soft, l.hard)).collect();
         assert_eq!(limits, [("nofile", 100, 64000), ("nproc", 5, 9)]);
         assert_eq!(settings.defaults.shm_size_bytes, 128 << 20);
-        assert!(settings.defaults.init && settings.shares_memory && settings.sees_cgroups);
+        assert!(settings.defaults.init && settings.is_ipc_shareable && settings.uses_host_cgroupns);
     }
 
     #[test]

@@ -20,7 +20,7 @@ pub struct NetworkSettings {
     pub userland_proxy: bool,
     /// Whether containers without a network setting join the default bridge. Otherwise they have no
     /// network.
-    pub has_default: bool,
+    pub has_default_bridge: bool,
 }
 
 impl NetworkSettings {
@@ -44,9 +44,9 @@ impl NetworkSettings {
             }
         }
         let userland_proxy = args.userland_proxy.or(file.userland_proxy).unwrap_or(true);
-        let has_default =
+        let has_default_bridge =
             args.fixed.bridge.as_deref() != Some("none") && file.others.get("bridge") != Some(&"none".into());
-        Self { bridge, pools, options, host_gateways, userland_proxy, has_default }
+        Self { bridge, pools, options, host_gateways, userland_proxy, has_default_bridge }
     }
 
     /// Adds the configured default options of `driver` that are not in `options` yet.

@@ -48,7 +48,7 @@ fn engine_config(config: &DaemonConfig, api_sockets: Vec<PathBuf>) -> anyhow::Re
     Ok(engine)
 }
 
-fn swarm_config(config: &DaemonConfig, engine: &Engine, in_kernel: bool) -> SwarmConfig {
+fn swarm_config(config: &DaemonConfig, engine: &Engine, kernel_wireguard: bool) -> SwarmConfig {
     SwarmConfig {
         dir: config.data_root.join("swarm"),
         run_dir: config.exec_root.clone(),
@@ -58,7 +58,7 @@ fn swarm_config(config: &DaemonConfig, engine: &Engine, in_kernel: bool) -> Swar
         generic: config.generic_resources.clone(),
         key_period: config.overlay_key_period,
         heartbeat: config.raft_heartbeat,
-        in_kernel,
+        kernel_wireguard,
         queues: config.data_path_queues,
     }
 }
@@ -79,8 +79,8 @@ pub async fn run(config: DaemonConfig, set_log_level: impl Fn(&str)) -> anyhow::
         std::fs::write(pidfile, format!("{}\n", std::process::id()))?;
     }
     let engine = Engine::open(engine_config(&config, listeners::unix_paths(&sockets))?)?;
-    let in_kernel = uses_kernel_wireguard(config.data_path).await?;
-    let swarm = Swarm::resume(swarm_config(&config, &engine, in_kernel), engine.clone()).await;
+    let kernel_wireguard = uses_kernel_wireguard(config.data_path).await?;
+    let swarm = Swarm::resume(swarm_config(&config, &engine, kernel_wireguard), engine.clone()).await;
     let daemon = Arc::new(DaemonState::new(daemon_id(&config.data_root)?, config, engine.clone(), swarm.clone()));
     let servers = TaskTracker::new();
     listeners::serve(&daemon, sockets, &servers)?;

@@ -24,7 +24,7 @@ const DATA_PORTS: [u16; 3] = [DATA_PATH_PORT, DATA_PATH_PORT + 1, DATA_PATH_PORT
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Severity {
-    Fine,
+    Ok,
     /// Skep works, but something is missing or slower.
     Warning,
     /// Skep does not work on this host.
@@ -53,7 +53,7 @@ pub async fn check_host(roots: &Roots) -> Vec<Finding> {
         check_tunnels(),
         check_file_system(kernel.trim()),
         if daemon_pid(&roots.data).is_some() {
-            finding("ports", Severity::Fine, "Skep is running")
+            finding("ports", Severity::Ok, "Skep is running")
         } else {
             check_ports()
         },
@@ -69,7 +69,7 @@ fn check_kernel(release: &str) -> Finding {
     let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map_while(|number| number.parse::<u32>().ok());
     let version = (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0));
     if version >= KERNEL_MIN {
-        return finding("kernel", Severity::Fine, format!("Linux {release}"));
+        return finding("kernel", Severity::Ok, format!("Linux {release}"));
     }
     let (major, minor) = KERNEL_MIN;
     finding("kernel", Severity::Warning, format!("Linux {release}: Skep is only tested with {major}.{minor} and later"))
@@ -79,8 +79,8 @@ fn check_cgroups() -> Finding {
     let mounts = std::fs::read_to_string("/proc/mounts").unwrap_or_default();
     let is_mounted = |kind: &str| mounts.lines().any(|line| line.split(' ').nth(2) == Some(kind));
     match (is_mounted("cgroup2"), is_mounted("cgroup")) {
-        (_, true) => finding("cgroups", Severity::Fine, "version 1"),
-        (true, false) => finding("cgroups", Severity::Fine, "version 2"),
+        (_, true) => finding("cgroups", Severity::Ok, "version 1"),
+        (true, false) => finding("cgroups", Severity::Ok, "version 2"),
         (false, false) => finding(
             "cgroups",
             Severity::Error,
@@ -92,7 +92,7 @@ fn check_cgroups() -> Finding {
 
 async fn check_links() -> Finding {
     match skep_host_net::missing_link_kinds().await {
-        Ok(missing) if missing.is_empty() => finding("network interfaces", Severity::Fine, "bridge, veth and VXLAN"),
+        Ok(missing) if missing.is_empty() => finding("network interfaces", Severity::Ok, "bridge, veth and VXLAN"),
         Ok(missing) => {
             let modules = missing.join(" ");
             finding(
@@ -112,7 +112,7 @@ async fn check_links() -> Finding {
 fn check_packet_filter() -> Finding {
     let tables = PacketFilter::open().and_then(|filter| filter.list(LIST_TABLES, 0, &[]));
     match tables {
-        Ok(_) => finding("packet filter", Severity::Fine, "nftables"),
+        Ok(_) => finding("packet filter", Severity::Ok, "nftables"),
         Err(error) => finding(
             "packet filter",
             Severity::Error,
@@ -123,7 +123,7 @@ fn check_packet_filter() -> Finding {
 
 fn check_tunnels() -> Finding {
     match std::fs::OpenOptions::new().read(true).write(true).open("/dev/net/tun") {
-        Ok(_) => finding("tunnels", Severity::Fine, "/dev/net/tun"),
+        Ok(_) => finding("tunnels", Severity::Ok, "/dev/net/tun"),
         Err(error) => finding(
             "tunnels",
             Severity::Error,
@@ -137,7 +137,7 @@ fn check_file_system(release: &str) -> Finding {
     let modules = std::fs::read_to_string(format!("/lib/modules/{release}/modules.dep")).unwrap_or_default();
     if known.lines().any(|line| line.trim_start_matches("nodev").trim() == "overlay") || modules.contains("/overlay.ko")
     {
-        return finding("image layers", Severity::Fine, "overlayfs");
+        return finding("image layers", Severity::Ok, "overlayfs");
     }
     finding(
         "image layers",
@@ -159,7 +159,7 @@ fn check_ports() -> Finding {
     };
     let list: Vec<String> = in_use.map(describe).collect();
     if list.is_empty() {
-        return finding("ports", Severity::Fine, "the ports between nodes are free");
+        return finding("ports", Severity::Ok, "the ports between nodes are free");
     }
     finding("ports", Severity::Error, format!("{}: stop that program, as Skep needs these ports", list.join(", ")))
 }
@@ -176,7 +176,7 @@ fn check_disk(data: &Path) -> Finding {
             } else if free < DISK_BYTES_RECOMMENDED {
                 (Severity::Warning, format!("only {text}"))
             } else {
-                (Severity::Fine, text)
+                (Severity::Ok, text)
             }
         }
     };
@@ -190,9 +190,9 @@ mod tests {
     #[test]
     fn old_kernels_get_a_warning() {
         for (release, severity) in [
-            ("6.1.0-18-amd64", Severity::Fine),
-            ("6.18.5", Severity::Fine),
-            ("10.0", Severity::Fine),
+            ("6.1.0-18-amd64", Severity::Ok),
+            ("6.18.5", Severity::Ok),
+            ("10.0", Severity::Ok),
             ("5.15.0-91-generic", Severity::Warning),
             ("", Severity::Warning),
         ] {

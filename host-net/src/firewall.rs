@@ -34,7 +34,7 @@ const TRUSTED_ZONE: &str = "trusted";
 /// Allows forwarded traffic of `devices` in all firewalls of the calling thread's namespace.
 /// Returns an error message for each firewall where this is not possible. Changes nothing if the
 /// traffic is already allowed.
-pub fn admit(devices: &BTreeSet<String>) -> io::Result<Vec<String>> {
+pub fn allow_forwarding(devices: &BTreeSet<String>) -> io::Result<Vec<String>> {
     let exists = |device: &&String| nix::net::if_::if_nametoindex(device.as_str()).is_ok();
     let devices: &BTreeSet<String> = &devices.iter().filter(exists).cloned().collect();
     if devices.is_empty() {
@@ -60,8 +60,8 @@ pub fn admit(devices: &BTreeSet<String>) -> io::Result<Vec<String>> {
     Ok(problems)
 }
 
-/// Removes everything that [`admit`] has added. `firewalld` forgets deleted interfaces on its own.
-pub fn withdraw() -> io::Result<()> {
+/// Removes everything that [`allow_forwarding`] has added. `firewalld` forgets deleted interfaces on its own.
+pub fn remove_rules() -> io::Result<()> {
     let filter = PacketFilter::open()?;
     let chains = foreign_chains(&filter)?;
     for program in iptables_programs(&chains) {

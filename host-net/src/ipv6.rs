@@ -8,7 +8,7 @@ use std::path::Path;
 use rtnetlink::Handle;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressFlags, AddressHeaderFlags};
 
-use crate::{Netns, add_existing_is_fine};
+use crate::{Netns, ignore_already_exists};
 
 const SETTINGS: &str = "/proc/sys/net/ipv6/conf";
 
@@ -39,11 +39,11 @@ pub async fn allow_ipv6_in(netns: &Netns, link: String) -> io::Result<()> {
 
 /// The prefix length of an address, and whether it creates a route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Reach {
+pub enum Ipv6Prefix {
     /// The kernel adds a route to the network of this prefix length.
-    Network(u8),
+    WithRoute(u8),
     /// The address has this prefix length, but the kernel adds no route.
-    Shown(u8),
+    WithoutRoute(u8),
 }
 
 /// Adds an address to an interface, without duplicate address detection.
@@ -51,16 +51,16 @@ pub async fn add_ipv6_address(
     handle: &Handle,
     link: u32,
     address: Ipv6Addr,
-    reach: Reach,
+    prefix: Ipv6Prefix,
 ) -> Result<(), rtnetlink::Error> {
-    let (Reach::Network(prefix_len) | Reach::Shown(prefix_len)) = reach;
+    let (Ipv6Prefix::WithRoute(prefix_len) | Ipv6Prefix::WithoutRoute(prefix_len)) = prefix;
     let mut request = handle.address().add(link, address.into(), prefix_len);
     let message = request.message_mut();
     message.header.flags |= AddressHeaderFlags::Nodad;
-    if matches!(reach, Reach::Shown(_)) {
+    if matches!(prefix, Ipv6Prefix::WithoutRoute(_)) {
         message.attributes.push(AddressAttribute::Flags(AddressFlags::Nodad | AddressFlags::Noprefixroute));
     }
-    add_existing_is_fine(request.execute().await)
+    ignore_already_exists(request.execute().await)
 }
 
 /// Enables IPv6 forwarding in the calling thread's namespace. Interfaces that accept router

@@ -16,7 +16,7 @@ mod rule_watch;
 pub mod wireguard;
 
 pub use features::missing_link_kinds;
-pub use ipv6::{Reach, add_ipv6_address, allow_ipv6, allow_ipv6_in, forward_ipv6, has_ipv6};
-pub use netlink::{LOOPBACK_INDEX, Netlink, add_existing_is_fine, link_address, link_index};
+pub use ipv6::{Ipv6Prefix, add_ipv6_address, allow_ipv6, allow_ipv6_in, forward_ipv6, has_ipv6};
+pub use netlink::{LOOPBACK_INDEX, Netlink, ignore_already_exists, link_address, link_index};
 pub use netns::{Netns, on_own_thread};
 pub use rule_watch::{RuleWatch, changes, drain_changes, watch_changes};

@@ -69,7 +69,7 @@ async fn link(handle: &Handle, name: &str) -> Option<LinkMessage> {
 }
 
 /// Treats the error "already exists" as success.
-pub fn add_existing_is_fine(added: Result<(), rtnetlink::Error>) -> Result<(), rtnetlink::Error> {
+pub fn ignore_already_exists(added: Result<(), rtnetlink::Error>) -> Result<(), rtnetlink::Error> {
     match added {
         Err(rtnetlink::Error::NetlinkError(message)) if message.raw_code() == -nix::libc::EEXIST => Ok(()),
         other => other,

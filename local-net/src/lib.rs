@@ -31,8 +31,8 @@ use skep_host_files::disk;
 use skep_host_net::nfnetlink::{Batch, commit};
 use skep_host_net::nftables::{Family, delete_table};
 use skep_host_net::{
-    LOOPBACK_INDEX, Netlink, Netns, Reach, add_existing_is_fine, add_ipv6_address, allow_ipv6_in, firewall,
-    forward_ipv6, has_ipv6, link_index,
+    Ipv6Prefix, LOOPBACK_INDEX, Netlink, Netns, add_ipv6_address, allow_ipv6_in, firewall, forward_ipv6, has_ipv6,
+    ignore_already_exists, link_index,
 };
 use skep_name_server::NameServers;
 use tokio::sync::watch;
@@ -466,7 +466,7 @@ impl Networks {
             }
             if let (Some(address), Some(v6)) = (held.address_v6, &network.v6) {
                 allow_ipv6_in(netns, eth(held.link)).await?;
-                let reach = Reach::Network(v6.subnet.prefix_len());
+                let reach = Ipv6Prefix::WithRoute(v6.subnet.prefix_len());
                 add_ipv6_address(inside, index, address, reach).await.map_err(io::Error::other)?;
             }
             let up = LinkUnspec::new_with_index(index).up();
@@ -504,7 +504,7 @@ impl Networks {
             // Without priorities, an existing default route stays until its interface is removed.
             let request = inside.route().add(route);
             let request = if has_priorities { request.replace() } else { request };
-            add_existing_is_fine(request.execute().await).map_err(io::Error::other)?;
+            ignore_already_exists(request.execute().await).map_err(io::Error::other)?;
         }
         Ok(())
     }
@@ -613,7 +613,8 @@ impl Networks {
             return;
         }
         let wanted = devices.clone();
-        let problems = tokio::task::spawn_blocking(move || firewall::admit(&wanted)).await.map_err(io::Error::other);
+        let problems =
+            tokio::task::spawn_blocking(move || firewall::allow_forwarding(&wanted)).await.map_err(io::Error::other);
         let problems = problems.flatten().unwrap_or_else(|error| vec![error.to_string()]);
         self.firewall_problems.send_if_modified(|before| {
             for problem in problems.iter().filter(|problem| !before.contains(problem)) {

@@ -6,7 +6,7 @@ use std::os::fd::AsRawFd as _;
 use rtnetlink::packet_route::link::{InfoData, InfoVeth, LinkMessage};
 use rtnetlink::{Handle, LinkBridge, LinkBridgePort, LinkMessageBuilder, LinkUnspec, LinkVeth};
 use skep_host_net::{
-    Netlink, Netns, Reach, add_existing_is_fine, add_ipv6_address, allow_ipv6, link_address, link_index,
+    Ipv6Prefix, Netlink, Netns, add_ipv6_address, allow_ipv6, ignore_already_exists, link_address, link_index,
 };
 
 use super::{GATEWAY_MODE, GATEWAY_MODE_V6, GatewayMode, LocalNetwork, MacAddress, Member};
@@ -26,12 +26,12 @@ pub(super) async fn make_bridge(handle: &Handle, network: &LocalNetwork) -> Resu
     let index = link_index(handle, name).await.ok_or(rtnetlink::Error::RequestFailed)?;
     if let Some(v4) = network.v4.as_ref().filter(|_| network.gateway_mode(GATEWAY_MODE) != GatewayMode::Isolated) {
         let (gateway, prefix_len) = (v4.gateway.into(), v4.subnet.prefix_len());
-        add_existing_is_fine(handle.address().add(index, gateway, prefix_len).execute().await)?;
+        ignore_already_exists(handle.address().add(index, gateway, prefix_len).execute().await)?;
     }
     match &network.v6 {
         Some(v6) if network.gateway_mode(GATEWAY_MODE_V6) != GatewayMode::Isolated => {
             allow_ipv6(name);
-            add_ipv6_address(handle, index, v6.gateway, Reach::Network(v6.subnet.prefix_len())).await?;
+            add_ipv6_address(handle, index, v6.gateway, Ipv6Prefix::WithRoute(v6.subnet.prefix_len())).await?;
         }
         Some(_) | None => disable_ipv6(name),
     }

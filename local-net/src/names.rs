@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use skep_name_server::{Served, Zone};
+use skep_name_server::{NameServerConfig, Zone};
 
 use super::lease::Lease;
 use super::{LocalNetwork, Networks};
@@ -64,7 +64,7 @@ impl Networks {
         all: &BTreeMap<String, LocalNetwork>,
         leases: &BTreeMap<String, Lease>,
         resolvers: &BTreeMap<String, Vec<String>>,
-    ) -> BTreeMap<String, Served<String>> {
+    ) -> BTreeMap<String, NameServerConfig<String>> {
         let mut served = BTreeMap::new();
         for (id, lease) in leases {
             let networks: Vec<&LocalNetwork> =
@@ -75,7 +75,7 @@ impl Networks {
             let own = resolvers.get(id).into_iter().flatten().filter_map(|text| text.parse().ok());
             served.insert(
                 id.clone(),
-                Served {
+                NameServerConfig {
                     netns: self.netns_path(id),
                     // The container's own links take precedence.
                     networks: std::iter::once(links_zone_name(id))

@@ -16,7 +16,7 @@ use super::ruleset::TABLE;
 /// Removes the firewall rules of all networks and the bridges named in them. Returns the bridges
 /// that were kept because they have interfaces of other programs.
 pub async fn remove_all(records: &Path) -> io::Result<Vec<String>> {
-    firewall::withdraw()?;
+    firewall::remove_rules()?;
     let mut devices = recorded_interfaces(records);
     let (filter, mut batch) = (PacketFilter::open()?, Batch::default());
     for family in [Family::V4, Family::V6] {

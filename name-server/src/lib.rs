@@ -11,7 +11,7 @@
 mod fuzz;
 mod server;
 
-pub use server::{ADDRESS, NameServers, Served};
+pub use server::{ADDRESS, NameServerConfig, NameServers};
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, Ipv6Addr};

@@ -49,7 +49,7 @@ const MESSAGE_LEN_MAX: usize = 65_535;
 
 /// The settings of one container's DNS server. `K` is the type of the keys of zones.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Served<K> {
+pub struct NameServerConfig<K> {
     pub netns: PathBuf,
     /// Zones of the container's networks, in search order.
     pub networks: Vec<K>,
@@ -94,7 +94,7 @@ impl<K: Ord + Clone + Send + Sync + 'static> NameServers<K> {
     pub async fn update(
         &mut self,
         wanted_zones: &BTreeMap<K, Zone>,
-        wanted: &BTreeMap<String, Served<K>>,
+        wanted: &BTreeMap<String, NameServerConfig<K>>,
     ) -> Vec<(String, io::Error)> {
         {
             let mut zones = self.zones.write().unwrap_or_else(std::sync::PoisonError::into_inner);
@@ -177,7 +177,7 @@ struct RunningServer<K> {
 
 /// The server of one container.
 struct Server<K> {
-    config: RwLock<Arc<Served<K>>>,
+    config: RwLock<Arc<NameServerConfig<K>>>,
     zones: Zones<K>,
     rotation: AtomicUsize,
     forwards: Semaphore,
@@ -186,7 +186,7 @@ struct Server<K> {
 }
 
 impl<K: Ord + Clone + Send + Sync + 'static> RunningServer<K> {
-    async fn start(config: Served<K>, zones: Zones<K>) -> io::Result<Self> {
+    async fn start(config: NameServerConfig<K>, zones: Zones<K>) -> io::Result<Self> {
         let netns = Netns::open(&config.netns)?;
         let (udp, tcp) = netns
             .run(|| {
@@ -219,7 +219,7 @@ impl<K: Ord + Clone + Send + Sync + 'static> RunningServer<K> {
 }
 
 impl<K: Ord + Clone + Send + Sync + 'static> Server<K> {
-    fn new(config: Served<K>, zones: Zones<K>) -> Self {
+    fn new(config: NameServerConfig<K>, zones: Zones<K>) -> Self {
         Self {
             config: RwLock::new(Arc::new(config)),
             zones,
@@ -230,12 +230,12 @@ impl<K: Ord + Clone + Send + Sync + 'static> Server<K> {
         }
     }
 
-    fn config(&self) -> Arc<Served<K>> {
+    fn config(&self) -> Arc<NameServerConfig<K>> {
         self.config.read().unwrap_or_else(std::sync::PoisonError::into_inner).clone()
     }
 
     /// Changes the settings of the server.
-    fn configure(&self, wanted: &Served<K>) {
+    fn configure(&self, wanted: &NameServerConfig<K>) {
         let mut config = self.config.write().unwrap_or_else(std::sync::PoisonError::into_inner);
         if **config != *wanted {
             *config = Arc::new(wanted.clone());
@@ -402,7 +402,8 @@ mod tests {
     #[tokio::test]
     async fn forwarded_queries_are_limited_and_do_not_delay_other_replies() {
         let zone = Zone { names: [("web".to_owned(), vec![Ipv4Addr::new(10, 0, 1, 2)])].into(), ..Zone::default() };
-        let config = Served { netns: PathBuf::new(), networks: vec![1], forward: true, resolvers: Vec::new() };
+        let config =
+            NameServerConfig { netns: PathBuf::new(), networks: vec![1], forward: true, resolvers: Vec::new() };
         let zones: Zones<i32> = Arc::new(RwLock::new([(1, Arc::new(zone))].into()));
         let server = Arc::new(Server::new(config, zones));
         // Pretend that all upstream servers are slow.

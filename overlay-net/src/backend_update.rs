@@ -217,7 +217,16 @@ mod tests {
         keys: &'a [SecretBytes],
     ) -> PlanInput<'a> {
         static AVOIDED: BTreeSet<NodeId> = BTreeSet::new();
-        PlanInput { own: THIS_NODE, keys, port: 1, in_kernel: false, objects, locals, indexes, avoided: &AVOIDED }
+        PlanInput {
+            own: THIS_NODE,
+            keys,
+            port: 1,
+            kernel_wireguard: false,
+            objects,
+            locals,
+            indexes,
+            avoided: &AVOIDED,
+        }
     }
 
     proptest! {

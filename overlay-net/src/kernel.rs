@@ -29,8 +29,8 @@ use rtnetlink::{Handle, LinkUnspec, LinkVeth, RouteMessageBuilder};
 use skep_api::IpSubnet;
 use skep_host_net::nftables::Family;
 use skep_host_net::{
-    LOOPBACK_INDEX, Netlink, Netns, Reach, add_existing_is_fine, add_ipv6_address, allow_ipv6, allow_ipv6_in,
-    forward_ipv6, has_ipv6, link_index,
+    Ipv6Prefix, LOOPBACK_INDEX, Netlink, Netns, add_ipv6_address, allow_ipv6, allow_ipv6_in, forward_ipv6, has_ipv6,
+    ignore_already_exists, link_index,
 };
 use vxlan::{Vxlan, VxlanState};
 use wireguard::{KernelWireguard, WireguardState};
@@ -187,7 +187,7 @@ impl KernelNetwork {
         let link =
             LinkUnspec::new_with_index(tunnel_device).address(mac(THIS_NODE).to_vec()).mtu(self.mtu.tunnel_bytes).up();
         handle.link().set(link.build()).execute().await?;
-        add_existing_is_fine(handle.address().add(tunnel_device, NODE_ADDRESS.into(), 32).execute().await)?;
+        ignore_already_exists(handle.address().add(tunnel_device, NODE_ADDRESS.into(), 32).execute().await)?;
         add_neighbour(handle, tunnel_device, BY_ADDRESS).await
     }
 
@@ -317,7 +317,7 @@ async fn connect_namespaces_v6(host: &Netlink, overlay: &Netlink, netns: &Netns)
             [(host.handle(), MESH_DEVICE, HOST_ADDRESS_V6), (overlay.handle(), UPLINK, OVERLAY_ADDRESS_V6)]
         {
             let index = link_index(handle, device).await.ok_or(rtnetlink::Error::RequestFailed)?;
-            add_ipv6_address(handle, index, address, Reach::Network(UPLINK_V6_PREFIX_LEN)).await?;
+            add_ipv6_address(handle, index, address, Ipv6Prefix::WithRoute(UPLINK_V6_PREFIX_LEN)).await?;
         }
         let out = RouteMessageBuilder::<Ipv6Addr>::new().gateway(HOST_ADDRESS_V6).build();
         overlay.handle().route().add(out).replace().execute().await
@@ -351,7 +351,7 @@ async fn add_return_route(handle: &Handle, device: u32, index: PeerIndex, mark: 
     let route = RouteMessageBuilder::<Ipv4Addr>::new().gateway(next_hop(index)).output_interface(device).onlink();
     handle.route().add(route.table_id(table).build()).replace().execute().await?;
     let rule = handle.rule().add().v4().fw_mark(mark).table_id(table).priority(RULE_PRIORITY);
-    add_existing_is_fine(rule.action(RuleAction::ToTable).execute().await)?;
+    ignore_already_exists(rule.action(RuleAction::ToTable).execute().await)?;
     if !has_ipv6() {
         return Ok(());
     }
@@ -359,7 +359,7 @@ async fn add_return_route(handle: &Handle, device: u32, index: PeerIndex, mark: 
         RouteMessageBuilder::<Ipv6Addr>::new().gateway(next_hop_v6(index)).output_interface(device).table_id(table);
     handle.route().add(route.build()).replace().execute().await?;
     let rule = handle.rule().add().v6().fw_mark(mark).table_id(table).priority(RULE_PRIORITY);
-    add_existing_is_fine(rule.action(RuleAction::ToTable).execute().await)
+    ignore_already_exists(rule.action(RuleAction::ToTable).execute().await)
 }
 
 async fn add_neighbour(handle: &Handle, tunnel_device: u32, index: PeerIndex) -> Result<(), rtnetlink::Error> {

@@ -5,7 +5,7 @@
 //! The managers stream the network state (networks, peers, services, tasks and containers) to each
 //! node. [`Overlay`] configures the kernel and the data path accordingly, and reports which
 //! revision is applied. Interfaces, routes and rules are in a network namespace of their own, the
-//! *overlay namespace*. The data path is a separate process of the same binary ([`path_main`]), so
+//! *overlay namespace*. The data path is a separate process of the same binary ([`data_path_main`]), so
 //! that packets continue to flow while the daemon restarts.
 //!
 //! This crate does not depend on Raft, and only knows the network namespaces of containers.
@@ -30,8 +30,8 @@ mod sys;
 
 pub use diagnosis::Finding;
 pub use kernel::wireguard::has_kernel_wireguard;
-pub use overlay::{Joining, NetworkObjectsUpdate, Overlay, OverlayConfig, remove};
-pub use path::{DATA_PATH_QUEUES_MAX, path_main};
+pub use overlay::{ContainerNetworkConfig, NetworkObjectsUpdate, Overlay, OverlayConfig, remove};
+pub use path::{DATA_PATH_QUEUES_MAX, data_path_main};
 pub use plan::{LocalPort, NetworkAddress};
 
 /// Address at which containers reach their DNS server.

@@ -56,34 +56,34 @@ pub struct OverlayConfig {
     /// packets and one that decrypts incoming packets. Default: half the number of processors.
     pub queues: Option<NonZeroU8>,
     /// Whether to use the kernel's WireGuard for peers whose kernels support it, too.
-    pub in_kernel: bool,
+    pub kernel_wireguard: bool,
 }
 
 /// The networks that a container joins, and its network settings.
 #[derive(Clone, Debug)]
-pub struct Joining {
+pub struct ContainerNetworkConfig {
     pub netns: PathBuf,
-    pub places: Vec<NetworkAddress>,
+    pub addresses: Vec<NetworkAddress>,
     pub ports: Vec<LocalPort>,
     /// DNS servers for names outside the cluster. If empty, the servers of the host are used.
     pub resolvers: Vec<IpAddr>,
     /// Whether the container's default route uses one of these networks. If false, it uses another
     /// network of the container.
-    pub leads_out: bool,
+    pub is_default_route: bool,
     /// DNS names that the container can resolve through its other networks, which are not overlay
     /// networks.
-    pub neighbours: Zone,
+    pub local_names: Zone,
 }
 
-impl Joining {
+impl ContainerNetworkConfig {
     fn local(&self) -> LocalContainer {
         LocalContainer {
             netns: self.netns.clone(),
-            places: self.places.clone(),
+            addresses: self.addresses.clone(),
             ports: self.ports.clone(),
             resolvers: self.resolvers.clone(),
-            leads_out: self.leads_out,
-            neighbours: self.neighbours.clone(),
+            is_default_route: self.is_default_route,
+            local_names: self.local_names.clone(),
         }
     }
 }
@@ -193,12 +193,12 @@ impl Overlay {
     /// Returns the UDP port of the kernel's WireGuard device, or `None` if it is not used.
     #[must_use]
     pub fn kernel_port(&self) -> Option<u16> {
-        self.config.in_kernel.then(|| kernel_port(self.config.port))
+        self.config.kernel_wireguard.then(|| kernel_port(self.config.port))
     }
 
     /// Returns the revision of the network state that the kernel and the data path have applied.
     #[must_use]
-    pub fn held(&self) -> watch::Receiver<u64> {
+    pub fn applied_revision(&self) -> watch::Receiver<u64> {
         self.applied_revision.subscribe()
     }
 
@@ -257,9 +257,9 @@ impl Overlay {
         })
     }
 
-    /// Stores new network state, and applies it in the background. [`held`](Self::held) reports
+    /// Stores new network state, and applies it in the background. [`applied_revision`](Self::applied_revision) reports
     /// when that is done.
-    pub fn take(&self, update: NetworkObjectsUpdate) {
+    pub fn update(&self, update: NetworkObjectsUpdate) {
         let mut inputs = self.inputs();
         let inputs_now = &mut *inputs;
         if update.complete || !update.removed.is_empty() {
@@ -442,8 +442,8 @@ impl Overlay {
         locals: &'a BTreeMap<String, LocalContainer>,
         indexes: &'a BTreeMap<NodeId, PeerIndex>,
     ) -> PlanInput<'a> {
-        let OverlayConfig { node: own, port, in_kernel, .. } = self.config;
-        PlanInput { own, keys, port, in_kernel, objects, locals, indexes, avoided: &NO_NODES }
+        let OverlayConfig { node: own, port, kernel_wireguard, .. } = self.config;
+        PlanInput { own, keys, port, kernel_wireguard, objects, locals, indexes, avoided: &NO_NODES }
     }
 
     async fn set_up(&self) -> io::Result<DataPlane> {

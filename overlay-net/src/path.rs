@@ -59,7 +59,7 @@ fn default_queues() -> u8 {
 
 /// Runs the data path process (`skep datapath FILE`) until it is terminated, and returns its exit
 /// code.
-pub fn path_main(config: &Path) -> i32 {
+pub fn data_path_main(config: &Path) -> i32 {
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {

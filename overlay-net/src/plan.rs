@@ -32,15 +32,15 @@ use crate::fast_path_state::FastPathState;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct LocalContainer {
     pub(crate) netns: PathBuf,
-    pub(crate) places: Vec<NetworkAddress>,
+    pub(crate) addresses: Vec<NetworkAddress>,
     /// Ports of the container that are published on this node only.
     pub(crate) ports: Vec<LocalPort>,
     pub(crate) resolvers: Vec<IpAddr>,
     /// Whether the container's default route uses one of these networks.
-    pub(crate) leads_out: bool,
+    pub(crate) is_default_route: bool,
     /// DNS names that the container can resolve through its other networks, which are not overlay
     /// networks.
-    pub(crate) neighbours: Zone,
+    pub(crate) local_names: Zone,
 }
 
 /// The address of a container in a network.
@@ -58,7 +58,7 @@ pub struct LocalPort {
     pub host_port: u16,
     pub container_port: u16,
     /// Whether the port is published on all addresses of the host, not on a specific one.
-    pub everywhere: bool,
+    pub on_all_addresses: bool,
 }
 
 /// The complete configuration of the kernel and the data path.
@@ -85,7 +85,7 @@ pub(crate) struct PlanInput<'a> {
     /// it.
     pub(crate) port: u16,
     /// Whether to use the kernel's WireGuard.
-    pub(crate) in_kernel: bool,
+    pub(crate) kernel_wireguard: bool,
     pub(crate) objects: &'a BTreeMap<NetworkObjectKey, NetworkObject>,
     pub(crate) locals: &'a BTreeMap<String, LocalContainer>,
     pub(crate) indexes: &'a BTreeMap<NodeId, PeerIndex>,
@@ -276,17 +276,17 @@ fn data_path_state(input: &PlanInput<'_>, backends: &Backends) -> DataPathState 
 
 /// Returns the DNS zone with the names in a container's other networks, unless it is empty.
 fn local_zone(id: &str, local: &LocalContainer) -> Option<(ZoneKey, Zone)> {
-    let has_names = local.neighbours != Zone::default();
-    has_names.then(|| (ZoneKey::Container(id.to_owned()), local.neighbours.clone()))
+    let has_names = local.local_names != Zone::default();
+    has_names.then(|| (ZoneKey::Container(id.to_owned()), local.local_names.clone()))
 }
 
 fn container_dns(input: &PlanInput<'_>, id: &str, local: &LocalContainer) -> ContainerDns {
-    let joined = || local.places.iter().filter_map(|interface| input.network(interface.network));
+    let joined = || local.addresses.iter().filter_map(|interface| input.network(interface.network));
     let networks = joined().filter(|network| !network.ingress).map(|network| ZoneKey::Network(network.id));
     ContainerDns {
         netns: local.netns.clone(),
         networks: networks.chain(local_zone(id, local).map(|(key, _)| key)).collect(),
-        forward: !local.leads_out || joined().any(|network| !network.internal),
+        forward: !local.is_default_route || joined().any(|network| !network.internal),
         resolvers: local.resolvers.clone(),
     }
 }
@@ -344,7 +344,7 @@ fn local_rules(input: &PlanInput<'_>, rules: &mut Table, (id, local): (&str, &Lo
         let network = input.network(interface.network)?;
         Some((network, address_in(family, network, interface.address)?))
     };
-    for interface in &local.places {
+    for interface in &local.addresses {
         let Some((network, address)) = own(interface) else { continue };
         rules.insert("own", [Value::Device(link_name(id, interface.link)), address.into()]);
         rules.insert("itself", [address.into(), address.into()]);
@@ -352,7 +352,7 @@ fn local_rules(input: &PlanInput<'_>, rules: &mut Table, (id, local): (&str, &Lo
             rules.map("gateway_of", [address.into()], gateway.into());
         }
     }
-    let Some((_, address)) = local.places.iter().find_map(own) else { return };
+    let Some((_, address)) = local.addresses.iter().find_map(own) else { return };
     for port in &local.ports {
         let name = format!("local-{}-{}", port.protocol.as_str(), port.host_port);
         let targets = vec![Target { address, port: Some(port.container_port) }];
@@ -448,12 +448,12 @@ fn host_rules(input: &PlanInput<'_>, family: Family) -> Table {
     // For IPv4, the caller of `Overlay::attach` forwards these ports.
     let has_v6 = |local: &&LocalContainer| {
         local
-            .places
+            .addresses
             .iter()
             .any(|interface| input.network(interface.network).is_some_and(|network| network.v6.is_some()))
     };
     let locals = input.locals.values().filter(has_v6).filter(|_| family == Family::V6);
-    for port in locals.flat_map(|local| &local.ports).filter(|port| port.everywhere) {
+    for port in locals.flat_map(|local| &local.ports).filter(|port| port.on_all_addresses) {
         rules.insert("published", [protocol(port.protocol), Value::Port(port.host_port)]);
     }
     rules

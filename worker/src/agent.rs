@@ -215,7 +215,7 @@ impl Agent {
                     (last_message, ping_sent_at) = (tokio::time::Instant::now(), None);
                     if let Some(manager_message::Kind::NetworkObjects(part)) = message.kind {
                         if let Some(update) = objects.receive(part).map_err(|e| Status::invalid_argument(e.to_string()))? {
-                            self.config.overlay.take(update);
+                            self.config.overlay.update(update);
                         }
                     } else if let Some(end) = self.handle(message, &mut inbox, &mut heartbeat, welcomed).await? {
                         return Ok(end);
@@ -387,7 +387,8 @@ struct NodeUpdates {
 impl NodeUpdates {
     fn new(config: &AgentConfig, reporter: Reporter) -> Self {
         let (overlay, attachments) = (config.overlay.clone(), config.attachments.clone());
-        let (keys, held, compare) = (overlay.public_keys(), overlay.held(), interval(DIGEST_INTERVAL_MILLIS));
+        let (keys, held, compare) =
+            (overlay.public_keys(), overlay.applied_revision(), interval(DIGEST_INTERVAL_MILLIS));
         let (description, tls) = (config.description.clone(), config.tls.clone());
         let (volumes, drivers) = (config.volumes.clone(), config.volumes.drivers());
         let (engine, local_volumes) = (config.engine.clone(), config.engine.volume_changes());

@@ -135,7 +135,7 @@ impl SwarmNetworks {
     }
 }
 
-fn convert(joining: Joining) -> skep_overlay_net::Joining {
+fn convert(joining: Joining) -> skep_overlay_net::ContainerNetworkConfig {
     let place = |at: &Endpoint| {
         Some(NetworkAddress { network: at.network.parse::<NetworkId>().ok()?, address: at.address?, link: at.link })
     };
@@ -143,14 +143,14 @@ fn convert(joining: Joining) -> skep_overlay_net::Joining {
         protocol: port.protocol,
         host_port: port.host_port,
         container_port: port.container_port,
-        everywhere: port.host_ip.is_none_or(|address| address.is_unspecified()),
+        on_all_addresses: port.host_ip.is_none_or(|address| address.is_unspecified()),
     };
-    skep_overlay_net::Joining {
+    skep_overlay_net::ContainerNetworkConfig {
         netns: joining.netns,
-        places: joining.endpoints.iter().filter_map(place).collect(),
+        addresses: joining.endpoints.iter().filter_map(place).collect(),
         ports: joining.ports.iter().map(port).collect(),
         resolvers: joining.resolvers.iter().filter_map(|text| text.parse().ok()).collect(),
-        leads_out: joining.leads_out,
-        neighbours: joining.neighbours,
+        is_default_route: joining.leads_out,
+        local_names: joining.neighbours,
     }
 }

@@ -75,7 +75,7 @@ fn add_defaults(request: &mut CreateRequest, minor: u32, settings: &ContainerSet
     if config.network_disabled {
         "none".clone_into(&mut host.network_mode);
     }
-    if host.ipc_mode.is_empty() && (minor < PRIVATE_IPC_SINCE || settings.shares_memory) {
+    if host.ipc_mode.is_empty() && (minor < PRIVATE_IPC_SINCE || settings.is_ipc_shareable) {
         "shareable".clone_into(&mut host.ipc_mode);
     }
     if host.cgroupns_mode.is_empty() && minor < PRIVATE_CGROUPS_SINCE && !has_cgroups_v2() {
@@ -227,7 +227,7 @@ fn convert(
         seccomp: security.seccomp,
         seccomp_profile: security.profile,
         apparmor: security.apparmor,
-        cgroup_mode: cgroup_mode(&host.cgroupns_mode, host.privileged, usual.sees_cgroups)?,
+        cgroup_mode: cgroup_mode(&host.cgroupns_mode, host.privileged, usual.uses_host_cgroupns)?,
         devices: host.devices.into_iter().map(devices::device).collect::<Result<_, _>>()?,
         cdi_devices: devices::named(host.device_requests)?,
         device_rules: devices::rules(host.device_cgroup_rules)?,

@@ -55,7 +55,7 @@ impl Modes {
             ipc: mode("IPC", &host.ipc_mode)?,
             shared_memory: match host.ipc_mode.as_str() {
                 "shareable" => SharedMemory::Shareable,
-                "" if state.config.containers.shares_memory => SharedMemory::Shareable,
+                "" if state.config.containers.is_ipc_shareable => SharedMemory::Shareable,
                 "none" => SharedMemory::None,
                 _ => SharedMemory::Private,
             },
@@ -78,7 +78,7 @@ async fn local_networks(
     // network.
     let names = || endpoints.keys().map(String::as_str);
     let named = names().next().filter(|_| is_default && !names().any(|name| matches!(name, "default" | "bridge")));
-    if is_default && named.is_none() && !state.config.networks.has_default {
+    if is_default && named.is_none() && !state.config.networks.has_default_bridge {
         return Ok(NetworkMode::None);
     }
     let mode = named.unwrap_or(if is_default { DEFAULT_NETWORK } else { mode });
@@ -109,10 +109,10 @@ async fn local_networks(
 
 /// Returns the cgroup namespace mode. On hosts with cgroups v1, privileged containers share the
 /// host's namespace by default, as nested container runtimes need this.
-pub(super) fn cgroup_mode(text: &str, privileged: bool, sees_cgroups: bool) -> Result<NamespaceMode, ApiError> {
+pub(super) fn cgroup_mode(text: &str, privileged: bool, uses_host_cgroupns: bool) -> Result<NamespaceMode, ApiError> {
     match text {
         "" if privileged && !Path::new("/sys/fs/cgroup/cgroup.controllers").exists() => Ok(NamespaceMode::Host),
-        "" if sees_cgroups => Ok(NamespaceMode::Host),
+        "" if uses_host_cgroupns => Ok(NamespaceMode::Host),
         "" | "private" => Ok(NamespaceMode::Private),
         "host" => Ok(NamespaceMode::Host),
         other => Err(ApiError::bad_request(format!("invalid cgroup namespace mode: {other}: use private or host"))),

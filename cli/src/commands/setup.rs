@@ -34,7 +34,7 @@ pub(crate) fn check() -> anyhow::Result<bool> {
     let findings = find()?;
     let row = |finding: &Finding| {
         let mark = match finding.severity {
-            Severity::Fine => "ok",
+            Severity::Ok => "ok",
             Severity::Warning => "warning",
             Severity::Error => "error",
         };

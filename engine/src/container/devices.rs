@@ -9,7 +9,7 @@ use std::path::Path;
 use nix::sys::stat::{major, minor};
 use serde::Deserialize;
 use serde_json::{Value, json};
-use skep_bpf::{Assembler, Program, ProgramKind, R0, R1, R2, R3, R4, R5, When, Width};
+use skep_bpf::{Assembler, JumpCondition, Program, ProgramKind, R0, R1, R2, R3, R4, R5, Width};
 
 use crate::container::cgroup::{self, has_cgroups_v2};
 use crate::container::config::ContainerConfig;
@@ -183,16 +183,16 @@ fn program(rules: &[Rule]) -> Option<Vec<u64>> {
         let next = format!("after rule {number}");
         for (register, value) in wanted {
             if let Some(value) = value {
-                code.jump_if(register, When::Different, value, next.clone());
+                code.jump_if(register, JumpCondition::NotEqual, value, next.clone());
             }
         }
         code.mask(access, !given);
-        code.place(next);
+        code.label(next);
     }
     code.set(R0, 1);
-    code.jump_if(access, When::Equal, 0, "end");
+    code.jump_if(access, JumpCondition::Equal, 0, "end");
     code.set(R0, 0);
-    code.place("end");
+    code.label("end");
     code.exit();
     Some(code.finish())
 }

@@ -14,7 +14,7 @@ use skep_api::network::IPV6_MTU_BYTES_MIN;
 use skep_api::overlay::{NetworkObject, NetworkObjectKey};
 use skep_api::{OverlayIpv6, Subnet};
 use skep_host_net::{
-    LOOPBACK_INDEX, Netlink, Netns, Reach, add_existing_is_fine, add_ipv6_address, allow_ipv6_in, link_index,
+    Ipv6Prefix, LOOPBACK_INDEX, Netlink, Netns, add_ipv6_address, allow_ipv6_in, ignore_already_exists, link_index,
 };
 
 use super::{Mtu, disable_ipv6_by_default};
@@ -148,7 +148,7 @@ impl ContainerLinks {
             RouteMessageBuilder::<Ipv4Addr>::new().destination_prefix(endpoint.address, 32).output_interface(index);
         handle.route().add(to.scope(RouteScope::Link).build()).replace().execute().await?;
         let Some((ipv6, address)) = endpoint.v6() else { return Ok(()) };
-        add_ipv6_address(handle, index, ipv6.gateway, Reach::Shown(128)).await?;
+        add_ipv6_address(handle, index, ipv6.gateway, Ipv6Prefix::WithoutRoute(128)).await?;
         let to = RouteMessageBuilder::<Ipv6Addr>::new().destination_prefix(address, 128).output_interface(index);
         handle.route().add(to.build()).replace().execute().await
     }
@@ -190,7 +190,7 @@ async fn configure_container(handle: &Handle, endpoints: &[Endpoint]) -> Result<
             .pref_source(endpoint.address);
         handle.route().add(network.build()).execute().await?;
         let Some((ipv6, address)) = endpoint.v6() else { continue };
-        add_ipv6_address(handle, index, address, Reach::Shown(ipv6.subnet.prefix_len())).await?;
+        add_ipv6_address(handle, index, address, Ipv6Prefix::WithoutRoute(ipv6.subnet.prefix_len())).await?;
         let gateway =
             RouteMessageBuilder::<Ipv6Addr>::new().destination_prefix(ipv6.gateway, 128).output_interface(index);
         handle.route().add(gateway.build()).execute().await?;
@@ -212,11 +212,11 @@ pub(crate) async fn add_default_routes(netns: &Netns, endpoints: &[Endpoint]) ->
     let routes = netlink.handle().route();
     if let Some(endpoint) = external().next() {
         let route = RouteMessageBuilder::<Ipv4Addr>::new().gateway(endpoint.gateway).build();
-        add_existing_is_fine(routes.add(route).execute().await).map_err(io::Error::other)?;
+        ignore_already_exists(routes.add(route).execute().await).map_err(io::Error::other)?;
     }
     if let Some(ipv6) = external().find_map(|endpoint| endpoint.v6) {
         let route = RouteMessageBuilder::<Ipv6Addr>::new().gateway(ipv6.gateway).build();
-        add_existing_is_fine(routes.add(route).execute().await).map_err(io::Error::other)?;
+        ignore_already_exists(routes.add(route).execute().await).map_err(io::Error::other)?;
     }
     Ok(())
 }

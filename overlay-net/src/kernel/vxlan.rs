@@ -10,7 +10,7 @@ use rtnetlink::packet_route::neighbour::{NeighbourFlags, NeighbourState};
 use rtnetlink::packet_route::route::RouteMessage;
 use rtnetlink::{Handle, LinkUnspec, LinkVxlan, RouteMessageBuilder};
 use skep_api::NodeId;
-use skep_host_net::{Netlink, Netns, add_existing_is_fine, allow_ipv6_in, has_ipv6, link_index};
+use skep_host_net::{Netlink, Netns, allow_ipv6_in, has_ipv6, ignore_already_exists, link_index};
 
 use super::{NODE_ADDRESS, add_return_route, next_hop, next_hop_v6};
 use crate::path::message::PeerIndex;
@@ -173,7 +173,7 @@ async fn ensure_device(netlink: &Netlink, netns: &Netns, mtu_bytes: u32, desired
     }
     let link = LinkUnspec::new_with_index(index).mtu(mtu_bytes).up().build();
     handle.link().set(link).execute().await.map_err(io::Error::other)?;
-    add_existing_is_fine(handle.address().add(index, NODE_ADDRESS.into(), 32).execute().await)
+    ignore_already_exists(handle.address().add(index, NODE_ADDRESS.into(), 32).execute().await)
         .map_err(io::Error::other)?;
     Ok(index)
 }

@@ -10,7 +10,7 @@ use skep_api::overlay::NetworkObjectKey;
 use skep_host_net::Netns;
 use skep_name_server::Zone;
 
-use super::{Joining, Overlay};
+use super::{ContainerNetworkConfig, Overlay};
 use crate::kernel::links::{ContainerLinks, Endpoint, add_default_routes, endpoints};
 use crate::kernel::{Mtu, OVERLAY_ADDRESS};
 use crate::plan::NetworkAddress;
@@ -21,8 +21,8 @@ const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_secs(30);
 impl Overlay {
     /// Attaches a container to its networks. Skips networks that the container has already joined.
     /// Returns the address to which the host has to forward the container's published ports.
-    pub async fn attach(&self, container: &str, joining: &Joining) -> io::Result<Ipv4Addr> {
-        tokio::time::timeout(ANNOUNCEMENT_TIMEOUT, self.wait_for_networks(joining)).await.map_err(|_| {
+    pub async fn attach(&self, container: &str, settings: &ContainerNetworkConfig) -> io::Result<Ipv4Addr> {
+        tokio::time::timeout(ANNOUNCEMENT_TIMEOUT, self.wait_for_networks(settings)).await.map_err(|_| {
             io::Error::new(
                 io::ErrorKind::TimedOut,
                 format!("the managers have not announced the container's networks within {ANNOUNCEMENT_TIMEOUT:?}"),
@@ -30,21 +30,21 @@ impl Overlay {
         })?;
         let _guard = AttachGuard::new(self);
         let (links, mtu) = self.links().await?;
-        let netns = Netns::open(&joining.netns)?;
-        let endpoints = endpoints(&self.inputs().objects, &joining.places, mtu)
+        let netns = Netns::open(&settings.netns)?;
+        let endpoints = endpoints(&self.inputs().objects, &settings.addresses, mtu)
             .ok_or_else(|| io::Error::other("one of the container's networks has just been removed"))?;
-        let attached = self.inputs().locals.get(container).map(|local| local.places.clone()).unwrap_or_default();
+        let attached = self.inputs().locals.get(container).map(|local| local.addresses.clone()).unwrap_or_default();
         let is_new = |endpoint: &&Endpoint| !attached.iter().any(|interface| interface.link == endpoint.link);
         let new: Vec<Endpoint> = endpoints.iter().filter(is_new).copied().collect();
         let connected = async {
             links.attach(container, &netns, &new).await?;
-            if joining.leads_out { add_default_routes(&netns, &endpoints).await } else { Ok(()) }
+            if settings.is_default_route { add_default_routes(&netns, &endpoints).await } else { Ok(()) }
         };
         if let Err(error) = connected.await {
             self.delete_links(container, new.iter().map(|endpoint| endpoint.link)).await?;
             return Err(error);
         }
-        self.inputs().locals.insert(container.to_owned(), joining.local());
+        self.inputs().locals.insert(container.to_owned(), settings.local());
         self.apply(&mut *self.data_plane.lock().await).await?;
         Ok(OVERLAY_ADDRESS)
     }
@@ -61,21 +61,21 @@ impl Overlay {
     }
 
     /// Updates the DNS names that a container can resolve through its other networks.
-    pub fn update_names(&self, container: &str, neighbours: Zone) {
+    pub fn update_names(&self, container: &str, local_names: Zone) {
         if let Some(local) = self.inputs().locals.get_mut(container) {
-            local.neighbours = neighbours;
+            local.local_names = local_names;
             self.wakeup.notify_one();
         }
     }
 
-    /// Waits until the managers have announced all networks in `joining`.
-    async fn wait_for_networks(&self, joining: &Joining) {
+    /// Waits until the managers have announced all networks in `settings`.
+    async fn wait_for_networks(&self, settings: &ContainerNetworkConfig) {
         let mut revision = self.announced_revision.subscribe();
         loop {
             let is_known = |interface: &NetworkAddress| {
                 self.inputs().objects.contains_key(&NetworkObjectKey::Network(interface.network))
             };
-            if joining.places.iter().all(is_known) {
+            if settings.addresses.iter().all(is_known) {
                 return;
             }
             if revision.changed().await.is_err() {
@@ -85,15 +85,15 @@ impl Overlay {
     }
 
     /// Registers a container that was attached before the daemon restarted.
-    pub fn adopt(&self, container: &str, joining: &Joining) {
-        self.inputs().locals.insert(container.to_owned(), joining.local());
+    pub fn adopt(&self, container: &str, settings: &ContainerNetworkConfig) {
+        self.inputs().locals.insert(container.to_owned(), settings.local());
         self.wakeup.notify_one();
     }
 
     /// Detaches a container from all its networks. Does nothing if it is not attached.
     pub async fn detach(&self, container: &str) -> io::Result<()> {
         let Some(local) = self.inputs().locals.remove(container) else { return Ok(()) };
-        self.delete_links(container, local.places.iter().map(|interface| interface.link)).await
+        self.delete_links(container, local.addresses.iter().map(|interface| interface.link)).await
     }
 
     /// Detaches a running container from one network, and stops resolving the names of this network
@@ -102,9 +102,9 @@ impl Overlay {
         let links: Vec<u32> = {
             let mut inputs = self.inputs();
             let Some(local) = inputs.locals.get_mut(container) else { return Ok(()) };
-            let (removed, left) = local.places.iter().partition(|interface| interface.network == network);
-            local.places = left;
-            if local.places.is_empty() {
+            let (removed, left) = local.addresses.iter().partition(|interface| interface.network == network);
+            local.addresses = left;
+            if local.addresses.is_empty() {
                 inputs.locals.remove(container);
             }
             let removed: Vec<NetworkAddress> = removed;

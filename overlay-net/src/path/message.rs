@@ -7,7 +7,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use skep_api::encoding::{Decode, Encode};
 use skep_api::{IpSubnet, NetworkId, NodeId, SecretBytes, encoding};
-use skep_name_server::{Served, Zone};
+use skep_name_server::{NameServerConfig, Zone};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
 /// The index of a peer. Each node assigns its own indexes, starting from 1.
@@ -34,7 +34,7 @@ pub(crate) enum ZoneKey {
 }
 
 /// A container that uses the DNS server of the data path.
-pub(crate) type ContainerDns = Served<ZoneKey>;
+pub(crate) type ContainerDns = NameServerConfig<ZoneKey>;
 
 /// The complete configuration of the data path.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]

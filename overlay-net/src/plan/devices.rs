@@ -57,7 +57,7 @@ pub(super) fn vxlan_state(input: &PlanInput<'_>) -> VxlanState {
 pub(super) fn wireguard_state(input: &PlanInput<'_>) -> WireguardState {
     let peers: BTreeMap<PeerIndex, WireguardPeer> = input
         .peers()
-        .filter(|_| input.in_kernel)
+        .filter(|_| input.kernel_wireguard)
         .filter_map(|(index, peer, endpoint)| {
             let endpoint = SocketAddr::new(endpoint.ip(), peer.kernel_port?);
             Some((index, WireguardPeer { key: *peer.keys.first()?, endpoint }))
@@ -82,7 +82,7 @@ pub(super) fn wireguard_state(input: &PlanInput<'_>) -> WireguardState {
 pub(super) fn fast_path_state(input: &PlanInput<'_>, vxlan: &VxlanState, wireguard: &WireguardState) -> FastPathState {
     let mut state = FastPathState::default();
     for (id, interface) in
-        input.locals.iter().flat_map(|(id, local)| local.places.iter().map(move |interface| (id, interface)))
+        input.locals.iter().flat_map(|(id, local)| local.addresses.iter().map(move |interface| (id, interface)))
     {
         let Some(network) = input.network(interface.network).filter(|network| !network.ingress) else { continue };
         for address in

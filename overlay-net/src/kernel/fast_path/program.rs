@@ -19,7 +19,7 @@
 use std::net::IpAddr;
 
 use skep_api::NetworkId;
-use skep_bpf::{Assembler, FRAME, Helper, R0, R1, R2, R3, R4, R5, R6, R7, R8, R9, Reg, When, Width};
+use skep_bpf::{Assembler, FRAME, Helper, JumpCondition, R0, R1, R2, R3, R4, R5, R6, R7, R8, R9, Reg, Width};
 
 /// Offsets in `struct __sk_buff`, which represents a packet.
 mod packet {
@@ -170,17 +170,17 @@ pub(super) fn from_container(maps: Maps) -> Vec<u64> {
     // could use the flows of another one by sending from its address.
     require_equal(&mut code, LINK, packet::IFINDEX, "unknown");
     code.load(Width::Word, R1, R7, TCP_ONLY);
-    code.jump_if(R1, When::Different, 0, "pass");
+    code.jump_if(R1, JumpCondition::NotEqual, 0, "pass");
     code.load(Width::Word, R1, R6, packet::GSO_SIZE);
-    code.jump_if(R1, When::Equal, 0, "unsegmented");
+    code.jump_if(R1, JumpCondition::Equal, 0, "unsegmented");
     code.load(Width::Word, R2, R7, SEGMENT_LEN);
-    code.jump_if_reg(R1, When::Greater, R2, "pass");
+    code.jump_if_reg(R1, JumpCondition::Greater, R2, "pass");
     code.jump("redirect");
-    code.place("unsegmented");
+    code.label("unsegmented");
     code.load(Width::Word, R1, R6, packet::LEN);
     code.load(Width::Word, R2, R7, FRAME_LEN);
-    code.jump_if_reg(R1, When::Greater, R2, "pass");
-    code.place("redirect");
+    code.jump_if_reg(R1, JumpCondition::Greater, R2, "pass");
+    code.label("redirect");
     code.load(Width::Word, R1, R7, OUT);
     code.copy(R2, R7);
     code.add(R2, NEXT_HOP.into());
@@ -189,9 +189,9 @@ pub(super) fn from_container(maps: Maps) -> Vec<u64> {
     code.call(Helper::RedirectToNeighbour);
     code.exit();
 
-    code.place("unknown");
+    code.label("unknown");
     look_up(&mut code, maps.remotes, KEY_REMOTE);
-    code.jump_if(R0, When::Equal, 0, "pass");
+    code.jump_if(R0, JumpCondition::Equal, 0, "pass");
     compute_mark(&mut code);
     code.store(Width::Word, R6, packet::MARK, R2);
     pass(&mut code);
@@ -205,7 +205,7 @@ pub(super) fn flow_learner(maps: Maps) -> Vec<u64> {
     read_key(&mut code, Direction::Out);
     code.load(Width::Word, R1, R6, packet::MARK);
     compute_mark(&mut code);
-    code.jump_if_reg(R1, When::Different, R2, "pass");
+    code.jump_if_reg(R1, JumpCondition::NotEqual, R2, "pass");
     code.set(R1, 0);
     code.store(Width::Word, R6, packet::MARK, R1);
     load_epoch(&mut code, maps);
@@ -242,16 +242,16 @@ fn load_epoch(code: &mut Assembler, maps: Maps) {
 fn find_flow(code: &mut Assembler, maps: Maps, otherwise: &'static str) {
     load_epoch(code, maps);
     look_up(code, maps.flows, KEY);
-    code.jump_if(R0, When::Equal, 0, otherwise);
+    code.jump_if(R0, JumpCondition::Equal, 0, otherwise);
     code.copy(R7, R0);
     code.load(Width::Double, R1, R7, EPOCH);
     code.load(Width::Double, R2, FRAME, FLOW + EPOCH);
-    code.jump_if_reg(R1, When::Different, R2, otherwise);
+    code.jump_if_reg(R1, JumpCondition::NotEqual, R2, otherwise);
     code.call(Helper::CoarseTime);
     code.load(Width::Double, R1, R7, LEARNED_AT);
     code.subtract(R0, R1);
     code.shift_right(R0, FLOW_LIFETIME_SHIFT);
-    code.jump_if(R0, When::Greater, FLOW_LIFETIME, otherwise);
+    code.jump_if(R0, JumpCondition::Greater, FLOW_LIFETIME, otherwise);
 }
 
 /// Stores the mark for the packet in `R2`.
@@ -265,14 +265,14 @@ fn compute_mark(code: &mut Assembler) {
 fn require_equal(code: &mut Assembler, at: i16, packet_offset: i16, otherwise: &'static str) {
     code.load(Width::Word, R1, R7, at);
     code.load(Width::Word, R2, R6, packet_offset);
-    code.jump_if_reg(R1, When::Different, R2, otherwise);
+    code.jump_if_reg(R1, JumpCondition::NotEqual, R2, otherwise);
 }
 
 /// Passes the packet on to the next program, or to the network stack.
 fn pass(code: &mut Assembler) {
     /// `TCX_NEXT`
     const NEXT: i32 = -1;
-    code.place("pass");
+    code.label("pass");
     code.set(R0, NEXT);
     code.exit();
 }
@@ -285,21 +285,21 @@ fn read_key(code: &mut Assembler, direction: Direction) {
     code.load(Width::Word, R8, R6, packet::DATA_END);
     code.load(Width::Word, R1, R6, packet::PROTOCOL);
     let ether_type = |number: u16| i32::from(number.to_be());
-    code.jump_if(R1, When::Equal, ether_type(0x0800), "ipv4");
-    code.jump_if(R1, When::Equal, ether_type(0x86dd), "ipv6");
+    code.jump_if(R1, JumpCondition::Equal, ether_type(0x0800), "ipv4");
+    code.jump_if(R1, JumpCondition::Equal, ether_type(0x86dd), "ipv6");
     code.jump("pass");
     let (from, to) = match direction {
         Direction::Out => (KEY_LOCAL, KEY_REMOTE),
         Direction::In => (KEY_REMOTE, KEY_LOCAL),
     };
 
-    code.place("ipv4");
+    code.label("ipv4");
     require_len(code, R7, ETHER_LEN + IPV4_LEN + 8);
     code.load(Width::Byte, R1, R7, ETHER_LEN);
     // Options and fragments are not supported.
-    code.jump_if(R1, When::Different, 0x45, "pass");
+    code.jump_if(R1, JumpCondition::NotEqual, 0x45, "pass");
     code.load(Width::Half, R1, R7, ETHER_LEN + 6);
-    code.jump_if(R1, When::AnyOf, i32::from(0x3fff_u16.to_be()), "pass");
+    code.jump_if(R1, JumpCondition::AnyBitSet, i32::from(0x3fff_u16.to_be()), "pass");
     code.load(Width::Byte, R9, R7, ETHER_LEN + 9);
     for (key, at) in [(from, 12), (to, 16)] {
         code.store_value(Width::Double, FRAME, key, 0);
@@ -311,7 +311,7 @@ fn read_key(code: &mut Assembler, direction: Direction) {
     code.add(R5, (ETHER_LEN + IPV4_LEN).into());
     code.jump("ports");
 
-    code.place("ipv6");
+    code.label("ipv6");
     require_len(code, R7, ETHER_LEN + IPV6_LEN + 8);
     // A packet with extension headers has another protocol number here, and skips the fast path.
     code.load(Width::Byte, R9, R7, ETHER_LEN + 6);
@@ -324,15 +324,15 @@ fn read_key(code: &mut Assembler, direction: Direction) {
     code.copy(R5, R7);
     code.add(R5, (ETHER_LEN + IPV6_LEN).into());
 
-    code.place("ports");
+    code.label("ports");
     code.load(Width::Word, R4, R5, 0);
-    code.jump_if(R9, When::Equal, UDP, "store_ports");
-    code.jump_if(R9, When::Different, TCP, "pass");
+    code.jump_if(R9, JumpCondition::Equal, UDP, "store_ports");
+    code.jump_if(R9, JumpCondition::NotEqual, TCP, "pass");
     require_len(code, R5, 14);
     code.load(Width::Byte, R1, R5, 13);
-    code.jump_if(R1, When::AnyOf, FIN_SYN_RST, "pass");
+    code.jump_if(R1, JumpCondition::AnyBitSet, FIN_SYN_RST, "pass");
 
-    code.place("store_ports");
+    code.label("store_ports");
     if direction == Direction::In {
         code.swap_halves(R4, R3);
     }
@@ -344,7 +344,7 @@ fn read_key(code: &mut Assembler, direction: Direction) {
 fn require_len(code: &mut Assembler, start: Reg, len: i16) {
     code.copy(R1, start);
     code.add(R1, len.into());
-    code.jump_if_reg(R1, When::Greater, R8, "pass");
+    code.jump_if_reg(R1, JumpCondition::Greater, R8, "pass");
 }
 
 fn look_up(code: &mut Assembler, map: i32, key: i16) {
@@ -365,20 +365,20 @@ fn learn_flow(code: &mut Assembler, maps: Maps) {
         code.store(Width::Double, FRAME, LOCAL_KEY + 8 + word, R1);
     }
     look_up(code, maps.locals, LOCAL_KEY);
-    code.jump_if(R0, When::Equal, 0, "pass");
+    code.jump_if(R0, JumpCondition::Equal, 0, "pass");
     code.load(Width::Double, R7, R0, 0);
     look_up(code, maps.remotes, KEY_REMOTE);
-    code.jump_if(R0, When::Equal, 0, "pass");
+    code.jump_if(R0, JumpCondition::Equal, 0, "pass");
     code.load(Width::Double, R1, R0, 0);
-    code.jump_if_reg(R1, When::Different, R7, "pass");
+    code.jump_if_reg(R1, JumpCondition::NotEqual, R7, "pass");
     for word in (OUT..LINK).step_by(size_of::<u32>()) {
         code.load(Width::Word, R1, R0, word);
         code.store(Width::Word, FRAME, FLOW + word, R1);
     }
     code.load(Width::Word, R1, R0, TCP_ONLY);
-    code.jump_if(R9, When::Different, TCP, "store_tcp_only");
+    code.jump_if(R9, JumpCondition::NotEqual, TCP, "store_tcp_only");
     code.set(R1, 0);
-    code.place("store_tcp_only");
+    code.label("store_tcp_only");
     code.store(Width::Word, FRAME, FLOW + TCP_ONLY, R1);
     code.call(Helper::CoarseTime);
     code.store(Width::Double, FRAME, FLOW + LEARNED_AT, R0);
