@@ -49,7 +49,7 @@ impl std::fmt::Debug for Host {
 
 /// The exit status and output of a finished command.
 #[derive(Clone, Debug)]
-pub struct Ran {
+pub struct CommandOutput {
     pub success: bool,
     pub stdout: String,
     pub stderr: String,
@@ -233,17 +233,19 @@ impl Host {
         signal_all(&self.daemon_pids(), signal);
     }
 
-    /// Disconnects the host from the network, or connects it again.
-    pub fn cut(&self, cut: bool) {
-        run_in_namespaces(
-            self.settings.switch,
-            &["ip", "link", "set", &self.settings.port, if cut { "down" } else { "up" }],
-        );
+    /// Disconnects the host from the network.
+    pub fn disconnect(&self) {
+        run_in_namespaces(self.settings.switch, &["ip", "link", "set", &self.settings.port, "down"]);
+    }
+
+    /// Connects the host to the network again.
+    pub fn reconnect(&self) {
+        run_in_namespaces(self.settings.switch, &["ip", "link", "set", &self.settings.port, "up"]);
     }
 
     /// Limits the bandwidth of the host's link in both directions, for example to `2mbit`. `None`
     /// removes the limit.
-    pub fn slow(&self, rate: Option<&str>) {
+    pub fn limit_bandwidth(&self, rate: Option<&str>) {
         let limit = |rate: &'_ str| ["rate", rate, "burst", "16k", "latency", "200ms"].map(str::to_owned);
         let set = |pid: u32, link: &str| {
             let words = ["tc", "qdisc", if rate.is_some() { "replace" } else { "del" }, "dev", link, "root"];
@@ -290,7 +292,7 @@ impl Host {
     /// Mounts an overlay on the host's `/etc`, so that tests do not change the files of this
     /// machine.
     #[track_caller]
-    pub fn own_etc(&self) {
+    pub fn isolate_etc(&self) {
         let etc = self.settings.dir.join("etc").display().to_string();
         let options = format!("lowerdir=/etc,upperdir={etc}/upper,workdir={etc}/work");
         let script = format!("mkdir -p {etc}/upper {etc}/work && mount -t overlay overlay -o {options} /etc");
@@ -300,10 +302,10 @@ impl Host {
 
     /// Runs the `skep` client on this host.
     #[must_use]
-    pub fn run(&self, args: &[&str]) -> Ran {
+    pub fn run(&self, args: &[&str]) -> CommandOutput {
         let output = self.command(&self.settings.program).args(["-H", &self.socket()]).args(args).output();
         let output = output.expect("nsenter runs (package util-linux)");
-        Ran {
+        CommandOutput {
             success: output.status.success(),
             stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
             stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
@@ -349,9 +351,9 @@ impl Host {
 
     /// Runs a program in the host's namespaces.
     #[must_use]
-    pub fn exec(&self, program: &str, args: &[&str]) -> Ran {
+    pub fn exec(&self, program: &str, args: &[&str]) -> CommandOutput {
         let output = self.command(Path::new(program)).args(args).output().expect("nsenter runs (package util-linux)");
-        Ran {
+        CommandOutput {
             success: output.status.success(),
             stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
             stderr: String::from_utf8_lossy(&output.stderr).into_owned(),

@@ -16,7 +16,7 @@ mod test_cluster;
 mod wait;
 
 pub use api::{Api, ApiResponse};
-pub use host::{Host, Ran, within_network_of};
+pub use host::{CommandOutput, Host, within_network_of};
 pub use requirements::{TestGuard, has_aes_instructions, has_docker, is_root, skip, start_test};
 pub use security_fixture::{SECRET, SecurityFixture};
 pub use test_cluster::{TestCluster, program};

@@ -162,7 +162,7 @@ impl TestCluster {
 
     /// Returns the number of running tasks in each slot.
     #[must_use]
-    pub fn per_slot(&self) -> BTreeMap<String, usize> {
+    pub fn tasks_per_slot(&self) -> BTreeMap<String, usize> {
         let mut slots = BTreeMap::new();
         for (name, _) in self.running() {
             let slot = name.rsplit_once('.').map_or_else(|| name.clone(), |(slot, _)| slot.to_owned());

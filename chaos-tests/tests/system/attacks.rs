@@ -439,7 +439,7 @@ fn local_users_cannot_read_any_file_of_the_daemon() {
     for flags in [&[][..], &["--userns-remap", "default"]] {
         let cluster = TestCluster::new(1);
         let host = cluster.host(1);
-        host.own_etc();
+        host.isolate_etc();
         host.start_daemon_with(flags);
         host.import_busybox();
         cluster.form_swarm(1);

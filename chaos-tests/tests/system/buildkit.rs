@@ -5,7 +5,7 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-use skep_chaos_tests::{Host, LIMIT, Ran, TestCluster, has_docker, require_root, skip, wait_until};
+use skep_chaos_tests::{CommandOutput, Host, LIMIT, TestCluster, has_docker, require_root, skip, wait_until};
 
 /// Directories in which Debian's packages or `scripts/bootstrap` install plugins.
 const PLUGINS: [&str; 4] = [
@@ -60,9 +60,9 @@ impl BuildFixture {
         client
     }
 
-    fn run(&self, args: &[&str]) -> Ran {
+    fn run(&self, args: &[&str]) -> CommandOutput {
         let output = self.client(args).output().expect("docker is installed");
-        Ran {
+        CommandOutput {
             success: output.status.success(),
             stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
             stderr: String::from_utf8_lossy(&output.stderr).into_owned(),

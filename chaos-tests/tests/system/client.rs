@@ -5,7 +5,7 @@ use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::Command;
 
-use skep_chaos_tests::{Host, LIMIT, Ran, TestCluster, has_docker, program, require_root, wait_until};
+use skep_chaos_tests::{CommandOutput, Host, LIMIT, TestCluster, has_docker, program, require_root, wait_until};
 
 /// Starts a host with a busybox image that is named `box`.
 fn one_host() -> TestCluster {
@@ -244,7 +244,7 @@ fn make_certificates(dir: &Path, addr: &str) {
 }
 
 /// Tests that `skep` and `docker` can import contexts that the other one exported.
-fn check_exported_contexts(skep: &impl Fn(&[&str]) -> Ran, (host, config_dir): (&Host, &str), address: &str) {
+fn check_exported_contexts(skep: &impl Fn(&[&str]) -> CommandOutput, (host, config_dir): (&Host, &str), address: &str) {
     let file = |name: &str| host.dir().join(name).display().to_string();
     let (exported, exported_by_docker) = (file("hive.tar"), file("docker.tar"));
     assert!(skep(&["context", "export", "hive", &exported]).success);

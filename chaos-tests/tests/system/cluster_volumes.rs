@@ -195,14 +195,14 @@ fn volume_is_detached_from_a_lost_node_before_another_gets_it() {
     manager.ok(&service("keeper", "node.role==worker", DATA, &SLEEP));
     swarm.await_on("keeper", second);
     manager.ok(&["node", "update", "--availability", "active", third.name()]);
-    second.cut(true);
+    second.disconnect();
     swarm.await_on("keeper", third);
     let calls = swarm.calls();
     let unpublished = calls.find(&format!("ControllerUnpublishVolume:{}", second.name()));
     let published = calls.find(&format!("ControllerPublishVolume:{}", third.name()));
     assert!(unpublished.is_some() && unpublished < published, "{calls}");
     // After it has reconnected, the node unmounts the volume.
-    second.cut(false);
+    second.reconnect();
     wait_until("the reconnected node has unmounted the volume", LIMIT, || {
         (mounts_of_volumes(second) == 0, second.log())
     });

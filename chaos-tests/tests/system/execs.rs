@@ -12,7 +12,7 @@ fn execs_have_the_same_restrictions_as_the_first_process() {
     require_root!();
     let cluster = TestCluster::new(1);
     let host = cluster.host(1);
-    host.own_etc();
+    host.isolate_etc();
     // crun fails on hosts with both cgroup v1 and v2 controllers, so unmount v2 if it is mounted.
     let _ = host.exec("umount", &["/sys/fs/cgroup/unified"]);
     let profile = host.dir().join("profile.json");

@@ -162,7 +162,7 @@ fn manager_with_a_slow_link_delays_no_other() {
     let slow = cluster.host(if leader == 3 { 2 } else { 3 });
     let file = cluster.host(leader).dir().join("payload");
     std::fs::write(&file, vec![7; 400_000]).unwrap();
-    slow.slow(Some("2mbit"));
+    slow.limit_bandwidth(Some("2mbit"));
     let start = Instant::now();
     for number in 0..CONFIGS {
         cluster.host(leader).ok(&["config", "create", &format!("c{number}"), file.to_str().unwrap()]);
@@ -171,7 +171,7 @@ fn manager_with_a_slow_link_delays_no_other() {
     assert!(start.elapsed() < Duration::from_secs(15), "{:?}", start.elapsed());
     let nodes = cluster.host(leader).ok(&["node", "ls", "--format", "{{.Hostname}} {{.Status}} {{.ManagerStatus}}"]);
     assert!(nodes.contains(&format!("n{leader} Ready Leader")) && nodes.matches("Ready").count() == 3, "{nodes}");
-    slow.slow(None);
+    slow.limit_bandwidth(None);
     wait_until("the slow manager has caught up", LIMIT, || {
         let configs = slow.run(&["config", "ls", "-q"]);
         (configs.stdout.lines().count() == CONFIGS, format!("{configs:?}"))
@@ -378,7 +378,7 @@ fn check_returning_managers_join_the_recovered_swarm(cluster: &TestCluster) {
     let [first, second, third] = [1, 2, 3].map(|number| cluster.host(number));
     // Two managers of the old cluster return while the recovered one is disconnected. They have a
     // majority, so there are two clusters. Neither may overwrite the other.
-    first.cut(true);
+    first.disconnect();
     let sessions = |host: &Host| host.log().matches("opened a session with the leader").count();
     let before = [second, third].map(sessions);
     [second, third].into_iter().for_each(Host::start_daemon);
@@ -390,7 +390,7 @@ fn check_returning_managers_join_the_recovered_swarm(cluster: &TestCluster) {
         let now = [second, third].map(sessions);
         (now[0] > before[0] && now[1] > before[1], format!("{before:?} {now:?}"))
     });
-    first.cut(false);
+    first.reconnect();
     wait_until("the two swarms reject each other", LIMIT, || {
         let logs = [second, third].map(Host::log).concat();
         (logs.contains("the swarm was recovered without this manager"), logs)

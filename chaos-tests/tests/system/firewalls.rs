@@ -35,7 +35,7 @@ fn container_traffic_passes_other_firewalls() {
     require_root!();
     let cluster = TestCluster::swarm(2, 1);
     let [host, other] = [1, 2].map(|number| cluster.host(number));
-    host.own_etc();
+    host.isolate_etc();
     // By default, ufw would block connections to the daemon and to published ports.
     run(host, "sed -i 's/DEFAULT_INPUT_POLICY=.*/DEFAULT_INPUT_POLICY=\"ACCEPT\"/' /etc/default/ufw");
     let placed = ["--constraint", "node.hostname==n1", "--name", "web", "-p", "8080:8000", "skep/whoami"];

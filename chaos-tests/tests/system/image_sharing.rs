@@ -78,7 +78,7 @@ fn image_outlives_the_node_that_built_it() {
     builder.ok(&[&CREATE[..], &["--constraint", "node.hostname==n2", "shop"]].concat());
     builder.await_replicas("shop", "1/1");
 
-    builder.cut(true);
+    builder.disconnect();
     wait_until("a remaining manager leads", LIMIT, || {
         let list = other.run(&["node", "ls"]);
         (list.success && list.stdout.contains("Leader") && list.stdout.contains("Down"), format!("{list:?}"))

@@ -384,7 +384,7 @@ fn create_network(
     number: u8,
     (v4, v6): (&str, &str),
     options: &[&str],
-) -> skep_chaos_tests::Ran {
+) -> skep_chaos_tests::CommandOutput {
     let mode = |family: u8, mode: &str| format!("com.docker.network.bridge.gateway_mode_ipv{family}={mode}");
     let (subnet, subnet_v6) = (format!("10.70.{number}.0/24"), format!("fd70:0:{number}::/64"));
     let flags = ["network", "create", "-d", "bridge", "--ipv6", "--subnet", &subnet, "--subnet", &subnet_v6];

@@ -456,8 +456,8 @@ fn requests_avoid_unreachable_nodes() {
         (!nodes.contains("PROBLEM"), nodes)
     });
     // With only one of two managers, there is no leader.
-    second.cut(true);
+    second.disconnect();
     wait_until("requests avoid the lost node without a leader", LIMIT, || answers(first, third));
     assert!(first.fails(&["service", "ls"]).contains("does not have a leader"));
-    second.cut(false);
+    second.reconnect();
 }

@@ -262,7 +262,7 @@ fn disconnected_node_gets_no_requests_until_it_returns() {
             diagnosis.stdout.contains("ok       tunnel to n3") && diagnosis.stdout.contains("3 tasks of web");
         (diagnosis.success && is_healthy, format!("{diagnosis:?}"))
     });
-    cluster.host(3).cut(true);
+    cluster.host(3).disconnect();
     wait_until("DNS does not return the disconnected node's task", LIMIT, || {
         let now = manager.look_up("ask.", "tasks.web");
         (now.len() == 2, format!("{now:?}"))
@@ -273,7 +273,7 @@ fn disconnected_node_gets_no_requests_until_it_returns() {
         let answer = manager.inside("ask.", &["curl", "-s", "-m", "2", &url]);
         assert!(answer.contains("Hostname:"), "{answer}");
     }
-    cluster.host(3).cut(false);
+    cluster.host(3).reconnect();
     for name in ["web", "ask"] {
         manager.await_replicas(name, "3/3");
     }

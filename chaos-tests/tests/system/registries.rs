@@ -144,7 +144,7 @@ fn certificates_in_certs_d_are_trusted() {
     let host = cluster.host(1);
     host.start_daemon();
     host.import_busybox();
-    host.own_etc();
+    host.isolate_etc();
     let file = |name: &str| host.dir().join(name).display().to_string();
     let (own_cert, own_key) = (file("own.cert"), file("own.key"));
     make_certificate(host, &own_cert, &own_key);

@@ -53,7 +53,7 @@ fn services_are_created_scaled_updated_rolled_back_and_removed() {
     first.await_update("web", "completed");
     let env = first.ok(&["service", "inspect", "--format", "{{json .Spec.TaskTemplate.ContainerSpec.Env}}", "web"]);
     assert!(env.contains("COLOUR=green"), "{env}");
-    assert!(cluster.per_slot().values().all(|&count| count == 1), "{:?}", cluster.per_slot());
+    assert!(cluster.tasks_per_slot().values().all(|&count| count == 1), "{:?}", cluster.tasks_per_slot());
     first.ok(&["service", "rollback", "-d", "web"]);
     first.await_update("web", "rollback_completed");
     first.await_replicas("web", "10/10");

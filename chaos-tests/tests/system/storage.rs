@@ -104,7 +104,7 @@ fn compare(host: &Host, driver: &str) {
 fn vfs_driver_gives_the_same_files_as_overlay2() {
     require_root!();
     let cluster = TestCluster::new(1);
-    cluster.host(1).own_etc();
+    cluster.host(1).isolate_etc();
     compare(cluster.host(1), "vfs");
     let refused = cluster.host(1).exec(
         skep_chaos_tests::program().to_str().unwrap(),
@@ -117,7 +117,7 @@ fn vfs_driver_gives_the_same_files_as_overlay2() {
 fn btrfs_driver_gives_the_same_files_as_overlay2() {
     require_root!();
     let cluster = TestCluster::new(1);
-    cluster.host(1).own_etc();
+    cluster.host(1).isolate_etc();
     let host = cluster.host(1);
     let (data, disk) = (host.data().display().to_string(), host.dir().join("disk").display().to_string());
     let mount =

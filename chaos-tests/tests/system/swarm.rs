@@ -26,7 +26,7 @@ fn tasks_keep_running_when_leaders_fail() {
     cluster.host(killed).start_daemon();
     let disconnected = cluster.leader(other);
     let third = (1..=3).find(|&n| n != disconnected).unwrap();
-    cluster.host(disconnected).cut(true);
+    cluster.host(disconnected).disconnect();
     wait_until("a write is accepted after the leader was disconnected", LIMIT, || {
         let ran = cluster.host(third).run(&["service", "update", "-d", "--label", "a=2", "web"]);
         (ran.success, ran.stderr)
@@ -36,10 +36,10 @@ fn tasks_keep_running_when_leaders_fail() {
     assert!(refused.contains("does not have a leader"), "{refused}");
     let refused = cluster.host(disconnected).fails(&["service", "scale", "-d", "web=1"]);
     assert!(refused.contains("does not have a leader"), "{refused}");
-    cluster.host(disconnected).cut(false);
+    cluster.host(disconnected).reconnect();
     cluster.host(disconnected).await_replicas("web", "3/3");
     wait_until("each slot has exactly one task", LIMIT, || {
-        let slots = cluster.per_slot();
+        let slots = cluster.tasks_per_slot();
         (slots.len() == 3 && slots.values().all(|&count| count == 1), format!("{slots:?}"))
     });
     let label = cluster.host(disconnected).ok(&["service", "inspect", "--format", "{{.Spec.Labels.a}}", "web"]);
@@ -91,7 +91,7 @@ fn tasks_of_a_lost_worker_are_replaced_and_stopped_when_it_returns() {
     manager.await_replicas("web", "6/6");
     assert_eq!(before, cluster.running(), "no task has moved");
 
-    cluster.host(3).cut(true);
+    cluster.host(3).disconnect();
     let start = Instant::now();
     wait_until("six replicas run without n3", LIMIT, || {
         let slots: usize = [1, 2].iter().map(|&n| cluster.host(n).running().len()).sum();
@@ -99,7 +99,7 @@ fn tasks_of_a_lost_worker_are_replaced_and_stopped_when_it_returns() {
     });
     eprintln!("six replicas again after a node was lost: {:?}", start.elapsed());
     assert_eq!(cluster.host(3).running().len(), 2, "the disconnected node keeps its containers running");
-    cluster.host(3).cut(false);
+    cluster.host(3).reconnect();
     wait_until("the reconnected node stops its replaced tasks", LIMIT, || {
         (cluster.host(3).running().is_empty(), format!("{:?}", cluster.host(3).running()))
     });
@@ -385,7 +385,7 @@ fn await_keys(host: &Host, locked: bool) {
     });
 }
 
-fn unlock(host: &Host, key: &str) -> skep_chaos_tests::Ran {
+fn unlock(host: &Host, key: &str) -> skep_chaos_tests::CommandOutput {
     let skep = skep_chaos_tests::program();
     let script = format!("echo '{key}' | {} -H {} swarm unlock", skep.display(), host.socket());
     host.exec("sh", &["-c", &script])

@@ -90,7 +90,7 @@ fn dokploy_can_be_installed_and_updates_its_services() {
     require_root!();
     let cluster = TestCluster::new(1);
     let host = cluster.host(1);
-    host.own_etc();
+    host.isolate_etc();
     assert!(host.exec("mount", &["-t", "tmpfs", "tmpfs", "/run"]).success);
     host.start_daemon_with(&["-H", "unix:///var/run/docker.sock"]);
     host.import_busybox();

@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
-use skep_chaos_tests::{Host, LIMIT, Ran, TestCluster, require_root, wait_until};
+use skep_chaos_tests::{CommandOutput, Host, LIMIT, TestCluster, require_root, wait_until};
 
-fn uninstall(host: &Host, flags: &[&str]) -> Ran {
+fn uninstall(host: &Host, flags: &[&str]) -> CommandOutput {
     let (data, run) = (host.data().display().to_string(), host.dir().join("run").display().to_string());
     host.run(&[&["uninstall", "--force", "--data-root", &data, "--exec-root", &run], flags].concat())
 }

@@ -11,7 +11,7 @@ const REMAPPED: [&str; 2] = ["--userns-remap", "default"];
 fn one_host() -> TestCluster {
     let cluster = TestCluster::new(1);
     let host = cluster.host(1);
-    host.own_etc();
+    host.isolate_etc();
     let others = "echo someone:100000:65536 > /etc/subuid && echo someone:300000:65536 > /etc/subgid";
     assert!(host.exec("sh", &["-c", others]).success);
     cluster

@@ -17,7 +17,7 @@ fn bound_directory_survives_the_removal_of_its_volume() {
     require_root!();
     let cluster = TestCluster::new(1);
     let host = cluster.host(1);
-    host.own_etc();
+    host.isolate_etc();
     host.start_daemon();
     host.import_busybox();
     // The directory is on the same file system as the daemon's data.
@@ -61,7 +61,7 @@ fn bound_directories_survive_the_deletion_of_the_daemon_s_directories() {
     ] {
         let cluster = TestCluster::new(1);
         let host = cluster.host(1);
-        host.own_etc();
+        host.isolate_etc();
         // crun fails on hosts with both cgroup v1 and v2 controllers, so unmount v2 if it is
         // mounted.
         let _ = host.exec("umount", &["/sys/fs/cgroup/unified"]);
@@ -133,7 +133,7 @@ fn volumes_are_filled_when_their_container_is_created() {
     require_root!();
     let cluster = TestCluster::new(1);
     let host = cluster.host(1);
-    host.own_etc();
+    host.isolate_etc();
     for flags in [&[][..], &["--userns-remap", "default"], &["--storage-driver", "vfs"]] {
         host.start_daemon_with(flags);
         host.import_busybox();
@@ -206,7 +206,7 @@ fn mount_targets_can_be_dangling_links() {
     require_root!();
     let cluster = TestCluster::new(1);
     let host = cluster.host(1);
-    host.own_etc();
+    host.isolate_etc();
     std::fs::write(host.dir().join("file"), "content").unwrap();
     let file = format!("{}:/link-to-file", host.dir().join("file").display());
     for flags in [&[][..], &["--userns-remap", "default"]] {
@@ -230,7 +230,7 @@ fn containers_can_mount_files_of_other_images() {
     require_root!();
     let cluster = TestCluster::new(1);
     let host = cluster.host(1);
-    host.own_etc();
+    host.isolate_etc();
     for flags in [&[][..], &["--userns-remap", "default"], &["--storage-driver", "vfs"]] {
         host.start_daemon_with(flags);
         host.import_busybox();
@@ -328,12 +328,12 @@ fn check_outage(cluster: &TestCluster, home: &str) {
     assert!(refused.contains("data (of db)"), "{refused}");
     others[0].ok(&["swarm", "update", "--node-down-delay", "1s"]);
     let running = lost[0].running();
-    lost[0].cut(true);
+    lost[0].disconnect();
     wait_until("the task reports that its node is down", LIMIT, || {
         let tasks = others[0].run(&["service", "ps", "--no-trunc", "db"]).stdout;
         (tasks.contains(&format!("volume \"data\" is on node {home}, which is down")), tasks)
     });
-    lost[0].cut(false);
+    lost[0].reconnect();
     others[0].await_replicas("db", "1/1");
     assert_eq!(lost[0].running(), running, "the container was not restarted");
 }

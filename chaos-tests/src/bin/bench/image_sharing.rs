@@ -21,7 +21,7 @@ pub(crate) fn image_sharing() {
     let cluster = TestCluster::swarm(NODES, 1);
     cluster.host(1).start_registry();
     let daemons: Vec<Daemon<'_>> = cluster.hosts().map(|host| Daemon::new(host, Implementation::Skep)).collect();
-    cluster.hosts().for_each(|host| host.slow(Some(BANDWIDTH)));
+    cluster.hosts().for_each(|host| host.limit_bandwidth(Some(BANDWIDTH)));
     let direct = measure(&daemons, "large:1", |image| {
         daemons[0].run(&["image", "distribute", image]);
     });

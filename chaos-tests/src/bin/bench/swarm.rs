@@ -98,7 +98,7 @@ pub(crate) fn leader_killed() {
 }
 
 pub(crate) fn leader_cut() {
-    lost_leader("link down", |daemon| daemon.host.cut(true), |daemon| daemon.host.cut(false));
+    lost_leader("link down", |daemon| daemon.host.disconnect(), |daemon| daemon.host.reconnect());
 }
 
 /// Time that the kernel needs to resolve the address of a reconnected host again (ARP retries take
@@ -170,14 +170,14 @@ pub(crate) fn lost_node() {
             let create = ["service", "create", "-d", "--no-resolve-image", "--name", "web", "--replicas", "6"];
             daemons[0].run(&[&create[..], &SLEEPER].concat());
             daemons[0].await_replicas("web", 6);
-            cluster.host(3).cut(true);
+            cluster.host(3).disconnect();
             let start = Instant::now();
             wait_until("six replicas are running again", LIMIT * 4, || {
                 let count: usize = daemons[..2].iter().map(Daemon::running).sum();
                 (count == 6, count.to_string())
             });
             times.push(start.elapsed());
-            cluster.host(3).cut(false);
+            cluster.host(3).reconnect();
         }
         report(&format!("lost node, until six replicas run again: {}", implementation.name()), times);
     }
