@@ -73,7 +73,7 @@ pub(crate) async fn kill(
     Query(query): Query<KillQuery>,
 ) -> Result<StatusCode, ApiError> {
     let signal = query.signal.as_deref().filter(|signal| !signal.is_empty()).unwrap_or("SIGKILL");
-    state.engine.kill(&id, signal)?;
+    state.engine.kill(&id, signal).await?;
     if matches!(signal, "SIGKILL" | "KILL" | "9") {
         // Wait for the exit, as clients expect the container to be stopped after this request.
         drop(tokio::time::timeout(Duration::from_secs(10), state.engine.wait(&id)).await);

@@ -97,7 +97,7 @@ impl Engine {
                 if let Err(error) = saved {
                     // Without a saved state, a restarted daemon would not know that the container
                     // is running.
-                    drop(self.kill(&container.id, "SIGKILL"));
+                    drop(self.send_signal(container, libc::SIGKILL));
                     return Err(disk_error(format!("saving container {}", container.id))(error));
                 }
                 Ok(())
@@ -325,32 +325,39 @@ impl Engine {
     ) -> Result<Exit, EngineError> {
         let config = container.config();
         let own = if config.stop_signal.is_empty() { "SIGTERM" } else { &config.stop_signal };
-        self.kill(&container.id, signal.unwrap_or(own))?;
+        self.kill(&container.id, signal.unwrap_or(own)).await?;
         let grace = grace.or(config.stop_timeout).unwrap_or(STOP_GRACE);
         if let Ok(exit) = tokio::time::timeout(grace, self.wait(&container.id)).await {
             return exit;
         }
-        self.kill(&container.id, "SIGKILL")?;
+        self.kill(&container.id, "SIGKILL").await?;
         tokio::time::timeout(KILL_LIMIT, self.wait(&container.id)).await.unwrap_or_else(|_| {
             Err(EngineError::WrongState { id: container.id.clone(), found: "running", wanted: "killed" })
         })
     }
 
     /// Sends a signal, given by name or number, to a container's first process.
-    pub fn kill(&self, name: &str, signal: &str) -> Result<(), EngineError> {
+    /// SIGKILL and the stop signal also cancel an automatic restart.
+    pub async fn kill(&self, name: &str, signal: &str) -> Result<(), EngineError> {
         let container = self.find(name)?;
         let number = parse_signal(signal).ok_or_else(|| EngineError::Signal(signal.to_owned()))?;
-        let config = container.config();
-        let stop_signal = parse_signal(&config.stop_signal).unwrap_or(libc::SIGTERM);
-        let ends = number == libc::SIGKILL || number == stop_signal;
-        if ends && matches!(*container.state.borrow(), ContainerState::Restarting(_)) {
+        if container.is_stopped_by(number) && matches!(*container.state.borrow(), ContainerState::Restarting(_)) {
             container.cancel_restart();
-            self.emit_event_for_container(&container, "kill", &[("signal", number.to_string())]);
-            return Ok(());
+            // If the restart is already in progress, wait for it and signal the new process.
+            drop(container.operation.lock().await);
+            if container.has_exited() {
+                self.emit_event_for_container(&container, "kill", &[("signal", number.to_string())]);
+                return Ok(());
+            }
         }
+        self.send_signal(&container, number)
+    }
+
+    fn send_signal(&self, container: &Container, number: i32) -> Result<(), EngineError> {
         container.require_running()?;
+        let is_stop = container.is_stopped_by(number);
         let ContainerState::Running(running) = container.state.borrow().clone() else { return Ok(()) };
-        if ends {
+        if is_stop {
             container.handle(Event::StopRequested);
         }
         let sent = sys::pidfd_open(running.pid).and_then(|pidfd| {
@@ -363,9 +370,9 @@ impl Engine {
             Err(error) if error.raw_os_error() == Some(libc::ESRCH) => return Ok(()),
             Err(error) => return Err(disk_error(format!("sending a signal to container {}", container.id))(error)),
         }
-        self.emit_event_for_container(&container, "kill", &[("signal", number.to_string())]);
+        self.emit_event_for_container(container, "kill", &[("signal", number.to_string())]);
         // A paused process does not handle signals.
-        if ends && running.paused { self.set_paused(&container, false) } else { Ok(()) }
+        if is_stop && running.paused { self.set_paused(container, false) } else { Ok(()) }
     }
 
     /// Pauses or resumes all processes of a container.
@@ -541,6 +548,11 @@ fn endpoints_of(running: &Running, config: &ContainerConfig) -> Vec<Endpoint> {
 }
 
 impl Container {
+    /// Returns whether `signal` is SIGKILL or the container's stop signal.
+    fn is_stopped_by(&self, signal: i32) -> bool {
+        signal == libc::SIGKILL || signal == parse_signal(&self.config().stop_signal).unwrap_or(libc::SIGTERM)
+    }
+
     /// Cancels a pending restart, and marks the container as stopped by the user.
     fn cancel_restart(&self) {
         self.handle(Event::StopRequested);
