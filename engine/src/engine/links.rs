@@ -169,7 +169,7 @@ impl Engine {
             let path = other.dirs.data.join("hosts");
             let renewed = fs::read_to_string(&path).and_then(|text| {
                 let renew = |line: &str| match line.split_once('\t') {
-                    Some((_, names)) if aliases.iter().any(|link| names.split(' ').next() == Some(&link.alias)) => {
+                    Some((_, names)) if aliases.iter().any(|link| is_hosts_entry(line, link)) => {
                         format!("{address}\t{names}\n")
                     }
                     _ => format!("{line}\n"),
@@ -207,6 +207,22 @@ impl Engine {
             .change(|config| config.links.retain(|link| link.alias != alias))
             .map_err(|error| disk_error(format!("saving container {}", owner.id))(io::Error::other(error)))
     }
+}
+
+impl Container {
+    /// Returns the lines that links have added to the `/etc/hosts` of this running container. They
+    /// are read from the file, because a linked container has no address while it is stopped.
+    pub(super) fn link_hosts_entries(&self) -> Vec<String> {
+        let config = self.config();
+        let text = fs::read_to_string(self.dirs.data.join("hosts")).unwrap_or_default();
+        let entries = text.lines().filter(|line| config.links.iter().any(|link| is_hosts_entry(line, link)));
+        entries.map(str::to_owned).filter(|line| !config.hosts.contains(line)).collect()
+    }
+}
+
+/// Returns whether a line of `/etc/hosts` is the entry for `link`.
+fn is_hosts_entry(line: &str, link: &Link) -> bool {
+    line.split_whitespace().nth(1) == Some(&link.alias)
 }
 
 #[cfg(test)]

@@ -400,7 +400,8 @@ impl Engine {
         container.change(|config| config.network = NetworkMode::Local(places))?;
         if let Some(endpoint) = container.endpoints().first() {
             let doing = disk_error(format!("writing /etc/hosts of container {}", container.id));
-            let config = container.config();
+            let mut config = ContainerConfig::clone(&container.config());
+            config.hosts.extend(container.link_hosts_entries());
             let host = self.host_gateway(&config, None);
             container.dirs.write_etc(&config, &endpoint.addresses(), &host).map_err(doing)?;
         }
