@@ -27,7 +27,7 @@ pub struct ContainerConfig {
     pub mac_address: String,
     #[serde(skip_serializing_if = "is_default")]
     pub stop_signal: String,
-    /// The time in seconds that a container has to stop before it is killed.
+    /// The time in seconds that a container has to stop before it is killed. -1 means no limit.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stop_timeout: Option<i64>,
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -22,7 +22,7 @@ pub use container::cgroup::{CgroupDriver, has_cgroups_v2};
 pub use container::config::{
     BlockLimit, BlockLimitKind, ContainerConfig, ContainerMount, Device, HealthCheck, JoinedNetwork, Link, MountSource,
     NamespaceMode, NetworkMode, Payload, PublishedPort, RequestedSettings, ResourceLimits, RestartPolicy, SharedMemory,
-    log_attributes,
+    UNLIMITED_STOP_TIMEOUT, log_attributes,
 };
 pub use container::devices::{block_device, holds_device, is_device_rule};
 pub use container::health::HealthStatus;

@@ -14,6 +14,7 @@ use skep_images::signal::parse_signal;
 
 use crate::container::apparmor;
 use crate::container::cgroup::{CgroupDriver, ROOT};
+use crate::container::config::UNLIMITED_STOP_TIMEOUT;
 use crate::engine::mounts_dir;
 use crate::engine::processes::{parent_pid, start_ticks};
 use crate::sys;
@@ -154,7 +155,9 @@ fn stop_settings(container: &Path) -> (i32, Duration) {
     let record = fs::read(container.join("container.json")).ok();
     let record = record.and_then(|bytes| serde_json::from_slice::<Record>(&bytes).ok());
     let signal = record.as_ref().and_then(|record| parse_signal(&record.config.stop_signal));
-    let grace = record.and_then(|record| record.config.stop_timeout);
+    // Nobody can kill a container through the API at this point, so the wait must have a limit.
+    let grace =
+        record.and_then(|record| record.config.stop_timeout).filter(|&timeout| timeout != UNLIMITED_STOP_TIMEOUT);
     (signal.unwrap_or(libc::SIGTERM), grace.unwrap_or(STOP_GRACE))
 }
 

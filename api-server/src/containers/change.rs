@@ -9,7 +9,7 @@ use serde::Deserialize;
 use skep_engine::{ContainerState, RemoveOptions};
 use skep_engine_api::container::{HostConfig, PruneResponse, UpdateResponse};
 
-use super::create::restart_policy;
+use super::create::{restart_policy, stop_timeout};
 use super::limits;
 use crate::filters::Filters;
 use crate::json::{JsonBody, parse};
@@ -36,8 +36,7 @@ pub(crate) struct StopQuery {
 
 impl StopQuery {
     fn grace(&self) -> Option<Duration> {
-        const FOREVER: Duration = Duration::from_secs(100 * 365 * 86_400);
-        self.t.map(|seconds| u64::try_from(seconds).map_or(FOREVER, Duration::from_secs))
+        self.t.map(stop_timeout)
     }
 }
 

@@ -13,7 +13,7 @@ use skep_api::container::HealthConfig;
 use skep_daemon_config::ContainerSettings;
 use skep_engine::{
     ContainerConfig, HOST_GATEWAY, MountSource, NetworkMode, RemoveOptions, RequestedSettings, RestartPolicy,
-    has_cgroups_v2,
+    UNLIMITED_STOP_TIMEOUT, has_cgroups_v2,
 };
 use skep_engine_api::container as api;
 use skep_engine_api::container::{CreateRequest, CreateResponse, HostConfig, HostSettings};
@@ -231,7 +231,7 @@ fn convert(
         devices: host.devices.into_iter().map(devices::device).collect::<Result<_, _>>()?,
         cdi_devices: devices::named(host.device_requests)?,
         device_rules: devices::rules(host.device_cgroup_rules)?,
-        stop_timeout: config.stop_timeout.and_then(|seconds| u64::try_from(seconds).ok()).map(Duration::from_secs),
+        stop_timeout: config.stop_timeout.map(stop_timeout),
         health: health_check(config.healthcheck.as_ref(), image_check),
         hosts: host.extra_hosts.iter().map(|text| extra_host(text)).collect::<Result<_, _>>()?,
         ports: published(&host.port_bindings, host_ip)?,
@@ -272,6 +272,11 @@ fn convert(
         log,
         ..ContainerConfig::default()
     })
+}
+
+/// Converts a stop timeout of the API. A negative number means no limit.
+pub(super) fn stop_timeout(seconds: i64) -> Duration {
+    u64::try_from(seconds).map_or(UNLIMITED_STOP_TIMEOUT, Duration::from_secs)
 }
 
 pub(super) fn restart_policy(body: &api::RestartPolicy) -> Result<RestartPolicy, ApiError> {
@@ -349,5 +354,13 @@ mod tests {
         check(r#"{"HostConfig":{"Binds":["data:rel"]}}"#, "absolute");
         check(r#"{"HostConfig":{"Binds":["a1:/d","b1:/d"]}}"#, "Duplicate");
         check(r#"{"HostConfig":{"SecurityOpt":["colour=red"]}}"#, "colour=red");
+    }
+
+    #[test]
+    fn negative_stop_timeout_means_no_limit() {
+        let containers = ContainerSettings::default();
+        let defaults = Defaults { containers: &containers, log: LogConfig::default(), host_ip: None };
+        let request = parse_request(br#"{"StopTimeout": -1}"#).unwrap();
+        assert_eq!(convert(&request, "c", None, defaults).unwrap().stop_timeout, Some(UNLIMITED_STOP_TIMEOUT));
     }
 }

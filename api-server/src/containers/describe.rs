@@ -10,7 +10,7 @@ use skep_api::units::{ByteSize, Nanos};
 use skep_engine::{
     ContainerConfig, ContainerMount, ContainerState, DEFAULT_NETWORK, Endpoint, Engine, HealthStatus, Inspection,
     JoinedNetwork, Link, LocalNetwork, MountSource, NamespaceMode, NetworkMode, Probe, ProvidedNetwork, PublishedPort,
-    StorageDriver, WantedPlace,
+    StorageDriver, UNLIMITED_STOP_TIMEOUT, WantedPlace,
 };
 use skep_engine_api::container::{EndpointSettings, HostConfig};
 use skep_engine_api::{Empty, container as api};
@@ -136,7 +136,9 @@ fn container_config(engine: &Engine, container: &Inspection) -> api::ContainerCo
         labels: config.labels.clone(),
         mac_address: String::new(),
         stop_signal: config.stop_signal.clone(),
-        stop_timeout: config.stop_timeout.map(|timeout| timeout.as_secs().cast_signed()),
+        stop_timeout: config
+            .stop_timeout
+            .map(|timeout| if timeout == UNLIMITED_STOP_TIMEOUT { -1 } else { timeout.as_secs().cast_signed() }),
         healthcheck: has_check.then(|| health_check(engine, container)),
         attach_stdin: requested.attach_stdin,
         attach_stdout: requested.attach_stdout,

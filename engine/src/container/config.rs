@@ -17,6 +17,10 @@ use crate::container::id_map::IdMap;
 use crate::container::runtime::ExternalRuntime;
 use crate::container::storage::StorageDriver;
 
+/// The stop timeout that stands for "no limit", which is -1 in the Engine API. It is 100 years
+/// instead of [`Duration::MAX`], so that deadlines do not overflow.
+pub const UNLIMITED_STOP_TIMEOUT: Duration = Duration::from_secs(100 * 365 * 86_400);
+
 /// A container's configuration, merged with its image's configuration.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
