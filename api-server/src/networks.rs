@@ -450,23 +450,25 @@ pub(super) async fn prune(state: State, Query(query): Query<ListQuery>) -> Resul
     let filters =
         Filters::parse(query.filters.as_deref(), &["label", "label!", "until"]).map_err(ApiError::bad_request)?;
     let until = filters.until().map_err(ApiError::bad_request)?;
+    let is_selected = |labels: &BTreeMap<String, String>, created: skep_api::Timestamp| {
+        filters.labels("label", labels)
+            && !filters.any_label("label!", labels)
+            && until.is_none_or(|until| created < until)
+    };
     let mut deleted = Vec::new();
     for network in state.engine.networks() {
-        let wanted = network.id != DEFAULT_NETWORK
-            && filters.labels("label", &network.labels)
-            && !filters.any_label("label!", &network.labels)
-            && until.is_none_or(|until| network.created < until);
+        let is_candidate = network.id != DEFAULT_NETWORK && is_selected(&network.labels, network.created);
         // Networks in use cannot be removed.
-        if wanted && state.engine.remove_network(&network.id).await.is_ok() {
+        if is_candidate && state.engine.remove_network(&network.id).await.is_ok() {
             deleted.push(network.name);
         }
     }
     if let Ok(manager) = state.swarm.manager().await {
         let networks: Vec<_> = manager.read().await?.networks.iter().cloned().collect();
         for network in networks {
-            let is_kept = network.spec.ingress || !filters.labels("label", &network.spec.labels);
+            let is_candidate = !network.spec.ingress && is_selected(&network.spec.labels, network.meta.created_at);
             // The manager refuses to remove networks in use.
-            if !is_kept && manager.execute(Command::RemoveNetwork { id: network.id }).await.is_ok() {
+            if is_candidate && manager.execute(Command::RemoveNetwork { id: network.id }).await.is_ok() {
                 deleted.push(network.spec.name.clone());
             }
         }
