@@ -464,8 +464,8 @@ impl Builder {
         let store = self.plan.engine.image_store();
         if let Some(layer) = self.cached(&stage.key) {
             self.send(BuildOutput::Cached(self.step)).await?;
+            self.add_history(stage, instruction, layer.is_none());
             layer.into_iter().for_each(|layer| stage.add_layer(layer));
-            self.add_history(stage, instruction, true);
             return Ok(());
         }
         let mounted = MountedLayers::new(&self.plan.engine, &stage.layers).map_err(failed)?;
