@@ -97,8 +97,8 @@ impl Builder {
     ) -> Result<Digest, BuildError> {
         let layer_dirs: Vec<_> = layers.iter().map(|layer| self.plan.engine.image_store().layer_dir(layer)).collect();
         let id = self.plan.engine.create_on(config, layers)?;
-        self.send(BuildOutput::Running(self.step, id.clone())).await?;
         let container = BuildContainer { engine: self.plan.engine.clone(), id: id.clone() };
+        self.send(BuildOutput::Running(self.step, id.clone())).await?;
         let attachment = self.plan.engine.attach(&id)?;
         self.plan.engine.start(&id).await?;
         if let Ok(mut attachment) = attachment.await {
