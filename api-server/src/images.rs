@@ -393,7 +393,8 @@ async fn import(
             if !url.starts_with("http://") && !url.starts_with("https://") {
                 return Err(ApiError::bad_request(format!("cannot download {url:?}: use an http or https URL")));
             }
-            Some(skep_builder::fetch(&url).await.map_err(ApiError::bad_request)?)
+            let dir = skep_buildkit::ContextDir::new(&state.engine).map_err(ApiError::internal)?;
+            Some(skep_builder::download(&url, dir.path()).await.map_err(ApiError::bad_request)?)
         }
     };
     let repo = query.repo.clone().unwrap_or_default();
@@ -410,8 +411,10 @@ async fn import(
     let engine = state.engine.clone();
     let import =
         move |archive: &mut dyn std::io::Read| engine.import_image(archive, &name, &message, &changes, platform);
-    let body = fetched.map_or(body, Body::from);
-    let imported = read_body(body, import).await;
+    let imported = match fetched {
+        Some(file) => tokio::task::spawn_blocking(move || import(&mut std::io::BufReader::new(file))).await,
+        None => read_body(body, import).await,
+    };
     let image = imported.map_err(ApiError::internal)??;
     Ok(Json(Progress::status(image.id)).into_response())
 }

@@ -257,6 +257,11 @@ fn glob(pattern: &str) -> io::Result<GlobMatcher> {
     glob.map(|glob| glob.compile_matcher()).map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))
 }
 
+/// Unpacks the archive of a build context into `dir`. Never writes outside of `dir`.
+pub fn unpack_context(archive: impl io::Read, dir: &Path) -> io::Result<()> {
+    skep_images::unpack::unpack_files(archive, dir)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

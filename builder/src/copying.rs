@@ -1,7 +1,7 @@
 //! Implements COPY and ADD for files from the context, other stages, images, URLs, git repositories
 //! and heredocs.
 
-use std::io;
+use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
@@ -14,8 +14,10 @@ use skep_images::dockerfile::words;
 
 use crate::builder::{BuildError, BuildOutput, Builder, NamedContext, Stage, absolute, key};
 use crate::context::{SourcePath, Sources};
+use crate::download::download_to;
 use crate::git::GitSource;
 use crate::stage::{self, CopyOptions};
+use crate::temp_files::{TempDir, TempFile};
 
 impl Builder {
     pub(super) async fn copy(
@@ -76,16 +78,16 @@ impl Builder {
                     Some(commit) => repository.expecting(commit.clone()),
                     None => repository,
                 };
-                let incoming = self.plan.engine.image_store().incoming();
-                let checkout = Checkout(incoming.map_err(|error| failed(error.to_string()))?);
+                let checkout = self.temp_dir().map_err(|error| failed(error.to_string()))?;
                 let root = repository.fetch(&checkout.0, flags.keeps_git_dir).await.map_err(&failed)?;
                 inputs.repositories.push((checkout, root));
             } else if source.starts_with("http://") || source.starts_with("https://") {
                 if !is_add {
                     return Err(BuildError::Dockerfile(format!("{step}: source can't be a URL for COPY: use ADD")));
                 }
-                let file = download(source, flags.checksum.as_deref()).await.map_err(&failed)?;
-                inputs.files.push(InMemoryFile { unpacks: flags.unpacks_downloads, ..file });
+                let dir = self.temp_dir().map_err(|error| failed(error.to_string()))?;
+                let file = download(source, dir, flags.checksum.as_deref()).await.map_err(&failed)?;
+                inputs.files.push(TempFile { unpacks: flags.unpacks_downloads, ..file });
             } else if flags.checksum.is_some() {
                 return Err(BuildError::Dockerfile(format!("{step}: --checksum requires a URL or a git repository")));
             } else {
@@ -98,7 +100,7 @@ impl Builder {
     }
 
     /// Returns the file for a heredoc. `mark` is the text after `<<`.
-    fn heredoc(&self, stage: &Stage, instruction: &Instruction, mark: &str) -> Result<InMemoryFile, BuildError> {
+    fn heredoc(&self, stage: &Stage, instruction: &Instruction, mark: &str) -> Result<TempFile, BuildError> {
         let name = mark.trim_start_matches('-').trim_matches(['"', '\'']);
         let doc = instruction.heredocs.iter().find(|doc| doc.name == name);
         let doc =
@@ -109,13 +111,17 @@ impl Builder {
         } else {
             doc.content.clone()
         };
-        Ok(InMemoryFile {
-            name: name.to_owned(),
-            content: content.into_bytes(),
-            mode: 0o644,
-            modified: SystemTime::now(),
-            unpacks: false,
-        })
+        let failed = |error: io::Error| BuildError::Step {
+            step: format!("{} {}", instruction.name, instruction.rest),
+            reason: error.to_string(),
+        };
+        let (file, mut writer) = self.temp_dir().and_then(|dir| TempFile::create(dir, name, 0o644)).map_err(failed)?;
+        writer.write_all(content.as_bytes()).map_err(failed)?;
+        Ok(file)
+    }
+
+    fn temp_dir(&self) -> io::Result<TempDir> {
+        self.plan.engine.image_store().incoming().map(TempDir)
     }
 
     fn copy_flags(&self, stage: &Stage, instruction: &Instruction) -> Result<CopyFlags, BuildError> {
@@ -240,28 +246,9 @@ struct CopyFlags {
 #[derive(Default)]
 struct CopyInputs {
     paths: Vec<SourcePath>,
-    files: Vec<InMemoryFile>,
+    files: Vec<TempFile>,
     /// Git repositories that were checked out, each with the path of the directory to copy.
-    repositories: Vec<(Checkout, PathBuf)>,
-}
-
-/// A directory that is deleted on drop.
-struct Checkout(PathBuf);
-
-impl Drop for Checkout {
-    fn drop(&mut self) {
-        skep_host_files::disk::remove_any(&self.0);
-    }
-}
-
-/// A file from a heredoc or a URL.
-pub(super) struct InMemoryFile {
-    pub(super) name: String,
-    pub(super) content: Vec<u8>,
-    pub(super) mode: u32,
-    pub(super) modified: SystemTime,
-    /// Whether to unpack the file if it is an archive.
-    pub(super) unpacks: bool,
+    repositories: Vec<(TempDir, PathBuf)>,
 }
 
 impl CopyInputs {
@@ -274,7 +261,7 @@ impl CopyInputs {
         for file in &self.files {
             hash.update(&file.name);
             hash.update([u8::from(file.unpacks)]);
-            hash.update(&file.content);
+            io::copy(&mut file.open()?, &mut hash)?;
         }
         for (_, root) in &self.repositories {
             Sources::whole(root).hash(Path::new(""), &mut hash)?;
@@ -305,7 +292,7 @@ impl CopyInputs {
         }
         for file in &self.files {
             let options = CopyOptions { unpacks: file.unpacks, keeps_owners: false, ..options.clone() };
-            stage::write_file(root, target, file, &options)?;
+            stage::copy(&Sources::whole(&file.dir.0), &[PathBuf::from(&file.name).into()], root, target, &options)?;
         }
         Ok(())
     }
@@ -315,24 +302,25 @@ impl CopyInputs {
 const UNNAMED: &str = "__unnamed__";
 
 /// Downloads a file for ADD and verifies its checksum.
-async fn download(url: &str, checksum: Option<&str>) -> Result<InMemoryFile, String> {
+async fn download(url: &str, dir: TempDir, checksum: Option<&str>) -> Result<TempFile, String> {
     checksum.map_or(Ok(()), require_sha256)?;
     let path = url.split(['?', '#']).next().unwrap_or(url);
     let name = path.splitn(4, '/').nth(3).and_then(|path| path.rsplit('/').next()).filter(|name| !name.is_empty());
-    let name = name.unwrap_or(UNNAMED).to_owned();
-    let (content, modified) = fetch_dated(url).await?;
-    let digest = format!("sha256:{}", hex::encode(Sha256::digest(&content)));
-    match checksum {
-        Some(wanted) if wanted != digest => Err(format!("{url}: digest mismatch {digest}: {wanted}")),
-        // Like with Docker, only the owner can access a downloaded file unless `--chmod` is set.
-        _ => Ok(InMemoryFile {
-            name,
-            content,
-            mode: 0o600,
-            modified: modified.unwrap_or(SystemTime::UNIX_EPOCH),
-            unpacks: false,
-        }),
+    let disk_error = |error: io::Error| format!("cannot save {url}: {error}");
+    // As in Docker, only the owner can access a downloaded file unless `--chmod` is set.
+    let (file, writer) = TempFile::create(dir, name.unwrap_or(UNNAMED), 0o600).map_err(disk_error)?;
+    let modified = download_to(url, writer).await?;
+    let mut reader = file.open().map_err(disk_error)?;
+    reader.set_modified(modified.unwrap_or(SystemTime::UNIX_EPOCH)).map_err(disk_error)?;
+    if let Some(expected) = checksum {
+        let mut hash = Sha256::new();
+        tokio::task::block_in_place(|| io::copy(&mut reader, &mut hash)).map_err(disk_error)?;
+        let digest = format!("sha256:{}", hex::encode(hash.finalize()));
+        if digest != expected {
+            return Err(format!("{url}: digest mismatch {digest}: {expected}"));
+        }
     }
+    Ok(file)
 }
 
 /// Returns an error if the value of `--checksum` is not a SHA-256 digest.
@@ -344,33 +332,6 @@ fn require_sha256(checksum: &str) -> Result<(), String> {
         }
         _ => Err(format!("invalid checksum digest format {checksum:?}: expected sha256:HEX")),
     }
-}
-
-/// Downloads a file of up to 1 GiB.
-pub async fn fetch(url: &str) -> Result<Vec<u8>, String> {
-    Ok(fetch_dated(url).await?.0)
-}
-
-/// Downloads a file of up to 1 GiB. Also returns its modification time if the server sends it.
-async fn fetch_dated(url: &str) -> Result<(Vec<u8>, Option<SystemTime>), String> {
-    const LEN_MAX: usize = 1 << 30;
-    let fail = |error: reqwest::Error| format!("{url}: {}", skep_api::with_causes(&error));
-    let mut response = reqwest::get(url).await.and_then(reqwest::Response::error_for_status).map_err(fail)?;
-    let modified = response.headers().get(reqwest::header::LAST_MODIFIED).and_then(|date| date.to_str().ok());
-    let modified = modified.and_then(|date| httpdate::parse_http_date(date).ok());
-    let mut content = Vec::new();
-    while let Some(chunk) = response.chunk().await.map_err(fail)? {
-        content.extend_from_slice(&chunk);
-        if content.len() > LEN_MAX {
-            return Err(format!("{url} is larger than 1 GiB"));
-        }
-    }
-    Ok((content, modified))
-}
-
-/// Unpacks the archive of a build context into `dir`. Never writes outside of `dir`.
-pub fn unpack_context(archive: impl io::Read, dir: &Path) -> io::Result<()> {
-    skep_images::unpack::unpack_files(archive, dir)
 }
 
 #[cfg(test)]

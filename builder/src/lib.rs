@@ -5,6 +5,7 @@ mod builder;
 mod cache;
 mod context;
 mod copying;
+mod download;
 mod git;
 mod mounting;
 mod plan;
@@ -13,6 +14,7 @@ pub mod remote;
 mod running;
 mod stage;
 mod stages;
+mod temp_files;
 
 #[cfg(test)]
 mod fuzz;
@@ -22,8 +24,8 @@ pub use builder::{
     Step as BuildStep,
 };
 pub use cache::{Steps as BuildSteps, store_cache};
-pub use context::ignored_patterns;
-pub use copying::{fetch, unpack_context};
+pub use context::{ignored_patterns, unpack_context};
+pub use download::download;
 pub use git::GitSource;
 pub use plan::{build, check_dockerfile};
 pub use platforms::{build_for, join_variants};

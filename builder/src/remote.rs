@@ -1,6 +1,8 @@
 //! Build contexts that the daemon downloads: archives, single Dockerfiles and git repositories.
 
 use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, Read as _, Seek as _};
 use std::path::{Path, PathBuf};
 
 use skep_api::with_causes;
@@ -38,14 +40,26 @@ pub async fn fetch(remote: &str, keeps_history: bool, into: &Path) -> Result<Fet
             "unsupported build context {remote:?}: use the URL of an archive, of a Dockerfile or of a git repository"
         ));
     }
-    let bytes = crate::fetch(remote).await?;
-    let dir = into.to_owned();
-    let fetched = |is_dockerfile| Fetched { root: into.to_owned(), is_dockerfile };
-    let is_text = std::str::from_utf8(&bytes).is_ok_and(|text| !text.contains('\0'));
-    if is_text {
-        let written = std::fs::write(dir.join("Dockerfile"), bytes);
-        return written.map(|()| fetched(true)).map_err(|error| error.to_string());
+    let (file, root) = (crate::download(remote, into).await?, into.to_owned());
+    let result = tokio::task::spawn_blocking(move || extract(file, root)).await;
+    result.map_err(|error| error.to_string())?.map_err(|error| with_causes(&error))
+}
+
+/// The number of bytes that are examined to distinguish a Dockerfile from an archive.
+const HEAD_LEN: u64 = 8 << 10;
+
+/// Saves a text file as the Dockerfile in `root`. Unpacks any other file there as an archive.
+fn extract(mut file: File, root: PathBuf) -> io::Result<Fetched> {
+    let mut head = Vec::new();
+    (&file).take(HEAD_LEN).read_to_end(&mut head)?;
+    file.rewind()?;
+    // `head` may end in the middle of a character.
+    let is_utf8 = std::str::from_utf8(&head).err().is_none_or(|error| error.error_len().is_none());
+    let is_dockerfile = is_utf8 && !head.contains(&0);
+    if is_dockerfile {
+        io::copy(&mut file, &mut File::create(root.join("Dockerfile"))?)?;
+    } else {
+        crate::unpack_context(io::BufReader::new(file), &root)?;
     }
-    let unpacked = tokio::task::spawn_blocking(move || crate::unpack_context(bytes.as_slice(), &dir)).await;
-    unpacked.map_err(|error| error.to_string())?.map(|()| fetched(false)).map_err(|error| with_causes(&error))
+    Ok(Fetched { root, is_dockerfile })
 }

@@ -1,8 +1,8 @@
 //! Copies files into the mounted layers of a stage.
 
 use std::os::fd::AsRawFd as _;
-use std::os::unix::fs::{FileTypeExt as _, PermissionsExt as _};
-use std::path::{Component, Path, PathBuf};
+use std::os::unix::fs::FileTypeExt as _;
+use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use skep_engine::resolve_user;
@@ -12,7 +12,6 @@ use skep_host_files::tree::{self, Changes};
 use skep_images::unpack::{self, UnpackOptions};
 
 use crate::context::{SourcePath, Sources};
-use crate::copying::InMemoryFile;
 
 /// The options of a copy. Cache keys contain the `Debug` output of this type. Changing the type
 /// therefore invalidates existing caches.
@@ -107,32 +106,6 @@ pub(crate) fn copy(
     Ok(())
 }
 
-/// Copies a file from a heredoc or a URL to `target` within `root`.
-pub(crate) fn write_file(root: &Path, target: &str, file: &InMemoryFile, options: &CopyOptions) -> io::Result<()> {
-    // The name comes from the Dockerfile. With a path, the file could be written anywhere on the host.
-    if !matches!(Path::new(&file.name).components().collect::<Vec<_>>().as_slice(), [Component::Normal(_)]) {
-        return Err(io::Error::new(io::ErrorKind::InvalidInput, format!("invalid file name {:?}", file.name)));
-    }
-    let dir = create_temp_dir()?;
-    let written = (|| {
-        let path = dir.join(&file.name);
-        fs::write(&path, &file.content)?;
-        fs::set_permissions(&path, fs::Permissions::from_mode(file.mode))?;
-        fs::File::open(&path)?.set_modified(file.modified)?;
-        copy(&Sources::whole(&dir), &[PathBuf::from(&file.name).into()], root, target, options)
-    })();
-    // Fails if something else has already deleted the directory.
-    let _ = skep_host_files::removal::remove_tree(dir);
-    written
-}
-
-fn create_temp_dir() -> io::Result<PathBuf> {
-    let dir = std::env::temp_dir().join(format!("skep-build-{:016x}", rand::random::<u64>()));
-    fs::create_dir(&dir)?;
-    fs::set_permissions(&dir, fs::Permissions::from_mode(0o700))?;
-    Ok(dir)
-}
-
 impl Copier<'_> {
     /// Creates the target directory and its missing parents. Like with BuildKit, their mode is
     /// 0755, even with `--chmod`.
@@ -195,22 +168,9 @@ impl Copier<'_> {
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::{MetadataExt as _, symlink};
-    use std::time::SystemTime;
+    use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink};
 
     use super::*;
-
-    #[test]
-    fn heredoc_cannot_write_outside_of_the_image() {
-        let dir = root();
-        let outside = dir.path().join("outside");
-        for name in [outside.to_str().unwrap(), "../outside", "..", ""] {
-            let (name, content) = (name.to_owned(), b"evil".to_vec());
-            let file = InMemoryFile { name, content, mode: 0o644, modified: SystemTime::UNIX_EPOCH, unpacks: false };
-            assert!(write_file(&dir.path().join("root"), "/x", &file, &CopyOptions::default()).is_err());
-        }
-        assert!(!outside.exists());
-    }
 
     #[test]
     fn fifo_in_a_context_does_not_block_the_build() {

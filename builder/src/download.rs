@@ -1,0 +1,44 @@
+//! Downloads files over HTTP. The content is streamed to disk, so memory use does not depend on
+//! the size of the file.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::Path;
+use std::time::SystemTime;
+
+use tokio::io::AsyncWriteExt as _;
+
+/// The maximum size of a download in bytes. Larger downloads fail.
+const LEN_MAX: usize = 1 << 30;
+
+/// Downloads up to 1 GiB to a temporary file in `dir`, and opens the file for reading. The file has
+/// no name, so closing it frees its disk space.
+pub async fn download(url: &str, dir: &Path) -> Result<File, String> {
+    let path = dir.join(format!("download-{:016x}", rand::random::<u64>()));
+    let create = || {
+        let files = (File::create_new(&path)?, File::open(&path)?);
+        fs::remove_file(&path).map(|()| files)
+    };
+    let (writer, reader) = create().map_err(|error| format!("cannot save {url}: {error}"))?;
+    download_to(url, writer).await?;
+    Ok(reader)
+}
+
+/// Downloads up to 1 GiB to `file`. Returns the modification time if the server sends one.
+pub(crate) async fn download_to(url: &str, file: File) -> Result<Option<SystemTime>, String> {
+    let http_error = |error: reqwest::Error| format!("{url}: {}", skep_api::with_causes(&error));
+    let disk_error = |error: io::Error| format!("cannot save {url}: {error}");
+    let mut response = reqwest::get(url).await.and_then(reqwest::Response::error_for_status).map_err(http_error)?;
+    let modified = response.headers().get(reqwest::header::LAST_MODIFIED).and_then(|date| date.to_str().ok());
+    let modified = modified.and_then(|date| httpdate::parse_http_date(date).ok());
+    let (mut file, mut len) = (tokio::fs::File::from_std(file), 0);
+    while let Some(chunk) = response.chunk().await.map_err(http_error)? {
+        len += chunk.len();
+        if len > LEN_MAX {
+            return Err(format!("{url} is larger than 1 GiB"));
+        }
+        file.write_all(&chunk).await.map_err(disk_error)?;
+    }
+    file.flush().await.map_err(disk_error)?;
+    Ok(modified)
+}
