@@ -286,4 +286,26 @@ mod tests {
         assert!(begun.elapsed() < Duration::from_secs(10), "{:?}", begun.elapsed());
         assert_eq!(text(read(path, FileFormat::Binary, options(None), || true)).len(), 2000 * line.len());
     }
+
+    #[test]
+    fn following_a_log_loses_no_lines_across_rotations() {
+        for (driver, compress) in [(LogDriver::JsonFile, false), (LogDriver::Local, true)] {
+            let dir = tempfile::tempdir().unwrap();
+            let path = dir.path().join("log");
+            let config = LogConfig { driver, max_size_bytes: 40, max_files: 20, compress, ..LogConfig::default() };
+            let (writer, once) = (std::cell::RefCell::new(writer(&path, &config)), std::sync::Once::new());
+            let write = move |number: i64| {
+                let line = format!("{number}\n");
+                writer.borrow_mut().write(Stream::Stdout, line.as_bytes(), Timestamp::from_nanos(number)).unwrap();
+            };
+            (1..4).for_each(&write);
+            // The log is rotated several times between two reads, and then the container exits.
+            let has_exited = move || {
+                once.call_once(|| (4..10).for_each(&write));
+                true
+            };
+            let lines = read(path, config.kept().unwrap(), LogOptions { follow: true, ..options(None) }, has_exited);
+            assert_eq!(text(lines).replace('\n', ""), "123456789");
+        }
+    }
 }

@@ -1,8 +1,8 @@
 //! Reads a container's log files, the oldest first, and follows them across rotations.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::fs::{self, File};
-use std::io::{self, BufRead, BufReader, Read, Seek as _, SeekFrom};
+use std::io::{self, BufRead, BufReader, Seek as _, SeekFrom};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -81,10 +81,10 @@ impl Reader {
                 true
             }
         };
-        for closed in closed_files(&self.path).into_iter().rev() {
-            self.drain(&mut BufReader::new(closed), &mut deliver)?;
-        }
         let current = current.or_else(|| self.open_when_there());
+        for rotated in self.files_between(None, current.as_ref())? {
+            self.drain(&mut rotated.reader()?, &mut deliver)?;
+        }
         let Some(file) = current else { return Ok(()) };
         let mut reader = BufReader::new(file);
         self.drain_open(&mut reader, &mut deliver)?;
@@ -93,24 +93,73 @@ impl Reader {
                 return Ok(());
             }
         }
-        while self.options.follow && !self.lines.is_closed() {
-            // Check this before the last read, so that no output is missed.
-            let over = (self.ended)();
-            let mut open = true;
-            self.drain_open(&mut reader, &mut |line| {
-                open = !self.wants(&line) || self.lines.blocking_send(line).is_ok();
-                open
-            })?;
-            if over || !open {
+        if self.options.follow { self.follow(reader) } else { Ok(()) }
+    }
+
+    /// Delivers new lines until the container has exited or the receiver is dropped.
+    fn follow(&self, mut reader: BufReader<File>) -> io::Result<()> {
+        let mut deliver = |line: LogLine| !self.wants(&line) || self.lines.blocking_send(line).is_ok();
+        while !self.lines.is_closed() {
+            // Check for an exit or a rotation before reading. After either event, the open file is
+            // complete, so the read cannot miss its last lines.
+            let has_exited = (self.ended)();
+            let is_rotated = rotated_away(&self.path, reader.get_ref())?;
+            self.drain_open(&mut reader, &mut deliver)?;
+            if is_rotated {
+                let Some(current) = self.open_when_there() else { break };
+                // A slow reader can be several rotations behind.
+                for rotated in self.files_between(Some(reader.get_ref()), Some(&current))? {
+                    self.drain(&mut rotated.reader()?, &mut deliver)?;
+                }
+                reader = BufReader::new(current);
+            } else if has_exited {
                 break;
-            }
-            if rotated_away(&self.path, reader.get_ref())? {
-                reader = BufReader::new(File::open(&self.path)?);
             } else {
                 std::thread::sleep(FOLLOW_PAUSE);
             }
         }
         Ok(())
+    }
+
+    /// Returns the rotated files that were written after `older` and before `newer`, the oldest
+    /// first. Rewinds both files.
+    ///
+    /// Files are identified by the time of their first line, because rotation changes their names
+    /// and compression changes their inodes.
+    fn files_between(&self, older: Option<&File>, newer: Option<&File>) -> io::Result<Vec<RotatedFile>> {
+        let candidates = RotatedFile::open_all(&self.path);
+        let start_time = |file: Option<&File>| {
+            let Some(mut file) = file else { return Ok(None) };
+            file.rewind()?;
+            let time = self.start_time(BufReader::new(file))?;
+            file.rewind().map(|()| time)
+        };
+        let (older, newer) = (start_time(older)?, start_time(newer)?);
+        let (mut files, mut seen) = (Vec::new(), BTreeSet::new());
+        for file in candidates {
+            let Some(time) = self.start_time(file.reader()?)? else { continue };
+            if Some(time) == older {
+                break;
+            }
+            if Some(time) == newer {
+                // `newer` has been rotated too, so the files found so far come after it.
+                files.clear();
+            } else if seen.insert(time) {
+                files.push(file);
+            }
+        }
+        files.reverse();
+        Ok(files)
+    }
+
+    /// Returns the time of a file's first line, or `None` if the file has no lines.
+    fn start_time(&self, mut reader: impl BufRead) -> io::Result<Option<Timestamp>> {
+        let mut time = None;
+        self.drain(&mut reader, &mut |line| {
+            time = Some(line.time);
+            false
+        })?;
+        Ok(time)
     }
 
     fn wants(&self, line: &LogLine) -> bool {
@@ -175,17 +224,37 @@ impl Reader {
     }
 }
 
-/// Returns the rotated files, the newest first.
-fn closed_files(path: &Path) -> Vec<Box<dyn Read>> {
-    let open = |number| -> Option<Box<dyn Read>> {
-        let plain = numbered(path, number);
-        // The file may have been compressed in the meantime.
-        let packed = || File::open(compressed(&plain)).map(|file| Box::new(GzDecoder::new(file)) as Box<dyn Read>);
-        File::open(&plain).map(|file| Box::new(file) as Box<dyn Read>).or_else(|_| packed()).ok()
-    };
-    (1..).map_while(open).collect()
+/// An open log file that is no longer written to.
+struct RotatedFile {
+    file: File,
+    is_compressed: bool,
 }
 
+impl RotatedFile {
+    /// Opens all rotated files of a log, the newest first. A concurrent rotation can cause duplicates.
+    fn open_all(path: &Path) -> Vec<Self> {
+        let open = |number| {
+            let path = numbered(path, number);
+            let plain = File::open(&path).map(|file| Self { file, is_compressed: false });
+            plain.or_else(|_| File::open(compressed(&path)).map(|file| Self { file, is_compressed: true })).ok()
+        };
+        // While a rotation renames the files, one number is missing.
+        (1..).map_while(|number| open(number).or_else(|| open(number + 1))).collect()
+    }
+
+    /// Returns the uncompressed content from its beginning.
+    fn reader(&self) -> io::Result<Box<dyn BufRead + '_>> {
+        let mut file = &self.file;
+        file.rewind()?;
+        Ok(if self.is_compressed {
+            Box::new(BufReader::new(GzDecoder::new(file)))
+        } else {
+            Box::new(BufReader::new(file))
+        })
+    }
+}
+
+/// Returns whether another file has replaced `open` at `path`.
 fn rotated_away(path: &Path, open: &File) -> io::Result<bool> {
     match fs::metadata(path) {
         Ok(now) => Ok(now.ino() != open.metadata()?.ino()),
