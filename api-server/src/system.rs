@@ -260,6 +260,7 @@ async fn swarm_info(daemon: &DaemonState) -> SwarmInfo {
         local_node_state: if error.is_some() { "error" } else { "active" }.to_owned(),
         control_available: node.manager().is_some(),
         error: error.unwrap_or_default(),
+        // A worker does not know which manager has which address.
         remote_managers: Some(
             managers.iter().map(|addr| PeerNode { node_id: String::new(), addr: addr.clone() }).collect(),
         ),
@@ -267,7 +268,12 @@ async fn swarm_info(daemon: &DaemonState) -> SwarmInfo {
     };
     let Some(manager) = node.manager() else { return info };
     let tables = manager.stale_view();
+    let peers = tables
+        .nodes
+        .iter()
+        .filter_map(|node| Some(PeerNode { node_id: node.id.to_string(), addr: node.raft.as_ref()?.addr.clone() }));
     SwarmInfo {
+        remote_managers: Some(peers.collect()),
         nodes: Some(tables.nodes.len()),
         managers: Some(tables.nodes.iter().filter(|node| node.role() == NodeRole::Manager).count()),
         cluster: tables.cluster().map(|cluster| super::swarm::describe(cluster)),
