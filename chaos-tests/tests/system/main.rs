@@ -20,6 +20,7 @@ mod daemon_settings;
 mod data_path;
 mod demo;
 mod docker_behaviour;
+mod engine_edge_cases;
 mod execs;
 mod faults;
 mod firewalls;

@@ -1,0 +1,124 @@
+//! Tests operations of one daemon that interact with restarts, links, caches and filters.
+
+use std::fs;
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::net::TcpListener;
+use std::sync::mpsc;
+use std::time::Duration;
+
+use skep_chaos_tests::{Host, LIMIT, TestCluster, require_root};
+
+fn start_host() -> TestCluster {
+    let cluster = TestCluster::new(1);
+    cluster.host(1).start_daemon();
+    cluster.host(1).import_busybox();
+    cluster
+}
+
+/// Creates a build context that only contains a Dockerfile, and returns its path.
+fn build_context(host: &Host, dockerfile: &str) -> String {
+    let dir = host.dir().join("context");
+    fs::create_dir(&dir).unwrap();
+    fs::write(dir.join("Dockerfile"), dockerfile).unwrap();
+    dir.display().to_string()
+}
+
+#[test]
+fn killed_container_does_not_start_again() {
+    require_root!();
+    let cluster = start_host();
+    let host = cluster.host(1);
+    // The first run exits immediately, and the second one keeps running.
+    let script = "[ -e /exited ] && exec sleep 1000; touch /exited";
+    for attempt in 0..10 {
+        host.ok(&["run", "-d", "--name", "box", "--restart", "always", "busybox", "sh", "-c", script]);
+        // The signal arrives in different phases of the automatic restart.
+        std::thread::sleep(Duration::from_millis(70 + attempt * 15));
+        host.ok(&["kill", "box"]);
+        // `rm` waits for a start in progress, and fails if the container runs afterwards.
+        host.ok(&["rm", "box"]);
+    }
+}
+
+#[test]
+fn connecting_a_network_keeps_links_in_etc_hosts() {
+    require_root!();
+    let cluster = start_host();
+    let host = cluster.host(1);
+    host.ok(&["run", "-d", "--name", "db", "busybox", "sleep", "600"]);
+    host.ok(&["run", "-d", "--name", "app", "--link", "db:my-db", "busybox", "sleep", "600"]);
+    host.ok(&["network", "create", "second"]);
+    for action in ["connect", "disconnect"] {
+        host.ok(&["network", action, "second", "app"]);
+        let hosts = host.ok(&["exec", "app", "cat", "/etc/hosts"]);
+        assert_eq!(hosts.matches("\tmy-db ").count(), 1, "after {action}: {hosts}");
+    }
+}
+
+#[test]
+fn cached_workdir_has_the_same_history() {
+    require_root!();
+    let cluster = start_host();
+    let host = cluster.host(1);
+    let context = build_context(host, "FROM busybox\nWORKDIR /new\nCOPY Dockerfile .\n");
+    let layer_sizes = |name: &str| {
+        // The label makes the builder store a new image even if all steps are cached.
+        host.ok(&["build", "-t", name, "--label", &format!("name={name}"), &context]);
+        let history = host.api().get(&format!("/images/{name}/history")).unwrap().body;
+        history.as_array().unwrap().iter().map(|step| step["Size"].as_u64().unwrap()).collect::<Vec<_>>()
+    };
+    assert_eq!(layer_sizes("uncached"), layer_sizes("cached"));
+}
+
+#[test]
+fn downloads_are_not_held_in_memory() {
+    const SENT_KIB: usize = 128 << 10;
+    require_root!();
+    let cluster = start_host();
+    let host = cluster.host(1);
+    let listener = host.within_network(|| TcpListener::bind("127.0.0.1:0").unwrap());
+    let url = format!("http://{}/large", listener.local_addr().unwrap());
+    let pid = host.daemon_pid();
+    let (sender, growth_kib) = mpsc::channel();
+    // The server measures the daemon's memory in the middle of each response, and then disconnects.
+    std::thread::spawn(move || {
+        for mut stream in listener.incoming().take(3).map(Result::unwrap) {
+            BufReader::new(&stream).lines().map(Result::unwrap).find(String::is_empty).unwrap();
+            let before = anonymous_memory_kib(pid);
+            stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 999999999\r\n\r\n").unwrap();
+            stream.write_all(&vec![0; SENT_KIB << 10]).unwrap();
+            sender.send(anonymous_memory_kib(pid).saturating_sub(before)).unwrap();
+        }
+    });
+    let context = build_context(host, &format!("FROM scratch\nADD {url} /\n"));
+    for args in [["build", &context], ["build", &url], ["import", &url]] {
+        let error = host.fails(&args);
+        let growth = growth_kib.recv_timeout(LIMIT).expect(&error);
+        assert!(growth < SENT_KIB / 2, "{args:?}: the daemon grew by {growth} KiB");
+    }
+}
+
+fn anonymous_memory_kib(pid: i32) -> usize {
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
+    let value = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).unwrap();
+    value.trim_end_matches("kB").trim().parse().unwrap()
+}
+
+#[test]
+fn manager_reports_its_id_and_applies_prune_filters() {
+    require_root!();
+    let cluster = TestCluster::new(1);
+    let host = cluster.host(1);
+    host.start_daemon();
+    host.ok(&["swarm", "init", "--advertise-addr", host.addr()]);
+    for name in ["precious", "disposable"] {
+        host.ok(&["network", "create", "-d", "overlay", "--label", &format!("{name}=yes"), name]);
+    }
+    let prune = |filter: &str| host.ok(&["network", "prune", "-f", "--filter", filter]);
+    assert!(!prune("until=1h").contains("disposable"));
+    let removed = prune("label!=precious");
+    assert!(removed.contains("disposable") && !removed.contains("precious"), "{removed}");
+
+    let info = host.api().get("/info").unwrap().body;
+    assert_eq!(info["Swarm"]["RemoteManagers"][0]["NodeID"], info["Swarm"]["NodeID"]);
+}
