@@ -6,249 +6,26 @@
 //! together with the last image that contains it.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
-use std::pin::Pin;
+use std::io;
 use std::sync::Arc;
-use std::{fmt, io};
 
-use sha2::{Digest as _, Sha256};
-use skep_api::SecretBytes;
-use skep_api::container::Ulimit;
-use skep_engine::{EngineError, MountedLayers, NetworkMode, ResourceLimits, resolve_user};
+use skep_engine::{MountedLayers, resolve_user};
 use skep_host_files::root::{self, clean};
 use skep_images::builtin::is_builtin;
-use skep_images::credentials::Credentials;
 use skep_images::digest::Digest;
 use skep_images::dockerfile::instruction::{Draft, arguments, set_env};
 use skep_images::dockerfile::parse::{self, Instruction};
 use skep_images::dockerfile::words;
 use skep_images::store::{ConfigBlob, HistoryEntry, Image};
-use skep_images::{Platform, normalize, short};
-use skep_log_drivers::Stream;
-use tokio::net::UnixStream;
+use skep_images::{Platform, normalize};
 use tokio::sync::mpsc;
 
-use crate::cache::Steps;
+use crate::cache::key;
+use crate::error::BuildError;
+use crate::events::{BuildOutput, Step};
+use crate::options::NamedContext;
 use crate::plan::Plan;
-use crate::running::args;
-
-/// The options of a build.
-#[derive(Clone, Debug, Default)]
-pub struct BuildOptions {
-    /// The Dockerfile's path in the context.
-    pub dockerfile: String,
-    pub tags: Vec<String>,
-    /// Build arguments by name. `None` unsets an argument.
-    pub build_args: BTreeMap<String, Option<String>>,
-    pub labels: BTreeMap<String, String>,
-    /// The stage to build. If empty, the last stage.
-    pub target: String,
-    pub no_cache: bool,
-    /// The names of stages that do not use the cache.
-    pub no_cache_stages: Vec<String>,
-    /// If not empty, only layers of these images are used as cache.
-    pub cache_from: Vec<String>,
-    /// Images with an exported build cache (`--cache-from`). It is used in addition to this host's
-    /// cache.
-    pub caches: Vec<String>,
-    /// Receives the results of the steps, for a cache export.
-    pub steps: Steps,
-    /// Whether to include the build cache in the image (`--cache-to type=inline`).
-    pub embeds_cache: bool,
-    /// Whether to pull base images even if they exist locally.
-    pub pull: bool,
-    /// The target platform. By default, the platform of this host.
-    pub platform: Option<Platform>,
-    pub network: NetworkMode,
-    /// Whether steps may use the host's network (the `network.host` entitlement).
-    pub allows_host_network: bool,
-    /// Additional lines for `/etc/hosts`, in the form `IP name…`.
-    pub hosts: Vec<String>,
-    pub limits: ResourceLimits,
-    pub shm_size_bytes: i64,
-    pub cgroup_parent: String,
-    pub ulimits: Vec<Ulimit>,
-    /// The directory of the Dockerfile, if it is not in the context.
-    pub dockerfile_dir: Option<PathBuf>,
-    /// Named contexts (`--build-context`). They take precedence over stages and images with the
-    /// same name.
-    pub contexts: BTreeMap<String, NamedContext>,
-    pub client: Client,
-    /// Whether the output of parallel stages is sent immediately. Otherwise, it is sent in the
-    /// order of the Dockerfile.
-    pub at_once: bool,
-}
-
-/// An additional build context.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum NamedContext {
-    /// A directory of files.
-    Files(PathBuf),
-    /// An image's name.
-    Image(String),
-}
-
-/// The future returned by the methods of [`BuildSession`].
-pub type SessionFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
-
-/// The connection to the client of a build, which provides secrets, registry credentials and SSH
-/// agents.
-pub trait BuildSession: Send + Sync {
-    /// Returns the secret for `RUN --mount=type=secret,id=…`, or `None` if the client has none with
-    /// this id.
-    fn secret<'a>(&'a self, id: &'a str) -> SessionFuture<'a, Result<Option<SecretBytes>, String>>;
-
-    /// Returns the credentials for a registry.
-    fn credentials<'a>(&'a self, registry: &'a str) -> SessionFuture<'a, Credentials>;
-
-    /// Returns whether the client provides an SSH agent for `RUN --mount=type=ssh,id=…`.
-    fn has_agent<'a>(&'a self, _id: &'a str) -> SessionFuture<'a, bool> {
-        Box::pin(async { false })
-    }
-
-    /// Forwards a connection from a build step to the client's SSH agent until either side closes
-    /// it.
-    fn connect_agent<'a>(&'a self, _id: &'a str, _connection: UnixStream) -> SessionFuture<'a, ()> {
-        Box::pin(async {})
-    }
-}
-
-/// The client of a build. By default, there is no connection to it, and it provides no secrets,
-/// credentials or SSH agents.
-#[derive(Clone, Default)]
-pub struct Client(Option<Arc<dyn BuildSession>>);
-
-impl Client {
-    pub fn new(session: impl BuildSession + 'static) -> Self {
-        Self(Some(Arc::new(session)))
-    }
-
-    pub(super) async fn secret(&self, id: &str) -> Result<Option<SecretBytes>, String> {
-        match &self.0 {
-            Some(session) => session.secret(id).await,
-            None => Ok(None),
-        }
-    }
-
-    pub(super) async fn has_agent(&self, id: &str) -> bool {
-        match &self.0 {
-            Some(session) => session.has_agent(id).await,
-            None => false,
-        }
-    }
-
-    pub(super) async fn connect_agent(&self, id: &str, connection: UnixStream) {
-        if let Some(session) = &self.0 {
-            session.connect_agent(id, connection).await;
-        }
-    }
-
-    async fn credentials(&self, registry: &str) -> Credentials {
-        match &self.0 {
-            Some(session) => session.credentials(registry).await,
-            None => Credentials::default(),
-        }
-    }
-}
-
-impl fmt::Debug for Client {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(if self.0.is_some() { "Client" } else { "Client(none)" })
-    }
-}
-
-/// A build step: one instruction of the Dockerfile.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Step {
-    /// The number of the step, starting at 1. The steps of all stages in the build are numbered
-    /// together.
-    pub number: usize,
-    /// The total number of steps.
-    pub of: usize,
-    /// The instruction with its flags.
-    pub text: String,
-    /// The name of the stage. Empty if the Dockerfile has only one stage without a name.
-    pub stage: String,
-    /// The position of the step among the steps of its stage that can change files, starting at 1,
-    /// and the number of these steps. `None` if the step cannot change files.
-    pub place: Option<(usize, usize)>,
-}
-
-/// An event during a build. Steps are identified by their numbers.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum BuildOutput {
-    Started(Step),
-    /// The result of the step was found in the cache.
-    Cached(usize),
-    /// The step runs in the container with this id.
-    Running(usize, String),
-    /// Output of the step's command.
-    Written(usize, Stream, Vec<u8>),
-    /// The step is done. The string is its cache key.
-    Ended(usize, String),
-    Failed(usize, String),
-    /// A message that does not belong to a step.
-    Text(String),
-    /// The id of the built image.
-    Image(String),
-}
-
-impl BuildOutput {
-    /// Returns the event as text in the format of Docker's classic builder.
-    pub fn text(&self) -> Option<String> {
-        Some(match self {
-            Self::Started(step) => format!("Step {}/{} : {}\n", step.number, step.of, step.text),
-            Self::Cached(_) => " ---> Using cache\n".into(),
-            Self::Running(_, id) => format!(" ---> Running in {}\n", short(id)),
-            Self::Written(_, stream, bytes) => {
-                let text = String::from_utf8_lossy(bytes);
-                // Show the standard error stream in red.
-                if *stream == Stream::Stderr { format!("\x1b[91m{text}\x1b[0m") } else { text.into_owned() }
-            }
-            Self::Ended(_, key) => format!(" ---> {}\n", short(key)),
-            Self::Text(text) => text.clone(),
-            Self::Failed(..) | Self::Image(_) => return None,
-        })
-    }
-}
-
-/// The reason why a build failed.
-#[derive(Debug, thiserror::Error)]
-pub enum BuildError {
-    #[error("{0}")]
-    Dockerfile(String),
-    #[error("The command '{command}' returned a non-zero code: {code}")]
-    Command { command: String, code: i32 },
-    #[error("{step} failed: {reason}")]
-    Step { step: String, reason: String },
-    #[error(transparent)]
-    Engine(#[from] EngineError),
-    #[error("build cancelled: the client disconnected")]
-    Cancelled,
-}
-
-/// The state of a stage after the steps built so far.
-#[derive(Clone, Default)]
-pub(super) struct Stage {
-    pub(super) draft: Draft,
-    pub(super) layers: Vec<Digest>,
-    pub(super) history: Vec<HistoryEntry>,
-    /// The platform of the stage's image.
-    pub(super) platform: Platform,
-    /// Values of the build arguments declared so far.
-    pub(super) args: BTreeMap<String, String>,
-    /// The cache key of the last step.
-    pub(super) key: String,
-}
-
-impl Stage {
-    /// Adds the layer created by a step. The layer's digest becomes part of the cache key of later
-    /// steps, because running the same command again may create different files.
-    pub(super) fn add_layer(&mut self, layer: Digest) {
-        self.key = key(&[&self.key, &layer]);
-        self.layers.push(layer);
-    }
-}
+use crate::stage_state::{Stage, absolute, args};
 
 /// The default for the `PATH` variable.
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
@@ -504,19 +281,4 @@ impl Builder {
             ..HistoryEntry::default()
         });
     }
-}
-
-/// Resolves a path relative to the absolute path `base`.
-pub(super) fn absolute(base: &str, path: &str) -> String {
-    if path.starts_with('/') { path.to_owned() } else { format!("{}/{path}", base.trim_end_matches('/')) }
-}
-
-/// Returns a cache key for the combination of `parts`.
-pub(super) fn key(parts: &[&str]) -> String {
-    let mut hash = Sha256::new();
-    for part in parts {
-        hash.update((part.len() as u64).to_le_bytes());
-        hash.update(part);
-    }
-    hex::encode(hash.finalize())
 }

@@ -2,21 +2,16 @@
 //! from images.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
+use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::{fs, io};
 
+use sha2::{Digest as _, Sha256};
 use skep_engine::Engine;
 use skep_images::digest::Digest;
 use skep_images::store::{ConfigBlob, Image, RootFs, StepLayer};
 use skep_images::{Platform, normalize, package_url};
 
-use crate::builder::BuildError;
-use crate::plan::Plan;
-
-/// The content of a cache entry for a step that changed no files. This is not the empty string,
-/// because a power cut may leave empty files.
-const NO_LAYER: &str = "none";
+use crate::error::BuildError;
 
 /// A record of the results of a build's steps, and of the images that the build is based on.
 #[derive(Clone, Debug, Default)]
@@ -35,7 +30,7 @@ impl Steps {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn record(&self, key: &str, layer: Option<&Digest>) {
+    pub(super) fn record(&self, key: &str, layer: Option<&Digest>) {
         self.lock().layers.insert(key.to_owned(), StepLayer(layer.cloned()));
     }
 
@@ -69,48 +64,6 @@ pub(super) fn imported_steps(engine: &Engine, images: &[String]) -> BTreeMap<Str
     blobs.filter_map(|raw| serde_json::from_slice::<ConfigBlob>(&raw).ok()).flat_map(|blob| blob.build_cache).collect()
 }
 
-impl Plan {
-    pub(super) fn cache_path(&self, key: &str) -> PathBuf {
-        self.engine.image_store().dir().join("cache").join(key)
-    }
-
-    /// Returns the cached result of a step: `Some(None)` if the step changed no files, `None` if
-    /// there is no valid entry.
-    pub(super) fn cached(&self, key: &str) -> Option<Option<Digest>> {
-        if self.options.no_cache {
-            return None;
-        }
-        let local = fs::read_to_string(self.cache_path(key)).ok().and_then(|text| match text.as_str() {
-            NO_LAYER => Some(StepLayer(None)),
-            digest => digest.parse().ok().map(|layer| StepLayer(Some(layer))),
-        });
-        let StepLayer(layer) = local.or_else(|| self.imported_steps.get(key).cloned())?;
-        let is_allowed = self.allowed_layers.as_ref().is_none_or(|allowed_layers| match &layer {
-            None => !allowed_layers.is_empty(),
-            Some(layer) => allowed_layers.contains(layer),
-        });
-        let is_stored = layer.as_ref().is_none_or(|layer| self.engine.image_store().has_layer(layer));
-        (is_allowed && is_stored).then(|| {
-            self.options.steps.record(key, layer.as_ref());
-            layer
-        })
-    }
-
-    /// Stores the result of a step in the cache. `layer` is `None` if it changed no files.
-    pub(super) fn store_result(&self, key: &str, layer: Option<&Digest>) -> Result<(), BuildError> {
-        self.options.steps.record(key, layer);
-        self.write_entry(key, layer.map_or(NO_LAYER, |layer| layer.as_str()))
-    }
-
-    /// Writes a cache entry: the digest of a layer or an image, or [`NO_LAYER`].
-    pub(super) fn write_entry(&self, key: &str, result: &str) -> Result<(), BuildError> {
-        let path = self.cache_path(key);
-        let written = fs::create_dir_all(path.parent().unwrap_or_else(|| Path::new("/")))
-            .and_then(|()| skep_host_files::disk::write_unsynced(&path, result.as_bytes()));
-        written.map_err(|error| BuildError::Step { step: "caching a build step".into(), reason: error.to_string() })
-    }
-}
-
 /// Creates an image that contains only the build cache and its layers. Other hosts can use the
 /// cache after the image is pushed to a registry.
 pub fn store_cache(engine: &Engine, steps: &Steps, name: &str) -> Result<Image, BuildError> {
@@ -126,4 +79,14 @@ pub fn store_cache(engine: &Engine, steps: &Steps, name: &str) -> Result<Image, 
     };
     let raw = serde_json::to_vec(&blob).map_err(|error| failed(error.into()))?;
     engine.image_store().keep_config(&raw, BTreeSet::from([tag]), BTreeSet::new()).map_err(failed)
+}
+
+/// Returns a cache key for the combination of `parts`.
+pub(super) fn key(parts: &[&str]) -> String {
+    let mut hash = Sha256::new();
+    for part in parts {
+        hash.update((part.len() as u64).to_le_bytes());
+        hash.update(part);
+    }
+    hex::encode(hash.finalize())
 }

@@ -12,11 +12,16 @@ use skep_images::digest::Digest;
 use skep_images::dockerfile::parse::Instruction;
 use skep_images::dockerfile::words;
 
-use crate::builder::{BuildError, BuildOutput, Builder, NamedContext, Stage, absolute, key};
+use crate::builder::Builder;
+use crate::cache::key;
 use crate::context::{SourcePath, Sources};
 use crate::download::download_to;
+use crate::error::BuildError;
+use crate::events::BuildOutput;
+use crate::file_copy::{self, CopyOptions};
 use crate::git::GitSource;
-use crate::stage::{self, CopyOptions};
+use crate::options::NamedContext;
+use crate::stage_state::{Stage, absolute};
 use crate::temp_files::{TempDir, TempFile};
 
 impl Builder {
@@ -284,15 +289,15 @@ impl CopyInputs {
             ));
         }
         if !self.paths.is_empty() {
-            stage::copy(sources, &self.paths, root, target, options)?;
+            file_copy::copy(sources, &self.paths, root, target, options)?;
         }
         for (_, files) in &self.repositories {
             let options = CopyOptions { unpacks: false, keeps_owners: false, ..options.clone() };
-            stage::copy(&Sources::whole(files), &[PathBuf::new().into()], root, target, &options)?;
+            file_copy::copy(&Sources::whole(files), &[PathBuf::new().into()], root, target, &options)?;
         }
         for file in &self.files {
             let options = CopyOptions { unpacks: file.unpacks, keeps_owners: false, ..options.clone() };
-            stage::copy(&Sources::whole(&file.dir.0), &[PathBuf::from(&file.name).into()], root, target, &options)?;
+            file_copy::copy(&Sources::whole(&file.dir.0), &[PathBuf::from(&file.name).into()], root, target, &options)?;
         }
         Ok(())
     }

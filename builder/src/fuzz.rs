@@ -7,7 +7,7 @@ use skep_images::dockerfile::instruction::Draft;
 use skep_images::dockerfile::{parse, words};
 
 use crate::context::{self, Sources};
-use crate::mounting;
+use crate::run_flags;
 
 #[test]
 fn fuzz_dockerfiles() {
@@ -24,7 +24,7 @@ fn fuzz_dockerfiles() {
                 |name: &str| env.iter().find_map(|var| Some(var.strip_prefix(name)?.strip_prefix('=')?.to_owned()));
             for (flag, value) in &instruction.flags {
                 match flag.as_str() {
-                    "mount" => drop(mounting::parse(value, "/")),
+                    "mount" => drop(run_flags::parse_mount(value, "/")),
                     "chmod" => drop(value.parse::<Chmod>().map(|mode| assert!(mode.apply(0o644, false) <= 0o7777))),
                     _ => drop(words::expand(value, file.escape, &lookup)),
                 }

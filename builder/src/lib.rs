@@ -6,26 +6,33 @@ mod cache;
 mod context;
 mod copying;
 mod download;
+mod error;
+mod events;
+mod executor;
+mod file_copy;
 mod git;
 mod mounting;
+mod options;
 mod plan;
 mod platforms;
 pub mod remote;
+mod run_flags;
 mod running;
-mod stage;
+mod session;
+mod stage_state;
 mod stages;
 mod temp_files;
 
 #[cfg(test)]
 mod fuzz;
 
-pub use builder::{
-    BuildError, BuildOptions, BuildOutput, BuildSession, Client as BuildClient, NamedContext, SessionFuture,
-    Step as BuildStep,
-};
 pub use cache::{Steps as BuildSteps, store_cache};
 pub use context::{ignored_patterns, unpack_context};
 pub use download::download;
+pub use error::BuildError;
+pub use events::{BuildOutput, Step as BuildStep};
+pub use executor::{build, check_dockerfile};
 pub use git::GitSource;
-pub use plan::{build, check_dockerfile};
+pub use options::{BuildOptions, NamedContext};
 pub use platforms::{build_for, join_variants};
+pub use session::{BuildSession, Client as BuildClient, SessionFuture};

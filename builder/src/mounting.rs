@@ -10,7 +10,6 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use sha2::{Digest as _, Sha256};
-use skep_api::units::parse_size;
 use skep_engine::{BuildCache, ContainerConfig, ContainerMount, MountSource, Payload};
 use skep_host_files::root::{self, clean};
 use skep_images::dockerfile::parse::Instruction;
@@ -20,204 +19,13 @@ use tokio::net::UnixListener;
 use tokio::task::JoinSet;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::builder::{BuildError, Builder, Stage, absolute, key};
+use crate::builder::Builder;
+use crate::cache::key;
 use crate::copying::Origin;
-use crate::stage::{self, CopyOptions};
-
-/// A parsed `--mount` flag. Its `Debug` output is part of cache keys: changes invalidate caches.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct RunMount {
-    /// The absolute path in the container. Empty for a secret that is only set as an environment
-    /// variable.
-    target: String,
-    kind: Kind,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-enum Kind {
-    Bind {
-        from: String,
-        source: String,
-        writable: bool,
-    },
-    Cache {
-        id: String,
-        sharing: Sharing,
-        owner: (u32, u32),
-        mode: u32,
-        read_only: bool,
-        /// The stage, image or context with the initial content. Empty if there is none.
-        from: String,
-        source: String,
-    },
-    Tmpfs {
-        size_bytes: Option<i64>,
-    },
-    Secret {
-        id: String,
-        variable: String,
-        required: bool,
-        owner: (u32, u32),
-        mode: u32,
-    },
-    /// The client's SSH agent.
-    Ssh {
-        id: String,
-        required: bool,
-        owner: (u32, u32),
-        mode: u32,
-    },
-}
-
-/// The behaviour if several builds use the same cache mount at the same time.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Sharing {
-    Shared,
-    /// The build uses a separate cache if another build is using this one.
-    Private,
-    /// The build waits until the cache is free.
-    Locked,
-}
-
-/// The default path of agent sockets, without the `.ID` suffix.
-const AGENT_SOCKET_PREFIX: &str = "/run/buildkit/ssh_agent";
-
-/// The default mode of cache directories.
-const CACHE_MODE: u32 = 0o755;
-
-/// The supported mount types.
-const KINDS: [&str; 5] = ["bind", "cache", "tmpfs", "secret", "ssh"];
-
-/// The accepted names of the target option.
-const TARGET_KEYS: [&str; 3] = ["target", "dst", "destination"];
-
-/// Returns the options of a mount type, except for the target. Cache mounts have more options if
-/// they also have a `from` option (`has_origin`).
-fn known_keys(kind: &str, has_origin: bool) -> Result<&'static [&'static str], String> {
-    Ok(match kind {
-        "bind" => &["source", "src", "from", "rw", "readwrite", "ro", "readonly"],
-        "cache" if has_origin => {
-            &["id", "sharing", "from", "source", "src", "uid", "gid", "mode", "ro", "readonly", "rw", "readwrite"]
-        }
-        "cache" => &["id", "sharing", "uid", "gid", "mode", "ro", "readonly", "rw", "readwrite"],
-        "tmpfs" => &["size"],
-        "secret" => &["id", "source", "src", "env", "required", "uid", "gid", "mode"],
-        "ssh" => &["id", "required", "uid", "gid", "mode"],
-        other => {
-            let hint = words::suggest(other, KINDS.into_iter());
-            return Err(format!("unsupported mount type {other:?}{hint}: use bind, cache, tmpfs, secret or ssh"));
-        }
-    })
-}
-
-/// Returns an error if a mount has options that its type does not support.
-fn check_keys(kind: &str, pairs: &[(&str, &str)]) -> Result<(), String> {
-    let known = known_keys(kind, pairs.iter().any(|(name, value)| *name == "from" && !value.is_empty()))?;
-    let all = known.iter().chain(&TARGET_KEYS).chain(&["type"]).copied();
-    let Some((name, _)) = pairs.iter().find(|(name, _)| !all.clone().any(|known| known == *name)) else {
-        return Ok(());
-    };
-    Err(format!("unexpected key '{name}' for a mount of type {kind}{}", words::suggest(name, all)))
-}
-
-/// Returns the target of a mount, or an error if it is missing or the root directory.
-fn required_target(kind: &str, target: Option<String>) -> Result<String, String> {
-    let target = target.ok_or_else(|| format!("a mount of type {kind} needs a target"))?;
-    if clean(&target).as_os_str().is_empty() { Err("invalid mount target \"/\"".into()) } else { Ok(target) }
-}
-
-/// Parses the value of `--mount`. A relative target is relative to `working_dir`.
-pub(super) fn parse(text: &str, working_dir: &str) -> Result<RunMount, String> {
-    let pairs: Vec<(&str, &str)> = text.split(',').map(|part| part.split_once('=').unwrap_or((part, ""))).collect();
-    let read = |names: &[&str]| pairs.iter().rev().find(|(name, _)| names.contains(name)).map(|(_, value)| *value);
-    let boolean = |names: &[&str]| match read(names) {
-        None => Ok(None),
-        Some("") => Ok(Some(true)),
-        Some(value) => {
-            value.parse().map(Some).map_err(|_| format!("invalid {}={value:?}: must be true or false", names[0]))
-        }
-    };
-    let number = |name: &str, default: u32, base: u32| match read(&[name]) {
-        None => Ok(default),
-        Some(value) => {
-            u32::from_str_radix(value, base).map_err(|_| format!("invalid {name}={value:?}: must be a number"))
-        }
-    };
-    let kind = read(&["type"]).unwrap_or("bind");
-    check_keys(kind, &pairs)?;
-    let owner = || Ok::<_, String>((number("uid", 0, 10)?, number("gid", 0, 10)?));
-    let read_only = || Ok::<_, String>(boolean(&["ro", "readonly"])?.unwrap_or(false));
-    let named = read(&TARGET_KEYS).filter(|target| !target.is_empty()).map(|target| absolute(working_dir, target));
-    let needed = || required_target(kind, named.clone());
-    Ok(match kind {
-        "bind" => {
-            let source = read(&["source", "src"]).unwrap_or("/").to_owned();
-            let writable = boolean(&["rw", "readwrite"])?.unwrap_or(false) && !read_only()?;
-            let from = read(&["from"]).unwrap_or_default().to_owned();
-            RunMount { target: needed()?, kind: Kind::Bind { from, source, writable } }
-        }
-        "cache" => {
-            let target = needed()?;
-            let sharing = parse_sharing(read(&["sharing"]).unwrap_or("shared"))?;
-            let id = read(&["id"]).unwrap_or(&target).to_owned();
-            let (owner, mode, read_only) = (owner()?, number("mode", CACHE_MODE, 8)?, read_only()?);
-            let from = read(&["from"]).unwrap_or_default().to_owned();
-            let source = read(&["source", "src"]).unwrap_or("/").to_owned();
-            RunMount { target, kind: Kind::Cache { id, sharing, owner, mode, read_only, from, source } }
-        }
-        "tmpfs" => {
-            let size_bytes = read(&["size"]).map(parse_tmpfs_size).transpose()?;
-            RunMount { target: needed()?, kind: Kind::Tmpfs { size_bytes } }
-        }
-        "secret" => {
-            let variable = read(&["env"]).unwrap_or_default().to_owned();
-            let id = read(&["id"]).or_else(|| read(&["source", "src"]));
-            let of_target = || named.as_deref().and_then(|target| target.rsplit('/').next());
-            let id = id.or_else(of_target).ok_or("a secret needs an id or a target")?.to_owned();
-            let target = match named {
-                Some(target) => target,
-                None if variable.is_empty() => format!("/run/secrets/{id}"),
-                None => String::new(),
-            };
-            let required = boolean(&["required"])?.unwrap_or(false);
-            let (owner, mode) = (owner()?, number("mode", 0o400, 8)?);
-            RunMount { target, kind: Kind::Secret { id, variable, required, owner, mode } }
-        }
-        _ => {
-            let id = read(&["id"]).filter(|id| !id.is_empty()).unwrap_or("default").to_owned();
-            let required = boolean(&["required"])?.unwrap_or(false);
-            let (owner, mode) = (owner()?, number("mode", 0o600, 8)?);
-            let target = named.unwrap_or_else(|| format!("{AGENT_SOCKET_PREFIX}.{id}"));
-            RunMount { target, kind: Kind::Ssh { id, required, owner, mode } }
-        }
-    })
-}
-
-/// Validates the value of `--mount` before the working directory is known.
-pub(super) fn check(text: &str, escape: char) -> Result<(), String> {
-    parse(&words::expand(text, escape, &|_| None)?, "/a/working/directory").map(drop)
-}
-
-fn parse_sharing(text: &str) -> Result<Sharing, String> {
-    match text {
-        "shared" => Ok(Sharing::Shared),
-        "private" => Ok(Sharing::Private),
-        "locked" => Ok(Sharing::Locked),
-        other => Err(format!("invalid sharing={other:?}: use shared, private or locked")),
-    }
-}
-
-fn parse_tmpfs_size(text: &str) -> Result<i64, String> {
-    let bytes = parse_size(text).and_then(|size| i64::try_from(size).ok());
-    bytes.ok_or_else(|| format!("invalid size={text:?}: must be a number of bytes, or a size such as 64m"))
-}
-
-/// Returns the stages, images and contexts in the `from` options of an instruction's mounts, before
-/// variable expansion.
-pub(super) fn origins(instruction: &Instruction) -> impl Iterator<Item = String> + '_ {
-    let mounts = instruction.flags.iter().filter(|(flag, _)| flag == "mount");
-    mounts.filter_map(|(_, text)| text.split(',').find_map(|part| part.strip_prefix("from=")).map(str::to_owned))
-}
+use crate::error::BuildError;
+use crate::file_copy::{self, CopyOptions};
+use crate::run_flags::{self, CACHE_MODE, Kind, RunMount, Sharing};
+use crate::stage_state::Stage;
 
 /// Temporary files, locks and agent connections for the mounts of a running command. Released on
 /// drop.
@@ -252,7 +60,8 @@ impl Builder {
         let working_dir = if stage.draft.config.working_dir.is_empty() { "/" } else { &stage.draft.config.working_dir };
         let read = |(_, text): &(String, String)| {
             let text = words::expand(text, self.plan.escape, &|name| Self::lookup(stage, name))?;
-            parse(&text, working_dir).map_err(|why| format!("line {}: --mount={text}: {why}", instruction.line))
+            run_flags::parse_mount(&text, working_dir)
+                .map_err(|why| format!("line {}: --mount={text}: {why}", instruction.line))
         };
         let mounts = instruction.flags.iter().filter(|(flag, _)| flag == "mount").map(read);
         mounts.collect::<Result<_, _>>().map_err(BuildError::Dockerfile)
@@ -341,7 +150,7 @@ impl Builder {
         let options = CopyOptions { keeps_owners: sources.has_owners(), ..CopyOptions::default() };
         tokio::task::block_in_place(|| {
             let paths = sources.find(source)?;
-            stage::copy(sources, &paths, &dir, COPY_NAME, &options)
+            file_copy::copy(sources, &paths, &dir, COPY_NAME, &options)
         })?;
         Ok(dir.join(COPY_NAME))
     }
@@ -539,46 +348,6 @@ fn remove_empty(root: &Path, inside: &Path) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn mounts_are_parsed_with_defaults() {
-        let read = |text: &str| parse(text, "/work").unwrap();
-        let bind = |source: &str, writable| Kind::Bind { from: String::new(), source: source.into(), writable };
-        assert_eq!(read("target=src"), RunMount { target: "/work/src".into(), kind: bind("/", false) });
-        assert_eq!(read("type=bind,src=a,dst=/b,rw").kind, bind("a", true));
-        let Kind::Cache { id, sharing, mode, .. } = read("type=cache,target=/c,sharing=locked,mode=0700").kind else {
-            panic!("not a cache mount")
-        };
-        assert_eq!((id.as_str(), sharing, mode), ("/c", Sharing::Locked, 0o700));
-        assert_eq!(read("type=tmpfs,target=/t,size=1k").kind, Kind::Tmpfs { size_bytes: Some(1024) });
-        assert_eq!(read("type=secret,id=s").target, "/run/secrets/s");
-        assert_eq!(read("type=secret,id=s,env=S").target, "");
-        assert_eq!(read("type=ssh").target, "/run/buildkit/ssh_agent.default");
-        let Kind::Ssh { id, mode, .. } = read("type=ssh,id=k,mode=0666").kind else { panic!("not an SSH mount") };
-        assert_eq!((id.as_str(), mode), ("k", 0o666));
-    }
-
-    #[test]
-    fn invalid_options_are_named_in_the_error() {
-        for (text, want) in [
-            ("type=bind", "needs a target"),
-            ("target=/", "invalid mount target"),
-            ("type=cache,target=.", "invalid mount target"),
-            ("type=volume,target=/v", "unsupported mount type \"volume\":"),
-            ("type=tmp,target=/v", "unsupported mount type \"tmp\" (did you mean tmpfs?)"),
-            ("typ=tmpfs", "unexpected key 'typ' for a mount of type bind (did you mean type?)"),
-            ("type=cache,target=/c,sharing=mine", "sharing=\"mine\""),
-            ("type=cache,target=/c,colour=red", "unexpected key 'colour'"),
-            ("type=cache,target=/c,mode=rwx", "mode=\"rwx\""),
-            ("type=tmpfs,target=/t,size=big", "size"),
-            ("type=secret", "needs an id"),
-            ("type=ssh,required=perhaps", "required=\"perhaps\""),
-            ("target=/t,rw=maybe", "rw=\"maybe\""),
-        ] {
-            let why = parse(text, "/").unwrap_err();
-            assert!(why.contains(want), "{text}: {why}");
-        }
-    }
 
     #[test]
     fn only_mount_points_are_removed() {

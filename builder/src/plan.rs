@@ -1,35 +1,27 @@
-//! Plans and runs a build: determines which stages are needed, builds independent stages in
-//! parallel, and stores the resulting image.
+//! The plan of a build: the stages that are needed, their dependencies, and the global arguments.
+//! Also reads and writes the cache entries of the build, and stores the resulting image.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
 use std::{fs, io};
 
 use skep_api::Timestamp;
 use skep_engine::Engine;
-use skep_host_files::root::clean;
+use skep_images::Platform;
 use skep_images::digest::Digest;
 use skep_images::dockerfile::parse::{self, Dockerfile, Instruction};
-use skep_images::dockerfile::{instruction, words};
+use skep_images::dockerfile::words;
 use skep_images::store::{ConfigBlob, Image, RootFs, StepLayer};
-use skep_images::{Platform, familiar, normalize, short};
-use tokio::sync::mpsc;
-use tokio::task::JoinSet;
 
-use crate::builder::{BuildError, BuildOptions, BuildOutput, Builder, NamedContext, Stage, key};
-use crate::cache;
+use crate::cache::{self, key};
 use crate::context::Sources;
-use crate::running::{self, PROXY_ARGS};
+use crate::error::BuildError;
+use crate::options::{BuildOptions, NamedContext, PROXY_ARGS};
+use crate::run_flags;
+use crate::stage_state::Stage;
 use crate::stages::{self, ParsedStage};
-
-/// The maximum number of queued events per stage. Events are queued until all earlier stages have
-/// sent theirs. A stage pauses when its queue is full.
-const QUEUED_EVENTS_MAX: usize = 1024;
-/// The number of stages that may be built in parallel on hosts with few CPUs. It can be higher than
-/// the number of CPUs, because stages mostly wait for their commands.
-const PARALLEL_MIN: usize = 4;
 
 /// A Dockerfile, together with everything that is needed to build it.
 pub(super) struct Plan {
@@ -49,108 +41,9 @@ pub(super) struct Plan {
     epoch: Option<Timestamp>,
     pub(super) stages: Vec<ParsedStage>,
     /// The numbers of the stages to build: the target stage, and all stages that it depends on.
-    needed: BTreeSet<usize>,
+    pub(super) needed: BTreeSet<usize>,
     /// The total number of steps in the needed stages.
     pub(super) steps: usize,
-}
-
-/// Builds an image from the directory `context`, and sends events to `output`.
-pub async fn build(
-    engine: &Arc<Engine>,
-    context: &Path,
-    options: &BuildOptions,
-    output: &mpsc::Sender<BuildOutput>,
-) -> Result<Image, BuildError> {
-    let _layers_in_use = engine.layers_under_way().await;
-    let name = if options.dockerfile.is_empty() { "Dockerfile" } else { &options.dockerfile };
-    let dockerfile_dir = options.dockerfile_dir.as_deref().unwrap_or(context);
-    let file = read_dockerfile(dockerfile_dir, name)?;
-    let tags: BTreeSet<String> = options
-        .tags
-        .iter()
-        .map(|tag| normalize(tag).ok_or_else(|| BuildError::Dockerfile(format!("invalid reference format: {tag:?}"))))
-        .collect::<Result<_, _>>()?;
-    let context = Sources::context(context, dockerfile_dir, name)
-        .map_err(|error| BuildError::Dockerfile(format!(".dockerignore: {error}")))?;
-    let plan = Plan::new(engine.clone(), options.clone(), context, file).map_err(BuildError::Dockerfile)?;
-    let plan = Arc::new(plan);
-    let stage = run(&plan, output).await?;
-    let image = plan.store_image(stage, tags.clone())?;
-    let send = async |what| output.send(what).await.map_err(|_| BuildError::Cancelled);
-    if let Some(names) = plan.unused_args() {
-        let text = format!("[Warning] One or more build-args [{names}] were not consumed\n");
-        send(BuildOutput::Text(text)).await?;
-    }
-    send(BuildOutput::Image(image.id.to_string())).await?;
-    send(BuildOutput::Text(format!("Successfully built {}\n", short(&image.id)))).await?;
-    for tag in &tags {
-        send(BuildOutput::Text(format!("Successfully tagged {}\n", familiar(tag)))).await?;
-    }
-    tags.iter().for_each(|tag| engine.emit_event_for_image("tag", &image.id, tag));
-    Ok(image)
-}
-
-/// Builds the needed stages and returns the target stage. Builds independent stages in parallel.
-/// Unless `at_once` is set, their events are sent in the order of the Dockerfile.
-async fn run(plan: &Arc<Plan>, output: &mpsc::Sender<BuildOutput>) -> Result<Stage, BuildError> {
-    let target = plan.target().map_err(BuildError::Dockerfile)?;
-    let mut waiting = BTreeMap::new();
-    let mut stage_events = Vec::new();
-    let mut step = 0;
-    for &number in &plan.needed {
-        if plan.options.at_once {
-            waiting.insert(number, (step, output.clone()));
-        } else {
-            let (output, events) = mpsc::channel(QUEUED_EVENTS_MAX);
-            waiting.insert(number, (step, output));
-            stage_events.push(events);
-        }
-        step += plan.steps_of(number);
-    }
-    let relay = async {
-        for mut events in stage_events {
-            while let Some(event) = events.recv().await {
-                if output.send(event).await.is_err() {
-                    // The client disconnected. Stages stop when they send their next event.
-                    return;
-                }
-            }
-        }
-    };
-    let build = async {
-        let parallel_max =
-            std::thread::available_parallelism().map_or(PARALLEL_MIN, |cores| cores.get().max(PARALLEL_MIN));
-        let (mut running, mut done) = (JoinSet::new(), BTreeMap::<usize, Stage>::new());
-        loop {
-            let ready = |number: &usize| plan.uses(*number).iter().all(|used| done.contains_key(used));
-            let next = waiting.keys().copied().find(|number| running.len() < parallel_max && ready(number));
-            if let Some((number, (step, output))) = next.and_then(|number| waiting.remove_entry(&number)) {
-                let used = plan.uses(number).into_iter().filter_map(|used| Some((used, done.get(&used)?.clone())));
-                let builder = Builder { plan: plan.clone(), number, done: used.collect(), output, step, place: 0 };
-                running.spawn(async move { (number, builder.build().await) });
-                continue;
-            }
-            match running.join_next().await {
-                Some(Ok((number, Ok(stage)))) => drop(done.insert(number, stage)),
-                Some(Ok((_, Err(error)))) => {
-                    // Cancel the other stages, and discard their output.
-                    waiting.clear();
-                    running.shutdown().await;
-                    break Err(error);
-                }
-                Some(Err(error)) => match error.try_into_panic() {
-                    Ok(panic) => std::panic::resume_unwind(panic),
-                    // The daemon is shutting down.
-                    Err(_) => break Err(BuildError::Cancelled),
-                },
-                None => break Ok(done.remove(&target).unwrap_or_default()),
-            }
-        }
-    };
-    let (built, ()) = tokio::join!(build, relay);
-    let mut stage = built?;
-    stage.draft.config.labels.extend(plan.options.labels.clone());
-    Ok(stage)
 }
 
 /// Returns the predefined platform arguments, such as `BUILDPLATFORM` and `TARGETPLATFORM`.
@@ -176,28 +69,13 @@ fn layers_of(engine: &Engine, images: &[String]) -> BTreeSet<Digest> {
     images.iter().filter_map(|name| engine.image(name).ok()).flat_map(|image| image.layers).collect()
 }
 
-/// Checks the syntax of a Dockerfile without building it.
-pub fn check_dockerfile(context: &Path, name: &str) -> Result<(), BuildError> {
-    let name = if name.is_empty() { "Dockerfile" } else { name };
-    read_dockerfile(context, name).map(drop)
-}
-
-/// Reads and parses a Dockerfile, and validates all instructions. Values that contain variables can
-/// only be validated later.
-fn read_dockerfile(context: &Path, name: &str) -> Result<Dockerfile, BuildError> {
-    use std::io::Read as _;
-    const LEN_MAX: u64 = 4 << 20;
-    let mut text = String::new();
-    skep_host_files::root::open_in_root(context, &clean(name))
-        .and_then(|file| file.take(LEN_MAX).read_to_string(&mut text))
-        .map_err(|error| BuildError::Dockerfile(format!("Cannot locate specified Dockerfile: {name}: {error}")))?;
-    let file = parse::dockerfile(&text).map_err(BuildError::Dockerfile)?;
-    let checked = file.instructions.iter().try_for_each(|step| instruction::check(step, file.escape));
-    checked.map(|()| file).map_err(BuildError::Dockerfile)
-}
-
 impl Plan {
-    fn new(engine: Arc<Engine>, options: BuildOptions, context: Sources, file: Dockerfile) -> Result<Self, String> {
+    pub(super) fn new(
+        engine: Arc<Engine>,
+        options: BuildOptions,
+        context: Sources,
+        file: Dockerfile,
+    ) -> Result<Self, String> {
         if let Some(image) = options.build_args.get("BUILDKIT_SYNTAX").cloned().flatten() {
             parse::require_frontend(&image)?;
         }
@@ -225,7 +103,7 @@ impl Plan {
         plan.needed = plan.needed_for(plan.target()?);
         for &number in &plan.needed {
             stages::check_origins(&plan.stages, number, |name| plan.options.contexts.contains_key(name))?;
-            plan.stages[number].body.iter().try_for_each(|step| running::check(step, plan.escape))?;
+            plan.stages[number].body.iter().try_for_each(|step| run_flags::check(step, plan.escape))?;
         }
         plan.steps = plan.needed.iter().map(|&number| plan.steps_of(number)).sum();
         Ok(plan)
@@ -303,7 +181,7 @@ impl Plan {
     }
 
     /// Returns the number of the stage to build.
-    fn target(&self) -> Result<usize, String> {
+    pub(super) fn target(&self) -> Result<usize, String> {
         let wanted = &self.options.target;
         if wanted.is_empty() {
             let last = self.stages.len().checked_sub(1);
@@ -324,7 +202,7 @@ impl Plan {
         }
     }
 
-    fn steps_of(&self, number: usize) -> usize {
+    pub(super) fn steps_of(&self, number: usize) -> usize {
         1 + self.stages[number].body.len()
     }
 
@@ -346,7 +224,7 @@ impl Plan {
     }
 
     /// Returns the stages that a stage uses as its base, in COPY --from, or in mounts.
-    fn uses(&self, number: usize) -> BTreeSet<usize> {
+    pub(super) fn uses(&self, number: usize) -> BTreeSet<usize> {
         let stage = &self.stages[number];
         let names = self.base_name(stage).into_iter().chain(stage.origins());
         let names = names.filter(|name| !self.options.contexts.contains_key(name));
@@ -379,7 +257,7 @@ impl Plan {
     /// Returns the names of build arguments that have no effect, because no ARG instruction
     /// declares them. Ignores predefined arguments such as proxies. Returns `None` if all arguments
     /// are used.
-    fn unused_args(&self) -> Option<String> {
+    pub(super) fn unused_args(&self) -> Option<String> {
         let needed = self.needed.iter().map(|&number| &self.stages[number]);
         let in_stages = needed.flat_map(|stage| stage.triggers.iter().chain(&stage.body));
         let declared: BTreeSet<String> = in_stages
@@ -396,7 +274,7 @@ impl Plan {
 
     /// Stores the result of the target stage as an image. If nothing has changed since an earlier
     /// build, tags and returns the earlier image.
-    fn store_image(&self, stage: Stage, tags: BTreeSet<String>) -> Result<Image, BuildError> {
+    pub(super) fn store_image(&self, stage: Stage, tags: BTreeSet<String>) -> Result<Image, BuildError> {
         let failed =
             |error: io::Error| BuildError::Step { step: "storing the image".into(), reason: error.to_string() };
         let labels = serde_json::to_string(&stage.draft.config.labels).unwrap_or_default();
@@ -434,21 +312,48 @@ impl Plan {
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+/// The content of a cache entry for a step that changed no files. This is not the empty string,
+/// because a power cut may leave empty files.
+const NO_LAYER: &str = "none";
 
-    #[test]
-    fn all_instructions_are_checked_before_a_build() {
-        let dir = tempfile::tempdir().unwrap();
-        for (text, want) in [
-            ("FROM a\nRUN make\nENV $X=1", ""),
-            ("FROM a\nRUN make\nENV X", "ENV (line 3)"),
-            ("FROM a\nRUN make\nFROM b\nCOPY onlyone", "COPY (line 4)"),
-        ] {
-            fs::write(dir.path().join("Dockerfile"), text).unwrap();
-            let error = check_dockerfile(dir.path(), "").map_or_else(|error| error.to_string(), |()| String::new());
-            assert!(error.contains(want) && error.is_empty() == want.is_empty(), "{text}: {error}");
+impl Plan {
+    pub(super) fn cache_path(&self, key: &str) -> PathBuf {
+        self.engine.image_store().dir().join("cache").join(key)
+    }
+
+    /// Returns the cached result of a step: `Some(None)` if the step changed no files, `None` if
+    /// there is no valid entry.
+    pub(super) fn cached(&self, key: &str) -> Option<Option<Digest>> {
+        if self.options.no_cache {
+            return None;
         }
+        let local = fs::read_to_string(self.cache_path(key)).ok().and_then(|text| match text.as_str() {
+            NO_LAYER => Some(StepLayer(None)),
+            digest => digest.parse().ok().map(|layer| StepLayer(Some(layer))),
+        });
+        let StepLayer(layer) = local.or_else(|| self.imported_steps.get(key).cloned())?;
+        let is_allowed = self.allowed_layers.as_ref().is_none_or(|allowed_layers| match &layer {
+            None => !allowed_layers.is_empty(),
+            Some(layer) => allowed_layers.contains(layer),
+        });
+        let is_stored = layer.as_ref().is_none_or(|layer| self.engine.image_store().has_layer(layer));
+        (is_allowed && is_stored).then(|| {
+            self.options.steps.record(key, layer.as_ref());
+            layer
+        })
+    }
+
+    /// Stores the result of a step in the cache. `layer` is `None` if it changed no files.
+    pub(super) fn store_result(&self, key: &str, layer: Option<&Digest>) -> Result<(), BuildError> {
+        self.options.steps.record(key, layer);
+        self.write_entry(key, layer.map_or(NO_LAYER, |layer| layer.as_str()))
+    }
+
+    /// Writes a cache entry: the digest of a layer or an image, or [`NO_LAYER`].
+    pub(super) fn write_entry(&self, key: &str, result: &str) -> Result<(), BuildError> {
+        let path = self.cache_path(key);
+        let written = fs::create_dir_all(path.parent().unwrap_or_else(|| Path::new("/")))
+            .and_then(|()| skep_host_files::disk::write_unsynced(&path, result.as_bytes()));
+        written.map_err(|error| BuildError::Step { step: "caching a build step".into(), reason: error.to_string() })
     }
 }

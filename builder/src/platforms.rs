@@ -10,8 +10,10 @@ use skep_images::store::Image;
 use skep_images::{Platform, familiar, normalize};
 use tokio::sync::mpsc;
 
-use crate::builder::{BuildError, BuildOptions, BuildOutput, Step};
-use crate::plan::build;
+use crate::error::BuildError;
+use crate::events::{BuildOutput, Step};
+use crate::executor::build;
+use crate::options::BuildOptions;
 
 const QUEUED_EVENTS_MAX: usize = 64;
 

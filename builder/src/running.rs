@@ -11,17 +11,18 @@ use skep_images::digest::Digest;
 use skep_images::dockerfile::parse::Instruction;
 use skep_log_drivers::config::{LogConfig, LogDriver};
 
-use crate::builder::{BuildError, BuildOutput, Builder, Stage, key};
-use crate::mounting::{self, RunMount};
-
-/// Build arguments that commands can use without an ARG instruction, in upper and lower case.
-/// Unless an ARG instruction declares them, they are neither recorded in the history nor part of
-/// the cache key.
-pub(super) const PROXY_ARGS: [&str; 5] = ["http_proxy", "https_proxy", "ftp_proxy", "no_proxy", "all_proxy"];
+use crate::builder::Builder;
+use crate::cache::key;
+use crate::error::BuildError;
+use crate::events::BuildOutput;
+use crate::mounting;
+use crate::options::PROXY_ARGS;
+use crate::run_flags::{self, RunMount};
+use crate::stage_state::{Stage, args};
 
 impl Builder {
     pub(super) async fn run_command(&self, stage: &mut Stage, instruction: &Instruction) -> Result<(), BuildError> {
-        check(instruction, self.plan.escape).map_err(BuildError::Dockerfile)?;
+        run_flags::check(instruction, self.plan.escape).map_err(BuildError::Dockerfile)?;
         let network = self.network_of(instruction)?;
         let mounts = self.mounts(stage, instruction)?;
         let (command, script) = command_line(stage, instruction);
@@ -140,41 +141,6 @@ impl Drop for BuildContainer {
     }
 }
 
-/// Validates the flags of a RUN instruction, except for mounts with variables. Accepts all other
-/// instructions.
-pub(super) fn check(instruction: &Instruction, escape: char) -> Result<(), String> {
-    if instruction.name != "RUN" {
-        return Ok(());
-    }
-    let mut mounts = instruction.flags.iter().filter(|(flag, value)| flag == "mount" && !value.contains('$'));
-    let checked = check_flags(instruction).and_then(|()| {
-        mounts.try_for_each(|(_, text)| mounting::check(text, escape).map_err(|why| format!("--mount={text}: {why}")))
-    });
-    checked.map_err(|why| format!("line {}: {why}", instruction.line))
-}
-
-/// Returns an error if a flag has an invalid value, or if this builder does not support it.
-fn check_flags(instruction: &Instruction) -> Result<(), String> {
-    for (flag, value) in &instruction.flags {
-        match (flag.as_str(), value.as_str()) {
-            ("mount", _) | ("network", "default" | "none" | "host") | ("security", "sandbox") => {}
-            ("security", "insecure") => {
-                return Err("--security=insecure: security.insecure is not allowed: this builder does not run \
-                            privileged steps"
-                    .into());
-            }
-            // Like with BuildKit, steps run without a device that is missing, unless it is
-            // required.
-            ("device", spec) if !spec.split(',').any(|part| matches!(part, "required" | "required=true")) => {}
-            ("device", spec) => {
-                return Err(format!("--device={spec}: this builder does not support devices: remove \"required\""));
-            }
-            (flag, value) => return Err(format!("invalid value --{flag}={value}")),
-        }
-    }
-    Ok(())
-}
-
 /// Returns environment variables for the proxies in the build arguments. Sets each variable in
 /// upper and lower case, even if the build argument exists in only one of them.
 fn proxies(build_args: &BTreeMap<String, Option<String>>) -> Vec<String> {
@@ -184,13 +150,6 @@ fn proxies(build_args: &BTreeMap<String, Option<String>>) -> Vec<String> {
         build_args.get(name).or_else(similar).cloned().flatten()
     };
     names.filter_map(|name| Some(format!("{name}={}", value(&name)?))).collect()
-}
-
-/// Returns the build arguments that are visible to commands as environment variables. ENV takes
-/// precedence over an argument with the same name.
-pub(super) fn args(stage: &Stage) -> impl Iterator<Item = String> + '_ {
-    let is_hidden = |name: &str| stage.draft.config.env.iter().any(|var| var.split('=').next() == Some(name));
-    stage.args.iter().filter(move |(name, _)| !is_hidden(name)).map(|(name, value)| format!("{name}={value}"))
 }
 
 /// Returns the command line of a RUN instruction. A single heredoc is run as a script. If the
@@ -227,26 +186,8 @@ fn command_line(stage: &Stage, instruction: &Instruction) -> (Vec<String>, Optio
 
 #[cfg(test)]
 mod tests {
-    use skep_images::dockerfile::parse;
 
     use super::*;
-
-    #[test]
-    fn unsupported_flags_are_refused() {
-        for (flags, want) in [
-            ("--network=none --security=sandbox --mount=target=/x", ""),
-            ("--network=nosuch", "invalid value --network=nosuch"),
-            ("--security=insecure", "security.insecure is not allowed"),
-            ("--device=vendor.com/device=a", ""),
-            ("--mount=type=volume,target=/x", "line 1: --mount=type=volume,target=/x: unsupported mount type"),
-            ("--mount=target=. --mount=type=$KIND --mount=\"type=tmpfs,target=/x\"", ""),
-            ("--device=vendor.com/device=a,required", "does not support devices"),
-        ] {
-            let error = check(&parse::instruction(1, &format!("RUN {flags} true")).unwrap(), '\\');
-            let error = error.err().unwrap_or_default();
-            assert!(error.contains(want) && error.is_empty() == want.is_empty(), "{flags}: {error}");
-        }
-    }
 
     #[test]
     fn proxies_are_set_in_upper_and_lower_case() {

@@ -3,7 +3,7 @@
 use skep_images::dockerfile::parse::Instruction;
 use skep_images::dockerfile::words;
 
-use crate::mounting;
+use crate::run_flags;
 
 /// A stage of the Dockerfile.
 #[derive(Debug)]
@@ -21,7 +21,7 @@ impl ParsedStage {
     pub(super) fn origins(&self) -> impl Iterator<Item = String> + '_ {
         self.triggers.iter().chain(&self.body).flat_map(|instruction| {
             let copied = instruction.flags.iter().filter(|(flag, _)| flag == "from").map(|(_, value)| value.clone());
-            copied.chain(mounting::origins(instruction))
+            copied.chain(run_flags::origins(instruction))
         })
     }
 

@@ -3,6 +3,7 @@
 
 pub(crate) mod apparmor;
 pub(crate) mod archive;
+pub(crate) mod attached_streams;
 pub(crate) mod capabilities;
 pub(crate) mod cdi;
 pub(crate) mod cgroup;
@@ -13,6 +14,7 @@ pub(crate) mod id_map;
 pub(crate) mod late_mounts;
 pub(crate) mod lifecycle;
 pub(crate) mod limits;
+pub(crate) mod mount_setup;
 pub(crate) mod names;
 pub(crate) mod oom;
 mod program;

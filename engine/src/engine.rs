@@ -3,6 +3,7 @@
 mod api_socket;
 mod attach;
 mod change;
+mod config;
 mod container;
 mod create;
 mod dirs;
@@ -14,187 +15,64 @@ mod layers;
 mod lifecycle;
 mod links;
 mod network_provider;
+mod network_spec;
 mod networks;
 mod pools;
 pub(crate) mod processes;
+mod restore;
 mod sharing;
 mod volumes;
 
+pub use crate::container::attached_streams::{Attachment, InputWriter, OutputReader};
 pub use api_socket::is_docker_socket;
-pub use attach::{Attachment, InputWriter, OutputReader};
 pub(crate) use container::Container;
 pub use container::Probe;
-use container::Record;
+
 pub(crate) use dirs::mounts_dir;
-use dirs::{init_layer, make_dirs};
+
+pub use config::{ContainerDefaults, EngineConfig};
 pub use exec::{Exec, ExecSpec, ExecState};
 pub use files::{Archiving, Change, CommitOptions, PathStat, Writing};
 pub use images::{BuildCache, HistoryLine};
 pub use layers::{ImageFiles, MountedLayers};
 pub use lifecycle::RemoveOptions;
 pub use links::link_parts;
-pub use networks::{LocalNetworkSpec, NetworkRef};
+pub use network_spec::LocalNetworkSpec;
+pub use networks::NetworkRef;
 pub use pools::AddressPool;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
-use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
-use skep_api::container::Ulimit;
 use skep_api::{Timestamp, with_causes};
 use skep_helper_process::HelperProgram;
 use skep_images::digest::Digest;
 use skep_images::keyed_mutex::KeyedMutex;
-use skep_images::pull::{Puller, RegistryConfig};
+use skep_images::pull::Puller;
 use skep_images::pull_error::PullError;
 use skep_images::store::ImageStore;
 use skep_images::{builtin, familiar};
-use skep_local_net::{self, BridgeConfig, Networks};
+use skep_local_net::Networks;
 use skep_log_drivers::config::{LogConfig, LogConfigError};
 use skep_log_drivers::reader::{self, LogOptions, LogStream};
 use tokio::sync::{broadcast, watch};
 use tokio_util::task::TaskTracker;
 
-use crate::container::cgroup::CgroupDriver;
-use crate::container::config::ContainerConfig;
+use self::dirs::{init_layer, make_dirs};
+use crate::container::config::{ContainerConfig, StorageDriver};
 use crate::container::id_map::{IdMap, Shift};
-use crate::container::rootfs::ContainerDirs;
+use crate::container::rootfs::{ContainerDirs, Storage};
 use crate::container::runtime::ExternalRuntime;
 use crate::container::state::{ContainerState, Exit};
-use crate::container::storage::{Storage, StorageDriver};
 use crate::engine::exec::ExecStore;
 use crate::volume::{VolumeError, VolumeStore};
 
 /// The image name of the containers that run the steps of a build. It is not a valid image name, so
 /// it cannot match a real image.
 pub const BUILD_IMAGE: &str = "<build>";
-
-/// The configuration of an [`Engine`].
-#[derive(Clone, Debug)]
-pub struct EngineConfig {
-    /// The directory for images, volumes and containers.
-    pub data_dir: PathBuf,
-    /// The directory for state that is not needed after a restart of the host, such as sockets.
-    pub run_dir: PathBuf,
-    /// The directory below which volumes and container file systems are mounted. It is outside of
-    /// `data_dir` and `run_dir`, so that deleting those two directories does not delete the content
-    /// of mounted volumes.
-    pub mounts_dir: PathBuf,
-    /// The path of this program. It is also started as the shim of each container.
-    pub program: PathBuf,
-    /// The Unix sockets of the API. They must exist when the engine is opened. If a container
-    /// mounts Docker's socket and that does not exist, it gets the first of these sockets.
-    pub api_sockets: Vec<PathBuf>,
-    /// Whether systemd or the container runtime creates the containers' cgroups.
-    pub cgroup_driver: CgroupDriver,
-    /// The default parent cgroup of containers.
-    pub cgroup_parent: String,
-    /// The default of `no-new-privileges`: whether programs gain no privileges from set-user-ID
-    /// bits and file capabilities.
-    pub no_new_privileges: bool,
-    /// The user namespace mapping (`userns-remap`) of containers without `--userns=host`.
-    pub id_map: Option<IdMap>,
-    /// The storage driver for the root file systems of containers. `None` keeps the previous
-    /// driver, or chooses one that works with the file system of `data_dir`.
-    pub storage: Option<StorageDriver>,
-    /// The default runtime. `None` is the built-in runtime.
-    pub runtime: Option<ExternalRuntime>,
-    /// The default log configuration of containers.
-    pub log: LogConfig,
-    pub bridge: BridgeConfig,
-    /// Whether a proxy process listens on published ports. It serves clients that the NAT rules do
-    /// not cover, such as those that connect to `::1`.
-    pub userland_proxy: bool,
-    /// The pools from which networks without an explicit subnet get one.
-    pub pools: Vec<AddressPool>,
-    /// The addresses for `host-gateway` in `--add-host`. If empty, the address at which the
-    /// container reaches its host is used.
-    pub host_gateways: Vec<IpAddr>,
-    /// The program that `--init` runs. It must accept the arguments of `tini`. `None` is the
-    /// built-in `skep-init`.
-    pub init_path: Option<PathBuf>,
-    /// The directories with CDI device specifications. Later directories take precedence.
-    pub cdi_dirs: Vec<PathBuf>,
-    pub defaults: ContainerDefaults,
-    pub registries: RegistryConfig,
-}
-
-/// Defaults for container settings that are not given.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct ContainerDefaults {
-    pub dns: Vec<String>,
-    pub dns_options: Vec<String>,
-    pub dns_search: Vec<String>,
-    pub ulimits: Vec<Ulimit>,
-    /// The size of `/dev/shm`. 0 means 64 MiB.
-    pub shm_size_bytes: i64,
-    /// A seccomp profile in the format of the OCI runtime spec. Null is the built-in profile.
-    pub seccomp_profile: serde_json::Value,
-    /// Whether containers run an init process by default. Applied at each start.
-    pub init: bool,
-}
-
-impl ContainerDefaults {
-    /// Fills in the settings that are fixed when a container is created.
-    fn apply(&self, config: &mut ContainerConfig) {
-        for (own, usual) in [
-            (&mut config.dns, &self.dns),
-            (&mut config.dns_options, &self.dns_options),
-            (&mut config.dns_search, &self.dns_search),
-        ] {
-            if own.is_empty() {
-                own.clone_from(usual);
-            }
-        }
-        if config.shm_size_bytes == 0 {
-            config.shm_size_bytes = self.shm_size_bytes;
-        }
-        if config.seccomp && config.seccomp_profile.is_null() {
-            config.seccomp_profile.clone_from(&self.seccomp_profile);
-        }
-    }
-
-    /// Fills in the settings that are determined again at each start.
-    fn apply_at_start(&self, config: &mut ContainerConfig) {
-        for usual in &self.ulimits {
-            if !config.ulimits.iter().any(|own| own.name == usual.name) {
-                config.ulimits.push(usual.clone());
-            }
-        }
-    }
-}
-
-impl EngineConfig {
-    /// Returns the default configuration with the given directories.
-    #[must_use]
-    pub fn new(data_dir: PathBuf, run_dir: PathBuf, program: PathBuf) -> Self {
-        Self {
-            mounts_dir: mounts_dir(&run_dir),
-            data_dir,
-            run_dir,
-            program,
-            api_sockets: Vec::new(),
-            cgroup_driver: CgroupDriver::default(),
-            cgroup_parent: CgroupDriver::default().usual_parent().into(),
-            no_new_privileges: false,
-            id_map: None,
-            storage: None,
-            runtime: None,
-            log: LogConfig::default(),
-            bridge: BridgeConfig::default(),
-            userland_proxy: true,
-            pools: AddressPool::usual(),
-            host_gateways: Vec::new(),
-            init_path: None,
-            cdi_dirs: Vec::new(),
-            defaults: ContainerDefaults::default(),
-            registries: RegistryConfig::default(),
-        }
-    }
-}
 
 /// An error of an engine operation.
 #[derive(Debug, thiserror::Error)]
@@ -335,7 +213,8 @@ impl Engine {
     pub fn open(config: EngineConfig) -> Result<Arc<Self>, EngineError> {
         // Remove the contexts of builds that were interrupted.
         let _ = skep_host_files::removal::remove_tree(config.data_dir.join("tmp"));
-        make_dirs(&config).map_err(disk_error("creating the engine's directories"))?;
+        make_dirs(&config.data_dir, &config.run_dir, &config.mounts_dir)
+            .map_err(disk_error("creating the engine's directories"))?;
         let images =
             Arc::new(ImageStore::open(&config.data_dir.join("image")).map_err(disk_error("opening the image store"))?);
         builtin::install(&config.data_dir.join("bin/skep-init"))

@@ -22,7 +22,7 @@ pub use container::cgroup::{CgroupDriver, has_cgroups_v2};
 pub use container::config::{
     BlockLimit, BlockLimitKind, ContainerConfig, ContainerMount, Device, HealthCheck, JoinedNetwork, Link, MountSource,
     NamespaceMode, NetworkMode, Payload, PublishedPort, RequestedSettings, ResourceLimits, RestartPolicy, SharedMemory,
-    UNLIMITED_STOP_TIMEOUT, log_attributes,
+    StorageDriver, UNLIMITED_STOP_TIMEOUT, log_attributes,
 };
 pub use container::devices::{block_device, holds_device, is_device_rule};
 pub use container::health::HealthStatus;
@@ -35,7 +35,7 @@ pub use container::seccomp::seccomp_profile;
 pub use container::shim::{exec_main, shim_main, watch_main};
 pub use container::spec::is_capability;
 pub use container::state::{ContainerState, Exit, Running};
-pub use container::storage::StorageDriver;
+
 pub use container::usage::{BlockCount, Usage};
 pub use container::user::{UserError, resolve as resolve_user};
 pub use engine::{

@@ -130,6 +130,38 @@ pub fn clean(path: &str) -> PathBuf {
     out
 }
 
+/// Resolves symlinks of a path inside `rootfs`. Parts that do not exist stay unchanged.
+pub fn resolve_in_root(rootfs: &Path, path: &Path) -> PathBuf {
+    let wanted = clean_absolute(path);
+    // Get the canonical path of the root from the kernel.
+    let real = File::open(rootfs).and_then(|root| fs::read_link(format!("/proc/self/fd/{}", root.as_raw_fd())));
+    let real = real.unwrap_or_else(|_| rootfs.to_owned());
+    for there in wanted.ancestors() {
+        let inside = there.strip_prefix("/").unwrap_or(there);
+        let Ok(found) = open_place_in_root(rootfs, inside) else { continue };
+        let Ok(found) = fs::read_link(format!("/proc/self/fd/{}", found.as_raw_fd())) else { continue };
+        let found = found.strip_prefix(&real).unwrap_or(&found).to_owned();
+        // `join` with an empty path would add a slash.
+        let mut resolved = Path::new("/").join(found);
+        resolved.extend(wanted.strip_prefix(there).into_iter().flatten());
+        return resolved;
+    }
+    wanted
+}
+
+/// Returns the absolute path without `.` and `..`.
+pub fn clean_absolute(path: &Path) -> PathBuf {
+    let mut cleaned = PathBuf::from("/");
+    for component in path.components() {
+        match component {
+            Component::Normal(name) => cleaned.push(name),
+            Component::ParentDir => drop(cleaned.pop()),
+            Component::RootDir | Component::CurDir | Component::Prefix(_) => {}
+        }
+    }
+    cleaned
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

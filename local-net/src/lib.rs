@@ -4,8 +4,10 @@
 //! This crate also allocates addresses, provides DNS, and publishes ports. All firewall rules are
 //! in nftables tables that are always replaced as a whole.
 
+mod firewall_updates;
 mod forwarder;
 mod guard;
+mod interfaces;
 pub mod lease;
 mod links;
 mod local;
@@ -19,47 +21,38 @@ mod ruleset;
 mod v6;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::{fs, io};
 
-use rtnetlink::{Handle, LinkMessageBuilder, LinkUnspec, RouteMessageBuilder};
+use rtnetlink::LinkUnspec;
 use skep_api::{IpSubnet, Subnet, SubnetUsage};
 use skep_helper_process::{HelperProgram, pin_network};
 use skep_host_files::disk;
-use skep_host_net::nfnetlink::{Batch, commit};
+use skep_host_net::nfnetlink::Batch;
 use skep_host_net::nftables::{Family, delete_table};
-use skep_host_net::{
-    Ipv6Prefix, LOOPBACK_INDEX, Netlink, Netns, add_ipv6_address, allow_ipv6_in, firewall, forward_ipv6, has_ipv6,
-    ignore_already_exists, link_index,
-};
+use skep_host_net::{LOOPBACK_INDEX, Netlink, Netns, has_ipv6, link_index};
 use skep_name_server::NameServers;
 use tokio::sync::watch;
 
 use crate::forwarder::{Forwarder, host_port_problem};
-use crate::lease::{Held, Lease, pick_address, pick_address_v6, pick_ports, taken_addresses};
-use crate::links::{eth, make_bridge, make_veth};
+use crate::lease::{Held, Lease, pick_ports};
 use crate::names::Links;
-use crate::ruleset::{TABLE, ruleset};
+use crate::place::eth;
+use crate::ruleset::TABLE;
 
 pub use forwarder::forward_main;
 pub use guard::guard;
 pub use local::{
     BridgeConfig, DEFAULT_NETWORK, GATEWAY_MODE, GATEWAY_MODE_V6, GatewayMode, HOST_BINDING, HOST_SOURCE,
-    HOST_SOURCE_V6, Ipv4Side, LocalNetwork, MTU,
+    HOST_SOURCE_V6, Ipv4Side, Ipv6Side, LocalNetwork, MTU,
 };
 pub use parent::Parent;
 pub use place::{Endpoint, Grant, MacAddress, WantedPlace};
 pub use provider::{Joining, NetworkProvider, ProvidedNetwork, ProviderReply};
 pub use published_port::PublishedPort;
 pub use removal::remove_all;
-pub use v6::Ipv6Side;
-
-/// The host's network interface that connects it to the overlay networks of the swarm.
-const CLUSTER_DEVICE: &str = "skep-mesh";
-/// The prefix length of link-local addresses (RFC 3927).
-const LINK_LOCAL_PREFIX_LEN: u8 = 16;
 
 /// The properties of a container that its networks need.
 #[derive(Clone, Debug)]
@@ -423,92 +416,6 @@ impl Networks {
         Ok(())
     }
 
-    /// Creates a container's interface in a network, with its addresses and routes.
-    async fn attach(
-        &self,
-        member: &Member<'_>,
-        place: &WantedPlace,
-        netns: &Netns,
-        inside: &Handle,
-    ) -> io::Result<Endpoint> {
-        let parent_index = self.ensure_parent_interface(&place.network).await?;
-        let network =
-            self.get(&place.network).ok_or_else(|| io::Error::other("the network has been removed in the meantime"))?;
-        let held = {
-            let mut leases = self.leases();
-            let address = pick_address(&network, &taken_addresses(&leases, &network.id), place.address)?;
-            let address_v6 = pick_address_v6(&network, &leases, place.address_v6)?;
-            let lease = leases.entry(member.id.to_owned()).or_default();
-            let link = lease.free_interface_number();
-            let names = member.names.iter().chain(&place.aliases).cloned().collect();
-            let (network, gateway_priority) = (network.id.clone(), place.gateway_priority);
-            let held = Held { network, address, address_v6, names, link, gateway_priority };
-            lease.places.push(held.clone());
-            held
-        };
-        let first = held.address.map(IpAddr::from).or_else(|| held.address_v6.map(IpAddr::from));
-        let mac = place
-            .mac
-            .or_else(|| first.map(MacAddress::of))
-            .ok_or_else(|| io::Error::other("the network has no addresses"))?;
-        let made = async {
-            match &network.parent {
-                Some(parent) => parent.make_link(parent_index, netns, held.link, mac).await?,
-                None => make_veth(member, &network, parent_index, netns, (held.link, mac)).await?,
-            }
-            let index = link_index(inside, &eth(held.link))
-                .await
-                .ok_or_else(|| io::Error::other("the container's network interface has disappeared"))?;
-            let own = network.v4.as_ref().and_then(|v4| Some((held.address?, v4.subnet.prefix_len())));
-            let beside = place.link_local.iter().map(|&address| (address, LINK_LOCAL_PREFIX_LEN));
-            for (address, len) in own.into_iter().chain(beside) {
-                inside.address().add(index, address.into(), len).execute().await.map_err(io::Error::other)?;
-            }
-            if let (Some(address), Some(v6)) = (held.address_v6, &network.v6) {
-                allow_ipv6_in(netns, eth(held.link)).await?;
-                let reach = Ipv6Prefix::WithRoute(v6.subnet.prefix_len());
-                add_ipv6_address(inside, index, address, reach).await.map_err(io::Error::other)?;
-            }
-            let up = LinkUnspec::new_with_index(index).up();
-            let up = network.mtu().into_iter().fold(up, LinkMessageBuilder::mtu).build();
-            inside.link().set(up).execute().await.map_err(io::Error::other)?;
-            self.route_out(member.id, inside).await
-        };
-        if let Err(error) = made.await {
-            if let Some(lease) = self.leases().get_mut(member.id) {
-                lease.places.retain(|place| place.network != network.id);
-            }
-            return Err(error);
-        }
-        let Held { network, address, address_v6, names, link, gateway_priority } = held;
-        Ok(Endpoint { network, address, address_v6, link, gateway_priority, names, mac: Some(mac), grant: None })
-    }
-
-    /// Sets a container's default routes. They use the non-internal network with the highest
-    /// gateway priority, or the first such network if the priorities are equal.
-    async fn route_out(&self, container: &str, inside: &Handle) -> io::Result<()> {
-        let (gateway, gateway_v6, has_priorities) = {
-            let (all, leases) = (self.all(), self.leases());
-            let mut places = leases.get(container).map(|lease| lease.places.clone()).unwrap_or_default();
-            places.sort_by_key(|place| std::cmp::Reverse(place.gateway_priority));
-            let has_priorities = places.iter().any(|place| place.gateway_priority != 0);
-            let networks = places.iter().filter_map(|place| all.get(&place.network));
-            let outward: Vec<_> = networks.filter(|network| !network.internal).collect();
-            let v6 = outward.iter().find_map(|network| network.v6.as_ref()).map(|v6| v6.gateway);
-            let v4 = outward.iter().find_map(|network| network.v4.as_ref()).map(|v4| v4.gateway);
-            (v4, v6, has_priorities)
-        };
-        let v4 = gateway.map(|gateway| RouteMessageBuilder::<Ipv4Addr>::new().gateway(gateway).build());
-        let v6 = gateway_v6.map(|gateway| RouteMessageBuilder::<Ipv6Addr>::new().gateway(gateway).build());
-        for route in v4.into_iter().chain(v6) {
-            // Without priorities, an existing default route stays until its interface is removed.
-            let request = inside.route().add(route);
-            let request = if has_priorities { request.replace() } else { request };
-            ignore_already_exists(request.execute().await).map_err(io::Error::other)?;
-        }
-        Ok(())
-    }
-
     /// Disconnects a container from all networks and removes its network namespace. Does nothing if
     /// this has already happened.
     pub async fn disconnect(&self, container: &str) -> io::Result<()> {
@@ -529,23 +436,6 @@ impl Networks {
         // Removing the namespace also removes the veth pairs.
         let removed = Netns::remove(&self.netns_path(container));
         rules.and(removed)
-    }
-
-    /// Deletes a container's macvlan interfaces. The kernel would remove them with the namespace,
-    /// but possibly only after some seconds, and their addresses could not be used until then.
-    async fn delete_macvlan_interfaces(&self, container: &str, lease: &Lease) -> io::Result<()> {
-        let on_parent = |place: &&Held| self.get(&place.network).is_some_and(|network| network.parent.is_some());
-        let links: Vec<u32> = lease.places.iter().filter(on_parent).map(|place| place.link).collect();
-        if links.is_empty() {
-            return Ok(());
-        }
-        let inside = Netlink::open_in(&Netns::open(&self.netns_path(container))?).await?;
-        for link in links {
-            if let Some(index) = link_index(inside.handle(), &eth(link)).await {
-                inside.handle().link().del(index).execute().await.map_err(io::Error::other)?;
-            }
-        }
-        Ok(())
     }
 
     /// Stores a container's links to others. The DNS servers use them from the next call of
@@ -570,102 +460,4 @@ impl Networks {
         }
         self.serve_names().await;
     }
-
-    /// Returns the interface index of a network's bridge or parent interface. Creates the bridge if
-    /// it does not exist.
-    async fn ensure_parent_interface(&self, id: &str) -> io::Result<u32> {
-        let mut indexes = self.indexes.lock().await;
-        if let Some(&index) = indexes.get(id) {
-            return Ok(index);
-        }
-        let network =
-            self.get(id).ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, format!("network {id} not found")))?;
-        let netlink = Netlink::open()?;
-        if let Some(parent) = &network.parent {
-            // Not cached, because interfaces of the host may be removed and created again.
-            return parent.ensure(netlink.handle()).await;
-        }
-        let index = make_bridge(netlink.handle(), &network).await.map_err(io::Error::other)?;
-        for (path, value) in [
-            ("/proc/sys/net/ipv4/ip_forward".to_owned(), "1"),
-            (format!("/proc/sys/net/ipv4/conf/{}/route_localnet", network.device), "1"),
-        ] {
-            fs::write(&path, value).map_err(|error| io::Error::new(error.kind(), format!("{path}: {error}")))?;
-        }
-        if network.v6.is_some() {
-            forward_ipv6()?;
-        }
-        indexes.insert(id.to_owned(), index);
-        drop(indexes);
-        self.write_rules().await?;
-        Ok(index)
-    }
-
-    /// Allows the traffic of all networks in other firewalls on the host, such as firewalld.
-    async fn allow_in_other_firewalls(&self) {
-        let mut networks = self.all().clone();
-        networks.retain(|_, network| network.parent.is_none());
-        self.update_other_firewalls(devices(&networks)).await;
-    }
-
-    async fn update_other_firewalls(&self, devices: BTreeSet<String>) {
-        if !self.opens_firewalls {
-            return;
-        }
-        let wanted = devices.clone();
-        let problems =
-            tokio::task::spawn_blocking(move || firewall::allow_forwarding(&wanted)).await.map_err(io::Error::other);
-        let problems = problems.flatten().unwrap_or_else(|error| vec![error.to_string()]);
-        self.firewall_problems.send_if_modified(|before| {
-            for problem in problems.iter().filter(|problem| !before.contains(problem)) {
-                tracing::error!("cannot allow the traffic of containers in a firewall on this host: {problem}");
-            }
-            let changed = *before != problems;
-            *before = problems;
-            changed
-        });
-        *self.allowed_in_firewalls.lock().expect("no thread panics while holding the lock") = devices;
-    }
-
-    async fn write_rules(&self) -> io::Result<()> {
-        self.write_rules_after(Batch::default()).await
-    }
-
-    /// Updates the proxy process that listens on published ports.
-    pub async fn update_port_proxy(&self) {
-        let _guard = self.rules.lock().await;
-        let (networks, leases) = (self.all().clone(), self.leases().clone());
-        self.set_port_proxy(&networks, &leases).await;
-    }
-
-    async fn set_port_proxy(&self, networks: &BTreeMap<String, LocalNetwork>, leases: &BTreeMap<String, Lease>) {
-        // An empty set stops a proxy that was started before the configuration changed.
-        let forwards =
-            if self.has_port_proxy { forwarder::forwards(networks, leases, has_ipv6()) } else { BTreeSet::new() };
-        self.forwarder.set(forwards).await;
-    }
-
-    /// Replaces all firewall rules, in the same transaction as the changes in `batch`.
-    async fn write_rules_after(&self, mut batch: Batch) -> io::Result<()> {
-        let _guard = self.rules.lock().await;
-        let (mut networks, leases) = (self.all().clone(), self.leases().clone());
-        // Traffic of `macvlan` networks does not pass the host's firewall.
-        networks.retain(|_, network| network.parent.is_none());
-        for table in [Some(ruleset(&networks, &leases)), v6::ruleset(&networks, &leases)].into_iter().flatten() {
-            table.replace(&mut batch);
-        }
-        tokio::task::spawn_blocking(|| commit(batch)).await.map_err(io::Error::other)??;
-        let devices = devices(&networks);
-        if *self.allowed_in_firewalls.lock().expect("no thread panics while holding the lock") != devices {
-            self.update_other_firewalls(devices).await;
-        }
-        self.set_port_proxy(&networks, &leases).await;
-        Ok(())
-    }
-}
-
-/// Returns the host's network interfaces that connect it to containers: the bridges, and the
-/// interface of the overlay networks.
-fn devices(networks: &BTreeMap<String, LocalNetwork>) -> BTreeSet<String> {
-    networks.values().map(|network| network.device.clone()).chain([CLUSTER_DEVICE.to_owned()]).collect()
 }

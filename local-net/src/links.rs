@@ -9,6 +9,7 @@ use skep_host_net::{
     Ipv6Prefix, Netlink, Netns, add_ipv6_address, allow_ipv6, ignore_already_exists, link_address, link_index,
 };
 
+use super::place::eth;
 use super::{GATEWAY_MODE, GATEWAY_MODE_V6, GatewayMode, LocalNetwork, MacAddress, Member};
 
 pub(super) async fn make_bridge(handle: &Handle, network: &LocalNetwork) -> Result<u32, rtnetlink::Error> {
@@ -53,11 +54,6 @@ fn disable_ipv6(link: &str) {
 async fn configure_port(handle: &Handle, link: &str, apart: bool, hairpin: bool) -> Result<(), rtnetlink::Error> {
     let index = link_index(handle, link).await.ok_or(rtnetlink::Error::RequestFailed)?;
     handle.link().set_port(LinkBridgePort::new(index).isolated(apart).hairpin(hairpin).build()).execute().await
-}
-
-/// Returns the name of a container's interface inside the container.
-pub(super) fn eth(link: u32) -> String {
-    format!("eth{link}")
 }
 
 /// Returns the suffix of an interface's name on the host. The container's first interface has none.

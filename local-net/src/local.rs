@@ -1,12 +1,12 @@
 //! The configuration of local networks.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use serde::{Deserialize, Serialize};
-use skep_api::{Subnet, Timestamp};
+use skep_api::{Subnet, SubnetV6, Timestamp};
 
-use super::{Ipv6Side, Parent};
+use super::Parent;
 
 /// The id and name of the default network.
 pub const DEFAULT_NETWORK: &str = "bridge";
@@ -216,5 +216,31 @@ impl LocalNetwork {
 
     pub(super) fn has_dns(&self) -> bool {
         self.id != DEFAULT_NETWORK
+    }
+}
+
+/// The IPv6 configuration of a network.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Ipv6Side {
+    pub subnet: SubnetV6,
+    /// The subnet as given by the user. Some clients compare the text.
+    #[serde(default)]
+    pub subnet_as_written: Option<String>,
+    pub gateway: Ipv6Addr,
+    /// The range from which containers get addresses. `None` is the whole subnet.
+    #[serde(default)]
+    pub range: Option<SubnetV6>,
+    /// Addresses that containers do not get (`--aux-address`), by name.
+    #[serde(default)]
+    pub reserved: BTreeMap<String, Ipv6Addr>,
+}
+
+impl Ipv6Side {
+    /// Returns the configuration of a subnet. The default gateway is the second address, as the
+    /// first one is the anycast address of the routers.
+    #[must_use]
+    pub fn new(subnet: SubnetV6, gateway: Option<Ipv6Addr>) -> Self {
+        let gateway = gateway.or_else(|| subnet.nth(1)).unwrap_or_else(|| subnet.base());
+        Self { subnet, subnet_as_written: None, gateway, range: None, reserved: BTreeMap::new() }
     }
 }

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use skep_host_net::{Netlink, Netns, link_index};
 
 use super::MacAddress;
-use super::links::eth;
+use super::place::eth;
 
 /// The maximum time to wait for the kernel to remove the interfaces of a previous container.
 const REMOVAL_LIMIT: Duration = Duration::from_secs(5);

@@ -138,6 +138,11 @@ pub struct Grant {
     pub gateway: Option<Ipv4Addr>,
 }
 
+/// Returns the name of a container's interface inside the container.
+pub(super) fn eth(link: u32) -> String {
+    format!("eth{link}")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

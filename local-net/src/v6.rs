@@ -3,8 +3,6 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
 
-use serde::{Deserialize, Serialize};
-use skep_api::SubnetV6;
 use skep_host_net::nftables::{self, Expression, Field, Table, Target, Value};
 
 use super::lease::Lease;
@@ -22,32 +20,6 @@ fn family() -> Family {
         unpublished: vec![vec![loopback, Expression::Return]],
         mode: GATEWAY_MODE_V6,
         source: HOST_SOURCE_V6,
-    }
-}
-
-/// The IPv6 configuration of a network.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Ipv6Side {
-    pub subnet: SubnetV6,
-    /// The subnet as given by the user. Some clients compare the text.
-    #[serde(default)]
-    pub subnet_as_written: Option<String>,
-    pub gateway: Ipv6Addr,
-    /// The range from which containers get addresses. `None` is the whole subnet.
-    #[serde(default)]
-    pub range: Option<SubnetV6>,
-    /// Addresses that containers do not get (`--aux-address`), by name.
-    #[serde(default)]
-    pub reserved: BTreeMap<String, Ipv6Addr>,
-}
-
-impl Ipv6Side {
-    /// Returns the configuration of a subnet. The default gateway is the second address, as the
-    /// first one is the anycast address of the routers.
-    #[must_use]
-    pub fn new(subnet: SubnetV6, gateway: Option<Ipv6Addr>) -> Self {
-        let gateway = gateway.or_else(|| subnet.nth(1)).unwrap_or_else(|| subnet.base());
-        Self { subnet, subnet_as_written: None, gateway, range: None, reserved: BTreeMap::new() }
     }
 }
 
@@ -88,6 +60,7 @@ mod tests {
     use skep_api::port::Protocol;
 
     use super::*;
+    use crate::Ipv6Side;
     use crate::lease::Held;
     use crate::{Ipv4Side, PublishedPort};
 

@@ -11,6 +11,8 @@ use super::forward::fluentd::{self, Fluentd};
 use super::forward::gelf::{self, Gelf};
 use super::forward::splunk::{self, Splunk};
 use super::forward::syslog::{self, Syslog};
+pub use crate::options::LogConfigError;
+use crate::options::is_template;
 
 /// The log configuration of a container.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -93,51 +95,10 @@ impl Default for LogConfig {
     }
 }
 
-/// An error in the log driver's name or options.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum LogConfigError {
-    /// Clients match on this text.
-    #[error("logger: no log driver named '{0}' is registered")]
-    Driver(String),
-    #[error("unknown log opt '{key}' for {driver} log driver (value {value:?}): known options are {known}")]
-    Unknown { driver: &'static str, key: String, value: String, known: String },
-    #[error("invalid log option {key}={value:?}: {rule}")]
-    Option { key: String, value: String, rule: &'static str },
-}
-
 /// Options of all drivers: attributes of each line, the tag, and the delivery mode.
 const SHARED_OPTIONS: [&str; 7] = ["labels", "labels-regex", "env", "env-regex", "tag", "mode", "max-buffer-size"];
 const CACHE_OPTIONS: [&str; 4] = ["cache-disabled", "cache-max-size", "cache-max-file", "cache-compress"];
 const FILE_OPTIONS: [&str; 3] = ["max-size", "max-file", "compress"];
-
-/// Access to the options given by the user.
-pub(super) struct Options<'a>(pub(super) &'a BTreeMap<String, String>);
-
-impl<'a> Options<'a> {
-    pub(super) fn get(&self, key: &str) -> &'a str {
-        self.0.get(key).map_or("", String::as_str)
-    }
-
-    pub(super) fn wrong(&self, key: &str, rule: &'static str) -> LogConfigError {
-        LogConfigError::Option { key: key.into(), value: self.get(key).into(), rule }
-    }
-
-    pub(super) fn boolean(&self, key: &str, usual: bool) -> Result<bool, LogConfigError> {
-        match self.get(key) {
-            "" => Ok(usual),
-            text => text.parse().map_err(|_| self.wrong(key, "must be true or false")),
-        }
-    }
-
-    pub(super) fn number(&self, key: &str, usual: u64) -> Result<u64, LogConfigError> {
-        match self.get(key) {
-            "" => Ok(usual),
-            text => {
-                text.parse().ok().filter(|&n| n > 0).ok_or_else(|| self.wrong(key, "must be a number greater than 0"))
-            }
-        }
-    }
-}
 
 impl LogConfig {
     /// Parses a driver's name and options. Missing values come from `usual`, the daemon's default.
@@ -241,23 +202,6 @@ impl LogDriver {
         let (key, value, known) = (key.to_owned(), value.to_owned(), known.join(", "));
         Err(LogConfigError::Unknown { driver: self.as_str(), key, value, known })
     }
-}
-
-/// The fields that are available in the template of a tag.
-pub(super) const TAG_FIELDS: [&str; 8] =
-    ["ID", "FullID", "Name", "ImageID", "ImageFullID", "ImageName", "DaemonName", "Command"];
-
-/// Returns whether all fields in the template of a tag are known.
-fn is_template(text: &str) -> bool {
-    let mut rest = text;
-    while let Some((_, tail)) = rest.split_once("{{") {
-        let Some((field, after)) = tail.split_once("}}") else { return false };
-        if !field.trim().strip_prefix('.').is_some_and(|name| TAG_FIELDS.contains(&name)) {
-            return false;
-        }
-        rest = after;
-    }
-    true
 }
 
 #[cfg(test)]

@@ -9,104 +9,20 @@ pub(super) mod connection;
 pub(super) mod fluentd;
 pub(super) mod gelf;
 mod journal;
+mod protocol;
 pub(super) mod splunk;
 pub(super) mod syslog;
 mod tls;
 
-use std::collections::BTreeMap;
 use std::io;
 use std::time::{Duration, Instant};
 
-use serde::{Deserialize, Serialize};
-use skep_api::Timestamp;
-
 use self::cloud::BatchSender;
-use self::connection::{Address, Connection};
-use super::Stream;
+use self::connection::Connection;
+pub use self::protocol::LogSubject;
+use self::protocol::Protocol;
+pub(crate) use self::protocol::{Line, Part};
 use super::config::{LogConfig, LogDriver};
-
-/// The properties of a container that are sent with its log lines.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct LogSubject {
-    pub id: String,
-    pub name: String,
-    pub image: String,
-    pub image_id: String,
-    pub command: String,
-    #[serde(default)]
-    pub created: Timestamp,
-    /// The labels and environment variables selected by the log options.
-    pub attributes: BTreeMap<String, String>,
-}
-
-impl LogSubject {
-    /// Returns the tag of log lines, from the template in the option `tag`.
-    fn tag(&self, options: &BTreeMap<String, String>) -> String {
-        let template = options.get("tag").filter(|tag| !tag.is_empty()).map_or("{{.ID}}", String::as_str);
-        let short = |id: &str| id.trim_start_matches("sha256:").chars().take(12).collect::<String>();
-        let (id, image_id) = (short(&self.id), short(&self.image_id));
-        let values: [&str; 8] =
-            [&id, &self.id, &self.name, &image_id, &self.image_id, &self.image, "skep", &self.command];
-        let fields = super::config::TAG_FIELDS.into_iter().zip(values);
-        let tight = template.replace("{{ ", "{{").replace(" }}", "}}");
-        fields.fold(tight, |text, (field, value)| text.replace(&format!("{{{{.{field}}}}}"), value))
-    }
-
-    /// Returns the default name of the container's log stream: its tag if there is one, otherwise
-    /// its id.
-    fn stream(&self, options: &BTreeMap<String, String>) -> String {
-        if options.get("tag").is_none_or(String::is_empty) { self.id.clone() } else { self.tag(options) }
-    }
-}
-
-/// The position of a piece in a line that was split because of its length.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Part {
-    /// Identifies the line. All its pieces have the same value.
-    pub(super) id: u64,
-    /// The number of the piece, starting at 1.
-    pub(super) ordinal: u32,
-    pub(super) is_last: bool,
-}
-
-impl Part {
-    /// Returns the attributes that other programs use to reassemble such lines.
-    fn members(&self) -> [(&'static str, String); 4] {
-        [
-            ("partial_message", "true".into()),
-            ("partial_id", format!("{:016x}", self.id)),
-            ("partial_ordinal", self.ordinal.to_string()),
-            ("partial_last", self.is_last.to_string()),
-        ]
-    }
-}
-
-/// A line to forward, without its line break.
-pub(super) struct Line<'a> {
-    pub(super) stream: Stream,
-    pub(super) text: &'a [u8],
-    pub(super) at: Timestamp,
-    pub(super) part: Option<Part>,
-}
-
-/// The protocol of a log server.
-trait Protocol: Send {
-    fn address(&self) -> Address;
-    fn send_line(&mut self, connection: &mut Connection, line: &Line<'_>) -> io::Result<()>;
-
-    /// Checks after connecting that the server accepts log lines.
-    fn check(&self, _: &mut Connection) -> io::Result<()> {
-        Ok(())
-    }
-
-    /// Sends buffered lines.
-    fn flush(&mut self, _: &mut Connection) -> io::Result<()> {
-        Ok(())
-    }
-
-    /// Drops buffered lines.
-    fn discard(&mut self) {}
-}
 
 /// Returns the protocol of a log driver, or `None` if the driver does not send lines one by one.
 fn protocol(config: &LogConfig, subject: &LogSubject) -> Option<Box<dyn Protocol>> {
@@ -137,7 +53,7 @@ impl Forwarder {
     /// Returns `None` if the driver does not forward lines.
     pub(super) fn new(config: &LogConfig, subject: &LogSubject) -> Option<Self> {
         let direct = protocol(config, subject).map(|protocol| Self::Direct(DirectSender::new(protocol)));
-        direct.or_else(|| cloud::sender(config, subject).map(Self::Batched))
+        direct.or_else(|| cloud::setup::sender(config, subject).map(Self::Batched))
     }
 
     /// Forwards a line. Drops it if the server does not accept it.
@@ -214,7 +130,7 @@ fn is_slow(error: &io::Error) -> bool {
 /// `fluentd-async=true`, with `splunk-verify-connection=false`, and for cloud services with
 /// `mode=non-blocking`.
 pub fn check_reachable(config: &LogConfig, subject: &LogSubject) -> io::Result<LogConfig> {
-    if let Some(driver) = cloud::check_reachable(config, subject).transpose() {
+    if let Some(driver) = cloud::setup::check_reachable(config, subject).transpose() {
         let refused = |error: io::Error| io::Error::other(format!("log driver {}: {error}", config.driver.as_str()));
         return Ok(LogConfig { driver: driver.map_err(refused)?, ..config.clone() });
     }
@@ -251,21 +167,4 @@ pub fn check_reachable(config: &LogConfig, subject: &LogSubject) -> io::Result<L
         | LogDriver::None => {}
     }
     Ok(config)
-}
-
-fn hostname() -> String {
-    nix::unistd::gethostname().ok().and_then(|name| name.into_string().ok()).unwrap_or_else(|| "-".into())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn tag_template_is_filled_in() {
-        let subject = LogSubject { id: "0123456789abcdef".into(), name: "web".into(), ..LogSubject::default() };
-        let tag = |template: &str| subject.tag(&BTreeMap::from([("tag".into(), template.into())]));
-        assert_eq!(tag("{{.Name}}/{{ .ID }}"), "web/0123456789ab");
-        assert_eq!(tag(""), "0123456789ab");
-    }
 }

@@ -4,6 +4,7 @@
 pub mod config;
 pub mod file;
 pub mod forward;
+mod options;
 pub mod reader;
 
 use std::io;

@@ -15,7 +15,6 @@ use skep_log_drivers::config::LogConfig;
 
 use crate::container::id_map::IdMap;
 use crate::container::runtime::ExternalRuntime;
-use crate::container::storage::StorageDriver;
 
 /// The stop timeout that stands for "no limit", which is -1 in the Engine API. It is 100 years
 /// instead of [`Duration::MAX`], so that deadlines do not overflow.
@@ -537,4 +536,18 @@ pub struct HealthCheck {
     pub retries: u32,
     pub start_period: Duration,
     pub start_interval: Duration,
+}
+
+/// The driver that creates root file systems.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum StorageDriver {
+    /// Mounts the layers with overlayfs, with a writable layer on top.
+    #[default]
+    Overlay2,
+    /// Copies all layers into each root file system. Slow, and needs much space, but works
+    /// everywhere.
+    Vfs,
+    /// Creates each root file system as a btrfs snapshot. Requires a data directory on btrfs.
+    Btrfs,
 }

@@ -15,7 +15,6 @@ use skep_log_drivers::config::FileFormat;
 
 use crate::container::config::{ContainerConfig, FileMount, NetworkMode, Payload};
 use crate::container::id_map::Shift;
-use crate::container::storage::Storage;
 
 /// The subdirectory for the writable layers of mounted images.
 const MOUNTS: &str = "mounts";
@@ -396,6 +395,27 @@ fn resolv_conf_from(config: &ContainerConfig, host: &str) -> String {
         text += &format!("options {}\n", options.join(" "));
     }
     text
+}
+
+/// A storage driver. All operations on a container's directories are idempotent.
+pub(crate) trait Storage: std::fmt::Debug + Send + Sync {
+    /// Creates and mounts the root file system from `layers`, the lowest first, unless it exists.
+    fn mount_root(&self, dirs: &ContainerDirs, layers: &[PathBuf]) -> io::Result<()>;
+
+    /// Writes the changes since the creation of the root file system to the directory
+    /// [`upper`](ContainerDirs::upper), in the format of overlayfs. The directory does not exist if
+    /// the root file system was never created.
+    fn collect_changes(&self, dirs: &ContainerDirs) -> io::Result<()>;
+
+    /// Unmounts the root file system. Its content stays on disk.
+    fn unmount_root(&self, dirs: &ContainerDirs) -> io::Result<()>;
+
+    /// Removes data that was derived from deleted layers. `layer_exists` returns whether the layer
+    /// with a given directory name exists.
+    fn prune(&self, layer_exists: &dyn Fn(&str) -> bool) -> io::Result<()> {
+        let _ = layer_exists;
+        Ok(())
+    }
 }
 
 #[cfg(test)]

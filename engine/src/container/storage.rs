@@ -8,31 +8,16 @@
 mod overlay;
 mod plain;
 
-use std::fmt::Debug;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::{fs, io};
 
-use overlay::Overlay2;
-use plain::{Btrfs, Vfs};
-use serde::{Deserialize, Serialize};
 use skep_host_files::disk;
 
-use crate::container::rootfs::ContainerDirs;
-
-/// The driver that creates root file systems.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum StorageDriver {
-    /// Mounts the layers with overlayfs, with a writable layer on top.
-    #[default]
-    Overlay2,
-    /// Copies all layers into each root file system. Slow, and needs much space, but works
-    /// everywhere.
-    Vfs,
-    /// Creates each root file system as a btrfs snapshot. Requires a data directory on btrfs.
-    Btrfs,
-}
+use self::overlay::Overlay2;
+use self::plain::{Btrfs, Vfs};
+use crate::container::config::StorageDriver;
+use crate::container::rootfs::Storage;
 
 impl StorageDriver {
     #[must_use]
@@ -105,26 +90,5 @@ impl StorageDriver {
             Self::Vfs => Arc::new(Vfs),
             Self::Btrfs => Arc::new(Btrfs::new(data_dir)),
         }
-    }
-}
-
-/// A storage driver. All operations on a container's directories are idempotent.
-pub(crate) trait Storage: Debug + Send + Sync {
-    /// Creates and mounts the root file system from `layers`, the lowest first, unless it exists.
-    fn mount_root(&self, dirs: &ContainerDirs, layers: &[PathBuf]) -> io::Result<()>;
-
-    /// Writes the changes since the creation of the root file system to the directory
-    /// [`upper`](ContainerDirs::upper), in the format of overlayfs. The directory does not exist if
-    /// the root file system was never created.
-    fn collect_changes(&self, dirs: &ContainerDirs) -> io::Result<()>;
-
-    /// Unmounts the root file system. Its content stays on disk.
-    fn unmount_root(&self, dirs: &ContainerDirs) -> io::Result<()>;
-
-    /// Removes data that was derived from deleted layers. `layer_exists` returns whether the layer
-    /// with a given directory name exists.
-    fn prune(&self, layer_exists: &dyn Fn(&str) -> bool) -> io::Result<()> {
-        let _ = layer_exists;
-        Ok(())
     }
 }

@@ -2,8 +2,7 @@
 //! security settings such as AppArmor labels there, and a container could redirect them to its own
 //! files.
 
-use std::os::fd::AsRawFd as _;
-use std::path::{Component, Path, PathBuf};
+use std::path::Path;
 use std::{fs, io};
 
 use skep_host_files::root;
@@ -27,7 +26,7 @@ const COVERABLE: [&str; 11] = [
 
 /// Returns an error if the target of a mount is forbidden.
 pub(crate) fn check(mount: &ContainerMount) -> Result<(), String> {
-    let target = plain(Path::new(&mount.target));
+    let target = root::clean_absolute(Path::new(&mount.target));
     // Mounting the host's /proc at /proc is safe.
     let real =
         matches!(&mount.source, MountSource::Bind { path, .. } if path == "/proc") && target == Path::new("/proc");
@@ -36,7 +35,7 @@ pub(crate) fn check(mount: &ContainerMount) -> Result<(), String> {
 
 /// Like [`check`], for a secret or config.
 pub(crate) fn check_file(target: &str) -> Result<(), String> {
-    check_path(target, &plain(Path::new(target)))
+    check_path(target, &root::clean_absolute(Path::new(target)))
 }
 
 /// Like [`check`], but follows symlinks in the image. Call this before anything is mounted in
@@ -49,8 +48,8 @@ pub(crate) fn check_in_root(config: &ContainerConfig, rootfs: &Path) -> io::Resu
     }
     let files = config.payloads.iter().map(|payload| &payload.target);
     for target in config.mounts.iter().map(|mount| &mount.target).chain(files) {
-        let leads_to = resolved(rootfs, Path::new(target));
-        if leads_to != plain(Path::new(target)) {
+        let leads_to = root::resolve_in_root(rootfs, Path::new(target));
+        if leads_to != root::clean_absolute(Path::new(target)) {
             check_path(target, &leads_to).map_err(io::Error::other)?;
         }
     }
@@ -62,38 +61,6 @@ fn check_path(named: &str, target: &Path) -> Result<(), String> {
         return Ok(());
     }
     Err(format!("{named:?} cannot be mounted because it is inside /proc: choose another target"))
-}
-
-/// Returns the absolute path without `.` and `..`.
-fn plain(path: &Path) -> PathBuf {
-    let mut plain = PathBuf::from("/");
-    for component in path.components() {
-        match component {
-            Component::Normal(name) => plain.push(name),
-            Component::ParentDir => drop(plain.pop()),
-            Component::RootDir | Component::CurDir | Component::Prefix(_) => {}
-        }
-    }
-    plain
-}
-
-/// Resolves symlinks of a path inside `rootfs`. Parts that do not exist stay unchanged.
-pub(crate) fn resolved(rootfs: &Path, path: &Path) -> PathBuf {
-    let wanted = plain(path);
-    // Get the canonical path of the root from the kernel.
-    let real = fs::File::open(rootfs).and_then(|root| fs::read_link(format!("/proc/self/fd/{}", root.as_raw_fd())));
-    let real = real.unwrap_or_else(|_| rootfs.to_owned());
-    for there in wanted.ancestors() {
-        let inside = there.strip_prefix("/").unwrap_or(there);
-        let Ok(found) = root::open_place_in_root(rootfs, inside) else { continue };
-        let Ok(found) = fs::read_link(format!("/proc/self/fd/{}", found.as_raw_fd())) else { continue };
-        let found = found.strip_prefix(&real).unwrap_or(&found).to_owned();
-        // `join` with an empty path would add a slash.
-        let mut resolved = Path::new("/").join(found);
-        resolved.extend(wanted.strip_prefix(there).into_iter().flatten());
-        return resolved;
-    }
-    wanted
 }
 
 #[cfg(test)]

@@ -4,8 +4,6 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use super::EngineConfig;
-
 /// Returns the directory for mounts that belongs to a runtime directory: `/run/mounts-skep` for
 /// `/run/skep`.
 ///
@@ -18,8 +16,7 @@ pub(crate) fn mounts_dir(run_dir: &Path) -> PathBuf {
     run_dir.with_file_name(format!("mounts-{name}"))
 }
 
-pub(super) fn make_dirs(config: &EngineConfig) -> io::Result<()> {
-    let (data, run, mounts) = (&config.data_dir, &config.run_dir, &config.mounts_dir);
+pub(super) fn make_dirs(data: &Path, run: &Path, mounts: &Path) -> io::Result<()> {
     let make = |dir: PathBuf, mode: u32| {
         fs::create_dir_all(&dir)?;
         fs::set_permissions(&dir, fs::Permissions::from_mode(mode))
@@ -27,7 +24,7 @@ pub(super) fn make_dirs(config: &EngineConfig) -> io::Result<()> {
     // Users of containers can pass through these directories, but cannot list them.
     let passable = [data.join("containers"), data.join("bin"), run.join("containers")];
     let mounts_of = |name: &str| mounts.join(name);
-    for dir in passable.into_iter().chain([mounts.clone(), mounts_of("containers"), mounts_of("id-maps")]) {
+    for dir in passable.into_iter().chain([mounts.to_owned(), mounts_of("containers"), mounts_of("id-maps")]) {
         make(dir, 0o711)?;
     }
     let closed = ["external", "netns", "seccomp", "state"].map(|name| run.join(name));

@@ -12,11 +12,11 @@ use skep_host_files::{disk, root};
 use tokio::process::Child;
 use tokio::sync::watch;
 
-use super::attach::{Attachment, attach_at};
 use super::launch::read_response;
 use super::lifecycle::start_failure;
 use super::processes::start_ticks;
 use super::{Container, Engine, EngineError, disk_error};
+use crate::container::attached_streams::{Attachment, attach_at};
 use crate::container::shim::{EXIT, ExecConfig, ShimConfig, Stdio};
 use crate::container::spec::{TTY_GROUP, console_size};
 use crate::container::starter::{ProcessPrivileges, UserNamespaceEntry};

@@ -17,13 +17,13 @@ use skep_images::{Platform, layer, normalize};
 use tokio::io::AsyncReadExt as _;
 use tokio::process::{Child, Command};
 
-use super::launch::make_working_dir;
 use super::{Container, Engine, EngineError, disk_error, now};
 use crate::container::archive::{KEEP_KINDS, NOT_A_DIRECTORY, NOT_FOUND};
 use crate::container::config::{ContainerConfig, MountSource};
 use crate::container::id_map::Shift;
+use crate::container::mount_setup::make_working_dir;
 use crate::container::state::ContainerState;
-use crate::container::{targets, user};
+use crate::container::user;
 
 /// The metadata of a file.
 #[derive(Clone, Debug)]
@@ -193,7 +193,7 @@ impl Engine {
     /// directory.
     fn place(&self, files: &Files, path: &str) -> Place {
         let container = &files.container;
-        let resolve = |path: &Path| targets::resolved(&files.root(), path);
+        let resolve = |path: &Path| root::resolve_in_root(&files.root(), path);
         let named = Path::new("/").join(root::clean(path));
         let whole = match (named.parent(), named.file_name()) {
             // A symlink at the end of the path is not followed, unless the path ends with a slash.
@@ -279,7 +279,7 @@ impl Engine {
         if !found.link_target.is_empty() {
             let beside = whole.parent().unwrap_or_else(|| Path::new("/")).join(&found.link_target);
             let target = Path::new("/").join(root::clean(&beside.to_string_lossy()));
-            let target = if is_rootfs { targets::resolved(&root, &target) } else { target };
+            let target = if is_rootfs { root::resolve_in_root(&root, &target) } else { target };
             found.link_target = target.display().to_string();
         }
         Ok(found)

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
-use std::os::fd::{AsRawFd as _, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
-use skep_host_files::{disk, root};
+use skep_host_files::disk;
 use skep_local_net::Endpoint;
 use skep_log_drivers::file;
 use skep_log_drivers::forward::{self, LogSubject};
@@ -24,10 +24,13 @@ use super::processes::start_ticks;
 use super::{Container, Engine, EngineConfig, now};
 use crate::container::cgroup::Cgroup;
 use crate::container::config::{
-    ContainerConfig, ContainerMount, FileMount, MountSource, NamespaceMode, NetworkMode, PublishedPort, SharedMemory,
+    ContainerConfig, FileMount, MountSource, NamespaceMode, NetworkMode, PublishedPort, SharedMemory,
 };
 use crate::container::health::HealthStatus;
 use crate::container::limits::limits_of;
+use crate::container::mount_setup::{
+    create_linked_targets, expose_subpaths, make_working_dir, populate_volumes, require_bind_sources,
+};
 use crate::container::rootfs::ContainerDirs;
 use crate::container::runtime::ExternalRuntime;
 use crate::container::seccomp::Profile;
@@ -36,7 +39,6 @@ use crate::container::spec::{self, Place};
 use crate::container::starter::ProcessPrivileges;
 use crate::container::state::{ContainerState, Running};
 use crate::container::{apparmor, cdi, targets, user};
-use crate::volume;
 
 /// The maximum time that the shim may take to start a container.
 const START_LIMIT: Duration = Duration::from_secs(30);
@@ -415,131 +417,6 @@ struct ExternalSetup {
     /// `/etc/resolv.conf` are used.
     etc_of: Option<Arc<Container>>,
     cdi_dirs: Vec<PathBuf>,
-}
-
-/// Opens a subdirectory of a volume, or the whole volume if `subpath` is empty. Returns the open
-/// file, and a path through it that stays valid as long as it is open.
-fn open_subpath(volume: &Path, subpath: &str) -> io::Result<(fs::File, PathBuf)> {
-    let opened = root::open_in_root(volume, Path::new(if subpath.is_empty() { "." } else { subpath }))?;
-    let path = Path::new("/proc/self/fd").join(opened.as_raw_fd().to_string());
-    Ok((opened, path))
-}
-
-/// Copies the image's files at the mount targets into volumes that are empty.
-pub(super) fn populate_volumes(
-    config: &ContainerConfig,
-    root: &Path,
-    volumes: &BTreeMap<String, PathBuf>,
-) -> io::Result<()> {
-    for mount in &config.mounts {
-        if let MountSource::Volume { name, no_copy: false, subpath, .. } = &mount.source
-            && let Ok(volume) = open_subpath(&volumes[name], subpath)
-            && let Ok(place) = root::open_in_root(root, Path::new(mount.target.trim_start_matches('/')))
-        {
-            let place = Path::new("/proc/self/fd").join(place.as_raw_fd().to_string());
-            volume::populate(&volume.1, &place)?;
-        }
-    }
-    Ok(())
-}
-
-/// Prepares mounts of images and of subpaths in images and volumes. Returns their sources by mount
-/// target. Fails if a subpath does not exist or leads outside of its image or volume.
-fn expose_subpaths(
-    config: &ContainerConfig,
-    dirs: &ContainerDirs,
-    volumes: &BTreeMap<String, PathBuf>,
-) -> io::Result<BTreeMap<String, PathBuf>> {
-    let mut shown = BTreeMap::new();
-    for (number, mount) in config.mounts.iter().enumerate() {
-        let (whole, of, subpath) = match &mount.source {
-            MountSource::Volume { name, subpath, .. } if !subpath.is_empty() => {
-                (volumes[name].clone(), format!("volume {name}"), subpath)
-            }
-            MountSource::Image { image, subpath, .. } => {
-                let whole = dirs.of_mount(number).rootfs();
-                if subpath.is_empty() {
-                    shown.insert(mount.target.clone(), whole);
-                    continue;
-                }
-                (whole, format!("image {image}"), subpath)
-            }
-            MountSource::Volume { .. } | MountSource::Bind { .. } | MountSource::Tmpfs { .. } => continue,
-        };
-        let opened = root::open_in_root(&whole, Path::new(subpath)).map_err(|error| {
-            let why = format!("cannot access path {subpath} of {of} for the mount at {}: {error}", mount.target);
-            io::Error::new(error.kind(), why)
-        })?;
-        // Volume names cannot start with an underscore, so this name is free.
-        shown.insert(mount.target.clone(), dirs.show_opened(&format!("_part-{number}"), &opened)?);
-    }
-    Ok(shown)
-}
-
-/// Creates the directory or file behind each mount target that is a dangling symlink in the image.
-/// libcontainer creates missing targets itself, but does not follow symlinks.
-fn create_linked_targets(config: &ContainerConfig, root: &Path) -> io::Result<()> {
-    for mount in &config.mounts {
-        let target = Path::new(&mount.target);
-        let is_inside_another = config.mounts.iter().any(|other| {
-            let other = Path::new(&other.target);
-            other != target && target.starts_with(other)
-        });
-        let inside = target.strip_prefix("/").unwrap_or(target);
-        if is_inside_another || !root::has_dangling_link(root, inside) {
-            continue;
-        }
-        let is_file = matches!(&mount.source, MountSource::Bind { path, .. } if !Path::new(path).is_dir());
-        let made =
-            if is_file { root::ensure_file(root, inside) } else { root::ensure_dir(root, inside, None).map(drop) };
-        made.map_err(|error| {
-            io::Error::new(error.kind(), format!("cannot create mount target {}: {error}", mount.target))
-        })?;
-    }
-    Ok(())
-}
-
-/// Creates the container's working directory if it is missing, also if it lies in a volume or bind
-/// mount. Does nothing in read-only mounts, and in tmpfs mounts, which do not exist yet.
-pub(super) fn make_working_dir(
-    config: &ContainerConfig,
-    root: &Path,
-    volumes: &BTreeMap<String, PathBuf>,
-) -> io::Result<()> {
-    let dir = Path::new(&config.working_dir);
-    let within = |mount: &&ContainerMount| dir.starts_with(&mount.target);
-    let mount = config.mounts.iter().filter(within).max_by_key(|mount| mount.target.len());
-    if mount.is_some_and(|mount| mount.read_only) {
-        return Ok(());
-    }
-    let (root, at) = match mount.map(|mount| (&mount.source, &mount.target)) {
-        Some((MountSource::Volume { subpath, .. }, _)) if !subpath.is_empty() => return Ok(()),
-        Some((MountSource::Volume { name, .. }, target)) => (volumes[name].as_path(), target.as_str()),
-        Some((MountSource::Bind { path, .. }, target)) => (Path::new(path), target.as_str()),
-        Some((MountSource::Tmpfs { .. } | MountSource::Image { .. }, _)) => return Ok(()),
-        None => (root, "/"),
-    };
-    let inside = dir.strip_prefix(at).unwrap_or_else(|_| Path::new(""));
-    let made = root::ensure_dir(root, inside, None);
-    made.map(drop).map_err(|error| {
-        io::Error::new(error.kind(), format!("cannot create working directory {}: {error}", dir.display()))
-    })
-}
-
-/// Returns an error if the source of a bind mount does not exist.
-pub(super) fn require_bind_sources(config: &ContainerConfig) -> io::Result<()> {
-    for mount in &config.mounts {
-        if let MountSource::Bind { path, .. } = &mount.source
-            && let Err(error) = fs::metadata(path)
-        {
-            let why = match error.kind() {
-                io::ErrorKind::NotFound => format!("bind source path does not exist: {path}"),
-                _ => format!("bind source path {path} cannot be used: {error}"),
-            };
-            return Err(io::Error::new(error.kind(), format!("invalid mount config for type \"bind\": {why}")));
-        }
-    }
-    Ok(())
 }
 
 /// Prepares the container's file system and writes the OCI spec and the shim's configuration.

@@ -1,60 +1,20 @@
 //! The engine's interface for local networks: creates and removes them, and connects and
 //! disconnects containers, including running ones.
 
-use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use skep_api::{IpSubnet, Subnet, SubnetUsage, with_causes};
-use skep_local_net::parent::{Mode, ModeError, is_interface};
-use skep_local_net::{
-    DEFAULT_NETWORK, Endpoint, GATEWAY_MODE, GATEWAY_MODE_V6, GatewayMode, HOST_BINDING, HOST_SOURCE, HOST_SOURCE_V6,
-    Ipv4Side, Ipv6Side, LocalNetwork, MTU, Member, Parent, WantedPlace,
-};
+use skep_local_net::{DEFAULT_NETWORK, Endpoint, LocalNetwork, Member, WantedPlace};
 
+use super::network_spec::{LocalNetworkSpec, network_of};
 use super::pools::free_subnet;
-use super::{Container, Engine, EngineError, disk_error, now};
+use super::{Container, Engine, EngineError, disk_error};
 use crate::container::config::{ContainerConfig, NetworkMode};
 use crate::container::id_map::Shift;
 use crate::container::state::ContainerState;
 
-/// The specification of a local network to create.
-#[derive(Clone, Debug, Default)]
-pub struct LocalNetworkSpec {
-    pub name: String,
-    pub labels: BTreeMap<String, String>,
-    pub options: BTreeMap<String, String>,
-    pub ipam_options: BTreeMap<String, String>,
-    pub attachable: bool,
-    /// Whether the network only has IPv6 addresses. The IPv4 settings are then ignored.
-    pub ipv6_alone: bool,
-    /// The IPv4 subnet. `None` chooses a free one from the address pools.
-    pub subnet: Option<Subnet>,
-    pub range: Option<Subnet>,
-    pub gateway: Option<Ipv4Addr>,
-    pub reserved: BTreeMap<String, Ipv4Addr>,
-    pub internal: bool,
-    pub v6: Option<Ipv6Side>,
-    /// Whether this is a `macvlan` network, which uses an interface of the host, rather than a
-    /// `bridge` network.
-    pub on_parent: bool,
-}
-
-/// Supported options of the macvlan driver.
-const PARENT: &str = "parent";
-const PARENT_MODE: &str = "macvlan_mode";
-
-/// Supported options of the bridge driver.
-const DEVICE: &str = "com.docker.network.bridge.name";
-const MASQUERADE: &str = "com.docker.network.bridge.enable_ip_masquerade";
-/// Whether containers in this network can reach each other.
-const NEIGHBOURS: &str = "com.docker.network.bridge.enable_icc";
-/// Sent by some clients. Has no effect.
-const DEFAULT_BRIDGE: &str = "com.docker.network.bridge.default_bridge";
-
-/// The longest prefix of an IPv6 subnet, the same as in Docker.
-const V6_LEN_MAX: u8 = 120;
 /// The maximum time that the removal of a network waits for containers that are just exiting.
 const EXIT_LIMIT: Duration = Duration::from_secs(5);
 
@@ -467,159 +427,5 @@ pub(super) fn member<'a>(container: &'a Container, config: &'a ContainerConfig) 
         ports: &config.ports,
         resolvers: &config.dns,
         user_namespace: container.dirs.shift.as_ref().map(Shift::user_namespace),
-    }
-}
-
-/// Checks the value of one option. `expected` describes valid values in the error message.
-fn check_option(
-    options: &BTreeMap<String, String>,
-    key: &str,
-    expected: &str,
-    is_valid: impl Fn(&str) -> bool,
-) -> Result<(), EngineError> {
-    match options.get(key) {
-        Some(value) if !is_valid(value) => {
-            Err(EngineError::Invalid(format!("network option {key}={value:?} is invalid: must be {expected}")))
-        }
-        _ => Ok(()),
-    }
-}
-
-/// Checks the options of the bridge driver.
-fn check_options(options: &BTreeMap<String, String>, internal: bool) -> Result<(), EngineError> {
-    let invalid = |why: String| Err(EngineError::Invalid(why));
-    for key in options.keys() {
-        let known = [DEVICE, MASQUERADE, NEIGHBOURS, DEFAULT_BRIDGE, MTU, HOST_BINDING, HOST_SOURCE, HOST_SOURCE_V6]
-            .into_iter()
-            .chain([GATEWAY_MODE, GATEWAY_MODE_V6])
-            .any(|known| known == key);
-        if !known && key.starts_with("com.docker.network.") {
-            return invalid(format!("network option {key} is not supported yet"));
-        }
-    }
-    for key in [GATEWAY_MODE, GATEWAY_MODE_V6] {
-        let words = GatewayMode::WORDS.map(|(word, _)| word);
-        check_option(options, key, &words.join(", "), |mode| words.contains(&mode))?;
-        if options.get(key).is_some_and(|mode| mode == "isolated") && !internal {
-            return invalid(format!("network option {key}=isolated requires an internal network: add --internal"));
-        }
-    }
-    check_option(options, HOST_SOURCE, "an IPv4 address", |text| text.parse::<Ipv4Addr>().is_ok())?;
-    check_option(options, HOST_SOURCE_V6, "an IPv6 address", |text| text.parse::<Ipv6Addr>().is_ok())?;
-    check_option(options, MTU, "a number from 68 to 65535", |text| {
-        text.parse::<u32>().is_ok_and(|mtu| (68..=65535).contains(&mtu))
-    })?;
-    check_option(options, HOST_BINDING, "an IPv4 address", |text| text.parse::<Ipv4Addr>().is_ok())
-}
-
-/// Returns the IPv4 configuration of a network, or an error if its parts do not match.
-fn v4_of(spec: &LocalNetworkSpec, subnet: Subnet) -> Result<Ipv4Side, EngineError> {
-    let invalid = |why: String| Err(EngineError::Invalid(why));
-    if subnet.prefix_len() > 30 {
-        return invalid(format!("subnet {subnet} is too small for containers: use /30 or larger"));
-    }
-    let mut v4 = Ipv4Side { range: spec.range, reserved: spec.reserved.clone(), ..Ipv4Side::new(subnet) };
-    if let Some(gateway) = spec.gateway {
-        if !subnet.contains(gateway) {
-            return invalid(format!("no matching subnet for gateway {gateway}: it is outside of {subnet}"));
-        }
-        v4.gateway = gateway;
-    }
-    if let Some(range) = spec.range.filter(|range| !(subnet.contains(range.base()) && subnet.contains(range.last()))) {
-        return invalid(format!("no matching subnet for range {range}: it is outside of {subnet}"));
-    }
-    Ok(v4)
-}
-
-/// Builds a network from its specification. Without an IPv4 `subnet`, the network only has IPv6.
-fn network_of(spec: LocalNetworkSpec, subnet: Option<Subnet>) -> Result<LocalNetwork, EngineError> {
-    let invalid = |why: String| Err(EngineError::Invalid(why));
-    check_options(&spec.options, spec.internal)?;
-    if subnet.is_none() && spec.v6.is_none() {
-        return invalid("IPv4 or IPv6 must be enabled".into());
-    }
-    let id = hex::encode(rand::random::<[u8; 32]>());
-    let v4 = subnet.map(|subnet| v4_of(&spec, subnet)).transpose()?;
-    let mut network = LocalNetwork::new(&id, v4);
-    if let Some(v6) = spec.v6.as_ref().filter(|v6| !v6.subnet.contains(v6.gateway)) {
-        return invalid(format!("no matching subnet for gateway {}: it is outside of {}", v6.gateway, v6.subnet));
-    }
-    if let Some(v6) = &spec.v6 {
-        if let Some(range) =
-            v6.range.filter(|range| !v6.subnet.contains(range.base()) || range.prefix_len() < v6.subnet.prefix_len())
-        {
-            return invalid(format!("no matching subnet for range {range}: it is outside of {}", v6.subnet));
-        }
-        if let Some(outside) = v6.reserved.values().find(|address| !v6.subnet.contains(**address)) {
-            return invalid(format!("no matching subnet for aux-address {outside}: it is outside of {}", v6.subnet));
-        }
-    }
-    if let Some(v6) = spec.v6.as_ref().filter(|v6| v6.subnet.prefix_len() > V6_LEN_MAX) {
-        return invalid(format!("subnet {} is too small for containers: use /{V6_LEN_MAX} or larger", v6.subnet));
-    }
-    if let Some(device) = spec.options.get(DEVICE) {
-        let valid = (1..=15).contains(&device.len()) && !device.contains(['/', ' ', '"']);
-        if !valid {
-            return invalid(format!(
-                "invalid interface name {device:?}: must have 1 to 15 characters without slashes, spaces and quotes"
-            ));
-        }
-        network.device.clone_from(device);
-    }
-    if spec.on_parent {
-        (network.device, network.parent) = on_parent(&id, &spec)?;
-    }
-    Ok(LocalNetwork {
-        name: spec.name,
-        created: now(),
-        labels: spec.labels,
-        masquerade: spec.options.get(MASQUERADE).is_none_or(|value| value != "false"),
-        apart: spec.options.get(NEIGHBOURS).is_some_and(|value| value == "false"),
-        options: spec.options,
-        ipam_options: spec.ipam_options,
-        attachable: spec.attachable,
-        internal: spec.internal,
-        v6: spec.v6,
-        ..network
-    })
-}
-
-/// Returns the bridge device name and the parent interface of a `macvlan` network. Without a
-/// `parent` option, and for internal networks, the parent is a new interface that is not connected
-/// to anything.
-fn on_parent(id: &str, spec: &LocalNetworkSpec) -> Result<(String, Option<Parent>), EngineError> {
-    let option = |name: &str| spec.options.get(name).map_or("", String::as_str);
-    let mode = match option(PARENT_MODE) {
-        "" => Mode::default(),
-        text => text.parse().map_err(|error: ModeError| EngineError::Invalid(error.to_string()))?,
-    };
-    let link = option(PARENT).to_owned();
-    if link.is_empty() || spec.internal {
-        let device = format!("dm-{}", &id[..12]);
-        return Ok((device.clone(), Some(Parent { link: device, mode, own: true })));
-    }
-    if !is_interface(&link) {
-        return Err(EngineError::Invalid(format!(
-            "parent interface {link:?} does not exist: choose an interface of this host, and create VLAN interfaces first"
-        )));
-    }
-    Ok((String::new(), Some(Parent { link, mode, own: false })))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn mismatched_settings_are_rejected() {
-        let subnet: Subnet = "10.1.0.0/24".parse().unwrap();
-        let fails = |spec: LocalNetworkSpec, subnet: Subnet| network_of(spec, Some(subnet)).unwrap_err().to_string();
-        let gateway = Some(Ipv4Addr::new(10, 2, 0, 1));
-        assert!(fails(LocalNetworkSpec { gateway, ..Default::default() }, subnet).contains("10.2.0.1"));
-        let range = Some("10.1.1.0/24".parse().unwrap());
-        assert!(fails(LocalNetworkSpec { range, ..Default::default() }, subnet).contains("10.1.1.0/24"));
-        assert!(fails(LocalNetworkSpec::default(), "10.1.0.0/31".parse().unwrap()).contains("/30"));
-        let options = BTreeMap::from([("com.docker.network.bridge.colour".to_owned(), "red".to_owned())]);
-        assert!(fails(LocalNetworkSpec { options, ..Default::default() }, subnet).contains("colour"));
     }
 }

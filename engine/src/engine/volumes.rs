@@ -8,9 +8,9 @@ use std::{fs, io};
 use skep_host_files::disk;
 use tokio::sync::watch;
 
-use super::launch::populate_volumes;
 use super::{Container, Engine, EngineError, disk_error, now};
 use crate::container::config::{ContainerConfig, MountSource};
+use crate::container::mount_setup::populate_volumes;
 use crate::container::state::ContainerState;
 use crate::volume::{self, Volume};
 

@@ -6,6 +6,7 @@
 
 pub(crate) mod aws;
 pub(crate) mod google;
+pub(super) mod setup;
 
 use std::io;
 use std::sync::Arc;
@@ -17,9 +18,8 @@ use regex::Regex;
 use skep_api::{Timestamp, with_causes};
 use tokio::runtime::Runtime;
 
-use super::{Line, LogSubject};
+use super::Line;
 use crate::LINE_LEN_MAX;
-use crate::config::{LogConfig, LogDriver};
 
 /// The timeout of one request.
 const REQUEST_LIMIT: Duration = Duration::from_secs(30);
@@ -32,45 +32,6 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(30);
 const WAITING_LEN_MAX: usize = 16 << 20;
 /// The maximum time to wait at the end for the last lines to be sent.
 const LAST_LIMIT: Duration = Duration::from_secs(5);
-
-/// Returns the sender for a cloud service's log driver, or `None` for other drivers.
-pub(super) fn sender(config: &LogConfig, subject: &LogSubject) -> Option<BatchSender> {
-    match &config.driver {
-        LogDriver::CloudWatch(log) => {
-            let (log, stream) = ((**log).clone(), subject.stream(&config.options));
-            let gathering = log.gathering();
-            Some(BatchSender::new(move || aws::Client::new(log, &stream), gathering))
-        }
-        LogDriver::CloudLogging(log) => {
-            let (log, subject) = ((**log).clone(), subject.clone());
-            Some(BatchSender::new(move || google::Client::new(log, &subject), google::gathering()))
-        }
-        _ => None,
-    }
-}
-
-/// Checks that a cloud service accepts log lines, and returns its driver's configuration completed
-/// with information about the host, such as the region. Returns `None` for other drivers.
-pub(super) fn check_reachable(config: &LogConfig, subject: &LogSubject) -> io::Result<Option<LogDriver>> {
-    let is_checked = config.options.get("mode").is_none_or(|mode| mode != "non-blocking");
-    Ok(Some(match &config.driver {
-        LogDriver::CloudWatch(log) => {
-            let log = Box::new((**log).clone().located()?);
-            if is_checked {
-                check(|| aws::Client::new((*log).clone(), &subject.stream(&config.options)))?;
-            }
-            LogDriver::CloudWatch(log)
-        }
-        LogDriver::CloudLogging(log) => {
-            let log = Box::new((**log).clone().located()?);
-            if is_checked {
-                check(|| google::Client::new((*log).clone(), subject))?;
-            }
-            LogDriver::CloudLogging(log)
-        }
-        _ => return Ok(None),
-    }))
-}
 
 /// A log entry: one line, or several that belong together.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -131,13 +92,6 @@ fn client() -> reqwest::Result<reqwest::Client> {
 
 fn runtime() -> io::Result<Runtime> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()
-}
-
-/// Opens a log to check that it accepts entries.
-fn check<L: CloudLog>(log: impl FnOnce() -> reqwest::Result<L>) -> io::Result<()> {
-    // HTTP clients must be created within a Tokio runtime.
-    let opened = runtime()?.block_on(async { log()?.open().await });
-    opened.map_err(io::Error::other)
 }
 
 /// Settings for collecting entries in batches.

@@ -12,9 +12,9 @@ use skep_api::Timestamp;
 use skep_api::units::parse_size;
 
 use super::connection::{Address, Connection, with_port};
+use super::protocol::{Line, LogSubject, Protocol};
 use super::tls::Tls;
-use super::{Line, LogSubject, Protocol};
-use crate::config::{LogConfigError, Options};
+use crate::options::{LogConfigError, Options};
 
 /// The configuration of the `fluentd` log driver.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

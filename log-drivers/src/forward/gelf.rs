@@ -9,9 +9,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::connection::{Address, Connection, with_port};
+use super::protocol::{Line, LogSubject, Protocol, hostname};
 use super::syslog::severity;
-use super::{Line, LogSubject, Protocol, hostname};
-use crate::config::{LogConfigError, Options};
+use crate::options::{LogConfigError, Options};
 
 /// The configuration of the `gelf` log driver.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

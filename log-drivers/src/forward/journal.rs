@@ -3,8 +3,8 @@
 use std::io;
 
 use super::connection::{Address, Connection};
+use super::protocol::{Line, LogSubject, Protocol};
 use super::syslog::severity;
-use super::{Line, LogSubject, Protocol};
 
 pub(super) const SOCKET: &str = "/run/systemd/journal/socket";
 

@@ -7,10 +7,10 @@ use jiff::tz::TimeZone;
 use serde::{Deserialize, Serialize};
 
 use super::connection::{Address, Connection, with_port};
+use super::protocol::{Line, Protocol, hostname};
 use super::tls::Tls;
-use super::{Line, Protocol, hostname};
 use crate::Stream;
-use crate::config::{LogConfigError, Options};
+use crate::options::{LogConfigError, Options};
 
 /// The configuration of the `syslog` log driver.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
 use super::{CloudError, CloudLog, Entry, Gathering, client, runtime};
-use crate::config::{LogConfigError, Options};
+use crate::options::{LogConfigError, Options};
 
 /// The configuration of the `awslogs` log driver.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

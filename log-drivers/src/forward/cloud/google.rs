@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::{CloudError, CloudLog, Entry, Gathering, client, runtime};
-use crate::config::{LogConfigError, Options};
 use crate::forward::LogSubject;
+use crate::options::{LogConfigError, Options};
 
 /// The configuration of the `gcplogs` log driver.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

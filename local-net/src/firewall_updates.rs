@@ -1,0 +1,85 @@
+//! Applies the current networks and published ports to nftables, to other firewalls on the host,
+//! and to the userland proxy.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+
+use skep_host_net::nfnetlink::{Batch, commit};
+use skep_host_net::{firewall, has_ipv6};
+
+use crate::lease::Lease;
+use crate::ruleset::ruleset;
+use crate::{LocalNetwork, Networks, forwarder, v6};
+
+/// The host's network interface that connects it to the overlay networks of the swarm.
+const CLUSTER_DEVICE: &str = "skep-mesh";
+
+impl Networks {
+    pub(super) async fn write_rules(&self) -> io::Result<()> {
+        self.write_rules_after(Batch::default()).await
+    }
+
+    /// Replaces all firewall rules, in the same transaction as the changes in `batch`.
+    pub(super) async fn write_rules_after(&self, mut batch: Batch) -> io::Result<()> {
+        let _guard = self.rules.lock().await;
+        let (mut networks, leases) = (self.all().clone(), self.leases().clone());
+        // Traffic of `macvlan` networks does not pass the host's firewall.
+        networks.retain(|_, network| network.parent.is_none());
+        for table in [Some(ruleset(&networks, &leases)), v6::ruleset(&networks, &leases)].into_iter().flatten() {
+            table.replace(&mut batch);
+        }
+        tokio::task::spawn_blocking(|| commit(batch)).await.map_err(io::Error::other)??;
+        let devices = devices(&networks);
+        if *self.allowed_in_firewalls.lock().expect("no thread panics while holding the lock") != devices {
+            self.update_other_firewalls(devices).await;
+        }
+        self.set_port_proxy(&networks, &leases).await;
+        Ok(())
+    }
+
+    /// Allows the traffic of all networks in other firewalls on the host, such as firewalld.
+    pub(super) async fn allow_in_other_firewalls(&self) {
+        let mut networks = self.all().clone();
+        networks.retain(|_, network| network.parent.is_none());
+        self.update_other_firewalls(devices(&networks)).await;
+    }
+
+    async fn update_other_firewalls(&self, devices: BTreeSet<String>) {
+        if !self.opens_firewalls {
+            return;
+        }
+        let wanted = devices.clone();
+        let problems =
+            tokio::task::spawn_blocking(move || firewall::allow_forwarding(&wanted)).await.map_err(io::Error::other);
+        let problems = problems.flatten().unwrap_or_else(|error| vec![error.to_string()]);
+        self.firewall_problems.send_if_modified(|before| {
+            for problem in problems.iter().filter(|problem| !before.contains(problem)) {
+                tracing::error!("cannot allow the traffic of containers in a firewall on this host: {problem}");
+            }
+            let changed = *before != problems;
+            *before = problems;
+            changed
+        });
+        *self.allowed_in_firewalls.lock().expect("no thread panics while holding the lock") = devices;
+    }
+
+    /// Updates the proxy process that listens on published ports.
+    pub async fn update_port_proxy(&self) {
+        let _guard = self.rules.lock().await;
+        let (networks, leases) = (self.all().clone(), self.leases().clone());
+        self.set_port_proxy(&networks, &leases).await;
+    }
+
+    async fn set_port_proxy(&self, networks: &BTreeMap<String, LocalNetwork>, leases: &BTreeMap<String, Lease>) {
+        // An empty set stops a proxy that was started before the configuration changed.
+        let forwards =
+            if self.has_port_proxy { forwarder::forwards(networks, leases, has_ipv6()) } else { BTreeSet::new() };
+        self.forwarder.set(forwards).await;
+    }
+}
+
+/// Returns the host's network interfaces that connect it to containers: the bridges, and the
+/// interface of the overlay networks.
+fn devices(networks: &BTreeMap<String, LocalNetwork>) -> BTreeSet<String> {
+    networks.values().map(|network| network.device.clone()).chain([CLUSTER_DEVICE.to_owned()]).collect()
+}
