@@ -24,13 +24,13 @@ use skep_images::Platform;
 use skep_images::credentials::Credentials;
 use tokio::sync::mpsc;
 
-use super::networks::joining::joinable;
+use super::networks::endpoints::find_attachable;
 use super::stream::{progress_response, read_body};
 use super::swarm::is_on;
 use super::{ApiError, State};
 use crate::filters::Filters;
 
-const LINES_AHEAD: usize = 256;
+const QUEUED_LINES_MAX: usize = 256;
 
 #[derive(Deserialize, Default)]
 #[serde(default)]
@@ -70,13 +70,13 @@ impl BuildQuery {
         let isolation = !matches!(self.isolation.as_str(), "" | "default");
         // Clients may send an empty list in different forms.
         let security = !matches!(self.securityopt.as_str(), "" | "null" | "[]");
-        for (what, asks) in [
+        for (what, is_requested) in [
             ("squash", is_on(&self.squash)),
             ("outputs", !self.outputs.is_empty()),
             ("isolation", isolation),
             ("security-opt", security),
         ] {
-            if asks {
+            if is_requested {
                 return Err(ApiError::unsupported(format!("{what} is not supported yet for builds")));
             }
         }
@@ -157,7 +157,7 @@ async fn network(state: &State, mode: &str) -> Result<NetworkMode, ApiError> {
         "none" => Ok(NetworkMode::None),
         named => match named.strip_prefix("container:") {
             Some(name) => Ok(NetworkMode::Container(state.engine.inspect(name)?.id)),
-            None => Ok(NetworkMode::Local(vec![joinable(state, named).await?.any_place()])),
+            None => Ok(NetworkMode::Local(vec![find_attachable(state, named).await?.default_endpoint()])),
         },
     }
 }
@@ -171,13 +171,13 @@ fn registry_config(headers: &HeaderMap) -> Result<BTreeMap<String, Credentials>,
         password: Option<String>,
     }
     let Some(header) = headers.get("x-registry-config") else { return Ok(BTreeMap::new()) };
-    let wrong = || {
+    let invalid = || {
         ApiError::bad_request(
             "invalid X-Registry-Config: expected a JSON object with an entry per registry, in URL-safe base64",
         )
     };
-    let bytes = skep_images::credentials::decode_header(header.as_bytes()).map_err(|_| wrong())?;
-    let entries: Option<BTreeMap<String, Entry>> = serde_json::from_slice(&bytes).map_err(|_| wrong())?;
+    let bytes = skep_images::credentials::decode_header(header.as_bytes()).map_err(|_| invalid())?;
+    let entries: Option<BTreeMap<String, Entry>> = serde_json::from_slice(&bytes).map_err(|_| invalid())?;
     let entry = |(registry, entry): (String, Entry)| {
         let username = entry.username.filter(|name| !name.is_empty())?;
         let password = SecretBytes::new(entry.password.unwrap_or_default().into_bytes());
@@ -190,15 +190,15 @@ fn registry_config(headers: &HeaderMap) -> Result<BTreeMap<String, Credentials>,
 /// Each value is encoded in base64, and so is the whole JSON object.
 fn secrets(headers: &HeaderMap) -> Result<BTreeMap<String, SecretBytes>, ApiError> {
     let Some(header) = headers.get("x-skep-build-secrets") else { return Ok(BTreeMap::new()) };
-    let wrong = || {
+    let invalid = || {
         ApiError::bad_request(
             "invalid X-Skep-Build-Secrets: expected a JSON object with a base64 value per id, in URL-safe base64",
         )
     };
-    let bytes = skep_images::credentials::decode_header(header.as_bytes()).map_err(|_| wrong())?;
-    let secrets: BTreeMap<String, String> = serde_json::from_slice(&bytes).map_err(|_| wrong())?;
+    let bytes = skep_images::credentials::decode_header(header.as_bytes()).map_err(|_| invalid())?;
+    let secrets: BTreeMap<String, String> = serde_json::from_slice(&bytes).map_err(|_| invalid())?;
     let secret = |(id, text): (String, String)| {
-        let bytes = BASE64_STANDARD.decode(text).map_err(|_| wrong())?;
+        let bytes = BASE64_STANDARD.decode(text).map_err(|_| invalid())?;
         Ok((id, SecretBytes::new(bytes)))
     };
     secrets.into_iter().map(secret).collect()
@@ -207,7 +207,7 @@ fn secrets(headers: &HeaderMap) -> Result<BTreeMap<String, SecretBytes>, ApiErro
 /// Secrets and credentials from the headers of a build request.
 struct RequestSecrets {
     secrets: BTreeMap<String, SecretBytes>,
-    /// By registry.
+    /// Credentials by registry host.
     credentials: BTreeMap<String, Credentials>,
 }
 
@@ -242,8 +242,8 @@ pub(super) async fn build(state: State, request: Request) -> Result<Response, Ap
     let mut options = query.options(request.headers())?;
     options.network = network(&state, &query.networkmode).await?;
     (options.tags, options.hosts) = lists(request.uri())?;
-    if let Some(wrong) = options.tags.iter().find(|tag| skep_images::normalize(tag).is_none()) {
-        return Err(ApiError::bad_request(format!("invalid reference format: {wrong:?}")));
+    if let Some(invalid) = options.tags.iter().find(|tag| skep_images::normalize(tag).is_none()) {
+        return Err(ApiError::bad_request(format!("invalid reference format: {invalid:?}")));
     }
     let (context, root) = if query.remote.is_empty() {
         let context = unpack_body(&state.engine, request).await?;
@@ -251,8 +251,8 @@ pub(super) async fn build(state: State, request: Request) -> Result<Response, Ap
         (context, root)
     } else {
         let context = ContextDir::new(&state.engine).map_err(ApiError::internal)?;
-        let keeps_history = remote::keeps_history(&options.build_args);
-        let fetched = remote::fetch(&query.remote, keeps_history, context.path()).await;
+        let keep_git_dir = remote::keep_git_dir(&options.build_args);
+        let fetched = remote::fetch(&query.remote, keep_git_dir, context.path()).await;
         let fetched = fetched.map_err(ApiError::bad_request)?;
         if fetched.is_dockerfile {
             options.dockerfile = "Dockerfile".into();
@@ -262,10 +262,10 @@ pub(super) async fn build(state: State, request: Request) -> Result<Response, Ap
     skep_builder::check_dockerfile(&root, &options.dockerfile).map_err(ApiError::bad_request)?;
     let platforms = Platform::parse_list(&query.platform).map_err(ApiError::bad_request)?;
     let quiet = is_on(&query.q);
-    let (lines, stream) = mpsc::channel(LINES_AHEAD);
+    let (lines, stream) = mpsc::channel(QUEUED_LINES_MAX);
     let engine = state.engine.clone();
     tokio::spawn(async move {
-        let (output, mut events) = mpsc::channel(LINES_AHEAD);
+        let (output, mut events) = mpsc::channel(QUEUED_LINES_MAX);
         let relay = async {
             while let Some(output) = events.recv().await {
                 let value = match output {

@@ -12,8 +12,8 @@ mod modes;
 mod mounts;
 mod ports;
 mod security;
+pub(super) mod stats;
 mod summary;
-pub(super) mod watch;
 pub(super) mod websocket;
 
 use axum::extract::Path;
@@ -109,7 +109,7 @@ pub(super) async fn list(
         .into_iter()
         .filter(|c| all || matches!(c.state, ContainerState::Running(_) | ContainerState::Restarting(_)))
         .filter(|c| before.is_none_or(|at| c.created < at) && since.is_none_or(|at| c.created > at))
-        .filter(|c| passes(&state.engine, c, &filters))
+        .filter(|c| matches_filters(&state.engine, c, &filters))
         .collect();
     containers.sort_by_key(|container| std::cmp::Reverse(container.created));
     containers.truncate(limit.unwrap_or(usize::MAX));
@@ -125,7 +125,7 @@ fn image_size(state: &State, container: &Inspection) -> u64 {
     state.engine.image(&container.config.image_id).map_or(0, |image| image.size_bytes)
 }
 
-fn passes(engine: &Engine, c: &Inspection, filters: &Filters) -> bool {
+fn matches_filters(engine: &Engine, c: &Inspection, filters: &Filters) -> bool {
     let name = &c.config.name;
     let named =
         |pattern: &str| Engine::name_matches(pattern, name) || Engine::name_matches(pattern, &format!("/{name}"));
@@ -175,7 +175,7 @@ fn passes(engine: &Engine, c: &Inspection, filters: &Filters) -> bool {
 /// Returns whether a container's image is based on `ancestor`.
 fn is_descendant(engine: &Engine, c: &Inspection, ancestor: &str) -> bool {
     match (engine.image(&c.config.image_id), engine.image(ancestor)) {
-        (Ok(own), Ok(below)) => engine.stands_on(&own, &below),
+        (Ok(own), Ok(below)) => engine.is_based_on(&own, &below),
         _ => false,
     }
 }
@@ -186,13 +186,14 @@ const ID_LEN_MIN: usize = 4;
 /// Returns whether a container is connected to a network, given by name or id.
 fn in_network(engine: &Engine, c: &Inspection, wanted: &str) -> bool {
     match &c.config.network {
-        NetworkMode::Local(places) => {
+        NetworkMode::Local(specs) => {
             let own = engine.network(wanted).ok();
-            let mut granted = c.state.endpoints().iter().filter_map(|held| Some((&held.network, held.grant.as_ref()?)));
-            places.iter().any(|place| own.as_ref().map_or(wanted, |own| &own.id) == place.network)
+            let mut granted =
+                c.state.endpoints().iter().filter_map(|active| Some((&active.network, active.grant.as_ref()?)));
+            specs.iter().any(|spec| own.as_ref().map_or(wanted, |own| &own.id) == spec.network)
                 || granted.any(|(id, grant)| id == wanted || grant.network_name == wanted)
         }
-        NetworkMode::Joined(places) => places.iter().any(|place| place.id == wanted),
+        NetworkMode::Joined(specs) => specs.iter().any(|spec| spec.id == wanted),
         other @ (NetworkMode::Bridge | NetworkMode::Host | NetworkMode::None | NetworkMode::Container(_)) => {
             let by_id = wanted.len() >= ID_LEN_MIN && super::networks::predefined_id(&other.name()).starts_with(wanted);
             by_id || super::networks::predefined_name(wanted).unwrap_or(wanted) == other.name()
@@ -200,7 +201,7 @@ fn in_network(engine: &Engine, c: &Inspection, wanted: &str) -> bool {
     }
 }
 
-/// Up to this API version, a container's short id is included in its network aliases.
+/// From this minor API version on, a container's network aliases no longer include its short id.
 const SHORT_IDS_NO_ALIASES_SINCE: u32 = 44;
 
 #[derive(Deserialize)]
@@ -236,7 +237,7 @@ pub(super) async fn logs(
     let query = params.query()?;
     let config = state.engine.inspect(&id)?.config;
     if !params.follows() {
-        state.engine.await_first_words(&id).await;
+        state.engine.wait_for_first_output(&id).await;
     }
     let details = config.log_attributes().iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>();
     let lines = state.engine.logs(&id, query.options())?;

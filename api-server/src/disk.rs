@@ -16,16 +16,16 @@ use super::{ApiError, State};
 /// The types of objects in the `type` parameter.
 const TYPES: [&str; 4] = ["container", "image", "volume", "build-cache"];
 
-/// Returns the disk usage of all objects, or of the types in the `type` parameters. Clients with the
-/// `verbose` parameter get sums, with lists if it is true. Others get both the old and the new
-/// fields.
+/// Returns the disk usage of all objects, or of the types in the `type` parameters. With the
+/// `verbose` parameter, the response contains totals and, if it is true, the objects. Without it,
+/// the response also contains the lists that older clients expect.
 pub(super) async fn usage(
     state: State,
     Query(query): Query<Vec<(String, String)>>,
 ) -> Result<Json<DiskUsage>, ApiError> {
     let types: Vec<String> = query.iter().filter(|(name, _)| name == "type").map(|(_, kind)| kind.clone()).collect();
     if let Some(unknown) = types.iter().find(|name| !TYPES.contains(&name.as_str())) {
-        return Err(ApiError::bad_request(format!("unknown object type {unknown}: there are {}", TYPES.join(", "))));
+        return Err(ApiError::bad_request(format!("unknown object type {unknown}: use one of {}", TYPES.join(", "))));
     }
     let verbose = query.iter().find(|(name, text)| name == "verbose" && !text.is_empty()).map(|(_, text)| is_on(text));
     let measured = tokio::task::spawn_blocking(move || measure(&state, &types, verbose));

@@ -69,7 +69,7 @@ impl IntoResponse for ApiError {
     }
 }
 
-/// Limit for the length of an error text from axum.
+/// The maximum length of an error text from axum, in bytes.
 const TEXT_LEN_MAX: usize = 64 << 10;
 
 /// Converts axum's plain text errors to JSON, for example for an invalid query.
@@ -143,7 +143,7 @@ impl From<EngineError> for ApiError {
             | EngineError::Conflict(_)
             | EngineError::Volume(VolumeError::Differs(_)) => StatusCode::CONFLICT,
             EngineError::Forbidden(_) => StatusCode::FORBIDDEN,
-            EngineError::LogsNotKept(_) => StatusCode::NOT_IMPLEMENTED,
+            EngineError::LogsNotStored(_) => StatusCode::NOT_IMPLEMENTED,
             EngineError::Volume(VolumeError::Disk(..)) => StatusCode::INTERNAL_SERVER_ERROR,
             EngineError::Signal(_)
             | EngineError::Invalid(_)
@@ -156,7 +156,7 @@ impl From<EngineError> for ApiError {
             EngineError::Pull(_) | EngineError::Disk { .. } => StatusCode::INTERNAL_SERVER_ERROR,
         };
         let message = match &error {
-            // Programs that use an existing container in this case match this text of dockerd.
+            // Use dockerd's text: some programs match on it and then reuse the existing container.
             EngineError::NameTaken { name, id } => format!(
                 "Conflict. The container name \"/{name}\" is already in use by container \"{id}\". You have to remove \
                  (or rename) that container to be able to reuse that name."

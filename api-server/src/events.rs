@@ -23,7 +23,7 @@ use super::query::Query;
 use super::{ApiError, State};
 use crate::filters::Filters;
 
-const EVENTS_AHEAD: usize = 256;
+const QUEUED_EVENTS_MAX: usize = 256;
 
 #[derive(Deserialize)]
 pub(super) struct EventsQuery {
@@ -108,7 +108,7 @@ pub(super) async fn events(
         past.extend(before.iter().map(|event| (event.at, swarm_event(event))));
         past.sort_by_key(|(at, _)| *at);
     }
-    let (lines, stream) = mpsc::channel::<Event>(EVENTS_AHEAD);
+    let (lines, stream) = mpsc::channel::<Event>(QUEUED_EVENTS_MAX);
     let events = EventStream { past, local, commits, last_swarm_event, until, filters, stop: state.stop.clone() };
     tokio::spawn(events.run(lines));
     let media_type = media_type(&headers);
@@ -123,7 +123,8 @@ struct EventStream {
     local: broadcast::Receiver<EngineEvent>,
     /// `None` if this node is not a manager.
     commits: Option<broadcast::Receiver<Arc<Commit>>>,
-    /// Time of the last swarm event in `past`. The commits may contain it again.
+    /// The time of the last swarm event in `past`. Events up to this time are skipped in `commits`,
+    /// to avoid duplicates.
     last_swarm_event: Timestamp,
     until: Option<Timestamp>,
     filters: Filters,
@@ -133,13 +134,13 @@ struct EventStream {
 impl EventStream {
     async fn run(mut self, lines: mpsc::Sender<Event>) {
         let until = self.until;
-        let over = async {
+        let deadline = async {
             match until.map(|until| until.since(Timestamp::from_system(std::time::SystemTime::now()))) {
                 Some(left) => tokio::time::sleep(left).await,
                 None => std::future::pending().await,
             }
         };
-        tokio::pin!(over);
+        tokio::pin!(deadline);
         let past = std::mem::take(&mut self.past).into_iter();
         let past = past.filter(|(at, _)| until.is_none_or(|until| *at <= until)).map(|(_, event)| event).collect();
         if !self.send(&lines, past).await {
@@ -149,7 +150,7 @@ impl EventStream {
             let events = tokio::select! {
                 () = self.stop.cancelled() => return,
                 () = lines.closed() => return,
-                () = &mut over => return,
+                () = &mut deadline => return,
                 event = self.local.recv() => match event {
                     Ok(event) => vec![local_event(&event)],
                     Err(broadcast::error::RecvError::Lagged(_)) => vec![],
@@ -168,7 +169,7 @@ impl EventStream {
 
     /// Sends the events that match the filters. Returns false if the client has disconnected.
     async fn send(&self, lines: &mpsc::Sender<Event>, events: Vec<Event>) -> bool {
-        for event in events.into_iter().filter(|event| passes(event, &self.filters)) {
+        for event in events.into_iter().filter(|event| matches_filters(event, &self.filters)) {
             if lines.send(event).await.is_err() {
                 return false;
             }
@@ -194,7 +195,7 @@ async fn next(commits: &mut Option<broadcast::Receiver<Arc<Commit>>>) -> Option<
 }
 
 fn event(kind: &str, action: &str, scope: &str, actor: Actor, at: Timestamp) -> Event {
-    // Older clients expect the image here.
+    // Older clients expect a container's image in the field `from`.
     let from = (kind == "container").then(|| actor.attributes.get("image").cloned().unwrap_or_default());
     Event {
         kind: kind.to_owned(),
@@ -220,7 +221,7 @@ fn swarm_event(e: &SwarmEvent) -> Event {
     event(e.kind, e.action, "swarm", Actor { id: e.id.clone(), attributes }, e.at)
 }
 
-fn passes(event: &Event, filters: &Filters) -> bool {
+fn matches_filters(event: &Event, filters: &Filters) -> bool {
     let Event { kind, actor: Actor { id, attributes }, .. } = event;
     let attribute = |name: &str| attributes.get(name).map_or("", String::as_str);
     let is_wanted = |filter: &str| {

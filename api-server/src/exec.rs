@@ -13,16 +13,16 @@ use skep_engine_api::exec::{Exec, ExecConfig, ExecStart, ProcessConfig};
 use skep_log_drivers::Stream as LogSource;
 
 use super::containers::attach::ResizeQuery;
-use super::hijack::{AttachResult, End, Streams, parse_detach_keys};
+use super::hijack::{AttachOptions, AttachResult, CloseReason, parse_detach_keys};
 use super::json::{JsonBody, parse, require_json};
 use super::query::Query;
 use super::{ApiError, State};
 use crate::logs::stream_frame;
 
-/// After the output has ended, keep the connection open until the process has exited, but at most
-/// this long.
-const SETTLED_LIMIT: Duration = Duration::from_secs(10);
-/// Limit for the size of a start request.
+/// The maximum time that a connection stays open after the end of the output, waiting for the
+/// process to exit.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The maximum size of a start request in bytes.
 const START_LEN_MAX: usize = 64 << 10;
 
 pub(super) async fn create(
@@ -70,12 +70,12 @@ pub(super) async fn start(state: State, Path(id): Path<String>, request: Request
     // The client chooses the format by its own `Tty` field. Without it, output is multiplexed even
     // if the process has a terminal.
     let tty = body.tty;
-    let streams = Streams {
+    let streams = AttachOptions {
         tty,
         stdin: exec.spec.open_stdin,
         stdout: true,
         stderr: true,
-        stdin_ends: true,
+        closes_stdin: true,
         detach_keys: if exec.spec.tty { exec.spec.detach_keys.clone() } else { Vec::new() },
         before: Vec::new(),
     };
@@ -96,14 +96,14 @@ pub(super) async fn start(state: State, Path(id): Path<String>, request: Request
         }
     });
     let (engine, exec_id) = (state.engine.clone(), exec.id.clone());
-    let settled = move |end| async move {
-        if end == End::Output {
+    let on_close = move |end| async move {
+        if end == CloseReason::Output {
             // Clients request the exit code as soon as the stream has ended. The timeout is for
             // processes that close their output and continue.
-            drop(tokio::time::timeout(SETTLED_LIMIT, engine.wait_exec(&exec_id)).await);
+            drop(tokio::time::timeout(EXIT_TIMEOUT, engine.wait_exec(&exec_id)).await);
         }
     };
-    Ok(streams.serve(state.0, Request::from_parts(parts, Body::empty()), attaching, settled))
+    Ok(streams.serve(state.0, Request::from_parts(parts, Body::empty()), attaching, on_close))
 }
 
 pub(super) async fn inspect(state: State, Path(id): Path<String>) -> Result<Json<Exec>, ApiError> {

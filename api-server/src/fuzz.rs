@@ -51,7 +51,7 @@ fn fuzz_queries() {
     bolero::check!().with_iterations(2_000).for_each(|query: &[u8]| {
         let Ok(uri) = Uri::try_from([b"/?", query].concat()) else { return };
         if let Ok(Query(params)) = Query::<LogParams>::try_from_uri(&uri) {
-            // Invalid values must only not panic.
+            // Errors are fine: this only checks that parsing does not panic.
             let _ = params.query();
         }
         let _ = build::read_query::<build::BuildQuery>(&uri).and_then(|query| query.options(&HeaderMap::new()));

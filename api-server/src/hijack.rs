@@ -10,7 +10,7 @@ use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
 use hyper_util::rt::TokioIo;
-use skep_engine::{Attachment, InputWriter};
+use skep_engine::{AttachedStreams, InputWriter};
 use skep_log_drivers::Stream as LogSource;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::mpsc;
@@ -25,52 +25,53 @@ use crate::state::DaemonState;
 /// side immediately.
 const EMPTY_FRAME: [u8; 8] = [1, 0, 0, 0, 0, 0, 0, 0];
 /// Interval without output after which the daemon checks whether the client is still connected.
-const QUIET_LIMIT: Duration = Duration::from_secs(5);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// Delay before the first output, so that clients have time to process the response headers.
-const LISTENING_PAUSE: Duration = Duration::from_millis(20);
+const FIRST_OUTPUT_DELAY: Duration = Duration::from_millis(20);
 const INPUT_LEN: usize = 4096;
-const FRAMES_AHEAD: usize = 16;
+const QUEUED_FRAMES_MAX: usize = 16;
 /// Media types of the output: multiplexed into frames, or raw.
 const MULTIPLEXED: HeaderValue = HeaderValue::from_static("application/vnd.docker.multiplexed-stream");
 const RAW: HeaderValue = HeaderValue::from_static("application/vnd.docker.raw-stream");
 
-/// Attaches to the process. Runs after the client has received the response headers.
+/// A future that attaches to the process. It runs after the client has received the response
+/// headers.
 pub(super) type AttachFuture = Pin<Box<dyn Future<Output = AttachResult> + Send>>;
 
 /// The result of attaching.
 pub(super) enum AttachResult {
-    Attached(Attachment),
+    Attached(AttachedStreams),
     /// There is no process to attach to. The client receives this output instead.
     OutputOnly(Bytes),
 }
 
-/// The streams that a client is attached to.
-pub(super) struct Streams {
+/// The settings of an attached client, such as the streams that it has selected.
+pub(super) struct AttachOptions {
     /// Whether the output is sent raw instead of in frames.
     pub(super) tty: bool,
     pub(super) stdin: bool,
     pub(super) stdout: bool,
     pub(super) stderr: bool,
     /// Whether the end of the client's input also closes the input of the process.
-    pub(super) stdin_ends: bool,
+    pub(super) closes_stdin: bool,
     /// The key sequence that detaches the client from the process. Empty for none.
     pub(super) detach_keys: Vec<u8>,
-    /// Output to send first.
+    /// Past output, which is sent before the live output.
     pub(super) before: Vec<Bytes>,
 }
 
 /// The reason why a connection ended.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum End {
+pub(super) enum CloseReason {
     /// The output of the process has ended.
     Output,
     /// The client sent the detach keys.
     Detached,
     /// The client has disconnected, or the daemon is shutting down.
-    Gone,
+    Disconnected,
 }
 
-impl Streams {
+impl AttachOptions {
     /// Upgrades the connection and connects it with the process. Calls `ended` with the reason
     /// before it closes the connection.
     pub(super) fn serve<F: Future<Output = ()> + Send>(
@@ -78,7 +79,7 @@ impl Streams {
         daemon: Arc<DaemonState>,
         request: Request,
         attaching: AttachFuture,
-        ended: impl FnOnce(End) -> F + Send + 'static,
+        ended: impl FnOnce(CloseReason) -> F + Send + 'static,
     ) -> Response {
         let kind = if self.tty { RAW } else { MULTIPLEXED };
         if !request.headers().contains_key(header::UPGRADE) {
@@ -94,15 +95,15 @@ impl Streams {
             };
             let end = match attached {
                 AttachResult::Attached(attachment) => tokio::select! {
-                    () = daemon.stop.cancelled() => End::Gone,
+                    () = daemon.stop.cancelled() => CloseReason::Disconnected,
                     end = self.connect(&mut client, attachment) => end,
                 },
                 AttachResult::OutputOnly(output) => {
                     // Some clients lose output that arrives together with the response headers.
-                    tokio::time::sleep(LISTENING_PAUSE).await;
+                    tokio::time::sleep(FIRST_OUTPUT_DELAY).await;
                     // The client may have disconnected.
                     drop(client.write_all(&output).await);
-                    End::Output
+                    CloseReason::Output
                 }
             };
             ended(end).await;
@@ -122,19 +123,19 @@ impl Streams {
         self,
         attaching: AttachFuture,
         kind: HeaderValue,
-        ended: impl FnOnce(End) -> F + Send + 'static,
+        ended: impl FnOnce(CloseReason) -> F + Send + 'static,
     ) -> Response {
-        let (frames, stream) = mpsc::channel(FRAMES_AHEAD);
+        let (frames, stream) = mpsc::channel(QUEUED_FRAMES_MAX);
         tokio::spawn(async move {
             let mut attachment = match attaching.await {
                 AttachResult::Attached(attachment) => attachment,
                 AttachResult::OutputOnly(output) => {
                     drop(frames.send(output).await);
-                    ended(End::Output).await;
+                    ended(CloseReason::Output).await;
                     return;
                 }
             };
-            if self.stdin_ends {
+            if self.closes_stdin {
                 // Without an upgrade, the client cannot send input.
                 drop(attachment.input.end().await);
             }
@@ -155,7 +156,7 @@ impl Streams {
                     return;
                 }
             }
-            ended(End::Output).await;
+            ended(CloseReason::Output).await;
         });
         let body = ReceiverStream::new(stream).map(Ok::<_, std::convert::Infallible>);
         let mut response = Response::new(Body::from_stream(body));
@@ -176,18 +177,18 @@ impl Streams {
     async fn connect<C: AsyncRead + tokio::io::AsyncWrite + Unpin + Send + 'static>(
         &self,
         client: &mut C,
-        attachment: Attachment,
-    ) -> End {
+        attachment: AttachedStreams,
+    ) -> CloseReason {
         let (from_client, mut to_client) = tokio::io::split(client);
-        let Attachment { mut output, input } = attachment;
+        let AttachedStreams { mut output, input } = attachment;
         for frame in &self.before {
             if to_client.write_all(frame).await.is_err() {
-                return End::Gone;
+                return CloseReason::Disconnected;
             }
         }
         let outgoing = async {
             // Cancelling a read would lose data, so the output is read in its own task.
-            let (frames, mut coming) = mpsc::channel(1);
+            let (frames, mut incoming) = mpsc::channel(1);
             let reader = tokio::spawn(async move {
                 while let Some(frame) = output.next().await {
                     if frames.send(frame).await.is_err() {
@@ -197,22 +198,22 @@ impl Streams {
             });
             let _stop = reader.abort_handle();
             let end = loop {
-                let frame = match tokio::time::timeout(QUIET_LIMIT, coming.recv()).await {
+                let frame = match tokio::time::timeout(KEEPALIVE_INTERVAL, incoming.recv()).await {
                     Ok(Some((source, bytes))) => match self.outgoing(source, bytes) {
                         Some(frame) => frame,
                         None => continue,
                     },
-                    Ok(None) => break End::Output,
-                    // A terminal would show every byte. Writing nothing still fails if a client on
-                    // a Unix socket has disconnected.
+                    Ok(None) => break CloseReason::Output,
+                    // A terminal would display an empty frame as garbage. Write zero bytes instead,
+                    // which also fails if a client on a Unix socket has disconnected.
                     Err(_) if self.tty => match to_client.write(&[]).await {
                         Ok(_) => continue,
-                        Err(_) => break End::Gone,
+                        Err(_) => break CloseReason::Disconnected,
                     },
                     Err(_) => Bytes::from_static(&EMPTY_FRAME),
                 };
                 if to_client.write_all(&frame).await.is_err() {
-                    break End::Gone;
+                    break CloseReason::Disconnected;
                 }
             };
             reader.abort();
@@ -226,7 +227,7 @@ impl Streams {
 
     /// Forwards the client's input to the process. Only returns when the connection is no longer
     /// needed.
-    async fn forward_input(&self, mut client: impl AsyncRead + Unpin, mut input: InputWriter) -> End {
+    async fn forward_input(&self, mut client: impl AsyncRead + Unpin, mut input: InputWriter) -> CloseReason {
         let mut keys = DetachKeys::new(&self.detach_keys);
         let mut buffer = vec![0; INPUT_LEN];
         loop {
@@ -238,20 +239,20 @@ impl Streams {
                         break;
                     }
                     if detach {
-                        return End::Detached;
+                        return CloseReason::Detached;
                     }
                 }
-                // The client sent input without attaching to it.
+                // Discard the input, because the client is not attached to standard input.
                 Ok(_) => {}
-                Err(_) => return End::Gone,
+                Err(_) => return CloseReason::Disconnected,
             }
         }
         if self.stdin && self.tty {
-            // A closed input means that the terminal was closed. Without output, nothing else would
-            // show it.
-            return End::Gone;
+            // With a terminal, the end of the input means that the client has disconnected. If the
+            // process writes nothing, there is no other way to detect this.
+            return CloseReason::Disconnected;
         }
-        if self.stdin && self.stdin_ends {
+        if self.stdin && self.closes_stdin {
             // The process may have exited.
             drop(input.end().await);
         }

@@ -36,9 +36,9 @@ use super::stream::{progress_response, read_body, stream_response};
 use super::{ApiError, ForceQuery, State};
 use crate::filters::Filters;
 
-const PROGRESS_AHEAD: usize = 256;
+const QUEUED_PROGRESS_MAX: usize = 256;
 /// Timeout for the check of credentials by a registry.
-const LOGIN_LIMIT: Duration = Duration::from_secs(30);
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 fn tags(image: &Image) -> Vec<String> {
     image.tags.iter().map(|tag| familiar(tag).to_owned()).collect()
@@ -89,12 +89,12 @@ pub(super) async fn get(state: State, Path(rest): Path<String>, query: ImageQuer
 
 /// Returns all details of an image.
 fn describe(state: &State, image: &Image) -> api::Image {
-    let (author, comment) = state.engine.image_notes(image);
+    let (author, comment) = state.engine.author_and_comment(image);
     api::Image {
         id: image.id.to_string(),
         repo_tags: tags(image),
         repo_digests: digests(image),
-        parent: state.engine.image_below(image).map(|id| id.to_string()).unwrap_or_default(),
+        parent: state.engine.parent_image(image).map(|id| id.to_string()).unwrap_or_default(),
         comment,
         created: image.created,
         author,
@@ -175,10 +175,10 @@ fn platforms(query: &ImageQuery) -> Result<Vec<Platform>, ApiError> {
 }
 
 fn platforms_in(query: &ImageQuery, name: &'static str) -> Result<Vec<Platform>, ApiError> {
-    values(query, name).filter_map(|text| platform_described(Some(text)).transpose()).collect()
+    values(query, name).filter_map(|text| parse_platform_json(Some(text)).transpose()).collect()
 }
 
-/// Returns the requested platform, where only one is possible.
+/// Returns the requested platform, or an error if the request contains several.
 fn one_platform(query: &ImageQuery) -> Result<Option<Platform>, ApiError> {
     let mut platforms = platforms(query)?;
     if platforms.len() > 1 {
@@ -251,7 +251,7 @@ pub(super) async fn post(
             Ok(StatusCode::CREATED.into_response())
         }
         "distribute" => distribute::run(&state, name).await,
-        "push" => push(&state, name, param("tag"), platform_described(query.get("platform"))?, &headers),
+        "push" => push(&state, name, param("tag"), parse_platform_json(query.get("platform"))?, &headers),
         other => Err(ApiError::not_found(format!("page not found: /images/{name}/{other}"))),
     }
 }
@@ -274,12 +274,12 @@ fn push(
         engine.image_for(name, platform.as_ref())?;
     }
     let repository = name.to_owned();
-    let (lines, stream) = mpsc::channel(PROGRESS_AHEAD);
+    let (lines, stream) = mpsc::channel(QUEUED_PROGRESS_MAX);
     tokio::spawn(async move {
         let begin = Progress::status(format!("The push refers to repository [{repository}]"));
         drop(lines.send(begin).await);
         for name in names {
-            let (progress, steps) = mpsc::channel::<PullProgress>(PROGRESS_AHEAD);
+            let (progress, steps) = mpsc::channel::<PullProgress>(QUEUED_PROGRESS_MAX);
             let pushed = async {
                 let pushed = engine.push(&name, platform.as_ref(), &credentials, &progress).await;
                 drop(progress);
@@ -353,7 +353,7 @@ pub(super) fn platform(text: &str) -> Result<Option<Platform>, ApiError> {
 }
 
 /// Parses a platform, given as a JSON object.
-fn platform_described(text: Option<&String>) -> Result<Option<Platform>, ApiError> {
+fn parse_platform_json(text: Option<&String>) -> Result<Option<Platform>, ApiError> {
     let given = text.filter(|text| !text.is_empty());
     let read = given.map(|text| serde_json::from_str::<Platform>(text).map(|platform| platform.normal()));
     read.transpose().map_err(|error| ApiError::bad_request(format!("invalid platform: {error}")))
@@ -361,7 +361,7 @@ fn platform_described(text: Option<&String>) -> Result<Option<Platform>, ApiErro
 
 /// Pulls or imports an image.
 pub(super) async fn create(state: State, request: Request) -> Result<Response, ApiError> {
-    let Query(query): Query<CreateQuery> = Query::of(request.uri())?;
+    let Query(query): Query<CreateQuery> = Query::from_uri(request.uri())?;
     let pairs = ImageQuery::try_from_uri(request.uri()).map_err(ApiError::bad_request)?;
     let changes = values(&pairs, "changes").cloned().collect();
     if let Some(source) = query.from_src.as_deref() {
@@ -403,10 +403,7 @@ async fn import(
         query.message.clone().filter(|text| !text.is_empty()).unwrap_or_else(|| format!("Imported from {source}"));
     let platform = platform(query.platform.as_deref().unwrap_or_default())?.unwrap_or_else(Platform::own);
     if platform.os != "linux" {
-        return Err(ApiError::bad_request(format!(
-            "operating system is not supported: {}: only linux is possible",
-            platform.os
-        )));
+        return Err(ApiError::bad_request(format!("operating system is not supported: {}: use linux", platform.os)));
     }
     let engine = state.engine.clone();
     let import =
@@ -446,13 +443,13 @@ pub(super) async fn prune(state: State, Query(query): Query<PruneQuery>) -> Resu
     let filters = Filters::parse(query.filters.as_deref(), &known).map_err(ApiError::bad_request)?;
     let dangling = filters.flag("dangling").map_err(ApiError::bad_request)?.unwrap_or(true);
     let until = filters.until().map_err(ApiError::bad_request)?;
-    let wanted = |image: &Image| {
+    let is_selected = |image: &Image| {
         (!dangling || image.tags.is_empty())
             && filters.labels("label", &image.config.labels)
             && !filters.any_label("label!", &image.config.labels)
             && until.is_none_or(|at| image.created < at)
     };
-    let removal = state.engine.prune_images(wanted);
+    let removal = state.engine.prune_images(is_selected);
     Ok(Json(api::PruneResponse { images_deleted: deleted_items(&removal), space_reclaimed: removal.bytes }))
 }
 
@@ -464,13 +461,13 @@ pub(super) async fn auth(state: State, body: axum::body::Bytes) -> Result<Json<A
     } else {
         Credentials::Token(SecretBytes::new(body.identitytoken.into_bytes()))
     };
-    let asked = tokio::time::timeout(LOGIN_LIMIT, state.engine.login(&body.serveraddress, &credentials)).await;
-    match asked {
+    let requested = tokio::time::timeout(LOGIN_TIMEOUT, state.engine.login(&body.serveraddress, &credentials)).await;
+    match requested {
         Ok(Ok(())) => Ok(Json(AuthResponse { status: "Login Succeeded".into(), identity_token: String::new() })),
         Ok(Err(error @ EngineError::Pull(_))) => Err(ApiError::unauthorized(with_causes(&error))),
         Ok(Err(error)) => Err(error.into()),
         Err(_) => Err(ApiError::unauthorized(format!(
-            "registry {} did not respond within {LOGIN_LIMIT:?}",
+            "registry {} did not respond within {LOGIN_TIMEOUT:?}",
             body.serveraddress
         ))),
     }

@@ -161,7 +161,7 @@ mod tests {
         match (parse_service(json.as_bytes()).map(drop), want) {
             (Ok(()), Ok(())) => {}
             (Err(error), Err(part)) => {
-                assert!(format!("{error:?}").contains(part), "{error:?} should say {part}");
+                assert!(format!("{error:?}").contains(part), "{error:?} should contain {part}");
                 assert_eq!(error.into_response().status(), axum::http::StatusCode::NOT_IMPLEMENTED);
             }
             (got, want) => panic!("{got:?} instead of {want:?}"),

@@ -47,7 +47,7 @@ pub(crate) const API_VERSION: &str = "1.56";
 const MINOR_MIN: u32 = 24;
 const MINOR_MAX: u32 = 56;
 
-/// Limit for the size of a request body. Must hold a config of 1 MB in base64.
+/// The maximum size of a request body. A config of 1 MB in base64 must fit.
 const BODY_LEN_MAX: usize = 16 << 20;
 
 pub(crate) type State = axum::extract::State<Arc<DaemonState>>;
@@ -68,10 +68,10 @@ impl ForceQuery {
 #[derive(Clone, Copy)]
 pub(crate) struct RequestedVersion(pub(crate) u32);
 
-type Rewritten = MapRequest<Router, fn(Request) -> Request>;
+type UnversionedRouter = MapRequest<Router, fn(Request) -> Request>;
 
 /// Returns the HTTP service for one listener.
-pub fn service(daemon: Arc<DaemonState>) -> axum::routing::IntoMakeService<Rewritten> {
+pub fn service(daemon: Arc<DaemonState>) -> axum::routing::IntoMakeService<UnversionedRouter> {
     let router = router()
         .layer(axum::extract::DefaultBodyLimit::max(BODY_LEN_MAX))
         .layer(map_response(system::add_common_headers))
@@ -160,8 +160,8 @@ fn containers_router() -> Router<Arc<DaemonState>> {
         .route("/containers/{owner}/{alias}", delete(containers::change::remove_link).fallback(unknown))
         .route("/containers/{id}/attach/ws", get(containers::websocket::attach))
         .route("/containers/{id}/resize", post(containers::attach::resize))
-        .route("/containers/{id}/top", get(containers::watch::top))
-        .route("/containers/{id}/stats", get(containers::watch::stats))
+        .route("/containers/{id}/top", get(containers::stats::top))
+        .route("/containers/{id}/stats", get(containers::stats::stats))
         .route("/containers/{id}/exec", post(exec::create))
         .route("/containers/{id}/changes", get(containers::files::changes))
         .route("/containers/{id}/export", get(containers::files::export))
@@ -201,8 +201,8 @@ fn networks_router() -> Router<Arc<DaemonState>> {
         .route("/networks/create", post(networks::create::create))
         .route("/networks/prune", post(networks::prune))
         .route("/networks/{id}", get(networks::inspect).delete(networks::remove))
-        .route("/networks/{id}/connect", post(networks::joining::connect))
-        .route("/networks/{id}/disconnect", post(networks::joining::disconnect))
+        .route("/networks/{id}/connect", post(networks::endpoints::connect))
+        .route("/networks/{id}/disconnect", post(networks::endpoints::disconnect))
 }
 
 /// Runs requests that change something in their own task, so that they complete even if the client
@@ -257,7 +257,7 @@ fn strip_version(mut request: Request) -> Request {
         return request;
     };
     let Ok(minor) = version.parse::<u32>() else { return request };
-    let asked = RequestedVersion(minor);
+    let requested = RequestedVersion(minor);
     let target = if (MINOR_MIN..=MINOR_MAX).contains(&minor) {
         format!("/{rest}")
     } else {
@@ -266,6 +266,6 @@ fn strip_version(mut request: Request) -> Request {
     if let Ok(uri) = target.parse() {
         *request.uri_mut() = uri;
     }
-    request.extensions_mut().insert(asked);
+    request.extensions_mut().insert(requested);
     request
 }

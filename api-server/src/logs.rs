@@ -23,7 +23,7 @@ use crate::ApiError;
 use crate::query::is_on;
 use crate::state::DaemonState;
 
-const FRAMES_AHEAD: usize = 256;
+const QUEUED_FRAMES_MAX: usize = 256;
 
 /// The query parameters of a request for logs.
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -76,7 +76,7 @@ impl LogParams {
         })
     }
 
-    /// Formats a line: the timestamp, `details` and the text, as far as they were requested.
+    /// Formats a log line. Prepends the timestamp and `details` if the client requested them.
     pub(crate) fn frame(&self, line: &LogLine, details: &str) -> Bytes {
         let mut text = String::new();
         if is_on(&self.timestamps) {
@@ -89,7 +89,7 @@ impl LogParams {
         if self.raw { text.into() } else { stream_frame(line.stream, text.as_bytes()) }
     }
 
-    /// Turns frames off or on. The output of a terminal is sent without them.
+    /// Sets whether lines are sent without frame headers, which is the format for terminals.
     pub(crate) fn raw(mut self, raw: bool) -> Self {
         self.raw = raw;
         self
@@ -109,7 +109,7 @@ pub(crate) fn stream_frame(source: LogSource, bytes: &[u8]) -> Bytes {
 
 /// Streams the logs of one container.
 pub(crate) fn container_logs(mut lines: LogStream, params: LogParams, details: String) -> Response {
-    let (frames, stream) = mpsc::channel(FRAMES_AHEAD);
+    let (frames, stream) = mpsc::channel(QUEUED_FRAMES_MAX);
     let raw = params.raw;
     tokio::spawn(async move {
         loop {
@@ -153,8 +153,8 @@ pub(crate) async fn task_logs(
     let node = daemon.swarm.node().await?;
     // If all tasks have terminals, there is only one stream.
     let raw = !tasks.is_empty() && tasks.iter().all(|task| task.spec.container.tty);
-    let relay = Relay { daemon: daemon.clone(), params: params.clone().raw(raw), query, own: node.id() };
-    let (frames, stream) = mpsc::channel(FRAMES_AHEAD);
+    let relay = TaskLogRelay { daemon: daemon.clone(), params: params.clone().raw(raw), query, own: node.id() };
+    let (frames, stream) = mpsc::channel(QUEUED_FRAMES_MAX);
     let mut known = BTreeSet::new();
     for task in tasks {
         known.insert(task.id);
@@ -168,14 +168,14 @@ pub(crate) async fn task_logs(
 
 /// Forwards the logs of tasks to one client.
 #[derive(Clone)]
-struct Relay {
+struct TaskLogRelay {
     daemon: Arc<DaemonState>,
     params: LogParams,
     query: LogQuery,
     own: skep_api::NodeId,
 }
 
-impl Relay {
+impl TaskLogRelay {
     async fn one(self, tables: Tables, task: Arc<Task>, frames: mpsc::Sender<Bytes>) {
         let Some(node_id) = task.node_id.filter(|_| task.status.state >= TaskState::Preparing) else { return };
         let options = task.log_driver().map(|driver| &driver.options).cloned().unwrap_or_default();

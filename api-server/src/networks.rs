@@ -2,7 +2,7 @@
 
 pub(super) mod create;
 pub(super) mod diagnose;
-pub(super) mod joining;
+pub(super) mod endpoints;
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -27,8 +27,8 @@ use super::{ApiError, State};
 use crate::filters::Filters;
 
 /// Timeout for removing a network that is still used by tasks that are shutting down.
-const SETTLING_LIMIT: Duration = Duration::from_secs(20);
-const SETTLING_PAUSE: Duration = Duration::from_millis(100);
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(20);
+const REMOVAL_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The predefined networks of every host: name, id, driver.
 const PREDEFINED: [(&str, &str, &str); 3] = [
@@ -47,7 +47,7 @@ pub(super) fn predefined_id(id: &str) -> &str {
     PREDEFINED.iter().find(|(name, ..)| *name == id).map_or(id, |(_, id, _)| id)
 }
 
-/// A network and its source.
+/// A network that this node knows, by the origin of its definition.
 enum KnownNetwork {
     Predefined(usize),
     /// A local network that a user created.
@@ -160,8 +160,8 @@ pub(super) fn subnet(subnet: impl ToString, gateway: impl ToString) -> api::Ipam
 }
 
 /// Returns the IPv4 subnet of a network, followed by its IPv6 subnet if it has one.
-pub(super) fn with_ipv6(v4: api::IpamConfig, side: Option<skep_api::OverlayIpv6>) -> Vec<api::IpamConfig> {
-    std::iter::once(v4).chain(side.map(|side| subnet(side.subnet, side.gateway))).collect()
+pub(super) fn with_ipv6(v4: api::IpamConfig, ipv6: Option<skep_api::OverlayIpv6>) -> Vec<api::IpamConfig> {
+    std::iter::once(v4).chain(ipv6.map(|ipv6| subnet(ipv6.subnet, ipv6.gateway))).collect()
 }
 
 fn add_local_details(described: &mut api::Network, network: &LocalNetwork) {
@@ -189,8 +189,8 @@ fn add_local_details(described: &mut api::Network, network: &LocalNetwork) {
 /// linearizable read.
 async fn known(state: &State) -> Result<Vec<KnownNetwork>, ApiError> {
     let mut known: Vec<KnownNetwork> = (0..PREDEFINED.len()).map(KnownNetwork::Predefined).collect();
-    let made = state.engine.networks().into_iter().filter(|network| network.id != DEFAULT_NETWORK);
-    known.extend(made.map(|network| KnownNetwork::Local(Box::new(network))));
+    let user_defined = state.engine.networks().into_iter().filter(|network| network.id != DEFAULT_NETWORK);
+    known.extend(user_defined.map(|network| KnownNetwork::Local(Box::new(network))));
     match state.swarm.manager().await {
         Ok(manager) => known.extend(manager.read().await?.networks.iter().cloned().map(KnownNetwork::Stored)),
         Err(_) => {
@@ -306,7 +306,7 @@ pub(super) async fn inspect(
 fn bridge_options(state: &State, bridge: &LocalNetwork) -> BTreeMap<String, String> {
     let defaults = [
         ("com.docker.network.bridge.default_bridge", "true".to_owned()),
-        ("com.docker.network.bridge.enable_icc", (!bridge.apart).to_string()),
+        ("com.docker.network.bridge.enable_icc", (!bridge.icc_disabled).to_string()),
         ("com.docker.network.bridge.enable_ip_masquerade", bridge.masquerade.to_string()),
         ("com.docker.network.bridge.host_binding_ipv4", "0.0.0.0".to_owned()),
         ("com.docker.network.bridge.name", state.config.networks.bridge.name.clone()),
@@ -343,11 +343,11 @@ fn members(state: &State, id: &str) -> BTreeMap<String, api::EndpointResource> {
 /// Returns the containers on this host in a swarm network.
 fn containers(state: &State, network: NetworkId) -> BTreeMap<String, api::EndpointResource> {
     let id = network.to_string();
-    let kept = state.engine.provided_network(&id);
+    let provided = state.engine.provided_network(&id);
     let resource = |container: &Inspection, address: Ipv4Addr| {
-        let prefix_len = kept.as_ref().map_or(32, |kept| kept.subnet.prefix_len());
-        let v6 = kept.as_ref().and_then(|kept| Some((kept.v6?, kept.subnet)));
-        let v6 = v6.map(|(side, v4)| format!("{}/{}", side.address(v4, address), side.subnet.prefix_len()));
+        let prefix_len = provided.as_ref().map_or(32, |provided| provided.subnet.prefix_len());
+        let v6 = provided.as_ref().and_then(|provided| Some((provided.v6?, provided.subnet)));
+        let v6 = v6.map(|(ipv6, v4)| format!("{}/{}", ipv6.address(v4, address), ipv6.subnet.prefix_len()));
         api::EndpointResource {
             name: container.config.name.clone(),
             endpoint_id: endpoint_id(&container.id, &id),
@@ -360,11 +360,12 @@ fn containers(state: &State, network: NetworkId) -> BTreeMap<String, api::Endpoi
     for container in state.engine.list() {
         let running = matches!(container.state, ContainerState::Running(_));
         let planned = match &container.config.network {
-            NetworkMode::Joined(joined) if running => joined.iter().find(|place| place.id == id),
+            NetworkMode::Joined(joined) if running => joined.iter().find(|membership| membership.id == id),
             _ => None,
         };
-        let held = container.state.endpoints().iter().find(|held| held.network == id).and_then(|held| held.address);
-        if let Some(address) = held.or_else(|| planned.map(|place| place.address)) {
+        let active =
+            container.state.endpoints().iter().find(|active| active.network == id).and_then(|active| active.address);
+        if let Some(address) = active.or_else(|| planned.map(|membership| membership.address)) {
             found.insert(container.id.clone(), resource(&container, address));
         }
     }
@@ -374,9 +375,9 @@ fn containers(state: &State, network: NetworkId) -> BTreeMap<String, api::Endpoi
 /// Returns the nodes with tasks or containers in the network.
 fn peers(tables: &Tables, network: NetworkId) -> Vec<api::PeerInfo> {
     let joined = |task: &&Arc<skep_api::Task>| {
-        !task.status.state.is_terminal() && task.networks.iter().any(|place| place.network == network)
+        !task.status.state.is_terminal() && task.networks.iter().any(|membership| membership.network == network)
     };
-    let attached = tables.attachments.iter().filter(|held| held.network == network).map(|held| held.node);
+    let attached = tables.attachments.iter().filter(|active| active.network == network).map(|active| active.node);
     let of_tasks = tables.tasks.iter().filter(joined).filter_map(|task| task.node_id);
     let nodes: std::collections::BTreeSet<_> = of_tasks.chain(attached).collect();
     let nodes = nodes.into_iter().filter_map(|id| tables.nodes.get(id));
@@ -386,12 +387,12 @@ fn peers(tables: &Tables, network: NetworkId) -> Vec<api::PeerInfo> {
 /// Returns the services in the network by name, with their tasks.
 fn services(tables: &Tables, network: NetworkId) -> BTreeMap<String, api::ServiceInfo> {
     let task_info = |task: &skep_api::Task| {
-        let place = task.networks.iter().find(|place| place.network == network)?;
+        let membership = task.networks.iter().find(|membership| membership.network == network)?;
         let ip = task.node_id.and_then(|id| tables.nodes.get(id)).map(|node| node.status.addr.clone());
         Some(api::TaskInfo {
             name: task.name(),
             endpoint_id: task.id.to_string(),
-            endpoint_ip: place.address.to_string(),
+            endpoint_ip: membership.address.to_string(),
             info: api::TaskHost { ip },
             state: task.status.state,
         })
@@ -425,13 +426,13 @@ pub(super) async fn remove(state: State, Path(name): Path<String>) -> Result<Sta
     };
     // When clients remove a stack, they remove the networks directly after the services, without
     // waiting for the tasks to stop.
-    let deadline = tokio::time::Instant::now() + SETTLING_LIMIT;
+    let deadline = tokio::time::Instant::now() + REMOVAL_TIMEOUT;
     loop {
         match state.swarm.manager().await?.execute(Command::RemoveNetwork { id }).await {
             Err(error)
                 if error.reason == ControlErrorKind::TemporarilyInUse && tokio::time::Instant::now() < deadline =>
             {
-                tokio::time::sleep(SETTLING_PAUSE).await;
+                tokio::time::sleep(REMOVAL_RETRY_DELAY).await;
             }
             // Like dockerd, return status 400 for networks in use.
             Err(error) if matches!(error.reason, ControlErrorKind::Conflict | ControlErrorKind::TemporarilyInUse) => {

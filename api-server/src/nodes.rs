@@ -36,14 +36,16 @@ fn describe(tables: &Tables, node: &Node, leader: Option<u64>, reachable: &BTree
     described
 }
 
-/// Says which other nodes do not answer a node on the data path. Nodes that are down are not named.
+/// Returns a warning that lists the nodes that `node` cannot reach on the data path. Ignores nodes
+/// that are down.
 fn data_path_problem(tables: &Tables, node: &Node) -> Option<String> {
     let is_up = |node: &Node| node.status.state == NodeState::Ready;
-    let silent = node.description.unreachable.iter().filter_map(|id| tables.nodes.get(*id)).filter(|node| is_up(node));
-    let silent: Vec<_> = silent.map(|node| node.description.hostname.as_str()).collect();
+    let unreachable_nodes =
+        node.description.unreachable.iter().filter_map(|id| tables.nodes.get(*id)).filter(|node| is_up(node));
+    let unreachable_nodes: Vec<_> = unreachable_nodes.map(|node| node.description.hostname.as_str()).collect();
     let port = tables.cluster()?.data_path_port;
-    let problem = || format!("no answer on UDP port {port} from {}: check the firewalls", silent.join(", "));
-    (is_up(node) && !silent.is_empty()).then(problem)
+    let problem = || format!("no answer on UDP port {port} from {}: check the firewalls", unreachable_nodes.join(", "));
+    (is_up(node) && !unreachable_nodes.is_empty()).then(problem)
 }
 
 #[derive(Deserialize)]

@@ -110,8 +110,8 @@ pub(super) async fn list_secrets(state: State, Query(query): Query<ListQuery>) -
 pub(super) async fn create_secret(state: State, body: JsonBody) -> Result<(StatusCode, Json<CreatedObject>), ApiError> {
     let spec: SecretSpec = parse(&body)?;
     let name = spec.name.clone();
-    let made = state.swarm.manager().await?.execute(Command::CreateSecret { spec }).await;
-    let id = created(made.map_err(|error| docker_error(error, "secret", &name))?);
+    let result = state.swarm.manager().await?.execute(Command::CreateSecret { spec }).await;
+    let id = created(result.map_err(|error| docker_error(error, "secret", &name))?);
     Ok((StatusCode::CREATED, Json(CreatedObject { id })))
 }
 
@@ -146,8 +146,8 @@ pub(super) async fn list_configs(state: State, Query(query): Query<ListQuery>) -
 pub(super) async fn create_config(state: State, body: JsonBody) -> Result<(StatusCode, Json<CreatedObject>), ApiError> {
     let spec: ConfigSpec = parse(&body)?;
     let name = spec.name.clone();
-    let made = state.swarm.manager().await?.execute(Command::CreateConfig { spec }).await;
-    let id = created(made.map_err(|error| docker_error(error, "config", &name))?);
+    let result = state.swarm.manager().await?.execute(Command::CreateConfig { spec }).await;
+    let id = created(result.map_err(|error| docker_error(error, "config", &name))?);
     Ok((StatusCode::CREATED, Json(CreatedObject { id })))
 }
 

@@ -16,7 +16,7 @@ use super::ApiError;
 pub(super) struct Query<T>(pub(super) T);
 
 impl<T: DeserializeOwned> Query<T> {
-    pub(super) fn of(uri: &Uri) -> Result<Self, ApiError> {
+    pub(super) fn from_uri(uri: &Uri) -> Result<Self, ApiError> {
         let mut names = BTreeSet::new();
         let parts = uri.query().unwrap_or_default().split('&').filter(|part| {
             let (name, value) = part.split_once('=').unwrap_or((*part, ""));
@@ -33,12 +33,12 @@ impl<T: DeserializeOwned, S: Sync> FromRequestParts<S> for Query<T> {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
-        Self::of(&parts.uri)
+        Self::from_uri(&parts.uri)
     }
 }
 
-/// Returns whether a boolean parameter is on. Like with dockerd, any value turns it on, except for
-/// those that say no.
+/// Returns whether a boolean parameter is true. As in dockerd, every value is true except for "",
+/// "0", "no", "false" and "none".
 pub(crate) fn is_on(text: &str) -> bool {
     !matches!(text.trim().to_ascii_lowercase().as_str(), "" | "0" | "no" | "false" | "none")
 }
@@ -67,7 +67,7 @@ mod tests {
 
     #[track_caller]
     fn check(query: &str, want: Option<(Option<i64>, &str)>) {
-        let parsed = Query::of(&format!("/stop{query}").parse().unwrap()).map(|Query(params)| params);
+        let parsed = Query::from_uri(&format!("/stop{query}").parse().unwrap()).map(|Query(params)| params);
         assert_eq!(parsed.ok(), want.map(|(t, name)| Params { t, name: name.into() }), "{query}");
     }
 

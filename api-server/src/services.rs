@@ -226,7 +226,7 @@ pub(super) async fn update(
         "" => {
             let mut spec = parse_service(&body)?;
             let provided = registry_auth(&headers)?;
-            let kept = match (query.registry_auth_from.as_str(), &before.previous_spec) {
+            let auth_source = match (query.registry_auth_from.as_str(), &before.previous_spec) {
                 ("" | "spec", _) => &before.spec,
                 ("previous-spec", Some(previous)) => previous,
                 ("previous-spec", None) => {
@@ -238,10 +238,12 @@ pub(super) async fn update(
                     )));
                 }
             };
-            let auth = if provided.is_empty() { kept.task_template.container.registry_auth.clone() } else { provided };
+            let auth =
+                if provided.is_empty() { auth_source.task_template.container.registry_auth.clone() } else { provided };
             set_registry_auth(&mut spec, auth);
             check_ports(&spec, Some(&before.spec))?;
-            // An unchanged image stays as it is, even if an earlier version did not pin it.
+            // Only pin a changed image name, even if an earlier version of Skep did not pin the
+            // current one.
             if spec.task_template.container.image != before.spec.task_template.container.image {
                 pin_image(&state, &mut spec).await?;
             }

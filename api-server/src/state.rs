@@ -1,4 +1,4 @@
-//! The state of the daemon that requests work on.
+//! The daemon's state that request handlers share.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -43,7 +43,7 @@ impl std::fmt::Debug for Reloadable {
 }
 
 impl Reloadable {
-    fn of(config: &DaemonConfig) -> Self {
+    fn from_config(config: &DaemonConfig) -> Self {
         Self { registries: config.registries.clone(), log_level: config.log_level.clone() }
     }
 }
@@ -58,7 +58,7 @@ impl DaemonState {
             engine,
             swarm,
             stop: CancellationToken::new(),
-            reloadable: Mutex::new(Reloadable::of(&config)),
+            reloadable: Mutex::new(Reloadable::from_config(&config)),
             config,
         }
     }
@@ -66,7 +66,7 @@ impl DaemonState {
     /// Applies the settings of `config` that need no restart.
     pub fn reload(&self, config: &DaemonConfig) {
         self.engine.set_registries(config.registries.clone());
-        *self.reloadable.lock().expect("no thread panics while holding the lock") = Reloadable::of(config);
+        *self.reloadable.lock().expect("no thread panics while holding the lock") = Reloadable::from_config(config);
         self.engine.emit_event_for_daemon("reload", &self.id, self.attributes());
     }
 

@@ -17,17 +17,17 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::ReceiverStream;
 
-/// Limit of pieces that wait for a slow client.
-const PIECES_AHEAD: usize = 16;
-const PIECE_LEN: usize = 64 << 10;
+/// The maximum number of chunks queued for a slow client. The writer blocks when the queue is full.
+const QUEUED_CHUNKS_MAX: usize = 16;
+const CHUNK_LEN: usize = 64 << 10;
 
 /// Limits for reading the rest of a request's body that no handler needs.
-const UNWANTED_LEN_MAX: usize = 1 << 30;
-const UNWANTED_TIME_MAX: Duration = Duration::from_secs(10);
+const DRAIN_LEN_MAX: usize = 1 << 30;
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A request's body that returns itself through a channel if it is dropped before its end.
+/// A request body that sends its unread remainder to a channel when it is dropped.
 struct RecoverableBody {
-    pieces: BodyDataStream,
+    chunks: BodyDataStream,
     rest: Option<oneshot::Sender<BodyDataStream>>,
 }
 
@@ -35,7 +35,7 @@ impl Stream for RecoverableBody {
     type Item = Result<Bytes, axum::Error>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        let next = Pin::new(&mut self.pieces).poll_next(context);
+        let next = Pin::new(&mut self.chunks).poll_next(context);
         if !matches!(next, Poll::Pending | Poll::Ready(Some(Ok(_)))) {
             self.rest = None;
         }
@@ -46,9 +46,9 @@ impl Stream for RecoverableBody {
 impl Drop for RecoverableBody {
     fn drop(&mut self) {
         if let Some(rest) = self.rest.take() {
-            let pieces = std::mem::replace(&mut self.pieces, Body::empty().into_data_stream());
+            let chunks = std::mem::replace(&mut self.chunks, Body::empty().into_data_stream());
             // The receiver is gone if the response was already returned.
-            drop(rest.send(pieces));
+            drop(rest.send(chunks));
         }
     }
 }
@@ -61,19 +61,19 @@ pub(super) async fn drain_request_body(request: Request, next: Next) -> Response
         return next.run(request).await;
     }
     let (sender, mut rest) = oneshot::channel();
-    let body = |body: Body| Body::from_stream(RecoverableBody { pieces: body.into_data_stream(), rest: Some(sender) });
+    let body = |body: Body| Body::from_stream(RecoverableBody { chunks: body.into_data_stream(), rest: Some(sender) });
     let response = next.run(request.map(body)).await;
-    if let Ok(mut unwanted) = rest.try_recv() {
+    if let Ok(mut unread) = rest.try_recv() {
         let mut len = 0;
         let reading = async {
-            while len < UNWANTED_LEN_MAX
-                && let Some(Ok(piece)) = unwanted.next().await
+            while len < DRAIN_LEN_MAX
+                && let Some(Ok(chunk)) = unread.next().await
             {
-                len += piece.len();
+                len += chunk.len();
             }
         };
         // Closes the connection if the client sends too much or too slowly.
-        drop(tokio::time::timeout(UNWANTED_TIME_MAX, reading).await);
+        drop(tokio::time::timeout(DRAIN_TIMEOUT, reading).await);
     }
     response
 }
@@ -90,7 +90,7 @@ pub(super) fn read_body<T: Send + 'static>(
 
 /// Writes a response's body from blocking code. Returns an error once the client has disconnected.
 pub(super) struct BodyWriter {
-    pieces: mpsc::Sender<io::Result<Bytes>>,
+    chunks: mpsc::Sender<io::Result<Bytes>>,
     buffer: Vec<u8>,
 }
 
@@ -99,15 +99,15 @@ impl BodyWriter {
         if self.buffer.is_empty() {
             return Ok(());
         }
-        let piece = std::mem::take(&mut self.buffer);
-        self.pieces.blocking_send(Ok(piece.into())).map_err(|_| io::ErrorKind::BrokenPipe.into())
+        let chunk = std::mem::take(&mut self.buffer);
+        self.chunks.blocking_send(Ok(chunk.into())).map_err(|_| io::ErrorKind::BrokenPipe.into())
     }
 }
 
 impl Write for BodyWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.buffer.extend_from_slice(bytes);
-        if self.buffer.len() >= PIECE_LEN {
+        if self.buffer.len() >= CHUNK_LEN {
             self.send()?;
         }
         Ok(bytes.len())
@@ -124,12 +124,12 @@ pub(super) fn stream_response(
     kind: &'static str,
     write: impl FnOnce(&mut BodyWriter) -> io::Result<()> + Send + 'static,
 ) -> Response {
-    let (pieces, stream) = mpsc::channel(PIECES_AHEAD);
+    let (chunks, stream) = mpsc::channel(QUEUED_CHUNKS_MAX);
     tokio::task::spawn_blocking(move || {
-        let mut writer = BodyWriter { pieces: pieces.clone(), buffer: Vec::new() };
+        let mut writer = BodyWriter { chunks: chunks.clone(), buffer: Vec::new() };
         if let Err(error) = write(&mut writer).and_then(|()| writer.flush()) {
             // The client may have disconnected.
-            drop(pieces.blocking_send(Err(error)));
+            drop(chunks.blocking_send(Err(error)));
         }
     });
     ([(header::CONTENT_TYPE, kind)], Body::from_stream(ReceiverStream::new(stream))).into_response()

@@ -54,7 +54,7 @@ fn text(secret: &SecretBytes) -> String {
     String::from_utf8_lossy(secret.expose()).into_owned()
 }
 
-fn refuse_external_ca(spec: &SwarmSpec) -> Result<(), ApiError> {
+fn reject_external_ca(spec: &SwarmSpec) -> Result<(), ApiError> {
     if spec.ca_config.external_cas.is_empty() {
         return Ok(());
     }
@@ -65,7 +65,7 @@ fn refuse_external_ca(spec: &SwarmSpec) -> Result<(), ApiError> {
 
 pub(super) async fn init(state: State, body: JsonBody) -> Result<Json<String>, ApiError> {
     let mut body: api::InitRequest = parse(&body)?;
-    refuse_external_ca(&body.spec)?;
+    reject_external_ca(&body.spec)?;
     body.spec.encryption_config.auto_lock_managers |= body.auto_lock_managers;
     check_pools(&body.default_addr_pool, body.subnet_size)?;
     // A new swarm first generates its own root certificate. It is then rotated to the one in the
@@ -84,7 +84,7 @@ pub(super) async fn init(state: State, body: JsonBody) -> Result<Json<String>, A
         data_path_port: body.data_path_port,
     };
     let is_new = !body.force_new_cluster;
-    let made = if is_new { state.swarm.init(request).await? } else { state.swarm.recover(request).await? };
+    let node_id = if is_new { state.swarm.init(request).await? } else { state.swarm.recover(request).await? };
     if has_custom_root || !is_new {
         let applied = apply_spec(&state, body.spec).await;
         if applied.is_err() && is_new {
@@ -93,7 +93,7 @@ pub(super) async fn init(state: State, body: JsonBody) -> Result<Json<String>, A
         }
         applied?;
     }
-    Ok(Json(made))
+    Ok(Json(node_id))
 }
 
 /// Applies the settings in the request to an existing swarm. All others stay unchanged.
@@ -126,12 +126,12 @@ async fn apply_spec(state: &State, requested: SwarmSpec) -> Result<(), ApiError>
         }
     };
     // An unreachable node delays the rotation. 'swarm ca' shows its progress.
-    let _ = tokio::time::timeout(ROOT_LIMIT, rotated).await;
+    let _ = tokio::time::timeout(CA_ROTATION_TIMEOUT, rotated).await;
     Ok(())
 }
 
 /// Timeout for the rotation to the root certificate in an init request.
-const ROOT_LIMIT: Duration = Duration::from_secs(5);
+const CA_ROTATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns the address in the request, or else the one in the daemon's configuration.
 fn advertised(state: &State, requested: String) -> String {
@@ -197,7 +197,7 @@ pub(super) struct UpdateQuery {
 
 pub(super) async fn update(state: State, Query(query): Query<UpdateQuery>, body: JsonBody) -> Result<(), ApiError> {
     let requested: SwarmSpec = parse(&body)?;
-    refuse_external_ca(&requested)?;
+    reject_external_ca(&requested)?;
     let root_key = requested.ca_config.root_key();
     let command = Command::UpdateCluster {
         version: query.version,

@@ -190,11 +190,11 @@ fn warnings(state: &State) -> Vec<String> {
 }
 
 fn security_options(state: &State) -> Vec<String> {
-    let gain_nothing = state.config.no_new_privileges.then_some("name=no-new-privileges");
+    let no_new_privileges = state.config.no_new_privileges.then_some("name=no-new-privileges");
     let mapped = state.config.id_map.as_ref().map(|_| "name=userns");
     let apparmor = has_apparmor().then_some("name=apparmor");
     let always = ["name=seccomp,profile=builtin", "name=cgroupns"];
-    apparmor.into_iter().chain(always).chain(mapped).chain(gain_nothing).map(str::to_owned).collect()
+    apparmor.into_iter().chain(always).chain(mapped).chain(no_new_privileges).map(str::to_owned).collect()
 }
 
 fn runtimes(state: &State) -> BTreeMap<String, Runtime> {

@@ -53,12 +53,13 @@ pub(super) async fn list(state: State, Query(query): Query<ListQuery>) -> Result
 
 /// Converts a task for a client. Includes the details of its networks.
 fn describe(task: &Task, tables: &Tables) -> api::Task {
-    let attachment = |place: &TaskAddress| {
-        let network = tables.networks.get(place.network)?;
-        let v4 = format!("{}/{}", place.address, network.subnet.prefix_len());
+    let attachment = |membership: &TaskAddress| {
+        let network = tables.networks.get(membership.network)?;
+        let v4 = format!("{}/{}", membership.address, network.subnet.prefix_len());
         // Docker's ingress network only has IPv4 addresses. Traefik connects to the last one.
         let v6 = network.v6.filter(|_| !network.spec.ingress);
-        let v6 = v6.map(|side| format!("{}/{}", side.address(network.subnet, place.address), side.subnet.prefix_len()));
+        let v6 =
+            v6.map(|ipv6| format!("{}/{}", ipv6.address(network.subnet, membership.address), ipv6.subnet.prefix_len()));
         Some(api::NetworkAttachment {
             network: describe_network(network),
             addresses: std::iter::once(v4).chain(v6).collect(),

@@ -49,14 +49,19 @@ pub(super) async fn list(
     let known = ["name", "label", "dangling", "driver"];
     let filters = Filters::parse(query.filters.as_deref(), &known).map_err(ApiError::bad_request)?;
     let dangling = filters.flag("dangling").map_err(ApiError::bad_request)?;
-    let wanted = |volume: &Volume| {
+    let is_selected = |volume: &Volume| {
         filters.any("name", |pattern| Engine::name_matches(pattern, &volume.name))
             && filters.labels("label", &volume.labels)
             && filters.any("driver", |driver| driver == "local")
             && dangling.is_none_or(|dangling| state.engine.volume_users(&volume.name).is_empty() == dangling)
     };
-    let mut volumes: Vec<_> =
-        state.engine.volumes().iter().filter(|volume| wanted(volume)).map(|volume| describe(&state, volume)).collect();
+    let mut volumes: Vec<_> = state
+        .engine
+        .volumes()
+        .iter()
+        .filter(|volume| is_selected(volume))
+        .map(|volume| describe(&state, volume))
+        .collect();
     if query.nodes.is_some() {
         nodes::add(&state, &filters, &mut volumes).await;
     }
@@ -132,12 +137,12 @@ pub(super) async fn prune(
     let filters = Filters::parse(query.filters.as_deref(), &known).map_err(ApiError::bad_request)?;
     let is_old = version.is_some_and(|Extension(RequestedVersion(minor))| minor < PRUNES_ANONYMOUS_SINCE);
     let all = filters.flag("all").map_err(ApiError::bad_request)? == Some(true) || is_old;
-    let wanted = |volume: &Volume| {
+    let is_selected = |volume: &Volume| {
         // Named volumes are only removed if all volumes are requested.
         (all || volume.anonymous)
             && filters.labels("label", &volume.labels)
             && !filters.any_label("label!", &volume.labels)
     };
-    let (volumes_deleted, space_reclaimed) = state.engine.prune_volumes(wanted);
+    let (volumes_deleted, space_reclaimed) = state.engine.prune_volumes(is_selected);
     Ok(Json(api::PruneResponse { volumes_deleted, space_reclaimed }))
 }

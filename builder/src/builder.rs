@@ -20,27 +20,27 @@ use skep_images::store::{ConfigBlob, HistoryEntry, Image};
 use skep_images::{Platform, normalize};
 use tokio::sync::mpsc;
 
-use crate::cache::key;
+use crate::cache::cache_key;
 use crate::error::BuildError;
-use crate::events::{BuildOutput, Step};
+use crate::events::{BuildOutput, BuildStep};
 use crate::options::NamedContext;
-use crate::plan::Plan;
-use crate::stage_state::{Stage, absolute, args};
+use crate::plan::BuildPlan;
+use crate::stage_state::{StageState, absolute, args};
 
 /// The default for the `PATH` variable.
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// Builds one stage.
-pub(super) struct Builder {
-    pub(super) plan: Arc<Plan>,
+pub(super) struct StageBuilder {
+    pub(super) plan: Arc<BuildPlan>,
     pub(super) number: usize,
     /// The finished stages that this stage depends on.
-    pub(super) done: BTreeMap<usize, Stage>,
+    pub(super) finished: BTreeMap<usize, StageState>,
     pub(super) output: mpsc::Sender<BuildOutput>,
-    /// The number of the current step, see [`Step::number`].
+    /// The number of the current step, see [`BuildStep::number`].
     pub(super) step: usize,
     /// The number of steps of this stage so far that can change files.
-    pub(super) place: usize,
+    pub(super) position: usize,
 }
 
 /// Returns whether an instruction can add layers to a stage. FROM adds the layers of the base
@@ -49,12 +49,12 @@ fn changes_files(instruction: &Instruction) -> bool {
     matches!(instruction.name.as_str(), "FROM" | "RUN" | "COPY" | "ADD" | "WORKDIR")
 }
 
-impl Builder {
+impl StageBuilder {
     pub(super) async fn send(&self, output: BuildOutput) -> Result<(), BuildError> {
         self.output.send(output).await.map_err(|_| BuildError::Cancelled)
     }
 
-    pub(super) async fn build(mut self) -> Result<Stage, BuildError> {
+    pub(super) async fn build(mut self) -> Result<StageState, BuildError> {
         let built = self.run_steps().await;
         if let Err(error) = &built {
             self.send(BuildOutput::Failed(self.step, error.to_string())).await?;
@@ -62,7 +62,7 @@ impl Builder {
         built
     }
 
-    async fn run_steps(&mut self) -> Result<Stage, BuildError> {
+    async fn run_steps(&mut self) -> Result<StageState, BuildError> {
         let plan = self.plan.clone();
         let parsed = &plan.stages[self.number];
         self.next_step(&parsed.from).await?;
@@ -88,30 +88,35 @@ impl Builder {
     async fn next_step(&mut self, instruction: &Instruction) -> Result<(), BuildError> {
         self.step += 1;
         if changes_files(instruction) {
-            self.place += 1;
+            self.position += 1;
         }
-        let of = 1 + self.plan.stages[self.number].body.iter().filter(|step| changes_files(step)).count();
-        let step = Step {
+        let count = 1 + self.plan.stages[self.number].body.iter().filter(|step| changes_files(step)).count();
+        let step = BuildStep {
             number: self.step,
-            of: self.plan.steps,
+            total: self.plan.steps,
             text: format!("{} {}{}", instruction.name, instruction.written_flags(), instruction.rest),
             stage: self.plan.stage_name(self.number),
-            place: changes_files(instruction).then_some((self.place, of)),
+            position: changes_files(instruction).then_some((self.position, count)),
         };
         self.send(BuildOutput::Started(step)).await
     }
 
     /// Returns the initial state of a stage whose FROM names `scratch`, another stage, or an image.
-    async fn base(&self, name: &str, platform: Option<&Platform>) -> Result<Stage, BuildError> {
+    async fn base(&self, name: &str, platform: Option<&Platform>) -> Result<StageState, BuildError> {
         let named = self.plan.options.contexts.get(name);
         if name == "scratch" || matches!(named, Some(NamedContext::Image(image)) if image == "scratch") {
             let mut draft = Draft::default();
             set_env(&mut draft.config.env, "PATH", PATH);
             let platform = platform.cloned().unwrap_or_else(Platform::own);
-            return Ok(Stage { key: key(&["scratch", &platform.to_string()]), draft, platform, ..Stage::default() });
+            return Ok(StageState {
+                key: cache_key(&["scratch", &platform.to_string()]),
+                draft,
+                platform,
+                ..StageState::default()
+            });
         }
         if named.is_none()
-            && let Some(other) = self.plan.stage_of(name, self.number).and_then(|other| self.done.get(&other))
+            && let Some(other) = self.plan.find_stage(name, self.number).and_then(|other| self.finished.get(&other))
         {
             let mut stage = other.clone();
             stage.draft.cmd_is_own = false;
@@ -125,7 +130,7 @@ impl Builder {
         if !draft.config.env.iter().any(|var| var.starts_with("PATH=")) {
             set_env(&mut draft.config.env, "PATH", PATH);
         }
-        Ok(Stage {
+        Ok(StageState {
             draft,
             layers: image.layers.clone(),
             history: blob.map(|blob| blob.history).unwrap_or_default(),
@@ -165,7 +170,7 @@ impl Builder {
         Ok(image)
     }
 
-    /// Returns the cached result of a step, like [`Plan::cached`]. Returns `None` if the user has
+    /// Returns the cached result of a step, like [`BuildPlan::cached`]. Returns `None` if the user has
     /// disabled the cache for this stage.
     pub(super) fn cached(&self, key: &str) -> Option<Option<Digest>> {
         let name = self.plan.stages[self.number].name.as_deref().unwrap_or_default();
@@ -174,19 +179,19 @@ impl Builder {
     }
 
     /// Returns the value of a variable. ENV takes precedence over ARG.
-    pub(super) fn lookup(stage: &Stage, name: &str) -> Option<String> {
+    pub(super) fn lookup(stage: &StageState, name: &str) -> Option<String> {
         let env =
             stage.draft.config.env.iter().find_map(|var| var.strip_prefix(name)?.strip_prefix('=').map(str::to_owned));
         env.or_else(|| stage.args.get(name).cloned())
     }
 
-    async fn apply(&self, stage: &mut Stage, instruction: &Instruction) -> Result<(), BuildError> {
+    async fn apply(&self, stage: &mut StageState, instruction: &Instruction) -> Result<(), BuildError> {
         let before = stage.clone();
         let lookup = |name: &str| Self::lookup(&before, name);
         if let Some(applied) = stage.draft.apply(instruction, self.plan.escape, &lookup) {
             applied.map_err(BuildError::Dockerfile)?;
             let state = serde_json::to_string(&stage.draft.config).unwrap_or_default();
-            stage.key = key(&[&before.key, &instruction.name, &state]);
+            stage.key = cache_key(&[&before.key, &instruction.name, &state]);
             if self.cached(&stage.key).is_some() {
                 self.send(BuildOutput::Cached(self.step)).await?;
             } else {
@@ -203,8 +208,8 @@ impl Builder {
                 Ok(())
             }
             "WORKDIR" => {
-                let wanted = expand(&instruction.rest)?;
-                self.workdir(stage, instruction, &wanted).await
+                let requested = expand(&instruction.rest)?;
+                self.workdir(stage, instruction, &requested).await
             }
             "RUN" => self.run_command(stage, instruction).await,
             "COPY" | "ADD" => {
@@ -218,7 +223,7 @@ impl Builder {
 
     fn arg(
         &self,
-        stage: &mut Stage,
+        stage: &mut StageState,
         instruction: &Instruction,
         lookup: &dyn Fn(&str) -> Option<String>,
     ) -> Result<(), BuildError> {
@@ -231,12 +236,17 @@ impl Builder {
         Ok(())
     }
 
-    async fn workdir(&self, stage: &mut Stage, instruction: &Instruction, wanted: &str) -> Result<(), BuildError> {
+    async fn workdir(
+        &self,
+        stage: &mut StageState,
+        instruction: &Instruction,
+        requested: &str,
+    ) -> Result<(), BuildError> {
         let current = if stage.draft.config.working_dir.is_empty() { "/" } else { &stage.draft.config.working_dir };
-        let dir = format!("/{}", clean(&absolute(current, wanted)).display());
+        let dir = format!("/{}", clean(&absolute(current, requested)).display());
         stage.draft.config.working_dir.clone_from(&dir);
         let user = stage.draft.config.user.clone();
-        stage.key = key(&[&stage.key, "WORKDIR", &dir, &user]);
+        stage.key = cache_key(&[&stage.key, "WORKDIR", &dir, &user]);
         let failed = |error: io::Error| BuildError::Step { step: format!("WORKDIR {dir}"), reason: error.to_string() };
         let store = self.plan.engine.image_store();
         if let Some(layer) = self.cached(&stage.key) {
@@ -262,7 +272,7 @@ impl Builder {
     }
 
     /// Adds a step to the image's history.
-    pub(super) fn add_history(&self, stage: &mut Stage, instruction: &Instruction, empty_layer: bool) {
+    pub(super) fn add_history(&self, stage: &mut StageState, instruction: &Instruction, empty_layer: bool) {
         let text = match instruction.name.as_str() {
             "RUN" => {
                 // Clients parse this format: the number of build arguments, the arguments, then the

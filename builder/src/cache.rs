@@ -15,18 +15,18 @@ use crate::error::BuildError;
 
 /// A record of the results of a build's steps, and of the images that the build is based on.
 #[derive(Clone, Debug, Default)]
-pub struct Steps(Arc<Mutex<Records>>);
+pub struct BuildSteps(Arc<Mutex<StepRecords>>);
 
 #[derive(Debug, Default)]
-struct Records {
+struct StepRecords {
     /// Layers by the cache keys of their steps.
     layers: BTreeMap<String, StepLayer>,
     /// Digests of the base images, by package URL.
     materials: BTreeMap<String, String>,
 }
 
-impl Steps {
-    fn lock(&self) -> MutexGuard<'_, Records> {
+impl BuildSteps {
+    fn lock(&self) -> MutexGuard<'_, StepRecords> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -66,7 +66,7 @@ pub(super) fn imported_steps(engine: &Engine, images: &[String]) -> BTreeMap<Str
 
 /// Creates an image that contains only the build cache and its layers. Other hosts can use the
 /// cache after the image is pushed to a registry.
-pub fn store_cache(engine: &Engine, steps: &Steps, name: &str) -> Result<Image, BuildError> {
+pub fn store_cache(engine: &Engine, steps: &BuildSteps, name: &str) -> Result<Image, BuildError> {
     let failed =
         |error: io::Error| BuildError::Step { step: "storing the build cache".into(), reason: error.to_string() };
     let tag = normalize(name).ok_or_else(|| BuildError::Dockerfile(format!("invalid reference format: {name:?}")))?;
@@ -82,7 +82,7 @@ pub fn store_cache(engine: &Engine, steps: &Steps, name: &str) -> Result<Image, 
 }
 
 /// Returns a cache key for the combination of `parts`.
-pub(super) fn key(parts: &[&str]) -> String {
+pub(super) fn cache_key(parts: &[&str]) -> String {
     let mut hash = Sha256::new();
     for part in parts {
         hash.update((part.len() as u64).to_le_bytes());

@@ -16,7 +16,7 @@ const IGNORE_LEN_MAX: u64 = 1 << 20;
 
 /// A directory tree from which files can be copied.
 #[derive(Debug)]
-pub(crate) struct Sources {
+pub(crate) struct SourceTree {
     root: PathBuf,
     /// Whether copies keep the owners of the files.
     has_owners: bool,
@@ -42,7 +42,7 @@ impl From<PathBuf> for SourcePath {
     }
 }
 
-impl Sources {
+impl SourceTree {
     /// Opens a build context and applies its `.dockerignore`. `dockerfile_dir` is the directory
     /// that contains the Dockerfile, which can be outside of the build context.
     pub(crate) fn context(root: &Path, dockerfile_dir: &Path, dockerfile: &str) -> io::Result<Self> {
@@ -59,7 +59,7 @@ impl Sources {
     }
 
     /// Returns the complete tree at `root`. Copies of its files keep their owners.
-    pub(crate) fn whole(root: &Path) -> Self {
+    pub(crate) fn unfiltered(root: &Path) -> Self {
         Self { root: root.to_owned(), has_owners: true, ignored: Vec::new(), excluded: Vec::new() }
     }
 
@@ -90,11 +90,11 @@ impl Sources {
     /// it are created.
     pub(crate) fn find_with_parents(&self, pattern: &str) -> io::Result<Vec<SourcePath>> {
         let dropped = pattern.split_once("/./").map_or(0, |(before, _)| root::clean(before).components().count());
-        let found = self.find_to(pattern, if pattern.contains("**") { usize::MAX } else { 0 })?;
+        let found = self.find_to_depth(pattern, if pattern.contains("**") { usize::MAX } else { 0 })?;
         let with_parents = |path: PathBuf| {
-            let kept: PathBuf = path.components().skip(dropped).collect();
+            let relative: PathBuf = path.components().skip(dropped).collect();
             let is_dir = root::open_in_root(&self.root, &path)?.metadata()?.is_dir();
-            let below = if is_dir { kept } else { kept.parent().map(Path::to_owned).unwrap_or_default() };
+            let below = if is_dir { relative } else { relative.parent().map(Path::to_owned).unwrap_or_default() };
             Ok(SourcePath { path, below: Some(below) })
         };
         found.into_iter().map(with_parents).collect()
@@ -114,12 +114,12 @@ impl Sources {
     /// Like in BuildKit, `**` has the same meaning as `*`. A pattern without wildcards must match a
     /// file. Other patterns may match nothing, because Dockerfiles use them for optional files.
     pub(crate) fn find(&self, pattern: &str) -> io::Result<Vec<SourcePath>> {
-        Ok(self.find_to(&pattern.replace("**", "*"), 0)?.into_iter().map(SourcePath::from).collect())
+        Ok(self.find_to_depth(&pattern.replace("**", "*"), 0)?.into_iter().map(SourcePath::from).collect())
     }
 
     /// Returns the paths that match `pattern`. Searches directories up to `depth` levels deep, or
     /// as deep as the pattern if that is more.
-    fn find_to(&self, pattern: &str, depth: usize) -> io::Result<Vec<PathBuf>> {
+    fn find_to_depth(&self, pattern: &str, depth: usize) -> io::Result<Vec<PathBuf>> {
         let path = root::clean(pattern);
         let text = path.to_string_lossy();
         if !has_wildcard(&text) {
@@ -150,7 +150,7 @@ impl Sources {
         Ok(found.into_iter().collect())
     }
 
-    /// Whether copies keep the owner of the files.
+    /// Returns whether copies keep the owners of the files.
     pub(crate) fn has_owners(&self) -> bool {
         self.has_owners
     }
@@ -274,7 +274,7 @@ mod tests {
             fs::write(dir.path().join(path), path).unwrap();
         }
         fs::write(dir.path().join(".dockerignore"), "# no\n*.txt\n!b.txt\n**/*.o\n/target\n").unwrap();
-        let sources = Sources::context(dir.path(), dir.path(), "Dockerfile").unwrap();
+        let sources = SourceTree::context(dir.path(), dir.path(), "Dockerfile").unwrap();
         let ignored = |path: &str| sources.is_ignored(Path::new(path));
         assert!(ignored("a.txt") && !ignored("b.txt") && !ignored("src/c.txt"));
         assert!(ignored("src/deep/d.o") && ignored("target/x") && ignored("target"));

@@ -1,13 +1,12 @@
 //! The events that report the progress of a build.
 
 use skep_images::short;
-use skep_images::store::Image;
 use skep_log_drivers::Stream;
 
 /// An event during a build. Steps are identified by their numbers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BuildOutput {
-    Started(Step),
+    Started(BuildStep),
     /// The result of the step was found in the cache.
     Cached(usize),
     /// The step runs in the container with this id.
@@ -27,7 +26,7 @@ impl BuildOutput {
     /// Returns the event as text in the format of Docker's classic builder.
     pub fn text(&self) -> Option<String> {
         Some(match self {
-            Self::Started(step) => format!("Step {}/{} : {}\n", step.number, step.of, step.text),
+            Self::Started(step) => format!("Step {}/{} : {}\n", step.number, step.total, step.text),
             Self::Cached(_) => " ---> Using cache\n".into(),
             Self::Running(_, id) => format!(" ---> Running in {}\n", short(id)),
             Self::Written(_, stream, bytes) => {
@@ -44,17 +43,17 @@ impl BuildOutput {
 
 /// A build step: one instruction of the Dockerfile.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Step {
+pub struct BuildStep {
     /// The number of the step, starting at 1. The steps of all stages in the build are numbered
     /// together.
     pub number: usize,
     /// The total number of steps.
-    pub of: usize,
+    pub total: usize,
     /// The instruction with its flags.
     pub text: String,
     /// The name of the stage. Empty if the Dockerfile has only one stage without a name.
     pub stage: String,
     /// The position of the step among the steps of its stage that can change files, starting at 1,
     /// and the number of these steps. `None` if the step cannot change files.
-    pub place: Option<(usize, usize)>,
+    pub position: Option<(usize, usize)>,
 }

@@ -14,13 +14,13 @@ use skep_images::{familiar, normalize, short};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use crate::builder::Builder;
-use crate::context::Sources;
+use crate::builder::StageBuilder;
+use crate::context::SourceTree;
 use crate::error::BuildError;
 use crate::events::BuildOutput;
 use crate::options::BuildOptions;
-use crate::plan::Plan;
-use crate::stage_state::Stage;
+use crate::plan::BuildPlan;
+use crate::stage_state::StageState;
 
 /// The maximum number of queued events per stage. Events are queued until all earlier stages have
 /// sent theirs. A stage pauses when its queue is full.
@@ -37,7 +37,7 @@ pub async fn build(
     options: &BuildOptions,
     output: &mpsc::Sender<BuildOutput>,
 ) -> Result<Image, BuildError> {
-    let _layers_in_use = engine.layers_under_way().await;
+    let _layers_in_use = engine.protect_new_layers().await;
     let name = if options.dockerfile.is_empty() { "Dockerfile" } else { &options.dockerfile };
     let dockerfile_dir = options.dockerfile_dir.as_deref().unwrap_or(context);
     let file = read_dockerfile(dockerfile_dir, name)?;
@@ -46,9 +46,9 @@ pub async fn build(
         .iter()
         .map(|tag| normalize(tag).ok_or_else(|| BuildError::Dockerfile(format!("invalid reference format: {tag:?}"))))
         .collect::<Result<_, _>>()?;
-    let context = Sources::context(context, dockerfile_dir, name)
+    let context = SourceTree::context(context, dockerfile_dir, name)
         .map_err(|error| BuildError::Dockerfile(format!(".dockerignore: {error}")))?;
-    let plan = Plan::new(engine.clone(), options.clone(), context, file).map_err(BuildError::Dockerfile)?;
+    let plan = BuildPlan::new(engine.clone(), options.clone(), context, file).map_err(BuildError::Dockerfile)?;
     let plan = Arc::new(plan);
     let stage = run(&plan, output).await?;
     let image = plan.store_image(stage, tags.clone())?;
@@ -67,21 +67,21 @@ pub async fn build(
 }
 
 /// Builds the needed stages and returns the target stage. Builds independent stages in parallel.
-/// Unless `at_once` is set, their events are sent in the order of the Dockerfile.
-async fn run(plan: &Arc<Plan>, output: &mpsc::Sender<BuildOutput>) -> Result<Stage, BuildError> {
+/// Unless `interleaves_output` is set, their events are sent in the order of the Dockerfile.
+async fn run(plan: &Arc<BuildPlan>, output: &mpsc::Sender<BuildOutput>) -> Result<StageState, BuildError> {
     let target = plan.target().map_err(BuildError::Dockerfile)?;
     let mut waiting = BTreeMap::new();
     let mut stage_events = Vec::new();
     let mut step = 0;
     for &number in &plan.needed {
-        if plan.options.at_once {
+        if plan.options.interleaves_output {
             waiting.insert(number, (step, output.clone()));
         } else {
             let (output, events) = mpsc::channel(QUEUED_EVENTS_MAX);
             waiting.insert(number, (step, output));
             stage_events.push(events);
         }
-        step += plan.steps_of(number);
+        step += plan.step_count(number);
     }
     let relay = async {
         for mut events in stage_events {
@@ -96,18 +96,19 @@ async fn run(plan: &Arc<Plan>, output: &mpsc::Sender<BuildOutput>) -> Result<Sta
     let build = async {
         let parallel_max =
             std::thread::available_parallelism().map_or(PARALLEL_MIN, |cores| cores.get().max(PARALLEL_MIN));
-        let (mut running, mut done) = (JoinSet::new(), BTreeMap::<usize, Stage>::new());
+        let (mut running, mut finished) = (JoinSet::new(), BTreeMap::<usize, StageState>::new());
         loop {
-            let ready = |number: &usize| plan.uses(*number).iter().all(|used| done.contains_key(used));
+            let ready = |number: &usize| plan.uses(*number).iter().all(|used| finished.contains_key(used));
             let next = waiting.keys().copied().find(|number| running.len() < parallel_max && ready(number));
             if let Some((number, (step, output))) = next.and_then(|number| waiting.remove_entry(&number)) {
-                let used = plan.uses(number).into_iter().filter_map(|used| Some((used, done.get(&used)?.clone())));
-                let builder = Builder { plan: plan.clone(), number, done: used.collect(), output, step, place: 0 };
+                let used = plan.uses(number).into_iter().filter_map(|used| Some((used, finished.get(&used)?.clone())));
+                let builder =
+                    StageBuilder { plan: plan.clone(), number, finished: used.collect(), output, step, position: 0 };
                 running.spawn(async move { (number, builder.build().await) });
                 continue;
             }
             match running.join_next().await {
-                Some(Ok((number, Ok(stage)))) => drop(done.insert(number, stage)),
+                Some(Ok((number, Ok(stage)))) => drop(finished.insert(number, stage)),
                 Some(Ok((_, Err(error)))) => {
                     // Cancel the other stages, and discard their output.
                     waiting.clear();
@@ -119,7 +120,7 @@ async fn run(plan: &Arc<Plan>, output: &mpsc::Sender<BuildOutput>) -> Result<Sta
                     // The daemon is shutting down.
                     Err(_) => break Err(BuildError::Cancelled),
                 },
-                None => break Ok(done.remove(&target).unwrap_or_default()),
+                None => break Ok(finished.remove(&target).unwrap_or_default()),
             }
         }
     };

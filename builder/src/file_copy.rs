@@ -11,7 +11,7 @@ use skep_host_files::root::{self, clean};
 use skep_host_files::tree::{self, Changes};
 use skep_images::unpack::{self, UnpackOptions};
 
-use crate::context::{SourcePath, Sources};
+use crate::context::{SourcePath, SourceTree};
 
 /// The options of a copy. Cache keys contain the `Debug` output of this type. Changing the type
 /// therefore invalidates existing caches.
@@ -30,8 +30,8 @@ pub(crate) struct CopyOptions {
     pub(crate) exclude: Vec<String>,
 }
 
-struct Copier<'a> {
-    sources: &'a Sources,
+struct SourceCopier<'a> {
+    sources: &'a SourceTree,
     root: &'a Path,
     changes: Changes,
     files: tree::Copier,
@@ -39,7 +39,7 @@ struct Copier<'a> {
 
 /// Copies `paths` to `target` within `root`.
 pub(crate) fn copy(
-    sources: &Sources,
+    sources: &SourceTree,
     paths: &[SourcePath],
     root: &Path,
     target: &str,
@@ -56,7 +56,7 @@ pub(crate) fn copy(
         None => Some((0, 0)),
     };
     let changes = Changes { owner, mode: options.chmod.clone() };
-    let mut copier = Copier { sources, root, files: tree::Copier::new(changes.clone()), changes };
+    let mut copier = SourceCopier { sources, root, files: tree::Copier::new(changes.clone()), changes };
     let inside = clean(target);
     let is_dir =
         root::open_in_root(root, &inside).ok().and_then(|file| file.metadata().ok()).is_some_and(|meta| meta.is_dir());
@@ -78,7 +78,7 @@ pub(crate) fn copy(
             None => (inside.clone(), is_dir),
         };
         // If the source itself is a symbolic link, follow it within the root.
-        let file = root::open_place_in_root(sources.root(), path)?;
+        let file = root::open_path_in_root(sources.root(), path)?;
         let source = fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()))?;
         let meta = file.metadata()?;
         if !meta.is_dir() && sources.is_excluded(path, path) {
@@ -106,7 +106,7 @@ pub(crate) fn copy(
     Ok(())
 }
 
-impl Copier<'_> {
+impl SourceCopier<'_> {
     /// Creates the target directory and its missing parents. Like with BuildKit, their mode is
     /// 0755, even with `--chmod`.
     fn ensure_dir(&self, inside: &Path) -> io::Result<PathBuf> {
@@ -147,7 +147,7 @@ impl Copier<'_> {
     fn file(&mut self, source: &Path, target: &Path) -> io::Result<()> {
         let meta = fs::symlink_metadata(source)?;
         match fs::symlink_metadata(target) {
-            Ok(there) if there.is_dir() && !meta.is_dir() => {
+            Ok(existing) if existing.is_dir() && !meta.is_dir() => {
                 let inside = target.strip_prefix(self.root).unwrap_or(target);
                 return Err(io::Error::new(
                     io::ErrorKind::IsADirectory,
@@ -168,7 +168,7 @@ impl Copier<'_> {
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink};
+    use std::os::unix::fs::{MetadataExt as _, symlink};
 
     use super::*;
 
@@ -178,7 +178,7 @@ mod tests {
         let (context, root) = (dir.path().join("context"), dir.path().join("root"));
         nix::unistd::mkfifo(&context.join("pipe"), nix::sys::stat::Mode::S_IRWXU).unwrap();
         let options = CopyOptions { unpacks: true, ..CopyOptions::default() };
-        copy(&Sources::whole(&context), &[PathBuf::from("pipe").into()], &root, "/pipe", &options).unwrap();
+        copy(&SourceTree::unfiltered(&context), &[PathBuf::from("pipe").into()], &root, "/pipe", &options).unwrap();
         assert!(!fs::symlink_metadata(root.join("pipe")).unwrap().is_file());
     }
 
@@ -191,7 +191,7 @@ mod tests {
         fs::hard_link(context.join("f"), context.join("d/same")).unwrap();
         let options = CopyOptions { chown: Some("7:8".into()), ..CopyOptions::default() };
         let paths = ["f", "d"].map(|path| PathBuf::from(path).into());
-        copy(&Sources::whole(&context), &paths, &root, "/to/", &options).unwrap();
+        copy(&SourceTree::unfiltered(&context), &paths, &root, "/to/", &options).unwrap();
         let [first, second] = ["to/f", "to/same"].map(|path| fs::metadata(root.join(path)).unwrap());
         assert_eq!((first.ino(), first.uid(), first.gid()), (second.ino(), 7, 8));
         assert_eq!(xattr::get(root.join("to/f"), "security.capability").unwrap().unwrap(), CAPABILITY);
@@ -211,7 +211,7 @@ mod tests {
         let dir = root();
         symlink("/etc", dir.path().join("root/link")).unwrap();
         symlink("../../../../../..", dir.path().join("root/up")).unwrap();
-        let sources = Sources::whole(&dir.path().join("context"));
+        let sources = SourceTree::unfiltered(&dir.path().join("context"));
         let paths: Vec<_> = paths.iter().map(|path| PathBuf::from(path).into()).collect();
         let copied = copy(&sources, &paths, &dir.path().join("root"), target, &CopyOptions::default());
         match copied {
@@ -246,7 +246,7 @@ mod tests {
             chmod: Some("710".parse().unwrap()),
             ..CopyOptions::default()
         };
-        let sources = Sources::whole(&context);
+        let sources = SourceTree::unfiltered(&context);
         let archives = ["a.tar", "a.tar"].map(|path| PathBuf::from(path).into());
         copy(&sources, &archives, &root, "/several", &options).unwrap();
         assert!(root.join("several/packed").exists());
@@ -281,7 +281,7 @@ mod tests {
         let copied_files = |source: &str, exclude: &[&str], parents: bool| {
             let root = tempfile::tempdir().unwrap();
             let exclude: Vec<String> = exclude.iter().map(|&pattern| pattern.to_owned()).collect();
-            let sources = Sources::whole(&context).excluding(&exclude).unwrap();
+            let sources = SourceTree::unfiltered(&context).excluding(&exclude).unwrap();
             let paths = if parents { sources.find_with_parents(source) } else { sources.find(source) }.unwrap();
             let options = CopyOptions { parents, exclude, keeps_owners: true, ..CopyOptions::default() };
             copy(&sources, &paths, root.path(), "/to/", &options).unwrap();
@@ -322,7 +322,7 @@ mod tests {
         fs::create_dir(root.join("to")).unwrap();
         // In the image, `to/e` is a link to a directory that exists only on the host.
         symlink(&outside, root.join("to/e")).unwrap();
-        let sources = Sources::whole(&dir.path().join("context"));
+        let sources = SourceTree::unfiltered(&dir.path().join("context"));
         let copied = copy(&sources, &[PathBuf::from("d").into()], &root, "/to/", &CopyOptions::default());
         assert!(copied.is_err() || root.join(outside.strip_prefix("/").unwrap()).join("g").exists());
         assert_eq!(fs::read_dir(&outside).unwrap().count(), 0);

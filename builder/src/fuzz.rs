@@ -6,7 +6,7 @@ use skep_host_files::chmod::Chmod;
 use skep_images::dockerfile::instruction::Draft;
 use skep_images::dockerfile::{parse, words};
 
-use crate::context::{self, Sources};
+use crate::context::{self, SourceTree};
 use crate::run_flags;
 
 #[test]
@@ -43,7 +43,7 @@ fn fuzz_dockerignore() {
         let Ok(text) = std::str::from_utf8(bytes) else { return };
         let patterns = context::patterns(text);
         assert!(patterns.iter().all(|(pattern, _)| skep_host_files::root::clean(pattern) == Path::new(pattern)));
-        let Ok(sources) = Sources::ignoring(Path::new("/nowhere"), &patterns) else { return };
+        let Ok(sources) = SourceTree::ignoring(Path::new("/nowhere"), &patterns) else { return };
         for path in ["a", "src/main.rs", "target/debug/deps/a.o"] {
             // A file in an excluded directory is excluded too, unless a pattern includes it again.
             let is_ignored = sources.is_ignored(Path::new(path));

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::process::Command;
 
 /// The time limit of each git command.
-const GIT_LIMIT: Duration = Duration::from_secs(600);
+const GIT_TIMEOUT: Duration = Duration::from_secs(600);
 /// The allowed protocols. `file` is missing because it would give access to this host's files.
 const GIT_PROTOCOLS: &str = "git:http:https:ssh";
 
@@ -24,7 +24,7 @@ pub struct GitSource {
     directory: String,
     /// The expected hash of the commit, or its beginning. Empty to accept any commit.
     commit: String,
-    keeps_history: bool,
+    keep_git_dir: bool,
     has_submodules: bool,
 }
 
@@ -44,7 +44,7 @@ impl GitSource {
             reference: reference.to_owned(),
             directory: directory.to_owned(),
             commit: String::new(),
-            keeps_history: false,
+            keep_git_dir: false,
             has_submodules: true,
         };
         query.split('&').filter(|option| !option.is_empty()).try_for_each(|option| source.set(option))?;
@@ -66,7 +66,7 @@ impl GitSource {
             "subdir" => (&mut self.directory, value.to_owned()),
             "commit" | "checksum" => (&mut self.commit, value.to_owned()),
             "keep-git-dir" => {
-                self.keeps_history = value.parse().map_err(|_| invalid)?;
+                self.keep_git_dir = value.parse().map_err(|_| invalid)?;
                 return Ok(());
             }
             "submodules" => {
@@ -83,16 +83,16 @@ impl GitSource {
     }
 
     /// Sets the expected hash of the commit, or its beginning.
-    pub(super) fn expecting(self, commit: String) -> Self {
+    pub(super) fn with_expected_commit(self, commit: String) -> Self {
         Self { commit, ..self }
     }
 
     /// Fetches the commit with its submodules into the empty directory `into`. Returns the path of
     /// the directory that the URL selects, by default the root of the repository.
     ///
-    /// Deletes the `.git` directory, unless `keeps_history` is true or the URL contains
+    /// Deletes the `.git` directory, unless `keep_git_dir` is true or the URL contains
     /// `keep-git-dir=true`.
-    pub async fn fetch(&self, into: &Path, keeps_history: bool) -> Result<PathBuf, String> {
+    pub async fn fetch(&self, into: &Path, keep_git_dir: bool) -> Result<PathBuf, String> {
         let reference = if self.reference.is_empty() { "HEAD" } else { &self.reference };
         if reference.starts_with('-') {
             return Err(format!("invalid git reference {reference:?}"));
@@ -130,14 +130,14 @@ impl GitSource {
         if self.has_submodules && into.join(".gitmodules").exists() {
             git(into, &["submodule", "--quiet", "update", "--init", "--recursive", "--depth=1"]).await?;
         }
-        let wrong = |why: &str| format!("directory {:?} of {}: {why}", self.directory, self.url);
+        let invalid = |reason: &str| format!("directory {:?} of {}: {reason}", self.directory, self.url);
         let (top, root) = (into.canonicalize(), into.join(self.directory.trim_start_matches('/')).canonicalize());
-        let (top, root) = (top.map_err(|e| wrong(&e.to_string()))?, root.map_err(|e| wrong(&e.to_string()))?);
+        let (top, root) = (top.map_err(|e| invalid(&e.to_string()))?, root.map_err(|e| invalid(&e.to_string()))?);
         if !root.starts_with(&top) || !root.is_dir() {
-            return Err(wrong("not a directory of the repository"));
+            return Err(invalid("not a directory of the repository"));
         }
-        if !keeps_history && !self.keeps_history {
-            skep_host_files::removal::remove_tree(into.join(".git")).map_err(|error| wrong(&error.to_string()))?;
+        if !keep_git_dir && !self.keep_git_dir {
+            skep_host_files::removal::remove_tree(into.join(".git")).map_err(|error| invalid(&error.to_string()))?;
         }
         Ok(root)
     }
@@ -155,8 +155,8 @@ async fn git(dir: &Path, args: &[&str]) -> Result<String, String> {
     command.args(["-c", "core.hooksPath=/dev/null", "-c", "core.fsmonitor=false", "-C"]).arg(dir).args(args);
     command.env("GIT_TERMINAL_PROMPT", "0").env("GIT_ALLOW_PROTOCOL", GIT_PROTOCOLS);
     command.stdin(Stdio::null()).kill_on_drop(true);
-    let output = match tokio::time::timeout(GIT_LIMIT, command.output()).await {
-        Err(_) => return Err(format!("git {} took longer than {GIT_LIMIT:?}", args[0])),
+    let output = match tokio::time::timeout(GIT_TIMEOUT, command.output()).await {
+        Err(_) => return Err(format!("git {} took longer than {GIT_TIMEOUT:?}", args[0])),
         Ok(Err(error)) => return Err(format!("cannot run git on the daemon's host: {error}: install git")),
         Ok(Ok(output)) => output,
     };

@@ -6,10 +6,9 @@ use std::path::PathBuf;
 use skep_api::container::Ulimit;
 use skep_engine::{NetworkMode, ResourceLimits};
 use skep_images::Platform;
-use skep_images::store::Image;
 
-use crate::cache::Steps;
-use crate::session::Client;
+use crate::cache::BuildSteps;
+use crate::session::BuildClient;
 
 /// The options of a build.
 #[derive(Clone, Debug, Default)]
@@ -31,7 +30,7 @@ pub struct BuildOptions {
     /// cache.
     pub caches: Vec<String>,
     /// Receives the results of the steps, for a cache export.
-    pub steps: Steps,
+    pub steps: BuildSteps,
     /// Whether to include the build cache in the image (`--cache-to type=inline`).
     pub embeds_cache: bool,
     /// Whether to pull base images even if they exist locally.
@@ -52,10 +51,10 @@ pub struct BuildOptions {
     /// Named contexts (`--build-context`). They take precedence over stages and images with the
     /// same name.
     pub contexts: BTreeMap<String, NamedContext>,
-    pub client: Client,
+    pub client: BuildClient,
     /// Whether the output of parallel stages is sent immediately. Otherwise, it is sent in the
     /// order of the Dockerfile.
-    pub at_once: bool,
+    pub interleaves_output: bool,
 }
 
 /// An additional build context.

@@ -15,19 +15,19 @@ use skep_images::dockerfile::parse::{self, Dockerfile, Instruction};
 use skep_images::dockerfile::words;
 use skep_images::store::{ConfigBlob, Image, RootFs, StepLayer};
 
-use crate::cache::{self, key};
-use crate::context::Sources;
+use crate::cache::{self, cache_key};
+use crate::context::SourceTree;
 use crate::error::BuildError;
 use crate::options::{BuildOptions, NamedContext, PROXY_ARGS};
 use crate::run_flags;
-use crate::stage_state::Stage;
+use crate::stage_state::StageState;
 use crate::stages::{self, ParsedStage};
 
 /// A Dockerfile, together with everything that is needed to build it.
-pub(super) struct Plan {
+pub(super) struct BuildPlan {
     pub(super) engine: Arc<Engine>,
     pub(super) options: BuildOptions,
-    pub(super) context: Sources,
+    pub(super) context: SourceTree,
     /// The only layers to use as cache. `None` allows all layers.
     pub(super) allowed_layers: Option<BTreeSet<Digest>>,
     /// The build cache imported from images: layers by the cache keys of their steps.
@@ -69,11 +69,11 @@ fn layers_of(engine: &Engine, images: &[String]) -> BTreeSet<Digest> {
     images.iter().filter_map(|name| engine.image(name).ok()).flat_map(|image| image.layers).collect()
 }
 
-impl Plan {
+impl BuildPlan {
     pub(super) fn new(
         engine: Arc<Engine>,
         options: BuildOptions,
-        context: Sources,
+        context: SourceTree,
         file: Dockerfile,
     ) -> Result<Self, String> {
         if let Some(image) = options.build_args.get("BUILDKIT_SYNTAX").cloned().flatten() {
@@ -105,7 +105,7 @@ impl Plan {
             stages::check_origins(&plan.stages, number, |name| plan.options.contexts.contains_key(name))?;
             plan.stages[number].body.iter().try_for_each(|step| run_flags::check(step, plan.escape))?;
         }
-        plan.steps = plan.needed.iter().map(|&number| plan.steps_of(number)).sum();
+        plan.steps = plan.needed.iter().map(|&number| plan.step_count(number)).sum();
         Ok(plan)
     }
 
@@ -165,7 +165,7 @@ impl Plan {
             let stage = &self.stages[number];
             let Ok(base) = self.base_name(stage) else { continue };
             let context = self.options.contexts.get(&base);
-            let commands = match (context, self.stage_of(&base, number)) {
+            let commands = match (context, self.find_stage(&base, number)) {
                 (None, Some(base)) => self.stages[base].on_build(),
                 (context, _) => {
                     let name = if let Some(NamedContext::Image(image)) = context { image } else { &base };
@@ -182,14 +182,14 @@ impl Plan {
 
     /// Returns the number of the stage to build.
     pub(super) fn target(&self) -> Result<usize, String> {
-        let wanted = &self.options.target;
-        if wanted.is_empty() {
+        let requested = &self.options.target;
+        if requested.is_empty() {
             let last = self.stages.len().checked_sub(1);
             return last.ok_or_else(|| "dockerfile contains no stages to build: add a FROM instruction".into());
         }
-        stages::find(&self.stages, wanted).ok_or_else(|| {
-            let hint = stages::suggest(&self.stages, wanted);
-            format!("target stage {wanted:?} could not be found{hint}: the Dockerfile has no stage with this name")
+        stages::find(&self.stages, requested).ok_or_else(|| {
+            let hint = stages::suggest(&self.stages, requested);
+            format!("target stage {requested:?} could not be found{hint}: the Dockerfile has no stage with this name")
         })
     }
 
@@ -202,12 +202,12 @@ impl Plan {
         }
     }
 
-    pub(super) fn steps_of(&self, number: usize) -> usize {
+    pub(super) fn step_count(&self, number: usize) -> usize {
         1 + self.stages[number].body.len()
     }
 
     /// Finds a stage by name or number among the first `before` stages.
-    pub(super) fn stage_of(&self, name: &str, before: usize) -> Option<usize> {
+    pub(super) fn find_stage(&self, name: &str, before: usize) -> Option<usize> {
         stages::find(&self.stages[..before], name)
     }
 
@@ -228,7 +228,7 @@ impl Plan {
         let stage = &self.stages[number];
         let names = self.base_name(stage).into_iter().chain(stage.origins());
         let names = names.filter(|name| !self.options.contexts.contains_key(name));
-        names.filter_map(|name| self.stage_of(&name, number)).collect()
+        names.filter_map(|name| self.find_stage(&name, number)).collect()
     }
 
     pub(super) fn base_name(&self, stage: &ParsedStage) -> Result<String, BuildError> {
@@ -274,7 +274,7 @@ impl Plan {
 
     /// Stores the result of the target stage as an image. If nothing has changed since an earlier
     /// build, tags and returns the earlier image.
-    pub(super) fn store_image(&self, stage: Stage, tags: BTreeSet<String>) -> Result<Image, BuildError> {
+    pub(super) fn store_image(&self, stage: StageState, tags: BTreeSet<String>) -> Result<Image, BuildError> {
         let failed =
             |error: io::Error| BuildError::Step { step: "storing the image".into(), reason: error.to_string() };
         let labels = serde_json::to_string(&stage.draft.config.labels).unwrap_or_default();
@@ -283,7 +283,7 @@ impl Plan {
         // Do not change these strings: they are part of cache keys on disk.
         let kind = if self.options.embeds_cache { "image that tells its steps" } else { "image" };
         let epoch = self.epoch.map(|epoch| epoch.to_string()).unwrap_or_default();
-        let image_key = key(&[&stage.key, &labels, &stage.draft.author, kind, &epoch]);
+        let image_key = cache_key(&[&stage.key, &labels, &stage.draft.author, kind, &epoch]);
         let existing = fs::read_to_string(self.cache_path(&image_key)).ok().filter(|_| !self.options.no_cache);
         if let Some(image) = existing.and_then(|id| self.engine.image(&id).ok()) {
             for tag in tags {
@@ -306,7 +306,7 @@ impl Plan {
         Ok(image)
     }
 
-    fn created(&self, stage: &Stage) -> String {
+    fn created(&self, stage: &StageState) -> String {
         let last = stage.history.last().filter(|_| self.epoch.is_none()).and_then(|entry| entry.created.clone());
         last.unwrap_or_else(|| self.time().to_string())
     }
@@ -316,7 +316,7 @@ impl Plan {
 /// because a power cut may leave empty files.
 const NO_LAYER: &str = "none";
 
-impl Plan {
+impl BuildPlan {
     pub(super) fn cache_path(&self, key: &str) -> PathBuf {
         self.engine.image_store().dir().join("cache").join(key)
     }

@@ -11,7 +11,7 @@ use skep_images::{Platform, familiar, normalize};
 use tokio::sync::mpsc;
 
 use crate::error::BuildError;
-use crate::events::{BuildOutput, Step};
+use crate::events::{BuildOutput, BuildStep};
 use crate::executor::build;
 use crate::options::BuildOptions;
 
@@ -80,7 +80,7 @@ fn with_platform(event: BuildOutput, platform: &Platform) -> BuildOutput {
     match event {
         BuildOutput::Started(step) => {
             let stage = format!("{platform} {}", step.stage);
-            BuildOutput::Started(Step { stage: stage.trim_end().to_owned(), ..step })
+            BuildOutput::Started(BuildStep { stage: stage.trim_end().to_owned(), ..step })
         }
         other => other,
     }

@@ -11,29 +11,29 @@ use crate::GitSource;
 
 /// A downloaded build context.
 #[derive(Debug)]
-pub struct Fetched {
+pub struct RemoteContext {
     pub root: PathBuf,
     /// Whether the context consists of a single file, saved as `Dockerfile`.
     pub is_dockerfile: bool,
 }
 
 /// Returns whether the build arguments request the `.git` directory of the build context.
-pub fn keeps_history(build_args: &BTreeMap<String, Option<String>>) -> bool {
+pub fn keep_git_dir(build_args: &BTreeMap<String, Option<String>>) -> bool {
     build_args
         .get("BUILDKIT_CONTEXT_KEEP_GIT_DIR")
         .and_then(Option::as_deref)
         .is_some_and(|value| matches!(value.to_ascii_lowercase().as_str(), "1" | "t" | "true"))
 }
 
-/// Downloads a build context into a directory. If it is a git repository, `keeps_history`
+/// Downloads a build context into a directory. If it is a git repository, `keep_git_dir`
 /// determines whether to keep the `.git` directory.
-pub async fn fetch(remote: &str, keeps_history: bool, into: &Path) -> Result<Fetched, String> {
+pub async fn fetch(remote: &str, keep_git_dir: bool, into: &Path) -> Result<RemoteContext, String> {
     let remote = match remote.starts_with("github.com/") {
         true => &format!("https://{}.git", remote.trim_end_matches(".git")),
         false => remote,
     };
     if let Some(source) = GitSource::parse(remote)? {
-        return source.fetch(into, keeps_history).await.map(|root| Fetched { root, is_dockerfile: false });
+        return source.fetch(into, keep_git_dir).await.map(|root| RemoteContext { root, is_dockerfile: false });
     }
     if !remote.starts_with("http://") && !remote.starts_with("https://") {
         return Err(format!(
@@ -49,7 +49,7 @@ pub async fn fetch(remote: &str, keeps_history: bool, into: &Path) -> Result<Fet
 const HEAD_LEN: u64 = 8 << 10;
 
 /// Saves a text file as the Dockerfile in `root`. Unpacks any other file there as an archive.
-fn extract(mut file: File, root: PathBuf) -> io::Result<Fetched> {
+fn extract(mut file: File, root: PathBuf) -> io::Result<RemoteContext> {
     let mut head = Vec::new();
     (&file).take(HEAD_LEN).read_to_end(&mut head)?;
     file.rewind()?;
@@ -61,5 +61,5 @@ fn extract(mut file: File, root: PathBuf) -> io::Result<Fetched> {
     } else {
         crate::unpack_context(io::BufReader::new(file), &root)?;
     }
-    Ok(Fetched { root, is_dockerfile })
+    Ok(RemoteContext { root, is_dockerfile })
 }

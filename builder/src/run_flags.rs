@@ -13,11 +13,11 @@ pub(super) struct RunMount {
     /// The absolute path in the container. Empty for a secret that is only set as an environment
     /// variable.
     pub(super) target: String,
-    pub(super) kind: Kind,
+    pub(super) kind: RunMountKind,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum RunMountKind {
     Bind {
         from: String,
         source: String,
@@ -25,7 +25,7 @@ pub(super) enum Kind {
     },
     Cache {
         id: String,
-        sharing: Sharing,
+        sharing: CacheSharing,
         owner: (u32, u32),
         mode: u32,
         read_only: bool,
@@ -54,7 +54,7 @@ pub(super) enum Kind {
 
 /// The behaviour if several builds use the same cache mount at the same time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Sharing {
+pub(super) enum CacheSharing {
     Shared,
     /// The build uses a separate cache if another build is using this one.
     Private,
@@ -82,9 +82,9 @@ pub(super) fn check(instruction: &Instruction, escape: char) -> Result<(), Strin
     }
     let mut mounts = instruction.flags.iter().filter(|(flag, value)| flag == "mount" && !value.contains('$'));
     let checked = check_flags(instruction).and_then(|()| {
-        mounts.try_for_each(|(_, text)| check_mount(text, escape).map_err(|why| format!("--mount={text}: {why}")))
+        mounts.try_for_each(|(_, text)| check_mount(text, escape).map_err(|reason| format!("--mount={text}: {reason}")))
     });
-    checked.map_err(|why| format!("line {}: {why}", instruction.line))
+    checked.map_err(|reason| format!("line {}: {reason}", instruction.line))
 }
 
 /// Returns an error if a flag has an invalid value, or if this builder does not support it.
@@ -142,7 +142,7 @@ pub(super) fn parse_mount(text: &str, working_dir: &str) -> Result<RunMount, Str
             let source = read(&["source", "src"]).unwrap_or("/").to_owned();
             let writable = boolean(&["rw", "readwrite"])?.unwrap_or(false) && !read_only()?;
             let from = read(&["from"]).unwrap_or_default().to_owned();
-            RunMount { target: needed()?, kind: Kind::Bind { from, source, writable } }
+            RunMount { target: needed()?, kind: RunMountKind::Bind { from, source, writable } }
         }
         "cache" => {
             let target = needed()?;
@@ -151,11 +151,11 @@ pub(super) fn parse_mount(text: &str, working_dir: &str) -> Result<RunMount, Str
             let (owner, mode, read_only) = (owner()?, number("mode", CACHE_MODE, 8)?, read_only()?);
             let from = read(&["from"]).unwrap_or_default().to_owned();
             let source = read(&["source", "src"]).unwrap_or("/").to_owned();
-            RunMount { target, kind: Kind::Cache { id, sharing, owner, mode, read_only, from, source } }
+            RunMount { target, kind: RunMountKind::Cache { id, sharing, owner, mode, read_only, from, source } }
         }
         "tmpfs" => {
             let size_bytes = read(&["size"]).map(parse_tmpfs_size).transpose()?;
-            RunMount { target: needed()?, kind: Kind::Tmpfs { size_bytes } }
+            RunMount { target: needed()?, kind: RunMountKind::Tmpfs { size_bytes } }
         }
         "secret" => {
             let variable = read(&["env"]).unwrap_or_default().to_owned();
@@ -169,14 +169,14 @@ pub(super) fn parse_mount(text: &str, working_dir: &str) -> Result<RunMount, Str
             };
             let required = boolean(&["required"])?.unwrap_or(false);
             let (owner, mode) = (owner()?, number("mode", 0o400, 8)?);
-            RunMount { target, kind: Kind::Secret { id, variable, required, owner, mode } }
+            RunMount { target, kind: RunMountKind::Secret { id, variable, required, owner, mode } }
         }
         _ => {
             let id = read(&["id"]).filter(|id| !id.is_empty()).unwrap_or("default").to_owned();
             let required = boolean(&["required"])?.unwrap_or(false);
             let (owner, mode) = (owner()?, number("mode", 0o600, 8)?);
             let target = named.unwrap_or_else(|| format!("{AGENT_SOCKET_PREFIX}.{id}"));
-            RunMount { target, kind: Kind::Ssh { id, required, owner, mode } }
+            RunMount { target, kind: RunMountKind::Ssh { id, required, owner, mode } }
         }
     })
 }
@@ -216,11 +216,11 @@ fn required_target(kind: &str, target: Option<String>) -> Result<String, String>
     if clean(&target).as_os_str().is_empty() { Err("invalid mount target \"/\"".into()) } else { Ok(target) }
 }
 
-fn parse_sharing(text: &str) -> Result<Sharing, String> {
+fn parse_sharing(text: &str) -> Result<CacheSharing, String> {
     match text {
-        "shared" => Ok(Sharing::Shared),
-        "private" => Ok(Sharing::Private),
-        "locked" => Ok(Sharing::Locked),
+        "shared" => Ok(CacheSharing::Shared),
+        "private" => Ok(CacheSharing::Private),
+        "locked" => Ok(CacheSharing::Locked),
         other => Err(format!("invalid sharing={other:?}: use shared, private or locked")),
     }
 }
@@ -245,18 +245,21 @@ mod tests {
     #[test]
     fn mounts_are_parsed_with_defaults() {
         let read = |text: &str| parse_mount(text, "/work").unwrap();
-        let bind = |source: &str, writable| Kind::Bind { from: String::new(), source: source.into(), writable };
+        let bind = |source: &str, writable| RunMountKind::Bind { from: String::new(), source: source.into(), writable };
         assert_eq!(read("target=src"), RunMount { target: "/work/src".into(), kind: bind("/", false) });
         assert_eq!(read("type=bind,src=a,dst=/b,rw").kind, bind("a", true));
-        let Kind::Cache { id, sharing, mode, .. } = read("type=cache,target=/c,sharing=locked,mode=0700").kind else {
+        let RunMountKind::Cache { id, sharing, mode, .. } = read("type=cache,target=/c,sharing=locked,mode=0700").kind
+        else {
             panic!("not a cache mount")
         };
-        assert_eq!((id.as_str(), sharing, mode), ("/c", Sharing::Locked, 0o700));
-        assert_eq!(read("type=tmpfs,target=/t,size=1k").kind, Kind::Tmpfs { size_bytes: Some(1024) });
+        assert_eq!((id.as_str(), sharing, mode), ("/c", CacheSharing::Locked, 0o700));
+        assert_eq!(read("type=tmpfs,target=/t,size=1k").kind, RunMountKind::Tmpfs { size_bytes: Some(1024) });
         assert_eq!(read("type=secret,id=s").target, "/run/secrets/s");
         assert_eq!(read("type=secret,id=s,env=S").target, "");
         assert_eq!(read("type=ssh").target, "/run/buildkit/ssh_agent.default");
-        let Kind::Ssh { id, mode, .. } = read("type=ssh,id=k,mode=0666").kind else { panic!("not an SSH mount") };
+        let RunMountKind::Ssh { id, mode, .. } = read("type=ssh,id=k,mode=0666").kind else {
+            panic!("not an SSH mount")
+        };
         assert_eq!((id.as_str(), mode), ("k", 0o666));
     }
 
@@ -277,8 +280,8 @@ mod tests {
             ("type=ssh,required=perhaps", "required=\"perhaps\""),
             ("target=/t,rw=maybe", "rw=\"maybe\""),
         ] {
-            let why = parse_mount(text, "/").unwrap_err();
-            assert!(why.contains(want), "{text}: {why}");
+            let reason = parse_mount(text, "/").unwrap_err();
+            assert!(reason.contains(want), "{text}: {reason}");
         }
     }
 

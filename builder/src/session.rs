@@ -11,9 +11,9 @@ use tokio::net::UnixStream;
 /// The client of a build. By default, there is no connection to it, and it provides no secrets,
 /// credentials or SSH agents.
 #[derive(Clone, Default)]
-pub struct Client(Option<Arc<dyn BuildSession>>);
+pub struct BuildClient(Option<Arc<dyn BuildSession>>);
 
-impl Client {
+impl BuildClient {
     pub fn new(session: impl BuildSession + 'static) -> Self {
         Self(Some(Arc::new(session)))
     }
@@ -46,7 +46,7 @@ impl Client {
     }
 }
 
-impl fmt::Debug for Client {
+impl fmt::Debug for BuildClient {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(if self.0.is_some() { "Client" } else { "Client(none)" })
     }

@@ -7,11 +7,11 @@ use skep_images::digest::Digest;
 use skep_images::dockerfile::instruction::Draft;
 use skep_images::store::HistoryEntry;
 
-use crate::cache::key;
+use crate::cache::cache_key;
 
 /// The state of a stage after the steps built so far.
 #[derive(Clone, Default)]
-pub(super) struct Stage {
+pub(super) struct StageState {
     pub(super) draft: Draft,
     pub(super) layers: Vec<Digest>,
     pub(super) history: Vec<HistoryEntry>,
@@ -23,11 +23,11 @@ pub(super) struct Stage {
     pub(super) key: String,
 }
 
-impl Stage {
+impl StageState {
     /// Adds the layer created by a step. The layer's digest becomes part of the cache key of later
     /// steps, because running the same command again may create different files.
     pub(super) fn add_layer(&mut self, layer: Digest) {
-        self.key = key(&[&self.key, &layer]);
+        self.key = cache_key(&[&self.key, &layer]);
         self.layers.push(layer);
     }
 }
@@ -39,7 +39,7 @@ pub(super) fn absolute(base: &str, path: &str) -> String {
 
 /// Returns the build arguments that are visible to commands as environment variables. ENV takes
 /// precedence over an argument with the same name.
-pub(super) fn args(stage: &Stage) -> impl Iterator<Item = String> + '_ {
+pub(super) fn args(stage: &StageState) -> impl Iterator<Item = String> + '_ {
     let is_hidden = |name: &str| stage.draft.config.env.iter().any(|var| var.split('=').next() == Some(name));
     stage.args.iter().filter(move |(name, _)| !is_hidden(name)).map(|(name, value)| format!("{name}={value}"))
 }

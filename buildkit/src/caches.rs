@@ -9,7 +9,7 @@ use skep_engine::Engine;
 use tokio::sync::mpsc;
 use tonic::Status;
 
-use super::progress::Progress;
+use super::progress::BuildProgress;
 use super::session::Session;
 
 /// The settings `--cache-from` and `--cache-to` of a build.
@@ -25,12 +25,12 @@ impl Caches {
     /// Reads the settings. Unsupported cache imports are ignored, as their steps can be run again.
     /// Unsupported exports are errors.
     pub(super) fn read(request: &SolveRequest) -> Result<Self, Status> {
-        let Some(asked) = &request.cache else { return Ok(Self::default()) };
+        let Some(requested) = &request.cache else { return Ok(Self::default()) };
         let registry = |entry: &CacheOptionsEntry| {
             entry.attrs.get("ref").filter(|name| entry.r#type == "registry" && !name.is_empty()).cloned()
         };
-        let mut caches = Self { from: asked.imports.iter().filter_map(registry).collect(), ..Self::default() };
-        for entry in &asked.exports {
+        let mut caches = Self { from: requested.imports.iter().filter_map(registry).collect(), ..Self::default() };
+        for entry in &requested.exports {
             match registry(entry) {
                 Some(name) => caches.to.push(name),
                 None if entry.r#type == "inline" => caches.inline = true,
@@ -47,7 +47,7 @@ impl Caches {
     }
 
     /// Pulls the images with cache information. Returns the names of those that were found.
-    pub(super) async fn fetch(&self, engine: &Arc<Engine>, session: &Session, progress: &Progress) -> Vec<String> {
+    pub(super) async fn fetch(&self, engine: &Arc<Engine>, session: &Session, progress: &BuildProgress) -> Vec<String> {
         let mut found = Vec::new();
         for name in &self.from {
             let step = progress.begin(&format!("importing cache manifest from {name}"));
@@ -65,7 +65,7 @@ impl Caches {
         &self,
         engine: &Arc<Engine>,
         session: &Session,
-        progress: &Progress,
+        progress: &BuildProgress,
         steps: &BuildSteps,
     ) -> Result<(), Status> {
         for name in &self.to {
@@ -108,8 +108,8 @@ mod tests {
         let read = |exports, imports| {
             Caches::read(&SolveRequest { cache: Some(CacheOptions { exports, imports }), ..SolveRequest::default() })
         };
-        let there = entry("registry", &[("ref", "hive:5000/cache"), ("mode", "max")]);
-        let read_all = read(vec![there.clone(), entry("inline", &[])], vec![there, entry("gha", &[])]).unwrap();
+        let registry = entry("registry", &[("ref", "hive:5000/cache"), ("mode", "max")]);
+        let read_all = read(vec![registry.clone(), entry("inline", &[])], vec![registry, entry("gha", &[])]).unwrap();
         let names = vec!["hive:5000/cache".to_owned()];
         assert_eq!(read_all, Caches { from: names.clone(), to: names, inline: true });
         let refused = read(vec![entry("local", &[("dest", "dir")])], Vec::new()).unwrap_err();

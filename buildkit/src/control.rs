@@ -14,13 +14,13 @@ use skep_api::buildkit::{
 use skep_api::{Timestamp, VERSION};
 use tonic::{Request, Response, Status};
 
-use super::job::{Built, Job};
+use super::job::{BuildJob, BuildResult};
 use super::output::Output;
-use super::{BuildKit, CacheRetention, Pruned};
+use super::{BuildKit, CacheRetention, PrunedCache};
 
 impl BuildKit {
     /// Runs a build and exports its result.
-    pub async fn solve_job(&self, job: &Arc<Job>, request: &SolveRequest) -> Result<SolveResponse, Status> {
+    pub async fn solve_job(&self, job: &Arc<BuildJob>, request: &SolveRequest) -> Result<SolveResponse, Status> {
         let output = Output::read(request)?;
         let built = self.built(job, request).await?;
         let exporter_response =
@@ -30,7 +30,7 @@ impl BuildKit {
 
     /// Returns the result of a build. Without a frontend in the request, the client runs the build
     /// through the gateway API and returns the result there.
-    async fn built(&self, job: &Arc<Job>, request: &SolveRequest) -> Result<Built, Status> {
+    async fn built(&self, job: &Arc<BuildJob>, request: &SolveRequest) -> Result<BuildResult, Status> {
         if request.definition.as_ref().is_some_and(|definition| !definition.def.is_empty()) {
             return Err(Status::unimplemented(
                 "this builder only supports Dockerfiles, not BuildKit's LLB definitions",
@@ -50,7 +50,7 @@ impl BuildKit {
 
     pub(super) async fn run_frontend(
         &self,
-        job: &Arc<Job>,
+        job: &Arc<BuildJob>,
         frontend: &str,
         attributes: &HashMap<String, String>,
     ) -> Result<String, Status> {
@@ -130,9 +130,9 @@ impl Control for BuildKit {
         let bytes = request.max_used_space.max(request.reserved_space);
         let retention = CacheRetention { since, bytes: u64::try_from(bytes).unwrap_or(0) };
         let pruned = self.prune(retention);
-        let Pruned { bytes, .. } = pruned.map_err(|error| Status::internal(error.to_string()))?;
-        let gone = (bytes > 0).then(|| Ok(usage("build-cache".to_owned(), bytes, "internal")));
-        Ok(Response::new(Box::pin(futures::stream::iter(gone))))
+        let PrunedCache { bytes, .. } = pruned.map_err(|error| Status::internal(error.to_string()))?;
+        let removed = (bytes > 0).then(|| Ok(usage("build-cache".to_owned(), bytes, "internal")));
+        Ok(Response::new(Box::pin(futures::stream::iter(removed))))
     }
 }
 

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use sha2::{Digest as _, Sha256};
 use skep_engine::BuildCache;
 
-/// Limit of cached directories. The least recently used ones are deleted first.
+/// The maximum number of cached directories. The least recently used ones are deleted first.
 const DIRECTORIES_MAX: usize = 32;
 
 pub(super) struct ContextCache {
@@ -53,12 +53,12 @@ impl ContextCache {
                 return None;
             }
         }
-        let kept = CachedDirectory { path, in_use: self.in_use.clone() };
-        let used = fs::create_dir_all(&kept.path)
-            .and_then(|()| BuildCache::touch(&kept.path))
+        let cached = CachedDirectory { path, in_use: self.in_use.clone() };
+        let used = fs::create_dir_all(&cached.path)
+            .and_then(|()| BuildCache::touch(&cached.path))
             .inspect_err(|error| tracing::warn!(%error, "cannot cache a build context"));
         self.shrink(DIRECTORIES_MAX);
-        used.is_ok().then_some(kept)
+        used.is_ok().then_some(cached)
     }
 
     /// Returns all cached directories, least recently used first.
@@ -70,11 +70,11 @@ impl ContextCache {
         all.into_iter().map(|(_, path)| path).collect()
     }
 
-    /// Removes directories that are not in use until at most `most` are left.
-    fn shrink(&self, most: usize) {
+    /// Removes directories that are not in use until at most `count_max` are left.
+    fn shrink(&self, count_max: usize) {
         tokio::task::block_in_place(|| {
             let all = self.all();
-            let surplus = all.len().saturating_sub(most);
+            let surplus = all.len().saturating_sub(count_max);
             all.into_iter().filter(|path| self.remove_dir(path)).take(surplus).for_each(drop);
         });
     }
@@ -85,8 +85,8 @@ impl ContextCache {
         if !self.in_use.lock().unwrap_or_else(PoisonError::into_inner).insert(path.to_owned()) {
             return false;
         }
-        let gone = CachedDirectory { path: path.to_owned(), in_use: self.in_use.clone() };
-        let removed = skep_host_files::removal::remove_tree(gone.path());
+        let guard = CachedDirectory { path: path.to_owned(), in_use: self.in_use.clone() };
+        let removed = skep_host_files::removal::remove_tree(guard.path());
         removed.inspect_err(|error| tracing::warn!(%error, "cannot remove a cached build context")).is_ok()
     }
 
@@ -133,10 +133,10 @@ mod tests {
         let directories = ContextCache::new(dir.path().to_owned());
         let paths: Vec<_> = (0..DIRECTORIES_MAX + 2)
             .map(|number| {
-                let kept = directories.take("key", &number.to_string()).unwrap();
+                let cached = directories.take("key", &number.to_string()).unwrap();
                 let age = std::time::Duration::from_secs(1000 - number as u64);
-                fs::File::open(kept.path()).unwrap().set_modified(SystemTime::now() - age).unwrap();
-                kept.path().to_owned()
+                fs::File::open(cached.path()).unwrap().set_modified(SystemTime::now() - age).unwrap();
+                cached.path().to_owned()
             })
             .collect();
         let left: Vec<_> = paths.iter().map(|path| path.exists()).collect();

@@ -24,10 +24,11 @@ use tonic::metadata::{AsciiMetadataKey, AsciiMetadataValue, MetadataMap};
 
 use super::session::Session;
 
-/// Limit of files that are transferred at the same time.
-const ASKED_MAX: usize = 64;
-/// Limit of received packets that wait to be written to disk. A packet has about 32 KiB.
-const PACKETS_AHEAD: usize = 64;
+/// The maximum number of files that are transferred at the same time.
+const TRANSFERS_MAX: usize = 64;
+/// The maximum number of received packets that wait to be written to disk. A packet has about 32
+/// KiB.
+const QUEUED_PACKETS_MAX: usize = 64;
 
 /// Bits of Go's `os.FileMode` for file types, and for permission bits that differ from POSIX.
 const DIRECTORY: u32 = 1 << 31;
@@ -40,7 +41,8 @@ const SPECIAL: [(u32, u32); 3] = [(1 << 23, 0o4000), (1 << 22, 0o2000), (1 << 20
 pub(super) struct FileSelection<'a> {
     /// The client's name for the directory.
     pub(super) dir: &'a str,
-    /// Only these paths and the targets of symbolic links in them. Empty for all files.
+    /// The paths to transfer, including the targets of their symbolic links. Empty selects all
+    /// files.
     pub(super) paths: Vec<String>,
     /// Patterns of excluded files, as in `.dockerignore`.
     pub(super) excluded: Vec<String>,
@@ -49,21 +51,21 @@ pub(super) struct FileSelection<'a> {
 /// Fetches files of a client's directory. Adds the number of received bytes to `bytes`.
 pub(super) async fn receive(
     session: &Session,
-    wanted: FileSelection<'_>,
+    selection: FileSelection<'_>,
     into: &Path,
     bytes: Arc<AtomicU64>,
 ) -> Result<(), Status> {
-    let (asking, asked) = mpsc::channel(ASKED_MAX * 2);
-    let mut request = tonic::Request::new(ReceiverStream::new(asked));
+    let (requests, requested) = mpsc::channel(TRANSFERS_MAX * 2);
+    let mut request = tonic::Request::new(ReceiverStream::new(requested));
     let header = request.metadata_mut();
-    put(header, "dir-name", &[wanted.dir.to_owned()])?;
-    put(header, "followpaths", &wanted.paths)?;
-    put(header, "exclude-patterns", &wanted.excluded)?;
+    put(header, "dir-name", &[selection.dir.to_owned()])?;
+    put(header, "followpaths", &selection.paths)?;
+    put(header, "exclude-patterns", &selection.excluded)?;
     let (channel, origin) = session.channel();
     let mut client = FileSyncClient::with_origin(channel, origin).max_decoding_message_size(MESSAGE_LEN_MAX);
     let mut packets = client.diff_copy(request).await?.into_inner();
-    let (coming, mut arrived) = mpsc::channel::<Packet>(PACKETS_AHEAD);
-    let mut receiver = Receiver::new(into.to_owned(), asking);
+    let (incoming, mut arrived) = mpsc::channel::<Packet>(QUEUED_PACKETS_MAX);
+    let mut receiver = FileReceiver::new(into.to_owned(), requests);
     let writing = tokio::task::spawn_blocking(move || {
         while let Some(packet) = arrived.blocking_recv() {
             receiver.take(packet)?;
@@ -73,13 +75,13 @@ pub(super) async fn receive(
     while let Some(packet) = packets.message().await? {
         bytes.fetch_add(packet.data.len() as u64, Ordering::Relaxed);
         // The writer has failed and returns the error below.
-        if coming.send(packet).await.is_err() {
+        if incoming.send(packet).await.is_err() {
             break;
         }
     }
-    drop(coming);
+    drop(incoming);
     let written = writing.await.map_err(|error| Status::internal(error.to_string()))?;
-    written.map_err(|error| Status::internal(format!("files of {}: {}", wanted.dir, with_causes(&error))))
+    written.map_err(|error| Status::internal(format!("files of {}: {}", selection.dir, with_causes(&error))))
 }
 
 const MESSAGE_LEN_MAX: usize = 16 << 20;
@@ -101,12 +103,12 @@ fn put(header: &mut MetadataMap, key: &'static str, values: &[String]) -> Result
 }
 
 /// Writes the received files to disk.
-struct Receiver {
+struct FileReceiver {
     root: PathBuf,
-    asking: mpsc::Sender<Packet>,
+    requests: mpsc::Sender<Packet>,
     /// The number of files listed so far.
     listed: u32,
-    list_is_whole: bool,
+    is_list_complete: bool,
     /// Directories created by this transfer. Files are only written into these, so that no symbolic
     /// link can redirect them to other places.
     dirs: BTreeSet<PathBuf>,
@@ -120,17 +122,17 @@ struct Receiver {
     is_done: bool,
 }
 
-fn wrong(what: impl Into<String>) -> io::Error {
+fn invalid(what: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what.into())
 }
 
-impl Receiver {
-    fn new(root: PathBuf, asking: mpsc::Sender<Packet>) -> Self {
+impl FileReceiver {
+    fn new(root: PathBuf, requests: mpsc::Sender<Packet>) -> Self {
         Self {
             root,
-            asking,
+            requests,
             listed: 0,
-            list_is_whole: false,
+            is_list_complete: false,
             dirs: BTreeSet::from([PathBuf::new()]),
             files: BTreeSet::new(),
             seen: BTreeSet::new(),
@@ -144,14 +146,14 @@ impl Receiver {
         match packet.r#type() {
             Type::Stat => match packet.stat {
                 Some(stat) => self.list(stat)?,
-                None => self.list_is_whole = true,
+                None => self.is_list_complete = true,
             },
             Type::Data => self.write(packet.id, &packet.data)?,
             Type::Fin => return Ok(()),
-            Type::Err => return Err(wrong(String::from_utf8_lossy(&packet.data).into_owned())),
-            Type::Req => return Err(wrong("unexpected request for a file from the client")),
+            Type::Err => return Err(invalid(String::from_utf8_lossy(&packet.data).into_owned())),
+            Type::Req => return Err(invalid("unexpected request for a file from the client")),
         }
-        self.ask()
+        self.request_files()
     }
 
     fn list(&mut self, stat: Stat) -> io::Result<()> {
@@ -161,10 +163,10 @@ impl Receiver {
         let plain = path.components().all(|part| matches!(part, Component::Normal(_)));
         let parent = path.parent().unwrap_or_else(|| Path::new(""));
         if !plain || path.as_os_str().is_empty() || !self.dirs.contains(parent) {
-            return Err(wrong(format!("{:?} is not in a directory that was listed before", stat.path)));
+            return Err(invalid(format!("{:?} is not in a directory that was listed before", stat.path)));
         }
         if !self.seen.insert(path.clone()) {
-            return Err(wrong(format!("{:?} is listed twice", stat.path)));
+            return Err(invalid(format!("{:?} is listed twice", stat.path)));
         }
         let target = self.root.join(&path);
         let before = fs::symlink_metadata(&target).ok();
@@ -191,7 +193,7 @@ impl Receiver {
         } else {
             let linked = PathBuf::from(&stat.link);
             if !self.files.contains(&linked) {
-                return Err(wrong(format!(
+                return Err(invalid(format!(
                     "{:?} is a hard link to {:?}, which was not listed before",
                     stat.path, stat.link
                 )));
@@ -205,7 +207,7 @@ impl Receiver {
 
     fn write(&mut self, number: u32, data: &[u8]) -> io::Result<()> {
         let (file, stat) =
-            self.open.get_mut(&number).ok_or_else(|| wrong("received content that was not requested"))?;
+            self.open.get_mut(&number).ok_or_else(|| invalid("received content that was not requested"))?;
         if !data.is_empty() {
             return file.write_all(data);
         }
@@ -216,14 +218,14 @@ impl Receiver {
     }
 
     /// Requests the content of the next files, or tells the client that the transfer is complete.
-    fn ask(&mut self) -> io::Result<()> {
-        while self.open.len() < ASKED_MAX
+    fn request_files(&mut self) -> io::Result<()> {
+        while self.open.len() < TRANSFERS_MAX
             && let Some((number, path, stat)) = self.waiting.pop_front()
         {
             self.open.insert(number, (fs::File::options().write(true).open(path)?, stat));
             self.send(Packet { r#type: Type::Req.into(), id: number, ..Packet::default() })?;
         }
-        if self.list_is_whole && self.open.is_empty() && !self.is_done {
+        if self.is_list_complete && self.open.is_empty() && !self.is_done {
             self.is_done = true;
             self.send(Packet { r#type: Type::Fin.into(), ..Packet::default() })?;
         }
@@ -231,13 +233,13 @@ impl Receiver {
     }
 
     fn send(&self, packet: Packet) -> io::Result<()> {
-        self.asking.blocking_send(packet).map_err(|_| io::ErrorKind::BrokenPipe.into())
+        self.requests.blocking_send(packet).map_err(|_| io::ErrorKind::BrokenPipe.into())
     }
 
     /// Removes files from earlier builds that were not listed this time.
     fn finish(&self) -> io::Result<()> {
         if !self.is_done {
-            return Err(wrong("the client closed the connection before the transfer was complete"));
+            return Err(invalid("the client closed the connection before the transfer was complete"));
         }
         for dir in &self.dirs {
             for entry in fs::read_dir(self.root.join(dir))? {
@@ -305,15 +307,16 @@ mod tests {
     }
 
     fn received(packets: Vec<Packet>, into: &Path) -> (io::Result<()>, Vec<(Type, u32)>) {
-        let (asking, mut asked) = mpsc::channel(100);
-        let mut receiver = Receiver::new(into.to_owned(), asking);
-        let taken = packets.into_iter().try_for_each(|packet| receiver.take(packet)).and_then(|()| receiver.finish());
+        let (requests, mut requested) = mpsc::channel(100);
+        let mut receiver = FileReceiver::new(into.to_owned(), requests);
+        let responses =
+            packets.into_iter().try_for_each(|packet| receiver.take(packet)).and_then(|()| receiver.finish());
         drop(receiver);
         let mut sent = Vec::new();
-        while let Ok(packet) = asked.try_recv() {
+        while let Ok(packet) = requested.try_recv() {
             sent.push((packet.r#type(), packet.id));
         }
-        (taken, sent)
+        (responses, sent)
     }
 
     #[test]
@@ -330,8 +333,8 @@ mod tests {
             data(1, "lo"),
             data(1, ""),
         ];
-        let (taken, sent) = received(packets, dir.path());
-        taken.unwrap();
+        let (responses, sent) = received(packets, dir.path());
+        responses.unwrap();
         assert_eq!(sent, [(Type::Req, 1), (Type::Fin, 0)]);
         assert_eq!(fs::read_to_string(dir.path().join("d/g")).unwrap(), "hallo");
         let meta = fs::metadata(dir.path().join("d/f")).unwrap();
@@ -381,8 +384,8 @@ mod tests {
             data(5, "four"),
             data(5, ""),
         ];
-        let (taken, sent) = received(second, dir.path());
-        taken.unwrap();
+        let (responses, sent) = received(second, dir.path());
+        responses.unwrap();
         assert_eq!(sent, [(Type::Req, 2), (Type::Req, 4), (Type::Req, 5), (Type::Fin, 0)]);
         for (path, want) in [("d/f", "one"), ("e", ""), ("g/x", "x"), ("h", "four")] {
             assert_eq!(fs::read_to_string(dir.path().join(path)).unwrap(), want, "{path}");
@@ -412,8 +415,8 @@ mod tests {
             fs::create_dir(dir.path().join("in")).unwrap();
             fs::write(dir.path().join("outside"), "").unwrap();
             let what = format!("{packets:?}");
-            let (taken, _) = received(packets, &dir.path().join("in"));
-            assert!(taken.is_err(), "{what}");
+            let (responses, _) = received(packets, &dir.path().join("in"));
+            assert!(responses.is_err(), "{what}");
             assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2, "{what}");
         }
     }

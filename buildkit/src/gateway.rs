@@ -6,13 +6,13 @@ use std::sync::Arc;
 use skep_api::buildkit::frontend::llb_bridge_server::LlbBridge;
 use skep_api::buildkit::frontend::result::Result as Outcome;
 use skep_api::buildkit::frontend::{
-    ApiCap, EvaluateRequest, EvaluateResponse, PingRequest, PongResponse, Ref, Result as Built, ReturnRequest,
+    ApiCap, EvaluateRequest, EvaluateResponse, PingRequest, PongResponse, Ref, Result as BuildResult, ReturnRequest,
     ReturnResponse, SolveRequest, SolveResponse, StatFileRequest, StatFileResponse,
 };
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Request, Response, Status};
 
-use super::job::Job;
+use super::job::BuildJob;
 use crate::BuildKit;
 
 /// The supported capabilities of the gateway.
@@ -21,11 +21,11 @@ const CAPABILITIES: [&str; 6] =
 
 /// The supported capabilities of build definitions. Clients check this one before they request
 /// attestations.
-const DEFINITIONS: [&str; 1] = ["exporter.image.attestations"];
+const DEFINITION_CAPABILITIES: [&str; 1] = ["exporter.image.attestations"];
 
 impl BuildKit {
     /// Returns the build that a call belongs to.
-    async fn job(&self, metadata: &MetadataMap) -> Result<Arc<Job>, Status> {
+    async fn job(&self, metadata: &MetadataMap) -> Result<Arc<BuildJob>, Status> {
         let name = metadata.get("buildkit-controlapi-buildid").and_then(|name| name.to_str().ok());
         let name = name.ok_or_else(|| Status::invalid_argument("missing build id in the call's metadata"))?;
         self.jobs.get(name).await
@@ -40,7 +40,7 @@ impl LlbBridge for BuildKit {
         let frontend_caps = CAPABILITIES.iter().map(capability).collect();
         Ok(Response::new(PongResponse {
             frontend_caps,
-            definition_caps: DEFINITIONS.map(|id| capability(&id)).into(),
+            definition_caps: DEFINITION_CAPABILITIES.map(|id| capability(&id)).into(),
             workers: self.workers(),
         }))
     }
@@ -55,7 +55,7 @@ impl LlbBridge for BuildKit {
             ));
         }
         let id = self.run_frontend(&job, &request.frontend, &request.frontend_opt).await?;
-        let result = Built { result: Some(Outcome::Ref(Ref { id: id.clone() })), ..Built::default() };
+        let result = BuildResult { result: Some(Outcome::Ref(Ref { id: id.clone() })), ..BuildResult::default() };
         Ok(Response::new(SolveResponse { r#ref: id, result: Some(result) }))
     }
 

@@ -20,49 +20,49 @@ use super::BuildKit;
 use super::caches::Caches;
 use super::directories::{CachedDirectory, ContextCache};
 use super::files::{self, FileSelection};
-use super::progress::{OwnStep, Progress};
+use super::progress::{BuildProgress, InternalStep};
 use super::provenance::Provenance;
-use super::request::{self, BuildRequest, Source};
+use super::request::{self, BuildRequest, ContextSource};
 use super::session::{Session, Sessions};
 use crate::context_dir::ContextDir;
 use crate::request::allows_host_network;
 
 /// How long a request for the progress of a build waits until the build starts.
-const START_LIMIT: Duration = Duration::from_secs(10);
+const START_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the progress of a finished build remains available.
 const KEEP_FINISHED_FOR: Duration = Duration::from_secs(10);
-/// Limit of concurrent builds, including recently finished ones.
+/// The maximum number of builds, including recently finished ones. Further builds are rejected.
 const JOBS_MAX: usize = 1000;
-const OUTPUT_AHEAD: usize = 256;
-const NOTE_EVERY: Duration = Duration::from_millis(200);
+const QUEUED_EVENTS_MAX: usize = 256;
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 /// The file with patterns of files to exclude from the build context.
 const IGNORE_FILE: &str = ".dockerignore";
 
 /// The result that a client returned through the gateway API: the name of an image, or nothing.
-pub(super) type Returned = Result<Option<String>, Status>;
+pub(super) type GatewayResult = Result<Option<String>, Status>;
 
 /// The result of a build: one image per platform, and its provenance.
 #[derive(Clone, Default)]
-pub(super) struct Built {
+pub(super) struct BuildResult {
     pub(super) images: Vec<Image>,
     pub(super) provenance: Option<Provenance>,
 }
 
 /// The state of a running build.
-pub struct Job {
+pub struct BuildJob {
     name: String,
     pub(super) session: String,
-    pub progress: Progress,
-    pub(super) returned: watch::Sender<Option<Returned>>,
+    pub progress: BuildProgress,
+    pub(super) returned: watch::Sender<Option<GatewayResult>>,
     /// The build context, if it was part of the HTTP request.
-    given: Option<ContextDir>,
+    uploaded_context: Option<ContextDir>,
     caches: Caches,
     allows_host_network: bool,
     /// The results of the build. The names are assigned by this daemon.
-    built: Mutex<BTreeMap<String, Built>>,
+    built: Mutex<BTreeMap<String, BuildResult>>,
 }
 
-impl std::fmt::Debug for Job {
+impl std::fmt::Debug for BuildJob {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Job").finish_non_exhaustive()
     }
@@ -71,15 +71,15 @@ impl std::fmt::Debug for Job {
 /// All running builds, by the names that clients gave them.
 #[derive(Default)]
 pub(super) struct Jobs {
-    known: Arc<Mutex<HashMap<String, Arc<Job>>>>,
+    known: Arc<Mutex<HashMap<String, Arc<BuildJob>>>>,
     changed: watch::Sender<()>,
 }
 
 /// A running build. Dropping this value marks the build as finished.
 pub struct RunningJob {
-    job: Arc<Job>,
+    job: Arc<BuildJob>,
     name: String,
-    known: Arc<Mutex<HashMap<String, Arc<Job>>>>,
+    known: Arc<Mutex<HashMap<String, Arc<BuildJob>>>>,
 }
 
 impl std::fmt::Debug for RunningJob {
@@ -89,9 +89,9 @@ impl std::fmt::Debug for RunningJob {
 }
 
 impl std::ops::Deref for RunningJob {
-    type Target = Arc<Job>;
+    type Target = Arc<BuildJob>;
 
-    fn deref(&self) -> &Arc<Job> {
+    fn deref(&self) -> &Arc<BuildJob> {
         &self.job
     }
 }
@@ -108,15 +108,19 @@ impl Drop for RunningJob {
 }
 
 impl Jobs {
-    /// Registers a new build. `given` is the build context, if it was part of the HTTP request.
-    pub(super) fn begin(&self, request: &SolveRequest, given: Option<ContextDir>) -> Result<RunningJob, Status> {
+    /// Registers a new build. `uploaded_context` is the build context, if it was part of the HTTP request.
+    pub(super) fn begin(
+        &self,
+        request: &SolveRequest,
+        uploaded_context: Option<ContextDir>,
+    ) -> Result<RunningJob, Status> {
         let name = request.r#ref.as_str();
-        let job = Arc::new(Job {
+        let job = Arc::new(BuildJob {
             name: name.to_owned(),
             session: request.session.clone(),
-            progress: Progress::new(name),
+            progress: BuildProgress::new(name),
             returned: watch::Sender::default(),
-            given,
+            uploaded_context,
             caches: Caches::read(request)?,
             allows_host_network: allows_host_network(&request.entitlements).map_err(Status::permission_denied)?,
             built: Mutex::default(),
@@ -138,9 +142,9 @@ impl Jobs {
     }
 
     /// Returns a build. Waits for it if it has not started yet.
-    pub(super) async fn get(&self, name: &str) -> Result<Arc<Job>, Status> {
+    pub(super) async fn get(&self, name: &str) -> Result<Arc<BuildJob>, Status> {
         let mut changed = self.changed.subscribe();
-        let met = async {
+        let registered = async {
             loop {
                 if let Some(job) = self.known.lock().unwrap_or_else(PoisonError::into_inner).get(name) {
                     return job.clone();
@@ -150,14 +154,14 @@ impl Jobs {
                 }
             }
         };
-        let late = |_| Status::not_found(format!("no such build: {name}"));
-        tokio::time::timeout(START_LIMIT, met).await.map_err(late)
+        let timed_out = |_| Status::not_found(format!("no such build: {name}"));
+        tokio::time::timeout(START_TIMEOUT, registered).await.map_err(timed_out)
     }
 }
 
-impl Job {
+impl BuildJob {
     /// Returns the result with the given name.
-    pub(super) fn built(&self, name: &str) -> Built {
+    pub(super) fn built(&self, name: &str) -> BuildResult {
         self.built.lock().unwrap_or_else(PoisonError::into_inner).get(name).cloned().unwrap_or_default()
     }
 
@@ -167,34 +171,34 @@ impl Job {
         BuildKit { engine, sessions, directories, .. }: &BuildKit,
         attributes: &HashMap<String, String>,
     ) -> Result<String, Status> {
-        let mut asked = request::read(attributes)?;
-        let platforms = std::mem::take(&mut asked.platforms);
+        let mut requested = request::read(attributes)?;
+        let platforms = std::mem::take(&mut requested.platforms);
         let mut provenance = Provenance::read(attributes, &self.name)?;
         let session = sessions.get(&self.session).await?;
         let dir = ContextDir::new(engine)
             .map_err(|error| Status::internal(format!("cannot create a build context: {error}")))?;
-        let mut fetching = ContextFetcher {
+        let mut fetcher = ContextFetcher {
             job: self,
             sessions,
             directories,
             session: &session,
             dir: dir.path(),
-            keeps_history: remote::keeps_history(&asked.options.build_args),
-            kept: Vec::new(),
+            keep_git_dir: remote::keep_git_dir(&requested.options.build_args),
+            cached: Vec::new(),
         };
-        let (root, mut options) = fetching.all(asked).await?;
-        let kept = std::mem::take(&mut fetching.kept);
+        let (root, mut options) = fetcher.all(requested).await?;
+        let cached = std::mem::take(&mut fetcher.cached);
         options.client = BuildClient::new(session.clone());
         options.allows_host_network = self.allows_host_network;
         options.embeds_cache = self.caches.inline;
         options.caches = self.caches.fetch(engine, &session, &self.progress).await;
         let steps = options.steps.clone();
-        let (output, mut events) = mpsc::channel(OUTPUT_AHEAD);
+        let (output, mut events) = mpsc::channel(QUEUED_EVENTS_MAX);
         let building_engine = engine.clone();
         // The build is cancelled and its containers are removed when nobody waits for the result.
         let building = AbortOnDropHandle::new(tokio::spawn(async move {
             let built = build_for(&building_engine, &platforms, &root, &options, &output).await;
-            drop((dir, kept));
+            drop((dir, cached));
             built
         }));
         while let Some(output) = events.recv().await {
@@ -208,7 +212,7 @@ impl Job {
         }
         let mut built = self.built.lock().unwrap_or_else(PoisonError::into_inner);
         let name = format!("{}", built.len() + 1);
-        built.insert(name.clone(), Built { images, provenance });
+        built.insert(name.clone(), BuildResult { images, provenance });
         Ok(name)
     }
 }
@@ -224,48 +228,50 @@ fn status(error: &BuildError) -> Status {
 
 /// Fetches the Dockerfile and the build contexts.
 struct ContextFetcher<'a> {
-    job: &'a Job,
+    job: &'a BuildJob,
     sessions: &'a Sessions,
     directories: &'a ContextCache,
     session: &'a Session,
     /// A directory that is deleted after the build.
     dir: &'a Path,
     /// Whether to keep the `.git` directories of repositories.
-    keeps_history: bool,
+    keep_git_dir: bool,
     /// Cached directories that are locked for this build.
-    kept: Vec<CachedDirectory>,
+    cached: Vec<CachedDirectory>,
 }
 
 impl ContextFetcher<'_> {
-    /// Fetches everything. Returns the path of the build context.
-    async fn all(&mut self, mut asked: BuildRequest) -> Result<(PathBuf, skep_builder::BuildOptions), Status> {
-        let mut options = std::mem::take(&mut asked.options);
-        if let Some(given) = &self.job.given {
-            skep_builder::check_dockerfile(given.path(), &options.dockerfile).map_err(|error| status(&error))?;
-            return Ok((given.path().to_owned(), options));
+    /// Fetches the Dockerfile and all contexts. Returns the path of the main context, and the build
+    /// options.
+    async fn all(&mut self, mut requested: BuildRequest) -> Result<(PathBuf, skep_builder::BuildOptions), Status> {
+        let mut options = std::mem::take(&mut requested.options);
+        if let Some(uploaded_context) = &self.job.uploaded_context {
+            skep_builder::check_dockerfile(uploaded_context.path(), &options.dockerfile)
+                .map_err(|error| status(&error))?;
+            return Ok((uploaded_context.path().to_owned(), options));
         }
-        if let Some(dir) = &asked.dockerfile_dir {
-            let source = Source::Dir { name: dir.clone(), session: None };
-            let step = format!("[internal] load build definition from {}", asked.filename);
-            let wanted = vec![asked.filename.clone(), format!("{}{IGNORE_FILE}", asked.filename)];
-            options.dockerfile_dir = Some(self.fetch(&source, "dockerfile", &step, wanted, Vec::new()).await?);
+        if let Some(dir) = &requested.dockerfile_dir {
+            let source = ContextSource::Dir { name: dir.clone(), session: None };
+            let step = format!("[internal] load build definition from {}", requested.filename);
+            let selection = vec![requested.filename.clone(), format!("{}{IGNORE_FILE}", requested.filename)];
+            options.dockerfile_dir = Some(self.fetch(&source, "dockerfile", &step, selection, Vec::new()).await?);
         }
-        let excluded = match (&asked.context, &options.dockerfile_dir) {
-            (Source::Dir { .. }, Some(dir)) => self.excluded(&asked, dir).await?,
+        let excluded = match (&requested.context, &options.dockerfile_dir) {
+            (ContextSource::Dir { .. }, Some(dir)) => self.excluded(&requested, dir).await?,
             _ => Vec::new(),
         };
         let mut root =
-            self.fetch(&asked.context, "context", "[internal] load build context", Vec::new(), excluded).await?;
-        if !asked.subdir.is_empty() {
-            let sub = root.join(asked.subdir.trim_start_matches('/')).canonicalize();
+            self.fetch(&requested.context, "context", "[internal] load build context", Vec::new(), excluded).await?;
+        if !requested.subdir.is_empty() {
+            let sub = root.join(requested.subdir.trim_start_matches('/')).canonicalize();
             let inside = sub.ok().filter(|sub| root.canonicalize().is_ok_and(|root| sub.starts_with(root)));
             root = inside.ok_or_else(|| {
-                Status::invalid_argument(format!("the build context has no directory {}", asked.subdir))
+                Status::invalid_argument(format!("the build context has no directory {}", requested.subdir))
             })?;
         }
-        for (number, (name, source)) in asked.named.iter().enumerate() {
+        for (number, (name, source)) in requested.named.iter().enumerate() {
             let context = match source {
-                Source::Image(image) => NamedContext::Image(image.clone()),
+                ContextSource::Image(image) => NamedContext::Image(image.clone()),
                 source => {
                     let step = format!("[context {name}] load from client");
                     let dir = self.fetch(source, &format!("named-{number}"), &step, Vec::new(), Vec::new()).await?;
@@ -280,27 +286,27 @@ impl ContextFetcher<'_> {
     }
 
     /// Returns the patterns of files that the client need not send.
-    async fn excluded(&mut self, asked: &BuildRequest, dockerfile_dir: &Path) -> Result<Vec<String>, Status> {
-        let own = format!("{}{IGNORE_FILE}", asked.filename);
+    async fn excluded(&mut self, requested: &BuildRequest, dockerfile_dir: &Path) -> Result<Vec<String>, Status> {
+        let own = format!("{}{IGNORE_FILE}", requested.filename);
         if let Ok(patterns) = skep_builder::ignored_patterns(dockerfile_dir, &own) {
             return Ok(patterns);
         }
         let step = "[internal] load .dockerignore";
-        let dir = self.fetch(&asked.context, "ignore", step, vec![IGNORE_FILE.into()], Vec::new()).await?;
+        let dir = self.fetch(&requested.context, "ignore", step, vec![IGNORE_FILE.into()], Vec::new()).await?;
         // The file is optional.
         Ok(skep_builder::ignored_patterns(&dir, IGNORE_FILE).unwrap_or_default())
     }
 
     async fn fetch(
         &mut self,
-        source: &Source,
+        source: &ContextSource,
         into: &str,
         step: &str,
         paths: Vec<String>,
         excluded: Vec<String>,
     ) -> Result<PathBuf, Status> {
         let own = self.job.progress.begin(step);
-        let dir = self.place(source, into, paths.is_empty());
+        let dir = self.target_dir(source, into, paths.is_empty());
         let fetched = match std::fs::create_dir_all(&dir) {
             Ok(()) => self.fetch_into(source, &dir, own, paths, excluded).await,
             Err(error) => Err(Status::internal(format!("{}: {error}", dir.display()))),
@@ -316,38 +322,40 @@ impl ContextFetcher<'_> {
 
     /// Returns the directory for fetched files. This is a cached directory if a whole directory of
     /// the client is fetched.
-    fn place(&mut self, source: &Source, into: &str, is_whole: bool) -> PathBuf {
-        let kept = match source {
-            Source::Dir { name, session: None } if is_whole => self.directories.take(&self.session.shared_key, name),
+    fn target_dir(&mut self, source: &ContextSource, into: &str, is_whole: bool) -> PathBuf {
+        let cached = match source {
+            ContextSource::Dir { name, session: None } if is_whole => {
+                self.directories.take(&self.session.shared_key, name)
+            }
             _ => None,
         };
-        let path = kept.as_ref().map_or_else(|| self.dir.join(into), |kept| kept.path().to_owned());
-        self.kept.extend(kept);
+        let path = cached.as_ref().map_or_else(|| self.dir.join(into), |cached| cached.path().to_owned());
+        self.cached.extend(cached);
         path
     }
 
     async fn fetch_into(
         &mut self,
-        source: &Source,
+        source: &ContextSource,
         dir: &Path,
-        step: OwnStep,
+        step: InternalStep,
         paths: Vec<String>,
         excluded: Vec<String>,
     ) -> Result<PathBuf, Status> {
         match source {
-            Source::Dir { name, session } => {
+            ContextSource::Dir { name, session } => {
                 let other = match session {
                     Some(id) => Some(self.sessions.get(id).await?),
                     None => None,
                 };
                 let session = other.as_ref().unwrap_or(self.session);
                 let bytes = Arc::new(AtomicU64::new(0));
-                let wanted = FileSelection { dir: name, paths, excluded };
-                let receiving = files::receive(session, wanted, dir, bytes.clone());
+                let selection = FileSelection { dir: name, paths, excluded };
+                let receiving = files::receive(session, selection, dir, bytes.clone());
                 let line = format!("transferring {name}:");
                 self.report_transfer(step, &line, &bytes, receiving).await.map(|()| dir.to_owned())
             }
-            Source::Upload(path) => {
+            ContextSource::Upload(path) => {
                 let bytes = Arc::new(AtomicU64::new(0));
                 self.report_transfer(
                     step,
@@ -358,31 +366,33 @@ impl ContextFetcher<'_> {
                 .await
                 .map(|()| dir.to_owned())
             }
-            Source::Url(url) => {
-                let fetched = remote::fetch(url, self.keeps_history, dir).await.map_err(Status::invalid_argument)?;
+            ContextSource::Url(url) => {
+                let fetched = remote::fetch(url, self.keep_git_dir, dir).await.map_err(Status::invalid_argument)?;
                 Ok(fetched.root)
             }
-            Source::Image(image) => Err(Status::invalid_argument(format!("cannot use image {image} as a directory"))),
+            ContextSource::Image(image) => {
+                Err(Status::invalid_argument(format!("cannot use image {image} as a directory")))
+            }
         }
     }
 
-    /// Reports the number of received bytes while `coming` runs.
+    /// Reports the number of received bytes while `incoming` runs.
     async fn report_transfer<T>(
         &self,
-        step: OwnStep,
+        step: InternalStep,
         line: &str,
         bytes: &AtomicU64,
-        coming: impl Future<Output = Result<T, Status>>,
+        incoming: impl Future<Output = Result<T, Status>>,
     ) -> Result<T, Status> {
-        tokio::pin!(coming);
-        let mut every = tokio::time::interval(NOTE_EVERY);
+        tokio::pin!(incoming);
+        let mut interval = tokio::time::interval(PROGRESS_INTERVAL);
         loop {
             tokio::select! {
-                come = &mut coming => {
+                result = &mut incoming => {
                     self.job.progress.update(step, line, bytes.load(Ordering::Relaxed), true);
-                    return come;
+                    return result;
                 }
-                _ = every.tick() => self.job.progress.update(step, line, bytes.load(Ordering::Relaxed), false),
+                _ = interval.tick() => self.job.progress.update(step, line, bytes.load(Ordering::Relaxed), false),
             }
         }
     }
@@ -396,18 +406,18 @@ async fn upload(session: &Session, path: &str, into: &Path, bytes: Arc<AtomicU64
     request.metadata_mut().insert("urlpath", value(path)?);
     request.metadata_mut().insert("urlhost", value("buildkit-session")?);
     let (channel, origin) = session.channel();
-    let mut pieces = UploadClient::with_origin(channel, origin).pull(request).await?.into_inner();
+    let mut chunks = UploadClient::with_origin(channel, origin).pull(request).await?.into_inner();
     let (reader, mut writer) = tokio::io::duplex(1 << 20);
     let dir = into.to_owned();
     let unpacking = tokio::task::spawn_blocking(move || {
         skep_builder::unpack_context(tokio_util::io::SyncIoBridge::new(reader), &dir)
     });
     let feeding = async {
-        while let Some(piece) = pieces.message().await? {
-            bytes.fetch_add(piece.data.len() as u64, Ordering::Relaxed);
+        while let Some(chunk) = chunks.message().await? {
+            bytes.fetch_add(chunk.data.len() as u64, Ordering::Relaxed);
             // The unpacking task reports errors in the archive. Data after the end of the archive
             // is ignored.
-            if tokio::io::AsyncWriteExt::write_all(&mut writer, &piece.data).await.is_err() {
+            if tokio::io::AsyncWriteExt::write_all(&mut writer, &chunk.data).await.is_err() {
                 break;
             }
         }

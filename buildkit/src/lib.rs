@@ -34,17 +34,17 @@ use skep_engine::{BuildCache, Engine, EngineError};
 use tonic::service::Routes;
 
 pub use context_dir::ContextDir;
-pub use job::{Job, RunningJob};
+pub use job::{BuildJob, RunningJob};
 pub use output::Output;
 pub use request::{HOST_NETWORK, allows_host_network, extra_hosts};
 
 use directories::ContextCache;
 use job::Jobs;
-use session::{QUIET_LIMIT, Sessions, WINDOW_LEN};
+use session::{KEEPALIVE_INTERVAL, Sessions, WINDOW_LEN};
 use skep_api::buildkit::SolveRequest;
 use tonic::Status;
 
-/// Limit for the size of a gRPC message. Must hold all build arguments and labels.
+/// The maximum size of a gRPC message. All build arguments and labels must fit into one.
 const CALL_LEN_MAX: usize = 16 << 20;
 
 /// The build cache entries to keep when pruning.
@@ -58,7 +58,7 @@ pub struct CacheRetention {
 
 /// The result of pruning the build cache.
 #[derive(Debug, Default)]
-pub struct Pruned {
+pub struct PrunedCache {
     pub ids: Vec<String>,
     pub bytes: u64,
 }
@@ -88,12 +88,12 @@ impl BuildKit {
     }
 
     /// Removes unused build cache, least recently used entries first.
-    pub fn prune(&self, retention: CacheRetention) -> Result<Pruned, EngineError> {
+    pub fn prune(&self, retention: CacheRetention) -> Result<PrunedCache, EngineError> {
         let mounts = self.engine.build_caches().into_iter().map(|cache| (cache, true));
         let mut all: Vec<_> = mounts.chain(self.usage().into_iter().map(|cache| (cache, false))).collect();
         all.sort_by_key(|(cache, _)| cache.used);
         let mut left: u64 = all.iter().map(|(cache, _)| cache.bytes).sum();
-        let mut pruned = Pruned::default();
+        let mut pruned = PrunedCache::default();
         if retention == CacheRetention::default() {
             pruned.bytes = self.engine.prune_layers()?;
         }
@@ -117,9 +117,9 @@ impl BuildKit {
         self.directories.usage()
     }
 
-    /// Registers a build. `given` is the build context, if it was part of the HTTP request.
-    pub fn begin(&self, request: &SolveRequest, given: Option<ContextDir>) -> Result<RunningJob, Status> {
-        self.jobs.begin(request, given)
+    /// Registers a build. `uploaded_context` is the build context, if it was part of the HTTP request.
+    pub fn begin(&self, request: &SolveRequest, uploaded_context: Option<ContextDir>) -> Result<RunningJob, Status> {
+        self.jobs.begin(request, uploaded_context)
     }
 
     /// Serves BuildKit's gRPC API on an upgraded connection.
@@ -128,7 +128,7 @@ impl BuildKit {
         let gateway = LlbBridgeServer::from_arc(self).max_decoding_message_size(CALL_LEN_MAX);
         let routes = TowerToHyperService::new(Routes::new(control).add_service(gateway).prepare());
         let mut builder = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
-        builder.timer(TokioTimer::new()).keep_alive_interval(QUIET_LIMIT).keep_alive_timeout(QUIET_LIMIT);
+        builder.timer(TokioTimer::new()).keep_alive_interval(KEEPALIVE_INTERVAL).keep_alive_timeout(KEEPALIVE_INTERVAL);
         builder.initial_stream_window_size(WINDOW_LEN);
         if let Err(error) = builder.serve_connection(connection, routes).await {
             tracing::debug!(%error, "a BuildKit API connection failed");

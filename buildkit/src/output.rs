@@ -24,15 +24,15 @@ use tonic_prost::prost::Message;
 
 use super::caches::registry_of;
 use super::files::go_mode;
-use super::job::{Built, Job};
-use super::progress::OwnStep;
+use super::job::{BuildJob, BuildResult};
+use super::progress::InternalStep;
 use super::provenance::PREDICATE_TYPE;
 use super::session::Session;
 use crate::BuildKit;
 
 /// Size of the data in a packet.
-const PIECE_LEN: usize = 32 << 10;
-const PIECES_AHEAD: usize = 64;
+const CHUNK_LEN: usize = 32 << 10;
+const QUEUED_CHUNKS_MAX: usize = 64;
 /// The client's gRPC method that receives files as well as archives.
 const SEND: &str = "/moby.filesync.v1.FileSend/DiffCopy";
 
@@ -47,7 +47,7 @@ pub enum Output {
     Directory,
     /// A tar archive of the image's files.
     Archive,
-    /// Only an unnamed image.
+    /// No export: the image is only stored, without a name.
     Nothing,
 }
 
@@ -63,8 +63,8 @@ impl Output {
         let Some(exporter) = exporter else { return Ok(Self::Nothing) };
         let names = exporter.attrs.get("name").map(String::as_str).unwrap_or_default();
         let names: Vec<_> = names.split(',').filter(|name| !name.is_empty()).map(str::to_owned).collect();
-        if let Some(wrong) = names.iter().find(|name| skep_images::normalize(name).is_none()) {
-            return Err(Status::invalid_argument(format!("invalid reference format: {wrong:?}")));
+        if let Some(invalid) = names.iter().find(|name| skep_images::normalize(name).is_none()) {
+            return Err(Status::invalid_argument(format!("invalid reference format: {invalid:?}")));
         }
         let is_on = |name: &str| exporter.attrs.get(name).is_some_and(|value| value == "true");
         if is_on("push-by-digest") {
@@ -110,8 +110,8 @@ impl BuildKit {
     /// Exports the result of a build. Returns its attributes for the client.
     pub(super) async fn export(
         &self,
-        job: &Job,
-        built: Built,
+        job: &BuildJob,
+        built: BuildResult,
         output: &Output,
     ) -> Result<HashMap<String, String>, Status> {
         let (what, line) = match output {
@@ -123,25 +123,27 @@ impl BuildKit {
         };
         let step = job.progress.begin(what);
         job.progress.update(step, line, 0, false);
-        let handed = async {
+        let result = async {
             let images = self.attest(built, output).await?;
             self.write_output(job, &images, output, step).await
         };
-        let handed = handed.await;
+        let result = result.await;
         job.progress.update(step, line, 0, true);
-        job.progress.finish(step, handed.as_ref().err().map(Status::message));
-        handed
+        job.progress.finish(step, result.as_ref().err().map(Status::message));
+        result
     }
 
     /// Attaches the provenance to the images, if the client requested it for this kind of output.
-    async fn attest(&self, built: Built, output: &Output) -> Result<Vec<Image>, Status> {
-        let Built { mut images, provenance } = built;
-        let (names, leaves) = match output {
+    async fn attest(&self, built: BuildResult, output: &Output) -> Result<Vec<Image>, Status> {
+        let BuildResult { mut images, provenance } = built;
+        let (names, is_exported) = match output {
             Output::Image { names, push } => (names, *push),
             Output::Layout(names) => (names, true),
             Output::Directory | Output::Archive | Output::Nothing => return Ok(images),
         };
-        let Some(provenance) = provenance.filter(|wanted| leaves || !wanted.is_for_others) else { return Ok(images) };
+        let Some(provenance) = provenance.filter(|wanted| is_exported || !wanted.is_export_only) else {
+            return Ok(images);
+        };
         for image in &mut images {
             let statement = provenance.predicate(&image.platform());
             let attested = self.engine.attest(image, names, PREDICATE_TYPE, statement).await;
@@ -152,10 +154,10 @@ impl BuildKit {
 
     async fn write_output(
         &self,
-        job: &Job,
+        job: &BuildJob,
         images: &[Image],
         output: &Output,
-        step: OwnStep,
+        step: InternalStep,
     ) -> Result<HashMap<String, String>, Status> {
         let engine = &self.engine;
         let session = async || self.sessions.get(&job.session).await;
@@ -195,7 +197,7 @@ impl BuildKit {
         Ok(output.response(images))
     }
 
-    fn name(&self, job: &Job, images: &[Image], names: &[String], step: OwnStep) -> Result<(), Status> {
+    fn name(&self, job: &BuildJob, images: &[Image], names: &[String], step: InternalStep) -> Result<(), Status> {
         for image in images {
             job.progress.update(step, &format!("writing image {}", image.id), 0, true);
         }
@@ -216,10 +218,10 @@ impl BuildKit {
     /// Pushes the image under all its names. Returns its digest in the registry.
     async fn push(
         &self,
-        job: &Job,
+        job: &BuildJob,
         session: &Session,
         names: &[String],
-        step: OwnStep,
+        step: InternalStep,
     ) -> Result<Option<String>, Status> {
         let mut digest = None;
         for name in names {
@@ -258,26 +260,26 @@ async fn send_archive(
     session: &Session,
     write: impl FnOnce(&mut dyn Write) -> io::Result<()> + Send + 'static,
 ) -> Result<(), Status> {
-    let (pieces, coming) = mpsc::channel(PIECES_AHEAD);
+    let (chunks, incoming) = mpsc::channel(QUEUED_CHUNKS_MAX);
     let writing = tokio::task::spawn_blocking(move || {
-        let mut to = io::BufWriter::with_capacity(PIECE_LEN, Pieces(pieces));
+        let mut to = io::BufWriter::with_capacity(CHUNK_LEN, ChunkWriter(chunks));
         write(&mut to)?;
         to.flush()
     });
     // The client does not respond before it has received data.
-    let mut taken = call::<BytesMessage, BytesMessage>(session, coming).await?;
+    let mut responses = call::<BytesMessage, BytesMessage>(session, incoming).await?;
     let written = writing.await.map_err(|error| Status::internal(error.to_string()))?;
     // If the client stopped early, it returns the reason here.
-    while taken.message().await?.is_some() {}
+    while responses.message().await?.is_some() {}
     written.map_err(|error| Status::internal(with_causes(&error)))
 }
 
-struct Pieces(mpsc::Sender<BytesMessage>);
+struct ChunkWriter(mpsc::Sender<BytesMessage>);
 
-impl Write for Pieces {
+impl Write for ChunkWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let piece = BytesMessage { data: bytes.to_vec() };
-        self.0.blocking_send(piece).map(|()| bytes.len()).map_err(|_| io::ErrorKind::BrokenPipe.into())
+        let chunk = BytesMessage { data: bytes.to_vec() };
+        self.0.blocking_send(chunk).map(|()| bytes.len()).map_err(|_| io::ErrorKind::BrokenPipe.into())
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -288,33 +290,34 @@ impl Write for Pieces {
 /// Sends the files of a directory. The client first receives the metadata of all files and then
 /// requests the content of those it needs.
 async fn send_files(session: &Session, root: PathBuf) -> Result<(), Status> {
-    let (packets, coming) = mpsc::channel(PIECES_AHEAD);
+    let (packets, incoming) = mpsc::channel(QUEUED_CHUNKS_MAX);
     // The channel is unbounded, but the client can request each listed file only once.
-    let (asking, wanted) = std::sync::mpsc::channel();
-    let sending =
-        tokio::task::spawn_blocking(move || Sender { root, packets, files: BTreeMap::new(), listed: 0 }.send(&wanted));
-    let mut asked = call::<Packet, Packet>(session, coming).await?;
-    while let Some(packet) = asked.message().await? {
+    let (requests, wanted) = std::sync::mpsc::channel();
+    let sending = tokio::task::spawn_blocking(move || {
+        FileSender { root, packets, files: BTreeMap::new(), listed: 0 }.send(&wanted)
+    });
+    let mut requested = call::<Packet, Packet>(session, incoming).await?;
+    while let Some(packet) = requested.message().await? {
         match packet.r#type() {
-            Type::Req | Type::Fin => drop(asking.send((packet.r#type() == Type::Req).then_some(packet.id))),
+            Type::Req | Type::Fin => drop(requests.send((packet.r#type() == Type::Req).then_some(packet.id))),
             Type::Err => return Err(Status::unknown(String::from_utf8_lossy(&packet.data).into_owned())),
             Type::Stat | Type::Data => {}
         }
     }
-    drop(asking);
+    drop(requests);
     let sent = sending.await.map_err(|error| Status::internal(error.to_string()))?;
     sent.map_err(|error| Status::internal(with_causes(&error)))
 }
 
 /// Lists files and sends the content of requested ones.
-struct Sender {
+struct FileSender {
     root: PathBuf,
     packets: mpsc::Sender<Packet>,
     files: BTreeMap<u32, PathBuf>,
     listed: u32,
 }
 
-impl Sender {
+impl FileSender {
     fn send(mut self, wanted: &std::sync::mpsc::Receiver<Option<u32>>) -> io::Result<()> {
         self.list(Path::new(""))?;
         self.send_packet(Packet::default())?;
@@ -322,7 +325,7 @@ impl Sender {
             let unknown =
                 || io::Error::new(io::ErrorKind::InvalidData, "the client requested a file that was not listed");
             let mut file = fs::File::open(self.files.remove(&number).ok_or_else(unknown)?)?;
-            let mut buffer = vec![0; PIECE_LEN];
+            let mut buffer = vec![0; CHUNK_LEN];
             loop {
                 let len = file.read(&mut buffer)?;
                 // An empty packet marks the end of the file.

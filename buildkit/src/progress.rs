@@ -11,19 +11,19 @@ use skep_builder::{BuildOutput, BuildStep};
 use skep_log_drivers::Stream as LogSource;
 use tokio::sync::watch;
 
-/// Limit for the output of one step, in bytes. The rest is dropped.
+/// The maximum output of one step in bytes. The rest is dropped.
 const LOG_LEN_MAX: usize = 2 << 20;
-/// First number for steps of the builder itself. Steps of the Dockerfile are numbered from 1.
-const OWN_STEPS: usize = usize::MAX / 2;
+/// The first number of internal steps. Steps of the Dockerfile are numbered from 1.
+const FIRST_INTERNAL_STEP: usize = usize::MAX / 2;
 
 /// All progress messages of a build. Each reader receives them from the beginning.
-pub struct Progress {
+pub struct BuildProgress {
     state: Mutex<ProgressState>,
     /// The number of messages so far.
-    news: watch::Sender<usize>,
+    message_count: watch::Sender<usize>,
 }
 
-impl std::fmt::Debug for Progress {
+impl std::fmt::Debug for BuildProgress {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Progress").finish_non_exhaustive()
     }
@@ -35,24 +35,24 @@ struct ProgressState {
     /// together.
     build: String,
     messages: Vec<StatusResponse>,
-    is_over: bool,
-    steps: BTreeMap<usize, Running>,
-    own: usize,
+    is_finished: bool,
+    steps: BTreeMap<usize, RunningStep>,
+    internal_steps: usize,
 }
 
-struct Running {
+struct RunningStep {
     vertex: Vertex,
     written: usize,
 }
 
-/// A step of the builder itself, such as the transfer of the build context.
+/// A step that is not in the Dockerfile, such as the transfer of the build context.
 #[derive(Clone, Copy)]
-pub(super) struct OwnStep(usize);
+pub(super) struct InternalStep(usize);
 
-impl Progress {
+impl BuildProgress {
     pub(super) fn new(build: &str) -> Self {
         let state = ProgressState { build: build.to_owned(), ..ProgressState::default() };
-        Self { state: Mutex::new(state), news: watch::Sender::default() }
+        Self { state: Mutex::new(state), message_count: watch::Sender::default() }
     }
 
     fn change(&self, change: impl FnOnce(&mut ProgressState)) {
@@ -61,7 +61,7 @@ impl Progress {
             change(&mut state);
             state.messages.len()
         };
-        self.news.send_replace(len);
+        self.message_count.send_replace(len);
     }
 
     fn lock(&self) -> MutexGuard<'_, ProgressState> {
@@ -70,41 +70,41 @@ impl Progress {
 
     /// Marks the progress as complete.
     pub fn end(&self) {
-        self.change(|state| state.is_over = true);
+        self.change(|state| state.is_finished = true);
     }
 
     /// Returns the message after the first `seen` ones, and waits for it if necessary. Returns
     /// `None` after the last one.
     pub async fn next(&self, seen: usize) -> Option<StatusResponse> {
-        let mut news = self.news.subscribe();
+        let mut message_count = self.message_count.subscribe();
         loop {
             {
                 let state = self.lock();
                 if let Some(message) = state.messages.get(seen) {
                     return Some(message.clone());
                 }
-                if state.is_over {
+                if state.is_finished {
                     return None;
                 }
             }
-            news.changed().await.ok()?;
+            message_count.changed().await.ok()?;
         }
     }
 
-    /// Starts a step of the builder itself.
-    pub(super) fn begin(&self, name: &str) -> OwnStep {
+    /// Starts a step that is not in the Dockerfile.
+    pub(super) fn begin(&self, name: &str) -> InternalStep {
         let mut number = 0;
         self.change(|state| {
-            state.own += 1;
-            number = OWN_STEPS + state.own;
+            state.internal_steps += 1;
+            number = FIRST_INTERNAL_STEP + state.internal_steps;
             state.start(number, name.to_owned());
         });
-        OwnStep(number)
+        InternalStep(number)
     }
 
     /// Reports the progress of a step: the number of transferred bytes, in a line with the text
     /// `line`.
-    pub(super) fn update(&self, step: OwnStep, line: &str, bytes: u64, is_done: bool) {
+    pub(super) fn update(&self, step: InternalStep, line: &str, bytes: u64, is_done: bool) {
         self.change(|state| {
             let Some(running) = state.steps.get(&step.0) else { return };
             let now = now();
@@ -122,14 +122,14 @@ impl Progress {
         });
     }
 
-    pub(super) fn finish(&self, step: OwnStep, failure: Option<&str>) {
+    pub(super) fn finish(&self, step: InternalStep, failure: Option<&str>) {
         self.change(|state| state.finish(step.0, failure));
     }
 
     /// Adds an event of the builder.
     pub(super) fn record(&self, output: BuildOutput) {
         self.change(|state| match output {
-            BuildOutput::Started(step) if step.place.is_some() => state.start(step.number, name(&step)),
+            BuildOutput::Started(step) if step.position.is_some() => state.start(step.number, name(&step)),
             // Steps that change no files are only shown if they fail.
             BuildOutput::Started(step) => state.register(step.number, name(&step)),
             BuildOutput::Cached(number) => {
@@ -139,7 +139,7 @@ impl Progress {
             }
             BuildOutput::Written(number, source, bytes) => state.write(number, source, bytes),
             BuildOutput::Ended(number, _) => state.finish(number, None),
-            BuildOutput::Failed(number, why) => state.finish(number, Some(&why)),
+            BuildOutput::Failed(number, reason) => state.finish(number, Some(&reason)),
             BuildOutput::Running(..) | BuildOutput::Text(_) | BuildOutput::Image(_) => {}
         });
     }
@@ -156,7 +156,7 @@ impl ProgressState {
 
     fn register(&mut self, number: usize, name: String) {
         let digest = format!("sha256:{}", hex::encode(Sha256::digest(format!("{} {number} {name}", self.build))));
-        self.steps.insert(number, Running { vertex: Vertex { digest, name, ..Vertex::default() }, written: 0 });
+        self.steps.insert(number, RunningStep { vertex: Vertex { digest, name, ..Vertex::default() }, written: 0 });
     }
 
     fn finish(&mut self, number: usize, failure: Option<&str>) {
@@ -187,8 +187,9 @@ impl ProgressState {
 
 /// Returns the name of a step, such as `[stage 2/5] RUN make`.
 fn name(step: &BuildStep) -> String {
-    let place = step.place.map(|(number, of)| format!("{number}/{of}")).unwrap_or_default();
-    let stage = [step.stage.as_str(), &place].into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(" ");
+    let position = step.position.map(|(number, count)| format!("{number}/{count}")).unwrap_or_default();
+    let stage =
+        [step.stage.as_str(), &position].into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(" ");
     if stage.is_empty() { step.text.clone() } else { format!("[{stage}] {}", step.text) }
 }
 
@@ -204,13 +205,13 @@ fn now() -> Timestamp {
 mod tests {
     use super::*;
 
-    fn step(number: usize, text: &str, place: Option<(usize, usize)>) -> BuildOutput {
-        BuildOutput::Started(BuildStep { number, of: 3, text: text.into(), stage: "a".into(), place })
+    fn step(number: usize, text: &str, position: Option<(usize, usize)>) -> BuildOutput {
+        BuildOutput::Started(BuildStep { number, total: 3, text: text.into(), stage: "a".into(), position })
     }
 
     #[tokio::test]
     async fn progress_can_be_read_from_the_beginning() {
-        let progress = Progress::new("build");
+        let progress = BuildProgress::new("build");
         progress.record(step(1, "FROM x", Some((1, 2))));
         progress.record(BuildOutput::Ended(1, "key".into()));
         progress.record(step(2, "ENV a=b", None));
@@ -226,11 +227,11 @@ mod tests {
             messages.push(message);
         }
         let vertexes: Vec<_> = messages.iter().flat_map(|message| &message.vertexes).collect();
-        let shown: Vec<_> =
+        let summary: Vec<_> =
             vertexes.iter().map(|v| (v.name.as_str(), v.completed.is_some(), v.error.as_str())).collect();
         let run = "[a 2/2] RUN y";
         assert_eq!(
-            shown,
+            summary,
             [("[a 1/2] FROM x", false, ""), ("[a 1/2] FROM x", true, ""), (run, false, ""), (run, true, "no")]
         );
         let logs: Vec<_> = messages.iter().flat_map(|message| &message.logs).collect();

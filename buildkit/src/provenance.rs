@@ -19,12 +19,12 @@ pub(super) struct Provenance {
     /// Whether to include all build arguments (`mode=max`).
     is_full: bool,
     /// Whether to attach the provenance only to images that are pushed or exported.
-    pub(super) is_for_others: bool,
+    pub(super) is_export_only: bool,
     builder: String,
     arguments: BTreeMap<String, String>,
     dockerfile: String,
     build: String,
-    begun: Timestamp,
+    started: Timestamp,
     ended: Timestamp,
     steps: BuildSteps,
 }
@@ -36,9 +36,9 @@ impl Provenance {
         let Some(text) = attributes.get("attest:provenance") else { return Ok(None) };
         let parts =
             text.split(',').filter(|part| !part.is_empty()).map(|part| part.split_once('=').unwrap_or((part, "true")));
-        let asked: BTreeMap<&str, &str> = parts.collect();
-        let is = |name: &str| asked.get(name).is_some_and(|value| *value == "true");
-        let is_full = match asked.get("mode") {
+        let requested: BTreeMap<&str, &str> = parts.collect();
+        let is = |name: &str| requested.get(name).is_some_and(|value| *value == "true");
+        let is_full = match requested.get("mode") {
             None | Some(&"min") => false,
             Some(&"max") => true,
             Some(other) => {
@@ -50,12 +50,12 @@ impl Provenance {
         let arguments = attributes.iter().filter(|(key, _)| is_full && is_included(key));
         Ok((!is("disabled")).then(|| Self {
             is_full,
-            is_for_others: is("inline-only"),
-            builder: asked.get("builder-id").copied().unwrap_or_default().to_owned(),
+            is_export_only: is("inline-only"),
+            builder: requested.get("builder-id").copied().unwrap_or_default().to_owned(),
             arguments: arguments.map(|(key, value)| (key.clone(), value.clone())).collect(),
             dockerfile: attributes.get("filename").cloned().unwrap_or_else(|| "Dockerfile".into()),
             build: build.to_owned(),
-            begun: Timestamp::from_system(SystemTime::now()),
+            started: Timestamp::from_system(SystemTime::now()),
             ended: Timestamp::NEVER,
             steps: BuildSteps::default(),
         }))
@@ -81,7 +81,7 @@ impl Provenance {
                 "environment": {"platform": platform.to_string()},
             },
             "metadata": {
-                "buildInvocationID": self.build, "buildStartedOn": self.begun, "buildFinishedOn": self.ended,
+                "buildInvocationID": self.build, "buildStartedOn": self.started, "buildFinishedOn": self.ended,
                 "completeness": {"parameters": self.is_full, "environment": true, "materials": false},
                 "reproducible": false,
             },
@@ -93,8 +93,8 @@ impl Provenance {
 mod tests {
     use super::*;
 
-    fn read(asked: &str) -> Result<Option<Provenance>, Status> {
-        let attributes = [("attest:provenance", asked), ("build-arg:A", "1"), ("filename", "own")];
+    fn read(requested: &str) -> Result<Option<Provenance>, Status> {
+        let attributes = [("attest:provenance", requested), ("build-arg:A", "1"), ("filename", "own")];
         Provenance::read(&attributes.map(|(key, value)| (key.to_owned(), value.to_owned())).into(), "id")
     }
 
@@ -102,7 +102,7 @@ mod tests {
     fn provenance_contains_the_requested_details() {
         let least = read("mode=min,inline-only=true").unwrap().unwrap();
         let all = read("mode=max,builder-id=https://host/1").unwrap().unwrap();
-        assert!(least.is_for_others && !all.is_for_others);
+        assert!(least.is_export_only && !all.is_export_only);
         let [least, all] = [least, all].map(|one| one.predicate(&Platform::own()));
         assert!(least["invocation"]["parameters"]["args"].as_object().unwrap().is_empty());
         assert_eq!(all["invocation"]["parameters"]["args"]["build-arg:A"], "1");

@@ -10,8 +10,8 @@ use tonic::Status;
 /// The entitlement for the host's network, as in `--allow`.
 pub const HOST_NETWORK: &str = "network.host";
 
-/// Returns whether the granted `entitlements` include the host's network. Returns an error for all
-/// others, as there are none.
+/// Returns whether `entitlements` allow the host's network. Returns an error for any other
+/// entitlement, because none is supported.
 pub fn allows_host_network(entitlements: &[String]) -> Result<bool, String> {
     match entitlements.iter().find(|name| *name != HOST_NETWORK) {
         Some(other) => Err(format!(
@@ -49,15 +49,15 @@ pub(super) struct BuildRequest {
     /// The client's name for the directory with the Dockerfile. `None` if the Dockerfile is in the
     /// build context.
     pub(super) dockerfile_dir: Option<String>,
-    pub(super) context: Source,
+    pub(super) context: ContextSource,
     /// The subdirectory of the context to use as the root.
     pub(super) subdir: String,
-    pub(super) named: BTreeMap<String, Source>,
+    pub(super) named: BTreeMap<String, ContextSource>,
 }
 
 /// A source of files for a build.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Source {
+pub(super) enum ContextSource {
     /// A directory of the client with this name. `session` is set if it belongs to another session
     /// than the build's.
     Dir {
@@ -71,7 +71,7 @@ pub(super) enum Source {
     Image(String),
 }
 
-impl Default for Source {
+impl Default for ContextSource {
     fn default() -> Self {
         Self::Dir { name: "context".into(), session: None }
     }
@@ -81,17 +81,17 @@ impl Default for Source {
 pub(super) fn read(attributes: &HashMap<String, String>) -> Result<BuildRequest, Status> {
     let text = |name: &str| attributes.get(name).map(String::as_str).unwrap_or_default();
     let with = |prefix: &str| {
-        let those = attributes.iter().filter_map(|(key, value)| Some((key.strip_prefix(prefix)?, value)));
-        those.map(|(key, value)| (key.to_owned(), value.clone())).collect::<BTreeMap<_, _>>()
+        let matching = attributes.iter().filter_map(|(key, value)| Some((key.strip_prefix(prefix)?, value)));
+        matching.map(|(key, value)| (key.to_owned(), value.clone())).collect::<BTreeMap<_, _>>()
     };
-    refuse(attributes)?;
+    reject_unsupported(attributes)?;
     let context = Some(text("contextkey")).filter(|key| !key.is_empty()).unwrap_or("context");
     let dockerfile = Some(text("dockerfilekey")).filter(|key| !key.is_empty()).unwrap_or("dockerfile");
     let context = match text("context") {
         "" => dir(attributes, context),
         url => source(attributes, url)?,
     };
-    let is_local = matches!(context, Source::Dir { .. });
+    let is_local = matches!(context, ContextSource::Dir { .. });
     let named = with("context:").into_iter().map(|(name, value)| {
         let name = name.split("::").next().unwrap_or_default().to_owned();
         source(attributes, &value).map(|source| (name, source))
@@ -124,7 +124,7 @@ pub(super) fn read(attributes: &HashMap<String, String>) -> Result<BuildRequest,
             .filter(|limit| !limit.is_empty())
             .map(|limit| limit.parse().map_err(invalid))
             .collect::<Result<_, _>>()?,
-        at_once: true,
+        interleaves_output: true,
         ..BuildOptions::default()
     };
     Ok(BuildRequest {
@@ -160,8 +160,8 @@ fn limits(attributes: &HashMap<String, String>) -> Result<ResourceLimits, Status
     })
 }
 
-fn invalid(why: impl Into<String>) -> Status {
-    Status::invalid_argument(why)
+fn invalid(reason: impl Into<String>) -> Status {
+    Status::invalid_argument(reason)
 }
 
 fn filename(text: &str) -> String {
@@ -169,7 +169,7 @@ fn filename(text: &str) -> String {
 }
 
 /// Returns an error if the request uses unsupported features.
-fn refuse(attributes: &HashMap<String, String>) -> Result<(), Status> {
+fn reject_unsupported(attributes: &HashMap<String, String>) -> Result<(), Status> {
     if let Some(request) = attributes.get("requestid") {
         return Err(Status::unimplemented(format!(
             "{request} is not supported by this builder: remove --check, --call and --print"
@@ -183,24 +183,24 @@ fn refuse(attributes: &HashMap<String, String>) -> Result<(), Status> {
     Ok(())
 }
 
-fn dir(attributes: &HashMap<String, String>, name: &str) -> Source {
+fn dir(attributes: &HashMap<String, String>, name: &str) -> ContextSource {
     let session = attributes.get(&format!("local-sessionid:{name}")).cloned();
-    Source::Dir { name: name.to_owned(), session }
+    ContextSource::Dir { name: name.to_owned(), session }
 }
 
-fn source(attributes: &HashMap<String, String>, text: &str) -> Result<Source, Status> {
+fn source(attributes: &HashMap<String, String>, text: &str) -> Result<ContextSource, Status> {
     Ok(if let Some(id) = text.strip_prefix("http://buildkit-session") {
-        Source::Upload(id.to_owned())
+        ContextSource::Upload(id.to_owned())
     } else if let Some(name) = text.strip_prefix("local:") {
         dir(attributes, name)
     } else if let Some(image) = text.strip_prefix("docker-image://") {
-        Source::Image(image.to_owned())
+        ContextSource::Image(image.to_owned())
     } else if let Some(kind) = ["input:", "oci-layout://", "target:"].iter().find(|kind| text.starts_with(**kind)) {
         return Err(Status::unimplemented(format!(
             "build contexts of type {kind} are not supported ({text:?}): use a directory, a URL or docker-image://"
         )));
     } else {
-        Source::Url(text.to_owned())
+        ContextSource::Url(text.to_owned())
     })
 }
 
@@ -208,13 +208,13 @@ fn source(attributes: &HashMap<String, String>, text: &str) -> Result<Source, St
 mod tests {
     use super::*;
 
-    fn asked(pairs: &[(&str, &str)]) -> Result<BuildRequest, Status> {
+    fn requested(pairs: &[(&str, &str)]) -> Result<BuildRequest, Status> {
         read(&pairs.iter().map(|&(key, value)| (key.to_owned(), value.to_owned())).collect())
     }
 
     #[test]
     fn frontend_attributes_are_converted_to_options() {
-        let asked = asked(&[
+        let requested = requested(&[
             ("filename", "x.Dockerfile"),
             ("build-arg:A", "1"),
             ("label:l", "m"),
@@ -230,29 +230,36 @@ mod tests {
             ("something:new", "ignored"),
         ])
         .unwrap();
-        assert_eq!((asked.filename.as_str(), asked.dockerfile_dir.as_deref()), ("x.Dockerfile", Some("dockerfile")));
-        assert_eq!(asked.context, Source::Dir { name: "context".into(), session: None });
-        assert_eq!(asked.options.build_args["A"].as_deref(), Some("1"));
-        assert!(asked.options.no_cache && asked.options.network == NetworkMode::None);
-        assert_eq!(asked.options.hosts, ["1.2.3.4\ta", "::1\tb"]);
-        assert_eq!(asked.options.ulimits[0].hard, 20);
-        assert_eq!((asked.options.limits.memory_bytes, asked.options.limits.cpuset_cpus.as_str()), (64 << 20, "0-1"));
-        assert_eq!(asked.named["base"], Source::Image("busybox".into()));
-        assert_eq!(asked.named["lib"], Source::Dir { name: "lib".into(), session: Some("other".into()) });
+        assert_eq!(
+            (requested.filename.as_str(), requested.dockerfile_dir.as_deref()),
+            ("x.Dockerfile", Some("dockerfile"))
+        );
+        assert_eq!(requested.context, ContextSource::Dir { name: "context".into(), session: None });
+        assert_eq!(requested.options.build_args["A"].as_deref(), Some("1"));
+        assert!(requested.options.no_cache && requested.options.network == NetworkMode::None);
+        assert_eq!(requested.options.hosts, ["1.2.3.4\ta", "::1\tb"]);
+        assert_eq!(requested.options.ulimits[0].hard, 20);
+        assert_eq!(
+            (requested.options.limits.memory_bytes, requested.options.limits.cpuset_cpus.as_str()),
+            (64 << 20, "0-1")
+        );
+        assert_eq!(requested.named["base"], ContextSource::Image("busybox".into()));
+        assert_eq!(requested.named["lib"], ContextSource::Dir { name: "lib".into(), session: Some("other".into()) });
     }
 
     #[test]
     fn cache_can_be_ignored_for_single_stages() {
-        let options = asked(&[("no-cache", "one,two")]).unwrap().options;
+        let options = requested(&[("no-cache", "one,two")]).unwrap().options;
         assert_eq!((options.no_cache, options.no_cache_stages), (false, vec!["one".to_owned(), "two".to_owned()]));
     }
 
     #[test]
     fn remote_context_contains_its_dockerfile() {
-        let git = asked(&[("context", "https://host/a.git#v1")]).unwrap();
-        assert_eq!((git.context, git.dockerfile_dir), (Source::Url("https://host/a.git#v1".into()), None));
-        let archive = asked(&[("context", "http://buildkit-session/abc"), ("dockerfilekey", "dockerfile")]).unwrap();
-        assert_eq!(archive.context, Source::Upload("/abc".into()));
+        let git = requested(&[("context", "https://host/a.git#v1")]).unwrap();
+        assert_eq!((git.context, git.dockerfile_dir), (ContextSource::Url("https://host/a.git#v1".into()), None));
+        let archive =
+            requested(&[("context", "http://buildkit-session/abc"), ("dockerfilekey", "dockerfile")]).unwrap();
+        assert_eq!(archive.context, ContextSource::Upload("/abc".into()));
         assert_eq!(archive.dockerfile_dir.as_deref(), Some("dockerfile"));
     }
 
@@ -268,8 +275,8 @@ mod tests {
             ("force-network-mode", "own", "own"),
             ("memory", "1g", "memory"),
         ] {
-            let why = asked(&[(key, value)]).unwrap_err();
-            assert!(why.message().contains(want), "{key}={value}: {why}");
+            let reason = requested(&[(key, value)]).unwrap_err();
+            assert!(reason.message().contains(want), "{key}={value}: {reason}");
         }
     }
 }

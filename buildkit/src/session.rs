@@ -27,16 +27,15 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
 use tower::Service;
 
-/// Timeout for a client to open its session after it has requested a build. It does both at the
-/// same time.
-const OPENING_LIMIT: Duration = Duration::from_secs(10);
+/// The maximum time that a build waits for its session. Clients send both requests concurrently.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between keepalive pings, and the timeout for their answers.
-pub(super) const QUIET_LIMIT: Duration = Duration::from_secs(30);
+pub(super) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
 /// HTTP/2 flow control window of a stream.
 pub(super) const WINDOW_LEN: u32 = 1 << 20;
-const AGENT_PIECE_LEN: usize = 16 << 10;
-const AGENT_PIECES_AHEAD: usize = 4;
-/// Limit of open sessions.
+const AGENT_CHUNK_LEN: usize = 16 << 10;
+const QUEUED_AGENT_CHUNKS_MAX: usize = 4;
+/// The maximum number of open sessions. Further sessions are rejected.
 const SESSIONS_MAX: usize = 1000;
 
 /// The open sessions, by the ids that clients gave them.
@@ -101,14 +100,15 @@ impl Sessions {
                 }
             }
         };
-        let late = |_| Status::failed_precondition(format!("no active session for {id}: the client has not opened it"));
-        tokio::time::timeout(OPENING_LIMIT, opened).await.map_err(late)
+        let timed_out =
+            |_| Status::failed_precondition(format!("no active session for {id}: the client has not opened it"));
+        tokio::time::timeout(OPEN_TIMEOUT, opened).await.map_err(timed_out)
     }
 }
 
 fn handshake_settings() -> hyper::client::conn::http2::Builder<TokioExecutor> {
     let mut builder = hyper::client::conn::http2::Builder::new(TokioExecutor::new());
-    builder.timer(TokioTimer::new()).keep_alive_interval(QUIET_LIMIT).keep_alive_timeout(QUIET_LIMIT);
+    builder.timer(TokioTimer::new()).keep_alive_interval(KEEPALIVE_INTERVAL).keep_alive_timeout(KEEPALIVE_INTERVAL);
     builder.initial_stream_window_size(WINDOW_LEN).initial_connection_window_size(4 * WINDOW_LEN);
     builder
 }
@@ -123,21 +123,21 @@ impl Session {
         (self.channel.clone(), Uri::from_static("http://session"))
     }
 
-    async fn ask_secret(&self, id: &str) -> Result<Option<SecretBytes>, String> {
+    async fn request_secret(&self, id: &str) -> Result<Option<SecretBytes>, String> {
         if !self.serves("/moby.buildkit.secrets.v1.Secrets/GetSecret") {
             return Ok(None);
         }
         let (channel, origin) = self.channel();
-        let asked =
+        let requested =
             SecretsClient::with_origin(channel, origin).get_secret(GetSecretRequest { id: id.to_owned() }).await;
-        match asked {
-            Ok(answer) => Ok(Some(SecretBytes::new(answer.into_inner().data))),
+        match requested {
+            Ok(response) => Ok(Some(SecretBytes::new(response.into_inner().data))),
             Err(status) if matches!(status.code(), Code::NotFound | Code::Unimplemented) => Ok(None),
             Err(status) => Err(format!("the client returned an error: {}", status.message())),
         }
     }
 
-    async fn ask_credentials(&self, registry: &str) -> Credentials {
+    async fn request_credentials(&self, registry: &str) -> Credentials {
         if !self.serves("/moby.filesync.v1.Auth/Credentials") {
             return Credentials::default();
         }
@@ -146,10 +146,12 @@ impl Session {
         let (channel, origin) = self.channel();
         let request = CredentialsRequest { host: host.to_owned() };
         match AuthClient::with_origin(channel, origin).credentials(request).await.map(tonic::Response::into_inner) {
-            Ok(answer) if answer.secret.is_empty() => Credentials::default(),
-            Ok(answer) if answer.username.is_empty() => Credentials::Token(SecretBytes::new(answer.secret.into())),
-            Ok(answer) => {
-                Credentials::Basic { username: answer.username, password: SecretBytes::new(answer.secret.into()) }
+            Ok(response) if response.secret.is_empty() => Credentials::default(),
+            Ok(response) if response.username.is_empty() => {
+                Credentials::Token(SecretBytes::new(response.secret.into()))
+            }
+            Ok(response) => {
+                Credentials::Basic { username: response.username, password: SecretBytes::new(response.secret.into()) }
             }
             Err(status) => {
                 tracing::info!(registry, %status, "a build's client returned no registry credentials");
@@ -170,41 +172,41 @@ impl Session {
 
     async fn forward_agent(&self, id: &str, connection: UnixStream) -> Result<(), Status> {
         let (mut from_step, mut to_step) = connection.into_split();
-        let (pieces, coming) = mpsc::channel(AGENT_PIECES_AHEAD);
-        let mut request = tonic::Request::new(ReceiverStream::new(coming));
+        let (chunks, incoming) = mpsc::channel(QUEUED_AGENT_CHUNKS_MAX);
+        let mut request = tonic::Request::new(ReceiverStream::new(incoming));
         let id = id.parse().map_err(|_| Status::invalid_argument(format!("invalid SSH agent id {id:?}")))?;
         request.metadata_mut().insert("buildkit.ssh.id", id);
         let (channel, origin) = self.channel();
-        let asking = async move {
-            let mut buffer = vec![0; AGENT_PIECE_LEN];
+        let requests = async move {
+            let mut buffer = vec![0; AGENT_CHUNK_LEN];
             while let Ok(len @ 1..) = from_step.read(&mut buffer).await {
-                if pieces.send(BytesMessage { data: buffer[..len].to_vec() }).await.is_err() {
+                if chunks.send(BytesMessage { data: buffer[..len].to_vec() }).await.is_err() {
                     return;
                 }
             }
         };
-        let answering = async move {
+        let relay_responses = async move {
             // The client does not respond before it has received data.
-            let mut answers = SshClient::with_origin(channel, origin).forward_agent(request).await?.into_inner();
-            while let Some(answer) = answers.message().await? {
+            let mut responses = SshClient::with_origin(channel, origin).forward_agent(request).await?.into_inner();
+            while let Some(response) = responses.message().await? {
                 // The step may have ended without reading the answer.
-                if to_step.write_all(&answer.data).await.is_err() {
+                if to_step.write_all(&response.data).await.is_err() {
                     break;
                 }
             }
             Ok(())
         };
-        tokio::join!(asking, answering).1
+        tokio::join!(requests, relay_responses).1
     }
 }
 
 impl BuildSession for Session {
     fn secret<'a>(&'a self, id: &'a str) -> SessionFuture<'a, Result<Option<SecretBytes>, String>> {
-        Box::pin(self.ask_secret(id))
+        Box::pin(self.request_secret(id))
     }
 
     fn credentials<'a>(&'a self, registry: &'a str) -> SessionFuture<'a, Credentials> {
-        Box::pin(self.ask_credentials(registry))
+        Box::pin(self.request_credentials(registry))
     }
 
     fn has_agent<'a>(&'a self, id: &'a str) -> SessionFuture<'a, bool> {

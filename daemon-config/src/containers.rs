@@ -65,7 +65,7 @@ impl ContainerSettings {
         };
         let cgroup_driver = cgroup_driver(&lists(&args.exec_opts, &file.exec_opts), problems);
         let cgroup_parent = args.cgroup_parent.as_ref().or(file.cgroup_parent.as_ref()).filter(|name| !name.is_empty());
-        let cgroup_parent = cgroup_parent.map_or_else(|| cgroup_driver.usual_parent().to_owned(), String::clone);
+        let cgroup_parent = cgroup_parent.map_or_else(|| cgroup_driver.default_parent().to_owned(), String::clone);
         problems.extend(cgroup_driver.check_parent(&cgroup_parent).err());
         let cdi_dirs = cdi_dirs(args, file);
         Self { defaults, is_ipc_shareable, uses_host_cgroupns, cgroup_driver, cgroup_parent, init_path, cdi_dirs }

@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use sha2::{Digest as _, Sha256};
 use skep_api::{Subnet, SubnetV6};
-use skep_engine::{AddressPool, BridgeConfig, HOST_BINDING, Ipv6Side, MTU};
+use skep_engine::{AddressPool, BridgeConfig, HOST_BINDING, Ipv6Subnet, MTU};
 
 use super::args::{ConfigFile, DaemonArgs};
 
@@ -27,7 +27,7 @@ impl NetworkSettings {
     pub(super) fn read(args: &DaemonArgs, file: &ConfigFile, problems: &mut Vec<String>) -> Self {
         let mut pools = pools(args, file, problems);
         if pools.is_empty() {
-            pools = AddressPool::usual();
+            pools = AddressPool::defaults();
         }
         let options = options(args, file, problems);
         let bridge = bridge(args, file, &pools, problems);
@@ -100,7 +100,7 @@ fn options(
 /// gets the first subnet of the configured address pools.
 fn bridge(args: &DaemonArgs, file: &ConfigFile, pools: &[AddressPool], problems: &mut Vec<String>) -> BridgeConfig {
     let mut bridge = BridgeConfig {
-        apart: args.icc.or(file.icc) == Some(false),
+        icc_disabled: args.icc.or(file.icc) == Some(false),
         // Docker users set `iptables=false` to manage the firewall themselves.
         opens_firewalls: args.fixed.iptables != Some(false) && file.others.get("iptables") != Some(&false.into()),
         ..BridgeConfig::default()
@@ -152,7 +152,7 @@ fn bridge(args: &DaemonArgs, file: &ConfigFile, pools: &[AddressPool], problems:
     let fixed_v6 = args.fixed_cidr_v6.as_ref().or(file.fixed_cidr_v6.as_ref());
     if args.ipv6.or(file.ipv6).unwrap_or(false) {
         match fixed_v6.map_or_else(|| Ok(machine_ipv6_subnet()), |text| text.parse::<SubnetV6>()) {
-            Ok(subnet) => bridge.v6 = Some(Ipv6Side::new(subnet, None)),
+            Ok(subnet) => bridge.v6 = Some(Ipv6Subnet::new(subnet, None)),
             Err(error) => problems.push(format!("fixed-cidr-v6: {error}")),
         }
     } else if fixed_v6.is_some() {

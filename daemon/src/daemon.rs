@@ -181,7 +181,7 @@ fn reload(daemon: &DaemonState, set_log_level: &impl Fn(&str)) {
 async fn release_memory(stop: CancellationToken) {
     let mut freed = skep_engine::FreedMemory::default();
     while tokio::time::timeout(RELEASE_MEMORY_INTERVAL, stop.cancelled()).await.is_err() {
-        tokio::task::block_in_place(|| freed.give_back());
+        tokio::task::block_in_place(|| freed.release_to_kernel());
     }
 }
 

@@ -32,7 +32,7 @@ pub struct Image {
     pub root_fs: RootFs,
     pub graph_driver: GraphDriver,
     pub metadata: ImageMetadata,
-    /// Present if the request asks for the manifests.
+    /// The manifests of all platform variants. Only present if the request has `manifests=true`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub manifests: Option<Vec<ManifestSummary>>,
 }
@@ -94,7 +94,7 @@ pub struct ImageSummary {
     pub labels: BTreeMap<String, String>,
     /// The number of containers that use the image.
     pub containers: u64,
-    /// Present if the request asks for the manifests.
+    /// The manifests of all platform variants. Only present if the request has `manifests=true`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub manifests: Option<Vec<ManifestSummary>>,
 }

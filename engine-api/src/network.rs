@@ -177,7 +177,7 @@ pub struct TaskInfo {
     pub endpoint_ip: String,
     #[serde(rename = "Info")]
     pub info: TaskHost,
-    /// Not part of Docker's API.
+    /// The observed state of the task. Not part of Docker's API.
     #[serde(rename = "State")]
     pub state: TaskState,
 }

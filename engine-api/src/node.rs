@@ -9,7 +9,6 @@ use skep_api::{NodeSpec, Timestamp};
 
 use crate::Version;
 
-/// A node.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Node {

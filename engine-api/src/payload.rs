@@ -26,7 +26,7 @@ pub struct Payload {
 pub struct PayloadSpec {
     pub name: String,
     pub labels: BTreeMap<String, String>,
-    /// Empty in responses about secrets.
+    /// The content. Responses never contain the content of a secret.
     #[serde(skip_serializing_if = "SecretBytes::is_empty")]
     pub data: SecretBytes,
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -7,7 +7,6 @@ use skep_api::{ServiceSpec, Timestamp};
 
 use crate::{Version, null_if_empty};
 
-/// A service.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Service {
@@ -25,7 +24,7 @@ pub struct Service {
     /// Present for jobs only.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub job_status: Option<JobStatus>,
-    /// Present in lists if the request asks for it.
+    /// The task counts. Only present in lists requested with `status=true`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub service_status: Option<ServiceStatus>,
 }

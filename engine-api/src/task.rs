@@ -12,7 +12,6 @@ use skep_api::{TaskSpec, TaskState, TaskStatus, Timestamp};
 use crate::Version;
 use crate::network::IpamConfig;
 
-/// A task.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Task {

@@ -46,7 +46,7 @@ pub struct Usage<T> {
     pub total_size: u64,
     /// The size of objects that are not in use.
     pub reclaimable: u64,
-    /// Present if the request asks for it.
+    /// The individual objects. Only present if the request has `verbose=true`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub items: Option<Vec<T>>,
 }

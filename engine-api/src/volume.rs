@@ -28,7 +28,6 @@ pub struct VolumeUpdate {
     pub spec: Option<ClusterVolumeSpec>,
 }
 
-/// A volume.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Volume {

@@ -1,5 +1,5 @@
-//! Everything that concerns a single container: configuration, OCI spec, shim, file system,
-//! resource limits, logs and health.
+//! Everything that concerns a single container: its configuration, OCI spec, shim, file system,
+//! resource limits and health.
 
 pub(crate) mod apparmor;
 pub(crate) mod archive;

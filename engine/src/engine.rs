@@ -23,7 +23,7 @@ mod restore;
 mod sharing;
 mod volumes;
 
-pub use crate::container::attached_streams::{Attachment, InputWriter, OutputReader};
+pub use crate::container::attached_streams::{AttachedStreams, InputWriter, OutputReader};
 pub use api_socket::is_docker_socket;
 pub(crate) use container::Container;
 pub use container::Probe;
@@ -32,11 +32,11 @@ pub(crate) use dirs::mounts_dir;
 
 pub use config::{ContainerDefaults, EngineConfig};
 pub use exec::{Exec, ExecSpec, ExecState};
-pub use files::{Archiving, Change, CommitOptions, PathStat, Writing};
+pub use files::{ArchiveProcess, CommitOptions, ExtractOptions, FileChange, PathStat};
 pub use images::{BuildCache, HistoryLine};
 pub use layers::{ImageFiles, MountedLayers};
 pub use lifecycle::RemoveOptions;
-pub use links::link_parts;
+pub use links::parse_link;
 pub use network_spec::LocalNetworkSpec;
 pub use networks::NetworkRef;
 pub use pools::AddressPool;
@@ -61,9 +61,9 @@ use skep_log_drivers::reader::{self, LogOptions, LogStream};
 use tokio::sync::{broadcast, watch};
 use tokio_util::task::TaskTracker;
 
-use self::dirs::{init_layer, make_dirs};
+use self::dirs::{create_dirs, init_layer};
 use crate::container::config::{ContainerConfig, StorageDriver};
-use crate::container::id_map::{IdMap, Shift};
+use crate::container::id_map::{IdMap, UserRemap};
 use crate::container::rootfs::{ContainerDirs, Storage};
 use crate::container::runtime::ExternalRuntime;
 use crate::container::state::{ContainerState, Exit};
@@ -99,8 +99,8 @@ pub enum EngineError {
     Volume(#[from] VolumeError),
     #[error("No such exec instance: {0}")]
     NoExec(String),
-    #[error("configured logging driver does not support reading: {0} keeps nothing on this host")]
-    LogsNotKept(&'static str),
+    #[error("configured logging driver does not support reading: {0} stores no logs on this host")]
+    LogsNotStored(&'static str),
     #[error("{0}")]
     Conflict(String),
     #[error("{0}")]
@@ -113,17 +113,17 @@ pub enum EngineError {
     Signal(String),
     #[error(transparent)]
     Pull(#[from] PullError),
-    #[error("{doing} failed")]
+    #[error("{operation} failed")]
     Disk {
-        doing: String,
+        operation: String,
         #[source]
         cause: io::Error,
     },
 }
 
-fn disk_error(doing: impl Into<String>) -> impl FnOnce(io::Error) -> EngineError {
-    let doing = doing.into();
-    |cause| EngineError::Disk { doing, cause }
+fn disk_error(operation: impl Into<String>) -> impl FnOnce(io::Error) -> EngineError {
+    let operation = operation.into();
+    |cause| EngineError::Disk { operation, cause }
 }
 
 /// An event in the format of the Engine API, such as the start of a container.
@@ -196,9 +196,9 @@ impl std::fmt::Debug for Engine {
     }
 }
 
-/// The maximum time that [`Engine::await_first_words`] waits. Docker takes about as long to respond
+/// The maximum time that [`Engine::wait_for_first_output`] waits. Docker takes about as long to respond
 /// after a container has started.
-const FIRST_OUTPUT_LIMIT: Duration = Duration::from_millis(100);
+const FIRST_OUTPUT_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The number of past events that are kept. A subscriber that falls further behind misses events.
 const EVENTS_MAX: usize = 1024;
@@ -213,7 +213,7 @@ impl Engine {
     pub fn open(config: EngineConfig) -> Result<Arc<Self>, EngineError> {
         // Remove the contexts of builds that were interrupted.
         let _ = skep_host_files::removal::remove_tree(config.data_dir.join("tmp"));
-        make_dirs(&config.data_dir, &config.run_dir, &config.mounts_dir)
+        create_dirs(&config.data_dir, &config.run_dir, &config.mounts_dir)
             .map_err(disk_error("creating the engine's directories"))?;
         let images =
             Arc::new(ImageStore::open(&config.data_dir.join("image")).map_err(disk_error("opening the image store"))?);
@@ -252,10 +252,10 @@ impl Engine {
         engine.restore_all()?;
         let starting = engine.clone();
         engine.tasks.spawn(async move {
-            starting.networks.serve_names().await;
+            starting.networks.update_dns().await;
             starting.networks.update_port_proxy().await;
         });
-        tokio::spawn(skep_local_net::guard(Arc::downgrade(&engine), Self::networks_of));
+        tokio::spawn(skep_local_net::guard(Arc::downgrade(&engine), Self::local_networks));
         // Remove the layers of builds that failed or were interrupted.
         if let Err(error) = engine.prune_layers() {
             tracing::warn!(error = %with_causes(&error), "cannot remove all layers of unfinished builds");
@@ -263,12 +263,12 @@ impl Engine {
         Ok(engine)
     }
 
-    fn networks_of(&self) -> &Networks {
+    fn local_networks(&self) -> &Networks {
         &self.networks
     }
 
-    fn shift(&self, map: IdMap) -> Shift {
-        Shift::new(map, &self.config.data_dir, &self.config.mounts_dir)
+    fn remap(&self, map: IdMap) -> UserRemap {
+        UserRemap::new(map, &self.config.data_dir, &self.config.mounts_dir)
     }
 
     fn dirs(&self, id: &str, config: &ContainerConfig) -> ContainerDirs {
@@ -276,8 +276,8 @@ impl Engine {
         ContainerDirs {
             data: self.config.data_dir.join("containers").join(id),
             run: self.config.run_dir.join("containers").join(id),
-            shown: self.config.mounts_dir.join("containers").join(id),
-            shift: id_map.map(|map| self.shift(map.clone())),
+            mount_dir: self.config.mounts_dir.join("containers").join(id),
+            remap: id_map.map(|map| self.remap(map.clone())),
             storage: config.storage.open(&self.config.data_dir),
         }
     }
@@ -362,7 +362,7 @@ impl Engine {
 
     pub fn inspect(&self, name: &str) -> Result<Inspection, EngineError> {
         let container = self.find(name)?;
-        let mut inspection = container.inspection(self.execs.of_container(&container.id));
+        let mut inspection = container.inspection(self.execs.running_ids(&container.id));
         let layer = |layer: &Digest| self.images.layer_dir(layer).display().to_string();
         inspection.layer_dirs = container.layers.iter().map(layer).collect();
         inspection.netns = Some(self.networks.netns_path(&container.id)).filter(|path| path.exists());
@@ -396,7 +396,7 @@ impl Engine {
     /// Waits up to 100 ms after a container's start for its first output. Scripts written for
     /// Docker run `docker start` and immediately afterwards `docker logs`, and expect to see
     /// output.
-    pub async fn await_first_words(&self, name: &str) {
+    pub async fn wait_for_first_output(&self, name: &str) {
         let Ok(container) = self.find(name) else { return };
         let mut state = container.state.subscribe();
         let since = match &*state.borrow() {
@@ -404,14 +404,14 @@ impl Engine {
             ContainerState::Created | ContainerState::Restarting(_) | ContainerState::Exited(_) => return,
         };
         let ended = state.wait_for(|state| !matches!(state, ContainerState::Running(_)));
-        drop(tokio::time::timeout(FIRST_OUTPUT_LIMIT.saturating_sub(since), ended).await);
+        drop(tokio::time::timeout(FIRST_OUTPUT_TIMEOUT.saturating_sub(since), ended).await);
     }
 
     /// Reads a container's log.
     pub fn logs(&self, name: &str, options: LogOptions) -> Result<LogStream, EngineError> {
         let container = self.find(name)?;
-        let Some(format) = container.config().log.kept() else {
-            return Err(EngineError::LogsNotKept(container.config().log.driver.as_str()));
+        let Some(format) = container.config().log.file_format() else {
+            return Err(EngineError::LogsNotStored(container.config().log.driver.as_str()));
         };
         let (state, reading) = (container.state.subscribe(), container.readers.clone());
         let ended = move || {

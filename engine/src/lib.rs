@@ -24,7 +24,7 @@ pub use container::config::{
     NamespaceMode, NetworkMode, Payload, PublishedPort, RequestedSettings, ResourceLimits, RestartPolicy, SharedMemory,
     StorageDriver, UNLIMITED_STOP_TIMEOUT, log_attributes,
 };
-pub use container::devices::{block_device, holds_device, is_device_rule};
+pub use container::devices::{block_device, contains_device, is_device_rule};
 pub use container::health::HealthStatus;
 pub use container::id_map::{IdMap, IdMapError};
 pub use container::late_mounts::late_mounts_main;
@@ -36,17 +36,17 @@ pub use container::shim::{exec_main, shim_main, watch_main};
 pub use container::spec::is_capability;
 pub use container::state::{ContainerState, Exit, Running};
 
-pub use container::usage::{BlockCount, Usage};
+pub use container::usage::{BlockCount, ResourceUsage};
 pub use container::user::{UserError, resolve as resolve_user};
 pub use engine::{
-    AddressPool, Archiving, Attachment, BUILD_IMAGE, BuildCache, Change, CommitOptions, ContainerDefaults, Engine,
-    EngineConfig, EngineError, EngineEvent, Exec, ExecSpec, ExecState, HistoryLine, ImageFiles, InputWriter,
-    Inspection, LocalNetworkSpec, MountedLayers, NetworkRef, OutputReader, PathStat, Probe, RemoveOptions, Writing,
-    is_docker_socket, link_parts,
+    AddressPool, ArchiveProcess, AttachedStreams, BUILD_IMAGE, BuildCache, CommitOptions, ContainerDefaults, Engine,
+    EngineConfig, EngineError, EngineEvent, Exec, ExecSpec, ExecState, ExtractOptions, FileChange, HistoryLine,
+    ImageFiles, InputWriter, Inspection, LocalNetworkSpec, MountedLayers, NetworkRef, OutputReader, PathStat, Probe,
+    RemoveOptions, is_docker_socket, parse_link,
 };
 pub use skep_local_net::{
-    BridgeConfig, DEFAULT_NETWORK, Endpoint, Grant, HOST_BINDING, Ipv4Side, Ipv6Side, Joining, LocalNetwork, MTU,
-    MacAddress, NetworkProvider, Parent, ProvidedNetwork, ProviderReply, WantedPlace,
+    BridgeConfig, ConnectParams, DEFAULT_NETWORK, Endpoint, EndpointSpec, HOST_BINDING, Ipv4Subnet, Ipv6Subnet,
+    LocalNetwork, MTU, MacAddress, NetworkProvider, Parent, ProvidedNetwork, ProviderEndpoint, ProviderFuture,
 };
 pub use sys::{FreedMemory, host_name, memory_total, release_code_pages, reset_time_slice, set_short_time_slice};
 pub use uninstall::Uninstall;

@@ -70,11 +70,11 @@ fn writer() {
 
 fn check(directory: &Path, output: &[String]) {
     let (images, volumes) = (images(directory), volumes(directory));
-    let kept = if output.contains(&"removing".to_owned()) { 1.. } else { 0.. };
-    for number in kept.take(ROUNDS as usize) {
+    let surviving = if output.contains(&"removing".to_owned()) { 1.. } else { 0.. };
+    for number in surviving.take(ROUNDS as usize) {
         if output.contains(&format!("image {number}")) {
-            let image = images.find(&tag(number)).expect("the image is there");
-            images.require_usable(&image.layers).expect("its layer is whole");
+            let image = images.find(&tag(number)).expect("the image exists");
+            images.require_usable(&image.layers).expect("its layer is undamaged");
             let file = images.layer_dir(&image.layers[0]).join("name");
             assert_eq!(fs::read_to_string(file).unwrap(), number.to_string());
         }

@@ -133,8 +133,8 @@ fn with_short_path<T>(path: &Path, act: impl FnOnce(&Path) -> io::Result<T>) -> 
 /// Sets what happens when this process writes to a closed pipe: SIGPIPE terminates it (`true`), or
 /// the write fails (`false`). Rust programs start with `false`, and their children inherit it, but
 /// other programs expect `true`.
-pub(crate) fn set_default_sigpipe(ends: bool) {
-    let action = if ends { libc::SIG_DFL } else { libc::SIG_IGN };
+pub(crate) fn set_default_sigpipe(terminates: bool) {
+    let action = if terminates { libc::SIG_DFL } else { libc::SIG_IGN };
     // SAFETY: neither action runs code of this program.
     unsafe { libc::signal(libc::SIGPIPE, action) };
 }
@@ -147,9 +147,9 @@ pub(crate) fn inherited_fd(fd: RawFd) -> OwnedFd {
 }
 
 /// A compiled seccomp filter.
-pub(crate) struct Filter(Vec<libc::sock_filter>);
+pub(crate) struct SeccompFilter(Vec<libc::sock_filter>);
 
-impl Filter {
+impl SeccompFilter {
     /// Parses a BPF program as exported by libseccomp. Returns `None` if it is invalid.
     pub(crate) fn parse(bytes: &[u8]) -> Option<Self> {
         let (instructions, rest) = bytes.as_chunks::<8>();
@@ -237,33 +237,33 @@ pub fn release_code_pages() -> io::Result<()> {
 /// Memory that the program has freed, but that the allocator has not returned to the kernel yet.
 #[derive(Debug, Default)]
 pub struct FreedMemory {
-    known: Amounts,
+    baseline: MemoryUsage,
 }
 
 /// The amounts of memory when it was last returned to the kernel, or the lowest amounts since then.
 #[derive(Clone, Copy, Debug, Default)]
-struct Amounts {
+struct MemoryUsage {
     freed: usize,
     /// Resident memory. It is needed because the allocator still counts returned memory as freed.
     /// If such memory is used and freed again, only the resident memory grows.
     resident: usize,
 }
 
-/// The minimum growth in bytes that justifies a search through the heap.
-const GROWN_MIN: usize = 2 << 20;
+/// The growth in bytes from which trimming the heap is worth its cost.
+const GROWTH_MIN: usize = 2 << 20;
 
 impl FreedMemory {
     /// Returns freed memory to the kernel if the amount has grown since the last call. The
     /// allocator itself only does so at the end of its heap, but memory freed after a burst of work
     /// is usually in the middle.
-    pub fn give_back(&mut self) {
-        let now = Amounts { freed: freed(), resident: resident() };
-        if now.freed > self.known.freed + GROWN_MIN || now.resident > self.known.resident + GROWN_MIN {
-            give_back();
-            self.known = Amounts { freed: now.freed, resident: resident() };
+    pub fn release_to_kernel(&mut self) {
+        let now = MemoryUsage { freed: freed(), resident: resident() };
+        if now.freed > self.baseline.freed + GROWTH_MIN || now.resident > self.baseline.resident + GROWTH_MIN {
+            release_to_kernel();
+            self.baseline = MemoryUsage { freed: now.freed, resident: resident() };
         }
-        self.known.freed = self.known.freed.min(now.freed);
-        self.known.resident = self.known.resident.min(now.resident);
+        self.baseline.freed = self.baseline.freed.min(now.freed);
+        self.baseline.resident = self.baseline.resident.min(now.resident);
     }
 }
 
@@ -285,7 +285,7 @@ fn freed() -> usize {
 }
 
 #[cfg(target_env = "gnu")]
-fn give_back() {
+fn release_to_kernel() {
     // SAFETY: this only returns unused pages.
     unsafe { libc::malloc_trim(0) };
 }
@@ -297,7 +297,7 @@ const fn freed() -> usize {
 }
 
 #[cfg(not(target_env = "gnu"))]
-const fn give_back() {}
+const fn release_to_kernel() {}
 
 /// Returns the read-only mappings of a program in the text of `/proc/self/smaps`, without those
 /// that were written to. `program` is its path after a space.
@@ -308,9 +308,9 @@ fn unmodified_mappings(smaps: &str, program: &str) -> Vec<(usize, usize)> {
         let mut words = line.split_whitespace();
         let first = words.next().unwrap_or_default();
         if let Some((start, end)) = first.split_once('-') {
-            let kept = matches!(words.next(), Some("r-xp" | "r--p")) && line.ends_with(program);
+            let is_read_only = matches!(words.next(), Some("r-xp" | "r--p")) && line.ends_with(program);
             let parse = |text: &str| usize::from_str_radix(text, 16).ok();
-            current = parse(start).zip(parse(end)).filter(|_| kept);
+            current = parse(start).zip(parse(end)).filter(|_| is_read_only);
         } else if first == "Anonymous:" && words.next() == Some("0") {
             found.extend(current.take());
         }
@@ -363,13 +363,13 @@ mod tests {
         const BLOCK: usize = 2048;
         let blocks: Vec<Vec<u8>> = (0..(64 << 20) / BLOCK).map(|_| vec![1; BLOCK]).collect();
         let mut freed_memory = FreedMemory::default();
-        freed_memory.give_back();
+        freed_memory.release_to_kernel();
         // Keep every hundredth block, including the last one.
-        let kept: Vec<_> = blocks.into_iter().rev().step_by(100).collect();
+        let is_read_only: Vec<_> = blocks.into_iter().rev().step_by(100).collect();
         let before = resident();
-        freed_memory.give_back();
+        freed_memory.release_to_kernel();
         assert!(resident() + (32 << 20) < before, "{before} bytes before, {} now", resident());
-        drop(kept);
+        drop(is_read_only);
     }
 
     #[test]

@@ -22,8 +22,8 @@ use crate::sys;
 /// The default time between a container's stop signal and SIGKILL.
 const STOP_GRACE: Duration = Duration::from_secs(10);
 /// The maximum time to wait for killed processes to exit.
-const KILL_LIMIT: Duration = Duration::from_secs(10);
-const PAUSE: Duration = Duration::from_millis(10);
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The subcommands of this program that keep running without the daemon.
 const HELPERS: [&str; 7] = ["shim", "shim-exec", "shim-watch", "forward", "datapath", "archive-in", "archive-out"];
@@ -37,7 +37,7 @@ pub struct Uninstall {
 }
 
 /// A running container.
-struct Running {
+struct RunningContainer {
     /// The process id of the container's first process.
     pid: i32,
     /// The container's directory in each cgroup hierarchy.
@@ -69,7 +69,7 @@ impl Uninstall {
             clear_cgroups(&container.cgroups)?;
         }
         // Remove empty cgroups that are left from a crash.
-        let parent = CgroupDriver::Cgroupfs.usual_parent().trim_start_matches('/');
+        let parent = CgroupDriver::Cgroupfs.default_parent().trim_start_matches('/');
         for hierarchy in subdirs(Path::new(ROOT)).into_iter().chain([ROOT.into()]) {
             remove_cgroups(&hierarchy.join(parent));
         }
@@ -78,10 +78,10 @@ impl Uninstall {
 
     /// Kills all helper processes: shims, the proxy for published ports, and the data plane of the
     /// overlay networks.
-    pub fn end_helpers(&self) {
+    pub fn kill_helpers(&self) {
         let pids: Vec<i32> = self.helpers().into_iter().map(|(pid, _)| pid).collect();
         pids.iter().for_each(|&pid| signal(pid, libc::SIGKILL));
-        await_exit(&pids, KILL_LIMIT);
+        await_exit(&pids, KILL_TIMEOUT);
     }
 
     /// Unmounts all file systems that the engine has mounted. Mounts by other programs in its data
@@ -125,7 +125,7 @@ impl Uninstall {
         pids.filter_map(helper).collect()
     }
 
-    fn running(&self) -> Vec<Running> {
+    fn running(&self) -> Vec<RunningContainer> {
         let container = |(shim, args): (i32, Vec<String>)| {
             let [_, command, dir, pid, ..] = args.as_slice() else { return None };
             let (dir, pid) = (Path::new(dir), pid.parse().ok()?);
@@ -133,7 +133,7 @@ impl Uninstall {
             // The process id may have been reused.
             let watched = command == "shim-watch" && parent_pid(pid) == Some(shim);
             let (stop_signal, stop_grace) = stop_settings(dir);
-            watched.then(|| Running { pid, cgroups: cgroups_of(pid, id), stop_signal, stop_grace })
+            watched.then(|| RunningContainer { pid, cgroups: cgroups_of(pid, id), stop_signal, stop_grace })
         };
         self.helpers().into_iter().filter_map(container).collect()
     }
@@ -169,7 +169,7 @@ fn signal(pid: i32, number: i32) {
 fn await_exit(pids: &[i32], limit: Duration) {
     let deadline = Instant::now() + limit;
     while pids.iter().any(|&pid| start_ticks(pid).is_some()) && Instant::now() < deadline {
-        std::thread::sleep(PAUSE);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
@@ -200,7 +200,7 @@ fn resume_frozen(cgroups: &[PathBuf]) {
 
 /// Kills all processes in the cgroups and removes the cgroups.
 fn clear_cgroups(cgroups: &[PathBuf]) -> io::Result<()> {
-    let deadline = Instant::now() + KILL_LIMIT;
+    let deadline = Instant::now() + KILL_TIMEOUT;
     for cgroup in cgroups {
         while cgroup.exists() {
             for dir in tree(cgroup) {
@@ -211,7 +211,7 @@ fn clear_cgroups(cgroups: &[PathBuf]) -> io::Result<()> {
             if Instant::now() > deadline {
                 return Err(io::Error::other(format!("processes in the cgroup {} do not exit", cgroup.display())));
             }
-            std::thread::sleep(PAUSE);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
     Ok(())

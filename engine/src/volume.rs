@@ -139,10 +139,10 @@ impl VolumeStore {
             disk::write_whole(&self.dir.join(&volume.name).join("volume.json"), &serde_json::to_vec(volume)?)
         };
         make().map_err(|cause| VolumeError::Disk(volume.name.clone(), cause))?;
-        if let Some(Err(why)) = size.map(|bytes| self.limit(&volume.name, bytes)) {
-            // Remove the volume again, because it has no size limit.
+        if let Some(Err(reason)) = size.map(|bytes| self.limit(&volume.name, bytes)) {
+            // Remove the volume, because the requested size limit could not be set.
             let _ = skep_host_files::removal::remove_tree(self.dir.join(&volume.name));
-            return Err(VolumeError::NoQuota(why));
+            return Err(VolumeError::NoQuota(reason));
         }
         Ok(true)
     }
@@ -189,7 +189,7 @@ impl VolumeStore {
         let kind = (!matches!(kind, "" | "none" | "bind")).then_some(kind);
         let mounted = mount(Some(device), &target, kind, flags, Some(data.as_str()));
         mounted.and_then(|()| restrict_bind(&target, flags)).map(|()| true).map_err(|error| {
-            // The caller gets the original error.
+            // Ignore cleanup errors, and return the error that caused the cleanup.
             let _ = unmount(&target);
             let reason = format!("volume {name}: cannot mount {device:?} with type {:?}: {error}", option("type"));
             io::Error::new(io::Error::from(error).kind(), reason)
@@ -281,7 +281,7 @@ pub(crate) fn populate(volume: &Path, from: &Path) -> io::Result<()> {
         let packing = scope.spawn(move || layer::pack_children(from, io::BufWriter::new(writer)));
         let options = UnpackOptions { skips_devices: true, ..UnpackOptions::default() };
         let unpacked = unpack::unpack_into(&mut archive, volume, options);
-        // The other thread waits until everything is read.
+        // Drain the pipe: the packing thread blocks until all of its output is read.
         io::copy(&mut archive, &mut io::sink())?;
         unpacked.and(packing.join().map_err(|_| io::Error::other("reading the image's files panicked"))?)
     })?;

@@ -1,5 +1,5 @@
-//! Starts helper processes, such as shims and archivers, from the daemon's own binary. One kind of them creates
-//! namespaces.
+//! Starts helper processes, such as shims and archivers, from the daemon's own binary. Also
+//! contains the helper that creates namespaces.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _, Write as _};
@@ -13,31 +13,31 @@ use nix::unistd::{Gid, Uid};
 use skep_host_files::bind;
 use tokio::process::Command;
 
-/// Starts helper processes. Some of them are visible to containers for a moment, which could
-/// overwrite the binary through `/proc/PID/exe` (CVE-2019-5736). Helpers are therefore started from
-/// a read-only mount of the binary.
+/// The binary from which helper processes are started. Containers can briefly see some helpers, and
+/// could overwrite the binary through `/proc/PID/exe` (CVE-2019-5736). Helpers are therefore
+/// started from a read-only mount of it.
 #[derive(Debug)]
 pub struct HelperProgram {
     path: PathBuf,
     /// The read-only mount. `None` if the kernel does not support it (before 5.12).
-    sealed: Option<OwnedFd>,
+    read_only_mount: Option<OwnedFd>,
 }
 
 impl HelperProgram {
     #[must_use]
     pub fn new(path: &Path) -> Self {
-        let sealed = bind::seal_program(path);
-        if let Err(error) = &sealed {
+        let read_only_mount = bind::open_program_read_only(path);
+        if let Err(error) = &read_only_mount {
             tracing::warn!(%error, "cannot protect this program's binary from containers: this requires Linux 5.12 or newer");
         }
-        Self { path: path.to_owned(), sealed: sealed.ok() }
+        Self { path: path.to_owned(), read_only_mount: read_only_mount.ok() }
     }
 
     #[must_use]
     pub fn command(&self) -> Command {
-        let mut command = match &self.sealed {
+        let mut command = match &self.read_only_mount {
             // The descriptor is closed when the program is executed.
-            Some(view) => Command::new(format!("/proc/self/fd/{}", view.as_raw_fd())),
+            Some(mount_fd) => Command::new(format!("/proc/self/fd/{}", mount_fd.as_raw_fd())),
             None => Command::new(&self.path),
         };
         command.arg0("skep");
@@ -76,28 +76,28 @@ pub fn pin_namespace(
         }
     };
     let command = command.as_std_mut();
-    let mut held =
+    let mut holder =
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).current_dir("/").spawn()?;
-    let pinned = is_ready(&mut held).and_then(|()| {
-        set_up(held.id())?;
+    let pinned = wait_until_ready(&mut holder).and_then(|()| {
+        set_up(holder.id())?;
         File::create(pin)?;
-        let source = format!("/proc/{}/ns/{name}", held.id());
+        let source = format!("/proc/{}/ns/{name}", holder.id());
         mount(Some(source.as_str()), pin, None::<&str>, MsFlags::MS_BIND, None::<&str>)?;
         Ok(())
     });
     // The helper exits when its standard input is closed.
-    drop(held.stdin.take());
-    held.wait()?;
+    drop(holder.stdin.take());
+    holder.wait()?;
     pinned
 }
 
-fn is_ready(held: &mut Child) -> io::Result<()> {
-    let ready = held.stdout.as_mut().map_or(Ok(0), |stdout| stdout.read(&mut [0]))?;
+fn wait_until_ready(holder: &mut Child) -> io::Result<()> {
+    let ready = holder.stdout.as_mut().map_or(Ok(0), |stdout| stdout.read(&mut [0]))?;
     if ready == 1 {
         return Ok(());
     }
     let mut message = String::new();
-    if let Some(stderr) = &mut held.stderr {
+    if let Some(stderr) = &mut holder.stderr {
         stderr.read_to_string(&mut message)?;
     }
     Err(io::Error::other(format!("cannot create a namespace: {}", message.trim())))
@@ -106,12 +106,12 @@ fn is_ready(held: &mut Child) -> io::Result<()> {
 /// Runs `skep hold-namespace [OWNER]`: creates a user namespace, or a network namespace that
 /// belongs to the user namespace OWNER, and keeps it alive until standard input is closed.
 pub fn hold_namespace_main(owner: Option<&Path>) -> i32 {
-    let held = make_namespace(owner).and_then(|()| {
+    let holder = create_namespace(owner).and_then(|()| {
         io::stdout().write_all(b"\n")?;
         io::stdout().flush()?;
         io::copy(&mut io::stdin(), &mut io::sink())
     });
-    match held {
+    match holder {
         Ok(_) => 0,
         Err(error) => {
             eprintln!("{error}");
@@ -120,7 +120,7 @@ pub fn hold_namespace_main(owner: Option<&Path>) -> i32 {
     }
 }
 
-fn make_namespace(owner: Option<&Path>) -> io::Result<()> {
+fn create_namespace(owner: Option<&Path>) -> io::Result<()> {
     let Some(owner) = owner else { return Ok(unshare(CloneFlags::CLONE_NEWUSER)?) };
     enter_user_namespace(&File::open(owner)?)?;
     unshare(CloneFlags::CLONE_NEWNET)?;
@@ -131,8 +131,8 @@ fn make_namespace(owner: Option<&Path>) -> io::Result<()> {
 }
 
 /// Enters a user namespace as root. The process must be single-threaded.
-pub fn enter_user_namespace(users: &File) -> io::Result<()> {
-    setns(users.as_fd(), CloneFlags::CLONE_NEWUSER)?;
+pub fn enter_user_namespace(namespace: &File) -> io::Result<()> {
+    setns(namespace.as_fd(), CloneFlags::CLONE_NEWUSER)?;
     nix::unistd::setgroups(&[])?;
     let (uid, gid) = (Uid::from_raw(0), Gid::from_raw(0));
     nix::unistd::setresgid(gid, gid, gid)?;

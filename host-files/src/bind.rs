@@ -11,30 +11,30 @@ use std::path::Path;
 
 /// Opens a program through a read-only mount of its file. Processes started from it cannot be used
 /// to overwrite the program through `/proc/PID/exe`.
-pub fn seal_program(path: &Path) -> io::Result<OwnedFd> {
-    let view = clone_mount(path, Depth::Alone)?;
-    set_mount(&view, &mount_attr(libc::MOUNT_ATTR_RDONLY, 0), Depth::Alone)?;
-    Ok(view)
+pub fn open_program_read_only(path: &Path) -> io::Result<OwnedFd> {
+    let mount_fd = clone_mount(path, Depth::NonRecursive)?;
+    set_mount(&mount_fd, &mount_attr(libc::MOUNT_ATTR_RDONLY, 0), Depth::NonRecursive)?;
+    Ok(mount_fd)
 }
 
 /// Mounts `path` at `target` with owners translated according to the id mapping of
 /// `user_namespace`. Excludes mounts below `path`.
-pub fn mount_shifted(path: &Path, target: &Path, user_namespace: BorrowedFd<'_>) -> io::Result<()> {
-    let view = clone_mount(path, Depth::Alone)?;
-    let shifted = libc::mount_attr {
+pub fn mount_id_mapped(path: &Path, target: &Path, user_namespace: BorrowedFd<'_>) -> io::Result<()> {
+    let mount_fd = clone_mount(path, Depth::NonRecursive)?;
+    let attributes = libc::mount_attr {
         userns_fd: u64::try_from(user_namespace.as_raw_fd()).map_err(io::Error::other)?,
         // New mounts in one directory must not appear in the other.
         ..mount_attr(libc::MOUNT_ATTR_IDMAP, libc::MS_PRIVATE)
     };
-    set_mount(&view, &shifted, Depth::Alone)?;
-    attach_mount(&view, &open_place(target)?)
+    set_mount(&mount_fd, &attributes, Depth::NonRecursive)?;
+    attach_mount(&mount_fd, &open_mount_point(target)?)
 }
 
 /// Whether a change of a mount also applies to the mounts below it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Depth {
-    Alone,
-    WithAllBelow,
+    NonRecursive,
+    Recursive,
 }
 
 /// Options of a bind mount.
@@ -46,20 +46,20 @@ pub struct Bind {
     pub propagation: (u64, Depth),
 }
 
-/// Creates a bind mount of `path` at the open file or directory `place`.
-pub fn bind(path: &Path, place: &File, how: Bind) -> io::Result<()> {
-    attach_mount(&detached_bind(path, how)?, place)
+/// Creates a bind mount of `path` at the open file or directory `target`.
+pub fn bind(path: &Path, target: &File, options: Bind) -> io::Result<()> {
+    attach_mount(&detached_bind(path, options)?, target)
 }
 
 /// Creates a bind mount of `path` that is not attached anywhere yet.
-pub fn detached_bind(path: &Path, how: Bind) -> io::Result<OwnedFd> {
-    let view = clone_mount(path, how.depth)?;
-    let (propagation, depth) = how.propagation;
-    set_mount(&view, &mount_attr(0, propagation), depth)?;
-    if let Some(depth) = how.read_only {
-        set_mount(&view, &mount_attr(libc::MOUNT_ATTR_RDONLY, 0), depth)?;
+pub fn detached_bind(path: &Path, options: Bind) -> io::Result<OwnedFd> {
+    let mount_fd = clone_mount(path, options.depth)?;
+    let (propagation, depth) = options.propagation;
+    set_mount(&mount_fd, &mount_attr(0, propagation), depth)?;
+    if let Some(depth) = options.read_only {
+        set_mount(&mount_fd, &mount_attr(libc::MOUNT_ATTR_RDONLY, 0), depth)?;
     }
-    Ok(view)
+    Ok(mount_fd)
 }
 
 const fn mount_attr(set: u64, propagation: u64) -> libc::mount_attr {
@@ -67,7 +67,7 @@ const fn mount_attr(set: u64, propagation: u64) -> libc::mount_attr {
 }
 
 /// Opens a path only as a mount point, not for reading.
-fn open_place(path: &Path) -> io::Result<File> {
+fn open_mount_point(path: &Path) -> io::Result<File> {
     fs::OpenOptions::new().read(true).custom_flags(libc::O_PATH).open(path)
 }
 
@@ -85,8 +85,8 @@ fn clone_mount(path: &Path, depth: Depth) -> io::Result<OwnedFd> {
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }
 
-fn set_mount(view: &OwnedFd, attributes: &libc::mount_attr, depth: Depth) -> io::Result<()> {
-    let (fd, empty, len) = (view.as_raw_fd(), c"".as_ptr(), size_of::<libc::mount_attr>());
+fn set_mount(mount_fd: &OwnedFd, attributes: &libc::mount_attr, depth: Depth) -> io::Result<()> {
+    let (fd, empty, len) = (mount_fd.as_raw_fd(), c"".as_ptr(), size_of::<libc::mount_attr>());
     let flags = libc::AT_EMPTY_PATH.cast_unsigned() | depth.flag();
     // SAFETY: the path and the attributes are valid during the call, and the length is that of the
     // attributes.
@@ -95,10 +95,10 @@ fn set_mount(view: &OwnedFd, attributes: &libc::mount_attr, depth: Depth) -> io:
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
-/// Attaches a mount at the open file or directory `place`, which must be in the mount namespace of
+/// Attaches a mount at the open file or directory `target`, which must be in the mount namespace of
 /// this thread.
-pub fn attach_mount(view: &OwnedFd, place: &File) -> io::Result<()> {
-    let (from, to, empty) = (view.as_raw_fd(), place.as_raw_fd(), c"".as_ptr());
+pub fn attach_mount(mount_fd: &OwnedFd, target: &File) -> io::Result<()> {
+    let (from, to, empty) = (mount_fd.as_raw_fd(), target.as_raw_fd(), c"".as_ptr());
     let flags = libc::MOVE_MOUNT_F_EMPTY_PATH | libc::MOVE_MOUNT_T_EMPTY_PATH;
     // SAFETY: both paths are empty NUL-terminated strings.
     let moved = unsafe { libc::syscall(libc::SYS_move_mount, from, empty, to, empty, flags) };
@@ -108,8 +108,8 @@ pub fn attach_mount(view: &OwnedFd, place: &File) -> io::Result<()> {
 impl Depth {
     const fn flag(self) -> u32 {
         match self {
-            Self::Alone => 0,
-            Self::WithAllBelow => libc::AT_RECURSIVE.cast_unsigned(),
+            Self::NonRecursive => 0,
+            Self::Recursive => libc::AT_RECURSIVE.cast_unsigned(),
         }
     }
 }

@@ -17,12 +17,12 @@ pub enum Chmod {
 pub struct Clause {
     /// The mode bits of the affected classes: user, group, others.
     whose: u32,
-    change: Change,
+    change: Operator,
     permissions: String,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Change {
+enum Operator {
     Add,
     Remove,
     Set,
@@ -33,14 +33,14 @@ impl FromStr for Chmod {
 
     fn from_str(text: &str) -> Result<Self, String> {
         if let Ok(mode) = u32::from_str_radix(text, 8) {
-            return if mode <= 0o7777 { Ok(Self::Absolute(mode)) } else { Err(refusal(text)) };
+            return if mode <= 0o7777 { Ok(Self::Absolute(mode)) } else { Err(invalid_mode(text)) };
         }
         let clauses = text.split(',').map(clauses).collect::<Option<Vec<_>>>();
-        clauses.map(|clauses| Self::Symbolic(clauses.concat())).ok_or_else(|| refusal(text))
+        clauses.map(|clauses| Self::Symbolic(clauses.concat())).ok_or_else(|| invalid_mode(text))
     }
 }
 
-fn refusal(text: &str) -> String {
+fn invalid_mode(text: &str) -> String {
     format!("invalid --chmod={text}: use an octal number such as 755, or a change such as u=rwX,go=rX")
 }
 
@@ -62,9 +62,9 @@ fn clauses(text: &str) -> Option<Vec<Clause>> {
     let mut clauses = Vec::new();
     while let Some(sign) = rest.chars().next() {
         let change = match sign {
-            '+' => Change::Add,
-            '-' => Change::Remove,
-            _ => Change::Set,
+            '+' => Operator::Add,
+            '-' => Operator::Remove,
+            _ => Operator::Set,
         };
         let end = rest[1..].find(['+', '-', '=']).map_or(rest.len(), |end| end + 1);
         let permissions = rest[1..end].to_owned();
@@ -101,9 +101,9 @@ impl Clause {
         };
         let selected = self.permissions.chars().map(bits).fold(0, |all, bits| all | bits) & self.whose;
         match self.change {
-            Change::Add => mode | selected,
-            Change::Remove => mode & !selected,
-            Change::Set => (mode & !(self.whose & 0o777)) | selected,
+            Operator::Add => mode | selected,
+            Operator::Remove => mode & !selected,
+            Operator::Set => (mode & !(self.whose & 0o777)) | selected,
         }
     }
 }

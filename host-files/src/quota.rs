@@ -20,7 +20,7 @@ const BLOCK_LEN: u64 = 512;
 
 #[repr(C)]
 #[derive(Default)]
-struct Attributes {
+struct FsXattr {
     flags: u32,
     extent: u32,
     extents: u32,
@@ -31,7 +31,7 @@ struct Attributes {
 
 #[repr(C)]
 #[derive(Default)]
-struct Limits {
+struct DiskQuota {
     version: i8,
     kind: i8,
     fields: u16,
@@ -48,7 +48,7 @@ pub fn project_of(dir: &File) -> io::Result<u32> {
 /// Limits the disk space of a directory, including all files that are created in it after this
 /// call. `id` must be an unused project id.
 pub fn limit(dir: &File, id: u32, bytes: u64) -> io::Result<()> {
-    let limits = Limits {
+    let limits = DiskQuota {
         version: 1,
         kind: 2,
         fields: HARD_BLOCKS,
@@ -59,13 +59,13 @@ pub fn limit(dir: &File, id: u32, bytes: u64) -> io::Result<()> {
     // SAFETY: the kernel only reads the limits, whose layout it defines.
     check_result(unsafe { libc::syscall(libc::SYS_quotactl_fd, dir.as_raw_fd(), SET_LIMITS, id, &raw const limits) })?;
     let before = attributes(dir)?;
-    let attributes = Attributes { flags: before.flags | INHERITS_PROJECT, project: id, ..before };
+    let attributes = FsXattr { flags: before.flags | INHERITS_PROJECT, project: id, ..before };
     // SAFETY: the kernel reads the attributes, whose length is in the request.
     check_result(unsafe { libc::ioctl(dir.as_raw_fd(), SET_ATTRIBUTES, &raw const attributes) }.into())
 }
 
-fn attributes(dir: &File) -> io::Result<Attributes> {
-    let mut attributes = Attributes::default();
+fn attributes(dir: &File) -> io::Result<FsXattr> {
+    let mut attributes = FsXattr::default();
     // SAFETY: the kernel writes the attributes, whose length is in the request.
     check_result(unsafe { libc::ioctl(dir.as_raw_fd(), GET_ATTRIBUTES, &raw mut attributes) }.into())?;
     Ok(attributes)

@@ -37,19 +37,19 @@ pub fn remove_tree_at(parent: BorrowedFd<'_>, name: &OsStr) -> io::Result<()> {
 }
 
 fn empty(top: &OwnedFd) -> io::Result<()> {
-    let mut removal = Removal { top: top.as_fd(), moved: 0 };
+    let mut removal = TreeRemover { top: top.as_fd(), moved: 0 };
     while removal.empty(top.as_fd(), 0)? {}
     Ok(())
 }
 
-struct Removal<'a> {
+struct TreeRemover<'a> {
     top: BorrowedFd<'a>,
     /// The number of directories moved to the top so far.
     moved: u64,
 }
 
-impl Removal<'_> {
-    /// Deletes the content of a directory. Returns whether it had any.
+impl TreeRemover<'_> {
+    /// Deletes the content of a directory. Returns false if it was already empty.
     fn empty(&mut self, directory: BorrowedFd<'_>, depth: usize) -> io::Result<bool> {
         let names = Dir::from_fd(openat(directory, ".", DIRECTORY, Mode::empty())?)?
             .iter()

@@ -12,27 +12,27 @@ use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat2};
 /// Opens `path` inside `root` for reading. Symlinks and `..` cannot lead out of `root`. Returns an
 /// error for devices, because opening one can have effects on the host.
 pub fn open_in_root(root: &Path, path: &Path) -> io::Result<File> {
-    let place = open_place_in_root(root, path)?;
-    let kind = place.metadata()?.file_type();
+    let target = open_path_in_root(root, path)?;
+    let kind = target.metadata()?.file_type();
     if kind.is_char_device() || kind.is_block_device() {
         return Err(io::Error::new(io::ErrorKind::InvalidInput, format!("{} is a device", path.display())));
     }
-    File::options().read(true).custom_flags(OFlag::O_NONBLOCK.bits()).open(path_of(&place))
+    File::options().read(true).custom_flags(OFlag::O_NONBLOCK.bits()).open(path_of(&target))
 }
 
 /// Opens `path` inside `root` as a mount point (`O_PATH`), so its content cannot be read. Otherwise
 /// works like [`open_in_root`].
-pub fn open_place_in_root(root: &Path, path: &Path) -> io::Result<File> {
+pub fn open_path_in_root(root: &Path, path: &Path) -> io::Result<File> {
     open_in_root_for(root, path, OFlag::O_PATH)
 }
 
 fn open_in_root_for(root: &Path, path: &Path, flags: OFlag) -> io::Result<File> {
     let root = File::open(root)?;
-    let how = OpenHow::new()
+    let options = OpenHow::new()
         .flags(flags | OFlag::O_CLOEXEC)
         .resolve(ResolveFlag::RESOLVE_IN_ROOT | ResolveFlag::RESOLVE_NO_MAGICLINKS);
     let path = if path.as_os_str().is_empty() { Path::new(".") } else { path };
-    Ok(openat2(root.as_fd(), path, how)?.into())
+    Ok(openat2(root.as_fd(), path, options)?.into())
 }
 
 /// The maximum number of symlinks to follow in one path, the same as in the kernel.
@@ -49,28 +49,28 @@ fn ensure_dir_after(root: &Path, inside: &Path, owner: Option<(u32, u32)>, links
         return Err(io::Error::from_raw_os_error(libc::ELOOP));
     }
     let mut at = open_in_root(root, Path::new("."))?;
-    let mut so_far = PathBuf::new();
+    let mut prefix = PathBuf::new();
     for part in inside.components() {
-        let before = so_far.clone();
-        so_far.push(part);
-        let found = match open_in_root(root, &so_far) {
+        let before = prefix.clone();
+        prefix.push(part);
+        let found = match open_in_root(root, &prefix) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 // Use the open parent directory, because its path may be replaced with a symlink at
                 // any time.
                 let new = path_of(&at).join(part);
                 if let Ok(target) = fs::read_link(&new) {
                     // This is a dangling symlink. Create its target.
-                    let beyond = target.strip_prefix("/").map_or_else(|_| before.join(&target), Path::to_owned);
-                    ensure_dir_after(root, &beyond, owner, links + 1)?;
-                    open_in_root(root, &so_far)?
+                    let link_target = target.strip_prefix("/").map_or_else(|_| before.join(&target), Path::to_owned);
+                    ensure_dir_after(root, &link_target, owner, links + 1)?;
+                    open_in_root(root, &prefix)?
                 } else {
                     fs::create_dir(&new)?;
-                    let made = open_in_root(root, &so_far)?;
-                    fs::set_permissions(path_of(&made), fs::Permissions::from_mode(0o755))?;
+                    let created = open_in_root(root, &prefix)?;
+                    fs::set_permissions(path_of(&created), fs::Permissions::from_mode(0o755))?;
                     if let Some((uid, gid)) = owner {
-                        chown(path_of(&made), Some(uid), Some(gid))?;
+                        chown(path_of(&created), Some(uid), Some(gid))?;
                     }
-                    made
+                    created
                 }
             }
             found => found?,
@@ -78,7 +78,7 @@ fn ensure_dir_after(root: &Path, inside: &Path, owner: Option<(u32, u32)>, links
         if !found.metadata()?.is_dir() {
             return Err(io::Error::new(
                 io::ErrorKind::NotADirectory,
-                format!("/{} is not a directory", so_far.display()),
+                format!("/{} is not a directory", prefix.display()),
             ));
         }
         at = found;
@@ -89,9 +89,9 @@ fn ensure_dir_after(root: &Path, inside: &Path, owner: Option<(u32, u32)>, links
 /// Returns whether `inside` or one of its parents is a symlink to something that does not exist.
 pub fn has_dangling_link(root: &Path, inside: &Path) -> bool {
     inside.ancestors().any(|path| {
-        let is_missing = open_place_in_root(root, path).is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
+        let is_missing = open_path_in_root(root, path).is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
         let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else { return false };
-        let in_parent = || Ok::<_, io::Error>(path_of(&open_place_in_root(root, parent)?).join(name).is_symlink());
+        let in_parent = || Ok::<_, io::Error>(path_of(&open_path_in_root(root, parent)?).join(name).is_symlink());
         is_missing && in_parent().unwrap_or(false)
     })
 }
@@ -132,21 +132,21 @@ pub fn clean(path: &str) -> PathBuf {
 
 /// Resolves symlinks of a path inside `rootfs`. Parts that do not exist stay unchanged.
 pub fn resolve_in_root(rootfs: &Path, path: &Path) -> PathBuf {
-    let wanted = clean_absolute(path);
+    let absolute = clean_absolute(path);
     // Get the canonical path of the root from the kernel.
     let real = File::open(rootfs).and_then(|root| fs::read_link(format!("/proc/self/fd/{}", root.as_raw_fd())));
     let real = real.unwrap_or_else(|_| rootfs.to_owned());
-    for there in wanted.ancestors() {
-        let inside = there.strip_prefix("/").unwrap_or(there);
-        let Ok(found) = open_place_in_root(rootfs, inside) else { continue };
+    for ancestor in absolute.ancestors() {
+        let inside = ancestor.strip_prefix("/").unwrap_or(ancestor);
+        let Ok(found) = open_path_in_root(rootfs, inside) else { continue };
         let Ok(found) = fs::read_link(format!("/proc/self/fd/{}", found.as_raw_fd())) else { continue };
         let found = found.strip_prefix(&real).unwrap_or(&found).to_owned();
         // `join` with an empty path would add a slash.
         let mut resolved = Path::new("/").join(found);
-        resolved.extend(wanted.strip_prefix(there).into_iter().flatten());
+        resolved.extend(absolute.strip_prefix(ancestor).into_iter().flatten());
         return resolved;
     }
-    wanted
+    absolute
 }
 
 /// Returns the absolute path without `.` and `..`.

@@ -48,9 +48,9 @@ impl Networks {
         if !self.opens_firewalls {
             return;
         }
-        let wanted = devices.clone();
+        let desired = devices.clone();
         let problems =
-            tokio::task::spawn_blocking(move || firewall::allow_forwarding(&wanted)).await.map_err(io::Error::other);
+            tokio::task::spawn_blocking(move || firewall::allow_forwarding(&desired)).await.map_err(io::Error::other);
         let problems = problems.flatten().unwrap_or_else(|error| vec![error.to_string()]);
         self.firewall_problems.send_if_modified(|before| {
             for problem in problems.iter().filter(|problem| !before.contains(problem)) {

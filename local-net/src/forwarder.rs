@@ -28,9 +28,9 @@ use crate::lease::Lease;
 pub use server::forward_main;
 
 const SOCKET: &str = "ports.sock";
-const START_LIMIT: Duration = Duration::from_secs(5);
-const START_PAUSE: Duration = Duration::from_millis(2);
-const RESPONSE_LIMIT: Duration = Duration::from_secs(5);
+const START_TIMEOUT: Duration = Duration::from_secs(5);
+const START_POLL_INTERVAL: Duration = Duration::from_millis(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The delay before the proxy process is restarted.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 
@@ -45,22 +45,22 @@ pub(super) struct Forward {
 
 /// The daemon's handle of the proxy process.
 #[derive(Debug)]
-pub(super) struct Forwarder {
+pub(super) struct PortProxy {
     requests: mpsc::Sender<(BTreeSet<Forward>, oneshot::Sender<()>)>,
 }
 
-impl Forwarder {
+impl PortProxy {
     pub(super) fn new(helper: Arc<HelperProgram>, run_dir: PathBuf) -> Self {
-        let (requests, wanted) = mpsc::channel(16);
-        tokio::spawn(ProxyTask { helper, run_dir, stream: None, current: BTreeSet::new() }.run(wanted));
+        let (requests, desired) = mpsc::channel(16);
+        tokio::spawn(ProxyTask { helper, run_dir, stream: None, current: BTreeSet::new() }.run(desired));
         Self { requests }
     }
 
     /// Replaces the set of forwarded ports. Returns when the proxy has applied it. Errors are
     /// logged.
-    pub(super) async fn set(&self, wanted: BTreeSet<Forward>) {
+    pub(super) async fn set(&self, desired: BTreeSet<Forward>) {
         let (done, is_done) = oneshot::channel();
-        if self.requests.send((wanted, done)).await.is_ok() {
+        if self.requests.send((desired, done)).await.is_ok() {
             // This fails if the daemon is shutting down.
             drop(is_done.await);
         }
@@ -76,7 +76,7 @@ struct ProxyTask {
 }
 
 impl ProxyTask {
-    async fn run(mut self, mut wanted: mpsc::Receiver<(BTreeSet<Forward>, oneshot::Sender<()>)>) {
+    async fn run(mut self, mut desired: mpsc::Receiver<(BTreeSet<Forward>, oneshot::Sender<()>)>) {
         loop {
             let disconnected = async {
                 match self.stream.as_mut() {
@@ -87,7 +87,7 @@ impl ProxyTask {
                 }
             };
             tokio::select! {
-                request = wanted.recv() => {
+                request = desired.recv() => {
                     let Some((forwards, done)) = request else { return };
                     self.update(forwards).await;
                     // The caller may have been cancelled.
@@ -143,13 +143,13 @@ impl ProxyTask {
             line.push(b'\n');
             stream.write_all(&line).await?;
             stream.flush().await?;
-            let mut answer = String::new();
-            if stream.read_line(&mut answer).await? == 0 {
+            let mut response = String::new();
+            if stream.read_line(&mut response).await? == 0 {
                 return Err(io::Error::from(io::ErrorKind::UnexpectedEof));
             }
-            Ok(serde_json::from_str(&answer)?)
+            Ok(serde_json::from_str(&response)?)
         };
-        tokio::time::timeout(RESPONSE_LIMIT, exchange).await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
+        tokio::time::timeout(RESPONSE_TIMEOUT, exchange).await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
     }
 
     async fn start(&self) -> io::Result<UnixStream> {
@@ -158,7 +158,7 @@ impl ProxyTask {
         command.arg("forward").arg(&socket).current_dir("/");
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         let mut child = command.spawn()?;
-        let deadline = tokio::time::Instant::now() + START_LIMIT;
+        let deadline = tokio::time::Instant::now() + START_TIMEOUT;
         loop {
             if let Ok(stream) = UnixStream::connect(&socket).await {
                 // Reap the proxy when it exits, so that it does not become a zombie.
@@ -171,7 +171,7 @@ impl ProxyTask {
             if tokio::time::Instant::now() >= deadline {
                 return Err(io::Error::from(io::ErrorKind::TimedOut));
             }
-            tokio::time::sleep(START_PAUSE).await;
+            tokio::time::sleep(START_POLL_INTERVAL).await;
         }
     }
 }
@@ -184,16 +184,17 @@ pub(super) fn forwards(
 ) -> BTreeSet<Forward> {
     let mut forwards = BTreeSet::new();
     for lease in leases.values() {
-        let outward = |network: &String| networks.get(network).filter(|network| !network.internal);
-        let nat = |network: &String, key: &str| outward(network).is_some_and(|network| network.is_translated(key));
-        let places = || lease.places.iter();
-        let v4 = places().find_map(|place| place.address.filter(|_| nat(&place.network, GATEWAY_MODE)));
-        let v6 = places().find_map(|place| place.address_v6.filter(|_| nat(&place.network, GATEWAY_MODE_V6)));
-        let has_v6 = places().any(|place| place.address_v6.is_some());
+        let external = |network: &String| networks.get(network).filter(|network| !network.internal);
+        let nat = |network: &String, key: &str| external(network).is_some_and(|network| network.is_translated(key));
+        let endpoints = || lease.endpoints.iter();
+        let v4 = endpoints().find_map(|endpoint| endpoint.address.filter(|_| nat(&endpoint.network, GATEWAY_MODE)));
+        let v6 =
+            endpoints().find_map(|endpoint| endpoint.address_v6.filter(|_| nat(&endpoint.network, GATEWAY_MODE_V6)));
+        let has_v6 = endpoints().any(|endpoint| endpoint.address_v6.is_some());
         for port in &lease.ports {
             for at in host_addresses(port, has_ipv6) {
-                let to = match lease.through {
-                    Some(through) => SocketAddr::new(through.into(), port.host_port),
+                let to = match lease.forward_address {
+                    Some(forward_address) => SocketAddr::new(forward_address.into(), port.host_port),
                     // IPv6 traffic goes to the container's IPv6 address if it has one, unless the
                     // gateway mode forbids that. All other traffic goes to its IPv4 address.
                     None => match if at.is_ipv6() && has_v6 { v6.map(IpAddr::from) } else { v4.map(IpAddr::from) } {

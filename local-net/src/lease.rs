@@ -17,29 +17,29 @@ const DYNAMIC_PORTS: std::ops::RangeInclusive<u16> = 32768..=60999;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Lease {
     /// The endpoints, in the order in which they were created.
-    pub(crate) places: Vec<Held>,
+    pub(crate) endpoints: Vec<LeasedEndpoint>,
     /// The address to which the host forwards published ports. `None` forwards them directly to the
     /// container. Otherwise, the port numbers stay the same, and the swarm's data plane forwards
     /// the traffic to the container.
-    pub(crate) through: Option<Ipv4Addr>,
+    pub(crate) forward_address: Option<Ipv4Addr>,
     pub(crate) ports: Vec<PublishedPort>,
 }
 
 impl Lease {
     /// Returns the lowest free interface number.
     pub(crate) fn free_interface_number(&self) -> u32 {
-        (0..).find(|link| !self.places.iter().any(|place| place.link == *link)).unwrap_or(0)
+        (0..).find(|link| !self.endpoints.iter().any(|endpoint| endpoint.link == *link)).unwrap_or(0)
     }
 
     /// Returns whether the container is connected to a network of the swarm.
     pub(crate) fn uses_provider(&self, networks: &BTreeMap<String, LocalNetwork>) -> bool {
-        self.places.iter().any(|place| !networks.contains_key(&place.network))
+        self.endpoints.iter().any(|endpoint| !networks.contains_key(&endpoint.network))
     }
 }
 
 /// A container's endpoint in a network.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Held {
+pub(crate) struct LeasedEndpoint {
     pub(crate) network: String,
     /// The IPv4 address. `None` if the network only has IPv6.
     pub(crate) address: Option<Ipv4Addr>,
@@ -54,22 +54,23 @@ pub(crate) struct Held {
 
 /// Returns the IPv4 addresses of all containers in a network.
 pub(crate) fn taken_addresses(leases: &BTreeMap<String, Lease>, network: &str) -> BTreeSet<Ipv4Addr> {
-    let places = leases.values().flat_map(|lease| &lease.places);
-    places.filter(|place| place.network == network).filter_map(|place| place.address).collect()
+    let endpoints = leases.values().flat_map(|lease| &lease.endpoints);
+    endpoints.filter(|endpoint| endpoint.network == network).filter_map(|endpoint| endpoint.address).collect()
 }
 
 /// Returns the numbers of used and available addresses in each subnet of a network.
 pub(crate) fn usage(network: &LocalNetwork, leases: &BTreeMap<String, Lease>) -> Vec<(IpSubnet, SubnetUsage)> {
-    let places = || leases.values().flat_map(|lease| &lease.places).filter(|place| place.network == network.id);
+    let endpoints =
+        || leases.values().flat_map(|lease| &lease.endpoints).filter(|endpoint| endpoint.network == network.id);
     let v4 = network.v4.as_ref().map(|v4| {
         let others = v4.reserved.values().copied().chain([v4.gateway]);
-        let taken = places().filter_map(|place| place.address).chain(others).map(IpAddr::from);
+        let taken = endpoints().filter_map(|endpoint| endpoint.address).chain(others).map(IpAddr::from);
         let subnet = IpSubnet::V4(v4.subnet);
         (subnet, subnet.usage(v4.range.map(IpSubnet::V4), taken))
     });
     let v6 = network.v6.as_ref().map(|v6| {
         let others = v6.reserved.values().copied().chain([v6.gateway]);
-        let taken = places().filter_map(|place| place.address_v6).chain(others).map(IpAddr::from);
+        let taken = endpoints().filter_map(|endpoint| endpoint.address_v6).chain(others).map(IpAddr::from);
         let subnet = IpSubnet::V6(v6.subnet);
         (subnet, subnet.usage(v6.range.map(IpSubnet::V6), taken))
     });
@@ -123,9 +124,10 @@ pub(crate) fn pick_address_v6(
             )),
         };
     };
-    let places = leases.values().flat_map(|lease| &lease.places).filter(|place| place.network == network.id);
+    let endpoints =
+        leases.values().flat_map(|lease| &lease.endpoints).filter(|endpoint| endpoint.network == network.id);
     let others = v6.reserved.values().copied().chain([v6.gateway]);
-    let taken: BTreeSet<Ipv6Addr> = places.filter_map(|place| place.address_v6).chain(others).collect();
+    let taken: BTreeSet<Ipv6Addr> = endpoints.filter_map(|endpoint| endpoint.address_v6).chain(others).collect();
     if let Some(address) = requested {
         check_requested(name, address, v6.subnet, v6.subnet.contains(address), taken.contains(&address))?;
         return Ok(Some(address));
@@ -145,7 +147,7 @@ fn check_requested(
     within: bool,
     taken: bool,
 ) -> io::Result<()> {
-    let (kind, why) = match (within, taken) {
+    let (kind, reason) = match (within, taken) {
         (true, false) => return Ok(()),
         (false, _) => (
             io::ErrorKind::InvalidInput,
@@ -156,7 +158,7 @@ fn check_requested(
             format!("address {address} of network {network} is in use: Address already in use"),
         ),
     };
-    Err(io::Error::new(kind, why))
+    Err(io::Error::new(kind, reason))
 }
 
 /// Returns the published ports with their host ports: the requested ones, or free ones from the
@@ -179,19 +181,19 @@ pub(crate) fn pick_ports(
                 ),
             ));
         }
-        if let Some(why) = port_problem(port) {
-            return Err(io::Error::new(io::ErrorKind::AddrInUse, why));
+        if let Some(reason) = port_problem(port) {
+            return Err(io::Error::new(io::ErrorKind::AddrInUse, reason));
         }
         taken.push(port.clone());
     }
     let mut pick = |port: &PublishedPort| {
         let range = if port.host_port == 0 { DYNAMIC_PORTS } else { port.host_port..=port.host_port_last };
-        let why = || format!("no free host port from {} to {}", range.start(), range.end());
+        let reason = || format!("no free host port from {} to {}", range.start(), range.end());
         let mut candidates =
             range.clone().map(|number| PublishedPort { host_port: number, host_port_last: 0, ..port.clone() });
         let is_taken = |candidate: &PublishedPort| taken.iter().any(|other| conflicts(other, candidate));
         let free = candidates.find(|candidate| !is_taken(candidate) && port_problem(candidate).is_none());
-        let free = free.ok_or_else(|| io::Error::new(io::ErrorKind::AddrInUse, why()))?;
+        let free = free.ok_or_else(|| io::Error::new(io::ErrorKind::AddrInUse, reason()))?;
         taken.push(free.clone());
         Ok(free)
     };
@@ -200,11 +202,11 @@ pub(crate) fn pick_ports(
 
 /// Returns whether two published ports conflict: the same port of the same address.
 fn conflicts(a: &PublishedPort, b: &PublishedPort) -> bool {
-    let meet = match (a.host_ip, b.host_ip) {
+    let addresses_overlap = match (a.host_ip, b.host_ip) {
         (None, _) | (_, None) => true,
         (Some(a), Some(b)) => a == b || (a.is_ipv6() == b.is_ipv6() && (a.is_unspecified() || b.is_unspecified())),
     };
-    a.protocol == b.protocol && a.host_port == b.host_port && meet
+    a.protocol == b.protocol && a.host_port == b.host_port && addresses_overlap
 }
 
 #[cfg(test)]
@@ -212,7 +214,7 @@ mod tests {
     use skep_api::port::Protocol;
 
     use super::*;
-    use crate::{Ipv4Side, Ipv6Side};
+    use crate::{Ipv4Subnet, Ipv6Subnet};
 
     fn port(host_port: u16) -> PublishedPort {
         let host_ip = None;
@@ -221,7 +223,7 @@ mod tests {
 
     #[test]
     fn addresses_are_unique_and_requested_ones_are_used() {
-        let network = LocalNetwork::new("n", Some(Ipv4Side::new("10.1.2.0/29".parse().unwrap())));
+        let network = LocalNetwork::new("n", Some(Ipv4Subnet::new("10.1.2.0/29".parse().unwrap())));
         let address = |last: u8| Ipv4Addr::new(10, 1, 2, last);
         let mut taken = BTreeSet::new();
         for last in 2..=6 {
@@ -237,24 +239,24 @@ mod tests {
         }
         assert!(pick_address(&network, &taken, Some(Ipv4Addr::new(10, 9, 9, 9))).is_err());
         let v4 = network.v4.clone().unwrap();
-        let v4 = Ipv4Side { range: Some("10.1.2.4/30".parse().unwrap()), ..v4 };
+        let v4 = Ipv4Subnet { range: Some("10.1.2.4/30".parse().unwrap()), ..v4 };
         let ranged = LocalNetwork { v4: Some(v4), ..network };
         assert_eq!(pick_address(&ranged, &BTreeSet::new(), None).unwrap(), Some(address(4)));
     }
 
     #[test]
     fn ipv6_addresses_are_unique() {
-        let mut network = LocalNetwork::new("n", Some(Ipv4Side::new("10.1.2.0/29".parse().unwrap())));
+        let mut network = LocalNetwork::new("n", Some(Ipv4Subnet::new("10.1.2.0/29".parse().unwrap())));
         let requested: Ipv6Addr = "fd00::9".parse().unwrap();
         assert_eq!(pick_address_v6(&network, &BTreeMap::new(), None).unwrap(), None);
         assert!(pick_address_v6(&network, &BTreeMap::new(), Some(requested)).is_err());
-        network.v6 = Some(Ipv6Side::new("fd00::/64".parse().unwrap(), None));
+        network.v6 = Some(Ipv6Subnet::new("fd00::/64".parse().unwrap(), None));
         let mut leases = BTreeMap::new();
         for last in 2..5 {
             let picked = pick_address_v6(&network, &leases, None).unwrap();
             assert_eq!(picked, Some(Ipv6Addr::new(0xfd00, 0, 0, 0, 0, 0, 0, last)));
             let address = Ipv4Addr::new(10, 1, 2, 2);
-            let place = Held {
+            let endpoint = LeasedEndpoint {
                 network: "n".into(),
                 address: Some(address),
                 address_v6: picked,
@@ -262,11 +264,11 @@ mod tests {
                 link: 0,
                 gateway_priority: 0,
             };
-            leases.insert(last.to_string(), Lease { places: vec![place], ..Lease::default() });
+            leases.insert(last.to_string(), Lease { endpoints: vec![endpoint], ..Lease::default() });
         }
         assert_eq!(pick_address_v6(&network, &leases, Some(requested)).unwrap(), Some(requested));
-        for wrong in ["fd00::1", "fd00::3", "fd01::3"] {
-            assert!(pick_address_v6(&network, &leases, Some(wrong.parse().unwrap())).is_err(), "{wrong}");
+        for invalid in ["fd00::1", "fd00::3", "fd01::3"] {
+            assert!(pick_address_v6(&network, &leases, Some(invalid.parse().unwrap())).is_err(), "{invalid}");
         }
     }
 

@@ -4,6 +4,7 @@
 //! This crate also allocates addresses, provides DNS, and publishes ports. All firewall rules are
 //! in nftables tables that are always replaced as a whole.
 
+mod endpoint;
 mod firewall_updates;
 mod forwarder;
 mod guard;
@@ -13,7 +14,6 @@ mod links;
 mod local;
 mod names;
 pub mod parent;
-mod place;
 mod provider;
 mod published_port;
 mod removal;
@@ -36,27 +36,27 @@ use skep_host_net::{LOOPBACK_INDEX, Netlink, Netns, has_ipv6, link_index};
 use skep_name_server::NameServers;
 use tokio::sync::watch;
 
-use crate::forwarder::{Forwarder, host_port_problem};
-use crate::lease::{Held, Lease, pick_ports};
-use crate::names::Links;
-use crate::place::eth;
+use crate::endpoint::interface_name;
+use crate::forwarder::{PortProxy, host_port_problem};
+use crate::lease::{Lease, LeasedEndpoint, pick_ports};
+use crate::names::LinksByNetwork;
 use crate::ruleset::TABLE;
 
+pub use endpoint::{Endpoint, EndpointSpec, MacAddress, ProviderEndpoint};
 pub use forwarder::forward_main;
 pub use guard::guard;
 pub use local::{
     BridgeConfig, DEFAULT_NETWORK, GATEWAY_MODE, GATEWAY_MODE_V6, GatewayMode, HOST_BINDING, HOST_SOURCE,
-    HOST_SOURCE_V6, Ipv4Side, Ipv6Side, LocalNetwork, MTU,
+    HOST_SOURCE_V6, Ipv4Subnet, Ipv6Subnet, LocalNetwork, MTU,
 };
 pub use parent::Parent;
-pub use place::{Endpoint, Grant, MacAddress, WantedPlace};
-pub use provider::{Joining, NetworkProvider, ProvidedNetwork, ProviderReply};
+pub use provider::{ConnectParams, NetworkProvider, ProvidedNetwork, ProviderFuture};
 pub use published_port::PublishedPort;
 pub use removal::remove_all;
 
 /// The properties of a container that its networks need.
 #[derive(Clone, Debug)]
-pub struct Member<'a> {
+pub struct ContainerNetConfig<'a> {
     pub id: &'a str,
     /// The DNS names of the container in each network.
     pub names: Vec<String>,
@@ -89,10 +89,10 @@ pub struct Networks {
     /// The external DNS servers by container id.
     resolvers: Mutex<BTreeMap<String, Vec<String>>>,
     /// The links (`--link`) by container id.
-    links: Mutex<BTreeMap<String, Links>>,
+    links: Mutex<BTreeMap<String, LinksByNetwork>>,
     provider: Mutex<Option<Arc<dyn NetworkProvider>>>,
     helper: Arc<HelperProgram>,
-    forwarder: Forwarder,
+    forwarder: PortProxy,
     /// Whether a proxy process listens on published ports.
     has_port_proxy: bool,
 }
@@ -110,11 +110,11 @@ impl Networks {
         fs::create_dir_all(&dir)?;
         let subnet = Subnet::new(config.gateway, config.prefix_len)
             .ok_or_else(|| io::Error::other("invalid prefix length for the default bridge"))?;
-        let v4 = Ipv4Side { gateway: config.gateway, range: config.range, ..Ipv4Side::new(subnet) };
+        let v4 = Ipv4Subnet { gateway: config.gateway, range: config.range, ..Ipv4Subnet::new(subnet) };
         let default = LocalNetwork {
             device: config.name.clone(),
             v6: config.v6.clone(),
-            apart: config.apart,
+            icc_disabled: config.icc_disabled,
             options: config.options.clone(),
             ..LocalNetwork::new(DEFAULT_NETWORK, Some(v4))
         };
@@ -142,7 +142,7 @@ impl Networks {
             resolvers: Mutex::default(),
             links: Mutex::default(),
             provider: Mutex::default(),
-            forwarder: Forwarder::new(helper.clone(), run_dir.to_owned()),
+            forwarder: PortProxy::new(helper.clone(), run_dir.to_owned()),
             has_port_proxy,
             helper,
         })
@@ -192,13 +192,13 @@ impl Networks {
 
     /// Removes a network. The caller ensures that no container is connected to it.
     pub async fn remove(&self, network: &LocalNetwork) -> io::Result<()> {
-        let made = self.indexes.lock().await.remove(&network.id);
+        let known_index = self.indexes.lock().await.remove(&network.id);
         fs::remove_file(self.dir.join(format!("{}.json", network.id)))?;
         self.all().remove(&network.id);
         let netlink = Netlink::open()?;
         // `indexes` does not contain bridges that were created before the daemon restarted.
         let own = network.parent.as_ref().is_none_or(|parent| parent.own);
-        if let Some(index) = made.or(link_index(netlink.handle(), &network.device).await).filter(|_| own) {
+        if let Some(index) = known_index.or(link_index(netlink.handle(), &network.device).await).filter(|_| own) {
             netlink.handle().link().del(index).execute().await.map_err(io::Error::other)?;
         }
         // The IPv6 rules are only written if there is a network with IPv6. Delete the table
@@ -216,11 +216,11 @@ impl Networks {
         &self,
         container: &str,
         endpoints: &[Endpoint],
-        through: Option<Ipv4Addr>,
+        forward_address: Option<Ipv4Addr>,
         ports: Vec<PublishedPort>,
         resolvers: &[String],
     ) {
-        let held = |endpoint: &Endpoint| Held {
+        let to_leased = |endpoint: &Endpoint| LeasedEndpoint {
             network: endpoint.network.clone(),
             address: endpoint.address,
             address_v6: endpoint.address_v6,
@@ -228,8 +228,8 @@ impl Networks {
             link: endpoint.link,
             gateway_priority: endpoint.gateway_priority,
         };
-        let places = endpoints.iter().map(held).collect();
-        self.leases().insert(container.to_owned(), Lease { places, through, ports });
+        let endpoints = endpoints.iter().map(to_leased).collect();
+        self.leases().insert(container.to_owned(), Lease { endpoints, forward_address, ports });
         self.resolvers
             .lock()
             .expect("no thread panics while holding the lock")
@@ -263,35 +263,35 @@ impl Networks {
 
     /// Creates the network namespace of a container that will only be connected to the swarm's
     /// networks, and reserves its published ports.
-    pub async fn prepare(&self, member: &Member<'_>) -> io::Result<Vec<PublishedPort>> {
+    pub async fn prepare(&self, container: &ContainerNetConfig<'_>) -> io::Result<Vec<PublishedPort>> {
         let gateways = self.gateways();
         let leased = {
             let mut leases = self.leases();
-            let leased = pick_ports(&leases, member.ports, |port| self.port_conflict(port, &gateways))?;
-            leases.insert(member.id.to_owned(), Lease { ports: leased.clone(), ..Lease::default() });
+            let leased = pick_ports(&leases, container.ports, |port| self.port_conflict(port, &gateways))?;
+            leases.insert(container.id.to_owned(), Lease { ports: leased.clone(), ..Lease::default() });
             leased
         };
-        self.make_netns(member).await?;
+        self.create_netns(container).await?;
         Ok(leased)
     }
 
-    async fn make_netns(&self, member: &Member<'_>) -> io::Result<Netns> {
-        let path = self.netns_path(member.id);
-        let Some(owner) = member.user_namespace.clone() else { return Netns::create(&path).await };
+    async fn create_netns(&self, container: &ContainerNetConfig<'_>) -> io::Result<Netns> {
+        let path = self.netns_path(container.id);
+        let Some(owner) = container.user_namespace.clone() else { return Netns::create(&path).await };
         let (helper, pin) = (self.helper.clone(), path.clone());
         let pinned = tokio::task::spawn_blocking(move || pin_network(&helper, &owner, &pin));
         pinned.await.map_err(io::Error::other)??;
         Netns::open(&path)
     }
 
-    /// Publishes a container's reserved ports. They are forwarded to `through`, or to the
+    /// Publishes a container's reserved ports. They are forwarded to `forward_address`, or to the
     /// container's own address if `None`.
-    pub async fn publish_ports(&self, container: &str, through: Option<Ipv4Addr>) -> io::Result<()> {
+    pub async fn publish_ports(&self, container: &str, forward_address: Option<Ipv4Addr>) -> io::Result<()> {
         let published = {
             let mut leases = self.leases();
             let lease = leases.get_mut(container);
             lease.is_some_and(|lease| {
-                let other = std::mem::replace(&mut lease.through, through) != through;
+                let other = std::mem::replace(&mut lease.forward_address, forward_address) != forward_address;
                 other && !lease.ports.is_empty()
             })
         };
@@ -299,8 +299,8 @@ impl Networks {
     }
 
     /// Creates a network namespace that only has a loopback interface.
-    pub async fn isolate(&self, member: &Member<'_>) -> io::Result<()> {
-        let netns = self.make_netns(member).await?;
+    pub async fn isolate(&self, container: &ContainerNetConfig<'_>) -> io::Result<()> {
+        let netns = self.create_netns(container).await?;
         let netlink = Netlink::open_in(&netns).await?;
         let up = LinkUnspec::new_with_index(LOOPBACK_INDEX).up().build();
         netlink.handle().link().set(up).execute().await.map_err(io::Error::other)
@@ -310,60 +310,64 @@ impl Networks {
     /// endpoints, only reserves the interface names: the network provider creates these interfaces.
     pub async fn connect(
         &self,
-        member: &Member<'_>,
-        places: &[WantedPlace],
+        container: &ContainerNetConfig<'_>,
+        specs: &[EndpointSpec],
         granted: Vec<Endpoint>,
     ) -> io::Result<(Vec<Endpoint>, Vec<PublishedPort>)> {
-        let connected = self.connect_all(member, places, granted).await;
+        let connected = self.connect_all(container, specs, granted).await;
         if connected.is_err() {
-            // The caller gets the original error.
-            let _ = self.disconnect(member.id).await;
+            // Ignore cleanup errors, and return the error that caused the cleanup.
+            let _ = self.disconnect(container.id).await;
         }
         connected
     }
 
     async fn connect_all(
         &self,
-        member: &Member<'_>,
-        places: &[WantedPlace],
+        container: &ContainerNetConfig<'_>,
+        specs: &[EndpointSpec],
         granted: Vec<Endpoint>,
     ) -> io::Result<(Vec<Endpoint>, Vec<PublishedPort>)> {
         let gateways = self.gateways();
         let ports = {
             let all = self.all().clone();
-            // Internal networks count as well: the ports are published as soon as the container is
-            // connected to another network.
-            let leads = |place: &WantedPlace| {
-                let leads = |network: &LocalNetwork| network.publishes_ports(false) || network.publishes_ports(true);
-                all.get(&place.network).is_none_or(|network| network.internal || leads(network))
+            // Reserve host ports even for internal networks: they are published as soon as the
+            // container is also connected to a non-internal network.
+            let has_host_ports = |spec: &EndpointSpec| {
+                let has_host_ports =
+                    |network: &LocalNetwork| network.publishes_ports(false) || network.publishes_ports(true);
+                all.get(&spec.network).is_none_or(|network| network.internal || has_host_ports(network))
             };
             let mut leases = self.leases();
-            let ports = match places.is_empty() || places.iter().any(leads) {
-                true => pick_ports(&leases, member.ports, |port| self.port_conflict(port, &gateways))?,
+            let ports = match specs.is_empty() || specs.iter().any(has_host_ports) {
+                true => pick_ports(&leases, container.ports, |port| self.port_conflict(port, &gateways))?,
                 // The ports are only reachable at the container's own addresses.
-                false => member.ports.iter().map(|port| PublishedPort { host_port: 0, ..port.clone() }).collect(),
+                false => container.ports.iter().map(|port| PublishedPort { host_port: 0, ..port.clone() }).collect(),
             };
-            leases.insert(member.id.to_owned(), Lease { ports: ports.clone(), ..Lease::default() });
+            leases.insert(container.id.to_owned(), Lease { ports: ports.clone(), ..Lease::default() });
             ports
         };
-        let resolvers = member.resolvers.to_vec();
-        self.resolvers.lock().expect("no thread panics while holding the lock").insert(member.id.to_owned(), resolvers);
-        let netns = self.make_netns(member).await?;
+        let resolvers = container.resolvers.to_vec();
+        self.resolvers
+            .lock()
+            .expect("no thread panics while holding the lock")
+            .insert(container.id.to_owned(), resolvers);
+        let netns = self.create_netns(container).await?;
         let inside = Netlink::open_in(&netns).await?;
         let up = LinkUnspec::new_with_index(LOOPBACK_INDEX).up().build();
         inside.handle().link().set(up).execute().await.map_err(io::Error::other)?;
         let (mut endpoints, mut granted) = (Vec::new(), granted.into_iter());
-        for place in places {
-            let kept = if place.kept { granted.next() } else { None };
-            endpoints.push(match kept {
-                Some(endpoint) => self.reserve_interface(member.id, endpoint),
-                None => self.attach(member, place, &netns, inside.handle()).await?,
+        for spec in specs {
+            let in_swarm = if spec.in_swarm { granted.next() } else { None };
+            endpoints.push(match in_swarm {
+                Some(endpoint) => self.reserve_interface(container.id, endpoint),
+                None => self.attach(container, spec, &netns, inside.handle()).await?,
             });
         }
         if !ports.is_empty() {
             self.write_rules().await?;
         }
-        self.serve_names().await;
+        self.update_dns().await;
         Ok((endpoints, ports))
     }
 
@@ -373,24 +377,24 @@ impl Networks {
         let lease = leases.entry(container.to_owned()).or_default();
         let link = lease.free_interface_number();
         let Endpoint { network, address, names, .. } = endpoint.clone();
-        lease.places.push(Held { network, address, address_v6: None, names, link, gateway_priority: 0 });
+        lease.endpoints.push(LeasedEndpoint { network, address, address_v6: None, names, link, gateway_priority: 0 });
         Endpoint { link, ..endpoint }
     }
 
     /// Returns whether one of a container's local networks routes traffic to the outside.
     pub fn has_external_route(&self, container: &str) -> bool {
         let (all, leases) = (self.all(), self.leases());
-        let places = leases.get(container).into_iter().flat_map(|lease| &lease.places);
-        places.filter_map(|place| all.get(&place.network)).any(|network| !network.internal)
+        let specs = leases.get(container).into_iter().flat_map(|lease| &lease.endpoints);
+        specs.filter_map(|spec| all.get(&spec.network)).any(|network| !network.internal)
     }
 
     /// Connects a running container to another network.
-    pub async fn join(&self, member: &Member<'_>, place: &WantedPlace) -> io::Result<Endpoint> {
-        let netns = Netns::open(&self.netns_path(member.id))?;
+    pub async fn join(&self, container: &ContainerNetConfig<'_>, spec: &EndpointSpec) -> io::Result<Endpoint> {
+        let netns = Netns::open(&self.netns_path(container.id))?;
         let inside = Netlink::open_in(&netns).await?;
-        let endpoint = self.attach(member, place, &netns, inside.handle()).await?;
+        let endpoint = self.attach(container, spec, &netns, inside.handle()).await?;
         self.write_rules().await?;
-        self.serve_names().await;
+        self.update_dns().await;
         Ok(endpoint)
     }
 
@@ -399,20 +403,20 @@ impl Networks {
         let link = {
             let mut leases = self.leases();
             let Some(lease) = leases.get_mut(container) else { return Ok(()) };
-            let at = lease.places.iter().position(|place| place.network == network);
-            at.map(|at| lease.places.remove(at).link)
+            let at = lease.endpoints.iter().position(|endpoint| endpoint.network == network);
+            at.map(|at| lease.endpoints.remove(at).link)
         };
         if let Some(link) = link {
             let netns = Netns::open(&self.netns_path(container))?;
             let inside = Netlink::open_in(&netns).await?;
             // The interface may already be gone.
-            if let Some(index) = link_index(inside.handle(), &eth(link)).await {
+            if let Some(index) = link_index(inside.handle(), &interface_name(link)).await {
                 inside.handle().link().del(index).execute().await.map_err(io::Error::other)?;
             }
-            self.route_out(container, inside.handle()).await?;
+            self.set_default_routes(container, inside.handle()).await?;
         }
         self.write_rules().await?;
-        self.serve_names().await;
+        self.update_dns().await;
         Ok(())
     }
 
@@ -430,8 +434,8 @@ impl Networks {
             // If this fails, the interfaces are removed with the namespace.
             drop(self.delete_macvlan_interfaces(container, lease).await);
         }
-        if lease.is_some_and(|lease| !lease.places.is_empty()) {
-            self.serve_names().await;
+        if lease.is_some_and(|lease| !lease.endpoints.is_empty()) {
+            self.update_dns().await;
         }
         // Removing the namespace also removes the veth pairs.
         let removed = Netns::remove(&self.netns_path(container));
@@ -439,10 +443,10 @@ impl Networks {
     }
 
     /// Stores a container's links to others. The DNS servers use them from the next call of
-    /// `serve_names` on.
-    pub fn set_links(&self, container: &str, places: &[WantedPlace]) {
-        let linked = places.iter().filter(|place| !place.links.is_empty());
-        let all: BTreeMap<_, _> = linked.map(|place| (place.network.clone(), place.links.clone())).collect();
+    /// `update_dns` on.
+    pub fn set_links(&self, container: &str, specs: &[EndpointSpec]) {
+        let linked = specs.iter().filter(|spec| !spec.links.is_empty());
+        let all: BTreeMap<_, _> = linked.map(|spec| (spec.network.clone(), spec.links.clone())).collect();
         let mut links = self.links.lock().expect("no thread panics while holding the lock");
         if all.is_empty() {
             links.remove(container);
@@ -454,10 +458,11 @@ impl Networks {
     /// Replaces a container's name in the DNS of its networks.
     pub async fn rename(&self, container: &str, old: &str, new: &str) {
         if let Some(lease) = self.leases().get_mut(container) {
-            for name in lease.places.iter_mut().flat_map(|place| &mut place.names).filter(|name| *name == old) {
+            for name in lease.endpoints.iter_mut().flat_map(|endpoint| &mut endpoint.names).filter(|name| *name == old)
+            {
                 new.clone_into(name);
             }
         }
-        self.serve_names().await;
+        self.update_dns().await;
     }
 }

@@ -9,17 +9,17 @@ use skep_host_net::{
     Ipv6Prefix, Netlink, Netns, add_ipv6_address, allow_ipv6, ignore_already_exists, link_address, link_index,
 };
 
-use super::place::eth;
-use super::{GATEWAY_MODE, GATEWAY_MODE_V6, GatewayMode, LocalNetwork, MacAddress, Member};
+use super::endpoint::interface_name;
+use super::{ContainerNetConfig, GATEWAY_MODE, GATEWAY_MODE_V6, GatewayMode, LocalNetwork, MacAddress};
 
-pub(super) async fn make_bridge(handle: &Handle, network: &LocalNetwork) -> Result<u32, rtnetlink::Error> {
+pub(super) async fn create_bridge(handle: &Handle, network: &LocalNetwork) -> Result<u32, rtnetlink::Error> {
     let name = &network.device;
     // Without a fixed MAC address, a bridge uses the lowest one of its interfaces. Its address
     // would change when containers start or stop, and cached ARP entries would be wrong.
     let address = match link_address(handle, name).await {
         Some(address) => address,
         None => {
-            let own = network.host_address().map(MacAddress::of).ok_or(rtnetlink::Error::RequestFailed)?;
+            let own = network.host_address().map(MacAddress::from_ip).ok_or(rtnetlink::Error::RequestFailed)?;
             handle.link().add(LinkBridge::new(name).address(own.bytes().to_vec()).build()).execute().await?;
             own.bytes().to_vec()
         }
@@ -49,11 +49,16 @@ fn disable_ipv6(link: &str) {
     let _ = std::fs::write(format!("/proc/sys/net/ipv6/conf/{link}/disable_ipv6"), "1");
 }
 
-/// Configures a bridge port. `apart` prevents traffic to other ports with the same setting.
+/// Configures a bridge port. `icc_disabled` prevents traffic to other ports with the same setting.
 /// `hairpin` allows packets to leave through the port on which they arrived.
-async fn configure_port(handle: &Handle, link: &str, apart: bool, hairpin: bool) -> Result<(), rtnetlink::Error> {
+async fn configure_port(
+    handle: &Handle,
+    link: &str,
+    icc_disabled: bool,
+    hairpin: bool,
+) -> Result<(), rtnetlink::Error> {
     let index = link_index(handle, link).await.ok_or(rtnetlink::Error::RequestFailed)?;
-    handle.link().set_port(LinkBridgePort::new(index).isolated(apart).hairpin(hairpin).build()).execute().await
+    handle.link().set_port(LinkBridgePort::new(index).isolated(icc_disabled).hairpin(hairpin).build()).execute().await
 }
 
 /// Returns the suffix of an interface's name on the host. The container's first interface has none.
@@ -62,14 +67,14 @@ fn link_suffix(link: u32) -> String {
 }
 
 /// Creates the veth pair between a bridge and a container.
-pub(super) async fn make_veth(
-    member: &Member<'_>,
+pub(super) async fn create_veth(
+    container: &ContainerNetConfig<'_>,
     network: &LocalNetwork,
     bridge: u32,
     namespace: &Netns,
     (link, mac): (u32, MacAddress),
 ) -> io::Result<()> {
-    let host = format!("veth{}{}", &member.id[..member.id.len().min(8)], link_suffix(link));
+    let host = format!("veth{}{}", &container.id[..container.id.len().min(8)], link_suffix(link));
     let pair = veth_pair(&host, bridge, namespace, link, (mac, network.mtu()));
     let outside = Netlink::open()?;
     if let Some(index) = link_index(outside.handle(), &host).await {
@@ -81,9 +86,9 @@ pub(super) async fn make_veth(
     disable_ipv6(&host);
     // If the kernel filters bridged traffic (`br_netfilter`), packets from a container to its own
     // published port return through the same bridge port, which requires hairpin mode.
-    let publishes = !member.ports.is_empty();
-    if network.apart || publishes {
-        configure_port(outside.handle(), &host, network.apart, publishes).await.map_err(io::Error::other)?;
+    let publishes = !container.ports.is_empty();
+    if network.icc_disabled || publishes {
+        configure_port(outside.handle(), &host, network.icc_disabled, publishes).await.map_err(io::Error::other)?;
     }
     Ok(())
 }
@@ -100,7 +105,7 @@ fn veth_pair(
     link: u32,
     (mac, mtu): (MacAddress, Option<u32>),
 ) -> LinkMessage {
-    let inside = eth(link);
+    let inside = interface_name(link);
     let peer = LinkUnspec::new_with_name(&inside).setns_by_fd(namespace.as_raw_fd()).address(mac.bytes().to_vec());
     let pair = mtu.into_iter().fold(LinkVeth::new(host, &inside), LinkMessageBuilder::mtu);
     pair.set_info_data(InfoData::Veth(InfoVeth::Peer(peer.build()))).controller(bridge).up().build()

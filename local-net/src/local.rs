@@ -36,7 +36,7 @@ pub enum GatewayMode {
 
 impl GatewayMode {
     /// The modes and their names in Docker's options.
-    pub const WORDS: [(&str, Self); 4] = [
+    pub const NAMES: [(&str, Self); 4] = [
         ("nat", Self::Nat),
         ("nat-unprotected", Self::NatUnprotected),
         ("routed", Self::Routed),
@@ -60,9 +60,9 @@ pub struct BridgeConfig {
     /// The range from which containers get addresses. `None` is the whole subnet.
     pub range: Option<Subnet>,
     /// The IPv6 configuration. `None` disables IPv6.
-    pub v6: Option<Ipv6Side>,
+    pub v6: Option<Ipv6Subnet>,
     /// Whether containers in this network cannot reach each other (`--icc=false`).
-    pub apart: bool,
+    pub icc_disabled: bool,
     /// Options of the bridge driver, as for user-defined networks.
     pub options: BTreeMap<String, String>,
     /// Whether to add rules to other firewalls on the host, such as firewalld, that allow the
@@ -78,7 +78,7 @@ impl Default for BridgeConfig {
             prefix_len: 16,
             range: None,
             v6: None,
-            apart: false,
+            icc_disabled: false,
             options: BTreeMap::new(),
             opens_firewalls: true,
         }
@@ -93,22 +93,23 @@ pub struct LocalNetwork {
     pub created: Timestamp,
     pub labels: BTreeMap<String, String>,
     pub options: BTreeMap<String, String>,
-    /// Stored for `docker network inspect`. Has no effect.
+    /// IPAM options. They have no effect, and are only stored for `docker network inspect`.
     #[serde(default)]
     pub ipam_options: BTreeMap<String, String>,
-    /// Stored for `docker network inspect`. Has no effect.
+    /// The `--attachable` flag. It has no effect, and is only stored for `docker network inspect`.
     #[serde(default)]
     pub attachable: bool,
     /// The IPv4 configuration. `None` if the network only has IPv6.
     #[serde(flatten)]
-    pub v4: Option<Ipv4Side>,
+    pub v4: Option<Ipv4Subnet>,
     /// Whether the network is isolated from other networks.
     pub internal: bool,
     /// Whether outgoing traffic gets the host's address as its source (masquerading).
     pub masquerade: bool,
     /// Whether containers in this network cannot reach each other.
     #[serde(default)]
-    pub apart: bool,
+    #[serde(rename = "apart")]
+    pub icc_disabled: bool,
     /// The name of the network's bridge. Empty if the network uses an existing interface of the
     /// host.
     pub device: String,
@@ -117,12 +118,12 @@ pub struct LocalNetwork {
     pub parent: Option<Parent>,
     /// The IPv6 configuration. `None` if the network only has IPv4.
     #[serde(default)]
-    pub v6: Option<Ipv6Side>,
+    pub v6: Option<Ipv6Subnet>,
 }
 
 /// The IPv4 configuration of a network.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Ipv4Side {
+pub struct Ipv4Subnet {
     pub subnet: Subnet,
     /// The range from which containers get addresses. `None` is the whole subnet.
     pub range: Option<Subnet>,
@@ -131,7 +132,7 @@ pub struct Ipv4Side {
     pub reserved: BTreeMap<String, Ipv4Addr>,
 }
 
-impl Ipv4Side {
+impl Ipv4Subnet {
     /// Returns the configuration of a subnet whose first address is the gateway.
     #[must_use]
     pub fn new(subnet: Subnet) -> Self {
@@ -143,7 +144,7 @@ impl Ipv4Side {
 impl LocalNetwork {
     /// Returns a `bridge` network with default settings.
     #[must_use]
-    pub fn new(id: &str, v4: Option<Ipv4Side>) -> Self {
+    pub fn new(id: &str, v4: Option<Ipv4Subnet>) -> Self {
         Self {
             id: id.to_owned(),
             name: id.to_owned(),
@@ -155,7 +156,7 @@ impl LocalNetwork {
             v4,
             internal: false,
             masquerade: true,
-            apart: false,
+            icc_disabled: false,
             // Interface names are limited to 15 bytes.
             device: format!("br-{}", &id[..id.len().min(12)]),
             parent: None,
@@ -166,7 +167,7 @@ impl LocalNetwork {
     /// Returns the gateway mode given by the option `key`: [`GATEWAY_MODE`] or [`GATEWAY_MODE_V6`].
     pub(crate) fn gateway_mode(&self, key: &str) -> GatewayMode {
         let word = self.options.get(key).map(String::as_str);
-        GatewayMode::WORDS
+        GatewayMode::NAMES
             .iter()
             .find(|(known, _)| Some(*known) == word)
             .map_or_else(GatewayMode::default, |found| found.1)
@@ -180,11 +181,11 @@ impl LocalNetwork {
 
     /// Returns whether ports of containers are published on the host's IPv4 or IPv6 addresses.
     pub fn publishes_ports(&self, v6: bool) -> bool {
-        let (there, mode) = match v6 {
+        let (has_family, mode) = match v6 {
             true => (self.v6.is_some(), self.gateway_mode(GATEWAY_MODE_V6)),
             false => (self.v4.is_some(), self.gateway_mode(GATEWAY_MODE)),
         };
-        there && !self.internal && mode != GatewayMode::Routed
+        has_family && !self.internal && mode != GatewayMode::Routed
     }
 
     /// Returns the address at which containers reach the host. Prefers IPv4.
@@ -221,7 +222,7 @@ impl LocalNetwork {
 
 /// The IPv6 configuration of a network.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Ipv6Side {
+pub struct Ipv6Subnet {
     pub subnet: SubnetV6,
     /// The subnet as given by the user. Some clients compare the text.
     #[serde(default)]
@@ -235,7 +236,7 @@ pub struct Ipv6Side {
     pub reserved: BTreeMap<String, Ipv6Addr>,
 }
 
-impl Ipv6Side {
+impl Ipv6Subnet {
     /// Returns the configuration of a subnet. The default gateway is the second address, as the
     /// first one is the anycast address of the routers.
     #[must_use]

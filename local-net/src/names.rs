@@ -13,8 +13,8 @@ impl Networks {
         let (all, leases) = (self.all(), self.leases());
         let zones = zones(&all, &leases);
         let mut seen = self.links().get(container).map(|links| resolve_links(links, &zones)).unwrap_or_default();
-        for place in leases.get(container).into_iter().flat_map(|lease| &lease.places) {
-            let Some(zone) = zones.get(&place.network) else { continue };
+        for endpoint in leases.get(container).into_iter().flat_map(|lease| &lease.endpoints) {
+            let Some(zone) = zones.get(&endpoint.network) else { continue };
             for (name, addresses) in &zone.names {
                 seen.names.entry(name.clone()).or_insert_with(|| addresses.clone());
             }
@@ -28,17 +28,17 @@ impl Networks {
     }
 
     /// Updates the DNS servers of all containers with the current endpoints and links.
-    pub async fn serve_names(&self) {
-        let (zones, served) = {
+    pub async fn update_dns(&self) {
+        let (zones, configs) = {
             let (all, leases) = (self.all(), self.leases());
             let resolvers = self.resolvers.lock().expect("no thread panics while holding the lock");
             let (mut zones, links) = (zones(&all, &leases), self.links());
             let own: Vec<_> =
                 links.iter().map(|(id, links)| (links_zone_name(id), resolve_links(links, &zones))).collect();
             zones.extend(own);
-            (zones, self.served(&all, &leases, &resolvers))
+            (zones, self.dns_configs(&all, &leases, &resolvers))
         };
-        for (container, error) in self.names.lock().await.update(&zones, &served).await {
+        for (container, error) in self.names.lock().await.update(&zones, &configs).await {
             tracing::warn!(container, %error, "cannot run the DNS server of a container");
         }
         if let Some(provider) = self.provider() {
@@ -48,7 +48,7 @@ impl Networks {
         }
     }
 
-    fn links(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, Links>> {
+    fn links(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, LinksByNetwork>> {
         self.links.lock().expect("no thread panics while holding the lock")
     }
 
@@ -59,21 +59,21 @@ impl Networks {
         leases.iter().filter(|(_, lease)| lease.uses_provider(&all)).map(|(id, _)| id.clone()).collect()
     }
 
-    fn served(
+    fn dns_configs(
         &self,
         all: &BTreeMap<String, LocalNetwork>,
         leases: &BTreeMap<String, Lease>,
         resolvers: &BTreeMap<String, Vec<String>>,
     ) -> BTreeMap<String, NameServerConfig<String>> {
-        let mut served = BTreeMap::new();
+        let mut configs = BTreeMap::new();
         for (id, lease) in leases {
             let networks: Vec<&LocalNetwork> =
-                lease.places.iter().filter_map(|place| all.get(&place.network)).collect();
+                lease.endpoints.iter().filter_map(|endpoint| all.get(&endpoint.network)).collect();
             if lease.uses_provider(all) || !networks.iter().any(|network| network.has_dns()) {
                 continue;
             }
             let own = resolvers.get(id).into_iter().flatten().filter_map(|text| text.parse().ok());
-            served.insert(
+            configs.insert(
                 id.clone(),
                 NameServerConfig {
                     netns: self.netns_path(id),
@@ -86,12 +86,12 @@ impl Networks {
                 },
             );
         }
-        served
+        configs
     }
 }
 
 /// A container's links by network: container names by alias.
-pub(super) type Links = BTreeMap<String, BTreeMap<String, String>>;
+pub(super) type LinksByNetwork = BTreeMap<String, BTreeMap<String, String>>;
 
 /// Returns the name of the zone with a container's links. No network can have this name.
 fn links_zone_name(container: &str) -> String {
@@ -99,7 +99,7 @@ fn links_zone_name(container: &str) -> String {
 }
 
 /// Resolves links to addresses. Omits links to containers that are not running.
-fn resolve_links(links: &Links, zones: &BTreeMap<String, Zone>) -> Zone {
+fn resolve_links(links: &LinksByNetwork, zones: &BTreeMap<String, Zone>) -> Zone {
     let mut own = Zone::default();
     for (network, links) in links {
         let Some(zone) = zones.get(network) else { continue };
@@ -127,21 +127,21 @@ fn zone_of(network: &LocalNetwork) -> Zone {
 fn zones(all: &BTreeMap<String, LocalNetwork>, leases: &BTreeMap<String, Lease>) -> BTreeMap<String, Zone> {
     let mut zones: BTreeMap<String, Zone> =
         all.values().filter(|network| network.has_dns()).map(|n| (n.id.clone(), zone_of(n))).collect();
-    for place in leases.values().flat_map(|lease| &lease.places) {
-        let Some(zone) = zones.get_mut(&place.network) else { continue };
-        for name in &place.names {
+    for endpoint in leases.values().flat_map(|lease| &lease.endpoints) {
+        let Some(zone) = zones.get_mut(&endpoint.network) else { continue };
+        for name in &endpoint.names {
             let name = name.to_lowercase();
-            if let Some(address) = place.address_v6 {
+            if let Some(address) = endpoint.address_v6 {
                 add_unique(zone.names_v6.entry(name.clone()).or_default(), address);
             }
-            if let Some(address) = place.address {
+            if let Some(address) = endpoint.address {
                 add_unique(zone.names.entry(name).or_default(), address);
             }
         }
-        if let (Some(name), Some(network)) = (place.names.first(), all.get(&place.network)) {
-            let called = format!("{name}.{}", network.name);
-            zone.reverse_v6.extend(place.address_v6.map(|address| (address, called.clone())));
-            zone.reverse.extend(place.address.map(|address| (address, called)));
+        if let (Some(name), Some(network)) = (endpoint.names.first(), all.get(&endpoint.network)) {
+            let fqdn = format!("{name}.{}", network.name);
+            zone.reverse_v6.extend(endpoint.address_v6.map(|address| (address, fqdn.clone())));
+            zone.reverse.extend(endpoint.address.map(|address| (address, fqdn)));
         }
     }
     zones

@@ -11,11 +11,11 @@ use serde::{Deserialize, Serialize};
 use skep_host_net::{Netlink, Netns, link_index};
 
 use super::MacAddress;
-use super::place::eth;
+use super::endpoint::interface_name;
 
 /// The maximum time to wait for the kernel to remove the interfaces of a previous container.
-const REMOVAL_LIMIT: Duration = Duration::from_secs(5);
-const REMOVAL_PAUSE: Duration = Duration::from_millis(10);
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// The host interface that the containers of a `macvlan` network share.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -78,9 +78,15 @@ impl Parent {
     }
 
     /// Creates a container's interface in its network namespace.
-    pub(super) async fn make_link(&self, index: u32, namespace: &Netns, link: u32, mac: MacAddress) -> io::Result<()> {
+    pub(super) async fn create_link(
+        &self,
+        index: u32,
+        namespace: &Netns,
+        link: u32,
+        mac: MacAddress,
+    ) -> io::Result<()> {
         let netlink = Netlink::open()?;
-        let deadline = Instant::now() + REMOVAL_LIMIT;
+        let deadline = Instant::now() + REMOVAL_TIMEOUT;
         // Use a temporary unique name: older kernels, such as 6.1, reject names that exist on the
         // host, even if the interface is created in another namespace.
         let name: String = mac.bytes().iter().fold("mv".to_owned(), |name, byte| format!("{name}{byte:02x}"));
@@ -88,19 +94,19 @@ impl Parent {
             match netlink.handle().link().add(self.link_in(index, namespace, &name, mac)).execute().await {
                 // A previous container still has the address, because the kernel removes network
                 // namespaces asynchronously.
-                Err(rtnetlink::Error::NetlinkError(said))
-                    if said.raw_code() == -libc::EADDRINUSE && Instant::now() < deadline =>
+                Err(rtnetlink::Error::NetlinkError(error))
+                    if error.raw_code() == -libc::EADDRINUSE && Instant::now() < deadline =>
                 {
-                    tokio::time::sleep(REMOVAL_PAUSE).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
                 other => break other.map_err(io::Error::other)?,
             }
         }
         let within = Netlink::open_in(namespace).await?;
-        let made = link_index(within.handle(), &name)
+        let link_id = link_index(within.handle(), &name)
             .await
             .ok_or_else(|| io::Error::other("the container's network interface has disappeared"))?;
-        let named = LinkUnspec::new_with_index(made).name(eth(link)).build();
+        let named = LinkUnspec::new_with_index(link_id).name(interface_name(link)).build();
         within.handle().link().set(named).execute().await.map_err(io::Error::other)
     }
 
@@ -111,9 +117,9 @@ impl Parent {
             Mode::Vepa => MacVlanMode::Vepa,
             Mode::Passthru => MacVlanMode::Passthrough,
         };
-        let made = LinkMacVlan::new(name, index, mode).setns_by_fd(namespace.as_raw_fd());
+        let builder = LinkMacVlan::new(name, index, mode).setns_by_fd(namespace.as_raw_fd());
         // In `passthru` mode, the container uses the MAC address of the parent interface.
-        if self.mode == Mode::Passthru { made.build() } else { made.address(mac.bytes().to_vec()).build() }
+        if self.mode == Mode::Passthru { builder.build() } else { builder.address(mac.bytes().to_vec()).build() }
     }
 }
 

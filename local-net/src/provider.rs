@@ -8,25 +8,25 @@ use std::path::PathBuf;
 use skep_api::Subnet;
 use skep_name_server::Zone;
 
-use super::{Endpoint, WantedPlace};
+use super::{Endpoint, EndpointSpec};
 use crate::PublishedPort;
 
 /// Provides networks that span several hosts. The engine calls this trait to connect containers to
 /// them.
 pub trait NetworkProvider: std::fmt::Debug + Send + Sync + 'static {
     /// Allocates an endpoint for a container that is not part of a service. The container keeps it
-    /// until [`leave`](Self::leave) or [`part`](Self::part).
+    /// until [`leave`](Self::leave) or [`disconnect`](Self::disconnect).
     fn allocate_endpoint<'a>(
         &'a self,
         container: &'a str,
-        wanted: &'a WantedPlace,
+        desired: &'a EndpointSpec,
         names: Vec<String>,
-    ) -> ProviderReply<'a, Endpoint>;
+    ) -> ProviderFuture<'a, Endpoint>;
     /// Connects a container to its networks, except those it is already connected to. Returns the
     /// address to which the host has to forward the container's published ports.
-    fn join<'a>(&'a self, container: &'a str, joining: Joining) -> ProviderReply<'a, Ipv4Addr>;
+    fn join<'a>(&'a self, container: &'a str, params: ConnectParams) -> ProviderFuture<'a, Ipv4Addr>;
     /// Registers a container that was connected before the daemon restarted.
-    fn adopt(&self, container: &str, joining: Joining);
+    fn adopt(&self, container: &str, params: ConnectParams);
     /// Returns the properties of a network, or `None` if the network is unknown.
     fn network(&self, id: &str) -> Option<ProvidedNetwork>;
     /// Returns the name of the service that publishes a host port on every node, if there is one.
@@ -34,14 +34,14 @@ pub trait NetworkProvider: std::fmt::Debug + Send + Sync + 'static {
     /// Updates the DNS names that a container can resolve through its local networks.
     fn update_names(&self, container: &str, neighbours: Zone);
     /// Disconnects a running container from one network.
-    fn disconnect<'a>(&'a self, container: &'a str, network: &'a str) -> ProviderReply<'a, ()>;
+    fn disconnect<'a>(&'a self, container: &'a str, network: &'a str) -> ProviderFuture<'a, ()>;
     /// Disconnects a container from all networks. Succeeds if the container is not connected to
     /// any.
-    fn leave<'a>(&'a self, container: &'a str) -> ProviderReply<'a, ()>;
+    fn leave<'a>(&'a self, container: &'a str) -> ProviderFuture<'a, ()>;
 }
 
 /// The future returned by the asynchronous methods of [`NetworkProvider`].
-pub type ProviderReply<'a, T> = std::pin::Pin<Box<dyn Future<Output = io::Result<T>> + Send + 'a>>;
+pub type ProviderFuture<'a, T> = std::pin::Pin<Box<dyn Future<Output = io::Result<T>> + Send + 'a>>;
 
 /// The properties of a network that spans several hosts.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -56,7 +56,7 @@ pub struct ProvidedNetwork {
 
 /// The parameters for connecting a container to networks.
 #[derive(Clone, Debug)]
-pub struct Joining {
+pub struct ConnectParams {
     pub netns: PathBuf,
     pub endpoints: Vec<Endpoint>,
     pub ports: Vec<PublishedPort>,

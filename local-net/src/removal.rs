@@ -30,7 +30,7 @@ pub async fn remove_all(records: &Path) -> io::Result<Vec<String>> {
     let netlink = Netlink::open()?;
     let links: Vec<LinkMessage> =
         netlink.handle().link().get().execute().try_collect().await.map_err(io::Error::other)?;
-    let mut kept = Vec::new();
+    let mut remaining = Vec::new();
     for device in devices {
         let Some(index) = link_index(netlink.handle(), &device).await else { continue };
         let attached = links.iter().filter(|link| link.attributes.contains(&LinkAttribute::Controller(index)));
@@ -39,10 +39,10 @@ pub async fn remove_all(records: &Path) -> io::Result<Vec<String>> {
         if attached.clone().all(|link| name(link).starts_with("veth")) {
             netlink.handle().link().del(index).execute().await.map_err(io::Error::other)?;
         } else {
-            kept.push(device);
+            remaining.push(device);
         }
     }
-    Ok(kept)
+    Ok(remaining)
 }
 
 fn name(link: &LinkMessage) -> &str {

@@ -13,11 +13,11 @@ use crate::{GATEWAY_MODE, GatewayMode, HOST_SOURCE, LocalNetwork, PublishedPort}
 pub(super) const TABLE: &str = "skep";
 
 /// The parts of the rules that differ between IPv4 and IPv6.
-pub(super) struct Family {
+pub(super) struct FamilyConfig {
     pub(super) family: nftables::Family,
     /// The host's loopback subnet, if packets from it can be forwarded to containers.
     pub(super) loopback: Option<Value>,
-    /// Rules before those for published ports.
+    /// Rules that exempt packets from port forwarding. They precede the DNAT rules.
     pub(super) unpublished: Vec<Rule>,
     /// The network option for the gateway mode.
     pub(super) mode: &'static str,
@@ -25,7 +25,7 @@ pub(super) struct Family {
     pub(super) source: &'static str,
 }
 
-impl Family {
+impl FamilyConfig {
     fn v4() -> Self {
         Self {
             family: nftables::Family::V4,
@@ -39,7 +39,7 @@ impl Family {
 
 /// Rules for published ports.
 #[derive(Default)]
-pub(super) struct Published {
+pub(super) struct PortRules {
     /// DNAT rules that forward ports of the host to containers.
     pub(super) forwarded: Vec<Rule>,
     /// Rules that allow access to ports at the containers' own addresses.
@@ -48,12 +48,12 @@ pub(super) struct Published {
 
 /// Returns the IPv4 table.
 pub(super) fn ruleset(networks: &BTreeMap<String, LocalNetwork>, leases: &BTreeMap<String, Lease>) -> Table {
-    let side = |network: &LocalNetwork| {
+    let subnet_of = |network: &LocalNetwork| {
         let v4 = network.v4.as_ref()?;
         Some((Value::Subnet(v4.subnet.base().into(), v4.subnet.prefix_len()), v4.gateway.into()))
     };
-    let sides: Vec<_> = networks.values().filter_map(|network| Some((network, side(network)?))).collect();
-    table(Family::v4(), networks, &sides, published(networks, leases))
+    let subnets: Vec<_> = networks.values().filter_map(|network| Some((network, subnet_of(network)?))).collect();
+    table(FamilyConfig::v4(), networks, &subnets, published(networks, leases))
 }
 
 /// The device through which containers in the swarm's networks reach the host.
@@ -75,16 +75,16 @@ fn not_into(device: &str) -> Expression {
     Expression::IsNot(Field::OutputDevice, device.into())
 }
 
-/// Returns the table of one address family. `sides` contains the networks that use this family,
+/// Returns the table of one address family. `subnets` contains the networks that use this family,
 /// with their subnets and gateways.
 pub(super) fn table(
-    family: Family,
+    family: FamilyConfig,
     networks: &BTreeMap<String, LocalNetwork>,
-    sides: &[(&LocalNetwork, (Value, IpAddr))],
-    published: Published,
+    subnets: &[(&LocalNetwork, (Value, IpAddr))],
+    published: PortRules,
 ) -> Table {
     use Expression::{Accept, Drop, IsKnownConnection, IsToThisHost, IsTranslated, Jump};
-    let Family { family, loopback, unpublished, mode, source } = family;
+    let FamilyConfig { family, loopback, unpublished, mode, source } = family;
     let mut rules = NetworkRules::default();
     if let Some(loopback) = &loopback {
         // Bridges accept packets to loopback addresses (`route_localnet`), which responses to
@@ -93,11 +93,11 @@ pub(super) fn table(
         // interface.
         rules.direct.push(vec![to(loopback.clone()), not_from("lo"), Drop]);
     }
-    let with_way_out = networks.values().filter(|network| !network.internal).map(|network| network.device.as_str());
-    let with_way_out: Vec<Value> = with_way_out.chain([SWARM_DEVICE]).map(Value::from).collect();
-    for (network, (subnet, gateway)) in sides {
+    let external_devices = networks.values().filter(|network| !network.internal).map(|network| network.device.as_str());
+    let external_devices: Vec<Value> = external_devices.chain([SWARM_DEVICE]).map(Value::from).collect();
+    for (network, (subnet, gateway)) in subnets {
         let mode = network.gateway_mode(mode);
-        rules.add_access(network, mode, (subnet, *gateway), &with_way_out);
+        rules.add_access(network, mode, (subnet, *gateway), &external_devices);
         rules.add_translation(network, mode, subnet, (loopback.as_ref(), source));
         rules.add_isolation(network, networks);
     }
@@ -136,13 +136,13 @@ struct NetworkRules {
 }
 
 impl NetworkRules {
-    /// Adds the rules about who can reach the containers of a network at their own addresses.
+    /// Adds the rules that restrict direct access to the addresses of a network's containers.
     fn add_access(
         &mut self,
         network: &LocalNetwork,
         mode: GatewayMode,
         (subnet, gateway): (&Value, IpAddr),
-        with_way_out: &[Value],
+        external_devices: &[Value],
     ) {
         use Expression::{Accept, Drop, IsOneOf};
         let device = &network.device;
@@ -151,7 +151,7 @@ impl NetworkRules {
             // their own addresses before DNAT is applied.
             GatewayMode::Nat | GatewayMode::Isolated => {
                 // Containers can reach the host through the gateway address of any network.
-                let from_containers = IsOneOf(Field::InputDevice, with_way_out.to_vec());
+                let from_containers = IsOneOf(Field::InputDevice, external_devices.to_vec());
                 self.direct.push(vec![to(gateway.into()), from_containers, Accept]);
                 self.direct.push(vec![to(subnet.clone()), not_from(device), not_from("lo"), Drop]);
             }
@@ -202,31 +202,31 @@ impl NetworkRules {
     }
 }
 
-fn published(networks: &BTreeMap<String, LocalNetwork>, leases: &BTreeMap<String, Lease>) -> Published {
-    let mut published = Published::default();
+fn published(networks: &BTreeMap<String, LocalNetwork>, leases: &BTreeMap<String, Lease>) -> PortRules {
+    let mut published = PortRules::default();
     for lease in leases.values() {
-        let outward = |network: &str| networks.get(network).filter(|network| !network.internal);
-        let own = lease.places.iter().find_map(|place| Some((outward(&place.network)?, place.address?)));
-        if let (None, Some((network, address))) = (lease.through, own)
+        let external = |network: &str| networks.get(network).filter(|network| !network.internal);
+        let own = lease.endpoints.iter().find_map(|endpoint| Some((external(&endpoint.network)?, endpoint.address?)));
+        if let (None, Some((network, address))) = (lease.forward_address, own)
             && network.gateway_mode(GATEWAY_MODE) == GatewayMode::Routed
         {
-            published.opened.extend(opened(address.into(), &lease.ports));
+            published.opened.extend(accept_rules(address.into(), &lease.ports));
             continue;
         }
         for port in lease.ports.iter().filter(|port| port.has_family(false)) {
-            let target = match (lease.through, own) {
-                (Some(through), _) => Target { address: through.into(), port: None },
+            let target = match (lease.forward_address, own) {
+                (Some(forward_address), _) => Target { address: forward_address.into(), port: None },
                 (None, Some((_, address))) => Target { address: address.into(), port: Some(port.container_port) },
                 (None, None) => continue,
             };
-            published.forwarded.push(forwarded(port, target));
+            published.forwarded.push(dnat_rule(port, target));
         }
     }
     published
 }
 
 /// Returns the rule that forwards a port of the host.
-pub(super) fn forwarded(port: &PublishedPort, target: Target) -> Rule {
+pub(super) fn dnat_rule(port: &PublishedPort, target: Target) -> Rule {
     let at = port.single_address().map(|address| to(address.into()));
     let rest = [
         Expression::Is(Field::Protocol, Value::Protocol(port.protocol.number())),
@@ -239,7 +239,7 @@ pub(super) fn forwarded(port: &PublishedPort, target: Target) -> Rule {
 /// Returns rules that allow access to a container's published ports at its own address. Excludes
 /// ports that are published on a specific host address: these rules would make them more widely
 /// accessible than requested.
-pub(super) fn opened(address: IpAddr, ports: &[PublishedPort]) -> impl Iterator<Item = Rule> {
+pub(super) fn accept_rules(address: IpAddr, ports: &[PublishedPort]) -> impl Iterator<Item = Rule> {
     let ports = ports.iter().filter(move |port| port.single_address().is_none() && port.has_family(address.is_ipv6()));
     ports.map(move |port| {
         vec![
@@ -258,13 +258,13 @@ mod tests {
     use skep_api::port::Protocol;
 
     use super::*;
-    use crate::Ipv4Side;
-    use crate::lease::Held;
+    use crate::Ipv4Subnet;
+    use crate::lease::LeasedEndpoint;
 
     #[test]
     fn rules_forward_ports_and_isolate_networks() {
         let network = |name: &str, subnet: &str| {
-            (name.to_owned(), LocalNetwork::new(name, Some(Ipv4Side::new(subnet.parse().unwrap()))))
+            (name.to_owned(), LocalNetwork::new(name, Some(Ipv4Subnet::new(subnet.parse().unwrap()))))
         };
         let mut networks = BTreeMap::from([network("one", "10.1.0.0/16"), network("two", "10.2.0.0/16")]);
         let port = PublishedPort {
@@ -274,7 +274,7 @@ mod tests {
             host_port: 8080,
             host_port_last: 0,
         };
-        let place = Held {
+        let endpoint = LeasedEndpoint {
             network: "one".into(),
             address: Some(Ipv4Addr::new(10, 1, 0, 2)),
             address_v6: None,
@@ -282,8 +282,10 @@ mod tests {
             link: 0,
             gateway_priority: 0,
         };
-        let leases =
-            BTreeMap::from([("c".to_owned(), Lease { places: vec![place], through: None, ports: vec![port] })]);
+        let leases = BTreeMap::from([(
+            "c".to_owned(),
+            Lease { endpoints: vec![endpoint], forward_address: None, ports: vec![port] },
+        )]);
         let rules = ruleset(&networks, &leases).to_string();
         assert!(rules.contains("ip daddr 127.0.0.1 meta l4proto tcp th dport 8080 dnat ip to 10.1.0.2:80"), "{rules}");
         assert!(rules.contains("iifname \"br-one\" oifname { \"br-two\" } drop"), "{rules}");

@@ -82,7 +82,8 @@ impl LogDriver {
 }
 
 impl Default for LogConfig {
-    /// Keeps 5 files of 20 MB. Docker does not limit the size by default, which can fill the disk.
+    /// Returns a configuration that keeps 5 files of 20 MB. Docker has no default limit, so its
+    /// logs can fill the disk.
     fn default() -> Self {
         Self {
             driver: LogDriver::JsonFile,
@@ -101,20 +102,20 @@ const CACHE_OPTIONS: [&str; 4] = ["cache-disabled", "cache-max-size", "cache-max
 const FILE_OPTIONS: [&str; 3] = ["max-size", "max-file", "compress"];
 
 impl LogConfig {
-    /// Parses a driver's name and options. Missing values come from `usual`, the daemon's default.
-    pub fn parse(driver: &str, options: &BTreeMap<String, String>, usual: &Self) -> Result<Self, LogConfigError> {
-        let driver = if driver.is_empty() { usual.driver.as_str() } else { driver };
+    /// Parses a driver's name and options. Missing values come from `default`, the daemon's default.
+    pub fn parse(driver: &str, options: &BTreeMap<String, String>, default: &Self) -> Result<Self, LogConfigError> {
+        let driver = if driver.is_empty() { default.driver.as_str() } else { driver };
         let mut options = options.clone();
-        if driver == usual.driver.as_str() {
-            for (key, value) in &usual.options {
+        if driver == default.driver.as_str() {
+            for (key, value) in &default.options {
                 options.entry(key.clone()).or_insert_with(|| value.clone());
             }
         }
         let mut config = Self::new(driver, &options)?;
         for (key, value) in &options {
-            let wrong = |rule| LogConfigError::Option { key: key.clone(), value: value.clone(), rule };
+            let invalid = |rule| LogConfigError::Option { key: key.clone(), value: value.clone(), rule };
             config.driver.check_known(key, value)?;
-            config.set(key, value).map_err(wrong)?;
+            config.set(key, value).map_err(invalid)?;
         }
         config.options = options;
         Ok(config)
@@ -164,7 +165,7 @@ impl LogConfig {
     }
 
     /// Returns the format of the local log files, or `None` if there are none.
-    pub fn kept(&self) -> Option<FileFormat> {
+    pub fn file_format(&self) -> Option<FileFormat> {
         match self.driver {
             LogDriver::JsonFile => Some(FileFormat::Json),
             LogDriver::Local => Some(FileFormat::Binary),
@@ -184,7 +185,7 @@ pub enum FileFormat {
 impl LogDriver {
     /// Returns an error if the driver does not support an option.
     fn check_known(&self, key: &str, value: &str) -> Result<(), LogConfigError> {
-        let (own, kept): (&[&str], &[&str]) = match self {
+        let (own, cache_options): (&[&str], &[&str]) = match self {
             Self::JsonFile | Self::Local => (&FILE_OPTIONS, &[]),
             Self::Syslog(_) => (&syslog::OPTIONS, &CACHE_OPTIONS),
             Self::Journald => (&[], &CACHE_OPTIONS),
@@ -195,7 +196,7 @@ impl LogDriver {
             Self::CloudLogging(_) => (&google::OPTIONS, &CACHE_OPTIONS),
             Self::None => return Ok(()),
         };
-        let known = [own, &SHARED_OPTIONS, kept].concat();
+        let known = [own, &SHARED_OPTIONS, cache_options].concat();
         if known.contains(&key) {
             return Ok(());
         }
@@ -257,18 +258,18 @@ mod tests {
         let LogDriver::Syslog(syslog) = parse("syslog", &options).unwrap().driver else { panic!("another driver") };
         let Address::Tls(at, tls) = syslog.address else { panic!("another way") };
         assert_eq!((at.as_str(), tls.server.as_str()), ("logs.example:6514", "logs.example"));
-        assert_eq!((tls.authorities, tls.trusts_any), (Some("/ca.pem".into()), true));
+        assert_eq!((tls.authorities, tls.skips_verification), (Some("/ca.pem".into()), true));
         let half = parse("syslog", &[address, ("syslog-tls-key", "/key.pem")]).unwrap_err().to_string();
         assert!(half.contains("both syslog-tls-cert and syslog-tls-key"), "{half}");
     }
 
     #[test]
     fn missing_options_come_from_the_daemon() {
-        let usual = parse("local", &[("max-size", "3m"), ("max-file", "7")]).unwrap();
+        let default = parse("local", &[("max-size", "3m"), ("max-file", "7")]).unwrap();
         let options = BTreeMap::from([("max-file".to_owned(), "2".to_owned())]);
-        let config = LogConfig::parse("", &options, &usual).unwrap();
+        let config = LogConfig::parse("", &options, &default).unwrap();
         assert_eq!((config.driver.as_str(), config.max_size_bytes, config.max_files), ("local", 3 << 20, 2));
-        let other = LogConfig::parse("json-file", &BTreeMap::new(), &usual).unwrap();
+        let other = LogConfig::parse("json-file", &BTreeMap::new(), &default).unwrap();
         assert_eq!(other.max_size_bytes, LogConfig::default().max_size_bytes);
     }
 }

@@ -24,7 +24,7 @@ pub(super) struct LogFile {
     file: File,
     len: u64,
     /// The thread that compresses the latest rotated file.
-    packing: Option<JoinHandle<()>>,
+    compression: Option<JoinHandle<()>>,
 }
 
 impl LogFile {
@@ -33,7 +33,7 @@ impl LogFile {
         if format == FileFormat::Binary {
             // Remove an incomplete record at the end, which a crash of the host may have left. It
             // would make later records unreadable.
-            file.set_len(whole_records_len(path)?)?;
+            file.set_len(complete_records_len(path)?)?;
         }
         let len = file.metadata()?.len();
         Ok(Self {
@@ -44,7 +44,7 @@ impl LogFile {
             compress: config.compress,
             file,
             len,
-            packing: None,
+            compression: None,
         })
     }
 
@@ -92,9 +92,9 @@ impl LogFile {
 
     /// Waits until the latest rotated file is compressed.
     pub(super) fn finish(&mut self) {
-        if let Some(packing) = self.packing.take() {
+        if let Some(compression) = self.compression.take() {
             // If the compression fails, the uncompressed file stays.
-            let _ = packing.join();
+            let _ = compression.join();
         }
     }
 
@@ -104,11 +104,11 @@ impl LogFile {
         for number in (1..self.max_files).rev() {
             let to = numbered(&self.path, number);
             if number == 1 {
-                rename_if_there(&self.path, &to)?;
+                rename_if_exists(&self.path, &to)?;
             } else {
                 let from = numbered(&self.path, number - 1);
-                rename_if_there(&from, &to)?;
-                rename_if_there(&compressed(&from), &compressed(&to))?;
+                rename_if_exists(&from, &to)?;
+                rename_if_exists(&compressed(&from), &compressed(&to))?;
             }
         }
         if self.max_files == 1 {
@@ -117,28 +117,28 @@ impl LogFile {
         self.file = open_append(&self.path)?;
         self.len = 0;
         if self.compress && self.max_files > 1 {
-            let closed = numbered(&self.path, 1);
-            let work = move || drop(pack(&closed));
-            self.packing = std::thread::Builder::new().name("log-packer".into()).spawn(work).ok();
+            let rotated = numbered(&self.path, 1);
+            let work = move || drop(compress_file(&rotated));
+            self.compression = std::thread::Builder::new().name("log-packer".into()).spawn(work).ok();
         }
         Ok(())
     }
 }
 
 /// Replaces a file with a compressed version. If that fails, the file stays unchanged.
-fn pack(path: &Path) -> io::Result<()> {
+fn compress_file(path: &Path) -> io::Result<()> {
     let target = compressed(path);
     let mut part = target.as_os_str().to_owned();
     part.push(".part");
     let part = PathBuf::from(part);
-    let packed = || {
+    let write_compressed = || {
         let out = OpenOptions::new().create(true).write(true).truncate(true).mode(0o640).open(&part)?;
         let mut encoder = GzEncoder::new(out, Compression::fast());
         io::copy(&mut File::open(path)?, &mut encoder)?;
         encoder.finish()?;
         fs::rename(&part, &target)
     };
-    match packed() {
+    match write_compressed() {
         Ok(()) => fs::remove_file(path),
         Err(error) => fs::remove_file(&part).and(Err(error)),
     }
@@ -167,7 +167,7 @@ fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     name.into()
 }
 
-fn rename_if_there(from: &Path, to: &Path) -> io::Result<()> {
+fn rename_if_exists(from: &Path, to: &Path) -> io::Result<()> {
     match fs::rename(from, to) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
@@ -200,7 +200,7 @@ pub(super) fn read_record(reader: &mut impl BufRead, bytes: &mut Vec<u8>) -> io:
     Ok(Some(LogLine { text, stream, time: Timestamp::from_nanos(nanos) }))
 }
 
-fn whole_records_len(path: &Path) -> io::Result<u64> {
+fn complete_records_len(path: &Path) -> io::Result<u64> {
     let mut reader = BufReader::new(File::open(path)?);
     let (mut bytes, mut len) = (Vec::new(), 0);
     while let Ok(Some(_)) = read_record(&mut reader, &mut bytes) {

@@ -18,21 +18,21 @@ use std::io;
 use std::time::{Duration, Instant};
 
 use self::cloud::BatchSender;
-use self::connection::Connection;
-pub use self::protocol::LogSubject;
-use self::protocol::Protocol;
-pub(crate) use self::protocol::{Line, Part};
+use self::connection::LogConnection;
+pub use self::protocol::ContainerMetadata;
+use self::protocol::LogProtocol;
+pub(crate) use self::protocol::{Line, LinePart};
 use super::config::{LogConfig, LogDriver};
 
 /// Returns the protocol of a log driver, or `None` if the driver does not send lines one by one.
-fn protocol(config: &LogConfig, subject: &LogSubject) -> Option<Box<dyn Protocol>> {
-    let tag = subject.tag(&config.options);
+fn protocol(config: &LogConfig, container: &ContainerMetadata) -> Option<Box<dyn LogProtocol>> {
+    let tag = container.tag(&config.options);
     Some(match &config.driver {
         LogDriver::Syslog(syslog) => Box::new(syslog::Encoder::new(syslog, tag)),
-        LogDriver::Journald => Box::new(journal::Encoder { subject: subject.clone(), tag }),
-        LogDriver::Gelf(gelf) => Box::new(gelf::Encoder::new(gelf, subject, &tag)),
-        LogDriver::Fluentd(fluentd) => Box::new(fluentd::Encoder::new(fluentd, subject, tag)),
-        LogDriver::Splunk(splunk) => Box::new(splunk::Encoder::new(splunk, subject, &config.options, tag)),
+        LogDriver::Journald => Box::new(journal::Encoder { container: container.clone(), tag }),
+        LogDriver::Gelf(gelf) => Box::new(gelf::Encoder::new(gelf, container, &tag)),
+        LogDriver::Fluentd(fluentd) => Box::new(fluentd::Encoder::new(fluentd, container, tag)),
+        LogDriver::Splunk(splunk) => Box::new(splunk::Encoder::new(splunk, container, &config.options, tag)),
         LogDriver::JsonFile
         | LogDriver::Local
         | LogDriver::CloudWatch(_)
@@ -42,18 +42,18 @@ fn protocol(config: &LogConfig, subject: &LogSubject) -> Option<Box<dyn Protocol
 }
 
 /// Forwards the log lines of one container.
-pub(super) enum Forwarder {
+pub(super) enum LogForwarder {
     /// Sends lines immediately.
     Direct(DirectSender),
     /// Sends lines in batches from a separate thread.
     Batched(BatchSender),
 }
 
-impl Forwarder {
+impl LogForwarder {
     /// Returns `None` if the driver does not forward lines.
-    pub(super) fn new(config: &LogConfig, subject: &LogSubject) -> Option<Self> {
-        let direct = protocol(config, subject).map(|protocol| Self::Direct(DirectSender::new(protocol)));
-        direct.or_else(|| cloud::setup::sender(config, subject).map(Self::Batched))
+    pub(super) fn new(config: &LogConfig, container: &ContainerMetadata) -> Option<Self> {
+        let direct = protocol(config, container).map(|protocol| Self::Direct(DirectSender::new(protocol)));
+        direct.or_else(|| cloud::setup::sender(config, container).map(Self::Batched))
     }
 
     /// Forwards a line. Drops it if the server does not accept it.
@@ -75,23 +75,23 @@ impl Forwarder {
 
 /// Sends lines synchronously: the container's output waits meanwhile.
 pub(super) struct DirectSender {
-    protocol: Box<dyn Protocol>,
-    connection: Option<Connection>,
+    protocol: Box<dyn LogProtocol>,
+    connection: Option<LogConnection>,
     /// The earliest time for the next connection attempt.
     next_attempt: Instant,
 }
 
 /// The delay before reconnecting to a server that refused the connection.
-const REFUSED_PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY_AFTER_REFUSAL: Duration = Duration::from_secs(1);
 /// The delay before reconnecting to a server that did not respond in time.
-const SLOW_PAUSE: Duration = Duration::from_secs(30);
+const RETRY_DELAY_AFTER_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl DirectSender {
-    fn new(protocol: Box<dyn Protocol>) -> Self {
+    fn new(protocol: Box<dyn LogProtocol>) -> Self {
         Self { protocol, connection: None, next_attempt: Instant::now() }
     }
 
-    fn attempt(&mut self, mut send_line: impl FnMut(&mut dyn Protocol, &mut Connection) -> io::Result<()>) {
+    fn attempt(&mut self, mut send_line: impl FnMut(&mut dyn LogProtocol, &mut LogConnection) -> io::Result<()>) {
         // Try twice, so that a restarted server is reconnected immediately.
         for _ in 0..2 {
             if self.connection.is_none() && !self.connect() {
@@ -100,8 +100,8 @@ impl DirectSender {
             let Some(connection) = &mut self.connection else { return };
             let Err(error) = send_line(&mut *self.protocol, connection) else { return };
             self.connection = None;
-            if is_slow(&error) {
-                self.next_attempt = Instant::now() + SLOW_PAUSE;
+            if is_timeout(&error) {
+                self.next_attempt = Instant::now() + RETRY_DELAY_AFTER_TIMEOUT;
                 return;
             }
         }
@@ -111,17 +111,18 @@ impl DirectSender {
         if Instant::now() < self.next_attempt {
             return false;
         }
-        match Connection::to(&self.protocol.address()) {
+        match LogConnection::to(&self.protocol.address()) {
             Ok(connection) => self.connection = Some(connection),
             Err(error) => {
-                self.next_attempt = Instant::now() + if is_slow(&error) { SLOW_PAUSE } else { REFUSED_PAUSE };
+                self.next_attempt = Instant::now()
+                    + if is_timeout(&error) { RETRY_DELAY_AFTER_TIMEOUT } else { RETRY_DELAY_AFTER_REFUSAL };
             }
         }
         self.connection.is_some()
     }
 }
 
-fn is_slow(error: &io::Error) -> bool {
+fn is_timeout(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut)
 }
 
@@ -129,12 +130,12 @@ fn is_slow(error: &io::Error) -> bool {
 /// configuration with host names replaced by IP addresses. Ignores connection errors with
 /// `fluentd-async=true`, with `splunk-verify-connection=false`, and for cloud services with
 /// `mode=non-blocking`.
-pub fn check_reachable(config: &LogConfig, subject: &LogSubject) -> io::Result<LogConfig> {
-    if let Some(driver) = cloud::setup::check_reachable(config, subject).transpose() {
-        let refused = |error: io::Error| io::Error::other(format!("log driver {}: {error}", config.driver.as_str()));
-        return Ok(LogConfig { driver: driver.map_err(refused)?, ..config.clone() });
+pub fn check_reachable(config: &LogConfig, container: &ContainerMetadata) -> io::Result<LogConfig> {
+    if let Some(driver) = cloud::setup::check_reachable(config, container).transpose() {
+        let failure = |error: io::Error| io::Error::other(format!("log driver {}: {error}", config.driver.as_str()));
+        return Ok(LogConfig { driver: driver.map_err(failure)?, ..config.clone() });
     }
-    let Some(protocol) = protocol(config, subject) else { return Ok(config.clone()) };
+    let Some(protocol) = protocol(config, container) else { return Ok(config.clone()) };
     let address = protocol.address();
     let is_async = match &config.driver {
         LogDriver::Fluentd(fluentd) => fluentd.is_async,
@@ -142,7 +143,7 @@ pub fn check_reachable(config: &LogConfig, subject: &LogSubject) -> io::Result<L
         _ => false,
     };
     let reached = address.resolved().and_then(|resolved| {
-        protocol.check(&mut Connection::to(&resolved)?)?;
+        protocol.check(&mut LogConnection::to(&resolved)?)?;
         Ok(resolved)
     });
     let resolved = match reached {

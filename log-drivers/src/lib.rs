@@ -15,7 +15,7 @@ use skep_api::Timestamp;
 
 use self::config::LogConfig;
 use self::file::LogFile;
-use self::forward::{Forwarder, Line, LogSubject, Part};
+use self::forward::{ContainerMetadata, Line, LinePart, LogForwarder};
 
 /// The output stream of a log line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,12 +49,12 @@ const LINE_LEN_MAX: usize = 16 << 10;
 /// Writes the log of one container. Runs in the container's shim.
 pub struct LogWriter {
     file: Option<LogFile>,
-    forwarder: Option<Forwarder>,
+    forwarder: Option<LogForwarder>,
     /// The attributes to add to each line, as JSON. Empty if there are none.
     attributes: Vec<u8>,
     partial: [Vec<u8>; 2],
     /// For each stream, the last part of a line that was split and is not complete yet.
-    cut: [Option<Part>; 2],
+    last_part: [Option<LinePart>; 2],
 }
 
 impl std::fmt::Debug for LogWriter {
@@ -64,26 +64,26 @@ impl std::fmt::Debug for LogWriter {
 }
 
 impl LogWriter {
-    /// Returns `None` if output is neither stored nor forwarded.
-    pub fn open(path: &Path, config: &LogConfig, subject: &LogSubject) -> io::Result<Option<Self>> {
-        let file = config.kept().map(|format| LogFile::open(path, format, config)).transpose()?;
-        let forwarder = Forwarder::new(config, subject);
+    /// Opens a container's log. Returns `None` if output is neither stored nor forwarded.
+    pub fn open(path: &Path, config: &LogConfig, container: &ContainerMetadata) -> io::Result<Option<Self>> {
+        let file = config.file_format().map(|format| LogFile::open(path, format, config)).transpose()?;
+        let forwarder = LogForwarder::new(config, container);
         if file.is_none() && forwarder.is_none() {
             return Ok(None);
         }
-        let attributes = match subject.attributes.is_empty() {
+        let attributes = match container.attributes.is_empty() {
             true => Vec::new(),
-            false => serde_json::to_vec(&subject.attributes)?,
+            false => serde_json::to_vec(&container.attributes)?,
         };
-        Ok(Some(Self { file, forwarder, attributes, partial: [Vec::new(), Vec::new()], cut: [None, None] }))
+        Ok(Some(Self { file, forwarder, attributes, partial: [Vec::new(), Vec::new()], last_part: [None, None] }))
     }
 
     /// Processes a piece of output. Complete lines are written immediately.
     pub fn write(&mut self, stream: Stream, bytes: &[u8], at: Timestamp) -> io::Result<()> {
         let mut batch = Vec::new();
-        for piece in bytes.split_inclusive(|&byte| byte == b'\n') {
+        for chunk in bytes.split_inclusive(|&byte| byte == b'\n') {
             let partial = &mut self.partial[stream as usize];
-            partial.extend_from_slice(piece);
+            partial.extend_from_slice(chunk);
             if partial.ends_with(b"\n") || partial.len() >= LINE_LEN_MAX {
                 let mut line = std::mem::take(partial);
                 self.take(&mut batch, stream, &line, at);
@@ -119,7 +119,7 @@ impl LogWriter {
         }
         if let Some(forwarder) = &mut self.forwarder {
             let text = line.strip_suffix(b"\n").unwrap_or(line);
-            let part = next_part(&mut self.cut[stream as usize], line);
+            let part = next_part(&mut self.last_part[stream as usize], line);
             forwarder.send(&Line { stream, text, at, part });
         }
     }
@@ -135,15 +135,15 @@ impl LogWriter {
     }
 }
 
-/// Returns the position of a piece in a split line, or `None` if the line is complete. `cut` is the
+/// Returns the position of a piece in a split line, or `None` if the line is complete. `last_part` is the
 /// position of the previous piece.
-fn next_part(cut: &mut Option<Part>, piece: &[u8]) -> Option<Part> {
-    let continues = !piece.ends_with(b"\n") && piece.len() >= LINE_LEN_MAX;
-    let part = match *cut {
-        Some(before) => Some(Part { ordinal: before.ordinal + 1, is_last: !continues, ..before }),
-        None => continues.then(|| Part { id: rand::random(), ordinal: 1, is_last: false }),
+fn next_part(last_part: &mut Option<LinePart>, chunk: &[u8]) -> Option<LinePart> {
+    let continues = !chunk.ends_with(b"\n") && chunk.len() >= LINE_LEN_MAX;
+    let part = match *last_part {
+        Some(before) => Some(LinePart { ordinal: before.ordinal + 1, is_last: !continues, ..before }),
+        None => continues.then(|| LinePart { id: rand::random(), ordinal: 1, is_last: false }),
     };
-    *cut = part.filter(|part| !part.is_last);
+    *last_part = part.filter(|part| !part.is_last);
     part
 }
 
@@ -169,14 +169,14 @@ mod tests {
     }
 
     fn writer(path: &Path, config: &LogConfig) -> LogWriter {
-        LogWriter::open(path, config, &LogSubject::default()).unwrap().unwrap()
+        LogWriter::open(path, config, &ContainerMetadata::default()).unwrap().unwrap()
     }
 
     fn check_rotation(driver: LogDriver, max_size_bytes: u64, compress: bool) {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("log");
         let config = LogConfig { driver, max_size_bytes, max_files: 3, compress, ..LogConfig::default() };
-        let format = config.kept().unwrap();
+        let format = config.file_format().unwrap();
         let mut writer = writer(&path, &config);
         for number in 0..12 {
             writer.write(Stream::Stdout, format!("line {number}\n").as_bytes(), Timestamp::from_nanos(number)).unwrap();
@@ -239,8 +239,8 @@ mod tests {
         let server = UnixDatagram::bind(&socket).unwrap();
         write_line("two\n");
         assert!(receive(&server).ends_with("- two\n"));
-        let kept = text(read(dir.path().join("log"), FileFormat::Binary, options(None), || true));
-        assert_eq!(kept, "one\ntwo\n");
+        let cache_options = text(read(dir.path().join("log"), FileFormat::Binary, options(None), || true));
+        assert_eq!(cache_options, "one\ntwo\n");
     }
 
     #[test]
@@ -262,8 +262,8 @@ mod tests {
 
     #[test]
     fn pieces_of_a_long_line_are_numbered() {
-        let (mut cut, long) = (None, vec![b'x'; LINE_LEN_MAX]);
-        let mut next = |piece: &[u8]| next_part(&mut cut, piece).map(|part| (part.ordinal, part.is_last));
+        let (mut last_part, long) = (None, vec![b'x'; LINE_LEN_MAX]);
+        let mut next = |chunk: &[u8]| next_part(&mut last_part, chunk).map(|part| (part.ordinal, part.is_last));
         assert_eq!(next(b"short\n"), None);
         assert_eq!([next(&long), next(&long), next(b"end\n")], [Some((1, false)), Some((2, false)), Some((3, true))]);
         assert_eq!(next(b"short\n"), None);
@@ -279,12 +279,12 @@ mod tests {
         let path = dir.path().join("log");
         let mut writer = writer(&path, &config);
         let line = "x".repeat(16 << 10) + "\n";
-        let begun = std::time::Instant::now();
+        let partial_lines = std::time::Instant::now();
         // This is far more than the connection's buffers can hold.
         for _ in 0..2000 {
             writer.write(Stream::Stdout, line.as_bytes(), Timestamp::from_nanos(1)).unwrap();
         }
-        assert!(begun.elapsed() < Duration::from_secs(10), "{:?}", begun.elapsed());
+        assert!(partial_lines.elapsed() < Duration::from_secs(10), "{:?}", partial_lines.elapsed());
         assert_eq!(text(read(path, FileFormat::Binary, options(None), || true)).len(), 2000 * line.len());
     }
 
@@ -305,7 +305,8 @@ mod tests {
                 once.call_once(|| (4..10).for_each(&write));
                 true
             };
-            let lines = read(path, config.kept().unwrap(), LogOptions { follow: true, ..options(None) }, has_exited);
+            let lines =
+                read(path, config.file_format().unwrap(), LogOptions { follow: true, ..options(None) }, has_exited);
             assert_eq!(text(lines).replace('\n', ""), "123456789");
         }
     }

@@ -2,30 +2,30 @@
 
 use std::collections::BTreeMap;
 
-/// Access to the options given by the user.
-pub(super) struct Options<'a>(pub(super) &'a BTreeMap<String, String>);
+/// The log options (`--log-opt`) that the user has set.
+pub(super) struct DriverOptions<'a>(pub(super) &'a BTreeMap<String, String>);
 
-impl<'a> Options<'a> {
+impl<'a> DriverOptions<'a> {
     pub(super) fn get(&self, key: &str) -> &'a str {
         self.0.get(key).map_or("", String::as_str)
     }
 
-    pub(super) fn wrong(&self, key: &str, rule: &'static str) -> LogConfigError {
+    pub(super) fn invalid(&self, key: &str, rule: &'static str) -> LogConfigError {
         LogConfigError::Option { key: key.into(), value: self.get(key).into(), rule }
     }
 
-    pub(super) fn boolean(&self, key: &str, usual: bool) -> Result<bool, LogConfigError> {
+    pub(super) fn boolean(&self, key: &str, default: bool) -> Result<bool, LogConfigError> {
         match self.get(key) {
-            "" => Ok(usual),
-            text => text.parse().map_err(|_| self.wrong(key, "must be true or false")),
+            "" => Ok(default),
+            text => text.parse().map_err(|_| self.invalid(key, "must be true or false")),
         }
     }
 
-    pub(super) fn number(&self, key: &str, usual: u64) -> Result<u64, LogConfigError> {
+    pub(super) fn number(&self, key: &str, default: u64) -> Result<u64, LogConfigError> {
         match self.get(key) {
-            "" => Ok(usual),
+            "" => Ok(default),
             text => {
-                text.parse().ok().filter(|&n| n > 0).ok_or_else(|| self.wrong(key, "must be a number greater than 0"))
+                text.parse().ok().filter(|&n| n > 0).ok_or_else(|| self.invalid(key, "must be a number greater than 0"))
             }
         }
     }
@@ -34,7 +34,7 @@ impl<'a> Options<'a> {
 /// An error in the log driver's name or options.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LogConfigError {
-    /// Clients match on this text.
+    /// An unknown driver. Clients match on the text of this error.
     #[error("logger: no log driver named '{0}' is registered")]
     Driver(String),
     #[error("unknown log opt '{key}' for {driver} log driver (value {value:?}): known options are {known}")]

@@ -32,8 +32,8 @@ pub struct LogOptions {
 pub type LogStream = mpsc::Receiver<LogLine>;
 
 /// The interval at which a file is checked for new lines.
-const FOLLOW_PAUSE: Duration = Duration::from_millis(20);
-const LINES_AHEAD: usize = 256;
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+const QUEUED_LINES_MAX: usize = 256;
 
 /// Reads a container's log in a new thread. While following the log, `ended` returns whether the
 /// container has exited.
@@ -43,11 +43,11 @@ pub fn read(
     options: LogOptions,
     ended: impl Fn() -> bool + Send + 'static,
 ) -> LogStream {
-    let (lines, stream) = mpsc::channel(LINES_AHEAD);
+    let (lines, stream) = mpsc::channel(QUEUED_LINES_MAX);
     // Open the file before returning, so that it can be read completely even if the container is
     // removed immediately.
     let current = File::open(&path).ok();
-    let reader = Reader { path, format, options, ended: Box::new(ended), lines };
+    let reader = LogReader { path, format, options, ended: Box::new(ended), lines };
     std::thread::Builder::new()
         .name("log-reader".into())
         .spawn(move || {
@@ -59,7 +59,7 @@ pub fn read(
     stream
 }
 
-struct Reader {
+struct LogReader {
     path: PathBuf,
     format: FileFormat,
     options: LogOptions,
@@ -67,11 +67,11 @@ struct Reader {
     lines: mpsc::Sender<LogLine>,
 }
 
-impl Reader {
+impl LogReader {
     fn run(&self, current: Option<File>) -> io::Result<()> {
         let mut last: VecDeque<LogLine> = VecDeque::new();
         let mut deliver = |line: LogLine| match self.options.tail {
-            _ if !self.wants(&line) => true,
+            _ if !self.is_selected(&line) => true,
             None => self.lines.blocking_send(line).is_ok(),
             Some(tail) => {
                 last.push_back(line);
@@ -81,7 +81,7 @@ impl Reader {
                 true
             }
         };
-        let current = current.or_else(|| self.open_when_there());
+        let current = current.or_else(|| self.wait_for_file());
         for rotated in self.files_between(None, current.as_ref())? {
             self.drain(&mut rotated.reader()?, &mut deliver)?;
         }
@@ -98,15 +98,15 @@ impl Reader {
 
     /// Delivers new lines until the container has exited or the receiver is dropped.
     fn follow(&self, mut reader: BufReader<File>) -> io::Result<()> {
-        let mut deliver = |line: LogLine| !self.wants(&line) || self.lines.blocking_send(line).is_ok();
+        let mut deliver = |line: LogLine| !self.is_selected(&line) || self.lines.blocking_send(line).is_ok();
         while !self.lines.is_closed() {
             // Check for an exit or a rotation before reading. After either event, the open file is
             // complete, so the read cannot miss its last lines.
             let has_exited = (self.ended)();
-            let is_rotated = rotated_away(&self.path, reader.get_ref())?;
+            let is_rotated = is_replaced(&self.path, reader.get_ref())?;
             self.drain_open(&mut reader, &mut deliver)?;
             if is_rotated {
-                let Some(current) = self.open_when_there() else { break };
+                let Some(current) = self.wait_for_file() else { break };
                 // A slow reader can be several rotations behind.
                 for rotated in self.files_between(Some(reader.get_ref()), Some(&current))? {
                     self.drain(&mut rotated.reader()?, &mut deliver)?;
@@ -115,7 +115,7 @@ impl Reader {
             } else if has_exited {
                 break;
             } else {
-                std::thread::sleep(FOLLOW_PAUSE);
+                std::thread::sleep(POLL_INTERVAL);
             }
         }
         Ok(())
@@ -162,7 +162,7 @@ impl Reader {
         Ok(time)
     }
 
-    fn wants(&self, line: &LogLine) -> bool {
+    fn is_selected(&self, line: &LogLine) -> bool {
         let options = &self.options;
         (match line.stream {
             Stream::Stdout => options.stdout,
@@ -172,13 +172,13 @@ impl Reader {
     }
 
     /// Opens the current file. While following a log, waits until the file exists.
-    fn open_when_there(&self) -> Option<File> {
+    fn wait_for_file(&self) -> Option<File> {
         loop {
-            let over = (self.ended)();
+            let has_exited = (self.ended)();
             match File::open(&self.path) {
                 Ok(file) => return Some(file),
-                Err(_) if self.options.follow && !over && !self.lines.is_closed() => {
-                    std::thread::sleep(FOLLOW_PAUSE);
+                Err(_) if self.options.follow && !has_exited && !self.lines.is_closed() => {
+                    std::thread::sleep(POLL_INTERVAL);
                 }
                 Err(_) => return None,
             }
@@ -188,9 +188,9 @@ impl Reader {
     /// Delivers all complete lines of the current file. An incomplete line will be read again by
     /// the next call.
     fn drain_open(&self, reader: &mut BufReader<File>, deliver: &mut dyn FnMut(LogLine) -> bool) -> io::Result<()> {
-        let half = self.drain(reader, deliver)?;
-        if half > 0 {
-            reader.seek(SeekFrom::Current(-i64::try_from(half).map_err(io::Error::other)?))?;
+        let incomplete_len = self.drain(reader, deliver)?;
+        if incomplete_len > 0 {
+            reader.seek(SeekFrom::Current(-i64::try_from(incomplete_len).map_err(io::Error::other)?))?;
         }
         Ok(())
     }
@@ -255,7 +255,7 @@ impl RotatedFile {
 }
 
 /// Returns whether another file has replaced `open` at `path`.
-fn rotated_away(path: &Path, open: &File) -> io::Result<bool> {
+fn is_replaced(path: &Path, open: &File) -> io::Result<bool> {
     match fs::metadata(path) {
         Ok(now) => Ok(now.ino() != open.metadata()?.ino()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),

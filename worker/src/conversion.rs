@@ -181,8 +181,8 @@ pub fn container_mount(mount: &Mount) -> ContainerMount {
             MountSource::Bind {
                 path: mount.source.clone(),
                 propagation: options.propagation,
-                alone: options.non_recursive,
-                writable_below: options.read_only_non_recursive,
+                non_recursive: options.non_recursive,
+                writable_submounts: options.read_only_non_recursive,
             }
         }
         MountKind::Volume => {

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use skep_api::overlay::OverlayNetwork;
 use skep_api::{AttachmentId, AttachmentRequest, NetworkId, encoding, grpc};
 use skep_engine::{
-    Endpoint, Grant, Joining, NetworkProvider, ProvidedNetwork, ProviderReply, PublishedPort, WantedPlace,
+    ConnectParams, Endpoint, EndpointSpec, NetworkProvider, ProvidedNetwork, ProviderEndpoint, ProviderFuture,
+    PublishedPort,
 };
 use skep_name_server::Zone;
 use skep_overlay_net::{LocalPort, NetworkAddress, NetworkObjectsUpdate, Overlay};
@@ -46,9 +47,9 @@ impl NetworkProvider for SwarmNetworks {
     fn allocate_endpoint<'a>(
         &'a self,
         container: &'a str,
-        wanted: &'a WantedPlace,
+        wanted: &'a EndpointSpec,
         names: Vec<String>,
-    ) -> ProviderReply<'a, Endpoint> {
+    ) -> ProviderFuture<'a, Endpoint> {
         Box::pin(async move {
             let request = AttachmentRequest {
                 id: AttachmentId::random(),
@@ -66,7 +67,7 @@ impl NetworkProvider for SwarmNetworks {
                 gateway_priority: 0,
                 names,
                 mac: None,
-                grant: Some(Grant {
+                grant: Some(ProviderEndpoint {
                     id: grant.id.to_string(),
                     network_name: grant.network_name,
                     prefix_len: grant.subnet.prefix_len(),
@@ -76,12 +77,12 @@ impl NetworkProvider for SwarmNetworks {
         })
     }
 
-    fn join<'a>(&'a self, container: &'a str, joining: Joining) -> ProviderReply<'a, std::net::Ipv4Addr> {
+    fn join<'a>(&'a self, container: &'a str, joining: ConnectParams) -> ProviderFuture<'a, std::net::Ipv4Addr> {
         self.keep_attachments(container, &joining);
         Box::pin(async move { self.overlay.attach(container, &convert(joining)).await })
     }
 
-    fn adopt(&self, container: &str, joining: Joining) {
+    fn adopt(&self, container: &str, joining: ConnectParams) {
         self.keep_attachments(container, &joining);
         self.overlay.adopt(container, &convert(joining));
     }
@@ -99,7 +100,7 @@ impl NetworkProvider for SwarmNetworks {
         self.overlay.update_names(container, neighbours);
     }
 
-    fn disconnect<'a>(&'a self, container: &'a str, network: &'a str) -> ProviderReply<'a, ()> {
+    fn disconnect<'a>(&'a self, container: &'a str, network: &'a str) -> ProviderFuture<'a, ()> {
         Box::pin(async move {
             let Ok(network) = network.parse() else { return Ok(()) };
             let disconnected = self.overlay.disconnect(container, network).await;
@@ -108,7 +109,7 @@ impl NetworkProvider for SwarmNetworks {
         })
     }
 
-    fn leave<'a>(&'a self, container: &'a str) -> ProviderReply<'a, ()> {
+    fn leave<'a>(&'a self, container: &'a str) -> ProviderFuture<'a, ()> {
         Box::pin(async move {
             let left = self.overlay.detach(container).await;
             self.attachments.release(container, None);
@@ -120,7 +121,7 @@ impl NetworkProvider for SwarmNetworks {
 impl SwarmNetworks {
     /// Registers a container's existing attachments, so that the managers do not free their
     /// addresses.
-    fn keep_attachments(&self, container: &str, joining: &Joining) {
+    fn keep_attachments(&self, container: &str, joining: &ConnectParams) {
         for endpoint in &joining.endpoints {
             if let Some(id) = endpoint.grant.as_ref().and_then(|grant| grant.id.parse().ok()) {
                 self.attachments.ensure(AttachmentRequest {
@@ -135,7 +136,7 @@ impl SwarmNetworks {
     }
 }
 
-fn convert(joining: Joining) -> skep_overlay_net::ContainerNetworkConfig {
+fn convert(joining: ConnectParams) -> skep_overlay_net::ContainerNetworkConfig {
     let place = |at: &Endpoint| {
         Some(NetworkAddress { network: at.network.parse::<NetworkId>().ok()?, address: at.address?, link: at.link })
     };

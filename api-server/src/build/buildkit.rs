@@ -17,32 +17,32 @@ use tokio::sync::mpsc;
 use tonic::Status;
 use tonic_prost::prost::Message as _;
 
-use super::{BuildQuery, LINES_AHEAD, lists, map, unpack_body};
+use super::{BuildQuery, QUEUED_LINES_MAX, lists, map, unpack_body};
 use crate::stream::progress_response;
 use crate::swarm::is_on;
 use crate::{ApiError, State};
 
 const PROTOCOL: HeaderValue = HeaderValue::from_static("h2c");
 /// The value of `remote` if the build context is in the client's session.
-const OF_SESSION: &str = "client-session";
+const CLIENT_SESSION_CONTEXT: &str = "client-session";
 
 /// Runs a BuildKit build for a classic build request.
 pub(crate) async fn build(state: &State, request: Request, query: &BuildQuery) -> Result<Response, ApiError> {
-    let wanted = wanted(request.uri(), query)?;
-    Output::read(&wanted).map_err(|status| ApiError::bad_request(status.message()))?;
-    let given = match query.remote.as_str() {
+    let solve_request = solve_request(request.uri(), query)?;
+    Output::read(&solve_request).map_err(|status| ApiError::bad_request(status.message()))?;
+    let uploaded_context = match query.remote.as_str() {
         "" => Some(unpack_body(&state.engine, request).await?),
         _ => None,
     };
-    let served = state.build_kit.clone();
-    let job = served.begin(&wanted, given);
+    let build_kit = state.build_kit.clone();
+    let job = build_kit.begin(&solve_request, uploaded_context);
     let job = job.map_err(|status| ApiError::internal(status.message()))?;
-    let (lines, stream) = mpsc::channel(LINES_AHEAD);
+    let (lines, stream) = mpsc::channel(QUEUED_LINES_MAX);
     let quiet = is_on(&query.q);
     tokio::spawn(async move {
         let following = job.clone();
         let solving = async {
-            let solved = served.solve_job(&job, &wanted).await;
+            let solved = build_kit.solve_job(&job, &solve_request).await;
             job.progress.end();
             solved
         };
@@ -96,7 +96,7 @@ fn result_line(solved: Result<SolveResponse, Status>, quiet: bool) -> Progress {
 }
 
 /// Translates the query parameters into a request of BuildKit's API.
-fn wanted(uri: &Uri, query: &BuildQuery) -> Result<SolveRequest, ApiError> {
+fn solve_request(uri: &Uri, query: &BuildQuery) -> Result<SolveRequest, ApiError> {
     if query.session.is_empty() {
         return Err(ApiError::bad_request("BuildKit builds (version=2) need a session: set its id, or use version=1"));
     }
@@ -111,7 +111,7 @@ fn wanted(uri: &Uri, query: &BuildQuery) -> Result<SolveRequest, ApiError> {
     set("target", &query.target);
     set("platform", &query.platform);
     set("cgroup-parent", &query.cgroupparent);
-    if query.remote != OF_SESSION {
+    if query.remote != CLIENT_SESSION_CONTEXT {
         set("context", &query.remote);
     }
     if is_on(&query.pull) {
@@ -164,8 +164,8 @@ fn exporter(query: &BuildQuery, tags: &[String]) -> Result<Exporter, ApiError> {
         return Err(ApiError::unsupported("only one output per build is supported: build again for each output"));
     }
     let mut exporter = match outputs.into_iter().next() {
-        Some(wanted) if wanted.r#type == "cacheonly" => Exporter::default(),
-        Some(wanted) => Exporter { kind: wanted.r#type, attrs: wanted.attrs.unwrap_or_default() },
+        Some(solve_request) if solve_request.r#type == "cacheonly" => Exporter::default(),
+        Some(solve_request) => Exporter { kind: solve_request.r#type, attrs: solve_request.attrs.unwrap_or_default() },
         None => Exporter { kind: "moby".to_owned(), ..Exporter::default() },
     };
     if !tags.is_empty() {

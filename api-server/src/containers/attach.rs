@@ -13,15 +13,15 @@ use skep_engine_api::container::{WaitError, WaitResponse};
 use skep_log_drivers::reader::LogOptions;
 use tokio::sync::watch;
 
-use crate::hijack::{AttachFuture, AttachResult, End, Streams, parse_detach_keys};
+use crate::hijack::{AttachFuture, AttachOptions, AttachResult, CloseReason, parse_detach_keys};
 use crate::logs::stream_frame;
 use crate::query::{Query, is_on};
 use crate::stream::json_line;
 use crate::{ApiError, State};
 
-/// After the output has ended, keep the connection open until the container has exited, but at most
-/// this long.
-const END_LIMIT: Duration = Duration::from_secs(1);
+/// The maximum time that a connection stays open after the end of the output, waiting for the
+/// container to exit.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase", default)]
@@ -73,27 +73,27 @@ pub(crate) async fn attach(
             attachment.await.map_or_else(|_| AttachResult::OutputOnly(Bytes::new()), AttachResult::Attached)
         })
     };
-    let streams = Streams {
+    let streams = AttachOptions {
         tty: config.tty,
         stdin: is_on(&query.stdin) && config.open_stdin,
         stdout: is_on(&query.stdout),
         stderr: is_on(&query.stderr),
-        stdin_ends: config.stdin_once,
+        closes_stdin: config.stdin_once,
         detach_keys: if config.tty { detach_keys } else { Vec::new() },
         before: past,
     };
     let (engine, id) = (state.engine.clone(), container.id);
     let detached = move |end| async move {
         match end {
-            End::Detached => engine.emit_event_for_detach(&id),
+            CloseReason::Detached => engine.emit_event_for_detach(&id),
             // Clients request the exit code as soon as the stream has ended.
-            End::Output => {
+            CloseReason::Output => {
                 if let Ok(mut state) = engine.watch(&id) {
                     let ended = state.wait_for(|state| !matches!(state, ContainerState::Running(_)));
-                    drop(tokio::time::timeout(END_LIMIT, ended).await);
+                    drop(tokio::time::timeout(EXIT_TIMEOUT, ended).await);
                 }
             }
-            End::Gone => {}
+            CloseReason::Disconnected => {}
         }
     };
     Ok(streams.serve(state.0, request, attaching, detached))
@@ -169,7 +169,8 @@ pub(crate) async fn wait(
     let end = async move {
         let exit = wait_for_exit(&engine, &id, watched, condition).await;
         let (code, error) = exit.map_or((0, None), |exit| (exit.code, Some(exit.error)));
-        // After a removal, the client already knows the reason of a failed start.
+        // With the condition `removed`, omit the reason for a failed start: the client already got
+        // it from its start request.
         let error = error
             .filter(|text| !text.is_empty() && condition != Condition::Removed)
             .map(|message| WaitError { message });
@@ -197,17 +198,16 @@ async fn wait_for_exit(
         ContainerState::Restarting(exit) | ContainerState::Exited(exit) => Some(exit.clone()),
         ContainerState::Created | ContainerState::Running(_) => None,
     };
-    let is_at_rest = |state: &ContainerState| match state {
+    let is_stopped = |state: &ContainerState| match state {
         ContainerState::Created | ContainerState::Exited(_) => true,
         ContainerState::Running(_) | ContainerState::Restarting(_) => false,
     };
     match condition {
         Condition::NotRunning => {
-            if is_at_rest(&state.borrow()) {
+            if is_stopped(&state.borrow()) {
                 return exit_of(&state.borrow());
             }
-            // A container that is about to be restarted is not at rest. Wait for it to run and exit
-            // again.
+            // A restarting container does not count as stopped. Wait for it to run and exit again.
             state.wait_for(|state| !matches!(state, ContainerState::Restarting(_))).await.ok()?;
             return state.wait_for(|state| exit_of(state).is_some()).await.ok().and_then(|state| exit_of(&state));
         }
@@ -219,7 +219,7 @@ async fn wait_for_exit(
     if condition == Condition::NextExit {
         return state.wait_for(|state| exit_of(state).is_some()).await.ok().and_then(|state| exit_of(&state));
     }
-    // The exit status before the removal.
+    // Remember the latest exit status, because it is unavailable after the removal.
     let mut exit = exit_of(&state.borrow_and_update());
     // The engine drops the sender when the container is removed.
     while engine.inspect(id).is_ok() && state.changed().await.is_ok() {

@@ -110,7 +110,8 @@ pub(crate) async fn rename(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Clients with an older API version send device limits even if the user did not change them.
+/// The first minor API version in which updates can change block device limits. Older clients send
+/// these limits even if the user did not change them.
 const CHANGES_DEVICES_SINCE: u32 = 55;
 
 /// Changes resource limits and the restart policy. Settings that are missing in the request keep
@@ -177,8 +178,8 @@ pub(crate) async fn prune(state: State, Query(query): Query<PruneQuery>) -> Resu
     let until = filters.until().map_err(ApiError::bad_request)?;
     let (mut deleted, mut bytes) = (Vec::new(), 0);
     for container in state.engine.list() {
-        let at_rest = matches!(container.state, ContainerState::Created | ContainerState::Exited(_));
-        let wanted = at_rest
+        let is_stopped = matches!(container.state, ContainerState::Created | ContainerState::Exited(_));
+        let wanted = is_stopped
             && filters.labels("label", &container.config.labels)
             && !filters.any_label("label!", &container.config.labels)
             && until.is_none_or(|until| container.created < until);

@@ -8,9 +8,9 @@ use skep_engine_api::container::{ContainerConfig, CreateRequest, HostConfig};
 
 use crate::ApiError;
 
-/// The range that the kernel accepts.
+/// The values of `oom_score_adj` that the kernel accepts.
 const OOM_SCORES: RangeInclusive<i64> = -1000..=1000;
-/// Minimum for the times of a health check.
+/// The minimum of a health check's intervals and timeout.
 const HEALTH_NANOS_MIN: i64 = 1_000_000;
 
 const HOST_LINKS: &str = "host type networking can't be used with links. This would result in undefined behavior";
@@ -52,18 +52,18 @@ pub(super) fn check(CreateRequest { config, host }: &CreateRequest) -> Result<()
 
 /// Returns an error for options that conflict with the network mode or the UTS mode.
 fn check_networks(config: &ContainerConfig, host: &HostConfig) -> Result<(), ApiError> {
-    let (others, hosts) = (host.network_mode.starts_with("container:"), host.network_mode == "host");
+    let (is_container_mode, is_host_mode) = (host.network_mode.starts_with("container:"), host.network_mode == "host");
     let published = !host.port_bindings.is_empty() || host.publish_all_ports;
     let conflicts = [
         (host.uts_mode == "host" && !config.hostname.is_empty(), "hostname and the UTS mode"),
-        (others && !config.hostname.is_empty(), "hostname and the network mode"),
-        (hosts && !host.links.is_empty(), HOST_LINKS),
-        (others && !host.links.is_empty(), CONTAINER_LINKS),
-        (others && !host.dns.is_empty(), "dns and the network mode"),
-        (others && !host.extra_hosts.is_empty(), "custom host-to-IP mapping and the network mode"),
-        ((others || hosts) && !config.mac_address.is_empty(), "mac-address and the network mode"),
-        (others && published, "port publishing and the container type network mode"),
-        (others && !config.exposed_ports.is_empty(), "port exposing and the container type network mode"),
+        (is_container_mode && !config.hostname.is_empty(), "hostname and the network mode"),
+        (is_host_mode && !host.links.is_empty(), HOST_LINKS),
+        (is_container_mode && !host.links.is_empty(), CONTAINER_LINKS),
+        (is_container_mode && !host.dns.is_empty(), "dns and the network mode"),
+        (is_container_mode && !host.extra_hosts.is_empty(), "custom host-to-IP mapping and the network mode"),
+        ((is_container_mode || is_host_mode) && !config.mac_address.is_empty(), "mac-address and the network mode"),
+        (is_container_mode && published, "port publishing and the container type network mode"),
+        (is_container_mode && !config.exposed_ports.is_empty(), "port exposing and the container type network mode"),
     ];
     match conflicts.into_iter().find(|(conflict, _)| *conflict) {
         Some((_, what)) => reject(format!("conflicting options: {what}")),
@@ -87,8 +87,8 @@ fn check_health(check: &HealthConfig) -> Result<(), ApiError> {
     Ok(())
 }
 
-pub(super) fn reject<T>(why: impl ToString) -> Result<T, ApiError> {
-    Err(ApiError::bad_request(why))
+pub(super) fn reject<T>(reason: impl ToString) -> Result<T, ApiError> {
+    Err(ApiError::bad_request(reason))
 }
 
 #[cfg(test)]
@@ -97,7 +97,7 @@ mod tests {
     fn check(body: &str, want: &str) {
         let request = super::super::create::parse_request(body.as_bytes()).unwrap();
         let got = super::check(&request).map_or_else(|error| format!("{error:?}"), |()| "valid".into());
-        assert!(got.contains(want), "{got} should say {want}");
+        assert!(got.contains(want), "{got} should contain {want}");
     }
 
     #[test]

@@ -21,7 +21,7 @@ use skep_images::Platform;
 use skep_log_drivers::config::LogConfig;
 use skep_worker::health_check;
 
-use super::modes::{Modes, cgroup_mode};
+use super::modes::{NamespaceModes, cgroup_mode};
 use super::mounts::{add_inherited, check_mount_types, clean_target, mounts, set_data_root_propagation, volumes_from};
 use super::ports::{exposed, published};
 use super::{checks, devices, limits, security};
@@ -53,10 +53,10 @@ pub(crate) struct CreateQuery {
     platform: String,
 }
 
-/// Clients with an older API version may only connect a new container to one network.
+/// The first minor API version in which a new container can have several networks.
 const SEVERAL_NETWORKS_SINCE: u32 = 44;
-/// Clients with an API version before these expect shareable IPC, and on hosts with cgroups v1 the
-/// host's cgroup namespace.
+/// The first minor API versions in which IPC and cgroup namespaces are private by default. Older
+/// clients expect shareable IPC and, with cgroups v1, the host's cgroup namespace.
 const PRIVATE_IPC_SINCE: u32 = 40;
 const PRIVATE_CGROUPS_SINCE: u32 = 41;
 
@@ -136,11 +136,11 @@ async fn container_config(
     }
     let image = engine.image_for(&request.config.image, platform)?;
     let from = volumes_from(engine, &host.volumes_from).map_err(ApiError::into_bad_request)?;
-    let modes = Modes::read(state, &request).await.map_err(ApiError::into_bad_request)?;
+    let modes = NamespaceModes::read(state, &request).await.map_err(ApiError::into_bad_request)?;
     let log = engine.log_config(&host.log_config.driver, &host.log_config.config).map_err(ApiError::bad_request)?;
     let host_ip = engine.host_binding(&modes.network);
-    let usual = Defaults { containers: &state.config.containers, log, host_ip };
-    let mut config = convert(&request, name, image.config.healthcheck.as_ref(), usual)?;
+    let default = Defaults { containers: &state.config.containers, log, host_ip };
+    let mut config = convert(&request, name, image.config.healthcheck.as_ref(), default)?;
     add_inherited(&mut config.mounts, from);
     set_data_root_propagation(&mut config.mounts, engine.data_dir(), engine.mounts_dir())?;
     let has_volume = config.mounts.iter().any(|mount| matches!(mount.source, MountSource::Volume { .. }));
@@ -152,7 +152,7 @@ async fn container_config(
         let all = config.exposed_ports.iter().chain(image.config.exposed_ports.keys());
         config.ports.extend(exposed(all, &config.ports, host_ip)?);
     }
-    Modes {
+    NamespaceModes {
         network: config.network,
         pid: config.pid_mode,
         ipc: config.ipc_mode,
@@ -183,7 +183,7 @@ fn requested_settings(CreateRequest { config, host }: CreateRequest) -> Requeste
 
 /// Returns an error if the request has neither an image nor a command.
 fn require_command(config: &api::ContainerConfig) -> Result<(), ApiError> {
-    let why = if *config == api::ContainerConfig::default() {
+    let reason = if *config == api::ContainerConfig::default() {
         "config cannot be empty in order to create a container"
     } else if !config.image.is_empty() {
         return Ok(());
@@ -192,7 +192,7 @@ fn require_command(config: &api::ContainerConfig) -> Result<(), ApiError> {
     } else {
         "no image specified: set Image"
     };
-    Err(ApiError::bad_request(why))
+    Err(ApiError::bad_request(reason))
 }
 
 /// The daemon's defaults for new containers.
@@ -207,9 +207,9 @@ fn convert(
     request: &CreateRequest,
     name: &str,
     image_check: Option<&HealthConfig>,
-    usual: Defaults<'_>,
+    default: Defaults<'_>,
 ) -> Result<ContainerConfig, ApiError> {
-    let Defaults { containers: usual, log, host_ip } = usual;
+    let Defaults { containers: default, log, host_ip } = default;
     checks::check(request)?;
     let CreateRequest { config, host: HostSettings { host_config: host, .. } } = request.clone();
     let restart = restart_policy(&host.restart_policy)?;
@@ -227,7 +227,7 @@ fn convert(
         seccomp: security.seccomp,
         seccomp_profile: security.profile,
         apparmor: security.apparmor,
-        cgroup_mode: cgroup_mode(&host.cgroupns_mode, host.privileged, usual.uses_host_cgroupns)?,
+        cgroup_mode: cgroup_mode(&host.cgroupns_mode, host.privileged, default.uses_host_cgroupns)?,
         devices: host.devices.into_iter().map(devices::device).collect::<Result<_, _>>()?,
         cdi_devices: devices::named(host.device_requests)?,
         device_rules: devices::rules(host.device_cgroup_rules)?,
@@ -320,15 +320,15 @@ mod tests {
     #[track_caller]
     fn check(body: &str, want: &str) {
         let containers = ContainerSettings::default();
-        let usual = Defaults { containers: &containers, log: LogConfig::default(), host_ip: None };
-        let made = parse_request(body.as_bytes()).and_then(|request| {
+        let default = Defaults { containers: &containers, log: LogConfig::default(), host_ip: None };
+        let result = parse_request(body.as_bytes()).and_then(|request| {
             reject_unsupported(&request.host.host_config)?;
-            let config = convert(&request, "c", None, usual)?;
+            let config = convert(&request, "c", None, default)?;
             let mounts: Vec<_> = config.mounts.iter().map(|mount| &mount.target).collect();
             Ok(format!("{:?} {mounts:?} {:?} {:?} {:?}", config.restart, config.ports, config.hosts, config.args))
         });
-        let got = made.unwrap_or_else(|error| format!("{error:?}"));
-        assert!(got.contains(want), "{got:?} should say {want:?}");
+        let got = result.unwrap_or_else(|error| format!("{error:?}"));
+        assert!(got.contains(want), "{got:?} should contain {want:?}");
     }
 
     #[test]

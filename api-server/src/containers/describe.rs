@@ -8,9 +8,9 @@ use std::time::Duration;
 use skep_api::container::{BindOptions, HealthConfig, Mount, MountKind, TmpfsOptions, VolumeOptions};
 use skep_api::units::{ByteSize, Nanos};
 use skep_engine::{
-    ContainerConfig, ContainerMount, ContainerState, DEFAULT_NETWORK, Endpoint, Engine, HealthStatus, Inspection,
-    JoinedNetwork, Link, LocalNetwork, MountSource, NamespaceMode, NetworkMode, Probe, ProvidedNetwork, PublishedPort,
-    StorageDriver, UNLIMITED_STOP_TIMEOUT, WantedPlace,
+    ContainerConfig, ContainerMount, ContainerState, DEFAULT_NETWORK, Endpoint, EndpointSpec, Engine, HealthStatus,
+    Inspection, JoinedNetwork, Link, LocalNetwork, MountSource, NamespaceMode, NetworkMode, Probe, ProvidedNetwork,
+    PublishedPort, StorageDriver, UNLIMITED_STOP_TIMEOUT,
 };
 use skep_engine_api::container::{EndpointSettings, HostConfig};
 use skep_engine_api::{Empty, container as api};
@@ -42,17 +42,17 @@ pub(super) fn ports(state: &ContainerState) -> &[PublishedPort] {
 /// Returns the host addresses on which a published port is reachable. Without a requested address,
 /// these are the unspecified addresses of IPv4 and IPv6, as far as the container is reachable
 /// through them.
-pub(super) fn served_at(engine: &Engine, container: &Inspection, port: &PublishedPort) -> Vec<IpAddr> {
-    let places = container.state.endpoints();
+pub(super) fn published_addresses(engine: &Engine, container: &Inspection, port: &PublishedPort) -> Vec<IpAddr> {
+    let specs = container.state.endpoints();
     // Ports of containers in swarm networks are published through IPv4.
-    let by_v4 = |held: &Endpoint| held.address.is_some() && engine.publishes_ports(&held.network, false);
-    let by_v6 = |held: &Endpoint| held.address_v6.is_some() && engine.publishes_ports(&held.network, true);
-    let has_v6 = places.iter().any(|held| held.address_v6.is_some());
-    let v4 = places.is_empty() || places.iter().any(by_v4);
-    let passed_on = !has_v6 && engine.passes_on_ipv6() && places.iter().any(by_v4);
-    let v6 = passed_on || places.iter().any(by_v6);
-    let asked = port.host_ip.map_or_else(|| vec![UNSPECIFIED_V4, UNSPECIFIED_V6], |address| vec![address]);
-    asked.into_iter().filter(|address| if address.is_ipv6() { v6 } else { v4 }).collect()
+    let by_v4 = |active: &Endpoint| active.address.is_some() && engine.publishes_ports(&active.network, false);
+    let by_v6 = |active: &Endpoint| active.address_v6.is_some() && engine.publishes_ports(&active.network, true);
+    let has_v6 = specs.iter().any(|active| active.address_v6.is_some());
+    let v4 = specs.is_empty() || specs.iter().any(by_v4);
+    let is_proxied = !has_v6 && engine.proxies_ipv6() && specs.iter().any(by_v4);
+    let v6 = is_proxied || specs.iter().any(by_v6);
+    let requested = port.host_ip.map_or_else(|| vec![UNSPECIFIED_V4, UNSPECIFIED_V6], |address| vec![address]);
+    requested.into_iter().filter(|address| if address.is_ipv6() { v6 } else { v4 }).collect()
 }
 
 const UNSPECIFIED_V4: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
@@ -246,7 +246,7 @@ fn host_config(engine: &Engine, container: &Inspection) -> HostConfig {
     }
 }
 
-/// Returns a mount as a request describes it.
+/// Converts a mount to the format of `HostConfig.Mounts`.
 fn requested_mount(mount: &ContainerMount) -> Mount {
     let described = Mount { target: mount.target.clone(), read_only: mount.read_only, ..Mount::default() };
     match &mount.source {
@@ -280,7 +280,7 @@ fn network_settings(engine: &Engine, container: &Inspection) -> api::NetworkSett
     let mut bindings: BTreeMap<String, Option<Vec<api::PortBinding>>> = BTreeMap::new();
     for port in ports(&container.state) {
         let key = format!("{}/{}", port.container_port, port.protocol.as_str());
-        let served = served_at(engine, container, port).into_iter();
+        let served = published_addresses(engine, container, port).into_iter();
         let served =
             served.map(|ip| api::PortBinding { host_ip: ip.to_string(), host_port: port.host_port.to_string() });
         bindings.entry(key).or_default().get_or_insert_default().extend(served);
@@ -312,42 +312,42 @@ fn network_settings(engine: &Engine, container: &Inspection) -> api::NetworkSett
 
 /// Returns the container's endpoints with the names of their networks. The container's main network comes first.
 pub(super) fn networks(engine: &Engine, container: &Inspection) -> Vec<(String, EndpointSettings)> {
-    let default = [WantedPlace { network: DEFAULT_NETWORK.into(), ..WantedPlace::default() }];
-    let places = match &container.config.network {
+    let default = [EndpointSpec { network: DEFAULT_NETWORK.into(), ..EndpointSpec::default() }];
+    let specs = match &container.config.network {
         NetworkMode::Bridge => &default[..],
-        NetworkMode::Local(places) => places,
+        NetworkMode::Local(specs) => specs,
         NetworkMode::Host => return vec![("host".to_owned(), EndpointSettings::default())],
         NetworkMode::None => return vec![("none".to_owned(), EndpointSettings::default())],
         NetworkMode::Container(_) => return Vec::new(),
-        NetworkMode::Joined(joined) => return joined.iter().map(|place| task_endpoint(engine, place)).collect(),
+        NetworkMode::Joined(joined) => return joined.iter().map(|spec| task_endpoint(engine, spec)).collect(),
     };
-    let place = |place: &WantedPlace| {
-        let is_held = |held: &&Endpoint| {
-            held.network == place.network
-                || held.grant.as_ref().is_some_and(|grant| grant.network_name == place.network)
+    let spec = |spec: &EndpointSpec| {
+        let is_same_network = |active: &&Endpoint| {
+            active.network == spec.network
+                || active.grant.as_ref().is_some_and(|grant| grant.network_name == spec.network)
         };
-        let held = container.state.endpoints().iter().find(is_held);
-        let network = engine.network(&place.network).ok();
-        let granted = held.and_then(|held| held.grant.as_ref());
+        let active = container.state.endpoints().iter().find(is_same_network);
+        let network = engine.network(&spec.network).ok();
+        let granted = active.and_then(|active| active.grant.as_ref());
         let name = network.as_ref().map(|network| &network.name).or_else(|| granted.map(|grant| &grant.network_name));
-        let has_addresses = place.address.is_some() || place.address_v6.is_some() || !place.link_local.is_empty();
-        let mac = held.and_then(|held| held.mac).or(place.mac);
+        let has_addresses = spec.address.is_some() || spec.address_v6.is_some() || !spec.link_local.is_empty();
+        let mac = active.and_then(|active| active.mac).or(spec.mac);
         let mut endpoint = EndpointSettings {
-            network_id: crate::networks::predefined_id(&place.network).to_owned(),
-            aliases: place.aliases.clone(),
-            links: place.links.iter().map(|(alias, name)| format!("{name}:{alias}")).collect(),
-            ipam_config: has_addresses.then(|| ipam_config(place)),
-            driver_opts: place.driver_options.clone(),
+            network_id: crate::networks::predefined_id(&spec.network).to_owned(),
+            aliases: spec.aliases.clone(),
+            links: spec.links.iter().map(|(alias, name)| format!("{name}:{alias}")).collect(),
+            ipam_config: has_addresses.then(|| ipam_config(spec)),
+            driver_opts: spec.driver_options.clone(),
             mac_address: mac.map(|mac| mac.to_string()).unwrap_or_default(),
-            gw_priority: place.gateway_priority,
+            gw_priority: spec.gateway_priority,
             ..EndpointSettings::default()
         };
-        if let Some(held) = held {
-            add_endpoint_addresses(&mut endpoint, engine, &container.id, held, network.as_ref());
+        if let Some(active) = active {
+            add_endpoint_addresses(&mut endpoint, engine, &container.id, active, network.as_ref());
         }
-        (name.unwrap_or(&place.network).clone(), endpoint)
+        (name.unwrap_or(&spec.network).clone(), endpoint)
     };
-    places.iter().map(place).collect()
+    specs.iter().map(spec).collect()
 }
 
 /// Adds the addresses of a running container's endpoint. `network` is set for networks that are
@@ -356,48 +356,48 @@ fn add_endpoint_addresses(
     endpoint: &mut EndpointSettings,
     engine: &Engine,
     container: &str,
-    held: &Endpoint,
+    active: &Endpoint,
     network: Option<&LocalNetwork>,
 ) {
-    let granted = held.grant.as_ref();
-    endpoint.ip_address = held.address.map(|address| address.to_string()).unwrap_or_default();
-    endpoint.endpoint_id = endpoint_id(container, &held.network);
-    if held.network != DEFAULT_NETWORK {
-        endpoint.dns_names.clone_from(&held.names);
+    let granted = active.grant.as_ref();
+    endpoint.ip_address = active.address.map(|address| address.to_string()).unwrap_or_default();
+    endpoint.endpoint_id = endpoint_id(container, &active.network);
+    if active.network != DEFAULT_NETWORK {
+        endpoint.dns_names.clone_from(&active.names);
     }
-    let outward = network.filter(|network| !network.internal);
-    let gateway = outward.and_then(|network| network.v4.as_ref()).map(|v4| v4.gateway);
+    let external = network.filter(|network| !network.internal);
+    let gateway = external.and_then(|network| network.v4.as_ref()).map(|v4| v4.gateway);
     if let Some(gateway) = gateway.or_else(|| granted.and_then(|grant| grant.gateway)) {
         endpoint.gateway = gateway.to_string();
     }
     let v6 = network.and_then(|network| network.v6.as_ref());
-    if let (Some(address), Some(v6)) = (held.address_v6, v6) {
+    if let (Some(address), Some(v6)) = (active.address_v6, v6) {
         endpoint.global_ipv6_address = address.to_string();
         endpoint.global_ipv6_prefix_len = v6.subnet.prefix_len();
-        if outward.is_some() {
+        if external.is_some() {
             endpoint.ipv6_gateway = v6.gateway.to_string();
         }
     }
     let v4 = network.and_then(|network| network.v4.as_ref()).map(|v4| v4.subnet.prefix_len());
     endpoint.ip_prefix_len = v4.or_else(|| granted.map(|grant| grant.prefix_len)).unwrap_or(0);
-    let kept = engine.provided_network(&held.network).filter(|_| granted.is_some());
-    if let (Some(kept), Some(address)) = (kept, held.address) {
-        add_swarm_network(endpoint, &kept, address);
+    let provided = engine.provided_network(&active.network).filter(|_| granted.is_some());
+    if let (Some(provided), Some(address)) = (provided, active.address) {
+        add_swarm_network(endpoint, &provided, address);
     }
 }
 
 /// Returns the name of a swarm network and the endpoint that a task's container has in it.
-fn task_endpoint(engine: &Engine, place: &JoinedNetwork) -> (String, EndpointSettings) {
-    let kept = engine.provided_network(&place.id);
+fn task_endpoint(engine: &Engine, spec: &JoinedNetwork) -> (String, EndpointSettings) {
+    let provided = engine.provided_network(&spec.id);
     let mut endpoint = EndpointSettings {
-        network_id: place.id.clone(),
-        ip_address: place.address.to_string(),
+        network_id: spec.id.clone(),
+        ip_address: spec.address.to_string(),
         ..EndpointSettings::default()
     };
-    if let Some(kept) = &kept {
-        add_swarm_network(&mut endpoint, kept, place.address);
+    if let Some(provided) = &provided {
+        add_swarm_network(&mut endpoint, provided, spec.address);
     }
-    (kept.map_or_else(|| place.id.clone(), |kept| kept.name), endpoint)
+    (provided.map_or_else(|| spec.id.clone(), |provided| provided.name), endpoint)
 }
 
 /// Adds the fields that follow from a swarm network's configuration.
@@ -406,20 +406,20 @@ fn add_swarm_network(endpoint: &mut EndpointSettings, network: &ProvidedNetwork,
     if !network.internal {
         endpoint.gateway = network.gateway.to_string();
     }
-    if let Some(side) = network.v6 {
-        endpoint.global_ipv6_address = side.address(network.subnet, address).to_string();
-        endpoint.global_ipv6_prefix_len = side.subnet.prefix_len();
+    if let Some(ipv6) = network.v6 {
+        endpoint.global_ipv6_address = ipv6.address(network.subnet, address).to_string();
+        endpoint.global_ipv6_prefix_len = ipv6.subnet.prefix_len();
         if !network.internal {
-            endpoint.ipv6_gateway = side.gateway.to_string();
+            endpoint.ipv6_gateway = ipv6.gateway.to_string();
         }
     }
 }
 
-fn ipam_config(place: &WantedPlace) -> api::EndpointIpamConfig {
+fn ipam_config(spec: &EndpointSpec) -> api::EndpointIpamConfig {
     api::EndpointIpamConfig {
-        ipv4_address: place.address.map(|address| address.to_string()).unwrap_or_default(),
-        ipv6_address: place.address_v6.map(|address| address.to_string()).unwrap_or_default(),
-        link_local_ips: place.link_local.iter().map(ToString::to_string).collect(),
+        ipv4_address: spec.address.map(|address| address.to_string()).unwrap_or_default(),
+        ipv6_address: spec.address_v6.map(|address| address.to_string()).unwrap_or_default(),
+        link_local_ips: spec.link_local.iter().map(ToString::to_string).collect(),
     }
 }
 

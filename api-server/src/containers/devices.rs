@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use skep_engine::{Device, holds_device, is_cdi_name, is_device_rule};
+use skep_engine::{Device, contains_device, is_cdi_name, is_device_rule};
 use skep_engine_api::container::{DeviceMapping, DeviceRequest};
 
 use crate::ApiError;
@@ -15,7 +15,7 @@ pub(super) fn device(mapping: DeviceMapping) -> Result<Device, ApiError> {
             "error gathering device information: {host_path:?}: no such file or directory"
         )));
     }
-    if !holds_device(&host_path) {
+    if !contains_device(&host_path) {
         return Err(ApiError::bad_request(format!(
             "error gathering device information: {host_path:?}: not a device node"
         )));
@@ -38,9 +38,9 @@ pub(super) fn named(requests: Vec<DeviceRequest>) -> Result<Vec<String>, ApiErro
                  nvidia.com/gpu=all",
             ));
         }
-        if let Some(wrong) = request.device_ids.iter().find(|name| !is_cdi_name(name)) {
+        if let Some(invalid) = request.device_ids.iter().find(|name| !is_cdi_name(name)) {
             return Err(ApiError::bad_request(format!(
-                "invalid CDI device name {wrong:?}: expected VENDOR/CLASS=NAME"
+                "invalid CDI device name {invalid:?}: expected VENDOR/CLASS=NAME"
             )));
         }
         names.extend(request.device_ids);

@@ -11,7 +11,7 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use futures::TryStreamExt as _;
 use serde::Deserialize;
-use skep_engine::{Archiving, Change, CommitOptions, PathStat, Writing};
+use skep_engine::{ArchiveProcess, CommitOptions, ExtractOptions, FileChange, PathStat};
 use skep_engine_api::container::FilesystemChange;
 use skep_engine_api::{Created, container as api};
 use skep_images::store::ImageConfig;
@@ -75,8 +75,8 @@ pub(crate) async fn get(
     Query(query): Query<PathQuery>,
 ) -> Result<Response, ApiError> {
     let stat = state.engine.stat_path(&id, &query.path).await?;
-    let archiving = state.engine.read_archive(&id, &query.path).await?;
-    let mut response = outgoing(archiving)?;
+    let archiver = state.engine.read_archive(&id, &query.path).await?;
+    let mut response = outgoing(archiver)?;
     response.headers_mut().insert(STAT, stat_header(&stat)?);
     Ok(response)
 }
@@ -86,15 +86,15 @@ pub(crate) async fn export(state: State, Path(id): Path<String>) -> Result<Respo
 }
 
 /// Streams the archive that a helper process writes as the response's body.
-fn outgoing(mut archiving: Archiving) -> Result<Response, ApiError> {
+fn outgoing(mut archiver: ArchiveProcess) -> Result<Response, ApiError> {
     let stdout =
-        archiving.child.stdout.take().ok_or_else(|| ApiError::internal("the archive helper has no standard output"))?;
-    let pieces = ReaderStream::with_capacity(stdout, 64 << 10);
+        archiver.child.stdout.take().ok_or_else(|| ApiError::internal("the archive helper has no standard output"))?;
+    let chunks = ReaderStream::with_capacity(stdout, 64 << 10);
     let end =
         futures::stream::once(
-            async move { archiving.finish().await.map(|()| Bytes::new()).map_err(std::io::Error::other) },
+            async move { archiver.finish().await.map(|()| Bytes::new()).map_err(std::io::Error::other) },
         );
-    let body = Body::from_stream(futures::StreamExt::chain(pieces, end));
+    let body = Body::from_stream(futures::StreamExt::chain(chunks, end));
     Ok(([(header::CONTENT_TYPE, "application/x-tar")], body).into_response())
 }
 
@@ -114,16 +114,16 @@ pub(crate) async fn put(
     Query(query): Query<PutQuery>,
     request: Request,
 ) -> Result<StatusCode, ApiError> {
-    let how = Writing { keeps_kinds: is_on(&query.keeps_kinds), as_user: is_on(&query.as_user) };
-    let mut archiving = state.engine.write_archive(&id, &query.path, how).await?;
+    let how = ExtractOptions { keeps_kinds: is_on(&query.keeps_kinds), as_user: is_on(&query.as_user) };
+    let mut archiver = state.engine.write_archive(&id, &query.path, how).await?;
     let mut stdin =
-        archiving.child.stdin.take().ok_or_else(|| ApiError::internal("the archive helper has no standard input"))?;
+        archiver.child.stdin.take().ok_or_else(|| ApiError::internal("the archive helper has no standard input"))?;
     let stream = request.into_body().into_data_stream().map_err(std::io::Error::other);
     // If the helper process fails early, its error takes precedence over the broken pipe.
     let copied = tokio::io::copy(&mut StreamReader::new(stream), &mut stdin).await;
     let closed = stdin.shutdown().await;
     drop(stdin);
-    archiving.finish().await?;
+    archiver.finish().await?;
     copied.map(drop).and(closed).map_err(|error| ApiError::bad_request(format!("cannot read the archive: {error}")))?;
     Ok(StatusCode::OK)
 }
@@ -132,11 +132,11 @@ pub(crate) async fn changes(
     state: State,
     Path(id): Path<String>,
 ) -> Result<Json<Option<Vec<FilesystemChange>>>, ApiError> {
-    let change = |(path, change): (String, Change)| {
+    let change = |(path, change): (String, FileChange)| {
         let kind = match change {
-            Change::Modified => 0,
-            Change::Added => 1,
-            Change::Deleted => 2,
+            FileChange::Modified => 0,
+            FileChange::Added => 1,
+            FileChange::Deleted => 2,
         };
         FilesystemChange { path, kind }
     };

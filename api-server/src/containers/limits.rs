@@ -41,8 +41,8 @@ fn rates(devices: Option<&Vec<ThrottleDevice>>) -> Option<Vec<(&String, u64)>> {
 /// Returns the limits for block devices. Kinds of limits that are missing in the request are taken from `before`.
 pub(super) fn block_limits(host: &HostConfig, before: &[BlockLimit]) -> Result<Vec<BlockLimit>, ApiError> {
     let weights = host.blkio_weight_device.as_ref().map(|list| {
-        if let Some(wrong) = list.iter().find(|device| !(10..=1000).contains(&device.weight)) {
-            return reject(format!("range of blkio weight is from 10 to 1000, not {}", wrong.weight));
+        if let Some(invalid) = list.iter().find(|device| !(10..=1000).contains(&device.weight)) {
+            return reject(format!("range of blkio weight is from 10 to 1000, not {}", invalid.weight));
         }
         Ok(list.iter().map(|device| (&device.path, u64::from(device.weight))).collect::<Vec<_>>())
     });
@@ -104,41 +104,41 @@ pub(super) fn describe(limits: &ResourceLimits, host: &mut HostConfig) {
 
 /// Returns the current limits with those that a request changes. Zero and empty values stand for unchanged limits,
 /// except for the number of processes, where zero means unlimited.
-pub(super) fn updated(request: &HostConfig, now: &ResourceLimits) -> Result<ResourceLimits, ApiError> {
+pub(super) fn updated(request: &HostConfig, current: &ResourceLimits) -> Result<ResourceLimits, ApiError> {
     fn pick<T: Default + PartialEq>(new: T, old: T) -> T {
         if new == T::default() { old } else { new }
     }
-    check_conflicts(request, now)?;
-    let wanted = HostConfig {
-        nano_cpus: pick(request.nano_cpus, now.nano_cpus),
-        cpu_shares: pick(request.cpu_shares, now.cpu_shares.cast_signed()),
-        cpu_period: pick(request.cpu_period, now.cpu_period_micros.cast_signed()),
-        cpu_quota: pick(request.cpu_quota, now.cpu_quota_micros),
-        cpuset_cpus: pick(request.cpuset_cpus.clone(), now.cpuset_cpus.clone()),
-        cpuset_mems: pick(request.cpuset_mems.clone(), now.cpuset_mems.clone()),
-        memory: pick(request.memory, now.memory_bytes),
-        memory_reservation: pick(request.memory_reservation, now.memory_reservation_bytes),
-        memory_swap: pick(request.memory_swap, now.memory_swap_bytes),
+    check_conflicts(request, current)?;
+    let desired = HostConfig {
+        nano_cpus: pick(request.nano_cpus, current.nano_cpus),
+        cpu_shares: pick(request.cpu_shares, current.cpu_shares.cast_signed()),
+        cpu_period: pick(request.cpu_period, current.cpu_period_micros.cast_signed()),
+        cpu_quota: pick(request.cpu_quota, current.cpu_quota_micros),
+        cpuset_cpus: pick(request.cpuset_cpus.clone(), current.cpuset_cpus.clone()),
+        cpuset_mems: pick(request.cpuset_mems.clone(), current.cpuset_mems.clone()),
+        memory: pick(request.memory, current.memory_bytes),
+        memory_reservation: pick(request.memory_reservation, current.memory_reservation_bytes),
+        memory_swap: pick(request.memory_swap, current.memory_swap_bytes),
         memory_swappiness: pick(
             request.memory_swappiness.filter(|&value| value != 0),
-            now.memory_swappiness.map(u64::cast_signed),
+            current.memory_swappiness.map(u64::cast_signed),
         ),
-        oom_kill_disable: request.oom_kill_disable || now.oom_kill_disable,
-        pids_limit: request.pids_limit.or(Some(now.pids)),
-        blkio_weight: pick(request.blkio_weight, now.blkio_weight),
+        oom_kill_disable: request.oom_kill_disable || current.oom_kill_disable,
+        pids_limit: request.pids_limit.or(Some(current.pids)),
+        blkio_weight: pick(request.blkio_weight, current.blkio_weight),
         ..HostConfig::default()
     };
-    Ok(ResourceLimits { block: now.block.clone(), ..limits(&wanted)? })
+    Ok(ResourceLimits { block: current.block.clone(), ..limits(&desired)? })
 }
 
 /// Returns an error if the request would combine a number of CPUs with a CPU period or quota. The limits are
 /// alternatives.
-fn check_conflicts(request: &HostConfig, now: &ResourceLimits) -> Result<(), ApiError> {
+fn check_conflicts(request: &HostConfig, current: &ResourceLimits) -> Result<(), ApiError> {
     let conflicts = [
-        (request.nano_cpus > 0 && now.cpu_period_micros > 0, "Nano CPUs", "CPU Period"),
-        (request.nano_cpus > 0 && now.cpu_quota_micros > 0, "Nano CPUs", "CPU Quota"),
-        (request.cpu_period > 0 && now.nano_cpus > 0, "CPU Period", "NanoCPUs"),
-        (request.cpu_quota > 0 && now.nano_cpus > 0, "CPU Quota", "NanoCPUs"),
+        (request.nano_cpus > 0 && current.cpu_period_micros > 0, "Nano CPUs", "CPU Period"),
+        (request.nano_cpus > 0 && current.cpu_quota_micros > 0, "Nano CPUs", "CPU Quota"),
+        (request.cpu_period > 0 && current.nano_cpus > 0, "CPU Period", "NanoCPUs"),
+        (request.cpu_quota > 0 && current.nano_cpus > 0, "CPU Quota", "NanoCPUs"),
     ];
     match conflicts.into_iter().find(|(conflict, ..)| *conflict) {
         Some((_, new, old)) => {
@@ -216,13 +216,13 @@ fn check_set(name: &str, text: &str, allowed: &str, what: &str) -> Result<(), Ap
     if text.is_empty() {
         return Ok(());
     }
-    let Some(wanted) = numbers(text) else {
+    let Some(desired) = numbers(text) else {
         return reject(format!("Invalid value {text} for cpuset {name}: use numbers and ranges such as 0-2,4"));
     };
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let available = status.lines().find_map(|line| line.strip_prefix(allowed)).unwrap_or_default().trim();
     match numbers(available) {
-        Some(existing) if wanted.iter().any(|number| !existing.contains(number)) => {
+        Some(existing) if desired.iter().any(|number| !existing.contains(number)) => {
             reject(format!("Requested {what} are not available - requested {text}, available: {available}"))
         }
         // If the available numbers are unknown, the kernel validates the list when the container
@@ -231,7 +231,7 @@ fn check_set(name: &str, text: &str, allowed: &str, what: &str) -> Result<(), Ap
     }
 }
 
-/// Limit for the numbers of CPUs and memory nodes.
+/// The exclusive upper bound for CPU and memory node numbers in a cpuset.
 const NUMBERS_MAX: u32 = 8192;
 
 fn numbers(text: &str) -> Option<std::collections::BTreeSet<u32>> {
@@ -255,7 +255,7 @@ mod tests {
     fn check(body: &str, want: &str) {
         let host: HostConfig = serde_json::from_str(body).unwrap();
         let got = super::check(&host).map_or_else(|error| format!("{error:?}"), |()| "valid".into());
-        assert!(got.contains(want), "{got} should say {want}");
+        assert!(got.contains(want), "{got} should contain {want}");
     }
 
     #[test]

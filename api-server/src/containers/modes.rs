@@ -7,12 +7,12 @@ use std::path::Path;
 use skep_engine::{DEFAULT_NETWORK, NamespaceMode, NetworkMode, SharedMemory};
 use skep_engine_api::container::{CreateRequest, EndpointSettings};
 
-use crate::networks::joining::{joinable, mac_address, place, refuse_aliases};
+use crate::networks::endpoints::{endpoint_spec, find_attachable, mac_address, reject_aliases};
 use crate::networks::predefined_name;
 use crate::{ApiError, State};
 
 /// The namespace modes in a request.
-pub(super) struct Modes {
+pub(super) struct NamespaceModes {
     pub(super) network: NetworkMode,
     pub(super) pid: NamespaceMode,
     pub(super) ipc: NamespaceMode,
@@ -20,7 +20,7 @@ pub(super) struct Modes {
     pub(super) uts: NamespaceMode,
 }
 
-impl Modes {
+impl NamespaceModes {
     pub(super) async fn read(state: &State, CreateRequest { config, host }: &CreateRequest) -> Result<Self, ApiError> {
         let (engine, endpoints, host) = (&state.engine, &host.networking_config.endpoints_config, &host.host_config);
         // The other container may be created later, before this one starts.
@@ -35,7 +35,7 @@ impl Modes {
         };
         let shared = host.network_mode.starts_with("container:");
         let forbids_aliases = |(name, _): &(&String, _)| shared || predefined_name(name).is_some();
-        endpoints.iter().filter(forbids_aliases).try_for_each(|(_, endpoint)| refuse_aliases(endpoint))?;
+        endpoints.iter().filter(forbids_aliases).try_for_each(|(_, endpoint)| reject_aliases(endpoint))?;
         let network = match host.network_mode.as_str() {
             "host" => NetworkMode::Host,
             "none" => NetworkMode::None,
@@ -82,28 +82,28 @@ async fn local_networks(
         return Ok(NetworkMode::None);
     }
     let mode = named.unwrap_or(if is_default { DEFAULT_NETWORK } else { mode });
-    let first = joinable(state, mode).await?;
-    let mut places = vec![first.any_place()];
+    let first = find_attachable(state, mode).await?;
+    let mut specs = vec![first.default_endpoint()];
     for (name, endpoint) in endpoints {
-        // Clients use this name for the container's first network.
+        // Clients use the name "default" for the container's first network.
         let name = if name == "default" { mode } else { name };
-        let network = joinable(state, name).await?;
-        let place = place(endpoint, &network)?;
-        match places.iter_mut().find(|other| other.network == network.id()) {
-            Some(other) => *other = place,
-            None => places.push(place),
+        let network = find_attachable(state, name).await?;
+        let spec = endpoint_spec(endpoint, &network)?;
+        match specs.iter_mut().find(|other| other.network == network.id()) {
+            Some(other) => *other = spec,
+            None => specs.push(spec),
         }
     }
-    if first.id() != DEFAULT_NETWORK && places[0].links.is_empty() {
-        places[0].links = first.links(links)?;
+    if first.id() != DEFAULT_NETWORK && specs[0].links.is_empty() {
+        specs[0].links = first.links(links)?;
     }
     if let Some(mac) = mac_address(mac)? {
-        places[0].mac.get_or_insert(mac);
+        specs[0].mac.get_or_insert(mac);
     }
-    Ok(if places == [first.any_place()] && first.id() == DEFAULT_NETWORK {
+    Ok(if specs == [first.default_endpoint()] && first.id() == DEFAULT_NETWORK {
         NetworkMode::Bridge
     } else {
-        NetworkMode::Local(places)
+        NetworkMode::Local(specs)
     })
 }
 

@@ -63,12 +63,12 @@ pub(super) fn mounts(host: &HostConfig, volumes: &BTreeMap<String, Empty>) -> Re
     let HostConfig { binds, mounts, tmpfs, .. } = host;
     let mut all = Vec::new();
     for mount in mounts {
-        check_members(mount)?;
+        check_fields(mount)?;
         mount.check_volume_driver().map_err(ApiError::bad_request)?;
         let is_missing = !Path::new(&mount.source).exists() && !is_docker_socket(&mount.source);
         if mount.kind == MountKind::Bind && is_missing {
-            let wants_it = mount.bind_options.as_ref().is_some_and(|options| options.create_mountpoint);
-            if !wants_it || std::fs::create_dir_all(&mount.source).is_err() {
+            let creates_source = mount.bind_options.as_ref().is_some_and(|options| options.create_mountpoint);
+            if !creates_source || std::fs::create_dir_all(&mount.source).is_err() {
                 let source = &mount.source;
                 return Err(ApiError::bad_request(format!(
                     "invalid mount config for type \"bind\": bind source path does not exist: {source}"
@@ -127,7 +127,7 @@ pub(super) fn mounts(host: &HostConfig, volumes: &BTreeMap<String, Empty>) -> Re
 }
 
 /// Returns an error if a mount lacks a required field or has fields of another mount type.
-fn check_members(mount: &Mount) -> Result<(), ApiError> {
+fn check_fields(mount: &Mount) -> Result<(), ApiError> {
     let is = |kind: MountKind| mount.kind == kind;
     let kind = match mount.kind {
         MountKind::Bind => "bind",
@@ -157,7 +157,8 @@ fn check_members(mount: &Mount) -> Result<(), ApiError> {
     }
 }
 
-/// The types of the mounts in a request. They are checked first, because [`Mount`] only has the known ones.
+/// The types of the mounts in a request. They are parsed separately to give a clear error, because
+/// [`Mount`] cannot represent unknown types.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(super) struct MountTypes {
@@ -240,13 +241,13 @@ fn volume(name: &str) -> MountSource {
 /// Parses `SOURCE:TARGET[:OPTIONS]`, where the source is a path on the host or the name of a
 /// volume.
 fn bind(text: &str) -> Result<ContainerMount, ApiError> {
-    let wrong = || ApiError::bad_request(format!("invalid bind {text:?}: expected SOURCE:TARGET[:ro]"));
+    let invalid = || ApiError::bad_request(format!("invalid bind {text:?}: expected SOURCE:TARGET[:ro]"));
     let parts: Vec<&str> = text.split(':').collect();
     let (source, target, options) = match parts.as_slice() {
         [target] => ("", *target, ""),
         [source, target] => (*source, *target, ""),
         [source, target, options] => (*source, *target, *options),
-        _ => return Err(wrong()),
+        _ => return Err(invalid()),
     };
     let mut propagation = "";
     for option in options.split(',') {
@@ -273,8 +274,8 @@ fn bind(text: &str) -> Result<ContainerMount, ApiError> {
         MountSource::Bind {
             path: source.to_owned(),
             propagation: propagation.to_owned(),
-            alone: false,
-            writable_below: false,
+            non_recursive: false,
+            writable_submounts: false,
         }
     } else {
         match volume(source) {

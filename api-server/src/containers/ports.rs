@@ -11,15 +11,15 @@ use crate::ApiError;
 
 /// Parses a port such as `80/tcp`.
 fn parse_port(key: &str) -> Result<(u16, Protocol), ApiError> {
-    let wrong =
+    let invalid =
         || ApiError::bad_request(format!("invalid port specification: {key:?}: expected a port such as 80/tcp"));
     let (number, protocol) = key.split_once('/').unwrap_or((key, "tcp"));
-    let number = number.parse().map_err(|_| wrong())?;
+    let number = number.parse().map_err(|_| invalid())?;
     let protocol = match protocol {
         "tcp" => Protocol::Tcp,
         "udp" => Protocol::Udp,
         "sctp" => Protocol::Sctp,
-        _ => return Err(wrong()),
+        _ => return Err(invalid()),
     };
     Ok((number, protocol))
 }
@@ -56,15 +56,15 @@ pub(super) fn published(
 /// Parses a host port or a range of ports, from which one is chosen. Returns its first and last
 /// port. Without a range, the last one is 0; without any port, both are.
 fn host_ports(text: &str) -> Result<(u16, u16), ApiError> {
-    let wrong = || ApiError::bad_request(format!("invalid port specification: {text:?}: use 1 to 65535"));
+    let invalid = || ApiError::bad_request(format!("invalid port specification: {text:?}: use 1 to 65535"));
     if text.is_empty() {
         return Ok((0, 0));
     }
-    let number = |text: &str| text.parse::<u16>().map_err(|_| wrong());
+    let number = |text: &str| text.parse::<u16>().map_err(|_| invalid());
     match text.split_once('-') {
         None => Ok((number(text)?, 0)),
         Some((first, last)) if number(first)? <= number(last)? => Ok((number(first)?, number(last)?)),
-        Some(_) => Err(wrong()),
+        Some(_) => Err(invalid()),
     }
 }
 
@@ -104,7 +104,7 @@ mod tests {
             }
             Err(error) => format!("{error:?}"),
         };
-        assert!(got.contains(want), "{got} should say {want}");
+        assert!(got.contains(want), "{got} should contain {want}");
     }
 
     #[test]

@@ -4,7 +4,7 @@ use serde_json::Value;
 
 use crate::ApiError;
 
-/// The parsed options.
+/// The parsed values of `--security-opt`.
 #[derive(Debug)]
 pub(super) struct Security {
     /// `None` for the daemon's default.

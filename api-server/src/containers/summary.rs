@@ -10,7 +10,7 @@ use skep_images::familiar;
 use skep_images::store::Image;
 
 use super::super::State;
-use super::describe::{mounts, network_mode, networks, ports, served_at};
+use super::describe::{mounts, network_mode, networks, ports, published_addresses};
 use super::image_size;
 
 /// Returns a container's entry in a list. `linked` contains the additional names of containers that
@@ -23,7 +23,7 @@ pub(crate) fn summary(
     let config = &container.config;
     let served = ports(&container.state)
         .iter()
-        .flat_map(|port| served_at(engine, container, port).into_iter().map(move |ip| (ip, port)));
+        .flat_map(|port| published_addresses(engine, container, port).into_iter().map(move |ip| (ip, port)));
     let mut listed: Vec<_> = served
         .map(|(ip, port)| Port {
             ip: ip.to_string(),
@@ -42,7 +42,7 @@ pub(crate) fn summary(
         });
         listed.extend(unpublished);
     }
-    // If the name now belongs to another image, show the id instead.
+    // If the image's name now refers to another image, show the image id instead.
     let is_named = |variants: Vec<Image>| variants.iter().any(|image| *image.id == *config.image_id);
     let named = engine.variants(&config.image).is_ok_and(is_named);
     let image = if named { familiar(&config.image) } else { &config.image_id };

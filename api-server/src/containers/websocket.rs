@@ -6,7 +6,7 @@ use axum::extract::ws::rejection::WebSocketUpgradeRejection;
 use axum::extract::ws::{Message, WebSocket, WebSocketUpgrade};
 use axum::response::Response;
 use futures::{SinkExt as _, StreamExt as _};
-use skep_engine::Attachment;
+use skep_engine::AttachedStreams;
 use skep_log_drivers::Stream as LogSource;
 
 use super::attach::AttachQuery;
@@ -33,8 +33,8 @@ pub(crate) async fn attach(
     }))
 }
 
-async fn relay(socket: WebSocket, attachment: Attachment, query: &AttachQuery, takes_input: bool) {
-    let Attachment { mut output, mut input } = attachment;
+async fn relay(socket: WebSocket, attachment: AttachedStreams, query: &AttachQuery, takes_input: bool) {
+    let AttachedStreams { mut output, mut input } = attachment;
     let (mut to_client, mut from_client) = socket.split();
     let outgoing = async {
         while let Some((source, bytes)) = output.next().await {

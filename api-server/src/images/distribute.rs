@@ -13,13 +13,13 @@ use tokio::sync::mpsc;
 
 use super::super::stream::progress_response;
 use super::super::{ApiError, State};
-use super::PROGRESS_AHEAD;
+use super::QUEUED_PROGRESS_MAX;
 
 /// The number of nodes that fetch the image at the same time.
-const NODES_AT_ONCE: usize = 64;
+const CONCURRENT_NODES_MAX: usize = 64;
 
-/// Lets all other nodes fetch an image of this host. Reports the progress of each node. The last
-/// message is an error if a node does not get the image.
+/// Tells all other nodes to fetch an image from this host, and streams their progress. The last
+/// message is an error if any node fails.
 pub(super) async fn run(state: &State, name: &str) -> Result<Response, ApiError> {
     let (manager, node) = (state.swarm.manager().await?, state.swarm.node().await?);
     let images = state.engine.variants(name)?;
@@ -30,18 +30,19 @@ pub(super) async fn run(state: &State, name: &str) -> Result<Response, ApiError>
     let others: Vec<Arc<Node>> = tables.nodes.iter().filter(|other| other.id != node.id()).cloned().collect();
     let own = node.id();
     let order = move |to: &Node| {
-        // This host comes first. The others may already have received parts of the image.
+        // Nodes fetch from this host first. List the other nodes as additional sources, because
+        // they may already have parts of the image.
         let sources = choose_sources(&tables, to.id, |source| source.id != own);
         FetchImageRequest { image: image.clone(), tag: tag.clone(), sources }
     };
-    let (lines, stream) = mpsc::channel::<Progress>(PROGRESS_AHEAD);
+    let (lines, stream) = mpsc::channel::<Progress>(QUEUED_PROGRESS_MAX);
     tokio::spawn(async move {
         let count = others.len();
         let send = |other: Arc<Node>| {
             let order = order(&other);
             send_to(node.clone(), other, order, lines.clone())
         };
-        let sent = futures::stream::iter(others).map(send).buffer_unordered(NODES_AT_ONCE);
+        let sent = futures::stream::iter(others).map(send).buffer_unordered(CONCURRENT_NODES_MAX);
         let mut failed: Vec<String> = sent.filter_map(async |failed| failed).collect().await;
         failed.sort();
         if !failed.is_empty() {
@@ -52,7 +53,7 @@ pub(super) async fn run(state: &State, name: &str) -> Result<Response, ApiError>
     Ok(progress_response(stream))
 }
 
-/// Lets one node fetch the image. Returns its name if this fails.
+/// Tells one node to fetch the image. Returns the node's name if it fails.
 async fn send_to(
     node: Arc<ActiveNode>,
     to: Arc<Node>,
@@ -64,7 +65,7 @@ async fn send_to(
         |status: &str, detail| Progress { id: name.clone(), progress_detail: Some(detail), ..Progress::status(status) };
     let (steps, mut progress) = mpsc::channel(1);
     let fetched = async {
-        // Dropped at the end, which ends the loop below.
+        // Move the sender into this future. Dropping it ends the progress loop below.
         let steps = steps;
         if to.status.state == NodeState::Down {
             return Err("the node is down".to_owned());

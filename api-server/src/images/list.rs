@@ -40,7 +40,7 @@ pub(crate) async fn list(state: State, Query(query): Query<ListQuery>) -> Result
     let (before, since) = (created_of("before")?, created_of("since")?);
     let has_name = filters.is_set("reference");
     let is_named = |name: &String| filters.any("reference", |pattern| matches_reference(name, pattern));
-    let wanted = |image: &&Image| {
+    let is_selected = |image: &&Image| {
         let named = |pattern: &str| {
             image.tags.iter().chain(&image.digests).any(|tag| matches_reference(familiar(tag), pattern))
         };
@@ -69,10 +69,10 @@ pub(crate) async fn list(state: State, Query(query): Query<ListQuery>) -> Result
     };
     let mut images = group_variants(state.engine.images());
     images.sort_by_key(|(image, _)| std::cmp::Reverse(image.created));
-    Ok(Json(images.iter().filter(|(image, _)| wanted(&image)).map(described).collect()))
+    Ok(Json(images.iter().filter(|(image, _)| is_selected(&image)).map(described).collect()))
 }
 
-/// Describes an image without its users and the size that it shares with others.
+/// Returns an image's list entry, without the number of containers and the shared size.
 pub(crate) fn summary(image: &Image) -> ImageSummary {
     ImageSummary {
         id: image.id.to_string(),
@@ -167,8 +167,8 @@ fn describe_manifest(document: &Document, kind: &str, unpacked: u64) -> Manifest
 /// Returns whether a name matches `repo`, `repo:tag`, or a pattern with wildcards.
 fn matches_reference(name: &str, pattern: &str) -> bool {
     let (repository, _) = name.split_once('@').or_else(|| name.rsplit_once(':')).unwrap_or((name, ""));
-    let wanted = |text: &str| wildcard(pattern.as_bytes(), text.as_bytes());
-    wanted(name) || wanted(repository)
+    let is_selected = |text: &str| wildcard(pattern.as_bytes(), text.as_bytes());
+    is_selected(name) || is_selected(repository)
 }
 
 /// Matches wildcards: `*` stands for any characters except slashes, `?` for one such character.

@@ -14,7 +14,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::super::stream::progress_response;
 use super::super::{ApiError, State};
-use super::{PROGRESS_AHEAD, relay, step_line};
+use super::{QUEUED_PROGRESS_MAX, relay, step_line};
 
 /// Pulls an image, or all tags of a repository if `name` has no tag. An error before the first
 /// progress message is returned with an error status.
@@ -24,11 +24,11 @@ pub(super) async fn run(
     platform: Option<Platform>,
     credentials: Credentials,
 ) -> Result<Response, ApiError> {
-    let (lines, stream) = mpsc::channel::<Progress>(PROGRESS_AHEAD);
+    let (lines, stream) = mpsc::channel::<Progress>(QUEUED_PROGRESS_MAX);
     let (first_result, started) = oneshot::channel();
     let engine = state.engine.clone();
     tokio::spawn(async move {
-        let mut pull = Pull { engine, platform, credentials, lines, first_result: Some(first_result) };
+        let mut pull = PullJob { engine, platform, credentials, lines, first_result: Some(first_result) };
         let failed = match pull.engine.names_in_registry(&name, &pull.credentials).await {
             Ok(names) => pull.all(&names).await.err(),
             Err(error) => Some(error),
@@ -46,7 +46,7 @@ pub(super) async fn run(
 }
 
 /// A running pull. It continues if the client disconnects.
-struct Pull {
+struct PullJob {
     engine: Arc<Engine>,
     platform: Option<Platform>,
     credentials: Credentials,
@@ -56,7 +56,7 @@ struct Pull {
     first_result: Option<oneshot::Sender<Result<(), EngineError>>>,
 }
 
-impl Pull {
+impl PullJob {
     async fn all(&mut self, names: &[String]) -> Result<(), EngineError> {
         for name in names {
             self.one(name).await?;
@@ -70,7 +70,7 @@ impl Pull {
         let repository = skep_images::repository_path(name).unwrap_or_default();
         let begin = Progress { id: tag.to_owned(), ..Progress::status(format!("Pulling from {repository}")) };
         let before = self.engine.image(name).ok().map(|image| image.id);
-        let (progress, mut steps) = mpsc::channel::<PullProgress>(PROGRESS_AHEAD);
+        let (progress, mut steps) = mpsc::channel::<PullProgress>(QUEUED_PROGRESS_MAX);
         let pulled = async {
             let pulled = self.engine.pull(name, self.platform.as_ref(), &self.credentials, &progress).await;
             drop(progress);
@@ -98,12 +98,12 @@ impl Pull {
     }
 }
 
-fn last_lines(name: &str, image: &Image, was_here: bool) -> [Progress; 2] {
+fn last_lines(name: &str, image: &Image, was_present: bool) -> [Progress; 2] {
     let digests = image.digests.iter().filter_map(|pinned| pinned.split_once('@'));
     let digest = digests.map(|(_, digest)| digest).next_back();
-    let news = if was_here { "Image is up to date for" } else { "Downloaded newer image for" };
+    let summary = if was_present { "Image is up to date for" } else { "Downloaded newer image for" };
     [
         Progress::status(format!("Digest: {}", digest.unwrap_or(&image.id))),
-        Progress::status(format!("Status: {news} {}", familiar(name))),
+        Progress::status(format!("Status: {summary} {}", familiar(name))),
     ]
 }

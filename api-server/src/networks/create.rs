@@ -9,7 +9,7 @@ use axum::http::StatusCode;
 use skep_api::container::Driver;
 use skep_api::network::Ipam;
 use skep_api::{NetworkSpec, Subnet, SubnetV6};
-use skep_engine::{Ipv6Side, LocalNetworkSpec};
+use skep_engine::{Ipv6Subnet, LocalNetworkSpec};
 use skep_engine_api::network::{CreateResponse, IpamConfig, NetworkCreate};
 use skep_manager::control::Command;
 
@@ -24,8 +24,8 @@ const MACVLAN: &str = "macvlan";
 /// messages.
 fn reserved<A: FromStr>(config: &IpamConfig, kind: &str) -> Result<BTreeMap<String, A>, ApiError> {
     let address = |(name, text): (&String, &String)| {
-        let wrong = || ApiError::bad_request(format!("auxiliary address {name}={text:?} is not an {kind} address"));
-        Ok((name.clone(), text.parse().map_err(|_| wrong())?))
+        let invalid = || ApiError::bad_request(format!("auxiliary address {name}={text:?} is not an {kind} address"));
+        Ok((name.clone(), text.parse().map_err(|_| invalid())?))
     };
     config.auxiliary_addresses.iter().chain(&config.aux_address).map(address).collect()
 }
@@ -94,9 +94,9 @@ fn spec(mut request: NetworkCreate) -> Result<NetworkSpec, ApiError> {
 /// Converts a request to the spec of a network on this host.
 fn local_spec(mut request: NetworkCreate) -> Result<LocalNetworkSpec, ApiError> {
     let on_parent = request.driver == MACVLAN;
-    let ipv6_alone = request.enable_ipv4 == Some(false);
+    let ipv6_only = request.enable_ipv4 == Some(false);
     let config_v6 = take_ipv6(&mut request)?;
-    if let Some(config) = request.ipam.config.iter().find(|config| ipv6_alone && !config.subnet.is_empty()) {
+    if let Some(config) = request.ipam.config.iter().find(|config| ipv6_only && !config.subnet.is_empty()) {
         let subnet = &config.subnet;
         return Err(ApiError::bad_request(format!(
             "subnet {subnet} requires IPv4, which is turned off: remove the subnet or EnableIPv4=false"
@@ -105,17 +105,17 @@ fn local_spec(mut request: NetworkCreate) -> Result<LocalNetworkSpec, ApiError> 
     let wanted = request.enable_ipv6.unwrap_or_else(|| config_v6.is_some());
     let v6 = wanted.then(|| {
         let Ipv6Config { subnet, subnet_as_written, gateway, range, reserved } = config_v6.unwrap_or_default();
-        Ipv6Side {
+        Ipv6Subnet {
             subnet_as_written,
             range,
             reserved,
-            ..Ipv6Side::new(subnet.unwrap_or_else(SubnetV6::unique_local), gateway)
+            ..Ipv6Subnet::new(subnet.unwrap_or_else(SubnetV6::unique_local), gateway)
         }
     });
     let spec = spec(request)?;
     Ok(LocalNetworkSpec {
         on_parent,
-        ipv6_alone,
+        ipv6_only,
         name: spec.name,
         labels: spec.labels,
         options: spec.driver.options,

@@ -13,11 +13,11 @@ use super::config::ContainerConfig;
 const DEFAULT: &str = "skep-default";
 /// The name of Docker's default profile, which Compose files and services may contain. Skep uses
 /// its own default profile instead.
-const DEFAULT_OF_DOCKER: &str = "docker-default";
+const DOCKER_DEFAULT: &str = "docker-default";
 const UNCONFINED: &str = "unconfined";
 
 /// The file with all loaded profiles, as lines `NAME (MODE)`.
-const LOADED: &str = "/sys/kernel/security/apparmor/profiles";
+const LOADED_PROFILES: &str = "/sys/kernel/security/apparmor/profiles";
 
 /// The default profile. It allows everything except mounting, writing to most of `/proc` and
 /// `/sys`, and sending signals to or tracing processes outside of containers.
@@ -65,13 +65,13 @@ pub fn has_apparmor() -> bool {
 
 fn is_enabled() -> bool {
     fs::read_to_string("/sys/module/apparmor/parameters/enabled").is_ok_and(|text| text.starts_with('Y'))
-        && Path::new(LOADED).exists()
+        && Path::new(LOADED_PROFILES).exists()
 }
 
 fn parser() -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let usual = ["/usr/sbin", "/sbin"].map(PathBuf::from);
-    std::env::split_paths(&path).chain(usual).map(|dir| dir.join("apparmor_parser")).find(|path| path.is_file())
+    let default = ["/usr/sbin", "/sbin"].map(PathBuf::from);
+    std::env::split_paths(&path).chain(default).map(|dir| dir.join("apparmor_parser")).find(|path| path.is_file())
 }
 
 impl ContainerConfig {
@@ -81,7 +81,7 @@ impl ContainerConfig {
     pub fn apparmor_profile(&self) -> Option<&str> {
         match self.apparmor.as_str() {
             "" if self.privileged => has_apparmor().then_some(UNCONFINED),
-            "" | DEFAULT | DEFAULT_OF_DOCKER => has_apparmor().then_some(DEFAULT),
+            "" | DEFAULT | DOCKER_DEFAULT => has_apparmor().then_some(DEFAULT),
             named => Some(named),
         }
     }
@@ -92,7 +92,7 @@ pub fn check_apparmor(name: &str) -> Result<(), String> {
     let reason = match name {
         "" | UNCONFINED => return Ok(()),
         _ if !is_enabled() => "this host's kernel has no AppArmor",
-        DEFAULT | DEFAULT_OF_DOCKER if parser().is_none() => "this host has no apparmor_parser",
+        DEFAULT | DOCKER_DEFAULT if parser().is_none() => "this host has no apparmor_parser",
         _ => return Ok(()),
     };
     Err(format!("cannot use AppArmor profile {name}: {reason}; use apparmor=unconfined"))
@@ -119,14 +119,14 @@ pub(crate) fn ensure(config: &ContainerConfig) -> io::Result<Option<&str>> {
 }
 
 fn is_loaded(name: &str) -> io::Result<bool> {
-    let loaded = fs::read_to_string(LOADED).map_err(|error| {
-        io::Error::new(error.kind(), format!("cannot read AppArmor profiles from {LOADED}: {error}"))
+    let loaded = fs::read_to_string(LOADED_PROFILES).map_err(|error| {
+        io::Error::new(error.kind(), format!("cannot read AppArmor profiles from {LOADED_PROFILES}: {error}"))
     })?;
     Ok(loaded.lines().any(|line| line.rsplit_once(" (").is_some_and(|(loaded_name, _)| loaded_name == name)))
 }
 
-/// Loads the default profile if it is missing. Also loads it once after the daemon's start, because
-/// the existing one may come from another version.
+/// Loads the default profile if it is missing. The first call after the daemon's start always loads
+/// it, because another version of Skep may have loaded a different profile.
 fn ensure_default() -> io::Result<()> {
     static IS_CURRENT: Mutex<bool> = Mutex::new(false);
     let mut is_current = IS_CURRENT.lock().expect("no thread panics while holding the lock");
@@ -189,10 +189,10 @@ mod tests {
             let config = ContainerConfig { apparmor: apparmor.into(), privileged, ..ContainerConfig::default() };
             config.apparmor_profile().map(str::to_owned)
         };
-        assert_eq!(check_apparmor(DEFAULT_OF_DOCKER).is_ok(), has_apparmor());
-        let usual = has_apparmor().then(|| DEFAULT.to_owned());
-        assert_eq!(named("", false), usual);
-        assert_eq!(named(DEFAULT_OF_DOCKER, true), usual);
+        assert_eq!(check_apparmor(DOCKER_DEFAULT).is_ok(), has_apparmor());
+        let default = has_apparmor().then(|| DEFAULT.to_owned());
+        assert_eq!(named("", false), default);
+        assert_eq!(named(DOCKER_DEFAULT, true), default);
         assert_eq!(named("", true), has_apparmor().then(|| UNCONFINED.to_owned()));
         assert_eq!(named("mine", true).as_deref(), Some("mine"));
         assert_eq!(named("unconfined", false).as_deref(), Some("unconfined"));

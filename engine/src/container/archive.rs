@@ -33,14 +33,14 @@ pub fn archive_out_main(users: &Path, root: &Path, path: &Path, name: &str) -> i
 /// round. OWNER is `UID:GID`, or empty to use the owners in the archive.
 pub fn archive_in_main(users: &Path, root: &Path, path: &Path, kinds: &str, owner: &str) -> i32 {
     let owner = owner.split_once(':').and_then(|(uid, gid)| Some((uid.parse().ok()?, gid.parse().ok()?)));
-    let placing = UnpackOptions { keeps_kinds: kinds == KEEP_KINDS, owner, skips_devices: false };
+    let options = UnpackOptions { keeps_kinds: kinds == KEEP_KINDS, owner, skips_devices: false };
     finish(enter(users, root).and_then(|()| {
         let meta = fs::metadata(path)?;
         if !meta.is_dir() {
             return Err(io::Error::from(io::ErrorKind::NotADirectory));
         }
         let mut archive = io::stdin().lock();
-        unpack::unpack_into(&mut archive, path, placing).map_err(io::Error::other)?;
+        unpack::unpack_into(&mut archive, path, options).map_err(io::Error::other)?;
         // Read the padding after the archive as well: otherwise, the client gets an error while
         // sending it.
         io::copy(&mut archive, &mut io::sink()).map(drop)

@@ -17,12 +17,12 @@ const OUTPUT_LEN_MAX: usize = 1 << 20;
 
 /// A connection to a process's standard streams.
 #[derive(Debug)]
-pub struct Attachment {
+pub struct AttachedStreams {
     pub output: OutputReader,
     pub input: InputWriter,
 }
 
-impl Attachment {
+impl AttachedStreams {
     fn new(socket: std::os::unix::net::UnixStream) -> io::Result<Self> {
         socket.set_nonblocking(true)?;
         let (read, write) = UnixStream::from_std(socket)?.into_split();
@@ -58,8 +58,8 @@ pub struct InputWriter(OwnedWriteHalf);
 impl InputWriter {
     /// Sends input to the process. Waits while the process does not read.
     pub async fn send(&mut self, bytes: &[u8]) -> io::Result<()> {
-        for piece in bytes.chunks(INPUT_LEN_MAX) {
-            self.0.write_all(&frame(FrameKind::Input, piece)).await?;
+        for chunk in bytes.chunks(INPUT_LEN_MAX) {
+            self.0.write_all(&frame(FrameKind::Input, chunk)).await?;
         }
         Ok(())
     }
@@ -76,6 +76,6 @@ impl InputWriter {
     }
 }
 
-pub(crate) fn attach_at(path: &Path) -> io::Result<Attachment> {
-    Attachment::new(sys::connect(path)?)
+pub(crate) fn attach_at(path: &Path) -> io::Result<AttachedStreams> {
+    AttachedStreams::new(sys::connect(path)?)
 }

@@ -23,7 +23,7 @@ pub enum CdiError {
     #[error("CDI device injection failed: unresolvable CDI devices {names}: {known}")]
     Unknown { names: String, known: String },
     #[error("CDI device injection failed: {name} is defined in {first} and {second}: remove one of them", first = .files.0.display(), second = .files.1.display())]
-    Twice { name: String, files: (PathBuf, PathBuf) },
+    Duplicate { name: String, files: (PathBuf, PathBuf) },
     #[error("CDI device injection failed: {name} uses {what}, which are not supported")]
     Unsupported { name: String, what: &'static str },
     #[error("CDI device injection failed: cannot use device {path} of {name}")]
@@ -36,16 +36,16 @@ pub enum CdiError {
 }
 
 #[derive(Debug, Deserialize)]
-struct File {
+struct CdiFile {
     kind: String,
     #[serde(default)]
-    devices: Vec<Device>,
+    devices: Vec<CdiDevice>,
     #[serde(default, rename = "containerEdits")]
     edits: Edits,
 }
 
 #[derive(Clone, Debug, Deserialize)]
-struct Device {
+struct CdiDevice {
     name: String,
     #[serde(default, rename = "containerEdits")]
     edits: Edits,
@@ -57,8 +57,8 @@ struct Device {
 struct Edits {
     env: Vec<String>,
     device_nodes: Vec<DeviceNode>,
-    mounts: Vec<Mount>,
-    hooks: Vec<Hook>,
+    mounts: Vec<CdiMount>,
+    hooks: Vec<CdiHook>,
     #[serde(rename = "additionalGids")]
     additional_groups: Vec<u32>,
     net_devices: Vec<Value>,
@@ -78,7 +78,7 @@ struct DeviceNode {
 
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-struct Mount {
+struct CdiMount {
     host_path: String,
     container_path: String,
     options: Vec<String>,
@@ -88,7 +88,7 @@ struct Mount {
 
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-struct Hook {
+struct CdiHook {
     hook_name: String,
     path: String,
     args: Vec<String>,
@@ -100,10 +100,10 @@ struct Hook {
 #[must_use]
 pub fn is_cdi_name(text: &str) -> bool {
     let word = |text: &str, others: &str| {
-        let fits = |c: char| c.is_ascii_alphanumeric() || others.contains(c);
+        let is_allowed = |c: char| c.is_ascii_alphanumeric() || others.contains(c);
         text.starts_with(|c: char| c.is_ascii_alphanumeric())
             && text.ends_with(|c: char| c.is_ascii_alphanumeric())
-            && text.chars().all(fits)
+            && text.chars().all(is_allowed)
     };
     text.split_once('=').is_some_and(|(kind, name)| {
         let kind = kind.split_once('/');
@@ -129,9 +129,9 @@ pub(crate) fn apply(names: &[String], dirs: &[PathBuf], spec: &mut Value) -> Res
     }
     let mut files = BTreeSet::new();
     for name in names {
-        let Found { device, file, .. } = &registry.devices[name];
+        let DeviceDefinition { device, file, .. } = &registry.devices[name];
         if let Some(other) = registry.conflicts.get(name) {
-            return Err(CdiError::Twice { name: name.clone(), files: (file.clone(), other.clone()) });
+            return Err(CdiError::Duplicate { name: name.clone(), files: (file.clone(), other.clone()) });
         }
         // The changes that a file defines for all its devices are only applied once.
         if files.insert(file) {
@@ -145,16 +145,16 @@ pub(crate) fn apply(names: &[String], dirs: &[PathBuf], spec: &mut Value) -> Res
 /// All device definitions.
 #[derive(Default)]
 struct Registry {
-    devices: BTreeMap<String, Found>,
+    devices: BTreeMap<String, DeviceDefinition>,
     /// The changes that apply to all devices of a file.
     files: BTreeMap<PathBuf, Edits>,
     /// Devices that are defined twice in the same directory, with the second file.
     conflicts: BTreeMap<String, PathBuf>,
-    broken: Vec<String>,
+    read_errors: Vec<String>,
 }
 
-struct Found {
-    device: Device,
+struct DeviceDefinition {
+    device: CdiDevice,
     file: PathBuf,
     /// The index of the file's directory.
     dir: usize,
@@ -172,14 +172,14 @@ impl Registry {
                 match read_file(&path) {
                     None => {}
                     Some(Ok(file)) => registry.add(index, path, file),
-                    Some(Err(why)) => registry.broken.push(format!("cannot read {}: {why}", path.display())),
+                    Some(Err(reason)) => registry.read_errors.push(format!("cannot read {}: {reason}", path.display())),
                 }
             }
         }
         registry
     }
 
-    fn add(&mut self, dir: usize, path: PathBuf, file: File) {
+    fn add(&mut self, dir: usize, path: PathBuf, file: CdiFile) {
         for device in file.devices {
             let name = format!("{}={}", file.kind, device.name);
             match self.devices.get(&name) {
@@ -189,7 +189,7 @@ impl Registry {
                 }
                 _ => self.conflicts.remove(&name),
             };
-            self.devices.insert(name, Found { device, file: path.clone(), dir });
+            self.devices.insert(name, DeviceDefinition { device, file: path.clone(), dir });
         }
         self.files.insert(path, file.edits);
     }
@@ -203,12 +203,12 @@ impl Registry {
             (false, true) => format!("no devices are defined in {dirs}"),
             (false, false) => format!("devices defined in {dirs}: {known}"),
         };
-        [vec![known], self.broken.clone()].concat().join("; ")
+        [vec![known], self.read_errors.clone()].concat().join("; ")
     }
 }
 
 /// Reads a CDI file. Returns `None` for files with other extensions.
-fn read_file(path: &Path) -> Option<Result<File, String>> {
+fn read_file(path: &Path) -> Option<Result<CdiFile, String>> {
     let extension = path.extension()?.to_str()?;
     if !matches!(extension, "json" | "yaml" | "yml") {
         return None;
@@ -233,7 +233,7 @@ impl Edits {
             (!self.net_devices.is_empty(), "network devices (netDevices)"),
             (!self.intel_rdt.is_null(), "shares of caches and memory bandwidth (intelRdt)"),
         ];
-        if let Some((_, what)) = unsupported.into_iter().find(|(asked, _)| *asked) {
+        if let Some((_, what)) = unsupported.into_iter().find(|(requested, _)| *requested) {
             return Err(CdiError::Unsupported { name: name.to_owned(), what });
         }
         let env = list(&mut spec["process"]["env"]);
@@ -245,7 +245,7 @@ impl Edits {
         for node in &self.device_nodes {
             node.apply(name, spec)?;
         }
-        list(&mut spec["mounts"]).extend(self.mounts.iter().map(Mount::to_spec));
+        list(&mut spec["mounts"]).extend(self.mounts.iter().map(CdiMount::to_spec));
         for hook in &self.hooks {
             list(&mut spec["hooks"][&hook.hook_name]).push(hook.to_spec());
         }
@@ -283,7 +283,7 @@ impl DeviceNode {
     }
 }
 
-impl Mount {
+impl CdiMount {
     fn to_spec(&self) -> Value {
         let mut options = self.options.clone();
         let kind = if self.kind.is_empty() { "bind" } else { &self.kind };
@@ -294,7 +294,7 @@ impl Mount {
     }
 }
 
-impl Hook {
+impl CdiHook {
     fn to_spec(&self) -> Value {
         json!({"path": self.path, "args": self.args, "env": self.env, "timeout": self.timeout})
     }

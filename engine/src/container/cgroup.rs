@@ -8,7 +8,7 @@ use libcontainer::oci_spec::runtime::LinuxResources;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::container::usage::Usage;
+use crate::container::usage::ResourceUsage;
 
 pub(crate) const ROOT: &str = "/sys/fs/cgroup";
 
@@ -40,7 +40,7 @@ impl CgroupDriver {
 
     /// Returns the default parent cgroup of containers.
     #[must_use]
-    pub const fn usual_parent(self) -> &'static str {
+    pub const fn default_parent(self) -> &'static str {
         match self {
             Self::Cgroupfs => "/skep",
             Self::Systemd => "skep.slice",
@@ -82,7 +82,8 @@ impl Cgroup {
         Self(Path::new("/").join(parts.collect::<PathBuf>()).join(id))
     }
 
-    /// Returns whether the cgroup is unknown, because an early version started the container.
+    /// Returns whether the cgroup is unknown, because an earlier version of Skep started the
+    /// container without recording it.
     pub(crate) fn is_unknown(&self) -> bool {
         self.0.as_os_str().is_empty()
     }
@@ -114,7 +115,7 @@ impl Cgroup {
     }
 
     /// Returns the file with the number of out-of-memory kills.
-    pub(crate) fn kills_file(&self) -> PathBuf {
+    pub(crate) fn oom_counter_file(&self) -> PathBuf {
         let v1 = Path::new(ROOT).join("memory");
         if v1.exists() {
             self.dir(&v1).join("memory.oom_control")
@@ -123,28 +124,28 @@ impl Cgroup {
         }
     }
 
-    /// Changes the limits, which are in the format of the OCI runtime spec. If systemd manages the
-    /// cgroup, it is informed, because it would otherwise reset the limits.
+    /// Changes the limits, which are in the format of the OCI runtime spec. Also passes them to
+    /// systemd if it manages the cgroup, because systemd would otherwise reset them.
     pub(crate) fn limit(&self, id: &str, limits: Value) -> io::Result<()> {
         if self.is_managed_by_systemd() {
             let mut for_systemd = limits.clone();
             remove_cpusets(&mut for_systemd);
             apply(&manager(self.0.clone(), id)?, for_systemd)?;
         }
-        self.limit_now(id, limits)
+        self.set_limits_directly(id, limits)
     }
 
     /// Like [`limit`](Self::limit), but does not inform systemd, which would take longer.
-    pub(crate) fn limit_now(&self, id: &str, limits: Value) -> io::Result<()> {
+    pub(crate) fn set_limits_directly(&self, id: &str, limits: Value) -> io::Result<()> {
         apply(&self.reader(id)?, limits)
     }
 
     /// Returns the container's resource usage.
-    pub(crate) fn usage(&self, id: &str) -> io::Result<Usage> {
+    pub(crate) fn usage(&self, id: &str) -> io::Result<ResourceUsage> {
         if has_cgroups_v2() {
-            return Usage::read(&self.dir(Path::new(ROOT)));
+            return ResourceUsage::read(&self.dir(Path::new(ROOT)));
         }
-        self.reader(id)?.stats().map(Usage::from).map_err(io::Error::other)
+        self.reader(id)?.stats().map(ResourceUsage::from).map_err(io::Error::other)
     }
 
     /// Returns a manager that accesses the cgroup directly, without systemd.
@@ -167,10 +168,10 @@ fn apply(manager: &AnyCgroupManager, limits: Value) -> io::Result<()> {
 }
 
 /// Returns the cgroup directory of a process. Only for cgroups v2.
-pub(crate) fn dir_of(pid: i32) -> io::Result<PathBuf> {
-    let places = fs::read_to_string(format!("/proc/{pid}/cgroup"))?;
-    let place = places.lines().find_map(|line| line.strip_prefix("0::/"));
-    place.map(|place| Path::new(ROOT).join(place)).ok_or_else(|| io::ErrorKind::NotFound.into())
+pub(crate) fn process_cgroup_dir(pid: i32) -> io::Result<PathBuf> {
+    let cgroups = fs::read_to_string(format!("/proc/{pid}/cgroup"))?;
+    let cgroup = cgroups.lines().find_map(|line| line.strip_prefix("0::/"));
+    cgroup.map(|cgroup| Path::new(ROOT).join(cgroup)).ok_or_else(|| io::ErrorKind::NotFound.into())
 }
 
 /// Returns the directory of a systemd slice. For example, `a-b.slice` is a subdirectory of
@@ -203,8 +204,8 @@ mod tests {
         assert_eq!(of("skep.slice"), Path::new("/skep.slice/skep-abc.scope"));
         assert_eq!(of("a-b-c.slice"), Path::new("/a.slice/a-b.slice/a-b-c.slice/skep-abc.scope"));
         assert_eq!(of("-.slice"), Path::new("/skep-abc.scope"));
-        for wrong in ["/skep", "skep", ".slice", "a--b.slice", "-a.slice", "a/b.slice", "a:b.slice"] {
-            assert!(CgroupDriver::Systemd.check_parent(wrong).is_err(), "{wrong}");
+        for invalid in ["/skep", "skep", ".slice", "a--b.slice", "-a.slice", "a/b.slice", "a:b.slice"] {
+            assert!(CgroupDriver::Systemd.check_parent(invalid).is_err(), "{invalid}");
         }
         assert!(CgroupDriver::Systemd.check_parent("a-b.slice").is_ok());
     }

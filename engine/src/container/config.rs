@@ -10,7 +10,7 @@ use skep_api::container::{HealthConfig, Ulimit};
 use skep_engine_api::container::HostConfig;
 use skep_images::digest::Digest;
 pub use skep_local_net::PublishedPort;
-use skep_local_net::{DEFAULT_NETWORK, WantedPlace};
+use skep_local_net::{DEFAULT_NETWORK, EndpointSpec};
 use skep_log_drivers::config::LogConfig;
 
 use crate::container::id_map::IdMap;
@@ -234,7 +234,7 @@ pub enum NetworkMode {
     /// The network namespace of another container, given by its id. That container must be running.
     Container(String),
     /// Networks chosen by the user. If empty, the container only has a loopback interface.
-    Local(Vec<WantedPlace>),
+    Local(Vec<EndpointSpec>),
     /// Networks of the swarm, for containers of services.
     Joined(Vec<JoinedNetwork>),
 }
@@ -248,16 +248,16 @@ impl NetworkMode {
             Self::Host => "host".into(),
             Self::None => "none".into(),
             Self::Container(id) => format!("container:{id}"),
-            Self::Local(places) => places.first().map_or_else(|| "none".into(), |place| place.network.clone()),
+            Self::Local(specs) => specs.first().map_or_else(|| "none".into(), |spec| spec.network.clone()),
             Self::Joined(_) => "default".into(),
         }
     }
 
     /// Returns whether the container uses the engine's DNS server.
-    pub(crate) fn serves_names(&self) -> bool {
+    pub(crate) fn uses_embedded_dns(&self) -> bool {
         match self {
             Self::Bridge | Self::Host | Self::None | Self::Container(_) => false,
-            Self::Local(places) => places.iter().any(|place| place.network != DEFAULT_NETWORK),
+            Self::Local(specs) => specs.iter().any(|spec| spec.network != DEFAULT_NETWORK),
             Self::Joined(_) => true,
         }
     }
@@ -329,15 +329,15 @@ impl ContainerConfig {
     /// Returns the masked paths, or `None` if the container is privileged.
     #[must_use]
     pub fn masked_paths(&self) -> Option<Vec<String>> {
-        let usual = || MASKED.iter().map(|&path| path.to_owned()).chain(thermal_throttle_paths()).collect();
-        (!self.privileged).then(|| self.masked_paths.clone().unwrap_or_else(usual))
+        let default = || MASKED.iter().map(|&path| path.to_owned()).chain(thermal_throttle_paths()).collect();
+        (!self.privileged).then(|| self.masked_paths.clone().unwrap_or_else(default))
     }
 
     /// Returns the read-only paths, or `None` if the container is privileged.
     #[must_use]
     pub fn read_only_paths(&self) -> Option<Vec<String>> {
-        let usual = || READ_ONLY.iter().map(|&path| path.to_owned()).collect();
-        (!self.privileged).then(|| self.read_only_paths.clone().unwrap_or_else(usual))
+        let default = || READ_ONLY.iter().map(|&path| path.to_owned()).collect();
+        (!self.privileged).then(|| self.read_only_paths.clone().unwrap_or_else(default))
     }
 
     /// Returns the size of `/dev/shm`.
@@ -369,14 +369,14 @@ impl ContainerConfig {
     }
 
     /// Returns whether the default seccomp profile applies.
-    pub(crate) fn has_filter(&self) -> bool {
+    pub(crate) fn uses_default_seccomp(&self) -> bool {
         self.seccomp && !self.privileged && self.seccomp_profile.is_null()
     }
 
     /// Returns whether the engine compiles the seccomp filter in advance. External runtimes compile
     /// it themselves.
-    pub(crate) fn has_compiled_filter(&self) -> bool {
-        self.has_filter() && self.runtime.is_none()
+    pub(crate) fn uses_precompiled_seccomp(&self) -> bool {
+        self.uses_default_seccomp() && self.runtime.is_none()
     }
 
     /// Returns whether the process is started as root and
@@ -401,11 +401,13 @@ pub enum MountSource {
         propagation: String,
         /// Whether to leave out other mounts below the path (`bind-nonrecursive`).
         #[serde(default)]
-        alone: bool,
+        #[serde(rename = "alone")]
+        non_recursive: bool,
         /// Whether mounts below the path stay writable if the mount is read-only
         /// (`bind-recursive=writable`).
         #[serde(default)]
-        writable_below: bool,
+        #[serde(rename = "writable_below")]
+        writable_submounts: bool,
     },
     /// The name of an anonymous volume is empty until the container is created.
     Volume {
@@ -441,9 +443,9 @@ pub enum MountSource {
 impl ContainerConfig {
     /// Returns whether the container was created from the image or mounts it.
     pub(crate) fn uses_image(&self, id: &str) -> bool {
-        let shows =
+        let mounts_image =
             |mount: &ContainerMount| matches!(&mount.source, MountSource::Image { image_id, .. } if image_id == id);
-        self.image_id == id || self.mounts.iter().any(shows)
+        self.image_id == id || self.mounts.iter().any(mounts_image)
     }
 }
 

@@ -30,7 +30,7 @@ pub(crate) fn rules(config: &ContainerConfig) -> Value {
     }
     rules.push(json!({"allow": true, "type": "c", "major": 136, "access": "rwm"}));
     for device in &config.devices {
-        for node in found(&device.host_path, &device.path) {
+        for node in find_nodes(&device.host_path, &device.path) {
             rules.push(json!({
                 "allow": true, "type": node.kind, "major": node.major, "minor": node.minor, "access": device.access,
             }));
@@ -46,19 +46,20 @@ pub(crate) fn nodes(config: &ContainerConfig) -> Value {
     // A privileged container already has all devices of the host. Only add those that get another
     // path.
     let configured = config.devices.iter().filter(|device| !config.privileged || device.path != device.host_path);
-    let mut nodes: Vec<Node> = configured.flat_map(|device| found(&device.host_path, &device.path)).collect();
+    let mut nodes: Vec<DeviceFile> =
+        configured.flat_map(|device| find_nodes(&device.host_path, &device.path)).collect();
     if config.privileged {
         let taken: BTreeSet<String> = nodes.iter().map(|node| node.path.clone()).collect();
-        let host = found("/dev", "/dev").into_iter();
+        let host = find_nodes("/dev", "/dev").into_iter();
         nodes.extend(host.filter(|node| !is_standard(&node.path) && !taken.contains(&node.path)));
     }
-    Value::Array(nodes.iter().map(Node::to_spec).collect())
+    Value::Array(nodes.iter().map(DeviceFile::to_spec).collect())
 }
 
 /// Returns the device node at `host_path`, to be created at `path`, in the format of the OCI
 /// runtime spec.
 pub(crate) fn node_at(host_path: &str, path: &str) -> io::Result<Value> {
-    match found(host_path, path).as_slice() {
+    match find_nodes(host_path, path).as_slice() {
         [node] if fs::metadata(host_path)?.file_type().is_dir() || node.path != path => Err(not_a_device()),
         [node] => Ok(node.to_spec()),
         _ => {
@@ -79,8 +80,8 @@ pub fn is_device_rule(text: &str) -> bool {
 
 /// Returns whether the path is a device or a directory that contains devices.
 #[must_use]
-pub fn holds_device(path: &str) -> bool {
-    !found(path, path).is_empty()
+pub fn contains_device(path: &str) -> bool {
+    !find_nodes(path, path).is_empty()
 }
 
 /// Returns the major and minor number of a block device.
@@ -116,7 +117,7 @@ pub(crate) fn confine(spec: &Path, pid: i32) -> io::Result<()> {
     }
     let spec: Spec = serde_json::from_slice(&fs::read(spec)?)?;
     let Some(program) = program(&spec.linux.resources.devices) else { return Ok(()) };
-    Program::load(ProgramKind::Devices, &program)?.attach_to_cgroup(File::open(cgroup::dir_of(pid)?)?)
+    Program::load(ProgramKind::Devices, &program)?.attach_to_cgroup(File::open(cgroup::process_cgroup_dir(pid)?)?)
 }
 
 /// The relevant parts of the OCI runtime spec.
@@ -127,17 +128,17 @@ struct Spec {
 
 #[derive(Deserialize)]
 struct Linux {
-    resources: Resources,
+    resources: SpecResources,
 }
 
 #[derive(Deserialize)]
-struct Resources {
-    devices: Vec<Rule>,
+struct SpecResources {
+    devices: Vec<DeviceRule>,
 }
 
 /// A device rule. Missing values match any device.
 #[derive(Deserialize)]
-struct Rule {
+struct DeviceRule {
     allow: bool,
     #[serde(rename = "type")]
     kind: Option<String>,
@@ -159,7 +160,7 @@ mod device_context {
 /// Returns a BPF program that enforces the rules, or `None` if a rule allows everything. Each
 /// matching rule clears the access bits it allows from the requested ones. Access is granted if no
 /// bit is left. Only the first rule denies anything, so `allow: false` rules need no code.
-fn program(rules: &[Rule]) -> Option<Vec<u64>> {
+fn program(rules: &[DeviceRule]) -> Option<Vec<u64>> {
     let (kind, access, major, minor) = (R2, R3, R4, R5);
     let mut code = Assembler::default();
     code.load(Width::Word, kind, R1, device_context::KIND_AND_ACCESS);
@@ -174,19 +175,20 @@ fn program(rules: &[Rule]) -> Option<Vec<u64>> {
             Some("c") => Some(device_context::CHAR),
             _ => None,
         };
-        let wanted = [(kind, of_kind), (major, rule.major), (minor, rule.minor)];
-        let given = [('m', 1), ('r', 2), ('w', 4)].into_iter().filter(|(letter, _)| rule.access.contains(*letter));
-        let given = given.map(|(_, bit)| bit).sum::<i32>();
-        if given == 7 && wanted.iter().all(|(_, value)| value.is_none()) {
+        let conditions = [(kind, of_kind), (major, rule.major), (minor, rule.minor)];
+        let allowed_bits =
+            [('m', 1), ('r', 2), ('w', 4)].into_iter().filter(|(letter, _)| rule.access.contains(*letter));
+        let allowed_bits = allowed_bits.map(|(_, bit)| bit).sum::<i32>();
+        if allowed_bits == 7 && conditions.iter().all(|(_, value)| value.is_none()) {
             return None;
         }
         let next = format!("after rule {number}");
-        for (register, value) in wanted {
+        for (register, value) in conditions {
             if let Some(value) = value {
                 code.jump_if(register, JumpCondition::NotEqual, value, next.clone());
             }
         }
-        code.mask(access, !given);
+        code.mask(access, !allowed_bits);
         code.label(next);
     }
     code.set(R0, 1);
@@ -197,7 +199,7 @@ fn program(rules: &[Rule]) -> Option<Vec<u64>> {
     Some(code.finish())
 }
 
-struct Node {
+struct DeviceFile {
     path: String,
     kind: &'static str,
     major: u64,
@@ -207,7 +209,7 @@ struct Node {
     gid: u32,
 }
 
-impl Node {
+impl DeviceFile {
     fn to_spec(&self) -> Value {
         json!({"path": self.path, "type": self.kind, "major": self.major, "minor": self.minor,
             "fileMode": self.mode & 0o777, "uid": self.uid, "gid": self.gid})
@@ -216,11 +218,11 @@ impl Node {
 
 /// Returns the device at `host_path`, or all devices below that directory, with their paths below
 /// `path`.
-fn found(host_path: &str, path: &str) -> Vec<Node> {
+fn find_nodes(host_path: &str, path: &str) -> Vec<DeviceFile> {
     let Ok(meta) = fs::metadata(host_path) else { return Vec::new() };
     let kind = meta.file_type();
     if kind.is_char_device() || kind.is_block_device() {
-        return vec![Node {
+        return vec![DeviceFile {
             path: path.to_owned(),
             kind: if kind.is_block_device() { "b" } else { "c" },
             major: major(meta.rdev()),
@@ -235,16 +237,16 @@ fn found(host_path: &str, path: &str) -> Vec<Node> {
     let entries = entries.filter(|entry| entry.file_type().is_ok_and(|kind| !kind.is_symlink()));
     let below = entries.flat_map(|entry| {
         let name = entry.file_name().to_string_lossy().into_owned();
-        found(&Path::new(host_path).join(&name).to_string_lossy(), &Path::new(path).join(&name).to_string_lossy())
+        find_nodes(&Path::new(host_path).join(&name).to_string_lossy(), &Path::new(path).join(&name).to_string_lossy())
     });
     below.collect()
 }
 
 /// Returns whether the runtime creates this device itself, or the path belongs to a separate mount.
 fn is_standard(path: &str) -> bool {
-    const USUAL: [&str; 8] = ["null", "zero", "full", "random", "urandom", "tty", "console", "ptmx"];
+    const STANDARD: [&str; 8] = ["null", "zero", "full", "random", "urandom", "tty", "console", "ptmx"];
     let rest = path.trim_start_matches("/dev/");
-    USUAL.contains(&rest) || ["pts/", "shm/", "mqueue/", ".lxc", ".udev"].iter().any(|below| rest.starts_with(below))
+    STANDARD.contains(&rest) || ["pts/", "shm/", "mqueue/", ".lxc", ".udev"].iter().any(|below| rest.starts_with(below))
 }
 
 #[cfg(test)]
@@ -274,13 +276,13 @@ mod tests {
         let nodes = nodes(&ContainerConfig { privileged: true, devices, ..ContainerConfig::default() });
         let paths: Vec<_> = nodes.as_array().unwrap().iter().map(|node| node["path"].as_str().unwrap()).collect();
         assert_eq!(paths.iter().filter(|path| **path == "/dev/nothing").count(), 1, "{paths:?}");
-        let others = found("/dev", "/dev").into_iter().filter(|node| !is_standard(&node.path));
+        let others = find_nodes("/dev", "/dev").into_iter().filter(|node| !is_standard(&node.path));
         assert_eq!(paths.len(), others.count() + 1, "{paths:?}");
     }
 
     #[test]
     fn bpf_program_enforces_the_rules() {
-        let rules_of = |config: &ContainerConfig| serde_json::from_value::<Vec<Rule>>(rules(config)).unwrap();
+        let rules_of = |config: &ContainerConfig| serde_json::from_value::<Vec<DeviceRule>>(rules(config)).unwrap();
         let config = ContainerConfig {
             device_rules: ["c 10:200 r", "c 10:200 w", "b 8:* r", "a 77:1 w"].map(str::to_owned).into(),
             ..ContainerConfig::default()

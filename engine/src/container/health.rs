@@ -54,7 +54,7 @@ impl HealthMonitor {
     }
 
     /// Returns the delay before the next check, which is shorter during the start period.
-    pub(crate) fn pause(&self, now: Instant) -> Duration {
+    pub(crate) fn next_delay(&self, now: Instant) -> Duration {
         let starting = self.status == HealthStatus::Starting && now < self.started + self.check.start_period;
         if starting { self.check.start_interval.min(self.check.interval) } else { self.check.interval }
     }

@@ -64,7 +64,7 @@ impl IdMap {
             for file in [SUBUID, SUBGID] {
                 allocate_range(file).map_err(|cause| IdMapError::File(file, cause))?;
             }
-            return Self::of(&[DEFAULT_USER.to_owned()], &[DEFAULT_USER.to_owned()]);
+            return Self::from_subordinate_ids(&[DEFAULT_USER.to_owned()], &[DEFAULT_USER.to_owned()]);
         }
         let (user, group) = text.split_once(':').unwrap_or((text, ""));
         let found = match user.parse() {
@@ -74,20 +74,20 @@ impl IdMap {
         let found = found.ok().flatten().ok_or_else(|| IdMapError::Unknown(user.to_owned()))?;
         let users = [found.name.clone(), found.uid.to_string()];
         if group.is_empty() {
-            return Self::of(&users, &[found.name, found.gid.to_string()]);
+            return Self::from_subordinate_ids(&users, &[found.name, found.gid.to_string()]);
         }
         let found = match group.parse() {
             Ok(gid) => Group::from_gid(Gid::from_raw(gid)),
             Err(_) => Group::from_name(group),
         };
         let found = found.ok().flatten().ok_or_else(|| IdMapError::Unknown(group.to_owned()))?;
-        Self::of(&users, &[found.name, found.gid.to_string()])
+        Self::from_subordinate_ids(&users, &[found.name, found.gid.to_string()])
     }
 
-    fn of(users: &[String], groups: &[String]) -> Result<Self, IdMapError> {
+    fn from_subordinate_ids(users: &[String], groups: &[String]) -> Result<Self, IdMapError> {
         let first = |file: &'static str, names: &[String]| {
             let text = fs::read_to_string(file).unwrap_or_default();
-            range_of(&text, names).ok_or_else(|| IdMapError::NoRange { file, name: names[0].clone() })
+            find_range(&text, names).ok_or_else(|| IdMapError::NoRange { file, name: names[0].clone() })
         };
         let (uids, gids) = (first(SUBUID, users)?, first(SUBGID, groups)?);
         Ok(Self { uid: uids.0, gid: gids.0, len: uids.1.min(gids.1) })
@@ -95,10 +95,10 @@ impl IdMap {
 }
 
 /// Returns the start and length of the first id range that belongs to one of `names`.
-fn range_of(text: &str, names: &[String]) -> Option<(u32, u32)> {
+fn find_range(text: &str, names: &[String]) -> Option<(u32, u32)> {
     ranges(text)
         .find(|(name, _, len)| names.iter().any(|wanted| wanted == name) && *len > 0)
-        .map(|(_, at, len)| (at, len))
+        .map(|(_, start, len)| (start, len))
 }
 
 fn ranges(text: &str) -> impl Iterator<Item = (&str, u32, u32)> {
@@ -115,22 +115,22 @@ fn allocate_range(file: &str) -> io::Result<()> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
         read => read?,
     };
-    if range_of(&text, &[DEFAULT_USER.to_owned()]).is_some() {
+    if find_range(&text, &[DEFAULT_USER.to_owned()]).is_some() {
         return Ok(());
     }
-    let end = ranges(&text).map(|(_, at, len)| at.saturating_add(len)).max().unwrap_or(0).max(FIRST_ID);
+    let end = ranges(&text).map(|(_, start, len)| start.saturating_add(len)).max().unwrap_or(0).max(FIRST_ID);
     if end.checked_add(DEFAULT_LEN).is_none() {
         return Err(io::Error::other("no free subordinate ids"));
     }
-    let gap = if text.is_empty() || text.ends_with('\n') { "" } else { "\n" };
-    let line = format!("{gap}{DEFAULT_USER}:{end}:{DEFAULT_LEN}\n");
+    let separator = if text.is_empty() || text.ends_with('\n') { "" } else { "\n" };
+    let line = format!("{separator}{DEFAULT_USER}:{end}:{DEFAULT_LEN}\n");
     fs::OpenOptions::new().create(true).append(true).open(file)?.write_all(line.as_bytes())
 }
 
 /// A mapping together with its user namespace and its id-mapped mounts of the data directory. All
 /// containers with this mapping share them.
 #[derive(Clone, Debug)]
-pub(crate) struct Shift {
+pub(crate) struct UserRemap {
     map: IdMap,
     data_dir: PathBuf,
     /// The directory with the pinned user namespace and the mounts. It is lost when the host
@@ -138,7 +138,7 @@ pub(crate) struct Shift {
     dir: PathBuf,
 }
 
-impl Shift {
+impl UserRemap {
     pub(crate) fn new(map: IdMap, data_dir: &Path, mounts_dir: &Path) -> Self {
         let dir = mounts_dir.join("id-maps").join(format!("{}-{}-{}", map.uid, map.gid, map.len));
         Self { map, data_dir: data_dir.to_owned(), dir }
@@ -153,19 +153,19 @@ impl Shift {
         self.map.gid
     }
 
-    fn data_view(&self) -> PathBuf {
+    fn mapped_data_dir(&self) -> PathBuf {
         self.dir.join("data")
     }
 
     /// Returns the path in the id-mapped mounts for a path in the data directory. Returns other
     /// paths unchanged.
-    pub(crate) fn view(&self, path: &Path) -> PathBuf {
-        path.strip_prefix(&self.data_dir).map_or_else(|_| path.to_owned(), |rest| self.data_view().join(rest))
+    pub(crate) fn mapped_path(&self, path: &Path) -> PathBuf {
+        path.strip_prefix(&self.data_dir).map_or_else(|_| path.to_owned(), |rest| self.mapped_data_dir().join(rest))
     }
 
     /// Returns `uidMappings` and `gidMappings` for an OCI runtime spec.
     pub(crate) fn mappings(&self) -> [Value; 2] {
-        [self.map.uid, self.map.gid].map(|at| json!([{"containerID": 0, "hostID": at, "size": self.map.len}]))
+        [self.map.uid, self.map.gid].map(|start| json!([{"containerID": 0, "hostID": start, "size": self.map.len}]))
     }
 
     /// Returns the host ids for a user and group of a container.
@@ -180,13 +180,13 @@ impl Shift {
     /// concurrently.
     pub(crate) fn ensure(&self, helper: &HelperProgram) -> io::Result<()> {
         let user = self.user_namespace();
-        let views = MAPPED_DIRS.map(|name| (self.data_dir.join(name), self.data_view().join(name)));
+        let views = MAPPED_DIRS.map(|name| (self.data_dir.join(name), self.mapped_data_dir().join(name)));
         views.iter().try_for_each(|(_, view)| fs::create_dir_all(view))?;
         // Files keep their permissions in these mounts, so prevent other users of the host from
         // entering them.
         chown(&self.dir, Some(0), Some(self.map.gid))?;
         fs::set_permissions(&self.dir, fs::Permissions::from_mode(0o710))?;
-        if !is_pin(&user) {
+        if !is_pinned_namespace(&user) {
             pin_namespace(helper, NamespaceKind::User, &user, |pid| {
                 fs::write(format!("/proc/{pid}/uid_map"), format!("0 {} {}", self.map.uid, self.map.len))?;
                 fs::write(format!("/proc/{pid}/gid_map"), format!("0 {} {}", self.map.gid, self.map.len))
@@ -199,7 +199,7 @@ impl Shift {
             if is_mounted(&view)? {
                 continue;
             }
-            bind::mount_shifted(&dir, &view, users.as_fd()).map_err(|error| {
+            bind::mount_id_mapped(&dir, &view, users.as_fd()).map_err(|error| {
                 let what = "cannot map the owners of files: this requires Linux 5.19 and a file system such as ext4, xfs \
                             or btrfs at";
                 io::Error::new(error.kind(), format!("{what} {}: {error}", dir.display()))
@@ -212,16 +212,16 @@ impl Shift {
     /// containers.
     pub(crate) fn run<T: Send>(&self, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
         std::thread::scope(|scope| {
-            let working = scope.spawn(|| {
+            let worker = scope.spawn(|| {
                 sys::create_files_as(self.map.uid, self.map.gid)?;
                 work()
             });
-            working.join().map_err(|_| io::Error::other("the operation panicked"))?
+            worker.join().map_err(|_| io::Error::other("the operation panicked"))?
         })
     }
 }
 
-fn is_pin(path: &Path) -> bool {
+fn is_pinned_namespace(path: &Path) -> bool {
     nix::sys::statfs::statfs(path).is_ok_and(|found| found.filesystem_type() == nix::sys::statfs::NSFS_MAGIC)
 }
 
@@ -232,7 +232,7 @@ mod tests {
     #[test]
     fn id_ranges_are_found_by_name_or_number() {
         let text = "# ids\nme:100000:65536\nbroken\n1001:165536:0\n1001:231072:1000\n";
-        let range = |name: &str| range_of(text, &[name.to_owned()]);
+        let range = |name: &str| find_range(text, &[name.to_owned()]);
         assert_eq!(range("me"), Some((100_000, 65_536)));
         assert_eq!(range("1001"), Some((231_072, 1000)));
         assert_eq!(range("broken"), None);
@@ -253,13 +253,13 @@ mod tests {
     #[test]
     fn paths_in_the_data_directory_are_translated() {
         let map = IdMap { uid: 100_000, gid: 200_000, len: 1000 };
-        let shift = Shift::new(map, Path::new("/data"), Path::new("/run/x"));
+        let remap = UserRemap::new(map, Path::new("/data"), Path::new("/run/x"));
         assert_eq!(
-            shift.view(Path::new("/data/volumes/a")),
+            remap.mapped_path(Path::new("/data/volumes/a")),
             Path::new("/run/x/id-maps/100000-200000-1000/data/volumes/a")
         );
-        assert_eq!(shift.view(Path::new("/etc/hosts")), Path::new("/etc/hosts"));
-        assert_eq!(shift.host_ids(5, 7).unwrap(), (100_005, 200_007));
-        assert!(shift.host_ids(0, 1000).is_err());
+        assert_eq!(remap.mapped_path(Path::new("/etc/hosts")), Path::new("/etc/hosts"));
+        assert_eq!(remap.host_ids(5, 7).unwrap(), (100_005, 200_007));
+        assert!(remap.host_ids(0, 1000).is_err());
     }
 }

@@ -64,7 +64,7 @@ fn hook(late: &[Value], rootfs: &Path, errors: &Path) -> Value {
 /// Runs `skep shim-mounts ROOT ERRORS MOUNTS`: makes the given mounts in a container's root. Writes
 /// errors to the file ERRORS.
 pub fn late_mounts_main(root: &Path, errors: &Path, mounts: &str) -> i32 {
-    match serde_json::from_str(mounts).map_err(io::Error::other).and_then(|mounts: Vec<_>| make_all(root, &mounts)) {
+    match serde_json::from_str(mounts).map_err(io::Error::other).and_then(|mounts: Vec<_>| mount_all(root, &mounts)) {
         Ok(()) => 0,
         Err(error) => {
             drop(fs::write(errors, with_causes(&error)));
@@ -73,29 +73,30 @@ pub fn late_mounts_main(root: &Path, errors: &Path, mounts: &str) -> i32 {
     }
 }
 
-fn make_all(root: &Path, mounts: &[LateMount]) -> io::Result<()> {
+fn mount_all(root: &Path, mounts: &[LateMount]) -> io::Result<()> {
     for mount in mounts {
-        let made = mount.make(root).map_err(|error| {
-            let (source, place) = (mount.source.display(), mount.destination.display());
-            io::Error::new(error.kind(), format!("cannot mount {source} at {place}: {error}"))
+        let result = mount.make(root).map_err(|error| {
+            let (source, mount_point) = (mount.source.display(), mount.destination.display());
+            io::Error::new(error.kind(), format!("cannot mount {source} at {mount_point}: {error}"))
         });
-        match made {
+        match result {
             // The directory mounted at /dev may not contain `pts`.
             Err(error) if mount.destination == Path::new(TERMINALS) && error.kind() == io::ErrorKind::NotFound => {}
-            made => made?,
+            result => result?,
         }
     }
     let has_own_dev = mounts.iter().any(|mount| mount.destination == Path::new("/dev"));
-    if has_own_dev && let (Ok(own), Ok(place)) = (open_in(root, "dev/pts/ptmx"), open_in(root, "dev/ptmx")) {
-        let how = Bind { depth: Depth::Alone, read_only: None, propagation: (libc::MS_PRIVATE, Depth::Alone) };
-        bind::bind(&path_of(&own), &place, how)?;
+    if has_own_dev && let (Ok(own), Ok(mount_point)) = (open_in(root, "dev/pts/ptmx"), open_in(root, "dev/ptmx")) {
+        let options =
+            Bind { depth: Depth::NonRecursive, read_only: None, propagation: (libc::MS_PRIVATE, Depth::NonRecursive) };
+        bind::bind(&path_of(&own), &mount_point, options)?;
     }
     Ok(())
 }
 
 /// Opens a mount point. The result is always inside the root, even if the path contains symlinks.
 fn open_in(root: &Path, path: impl AsRef<Path>) -> io::Result<File> {
-    root::open_place_in_root(root, path.as_ref())
+    root::open_path_in_root(root, path.as_ref())
 }
 
 fn path_of(file: &File) -> PathBuf {
@@ -104,14 +105,14 @@ fn path_of(file: &File) -> PathBuf {
 
 impl LateMount {
     fn make(&self, root: &Path) -> io::Result<()> {
-        let place = open_in(root, self.destination.strip_prefix("/").unwrap_or(&self.destination))?;
+        let mount_point = open_in(root, self.destination.strip_prefix("/").unwrap_or(&self.destination))?;
         let has = |option: &str| self.options.iter().any(|given| given == option);
         if self.kind == "bind" {
-            let depth_of = |recursive: bool| if recursive { Depth::WithAllBelow } else { Depth::Alone };
+            let depth_of = |recursive: bool| if recursive { Depth::Recursive } else { Depth::NonRecursive };
             let read_only = has("ro").then(|| depth_of(has("rro")));
             return bind::bind(
                 &self.source,
-                &place,
+                &mount_point,
                 Bind { depth: depth_of(has("rbind")), read_only, propagation: self.propagation() },
             );
         }
@@ -123,17 +124,24 @@ impl LateMount {
             ("noexec", MsFlags::MS_NOEXEC),
         ];
         let flags = flags.into_iter().filter(|(name, _)| has(name)).map(|(_, flag)| flag).collect();
-        Ok(mount(Some(&self.source), &path_of(&place), Some(self.kind.as_str()), flags, Some(data.join(",").as_str()))?)
+        Ok(mount(
+            Some(&self.source),
+            &path_of(&mount_point),
+            Some(self.kind.as_str()),
+            flags,
+            Some(data.join(",").as_str()),
+        )?)
     }
 
     fn propagation(&self) -> (u64, Depth) {
         let words = [("private", libc::MS_PRIVATE), ("slave", libc::MS_SLAVE), ("shared", libc::MS_SHARED)];
         let configured = self.options.iter().find_map(|option| {
-            let (word, depth) =
-                option.strip_prefix('r').map_or((option.as_str(), Depth::Alone), |word| (word, Depth::WithAllBelow));
+            let (word, depth) = option
+                .strip_prefix('r')
+                .map_or((option.as_str(), Depth::NonRecursive), |word| (word, Depth::Recursive));
             words.iter().find(|(name, _)| *name == word).map(|(_, flag)| (*flag, depth))
         });
-        configured.unwrap_or((libc::MS_PRIVATE, Depth::WithAllBelow))
+        configured.unwrap_or((libc::MS_PRIVATE, Depth::Recursive))
     }
 }
 

@@ -11,7 +11,7 @@ use crate::container::state::{ContainerState, Exit, Running};
 
 /// The state that the user wants for a container.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Goal {
+pub(crate) enum DesiredState {
     /// The container should run. Its restart policy decides whether it is restarted after an exit.
     #[default]
     Run,
@@ -22,7 +22,7 @@ pub(crate) enum Goal {
 
 /// Something that happened to a container.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Event {
+pub(crate) enum LifecycleEvent {
     StartRequested,
     StopRequested,
     RestartRequested,
@@ -41,7 +41,7 @@ pub(crate) enum Event {
 
 /// An action that the engine has to carry out after an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Action {
+pub(crate) enum LifecycleAction {
     None,
     StartAfter(Duration),
     Remove,
@@ -50,7 +50,7 @@ pub(crate) enum Action {
 /// The data that transitions need in addition to the state.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Lifecycle {
-    pub(crate) goal: Goal,
+    pub(crate) desired_state: DesiredState,
     backoff: RestartBackoff,
     /// The number of automatic restarts.
     pub(crate) restarts: u32,
@@ -59,51 +59,58 @@ pub(crate) struct Lifecycle {
 impl Lifecycle {
     /// Restores the data from the record on disk.
     pub(crate) fn restore(is_stopped_by_user: bool, restarts: u32) -> Self {
-        let goal = if is_stopped_by_user { Goal::Stop } else { Goal::Run };
-        Self { goal, restarts, ..Self::default() }
+        let desired_state = if is_stopped_by_user { DesiredState::Stop } else { DesiredState::Run };
+        Self { desired_state, restarts, ..Self::default() }
     }
 
     /// Updates the state of a container after an event. Returns the action that the engine has to
     /// carry out.
-    pub(crate) fn apply(&mut self, state: &mut ContainerState, event: Event, config: &ContainerConfig) -> Action {
+    pub(crate) fn apply(
+        &mut self,
+        state: &mut ContainerState,
+        event: LifecycleEvent,
+        config: &ContainerConfig,
+    ) -> LifecycleAction {
         match event {
-            Event::StartRequested => (self.goal, self.backoff) = (Goal::Run, RestartBackoff::default()),
-            Event::RestartRequested => self.goal = Goal::Restart,
-            Event::RestartFailed => self.goal = Goal::Stop,
-            Event::StopRequested => {
-                if self.goal == Goal::Run {
-                    self.goal = Goal::Stop;
+            LifecycleEvent::StartRequested => {
+                (self.desired_state, self.backoff) = (DesiredState::Run, RestartBackoff::default())
+            }
+            LifecycleEvent::RestartRequested => self.desired_state = DesiredState::Restart,
+            LifecycleEvent::RestartFailed => self.desired_state = DesiredState::Stop,
+            LifecycleEvent::StopRequested => {
+                if self.desired_state == DesiredState::Run {
+                    self.desired_state = DesiredState::Stop;
                 }
                 if let ContainerState::Restarting(exit) = state {
                     *state = ContainerState::Exited(exit.clone());
                 }
             }
-            Event::DelayEnded => self.restarts += 1,
-            Event::Started(running) => *state = ContainerState::Running(running),
-            Event::ProcessExited => {
+            LifecycleEvent::DelayEnded => self.restarts += 1,
+            LifecycleEvent::Started(running) => *state = ContainerState::Running(running),
+            LifecycleEvent::ProcessExited => {
                 if let ContainerState::Running(running) = state {
                     running.has_exited = true;
                 }
             }
-            Event::StartFailed(exit) => {
+            LifecycleEvent::StartFailed(exit) => {
                 *state = ContainerState::Exited(exit);
                 return self.after_exit(config);
             }
-            Event::Released(exit) => {
+            LifecycleEvent::Released(exit) => {
                 if let Some(delay) = self.restart_delay(&exit, config) {
                     *state = ContainerState::Restarting(exit);
-                    return Action::StartAfter(delay);
+                    return LifecycleAction::StartAfter(delay);
                 }
                 *state = ContainerState::Exited(exit);
                 return self.after_exit(config);
             }
         }
-        Action::None
+        LifecycleAction::None
     }
 
     /// Returns the delay before an automatic restart, or `None` if the container stays stopped.
     fn restart_delay(&mut self, exit: &Exit, config: &ContainerConfig) -> Option<Duration> {
-        if self.goal != Goal::Run {
+        if self.desired_state != DesiredState::Run {
             return None;
         }
         let never_ran = exit.started_at == Timestamp::NEVER;
@@ -111,8 +118,12 @@ impl Lifecycle {
         self.backoff.handle_exit(config.restart, exit.code, ran)
     }
 
-    fn after_exit(&self, config: &ContainerConfig) -> Action {
-        if config.auto_remove && self.goal != Goal::Restart { Action::Remove } else { Action::None }
+    fn after_exit(&self, config: &ContainerConfig) -> LifecycleAction {
+        if config.auto_remove && self.desired_state != DesiredState::Restart {
+            LifecycleAction::Remove
+        } else {
+            LifecycleAction::None
+        }
     }
 }
 
@@ -128,7 +139,10 @@ mod tests {
 
     /// Applies events to a container that has exited. Returns the last action and the name of the
     /// state.
-    fn run(config: &ContainerConfig, events: impl IntoIterator<Item = Event>) -> (Action, &'static str) {
+    fn run(
+        config: &ContainerConfig,
+        events: impl IntoIterator<Item = LifecycleEvent>,
+    ) -> (LifecycleAction, &'static str) {
         let (mut lifecycle, mut state) = (Lifecycle::default(), ContainerState::Exited(exit(0)));
         let last = events.into_iter().map(|event| lifecycle.apply(&mut state, event, config)).last();
         (last.unwrap(), state.as_str())
@@ -137,25 +151,28 @@ mod tests {
     #[test]
     fn restart_policy_applies_unless_a_user_has_stopped_the_container() {
         let config = ContainerConfig { restart: RestartPolicy::Always, ..ContainerConfig::default() };
-        let (action, state) = run(&config, [Event::Released(exit(0))]);
-        assert!(matches!(action, Action::StartAfter(_)));
+        let (action, state) = run(&config, [LifecycleEvent::Released(exit(0))]);
+        assert!(matches!(action, LifecycleAction::StartAfter(_)));
         assert_eq!(state, "restarting");
-        let stopped = [Event::StopRequested, Event::Released(exit(0))];
-        assert_eq!(run(&config, stopped), (Action::None, "exited"));
-        let stopped_before_restart = [Event::Released(exit(0)), Event::StopRequested];
-        assert_eq!(run(&config, stopped_before_restart), (Action::None, "exited"));
-        let started_again = [Event::StopRequested, Event::StartRequested, Event::Released(exit(0))];
-        assert!(matches!(run(&config, started_again).0, Action::StartAfter(_)));
+        let stopped = [LifecycleEvent::StopRequested, LifecycleEvent::Released(exit(0))];
+        assert_eq!(run(&config, stopped), (LifecycleAction::None, "exited"));
+        let stopped_before_restart = [LifecycleEvent::Released(exit(0)), LifecycleEvent::StopRequested];
+        assert_eq!(run(&config, stopped_before_restart), (LifecycleAction::None, "exited"));
+        let started_again =
+            [LifecycleEvent::StopRequested, LifecycleEvent::StartRequested, LifecycleEvent::Released(exit(0))];
+        assert!(matches!(run(&config, started_again).0, LifecycleAction::StartAfter(_)));
     }
 
     #[test]
     fn temporary_container_is_removed_after_its_exit_but_not_during_a_restart() {
         let config = ContainerConfig { auto_remove: true, ..ContainerConfig::default() };
-        assert_eq!(run(&config, [Event::Released(exit(0))]).0, Action::Remove);
-        assert_eq!(run(&config, [Event::StartFailed(exit(127))]).0, Action::Remove);
-        let restart = [Event::RestartRequested, Event::StopRequested, Event::Released(exit(0))];
-        assert_eq!(run(&config, restart).0, Action::None);
-        let failed_restart = [Event::RestartRequested, Event::RestartFailed, Event::Released(exit(0))];
-        assert_eq!(run(&config, failed_restart).0, Action::Remove);
+        assert_eq!(run(&config, [LifecycleEvent::Released(exit(0))]).0, LifecycleAction::Remove);
+        assert_eq!(run(&config, [LifecycleEvent::StartFailed(exit(127))]).0, LifecycleAction::Remove);
+        let restart =
+            [LifecycleEvent::RestartRequested, LifecycleEvent::StopRequested, LifecycleEvent::Released(exit(0))];
+        assert_eq!(run(&config, restart).0, LifecycleAction::None);
+        let failed_restart =
+            [LifecycleEvent::RestartRequested, LifecycleEvent::RestartFailed, LifecycleEvent::Released(exit(0))];
+        assert_eq!(run(&config, failed_restart).0, LifecycleAction::Remove);
     }
 }

@@ -29,7 +29,7 @@ pub fn can_limit_swap() -> bool {
 }
 
 pub(crate) fn resources(config: &ContainerConfig) -> Value {
-    let mut resources = limits_of(config);
+    let mut resources = updatable_limits(config);
     resources["devices"] = devices::rules(config);
     resources
 }
@@ -57,7 +57,7 @@ fn block_limits(limits: &ResourceLimits) -> Value {
 }
 
 /// Returns the limits that can be changed while the container is running.
-pub(crate) fn limits_of(config: &ContainerConfig) -> Value {
+pub(crate) fn updatable_limits(config: &ContainerConfig) -> Value {
     let limits = &config.limits;
     let mut cpu = json!({});
     if limits.nano_cpus > 0 {

@@ -28,10 +28,10 @@ pub(crate) fn populate_volumes(
     for mount in &config.mounts {
         if let MountSource::Volume { name, no_copy: false, subpath, .. } = &mount.source
             && let Ok(volume) = open_subpath(&volumes[name], subpath)
-            && let Ok(place) = root::open_in_root(root, Path::new(mount.target.trim_start_matches('/')))
+            && let Ok(image_dir) = root::open_in_root(root, Path::new(mount.target.trim_start_matches('/')))
         {
-            let place = Path::new("/proc/self/fd").join(place.as_raw_fd().to_string());
-            volume::populate(&volume.1, &place)?;
+            let image_dir = Path::new("/proc/self/fd").join(image_dir.as_raw_fd().to_string());
+            volume::populate(&volume.1, &image_dir)?;
         }
     }
     Ok(())
@@ -44,30 +44,31 @@ pub(crate) fn expose_subpaths(
     dirs: &ContainerDirs,
     volumes: &BTreeMap<String, PathBuf>,
 ) -> io::Result<BTreeMap<String, PathBuf>> {
-    let mut shown = BTreeMap::new();
+    let mut sources = BTreeMap::new();
     for (number, mount) in config.mounts.iter().enumerate() {
-        let (whole, of, subpath) = match &mount.source {
+        let (source_root, description, subpath) = match &mount.source {
             MountSource::Volume { name, subpath, .. } if !subpath.is_empty() => {
                 (volumes[name].clone(), format!("volume {name}"), subpath)
             }
             MountSource::Image { image, subpath, .. } => {
-                let whole = dirs.of_mount(number).rootfs();
+                let source_root = dirs.for_image_mount(number).rootfs();
                 if subpath.is_empty() {
-                    shown.insert(mount.target.clone(), whole);
+                    sources.insert(mount.target.clone(), source_root);
                     continue;
                 }
-                (whole, format!("image {image}"), subpath)
+                (source_root, format!("image {image}"), subpath)
             }
             MountSource::Volume { .. } | MountSource::Bind { .. } | MountSource::Tmpfs { .. } => continue,
         };
-        let opened = root::open_in_root(&whole, Path::new(subpath)).map_err(|error| {
-            let why = format!("cannot access path {subpath} of {of} for the mount at {}: {error}", mount.target);
-            io::Error::new(error.kind(), why)
+        let opened = root::open_in_root(&source_root, Path::new(subpath)).map_err(|error| {
+            let reason =
+                format!("cannot access path {subpath} of {description} for the mount at {}: {error}", mount.target);
+            io::Error::new(error.kind(), reason)
         })?;
         // Volume names cannot start with an underscore, so this name is free.
-        shown.insert(mount.target.clone(), dirs.show_opened(&format!("_part-{number}"), &opened)?);
+        sources.insert(mount.target.clone(), dirs.expose_open_file(&format!("_part-{number}"), &opened)?);
     }
-    Ok(shown)
+    Ok(sources)
 }
 
 /// Creates the directory or file behind each mount target that is a dangling symlink in the image.
@@ -84,9 +85,9 @@ pub(crate) fn create_linked_targets(config: &ContainerConfig, root: &Path) -> io
             continue;
         }
         let is_file = matches!(&mount.source, MountSource::Bind { path, .. } if !Path::new(path).is_dir());
-        let made =
+        let result =
             if is_file { root::ensure_file(root, inside) } else { root::ensure_dir(root, inside, None).map(drop) };
-        made.map_err(|error| {
+        result.map_err(|error| {
             io::Error::new(error.kind(), format!("cannot create mount target {}: {error}", mount.target))
         })?;
     }
@@ -95,7 +96,7 @@ pub(crate) fn create_linked_targets(config: &ContainerConfig, root: &Path) -> io
 
 /// Creates the container's working directory if it is missing, also if it lies in a volume or bind
 /// mount. Does nothing in read-only mounts, and in tmpfs mounts, which do not exist yet.
-pub(crate) fn make_working_dir(
+pub(crate) fn create_working_dir(
     config: &ContainerConfig,
     root: &Path,
     volumes: &BTreeMap<String, PathBuf>,
@@ -114,8 +115,8 @@ pub(crate) fn make_working_dir(
         None => (root, "/"),
     };
     let inside = dir.strip_prefix(at).unwrap_or_else(|_| Path::new(""));
-    let made = root::ensure_dir(root, inside, None);
-    made.map(drop).map_err(|error| {
+    let result = root::ensure_dir(root, inside, None);
+    result.map(drop).map_err(|error| {
         io::Error::new(error.kind(), format!("cannot create working directory {}: {error}", dir.display()))
     })
 }
@@ -126,11 +127,11 @@ pub(crate) fn require_bind_sources(config: &ContainerConfig) -> io::Result<()> {
         if let MountSource::Bind { path, .. } = &mount.source
             && let Err(error) = fs::metadata(path)
         {
-            let why = match error.kind() {
+            let reason = match error.kind() {
                 io::ErrorKind::NotFound => format!("bind source path does not exist: {path}"),
                 _ => format!("bind source path {path} cannot be used: {error}"),
             };
-            return Err(io::Error::new(error.kind(), format!("invalid mount config for type \"bind\": {why}")));
+            return Err(io::Error::new(error.kind(), format!("invalid mount config for type \"bind\": {reason}")));
         }
     }
     Ok(())

@@ -25,7 +25,7 @@ impl OomKills {
             log.seek(SeekFrom::End(0))?;
             Ok::<_, io::Error>(log)
         };
-        // If the log cannot be opened, only the counter is used.
+        // If the kernel's log cannot be opened, only the cgroup's counter is used.
         Self { counter: counter.to_owned(), log: if is_managed_by_systemd { log().ok() } else { None } }
     }
 

@@ -14,7 +14,7 @@ use skep_host_files::mounts::{is_mounted, unmount, unmount_below};
 use skep_log_drivers::config::FileFormat;
 
 use crate::container::config::{ContainerConfig, FileMount, NetworkMode, Payload};
-use crate::container::id_map::Shift;
+use crate::container::id_map::UserRemap;
 
 /// The subdirectory for the writable layers of mounted images.
 const MOUNTS: &str = "mounts";
@@ -28,7 +28,7 @@ pub const HOST_GATEWAY: &str = "host-gateway";
 pub const OWN_ADDRESS: &str = "own-address";
 
 /// The tmpfs options for secrets and configs. Each config may have up to 1 MB.
-const PAYLOADS_LEN: &str = "size=64m,mode=0711";
+const PAYLOAD_TMPFS_OPTIONS: &str = "size=64m,mode=0711";
 
 /// The directories of one container.
 #[derive(Clone, Debug)]
@@ -41,25 +41,25 @@ pub(crate) struct ContainerDirs {
     pub(crate) run: PathBuf,
     /// The directory with mounts of volumes and other file systems for the container. It is outside
     /// of `data` and `run`, so that deleting those directories does not delete the mounted files.
-    pub(crate) shown: PathBuf,
+    pub(crate) mount_dir: PathBuf,
     /// The user namespace mapping, if the container has one.
-    pub(crate) shift: Option<Shift>,
+    pub(crate) remap: Option<UserRemap>,
     pub(crate) storage: Arc<dyn Storage>,
 }
 
 impl ContainerDirs {
     pub(crate) fn rootfs(&self) -> PathBuf {
-        self.view(&self.plain_rootfs())
+        self.mapped_path(&self.unmapped_rootfs())
     }
 
     /// Returns the path of the root file system without id mapping. Callers must not mount anything
     /// below it.
-    pub(crate) fn plain_rootfs(&self) -> PathBuf {
+    pub(crate) fn unmapped_rootfs(&self) -> PathBuf {
         self.data.join("rootfs")
     }
 
-    pub(crate) fn make_rootfs(&self) -> io::Result<()> {
-        fs::create_dir_all(self.plain_rootfs())
+    pub(crate) fn create_rootfs(&self) -> io::Result<()> {
+        fs::create_dir_all(self.unmapped_rootfs())
     }
 
     /// Returns the work directory of overlayfs.
@@ -69,22 +69,22 @@ impl ContainerDirs {
 
     /// Returns the path of the file that records the original state of the root file system. Only
     /// the `vfs` and `btrfs` storage drivers use it.
-    pub(crate) fn made(&self) -> PathBuf {
+    pub(crate) fn original_state_file(&self) -> PathBuf {
         self.data.join("made")
     }
 
     /// Returns the path at which the container can access `path`, which may be in an id-mapped
     /// mount.
-    pub(crate) fn view(&self, path: &Path) -> PathBuf {
-        self.shift.as_ref().map_or_else(|| path.to_owned(), |shift| shift.view(path))
+    pub(crate) fn mapped_path(&self, path: &Path) -> PathBuf {
+        self.remap.as_ref().map_or_else(|| path.to_owned(), |remap| remap.mapped_path(path))
     }
 
-    /// Creates the `run` and `shown` directories. Only root can access them. If there is a user
+    /// Creates the `run` and `mount_dir` directories. Only root can access them. If there is a user
     /// namespace mapping, the group of the container's root can also access their content, but
     /// cannot list it.
-    pub(crate) fn make_run_dirs(&self) -> io::Result<()> {
-        let (group, mode) = self.shift.as_ref().map_or((0, 0o700), |shift| (shift.group(), 0o710));
-        for dir in [&self.run, &self.shown] {
+    pub(crate) fn create_run_dirs(&self) -> io::Result<()> {
+        let (group, mode) = self.remap.as_ref().map_or((0, 0o700), |remap| (remap.group(), 0o710));
+        for dir in [&self.run, &self.mount_dir] {
             fs::create_dir_all(dir)?;
             chown(dir, Some(0), Some(group))?;
             fs::set_permissions(dir, fs::Permissions::from_mode(mode))?;
@@ -92,65 +92,65 @@ impl ContainerDirs {
         Ok(())
     }
 
-    /// Bind-mounts `dir` below the `shown` directory, where the container's users can access it.
+    /// Bind-mounts `dir` below the `mount_dir` directory, where the container's users can access it.
     /// The owners of files are not mapped. Returns `dir` itself if there is no user namespace
     /// mapping.
-    pub(crate) fn show(&self, name: &str, dir: &Path) -> io::Result<PathBuf> {
-        if self.shift.is_none() {
+    pub(crate) fn expose_dir(&self, name: &str, dir: &Path) -> io::Result<PathBuf> {
+        if self.remap.is_none() {
             return Ok(dir.to_owned());
         }
-        let shown = self.shown.join(name);
-        fs::create_dir_all(&shown)?;
-        if !is_mounted(&shown)? {
-            mount(Some(dir), &shown, None::<&str>, MsFlags::MS_BIND | MsFlags::MS_REC, None::<&str>)?;
+        let mount_dir = self.mount_dir.join(name);
+        fs::create_dir_all(&mount_dir)?;
+        if !is_mounted(&mount_dir)? {
+            mount(Some(dir), &mount_dir, None::<&str>, MsFlags::MS_BIND | MsFlags::MS_REC, None::<&str>)?;
         }
-        Ok(shown)
+        Ok(mount_dir)
     }
 
-    /// Bind-mounts an open file or directory below the `shown` directory. This works even if its
+    /// Bind-mounts an open file or directory below the `mount_dir` directory. This works even if its
     /// original path now refers to another file.
-    pub(crate) fn show_opened(&self, name: &str, opened: &fs::File) -> io::Result<PathBuf> {
-        let shown = self.shown.join(name);
+    pub(crate) fn expose_open_file(&self, name: &str, opened: &fs::File) -> io::Result<PathBuf> {
+        let mount_dir = self.mount_dir.join(name);
         // Unmount first, so that nothing is written to a file system that is still mounted there.
-        unmount(&shown)?;
+        unmount(&mount_dir)?;
         if opened.metadata()?.is_dir() {
-            fs::create_dir_all(&shown)?;
+            fs::create_dir_all(&mount_dir)?;
         } else {
-            fs::write(&shown, "")?;
+            fs::write(&mount_dir, "")?;
         }
         let opened = format!("/proc/self/fd/{}", opened.as_raw_fd());
-        mount(Some(opened.as_str()), &shown, None::<&str>, MsFlags::MS_BIND | MsFlags::MS_REC, None::<&str>)?;
-        Ok(shown)
+        mount(Some(opened.as_str()), &mount_dir, None::<&str>, MsFlags::MS_BIND | MsFlags::MS_REC, None::<&str>)?;
+        Ok(mount_dir)
     }
 
     /// Returns a path to a network namespace that the container's users can access. The original
     /// path is only accessible to root.
-    pub(crate) fn show_netns(&self, pin: PathBuf) -> io::Result<PathBuf> {
-        if self.shift.is_none() { Ok(pin) } else { self.show_opened("_netns", &fs::File::open(pin)?) }
+    pub(crate) fn expose_netns(&self, pin: PathBuf) -> io::Result<PathBuf> {
+        if self.remap.is_none() { Ok(pin) } else { self.expose_open_file("_netns", &fs::File::open(pin)?) }
     }
 
     /// Returns the host user id to which a container's user is mapped.
     pub(crate) fn host_user(&self, uid: u32) -> io::Result<u32> {
-        self.shift.as_ref().map_or(Ok(uid), |shift| shift.host_ids(uid, 0).map(|(uid, _)| uid))
+        self.remap.as_ref().map_or(Ok(uid), |remap| remap.host_ids(uid, 0).map(|(uid, _)| uid))
     }
 
     /// Runs `work` so that files it creates in the container's file system belong to the
     /// container's root.
     pub(crate) fn as_root<T: Send>(&self, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
-        match &self.shift {
-            Some(shift) => shift.run(work),
+        match &self.remap {
+            Some(remap) => remap.run(work),
             None => work(),
         }
     }
 
     /// Returns the directories for a mounted image. `number` is the index of the mount.
-    pub(crate) fn of_mount(&self, number: usize) -> Self {
+    pub(crate) fn for_image_mount(&self, number: usize) -> Self {
         let within = |dir: &Path| dir.join(MOUNTS).join(number.to_string());
         Self {
             data: within(&self.data),
             run: within(&self.run),
-            shown: within(&self.shown),
-            shift: self.shift.clone(),
+            mount_dir: within(&self.mount_dir),
+            remap: self.remap.clone(),
             storage: self.storage.clone(),
         }
     }
@@ -164,7 +164,7 @@ impl ContainerDirs {
     pub(crate) fn log(&self, format: FileFormat) -> PathBuf {
         let plain = self.data.join("output.log");
         match (format, self.data.file_name()) {
-            // Containers of early versions keep their file.
+            // Containers created by earlier versions of Skep keep using `output.log`.
             (FileFormat::Json, Some(id)) if !plain.exists() => {
                 self.data.join(format!("{}-json.log", id.to_string_lossy()))
             }
@@ -174,7 +174,7 @@ impl ContainerDirs {
 
     /// Returns the files to which the shim writes the exit code. The second one is used if the disk
     /// of the first one is full.
-    pub(crate) fn exits(&self) -> [PathBuf; 2] {
+    pub(crate) fn exit_files(&self) -> [PathBuf; 2] {
         [self.data.join("exit.json"), self.run.join("exit.json")]
     }
 
@@ -187,10 +187,10 @@ impl ContainerDirs {
         self.run.join("shm")
     }
 
-    pub(crate) fn make_shared_memory(&self, size_bytes: i64) -> io::Result<PathBuf> {
+    pub(crate) fn create_shared_memory(&self, size_bytes: i64) -> io::Result<PathBuf> {
         let dir = self.shared_memory();
         let options = format!("mode=1777,size={size_bytes}");
-        mount_memory(&dir, MsFlags::MS_NOEXEC, &options)?;
+        mount_tmpfs(&dir, MsFlags::MS_NOEXEC, &options)?;
         Ok(dir)
     }
 
@@ -229,13 +229,13 @@ impl ContainerDirs {
                 hosts += &format!("{line}\n");
             }
         }
-        let whole = match config.domainname.as_str() {
+        let fqdn = match config.domainname.as_str() {
             "" => config.hostname.clone(),
             domain => format!("{}.{domain}", config.hostname),
         };
-        let names = match whole.split_once('.') {
-            Some((first, _)) => format!("{whole} {first}"),
-            None => whole,
+        let names = match fqdn.split_once('.') {
+            Some((first, _)) => format!("{fqdn} {first}"),
+            None => fqdn,
         };
         for address in addresses {
             hosts += &format!("{address}\t{names}\n");
@@ -246,17 +246,17 @@ impl ContainerDirs {
             fs::write(&source, text)?;
             fs::set_permissions(&source, fs::Permissions::from_mode(0o644))?;
         }
-        Ok(self.shown_etc(config.read_only))
+        Ok(self.etc_mounts(config.read_only))
     }
 
     /// Returns the mounts of `/etc/hosts`, `/etc/hostname` and `/etc/resolv.conf`.
-    pub(crate) fn shown_etc(&self, read_only: bool) -> Vec<FileMount> {
-        let shown = |name: &str| FileMount {
-            source: self.view(&self.data.join(name)),
+    pub(crate) fn etc_mounts(&self, read_only: bool) -> Vec<FileMount> {
+        let mount_dir = |name: &str| FileMount {
+            source: self.mapped_path(&self.data.join(name)),
             target: format!("/etc/{name}"),
             read_only,
         };
-        ETC_FILES.map(shown).into()
+        ETC_FILES.map(mount_dir).into()
     }
 
     /// Writes secrets and configs to a tmpfs, and returns their mounts.
@@ -265,14 +265,14 @@ impl ContainerDirs {
             return Ok(Vec::new());
         }
         let dir = self.payloads();
-        // A config can be a script.
-        mount_memory(&dir, MsFlags::empty(), PAYLOADS_LEN)?;
+        // Do not mount with `noexec`, because a config can be a script.
+        mount_tmpfs(&dir, MsFlags::empty(), PAYLOAD_TMPFS_OPTIONS)?;
         let mut mounts = Vec::new();
         for (number, payload) in payloads.iter().enumerate() {
             let source = dir.join(number.to_string());
             fs::write(&source, payload.bytes.expose())?;
-            let (uid, gid) = match &self.shift {
-                Some(shift) => shift.host_ids(payload.uid, payload.gid)?,
+            let (uid, gid) = match &self.remap {
+                Some(remap) => remap.host_ids(payload.uid, payload.gid)?,
                 None => (payload.uid, payload.gid),
             };
             chown(&source, Some(uid), Some(gid))?;
@@ -285,13 +285,13 @@ impl ContainerDirs {
     /// Unmounts everything in these directories.
     pub(crate) fn unmount(&self) -> io::Result<()> {
         let root_unmounted = self.storage.unmount_root(self);
-        unmount_below(&[&self.shown, &self.run, &self.data, &self.view(&self.data)]).and(root_unmounted)
+        unmount_below(&[&self.mount_dir, &self.run, &self.data, &self.mapped_path(&self.data)]).and(root_unmounted)
     }
 
     /// Unmounts everything and removes the directories.
     pub(crate) fn remove(&self) -> io::Result<()> {
         self.unmount()?;
-        [&self.shown, &self.run, &self.data].into_iter().try_for_each(|dir| remove_all(dir))
+        [&self.mount_dir, &self.run, &self.data].into_iter().try_for_each(|dir| remove_all(dir))
     }
 }
 
@@ -309,7 +309,7 @@ fn remove_all(dir: &Path) -> io::Result<()> {
 }
 
 /// Creates `dir` and mounts a tmpfs there, unless there already is one.
-fn mount_memory(dir: &Path, more_flags: MsFlags, options: &str) -> io::Result<()> {
+fn mount_tmpfs(dir: &Path, more_flags: MsFlags, options: &str) -> io::Result<()> {
     fs::create_dir_all(dir)?;
     if !is_mount_point(dir)? {
         let flags = MsFlags::MS_NODEV | MsFlags::MS_NOSUID | more_flags;
@@ -340,15 +340,15 @@ fn values_of<'a>(text: &'a str, word: &str) -> Vec<&'a str> {
 
 /// Returns the host's DNS servers that containers can reach. Excludes servers on the host's
 /// loopback interface.
-fn outer_servers(host: &str) -> Vec<String> {
-    let outer = |text: &str| {
+fn external_dns_servers(host: &str) -> Vec<String> {
+    let external = |text: &str| {
         let all = values_of(text, "nameserver").into_iter();
         let own = |server: &&str| server.parse::<IpAddr>().is_ok_and(|address| address.is_loopback());
         all.filter(|server| !own(server)).map(str::to_owned).collect::<Vec<_>>()
     };
-    let mut servers = outer(host);
+    let mut servers = external(host);
     if servers.is_empty() {
-        servers = outer(&fs::read_to_string(SYSTEMD_RESOLVED).unwrap_or_default());
+        servers = external(&fs::read_to_string(SYSTEMD_RESOLVED).unwrap_or_default());
     }
     if servers.is_empty() { FALLBACK_SERVERS.map(str::to_owned).into() } else { servers }
 }
@@ -373,7 +373,7 @@ fn resolv_conf_from(config: &ContainerConfig, host: &str) -> String {
         (words(&config.dns_search, "search"), words(&config.dns_options, "options"));
     // `--dns-search=.` means no search domain.
     search.retain(|domain| domain != ".");
-    let servers = if config.network.serves_names() {
+    let servers = if config.network.uses_embedded_dns() {
         // The engine's DNS server forwards other queries to the configured servers, or to the
         // host's servers.
         if !options.iter().any(|option| option.starts_with("ndots:")) {
@@ -385,7 +385,7 @@ fn resolv_conf_from(config: &ContainerConfig, host: &str) -> String {
     } else if on_host {
         values_of(host, "nameserver").into_iter().map(str::to_owned).collect()
     } else {
-        outer_servers(host)
+        external_dns_servers(host)
     };
     let mut text: String = servers.iter().map(|server| format!("nameserver {server}\n")).collect();
     if !search.is_empty() {

@@ -18,27 +18,27 @@ pub struct ExternalRuntime {
 }
 
 /// The standard streams to give to a process.
-pub(crate) enum Streams<'a> {
+pub(crate) enum RuntimeStdio<'a> {
     Pipes([&'a OwnedFd; 3]),
     /// The runtime creates a terminal and sends its master side to this socket.
     Terminal(PathBuf),
 }
 
 /// A runtime together with the directory for its state.
-pub(crate) struct Runner<'a> {
+pub(crate) struct RuntimeCli<'a> {
     pub(crate) runtime: &'a ExternalRuntime,
     pub(crate) root: &'a Path,
 }
 
-impl Runner<'_> {
+impl RuntimeCli<'_> {
     /// Creates a container from a bundle, starts it, and returns the id of its first process. The
     /// process becomes a child of the caller if the caller is a subreaper. `dir` is used for
     /// temporary files.
-    pub(crate) fn run(&self, id: &str, bundle: &Path, dir: &Path, streams: &Streams<'_>) -> Result<i32, String> {
+    pub(crate) fn run(&self, id: &str, bundle: &Path, dir: &Path, streams: &RuntimeStdio<'_>) -> Result<i32, String> {
         let bundle = bundle.display().to_string();
         let pid = self.start_process(&["create", "--bundle", &bundle], id, dir, streams)?;
         if let Err(reason) = self.run_command(&["start", id], dir) {
-            // The caller gets the original error.
+            // Ignore cleanup errors, and return the error that caused the cleanup.
             let _ = self.delete(id, dir);
             return Err(reason);
         }
@@ -47,7 +47,7 @@ impl Runner<'_> {
 
     /// Starts an additional process in a container. `process` is a file with the `process` part of
     /// an OCI runtime spec.
-    pub(crate) fn exec(&self, id: &str, process: &Path, dir: &Path, streams: &Streams<'_>) -> Result<i32, String> {
+    pub(crate) fn exec(&self, id: &str, process: &Path, dir: &Path, streams: &RuntimeStdio<'_>) -> Result<i32, String> {
         let process = process.display().to_string();
         self.start_process(&["exec", "--detach", "--process", &process], id, dir, streams)
     }
@@ -72,16 +72,16 @@ impl Runner<'_> {
         self.run_command(&["delete", "--force", id], dir).map_err(io::Error::other)
     }
 
-    fn start_process(&self, command: &[&str], id: &str, dir: &Path, streams: &Streams<'_>) -> Result<i32, String> {
+    fn start_process(&self, command: &[&str], id: &str, dir: &Path, streams: &RuntimeStdio<'_>) -> Result<i32, String> {
         let pid_file = dir.join("runtime.pid");
         let mut runtime = self.command(dir);
         runtime.args(command).arg("--pid-file").arg(&pid_file);
         match streams {
-            Streams::Pipes([stdin, stdout, stderr]) => {
+            RuntimeStdio::Pipes([stdin, stdout, stderr]) => {
                 let copy = |fd: &OwnedFd| fd.try_clone().map(Stdio::from).map_err(|error| error.to_string());
                 runtime.stdin(copy(stdin)?).stdout(copy(stdout)?).stderr(copy(stderr)?);
             }
-            Streams::Terminal(socket) => {
+            RuntimeStdio::Terminal(socket) => {
                 runtime.arg("--console-socket").arg(socket);
                 runtime.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
             }
@@ -142,7 +142,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let runtime = ExternalRuntime { name: "gone".into(), path: "/not/there".into(), args: Vec::new() };
         fs::create_dir(dir.path().join("id")).unwrap();
-        let error = Runner { runtime: &runtime, root: dir.path() }.delete("id", dir.path()).unwrap_err().to_string();
+        let error =
+            RuntimeCli { runtime: &runtime, root: dir.path() }.delete("id", dir.path()).unwrap_err().to_string();
         assert!(error.contains("gone") && error.contains("/not/there"), "{error}");
     }
 }

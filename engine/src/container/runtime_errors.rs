@@ -13,7 +13,7 @@ use tracing::{Event, Level, Metadata, Subscriber, span};
 /// The longest message, in bytes.
 const MESSAGE_LEN_MAX: u64 = 1024;
 
-/// The errors of this process and its children, which share the file.
+/// An in-memory file to which this process and its children write libcontainer's errors.
 #[derive(Clone)]
 pub(super) struct RuntimeErrors(Arc<File>);
 

@@ -6,7 +6,7 @@
 //!
 //! Compiling the filter takes libseccomp about 25 ms, which is longer than the rest of a
 //! container's start. Therefore, the daemon compiles each [`Profile`] once, and shims load the
-//! compiled program ([`Starter`](super::starter::Starter)). With no-new-privileges, this needs no
+//! compiled program ([`ProgramExecutor`](super::starter::Starter)). With no-new-privileges, this needs no
 //! capabilities. Without it, the filter has to be installed before the capabilities are dropped.
 
 use std::collections::BTreeSet;
@@ -46,33 +46,33 @@ enum FirstArgument {
 
 /// A rule for some system calls.
 #[derive(Clone, Debug)]
-struct Rule {
+struct SyscallRule {
     calls: BTreeSet<&'static str>,
     /// The error number to return. `None` allows the call.
-    refused: Option<i32>,
+    errno: Option<i32>,
     first: Option<FirstArgument>,
 }
 
 /// A seccomp profile that has not been compiled yet.
 #[derive(Clone, Debug)]
-pub(crate) struct Profile(Vec<Rule>);
+pub(crate) struct Profile(Vec<SyscallRule>);
 
 impl Profile {
     /// Returns the default profile of a container with the given capabilities.
     pub(crate) fn new(capabilities: &BTreeSet<String>) -> Self {
         let mut allowed = BTreeSet::new();
-        let mut open = true;
+        let mut is_section_allowed = true;
         for line in TABLE.lines().filter(|line| !line.starts_with('#')) {
             if let Some(capability) = line.strip_suffix(':') {
-                open = capabilities.contains(capability);
-            } else if open {
+                is_section_allowed = capabilities.contains(capability);
+            } else if is_section_allowed {
                 allowed.extend(line.split_whitespace());
             }
         }
         let admin = allowed.contains("clone");
-        let mut rules = vec![Rule { calls: allowed, refused: None, first: None }];
+        let mut rules = vec![SyscallRule { calls: allowed, errno: None, first: None }];
         let mut allow = |call: &'static str, first: FirstArgument| {
-            rules.push(Rule { calls: [call].into(), refused: None, first: Some(first) });
+            rules.push(SyscallRule { calls: [call].into(), errno: None, first: Some(first) });
         };
         // Allowed families: below AF_ALG, between it and AF_VSOCK, and above.
         allow("socket", FirstArgument::Below(AF_ALG));
@@ -83,18 +83,18 @@ impl Profile {
         }
         if !admin {
             allow("clone", FirstArgument::Without(CLONE_NAMESPACES));
-            rules.push(Rule { calls: ["clone3"].into(), refused: Some(ENOSYS), first: None });
+            rules.push(SyscallRule { calls: ["clone3"].into(), errno: Some(ENOSYS), first: None });
         }
         // This needs an explicit rule, which has to be the last: libseccomp allows `socketcall` if
         // `socket` is allowed.
-        rules.push(Rule { calls: ["socketcall"].into(), refused: Some(ENOSYS), first: None });
+        rules.push(SyscallRule { calls: ["socketcall"].into(), errno: Some(ENOSYS), first: None });
         Self(rules)
     }
 
     /// Returns the profile in the format of `linux.seccomp` in the OCI runtime spec.
     pub(crate) fn to_oci(&self) -> Value {
-        let rule = |rule: &Rule| {
-            let mut value = match rule.refused {
+        let rule = |rule: &SyscallRule| {
+            let mut value = match rule.errno {
                 None => json!({"names": rule.calls, "action": "SCMP_ACT_ALLOW"}),
                 Some(number) => json!({"names": rule.calls, "action": "SCMP_ACT_ERRNO", "errnoRet": number}),
             };
@@ -124,7 +124,7 @@ impl Profile {
             context.add_arch(*architecture).map_err(io::Error::other)?;
         }
         for rule in &self.0 {
-            let action = rule.refused.map_or(ScmpAction::Allow, ScmpAction::Errno);
+            let action = rule.errno.map_or(ScmpAction::Allow, ScmpAction::Errno);
             let compare = rule.first.map(|first| match first {
                 FirstArgument::Below(limit) => ScmpArgCompare::new(0, ScmpCompareOp::Less, limit),
                 FirstArgument::Is(number) => ScmpArgCompare::new(0, ScmpCompareOp::Equal, number),
@@ -168,7 +168,7 @@ pub fn seccomp_profile(docker: &Value) -> Result<Value, String> {
     };
     let capability = |name: &str| DEFAULT_CAPABILITIES.contains(&name);
     let architecture = |name: &str| name == skep_images::architecture();
-    let is_set = |member: &str| docker[member].as_array().is_some_and(|list| !list.is_empty());
+    let is_set = |field: &str| docker[field].as_array().is_some_and(|list| !list.is_empty());
     if is_set("architectures") && is_set("archMap") {
         return Err("both 'architectures' and 'archMap' were specified in the seccomp profile, use either \
                     'architectures' or 'archMap'"
@@ -176,12 +176,12 @@ pub fn seccomp_profile(docker: &Value) -> Result<Value, String> {
     }
     let mut rules = Vec::new();
     for rule in docker["syscalls"].as_array().into_iter().flatten() {
-        let (only, never) = (&rule["includes"], &rule["excludes"]);
+        let (includes, excludes) = (&rule["includes"], &rule["excludes"]);
         let listed = |list: &Value| list.as_array().is_some_and(|list| !list.is_empty());
-        if (listed(&only["caps"]) && !has(&only["caps"], &capability))
-            || (listed(&only["arches"]) && !has(&only["arches"], &architecture))
-            || has(&never["caps"], &capability)
-            || has(&never["arches"], &architecture)
+        if (listed(&includes["caps"]) && !has(&includes["caps"], &capability))
+            || (listed(&includes["arches"]) && !has(&includes["arches"], &architecture))
+            || has(&excludes["caps"], &capability)
+            || has(&excludes["arches"], &architecture)
         {
             continue;
         }
@@ -196,13 +196,13 @@ pub fn seccomp_profile(docker: &Value) -> Result<Value, String> {
             (_, Some(name)) if !name.is_empty() => json!([name]),
             _ => return Err("a rule has no system calls".into()),
         };
-        let mut one = json!({"names": names, "action": action});
+        let mut converted = json!({"names": names, "action": action});
         for key in ["args", "errnoRet"] {
             if !rule[key].is_null() {
-                one[key] = rule[key].clone();
+                converted[key] = rule[key].clone();
             }
         }
-        rules.push(one);
+        rules.push(converted);
     }
     let mut profile = json!({
         "defaultAction": default,
@@ -249,10 +249,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let profile = Profile::new(&BTreeSet::new());
         let path = profile.ensure_compiled(dir.path()).unwrap();
-        let made = fs::metadata(&path).unwrap().modified().unwrap();
+        let modified = fs::metadata(&path).unwrap().modified().unwrap();
         assert_eq!(path, profile.ensure_compiled(dir.path()).unwrap());
-        assert_eq!(made, fs::metadata(&path).unwrap().modified().unwrap());
-        assert!(sys::Filter::parse(&fs::read(&path).unwrap()).is_some());
+        assert_eq!(modified, fs::metadata(&path).unwrap().modified().unwrap());
+        assert!(sys::SeccompFilter::parse(&fs::read(&path).unwrap()).is_some());
         let other = Profile::new(&["CAP_SYS_ADMIN".to_owned()].into()).ensure_compiled(dir.path()).unwrap();
         assert_ne!(path, other);
     }
@@ -273,7 +273,7 @@ mod tests {
 
     #[test]
     fn damaged_filter_is_rejected() {
-        assert!(sys::Filter::parse(&[]).is_none());
-        assert!(sys::Filter::parse(&[1; 9]).is_none());
+        assert!(sys::SeccompFilter::parse(&[]).is_none());
+        assert!(sys::SeccompFilter::parse(&[1; 9]).is_none());
     }
 }

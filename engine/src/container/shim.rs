@@ -25,18 +25,18 @@ use skep_api::with_causes;
 use skep_host_files::disk;
 use skep_log_drivers::LogWriter;
 use skep_log_drivers::config::LogConfig;
-use skep_log_drivers::forward::LogSubject;
+use skep_log_drivers::forward::ContainerMetadata;
 
 use crate::container::cgroup::Cgroup;
 use crate::container::devices;
 use crate::container::oom::OomKills;
 use crate::container::program::ProgramError;
-use crate::container::runtime::{self, ExternalRuntime, Runner};
+use crate::container::runtime::{self, ExternalRuntime, RuntimeCli};
 use crate::container::runtime_errors::RuntimeErrors;
 use crate::container::spec::MOUNT_ERRORS;
-use crate::container::starter::{ProcessPrivileges, Starter};
+use crate::container::starter::{ProcessPrivileges, ProgramExecutor};
 use crate::container::state::ExitRecord;
-use crate::container::streams::{Endpoints, Streams, now};
+use crate::container::streams::{StdioFds, StdioRelay, now};
 use crate::sys;
 
 pub(crate) const EXIT: &str = "exit.json";
@@ -55,7 +55,7 @@ pub(crate) struct ShimConfig {
     pub(crate) log: LogConfig,
     pub(crate) log_path: PathBuf,
     #[serde(default)]
-    pub(crate) log_subject: LogSubject,
+    pub(crate) log_subject: ContainerMetadata,
     /// The container's directory for state that is not needed after a restart of the host.
     #[serde(default)]
     pub(crate) run_dir: PathBuf,
@@ -78,7 +78,7 @@ pub(crate) struct ShimConfig {
     pub(crate) owner: Option<u32>,
 }
 
-/// Returns the default for configurations written by early versions.
+/// Returns the default for configurations that earlier versions of Skep wrote without `stdio`.
 fn without_input() -> Stdio {
     Stdio::Pipes { open_stdin: false }
 }
@@ -98,12 +98,12 @@ pub(crate) enum ShimResponse {
 }
 
 /// The reason why a process could not be started.
-struct Failure {
+struct StartFailure {
     reason: String,
     code: Option<i32>,
 }
 
-impl From<String> for Failure {
+impl From<String> for StartFailure {
     fn from(reason: String) -> Self {
         Self { reason, code: None }
     }
@@ -111,7 +111,7 @@ impl From<String> for Failure {
 
 /// Runs `skep shim DIR`. Only returns on failure.
 pub fn shim_main(dir: &Path) -> i32 {
-    let Failure { reason, code } = match start(dir) {
+    let StartFailure { reason, code } = match start(dir) {
         Ok(never) => match never {},
         Err(failure) => failure,
     };
@@ -122,32 +122,33 @@ pub fn shim_main(dir: &Path) -> i32 {
 fn send_response(response: &ShimResponse) {
     let mut line = serde_json::to_vec(response).expect("a response is always valid JSON");
     line.push(b'\n');
-    // This fails if the daemon has exited. After a restart, it reads the container's state.
+    // The write fails if the daemon has exited. A restarted daemon reads the container's state from
+    // disk.
     let _ = io::stdout().write_all(&line);
 }
 
-fn start(dir: &Path) -> Result<std::convert::Infallible, Failure> {
+fn start(dir: &Path) -> Result<std::convert::Infallible, StartFailure> {
     let config: ShimConfig = read_json(&dir.join("shim.json"))?;
     // Leave the daemon's session by starting a new one. This fails if the process is already a
     // session leader, which is fine.
     let _ = setsid();
     let stdio = ContainerStdio::new(config.stdio, dir, config.owner)?;
     sys::set_default_sigpipe(true);
-    let made = match &config.runtime {
+    let result = match &config.runtime {
         None => create_container(&config, &stdio),
         Some(runtime) => {
-            let runner = Runner { runtime, root: &config.root };
+            let runner = RuntimeCli { runtime, root: &config.root };
             become_subreaper()
                 .and_then(|()| runner.run(&config.id, &config.bundle, dir, &stdio.streams()))
                 .map(Pid::from_raw)
-                .map_err(Failure::from)
+                .map_err(StartFailure::from)
         }
     };
     sys::set_default_sigpipe(false);
-    let pid = made?;
-    let endpoints = stdio.finish()?;
+    let pid = result?;
+    let fds = stdio.finish()?;
     send_response(&ShimResponse::Started { pid: pid.as_raw() });
-    Ok(become_watcher(dir, pid, &endpoints)?)
+    Ok(become_watcher(dir, pid, &fds)?)
 }
 
 /// The kind of a process's standard streams.
@@ -162,7 +163,7 @@ pub(crate) enum Stdio {
 /// Both ends of a process's standard streams, until the process has been started.
 enum ContainerStdio {
     Pipes {
-        ours: Endpoints,
+        shim_fds: StdioFds,
         stdin: OwnedFd,
         stdout: OwnedFd,
         stderr: OwnedFd,
@@ -198,11 +199,11 @@ impl ContainerStdio {
         for pipe in pipes.into_iter().flatten() {
             std::os::unix::fs::fchown(pipe, owner, None).map_err(|error| error.to_string())?;
         }
-        let ours = Endpoints { outputs: [Some(out_read), Some(err_read)], input, terminal: false };
-        Ok(Self::Pipes { ours, stdin, stdout, stderr })
+        let shim_fds = StdioFds { outputs: [Some(out_read), Some(err_read)], input, terminal: false };
+        Ok(Self::Pipes { shim_fds, stdin, stdout, stderr })
     }
 
-    /// Passes the process's ends to libcontainer.
+    /// Passes the container's side of the standard streams to libcontainer.
     fn connect(&self, builder: ContainerBuilder) -> Result<ContainerBuilder, String> {
         let copy = |fd: &OwnedFd| fd.try_clone().map_err(|error| error.to_string());
         Ok(match self {
@@ -213,23 +214,23 @@ impl ContainerStdio {
         })
     }
 
-    /// Returns the process's ends in the form for external runtimes.
-    fn streams(&self) -> runtime::Streams<'_> {
+    /// Returns the container's side of the standard streams, for an external runtime.
+    fn streams(&self) -> runtime::RuntimeStdio<'_> {
         match self {
-            Self::Pipes { stdin, stdout, stderr, .. } => runtime::Streams::Pipes([stdin, stdout, stderr]),
+            Self::Pipes { stdin, stdout, stderr, .. } => runtime::RuntimeStdio::Pipes([stdin, stdout, stderr]),
             // Use a path that is short enough for a socket's address, however long the directory's
             // path is.
             Self::Terminal { path, dir, .. } => {
                 let here = format!("/proc/{}/fd/{}", std::process::id(), dir.as_raw_fd());
-                runtime::Streams::Terminal(Path::new(&here).join(path.file_name().unwrap_or_default()))
+                runtime::RuntimeStdio::Terminal(Path::new(&here).join(path.file_name().unwrap_or_default()))
             }
         }
     }
 
-    /// Returns the shim's ends. Call this after the process has been started.
-    fn finish(self) -> Result<Endpoints, String> {
+    /// Returns the shim's side of the standard streams. Call this after the process has started.
+    fn finish(self) -> Result<StdioFds, String> {
         match self {
-            Self::Pipes { ours, .. } => Ok(ours),
+            Self::Pipes { shim_fds, .. } => Ok(shim_fds),
             Self::Terminal { listener, path, .. } => {
                 let text = |error: io::Error| format!("the runtime sent no terminal: {error}");
                 let (socket, _) = listener.accept().map_err(text)?;
@@ -237,7 +238,7 @@ impl ContainerStdio {
                 // The socket is no longer needed. It is removed with the container at the latest.
                 let _ = fs::remove_file(path);
                 let input = Some(terminal.try_clone().map_err(text)?);
-                Ok(Endpoints { outputs: [Some(terminal), None], input, terminal: true })
+                Ok(StdioFds { outputs: [Some(terminal), None], input, terminal: true })
             }
         }
     }
@@ -260,17 +261,17 @@ fn take_mount_errors(bundle: &Path) -> Option<String> {
 
 /// Waits until a container's program has been executed. Returns the error from its process if that
 /// fails.
-fn await_program(errors: OwnedFd) -> Result<(), Failure> {
+fn await_program(errors: OwnedFd) -> Result<(), StartFailure> {
     let mut text = Vec::new();
     // The pipe is closed when the program is executed or the process exits.
     fs::File::from(errors).read_to_end(&mut text).map_err(|error| error.to_string())?;
     match serde_json::from_slice::<ProgramError>(&text) {
-        Ok(ProgramError { reason, code }) => Err(Failure { reason, code: Some(code) }),
+        Ok(ProgramError { reason, code }) => Err(StartFailure { reason, code: Some(code) }),
         Err(_) => Ok(()),
     }
 }
 
-fn create_container(config: &ShimConfig, stdio: &ContainerStdio) -> Result<Pid, Failure> {
+fn create_container(config: &ShimConfig, stdio: &ContainerStdio) -> Result<Pid, StartFailure> {
     let logged = RuntimeErrors::collect().map_err(|error| error.to_string())?;
     let fail = |error: libcontainer::error::LibcontainerError| match logged.first() {
         Some(cause) => format!("{}: {cause}", with_causes(&error)),
@@ -280,7 +281,7 @@ fn create_container(config: &ShimConfig, stdio: &ContainerStdio) -> Result<Pid, 
     let builder = ContainerBuilder::new(config.id.clone(), SyscallType::default())
         .with_root_path(&config.root)
         .map_err(fail)?
-        .with_executor(Starter::new(config.filter.as_deref(), config.privileges.clone(), report)?);
+        .with_executor(ProgramExecutor::new(config.filter.as_deref(), config.privileges.clone(), report)?);
     let mut container = stdio
         .connect(builder)?
         .as_init(&config.bundle)
@@ -290,11 +291,11 @@ fn create_container(config: &ShimConfig, stdio: &ContainerStdio) -> Result<Pid, 
         .build()
         .map_err(|error| take_mount_errors(&config.bundle).unwrap_or_else(|| fail(error)))?;
     let pid = container.pid().ok_or_else(|| "the container has no process".to_owned());
-    let started = pid.map_err(Failure::from).and_then(|pid| {
+    let started = pid.map_err(StartFailure::from).and_then(|pid| {
         devices::confine(&config.bundle.join("config.json"), pid.as_raw())
             .map_err(|error| format!("cannot restrict access to the host's devices: {error}"))?;
         if let Some((cgroup, limits)) = &config.systemd_cgroup {
-            let limited = cgroup.limit_now(&config.id, limits.clone());
+            let limited = cgroup.set_limits_directly(&config.id, limits.clone());
             limited.map_err(|error| format!("cannot set the resource limits: {}", with_causes(&error)))?;
         }
         container.start().map_err(fail)?;
@@ -310,13 +311,13 @@ fn create_container(config: &ShimConfig, stdio: &ContainerStdio) -> Result<Pid, 
 
 /// Replaces this process with `skep shim-watch`. The socket for attached clients stays its standard
 /// input.
-fn become_watcher(dir: &Path, pid: Pid, endpoints: &Endpoints) -> Result<std::convert::Infallible, String> {
+fn become_watcher(dir: &Path, pid: Pid, fds: &StdioFds) -> Result<std::convert::Infallible, String> {
     let text = |error: &dyn std::fmt::Display| error.to_string();
     let null = fs::OpenOptions::new().write(true).open("/dev/null").map_err(|error| text(&error))?;
     nix::unistd::dup2_stdout(&null).map_err(|error| text(&error))?;
     let mut args = vec!["skep-shim".to_owned(), "shim-watch".to_owned(), dir.display().to_string(), pid.to_string()];
-    let [out, err] = &endpoints.outputs;
-    for fd in [out, err, &endpoints.input] {
+    let [out, err] = &fds.outputs;
+    for fd in [out, err, &fds.input] {
         if let Some(fd) = fd {
             fcntl(fd, FcntlArg::F_SETFD(FdFlag::empty())).map_err(|error| text(&error))?;
         }
@@ -342,15 +343,15 @@ pub fn watch_main(dir: &Path, pid: i32, fds: [i32; 3]) -> i32 {
 fn watch(dir: &Path, pid: Pid, outputs: [Option<OwnedFd>; 2], input: Option<OwnedFd>) -> io::Result<()> {
     let config: ShimConfig = read_json(&dir.join("shim.json")).map_err(io::Error::other)?;
     let writer = LogWriter::open(&config.log_path, &config.log, &config.log_subject)?;
-    let ended = sys::pidfd_open(pid.as_raw())?;
+    let pidfd = sys::pidfd_open(pid.as_raw())?;
     let mut oom_kills = OomKills::from_now(&config.oom_file, config.systemd_cgroup.is_some());
-    let endpoints = Endpoints { outputs, input, terminal: config.stdio == Stdio::Terminal };
-    let mut streams = Streams::new(endpoints, Some(sys::inherited_fd(0).into()), writer)?;
+    let fds = StdioFds { outputs, input, terminal: config.stdio == Stdio::Terminal };
+    let mut streams = StdioRelay::new(fds, Some(sys::inherited_fd(0).into()), writer)?;
     // The process mostly sleeps after this point. Reducing its memory is only an optimization, so
     // errors are ignored.
     let release_memory = || drop(sys::release_code_pages());
     release_memory();
-    streams.run(&ended, None, &|| (), &release_memory)?;
+    streams.run(&pidfd, None, &|| (), &release_memory)?;
     let oom_killed = oom_kills.any(&config.id, pid.as_raw());
     let record = ExitRecord { code: exit_code(pid)?, at_nanos: now().as_nanos(), oom_killed };
     let bytes = serde_json::to_vec(&record)?;
@@ -402,45 +403,45 @@ pub(crate) struct ExecConfig {
 pub fn exec_main(dir: &Path) -> i32 {
     let started = exec(dir);
     match started {
-        Ok((pid, endpoints, limit)) => {
+        Ok((pid, fds, limit)) => {
             send_response(&ShimResponse::Started { pid: pid.as_raw() });
-            let code = watch_exec(pid, endpoints, limit).unwrap_or(126);
+            let code = watch_exec(pid, fds, limit).unwrap_or(126);
             let record = ExitRecord { code, at_nanos: now().as_nanos(), oom_killed: false };
-            // For a daemon that was restarted in the meantime. The original one gets the exit code
-            // from `wait`.
+            // Save the exit code in case the daemon has restarted: only the daemon that spawned
+            // this shim can get the code from `wait`.
             let _ = disk::write_unsynced(&dir.join(EXIT), &serde_json::to_vec(&record).unwrap_or_default());
             code
         }
-        Err(Failure { reason, code }) => {
+        Err(StartFailure { reason, code }) => {
             send_response(&ShimResponse::Failed { reason, code });
             code.unwrap_or(126)
         }
     }
 }
 
-fn exec(dir: &Path) -> Result<(Pid, Endpoints, Option<Duration>), Failure> {
+fn exec(dir: &Path) -> Result<(Pid, StdioFds, Option<Duration>), StartFailure> {
     let config: ExecConfig = read_json(&dir.join("exec.json"))?;
     let stdio = ContainerStdio::new(config.stdio, dir, config.owner)?;
     sys::set_default_sigpipe(true);
-    let made = match &config.runtime {
+    let result = match &config.runtime {
         None => create_exec_process(&config, &stdio),
         Some(runtime) => {
-            let runner = Runner { runtime, root: &config.root };
+            let runner = RuntimeCli { runtime, root: &config.root };
             become_subreaper()
                 .and_then(|()| runner.exec(&config.id, &config.process_path, dir, &stdio.streams()))
-                .map_err(Failure::from)
+                .map_err(StartFailure::from)
         }
     };
     sys::set_default_sigpipe(false);
-    Ok((Pid::from_raw(made?), stdio.finish()?, config.limit))
+    Ok((Pid::from_raw(result?), stdio.finish()?, config.limit))
 }
 
-fn create_exec_process(config: &ExecConfig, stdio: &ContainerStdio) -> Result<i32, Failure> {
+fn create_exec_process(config: &ExecConfig, stdio: &ContainerStdio) -> Result<i32, StartFailure> {
     let (errors, report) = pipe2(OFlag::O_CLOEXEC).map_err(|error| error.to_string())?;
     let builder = ContainerBuilder::new(config.id.clone(), SyscallType::default())
         .with_root_path(&config.root)
         .map_err(|error| with_causes(&error))?
-        .with_executor(Starter::new(config.filter.as_deref(), config.privileges.clone(), report)?);
+        .with_executor(ProgramExecutor::new(config.filter.as_deref(), config.privileges.clone(), report)?);
     let process = Some(config.process_path.clone());
     let builder = stdio.connect(builder)?.as_tenant().with_detach(true).with_process(process);
     let pid = builder.build().map(|pid| pid.as_raw()).map_err(|error| with_causes(&error))?;
@@ -448,10 +449,10 @@ fn create_exec_process(config: &ExecConfig, stdio: &ContainerStdio) -> Result<i3
     Ok(pid)
 }
 
-fn watch_exec(pid: Pid, endpoints: Endpoints, limit: Option<Duration>) -> io::Result<i32> {
-    let ended = sys::pidfd_open(pid.as_raw())?;
-    let mut streams = Streams::new(endpoints, Some(sys::inherited_fd(0).into()), None)?;
+fn watch_exec(pid: Pid, fds: StdioFds, limit: Option<Duration>) -> io::Result<i32> {
+    let pidfd = sys::pidfd_open(pid.as_raw())?;
+    let mut streams = StdioRelay::new(fds, Some(sys::inherited_fd(0).into()), None)?;
     // The process may have exited just before the kill.
-    streams.run(&ended, limit, &|| drop(sys::pidfd_signal(&ended, libc::SIGKILL)), &|| ())?;
+    streams.run(&pidfd, limit, &|| drop(sys::pidfd_signal(&pidfd, libc::SIGKILL)), &|| ())?;
     exit_code(pid)
 }

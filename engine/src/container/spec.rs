@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use crate::container::capabilities::DEFAULT_CAPABILITIES;
 use crate::container::cgroup::{Cgroup, has_cgroups_v2, remove_cpusets};
 use crate::container::config::{ContainerConfig, FileMount, MountSource, NamespaceMode, NetworkMode, SharedMemory};
-use crate::container::id_map::Shift;
+use crate::container::id_map::UserRemap;
 use crate::container::limits::resources;
 use crate::container::seccomp::Profile;
 use crate::container::user::ResolvedUser;
@@ -86,8 +86,8 @@ const RESOURCES: [Resource; 16] = [
 /// The group that owns terminals by convention (`tty`).
 pub(crate) const TTY_GROUP: u32 = 5;
 
-/// The parts of the spec that are not in the container's configuration.
-pub(crate) struct Place<'a> {
+/// The inputs of an OCI runtime spec that do not come from the container's configuration.
+pub(crate) struct SpecInputs<'a> {
     pub(crate) rootfs: &'a Path,
     /// The directory that contains `config.json`.
     pub(crate) bundle: &'a Path,
@@ -99,7 +99,7 @@ pub(crate) struct Place<'a> {
     /// The data directories of volumes, by name.
     pub(crate) volumes: &'a BTreeMap<String, PathBuf>,
     /// The sources of image mounts and of mounts with a subpath, by mount target.
-    pub(crate) parts: &'a BTreeMap<String, PathBuf>,
+    pub(crate) subpath_sources: &'a BTreeMap<String, PathBuf>,
     pub(crate) user: &'a ResolvedUser,
     /// The name of a loaded AppArmor profile. `None` means unconfined.
     pub(crate) apparmor: Option<&'a str>,
@@ -108,9 +108,9 @@ pub(crate) struct Place<'a> {
     /// The process ids of the containers whose namespaces are joined, by container id.
     pub(crate) peers: &'a BTreeMap<String, i32>,
     /// The user namespace mapping. `None` means no user namespace.
-    pub(crate) shift: Option<&'a Shift>,
+    pub(crate) remap: Option<&'a UserRemap>,
     /// The init program and its arguments, which precede the command. Empty without an init.
-    pub(crate) init_words: &'a [&'a str],
+    pub(crate) init_args: &'a [&'a str],
 }
 
 /// Returns the capabilities of a container.
@@ -152,15 +152,15 @@ pub(crate) fn all_capabilities() -> BTreeSet<String> {
 }
 
 /// Builds the content of `config.json`.
-pub(crate) fn build(config: &ContainerConfig, place: &Place<'_>) -> Value {
+pub(crate) fn build(config: &ContainerConfig, inputs: &SpecInputs<'_>) -> Value {
     let capabilities = capabilities(config);
     let mut args = config.command();
-    args.splice(0..0, place.init_words.iter().map(|&word| word.to_owned()));
+    args.splice(0..0, inputs.init_args.iter().map(|&word| word.to_owned()));
     let cwd = if config.working_dir.is_empty() { "/" } else { &config.working_dir };
-    let mut mounts = mounts(config, place);
-    // External runtimes handle such mounts themselves.
+    let mut mounts = mounts(config, inputs);
+    // External runtimes handle mounts below `/dev` themselves.
     let late = if config.runtime.is_none() {
-        late_mounts::take_hook(&mut mounts, place.rootfs, &place.bundle.join(MOUNT_ERRORS))
+        late_mounts::take_hook(&mut mounts, inputs.rootfs, &inputs.bundle.join(MOUNT_ERRORS))
     } else {
         None
     };
@@ -169,18 +169,18 @@ pub(crate) fn build(config: &ContainerConfig, place: &Place<'_>) -> Value {
         "hostname": (config.uts_mode != NamespaceMode::Host).then_some(&config.hostname),
         "domainname": (!config.domainname.is_empty()).then_some(&config.domainname),
         "annotations": config.annotations,
-        "root": {"path": place.rootfs, "readonly": config.read_only},
+        "root": {"path": inputs.rootfs, "readonly": config.read_only},
         "process": {
             "terminal": config.tty,
             "consoleSize": config.terminal_size().map(console_size),
-            "user": {"uid": place.user.uid, "gid": place.user.gid, "additionalGids": place.user.groups, "umask": 0o022},
+            "user": {"uid": inputs.user.uid, "gid": inputs.user.gid, "additionalGids": inputs.user.groups, "umask": 0o022},
             "args": args,
-            "env": environment(config, place.user),
+            "env": environment(config, inputs.user),
             "cwd": cwd,
             "capabilities": {
                 "bounding": capabilities,
-                "effective": if place.user.uid == 0 { json!(capabilities) } else { json!([]) },
-                "permitted": if place.user.uid == 0 { json!(capabilities) } else { json!([]) },
+                "effective": if inputs.user.uid == 0 { json!(capabilities) } else { json!([]) },
+                "permitted": if inputs.user.uid == 0 { json!(capabilities) } else { json!([]) },
                 "inheritable": [],
                 "ambient": [],
             },
@@ -189,11 +189,11 @@ pub(crate) fn build(config: &ContainerConfig, place: &Place<'_>) -> Value {
             // seccomp filter late, which fails once the capabilities are dropped.
             "noNewPrivileges": config.has_no_new_privileges().then_some(true),
             "oomScoreAdj": config.oom_score_adj,
-            "apparmorProfile": place.apparmor,
+            "apparmorProfile": inputs.apparmor,
         },
         "mounts": mounts,
         "hooks": late.map(|hook| json!({"createContainer": [hook]})),
-        "linux": linux(config, place, &capabilities),
+        "linux": linux(config, inputs, &capabilities),
     })
 }
 
@@ -243,31 +243,34 @@ fn environment(config: &ContainerConfig, user: &ResolvedUser) -> Vec<String> {
     env
 }
 
-fn mounts(config: &ContainerConfig, place: &Place<'_>) -> Vec<Value> {
-    let mut mounts = system_mounts(config, place);
+fn mounts(config: &ContainerConfig, inputs: &SpecInputs<'_>) -> Vec<Value> {
+    let mut mounts = system_mounts(config, inputs);
     let mut own = config.mounts.clone();
     // Mount outer directories first, so that they do not hide inner ones.
     own.sort_by_key(|mount| mount.target.split('/').filter(|part| !part.is_empty()).count());
     for own in &own {
         let mut options = vec![if own.read_only { "ro".to_owned() } else { "rw".to_owned() }];
         let (kind, source) = match &own.source {
-            MountSource::Bind { path, propagation, alone, writable_below } => {
+            MountSource::Bind { path, propagation, non_recursive, writable_submounts } => {
                 // External runtimes may be too old to support recursive read-only mounts.
-                if own.read_only && !writable_below && config.runtime.is_none() {
+                if own.read_only && !writable_submounts && config.runtime.is_none() {
                     options.push("rro".into());
                 }
-                options.push(if *alone { "bind".into() } else { "rbind".into() });
+                options.push(if *non_recursive { "bind".into() } else { "rbind".into() });
                 options.push(if propagation.is_empty() { "rprivate".into() } else { propagation.clone() });
                 ("bind", path.clone())
             }
             MountSource::Volume { name, .. } => {
                 options.push("rbind".into());
-                let part = place.parts.get(&own.target);
-                ("bind", part.unwrap_or_else(|| &place.volumes[name]).display().to_string())
+                let part = inputs.subpath_sources.get(&own.target);
+                ("bind", part.unwrap_or_else(|| &inputs.volumes[name]).display().to_string())
             }
             MountSource::Image { .. } => {
                 options.push("rbind".into());
-                ("bind", place.parts.get(&own.target).map(|part| part.display().to_string()).unwrap_or_default())
+                (
+                    "bind",
+                    inputs.subpath_sources.get(&own.target).map(|part| part.display().to_string()).unwrap_or_default(),
+                )
             }
             MountSource::Tmpfs { size_bytes, mode, options: own } => {
                 let defaults =
@@ -282,7 +285,7 @@ fn mounts(config: &ContainerConfig, place: &Place<'_>) -> Vec<Value> {
         mounts.push(json!({"destination": own.target, "type": kind, "source": source, "options": options}));
     }
     let is_own = |target: &str| own.iter().any(|mount| mount.target == target);
-    for file in place.files.iter().filter(|file| !is_own(&file.target)) {
+    for file in inputs.files.iter().filter(|file| !is_own(&file.target)) {
         let access = if file.read_only { "ro" } else { "rw" };
         mounts.push(json!({
             "destination": file.target, "type": "bind", "source": file.source,
@@ -293,7 +296,7 @@ fn mounts(config: &ContainerConfig, place: &Place<'_>) -> Vec<Value> {
 }
 
 /// Returns the default mounts, except those that the container's own mounts replace.
-fn system_mounts(config: &ContainerConfig, place: &Place<'_>) -> Vec<Value> {
+fn system_mounts(config: &ContainerConfig, inputs: &SpecInputs<'_>) -> Vec<Value> {
     let mount = |destination: &str, kind: &str, source: &str, options: &[&str]| json!({"destination": destination, "type": kind, "source": source, "options": options});
     let access = if config.privileged { "rw" } else { "ro" };
     let terminal_group = format!("gid={TTY_GROUP}");
@@ -320,7 +323,7 @@ fn system_mounts(config: &ContainerConfig, place: &Place<'_>) -> Vec<Value> {
     } else {
         // In a joined IPC namespace, this shows the shared message queues.
         mounts.push(mount("/dev/mqueue", "mqueue", "mqueue", &["nosuid", "noexec", "nodev"]));
-        if let Some(shared) = place.shared_memory {
+        if let Some(shared) = inputs.shared_memory {
             mounts.push(mount(
                 "/dev/shm",
                 "bind",
@@ -345,35 +348,35 @@ fn system_mounts(config: &ContainerConfig, place: &Place<'_>) -> Vec<Value> {
     mounts
 }
 
-fn linux(config: &ContainerConfig, place: &Place<'_>, capabilities: &BTreeSet<String>) -> Value {
+fn linux(config: &ContainerConfig, inputs: &SpecInputs<'_>, capabilities: &BTreeSet<String>) -> Value {
     let existing = |paths: Vec<String>| paths.into_iter().filter(|path| Path::new(path).exists()).collect::<Vec<_>>();
     let masked = existing(config.masked_paths().unwrap_or_default());
     let read_only = config.read_only_paths().map(|paths| existing([cgroup_mounts(), paths].concat()));
     let mut resources = resources(config);
-    if place.cgroup.is_managed_by_systemd() && config.runtime.is_none() {
+    if inputs.cgroup.is_managed_by_systemd() && config.runtime.is_none() {
         // The shim sets the cpusets itself.
         remove_cpusets(&mut resources);
     }
     let mut linux = json!({
-        "cgroupsPath": place.cgroup.spec_path(),
-        "namespaces": namespaces(config, place),
+        "cgroupsPath": inputs.cgroup.spec_path(),
+        "namespaces": namespaces(config, inputs),
         "maskedPaths": masked,
         "readonlyPaths": read_only.unwrap_or_default(),
-        "sysctl": sysctls(config, place),
+        "sysctl": sysctls(config, inputs),
         "devices": devices::nodes(config),
         "resources": resources,
     });
     if let Some(propagation) = root_propagation(config) {
         linux["rootfsPropagation"] = json!(propagation);
     }
-    if let Some(shift) = place.shift {
-        [linux["uidMappings"], linux["gidMappings"]] = shift.mappings();
+    if let Some(remap) = inputs.remap {
+        [linux["uidMappings"], linux["gidMappings"]] = remap.mappings();
     }
     if !config.seccomp_profile.is_null() && !config.privileged {
         linux["seccomp"] = config.seccomp_profile.clone();
         return linux;
     }
-    if config.has_filter() && !config.has_compiled_filter() {
+    if config.uses_default_seccomp() && !config.uses_precompiled_seccomp() {
         linux["seccomp"] = Profile::new(capabilities).to_oci();
     }
     linux
@@ -381,13 +384,13 @@ fn linux(config: &ContainerConfig, place: &Place<'_>, capabilities: &BTreeSet<St
 
 /// Returns the sysctls. In a container with its own network namespace, all users may bind to any
 /// port and use `ping` by default.
-fn sysctls(config: &ContainerConfig, place: &Place<'_>) -> BTreeMap<String, String> {
+fn sysctls(config: &ContainerConfig, inputs: &SpecInputs<'_>) -> BTreeMap<String, String> {
     let mut all = config.sysctls.clone();
-    if place.netns.is_none() || matches!(config.network, NetworkMode::Container(_)) {
+    if inputs.netns.is_none() || matches!(config.network, NetworkMode::Container(_)) {
         return all;
     }
     let mut defaults = vec![("net.ipv4.ip_unprivileged_port_start", "0")];
-    if place.shift.is_none() {
+    if inputs.remap.is_none() {
         // The range must only contain groups that exist in the user namespace.
         defaults.push(("net.ipv4.ping_group_range", "0 2147483647"));
     }
@@ -415,7 +418,7 @@ fn root_propagation(config: &ContainerConfig) -> Option<&'static str> {
     }
 }
 
-fn namespaces(config: &ContainerConfig, place: &Place<'_>) -> Vec<Value> {
+fn namespaces(config: &ContainerConfig, inputs: &SpecInputs<'_>) -> Vec<Value> {
     let mut namespaces = vec![json!({"type": "mount"})];
     for (kind, file, mode) in [
         ("pid", "pid", &config.pid_mode),
@@ -427,15 +430,15 @@ fn namespaces(config: &ContainerConfig, place: &Place<'_>) -> Vec<Value> {
             NamespaceMode::Private => namespaces.push(json!({"type": kind})),
             NamespaceMode::Host => {}
             NamespaceMode::Container(id) => {
-                let pid = place.peers.get(id).copied().unwrap_or_default();
+                let pid = inputs.peers.get(id).copied().unwrap_or_default();
                 namespaces.push(json!({"type": kind, "path": format!("/proc/{pid}/ns/{file}")}));
             }
         }
     }
-    if let Some(shift) = place.shift {
-        namespaces.push(json!({"type": "user", "path": shift.user_namespace()}));
+    if let Some(remap) = inputs.remap {
+        namespaces.push(json!({"type": "user", "path": remap.user_namespace()}));
     }
-    if let Some(netns) = place.netns {
+    if let Some(netns) = inputs.netns {
         namespaces.push(json!({"type": "network", "path": netns}));
     }
     namespaces

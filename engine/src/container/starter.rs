@@ -26,18 +26,18 @@ use crate::sys;
 /// Invariant: a program with a seccomp filter never runs without it. If the filter cannot be
 /// installed, the start fails.
 #[derive(Clone)]
-pub(crate) struct Starter {
+pub(crate) struct ProgramExecutor {
     /// The write end of a pipe. If the program cannot be executed, a [`ProgramError`] is written to
     /// it as JSON. Executing the program closes it.
     report: Arc<OwnedFd>,
-    filter: Option<Arc<sys::Filter>>,
+    filter: Option<Arc<sys::SeccompFilter>>,
     privileges: Option<ProcessPrivileges>,
     /// The user namespace to enter. It is opened early because its path is not accessible from
     /// inside the container.
     users: Option<Arc<File>>,
 }
 
-impl Starter {
+impl ProgramExecutor {
     pub(crate) fn new(
         filter: Option<&Path>,
         privileges: Option<ProcessPrivileges>,
@@ -45,7 +45,7 @@ impl Starter {
     ) -> Result<Self, String> {
         let read = |path: &Path| {
             let bytes = fs::read(path).map_err(|error| format!("{}: {error}", path.display()))?;
-            sys::Filter::parse(&bytes).ok_or_else(|| format!("{} is damaged: delete the file", path.display()))
+            sys::SeccompFilter::parse(&bytes).ok_or_else(|| format!("{} is damaged: delete the file", path.display()))
         };
         let user_namespace = privileges.as_ref().and_then(|privileges| privileges.user_namespace.as_ref());
         let users = user_namespace.map(|user_namespace| File::open(&user_namespace.namespace)).transpose();
@@ -55,7 +55,7 @@ impl Starter {
     }
 }
 
-impl Executor for Starter {
+impl Executor for ProgramExecutor {
     fn exec(&self, spec: &Spec) -> Result<(), ExecutorError> {
         let fail = |what: &str, error: &dyn std::fmt::Display| ExecutorError::Other(format!("{what}: {error}"));
         let size = spec.process().as_ref().and_then(|process| process.console_size());
@@ -126,7 +126,7 @@ impl ProcessPrivileges {
 
     /// Like [`take_from`](Self::take_from), for an additional process with the seccomp profile
     /// `seccomp`.
-    pub(crate) fn of_process(process: &mut Value, seccomp: Value, user_namespace: Option<UserNamespaceEntry>) -> Self {
+    pub(crate) fn for_exec(process: &mut Value, seccomp: Value, user_namespace: Option<UserNamespaceEntry>) -> Self {
         Self { seccomp, ..Self::take_from_process(process, user_namespace) }
     }
 
@@ -172,7 +172,7 @@ impl ProcessPrivileges {
     /// libcontainer, the filter comes as late as possible, because it may forbid the other steps.
     /// Without no-new-privileges, installing it needs capabilities, so they are dropped afterwards.
     fn switch_user(&self, no_new_privileges: bool) -> Result<(), String> {
-        let id = |member: &str| self.user[member].as_u64().and_then(|id| u32::try_from(id).ok()).unwrap_or(0);
+        let id = |field: &str| self.user[field].as_u64().and_then(|id| u32::try_from(id).ok()).unwrap_or(0);
         let groups = self.user["additionalGids"].as_array().map_or(&[][..], Vec::as_slice).iter();
         let groups: Vec<Gid> =
             groups.filter_map(|id| id.as_u64().and_then(|id| u32::try_from(id).ok())).map(Gid::from_raw).collect();

@@ -32,7 +32,8 @@ pub struct Running {
     /// The address to which the host forwards published ports. `None` forwards them directly to the
     /// container.
     #[serde(default)]
-    pub through: Option<std::net::Ipv4Addr>,
+    #[serde(rename = "through")]
+    pub forward_address: Option<std::net::Ipv4Addr>,
     /// The published ports, including automatically chosen host ports.
     pub ports: Vec<crate::container::config::PublishedPort>,
     pub health: HealthStatus,

@@ -37,26 +37,26 @@ impl StorageDriver {
 
     /// Chooses the driver for the data directory `dir`: the requested one, or the one used before,
     /// or one that works. Fails if a requested driver does not work.
-    pub(crate) fn choose(asked: Option<Self>, dir: &Path) -> io::Result<Self> {
+    pub(crate) fn choose(requested: Option<Self>, dir: &Path) -> io::Result<Self> {
         let file = dir.join("storage-driver");
         let before = fs::read_to_string(&file).ok().and_then(|name| Self::from_name(name.trim()));
-        let driver = Self::choose_after(before, asked, dir)?;
+        let driver = Self::choose_after(before, requested, dir)?;
         // `vfs` is the last resort. If it was chosen automatically, it is not recorded, so that a
         // better driver is used as soon as one works.
-        let is_chosen = asked.is_some() || driver != Self::Vfs;
+        let is_chosen = requested.is_some() || driver != Self::Vfs;
         if is_chosen
             && before != Some(driver)
             && let Err(error) = disk::write_whole(&file, driver.as_str().as_bytes())
         {
-            // The next start of the daemon tries again.
+            // The daemon tries to save the name again at its next start.
             tracing::warn!(path = %file.display(), %error, "cannot save the name of the storage driver");
         }
         Ok(driver)
     }
 
-    fn choose_after(before: Option<Self>, asked: Option<Self>, dir: &Path) -> io::Result<Self> {
-        let driver = asked.or(before).unwrap_or_default();
-        match (driver.check_support(dir), asked) {
+    fn choose_after(before: Option<Self>, requested: Option<Self>, dir: &Path) -> io::Result<Self> {
+        let driver = requested.or(before).unwrap_or_default();
+        match (driver.check_support(dir), requested) {
             (Ok(()), _) => Ok(driver),
             (Err(error), Some(_)) => Err(error),
             // Existing containers need this driver.

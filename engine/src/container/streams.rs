@@ -36,16 +36,16 @@ pub(crate) const FRAME_HEADER_LEN: usize = 5;
 /// The maximum content of an input frame.
 pub(crate) const INPUT_LEN_MAX: usize = 4096;
 const OUTPUT_LEN_MAX: usize = 16 << 10;
-/// The time without output after which copying ends, once the first process has exited. Other
-/// processes may still hold the pipes open.
-const LAST_OUTPUT_LIMIT: Duration = Duration::from_secs(1);
-/// The maximum time that the shim waits at the end for a client that does not read.
-const CLIENTS_LIMIT: Duration = Duration::from_secs(5);
+/// After the first process has exited, the shim stops copying once there is no output for this
+/// long. It cannot wait for EOF, because other processes may hold the pipes open.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+/// The maximum time that an exiting shim waits for a client to read the remaining output.
+const CLIENT_WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The size of a socket's send buffer after the process's exit. It is larger than a full pipe, so
 /// that all remaining output fits.
 const LAST_SEND_BUFFER: usize = 1 << 20;
-/// The time without any activity after which [`Streams::run`] calls `rest`, in milliseconds.
-const QUIET_MILLIS: u16 = 500;
+/// The time without any activity after which [`StdioRelay::run`] calls `on_idle`, in milliseconds.
+const IDLE_MILLIS: u16 = 500;
 /// The maximum number of attached clients. Further clients wait until another one disconnects.
 const CLIENTS_MAX: usize = 64;
 
@@ -56,7 +56,7 @@ pub(crate) fn frame(kind: FrameKind, bytes: &[u8]) -> Vec<u8> {
 }
 
 /// The shim's ends of a process's standard streams.
-pub(crate) struct Endpoints {
+pub(crate) struct StdioFds {
     /// The pipes of standard output and standard error, or the terminal's master side and `None`.
     pub(crate) outputs: [Option<OwnedFd>; 2],
     /// The write end of standard input. `None` if it is closed.
@@ -66,7 +66,7 @@ pub(crate) struct Endpoints {
 }
 
 /// An attached client.
-struct Client {
+struct AttachedClient {
     socket: UnixStream,
     /// The received part of an incomplete frame.
     received: Vec<u8>,
@@ -78,10 +78,10 @@ struct Client {
 }
 
 /// Copies the standard streams of one process until it has exited.
-pub(crate) struct Streams {
-    endpoints: Endpoints,
+pub(crate) struct StdioRelay {
+    fds: StdioFds,
     listener: Option<UnixListener>,
-    clients: Vec<Client>,
+    clients: Vec<AttachedClient>,
     writer: Option<LogWriter>,
     /// Input that has not been written to the process yet.
     input: Vec<u8>,
@@ -90,60 +90,55 @@ pub(crate) struct Streams {
 
 /// The source of an event in the poll loop.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Source {
-    End,
+enum PollSource {
+    ProcessExit,
     Listener,
     Input,
     Output(usize),
-    Client(usize),
+    AttachedClient(usize),
 }
 
-impl Streams {
-    pub(crate) fn new(
-        endpoints: Endpoints,
-        listener: Option<UnixListener>,
-        writer: Option<LogWriter>,
-    ) -> io::Result<Self> {
+impl StdioRelay {
+    pub(crate) fn new(fds: StdioFds, listener: Option<UnixListener>, writer: Option<LogWriter>) -> io::Result<Self> {
         if let Some(listener) = &listener {
             listener.set_nonblocking(true)?;
         }
-        for fd in endpoints.input.iter().chain(endpoints.outputs.iter().flatten()) {
+        for fd in fds.input.iter().chain(fds.outputs.iter().flatten()) {
             sys::set_nonblocking(fd)?;
         }
-        let mut streams =
-            Self { endpoints, listener, clients: Vec::new(), writer, input: Vec::new(), end_of_input: false };
+        let mut streams = Self { fds, listener, clients: Vec::new(), writer, input: Vec::new(), end_of_input: false };
         // Clients that connected before the process was started receive all of its output.
         streams.accept();
         Ok(streams)
     }
 
-    /// Copies until the process has exited and all output has been copied. `ended` becomes readable
+    /// Copies until the process has exited and all output has been copied. `pidfd` becomes readable
     /// when the process exits. Calls `kill` if the process runs for longer than `limit`. Calls
-    /// `rest` once, after the first period without activity.
+    /// `on_idle` once, after the first period without activity.
     pub(crate) fn run(
         &mut self,
-        ended: &OwnedFd,
+        pidfd: &OwnedFd,
         limit: Option<Duration>,
         kill: &dyn Fn(),
-        rest: &dyn Fn(),
+        on_idle: &dyn Fn(),
     ) -> io::Result<()> {
         let mut deadline = limit.map(|limit| Instant::now() + limit);
         let mut running = true;
-        let mut rested = limit.is_some();
-        while running || self.endpoints.outputs.iter().any(Option::is_some) {
+        let mut was_idle = limit.is_some();
+        while running || self.fds.outputs.iter().any(Option::is_some) {
             let sources = self.sources(running);
-            let quiet = if rested { PollTimeout::NONE } else { PollTimeout::from(QUIET_MILLIS) };
-            let timeout = deadline.map_or(quiet, |at| {
+            let idle_timeout = if was_idle { PollTimeout::NONE } else { PollTimeout::from(IDLE_MILLIS) };
+            let timeout = deadline.map_or(idle_timeout, |at| {
                 PollTimeout::try_from(at.saturating_duration_since(Instant::now())).unwrap_or(PollTimeout::MAX)
             });
             let ready = {
-                let mut polled: Vec<_> = sources.iter().map(|&source| self.poll_fd(source, ended)).collect();
+                let mut polled: Vec<_> = sources.iter().map(|&source| self.poll_fd(source, pidfd)).collect();
                 match poll(&mut polled, timeout) {
                     Err(nix::Error::EINTR) => continue,
                     Err(error) => return Err(error.into()),
-                    Ok(0) if !rested => {
-                        rested = true;
-                        rest();
+                    Ok(0) if !was_idle => {
+                        was_idle = true;
+                        on_idle();
                     }
                     Ok(_) => {}
                 }
@@ -157,7 +152,7 @@ impl Streams {
                 deadline = None;
             }
             for (&source, _) in sources.iter().zip(&ready).filter(|(_, ready)| **ready) {
-                if source == Source::End {
+                if source == PollSource::ProcessExit {
                     running = false;
                     self.enlarge_send_buffers();
                 } else {
@@ -165,47 +160,49 @@ impl Streams {
                 }
             }
             if !running {
-                deadline = Some(Instant::now() + LAST_OUTPUT_LIMIT);
+                deadline = Some(Instant::now() + DRAIN_TIMEOUT);
             }
             self.clients.retain(|client| !client.is_closed);
         }
         self.finish()
     }
 
-    fn sources(&self, running: bool) -> Vec<Source> {
+    fn sources(&self, running: bool) -> Vec<PollSource> {
         let mut sources = Vec::with_capacity(5 + self.clients.len());
         // Accept new clients before reading output, so that they receive it.
         if self.listener.is_some() && self.clients.len() < CLIENTS_MAX {
-            sources.push(Source::Listener);
+            sources.push(PollSource::Listener);
         }
         if running {
-            sources.push(Source::End);
+            sources.push(PollSource::ProcessExit);
         }
-        if !self.input.is_empty() && self.endpoints.input.is_some() {
-            sources.push(Source::Input);
+        if !self.input.is_empty() && self.fds.input.is_some() {
+            sources.push(PollSource::Input);
         }
         if self.clients.iter().all(|client| client.pending.is_empty()) {
-            sources.extend((0..2).filter(|&slot| self.endpoints.outputs[slot].is_some()).map(Source::Output));
+            sources.extend((0..2).filter(|&slot| self.fds.outputs[slot].is_some()).map(PollSource::Output));
         }
-        let wanted = |client: &Client| !client.pending.is_empty() || (client.open && self.input.is_empty());
-        sources.extend((0..self.clients.len()).filter(|&slot| wanted(&self.clients[slot])).map(Source::Client));
+        let needs_polling =
+            |client: &AttachedClient| !client.pending.is_empty() || (client.open && self.input.is_empty());
+        sources.extend(
+            (0..self.clients.len()).filter(|&slot| needs_polling(&self.clients[slot])).map(PollSource::AttachedClient),
+        );
         sources
     }
 
-    fn poll_fd<'a>(&'a self, source: Source, ended: &'a OwnedFd) -> PollFd<'a> {
+    fn poll_fd<'a>(&'a self, source: PollSource, pidfd: &'a OwnedFd) -> PollFd<'a> {
         let (fd, flags): (BorrowedFd<'a>, PollFlags) = match source {
-            Source::End => (ended.as_fd(), PollFlags::POLLIN),
-            Source::Listener => {
+            PollSource::ProcessExit => (pidfd.as_fd(), PollFlags::POLLIN),
+            PollSource::Listener => {
                 (self.listener.as_ref().expect("only open descriptors are polled").as_fd(), PollFlags::POLLIN)
             }
-            Source::Input => {
-                (self.endpoints.input.as_ref().expect("only open descriptors are polled").as_fd(), PollFlags::POLLOUT)
+            PollSource::Input => {
+                (self.fds.input.as_ref().expect("only open descriptors are polled").as_fd(), PollFlags::POLLOUT)
             }
-            Source::Output(slot) => (
-                self.endpoints.outputs[slot].as_ref().expect("only open descriptors are polled").as_fd(),
-                PollFlags::POLLIN,
-            ),
-            Source::Client(slot) => {
+            PollSource::Output(slot) => {
+                (self.fds.outputs[slot].as_ref().expect("only open descriptors are polled").as_fd(), PollFlags::POLLIN)
+            }
+            PollSource::AttachedClient(slot) => {
                 let client = &self.clients[slot];
                 let mut flags = PollFlags::empty();
                 flags.set(PollFlags::POLLOUT, !client.pending.is_empty());
@@ -216,13 +213,13 @@ impl Streams {
         PollFd::new(fd, flags)
     }
 
-    fn handle(&mut self, source: Source) {
+    fn handle(&mut self, source: PollSource) {
         match source {
-            Source::End => {}
-            Source::Listener => self.accept(),
-            Source::Input => self.write_input(),
-            Source::Output(slot) => self.copy_output(slot),
-            Source::Client(slot) => {
+            PollSource::ProcessExit => {}
+            PollSource::Listener => self.accept(),
+            PollSource::Input => self.write_input(),
+            PollSource::Output(slot) => self.copy_output(slot),
+            PollSource::AttachedClient(slot) => {
                 self.clients[slot].flush();
                 self.receive(slot);
             }
@@ -233,7 +230,7 @@ impl Streams {
         while self.clients.len() < CLIENTS_MAX {
             let Some(Ok((socket, _))) = self.listener.as_ref().map(UnixListener::accept) else { return };
             if socket.set_nonblocking(true).is_ok() {
-                self.clients.push(Client {
+                self.clients.push(AttachedClient {
                     socket,
                     received: Vec::new(),
                     pending: Vec::new(),
@@ -246,14 +243,14 @@ impl Streams {
 
     /// Copies available data from one output, and closes the output at its end.
     fn copy_output(&mut self, slot: usize) {
-        let Some(fd) = &self.endpoints.outputs[slot] else { return };
+        let Some(fd) = &self.fds.outputs[slot] else { return };
         let mut buffer = [0; OUTPUT_LEN_MAX];
         let len = match read(fd, &mut buffer) {
             Ok(len) if len > 0 => len,
             Err(nix::Error::EINTR | nix::Error::EAGAIN) => return,
             // Reading from a terminal fails when no process has it open any more.
             Ok(_) | Err(_) => {
-                self.endpoints.outputs[slot] = None;
+                self.fds.outputs[slot] = None;
                 return;
             }
         };
@@ -286,7 +283,7 @@ impl Streams {
         }
         while let Some((kind, bytes)) = self.clients[slot].next_frame() {
             match kind {
-                0 if self.endpoints.input.is_some() => self.input.extend_from_slice(&bytes),
+                0 if self.fds.input.is_some() => self.input.extend_from_slice(&bytes),
                 1 => self.end_of_input = true,
                 2 => self.resize(&bytes),
                 _ => {}
@@ -296,7 +293,7 @@ impl Streams {
     }
 
     fn resize(&self, bytes: &[u8]) {
-        if let (true, Some(fd), &[r0, r1, c0, c1]) = (self.endpoints.terminal, &self.endpoints.outputs[0], bytes) {
+        if let (true, Some(fd), &[r0, r1, c0, c1]) = (self.fds.terminal, &self.fds.outputs[0], bytes) {
             // This fails if the terminal has been closed.
             let _ = sys::set_terminal_size(fd, u16::from_be_bytes([r0, r1]), u16::from_be_bytes([c0, c1]));
         }
@@ -306,7 +303,7 @@ impl Streams {
     /// input.
     fn write_input(&mut self) {
         while !self.input.is_empty() {
-            let Some(fd) = &self.endpoints.input else {
+            let Some(fd) = &self.fds.input else {
                 self.input.clear();
                 return;
             };
@@ -315,11 +312,11 @@ impl Streams {
                 Err(nix::Error::EINTR) => {}
                 Err(nix::Error::EAGAIN) => return,
                 // The process has closed its standard input.
-                Err(_) => self.endpoints.input = None,
+                Err(_) => self.fds.input = None,
             }
         }
-        if self.end_of_input && !self.endpoints.terminal {
-            self.endpoints.input = None;
+        if self.end_of_input && !self.fds.terminal {
+            self.fds.input = None;
         }
     }
 
@@ -344,7 +341,7 @@ impl Streams {
         self.listener = None;
         for client in &mut self.clients {
             client.socket.set_nonblocking(false)?;
-            client.socket.set_write_timeout(Some(CLIENTS_LIMIT))?;
+            client.socket.set_write_timeout(Some(CLIENT_WRITE_TIMEOUT))?;
             // A client that does not read loses the rest of the output.
             let _ = client.socket.write_all(&client.pending);
         }
@@ -353,7 +350,7 @@ impl Streams {
     }
 }
 
-impl Client {
+impl AttachedClient {
     fn flush(&mut self) {
         while !self.pending.is_empty() && !self.is_closed {
             match self.socket.write(&self.pending) {
@@ -402,15 +399,15 @@ mod tests {
         let (out_read, out_write) = pipe().unwrap();
         let (in_read, in_write) = pipe().unwrap();
         let (end_read, end_write) = pipe().unwrap();
-        let endpoints = Endpoints { outputs: [Some(out_read), None], input: Some(in_write), terminal: false };
-        let watcher = std::thread::spawn(move || {
-            Streams::new(endpoints, Some(listener), None).unwrap().run(&end_read, None, &|| (), &|| ()).unwrap();
+        let fds = StdioFds { outputs: [Some(out_read), None], input: Some(in_write), terminal: false };
+        let shim_pid = std::thread::spawn(move || {
+            StdioRelay::new(fds, Some(listener), None).unwrap().run(&end_read, None, &|| (), &|| ()).unwrap();
         });
         first.write_all(&frame(FrameKind::Input, b"que")).unwrap();
         // Frames may arrive in pieces.
-        let rest = [frame(FrameKind::Input, b"stion"), frame(FrameKind::EndOfInput, b"")].concat();
-        for piece in rest.chunks(3) {
-            first.write_all(piece).unwrap();
+        let on_idle = [frame(FrameKind::Input, b"stion"), frame(FrameKind::EndOfInput, b"")].concat();
+        for chunk in on_idle.chunks(3) {
+            first.write_all(chunk).unwrap();
         }
         let mut question = String::new();
         std::fs::File::from(in_read).read_to_string(&mut question).unwrap();
@@ -418,7 +415,7 @@ mod tests {
         write(&out_write, b"answer").unwrap();
         drop(out_write);
         drop(end_write);
-        watcher.join().unwrap();
+        shim_pid.join().unwrap();
         for socket in [&mut first, &mut second] {
             let mut got = Vec::new();
             socket.read_to_end(&mut got).unwrap();
@@ -435,9 +432,9 @@ mod tests {
         let mut slow = UnixStream::connect(&path).unwrap();
         let (out_read, out_write) = pipe().unwrap();
         let (end_read, end_write) = pipe().unwrap();
-        let endpoints = Endpoints { outputs: [Some(out_read), None], input: None, terminal: false };
-        let watcher = std::thread::spawn(move || {
-            Streams::new(endpoints, Some(listener), None).unwrap().run(&end_read, None, &|| (), &|| ()).unwrap();
+        let fds = StdioFds { outputs: [Some(out_read), None], input: None, terminal: false };
+        let shim_pid = std::thread::spawn(move || {
+            StdioRelay::new(fds, Some(listener), None).unwrap().run(&end_read, None, &|| (), &|| ()).unwrap();
         });
         let writer = std::thread::spawn(move || {
             let mut out = std::fs::File::from(out_write);
@@ -449,7 +446,7 @@ mod tests {
         let mut got = Vec::new();
         slow.read_to_end(&mut got).unwrap();
         writer.join().unwrap();
-        watcher.join().unwrap();
+        shim_pid.join().unwrap();
         assert_eq!(got.iter().filter(|&&byte| byte == b'x').count(), LEN);
     }
 }

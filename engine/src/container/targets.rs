@@ -10,7 +10,7 @@ use skep_host_files::root;
 use crate::container::config::{ContainerConfig, ContainerMount, MountSource};
 
 /// Files in `/proc` with information about the host that may be replaced. The same list as in runc.
-const COVERABLE: [&str; 11] = [
+const REPLACEABLE_PROC_FILES: [&str; 11] = [
     "/proc/cpuinfo",
     "/proc/diskstats",
     "/proc/loadavg",
@@ -48,16 +48,16 @@ pub(crate) fn check_in_root(config: &ContainerConfig, rootfs: &Path) -> io::Resu
     }
     let files = config.payloads.iter().map(|payload| &payload.target);
     for target in config.mounts.iter().map(|mount| &mount.target).chain(files) {
-        let leads_to = root::resolve_in_root(rootfs, Path::new(target));
-        if leads_to != root::clean_absolute(Path::new(target)) {
-            check_path(target, &leads_to).map_err(io::Error::other)?;
+        let resolved_target = root::resolve_in_root(rootfs, Path::new(target));
+        if resolved_target != root::clean_absolute(Path::new(target)) {
+            check_path(target, &resolved_target).map_err(io::Error::other)?;
         }
     }
     Ok(())
 }
 
 fn check_path(named: &str, target: &Path) -> Result<(), String> {
-    if !target.starts_with("/proc") || COVERABLE.iter().any(|path| target == Path::new(path)) {
+    if !target.starts_with("/proc") || REPLACEABLE_PROC_FILES.iter().any(|path| target == Path::new(path)) {
         return Ok(());
     }
     Err(format!("{named:?} cannot be mounted because it is inside /proc: choose another target"))

@@ -8,7 +8,7 @@ use libcgroups::stats::{BlkioDeviceStat, Stats};
 
 /// The resource usage of a container. Times are totals since its start.
 #[derive(Clone, Debug, Default)]
-pub struct Usage {
+pub struct ResourceUsage {
     pub cpu_nanos: u64,
     pub cpu_user_nanos: u64,
     pub cpu_kernel_nanos: u64,
@@ -37,7 +37,7 @@ pub struct BlockCount {
     pub value: u64,
 }
 
-impl From<Stats> for Usage {
+impl From<Stats> for ResourceUsage {
     fn from(stats: Stats) -> Self {
         let blocks = |list: Vec<BlkioDeviceStat>| {
             let count = |stat: BlkioDeviceStat| BlockCount {
@@ -68,7 +68,7 @@ impl From<Stats> for Usage {
     }
 }
 
-impl Usage {
+impl ResourceUsage {
     /// Reads the statistics of a cgroup (v2) from its directory. Missing values are 0: the
     /// available files depend on the kernel and on who created the cgroup.
     pub(crate) fn read(dir: &Path) -> io::Result<Self> {
@@ -129,14 +129,14 @@ mod tests {
     fn missing_statistics_do_not_affect_others() {
         let dir = tempfile::tempdir().unwrap();
         let write = |name: &str, text: &str| fs::write(dir.path().join(name), text).unwrap();
-        assert!(Usage::read(dir.path()).is_err(), "the cgroup does not exist");
+        assert!(ResourceUsage::read(dir.path()).is_err(), "the cgroup does not exist");
         write("cpu.stat", "usage_usec 1500\nuser_usec 1000\nsystem_usec 500\nnr_throttled 3\n");
         write("memory.current", "4096\n");
         write("memory.stat", "anon 1024\nfile 7\n");
         write("pids.current", "2\n");
         write("pids.max", "max\n");
         write("io.stat", "8:0 rbytes=10 wbytes=20 rios=1 wios=2 dbytes=0 dios=0\n253:1 \n");
-        let usage = Usage::read(dir.path()).unwrap();
+        let usage = ResourceUsage::read(dir.path()).unwrap();
         assert_eq!((usage.cpu_nanos, usage.throttled_periods, usage.memory_bytes), (1_500_000, 3, 4096));
         assert_eq!((usage.memory_details["anon"], usage.pids, usage.pids_limit), (1024, 2, 0));
         let io: Vec<_> = usage.io_bytes.iter().map(|one| (one.major, one.operation.as_str(), one.value)).collect();

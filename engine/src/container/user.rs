@@ -36,8 +36,8 @@ pub enum UserError {
 }
 
 /// Resolves `user[:group]` and additional groups with the files in `rootfs`.
-pub fn resolve(rootfs: &Path, spec: &str, more: &[String]) -> Result<ResolvedUser, UserError> {
-    resolve_in(&read_bounded(rootfs, "etc/passwd"), &read_bounded(rootfs, "etc/group"), spec, more)
+pub fn resolve(rootfs: &Path, spec: &str, extra_groups: &[String]) -> Result<ResolvedUser, UserError> {
+    resolve_in(&read_bounded(rootfs, "etc/passwd"), &read_bounded(rootfs, "etc/group"), spec, extra_groups)
 }
 
 fn read_bounded(rootfs: &Path, path: &str) -> String {
@@ -49,45 +49,46 @@ fn read_bounded(rootfs: &Path, path: &str) -> String {
     }
 }
 
-fn resolve_in(passwd: &str, group: &str, spec: &str, more: &[String]) -> Result<ResolvedUser, UserError> {
-    let (user, wanted_group) = spec.split_once(':').map_or((spec, None), |(user, group)| (user, Some(group)));
+fn resolve_in(passwd: &str, group: &str, spec: &str, extra_groups: &[String]) -> Result<ResolvedUser, UserError> {
+    let (user, requested_group) = spec.split_once(':').map_or((spec, None), |(user, group)| (user, Some(group)));
     let user = if user.is_empty() { "0" } else { user };
     let row = passwd.lines().map(|line| line.split(':').collect::<Vec<_>>()).find(|fields| {
         fields.len() >= 6 && (fields[0] == user || user.parse::<u32>().is_ok_and(|uid| fields[2] == uid.to_string()))
     });
     let number = |text: &str| text.parse::<u32>().ok().filter(|&id| id <= ID_MAX);
-    let absent = |text: &str, unknown: fn(String) -> UserError| {
+    let lookup_error = |text: &str, unknown: fn(String) -> UserError| {
         let error = if text.parse::<i64>().is_ok() { UserError::OutOfRange } else { unknown };
         error(text.to_owned())
     };
-    let (uid, own_gid, name, home) = match &row {
+    let (uid, primary_gid, name, home) = match &row {
         Some(fields) => (number(fields[2]), number(fields[3]), fields[0], fields[5]),
         None => (number(user), Some(0), "", "/"),
     };
-    let uid = uid.ok_or_else(|| absent(user, UserError::UnknownUser))?;
-    let gid_of = |wanted: &str| {
+    let uid = uid.ok_or_else(|| lookup_error(user, UserError::UnknownUser))?;
+    let gid_of = |group_name: &str| {
         let named =
-            group.lines().map(|line| line.split(':').collect::<Vec<_>>()).find(|f| f.len() >= 3 && f[0] == wanted);
-        named.and_then(|fields| number(fields[2])).or_else(|| number(wanted))
+            group.lines().map(|line| line.split(':').collect::<Vec<_>>()).find(|f| f.len() >= 3 && f[0] == group_name);
+        named.and_then(|fields| number(fields[2])).or_else(|| number(group_name))
     };
-    let group_number = |wanted: &str| gid_of(wanted).ok_or_else(|| absent(wanted, UserError::UnknownGroup));
-    let gid = match wanted_group.filter(|group| !group.is_empty()) {
-        Some(wanted) => group_number(wanted)?,
-        None => own_gid.unwrap_or(0),
+    let group_number =
+        |group_name: &str| gid_of(group_name).ok_or_else(|| lookup_error(group_name, UserError::UnknownGroup));
+    let gid = match requested_group.filter(|group| !group.is_empty()) {
+        Some(group_name) => group_number(group_name)?,
+        None => primary_gid.unwrap_or(0),
     };
     // Include the primary group, so that a program cannot drop its permissions by changing the
     // group.
     let mut groups = vec![gid];
-    if wanted_group.is_none() && !name.is_empty() {
+    if requested_group.is_none() && !name.is_empty() {
         let member_of = group.lines().filter_map(|line| {
             let fields: Vec<_> = line.split(':').collect();
-            let member = fields.len() >= 4 && fields[3].split(',').any(|member| member == name);
-            member.then(|| number(fields[2])).flatten()
+            let is_member = fields.len() >= 4 && fields[3].split(',').any(|is_member| is_member == name);
+            is_member.then(|| number(fields[2])).flatten()
         });
         groups.extend(member_of);
     }
-    for wanted in more {
-        groups.push(group_number(wanted)?);
+    for group_name in extra_groups {
+        groups.push(group_number(group_name)?);
     }
     groups.sort_unstable();
     groups.dedup();

@@ -76,9 +76,13 @@ fn is_same_file(one: &Path, other: &Path) -> bool {
 /// Mounts `socket` at the mount's target in the container of process `pid`. Does nothing unless a
 /// deleted socket is mounted there.
 fn replace_socket(pid: i32, mount: &ContainerMount, socket: &Path) -> io::Result<()> {
-    let private = (libc::MS_PRIVATE, Depth::Alone);
-    let how = Bind { depth: Depth::Alone, read_only: mount.read_only.then_some(Depth::Alone), propagation: private };
-    let view = bind::detached_bind(socket, how)?;
+    let private = (libc::MS_PRIVATE, Depth::NonRecursive);
+    let options = Bind {
+        depth: Depth::NonRecursive,
+        read_only: mount.read_only.then_some(Depth::NonRecursive),
+        propagation: private,
+    };
+    let view = bind::detached_bind(socket, options)?;
     let root = File::open(format!("/proc/{pid}/root"))?;
     let namespace = File::open(format!("/proc/{pid}/ns/mnt"))?;
     let descriptors = File::open("/proc/self/fd")?;
@@ -88,8 +92,8 @@ fn replace_socket(pid: i32, mount: &ContainerMount, socket: &Path) -> io::Result
         setns(&namespace, CloneFlags::CLONE_NEWNS)?;
         nix::unistd::fchdir(&root)?;
         nix::unistd::chroot(".")?;
-        let place = || root::open_place_in_root(Path::new("/"), Path::new(mount.target.trim_start_matches('/')));
-        let old = place()?;
+        let mount_point = || root::open_path_in_root(Path::new("/"), Path::new(mount.target.trim_start_matches('/')));
+        let old = mount_point()?;
         let meta = old.metadata()?;
         if !meta.file_type().is_socket() || meta.nlink() > 0 {
             return Ok(());
@@ -98,7 +102,7 @@ fn replace_socket(pid: i32, mount: &ContainerMount, socket: &Path) -> io::Result
         // is not allowed, the new socket is mounted on top of it.
         nix::unistd::fchdir(&descriptors)?;
         let _ = umount2(old.as_raw_fd().to_string().as_str(), MntFlags::MNT_DETACH);
-        bind::attach_mount(&view, &place()?)
+        bind::attach_mount(&view, &mount_point()?)
     };
     std::thread::scope(|scope| scope.spawn(replace).join().expect("mounting does not panic"))
 }

@@ -1,4 +1,4 @@
-//! Attaches clients to a process: streams its output and sends input to it.
+//! Attaches clients to the standard streams of containers.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -6,7 +6,7 @@ use std::os::fd::OwnedFd;
 use tokio::sync::oneshot;
 
 use super::{Container, Engine, EngineError, disk_error};
-use crate::container::attached_streams::{Attachment, attach_at};
+use crate::container::attached_streams::{AttachedStreams, attach_at};
 use crate::container::state::ContainerState;
 use crate::sys;
 
@@ -29,14 +29,14 @@ impl Container {
 
 impl Engine {
     /// Attaches to a container, immediately if it is running and otherwise at its next start.
-    pub fn attach(&self, name: &str) -> Result<oneshot::Receiver<Attachment>, EngineError> {
+    pub fn attach(&self, name: &str) -> Result<oneshot::Receiver<AttachedStreams>, EngineError> {
         let container = self.find(name)?;
         self.emit_event_for_container(&container, "attach", &[]);
         let (ready, attachment) = oneshot::channel();
         let mut waiting = container.waiting.lock().expect("no thread panics while holding the lock");
         if matches!(*container.state.borrow(), ContainerState::Running(_)) {
-            let doing = format!("attaching to container {}", container.id);
-            drop(ready.send(attach_at(&container.socket()).map_err(disk_error(doing))?));
+            let operation = format!("attaching to container {}", container.id);
+            drop(ready.send(attach_at(&container.socket()).map_err(disk_error(operation))?));
         } else {
             waiting.retain(|other| !other.is_closed());
             waiting.push(ready);
@@ -49,10 +49,10 @@ impl Engine {
     pub async fn resize(&self, name: &str, rows: u16, columns: u16) -> Result<(), EngineError> {
         let container = self.find(name)?;
         container.require_running()?;
-        let doing = format!("resizing the terminal of container {}", container.id);
+        let operation = format!("resizing the terminal of container {}", container.id);
         match attach_at(&container.socket()) {
-            Ok(mut attachment) => attachment.input.resize(rows, columns).await.map_err(disk_error(doing))?,
-            Err(error) => return Err(disk_error(doing)(error)),
+            Ok(mut attachment) => attachment.input.resize(rows, columns).await.map_err(disk_error(operation))?,
+            Err(error) => return Err(disk_error(operation)(error)),
         }
         self.emit_event_for_container(
             &container,

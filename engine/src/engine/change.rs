@@ -8,10 +8,10 @@ use skep_host_files::disk;
 
 use super::{Container, Engine, EngineError, disk_error};
 use crate::container::config::{BlockLimit, BlockLimitKind, ContainerConfig, ResourceLimits, RestartPolicy};
-use crate::container::limits::limits_of;
-use crate::container::runtime::Runner;
+use crate::container::limits::updatable_limits;
+use crate::container::runtime::RuntimeCli;
 use crate::container::state::ContainerState;
-use crate::container::usage::Usage;
+use crate::container::usage::ResourceUsage;
 
 impl Container {
     /// Changes the configuration and saves it.
@@ -56,17 +56,17 @@ impl Engine {
     ) -> Result<(), EngineError> {
         let container = self.find(name)?;
         let _guard = container.operation.lock().await;
-        let mut wanted = ContainerConfig { limits: limits.clone(), ..(*container.config()).clone() };
-        wanted.limits.block.extend(removed_limits(&container.config().limits.block, &limits.block));
+        let mut updated = ContainerConfig { limits: limits.clone(), ..(*container.config()).clone() };
+        updated.limits.block.extend(removed_limits(&container.config().limits.block, &limits.block));
         if matches!(*container.state.borrow(), ContainerState::Running(_)) {
             let cgroup = self.cgroup(&container);
-            let (id, resources) = (container.id.clone(), limits_of(&wanted));
-            let (root, dir) = (self.runtime_root(wanted.runtime.as_ref()), container.dirs.data.clone());
-            tokio::task::spawn_blocking(move || match &wanted.runtime {
+            let (id, resources) = (container.id.clone(), updatable_limits(&updated));
+            let (root, dir) = (self.runtime_root(updated.runtime.as_ref()), container.dirs.data.clone());
+            tokio::task::spawn_blocking(move || match &updated.runtime {
                 // With systemd, an external runtime may use more than one cgroup, so it has to set
                 // the limits itself.
                 Some(runtime) if cgroup.is_managed_by_systemd() => {
-                    Runner { runtime, root: &root }.limit(&id, &resources, &dir)
+                    RuntimeCli { runtime, root: &root }.limit(&id, &resources, &dir)
                 }
                 _ => cgroup.limit(&id, resources),
             })
@@ -112,7 +112,7 @@ impl Engine {
     }
 
     /// Returns the resource usage of a running container.
-    pub fn usage(&self, name: &str) -> Result<Usage, EngineError> {
+    pub fn usage(&self, name: &str) -> Result<ResourceUsage, EngineError> {
         let container = self.find(name)?;
         let usage = self.cgroup(&container).usage(&container.id);
         usage.map_err(disk_error(format!("reading the resource usage of container {}", container.id)))
@@ -123,7 +123,7 @@ impl Engine {
 /// the next start, because there is no value that resets them.
 fn removed_limits(before: &[BlockLimit], after: &[BlockLimit]) -> Vec<BlockLimit> {
     let same = |a: &BlockLimit, b: &BlockLimit| (a.kind, a.major, a.minor) == (b.kind, b.major, b.minor);
-    let gone =
+    let removed =
         before.iter().filter(|old| old.kind != BlockLimitKind::Weight && !after.iter().any(|new| same(old, new)));
-    gone.map(|old| BlockLimit { amount: u64::MAX, ..old.clone() }).collect()
+    removed.map(|old| BlockLimit { amount: u64::MAX, ..old.clone() }).collect()
 }

@@ -76,7 +76,7 @@ impl EngineConfig {
             program,
             api_sockets: Vec::new(),
             cgroup_driver: CgroupDriver::default(),
-            cgroup_parent: CgroupDriver::default().usual_parent().into(),
+            cgroup_parent: CgroupDriver::default().default_parent().into(),
             no_new_privileges: false,
             id_map: None,
             storage: None,
@@ -84,7 +84,7 @@ impl EngineConfig {
             log: LogConfig::default(),
             bridge: BridgeConfig::default(),
             userland_proxy: true,
-            pools: AddressPool::usual(),
+            pools: AddressPool::defaults(),
             host_gateways: Vec::new(),
             init_path: None,
             cdi_dirs: Vec::new(),
@@ -112,13 +112,13 @@ pub struct ContainerDefaults {
 impl ContainerDefaults {
     /// Fills in the settings that are fixed when a container is created.
     pub(super) fn apply(&self, config: &mut ContainerConfig) {
-        for (own, usual) in [
+        for (own, default) in [
             (&mut config.dns, &self.dns),
             (&mut config.dns_options, &self.dns_options),
             (&mut config.dns_search, &self.dns_search),
         ] {
             if own.is_empty() {
-                own.clone_from(usual);
+                own.clone_from(default);
             }
         }
         if config.shm_size_bytes == 0 {
@@ -131,9 +131,9 @@ impl ContainerDefaults {
 
     /// Fills in the settings that are determined again at each start.
     pub(super) fn apply_at_start(&self, config: &mut ContainerConfig) {
-        for usual in &self.ulimits {
-            if !config.ulimits.iter().any(|own| own.name == usual.name) {
-                config.ulimits.push(usual.clone());
+        for default in &self.ulimits {
+            if !config.ulimits.iter().any(|own| own.name == default.name) {
+                config.ulimits.push(default.clone());
             }
         }
     }

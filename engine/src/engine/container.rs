@@ -13,9 +13,9 @@ use skep_log_drivers::config::FileFormat;
 use tokio::sync::{oneshot, watch};
 
 use super::processes::start_ticks;
-use super::{Attachment, Inspection};
+use super::{AttachedStreams, Inspection};
 use crate::container::config::{ContainerConfig, MountSource, RestartPolicy};
-use crate::container::lifecycle::{Action, Event, Goal, Lifecycle};
+use crate::container::lifecycle::{DesiredState, Lifecycle, LifecycleAction, LifecycleEvent};
 use crate::container::rootfs::ContainerDirs;
 use crate::container::state::ContainerState;
 
@@ -30,7 +30,7 @@ pub struct Probe {
 }
 
 /// The number of health check results that are kept per container.
-const PROBES_KEPT: usize = 5;
+const PROBES_MAX: usize = 5;
 
 /// The state of one container.
 pub(crate) struct Container {
@@ -46,7 +46,7 @@ pub(crate) struct Container {
     /// Each reader of the log holds a clone. The strong count minus one is the number of readers.
     pub(super) readers: Arc<()>,
     /// Clients that attached before the container was started.
-    pub(super) waiting: Mutex<Vec<oneshot::Sender<Attachment>>>,
+    pub(super) waiting: Mutex<Vec<oneshot::Sender<AttachedStreams>>>,
     lifecycle: Mutex<Lifecycle>,
     pub(super) probes: Mutex<(u32, VecDeque<Probe>)>,
 }
@@ -59,22 +59,24 @@ const SYNCED_RECORD: &str = "container.synced.json";
 
 /// The record of a container on disk.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Record {
+pub(super) struct ContainerRecord {
     pub(super) config: ContainerConfig,
     pub(super) layers: Vec<Digest>,
     pub(super) created: Timestamp,
     pub(super) state: ContainerState,
     #[serde(default)]
-    pub(super) stopped_by_hand: bool,
+    #[serde(rename = "stopped_by_hand")]
+    pub(super) stopped_by_user: bool,
     #[serde(default)]
     pub(super) restarts: u32,
 }
 
-impl Record {
+impl ContainerRecord {
     /// Reads a container's record from its directories. Returns `None` if it was never written.
     pub(super) fn read(data_dir: &Path, run_dir: &Path) -> io::Result<Option<Self>> {
         let read = |path: PathBuf| fs::read(path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
-        // This record only exists if it could not be written to the data directory.
+        // The run directory only contains a record if writing to the data directory failed, so that
+        // record is the newest.
         if let Ok(record) = read(run_dir.join(RECORD)) {
             return Ok(Some(record));
         }
@@ -87,7 +89,7 @@ impl Record {
 }
 
 impl Container {
-    pub(super) fn from_record(id: String, dirs: ContainerDirs, record: Record) -> Self {
+    pub(super) fn from_record(id: String, dirs: ContainerDirs, record: ContainerRecord) -> Self {
         Self {
             id,
             config: Mutex::new(Arc::new(record.config)),
@@ -98,7 +100,7 @@ impl Container {
             operation: Arc::default(),
             readers: Arc::default(),
             waiting: Mutex::default(),
-            lifecycle: Mutex::new(Lifecycle::restore(record.stopped_by_hand, record.restarts)),
+            lifecycle: Mutex::new(Lifecycle::restore(record.stopped_by_user, record.restarts)),
             probes: Mutex::default(),
         }
     }
@@ -116,9 +118,9 @@ impl Container {
     }
 
     /// Updates the state after an event. Returns the action that the engine has to carry out.
-    pub(super) fn handle(&self, event: Event) -> Action {
+    pub(super) fn handle(&self, event: LifecycleEvent) -> LifecycleAction {
         let (config, mut lifecycle) = (self.config(), self.lifecycle());
-        let mut action = Action::None;
+        let mut action = LifecycleAction::None;
         self.state.send_if_modified(|state| {
             let before = state.clone();
             action = lifecycle.apply(state, event, &config);
@@ -130,7 +132,7 @@ impl Container {
     /// Returns whether the container may be started: nobody has stopped it since its last start was
     /// requested.
     pub(super) fn should_run(&self) -> bool {
-        self.lifecycle().goal == Goal::Run
+        self.lifecycle().desired_state == DesiredState::Run
     }
 
     pub(super) fn save(&self) -> io::Result<()> {
@@ -171,13 +173,13 @@ impl Container {
     }
 
     fn record(&self) -> io::Result<Vec<u8>> {
-        let Lifecycle { goal, restarts, .. } = *self.lifecycle();
-        let record = Record {
+        let Lifecycle { desired_state, restarts, .. } = *self.lifecycle();
+        let record = ContainerRecord {
             config: (*self.config()).clone(),
             layers: self.layers.clone(),
             created: self.created,
             state: self.state.borrow().clone(),
-            stopped_by_hand: goal != Goal::Run,
+            stopped_by_user: desired_state != DesiredState::Run,
             restarts,
         };
         Ok(serde_json::to_vec_pretty(&record)?)
@@ -186,11 +188,11 @@ impl Container {
     /// Returns the layers that the container uses, including those of mounted images.
     pub(super) fn used_layers(&self) -> Vec<Digest> {
         let config = self.config();
-        let shown = config.mounts.iter().flat_map(|mount| match &mount.source {
+        let mounted_layers = config.mounts.iter().flat_map(|mount| match &mount.source {
             MountSource::Image { layers, .. } => layers.as_slice(),
             MountSource::Bind { .. } | MountSource::Volume { .. } | MountSource::Tmpfs { .. } => &[],
         });
-        self.layers.iter().chain(shown).cloned().collect()
+        self.layers.iter().chain(mounted_layers).cloned().collect()
     }
 
     /// Returns whether the container's first process exists. The state may be outdated for a moment
@@ -213,14 +215,14 @@ impl Container {
         let mut probes = self.probes.lock().expect("no thread panics while holding the lock");
         probes.0 = failing_streak;
         probes.1.push_back(probe);
-        if probes.1.len() > PROBES_KEPT {
+        if probes.1.len() > PROBES_MAX {
             probes.1.pop_front();
         }
     }
 
     pub(super) fn inspection(&self, execs: Vec<String>) -> Inspection {
         let (failing_streak, probes) = self.probes.lock().expect("no thread panics while holding the lock").clone();
-        let log_format = self.config().log.kept();
+        let log_format = self.config().log.file_format();
         Inspection {
             id: self.id.clone(),
             config: self.config(),

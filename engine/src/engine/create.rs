@@ -8,7 +8,7 @@ use std::sync::Arc;
 use skep_images::digest::Digest;
 use skep_images::store::Image;
 
-use super::container::Record;
+use super::container::ContainerRecord;
 use super::{Container, Engine, EngineError, disk_error, now};
 use crate::container::config::{ContainerConfig, ContainerMount, MountSource, NamespaceMode, NetworkMode};
 use crate::container::id_map::IdMap;
@@ -28,7 +28,7 @@ impl Engine {
         config.image_id = image.id.to_string();
         merge_image(&mut config, &image);
         config.no_new_privileges.get_or_insert(self.config.no_new_privileges);
-        self.create_on(config, image.layers)
+        self.create_from_layers(config, image.layers)
     }
 
     /// Checks mount targets and the parent cgroup.
@@ -42,7 +42,7 @@ impl Engine {
     }
 
     /// Creates a container with the given image layers.
-    pub fn create_on(&self, mut config: ContainerConfig, layers: Vec<Digest>) -> Result<String, EngineError> {
+    pub fn create_from_layers(&self, mut config: ContainerConfig, layers: Vec<Digest>) -> Result<String, EngineError> {
         self.check(&config).map_err(EngineError::Invalid)?;
         self.config.defaults.apply(&mut config);
         config.id_map = self.choose_id_map(&config)?;
@@ -66,7 +66,7 @@ impl Engine {
         if config.hostname.is_empty() {
             id[..12].clone_into(&mut config.hostname);
         }
-        // Check this before anything is created. The name is reserved below.
+        // Fail early if the name is taken. The check is repeated below, where the name is reserved.
         let other = self.lock().values().find(|other| other.name() == config.name).map(|other| other.id.clone());
         if let Some(id) = other.filter(|_| !config.name.is_empty()) {
             return Err(EngineError::NameTaken { name: config.name, id });
@@ -84,12 +84,12 @@ impl Engine {
                 *name = self.create_volume(volume)?.name;
             }
         }
-        let record = Record {
+        let record = ContainerRecord {
             config,
             layers,
             created: now(),
             state: ContainerState::Created,
-            stopped_by_hand: false,
+            stopped_by_user: false,
             restarts: 0,
         };
         let container = Arc::new(Container::from_record(id.clone(), dirs, record));
@@ -110,7 +110,7 @@ impl Engine {
         }
         if let Err(error) = container.save() {
             self.lock().remove(&id);
-            // The caller gets the original error.
+            // Ignore cleanup errors, and return the error that caused the cleanup.
             let _ = container.dirs.remove();
             return Err(disk_error(format!("saving container {id}"))(error));
         }
@@ -134,16 +134,16 @@ impl Engine {
 
     /// Returns the path at which a container with this configuration can access `path` in the data
     /// directory.
-    pub fn view_for(&self, config: &ContainerConfig, path: &Path) -> Result<PathBuf, EngineError> {
-        let shift = self.choose_id_map(config)?.map(|map| self.shift(map));
-        Ok(shift.map_or_else(|| path.to_owned(), |shift| shift.view(path)))
+    pub fn id_mapped_path(&self, config: &ContainerConfig, path: &Path) -> Result<PathBuf, EngineError> {
+        let remap = self.choose_id_map(config)?.map(|map| self.remap(map));
+        Ok(remap.map_or_else(|| path.to_owned(), |remap| remap.mapped_path(path)))
     }
 
     /// Returns the user namespace mapping of a new container, or an error if its configuration does
     /// not allow one.
     fn choose_id_map(&self, config: &ContainerConfig) -> Result<Option<IdMap>, EngineError> {
         let Some(map) = self.config.id_map.as_ref().filter(|_| !config.host_users) else { return Ok(None) };
-        let why = if config.privileged {
+        let reason = if config.privileged {
             "privileged mode is incompatible with user namespaces: use --userns=host"
         } else if config.network == NetworkMode::Host {
             "cannot share the host's network namespace when user namespaces are enabled: use --userns=host"
@@ -152,17 +152,17 @@ impl Engine {
         } else {
             return Ok(Some(map.clone()));
         };
-        Err(EngineError::Invalid(why.into()))
+        Err(EngineError::Invalid(reason.into()))
     }
 }
 
 /// Adds the image's defaults to a container's configuration.
 fn merge_image(config: &mut ContainerConfig, image: &Image) {
-    let own = &image.config;
+    let defaults = &image.config;
     if config.entrypoint.is_empty() {
-        config.entrypoint.clone_from(&own.entrypoint);
+        config.entrypoint.clone_from(&defaults.entrypoint);
         if config.args.is_empty() {
-            config.args.clone_from(&own.cmd);
+            config.args.clone_from(&defaults.cmd);
         }
     } else if config.entrypoint == [""] {
         // An empty entrypoint in a request removes the image's entrypoint.
@@ -170,25 +170,25 @@ fn merge_image(config: &mut ContainerConfig, image: &Image) {
     }
     let name_of = |var: &String| var.split('=').next().unwrap_or_default().to_owned();
     let set: BTreeSet<_> = config.env.iter().map(name_of).collect();
-    let inherited = own.env.iter().filter(|var| !set.contains(&name_of(var)));
+    let inherited = defaults.env.iter().filter(|var| !set.contains(&name_of(var)));
     // A name without `=` removes the image's variable. The entry is kept for `docker inspect`.
     config.env = inherited.chain(&config.env).cloned().collect();
-    config.exposed_ports.extend(own.exposed_ports.keys().cloned());
+    config.exposed_ports.extend(defaults.exposed_ports.keys().cloned());
     config.exposed_ports.sort();
     config.exposed_ports.dedup();
     for (field, from) in [
-        (&mut config.working_dir, &own.working_dir),
-        (&mut config.user, &own.user),
-        (&mut config.stop_signal, &own.stop_signal),
+        (&mut config.working_dir, &defaults.working_dir),
+        (&mut config.user, &defaults.user),
+        (&mut config.stop_signal, &defaults.stop_signal),
     ] {
         if field.is_empty() {
             field.clone_from(from);
         }
     }
-    for (key, value) in &own.labels {
+    for (key, value) in &defaults.labels {
         config.labels.entry(key.clone()).or_insert_with(|| value.clone());
     }
-    for target in own.volumes.keys() {
+    for target in defaults.volumes.keys() {
         let target = format!("/{}", skep_host_files::root::clean(target).display());
         if !config.mounts.iter().any(|mount| mount.target == target) {
             config.mounts.push(ContainerMount {

@@ -16,7 +16,7 @@ pub(crate) fn mounts_dir(run_dir: &Path) -> PathBuf {
     run_dir.with_file_name(format!("mounts-{name}"))
 }
 
-pub(super) fn make_dirs(data: &Path, run: &Path, mounts: &Path) -> io::Result<()> {
+pub(super) fn create_dirs(data: &Path, run: &Path, mounts: &Path) -> io::Result<()> {
     let make = |dir: PathBuf, mode: u32| {
         fs::create_dir_all(&dir)?;
         fs::set_permissions(&dir, fs::Permissions::from_mode(mode))
@@ -54,5 +54,5 @@ pub(super) fn init_layer(dir: &Path, layers: &[PathBuf]) -> io::Result<PathBuf> 
     Ok(layer)
 }
 
-/// The files in this layer. The first one is written last and marks the layer as complete.
+/// The files in the init layer. The first one is written last and marks the layer as complete.
 const INIT_LAYER_FILES: [&str; 4] = [".dockerenv", "etc/hosts", "etc/hostname", "etc/resolv.conf"];

@@ -16,7 +16,7 @@ use super::launch::read_response;
 use super::lifecycle::start_failure;
 use super::processes::start_ticks;
 use super::{Container, Engine, EngineError, disk_error};
-use crate::container::attached_streams::{Attachment, attach_at};
+use crate::container::attached_streams::{AttachedStreams, attach_at};
 use crate::container::shim::{EXIT, ExecConfig, ShimConfig, Stdio};
 use crate::container::spec::{TTY_GROUP, console_size};
 use crate::container::starter::{ProcessPrivileges, UserNamespaceEntry};
@@ -28,7 +28,7 @@ use crate::sys;
 /// oldest finished one is removed, or the oldest of all if none has finished.
 const EXECS_MAX: usize = 4096;
 /// The maximum time to wait for a command to exit after it was killed.
-const KILL_LIMIT: Duration = Duration::from_secs(10);
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 const UNKNOWN_EXIT_CODE: i32 = 255;
 /// File names in an exec's directory.
 const SOCKET: &str = "io.sock";
@@ -91,9 +91,11 @@ struct ExecRecord {
     spec: ExecSpec,
     pid: i32,
     /// The process id of the exec's shim.
-    watcher: i32,
+    #[serde(rename = "watcher")]
+    shim_pid: i32,
     /// The start time of the shim in clock ticks. It detects reused process ids.
-    watcher_ticks: u64,
+    #[serde(rename = "watcher_ticks")]
+    shim_start_ticks: u64,
 }
 
 /// All execs of an engine, in the order of their creation.
@@ -122,20 +124,20 @@ impl ExecStore {
     }
 
     /// Returns the ids of a container's running execs.
-    pub(super) fn of_container(&self, container: &str) -> Vec<String> {
+    pub(super) fn running_ids(&self, container: &str) -> Vec<String> {
         let execs = self.execs.lock().expect("no thread panics while holding the lock");
         let running =
             |exec: &&Arc<Exec>| exec.container == container && matches!(exec.state(), ExecState::Running { .. });
         execs.1.values().filter(running).map(|exec| exec.id.clone()).collect()
     }
 
-    pub(super) fn forget_container(&self, container: &str) {
+    pub(super) fn remove_all_of(&self, container: &str) {
         let mut execs = self.execs.lock().expect("no thread panics while holding the lock");
         execs.1.retain(|_, exec| exec.container != container);
     }
 
     /// Removes the execs of an exited container that were created but never started.
-    pub(super) fn forget_unstarted(&self, container: &str) {
+    pub(super) fn remove_unstarted(&self, container: &str) {
         let mut execs = self.execs.lock().expect("no thread panics while holding the lock");
         execs.1.retain(|_, exec| exec.container != container || exec.state() != ExecState::Created);
     }
@@ -180,7 +182,11 @@ impl Engine {
     /// Starts an exec and returns a connection that receives all of its output. `size` is the
     /// initial terminal size (rows and columns). `None` uses the size given when the exec was
     /// created.
-    pub async fn start_exec(self: &Arc<Self>, id: &str, size: Option<[u16; 2]>) -> Result<Attachment, EngineError> {
+    pub async fn start_exec(
+        self: &Arc<Self>,
+        id: &str,
+        size: Option<[u16; 2]>,
+    ) -> Result<AttachedStreams, EngineError> {
         let exec = self.exec(id)?;
         self.require_startable(&exec)?;
         let container = self.find(&exec.container)?;
@@ -234,7 +240,7 @@ impl Engine {
             self.execs.insert(exec.clone());
             let (engine, container) = (Arc::clone(self), container.clone());
             self.tasks.spawn(async move {
-                if let Err(error) = wait_for_exit(record.watcher, record.watcher_ticks).await {
+                if let Err(error) = wait_for_exit(record.shim_pid, record.shim_start_ticks).await {
                     tracing::warn!(exec = %exec.id, %error, "cannot wait for an exec to finish");
                 }
                 let exit = read_json::<ExitRecord>(&exec.socket.with_file_name(EXIT));
@@ -256,10 +262,10 @@ impl Engine {
     /// Changes the terminal size of an exec.
     pub async fn resize_exec(&self, id: &str, rows: u16, columns: u16) -> Result<(), EngineError> {
         let exec = self.exec(id)?;
-        let doing = format!("resizing the terminal of exec {id}");
+        let operation = format!("resizing the terminal of exec {id}");
         match attach_at(&exec.socket) {
-            Ok(mut attachment) => attachment.input.resize(rows, columns).await.map_err(disk_error(doing)),
-            Err(error) => Err(disk_error(doing)(error)),
+            Ok(mut attachment) => attachment.input.resize(rows, columns).await.map_err(disk_error(operation)),
+            Err(error) => Err(disk_error(operation)(error)),
         }
     }
 
@@ -273,7 +279,7 @@ impl Engine {
         output_len_max: usize,
     ) -> Result<(i32, String), EngineError> {
         container.require_unpaused(&container.id)?;
-        let doing = format!("running a command in container {}", container.id);
+        let operation = format!("running a command in container {}", container.id);
         let spec = ExecSpec { command: command.to_vec(), ..ExecSpec::default() };
         let socket = container.dirs.run.join(format!("exec-{:016x}", rand::random::<u64>())).join(SOCKET);
         let started = self.run_exec(container, &spec, &socket, Some(limit)).await;
@@ -281,11 +287,11 @@ impl Engine {
             Ok((mut attachment, _, mut child)) => {
                 let mut output = Vec::new();
                 while let Some((_, bytes)) = attachment.output.next().await {
-                    let room = output_len_max - output.len();
-                    output.extend_from_slice(&bytes[..bytes.len().min(room)]);
+                    let remaining = output_len_max - output.len();
+                    output.extend_from_slice(&bytes[..bytes.len().min(remaining)]);
                 }
                 // The shim enforces `limit` and kills the command.
-                let status = tokio::time::timeout(KILL_LIMIT, child.wait()).await;
+                let status = tokio::time::timeout(KILL_TIMEOUT, child.wait()).await;
                 status.map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "the command did not exit")).flatten().map(
                     |status| {
                         (status.code().unwrap_or(UNKNOWN_EXIT_CODE), String::from_utf8_lossy(&output).into_owned())
@@ -295,7 +301,7 @@ impl Engine {
             Err(error) => Err(error),
         };
         remove_dir(&socket);
-        result.map_err(disk_error(doing))
+        result.map_err(disk_error(operation))
     }
 
     /// Starts the shim, which starts the exec's process. Returns a connection to the process, its
@@ -306,7 +312,7 @@ impl Engine {
         spec: &ExecSpec,
         socket: &Path,
         limit: Option<Duration>,
-    ) -> io::Result<(Attachment, i32, Child)> {
+    ) -> io::Result<(AttachedStreams, i32, Child)> {
         let dir = socket.parent().ok_or_else(|| io::Error::other("the path of an exec's socket has no directory"))?;
         fs::create_dir_all(dir)?;
         let process_path = dir.join("process.json");
@@ -349,12 +355,12 @@ fn is_missing_dir(container: &Container, dir: &str) -> bool {
 
 /// Saves the record of a running exec. A restarted daemon reads it.
 fn save_record(exec: &Exec, pid: i32, child: &Child) {
-    let watcher = child.id().and_then(|pid| i32::try_from(pid).ok()).unwrap_or(0);
-    let watcher_ticks = start_ticks(watcher).unwrap_or(0);
-    let record = ExecRecord { id: exec.id.clone(), spec: exec.spec.clone(), pid, watcher, watcher_ticks };
-    let noted = serde_json::to_vec(&record).map_err(io::Error::other);
-    let noted = noted.and_then(|bytes| disk::write_unsynced(&exec.socket.with_file_name(RECORD), &bytes));
-    if let Err(error) = noted {
+    let shim_pid = child.id().and_then(|pid| i32::try_from(pid).ok()).unwrap_or(0);
+    let shim_start_ticks = start_ticks(shim_pid).unwrap_or(0);
+    let record = ExecRecord { id: exec.id.clone(), spec: exec.spec.clone(), pid, shim_pid, shim_start_ticks };
+    let result = serde_json::to_vec(&record).map_err(io::Error::other);
+    let result = result.and_then(|bytes| disk::write_unsynced(&exec.socket.with_file_name(RECORD), &bytes));
+    if let Err(error) = result {
         tracing::warn!(exec = %exec.id, %error, "cannot save the record of an exec: it will be lost when the daemon restarts");
     }
 }
@@ -387,8 +393,9 @@ fn remove_dir(socket: &Path) {
 /// An exec has the same restrictions as the container's first process. A privileged exec has all
 /// capabilities, but keeps the other restrictions.
 fn process(container: &Container, spec: &ExecSpec) -> io::Result<(serde_json::Value, Option<ProcessPrivileges>)> {
-    let whole: serde_json::Value = serde_json::from_slice(&fs::read(container.dirs.data.join("config.json"))?)?;
-    let mut process = whole["process"].clone();
+    let container_spec: serde_json::Value =
+        serde_json::from_slice(&fs::read(container.dirs.data.join("config.json"))?)?;
+    let mut process = container_spec["process"].clone();
     let shim: ShimConfig = serde_json::from_slice(&fs::read(container.dirs.data.join("shim.json"))?)?;
     if let Some(privileges) = &shim.privileges {
         privileges.restore(&mut process);
@@ -438,19 +445,19 @@ fn process(container: &Container, spec: &ExecSpec) -> io::Result<(serde_json::Va
         // External runtimes set the user and the seccomp filter themselves.
         return Ok((process, None));
     }
-    let user_namespace = container.dirs.shift.as_ref().map(|shift| {
+    let user_namespace = container.dirs.remap.as_ref().map(|remap| {
         Ok::<_, io::Error>(UserNamespaceEntry {
-            namespace: shift.user_namespace(),
-            terminal: shift.host_ids(0, TTY_GROUP)?,
+            namespace: remap.user_namespace(),
+            terminal: remap.host_ids(0, TTY_GROUP)?,
         })
     });
     let seccomp = match &shim.privileges {
         // The compiled default filter is used instead.
-        _ if container.config().has_filter() => serde_json::Value::Null,
+        _ if container.config().uses_default_seccomp() => serde_json::Value::Null,
         Some(privileges) => privileges.seccomp().clone(),
-        None => whole["linux"]["seccomp"].clone(),
+        None => container_spec["linux"]["seccomp"].clone(),
     };
-    let privileges = ProcessPrivileges::of_process(&mut process, seccomp, user_namespace.transpose()?);
+    let privileges = ProcessPrivileges::for_exec(&mut process, seccomp, user_namespace.transpose()?);
     Ok((process, Some(privileges)))
 }
 

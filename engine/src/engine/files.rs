@@ -20,8 +20,8 @@ use tokio::process::{Child, Command};
 use super::{Container, Engine, EngineError, disk_error, now};
 use crate::container::archive::{KEEP_KINDS, NOT_A_DIRECTORY, NOT_FOUND};
 use crate::container::config::{ContainerConfig, MountSource};
-use crate::container::id_map::Shift;
-use crate::container::mount_setup::make_working_dir;
+use crate::container::id_map::UserRemap;
+use crate::container::mount_setup::create_working_dir;
 use crate::container::state::ContainerState;
 use crate::container::user;
 
@@ -45,7 +45,7 @@ impl PathStat {
 
 /// The kind of a change compared with the image.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Change {
+pub enum FileChange {
     Modified,
     Added,
     Deleted,
@@ -53,7 +53,7 @@ pub enum Change {
 
 /// Options for extracting an archive in a container.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Writing {
+pub struct ExtractOptions {
     /// Whether to fail instead of replacing a directory with another kind of file, or the other way
     /// round.
     pub keeps_kinds: bool,
@@ -78,15 +78,15 @@ pub struct CommitOptions {
 const ERROR_LEN_MAX: u64 = 4096;
 
 /// Keeps a container's file system mounted until it is dropped.
-pub(super) struct Mounted {
+pub(super) struct RootfsGuard {
     container: Arc<Container>,
     /// Whether to unmount the file system on drop, because the container is not running.
-    ours: bool,
+    unmounts_on_drop: bool,
 }
 
-impl Drop for Mounted {
+impl Drop for RootfsGuard {
     fn drop(&mut self) {
-        if self.ours
+        if self.unmounts_on_drop
             && let Err(error) = self.container.dirs.unmount()
         {
             tracing::warn!(container = %self.container.id, %error, "cannot unmount the file system of a container");
@@ -95,15 +95,15 @@ impl Drop for Mounted {
 }
 
 /// Gives access to a container's files until it is dropped.
-struct Files {
+struct ContainerFiles {
     container: Arc<Container>,
     root: fs::File,
     // The order of these fields matters: the file system is unmounted before the lock is released.
-    _mounted: Mounted,
+    _mounted: RootfsGuard,
     _guard: Option<tokio::sync::OwnedMutexGuard<()>>,
 }
 
-impl Files {
+impl ContainerFiles {
     fn no_such_file(&self, path: &str) -> EngineError {
         EngineError::NoFile { path: path.to_owned(), container: self.container.id.clone() }
     }
@@ -116,29 +116,29 @@ impl Files {
 }
 
 /// The location of a container's file on the host.
-struct Place {
+struct HostLocation {
     root: PathBuf,
     inside: PathBuf,
     /// The resolved path in the container.
-    whole: PathBuf,
+    container_path: PathBuf,
     read_only: bool,
     is_rootfs: bool,
 }
 
 /// A running helper process that reads or writes an archive.
-pub struct Archiving {
+pub struct ArchiveProcess {
     pub child: Child,
-    files: Files,
+    files: ContainerFiles,
     path: String,
 }
 
-impl std::fmt::Debug for Archiving {
+impl std::fmt::Debug for ArchiveProcess {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Archiving").field("path", &self.path).finish_non_exhaustive()
     }
 }
 
-impl Archiving {
+impl ArchiveProcess {
     /// Waits until the helper has exited, and returns its error. Call this after its streams are
     /// closed.
     pub async fn finish(mut self) -> Result<(), EngineError> {
@@ -168,75 +168,84 @@ fn covers_working_dir(config: &ContainerConfig) -> bool {
 impl Engine {
     /// Mounts a container's file system unless the container is running. The caller must hold the
     /// container's `operation` lock.
-    pub(super) fn mounted(&self, container: &Arc<Container>) -> Result<Mounted, EngineError> {
-        let ours = container.require_running().is_err();
-        if ours {
+    pub(super) fn mount_rootfs(&self, container: &Arc<Container>) -> Result<RootfsGuard, EngineError> {
+        let unmounts_on_drop = container.require_running().is_err();
+        if unmounts_on_drop {
             self.ensure_id_map_mounts(container).map_err(disk_error("mapping owners of files"))?;
-            let doing = format!("mounting the files of container {}", container.id);
+            let operation = format!("mounting the files of container {}", container.id);
             let mounted = self.layer_dirs(&container.layers).and_then(|layers| container.dirs.mount_root(&layers));
             let mounted = mounted.and_then(|()| self.mount_images(container));
             let config = container.config();
-            let made = mounted.and_then(|()| match &*container.state.borrow() {
+            let result = mounted.and_then(|()| match &*container.state.borrow() {
                 // Before the first start, create the working directory, as the start would do.
                 ContainerState::Created if !covers_working_dir(&config) => {
                     let root = container.dirs.rootfs();
-                    container.dirs.as_root(|| make_working_dir(&config, &root, &BTreeMap::new()))
+                    container.dirs.as_root(|| create_working_dir(&config, &root, &BTreeMap::new()))
                 }
                 _ => Ok(()),
             });
-            made.map_err(disk_error(doing))?;
+            result.map_err(disk_error(operation))?;
         }
-        Ok(Mounted { container: container.clone(), ours })
+        Ok(RootfsGuard { container: container.clone(), unmounts_on_drop })
     }
 
     /// Returns the location of a container's path on the host, which may be in a mounted volume or
     /// directory.
-    fn place(&self, files: &Files, path: &str) -> Place {
+    fn locate(&self, files: &ContainerFiles, path: &str) -> HostLocation {
         let container = &files.container;
         let resolve = |path: &Path| root::resolve_in_root(&files.root(), path);
         let named = Path::new("/").join(root::clean(path));
-        let whole = match (named.parent(), named.file_name()) {
+        let container_path = match (named.parent(), named.file_name()) {
             // A symlink at the end of the path is not followed, unless the path ends with a slash.
             (Some(parent), Some(name)) if !path.ends_with('/') && !path.ends_with("/.") => resolve(parent).join(name),
             _ => resolve(&named),
         };
         let config = container.config();
-        let etc = container.dirs.shown_etc(false).into_iter().find(|file| Path::new(&file.target) == whole);
-        let is_covered = config.mounts.iter().any(|mount| Path::new(&mount.target) == whole);
+        let etc = container.dirs.etc_mounts(false).into_iter().find(|file| Path::new(&file.target) == container_path);
+        let is_covered = config.mounts.iter().any(|mount| Path::new(&mount.target) == container_path);
         if let Some(file) = etc.filter(|file| file.source.is_file() && !is_covered) {
             let inside = Path::new("/").join(file.source.file_name().unwrap_or_default());
-            let root = container.dirs.view(&container.dirs.data);
-            return Place { root, inside, whole, read_only: config.read_only, is_rootfs: false };
+            let root = container.dirs.mapped_path(&container.dirs.data);
+            return HostLocation { root, inside, container_path, read_only: config.read_only, is_rootfs: false };
         }
-        let (rootfs, inside) = (files.root(), whole.clone());
-        let mut best =
-            (0, Place { root: rootfs, inside, whole: whole.clone(), read_only: config.read_only, is_rootfs: true });
+        let (rootfs, inside) = (files.root(), container_path.clone());
+        let mut best = (
+            0,
+            HostLocation {
+                root: rootfs,
+                inside,
+                container_path: container_path.clone(),
+                read_only: config.read_only,
+                is_rootfs: true,
+            },
+        );
         for (number, mount) in config.mounts.iter().enumerate() {
             let (source, below) = match &mount.source {
-                MountSource::Volume { name, subpath, .. } => {
-                    (container.dirs.view(&self.volumes.data_dir(name)), Path::new("/").join(root::clean(subpath)))
-                }
+                MountSource::Volume { name, subpath, .. } => (
+                    container.dirs.mapped_path(&self.volumes.data_dir(name)),
+                    Path::new("/").join(root::clean(subpath)),
+                ),
                 MountSource::Bind { path, .. } => (path.into(), PathBuf::from("/")),
                 MountSource::Image { subpath, .. } => {
-                    let dirs = container.dirs.of_mount(number);
+                    let dirs = container.dirs.for_image_mount(number);
                     (dirs.rootfs(), Path::new("/").join(root::clean(subpath)))
                 }
                 MountSource::Tmpfs { .. } => continue,
             };
             let target = resolve(Path::new(&mount.target));
             let depth = target.components().count();
-            if let Ok(rest) = whole.strip_prefix(&target)
+            if let Ok(rest) = container_path.strip_prefix(&target)
                 && depth > best.0
                 && source.is_dir()
             {
-                let place = Place {
+                let location = HostLocation {
                     root: source,
                     inside: below.join(rest),
-                    whole: whole.clone(),
+                    container_path: container_path.clone(),
                     read_only: mount.read_only,
                     is_rootfs: false,
                 };
-                best = (depth, place);
+                best = (depth, location);
             }
         }
         best.1
@@ -244,21 +253,21 @@ impl Engine {
 
     /// Opens a container's files for reading and writing, whether it is running or not. They stay
     /// accessible if the container starts or exits in the meantime.
-    async fn open_files(&self, name: &str, path: &str) -> Result<Files, EngineError> {
+    async fn open_files(&self, name: &str, path: &str) -> Result<ContainerFiles, EngineError> {
         let container = self.find(name)?;
         if path.is_empty() {
             return Err(EngineError::Invalid("no path specified".into()));
         }
         let open_root = || {
-            let doing = format!("opening the files of container {}", container.id);
-            fs::File::open(container.dirs.rootfs()).map_err(disk_error(doing))
+            let operation = format!("opening the files of container {}", container.id);
+            fs::File::open(container.dirs.rootfs()).map_err(disk_error(operation))
         };
         if container.require_running().is_ok() {
             let root = open_root();
             // The open directory stays valid even if the container's exit unmounts the file system.
             if !container.has_exited() {
-                let mounted = Mounted { container: container.clone(), ours: false };
-                return Ok(Files { container, root: root?, _mounted: mounted, _guard: None });
+                let mounted = RootfsGuard { container: container.clone(), unmounts_on_drop: false };
+                return Ok(ContainerFiles { container, root: root?, _mounted: mounted, _guard: None });
             }
             let mut state = container.state.subscribe();
             // The sender lives as long as the container, so this cannot fail.
@@ -266,19 +275,19 @@ impl Engine {
         }
         // The container must not start while its files are mounted here.
         let guard = container.operation.clone().lock_owned().await;
-        let mounted = self.mounted(&container)?;
+        let mounted = self.mount_rootfs(&container)?;
         let root = open_root()?;
-        Ok(Files { container, root, _mounted: mounted, _guard: Some(guard) })
+        Ok(ContainerFiles { container, root, _mounted: mounted, _guard: Some(guard) })
     }
 
     /// Returns the metadata of a file in a container.
     pub async fn stat_path(&self, name: &str, path: &str) -> Result<PathStat, EngineError> {
         let files = self.open_files(name, path).await?;
-        let Place { root, inside, is_rootfs, whole, .. } = self.place(&files, path);
+        let HostLocation { root, inside, is_rootfs, container_path, .. } = self.locate(&files, path);
         let mut found = stat(&root, &inside).map_err(|_| files.no_such_file(path))?;
         if !found.link_target.is_empty() {
-            let beside = whole.parent().unwrap_or_else(|| Path::new("/")).join(&found.link_target);
-            let target = Path::new("/").join(root::clean(&beside.to_string_lossy()));
+            let joined = container_path.parent().unwrap_or_else(|| Path::new("/")).join(&found.link_target);
+            let target = Path::new("/").join(root::clean(&joined.to_string_lossy()));
             let target = if is_rootfs { root::resolve_in_root(&root, &target) } else { target };
             found.link_target = target.display().to_string();
         }
@@ -287,9 +296,9 @@ impl Engine {
 
     /// Starts reading a file or directory of a container. The helper process writes it to its
     /// standard output as a tar archive.
-    pub async fn read_archive(&self, name: &str, path: &str) -> Result<Archiving, EngineError> {
+    pub async fn read_archive(&self, name: &str, path: &str) -> Result<ArchiveProcess, EngineError> {
         let files = self.open_files(name, path).await?;
-        let Place { root, inside, .. } = self.place(&files, path);
+        let HostLocation { root, inside, .. } = self.locate(&files, path);
         let found = stat(&root, &inside).map_err(|_| files.no_such_file(path))?;
         if path.ends_with('/') && found.is_file() {
             return Err(EngineError::Invalid(format!("{path}: not a directory: remove the slash at its end")));
@@ -305,14 +314,19 @@ impl Engine {
             .spawn();
         let child = child.map_err(disk_error("starting the archiver"))?;
         self.emit_event_for_container(&files.container, "archive-path", &[("path", path.to_owned())]);
-        Ok(Archiving { child, files, path: path.to_owned() })
+        Ok(ArchiveProcess { child, files, path: path.to_owned() })
     }
 
     /// Starts extracting a tar archive to a directory of a container. The caller writes the archive
     /// to the helper's standard input.
-    pub async fn write_archive(&self, name: &str, path: &str, how: Writing) -> Result<Archiving, EngineError> {
+    pub async fn write_archive(
+        &self,
+        name: &str,
+        path: &str,
+        options: ExtractOptions,
+    ) -> Result<ArchiveProcess, EngineError> {
         let files = self.open_files(name, path).await?;
-        let Place { root, inside, read_only, is_rootfs, .. } = self.place(&files, &format!("{path}/"));
+        let HostLocation { root, inside, read_only, is_rootfs, .. } = self.locate(&files, &format!("{path}/"));
         if read_only {
             return Err(EngineError::Forbidden(if is_rootfs {
                 "container rootfs is marked read-only: choose a path in a volume".into()
@@ -321,7 +335,7 @@ impl Engine {
             }));
         }
         let config = files.container.config();
-        let owner = if how.as_user && !config.user.is_empty() {
+        let owner = if options.as_user && !config.user.is_empty() {
             let user = user::resolve(&files.root(), &config.user, &[]);
             let user = user.map_err(|error| EngineError::Invalid(error.to_string()))?;
             format!("{}:{}", user.uid, user.gid)
@@ -330,19 +344,19 @@ impl Engine {
         };
         let child = self
             .archiver("archive-in", &files.container, &root, &inside)
-            .arg(if how.keeps_kinds { KEEP_KINDS } else { "" })
+            .arg(if options.keeps_kinds { KEEP_KINDS } else { "" })
             .arg(owner)
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .spawn();
         let child = child.map_err(disk_error("starting the archiver"))?;
         self.emit_event_for_container(&files.container, "extract-to-dir", &[("path", path.to_owned())]);
-        Ok(Archiving { child, files, path: path.to_owned() })
+        Ok(ArchiveProcess { child, files, path: path.to_owned() })
     }
 
     /// Starts reading a container's whole file system. The helper process writes it to its standard
     /// output as a tar archive.
-    pub async fn export(&self, name: &str) -> Result<Archiving, EngineError> {
+    pub async fn export(&self, name: &str) -> Result<ArchiveProcess, EngineError> {
         let files = self.open_files(name, "/").await?;
         let root = files.root();
         let child = self
@@ -353,12 +367,12 @@ impl Engine {
             .spawn();
         let child = child.map_err(disk_error("starting the archiver"))?;
         self.emit_event_for_container(&files.container, "export", &[]);
-        Ok(Archiving { child, files, path: "/".into() })
+        Ok(ArchiveProcess { child, files, path: "/".into() })
     }
 
     fn archiver(&self, command: &str, container: &Container, root: &Path, inside: &Path) -> Command {
         let mut archiver = self.helper.command();
-        let owner = container.dirs.shift.as_ref().map(Shift::user_namespace).unwrap_or_default();
+        let owner = container.dirs.remap.as_ref().map(UserRemap::user_namespace).unwrap_or_default();
         archiver
             .arg(command)
             .arg(owner)
@@ -371,7 +385,7 @@ impl Engine {
     }
 
     /// Returns the changes to a container's files compared with its image, sorted by path.
-    pub fn changes(&self, name: &str) -> Result<Vec<(String, Change)>, EngineError> {
+    pub fn changes(&self, name: &str) -> Result<Vec<(String, FileChange)>, EngineError> {
         let container = self.find(name)?;
         let mut changes = Vec::new();
         let compared = self
@@ -384,9 +398,9 @@ impl Engine {
 
     /// Pauses a container. Returns false if it has just exited.
     fn try_pause(&self, container: &Container) -> Result<bool, EngineError> {
-        let held = self.pause(&container.id, true);
+        let paused = self.pause(&container.id, true);
         // The container may have exited in the meantime.
-        if held.is_err() && !container.is_alive() { Ok(false) } else { held.map(|()| true) }
+        if paused.is_err() && !container.is_alive() { Ok(false) } else { paused.map(|()| true) }
     }
 
     fn resume(&self, container: &Container) -> Result<(), EngineError> {
@@ -418,8 +432,8 @@ impl Engine {
             exposed_ports: config.exposed_ports.iter().map(|port| (port.clone(), serde_json::json!({}))).collect(),
             ..base.as_ref().map(|image| image.config.clone()).unwrap_or_default()
         };
-        if let Some(own) = options.config {
-            overlay_config(&mut image_config, own);
+        if let Some(overrides) = options.config {
+            override_config(&mut image_config, overrides);
         }
         let image_config = instruction::apply_changes(image_config, &options.changes).map_err(EngineError::Invalid)?;
         // The container must not start before its files are read.
@@ -432,8 +446,8 @@ impl Engine {
         if pauses {
             self.resume(&container)?;
         }
-        let doing = || disk_error(format!("committing container {}", container.id));
-        let diff_id = sealed.map_err(io::Error::other).flatten().map_err(doing())?;
+        let operation = || disk_error(format!("committing container {}", container.id));
+        let diff_id = sealed.map_err(io::Error::other).flatten().map_err(operation())?;
         let before = base.as_ref().and_then(|image| self.images.config_blob(&image.id).ok());
         let mut blob = before.and_then(|raw| serde_json::from_slice::<ConfigBlob>(&raw).ok()).unwrap_or_default();
         let created = now().to_string();
@@ -456,38 +470,38 @@ impl Engine {
             history: blob.history,
             ..ConfigBlob::of(base.map_or_else(Platform::own, |image| image.platform()))
         };
-        let raw = serde_json::to_vec(&blob).map_err(|error| doing()(error.into()))?;
-        let image = self.images.keep_config(&raw, full.into_iter().collect(), BTreeSet::new()).map_err(doing())?;
+        let raw = serde_json::to_vec(&blob).map_err(|error| operation()(error.into()))?;
+        let image = self.images.keep_config(&raw, full.into_iter().collect(), BTreeSet::new()).map_err(operation())?;
         self.emit_event_for_container(&container, "commit", &[("imageID", image.id.to_string())]);
         Ok(image)
     }
 }
 
-/// Overrides values in `config` with those set in `own`.
-fn overlay_config(config: &mut ImageConfig, own: ImageConfig) {
+/// Overrides values in `config` with those set in `overrides`.
+fn override_config(config: &mut ImageConfig, overrides: ImageConfig) {
     for (field, from) in [
-        (&mut config.user, own.user),
-        (&mut config.working_dir, own.working_dir),
-        (&mut config.stop_signal, own.stop_signal),
+        (&mut config.user, overrides.user),
+        (&mut config.working_dir, overrides.working_dir),
+        (&mut config.stop_signal, overrides.stop_signal),
     ] {
         if !from.is_empty() {
             *field = from;
         }
     }
-    for (field, from) in [(&mut config.cmd, own.cmd), (&mut config.entrypoint, own.entrypoint)] {
+    for (field, from) in [(&mut config.cmd, overrides.cmd), (&mut config.entrypoint, overrides.entrypoint)] {
         if !from.is_empty() {
             *field = from;
         }
     }
-    for var in own.env {
+    for var in overrides.env {
         if let Some((key, value)) = var.split_once('=') {
             instruction::set_env(&mut config.env, key, value);
         }
     }
-    config.labels.extend(own.labels);
-    config.exposed_ports.extend(own.exposed_ports);
-    config.volumes.extend(own.volumes);
-    config.healthcheck = own.healthcheck.or_else(|| config.healthcheck.take());
+    config.labels.extend(overrides.labels);
+    config.exposed_ports.extend(overrides.exposed_ports);
+    config.volumes.extend(overrides.volumes);
+    config.healthcheck = overrides.healthcheck.or_else(|| config.healthcheck.take());
 }
 
 /// Returns the metadata of a path within `root`. Does not follow a symlink at its end.
@@ -515,7 +529,12 @@ fn stat(root: &Path, inside: &Path) -> io::Result<PathStat> {
     })
 }
 
-fn changes_below(upper: &Path, layers: &[PathBuf], path: &Path, changes: &mut Vec<(String, Change)>) -> io::Result<()> {
+fn changes_below(
+    upper: &Path,
+    layers: &[PathBuf],
+    path: &Path,
+    changes: &mut Vec<(String, FileChange)>,
+) -> io::Result<()> {
     let entries = match fs::read_dir(upper.join(path)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         other => other?,
@@ -526,13 +545,13 @@ fn changes_below(upper: &Path, layers: &[PathBuf], path: &Path, changes: &mut Ve
         let meta = entry.metadata()?;
         // Find the topmost layer that contains this path, possibly as deleted.
         let lower = layers.iter().rev().find_map(|layer| fs::symlink_metadata(layer.join(&below)).ok());
-        let was_there = lower.as_ref().is_some_and(|meta| !(meta.file_type().is_char_device() && meta.rdev() == 0));
+        let existed = lower.as_ref().is_some_and(|meta| !(meta.file_type().is_char_device() && meta.rdev() == 0));
         let change = if meta.file_type().is_char_device() && meta.rdev() == 0 {
-            Change::Deleted
-        } else if was_there {
-            Change::Modified
+            FileChange::Deleted
+        } else if existed {
+            FileChange::Modified
         } else {
-            Change::Added
+            FileChange::Added
         };
         changes.push((format!("/{}", below.display()), change));
         if meta.is_dir() {

@@ -79,7 +79,7 @@ fn require_removable(
     force: bool,
 ) -> Result<RemovalExtent, EngineError> {
     let id = short(&image.id);
-    let refuse = |why: String| Err(EngineError::Conflict(format!("conflict: unable to {why}")));
+    let refuse = |reason: String| Err(EngineError::Conflict(format!("conflict: unable to {reason}")));
     if let (Some(name), Some(user), false) = (named, users.first(), force) {
         let user = short(&user.id);
         return refuse(format!(
@@ -269,11 +269,11 @@ impl Engine {
         predicate_type: &str,
         predicate: serde_json::Value,
     ) -> Result<Image, EngineError> {
-        let doing = || disk_error(format!("adding an attestation to image {}", image.id));
+        let operation = || disk_error(format!("adding an attestation to image {}", image.id));
         for layer in &image.layers {
-            push::compressed(&self.images, layer).await.map_err(doing())?;
+            push::compressed(&self.images, layer).await.map_err(operation())?;
         }
-        let digest = self.images.manifest(image).map_err(doing())?.digest;
+        let digest = self.images.manifest(image).map_err(operation())?.digest;
         let subject =
             |name: &String| json!({"name": package_url(name, &image.platform()), "digest": {"sha256": digest.hex()}});
         let statement = json!({
@@ -281,7 +281,7 @@ impl Engine {
             "subject": names.iter().map(subject).collect::<Vec<_>>(), "predicate": predicate,
         });
         let statements = vec![(predicate_type.to_owned(), statement.to_string().into_bytes())];
-        self.images.attest(&image.id, statements).map_err(doing())?;
+        self.images.attest(&image.id, statements).map_err(operation())?;
         self.image(&image.id)
     }
 
@@ -299,8 +299,8 @@ impl Engine {
     pub fn tag(&self, name: &str, new: &str) -> Result<(), EngineError> {
         let images = self.variants(name)?;
         let full = normalize(new).filter(|_| !new.contains('@'));
-        let full =
-            full.ok_or_else(|| EngineError::Invalid(format!("invalid reference format: {new:?} is no image name")))?;
+        let full = full
+            .ok_or_else(|| EngineError::Invalid(format!("invalid reference format: {new:?} is not an image name")))?;
         if familiar(&full).starts_with("sha256:") {
             return Err(EngineError::Invalid(
                 "refusing to create an ambiguous tag using digest algorithm as name: choose another".into(),
@@ -357,10 +357,12 @@ impl Engine {
         Ok(all)
     }
 
-    /// Removes unused images for which `wanted` returns true. Returns what was removed.
-    pub fn prune_images(&self, wanted: impl Fn(&Image) -> bool) -> Removal {
+    /// Removes unused images for which `is_selected` returns true. Returns what was removed.
+    pub fn prune_images(&self, is_selected: impl Fn(&Image) -> bool) -> Removal {
         let mut all = Removal::default();
-        for image in self.images().into_iter().filter(|image| wanted(image) && self.image_users(&image.id).is_empty()) {
+        for image in
+            self.images().into_iter().filter(|image| is_selected(image) && self.image_users(&image.id).is_empty())
+        {
             // This fails if a container has started to use the image in the meantime.
             if let Ok(removal) = self.remove_image(&image.id, &[], true) {
                 all.add(removal);
@@ -407,7 +409,7 @@ impl Engine {
 
     /// Prevents the removal of unused layers until the guard is dropped. Hold it while adding
     /// layers that no image refers to yet.
-    pub async fn layers_under_way(&self) -> tokio::sync::RwLockReadGuard<'_, ()> {
+    pub async fn protect_new_layers(&self) -> tokio::sync::RwLockReadGuard<'_, ()> {
         self.unreferenced_layers.read().await
     }
 
@@ -429,11 +431,11 @@ impl Engine {
         let shared = users.into_iter().filter(|(_, users)| *users > 1);
         let shared: BTreeMap<_, _> =
             shared.map(|(layer, _)| (layer, skep_host_files::disk::usage(&self.images.layer_dir(layer)))).collect();
-        let of = |image: &Image| {
+        let shared_size = |image: &Image| {
             let layers: BTreeSet<_> = image.layers.iter().collect();
             (image.id.clone(), layers.into_iter().filter_map(|layer| shared.get(layer)).sum())
         };
-        images.iter().map(of).collect()
+        images.iter().map(shared_size).collect()
     }
 
     /// Returns the history of an image, the latest step first.
@@ -462,30 +464,30 @@ impl Engine {
         Ok(lines)
     }
 
-    /// Returns whether an image was built from the image `below`: its layers and history start with
-    /// those of `below`.
+    /// Returns whether an image was built from the image `base`: its layers and history start with
+    /// those of `base`.
     #[must_use]
-    pub fn stands_on(&self, image: &Image, below: &Image) -> bool {
-        let done = |image: &Image| {
+    pub fn is_based_on(&self, image: &Image, base: &Image) -> bool {
+        let steps = |image: &Image| {
             let raw = self.images.config_blob(&image.id).ok();
             let blob: Option<ConfigBlob> = raw.and_then(|raw| serde_json::from_slice(&raw).ok());
             let history = blob.map(|blob| blob.history).unwrap_or_default().into_iter();
             history.map(|entry| (entry.created, entry.created_by)).collect::<Vec<_>>()
         };
-        image.id == below.id || (image.layers.starts_with(&below.layers) && done(image).starts_with(&done(below)))
+        image.id == base.id || (image.layers.starts_with(&base.layers) && steps(image).starts_with(&steps(base)))
     }
 
     /// Returns the id of the image's parent, if it exists locally.
     #[must_use]
-    pub fn image_below(&self, image: &Image) -> Option<String> {
+    pub fn parent_image(&self, image: &Image) -> Option<String> {
         let others =
-            self.images.list().into_iter().filter(|other| other.id != image.id && self.stands_on(image, other));
+            self.images.list().into_iter().filter(|other| other.id != image.id && self.is_based_on(image, other));
         others.max_by_key(|other| (other.layers.len(), other.created)).map(|other| other.id.into())
     }
 
     /// Returns the author and comment of an image.
     #[must_use]
-    pub fn image_notes(&self, image: &Image) -> (String, String) {
+    pub fn author_and_comment(&self, image: &Image) -> (String, String) {
         let blob =
             self.images.config_blob(&image.id).ok().and_then(|raw| serde_json::from_slice::<ConfigBlob>(&raw).ok());
         blob.map(|blob| (blob.author, blob.comment)).unwrap_or_default()

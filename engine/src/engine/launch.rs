@@ -14,12 +14,12 @@ use std::{fs, io};
 use skep_host_files::disk;
 use skep_local_net::Endpoint;
 use skep_log_drivers::file;
-use skep_log_drivers::forward::{self, LogSubject};
+use skep_log_drivers::forward::{self, ContainerMetadata};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::Child;
 
 use super::network_provider::planned_endpoints;
-use super::networks::{member, places};
+use super::networks::{endpoint_specs, net_config};
 use super::processes::start_ticks;
 use super::{Container, Engine, EngineConfig, now};
 use crate::container::cgroup::Cgroup;
@@ -27,30 +27,30 @@ use crate::container::config::{
     ContainerConfig, FileMount, MountSource, NamespaceMode, NetworkMode, PublishedPort, SharedMemory,
 };
 use crate::container::health::HealthStatus;
-use crate::container::limits::limits_of;
+use crate::container::limits::updatable_limits;
 use crate::container::mount_setup::{
-    create_linked_targets, expose_subpaths, make_working_dir, populate_volumes, require_bind_sources,
+    create_linked_targets, create_working_dir, expose_subpaths, populate_volumes, require_bind_sources,
 };
 use crate::container::rootfs::ContainerDirs;
 use crate::container::runtime::ExternalRuntime;
 use crate::container::seccomp::Profile;
 use crate::container::shim::{self, ShimConfig, ShimResponse};
-use crate::container::spec::{self, Place};
+use crate::container::spec::{self, SpecInputs};
 use crate::container::starter::ProcessPrivileges;
 use crate::container::state::{ContainerState, Running};
 use crate::container::{apparmor, cdi, targets, user};
 
 /// The maximum time that the shim may take to start a container.
-const START_LIMIT: Duration = Duration::from_secs(30);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Engine {
     /// Starts a container and returns its running state.
     pub(super) async fn launch(&self, container: &Arc<Container>) -> io::Result<Running> {
         let config = self.with_links(container.config())?;
-        container.dirs.make_run_dirs()?;
+        container.dirs.create_run_dirs()?;
         self.ensure_id_map_mounts(container)?;
-        let Connected { address, through, ports, endpoints } = self.connect(container, &config).await?;
-        let host = self.host_gateway(&config, through);
+        let NetworkSetup { address, forward_address, ports, endpoints } = self.connect(container, &config).await?;
+        let host = self.host_gateway(&config, forward_address);
         let layers = self.layer_dirs(&container.layers)?;
         self.mount_images(container)?;
         let shim = self.shim_config(container)?;
@@ -61,7 +61,7 @@ impl Engine {
                 NetworkMode::Host => None,
                 NetworkMode::Container(id) => peers.get(id).map(|pid| format!("/proc/{pid}/ns/net").into()),
                 NetworkMode::Bridge | NetworkMode::None | NetworkMode::Local(_) | NetworkMode::Joined(_) => {
-                    Some(container.dirs.show_netns(self.networks.netns_path(&container.id))?)
+                    Some(container.dirs.expose_netns(self.networks.netns_path(&container.id))?)
                 }
             };
             let cgroup = self.cgroup(&container);
@@ -69,7 +69,7 @@ impl Engine {
             let volumes = self.visible_volumes(&container, &config)?;
             let is_first_start = matches!(*container.state.borrow(), ContainerState::Created);
             let shared_memory = self.shared_memory(&container, &config)?;
-            let etc_of = match &config.network {
+            let network_owner = match &config.network {
                 NetworkMode::Container(id) => Some(self.owner_of_network(id).map_err(io::Error::other)?),
                 _ => None,
             };
@@ -83,7 +83,7 @@ impl Engine {
                 peers,
                 host,
                 shared_memory,
-                etc_of,
+                network_owner,
                 cdi_dirs: self.config.cdi_dirs.clone(),
             };
             let mut config = ContainerConfig::clone(&config);
@@ -105,7 +105,7 @@ impl Engine {
             started_at,
             address,
             endpoints,
-            through,
+            forward_address,
             ports,
             health,
             paused: false,
@@ -123,44 +123,49 @@ impl Engine {
     ) -> io::Result<BTreeMap<String, PathBuf>> {
         let mut volumes = self.volume_dirs(config);
         for (name, dir) in &mut volumes {
-            // `view` does not cover volumes that have their own file system.
+            // The id-mapped mounts do not include volumes that have their own file system.
             let own = self.volumes.mount(name)?;
-            *dir = if own { container.dirs.show(name, dir)? } else { container.dirs.view(dir) };
+            *dir = if own { container.dirs.expose_dir(name, dir)? } else { container.dirs.mapped_path(dir) };
         }
         Ok(volumes)
     }
 
     /// Sets up the mounts for a container's user namespace mapping, if it has one.
     pub(super) fn ensure_id_map_mounts(&self, container: &Container) -> io::Result<()> {
-        let Some(shift) = &container.dirs.shift else { return Ok(()) };
+        let Some(remap) = &container.dirs.remap else { return Ok(()) };
         let _guard = self.id_map_lock.lock().expect("no thread panics while holding the lock");
-        tokio::task::block_in_place(|| shift.ensure(&self.helper))
+        tokio::task::block_in_place(|| remap.ensure(&self.helper))
     }
 
     /// Creates a container's network namespace and connects the container to its networks.
-    async fn connect(&self, container: &Container, config: &ContainerConfig) -> io::Result<Connected> {
-        let unconnected =
-            || Connected { address: Ipv4Addr::LOCALHOST, through: None, ports: Vec::new(), endpoints: Vec::new() };
+    async fn connect(&self, container: &Container, config: &ContainerConfig) -> io::Result<NetworkSetup> {
+        let unconnected = || NetworkSetup {
+            address: Ipv4Addr::LOCALHOST,
+            forward_address: None,
+            ports: Vec::new(),
+            endpoints: Vec::new(),
+        };
         match &config.network {
             NetworkMode::Bridge | NetworkMode::Local(_) => {
-                let places = places(&config.network).unwrap_or_default();
-                let member = member(container, config);
-                self.networks.set_links(&container.id, &places);
-                let granted = self.request_endpoints(&member, &places).await?;
-                let (endpoints, ports) = self.networks.connect(&member, &places, granted).await?;
-                let through = self.connect_to_provider(&member, &endpoints, &ports).await?;
+                let specs = endpoint_specs(&config.network).unwrap_or_default();
+                let net_config = net_config(container, config);
+                self.networks.set_links(&container.id, &specs);
+                let granted = self.request_endpoints(&net_config, &specs).await?;
+                let (endpoints, ports) = self.networks.connect(&net_config, &specs, granted).await?;
+                let forward_address = self.connect_to_provider(&net_config, &endpoints, &ports).await?;
                 let address = endpoints.first().and_then(|endpoint| endpoint.address).unwrap_or(Ipv4Addr::LOCALHOST);
-                Ok(Connected { address, through, ports, endpoints })
+                Ok(NetworkSetup { address, forward_address, ports, endpoints })
             }
             NetworkMode::Host | NetworkMode::Container(_) => Ok(unconnected()),
-            NetworkMode::None => self.networks.isolate(&member(container, config)).await.map(|()| unconnected()),
+            NetworkMode::None => self.networks.isolate(&net_config(container, config)).await.map(|()| unconnected()),
             NetworkMode::Joined(networks) => {
-                let member = member(container, config);
-                let ports = self.networks.prepare(&member).await?;
-                let through = self.connect_to_provider(&member, &planned_endpoints(networks), &ports).await?;
+                let net_config = net_config(container, config);
+                let ports = self.networks.prepare(&net_config).await?;
+                let forward_address =
+                    self.connect_to_provider(&net_config, &planned_endpoints(networks), &ports).await?;
                 let own = networks.iter().find(|network| !network.is_ingress).or_else(|| networks.first());
                 let address = own.map_or(Ipv4Addr::LOCALHOST, |network| network.address);
-                Ok(Connected { address, through, ports, endpoints: Vec::new() })
+                Ok(NetworkSetup { address, forward_address, ports, endpoints: Vec::new() })
             }
         }
     }
@@ -169,7 +174,7 @@ impl Engine {
     pub(super) fn filter(&self, config: &ContainerConfig) -> io::Result<Option<PathBuf>> {
         let compile =
             || Profile::new(&spec::capabilities(config)).ensure_compiled(&self.config.run_dir.join("seccomp"));
-        config.has_compiled_filter().then(compile).transpose()
+        config.uses_precompiled_seccomp().then(compile).transpose()
     }
 
     fn shim_config(&self, container: &Container) -> io::Result<ShimConfig> {
@@ -184,14 +189,16 @@ impl Engine {
             runtime,
             bundle: container.dirs.data.clone(),
             log: container.config().log.clone(),
-            log_path: container.config().log.kept().map(|format| container.dirs.log(format)).unwrap_or_default(),
+            log_path: container.config().log.file_format().map(|format| container.dirs.log(format)).unwrap_or_default(),
             log_subject: log_subject(container),
             run_dir: container.dirs.run.clone(),
             stdio: stdio(&container.config()),
             filter: self.filter(&container.config())?,
             privileges: None,
-            systemd_cgroup: cgroup.is_managed_by_systemd().then(|| (cgroup.clone(), limits_of(&container.config()))),
-            oom_file: cgroup.kills_file(),
+            systemd_cgroup: cgroup
+                .is_managed_by_systemd()
+                .then(|| (cgroup.clone(), updatable_limits(&container.config()))),
+            oom_file: cgroup.oom_counter_file(),
             owner: None,
         })
     }
@@ -255,13 +262,13 @@ impl Engine {
     fn shared_memory(&self, container: &Container, config: &ContainerConfig) -> io::Result<Option<PathBuf>> {
         match &config.ipc_mode {
             NamespaceMode::Private if config.shared_memory == SharedMemory::Shareable => {
-                container.dirs.make_shared_memory(config.shm_size_bytes()).map(Some)
+                container.dirs.create_shared_memory(config.shm_size_bytes()).map(Some)
             }
             NamespaceMode::Private | NamespaceMode::Host => Ok(None),
             NamespaceMode::Container(id) => {
-                let donor = self.find(id).map_err(io::Error::other)?;
-                if donor.config().shared_memory == SharedMemory::Shareable {
-                    return Ok(Some(donor.dirs.shared_memory()));
+                let owner = self.find(id).map_err(io::Error::other)?;
+                if owner.config().shared_memory == SharedMemory::Shareable {
+                    return Ok(Some(owner.dirs.shared_memory()));
                 }
                 Err(io::Error::other(format!(
                     "cannot join IPC of container {id}: non-shareable IPC; create that container with --ipc=shareable"
@@ -286,7 +293,7 @@ impl Engine {
             if let MountSource::Bind { path, .. } = &mut mount.source
                 && Path::new(path).starts_with(&volumes)
             {
-                *path = dirs.show(&format!("_bind-{number}"), Path::new(path))?.display().to_string();
+                *path = dirs.expose_dir(&format!("_bind-{number}"), Path::new(path))?.display().to_string();
             }
         }
         Ok(())
@@ -297,7 +304,7 @@ impl Engine {
     pub(super) fn mount_images(&self, container: &Container) -> io::Result<()> {
         for (number, mount) in container.config().mounts.iter().enumerate() {
             if let MountSource::Image { layers, .. } = &mount.source {
-                let dirs = container.dirs.of_mount(number);
+                let dirs = container.dirs.for_image_mount(number);
                 fs::create_dir_all(&dirs.data)?;
                 dirs.mount_root(&self.layer_dirs(layers)?)?;
             }
@@ -344,8 +351,8 @@ pub(super) async fn read_response(shim: &mut Child) -> io::Result<i32> {
     let stdout = shim.stdout.take().ok_or_else(|| io::Error::other("the shim has no standard output"))?;
     let mut line = String::new();
     let mut reader = BufReader::new(stdout);
-    tokio::time::timeout(START_LIMIT, reader.read_line(&mut line)).await.map_err(|_| {
-        io::Error::new(io::ErrorKind::TimedOut, format!("the shim did not respond within {START_LIMIT:?}"))
+    tokio::time::timeout(START_TIMEOUT, reader.read_line(&mut line)).await.map_err(|_| {
+        io::Error::new(io::ErrorKind::TimedOut, format!("the shim did not respond within {START_TIMEOUT:?}"))
     })??;
     match serde_json::from_str(&line) {
         Ok(ShimResponse::Started { pid }) => Ok(pid),
@@ -354,9 +361,9 @@ pub(super) async fn read_response(shim: &mut Child) -> io::Result<i32> {
     }
 }
 
-fn log_subject(container: &Container) -> LogSubject {
+fn log_subject(container: &Container) -> ContainerMetadata {
     let config = container.config();
-    LogSubject {
+    ContainerMetadata {
         id: container.id.clone(),
         name: config.name.clone(),
         image: config.image.clone(),
@@ -372,9 +379,9 @@ fn stdio(config: &ContainerConfig) -> shim::Stdio {
 }
 
 /// The result of connecting a container to its networks.
-struct Connected {
+struct NetworkSetup {
     address: Ipv4Addr,
-    through: Option<Ipv4Addr>,
+    forward_address: Option<Ipv4Addr>,
     ports: Vec<PublishedPort>,
     endpoints: Vec<Endpoint>,
 }
@@ -386,19 +393,20 @@ const INIT: &str = "/sbin/skep-init";
 struct Init {
     path: PathBuf,
     /// The arguments before the container's command, starting with the program's path.
-    words: &'static [&'static str],
+    args: &'static [&'static str],
 }
 
 impl Init {
     fn new(config: &EngineConfig) -> Self {
         match &config.init_path {
-            Some(path) => Self { path: path.clone(), words: &[INIT, "--"] },
-            None => Self { path: config.data_dir.join("bin/skep-init"), words: &[INIT, "init", "--"] },
+            Some(path) => Self { path: path.clone(), args: &[INIT, "--"] },
+            None => Self { path: config.data_dir.join("bin/skep-init"), args: &[INIT, "init", "--"] },
         }
     }
 }
 
-/// The parts of a container's setup that are not in its own directories.
+/// The settings and host resources that the engine determines before it prepares a container's
+/// bundle.
 struct ExternalSetup {
     /// The network namespace. `None` is the host's.
     netns: Option<PathBuf>,
@@ -415,7 +423,7 @@ struct ExternalSetup {
     shared_memory: Option<PathBuf>,
     /// The container whose network namespace is joined. Its `/etc/hosts`, `/etc/hostname` and
     /// `/etc/resolv.conf` are used.
-    etc_of: Option<Arc<Container>>,
+    network_owner: Option<Arc<Container>>,
     cdi_dirs: Vec<PathBuf>,
 }
 
@@ -435,40 +443,40 @@ fn prepare(
     if external.is_first_start {
         dirs.as_root(|| populate_volumes(config, &dirs.rootfs(), &external.volumes))?;
     }
-    let parts = expose_subpaths(config, dirs, &external.volumes)?;
+    let subpath_sources = expose_subpaths(config, dirs, &external.volumes)?;
     let user = user::resolve(&dirs.rootfs(), &config.user, &config.groups).map_err(io::Error::other)?;
     dirs.as_root(|| create_linked_targets(config, &dirs.rootfs()))?;
-    dirs.as_root(|| make_working_dir(config, &dirs.rootfs(), &external.volumes))?;
-    let mut files = match &external.etc_of {
-        Some(other) => other.dirs.shown_etc(config.read_only),
+    dirs.as_root(|| create_working_dir(config, &dirs.rootfs(), &external.volumes))?;
+    let mut files = match &external.network_owner {
+        Some(other) => other.dirs.etc_mounts(config.read_only),
         None => dirs.write_etc(config, addresses, &external.host)?,
     };
     files.extend(dirs.write_payloads(&config.payloads)?);
     if let Some(init) = &external.init {
-        files.push(FileMount { source: dirs.view(&init.path), target: INIT.into(), read_only: true });
+        files.push(FileMount { source: dirs.mapped_path(&init.path), target: INIT.into(), read_only: true });
     }
-    let place = Place {
+    let inputs = SpecInputs {
         rootfs: &dirs.rootfs(),
         bundle: &dirs.data,
         netns: external.netns.as_deref(),
         cgroup: &external.cgroup,
         files: &files,
         volumes: &external.volumes,
-        parts: &parts,
+        subpath_sources: &subpath_sources,
         user: &user,
         apparmor: apparmor::ensure(config)?,
         shared_memory: external.shared_memory.as_deref(),
         peers: &external.peers,
-        shift: dirs.shift.as_ref(),
-        init_words: external.init.as_ref().map_or(&[], |init| init.words),
+        remap: dirs.remap.as_ref(),
+        init_args: external.init.as_ref().map_or(&[], |init| init.args),
     };
     if config.command().is_empty() {
         return Err(io::Error::other("no command specified, and the image has no default command"));
     }
-    if let Some(format) = config.log.kept() {
+    if let Some(format) = config.log.file_format() {
         file::ensure(&dirs.log(format))?;
     }
-    let mut spec = spec::build(config, &place);
+    let mut spec = spec::build(config, &inputs);
     cdi::apply(&config.cdi_devices, &external.cdi_dirs, &mut spec).map_err(io::Error::other)?;
     let privileges = config.uses_process_privileges().then(|| ProcessPrivileges::take_from(&mut spec));
     let owner = config.runtime.is_none().then(|| dirs.host_user(user.uid)).transpose()?;
@@ -476,7 +484,7 @@ fn prepare(
     let shim = ShimConfig { log, privileges, owner, ..external.shim };
     disk::write_unsynced(&dirs.data.join("config.json"), spec.to_string().as_bytes())?;
     disk::write_unsynced(&dirs.data.join("shim.json"), &serde_json::to_vec(&shim)?)?;
-    for path in dirs.exits() {
+    for path in dirs.exit_files() {
         match fs::remove_file(path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}

@@ -20,8 +20,8 @@ impl MountedLayers {
     pub fn new(engine: &Engine, layers: &[Digest]) -> io::Result<Self> {
         let (store, storage) = (engine.image_store(), engine.storage());
         let data = store.incoming()?;
-        let (run, shown) = (data.join("run"), data.join("shown"));
-        let mounted = Self { dirs: ContainerDirs { data, run, shown, shift: None, storage } };
+        let (run, mount_dir) = (data.join("run"), data.join("shown"));
+        let mounted = Self { dirs: ContainerDirs { data, run, mount_dir, remap: None, storage } };
         let dirs: Vec<PathBuf> = layers.iter().map(|layer| store.layer_dir(layer)).collect();
         store.require_usable(layers)?;
         mounted.dirs.mount_root(&dirs)?;
@@ -36,7 +36,7 @@ impl MountedLayers {
     /// Unmounts the layers and stores the changes as a new layer.
     pub fn seal(self, store: &ImageStore) -> io::Result<Digest> {
         self.dirs.unmount()?;
-        seal_changes(store, &self.dirs, |_| ())
+        commit_changes(store, &self.dirs, |_| ())
     }
 }
 
@@ -63,11 +63,11 @@ impl Engine {
         MountedLayers::new(self, &image.layers).map(ImageFiles)
     }
 
-    /// Stores the files that a container has changed as a new layer. First calls `tidy` with the
+    /// Stores the files that a container has changed as a new layer. First calls `clean_up` with the
     /// directory that contains them.
-    pub fn seal_container(&self, id: &str, tidy: impl FnOnce(&Path)) -> io::Result<Digest> {
+    pub fn commit_container_layer(&self, id: &str, clean_up: impl FnOnce(&Path)) -> io::Result<Digest> {
         let dirs = self.container_dirs(id).map_err(io::Error::other)?;
-        seal_changes(self.image_store(), &dirs, tidy)
+        commit_changes(self.image_store(), &dirs, clean_up)
     }
 }
 
@@ -80,11 +80,11 @@ impl Drop for MountedLayers {
 }
 
 /// Moves the files that were changed in a root file system into the store as a new layer. First
-/// calls `tidy` with the directory that contains them.
-fn seal_changes(store: &ImageStore, dirs: &ContainerDirs, tidy: impl FnOnce(&Path)) -> io::Result<Digest> {
+/// calls `clean_up` with the directory that contains them.
+fn commit_changes(store: &ImageStore, dirs: &ContainerDirs, clean_up: impl FnOnce(&Path)) -> io::Result<Digest> {
     let dir = store.incoming()?;
     fs::remove_dir(&dir)?;
     fs::rename(dirs.changed()?, &dir)?;
-    tidy(&dir);
+    clean_up(&dir);
     layer::seal(store, &dir).map(|(diff_id, _)| diff_id)
 }

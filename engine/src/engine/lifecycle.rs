@@ -11,19 +11,19 @@ use super::launch::RuntimeFailure;
 use super::processes::{parent_pid, wait_process};
 use super::{Container, Engine, EngineError, disk_error, now};
 use crate::container::health::{HealthMonitor, HealthStatus};
-use crate::container::lifecycle::{Action, Event};
+use crate::container::lifecycle::{LifecycleAction, LifecycleEvent};
 use crate::container::rootfs::ContainerDirs;
-use crate::container::runtime::Runner;
+use crate::container::runtime::RuntimeCli;
 use crate::container::state::{ContainerState, Exit, ExitRecord};
 use crate::sys;
 
 /// The maximum time to wait for a container to exit after SIGKILL.
-const KILL_LIMIT: Duration = Duration::from_secs(10);
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The default time between the stop signal and SIGKILL.
 const STOP_GRACE: Duration = Duration::from_secs(10);
 /// The maximum time that the automatic removal of a container waits for readers of its log.
-const READERS_LIMIT: Duration = Duration::from_secs(5);
-const READERS_PAUSE: Duration = Duration::from_millis(5);
+const LOG_READERS_TIMEOUT: Duration = Duration::from_secs(5);
+const LOG_READERS_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The maximum length of the output that is kept of a health check, in bytes.
 const PROBE_OUTPUT_MAX: usize = 4096;
 /// The exit code to report if the real one is unknown because the host or the shim was killed.
@@ -49,7 +49,7 @@ impl Engine {
     /// Starts a container. Returns once its first process is running.
     pub async fn start(self: &Arc<Self>, name: &str) -> Result<(), EngineError> {
         let container = self.find(name)?;
-        container.handle(Event::StartRequested);
+        container.handle(LifecycleEvent::StartRequested);
         self.ensure_started(&container).await
     }
 
@@ -62,11 +62,11 @@ impl Engine {
         grace: Option<Duration>,
     ) -> Result<(), EngineError> {
         let container = self.find(name)?;
-        container.handle(Event::RestartRequested);
-        let at_rest = matches!(*container.state.borrow(), ContainerState::Exited(_) | ContainerState::Created);
-        let stopped = if at_rest { Ok(()) } else { self.stop_with(&container.id, signal, grace).await.map(drop) };
+        container.handle(LifecycleEvent::RestartRequested);
+        let is_stopped = matches!(*container.state.borrow(), ContainerState::Exited(_) | ContainerState::Created);
+        let stopped = if is_stopped { Ok(()) } else { self.stop_with(&container.id, signal, grace).await.map(drop) };
         if let Err(error) = stopped {
-            container.handle(Event::RestartFailed);
+            container.handle(LifecycleEvent::RestartFailed);
             return Err(error);
         }
         self.start(&container.id).await?;
@@ -82,7 +82,7 @@ impl Engine {
         }
         match self.launch(container).await {
             Ok(running) => {
-                container.handle(Event::Started(running));
+                container.handle(LifecycleEvent::Started(running));
                 let saved = container.save_state();
                 self.supervise(container.clone());
                 self.refresh_links(container);
@@ -101,7 +101,7 @@ impl Engine {
                 self.release_resources(container).await;
                 container.waiting.lock().expect("no thread panics while holding the lock").clear();
                 let (code, reason) = start_failure(&error, container.config().command().first());
-                let action = container.handle(Event::StartFailed(Exit {
+                let action = container.handle(LifecycleEvent::StartFailed(Exit {
                     code,
                     started_at: Timestamp::NEVER,
                     finished_at: now(),
@@ -111,7 +111,7 @@ impl Engine {
                 // The caller gets the reason for the failed start rather than this error.
                 let _ = container.save_state();
                 drop(guard);
-                self.carry_out(action, container).await;
+                self.perform_action(action, container).await;
                 Err(EngineError::Start { id: container.id.clone(), reason })
             }
         }
@@ -132,8 +132,8 @@ impl Engine {
                 () = health_checks => unreachable!("health checks never finish"),
             }
             let exit = read_exit_record(&container.dirs, running.started_at);
-            container.handle(Event::ProcessExited);
-            engine.execs.forget_unstarted(&container.id);
+            container.handle(LifecycleEvent::ProcessExited);
+            engine.execs.remove_unstarted(&container.id);
             engine.release_resources(&container).await;
             engine.emit_event_per_network("disconnect", &container);
             engine.emit_event_per_volume("unmount", &container);
@@ -148,21 +148,21 @@ impl Engine {
         let never_ran = exit.started_at == Timestamp::NEVER;
         let ran = if never_ran { Duration::ZERO } else { exit.finished_at.since(exit.started_at) };
         let is_out_of_memory = code == SIGKILL_EXIT_CODE && exit.oom_killed;
-        let action = container.handle(Event::Released(exit));
+        let action = container.handle(LifecycleEvent::Released(exit));
         container.try_save_state();
         if is_out_of_memory {
             self.emit_event_for_container(container, "oom", &[]);
         }
         let attributes = [("exitCode", code.to_string()), ("execDuration", ran.as_secs().to_string())];
         self.emit_event_for_container(container, "die", &attributes);
-        self.carry_out(action, container).await;
+        self.perform_action(action, container).await;
     }
 
-    async fn carry_out(self: &Arc<Self>, action: Action, container: &Arc<Container>) {
+    async fn perform_action(self: &Arc<Self>, action: LifecycleAction, container: &Arc<Container>) {
         match action {
-            Action::None => {}
-            Action::StartAfter(delay) => self.start_after(container, delay),
-            Action::Remove => self.auto_remove(container).await,
+            LifecycleAction::None => {}
+            LifecycleAction::StartAfter(delay) => self.start_after(container, delay),
+            LifecycleAction::Remove => self.auto_remove(container).await,
         }
     }
 
@@ -176,7 +176,7 @@ impl Engine {
                 _ = other => return,
                 () = tokio::time::sleep(delay) => {}
             }
-            container.handle(Event::DelayEnded);
+            container.handle(LifecycleEvent::DelayEnded);
             engine.start_by_policy(&container).await;
         });
     }
@@ -197,9 +197,9 @@ impl Engine {
     /// Removes a container that has exited and was created with `--rm`. First waits for readers of
     /// its log.
     pub(super) async fn auto_remove(&self, container: &Container) {
-        let deadline = Instant::now() + READERS_LIMIT;
+        let deadline = Instant::now() + LOG_READERS_TIMEOUT;
         while Arc::strong_count(&container.readers) > 1 && Instant::now() < deadline {
-            tokio::time::sleep(READERS_PAUSE).await;
+            tokio::time::sleep(LOG_READERS_POLL_INTERVAL).await;
         }
         let options = RemoveOptions { force: false, volumes: true };
         if let Err(error) = self.remove(&container.id, options).await {
@@ -212,16 +212,16 @@ impl Engine {
         let Some(check) = container.config().health.clone() else { return std::future::pending().await };
         let mut monitor = HealthMonitor::new(check.clone(), status, Instant::now());
         loop {
-            tokio::time::sleep(monitor.pause(Instant::now())).await;
+            tokio::time::sleep(monitor.next_delay(Instant::now())).await;
             if container.is_paused() {
                 continue;
             }
-            let (started_at, began) = (now(), Instant::now());
+            let (started_at, start_time) = (now(), Instant::now());
             let (code, output) =
                 match self.run_command(&container, &check.command, check.timeout, PROBE_OUTPUT_MAX).await {
-                    Ok((SIGKILL_EXIT_CODE, output)) if began.elapsed() >= check.timeout => {
-                        let said = if output.is_empty() { output } else { format!(": {output}") };
-                        (-1, format!("Health check exceeded timeout ({:?}){said}", check.timeout))
+                    Ok((SIGKILL_EXIT_CODE, output)) if start_time.elapsed() >= check.timeout => {
+                        let details = if output.is_empty() { output } else { format!(": {output}") };
+                        (-1, format!("Health check exceeded timeout ({:?}){details}", check.timeout))
                     }
                     Ok(result) => result,
                     Err(error) => (-1, with_causes(&error)),
@@ -255,7 +255,7 @@ impl Engine {
         let result = tokio::task::spawn_blocking(move || {
             let state = root.join(&id);
             let deleted = if let Some(runtime) = &config.runtime {
-                Runner { runtime, root: &root }.delete(&id, &dirs.data)
+                RuntimeCli { runtime, root: &root }.delete(&id, &dirs.data)
             } else if state.exists() {
                 libcontainer::container::Container::load(state)
                     .and_then(|mut container| container.delete(true))
@@ -326,7 +326,7 @@ impl Engine {
             return exit;
         }
         self.kill(&container.id, "SIGKILL").await?;
-        tokio::time::timeout(KILL_LIMIT, self.wait(&container.id)).await.unwrap_or_else(|_| {
+        tokio::time::timeout(KILL_TIMEOUT, self.wait(&container.id)).await.unwrap_or_else(|_| {
             Err(EngineError::WrongState { id: container.id.clone(), found: "running", wanted: "killed" })
         })
     }
@@ -353,7 +353,7 @@ impl Engine {
         let is_stop = container.is_stopped_by(number);
         let ContainerState::Running(running) = container.state.borrow().clone() else { return Ok(()) };
         if is_stop {
-            container.handle(Event::StopRequested);
+            container.handle(LifecycleEvent::StopRequested);
         }
         let sent = sys::pidfd_open(running.pid).and_then(|pidfd| {
             // The process id may have been reused: only signal a child of the shim.
@@ -382,16 +382,18 @@ impl Engine {
     }
 
     fn set_paused(&self, container: &Container, paused: bool) -> Result<(), EngineError> {
-        let doing = if paused { "pausing" } else { "unpausing" };
+        let operation = if paused { "pausing" } else { "unpausing" };
         let config = container.config();
         let root = self.runtime_root(config.runtime.as_ref());
         let done = match &config.runtime {
-            Some(runtime) => Runner { runtime, root: &root }.set_paused(&container.id, paused, &container.dirs.data),
+            Some(runtime) => {
+                RuntimeCli { runtime, root: &root }.set_paused(&container.id, paused, &container.dirs.data)
+            }
             None => libcontainer::container::Container::load(root.join(&container.id))
                 .and_then(|mut inner| if paused { inner.pause() } else { inner.resume() })
                 .map_err(io::Error::other),
         };
-        done.map_err(disk_error(format!("{doing} container {}", container.id)))?;
+        done.map_err(disk_error(format!("{operation} container {}", container.id)))?;
         container.state.send_modify(|state| {
             if let ContainerState::Running(running) = state {
                 running.paused = paused;
@@ -405,10 +407,10 @@ impl Engine {
     /// Removes a container. Fails if the container is running, unless `options.force` is set.
     pub async fn remove(&self, name: &str, options: RemoveOptions) -> Result<(), EngineError> {
         let container = self.find(name)?;
-        let at_rest = || matches!(*container.state.borrow(), ContainerState::Created | ContainerState::Exited(_));
+        let is_stopped = || matches!(*container.state.borrow(), ContainerState::Created | ContainerState::Exited(_));
         let mut attempts = 0..REMOVE_ATTEMPTS;
         let _guard = loop {
-            if !at_rest() {
+            if !is_stopped() {
                 if !options.force || attempts.next().is_none() {
                     let found = container.state.borrow().as_str();
                     return Err(EngineError::Conflict(format!(
@@ -418,11 +420,11 @@ impl Engine {
                     )));
                 }
                 container.cancel_restart();
-                drop(self.stop_or_kill(&container, Some("SIGKILL"), Some(KILL_LIMIT)).await);
+                drop(self.stop_or_kill(&container, Some("SIGKILL"), Some(KILL_TIMEOUT)).await);
             }
             let guard = container.operation.lock().await;
             // The restart policy may have started the container in the meantime.
-            if at_rest() {
+            if is_stopped() {
                 break guard;
             }
         };
@@ -436,7 +438,7 @@ impl Engine {
         if self.lock().remove(&container.id).is_none() {
             return Ok(());
         }
-        self.execs.forget_container(&container.id);
+        self.execs.remove_all_of(&container.id);
         self.emit_event_for_container(&container, "destroy", &[]);
         if options.volumes {
             self.remove_anonymous_volumes(&container.config());
@@ -453,7 +455,7 @@ impl Container {
 
     /// Cancels a pending restart, and marks the container as stopped by the user.
     fn cancel_restart(&self) {
-        self.handle(Event::StopRequested);
+        self.handle(LifecycleEvent::StopRequested);
         self.try_save_state();
     }
 }
@@ -484,7 +486,7 @@ pub(super) fn start_failure(error: &io::Error, program: Option<&String>) -> (i32
 
 fn read_exit_record(dirs: &ContainerDirs, started_at: Timestamp) -> Exit {
     let read = |path| serde_json::from_slice::<ExitRecord>(&fs::read(path).ok()?).ok();
-    let record = dirs.exits().into_iter().find_map(read);
+    let record = dirs.exit_files().into_iter().find_map(read);
     match record {
         Some(record) => Exit {
             code: record.code,

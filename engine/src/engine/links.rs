@@ -16,13 +16,13 @@ use crate::container::config::{ContainerConfig, Link, NetworkMode};
 const OWN_VARIABLES: [&str; 2] = ["HOME", "PATH"];
 
 /// The target of a link.
-struct Linked {
+struct LinkTarget {
     alias: String,
     address: Ipv4Addr,
     config: Arc<ContainerConfig>,
 }
 
-impl Linked {
+impl LinkTarget {
     /// Returns the line that describes this container in `/etc/hosts` of other containers.
     fn host(&self) -> String {
         let mut names = vec![self.alias.as_str()];
@@ -72,7 +72,7 @@ impl Linked {
 
 /// Splits `NAME[:ALIAS]` into name and alias. Also accepts the format of `docker inspect`,
 /// `/NAME:/OWNER/ALIAS`.
-pub fn link_parts(text: &str) -> Result<(&str, &str), EngineError> {
+pub fn parse_link(text: &str) -> Result<(&str, &str), EngineError> {
     let (name, alias) = text.split_once(':').unwrap_or((text, text));
     let (name, alias) = (name.trim_start_matches('/'), alias.rsplit('/').next().unwrap_or(alias));
     if name.is_empty() || alias.is_empty() || alias.contains(char::is_whitespace) {
@@ -99,7 +99,7 @@ impl Engine {
 
     /// Parses `NAME[:ALIAS]` and finds the container.
     pub fn link(&self, text: &str) -> Result<Link, EngineError> {
-        let (name, alias) = link_parts(text)?;
+        let (name, alias) = parse_link(text)?;
         let target = self
             .owner_of_network(name)
             .map_err(|error| EngineError::Invalid(format!("could not get container for {name}: {error}")))?;
@@ -124,7 +124,7 @@ impl Engine {
     }
 
     /// Returns the targets of a container's links. Fails if one of them is not running.
-    fn linked(&self, config: &ContainerConfig) -> io::Result<Vec<Linked>> {
+    fn linked(&self, config: &ContainerConfig) -> io::Result<Vec<LinkTarget>> {
         let linked = |link: &Link| {
             let target = self.find(&link.container).map_err(io::Error::other)?;
             let address = target.address_in(DEFAULT_NETWORK).ok_or_else(|| {
@@ -135,7 +135,7 @@ impl Engine {
                     link.alias
                 ))
             })?;
-            Ok(Linked { alias: link.alias.clone(), address, config: target.config() })
+            Ok(LinkTarget { alias: link.alias.clone(), address, config: target.config() })
         };
         config.links.iter().map(linked).collect()
     }
@@ -147,12 +147,12 @@ impl Engine {
             return Ok(config);
         }
         let linked = self.linked(&config)?;
-        let mut whole = (*config).clone();
-        whole.hosts.extend(linked.iter().map(Linked::host));
+        let mut extended = (*config).clone();
+        extended.hosts.extend(linked.iter().map(LinkTarget::host));
         // The container's own variables come last, so that they take precedence.
         let variables = linked.iter().flat_map(|linked| linked.environment(&config.name));
-        whole.env = variables.chain(whole.env).collect();
-        Ok(Arc::new(whole))
+        extended.env = variables.chain(extended.env).collect();
+        Ok(Arc::new(extended))
     }
 
     /// Updates the address of a container that was just started in the `/etc/hosts` of running
@@ -197,11 +197,11 @@ impl Engine {
 
     /// Removes a link given as `OWNER/ALIAS`. A running owner is not affected until its next start.
     pub fn remove_link(&self, name: &str) -> Result<(), EngineError> {
-        let gone = || EngineError::NoContainer(format!("{name}: a link must be given as OWNER/ALIAS"));
-        let (owner, alias) = name.trim_start_matches('/').split_once('/').ok_or_else(gone)?;
+        let not_found = || EngineError::NoContainer(format!("{name}: a link must be given as OWNER/ALIAS"));
+        let (owner, alias) = name.trim_start_matches('/').split_once('/').ok_or_else(not_found)?;
         let owner = self.find(owner)?;
         if !owner.config().links.iter().any(|link| link.alias == alias) {
-            return Err(gone());
+            return Err(not_found());
         }
         owner
             .change(|config| config.links.retain(|link| link.alias != alias))
@@ -243,10 +243,10 @@ mod tests {
     fn links_are_parsed_in_both_formats() {
         for (text, parts) in [("db", ("db", "db")), ("db:store", ("db", "store")), ("/db:/app/store", ("db", "store"))]
         {
-            assert_eq!(link_parts(text).ok(), Some(parts));
+            assert_eq!(parse_link(text).ok(), Some(parts));
         }
         for text in ["", ":store", "db:", "db:/app/", "db:a\n10.0.0.1 b"] {
-            assert!(link_parts(text).is_err(), "{text:?}");
+            assert!(parse_link(text).is_err(), "{text:?}");
         }
     }
 
@@ -259,7 +259,8 @@ mod tests {
             env: vec!["PATH=/bin".into(), "USER=bee".into()],
             ..ContainerConfig::default()
         };
-        let linked = Linked { alias: "my-db".into(), address: Ipv4Addr::new(172, 17, 0, 2), config: Arc::new(config) };
+        let linked =
+            LinkTarget { alias: "my-db".into(), address: Ipv4Addr::new(172, 17, 0, 2), config: Arc::new(config) };
         assert_eq!(linked.host(), "172.17.0.2\tmy-db abc db");
         let env = linked.environment("web");
         for want in [

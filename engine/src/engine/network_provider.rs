@@ -4,10 +4,10 @@ use std::io;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use skep_local_net::{Endpoint, Joining, Member, NetworkProvider, ProvidedNetwork, WantedPlace};
+use skep_local_net::{ConnectParams, ContainerNetConfig, Endpoint, EndpointSpec, NetworkProvider, ProvidedNetwork};
 use tokio::sync::watch;
 
-use super::networks::{member, places};
+use super::networks::{endpoint_specs, net_config};
 use super::{Container, Engine, EngineError, disk_error};
 use crate::container::config::{JoinedNetwork, NetworkMode, PublishedPort};
 use crate::container::state::ContainerState;
@@ -41,8 +41,8 @@ impl Engine {
                     _ => running.endpoints.iter().filter(|endpoint| endpoint.grant.is_some()).cloned().collect(),
                 };
                 if !endpoints.is_empty() {
-                    let member = member(container, &config);
-                    provider.adopt(&container.id, self.joining(&member, endpoints, running.ports.clone()));
+                    let net_config = net_config(container, &config);
+                    provider.adopt(&container.id, self.connect_params(&net_config, endpoints, running.ports.clone()));
                 }
             }
         }
@@ -81,30 +81,30 @@ impl Engine {
     async fn leave_provider(&self, container: &Arc<Container>) -> Result<(), EngineError> {
         let _guard = container.operation.lock().await;
         let config = container.config();
-        let all = places(&config.network).unwrap_or_default().into_iter();
-        let (kept, local): (Vec<_>, Vec<_>) = all.partition(|place| place.kept);
-        if kept.is_empty() {
+        let all = endpoint_specs(&config.network).unwrap_or_default().into_iter();
+        let (in_swarm, local): (Vec<_>, Vec<_>) = all.partition(|spec| spec.in_swarm);
+        if in_swarm.is_empty() {
             return Ok(());
         }
-        let doing = || disk_error(format!("disconnecting container {} from the swarm's networks", config.name));
-        for place in &kept {
-            self.networks.disconnect_from(&container.id, &place.network).await.map_err(doing())?;
+        let operation = || disk_error(format!("disconnecting container {} from the swarm's networks", config.name));
+        for spec in &in_swarm {
+            self.networks.disconnect_from(&container.id, &spec.network).await.map_err(operation())?;
         }
         container.change_endpoints(|endpoints| endpoints.retain(|endpoint| endpoint.grant.is_none()));
-        self.update_provider(container, &member(container, &config)).await.map_err(doing())?;
-        self.save_places(container, local)
+        self.update_provider(container, &net_config(container, &config)).await.map_err(operation())?;
+        self.save_endpoint_specs(container, local)
     }
 
     /// Allocates a container's endpoints in networks of the swarm.
     pub(super) async fn request_endpoints(
         &self,
-        member: &Member<'_>,
-        places: &[WantedPlace],
+        net_config: &ContainerNetConfig<'_>,
+        specs: &[EndpointSpec],
     ) -> io::Result<Vec<Endpoint>> {
         let mut granted = Vec::new();
-        for place in places.iter().filter(|place| place.kept) {
-            let names = member.names.iter().chain(&place.aliases).cloned().collect();
-            granted.push(self.network_provider()?.allocate_endpoint(member.id, place, names).await?);
+        for spec in specs.iter().filter(|spec| spec.in_swarm) {
+            let names = net_config.names.iter().chain(&spec.aliases).cloned().collect();
+            granted.push(self.network_provider()?.allocate_endpoint(net_config.id, spec, names).await?);
         }
         Ok(granted)
     }
@@ -114,36 +114,41 @@ impl Engine {
     /// case, returns the address to which the host has to forward them.
     pub(super) async fn connect_to_provider(
         &self,
-        member: &Member<'_>,
+        net_config: &ContainerNetConfig<'_>,
         endpoints: &[Endpoint],
         ports: &[PublishedPort],
     ) -> io::Result<Option<Ipv4Addr>> {
         let is_local = |endpoint: &Endpoint| self.networks.get(&endpoint.network).is_some();
-        let kept: Vec<Endpoint> = endpoints.iter().filter(|endpoint| !is_local(endpoint)).cloned().collect();
-        let through = if kept.is_empty() {
+        let in_swarm: Vec<Endpoint> = endpoints.iter().filter(|endpoint| !is_local(endpoint)).cloned().collect();
+        let forward_address = if in_swarm.is_empty() {
             None
         } else {
             // The provider runs the container's DNS server from now on. Stop the engine's own
             // server.
-            self.networks.serve_names().await;
-            let joining = self.joining(member, kept, ports.to_vec());
-            let leads_out = joining.leads_out;
-            Some(self.network_provider()?.join(member.id, joining).await?).filter(|_| leads_out)
+            self.networks.update_dns().await;
+            let connect_params = self.connect_params(net_config, in_swarm, ports.to_vec());
+            let leads_out = connect_params.leads_out;
+            Some(self.network_provider()?.join(net_config.id, connect_params).await?).filter(|_| leads_out)
         };
-        self.networks.publish_ports(member.id, through).await?;
-        Ok(through)
+        self.networks.publish_ports(net_config.id, forward_address).await?;
+        Ok(forward_address)
     }
 
-    fn joining(&self, member: &Member<'_>, endpoints: Vec<Endpoint>, ports: Vec<PublishedPort>) -> Joining {
-        let leads_out = !self.networks.has_external_route(member.id);
-        Joining {
-            netns: self.networks.netns_path(member.id),
+    fn connect_params(
+        &self,
+        net_config: &ContainerNetConfig<'_>,
+        endpoints: Vec<Endpoint>,
+        ports: Vec<PublishedPort>,
+    ) -> ConnectParams {
+        let leads_out = !self.networks.has_external_route(net_config.id);
+        ConnectParams {
+            netns: self.networks.netns_path(net_config.id),
             endpoints,
             // Ports that are forwarded over a local network do not need the provider.
             ports: if leads_out { ports } else { Vec::new() },
-            resolvers: member.resolvers.to_vec(),
+            resolvers: net_config.resolvers.to_vec(),
             leads_out,
-            neighbours: self.networks.neighbours(member.id),
+            neighbours: self.networks.neighbours(net_config.id),
         }
     }
 }

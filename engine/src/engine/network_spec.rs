@@ -6,7 +6,7 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use skep_api::Subnet;
 use skep_local_net::parent::{Mode, ModeError, is_interface};
 use skep_local_net::{
-    GATEWAY_MODE, GATEWAY_MODE_V6, GatewayMode, HOST_BINDING, HOST_SOURCE, HOST_SOURCE_V6, Ipv4Side, Ipv6Side,
+    GATEWAY_MODE, GATEWAY_MODE_V6, GatewayMode, HOST_BINDING, HOST_SOURCE, HOST_SOURCE_V6, Ipv4Subnet, Ipv6Subnet,
     LocalNetwork, MTU, Parent,
 };
 
@@ -21,14 +21,14 @@ pub struct LocalNetworkSpec {
     pub ipam_options: BTreeMap<String, String>,
     pub attachable: bool,
     /// Whether the network only has IPv6 addresses. The IPv4 settings are then ignored.
-    pub ipv6_alone: bool,
+    pub ipv6_only: bool,
     /// The IPv4 subnet. `None` chooses a free one from the address pools.
     pub subnet: Option<Subnet>,
     pub range: Option<Subnet>,
     pub gateway: Option<Ipv4Addr>,
     pub reserved: BTreeMap<String, Ipv4Addr>,
     pub internal: bool,
-    pub v6: Option<Ipv6Side>,
+    pub v6: Option<Ipv6Subnet>,
     /// Whether this is a `macvlan` network, which uses an interface of the host, rather than a
     /// `bridge` network.
     pub on_parent: bool,
@@ -41,21 +41,21 @@ const PARENT_MODE: &str = "macvlan_mode";
 const DEVICE: &str = "com.docker.network.bridge.name";
 const MASQUERADE: &str = "com.docker.network.bridge.enable_ip_masquerade";
 /// Whether containers in this network can reach each other.
-const NEIGHBOURS: &str = "com.docker.network.bridge.enable_icc";
-/// Sent by some clients. Has no effect.
+const ENABLE_ICC: &str = "com.docker.network.bridge.enable_icc";
+/// An option that some clients send. It has no effect.
 const DEFAULT_BRIDGE: &str = "com.docker.network.bridge.default_bridge";
 /// The longest prefix of an IPv6 subnet, the same as in Docker.
 const V6_LEN_MAX: u8 = 120;
 
 /// Builds a network from its specification. Without an IPv4 `subnet`, the network only has IPv6.
-pub(super) fn network_of(spec: LocalNetworkSpec, subnet: Option<Subnet>) -> Result<LocalNetwork, EngineError> {
-    let invalid = |why: String| Err(EngineError::Invalid(why));
+pub(super) fn build_network(spec: LocalNetworkSpec, subnet: Option<Subnet>) -> Result<LocalNetwork, EngineError> {
+    let invalid = |reason: String| Err(EngineError::Invalid(reason));
     check_options(&spec.options, spec.internal)?;
     if subnet.is_none() && spec.v6.is_none() {
         return invalid("IPv4 or IPv6 must be enabled".into());
     }
     let id = hex::encode(rand::random::<[u8; 32]>());
-    let v4 = subnet.map(|subnet| v4_of(&spec, subnet)).transpose()?;
+    let v4 = subnet.map(|subnet| build_ipv4_subnet(&spec, subnet)).transpose()?;
     let mut network = LocalNetwork::new(&id, v4);
     if let Some(v6) = spec.v6.as_ref().filter(|v6| !v6.subnet.contains(v6.gateway)) {
         return invalid(format!("no matching subnet for gateway {}: it is outside of {}", v6.gateway, v6.subnet));
@@ -90,7 +90,7 @@ pub(super) fn network_of(spec: LocalNetworkSpec, subnet: Option<Subnet>) -> Resu
         created: now(),
         labels: spec.labels,
         masquerade: spec.options.get(MASQUERADE).is_none_or(|value| value != "false"),
-        apart: spec.options.get(NEIGHBOURS).is_some_and(|value| value == "false"),
+        icc_disabled: spec.options.get(ENABLE_ICC).is_some_and(|value| value == "false"),
         options: spec.options,
         ipam_options: spec.ipam_options,
         attachable: spec.attachable,
@@ -102,9 +102,9 @@ pub(super) fn network_of(spec: LocalNetworkSpec, subnet: Option<Subnet>) -> Resu
 
 /// Checks the options of the bridge driver.
 fn check_options(options: &BTreeMap<String, String>, internal: bool) -> Result<(), EngineError> {
-    let invalid = |why: String| Err(EngineError::Invalid(why));
+    let invalid = |reason: String| Err(EngineError::Invalid(reason));
     for key in options.keys() {
-        let known = [DEVICE, MASQUERADE, NEIGHBOURS, DEFAULT_BRIDGE, MTU, HOST_BINDING, HOST_SOURCE, HOST_SOURCE_V6]
+        let known = [DEVICE, MASQUERADE, ENABLE_ICC, DEFAULT_BRIDGE, MTU, HOST_BINDING, HOST_SOURCE, HOST_SOURCE_V6]
             .into_iter()
             .chain([GATEWAY_MODE, GATEWAY_MODE_V6])
             .any(|known| known == key);
@@ -113,7 +113,7 @@ fn check_options(options: &BTreeMap<String, String>, internal: bool) -> Result<(
         }
     }
     for key in [GATEWAY_MODE, GATEWAY_MODE_V6] {
-        let words = GatewayMode::WORDS.map(|(word, _)| word);
+        let words = GatewayMode::NAMES.map(|(word, _)| word);
         check_option(options, key, &words.join(", "), |mode| words.contains(&mode))?;
         if options.get(key).is_some_and(|mode| mode == "isolated") && !internal {
             return invalid(format!("network option {key}=isolated requires an internal network: add --internal"));
@@ -143,12 +143,12 @@ fn check_option(
 }
 
 /// Returns the IPv4 configuration of a network, or an error if its parts do not match.
-fn v4_of(spec: &LocalNetworkSpec, subnet: Subnet) -> Result<Ipv4Side, EngineError> {
-    let invalid = |why: String| Err(EngineError::Invalid(why));
+fn build_ipv4_subnet(spec: &LocalNetworkSpec, subnet: Subnet) -> Result<Ipv4Subnet, EngineError> {
+    let invalid = |reason: String| Err(EngineError::Invalid(reason));
     if subnet.prefix_len() > 30 {
         return invalid(format!("subnet {subnet} is too small for containers: use /30 or larger"));
     }
-    let mut v4 = Ipv4Side { range: spec.range, reserved: spec.reserved.clone(), ..Ipv4Side::new(subnet) };
+    let mut v4 = Ipv4Subnet { range: spec.range, reserved: spec.reserved.clone(), ..Ipv4Subnet::new(subnet) };
     if let Some(gateway) = spec.gateway {
         if !subnet.contains(gateway) {
             return invalid(format!("no matching subnet for gateway {gateway}: it is outside of {subnet}"));
@@ -190,7 +190,7 @@ mod tests {
     #[test]
     fn mismatched_settings_are_rejected() {
         let subnet: Subnet = "10.1.0.0/24".parse().unwrap();
-        let fails = |spec: LocalNetworkSpec, subnet: Subnet| network_of(spec, Some(subnet)).unwrap_err().to_string();
+        let fails = |spec: LocalNetworkSpec, subnet: Subnet| build_network(spec, Some(subnet)).unwrap_err().to_string();
         let gateway = Some(Ipv4Addr::new(10, 2, 0, 1));
         assert!(fails(LocalNetworkSpec { gateway, ..Default::default() }, subnet).contains("10.2.0.1"));
         let range = Some("10.1.1.0/24".parse().unwrap());

@@ -6,17 +6,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skep_api::{IpSubnet, Subnet, SubnetUsage, with_causes};
-use skep_local_net::{DEFAULT_NETWORK, Endpoint, LocalNetwork, Member, WantedPlace};
+use skep_local_net::{ContainerNetConfig, DEFAULT_NETWORK, Endpoint, EndpointSpec, LocalNetwork};
 
-use super::network_spec::{LocalNetworkSpec, network_of};
+use super::network_spec::{LocalNetworkSpec, build_network};
 use super::pools::free_subnet;
 use super::{Container, Engine, EngineError, disk_error};
 use crate::container::config::{ContainerConfig, NetworkMode};
-use crate::container::id_map::Shift;
+use crate::container::id_map::UserRemap;
 use crate::container::state::ContainerState;
 
 /// The maximum time that the removal of a network waits for containers that are just exiting.
-const EXIT_LIMIT: Duration = Duration::from_secs(5);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Engine {
     /// Returns all local networks, sorted by id. The id of the default network is `bridge`.
@@ -45,7 +45,7 @@ impl Engine {
             return Err(EngineError::Conflict(format!("network with name {} already exists", spec.name)));
         }
         let subnet = match spec.subnet {
-            _ if spec.ipv6_alone => None,
+            _ if spec.ipv6_only => None,
             Some(subnet) => Some(subnet),
             None => Some(free_subnet(&all, &self.config.pools).ok_or_else(|| {
                 EngineError::Conflict(
@@ -57,9 +57,9 @@ impl Engine {
             let others = all.iter().filter_map(|other| Some((other, other.v4.as_ref()?.subnet)));
             others.into_iter().find(|(_, other)| other.overlaps(*subnet)).map(|found| (*subnet, found))
         };
-        if let Some((subnet, (other, its))) = subnet.as_ref().and_then(overlapping) {
+        if let Some((subnet, (other, other_subnet))) = subnet.as_ref().and_then(overlapping) {
             return Err(EngineError::Forbidden(format!(
-                "Pool overlaps with other one on this address space: {subnet} overlaps with {its} of network {}",
+                "Pool overlaps with other one on this address space: {subnet} overlaps with {other_subnet} of network {}",
                 other.name
             )));
         }
@@ -72,7 +72,7 @@ impl Engine {
                 v6.subnet, other.name
             )));
         }
-        let network = network_of(spec, subnet)?;
+        let network = build_network(spec, subnet)?;
         let parent = network.parent.as_ref().map(|parent| &parent.link);
         if let Some(other) = all.iter().find(|other| parent.is_some_and(|link| other.has_parent(link))) {
             return Err(EngineError::Forbidden(format!(
@@ -124,7 +124,7 @@ impl Engine {
             let mut state = container.state.subscribe();
             let down = state.wait_for(|state| !matches!(state, ContainerState::Running(_)));
             // If the time is up, the caller reports the remaining endpoints.
-            drop(tokio::time::timeout(EXIT_LIMIT, down).await);
+            drop(tokio::time::timeout(EXIT_TIMEOUT, down).await);
         }
     }
 
@@ -152,12 +152,12 @@ impl Engine {
         &self,
         network: &NetworkRef,
         container: &str,
-        place: WantedPlace,
+        spec: EndpointSpec,
     ) -> Result<(), EngineError> {
         let container = self.find(container)?;
         let _guard = container.operation.lock().await;
         let config = container.config();
-        let mut places = places(&config.network).ok_or_else(|| {
+        let mut specs = endpoint_specs(&config.network).ok_or_else(|| {
             let rule = match &config.network {
                 NetworkMode::None => {
                     "container cannot be connected to multiple networks with one of the networks in private (none) mode"
@@ -169,7 +169,7 @@ impl Engine {
             };
             EngineError::Conflict(format!("{rule}: {} uses network {}", config.name, config.network.name()))
         })?;
-        let at = places.iter().position(|other| network.is(&other.network));
+        let at = specs.iter().position(|other| network.is(&other.network));
         if at.is_some() && container.require_running().is_ok() {
             return Err(EngineError::Forbidden(format!(
                 "endpoint with name {} already exists in network {}: the container is already attached to network {}",
@@ -177,8 +177,8 @@ impl Engine {
             )));
         }
         if container.require_running().is_ok() {
-            let member = member(&container, &config);
-            let doing = |error: std::io::Error| {
+            let net_config = net_config(&container, &config);
+            let operation = |error: std::io::Error| {
                 EngineError::Conflict(format!(
                     "cannot connect container {} to network {}: {}",
                     config.name,
@@ -186,33 +186,37 @@ impl Engine {
                     with_causes(&error)
                 ))
             };
-            self.networks.set_links(&container.id, &[&places[..], std::slice::from_ref(&place)].concat());
-            let endpoint = self.create_endpoint(&member, &place).await.map_err(doing)?;
+            self.networks.set_links(&container.id, &[&specs[..], std::slice::from_ref(&spec)].concat());
+            let endpoint = self.create_endpoint(&net_config, &spec).await.map_err(operation)?;
             container.change_endpoints(|endpoints| endpoints.push(endpoint));
-            if let Err(error) = self.update_provider(&container, &member).await {
+            if let Err(error) = self.update_provider(&container, &net_config).await {
                 self.remove_failed_endpoint(&container, network).await;
-                return Err(doing(error));
+                return Err(operation(error));
             }
         }
         match at {
-            Some(at) => places[at] = place,
-            None => places.push(place),
+            Some(at) => specs[at] = spec,
+            None => specs.push(spec),
         }
-        self.save_places(&container, places)?;
+        self.save_endpoint_specs(&container, specs)?;
         self.emit_event_for_endpoint("connect", network, &container.id);
         Ok(())
     }
 
-    async fn create_endpoint(&self, member: &Member<'_>, place: &WantedPlace) -> std::io::Result<Endpoint> {
-        if !place.kept {
-            return self.networks.join(member, place).await;
+    async fn create_endpoint(
+        &self,
+        net_config: &ContainerNetConfig<'_>,
+        spec: &EndpointSpec,
+    ) -> std::io::Result<Endpoint> {
+        if !spec.in_swarm {
+            return self.networks.join(net_config, spec).await;
         }
-        let granted = self.request_endpoints(member, std::slice::from_ref(place)).await?;
+        let granted = self.request_endpoints(net_config, std::slice::from_ref(spec)).await?;
         let endpoint = granted
             .into_iter()
             .next()
             .ok_or_else(|| std::io::Error::other("the network provider returned no endpoint"))?;
-        Ok(self.networks.reserve_interface(member.id, endpoint))
+        Ok(self.networks.reserve_interface(net_config.id, endpoint))
     }
 
     /// Removes an endpoint whose setup failed. Errors are logged.
@@ -230,15 +234,16 @@ impl Engine {
         let not_in = || {
             EngineError::Forbidden(format!("container {} is not connected to network {}", config.name, network.name))
         };
-        let mut places = places(&config.network).ok_or_else(not_in)?;
-        let at = places.iter().position(|place| network.is(&place.network)).ok_or_else(not_in)?;
-        places.remove(at);
+        let mut specs = endpoint_specs(&config.network).ok_or_else(not_in)?;
+        let at = specs.iter().position(|spec| network.is(&spec.network)).ok_or_else(not_in)?;
+        specs.remove(at);
         if container.require_running().is_ok() {
-            let doing = || disk_error(format!("disconnecting container {} from network {}", config.name, network.name));
-            self.remove_endpoint(&container, network).await.map_err(doing())?;
-            self.update_provider(&container, &member(&container, &config)).await.map_err(doing())?;
+            let operation =
+                || disk_error(format!("disconnecting container {} from network {}", config.name, network.name));
+            self.remove_endpoint(&container, network).await.map_err(operation())?;
+            self.update_provider(&container, &net_config(&container, &config)).await.map_err(operation())?;
         }
-        self.save_places(&container, places)?;
+        self.save_endpoint_specs(&container, specs)?;
         self.emit_event_for_endpoint("disconnect", network, &container.id);
         Ok(())
     }
@@ -247,8 +252,10 @@ impl Engine {
         let endpoints = container.endpoints();
         let endpoint = endpoints.iter().find(|endpoint| network.is(&endpoint.network));
         // If this host has left its swarm, there is no network provider, and nothing to release.
-        if let (Some(kept), Some(provider)) = (endpoint.filter(|held| held.grant.is_some()), self.networks.provider()) {
-            provider.disconnect(&container.id, &kept.network).await?;
+        if let (Some(endpoint), Some(provider)) =
+            (endpoint.filter(|endpoint| endpoint.grant.is_some()), self.networks.provider())
+        {
+            provider.disconnect(&container.id, &endpoint.network).await?;
         }
         self.networks
             .disconnect_from(&container.id, endpoint.map_or(&network.id, |endpoint| &endpoint.network))
@@ -258,12 +265,16 @@ impl Engine {
     }
 
     /// Updates the network provider with a running container's current endpoints.
-    pub(super) async fn update_provider(&self, container: &Container, member: &Member<'_>) -> std::io::Result<()> {
+    pub(super) async fn update_provider(
+        &self,
+        container: &Container,
+        net_config: &ContainerNetConfig<'_>,
+    ) -> std::io::Result<()> {
         let ContainerState::Running(running) = container.state.borrow().clone() else { return Ok(()) };
-        let through = self.connect_to_provider(member, &running.endpoints, &running.ports).await?;
+        let forward_address = self.connect_to_provider(net_config, &running.endpoints, &running.ports).await?;
         container.state.send_modify(|state| {
             if let ContainerState::Running(running) = state {
-                running.through = through;
+                running.forward_address = forward_address;
             }
         });
         Ok(())
@@ -280,15 +291,15 @@ impl Engine {
                 name.clone_from(&config.name);
             }
         });
-        if let Err(error) = self.update_provider(container, &member(container, &config)).await {
+        if let Err(error) = self.update_provider(container, &net_config(container, &config)).await {
             tracing::warn!(container = %container.id, %error, "cannot rename a container in the swarm's networks: the old name stays in use there");
         }
     }
 
     /// Emits a `connect` or `disconnect` event for each local network of a container.
     pub(super) fn emit_event_per_network(&self, action: &str, container: &Container) {
-        for place in places(&container.config().network).unwrap_or_default() {
-            if let Some(network) = self.networks.get(&place.network) {
+        for spec in endpoint_specs(&container.config().network).unwrap_or_default() {
+            if let Some(network) = self.networks.get(&spec.network) {
                 let (id, kind) = (network.id.clone(), network.driver());
                 self.emit_event_for_endpoint(
                     action,
@@ -308,22 +319,22 @@ impl Engine {
     /// Returns the addresses for `host-gateway`. If none are configured, returns a single default
     /// address. For containers in the host's network, this is 127.0.0.1. For others, it is the
     /// first available of these addresses:
-    /// - the host's end of the link to the swarm's networks, if `through` is the other end
+    /// - the host's end of the link to the swarm's networks, if `forward_address` is the other end
     /// - the gateway of the container's first network
     /// - the gateway of the default bridge
-    pub(super) fn host_gateway(&self, config: &ContainerConfig, through: Option<Ipv4Addr>) -> Vec<IpAddr> {
+    pub(super) fn host_gateway(&self, config: &ContainerConfig, forward_address: Option<Ipv4Addr>) -> Vec<IpAddr> {
         if !self.config.host_gateways.is_empty() {
             return self.config.host_gateways.clone();
         }
         if config.network == NetworkMode::Host {
             return vec![Ipv4Addr::LOCALHOST.into()];
         }
-        let places = places(&config.network).unwrap_or_default();
-        let first = places.first().and_then(|place| self.networks.get(&place.network));
+        let specs = endpoint_specs(&config.network).unwrap_or_default();
+        let first = specs.first().and_then(|spec| self.networks.get(&spec.network));
         let bridge = first.filter(|network| !network.internal && network.parent.is_none());
         let bridge = bridge.and_then(|network| network.host_address());
         // The two ends of the link have adjacent addresses. The host has the lower one.
-        let host = through.map(|address| Ipv4Addr::from(u32::from(address) - 1));
+        let host = forward_address.map(|address| Ipv4Addr::from(u32::from(address) - 1));
         vec![host.map(IpAddr::from).or(bridge).unwrap_or_else(|| self.bridge_gateway())]
     }
 
@@ -342,7 +353,7 @@ impl Engine {
 
     /// Returns whether connections over IPv6 are forwarded to containers that only have IPv4.
     #[must_use]
-    pub fn passes_on_ipv6(&self) -> bool {
+    pub fn proxies_ipv6(&self) -> bool {
         self.config.userland_proxy && skep_host_net::has_ipv6()
     }
 
@@ -350,20 +361,24 @@ impl Engine {
     /// network sets one.
     #[must_use]
     pub fn host_binding(&self, mode: &NetworkMode) -> Option<IpAddr> {
-        let places = places(mode).unwrap_or_default();
-        let network = places.first().and_then(|place| self.networks.get(&place.network));
+        let specs = endpoint_specs(mode).unwrap_or_default();
+        let network = specs.first().and_then(|spec| self.networks.get(&spec.network));
         let address = network.and_then(|network| network.host_binding());
         address.filter(|address| !address.is_unspecified()).map(IpAddr::from)
     }
 
-    pub(super) fn save_places(&self, container: &Arc<Container>, places: Vec<WantedPlace>) -> Result<(), EngineError> {
-        container.change(|config| config.network = NetworkMode::Local(places))?;
+    pub(super) fn save_endpoint_specs(
+        &self,
+        container: &Arc<Container>,
+        specs: Vec<EndpointSpec>,
+    ) -> Result<(), EngineError> {
+        container.change(|config| config.network = NetworkMode::Local(specs))?;
         if let Some(endpoint) = container.endpoints().first() {
-            let doing = disk_error(format!("writing /etc/hosts of container {}", container.id));
+            let operation = disk_error(format!("writing /etc/hosts of container {}", container.id));
             let mut config = ContainerConfig::clone(&container.config());
             config.hosts.extend(container.link_hosts_entries());
             let host = self.host_gateway(&config, None);
-            container.dirs.write_etc(&config, &endpoint.addresses(), &host).map_err(doing)?;
+            container.dirs.write_etc(&config, &endpoint.addresses(), &host).map_err(operation)?;
         }
         Ok(())
     }
@@ -407,25 +422,25 @@ impl Container {
 
 /// Returns the networks that a container is connected to. `None` if its network mode does not allow
 /// any.
-pub(super) fn places(mode: &NetworkMode) -> Option<Vec<WantedPlace>> {
+pub(super) fn endpoint_specs(mode: &NetworkMode) -> Option<Vec<EndpointSpec>> {
     match mode {
-        NetworkMode::Bridge => Some(vec![WantedPlace { network: DEFAULT_NETWORK.into(), ..WantedPlace::default() }]),
-        NetworkMode::Local(places) => Some(places.clone()),
+        NetworkMode::Bridge => Some(vec![EndpointSpec { network: DEFAULT_NETWORK.into(), ..EndpointSpec::default() }]),
+        NetworkMode::Local(specs) => Some(specs.clone()),
         NetworkMode::Host | NetworkMode::None | NetworkMode::Container(_) | NetworkMode::Joined(_) => None,
     }
 }
 
 /// Returns the properties of a container that its networks need.
-pub(super) fn member<'a>(container: &'a Container, config: &'a ContainerConfig) -> Member<'a> {
+pub(super) fn net_config<'a>(container: &'a Container, config: &'a ContainerConfig) -> ContainerNetConfig<'a> {
     let mut names = vec![config.name.clone(), container.id[..12].to_owned()];
     if !names.contains(&config.hostname) {
         names.push(config.hostname.clone());
     }
-    Member {
+    ContainerNetConfig {
         id: &container.id,
         names,
         ports: &config.ports,
         resolvers: &config.dns,
-        user_namespace: container.dirs.shift.as_ref().map(Shift::user_namespace),
+        user_namespace: container.dirs.remap.as_ref().map(UserRemap::user_namespace),
     }
 }

@@ -16,7 +16,7 @@ pub struct AddressPool {
 impl AddressPool {
     /// Returns Docker's default pools without the subnet of the default bridge.
     #[must_use]
-    pub fn usual() -> Vec<Self> {
+    pub fn defaults() -> Vec<Self> {
         let pools = [
             (Ipv4Addr::new(172, 18, 0, 0), 15, 16),
             (Ipv4Addr::new(172, 20, 0, 0), 14, 16),
@@ -52,7 +52,7 @@ fn route(line: &str) -> Option<Subnet> {
 
 #[cfg(test)]
 mod tests {
-    use skep_local_net::Ipv4Side;
+    use skep_local_net::Ipv4Subnet;
 
     use super::*;
 
@@ -61,8 +61,8 @@ mod tests {
         let line = "eth0\t00004D0A\t00000000\t0001\t0\t0\t0\t0000FFFF\t0\t0\t0";
         assert_eq!(route(line).unwrap().to_string(), "10.77.0.0/16");
         assert_eq!(route("eth0\t00000000\t0100000A\t0003\t0\t0\t0\t00000000\t0\t0\t0"), None);
-        let first = free_subnet(&[], &AddressPool::usual()).unwrap();
-        let taken = LocalNetwork::new("taken", Some(Ipv4Side::new(first)));
-        assert!(!free_subnet(&[taken], &AddressPool::usual()).unwrap().overlaps(first));
+        let first = free_subnet(&[], &AddressPool::defaults()).unwrap();
+        let taken = LocalNetwork::new("taken", Some(Ipv4Subnet::new(first)));
+        assert!(!free_subnet(&[taken], &AddressPool::defaults()).unwrap().overlaps(first));
     }
 }

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use skep_local_net::{DEFAULT_NETWORK, Endpoint};
 
-use super::container::Record;
+use super::container::ContainerRecord;
 use super::processes::start_ticks;
 use super::{Container, Engine, EngineError, RemoveOptions, disk_error};
 use crate::container::config::{ContainerConfig, NetworkMode};
-use crate::container::lifecycle::Event;
+use crate::container::lifecycle::LifecycleEvent;
 use crate::container::restart;
 use crate::container::state::{ContainerState, Running};
 use crate::engine::BUILD_IMAGE;
@@ -23,7 +23,7 @@ impl Engine {
         for entry in fs::read_dir(&dir).map_err(disk_error("reading the containers"))?.flatten() {
             let id = entry.file_name().to_string_lossy().into_owned();
             let dirs = self.dirs(&id, &ContainerConfig::default());
-            match Record::read(&dirs.data, &dirs.run) {
+            match ContainerRecord::read(&dirs.data, &dirs.run) {
                 Ok(Some(record)) => self.adopt(id, record),
                 // The daemon stopped while creating this container, before reporting its id.
                 Ok(None) => drop(dirs.remove()),
@@ -36,9 +36,9 @@ impl Engine {
         Ok(())
     }
 
-    fn adopt(self: &Arc<Self>, id: String, record: Record) {
+    fn adopt(self: &Arc<Self>, id: String, record: ContainerRecord) {
         let (state, restart) = (record.state.clone(), record.config.restart);
-        let by_user = record.stopped_by_hand;
+        let by_user = record.stopped_by_user;
         let dirs = self.dirs(&id, &record.config);
         let container = Arc::new(Container::from_record(id.clone(), dirs, record));
         self.lock().insert(id.clone(), container.clone());
@@ -46,20 +46,21 @@ impl Engine {
         match state {
             ContainerState::Running(running) => {
                 let (config, ports) = (container.config(), running.ports.clone());
-                self.networks.set_links(&id, &super::networks::places(&config.network).unwrap_or_default());
-                self.networks.adopt(&id, &endpoints_of(&running, &config), running.through, ports, &config.dns);
+                self.networks.set_links(&id, &super::networks::endpoint_specs(&config.network).unwrap_or_default());
+                self.networks.adopt(&id, &endpoints_of(&running, &config), running.forward_address, ports, &config.dns);
                 let alive = start_ticks(running.shim_pid) == Some(running.shim_start_ticks);
                 if alive {
                     self.renew_api_sockets(&container, running.pid);
                 } else {
-                    // With process id 0, `supervise` reads the exit code that the shim has saved.
+                    // The shim has exited. Process id 0 makes `supervise` skip waiting and read the
+                    // saved exit code.
                     container.state.send_modify(|state| {
                         if let ContainerState::Running(running) = state {
                             running.shim_pid = 0;
                         }
                     });
                 }
-                if let Err(error) = container.dirs.make_run_dirs() {
+                if let Err(error) = container.dirs.create_run_dirs() {
                     tracing::warn!(container = %id, %error, "cannot restrict access to a container's directories");
                 }
                 self.restore_execs(&container);
@@ -70,7 +71,7 @@ impl Engine {
                 let engine = Arc::clone(self);
                 // The start may fail at first, for example while the swarm's networks are not
                 // available.
-                container.handle(Event::StartRequested);
+                container.handle(LifecycleEvent::StartRequested);
                 self.tasks.spawn(async move { engine.start_by_policy(&container).await });
             }
             ContainerState::Exited(_) if container.config().auto_remove => {

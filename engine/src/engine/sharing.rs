@@ -17,15 +17,15 @@ use tokio::time::timeout;
 
 use super::{Engine, EngineError, disk_error};
 
-/// How long to wait for a registry if this host has the image, too.
-const REGISTRY_LIMIT: Duration = Duration::from_secs(5);
+/// The maximum time to wait for a registry before falling back to the local copy of an image.
+const REGISTRY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The number of layers that are compressed at the same time.
 const COMPRESSIONS_MAX: usize = 4;
 
 impl Engine {
     /// Fetches an image from other nodes. Verifies everything with the digest in its name.
     pub async fn pull_from_peers(&self, pull: PeerPull<'_>) -> Result<Image, EngineError> {
-        let _guard = self.layers_under_way().await;
+        let _guard = self.protect_new_layers().await;
         let image = self.puller.pull_from_peers(pull).await?;
         self.emit_event_for_image("pull", familiar(pull.image), pull.image);
         Ok(image)
@@ -59,19 +59,19 @@ impl Engine {
             return Ok(resolved);
         }
         if self.is_unpublished(name) {
-            return self.resolve_here(name).await;
+            return self.resolve_locally(name).await;
         }
         let resolving = self.puller.resolve(name, credentials);
         if name.contains('@') || self.images.find(name).is_none() {
             return Ok(resolving.await?);
         }
-        let reason = match timeout(REGISTRY_LIMIT, resolving).await {
+        let reason = match timeout(REGISTRY_TIMEOUT, resolving).await {
             Ok(Ok(resolved)) => return Ok(resolved),
             Ok(Err(error)) => with_causes(&error),
-            Err(_) => format!("the registry did not respond within {REGISTRY_LIMIT:?}"),
+            Err(_) => format!("the registry did not respond within {REGISTRY_TIMEOUT:?}"),
         };
         tracing::warn!(image = name, reason, "cannot resolve an image in its registry: using the one on this host");
-        self.resolve_here(name).await
+        self.resolve_locally(name).await
     }
 
     /// Returns whether `name` is the tag of an image on this host that no registry is known to
@@ -90,11 +90,11 @@ impl Engine {
     /// such as `shop:latest@sha256:…`.
     pub async fn pinned(&self, name: &str) -> Result<String, EngineError> {
         let full = normalize(name).ok_or_else(|| EngineError::NoImage(name.to_owned()))?;
-        Ok(format!("{}@{}", familiar(&full), self.resolve_here(name).await?.digest))
+        Ok(format!("{}@{}", familiar(&full), self.resolve_locally(name).await?.digest))
     }
 
     /// Resolves an image's tag to the digest by which other nodes can fetch the image from here.
-    async fn resolve_here(&self, name: &str) -> Result<Resolved, EngineError> {
+    async fn resolve_locally(&self, name: &str) -> Result<Resolved, EngineError> {
         let images = self.variants(name)?;
         // Keep the digest from the registry, if there is one: services may already use it.
         let prefix = format!("{}@", repository(name));
@@ -103,7 +103,8 @@ impl Engine {
             return Ok(resolved);
         }
         let identify = async || {
-            // The first push would compress the layers and change the digest: do it now.
+            // Compress the layers now. Otherwise, the first push would compress them and change the
+            // digest.
             let layers: BTreeSet<&Digest> = images.iter().flat_map(|image| &image.layers).collect();
             futures::stream::iter(layers.into_iter().map(Ok))
                 .try_for_each_concurrent(COMPRESSIONS_MAX, |layer| push::compressed(&self.images, layer).map_ok(drop))

@@ -60,9 +60,9 @@ impl Engine {
         }
         let engine = self.clone();
         let filled = tokio::task::spawn_blocking(move || {
-            let _mounted = engine.mounted(&container)?;
+            let _mounted = engine.mount_rootfs(&container)?;
             let names = volume_names(&config);
-            let dirs = names.map(|name| (name.to_owned(), container.dirs.view(&engine.volumes.data_dir(name))));
+            let dirs = names.map(|name| (name.to_owned(), container.dirs.mapped_path(&engine.volumes.data_dir(name))));
             let dirs = dirs.collect();
             let root = container.dirs.rootfs();
             let filled = container.dirs.as_root(|| populate_volumes(&config, &root, &dirs));
@@ -133,11 +133,11 @@ impl Engine {
         Ok(())
     }
 
-    /// Removes unused volumes for which `wanted` returns true. Returns their names and the freed
+    /// Removes unused volumes for which `is_selected` returns true. Returns their names and the freed
     /// space in bytes.
-    pub fn prune_volumes(&self, wanted: impl Fn(&Volume) -> bool) -> (Vec<String>, u64) {
+    pub fn prune_volumes(&self, is_selected: impl Fn(&Volume) -> bool) -> (Vec<String>, u64) {
         let (mut names, mut bytes) = (Vec::new(), 0);
-        for volume in self.volumes().into_iter().filter(|volume| wanted(volume)) {
+        for volume in self.volumes().into_iter().filter(|volume| is_selected(volume)) {
             let size = disk::usage(&self.volumes.data_dir(&volume.name));
             // Check again: a container may have started to use the volume in the meantime.
             if self.volume_users(&volume.name).is_empty() && self.remove_volume(&volume.name).is_ok() {

@@ -22,12 +22,12 @@ use super::Forward;
 /// connections wait, and datagrams of further UDP clients are dropped.
 const CLIENTS_MAX: usize = 16_384;
 /// The listen backlog.
-const WAITING_MAX: i32 = 1024;
-const CONNECT_LIMIT: Duration = Duration::from_secs(10);
+const BACKLOG: i32 = 1024;
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time after which the proxy closes its socket for an idle UDP client.
-const SILENCE_MAX: Duration = Duration::from_secs(90);
+const UDP_IDLE_TIMEOUT: Duration = Duration::from_secs(90);
 /// The delay after a failed `accept`, for example because there are no free file descriptors.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 const DATAGRAM_LEN_MAX: usize = 65_536;
 
 /// Runs the proxy until the daemon sends an empty set of ports. Returns the exit code.
@@ -35,9 +35,9 @@ pub fn forward_main(socket: &Path) -> i32 {
     // Leave the daemon's session by starting a new one. This fails if the process is already a
     // session leader, which is fine.
     let _ = nix::unistd::setsid();
-    if let Ok((_, most)) = getrlimit(Resource::RLIMIT_NOFILE) {
+    if let Ok((_, hard_limit)) = getrlimit(Resource::RLIMIT_NOFILE) {
         // If this fails, connections have to wait for free file descriptors.
-        let _ = setrlimit(Resource::RLIMIT_NOFILE, most, most);
+        let _ = setrlimit(Resource::RLIMIT_NOFILE, hard_limit, hard_limit);
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     match runtime.and_then(|runtime| runtime.block_on(serve(socket))) {
@@ -54,62 +54,63 @@ async fn serve(socket: &Path) -> io::Result<()> {
     let listener = UnixListener::bind(socket)?;
     // Anyone who can connect to this socket controls the host's ports.
     fs::set_permissions(socket, fs::Permissions::from_mode(0o600))?;
-    let mut proxy = Proxy { held: BTreeMap::new(), clients: Arc::new(Semaphore::new(CLIENTS_MAX)) };
+    let mut proxy = Proxy { listeners: BTreeMap::new(), clients: Arc::new(Semaphore::new(CLIENTS_MAX)) };
     loop {
         let (stream, _) = listener.accept().await?;
         // After a lost connection, wait for the daemon to connect and send all ports again.
-        if let Ok(SessionEnd::NoPorts) = proxy.handle_daemon(stream).await {
+        if let Ok(ConnectionEnd::NoPorts) = proxy.handle_daemon(stream).await {
             return fs::remove_file(socket);
         }
     }
 }
 
-enum SessionEnd {
+enum ConnectionEnd {
     NoPorts,
     Disconnected,
 }
 
 struct Proxy {
-    held: BTreeMap<Forward, AbortHandle>,
+    listeners: BTreeMap<Forward, AbortHandle>,
     clients: Arc<Semaphore>,
 }
 
 impl Proxy {
-    async fn handle_daemon(&mut self, stream: UnixStream) -> io::Result<SessionEnd> {
+    async fn handle_daemon(&mut self, stream: UnixStream) -> io::Result<ConnectionEnd> {
         let mut stream = BufStream::new(stream);
         let mut line = String::new();
         while stream.read_line(&mut line).await? != 0 {
-            let wanted: BTreeSet<Forward> = serde_json::from_str(&line)?;
-            let mut answer = serde_json::to_vec(&self.apply(&wanted).await)?;
-            answer.push(b'\n');
-            stream.write_all(&answer).await?;
+            let desired: BTreeSet<Forward> = serde_json::from_str(&line)?;
+            let mut response = serde_json::to_vec(&self.apply(&desired).await)?;
+            response.push(b'\n');
+            stream.write_all(&response).await?;
             stream.flush().await?;
-            if wanted.is_empty() {
-                return Ok(SessionEnd::NoPorts);
+            if desired.is_empty() {
+                return Ok(ConnectionEnd::NoPorts);
             }
             line.clear();
         }
-        Ok(SessionEnd::Disconnected)
+        Ok(ConnectionEnd::Disconnected)
     }
 
-    /// Starts and stops listening so that exactly the ports in `wanted` are served. Returns a
+    /// Starts and stops listening so that exactly the ports in `desired` are served. Returns a
     /// message for each port that failed.
-    async fn apply(&mut self, wanted: &BTreeSet<Forward>) -> Vec<String> {
-        let gone: Vec<Forward> = self.held.keys().filter(|held| !wanted.contains(held)).cloned().collect();
-        for forward in &gone {
-            self.held.remove(forward).as_ref().inspect(|task| task.abort());
+    async fn apply(&mut self, desired: &BTreeSet<Forward>) -> Vec<String> {
+        let removed: Vec<Forward> =
+            self.listeners.keys().filter(|listeners| !desired.contains(listeners)).cloned().collect();
+        for forward in &removed {
+            self.listeners.remove(forward).as_ref().inspect(|task| task.abort());
         }
-        if !gone.is_empty() {
+        if !removed.is_empty() {
             // Let the aborted tasks run once more, which closes their sockets.
             tokio::task::yield_now().await;
         }
         let mut failed = Vec::new();
-        for forward in wanted {
-            if self.held.contains_key(forward) {
+        for forward in desired {
+            if self.listeners.contains_key(forward) {
                 continue;
             }
             match self.listen(forward) {
-                Ok(task) => drop(self.held.insert(forward.clone(), task)),
+                Ok(task) => drop(self.listeners.insert(forward.clone(), task)),
                 Err(error) => failed.push(format!("{}/{}: {error}", forward.at, forward.protocol.as_str())),
             }
         }
@@ -148,7 +149,7 @@ pub(super) fn open(protocol: Protocol, at: SocketAddr) -> io::Result<Socket> {
     }
     opened.bind(&at.into())?;
     if stream {
-        opened.listen(WAITING_MAX)?;
+        opened.listen(BACKLOG)?;
     }
     Ok(opened)
 }
@@ -158,13 +159,13 @@ async fn accept(listener: tokio::net::TcpListener, to: SocketAddr, clients: Arc<
         // The semaphore is never closed.
         let Ok(permit) = clients.clone().acquire_owned().await else { return };
         let Ok((mut client, _)) = listener.accept().await else {
-            tokio::time::sleep(ACCEPT_PAUSE).await;
+            tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             continue;
         };
         // Established connections stay open after the listener is closed. Connections that are
         // forwarded by NAT rules behave in the same way.
         tokio::spawn(async move {
-            if let Ok(Ok(mut container)) = tokio::time::timeout(CONNECT_LIMIT, TcpStream::connect(to)).await {
+            if let Ok(Ok(mut container)) = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(to)).await {
                 let _ = (client.set_nodelay(true), container.set_nodelay(true));
                 // Errors only mean that one side has closed the connection.
                 drop(tokio::io::copy_bidirectional(&mut client, &mut container).await);
@@ -177,50 +178,50 @@ async fn accept(listener: tokio::net::TcpListener, to: SocketAddr, clients: Arc<
 /// Forwards datagrams from clients to the container and responses back, with one socket per client.
 async fn relay(socket: tokio::net::UdpSocket, to: SocketAddr, clients: Arc<Semaphore>) {
     let socket = Arc::new(socket);
-    let known: Arc<Mutex<HashMap<SocketAddr, Arc<tokio::net::UdpSocket>>>> = Arc::default();
-    let mut answering = JoinSet::new();
+    let sockets: Arc<Mutex<HashMap<SocketAddr, Arc<tokio::net::UdpSocket>>>> = Arc::default();
+    let mut response_tasks = JoinSet::new();
     let mut buffer = vec![0; DATAGRAM_LEN_MAX];
     loop {
-        while answering.try_join_next().is_some() {}
+        while response_tasks.try_join_next().is_some() {}
         let Ok((len, client)) = socket.recv_from(&mut buffer).await else {
-            tokio::time::sleep(ACCEPT_PAUSE).await;
+            tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             continue;
         };
-        let there = known.lock().expect("no thread panics while holding the lock").get(&client).cloned();
-        let own = match there {
-            Some(own) => own,
+        let existing = sockets.lock().expect("no thread panics while holding the lock").get(&client).cloned();
+        let client_socket = match existing {
+            Some(client_socket) => client_socket,
             None => {
                 // Drop datagrams if there are too many clients.
                 let Ok(permit) = clients.clone().try_acquire_owned() else { continue };
-                let Ok(own) = connected(to).await else { continue };
-                let own = Arc::new(own);
-                known.lock().expect("no thread panics while holding the lock").insert(client, own.clone());
-                let (socket, known, answers) = (socket.clone(), known.clone(), own.clone());
-                answering.spawn(async move {
-                    answer(&socket, &answers, client).await;
-                    known.lock().expect("no thread panics while holding the lock").remove(&client);
+                let Ok(client_socket) = connected(to).await else { continue };
+                let client_socket = Arc::new(client_socket);
+                sockets.lock().expect("no thread panics while holding the lock").insert(client, client_socket.clone());
+                let (socket, sockets, upstream) = (socket.clone(), sockets.clone(), client_socket.clone());
+                response_tasks.spawn(async move {
+                    relay_responses(&socket, &upstream, client).await;
+                    sockets.lock().expect("no thread panics while holding the lock").remove(&client);
                     drop(permit);
                 });
-                own
+                client_socket
             }
         };
         // UDP does not guarantee delivery, so errors are ignored.
-        drop(own.send(&buffer[..len]).await);
+        drop(client_socket.send(&buffer[..len]).await);
     }
 }
 
 async fn connected(to: SocketAddr) -> io::Result<tokio::net::UdpSocket> {
     let any: SocketAddr = if to.is_ipv6() { ([0u16; 8], 0).into() } else { ([0u8; 4], 0).into() };
-    let own = tokio::net::UdpSocket::bind(any).await?;
-    own.connect(to).await?;
-    Ok(own)
+    let client_socket = tokio::net::UdpSocket::bind(any).await?;
+    client_socket.connect(to).await?;
+    Ok(client_socket)
 }
 
-async fn answer(socket: &tokio::net::UdpSocket, own: &tokio::net::UdpSocket, client: SocketAddr) {
+async fn relay_responses(socket: &tokio::net::UdpSocket, client_socket: &tokio::net::UdpSocket, client: SocketAddr) {
     let mut buffer = vec![0; DATAGRAM_LEN_MAX];
     // An error means that the container does not listen on the port (yet). It may accept later
     // datagrams.
-    while let Ok(received) = tokio::time::timeout(SILENCE_MAX, own.recv(&mut buffer)).await {
+    while let Ok(received) = tokio::time::timeout(UDP_IDLE_TIMEOUT, client_socket.recv(&mut buffer)).await {
         if let Ok(len) = received {
             drop(socket.send_to(&buffer[..len], client).await);
         }

@@ -22,20 +22,20 @@ use super::Line;
 use crate::LINE_LEN_MAX;
 
 /// The timeout of one request.
-const REQUEST_LIMIT: Duration = Duration::from_secs(30);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// The maximum number of attempts to send a batch. The delay between them doubles up to
-/// `LONGEST_PAUSE`.
+/// `BACKOFF_MAX`.
 const ATTEMPTS: u32 = 8;
-const FIRST_PAUSE: Duration = Duration::from_secs(1);
-const LONGEST_PAUSE: Duration = Duration::from_secs(30);
+const BACKOFF_MIN: Duration = Duration::from_secs(1);
+const BACKOFF_MAX: Duration = Duration::from_secs(30);
 /// The maximum total length of waiting lines in bytes. Further lines are dropped.
 const WAITING_LEN_MAX: usize = 16 << 20;
-/// The maximum time to wait at the end for the last lines to be sent.
-const LAST_LIMIT: Duration = Duration::from_secs(5);
+/// The maximum time to wait for queued lines to be sent after the container has exited.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A log entry: one line, or several that belong together.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Entry {
+pub(super) struct CloudEntry {
     pub(super) at: Timestamp,
     pub(super) text: String,
 }
@@ -80,14 +80,14 @@ pub(super) trait CloudLog: Send + 'static {
     async fn open(&mut self) -> Result<(), CloudError>;
 
     /// Sends entries, which are sorted by time.
-    async fn put(&mut self, entries: &[Entry]) -> Result<(), CloudError>;
+    async fn put(&mut self, entries: &[CloudEntry]) -> Result<(), CloudError>;
 }
 
 /// Returns an HTTP client for cloud services.
 fn client() -> reqwest::Result<reqwest::Client> {
     // Install the TLS provider, as this may run in a shim. Fails if there already is one.
     drop(rustls::crypto::ring::default_provider().install_default());
-    reqwest::Client::builder().timeout(REQUEST_LIMIT).build()
+    reqwest::Client::builder().timeout(REQUEST_TIMEOUT).build()
 }
 
 fn runtime() -> io::Result<Runtime> {
@@ -96,8 +96,8 @@ fn runtime() -> io::Result<Runtime> {
 
 /// Settings for collecting entries in batches.
 #[derive(Clone, Debug)]
-pub(super) struct Gathering {
-    /// The maximum time that an entry waits for others.
+pub(super) struct BatchConfig {
+    /// The maximum time that an entry is queued before its batch is sent.
     pub(super) interval: Duration,
     /// The maximum number of waiting entries.
     pub(super) waiting_max: usize,
@@ -108,49 +108,55 @@ pub(super) struct Gathering {
 /// Sends log lines to a cloud service in batches.
 pub(crate) struct BatchSender {
     /// The queue to the sending thread. `None` after the last line.
-    entries: Option<SyncSender<Entry>>,
+    entries: Option<SyncSender<CloudEntry>>,
     /// The total length of waiting entries in bytes.
     waiting_len: Arc<AtomicUsize>,
     /// Incomplete lines that arrived in several pieces, by stream.
-    begun: [String; 2],
+    partial_lines: [String; 2],
     text_len_max: usize,
-    /// Closed when the sending thread has finished.
+    /// A channel that closes when the sending thread has finished.
     done: Receiver<()>,
 }
 
 impl BatchSender {
     pub(super) fn new<L: CloudLog>(
         log: impl FnOnce() -> reqwest::Result<L> + Send + 'static,
-        gathering: Gathering,
+        batch_config: BatchConfig,
     ) -> Self {
-        let (entries, queue) = sync_channel(gathering.waiting_max);
+        let (entries, queue) = sync_channel(batch_config.waiting_max);
         let (running, done) = channel::<()>();
         let waiting_len = Arc::<AtomicUsize>::default();
-        let held = waiting_len.clone();
+        let queued_len = waiting_len.clone();
         std::thread::spawn(move || {
             let _running = running;
             let Ok(runtime) = runtime() else { return };
             // HTTP clients must be created within a Tokio runtime.
             let Ok(log) = runtime.block_on(async { log() }) else { return };
-            send_batches(log, Gatherer { queue, waiting_len: held, gathering, open: None }, &runtime);
+            send_batches(log, Batcher { queue, waiting_len: queued_len, batch_config, open: None }, &runtime);
         });
-        Self { entries: Some(entries), waiting_len, begun: Default::default(), text_len_max: L::TEXT_LEN_MAX, done }
+        Self {
+            entries: Some(entries),
+            waiting_len,
+            partial_lines: Default::default(),
+            text_len_max: L::TEXT_LEN_MAX,
+            done,
+        }
     }
 
     /// Queues a line. Drops it if too many lines are waiting.
     pub(super) fn send(&mut self, line: &Line<'_>) {
-        let begun = &mut self.begun[line.stream as usize];
-        begun.push_str(&String::from_utf8_lossy(line.text));
+        let partial_lines = &mut self.partial_lines[line.stream as usize];
+        partial_lines.push_str(&String::from_utf8_lossy(line.text));
         let continues = line.part.is_some_and(|part| !part.is_last);
-        if continues && begun.len() + LINE_LEN_MAX <= self.text_len_max {
+        if continues && partial_lines.len() + LINE_LEN_MAX <= self.text_len_max {
             return;
         }
-        let text = std::mem::take(begun);
+        let text = std::mem::take(partial_lines);
         // Cloud services reject a whole request if one of its entries is empty.
         if let Some(entries) = self.entries.as_ref().filter(|_| !text.is_empty()) {
             let len = text.len();
             if self.waiting_len.fetch_add(len, Ordering::Relaxed) + len > WAITING_LEN_MAX
-                || entries.try_send(Entry { at: line.at, text }).is_err()
+                || entries.try_send(CloudEntry { at: line.at, text }).is_err()
             {
                 self.waiting_len.fetch_sub(len, Ordering::Relaxed);
             }
@@ -161,19 +167,19 @@ impl BatchSender {
 impl Drop for BatchSender {
     fn drop(&mut self) {
         self.entries = None;
-        // If the time is up, the thread ends with this process.
-        let _ = self.done.recv_timeout(LAST_LIMIT);
+        // After a timeout, the sending thread keeps running until the shim exits.
+        let _ = self.done.recv_timeout(FLUSH_TIMEOUT);
     }
 }
 
-fn send_batches<L: CloudLog>(mut log: L, mut gatherer: Gatherer, runtime: &Runtime) {
-    while let Some(batch) = gatherer.next::<L>() {
-        let mut pause = FIRST_PAUSE;
+fn send_batches<L: CloudLog>(mut log: L, mut batcher: Batcher, runtime: &Runtime) {
+    while let Some(batch) = batcher.next::<L>() {
+        let mut delay = BACKOFF_MIN;
         for _ in 0..ATTEMPTS {
             match runtime.block_on(log.put(&batch)) {
                 Err(error) if error.is_temporary => {
-                    std::thread::sleep(pause);
-                    pause = (pause * 2).min(LONGEST_PAUSE);
+                    std::thread::sleep(delay);
+                    delay = (delay * 2).min(BACKOFF_MAX);
                 }
                 Ok(()) | Err(_) => break,
             }
@@ -182,18 +188,18 @@ fn send_batches<L: CloudLog>(mut log: L, mut gatherer: Gatherer, runtime: &Runti
 }
 
 /// Collects entries until a request is full or the first entry has waited long enough.
-struct Gatherer {
-    queue: Receiver<Entry>,
+struct Batcher {
+    queue: Receiver<CloudEntry>,
     waiting_len: Arc<AtomicUsize>,
-    gathering: Gathering,
+    batch_config: BatchConfig,
     /// An entry to which more lines may belong, with the time of its first line.
-    open: Option<(Instant, Entry)>,
+    open: Option<(Instant, CloudEntry)>,
 }
 
-impl Gatherer {
+impl Batcher {
     /// Returns the next batch, or `None` after the last one.
-    fn next<L: CloudLog>(&mut self) -> Option<Vec<Entry>> {
-        let interval = self.gathering.interval;
+    fn next<L: CloudLog>(&mut self) -> Option<Vec<CloudEntry>> {
+        let interval = self.batch_config.interval;
         let (mut batch, mut len) = (Vec::new(), 0);
         let mut until = self.open.as_ref().map(|(since, _)| *since + interval);
         while batch.len() < L::ENTRIES_MAX && len + L::TEXT_LEN_MAX + L::ENTRY_LEN <= L::BATCH_LEN_MAX {
@@ -201,16 +207,16 @@ impl Gatherer {
                 Some(until) => self.queue.recv_timeout(until.saturating_duration_since(Instant::now())),
                 None => self.queue.recv().map_err(|_| RecvTimeoutError::Disconnected),
             };
-            let whole = match received {
+            let complete = match received {
                 Ok(entry) => {
                     self.waiting_len.fetch_sub(entry.text.len(), Ordering::Relaxed);
                     self.take(entry, L::TEXT_LEN_MAX)
                 }
                 Err(reason) => {
-                    let is_over = reason == RecvTimeoutError::Disconnected;
-                    let is_old = |(since, _): &mut (Instant, Entry)| is_over || since.elapsed() >= interval;
+                    let is_closed = reason == RecvTimeoutError::Disconnected;
+                    let is_old = |(since, _): &mut (Instant, CloudEntry)| is_closed || since.elapsed() >= interval;
                     batch.extend(self.open.take_if(is_old).map(|(_, entry)| entry));
-                    if is_over || !batch.is_empty() {
+                    if is_closed || !batch.is_empty() {
                         break;
                     }
                     until = self.open.as_ref().map(|(since, _)| *since + interval);
@@ -218,16 +224,16 @@ impl Gatherer {
                 }
             };
             until.get_or_insert_with(|| Instant::now() + interval);
-            len += whole.as_ref().map_or(0, |entry| entry.text.len() + L::ENTRY_LEN);
-            batch.extend(whole);
+            len += complete.as_ref().map_or(0, |entry| entry.text.len() + L::ENTRY_LEN);
+            batch.extend(complete);
         }
         batch.sort_by_key(|entry| entry.at);
         Some(batch).filter(|batch| !batch.is_empty())
     }
 
     /// Adds a line. Returns the previous entry if this line starts a new one.
-    fn take(&mut self, line: Entry, text_len_max: usize) -> Option<Entry> {
-        let Some(first_line) = &self.gathering.first_line else { return Some(line) };
+    fn take(&mut self, line: CloudEntry, text_len_max: usize) -> Option<CloudEntry> {
+        let Some(first_line) = &self.batch_config.first_line else { return Some(line) };
         match &mut self.open {
             Some((_, open)) if !first_line.is_match(&line.text) && open.text.len() + line.text.len() < text_len_max => {
                 open.text.push('\n');
@@ -245,13 +251,13 @@ mod tests {
 
     use super::*;
     use crate::Stream;
-    use crate::forward::Part;
+    use crate::forward::LinePart;
 
     /// A log that rejects the first request.
     #[derive(Clone, Default)]
     struct Kept {
         batches: Arc<Mutex<Vec<Vec<String>>>>,
-        refused: bool,
+        failure: bool,
     }
 
     impl CloudLog for Kept {
@@ -264,8 +270,8 @@ mod tests {
             Ok(())
         }
 
-        async fn put(&mut self, entries: &[Entry]) -> Result<(), CloudError> {
-            if !std::mem::replace(&mut self.refused, true) {
+        async fn put(&mut self, entries: &[CloudEntry]) -> Result<(), CloudError> {
+            if !std::mem::replace(&mut self.failure, true) {
                 return Err(CloudError::temporary("later"));
             }
             self.batches.lock().unwrap().push(entries.iter().map(|entry| entry.text.clone()).collect());
@@ -273,37 +279,37 @@ mod tests {
         }
     }
 
-    fn gathered(first_line: Option<&str>, lines: &[(&str, Option<Part>)]) -> Vec<Vec<String>> {
-        let kept = Kept::default();
-        let log = kept.clone();
+    fn batched(first_line: Option<&str>, lines: &[(&str, Option<LinePart>)]) -> Vec<Vec<String>> {
+        let cache_options = Kept::default();
+        let log = cache_options.clone();
         let first_line = first_line.map(|text| Regex::new(text).unwrap());
-        let gathering = Gathering { interval: Duration::from_secs(60), waiting_max: 100, first_line };
-        let mut sender = BatchSender::new(move || Ok(log), gathering);
+        let batch_config = BatchConfig { interval: Duration::from_secs(60), waiting_max: 100, first_line };
+        let mut sender = BatchSender::new(move || Ok(log), batch_config);
         for (at, (text, part)) in (0..).zip(lines) {
             let at = Timestamp::from_nanos(at);
             sender.send(&Line { stream: Stream::Stdout, text: text.as_bytes(), at, part: *part });
         }
         drop(sender);
-        let batches = kept.batches.lock().unwrap();
+        let batches = cache_options.batches.lock().unwrap();
         batches.clone()
     }
 
     #[test]
     fn lines_are_sent_in_batches_and_retried() {
         let lines = ["a", "", "b", "c", "d"].map(|text| (text, None));
-        assert_eq!(gathered(None, &lines), [vec!["a", "b", "c"], vec!["d"]]);
+        assert_eq!(batched(None, &lines), [vec!["a", "b", "c"], vec!["d"]]);
     }
 
     #[test]
     fn slow_service_does_not_exhaust_memory() {
-        let kept = Kept { refused: true, ..Kept::default() };
-        let (log, (sent, all_sent)) = (kept.clone(), channel::<()>());
-        let gathering = Gathering { interval: Duration::from_millis(1), waiting_max: 4096, first_line: None };
+        let cache_options = Kept { failure: true, ..Kept::default() };
+        let (log, (sent, all_sent)) = (cache_options.clone(), channel::<()>());
+        let batch_config = BatchConfig { interval: Duration::from_millis(1), waiting_max: 4096, first_line: None };
         let slow = move || {
             all_sent.recv().unwrap();
             Ok(log)
         };
-        let mut sender = BatchSender::new(slow, gathering);
+        let mut sender = BatchSender::new(slow, batch_config);
         let line = "x".repeat(LINE_LEN_MAX);
         for at in 0..4096 {
             let at = Timestamp::from_nanos(at);
@@ -314,7 +320,7 @@ mod tests {
         wait_until_empty(&sender);
         sender.send(&Line { stream: Stream::Stdout, text: b"later", at: Timestamp::from_nanos(5000), part: None });
         drop(sender);
-        assert_eq!(kept.batches.lock().unwrap().last().unwrap().last().unwrap(), "later");
+        assert_eq!(cache_options.batches.lock().unwrap().last().unwrap().last().unwrap(), "later");
     }
 
     fn wait_until_empty(sender: &BatchSender) {
@@ -328,16 +334,16 @@ mod tests {
     #[test]
     fn lines_are_combined_to_entries() {
         let lines = ["1 a", "  at b", "  at c", "2 d"].map(|text| (text, None));
-        assert_eq!(gathered(Some("^[0-9]"), &lines), [["1 a\n  at b\n  at c", "2 d"]]);
+        assert_eq!(batched(Some("^[0-9]"), &lines), [["1 a\n  at b\n  at c", "2 d"]]);
     }
 
     #[test]
     fn pieces_of_a_long_line_are_joined_up_to_the_maximum_length() {
-        let piece = "x".repeat(LINE_LEN_MAX);
-        let part = |ordinal, is_last| Some(Part { id: 1, ordinal, is_last });
+        let chunk = "x".repeat(LINE_LEN_MAX);
+        let part = |ordinal, is_last| Some(LinePart { id: 1, ordinal, is_last });
         let lines =
-            [(&*piece, part(1, false)), (&*piece, part(2, false)), (&*piece, part(3, false)), ("end", part(4, true))];
-        let received = gathered(None, &lines).concat();
+            [(&*chunk, part(1, false)), (&*chunk, part(2, false)), (&*chunk, part(3, false)), ("end", part(4, true))];
+        let received = batched(None, &lines).concat();
         assert_eq!(received.iter().map(String::len).collect::<Vec<_>>(), [2 * LINE_LEN_MAX, LINE_LEN_MAX + 3]);
     }
 }

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::tls::{self, Tls};
 
 /// The maximum time to wait for a log server.
-pub(super) const RESPONSE_LIMIT: Duration = Duration::from_secs(1);
+pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The address of a log server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -66,7 +66,7 @@ impl Address {
 }
 
 /// An open connection to a log server.
-pub(super) enum Connection {
+pub(super) enum LogConnection {
     Datagrams(UnixDatagram),
     Stream(UnixStream),
     Udp(UdpSocket),
@@ -74,7 +74,7 @@ pub(super) enum Connection {
     Tls(Box<StreamOwned<ClientConnection, TcpStream>>),
 }
 
-impl Connection {
+impl LogConnection {
     pub(super) fn to(address: &Address) -> io::Result<Self> {
         match address {
             Address::Unix(path) => Self::to_socket(path),
@@ -96,11 +96,11 @@ impl Connection {
                 return Err(error);
             }
             let stream = UnixStream::connect(path)?;
-            stream.set_write_timeout(Some(RESPONSE_LIMIT))?;
-            stream.set_read_timeout(Some(RESPONSE_LIMIT))?;
+            stream.set_write_timeout(Some(RESPONSE_TIMEOUT))?;
+            stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
             return Ok(Self::Stream(stream));
         }
-        socket.set_write_timeout(Some(RESPONSE_LIMIT))?;
+        socket.set_write_timeout(Some(RESPONSE_TIMEOUT))?;
         Ok(Self::Datagrams(socket))
     }
 
@@ -153,25 +153,25 @@ impl Connection {
         }
     }
 
-    /// Reads a response, and returns an error if it differs from `wanted`.
-    pub(super) fn expect_response(&mut self, wanted: &[u8]) -> io::Result<()> {
-        let mut answer = vec![0; wanted.len()];
+    /// Reads a response, and returns an error if it differs from `expected`.
+    pub(super) fn expect_response(&mut self, expected: &[u8]) -> io::Result<()> {
+        let mut response = vec![0; expected.len()];
         let mut len = 0;
-        while len < answer.len() {
-            match self.read(&mut answer[len..])? {
+        while len < response.len() {
+            match self.read(&mut response[len..])? {
                 0 => return Err(io::ErrorKind::UnexpectedEof.into()),
                 read => len += read,
             }
         }
-        if answer == wanted { Ok(()) } else { Err(io::ErrorKind::InvalidData.into()) }
+        if response == expected { Ok(()) } else { Err(io::ErrorKind::InvalidData.into()) }
     }
 }
 
 fn to_tcp(address: &str) -> io::Result<TcpStream> {
     let target = address.to_socket_addrs()?.next();
     let target = target.ok_or_else(|| io::Error::other("the host name has no address"))?;
-    let stream = TcpStream::connect_timeout(&target, RESPONSE_LIMIT)?;
-    stream.set_write_timeout(Some(RESPONSE_LIMIT))?;
-    stream.set_read_timeout(Some(RESPONSE_LIMIT))?;
+    let stream = TcpStream::connect_timeout(&target, RESPONSE_TIMEOUT)?;
+    stream.set_write_timeout(Some(RESPONSE_TIMEOUT))?;
+    stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
     Ok(stream)
 }

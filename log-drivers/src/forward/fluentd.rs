@@ -11,10 +11,10 @@ use serde::{Deserialize, Serialize};
 use skep_api::Timestamp;
 use skep_api::units::parse_size;
 
-use super::connection::{Address, Connection, with_port};
-use super::protocol::{Line, LogSubject, Protocol};
+use super::connection::{Address, LogConnection, with_port};
+use super::protocol::{ContainerMetadata, Line, LogProtocol};
 use super::tls::Tls;
-use crate::options::{LogConfigError, Options};
+use crate::options::{DriverOptions, LogConfigError};
 
 /// The configuration of the `fluentd` log driver.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,24 +46,24 @@ const PORT: u16 = 24224;
 
 impl Fluentd {
     pub(crate) fn parse(options: &BTreeMap<String, String>) -> Result<Self, LogConfigError> {
-        let options = Options(options);
+        let options = DriverOptions(options);
         let address = address(options.get("fluentd-address"));
-        let address = address.map_err(|rule| options.wrong("fluentd-address", rule))?;
+        let address = address.map_err(|rule| options.invalid("fluentd-address", rule))?;
         for key in
             ["fluentd-retry-wait", "fluentd-async-reconnect-interval", "fluentd-write-timeout", "fluentd-read-timeout"]
         {
             let text = options.get(key);
             if !text.is_empty() && skep_api::units::parse_duration(text).is_none() {
-                return Err(options.wrong(key, "must be a duration such as 500ms or 1s"));
+                return Err(options.invalid(key, "must be a duration such as 500ms or 1s"));
             }
         }
         let retries = options.get("fluentd-max-retries");
         if !retries.is_empty() && retries.parse::<u32>().is_err() {
-            return Err(options.wrong("fluentd-max-retries", "must be a number"));
+            return Err(options.invalid("fluentd-max-retries", "must be a number"));
         }
         let limit = options.get("fluentd-buffer-limit");
         if !limit.is_empty() && parse_size(limit).is_none() {
-            return Err(options.wrong("fluentd-buffer-limit", "must be a size such as 8m"));
+            return Err(options.invalid("fluentd-buffer-limit", "must be a size such as 8m"));
         }
         Ok(Self {
             address,
@@ -81,7 +81,7 @@ fn address(text: &str) -> Result<Address, &'static str> {
     match scheme {
         "tcp" => at().map(Address::Tcp),
         "tls" => at().map(|address| {
-            let tls = Tls::of(&address);
+            let tls = Tls::for_server(&address);
             Address::Tls(address, Box::new(tls))
         }),
         "unix" if rest.starts_with('/') => Ok(Address::Unix(rest.into())),
@@ -98,10 +98,10 @@ pub(super) struct Encoder {
 }
 
 impl Encoder {
-    pub(super) fn new(fluentd: &Fluentd, subject: &LogSubject, tag: String) -> Self {
-        let mut common = subject.attributes.clone();
-        common.insert("container_id".into(), subject.id.clone());
-        common.insert("container_name".into(), format!("/{}", subject.name));
+    pub(super) fn new(fluentd: &Fluentd, container: &ContainerMetadata, tag: String) -> Self {
+        let mut common = container.attributes.clone();
+        common.insert("container_id".into(), container.id.clone());
+        common.insert("container_name".into(), format!("/{}", container.name));
         Self { fluentd: fluentd.clone(), tag, common }
     }
 
@@ -113,7 +113,7 @@ impl Encoder {
         let text = String::from_utf8_lossy(line.text);
         record.insert("source", line.stream.as_str());
         record.insert("log", &text);
-        let part = line.part.as_ref().map(super::Part::members);
+        let part = line.part.as_ref().map(super::LinePart::attributes);
         record.extend(part.iter().flatten().map(|(name, value)| (*name, value.as_str())));
         let option = chunk.map(|chunk| BTreeMap::from([("chunk", chunk)]));
         let mut packed = Vec::with_capacity(line.text.len() + 256);
@@ -153,12 +153,12 @@ fn pack_map(packed: &mut Vec<u8>, map: &BTreeMap<&str, &str>) -> io::Result<()> 
     Ok(())
 }
 
-impl Protocol for Encoder {
+impl LogProtocol for Encoder {
     fn address(&self) -> Address {
         self.fluentd.address.clone()
     }
 
-    fn send_line(&mut self, connection: &mut Connection, line: &Line<'_>) -> io::Result<()> {
+    fn send_line(&mut self, connection: &mut LogConnection, line: &Line<'_>) -> io::Result<()> {
         let chunk = self.fluentd.wants_ack.then(|| BASE64_STANDARD.encode(rand::random::<[u8; 16]>()));
         connection.send(&self.message(line, chunk.as_deref()))?;
         let Some(chunk) = chunk else { return Ok(()) };
@@ -172,12 +172,12 @@ impl Protocol for Encoder {
 mod tests {
     use super::*;
     use crate::Stream;
-    use crate::forward::Part;
+    use crate::forward::LinePart;
 
     fn encoder(options: &[(&str, &str)]) -> Encoder {
         let options = options.iter().map(|&(key, value)| (key.to_owned(), value.to_owned())).collect();
-        let subject = LogSubject { id: "0123".into(), name: "web".into(), ..LogSubject::default() };
-        Encoder::new(&Fluentd::parse(&options).unwrap(), &subject, "tag".into())
+        let container = ContainerMetadata { id: "0123".into(), name: "web".into(), ..ContainerMetadata::default() };
+        Encoder::new(&Fluentd::parse(&options).unwrap(), &container, "tag".into())
     }
 
     type Record = BTreeMap<String, String>;
@@ -185,12 +185,12 @@ mod tests {
     #[test]
     fn lines_are_encoded_as_messagepack() {
         let at = Timestamp::from_nanos(1_700_000_000_123_456_789);
-        let part = Some(Part { id: 10, ordinal: 1, is_last: false });
+        let part = Some(LinePart { id: 10, ordinal: 1, is_last: false });
         let line = Line { stream: Stream::Stdout, text: b"text", at, part };
         let message = encoder(&[]).message(&line, None);
         let (tag, time, record): (String, u64, Record) = rmp_serde::from_slice(&message).unwrap();
         assert_eq!((tag.as_str(), time), ("tag", 1_700_000_000));
-        let wanted = [
+        let expected = [
             ("container_id", "0123"),
             ("container_name", "/web"),
             ("log", "text"),
@@ -200,7 +200,7 @@ mod tests {
             ("partial_ordinal", "1"),
             ("source", "stdout"),
         ];
-        assert_eq!(record, wanted.map(|(name, value)| (name.to_owned(), value.to_owned())).into());
+        assert_eq!(record, expected.map(|(name, value)| (name.to_owned(), value.to_owned())).into());
         // fixarray 3, fixstr 3, fixext 8 of type 0.
         let message = encoder(&[("fluentd-sub-second-precision", "true")]).message(&line, None);
         assert_eq!(message[..7], [0x93, 0xa3, b't', b'a', b'g', 0xd7, 0]);

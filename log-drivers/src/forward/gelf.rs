@@ -8,10 +8,10 @@ use flate2::write::{GzEncoder, ZlibEncoder};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::connection::{Address, Connection, with_port};
-use super::protocol::{Line, LogSubject, Protocol, hostname};
+use super::connection::{Address, LogConnection, with_port};
+use super::protocol::{ContainerMetadata, Line, LogProtocol, hostname};
 use super::syslog::severity;
-use crate::options::{LogConfigError, Options};
+use crate::options::{DriverOptions, LogConfigError};
 
 /// The configuration of the `gelf` log driver.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,38 +52,38 @@ const PARTS_MAX: usize = 128;
 
 impl Gelf {
     pub(crate) fn parse(options: &BTreeMap<String, String>) -> Result<Self, LogConfigError> {
-        let options = Options(options);
+        let options = DriverOptions(options);
         let address = match options.get("gelf-address").split_once("://") {
             Some(("udp", rest)) => with_port(rest, PORT).map(Address::Udp),
             Some(("tcp", rest)) => with_port(rest, PORT).map(Address::Tcp),
             _ => None,
         };
         let address = address.ok_or_else(|| {
-            options.wrong("gelf-address", "required option: must be udp://HOST:PORT or tcp://HOST:PORT")
+            options.invalid("gelf-address", "required option: must be udp://HOST:PORT or tcp://HOST:PORT")
         })?;
         let is_udp = matches!(address, Address::Udp(_));
         for key in OPTIONS {
-            let fits = if key.starts_with("gelf-tcp-") { !is_udp } else { is_udp || key == "gelf-address" };
-            if options.0.contains_key(key) && !fits {
-                return Err(options.wrong(key, "gelf-compression-* options require UDP, and gelf-tcp-* options TCP"));
+            let is_applicable = if key.starts_with("gelf-tcp-") { !is_udp } else { is_udp || key == "gelf-address" };
+            if options.0.contains_key(key) && !is_applicable {
+                return Err(options.invalid(key, "gelf-compression-* options require UDP, and gelf-tcp-* options TCP"));
             }
         }
         for key in ["gelf-tcp-max-reconnect", "gelf-tcp-reconnect-delay"] {
             if !options.get(key).is_empty() && options.get(key).parse::<u32>().is_err() {
-                return Err(options.wrong(key, "must be a number"));
+                return Err(options.invalid(key, "must be a number"));
             }
         }
         let compression = match options.get("gelf-compression-type") {
             "" | "gzip" => GelfCompression::Gzip,
             "zlib" => GelfCompression::Zlib,
             "none" => GelfCompression::None,
-            _ => return Err(options.wrong("gelf-compression-type", "must be gzip, zlib or none")),
+            _ => return Err(options.invalid("gelf-compression-type", "must be gzip, zlib or none")),
         };
         let level = match options.get("gelf-compression-level") {
             "" | "-1" => Some(DEFAULT_LEVEL),
             text => text.parse().ok().filter(|level| *level <= 9),
         };
-        let level = level.ok_or_else(|| options.wrong("gelf-compression-level", "must be a number from -1 to 9"))?;
+        let level = level.ok_or_else(|| options.invalid("gelf-compression-level", "must be a number from -1 to 9"))?;
         Ok(Self { address, compression, level })
     }
 
@@ -113,13 +113,13 @@ pub(super) struct Encoder {
 }
 
 impl Encoder {
-    pub(super) fn new(gelf: &Gelf, subject: &LogSubject, tag: &str) -> Self {
+    pub(super) fn new(gelf: &Gelf, container: &ContainerMetadata, tag: &str) -> Self {
         let own = json!({
-            "version": "1.1", "host": hostname(), "_container_id": subject.id, "_container_name": subject.name,
-            "_image_id": subject.image_id, "_image_name": subject.image, "_command": subject.command, "_tag": tag,
-            "_created": subject.created.to_string(),
+            "version": "1.1", "host": hostname(), "_container_id": container.id, "_container_name": container.name,
+            "_image_id": container.image_id, "_image_name": container.image, "_command": container.command, "_tag": tag,
+            "_created": container.created.to_string(),
         });
-        let attributes = subject.attributes.iter().map(|(name, value)| {
+        let attributes = container.attributes.iter().map(|(name, value)| {
             let underscore = if name.starts_with('_') { "" } else { "_" };
             (format!("{underscore}{name}"), Value::from(value.as_str()))
         });
@@ -133,19 +133,19 @@ impl Encoder {
         let millis = line.at.as_nanos() / 1_000_000;
         message.insert("timestamp".into(), json!(millis as f64 / 1000.0));
         message.insert("level".into(), severity(line.stream).into());
-        for (name, value) in line.part.iter().flat_map(|part| part.members()) {
+        for (name, value) in line.part.iter().flat_map(|part| part.attributes()) {
             message.insert(format!("_{name}"), value.into());
         }
         Value::Object(message).to_string().into_bytes()
     }
 }
 
-impl Protocol for Encoder {
+impl LogProtocol for Encoder {
     fn address(&self) -> Address {
         self.gelf.address.clone()
     }
 
-    fn send_line(&mut self, connection: &mut Connection, line: &Line<'_>) -> io::Result<()> {
+    fn send_line(&mut self, connection: &mut LogConnection, line: &Line<'_>) -> io::Result<()> {
         let mut message = self.message(line);
         if !matches!(self.gelf.address, Address::Udp(_)) {
             message.push(0);
@@ -167,8 +167,8 @@ fn datagrams(message: &[u8], id: u64) -> Vec<Vec<u8>> {
     }
     let count = parts.len();
     let part = |(number, part): (usize, &&[u8])| {
-        let place = [number, count].map(|number| u8::try_from(number).unwrap_or(u8::MAX));
-        [&PART_MAGIC[..], &id.to_be_bytes(), &place, part].concat()
+        let position = [number, count].map(|number| u8::try_from(number).unwrap_or(u8::MAX));
+        [&PART_MAGIC[..], &id.to_be_bytes(), &position, part].concat()
     };
     parts.iter().enumerate().map(part).collect()
 }
@@ -181,7 +181,7 @@ mod tests {
 
     use super::*;
     use crate::Stream;
-    use crate::forward::Part;
+    use crate::forward::LinePart;
 
     #[test]
     fn message_has_the_fields_required_by_gelf() {
@@ -189,9 +189,10 @@ mod tests {
         let gelf = Gelf::parse(&options).unwrap();
         assert_eq!(gelf.address, Address::Udp("127.0.0.1:12201".into()));
         let attributes = BTreeMap::from([("team".into(), "bees".into())]);
-        let subject = LogSubject { name: "web".into(), id: "0123".into(), attributes, ..LogSubject::default() };
-        let encoder = Encoder::new(&gelf, &subject, "tag");
-        let part = Some(Part { id: 10, ordinal: 2, is_last: true });
+        let container =
+            ContainerMetadata { name: "web".into(), id: "0123".into(), attributes, ..ContainerMetadata::default() };
+        let encoder = Encoder::new(&gelf, &container, "tag");
+        let part = Some(LinePart { id: 10, ordinal: 2, is_last: true });
         let at = Timestamp::from_nanos(1_700_000_000_123_456_789);
         let line = Line { stream: Stream::Stderr, text: b"text", at, part };
         let message: Value = serde_json::from_slice(&encoder.message(&line)).unwrap();
@@ -226,7 +227,7 @@ mod tests {
 
     #[test]
     fn options_must_match_the_protocol() {
-        for (options, wrong) in [
+        for (options, invalid) in [
             (&[("gelf-tcp-max-reconnect", "3")][..], "gelf-address"),
             (&[("gelf-address", "http://h:1")], "gelf-address"),
             (&[("gelf-address", "udp://h:1"), ("gelf-tcp-max-reconnect", "3")], "gelf-tcp-max-reconnect"),
@@ -235,7 +236,7 @@ mod tests {
             (&[("gelf-address", "udp://h:1"), ("gelf-compression-level", "10")], "gelf-compression-level"),
         ] {
             let options = options.iter().map(|&(key, value)| (key.to_owned(), value.to_owned())).collect();
-            assert!(Gelf::parse(&options).unwrap_err().to_string().contains(wrong));
+            assert!(Gelf::parse(&options).unwrap_err().to_string().contains(invalid));
         }
     }
 }

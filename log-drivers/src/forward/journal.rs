@@ -2,15 +2,15 @@
 
 use std::io;
 
-use super::connection::{Address, Connection};
-use super::protocol::{Line, LogSubject, Protocol};
+use super::connection::{Address, LogConnection};
+use super::protocol::{ContainerMetadata, Line, LogProtocol};
 use super::syslog::severity;
 
 pub(super) const SOCKET: &str = "/run/systemd/journal/socket";
 
 /// Encodes log lines for the journal.
 pub(super) struct Encoder {
-    pub(super) subject: LogSubject,
+    pub(super) container: ContainerMetadata,
     pub(super) tag: String,
 }
 
@@ -19,7 +19,7 @@ impl Encoder {
     /// has several lines, the name, a line break, the length (64 bits, little-endian) and the
     /// value.
     fn entry(&self, line: &Line<'_>) -> Vec<u8> {
-        let subject = &self.subject;
+        let container = &self.container;
         let mut entry = Vec::with_capacity(line.text.len() + 512);
         let mut field = |name: &str, value: &[u8]| {
             entry.extend_from_slice(name.as_bytes());
@@ -36,27 +36,27 @@ impl Encoder {
         field("PRIORITY", severity(line.stream).to_string().as_bytes());
         field("SYSLOG_IDENTIFIER", self.tag.as_bytes());
         field("SYSLOG_TIMESTAMP", line.at.to_string().as_bytes());
-        field("CONTAINER_ID", &subject.id.as_bytes()[..subject.id.len().min(12)]);
-        field("CONTAINER_ID_FULL", subject.id.as_bytes());
-        field("CONTAINER_NAME", subject.name.as_bytes());
+        field("CONTAINER_ID", &container.id.as_bytes()[..container.id.len().min(12)]);
+        field("CONTAINER_ID_FULL", container.id.as_bytes());
+        field("CONTAINER_NAME", container.name.as_bytes());
         field("CONTAINER_TAG", self.tag.as_bytes());
-        field("IMAGE_NAME", subject.image.as_bytes());
-        for (name, value) in line.part.iter().flat_map(|part| part.members()) {
+        field("IMAGE_NAME", container.image.as_bytes());
+        for (name, value) in line.part.iter().flat_map(|part| part.attributes()) {
             field(&format!("CONTAINER_{}", name.to_ascii_uppercase()), value.as_bytes());
         }
-        for (name, value) in &subject.attributes {
+        for (name, value) in &container.attributes {
             field(&field_name(name), value.as_bytes());
         }
         entry
     }
 }
 
-impl Protocol for Encoder {
+impl LogProtocol for Encoder {
     fn address(&self) -> Address {
         Address::Unix(SOCKET.into())
     }
 
-    fn send_line(&mut self, connection: &mut Connection, line: &Line<'_>) -> io::Result<()> {
+    fn send_line(&mut self, connection: &mut LogConnection, line: &Line<'_>) -> io::Result<()> {
         connection.send(&self.entry(line))
     }
 }
@@ -81,10 +81,11 @@ mod tests {
     #[test]
     fn multi_line_values_are_encoded_with_their_length() {
         let attributes = BTreeMap::from([("com.example.team".into(), "a\nb".into())]);
-        let encoder = Encoder { subject: LogSubject { attributes, ..LogSubject::default() }, tag: "tag".into() };
+        let encoder =
+            Encoder { container: ContainerMetadata { attributes, ..ContainerMetadata::default() }, tag: "tag".into() };
         let line = Line { stream: Stream::Stdout, text: b"text", at: Timestamp::from_nanos(0), part: None };
         let entry = encoder.entry(&line);
-        let wanted = b"COM_EXAMPLE_TEAM\n\x03\0\0\0\0\0\0\0a\nb\n";
-        assert!(entry.starts_with(b"MESSAGE=text\nPRIORITY=6\n") && entry.ends_with(wanted));
+        let expected = b"COM_EXAMPLE_TEAM\n\x03\0\0\0\0\0\0\0a\nb\n";
+        assert!(entry.starts_with(b"MESSAGE=text\nPRIORITY=6\n") && entry.ends_with(expected));
     }
 }

@@ -6,12 +6,12 @@ use std::io;
 use serde::{Deserialize, Serialize};
 use skep_api::Timestamp;
 
-use super::connection::{Address, Connection};
+use super::connection::{Address, LogConnection};
 use crate::Stream;
 
 /// The properties of a container that are sent with its log lines.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct LogSubject {
+pub struct ContainerMetadata {
     pub id: String,
     pub name: String,
     pub image: String,
@@ -23,7 +23,7 @@ pub struct LogSubject {
     pub attributes: BTreeMap<String, String>,
 }
 
-impl LogSubject {
+impl ContainerMetadata {
     /// Returns the tag of log lines, from the template in the option `tag`.
     pub(super) fn tag(&self, options: &BTreeMap<String, String>) -> String {
         let template = options.get("tag").filter(|tag| !tag.is_empty()).map_or("{{.ID}}", String::as_str);
@@ -32,8 +32,8 @@ impl LogSubject {
         let values: [&str; 8] =
             [&id, &self.id, &self.name, &image_id, &self.image_id, &self.image, "skep", &self.command];
         let fields = crate::options::TAG_FIELDS.into_iter().zip(values);
-        let tight = template.replace("{{ ", "{{").replace(" }}", "}}");
-        fields.fold(tight, |text, (field, value)| text.replace(&format!("{{{{.{field}}}}}"), value))
+        let normalized = template.replace("{{ ", "{{").replace(" }}", "}}");
+        fields.fold(normalized, |text, (field, value)| text.replace(&format!("{{{{.{field}}}}}"), value))
     }
 
     /// Returns the default name of the container's log stream: its tag if there is one, otherwise
@@ -48,12 +48,12 @@ pub(crate) struct Line<'a> {
     pub(crate) stream: Stream,
     pub(crate) text: &'a [u8],
     pub(crate) at: Timestamp,
-    pub(crate) part: Option<Part>,
+    pub(crate) part: Option<LinePart>,
 }
 
 /// The position of a piece in a line that was split because of its length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Part {
+pub(crate) struct LinePart {
     /// Identifies the line. All its pieces have the same value.
     pub(crate) id: u64,
     /// The number of the piece, starting at 1.
@@ -61,9 +61,9 @@ pub(crate) struct Part {
     pub(crate) is_last: bool,
 }
 
-impl Part {
+impl LinePart {
     /// Returns the attributes that other programs use to reassemble such lines.
-    pub(super) fn members(&self) -> [(&'static str, String); 4] {
+    pub(super) fn attributes(&self) -> [(&'static str, String); 4] {
         [
             ("partial_message", "true".into()),
             ("partial_id", format!("{:016x}", self.id)),
@@ -74,17 +74,17 @@ impl Part {
 }
 
 /// The protocol of a log server.
-pub(super) trait Protocol: Send {
+pub(super) trait LogProtocol: Send {
     fn address(&self) -> Address;
-    fn send_line(&mut self, connection: &mut Connection, line: &Line<'_>) -> io::Result<()>;
+    fn send_line(&mut self, connection: &mut LogConnection, line: &Line<'_>) -> io::Result<()>;
 
     /// Checks after connecting that the server accepts log lines.
-    fn check(&self, _: &mut Connection) -> io::Result<()> {
+    fn check(&self, _: &mut LogConnection) -> io::Result<()> {
         Ok(())
     }
 
     /// Sends buffered lines.
-    fn flush(&mut self, _: &mut Connection) -> io::Result<()> {
+    fn flush(&mut self, _: &mut LogConnection) -> io::Result<()> {
         Ok(())
     }
 
@@ -102,8 +102,9 @@ mod tests {
 
     #[test]
     fn tag_template_is_filled_in() {
-        let subject = LogSubject { id: "0123456789abcdef".into(), name: "web".into(), ..LogSubject::default() };
-        let tag = |template: &str| subject.tag(&BTreeMap::from([("tag".into(), template.into())]));
+        let container =
+            ContainerMetadata { id: "0123456789abcdef".into(), name: "web".into(), ..ContainerMetadata::default() };
+        let tag = |template: &str| container.tag(&BTreeMap::from([("tag".into(), template.into())]));
         assert_eq!(tag("{{.Name}}/{{ .ID }}"), "web/0123456789ab");
         assert_eq!(tag(""), "0123456789ab");
     }

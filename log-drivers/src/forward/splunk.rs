@@ -8,10 +8,10 @@ use flate2::write::GzEncoder;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::connection::{Address, Connection, with_port};
-use super::protocol::{Line, LogSubject, Protocol, hostname};
+use super::connection::{Address, LogConnection, with_port};
+use super::protocol::{ContainerMetadata, Line, LogProtocol, hostname};
 use super::tls::Tls;
-use crate::options::{LogConfigError, Options};
+use crate::options::{DriverOptions, LogConfigError};
 
 /// The configuration of the `splunk` log driver.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -61,26 +61,28 @@ const RESPONSE_HEADERS_MAX: usize = 32;
 
 impl Splunk {
     pub(crate) fn parse(options: &BTreeMap<String, String>) -> Result<Self, LogConfigError> {
-        let options = Options(options);
+        let options = DriverOptions(options);
         if options.get("splunk-token").is_empty() {
-            return Err(options.wrong("splunk-token", "required option: must be the token of an HTTP Event Collector"));
+            return Err(
+                options.invalid("splunk-token", "required option: must be the token of an HTTP Event Collector")
+            );
         }
         if options.boolean("splunk-index-acknowledgment", false)? {
-            return Err(options.wrong("splunk-index-acknowledgment", "acknowledgments by indexers are not supported"));
+            return Err(options.invalid("splunk-index-acknowledgment", "acknowledgments by indexers are not supported"));
         }
         let address = address(&options, options.boolean("splunk-insecureskipverify", false)?);
-        let (host, address) = address.map_err(|rule| options.wrong("splunk-url", rule))?;
+        let (host, address) = address.map_err(|rule| options.invalid("splunk-url", rule))?;
         let format = match options.get("splunk-format") {
             "" | "inline" => SplunkFormat::Inline,
             "json" => SplunkFormat::Json,
             "raw" => SplunkFormat::Raw,
-            _ => return Err(options.wrong("splunk-format", "must be inline, json or raw")),
+            _ => return Err(options.invalid("splunk-format", "must be inline, json or raw")),
         };
         let level = match options.get("splunk-gzip-level") {
             "" | "-1" => Some(Compression::default().level()),
             text => text.parse().ok().filter(|level| *level <= 9),
         };
-        let level = level.ok_or_else(|| options.wrong("splunk-gzip-level", "must be a number from -1 to 9"))?;
+        let level = level.ok_or_else(|| options.invalid("splunk-gzip-level", "must be a number from -1 to 9"))?;
         let gzip_level = options.boolean("splunk-gzip", false)?.then_some(level);
         let is_unchecked = !options.boolean("splunk-verify-connection", true)?;
         Ok(Self { address, host, format, is_unchecked, gzip_level })
@@ -88,7 +90,7 @@ impl Splunk {
 }
 
 /// Parses the collector's URL. Returns the host for the `Host` header, and the address.
-fn address(options: &Options<'_>, trusts_any: bool) -> Result<(String, Address), &'static str> {
+fn address(options: &DriverOptions<'_>, skips_verification: bool) -> Result<(String, Address), &'static str> {
     const RULE: &str = "required option: must be https://HOST:PORT or http://HOST:PORT, without a path";
     let (scheme, rest) = options.get("splunk-url").split_once("://").ok_or(RULE)?;
     let host = rest.strip_suffix('/').unwrap_or(rest);
@@ -98,7 +100,7 @@ fn address(options: &Options<'_>, trusts_any: bool) -> Result<(String, Address),
         "https" => {
             let named = options.get("splunk-caname");
             let file = Some(options.get("splunk-capath")).filter(|path| !path.is_empty());
-            let mut tls = Tls { authorities: file.map(Into::into), trusts_any, ..Tls::of(&at) };
+            let mut tls = Tls { authorities: file.map(Into::into), skips_verification, ..Tls::for_server(&at) };
             if !named.is_empty() {
                 named.clone_into(&mut tls.server);
             }
@@ -122,8 +124,13 @@ pub(super) struct Encoder {
 }
 
 impl Encoder {
-    pub(super) fn new(splunk: &Splunk, subject: &LogSubject, options: &BTreeMap<String, String>, tag: String) -> Self {
-        let options = Options(options);
+    pub(super) fn new(
+        splunk: &Splunk,
+        container: &ContainerMetadata,
+        options: &BTreeMap<String, String>,
+        tag: String,
+    ) -> Self {
+        let options = DriverOptions(options);
         let mut common = serde_json::Map::from_iter([("host".to_owned(), Value::from(hostname()))]);
         for name in ["source", "sourcetype", "index"] {
             let value = options.get(&format!("splunk-{name}"));
@@ -137,7 +144,7 @@ impl Encoder {
             common,
             // An explicitly empty tag is omitted.
             tag: if options.0.get("tag").is_some_and(String::is_empty) { String::new() } else { tag },
-            attributes: subject.attributes.clone(),
+            attributes: container.attributes.clone(),
             batch: Vec::new(),
         }
     }
@@ -162,7 +169,7 @@ impl Encoder {
         if !self.attributes.is_empty() {
             event["attrs"] = json!(self.attributes);
         }
-        for (name, value) in line.part.iter().flat_map(|part| part.members()) {
+        for (name, value) in line.part.iter().flat_map(|part| part.attributes()) {
             event[name] = value.into();
         }
         event
@@ -188,17 +195,17 @@ impl Encoder {
     }
 }
 
-impl Protocol for Encoder {
+impl LogProtocol for Encoder {
     fn address(&self) -> Address {
         self.splunk.address.clone()
     }
 
-    fn check(&self, connection: &mut Connection) -> io::Result<()> {
+    fn check(&self, connection: &mut LogConnection) -> io::Result<()> {
         connection.send(&self.request("OPTIONS", b""))?;
         read_response(connection)
     }
 
-    fn send_line(&mut self, _: &mut Connection, line: &Line<'_>) -> io::Result<()> {
+    fn send_line(&mut self, _: &mut LogConnection, line: &Line<'_>) -> io::Result<()> {
         // Collectors reject a whole request if one of its events is empty.
         if line.text.trim_ascii().is_empty() {
             return Ok(());
@@ -211,7 +218,7 @@ impl Protocol for Encoder {
         Ok(())
     }
 
-    fn flush(&mut self, connection: &mut Connection) -> io::Result<()> {
+    fn flush(&mut self, connection: &mut LogConnection) -> io::Result<()> {
         if self.batch.is_empty() {
             return Ok(());
         }
@@ -227,14 +234,15 @@ impl Protocol for Encoder {
 }
 
 /// Reads a response, and returns an error unless its status is 200.
-fn read_response(connection: &mut Connection) -> io::Result<()> {
-    let wrong = |what: String| io::Error::new(io::ErrorKind::InvalidData, what);
+fn read_response(connection: &mut LogConnection) -> io::Result<()> {
+    let invalid = |what: String| io::Error::new(io::ErrorKind::InvalidData, what);
     let mut response = Vec::new();
     let (status, head_len, body_len) = loop {
         read_more(connection, &mut response)?;
         let mut headers = [httparse::EMPTY_HEADER; RESPONSE_HEADERS_MAX];
         let mut parsed_head = httparse::Response::new(&mut headers);
-        let parsed = parsed_head.parse(&response).map_err(|error| wrong(format!("invalid HTTP response: {error}")))?;
+        let parsed =
+            parsed_head.parse(&response).map_err(|error| invalid(format!("invalid HTTP response: {error}")))?;
         if let httparse::Status::Complete(head_len) = parsed {
             let length = parsed_head.headers.iter().find(|header| header.name.eq_ignore_ascii_case("content-length"));
             let length = length.and_then(|header| std::str::from_utf8(header.value).ok()?.trim().parse::<usize>().ok());
@@ -247,15 +255,15 @@ fn read_response(connection: &mut Connection) -> io::Result<()> {
     match (status, body_len) {
         (200, Some(_)) => Ok(()),
         // Without a length, the end of the response is unknown.
-        (200, None) => Err(wrong("the response has no Content-Length".into())),
+        (200, None) => Err(invalid("the response has no Content-Length".into())),
         (status, _) => {
             let body = String::from_utf8_lossy(&response[head_len..]).trim().to_owned();
-            Err(wrong(format!("the collector returned status {status}: {body}")))
+            Err(invalid(format!("the collector returned status {status}: {body}")))
         }
     }
 }
 
-fn read_more(connection: &mut Connection, response: &mut Vec<u8>) -> io::Result<()> {
+fn read_more(connection: &mut LogConnection, response: &mut Vec<u8>) -> io::Result<()> {
     let mut buffer = [0; 2048];
     match connection.read(&mut buffer)? {
         0 => Err(io::ErrorKind::UnexpectedEof.into()),
@@ -278,8 +286,8 @@ mod tests {
         let all = [("splunk-token", "t"), ("splunk-url", "https://logs.example:1")];
         let options = all.iter().chain(options).map(|&(key, value)| (key.to_owned(), value.to_owned())).collect();
         let attributes = [("team".to_owned(), "bees".to_owned())].into();
-        let subject = LogSubject { attributes, ..LogSubject::default() };
-        let encoder = Encoder::new(&Splunk::parse(&options).unwrap(), &subject, &options, "tag".into());
+        let container = ContainerMetadata { attributes, ..ContainerMetadata::default() };
+        let encoder = Encoder::new(&Splunk::parse(&options).unwrap(), &container, &options, "tag".into());
         let at = Timestamp::from_nanos(1_700_000_000_123_456_789);
         encoder.event(&Line { stream: Stream::Stderr, text: text.as_bytes(), at, part: None })
     }

@@ -6,11 +6,11 @@ use std::io;
 use jiff::tz::TimeZone;
 use serde::{Deserialize, Serialize};
 
-use super::connection::{Address, Connection, with_port};
-use super::protocol::{Line, Protocol, hostname};
+use super::connection::{Address, LogConnection, with_port};
+use super::protocol::{Line, LogProtocol, hostname};
 use super::tls::Tls;
 use crate::Stream;
-use crate::options::{LogConfigError, Options};
+use crate::options::{DriverOptions, LogConfigError};
 
 /// The configuration of the `syslog` log driver.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,21 +53,21 @@ const PORT: u16 = 514;
 
 impl Syslog {
     pub(crate) fn parse(options: &BTreeMap<String, String>) -> Result<Self, LogConfigError> {
-        let options = Options(options);
-        let address = address(&options).map_err(|rule| options.wrong("syslog-address", rule))?;
+        let options = DriverOptions(options);
+        let address = address(&options).map_err(|rule| options.invalid("syslog-address", rule))?;
         let format = match options.get("syslog-format") {
             "" => SyslogFormat::Local,
             "rfc3164" => SyslogFormat::Rfc3164,
             "rfc5424" => SyslogFormat::Rfc5424,
             "rfc5424micro" => SyslogFormat::Rfc5424Micro,
-            _ => return Err(options.wrong("syslog-format", "must be rfc3164, rfc5424 or rfc5424micro")),
+            _ => return Err(options.invalid("syslog-format", "must be rfc3164, rfc5424 or rfc5424micro")),
         };
         let facility = match options.get("syslog-facility") {
             "" => Some(DAEMON_FACILITY),
             text => facility(text),
         };
         let facility = facility.ok_or_else(|| {
-            options.wrong("syslog-facility", "must be a name such as daemon, or a number from 0 to 23")
+            options.invalid("syslog-facility", "must be a name such as daemon, or a number from 0 to 23")
         })?;
         Ok(Self { address, facility, format })
     }
@@ -78,7 +78,7 @@ fn facility(text: &str) -> Option<u8> {
     named.or_else(|| text.parse().ok().filter(|&code| usize::from(code) < FACILITIES.len()))
 }
 
-fn address(options: &Options<'_>) -> Result<Address, &'static str> {
+fn address(options: &DriverOptions<'_>) -> Result<Address, &'static str> {
     let text = options.get("syslog-address");
     let at = |rest: &str| with_port(rest, PORT).ok_or("must have HOST or HOST:PORT after the scheme");
     match text.split_once("://") {
@@ -98,8 +98,8 @@ fn address(options: &Options<'_>) -> Result<Address, &'static str> {
                 authorities: file("syslog-tls-ca-cert"),
                 identity,
                 // Like in Docker, any value enables this option.
-                trusts_any: !options.get("syslog-tls-skip-verify").is_empty(),
-                ..Tls::of(&address)
+                skips_verification: !options.get("syslog-tls-skip-verify").is_empty(),
+                ..Tls::for_server(&address)
             };
             Ok(Address::Tls(address, Box::new(tls)))
         }
@@ -150,12 +150,12 @@ impl Encoder {
     }
 }
 
-impl Protocol for Encoder {
+impl LogProtocol for Encoder {
     fn address(&self) -> Address {
         self.syslog.address.clone()
     }
 
-    fn send_line(&mut self, connection: &mut Connection, line: &Line<'_>) -> io::Result<()> {
+    fn send_line(&mut self, connection: &mut LogConnection, line: &Line<'_>) -> io::Result<()> {
         connection.send(&self.message(line))
     }
 }

@@ -23,7 +23,8 @@ pub struct Tls {
     /// Files with the client certificate and its key.
     pub identity: Option<(PathBuf, PathBuf)>,
     /// Whether to skip the verification of the server's certificate.
-    pub trusts_any: bool,
+    #[serde(rename = "trusts_any")]
+    pub skips_verification: bool,
 }
 
 /// Reads and parses a PEM file. Errors contain its path.
@@ -41,7 +42,7 @@ fn certificates(path: &Path) -> io::Result<Vec<CertificateDer<'static>>> {
 
 impl Tls {
     /// Returns the default settings for a server at `HOST:PORT`.
-    pub(super) fn of(address: &str) -> Self {
+    pub(super) fn for_server(address: &str) -> Self {
         let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
         Self { server: host.trim_matches(['[', ']']).to_owned(), ..Self::default() }
     }
@@ -50,7 +51,7 @@ impl Tls {
         let provider = Arc::new(ring::default_provider());
         let builder = ClientConfig::builder_with_provider(provider.clone()).with_safe_default_protocol_versions();
         let builder = builder.map_err(io::Error::other)?;
-        let builder = if self.trusts_any {
+        let builder = if self.skips_verification {
             builder.dangerous().with_custom_certificate_verifier(AcceptAnyServerCert::new(provider))
         } else {
             let mut roots = RootCertStore::empty();

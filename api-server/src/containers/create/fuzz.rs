@@ -14,8 +14,8 @@ fn read_request(body: &[u8]) -> Result<ContainerConfig, ApiError> {
     reject_unsupported(host)?;
     host.binds.retain(|bind| !bind.starts_with('/'));
     host.mounts.retain(|mount| mount.kind != MountKind::Bind);
-    let usual = Defaults { containers: &settings, log: LogConfig::default(), host_ip: None };
-    let config = convert(&request, "name", None, usual)?;
+    let default = Defaults { containers: &settings, log: LogConfig::default(), host_ip: None };
+    let config = convert(&request, "name", None, default)?;
     Ok(ContainerConfig { requested: Some(Box::new(requested_settings(request))), ..config })
 }
 

@@ -26,19 +26,19 @@ impl Storage for Overlay2 {
         for dir in [&upper, &work] {
             fs::create_dir_all(dir)?;
         }
-        dirs.make_rootfs()?;
+        dirs.create_rootfs()?;
         fs::set_permissions(&upper, fs::Permissions::from_mode(0o755))?;
         if is_mount_point(&root)? {
             return Ok(());
         }
-        let nothing = dirs.data.join("nothing");
+        let empty_dir = dirs.data.join("nothing");
         if layers.is_empty() {
             // overlayfs needs at least one lower directory.
-            fs::create_dir_all(&nothing)?;
+            fs::create_dir_all(&empty_dir)?;
         }
-        let layers = if layers.is_empty() { std::slice::from_ref(&nothing) } else { layers };
-        let layers: Vec<PathBuf> = layers.iter().map(|dir| dirs.view(dir)).collect();
-        let (upper, work) = (dirs.view(&upper), dirs.view(&work));
+        let layers = if layers.is_empty() { std::slice::from_ref(&empty_dir) } else { layers };
+        let layers: Vec<PathBuf> = layers.iter().map(|dir| dirs.mapped_path(dir)).collect();
+        let (upper, work) = (dirs.mapped_path(&upper), dirs.mapped_path(&work));
         let options = |lower: &str| format!("lowerdir={lower},upperdir={},workdir={}", upper.display(), work.display());
         let layers = uppermost_first(&layers);
         let full = options(&join(&layers));
@@ -53,7 +53,7 @@ impl Storage for Overlay2 {
                 format!("the image has {} layers, and overlayfs accepts about 180", layers.len()),
             ));
         }
-        let links = dirs.view(&links);
+        let links = dirs.mapped_path(&links);
         dirs.as_root(|| in_directory(&links, || mount_overlay(&short, &root)))
     }
 
@@ -69,8 +69,8 @@ impl Storage for Overlay2 {
 
 /// Returns an error if overlayfs does not work with the file system of `dir`.
 pub(super) fn check_support(dir: &Path) -> io::Result<()> {
-    let place = dir.join("overlay-trial");
-    let path = |name: &str| place.join(name);
+    let test_dir = dir.join("overlay-trial");
+    let path = |name: &str| test_dir.join(name);
     let trial = || {
         for name in ["lower", "upper", "work", "root"] {
             fs::create_dir_all(path(name))?;
@@ -86,10 +86,10 @@ pub(super) fn check_support(dir: &Path) -> io::Result<()> {
         });
         written.or_else(|error| unmount(&path("root")).and(Err(error)))
     };
-    let tried = trial();
+    let result = trial();
     // The directory may not exist.
-    let _ = skep_host_files::removal::remove_tree(&place);
-    tried
+    let _ = skep_host_files::removal::remove_tree(&test_dir);
+    result
 }
 
 fn mount_overlay(options: &str, root: &Path) -> io::Result<()> {

@@ -32,7 +32,7 @@ impl Storage for Vfs {
         mount_root(dirs, |root| {
             fs::create_dir(root)?;
             apply_all(layers, root)?;
-            disk::write_unsynced(&dirs.made(), &OriginalState::of(root)?.to_bytes())
+            disk::write_unsynced(&dirs.original_state_file(), &OriginalState::scan(root)?.to_bytes())
         })
     }
 
@@ -68,12 +68,12 @@ impl Btrfs {
         // Use a unique name, because another thread may create the same copy.
         let new = self.trees.join(format!("new-{:016x}", rand::random::<u64>()));
         btrfs::create_subvolume(&new)?;
-        let made = apply_all(layers, &new).and_then(|()| {
-            disk::write_unsynced(&tree.with_extension("made"), &OriginalState::of(&new)?.to_bytes())?;
+        let result = apply_all(layers, &new).and_then(|()| {
+            disk::write_unsynced(&tree.with_extension("made"), &OriginalState::scan(&new)?.to_bytes())?;
             fs::rename(&new, &tree)?;
             disk::write_unsynced(&tree.with_extension("layers"), names.join("\n").as_bytes())
         });
-        match made {
+        match result {
             // Another thread was faster. Use its copy.
             Err(_) if tree.with_extension("layers").exists() => remove(&new).map(|()| tree),
             Err(error) => remove(&new).and(Err(error)),
@@ -87,7 +87,7 @@ impl Storage for Btrfs {
         mount_root(dirs, |root| {
             let tree = self.tree(layers)?;
             btrfs::snapshot_subvolume(&tree, root)?;
-            fs::copy(tree.with_extension("made"), dirs.made())?;
+            fs::copy(tree.with_extension("made"), dirs.original_state_file())?;
             Ok(())
         })
     }
@@ -127,10 +127,10 @@ pub(super) fn is_btrfs(dir: &Path) -> io::Result<()> {
 
 /// Creates a container's root file system, unless a complete one exists.
 fn mount_root(dirs: &ContainerDirs, make: impl FnOnce(&Path) -> io::Result<()>) -> io::Result<()> {
-    if dirs.made().exists() {
+    if dirs.original_state_file().exists() {
         return Ok(());
     }
-    let root = dirs.plain_rootfs();
+    let root = dirs.unmapped_rootfs();
     remove(&root)?;
     make(&root)
 }
@@ -164,14 +164,14 @@ fn apply(copier: &mut Copier, layer: &Path, root: &Path) -> io::Result<()> {
         let entry = entry?;
         let (from, to, meta) = (entry.path(), root.join(entry.file_name()), entry.metadata()?);
         let before = fs::symlink_metadata(&to).ok();
-        let stays = meta.is_dir() && before.as_ref().is_some_and(Metadata::is_dir) && !is_opaque(&from);
+        let is_merged = meta.is_dir() && before.as_ref().is_some_and(Metadata::is_dir) && !is_opaque(&from);
         match before {
-            Some(before) if before.is_dir() && !stays => skep_host_files::removal::remove_tree(&to)?,
-            Some(_) if !stays => fs::remove_file(&to)?,
+            Some(before) if before.is_dir() && !is_merged => skep_host_files::removal::remove_tree(&to)?,
+            Some(_) if !is_merged => fs::remove_file(&to)?,
             _ => {}
         }
         if meta.is_dir() {
-            if !stays {
+            if !is_merged {
                 fs::create_dir(&to)?;
             }
             apply(copier, &from, &to)?;
@@ -184,28 +184,28 @@ fn apply(copier: &mut Copier, layer: &Path, root: &Path) -> io::Result<()> {
 }
 
 /// The inode and the ctime of a file.
-type Stamp = (u64, i64, i64);
+type FileVersion = (u64, i64, i64);
 
-fn stamp(meta: &Metadata) -> Stamp {
+fn file_version(meta: &Metadata) -> FileVersion {
     (meta.ino(), meta.ctime(), meta.ctime_nsec())
 }
 
-/// The original state of a root file system: a stamp of each file by path.
+/// The original state of a root file system: the inode and ctime of each file, by path.
 #[derive(Debug, Default, Serialize, Deserialize)]
-struct OriginalState(BTreeMap<Vec<u8>, Stamp>);
+struct OriginalState(BTreeMap<Vec<u8>, FileVersion>);
 
 impl OriginalState {
-    fn of(root: &Path) -> io::Result<Self> {
-        let mut made = Self::default();
-        made.add(root, Path::new(""))?;
-        Ok(made)
+    fn scan(root: &Path) -> io::Result<Self> {
+        let mut result = Self::default();
+        result.add(root, Path::new(""))?;
+        Ok(result)
     }
 
     fn add(&mut self, root: &Path, dir: &Path) -> io::Result<()> {
         for entry in fs::read_dir(root.join(dir))? {
             let entry = entry?;
             let (path, meta) = (dir.join(entry.file_name()), entry.metadata()?);
-            self.0.insert(path.as_os_str().as_bytes().to_vec(), stamp(&meta));
+            self.0.insert(path.as_os_str().as_bytes().to_vec(), file_version(&meta));
             if meta.is_dir() {
                 self.add(root, &path)?;
             }
@@ -221,7 +221,7 @@ impl OriginalState {
         encoding::encode_serde(self)
     }
 
-    fn get(&self, path: &Path) -> Option<&Stamp> {
+    fn get(&self, path: &Path) -> Option<&FileVersion> {
         self.0.get(path.as_os_str().as_bytes())
     }
 }
@@ -231,12 +231,12 @@ impl OriginalState {
 fn collect_changes(dirs: &ContainerDirs) -> io::Result<()> {
     let upper = dirs.upper();
     remove(&upper)?;
-    if !dirs.made().exists() {
+    if !dirs.original_state_file().exists() {
         return Ok(());
     }
-    let root = dirs.plain_rootfs();
+    let root = dirs.unmapped_rootfs();
     let mut collector = ChangeCollector {
-        made: OriginalState::read(&dirs.made())?,
+        original: OriginalState::read(&dirs.original_state_file())?,
         root: &root,
         upper: &upper,
         copier: Copier::default(),
@@ -247,7 +247,7 @@ fn collect_changes(dirs: &ContainerDirs) -> io::Result<()> {
 }
 
 struct ChangeCollector<'a> {
-    made: OriginalState,
+    original: OriginalState,
     root: &'a Path,
     upper: &'a Path,
     copier: Copier,
@@ -256,12 +256,12 @@ struct ChangeCollector<'a> {
 impl ChangeCollector<'_> {
     /// Collects the changes in a directory that existed originally.
     fn directory(&mut self, dir: &Path) -> io::Result<()> {
-        let mut there = BTreeSet::new();
+        let mut present = BTreeSet::new();
         for entry in fs::read_dir(self.root.join(dir))? {
             let entry = entry?;
             let (path, meta) = (dir.join(entry.file_name()), entry.metadata()?);
-            let before = self.made.get(&path).copied();
-            let same = before == Some(stamp(&meta));
+            let before = self.original.get(&path).copied();
+            let same = before == Some(file_version(&meta));
             let same_directory = meta.is_dir() && before.is_some_and(|(inode, ..)| inode == meta.ino());
             if same_directory {
                 if !same {
@@ -272,10 +272,10 @@ impl ChangeCollector<'_> {
                 self.ensure_upper_dir(dir)?;
                 self.copy_tree(&path, &meta, before.is_some())?;
             }
-            there.insert(path);
+            present.insert(path);
         }
-        let gone = self.children_before(dir).into_iter().filter(|path| !there.contains(path)).collect::<Vec<_>>();
-        for path in gone {
+        let removed = self.children_before(dir).into_iter().filter(|path| !present.contains(path)).collect::<Vec<_>>();
+        for path in removed {
             self.ensure_upper_dir(dir)?;
             mknod(&self.upper.join(path), SFlag::S_IFCHR, Mode::empty(), makedev(0, 0))?;
         }
@@ -288,7 +288,7 @@ impl ChangeCollector<'_> {
         if !prefix.is_empty() {
             prefix.push(b'/');
         }
-        let below = self.made.0.range(prefix.clone()..).map(|(path, _)| path);
+        let below = self.original.0.range(prefix.clone()..).map(|(path, _)| path);
         let below = below.take_while(|path| path.starts_with(&prefix));
         let children = below.filter(|path| !path.is_empty() && !path[prefix.len()..].contains(&b'/'));
         children.map(|path| PathBuf::from(std::ffi::OsString::from_vec(path.clone()))).collect()
@@ -313,10 +313,10 @@ impl ChangeCollector<'_> {
 
     /// Creates a directory that existed originally, and its parents, in the `upper` directory.
     fn ensure_upper_dir(&self, dir: &Path) -> io::Result<()> {
-        let mut way = PathBuf::new();
+        let mut ancestor = PathBuf::new();
         for part in dir.components() {
-            way.push(part);
-            match fs::create_dir(self.upper.join(&way)) {
+            ancestor.push(part);
+            match fs::create_dir(self.upper.join(&ancestor)) {
                 Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
                 _ => {}
             }
@@ -330,7 +330,7 @@ impl ChangeCollector<'_> {
         for entry in fs::read_dir(self.upper.join(dir))? {
             let entry = entry?;
             let path = dir.join(entry.file_name());
-            if entry.file_type()?.is_dir() && self.made.get(&path).is_some() {
+            if entry.file_type()?.is_dir() && self.original.get(&path).is_some() {
                 self.finish(&path)?;
             }
         }

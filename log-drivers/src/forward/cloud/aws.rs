@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
-use super::{CloudError, CloudLog, Entry, Gathering, client, runtime};
-use crate::options::{LogConfigError, Options};
+use super::{BatchConfig, CloudEntry, CloudError, CloudLog, client, runtime};
+use crate::options::{DriverOptions, LogConfigError};
 
 /// The configuration of the `awslogs` log driver.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,10 +25,13 @@ pub struct CloudWatch {
     group: String,
     /// The log stream. If empty, it is named after the container's tag or id.
     stream: String,
-    makes_group: bool,
-    makes_stream: bool,
+    #[serde(rename = "makes_group")]
+    creates_group: bool,
+    #[serde(rename = "makes_stream")]
+    creates_stream: bool,
     /// Whether lines contain embedded metrics (`json/emf`).
-    holds_metrics: bool,
+    #[serde(rename = "holds_metrics")]
+    has_embedded_metrics: bool,
     /// A pattern that matches the first line of each multi-line entry.
     first_line: Option<String>,
     interval_seconds: u64,
@@ -86,8 +89,8 @@ fn time_expression(format: &str) -> Option<String> {
     let (mut expression, mut letters) = (String::new(), format.chars());
     while let Some(letter) = letters.next() {
         if letter == '%' {
-            let wanted = letters.next()?;
-            expression.push_str(TIME_LETTERS.iter().find(|(known, _)| *known == wanted)?.1);
+            let expected = letters.next()?;
+            expression.push_str(TIME_LETTERS.iter().find(|(known, _)| *known == expected)?.1);
         } else {
             expression.push_str(&regex::escape(letter.encode_utf8(&mut [0; 4])));
         }
@@ -97,34 +100,34 @@ fn time_expression(format: &str) -> Option<String> {
 
 impl CloudWatch {
     pub(crate) fn parse(options: &BTreeMap<String, String>) -> Result<Self, LogConfigError> {
-        let options = Options(options);
+        let options = DriverOptions(options);
         let text = |key: &str| options.get(key).to_owned();
         if options.get("awslogs-group").is_empty() {
-            return Err(options.wrong("awslogs-group", "required option: must be the name of a log group"));
+            return Err(options.invalid("awslogs-group", "required option: must be the name of a log group"));
         }
         let endpoint = options.get("awslogs-endpoint").trim_end_matches('/');
         if !endpoint.is_empty() && !endpoint.starts_with("https://") && !endpoint.starts_with("http://") {
-            return Err(options.wrong("awslogs-endpoint", "must be https://HOST"));
+            return Err(options.invalid("awslogs-endpoint", "must be https://HOST"));
         }
-        let holds_metrics = match options.get("awslogs-format") {
+        let has_embedded_metrics = match options.get("awslogs-format") {
             "" => false,
             EMBEDDED_METRICS => true,
-            _ => return Err(options.wrong("awslogs-format", "must be json/emf")),
+            _ => return Err(options.invalid("awslogs-format", "must be json/emf")),
         };
         let first_line = match (options.get("awslogs-datetime-format"), options.get("awslogs-multiline-pattern")) {
             ("", "") => None,
-            (_, _) if holds_metrics => {
+            (_, _) if has_embedded_metrics => {
                 return Err(options
-                    .wrong("awslogs-format", "json/emf cannot be combined with a pattern for multi-line entries"));
+                    .invalid("awslogs-format", "json/emf cannot be combined with a pattern for multi-line entries"));
             }
             (format, "") => Some(time_expression(format).ok_or_else(|| {
-                options.wrong("awslogs-datetime-format", "must be a format of strftime such as %Y-%m-%d %H:%M:%S")
+                options.invalid("awslogs-datetime-format", "must be a format of strftime such as %Y-%m-%d %H:%M:%S")
             })?),
             ("", pattern) if Regex::new(pattern).is_ok() => Some(pattern.to_owned()),
-            ("", _) => return Err(options.wrong("awslogs-multiline-pattern", "must be a regular expression")),
+            ("", _) => return Err(options.invalid("awslogs-multiline-pattern", "must be a regular expression")),
             (_, _) => {
                 return Err(
-                    options.wrong("awslogs-datetime-format", "cannot be combined with awslogs-multiline-pattern")
+                    options.invalid("awslogs-datetime-format", "cannot be combined with awslogs-multiline-pattern")
                 );
             }
         };
@@ -134,9 +137,9 @@ impl CloudWatch {
             endpoint: endpoint.to_owned(),
             group: text("awslogs-group"),
             stream: text("awslogs-stream"),
-            makes_group: options.boolean("awslogs-create-group", false)?,
-            makes_stream: options.boolean("awslogs-create-stream", true)?,
-            holds_metrics,
+            creates_group: options.boolean("awslogs-create-group", false)?,
+            creates_stream: options.boolean("awslogs-create-stream", true)?,
+            has_embedded_metrics,
             first_line,
             interval_seconds: options.number("awslogs-force-flush-interval-seconds", INTERVAL_SECONDS)?,
             waiting_max: usize::try_from(waiting_max).unwrap_or(WAITING_MAX),
@@ -145,7 +148,7 @@ impl CloudWatch {
     }
 
     /// Returns the configuration with the host's region if none is configured.
-    pub(super) fn located(mut self) -> io::Result<Self> {
+    pub(super) fn with_host_metadata(mut self) -> io::Result<Self> {
         if self.region.is_empty() {
             let named = ["AWS_REGION", "AWS_DEFAULT_REGION"].into_iter().find_map(|name| std::env::var(name).ok());
             let region = match named.filter(|region| !region.is_empty()) {
@@ -159,8 +162,8 @@ impl CloudWatch {
         Ok(self)
     }
 
-    pub(super) fn gathering(&self) -> Gathering {
-        Gathering {
+    pub(super) fn batch_config(&self) -> BatchConfig {
+        BatchConfig {
             interval: Duration::from_secs(self.interval_seconds),
             waiting_max: self.waiting_max,
             first_line: self.first_line.as_ref().and_then(|text| Regex::new(text).ok()),
@@ -177,15 +180,15 @@ impl CloudWatch {
     }
 }
 
-/// A client of the service.
-pub(super) struct Client {
+/// A client of the `CloudWatch` Logs API.
+pub(super) struct CloudWatchClient {
     config: CloudWatch,
     stream: String,
     http: reqwest::Client,
     signer: DefaultSigner,
 }
 
-impl Client {
+impl CloudWatchClient {
     /// Creates a client. `tag` is the name of the log stream unless one is configured.
     pub(super) fn new(config: CloudWatch, tag: &str) -> reqwest::Result<Self> {
         let credentials = match config.credentials_path.as_str() {
@@ -209,13 +212,13 @@ impl Client {
         Ok(Self { config, stream, http, signer })
     }
 
-    async fn call(&self, action: &str, body: &Value) -> Result<(), CallError> {
+    async fn call(&self, action: &str, body: &Value) -> Result<(), AwsError> {
         let body = body.to_string();
         let mut request = http::Request::post(self.config.url())
             .header(http::header::CONTENT_TYPE, "application/x-amz-json-1.1")
             .header("x-amz-target", format!("Logs_20140328.{action}"))
             .header("x-amz-content-sha256", hex::encode(Sha256::digest(&body)));
-        if self.config.holds_metrics {
+        if self.config.has_embedded_metrics {
             request = request.header("x-amzn-logs-format", EMBEDDED_METRICS);
         }
         let (mut head, ()) = request.body(()).map_err(CloudError::permanent)?.into_parts();
@@ -232,56 +235,56 @@ impl Client {
         let message = body["message"].as_str().or_else(|| body["Message"].as_str()).unwrap_or_default();
         let reason = format!("{action} failed with status {status} {kind}: {message}");
         let is_temporary = status.is_server_error() || status.as_u16() == 429 || kind.contains("Throttling");
-        Err(CallError { kind, error: CloudError { reason, is_temporary } })
+        Err(AwsError { kind, error: CloudError { reason, is_temporary } })
     }
 
-    /// Creates an object unless it exists.
-    async fn create(&self, action: &str, body: &Value) -> Result<(), CallError> {
+    /// Creates a log group or log stream unless it exists.
+    async fn create(&self, action: &str, body: &Value) -> Result<(), AwsError> {
         match self.call(action, body).await {
-            Err(refused) if refused.kind == "ResourceAlreadyExistsException" => Ok(()),
+            Err(failure) if failure.kind == "ResourceAlreadyExistsException" => Ok(()),
             other => other,
         }
     }
 }
 
 /// An error with the service's error code.
-struct CallError {
+struct AwsError {
     kind: String,
     error: CloudError,
 }
 
-impl CallError {
+impl AwsError {
     fn is_missing(&self) -> bool {
         self.kind == "ResourceNotFoundException"
     }
 }
 
-impl From<CloudError> for CallError {
+impl From<CloudError> for AwsError {
     fn from(error: CloudError) -> Self {
         Self { kind: String::new(), error }
     }
 }
 
-impl From<CallError> for CloudError {
-    fn from(refused: CallError) -> Self {
-        refused.error
+impl From<AwsError> for CloudError {
+    fn from(failure: AwsError) -> Self {
+        failure.error
     }
 }
 
-impl CloudLog for Client {
+impl CloudLog for CloudWatchClient {
     const ENTRIES_MAX: usize = 10_000;
     const BATCH_LEN_MAX: usize = 1_048_576;
     const ENTRY_LEN: usize = 26;
     const TEXT_LEN_MAX: usize = 262_144 - Self::ENTRY_LEN;
 
     async fn open(&mut self) -> Result<(), CloudError> {
-        if !self.config.makes_stream {
+        if !self.config.creates_stream {
             return Ok(());
         }
         let group = json!({"logGroupName": self.config.group});
         let stream = json!({"logGroupName": self.config.group, "logStreamName": self.stream});
         match self.create("CreateLogStream", &stream).await {
-            Err(refused) if refused.is_missing() && self.config.makes_group => {
+            Err(failure) if failure.is_missing() && self.config.creates_group => {
                 self.create("CreateLogGroup", &group).await?;
                 Ok(self.create("CreateLogStream", &stream).await?)
             }
@@ -289,7 +292,7 @@ impl CloudLog for Client {
         }
     }
 
-    async fn put(&mut self, entries: &[Entry]) -> Result<(), CloudError> {
+    async fn put(&mut self, entries: &[CloudEntry]) -> Result<(), CloudError> {
         let events: Vec<_> = entries
             .iter()
             .map(|entry| json!({"timestamp": entry.at.as_nanos() / 1_000_000, "message": entry.text}))
@@ -297,7 +300,7 @@ impl CloudLog for Client {
         let request = json!({"logGroupName": self.config.group, "logStreamName": self.stream, "logEvents": events});
         match self.call("PutLogEvents", &request).await {
             // The stream was deleted. Create it again.
-            Err(refused) if refused.is_missing() => {
+            Err(failure) if failure.is_missing() => {
                 self.open().await?;
                 Ok(self.call("PutLogEvents", &request).await?)
             }
@@ -318,8 +321,8 @@ mod tests {
 
     #[test]
     fn options_are_validated() {
-        let usual = parse(&[("awslogs-region", "eu-west-1")]).unwrap();
-        assert_eq!(usual.url(), "https://logs.eu-west-1.amazonaws.com/");
+        let default = parse(&[("awslogs-region", "eu-west-1")]).unwrap();
+        assert_eq!(default.url(), "https://logs.eu-west-1.amazonaws.com/");
         assert_eq!(
             parse(&[("awslogs-region", "cn-north-1")]).unwrap().url(),
             "https://logs.cn-north-1.amazonaws.com.cn/"
@@ -344,7 +347,7 @@ mod tests {
 
     #[test]
     fn first_lines_are_recognized_by_their_time() {
-        let first = parse(&[("awslogs-datetime-format", "[%b %d, %Y %H:%M:%S]")]).unwrap().gathering().first_line;
+        let first = parse(&[("awslogs-datetime-format", "[%b %d, %Y %H:%M:%S]")]).unwrap().batch_config().first_line;
         let first = first.unwrap();
         assert!(first.is_match("[May 01, 2026 19:00:01] one") && !first.is_match("  at 2026"));
     }

@@ -9,9 +9,9 @@ use gcp_auth::TokenProvider;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::{CloudError, CloudLog, Entry, Gathering, client, runtime};
-use crate::forward::LogSubject;
-use crate::options::{LogConfigError, Options};
+use super::{BatchConfig, CloudEntry, CloudError, CloudLog, client, runtime};
+use crate::forward::ContainerMetadata;
+use crate::options::{DriverOptions, LogConfigError};
 
 /// The configuration of the `gcplogs` log driver.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,7 +20,8 @@ pub struct CloudLogging {
     project: String,
     endpoint: String,
     /// Whether entries contain the container's command.
-    tells_command: bool,
+    #[serde(rename = "tells_command")]
+    includes_command: bool,
     /// The zone, name and id of the host's VM instance.
     instance: BTreeMap<String, String>,
 }
@@ -34,22 +35,22 @@ const SCOPES: [&str; 1] = ["https://www.googleapis.com/auth/logging.write"];
 const LOG: &str = "gcplogs-docker-driver";
 const INTERVAL: Duration = Duration::from_secs(1);
 const WAITING_MAX: usize = 4096;
-const METADATA_LIMIT: Duration = Duration::from_secs(2);
+const METADATA_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl CloudLogging {
     pub(crate) fn parse(options: &BTreeMap<String, String>) -> Result<Self, LogConfigError> {
-        let options = Options(options);
+        let options = DriverOptions(options);
         let endpoint = match options.get("gcp-endpoint").trim_end_matches('/') {
             "" => ENDPOINT,
             url if url.starts_with("https://") || url.starts_with("http://") => url,
-            _ => return Err(options.wrong("gcp-endpoint", "must be https://HOST")),
+            _ => return Err(options.invalid("gcp-endpoint", "must be https://HOST")),
         };
         let instance =
             ["zone", "name", "id"].map(|name| (name.to_owned(), options.get(&format!("gcp-meta-{name}")).to_owned()));
         Ok(Self {
             project: options.get("gcp-project").to_owned(),
             endpoint: endpoint.to_owned(),
-            tells_command: options.boolean("gcp-log-cmd", false)?,
+            includes_command: options.boolean("gcp-log-cmd", false)?,
             instance: instance.into_iter().filter(|(_, value)| !value.is_empty()).collect(),
         })
     }
@@ -58,7 +59,7 @@ impl CloudLogging {
 impl CloudLogging {
     /// Returns the configuration completed with the zone, name and id of the host's VM instance, if
     /// it runs on Google Cloud.
-    pub(super) fn located(mut self) -> io::Result<Self> {
+    pub(super) fn with_host_metadata(mut self) -> io::Result<Self> {
         let Some(host) = metadata_host() else { return Ok(self) };
         runtime()?.block_on(async {
             let http = client().map_err(io::Error::other)?;
@@ -67,7 +68,7 @@ impl CloudLogging {
                     continue;
                 }
                 let url = format!("http://{host}/computeMetadata/v1/instance/{name}");
-                let result = http.get(url).header("metadata-flavor", "Google").timeout(METADATA_LIMIT).send().await;
+                let result = http.get(url).header("metadata-flavor", "Google").timeout(METADATA_TIMEOUT).send().await;
                 if let Ok(body) = result.and_then(reqwest::Response::error_for_status) {
                     let body = body.text().await.unwrap_or_default();
                     // The zone has the form `projects/PROJECT/zones/ZONE`.
@@ -85,13 +86,13 @@ impl CloudLogging {
 fn metadata_host() -> Option<String> {
     let named = std::env::var("GCE_METADATA_HOST").ok().filter(|host| !host.is_empty());
     named.or_else(|| {
-        let maker = fs::read_to_string("/sys/class/dmi/id/product_name").ok()?;
-        maker.starts_with("Google").then(|| "metadata.google.internal".to_owned())
+        let product = fs::read_to_string("/sys/class/dmi/id/product_name").ok()?;
+        product.starts_with("Google").then(|| "metadata.google.internal".to_owned())
     })
 }
 
-/// A client of the service.
-pub(super) struct Client {
+/// A client of the Cloud Logging API.
+pub(super) struct CloudLoggingClient {
     config: CloudLogging,
     /// The fields that are the same in all entries.
     common: Value,
@@ -100,26 +101,26 @@ pub(super) struct Client {
     credentials: Option<(Arc<dyn TokenProvider>, String)>,
 }
 
-impl Client {
-    pub(super) fn new(config: CloudLogging, subject: &LogSubject) -> reqwest::Result<Self> {
-        let mut container = json!({
-            "name": subject.name, "id": subject.id, "imageName": subject.image, "imageId": subject.image_id,
-            "created": subject.created,
+impl CloudLoggingClient {
+    pub(super) fn new(config: CloudLogging, container: &ContainerMetadata) -> reqwest::Result<Self> {
+        let mut fields = json!({
+            "name": container.name, "id": container.id, "imageName": container.image, "imageId": container.image_id,
+            "created": container.created,
         });
-        if config.tells_command {
-            container["command"] = json!(subject.command);
+        if config.includes_command {
+            fields["command"] = json!(container.command);
         }
-        if !subject.attributes.is_empty() {
-            container["metadata"] = json!(subject.attributes);
+        if !container.attributes.is_empty() {
+            fields["metadata"] = json!(container.attributes);
         }
-        let mut common = json!({"container": container});
+        let mut common = json!({"container": fields});
         if !config.instance.is_empty() {
             common["instance"] = json!(config.instance);
         }
         Ok(Self { config, common, http: client()?, credentials: None })
     }
 
-    async fn write(&mut self, entries: &[Entry], is_trial: bool) -> Result<(), CloudError> {
+    async fn write(&mut self, entries: &[CloudEntry], is_dry_run: bool) -> Result<(), CloudError> {
         let (credentials, project) = match &self.credentials {
             Some(known) => known,
             None => {
@@ -137,13 +138,13 @@ impl Client {
                 "labels": {"project_id": project, "zone": zone, "instance_id": id}}),
             _ => json!({"type": "global", "labels": {"project_id": project}}),
         };
-        let entry = |entry: &Entry| {
+        let entry = |entry: &CloudEntry| {
             let mut payload = self.common.clone();
             payload["message"] = json!(entry.text);
             json!({"timestamp": entry.at, "jsonPayload": payload})
         };
         let body = json!({
-            "logName": format!("projects/{project}/logs/{LOG}"), "resource": resource, "dryRun": is_trial,
+            "logName": format!("projects/{project}/logs/{LOG}"), "resource": resource, "dryRun": is_dry_run,
             "entries": entries.iter().map(entry).collect::<Vec<_>>(),
         });
         let url = format!("{}/v2/entries:write", self.config.endpoint);
@@ -161,10 +162,10 @@ impl Client {
     }
 }
 
-impl CloudLog for Client {
+impl CloudLog for CloudLoggingClient {
     const ENTRIES_MAX: usize = 1000;
     const BATCH_LEN_MAX: usize = 8 << 20;
-    /// An estimate for the description of the container.
+    /// The estimated size of the container's metadata in each entry.
     const ENTRY_LEN: usize = 4 << 10;
     const TEXT_LEN_MAX: usize = 240 << 10;
 
@@ -172,11 +173,11 @@ impl CloudLog for Client {
         self.write(&[], true).await
     }
 
-    async fn put(&mut self, entries: &[Entry]) -> Result<(), CloudError> {
+    async fn put(&mut self, entries: &[CloudEntry]) -> Result<(), CloudError> {
         self.write(entries, false).await
     }
 }
 
-pub(super) fn gathering() -> Gathering {
-    Gathering { interval: INTERVAL, waiting_max: WAITING_MAX, first_line: None }
+pub(super) fn batch_config() -> BatchConfig {
+    BatchConfig { interval: INTERVAL, waiting_max: WAITING_MAX, first_line: None }
 }

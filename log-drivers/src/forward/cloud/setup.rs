@@ -4,19 +4,19 @@ use std::io;
 
 use super::{BatchSender, CloudLog, aws, google, runtime};
 use crate::config::{LogConfig, LogDriver};
-use crate::forward::LogSubject;
+use crate::forward::ContainerMetadata;
 
 /// Returns the sender for a cloud service's log driver, or `None` for other drivers.
-pub(crate) fn sender(config: &LogConfig, subject: &LogSubject) -> Option<BatchSender> {
+pub(crate) fn sender(config: &LogConfig, container: &ContainerMetadata) -> Option<BatchSender> {
     match &config.driver {
         LogDriver::CloudWatch(log) => {
-            let (log, stream) = ((**log).clone(), subject.stream(&config.options));
-            let gathering = log.gathering();
-            Some(BatchSender::new(move || aws::Client::new(log, &stream), gathering))
+            let (log, stream) = ((**log).clone(), container.stream(&config.options));
+            let batch_config = log.batch_config();
+            Some(BatchSender::new(move || aws::CloudWatchClient::new(log, &stream), batch_config))
         }
         LogDriver::CloudLogging(log) => {
-            let (log, subject) = ((**log).clone(), subject.clone());
-            Some(BatchSender::new(move || google::Client::new(log, &subject), google::gathering()))
+            let (log, container) = ((**log).clone(), container.clone());
+            Some(BatchSender::new(move || google::CloudLoggingClient::new(log, &container), google::batch_config()))
         }
         _ => None,
     }
@@ -24,20 +24,20 @@ pub(crate) fn sender(config: &LogConfig, subject: &LogSubject) -> Option<BatchSe
 
 /// Checks that a cloud service accepts log lines, and returns its driver's configuration completed
 /// with information about the host, such as the region. Returns `None` for other drivers.
-pub(crate) fn check_reachable(config: &LogConfig, subject: &LogSubject) -> io::Result<Option<LogDriver>> {
+pub(crate) fn check_reachable(config: &LogConfig, container: &ContainerMetadata) -> io::Result<Option<LogDriver>> {
     let is_checked = config.options.get("mode").is_none_or(|mode| mode != "non-blocking");
     Ok(Some(match &config.driver {
         LogDriver::CloudWatch(log) => {
-            let log = Box::new((**log).clone().located()?);
+            let log = Box::new((**log).clone().with_host_metadata()?);
             if is_checked {
-                check(|| aws::Client::new((*log).clone(), &subject.stream(&config.options)))?;
+                check(|| aws::CloudWatchClient::new((*log).clone(), &container.stream(&config.options)))?;
             }
             LogDriver::CloudWatch(log)
         }
         LogDriver::CloudLogging(log) => {
-            let log = Box::new((**log).clone().located()?);
+            let log = Box::new((**log).clone().with_host_metadata()?);
             if is_checked {
-                check(|| google::Client::new((*log).clone(), subject))?;
+                check(|| google::CloudLoggingClient::new((*log).clone(), container))?;
             }
             LogDriver::CloudLogging(log)
         }

@@ -10,7 +10,7 @@ use axum::extract::Path;
 use axum::response::{IntoResponse as _, Response};
 use serde::Deserialize;
 use skep_api::Timestamp;
-use skep_engine::{BlockCount, ContainerState, Engine, Usage, memory_total};
+use skep_engine::{BlockCount, ContainerState, Engine, ResourceUsage, memory_total};
 use skep_engine_api::container::Processes;
 use skep_engine_api::stats::{
     BlkioEntry, BlkioStats, CpuStats, CpuUsage, MemoryStats, NetworkStats, PidsStats, Stats, ThrottlingData,
@@ -131,7 +131,7 @@ struct Sample {
     name: String,
     at: Timestamp,
     /// `None` if the container is not running.
-    usage: Option<Usage>,
+    usage: Option<ResourceUsage>,
     memory_limit: u64,
     networks: Option<BTreeMap<String, NetworkStats>>,
     host_cpu_nanos: u64,

@@ -12,22 +12,22 @@ use skep_images::digest::Digest;
 use skep_images::dockerfile::parse::Instruction;
 use skep_images::dockerfile::words;
 
-use crate::builder::Builder;
-use crate::cache::key;
-use crate::context::{SourcePath, Sources};
+use crate::builder::StageBuilder;
+use crate::cache::cache_key;
+use crate::context::{SourcePath, SourceTree};
 use crate::download::download_to;
 use crate::error::BuildError;
 use crate::events::BuildOutput;
 use crate::file_copy::{self, CopyOptions};
 use crate::git::GitSource;
 use crate::options::NamedContext;
-use crate::stage_state::{Stage, absolute};
+use crate::stage_state::{StageState, absolute};
 use crate::temp_files::{TempDir, TempFile};
 
-impl Builder {
+impl StageBuilder {
     pub(super) async fn copy(
         &self,
-        stage: &mut Stage,
+        stage: &mut StageState,
         instruction: &Instruction,
         words: &[String],
     ) -> Result<(), BuildError> {
@@ -41,12 +41,12 @@ impl Builder {
         let failed = |error: io::Error| BuildError::Step { step: step.clone(), reason: error.to_string() };
         let store = self.plan.engine.image_store().clone();
         let opened = self.open(flags.from.as_deref().unwrap_or_default()).await?;
-        let sources_of = &opened.sources(&self.plan.context).excluding(&flags.options.exclude).map_err(failed)?;
-        let inputs = self.inputs(stage, instruction, sources, &flags, sources_of).await?;
-        let options = CopyOptions { keeps_owners: sources_of.has_owners(), ..flags.options };
-        let content = inputs.hash(sources_of).map_err(failed)?;
-        let how = format!("{options:?}");
-        stage.key = key(&[&stage.key, &instruction.name, &content, &target, &how]);
+        let source_tree = &opened.sources(&self.plan.context).excluding(&flags.options.exclude).map_err(failed)?;
+        let inputs = self.inputs(stage, instruction, sources, &flags, source_tree).await?;
+        let options = CopyOptions { keeps_owners: source_tree.has_owners(), ..flags.options };
+        let content = inputs.hash(source_tree).map_err(failed)?;
+        let options_key = format!("{options:?}");
+        stage.key = cache_key(&[&stage.key, &instruction.name, &content, &target, &options_key]);
         if let Some(Some(layer)) = self.cached(&stage.key) {
             self.send(BuildOutput::Cached(self.step)).await?;
             stage.add_layer(layer);
@@ -54,7 +54,7 @@ impl Builder {
             return Ok(());
         }
         let mounted = MountedLayers::new(&self.plan.engine, &stage.layers).map_err(failed)?;
-        inputs.copy(sources_of, &mounted.root(), &target, &options).map_err(failed)?;
+        inputs.copy(source_tree, &mounted.root(), &target, &options).map_err(failed)?;
         let layer = tokio::task::block_in_place(|| mounted.seal(&store)).map_err(failed)?;
         self.plan.store_result(&stage.key, Some(&layer))?;
         stage.add_layer(layer);
@@ -65,11 +65,11 @@ impl Builder {
     /// Finds or downloads the sources of an instruction. Local paths are relative to `files`.
     async fn inputs(
         &self,
-        stage: &Stage,
+        stage: &StageState,
         instruction: &Instruction,
         sources: &[String],
         flags: &CopyFlags,
-        files: &Sources,
+        files: &SourceTree,
     ) -> Result<CopyInputs, BuildError> {
         let step = format!("{} {}", instruction.name, instruction.rest);
         let failed = |reason: String| BuildError::Step { step: step.clone(), reason };
@@ -80,11 +80,11 @@ impl Builder {
                 inputs.files.push(self.heredoc(stage, instruction, name)?);
             } else if let Some(repository) = GitSource::parse(source).map_err(&failed)?.filter(|_| is_add) {
                 let repository = match &flags.checksum {
-                    Some(commit) => repository.expecting(commit.clone()),
+                    Some(commit) => repository.with_expected_commit(commit.clone()),
                     None => repository,
                 };
                 let checkout = self.temp_dir().map_err(|error| failed(error.to_string()))?;
-                let root = repository.fetch(&checkout.0, flags.keeps_git_dir).await.map_err(&failed)?;
+                let root = repository.fetch(&checkout.0, flags.keep_git_dir).await.map_err(&failed)?;
                 inputs.repositories.push((checkout, root));
             } else if source.starts_with("http://") || source.starts_with("https://") {
                 if !is_add {
@@ -105,7 +105,7 @@ impl Builder {
     }
 
     /// Returns the file for a heredoc. `mark` is the text after `<<`.
-    fn heredoc(&self, stage: &Stage, instruction: &Instruction, mark: &str) -> Result<TempFile, BuildError> {
+    fn heredoc(&self, stage: &StageState, instruction: &Instruction, mark: &str) -> Result<TempFile, BuildError> {
         let name = mark.trim_start_matches('-').trim_matches(['"', '\'']);
         let doc = instruction.heredocs.iter().find(|doc| doc.name == name);
         let doc =
@@ -129,7 +129,7 @@ impl Builder {
         self.plan.engine.image_store().incoming().map(TempDir)
     }
 
-    fn copy_flags(&self, stage: &Stage, instruction: &Instruction) -> Result<CopyFlags, BuildError> {
+    fn copy_flags(&self, stage: &StageState, instruction: &Instruction) -> Result<CopyFlags, BuildError> {
         let mut flags = CopyFlags::default();
         let options = &mut flags.options;
         options.unpacks = instruction.name == "ADD";
@@ -139,15 +139,15 @@ impl Builder {
             match flag.as_str() {
                 "from" => flags.from = Some(value),
                 "checksum" => flags.checksum = Some(value),
-                "keep-git-dir" => flags.keeps_git_dir = parse_bool(&value, instruction)?,
+                "keep-git-dir" => flags.keep_git_dir = parse_bool(&value, instruction)?,
                 "unpack" => {
                     options.unpacks = parse_bool(&value, instruction)?;
                     flags.unpacks_downloads = options.unpacks;
                 }
                 "chown" => options.chown = Some(value),
                 "chmod" => {
-                    let wrong = |why| BuildError::Dockerfile(format!("line {}: {why}", instruction.line));
-                    options.chmod = Some(value.parse().map_err(wrong)?);
+                    let invalid = |reason| BuildError::Dockerfile(format!("line {}: {reason}", instruction.line));
+                    options.chmod = Some(value.parse().map_err(invalid)?);
                 }
                 "exclude" => options.exclude.push(value),
                 "parents" => options.parents = parse_bool(&value, instruction)?,
@@ -168,11 +168,11 @@ impl Builder {
             return Ok(Origin::Files(dir.clone()));
         }
         if !self.plan.options.contexts.contains_key(name)
-            && let Some(number) = self.plan.stage_of(name, self.number)
+            && let Some(number) = self.plan.find_stage(name, self.number)
         {
             // The stage is missing if only an ONBUILD instruction of the base image uses it, and
             // this image was pulled during the build. Its instructions were unknown before.
-            let stage = self.done.get(&number).ok_or_else(|| {
+            let stage = self.finished.get(&number).ok_or_else(|| {
                 BuildError::Dockerfile(format!(
                     "stage {name:?} was not built, because only the ONBUILD instructions of a newly pulled image \
                      need it: build again"
@@ -192,10 +192,10 @@ impl Builder {
         let failed = |error: io::Error| BuildError::Step { step: format!("opening {from}"), reason: error.to_string() };
         let origin = self.origin(from).await?;
         let (sources, mounted) = match origin {
-            Origin::Files(dir) => (Sources::context(&dir, &dir, "").map_err(failed)?, None),
+            Origin::Files(dir) => (SourceTree::context(&dir, &dir, "").map_err(failed)?, None),
             Origin::Layers(layers) => {
                 let mounted = MountedLayers::new(&self.plan.engine, &layers).map_err(failed)?;
-                (Sources::whole(&mounted.root()), Some(mounted))
+                (SourceTree::unfiltered(&mounted.root()), Some(mounted))
             }
         };
         Ok(CopySource { sources: Some(sources), _mounted: mounted })
@@ -224,12 +224,12 @@ pub(super) enum Origin {
 #[derive(Default)]
 pub(super) struct CopySource {
     /// `None` for the build context.
-    sources: Option<Sources>,
+    sources: Option<SourceTree>,
     _mounted: Option<MountedLayers>,
 }
 
 impl CopySource {
-    pub(super) fn sources<'a>(&'a self, context: &'a Sources) -> &'a Sources {
+    pub(super) fn sources<'a>(&'a self, context: &'a SourceTree) -> &'a SourceTree {
         self.sources.as_ref().unwrap_or(context)
     }
 }
@@ -244,7 +244,7 @@ struct CopyFlags {
     /// Whether to unpack downloaded archives.
     unpacks_downloads: bool,
     /// Whether ADD keeps the `.git` directory of a repository.
-    keeps_git_dir: bool,
+    keep_git_dir: bool,
 }
 
 /// All sources of a COPY or ADD instruction.
@@ -257,7 +257,7 @@ struct CopyInputs {
 }
 
 impl CopyInputs {
-    fn hash(&self, sources: &Sources) -> io::Result<String> {
+    fn hash(&self, sources: &SourceTree) -> io::Result<String> {
         let mut hash = Sha256::new();
         for SourcePath { path, below } in &self.paths {
             sources.hash(path, &mut hash)?;
@@ -269,12 +269,12 @@ impl CopyInputs {
             io::copy(&mut file.open()?, &mut hash)?;
         }
         for (_, root) in &self.repositories {
-            Sources::whole(root).hash(Path::new(""), &mut hash)?;
+            SourceTree::unfiltered(root).hash(Path::new(""), &mut hash)?;
         }
         Ok(hex::encode(hash.finalize()))
     }
 
-    fn copy(&self, sources: &Sources, root: &Path, target: &str, options: &CopyOptions) -> io::Result<()> {
+    fn copy(&self, sources: &SourceTree, root: &Path, target: &str, options: &CopyOptions) -> io::Result<()> {
         let others = self.files.len() + self.repositories.len();
         if others > 0
             && self.paths.len() + others > 1
@@ -293,11 +293,17 @@ impl CopyInputs {
         }
         for (_, files) in &self.repositories {
             let options = CopyOptions { unpacks: false, keeps_owners: false, ..options.clone() };
-            file_copy::copy(&Sources::whole(files), &[PathBuf::new().into()], root, target, &options)?;
+            file_copy::copy(&SourceTree::unfiltered(files), &[PathBuf::new().into()], root, target, &options)?;
         }
         for file in &self.files {
             let options = CopyOptions { unpacks: file.unpacks, keeps_owners: false, ..options.clone() };
-            file_copy::copy(&Sources::whole(&file.dir.0), &[PathBuf::from(&file.name).into()], root, target, &options)?;
+            file_copy::copy(
+                &SourceTree::unfiltered(&file.dir.0),
+                &[PathBuf::from(&file.name).into()],
+                root,
+                target,
+                &options,
+            )?;
         }
         Ok(())
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 use axum::extract::Path;
-use skep_engine::{DEFAULT_NETWORK, EngineError, LocalNetwork, MacAddress, NetworkRef, WantedPlace};
+use skep_engine::{DEFAULT_NETWORK, EndpointSpec, EngineError, LocalNetwork, MacAddress, NetworkRef};
 use skep_engine_api::container::EndpointSettings;
 use skep_engine_api::network::{ConnectRequest, DisconnectRequest};
 
@@ -13,15 +13,15 @@ use crate::json::{JsonBody, parse};
 use crate::{ApiError, State};
 
 /// A network that a standalone container can be connected to.
-pub(crate) enum Joinable {
+pub(crate) enum AttachableNetwork {
     Local(Box<LocalNetwork>),
     /// A swarm network. If this node does not know it, a manager checks later whether it exists and
     /// is attachable.
     Swarm(NetworkRef),
 }
 
-impl Joinable {
-    /// The network's id. A network that this node does not know has its name here.
+impl AttachableNetwork {
+    /// Returns the network's id, or its name if this node does not know the network.
     pub(crate) fn id(&self) -> &str {
         match self {
             Self::Local(network) => &network.id,
@@ -46,21 +46,21 @@ impl Joinable {
             ));
         }
         let link = |text: &String| {
-            let (name, alias) = skep_engine::link_parts(text)?;
+            let (name, alias) = skep_engine::parse_link(text)?;
             Ok((alias.to_owned(), name.to_owned()))
         };
         texts.iter().map(link).collect()
     }
 
     /// Returns an endpoint in this network with default settings.
-    pub(crate) fn any_place(&self) -> WantedPlace {
-        let kept = matches!(self, Self::Swarm(_));
-        WantedPlace { network: self.id().to_owned(), kept, ..WantedPlace::default() }
+    pub(crate) fn default_endpoint(&self) -> EndpointSpec {
+        let in_swarm = matches!(self, Self::Swarm(_));
+        EndpointSpec { network: self.id().to_owned(), in_swarm, ..EndpointSpec::default() }
     }
 }
 
 /// Returns an error if an endpoint in a predefined network has aliases.
-pub(crate) fn refuse_aliases(endpoint: &EndpointSettings) -> Result<(), ApiError> {
+pub(crate) fn reject_aliases(endpoint: &EndpointSettings) -> Result<(), ApiError> {
     if endpoint.aliases.is_empty() {
         return Ok(());
     }
@@ -68,7 +68,10 @@ pub(crate) fn refuse_aliases(endpoint: &EndpointSettings) -> Result<(), ApiError
 }
 
 /// Validates the settings of an endpoint and returns the endpoint in `network`.
-pub(crate) fn place(endpoint: &EndpointSettings, network: &Joinable) -> Result<WantedPlace, ApiError> {
+pub(crate) fn endpoint_spec(
+    endpoint: &EndpointSettings,
+    network: &AttachableNetwork,
+) -> Result<EndpointSpec, ApiError> {
     let addresses = endpoint.ipam_config.clone().unwrap_or_default();
     let text = &addresses.ipv4_address;
     let address = (!text.is_empty())
@@ -81,27 +84,27 @@ pub(crate) fn place(endpoint: &EndpointSettings, network: &Joinable) -> Result<W
             address.ok_or_else(|| ApiError::bad_request(format!("invalid IPv6 address: {text:?}")))
         })
         .transpose()?;
-    if address_v6.is_some() && matches!(network, Joinable::Swarm(_)) {
+    if address_v6.is_some() && matches!(network, AttachableNetwork::Swarm(_)) {
         return Err(ApiError::bad_request(
             "cannot choose an IPv6 address in a swarm network, as it is derived from the IPv4 address: choose that \
                  with --ip instead",
         ));
     }
-    let asks = address.is_some() || address_v6.is_some();
-    if network.id() == DEFAULT_NETWORK && asks {
+    let is_requested = address.is_some() || address_v6.is_some();
+    if network.id() == DEFAULT_NETWORK && is_requested {
         return Err(ApiError::bad_request("user specified IP address is supported on user defined networks only"));
     }
     if network.id() == DEFAULT_NETWORK {
-        refuse_aliases(endpoint)?;
+        reject_aliases(endpoint)?;
     }
     if let Some(option) = endpoint.driver_opts.keys().find(|option| option.starts_with("com.docker.network.")) {
         return Err(ApiError::unsupported(format!("network endpoint option {option} is not supported yet")));
     }
     let mac = mac_address(&endpoint.mac_address)?;
-    if mac.is_some() && matches!(network, Joinable::Swarm(_)) {
+    if mac.is_some() && matches!(network, AttachableNetwork::Swarm(_)) {
         return Err(ApiError::unsupported("MAC addresses in networks of the swarm are not supported yet"));
     }
-    if endpoint.gw_priority != 0 && matches!(network, Joinable::Swarm(_)) {
+    if endpoint.gw_priority != 0 && matches!(network, AttachableNetwork::Swarm(_)) {
         return Err(ApiError::unsupported(
             "gateway priorities are not supported in swarm networks, as these have a separate default route",
         ));
@@ -109,7 +112,7 @@ pub(crate) fn place(endpoint: &EndpointSettings, network: &Joinable) -> Result<W
     let link_local = addresses.link_local_ips.iter().map(|text| link_local(text)).collect::<Result<_, _>>()?;
     let driver_options = endpoint.driver_opts.clone();
     let (aliases, links) = (endpoint.aliases.clone(), network.links(&endpoint.links)?);
-    Ok(WantedPlace {
+    Ok(EndpointSpec {
         aliases,
         links,
         address,
@@ -118,7 +121,7 @@ pub(crate) fn place(endpoint: &EndpointSettings, network: &Joinable) -> Result<W
         link_local,
         driver_options,
         gateway_priority: endpoint.gw_priority,
-        ..network.any_place()
+        ..network.default_endpoint()
     })
 }
 
@@ -135,11 +138,12 @@ fn link_local(text: &str) -> Result<Ipv4Addr, ApiError> {
 }
 
 /// Finds a network that a standalone container can be connected to.
-pub(crate) async fn joinable(state: &State, name: &str) -> Result<Joinable, ApiError> {
-    let of_swarm = |id: String, name: &str| Joinable::Swarm(NetworkRef { id, name: name.to_owned(), kind: "overlay" });
+pub(crate) async fn find_attachable(state: &State, name: &str) -> Result<AttachableNetwork, ApiError> {
+    let of_swarm =
+        |id: String, name: &str| AttachableNetwork::Swarm(NetworkRef { id, name: name.to_owned(), kind: "overlay" });
     match find(state, name).await {
-        Ok(KnownNetwork::Local(network)) => Ok(Joinable::Local(network)),
-        Ok(KnownNetwork::Predefined(0)) => Ok(Joinable::Local(state.engine.network(DEFAULT_NETWORK)?.into())),
+        Ok(KnownNetwork::Local(network)) => Ok(AttachableNetwork::Local(network)),
+        Ok(KnownNetwork::Predefined(0)) => Ok(AttachableNetwork::Local(state.engine.network(DEFAULT_NETWORK)?.into())),
         Ok(KnownNetwork::Predefined(1)) => Err(ApiError::bad_request(
             "container cannot be disconnected from host network or connected to host network: run it with \
              --network=host, or another",
@@ -165,17 +169,17 @@ pub(crate) async fn joinable(state: &State, name: &str) -> Result<Joinable, ApiE
 pub(crate) async fn connect(state: State, Path(name): Path<String>, body: JsonBody) -> Result<(), ApiError> {
     let body: ConnectRequest = parse(&body)?;
     if super::predefined_name(&name).is_some() {
-        refuse_aliases(&body.endpoint_config)?;
+        reject_aliases(&body.endpoint_config)?;
     }
-    let network = joinable(&state, &name).await?;
-    let place = place(&body.endpoint_config, &network)?;
-    state.engine.connect_network(&network.reference(), &body.container, place).await?;
+    let network = find_attachable(&state, &name).await?;
+    let spec = endpoint_spec(&body.endpoint_config, &network)?;
+    state.engine.connect_network(&network.reference(), &body.container, spec).await?;
     Ok(())
 }
 
 pub(crate) async fn disconnect(state: State, Path(name): Path<String>, body: JsonBody) -> Result<(), ApiError> {
     let body: DisconnectRequest = parse(&body)?;
-    let (network, unknown) = match joinable(&state, &name).await {
+    let (network, unknown) = match find_attachable(&state, &name).await {
         Ok(network) => (network.reference(), None),
         // The network may belong to a swarm that this host has left. Containers can still be
         // configured for it.

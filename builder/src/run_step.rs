@@ -11,28 +11,32 @@ use skep_images::digest::Digest;
 use skep_images::dockerfile::parse::Instruction;
 use skep_log_drivers::config::{LogConfig, LogDriver};
 
-use crate::builder::Builder;
-use crate::cache::key;
+use crate::builder::StageBuilder;
+use crate::cache::cache_key;
 use crate::error::BuildError;
 use crate::events::BuildOutput;
-use crate::mounting;
 use crate::options::PROXY_ARGS;
 use crate::run_flags::{self, RunMount};
-use crate::stage_state::{Stage, args};
+use crate::run_mounts;
+use crate::stage_state::{StageState, args};
 
-impl Builder {
-    pub(super) async fn run_command(&self, stage: &mut Stage, instruction: &Instruction) -> Result<(), BuildError> {
+impl StageBuilder {
+    pub(super) async fn run_command(
+        &self,
+        stage: &mut StageState,
+        instruction: &Instruction,
+    ) -> Result<(), BuildError> {
         run_flags::check(instruction, self.plan.escape).map_err(BuildError::Dockerfile)?;
-        let network = self.network_of(instruction)?;
+        let network = self.step_network(instruction)?;
         let mounts = self.mounts(stage, instruction)?;
         let (command, script) = command_line(stage, instruction);
         let args: Vec<String> = args(stage).collect();
-        stage.key = key(&[&stage.key, "RUN", &command.join("\0"), &args.join("\0"), &stage.draft.config.user]);
+        stage.key = cache_key(&[&stage.key, "RUN", &command.join("\0"), &args.join("\0"), &stage.draft.config.user]);
         if let Some(script) = &script {
-            stage.key = key(&[&stage.key, &String::from_utf8_lossy(script.bytes.expose())]);
+            stage.key = cache_key(&[&stage.key, &String::from_utf8_lossy(script.bytes.expose())]);
         }
         if !mounts.is_empty() {
-            stage.key = key(&[&stage.key, &self.mounts_key(&mounts).await?]);
+            stage.key = cache_key(&[&stage.key, &self.mounts_key(&mounts).await?]);
         }
         if let Some(Some(layer)) = self.cached(&stage.key) {
             self.send(BuildOutput::Cached(self.step)).await?;
@@ -72,7 +76,7 @@ impl Builder {
 
     /// Returns the network of a step. Returns an error if the step requires the host's network and
     /// the user has not allowed that, because a Dockerfile may come from an untrusted source.
-    fn network_of(&self, instruction: &Instruction) -> Result<NetworkMode, BuildError> {
+    fn step_network(&self, instruction: &Instruction) -> Result<NetworkMode, BuildError> {
         let requested = instruction.flags.iter().find(|(flag, _)| flag == "network").map(|(_, value)| value.as_str());
         let network = match requested {
             Some("none") => NetworkMode::None,
@@ -97,7 +101,7 @@ impl Builder {
         mounts: Vec<RunMount>,
     ) -> Result<Digest, BuildError> {
         let layer_dirs: Vec<_> = layers.iter().map(|layer| self.plan.engine.image_store().layer_dir(layer)).collect();
-        let id = self.plan.engine.create_on(config, layers)?;
+        let id = self.plan.engine.create_from_layers(config, layers)?;
         let container = BuildContainer { engine: self.plan.engine.clone(), id: id.clone() };
         self.send(BuildOutput::Running(self.step, id.clone())).await?;
         let attachment = self.plan.engine.attach(&id)?;
@@ -113,7 +117,7 @@ impl Builder {
         }
         let engine = self.plan.engine.clone();
         let sealed = tokio::task::spawn_blocking(move || {
-            engine.seal_container(&id, |changed| mounting::remove_mount_points(changed, &layer_dirs, &mounts))
+            engine.commit_container_layer(&id, |changed| run_mounts::remove_mount_points(changed, &layer_dirs, &mounts))
         });
         let layer = sealed.await.map_err(io::Error::other).flatten().map_err(|error| BuildError::Step {
             step: format!("storing the files written by '{}'", command.join(" ")),
@@ -154,7 +158,7 @@ fn proxies(build_args: &BTreeMap<String, Option<String>>) -> Vec<String> {
 
 /// Returns the command line of a RUN instruction. A single heredoc is run as a script. If the
 /// script starts with `#!`, also returns it as a file to create in the container.
-fn command_line(stage: &Stage, instruction: &Instruction) -> (Vec<String>, Option<Payload>) {
+fn command_line(stage: &StageState, instruction: &Instruction) -> (Vec<String>, Option<Payload>) {
     let command = match instruction.heredocs.as_slice() {
         [] => stage.draft.command(&instruction.rest),
         [doc]

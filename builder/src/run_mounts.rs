@@ -19,13 +19,13 @@ use tokio::net::UnixListener;
 use tokio::task::JoinSet;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::builder::Builder;
-use crate::cache::key;
-use crate::copying::Origin;
+use crate::builder::StageBuilder;
+use crate::cache::cache_key;
+use crate::copy_step::Origin;
 use crate::error::BuildError;
 use crate::file_copy::{self, CopyOptions};
-use crate::run_flags::{self, CACHE_MODE, Kind, RunMount, Sharing};
-use crate::stage_state::Stage;
+use crate::run_flags::{self, CACHE_MODE, CacheSharing, RunMount, RunMountKind};
+use crate::stage_state::StageState;
 
 /// Temporary files, locks and agent connections for the mounts of a running command. Released on
 /// drop.
@@ -54,14 +54,14 @@ const CONNECTIONS_MAX: usize = 64;
 /// The file name of the copied source of a bind mount, in its temporary directory.
 const COPY_NAME: &str = "it";
 
-impl Builder {
+impl StageBuilder {
     /// Parses the mounts of an instruction.
-    pub(super) fn mounts(&self, stage: &Stage, instruction: &Instruction) -> Result<Vec<RunMount>, BuildError> {
+    pub(super) fn mounts(&self, stage: &StageState, instruction: &Instruction) -> Result<Vec<RunMount>, BuildError> {
         let working_dir = if stage.draft.config.working_dir.is_empty() { "/" } else { &stage.draft.config.working_dir };
         let read = |(_, text): &(String, String)| {
             let text = words::expand(text, self.plan.escape, &|name| Self::lookup(stage, name))?;
             run_flags::parse_mount(&text, working_dir)
-                .map_err(|why| format!("line {}: --mount={text}: {why}", instruction.line))
+                .map_err(|reason| format!("line {}: --mount={text}: {reason}", instruction.line))
         };
         let mounts = instruction.flags.iter().filter(|(flag, _)| flag == "mount").map(read);
         mounts.collect::<Result<_, _>>().map_err(BuildError::Dockerfile)
@@ -72,7 +72,7 @@ impl Builder {
         let mut parts = Vec::new();
         for mount in &self.with_content_ids(mounts).await? {
             parts.push(format!("{mount:?}"));
-            let Kind::Bind { from, source, .. } = &mount.kind else { continue };
+            let RunMountKind::Bind { from, source, .. } = &mount.kind else { continue };
             let layers = match from.as_str() {
                 "" => None,
                 from => match self.origin(from).await? {
@@ -90,7 +90,7 @@ impl Builder {
                 hex::encode(hash.finalize())
             });
         }
-        Ok(key(&parts.iter().map(String::as_str).collect::<Vec<_>>()))
+        Ok(cache_key(&parts.iter().map(String::as_str).collect::<Vec<_>>()))
     }
 
     /// Prepares the mounts and adds them to the configuration of the command's container.
@@ -105,43 +105,44 @@ impl Builder {
         for mount in &mounts {
             let target = mount.target.clone();
             let (source, read_only) = match &mount.kind {
-                Kind::Bind { from, source, writable } => {
-                    let copied = self.copy_for(from, source, &mut resources).await;
+                RunMountKind::Bind { from, source, writable } => {
+                    let copied = self.copy_mount_source(from, source, &mut resources).await;
                     (copied.map_err(|error| failed(mount, &error))?, !writable)
                 }
-                Kind::Cache { id, sharing, owner, mode, read_only, from, source } => {
+                RunMountKind::Cache { id, sharing, owner, mode, read_only, from, source } => {
                     let dir = self.cache(id, *sharing, &mut resources);
-                    let made = if from.is_empty() || dir.exists() {
+                    let result = if from.is_empty() || dir.exists() {
                         create_cache(&dir, *owner, *mode)
                     } else {
                         self.create_cache_from(&dir, from, source, &mut resources).await
                     };
-                    made.and_then(|()| BuildCache::touch(&dir)).map_err(|error| failed(mount, &error))?;
+                    result.and_then(|()| BuildCache::touch(&dir)).map_err(|error| failed(mount, &error))?;
                     (dir, *read_only)
                 }
-                Kind::Tmpfs { size_bytes } => {
+                RunMountKind::Tmpfs { size_bytes } => {
                     let source = MountSource::Tmpfs { size_bytes: *size_bytes, mode: None, options: Vec::new() };
                     config.mounts.push(ContainerMount { source, target, read_only: false });
                     continue;
                 }
-                Kind::Secret { .. } => {
+                RunMountKind::Secret { .. } => {
                     self.mount_secret(mount, config).await?;
                     continue;
                 }
-                Kind::Ssh { .. } => match self.mount_agent(mount, config, &mut resources).await? {
+                RunMountKind::Ssh { .. } => match self.mount_agent(mount, config, &mut resources).await? {
                     Some(socket) => (socket, false),
                     None => continue,
                 },
             };
-            let path = self.plan.engine.view_for(config, &source)?.display().to_string();
-            let source = MountSource::Bind { path, propagation: String::new(), alone: true, writable_below: false };
+            let path = self.plan.engine.id_mapped_path(config, &source)?.display().to_string();
+            let source =
+                MountSource::Bind { path, propagation: String::new(), non_recursive: true, writable_submounts: false };
             config.mounts.push(ContainerMount { source, target, read_only });
         }
         Ok(resources)
     }
 
     /// Copies the source of a bind mount, because the command must not change the original files.
-    async fn copy_for(&self, from: &str, source: &str, resources: &mut MountResources) -> io::Result<PathBuf> {
+    async fn copy_mount_source(&self, from: &str, source: &str, resources: &mut MountResources) -> io::Result<PathBuf> {
         let engine = &self.plan.engine;
         let dir = engine.image_store().incoming()?;
         resources.copies.push(dir.clone());
@@ -161,12 +162,12 @@ impl Builder {
         let mut mounts = mounts.to_vec();
         let namespace = self.plan.options.build_args.get("BUILDKIT_CACHE_MOUNT_NS").cloned().flatten();
         for mount in &mut mounts {
-            let Kind::Cache { id, from, source, owner, mode, .. } = &mut mount.kind else { continue };
+            let RunMountKind::Cache { id, from, source, owner, mode, .. } = &mut mount.kind else { continue };
             if let Some(namespace) = &namespace {
-                *id = key(&[id, namespace]);
+                *id = cache_key(&[id, namespace]);
             }
             if (*owner, *mode) != ((0, 0), CACHE_MODE) {
-                *id = key(&[id, &format!("{owner:?} {mode:o}")]);
+                *id = cache_key(&[id, &format!("{owner:?} {mode:o}")]);
             }
             if from.is_empty() {
                 continue;
@@ -175,7 +176,7 @@ impl Builder {
                 Origin::Layers(layers) => layers.join(" "),
                 Origin::Files(_) => from.clone(),
             };
-            *id = key(&[id, &base, source]);
+            *id = cache_key(&[id, &base, source]);
         }
         Ok(mounts)
     }
@@ -188,7 +189,7 @@ impl Builder {
         source: &str,
         resources: &mut MountResources,
     ) -> io::Result<()> {
-        let copied = self.copy_for(from, source, resources).await?;
+        let copied = self.copy_mount_source(from, source, resources).await?;
         fs::create_dir_all(dir.parent().unwrap_or_else(|| Path::new("/")))?;
         match fs::rename(copied, dir) {
             // Another build has created the cache in the meantime.
@@ -201,7 +202,7 @@ impl Builder {
     /// prevent deadlocks between builds.
     async fn lock_caches(&self, mounts: &[RunMount], resources: &mut MountResources) {
         let locked = mounts.iter().filter_map(|mount| match &mount.kind {
-            Kind::Cache { id, sharing: Sharing::Locked, .. } => Some(cache_name(id, 0)),
+            RunMountKind::Cache { id, sharing: CacheSharing::Locked, .. } => Some(cache_name(id, 0)),
             _ => None,
         });
         for name in locked.collect::<BTreeSet<_>>() {
@@ -211,15 +212,15 @@ impl Builder {
 
     /// Returns the directory of a cache. For `sharing=private`, reserves a directory that no other
     /// build is using.
-    fn cache(&self, id: &str, sharing: Sharing, resources: &mut MountResources) -> PathBuf {
+    fn cache(&self, id: &str, sharing: CacheSharing, resources: &mut MountResources) -> PathBuf {
         let engine = &self.plan.engine;
         let name = match sharing {
-            Sharing::Shared | Sharing::Locked => cache_name(id, 0),
-            Sharing::Private => {
-                let free = |name: String| engine.caches().try_take(&name).map(|turn| (name, turn));
+            CacheSharing::Shared | CacheSharing::Locked => cache_name(id, 0),
+            CacheSharing::Private => {
+                let free = |name: String| engine.caches().try_take(&name).map(|guard| (name, guard));
                 let found = (0..).find_map(|number| free(cache_name(id, number)));
-                let (name, turn) = found.expect("the numbers do not run out");
-                resources.cache_guards.push(turn);
+                let (name, guard) = found.expect("the numbers do not run out");
+                resources.cache_guards.push(guard);
                 name
             }
         };
@@ -234,7 +235,7 @@ impl Builder {
         config: &mut ContainerConfig,
         resources: &mut MountResources,
     ) -> Result<Option<PathBuf>, BuildError> {
-        let Kind::Ssh { id, required, owner: (uid, gid), mode } = &mount.kind else { return Ok(None) };
+        let RunMountKind::Ssh { id, required, owner: (uid, gid), mode } = &mount.kind else { return Ok(None) };
         let client = &self.plan.options.client;
         if !client.has_agent(id).await {
             return match required {
@@ -272,9 +273,11 @@ impl Builder {
     }
 
     async fn mount_secret(&self, mount: &RunMount, config: &mut ContainerConfig) -> Result<(), BuildError> {
-        let Kind::Secret { id, variable, required, owner: (uid, gid), mode } = &mount.kind else { return Ok(()) };
+        let RunMountKind::Secret { id, variable, required, owner: (uid, gid), mode } = &mount.kind else {
+            return Ok(());
+        };
         let received = self.plan.options.client.secret(id).await;
-        let Some(secret) = received.map_err(|why| BuildError::Dockerfile(format!("secret {id}: {why}")))? else {
+        let Some(secret) = received.map_err(|reason| BuildError::Dockerfile(format!("secret {id}: {reason}")))? else {
             return match required {
                 false => Ok(()),
                 true => Err(BuildError::Dockerfile(format!("secret {id}: not found: add --secret id={id},src=FILE"))),
@@ -293,13 +296,13 @@ impl Builder {
 
 /// Returns the directory name of a cache. `number` is 0, except for extra private caches.
 fn cache_name(id: &str, number: u32) -> String {
-    key(&[id, &number.to_string()])
+    cache_key(&[id, &number.to_string()])
 }
 
 fn failed(mount: &RunMount, error: &io::Error) -> BuildError {
     let source = match &mount.kind {
-        Kind::Bind { from, source, .. } if !from.is_empty() => format!("{source} of {from} on "),
-        Kind::Bind { source, .. } => format!("{source} of the context on "),
+        RunMountKind::Bind { from, source, .. } if !from.is_empty() => format!("{source} of {from} on "),
+        RunMountKind::Bind { source, .. } => format!("{source} of the context on "),
         _ => String::new(),
     };
     BuildError::Step { step: format!("mounting {source}{}", mount.target), reason: error.to_string() }
@@ -309,7 +312,7 @@ fn create_cache(dir: &Path, (uid, gid): (u32, u32), mode: u32) -> io::Result<()>
     fs::create_dir_all(dir.parent().unwrap_or_else(|| Path::new("/")))?;
     match fs::DirBuilder::new().mode(mode).create(dir) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
-        made => made.and_then(|()| chown(dir, Some(uid), Some(gid))),
+        result => result.and_then(|()| chown(dir, Some(uid), Some(gid))),
     }
 }
 
@@ -353,12 +356,12 @@ mod tests {
     fn only_mount_points_are_removed() {
         let dir = tempfile::tempdir().unwrap();
         let (changed, layer, outside) = (dir.path().join("changed"), dir.path().join("layer"), dir.path().join("host"));
-        for made in ["changed/made/deep", "changed/kept", "changed/full/deep", "layer/kept", "host/empty"] {
-            fs::create_dir_all(dir.path().join(made)).unwrap();
+        for path in ["changed/made/deep", "changed/kept", "changed/full/deep", "layer/kept", "host/empty"] {
+            fs::create_dir_all(dir.path().join(path)).unwrap();
         }
         fs::write(changed.join("full/file"), "x").unwrap();
         std::os::unix::fs::symlink(&outside, changed.join("link")).unwrap();
-        let mount = |target: &str| RunMount { target: target.into(), kind: Kind::Tmpfs { size_bytes: None } };
+        let mount = |target: &str| RunMount { target: target.into(), kind: RunMountKind::Tmpfs { size_bytes: None } };
         let mounts = ["/made/deep", "/kept", "/full/deep", "/link/empty"].map(mount);
         remove_mount_points(&changed, &[layer], &mounts);
         assert!(!changed.join("made").exists() && !changed.join("full/deep").exists());

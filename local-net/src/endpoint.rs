@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 /// The requested settings for an endpoint in a network.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct WantedPlace {
+pub struct EndpointSpec {
     pub network: String,
     /// Additional DNS names of the container in this network.
     pub aliases: Vec<String>,
@@ -29,13 +29,14 @@ pub struct WantedPlace {
     /// priority, or the first one if they are equal.
     #[serde(default)]
     pub gateway_priority: i64,
-    /// Stored for `docker inspect`. Has no effect.
+    /// Driver options. They have no effect, and are only stored for `docker inspect`.
     #[serde(default)]
     pub driver_options: BTreeMap<String, String>,
     /// Whether the network belongs to the swarm and is managed by a
     /// [`NetworkProvider`](super::NetworkProvider).
     #[serde(default)]
-    pub kept: bool,
+    #[serde(rename = "kept")]
+    pub in_swarm: bool,
 }
 
 /// The endpoint of a running container in a network.
@@ -57,7 +58,7 @@ pub struct Endpoint {
     /// The description from the [`NetworkProvider`](super::NetworkProvider) that allocated this
     /// endpoint. `None` for local networks.
     #[serde(default)]
-    pub grant: Option<Grant>,
+    pub grant: Option<ProviderEndpoint>,
 }
 
 impl Endpoint {
@@ -75,7 +76,7 @@ impl MacAddress {
     /// Derives the MAC address from an IP address. If another container gets the IP address later,
     /// it also gets the same MAC address, so that ARP caches stay valid.
     #[must_use]
-    pub fn of(address: impl Into<IpAddr>) -> Self {
+    pub fn from_ip(address: impl Into<IpAddr>) -> Self {
         let [a, b, c, d] = match address.into() {
             IpAddr::V4(address) => address.octets(),
             // Use the last bytes, because they differ within a subnet.
@@ -105,11 +106,11 @@ impl FromStr for MacAddress {
     type Err = MacAddressError;
 
     fn from_str(text: &str) -> Result<Self, MacAddressError> {
-        let wrong = || MacAddressError(text.to_owned());
-        let bytes = text.split([':', '-']).map(|byte| u8::from_str_radix(byte, 16).map_err(|_| wrong()));
-        let bytes: [u8; 6] = bytes.collect::<Result<Vec<_>, _>>()?.try_into().map_err(|_| wrong())?;
+        let invalid = || MacAddressError(text.to_owned());
+        let bytes = text.split([':', '-']).map(|byte| u8::from_str_radix(byte, 16).map_err(|_| invalid()));
+        let bytes: [u8; 6] = bytes.collect::<Result<Vec<_>, _>>()?.try_into().map_err(|_| invalid())?;
         // Reject multicast addresses and the zero address.
-        if bytes[0] & 1 == 1 || bytes == [0; 6] { Err(wrong()) } else { Ok(Self(bytes)) }
+        if bytes[0] & 1 == 1 || bytes == [0; 6] { Err(invalid()) } else { Ok(Self(bytes)) }
     }
 }
 
@@ -129,7 +130,7 @@ impl From<MacAddress> for String {
 
 /// The provider's description of a container's endpoint.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Grant {
+pub struct ProviderEndpoint {
     /// The provider's id of the endpoint.
     pub id: String,
     pub network_name: String,
@@ -139,7 +140,7 @@ pub struct Grant {
 }
 
 /// Returns the name of a container's interface inside the container.
-pub(super) fn eth(link: u32) -> String {
+pub(super) fn interface_name(link: u32) -> String {
     format!("eth{link}")
 }
 
@@ -150,10 +151,10 @@ mod tests {
     #[test]
     fn mac_addresses_are_parsed_and_formatted() {
         let mac: MacAddress = "02:42:AC-11:00:02".parse().unwrap();
-        assert_eq!(mac, MacAddress::of(Ipv4Addr::new(172, 17, 0, 2)));
+        assert_eq!(mac, MacAddress::from_ip(Ipv4Addr::new(172, 17, 0, 2)));
         assert_eq!(mac.to_string(), "02:42:ac:11:00:02");
-        for wrong in ["", "02:42", "03:00:00:00:00:01", "00:00:00:00:00:00", "02:42:ac:11:00:02:03", "x:1:2:3:4:5"] {
-            assert!(wrong.parse::<MacAddress>().is_err(), "{wrong}");
+        for invalid in ["", "02:42", "03:00:00:00:00:01", "00:00:00:00:00:00", "02:42:ac:11:00:02:03", "x:1:2:3:4:5"] {
+            assert!(invalid.parse::<MacAddress>().is_err(), "{invalid}");
         }
     }
 }
