@@ -6,8 +6,8 @@ use std::fs;
 use std::path::Path;
 
 use skep_api::Timestamp;
+use skep_images::Platform;
 use skep_images::store::{ConfigBlob, ImageStore, RootFs};
-use skep_images::{Platform, layer};
 use skep_power_loss::Recording;
 
 use crate::volume::{Volume, VolumeStore};
@@ -26,7 +26,7 @@ fn volumes(directory: &Path) -> VolumeStore {
 fn store_image(store: &ImageStore, number: u32) {
     let dir = store.incoming().unwrap();
     fs::write(dir.join("name"), number.to_string()).unwrap();
-    let (diff_id, _) = layer::seal(store, &dir).unwrap();
+    let (diff_id, _) = store.commit_layer(&dir).unwrap();
     let config = ConfigBlob {
         rootfs: RootFs { kind: "layers".into(), diff_ids: vec![diff_id] },
         ..ConfigBlob::of(Platform::own())

@@ -15,11 +15,12 @@ use skep_host_files::root;
 
 use crate::attestation::{self, Attestation, AttestationManifest};
 use crate::digest::Digest;
-use crate::layer::{self, LayerBlob};
-use crate::manifest::{self, Document, Variant};
+use crate::layer::LayerBlob;
+use crate::manifest::{self, Document};
 use crate::platform::{self, Platform};
 use crate::store::{ConfigBlob, Image, ImageStore};
 use crate::unpack;
+use crate::variant::Variant;
 
 /// The maximum number of bytes read from a JSON file in an archive.
 const JSON_LEN_MAX: u64 = 16 << 20;
@@ -354,7 +355,7 @@ pub fn import(
     let dir = store.incoming()?;
     let sealed = (|| {
         unpack::unpack_unchecked(archive, &dir).map_err(io::Error::other)?;
-        layer::seal(store, &dir)
+        store.commit_layer(&dir)
     })();
     if sealed.is_err() {
         // Report the first error, not one from the cleanup.
@@ -411,7 +412,7 @@ mod tests {
         fs::create_dir(&outside).unwrap();
         fs::write(outside.join("secret"), "").unwrap();
         // Together with this description, the directory outside looks like a stored layer.
-        let description = LayerBlob { digest: Digest::of(b""), media_type: layer::TAR.into(), size_bytes: 0 };
+        let description = LayerBlob { digest: Digest::of(b""), media_type: crate::layer::TAR.into(), size_bytes: 0 };
         fs::write(top.path().join("outside.json"), serde_json::to_vec(&description).unwrap()).unwrap();
         let store = ImageStore::open(&top.path().join("data/image")).unwrap();
         let layer = tar::Builder::new(Vec::new()).into_inner().unwrap();

@@ -8,7 +8,6 @@ use std::path::Path;
 
 use sha2::{Digest as _, Sha256};
 
-use crate::layer;
 use crate::platform::Platform;
 use crate::store::{ConfigBlob, HistoryEntry, ImageConfig, ImageStore, RootFs};
 
@@ -41,7 +40,7 @@ pub fn ensure(store: &ImageStore) -> io::Result<()> {
     std::fs::write(dir.join("etc/passwd"), "root:x:0:0:root:/:/whoami\nwhoami:x:1000:1000::/:/whoami\n")?;
     std::fs::write(dir.join("etc/group"), "root:x:0:\nwhoami:x:1000:\n")?;
     install(&dir.join("whoami"))?;
-    let (diff_id, _) = layer::seal(store, &dir)?;
+    let (diff_id, _) = store.commit_layer(&dir)?;
     let config = ConfigBlob {
         config: Some(ImageConfig {
             entrypoint: vec!["/whoami".into()],

@@ -12,8 +12,7 @@ use sha2::{Digest as _, Sha256};
 
 use crate::attributes;
 use crate::digest::Digest;
-use crate::store::ImageStore;
-use crate::unpack::{self, is_opaque};
+use crate::unpack::is_opaque;
 
 /// The descriptor of a layer's archive.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,45 +36,12 @@ pub(crate) const TAR: &str = "application/vnd.oci.image.layer.v1.tar";
 pub(crate) const TAR_GZIP: &str = "application/vnd.oci.image.layer.v1.tar+gzip";
 pub(crate) const TAR_ZSTD: &str = "application/vnd.oci.image.layer.v1.tar+zstd";
 
-/// Moves the directory `dir` into the store as a new layer. Returns the digest and size of the
-/// layer's uncompressed archive.
-pub fn seal(store: &ImageStore, dir: &Path) -> io::Result<(Digest, u64)> {
-    let archive = dir.with_extension("archive");
-    let sealed = pack_into(&archive, dir).and_then(|blob| {
-        store.keep_layer(dir, &archive, &blob, &blob.digest)?;
-        Ok((blob.digest, blob.size_bytes))
-    });
-    if sealed.is_err() {
-        // The first error is the one to report.
-        let _ = fs::remove_file(&archive);
-    }
-    sealed
-}
-
 /// Packs a directory into a new uncompressed archive and returns the archive's descriptor.
-fn pack_into(archive: &Path, dir: &Path) -> io::Result<LayerBlob> {
+pub(crate) fn pack_into(archive: &Path, dir: &Path) -> io::Result<LayerBlob> {
     let mut hashed = Hashed { inner: BufWriter::new(File::create(archive)?), hash: Sha256::new(), len: 0 };
     pack(dir, &mut hashed)?;
     hashed.inner.flush()?;
     Ok(LayerBlob { digest: Digest::finish(hashed.hash), media_type: TAR.into(), size_bytes: hashed.len })
-}
-
-/// Stores a copy of the overlayfs directory `upper` as a new layer.
-pub fn seal_copy(store: &ImageStore, upper: &Path) -> io::Result<Digest> {
-    let dir = store.incoming()?;
-    let archive = dir.with_extension("archive");
-    // A container that was never started has no upper directory: create an empty layer.
-    let sealed = pack_into(&archive, if upper.exists() { upper } else { &dir }).and_then(|blob| {
-        unpack::unpack(File::open(&archive)?, &dir, &blob.digest).map_err(io::Error::other)?;
-        store.keep_layer(&dir, &archive, &blob, &blob.digest)?;
-        Ok(blob.digest)
-    });
-    if sealed.is_err() {
-        // The first error is the one to report.
-        let _ = fs::remove_file(&archive);
-        let _ = skep_host_files::removal::remove_tree(&dir);
-    }
-    sealed
 }
 
 /// Returns the media type of an archive, detected from its first bytes.
@@ -236,6 +202,8 @@ impl<W: Write> Packer<W> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::store::ImageStore;
+    use crate::unpack;
 
     /// The capabilities CAP_DAC_OVERRIDE and CAP_FOWNER. Their encoding contains a line break.
     const CAPABILITY: [u8; 20] = [1, 0, 0, 2, b'\n', 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
@@ -264,7 +232,7 @@ mod tests {
         fs::write(dir.join("capable"), "").unwrap();
         xattr::set(dir.join("capable"), "security.capability", &CAPABILITY).unwrap();
         std::os::unix::fs::chown(dir.join("sub/file"), Some(7), Some(8)).unwrap();
-        let (diff_id, _) = seal(&store, &dir).unwrap();
+        let (diff_id, _) = store.commit_layer(&dir).unwrap();
         assert!(store.has_layer(&diff_id) && !dir.exists());
         let (path, blob) = store.blob(&diff_id).unwrap();
         assert_eq!(blob.digest, diff_id);

@@ -25,6 +25,7 @@ pub mod sharing;
 pub mod signal;
 pub mod store;
 pub mod unpack;
+pub mod variant;
 
 #[cfg(test)]
 mod fuzz;

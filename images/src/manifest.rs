@@ -2,10 +2,8 @@
 
 use serde_json::{Value, json};
 
-use crate::attestation::AttestationManifest;
 use crate::digest::Digest;
 use crate::layer::LayerBlob;
-use crate::platform::Platform;
 
 const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 const CONFIG: &str = "application/vnd.oci.image.config.v1+json";
@@ -17,15 +15,6 @@ pub struct Document {
     pub digest: Digest,
     pub media_type: String,
     pub bytes: Vec<u8>,
-}
-
-/// The entry of an index for one platform.
-#[derive(Clone, Debug)]
-pub struct Variant {
-    pub manifest: Document,
-    pub(crate) platform: Platform,
-    /// The manifest of the variant's attestations, if it has any.
-    pub attested: Option<AttestationManifest>,
 }
 
 impl Document {
@@ -59,21 +48,6 @@ impl Document {
         let is_same = listed.eq(layers.iter().map(|blob| Some(blob.digest.as_str())));
         let media_type = content["mediaType"].as_str().unwrap_or(MANIFEST);
         (is_same && content["config"]["digest"] == config_digest.as_str()).then(|| Self::new(media_type, bytes))
-    }
-
-    /// Returns the document that a tag refers to: the manifest of a single variant without
-    /// attestations, otherwise an index.
-    pub(crate) fn whole(variants: &[Variant]) -> Self {
-        if let [Variant { manifest, attested: None, .. }] = variants {
-            return manifest.clone();
-        }
-        let entry = |variant: &Variant| {
-            let mut entry = variant.manifest.descriptor();
-            entry["platform"] = json!(variant.platform);
-            entry
-        };
-        let attestation_entry = |variant: &Variant| Some(variant.attested.as_ref()?.entry(&variant.manifest));
-        Self::index(variants.iter().map(entry).chain(variants.iter().filter_map(attestation_entry)).collect())
     }
 
     pub(crate) fn index(entries: Vec<Value>) -> Self {

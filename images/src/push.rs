@@ -20,11 +20,12 @@ use tokio::sync::mpsc;
 use crate::credentials::Credentials;
 use crate::digest::Digest;
 use crate::layer::{self, Hashed, LayerBlob};
-use crate::manifest::{Document, Variant};
+use crate::manifest::Document;
 use crate::pull::{PullProgress, Puller};
 use crate::pull_error::PullError;
 use crate::registry::{Access, RegistryClient, RegistryError};
 use crate::store::{Image, ImageStore};
+use crate::variant::Variant;
 
 /// The compression level of layers. Higher levels take much longer and save little space.
 const LEVEL: Compression = Compression::new(3);

@@ -6,6 +6,7 @@
 //!
 //! An image's record is written last, after its layers and configuration were written to disk.
 
+mod commit;
 mod documents;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -13,7 +13,7 @@ use skep_api::Timestamp;
 use skep_host_files::root;
 use skep_images::dockerfile::instruction;
 use skep_images::store::{ConfigBlob, HistoryEntry, Image, ImageConfig};
-use skep_images::{Platform, layer, normalize};
+use skep_images::{Platform, normalize};
 use tokio::io::AsyncReadExt as _;
 use tokio::process::{Child, Command};
 
@@ -442,7 +442,7 @@ impl Engine {
         let pauses = container.require_running().is_ok() && !container.is_paused();
         let pauses = pauses && self.try_pause(&container)?;
         let (store, dirs) = (self.images.clone(), container.dirs.clone());
-        let sealed = tokio::task::spawn_blocking(move || layer::seal_copy(&store, &dirs.changed()?)).await;
+        let sealed = tokio::task::spawn_blocking(move || store.commit_layer_copy(&dirs.changed()?)).await;
         if pauses {
             self.resume(&container)?;
         }

@@ -86,5 +86,5 @@ fn commit_changes(store: &ImageStore, dirs: &ContainerDirs, clean_up: impl FnOnc
     fs::remove_dir(&dir)?;
     fs::rename(dirs.changed()?, &dir)?;
     clean_up(&dir);
-    layer::seal(store, &dir).map(|(diff_id, _)| diff_id)
+    store.commit_layer(&dir).map(|(diff_id, _)| diff_id)
 }

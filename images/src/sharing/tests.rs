@@ -1,7 +1,7 @@
 use std::sync::Mutex;
 
 use super::*;
-use crate::layer::{self, LayerBlob};
+use crate::layer::LayerBlob;
 use crate::pull::RegistryConfig;
 use crate::push;
 use crate::store::RootFs;
@@ -62,7 +62,7 @@ fn build(store: &ImageStore, platform: Platform) -> Image {
     let layer = |content: Vec<u8>| {
         let dir = store.incoming().unwrap();
         std::fs::write(dir.join("file"), content).unwrap();
-        layer::seal(store, &dir).unwrap().0
+        store.commit_layer(&dir).unwrap().0
     };
     let random = (0..5 * PIECE_LEN / 16).flat_map(|_| rand::random::<[u8; 16]>()).collect();
     let diff_ids = vec![layer(random), layer(b"text".to_vec())];

@@ -8,8 +8,9 @@ use skep_host_files::disk;
 use super::{Image, ImageStore, read_checked};
 use crate::attestation::{Attestation, AttestationManifest};
 use crate::digest::Digest;
-use crate::manifest::{Document, Variant};
+use crate::manifest::Document;
 use crate::repository;
+use crate::variant::Variant;
 
 /// The documents that another node needs to fetch an image.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -1,11 +1,10 @@
 use super::*;
-use crate::layer;
 
 /// Stores an image with one layer and the name `app`.
 fn keep_image(store: &ImageStore) -> Image {
     let dir = store.incoming().unwrap();
     fs::write(dir.join("file"), "text").unwrap();
-    let (diff_id, _) = layer::seal(store, &dir).unwrap();
+    let (diff_id, _) = store.commit_layer(&dir).unwrap();
     let config = ConfigBlob {
         rootfs: RootFs { kind: "layers".into(), diff_ids: vec![diff_id] },
         ..ConfigBlob::of(Platform::own())
