@@ -6,6 +6,7 @@ mod command_line;
 pub(crate) mod container;
 pub(crate) mod context;
 pub(crate) mod demo;
+mod exec;
 pub(crate) mod files;
 pub(crate) mod image;
 pub(crate) mod info;

@@ -6,11 +6,10 @@ use anyhow::Context as _;
 use hyper::body::Incoming;
 use hyper::upgrade::Upgraded;
 use hyper::{Method, Response};
+use skep_engine_api::Empty;
 use skep_engine_api::container::{Container, CreateResponse, HostConfig, Processes, UpdateResponse, WaitResponse};
-use skep_engine_api::exec::{Exec, ExecConfig, ExecStart};
-use skep_engine_api::{Created, Empty};
 
-use super::command_line::CommandLine;
+use super::exec::{ExecArgs, exec};
 use super::files::{self, CommitArgs, CopyArgs};
 use super::image::pull_for_run;
 use super::inspect::{InspectArgs, inspect};
@@ -18,7 +17,6 @@ use super::prune::{self, PruneArgs};
 use super::run::{CreateArgs, LimitArgs, create_request, restart_policy};
 use super::stats::StatsArgs;
 use super::system::{LogsArgs, PsArgs};
-use super::values::{environment, file_lines};
 use crate::client::{Client, escape, is_not_found, read_json};
 use crate::output::{Failures, line, socket};
 use crate::streams::{Streams, exit_code, forward_signals};
@@ -175,39 +173,6 @@ pub(crate) struct RunArgs {
     keys: KeysArgs,
     #[command(flatten)]
     create: CreateArgs,
-}
-
-#[derive(clap::Args)]
-pub(crate) struct ExecArgs {
-    /// Detached mode: run command in the background
-    #[arg(short, long)]
-    detach: bool,
-    /// Keep STDIN open even if not attached
-    #[arg(short, long)]
-    interactive: bool,
-    /// Allocate a pseudo-TTY
-    #[arg(short, long)]
-    tty: bool,
-    /// Set an environment variable; without a value, the client's value is used (repeatable)
-    #[arg(short, long = "env", value_name = "NAME[=VALUE]")]
-    env: Vec<String>,
-    /// Read in a file of environment variables (repeatable)
-    #[arg(long = "env-file", value_name = "FILE")]
-    env_files: Vec<std::path::PathBuf>,
-    /// Override the key sequence for detaching a container [default: ctrl-p,ctrl-q]
-    #[arg(long, default_value = "", hide_default_value = true)]
-    detach_keys: String,
-    /// Username or UID, with an optional group name or GID
-    #[arg(short, long, value_name = "USER[:GROUP]", default_value = "", hide_default_value = true)]
-    user: String,
-    /// Working directory inside the container
-    #[arg(short, long, value_name = "DIR", default_value = "", hide_default_value = true)]
-    workdir: String,
-    /// Give extended privileges to the command
-    #[arg(long)]
-    privileged: bool,
-    #[command(flatten)]
-    line: CommandLine,
 }
 
 /// One or more containers, by name or ID.
@@ -424,37 +389,6 @@ async fn follow(
         pumped = streams.copy_streams(client, connection, container) => pumped,
         failed = forward_signals(client, container) => failed,
     }
-}
-
-async fn exec(client: &Client, args: ExecArgs) -> anyhow::Result<ExitCode> {
-    anyhow::ensure!(!args.line.command.is_empty(), "specify the command to run in container {}", args.line.name);
-    let streams = Streams::new(args.tty, args.interactive && !args.detach);
-    streams.check()?;
-    let env = environment(&[file_lines(&args.env_files)?, args.env].concat());
-    let config = ExecConfig {
-        attach_stdin: streams.interactive,
-        attach_stdout: true,
-        attach_stderr: true,
-        tty: args.tty,
-        env,
-        cmd: args.line.command,
-        user: args.user,
-        working_dir: args.workdir,
-        privileged: args.privileged,
-        detach_keys: args.detach_keys,
-        console_size: crate::streams::window(args.tty),
-    };
-    let created: Created = client.post_json(&format!("/containers/{}/exec", escape(&args.line.name)), &config).await?;
-    let exec = format!("/exec/{}", created.id);
-    let start = ExecStart { detach: args.detach, tty: args.tty, console_size: None };
-    if args.detach {
-        client.update(&format!("{exec}/start"), &start).await?;
-        return Ok(ExitCode::SUCCESS);
-    }
-    let connection = client.upgrade(&format!("{exec}/start"), &start).await?;
-    streams.copy_streams(client, connection, &exec).await?;
-    let ended: Exec = client.get(&format!("{exec}/json")).await?;
-    Ok(exit_code(ended.exit_code.unwrap_or(0).into()))
 }
 
 async fn attach(client: &Client, args: &AttachArgs) -> anyhow::Result<ExitCode> {

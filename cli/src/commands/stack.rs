@@ -18,8 +18,10 @@ pub(super) mod payloads;
 mod ports;
 pub(super) mod project;
 mod scheduling;
+pub(super) mod scope;
 pub(super) mod service;
 pub(super) mod small_files;
+mod start_order;
 #[cfg(test)]
 mod tests;
 
@@ -32,13 +34,14 @@ use serde::de::DeserializeOwned;
 use skep_engine_api::network::Network;
 use skep_engine_api::node::Node;
 use skep_engine_api::payload::Payload;
-use skep_engine_api::service::{Service, Service as StoredService};
+use skep_engine_api::service::Service;
 use skep_engine_api::task::Task;
 use skep_engine_api::volume::VolumeList;
 
 use self::deploy::{DeployOptions, ResolveImage};
 use self::files::Sources;
-use self::project::{DefaultRestart, NAMESPACE_LABEL, Project, Settings};
+use self::project::Project;
+use self::scope::{DefaultRestart, NAMESPACE_LABEL, Settings};
 use self::small_files::Destination;
 use super::service as services;
 use super::service::{TasksArgs, print_tasks};
@@ -325,6 +328,6 @@ async fn wait_until_removed(client: &Client, stack: &str, tasks: &[Task]) -> any
 }
 
 /// Returns the services of a stack.
-pub(in crate::commands) async fn services(client: &Client, stack: &str) -> anyhow::Result<Vec<StoredService>> {
+pub(in crate::commands) async fn services(client: &Client, stack: &str) -> anyhow::Result<Vec<Service>> {
     objects_of(client, "services", stack).await
 }

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use super::document::{Field, Kind};
-use super::project::Declared;
+use super::scope::Declared;
 
 /// An image to build.
 #[derive(Clone, Debug)]

@@ -12,8 +12,8 @@ use skep_api::container::{
 
 use super::document::{Field, Keys, Kind};
 use super::environment;
-use super::project::Declared;
 use super::scheduling::{gpus, reserved_devices};
+use super::scope::Declared;
 use crate::commands::values::{file_lines, words};
 
 /// Permissions of a directory in which all users can create files, but only delete their own.

@@ -12,7 +12,8 @@ use skep_engine_api::service::{self, Service as StoredService};
 use skep_engine_api::volume::VolumeCreate;
 
 use super::payloads::{self, Stored};
-use super::project::{Object, PREDEFINED_NETWORKS, Project};
+use super::project::{Object, Project};
+use super::scope::PREDEFINED_NETWORKS;
 use super::service::{IMAGE_LABEL, PullPolicy, Service};
 use crate::client::{Client, escape, read_json};
 use crate::commands::image::with_default_tag;

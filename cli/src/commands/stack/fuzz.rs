@@ -9,7 +9,8 @@ use super::environment::Environment;
 use super::files::{Loaded, Sources};
 use super::interpolation::interpolate;
 use super::merge::merge;
-use super::project::{DefaultRestart, PREDEFINED_NETWORKS, Project, Settings};
+use super::project::Project;
+use super::scope::{DefaultRestart, PREDEFINED_NETWORKS, Settings};
 
 fn json(file: &Node) -> Value {
     serde_json::to_value(file).unwrap()

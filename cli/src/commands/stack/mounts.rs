@@ -6,7 +6,7 @@ use skep_api::container::{BindOptions, ImageOptions, Mount, MountKind, TmpfsOpti
 
 use super::container::mode;
 use super::document::{Field, Keys};
-use super::project::{Declared, Volume};
+use super::scope::{Declared, Volume};
 
 /// Directories that are part of every host.
 const SYSTEM_DIRS: [&str; 7] = ["/dev", "/etc", "/lib", "/proc", "/run", "/sys", "/var/run"];

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use skep_api::task::{ADDRESS_OPTION, NetworkAttachmentConfig};
 
 use super::document::{Field, Keys, Kind};
-use super::project::{DEFAULT_NETWORK, Declared, PREDEFINED_NETWORKS};
+use super::scope::{DEFAULT_NETWORK, Declared, PREDEFINED_NETWORKS};
 
 /// A network stack that replaces the networks of the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

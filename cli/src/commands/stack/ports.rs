@@ -7,7 +7,7 @@ use skep_api::port::{PortConfig, Protocol, PublishMode};
 
 use super::document::{Field, Keys};
 use super::networks::NetworkMode;
-use super::project::Declared;
+use super::scope::Declared;
 
 pub(super) fn read(
     declared: &Declared<'_>,

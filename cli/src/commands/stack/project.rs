@@ -2,8 +2,7 @@
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use anyhow::Context as _;
 use skep_api::container::{Driver, MountKind, VolumeOptions};
@@ -14,20 +13,13 @@ use skep_engine_api::volume::VolumeCreate;
 
 use super::builds::Build;
 use super::document::{Field, Keys};
-use super::environment::Environment;
 use super::files::{Loaded, Sources};
+use super::scope::{DEFAULT_NETWORK, Declared, Settings, Volume};
 use super::service::{self, Service};
-use super::{cluster_volume, dependencies};
+use super::{cluster_volume, dependencies, start_order};
 
-/// Label with the name of the stack that an object belongs to.
-pub(in crate::commands) const NAMESPACE_LABEL: &str = "com.docker.stack.namespace";
-/// The network of services that do not specify any.
-pub(super) const DEFAULT_NETWORK: &str = "default";
 /// The driver of networks that connect all nodes.
 const OVERLAY: &str = "overlay";
-/// Networks that exist on every node and are not created.
-pub(super) const PREDEFINED_NETWORKS: [&str; 3] = ["host", "bridge", "none"];
-
 /// The definition of a stack.
 #[derive(Debug, Default)]
 pub(in crate::commands) struct Project {
@@ -61,77 +53,6 @@ pub(super) struct Object<T> {
 
 /// The names of secrets or configs, by their keys in the file, and the objects.
 type Payloads = (BTreeMap<String, String>, Vec<Object<PayloadSpec>>);
-
-/// How a command reads Compose files.
-#[derive(Clone, Debug)]
-pub(in crate::commands) struct Settings {
-    pub(in crate::commands) default_restart: DefaultRestart,
-    /// The enabled profiles. `*` stands for all.
-    pub(in crate::commands) profiles: Vec<String>,
-}
-
-/// When services without a restart policy are restarted.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::commands) enum DefaultRestart {
-    /// After every exit, as in `docker stack deploy`.
-    Always,
-    /// Only after failures. Programs that have done their work stay stopped, as in
-    /// `docker compose`.
-    OnFailure,
-}
-
-/// The objects that services can refer to. The maps are indexed by the keys in the file, and
-/// contain the names in the cluster.
-pub(super) struct Declared<'a> {
-    pub(super) stack: &'a str,
-    /// The directory of the project.
-    pub(super) dir: &'a Path,
-    pub(super) environment: &'a Environment,
-    pub(super) settings: &'a Settings,
-    pub(super) networks: BTreeMap<String, String>,
-    pub(super) secrets: BTreeMap<String, String>,
-    pub(super) configs: BTreeMap<String, String>,
-    pub(super) volumes: BTreeMap<String, Volume>,
-    /// Services that others wait for until they have completed.
-    pub(super) completing: BTreeSet<String>,
-    /// Further names of services, from the `links` of others.
-    pub(super) links: BTreeMap<String, Vec<String>>,
-    warnings: RefCell<Vec<String>>,
-    files: RefCell<Vec<PathBuf>>,
-}
-
-/// A volume that is declared in the file.
-#[derive(Debug)]
-pub(super) struct Volume {
-    pub(super) name: String,
-    /// The labels and driver; `None` for an external volume.
-    pub(super) options: Option<VolumeOptions>,
-    /// The request that creates the volume, if it is a cluster volume.
-    cluster: Option<VolumeCreate>,
-}
-
-impl Declared<'_> {
-    /// Adds the label of the stack.
-    pub(super) fn labelled(&self, mut labels: BTreeMap<String, String>) -> BTreeMap<String, String> {
-        labels.insert(NAMESPACE_LABEL.to_owned(), self.stack.to_owned());
-        labels
-    }
-
-    /// Returns the name in the cluster of an object of this stack.
-    pub(super) fn scoped(&self, name: &str) -> String {
-        format!("{}_{name}", self.stack)
-    }
-
-    /// Records that the project depends on the content of a file.
-    pub(super) fn use_file(&self, path: &Path) {
-        self.files.borrow_mut().push(path.to_owned());
-    }
-
-    /// Adds a warning that begins with the position of a value.
-    pub(super) fn warn(&self, field: &Field<'_>, reason: impl fmt::Display) {
-        self.warnings.borrow_mut().push(format!("{}: {reason}", field.place()));
-    }
-}
 
 impl Project {
     /// Converts the content of the files after interpolation.
@@ -183,7 +104,7 @@ impl Project {
         for (key, field) in &services {
             project.services.push(service::read(&declared, key, field)?);
         }
-        dependencies::resolve(&declared, &mut project.services, &project.disabled)?;
+        start_order::resolve(&declared, &mut project.services, &project.disabled)?;
         project.volumes = declared.cluster_volumes(&project.services);
         project.external_volumes = declared.external_volumes(&project.services);
         check_ports(&services, &project.services)?;

@@ -13,7 +13,7 @@ use super::builds::{self, Build};
 use super::dependencies::{self, Need};
 use super::document::{Field, Keys};
 use super::mounts::ProjectFile;
-use super::project::{Declared, DefaultRestart};
+use super::scope::{Declared, DefaultRestart};
 use super::{container, networks, ports, scheduling};
 
 /// Keys that have no effect in a cluster, each with the reason.

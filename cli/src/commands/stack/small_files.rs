@@ -17,7 +17,8 @@ use skep_api::container::{FileTarget, Mount, MountKind, TmpfsOptions};
 use skep_engine_api::payload::PayloadSpec;
 
 use super::mounts::ProjectFile;
-use super::project::{NAMESPACE_LABEL, Object, Project};
+use super::project::{Object, Project};
+use super::scope::NAMESPACE_LABEL;
 use super::service::{FileReference, Service};
 
 /// The maximum number of files of one mount that become configs.

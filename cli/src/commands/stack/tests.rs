@@ -5,7 +5,8 @@ use std::path::Path;
 use serde_json::{Value, json};
 
 use super::files::Sources;
-use super::project::{DefaultRestart, Project, Settings};
+use super::project::Project;
+use super::scope::{DefaultRestart, Settings};
 use super::small_files::Destination;
 
 /// Reads a project from the files in a directory.

@@ -7,7 +7,8 @@ use skep_engine_api::volume::VolumeList;
 
 use crate::client::Client;
 use crate::commands::image;
-use crate::commands::stack::project::{NAMESPACE_LABEL, Project};
+use crate::commands::stack::project::Project;
+use crate::commands::stack::scope::NAMESPACE_LABEL;
 use crate::commands::stack::service::{PullPolicy, Service};
 use crate::output::line;
 

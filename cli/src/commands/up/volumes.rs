@@ -9,7 +9,8 @@ use skep_engine_api::system::Info;
 use skep_engine_api::volume::{Volume, VolumeList};
 
 use crate::client::{Client, escape};
-use crate::commands::stack::project::{NAMESPACE_LABEL, Project};
+use crate::commands::stack::project::Project;
+use crate::commands::stack::scope::NAMESPACE_LABEL;
 use crate::commands::stack::service::Service;
 use crate::commands::stack::services;
 use crate::output::line;

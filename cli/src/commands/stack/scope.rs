@@ -1,0 +1,90 @@
+//! The settings and top-level objects of a Compose project that its services can refer to.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::path::{Path, PathBuf};
+
+use skep_api::container::VolumeOptions;
+use skep_engine_api::volume::VolumeCreate;
+
+use super::document::Field;
+use super::environment::Environment;
+
+/// Label with the name of the stack that an object belongs to.
+pub(in crate::commands) const NAMESPACE_LABEL: &str = "com.docker.stack.namespace";
+/// The network of services that do not specify any.
+pub(super) const DEFAULT_NETWORK: &str = "default";
+/// Networks that exist on every node and are not created.
+pub(super) const PREDEFINED_NETWORKS: [&str; 3] = ["host", "bridge", "none"];
+
+/// How a command reads Compose files.
+#[derive(Clone, Debug)]
+pub(in crate::commands) struct Settings {
+    pub(in crate::commands) default_restart: DefaultRestart,
+    /// The enabled profiles. `*` stands for all.
+    pub(in crate::commands) profiles: Vec<String>,
+}
+
+/// When services without a restart policy are restarted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::commands) enum DefaultRestart {
+    /// After every exit, as in `docker stack deploy`.
+    Always,
+    /// Only after failures. Programs that have done their work stay stopped, as in
+    /// `docker compose`.
+    OnFailure,
+}
+
+/// The objects that services can refer to. The maps are indexed by the keys in the file, and
+/// contain the names in the cluster.
+pub(super) struct Declared<'a> {
+    pub(super) stack: &'a str,
+    /// The directory of the project.
+    pub(super) dir: &'a Path,
+    pub(super) environment: &'a Environment,
+    pub(super) settings: &'a Settings,
+    pub(super) networks: BTreeMap<String, String>,
+    pub(super) secrets: BTreeMap<String, String>,
+    pub(super) configs: BTreeMap<String, String>,
+    pub(super) volumes: BTreeMap<String, Volume>,
+    /// Services that others wait for until they have completed.
+    pub(super) completing: BTreeSet<String>,
+    /// Further names of services, from the `links` of others.
+    pub(super) links: BTreeMap<String, Vec<String>>,
+    pub(super) warnings: RefCell<Vec<String>>,
+    pub(super) files: RefCell<Vec<PathBuf>>,
+}
+
+/// A volume that is declared in the file.
+#[derive(Debug)]
+pub(super) struct Volume {
+    pub(super) name: String,
+    /// The labels and driver; `None` for an external volume.
+    pub(super) options: Option<VolumeOptions>,
+    /// The request that creates the volume, if it is a cluster volume.
+    pub(super) cluster: Option<VolumeCreate>,
+}
+
+impl Declared<'_> {
+    /// Adds the label of the stack.
+    pub(super) fn labelled(&self, mut labels: BTreeMap<String, String>) -> BTreeMap<String, String> {
+        labels.insert(NAMESPACE_LABEL.to_owned(), self.stack.to_owned());
+        labels
+    }
+
+    /// Returns the name in the cluster of an object of this stack.
+    pub(super) fn scoped(&self, name: &str) -> String {
+        format!("{}_{name}", self.stack)
+    }
+
+    /// Records that the project depends on the content of a file.
+    pub(super) fn use_file(&self, path: &Path) {
+        self.files.borrow_mut().push(path.to_owned());
+    }
+
+    /// Adds a warning that begins with the position of a value.
+    pub(super) fn warn(&self, field: &Field<'_>, reason: impl fmt::Display) {
+        self.warnings.borrow_mut().push(format!("{}: {reason}", field.place()));
+    }
+}
