@@ -6,8 +6,9 @@ use skep_engine_api::Created;
 use skep_engine_api::exec::{Exec, ExecConfig, ExecStart};
 
 use super::command_line::CommandLine;
+use super::system::find_service;
 use super::values::{environment, file_lines};
-use crate::client::{Client, escape};
+use crate::client::{Client, escape, is_not_found};
 use crate::streams::{Streams, exit_code};
 
 #[derive(clap::Args)]
@@ -61,7 +62,11 @@ pub(super) async fn exec(client: &Client, args: ExecArgs) -> anyhow::Result<Exit
         detach_keys: args.detach_keys,
         console_size: crate::streams::window(args.tty),
     };
-    let created: Created = client.post_json(&format!("/containers/{}/exec", escape(&args.line.name)), &config).await?;
+    let path = format!("/containers/{}/exec", escape(&args.line.name));
+    let created: Created = match client.post_json(&path, &config).await {
+        Err(error) if is_not_found(&error) => return Err(add_service_hint(client, &args.line.name, error).await),
+        result => result?,
+    };
     let exec = format!("/exec/{}", created.id);
     let start = ExecStart { detach: args.detach, tty: args.tty, console_size: None };
     if args.detach {
@@ -72,4 +77,55 @@ pub(super) async fn exec(client: &Client, args: ExecArgs) -> anyhow::Result<Exit
     streams.copy_streams(client, connection, &exec).await?;
     let ended: Exec = client.get(&format!("{exec}/json")).await?;
     Ok(exit_code(ended.exit_code.unwrap_or(0).into()))
+}
+
+/// Adds a hint to the error for a missing container if `name` is the name of a service.
+async fn add_service_hint(client: &Client, name: &str, error: anyhow::Error) -> anyhow::Error {
+    let Some(service) = find_service(client, name).await else { return error };
+    anyhow::anyhow!(
+        "{error:#}\nhint: {service} is a service. Find a node that runs it with 'skep service ps {service}', and the \
+         container on that node with 'skep ps --filter label=com.docker.swarm.service.name={service}'."
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser as _;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::UnixListener;
+
+    use super::*;
+
+    #[derive(clap::Parser)]
+    struct Options<T: clap::Args> {
+        #[command(flatten)]
+        args: T,
+    }
+
+    /// Acts as a daemon that has the service `shop_web` and no containers.
+    async fn serve(listener: UnixListener) {
+        while let Ok((mut stream, _)) = listener.accept().await {
+            let (status, body) = match stream.read_u8().await.unwrap() {
+                b'G' => ("200 OK", r#"[{"Spec": {"Name": "shop_web"}}]"#),
+                _ => ("404 Not Found", r#"{"message": "no such container"}"#),
+            };
+            let response = format!("HTTP/1.1 {status}\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+            stream.write_all(response.as_bytes()).await.unwrap();
+            tokio::spawn(async move { stream.read_to_end(&mut Vec::new()).await });
+        }
+    }
+
+    #[tokio::test]
+    async fn exec_in_a_service_explains_how_to_find_its_container() {
+        let dir = tempfile::tempdir().unwrap();
+        let socket = dir.path().join("socket");
+        tokio::spawn(serve(UnixListener::bind(&socket).unwrap()));
+        let host = format!("unix://{}", socket.display());
+        let client = Client::new(&Options::parse_from(["skep", "-H", &host]).args).unwrap();
+        for (name, has_hint) in [("shop_web", true), ("web", true), ("other", false)] {
+            let error = exec(&client, Options::parse_from(["exec", name, "sh"]).args).await.unwrap_err().to_string();
+            assert!(error.starts_with("no such container"), "{error}");
+            assert_eq!(error.contains("skep service ps shop_web"), has_hint, "{error}");
+        }
+    }
 }

@@ -107,7 +107,7 @@ pub(crate) struct LogsArgs {
 
 /// Finds a service by its name, or by the name that it has in a Compose file. Returns `None` if there
 /// are several, and on nodes that are not managers.
-async fn find_service(client: &Client, name: &str) -> Option<String> {
+pub(super) async fn find_service(client: &Client, name: &str) -> Option<String> {
     let services: Vec<Service> = client.get("/services").await.ok()?;
     let names = || services.iter().map(|service| &service.spec.name);
     let is_short_name = |full: &&String| full.strip_suffix(name).is_some_and(|stack| stack.ends_with('_'));
