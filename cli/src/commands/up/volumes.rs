@@ -43,8 +43,7 @@ pub(super) async fn remove(client: &Client, stack: &str, names: &BTreeSet<String
     let (info, nodes): (Info, Vec<Node>) = (client.get("/info").await?, client.get("/nodes").await?);
     let own = nodes.iter().find(|node| node.id == info.swarm.node_id).map(|node| &node.description.hostname);
     let found: VolumeList = client.get("/volumes?nodes=all").await?;
-    let is_labelled = |volume: &Volume| volume.labels.get(NAMESPACE_LABEL).is_some_and(|name| name == stack);
-    let own_volumes = found.volumes.iter().filter(|volume| names.contains(&volume.name) || is_labelled(volume));
+    let own_volumes = found.volumes.iter().filter(|volume| belongs_to_stack(volume, stack, names));
     let (mut found_any, mut remaining) = (false, String::new());
     for Volume { name, node, .. } in own_volumes {
         found_any = true;
@@ -59,6 +58,13 @@ pub(super) async fn remove(client: &Client, stack: &str, names: &BTreeSet<String
     Ok(found_any)
 }
 
+/// Returns whether a stack owns a volume. `names` is not sufficient for cluster volumes, because
+/// their mounts do not show whether they are external.
+fn belongs_to_stack(volume: &Volume, stack: &str, names: &BTreeSet<String>) -> bool {
+    let is_labelled = volume.labels.get(NAMESPACE_LABEL).is_some_and(|name| name == stack);
+    is_labelled || (volume.scope != "global" && names.contains(&volume.name))
+}
+
 async fn remove_one(client: &Client, name: &str) -> anyhow::Result<()> {
     line(&format!("Removing volume {name}"))?;
     let deadline = Instant::now() + RELEASE_LIMIT;
@@ -68,5 +74,19 @@ async fn remove_one(client: &Client, name: &str) -> anyhow::Result<()> {
             Err(_) => tokio::time::sleep(RETRY_PAUSE).await,
             Ok(_) => return Ok(()),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn external_cluster_volume_does_not_belong_to_the_stack() {
+        let names = BTreeSet::from(["data".to_owned()]);
+        let mut volume = Volume { name: "data".into(), scope: "global".into(), ..Volume::default() };
+        assert!(!belongs_to_stack(&volume, "shop", &names));
+        volume.labels.insert(NAMESPACE_LABEL.into(), "shop".into());
+        assert!(belongs_to_stack(&volume, "shop", &names));
     }
 }
