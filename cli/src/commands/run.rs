@@ -446,12 +446,14 @@ fn add_security_options(options: &[String], host_config: &mut HostConfig) -> any
     Ok(())
 }
 
+/// Parses `HOST_PATH[:CONTAINER_PATH][:PERMISSIONS]`.
 fn device(text: &str) -> DeviceMapping {
-    let mut parts = text.split(':');
+    let is_permissions = |part: &str| !part.is_empty() && part.chars().all(|c| "rwm".contains(c));
+    let mut parts = text.split(':').peekable();
     let host = parts.next().unwrap_or_default();
     DeviceMapping {
         path_on_host: host.to_owned(),
-        path_in_container: parts.next().unwrap_or(host).to_owned(),
+        path_in_container: parts.next_if(|part| !is_permissions(part)).unwrap_or(host).to_owned(),
         cgroup_permissions: parts.next().unwrap_or("rwm").to_owned(),
     }
 }
@@ -538,5 +540,13 @@ mod tests {
     fn restart_policies_are_parsed_or_rejected() {
         assert_eq!(restart_policy("on-failure:3").unwrap().maximum_retry_count, 3);
         assert!(restart_policy("on-failure:x").is_err());
+    }
+
+    #[test]
+    fn device_permissions_do_not_require_a_container_path() {
+        for (text, want) in [("/a", ["/a", "rwm"]), ("/a:r", ["/a", "r"]), ("/a:/b:rw", ["/b", "rw"])] {
+            let device = device(text);
+            assert_eq!([device.path_in_container, device.cgroup_permissions], want, "{text}");
+        }
     }
 }
