@@ -249,8 +249,10 @@ fn http_client(config: &RegistryConfig, host: &str) -> Result<reqwest::Client, R
         .connect_timeout(CONNECT_TIMEOUT)
         .tls_backend_preconfigured(tls);
     let proxies = &config.proxies;
+    // Like dockerd, never use a proxy for loopback addresses: it would connect to its own host.
+    let direct = format!("localhost,127.0.0.0/8,::1,{}", proxies.none_for.as_deref().unwrap_or_default());
     for proxy in proxies.http.iter().map(Proxy::http).chain(proxies.https.iter().map(Proxy::https)) {
-        client = client.proxy(proxy?.no_proxy(proxies.none_for.as_deref().and_then(NoProxy::from_string)));
+        client = client.proxy(proxy?.no_proxy(NoProxy::from_string(direct.trim_end_matches(','))));
     }
     Ok(client.build()?)
 }

@@ -114,3 +114,12 @@ async fn errors_name_their_cause() {
     client.root.set_scheme("https").unwrap();
     assert!(matches!(client.manifest("latest").await, Err(RegistryError::NoTls)));
 }
+
+#[tokio::test]
+async fn registry_on_loopback_bypasses_the_proxy() {
+    let mut config = RegistryConfig::default();
+    config.proxies.http = Some(format!("http://{}", serve(|_| ("502".into(), vec![]))));
+    let reference = format!("{}/app", serve(|_| ("200".into(), "{}".into()))).parse().unwrap();
+    let client = RegistryClient::connect(&config, &reference, None, Access::Pull, &Credentials::Anonymous).await;
+    assert_eq!(client.unwrap().manifest("latest").await.unwrap(), b"{}");
+}
