@@ -37,7 +37,7 @@ fn fuzz_image_documents() {
         if let Ok(ManifestOrIndex { content: ManifestContent::Index(index), .. }) = serde_json::from_slice(bytes)
             && let Ok(chosen) = manifest_fetch::choose("image", &Platform::own(), &index)
         {
-            assert!(chosen.platform().is_some_and(|platform| Platform::own().accepts(&platform)));
+            assert!(chosen.platform.iter().all(|platform| Platform::own().accepts(platform)));
         }
         if let Some(document) = Document::as_it_came(bytes.to_vec(), &Digest::of(b""), &[]) {
             assert_eq!(document.digest, Digest::of(bytes));

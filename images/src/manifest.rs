@@ -5,9 +5,9 @@ use serde_json::{Value, json};
 use crate::digest::Digest;
 use crate::layer::LayerBlob;
 
-const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
+pub(crate) const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 const CONFIG: &str = "application/vnd.oci.image.config.v1+json";
-const INDEX: &str = "application/vnd.oci.image.index.v1+json";
+pub(crate) const INDEX: &str = "application/vnd.oci.image.index.v1+json";
 
 /// A manifest, index or configuration, with its digest and media type.
 #[derive(Clone, Debug)]

@@ -115,6 +115,11 @@ pub(crate) fn choose<'a>(
     wanted: &Platform,
     entries: &'a [Descriptor],
 ) -> Result<&'a Descriptor, PullError> {
+    // The platform of an entry is optional. Some tools omit it from an index with a single image.
+    let has_platforms = entries.iter().any(|entry| entry.platform().is_some());
+    if !has_platforms && let Some(entry) = entries.iter().find(|entry| entry.platform.is_none()) {
+        return Ok(entry);
+    }
     platform::best(wanted, entries, Descriptor::platform).ok_or_else(|| {
         let available: Vec<_> = entries.iter().filter_map(Descriptor::platform).map(|one| one.to_string()).collect();
         PullError::Platform { image: image.to_owned(), platform: wanted.to_string(), variants: available.join(", ") }

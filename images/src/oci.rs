@@ -36,7 +36,7 @@ pub(crate) struct Descriptor {
     /// The size in bytes. Some tools write 0 or -1 if they do not know it.
     #[serde(default)]
     pub(crate) size: i64,
-    platform: Option<Platform>,
+    pub(crate) platform: Option<Platform>,
     pub(crate) annotations: Option<BTreeMap<String, String>>,
 }
 

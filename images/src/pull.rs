@@ -18,6 +18,7 @@ use crate::digest::Digest;
 use crate::download::{Download, DownloadError};
 use crate::incoming::IncomingLayer;
 use crate::keyed_mutex::KeyedMutex;
+use crate::manifest::{INDEX, MANIFEST};
 use crate::manifest_fetch::{FetchedManifest, SelectedVariant};
 use crate::oci::{Descriptor, ManifestContent, ManifestOrIndex};
 use crate::platform::Platform;
@@ -75,12 +76,11 @@ impl Resolved {
     /// `len` is the length of the document in bytes. `platform` is the image's platform, if the
     /// document is not an index.
     pub fn new(digest: String, len: usize, document: &ManifestOrIndex, platform: Option<Platform>) -> Self {
-        let platforms = match &document.content {
-            ManifestContent::Index(entries) => entries.iter().filter_map(Descriptor::platform).collect(),
-            ManifestContent::Image(_) => platform.into_iter().collect(),
+        let (default_type, platforms) = match &document.content {
+            ManifestContent::Index(entries) => (INDEX, entries.iter().filter_map(Descriptor::platform).collect()),
+            ManifestContent::Image(_) => (MANIFEST, platform.into_iter().collect()),
         };
-        let media_type =
-            document.media_type.clone().unwrap_or_else(|| "application/vnd.oci.image.manifest.v1+json".into());
+        let media_type = document.media_type.clone().unwrap_or_else(|| default_type.into());
         Self { digest, media_type, size_bytes: len as u64, platforms }
     }
 }

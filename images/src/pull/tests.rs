@@ -116,3 +116,19 @@ fn credentials_are_parsed_from_the_header() {
     assert!(matches!(read(r#"{"identitytoken":"t"}"#), Ok(Credentials::Token(_))));
     assert!(Credentials::from_header(b"%%%").is_err() && read("nonsense").is_err());
 }
+
+#[test]
+fn index_without_media_type_is_reported_as_an_index() {
+    let index = serde_json::from_value(json!({"manifests": []})).unwrap();
+    assert_eq!(Resolved::new(String::new(), 0, &index, None).media_type, INDEX);
+}
+
+#[test]
+fn entry_without_platform_is_selected_if_no_entry_has_one() {
+    let digest = Digest::of(b"");
+    let entries = json!([{"digest": digest}, {"digest": digest, "platform": {"os": "aix", "architecture": "ppc64"}}]);
+    let entries: Vec<Descriptor> = serde_json::from_value(entries).unwrap();
+    let has_variant = |entries| crate::manifest_fetch::choose("app", &Platform::own(), entries).is_ok();
+    assert!(has_variant(&entries[..1]));
+    assert!(!has_variant(&entries[..]));
+}
