@@ -71,7 +71,8 @@ impl Puller {
         push.manifest(push.reference.digest().unwrap_or(&tag), &whole).await.map_err(failed)?;
         store.keep_root(&whole.bytes).map_err(disk)?;
         for image in images {
-            let mut known = image.clone();
+            // The image may have lost tags or been deleted during the upload.
+            let Some(mut known) = store.find(&image.id) else { continue };
             let published = format!("{}@{}", super::repository(name), whole.digest);
             known.unpublished.remove(&published);
             known.digests.insert(published);
@@ -247,5 +248,20 @@ mod tests {
         assert!(!is_compressible(&file).unwrap());
         file.write_all(&b"text".repeat(50_000)).unwrap();
         assert!(is_compressible(&file).unwrap());
+    }
+
+    #[tokio::test]
+    async fn tag_that_moves_during_a_push_stays_on_the_new_image() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = std::sync::Arc::new(ImageStore::open(dir.path()).unwrap());
+        let name = format!("{}/app:1", crate::registry::tests::serve(|_| ("200".into(), vec![])));
+        let [old, new] = ["old", "new"].map(|author| {
+            let config = serde_json::json!({"author": author, "rootfs": {}}).to_string();
+            store.keep_config(config.as_bytes(), [name.clone()].into(), [].into()).unwrap()
+        });
+        let puller = Puller::new(crate::pull::RegistryConfig::default(), store.clone());
+        let (progress, _) = mpsc::channel(1);
+        puller.push(&store, &[old], &name, &Credentials::Anonymous, &progress).await.unwrap();
+        assert_eq!(store.find(&name).unwrap().id, new.id);
     }
 }

@@ -16,7 +16,8 @@ pub(crate) fn serve(respond: impl Fn(&str) -> (String, Vec<u8>) + Send + 'static
         for mut connection in listener.incoming().flatten() {
             let mut request = vec![0; 4096];
             let mut len = connection.read(&mut request).unwrap_or(0);
-            if request.starts_with(b"POST /token") && request[..len].ends_with(b"\r\n\r\n") {
+            let has_body = request.starts_with(b"POST /token") || request.starts_with(b"PUT /v2/app/manifests/");
+            if has_body && request[..len].ends_with(b"\r\n\r\n") {
                 len += connection.read(&mut request[len..]).unwrap();
             }
             let (status, body) = match std::str::from_utf8(&request[..len]) {
