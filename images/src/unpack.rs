@@ -58,6 +58,10 @@ fn unpack_entries(archive: impl Read, mut unpacker: Unpacker) -> io::Result<()> 
     let mut tar = open(archive, &progress, &mut unpacker)?;
     for entry in tar.entries()? {
         let mut entry = entry?;
+        // A global PAX header, such as the commit ID that `git archive` adds, is not a file.
+        if entry.header().entry_type().is_pax_global_extensions() {
+            continue;
+        }
         let records = progress.records();
         let created = unpacker.create(&mut entry, &records);
         progress.require_whole(&entry)?;
@@ -447,5 +451,14 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         unpack(gz.as_slice(), dir.path(), &digest).unwrap();
         assert_eq!(std::fs::read_to_string(dir.path().join("etc/motd")).unwrap(), "hello");
+    }
+
+    #[test]
+    fn global_pax_header_creates_no_file() {
+        let (bytes, _) =
+            archive(&[("pax_global_header", tar::EntryType::XGlobalHeader, ""), ("a", tar::EntryType::Regular, "a")]);
+        let dir = tempfile::tempdir().unwrap();
+        unpack_files(bytes.as_slice(), dir.path()).unwrap();
+        assert!(dir.path().join("a").exists() && !dir.path().join("pax_global_header").exists());
     }
 }
