@@ -150,7 +150,7 @@ impl From<EngineError> for ApiError {
             | EngineError::Volume(_)
             | EngineError::Start { .. }
             | EngineError::Pull(PullError::Name(_)) => StatusCode::BAD_REQUEST,
-            EngineError::Pull(PullError::Absent { .. } | PullError::Push { .. } | PullError::Platform { .. }) => {
+            EngineError::Pull(PullError::NotFound { .. } | PullError::Push { .. } | PullError::Platform { .. }) => {
                 StatusCode::NOT_FOUND
             }
             EngineError::Pull(_) | EngineError::Disk { .. } => StatusCode::INTERNAL_SERVER_ERROR,

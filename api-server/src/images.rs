@@ -23,7 +23,7 @@ use skep_engine_api::{Empty, image as api, json};
 use skep_images::attestation::Attestation;
 use skep_images::credentials::Credentials;
 use skep_images::pull::PullProgress;
-use skep_images::push::Pushed;
+use skep_images::push::PushResult;
 use skep_images::store::{Image, ImageConfig};
 use skep_images::{Platform, familiar};
 use tokio::sync::mpsc;
@@ -299,7 +299,7 @@ fn push(
     Ok(progress_response(stream))
 }
 
-fn pushed_lines(Pushed { tag, digest, size_bytes }: Pushed) -> Vec<Progress> {
+fn pushed_lines(PushResult { tag, digest, size_bytes }: PushResult) -> Vec<Progress> {
     let status = Progress::status(format!("{tag}: digest: {digest} size: {size_bytes}"));
     let aux = Some(Aux::Pushed { tag, digest: digest.to_string(), size: size_bytes });
     vec![status, Progress { progress_detail: Some(ProgressDetail::default()), aux, ..Progress::default() }]
@@ -355,7 +355,7 @@ pub(super) fn platform(text: &str) -> Result<Option<Platform>, ApiError> {
 /// Parses a platform, given as a JSON object.
 fn parse_platform_json(text: Option<&String>) -> Result<Option<Platform>, ApiError> {
     let given = text.filter(|text| !text.is_empty());
-    let read = given.map(|text| serde_json::from_str::<Platform>(text).map(|platform| platform.normal()));
+    let read = given.map(|text| serde_json::from_str::<Platform>(text).map(|platform| platform.normalized()));
     read.transpose().map_err(|error| ApiError::bad_request(format!("invalid platform: {error}")))
 }
 
@@ -401,7 +401,7 @@ async fn import(
     let name = tagged(&repo, query.tag.as_deref().unwrap_or_default());
     let message =
         query.message.clone().filter(|text| !text.is_empty()).unwrap_or_else(|| format!("Imported from {source}"));
-    let platform = platform(query.platform.as_deref().unwrap_or_default())?.unwrap_or_else(Platform::own);
+    let platform = platform(query.platform.as_deref().unwrap_or_default())?.unwrap_or_else(Platform::host);
     if platform.os != "linux" {
         return Err(ApiError::bad_request(format!("operating system is not supported: {}: use linux", platform.os)));
     }

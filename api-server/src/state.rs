@@ -87,8 +87,8 @@ impl DaemonState {
             ("default-runtime", self.config.default_runtime().to_owned()),
             ("registry-mirrors", list(registries.mirrors.iter().collect())),
             ("insecure-registries", list(registries.insecure.iter().collect())),
-            ("max-concurrent-downloads", registries.downloads_at_once.to_string()),
-            ("max-concurrent-uploads", registries.uploads_at_once.to_string()),
+            ("max-concurrent-downloads", registries.max_concurrent_downloads.to_string()),
+            ("max-concurrent-uploads", registries.max_concurrent_uploads.to_string()),
             ("image-upload-rate", registries.image_upload_rate.to_string()),
         ];
         attributes.map(|(name, value)| (name.to_owned(), value)).into()

@@ -133,7 +133,7 @@ pub(super) async fn info(state: State) -> Json<Info> {
         debug: log_level == "debug",
         http_proxy: masked(proxies.http.as_ref()),
         https_proxy: masked(proxies.https.as_ref()),
-        no_proxy: proxies.none_for.clone().unwrap_or_default(),
+        no_proxy: proxies.no_proxy.clone().unwrap_or_default(),
         live_restore_enabled: state.config.live_restore,
         ..host_info()
     })

@@ -13,7 +13,7 @@ use skep_engine::{MountedLayers, resolve_user};
 use skep_host_files::root::{self, clean};
 use skep_images::builtin::is_builtin;
 use skep_images::digest::Digest;
-use skep_images::dockerfile::instruction::{Draft, arguments, set_env};
+use skep_images::dockerfile::instruction::{ImageConfigBuilder, arguments, set_env};
 use skep_images::dockerfile::parse::{self, Instruction};
 use skep_images::dockerfile::words;
 use skep_images::store::{ConfigBlob, HistoryEntry, Image};
@@ -69,7 +69,7 @@ impl StageBuilder {
         let platform = plan.platform(parsed)?;
         let mut stage = self.base(&plan.base_name(parsed)?, platform.as_ref()).await?;
         self.send(BuildOutput::Ended(self.step, stage.key.clone())).await?;
-        let triggers = std::mem::take(&mut stage.draft.config.on_build);
+        let triggers = std::mem::take(&mut stage.config_builder.config.on_build);
         if !triggers.is_empty() {
             self.send(BuildOutput::Text(format!("# Executing {} build triggers\n", triggers.len()))).await?;
         }
@@ -94,7 +94,7 @@ impl StageBuilder {
         let step = BuildStep {
             number: self.step,
             total: self.plan.steps,
-            text: format!("{} {}{}", instruction.name, instruction.written_flags(), instruction.rest),
+            text: format!("{} {}{}", instruction.name, instruction.format_flags(), instruction.rest),
             stage: self.plan.stage_name(self.number),
             position: changes_files(instruction).then_some((self.position, count)),
         };
@@ -105,12 +105,12 @@ impl StageBuilder {
     async fn base(&self, name: &str, platform: Option<&Platform>) -> Result<StageState, BuildError> {
         let named = self.plan.options.contexts.get(name);
         if name == "scratch" || matches!(named, Some(NamedContext::Image(image)) if image == "scratch") {
-            let mut draft = Draft::default();
-            set_env(&mut draft.config.env, "PATH", PATH);
-            let platform = platform.cloned().unwrap_or_else(Platform::own);
+            let mut config_builder = ImageConfigBuilder::default();
+            set_env(&mut config_builder.config.env, "PATH", PATH);
+            let platform = platform.cloned().unwrap_or_else(Platform::host);
             return Ok(StageState {
                 key: cache_key(&["scratch", &platform.to_string()]),
-                draft,
+                config_builder,
                 platform,
                 ..StageState::default()
             });
@@ -119,19 +119,19 @@ impl StageBuilder {
             && let Some(other) = self.plan.find_stage(name, self.number).and_then(|other| self.finished.get(&other))
         {
             let mut stage = other.clone();
-            stage.draft.cmd_is_own = false;
+            stage.config_builder.is_cmd_set = false;
             return Ok(stage);
         }
         let image = self.image(name, platform).await?;
         let store = self.plan.engine.image_store();
         let blob: Option<ConfigBlob> =
             store.config_blob(&image.id).ok().and_then(|raw| serde_json::from_slice(&raw).ok());
-        let mut draft = Draft { config: image.config.clone(), ..Draft::default() };
-        if !draft.config.env.iter().any(|var| var.starts_with("PATH=")) {
-            set_env(&mut draft.config.env, "PATH", PATH);
+        let mut config_builder = ImageConfigBuilder { config: image.config.clone(), ..ImageConfigBuilder::default() };
+        if !config_builder.config.env.iter().any(|var| var.starts_with("PATH=")) {
+            set_env(&mut config_builder.config.env, "PATH", PATH);
         }
         Ok(StageState {
-            draft,
+            config_builder,
             layers: image.layers.clone(),
             history: blob.map(|blob| blob.history).unwrap_or_default(),
             args: BTreeMap::new(),
@@ -180,17 +180,21 @@ impl StageBuilder {
 
     /// Returns the value of a variable. ENV takes precedence over ARG.
     pub(super) fn lookup(stage: &StageState, name: &str) -> Option<String> {
-        let env =
-            stage.draft.config.env.iter().find_map(|var| var.strip_prefix(name)?.strip_prefix('=').map(str::to_owned));
+        let env = stage
+            .config_builder
+            .config
+            .env
+            .iter()
+            .find_map(|var| var.strip_prefix(name)?.strip_prefix('=').map(str::to_owned));
         env.or_else(|| stage.args.get(name).cloned())
     }
 
     async fn apply(&self, stage: &mut StageState, instruction: &Instruction) -> Result<(), BuildError> {
         let before = stage.clone();
         let lookup = |name: &str| Self::lookup(&before, name);
-        if let Some(applied) = stage.draft.apply(instruction, self.plan.escape, &lookup) {
+        if let Some(applied) = stage.config_builder.apply(instruction, self.plan.escape, &lookup) {
             applied.map_err(BuildError::Dockerfile)?;
-            let state = serde_json::to_string(&stage.draft.config).unwrap_or_default();
+            let state = serde_json::to_string(&stage.config_builder.config).unwrap_or_default();
             stage.key = cache_key(&[&before.key, &instruction.name, &state]);
             if self.cached(&stage.key).is_some() {
                 self.send(BuildOutput::Cached(self.step)).await?;
@@ -242,10 +246,14 @@ impl StageBuilder {
         instruction: &Instruction,
         requested: &str,
     ) -> Result<(), BuildError> {
-        let current = if stage.draft.config.working_dir.is_empty() { "/" } else { &stage.draft.config.working_dir };
+        let current = if stage.config_builder.config.working_dir.is_empty() {
+            "/"
+        } else {
+            &stage.config_builder.config.working_dir
+        };
         let dir = format!("/{}", clean(&absolute(current, requested)).display());
-        stage.draft.config.working_dir.clone_from(&dir);
-        let user = stage.draft.config.user.clone();
+        stage.config_builder.config.working_dir.clone_from(&dir);
+        let user = stage.config_builder.config.user.clone();
         stage.key = cache_key(&[&stage.key, "WORKDIR", &dir, &user]);
         let failed = |error: io::Error| BuildError::Step { step: format!("WORKDIR {dir}"), reason: error.to_string() };
         let store = self.plan.engine.image_store();
@@ -264,7 +272,7 @@ impl StageBuilder {
         // Like with BuildKit, the directory belongs to the current USER.
         let owner = resolve_user(&mounted.root(), &user, &[]).map_err(|error| failed(io::Error::other(error)))?;
         root::ensure_dir(&mounted.root(), &clean(&dir), Some((owner.uid, owner.gid))).map_err(failed)?;
-        let layer = mounted.seal(store).map_err(failed)?;
+        let layer = mounted.commit(store).map_err(failed)?;
         self.plan.store_result(&stage.key, Some(&layer))?;
         stage.add_layer(layer);
         self.add_history(stage, instruction, false);
@@ -280,9 +288,9 @@ impl StageBuilder {
                 let args: Vec<String> = args(stage).collect();
                 let prefix =
                     if args.is_empty() { String::new() } else { format!("|{} {} ", args.len(), args.join(" ")) };
-                prefix + &stage.draft.command(&instruction.rest).join(" ")
+                prefix + &stage.config_builder.command(&instruction.rest).join(" ")
             }
-            name => format!("/bin/sh -c #(nop)  {name} {}{}", instruction.written_flags(), instruction.rest),
+            name => format!("/bin/sh -c #(nop)  {name} {}{}", instruction.format_flags(), instruction.rest),
         };
         stage.history.push(HistoryEntry {
             created: Some(self.plan.time().to_string()),

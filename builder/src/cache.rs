@@ -75,10 +75,10 @@ pub fn store_cache(engine: &Engine, steps: &BuildSteps, name: &str) -> Result<Im
     let blob = ConfigBlob {
         rootfs: RootFs { kind: "layers".into(), diff_ids: layers.into_iter().collect() },
         build_cache: all,
-        ..ConfigBlob::of(Platform::own())
+        ..ConfigBlob::for_platform(Platform::host())
     };
     let raw = serde_json::to_vec(&blob).map_err(|error| failed(error.into()))?;
-    engine.image_store().keep_config(&raw, BTreeSet::from([tag]), BTreeSet::new()).map_err(failed)
+    engine.image_store().insert_image(&raw, BTreeSet::from([tag]), BTreeSet::new()).map_err(failed)
 }
 
 /// Returns a cache key for the combination of `parts`.

@@ -35,7 +35,11 @@ impl StageBuilder {
         let Some((target, sources)) = words.split_last().filter(|(_, sources)| !sources.is_empty()) else {
             return Err(BuildError::Dockerfile(format!("{} requires at least two arguments", instruction.name)));
         };
-        let working_dir = if stage.draft.config.working_dir.is_empty() { "/" } else { &stage.draft.config.working_dir };
+        let working_dir = if stage.config_builder.config.working_dir.is_empty() {
+            "/"
+        } else {
+            &stage.config_builder.config.working_dir
+        };
         let target = absolute(working_dir, target);
         let step = format!("{} {}", instruction.name, instruction.rest);
         let failed = |error: io::Error| BuildError::Step { step: step.clone(), reason: error.to_string() };
@@ -55,7 +59,7 @@ impl StageBuilder {
         }
         let mounted = MountedLayers::new(&self.plan.engine, &stage.layers).map_err(failed)?;
         inputs.copy(source_tree, &mounted.root(), &target, &options).map_err(failed)?;
-        let layer = tokio::task::block_in_place(|| mounted.seal(&store)).map_err(failed)?;
+        let layer = tokio::task::block_in_place(|| mounted.commit(&store)).map_err(failed)?;
         self.plan.store_result(&stage.key, Some(&layer))?;
         stage.add_layer(layer);
         self.add_history(stage, instruction, false);
@@ -126,7 +130,7 @@ impl StageBuilder {
     }
 
     fn temp_dir(&self) -> io::Result<TempDir> {
-        self.plan.engine.image_store().incoming().map(TempDir)
+        self.plan.engine.image_store().create_staging_dir().map(TempDir)
     }
 
     fn copy_flags(&self, stage: &StageState, instruction: &Instruction) -> Result<CopyFlags, BuildError> {

@@ -1,6 +1,6 @@
 //! The events that report the progress of a build.
 
-use skep_images::short;
+use skep_images::short_id;
 use skep_log_drivers::Stream;
 
 /// An event during a build. Steps are identified by their numbers.
@@ -28,13 +28,13 @@ impl BuildOutput {
         Some(match self {
             Self::Started(step) => format!("Step {}/{} : {}\n", step.number, step.total, step.text),
             Self::Cached(_) => " ---> Using cache\n".into(),
-            Self::Running(_, id) => format!(" ---> Running in {}\n", short(id)),
+            Self::Running(_, id) => format!(" ---> Running in {}\n", short_id(id)),
             Self::Written(_, stream, bytes) => {
                 let text = String::from_utf8_lossy(bytes);
                 // Show the standard error stream in red.
                 if *stream == Stream::Stderr { format!("\x1b[91m{text}\x1b[0m") } else { text.into_owned() }
             }
-            Self::Ended(_, key) => format!(" ---> {}\n", short(key)),
+            Self::Ended(_, key) => format!(" ---> {}\n", short_id(key)),
             Self::Text(text) => text.clone(),
             Self::Failed(..) | Self::Image(_) => return None,
         })

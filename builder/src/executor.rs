@@ -10,7 +10,7 @@ use skep_host_files::root::clean;
 use skep_images::dockerfile::instruction;
 use skep_images::dockerfile::parse::{self, Dockerfile};
 use skep_images::store::Image;
-use skep_images::{familiar, normalize, short};
+use skep_images::{familiar, normalize, short_id};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
@@ -58,7 +58,7 @@ pub async fn build(
         send(BuildOutput::Text(text)).await?;
     }
     send(BuildOutput::Image(image.id.to_string())).await?;
-    send(BuildOutput::Text(format!("Successfully built {}\n", short(&image.id)))).await?;
+    send(BuildOutput::Text(format!("Successfully built {}\n", short_id(&image.id)))).await?;
     for tag in &tags {
         send(BuildOutput::Text(format!("Successfully tagged {}\n", familiar(tag)))).await?;
     }
@@ -126,7 +126,7 @@ async fn run(plan: &Arc<BuildPlan>, output: &mpsc::Sender<BuildOutput>) -> Resul
     };
     let (built, ()) = tokio::join!(build, relay);
     let mut stage = built?;
-    stage.draft.config.labels.extend(plan.options.labels.clone());
+    stage.config_builder.config.labels.extend(plan.options.labels.clone());
     Ok(stage)
 }
 

@@ -93,7 +93,7 @@ pub(crate) fn copy(
             unpack::unpack_into(
                 fs::File::open(&source)?,
                 &into,
-                UnpackOptions { keeps_kinds: true, owner, skips_devices: false },
+                UnpackOptions { no_overwrite_dir_non_dir: true, owner, skips_devices: false },
             )?;
         } else if target.ends_with('/') || is_dir {
             let into = copier.ensure_dir(&inside)?;

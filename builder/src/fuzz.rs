@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use skep_host_files::chmod::Chmod;
-use skep_images::dockerfile::instruction::Draft;
+use skep_images::dockerfile::instruction::ImageConfigBuilder;
 use skep_images::dockerfile::{parse, words};
 
 use crate::context::{self, SourceTree};
@@ -14,12 +14,12 @@ fn fuzz_dockerfiles() {
     bolero::check!().with_iterations(1_000).for_each(|bytes: &[u8]| {
         let Ok(text) = std::str::from_utf8(bytes) else { return };
         let Ok(file) = parse::dockerfile(text) else { return };
-        let mut draft = Draft::default();
+        let mut config_builder = ImageConfigBuilder::default();
         for instruction in &file.instructions {
-            let written = format!("{} {}{}", instruction.name, instruction.written_flags(), instruction.rest);
+            let written = format!("{} {}{}", instruction.name, instruction.format_flags(), instruction.rest);
             let again = parse::instruction(instruction.line, &written).unwrap();
             assert_eq!((&again.flags, &again.rest), (&instruction.flags, &instruction.rest), "{written:?}");
-            let env = draft.config.env.clone();
+            let env = config_builder.config.env.clone();
             let lookup =
                 |name: &str| env.iter().find_map(|var| Some(var.strip_prefix(name)?.strip_prefix('=')?.to_owned()));
             for (flag, value) in &instruction.flags {
@@ -32,7 +32,7 @@ fn fuzz_dockerfiles() {
             for heredoc in &instruction.heredocs {
                 drop(words::expand_text(&heredoc.content, file.escape, &lookup));
             }
-            drop(draft.apply(instruction, file.escape, &lookup));
+            drop(config_builder.apply(instruction, file.escape, &lookup));
         }
     });
 }

@@ -56,7 +56,7 @@ fn platform_args(target: &Platform) -> BTreeMap<String, String> {
             (format!("{of}VARIANT"), platform.variant.clone()),
         ]
     };
-    parts("BUILD", &Platform::own()).into_iter().chain(parts("TARGET", target)).collect()
+    parts("BUILD", &Platform::host()).into_iter().chain(parts("TARGET", target)).collect()
 }
 
 /// Returns whether a build argument can be used without an ARG instruction.
@@ -81,7 +81,7 @@ impl BuildPlan {
         }
         let allowed_layers = (!options.cache_from.is_empty()).then(|| layers_of(&engine, &options.cache_from));
         let imported_steps = cache::imported_steps(&engine, &[&options.cache_from[..], &options.caches].concat());
-        let globals = platform_args(&options.platform.clone().unwrap_or_else(Platform::own));
+        let globals = platform_args(&options.platform.clone().unwrap_or_else(Platform::host));
         let (global_args, stages) = stages::parse(file.instructions)?;
         let mut plan = Self {
             engine,
@@ -277,13 +277,13 @@ impl BuildPlan {
     pub(super) fn store_image(&self, stage: StageState, tags: BTreeSet<String>) -> Result<Image, BuildError> {
         let failed =
             |error: io::Error| BuildError::Step { step: "storing the image".into(), reason: error.to_string() };
-        let labels = serde_json::to_string(&stage.draft.config.labels).unwrap_or_default();
+        let labels = serde_json::to_string(&stage.config_builder.config.labels).unwrap_or_default();
         let build_cache =
             if self.options.embeds_cache { self.options.steps.with_layers_in(&stage.layers) } else { BTreeMap::new() };
         // Do not change these strings: they are part of cache keys on disk.
         let kind = if self.options.embeds_cache { "image that tells its steps" } else { "image" };
         let epoch = self.epoch.map(|epoch| epoch.to_string()).unwrap_or_default();
-        let image_key = cache_key(&[&stage.key, &labels, &stage.draft.author, kind, &epoch]);
+        let image_key = cache_key(&[&stage.key, &labels, &stage.config_builder.author, kind, &epoch]);
         let existing = fs::read_to_string(self.cache_path(&image_key)).ok().filter(|_| !self.options.no_cache);
         if let Some(image) = existing.and_then(|id| self.engine.image(&id).ok()) {
             for tag in tags {
@@ -293,15 +293,15 @@ impl BuildPlan {
         }
         let blob = ConfigBlob {
             created: Some(self.created(&stage)),
-            config: Some(stage.draft.config),
+            config: Some(stage.config_builder.config),
             rootfs: RootFs { kind: "layers".into(), diff_ids: stage.layers },
             history: stage.history,
-            author: stage.draft.author,
+            author: stage.config_builder.author,
             build_cache,
-            ..ConfigBlob::of(stage.platform)
+            ..ConfigBlob::for_platform(stage.platform)
         };
         let raw = serde_json::to_vec(&blob).map_err(|error| failed(error.into()))?;
-        let image = self.engine.image_store().keep_config(&raw, tags, BTreeSet::new()).map_err(failed)?;
+        let image = self.engine.image_store().insert_image(&raw, tags, BTreeSet::new()).map_err(failed)?;
         self.write_entry(&image_key, &image.id)?;
         Ok(image)
     }

@@ -57,7 +57,11 @@ const COPY_NAME: &str = "it";
 impl StageBuilder {
     /// Parses the mounts of an instruction.
     pub(super) fn mounts(&self, stage: &StageState, instruction: &Instruction) -> Result<Vec<RunMount>, BuildError> {
-        let working_dir = if stage.draft.config.working_dir.is_empty() { "/" } else { &stage.draft.config.working_dir };
+        let working_dir = if stage.config_builder.config.working_dir.is_empty() {
+            "/"
+        } else {
+            &stage.config_builder.config.working_dir
+        };
         let read = |(_, text): &(String, String)| {
             let text = words::expand(text, self.plan.escape, &|name| Self::lookup(stage, name))?;
             run_flags::parse_mount(&text, working_dir)
@@ -144,7 +148,7 @@ impl StageBuilder {
     /// Copies the source of a bind mount, because the command must not change the original files.
     async fn copy_mount_source(&self, from: &str, source: &str, resources: &mut MountResources) -> io::Result<PathBuf> {
         let engine = &self.plan.engine;
-        let dir = engine.image_store().incoming()?;
+        let dir = engine.image_store().create_staging_dir()?;
         resources.copies.push(dir.clone());
         let opened = self.open(from).await.map_err(io::Error::other)?;
         let sources = opened.sources(&self.plan.context);
@@ -206,7 +210,7 @@ impl StageBuilder {
             _ => None,
         });
         for name in locked.collect::<BTreeSet<_>>() {
-            resources.cache_guards.push(self.plan.engine.caches().take(&name).await);
+            resources.cache_guards.push(self.plan.engine.caches().lock(&name).await);
         }
     }
 
@@ -217,7 +221,7 @@ impl StageBuilder {
         let name = match sharing {
             CacheSharing::Shared | CacheSharing::Locked => cache_name(id, 0),
             CacheSharing::Private => {
-                let free = |name: String| engine.caches().try_take(&name).map(|guard| (name, guard));
+                let free = |name: String| engine.caches().try_lock(&name).map(|guard| (name, guard));
                 let found = (0..).find_map(|number| free(cache_name(id, number)));
                 let (name, guard) = found.expect("the numbers do not run out");
                 resources.cache_guards.push(guard);
@@ -244,7 +248,7 @@ impl StageBuilder {
             };
         }
         let mut opened = || {
-            let dir = self.plan.engine.image_store().incoming()?;
+            let dir = self.plan.engine.image_store().create_staging_dir()?;
             resources.copies.push(dir.clone());
             // Use a short path to the directory, because socket paths are limited to 107 bytes.
             let short = fs::File::open(&dir)?;

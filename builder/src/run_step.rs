@@ -31,7 +31,8 @@ impl StageBuilder {
         let mounts = self.mounts(stage, instruction)?;
         let (command, script) = command_line(stage, instruction);
         let args: Vec<String> = args(stage).collect();
-        stage.key = cache_key(&[&stage.key, "RUN", &command.join("\0"), &args.join("\0"), &stage.draft.config.user]);
+        stage.key =
+            cache_key(&[&stage.key, "RUN", &command.join("\0"), &args.join("\0"), &stage.config_builder.config.user]);
         if let Some(script) = &script {
             stage.key = cache_key(&[&stage.key, &String::from_utf8_lossy(script.bytes.expose())]);
         }
@@ -50,9 +51,9 @@ impl StageBuilder {
             image: skep_engine::BUILD_IMAGE.into(),
             args: command.clone(),
             hostname: build_args.get("BUILDKIT_SANDBOX_HOSTNAME").cloned().flatten().unwrap_or_default(),
-            env: [stage.draft.config.env.clone(), args, proxies(build_args)].concat(),
-            user: stage.draft.config.user.clone(),
-            working_dir: stage.draft.config.working_dir.clone(),
+            env: [stage.config_builder.config.env.clone(), args, proxies(build_args)].concat(),
+            user: stage.config_builder.config.user.clone(),
+            working_dir: stage.config_builder.config.working_dir.clone(),
             seccomp: true,
             no_new_privileges: Some(false),
             network,
@@ -160,7 +161,7 @@ fn proxies(build_args: &BTreeMap<String, Option<String>>) -> Vec<String> {
 /// script starts with `#!`, also returns it as a file to create in the container.
 fn command_line(stage: &StageState, instruction: &Instruction) -> (Vec<String>, Option<Payload>) {
     let command = match instruction.heredocs.as_slice() {
-        [] => stage.draft.command(&instruction.rest),
+        [] => stage.config_builder.command(&instruction.rest),
         [doc]
             if instruction.rest.trim_start_matches("<<").trim_start_matches('-').trim_matches(['"', '\''])
                 == doc.name =>
@@ -174,7 +175,7 @@ fn command_line(stage: &StageState, instruction: &Instruction) -> (Vec<String>, 
                     let bytes = SecretBytes::new(doc.content.clone().into_bytes());
                     return (words, Some(Payload { target, bytes, uid: 0, gid: 0, mode: 0o755 }));
                 }
-                None => stage.draft.shell().into_iter().chain([doc.content.clone()]).collect(),
+                None => stage.config_builder.shell().into_iter().chain([doc.content.clone()]).collect(),
             }
         }
         docs => {
@@ -182,7 +183,7 @@ fn command_line(stage: &StageState, instruction: &Instruction) -> (Vec<String>, 
             for doc in docs {
                 script += &format!("\n{}{}", doc.content, doc.name);
             }
-            stage.draft.shell().into_iter().chain([script]).collect()
+            stage.config_builder.shell().into_iter().chain([script]).collect()
         }
     };
     (command, None)

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use skep_images::Platform;
 use skep_images::digest::Digest;
-use skep_images::dockerfile::instruction::Draft;
+use skep_images::dockerfile::instruction::ImageConfigBuilder;
 use skep_images::store::HistoryEntry;
 
 use crate::cache::cache_key;
@@ -12,7 +12,7 @@ use crate::cache::cache_key;
 /// The state of a stage after the steps built so far.
 #[derive(Clone, Default)]
 pub(super) struct StageState {
-    pub(super) draft: Draft,
+    pub(super) config_builder: ImageConfigBuilder,
     pub(super) layers: Vec<Digest>,
     pub(super) history: Vec<HistoryEntry>,
     /// The platform of the stage's image.
@@ -40,6 +40,6 @@ pub(super) fn absolute(base: &str, path: &str) -> String {
 /// Returns the build arguments that are visible to commands as environment variables. ENV takes
 /// precedence over an argument with the same name.
 pub(super) fn args(stage: &StageState) -> impl Iterator<Item = String> + '_ {
-    let is_hidden = |name: &str| stage.draft.config.env.iter().any(|var| var.split('=').next() == Some(name));
+    let is_hidden = |name: &str| stage.config_builder.config.env.iter().any(|var| var.split('=').next() == Some(name));
     stage.args.iter().filter(move |(name, _)| !is_hidden(name)).map(|(name, value)| format!("{name}={value}"))
 }

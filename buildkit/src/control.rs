@@ -61,7 +61,7 @@ impl BuildKit {
     }
 
     pub(super) fn workers(&self) -> Vec<WorkerRecord> {
-        let own = skep_images::Platform::own();
+        let own = skep_images::Platform::host();
         let platform = Platform { architecture: own.architecture, os: own.os, variant: own.variant };
         let gateway = self.engine.bridge_gateway().to_string();
         vec![WorkerRecord {

@@ -13,7 +13,7 @@ use skep_api::buildkit::upload::BytesMessage;
 use skep_api::buildkit::{Exporter, SolveRequest};
 use skep_api::with_causes;
 use skep_builder::{BuildSession as _, join_variants};
-use skep_images::archive::Saved;
+use skep_images::archive::ImageToSave;
 use skep_images::store::Image;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -176,7 +176,7 @@ impl BuildKit {
             }
             (Output::Layout(names), _) => {
                 let tags = names.iter().filter_map(|name| skep_images::normalize(name)).collect();
-                let saved = vec![Saved { variants: images.to_vec(), tags }];
+                let saved = vec![ImageToSave { variants: images.to_vec(), tags }];
                 let engine = engine.clone();
                 send_archive(&session().await?, move |to| engine.save_images(&saved, to)).await?;
             }

@@ -103,7 +103,7 @@ mod tests {
         let least = read("mode=min,inline-only=true").unwrap().unwrap();
         let all = read("mode=max,builder-id=https://host/1").unwrap().unwrap();
         assert!(least.is_export_only && !all.is_export_only);
-        let [least, all] = [least, all].map(|one| one.predicate(&Platform::own()));
+        let [least, all] = [least, all].map(|one| one.predicate(&Platform::host()));
         assert!(least["invocation"]["parameters"]["args"].as_object().unwrap().is_empty());
         assert_eq!(all["invocation"]["parameters"]["args"]["build-arg:A"], "1");
         assert_eq!(

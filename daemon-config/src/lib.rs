@@ -307,16 +307,16 @@ fn registries(args: &DaemonArgs, file: &args::ConfigFile, problems: &mut Vec<Str
         proxies: Proxies {
             http: proxy(&args.http_proxy, &file.proxies.http_proxy),
             https: proxy(&args.https_proxy, &file.proxies.https_proxy),
-            none_for: proxy(&args.no_proxy, &file.proxies.no_proxy),
+            no_proxy: proxy(&args.no_proxy, &file.proxies.no_proxy),
         },
-        downloads_at_once: args
+        max_concurrent_downloads: args
             .max_concurrent_downloads
             .or(file.max_concurrent_downloads)
-            .unwrap_or(defaults.downloads_at_once),
-        uploads_at_once: args
+            .unwrap_or(defaults.max_concurrent_downloads),
+        max_concurrent_uploads: args
             .max_concurrent_uploads
             .or(file.max_concurrent_uploads)
-            .unwrap_or(defaults.uploads_at_once),
+            .unwrap_or(defaults.max_concurrent_uploads),
         image_upload_rate: match args.image_upload_rate.as_ref().or(file.image_upload_rate.as_ref()) {
             None => defaults.image_upload_rate,
             Some(text) => skep_api::units::parse_size(text).unwrap_or_else(|| {
@@ -325,7 +325,7 @@ fn registries(args: &DaemonArgs, file: &args::ConfigFile, problems: &mut Vec<Str
             }),
         },
     };
-    if registries.downloads_at_once == 0 || registries.uploads_at_once == 0 {
+    if registries.max_concurrent_downloads == 0 || registries.max_concurrent_uploads == 0 {
         problems.push("max-concurrent-downloads and max-concurrent-uploads must be at least 1".into());
     }
     registries

@@ -51,7 +51,7 @@ use skep_api::{Timestamp, with_causes};
 use skep_helper_process::HelperProgram;
 use skep_images::digest::Digest;
 use skep_images::keyed_mutex::KeyedMutex;
-use skep_images::pull::Puller;
+use skep_images::pull::ImageTransfer;
 use skep_images::pull_error::PullError;
 use skep_images::store::ImageStore;
 use skep_images::{builtin, familiar};
@@ -167,7 +167,7 @@ pub struct Engine {
     config: EngineConfig,
     containers: Mutex<BTreeMap<String, Arc<Container>>>,
     images: Arc<ImageStore>,
-    puller: Puller,
+    transfer: ImageTransfer,
     /// The program that helper processes are started from.
     helper: Arc<HelperProgram>,
     storage: StorageDriver,
@@ -222,7 +222,7 @@ impl Engine {
             .map_err(disk_error("storing skep-init"))?;
         let helper = Arc::new(HelperProgram::new(&config.program));
         let engine = Arc::new(Self {
-            puller: Puller::new(config.registries.clone(), images.clone()),
+            transfer: ImageTransfer::new(config.registries.clone(), images.clone()),
             volumes: VolumeStore::open(&config.data_dir.join("volumes"), &config.mounts_dir.join("volumes"))
                 .map_err(disk_error("opening the volumes"))?,
             networks: Networks::open(

@@ -24,15 +24,15 @@ fn volumes(directory: &Path) -> VolumeStore {
 
 /// Stores an image with one layer. Its file `name` contains `number`.
 fn store_image(store: &ImageStore, number: u32) {
-    let dir = store.incoming().unwrap();
+    let dir = store.create_staging_dir().unwrap();
     fs::write(dir.join("name"), number.to_string()).unwrap();
     let (diff_id, _) = store.commit_layer(&dir).unwrap();
     let config = ConfigBlob {
         rootfs: RootFs { kind: "layers".into(), diff_ids: vec![diff_id] },
-        ..ConfigBlob::of(Platform::own())
+        ..ConfigBlob::for_platform(Platform::host())
     };
     let tags = BTreeSet::from([tag(number)]);
-    store.keep_config(&serde_json::to_vec(&config).unwrap(), tags, BTreeSet::new()).unwrap();
+    store.insert_image(&serde_json::to_vec(&config).unwrap(), tags, BTreeSet::new()).unwrap();
 }
 
 fn tag(number: u32) -> String {

@@ -28,22 +28,22 @@ const JSON_LEN_MAX: u64 = 16 << 20;
 /// An image to save: one variant or several, and the tags to save it under. The variant for this
 /// host comes first.
 #[derive(Clone, Debug)]
-pub struct Saved {
+pub struct ImageToSave {
     pub variants: Vec<Image>,
     pub tags: Vec<String>,
 }
 
 /// Writes images to an archive.
-pub fn save(store: &ImageStore, images: &[Saved], to: impl Write) -> io::Result<()> {
-    let mut writer = Writer { tar: tar::Builder::new(to), written: BTreeSet::new() };
+pub fn save(store: &ImageStore, images: &[ImageToSave], to: impl Write) -> io::Result<()> {
+    let mut writer = ArchiveWriter { tar: tar::Builder::new(to), written: BTreeSet::new() };
     let (mut index, mut legacy) = (Vec::new(), Vec::new());
     let mut repositories: BTreeMap<String, BTreeMap<String, String>> = BTreeMap::new();
-    for Saved { variants, tags } in images {
+    for ImageToSave { variants, tags } in images {
         let written = variants.iter().map(|image| writer.image(store, image)).collect::<io::Result<Vec<_>>>()?;
         let Some(first) = variants.first() else { continue };
-        let whole = Document::whole(&written);
-        writer.blob(&whole.digest, &whole.bytes, 0)?;
-        let entry = whole.descriptor();
+        let root_document = Document::root(&written);
+        writer.blob(&root_document.digest, &root_document.bytes, 0)?;
+        let entry = root_document.descriptor();
         index.extend(if tags.is_empty() { vec![entry.clone()] } else { Vec::new() });
         for tag in tags {
             let mut entry = entry.clone();
@@ -74,13 +74,13 @@ pub fn save(store: &ImageStore, images: &[Saved], to: impl Write) -> io::Result<
 }
 
 /// Writes an archive, each blob once.
-struct Writer<W: Write> {
+struct ArchiveWriter<W: Write> {
     tar: tar::Builder<W>,
     /// Digests of the blobs written so far. Images can share blobs.
     written: BTreeSet<Digest>,
 }
 
-impl<W: Write> Writer<W> {
+impl<W: Write> ArchiveWriter<W> {
     /// Writes an image's layers, configuration, manifest and attestations. Returns its index entry.
     fn image(&mut self, store: &ImageStore, image: &Image) -> io::Result<Variant> {
         let variant = store.variant(image)?;
@@ -92,7 +92,7 @@ impl<W: Write> Writer<W> {
         let created = u64::try_from(image.created.as_nanos() / 1_000_000_000).unwrap_or(0);
         self.blob(&image.id, &store.config_blob(&image.id)?, created)?;
         self.blob(&variant.manifest.digest, &variant.manifest.bytes, created)?;
-        if let Some(AttestationManifest { manifest, config: (digest, config) }) = &variant.attested {
+        if let Some(AttestationManifest { manifest, config: (digest, config) }) = &variant.attestation_manifest {
             for one in &image.attestations {
                 self.blob(&one.digest, &store.statement(one)?, created)?;
             }
@@ -157,10 +157,10 @@ struct VariantFiles {
 /// Loads the images of an archive into the store. If `platforms` is not empty, loads only the
 /// variants for these platforms. Returns the images with the names they have in the archive.
 pub fn load(store: &ImageStore, archive: impl Read, platforms: &[Platform]) -> io::Result<Vec<(Image, Vec<String>)>> {
-    let dir = store.incoming()?;
-    let loaded = unpack::decompress(archive).and_then(|plain| {
-        let progress = unpack::Progress::default();
-        let mut tar = tar::Archive::new(unpack::WholeBlocks::new(plain, &progress));
+    let dir = store.create_staging_dir()?;
+    let loaded = unpack::decompress(archive).and_then(|decompressed| {
+        let progress = unpack::ReadState::default();
+        let mut tar = tar::Archive::new(unpack::PaddingReader::new(decompressed, &progress));
         for entry in tar.entries()? {
             let mut entry = entry?;
             // `unpack_in` rejects paths outside the directory, and skips special files.
@@ -199,10 +199,10 @@ fn load_from(store: &ImageStore, dir: &Path, platforms: &[Platform]) -> io::Resu
         let images = variants.iter().filter(|(_, raw, _)| is_wanted(raw));
         let images = images.map(|(config, raw, files)| load_image(store, dir, config, raw, files));
         let images = images.collect::<io::Result<Vec<_>>>()?;
-        let full: BTreeSet<String> = names.iter().filter_map(|tag| super::normalize(tag)).collect();
+        let full_names: BTreeSet<String> = names.iter().filter_map(|tag| super::normalize(tag)).collect();
         match images.as_slice() {
-            [one] => full.into_iter().try_for_each(|tag| store.tag(&one.id, tag))?,
-            several => store.join(several, &full)?,
+            [one] => full_names.into_iter().try_for_each(|tag| store.tag(&one.id, tag))?,
+            several => store.combine_variants(several, &full_names)?,
         }
         loaded.extend(images.into_iter().map(|image| (image, names.clone())));
     }
@@ -225,15 +225,17 @@ fn load_image(
     raw: &[u8],
     files: &VariantFiles,
 ) -> io::Result<Image> {
-    config.check_layers(files.layers.len()).map_err(|why| invalid(&format!("an image in the archive has {why}")))?;
+    config
+        .check_layers(files.layers.len())
+        .map_err(|reason| invalid(&format!("an image in the archive has {reason}")))?;
     for (path, diff_id) in files.layers.iter().zip(&config.rootfs.diff_ids) {
         if !store.has_layer(diff_id) {
             load_layer(store, dir, path, diff_id)?;
         }
     }
-    let image = store.keep_config(raw, BTreeSet::new(), BTreeSet::new())?;
+    let image = store.insert_image(raw, BTreeSet::new(), BTreeSet::new())?;
     if !files.manifest.is_empty() {
-        store.keep_manifest(&image.id, &files.manifest)?;
+        store.save_manifest(&image.id, &files.manifest)?;
     }
     let mut statements = Vec::new();
     for (kind, path) in &files.statements {
@@ -244,18 +246,18 @@ fn load_image(
         }
     }
     if !statements.is_empty() {
-        store.attest(&image.id, statements)?;
+        store.set_attestations(&image.id, statements)?;
     }
     Ok(image)
 }
 
 fn load_layer(store: &ImageStore, dir: &Path, path: &str, diff_id: &Digest) -> io::Result<()> {
-    let into = store.incoming()?;
+    let into = store.create_staging_dir()?;
     let archive = into.with_extension("archive");
     let stored = (|| {
         io::copy(&mut root::open_in_root(dir, Path::new(path))?, &mut File::create(&archive)?)?;
         unpack::unpack(File::open(&archive)?, &into, diff_id).map_err(io::Error::other)?;
-        store.keep_layer(&into, &archive, &LayerBlob::of(&archive)?, diff_id)
+        store.insert_layer(&into, &archive, &LayerBlob::from_file(&archive)?, diff_id)
     })();
     if stored.is_err() {
         // Report the first error, not one from the cleanup.
@@ -291,8 +293,8 @@ fn read_oci_layout(dir: &Path) -> io::Result<Vec<ArchivedImage>> {
         by_manifest.entry(digest_of(entry)?).or_default().extend(name.map(str::to_owned));
     }
     let found = by_manifest.into_iter().map(|(digest, names)| {
-        let whole: Value = read_json(dir, &blob_name(&digest))?;
-        let Some(entries) = whole["manifests"].as_array() else {
+        let root_document: Value = read_json(dir, &blob_name(&digest))?;
+        let Some(entries) = root_document["manifests"].as_array() else {
             return Ok(ArchivedImage { names, variants: vec![variant_files(dir, &digest, &[])?] });
         };
         // The index may list variants that were not saved.
@@ -341,8 +343,8 @@ fn read_file(dir: &Path, path: &str) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-fn invalid(why: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, why)
+fn invalid(reason: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, reason)
 }
 
 /// Creates an image with one layer from the archive of a root file system.
@@ -352,18 +354,18 @@ pub fn import(
     mut config: ConfigBlob,
     tags: BTreeSet<String>,
 ) -> io::Result<Image> {
-    let dir = store.incoming()?;
-    let sealed = (|| {
+    let dir = store.create_staging_dir()?;
+    let committed = (|| {
         unpack::unpack_unchecked(archive, &dir).map_err(io::Error::other)?;
         store.commit_layer(&dir)
     })();
-    if sealed.is_err() {
+    if committed.is_err() {
         // Report the first error, not one from the cleanup.
         let _ = skep_host_files::removal::remove_tree(&dir);
     }
     config.rootfs.kind = "layers".into();
-    config.rootfs.diff_ids = vec![sealed?.0];
-    store.keep_config(&serde_json::to_vec(&config)?, tags, BTreeSet::new())
+    config.rootfs.diff_ids = vec![committed?.0];
+    store.insert_image(&serde_json::to_vec(&config)?, tags, BTreeSet::new())
 }
 
 #[cfg(test)]
@@ -371,7 +373,7 @@ mod tests {
     use super::*;
 
     fn pack(files: &[(String, Vec<u8>)]) -> Vec<u8> {
-        let mut writer = Writer { tar: tar::Builder::new(Vec::new()), written: BTreeSet::new() };
+        let mut writer = ArchiveWriter { tar: tar::Builder::new(Vec::new()), written: BTreeSet::new() };
         files.iter().for_each(|(name, bytes)| writer.append(name, bytes.len() as u64, bytes.as_slice(), 0).unwrap());
         writer.tar.into_inner().unwrap()
     }
@@ -411,7 +413,7 @@ mod tests {
         let outside = top.path().join("outside");
         fs::create_dir(&outside).unwrap();
         fs::write(outside.join("secret"), "").unwrap();
-        // Together with this description, the directory outside looks like a stored layer.
+        // With this descriptor file, the directory outside the store looks like a stored layer.
         let description = LayerBlob { digest: Digest::of(b""), media_type: crate::layer::TAR.into(), size_bytes: 0 };
         fs::write(top.path().join("outside.json"), serde_json::to_vec(&description).unwrap()).unwrap();
         let store = ImageStore::open(&top.path().join("data/image")).unwrap();

@@ -67,7 +67,7 @@ impl AttestationManifest {
         let config = Document::config(&config);
         let layers = statements.iter().map(Attestation::descriptor).collect::<Vec<_>>();
         (!layers.is_empty()).then(|| Self {
-            manifest: Document::manifest_of(&config.descriptor(), &layers),
+            manifest: Document::manifest_from_descriptors(&config.descriptor(), &layers),
             config: (config.digest, config.bytes),
         })
     }
@@ -85,7 +85,7 @@ impl AttestationManifest {
 /// Returns whether an index entry with these annotations has attestations of the image whose
 /// manifest has this digest.
 pub(crate) fn refers_to(annotations: Option<&BTreeMap<String, String>>, manifest_digest: &str) -> bool {
-    let has = |name: &str, value: &str| annotations.and_then(|all| all.get(name)).is_some_and(|there| there == value);
+    let has = |name: &str, value: &str| annotations.and_then(|all| all.get(name)).is_some_and(|actual| actual == value);
     has(REFERENCE_TYPE, ATTESTATION) && has(REFERENCE_DIGEST, manifest_digest)
 }
 
@@ -98,12 +98,12 @@ mod tests {
         assert!(AttestationManifest::new(&[]).is_none());
         let statement =
             Attestation { predicate_type: "https://example/p".into(), digest: Digest::of(b"1"), size_bytes: 7 };
-        let attested = AttestationManifest::new(std::slice::from_ref(&statement)).unwrap();
-        let manifest: Value = serde_json::from_slice(&attested.manifest.bytes).unwrap();
+        let attestation_manifest = AttestationManifest::new(std::slice::from_ref(&statement)).unwrap();
+        let manifest: Value = serde_json::from_slice(&attestation_manifest.manifest.bytes).unwrap();
         assert_eq!(Attestation::from_descriptor(&manifest["layers"][0]).as_ref(), Some(&statement));
-        assert_eq!(manifest["config"]["digest"], attested.config.0.as_str());
+        assert_eq!(manifest["config"]["digest"], attestation_manifest.config.0.as_str());
         let image = Document::manifest(&Digest::of(b"2"), 5, &[]);
-        let entry = attested.entry(&image);
+        let entry = attestation_manifest.entry(&image);
         let annotations: BTreeMap<String, String> = serde_json::from_value(entry["annotations"].clone()).unwrap();
         assert!(refers_to(Some(&annotations), &image.digest) && !refers_to(Some(&annotations), "sha256:3"));
     }

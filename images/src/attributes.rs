@@ -28,8 +28,9 @@ pub(super) type Attribute = (String, Vec<u8>);
 /// Returns whether images may contain an extended attribute. All others are ignored, because some
 /// of them change which files overlayfs shows.
 pub(super) fn is_allowed(name: &[u8]) -> bool {
-    let of_user = name.starts_with(b"user.") && !name.starts_with(b"user.overlay.");
-    of_user || matches!(name, b"security.capability" | b"system.posix_acl_access" | b"system.posix_acl_default")
+    let is_user_attribute = name.starts_with(b"user.") && !name.starts_with(b"user.overlay.");
+    is_user_attribute
+        || matches!(name, b"security.capability" | b"system.posix_acl_access" | b"system.posix_acl_default")
 }
 
 /// Sets the extended attributes of a file. Ignores attributes that the file system does not
@@ -122,22 +123,22 @@ impl AttributeReader {
         }
     }
 
-    /// Returns whether the archive has a header that describes the next file with more than 1 MiB.
+    /// Returns whether the archive has an extended header (PAX or GNU long name) larger than 1 MiB.
     pub(super) const fn has_long_header(&self) -> bool {
         self.has_long_header
     }
 
     /// Returns the PAX records of the current file.
-    pub(super) fn records(&self) -> Records {
-        Records(self.records.clone())
+    pub(super) fn records(&self) -> PaxRecords {
+        PaxRecords(self.records.clone())
     }
 }
 
 /// The extended header (PAX records) of a file in an archive.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Records(Vec<u8>);
+pub(super) struct PaxRecords(Vec<u8>);
 
-impl Records {
+impl PaxRecords {
     /// Returns the value of the record with the name `key`, if it exists and is valid UTF-8.
     pub(super) fn text(&self, key: &str) -> Option<String> {
         let (_, value) = records(&self.0).filter(|(name, _)| *name == key.as_bytes()).last()?;

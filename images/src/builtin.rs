@@ -32,7 +32,7 @@ pub fn ensure(store: &ImageStore) -> io::Result<()> {
     if is_current && store.find(WHOAMI).is_some_and(|image| image.layers.iter().all(|layer| store.has_layer(layer))) {
         return Ok(());
     }
-    let dir = store.incoming()?;
+    let dir = store.create_staging_dir()?;
     for sub in ["tmp", "etc", "run", "proc", "sys", "dev"] {
         std::fs::create_dir(dir.join(sub))?;
     }
@@ -50,9 +50,9 @@ pub fn ensure(store: &ImageStore) -> io::Result<()> {
         }),
         rootfs: RootFs { kind: "layers".into(), diff_ids: vec![diff_id] },
         history: vec![HistoryEntry { created_by: "built into skep".into(), ..HistoryEntry::default() }],
-        ..ConfigBlob::of(Platform::own())
+        ..ConfigBlob::for_platform(Platform::host())
     };
-    store.keep_config(&serde_json::to_vec(&config)?, BTreeSet::from([tag]), BTreeSet::new())?;
+    store.insert_image(&serde_json::to_vec(&config)?, BTreeSet::from([tag]), BTreeSet::new())?;
     std::fs::write(marker, digest)
 }
 

@@ -14,9 +14,9 @@ use crate::registry::{RegistryClient, RegistryError};
 
 /// A download fails after this many consecutive attempts without new data.
 const ATTEMPTS_MAX: u32 = 5;
-const PAUSE: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// A download is interrupted and resumed if the registry sends nothing for this long.
-const STALL_LIMIT: Duration = Duration::from_secs(30);
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The reason why a layer could not be downloaded.
 #[derive(Debug, thiserror::Error)]
@@ -24,7 +24,7 @@ pub(super) enum DownloadError {
     #[error(transparent)]
     Registry(#[from] RegistryError),
     #[error("cannot download layer {digest}: {ATTEMPTS_MAX} attempts failed, the last one with: {reason}")]
-    Broken { digest: Digest, reason: String },
+    RetriesExhausted { digest: Digest, reason: String },
     #[error("layer {digest} is damaged: {reason}")]
     Damaged { digest: Digest, reason: String },
     #[error("cannot write the layer to disk")]
@@ -39,12 +39,12 @@ pub(super) struct Download<'a> {
     len: Option<u64>,
     file: &'a mut File,
     hash: Sha256,
-    done: u64,
+    received_bytes: u64,
 }
 
 impl<'a> Download<'a> {
     pub(super) fn new(client: &'a RegistryClient, digest: &'a Digest, len: Option<u64>, file: &'a mut File) -> Self {
-        Self { client, digest, len, file, hash: Sha256::new(), done: 0 }
+        Self { client, digest, len, file, hash: Sha256::new(), received_bytes: 0 }
     }
 
     /// Downloads the layer, verifies its digest and returns its length in bytes. Calls
@@ -52,38 +52,38 @@ impl<'a> Download<'a> {
     pub(super) async fn run(mut self, on_progress: impl Fn(u64)) -> Result<u64, DownloadError> {
         let mut attempts = 0;
         loop {
-            let before = self.done;
-            let ended = match self.request().await {
+            let before = self.received_bytes;
+            let result = match self.request().await {
                 Ok(response) => self.receive(response, &on_progress).await?,
                 // The request failed before any data was received, so there is no download to
                 // resume.
-                Err(DownloadError::Registry(error)) if self.done == 0 => return Err(error.into()),
+                Err(DownloadError::Registry(error)) if self.received_bytes == 0 => return Err(error.into()),
                 Err(DownloadError::Registry(error)) => Err(with_causes(&error)),
                 Err(other) => return Err(other),
             };
-            let reason = match ended {
-                Ok(()) if self.is_whole() => return self.finish().await,
+            let reason = match result {
+                Ok(()) if self.is_complete() => return self.finish().await,
                 Ok(()) => "the connection was closed".to_owned(),
-                Err(_) if self.len == Some(self.done) => return self.finish().await,
+                Err(_) if self.len == Some(self.received_bytes) => return self.finish().await,
                 Err(reason) => reason,
             };
-            attempts = if self.done > before { 1 } else { attempts + 1 };
+            attempts = if self.received_bytes > before { 1 } else { attempts + 1 };
             if attempts > ATTEMPTS_MAX {
-                return Err(DownloadError::Broken { digest: self.digest.clone(), reason });
+                return Err(DownloadError::RetriesExhausted { digest: self.digest.clone(), reason });
             }
-            tracing::debug!(layer = %self.digest, at = self.done, reason, "resuming an interrupted download");
-            tokio::time::sleep(PAUSE * attempts).await;
+            tracing::debug!(layer = %self.digest, at = self.received_bytes, reason, "resuming an interrupted download");
+            tokio::time::sleep(RETRY_DELAY * attempts).await;
         }
     }
 
     /// Requests the rest of the layer. Starts again from the beginning if the registry does not
     /// support range requests.
     async fn request(&mut self) -> Result<Response, DownloadError> {
-        let response = self.client.blob(self.digest, self.done).await?;
-        if self.done > 0 && response.status() != StatusCode::PARTIAL_CONTENT {
+        let response = self.client.blob(self.digest, self.received_bytes).await?;
+        if self.received_bytes > 0 && response.status() != StatusCode::PARTIAL_CONTENT {
             self.file.set_len(0).await.map_err(DownloadError::Disk)?;
             self.file.seek(SeekFrom::Start(0)).await.map_err(DownloadError::Disk)?;
-            (self.hash, self.done) = (Sha256::new(), 0);
+            (self.hash, self.received_bytes) = (Sha256::new(), 0);
         }
         Ok(response)
     }
@@ -96,24 +96,24 @@ impl<'a> Download<'a> {
         on_progress: &impl Fn(u64),
     ) -> Result<Result<(), String>, DownloadError> {
         loop {
-            let chunk = match tokio::time::timeout(STALL_LIMIT, response.chunk()).await {
-                Err(_) => return Ok(Err(format!("received no data for {STALL_LIMIT:?}"))),
+            let chunk = match tokio::time::timeout(STALL_TIMEOUT, response.chunk()).await {
+                Err(_) => return Ok(Err(format!("received no data for {STALL_TIMEOUT:?}"))),
                 Ok(Ok(None)) => return Ok(Ok(())),
                 Ok(Err(error)) => return Ok(Err(with_causes(&error))),
                 Ok(Ok(Some(chunk))) => chunk,
             };
             self.file.write_all(&chunk).await.map_err(DownloadError::Disk)?;
             self.hash.update(&chunk);
-            self.done += chunk.len() as u64;
-            if let Some(len) = self.len.filter(|&len| self.done > len) {
+            self.received_bytes += chunk.len() as u64;
+            if let Some(len) = self.len.filter(|&len| self.received_bytes > len) {
                 return Err(self.damaged(format!("received more than the {len} bytes stated in the manifest")));
             }
-            on_progress(self.done);
+            on_progress(self.received_bytes);
         }
     }
 
-    fn is_whole(&self) -> bool {
-        self.len.is_none_or(|len| self.done == len)
+    fn is_complete(&self) -> bool {
+        self.len.is_none_or(|len| self.received_bytes == len)
     }
 
     async fn finish(self) -> Result<u64, DownloadError> {
@@ -122,7 +122,7 @@ impl<'a> Download<'a> {
             return Err(self.damaged(format!("the received data has the digest {found}")));
         }
         self.file.flush().await.map_err(DownloadError::Disk)?;
-        Ok(self.done)
+        Ok(self.received_bytes)
     }
 
     fn damaged(&self, reason: String) -> DownloadError {

@@ -22,7 +22,7 @@ use nix::unistd::{UnlinkatFlags, fchownat, linkat, symlinkat, unlinkat};
 use skep_host_files::removal::remove_tree_at;
 use tar::EntryType;
 
-use super::attributes::{self, Records};
+use super::attributes::{self, PaxRecords};
 
 /// The extended attributes that mark a directory as opaque: overlayfs then hides its content in
 /// lower layers. The second one is used if the first one cannot be set.
@@ -32,7 +32,7 @@ pub const OPAQUE: [&str; 2] = ["trusted.overlay.opaque", "user.overlay.opaque"];
 /// file.
 const FILE_LEN_MAX: u64 = 64 << 30;
 /// The maximum number of parts of a sparse file.
-const PARTS_MAX: u64 = 1 << 20;
+const SPARSE_PARTS_MAX: u64 = 1 << 20;
 /// Prefix of whiteouts: the entry `.wh.NAME` in a layer hides the file `NAME` of lower layers.
 const WHITEOUT: &str = ".wh.";
 /// Name of the entry that marks its directory as opaque.
@@ -46,7 +46,7 @@ const AUFS_PREFIX: &str = ".wh..wh.";
 pub struct UnpackOptions {
     /// Whether to return an error if a directory would replace another kind of file, or the other
     /// way round. An existing symlink to a directory is accepted where the archive has a directory.
-    pub keeps_kinds: bool,
+    pub no_overwrite_dir_non_dir: bool,
     /// User and group id of all unpacked files. `None` uses the owners in the archive.
     pub owner: Option<(u32, u32)>,
     /// Whether to leave out character and block devices.
@@ -57,7 +57,7 @@ pub struct UnpackOptions {
 /// this directory.
 pub(super) struct Unpacker {
     root: OwnedFd,
-    pub(super) placing: UnpackOptions,
+    pub(super) options: UnpackOptions,
     /// Whether the archive is a layer, in which entries with the prefix `.wh.` are whiteouts.
     pub(super) is_layer: bool,
     /// Whether the archive specifies owners. Otherwise, files belong to the user of this process.
@@ -73,7 +73,7 @@ impl Unpacker {
     pub(super) fn new(root: &Path) -> io::Result<Self> {
         Ok(Self {
             root: File::open(root)?.into(),
-            placing: UnpackOptions::default(),
+            options: UnpackOptions::default(),
             is_layer: false,
             has_owners: true,
             has_times: true,
@@ -82,7 +82,7 @@ impl Unpacker {
     }
 
     /// Creates the file that an entry describes. Replaces an existing file at the same path.
-    pub(super) fn create<R: Read>(&mut self, entry: &mut tar::Entry<'_, R>, records: &Records) -> io::Result<()> {
+    pub(super) fn create<R: Read>(&mut self, entry: &mut tar::Entry<'_, R>, records: &PaxRecords) -> io::Result<()> {
         let path = path_of(entry, records)?;
         // The entry describes the root directory, which already exists. Do not change it.
         let Some(name) = path.file_name() else { return Ok(()) };
@@ -92,18 +92,18 @@ impl Unpacker {
                 return Ok(());
             }
             if has_prefix(name, WHITEOUT) {
-                return self.hide(parent, name);
+                return self.apply_whiteout(parent, name);
             }
         }
         let kind = entry.header().entry_type();
-        if self.placing.skips_devices && matches!(kind, EntryType::Char | EntryType::Block) {
+        if self.options.skips_devices && matches!(kind, EntryType::Char | EntryType::Block) {
             return Ok(());
         }
         let parent = self.open_parent(parent)?;
         let is_dir = kind.is_dir() || (entry.header().as_ustar().is_none() && entry.path_bytes().ends_with(b"/"));
-        let was_whiteout = self.make_way(&path, &parent, name, is_dir)?;
+        let was_whiteout = self.remove_conflicting(&path, &parent, name, is_dir)?;
         let mode = Mode::from_bits_truncate(entry.header().mode()? & 0o7777);
-        let time = self.has_times.then(|| time_of(entry, records)).transpose()?;
+        let time = self.has_times.then(|| modification_time(entry, records)).transpose()?;
         if is_dir {
             match mkdirat(&parent, name, Mode::S_IRWXU) {
                 Err(Errno::EEXIST) => {}
@@ -135,7 +135,8 @@ impl Unpacker {
                 }
                 self.set_owner(&parent, name, entry, AtFlags::AT_SYMLINK_NOFOLLOW)?;
                 match fchmodat(&parent, name, mode, FchmodatFlags::NoFollowSymlink) {
-                    // Old kernels need /proc for this. The mode from the creation remains.
+                    // Old kernels need /proc to change a mode without following symlinks. Keep the
+                    // mode that `mknodat` set.
                     Err(Errno::EOPNOTSUPP) => {}
                     changed => changed?,
                 }
@@ -187,18 +188,18 @@ impl Unpacker {
             opened => return Ok(opened?),
         }
         let mut parent = self.open(Path::new(""), flags)?;
-        let mut so_far = PathBuf::new();
+        let mut prefix = PathBuf::new();
         for name in path {
-            so_far.push(name);
-            parent = match self.open(&so_far, flags) {
+            prefix.push(name);
+            parent = match self.open(&prefix, flags) {
                 Err(Errno::ENOENT) => {
                     mkdirat(&parent, name, Mode::from_bits_truncate(0o755))?;
-                    self.open(&so_far, flags)?
+                    self.open(&prefix, flags)?
                 }
-                Err(Errno::ENOTDIR) if self.make_way(&so_far, &parent, name, true)? => {
+                Err(Errno::ENOTDIR) if self.remove_conflicting(&prefix, &parent, name, true)? => {
                     mkdirat(&parent, name, Mode::from_bits_truncate(0o755))?;
                     set_opaque(&parent, name)?;
-                    self.open(&so_far, flags)?
+                    self.open(&prefix, flags)?
                 }
                 opened => opened?,
             };
@@ -208,7 +209,7 @@ impl Unpacker {
 
     /// Removes an existing file so that a new one can be created, unless both are directories.
     /// Returns whether the removed file was a whiteout.
-    fn make_way(&self, path: &Path, parent: &OwnedFd, name: &OsStr, is_dir: bool) -> io::Result<bool> {
+    fn remove_conflicting(&self, path: &Path, parent: &OwnedFd, name: &OsStr, is_dir: bool) -> io::Result<bool> {
         let old = match fstatat(parent, name, AtFlags::AT_SYMLINK_NOFOLLOW) {
             Err(Errno::ENOENT) => return Ok(false),
             found => found?,
@@ -217,7 +218,7 @@ impl Unpacker {
         if was_dir && is_dir {
             return Ok(false);
         }
-        if self.placing.keeps_kinds && was_dir != is_dir {
+        if self.options.no_overwrite_dir_non_dir && was_dir != is_dir {
             if is_dir && self.open(path, OFlag::O_DIRECTORY | OFlag::O_PATH).is_ok() {
                 return Ok(false);
             }
@@ -235,7 +236,7 @@ impl Unpacker {
 
     /// Applies a whiteout: hides a file of lower layers, or marks a directory as opaque. Files of
     /// this layer remain visible.
-    fn hide(&self, parent: &Path, marker: &OsStr) -> io::Result<()> {
+    fn apply_whiteout(&self, parent: &Path, marker: &OsStr) -> io::Result<()> {
         let parent = self.open_parent(parent)?;
         if marker == OPAQUE_MARKER {
             return set_opaque(&parent, OsStr::new("."));
@@ -255,7 +256,7 @@ impl Unpacker {
     /// Creates a hard link to `source`, the path of an earlier file in the archive. The path may be
     /// absolute, because kaniko writes such archives.
     fn link(&self, source: &Path, parent: &OwnedFd, name: &OsStr) -> io::Result<()> {
-        let source = inside(source).ok_or_else(|| leads_out(source))?;
+        let source = relative_to_root(source).ok_or_else(|| outside_root_error(source))?;
         let source_name = source.file_name().ok_or(io::ErrorKind::InvalidData)?;
         let source_parent = self.open(source.parent().unwrap_or_else(|| Path::new("")), OFlag::O_PATH)?;
         linkat(&source_parent, source_name, parent, name, AtFlags::empty()).map_err(|error| {
@@ -270,7 +271,7 @@ impl Unpacker {
         entry: &tar::Entry<'_, R>,
         flags: AtFlags,
     ) -> io::Result<()> {
-        let (uid, gid) = match self.placing.owner {
+        let (uid, gid) = match self.options.owner {
             Some(owner) => owner,
             None if self.has_owners => {
                 let id =
@@ -308,35 +309,35 @@ fn create_special(parent: &OwnedFd, name: &OsStr, header: &tar::Header, mode: Mo
 
 /// Returns the path of an entry relative to the root, without `.` and `..`. Returns an error if the
 /// path is outside the root.
-pub(super) fn path_of<R: Read>(entry: &tar::Entry<'_, R>, records: &Records) -> io::Result<PathBuf> {
+pub(super) fn path_of<R: Read>(entry: &tar::Entry<'_, R>, records: &PaxRecords) -> io::Result<PathBuf> {
     let path = match records.text("GNU.sparse.name") {
         Some(name) => name.into(),
         None => entry.path()?.into_owned(),
     };
-    inside(&path).ok_or_else(|| leads_out(&path))
+    relative_to_root(&path).ok_or_else(|| outside_root_error(&path))
 }
 
 /// Returns the length of the file that an entry describes, in bytes. Includes the holes of a sparse
 /// file.
-pub(super) fn len_of<R: Read>(entry: &tar::Entry<'_, R>, records: &Records) -> u64 {
+pub(super) fn len_of<R: Read>(entry: &tar::Entry<'_, R>, records: &PaxRecords) -> u64 {
     records.text("GNU.sparse.realsize").and_then(|len| len.parse().ok()).unwrap_or_else(|| entry.size())
 }
 
 /// Converts a path in an archive to a path relative to the root, without `.` and `..`. Returns
 /// `None` if it is outside the root.
-fn inside(path: &Path) -> Option<PathBuf> {
-    let mut inside = PathBuf::new();
+fn relative_to_root(path: &Path) -> Option<PathBuf> {
+    let mut relative_to_root = PathBuf::new();
     for part in path.components() {
         match part {
-            Component::Normal(name) => inside.push(name),
-            Component::ParentDir if !inside.pop() => return None,
+            Component::Normal(name) => relative_to_root.push(name),
+            Component::ParentDir if !relative_to_root.pop() => return None,
             _ => {}
         }
     }
-    Some(inside)
+    Some(relative_to_root)
 }
 
-fn leads_out(path: &Path) -> io::Error {
+fn outside_root_error(path: &Path) -> io::Error {
     let text = format!("{} is outside of the directory that the archive is unpacked to", path.display());
     io::Error::new(io::ErrorKind::InvalidInput, text)
 }
@@ -363,7 +364,7 @@ fn set_opaque(parent: &OwnedFd, name: &OsStr) -> io::Result<()> {
 
 /// Returns the modification time of a file. Only the extended header contains fractions of a
 /// second, so it is preferred.
-fn time_of<R: Read>(entry: &tar::Entry<'_, R>, records: &Records) -> io::Result<TimeSpec> {
+fn modification_time<R: Read>(entry: &tar::Entry<'_, R>, records: &PaxRecords) -> io::Result<TimeSpec> {
     if let Some(time) = records.text("mtime").and_then(|text| parse_time(&text)) {
         return Ok(time);
     }
@@ -385,13 +386,13 @@ fn parse_time(text: &str) -> Option<TimeSpec> {
 }
 
 /// Writes the content of an entry to a new file.
-fn write<R: Read>(entry: &mut tar::Entry<'_, R>, records: &Records, file: &mut File) -> io::Result<()> {
+fn write<R: Read>(entry: &mut tar::Entry<'_, R>, records: &PaxRecords, file: &mut File) -> io::Result<()> {
     let len = len_of(entry, records);
     if len > FILE_LEN_MAX {
         return Err(io::Error::new(io::ErrorKind::FileTooLarge, "a file of the archive is larger than 64 GiB"));
     }
     let is_complete = match (records.text("GNU.sparse.major").as_deref(), entry.header().entry_type()) {
-        (Some("1"), _) => return write_parts(entry, len, file),
+        (Some("1"), _) => return write_sparse(entry, len, file),
         (Some(_), _) => return Err(io::Error::other("this format of sparse files is not supported")),
         (None, EntryType::GNUSparse) => write_with_holes(entry, file)? == len,
         (None, _) => io::copy(entry, file)? == len,
@@ -419,7 +420,7 @@ fn write_with_holes(content: &mut impl Read, file: &File) -> io::Result<u64> {
 /// Writes a sparse file from an entry in the POSIX format. The entry's data starts with a list of
 /// the parts that are not holes: their number, then the offset and length of each. `len` is the
 /// length of the file including its holes.
-fn write_parts(content: &mut impl Read, len: u64, file: &mut File) -> io::Result<()> {
+fn write_sparse(content: &mut impl Read, len: u64, file: &mut File) -> io::Result<()> {
     let invalid = || io::Error::new(io::ErrorKind::InvalidData, "invalid list of a sparse file's parts");
     let mut list_len = 0_u64;
     let mut number = || -> io::Result<u64> {
@@ -437,7 +438,7 @@ fn write_parts(content: &mut impl Read, len: u64, file: &mut File) -> io::Result
     };
     let mut parts = Vec::new();
     let count = number()?;
-    if count > PARTS_MAX {
+    if count > SPARSE_PARTS_MAX {
         return Err(invalid());
     }
     for _ in 0..count {
@@ -479,7 +480,7 @@ mod tests {
         for (path, expected) in
             [("./a//b", Some("a/b")), ("/a", Some("a")), ("a/../b", Some("b")), ("./", Some("")), ("a/../../b", None)]
         {
-            assert_eq!(inside(Path::new(path)), expected.map(PathBuf::from), "{path}");
+            assert_eq!(relative_to_root(Path::new(path)), expected.map(PathBuf::from), "{path}");
         }
     }
 }

@@ -29,17 +29,17 @@ fn fuzz_image_documents() {
         if let Ok(config) = serde_json::from_slice::<ConfigBlob>(bytes) {
             check_encoding(&config);
             let platform = config.platform();
-            assert!(platform.os.is_empty() || platform.accepts(&platform.normal()), "{platform:?}");
+            assert!(platform.os.is_empty() || platform.accepts(&platform.normalized()), "{platform:?}");
         }
         if let Ok(image) = serde_json::from_slice::<Image>(bytes) {
             check_encoding(&image);
         }
         if let Ok(ManifestOrIndex { content: ManifestContent::Index(index), .. }) = serde_json::from_slice(bytes)
-            && let Ok(chosen) = manifest_fetch::choose("image", &Platform::own(), &index)
+            && let Ok(chosen) = manifest_fetch::select_variant("image", &Platform::host(), &index)
         {
-            assert!(chosen.platform.iter().all(|platform| Platform::own().accepts(platform)));
+            assert!(chosen.platform.iter().all(|platform| Platform::host().accepts(platform)));
         }
-        if let Some(document) = Document::as_it_came(bytes.to_vec(), &Digest::of(b""), &[]) {
+        if let Some(document) = Document::original_manifest(bytes.to_vec(), &Digest::of(b""), &[]) {
             assert_eq!(document.digest, Digest::of(bytes));
         }
     });
@@ -150,7 +150,8 @@ fn fuzz_image_archives() {
         let Ok(loaded) = loaded else { return };
         let ids =
             |loaded: &[(Image, Vec<String>)]| loaded.iter().map(|(image, _)| image.id.clone()).collect::<BTreeSet<_>>();
-        let saved = loaded.iter().map(|(image, _)| archive::Saved { variants: vec![image.clone()], tags: Vec::new() });
+        let saved =
+            loaded.iter().map(|(image, _)| archive::ImageToSave { variants: vec![image.clone()], tags: Vec::new() });
         let mut written = Vec::new();
         archive::save(&store, &saved.collect::<Vec<_>>(), &mut written).unwrap();
         let again = archive::load(&open("again"), written.as_slice(), &[]).unwrap();

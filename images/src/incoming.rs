@@ -20,7 +20,7 @@ pub(crate) struct IncomingLayer {
 
 impl IncomingLayer {
     pub(crate) fn create(store: &ImageStore) -> io::Result<Self> {
-        let dir = TempDir(store.incoming()?);
+        let dir = TempDir(store.create_staging_dir()?);
         let archive = TempFile(dir.0.with_extension("archive"));
         Ok(Self { dir, archive })
     }
@@ -32,7 +32,7 @@ impl IncomingLayer {
 
     /// Unpacks the complete archive and moves the layer into the store. Returns an error if the
     /// content does not have the digest `diff_id`.
-    pub(crate) async fn keep(
+    pub(crate) async fn commit(
         self,
         store: &Arc<ImageStore>,
         image: &str,
@@ -49,7 +49,7 @@ impl IncomingLayer {
             let (dir, archive) = (&self.dir.0, &self.archive.0);
             unpack::unpack(File::open(archive).map_err(disk)?, dir, &diff_id)?;
             let media_type = media_type(archive).map_err(disk)?.to_owned();
-            store.keep_layer(dir, archive, &LayerBlob { digest, media_type, size_bytes }, &diff_id).map_err(disk)
+            store.insert_layer(dir, archive, &LayerBlob { digest, media_type, size_bytes }, &diff_id).map_err(disk)
         });
         stored.await.map_err(|error| PullError::Disk { image: name, cause: io::Error::other(error) })?
     }

@@ -24,12 +24,12 @@ impl KeyedMutex {
     }
 
     /// Locks the mutex of `name`, waiting until it is free.
-    pub async fn take(&self, name: &str) -> KeyGuard {
+    pub async fn lock(&self, name: &str) -> KeyGuard {
         self.mutex(name).lock_owned().await
     }
 
     /// Locks the mutex of `name` if it is free, and returns `None` otherwise.
-    pub fn try_take(&self, name: &str) -> Option<KeyGuard> {
+    pub fn try_lock(&self, name: &str) -> Option<KeyGuard> {
         self.mutex(name).try_lock_owned().ok()
     }
 }
@@ -41,9 +41,9 @@ mod tests {
     #[tokio::test]
     async fn a_key_is_locked_by_one_holder_at_a_time() {
         let mutexes = KeyedMutex::default();
-        let first = mutexes.take("a").await;
-        assert!(mutexes.try_take("a").is_none() && mutexes.try_take("b").is_some());
+        let first = mutexes.lock("a").await;
+        assert!(mutexes.try_lock("a").is_none() && mutexes.try_lock("b").is_some());
         drop(first);
-        assert!(mutexes.try_take("a").is_some());
+        assert!(mutexes.try_lock("a").is_some());
     }
 }

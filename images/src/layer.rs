@@ -24,8 +24,8 @@ pub struct LayerBlob {
 
 impl LayerBlob {
     /// Returns the descriptor of the archive at `path`.
-    pub(crate) fn of(path: &Path) -> io::Result<Self> {
-        let mut hashed = Hashed { inner: io::sink(), hash: Sha256::new(), len: 0 };
+    pub(crate) fn from_file(path: &Path) -> io::Result<Self> {
+        let mut hashed = HashingWriter { inner: io::sink(), hash: Sha256::new(), len: 0 };
         io::copy(&mut File::open(path)?, &mut hashed)?;
         let media_type = media_type(path)?.to_owned();
         Ok(Self { digest: Digest::finish(hashed.hash), media_type, size_bytes: hashed.len })
@@ -38,7 +38,7 @@ pub(crate) const TAR_ZSTD: &str = "application/vnd.oci.image.layer.v1.tar+zstd";
 
 /// Packs a directory into a new uncompressed archive and returns the archive's descriptor.
 pub(crate) fn pack_into(archive: &Path, dir: &Path) -> io::Result<LayerBlob> {
-    let mut hashed = Hashed { inner: BufWriter::new(File::create(archive)?), hash: Sha256::new(), len: 0 };
+    let mut hashed = HashingWriter { inner: BufWriter::new(File::create(archive)?), hash: Sha256::new(), len: 0 };
     pack(dir, &mut hashed)?;
     hashed.inner.flush()?;
     Ok(LayerBlob { digest: Digest::finish(hashed.hash), media_type: TAR.into(), size_bytes: hashed.len })
@@ -56,13 +56,13 @@ pub(crate) fn media_type(path: &Path) -> io::Result<&'static str> {
 }
 
 /// A writer that computes the digest and length of the data passed to `inner`.
-pub(crate) struct Hashed<W> {
+pub(crate) struct HashingWriter<W> {
     pub(crate) inner: W,
     pub(crate) hash: Sha256,
     pub(crate) len: u64,
 }
 
-impl<W: Write> Write for Hashed<W> {
+impl<W: Write> Write for HashingWriter<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let len = self.inner.write(bytes)?;
         self.hash.update(&bytes[..len]);
@@ -223,7 +223,7 @@ mod tests {
     fn packed_layer_unpacks_to_the_same_files() {
         let top = tempfile::tempdir().unwrap();
         let store = ImageStore::open(&top.path().join("image")).unwrap();
-        let dir = store.incoming().unwrap();
+        let dir = store.create_staging_dir().unwrap();
         fs::create_dir(dir.join("sub")).unwrap();
         fs::write(dir.join("sub/file"), "text").unwrap();
         fs::hard_link(dir.join("sub/file"), dir.join("sub/same")).unwrap();

@@ -12,7 +12,7 @@ mod entries;
 mod incoming;
 pub mod keyed_mutex;
 pub mod layer;
-pub mod layers;
+pub mod layer_store;
 pub mod manifest;
 mod manifest_fetch;
 pub mod oci;
@@ -48,7 +48,7 @@ pub fn normalize(name: &str) -> Option<String> {
 }
 
 /// Returns the short form of an image id or digest: 12 hex digits.
-pub fn short(id: &str) -> &str {
+pub fn short_id(id: &str) -> &str {
     let hex = id.strip_prefix("sha256:").unwrap_or(id);
     &hex[..hex.len().min(12)]
 }
@@ -85,7 +85,7 @@ pub fn repository(name: &str) -> String {
 
 /// Returns the full name with its digest: `app:1@sha256:…` becomes
 /// `docker.io/library/app@sha256:…`. Returns `None` for a name without a digest.
-pub fn pinned(name: &str) -> Option<String> {
+pub fn name_with_digest(name: &str) -> Option<String> {
     let (bare, digest) = name.split_once('@')?;
     Some(format!("{}@{digest}", repository(bare)))
 }

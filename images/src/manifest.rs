@@ -28,10 +28,10 @@ impl Document {
         let layer =
             |blob: &LayerBlob| json!({"mediaType": blob.media_type, "digest": blob.digest, "size": blob.size_bytes});
         let config = json!({"mediaType": CONFIG, "digest": config_digest, "size": config_len});
-        Self::manifest_of(&config, &layers.iter().map(layer).collect::<Vec<_>>())
+        Self::manifest_from_descriptors(&config, &layers.iter().map(layer).collect::<Vec<_>>())
     }
 
-    pub(crate) fn manifest_of(config: &Value, layers: &[Value]) -> Self {
+    pub(crate) fn manifest_from_descriptors(config: &Value, layers: &[Value]) -> Self {
         let content = json!({"schemaVersion": 2, "mediaType": MANIFEST, "config": config, "layers": layers});
         Self::new(MANIFEST, content.to_string().into_bytes())
     }
@@ -42,7 +42,7 @@ impl Document {
 
     /// Returns the original manifest of an image, if it refers to this configuration and these
     /// layers.
-    pub(crate) fn as_it_came(bytes: Vec<u8>, config_digest: &Digest, layers: &[LayerBlob]) -> Option<Self> {
+    pub(crate) fn original_manifest(bytes: Vec<u8>, config_digest: &Digest, layers: &[LayerBlob]) -> Option<Self> {
         let content: Value = serde_json::from_slice(&bytes).ok()?;
         let listed = content["layers"].as_array()?.iter().map(|layer| layer["digest"].as_str());
         let is_same = listed.eq(layers.iter().map(|blob| Some(blob.digest.as_str())));

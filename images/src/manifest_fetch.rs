@@ -20,7 +20,7 @@ const ATTESTATIONS_MAX: usize = 100;
 /// A manifest or an index, with the registry that it was fetched from.
 pub(crate) struct FetchedManifest {
     pub(crate) manifest: ManifestOrIndex,
-    /// The original bytes.
+    /// The document exactly as the registry sent it.
     pub(crate) raw: Vec<u8>,
     pub(crate) client: RegistryClient,
 }
@@ -28,7 +28,7 @@ pub(crate) struct FetchedManifest {
 /// One variant of an image, with its attestations.
 pub(crate) struct SelectedVariant {
     pub(crate) manifest: ImageManifest,
-    /// The original bytes.
+    /// The manifest exactly as the registry sent it.
     pub(crate) raw: Vec<u8>,
     /// Each attestation's predicate type and content.
     pub(crate) statements: Vec<(String, Vec<u8>)>,
@@ -53,8 +53,8 @@ impl FetchedManifest {
             }
             ManifestContent::Index(index) => index,
         };
-        let own = Platform::own();
-        let entry = choose(image, platform.unwrap_or(&own), index)?;
+        let host = Platform::host();
+        let entry = select_variant(image, platform.unwrap_or(&host), index)?;
         let fetched = fetch_and_parse::<ManifestOrIndex>(&self.client, &entry.digest).await;
         let (variant, raw) = fetched.map_err(|error| PullError::from_registry(image, &error))?;
         let ManifestContent::Image(manifest) = variant.content else {
@@ -85,8 +85,8 @@ impl FetchedManifest {
     ) -> Result<Vec<(String, Vec<u8>)>, RegistryError> {
         let (manifest, _) = fetch_and_parse::<serde_json::Value>(&self.client, digest).await?;
         let mut statements = Vec::new();
-        let listed = manifest["layers"].as_array().into_iter().flatten().filter_map(Attestation::from_descriptor);
-        for one in listed.take(ATTESTATIONS_MAX) {
+        let descriptors = manifest["layers"].as_array().into_iter().flatten().filter_map(Attestation::from_descriptor);
+        for one in descriptors.take(ATTESTATIONS_MAX) {
             if one.size_bytes > *remaining_bytes as u64 {
                 tracing::info!(digest = %one.digest, bytes = one.size_bytes, "skipped an attestation that is too large");
                 continue;
@@ -110,7 +110,7 @@ async fn fetch_and_parse<T: DeserializeOwned>(
 }
 
 /// Returns the entry of an index that fits the platform `wanted` best.
-pub(crate) fn choose<'a>(
+pub(crate) fn select_variant<'a>(
     image: &str,
     wanted: &Platform,
     entries: &'a [Descriptor],

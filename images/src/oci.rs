@@ -9,7 +9,7 @@ use crate::platform::Platform;
 
 /// The document that a tag refers to.
 #[derive(Clone, Debug, Deserialize)]
-#[serde(try_from = "Fields")]
+#[serde(try_from = "RawManifestOrIndex")]
 pub struct ManifestOrIndex {
     pub(crate) media_type: Option<String>,
     pub(crate) content: ManifestContent,
@@ -47,20 +47,23 @@ impl Descriptor {
     }
 }
 
-/// The fields of both kinds of documents. With an untagged enum, parse errors would have no details.
+/// The fields of both manifests and indexes. With an untagged enum, parse errors would have no
+/// details.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Fields {
+struct RawManifestOrIndex {
     media_type: Option<String>,
     config: Option<Descriptor>,
     layers: Option<Vec<Descriptor>>,
     manifests: Option<Vec<Descriptor>>,
 }
 
-impl TryFrom<Fields> for ManifestOrIndex {
+impl TryFrom<RawManifestOrIndex> for ManifestOrIndex {
     type Error = &'static str;
 
-    fn try_from(Fields { media_type, config, layers, manifests }: Fields) -> Result<Self, Self::Error> {
+    fn try_from(
+        RawManifestOrIndex { media_type, config, layers, manifests }: RawManifestOrIndex,
+    ) -> Result<Self, Self::Error> {
         let content = match (config, manifests) {
             (Some(config), None) => {
                 ManifestContent::Image(ImageManifest { config, layers: layers.unwrap_or_default() })

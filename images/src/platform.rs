@@ -16,17 +16,17 @@ pub struct Platform {
     pub variant: String,
 }
 
-const SYSTEMS: [&str; 7] = ["linux", "windows", "darwin", "freebsd", "openbsd", "netbsd", "solaris"];
+const OPERATING_SYSTEMS: [&str; 7] = ["linux", "windows", "darwin", "freebsd", "openbsd", "netbsd", "solaris"];
 const ARCHITECTURES: [&str; 12] =
     ["amd64", "arm64", "arm", "386", "ppc64", "ppc64le", "s390x", "riscv64", "mips64", "mips64le", "loong64", "wasm"];
 
 /// The error for a string that is not a valid platform.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub enum UnknownPlatform {
-    #[error("{0:?}: unknown operating system or architecture: invalid argument; write it as {own}", own = Platform::own())]
-    Word(String),
-    #[error("{0:?} is an invalid component of {1:?}: letters, digits and _.- are meant, as in {own}", own = Platform::own())]
-    Component(String, String),
+pub enum ParsePlatformError {
+    #[error("{0:?}: unknown operating system or architecture: invalid argument; write it as {host}", host = Platform::host())]
+    UnknownName(String),
+    #[error("{0:?} is an invalid component of {1:?}: use letters, digits and _.-, as in {host}", host = Platform::host())]
+    InvalidComponent(String, String),
 }
 
 /// Returns this host's architecture as named in image manifests, such as `amd64`.
@@ -45,14 +45,14 @@ pub fn architecture() -> &'static str {
 impl Platform {
     /// Returns the platform of this host.
     #[must_use]
-    pub fn own() -> Self {
+    pub fn host() -> Self {
         Self { os: "linux".into(), architecture: architecture().into(), variant: String::new() }
     }
 
     /// Converts an architecture and its variant to their standard names: `armhf` becomes `arm` and
     /// `v7`. Returns `None` if the architecture is unknown.
-    fn of_architecture(name: &str, variant: &str) -> Option<(String, String)> {
-        let (name, meant) = match name.to_ascii_lowercase().as_str() {
+    fn normalize_architecture(name: &str, variant: &str) -> Option<(String, String)> {
+        let (name, standard_variant) = match name.to_ascii_lowercase().as_str() {
             "x86_64" | "x86-64" | "amd64" => ("amd64", if variant == "v1" { "" } else { variant }),
             "aarch64" | "arm64" => ("arm64", if matches!(variant, "8" | "v8") { "" } else { variant }),
             "i386" | "386" => ("386", variant),
@@ -61,14 +61,14 @@ impl Platform {
             "arm" => ("arm", if variant.is_empty() { "v7" } else { variant }),
             other => (*ARCHITECTURES.iter().find(|known| **known == other)?, variant),
         };
-        let is_number = meant.bytes().all(|byte| byte.is_ascii_digit()) && !meant.is_empty();
-        Some((name.into(), if is_number { format!("v{meant}") } else { meant.to_owned() }))
+        let is_number = standard_variant.bytes().all(|byte| byte.is_ascii_digit()) && !standard_variant.is_empty();
+        Some((name.into(), if is_number { format!("v{standard_variant}") } else { standard_variant.to_owned() }))
     }
 
     /// Returns the same platform with standard names: `linux/aarch64` becomes `linux/arm64`.
     #[must_use]
-    pub fn normal(&self) -> Self {
-        let (architecture, variant) = Self::of_architecture(&self.architecture, &self.variant)
+    pub fn normalized(&self) -> Self {
+        let (architecture, variant) = Self::normalize_architecture(&self.architecture, &self.variant)
             .unwrap_or_else(|| (self.architecture.clone(), self.variant.clone()));
         Self { os: self.os.to_ascii_lowercase(), architecture, variant }
     }
@@ -81,10 +81,10 @@ impl Platform {
     /// result is 1000, because the image may still run.
     #[must_use]
     pub fn rank(&self, offered: &Self) -> Option<u32> {
-        let (wanted, offered) = (self.normal(), offered.normal());
-        let version = |variant: &str, least: u32| {
+        let (wanted, offered) = (self.normalized(), offered.normalized());
+        let version = |variant: &str, baseline: u32| {
             let digits = variant.trim_start_matches('v').split('.').next().unwrap_or_default();
-            if variant.is_empty() { Some(least) } else { digits.parse::<u32>().ok() }
+            if variant.is_empty() { Some(baseline) } else { digits.parse::<u32>().ok() }
         };
         if offered.os.is_empty() || offered.architecture.is_empty() {
             return Some(1000);
@@ -95,12 +95,14 @@ impl Platform {
         let (name, other) = (wanted.architecture.as_str(), offered.architecture.as_str());
         match (name, other) {
             ("amd64", "386") => Some(100),
-            ("arm64", "arm") => version(&offered.variant, 7).filter(|&is| is <= 8).map(|is| 100 + 8 - is),
+            ("arm64", "arm") => {
+                version(&offered.variant, 7).filter(|&number| number <= 8).map(|number| 100 + 8 - number)
+            }
             _ if name != other => None,
             _ if wanted.variant == offered.variant => Some(0),
             ("amd64" | "arm64" | "arm", _) => {
-                let least = if name == "arm64" { 8 } else { 1 };
-                version(&wanted.variant, least)?.checked_sub(version(&offered.variant, least)?)
+                let baseline = if name == "arm64" { 8 } else { 1 };
+                version(&wanted.variant, baseline)?.checked_sub(version(&offered.variant, baseline)?)
             }
             _ => (wanted.variant.is_empty() || wanted.variant == offered.variant).then_some(0),
         }
@@ -111,7 +113,7 @@ impl Platform {
     /// # Errors
     ///
     /// Fails if one of them is not a platform.
-    pub fn parse_list(text: &str) -> Result<Vec<Self>, UnknownPlatform> {
+    pub fn parse_list(text: &str) -> Result<Vec<Self>, ParsePlatformError> {
         let mut platforms = Vec::new();
         for part in text.split(',').filter(|part| !part.is_empty()) {
             let platform = part.parse()?;
@@ -130,22 +132,22 @@ impl Platform {
 }
 
 impl FromStr for Platform {
-    type Err = UnknownPlatform;
+    type Err = ParsePlatformError;
 
     /// Parses `OS[/ARCHITECTURE[/VARIANT]]` or `ARCHITECTURE`. The default operating system is
     /// `linux`, and the default architecture is this host's.
-    fn from_str(text: &str) -> Result<Self, UnknownPlatform> {
-        let unknown = || UnknownPlatform::Word(text.to_owned());
+    fn from_str(text: &str) -> Result<Self, ParsePlatformError> {
+        let unknown = || ParsePlatformError::UnknownName(text.to_owned());
         let parts: Vec<&str> = text.split('/').collect();
-        let is_plain = |part: &&str| {
+        let is_valid = |part: &&str| {
             !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte))
         };
-        if let Some(part) = parts.iter().find(|part| !is_plain(part)) {
-            return Err(UnknownPlatform::Component((*part).to_owned(), text.to_owned()));
+        if let Some(part) = parts.iter().find(|part| !is_valid(part)) {
+            return Err(ParsePlatformError::InvalidComponent((*part).to_owned(), text.to_owned()));
         }
         let system = |name: &str| {
             let name = if name.eq_ignore_ascii_case("macos") { "darwin".into() } else { name.to_ascii_lowercase() };
-            SYSTEMS.contains(&name.as_str()).then_some(name)
+            OPERATING_SYSTEMS.contains(&name.as_str()).then_some(name)
         };
         let (os, name, variant) = match parts.as_slice() {
             [one] => match system(one) {
@@ -157,7 +159,7 @@ impl FromStr for Platform {
             [os, name, variant] => (system(os).unwrap_or_else(|| os.to_ascii_lowercase()), *name, *variant),
             _ => return Err(unknown()),
         };
-        let known = Self::of_architecture(name, variant);
+        let known = Self::normalize_architecture(name, variant);
         let other = (parts.len() > 1).then(|| (name.to_ascii_lowercase(), variant.to_owned()));
         let (architecture, variant) = known.or(other).ok_or_else(unknown)?;
         Ok(Self { os, architecture, variant })
@@ -191,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn platforms_are_read_by_all_their_names() {
+    fn platform_aliases_are_normalized() {
         for (text, full) in [
             ("linux/aarch64", "linux/arm64"),
             ("linux/arm64/v8", "linux/arm64"),
@@ -205,14 +207,14 @@ mod tests {
         ] {
             assert_eq!(platform(text).to_string(), full);
         }
-        assert_eq!(platform("linux"), Platform::own());
+        assert_eq!(platform("linux"), Platform::host());
         for wrong in ["", "plan9", "sparc64", "linux/amd64/v1/x", "linux/amd64/", "/", "linux/a b"] {
             assert!(wrong.parse::<Platform>().is_err(), "{wrong:?}");
         }
     }
 
     #[test]
-    fn of_several_variants_the_newest_that_runs_is_taken() {
+    fn newest_compatible_variant_is_selected() {
         let offered = ["linux/arm/v5", "linux/arm/v6", "linux/386", "linux/amd64", "linux/arm64"].map(platform);
         let chosen = |wanted: &str| best(&platform(wanted), &offered, |one| Some(one.clone())).map(Platform::to_string);
         assert_eq!(chosen("linux/arm/v7").as_deref(), Some("linux/arm/v6"));

@@ -45,7 +45,7 @@ const REPORT_EVERY_BYTES: u64 = 512 << 10;
 const CONFIG_LEN_MAX: usize = 16 << 20;
 
 /// Pulls and pushes images for one engine.
-pub struct Puller {
+pub struct ImageTransfer {
     pub(super) config: ArcSwap<RegistryConfig>,
     pub(super) store: Arc<ImageStore>,
     /// Locks for layers that are being downloaded, so that concurrent pulls download each layer
@@ -55,15 +55,15 @@ pub struct Puller {
     pub partial_layers: PartialLayers,
 }
 
-impl std::fmt::Debug for Puller {
+impl std::fmt::Debug for ImageTransfer {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Puller").finish_non_exhaustive()
+        f.debug_struct("ImageTransfer").finish_non_exhaustive()
     }
 }
 
 /// The manifest or index that an image name refers to.
 #[derive(Clone, Debug)]
-pub struct Resolved {
+pub struct ResolvedImage {
     /// The digest of the manifest or index.
     pub digest: String,
     pub media_type: String,
@@ -72,9 +72,9 @@ pub struct Resolved {
     pub platforms: Vec<Platform>,
 }
 
-impl Resolved {
-    /// `len` is the length of the document in bytes. `platform` is the image's platform, if the
-    /// document is not an index.
+impl ResolvedImage {
+    /// Summarizes a document of `len` bytes. `platform` is the image's platform, if the document is
+    /// not an index.
     pub fn new(digest: String, len: usize, document: &ManifestOrIndex, platform: Option<Platform>) -> Self {
         let (default_type, platforms) = match &document.content {
             ManifestContent::Index(entries) => (INDEX, entries.iter().filter_map(Descriptor::platform).collect()),
@@ -85,7 +85,7 @@ impl Resolved {
     }
 }
 
-impl Puller {
+impl ImageTransfer {
     pub fn new(config: RegistryConfig, store: Arc<ImageStore>) -> Self {
         Self {
             config: ArcSwap::from_pointee(config),
@@ -104,8 +104,8 @@ impl Puller {
         self.config.load().image_upload_rate
     }
 
-    pub(crate) fn uploads_at_once(&self) -> usize {
-        self.config.load().uploads_at_once
+    pub(crate) fn max_concurrent_uploads(&self) -> usize {
+        self.config.load().max_concurrent_uploads
     }
 
     /// Returns the first successful result of `request`. For an image on Docker Hub, tries the
@@ -133,7 +133,7 @@ impl Puller {
     }
 
     /// Returns the manifest or index that `image` refers to, without pulling the image.
-    pub async fn resolve(&self, image: &str, credentials: &Credentials) -> Result<Resolved, PullError> {
+    pub async fn resolve(&self, image: &str, credentials: &Credentials) -> Result<ResolvedImage, PullError> {
         let FetchedManifest { manifest, raw, client } = self.manifest(image, credentials).await?;
         let platform = match &manifest.content {
             ManifestContent::Index(_) => None,
@@ -141,7 +141,7 @@ impl Puller {
                 Some(fetch_config(image, &client, &manifest.config).await?.0.platform())
             }
         };
-        Ok(Resolved::new(Digest::of(&raw).into(), raw.len(), &manifest, platform))
+        Ok(ResolvedImage::new(Digest::of(&raw).into(), raw.len(), &manifest, platform))
     }
 
     /// Returns all tags of a repository, from the first mirror or registry that has it.
@@ -184,25 +184,25 @@ impl Puller {
         }
         let layers = manifest.layers.iter().zip(&config.rootfs.diff_ids).filter(|_| !is_stored);
         futures::stream::iter(layers.map(Ok))
-            .try_for_each_concurrent(self.config.load().downloads_at_once, |(layer, diff_id)| {
+            .try_for_each_concurrent(self.config.load().max_concurrent_downloads, |(layer, diff_id)| {
                 self.layer(image, &client, layer, diff_id, progress)
             })
             .await?;
         let tags = reference.digest().is_none().then(|| super::normalize(image)).flatten().into_iter().collect();
         let digests = BTreeSet::from([format!("{}@{digest}", super::repository(image))]);
         let store = self.store.clone();
-        let kept = tokio::task::spawn_blocking(move || {
-            let kept = store.keep_config(&raw, tags, digests)?;
-            store.keep_manifest(&kept.id, &raw_manifest)?;
-            store.attest(&kept.id, statements)?;
-            store.keep_root(&raw_root)?;
-            Ok(kept)
+        let stored = tokio::task::spawn_blocking(move || {
+            let stored = store.insert_image(&raw, tags, digests)?;
+            store.save_manifest(&stored.id, &raw_manifest)?;
+            store.set_attestations(&stored.id, statements)?;
+            store.save_root_document(&raw_root)?;
+            Ok(stored)
         });
-        let kept = kept.await.map_err(std::io::Error::other).flatten();
-        kept.map_err(|cause| PullError::Disk { image: image.to_owned(), cause })
+        let stored = stored.await.map_err(std::io::Error::other).flatten();
+        stored.map_err(|cause| PullError::Disk { image: image.to_owned(), cause })
     }
 
-    /// Returns whether a layer is stored and undamaged. The check can take a while.
+    /// Returns whether a layer is stored and undamaged. May read the layer's whole archive.
     pub(super) async fn has_layer(&self, diff_id: &Digest) -> bool {
         let (store, diff_id) = (self.store.clone(), diff_id.clone());
         tokio::task::spawn_blocking(move || store.has_layer(&diff_id)).await.unwrap_or(false)
@@ -217,14 +217,14 @@ impl Puller {
         progress: &mpsc::Sender<PullProgress>,
     ) -> Result<(), PullError> {
         let digest = layer.digest.clone();
-        let id = super::short(&digest).to_owned();
+        let id = super::short_id(&digest).to_owned();
         // Ignore errors: the pull continues if the client has disconnected.
         let step = |status: &str, bytes| PullProgress { id: id.clone(), status: status.to_owned(), bytes };
         let report = |status: &str| drop(progress.try_send(step(status, None)));
         if !self.has_layer(diff_id).await {
             report("Pulling fs layer");
         }
-        let _turn = self.layer_locks.take(diff_id).await;
+        let _guard = self.layer_locks.lock(diff_id).await;
         if self.has_layer(diff_id).await {
             report("Already exists");
             return Ok(());
@@ -246,7 +246,7 @@ impl Puller {
             other => PullError::from_registry(image, &other),
         })?;
         report("Download complete");
-        incoming.keep(&self.store, image, digest, size_bytes, diff_id).await?;
+        incoming.commit(&self.store, image, digest, size_bytes, diff_id).await?;
         report("Pull complete");
         Ok(())
     }

@@ -15,7 +15,7 @@ pub enum PullError {
     Registry { image: String, reason: String },
     /// The registry has no such image, or denies access to it.
     #[error("cannot pull image {image:?}: {reason}")]
-    Absent { image: String, reason: String },
+    NotFound { image: String, reason: String },
     /// The image could not be fetched from other nodes.
     #[error("cannot get image {image:?} from other nodes: {reason}")]
     Peers { image: String, reason: String },
@@ -56,6 +56,6 @@ impl PullError {
             }
             _ => return Self::from_registry(image, error),
         };
-        Self::Absent { image: image.to_owned(), reason }
+        Self::NotFound { image: image.to_owned(), reason }
     }
 }

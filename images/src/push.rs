@@ -19,27 +19,27 @@ use tokio::sync::mpsc;
 
 use crate::credentials::Credentials;
 use crate::digest::Digest;
-use crate::layer::{self, Hashed, LayerBlob};
+use crate::layer::{self, HashingWriter, LayerBlob};
 use crate::manifest::Document;
-use crate::pull::{PullProgress, Puller};
+use crate::pull::{ImageTransfer, PullProgress};
 use crate::pull_error::PullError;
 use crate::registry::{Access, RegistryClient, RegistryError};
 use crate::store::{Image, ImageStore};
 use crate::variant::Variant;
 
 /// The compression level of layers. Higher levels take much longer and save little space.
-const LEVEL: Compression = Compression::new(3);
+const COMPRESSION_LEVEL: Compression = Compression::new(3);
 
 /// The result of a push.
 #[derive(Clone, Debug)]
-pub struct Pushed {
+pub struct PushResult {
     pub tag: String,
     /// The digest of the manifest or index.
     pub digest: String,
     pub size_bytes: u64,
 }
 
-impl Puller {
+impl ImageTransfer {
     /// Pushes images to the registry and repository in `name`: a single image, or the variants of
     /// one image together with their index.
     pub async fn push(
@@ -49,7 +49,7 @@ impl Puller {
         name: &str,
         credentials: &Credentials,
         progress: &mpsc::Sender<PullProgress>,
-    ) -> Result<Pushed, PullError> {
+    ) -> Result<PushResult, PullError> {
         let reference: Reference = name.parse().map_err(|_| PullError::Name(name.to_owned()))?;
         let disk = |cause| PullError::Disk { image: name.to_owned(), cause };
         let failed = |reason| PullError::Push { image: name.to_owned(), reason };
@@ -57,28 +57,29 @@ impl Puller {
             RegistryClient::connect(&self.config.load_full(), &reference, None, Access::Push, credentials).await;
         let client = client.map_err(|error| failed(with_causes(&error)))?;
         let tag = reference.tag().unwrap_or("latest").to_owned();
-        let push = Push { puller: self, store, client, reference };
+        let push = RepositoryPush { transfer: self, store, client, reference };
         let mut variants = Vec::new();
         for image in images {
             variants.push(push.image(image, progress).await.map_err(failed)?);
         }
-        let whole = Document::whole(&variants);
-        let attestation_manifests = variants.iter().filter_map(|variant| Some(&variant.attested.as_ref()?.manifest));
+        let root = Document::root(&variants);
+        let attestation_manifests =
+            variants.iter().filter_map(|variant| Some(&variant.attestation_manifest.as_ref()?.manifest));
         let parts = variants.iter().map(|variant| &variant.manifest).chain(attestation_manifests);
-        for part in parts.filter(|part| part.digest != whole.digest) {
+        for part in parts.filter(|part| part.digest != root.digest) {
             push.manifest(&part.digest, part).await.map_err(failed)?;
         }
-        push.manifest(push.reference.digest().unwrap_or(&tag), &whole).await.map_err(failed)?;
-        store.keep_root(&whole.bytes).map_err(disk)?;
+        push.manifest(push.reference.digest().unwrap_or(&tag), &root).await.map_err(failed)?;
+        store.save_root_document(&root.bytes).map_err(disk)?;
         for image in images {
             // The image may have lost tags or been deleted during the upload.
             let Some(mut known) = store.find(&image.id) else { continue };
-            let published = format!("{}@{}", super::repository(name), whole.digest);
+            let published = format!("{}@{}", super::repository(name), root.digest);
             known.unpublished.remove(&published);
             known.digests.insert(published);
-            store.keep(known).map_err(disk)?;
+            store.save_record(known).map_err(disk)?;
         }
-        Ok(Pushed { tag, digest: whole.digest.into(), size_bytes: whole.bytes.len() as u64 })
+        Ok(PushResult { tag, digest: root.digest.into(), size_bytes: root.bytes.len() as u64 })
     }
 
     /// Verifies credentials with a registry.
@@ -103,14 +104,14 @@ impl Puller {
 }
 
 /// A push to one repository.
-struct Push<'a> {
-    puller: &'a Puller,
+struct RepositoryPush<'a> {
+    transfer: &'a ImageTransfer,
     store: &'a ImageStore,
     client: RegistryClient,
     reference: Reference,
 }
 
-impl Push<'_> {
+impl RepositoryPush<'_> {
     /// Pushes an image's layers, configuration and attestations. Returns its index entry, but does
     /// not push its manifest.
     async fn image(&self, image: &Image, progress: &mpsc::Sender<PullProgress>) -> Result<Variant, String> {
@@ -119,20 +120,20 @@ impl Push<'_> {
         })?;
         let known = self.store.list();
         let push = |diff_id| {
-            let sources = sources(&known, diff_id, &self.reference);
-            push_layer(self.store, &self.client, sources, diff_id, progress)
+            let mount_sources = mount_sources(&known, diff_id, &self.reference);
+            push_layer(self.store, &self.client, mount_sources, diff_id, progress)
         };
         let pushes: Vec<BoxFuture<'_, _>> = image.layers.iter().map(|diff_id| push(diff_id).boxed()).collect();
-        let pushed = futures::stream::iter(pushes).buffered(self.puller.uploads_at_once()).try_collect();
+        let pushed = futures::stream::iter(pushes).buffered(self.transfer.max_concurrent_uploads()).try_collect();
         let _: Vec<LayerBlob> = pushed.await?;
         self.blob(&image.id, config).await?;
         // The manifest must be created after the upload, because the upload compresses the layers.
         let variant = self.store.variant(image).map_err(|error| error.to_string())?;
-        if let Some(attested) = &variant.attested {
+        if let Some(attestation_manifest) = &variant.attestation_manifest {
             for one in &image.attestations {
                 self.blob(&one.digest, self.store.statement(one).map_err(|error| error.to_string())?).await?;
             }
-            let (digest, config) = attested.config.clone();
+            let (digest, config) = attestation_manifest.config.clone();
             self.blob(&digest, config).await?;
         }
         Ok(variant)
@@ -153,20 +154,20 @@ impl Push<'_> {
 
 /// Returns other repositories of the same registry that contain a layer, from which it can be
 /// mounted.
-fn sources(images: &[Image], diff_id: &Digest, to: &Reference) -> Vec<Reference> {
-    let with_it = images.iter().filter(|image| image.layers.contains(diff_id));
-    let parsed = with_it.flat_map(|image| &image.digests).filter_map(|digest| digest.parse::<Reference>().ok());
+fn mount_sources(images: &[Image], diff_id: &Digest, to: &Reference) -> Vec<Reference> {
+    let with_layer = images.iter().filter(|image| image.layers.contains(diff_id));
+    let parsed = with_layer.flat_map(|image| &image.digests).filter_map(|digest| digest.parse::<Reference>().ok());
     parsed.filter(|other| other.registry() == to.registry() && other.repository() != to.repository()).collect()
 }
 
 async fn push_layer(
     store: &ImageStore,
     client: &RegistryClient,
-    sources: Vec<Reference>,
+    mount_sources: Vec<Reference>,
     diff_id: &Digest,
     progress: &mpsc::Sender<PullProgress>,
 ) -> Result<LayerBlob, String> {
-    let id = super::short(diff_id).to_owned();
+    let id = super::short_id(diff_id).to_owned();
     // Ignore errors: the push continues if the client has disconnected.
     let report = |status: String| drop(progress.try_send(PullProgress { id: id.clone(), status, bytes: None }));
     report("Preparing".into());
@@ -175,7 +176,7 @@ async fn push_layer(
         report("Layer already exists".into());
         return Ok(blob);
     }
-    for source in sources {
+    for source in mount_sources {
         if client.try_mount_blob(&blob.digest, source.repository()).await {
             report(format!("Mounted from {}", source.repository()));
             return Ok(blob);
@@ -199,19 +200,19 @@ pub async fn compressed(store: &ImageStore, diff_id: &Digest) -> io::Result<(Pat
     if blob.media_type != layer::TAR {
         return Ok((path, blob));
     }
-    let dir = store.incoming()?;
+    let dir = store.create_staging_dir()?;
     let archive = dir.with_extension("archive");
     let (from, into) = (path.clone(), archive.clone());
     let blob = tokio::task::spawn_blocking(move || compress(&from, &into)).await.map_err(io::Error::other)??;
     std::fs::remove_dir(dir)?;
-    store.keep_blob(&archive, &blob, diff_id)?;
+    store.replace_blob(&archive, &blob, diff_id)?;
     Ok((path, blob))
 }
 
 fn compress(from: &Path, into: &Path) -> io::Result<LayerBlob> {
     let archive = File::open(from)?;
-    let level = if is_compressible(&archive)? { LEVEL } else { Compression::none() };
-    let hashed = Hashed { inner: File::create(into)?, hash: Sha256::new(), len: 0 };
+    let level = if is_compressible(&archive)? { COMPRESSION_LEVEL } else { Compression::none() };
+    let hashed = HashingWriter { inner: File::create(into)?, hash: Sha256::new(), len: 0 };
     let mut encoder = GzEncoder::new(hashed, level);
     io::copy(&mut io::BufReader::with_capacity(1 << 20, archive), &mut encoder)?;
     let hashed = encoder.finish()?;
@@ -227,7 +228,7 @@ fn is_compressible(archive: &File) -> io::Result<bool> {
     if distance < SAMPLE_LEN {
         return Ok(true);
     }
-    let mut encoder = GzEncoder::new(Vec::new(), LEVEL);
+    let mut encoder = GzEncoder::new(Vec::new(), COMPRESSION_LEVEL);
     let mut sample = [0; SAMPLE_LEN as usize];
     for index in 0..SAMPLES {
         archive.read_exact_at(&mut sample, index * distance)?;
@@ -257,11 +258,11 @@ mod tests {
         let name = format!("{}/app:1", crate::registry::tests::serve(|_| ("200".into(), vec![])));
         let [old, new] = ["old", "new"].map(|author| {
             let config = serde_json::json!({"author": author, "rootfs": {}}).to_string();
-            store.keep_config(config.as_bytes(), [name.clone()].into(), [].into()).unwrap()
+            store.insert_image(config.as_bytes(), [name.clone()].into(), [].into()).unwrap()
         });
-        let puller = Puller::new(crate::pull::RegistryConfig::default(), store.clone());
+        let transfer = ImageTransfer::new(crate::pull::RegistryConfig::default(), store.clone());
         let (progress, _) = mpsc::channel(1);
-        puller.push(&store, &[old], &name, &Credentials::Anonymous, &progress).await.unwrap();
+        transfer.push(&store, &[old], &name, &Credentials::Anonymous, &progress).await.unwrap();
         assert_eq!(store.find(&name).unwrap().id, new.id);
     }
 }

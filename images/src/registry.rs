@@ -139,8 +139,8 @@ impl RegistryClient {
         self.send(Method::GET, self.url(&format!("blobs/{digest}")), &range).await
     }
 
-    /// Returns whether the repository has a blob. Any error status counts as "no", because a
-    /// response to `HEAD` has no message, and the upload that follows reports the error with one.
+    /// Returns whether the repository has a blob. Any error status counts as "no": a response to
+    /// `HEAD` has no error message, so the subsequent upload reports the error instead.
     pub(crate) async fn has_blob(&self, digest: &Digest) -> Result<bool, RegistryError> {
         match self.send(Method::HEAD, self.url(&format!("blobs/{digest}")), &|request| request).await {
             Ok(_) => Ok(true),
@@ -250,7 +250,7 @@ fn http_client(config: &RegistryConfig, host: &str) -> Result<reqwest::Client, R
         .tls_backend_preconfigured(tls);
     let proxies = &config.proxies;
     // Like dockerd, never use a proxy for loopback addresses: it would connect to its own host.
-    let direct = format!("localhost,127.0.0.0/8,::1,{}", proxies.none_for.as_deref().unwrap_or_default());
+    let direct = format!("localhost,127.0.0.0/8,::1,{}", proxies.no_proxy.as_deref().unwrap_or_default());
     for proxy in proxies.http.iter().map(Proxy::http).chain(proxies.https.iter().map(Proxy::https)) {
         client = client.proxy(proxy?.no_proxy(NoProxy::from_string(direct.trim_end_matches(','))));
     }

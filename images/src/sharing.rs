@@ -29,10 +29,10 @@ use skep_api::with_causes;
 
 use crate::digest::Digest;
 use crate::incoming::IncomingLayer;
-use crate::manifest_fetch::choose;
+use crate::manifest_fetch::select_variant;
 use crate::oci::{Descriptor, ImageManifest, ManifestContent, ManifestOrIndex};
 use crate::platform::Platform;
-use crate::pull::Puller;
+use crate::pull::ImageTransfer;
 use crate::store::{ConfigBlob, Image, ImageDocuments, ImageStore};
 pub(crate) use partial::PartialLayers;
 use partial::{LAYER_LEN_MAX, PartialLayer, read_piece};
@@ -45,15 +45,15 @@ pub use pieces::PieceSet;
 /// shared. Typical ones have a few kilobytes.
 pub const DOCUMENTS_LEN_MAX: usize = 4 << 20;
 /// The number of nodes from which an image's documents are requested in parallel.
-const ASKED_AT_ONCE: usize = 8;
+const CONCURRENT_LOOKUPS_MAX: usize = 8;
 /// A node that does not send an image's documents within this time counts as not having it.
-pub const DOCUMENTS_LIMIT: Duration = Duration::from_secs(5);
+pub const DOCUMENTS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The reply to a request for a piece of a layer.
 #[derive(Debug)]
 pub struct LayerPiece {
     /// The pieces that the node has.
-    pub held: PieceSet,
+    pub available: PieceSet,
     /// The requested piece. `None` if the node does not have it, or is too busy to send it.
     pub data: Option<Vec<u8>>,
 }
@@ -87,7 +87,7 @@ impl std::fmt::Debug for PeerPull<'_> {
 }
 
 /// The verified documents that describe an image for this host's platform.
-struct Description {
+struct VerifiedDocuments {
     /// The index, or the manifest if there is no index.
     root: Vec<u8>,
     manifest: Vec<u8>,
@@ -96,7 +96,7 @@ struct Description {
     is_unpublished: bool,
 }
 
-impl Description {
+impl VerifiedDocuments {
     /// Finds the image with the digest `root` among documents from another node. Returns the reason
     /// if some are missing or invalid.
     fn find(image: &str, root: &Digest, received: ImageDocuments) -> Result<Self, String> {
@@ -109,7 +109,7 @@ impl Description {
         let manifest = match serde_json::from_slice::<ManifestOrIndex>(&root).map_err(invalid)?.content {
             ManifestContent::Image(_) => root.clone(),
             ManifestContent::Index(index) => {
-                let entry = choose(image, &Platform::own(), &index).map_err(|error| error.to_string())?;
+                let entry = select_variant(image, &Platform::host(), &index).map_err(|error| error.to_string())?;
                 take(&entry.digest)?
             }
         };
@@ -127,15 +127,15 @@ impl Description {
     }
 }
 
-impl Puller {
+impl ImageTransfer {
     /// Fetches an image from other nodes, for this host's platform.
     pub async fn pull_from_peers(&self, pull: PeerPull<'_>) -> Result<Image, PullError> {
         let failed = |reason| PullError::Peers { image: pull.image.to_owned(), reason };
         let digest = pull.image.split_once('@').and_then(|(_, digest)| digest.parse().ok());
         let digest: Digest = digest.ok_or_else(|| PullError::Name(pull.image.to_owned()))?;
-        let description = find_description(&pull, &digest).await.map_err(failed)?;
+        let verified = fetch_documents(&pull, &digest).await.map_err(failed)?;
         let mut missing: Vec<&SharedLayer> = Vec::new();
-        for layer in &description.layers {
+        for layer in &verified.layers {
             if !missing.contains(&layer) && !self.has_layer(&layer.diff_id).await {
                 missing.push(layer);
             }
@@ -149,24 +149,24 @@ impl Puller {
             (pull.on_progress)((before + len).min(total), total);
         };
         futures::stream::iter(missing.into_iter().map(Ok))
-            .try_for_each_concurrent(self.config.load().downloads_at_once, |layer| {
+            .try_for_each_concurrent(self.config.load().max_concurrent_downloads, |layer| {
                 self.fetch_layer(&pull, layer, &on_received)
             })
             .await?;
         let name = format!("{}@{digest}", super::repository(pull.image));
-        let unpublished = description.is_unpublished.then(|| name.clone());
+        let unpublished = verified.is_unpublished.then(|| name.clone());
         let store = self.store.clone();
-        let kept = tokio::task::spawn_blocking(move || {
-            let mut image = store.keep_config(&description.config, BTreeSet::new(), BTreeSet::new())?;
-            store.keep_manifest(&image.id, &description.manifest)?;
-            store.keep_root(&description.root)?;
+        let stored = tokio::task::spawn_blocking(move || {
+            let mut image = store.insert_image(&verified.config, BTreeSet::new(), BTreeSet::new())?;
+            store.save_manifest(&image.id, &verified.manifest)?;
+            store.save_root_document(&verified.root)?;
             image.digests.insert(name);
             image.unpublished.extend(unpublished);
-            store.keep(image.clone())?;
+            store.save_record(image.clone())?;
             Ok(image)
         });
-        let kept = kept.await.map_err(io::Error::other).flatten();
-        kept.map_err(|cause| PullError::Disk { image: pull.image.to_owned(), cause })
+        let stored = stored.await.map_err(io::Error::other).flatten();
+        stored.map_err(|cause| PullError::Disk { image: pull.image.to_owned(), cause })
     }
 
     async fn fetch_layer(
@@ -175,7 +175,7 @@ impl Puller {
         layer: &SharedLayer,
         on_received: &(dyn Fn(u64) + Sync),
     ) -> Result<(), PullError> {
-        let _turn = self.layer_locks.take(&layer.diff_id).await;
+        let _guard = self.layer_locks.lock(&layer.diff_id).await;
         if self.has_layer(&layer.diff_id).await {
             return Ok(());
         }
@@ -188,16 +188,16 @@ impl Puller {
             LayerError::Disk(cause) => disk(cause),
             other => PullError::Peers { image: pull.image.to_owned(), reason: with_causes(&other) },
         })?;
-        incoming.keep(&self.store, pull.image, layer.digest.clone(), layer.size_bytes, &layer.diff_id).await
+        incoming.commit(&self.store, pull.image, layer.digest.clone(), layer.size_bytes, &layer.diff_id).await
     }
 }
 
 /// Returns the description of an image from the first node that sends a valid one.
-async fn find_description(pull: &PeerPull<'_>, digest: &Digest) -> Result<Description, String> {
-    let ask = |peer: &Arc<dyn ImagePeer>| {
+async fn fetch_documents(pull: &PeerPull<'_>, digest: &Digest) -> Result<VerifiedDocuments, String> {
+    let query_peer = |peer: &Arc<dyn ImagePeer>| {
         let peer = peer.clone();
         async move {
-            let received = match tokio::time::timeout(DOCUMENTS_LIMIT, peer.documents(digest)).await {
+            let received = match tokio::time::timeout(DOCUMENTS_TIMEOUT, peer.documents(digest)).await {
                 Ok(Ok(received)) if received.documents.is_empty() => return None,
                 Ok(Ok(received)) => received,
                 Ok(Err(reason)) => {
@@ -206,16 +206,17 @@ async fn find_description(pull: &PeerPull<'_>, digest: &Digest) -> Result<Descri
                 }
                 Err(_) => return None,
             };
-            let found = Description::find(pull.image, digest, received);
-            Some(found.map_err(|reason| format!("node {} sent an unusable description: {reason}", peer.name())))
+            let found = VerifiedDocuments::find(pull.image, digest, received);
+            Some(found.map_err(|reason| format!("node {} sent invalid image metadata: {reason}", peer.name())))
         }
     };
-    let asked: Vec<BoxFuture<'_, _>> = pull.peers.iter().map(|peer| Box::pin(ask(peer)) as BoxFuture<'_, _>).collect();
-    let mut replies = futures::stream::iter(asked).buffer_unordered(ASKED_AT_ONCE);
+    let queries: Vec<BoxFuture<'_, _>> =
+        pull.peers.iter().map(|peer| Box::pin(query_peer(peer)) as BoxFuture<'_, _>).collect();
+    let mut replies = futures::stream::iter(queries).buffer_unordered(CONCURRENT_LOOKUPS_MAX);
     let mut last = "no other node has it".to_owned();
     while let Some(reply) = replies.next().await {
         match reply {
-            Some(Ok(description)) => return Ok(description),
+            Some(Ok(verified)) => return Ok(verified),
             Some(Err(reason)) => last = reason,
             None => {}
         }
@@ -237,14 +238,14 @@ pub fn shared_piece(
     if let Some((path, _)) = store.blob(&layer.diff_id).filter(|(_, blob)| is_same(blob)) {
         let number = number.filter(|&number| number < layer.pieces());
         let data = number.map(|number| read_piece(&File::open(path)?, layer, number)).transpose()?;
-        return Ok(LayerPiece { held: PieceSet::full(layer.pieces()), data });
+        return Ok(LayerPiece { available: PieceSet::full(layer.pieces()), data });
     }
     let Some(partial) = partial_layers.get(layer) else {
-        return Ok(LayerPiece { held: PieceSet::empty(layer.pieces()), data: None });
+        return Ok(LayerPiece { available: PieceSet::empty(layer.pieces()), data: None });
     };
-    let held = partial.received();
-    let data = number.filter(|&number| held.contains(number)).map(|number| partial.read(number)).transpose()?;
-    Ok(LayerPiece { held, data })
+    let available = partial.received();
+    let data = number.filter(|&number| available.contains(number)).map(|number| partial.read(number)).transpose()?;
+    Ok(LayerPiece { available, data })
 }
 
 #[cfg(test)]

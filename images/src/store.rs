@@ -22,7 +22,7 @@ use skep_host_files::mounts::unmount_below;
 use crate::attestation::Attestation;
 use crate::digest::{Digest, DigestError};
 use crate::layer::LayerBlob;
-use crate::layers::LayerStore;
+use crate::layer_store::LayerStore;
 use crate::platform::Platform;
 
 pub use documents::ImageDocuments;
@@ -130,7 +130,7 @@ pub struct ConfigBlob {
 
 impl ConfigBlob {
     /// Returns an empty configuration for a platform.
-    pub fn of(platform: Platform) -> Self {
+    pub fn for_platform(platform: Platform) -> Self {
         let Platform { os, architecture, variant } = platform;
         Self { os, architecture, variant, ..Self::default() }
     }
@@ -232,7 +232,9 @@ impl ImageStore {
     fn read_record(&self, path: &Path) {
         let read = fs::read(path).and_then(|bytes| Ok(serde_json::from_slice::<Image>(&bytes)?));
         let error = match read {
-            Ok(image) if self.record(&image.id) == path => return drop(self.lock().insert(image.id.clone(), image)),
+            Ok(image) if self.record_path(&image.id) == path => {
+                return drop(self.lock().insert(image.id.clone(), image));
+            }
             Ok(image) => {
                 io::Error::new(io::ErrorKind::InvalidData, format!("the record belongs to image {}", image.id))
             }
@@ -241,7 +243,7 @@ impl ImageStore {
         disk::remove_any(path);
         let id = path.file_stem().and_then(|hex| format!("sha256:{}", hex.to_str()?).parse::<Digest>().ok());
         let config = id.and_then(|id| self.config_blob(&id).ok());
-        match config.map(|raw| self.keep_config(&raw, BTreeSet::new(), BTreeSet::new())) {
+        match config.map(|raw| self.insert_image(&raw, BTreeSet::new(), BTreeSet::new())) {
             Some(Ok(image)) => {
                 tracing::error!(image = %image.id, %error, "recovered an image without its names because its record was damaged: tag or pull it again");
             }
@@ -269,7 +271,7 @@ impl ImageStore {
     /// first.
     pub fn variants(&self, name: &str) -> Vec<Image> {
         let images = self.lock();
-        let own = Platform::own();
+        let own = Platform::host();
         let by_name = |is_named: &dyn Fn(&&Image) -> bool| {
             let mut found: Vec<Image> = images.values().filter(is_named).cloned().collect();
             found.sort_by_key(|image| own.rank(&image.platform()).unwrap_or(u32::MAX));
@@ -317,7 +319,7 @@ impl ImageStore {
     }
 
     /// Replaces a layer's archive with another one for the same files, such as a compressed one.
-    pub(crate) fn keep_blob(&self, archive: &Path, blob: &LayerBlob, diff_id: &Digest) -> io::Result<()> {
+    pub(crate) fn replace_blob(&self, archive: &Path, blob: &LayerBlob, diff_id: &Digest) -> io::Result<()> {
         self.layers.replace_archive(archive, blob, diff_id)
     }
 
@@ -328,7 +330,7 @@ impl ImageStore {
 
     /// Returns the original bytes of an image's configuration.
     pub fn config_blob(&self, id: &Digest) -> io::Result<Vec<u8>> {
-        read_checked(&self.config_path(id), id)
+        read_verified(&self.config_path(id), id)
     }
 
     fn config_path(&self, id: &Digest) -> PathBuf {
@@ -340,7 +342,7 @@ impl ImageStore {
     }
 
     /// Stores an image from its configuration. Its layers must already be stored.
-    pub fn keep_config(&self, raw: &[u8], tags: BTreeSet<String>, digests: BTreeSet<String>) -> io::Result<Image> {
+    pub fn insert_image(&self, raw: &[u8], tags: BTreeSet<String>, digests: BTreeSet<String>) -> io::Result<Image> {
         let config: ConfigBlob = serde_json::from_slice(raw)?;
         let id = Digest::of(raw);
         self.layers.sync()?;
@@ -360,25 +362,31 @@ impl ImageStore {
             unpublished: BTreeSet::new(),
             attestations: Vec::new(),
         };
-        self.keep(image.clone())?;
+        self.save_record(image.clone())?;
         Ok(image)
     }
 
     /// Creates an empty directory in which the files of a new layer are prepared.
-    /// [`keep_layer`](Self::keep_layer) moves it into the store.
-    pub fn incoming(&self) -> io::Result<PathBuf> {
-        self.layers.incoming()
+    /// [`insert_layer`](Self::insert_layer) moves it into the store.
+    pub fn create_staging_dir(&self) -> io::Result<PathBuf> {
+        self.layers.create_staging_dir()
     }
 
     /// Moves an unpacked layer and its archive into the store. Safe to call concurrently for the
     /// same layer.
-    pub(crate) fn keep_layer(&self, from: &Path, archive: &Path, blob: &LayerBlob, diff_id: &Digest) -> io::Result<()> {
-        self.layers.keep(from, archive, blob, diff_id)
+    pub(crate) fn insert_layer(
+        &self,
+        from: &Path,
+        archive: &Path,
+        blob: &LayerBlob,
+        diff_id: &Digest,
+    ) -> io::Result<()> {
+        self.layers.insert(from, archive, blob, diff_id)
     }
 
     /// Stores an image's record. Other images lose the tags of this image, except for variants of
     /// the same multi-platform image.
-    pub(crate) fn keep(&self, mut image: Image) -> io::Result<()> {
+    pub(crate) fn save_record(&self, mut image: Image) -> io::Result<()> {
         let mut images = self.lock();
         for other in images.values_mut().filter(|other| other.id != image.id && !other.is_variant_of(&image)) {
             if !other.tags.is_disjoint(&image.tags) {
@@ -406,47 +414,53 @@ impl ImageStore {
         let image = self.lock().get(id).cloned();
         let mut image = image.ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "the image was deleted"))?;
         image.tags.insert(tag);
-        self.keep(image)
+        self.save_record(image)
     }
 
     fn write(&self, image: &Image) -> io::Result<()> {
-        disk::write_whole(&self.record(&image.id), &serde_json::to_vec_pretty(image)?)
+        disk::write_whole(&self.record_path(&image.id), &serde_json::to_vec_pretty(image)?)
     }
 
-    fn record(&self, id: &Digest) -> PathBuf {
+    fn record_path(&self, id: &Digest) -> PathBuf {
         self.dir.join("records").join(format!("{}.json", id.hex()))
     }
 
     /// Removes one name of an image, or all of them if `name` is an id. Deletes the image together
-    /// with its last tag, unless `keep` is set because a container uses it. Keeps the layers in
+    /// with its last tag, unless `is_image_in_use` is set because a container uses it. Keeps the layers in
     /// `in_use`, which are used by containers.
-    pub fn remove(&self, name: &str, image: &Image, in_use: &BTreeSet<Digest>, keep: bool) -> io::Result<Removal> {
+    pub fn remove(
+        &self,
+        name: &str,
+        image: &Image,
+        in_use: &BTreeSet<Digest>,
+        is_image_in_use: bool,
+    ) -> io::Result<Removal> {
         let mut images = self.lock();
-        let Some(kept) = images.get_mut(&image.id) else { return Ok(Removal::default()) };
+        let Some(stored) = images.get_mut(&image.id) else { return Ok(Removal::default()) };
         let mut removal = Removal::default();
-        let tag = super::normalize(name).filter(|tag| kept.tags.remove(tag));
+        let tag = super::normalize(name).filter(|tag| stored.tags.remove(tag));
         let repository = tag.as_deref().map(super::repository).unwrap_or_default();
         removal.untagged.extend(tag);
-        if !kept.tags.iter().any(|other| super::repository(other) == repository) {
+        if !stored.tags.iter().any(|other| super::repository(other) == repository) {
             // Names with digests are removed together with the last tag in the same repository.
             let is_in_repository = |digest: &str| digest.split('@').next() == Some(repository.as_str());
-            removal.untagged.extend(kept.digests.extract_if(.., |digest| is_in_repository(digest)));
+            removal.untagged.extend(stored.digests.extract_if(.., |digest| is_in_repository(digest)));
         }
         if removal.untagged.is_empty() && name.contains('@') {
-            let digest = super::pinned(name).filter(|digest| kept.digests.remove(digest));
+            let digest = super::name_with_digest(name).filter(|digest| stored.digests.remove(digest));
             removal.untagged.extend(digest);
         }
         if removal.untagged.is_empty() {
-            removal.untagged.extend(std::mem::take(&mut kept.tags));
+            removal.untagged.extend(std::mem::take(&mut stored.tags));
         }
-        if kept.tags.is_empty() && !keep {
-            removal.untagged.extend(std::mem::take(&mut kept.digests));
+        if stored.tags.is_empty() && !is_image_in_use {
+            removal.untagged.extend(std::mem::take(&mut stored.digests));
         } else {
-            self.write(kept)?;
+            self.write(stored)?;
             self.remove_roots(&images, &removal.untagged);
             return Ok(removal);
         }
-        match fs::remove_file(self.record(&image.id)) {
+        match fs::remove_file(self.record_path(&image.id)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }
@@ -509,7 +523,7 @@ impl Removal {
 }
 
 /// Reads a file and verifies its digest.
-fn read_checked(path: &Path, digest: &Digest) -> io::Result<Vec<u8>> {
+fn read_verified(path: &Path, digest: &Digest) -> io::Result<Vec<u8>> {
     let bytes = fs::read(path)?;
     if Digest::of(&bytes) == *digest {
         return Ok(bytes);

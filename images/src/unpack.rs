@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use sha2::{Digest as _, Sha256};
 
-use crate::attributes::{AttributeReader, Records};
+use crate::attributes::{AttributeReader, PaxRecords};
 use crate::digest::Digest;
 use crate::entries::OPAQUE;
 pub use crate::entries::UnpackOptions;
@@ -22,39 +22,39 @@ const LAYER_LEN_MAX: u64 = 64 << 30;
 /// The reason why a layer could not be unpacked.
 #[derive(Debug, thiserror::Error)]
 pub enum UnpackError {
-    #[error("layer {0} cannot be unpacked")]
+    #[error("cannot unpack layer {0}")]
     Io(String, #[source] io::Error),
-    #[error("layer {want} holds other data than its name says: {got}")]
+    #[error("digest mismatch for layer {want}: its content has the digest {got}")]
     Digest { want: Digest, got: Digest },
 }
 
 /// Unpacks a layer into `dir`. `archive` may be compressed. Returns the length of the uncompressed
 /// archive in bytes, or an error if its digest is not `diff_id`.
 pub(crate) fn unpack(archive: impl Read, dir: &Path, diff_id: &Digest) -> Result<u64, UnpackError> {
-    let (len, got) = unpack_plain(archive, dir, diff_id)?;
+    let (len, got) = unpack_and_hash(archive, dir, diff_id)?;
     if got == *diff_id { Ok(len) } else { Err(UnpackError::Digest { want: diff_id.clone(), got }) }
 }
 
 /// Unpacks a layer whose digest is not known. Returns the length of the uncompressed archive.
 pub(crate) fn unpack_unchecked(archive: impl Read, dir: &Path) -> Result<u64, UnpackError> {
-    unpack_plain(archive, dir, "of the archive").map(|(len, _)| len)
+    unpack_and_hash(archive, dir, "of the archive").map(|(len, _)| len)
 }
 
 /// Unpacks an archive that is not a layer: names with the prefix `.wh.` have no special meaning.
 /// Returns an error if a directory would replace another kind of file, or the other way round.
 pub fn unpack_files(archive: impl Read, dir: &Path) -> io::Result<()> {
-    unpack_into(archive, dir, UnpackOptions { keeps_kinds: true, ..UnpackOptions::default() })
+    unpack_into(archive, dir, UnpackOptions { no_overwrite_dir_non_dir: true, ..UnpackOptions::default() })
 }
 
 /// Unpacks an archive that is not a layer into a directory that may already contain files.
-pub fn unpack_into(archive: impl Read, dir: &Path, placing: UnpackOptions) -> io::Result<()> {
+pub fn unpack_into(archive: impl Read, dir: &Path, options: UnpackOptions) -> io::Result<()> {
     let mut unpacker = Unpacker::new(dir)?;
-    unpacker.placing = placing;
+    unpacker.options = options;
     unpack_entries(decompress(archive)?, unpacker)
 }
 
 fn unpack_entries(archive: impl Read, mut unpacker: Unpacker) -> io::Result<()> {
-    let progress = Progress::default();
+    let progress = ReadState::default();
     let mut tar = open(archive, &progress, &mut unpacker)?;
     for entry in tar.entries()? {
         let mut entry = entry?;
@@ -64,7 +64,7 @@ fn unpack_entries(archive: impl Read, mut unpacker: Unpacker) -> io::Result<()> 
         }
         let records = progress.records();
         let created = unpacker.create(&mut entry, &records);
-        progress.require_whole(&entry)?;
+        progress.require_complete(&entry)?;
         created.map_err(|error| {
             let path = String::from_utf8_lossy(&entry.path_bytes()).into_owned();
             io::Error::new(error.kind(), format!("{path}: {error}"))
@@ -73,59 +73,63 @@ fn unpack_entries(archive: impl Read, mut unpacker: Unpacker) -> io::Result<()> 
     unpacker.finish()
 }
 
-fn unpack_plain(archive: impl Read, dir: &Path, diff_id: &str) -> Result<(u64, Digest), UnpackError> {
+fn unpack_and_hash(archive: impl Read, dir: &Path, diff_id: &str) -> Result<(u64, Digest), UnpackError> {
     let io_error = |cause| UnpackError::Io(diff_id.to_owned(), cause);
-    let mut plain = Counted { inner: decompress(archive).map_err(io_error)?, hash: Sha256::new(), len: 0 };
+    let mut decompressed = HashingReader { inner: decompress(archive).map_err(io_error)?, hash: Sha256::new(), len: 0 };
     let mut unpacker = Unpacker::new(dir).map_err(io_error)?;
     unpacker.is_layer = true;
-    unpack_entries(&mut plain, unpacker).map_err(io_error)?;
+    unpack_entries(&mut decompressed, unpacker).map_err(io_error)?;
     // The digest also covers data after the end marker of the archive.
-    io::copy(&mut plain, &mut io::sink()).map_err(io_error)?;
-    Ok((plain.len, Digest::finish(plain.hash)))
+    io::copy(&mut decompressed, &mut io::sink()).map_err(io_error)?;
+    Ok((decompressed.len, Digest::finish(decompressed.hash)))
 }
 
 /// Compares a layer's directory with its archive. Returns the digest of the uncompressed archive,
 /// and the path of a file that is missing or has a different length, if there is one. A power cut
 /// can cause such differences.
 pub(crate) fn compare(archive: impl Read, dir: &Path) -> io::Result<(Digest, Option<PathBuf>)> {
-    let mut plain = Counted { inner: decompress(archive)?, hash: Sha256::new(), len: 0 };
+    let mut decompressed = HashingReader { inner: decompress(archive)?, hash: Sha256::new(), len: 0 };
     // The lengths of regular files, and `None` for other entries. If an archive contains a path
     // twice, the last entry is the valid one.
     let mut files: BTreeMap<PathBuf, Option<u64>> = BTreeMap::new();
-    let progress = Progress::default();
-    for entry in open(&mut plain, &progress, &mut Unpacker::new(dir)?)?.entries()? {
+    let progress = ReadState::default();
+    for entry in open(&mut decompressed, &progress, &mut Unpacker::new(dir)?)?.entries()? {
         let entry = entry?;
         let records = progress.records();
         let (path, kind) = (entries::path_of(&entry, &records)?, entry.header().entry_type());
-        let is_hidden = path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b".wh."));
-        if !is_hidden && (kind.is_file() || kind.is_dir() || kind.is_symlink() || kind.is_hard_link()) {
+        let is_whiteout = path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b".wh."));
+        if !is_whiteout && (kind.is_file() || kind.is_dir() || kind.is_symlink() || kind.is_hard_link()) {
             files.insert(path, kind.is_file().then(|| entries::len_of(&entry, &records)));
         }
     }
-    io::copy(&mut plain, &mut io::sink())?;
+    io::copy(&mut decompressed, &mut io::sink())?;
     let is_same = |path: &Path, len: Option<u64>| {
-        let there = std::fs::symlink_metadata(dir.join(path));
-        there.is_ok_and(|there| !there.is_file() || len.is_none_or(|len| len == there.len()))
+        let actual = std::fs::symlink_metadata(dir.join(path));
+        actual.is_ok_and(|actual| !actual.is_file() || len.is_none_or(|len| len == actual.len()))
     };
     let difference = files.into_iter().find(|(path, len)| !is_same(path, *len));
-    Ok((Digest::finish(plain.hash), difference.map(|(path, _)| path)))
+    Ok((Digest::finish(decompressed.hash), difference.map(|(path, _)| path)))
 }
 
 /// An archive whose first headers were already read into memory.
-type Peeked<'a, R> = tar::Archive<WholeBlocks<'a, Chain<Cursor<Vec<u8>>, R>>>;
+type PeekedArchive<'a, R> = tar::Archive<PaddingReader<'a, Chain<Cursor<Vec<u8>>, R>>>;
 
 /// Opens an archive and determines whether it specifies owners and times.
 ///
 /// Some programs leave these fields empty in all entries, so it is sufficient to check the first
 /// file. Files without these fields get the user of this process and the current time.
-fn open<'a, R: Read>(mut archive: R, progress: &'a Progress, unpacker: &mut Unpacker) -> io::Result<Peeked<'a, R>> {
+fn open<'a, R: Read>(
+    mut archive: R,
+    progress: &'a ReadState,
+    unpacker: &mut Unpacker,
+) -> io::Result<PeekedArchive<'a, R>> {
     let (first, at) = read_to_first_file(&mut archive)?;
     if let Some(first) = first[at..].first_chunk::<HEADER_LEN>() {
         let old = tar::Header::from_byte_slice(first).as_old();
         unpacker.has_owners = !is_blank(&old.uid) && !is_blank(&old.gid);
         unpacker.has_times = !is_blank(&old.mtime);
     }
-    Ok(tar::Archive::new(WholeBlocks::new(Cursor::new(first).chain(archive), progress)))
+    Ok(tar::Archive::new(PaddingReader::new(Cursor::new(first).chain(archive), progress)))
 }
 
 /// Reads an archive up to the end of its first file's header. Returns the data, and the offset of
@@ -145,7 +149,7 @@ fn read_to_first_file(archive: &mut impl Read) -> io::Result<(Vec<u8>, usize)> {
                 | tar::EntryType::GNULongName
                 | tar::EntryType::GNULongLink
         );
-        if !describes_next || len > DESCRIPTION_LEN_MAX {
+        if !describes_next || len > EXTENDED_HEADER_LEN_MAX {
             return Ok((read, at));
         }
         archive.by_ref().take(len).read_to_end(&mut read)?;
@@ -158,15 +162,15 @@ pub fn is_archive(path: &Path) -> io::Result<bool> {
     if !std::fs::metadata(path)?.is_file() {
         return Ok(false);
     }
-    let Ok(plain) = decompress(File::open(path)?) else { return Ok(false) };
-    let progress = Progress::default();
-    let mut archive = tar::Archive::new(WholeBlocks::new(plain, &progress));
+    let Ok(decompressed) = decompress(File::open(path)?) else { return Ok(false) };
+    let progress = ReadState::default();
+    let mut archive = tar::Archive::new(PaddingReader::new(decompressed, &progress));
     let Ok(mut entries) = archive.entries() else { return Ok(false) };
     Ok(matches!(entries.next(), Some(Ok(_))))
 }
 
 /// The maximum length of an extended header that precedes the first file's header, in bytes.
-const DESCRIPTION_LEN_MAX: u64 = 1 << 20;
+const EXTENDED_HEADER_LEN_MAX: u64 = 1 << 20;
 const HEADER_LEN: usize = 512;
 /// The length of a tar archive is a multiple of this block length, in bytes.
 const BLOCK_LEN: u64 = HEADER_LEN as u64;
@@ -175,28 +179,28 @@ const BLOCK_LEN: u64 = HEADER_LEN as u64;
 /// umoci, omit them, and Docker accepts such archives.
 ///
 /// It returns an error if a header is so long that the `tar` crate would need much memory for it.
-pub(crate) struct WholeBlocks<'a, R> {
+pub(crate) struct PaddingReader<'a, R> {
     inner: R,
-    progress: &'a Progress,
-    filled: u64,
+    progress: &'a ReadState,
+    padding_len: u64,
 }
 
 /// The number of bytes read from an archive, and the extended header of the current entry.
 #[derive(Default)]
-pub(crate) struct Progress {
-    /// The number of bytes read, without the zeros added by [`WholeBlocks`].
+pub(crate) struct ReadState {
+    /// The number of bytes read, without the zeros added by [`PaddingReader`].
     len: Cell<u64>,
     attributes: RefCell<AttributeReader>,
 }
 
-impl Progress {
+impl ReadState {
     /// Returns the PAX records of the current entry.
-    fn records(&self) -> Records {
+    fn records(&self) -> PaxRecords {
         self.attributes.borrow().records()
     }
 
     /// Returns an error if the archive ended within the entry's data.
-    fn require_whole<R: Read>(&self, entry: &tar::Entry<'_, R>) -> io::Result<()> {
+    fn require_complete<R: Read>(&self, entry: &tar::Entry<'_, R>) -> io::Result<()> {
         let end = entry.raw_file_position() + entry.header().entry_size()?;
         if end > self.len.get() && entry.header().entry_type().is_file() {
             let path = entry.path()?.display().to_string();
@@ -206,13 +210,13 @@ impl Progress {
     }
 }
 
-impl<'a, R> WholeBlocks<'a, R> {
-    pub(crate) const fn new(inner: R, progress: &'a Progress) -> Self {
-        Self { inner, progress, filled: 0 }
+impl<'a, R> PaddingReader<'a, R> {
+    pub(crate) const fn new(inner: R, progress: &'a ReadState) -> Self {
+        Self { inner, progress, padding_len: 0 }
     }
 }
 
-impl<R: Read> Read for WholeBlocks<'_, R> {
+impl<R: Read> Read for PaddingReader<'_, R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let len = self.inner.read(buffer)?;
         if len > 0 {
@@ -224,10 +228,10 @@ impl<R: Read> Read for WholeBlocks<'_, R> {
             }
             return Ok(len);
         }
-        let end = self.progress.len.get() + self.filled;
+        let end = self.progress.len.get() + self.padding_len;
         let missing = end.next_multiple_of(BLOCK_LEN) - end;
         let zeros = io::repeat(0).take(missing).read(buffer)?;
-        self.filled += zeros as u64;
+        self.padding_len += zeros as u64;
         Ok(zeros)
     }
 }
@@ -269,13 +273,13 @@ pub fn decompress<'a>(mut archive: impl Read + 'a) -> io::Result<Box<dyn Read + 
 
 /// A reader that computes the digest and length of the data read from `inner`. It returns an error
 /// after [`LAYER_LEN_MAX`] bytes.
-struct Counted<R> {
+struct HashingReader<R> {
     inner: R,
     hash: Sha256,
     len: u64,
 }
 
-impl<R: Read> Read for Counted<R> {
+impl<R: Read> Read for HashingReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let len = self.inner.read(buffer)?;
         self.hash.update(&buffer[..len]);
@@ -321,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn archives_are_read_however_they_are_compressed() {
+    fn all_compression_formats_are_detected() {
         let bzip2 = "425a6839314159265359d3696e59000000c1800010120008002000219a68334d13338bb9229c284869b4b72c80";
         let xz = "fd377a585a000004e6d6b4460200210116000000742fe5a3010004626565730a0000000084343ad20b59957b00011d05b82d80af\
                   1fb6f37d010000000004595a";
@@ -396,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn an_archive_may_lack_the_end_of_its_last_block_and_nothing_else() {
+    fn missing_padding_is_accepted_but_truncated_data_is_not() {
         let (bytes, _) =
             archive(&[("first", tar::EntryType::Regular, "1"), ("last", tar::EntryType::Regular, "hello")]);
         let last = 3 * HEADER_LEN;
@@ -413,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_lands_outside_the_layer() {
+    fn entries_cannot_escape_the_layer() {
         use tar::EntryType::{Link, Regular, Symlink};
         let attacks: [&[(&str, tar::EntryType, &str)]; 5] = [
             &[("../evil", Regular, "x")],
@@ -437,7 +441,7 @@ mod tests {
     }
 
     #[test]
-    fn a_layer_must_be_what_its_name_says() {
+    fn layer_must_match_its_digest() {
         let dir = tempfile::tempdir().unwrap();
         let (bytes, digest) = archive(&[("etc/motd", tar::EntryType::Regular, "hello")]);
         let other = Digest::of(b"other");

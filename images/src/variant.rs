@@ -12,14 +12,14 @@ pub struct Variant {
     pub manifest: Document,
     pub(crate) platform: Platform,
     /// The manifest of the variant's attestations, if it has any.
-    pub attested: Option<AttestationManifest>,
+    pub attestation_manifest: Option<AttestationManifest>,
 }
 
 impl Document {
     /// Returns the document that a tag refers to: the manifest of a single variant without
     /// attestations, otherwise an index.
-    pub(crate) fn whole(variants: &[Variant]) -> Self {
-        if let [Variant { manifest, attested: None, .. }] = variants {
+    pub(crate) fn root(variants: &[Variant]) -> Self {
+        if let [Variant { manifest, attestation_manifest: None, .. }] = variants {
             return manifest.clone();
         }
         let entry = |variant: &Variant| {
@@ -27,7 +27,8 @@ impl Document {
             entry["platform"] = json!(variant.platform);
             entry
         };
-        let attestation_entry = |variant: &Variant| Some(variant.attested.as_ref()?.entry(&variant.manifest));
+        let attestation_entry =
+            |variant: &Variant| Some(variant.attestation_manifest.as_ref()?.entry(&variant.manifest));
         Self::index(variants.iter().map(entry).chain(variants.iter().filter_map(attestation_entry)).collect())
     }
 }

@@ -21,7 +21,7 @@ const CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval for checking whether the server should stop.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// While the server is stopping, it closes connections that are idle for this long.
-const IDLE_LIMIT: Duration = Duration::from_secs(1);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
@@ -41,12 +41,12 @@ unsafe extern "C" {
     fn signal(number: i32, handler: usize) -> usize;
     fn kill(pid: i32, number: i32) -> i32;
     fn waitpid(pid: i32, status: *mut i32, options: i32) -> i32;
-    fn poll(polled: *mut Polled, count: usize, timeout_millis: i32) -> i32;
+    fn poll(poll_fd: *mut PollFd, count: usize, timeout_millis: i32) -> i32;
 }
 
 /// `struct pollfd`.
 #[repr(C)]
-struct Polled {
+struct PollFd {
     fd: i32,
     events: i16,
     found: i16,
@@ -79,9 +79,9 @@ extern "C" fn request_stop(_number: i32) {
 
 /// Returns whether there are connections that have not been accepted yet.
 fn has_pending_connections(listener: i32) -> bool {
-    let mut polled = Polled { fd: listener, events: POLLIN, found: 0 };
+    let mut poll_fd = PollFd { fd: listener, events: POLLIN, found: 0 };
     // SAFETY: the entry is valid during the call, which returns immediately.
-    unsafe { poll(&raw mut polled, 1, 0) > 0 }
+    unsafe { poll(&raw mut poll_fd, 1, 0) > 0 }
 }
 
 /// Waits until the server should stop and has no more connections, then exits the process.
@@ -116,8 +116,8 @@ fn init(command: Vec<String>) -> ExitCode {
     loop {
         let mut status = 0;
         // SAFETY: `status` is valid for writing.
-        let ended = unsafe { waitpid(-1, &mut status, 0) };
-        if ended == child {
+        let exited_pid = unsafe { waitpid(-1, &mut status, 0) };
+        if exited_pid == child {
             let code = if status & 0x7f == 0 { status >> 8 & 0xff } else { 128 + (status & 0x7f) };
             return ExitCode::from(u8::try_from(code).unwrap_or(255));
         }
@@ -130,8 +130,8 @@ fn serve(port: u16) -> ExitCode {
         unsafe { signal(number, request_stop as *const () as usize) };
     }
     // An IPv6 socket also accepts IPv4 connections. Without IPv6, use an IPv4 socket.
-    let both = TcpListener::bind((Ipv6Addr::UNSPECIFIED, port));
-    let listener = match both.or_else(|_| TcpListener::bind((Ipv4Addr::UNSPECIFIED, port))) {
+    let dual_stack = TcpListener::bind((Ipv6Addr::UNSPECIFIED, port));
+    let listener = match dual_stack.or_else(|_| TcpListener::bind((Ipv4Addr::UNSPECIFIED, port))) {
         Ok(listener) => listener,
         Err(error) => {
             eprintln!("cannot listen on port {port}: {error}");
@@ -139,8 +139,8 @@ fn serve(port: u16) -> ExitCode {
         }
     };
     println!("whoami listens on port {port}");
-    let waiting = listener.as_raw_fd();
-    std::thread::spawn(move || exit_when_idle(waiting));
+    let listener_fd = listener.as_raw_fd();
+    std::thread::spawn(move || exit_when_idle(listener_fd));
     for stream in listener.incoming().flatten() {
         CONNECTIONS.fetch_add(1, Ordering::Relaxed);
         std::thread::spawn(move || {
@@ -165,18 +165,18 @@ fn handle_connection(stream: TcpStream) -> std::io::Result<()> {
         if limited.read_line(&mut request)? == 0 {
             return Ok(());
         }
-        let mut keep = request.trim_end().ends_with("HTTP/1.1");
+        let mut keep_alive = request.trim_end().ends_with("HTTP/1.1");
         let mut header = String::new();
         while limited.read_line(&mut header)? > 2 {
             let lower = header.to_ascii_lowercase();
             if let Some(value) = lower.strip_prefix("connection:") {
-                keep = value.contains("keep-alive") || (keep && !value.contains("close"));
+                keep_alive = value.contains("keep-alive") || (keep_alive && !value.contains("close"));
             }
             header.clear();
         }
-        keep &= !STOPPING.load(Ordering::Relaxed);
-        respond(&stream, &request, keep)?;
-        if !keep {
+        keep_alive &= !STOPPING.load(Ordering::Relaxed);
+        respond(&stream, &request, keep_alive)?;
+        if !keep_alive {
             return Ok(());
         }
     }
@@ -184,13 +184,13 @@ fn handle_connection(stream: TcpStream) -> std::io::Result<()> {
 
 /// Waits for the next request. Returns an error if the client stays idle for too long.
 fn await_request(stream: &TcpStream) -> std::io::Result<()> {
-    let begun = std::time::Instant::now();
+    let start = std::time::Instant::now();
     loop {
         stream.set_read_timeout(Some(CHECK_INTERVAL))?;
         match stream.peek(&mut [0]) {
             Err(error) if matches!(error.kind(), std::io::ErrorKind::WouldBlock | std::io::ErrorKind::TimedOut) => {
-                let limit = if STOPPING.load(Ordering::Relaxed) { IDLE_LIMIT } else { CLIENT_TIMEOUT };
-                if begun.elapsed() > limit {
+                let limit = if STOPPING.load(Ordering::Relaxed) { IDLE_TIMEOUT } else { CLIENT_TIMEOUT };
+                if start.elapsed() > limit {
                     return Err(error);
                 }
             }
@@ -202,7 +202,7 @@ fn await_request(stream: &TcpStream) -> std::io::Result<()> {
     }
 }
 
-fn respond(mut stream: &TcpStream, request: &str, keep: bool) -> std::io::Result<()> {
+fn respond(mut stream: &TcpStream, request: &str, keep_alive: bool) -> std::io::Result<()> {
     let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
     let mut body = format!("Hostname: {}", read("/proc/sys/kernel/hostname"));
     let peer = stream.peer_addr()?;
@@ -211,7 +211,7 @@ fn respond(mut stream: &TcpStream, request: &str, keep: bool) -> std::io::Result
     for (name, value) in std::env::vars().filter(|(name, _)| name != "PATH" && name != "HOME") {
         body += &format!("Env: {name}={value}\n");
     }
-    let connection = if keep { "keep-alive" } else { "close" };
+    let connection = if keep_alive { "keep-alive" } else { "close" };
     let head = format!(
         "HTTP/1.1 200 OK\r\nContent-Type: text/plain\r\nContent-Length: {}\r\nConnection: {connection}\r\n\r\n",
         body.len()
@@ -220,7 +220,7 @@ fn respond(mut stream: &TcpStream, request: &str, keep: bool) -> std::io::Result
 }
 
 fn check(port: u16) -> ExitCode {
-    let ask = || -> std::io::Result<String> {
+    let send_request = || -> std::io::Result<String> {
         let mut stream = TcpStream::connect(("127.0.0.1", port))?;
         stream.set_read_timeout(Some(CLIENT_TIMEOUT))?;
         stream.write_all(b"GET / HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")?;
@@ -228,7 +228,7 @@ fn check(port: u16) -> ExitCode {
         stream.take(64 << 10).read_to_string(&mut reply)?;
         Ok(reply)
     };
-    match ask() {
+    match send_request() {
         Ok(reply) if reply.starts_with("HTTP/1.1 200") => ExitCode::SUCCESS,
         Ok(reply) => {
             eprintln!("unexpected reply: {}", reply.lines().next().unwrap_or_default());

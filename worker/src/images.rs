@@ -50,7 +50,7 @@ impl Images {
         name: &str,
         registry_auth: &SecretBytes,
     ) -> Result<Arc<ImageConfig>, String> {
-        if let Ok(image) = engine.image_for(name, Some(&Platform::own()))
+        if let Ok(image) = engine.image_for(name, Some(&Platform::host()))
             && engine.is_usable(&image)
         {
             return Ok(Arc::new(image.config));

@@ -102,7 +102,7 @@ pub(crate) async fn create(
     let platform = platform(&query.platform)?;
     let config = container_config(&state, &query.name, platform.as_ref(), request).await?;
     let actual = state.engine.image(&config.image_id)?.platform();
-    let own = Platform::own();
+    let own = Platform::host();
     let mut warnings = Vec::new();
     if platform.is_none() && !own.accepts(&actual) {
         warnings.push(format!(

@@ -103,7 +103,7 @@ pub(crate) struct PutQuery {
     #[serde(default)]
     path: String,
     #[serde(default, rename = "noOverwriteDirNonDir")]
-    keeps_kinds: String,
+    no_overwrite_dir_non_dir: String,
     #[serde(default, rename = "copyUIDGID")]
     as_user: String,
 }
@@ -114,7 +114,10 @@ pub(crate) async fn put(
     Query(query): Query<PutQuery>,
     request: Request,
 ) -> Result<StatusCode, ApiError> {
-    let how = ExtractOptions { keeps_kinds: is_on(&query.keeps_kinds), as_user: is_on(&query.as_user) };
+    let how = ExtractOptions {
+        no_overwrite_dir_non_dir: is_on(&query.no_overwrite_dir_non_dir),
+        as_user: is_on(&query.as_user),
+    };
     let mut archiver = state.engine.write_archive(&id, &query.path, how).await?;
     let mut stdin =
         archiver.child.stdin.take().ok_or_else(|| ApiError::internal("the archive helper has no standard input"))?;

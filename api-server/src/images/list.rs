@@ -93,7 +93,7 @@ pub(crate) fn summary(image: &Image) -> ImageSummary {
 /// others are added to its entry. A variant gets its own entry if it has other names, or no names
 /// at all.
 fn group_variants(mut images: Vec<Image>) -> Vec<(Image, Vec<Image>)> {
-    let own = Platform::own();
+    let own = Platform::host();
     images.sort_by_key(|image| own.rank(&image.platform()).unwrap_or(u32::MAX));
     let mut listed: Vec<(Image, Vec<Image>)> = Vec::new();
     let mut taken: BTreeMap<String, usize> = BTreeMap::new();
@@ -200,7 +200,7 @@ mod tests {
             }))
             .unwrap()
         };
-        let own = Platform::own().architecture;
+        let own = Platform::host().architecture;
         let images = vec![
             image("a", "s390x", &["x:1", "y:1"], &["x@1"]),
             image("b", &own, &["x:1"], &["x@1"]),

@@ -8,7 +8,7 @@ use std::time::Duration;
 use skep_api::with_causes;
 use skep_engine::Engine;
 use skep_images::digest::Digest;
-use skep_images::sharing::{DOCUMENTS_LIMIT, ImagePeer, PeerPull};
+use skep_images::sharing::{DOCUMENTS_TIMEOUT, ImagePeer, PeerPull};
 use skep_manager::{service_images, sources_of_services};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -105,7 +105,7 @@ impl BulkEndpoint {
 async fn is_unpublished(peers: &[Arc<dyn ImagePeer>], image: &str) -> Option<bool> {
     let digest: Digest = image.split_once('@')?.1.parse().ok()?;
     for peer in peers {
-        if let Ok(Ok(found)) = tokio::time::timeout(DOCUMENTS_LIMIT, peer.documents(&digest)).await
+        if let Ok(Ok(found)) = tokio::time::timeout(DOCUMENTS_TIMEOUT, peer.documents(&digest)).await
             && !found.documents.is_empty()
         {
             return Some(found.is_unpublished);

@@ -68,11 +68,11 @@ struct Documents {
     is_unpublished: bool,
 }
 
-/// The reply to a request for a piece. `held` is the set of pieces that the node has. If `has_data`
-/// is true, the next frame contains the requested piece.
+/// The reply to a request for a piece. `available` is the set of pieces that the node has. If
+/// `has_data` is true, the next frame contains the requested piece.
 #[derive(Extensible)]
 struct PieceReply {
-    held: Vec<u8>,
+    available: Vec<u8>,
     has_data: bool,
 }
 
@@ -145,9 +145,9 @@ impl BulkEndpoint {
                 // If too many pieces are being sent, only return the list of pieces, without data.
                 let permit = self.images.pieces.acquire(peer.node());
                 let (engine, number) = (self.engine.clone(), number.filter(|_| permit.is_some()));
-                let LayerPiece { held, data } =
+                let LayerPiece { available, data } =
                     tokio::task::spawn_blocking(move || engine.shared_piece(&layer, number)).await??;
-                let reply = PieceReply { held: held.as_bytes().to_vec(), has_data: data.is_some() };
+                let reply = PieceReply { available: available.as_bytes().to_vec(), has_data: data.is_some() };
                 write_frame(send, &encoding::encode(&reply)).await?;
                 if let Some(data) = data {
                     self.images.rate_limiter.wait(data.len(), self.engine.image_upload_rate()).await;
@@ -253,12 +253,12 @@ impl NodePeer {
         let request = ImageRequest::Piece { diff_id, digest, size_bytes: *size_bytes, number };
         let mut recv = self.request(&request).await?;
         let reply: PieceReply = encoding::decode(&read_frame(&mut recv, REPLY_LEN_MAX).await?)?;
-        let held = layer.piece_set(reply.held).context("the list of pieces has a wrong length")?;
+        let available = layer.piece_set(reply.available).context("the list of pieces has a wrong length")?;
         let data = match reply.has_data {
             true => Some(read_frame(&mut recv, usize::try_from(PIECE_LEN)?).await?),
             false => None,
         };
-        Ok(LayerPiece { held, data })
+        Ok(LayerPiece { available, data })
     }
 }
 

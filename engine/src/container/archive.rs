@@ -33,7 +33,7 @@ pub fn archive_out_main(users: &Path, root: &Path, path: &Path, name: &str) -> i
 /// round. OWNER is `UID:GID`, or empty to use the owners in the archive.
 pub fn archive_in_main(users: &Path, root: &Path, path: &Path, kinds: &str, owner: &str) -> i32 {
     let owner = owner.split_once(':').and_then(|(uid, gid)| Some((uid.parse().ok()?, gid.parse().ok()?)));
-    let options = UnpackOptions { keeps_kinds: kinds == KEEP_KINDS, owner, skips_devices: false };
+    let options = UnpackOptions { no_overwrite_dir_non_dir: kinds == KEEP_KINDS, owner, skips_devices: false };
     finish(enter(users, root).and_then(|()| {
         let meta = fs::metadata(path)?;
         if !meta.is_dir() {

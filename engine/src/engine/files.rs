@@ -56,7 +56,7 @@ pub enum FileChange {
 pub struct ExtractOptions {
     /// Whether to fail instead of replacing a directory with another kind of file, or the other way
     /// round.
-    pub keeps_kinds: bool,
+    pub no_overwrite_dir_non_dir: bool,
     /// Whether the files belong to the container's user instead of the owner in the archive. Has no
     /// effect if the container runs as root.
     pub as_user: bool,
@@ -344,7 +344,7 @@ impl Engine {
         };
         let child = self
             .archiver("archive-in", &files.container, &root, &inside)
-            .arg(if options.keeps_kinds { KEEP_KINDS } else { "" })
+            .arg(if options.no_overwrite_dir_non_dir { KEEP_KINDS } else { "" })
             .arg(owner)
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
@@ -442,12 +442,12 @@ impl Engine {
         let pauses = container.require_running().is_ok() && !container.is_paused();
         let pauses = pauses && self.try_pause(&container)?;
         let (store, dirs) = (self.images.clone(), container.dirs.clone());
-        let sealed = tokio::task::spawn_blocking(move || store.commit_layer_copy(&dirs.changed()?)).await;
+        let committed = tokio::task::spawn_blocking(move || store.commit_layer_copy(&dirs.changed()?)).await;
         if pauses {
             self.resume(&container)?;
         }
         let operation = || disk_error(format!("committing container {}", container.id));
-        let diff_id = sealed.map_err(io::Error::other).flatten().map_err(operation())?;
+        let diff_id = committed.map_err(io::Error::other).flatten().map_err(operation())?;
         let before = base.as_ref().and_then(|image| self.images.config_blob(&image.id).ok());
         let mut blob = before.and_then(|raw| serde_json::from_slice::<ConfigBlob>(&raw).ok()).unwrap_or_default();
         let created = now().to_string();
@@ -468,10 +468,10 @@ impl Engine {
             author: options.author,
             comment: options.comment,
             history: blob.history,
-            ..ConfigBlob::of(base.map_or_else(Platform::own, |image| image.platform()))
+            ..ConfigBlob::for_platform(base.map_or_else(Platform::host, |image| image.platform()))
         };
         let raw = serde_json::to_vec(&blob).map_err(|error| operation()(error.into()))?;
-        let image = self.images.keep_config(&raw, full.into_iter().collect(), BTreeSet::new()).map_err(operation())?;
+        let image = self.images.insert_image(&raw, full.into_iter().collect(), BTreeSet::new()).map_err(operation())?;
         self.emit_event_for_container(&container, "commit", &[("imageID", image.id.to_string())]);
         Ok(image)
     }

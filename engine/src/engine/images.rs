@@ -7,7 +7,7 @@ use std::time::SystemTime;
 
 use serde_json::json;
 use skep_api::Timestamp;
-use skep_images::archive::{self, Saved};
+use skep_images::archive::{self, ImageToSave};
 use skep_images::attestation::Attestation;
 use skep_images::builtin::{self, is_builtin};
 use skep_images::credentials::Credentials;
@@ -16,9 +16,9 @@ use skep_images::dockerfile::instruction;
 use skep_images::keyed_mutex::KeyedMutex;
 use skep_images::manifest::Document;
 use skep_images::pull::{PullProgress, RegistryConfig};
-use skep_images::push::{self, Pushed};
+use skep_images::push::{self, PushResult};
 use skep_images::store::{ConfigBlob, HistoryEntry, Image, Removal};
-use skep_images::{Platform, familiar, normalize, package_url, platform, repository, short};
+use skep_images::{Platform, familiar, normalize, package_url, platform, repository, short_id};
 use tokio::sync::mpsc;
 
 use super::{Container, Engine, EngineError, disk_error, now};
@@ -78,10 +78,10 @@ fn require_removable(
     users: &[&Container],
     force: bool,
 ) -> Result<RemovalExtent, EngineError> {
-    let id = short(&image.id);
+    let id = short_id(&image.id);
     let refuse = |reason: String| Err(EngineError::Conflict(format!("conflict: unable to {reason}")));
     if let (Some(name), Some(user), false) = (named, users.first(), force) {
-        let user = short(&user.id);
+        let user = short_id(&user.id);
         return refuse(format!(
             "remove repository reference {name:?} (must force) - container {user} is using its referenced image {id}: \
              remove that container first"
@@ -92,7 +92,7 @@ fn require_removable(
         return Ok(RemovalExtent::NameOnly);
     }
     if let Some(user) = running {
-        let user = short(&user.id);
+        let user = short_id(&user.id);
         return refuse(format!("delete {id} (cannot be forced) - image is being used by running container {user}"));
     }
     if !force && named.is_none() && image.tags.len() > 1 {
@@ -100,7 +100,7 @@ fn require_removable(
     }
     match users.first() {
         Some(user) if !force => {
-            let user = short(&user.id);
+            let user = short_id(&user.id);
             refuse(format!("delete {id} (must be forced) - image is being used by stopped container {user}"))
         }
         _ => Ok(RemovalExtent::All),
@@ -110,7 +110,7 @@ fn require_removable(
 impl Engine {
     /// Replaces the registry configuration.
     pub fn set_registries(&self, registries: RegistryConfig) {
-        self.puller.set_config(registries);
+        self.transfer.set_config(registries);
     }
 
     #[must_use]
@@ -127,7 +127,7 @@ impl Engine {
     /// Returns all platform variants of an image, the best one for this host first. There is at
     /// least one.
     pub fn variants(&self, name: &str) -> Result<Vec<Image>, EngineError> {
-        let full = || match skep_images::pinned(name) {
+        let full = || match skep_images::name_with_digest(name) {
             Some(pinned) => Some(pinned),
             None => normalize(name),
         };
@@ -182,7 +182,7 @@ impl Engine {
     #[must_use]
     pub fn manifests(&self, image: &Image) -> Option<(Document, Option<Document>)> {
         let variant = self.images.variant(image).ok()?;
-        Some((variant.manifest, variant.attested.map(|attested| attested.manifest)))
+        Some((variant.manifest, variant.attestation_manifest.map(|attestation_manifest| attestation_manifest.manifest)))
     }
 
     pub fn emit_event_for_image(&self, action: &str, id: &str, name: &str) {
@@ -216,7 +216,7 @@ impl Engine {
             return self.image_for(name, platform);
         }
         let _guard = self.unreferenced_layers.read().await;
-        let image = self.puller.pull(name, platform, credentials, progress).await?;
+        let image = self.transfer.pull(name, platform, credentials, progress).await?;
         self.emit_event_for_image("pull", familiar(name), name);
         Ok(image)
     }
@@ -228,7 +228,7 @@ impl Engine {
         if last.contains([':', '@']) || is_builtin(name) {
             return Ok(vec![name.to_owned()]);
         }
-        let tags = self.puller.tags(name, credentials).await?;
+        let tags = self.transfer.tags(name, credentials).await?;
         Ok(tags.into_iter().map(|tag| format!("{name}:{tag}")).collect())
     }
 
@@ -239,9 +239,9 @@ impl Engine {
         platform: Option<&Platform>,
         credentials: &Credentials,
         progress: &mpsc::Sender<PullProgress>,
-    ) -> Result<Pushed, EngineError> {
+    ) -> Result<PushResult, EngineError> {
         let images = self.variants_for(name, platform.map_or(&[], std::slice::from_ref))?;
-        let pushed = self.puller.push(&self.images, &images, name, credentials, progress).await?;
+        let pushed = self.transfer.push(&self.images, &images, name, credentials, progress).await?;
         self.emit_event_for_image("push", familiar(name), name);
         Ok(pushed)
     }
@@ -281,7 +281,7 @@ impl Engine {
             "subject": names.iter().map(subject).collect::<Vec<_>>(), "predicate": predicate,
         });
         let statements = vec![(predicate_type.to_owned(), statement.to_string().into_bytes())];
-        self.images.attest(&image.id, statements).map_err(operation())?;
+        self.images.set_attestations(&image.id, statements).map_err(operation())?;
         self.image(&image.id)
     }
 
@@ -292,7 +292,7 @@ impl Engine {
 
     /// Checks credentials with a registry.
     pub async fn login(&self, registry: &str, credentials: &Credentials) -> Result<(), EngineError> {
-        Ok(self.puller.login(registry, credentials).await?)
+        Ok(self.transfer.login(registry, credentials).await?)
     }
 
     /// Adds a name to an image and all its variants.
@@ -495,8 +495,8 @@ impl Engine {
 
     /// Returns the images to export for `docker save`. For each image, contains the variants for
     /// the given platforms, or all if `platforms` is empty.
-    pub fn images_to_save(&self, names: &[String], platforms: &[Platform]) -> Result<Vec<Saved>, EngineError> {
-        let mut found: Vec<Saved> = Vec::new();
+    pub fn images_to_save(&self, names: &[String], platforms: &[Platform]) -> Result<Vec<ImageToSave>, EngineError> {
+        let mut found: Vec<ImageToSave> = Vec::new();
         for name in names {
             let of_repository = self.names_in(name);
             // No tag matches: `name` is an id, or does not exist, which `variants_for` reports.
@@ -506,7 +506,7 @@ impl Engine {
                 let tag = normalize(name).filter(|tag| variants[0].tags.contains(tag));
                 match found.iter_mut().find(|other| other.variants == variants) {
                     Some(same) => same.tags.extend(tag),
-                    None => found.push(Saved { variants, tags: tag.into_iter().collect() }),
+                    None => found.push(ImageToSave { variants, tags: tag.into_iter().collect() }),
                 }
             }
         }
@@ -514,7 +514,7 @@ impl Engine {
     }
 
     /// Writes images to a tar archive. This blocks.
-    pub fn save_images(&self, images: &[Saved], to: impl Write) -> io::Result<()> {
+    pub fn save_images(&self, images: &[ImageToSave], to: impl Write) -> io::Result<()> {
         archive::save(&self.images, images, to)?;
         for image in images.iter().filter_map(|saved| saved.variants.first()) {
             self.emit_event_for_image("save", &image.id, &image.id);
@@ -576,7 +576,7 @@ impl Engine {
         let mut config = ConfigBlob {
             created: Some(created.clone()),
             config: Some(instruction::apply_changes(Default::default(), changes).map_err(EngineError::Invalid)?),
-            ..ConfigBlob::of(platform)
+            ..ConfigBlob::for_platform(platform)
         };
         config.history =
             vec![HistoryEntry { created: Some(created), comment: message.to_owned(), ..Default::default() }];

@@ -19,7 +19,7 @@ pub struct MountedLayers {
 impl MountedLayers {
     pub fn new(engine: &Engine, layers: &[Digest]) -> io::Result<Self> {
         let (store, storage) = (engine.image_store(), engine.storage());
-        let data = store.incoming()?;
+        let data = store.create_staging_dir()?;
         let (run, mount_dir) = (data.join("run"), data.join("shown"));
         let mounted = Self { dirs: ContainerDirs { data, run, mount_dir, remap: None, storage } };
         let dirs: Vec<PathBuf> = layers.iter().map(|layer| store.layer_dir(layer)).collect();
@@ -34,7 +34,7 @@ impl MountedLayers {
     }
 
     /// Unmounts the layers and stores the changes as a new layer.
-    pub fn seal(self, store: &ImageStore) -> io::Result<Digest> {
+    pub fn commit(self, store: &ImageStore) -> io::Result<Digest> {
         self.dirs.unmount()?;
         commit_changes(store, &self.dirs, |_| ())
     }
@@ -82,7 +82,7 @@ impl Drop for MountedLayers {
 /// Moves the files that were changed in a root file system into the store as a new layer. First
 /// calls `clean_up` with the directory that contains them.
 fn commit_changes(store: &ImageStore, dirs: &ContainerDirs, clean_up: impl FnOnce(&Path)) -> io::Result<Digest> {
-    let dir = store.incoming()?;
+    let dir = store.create_staging_dir()?;
     fs::remove_dir(&dir)?;
     fs::rename(dirs.changed()?, &dir)?;
     clean_up(&dir);

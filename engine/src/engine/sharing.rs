@@ -9,7 +9,7 @@ use skep_api::with_causes;
 use skep_images::builtin::is_builtin;
 use skep_images::credentials::Credentials;
 use skep_images::digest::Digest;
-use skep_images::pull::Resolved;
+use skep_images::pull::ResolvedImage;
 use skep_images::sharing::{self, LayerPiece, PeerPull, SharedLayer};
 use skep_images::store::{Image, ImageDocuments};
 use skep_images::{familiar, normalize, push, repository};
@@ -26,7 +26,7 @@ impl Engine {
     /// Fetches an image from other nodes. Verifies everything with the digest in its name.
     pub async fn pull_from_peers(&self, pull: PeerPull<'_>) -> Result<Image, EngineError> {
         let _guard = self.protect_new_layers().await;
-        let image = self.puller.pull_from_peers(pull).await?;
+        let image = self.transfer.pull_from_peers(pull).await?;
         self.emit_event_for_image("pull", familiar(pull.image), pull.image);
         Ok(image)
     }
@@ -39,21 +39,21 @@ impl Engine {
 
     /// Returns a piece of a layer for another node, and which pieces this host has. This blocks.
     pub fn shared_piece(&self, layer: &SharedLayer, number: Option<u32>) -> io::Result<LayerPiece> {
-        sharing::shared_piece(&self.images, &self.puller.partial_layers, layer, number)
+        sharing::shared_piece(&self.images, &self.transfer.partial_layers, layer, number)
     }
 
     /// Returns the maximum rate at which this host sends images to other nodes, in bytes per
     /// second.
     #[must_use]
     pub fn image_upload_rate(&self) -> u64 {
-        self.puller.image_upload_rate()
+        self.transfer.image_upload_rate()
     }
 
     /// Resolves an image name to a digest.
     ///
     /// Uses the image on this host if the name has a digest, if no registry is known to have the
     /// image, or if the registry cannot be reached. Other nodes can then fetch it from here.
-    pub async fn resolve(&self, name: &str, credentials: &Credentials) -> Result<Resolved, EngineError> {
+    pub async fn resolve(&self, name: &str, credentials: &Credentials) -> Result<ResolvedImage, EngineError> {
         let digest = name.split_once('@').and_then(|(_, digest)| digest.parse::<Digest>().ok());
         if let Some(resolved) = digest.and_then(|digest| self.describe(&digest, &self.images.variants(name))) {
             return Ok(resolved);
@@ -61,7 +61,7 @@ impl Engine {
         if self.is_unpublished(name) {
             return self.resolve_locally(name).await;
         }
-        let resolving = self.puller.resolve(name, credentials);
+        let resolving = self.transfer.resolve(name, credentials);
         if name.contains('@') || self.images.find(name).is_none() {
             return Ok(resolving.await?);
         }
@@ -94,7 +94,7 @@ impl Engine {
     }
 
     /// Resolves an image's tag to the digest by which other nodes can fetch the image from here.
-    async fn resolve_locally(&self, name: &str) -> Result<Resolved, EngineError> {
+    async fn resolve_locally(&self, name: &str) -> Result<ResolvedImage, EngineError> {
         let images = self.variants(name)?;
         // Keep the digest from the registry, if there is one: services may already use it.
         let prefix = format!("{}@", repository(name));
@@ -109,16 +109,16 @@ impl Engine {
             futures::stream::iter(layers.into_iter().map(Ok))
                 .try_for_each_concurrent(COMPRESSIONS_MAX, |layer| push::compressed(&self.images, layer).map_ok(drop))
                 .await?;
-            self.images.identify(&images, &repository(name))
+            self.images.assign_digest(&images, &repository(name))
         };
         let digest = identify().await.map_err(disk_error(format!("reading image {name}")))?;
         self.describe(&digest, &images).ok_or_else(|| EngineError::NoImage(name.to_owned()))
     }
 
     /// Returns the stored manifest or index with this digest, which refers to `images`.
-    fn describe(&self, digest: &Digest, images: &[Image]) -> Option<Resolved> {
+    fn describe(&self, digest: &Digest, images: &[Image]) -> Option<ResolvedImage> {
         let (first, root) = (images.first()?, self.images.root(digest)?);
-        Some(Resolved::new(
+        Some(ResolvedImage::new(
             digest.to_string(),
             root.len(),
             &serde_json::from_slice(&root).ok()?,

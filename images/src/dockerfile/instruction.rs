@@ -10,18 +10,18 @@ use crate::store::ImageConfig;
 
 /// The configuration of an image while it is being built.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Draft {
+pub struct ImageConfigBuilder {
     pub config: ImageConfig,
     /// Whether CMD was set in this Dockerfile. ENTRYPOINT resets a command that was inherited from
     /// the base image.
-    pub cmd_is_own: bool,
+    pub is_cmd_set: bool,
     pub author: String,
 }
 
 /// A function that returns the value of a variable, or `None` if it is not set.
 pub type Lookup<'a> = &'a dyn Fn(&str) -> Option<String>;
 
-impl Draft {
+impl ImageConfigBuilder {
     /// Applies an instruction to the configuration. Returns `None` if it is an instruction that can
     /// change files.
     pub fn apply(&mut self, instruction: &Instruction, escape: char, lookup: Lookup<'_>) -> Option<Result<(), String>> {
@@ -46,12 +46,12 @@ impl Draft {
             }),
             "CMD" => {
                 self.config.cmd = self.command(rest);
-                self.cmd_is_own = true;
+                self.is_cmd_set = true;
                 Ok(())
             }
             "ENTRYPOINT" => {
                 self.config.entrypoint = self.command(rest);
-                if !self.cmd_is_own {
+                if !self.is_cmd_set {
                     self.config.cmd.clear();
                 }
                 Ok(())
@@ -122,7 +122,11 @@ pub fn check(instruction: &Instruction, escape: char) -> Result<(), String> {
         "COPY" | "ADD" if arguments(rest, escape).len() < 2 => Err("the destination is missing".into()),
         // Whether the argument is a valid port or signal depends on the value.
         "EXPOSE" | "STOPSIGNAL" if rest.contains('$') => Ok(()),
-        _ => return Draft::default().apply(instruction, escape, &|_| Some("value".into())).unwrap_or(Ok(())),
+        _ => {
+            return ImageConfigBuilder::default()
+                .apply(instruction, escape, &|_| Some("value".into()))
+                .unwrap_or(Ok(()));
+        }
     };
     checked.map_err(|error| format!("{} (line {}): {error}", instruction.name, instruction.line))
 }
@@ -166,16 +170,17 @@ fn pairs(name: &str, rest: &str, escape: char, lookup: Lookup<'_>) -> Result<Vec
 /// Parses ports such as `80`, `80/udp` and `8000-8002`. Returns one entry per port, with its
 /// protocol.
 fn expose(text: &str) -> Result<Vec<String>, String> {
-    let wrong = || format!("invalid port {text:?}: must be a port such as 80 or 80/udp, or a range such as 8000-8002");
+    let invalid =
+        || format!("invalid port {text:?}: must be a port such as 80 or 80/udp, or a range such as 8000-8002");
     let (numbers, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
     let protocol = protocol.to_ascii_lowercase();
     if !matches!(protocol.as_str(), "tcp" | "udp" | "sctp") {
-        return Err(wrong());
+        return Err(invalid());
     }
     let (first, last) = numbers.split_once('-').unwrap_or((numbers, numbers));
-    let (first, last): (u16, u16) = (first.parse().map_err(|_| wrong())?, last.parse().map_err(|_| wrong())?);
+    let (first, last): (u16, u16) = (first.parse().map_err(|_| invalid())?, last.parse().map_err(|_| invalid())?);
     if first > last {
-        return Err(wrong());
+        return Err(invalid());
     }
     Ok((first..=last).map(|port| format!("{port}/{protocol}")).collect())
 }
@@ -214,22 +219,22 @@ fn health_check(instruction: &Instruction, shell: Vec<String>) -> Result<HealthC
 
 /// Applies the Dockerfile instructions of `commit --change` and `import --change`.
 pub fn apply_changes(config: ImageConfig, changes: &[String]) -> Result<ImageConfig, String> {
-    let mut draft = Draft { config, ..Draft::default() };
+    let mut config_builder = ImageConfigBuilder { config, ..ImageConfigBuilder::default() };
     for line in changes.iter().flat_map(|change| change.lines()).filter(|line| !line.trim().is_empty()) {
         let instruction = parse::instruction(1, line)?;
         if instruction.name == "WORKDIR" {
-            instruction.rest.clone_into(&mut draft.config.working_dir);
+            instruction.rest.clone_into(&mut config_builder.config.working_dir);
             continue;
         }
-        let env = draft.config.env.clone();
+        let env = config_builder.config.env.clone();
         let lookup =
             |name: &str| env.iter().find_map(|var| var.strip_prefix(name)?.strip_prefix('=').map(str::to_owned));
-        match draft.apply(&instruction, '\\', &lookup) {
+        match config_builder.apply(&instruction, '\\', &lookup) {
             Some(applied) => applied?,
             None => return Err(format!("{} is not a valid change command", instruction.name.to_lowercase())),
         }
     }
-    Ok(draft.config)
+    Ok(config_builder.config)
 }
 
 #[cfg(test)]

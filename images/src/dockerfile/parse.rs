@@ -16,7 +16,7 @@ pub struct Instruction {
 
 impl Instruction {
     /// Formats the flags as in a Dockerfile, each followed by a space.
-    pub fn written_flags(&self) -> String {
+    pub fn format_flags(&self) -> String {
         let written = |(name, value): &(String, String)| match value.as_str() {
             "" => format!("--{name} "),
             value => format!("--{name}={value} "),
@@ -108,7 +108,7 @@ pub fn dockerfile(text: &str) -> Result<Dockerfile, String> {
             }
         }
         let mut instruction = instruction(number + 1, &whole)?;
-        for (name, expands, strips_tabs) in heredoc_marks(&instruction) {
+        for (name, expands, strips_tabs) in heredoc_delimiters(&instruction) {
             let content = heredoc(&mut lines, &name, strips_tabs)
                 .ok_or_else(|| format!("line {}: unterminated heredoc {name}", number + 1))?;
             instruction.heredocs.push(Heredoc { name, content, expands });
@@ -182,11 +182,11 @@ pub fn instruction(line: usize, text: &str) -> Result<Instruction, String> {
 
 /// Returns the heredocs that an instruction refers to: the name, whether variables are expanded,
 /// and whether leading tabs are removed.
-fn heredoc_marks(instruction: &Instruction) -> Vec<(String, bool, bool)> {
+fn heredoc_delimiters(instruction: &Instruction) -> Vec<(String, bool, bool)> {
     let command = match instruction.name.as_str() {
         "RUN" | "COPY" | "ADD" => instruction.rest.as_str(),
         "ONBUILD" => match self::instruction(instruction.line, &instruction.rest) {
-            Ok(trigger) if trigger.name != "ONBUILD" => return heredoc_marks(&trigger),
+            Ok(trigger) if trigger.name != "ONBUILD" => return heredoc_delimiters(&trigger),
             _ => return Vec::new(),
         },
         _ => return Vec::new(),

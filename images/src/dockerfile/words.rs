@@ -42,14 +42,14 @@ const TYPOS_MAX: usize = 2;
 /// Returns the hint " (did you mean NAME?)" if one of the names is similar to a mistyped word.
 /// Otherwise, returns an empty string.
 pub fn suggest<'a>(word: &str, names: impl Iterator<Item = &'a str>) -> String {
-    let similar = names.map(|name| (distance(word, name), name)).min();
+    let similar = names.map(|name| (edit_distance(word, name), name)).min();
     let similar = similar.filter(|(typos, name)| *typos <= TYPOS_MAX && *typos < name.len());
     similar.map_or_else(String::new, |(_, name)| format!(" (did you mean {name}?)"))
 }
 
 /// Returns the number of letters to add, remove or replace to get from one word to the other
 /// (Levenshtein distance).
-fn distance(word: &str, name: &str) -> usize {
+fn edit_distance(word: &str, name: &str) -> usize {
     let mut row: Vec<usize> = (0..=name.len()).collect();
     for (number, letter) in word.bytes().enumerate() {
         let mut diagonal = std::mem::replace(&mut row[0], number + 1);
@@ -76,7 +76,7 @@ const DEPTH_MAX: usize = 100;
 pub fn expand(word: &str, escape: char, lookup: &dyn Fn(&str) -> Option<String>) -> Result<String, String> {
     let chars: Vec<char> = word.chars().collect();
     let mut expander = Expander { chars: &chars, at: 0, depth: 0, escape, lookup };
-    expander.until(&[]).map(|(word, _)| word)
+    expander.expand_until(&[]).map(|(word, _)| word)
 }
 
 /// Expands variables in a text such as a heredoc. Keeps quotes, and removes escape characters.
@@ -119,7 +119,7 @@ impl Expander<'_> {
 
     /// Expands the text up to one of the characters in `ends`, or up to the end of the word if
     /// `ends` is empty. Also returns the character that was found.
-    fn until(&mut self, ends: &[char]) -> Result<(String, Option<char>), String> {
+    fn expand_until(&mut self, ends: &[char]) -> Result<(String, Option<char>), String> {
         let is_quoted = ends == ['"'];
         self.depth += 1;
         if self.depth > DEPTH_MAX {
@@ -139,7 +139,7 @@ impl Expander<'_> {
                         None => return Err("missing closing single quote".into()),
                     }
                 },
-                '"' => out += &self.until(&['"'])?.0,
+                '"' => out += &self.expand_until(&['"'])?.0,
                 '$' => out += &self.variable()?,
                 c if c == self.escape => match self.next() {
                     // Within quotes, the escape character only escapes quotes, `$` and itself.
@@ -184,7 +184,7 @@ impl Expander<'_> {
             return self.apply_pattern(operator, &value.unwrap_or_default());
         }
         let (with_empty, operator) = if operator == Some(':') { (true, self.next()) } else { (false, operator) };
-        let (word, _) = self.until(&['}'])?;
+        let (word, _) = self.expand_until(&['}'])?;
         let set = value.as_ref().is_some_and(|value| !with_empty || !value.is_empty());
         match operator {
             Some('-') => Ok(if set { value.unwrap_or_default() } else { word }),
@@ -207,8 +207,8 @@ impl Expander<'_> {
             self.next();
         }
         let ends: &[char] = if operator == '/' { &['/', '}'] } else { &['}'] };
-        let (pattern, end) = self.until(ends)?;
-        let replacement = if end == Some('/') { self.until(&['}'])?.0 } else { String::new() };
+        let (pattern, end) = self.expand_until(ends)?;
+        let replacement = if end == Some('/') { self.expand_until(&['}'])?.0 } else { String::new() };
         let is_longest = is_double || operator == '/';
         // Suffixes are removed as prefixes of the reversed text, because a search from the start
         // would always find the longest suffix.

@@ -32,9 +32,9 @@ async fn pull(store: &Arc<ImageStore>, change: impl Fn(&str, &mut Value)) -> Res
         "config": add("blobs", config.to_string().into_bytes()), "layers": [add("blobs", layer)]});
     change("manifest", &mut manifest);
     files.insert("/v2/app/manifests/latest".into(), manifest.to_string().into_bytes());
-    let puller = Puller::new(RegistryConfig::default(), store.clone());
+    let transfer = ImageTransfer::new(RegistryConfig::default(), store.clone());
     let (progress, _) = mpsc::channel(1);
-    puller.pull(&format!("{}/app:latest", serve(files)), None, &Credentials::Anonymous, &progress).await
+    transfer.pull(&format!("{}/app:latest", serve(files)), None, &Credentials::Anonymous, &progress).await
 }
 
 #[tokio::test]
@@ -42,7 +42,7 @@ async fn invalid_digests_from_a_registry_are_refused() {
     let top = tempfile::tempdir().unwrap();
     let outside = top.path().join("outside");
     std::fs::create_dir(&outside).unwrap();
-    // Together with this description, the directory outside looks like a stored layer.
+    // With this descriptor file, the directory outside the store looks like a stored layer.
     let description = json!({"digest": Digest::of(b""), "media_type": "", "size_bytes": 0});
     std::fs::write(top.path().join("outside.json"), description.to_string()).unwrap();
     let store = Arc::new(ImageStore::open(&top.path().join("data/image")).unwrap());
@@ -72,7 +72,7 @@ async fn content_with_a_wrong_digest_is_refused() {
     let store = Arc::new(ImageStore::open(top.path()).unwrap());
     let other = Digest::of(b"other");
     for (file, pointer, want) in [
-        ("config", "/rootfs/diff_ids/0", "other data than its name says"),
+        ("config", "/rootfs/diff_ids/0", "digest mismatch"),
         ("manifest", "/config/digest", "404"),
         ("manifest", "/layers/0/digest", "404"),
         ("manifest", "/layers", "0 layers but 1 diff ids"),
@@ -120,7 +120,7 @@ fn credentials_are_parsed_from_the_header() {
 #[test]
 fn index_without_media_type_is_reported_as_an_index() {
     let index = serde_json::from_value(json!({"manifests": []})).unwrap();
-    assert_eq!(Resolved::new(String::new(), 0, &index, None).media_type, INDEX);
+    assert_eq!(ResolvedImage::new(String::new(), 0, &index, None).media_type, INDEX);
 }
 
 #[test]
@@ -128,7 +128,7 @@ fn entry_without_platform_is_selected_if_no_entry_has_one() {
     let digest = Digest::of(b"");
     let entries = json!([{"digest": digest}, {"digest": digest, "platform": {"os": "aix", "architecture": "ppc64"}}]);
     let entries: Vec<Descriptor> = serde_json::from_value(entries).unwrap();
-    let has_variant = |entries| crate::manifest_fetch::choose("app", &Platform::own(), entries).is_ok();
+    let has_variant = |entries| crate::manifest_fetch::select_variant("app", &Platform::host(), entries).is_ok();
     assert!(has_variant(&entries[..1]));
     assert!(!has_variant(&entries[..]));
 }

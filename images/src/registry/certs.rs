@@ -59,8 +59,8 @@ impl RegistryCerts {
                 }
                 _ => Ok(()),
             };
-            if let Err(why) = loaded {
-                tracing::warn!(file = %file.display(), why, "cannot load a registry certificate");
+            if let Err(reason) = loaded {
+                tracing::warn!(file = %file.display(), reason, "cannot load a registry certificate");
             }
         }
         certs

@@ -17,9 +17,9 @@ pub struct RegistryConfig {
     pub insecure_subnets: Vec<IpSubnet>,
     pub proxies: Proxies,
     /// The number of layers of an image that are downloaded in parallel.
-    pub downloads_at_once: usize,
+    pub max_concurrent_downloads: usize,
     /// The number of layers of an image that are uploaded in parallel.
-    pub uploads_at_once: usize,
+    pub max_concurrent_uploads: usize,
     /// The maximum rate at which this host sends images to other nodes, in bytes per second.
     pub image_upload_rate: u64,
 }
@@ -43,8 +43,8 @@ impl Default for RegistryConfig {
             insecure: BTreeSet::new(),
             insecure_subnets: Vec::new(),
             proxies: Proxies::default(),
-            downloads_at_once: 3,
-            uploads_at_once: 5,
+            max_concurrent_downloads: 3,
+            max_concurrent_uploads: 5,
             image_upload_rate: IMAGE_UPLOAD_RATE,
         }
     }
@@ -56,7 +56,7 @@ pub struct Proxies {
     pub http: Option<String>,
     pub https: Option<String>,
     /// Hosts to connect to without a proxy, in the format of `NO_PROXY`.
-    pub none_for: Option<String>,
+    pub no_proxy: Option<String>,
 }
 
 fn is_loopback(registry: &str) -> bool {

@@ -10,22 +10,22 @@ use futures::stream::FuturesUnordered;
 use tokio::time::{Instant, timeout};
 
 use super::partial::{PartialLayer, is_intact};
-use super::pieces::{Outcome, Request, Schedule};
+use super::pieces::{PieceRequest, PieceScheduler, RequestOutcome};
 use super::{ImagePeer, LayerPiece};
 
 /// A request for a piece fails after this time.
-const PIECE_LIMIT: Duration = Duration::from_secs(60);
+const PIECE_TIMEOUT: Duration = Duration::from_secs(60);
 /// A download fails if no piece arrives for this long.
-const STALL_LIMIT: Duration = Duration::from_secs(70);
+const STALL_TIMEOUT: Duration = Duration::from_secs(70);
 /// Interval for checking whether new requests can be sent while no reply arrives.
-const TICK: Duration = Duration::from_millis(50);
+const SCHEDULING_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The reason why a layer could not be downloaded from other nodes.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum LayerError {
     #[error("no other node sent layer {0} completely")]
     Unavailable(String),
-    #[error("the data that other nodes sent for layer {0} does not have its digest")]
+    #[error("the data that other nodes sent for layer {0} does not match its digest")]
     Damaged(String),
     #[error(transparent)]
     Disk(#[from] io::Error),
@@ -53,8 +53,8 @@ impl LayerDownload<'_> {
         }
         tracing::warn!(layer = %digest, "a layer from several nodes is damaged: downloading it from one node at a time");
         for peer in peers {
-            let (_, reply) = self.ask(&**peer, Request { peer: 0, piece: None }).await;
-            if !reply.is_some_and(|reply| reply.held.is_full()) {
+            let (_, reply) = self.query_peer(&**peer, PieceRequest { peer: 0, piece: None }).await;
+            if !reply.is_some_and(|reply| reply.available.is_full()) {
                 continue;
             }
             self.partial.clear();
@@ -76,24 +76,24 @@ impl LayerDownload<'_> {
     /// Receives all pieces, without verifying them.
     async fn receive(&self, peers: &[Arc<dyn ImagePeer>]) -> Result<(), LayerError> {
         let unavailable = || LayerError::Unavailable(self.partial.layer().digest.to_string());
-        let mut schedule = Schedule::new(self.partial.layer().pieces(), peers.len());
+        let mut scheduler = PieceScheduler::new(self.partial.layer().pieces(), peers.len());
         let mut replies = FuturesUnordered::new();
         let mut last_received = Instant::now();
-        while !schedule.is_complete() {
-            while let Some(request) = schedule.next_request(Instant::now().into_std(), rand::random()) {
-                replies.push(self.ask(&*peers[request.peer], request));
+        while !scheduler.is_complete() {
+            while let Some(request) = scheduler.next_request(Instant::now().into_std(), rand::random()) {
+                replies.push(self.query_peer(&*peers[request.peer], request));
             }
-            if !schedule.has_peers() || last_received.elapsed() > STALL_LIMIT {
+            if !scheduler.has_peers() || last_received.elapsed() > STALL_TIMEOUT {
                 return Err(unavailable());
             }
             let (request, reply) = tokio::select! {
                 Some(reply) = replies.next() => reply,
-                () = tokio::time::sleep(TICK) => continue,
+                () = tokio::time::sleep(SCHEDULING_INTERVAL) => continue,
             };
             let outcome = match reply {
-                None => Outcome::Failed,
-                Some(LayerPiece { held, data }) => {
-                    let wanted = request.piece.filter(|&piece| !schedule.has_received(piece)).zip(data);
+                None => RequestOutcome::Failed,
+                Some(LayerPiece { available, data }) => {
+                    let wanted = request.piece.filter(|&piece| !scheduler.has_received(piece)).zip(data);
                     let is_received = wanted.is_some();
                     if let Some((piece, bytes)) = wanted {
                         last_received = Instant::now();
@@ -102,18 +102,18 @@ impl LayerDownload<'_> {
                         // one, so the file does not change while it is verified and unpacked.
                         self.write(piece, bytes).await?;
                     }
-                    Outcome::Replied { held, is_received }
+                    RequestOutcome::Replied { available, is_received }
                 }
             };
-            schedule.complete(request, outcome, Instant::now().into_std());
+            scheduler.complete(request, outcome, Instant::now().into_std());
         }
         Ok(())
     }
 
     /// Sends a request to a peer. Returns `None` if it fails, or if the reply is invalid.
-    async fn ask(&self, peer: &dyn ImagePeer, request: Request) -> (Request, Option<LayerPiece>) {
+    async fn query_peer(&self, peer: &dyn ImagePeer, request: PieceRequest) -> (PieceRequest, Option<LayerPiece>) {
         let layer = self.partial.layer();
-        let reply = match timeout(PIECE_LIMIT, peer.piece(layer, request.piece)).await {
+        let reply = match timeout(PIECE_TIMEOUT, peer.piece(layer, request.piece)).await {
             Ok(Ok(reply)) => Some(reply),
             Ok(Err(reason)) => {
                 tracing::debug!(node = peer.name(), reason, "cannot fetch a piece of a layer");

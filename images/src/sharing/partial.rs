@@ -58,7 +58,7 @@ impl PartialLayer {
 
 /// Returns whether the archive at `path` has the digest of `layer`.
 pub(super) fn is_intact(path: &Path, layer: &SharedLayer) -> io::Result<bool> {
-    let found = LayerBlob::of(path)?;
+    let found = LayerBlob::from_file(path)?;
     Ok(found.digest == layer.digest && found.size_bytes == layer.size_bytes)
 }
 
@@ -81,10 +81,10 @@ impl std::fmt::Debug for PartialLayers {
 
 impl PartialLayers {
     /// Offers the pieces of a layer to other nodes until the result is dropped.
-    pub(super) fn offer(&self, layer: Arc<PartialLayer>) -> Offer<'_> {
+    pub(super) fn offer(&self, layer: Arc<PartialLayer>) -> OfferGuard<'_> {
         let digest = layer.layer.digest.clone();
         self.lock().insert(digest.clone(), layer);
-        Offer { layers: self, digest }
+        OfferGuard { layers: self, digest }
     }
 
     pub(super) fn get(&self, layer: &SharedLayer) -> Option<Arc<PartialLayer>> {
@@ -97,12 +97,12 @@ impl PartialLayers {
 }
 
 /// A guard that keeps a partial layer available to other nodes until it is dropped.
-pub(super) struct Offer<'a> {
+pub(super) struct OfferGuard<'a> {
     layers: &'a PartialLayers,
     digest: Digest,
 }
 
-impl Drop for Offer<'_> {
+impl Drop for OfferGuard<'_> {
     fn drop(&mut self) {
         self.layers.lock().remove(&self.digest);
     }

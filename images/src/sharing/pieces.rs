@@ -10,15 +10,15 @@ const REQUESTS_MAX: usize = 8;
 /// The number of consecutive failures after which no more requests are sent to a peer.
 const FAILURES_MAX: u32 = 5;
 /// Pause after the first failure of a peer. It doubles with each further failure.
-const FAILURE_PAUSE: Duration = Duration::from_millis(500);
+const FAILURE_BACKOFF: Duration = Duration::from_millis(500);
 /// Pause before the next request to a peer that was too busy to send a piece.
-const BUSY_PAUSE: Duration = Duration::from_millis(100);
+const BUSY_BACKOFF: Duration = Duration::from_millis(100);
 /// Interval for asking a peer which pieces it has, while it has no piece that is missing here.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// A piece that has not arrived after this time may be requested from a second peer.
-const SLOW: Duration = Duration::from_secs(2);
+const SLOW_REQUEST_THRESHOLD: Duration = Duration::from_secs(2);
 /// The number of missing pieces among which the rarest one is selected.
-const SAMPLE: usize = 16;
+const RAREST_SAMPLE_LEN: usize = 16;
 
 /// A set of pieces of one layer, stored as one bit per piece.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -74,7 +74,7 @@ impl PieceSet {
 
 /// A request to a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Request {
+pub(super) struct PieceRequest {
     /// The index of the peer.
     pub(super) peer: usize,
     /// The requested piece. `None` only asks which pieces the peer has.
@@ -82,18 +82,18 @@ pub(super) struct Request {
 }
 
 /// The result of a request.
-pub(super) enum Outcome {
+pub(super) enum RequestOutcome {
     Failed,
     /// The peer replied with its current pieces.
     Replied {
-        held: PieceSet,
+        available: PieceSet,
         /// Whether the requested piece was received and stored.
         is_received: bool,
     },
 }
 
 struct Peer {
-    held: PieceSet,
+    available: PieceSet,
     requests: Vec<Option<u32>>,
     /// The number of consecutive failures.
     failures: u32,
@@ -102,18 +102,18 @@ struct Peer {
 }
 
 /// The progress of a download from several peers.
-pub(super) struct Schedule {
+pub(super) struct PieceScheduler {
     received: PieceSet,
     /// The requested pieces, and when they were last requested.
     requested: BTreeMap<u32, Instant>,
     peers: Vec<Peer>,
 }
 
-impl Schedule {
+impl PieceScheduler {
     pub(super) fn new(pieces: u32, peers: usize) -> Self {
-        let held = PieceSet::empty(pieces);
-        let peer = || Peer { held: held.clone(), requests: Vec::new(), failures: 0, paused_until: None };
-        Self { received: held.clone(), requested: BTreeMap::new(), peers: (0..peers).map(|_| peer()).collect() }
+        let available = PieceSet::empty(pieces);
+        let peer = || Peer { available: available.clone(), requests: Vec::new(), failures: 0, paused_until: None };
+        Self { received: available.clone(), requested: BTreeMap::new(), peers: (0..peers).map(|_| peer()).collect() }
     }
 
     pub(super) fn is_complete(&self) -> bool {
@@ -132,7 +132,7 @@ impl Schedule {
     /// Returns the next request to send, if there is one. `random` selects among equally good
     /// pieces, so that nodes that download the same layer fetch different pieces and can exchange
     /// them.
-    pub(super) fn next_request(&mut self, now: Instant, random: u32) -> Option<Request> {
+    pub(super) fn next_request(&mut self, now: Instant, random: u32) -> Option<PieceRequest> {
         if self.peers.iter().map(|peer| peer.requests.len()).sum::<usize>() >= REQUESTS_MAX {
             return None;
         }
@@ -144,10 +144,10 @@ impl Schedule {
         let mut ready: Vec<usize> = (0..self.peers.len()).filter(|&peer| is_ready(&self.peers[peer])).collect();
         // Prefer idle peers, then peers with few pieces. The peers with all pieces are then
         // available to nodes that cannot get a piece elsewhere.
-        ready.sort_by_key(|&peer| (self.peers[peer].requests.len(), self.peers[peer].held.len()));
+        ready.sort_by_key(|&peer| (self.peers[peer].requests.len(), self.peers[peer].available.len()));
         let request = ready.into_iter().find_map(|peer| match self.choose(peer, now, random) {
-            Some(piece) => Some(Request { peer, piece: Some(piece) }),
-            None => self.peers[peer].requests.is_empty().then_some(Request { peer, piece: None }),
+            Some(piece) => Some(PieceRequest { peer, piece: Some(piece) }),
+            None => self.peers[peer].requests.is_empty().then_some(PieceRequest { peer, piece: None }),
         })?;
         self.peers[request.peer].requests.push(request.piece);
         self.requested.extend(request.piece.map(|piece| (piece, now)));
@@ -161,33 +161,36 @@ impl Schedule {
         let count = self.received.count;
         let start = random % count.max(1);
         let useful = (start..count).chain(0..start);
-        let useful = useful.filter(|&piece| !self.received.contains(piece) && self.peers[peer].held.contains(piece));
-        let holders = |piece: u32| self.peers.iter().filter(|peer| peer.held.contains(piece)).count();
-        let fresh = useful.clone().filter(|piece| !self.requested.contains_key(piece)).take(SAMPLE);
+        let useful =
+            useful.filter(|&piece| !self.received.contains(piece) && self.peers[peer].available.contains(piece));
+        let holders = |piece: u32| self.peers.iter().filter(|peer| peer.available.contains(piece)).count();
+        let fresh = useful.clone().filter(|piece| !self.requested.contains_key(piece)).take(RAREST_SAMPLE_LEN);
         fresh.min_by_key(|&piece| holders(piece)).or_else(|| {
-            let is_slow = |piece: u32| self.requested.get(&piece).is_some_and(|&at| now.duration_since(at) >= SLOW);
+            let is_slow = |piece: u32| {
+                self.requested.get(&piece).is_some_and(|&at| now.duration_since(at) >= SLOW_REQUEST_THRESHOLD)
+            };
             useful.into_iter().find(|&piece| is_slow(piece) && !self.peers[peer].requests.contains(&Some(piece)))
         })
     }
 
     /// Records the result of a request.
-    pub(super) fn complete(&mut self, request: Request, outcome: Outcome, now: Instant) {
+    pub(super) fn complete(&mut self, request: PieceRequest, outcome: RequestOutcome, now: Instant) {
         let peer = &mut self.peers[request.peer];
         if let Some(at) = peer.requests.iter().position(|piece| *piece == request.piece) {
             peer.requests.swap_remove(at);
         }
         let mut is_received = false;
         match outcome {
-            Outcome::Failed => {
+            RequestOutcome::Failed => {
                 peer.failures += 1;
-                peer.paused_until = Some(now + FAILURE_PAUSE * (1 << (peer.failures.min(FAILURES_MAX) - 1)));
+                peer.paused_until = Some(now + FAILURE_BACKOFF * (1 << (peer.failures.min(FAILURES_MAX) - 1)));
             }
-            Outcome::Replied { held, is_received: received } => {
+            RequestOutcome::Replied { available, is_received: received } => {
                 is_received = received;
                 peer.failures = 0;
-                peer.held = held;
+                peer.available = available;
                 peer.paused_until = match request.piece {
-                    Some(_) if !received => Some(now + BUSY_PAUSE),
+                    Some(_) if !received => Some(now + BUSY_BACKOFF),
                     _ => None,
                 };
             }
@@ -214,31 +217,31 @@ mod tests {
     /// node sent.
     fn simulate(nodes: usize, pieces: u32) -> (u32, u32) {
         let mut now = Instant::now();
-        let mut schedules: Vec<Schedule> = (1..nodes).map(|_| Schedule::new(pieces, nodes)).collect();
+        let mut schedulers: Vec<PieceScheduler> = (1..nodes).map(|_| PieceScheduler::new(pieces, nodes)).collect();
         let (mut rounds, mut sent_by_first, mut random) = (0, 0, 1u32);
-        while !schedules.iter().all(Schedule::is_complete) {
+        while !schedulers.iter().all(PieceScheduler::is_complete) {
             rounds += 1;
             assert!(rounds < 100 * pieces, "the download does not end");
             now += Duration::from_millis(100);
-            let held: Vec<PieceSet> = std::iter::once(PieceSet::full(pieces))
-                .chain(schedules.iter().map(|schedule| schedule.received.clone()))
+            let available: Vec<PieceSet> = std::iter::once(PieceSet::full(pieces))
+                .chain(schedulers.iter().map(|scheduler| scheduler.received.clone()))
                 .collect();
             let mut is_busy = vec![false; nodes];
-            for index in 0..schedules.len() {
-                let schedule = &mut schedules[(index + rounds as usize) % (nodes - 1)];
+            for index in 0..schedulers.len() {
+                let scheduler = &mut schedulers[(index + rounds as usize) % (nodes - 1)];
                 let mut requests = Vec::new();
                 loop {
                     random = random.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
-                    let Some(request) = schedule.next_request(now, random >> 8) else { break };
+                    let Some(request) = scheduler.next_request(now, random >> 8) else { break };
                     requests.push(request);
                 }
                 for request in requests {
                     let is_received = request.piece.is_some_and(|piece| {
-                        held[request.peer].contains(piece) && !std::mem::replace(&mut is_busy[request.peer], true)
+                        available[request.peer].contains(piece) && !std::mem::replace(&mut is_busy[request.peer], true)
                     });
                     sent_by_first += u32::from(is_received && request.peer == 0);
-                    let held = held[request.peer].clone();
-                    schedule.complete(request, Outcome::Replied { held, is_received }, now);
+                    let available = available[request.peer].clone();
+                    scheduler.complete(request, RequestOutcome::Replied { available, is_received }, now);
                 }
             }
         }
@@ -257,31 +260,31 @@ mod tests {
     #[test]
     fn failing_and_slow_peers_do_not_stop_a_download() {
         let start = Instant::now();
-        let mut schedule = Schedule::new(1, 2);
-        let replied = |is_received| Outcome::Replied { held: PieceSet::full(1), is_received };
-        let polls = [0, 1].map(|peer| Request { peer, piece: None });
-        assert_eq!([schedule.next_request(start, 0), schedule.next_request(start, 0)], polls.map(Some));
-        polls.into_iter().for_each(|poll| schedule.complete(poll, replied(false), start));
-        let first = schedule.next_request(start, 0).unwrap();
-        assert_eq!(first, Request { peer: 0, piece: Some(0) });
+        let mut scheduler = PieceScheduler::new(1, 2);
+        let replied = |is_received| RequestOutcome::Replied { available: PieceSet::full(1), is_received };
+        let polls = [0, 1].map(|peer| PieceRequest { peer, piece: None });
+        assert_eq!([scheduler.next_request(start, 0), scheduler.next_request(start, 0)], polls.map(Some));
+        polls.into_iter().for_each(|poll| scheduler.complete(poll, replied(false), start));
+        let first = scheduler.next_request(start, 0).unwrap();
+        assert_eq!(first, PieceRequest { peer: 0, piece: Some(0) });
         // The piece is requested from the second peer only if the first one is slow.
-        let other = schedule.next_request(start, 0);
+        let other = scheduler.next_request(start, 0);
         assert_eq!(other.and_then(|other| other.piece), None);
-        other.into_iter().for_each(|other| schedule.complete(other, replied(false), start));
-        let second = schedule.next_request(start + SLOW, 0).unwrap();
-        assert_eq!(second, Request { peer: 1, piece: Some(0) });
-        schedule.complete(second, replied(true), start + SLOW);
-        assert!(schedule.is_complete());
+        other.into_iter().for_each(|other| scheduler.complete(other, replied(false), start));
+        let second = scheduler.next_request(start + SLOW_REQUEST_THRESHOLD, 0).unwrap();
+        assert_eq!(second, PieceRequest { peer: 1, piece: Some(0) });
+        scheduler.complete(second, replied(true), start + SLOW_REQUEST_THRESHOLD);
+        assert!(scheduler.is_complete());
 
-        let mut schedule = Schedule::new(1, 1);
+        let mut scheduler = PieceScheduler::new(1, 1);
         let mut now = start;
         for _ in 0..FAILURES_MAX {
-            assert!(schedule.has_peers());
-            let request = schedule.next_request(now, 0).unwrap();
-            schedule.complete(request, Outcome::Failed, now);
-            assert_eq!(schedule.next_request(now, 0), None, "it waits after a failure");
+            assert!(scheduler.has_peers());
+            let request = scheduler.next_request(now, 0).unwrap();
+            scheduler.complete(request, RequestOutcome::Failed, now);
+            assert_eq!(scheduler.next_request(now, 0), None, "it waits after a failure");
             now += Duration::from_secs(10);
         }
-        assert!(!schedule.has_peers());
+        assert!(!scheduler.has_peers());
     }
 }

@@ -27,7 +27,7 @@ struct StorePeer {
     name: String,
     store: Arc<ImageStore>,
     fault: Fault,
-    /// The number of pieces that it has sent.
+    /// The number of pieces that the peer has sent.
     sent: Mutex<u32>,
 }
 
@@ -60,23 +60,24 @@ impl ImagePeer for StorePeer {
 /// Stores an image with two layers. The first one has several pieces.
 fn build(store: &ImageStore, platform: Platform) -> Image {
     let layer = |content: Vec<u8>| {
-        let dir = store.incoming().unwrap();
+        let dir = store.create_staging_dir().unwrap();
         std::fs::write(dir.join("file"), content).unwrap();
         store.commit_layer(&dir).unwrap().0
     };
     let random = (0..5 * PIECE_LEN / 16).flat_map(|_| rand::random::<[u8; 16]>()).collect();
     let diff_ids = vec![layer(random), layer(b"text".to_vec())];
-    let config = ConfigBlob { rootfs: RootFs { kind: "layers".into(), diff_ids }, ..ConfigBlob::of(platform) };
+    let config =
+        ConfigBlob { rootfs: RootFs { kind: "layers".into(), diff_ids }, ..ConfigBlob::for_platform(platform) };
     store
-        .keep_config(&serde_json::to_vec(&config).unwrap(), BTreeSet::from([NAME.to_owned()]), BTreeSet::new())
+        .insert_image(&serde_json::to_vec(&config).unwrap(), BTreeSet::from([NAME.to_owned()]), BTreeSet::new())
         .unwrap()
 }
 
-async fn identify(store: &ImageStore, images: &[Image]) -> String {
+async fn compress_and_pin(store: &ImageStore, images: &[Image]) -> String {
     for layer in images.iter().flat_map(|image| &image.layers) {
         push::compressed(store, layer).await.unwrap();
     }
-    format!("{NAME}@{}", store.identify(images, "docker.io/library/shop").unwrap())
+    format!("{NAME}@{}", store.assign_digest(images, "docker.io/library/shop").unwrap())
 }
 
 /// Fetches an image into `store` from peers that have the images of `from`, one with each fault.
@@ -91,9 +92,9 @@ async fn fetch(
         Arc::new(peer) as Arc<dyn ImagePeer>
     };
     let peers: Vec<_> = faults.iter().enumerate().map(peer).collect();
-    let puller = Puller::new(RegistryConfig::default(), store.clone());
+    let transfer = ImageTransfer::new(RegistryConfig::default(), store.clone());
     let pull = PeerPull { image, peers: &peers, on_progress: &|_, _| () };
-    puller.pull_from_peers(pull).await
+    transfer.pull_from_peers(pull).await
 }
 
 fn open(dir: &std::path::Path, name: &str) -> Arc<ImageStore> {
@@ -104,8 +105,8 @@ fn open(dir: &std::path::Path, name: &str) -> Arc<ImageStore> {
 async fn faulty_peers_cannot_change_an_image() {
     let top = tempfile::tempdir().unwrap();
     let from = open(top.path(), "from");
-    let image = build(&from, Platform::own());
-    let name = identify(&from, std::slice::from_ref(&image)).await;
+    let image = build(&from, Platform::host());
+    let name = compress_and_pin(&from, std::slice::from_ref(&image)).await;
     for (number, faults) in [
         &[Fault::None][..],
         &[Fault::None, Fault::None, Fault::None],
@@ -120,10 +121,10 @@ async fn faulty_peers_cannot_change_an_image() {
         assert_eq!((&fetched.id, &fetched.layers), (&image.id, &image.layers));
         for layer in &image.layers {
             let (path, blob) = store.blob(layer).unwrap();
-            assert!(store.has_layer(layer) && LayerBlob::of(&path).unwrap() == blob);
+            assert!(store.has_layer(layer) && LayerBlob::from_file(&path).unwrap() == blob);
             assert_eq!(blob.digest, from.blob(layer).unwrap().1.digest);
         }
-        // The node can find the image by its name, and can give it to others.
+        // The node can find the image by its name, and can send it to other nodes.
         assert_eq!(store.find(&name).unwrap().id, image.id);
         let (_, digest) = name.split_once('@').unwrap();
         assert_eq!(store.documents(&digest.parse().unwrap()), from.documents(&digest.parse().unwrap()));
@@ -134,12 +135,12 @@ async fn faulty_peers_cannot_change_an_image() {
 async fn nothing_is_stored_if_all_peers_are_faulty() {
     let top = tempfile::tempdir().unwrap();
     let from = open(top.path(), "from");
-    let name = identify(&from, &[build(&from, Platform::own())]).await;
+    let name = compress_and_pin(&from, &[build(&from, Platform::host())]).await;
     let store = open(top.path(), "to");
     for (faults, want) in [
         (&[][..], "no other node has it"),
-        (&[Fault::WrongDocuments], "unusable description"),
-        (&[Fault::WrongPieces, Fault::WrongPieces], "does not have its digest"),
+        (&[Fault::WrongDocuments], "invalid image metadata"),
+        (&[Fault::WrongPieces, Fault::WrongPieces], "does not match its digest"),
     ] {
         let error = with_causes(&fetch(&store, &name, &from, faults).await.unwrap_err());
         assert!(error.contains(want), "{error}");
@@ -154,9 +155,9 @@ async fn nothing_is_stored_if_all_peers_are_faulty() {
 async fn node_fetches_its_variant_of_a_multi_platform_image() {
     let top = tempfile::tempdir().unwrap();
     let from = open(top.path(), "from");
-    let images = [build(&from, Platform::own()), build(&from, "linux/s390x".parse().unwrap())];
-    from.join(&images, &BTreeSet::from([NAME.to_owned()])).unwrap();
-    let name = identify(&from, &images).await;
+    let images = [build(&from, Platform::host()), build(&from, "linux/s390x".parse().unwrap())];
+    from.combine_variants(&images, &BTreeSet::from([NAME.to_owned()])).unwrap();
+    let name = compress_and_pin(&from, &images).await;
     let store = open(top.path(), "to");
     assert_eq!(fetch(&store, &name, &from, &[Fault::None]).await.unwrap().id, images[0].id);
     assert_eq!(store.list().len(), 1);

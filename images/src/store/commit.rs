@@ -15,7 +15,7 @@ impl ImageStore {
     pub fn commit_layer(&self, dir: &Path) -> io::Result<(Digest, u64)> {
         let archive = dir.with_extension("archive");
         let result = pack_into(&archive, dir).and_then(|blob| {
-            self.keep_layer(dir, &archive, &blob, &blob.digest)?;
+            self.insert_layer(dir, &archive, &blob, &blob.digest)?;
             Ok((blob.digest, blob.size_bytes))
         });
         if result.is_err() {
@@ -27,12 +27,12 @@ impl ImageStore {
 
     /// Stores a copy of the overlayfs directory `upper` as a new layer.
     pub fn commit_layer_copy(&self, upper: &Path) -> io::Result<Digest> {
-        let dir = self.incoming()?;
+        let dir = self.create_staging_dir()?;
         let archive = dir.with_extension("archive");
         // A container that was never started has no upper directory: create an empty layer.
         let result = pack_into(&archive, if upper.exists() { upper } else { &dir }).and_then(|blob| {
             unpack::unpack(File::open(&archive)?, &dir, &blob.digest).map_err(io::Error::other)?;
-            self.keep_layer(&dir, &archive, &blob, &blob.digest)?;
+            self.insert_layer(&dir, &archive, &blob, &blob.digest)?;
             Ok(blob.digest)
         });
         if result.is_err() {

@@ -5,7 +5,7 @@ use std::{fs, io};
 
 use skep_host_files::disk;
 
-use super::{Image, ImageStore, read_checked};
+use super::{Image, ImageStore, read_verified};
 use crate::attestation::{Attestation, AttestationManifest};
 use crate::digest::Digest;
 use crate::manifest::Document;
@@ -24,12 +24,12 @@ pub struct ImageDocuments {
 
 impl ImageStore {
     /// Stores the original manifest of an image, so that a push reproduces it exactly.
-    pub(crate) fn keep_manifest(&self, id: &Digest, raw: &[u8]) -> io::Result<()> {
+    pub(crate) fn save_manifest(&self, id: &Digest, raw: &[u8]) -> io::Result<()> {
         disk::write_whole(&self.manifest_path(id), raw)
     }
 
     /// Replaces the attestations of an image. Each has a predicate type and its content.
-    pub fn attest(&self, id: &Digest, statements: Vec<(String, Vec<u8>)>) -> io::Result<()> {
+    pub fn set_attestations(&self, id: &Digest, statements: Vec<(String, Vec<u8>)>) -> io::Result<()> {
         let stored = statements.into_iter().map(|(predicate_type, text)| {
             let digest = Digest::of(&text);
             disk::write_whole(&self.manifest_path(&digest), &text)?;
@@ -46,76 +46,76 @@ impl ImageStore {
     }
 
     pub fn statement(&self, attestation: &Attestation) -> io::Result<Vec<u8>> {
-        read_checked(&self.manifest_path(&attestation.digest), &attestation.digest)
+        read_verified(&self.manifest_path(&attestation.digest), &attestation.digest)
     }
 
     /// Returns the index entry of an image.
     pub fn variant(&self, image: &Image) -> io::Result<Variant> {
-        let (manifest, attested) = (self.manifest(image)?, AttestationManifest::new(&image.attestations));
-        Ok(Variant { manifest, platform: image.platform(), attested })
+        let (manifest, attestation_manifest) = (self.manifest(image)?, AttestationManifest::new(&image.attestations));
+        Ok(Variant { manifest, platform: image.platform(), attestation_manifest })
     }
 
     /// Returns the original manifest of an image, or a new one if the original is missing or no
     /// longer matches the stored archives.
     pub fn manifest(&self, image: &Image) -> io::Result<Document> {
         let missing = || {
-            let why = format!(
+            let reason = format!(
                 "the layers of image {} were stored without archives by an old version of Skep: pull it again",
                 image.id
             );
-            io::Error::new(io::ErrorKind::NotFound, why)
+            io::Error::new(io::ErrorKind::NotFound, reason)
         };
         let config_len = self.config_blob(&image.id).map_err(|_| missing())?.len();
         let blobs = image.layers.iter().map(|layer| self.blob(layer).map(|(_, blob)| blob));
         let blobs = blobs.collect::<Option<Vec<_>>>().ok_or_else(missing)?;
         let original = fs::read(self.manifest_path(&image.id)).ok();
-        let original = original.and_then(|raw| Document::as_it_came(raw, &image.id, &blobs));
+        let original = original.and_then(|raw| Document::original_manifest(raw, &image.id, &blobs));
         Ok(original.unwrap_or_else(|| Document::manifest(&image.id, config_len, &blobs)))
     }
 
     /// Combines images for several platforms into one multi-platform image with these tags.
-    pub fn join(&self, images: &[Image], tags: &BTreeSet<String>) -> io::Result<()> {
+    pub fn combine_variants(&self, images: &[Image], tags: &BTreeSet<String>) -> io::Result<()> {
         let variants = images.iter().map(|image| self.variant(image)).collect::<io::Result<Vec<_>>>()?;
-        let digest = Document::whole(&variants).digest;
+        let digest = Document::root(&variants).digest;
         for image in images {
             let mut image = self.find(&image.id).ok_or(io::ErrorKind::NotFound)?;
             let names = tags.iter().map(|tag| format!("{}@{digest}", repository(tag)));
             image.digests.extend(names.clone());
             image.unpublished.extend(names);
             image.tags.extend(tags.iter().cloned());
-            self.keep(image)?;
+            self.save_record(image)?;
         }
         Ok(())
     }
 
     /// Stores the document that an image's digest refers to: its index, or its manifest if it has
     /// no index. Other nodes need it to fetch the image.
-    pub(crate) fn keep_root(&self, raw: &[u8]) -> io::Result<()> {
+    pub(crate) fn save_root_document(&self, raw: &[u8]) -> io::Result<()> {
         disk::write_whole(&self.manifest_path(&Digest::of(raw)), raw)
     }
 
     /// Returns the document that an image's digest refers to, if it is stored.
     pub fn root(&self, digest: &Digest) -> Option<Vec<u8>> {
-        read_checked(&self.manifest_path(digest), digest).ok()
+        read_verified(&self.manifest_path(digest), digest).ok()
     }
 
     /// Gives an image and its variants a name with the digest of their current manifest or index,
     /// by which other nodes can fetch it. Returns that digest. The archives of the layers must not
     /// change afterwards.
-    pub fn identify(&self, images: &[Image], repository: &str) -> io::Result<Digest> {
+    pub fn assign_digest(&self, images: &[Image], repository: &str) -> io::Result<Digest> {
         let variants = images.iter().map(|image| self.variant(image)).collect::<io::Result<Vec<_>>>()?;
-        let whole = Document::whole(&variants);
-        self.keep_root(&whole.bytes)?;
-        let name = format!("{repository}@{}", whole.digest);
+        let root = Document::root(&variants);
+        self.save_root_document(&root.bytes)?;
+        let name = format!("{repository}@{}", root.digest);
         for (image, variant) in images.iter().zip(&variants) {
-            self.keep_manifest(&image.id, &variant.manifest.bytes)?;
+            self.save_manifest(&image.id, &variant.manifest.bytes)?;
             let mut image = self.find(&image.id).ok_or(io::ErrorKind::NotFound)?;
             if image.digests.insert(name.clone()) {
                 image.unpublished.insert(name.clone());
-                self.keep(image)?;
+                self.save_record(image)?;
             }
         }
-        Ok(whole.digest)
+        Ok(root.digest)
     }
 
     /// Returns the documents that describe the image with this digest.
@@ -123,14 +123,14 @@ impl ImageStore {
         let Some(root) = self.root(digest) else { return ImageDocuments::default() };
         let is_named = |name: &String| name.ends_with(digest.as_str());
         let images: Vec<Image> = self.list().into_iter().filter(|image| image.digests.iter().any(is_named)).collect();
-        let of_image =
+        let manifest_and_config =
             |image: &Image| Some([fs::read(self.manifest_path(&image.id)).ok()?, self.config_blob(&image.id).ok()?]);
-        let described: Vec<Vec<u8>> = images.iter().filter_map(of_image).flatten().collect();
-        if described.is_empty() {
+        let variant_documents: Vec<Vec<u8>> = images.iter().filter_map(manifest_and_config).flatten().collect();
+        if variant_documents.is_empty() {
             return ImageDocuments::default();
         }
         ImageDocuments {
-            documents: std::iter::once(root).chain(described).collect(),
+            documents: std::iter::once(root).chain(variant_documents).collect(),
             is_unpublished: images.iter().flat_map(|image| &image.unpublished).any(is_named),
         }
     }

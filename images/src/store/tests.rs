@@ -1,28 +1,28 @@
 use super::*;
 
 /// Stores an image with one layer and the name `app`.
-fn keep_image(store: &ImageStore) -> Image {
-    let dir = store.incoming().unwrap();
+fn insert_test_image(store: &ImageStore) -> Image {
+    let dir = store.create_staging_dir().unwrap();
     fs::write(dir.join("file"), "text").unwrap();
     let (diff_id, _) = store.commit_layer(&dir).unwrap();
     let config = ConfigBlob {
         rootfs: RootFs { kind: "layers".into(), diff_ids: vec![diff_id] },
-        ..ConfigBlob::of(Platform::own())
+        ..ConfigBlob::for_platform(Platform::host())
     };
     let tags = BTreeSet::from(["docker.io/library/app:latest".to_owned()]);
-    store.keep_config(&serde_json::to_vec(&config).unwrap(), tags, BTreeSet::new()).unwrap()
+    store.insert_image(&serde_json::to_vec(&config).unwrap(), tags, BTreeSet::new()).unwrap()
 }
 
 #[test]
 fn temporary_files_of_a_killed_daemon_are_deleted_on_start() {
     let dir = tempfile::tempdir().unwrap();
     let store = ImageStore::open(dir.path()).unwrap();
-    let image = keep_image(&store);
-    let record = fs::read(store.record(&image.id)).unwrap();
+    let image = insert_test_image(&store);
+    let record = fs::read(store.record_path(&image.id)).unwrap();
     fs::create_dir_all(dir.path().join("incoming/0123/rootfs")).unwrap();
     fs::write(dir.path().join("incoming/0123.archive"), "half a layer").unwrap();
     std::os::unix::fs::symlink("/etc", dir.path().join("incoming/link")).unwrap();
-    fs::write(store.record(&image.id).with_extension("4567.new"), &record).unwrap();
+    fs::write(store.record_path(&image.id).with_extension("4567.new"), &record).unwrap();
     fs::write(dir.path().join("records/89ab.cdef.new"), &record[..record.len() / 2]).unwrap();
     let store = ImageStore::open(dir.path()).unwrap();
     let count = |sub: &str| fs::read_dir(dir.path().join(sub)).unwrap().count();
@@ -39,11 +39,11 @@ fn temporary_files_of_a_killed_daemon_are_deleted_on_start() {
 fn image_with_damaged_record_loses_only_its_names() {
     let dir = tempfile::tempdir().unwrap();
     let store = ImageStore::open(dir.path()).unwrap();
-    let image = keep_image(&store);
-    fs::write(store.record(&image.id), "").unwrap();
+    let image = insert_test_image(&store);
+    fs::write(store.record_path(&image.id), "").unwrap();
     let store = ImageStore::open(dir.path()).unwrap();
     assert_eq!(store.list(), [Image { tags: BTreeSet::new(), ..image.clone() }]);
-    fs::write(store.record(&image.id), "").unwrap();
+    fs::write(store.record_path(&image.id), "").unwrap();
     fs::write(store.config_path(&image.id), "").unwrap();
     assert!(ImageStore::open(dir.path()).unwrap().list().is_empty());
 }
@@ -52,14 +52,14 @@ fn image_with_damaged_record_loses_only_its_names() {
 fn stored_image_with_invalid_layer_digest_is_ignored() {
     let dir = tempfile::tempdir().unwrap();
     let store = ImageStore::open(dir.path()).unwrap();
-    let image = keep_image(&store);
+    let image = insert_test_image(&store);
     let hostile =
         |path: &Path| fs::read_to_string(path).unwrap().replace(image.layers[0].as_str(), "sha256:../../outside");
     // Earlier versions did not validate digests, so such files may exist.
-    let (config, record) = (hostile(&store.config_path(&image.id)), hostile(&store.record(&image.id)));
+    let (config, record) = (hostile(&store.config_path(&image.id)), hostile(&store.record_path(&image.id)));
     let id = Digest::of(config.as_bytes());
     fs::write(store.config_path(&id), config).unwrap();
-    fs::write(store.record(&id), record.replace(image.id.as_str(), &id)).unwrap();
+    fs::write(store.record_path(&id), record.replace(image.id.as_str(), &id)).unwrap();
     assert_eq!(ImageStore::open(dir.path()).unwrap().list(), [image]);
-    assert!(!store.record(&id).exists());
+    assert!(!store.record_path(&id).exists());
 }

@@ -9,7 +9,7 @@ use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 use skep_host_files::disk;
 use skep_host_files::mounts::unmount;
-use skep_images::layers::LAYER_NAME_LEN;
+use skep_images::layer_store::LAYER_NAME_LEN;
 
 use super::Storage;
 use crate::container::rootfs::{ContainerDirs, is_mount_point};

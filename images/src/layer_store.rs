@@ -19,19 +19,19 @@ use crate::layer::LayerBlob;
 use crate::unpack;
 
 /// Extension of the file that describes a layer's archive.
-const DESCRIPTION: &str = "json";
+const DESCRIPTOR_EXTENSION: &str = "json";
 /// Extension of the marker file of a complete layer. The file contains the layer's digest.
-const MARKER: &str = "whole";
+const MARKER_EXTENSION: &str = "whole";
 
 /// The minimum number of characters of a layer's directory name that appear in mount options.
 pub const LAYER_NAME_LEN: usize = 20;
 
 /// The state of a layer that containers can use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Check {
-    Whole,
+pub(crate) enum LayerIntegrity {
+    Verified,
     /// The layer could not be verified, because its archive is missing or damaged.
-    Unknown,
+    Unverified,
 }
 
 /// The layers stored in one directory.
@@ -72,7 +72,7 @@ impl LayerStore {
 
     /// Creates an empty directory in which the files of a new layer are prepared. The next start of
     /// the daemon deletes it if it still exists.
-    pub(crate) fn incoming(&self) -> io::Result<PathBuf> {
+    pub(crate) fn create_staging_dir(&self) -> io::Result<PathBuf> {
         let dir = self.dir.join("incoming").join(format!("{:016x}", rand::random::<u64>()));
         fs::create_dir(&dir)?;
         Ok(dir)
@@ -86,45 +86,51 @@ impl LayerStore {
         }
         let checked = self.ensure_usable(diff_id);
         let checked = checked.inspect_err(|error| tracing::warn!(%error, "cannot use a stored layer"));
-        matches!(checked, Ok(Check::Whole)) && self.blob(diff_id).is_some()
+        matches!(checked, Ok(LayerIntegrity::Verified)) && self.blob(diff_id).is_some()
     }
 
     /// Ensures that containers can use a layer. Repairs a damaged layer from its archive.
-    pub(crate) fn ensure_usable(&self, diff_id: &Digest) -> io::Result<Check> {
+    pub(crate) fn ensure_usable(&self, diff_id: &Digest) -> io::Result<LayerIntegrity> {
         if self.is_marked(diff_id) {
-            return Ok(Check::Whole);
+            return Ok(LayerIntegrity::Verified);
         }
         let unsynced = self.lock();
-        // Another caller may have checked it while this one waited for the lock.
+        // Another thread may have verified the layer while this thread waited for the lock.
         if unsynced.contains(diff_id) || self.is_marked(diff_id) {
-            return Ok(Check::Whole);
+            return Ok(LayerIntegrity::Verified);
         }
-        self.check(diff_id)
+        self.verify_or_repair(diff_id)
     }
 
     fn is_marked(&self, diff_id: &Digest) -> bool {
-        let marker = fs::read_to_string(self.archive(diff_id).with_extension(MARKER));
+        let marker = fs::read_to_string(self.archive(diff_id).with_extension(MARKER_EXTENSION));
         marker.is_ok_and(|marked| marked == diff_id.as_str()) && self.path(diff_id).is_dir()
     }
 
     /// Compares a layer with its archive, and unpacks it again if they differ.
-    fn check(&self, diff_id: &Digest) -> io::Result<Check> {
+    fn verify_or_repair(&self, diff_id: &Digest) -> io::Result<LayerIntegrity> {
         let (dir, archive) = (self.path(diff_id), self.archive(diff_id));
         if !archive.exists() {
             // Early versions did not store archives, so the files cannot be verified.
-            return if dir.is_dir() { Ok(Check::Unknown) } else { Err(lost(diff_id, "is missing")) };
+            return if dir.is_dir() {
+                Ok(LayerIntegrity::Unverified)
+            } else {
+                Err(unusable_layer_error(diff_id, "is missing"))
+            };
         }
-        tracing::info!(layer = %diff_id, "comparing a layer with its archive, once");
+        tracing::info!(layer = %diff_id, "verifying a layer against its archive");
         let difference = match unpack::compare(File::open(&archive)?, &dir) {
             Ok((digest, difference)) if digest == *diff_id => difference,
-            Ok(_) | Err(_) if !dir.is_dir() || is_emptied(&dir) => return Err(lost(diff_id, "is damaged")),
+            Ok(_) | Err(_) if !dir.is_dir() || has_only_empty_files(&dir) => {
+                return Err(unusable_layer_error(diff_id, "is damaged"));
+            }
             Ok(_) | Err(_) => {
                 tracing::warn!(layer = %diff_id, "the archive of a layer is damaged: pull its image again if containers fail");
-                return Ok(Check::Unknown);
+                return Ok(LayerIntegrity::Unverified);
             }
         };
         if let Some(path) = difference {
-            let new = self.incoming()?;
+            let new = self.create_staging_dir()?;
             let unpacked = unpack::unpack(File::open(&archive)?, &new, diff_id).map_err(io::Error::other);
             let repaired = unpacked.and_then(|_| self.replace(&new, diff_id));
             if let Err(error) = repaired {
@@ -136,7 +142,7 @@ impl LayerStore {
         }
         self.sync_files()?;
         self.mark(diff_id)?;
-        Ok(Check::Whole)
+        Ok(LayerIntegrity::Verified)
     }
 
     /// Moves the directory `new` into the store as the layer's directory. Replaces an existing one,
@@ -147,10 +153,11 @@ impl LayerStore {
             return fs::rename(new, dir);
         }
         if is_mounted(diff_id)? {
-            let why = format!("layer {diff_id} is damaged and in use: stop the containers of its images to repair it");
-            return Err(io::Error::new(io::ErrorKind::ResourceBusy, why));
+            let reason =
+                format!("layer {diff_id} is damaged and in use: stop the containers of its images to repair it");
+            return Err(io::Error::new(io::ErrorKind::ResourceBusy, reason));
         }
-        let old = self.incoming()?;
+        let old = self.create_staging_dir()?;
         fs::rename(&dir, &old)?;
         fs::rename(new, &dir)?;
         disk::remove_any(&old);
@@ -159,7 +166,7 @@ impl LayerStore {
 
     /// Moves an unpacked layer and its archive into the store. They survive a power cut only after
     /// the next [`sync`](Self::sync).
-    pub(crate) fn keep(&self, from: &Path, archive: &Path, blob: &LayerBlob, diff_id: &Digest) -> io::Result<()> {
+    pub(crate) fn insert(&self, from: &Path, archive: &Path, blob: &LayerBlob, diff_id: &Digest) -> io::Result<()> {
         let mut unsynced = self.lock();
         if unsynced.contains(diff_id) || self.is_marked(diff_id) {
             // Two pulls or build steps may produce the same layer.
@@ -174,7 +181,7 @@ impl LayerStore {
             self.replace(from, diff_id)?;
         }
         fs::rename(archive, self.archive(diff_id))?;
-        disk::write_unsynced(&self.archive(diff_id).with_extension(DESCRIPTION), &serde_json::to_vec(blob)?)?;
+        disk::write_unsynced(&self.archive(diff_id).with_extension(DESCRIPTOR_EXTENSION), &serde_json::to_vec(blob)?)?;
         unsynced.insert(diff_id.clone());
         Ok(())
     }
@@ -198,25 +205,25 @@ impl LayerStore {
         Ok(nix::unistd::syncfs(File::open(&self.dir)?)?)
     }
 
-    /// Writes the marker of a synced layer. If a power cut destroys the marker, the layer is only
-    /// checked once more.
+    /// Writes the marker of a synced layer. The marker is not synced: if a power cut destroys it,
+    /// the layer is verified again.
     fn mark(&self, diff_id: &Digest) -> io::Result<()> {
-        disk::write_unsynced(&self.archive(diff_id).with_extension(MARKER), diff_id.as_bytes())
+        disk::write_unsynced(&self.archive(diff_id).with_extension(MARKER_EXTENSION), diff_id.as_bytes())
     }
 
     /// Returns the path and the descriptor of a layer's archive.
     pub(crate) fn blob(&self, diff_id: &Digest) -> Option<(PathBuf, LayerBlob)> {
         let path = self.archive(diff_id);
         let len = fs::metadata(&path).ok()?.len();
-        let description = fs::read(path.with_extension(DESCRIPTION)).ok();
+        let description = fs::read(path.with_extension(DESCRIPTOR_EXTENSION)).ok();
         let described = description.and_then(|bytes| serde_json::from_slice::<LayerBlob>(&bytes).ok());
         if let Some(blob) = described.filter(|blob| blob.size_bytes == len) {
             return Some((path, blob));
         }
         // The descriptor is missing or outdated, for example because the daemon was killed after
         // replacing the archive. Create a new one.
-        let blob = LayerBlob::of(&path).ok()?;
-        disk::write_whole(&path.with_extension(DESCRIPTION), &serde_json::to_vec(&blob).ok()?).ok()?;
+        let blob = LayerBlob::from_file(&path).ok()?;
+        disk::write_whole(&path.with_extension(DESCRIPTOR_EXTENSION), &serde_json::to_vec(&blob).ok()?).ok()?;
         Some((path, blob))
     }
 
@@ -226,7 +233,7 @@ impl LayerStore {
         let _unsynced = self.lock();
         let path = self.archive(diff_id);
         fs::rename(archive, &path)?;
-        disk::write_whole(&path.with_extension(DESCRIPTION), &serde_json::to_vec(blob)?)
+        disk::write_whole(&path.with_extension(DESCRIPTOR_EXTENSION), &serde_json::to_vec(blob)?)
     }
 
     /// Deletes a layer. Returns the disk space that its files used, in bytes, or `None` if it had
@@ -236,7 +243,7 @@ impl LayerStore {
         unsynced.remove(diff_id);
         let (dir, archive) = (self.path(diff_id), self.archive(diff_id));
         // Delete the marker first, so that a partly deleted layer is not considered complete.
-        for path in [archive.with_extension(MARKER), archive.with_extension(DESCRIPTION), archive] {
+        for path in [archive.with_extension(MARKER_EXTENSION), archive.with_extension(DESCRIPTOR_EXTENSION), archive] {
             match fs::remove_file(path) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
                 _ => {}
@@ -274,9 +281,9 @@ impl LayerStore {
     }
 }
 
-fn lost(diff_id: &Digest, what: &str) -> io::Error {
-    let why = format!("layer {diff_id} {what}: pull, load or import its image again");
-    io::Error::new(io::ErrorKind::InvalidData, why)
+fn unusable_layer_error(diff_id: &Digest, what: &str) -> io::Error {
+    let reason = format!("layer {diff_id} {what}: pull, load or import its image again");
+    io::Error::new(io::ErrorKind::InvalidData, reason)
 }
 
 /// Returns whether a layer is part of a mounted root file system. Searches for the layer's name
@@ -289,7 +296,7 @@ fn is_mounted(diff_id: &Digest) -> io::Result<bool> {
 
 /// Returns whether a directory tree has files that are all empty. A power cut can leave a layer in
 /// this state.
-fn is_emptied(dir: &Path) -> bool {
+fn has_only_empty_files(dir: &Path) -> bool {
     let mut dirs = vec![dir.to_owned()];
     let mut has_files = false;
     while let Some(dir) = dirs.pop() {

@@ -4,27 +4,27 @@ use crate::layer;
 /// Creates a store with one layer that contains the files `a` and `b/c`.
 fn store_with_layer(top: &Path) -> (LayerStore, Digest) {
     let store = LayerStore::open(top).unwrap();
-    let digest = keep(&store, "text");
+    let digest = insert_test_layer(&store, "text");
     store.sync().unwrap();
     (store, digest)
 }
 
 /// Stores a layer whose file `a` contains `text`.
-fn keep(store: &LayerStore, text: &str) -> Digest {
-    let dir = store.incoming().unwrap();
+fn insert_test_layer(store: &LayerStore, text: &str) -> Digest {
+    let dir = store.create_staging_dir().unwrap();
     let archive = dir.with_extension("archive");
     fs::create_dir(dir.join("b")).unwrap();
     fs::write(dir.join("a"), text).unwrap();
     fs::write(dir.join("b/c"), "").unwrap();
     layer::pack_children(&dir, File::create(&archive).unwrap()).unwrap();
-    let blob = LayerBlob::of(&archive).unwrap();
-    store.keep(&dir, &archive, &blob, &blob.digest).unwrap();
+    let blob = LayerBlob::from_file(&archive).unwrap();
+    store.insert(&dir, &archive, &blob, &blob.digest).unwrap();
     blob.digest
 }
 
 /// Damages a layer like a power cut does: removes its marker and truncates a file.
 fn damage(store: &LayerStore, digest: &Digest) {
-    fs::remove_file(store.archive(digest).with_extension(MARKER)).unwrap();
+    fs::remove_file(store.archive(digest).with_extension(MARKER_EXTENSION)).unwrap();
     fs::write(store.path(digest).join("a"), "").unwrap();
 }
 
@@ -34,7 +34,7 @@ fn damaged_layer_is_repaired_from_its_archive() {
     let (store, digest) = store_with_layer(top.path());
     damage(&store, &digest);
     let store = LayerStore::open(top.path()).unwrap();
-    assert_eq!(store.ensure_usable(&digest).unwrap(), Check::Whole);
+    assert_eq!(store.ensure_usable(&digest).unwrap(), LayerIntegrity::Verified);
     assert_eq!(fs::read_to_string(store.path(&digest).join("a")).unwrap(), "text");
     assert!(store.is_marked(&digest), "the layer is checked only once");
     assert_eq!(fs::read_dir(top.path().join("incoming")).unwrap().count(), 0);
@@ -49,7 +49,7 @@ fn damaged_layer_with_damaged_archive_is_missing_until_stored_again() {
     let store = LayerStore::open(top.path()).unwrap();
     assert!(!store.has(&digest));
     assert!(store.ensure_usable(&digest).unwrap_err().to_string().contains("is damaged: pull"));
-    assert_eq!(keep(&store, "text"), digest);
+    assert_eq!(insert_test_layer(&store, "text"), digest);
     assert!(store.has(&digest));
     assert_eq!(fs::read_to_string(store.path(&digest).join("a")).unwrap(), "text");
 }
@@ -58,7 +58,7 @@ fn damaged_layer_with_damaged_archive_is_missing_until_stored_again() {
 fn undamaged_layer_without_marker_is_kept() {
     let top = tempfile::tempdir().unwrap();
     let (store, digest) = store_with_layer(top.path());
-    fs::remove_file(store.archive(&digest).with_extension(MARKER)).unwrap();
+    fs::remove_file(store.archive(&digest).with_extension(MARKER_EXTENSION)).unwrap();
     let inode = |path: PathBuf| std::os::unix::fs::MetadataExt::ino(&fs::metadata(path).unwrap());
     let before = inode(store.path(&digest));
     let store = LayerStore::open(top.path()).unwrap();
@@ -66,9 +66,9 @@ fn undamaged_layer_without_marker_is_kept() {
     assert_eq!(inode(store.path(&digest)), before);
     // A layer without an archive cannot be verified. Containers can use it, but the next pull
     // downloads it again.
-    fs::remove_file(store.archive(&digest).with_extension(MARKER)).unwrap();
+    fs::remove_file(store.archive(&digest).with_extension(MARKER_EXTENSION)).unwrap();
     fs::remove_file(store.archive(&digest)).unwrap();
-    assert_eq!(store.ensure_usable(&digest).unwrap(), Check::Unknown);
+    assert_eq!(store.ensure_usable(&digest).unwrap(), LayerIntegrity::Unverified);
     assert!(!store.has(&digest));
 }
 
@@ -97,7 +97,7 @@ fn outdated_archive_descriptor_is_replaced() {
 fn unused_layers_are_deleted() {
     let top = tempfile::tempdir().unwrap();
     let (store, used) = store_with_layer(top.path());
-    let other = keep(&store, "other");
+    let other = insert_test_layer(&store, "other");
     assert!(store.retain(&BTreeSet::from([&used])) > 0);
     assert!(store.has(&used) && !store.has(&other) && !store.path(&other).exists());
     assert!(store.remove(&used).unwrap().is_some());
