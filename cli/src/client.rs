@@ -25,7 +25,7 @@ const API_PREFIX: &str = "/v1.50";
 
 /// Global options that select the daemon. They take precedence over environment variables.
 #[derive(clap::Args)]
-pub(crate) struct Target {
+pub(crate) struct ConnectionArgs {
     /// Daemon socket to connect to: unix://PATH, tcp://HOST:PORT or ssh://[USER@]HOST [env:
     /// SKEP_HOST, DOCKER_HOST]
     #[arg(short = 'H', long, value_name = "SOCKET")]
@@ -70,7 +70,7 @@ fn from_environment(names: &[&str]) -> Option<String> {
     names.iter().find_map(|name| std::env::var(name).ok()).filter(|value| !value.is_empty())
 }
 
-impl Target {
+impl ConnectionArgs {
     /// Returns the name of the selected context.
     pub(crate) fn context(&self) -> anyhow::Result<String> {
         match (&self.context, &self.host) {
@@ -119,7 +119,7 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    pub(crate) fn new(target: &Target) -> anyhow::Result<Self> {
+    pub(crate) fn new(target: &ConnectionArgs) -> anyhow::Result<Self> {
         Ok(Self { endpoint: target.endpoint()? })
     }
 
@@ -200,13 +200,14 @@ impl Client {
         read_json(self.send(Method::GET, path).await?).await
     }
 
-    /// Returns a response as it is, with fields that this program does not know.
+    /// Sends a GET request and returns the JSON response untyped, including fields that this client
+    /// does not know.
     pub(crate) async fn get_unparsed(&self, path: &str) -> anyhow::Result<serde_json::Value> {
         self.get(path).await
     }
 
     /// Returns an error if an object does not exist.
-    pub(crate) async fn check(&self, path: &str) -> anyhow::Result<()> {
+    pub(crate) async fn require_exists(&self, path: &str) -> anyhow::Result<()> {
         self.get::<IgnoredAny>(path).await.map(drop)
     }
 
@@ -229,12 +230,12 @@ impl Client {
         read_json::<IgnoredAny>(self.send(Method::POST, path).await?).await.map(drop)
     }
 
-    /// Sends an object in a POST request.
+    /// Sends a POST request with a JSON body, and parses the JSON response.
     pub(crate) async fn post_json<T: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> anyhow::Result<T> {
         read_json(self.send_json(Method::POST, path, body).await?).await
     }
 
-    /// Sends a change to an object, and ignores the content of the response.
+    /// Sends a POST request with a JSON body, and ignores the content of the response.
     pub(crate) async fn update(&self, path: &str, body: &impl Serialize) -> anyhow::Result<()> {
         self.post_json::<IgnoredAny>(path, body).await.map(drop)
     }
@@ -303,7 +304,7 @@ pub(crate) fn is_not_found(error: &anyhow::Error) -> bool {
 }
 
 /// Returns whether the daemon has refused a request as invalid.
-pub(crate) fn is_invalid(error: &anyhow::Error) -> bool {
+pub(crate) fn is_bad_request(error: &anyhow::Error) -> bool {
     error.downcast_ref::<ErrorResponse>().is_some_and(|response| response.status == StatusCode::BAD_REQUEST)
 }
 

@@ -310,8 +310,8 @@ mod tests {
         store.remove("far").unwrap();
         store.remove("hive").unwrap();
         assert!(store.list().is_empty());
-        for wrong in ["", "a", "default", "../up", "-x"] {
-            assert!(check_name(wrong).is_err(), "{wrong}");
+        for invalid in ["", "a", "default", "../up", "-x"] {
+            assert!(check_name(invalid).is_err(), "{invalid}");
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Waits until services have converged to their specs, and reports the progress.
 
-pub(crate) mod group;
+pub(crate) mod stack;
 
 use std::collections::BTreeSet;
 use std::io::IsTerminal as _;
@@ -16,12 +16,12 @@ use skep_engine_api::task::Task;
 
 use crate::client::Client;
 use crate::commands::values::duration;
-use crate::output::{Filters, line};
+use crate::output::{Filters, print_line};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Time without active tasks after which an incomplete service or job is considered failed.
 const GIVE_UP_DELAY: Duration = Duration::from_secs(2);
-const STABLE_DEFAULT: Duration = Duration::from_secs(5);
+const DEFAULT_MONITOR_PERIOD: Duration = Duration::from_secs(5);
 
 /// Options of commands that wait for a service to converge.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -45,24 +45,24 @@ pub(crate) struct WaitArgs {
 ///
 /// Fails if the update is paused or rolled back, if failed tasks are not restarted, or after
 /// `--timeout`.
-pub(crate) async fn wait(client: &Client, service: &str, how: &WaitArgs) -> anyhow::Result<()> {
-    let timeout = how.timeout.as_deref().map(duration).transpose()?;
+pub(crate) async fn wait(client: &Client, service: &str, options: &WaitArgs) -> anyhow::Result<()> {
+    let timeout = options.timeout.as_deref().map(duration).transpose()?;
     let timeout = timeout.map(|timeout| Duration::from_nanos(timeout.unsigned_abs()));
     let start = Instant::now();
-    let is_hidden = how.quiet || !std::io::stderr().is_terminal();
+    let is_hidden = options.quiet || !std::io::stderr().is_terminal();
     let bar = if is_hidden { ProgressBar::hidden() } else { ProgressBar::new(1) };
     bar.set_style(ProgressStyle::with_template("{bar:30} {pos}/{len} running {wide_msg}")?);
     let mut stable_since: Option<Instant> = None;
     // Failures from before the command are not printed.
-    let mut reported = observe(client, service, how).await?.failures;
+    let mut reported = observe(client, service, options).await?.failures;
     let mut last = String::new();
     loop {
-        let observed = observe(client, service, how).await?;
+        let observed = observe(client, service, options).await?;
         for failure in observed.failures {
             if reported.insert(failure.clone()) {
                 last.clone_from(&failure);
                 match bar.is_hidden() {
-                    _ if how.quiet => {}
+                    _ if options.quiet => {}
                     true => eprintln!("{failure}"),
                     false => bar.println(failure),
                 }
@@ -76,7 +76,7 @@ pub(crate) async fn wait(client: &Client, service: &str, how: &WaitArgs) -> anyh
         bar.set_position(observed.running);
         bar.set_message(observed.waiting_reason.clone());
         if !observed.waiting_reason.is_empty() && observed.waiting_reason != last {
-            if bar.is_hidden() && !how.quiet {
+            if bar.is_hidden() && !options.quiet {
                 eprintln!("{}", observed.waiting_reason);
             }
             last = observed.waiting_reason;
@@ -85,13 +85,13 @@ pub(crate) async fn wait(client: &Client, service: &str, how: &WaitArgs) -> anyh
             let since = *stable_since.get_or_insert_with(Instant::now);
             if since.elapsed() >= observed.monitor {
                 bar.finish_and_clear();
-                anyhow::ensure!(observed.incomplete.is_empty(), "{}", observed.incomplete);
+                anyhow::ensure!(observed.incomplete_reason.is_empty(), "{}", observed.incomplete_reason);
                 let done = if observed.is_job {
                     "job complete".into()
                 } else {
                     format!("verify: Service {service} converged")
                 };
-                return if how.quiet { Ok(()) } else { line(&done) };
+                return if options.quiet { Ok(()) } else { print_line(&done) };
             }
         } else {
             stable_since = None;
@@ -111,7 +111,7 @@ pub(crate) async fn wait(client: &Client, service: &str, how: &WaitArgs) -> anyh
 
 /// The observed state of a service.
 #[derive(Debug, Default)]
-struct Observed {
+struct ServiceObservation {
     is_job: bool,
     /// Number of running tasks; for a job, of completed ones.
     running: u64,
@@ -123,32 +123,32 @@ struct Observed {
     /// How long the service must stay settled.
     monitor: Duration,
     /// Why a settled service does not match its spec; empty if it does.
-    incomplete: String,
+    incomplete_reason: String,
     /// Why a task is not running, for example because no node is suitable; may be empty.
     waiting_reason: String,
     /// Failed tasks of the current spec, each with its error.
     failures: BTreeSet<String>,
-    /// The IDs of these tasks.
+    /// The IDs of the tasks in `failures`.
     failed_ids: BTreeSet<String>,
-    /// Why the whole update failed.
+    /// The error message if the update was paused or rolled back.
     failure: Option<String>,
 }
 
-async fn observe(client: &Client, service: &str, how: &WaitArgs) -> anyhow::Result<Observed> {
+async fn observe(client: &Client, service: &str, options: &WaitArgs) -> anyhow::Result<ServiceObservation> {
     let found: Service = client.get(&format!("/services/{service}")).await?;
-    let tasks: Vec<Task> = client.get(&format!("/tasks?{}", Filters::one("service", service).query())).await?;
-    Ok(assess(service, &found, &tasks.iter().collect::<Vec<_>>(), how))
+    let tasks: Vec<Task> = client.get(&format!("/tasks?{}", Filters::single("service", service).query())).await?;
+    Ok(assess(service, &found, &tasks.iter().collect::<Vec<_>>(), options))
 }
 
 /// Compares a service with its tasks.
-fn assess(name: &str, service: &Service, tasks: &[&Task], how: &WaitArgs) -> Observed {
+fn assess(name: &str, service: &Service, tasks: &[&Task], options: &WaitArgs) -> ServiceObservation {
     if service.job_status.is_some() {
         return observe_job(name, service, tasks);
     }
     let spec = &service.spec.task_template;
     let is_current =
         |task: &&Task| task.spec.container == spec.container && task.spec.force_update == spec.force_update;
-    let live: Vec<&Task> = tasks.iter().copied().filter(is_wanted).collect();
+    let live: Vec<&Task> = tasks.iter().copied().filter(should_run).collect();
     let current: Vec<&Task> = live.iter().copied().filter(is_current).collect();
     // A running task with an error is on a node that is down.
     let runs = |task: &&&Task| task.status.state == TaskState::Running && task.status.error.is_empty();
@@ -160,7 +160,7 @@ fn assess(name: &str, service: &Service, tasks: &[&Task], how: &WaitArgs) -> Obs
     let update = service.update_status.clone().unwrap_or_default();
     let failure = match update.state {
         Some(state) if state.is_paused() => Some(format!("service {name}: {}", update.message)),
-        Some(UpdateState::RollbackCompleted) if !how.is_rollback => {
+        Some(UpdateState::RollbackCompleted) if !options.is_rollback => {
             Some(format!("service {name} was rolled back because its new tasks failed"))
         }
         _ => None,
@@ -170,7 +170,7 @@ fn assess(name: &str, service: &Service, tasks: &[&Task], how: &WaitArgs) -> Obs
     let failed: Vec<&Task> = all_current.iter().copied().filter(has_failed).collect();
     let finished = finished(spec, &all_current);
     let has_given_up = !is_updating && live.len() as u64 + finished < desired && !may_restart(spec, &failed);
-    let incomplete = match failed.last() {
+    let incomplete_reason = match failed.last() {
         Some(task) if has_given_up => {
             format!(
                 "service {name}: only {running} of {desired} tasks are running, and the failed ones are not restarted: {}",
@@ -181,12 +181,12 @@ fn assess(name: &str, service: &Service, tasks: &[&Task], how: &WaitArgs) -> Obs
     };
     let is_complete = running + finished == desired && current.len() == live.len() && !is_updating;
     let monitor = service.spec.update_config.as_ref().and_then(|config| config.monitor);
-    Observed {
+    ServiceObservation {
         is_job: false,
         finished,
-        settled: is_complete || !incomplete.is_empty(),
-        monitor: if is_complete { monitor.map_or(STABLE_DEFAULT, Nanos::duration) } else { GIVE_UP_DELAY },
-        incomplete,
+        settled: is_complete || !incomplete_reason.is_empty(),
+        monitor: if is_complete { monitor.map_or(DEFAULT_MONITOR_PERIOD, Nanos::duration) } else { GIVE_UP_DELAY },
+        incomplete_reason,
         running,
         desired,
         waiting_reason: current
@@ -195,7 +195,7 @@ fn assess(name: &str, service: &Service, tasks: &[&Task], how: &WaitArgs) -> Obs
             .filter(|task| !has_failed(task))
             .map(|task| &task.status.error)
             .find(|error| !error.is_empty())
-            // The update has not begun.
+            // If the update has not created a task yet, its message contains the reason.
             .or_else(|| Some(&update.message).filter(|_| is_updating && current.is_empty()))
             .cloned()
             .unwrap_or_default(),
@@ -210,7 +210,7 @@ fn finished(spec: &TaskSpec, current: &[&Task]) -> u64 {
     if condition(spec) == RestartCondition::Any {
         return 0;
     }
-    let live: BTreeSet<u64> = current.iter().filter(|task| is_wanted(task)).map(|task| task.slot).collect();
+    let live: BTreeSet<u64> = current.iter().filter(|task| should_run(task)).map(|task| task.slot).collect();
     let complete = current.iter().filter(|task| task.status.state == TaskState::Complete);
     let slots: BTreeSet<u64> = complete.map(|task| task.slot).collect();
     slots.difference(&live).count() as u64
@@ -220,7 +220,7 @@ fn condition(spec: &TaskSpec) -> RestartCondition {
     spec.restart_policy.as_ref().map(|policy| policy.condition).unwrap_or_default()
 }
 
-fn is_wanted(task: &&Task) -> bool {
+fn should_run(task: &&Task) -> bool {
     matches!(task.desired_state, TaskState::Accepted | TaskState::Ready | TaskState::Running)
 }
 
@@ -235,12 +235,12 @@ fn describe(service: &Service, failed: &[&Task]) -> BTreeSet<String> {
 /// Returns whether the restart policy allows another attempt for the failed tasks.
 fn may_restart(spec: &TaskSpec, failed: &[&Task]) -> bool {
     let attempts = spec.restart_policy.as_ref().and_then(|policy| policy.max_attempts).filter(|&attempts| attempts > 0);
-    let of_slot = |slot: u64| failed.iter().filter(|task| task.slot == slot).count() as u64;
-    let is_used_up = |attempts| failed.iter().any(|task| of_slot(task.slot) > attempts);
-    condition(spec) != RestartCondition::None && !attempts.is_some_and(is_used_up)
+    let failures_in_slot = |slot: u64| failed.iter().filter(|task| task.slot == slot).count() as u64;
+    let is_exhausted = |attempts| failed.iter().any(|task| failures_in_slot(task.slot) > attempts);
+    condition(spec) != RestartCondition::None && !attempts.is_some_and(is_exhausted)
 }
 
-fn observe_job(name: &str, service: &Service, tasks: &[&Task]) -> Observed {
+fn observe_job(name: &str, service: &Service, tasks: &[&Task]) -> ServiceObservation {
     let iteration = service.job_status.as_ref().map(|status| status.job_iteration);
     let current: Vec<&Task> = tasks.iter().copied().filter(|task| task.job_iteration == iteration).collect();
     let wanted: Vec<_> = current.iter().filter(|task| task.desired_state != TaskState::Shutdown).collect();
@@ -253,17 +253,18 @@ fn observe_job(name: &str, service: &Service, tasks: &[&Task]) -> Observed {
     };
     let failed: Vec<&Task> = current.iter().copied().filter(has_failed).collect();
     let is_complete = desired == Some(done);
-    let why = failed.first().map_or("", |task| task.status.error.as_str());
-    let incomplete = format!("job {name}: only {done} tasks completed, and the failed ones are not restarted: {why}");
+    let reason = failed.first().map_or("", |task| task.status.error.as_str());
+    let incomplete_reason =
+        format!("job {name}: only {done} tasks completed, and the failed ones are not restarted: {reason}");
     let waiting_reason = wanted.iter().map(|task| &task.status.error).find(|error| !error.is_empty());
-    Observed {
+    ServiceObservation {
         is_job: true,
         finished: 0,
         running: done,
         desired: desired.unwrap_or(0),
         settled: is_complete || (!current.is_empty() && wanted.len() as u64 == done),
         monitor: if is_complete { Duration::ZERO } else { GIVE_UP_DELAY },
-        incomplete: if is_complete { String::new() } else { incomplete },
+        incomplete_reason: if is_complete { String::new() } else { incomplete_reason },
         waiting_reason: waiting_reason.cloned().unwrap_or_default(),
         failures: describe(service, &failed),
         failed_ids: failed.iter().map(|task| task.id.clone()).collect(),

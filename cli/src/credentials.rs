@@ -19,26 +19,26 @@ use skep_engine_api::system::AuthConfig;
 pub(crate) const DEFAULT_CONTEXT: &str = "default";
 
 /// Key of Docker Hub in `config.json`.
-const HUB: &str = "https://index.docker.io/v1/";
+const DOCKER_HUB_KEY: &str = "https://index.docker.io/v1/";
 /// User name that a credential helper returns if the secret is an identity token.
 const TOKEN_USER: &str = "<token>";
 /// Part of the message that a credential helper prints if it has no credentials for a registry.
 const NOT_FOUND: &str = "credentials not found";
 
-/// The configuration file.
+/// The configuration file of the Docker CLI, `config.json`.
 pub(crate) struct Config {
     path: PathBuf,
-    content: Content,
+    content: ConfigContent,
 }
 
 /// The content of `config.json`.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-struct Content {
-    /// By registry.
+struct ConfigContent {
+    /// The credentials, by registry.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    auths: BTreeMap<String, Login>,
-    /// The credential helpers of single registries.
+    auths: BTreeMap<String, AuthEntry>,
+    /// The names of credential helpers, by registry.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     cred_helpers: BTreeMap<String, String>,
     /// The credential helper of all other registries.
@@ -54,7 +54,7 @@ struct Content {
 /// The credentials for a registry in `config.json`. Empty if a credential helper has them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-struct Login {
+struct AuthEntry {
     /// `USER:PASSWORD` in Base64.
     #[serde(skip_serializing_if = "String::is_empty")]
     auth: String,
@@ -67,7 +67,7 @@ struct Login {
 /// Credentials in the format of credential helpers.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-struct HelperLogin {
+struct HelperCredentials {
     #[serde(rename = "ServerURL")]
     server_url: String,
     username: String,
@@ -109,7 +109,7 @@ impl Config {
             Ok(bytes) => {
                 skep_engine_api::json::read(&bytes).with_context(|| format!("cannot read {}", path.display()))?
             }
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Content::default(),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => ConfigContent::default(),
             Err(error) => return Err(error).with_context(|| format!("cannot read {}", path.display())),
         };
         Ok(Self { path, content })
@@ -145,8 +145,8 @@ impl Config {
         let with_token =
             |identitytoken| AuthConfig { identitytoken, serveraddress: registry.to_owned(), ..AuthConfig::default() };
         if let Some(helper) = self.helper(registry) {
-            let Some(answer) = run_helper(helper, "get", registry)? else { return Ok(None) };
-            let HelperLogin { username, secret, .. } = serde_json::from_str(&answer)
+            let Some(stdout_text) = run_helper(helper, "get", registry)? else { return Ok(None) };
+            let HelperCredentials { username, secret, .. } = serde_json::from_str(&stdout_text)
                 .with_context(|| format!("cannot parse the output of docker-credential-{helper}"))?;
             return Ok(Some(if username == TOKEN_USER {
                 with_token(secret)
@@ -154,16 +154,16 @@ impl Config {
                 AuthConfig { username, password: secret, serveraddress, ..AuthConfig::default() }
             }));
         }
-        let Some(Login { auth, identitytoken, .. }) = self.content.auths.get(registry) else { return Ok(None) };
+        let Some(AuthEntry { auth, identitytoken, .. }) = self.content.auths.get(registry) else { return Ok(None) };
         if !identitytoken.is_empty() {
             return Ok(Some(with_token(identitytoken.clone())));
         }
         if auth.is_empty() {
             return Ok(None);
         }
-        let wrong = || format!("invalid credentials for {registry} in {}: log in again", self.path.display());
-        let plain = String::from_utf8(BASE64_STANDARD.decode(auth).with_context(wrong)?).with_context(wrong)?;
-        let (user, password) = plain.trim_end_matches('\0').split_once(':').with_context(wrong)?;
+        let invalid = || format!("invalid credentials for {registry} in {}: log in again", self.path.display());
+        let decoded = String::from_utf8(BASE64_STANDARD.decode(auth).with_context(invalid)?).with_context(invalid)?;
+        let (user, password) = decoded.trim_end_matches('\0').split_once(':').with_context(invalid)?;
         let (username, password) = (user.to_owned(), password.to_owned());
         Ok(Some(AuthConfig { username, password, serveraddress, ..AuthConfig::default() }))
     }
@@ -175,14 +175,17 @@ impl Config {
         let helper = self.helper(registry).map(str::to_owned);
         let login = if let Some(helper) = &helper {
             let (username, secret) = if token.is_empty() { (username.as_str(), password) } else { (TOKEN_USER, token) };
-            let login =
-                HelperLogin { server_url: registry.to_owned(), username: username.to_owned(), secret: secret.clone() };
+            let login = HelperCredentials {
+                server_url: registry.to_owned(),
+                username: username.to_owned(),
+                secret: secret.clone(),
+            };
             run_helper(helper, "store", &serde_json::to_string(&login)?)?;
-            Login::default()
+            AuthEntry::default()
         } else {
             let password = if token.is_empty() { password } else { "" };
             let auth = BASE64_STANDARD.encode(format!("{username}:{password}"));
-            Login { auth, identitytoken: token.clone(), ..Login::default() }
+            AuthEntry { auth, identitytoken: token.clone(), ..AuthEntry::default() }
         };
         self.content.auths.insert(registry.to_owned(), login);
         self.write().map(|()| helper.is_none())
@@ -226,21 +229,21 @@ fn run_helper(helper: &str, verb: &str, input: &str) -> anyhow::Result<Option<St
         });
     let output =
         result.with_context(|| format!("cannot run credential helper {program}: check that it is installed"))?;
-    let answer = String::from_utf8_lossy(&output.stdout).into_owned();
+    let stdout_text = String::from_utf8_lossy(&output.stdout).into_owned();
     if output.status.success() {
-        return Ok(Some(answer));
+        return Ok(Some(stdout_text));
     }
-    if answer.contains(NOT_FOUND) {
+    if stdout_text.contains(NOT_FOUND) {
         return Ok(None);
     }
-    bail!("credential helper failed: {program} {verb}: {}", answer.trim());
+    bail!("credential helper failed: {program} {verb}: {}", stdout_text.trim());
 }
 
 /// Returns the registry of an image, as the key used in `config.json`.
 fn registry_of(image: &str) -> String {
     match image.split_once('/') {
         Some((first, _)) if first.contains(['.', ':']) || first == "localhost" => registry_key(first),
-        _ => HUB.to_owned(),
+        _ => DOCKER_HUB_KEY.to_owned(),
     }
 }
 
@@ -249,7 +252,7 @@ pub(crate) fn registry_key(server: &str) -> String {
     let bare = server.trim_start_matches("https://").trim_start_matches("http://");
     let host = bare.split('/').next().unwrap_or(bare);
     match host {
-        "" | "docker.io" | "index.docker.io" => HUB.to_owned(),
+        "" | "docker.io" | "index.docker.io" => DOCKER_HUB_KEY.to_owned(),
         host => host.to_owned(),
     }
 }
@@ -267,9 +270,9 @@ mod tests {
     #[test]
     fn registry_keys_match_those_of_docker() {
         for (image, want) in [
-            ("busybox", HUB),
-            ("library/busybox:1", HUB),
-            ("docker.io/library/busybox", HUB),
+            ("busybox", DOCKER_HUB_KEY),
+            ("library/busybox:1", DOCKER_HUB_KEY),
+            ("docker.io/library/busybox", DOCKER_HUB_KEY),
             ("registry.example:5000/a/b:1", "registry.example:5000"),
             ("localhost/a", "localhost"),
         ] {

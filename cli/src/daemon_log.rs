@@ -44,26 +44,26 @@ where
 {
     fn format_event(&self, _: &FmtContext<'_, S, N>, mut line: Writer<'_>, event: &Event<'_>) -> fmt::Result {
         let level = event.metadata().level().as_str().to_ascii_lowercase();
-        let mut members = Members(Map::new());
-        members.0.insert("time".into(), jiff::Timestamp::now().to_string().into());
-        members.0.insert("level".into(), if level == "warn" { "warning".into() } else { level.into() });
-        members.0.insert("msg".into(), "".into());
-        members.0.insert("target".into(), event.metadata().target().into());
-        event.record(&mut members);
-        writeln!(line, "{}", Value::Object(members.0))
+        let mut fields = JsonFields(Map::new());
+        fields.0.insert("time".into(), jiff::Timestamp::now().to_string().into());
+        fields.0.insert("level".into(), if level == "warn" { "warning".into() } else { level.into() });
+        fields.0.insert("msg".into(), "".into());
+        fields.0.insert("target".into(), event.metadata().target().into());
+        event.record(&mut fields);
+        writeln!(line, "{}", Value::Object(fields.0))
     }
 }
 
-struct Members(Map<String, Value>);
+struct JsonFields(Map<String, Value>);
 
-impl Members {
+impl JsonFields {
     fn put(&mut self, field: &Field, value: Value) {
         let name = if field.name() == "message" { "msg" } else { field.name() };
         self.0.insert(name.to_owned(), value);
     }
 }
 
-impl Visit for Members {
+impl Visit for JsonFields {
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
         self.put(field, format!("{value:?}").into());
     }

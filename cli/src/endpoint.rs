@@ -186,8 +186,8 @@ mod tests {
         assert_eq!(arguments_for("bee@hive:2222").unwrap(), "-l bee -p 2222 -- hive skep system dial-stdio");
         assert_eq!(arguments_for("hive/").unwrap(), "-- hive skep system dial-stdio");
         assert_eq!(arguments_for("[fd00::1]:22").unwrap(), "-p 22 -- fd00::1 skep system dial-stdio");
-        for wrong in ["", "-oProxyCommand=x", "bee@-x", "hive:port", "hive/path", "-l@hive"] {
-            assert!(arguments_for(wrong).is_err(), "{wrong}");
+        for invalid in ["", "-oProxyCommand=x", "bee@-x", "hive:port", "hive/path", "-l@hive"] {
+            assert!(arguments_for(invalid).is_err(), "{invalid}");
         }
     }
 

@@ -34,7 +34,7 @@ struct Cli {
     #[arg(short = 'v', short_alias = 'V', long, action = clap::ArgAction::Version)]
     version: Option<bool>,
     #[command(flatten)]
-    target: client::Target,
+    target: client::ConnectionArgs,
     #[command(subcommand)]
     command: Command,
 }
@@ -49,11 +49,11 @@ enum Command {
     Init(commands::init::InitArgs),
     /// Add this host to a cluster
     Join(commands::init::JoinArgs),
-    /// Show nodes and services, and what does not work
+    /// Show nodes, services and their problems
     Status,
-    /// Replace Skep on all nodes by this program, one node after the other
+    /// Upgrade all nodes to this version of Skep, one node at a time
     Upgrade(commands::upgrade::UpgradeArgs),
-    /// Show a cluster of three hosts on this machine, and remove it again
+    /// Run a temporary demo cluster of three hosts on this machine
     Demo,
     /// Run the daemon
     // The last occurrence of an option wins, so that scripts can append their own options.
@@ -171,7 +171,7 @@ fn main() -> ExitCode {
     };
     let mut command = Cli::command();
     if Path::new(&args[0]).file_name().is_some_and(|name| name == "docker") {
-        // Scripts take the version from this text.
+        // Scripts parse the output of `docker --version`, so use its format.
         command = command.name("Docker").version(concat!("version ", env!("CARGO_PKG_VERSION"), ", build skep"));
     }
     let parsed = Cli::from_arg_matches(&command.get_matches_from(&args));
@@ -215,7 +215,8 @@ fn run_helper(args: &[OsString]) -> Option<ExitCode> {
     let is_helper = |name: &str| name.starts_with("shim") || name == "datapath" || name == "forward";
     if text(1).is_some_and(is_helper) {
         drop(skep_engine::reset_time_slice());
-        // Helpers are executed from an open file: without this, their process name is its number.
+        // Helpers are executed through a file descriptor, so their default process name is the
+        // descriptor's number.
         let name = format!("skep-{}", text(1).unwrap_or_default());
         drop(CString::new(name).map(|name| nix::sys::prctl::set_name(&name)));
     }
@@ -243,7 +244,7 @@ fn run_daemon(mut args: skep_daemon_config::DaemonArgs, host: Option<String>) ->
     let only_validate = args.validate;
     let config = skep_daemon_config::DaemonConfig::load(args)?;
     if only_validate {
-        return output::line("configuration OK").map(|()| ExitCode::SUCCESS);
+        return output::print_line("configuration OK").map(|()| ExitCode::SUCCESS);
     }
     let set_log_level = daemon_log::init(&config.log_level, config.log_is_json)?;
     // Short time slices let managers answer quickly while containers use all CPUs. The daemon also
@@ -254,7 +255,7 @@ fn run_daemon(mut args: skep_daemon_config::DaemonArgs, host: Option<String>) ->
     Ok(ExitCode::SUCCESS)
 }
 
-fn run_client(target: &client::Target, command: Command) -> anyhow::Result<ExitCode> {
+fn run_client(target: &client::ConnectionArgs, command: Command) -> anyhow::Result<ExitCode> {
     let client = client::Client::new(target)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let code = runtime.block_on(dispatch(&client, command));

@@ -84,7 +84,7 @@ impl ListArgs {
                     let rows = std::iter::once(header_line)
                         .chain(texts?)
                         .map(|line| line.split('\t').map(str::to_owned).collect());
-                    return aligned(&rows.collect::<Vec<_>>());
+                    return print_aligned(&rows.collect::<Vec<_>>());
                 }
                 lines(texts?.into_iter())
             }
@@ -127,7 +127,7 @@ fn header_line(template: &str, columns: &[(&str, &str)]) -> String {
     text
 }
 
-/// The conditions of a request for a list: the accepted values, by key.
+/// The filters of a list request: the accepted values, by key.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Filters(BTreeMap<String, Vec<String>>);
 
@@ -145,7 +145,7 @@ impl Filters {
     }
 
     /// Returns filters with a single condition.
-    pub(crate) fn one(key: &str, value: &str) -> Self {
+    pub(crate) fn single(key: &str, value: &str) -> Self {
         Self(BTreeMap::from([(key.to_owned(), vec![value.to_owned()])]))
     }
 
@@ -164,7 +164,7 @@ impl Filters {
 
     /// Returns the query parameter `filters` of the Engine API.
     pub(crate) fn query(&self) -> String {
-        // A map of texts can always be serialized.
+        // Serializing a map of strings cannot fail.
         format!("filters={}", escape(&serde_json::to_string(&self.0).unwrap_or_default()))
     }
 }
@@ -183,16 +183,16 @@ impl FormatArg {
     /// Prints one object in the selected format. The default is indented JSON.
     pub(crate) fn print(&self, object: &impl Serialize) -> anyhow::Result<()> {
         match self.format.as_deref() {
-            None => line(&serde_json::to_string_pretty(object)?),
-            Some("json") => line(&serde_json::to_string(object)?),
-            Some(template) => line(&render(template, &serde_json::to_value(object)?)?),
+            None => print_line(&serde_json::to_string_pretty(object)?),
+            Some("json") => print_line(&serde_json::to_string(object)?),
+            Some(template) => print_line(&render(template, &serde_json::to_value(object)?)?),
         }
     }
 
     /// Prints several objects in the selected format. The default is an indented JSON list.
     pub(crate) fn print_all(&self, objects: &[impl Serialize]) -> anyhow::Result<()> {
         match self.format.as_deref() {
-            None => line(&serde_json::to_string_pretty(objects)?),
+            None => print_line(&serde_json::to_string_pretty(objects)?),
             Some(_) => objects.iter().try_for_each(|object| self.print(object)),
         }
     }
@@ -207,7 +207,7 @@ impl FormatArg {
         }
         for (index, value) in values.iter().enumerate() {
             if index > 0 {
-                line("")?;
+                print_line("")?;
             }
             lines(outline(value, 0).into_iter())?;
         }
@@ -248,7 +248,7 @@ fn outline(value: &Value, depth: usize) -> Vec<String> {
 }
 
 /// Prints one line. Exits with code 0 if standard output was closed, as in `skep ps | head`.
-pub(crate) fn line(text: &str) -> anyhow::Result<()> {
+pub(crate) fn print_line(text: &str) -> anyhow::Result<()> {
     lines(std::iter::once(text.to_owned()))
 }
 
@@ -274,11 +274,11 @@ fn cell(value: &Value) -> String {
 fn print_table(columns: &[(&str, &str)], rows: &[Value]) -> anyhow::Result<()> {
     let head: Vec<String> = columns.iter().map(|(_, title)| (*title).to_owned()).collect();
     let body = rows.iter().map(|row| columns.iter().map(|(key, _)| cell(&row[*key])).collect::<Vec<_>>());
-    aligned(&std::iter::once(head).chain(body).collect::<Vec<_>>())
+    print_aligned(&std::iter::once(head).chain(body).collect::<Vec<_>>())
 }
 
 /// Prints a table with aligned columns.
-pub(crate) fn aligned(table: &[Vec<String>]) -> anyhow::Result<()> {
+pub(crate) fn print_aligned(table: &[Vec<String>]) -> anyhow::Result<()> {
     let cell_len = |row: &Vec<String>, column: usize| row.get(column).map_or(0, |cell| cell.chars().count());
     let width = |column: usize| table.iter().map(|row| cell_len(row, column)).max().unwrap_or(0);
     let widths: Vec<usize> = (0..table.iter().map(Vec::len).max().unwrap_or(0)).map(width).collect();

@@ -10,7 +10,7 @@ use serde::de::DeserializeOwned;
 use skep_engine_api::json;
 use skep_engine_api::progress::Progress;
 
-use crate::output::line;
+use crate::output::print_line;
 
 /// Calls `each` for each progress message of a response. Returns the first error among them.
 pub(crate) async fn for_each_message(
@@ -52,7 +52,7 @@ pub(crate) fn print_message(step: &Progress) -> anyhow::Result<()> {
         std::io::stdout().write_all(step.stream.as_bytes())?;
         std::io::stdout().flush()?;
     } else if let Some(text) = status_text(step) {
-        line(&text)?;
+        print_line(&text)?;
     }
     Ok(())
 }

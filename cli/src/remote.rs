@@ -53,7 +53,7 @@ impl RootShell {
             "ControlPersist=30",
             &format!("ControlPath={}/socket", directory.display()),
             "ConnectTimeout=15",
-            // Notices within 15 seconds that the connection is lost.
+            // Detect a lost connection within 15 seconds.
             "ServerAliveInterval=5",
             "ServerAliveCountMax=3",
         ]
@@ -81,7 +81,7 @@ impl RootShell {
     /// Runs a script and returns its standard output. `input` becomes its standard input. Fails if
     /// the script does.
     pub(crate) fn run(&self, script: &str, input: Option<File>) -> anyhow::Result<String> {
-        // On some systems, sudo leaves out the directory of this program.
+        // On some systems, sudo removes /usr/local/bin from PATH.
         let script = &format!("PATH=$PATH:/usr/local/bin; {script}");
         let mut command = match &self.ssh {
             None => {
@@ -107,7 +107,7 @@ impl RootShell {
             );
         }
         let reason = match errors.trim().trim_start_matches("skep: ") {
-            "" => format!("a command ended without a message ({})", output.status),
+            "" => format!("a command failed without an error message ({})", output.status),
             reason => reason.to_owned(),
         };
         ensure!(output.status.success(), "{reason}");
@@ -119,7 +119,7 @@ impl Drop for Ssh {
     fn drop(&mut self) {
         let mut close = Command::new("ssh");
         close.args(&self.options).args(["-O", "exit", "--", &self.target]).stderr(Stdio::null());
-        // Without this, the connection ends after 30 seconds.
+        // Ignore errors: ssh closes the idle connection after 30 seconds anyway.
         drop(close.output());
         drop(std::fs::remove_dir_all(&self.directory));
     }

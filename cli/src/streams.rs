@@ -40,7 +40,7 @@ impl Drop for RawTerminal {
 }
 
 /// Returns the rows and columns of the client's terminal if the process gets a terminal (`tty`).
-pub(crate) fn window(tty: bool) -> Option<[u16; 2]> {
+pub(crate) fn terminal_size(tty: bool) -> Option<[u16; 2]> {
     if tty { console::Term::stdout().size_checked().map(Into::into) } else { None }
 }
 

@@ -17,7 +17,7 @@ use skep_engine_api::system::Info;
 
 use super::values::name_of;
 use crate::client::Client;
-use crate::output::{aligned, line};
+use crate::output::{print_aligned, print_line};
 
 #[derive(clap::Args)]
 pub(crate) struct AuditArgs {
@@ -31,55 +31,55 @@ pub(crate) struct AuditArgs {
 
 /// The result of a check.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Verdict {
+enum CheckResult {
     Pass,
-    /// The remedy, or the objects that violate the rule.
+    /// The check failed. Contains the objects that violate the rule, and how to fix them.
     Warn(String),
     /// The reason why the check was skipped.
     Skip(&'static str),
 }
 
 /// The result of one recommendation of the benchmark.
-struct Finding {
+struct AuditFinding {
     /// Number of the recommendation, such as "5.4".
     id: &'static str,
     title: &'static str,
-    verdict: Verdict,
+    verdict: CheckResult,
 }
 
 /// The state of the host that the checks examine.
 #[derive(Default)]
-struct Facts {
+struct HostState {
     info: Info,
     containers: Vec<Container>,
     images: Vec<Image>,
     networks: Vec<Network>,
     /// `None` unless this host is a swarm manager.
-    cluster: Option<Cluster>,
+    cluster: Option<SwarmState>,
     /// `None` if the daemon runs on another host.
-    files: Option<Files>,
+    files: Option<HostFiles>,
 }
 
-struct Cluster {
+struct SwarmState {
     swarm: Swarm,
     nodes: Vec<Node>,
     services: Vec<Service>,
 }
 
 /// Owner, group and mode.
-type Access = (u32, u32, u32);
+type FileOwnership = (u32, u32, u32);
 
-struct Files {
-    socket: Option<Access>,
-    config: Option<Access>,
+struct HostFiles {
+    socket: Option<FileOwnership>,
+    config: Option<FileOwnership>,
     /// Whether the data root is on another file system than `/`.
-    own_partition: bool,
+    has_separate_partition: bool,
 }
 
 /// Runs and prints all checks. Returns false if `--strict` is given and there is a warning.
 pub(crate) async fn run(client: &Client, args: &AuditArgs) -> anyhow::Result<bool> {
-    let findings = run_checks(&Facts::gather(client).await?);
-    let passed = findings.iter().all(|finding| !matches!(finding.verdict, Verdict::Warn(_)));
+    let findings = run_checks(&HostState::gather(client).await?);
+    let passed = findings.iter().all(|finding| !matches!(finding.verdict, CheckResult::Warn(_)));
     if args.json {
         /// A finding in the JSON output.
         #[derive(Serialize)]
@@ -95,7 +95,7 @@ pub(crate) async fn run(client: &Client, args: &AuditArgs) -> anyhow::Result<boo
             let (result, detail) = finding.verdict.result_and_detail();
             Row { id: finding.id, title: finding.title, result, detail }
         });
-        line(&serde_json::to_string_pretty(&rows.collect::<Vec<_>>())?)?;
+        print_line(&serde_json::to_string_pretty(&rows.collect::<Vec<_>>())?)?;
     } else {
         let rows: Vec<Vec<String>> = findings
             .iter()
@@ -104,15 +104,15 @@ pub(crate) async fn run(client: &Client, args: &AuditArgs) -> anyhow::Result<boo
                 [result, finding.id, finding.title, detail].map(str::to_owned).to_vec()
             })
             .collect();
-        aligned(&rows)?;
+        print_aligned(&rows)?;
         let count =
             |wanted: &str| findings.iter().filter(|finding| finding.verdict.result_and_detail().0 == wanted).count();
-        line(&format!("\n{} passed, {} warnings, {} skipped", count("PASS"), count("WARN"), count("SKIP")))?;
+        print_line(&format!("\n{} passed, {} warnings, {} skipped", count("PASS"), count("WARN"), count("SKIP")))?;
     }
     Ok(passed || !args.strict)
 }
 
-impl Verdict {
+impl CheckResult {
     fn result_and_detail(&self) -> (&str, &str) {
         match self {
             Self::Pass => ("PASS", ""),
@@ -122,7 +122,7 @@ impl Verdict {
     }
 
     /// Passes if no container, image or other object violates the recommendation.
-    fn unless_any(offenders: &[String], remedy: &str) -> Self {
+    fn pass_if_empty(offenders: &[String], remedy: &str) -> Self {
         if offenders.is_empty() { Self::Pass } else { Self::Warn(format!("{}: {remedy}", offenders.join(", "))) }
     }
 
@@ -131,7 +131,7 @@ impl Verdict {
     }
 }
 
-impl Facts {
+impl HostState {
     async fn gather(client: &Client) -> anyhow::Result<Self> {
         let info: Info = client.get("/info").await?;
         let (mut containers, mut images, mut networks) = (Vec::new(), Vec::new(), Vec::new());
@@ -147,18 +147,18 @@ impl Facts {
         let mut cluster = None;
         if info.swarm.control_available {
             let (swarm, nodes) = (client.get("/swarm").await?, client.get("/nodes").await?);
-            cluster = Some(Cluster { swarm, nodes, services: client.get("/services").await? });
+            cluster = Some(SwarmState { swarm, nodes, services: client.get("/services").await? });
         }
-        let files = client.socket().map(|socket| Files {
+        let files = client.socket().map(|socket| HostFiles {
             socket: access(socket),
             config: access(Path::new("/etc/skep/daemon.json")),
-            own_partition: device(Path::new(&info.docker_root_dir)) != device(Path::new("/")),
+            has_separate_partition: device(Path::new(&info.docker_root_dir)) != device(Path::new("/")),
         });
         Ok(Self { info, containers, images, networks, cluster, files })
     }
 }
 
-fn access(path: &Path) -> Option<Access> {
+fn access(path: &Path) -> Option<FileOwnership> {
     let meta = std::fs::metadata(path).ok()?;
     Some((meta.uid(), meta.gid(), meta.permissions().mode() & 0o7777))
 }
@@ -171,111 +171,121 @@ fn name(container: &Container) -> String {
     container.name.trim_start_matches('/').to_owned()
 }
 
-fn run_checks(facts: &Facts) -> Vec<Finding> {
+fn run_checks(state: &HostState) -> Vec<AuditFinding> {
     let mut findings = Vec::new();
-    host(facts, &mut findings);
-    daemon(facts, &mut findings);
-    files(facts, &mut findings);
-    images(facts, &mut findings);
+    host(state, &mut findings);
+    daemon(state, &mut findings);
+    files(state, &mut findings);
+    images(state, &mut findings);
     for check in &CONTAINER_CHECKS {
-        let bad = facts.containers.iter().filter(|container| (check.violates)(container));
+        let bad = state.containers.iter().filter(|container| (check.violates)(container));
         let names: Vec<_> = bad.map(name).collect();
-        findings.push(Finding { id: check.id, title: check.title, verdict: Verdict::unless_any(&names, check.remedy) });
+        findings.push(AuditFinding {
+            id: check.id,
+            title: check.title,
+            verdict: CheckResult::pass_if_empty(&names, check.remedy),
+        });
     }
-    cluster(facts, &mut findings);
+    cluster(state, &mut findings);
     findings
 }
 
-const REMOTE_DAEMON: Verdict = Verdict::Skip("the daemon is on another host");
+const REMOTE_DAEMON: CheckResult = CheckResult::Skip("the daemon is on another host");
 
-fn host(facts: &Facts, findings: &mut Vec<Finding>) {
+fn host(state: &HostState, findings: &mut Vec<AuditFinding>) {
     let remedy = "mount a separate file system at the data root";
-    let own = facts.files.as_ref().map_or(REMOTE_DAEMON, |files| Verdict::pass_if(files.own_partition, remedy));
-    findings.push(Finding {
+    let partition =
+        state.files.as_ref().map_or(REMOTE_DAEMON, |files| CheckResult::pass_if(files.has_separate_partition, remedy));
+    findings.push(AuditFinding {
         id: "1.1.1",
         title: "Ensure a separate partition for containers has been created",
-        verdict: own,
+        verdict: partition,
     });
 }
 
-fn daemon(facts: &Facts, findings: &mut Vec<Finding>) {
-    let info = &facts.info;
+fn daemon(state: &HostState, findings: &mut Vec<AuditFinding>) {
+    let info = &state.info;
     let has_option = |name: &str| info.security_options.iter().any(|option| option.starts_with(name));
-    let bridge = facts.networks.iter().find(|network| network.name == "bridge");
+    let bridge = state.networks.iter().find(|network| network.name == "bridge");
     let communication = bridge.and_then(|bridge| bridge.options.get("com.docker.network.bridge.enable_icc"));
     let is_isolated = communication.is_some_and(|value| value == "false");
-    let is_plain = info.warnings.iter().any(|warning| warning.contains("without encryption"));
+    let is_unencrypted = info.warnings.iter().any(|warning| warning.contains("without encryption"));
     let registries = info.registry_config.index_configs.iter().filter(|(_, config)| !config.secure);
     let insecure_registries: Vec<String> = registries.map(|(name, _)| name.clone()).collect();
-    let mut add = |id, title, verdict| findings.push(Finding { id, title, verdict });
-    add("2.1", "Run the daemon as a non-root user", Verdict::Warn("rootless mode is not supported".into()));
+    let mut add = |id, title, verdict| findings.push(AuditFinding { id, title, verdict });
+    add("2.1", "Run the daemon as a non-root user", CheckResult::Warn("rootless mode is not supported".into()));
     add(
         "2.2",
         "Ensure network traffic is restricted between containers on the default bridge",
-        Verdict::pass_if(is_isolated, "start the daemon with --icc=false"),
+        CheckResult::pass_if(is_isolated, "start the daemon with --icc=false"),
     );
-    add("2.4", "Ensure the daemon is allowed to change firewall rules", Verdict::Pass);
+    add("2.4", "Ensure the daemon is allowed to change firewall rules", CheckResult::Pass);
     add(
         "2.5",
         "Ensure insecure registries are not used",
-        Verdict::unless_any(&insecure_registries, "enable TLS on the registry and remove --insecure-registry"),
+        CheckResult::pass_if_empty(&insecure_registries, "enable TLS on the registry and remove --insecure-registry"),
     );
     add(
         "2.6",
         "Ensure aufs storage driver is not used",
-        Verdict::pass_if(info.driver != "aufs", "start the daemon with --storage-driver overlay2"),
+        CheckResult::pass_if(info.driver != "aufs", "start the daemon with --storage-driver overlay2"),
     );
     add(
         "2.7",
         "Ensure TLS authentication for the daemon is configured",
-        Verdict::pass_if(!is_plain, "start the daemon with --tlsverify"),
+        CheckResult::pass_if(!is_unencrypted, "start the daemon with --tlsverify"),
     );
     add(
         "2.9",
         "Enable user namespace support",
-        Verdict::pass_if(has_option("name=userns"), "start the daemon with --userns-remap=default"),
+        CheckResult::pass_if(has_option("name=userns"), "start the daemon with --userns-remap=default"),
     );
     add(
         "2.12",
         "Ensure that authorization for client commands is enabled",
-        Verdict::Warn("authorization plugins are not supported".into()),
+        CheckResult::Warn("authorization plugins are not supported".into()),
     );
     let central = matches!(info.logging_driver.as_str(), "syslog" | "journald");
     add(
         "2.13",
         "Ensure centralized and remote logging is configured",
-        Verdict::pass_if(central, "start the daemon with --log-driver syslog or journald"),
+        CheckResult::pass_if(central, "start the daemon with --log-driver syslog or journald"),
     );
-    let none = has_option("name=no-new-privileges");
+    let no_new_privileges = has_option("name=no-new-privileges");
     add(
         "2.14",
         "Ensure containers are restricted from acquiring new privileges",
-        Verdict::pass_if(none, "start the daemon with --no-new-privileges"),
+        CheckResult::pass_if(no_new_privileges, "start the daemon with --no-new-privileges"),
     );
-    add("2.15", "Ensure live restore is enabled", Verdict::pass_if(info.live_restore_enabled, "upgrade the daemon"));
+    add(
+        "2.15",
+        "Ensure live restore is enabled",
+        CheckResult::pass_if(info.live_restore_enabled, "upgrade the daemon"),
+    );
     add(
         "2.16",
         "Ensure userland proxy is disabled",
-        Verdict::Skip("cannot be checked: start the daemon with --userland-proxy=false"),
+        CheckResult::Skip("cannot be checked: start the daemon with --userland-proxy=false"),
     );
     add(
         "2.18",
         "Ensure experimental features are not used in production",
-        Verdict::pass_if(!info.experimental_build, "install a release build"),
+        CheckResult::pass_if(!info.experimental_build, "install a release build"),
     );
 }
 
-fn files(facts: &Facts, findings: &mut Vec<Finding>) {
-    let mut check = |id, title, access: Option<Option<Access>>, good: &dyn Fn(Access) -> bool, remedy: &str| {
-        let verdict = match access {
-            None => REMOTE_DAEMON,
-            // A missing file needs no protection.
-            Some(None) => Verdict::Pass,
-            Some(Some(access)) => Verdict::pass_if(good(access), remedy),
+fn files(state: &HostState, findings: &mut Vec<AuditFinding>) {
+    let mut check =
+        |id, title, access: Option<Option<FileOwnership>>, good: &dyn Fn(FileOwnership) -> bool, remedy: &str| {
+            let verdict = match access {
+                None => REMOTE_DAEMON,
+                // A missing file needs no protection.
+                Some(None) => CheckResult::Pass,
+                Some(Some(access)) => CheckResult::pass_if(good(access), remedy),
+            };
+            findings.push(AuditFinding { id, title, verdict });
         };
-        findings.push(Finding { id, title, verdict });
-    };
-    let files = facts.files.as_ref();
+    let files = state.files.as_ref();
     let socket = files.map(|files| files.socket);
     check(
         "3.15",
@@ -308,27 +318,27 @@ fn files(facts: &Facts, findings: &mut Vec<Finding>) {
     );
 }
 
-fn images(facts: &Facts, findings: &mut Vec<Finding>) {
-    let used: BTreeSet<&str> = facts.containers.iter().map(|container| container.image.as_str()).collect();
+fn images(state: &HostState, findings: &mut Vec<AuditFinding>) {
+    let used: BTreeSet<&str> = state.containers.iter().map(|container| container.image.as_str()).collect();
     let unchecked =
-        facts.images.iter().filter(|image| used.contains(image.id.as_str()) && image.config.healthcheck.is_none());
+        state.images.iter().filter(|image| used.contains(image.id.as_str()) && image.config.healthcheck.is_none());
     let unchecked: Vec<String> = unchecked.map(|image| image.repo_tags.first().unwrap_or(&image.id).clone()).collect();
     let runs_as_root =
         |container: &&Container| matches!(container.config.user.split(':').next(), Some("" | "0" | "root"));
-    let root: Vec<String> = facts.containers.iter().filter(runs_as_root).map(name).collect();
+    let root: Vec<String> = state.containers.iter().filter(runs_as_root).map(name).collect();
     for (id, title, verdict) in [
         (
             "4.1",
             "Ensure that containers do not run as root",
-            Verdict::unless_any(&root, "add USER to the Dockerfile, or use --user"),
+            CheckResult::pass_if_empty(&root, "add USER to the Dockerfile, or use --user"),
         ),
         (
             "4.6",
             "Ensure that HEALTHCHECK instructions have been added to images",
-            Verdict::unless_any(&unchecked, "add HEALTHCHECK to the Dockerfile"),
+            CheckResult::pass_if_empty(&unchecked, "add HEALTHCHECK to the Dockerfile"),
         ),
     ] {
-        findings.push(Finding { id, title, verdict });
+        findings.push(AuditFinding { id, title, verdict });
     }
 }
 
@@ -349,7 +359,7 @@ const fn container(
     ContainerCheck { id, title, violates, remedy }
 }
 
-const SENSITIVE: [&str; 9] = ["/", "/boot", "/dev", "/etc", "/lib", "/proc", "/run", "/sys", "/usr"];
+const SENSITIVE_DIRS: [&str; 9] = ["/", "/boot", "/dev", "/etc", "/lib", "/proc", "/run", "/sys", "/usr"];
 const PRIVILEGED_PORTS_END: u16 = 1024;
 
 const CONTAINER_CHECKS: [ContainerCheck; 22] = [
@@ -374,7 +384,7 @@ const CONTAINER_CHECKS: [ContainerCheck; 22] = [
     container(
         "5.6",
         "Ensure sensitive host system directories are not mounted",
-        |c| c.mounts.iter().any(|mount| mount.rw && SENSITIVE.contains(&mount.source.as_str())),
+        |c| c.mounts.iter().any(|mount| mount.rw && SENSITIVE_DIRS.contains(&mount.source.as_str())),
         "mount only the needed subdirectory, or mount it read-only",
     ),
     container(
@@ -486,13 +496,13 @@ fn security_option(container: &Container, wanted: impl Fn(&str) -> bool) -> bool
     container.host_config.security_opt.iter().any(|option| wanted(option))
 }
 
-/// Returns whether the host port and address of a published port match.
+/// Returns whether `wanted` accepts the host port and address of any published port.
 fn any_published_port(container: &Container, wanted: impl Fn(u16, &str) -> bool) -> bool {
     let mut bindings = container.network_settings.ports.values().flatten().flatten();
     bindings.any(|binding| binding.host_port.parse().is_ok_and(|port| wanted(port, &binding.host_ip)))
 }
 
-fn cluster(facts: &Facts, findings: &mut Vec<Finding>) {
+fn cluster(state: &HostState, findings: &mut Vec<AuditFinding>) {
     const TITLES: [(&str, &str); 9] = [
         ("7.1", "Ensure that the recommended number of manager nodes has been created"),
         ("7.2", "Ensure that swarm services are bound to a specific host interface"),
@@ -504,16 +514,17 @@ fn cluster(facts: &Facts, findings: &mut Vec<Finding>) {
         ("7.8", "Ensure that CA certificates are rotated as appropriate"),
         ("7.9", "Ensure that management and data plane traffic are separated"),
     ];
-    let Some(cluster) = &facts.cluster else {
+    let Some(cluster) = &state.cluster else {
         let reason = "this host is not a swarm manager";
-        findings.extend(TITLES.map(|(id, title)| Finding { id, title, verdict: Verdict::Skip(reason) }));
+        findings.extend(TITLES.map(|(id, title)| AuditFinding { id, title, verdict: CheckResult::Skip(reason) }));
         return;
     };
     let managers = cluster.nodes.iter().filter(|node| node.spec.role == NodeRole::Manager).count();
-    let is_plain = |network: &&Network| {
+    let is_unencrypted = |network: &&Network| {
         network.driver == "overlay" && network.options.get("encrypted").is_some_and(|value| value == "false")
     };
-    let plain: Vec<_> = facts.networks.iter().filter(is_plain).map(|network| network.name.clone()).collect();
+    let unencrypted: Vec<_> =
+        state.networks.iter().filter(is_unencrypted).map(|network| network.name.clone()).collect();
     let has_secret = |service: &&Service| {
         let variables = service.spec.task_template.container.env.iter();
         let mut names = variables.map(|variable| name_of(variable).to_ascii_uppercase());
@@ -527,28 +538,31 @@ fn cluster(facts: &Facts, findings: &mut Vec<Finding>) {
     const NINETY_DAYS: i64 = 90 * 24 * 3600 * 1_000_000_000;
     let listen_addr_unknown = "cannot be checked: set --listen-addr in 'skep swarm init' and 'skep swarm join'";
     let verdicts = [
-        Verdict::pass_if(
+        CheckResult::pass_if(
             (1..=7).contains(&managers) && managers % 2 == 1,
             "use 3, 5 or 7 managers: run 'skep node promote' or 'skep node demote'",
         ),
-        Verdict::Skip(listen_addr_unknown),
-        Verdict::unless_any(&plain, "create the network again without encrypted=false"),
-        Verdict::unless_any(&in_env, "move passwords and tokens from environment variables to 'skep secret create'"),
-        Verdict::pass_if(spec.encryption_config.auto_lock_managers, "run 'skep swarm update --autolock'"),
-        Verdict::Skip("cannot be checked: rotate it with 'skep swarm unlock-key --rotate'"),
-        Verdict::pass_if((1..=NINETY_DAYS).contains(&expiry), "run 'skep swarm update --cert-expiry 2160h'"),
-        Verdict::Skip("cannot be checked: rotate the CA with 'skep swarm ca --rotate'"),
-        Verdict::Skip("cannot be checked: set --data-path-addr in 'skep swarm init' and 'skep swarm join'"),
+        CheckResult::Skip(listen_addr_unknown),
+        CheckResult::pass_if_empty(&unencrypted, "create the network again without encrypted=false"),
+        CheckResult::pass_if_empty(
+            &in_env,
+            "move passwords and tokens from environment variables to 'skep secret create'",
+        ),
+        CheckResult::pass_if(spec.encryption_config.auto_lock_managers, "run 'skep swarm update --autolock'"),
+        CheckResult::Skip("cannot be checked: rotate it with 'skep swarm unlock-key --rotate'"),
+        CheckResult::pass_if((1..=NINETY_DAYS).contains(&expiry), "run 'skep swarm update --cert-expiry 2160h'"),
+        CheckResult::Skip("cannot be checked: rotate the CA with 'skep swarm ca --rotate'"),
+        CheckResult::Skip("cannot be checked: set --data-path-addr in 'skep swarm init' and 'skep swarm join'"),
     ];
-    findings.extend(TITLES.into_iter().zip(verdicts).map(|((id, title), verdict)| Finding { id, title, verdict }));
+    findings.extend(TITLES.into_iter().zip(verdicts).map(|((id, title), verdict)| AuditFinding { id, title, verdict }));
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn verdict(facts: &Facts, id: &str) -> Verdict {
-        run_checks(facts).into_iter().find(|finding| finding.id == id).unwrap().verdict
+    fn verdict(state: &HostState, id: &str) -> CheckResult {
+        run_checks(state).into_iter().find(|finding| finding.id == id).unwrap().verdict
     }
 
     #[test]
@@ -560,21 +574,21 @@ mod tests {
             "NetworkSettings": {"Ports": {"80/tcp": [{"HostIp": "0.0.0.0", "HostPort": "80"}]}}
         }"#;
         let bad: Container = skep_engine_api::json::read(bad).unwrap();
-        let facts = Facts { containers: vec![bad], ..Facts::default() };
+        let state = HostState { containers: vec![bad], ..HostState::default() };
         for id in ["4.1", "5.4", "5.5", "5.6", "5.8", "5.10", "5.11", "5.13", "5.14", "5.26", "5.32"] {
-            let Verdict::Warn(detail) = verdict(&facts, id) else { panic!("{id} passes") };
+            let CheckResult::Warn(detail) = verdict(&state, id) else { panic!("{id} passes") };
             assert!(detail.starts_with("web: "), "{id}: {detail}");
         }
         for id in ["5.15", "5.16", "5.21", "5.22"] {
-            assert_eq!(verdict(&facts, id), Verdict::Pass, "{id}");
+            assert_eq!(verdict(&state, id), CheckResult::Pass, "{id}");
         }
-        assert!(matches!(verdict(&facts, "7.1"), Verdict::Skip(_)));
-        assert!(matches!(verdict(&facts, "3.16"), Verdict::Skip(_)));
+        assert!(matches!(verdict(&state, "7.1"), CheckResult::Skip(_)));
+        assert!(matches!(verdict(&state, "3.16"), CheckResult::Skip(_)));
     }
 
     #[test]
     fn check_numbers_are_unique() {
-        let findings = run_checks(&Facts::default());
+        let findings = run_checks(&HostState::default());
         let ids: BTreeSet<_> = findings.iter().map(|finding| finding.id).collect();
         assert_eq!(ids.len(), findings.len());
     }

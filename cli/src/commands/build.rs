@@ -150,7 +150,7 @@ fn query(args: &BuildArgs) -> anyhow::Result<String> {
     );
     let number = |name: &str, number: Option<String>| number.map(|number| (name.to_owned(), number));
     let text = |name: &str, text: &String| Some((name.to_owned(), text.clone())).filter(|_| !text.is_empty());
-    // A list of texts can always be serialized.
+    // Serializing a list of strings cannot fail.
     let json = |list: &[String]| serde_json::to_string(list).unwrap_or_default();
     let list = |name: &str, list: &[String]| (!list.is_empty()).then(|| (name.to_owned(), json(list)));
     for (name, value) in [

@@ -17,7 +17,8 @@ impl clap::FromArgMatches for CommandLine {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let mut words = matches.get_many::<String>(ID).unwrap_or_default().cloned();
         let name = words.next().unwrap_or_default();
-        // Clap passes unknown options on as well, because the command may contain any.
+        // Clap accepts unknown options as positional arguments here, because the command may
+        // contain options.
         if name.starts_with('-') {
             return Err(clap::Error::raw(ErrorKind::UnknownArgument, format!("unexpected argument '{name}' found\n")));
         }

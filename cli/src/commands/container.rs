@@ -18,7 +18,7 @@ use super::run::{CreateArgs, LimitArgs, create_request, restart_policy};
 use super::stats::StatsArgs;
 use super::system::{LogsArgs, PsArgs};
 use crate::client::{Client, escape, is_not_found, read_json};
-use crate::output::{Failures, line, socket};
+use crate::output::{Failures, print_line, socket};
 use crate::streams::{Streams, exit_code, forward_signals};
 
 /// The exit code of `skep run` if the container was not started. Docker uses the same.
@@ -106,7 +106,7 @@ pub(crate) enum ContainerCommand {
 #[derive(clap::Subcommand)]
 pub(crate) enum ContainerGroup {
     #[command(flatten)]
-    Verb(ContainerCommand),
+    Shared(ContainerCommand),
     /// List containers
     #[command(visible_aliases = ["list", "ps"])]
     Ls(PsArgs),
@@ -122,14 +122,14 @@ pub(crate) struct AttachArgs {
     #[arg(long)]
     no_stdin: bool,
     #[command(flatten)]
-    keys: KeysArgs,
+    keys: AttachOptions,
     /// Name or ID of the container
     container: String,
 }
 
 /// Options for attaching to a container.
 #[derive(Clone, Debug, clap::Args)]
-pub(crate) struct KeysArgs {
+pub(crate) struct AttachOptions {
     /// Override the key sequence for detaching a container [default: ctrl-p,ctrl-q]
     #[arg(long, default_value = "", hide_default_value = true)]
     detach_keys: String,
@@ -147,7 +147,7 @@ pub(crate) struct StartArgs {
     #[arg(short, long)]
     interactive: bool,
     #[command(flatten)]
-    keys: KeysArgs,
+    keys: AttachOptions,
     #[command(flatten)]
     names: Containers,
 }
@@ -170,7 +170,7 @@ pub(crate) struct RunArgs {
     #[arg(short, long)]
     detach: bool,
     #[command(flatten)]
-    keys: KeysArgs,
+    keys: AttachOptions,
     #[command(flatten)]
     create: CreateArgs,
 }
@@ -254,10 +254,10 @@ pub(crate) async fn run(client: &Client, command: ContainerCommand) -> anyhow::R
 
 pub(crate) async fn run_group(client: &Client, command: ContainerGroup) -> anyhow::Result<ExitCode> {
     let done = match command {
-        ContainerGroup::Verb(command) => return run(client, command).await,
+        ContainerGroup::Shared(command) => return run(client, command).await,
         ContainerGroup::Ls(args) => super::system::ps(client, args).await,
         ContainerGroup::Inspect(args) => inspect(client, &args, Some("container"), "").await,
-        ContainerGroup::Prune(args) => prune::run(client, prune::Kind::Containers, &args).await,
+        ContainerGroup::Prune(args) => prune::run(client, prune::PruneKind::Containers, &args).await,
     };
     done.map(|()| ExitCode::SUCCESS)
 }
@@ -290,7 +290,7 @@ async fn create_container(client: &Client, args: &CreateArgs) -> anyhow::Result<
 }
 
 async fn create(client: &Client, args: CreateArgs) -> anyhow::Result<()> {
-    line(&create_container(client, &args).await?)
+    print_line(&create_container(client, &args).await?)
 }
 
 async fn run_container(client: &Client, args: RunArgs) -> anyhow::Result<ExitCode> {
@@ -302,12 +302,12 @@ async fn run_container(client: &Client, args: RunArgs) -> anyhow::Result<ExitCod
     let container = format!("/containers/{id}");
     let condition = if args.create.rm { "removed" } else { "next-exit" };
     if args.detach {
-        let waiting = client.send(Method::POST, &format!("{container}/wait?condition={condition}")).await?;
+        let wait_response = client.send(Method::POST, &format!("{container}/wait?condition={condition}")).await?;
         if let Err(error) = client.post(&format!("{container}/start")).await {
             eprintln!("skep: {error:#}");
-            return Ok(failed_start_code(waiting).await);
+            return Ok(failed_start_code(wait_response).await);
         }
-        line(&id)?;
+        print_line(&id)?;
         return Ok(ExitCode::SUCCESS);
     }
     start_attached(client, &container, &streams, &args.keys, condition).await
@@ -318,23 +318,23 @@ async fn start_attached(
     client: &Client,
     container: &str,
     streams: &Streams,
-    keys: &KeysArgs,
+    keys: &AttachOptions,
     condition: &str,
 ) -> anyhow::Result<ExitCode> {
     let connection = client.upgrade(&attach_path(container, streams, keys), &Empty {}).await?;
-    let waiting = client.send(Method::POST, &format!("{container}/wait?condition={condition}")).await?;
+    let wait_response = client.send(Method::POST, &format!("{container}/wait?condition={condition}")).await?;
     if let Err(error) = client.post(&format!("{container}/start")).await {
         eprintln!("skep: {error:#}");
-        return Ok(failed_start_code(waiting).await);
+        return Ok(failed_start_code(wait_response).await);
     }
     follow(client, container, streams, keys.sig_proxy, connection).await?;
-    wait_for_exit(client, container, streams, waiting).await
+    wait_for_exit(client, container, streams, wait_response).await
 }
 
 /// Returns the exit code for a container that failed to start. As in Docker, this is 127 if its
 /// program was not found, 126 if it could not be executed, and 125 for all other errors.
-async fn failed_start_code(waiting: Response<Incoming>) -> ExitCode {
-    let end = tokio::time::timeout(EXIT_TIMEOUT, read_json::<WaitResponse>(waiting)).await;
+async fn failed_start_code(wait_response: Response<Incoming>) -> ExitCode {
+    let end = tokio::time::timeout(EXIT_TIMEOUT, read_json::<WaitResponse>(wait_response)).await;
     ExitCode::from(match end.ok().and_then(Result::ok).unwrap_or_default().status_code {
         127 => 127,
         126 => 126,
@@ -348,9 +348,9 @@ async fn wait_for_exit(
     client: &Client,
     container: &str,
     streams: &Streams,
-    waiting: Response<Incoming>,
+    wait_response: Response<Incoming>,
 ) -> anyhow::Result<ExitCode> {
-    let mut end = std::pin::pin!(read_json::<WaitResponse>(waiting));
+    let mut end = std::pin::pin!(read_json::<WaitResponse>(wait_response));
     let can_detach = streams.tty && streams.interactive;
     loop {
         let limit = if can_detach { EXIT_TIMEOUT } else { std::time::Duration::MAX };
@@ -364,7 +364,7 @@ async fn wait_for_exit(
     }
 }
 
-fn attach_path(container: &str, streams: &Streams, keys: &KeysArgs) -> String {
+fn attach_path(container: &str, streams: &Streams, keys: &AttachOptions) -> String {
     let [output, errors] = streams.outputs.map(u8::from);
     format!(
         "{container}/attach?stream=1&stdout={output}&stderr={errors}&stdin={}&detachKeys={}",
@@ -386,7 +386,7 @@ async fn follow(
         return streams.copy_streams(client, connection, container).await;
     }
     tokio::select! {
-        pumped = streams.copy_streams(client, connection, container) => pumped,
+        copied = streams.copy_streams(client, connection, container) => copied,
         failed = forward_signals(client, container) => failed,
     }
 }
@@ -397,9 +397,9 @@ async fn attach(client: &Client, args: &AttachArgs) -> anyhow::Result<ExitCode> 
     anyhow::ensure!(state.running, "cannot attach to container {}: it is not running", args.container);
     let streams = Streams::new(config.tty, config.open_stdin && !args.no_stdin);
     let connection = client.upgrade(&attach_path(&path, &streams, &args.keys), &Empty {}).await?;
-    let waiting = client.send(Method::POST, &format!("{path}/wait")).await?;
+    let wait_response = client.send(Method::POST, &format!("{path}/wait")).await?;
     follow(client, &path, &streams, args.keys.sig_proxy && !streams.tty, connection).await?;
-    wait_for_exit(client, &path, &streams, waiting).await
+    wait_for_exit(client, &path, &streams, wait_response).await
 }
 
 /// Sends a request for each container. Continues after an error, but then returns a failure code.
@@ -412,7 +412,7 @@ async fn send_to_each(
     let mut code = ExitCode::SUCCESS;
     for name in &names.containers {
         match client.send(method.clone(), &path(&escape(name))).await {
-            Ok(_) => line(name)?,
+            Ok(_) => print_line(name)?,
             Err(error) => {
                 eprintln!("skep: {error:#}");
                 code = ExitCode::FAILURE;
@@ -448,7 +448,7 @@ async fn update(client: &Client, args: &UpdateArgs) -> anyhow::Result<ExitCode> 
         match client.post_json(&format!("/containers/{}/update", escape(name)), &changes).await {
             Ok(UpdateResponse { warnings }) => {
                 warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
-                line(name)?;
+                print_line(name)?;
             }
             Err(error) => {
                 eprintln!("skep: {error:#}");
@@ -486,7 +486,7 @@ async fn rm(client: &Client, args: &RmArgs) -> anyhow::Result<ExitCode> {
         if is_missing {
             eprintln!("No such container: {name}");
         } else if failures.record(removed).is_some() {
-            line(name)?;
+            print_line(name)?;
         }
     }
     failures.finish().map(|()| ExitCode::SUCCESS)
@@ -499,9 +499,9 @@ async fn rename(client: &Client, old: &str, new: &str) -> anyhow::Result<()> {
 
 async fn wait(client: &Client, names: &Containers) -> anyhow::Result<()> {
     for name in &names.containers {
-        let waiting = client.send(Method::POST, &format!("/containers/{}/wait", escape(name))).await?;
-        let end: WaitResponse = read_json(waiting).await?;
-        line(&end.status_code.to_string())?;
+        let wait_response = client.send(Method::POST, &format!("/containers/{}/wait", escape(name))).await?;
+        let end: WaitResponse = read_json(wait_response).await?;
+        print_line(&end.status_code.to_string())?;
     }
     Ok(())
 }
@@ -509,7 +509,7 @@ async fn wait(client: &Client, names: &Containers) -> anyhow::Result<()> {
 async fn top(client: &Client, container: &str, options: &str) -> anyhow::Result<()> {
     let query = if options.is_empty() { String::new() } else { format!("?ps_args={}", escape(options)) };
     let table: Processes = client.get(&format!("/containers/{}/top{query}", escape(container))).await?;
-    std::iter::once(&table.titles).chain(&table.processes).try_for_each(|row| line(&row.join("\t")))
+    std::iter::once(&table.titles).chain(&table.processes).try_for_each(|row| print_line(&row.join("\t")))
 }
 
 async fn port(client: &Client, container: &str, only: Option<&str>) -> anyhow::Result<()> {
@@ -521,8 +521,8 @@ async fn port(client: &Client, container: &str, only: Option<&str>) -> anyhow::R
             continue;
         }
         for binding in bindings.iter().flatten() {
-            let front = if only.is_some() { String::new() } else { format!("{port} -> ") };
-            line(&format!("{front}{}", socket(&binding.host_ip, &binding.host_port)))?;
+            let prefix = if only.is_some() { String::new() } else { format!("{port} -> ") };
+            print_line(&format!("{prefix}{}", socket(&binding.host_ip, &binding.host_port)))?;
             shown = true;
         }
     }

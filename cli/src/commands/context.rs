@@ -12,7 +12,7 @@ use serde::Serialize;
 use crate::context::{ContextStore, Meta, NamedContext, check_name};
 use crate::credentials::{Config, DEFAULT_CONTEXT};
 use crate::endpoint::{Endpoint, TlsFiles};
-use crate::output::{FormatArg, ListArgs, line};
+use crate::output::{FormatArg, ListArgs, print_line};
 
 #[derive(clap::Subcommand)]
 pub(crate) enum ContextCommand {
@@ -104,7 +104,7 @@ fn create(
     };
     let skip_verify = tls.skip_verify;
     store.store(&NamedContext { name: name.clone(), description, host, skip_verify, tls_dir: PathBuf::new() }, &tls)?;
-    line(&name)
+    print_line(&name)
 }
 
 /// Runs a command. `current` is the name of the selected context.
@@ -123,7 +123,7 @@ pub(crate) fn run(command: ContextCommand, current: &str) -> anyhow::Result<()> 
             }
             context.description = description.unwrap_or(context.description);
             store.store(&context, &tls)?;
-            line(&name)
+            print_line(&name)
         }
         ContextCommand::Export { name, file } => export(&store, &name, file),
         ContextCommand::Import { name, file } => {
@@ -133,7 +133,7 @@ pub(crate) fn run(command: ContextCommand, current: &str) -> anyhow::Result<()> 
                 Box::new(File::open(&file).with_context(|| format!("cannot read {}", file.display()))?)
             };
             store.import(&name, archive).with_context(|| format!("cannot import {}", file.display()))?;
-            line(&name)
+            print_line(&name)
         }
         ContextCommand::Ls(list) => self::list(&store, &list, current),
         ContextCommand::Inspect { names, format } => {
@@ -141,13 +141,13 @@ pub(crate) fn run(command: ContextCommand, current: &str) -> anyhow::Result<()> 
             let all = names.iter().map(|name| describe(&store, name)).collect::<anyhow::Result<Vec<_>>>()?;
             format.print_all(&all)
         }
-        ContextCommand::Show => line(current),
+        ContextCommand::Show => print_line(current),
         ContextCommand::Use { name } => {
             if name != DEFAULT_CONTEXT {
                 store.find(&name)?;
             }
             Config::load()?.set_context(&name)?;
-            line(&name)
+            print_line(&name)
         }
         ContextCommand::Rm { force, names } => {
             for name in names {
@@ -163,7 +163,7 @@ pub(crate) fn run(command: ContextCommand, current: &str) -> anyhow::Result<()> 
                 if config.context() == Some(&name) {
                     config.set_context(DEFAULT_CONTEXT)?;
                 }
-                line(&name)?;
+                print_line(&name)?;
             }
             Ok(())
         }
@@ -183,7 +183,7 @@ fn export(store: &ContextStore, name: &str, file: Option<PathBuf>) -> anyhow::Re
     let new = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&file);
     let new = new.with_context(|| format!("cannot create {}", file.display()))?;
     store.export(name, new)?;
-    line(&format!("Written file {}", file.display()))
+    print_line(&format!("Written file {}", file.display()))
 }
 
 /// A line of `skep context ls`.

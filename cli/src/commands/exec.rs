@@ -60,7 +60,7 @@ pub(super) async fn exec(client: &Client, args: ExecArgs) -> anyhow::Result<Exit
         working_dir: args.workdir,
         privileged: args.privileged,
         detach_keys: args.detach_keys,
-        console_size: crate::streams::window(args.tty),
+        console_size: crate::streams::terminal_size(args.tty),
     };
     let path = format!("/containers/{}/exec", escape(&args.line.name));
     let created: Created = match client.post_json(&path, &config).await {

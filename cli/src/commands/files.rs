@@ -14,7 +14,7 @@ use skep_engine_api::Created;
 use skep_engine_api::container::{FilesystemChange, PathStat};
 
 use crate::client::{Client, escape, read_json};
-use crate::output::line;
+use crate::output::print_line;
 use crate::pipes::{Body, read_body_with, streamed_body};
 
 /// The directory bit of Go's `fs.FileMode`.
@@ -161,15 +161,19 @@ async fn copy_in(client: &Client, args: &CopyArgs, source: &str, name: &str, pat
             is_dir || !path.ends_with('/'),
             "directory {path} does not exist in container {name}: create it first"
         );
-        let own_name = Path::new(source).file_name().map(|name| name.to_string_lossy().into_owned());
+        let file_name = Path::new(source).file_name().map(|name| name.to_string_lossy().into_owned());
         if source.ends_with("/.") || source == "." {
             // Copy the content of the directory, but not the directory itself.
-            if is_dir { (path.to_owned(), pack(source, ".", args.follow_link)?) } else { renamed(source, path, args)? }
+            if is_dir {
+                (path.to_owned(), pack(source, ".", args.follow_link)?)
+            } else {
+                pack_renamed(source, path, args)?
+            }
         } else if is_dir {
-            let own_name = own_name.with_context(|| format!("cannot copy {source}: its path has no file name"))?;
-            (path.to_owned(), pack(source, &own_name, args.follow_link)?)
+            let file_name = file_name.with_context(|| format!("cannot copy {source}: its path has no file name"))?;
+            (path.to_owned(), pack(source, &file_name, args.follow_link)?)
         } else {
-            renamed(source, path, args)?
+            pack_renamed(source, path, args)?
         }
     };
     let request = hyper::Request::builder().method(Method::PUT).header("content-type", "application/x-tar");
@@ -183,7 +187,7 @@ async fn copy_in(client: &Client, args: &CopyArgs, source: &str, name: &str, pat
 
 /// Returns the parent directory of `path`, and an archive of `source` that is renamed to the file
 /// name of `path`.
-fn renamed(source: &str, path: &str, args: &CopyArgs) -> anyhow::Result<(String, Body)> {
+fn pack_renamed(source: &str, path: &str, args: &CopyArgs) -> anyhow::Result<(String, Body)> {
     let path = Path::new(path);
     let name = path.file_name().with_context(|| format!("{} has no file name", path.display()))?;
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or_else(|| Path::new("/"));
@@ -211,7 +215,7 @@ fn archive_path(name: &str, path: &str) -> String {
 /// Returns information about a file in a container, or `None` if it does not exist.
 async fn stat(client: &Client, name: &str, path: &str) -> anyhow::Result<Option<PathStat>> {
     // Fails if the container does not exist.
-    client.check(&format!("/containers/{}/json", escape(name))).await?;
+    client.require_exists(&format!("/containers/{}/json", escape(name))).await?;
     let Ok(response) = client.send(Method::HEAD, &archive_path(name, path)).await else { return Ok(None) };
     let header = response
         .headers()
@@ -240,7 +244,7 @@ pub(crate) async fn diff(client: &Client, container: &str) -> anyhow::Result<()>
             1 => "A",
             _ => "D",
         };
-        line(&format!("{kind} {path}"))?;
+        print_line(&format!("{kind} {path}"))?;
     }
     Ok(())
 }
@@ -275,7 +279,7 @@ pub(crate) async fn commit(client: &Client, args: &CommitArgs) -> anyhow::Result
         query += &format!("&changes={}", escape(change));
     }
     let created: Created = read_json(client.send(Method::POST, &format!("/commit?{query}")).await?).await?;
-    line(&created.id)
+    print_line(&created.id)
 }
 
 #[cfg(test)]

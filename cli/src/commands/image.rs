@@ -16,7 +16,7 @@ use super::inspect::{InspectArgs, inspect};
 use super::prune::{self, PruneAllArgs};
 use crate::client::{Client, escape, read_json};
 use crate::credentials::Config;
-use crate::output::{Failures, ListArgs, age, line, short_id};
+use crate::output::{Failures, ListArgs, age, print_line, short_id};
 use crate::pipes::{Body, full_body, streamed_body};
 use crate::progress::{for_each_message, print_message, status_text};
 
@@ -98,7 +98,7 @@ pub(crate) enum ImageCommand {
 #[derive(clap::Subcommand)]
 pub(crate) enum ImageGroup {
     #[command(flatten)]
-    Verb(ImageCommand),
+    Shared(ImageCommand),
     /// List images
     #[command(visible_alias = "list")]
     Ls(ImagesArgs),
@@ -250,7 +250,7 @@ pub(crate) async fn run(client: &Client, command: ImageCommand) -> anyhow::Resul
 
 pub(crate) async fn run_group(client: &Client, command: ImageGroup) -> anyhow::Result<()> {
     match command {
-        ImageGroup::Verb(command) => run(client, command).await,
+        ImageGroup::Shared(command) => run(client, command).await,
         ImageGroup::Ls(args) => list(client, &args).await,
         ImageGroup::Inspect { platform, args } => inspect(client, &args, Some("image"), &platform.query('&')?).await,
         ImageGroup::Rm(args) => remove(client, &args).await,
@@ -372,8 +372,8 @@ fn pull_path(image: &str, platform: &str) -> String {
 /// container's ID from standard output.
 pub(crate) async fn pull_for_run(client: &Client, image: &str, platform: &str, quiet: bool) -> anyhow::Result<()> {
     let path = pull_path(image, platform);
-    let answer = client.post_with_auth(&path, Config::header_for_image(image)?, &Empty {}).await?;
-    for_each_message(answer, |step| {
+    let response = client.post_with_auth(&path, Config::header_for_image(image)?, &Empty {}).await?;
+    for_each_message(response, |step| {
         status_text(step).filter(|_| !quiet).into_iter().for_each(|text| eprintln!("{text}"));
         Ok(())
     })
@@ -381,12 +381,12 @@ pub(crate) async fn pull_for_run(client: &Client, image: &str, platform: &str, q
 }
 
 async fn send_pull(client: &Client, path: &str, image: &str, quiet: bool) -> anyhow::Result<()> {
-    let answer = client.post_with_auth(path, Config::header_for_image(image)?, &Empty {}).await?;
+    let response = client.post_with_auth(path, Config::header_for_image(image)?, &Empty {}).await?;
     if quiet {
-        for_each_message(answer, |_| Ok(())).await?;
-        return line(image);
+        for_each_message(response, |_| Ok(())).await?;
+        return print_line(image);
     }
-    print_progress(answer).await
+    print_progress(response).await
 }
 
 /// Streams a file or, if there is none, standard input.
@@ -412,8 +412,8 @@ async fn push(client: &Client, args: &PushArgs) -> anyhow::Result<()> {
     let query = format!("?tag={}{}", escape(tag), args.platform.query('&')?);
     // The API requires this header even without credentials: "e30=" is an empty object.
     let auth = Config::header_for_image(name)?.unwrap_or_else(|| "e30=".to_owned());
-    let answer = client.post_with_auth(&format!("/images/{name}/push{query}"), Some(auth), &Empty {}).await?;
-    if args.quiet { for_each_message(answer, |_| Ok(())).await } else { print_progress(answer).await }
+    let response = client.post_with_auth(&format!("/images/{name}/push{query}"), Some(auth), &Empty {}).await?;
+    if args.quiet { for_each_message(response, |_| Ok(())).await } else { print_progress(response).await }
 }
 
 pub(crate) async fn remove(client: &Client, args: &RemoveArgs) -> anyhow::Result<()> {
@@ -423,7 +423,7 @@ pub(crate) async fn remove(client: &Client, args: &RemoveArgs) -> anyhow::Result
         let path = format!("/images/{image}?force={}{platform}", args.force);
         let removed = async { read_json::<Vec<DeletedItem>>(client.send(Method::DELETE, &path).await?).await };
         if let Some(items) = failures.record(removed.await) {
-            items.iter().try_for_each(|item| line(&item.to_string()))?;
+            items.iter().try_for_each(|item| print_line(&item.to_string()))?;
         }
     }
     failures.finish()
@@ -431,8 +431,9 @@ pub(crate) async fn remove(client: &Client, args: &RemoveArgs) -> anyhow::Result
 
 async fn save(client: &Client, images: &[String], platform: &PlatformArg, output: Option<&Path>) -> anyhow::Result<()> {
     let names: Vec<_> = images.iter().map(|image| format!("names={}", escape(image))).collect();
-    let answer = client.send(Method::GET, &format!("/images/get?{}{}", names.join("&"), platform.query('&')?)).await?;
-    write_to(answer, output).await
+    let response =
+        client.send(Method::GET, &format!("/images/get?{}{}", names.join("&"), platform.query('&')?)).await?;
+    write_to(response, output).await
 }
 
 async fn load(client: &Client, input: Option<&Path>, platform: &PlatformArg, quiet: bool) -> anyhow::Result<()> {
@@ -444,19 +445,19 @@ async fn load(client: &Client, input: Option<&Path>, platform: &PlatformArg, qui
     }
 }
 
-/// Lets all other nodes fetch an image. Fails if one of them does not get it.
+/// Asks all other nodes to fetch an image. Fails if any node cannot fetch it.
 async fn distribute(client: &Client, image: &str) -> anyhow::Result<()> {
-    let answer = client.send(Method::POST, &format!("/images/{image}/distribute")).await?;
+    let response = client.send(Method::POST, &format!("/images/{image}/distribute")).await?;
     // The progress that was last printed for each node, in steps of 10 %.
     let mut printed = BTreeMap::new();
-    for_each_message(answer, |step| {
+    for_each_message(response, |step| {
         let detail = step.progress_detail.clone().unwrap_or_default();
         let (Some(current), Some(total)) = (detail.current, detail.total) else { return print_message(step) };
         let tenths = current.saturating_mul(10) / total.max(1);
         if printed.insert(step.id.clone(), tenths) == Some(tenths) {
             return Ok(());
         }
-        line(&format!("{}: {} of {}", step.id, megabytes(current), megabytes(total)))
+        print_line(&format!("{}: {} of {}", step.id, megabytes(current), megabytes(total)))
     })
     .await
 }
@@ -464,5 +465,5 @@ async fn distribute(client: &Client, image: &str) -> anyhow::Result<()> {
 /// Sends the search request. The daemon rejects it with an explanation.
 pub(crate) async fn search(client: &Client, term: &str) -> anyhow::Result<()> {
     let found = client.get_unparsed(&format!("/images/search?term={}", escape(term))).await?;
-    line(&found.to_string())
+    print_line(&found.to_string())
 }

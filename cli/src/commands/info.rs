@@ -5,7 +5,7 @@ use skep_engine_api::system::{Info, SwarmInfo, VersionInfo};
 
 use super::stats::bytes;
 use crate::client::Client;
-use crate::output::{FormatArg, line};
+use crate::output::{FormatArg, print_line};
 
 /// Returns the lines that describe the host.
 fn describe(info: &Info) -> Vec<String> {
@@ -77,33 +77,33 @@ pub(crate) async fn info(client: &Client, format: FormatArg) -> anyhow::Result<(
     if format.format.is_some() {
         return format.print(&client.get_unparsed("/info").await?);
     }
-    line(&format!("Client:\n Version: {}\n\nServer:", env!("CARGO_PKG_VERSION")))?;
+    print_line(&format!("Client:\n Version: {}\n\nServer:", env!("CARGO_PKG_VERSION")))?;
     let info: Info = client.get("/info").await?;
-    describe(&info).iter().try_for_each(|text| line(&format!(" {text}")))?;
+    describe(&info).iter().try_for_each(|text| print_line(&format!(" {text}")))?;
     info.warnings.iter().for_each(|warning| eprintln!("{warning}"));
     Ok(())
 }
 
 pub(crate) async fn version(client: &Client, format: FormatArg) -> anyhow::Result<()> {
-    /// The object that templates use.
+    /// The data for `--format` templates.
     #[derive(Serialize)]
     #[serde(rename_all = "PascalCase")]
     struct Versions {
-        client: OwnVersion,
+        client: ClientVersion,
         server: VersionInfo,
     }
     #[derive(Serialize)]
     #[serde(rename_all = "PascalCase")]
-    struct OwnVersion {
+    struct ClientVersion {
         version: &'static str,
     }
     let version = env!("CARGO_PKG_VERSION");
     if format.format.is_some() {
-        return format.print(&Versions { client: OwnVersion { version }, server: client.get("/version").await? });
+        return format.print(&Versions { client: ClientVersion { version }, server: client.get("/version").await? });
     }
-    line(&format!("Client:\n Version: {version}"))?;
+    print_line(&format!("Client:\n Version: {version}"))?;
     let server: VersionInfo = client.get("/version").await?;
-    line(&format!("\nServer:\n Version: {}\n API version: {}", server.version, server.api_version))
+    print_line(&format!("\nServer:\n Version: {}\n API version: {}", server.version, server.api_version))
 }
 
 #[cfg(test)]
@@ -111,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_are_those_that_scripts_search_for() {
+    fn output_has_the_format_of_docker_info() {
         let info = br#"{
             "Swarm": {"NodeID": "n1", "LocalNodeState": "active", "ControlAvailable": true, "Nodes": 3, "Managers": 1},
             "SecurityOptions": ["name=seccomp,profile=builtin", "name=cgroupns"], "Labels": ["zone=a"]

@@ -6,7 +6,7 @@ use skep_engine_api::swarm::{InitRequest, JoinRequest};
 use skep_engine_api::system::Info;
 
 use crate::client::Client;
-use crate::output::line;
+use crate::output::print_line;
 
 /// Maximum length of a join token on standard input.
 const TOKEN_LEN_MAX: u64 = 1024;
@@ -35,11 +35,11 @@ pub(crate) struct JoinArgs {
 pub(crate) async fn init(client: &Client, args: InitArgs) -> anyhow::Result<()> {
     let before: Info = client.get("/info").await?;
     if before.swarm.local_node_state == "active" {
-        return line("This host is already in a cluster: see 'skep status'.");
+        return print_line("This host is already in a cluster: see 'skep status'.");
     }
     create_cluster(client, args.advertise_addr.unwrap_or_default()).await?;
     let info: Info = client.get("/info").await?;
-    line(&format!(
+    print_line(&format!(
         "This host is now a cluster of one. Other hosts reach it at {}.\n\nNext, you can:\n  \
          deploy an application   skep up                (in a directory with a compose.yaml)\n  \
          add a host              skep node add root@HOST",
@@ -65,5 +65,5 @@ pub(crate) async fn join(client: &Client, args: JoinArgs) -> anyhow::Result<()> 
         ..JoinRequest::default()
     };
     client.update("/swarm/join", &request).await?;
-    line("This host has joined the cluster.")
+    print_line("This host has joined the cluster.")
 }

@@ -38,8 +38,8 @@ impl LogOptions {
             self.follow,
             self.timestamps,
             escape(&self.tail),
-            escape(&point_in_time(&self.since)),
-            escape(&point_in_time(&self.until))
+            escape(&to_timestamp(&self.since)),
+            escape(&to_timestamp(&self.until))
         )
     }
 }
@@ -88,7 +88,7 @@ pub(crate) async fn for_each_frame(
 }
 
 /// Converts a duration such as `10m` to the time that long ago. Other values are returned as is.
-pub(crate) fn point_in_time(text: &str) -> String {
+pub(crate) fn to_timestamp(text: &str) -> String {
     let Ok(ago) = duration(text) else { return text.to_owned() };
     let then = jiff::Timestamp::now().as_nanosecond() - i128::from(ago);
     format!("{}.{:09}", then / 1_000_000_000, then % 1_000_000_000)

@@ -10,7 +10,7 @@ use skep_engine_api::network::{
 use super::prune::{self, PruneArgs};
 use super::values::to_map;
 use crate::client::{Client, escape, is_not_found};
-use crate::output::{Failures, FormatArg, ListArgs, line, short_id};
+use crate::output::{Failures, FormatArg, ListArgs, print_line, short_id};
 
 #[derive(clap::Subcommand)]
 pub(crate) enum NetworkCommand {
@@ -155,7 +155,7 @@ pub(crate) async fn run(client: &Client, command: NetworkCommand) -> anyhow::Res
     match command {
         NetworkCommand::Create(args) => {
             let created: CreateResponse = client.post_json("/networks/create", &args.request()?).await?;
-            line(&created.id)
+            print_line(&created.id)
         }
         NetworkCommand::Ls { no_trunc, list: args } => list(client, &args, no_trunc).await,
         NetworkCommand::Inspect { networks, verbose, format } => {
@@ -172,7 +172,7 @@ pub(crate) async fn run(client: &Client, command: NetworkCommand) -> anyhow::Res
                     Err(error) if force && is_not_found(&error) => {}
                     removed => {
                         if failures.record(removed).is_some() {
-                            line(&network)?;
+                            print_line(&network)?;
                         }
                     }
                 }
@@ -207,7 +207,7 @@ pub(crate) async fn run(client: &Client, command: NetworkCommand) -> anyhow::Res
             client.update(&format!("/networks/{}/disconnect", escape(&network)), &request).await
         }
         NetworkCommand::Diagnose { name } => diagnose(client, &name.unwrap_or_default()).await,
-        NetworkCommand::Prune(args) => prune::run(client, prune::Kind::Networks, &args).await,
+        NetworkCommand::Prune(args) => prune::run(client, prune::PruneKind::Networks, &args).await,
     }
 }
 
@@ -216,8 +216,8 @@ async fn diagnose(client: &Client, name: &str) -> anyhow::Result<()> {
     let findings: Vec<Finding> = client.get(&format!("/skep/diagnose?name={}", escape(name))).await?;
     for Finding { subject, problem } in &findings {
         match problem {
-            None => line(&format!("ok       {subject}"))?,
-            Some(problem) => line(&format!("problem  {subject}: {problem}"))?,
+            None => print_line(&format!("ok       {subject}"))?,
+            Some(problem) => print_line(&format!("problem  {subject}: {problem}"))?,
         }
     }
     let problems = findings.iter().filter(|finding| finding.problem.is_some()).count();

@@ -11,9 +11,9 @@ use skep_engine_api::node::Node;
 use skep_engine_api::system::Info;
 
 use super::service::{TasksArgs, print_tasks};
-use super::values::{choice, replace, to_map};
+use super::values::{parse_enum, replace, to_map};
 use crate::client::Client;
-use crate::output::{Failures, FormatArg, ListArgs, capitalize, line};
+use crate::output::{Failures, FormatArg, ListArgs, capitalize, print_line};
 
 #[derive(clap::Subcommand)]
 pub(crate) enum NodeCommand {
@@ -107,9 +107,9 @@ pub(crate) async fn run(client: &Client, command: NodeCommand) -> anyhow::Result
             Ok(())
         }
         NodeCommand::Update { availability, role, label_add, label_rm, node } => {
-            let role = role.map(|role| choice("role", &role)).transpose()?;
+            let role = role.map(|role| parse_enum("role", &role)).transpose()?;
             let availability = availability.map(|availability| availability.parse()).transpose()?;
-            change(client, &node, |spec| {
+            update_spec(client, &node, |spec| {
                 replace(&mut spec.availability, availability);
                 replace(&mut spec.role, role);
                 spec.labels.extend(to_map(&label_add));
@@ -119,7 +119,7 @@ pub(crate) async fn run(client: &Client, command: NodeCommand) -> anyhow::Result
             if role == Some(NodeRole::Worker) {
                 eprintln!("{FORMER_MANAGER_HINT}");
             }
-            line(&node)
+            print_line(&node)
         }
         NodeCommand::Promote { nodes } => set_role(client, nodes, NodeRole::Manager).await,
         NodeCommand::Demote { nodes } => set_role(client, nodes, NodeRole::Worker).await,
@@ -127,7 +127,7 @@ pub(crate) async fn run(client: &Client, command: NodeCommand) -> anyhow::Result
             let mut failures = Failures::default();
             for node in nodes {
                 if failures.record(client.delete(&format!("/nodes/{node}?force={force}")).await).is_some() {
-                    line(&node)?;
+                    print_line(&node)?;
                 }
             }
             failures.finish()
@@ -154,9 +154,9 @@ struct NodeRow<'a> {
 }
 
 impl<'a> NodeRow<'a> {
-    /// `own` is the ID of the node that the client is connected to.
-    fn new(node: &'a Node, own: &str) -> Self {
-        let is_self = node.id == own;
+    /// Creates a row. `local_id` is the ID of the node that the client is connected to.
+    fn new(node: &'a Node, local_id: &str) -> Self {
+        let is_self = node.id == local_id;
         let manager_status = match &node.manager_status {
             Some(status) if status.leader => "Leader",
             Some(_) if node.is_reachable_manager() => "Reachable",
@@ -205,12 +205,12 @@ async fn resolve(client: &Client, node: &str) -> anyhow::Result<String> {
 
 async fn set_role(client: &Client, nodes: Vec<String>, role: NodeRole) -> anyhow::Result<()> {
     for node in nodes {
-        change(client, &node, |spec| spec.role = role).await?;
+        update_spec(client, &node, |spec| spec.role = role).await?;
         let done = match role {
             NodeRole::Manager => "promoted to a manager in the swarm",
             NodeRole::Worker => "demoted in the swarm",
         };
-        line(&format!("Node {node} {done}."))?;
+        print_line(&format!("Node {node} {done}."))?;
     }
     if role == NodeRole::Worker {
         eprintln!("{FORMER_MANAGER_HINT}");
@@ -218,7 +218,7 @@ async fn set_role(client: &Client, nodes: Vec<String>, role: NodeRole) -> anyhow
     Ok(())
 }
 
-async fn change(client: &Client, node: &str, change: impl FnOnce(&mut NodeSpec)) -> anyhow::Result<()> {
+async fn update_spec(client: &Client, node: &str, change: impl FnOnce(&mut NodeSpec)) -> anyhow::Result<()> {
     let id = resolve(client, node).await?;
     let mut found: Node = client.get(&format!("/nodes/{id}")).await?;
     change(&mut found.spec);

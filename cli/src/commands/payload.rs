@@ -10,7 +10,7 @@ use skep_engine_api::payload::{Payload, PayloadSpec};
 
 use crate::client::Client;
 use crate::commands::values::to_map;
-use crate::output::{Failures, FormatArg, ListArgs, ago, line};
+use crate::output::{Failures, FormatArg, ListArgs, ago, print_line};
 
 #[derive(clap::Subcommand)]
 pub(crate) enum SecretCommand {
@@ -101,7 +101,7 @@ async fn create(client: &Client, kind: &str, args: CreateArgs) -> anyhow::Result
         templating: args.template_driver.as_deref().map(Driver::named),
     };
     let created: CreatedObject = client.post_json(&format!("/{kind}/create"), &request).await?;
-    line(&created.id)
+    print_line(&created.id)
 }
 
 /// A line of `skep secret ls` and `skep config ls`.
@@ -139,7 +139,7 @@ async fn remove(client: &Client, kind: &str, args: RemoveArgs) -> anyhow::Result
     let mut failures = Failures::default();
     for name in args.names {
         if failures.record(client.delete(&format!("/{kind}/{name}")).await).is_some() {
-            line(&name)?;
+            print_line(&name)?;
         }
     }
     failures.finish()

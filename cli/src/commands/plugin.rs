@@ -8,7 +8,7 @@ use std::process::{Command, ExitCode};
 
 use anyhow::bail;
 
-use crate::client::{DEFAULT_HOST, Target, host_from_environment};
+use crate::client::{ConnectionArgs, DEFAULT_HOST, host_from_environment};
 use crate::credentials::{Config, DEFAULT_CONTEXT};
 
 /// System-wide plugin directories, which are searched after that of the user.
@@ -21,7 +21,7 @@ const SYSTEM_DIRS: [&str; 4] = [
 
 /// Replaces the client process by the plugin for `command`, passing on the whole command line
 /// (`line`). Environment variables make the plugin connect to the same daemon.
-pub(crate) fn run(target: &Target, command: &[OsString], line: &[OsString]) -> anyhow::Result<ExitCode> {
+pub(crate) fn run(target: &ConnectionArgs, command: &[OsString], line: &[OsString]) -> anyhow::Result<ExitCode> {
     let name = command.first().and_then(|name| name.to_str()).unwrap_or_default();
     let Some(program) = find(name)? else {
         if name == "compose" {

@@ -8,11 +8,11 @@ use skep_engine_api::{build, container, image, network, volume};
 
 use super::stats::bytes;
 use crate::client::{Client, read_json};
-use crate::output::{Filters, line};
+use crate::output::{Filters, print_line};
 
 /// A type of object that can be pruned.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum PruneKind {
     Containers,
     Networks,
     Volumes,
@@ -20,7 +20,7 @@ pub(crate) enum Kind {
     Builds,
 }
 
-impl Kind {
+impl PruneKind {
     /// Describes the objects for the confirmation prompt.
     const fn description(self) -> &'static str {
         match self {
@@ -34,7 +34,7 @@ impl Kind {
 }
 
 /// The objects that a request has removed.
-struct Pruned {
+struct PruneResult {
     names: Vec<String>,
     /// The reclaimed space in bytes.
     space: u64,
@@ -92,32 +92,37 @@ pub(crate) fn confirm(force: bool, what: &[&str]) -> anyhow::Result<bool> {
     Ok(answer.trim().eq_ignore_ascii_case("y"))
 }
 
-pub(crate) async fn run(client: &Client, kind: Kind, args: &PruneArgs) -> anyhow::Result<()> {
+pub(crate) async fn run(client: &Client, kind: PruneKind, args: &PruneArgs) -> anyhow::Result<()> {
     run_with(client, kind, args, "").await
 }
 
 /// Prunes the build cache, but keeps `keep_bytes` of it.
 pub(crate) async fn run_builds(client: &Client, args: &PruneArgs, keep_bytes: Option<i64>) -> anyhow::Result<()> {
-    run_with(client, Kind::Builds, args, &keep_bytes.map(|bytes| format!("&keep-storage={bytes}")).unwrap_or_default())
-        .await
+    run_with(
+        client,
+        PruneKind::Builds,
+        args,
+        &keep_bytes.map(|bytes| format!("&keep-storage={bytes}")).unwrap_or_default(),
+    )
+    .await
 }
 
-async fn run_with(client: &Client, kind: Kind, args: &PruneArgs, query: &str) -> anyhow::Result<()> {
+async fn run_with(client: &Client, kind: PruneKind, args: &PruneArgs, query: &str) -> anyhow::Result<()> {
     if confirm(args.force, &[kind.description()])? {
         let freed = prune(client, kind, &Filters::parse(&args.filter)?, query).await?;
-        line(&format!("Total reclaimed space: {}", bytes(freed)))?;
+        print_line(&format!("Total reclaimed space: {}", bytes(freed)))?;
     }
     Ok(())
 }
 
 /// Prunes anonymous volumes or, with `--all`, all unused ones.
 pub(crate) async fn run_volumes(client: &Client, args: &PruneAllArgs) -> anyhow::Result<()> {
-    run(client, Kind::Volumes, &with_filter(&args.prune, args.all, "all=true")).await
+    run(client, PruneKind::Volumes, &with_filter(&args.prune, args.all, "all=true")).await
 }
 
 /// Prunes dangling images or, with `--all`, all unused ones.
 pub(crate) async fn run_images(client: &Client, args: &PruneAllArgs) -> anyhow::Result<()> {
-    run(client, Kind::Images, &with_filter(&args.prune, args.all, "dangling=false")).await
+    run(client, PruneKind::Images, &with_filter(&args.prune, args.all, "dangling=false")).await
 }
 
 fn with_filter(args: &PruneArgs, wanted: bool, filter: &str) -> PruneArgs {
@@ -127,54 +132,54 @@ fn with_filter(args: &PruneArgs, wanted: bool, filter: &str) -> PruneArgs {
 }
 
 pub(crate) async fn run_system(client: &Client, args: &PruneSystemArgs) -> anyhow::Result<()> {
-    let kinds: Vec<Kind> = [Kind::Containers, Kind::Networks]
+    let kinds: Vec<PruneKind> = [PruneKind::Containers, PruneKind::Networks]
         .into_iter()
-        .chain(args.volumes.then_some(Kind::Volumes))
-        .chain([Kind::Images, Kind::Builds])
+        .chain(args.volumes.then_some(PruneKind::Volumes))
+        .chain([PruneKind::Images, PruneKind::Builds])
         .collect();
     if !confirm(args.prune.force, &kinds.iter().map(|kind| kind.description()).collect::<Vec<_>>())? {
         return Ok(());
     }
     let mut freed = 0;
     for kind in kinds {
-        let args = with_filter(&args.prune, kind == Kind::Images && args.all, "dangling=false");
+        let args = with_filter(&args.prune, kind == PruneKind::Images && args.all, "dangling=false");
         let mut filters = Filters::parse(&args.filter)?;
-        if kind == Kind::Volumes {
+        if kind == PruneKind::Volumes {
             // The API does not support this filter for volumes.
             filters.remove("until");
         }
         freed += prune(client, kind, &filters, "").await?;
     }
-    line(&format!("Total reclaimed space: {}", bytes(freed)))
+    print_line(&format!("Total reclaimed space: {}", bytes(freed)))
 }
 
 /// Removes unused objects of one kind and prints their names. Returns the reclaimed space in bytes.
-async fn prune(client: &Client, kind: Kind, filters: &Filters, query: &str) -> anyhow::Result<u64> {
+async fn prune(client: &Client, kind: PruneKind, filters: &Filters, query: &str) -> anyhow::Result<u64> {
     let query = format!("{}{query}", filters.query());
     let pruned = match kind {
-        Kind::Containers => {
+        PruneKind::Containers => {
             let container::PruneResponse { containers_deleted, space_reclaimed } =
                 send(client, "containers", &query).await?;
-            Pruned { names: containers_deleted, space: space_reclaimed }
+            PruneResult { names: containers_deleted, space: space_reclaimed }
         }
-        Kind::Networks => {
+        PruneKind::Networks => {
             let network::PruneResponse { networks_deleted } = send(client, "networks", &query).await?;
-            Pruned { names: networks_deleted, space: 0 }
+            PruneResult { names: networks_deleted, space: 0 }
         }
-        Kind::Volumes => {
+        PruneKind::Volumes => {
             let volume::PruneResponse { volumes_deleted, space_reclaimed } = send(client, "volumes", &query).await?;
-            Pruned { names: volumes_deleted, space: space_reclaimed }
+            PruneResult { names: volumes_deleted, space: space_reclaimed }
         }
-        Kind::Images => {
+        PruneKind::Images => {
             let image::PruneResponse { images_deleted, space_reclaimed } = send(client, "images", &query).await?;
-            Pruned { names: images_deleted.iter().map(ToString::to_string).collect(), space: space_reclaimed }
+            PruneResult { names: images_deleted.iter().map(ToString::to_string).collect(), space: space_reclaimed }
         }
-        Kind::Builds => {
+        PruneKind::Builds => {
             let build::PruneResponse { caches_deleted, space_reclaimed } = send(client, "build", &query).await?;
-            Pruned { names: caches_deleted, space: space_reclaimed }
+            PruneResult { names: caches_deleted, space: space_reclaimed }
         }
     };
-    pruned.names.iter().try_for_each(|name| line(name))?;
+    pruned.names.iter().try_for_each(|name| print_line(name))?;
     Ok(pruned.space)
 }
 

@@ -295,7 +295,8 @@ impl CreateArgs {
     }
 }
 
-/// Changes a setting of an endpoint by a separate option, if it is given.
+/// Applies an option such as `--ip`, if given. Returns an error if `--network` has set the same
+/// value.
 fn set_once<T: Default + PartialEq + Clone>(option: &str, setting: &mut T, given: &T) -> anyhow::Result<()> {
     if *given != T::default() {
         anyhow::ensure!(*setting == T::default(), "conflicting options: {option} is also set in --network");
@@ -387,7 +388,7 @@ fn host_config(args: &CreateArgs) -> anyhow::Result<HostConfig> {
         log_config: LogConfig { driver: args.log_driver.clone(), config: to_map(&args.log_opts) },
         devices: paths.into_iter().map(|text| device(text)).collect(),
         device_requests: device_requests(names, args.gpus.as_ref()),
-        console_size: crate::streams::window(args.tty).unwrap_or_default(),
+        console_size: crate::streams::terminal_size(args.tty).unwrap_or_default(),
         ..HostConfig::default()
     };
     args.limits.apply(&mut host_config)?;

@@ -1,6 +1,6 @@
 //! `skep service …`
 
-mod named;
+mod references;
 mod spec;
 mod update;
 
@@ -18,7 +18,7 @@ use spec::CreateArgs;
 
 use crate::client::{Client, read_json};
 use crate::converge::{self, WaitArgs};
-use crate::output::{Failures, Filters, FormatArg, ListArgs, ago, line, natural_key, short_id};
+use crate::output::{Failures, Filters, FormatArg, ListArgs, ago, natural_key, print_line, short_id};
 pub(super) use spec::with_digest;
 use update::{UpdateArgs, update};
 
@@ -107,7 +107,7 @@ pub(crate) async fn run(client: &Client, command: ServiceCommand) -> anyhow::Res
         ServiceCommand::Ls(args) => list(client, &args.filters()?, &args).await,
         ServiceCommand::Ps { services, tasks } => {
             for service in &services {
-                client.check(&format!("/services/{service}")).await?;
+                client.require_exists(&format!("/services/{service}")).await?;
             }
             let mut filters = tasks.list.filters()?;
             filters.set("service", &services);
@@ -126,13 +126,13 @@ pub(crate) async fn run(client: &Client, command: ServiceCommand) -> anyhow::Res
         ServiceCommand::Rollback { mut wait, service } => {
             roll_back(client, &service).await?;
             wait.is_rollback = true;
-            if wait.detach { line(&service) } else { converge::wait(client, &service, &wait).await }
+            if wait.detach { print_line(&service) } else { converge::wait(client, &service, &wait).await }
         }
         ServiceCommand::Rm { services } => {
             let mut failures = Failures::default();
             for service in services {
                 if failures.record(client.delete(&format!("/services/{service}")).await).is_some() {
-                    line(&service)?;
+                    print_line(&service)?;
                 }
             }
             failures.finish()
@@ -150,7 +150,7 @@ async fn create(client: &Client, args: CreateArgs) -> anyhow::Result<()> {
     let created: CreateResponse = read_json(client.post_with_auth("/services/create", auth, &spec).await?).await?;
     created.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
     if !args.spec.wait.quiet {
-        line(&created.id)?;
+        print_line(&created.id)?;
     }
     if args.spec.wait.detach { Ok(()) } else { converge::wait(client, &created.id, &args.spec.wait).await }
 }
@@ -309,7 +309,7 @@ pub(super) async fn logs(
     prefix_args: &PrefixArgs,
     name: &str,
 ) -> anyhow::Result<()> {
-    let kind = if client.check(&format!("/services/{name}")).await.is_ok() { "services" } else { "tasks" };
+    let kind = if client.require_exists(&format!("/services/{name}")).await.is_ok() { "services" } else { "tasks" };
     let path = format!("/{kind}/{name}/logs?details={}&{}", u8::from(!prefix_args.raw), options.query());
     if prefix_args.raw {
         return print_frames(client, &path, |_| None).await;
@@ -370,7 +370,7 @@ async fn scale(client: &Client, wait: &WaitArgs, targets: Vec<String>) -> anyhow
             }
         }
         post_update(client, &found, &spec, None).await?;
-        line(&format!("{name} scaled to {replicas}"))?;
+        print_line(&format!("{name} scaled to {replicas}"))?;
         scaled.push(name.to_owned());
     }
     if !wait.detach {

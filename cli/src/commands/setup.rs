@@ -10,7 +10,7 @@ use skep_daemon::{Finding, Severity, check_host};
 use skep_daemon_config::Roots;
 
 use self::files::Layout;
-use crate::output::{aligned, line};
+use crate::output::{print_aligned, print_line};
 
 #[derive(clap::Args)]
 pub(crate) struct SetupArgs {
@@ -28,10 +28,10 @@ pub(crate) struct SetupArgs {
     package: Option<PathBuf>,
 }
 
-/// Prints what this host has and lacks. Returns whether Skep can run here.
+/// Checks this host's requirements and prints the results. Returns whether Skep can run here.
 pub(crate) fn check() -> anyhow::Result<bool> {
     require_root("checking this host")?;
-    let findings = find()?;
+    let findings = run_host_checks()?;
     let row = |finding: &Finding| {
         let mark = match finding.severity {
             Severity::Ok => "ok",
@@ -40,19 +40,20 @@ pub(crate) fn check() -> anyhow::Result<bool> {
         };
         vec![mark.to_owned(), finding.subject.to_owned(), finding.text.clone()]
     };
-    aligned(&findings.iter().map(row).collect::<Vec<_>>())?;
+    print_aligned(&findings.iter().map(row).collect::<Vec<_>>())?;
     Ok(findings.iter().all(|finding| finding.severity != Severity::Error))
 }
 
-/// Installs the running program on this host and starts the daemon. Can be repeated, for example to
-/// replace the installed program by a newer one. `command` describes the command line.
+/// Installs the running binary on this host and starts the daemon. Can be repeated, for example to
+/// upgrade. Shell completions and manual pages are generated from `command`.
 pub(crate) fn run(args: &SetupArgs, command: clap::Command) -> anyhow::Result<()> {
     if let Some(root) = &args.package {
         return Layout::package(root).write(command).map(drop);
     }
     require_root("installing Skep")?;
     let layout = Layout::host();
-    let errors: Vec<Finding> = find()?.into_iter().filter(|finding| finding.severity == Severity::Error).collect();
+    let errors: Vec<Finding> =
+        run_host_checks()?.into_iter().filter(|finding| finding.severity == Severity::Error).collect();
     for Finding { subject, text, .. } in &errors {
         eprintln!("{subject}: {text}");
     }
@@ -63,21 +64,21 @@ pub(crate) fn run(args: &SetupArgs, command: clap::Command) -> anyhow::Result<()
     let is_new = layout.write(command)?;
     if args.as_docker {
         layout.add_docker_paths()?;
-        line("Added /usr/bin/docker and /var/run/docker.sock.")?;
+        print_line("Added /usr/bin/docker and /var/run/docker.sock.")?;
     }
     let version = skep_api::VERSION;
-    line(&format!("Installed Skep {version} as {}.", layout.program().display()))?;
+    print_line(&format!("Installed Skep {version} as {}.", layout.program().display()))?;
     if args.no_start {
         return Ok(());
     }
     start::start(layout.program(), is_new || args.as_docker)?;
-    line(match Roots::find(None, None, None)?.has_cluster_data() {
+    print_line(match Roots::find(None, None, None)?.has_cluster_data() {
         true => "The daemon is running. 'skep upgrade' installs this version on the other nodes of the cluster.",
         false => "The daemon is running.\n\nRun 'skep init' to create a cluster, or use this host alone: 'skep run …'.",
     })
 }
 
-fn find() -> anyhow::Result<Vec<Finding>> {
+fn run_host_checks() -> anyhow::Result<Vec<Finding>> {
     let roots = Roots::find(None, None, None)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     Ok(runtime.block_on(check_host(&roots)))
@@ -88,7 +89,7 @@ fn require_root(what: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Deletes what [`run`] has installed.
+/// Deletes the files that [`run`] installed.
 pub(crate) fn remove_files() -> anyhow::Result<()> {
     Layout::host().remove()
 }

@@ -39,16 +39,16 @@ use skep_engine_api::task::Task;
 use skep_engine_api::volume::VolumeList;
 
 use self::deploy::{DeployOptions, ResolveImage};
-use self::files::Sources;
+use self::files::ProjectSources;
 use self::project::Project;
-use self::scope::{DefaultRestart, NAMESPACE_LABEL, Settings};
-use self::small_files::Destination;
+use self::scope::{ConversionSettings, DefaultRestart, NAMESPACE_LABEL};
+use self::small_files::FileDistribution;
 use super::service as services;
 use super::service::{TasksArgs, print_tasks};
 use crate::client::{Client, is_not_found};
 use crate::converge::WaitArgs;
-use crate::converge::group::Group;
-use crate::output::{Filters, ListArgs, line};
+use crate::converge::stack::StackWaiter;
+use crate::output::{Filters, ListArgs, print_line};
 
 /// Interval for checking whether the tasks of a removed stack still exist.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -161,15 +161,15 @@ pub(crate) async fn run(client: &Client, command: StackCommand) -> anyhow::Resul
             Ok(())
         }
         StackCommand::Config { files, skip_interpolation } => {
-            let sources = Sources::open(&files.compose_file, &files.project.env_file)?;
-            line(&sources.load(!skip_interpolation)?.to_yaml()?)
+            let sources = ProjectSources::open(&files.compose_file, &files.project.env_file)?;
+            print_line(&sources.load(!skip_interpolation)?.to_yaml()?)
         }
     }
 }
 
 impl ProjectArgs {
     /// Returns the names of the enabled profiles.
-    pub(super) fn profiles(&self, sources: &Sources) -> Vec<String> {
+    pub(super) fn profiles(&self, sources: &ProjectSources) -> Vec<String> {
         match sources.environment.get("COMPOSE_PROFILES") {
             Some(list) if self.profile.is_empty() => list.split(',').map(|name| name.trim().to_owned()).collect(),
             _ => self.profile.clone(),
@@ -185,21 +185,21 @@ pub(super) async fn count_nodes(client: &Client) -> anyhow::Result<usize> {
 async fn deploy_stack(client: &Client, args: DeployArgs) -> anyhow::Result<()> {
     let stack = &args.stack;
     check_name(stack)?;
-    let sources = Sources::open(&args.files.compose_file, &args.files.project.env_file)?;
+    let sources = ProjectSources::open(&args.files.compose_file, &args.files.project.env_file)?;
     let settings =
-        Settings { default_restart: DefaultRestart::Always, profiles: args.files.project.profiles(&sources) };
+        ConversionSettings { default_restart: DefaultRestart::Always, profiles: args.files.project.profiles(&sources) };
     let mut project = Project::read(stack, &sources, &settings, &sources.load(true)?)?;
     project.use_existing_images()?;
-    let is_only_here = client.socket().is_some() && count_nodes(client).await? == 1;
-    project.distribute_files(&Destination { is_only_here, ..Destination::default() })?;
-    let group = Group::open(client, &label(stack), &format!("{stack}_")).await?;
+    let is_only_node = client.socket().is_some() && count_nodes(client).await? == 1;
+    project.distribute_files(&FileDistribution { is_only_node, ..FileDistribution::default() })?;
+    let waiter = StackWaiter::open(client, &label(stack), &format!("{stack}_")).await?;
     let (prune, with_registry_auth) = (args.prune, args.with_registry_auth);
     let options = DeployOptions { prune, with_registry_auth, resolve_image: args.resolve_image };
     deploy::deploy(client, &project, options).await?;
     if args.wait.detach {
         return Ok(());
     }
-    group.wait(client, &project.service_names(), &args.wait).await?;
+    waiter.wait(client, &project.service_names(), &args.wait).await?;
     payloads::remove_unused(client, stack).await
 }
 
@@ -219,13 +219,13 @@ pub(super) fn label(stack: &str) -> String {
 }
 
 /// Returns the objects of one kind that belong to a stack.
-async fn objects_of<T: DeserializeOwned>(client: &Client, kind: &str, stack: &str) -> anyhow::Result<Vec<T>> {
-    client.get(&format!("/{kind}?{}", Filters::one("label", &label(stack)).query())).await
+async fn list_stack_objects<T: DeserializeOwned>(client: &Client, kind: &str, stack: &str) -> anyhow::Result<Vec<T>> {
+    client.get(&format!("/{kind}?{}", Filters::single("label", &label(stack)).query())).await
 }
 
 /// Returns an error if a stack has no services.
 async fn ensure_exists(client: &Client, stack: &str) -> anyhow::Result<()> {
-    let services: Vec<Service> = objects_of(client, "services", stack).await?;
+    let services: Vec<Service> = list_stack_objects(client, "services", stack).await?;
     anyhow::ensure!(!services.is_empty(), "{}", not_found(stack));
     Ok(())
 }
@@ -246,7 +246,7 @@ struct Row {
 }
 
 async fn list(client: &Client, args: &ListArgs) -> anyhow::Result<()> {
-    let filters = Filters::one("label", NAMESPACE_LABEL).query();
+    let filters = Filters::single("label", NAMESPACE_LABEL).query();
     let services: Vec<Service> = client.get(&format!("/services?{filters}")).await?;
     let mut stacks: BTreeMap<&str, usize> = BTreeMap::new();
     for service in &services {
@@ -264,9 +264,9 @@ async fn list(client: &Client, args: &ListArgs) -> anyhow::Result<()> {
 
 /// Removes the services, networks, secrets and configs of a stack. Returns whether there were any.
 pub(super) async fn remove(client: &Client, stack: &str, detach: bool) -> anyhow::Result<bool> {
-    let services: Vec<Service> = objects_of(client, "services", stack).await?;
+    let services: Vec<Service> = list_stack_objects(client, "services", stack).await?;
     // After its services are removed, the API no longer lists the tasks of a stack.
-    let tasks: Vec<Task> = objects_of(client, "tasks", stack).await?;
+    let tasks: Vec<Task> = list_stack_objects(client, "tasks", stack).await?;
     let needed_secrets = secrets_of_volumes(client).await?;
     for service in &services {
         remove_object(client, "service", &service.id, &service.spec.name).await?;
@@ -276,15 +276,15 @@ pub(super) async fn remove(client: &Client, stack: &str, detach: bool) -> anyhow
     }
     let mut found_any = !services.is_empty();
     for kind in ["secret", "config"] {
-        for Payload { id, spec, .. } in objects_of(client, &format!("{kind}s"), stack).await? {
+        for Payload { id, spec, .. } in list_stack_objects(client, &format!("{kind}s"), stack).await? {
             found_any = true;
             match needed_secrets.get(&id) {
-                Some(volume) => line(&format!("Keeping {kind} {}, which volume {volume} needs", spec.name))?,
+                Some(volume) => print_line(&format!("Keeping {kind} {}, which volume {volume} needs", spec.name))?,
                 None => remove_object(client, kind, &id, &spec.name).await?,
             }
         }
     }
-    for Network { id, name, .. } in objects_of(client, "networks", stack).await? {
+    for Network { id, name, .. } in list_stack_objects(client, "networks", stack).await? {
         found_any = true;
         remove_object(client, "network", &id, &name).await?;
     }
@@ -292,7 +292,7 @@ pub(super) async fn remove(client: &Client, stack: &str, detach: bool) -> anyhow
 }
 
 async fn remove_object(client: &Client, kind: &str, id: &str, name: &str) -> anyhow::Result<()> {
-    line(&format!("Removing {kind} {name}"))?;
+    print_line(&format!("Removing {kind} {name}"))?;
     match client.delete(&format!("/{kind}s/{id}")).await {
         Err(error) if is_not_found(&error) => Ok(()),
         removed => removed,
@@ -329,5 +329,5 @@ async fn wait_until_removed(client: &Client, stack: &str, tasks: &[Task]) -> any
 
 /// Returns the services of a stack.
 pub(in crate::commands) async fn services(client: &Client, stack: &str) -> anyhow::Result<Vec<Service>> {
-    objects_of(client, "services", stack).await
+    list_stack_objects(client, "services", stack).await
 }

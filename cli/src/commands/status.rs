@@ -1,4 +1,4 @@
-//! `skep status`: the nodes and services of the cluster, and the reasons for what does not work.
+//! `skep status`: shows the nodes and services of the cluster, and explains their problems.
 
 use std::collections::BTreeMap;
 
@@ -10,25 +10,25 @@ use skep_engine_api::system::Info;
 use skep_engine_api::task::Task;
 
 use crate::client::Client;
-use crate::output::{aligned, line};
+use crate::output::{print_aligned, print_line};
 
 pub(crate) async fn run(client: &Client) -> anyhow::Result<()> {
     let info: Info = client.get("/info").await?;
     match info.swarm.local_node_state.as_str() {
         "active" if info.swarm.control_available => {}
         "active" => {
-            line("This host is a worker of a cluster. Run 'skep status' on a manager:")?;
+            print_line("This host is a worker of a cluster. Run 'skep status' on a manager:")?;
             return info
                 .swarm
                 .remote_managers
                 .iter()
                 .flatten()
-                .try_for_each(|manager| line(&format!("  {}", manager.addr)));
+                .try_for_each(|manager| print_line(&format!("  {}", manager.addr)));
         }
-        "locked" => return line("This manager is locked. Enter its key with 'skep swarm unlock'."),
-        "error" => return line(&format!("This host is in a cluster, but has a problem: {}", info.swarm.error)),
+        "locked" => return print_line("This manager is locked. Enter its key with 'skep swarm unlock'."),
+        "error" => return print_line(&format!("This host is in a cluster, but has a problem: {}", info.swarm.error)),
         _ => {
-            return line(&format!(
+            return print_line(&format!(
                 "This host is not in a cluster. Running containers: {}. 'skep init' creates a cluster.",
                 info.containers_running
             ));
@@ -36,7 +36,7 @@ pub(crate) async fn run(client: &Client) -> anyhow::Result<()> {
     }
     let mut nodes: Vec<Node> = match client.get("/nodes").await {
         Ok(nodes) => nodes,
-        Err(error) => return print_without_majority(&info, &error),
+        Err(error) => return print_without_quorum(&info, &error),
     };
     let mut services: Vec<Service> = client.get("/services?status=true").await?;
     let tasks: Vec<Task> = client.get("/tasks").await?;
@@ -44,31 +44,34 @@ pub(crate) async fn run(client: &Client) -> anyhow::Result<()> {
     services.sort_by(|a, b| a.spec.name.cmp(&b.spec.name));
     print_nodes(&nodes, &services, &tasks, &info.swarm.node_id)?;
     if !services.is_empty() {
-        line("")?;
+        print_line("")?;
         print_services(&services)?;
     }
     let problems = problems(&nodes, &services, &tasks);
     if !problems.is_empty() {
-        line("\nProblems:")?;
+        print_line("\nProblems:")?;
     }
-    problems.iter().try_for_each(|problem| line(&format!("- {problem}")))
+    problems.iter().try_for_each(|problem| print_line(&format!("- {problem}")))
 }
 
 /// Explains why this manager does not know the state of the cluster.
-fn print_without_majority(info: &Info, error: &anyhow::Error) -> anyhow::Result<()> {
-    line(&format!("{error:#}\n\nContainers running on this host: {}. The managers are:", info.containers_running))?;
+fn print_without_quorum(info: &Info, error: &anyhow::Error) -> anyhow::Result<()> {
+    print_line(&format!(
+        "{error:#}\n\nContainers running on this host: {}. The managers are:",
+        info.containers_running
+    ))?;
     for manager in info.swarm.remote_managers.iter().flatten() {
         let mark = if manager.node_id == info.swarm.node_id { " (this host)" } else { "" };
-        line(&format!("  {}{mark}", manager.addr))?;
+        print_line(&format!("  {}{mark}", manager.addr))?;
     }
-    line(
+    print_line(
         "\nServices continue, but nothing can be changed until a majority of them answers. If the others are lost for \
          good, run 'skep swarm init --force-new-cluster' here.",
     )?;
     anyhow::bail!("the cluster has no leader")
 }
 
-fn print_nodes(nodes: &[Node], services: &[Service], tasks: &[Task], own: &str) -> anyhow::Result<()> {
+fn print_nodes(nodes: &[Node], services: &[Service], tasks: &[Task], local_id: &str) -> anyhow::Result<()> {
     let names: BTreeMap<&str, &str> =
         services.iter().map(|service| (service.id.as_str(), service.spec.name.as_str())).collect();
     let mut table = vec![["NODE", "STATUS", "ROLE", "ADDRESS", "RUNS"].map(str::to_owned).to_vec()];
@@ -85,7 +88,7 @@ fn print_nodes(nodes: &[Node], services: &[Service], tasks: &[Task], own: &str) 
             Availability::Active => String::new(),
             other => format!(" ({})", other.as_str()),
         };
-        let mark = if node.id == own { " *" } else { "" };
+        let mark = if node.id == local_id { " *" } else { "" };
         table.push(vec![
             format!("{}{mark}", node.description.hostname),
             format!("{}{availability}", node.status.state),
@@ -94,7 +97,7 @@ fn print_nodes(nodes: &[Node], services: &[Service], tasks: &[Task], own: &str) 
             runs,
         ]);
     }
-    aligned(&table)
+    print_aligned(&table)
 }
 
 fn print_services(services: &[Service]) -> anyhow::Result<()> {
@@ -113,7 +116,7 @@ fn print_services(services: &[Service]) -> anyhow::Result<()> {
         };
         table.push(vec![service.spec.name.clone(), running, ports.collect::<Vec<_>>().join(", ")]);
     }
-    aligned(&table)
+    print_aligned(&table)
 }
 
 /// Describes nodes that are down or report problems, and services with too few tasks.
@@ -122,7 +125,10 @@ fn problems(nodes: &[Node], services: &[Service], tasks: &[Task]) -> Vec<String>
     for node in nodes {
         let Node { description, status, manager_status, .. } = node;
         if node.is_ready() && manager_status.is_some() && !node.is_reachable_manager() {
-            problems.push(format!("the managers cannot reach {}: 'skep status' there says why", description.hostname));
+            problems.push(format!(
+                "the managers cannot reach {}: run 'skep status' on that node for the reason",
+                description.hostname
+            ));
         }
         if !node.is_ready() || !status.message.is_empty() {
             let message = if status.message.is_empty() { String::new() } else { format!(": {}", status.message) };
@@ -131,10 +137,11 @@ fn problems(nodes: &[Node], services: &[Service], tasks: &[Task]) -> Vec<String>
     }
     for service in services {
         let counts = service.service_status.unwrap_or_default();
-        let own = || tasks.iter().filter(|task| task.service_id == service.id);
+        let service_tasks = || tasks.iter().filter(|task| task.service_id == service.id);
         if service.job_status.is_some() && counts.completed_tasks == 0 {
-            let failed =
-                own().filter(|task| task.status.state == TaskState::Failed).max_by_key(|task| task.status.timestamp);
+            let failed = service_tasks()
+                .filter(|task| task.status.state == TaskState::Failed)
+                .max_by_key(|task| task.status.timestamp);
             problems.extend(failed.map(|task| format!("job {} has failed: {}", service.spec.name, task.status.error)));
         }
         if let Some(update) =
@@ -145,7 +152,7 @@ fn problems(nodes: &[Node], services: &[Service], tasks: &[Task]) -> Vec<String>
         if service.missing_tasks() == 0 {
             continue;
         }
-        let reason = missing_reason(nodes, own());
+        let reason = missing_reason(nodes, service_tasks());
         let (name, running, desired) = (&service.spec.name, counts.running_tasks, counts.desired_tasks);
         problems.push(format!("service {name} runs {running} of {desired} tasks: {reason}"));
     }
@@ -168,7 +175,8 @@ fn missing_reason<'a>(nodes: &[Node], tasks: impl Iterator<Item = &'a Task>) -> 
                 Some((newest.status.timestamp, format!("node {} is {}", node.description.hostname, node.status.state)))
             }
             (true, _) => None,
-            // The task that a starting one replaces may have failed.
+            // Also check the previous task of the slot: the newest one may be replacing a failed
+            // task.
             (false, _) => tasks.iter().take(2).find_map(|task| {
                 let reason = match task.status.state {
                     _ if !task.status.error.is_empty() => &task.status.error,

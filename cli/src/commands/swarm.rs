@@ -10,7 +10,7 @@ use skep_engine_api::system::Info;
 
 use super::values::{fields, nanos};
 use crate::client::Client;
-use crate::output::{FormatArg, line};
+use crate::output::{FormatArg, print_line};
 
 /// Maximum number of bytes to read from standard input for an unlock key.
 const KEY_LEN_MAX: u64 = 1024;
@@ -43,7 +43,7 @@ pub(crate) enum SwarmCommand {
         #[arg(long)]
         force_new_cluster: bool,
         #[command(flatten)]
-        settings: Settings,
+        settings: SwarmSettingsArgs,
     },
     /// Join a swarm as a worker or manager, depending on the token
     Join {
@@ -72,7 +72,7 @@ pub(crate) enum SwarmCommand {
         force: bool,
     },
     /// Update the swarm
-    Update(Settings),
+    Update(SwarmSettingsArgs),
     /// Manage join tokens
     JoinToken {
         /// Rotate the join token; the old token becomes invalid
@@ -110,7 +110,7 @@ pub(crate) struct DataPathAddr {
 }
 
 #[derive(Clone, Debug, Default, clap::Args)]
-pub(crate) struct Settings {
+pub(crate) struct SwarmSettingsArgs {
     /// Validity period for node certificates, such as 2160h
     #[arg(long, value_name = "TIME")]
     cert_expiry: Option<String>,
@@ -137,7 +137,7 @@ pub(crate) struct Settings {
     external_ca: Vec<String>,
 }
 
-impl Settings {
+impl SwarmSettingsArgs {
     fn apply(&self, spec: &mut SwarmSpec) -> anyhow::Result<()> {
         fn set<T>(setting: &mut Option<T>, given: Option<T>) {
             if given.is_some() {
@@ -188,7 +188,7 @@ pub(crate) async fn run(client: &Client, command: SwarmCommand) -> anyhow::Resul
             };
             settings.apply(&mut request.spec)?;
             let node: String = client.post_json("/swarm/init", &request).await?;
-            line(&format!("Swarm initialized: current node ({node}) is now a manager.\n"))?;
+            print_line(&format!("Swarm initialized: current node ({node}) is now a manager.\n"))?;
             show_token(client, "worker", false).await?;
             if settings.autolock == Some(true) { show_unlock_key(client, false).await } else { Ok(()) }
         }
@@ -204,18 +204,18 @@ pub(crate) async fn run(client: &Client, command: SwarmCommand) -> anyhow::Resul
             client.update("/swarm/join", &request).await?;
             let info: Info = client.get("/info").await?;
             let role = if info.swarm.control_available { "manager" } else { "worker" };
-            line(&format!("This node joined a swarm as a {role}."))
+            print_line(&format!("This node joined a swarm as a {role}."))
         }
         SwarmCommand::Leave { force } => {
             client.post(&format!("/swarm/leave?force={force}")).await?;
-            line("Node left the swarm.")
+            print_line("Node left the swarm.")
         }
         SwarmCommand::Update(settings) => {
             let Swarm { mut spec, version, .. } = client.get("/swarm").await?;
             let was_locked = spec.encryption_config.auto_lock_managers;
             settings.apply(&mut spec)?;
             client.update(&format!("/swarm/update?version={}", version.index), &spec).await?;
-            line("Swarm updated.")?;
+            print_line("Swarm updated.")?;
             let is_locked = spec.encryption_config.auto_lock_managers;
             if is_locked && !was_locked { show_unlock_key(client, false).await } else { Ok(()) }
         }
@@ -233,7 +233,7 @@ async fn join_token(client: &Client, rotate: bool, quiet: bool, role: &str) -> a
         let which = if role == "worker" { "rotateWorkerToken" } else { "rotateManagerToken" };
         client.update(&format!("/swarm/update?version={}&{which}=true", version.index), &spec).await?;
         if !quiet {
-            line(&format!("Successfully rotated {role} join token.\n"))?;
+            print_line(&format!("Successfully rotated {role} join token.\n"))?;
         }
     }
     show_token(client, role, quiet).await
@@ -268,7 +268,7 @@ async fn unlock_key(client: &Client, rotate: bool, quiet: bool) -> anyhow::Resul
         );
         client.update(&format!("/swarm/update?version={}&rotateManagerUnlockKey=true", version.index), &spec).await?;
         if !quiet {
-            line("Successfully rotated manager unlock key.\n")?;
+            print_line("Successfully rotated manager unlock key.\n")?;
         }
     }
     show_unlock_key(client, quiet).await
@@ -278,9 +278,9 @@ async fn show_unlock_key(client: &Client, quiet: bool) -> anyhow::Result<()> {
     let UnlockKey { unlock_key: key } = client.get("/swarm/unlockkey").await?;
     anyhow::ensure!(!key.is_empty(), "no unlock key is set: autolock is not enabled");
     if quiet {
-        return line(&key);
+        return print_line(&key);
     }
-    line(&format!(
+    print_line(&format!(
         "To unlock a swarm manager after it restarts, run 'skep swarm unlock' and provide the following key:\n\n    \
          {key}\n\nStore this key in a password manager: without it, you cannot restart the managers.\n"
     ))
@@ -291,12 +291,12 @@ async fn show_token(client: &Client, role: &str, quiet: bool) -> anyhow::Result<
     let JoinTokens { worker, manager } = join_tokens.unwrap_or_default();
     let token = if role == "worker" { worker } else { manager };
     if quiet {
-        return line(&token);
+        return print_line(&token);
     }
     let info: Info = client.get("/info").await?;
     let node: Node = client.get(&format!("/nodes/{}", info.swarm.node_id)).await?;
     let addr = node.manager_status.unwrap_or_default().addr;
-    line(&format!(
+    print_line(&format!(
         "To add a {role} to this swarm, run the following command:\n\n    skep swarm join --token {token} {addr}\n"
     ))
 }

@@ -17,9 +17,9 @@ use super::prune::PruneSystemArgs;
 use super::service::{PrefixArgs, without_digest};
 use super::stats::bytes;
 use crate::client::{Client, escape, is_not_found};
-use crate::commands::logs::{LogOptions, point_in_time, print_frames};
+use crate::commands::logs::{LogOptions, print_frames, to_timestamp};
 use crate::credentials::{Config, registry_key};
-use crate::output::{Filters, FormatArg, ListArgs, age, aligned, line, short_id, socket};
+use crate::output::{Filters, FormatArg, ListArgs, age, print_aligned, print_line, short_id, socket};
 use crate::progress::for_each_object;
 
 /// `skep system …`
@@ -220,27 +220,27 @@ pub(crate) async fn run(client: &Client, command: SystemCommand) -> anyhow::Resu
 /// daemon may still send data long after standard input has ended.
 async fn dial_stdio(client: &Client) -> anyhow::Result<()> {
     let (mut from_daemon, mut to_daemon) = tokio::io::split(client.dial().await?);
-    let asking = tokio::spawn(async move {
+    let input_task = tokio::spawn(async move {
         drop(tokio::io::copy(&mut tokio::io::stdin(), &mut to_daemon).await);
         drop(to_daemon.shutdown().await);
     });
     let mut out = tokio::io::stdout();
     tokio::io::copy(&mut from_daemon, &mut out).await?;
     out.flush().await?;
-    asking.abort();
+    input_task.abort();
     Ok(())
 }
 
 pub(crate) async fn events(client: &Client, args: &EventsArgs) -> anyhow::Result<()> {
     let path = format!(
         "/events?since={}&until={}&{}",
-        escape(&point_in_time(&args.since)),
-        escape(&point_in_time(&args.until)),
+        escape(&to_timestamp(&args.since)),
+        escape(&to_timestamp(&args.until)),
         Filters::parse(&args.filter)?.query()
     );
-    let answer = client.send(Method::GET, &path).await?;
-    for_each_object(answer, |event: Event| match args.format.as_deref() {
-        None => line(&event_line(&event)),
+    let response = client.send(Method::GET, &path).await?;
+    for_each_object(response, |event: Event| match args.format.as_deref() {
+        None => print_line(&event_line(&event)),
         Some(format) => FormatArg { format: Some(format.to_owned()) }.print(&event),
     })
     .await
@@ -265,8 +265,8 @@ struct UsageRow {
 }
 
 impl UsageRow {
-    /// `objects` contains the size of each object, and whether it is in use. `total` is their common size, or `None`
-    /// for the sum.
+    /// Creates a row from the size of each object and whether it is in use. `total` overrides the
+    /// sum of the sizes, for images that share layers.
     fn new(kind: &'static str, objects: &[(u64, bool)], total: Option<u64>) -> Self {
         let total = total.unwrap_or_else(|| objects.iter().map(|(size, _)| size).sum());
         let unused = objects.iter().filter(|(_, is_used)| !is_used);
@@ -322,10 +322,10 @@ fn size_and_users(volume: &Volume) -> (u64, i64) {
 /// Prints the space usage of each image, container and volume.
 fn df_verbose(used: &DiskUsageLists) -> anyhow::Result<()> {
     let print = |title: &str, columns: &[&str], rows: Vec<Vec<String>>| {
-        line(&format!("{title} space usage:\n"))?;
+        print_line(&format!("{title} space usage:\n"))?;
         let header = columns.iter().map(|&column| column.to_owned()).collect();
-        aligned(&std::iter::once(header).chain(rows).collect::<Vec<_>>())?;
-        line("")
+        print_aligned(&std::iter::once(header).chain(rows).collect::<Vec<_>>())?;
+        print_line("")
     };
     let images = used.images.iter().flatten().map(|image| {
         vec![
@@ -382,20 +382,20 @@ pub(crate) async fn login(client: &Client, args: LoginArgs) -> anyhow::Result<()
         }
     };
     let mut auth = AuthConfig { username, password, serveraddress: registry.clone(), identitytoken: String::new() };
-    let answer: AuthResponse = client.post_json("/auth", &auth).await?;
-    auth.identitytoken = answer.identity_token;
+    let response: AuthResponse = client.post_json("/auth", &auth).await?;
+    auth.identitytoken = response.identity_token;
     if Config::load()?.store(&registry, &auth)? {
         eprintln!(
             "WARNING! Your credentials are stored unencrypted in config.json. Configure a credential helper to remove this warning."
         );
     }
-    line(if answer.status.is_empty() { "Login Succeeded" } else { &answer.status })
+    print_line(if response.status.is_empty() { "Login Succeeded" } else { &response.status })
 }
 
 pub(crate) fn logout(server: &str) -> anyhow::Result<()> {
     let registry = registry_key(server);
     let known = Config::load()?.delete(&registry)?;
-    line(&if known {
+    print_line(&if known {
         format!("Removed login credentials for {registry}")
     } else {
         format!("Not logged in to {registry}")

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use anyhow::Context as _;
 
 use super::prune::confirm;
-use crate::output::line;
+use crate::output::print_line;
 
 #[derive(clap::Args)]
 pub(crate) struct UninstallArgs {
@@ -32,7 +32,7 @@ pub(crate) struct UninstallArgs {
 pub(crate) fn run(args: UninstallArgs) -> anyhow::Result<()> {
     let roots = skep_daemon_config::Roots::find(args.data_root, args.exec_root, args.config_file)?;
     if roots.has_cluster_data() {
-        line(
+        print_line(
             "This host is a node of a cluster. If the cluster has other managers, remove the node there with 'skep node \
              remove'. If this is the only manager, the workers keep running but can no longer be managed.",
         )?;
@@ -47,17 +47,17 @@ pub(crate) fn run(args: UninstallArgs) -> anyhow::Result<()> {
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     // Uninstalling continues even if standard output is closed.
-    let report = |text: &str| drop(line(text));
+    let report = |text: &str| drop(print_line(text));
     runtime.block_on(skep_daemon::uninstall(&roots, args.delete_data, &report)).context("uninstall is incomplete")?;
     if args.delete_program {
         super::setup::remove_files()?;
         let has_config = std::path::Path::new("/etc/skep").exists();
-        line(if has_config {
+        print_line(if has_config {
             "Deleted the program. Its configuration remains in /etc/skep."
         } else {
             "Deleted the program."
         })
     } else {
-        line("Kept the program itself, its configuration in /etc/skep, and its service file.")
+        print_line("Kept the program itself, its configuration in /etc/skep, and its service file.")
     }
 }

@@ -11,24 +11,24 @@ use std::path::PathBuf;
 use clap::Parser as _;
 use skep_engine_api::system::Info;
 use tokio::signal::unix::{Signal, SignalKind, signal};
-use watch::Watched;
+use watch::WatchedFiles;
 
 use super::build::{BuildArgs, build};
 use super::init::create_cluster;
 use super::stack::builds::Build;
-use super::stack::deploy::{DeployOptions, ResolveImage, deploy, writable_files};
-use super::stack::files::{Loaded, Sources};
+use super::stack::deploy::{DeployOptions, ResolveImage, deploy, writable_binds};
+use super::stack::files::{MergedFiles, ProjectSources};
 use super::stack::payloads::remove_unused;
 use super::stack::project::Project;
-use super::stack::scope::{DefaultRestart, Settings};
+use super::stack::scope::{ConversionSettings, DefaultRestart};
 use super::stack::service::PullPolicy;
-use super::stack::small_files::Destination;
+use super::stack::small_files::FileDistribution;
 use super::stack::{ProjectArgs, check_name, count_nodes, label, remove};
 use crate::client::Client;
 use crate::commands::stack::services;
 use crate::converge::WaitArgs;
-use crate::converge::group::Group;
-use crate::output::line;
+use crate::converge::stack::StackWaiter;
+use crate::output::print_line;
 
 #[derive(clap::Args)]
 pub(crate) struct UpArgs {
@@ -40,7 +40,7 @@ pub(crate) struct UpArgs {
     scale: Vec<String>,
     #[command(flatten)]
     select: SelectArgs,
-    /// Build images again that exist already
+    /// Rebuild images even if they already exist
     #[arg(long)]
     build: bool,
     /// Remove services that are no longer in the Compose files
@@ -79,24 +79,26 @@ struct SelectArgs {
 /// An application as its Compose files describe it.
 struct Application {
     project: Project,
-    /// The files that it is built from.
-    watched: Watched,
+    /// The files that `--watch` monitors.
+    watched: WatchedFiles,
 }
 
 impl SelectArgs {
     fn read(&self) -> anyhow::Result<Application> {
-        let sources = Sources::open(&self.file, &self.project.env_file)?;
+        let sources = ProjectSources::open(&self.file, &self.project.env_file)?;
         let loaded = sources.load(true)?;
         let name = self.name(&sources, &loaded)?;
-        let settings =
-            Settings { default_restart: DefaultRestart::OnFailure, profiles: self.project.profiles(&sources) };
+        let settings = ConversionSettings {
+            default_restart: DefaultRestart::OnFailure,
+            profiles: self.project.profiles(&sources),
+        };
         let project = Project::read(&name, &sources, &settings, &loaded)?;
-        let watched = Watched::new(&loaded, &project);
+        let watched = WatchedFiles::new(&loaded, &project);
         Ok(Application { project, watched })
     }
 
     /// Returns the name of the application. Its stack has the same name.
-    fn name(&self, sources: &Sources, loaded: &Loaded) -> anyhow::Result<String> {
+    fn name(&self, sources: &ProjectSources, loaded: &MergedFiles) -> anyhow::Result<String> {
         let configured = || sources.environment.get("COMPOSE_PROJECT_NAME").filter(|name| !name.is_empty());
         let given = self.project_name.clone().or_else(configured).or_else(|| loaded.name());
         let name = given.unwrap_or_else(|| {
@@ -118,15 +120,15 @@ pub(crate) async fn up(client: &Client, mut args: UpArgs) -> anyhow::Result<()> 
         match run(client, &args, app.project, &mut interrupts).await {
             Err(error) if args.watch => eprintln!("skep: {error:#}"),
             result if !args.watch => return result.map(drop),
-            Ok(Outcome::Detached) => return Ok(()),
-            Ok(Outcome::Running) | Err(_) => {}
+            Ok(DeployOutcome::Detached) => return Ok(()),
+            Ok(DeployOutcome::Running) | Err(_) => {}
         }
         // The layers that did not change come from the build cache.
         args.build = true;
         app = loop {
-            line("Watching for changes. Press Ctrl-C to stop watching; the application keeps running.")?;
+            print_line("Watching for changes. Press Ctrl-C to stop watching; the application keeps running.")?;
             tokio::select! {
-                () = app.watched.changed() => line("The files have changed.")?,
+                () = app.watched.changed() => print_line("The files have changed.")?,
                 _ = interrupts.recv() => return Ok(()),
             }
             match args.select.read() {
@@ -137,27 +139,36 @@ pub(crate) async fn up(client: &Client, mut args: UpArgs) -> anyhow::Result<()> 
     }
 }
 
-/// How the deployment of an application has ended.
-enum Outcome {
+/// The result of deploying an application.
+enum DeployOutcome {
     /// All services run.
     Running,
-    /// The user does not want to wait any longer.
+    /// The user passed `--detach` or pressed Ctrl-C, so services may still be starting.
     Detached,
 }
 
 /// Builds and deploys the application, and waits until it runs.
-async fn run(client: &Client, args: &UpArgs, mut project: Project, interrupts: &mut Signal) -> anyhow::Result<Outcome> {
+async fn run(
+    client: &Client,
+    args: &UpArgs,
+    mut project: Project,
+    interrupts: &mut Signal,
+) -> anyhow::Result<DeployOutcome> {
     anyhow::ensure!(!project.services.is_empty(), "no service is enabled: select some with --profile");
     project.select(&args.services)?;
     project.scale(&args.scale)?;
     project.services.iter().filter_map(|service| service.build.as_ref()).try_for_each(Build::check_context)?;
     let name = project.name.clone();
-    let own_node = ensure_cluster(client).await?;
+    let local_node = ensure_cluster(client).await?;
     let is_local = client.socket().is_some();
-    let is_only_here = is_local && count_nodes(client).await? == 1;
-    let written = services(client, &name).await?.iter().flat_map(writable_files).collect();
-    project.distribute_files(&Destination { is_only_here, own_node: is_local.then_some(own_node), written })?;
-    let group = Group::open(client, &label(&name), &format!("{name}_")).await?;
+    let is_only_node = is_local && count_nodes(client).await? == 1;
+    let previous_writable_binds = services(client, &name).await?.iter().flat_map(writable_binds).collect();
+    project.distribute_files(&FileDistribution {
+        is_only_node,
+        local_node: is_local.then_some(local_node),
+        previous_writable_binds,
+    })?;
+    let waiter = StackWaiter::open(client, &label(&name), &format!("{name}_")).await?;
     let prepare_images = async {
         defaults::check_external_volumes(client, &project).await?;
         build_images(client, &project, args.build).await?;
@@ -177,20 +188,20 @@ async fn run(client: &Client, args: &UpArgs, mut project: Project, interrupts: &
     }
     let hint = format!("See 'skep stack ps {name}' for its progress.");
     if args.wait.detach {
-        line(&format!("The cluster starts the application. {hint}"))?;
-        return Ok(Outcome::Detached);
+        print_line(&format!("The cluster starts the application. {hint}"))?;
+        return Ok(DeployOutcome::Detached);
     }
     let services = project.service_names();
     tokio::select! {
-        waited = group.wait(client, &services, &args.wait) => waited?,
+        waited = waiter.wait(client, &services, &args.wait) => waited?,
         _ = interrupts.recv() => {
-            line(&format!("\nThe cluster continues to start the application. {hint}"))?;
-            return Ok(Outcome::Detached);
+            print_line(&format!("\nThe cluster continues to start the application. {hint}"))?;
+            return Ok(DeployOutcome::Detached);
         }
     }
     remove_unused(client, &name).await?;
     addresses::print(client, &name).await?;
-    Ok(Outcome::Running)
+    Ok(DeployOutcome::Running)
 }
 
 /// Returns the ID of the daemon's node. If the node is not in a cluster, creates one.
@@ -198,7 +209,7 @@ async fn ensure_cluster(client: &Client) -> anyhow::Result<String> {
     let mut info: Info = client.get("/info").await?;
     if info.swarm.local_node_state == "inactive" {
         create_cluster(client, String::new()).await?;
-        line("This host is now a cluster of one. Add others with 'skep node add'.")?;
+        print_line("This host is now a cluster of one. Add others with 'skep node add'.")?;
         info = client.get("/info").await?;
     }
     Ok(info.swarm.node_id)
@@ -220,10 +231,10 @@ async fn build_images(client: &Client, project: &Project, is_forced: bool) -> an
         }
         let is_needed = is_forced || service.pull_policy == PullPolicy::Build;
         if !is_needed && client.exists(&format!("/images/{image}/json")).await? {
-            line(&format!("Using the existing image {image}. To build it again, add --build."))?;
+            print_line(&format!("Using the existing image {image}. To build it again, add --build."))?;
             continue;
         }
-        line(&format!("Building image {image}"))?;
+        print_line(&format!("Building image {image}"))?;
         let context = build_section.context.display().to_string();
         let words = ["build".to_owned(), "--tag".to_owned(), image.clone()].into_iter();
         let words = words.chain(build_section.options.iter().cloned()).chain(["--".to_owned(), context]);
@@ -241,13 +252,13 @@ pub(crate) async fn down(client: &Client, mut args: DownArgs) -> anyhow::Result<
             (project.name.clone(), Some(project))
         }
     };
-    let volumes = volumes::of_stack(client, &name, project.as_ref()).await?;
+    let volumes = volumes::stack_volume_names(client, &name, project.as_ref()).await?;
     let has_removed_services = remove(client, &name, false).await?;
     let has_removed_volumes = args.volumes && volumes::remove(client, &name, &volumes).await?;
     if !has_removed_services && !has_removed_volumes {
-        line(&format!("Application {name} is not deployed: there is nothing to remove."))?;
+        print_line(&format!("Application {name} is not deployed: there is nothing to remove."))?;
     } else if !args.volumes && !volumes.is_empty() {
-        line("The volumes were kept. 'skep down --volumes' deletes them.")?;
+        print_line("The volumes were kept. 'skep down --volumes' deletes them.")?;
     }
     Ok(())
 }

@@ -13,20 +13,21 @@ use skep_engine_api::service::Service;
 use skep_engine_api::swarm::UnlockKey;
 use skep_engine_api::system::Info;
 
-use super::node::install::{Program, install};
+use super::node::install::{SkepBinary, install};
 use crate::client::Client;
-use crate::output::line;
+use crate::output::print_line;
 use crate::remote::RootShell;
 
 /// Time within which a node and its services must be healthy after an upgrade.
-const HEALTH_LIMIT: Duration = Duration::from_secs(120);
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(120);
 /// Time for which everything must be healthy before the next node is upgraded.
 const STABLE_TIME: Duration = Duration::from_secs(3);
-const PAUSE: Duration = Duration::from_millis(200);
-/// Prints the digests of the installed program and of the one that it replaced.
-const DIGESTS: &str = "sha256sum </usr/local/bin/skep; sha256sum </usr/local/lib/skep/previous 2>/dev/null || true";
-/// Installs the program that the last installation replaced.
-const ROLLBACK: &str = "/usr/local/lib/skep/previous setup";
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// A shell command that prints the digests of the installed binary and of the previous one.
+const DIGESTS_SCRIPT: &str =
+    "sha256sum </usr/local/bin/skep; sha256sum </usr/local/lib/skep/previous 2>/dev/null || true";
+/// A shell command that reinstalls the previous binary.
+const ROLLBACK_SCRIPT: &str = "/usr/local/lib/skep/previous setup";
 
 #[derive(clap::Args)]
 pub(crate) struct UpgradeArgs {
@@ -46,8 +47,8 @@ pub(crate) struct UpgradeArgs {
 
 /// Upgrades workers first, then managers, and the leader last. Stops at the first failure.
 pub(crate) async fn run(client: &Client, args: UpgradeArgs) -> anyhow::Result<()> {
-    let own: Info = client.get("/info").await?;
-    ensure!(own.swarm.control_available, "this host is not a manager: run the command on one");
+    let local_info: Info = client.get("/info").await?;
+    ensure!(local_info.swarm.control_available, "this host is not a manager: run the command on one");
     let mut nodes: Vec<Node> = client.get("/nodes").await?;
     nodes.sort_by_key(|node| (node.is_leader(), node.is_manager()));
     let down: Vec<&str> =
@@ -55,14 +56,14 @@ pub(crate) async fn run(client: &Client, args: UpgradeArgs) -> anyhow::Result<()
     ensure!(down.is_empty(), "cannot upgrade while nodes are down: {}", down.join(", "));
     // Connect to all nodes before anything changes.
     let connect = |node| {
-        let shell = connect(&args, &own, node).context("no node was changed")?;
+        let shell = connect(&args, &local_info, node).context("no node was changed")?;
         Ok((node, shell))
     };
     let mut targets = nodes.iter().map(connect).collect::<anyhow::Result<Vec<_>>>()?;
     if args.rollback {
         targets = nodes_to_roll_back(targets)?;
     }
-    let program = if args.rollback { None } else { Some(Program::read(args.program)?) };
+    let program = if args.rollback { None } else { Some(SkepBinary::read(args.program)?) };
     let UnlockKey { unlock_key } = client.find("/swarm/unlockkey").await?.unwrap_or_default();
     let missing_before = missing_tasks(client).await?;
     let total = targets.len();
@@ -70,7 +71,7 @@ pub(crate) async fn run(client: &Client, args: UpgradeArgs) -> anyhow::Result<()
         let name = &node.description.hostname;
         let changed = match &program {
             Some(program) => install(shell, program),
-            None => shell.run(ROLLBACK, None).map(drop),
+            None => shell.run(ROLLBACK_SCRIPT, None).map(drop),
         };
         let hint = "'skep upgrade --rollback' undoes the upgrade";
         changed.with_context(|| match index {
@@ -83,24 +84,24 @@ pub(crate) async fn run(client: &Client, args: UpgradeArgs) -> anyhow::Result<()
         let healthy = wait_until_healthy(client, node, missing_before).await;
         healthy.with_context(|| format!("stopped at {name}, after {index} of {total} nodes. {hint}"))?;
         let version = if args.rollback { "runs the previous version" } else { "runs the new version" };
-        line(&format!("{name} {version} and is healthy."))?;
+        print_line(&format!("{name} {version} and is healthy."))?;
     }
     Ok(())
 }
 
-fn connect(args: &UpgradeArgs, own: &Info, node: &Node) -> anyhow::Result<RootShell> {
-    if node.id == own.swarm.node_id {
+fn connect(args: &UpgradeArgs, local_info: &Info, node: &Node) -> anyhow::Result<RootShell> {
+    if node.id == local_info.swarm.node_id {
         return RootShell::local();
     }
     RootShell::connect(&format!("{}@{}", args.user, node.status.addr), args.port)
 }
 
-/// Returns the nodes that run the newest version. After an upgrade that has stopped, some others
-/// still run the version before it, and keep it.
+/// Returns the nodes that run the newest version. Nodes that an interrupted upgrade did not reach
+/// need no rollback.
 fn nodes_to_roll_back(targets: Vec<(&Node, RootShell)>) -> anyhow::Result<Vec<(&Node, RootShell)>> {
     let mut found = Vec::new();
     for (node, shell) in targets {
-        let output = shell.run(DIGESTS, None)?;
+        let output = shell.run(DIGESTS_SCRIPT, None)?;
         let mut digests = output.split_whitespace().filter(|word| word.len() == 64).map(str::to_owned);
         found.push((node, shell, digests.next(), digests.next()));
     }
@@ -116,9 +117,9 @@ fn nodes_to_roll_back(targets: Vec<(&Node, RootShell)>) -> anyhow::Result<Vec<(&
     Ok(found.into_iter().map(|(node, shell, ..)| (node, shell)).collect())
 }
 
-/// Unlocks a manager whose keys are locked since its restart.
+/// Unlocks a manager after its restart, if autolock has locked it.
 fn unlock(shell: &RootShell, key: &str) -> anyhow::Result<()> {
-    // Other users could read the key on a command line.
+    // Send the key through standard input, because other users can see command lines.
     let (input, mut sender) = std::io::pipe()?;
     writeln!(sender, "{key}")?;
     drop(sender);
@@ -145,7 +146,7 @@ async fn wait_until_healthy(client: &Client, node: &Node, missing_before: u64) -
             Ok(now) if now.is_ready() => match missing_tasks(client).await {
                 Ok(missing) if missing <= missing_before => String::new(),
                 Ok(missing) => format!("ready, but {missing} tasks of the cluster's services are not running"),
-                Err(error) => format!("ready, but the cluster does not answer: {error:#}"),
+                Err(error) => format!("ready, but the cluster does not respond: {error:#}"),
             },
             Ok(now) => now.status.state,
             Err(error) => format!("unknown: {error:#}"),
@@ -156,8 +157,8 @@ async fn wait_until_healthy(client: &Client, node: &Node, missing_before: u64) -
             }
         } else {
             healthy_since = None;
-            ensure!(start.elapsed() < HEALTH_LIMIT, "{} is {state}", node.description.hostname);
+            ensure!(start.elapsed() < HEALTH_TIMEOUT, "{} is {state}", node.description.hostname);
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

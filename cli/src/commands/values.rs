@@ -21,7 +21,7 @@ fn key_and_value(pair: &str) -> (String, String) {
 }
 
 /// Parses one of the names that the Engine API uses for a setting, such as `start-first`.
-pub(crate) fn choice<T: DeserializeOwned>(setting: &str, name: &str) -> anyhow::Result<T> {
+pub(crate) fn parse_enum<T: DeserializeOwned>(setting: &str, name: &str) -> anyhow::Result<T> {
     let deserializer: StrDeserializer<'_, Error> = name.into_deserializer();
     T::deserialize(deserializer).map_err(|error| anyhow::anyhow!("invalid {setting} {name:?}: {error}"))
 }
@@ -147,7 +147,7 @@ fn set_mount_option(mount: &mut Mount, key: &str, value: &str) -> anyhow::Result
     };
     let text = || value.to_owned();
     match key {
-        "type" => mount.kind = choice("type", value)?,
+        "type" => mount.kind = parse_enum("type", value)?,
         "source" | "src" => mount.source = text(),
         "target" | "dst" | "destination" => mount.target = text(),
         "readonly" | "ro" => mount.read_only = flag()?,

@@ -9,8 +9,8 @@ use skep_engine_api::volume::{ClusterVolume, Volume, VolumeCreate, VolumeList, V
 
 use crate::client::{Client, escape};
 use crate::commands::prune::{self, PruneAllArgs};
-use crate::commands::values::{choice, fields, optional_size, to_map};
-use crate::output::{Failures, FormatArg, ListArgs, line};
+use crate::commands::values::{fields, optional_size, parse_enum, to_map};
+use crate::output::{Failures, FormatArg, ListArgs, print_line};
 
 #[derive(clap::Subcommand)]
 pub(crate) enum VolumeCommand {
@@ -109,8 +109,8 @@ pub(crate) struct ClusterArgs {
 impl ClusterArgs {
     fn spec(&self) -> anyhow::Result<ClusterVolumeSpec> {
         let mut access_mode = AccessMode {
-            scope: choice("scope", self.scope.as_deref().unwrap_or_default())?,
-            sharing: choice("sharing", self.sharing.as_deref().unwrap_or_default())?,
+            scope: parse_enum("scope", self.scope.as_deref().unwrap_or_default())?,
+            sharing: parse_enum("sharing", self.sharing.as_deref().unwrap_or_default())?,
             ..AccessMode::default()
         };
         match self.kind.as_deref() {
@@ -202,7 +202,7 @@ pub(crate) async fn run(client: &Client, command: VolumeCommand) -> anyhow::Resu
                 cluster_volume_spec: if *cluster == ClusterArgs::default() { None } else { Some(cluster.spec()?) },
             };
             let created: Volume = client.post_json("/volumes/create", &request).await?;
-            line(&created.name)
+            print_line(&created.name)
         }
         VolumeCommand::Update { availability, volume } => {
             let path = format!("/volumes/{}", escape(&volume));
@@ -212,7 +212,7 @@ pub(crate) async fn run(client: &Client, command: VolumeCommand) -> anyhow::Resu
             };
             spec.availability = availability.parse()?;
             client.put(&format!("{path}?version={}", version.index), &VolumeUpdate { spec: Some(spec) }).await?;
-            line(&volume)
+            print_line(&volume)
         }
         VolumeCommand::Ls { cluster: true, list } => {
             let VolumeList { volumes, .. } = client.get(&format!("/volumes?{}", list.query()?)).await?;
@@ -249,7 +249,7 @@ pub(crate) async fn run(client: &Client, command: VolumeCommand) -> anyhow::Resu
             for volume in &volumes {
                 let removed = client.delete(&format!("/volumes/{}?force={force}", escape(volume))).await;
                 if failures.record(removed).is_some() {
-                    line(volume)?;
+                    print_line(volume)?;
                 }
             }
             failures.finish()

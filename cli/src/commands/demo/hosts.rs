@@ -20,14 +20,14 @@ use rtnetlink::packet_route::link::{InfoData, InfoVeth};
 use rtnetlink::{LinkBridge, LinkUnspec, LinkVeth};
 use skep_host_net::{LOOPBACK_INDEX, Netlink, Netns, link_index};
 
-use crate::output::line;
+use crate::output::print_line;
 
 /// Directory for everything that the demo creates.
 const DIR: &str = "/run/skep-demo";
 const COUNT: u8 = 3;
 const PREFIX_LEN: u8 = 24;
-const START_LIMIT: Duration = Duration::from_secs(30);
-const PAUSE: Duration = Duration::from_millis(20);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Returns an address in the hosts' network.
 const fn address(number: u8) -> Ipv4Addr {
@@ -36,7 +36,8 @@ const fn address(number: u8) -> Ipv4Addr {
 
 type Job = Box<dyn FnOnce() + Send>;
 
-/// A thread in namespaces of its own. Processes and threads that it starts are in them, too.
+/// A thread in new network, mount and UTS namespaces. Processes and threads that it starts inherit
+/// them.
 struct Namespaces {
     jobs: mpsc::Sender<Job>,
     network: Netns,
@@ -82,7 +83,7 @@ pub(super) struct Host {
 pub(super) struct Hosts {
     switch: Namespaces,
     hosts: Vec<Host>,
-    /// Locked while the demo runs.
+    /// A file lock that prevents a second demo from running.
     _lock: File,
 }
 
@@ -178,7 +179,7 @@ async fn add_link(netlink: &Netlink, link: rtnetlink::packet_route::link::LinkMe
 }
 
 impl Host {
-    /// Creates the host's namespaces. Also removes what a demo that was killed may have left.
+    /// Creates the host's namespaces, and removes any leftovers of a demo that was killed.
     fn create(number: u8) -> anyhow::Result<Self> {
         let dir = Path::new(DIR).join(number.to_string());
         let host = Self { number, dir, namespaces: Namespaces::create(format!("demo{number}"))? };
@@ -221,10 +222,10 @@ impl Host {
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         let mut daemon = self.namespaces.run(move || command.spawn())?.context("cannot start the daemon")?;
         let start = Instant::now();
-        while self.quietly(&["version"]).is_err() {
-            let has_ended = daemon.try_wait()?.is_some() || start.elapsed() > START_LIMIT;
-            ensure!(!has_ended, "the daemon does not start:\n{}", fs::read_to_string(&path)?.trim_end());
-            std::thread::sleep(PAUSE);
+        while self.skep_output(&["version"]).is_err() {
+            let has_ended = daemon.try_wait()?.is_some() || start.elapsed() > START_TIMEOUT;
+            ensure!(!has_ended, "the daemon failed to start:\n{}", fs::read_to_string(&path)?.trim_end());
+            std::thread::sleep(POLL_INTERVAL);
         }
         Ok(())
     }
@@ -251,7 +252,7 @@ impl Host {
 
     /// Prints a command and runs it on the host.
     pub(super) fn skep(&self, command: &str) -> anyhow::Result<()> {
-        line(&format!("$ skep {command}"))?;
+        print_line(&format!("$ skep {command}"))?;
         let status =
             Command::new(std::env::current_exe()?).args(["-H", &self.socket()]).args(command.split(' ')).status()?;
         ensure!(status.success(), "the command failed");
@@ -259,7 +260,7 @@ impl Host {
     }
 
     /// Runs a command on the host and returns its output.
-    pub(super) fn quietly(&self, command: &[&str]) -> anyhow::Result<String> {
+    pub(super) fn skep_output(&self, command: &[&str]) -> anyhow::Result<String> {
         let output = Command::new(std::env::current_exe()?).args(["-H", &self.socket()]).args(command).output()?;
         ensure!(
             output.status.success(),

@@ -12,17 +12,17 @@ use skep_engine_api::node::Node;
 use skep_engine_api::swarm::Swarm;
 use skep_engine_api::system::Info;
 
-use super::install::{Program, install};
+use super::install::{SkepBinary, install};
 use super::roles;
 use crate::client::Client;
-use crate::output::line;
+use crate::output::print_line;
 use crate::remote::RootShell;
 
-/// Largest difference between the clocks of two hosts. Certificates would not be valid yet on a
-/// host whose clock is late.
+/// Maximum difference between the clocks of two hosts. A host whose clock is behind would reject
+/// new certificates as not yet valid.
 const CLOCK_DIFFERENCE_MAX: Duration = Duration::from_secs(60);
-const READY_LIMIT: Duration = Duration::from_secs(60);
-const PAUSE: Duration = Duration::from_millis(200);
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(clap::Args)]
 pub(crate) struct AddArgs {
@@ -42,19 +42,19 @@ pub(crate) struct AddArgs {
     /// Address at which other nodes reach the host: IP[:PORT] or INTERFACE[:PORT] [default: detected]
     #[arg(long, value_name = "ADDR")]
     advertise_addr: Option<String>,
-    /// Host to add, as for ssh
+    /// Host to add, in the format that ssh accepts
     #[arg(value_name = "[USER@]HOST")]
     host: String,
 }
 
 /// Adds a host. Every step can be repeated, so a failed command can be run again.
 pub(super) async fn run(client: &Client, args: AddArgs) -> anyhow::Result<()> {
-    let own: Info = client.get("/info").await?;
-    ensure!(own.swarm.control_available, "this host is not a manager of a cluster: run 'skep init' first");
+    let local: Info = client.get("/info").await?;
+    ensure!(local.swarm.control_available, "this host is not a manager of a cluster: run 'skep init' first");
     let host = &args.host;
     let shell = RootShell::connect(host, args.port)?;
     check_host(&shell, host, args.program.is_some())?;
-    let membership = Membership::of(&shell)?;
+    let membership = Membership::query(&shell)?;
     if let Membership::Node(id) = &membership {
         let is_known = client.exists(&format!("/nodes/{id}")).await?;
         ensure!(
@@ -62,21 +62,21 @@ pub(super) async fn run(client: &Client, args: AddArgs) -> anyhow::Result<()> {
             "{host} is a node of another cluster: first remove it there, or run 'skep swarm leave --force' on it"
         );
     }
-    install(&shell, &Program::read(args.program)?).with_context(|| format!("cannot install Skep on {host}"))?;
+    install(&shell, &SkepBinary::read(args.program)?).with_context(|| format!("cannot install Skep on {host}"))?;
     if membership == Membership::None {
-        join(client, &shell, &own, args.advertise_addr.as_deref()).await?;
+        join(client, &shell, &local, args.advertise_addr.as_deref()).await?;
     }
-    let Membership::Node(id) = Membership::of(&shell)? else { bail!("{host} did not join the cluster") };
+    let Membership::Node(id) = Membership::query(&shell)? else { bail!("{host} did not join the cluster") };
     let node = wait_until_ready(client, &id).await?;
     let name = &node.description.hostname;
-    line(&format!("{name} is ready."))?;
+    print_line(&format!("{name} is ready."))?;
     if !node.status.message.is_empty() {
-        line(&format!("Problem on {name}: {}", node.status.message))?;
+        print_line(&format!("Problem on {name}: {}", node.status.message))?;
     }
     if args.manager {
         roles::set(client, &node, NodeRole::Manager).await?;
     } else if !args.worker {
-        roles::balance(client, &own.swarm.node_id, true).await?;
+        roles::balance(client, &local.swarm.node_id, true).await?;
     }
     Ok(())
 }
@@ -91,7 +91,7 @@ enum Membership {
 }
 
 impl Membership {
-    fn of(shell: &RootShell) -> anyhow::Result<Self> {
+    fn query(shell: &RootShell) -> anyhow::Result<Self> {
         let script = "command -v skep >/dev/null && skep info --format '{{.Swarm.NodeID}}' 2>/dev/null || true";
         let id = shell.run(script, None)?.trim().to_owned();
         Ok(if id.is_empty() { Self::None } else { Self::Node(id) })
@@ -102,10 +102,10 @@ impl Membership {
 fn check_host(shell: &RootShell, host: &str, has_other_program: bool) -> anyhow::Result<()> {
     let output = shell.run("uname -sm; date +%s", None)?;
     let (system, time) = output.trim().split_once('\n').context("cannot read the host's system and time")?;
-    let own = format!("Linux {}", std::env::consts::ARCH);
+    let local = format!("Linux {}", std::env::consts::ARCH);
     ensure!(
-        system == own || has_other_program && system.starts_with("Linux "),
-        "{host} runs {system}, but this program is for {own}: give the matching one with --program FILE"
+        system == local || has_other_program && system.starts_with("Linux "),
+        "{host} runs {system}, but this program is for {local}: specify a matching binary with --program FILE"
     );
     let time =
         SystemTime::UNIX_EPOCH + Duration::from_secs(time.trim().parse().context("cannot read the host's time")?);
@@ -122,8 +122,8 @@ fn check_host(shell: &RootShell, host: &str, has_other_program: bool) -> anyhow:
     Ok(())
 }
 
-async fn join(client: &Client, shell: &RootShell, own: &Info, advertise_addr: Option<&str>) -> anyhow::Result<()> {
-    let manager: Node = client.get(&format!("/nodes/{}", own.swarm.node_id)).await?;
+async fn join(client: &Client, shell: &RootShell, local: &Info, advertise_addr: Option<&str>) -> anyhow::Result<()> {
+    let manager: Node = client.get(&format!("/nodes/{}", local.swarm.node_id)).await?;
     let manager = manager.manager_status.unwrap_or_default().addr;
     let Swarm { join_tokens, .. } = client.get("/swarm").await?;
     let token = join_tokens.unwrap_or_default().worker;
@@ -149,11 +149,11 @@ async fn wait_until_ready(client: &Client, id: &str) -> anyhow::Result<Node> {
             return Ok(node);
         }
         ensure!(
-            start.elapsed() < READY_LIMIT,
+            start.elapsed() < READY_TIMEOUT,
             "{} has joined, but is {}: check its log with 'journalctl -u skep'",
             node.description.hostname,
             node.status.state
         );
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

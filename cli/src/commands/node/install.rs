@@ -1,4 +1,4 @@
-//! Copies the program to a host and installs it there.
+//! Copies the `skep` binary to a host and installs it there.
 
 use std::fs::File;
 use std::path::PathBuf;
@@ -8,15 +8,15 @@ use sha2::{Digest as _, Sha256};
 
 use crate::remote::RootShell;
 
-/// A program to install on other hosts.
-pub(crate) struct Program {
+/// A `skep` binary to install on other hosts.
+pub(crate) struct SkepBinary {
     path: PathBuf,
     /// SHA-256 of the file, in hexadecimal.
     digest: String,
 }
 
-impl Program {
-    /// Reads the program in `path`, or the running one.
+impl SkepBinary {
+    /// Reads the binary at `path`, by default the running one.
     pub(crate) fn read(path: Option<PathBuf>) -> anyhow::Result<Self> {
         let path = path.map_or_else(std::env::current_exe, Ok)?;
         let content = std::fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
@@ -30,14 +30,15 @@ impl Program {
     }
 }
 
-/// Installs a program and starts the daemon. Does not copy it if it is installed already.
-pub(crate) fn install(shell: &RootShell, program: &Program) -> anyhow::Result<()> {
+/// Installs a binary and starts the daemon. Skips the copy if the host already has this binary.
+pub(crate) fn install(shell: &RootShell, program: &SkepBinary) -> anyhow::Result<()> {
     let digest = &program.digest;
     if shell.run("sha256sum </usr/local/bin/skep 2>/dev/null || true", None)?.starts_with(digest) {
         return shell.run("/usr/local/bin/skep setup", None).map(drop);
     }
-    // A lost connection also ends the input, so the digest is checked before anything runs. It can
-    // end the shell by a signal, too, which would skip the trap for EXIT.
+    // A lost connection truncates the input, so the script verifies the digest before it runs the
+    // binary. A lost connection can also kill the shell with a signal, which would skip the EXIT
+    // trap.
     let script = format!(
         "set -e; mkdir -p /usr/local/bin; new=/usr/local/bin/.skep-new; trap 'rm -f \"$new\"' EXIT; \
          trap 'exit 1' HUP INT TERM PIPE; cat >\"$new\"; \

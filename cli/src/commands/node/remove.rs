@@ -13,10 +13,10 @@ use skep_engine_api::volume::VolumeList;
 use super::roles;
 use crate::client::{Client, escape};
 use crate::commands::values::duration;
-use crate::output::{Filters, line};
+use crate::output::{Filters, print_line};
 
-const PAUSE: Duration = Duration::from_millis(200);
-const DEMOTION_LIMIT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const DEMOTION_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(clap::Args)]
 pub(crate) struct RemoveArgs {
@@ -33,35 +33,39 @@ pub(crate) struct RemoveArgs {
 pub(super) async fn run(client: &Client, args: RemoveArgs) -> anyhow::Result<()> {
     let node: Node = client.get(&format!("/nodes/{}", escape(&args.node))).await?;
     let name = &node.description.hostname;
-    let own: Info = client.get("/info").await?;
-    ensure!(own.swarm.node_id != node.id, "{name} is this host: run the command on another manager");
+    let local_info: Info = client.get("/info").await?;
+    ensure!(local_info.swarm.node_id != node.id, "{name} is this host: run the command on another manager");
     if !args.force {
-        ensure_no_data(client, name).await?;
+        require_no_used_volumes(client, name).await?;
     }
     if node.is_ready() {
-        let limit = Duration::from_nanos(duration(&args.timeout)?.unsigned_abs());
-        super::change(client, &node.id, |spec| spec.availability = Availability::Drain).await?;
-        wait_until_empty(client, &node, limit, args.force).await?;
+        let timeout_duration = Duration::from_nanos(duration(&args.timeout)?.unsigned_abs());
+        super::update_spec(client, &node.id, |spec| spec.availability = Availability::Drain).await?;
+        wait_until_drained(client, &node, timeout_duration, args.force).await?;
     }
     if node.is_manager() {
         if node.is_ready() {
             roles::set(client, &node, NodeRole::Worker).await?;
         } else {
-            super::change(client, &node.id, |spec| spec.role = NodeRole::Worker).await?;
+            super::update_spec(client, &node.id, |spec| spec.role = NodeRole::Worker).await?;
         }
     }
     delete(client, &node).await?;
-    line(&format!("Removed {name} from the cluster. Its volumes and images stay on the host."))?;
-    // After the loss of a manager, the others keep their copies of the cluster's state.
-    roles::balance(client, &own.swarm.node_id, node.is_ready()).await
+    print_line(&format!("Removed {name} from the cluster. Its volumes and images stay on the host."))?;
+    // If the node was down, demote no other manager: the cluster may have just lost a copy of its
+    // state.
+    roles::balance(client, &local_info.swarm.node_id, node.is_ready()).await
 }
 
-/// Deletes a node. The managers refuse this until a demoted one has left their group.
+/// Deletes a node. Retries for a demoted manager, which cannot be deleted until it has left the
+/// Raft group.
 async fn delete(client: &Client, node: &Node) -> anyhow::Result<()> {
     let start = Instant::now();
     loop {
         match client.delete(&format!("/nodes/{}?force=true", node.id)).await {
-            Err(_) if node.is_manager() && start.elapsed() < DEMOTION_LIMIT => tokio::time::sleep(PAUSE).await,
+            Err(_) if node.is_manager() && start.elapsed() < DEMOTION_TIMEOUT => {
+                tokio::time::sleep(POLL_INTERVAL).await
+            }
             deleted => return deleted,
         }
     }
@@ -69,7 +73,7 @@ async fn delete(client: &Client, node: &Node) -> anyhow::Result<()> {
 
 /// Returns an error if services have local volumes on the node. They would start with empty volumes on
 /// other nodes.
-async fn ensure_no_data(client: &Client, hostname: &str) -> anyhow::Result<()> {
+async fn require_no_used_volumes(client: &Client, hostname: &str) -> anyhow::Result<()> {
     let found: VolumeList = client.get("/volumes?nodes=all").await?;
     let on_node = found.volumes.iter().filter(|volume| volume.node.as_deref() == Some(hostname));
     let used = on_node.filter_map(|volume| Some((&volume.name, volume.services.as_ref()?)));
@@ -88,9 +92,14 @@ async fn ensure_no_data(client: &Client, hostname: &str) -> anyhow::Result<()> {
 }
 
 /// Waits until no task runs on a drained node.
-async fn wait_until_empty(client: &Client, node: &Node, limit: Duration, force: bool) -> anyhow::Result<()> {
+async fn wait_until_drained(
+    client: &Client,
+    node: &Node,
+    timeout_duration: Duration,
+    force: bool,
+) -> anyhow::Result<()> {
     let name = &node.description.hostname;
-    let filters = Filters::one("node", &node.id).query();
+    let filters = Filters::single("node", &node.id).query();
     let start = Instant::now();
     loop {
         let tasks: Vec<Task> = client.get(&format!("/tasks?{filters}")).await?;
@@ -98,7 +107,7 @@ async fn wait_until_empty(client: &Client, node: &Node, limit: Duration, force: 
         if left == 0 {
             return Ok(());
         }
-        if start.elapsed() > limit {
+        if start.elapsed() > timeout_duration {
             if force {
                 return Ok(());
             }
@@ -107,6 +116,6 @@ async fn wait_until_empty(client: &Client, node: &Node, limit: Duration, force: 
                  {name}', or use --force"
             );
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

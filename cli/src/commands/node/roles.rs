@@ -7,27 +7,28 @@ use skep_api::{Availability, NodeRole};
 use skep_engine_api::node::Node;
 
 use crate::client::Client;
-use crate::output::line;
+use crate::output::print_line;
 
-/// More managers make the cluster slower, not safer.
+/// The maximum number of managers that are promoted automatically. Each additional manager slows
+/// down writes.
 const MANAGERS_MAX: usize = 5;
-const ROLE_LIMIT: Duration = Duration::from_secs(60);
-const PAUSE: Duration = Duration::from_millis(100);
+const ROLE_CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Returns how many of `nodes` should be managers: an odd number, as another one would not allow
-/// more failures.
+/// Returns how many of `nodes` should be managers. The number is odd, because the next even number
+/// tolerates no additional failure.
 fn wanted_managers(nodes: usize) -> usize {
     nodes.min(MANAGERS_MAX).div_ceil(2) * 2 - 1
 }
 
-/// Promotes nodes until enough of them are managers. If their number is even then, demotes one if
-/// `may_demote` is set. `own` is the ID of this host, which stays a manager.
-pub(super) async fn balance(client: &Client, own: &str, may_demote: bool) -> anyhow::Result<()> {
+/// Promotes nodes until the cluster has enough managers. If the number of managers is then even and
+/// `may_demote` is set, demotes one. Never demotes this host, whose ID is `local_id`.
+pub(super) async fn balance(client: &Client, local_id: &str, may_demote: bool) -> anyhow::Result<()> {
     let nodes: Vec<Node> = client.get("/nodes").await?;
     let managers: Vec<&Node> = nodes.iter().filter(|node| node.is_manager()).collect();
-    let can_lead =
+    let is_promotable =
         |node: &&Node| !node.is_manager() && node.is_ready() && node.spec.availability == Availability::Active;
-    let candidates: Vec<&Node> = nodes.iter().filter(can_lead).collect();
+    let candidates: Vec<&Node> = nodes.iter().filter(is_promotable).collect();
     let wanted = wanted_managers(managers.len() + candidates.len());
     let promoted = &candidates[..wanted.saturating_sub(managers.len())];
     for node in promoted {
@@ -36,9 +37,10 @@ pub(super) async fn balance(client: &Client, own: &str, may_demote: bool) -> any
     let mut total = managers.len() + promoted.len();
     let is_even = total.is_multiple_of(2);
     // Demoting the leader would interrupt the cluster for a moment.
-    let other = managers.iter().filter(|node| node.id != own && node.is_ready()).min_by_key(|node| node.is_leader());
+    let other =
+        managers.iter().filter(|node| node.id != local_id && node.is_ready()).min_by_key(|node| node.is_leader());
     if is_even && !may_demote {
-        return line(&format!(
+        return print_line(&format!(
             "The cluster has {total} managers. Add a host, so that it survives the loss of another one."
         ));
     }
@@ -48,31 +50,34 @@ pub(super) async fn balance(client: &Client, own: &str, may_demote: bool) -> any
     }
     match (total - 1) / 2 {
         _ if promoted.is_empty() && !is_even => Ok(()),
-        0 => line("The cluster has one manager: add hosts, so that it survives the loss of one."),
-        1 => line(&format!("The cluster has {total} managers: it keeps working if one of them fails.")),
-        failures => line(&format!("The cluster has {total} managers: it keeps working if {failures} of them fail.")),
+        0 => print_line("The cluster has one manager: add hosts, so that it survives the loss of one."),
+        1 => print_line(&format!("The cluster has {total} managers: it keeps working if one of them fails.")),
+        failures => {
+            print_line(&format!("The cluster has {total} managers: it keeps working if {failures} of them fail."))
+        }
     }
 }
 
-/// Changes the role of a node and waits until it has changed. Does nothing if the node has it.
+/// Changes the role of a node and waits until the change takes effect. Does nothing if the node
+/// already has the role.
 pub(super) async fn set(client: &Client, node: &Node, role: NodeRole) -> anyhow::Result<()> {
     if node.spec.role == role {
         return Ok(());
     }
-    super::change(client, &node.id, |spec| spec.role = role).await?;
+    super::update_spec(client, &node.id, |spec| spec.role = role).await?;
     let name = &node.description.hostname;
     let start = Instant::now();
     loop {
         let node: Node = client.get(&format!("/nodes/{}", node.id)).await?;
         if node.is_reachable_manager() == (role == NodeRole::Manager) {
-            return line(&format!("{name} is now a {}.", role.as_str()));
+            return print_line(&format!("{name} is now a {}.", role.as_str()));
         }
         ensure!(
-            start.elapsed() < ROLE_LIMIT,
-            "{name} does not become a {}: check its log with 'journalctl -u skep'",
+            start.elapsed() < ROLE_CHANGE_TIMEOUT,
+            "{name} did not become a {} in time: check its log with 'journalctl -u skep'",
             role.as_str()
         );
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 

@@ -10,12 +10,13 @@ use skep_api::units::{ByteSize, NanoCpus};
 use skep_api::{ServiceMode, ServiceSpec, TaskSpec};
 use skep_engine_api::image::Distribution;
 
-use super::named::{Reference, attachment, publish, reference};
+use super::references::{PayloadReference, attachment, publish, reference};
 use crate::client::Client;
 use crate::commands::command_line::CommandLine;
 use crate::commands::image::with_default_tag;
 use crate::commands::values::{
-    HealthArgs, choice, environment, file_lines, mount, name_of, nanos, replace, size, size_or_unlimited, to_map, words,
+    HealthArgs, environment, file_lines, mount, name_of, nanos, parse_enum, replace, size, size_or_unlimited, to_map,
+    words,
 };
 use crate::converge::WaitArgs;
 use crate::credentials::Config;
@@ -262,10 +263,10 @@ impl UpdateOptions<'_> {
         let mut changed = before.clone();
         replace(&mut changed.parallelism, self.parallelism);
         replace(&mut changed.delay, nanos(self.delay)?);
-        replace(&mut changed.failure_action, self.action.map(|name| choice("failure action", name)).transpose()?);
+        replace(&mut changed.failure_action, self.action.map(|name| parse_enum("failure action", name)).transpose()?);
         changed.monitor = nanos(self.monitor)?.or(changed.monitor);
         replace(&mut changed.max_failure_ratio, self.ratio);
-        replace(&mut changed.order, self.order.map(|name| choice("order", name)).transpose()?);
+        replace(&mut changed.order, self.order.map(|name| parse_enum("order", name)).transpose()?);
         if changed != before {
             *config = Some(changed);
         }
@@ -290,23 +291,27 @@ impl SpecArgs {
         self.apply_mode(&mut spec.mode)?;
         spec.labels.extend(to_map(&self.label));
         self.apply_update_options(spec)?;
-        // Traefik ignores the virtual addresses of services without a mode, so there always is an endpoint.
+        // Always send an endpoint spec: Traefik ignores the VIPs of services without an endpoint
+        // mode.
         let endpoint = spec.endpoint_spec.get_or_insert_default();
         for text in &self.publish {
             endpoint.ports.push(publish(text)?);
         }
-        replace(&mut endpoint.mode, self.endpoint_mode.as_ref().map(|name| choice("endpoint mode", name)).transpose()?);
+        replace(
+            &mut endpoint.mode,
+            self.endpoint_mode.as_ref().map(|name| parse_enum("endpoint mode", name)).transpose()?,
+        );
         let task = Arc::make_mut(&mut spec.task_template);
         for text in &self.network {
             task.networks.push(attachment(client, text).await?);
         }
         self.apply_task(task)?;
         for text in &self.secret {
-            let Reference { id, name, file } = reference(client, "secret", text).await?;
+            let PayloadReference { id, name, file } = reference(client, "secret", text).await?;
             task.container.secrets.push(SecretReference { file, secret_id: id.parse()?, secret_name: name });
         }
         for text in &self.config {
-            let Reference { id, name, file } = reference(client, "config", text).await?;
+            let PayloadReference { id, name, file } = reference(client, "config", text).await?;
             task.container.configs.push(ConfigReference { file, config_id: id.parse()?, config_name: name });
         }
         Ok(())
@@ -376,7 +381,7 @@ impl SpecArgs {
         replace(&mut placement.max_replicas, self.replicas_max_per_node);
         self.apply_resources(&mut task.resources)?;
         let mut restart = task.restart_policy.clone().unwrap_or_default();
-        let condition = self.restart_condition.as_ref().map(|name| choice("restart condition", name));
+        let condition = self.restart_condition.as_ref().map(|name| parse_enum("restart condition", name));
         replace(&mut restart.condition, condition.transpose()?);
         restart.delay = nanos(self.restart_delay.as_ref())?.or(restart.delay);
         restart.max_attempts = self.restart_max_attempts.or(restart.max_attempts);

@@ -6,13 +6,13 @@ use skep_api::container::ContainerSpec;
 use skep_api::{ServiceSpec, TaskSpec};
 use skep_engine_api::service::Service;
 
-use super::named::find_network;
+use super::references::find_network;
 use super::spec::SpecArgs;
 use super::{post_update, roll_back};
 use crate::client::Client;
 use crate::commands::values::{name_of, words};
 use crate::converge::{self, WaitArgs};
-use crate::output::line;
+use crate::output::print_line;
 
 #[derive(clap::Args)]
 pub(crate) struct UpdateArgs {
@@ -112,7 +112,7 @@ pub(super) async fn update(client: &Client, args: UpdateArgs) -> anyhow::Result<
         post_update(client, &found, &spec, auth).await?;
     }
     let wait = WaitArgs { is_rollback: args.rollback, ..args.spec.wait.clone() };
-    if wait.detach { line(&args.service) } else { converge::wait(client, &args.service, &wait).await }
+    if wait.detach { print_line(&args.service) } else { converge::wait(client, &args.service, &wait).await }
 }
 
 impl UpdateArgs {

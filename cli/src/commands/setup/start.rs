@@ -14,15 +14,15 @@ use nix::unistd::{Pid, setsid};
 use skep_daemon::daemon_pid;
 use skep_daemon_config::Roots;
 
-use crate::output::line;
+use crate::output::print_line;
 
 const SOCKET: &str = "/run/skep/skep.sock";
 /// Log of a daemon that was started without systemd.
 const LOG: &str = "/var/log/skep.log";
-const START_LIMIT: Duration = Duration::from_secs(60);
-const STOP_LIMIT: Duration = Duration::from_secs(60);
-const RESPONSE_LIMIT: Duration = Duration::from_secs(1);
-const PAUSE: Duration = Duration::from_millis(20);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const PRINTED_LOG_LINES: usize = 5;
 
 /// Starts the daemon and waits until it responds. If it already runs, restarts it only if `restart`
@@ -39,12 +39,12 @@ pub(super) fn start(program: &Path, restart: bool) -> anyhow::Result<()> {
         kill(Pid::from_raw(pid), Signal::SIGTERM)?;
         let start = Instant::now();
         while daemon_pid(&roots.data).is_some() {
-            ensure!(start.elapsed() < STOP_LIMIT, "the running daemon (process {pid}) does not stop");
-            std::thread::sleep(PAUSE);
+            ensure!(start.elapsed() < STOP_TIMEOUT, "the running daemon (process {pid}) did not stop in time");
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
     start_in_background(program)?;
-    line(&format!(
+    print_line(&format!(
         "This host does not use systemd: let it run '{} daemon' whenever it boots. The daemon's log is {LOG}.",
         program.display()
     ))
@@ -74,20 +74,20 @@ fn start_in_background(program: &Path) -> anyhow::Result<()> {
     let start = Instant::now();
     while !responds() {
         if let Some(status) = daemon.try_wait()? {
-            bail!("the daemon ended with {status}:\n{}", last_lines()?);
+            bail!("the daemon exited with {status}:\n{}", last_lines()?);
         }
-        ensure!(start.elapsed() < START_LIMIT, "the daemon does not respond yet: see {LOG}");
-        std::thread::sleep(PAUSE);
+        ensure!(start.elapsed() < START_TIMEOUT, "the daemon does not respond yet: see {LOG}");
+        std::thread::sleep(POLL_INTERVAL);
     }
     Ok(())
 }
 
-/// Returns whether the daemon responds to a request within [`RESPONSE_LIMIT`]. It accepts connections
-/// earlier than that.
+/// Returns whether the daemon responds to a ping within [`RESPONSE_TIMEOUT`]. A successful connection
+/// is not sufficient, because the daemon listens before it is ready.
 fn responds() -> bool {
     let ping = || {
         let mut socket = UnixStream::connect(SOCKET)?;
-        socket.set_read_timeout(Some(RESPONSE_LIMIT))?;
+        socket.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
         socket.write_all(b"GET /_ping HTTP/1.0\r\n\r\n")?;
         socket.read(&mut [0])
     };

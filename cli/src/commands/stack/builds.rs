@@ -2,8 +2,8 @@
 
 use std::path::PathBuf;
 
-use super::document::{Field, Kind};
-use super::scope::Declared;
+use super::document::{Field, YamlValue};
+use super::scope::ProjectScope;
 
 /// An image to build.
 #[derive(Clone, Debug)]
@@ -12,15 +12,15 @@ pub(in crate::commands) struct Build {
     pub(in crate::commands) options: Vec<String>,
     /// A directory, or a URL that the daemon downloads.
     pub(in crate::commands) context: PathBuf,
-    /// Whether the file contains a name for the image.
+    /// Whether the service has an `image` key that names the built image.
     pub(super) is_image_named: bool,
-    /// File, line and path, for messages.
-    pub(super) place: String,
+    /// The file name, line and YAML path, for error messages.
+    pub(super) location: String,
 }
 
-pub(super) fn read(declared: &Declared<'_>, field: &Field<'_>, is_image_named: bool) -> anyhow::Result<Build> {
-    if let Kind::Scalar(_) = &field.node.kind {
-        return Ok(Build { options: Vec::new(), context: context(field)?, is_image_named, place: field.place() });
+pub(super) fn read(scope: &ProjectScope<'_>, field: &Field<'_>, is_image_named: bool) -> anyhow::Result<Build> {
+    if let YamlValue::Scalar(_) = &field.node.kind {
+        return Ok(Build { options: Vec::new(), context: context(field)?, is_image_named, location: field.location() });
     }
     let mut keys = field.keys()?;
     let context = keys.take("context").map_or_else(|| Ok(field.resolve(".")), |field| context(&field))?;
@@ -32,7 +32,7 @@ pub(super) fn read(declared: &Declared<'_>, field: &Field<'_>, is_image_named: b
     }
     if let Some(field) = keys.take("args") {
         for (name, value) in field.pairs()? {
-            match value.or_else(|| declared.environment.get(&name)) {
+            match value.or_else(|| scope.environment.get(&name)) {
                 Some(value) => add("build-arg", format!("{name}={value}")),
                 None => add("build-arg", name),
             }
@@ -67,18 +67,18 @@ pub(super) fn read(declared: &Declared<'_>, field: &Field<'_>, is_image_named: b
     }
     for key in ["cache_to", "isolation", "privileged", "provenance", "sbom", "ulimits"] {
         if let Some(field) = keys.take(key) {
-            declared.warn(&field, "has no effect on the build");
+            scope.warn(&field, "has no effect on the build");
         }
     }
     keys.finish()?;
-    Ok(Build { options, context, is_image_named, place: field.place() })
+    Ok(Build { options, context, is_image_named, location: field.location() })
 }
 
 impl Build {
     /// Returns an error if the context is a directory that does not exist.
     pub(in crate::commands) fn check_context(&self) -> anyhow::Result<()> {
         let is_missing = self.context.is_absolute() && !self.context.is_dir();
-        anyhow::ensure!(!is_missing, "{}: there is no directory {}", self.place, self.context.display());
+        anyhow::ensure!(!is_missing, "{}: there is no directory {}", self.location, self.context.display());
         Ok(())
     }
 }

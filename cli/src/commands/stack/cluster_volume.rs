@@ -7,8 +7,8 @@ use skep_api::volume::{
     AccessMode, BlockAccess, CapacityRange, ClusterVolumeSpec, MountAccess, TopologyRequirement, VolumeSecret,
 };
 
-use super::document::{Field, Keys};
-use crate::commands::values::{choice, size};
+use super::document::{Field, MapReader};
+use crate::commands::values::{parse_enum, size};
 
 /// Converts `x-cluster-spec`. `secrets` maps the secrets of the file to their names in the swarm.
 pub(super) fn read(field: &Field<'_>, secrets: &BTreeMap<String, String>) -> anyhow::Result<ClusterVolumeSpec> {
@@ -18,7 +18,8 @@ pub(super) fn read(field: &Field<'_>, secrets: &BTreeMap<String, String>) -> any
         .ok_or_else(|| field.error_here("access_mode is missing: add one, such as access_mode: {mount_volume: {}}"))?;
     let mut spec = ClusterVolumeSpec {
         group: keys.text("group")?.unwrap_or_default(),
-        availability: field.at(keys.text("availability")?.unwrap_or_default().parse().map_err(Into::into))?,
+        availability: field
+            .with_location(keys.text("availability")?.unwrap_or_default().parse().map_err(Into::into))?,
         access_mode: access_mode(&mode)?,
         ..ClusterVolumeSpec::default()
     };
@@ -42,8 +43,8 @@ pub(super) fn read(field: &Field<'_>, secrets: &BTreeMap<String, String>) -> any
 fn access_mode(field: &Field<'_>) -> anyhow::Result<AccessMode> {
     let mut keys = field.keys()?;
     let mut mode = AccessMode {
-        scope: field.at(choice("scope", &keys.text("scope")?.unwrap_or_default()))?,
-        sharing: field.at(choice("sharing", &keys.text("sharing")?.unwrap_or_default()))?,
+        scope: field.with_location(parse_enum("scope", &keys.text("scope")?.unwrap_or_default()))?,
+        sharing: field.with_location(parse_enum("sharing", &keys.text("sharing")?.unwrap_or_default()))?,
         ..AccessMode::default()
     };
     if let Some(mount) = keys.take("mount_volume") {
@@ -60,11 +61,11 @@ fn access_mode(field: &Field<'_>) -> anyhow::Result<AccessMode> {
     Ok(mode)
 }
 
-fn bytes(keys: &mut Keys<'_>, key: &str) -> anyhow::Result<i64> {
-    keys.take(key).map_or(Ok(0), |field| field.at(size(&field.text()?)))
+fn bytes(keys: &mut MapReader<'_>, key: &str) -> anyhow::Result<i64> {
+    keys.take(key).map_or(Ok(0), |field| field.with_location(size(&field.text()?)))
 }
 
-fn topologies(keys: &mut Keys<'_>, key: &str) -> anyhow::Result<Vec<Topology>> {
+fn topologies(keys: &mut MapReader<'_>, key: &str) -> anyhow::Result<Vec<Topology>> {
     let topology = |field: &Field<'_>| {
         let mut keys = field.keys()?;
         let segments = keys.labels("segments")?;

@@ -10,17 +10,17 @@ use skep_api::container::{
     SeccompMode, SeccompOptions, SelinuxContext, TmpfsOptions, Ulimit,
 };
 
-use super::document::{Field, Keys, Kind};
+use super::document::{Field, MapReader, YamlValue};
 use super::environment;
 use super::scheduling::{gpus, reserved_devices};
-use super::scope::Declared;
+use super::scope::ProjectScope;
 use crate::commands::values::{file_lines, words};
 
 /// Permissions of a directory in which all users can create files, but only delete their own.
 const SHARED_DIR_MODE: u32 = 0o1777;
 
 /// Reads the keys that concern the containers, except for `image` and `volumes`.
-pub(super) fn read(declared: &Declared<'_>, keys: &mut Keys<'_>) -> anyhow::Result<ContainerSpec> {
+pub(super) fn read(scope: &ProjectScope<'_>, keys: &mut MapReader<'_>) -> anyhow::Result<ContainerSpec> {
     let mut container = ContainerSpec {
         hostname: keys.text("hostname")?.unwrap_or_default(),
         user: keys.text("user")?.unwrap_or_default(),
@@ -34,18 +34,18 @@ pub(super) fn read(declared: &Declared<'_>, keys: &mut Keys<'_>) -> anyhow::Resu
         privileged: keys.flag("privileged")?,
         command: command(keys, "entrypoint")?,
         args: command(keys, "command")?,
-        stop_grace_period: keys.time("stop_grace_period")?,
+        stop_grace_period: keys.duration("stop_grace_period")?,
         oom_score_adj: keys.number("oom_score_adj")?.unwrap_or_default(),
         healthcheck: keys.take("healthcheck").map(|field| health(&field)).transpose()?,
-        labels: declared.labelled(labels(keys)?),
-        env: environment(declared, keys)?,
+        labels: scope.with_stack_label(labels(keys)?),
+        env: environment(scope, keys)?,
         sysctls: keys.labels("sysctls")?,
         capability_add: capabilities(keys, "cap_add")?,
         capability_drop: capabilities(keys, "cap_drop")?,
         groups: keys.texts("group_add")?,
         hosts: keys.take("extra_hosts").map_or(Ok(Vec::new()), |field| hosts(&field))?,
         ulimits: keys.take("ulimits").map_or(Ok(Vec::new()), |field| ulimits(&field))?,
-        privileges: keys.take("security_opt").map(|field| privileges(declared, &field)).transpose()?,
+        privileges: keys.take("security_opt").map(|field| privileges(scope, &field)).transpose()?,
         ..ContainerSpec::default()
     };
     let dns = DnsConfig {
@@ -58,7 +58,7 @@ pub(super) fn read(declared: &Declared<'_>, keys: &mut Keys<'_>) -> anyhow::Resu
         container.devices.push(device(&field)?);
     }
     if let Some(field) = keys.take("gpus") {
-        if let Kind::List(_) = field.node.kind {
+        if let YamlValue::List(_) = field.node.kind {
             for request in field.items()? {
                 container.devices.extend(reserved_devices(&request)?);
             }
@@ -75,20 +75,20 @@ pub(super) fn read(declared: &Declared<'_>, keys: &mut Keys<'_>) -> anyhow::Resu
 }
 
 /// Parses a command line: a list, or a string that is split as in a shell.
-fn command(keys: &mut Keys<'_>, key: &str) -> anyhow::Result<Vec<String>> {
+fn command(keys: &mut MapReader<'_>, key: &str) -> anyhow::Result<Vec<String>> {
     let Some(field) = keys.take(key) else { return Ok(Vec::new()) };
     match &field.node.kind {
-        Kind::Scalar(_) => field.at(words(&field.text()?)),
-        Kind::List(_) | Kind::Map(_) => field.texts(),
+        YamlValue::Scalar(_) => field.with_location(words(&field.text()?)),
+        YamlValue::List(_) | YamlValue::Map(_) => field.texts(),
     }
 }
 
 /// Returns the labels of `label_file` and `labels`.
-fn labels(keys: &mut Keys<'_>) -> anyhow::Result<BTreeMap<String, String>> {
+fn labels(keys: &mut MapReader<'_>) -> anyhow::Result<BTreeMap<String, String>> {
     let mut labels = BTreeMap::new();
     if let Some(field) = keys.take("label_file") {
         let files: Vec<_> = field.texts()?.iter().map(|file| field.resolve(file)).collect();
-        for line in field.at(file_lines(&files))? {
+        for line in field.with_location(file_lines(&files))? {
             let (name, value) = line.split_once('=').unwrap_or((&line, ""));
             labels.insert(name.to_owned(), value.to_owned());
         }
@@ -97,14 +97,14 @@ fn labels(keys: &mut Keys<'_>) -> anyhow::Result<BTreeMap<String, String>> {
     Ok(labels)
 }
 
-/// Returns the environment variables of `env_file` and `environment`. Variables without a value get
-/// that of the project.
-fn environment(declared: &Declared<'_>, keys: &mut Keys<'_>) -> anyhow::Result<Vec<String>> {
+/// Returns the environment variables of `env_file` and `environment`. A variable without a value is
+/// looked up in the project's environment.
+fn environment(scope: &ProjectScope<'_>, keys: &mut MapReader<'_>) -> anyhow::Result<Vec<String>> {
     let mut all = BTreeMap::new();
     let files = keys.take("env_file");
     let one_or_many = files.iter().map(|field| match &field.node.kind {
-        Kind::List(_) => field.items(),
-        Kind::Scalar(_) | Kind::Map(_) => Ok(vec![field.clone()]),
+        YamlValue::List(_) => field.items(),
+        YamlValue::Scalar(_) | YamlValue::Map(_) => Ok(vec![field.clone()]),
     });
     for field in one_or_many.collect::<anyhow::Result<Vec<_>>>()?.concat() {
         let (mut path, mut is_required, mut is_raw) = (None, true, false);
@@ -118,7 +118,7 @@ fn environment(declared: &Declared<'_>, keys: &mut Keys<'_>) -> anyhow::Result<V
             path = Some(field.file_path()?);
         }
         let path = path.ok_or_else(|| field.error_here("path is missing"))?;
-        declared.use_file(&path);
+        scope.track_file(&path);
         if !is_required && !path.exists() {
             continue;
         }
@@ -127,13 +127,13 @@ fn environment(declared: &Declared<'_>, keys: &mut Keys<'_>) -> anyhow::Result<V
                 Some((name, value)) => (name.to_owned(), Some(value.to_owned())),
                 None => (line, None),
             };
-            all.extend(field.at(file_lines(&[path]))?.into_iter().map(pair));
+            all.extend(field.with_location(file_lines(&[path]))?.into_iter().map(pair));
         } else {
-            all.extend(field.at(environment::read_file(&path, &|name| declared.environment.get(name)))?);
+            all.extend(field.with_location(environment::read_file(&path, &|name| scope.environment.get(name)))?);
         }
     }
     all.extend(keys.take("environment").map_or(Ok(BTreeMap::new()), |field| field.pairs())?);
-    let line = |(name, value): (String, Option<String>)| match value.or_else(|| declared.environment.get(&name)) {
+    let line = |(name, value): (String, Option<String>)| match value.or_else(|| scope.environment.get(&name)) {
         Some(value) => format!("{name}={value}"),
         None => name,
     };
@@ -141,7 +141,7 @@ fn environment(declared: &Declared<'_>, keys: &mut Keys<'_>) -> anyhow::Result<V
 }
 
 /// Returns the full names of capabilities, with the prefix `CAP_`.
-fn capabilities(keys: &mut Keys<'_>, key: &str) -> anyhow::Result<Vec<String>> {
+fn capabilities(keys: &mut MapReader<'_>, key: &str) -> anyhow::Result<Vec<String>> {
     let full = |name: &String| {
         let name = name.to_uppercase();
         if name == "ALL" || name.starts_with("CAP_") { name } else { format!("CAP_{name}") }
@@ -193,17 +193,17 @@ fn health(field: &Field<'_>) -> anyhow::Result<HealthConfig> {
         (true, None) => vec!["NONE".to_owned()],
         (false, None) => Vec::new(),
         (false, Some(test)) => match &test.node.kind {
-            Kind::Scalar(_) => vec!["CMD-SHELL".to_owned(), test.text()?],
-            Kind::List(_) | Kind::Map(_) => test.texts()?,
+            YamlValue::Scalar(_) => vec!["CMD-SHELL".to_owned(), test.text()?],
+            YamlValue::List(_) | YamlValue::Map(_) => test.texts()?,
         },
     };
     let check = HealthConfig {
         test,
-        interval: keys.time("interval")?.unwrap_or_default(),
-        timeout: keys.time("timeout")?.unwrap_or_default(),
+        interval: keys.duration("interval")?.unwrap_or_default(),
+        timeout: keys.duration("timeout")?.unwrap_or_default(),
         retries: keys.number("retries")?.unwrap_or_default(),
-        start_period: keys.time("start_period")?.unwrap_or_default(),
-        start_interval: keys.time("start_interval")?.unwrap_or_default(),
+        start_period: keys.duration("start_period")?.unwrap_or_default(),
+        start_interval: keys.duration("start_interval")?.unwrap_or_default(),
     };
     keys.finish()?;
     Ok(check)
@@ -212,7 +212,7 @@ fn health(field: &Field<'_>) -> anyhow::Result<HealthConfig> {
 /// Parses file permissions: a number, or a string with octal digits.
 pub(super) fn mode(field: &Field<'_>) -> anyhow::Result<u32> {
     match &field.node.kind {
-        Kind::Scalar(Value::String(text)) => u32::from_str_radix(text.trim_start_matches("0o"), 8)
+        YamlValue::Scalar(Value::String(text)) => u32::from_str_radix(text.trim_start_matches("0o"), 8)
             .map_err(|_| field.error_here(format_args!("invalid mode {text:?}: use octal digits such as 0440"))),
         _ => field.number(),
     }
@@ -238,7 +238,7 @@ fn device(field: &Field<'_>) -> anyhow::Result<DeviceMapping> {
 }
 
 /// Reads `security_opt`.
-fn privileges(declared: &Declared<'_>, field: &Field<'_>) -> anyhow::Result<Privileges> {
+fn privileges(scope: &ProjectScope<'_>, field: &Field<'_>) -> anyhow::Result<Privileges> {
     let mut privileges = Privileges::default();
     for field in field.items()? {
         let text = field.text()?;
@@ -257,7 +257,7 @@ fn privileges(declared: &Declared<'_>, field: &Field<'_>) -> anyhow::Result<Priv
                 privileges.apparmor = Some(AppArmorOptions { mode: AppArmorMode::Disabled });
             }
             ("apparmor", _) => {
-                declared.warn(&field, "has no effect: tasks use the default AppArmor profile, or unconfined");
+                scope.warn(&field, "has no effect: tasks use the default AppArmor profile, or unconfined");
             }
             ("label", label) => {
                 let context = privileges.selinux.get_or_insert_with(SelinuxContext::default);

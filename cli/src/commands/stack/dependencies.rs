@@ -4,50 +4,50 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use skep_api::service::DependencyCondition;
 
-use super::document::{Field, Keys, Kind, Node};
+use super::document::{Field, MapReader, YamlNode, YamlValue};
 
-/// A service that another one waits for.
+/// An entry of `depends_on` or `links`: a service that must start first.
 #[derive(Clone, Debug)]
-pub(super) struct Need {
-    /// The key of the other service.
+pub(super) struct ServiceDependency {
+    /// The key of the required service in the Compose file.
     pub(super) service: String,
     pub(super) condition: DependencyCondition,
     pub(super) is_required: bool,
-    /// File, line and path, for messages.
-    pub(super) place: String,
+    /// The file name, line and YAML path, for error messages.
+    pub(super) location: String,
 }
 
 /// Reads `depends_on` and `links`.
-pub(super) fn read(keys: &mut Keys<'_>) -> anyhow::Result<Vec<Need>> {
-    let started = |service: &str, field: &Field<'_>| Need {
+pub(super) fn read(keys: &mut MapReader<'_>) -> anyhow::Result<Vec<ServiceDependency>> {
+    let started = |service: &str, field: &Field<'_>| ServiceDependency {
         service: service.to_owned(),
         condition: DependencyCondition::ServiceStarted,
         is_required: true,
-        place: field.place(),
+        location: field.location(),
     };
-    let mut needs = Vec::new();
+    let mut depends_on = Vec::new();
     if let Some(field) = keys.take("depends_on") {
-        if let Kind::List(_) = &field.node.kind {
+        if let YamlValue::List(_) = &field.node.kind {
             for field in field.items()? {
-                needs.push(started(&field.text()?, &field));
+                depends_on.push(started(&field.text()?, &field));
             }
         } else {
             for (service, field) in field.entries()? {
-                needs.push(long_form(service, &field)?);
+                depends_on.push(long_form(service, &field)?);
             }
         }
     }
     for field in keys.items("links")? {
         let link = field.text()?;
         let service = link.split(':').next().unwrap_or_default();
-        if !needs.iter().any(|need| need.service == service) {
-            needs.push(started(service, &field));
+        if !depends_on.iter().any(|dependency| dependency.service == service) {
+            depends_on.push(started(service, &field));
         }
     }
-    Ok(needs)
+    Ok(depends_on)
 }
 
-fn long_form(service: &str, field: &Field<'_>) -> anyhow::Result<Need> {
+fn long_form(service: &str, field: &Field<'_>) -> anyhow::Result<ServiceDependency> {
     let mut keys = field.keys()?;
     let condition = keys.take("condition").map(|field| match field.text()?.as_str() {
         "service_started" => Ok(DependencyCondition::ServiceStarted),
@@ -59,25 +59,27 @@ fn long_form(service: &str, field: &Field<'_>) -> anyhow::Result<Need> {
     });
     let condition = condition.transpose()?.unwrap_or_default();
     let is_required = keys.take("required").map_or(Ok(true), |field| field.flag())?;
-    // Services of a cluster find each other by name, also after one of them was replaced.
+    // Dependent services need no restart: a service keeps its name and VIP when its tasks are
+    // replaced.
     keys.ignore("restart");
     keys.finish()?;
-    Ok(Need { service: service.to_owned(), condition, is_required, place: field.place() })
+    Ok(ServiceDependency { service: service.to_owned(), condition, is_required, location: field.location() })
 }
 
-/// Returns the services that others wait for until they have completed.
-pub(super) fn completing(services: &[(&str, Field<'_>)]) -> BTreeSet<String> {
-    let needs = services.iter().filter_map(|(_, field)| field.node.map()?.get("depends_on")?.map());
-    let completes = |node: &Node| {
+/// Returns the services that another service depends on with the condition
+/// `service_completed_successfully`.
+pub(super) fn awaited_jobs(services: &[(&str, Field<'_>)]) -> BTreeSet<String> {
+    let depends_on = services.iter().filter_map(|(_, field)| field.node.map()?.get("depends_on")?.map());
+    let completes = |node: &YamlNode| {
         let condition = node.map().and_then(|map| map.get("condition"));
         condition.is_some_and(
-            |condition| matches!(&condition.kind, Kind::Scalar(value) if value == "service_completed_successfully"),
+            |condition| matches!(&condition.kind, YamlValue::Scalar(value) if value == "service_completed_successfully"),
         )
     };
-    needs.flatten().filter(|(_, node)| completes(node)).map(|(name, _)| name.clone()).collect()
+    depends_on.flatten().filter(|(_, node)| completes(node)).map(|(name, _)| name.clone()).collect()
 }
 
-/// Returns further names of services, which others use in `links`, by the services' keys.
+/// Returns the aliases that `links` entries define, by the key of the linked service.
 pub(super) fn links(services: &[(&str, Field<'_>)]) -> anyhow::Result<BTreeMap<String, Vec<String>>> {
     let mut names: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for (_, field) in services {

@@ -11,8 +11,8 @@ use skep_engine_api::network::{CreateResponse, Network, NetworkCreate};
 use skep_engine_api::service::{self, Service as StoredService};
 use skep_engine_api::volume::VolumeCreate;
 
-use super::payloads::{self, Stored};
-use super::project::{Object, Project};
+use super::payloads::{self, StoredPayload};
+use super::project::{Project, StackObject};
 use super::scope::PREDEFINED_NETWORKS;
 use super::service::{IMAGE_LABEL, PullPolicy, Service};
 use crate::client::{Client, escape, read_json};
@@ -20,33 +20,32 @@ use crate::commands::image::with_default_tag;
 use crate::commands::service::{post_update, with_digest};
 use crate::commands::stack::services;
 use crate::credentials::Config;
-use crate::output::line;
+use crate::output::print_line;
 
-/// How the services of a stack are created and updated.
+/// Options for creating and updating the services of a stack.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::commands) struct DeployOptions {
-    /// Whether services are removed that are no longer in the files.
+    /// Whether to remove services that are no longer in the Compose files.
     pub(in crate::commands) prune: bool,
     /// Whether nodes get the user's credentials for registries.
     pub(in crate::commands) with_registry_auth: bool,
     pub(in crate::commands) resolve_image: ResolveImage,
 }
 
-/// When the name of an image is replaced by its current digest.
+/// The policy for resolving an image's name to its current digest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(in crate::commands) enum ResolveImage {
     Always,
-    /// If the name in the file has changed.
+    /// Only if the image name in the Compose file has changed.
     Changed,
     Never,
-    /// If this node does not have the image. Otherwise, all nodes use the version of this node.
+    /// Only if this node does not have the image. Otherwise, all nodes use this node's version.
     #[value(skip)]
     Missing,
 }
 
-/// Returns the service's name and the target of each mount through which it can write to files of
-/// its node.
-pub(in crate::commands) fn writable_files(service: &StoredService) -> impl Iterator<Item = (String, String)> {
+/// Returns the service name and the target path for each writable bind mount of a service.
+pub(in crate::commands) fn writable_binds(service: &StoredService) -> impl Iterator<Item = (String, String)> {
     let mounts = service.spec.task_template.container.mounts.iter();
     let writable = mounts.filter(|mount| mount.kind == MountKind::Bind && !mount.read_only);
     writable.map(|mount| (service.spec.name.clone(), mount.target.clone()))
@@ -65,13 +64,13 @@ pub(in crate::commands) async fn deploy(
     for service in existing.iter().filter(|service| !project.contains(&service.spec.name)) {
         let name = &service.spec.name;
         if options.prune {
-            line(&format!("Removing service {name}"))?;
+            print_line(&format!("Removing service {name}"))?;
             client.delete(&format!("/services/{}", service.id)).await?;
         } else {
             orphans.push(name.clone());
         }
     }
-    let ids = Ids::create(client, project).await?;
+    let ids = ObjectIds::create(client, project).await?;
     for volume in &project.volumes {
         ensure_volume(client, volume).await?;
     }
@@ -83,13 +82,13 @@ pub(in crate::commands) async fn deploy(
 }
 
 /// The objects in the cluster that services refer to, by their names in the project.
-struct Ids {
+struct ObjectIds {
     networks: BTreeMap<String, String>,
-    secrets: BTreeMap<String, Stored>,
-    configs: BTreeMap<String, Stored>,
+    secrets: BTreeMap<String, StoredPayload>,
+    configs: BTreeMap<String, StoredPayload>,
 }
 
-impl Ids {
+impl ObjectIds {
     /// Creates all missing networks, secrets and configs of a project.
     async fn create(client: &Client, project: &Project) -> anyhow::Result<Self> {
         let mut networks = BTreeMap::new();
@@ -111,12 +110,12 @@ impl Ids {
             }
         }
         for secret in &service.secrets {
-            let Stored { id, name } = &self.secrets[&secret.name];
+            let StoredPayload { id, name } = &self.secrets[&secret.name];
             let (secret_id, secret_name) = (id.parse()?, name.clone());
             task.container.secrets.push(SecretReference { file: secret.target.clone(), secret_id, secret_name });
         }
         for config in &service.configs {
-            let Stored { id, name } = &self.configs[&config.name];
+            let StoredPayload { id, name } = &self.configs[&config.name];
             let (config_id, config_name) = (id.parse()?, name.clone());
             task.container.configs.push(ConfigReference { file: config.target.clone(), config_id, config_name });
         }
@@ -125,7 +124,7 @@ impl Ids {
 }
 
 /// Returns the ID of a network. Creates the network if it does not exist, unless it is external.
-async fn ensure_network(client: &Client, network: &Object<NetworkCreate>) -> anyhow::Result<String> {
+async fn ensure_network(client: &Client, network: &StackObject<NetworkCreate>) -> anyhow::Result<String> {
     let name = &network.name;
     if PREDEFINED_NETWORKS.contains(&name.as_str()) {
         return Ok(name.clone());
@@ -146,7 +145,7 @@ async fn ensure_network(client: &Client, network: &Object<NetworkCreate>) -> any
              'skep network create -d overlay {name}'"
         )
     })?;
-    line(&format!("Creating network {name}"))?;
+    print_line(&format!("Creating network {name}"))?;
     let created: CreateResponse = client.post_json("/networks/create", request).await?;
     Ok(created.id)
 }
@@ -169,10 +168,10 @@ fn has_subnet(network: &Network, subnet: &str) -> bool {
 }
 
 /// Creates a cluster volume if it does not exist. The spec of an existing volume cannot be changed.
-async fn ensure_volume(client: &Client, volume: &Object<VolumeCreate>) -> anyhow::Result<()> {
+async fn ensure_volume(client: &Client, volume: &StackObject<VolumeCreate>) -> anyhow::Result<()> {
     let (name, Some(request)) = (&volume.name, &volume.request) else { return Ok(()) };
     if !client.exists(&format!("/volumes/{}", escape(name))).await? {
-        line(&format!("Creating volume {name}"))?;
+        print_line(&format!("Creating volume {name}"))?;
         client.update("/volumes/create", request).await?;
     }
     Ok(())
@@ -181,7 +180,7 @@ async fn ensure_volume(client: &Client, volume: &Object<VolumeCreate>) -> anyhow
 async fn deploy_service(
     client: &Client,
     options: DeployOptions,
-    ids: &Ids,
+    ids: &ObjectIds,
     service: &Service,
     existing: Option<&StoredService>,
 ) -> anyhow::Result<()> {
@@ -197,20 +196,21 @@ async fn deploy_service(
         // Keep the counter of forced updates: a change would restart all tasks.
         task.force_update = existing.spec.task_template.force_update;
         task.runtime.clone_from(&existing.spec.task_template.runtime);
-        // Jobs run again, and an update with the same spec resumes one that was paused.
+        // An unchanged spec is still sent to run a job again, to refresh credentials, or to resume
+        // a paused update.
         let update = existing.update_status.as_ref().and_then(|status| status.state);
         let is_needed = spec.mode.is_job() || auth.is_some() || update.is_some_and(UpdateState::is_paused);
         if existing.spec == spec && !is_needed {
-            return line(&format!("Service {name} is up to date"));
+            return print_line(&format!("Service {name} is up to date"));
         }
-        line(&format!("Updating service {name} (id: {})", existing.id))?;
+        print_line(&format!("Updating service {name} (id: {})", existing.id))?;
         return post_update(client, existing, &spec, auth).await;
     }
     if let Some(existing) = existing {
-        line(&format!("Removing service {name}, as its mode has changed"))?;
+        print_line(&format!("Removing service {name}, as its mode has changed"))?;
         client.delete(&format!("/services/{}", existing.id)).await?;
     }
-    line(&format!("Creating service {name}"))?;
+    print_line(&format!("Creating service {name}"))?;
     let created: service::CreateResponse =
         read_json(client.post_with_auth("/services/create", auth, &spec).await?).await?;
     created.warnings.iter().for_each(|warning| eprintln!("warning: service {name}: {warning}"));
@@ -245,9 +245,9 @@ async fn image(client: &Client, default: ResolveImage, service: &Service, existi
 
 /// Whether this node has an image.
 enum LocalImage {
-    /// With the digest that it has in its registry.
+    /// The node has the image, with this digest from its registry.
     Published(String),
-    /// It was built or loaded, and only this cluster knows its digest.
+    /// The node has built or loaded the image, so no registry knows its digest.
     Unpublished,
     Missing,
 }

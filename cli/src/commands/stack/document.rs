@@ -16,15 +16,15 @@ use crate::commands::values::{duration, size};
 
 /// A value in a file.
 #[derive(Clone, Debug)]
-pub(super) struct Node {
-    pub(super) kind: Kind,
-    pub(super) merging: Merging,
+pub(super) struct YamlNode {
+    pub(super) kind: YamlValue,
+    pub(super) merging: MergeMode,
     position: Position,
 }
 
 /// How a value is merged with that of an earlier file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Merging {
+pub(super) enum MergeMode {
     #[default]
     Merge,
     /// The YAML tag `!override`: replaces the earlier value.
@@ -34,11 +34,11 @@ pub(super) enum Merging {
 }
 
 #[derive(Clone, Debug)]
-pub(super) enum Kind {
+pub(super) enum YamlValue {
     /// A string, number, boolean or null.
     Scalar(Value),
-    List(Vec<Node>),
-    Map(BTreeMap<String, Node>),
+    List(Vec<YamlNode>),
+    Map(BTreeMap<String, YamlNode>),
 }
 
 #[derive(Clone, Debug, Default)]
@@ -54,7 +54,7 @@ struct SourceFile {
     dir: PathBuf,
 }
 
-impl Node {
+impl YamlNode {
     /// Parses the content of a file. Relative paths in it refer to `dir`.
     pub(super) fn parse(file: &str, dir: &Path, text: &str) -> anyhow::Result<Self> {
         // As in existing Compose files, numbers with a leading zero are octal and `yes` is a
@@ -69,28 +69,28 @@ impl Node {
     fn set_file(&mut self, file: &Rc<SourceFile>) {
         self.position.file = file.clone();
         match &mut self.kind {
-            Kind::Scalar(_) => {}
-            Kind::List(list) => list.iter_mut().for_each(|node| node.set_file(file)),
-            Kind::Map(map) => map.values_mut().for_each(|node| node.set_file(file)),
+            YamlValue::Scalar(_) => {}
+            YamlValue::List(list) => list.iter_mut().for_each(|node| node.set_file(file)),
+            YamlValue::Map(map) => map.values_mut().for_each(|node| node.set_file(file)),
         }
     }
 
     /// Returns another value with the same position.
-    pub(super) fn with(&self, kind: Kind) -> Self {
+    pub(super) fn with_kind(&self, kind: YamlValue) -> Self {
         Self { kind, merging: self.merging, position: self.position.clone() }
     }
 
     pub(super) fn is_null(&self) -> bool {
-        matches!(&self.kind, Kind::Scalar(Value::Null))
+        matches!(&self.kind, YamlValue::Scalar(Value::Null))
     }
 
     /// Returns an error that starts with the position of the value.
     pub(super) fn error_here(&self, path: &str, reason: impl fmt::Display) -> anyhow::Error {
-        anyhow::anyhow!("{}: {reason}", self.place(path))
+        anyhow::anyhow!("{}: {reason}", self.location(path))
     }
 
-    /// Returns the file, line and path of the value for messages.
-    fn place(&self, path: &str) -> String {
+    /// Returns the file name, line and YAML path of the value, for error messages.
+    fn location(&self, path: &str) -> String {
         format!("{}:{}: {path}", self.position.file.name, self.position.line)
     }
 
@@ -102,90 +102,90 @@ impl Node {
     /// Returns the entries of a map, or `None` for other values.
     pub(super) fn map(&self) -> Option<&BTreeMap<String, Self>> {
         match &self.kind {
-            Kind::Map(map) => Some(map),
-            Kind::Scalar(_) | Kind::List(_) => None,
+            YamlValue::Map(map) => Some(map),
+            YamlValue::Scalar(_) | YamlValue::List(_) => None,
         }
     }
 
     pub(super) fn map_mut(&mut self) -> Option<&mut BTreeMap<String, Self>> {
         match &mut self.kind {
-            Kind::Map(map) => Some(map),
-            Kind::Scalar(_) | Kind::List(_) => None,
+            YamlValue::Map(map) => Some(map),
+            YamlValue::Scalar(_) | YamlValue::List(_) => None,
         }
     }
 }
 
-impl<'de> Deserialize<'de> for Node {
+impl<'de> Deserialize<'de> for YamlNode {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let spanned = serde_saphyr::Spanned::<Tagged<Kind>>::deserialize(deserializer)?;
+        let spanned = serde_saphyr::Spanned::<Tagged<YamlValue>>::deserialize(deserializer)?;
         let position = Position { line: spanned.referenced.line(), ..Position::default() };
         let Tagged(kind, tag) = spanned.value;
         let merging = match tag.as_deref() {
-            Some("!override") => Merging::Replace,
-            Some("!reset") => Merging::Remove,
-            _ => Merging::Merge,
+            Some("!override") => MergeMode::Replace,
+            Some("!reset") => MergeMode::Remove,
+            _ => MergeMode::Merge,
         };
         Ok(Self { kind, merging, position })
     }
 }
 
-impl<'de> Deserialize<'de> for Kind {
+impl<'de> Deserialize<'de> for YamlValue {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         struct Any;
         impl<'de> Visitor<'de> for Any {
-            type Value = Kind;
+            type Value = YamlValue;
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("a value")
             }
-            fn visit_unit<E>(self) -> Result<Kind, E> {
-                Ok(Kind::Scalar(Value::Null))
+            fn visit_unit<E>(self) -> Result<YamlValue, E> {
+                Ok(YamlValue::Scalar(Value::Null))
             }
-            fn visit_none<E>(self) -> Result<Kind, E> {
-                Ok(Kind::Scalar(Value::Null))
+            fn visit_none<E>(self) -> Result<YamlValue, E> {
+                Ok(YamlValue::Scalar(Value::Null))
             }
-            fn visit_some<D: Deserializer<'de>>(self, deserializer: D) -> Result<Kind, D::Error> {
-                Kind::deserialize(deserializer)
+            fn visit_some<D: Deserializer<'de>>(self, deserializer: D) -> Result<YamlValue, D::Error> {
+                YamlValue::deserialize(deserializer)
             }
-            fn visit_bool<E>(self, value: bool) -> Result<Kind, E> {
-                Ok(Kind::Scalar(value.into()))
+            fn visit_bool<E>(self, value: bool) -> Result<YamlValue, E> {
+                Ok(YamlValue::Scalar(value.into()))
             }
-            fn visit_i64<E>(self, value: i64) -> Result<Kind, E> {
-                Ok(Kind::Scalar(value.into()))
+            fn visit_i64<E>(self, value: i64) -> Result<YamlValue, E> {
+                Ok(YamlValue::Scalar(value.into()))
             }
-            fn visit_u64<E>(self, value: u64) -> Result<Kind, E> {
-                Ok(Kind::Scalar(value.into()))
+            fn visit_u64<E>(self, value: u64) -> Result<YamlValue, E> {
+                Ok(YamlValue::Scalar(value.into()))
             }
-            fn visit_f64<E>(self, value: f64) -> Result<Kind, E> {
-                Ok(Kind::Scalar(value.into()))
+            fn visit_f64<E>(self, value: f64) -> Result<YamlValue, E> {
+                Ok(YamlValue::Scalar(value.into()))
             }
-            fn visit_str<E>(self, value: &str) -> Result<Kind, E> {
-                Ok(Kind::Scalar(value.into()))
+            fn visit_str<E>(self, value: &str) -> Result<YamlValue, E> {
+                Ok(YamlValue::Scalar(value.into()))
             }
-            fn visit_seq<A: SeqAccess<'de>>(self, mut access: A) -> Result<Kind, A::Error> {
+            fn visit_seq<A: SeqAccess<'de>>(self, mut access: A) -> Result<YamlValue, A::Error> {
                 let mut list = Vec::new();
                 while let Some(node) = access.next_element()? {
                     list.push(node);
                 }
-                Ok(Kind::List(list))
+                Ok(YamlValue::List(list))
             }
-            fn visit_map<A: MapAccess<'de>>(self, mut access: A) -> Result<Kind, A::Error> {
+            fn visit_map<A: MapAccess<'de>>(self, mut access: A) -> Result<YamlValue, A::Error> {
                 let mut map = BTreeMap::new();
-                while let Some((key, node)) = access.next_entry::<String, Node>()? {
+                while let Some((key, node)) = access.next_entry::<String, YamlNode>()? {
                     map.insert(key, node);
                 }
-                Ok(Kind::Map(map))
+                Ok(YamlValue::Map(map))
             }
         }
         deserializer.deserialize_any(Any)
     }
 }
 
-impl Serialize for Node {
+impl Serialize for YamlNode {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match &self.kind {
-            Kind::Scalar(value) => value.serialize(serializer),
-            Kind::List(list) => list.serialize(serializer),
-            Kind::Map(map) => map.serialize(serializer),
+            YamlValue::Scalar(value) => value.serialize(serializer),
+            YamlValue::List(list) => list.serialize(serializer),
+            YamlValue::Map(map) => map.serialize(serializer),
         }
     }
 }
@@ -194,7 +194,7 @@ impl Serialize for Node {
 #[derive(Clone, Debug)]
 pub(super) struct Field<'a> {
     pub(super) path: String,
-    pub(super) node: &'a Node,
+    pub(super) node: &'a YamlNode,
 }
 
 impl<'a> Field<'a> {
@@ -202,17 +202,17 @@ impl<'a> Field<'a> {
         self.node.error_here(&self.path, reason)
     }
 
-    /// Returns the file, line and path of the value for messages.
-    pub(super) fn place(&self) -> String {
-        self.node.place(&self.path)
+    /// Returns the file name, line and YAML path of the value, for error messages.
+    pub(super) fn location(&self) -> String {
+        self.node.location(&self.path)
     }
 
     /// Adds the position of the value to an error.
-    pub(super) fn at<T>(&self, result: anyhow::Result<T>) -> anyhow::Result<T> {
+    pub(super) fn with_location<T>(&self, result: anyhow::Result<T>) -> anyhow::Result<T> {
         result.map_err(|error| self.error_here(format_args!("{error:#}")))
     }
 
-    fn below(&self, key: impl fmt::Display, node: &'a Node) -> Self {
+    fn child(&self, key: impl fmt::Display, node: &'a YamlNode) -> Self {
         let path = if self.path.is_empty() { key.to_string() } else { format!("{}.{key}", self.path) };
         Self { path, node }
     }
@@ -220,10 +220,10 @@ impl<'a> Field<'a> {
     /// Returns a scalar as a string.
     pub(super) fn text(&self) -> anyhow::Result<String> {
         match &self.node.kind {
-            Kind::Scalar(Value::String(text)) => Ok(text.clone()),
-            Kind::Scalar(Value::Null) => Ok(String::new()),
-            Kind::Scalar(other) => Ok(other.to_string()),
-            Kind::List(_) | Kind::Map(_) => Err(self.error_here("must be a string")),
+            YamlValue::Scalar(Value::String(text)) => Ok(text.clone()),
+            YamlValue::Scalar(Value::Null) => Ok(String::new()),
+            YamlValue::Scalar(other) => Ok(other.to_string()),
+            YamlValue::List(_) | YamlValue::Map(_) => Err(self.error_here("must be a string")),
         }
     }
 
@@ -250,12 +250,12 @@ impl<'a> Field<'a> {
 
     /// Parses a size such as `512m`.
     pub(super) fn bytes(&self) -> anyhow::Result<ByteSize> {
-        self.at(size(&self.text()?)).map(ByteSize)
+        self.with_location(size(&self.text()?)).map(ByteSize)
     }
 
     /// Parses a duration such as `1m30s`.
-    pub(super) fn time(&self) -> anyhow::Result<Nanos> {
-        self.at(duration(&self.text()?)).map(Nanos)
+    pub(super) fn duration(&self) -> anyhow::Result<Nanos> {
+        self.with_location(duration(&self.text()?)).map(Nanos)
     }
 
     pub(super) fn number<T: FromStr>(&self) -> anyhow::Result<T> {
@@ -274,37 +274,37 @@ impl<'a> Field<'a> {
     /// Returns the elements of a list.
     pub(super) fn items(&self) -> anyhow::Result<Vec<Self>> {
         match &self.node.kind {
-            Kind::List(list) => {
+            YamlValue::List(list) => {
                 let items = list.iter().enumerate();
                 Ok(items.map(|(index, node)| Self { path: format!("{}[{index}]", self.path), node }).collect())
             }
-            Kind::Scalar(Value::Null) => Ok(Vec::new()),
-            Kind::Scalar(_) | Kind::Map(_) => Err(self.error_here("must be a list")),
+            YamlValue::Scalar(Value::Null) => Ok(Vec::new()),
+            YamlValue::Scalar(_) | YamlValue::Map(_) => Err(self.error_here("must be a list")),
         }
     }
 
     /// Returns the strings of a list, or a single string as a list.
     pub(super) fn texts(&self) -> anyhow::Result<Vec<String>> {
         match &self.node.kind {
-            Kind::Scalar(Value::Null) => Ok(Vec::new()),
-            Kind::Scalar(_) => Ok(vec![self.text()?]),
-            Kind::List(_) | Kind::Map(_) => self.items()?.iter().map(Self::text).collect(),
+            YamlValue::Scalar(Value::Null) => Ok(Vec::new()),
+            YamlValue::Scalar(_) => Ok(vec![self.text()?]),
+            YamlValue::List(_) | YamlValue::Map(_) => self.items()?.iter().map(Self::text).collect(),
         }
     }
 
     /// Returns the entries of a map.
     pub(super) fn entries(&self) -> anyhow::Result<Vec<(&'a str, Self)>> {
         match &self.node.kind {
-            Kind::Map(map) => Ok(map.iter().map(|(key, node)| (key.as_str(), self.below(key, node))).collect()),
-            Kind::Scalar(Value::Null) => Ok(Vec::new()),
-            Kind::Scalar(_) | Kind::List(_) => Err(self.error_here("must be a mapping")),
+            YamlValue::Map(map) => Ok(map.iter().map(|(key, node)| (key.as_str(), self.child(key, node))).collect()),
+            YamlValue::Scalar(Value::Null) => Ok(Vec::new()),
+            YamlValue::Scalar(_) | YamlValue::List(_) => Err(self.error_here("must be a mapping")),
         }
     }
 
     /// Returns a map of strings, which can also be written as a list of `KEY=VALUE`. Keys without a
     /// value map to `None`.
     pub(super) fn pairs(&self) -> anyhow::Result<BTreeMap<String, Option<String>>> {
-        if let Kind::List(_) = &self.node.kind {
+        if let YamlValue::List(_) = &self.node.kind {
             let texts = self.texts()?.into_iter();
             return Ok(texts
                 .map(|text| match text.split_once('=') {
@@ -327,25 +327,25 @@ impl<'a> Field<'a> {
         Ok(self.pairs()?.into_iter().map(|(key, value)| (key, value.unwrap_or_default())).collect())
     }
 
-    pub(super) fn keys(&self) -> anyhow::Result<Keys<'a>> {
-        Ok(Keys { parent: self.clone(), remaining: self.entries()?.into_iter().collect() })
+    pub(super) fn keys(&self) -> anyhow::Result<MapReader<'a>> {
+        Ok(MapReader { parent: self.clone(), remaining: self.entries()?.into_iter().collect() })
     }
 }
 
 /// The keys of a map that have not been processed yet. [`finish`](Self::finish) rejects unknown
 /// keys.
-pub(super) struct Keys<'a> {
+pub(super) struct MapReader<'a> {
     parent: Field<'a>,
     remaining: BTreeMap<&'a str, Field<'a>>,
 }
 
-impl<'a> Keys<'a> {
+impl<'a> MapReader<'a> {
     pub(super) fn take(&mut self, key: &str) -> Option<Field<'a>> {
         self.remaining.remove(key).filter(|field| !field.node.is_null())
     }
 
     pub(super) fn text(&mut self, key: &str) -> anyhow::Result<Option<String>> {
-        // Variables without a value result in empty texts.
+        // Treat an empty string as missing, because unset variables expand to it.
         Ok(self.take(key).map(|field| field.text()).transpose()?.filter(|text| !text.is_empty()))
     }
 
@@ -357,8 +357,8 @@ impl<'a> Keys<'a> {
         self.take(key).map(|field| field.number()).transpose()
     }
 
-    pub(super) fn time(&mut self, key: &str) -> anyhow::Result<Option<Nanos>> {
-        self.take(key).map(|field| field.time()).transpose()
+    pub(super) fn duration(&mut self, key: &str) -> anyhow::Result<Option<Nanos>> {
+        self.take(key).map(|field| field.duration()).transpose()
     }
 
     pub(super) fn bytes(&mut self, key: &str) -> anyhow::Result<Option<ByteSize>> {

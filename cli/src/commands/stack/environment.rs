@@ -69,9 +69,9 @@ fn parse(text: &str, lookup: Lookup<'_>) -> Result<Vec<Variable>, String> {
             lookup(name).or_else(|| earlier?.1.clone())
         };
         let value = match value {
-            Text::Literal(text) => text,
+            EnvValue::Literal(text) => text,
             // A value such as `pa$1` contains no variable.
-            Text::WithVariables(text) => expand(&text, &earlier, &mut Vec::new()).unwrap_or(text),
+            EnvValue::WithVariables(text) => expand(&text, &earlier, &mut Vec::new()).unwrap_or(text),
         };
         variables.push((name.to_owned(), Some(value)));
         rest = after.trim_start();
@@ -79,30 +79,30 @@ fn parse(text: &str, lookup: Lookup<'_>) -> Result<Vec<Variable>, String> {
     Ok(variables)
 }
 
-enum Text {
+enum EnvValue {
     Literal(String),
     WithVariables(String),
 }
 
 /// Parses the value at the start of `text`. Returns the text after it, too.
-fn value(text: &str) -> Result<(Text, &str), String> {
+fn value(text: &str) -> Result<(EnvValue, &str), String> {
     let text = text.trim_start_matches([' ', '\t']);
     let missing = || format!("missing closing quote: {}", text.lines().next().unwrap_or_default());
     if let Some(quoted) = text.strip_prefix('\'') {
         let (value, rest) = quoted.split_once('\'').ok_or_else(missing)?;
-        return Ok((Text::Literal(value.to_owned()), after_line(rest)));
+        return Ok((EnvValue::Literal(value.to_owned()), after_line(rest)));
     }
     let Some(quoted) = text.strip_prefix('"') else {
         let line = text.lines().next().unwrap_or_default();
         let comment = [" #", "\t#"].iter().filter_map(|start| line.find(start)).min();
         let value = if line.starts_with('#') { "" } else { line[..comment.unwrap_or(line.len())].trim_end() };
-        return Ok((Text::WithVariables(value.to_owned()), &text[line.len()..]));
+        return Ok((EnvValue::WithVariables(value.to_owned()), &text[line.len()..]));
     };
     let mut value = String::new();
     let mut chars = quoted.char_indices();
     while let Some((index, letter)) = chars.next() {
         match letter {
-            '"' => return Ok((Text::WithVariables(value), after_line(&quoted[index + 1..]))),
+            '"' => return Ok((EnvValue::WithVariables(value), after_line(&quoted[index + 1..]))),
             '\\' => match chars.next().ok_or_else(missing)?.1 {
                 'n' => value.push('\n'),
                 'r' => value.push('\r'),

@@ -5,19 +5,19 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 
-use super::document::{Field, Kind, Node};
+use super::document::{Field, YamlNode, YamlValue};
 use super::environment::Environment;
 use super::interpolation::interpolate;
 use super::merge::merge;
 
 /// The names of a project's file. The first one that exists is used.
-const NAMES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml"];
+const FILE_NAMES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml"];
 /// The top-level keys that `include` adds to.
 const SECTIONS: [&str; 5] = ["services", "networks", "volumes", "configs", "secrets"];
 
 /// The Compose files of a project and the variables that they can use.
 #[derive(Debug)]
-pub(in crate::commands) struct Sources {
+pub(in crate::commands) struct ProjectSources {
     /// Later files override earlier ones.
     pub(super) files: Vec<PathBuf>,
     /// The directory that relative paths refer to.
@@ -27,13 +27,13 @@ pub(in crate::commands) struct Sources {
 
 /// The merged content of all files.
 #[derive(Debug)]
-pub(in crate::commands) struct Loaded {
-    pub(super) content: Node,
+pub(in crate::commands) struct MergedFiles {
+    pub(super) content: YamlNode,
     /// All files that were read.
     pub(in crate::commands) files: Vec<PathBuf>,
 }
 
-impl Loaded {
+impl MergedFiles {
     pub(super) fn to_yaml(&self) -> anyhow::Result<String> {
         Ok(serde_saphyr::to_string(&self.content)?.trim_end().to_owned())
     }
@@ -45,7 +45,7 @@ impl Loaded {
     }
 }
 
-impl Sources {
+impl ProjectSources {
     /// Returns the given files, or those of the project in the current directory if `files` is
     /// empty. Reads the variables from `env_files`, or from `.env` if there are none.
     pub(in crate::commands) fn open(files: &[PathBuf], env_files: &[PathBuf]) -> anyhow::Result<Self> {
@@ -72,9 +72,11 @@ impl Sources {
                 Some(list) => list.split(':').map(|file| dir.join(file)).collect(),
                 None => files_in(&dir),
             };
-            // COMPOSE_FILE may name files in another directory, which then is the project's.
-            let own_dir = files.first().and_then(|first| first.parent()).filter(|own| **own != dir).map(Path::to_owned);
-            if let Some(own) = own_dir {
+            // If COMPOSE_FILE names files in another directory, that directory becomes the project
+            // directory.
+            let file_dir =
+                files.first().and_then(|first| first.parent()).filter(|own| **own != dir).map(Path::to_owned);
+            if let Some(own) = file_dir {
                 dir = own;
                 let default = dir.join(".env");
                 if env_files.is_empty() && default.is_file() {
@@ -91,15 +93,15 @@ impl Sources {
     }
 
     /// Reads and merges the files.
-    pub(in crate::commands) fn load(&self, interpolates: bool) -> anyhow::Result<Loaded> {
+    pub(in crate::commands) fn load(&self, interpolates: bool) -> anyhow::Result<MergedFiles> {
         let environment = self.environment.clone();
         let mut reader =
-            Reader { environment, interpolates, unset: Vec::new(), files: Vec::new(), including: Vec::new() };
+            ComposeReader { environment, interpolates, unset: Vec::new(), files: Vec::new(), including: Vec::new() };
         let content = reader.read_all(&self.files, &self.dir)?;
         for name in reader.unset {
             eprintln!("variable {name} is not set: using an empty string");
         }
-        Ok(Loaded { content, files: reader.files })
+        Ok(MergedFiles { content, files: reader.files })
     }
 }
 
@@ -110,13 +112,13 @@ fn find_dir(dir: &Path) -> Option<PathBuf> {
 
 /// Returns the Compose file in a directory, and the file that overrides it, if there is one.
 fn files_in(dir: &Path) -> Vec<PathBuf> {
-    let Some(name) = NAMES.into_iter().find(|name| dir.join(name).is_file()) else { return Vec::new() };
+    let Some(name) = FILE_NAMES.into_iter().find(|name| dir.join(name).is_file()) else { return Vec::new() };
     let stem = name.split('.').next().unwrap_or(name);
     let overrides = ["yaml", "yml"].map(|extension| dir.join(format!("{stem}.override.{extension}")));
     std::iter::once(dir.join(name)).chain(overrides.into_iter().find(|path| path.is_file())).collect()
 }
 
-struct Reader {
+struct ComposeReader {
     environment: Environment,
     interpolates: bool,
     /// Variables that are used, but not set.
@@ -126,15 +128,15 @@ struct Reader {
     including: Vec<PathBuf>,
 }
 
-impl Reader {
-    fn read_all(&mut self, paths: &[PathBuf], dir: &Path) -> anyhow::Result<Node> {
-        let mut merged: Option<Node> = None;
+impl ComposeReader {
+    fn read_all(&mut self, paths: &[PathBuf], dir: &Path) -> anyhow::Result<YamlNode> {
+        let mut merged: Option<YamlNode> = None;
         for path in paths {
             let mut file = self.parse(path, dir)?;
-            let services = file.map().and_then(|map| map.get("services")).and_then(Node::map).cloned();
+            let services = file.map().and_then(|map| map.get("services")).and_then(YamlNode::map).cloned();
             for name in services.iter().flat_map(BTreeMap::keys) {
                 let service = self.extended(services.as_ref().unwrap_or(&BTreeMap::new()), name, &mut Vec::new())?;
-                let services = file.map_mut().and_then(|map| map.get_mut("services")).and_then(Node::map_mut);
+                let services = file.map_mut().and_then(|map| map.get_mut("services")).and_then(YamlNode::map_mut);
                 services.and_then(|services| services.insert(name.clone(), service));
             }
             self.include(&mut file, path)?;
@@ -146,13 +148,13 @@ impl Reader {
         merged.context("no Compose file is given")
     }
 
-    fn parse(&mut self, path: &Path, dir: &Path) -> anyhow::Result<Node> {
+    fn parse(&mut self, path: &Path, dir: &Path) -> anyhow::Result<YamlNode> {
         let is_input = path == Path::new("-");
         let text = if is_input { std::io::read_to_string(std::io::stdin()) } else { std::fs::read_to_string(path) };
         let current = std::env::current_dir()?;
         let relative = path.strip_prefix(&current).ok().filter(|_| current != Path::new("/"));
         let name = relative.unwrap_or(path).display().to_string();
-        let mut file = Node::parse(&name, dir, &text.with_context(|| format!("cannot read {name}"))?)?;
+        let mut file = YamlNode::parse(&name, dir, &text.with_context(|| format!("cannot read {name}"))?)?;
         if !is_input {
             self.files.push(path.to_owned());
         }
@@ -166,29 +168,29 @@ impl Reader {
     /// are being extended, each with its file.
     fn extended(
         &mut self,
-        services: &BTreeMap<String, Node>,
+        services: &BTreeMap<String, YamlNode>,
         name: &str,
         chain: &mut Vec<(String, String)>,
-    ) -> anyhow::Result<Node> {
+    ) -> anyhow::Result<YamlNode> {
         let mut service = services[name].clone();
         let Some(extends) = service.map_mut().and_then(|map| map.remove("extends")) else { return Ok(service) };
         let field = Field { path: format!("services.{name}.extends"), node: &extends };
         chain.push((service.file().to_owned(), name.to_owned()));
         let (base, path) = match &extends.kind {
-            Kind::Map(_) => {
+            YamlValue::Map(_) => {
                 let mut keys = field.keys()?;
                 let base = keys.text("service")?.ok_or_else(|| field.error_here("service is missing"))?;
                 let path = keys.take("file").map(|field| field.file_path()).transpose()?;
                 keys.finish()?;
                 (base, path)
             }
-            Kind::Scalar(_) | Kind::List(_) => (field.text()?, None),
+            YamlValue::Scalar(_) | YamlValue::List(_) => (field.text()?, None),
         };
         let other = match &path {
             Some(path) => Some(self.parse(path, path.parent().unwrap_or_else(|| Path::new("/")))?),
             None => None,
         };
-        let others = other.as_ref().map(|file| file.map().and_then(|map| map.get("services")).and_then(Node::map));
+        let others = other.as_ref().map(|file| file.map().and_then(|map| map.get("services")).and_then(YamlNode::map));
         let others = others.map_or(Some(services), |others| others);
         let found = others.filter(|services| services.contains_key(&base));
         let found = found.ok_or_else(|| field.error_here(format_args!("there is no service {base:?} to extend")))?;
@@ -199,13 +201,13 @@ impl Reader {
     }
 
     /// Adds the content of the files in `include`.
-    fn include(&mut self, file: &mut Node, path: &Path) -> anyhow::Result<()> {
+    fn include(&mut self, file: &mut YamlNode, path: &Path) -> anyhow::Result<()> {
         let Some(list) = file.map_mut().and_then(|map| map.remove("include")) else { return Ok(()) };
         self.including.push(path.to_owned());
         for field in (Field { path: "include".to_owned(), node: &list }).items()? {
             let included = self.included(&field)?;
             for section in SECTIONS {
-                let entries = included.map().and_then(|map| map.get(section)).and_then(Node::map);
+                let entries = included.map().and_then(|map| map.get(section)).and_then(YamlNode::map);
                 for (name, node) in entries.into_iter().flatten() {
                     add(file, section, name, node, &field)?;
                 }
@@ -216,9 +218,9 @@ impl Reader {
     }
 
     /// Reads the files of one entry of `include`.
-    fn included(&mut self, field: &Field<'_>) -> anyhow::Result<Node> {
+    fn included(&mut self, field: &Field<'_>) -> anyhow::Result<YamlNode> {
         let (mut paths, mut dir, mut env_files) = (Vec::new(), None, Vec::new());
-        if let Kind::Map(_) = &field.node.kind {
+        if let YamlValue::Map(_) = &field.node.kind {
             let mut keys = field.keys()?;
             paths.extend(keys.texts("path")?.iter().map(|path| field.resolve(path)));
             dir = keys.text("project_directory")?.map(|dir| field.resolve(&dir));
@@ -237,7 +239,7 @@ impl Reader {
             env_files.push(default);
         }
         let mut environment = self.environment.clone();
-        field.at(env_files.iter().rev().try_for_each(|path| environment.add_file(path)))?;
+        field.with_location(env_files.iter().rev().try_for_each(|path| environment.add_file(path)))?;
         let outer = std::mem::replace(&mut self.environment, environment);
         let content = self.read_all(&paths, &dir)?;
         self.environment = outer;
@@ -245,13 +247,14 @@ impl Reader {
     }
 }
 
-/// Adds an included service, network or other object to a file. Both may contain it if they agree.
-fn add(file: &mut Node, section: &str, name: &str, node: &Node, include: &Field<'_>) -> anyhow::Result<()> {
-    let empty = file.with(Kind::Map(BTreeMap::new()));
+/// Adds an included service, network or other object to a file. Returns an error if the file has a
+/// different definition with the same name.
+fn add(file: &mut YamlNode, section: &str, name: &str, node: &YamlNode, include: &Field<'_>) -> anyhow::Result<()> {
+    let empty = file.with_kind(YamlValue::Map(BTreeMap::new()));
     let Some(map) = file.map_mut() else { return Ok(()) };
     let section_node = map.entry(section.to_owned()).or_insert(empty);
     if section_node.is_null() {
-        section_node.kind = Kind::Map(BTreeMap::new());
+        section_node.kind = YamlValue::Map(BTreeMap::new());
     }
     let Some(entries) = section_node.map_mut() else { return Ok(()) };
     match entries.get(name) {
@@ -279,7 +282,7 @@ mod tests {
             std::fs::create_dir_all(path.parent().unwrap()).unwrap();
             std::fs::write(path, text).unwrap();
         }
-        let sources = Sources::open(&[dir.path().join("compose.yaml")], &[]).unwrap();
+        let sources = ProjectSources::open(&[dir.path().join("compose.yaml")], &[]).unwrap();
         let loaded = sources.load(true).map_err(|error| format!("{error:#}"));
         loaded.map(|loaded| serde_json::to_value(loaded.content).unwrap())
     }
@@ -322,7 +325,7 @@ mod tests {
         std::fs::write(dir.path().join(".env"), "COMPOSE_FILE=deploy/compose.yaml").unwrap();
         std::fs::write(project.join(".env"), "TAG=7").unwrap();
         std::fs::write(project.join("compose.yaml"), "services: {}").unwrap();
-        let sources = Sources::open_in(dir.path(), &[], &[]).unwrap();
+        let sources = ProjectSources::open_in(dir.path(), &[], &[]).unwrap();
         assert_eq!((sources.dir, sources.environment.get("TAG")), (project, Some("7".to_owned())));
     }
 

@@ -4,15 +4,15 @@ use std::path::Path;
 
 use serde_json::Value;
 
-use super::document::Node;
+use super::document::YamlNode;
 use super::environment::Environment;
-use super::files::{Loaded, Sources};
+use super::files::{MergedFiles, ProjectSources};
 use super::interpolation::interpolate;
 use super::merge::merge;
 use super::project::Project;
-use super::scope::{DefaultRestart, PREDEFINED_NETWORKS, Settings};
+use super::scope::{ConversionSettings, DefaultRestart, PREDEFINED_NETWORKS};
 
-fn json(file: &Node) -> Value {
+fn json(file: &YamlNode) -> Value {
     serde_json::to_value(file).unwrap()
 }
 
@@ -21,14 +21,14 @@ fn fuzz_compose_files() {
     bolero::check!().with_iterations(500).for_each(|bytes: &[u8]| {
         let Ok(text) = std::str::from_utf8(bytes) else { return };
         let dir = Path::new("/nowhere");
-        let Ok(mut file) = Node::parse("compose.yaml", dir, text) else { return };
+        let Ok(mut file) = YamlNode::parse("compose.yaml", dir, text) else { return };
         let lookup = |name: &str| (name == "TAG").then(|| "1.27".to_owned());
         if interpolate(&mut file, "", &lookup, &mut Vec::new()).is_err() {
             return;
         }
         // The output of `stack config` must be equivalent to the file.
         let printed = serde_saphyr::to_string(&file).unwrap();
-        let again = Node::parse("printed.yaml", dir, &printed).unwrap_or_else(|error| panic!("{error}\n{printed}"));
+        let again = YamlNode::parse("printed.yaml", dir, &printed).unwrap_or_else(|error| panic!("{error}\n{printed}"));
         assert_eq!(json(&again), json(&file), "{printed}");
         // Merging the same file again must not change the result.
         let twice = merge("", file.clone(), file.clone());
@@ -38,10 +38,10 @@ fn fuzz_compose_files() {
 }
 
 /// Asserts that every network of a service is either predefined or created with the stack.
-fn check_networks(content: Node) {
-    let sources = Sources { files: Vec::new(), dir: "/nowhere".into(), environment: Environment::default() };
-    let settings = Settings { default_restart: DefaultRestart::OnFailure, profiles: vec!["*".to_owned()] };
-    let Ok(project) = Project::read("stack", &sources, &settings, &Loaded { content, files: Vec::new() }) else {
+fn check_networks(content: YamlNode) {
+    let sources = ProjectSources { files: Vec::new(), dir: "/nowhere".into(), environment: Environment::default() };
+    let settings = ConversionSettings { default_restart: DefaultRestart::OnFailure, profiles: vec!["*".to_owned()] };
+    let Ok(project) = Project::read("stack", &sources, &settings, &MergedFiles { content, files: Vec::new() }) else {
         return;
     };
     for name in project.services.iter().flat_map(super::service::Service::networks) {

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::document::{Kind, Node};
+use super::document::{YamlNode, YamlValue};
 
 /// Returns the value of a variable, if it is set.
 pub(super) type Lookup<'a> = &'a dyn Fn(&str) -> Option<String>;
@@ -10,25 +10,25 @@ pub(super) type Lookup<'a> = &'a dyn Fn(&str) -> Option<String>;
 /// Replaces all variables in the values below `node`. Unset variables become empty strings, and
 /// their names are added to `unset`.
 pub(super) fn interpolate(
-    node: &mut Node,
+    node: &mut YamlNode,
     path: &str,
     lookup: Lookup<'_>,
     unset: &mut Vec<String>,
 ) -> anyhow::Result<()> {
-    let below = |key: &str| if path.is_empty() { key.to_owned() } else { format!("{path}.{key}") };
+    let child = |key: &str| if path.is_empty() { key.to_owned() } else { format!("{path}.{key}") };
     let expanded = match &mut node.kind {
-        Kind::Scalar(Value::String(text)) if text.contains('$') => expand(text, lookup, unset),
-        Kind::Scalar(_) => return Ok(()),
-        Kind::List(list) => {
+        YamlValue::Scalar(Value::String(text)) if text.contains('$') => expand(text, lookup, unset),
+        YamlValue::Scalar(_) => return Ok(()),
+        YamlValue::List(list) => {
             let mut list = list.iter_mut().enumerate();
             return list.try_for_each(|(index, node)| interpolate(node, &format!("{path}[{index}]"), lookup, unset));
         }
-        Kind::Map(map) => {
-            return map.iter_mut().try_for_each(|(key, node)| interpolate(node, &below(key), lookup, unset));
+        YamlValue::Map(map) => {
+            return map.iter_mut().try_for_each(|(key, node)| interpolate(node, &child(key), lookup, unset));
         }
     };
     let text = expanded.map_err(|reason| node.error_here(path, reason))?;
-    node.kind = Kind::Scalar(text.into());
+    node.kind = YamlValue::Scalar(text.into());
     Ok(())
 }
 
@@ -82,7 +82,7 @@ fn closing_brace(text: &str) -> Option<usize> {
 
 fn value_or_empty(name: &str, lookup: Lookup<'_>, unset: &mut Vec<String>) -> String {
     lookup(name).unwrap_or_else(|| {
-        if !unset.iter().any(|value_or_empty| value_or_empty == name) {
+        if !unset.iter().any(|known| known == name) {
             unset.push(name.to_owned());
         }
         String::new()
@@ -96,10 +96,10 @@ fn substitute(inner: &str, lookup: Lookup<'_>, unset: &mut Vec<String>) -> Resul
         return Err(format!("\"${{{inner}}}\" has no valid variable name"));
     }
     // With a colon, an empty variable is treated as unset.
-    let (rule, empty_counts) = rule.strip_prefix(':').map_or((rule, true), |rule| (rule, false));
-    let value = lookup(name).filter(|value| empty_counts || !value.is_empty());
+    let (rule, empty_is_set) = rule.strip_prefix(':').map_or((rule, true), |rule| (rule, false));
+    let value = lookup(name).filter(|value| empty_is_set || !value.is_empty());
     match (rule.chars().next(), value) {
-        (None, _) if empty_counts => Ok(value_or_empty(name, lookup, unset)),
+        (None, _) if empty_is_set => Ok(value_or_empty(name, lookup, unset)),
         (Some('-' | '?'), Some(value)) => Ok(value),
         (Some('-'), None) => expand(&rule[1..], lookup, unset),
         (Some('+'), Some(_)) => expand(&rule[1..], lookup, unset),

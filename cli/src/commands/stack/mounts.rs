@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use skep_api::container::{BindOptions, ImageOptions, Mount, MountKind, TmpfsOptions, VolumeOptions};
 
 use super::container::mode;
-use super::document::{Field, Keys};
-use super::scope::{Declared, Volume};
+use super::document::{Field, MapReader};
+use super::scope::{DeclaredVolume, ProjectScope};
 
 /// Directories that are part of every host.
 const SYSTEM_DIRS: [&str; 7] = ["/dev", "/etc", "/lib", "/proc", "/run", "/sys", "/var/run"];
@@ -19,20 +19,23 @@ pub(super) struct ProjectFile {
     pub(super) target: String,
     /// Whether the files are in the directory of the project.
     pub(super) is_in_project: bool,
-    /// File, line and path, for messages.
-    pub(super) place: String,
+    /// The file name, line and YAML path, for error messages.
+    pub(super) location: String,
 }
 
-pub(super) fn read(declared: &Declared<'_>, keys: &mut Keys<'_>) -> anyhow::Result<(Vec<ProjectFile>, Vec<Mount>)> {
+pub(super) fn read(
+    scope: &ProjectScope<'_>,
+    keys: &mut MapReader<'_>,
+) -> anyhow::Result<(Vec<ProjectFile>, Vec<Mount>)> {
     let (mut files, mut mounts) = (Vec::new(), Vec::new());
     for field in keys.items("volumes")? {
-        let mut mount = if field.node.map().is_some() { long_form(declared, &field)? } else { short_form(&field)? };
+        let mut mount = if field.node.map().is_some() { long_form(scope, &field)? } else { short_form(&field)? };
         match mount.kind {
-            MountKind::Bind => files.extend(locate(declared, &field, &mut mount)),
-            MountKind::Volume if !mount.source.is_empty() => use_volume(declared, &field, &mut mount)?,
+            MountKind::Bind => files.extend(locate(scope, &field, &mut mount)),
+            MountKind::Volume if !mount.source.is_empty() => use_volume(scope, &field, &mut mount)?,
             // `group:GROUP` stands for any volume of the group and is not declared in the file.
             MountKind::Cluster if !mount.source.starts_with("group:") => {
-                mount.source.clone_from(&volume(declared, &field, &mount.source)?.name);
+                mount.source.clone_from(&volume(scope, &field, &mount.source)?.name);
             }
             MountKind::Volume | MountKind::Cluster | MountKind::Tmpfs | MountKind::Image => {}
         }
@@ -59,32 +62,32 @@ pub(super) fn read(declared: &Declared<'_>, keys: &mut Keys<'_>) -> anyhow::Resu
 
 /// Makes the source of a bind mount absolute. Returns the mount if other nodes may not have the
 /// files.
-fn locate(declared: &Declared<'_>, field: &Field<'_>, mount: &mut Mount) -> Option<ProjectFile> {
+fn locate(scope: &ProjectScope<'_>, field: &Field<'_>, mount: &mut Mount) -> Option<ProjectFile> {
     let source = field.resolve(&mount.source);
     mount.source = source.display().to_string();
-    let is_in_project = source.starts_with(declared.dir);
+    let is_in_project = source.starts_with(scope.dir);
     if is_in_project && (mount.read_only || source.is_file()) {
-        declared.use_file(&source);
+        scope.track_file(&source);
     }
     let is_on_every_host = source == Path::new("/") || SYSTEM_DIRS.iter().any(|dir| source.starts_with(dir));
-    let (target, place) = (mount.target.clone(), field.place());
-    (is_in_project || !is_on_every_host).then_some(ProjectFile { source, target, is_in_project, place })
+    let (target, location) = (mount.target.clone(), field.location());
+    (is_in_project || !is_on_every_host).then_some(ProjectFile { source, target, is_in_project, location })
 }
 
 /// Sets the name, labels and driver of a declared volume.
-fn use_volume(declared: &Declared<'_>, field: &Field<'_>, mount: &mut Mount) -> anyhow::Result<()> {
-    let volume = volume(declared, field, &mount.source)?;
+fn use_volume(scope: &ProjectScope<'_>, field: &Field<'_>, mount: &mut Mount) -> anyhow::Result<()> {
+    let volume = volume(scope, field, &mount.source)?;
     mount.source.clone_from(&volume.name);
-    if let Some(declared) = &volume.options {
+    if let Some(defaults) = &volume.options {
         let options = mount.volume_options.get_or_insert_with(VolumeOptions::default);
-        options.labels.clone_from(&declared.labels);
-        options.driver_config.clone_from(&declared.driver_config);
+        options.labels.clone_from(&defaults.labels);
+        options.driver_config.clone_from(&defaults.driver_config);
     }
     Ok(())
 }
 
-fn volume<'a>(declared: &'a Declared<'_>, field: &Field<'_>, key: &str) -> anyhow::Result<&'a Volume> {
-    let volume = declared.volumes.get(key);
+fn volume<'a>(scope: &'a ProjectScope<'_>, field: &Field<'_>, key: &str) -> anyhow::Result<&'a DeclaredVolume> {
+    let volume = scope.volumes.get(key);
     volume.ok_or_else(|| field.error_here(format_args!("undefined volume {key:?}: add it to the top-level volumes")))
 }
 
@@ -124,7 +127,7 @@ fn short_form(field: &Field<'_>) -> anyhow::Result<Mount> {
 }
 
 /// Parses the long syntax, which is a map.
-fn long_form(declared: &Declared<'_>, field: &Field<'_>) -> anyhow::Result<Mount> {
+fn long_form(scope: &ProjectScope<'_>, field: &Field<'_>) -> anyhow::Result<Mount> {
     let mut keys = field.keys()?;
     let type_name = keys.text("type")?.unwrap_or_else(|| "volume".to_owned());
     let kind = match type_name.as_str() {
@@ -160,7 +163,7 @@ fn long_form(declared: &Declared<'_>, field: &Field<'_>) -> anyhow::Result<Mount
                 });
                 keys.ignore("selinux");
                 if let Some(field) = keys.take("recursive") {
-                    declared.warn(&field, "has no effect: mounts below the source are always included");
+                    scope.warn(&field, "has no effect: mounts below the source are always included");
                 }
             }
             "volume" => {

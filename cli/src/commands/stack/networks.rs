@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use skep_api::task::{ADDRESS_OPTION, NetworkAttachmentConfig};
 
-use super::document::{Field, Keys, Kind};
-use super::scope::{DEFAULT_NETWORK, Declared, PREDEFINED_NETWORKS};
+use super::document::{Field, MapReader, YamlValue};
+use super::scope::{DEFAULT_NETWORK, PREDEFINED_NETWORKS, ProjectScope};
 
 /// A network stack that replaces the networks of the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -16,8 +16,8 @@ pub(super) enum NetworkMode {
     None,
 }
 
-/// Reads `network_mode`. `None` stands for the networks of the cluster.
-pub(super) fn mode(keys: &mut Keys<'_>) -> anyhow::Result<Option<NetworkMode>> {
+/// Reads `network_mode`. Returns `None` if the service uses the networks of the cluster.
+pub(super) fn mode(keys: &mut MapReader<'_>) -> anyhow::Result<Option<NetworkMode>> {
     let Some(field) = keys.take("network_mode") else { return Ok(None) };
     match field.text()?.as_str() {
         "host" => Ok(Some(NetworkMode::Host)),
@@ -32,19 +32,20 @@ pub(super) fn mode(keys: &mut Keys<'_>) -> anyhow::Result<Option<NetworkMode>> {
 
 /// Returns the networks of a service, sorted by name.
 pub(super) fn attachments(
-    declared: &Declared<'_>,
+    scope: &ProjectScope<'_>,
     service: &str,
-    keys: &mut Keys<'_>,
+    keys: &mut MapReader<'_>,
     mode: Option<NetworkMode>,
 ) -> anyhow::Result<Vec<NetworkAttachmentConfig>> {
     let field = keys.take("networks");
     let container_name = keys.take("container_name");
-    let own_name = container_name.as_ref().map(Field::text).transpose()?;
+    let container_alias = container_name.as_ref().map(Field::text).transpose()?;
     if let Some(field) = &container_name {
-        declared.warn(field, "other services can use this name, but the cluster names the containers of tasks");
+        scope.warn(field, "other services can use this name, but the cluster names the containers of tasks");
     }
-    // The names come from the keys that `docker compose` uses for the same purpose.
-    let names = own_name.into_iter().chain(declared.links.get(service).into_iter().flatten().cloned());
+    // As with `docker compose`, `container_name` and the aliases in `links` are DNS names of the
+    // service.
+    let names = container_alias.into_iter().chain(scope.links.get(service).into_iter().flatten().cloned());
     let names: Vec<String> = names.filter(|name| name != service).collect();
     if let Some(mode) = mode {
         if let Some(field) = field {
@@ -54,19 +55,19 @@ pub(super) fn attachments(
         return Ok(vec![NetworkAttachmentConfig { target: target.to_owned(), ..NetworkAttachmentConfig::default() }]);
     }
     let named: Vec<(String, Field<'_>)> = match field.as_ref().map(|field| (&field.node.kind, field)) {
-        Some((Kind::Map(_), field)) => {
+        Some((YamlValue::Map(_), field)) => {
             field.entries()?.into_iter().map(|(key, field)| (key.to_owned(), field)).collect()
         }
-        Some((Kind::List(_), field)) => {
+        Some((YamlValue::List(_), field)) => {
             let names = field.items()?.into_iter().map(|field| Ok((field.text()?, field)));
             names.collect::<anyhow::Result<_>>()?
         }
-        Some((Kind::Scalar(_), _)) | None => Vec::new(),
+        Some((YamlValue::Scalar(_), _)) | None => Vec::new(),
     };
-    let all = named.iter().map(|(key, field)| attachment(declared, key, field));
+    let all = named.iter().map(|(key, field)| attachment(scope, key, field));
     let mut all = all.collect::<anyhow::Result<Vec<_>>>()?;
     if all.is_empty() {
-        let target = declared.networks[DEFAULT_NETWORK].clone();
+        let target = scope.networks[DEFAULT_NETWORK].clone();
         all.push(NetworkAttachmentConfig { target, ..NetworkAttachmentConfig::default() });
     }
     for network in &mut all {
@@ -77,8 +78,8 @@ pub(super) fn attachments(
     Ok(all)
 }
 
-fn attachment(declared: &Declared<'_>, key: &str, field: &Field<'_>) -> anyhow::Result<NetworkAttachmentConfig> {
-    let target = match declared.networks.get(key) {
+fn attachment(scope: &ProjectScope<'_>, key: &str, field: &Field<'_>) -> anyhow::Result<NetworkAttachmentConfig> {
+    let target = match scope.networks.get(key) {
         Some(name) => name,
         None if PREDEFINED_NETWORKS.contains(&key) => key,
         None => {
@@ -99,7 +100,7 @@ fn attachment(declared: &Declared<'_>, key: &str, field: &Field<'_>) -> anyhow::
         }
         for key in ["gw_priority", "interface_name", "link_local_ips", "mac_address", "priority"] {
             if let Some(field) = keys.take(key) {
-                declared.warn(&field, "has no effect: the cluster sets up the network interfaces of tasks");
+                scope.warn(&field, "has no effect: the cluster sets up the network interfaces of tasks");
             }
         }
         keys.finish()?;

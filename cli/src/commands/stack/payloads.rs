@@ -8,20 +8,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use skep_engine_api::CreatedObject;
 use skep_engine_api::payload::{Payload, PayloadSpec};
 
-use super::project::Object;
+use super::project::StackObject;
 use super::small_files::FILE_LABEL;
-use super::{objects_of, services};
-use crate::client::{Client, escape, is_invalid};
-use crate::output::line;
+use super::{list_stack_objects, services};
+use crate::client::{Client, escape, is_bad_request};
+use crate::output::print_line;
 
 /// A secret or config in the cluster.
 #[derive(Clone, Debug)]
-pub(super) struct Stored {
+pub(super) struct StoredPayload {
     pub(super) id: String,
     pub(super) name: String,
 }
 
-impl Stored {
+impl StoredPayload {
     fn new(payload: &Payload) -> Self {
         Self { id: payload.id.clone(), name: payload.spec.name.clone() }
     }
@@ -39,28 +39,28 @@ pub(super) async fn ensure(
     client: &Client,
     stack: &str,
     kind: &str,
-    objects: &[Object<PayloadSpec>],
-) -> anyhow::Result<BTreeMap<String, Stored>> {
+    objects: &[StackObject<PayloadSpec>],
+) -> anyhow::Result<BTreeMap<String, StoredPayload>> {
     let mut all = BTreeMap::new();
     if objects.is_empty() {
         return Ok(all);
     }
-    let own: Vec<Payload> = objects_of(client, &format!("{kind}s"), stack).await?;
-    let own: Vec<Stored> = own.iter().map(Stored::new).collect();
-    for Object { name, request } in objects {
-        let versions = own.iter().map(|stored| (stored.version(), &stored.name));
+    let existing: Vec<Payload> = list_stack_objects(client, &format!("{kind}s"), stack).await?;
+    let existing: Vec<StoredPayload> = existing.iter().map(StoredPayload::new).collect();
+    for StackObject { name, request } in objects {
+        let versions = existing.iter().map(|stored| (stored.version(), &stored.name));
         let newest = versions.filter(|((known, _), _)| known == name).max();
         let ((_, version), newest) = newest.unwrap_or(((name, 1), name));
         let found: Option<Payload> = client.find(&format!("/{kind}s/{}", escape(newest))).await?;
         let stored = match (found, request) {
-            (Some(found), None) => Stored::new(&found),
+            (Some(found), None) => StoredPayload::new(&found),
             (None, None) => anyhow::bail!(
                 "{kind} {name} is declared as external, but could not be found: create it with 'skep {kind} create'"
             ),
             (None, Some(spec)) => create(client, kind, name, spec).await?,
             (Some(found), Some(spec)) => match update(client, kind, &found, spec).await {
-                Err(error) if is_invalid(&error) => {
-                    line(&format!("The content of {kind} {newest} has changed"))?;
+                Err(error) if is_bad_request(&error) => {
+                    print_line(&format!("The content of {kind} {newest} has changed"))?;
                     create(client, kind, &format!("{name}.{}", version + 1), spec).await?
                 }
                 updated => updated?,
@@ -71,16 +71,17 @@ pub(super) async fn ensure(
     Ok(all)
 }
 
-async fn create(client: &Client, kind: &str, name: &str, spec: &PayloadSpec) -> anyhow::Result<Stored> {
+async fn create(client: &Client, kind: &str, name: &str, spec: &PayloadSpec) -> anyhow::Result<StoredPayload> {
     let file = spec.labels.get(FILE_LABEL).map(|file| format!(" from {file}, read-only for services"));
-    line(&format!("Creating {kind} {name}{}", file.unwrap_or_default()))?;
+    print_line(&format!("Creating {kind} {name}{}", file.unwrap_or_default()))?;
     let created: CreatedObject = client.post_json(&format!("/{kind}s/create"), &named(spec, name)).await?;
-    Ok(Stored { id: created.id, name: name.to_owned() })
+    Ok(StoredPayload { id: created.id, name: name.to_owned() })
 }
 
-/// Updates the labels. Returns an error for an invalid request if the content is different.
-async fn update(client: &Client, kind: &str, found: &Payload, spec: &PayloadSpec) -> anyhow::Result<Stored> {
-    let stored = Stored::new(found);
+/// Updates the labels of a secret or config. The daemon responds with 400 Bad Request if the
+/// content differs.
+async fn update(client: &Client, kind: &str, found: &Payload, spec: &PayloadSpec) -> anyhow::Result<StoredPayload> {
+    let stored = StoredPayload::new(found);
     let path = format!("/{kind}s/{}/update?version={}", stored.id, found.version.index);
     client.update(&path, &named(spec, &stored.name)).await?;
     Ok(stored)
@@ -90,8 +91,8 @@ fn named(spec: &PayloadSpec, name: &str) -> PayloadSpec {
     PayloadSpec { name: name.to_owned(), ..spec.clone() }
 }
 
-/// Removes earlier versions, and configs for files of the project, that no service uses any more. A
-/// service can return to its previous spec, so this counts as well.
+/// Removes old versions of secrets and configs, and configs created from project files, if no
+/// service uses them. Keeps those that a rollback to a previous spec would need.
 pub(in crate::commands) async fn remove_unused(client: &Client, stack: &str) -> anyhow::Result<()> {
     let services = services(client, stack).await?;
     let specs = services.iter().flat_map(|service| [Some(&service.spec), service.previous_spec.as_ref()]).flatten();
@@ -101,15 +102,16 @@ pub(in crate::commands) async fn remove_unused(client: &Client, stack: &str) -> 
         used.extend(container.configs.iter().map(|config| config.config_id.to_string()));
     }
     for kind in ["secrets", "configs"] {
-        let found: Vec<Payload> = objects_of(client, kind, stack).await?;
-        let all: Vec<Stored> = found.iter().map(Stored::new).collect();
+        let found: Vec<Payload> = list_stack_objects(client, kind, stack).await?;
+        let all: Vec<StoredPayload> = found.iter().map(StoredPayload::new).collect();
         for (payload, stored) in found.iter().zip(&all).filter(|(_, stored)| !used.contains(&stored.id)) {
             let (name, version) = stored.version();
-            let is_replaced = all.iter().map(Stored::version).any(|(other, later)| other == name && later > version);
+            let is_replaced =
+                all.iter().map(StoredPayload::version).any(|(other, later)| other == name && later > version);
             if is_replaced || payload.spec.labels.contains_key(FILE_LABEL) {
                 match client.delete(&format!("/{kind}/{}", stored.id)).await {
-                    // A service of another stack or a volume uses it.
-                    Err(error) if is_invalid(&error) => {}
+                    // The secret or config is in use by a volume, or by a service of another stack.
+                    Err(error) if is_bad_request(&error) => {}
                     deleted => deleted?,
                 }
             }
@@ -125,7 +127,7 @@ mod tests {
     #[test]
     fn versions_are_numbered_after_the_name() {
         for (name, want) in [("shop_key", ("shop_key", 1)), ("a.12", ("a", 12)), ("key.pem", ("key.pem", 1))] {
-            assert_eq!(Stored { id: String::new(), name: name.to_owned() }.version(), want);
+            assert_eq!(StoredPayload { id: String::new(), name: name.to_owned() }.version(), want);
         }
     }
 }

@@ -5,18 +5,18 @@ use std::ops::RangeInclusive;
 
 use skep_api::port::{PortConfig, Protocol, PublishMode};
 
-use super::document::{Field, Keys};
+use super::document::{Field, MapReader};
 use super::networks::NetworkMode;
-use super::scope::Declared;
+use super::scope::ProjectScope;
 
 pub(super) fn read(
-    declared: &Declared<'_>,
-    keys: &mut Keys<'_>,
+    scope: &ProjectScope<'_>,
+    keys: &mut MapReader<'_>,
     mode: Option<NetworkMode>,
 ) -> anyhow::Result<Vec<PortConfig>> {
     let Some(field) = keys.take("ports") else { return Ok(Vec::new()) };
     if mode.is_some() {
-        declared.warn(&field, "has no effect: with network_mode, the ports of the program are not translated");
+        scope.warn(&field, "has no effect: with network_mode, ports cannot be published");
         return Ok(Vec::new());
     }
     let mut ports = Vec::new();

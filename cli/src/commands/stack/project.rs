@@ -12,9 +12,9 @@ use skep_engine_api::payload::PayloadSpec;
 use skep_engine_api::volume::VolumeCreate;
 
 use super::builds::Build;
-use super::document::{Field, Keys};
-use super::files::{Loaded, Sources};
-use super::scope::{DEFAULT_NETWORK, Declared, Settings, Volume};
+use super::document::{Field, MapReader};
+use super::files::{MergedFiles, ProjectSources};
+use super::scope::{ConversionSettings, DEFAULT_NETWORK, DeclaredVolume, ProjectScope};
 use super::service::{self, Service};
 use super::{cluster_volume, dependencies, start_order};
 
@@ -25,14 +25,14 @@ const OVERLAY: &str = "overlay";
 pub(in crate::commands) struct Project {
     /// The name of the stack.
     pub(in crate::commands) name: String,
-    pub(super) networks: Vec<Object<NetworkCreate>>,
-    pub(super) secrets: Vec<Object<PayloadSpec>>,
-    pub(super) configs: Vec<Object<PayloadSpec>>,
+    pub(super) networks: Vec<StackObject<NetworkCreate>>,
+    pub(super) secrets: Vec<StackObject<PayloadSpec>>,
+    pub(super) configs: Vec<StackObject<PayloadSpec>>,
     /// Cluster volumes. Local volumes are created by each node when a task needs them.
-    pub(super) volumes: Vec<Object<VolumeCreate>>,
+    pub(super) volumes: Vec<StackObject<VolumeCreate>>,
     /// Names of volumes that services use and that are not part of the stack.
     pub(in crate::commands) external_volumes: BTreeSet<String>,
-    /// The services to deploy. Each comes after those that it waits for.
+    /// The services to deploy. Each comes after its dependencies.
     pub(in crate::commands) services: Vec<Service>,
     /// The keys of services whose profiles are not enabled, with these profiles.
     pub(super) disabled: BTreeMap<String, Vec<String>>,
@@ -44,7 +44,7 @@ pub(in crate::commands) struct Project {
 
 /// A network, secret, config or cluster volume.
 #[derive(Debug)]
-pub(super) struct Object<T> {
+pub(super) struct StackObject<T> {
     /// Name in the cluster.
     pub(super) name: String,
     /// The request that creates the object; `None` for an external one.
@@ -52,22 +52,22 @@ pub(super) struct Object<T> {
 }
 
 /// The names of secrets or configs, by their keys in the file, and the objects.
-type Payloads = (BTreeMap<String, String>, Vec<Object<PayloadSpec>>);
+type Payloads = (BTreeMap<String, String>, Vec<StackObject<PayloadSpec>>);
 
 impl Project {
     /// Converts the content of the files after interpolation.
     pub(in crate::commands) fn read(
         stack: &str,
-        Sources { dir, environment, .. }: &Sources,
-        settings: &Settings,
-        loaded: &Loaded,
+        ProjectSources { dir, environment, .. }: &ProjectSources,
+        settings: &ConversionSettings,
+        loaded: &MergedFiles,
     ) -> anyhow::Result<Self> {
         let mut keys = Field { path: String::new(), node: &loaded.content }.keys()?;
-        // Obsolete, and replaced by the name of the stack.
+        // `version` is obsolete, and the name of the stack takes precedence over `name`.
         keys.ignore("version");
         keys.ignore("name");
         let mut project = Self { name: stack.to_owned(), ..Self::default() };
-        let mut declared = Declared {
+        let mut scope = ProjectScope {
             stack,
             dir,
             environment,
@@ -76,60 +76,61 @@ impl Project {
             secrets: BTreeMap::new(),
             configs: BTreeMap::new(),
             volumes: BTreeMap::new(),
-            completing: BTreeSet::new(),
+            awaited_jobs: BTreeSet::new(),
             links: BTreeMap::new(),
             warnings: RefCell::default(),
             files: RefCell::default(),
         };
         for (key, field) in entries(&mut keys, "networks")? {
-            let network = declared.network(key, &field)?;
-            declared.networks.insert(key.to_owned(), network.name.clone());
+            let network = scope.network(key, &field)?;
+            scope.networks.insert(key.to_owned(), network.name.clone());
             project.networks.push(network);
         }
-        (declared.secrets, project.secrets) = declared.payloads(&entries(&mut keys, "secrets")?)?;
-        (declared.configs, project.configs) = declared.payloads(&entries(&mut keys, "configs")?)?;
+        (scope.secrets, project.secrets) = scope.payloads(&entries(&mut keys, "secrets")?)?;
+        (scope.configs, project.configs) = scope.payloads(&entries(&mut keys, "configs")?)?;
         for (key, field) in entries(&mut keys, "volumes")? {
-            let volume = declared.volume(key, &field)?;
-            declared.volumes.insert(key.to_owned(), volume);
+            let volume = scope.volume(key, &field)?;
+            scope.volumes.insert(key.to_owned(), volume);
         }
         if let Some(field) = keys.take("models") {
-            declared.warn(&field, "has no effect: the cluster does not run language models");
+            scope.warn(&field, "has no effect: the cluster does not run language models");
         }
-        let is_named = declared.networks.contains_key(DEFAULT_NETWORK);
-        declared.networks.entry(DEFAULT_NETWORK.to_owned()).or_insert_with(|| format!("{stack}_{DEFAULT_NETWORK}"));
+        let is_named = scope.networks.contains_key(DEFAULT_NETWORK);
+        scope.networks.entry(DEFAULT_NETWORK.to_owned()).or_insert_with(|| format!("{stack}_{DEFAULT_NETWORK}"));
         let services = project.enabled(settings, entries(&mut keys, "services")?)?;
         keys.finish()?;
-        declared.completing = dependencies::completing(&services);
-        declared.links = dependencies::links(&services)?;
+        scope.awaited_jobs = dependencies::awaited_jobs(&services);
+        scope.links = dependencies::links(&services)?;
         for (key, field) in &services {
-            project.services.push(service::read(&declared, key, field)?);
+            project.services.push(service::read(&scope, key, field)?);
         }
-        start_order::resolve(&declared, &mut project.services, &project.disabled)?;
-        project.volumes = declared.cluster_volumes(&project.services);
-        project.external_volumes = declared.external_volumes(&project.services);
+        start_order::resolve(&scope, &mut project.services, &project.disabled)?;
+        project.volumes = scope.cluster_volumes(&project.services);
+        project.external_volumes = scope.external_volumes(&project.services);
         check_ports(&services, &project.services)?;
         let used: BTreeSet<_> = project.services.iter().flat_map(Service::networks).collect();
-        let default = &declared.networks[DEFAULT_NETWORK];
+        let default = &scope.networks[DEFAULT_NETWORK];
         if !is_named && used.contains(default.as_str()) {
             let request = NetworkCreate {
                 name: default.clone(),
                 driver: OVERLAY.to_owned(),
-                labels: declared.labelled(BTreeMap::new()),
+                labels: scope.with_stack_label(BTreeMap::new()),
                 ..NetworkCreate::default()
             };
-            project.networks.push(Object { name: default.clone(), request: Some(request) });
+            project.networks.push(StackObject { name: default.clone(), request: Some(request) });
         }
         // As in Docker, networks that no service uses are not created.
         let networks = std::mem::take(&mut project.networks).into_iter();
         project.networks = networks.filter(|network| used.contains(network.name.as_str())).collect();
-        (project.warnings, project.files) = (declared.warnings.into_inner(), declared.files.into_inner());
+        (project.warnings, project.files) = (scope.warnings.into_inner(), scope.files.into_inner());
         Ok(project)
     }
 
-    /// Returns the services whose profiles are enabled, and keeps the names of the others.
+    /// Returns the services whose profiles are enabled, and records the other services in
+    /// `disabled`.
     fn enabled<'a>(
         &mut self,
-        settings: &Settings,
+        settings: &ConversionSettings,
         services: Vec<(&'a str, Field<'a>)>,
     ) -> anyhow::Result<Vec<(&'a str, Field<'a>)>> {
         let mut enabled = Vec::new();
@@ -161,20 +162,21 @@ impl Project {
             anyhow::ensure!(is_known, "no such service: {name}");
             selected.insert(name.clone());
         }
-        // Each service comes after those that it needs.
+        // Services come after their dependencies, so one pass in reverse order also finds indirect
+        // ones.
         for service in self.services.iter().rev() {
             if selected.contains(&service.key) {
-                selected.extend(service.needs.iter().map(|need| need.service.clone()));
+                selected.extend(service.depends_on.iter().map(|dependency| dependency.service.clone()));
             }
         }
-        let (kept, others) =
+        let (retained, others) =
             std::mem::take(&mut self.services).into_iter().partition(|own| selected.contains(&own.key));
-        self.services = kept;
+        self.services = retained;
         self.disabled.extend(others.into_iter().map(|service: Service| (service.key, Vec::new())));
         Ok(())
     }
 
-    /// Sets the number of tasks of services from texts such as `web=3`.
+    /// Applies `--scale` values such as `web=3`.
     pub(in crate::commands) fn scale(&mut self, scales: &[String]) -> anyhow::Result<()> {
         for text in scales {
             let parsed = text.split_once('=').and_then(|(name, count)| Some((name, count.parse().ok()?)));
@@ -191,22 +193,21 @@ impl Project {
         Ok(())
     }
 
-    /// Uses images by their name instead of building them. Returns an error if a service names
-    /// none.
+    /// Discards all `build` sections. Returns an error if a service has `build` but no `image`.
     pub(super) fn use_existing_images(&mut self) -> anyhow::Result<()> {
         for service in &mut self.services {
             let Some(build) = service.build.take() else { continue };
-            let Build { place, is_image_named, .. } = build;
+            let Build { location, is_image_named, .. } = build;
             anyhow::ensure!(
                 is_image_named,
-                "{place}: image is missing: 'skep up' builds images, this command does not"
+                "{location}: image is missing: 'skep up' builds images, this command does not"
             );
-            self.warnings.push(format!("{place}: not built: the service uses image {}", service.image));
+            self.warnings.push(format!("{location}: not built: the service uses image {}", service.image));
         }
         Ok(())
     }
 
-    /// Returns whether a service with this name in the cluster is in the files.
+    /// Returns whether the Compose files define a service. `name` includes the prefix of the stack.
     pub(super) fn contains(&self, name: &str) -> bool {
         let key = name.strip_prefix(&format!("{}_", self.name));
         key.is_some_and(|key| self.disabled.contains_key(key) || self.services.iter().any(|own| own.key == key))
@@ -231,16 +232,16 @@ fn check_ports(fields: &[(&str, Field<'_>)], services: &[Service]) -> anyhow::Re
     Ok(())
 }
 
-fn entries<'a>(keys: &mut Keys<'a>, key: &str) -> anyhow::Result<Vec<(&'a str, Field<'a>)>> {
+fn entries<'a>(keys: &mut MapReader<'a>, key: &str) -> anyhow::Result<Vec<(&'a str, Field<'a>)>> {
     keys.take(key).map_or(Ok(Vec::new()), |field| field.entries())
 }
 
-impl Declared<'_> {
+impl ProjectScope<'_> {
     /// Returns the name of an object in the swarm, and whether the object is external.
-    fn name_of(&self, key: &str, keys: &mut Keys<'_>) -> anyhow::Result<(String, bool)> {
+    fn name_of(&self, key: &str, keys: &mut MapReader<'_>) -> anyhow::Result<(String, bool)> {
         let name = keys.text("name")?;
         let Some(external) = keys.take("external") else {
-            return Ok((name.unwrap_or_else(|| self.scoped(key)), false));
+            return Ok((name.unwrap_or_else(|| self.scoped_name(key)), false));
         };
         if let Ok(mut within) = external.keys() {
             // Old syntax: `external: {name: NAME}`.
@@ -249,22 +250,22 @@ impl Declared<'_> {
             return Ok((older.or(name).unwrap_or_else(|| key.to_owned()), true));
         }
         let is_external = external.flag()?;
-        Ok((name.unwrap_or_else(|| if is_external { key.to_owned() } else { self.scoped(key) }), is_external))
+        Ok((name.unwrap_or_else(|| if is_external { key.to_owned() } else { self.scoped_name(key) }), is_external))
     }
 
-    fn network(&self, key: &str, field: &Field<'_>) -> anyhow::Result<Object<NetworkCreate>> {
+    fn network(&self, key: &str, field: &Field<'_>) -> anyhow::Result<StackObject<NetworkCreate>> {
         let mut keys = field.keys()?;
         let (name, is_external) = self.name_of(key, &mut keys)?;
         if is_external {
             keys.finish()?;
-            return Ok(Object { name, request: None });
+            return Ok(StackObject { name, request: None });
         }
-        // On a single host, `bridge` is the driver for the same purpose.
+        // Files written for a single host use `bridge`. Its equivalent in a cluster is `overlay`.
         let driver = keys.text("driver")?.filter(|driver| driver != "bridge");
         let mut request = NetworkCreate {
             name: name.clone(),
             driver: driver.unwrap_or_else(|| OVERLAY.to_owned()),
-            labels: self.labelled(keys.labels("labels")?),
+            labels: self.with_stack_label(keys.labels("labels")?),
             options: keys.labels("driver_opts")?,
             internal: keys.flag("internal")?,
             attachable: keys.flag("attachable")?,
@@ -282,15 +283,15 @@ impl Declared<'_> {
             keys.finish()?;
         }
         keys.finish()?;
-        Ok(Object { name, request: Some(request) })
+        Ok(StackObject { name, request: Some(request) })
     }
 
-    fn volume(&self, key: &str, field: &Field<'_>) -> anyhow::Result<Volume> {
+    fn volume(&self, key: &str, field: &Field<'_>) -> anyhow::Result<DeclaredVolume> {
         let mut keys = field.keys()?;
         let (name, is_external) = self.name_of(key, &mut keys)?;
         let mut options = None;
         if !is_external {
-            let labels = self.labelled(keys.labels("labels")?);
+            let labels = self.with_stack_label(keys.labels("labels")?);
             let driver =
                 Driver { name: keys.text("driver")?.unwrap_or_default(), options: keys.labels("driver_opts")? };
             let driver_config = Some(driver).filter(|driver| *driver != Driver::default());
@@ -309,7 +310,7 @@ impl Declared<'_> {
                 cluster_volume_spec: Some(spec),
             }
         });
-        Ok(Volume { name, options, cluster })
+        Ok(DeclaredVolume { name, options, cluster })
     }
 
     /// Returns the names of external volumes that services mount.
@@ -320,17 +321,17 @@ impl Declared<'_> {
     }
 
     /// Returns the cluster volumes that services mount.
-    fn cluster_volumes(&self, services: &[Service]) -> Vec<Object<VolumeCreate>> {
+    fn cluster_volumes(&self, services: &[Service]) -> Vec<StackObject<VolumeCreate>> {
         let mounts = services.iter().flat_map(Service::mounts).filter(|mount| mount.kind == MountKind::Cluster);
         let sources: BTreeSet<&str> = mounts.map(|mount| mount.source.as_str()).collect();
-        let is_used = |volume: &&Volume| {
+        let is_used = |volume: &&DeclaredVolume| {
             let spec = volume.cluster.as_ref().and_then(|request| request.cluster_volume_spec.as_ref());
             spec.is_some_and(|spec| {
                 sources.contains(volume.name.as_str()) || sources.contains(&*format!("group:{}", spec.group))
             })
         };
         let used = self.volumes.values().filter(is_used);
-        used.map(|volume| Object { name: volume.name.clone(), request: volume.cluster.clone() }).collect()
+        used.map(|volume| StackObject { name: volume.name.clone(), request: volume.cluster.clone() }).collect()
     }
 
     /// Converts secrets or configs.
@@ -345,19 +346,19 @@ impl Declared<'_> {
     }
 
     /// Converts a secret or config.
-    fn payload(&self, key: &str, field: &Field<'_>) -> anyhow::Result<Object<PayloadSpec>> {
+    fn payload(&self, key: &str, field: &Field<'_>) -> anyhow::Result<StackObject<PayloadSpec>> {
         let mut keys = field.keys()?;
         let (name, is_external) = self.name_of(key, &mut keys)?;
         if is_external {
             keys.finish()?;
-            return Ok(Object { name, request: None });
+            return Ok(StackObject { name, request: None });
         }
         let (file, variable, content) = (keys.take("file"), keys.take("environment"), keys.text("content")?);
         let data = match (file, variable, content) {
             (Some(file), None, None) => {
                 let path = file.file_path()?;
-                self.use_file(&path);
-                file.at(std::fs::read(&path).with_context(|| format!("cannot read {}", path.display())))?
+                self.track_file(&path);
+                file.with_location(std::fs::read(&path).with_context(|| format!("cannot read {}", path.display())))?
             }
             (None, Some(variable), None) => {
                 let name = variable.text()?;
@@ -372,12 +373,12 @@ impl Declared<'_> {
         };
         let request = PayloadSpec {
             name: name.clone(),
-            labels: self.labelled(keys.labels("labels")?),
+            labels: self.with_stack_label(keys.labels("labels")?),
             data: SecretBytes::new(data),
             templating: keys.text("template_driver")?.as_deref().map(Driver::named),
         };
         keys.finish()?;
-        Ok(Object { name, request: Some(request) })
+        Ok(StackObject { name, request: Some(request) })
     }
 }
 

@@ -11,7 +11,7 @@ use skep_api::task::{Limits, PlacementPreference, ResourceRequirements, RestartC
 use skep_api::units::{ByteSize, NanoCpus};
 use skep_api::{ServiceSpec, TaskSpec};
 
-use super::document::{Field, Keys};
+use super::document::{Field, MapReader};
 
 /// The names of the service modes.
 const MODES: &str = "replicated, global, replicated-job, global-job";
@@ -20,7 +20,7 @@ const MODES: &str = "replicated, global, replicated-job, global-job";
 pub(super) fn apply_deploy(
     spec: &mut ServiceSpec,
     task: &mut TaskSpec,
-    mut keys: Keys<'_>,
+    mut keys: MapReader<'_>,
 ) -> anyhow::Result<BTreeMap<String, String>> {
     let labels = keys.labels("labels")?;
     spec.mode = mode(keys.take("mode").as_ref(), keys.take("replicas").as_ref())?;
@@ -46,14 +46,14 @@ pub(super) fn apply_deploy(
         let mut keys = field.keys()?;
         if let Some(field) = keys.take("limits") {
             let mut keys = field.keys()?;
-            let (nano_cpus, memory_bytes) = processor_and_memory(&mut keys)?;
+            let (nano_cpus, memory_bytes) = cpu_and_memory(&mut keys)?;
             let pids = keys.number("pids")?.unwrap_or_default();
             keys.finish()?;
             task.resources.limits = Some(Limits { nano_cpus, memory_bytes, pids });
         }
         if let Some(field) = keys.take("reservations") {
             let mut keys = field.keys()?;
-            let (nano_cpus, memory_bytes) = processor_and_memory(&mut keys)?;
+            let (nano_cpus, memory_bytes) = cpu_and_memory(&mut keys)?;
             let generic = keys.items("generic_resources")?;
             let generic = generic.iter().map(generic_resource).collect::<anyhow::Result<_>>()?;
             for field in keys.items("devices")? {
@@ -68,11 +68,11 @@ pub(super) fn apply_deploy(
     Ok(labels)
 }
 
-/// Applies the keys outside of `deploy` that have the same purpose.
+/// Applies `scale`, `platform` and the resource limits outside of the `deploy` section.
 pub(super) fn apply_service_keys(
     spec: &mut ServiceSpec,
     task: &mut TaskSpec,
-    keys: &mut Keys<'_>,
+    keys: &mut MapReader<'_>,
 ) -> anyhow::Result<()> {
     if let Some(field) = keys.take("scale") {
         match &mut spec.mode {
@@ -105,7 +105,7 @@ pub(super) fn apply_service_keys(
 
 /// Converts `memswap_limit` and `mem_swappiness`. In Compose files, the limit is the sum of memory
 /// and swap; in the service spec, it is only the swap.
-fn apply_swap(resources: &mut ResourceRequirements, keys: &mut Keys<'_>) -> anyhow::Result<()> {
+fn apply_swap(resources: &mut ResourceRequirements, keys: &mut MapReader<'_>) -> anyhow::Result<()> {
     resources.memory_swappiness = keys.number("mem_swappiness")?;
     let Some(field) = keys.take("memswap_limit") else { return Ok(()) };
     if field.text()? == "-1" {
@@ -154,7 +154,7 @@ fn spread(field: &Field<'_>) -> anyhow::Result<PlacementPreference> {
     Ok(PlacementPreference { spread: SpreadOver { spread_descriptor } })
 }
 
-fn processor_and_memory(keys: &mut Keys<'_>) -> anyhow::Result<(NanoCpus, ByteSize)> {
+fn cpu_and_memory(keys: &mut MapReader<'_>) -> anyhow::Result<(NanoCpus, ByteSize)> {
     let nano_cpus = keys.take("cpus").map(|field| nano_cpus(&field)).transpose()?;
     Ok((nano_cpus.unwrap_or_default(), keys.bytes("memory")?.unwrap_or_default()))
 }
@@ -179,7 +179,7 @@ fn generic_resource(field: &Field<'_>) -> anyhow::Result<GenericResource> {
     Ok(GenericResource::Discrete { kind, value })
 }
 
-/// Converts an entry of `resources.reservations.devices`. Only GPUs of NVIDIA are known.
+/// Converts an entry of `resources.reservations.devices`. Only NVIDIA GPUs are supported.
 pub(super) fn reserved_devices(field: &Field<'_>) -> anyhow::Result<Vec<DeviceMapping>> {
     let mut keys = field.keys()?;
     let driver = keys.text("driver")?;
@@ -193,7 +193,8 @@ pub(super) fn reserved_devices(field: &Field<'_>) -> anyhow::Result<Vec<DeviceMa
     gpus(field, count.as_deref().unwrap_or("all"), ids)
 }
 
-/// Returns GPUs: all, the first ones, or those with the given IDs.
+/// Returns the CDI devices for the GPUs with these `ids`, or else for the first `count` GPUs.
+/// `count` may be `all`.
 pub(super) fn gpus(field: &Field<'_>, count: &str, ids: Vec<String>) -> anyhow::Result<Vec<DeviceMapping>> {
     let names = match (ids.is_empty(), count) {
         (false, _) => ids,
@@ -219,9 +220,9 @@ fn restart_policy(field: &Field<'_>) -> anyhow::Result<RestartPolicy> {
     });
     let policy = RestartPolicy {
         condition: condition.transpose()?.unwrap_or_default(),
-        delay: keys.time("delay")?,
+        delay: keys.duration("delay")?,
         max_attempts: keys.number("max_attempts")?,
-        window: keys.time("window")?,
+        window: keys.duration("window")?,
     };
     keys.finish()?;
     Ok(policy)
@@ -243,9 +244,9 @@ fn update_config(field: &Field<'_>) -> anyhow::Result<UpdateConfig> {
     });
     let config = UpdateConfig {
         parallelism: keys.number("parallelism")?.unwrap_or(1),
-        delay: keys.time("delay")?.unwrap_or_default(),
+        delay: keys.duration("delay")?.unwrap_or_default(),
         failure_action: failure_action.transpose()?.unwrap_or_default(),
-        monitor: keys.time("monitor")?,
+        monitor: keys.duration("monitor")?,
         max_failure_ratio: keys.number("max_failure_ratio")?.unwrap_or_default(),
         order: order.transpose()?.unwrap_or_default(),
     };

@@ -18,39 +18,39 @@ pub(super) const DEFAULT_NETWORK: &str = "default";
 /// Networks that exist on every node and are not created.
 pub(super) const PREDEFINED_NETWORKS: [&str; 3] = ["host", "bridge", "none"];
 
-/// How a command reads Compose files.
+/// The settings for converting Compose files that depend on the command.
 #[derive(Clone, Debug)]
-pub(in crate::commands) struct Settings {
+pub(in crate::commands) struct ConversionSettings {
     pub(in crate::commands) default_restart: DefaultRestart,
     /// The enabled profiles. `*` stands for all.
     pub(in crate::commands) profiles: Vec<String>,
 }
 
-/// When services without a restart policy are restarted.
+/// The restart condition for services without a restart policy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::commands) enum DefaultRestart {
     /// After every exit, as in `docker stack deploy`.
     Always,
-    /// Only after failures. Programs that have done their work stay stopped, as in
-    /// `docker compose`.
+    /// Only after failures. Containers that exit with code 0 stay stopped, as in `docker compose`.
     OnFailure,
 }
 
 /// The objects that services can refer to. The maps are indexed by the keys in the file, and
 /// contain the names in the cluster.
-pub(super) struct Declared<'a> {
+pub(super) struct ProjectScope<'a> {
     pub(super) stack: &'a str,
     /// The directory of the project.
     pub(super) dir: &'a Path,
     pub(super) environment: &'a Environment,
-    pub(super) settings: &'a Settings,
+    pub(super) settings: &'a ConversionSettings,
     pub(super) networks: BTreeMap<String, String>,
     pub(super) secrets: BTreeMap<String, String>,
     pub(super) configs: BTreeMap<String, String>,
-    pub(super) volumes: BTreeMap<String, Volume>,
-    /// Services that others wait for until they have completed.
-    pub(super) completing: BTreeSet<String>,
-    /// Further names of services, from the `links` of others.
+    pub(super) volumes: BTreeMap<String, DeclaredVolume>,
+    /// Services that another service depends on with the condition
+    /// `service_completed_successfully`.
+    pub(super) awaited_jobs: BTreeSet<String>,
+    /// The aliases that `links` entries define, by the key of the linked service.
     pub(super) links: BTreeMap<String, Vec<String>>,
     pub(super) warnings: RefCell<Vec<String>>,
     pub(super) files: RefCell<Vec<PathBuf>>,
@@ -58,7 +58,7 @@ pub(super) struct Declared<'a> {
 
 /// A volume that is declared in the file.
 #[derive(Debug)]
-pub(super) struct Volume {
+pub(super) struct DeclaredVolume {
     pub(super) name: String,
     /// The labels and driver; `None` for an external volume.
     pub(super) options: Option<VolumeOptions>,
@@ -66,25 +66,25 @@ pub(super) struct Volume {
     pub(super) cluster: Option<VolumeCreate>,
 }
 
-impl Declared<'_> {
+impl ProjectScope<'_> {
     /// Adds the label of the stack.
-    pub(super) fn labelled(&self, mut labels: BTreeMap<String, String>) -> BTreeMap<String, String> {
+    pub(super) fn with_stack_label(&self, mut labels: BTreeMap<String, String>) -> BTreeMap<String, String> {
         labels.insert(NAMESPACE_LABEL.to_owned(), self.stack.to_owned());
         labels
     }
 
     /// Returns the name in the cluster of an object of this stack.
-    pub(super) fn scoped(&self, name: &str) -> String {
+    pub(super) fn scoped_name(&self, name: &str) -> String {
         format!("{}_{name}", self.stack)
     }
 
     /// Records that the project depends on the content of a file.
-    pub(super) fn use_file(&self, path: &Path) {
+    pub(super) fn track_file(&self, path: &Path) {
         self.files.borrow_mut().push(path.to_owned());
     }
 
     /// Adds a warning that begins with the position of a value.
     pub(super) fn warn(&self, field: &Field<'_>, reason: impl fmt::Display) {
-        self.warnings.borrow_mut().push(format!("{}: {reason}", field.place()));
+        self.warnings.borrow_mut().push(format!("{}: {reason}", field.location()));
     }
 }

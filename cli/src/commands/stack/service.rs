@@ -10,10 +10,10 @@ use skep_api::task::{RestartCondition, RestartPolicy};
 use skep_api::{ServiceSpec, TaskSpec};
 
 use super::builds::{self, Build};
-use super::dependencies::{self, Need};
-use super::document::{Field, Keys};
+use super::dependencies::{self, ServiceDependency};
+use super::document::{Field, MapReader};
 use super::mounts::ProjectFile;
-use super::scope::{Declared, DefaultRestart};
+use super::scope::{DefaultRestart, ProjectScope};
 use super::{container, networks, ports, scheduling};
 
 /// Keys that have no effect in a cluster, each with the reason.
@@ -48,9 +48,9 @@ const UNSUPPORTED_KEYS: [(&str, &str); 29] = [
     ("uts", "each task has its own host name"),
     ("credential_spec", "credential specs only exist on Windows"),
 ];
-/// Keys that only concern `docker compose` itself, that a cluster does not need, or that were read
-/// before.
-const NEEDLESS_KEYS: [&str; 4] = ["attach", "develop", "expose", "profiles"];
+/// Keys that are ignored without a warning: a cluster does not need them, or they are processed
+/// elsewhere.
+const IGNORED_KEYS: [&str; 4] = ["attach", "develop", "expose", "profiles"];
 /// Label with the image name as written in the file. The image in the service spec can also contain
 /// a digest.
 pub(super) const IMAGE_LABEL: &str = "com.docker.stack.image";
@@ -58,7 +58,7 @@ pub(super) const IMAGE_LABEL: &str = "com.docker.stack.image";
 /// A service of the project.
 #[derive(Debug)]
 pub(in crate::commands) struct Service {
-    /// The key in the file.
+    /// The key of the service in the Compose file, without the prefix of the stack.
     pub(in crate::commands) key: String,
     /// The image as written in the file, or the name for the image to build.
     pub(in crate::commands) image: String,
@@ -69,7 +69,7 @@ pub(in crate::commands) struct Service {
     pub(in crate::commands) spec: ServiceSpec,
     pub(super) secrets: Vec<FileReference>,
     pub(super) configs: Vec<FileReference>,
-    pub(super) needs: Vec<Need>,
+    pub(super) depends_on: Vec<ServiceDependency>,
     /// The mounts of files that may only exist on this host.
     pub(super) project_files: Vec<ProjectFile>,
 }
@@ -77,7 +77,7 @@ pub(in crate::commands) struct Service {
 /// When an image is pulled or built.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(in crate::commands) enum PullPolicy {
-    /// The default of the command.
+    /// The service has no `pull_policy`, so the command's default applies.
     #[default]
     Unset,
     Always,
@@ -109,14 +109,14 @@ impl Service {
         &self.spec.task_template.container.mounts
     }
 
-    /// Returns whether the file chooses the nodes of the service.
-    pub(super) fn is_placed(&self) -> bool {
+    /// Returns whether the service is global or has placement constraints.
+    pub(super) fn has_placement(&self) -> bool {
         let is_global = matches!(self.spec.mode, ServiceMode::Global | ServiceMode::GlobalJob);
         is_global || !self.spec.task_template.placement.constraints.is_empty()
     }
 
     /// Returns whether the service has exactly one task.
-    pub(in crate::commands) fn is_single(&self) -> bool {
+    pub(in crate::commands) fn has_single_replica(&self) -> bool {
         self.spec.mode == ServiceMode::Replicated { replicas: 1 }
     }
 
@@ -125,14 +125,14 @@ impl Service {
     }
 }
 
-pub(super) fn read(declared: &Declared<'_>, key: &str, field: &Field<'_>) -> anyhow::Result<Service> {
+pub(super) fn read(scope: &ProjectScope<'_>, key: &str, field: &Field<'_>) -> anyhow::Result<Service> {
     let mut keys = field.keys()?;
     for (key, reason) in UNSUPPORTED_KEYS {
         if let Some(field) = keys.take(key) {
-            declared.warn(&field, format_args!("has no effect: {reason}"));
+            scope.warn(&field, format_args!("has no effect: {reason}"));
         }
     }
-    for key in NEEDLESS_KEYS {
+    for key in IGNORED_KEYS {
         keys.ignore(key);
     }
     for (key, reason) in
@@ -143,53 +143,52 @@ pub(super) fn read(declared: &Declared<'_>, key: &str, field: &Field<'_>) -> any
         }
     }
     let image = keys.text("image")?.filter(|image| !image.is_empty());
-    let build = keys.take("build").map(|field| builds::read(declared, &field, image.is_some())).transpose()?;
+    let build = keys.take("build").map(|field| builds::read(scope, &field, image.is_some())).transpose()?;
     let image = match (image, &build) {
         (Some(image), _) => image,
-        (None, Some(_)) => format!("{}-{key}", declared.stack),
+        (None, Some(_)) => format!("{}-{key}", scope.stack),
         (None, None) => return Err(field.error_here("image is missing: name an image, or build one with build")),
     };
     let mode = networks::mode(&mut keys)?;
-    let mut spec = ServiceSpec { name: declared.scoped(key), ..ServiceSpec::default() };
-    let mut task = TaskSpec { container: container::read(declared, &mut keys)?, ..TaskSpec::default() };
+    let mut spec = ServiceSpec { name: scope.scoped_name(key), ..ServiceSpec::default() };
+    let mut task = TaskSpec { container: container::read(scope, &mut keys)?, ..TaskSpec::default() };
     let mut labels = BTreeMap::new();
     let deploy = keys.take("deploy");
     if let Some(deploy) = &deploy {
         labels = scheduling::apply_deploy(&mut spec, &mut task, deploy.keys()?)?;
     }
     scheduling::apply_service_keys(&mut spec, &mut task, &mut keys)?;
-    set_restart_policy(declared, key, &mut spec.mode, &mut task, &mut keys)?;
+    set_restart_policy(scope, key, &mut spec.mode, &mut task, &mut keys)?;
     labels.insert(IMAGE_LABEL.to_owned(), image.clone());
-    spec.labels = declared.labelled(labels);
+    spec.labels = scope.with_stack_label(labels);
     let endpoint = spec.endpoint_spec.get_or_insert_with(EndpointSpec::default);
-    endpoint.ports = ports::read(declared, &mut keys, mode)?;
-    task.networks = networks::attachments(declared, key, &mut keys, mode)?;
+    endpoint.ports = ports::read(scope, &mut keys, mode)?;
+    task.networks = networks::attachments(scope, key, &mut keys, mode)?;
     task.log_driver = keys.take("logging").map(|field| log_driver(&field)).transpose()?;
-    let (project_files, mounts) = super::mounts::read(declared, &mut keys)?;
+    let (project_files, mounts) = super::mounts::read(scope, &mut keys)?;
     task.container.mounts.extend(mounts);
-    let secrets = references(&mut keys, "secrets", &declared.secrets)?;
-    let configs = references(&mut keys, "configs", &declared.configs)?;
-    let needs = dependencies::read(&mut keys)?;
+    let secrets = references(&mut keys, "secrets", &scope.secrets)?;
+    let configs = references(&mut keys, "configs", &scope.configs)?;
+    let depends_on = dependencies::read(&mut keys)?;
     let pull_policy = keys.take("pull_policy").map(|field| pull_policy(&field)).transpose()?.unwrap_or_default();
     keys.finish()?;
     task.container.image.clone_from(&image);
     spec.task_template = Arc::new(task);
-    field.at(spec.validate().map_err(Into::into))?;
-    Ok(Service { key: key.to_owned(), image, pull_policy, build, spec, secrets, configs, needs, project_files })
+    field.with_location(spec.validate().map_err(Into::into))?;
+    Ok(Service { key: key.to_owned(), image, pull_policy, build, spec, secrets, configs, depends_on, project_files })
 }
 
-/// Sets the restart policy from `restart`, unless `deploy` contains one.
-///
-/// A service that others wait for until it has completed becomes a job.
+/// Sets the restart policy from `restart`, unless `deploy` contains one. A service becomes a job if
+/// another service depends on its completion.
 fn set_restart_policy(
-    declared: &Declared<'_>,
+    scope: &ProjectScope<'_>,
     key: &str,
     mode: &mut ServiceMode,
     task: &mut TaskSpec,
-    keys: &mut Keys<'_>,
+    keys: &mut MapReader<'_>,
 ) -> anyhow::Result<()> {
     let restart = keys.take("restart").map(|field| restart_policy(&field)).transpose()?;
-    let is_job = declared.completing.contains(key) && *mode == ServiceMode::default();
+    let is_job = scope.awaited_jobs.contains(key) && *mode == ServiceMode::default();
     if is_job {
         *mode = ServiceMode::ReplicatedJob { max_concurrent: 1, total_completions: 1 };
     }
@@ -197,7 +196,7 @@ fn set_restart_policy(
         return Ok(());
     }
     let with = |condition| RestartPolicy { condition, ..RestartPolicy::default() };
-    task.restart_policy = match (restart, declared.settings.default_restart) {
+    task.restart_policy = match (restart, scope.settings.default_restart) {
         (Some(restart), _) => Some(restart),
         (None, _) if is_job => Some(with(RestartCondition::None)),
         (None, DefaultRestart::Always) => None,
@@ -209,7 +208,8 @@ fn set_restart_policy(
 /// Converts the `restart` key of a service to a restart policy for tasks.
 fn restart_policy(field: &Field<'_>) -> anyhow::Result<RestartPolicy> {
     let text = field.text()?;
-    let (policy, most) = text.split_once(':').map_or((text.as_str(), None), |(policy, most)| (policy, Some(most)));
+    let (policy, attempts) =
+        text.split_once(':').map_or((text.as_str(), None), |(policy, attempts)| (policy, Some(attempts)));
     let condition = match policy {
         "no" | "false" | "none" => RestartCondition::None,
         "always" | "unless-stopped" => RestartCondition::Any,
@@ -220,8 +220,8 @@ fn restart_policy(field: &Field<'_>) -> anyhow::Result<RestartPolicy> {
             )));
         }
     };
-    let invalid = |most| field.error_here(format_args!("invalid number of restart attempts {most:?}"));
-    let max_attempts = most.map(|most| most.parse().map_err(|_| invalid(most))).transpose()?;
+    let invalid = |attempts| field.error_here(format_args!("invalid number of restart attempts {attempts:?}"));
+    let max_attempts = attempts.map(|attempts| attempts.parse().map_err(|_| invalid(attempts))).transpose()?;
     Ok(RestartPolicy { condition, max_attempts, ..RestartPolicy::default() })
 }
 
@@ -246,7 +246,11 @@ fn log_driver(field: &Field<'_>) -> anyhow::Result<Driver> {
 
 /// Reads the `secrets` or `configs` of a service. `known` maps the keys in the file to names in the
 /// cluster.
-fn references(keys: &mut Keys<'_>, kind: &str, known: &BTreeMap<String, String>) -> anyhow::Result<Vec<FileReference>> {
+fn references(
+    keys: &mut MapReader<'_>,
+    kind: &str,
+    known: &BTreeMap<String, String>,
+) -> anyhow::Result<Vec<FileReference>> {
     let items = keys.items(kind)?;
     let mut references = items.iter().map(|field| reference(field, kind, known)).collect::<anyhow::Result<Vec<_>>>()?;
     references.sort_by(|a, b| a.name.cmp(&b.name));

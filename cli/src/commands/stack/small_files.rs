@@ -17,12 +17,12 @@ use skep_api::container::{FileTarget, Mount, MountKind, TmpfsOptions};
 use skep_engine_api::payload::PayloadSpec;
 
 use super::mounts::ProjectFile;
-use super::project::{Object, Project};
+use super::project::{Project, StackObject};
 use super::scope::NAMESPACE_LABEL;
 use super::service::{FileReference, Service};
 
 /// The maximum number of files of one mount that become configs.
-const COUNT_MAX: usize = 100;
+const FILES_PER_MOUNT_MAX: usize = 100;
 /// Label of configs that were created for a file, with its path.
 pub(super) const FILE_LABEL: &str = "skep.file";
 /// The number of characters of the content's hash in the name of a config.
@@ -30,15 +30,15 @@ const HASH_LEN: usize = 16;
 
 /// The nodes that may need the files of a project.
 #[derive(Clone, Debug, Default)]
-pub(in crate::commands) struct Destination {
+pub(in crate::commands) struct FileDistribution {
     /// Whether this host is the only node.
-    pub(in crate::commands) is_only_here: bool,
-    /// The node of this host, for services that need files which are only here. `None` if such
-    /// services may run on all nodes.
-    pub(in crate::commands) own_node: Option<String>,
-    /// Files that services could write to since an earlier deployment: names of services, with the
-    /// targets of the mounts. They stay on this host, because they may contain data.
-    pub(in crate::commands) written: BTreeSet<(String, String)>,
+    pub(in crate::commands) is_only_node: bool,
+    /// The ID of this host's node, to which services are constrained if they need local files.
+    /// `None` adds no constraints.
+    pub(in crate::commands) local_node: Option<String>,
+    /// The writable bind mounts of the previous deployment, as service name and target path. Their
+    /// files stay on this host, because they may contain data.
+    pub(in crate::commands) previous_writable_binds: BTreeSet<(String, String)>,
 }
 
 /// A file that becomes a config.
@@ -49,19 +49,19 @@ struct SmallFile {
 
 impl Project {
     /// Replaces mounts of small files by configs, unless the only node has the files anyway.
-    pub(in crate::commands) fn distribute_files(&mut self, to: &Destination) -> anyhow::Result<()> {
+    pub(in crate::commands) fn distribute_files(&mut self, to: &FileDistribution) -> anyhow::Result<()> {
         let mut services = std::mem::take(&mut self.services);
         for service in &mut services {
-            let is_placed = service.is_placed();
-            let mut room = CONFIG_LEN_MAX;
+            let has_placement = service.has_placement();
+            let mut remaining_bytes = CONFIG_LEN_MAX;
             for file in std::mem::take(&mut service.project_files) {
                 file.check()?;
-                match read(service, &file, &mut room, to) {
-                    Ok(small) if !to.is_only_here => self.replace_mount(service, &file, small)?,
-                    Err(reason) if !to.is_only_here => self.keep_mount(service, &file, &reason, is_placed, to),
+                match read(service, &file, &mut remaining_bytes, to) {
+                    Ok(small) if !to.is_only_node => self.replace_mount(service, &file, small)?,
+                    Err(reason) if !to.is_only_node => self.keep_mount(service, &file, &reason, has_placement, to),
                     small => {
-                        use_own_files(service, &file, is_placed, to);
-                        small.into_iter().flatten().for_each(|small| restart_after_change(service, &file, &small));
+                        pin_to_local_node(service, &file, has_placement, to);
+                        small.into_iter().flatten().for_each(|small| add_hash_label(service, &file, &small));
                     }
                 }
             }
@@ -93,7 +93,7 @@ impl Project {
                 let labels = labels.map(|(key, value)| (key.to_owned(), value)).into();
                 let data = SecretBytes::new(small.content);
                 let spec = PayloadSpec { name: name.clone(), labels, data, templating: None };
-                self.configs.push(Object { name: name.clone(), request: Some(spec) });
+                self.configs.push(StackObject { name: name.clone(), request: Some(spec) });
             }
             service.configs.push(FileReference { name, target: small.target });
         }
@@ -106,21 +106,21 @@ impl Project {
         service: &mut Service,
         file: &ProjectFile,
         reason: &anyhow::Error,
-        is_placed: bool,
-        to: &Destination,
+        has_placement: bool,
+        to: &FileDistribution,
     ) {
-        let (place, source, key) = (&file.place, file.source.display(), &service.key);
-        let warning = match (&to.own_node, file.is_in_project) {
-            (Some(_), true) => format!("{place}: service {key} can only run on this node, as {source} {reason:#}"),
-            (Some(_), false) if !is_placed => format!(
-                "{place}: service {key} can only run on this node, as others may not have {source}: if they do, choose \
+        let (location, source, key) = (&file.location, file.source.display(), &service.key);
+        let warning = match (&to.local_node, file.is_in_project) {
+            (Some(_), true) => format!("{location}: service {key} can only run on this node, as {source} {reason:#}"),
+            (Some(_), false) if !has_placement => format!(
+                "{location}: service {key} can only run on this node, as others may not have {source}: if they do, choose \
                  nodes with deploy.placement"
             ),
-            _ => format!("{place}: every node that runs service {key} must have {source}"),
+            _ => format!("{location}: every node that runs service {key} must have {source}"),
         };
         self.warnings.push(warning);
-        if file.is_in_project || !is_placed {
-            use_own_files(service, file, is_placed, to);
+        if file.is_in_project || !has_placement {
+            pin_to_local_node(service, file, has_placement, to);
         }
     }
 }
@@ -134,7 +134,7 @@ impl ProjectFile {
         ensure!(
             !self.is_in_project || !is_file || self.source.exists(),
             "{}: {} does not exist: create it first",
-            self.place,
+            self.location,
             self.source.display()
         );
         Ok(())
@@ -149,13 +149,13 @@ impl SmallFile {
     }
 }
 
-/// Makes a service run on this host, also when the cluster gets other nodes. Creates the source of
-/// the mount if it does not exist.
-fn use_own_files(service: &mut Service, file: &ProjectFile, is_placed: bool, to: &Destination) {
-    let Some(node) = &to.own_node else { return };
+/// Constrains a service to this host, so that it stays here when nodes are added. Creates the
+/// source of the mount if it does not exist.
+fn pin_to_local_node(service: &mut Service, file: &ProjectFile, has_placement: bool, to: &FileDistribution) {
+    let Some(node) = &to.local_node else { return };
     let constraint = format!("node.id=={node}");
     let constraints = &mut service.task_mut().placement.constraints;
-    if (file.is_in_project || !is_placed) && !constraints.contains(&constraint) {
+    if (file.is_in_project || !has_placement) && !constraints.contains(&constraint) {
         constraints.push(constraint);
     }
     if !file.source.exists() {
@@ -164,9 +164,9 @@ fn use_own_files(service: &mut Service, file: &ProjectFile, is_placed: bool, to:
     }
 }
 
-/// Makes the next deployment restart the service if the content of a file has changed. Programs
-/// notice changes in directories themselves.
-fn restart_after_change(service: &mut Service, file: &ProjectFile, small: &SmallFile) {
+/// Adds a label with the hash of a mounted file, so that a deployment restarts the service if the
+/// file has changed. Does nothing for mounted directories.
+fn add_hash_label(service: &mut Service, file: &ProjectFile, small: &SmallFile) {
     if file.target == small.target.name {
         let label = format!("{FILE_LABEL}:{}", file.target);
         service.task_mut().container.labels.insert(label, small.hash());
@@ -174,51 +174,57 @@ fn restart_after_change(service: &mut Service, file: &ProjectFile, small: &Small
 }
 
 /// Reads the files of a mount. The error says why they cannot become configs.
-fn read(service: &Service, file: &ProjectFile, room: &mut usize, to: &Destination) -> anyhow::Result<Vec<SmallFile>> {
+fn read(
+    service: &Service,
+    file: &ProjectFile,
+    remaining_bytes: &mut usize,
+    to: &FileDistribution,
+) -> anyhow::Result<Vec<SmallFile>> {
     ensure!(file.is_in_project, "is not in the directory of the project");
     ensure!(file.source.exists(), "does not exist yet");
     let metadata = fs::metadata(&file.source).context("cannot be read")?;
     let is_read_only = service.mounts().iter().any(|mount| mount.target == file.target && mount.read_only);
-    // Everything that the service writes to a directory in memory would be lost.
+    // The directory would become a tmpfs, so everything that the service writes to it would be
+    // lost.
     ensure!(
         !metadata.is_dir() || is_read_only,
         "is a directory that the service can write to (add :ro if it only reads, or use a volume)"
     );
     ensure!(
-        is_read_only || !to.written.contains(&(service.name().to_owned(), file.target.clone())),
+        is_read_only || !to.previous_writable_binds.contains(&(service.name().to_owned(), file.target.clone())),
         "may contain data of the service (add :ro if it only reads the file)"
     );
-    let (mut found, mut left) = (Vec::new(), *room);
+    let (mut found, mut left) = (Vec::new(), *remaining_bytes);
     collect(&file.source, &metadata, &file.target, &mut found, &mut left)?;
     ensure!(!found.is_empty() && (metadata.is_dir() || metadata.len() > 0), "is empty");
     ensure!(
         is_read_only || !found.iter().any(|file| file.content.contains(&0)),
         "is a binary file that the service can write to (add :ro if it only reads)"
     );
-    *room = left;
+    *remaining_bytes = left;
     Ok(found)
 }
 
-/// Adds a file, or all files of a directory, to `found`. Reduces `room` by their size in bytes.
+/// Adds a file, or all files of a directory, to `found`. Reduces `remaining_bytes` by their size in bytes.
 fn collect(
     path: &Path,
     metadata: &Metadata,
     target: &str,
     found: &mut Vec<SmallFile>,
-    room: &mut usize,
+    remaining_bytes: &mut usize,
 ) -> anyhow::Result<()> {
     if metadata.is_dir() {
         for entry in fs::read_dir(path).context("cannot be read")? {
             let entry = entry?;
-            let below = format!("{}/{}", target.trim_end_matches('/'), entry.file_name().to_string_lossy());
-            collect(&entry.path(), &entry.metadata()?, &below, found, room)?;
+            let child = format!("{}/{}", target.trim_end_matches('/'), entry.file_name().to_string_lossy());
+            collect(&entry.path(), &entry.metadata()?, &child, found, remaining_bytes)?;
         }
         return Ok(());
     }
     ensure!(metadata.is_file(), "contains links or other special files");
-    let left = usize::try_from(metadata.len()).ok().and_then(|len| room.checked_sub(len));
-    *room = left.with_context(|| format!("is larger than {} KiB", CONFIG_LEN_MAX.div_ceil(1024)))?;
-    ensure!(found.len() < COUNT_MAX, "contains more than {COUNT_MAX} files");
+    let left = usize::try_from(metadata.len()).ok().and_then(|len| remaining_bytes.checked_sub(len));
+    *remaining_bytes = left.with_context(|| format!("is larger than {} KiB", CONFIG_LEN_MAX.div_ceil(1024)))?;
+    ensure!(found.len() < FILES_PER_MOUNT_MAX, "contains more than {FILES_PER_MOUNT_MAX} files");
     let mut content = fs::read(path).context("cannot be read")?;
     if content.is_empty() {
         // A config cannot be empty.

@@ -4,19 +4,19 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
-use super::files::Sources;
+use super::files::ProjectSources;
 use super::project::Project;
-use super::scope::{DefaultRestart, Settings};
-use super::small_files::Destination;
+use super::scope::{ConversionSettings, DefaultRestart};
+use super::small_files::FileDistribution;
 
 /// Reads a project from the files in a directory.
 fn read_in(dir: &Path, profiles: &[&str]) -> Result<Project, String> {
-    let settings = Settings {
+    let settings = ConversionSettings {
         default_restart: DefaultRestart::OnFailure,
         profiles: profiles.iter().map(|&name| name.to_owned()).collect(),
     };
     let read = || {
-        let sources = Sources::open(&[dir.join("compose.yaml")], &[])?;
+        let sources = ProjectSources::open(&[dir.join("compose.yaml")], &[])?;
         Project::read("shop", &sources, &settings, &sources.load(true)?)
     };
     read().map_err(|error: anyhow::Error| format!("{error:#}"))
@@ -44,7 +44,7 @@ fn check(key: &str, pointer: &str, want: &Value) {
 }
 
 #[test]
-fn mistakes_that_the_cluster_would_refuse_are_found_in_the_file() {
+fn invalid_names_and_port_conflicts_are_rejected_before_deployment() {
     for (services, want) in [
         ("{web.api: {image: a}}", "compose.yaml:1: services.web.api: "),
         ("{a: {image: a, ports: ['80:80']}, b: {image: a, ports: ['80:81']}}", "port 80 is also published by service"),
@@ -55,7 +55,7 @@ fn mistakes_that_the_cluster_would_refuse_are_found_in_the_file() {
 }
 
 #[test]
-fn keys_of_a_single_host_apply_to_the_cluster() {
+fn single_host_compose_keys_are_converted() {
     check("platform: linux/arm64/v8", "/Placement/Platforms", &json!([{"OS": "linux", "Architecture": "arm64"}]));
     check(
         "mem_limit: 64m, cpus: 0.5, pids_limit: 9",
@@ -121,7 +121,7 @@ fn keys_without_effect_are_reported_with_the_reason() {
 }
 
 #[test]
-fn other_names_of_services_become_aliases() {
+fn links_and_container_names_become_aliases() {
     let text = "services:
   web: {image: a, links: ['db:database', cache]}
   db: {image: a, container_name: shop-db}
@@ -199,9 +199,13 @@ fn small_files_become_configs_if_other_nodes_need_them() {
         std::fs::write(path(name), text).unwrap();
     }
     let mut project = read_in(dir.path(), &[]).unwrap();
-    let own_node = Some("n1".to_owned());
+    let local_node = Some("n1".to_owned());
     project
-        .distribute_files(&Destination { is_only_here: false, own_node: own_node.clone(), ..Destination::default() })
+        .distribute_files(&FileDistribution {
+            is_only_node: false,
+            local_node: local_node.clone(),
+            ..FileDistribution::default()
+        })
         .unwrap();
     let web = &project.services[0];
     let files: Vec<&str> = web.configs.iter().map(|config| config.target.name.as_str()).collect();
@@ -218,19 +222,22 @@ fn small_files_become_configs_if_other_nodes_need_them() {
     assert!(warnings.contains("as others may not have /srv/x"), "{warnings}");
 
     let mut project = read_in(dir.path(), &[]).unwrap();
-    project.distribute_files(&Destination { is_only_here: true, own_node, ..Destination::default() }).unwrap();
+    project
+        .distribute_files(&FileDistribution { is_only_node: true, local_node, ..FileDistribution::default() })
+        .unwrap();
     assert_eq!((project.services[0].mounts().len(), project.configs.len()), (5, 0), "one node has all files");
     let labels = spec(&project, "web")["TaskTemplate"]["ContainerSpec"]["Labels"].clone();
     assert!(labels.get("skep.file:/etc/site.conf").is_some(), "a change of the file restarts the service: {labels}");
     std::fs::remove_file(path("site.conf")).unwrap();
     let mut project = read_in(dir.path(), &[]).unwrap();
-    let missing = project.distribute_files(&Destination::default()).unwrap_err().to_string();
+    let missing = project.distribute_files(&FileDistribution::default()).unwrap_err().to_string();
     assert!(missing.contains("compose.yaml:4: services.web.volumes[0]: ") && missing.contains("does not exist"));
 }
 
 #[test]
-fn services_only_stay_on_this_node_if_nothing_else_is_declared() {
-    let destination = Destination { is_only_here: false, own_node: Some("n1".to_owned()), ..Destination::default() };
+fn bind_mounts_pin_only_services_without_placement() {
+    let destination =
+        FileDistribution { is_only_node: false, local_node: Some("n1".to_owned()), ..FileDistribution::default() };
     let check = |keys: &str, want: &Value, warning: &str| {
         let mut project =
             read(&format!("services: {{web: {{image: a, volumes: ['/srv/x:/x'], {keys}}}}}"), &[]).unwrap();

@@ -10,7 +10,7 @@ use skep_engine_api::swarm::Swarm;
 
 use crate::client::Client;
 use crate::commands::values::nanos;
-use crate::output::line;
+use crate::output::print_line;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -60,7 +60,7 @@ pub(super) async fn run(client: &Client, args: CaArgs) -> anyhow::Result<()> {
 }
 
 fn show(swarm: &Swarm) -> anyhow::Result<()> {
-    line(swarm.tls_info.trust_root.trim_end())
+    print_line(swarm.tls_info.trust_root.trim_end())
 }
 
 /// Waits until all nodes have a certificate of the new root CA and trust it.
@@ -71,7 +71,7 @@ async fn wait(client: &Client, quiet: bool) -> anyhow::Result<()> {
     loop {
         let swarm: Swarm = client.get("/swarm").await?;
         let nodes: Vec<Node> = client.get("/nodes").await?;
-        let progress = Progress::new(&swarm, &nodes);
+        let progress = RotationProgress::new(&swarm, &nodes);
         bar.set_length(nodes.len() as u64);
         bar.set_position((nodes.len() - progress.pending) as u64);
         bar.set_message(progress.blocked_by.clone());
@@ -88,7 +88,7 @@ async fn wait(client: &Client, quiet: bool) -> anyhow::Result<()> {
 }
 
 /// The progress of a root CA rotation.
-struct Progress {
+struct RotationProgress {
     in_progress: bool,
     /// Number of nodes that do not have a certificate of the new root CA yet or, after the
     /// rotation, do not trust it yet.
@@ -97,13 +97,13 @@ struct Progress {
     blocked_by: String,
 }
 
-impl Progress {
+impl RotationProgress {
     fn new(swarm: &Swarm, nodes: &[Node]) -> Self {
         let (wanted, in_progress) = (&swarm.tls_info, swarm.root_rotation_in_progress);
         let is_pending = |node: &&Node| {
-            let own = &node.description.tls_info;
-            own.cert_issuer_public_key != wanted.cert_issuer_public_key
-                || (!in_progress && own.trust_root != wanted.trust_root)
+            let actual = &node.description.tls_info;
+            actual.cert_issuer_public_key != wanted.cert_issuer_public_key
+                || (!in_progress && actual.trust_root != wanted.trust_root)
         };
         let pending: Vec<_> = nodes.iter().filter(is_pending).collect();
         let down = pending.iter().filter(|node| !node.is_ready());
@@ -152,12 +152,12 @@ mod tests {
             node("n3", "down", "old", "old"),
             node("n4", "ready", "new", "older"),
         ];
-        let progress = Progress::new(&swarm(true), &nodes);
+        let progress = RotationProgress::new(&swarm(true), &nodes);
         assert_eq!((progress.pending, progress.in_progress), (2, true));
         assert_eq!(
             progress.blocked_by,
             "waiting for nodes that are down: n3 (start them, or remove them with 'skep node rm')"
         );
-        assert_eq!(Progress::new(&swarm(false), &nodes).pending, 3);
+        assert_eq!(RotationProgress::new(&swarm(false), &nodes).pending, 3);
     }
 }

@@ -10,11 +10,11 @@ use skep_engine_api::task::Task;
 
 use crate::client::Client;
 use crate::commands::stack::services;
-use crate::output::{aligned, socket};
+use crate::output::{print_aligned, socket};
 
 /// Ports of well-known programs that do not speak HTTP.
-const OTHER_PROTOCOLS: [u16; 14] = [21, 22, 25, 53, 389, 1433, 1883, 3306, 5432, 5672, 6379, 9092, 11211, 27017];
-const HTTPS: [u16; 2] = [443, 8443];
+const NON_HTTP_PORTS: [u16; 14] = [21, 22, 25, 53, 389, 1433, 1883, 3306, 5432, 5672, 6379, 9092, 11211, 27017];
+const HTTPS_PORTS: [u16; 2] = [443, 8443];
 
 pub(super) async fn print(client: &Client, stack: &str) -> anyhow::Result<()> {
     let info: Info = client.get("/info").await?;
@@ -25,16 +25,16 @@ pub(super) async fn print(client: &Client, stack: &str) -> anyhow::Result<()> {
         for port in service.endpoint.ports.iter().filter(|port| port.protocol == Protocol::Tcp) {
             let hosts = match port.publish_mode {
                 PublishMode::Ingress => BTreeSet::from([info.swarm.node_addr.clone()]),
-                PublishMode::Host => hosts_of(client, &service.id).await?,
+                PublishMode::Host => node_addresses(client, &service.id).await?,
             };
             rows.extend(hosts.iter().map(|host| vec![short.to_owned(), address(port, host)]));
         }
     }
-    aligned(&rows)
+    print_aligned(&rows)
 }
 
 /// Returns the addresses of the nodes that run a service.
-async fn hosts_of(client: &Client, service: &str) -> anyhow::Result<BTreeSet<String>> {
+async fn node_addresses(client: &Client, service: &str) -> anyhow::Result<BTreeSet<String>> {
     let (tasks, nodes): (Vec<Task>, Vec<Node>) = (client.get("/tasks").await?, client.get("/nodes").await?);
     let running = tasks.iter().filter(|task| task.service_id == service && task.status.state == TaskState::Running);
     let hosts = running.filter_map(|task| nodes.iter().find(|node| node.id == task.node_id));
@@ -45,8 +45,8 @@ fn address(port: &PortConfig, host: &str) -> String {
     let host = port.host_ip.filter(|ip| !ip.is_unspecified()).map_or_else(|| host.to_owned(), |ip| ip.to_string());
     let socket = socket(&host, &port.published_port.to_string());
     match port.target_port {
-        target if OTHER_PROTOCOLS.contains(&target) => socket,
-        target if HTTPS.contains(&target) => format!("https://{socket}"),
+        target if NON_HTTP_PORTS.contains(&target) => socket,
+        target if HTTPS_PORTS.contains(&target) => format!("https://{socket}"),
         _ => format!("http://{socket}"),
     }
 }

@@ -1,4 +1,5 @@
-//! Prepares services as `docker compose` does: pulls their images, and keeps the volumes of the images.
+//! Prepares services as `docker compose` does: pulls their images, and makes the volumes that
+//! images declare persistent.
 
 use skep_api::container::{Mount, MountKind, VolumeOptions};
 use skep_api::service::DependencyCondition;
@@ -10,10 +11,10 @@ use crate::commands::image;
 use crate::commands::stack::project::Project;
 use crate::commands::stack::scope::NAMESPACE_LABEL;
 use crate::commands::stack::service::{PullPolicy, Service};
-use crate::output::line;
+use crate::output::print_line;
 
-/// Pulls images that this node does not have. Gives the volumes of the images names, because tasks
-/// would otherwise start with new, empty ones after each update.
+/// Pulls images that this node does not have. Adds named volumes for their `VOLUME` instructions,
+/// because tasks would otherwise get new, empty volumes after each update.
 pub(super) async fn prepare_images(client: &Client, project: &mut Project) -> anyhow::Result<()> {
     let stack = project.name.clone();
     let dependencies = project.services.iter().flat_map(|service| &service.spec.depends_on);
@@ -28,7 +29,7 @@ pub(super) async fn prepare_images(client: &Client, project: &mut Project) -> an
         let path = format!("/images/{}/json", service.image);
         let mut found: Option<Image> = client.find(&path).await?;
         if found.is_none() && service.pull_policy != PullPolicy::Never {
-            line(&format!("Pulling image {}", service.image))?;
+            print_line(&format!("Pulling image {}", service.image))?;
             match image::pull_for_run(client, &service.image, "", true).await {
                 Ok(()) => found = client.find(&path).await?,
                 Err(error) => eprintln!("warning: {error:#}"),
@@ -42,7 +43,7 @@ pub(super) async fn prepare_images(client: &Client, project: &mut Project) -> an
                 service.name()
             );
         }
-        if let Some(image) = found.filter(|_| service.is_single()) {
+        if let Some(image) = found.filter(|_| service.has_single_replica()) {
             // The `VOLUME` instructions of the Dockerfile.
             add_volumes(&stack, service, image.config.volumes.into_keys());
         }
@@ -74,7 +75,8 @@ fn add_volumes(stack: &str, service: &mut Service, targets: impl Iterator<Item =
     }
 }
 
-/// Returns an error if an external volume does not exist. An empty one would take its place.
+/// Returns an error if an external volume does not exist. Without this check, the node would create
+/// an empty volume.
 pub(super) async fn check_external_volumes(client: &Client, project: &Project) -> anyhow::Result<()> {
     if project.external_volumes.is_empty() {
         return Ok(());

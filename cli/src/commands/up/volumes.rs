@@ -13,15 +13,15 @@ use crate::commands::stack::project::Project;
 use crate::commands::stack::scope::NAMESPACE_LABEL;
 use crate::commands::stack::service::Service;
 use crate::commands::stack::services;
-use crate::output::line;
+use crate::output::print_line;
 
 /// How long a volume may stay in use after the tasks have stopped.
-const RELEASE_LIMIT: Duration = Duration::from_secs(10);
-const RETRY_PAUSE: Duration = Duration::from_millis(200);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Returns the names of the volumes that belong to a stack: those of its services in the cluster,
 /// and those in its files.
-pub(super) async fn of_stack(
+pub(super) async fn stack_volume_names(
     client: &Client,
     stack: &str,
     project: Option<&Project>,
@@ -29,26 +29,26 @@ pub(super) async fn of_stack(
     let services = services(client, stack).await?;
     let deployed = services.iter().flat_map(|service| &service.spec.task_template.container.mounts);
     let declared = project.into_iter().flat_map(|project| &project.services).flat_map(Service::mounts);
-    let is_own = |mount: &&Mount| {
+    let is_candidate = |mount: &&Mount| {
         let labels = mount.volume_options.as_ref().map(|options| &options.labels);
         let is_labelled = labels.and_then(|labels| labels.get(NAMESPACE_LABEL)).is_some_and(|name| name == stack);
         is_labelled || mount.kind == MountKind::Cluster
     };
-    Ok(deployed.chain(declared).filter(is_own).map(|mount| mount.source.clone()).collect())
+    Ok(deployed.chain(declared).filter(is_candidate).map(|mount| mount.source.clone()).collect())
 }
 
 /// Removes volumes from this node. Returns whether there were any, or an error if some remain on
 /// other nodes.
 pub(super) async fn remove(client: &Client, stack: &str, names: &BTreeSet<String>) -> anyhow::Result<bool> {
     let (info, nodes): (Info, Vec<Node>) = (client.get("/info").await?, client.get("/nodes").await?);
-    let own = nodes.iter().find(|node| node.id == info.swarm.node_id).map(|node| &node.description.hostname);
+    let local_hostname = nodes.iter().find(|node| node.id == info.swarm.node_id).map(|node| &node.description.hostname);
     let found: VolumeList = client.get("/volumes?nodes=all").await?;
-    let own_volumes = found.volumes.iter().filter(|volume| belongs_to_stack(volume, stack, names));
+    let stack_volumes = found.volumes.iter().filter(|volume| belongs_to_stack(volume, stack, names));
     let (mut found_any, mut remaining) = (false, String::new());
-    for Volume { name, node, .. } in own_volumes {
+    for Volume { name, node, .. } in stack_volumes {
         found_any = true;
         match node {
-            Some(node) if Some(node) != own => {
+            Some(node) if Some(node) != local_hostname => {
                 remaining += &format!("\n  on node {node}: skep volume rm {name}");
             }
             Some(_) | None => remove_one(client, name).await?,
@@ -66,12 +66,12 @@ fn belongs_to_stack(volume: &Volume, stack: &str, names: &BTreeSet<String>) -> b
 }
 
 async fn remove_one(client: &Client, name: &str) -> anyhow::Result<()> {
-    line(&format!("Removing volume {name}"))?;
-    let deadline = Instant::now() + RELEASE_LIMIT;
+    print_line(&format!("Removing volume {name}"))?;
+    let deadline = Instant::now() + RELEASE_TIMEOUT;
     loop {
         match client.delete(&format!("/volumes/{}", escape(name))).await {
             Err(error) if Instant::now() >= deadline => return Err(error),
-            Err(_) => tokio::time::sleep(RETRY_PAUSE).await,
+            Err(_) => tokio::time::sleep(RETRY_DELAY).await,
             Ok(_) => return Ok(()),
         }
     }

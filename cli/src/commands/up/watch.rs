@@ -1,4 +1,4 @@
-//! Notices changes to the files of an application.
+//! Detects changes to the files of an application, for `skep up --watch`.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -8,25 +8,26 @@ use std::time::Duration;
 
 use skep_api::container::MountKind;
 
-use crate::commands::stack::files::Loaded;
+use crate::commands::stack::files::MergedFiles;
 use crate::commands::stack::project::Project;
 
-/// Interval between two looks at the files. After a change, they must stay the same for this long.
-const INTERVAL: Duration = Duration::from_millis(500);
+/// Interval for polling the files. A change is reported once the files have been stable for one
+/// interval.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The files that an application is built from.
 #[derive(Debug)]
-pub(super) struct Watched {
+pub(super) struct WatchedFiles {
     /// Files, and directories with all files in them.
     paths: BTreeSet<PathBuf>,
     /// Paths that are left out, such as the data of services.
     excluded: BTreeSet<PathBuf>,
-    /// The state of the files that was used last.
-    built: u64,
+    /// The fingerprint of the files at the last deployment.
+    last_fingerprint: u64,
 }
 
-impl Watched {
-    pub(super) fn new(loaded: &Loaded, project: &Project) -> Self {
+impl WatchedFiles {
+    pub(super) fn new(loaded: &MergedFiles, project: &Project) -> Self {
         let mut paths: BTreeSet<PathBuf> = loaded.files.iter().chain(&project.files).cloned().collect();
         let mut excluded = BTreeSet::new();
         for service in &project.services {
@@ -35,33 +36,35 @@ impl Watched {
             if let Some(build) = &service.build {
                 let context = &build.context;
                 excluded.insert(context.join(".git"));
-                // Only names are recognized. Other patterns would only save time.
+                // Only literal paths in `.dockerignore` are excluded. Files that match wildcards
+                // cause an unnecessary but harmless build.
                 let ignored = skep_builder::ignored_patterns(context, ".dockerignore").unwrap_or_default();
                 excluded.extend(ignored.iter().map(|name| context.join(name)));
                 paths.insert(context.clone());
             }
         }
-        let mut watched = Self { paths, excluded, built: 0 };
-        watched.built = watched.state();
+        let mut watched = Self { paths, excluded, last_fingerprint: 0 };
+        watched.last_fingerprint = watched.fingerprint();
         watched
     }
 
-    /// Waits until the files differ from those that were used last, and stay the same for a moment.
+    /// Waits until the files have changed since the last deployment, and have been stable for one
+    /// interval.
     pub(super) async fn changed(&mut self) {
-        let mut last = self.built;
+        let mut last = self.last_fingerprint;
         loop {
-            tokio::time::sleep(INTERVAL).await;
-            let state = self.state();
-            if state == last && state != self.built {
-                self.built = state;
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let fingerprint = self.fingerprint();
+            if fingerprint == last && fingerprint != self.last_fingerprint {
+                self.last_fingerprint = fingerprint;
                 return;
             }
-            last = state;
+            last = fingerprint;
         }
     }
 
     /// Returns a hash of the names, sizes and modification times of all files.
-    fn state(&self) -> u64 {
+    fn fingerprint(&self) -> u64 {
         let mut hasher = DefaultHasher::new();
         self.paths.iter().for_each(|path| self.add(path, &mut hasher));
         hasher.finish()
@@ -95,14 +98,14 @@ mod tests {
         fs::create_dir_all(dir.path().join("data")).unwrap();
         write("src/deep/a", "1");
         let (paths, excluded) = (BTreeSet::from([dir.path().to_owned()]), BTreeSet::from([dir.path().join("data")]));
-        let watched = Watched { paths, excluded, built: 0 };
-        let before = watched.state();
+        let watched = WatchedFiles { paths, excluded, last_fingerprint: 0 };
+        let before = watched.fingerprint();
         write("data/rows", "x");
-        assert_eq!(watched.state(), before);
+        assert_eq!(watched.fingerprint(), before);
         write("src/deep/a", "12");
-        let after = watched.state();
+        let after = watched.fingerprint();
         assert_ne!(after, before);
         write("src/b", "");
-        assert_ne!(watched.state(), after);
+        assert_ne!(watched.fingerprint(), after);
     }
 }

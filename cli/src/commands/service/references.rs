@@ -7,18 +7,18 @@ use skep_engine_api::network::Network;
 use skep_engine_api::payload::Payload;
 
 use crate::client::{Client, escape};
-use crate::commands::values::{choice, fields, replace, to_map};
+use crate::commands::values::{fields, parse_enum, replace, to_map};
 
 pub(super) fn publish(text: &str) -> anyhow::Result<PortConfig> {
-    let wrong =
+    let invalid =
         || anyhow::anyhow!("invalid port {text:?}: use a value such as 8080:80 or target=80,published=8080,mode=host");
-    let number = |text: &str| text.parse::<u16>().map_err(|_| wrong());
+    let number = |text: &str| text.parse::<u16>().map_err(|_| invalid());
     let (mut port, published) = if text.contains('=') {
         let fields = fields(text);
         let port = PortConfig {
-            target_port: number(fields.get("target").ok_or_else(wrong)?)?,
-            protocol: choice("protocol", fields.get("protocol").unwrap_or(&"tcp"))?,
-            publish_mode: choice("mode", fields.get("mode").unwrap_or(&"ingress"))?,
+            target_port: number(fields.get("target").ok_or_else(invalid)?)?,
+            protocol: parse_enum("protocol", fields.get("protocol").unwrap_or(&"tcp"))?,
+            publish_mode: parse_enum("mode", fields.get("mode").unwrap_or(&"ingress"))?,
             ..PortConfig::default()
         };
         (port, fields.get("published").copied().unwrap_or("0"))
@@ -26,14 +26,14 @@ pub(super) fn publish(text: &str) -> anyhow::Result<PortConfig> {
         // The short form publishes through the routing mesh.
         let (ports, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
         let (published, target) = ports.rsplit_once(':').unwrap_or(("0", ports));
-        let (target_port, protocol) = (number(target)?, choice("protocol", protocol)?);
+        let (target_port, protocol) = (number(target)?, parse_enum("protocol", protocol)?);
         (PortConfig { target_port, protocol, ..PortConfig::default() }, published)
     };
-    // 8080 or 127.0.0.1:8080.
+    // The published port may include an address: 8080 or 127.0.0.1:8080.
     let (address, published) = published.rsplit_once(':').unwrap_or(("", published));
     port.published_port = number(published)?;
     if !address.is_empty() {
-        port.host_ip = Some(address.parse().map_err(|_| wrong())?);
+        port.host_ip = Some(address.parse().map_err(|_| invalid())?);
     }
     Ok(port)
 }
@@ -67,14 +67,14 @@ pub(super) async fn find_network(client: &Client, name: &str) -> anyhow::Result<
 }
 
 /// A secret or config that a service uses.
-pub(super) struct Reference {
+pub(super) struct PayloadReference {
     pub(super) id: String,
     pub(super) name: String,
     pub(super) file: FileTarget,
 }
 
 /// Parses a `--secret` or `--config` value, and resolves the name to its ID. `kind` is `secret` or `config`.
-pub(super) async fn reference(client: &Client, kind: &str, text: &str) -> anyhow::Result<Reference> {
+pub(super) async fn reference(client: &Client, kind: &str, text: &str) -> anyhow::Result<PayloadReference> {
     let fields = if text.contains('=') { fields(text) } else { [("source", text)].into() };
     let first = |names: &[&str]| names.iter().find_map(|name| fields.get(name)).copied();
     let name =
@@ -91,7 +91,7 @@ pub(super) async fn reference(client: &Client, kind: &str, text: &str) -> anyhow
         file.mode = u32::from_str_radix(mode, 8)
             .map_err(|_| anyhow::anyhow!("invalid {kind} {text:?}: mode must be an octal number such as 0400"))?;
     }
-    Ok(Reference { id, name: name.to_owned(), file })
+    Ok(PayloadReference { id, name: name.to_owned(), file })
 }
 
 #[cfg(test)]
@@ -109,8 +109,8 @@ mod tests {
         let local = publish("127.0.0.1:8080:80").unwrap();
         assert_eq!((local.host_ip, local.published_port), (Some(Ipv4Addr::LOCALHOST), 8080));
         assert_eq!(publish("target=80,published=127.0.0.1:8080").unwrap().host_ip, Some(Ipv4Addr::LOCALHOST));
-        for wrong in ["web", "x:80", "1.2.3:80:80", "published=80", "80/http"] {
-            assert!(publish(wrong).is_err(), "{wrong}");
+        for invalid in ["web", "x:80", "1.2.3:80:80", "published=80", "80/http"] {
+            assert!(publish(invalid).is_err(), "{invalid}");
         }
     }
 }

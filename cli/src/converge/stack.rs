@@ -11,38 +11,39 @@ use skep_api::port::Protocol;
 use skep_engine_api::service::Service;
 use skep_engine_api::task::Task;
 
-use super::{Observed, WaitArgs, assess};
+use super::{ServiceObservation, WaitArgs, assess};
 use crate::client::Client;
 use crate::commands::logs::for_each_frame;
 use crate::commands::values::duration;
-use crate::output::{Filters, line};
+use crate::output::{Filters, print_line};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// A service counts as failed after this many failures if none of its tasks runs, which takes about
-/// 20 s if they fail at once. The cluster keeps restarting it.
+/// A service without running tasks counts as failed after this many task failures: about 20 s if
+/// tasks fail immediately. The cluster keeps restarting them.
 const FAILURES_MAX: usize = 4;
-/// How long a service must run without changes if its tasks are checked.
-const STABLE_IF_CHECKED: Duration = Duration::from_secs(1);
+/// The maximum monitor period for a service with a health check or a published TCP port.
+const CHECKED_MONITOR_PERIOD: Duration = Duration::from_secs(1);
 /// The number of lines of a failed task's log that are printed.
 const LOG_LINES: u32 = 20;
 
-/// The services of a stack. Created before they are deployed, to know which tasks are new.
+/// Waits for the services of a stack to converge. Must be created before the deployment, so that it
+/// can tell new tasks from old ones.
 #[derive(Debug)]
-pub(crate) struct Group {
+pub(crate) struct StackWaiter {
     /// Selects the stack's services and tasks.
     filters: Filters,
-    /// Part of the services' names that is not shown.
+    /// The prefix `STACK_`, which is removed from service names in the output.
     prefix: String,
     /// IDs of tasks from before the deployment.
-    earlier: BTreeSet<String>,
+    old_task_ids: BTreeSet<String>,
 }
 
-/// The progress of a service towards its declared state.
+/// The progress of a service towards its desired state.
 #[derive(Default)]
-struct Progress {
-    /// Since when no further change is expected.
+struct ServiceProgress {
+    /// The time since which no further change of the service is expected.
     settled_since: Option<Instant>,
-    /// Whether the service is as declared.
+    /// Whether the service has converged.
     is_done: bool,
     /// Whether failed tasks are not restarted.
     has_given_up: bool,
@@ -53,13 +54,13 @@ struct Progress {
     state: String,
 }
 
-impl Group {
-    /// `label` selects the services of the stack.
+impl StackWaiter {
+    /// Records the existing tasks of the stack that `label` selects.
     pub(crate) async fn open(client: &Client, label: &str, prefix: &str) -> anyhow::Result<Self> {
-        let filters = Filters::one("label", label);
-        let mut group = Self { filters, prefix: prefix.to_owned(), earlier: BTreeSet::new() };
+        let filters = Filters::single("label", label);
+        let mut group = Self { filters, prefix: prefix.to_owned(), old_task_ids: BTreeSet::new() };
         let tasks: Vec<Task> = group.list(client, "tasks").await?;
-        group.earlier = tasks.into_iter().map(|task| task.id).collect();
+        group.old_task_ids = tasks.into_iter().map(|task| task.id).collect();
         Ok(group)
     }
 
@@ -71,41 +72,41 @@ impl Group {
     /// tasks fail.
     ///
     /// Returns an error if a service keeps failing, if its update fails, or after `--timeout`.
-    pub(crate) async fn wait(&self, client: &Client, services: &[String], how: &WaitArgs) -> anyhow::Result<()> {
-        let timeout = how.timeout.as_deref().map(duration).transpose()?;
+    pub(crate) async fn wait(&self, client: &Client, services: &[String], options: &WaitArgs) -> anyhow::Result<()> {
+        let timeout = options.timeout.as_deref().map(duration).transpose()?;
         let timeout = timeout.map(|timeout| Duration::from_nanos(timeout.unsigned_abs()));
         let start = Instant::now();
-        let mut board = Board::new(how, services.iter().map(|name| self.short(name)))?;
-        let mut all: BTreeMap<&str, Progress> =
-            services.iter().map(|name| (name.as_str(), Progress::default())).collect();
+        let mut display = ProgressDisplay::new(options, services.iter().map(|name| self.short_name(name)))?;
+        let mut all: BTreeMap<&str, ServiceProgress> =
+            services.iter().map(|name| (name.as_str(), ServiceProgress::default())).collect();
         loop {
             let found: Vec<Service> = self.list(client, "services").await?;
             let tasks: Vec<Task> = self.list(client, "tasks").await?;
-            let is_late = timeout.is_some_and(|timeout| start.elapsed() >= timeout);
+            let has_timed_out = timeout.is_some_and(|timeout| start.elapsed() >= timeout);
             for service in &found {
                 let name = service.spec.name.as_str();
                 let Some(progress) = all.get_mut(name) else { continue };
-                let own: Vec<&Task> = tasks.iter().filter(|task| task.service_id == service.id).collect();
-                let mut observed = assess(name, service, &own, how);
-                if observed.incomplete.is_empty() && is_checked(service) {
-                    observed.monitor = observed.monitor.min(STABLE_IF_CHECKED);
+                let service_tasks: Vec<&Task> = tasks.iter().filter(|task| task.service_id == service.id).collect();
+                let mut observed = assess(name, service, &service_tasks, options);
+                if observed.incomplete_reason.is_empty() && has_readiness_check(service) {
+                    observed.monitor = observed.monitor.min(CHECKED_MONITOR_PERIOD);
                 }
-                let failed = self.update(progress, &own, &observed);
-                board.show(self.short(name), &progress.state);
+                let failed = self.update(progress, &service_tasks, &observed);
+                display.show(self.short_name(name), &progress.state);
                 for task in &failed {
-                    board.print(&format!("{} failed: {}", self.short(name), task.status.error));
+                    display.print(&format!("{} failed: {}", self.short_name(name), task.status.error));
                 }
-                let late =
-                    (is_late && !progress.is_done).then(|| format!("service {name} is not ready: {}", progress.state));
-                let reason = failure(name, progress, &observed).or(late);
-                let newest = own.iter().max_by_key(|task| task.created_at);
+                let timeout_error = (has_timed_out && !progress.is_done)
+                    .then(|| format!("service {name} is not ready: {}", progress.state));
+                let reason = failure(name, progress, &observed).or(timeout_error);
+                let newest = service_tasks.iter().max_by_key(|task| task.created_at);
                 let task = failed.last().or_else(|| newest.filter(|_| reason.is_some()));
                 // A rejected task has no log.
                 if let Some(task) =
                     task.filter(|task| !progress.has_shown_log && task.status.state != TaskState::Rejected)
                 {
                     progress.has_shown_log = true;
-                    board.print_log(client, &task.id).await;
+                    display.print_log(client, &task.id).await;
                 }
                 if let Some(reason) = reason {
                     anyhow::bail!("{reason}");
@@ -118,20 +119,24 @@ impl Group {
         }
     }
 
-    /// Updates what is known about a service. Returns the tasks that have failed since the last
-    /// call.
-    fn update<'a>(&self, progress: &mut Progress, tasks: &[&'a Task], observed: &Observed) -> Vec<&'a Task> {
-        let is_new = |id: &String| observed.failed_ids.contains(id) && !self.earlier.contains(id);
+    /// Updates the progress of a service. Returns the tasks that have failed since the last call.
+    fn update<'a>(
+        &self,
+        progress: &mut ServiceProgress,
+        tasks: &[&'a Task],
+        observed: &ServiceObservation,
+    ) -> Vec<&'a Task> {
+        let is_new = |id: &String| observed.failed_ids.contains(id) && !self.old_task_ids.contains(id);
         let mut is_first = |id: &String| is_new(id) && progress.failures.insert(id.clone());
         let failed = tasks.iter().filter(|task| is_first(&task.id)).copied().collect();
         let is_unchanged = || {
             let mut running = tasks.iter().filter(|task| task.status.state == TaskState::Running);
-            running.all(|task| self.earlier.contains(&task.id))
+            running.all(|task| self.old_task_ids.contains(&task.id))
         };
         let since =
             if observed.settled { *progress.settled_since.get_or_insert_with(Instant::now) } else { Instant::now() };
         let is_stable = observed.settled && since.elapsed() >= observed.monitor;
-        let is_complete = observed.incomplete.is_empty();
+        let is_complete = observed.incomplete_reason.is_empty();
         progress.is_done = is_complete && (is_stable || observed.settled && is_unchanged());
         progress.has_given_up = !is_complete && is_stable;
         if !observed.settled {
@@ -141,21 +146,21 @@ impl Group {
         failed
     }
 
-    fn short<'a>(&self, name: &'a str) -> &'a str {
+    fn short_name<'a>(&self, name: &'a str) -> &'a str {
         name.strip_prefix(&self.prefix).unwrap_or(name)
     }
 }
 
-/// Returns whether running tasks have proved that they work: with a health check, or by listening
-/// on a published port.
-fn is_checked(service: &Service) -> bool {
+/// Returns whether tasks must pass a readiness check before they count as running: a health check,
+/// or listening on a published TCP port.
+fn has_readiness_check(service: &Service) -> bool {
     let check = service.spec.task_template.container.healthcheck.as_ref();
     check.and_then(|check| check.test.first()).is_some_and(|kind| kind != "NONE")
         || service.endpoint.ports.iter().any(|port| port.protocol == Protocol::Tcp)
 }
 
 /// Returns an error message if a service has failed.
-fn failure(name: &str, progress: &Progress, observed: &Observed) -> Option<String> {
+fn failure(name: &str, progress: &ServiceProgress, observed: &ServiceObservation) -> Option<String> {
     let keeps_failing = progress.failures.len() >= FAILURES_MAX && observed.running == 0;
     let last = observed.failures.last().map(String::as_str).unwrap_or_default();
     match &observed.failure {
@@ -167,9 +172,9 @@ fn failure(name: &str, progress: &Progress, observed: &Observed) -> Option<Strin
 }
 
 /// Describes the state of a service.
-fn describe(is_done: bool, observed: &Observed) -> String {
-    let Observed { is_job, running, finished, desired, waiting_reason, .. } = observed;
-    let is_complete = observed.settled && observed.incomplete.is_empty();
+fn describe(is_done: bool, observed: &ServiceObservation) -> String {
+    let ServiceObservation { is_job, running, finished, desired, waiting_reason, .. } = observed;
+    let is_complete = observed.settled && observed.incomplete_reason.is_empty();
     match (is_complete, is_done) {
         (true, _) if *is_job || (*finished > 0 && finished == desired) => "finished".to_owned(),
         (true, true) => "running".to_owned(),
@@ -182,16 +187,16 @@ fn describe(is_done: bool, observed: &Observed) -> String {
 
 /// Shows the state of each service: on a terminal with one line per service, otherwise with one
 /// line per change.
-struct Board {
+struct ProgressDisplay {
     is_quiet: bool,
     name_len: usize,
     bars: Option<MultiProgress>,
     rows: BTreeMap<String, (ProgressBar, String)>,
 }
 
-impl Board {
-    fn new<'a>(how: &WaitArgs, services: impl Iterator<Item = &'a str>) -> anyhow::Result<Self> {
-        let bars = (!how.quiet && std::io::stderr().is_terminal()).then(MultiProgress::new);
+impl ProgressDisplay {
+    fn new<'a>(options: &WaitArgs, services: impl Iterator<Item = &'a str>) -> anyhow::Result<Self> {
+        let bars = (!options.quiet && std::io::stderr().is_terminal()).then(MultiProgress::new);
         let style = ProgressStyle::with_template("{spinner} {wide_msg}")?.tick_chars("⠋⠙⠹⠸⠼⠴⠦⠧⠇⠏✔");
         let row = |name: &str| {
             let bar = bars.as_ref().map_or_else(ProgressBar::hidden, |bars| bars.add(ProgressBar::new_spinner()));
@@ -200,7 +205,7 @@ impl Board {
         };
         let rows: BTreeMap<_, _> = services.map(row).collect();
         let name_len = rows.keys().map(|name| name.chars().count()).max().unwrap_or(0);
-        Ok(Self { is_quiet: how.quiet, name_len, bars, rows })
+        Ok(Self { is_quiet: options.quiet, name_len, bars, rows })
     }
 
     fn show(&mut self, service: &str, state: &str) {
@@ -217,8 +222,8 @@ impl Board {
             _ => bar.set_message(text.clone()),
         }
         if self.bars.is_none() && !self.is_quiet {
-            // Fails only if nobody reads the output, which ends the program.
-            drop(line(&text));
+            // Progress output is best effort.
+            drop(print_line(&text));
         }
     }
 
@@ -233,7 +238,7 @@ impl Board {
         drop(for_each_frame(client, &path, print).await);
     }
 
-    /// Prints a message above the states.
+    /// Prints a message above the progress lines.
     fn print(&self, text: &str) {
         match &self.bars {
             _ if self.is_quiet => {}
@@ -255,15 +260,15 @@ mod tests {
 
     use super::*;
 
-    /// Returns the state of a service with one replica and these tasks: their states, and whether
-    /// each should run. Time does not matter.
+    /// Returns whether a service with one replica has converged, and its status text. `tasks`
+    /// contains the state of each task and whether it should run. The monitor period is zero.
     fn state(condition: RestartCondition, tasks: &[(TaskState, bool)]) -> (bool, String) {
         let mut service = Service { id: "s".into(), ..Service::default() };
         service.spec.name = "shop_web".into();
         let restart_policy = Some(RestartPolicy { condition, ..RestartPolicy::default() });
         service.spec.task_template = Arc::new(TaskSpec { restart_policy, ..TaskSpec::default() });
-        let task = |(index, &(state, is_wanted)): (usize, &(TaskState, bool))| {
-            let desired_state = if is_wanted { Running } else { Shutdown };
+        let task = |(index, &(state, should_run)): (usize, &(TaskState, bool))| {
+            let desired_state = if should_run { Running } else { Shutdown };
             let mut task = Task { id: index.to_string(), slot: 1, desired_state, ..Task::default() };
             task.status.state = state;
             task.status.error = if state == Failed { "exit 1".into() } else { String::new() };
@@ -272,9 +277,9 @@ mod tests {
         let tasks: Vec<Task> = tasks.iter().enumerate().map(task).collect();
         let tasks: Vec<&Task> = tasks.iter().collect();
         let observed = assess("shop_web", &service, &tasks, &WaitArgs::default());
-        let observed = Observed { monitor: Duration::ZERO, ..observed };
-        let group = Group { filters: Filters::default(), prefix: "shop_".into(), earlier: BTreeSet::new() };
-        let mut progress = Progress::default();
+        let observed = ServiceObservation { monitor: Duration::ZERO, ..observed };
+        let group = StackWaiter { filters: Filters::default(), prefix: "shop_".into(), old_task_ids: BTreeSet::new() };
+        let mut progress = ServiceProgress::default();
         group.update(&mut progress, &tasks, &observed);
         (progress.is_done, failure("shop_web", &progress, &observed).unwrap_or(progress.state))
     }
