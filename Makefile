@@ -1,7 +1,7 @@
-# `make help` lists the targets. Everything sets itself up: only a Rust toolchain is needed.
+# `make help` lists the targets. They install their own dependencies, except for the Rust toolchain.
 
 TARGET := $(shell rustc -vV | sed -n 's/^host: //p')
-# Asked for when it is needed: `scripts/bootstrap` has to bring it first.
+# `scripts/libdir` runs inside the recipe, after `scripts/bootstrap` has installed libseccomp.
 STATIC := LIBSECCOMP_LINK_TYPE=static LIBSECCOMP_LIB_PATH="$$(scripts/libdir)" \
 	RUSTFLAGS="-C target-feature=+crt-static -C relocation-model=static"
 
@@ -12,7 +12,7 @@ SECONDS ?= 60
 
 .PHONY: help build dist try-readme demo test soak fuzz grpc format dependencies lint bench clean
 
-help: ## Show this
+help: ## List the targets
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 14
 
 build: ## Build the static release binary: target/release/skep
@@ -35,13 +35,13 @@ demo: ## Show a cluster of three hosts on this machine
 	cargo build --locked --package skep
 	@scripts/as-root target/debug/skep demo
 
-test: ## Run every test (those on real hosts need root)
+test: ## Run all tests (system tests require root)
 	@scripts/bootstrap test
 	cargo build --locked --workspace --all-targets
 	@# System tests mostly wait, so two of them run per processor.
 	@SKEP_BENCH_TINY=1 RUST_TEST_THREADS=$$((2 * $$(nproc))) BOLERO_RANDOM_SEED=1 scripts/as-root cargo test --locked --workspace --all-targets --no-fail-fast
 
-soak: ## Search for rare faults, for hours: make soak SEED=1000
+soak: ## Run randomized tests for several hours: make soak SEED=1000
 	@scripts/bootstrap test
 	SKEP_TEST_SEED=$(SEED) SKEP_TEST_RUNS=500 cargo test --locked --release --package skep-raft-store power_cuts
 	cargo run --locked --release --package skep-simulation -- --seed $(SEED) --count 100000
@@ -50,7 +50,7 @@ fuzz: ## Search for inputs that break parsers: make fuzz SECONDS=60 (per target)
 	@scripts/bootstrap fuzz
 	scripts/fuzz $(SECONDS)
 
-grpc: ## Generate the gRPC code again, after a change to a .proto file
+grpc: ## Regenerate the gRPC code after a change to a .proto file
 	cargo run --locked --manifest-path scripts/generate-grpc/Cargo.toml --target-dir target/generate-grpc
 	sha256sum $(PROTO) > scripts/generate-grpc/sources.sha256
 
@@ -64,12 +64,12 @@ dependencies: ## Check licences, duplicate versions and security advisories of d
 lint: format dependencies ## Check format and lints, warnings as errors
 	cargo clippy --locked --workspace --all-targets -- -D warnings
 
-bench: ## Measure; figures stand in docs/PERFORMANCE.md
+bench: ## Run the benchmarks (see docs/PERFORMANCE.md)
 	@scripts/bootstrap bench
 	cargo bench --locked --package skep-scheduler --package skep-overlay-net --bench place --bench many_services
 	$(MAKE) build
 	cargo build --locked --release --package skep-chaos-tests
 	@SKEP_BIN=$(CURDIR)/target/release/skep scripts/as-root target/release/bench
 
-clean: ## Remove what was built
+clean: ## Remove build artifacts
 	cargo clean

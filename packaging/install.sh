@@ -4,13 +4,13 @@
 #   curl -fsSL https://github.com/skep/skep/releases/latest/download/install.sh | sh
 #
 # Options follow "sh -s --":
-#   --from PLACE     directory, or URL of a directory, with the release's files
+#   --from SOURCE    directory, or URL of a directory, with the release's files
 #   --uninstall      removes Skep, and asks before it deletes data
-# All others go to "skep setup", for example --as-docker.
+# All other options are passed to "skep setup", for example --as-docker.
 set -eu
 
 URL=https://github.com/skep/skep/releases/latest/download
-# Verifies releases. Filled in when a release is built.
+# The public key for verifying the release signature. scripts/dist fills it in.
 PUBLIC_KEY=''
 
 fail() {

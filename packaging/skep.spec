@@ -2,7 +2,7 @@
 Name: skep
 Version: %{skep_version}
 Release: 1
-Summary: Container engine and cluster manager that speaks Docker's API
+Summary: Container engine and cluster manager compatible with the Docker API
 License: Apache-2.0
 URL: https://github.com/skep/skep
 AutoReqProv: no
