@@ -20,6 +20,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use nix::sys::socket::{setsockopt, sockopt};
 use quinn::crypto::rustls::{HandshakeData, QuicClientConfig, QuicServerConfig};
 use quinn::{ClientConfig, Connection, Endpoint, RecvStream, SendStream, ServerConfig, TransportConfig};
 use skep_api::{Extensible, NodeId, TaskId, Timestamp, encoding};
@@ -41,6 +42,7 @@ use skep_log_drivers::{LogLine, Stream as LogSource};
 /// The ALPN protocol for requests that only managers may make.
 const ALPN: &[u8] = b"skep-bulk/1";
 const FRAME_LEN_MAX: usize = 16 << 20;
+const SOCKET_BUFFER_LEN: usize = 4 << 20;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -135,8 +137,7 @@ impl BulkEndpoint {
         let config = QuicServerConfig::try_from(tls.members_server_config(&[ALPN, images::ALPN])?)?;
         let mut config = ServerConfig::with_crypto(Arc::new(config));
         config.transport_config(transport());
-        let endpoint =
-            Endpoint::server(config, addr).map_err(|error| anyhow::anyhow!("cannot listen on {addr}/udp: {error}"))?;
+        let endpoint = bind(config, addr).map_err(|error| anyhow::anyhow!("cannot listen on {addr}/udp: {error}"))?;
         let bulk = Self {
             endpoint,
             tls,
@@ -377,6 +378,16 @@ impl BulkEndpoint {
         send.finish()?;
         read_frame(&mut recv, FRAME_LEN_MAX).await
     }
+}
+
+/// Creates an endpoint with a large receive buffer. The kernel's default drops packets when several
+/// nodes send layers at the same time.
+fn bind(config: ServerConfig, addr: SocketAddr) -> std::io::Result<Endpoint> {
+    let socket = UdpSocket::bind(addr)?;
+    if let Err(error) = setsockopt(&socket, sockopt::RcvBufForce, &SOCKET_BUFFER_LEN) {
+        tracing::debug!(%error, "cannot enlarge the receive buffer for bulk traffic");
+    }
+    Endpoint::new(quinn::EndpointConfig::default(), Some(config), socket, Arc::new(quinn::TokioRuntime))
 }
 
 fn transport() -> Arc<TransportConfig> {

@@ -152,6 +152,10 @@ impl BulkEndpoint {
                 if let Some(data) = data {
                     self.images.rate_limiter.wait(data.len(), self.engine.image_upload_rate()).await;
                     write_frame(send, &data).await?;
+                    // The piece is only buffered so far. Keep the permit until the peer has received it.
+                    send.finish()?;
+                    send.stopped().await?;
+                    return Ok(());
                 }
             }
         }
