@@ -39,6 +39,8 @@ use images::ImageTraffic;
 use skep_log_drivers::reader::LogOptions;
 use skep_log_drivers::{LogLine, Stream as LogSource};
 
+/// UDP port for bulk traffic: Raft snapshots, task logs and images.
+pub const BULK_PORT: u16 = 7946;
 /// The ALPN protocol for requests that only managers may make.
 const ALPN: &[u8] = b"skep-bulk/1";
 const FRAME_LEN_MAX: usize = 16 << 20;
@@ -358,7 +360,7 @@ impl BulkEndpoint {
     async fn connect_to_manager(&self, addr: &str, protocol: &[u8]) -> anyhow::Result<Connection> {
         let control: SocketAddr =
             tokio::net::lookup_host(addr).await?.next().ok_or_else(|| anyhow::anyhow!("host not found"))?;
-        self.connect(SocketAddr::new(control.ip(), crate::membership::BULK_PORT), "swarm-manager", protocol).await
+        self.connect(SocketAddr::new(control.ip(), BULK_PORT), "swarm-manager", protocol).await
     }
 
     async fn push_snapshot(

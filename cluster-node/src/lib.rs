@@ -8,8 +8,8 @@
 mod bulk;
 mod membership;
 
-pub use bulk::{FetchImageRequest, FetchProgress, LogQuery, find_container};
+pub use bulk::{BULK_PORT, FetchImageRequest, FetchProgress, LogQuery, find_container};
 pub use membership::{
-    ActiveNode, BULK_PORT, CONTROL_PORT, DATA_PATH_PORT, Inactive, InitRequest, JoinRequest, Swarm, SwarmConfig,
-    SwarmError, SwarmEvent,
+    ActiveNode, CONTROL_PORT, DATA_PATH_PORT, Inactive, InitRequest, JoinRequest, Swarm, SwarmConfig, SwarmError,
+    SwarmEvent,
 };

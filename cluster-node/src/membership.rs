@@ -40,10 +40,10 @@ pub use join::JoinRequest;
 use locking::LOCK_FILE;
 use state::NodeStateFile;
 
+use crate::bulk::BULK_PORT;
+
 /// TCP port for control traffic.
 pub const CONTROL_PORT: u16 = 2377;
-/// UDP port for bulk traffic: Raft snapshots, task logs and images.
-pub const BULK_PORT: u16 = 7946;
 pub const DATA_PATH_PORT: u16 = 4789;
 
 /// Timeout for unmounting volumes when the node leaves the cluster.

@@ -25,7 +25,7 @@ use crate::platform::Platform;
 use crate::pull_error::PullError;
 pub use crate::registry::config::{Proxies, RegistryConfig};
 use crate::registry::{Access, RegistryClient, RegistryError};
-use crate::sharing::PartialLayers;
+use crate::sharing::partial::PartialLayers;
 use crate::store::{ConfigBlob, Image, ImageStore};
 
 /// A progress message about one layer, or about the whole image.

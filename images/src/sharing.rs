@@ -12,7 +12,7 @@
 //! including nodes that are still downloading the same layer.
 
 mod download;
-mod partial;
+pub(crate) mod partial;
 mod pieces;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,7 +34,7 @@ use crate::oci::{Descriptor, ImageManifest, ManifestContent, ManifestOrIndex};
 use crate::platform::Platform;
 use crate::pull::ImageTransfer;
 use crate::store::{ConfigBlob, Image, ImageDocuments, ImageStore};
-pub(crate) use partial::PartialLayers;
+use partial::PartialLayers;
 use partial::{LAYER_LEN_MAX, PartialLayer, read_piece};
 pub use partial::{PIECE_LEN, SharedLayer};
 

@@ -9,6 +9,7 @@ use tokio::sync::broadcast;
 use tokio_util::sync::CancellationToken;
 
 use crate::dispatcher::Dispatcher;
+use crate::entry_limits::{ACTIONS_PER_ENTRY_MAX, ENTRY_LEN_MAX};
 use crate::{orchestrator, roles, trust, volumes};
 
 /// Delay after the store rejected a plan.
@@ -17,10 +18,6 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 const ROLE_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Delay between a change of the store and the next check of the nodes. Batches bursts of changes.
 const DEBOUNCE: Duration = Duration::from_millis(10);
-/// Maximum number of actions in one log entry.
-const ACTIONS_PER_ENTRY_MAX: usize = 2000;
-/// Maximum length of one log entry in bytes, unless it has only one action.
-pub(crate) const ENTRY_LEN_MAX: usize = 4 << 20;
 
 /// Runs the leader's background work until `stop`.
 pub(crate) async fn lead(store: Store, dispatcher: Dispatcher, drivers: Drivers, stop: CancellationToken) {

@@ -14,6 +14,7 @@ mod ca_server;
 mod context;
 mod disk_space;
 mod dispatcher;
+mod entry_limits;
 #[cfg(test)]
 mod fixtures;
 mod forwarding;

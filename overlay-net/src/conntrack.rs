@@ -15,7 +15,7 @@ use skep_host_net::nfnetlink::{
 };
 use tokio::sync::Notify;
 
-use crate::kernel::{OVERLAY_ADDRESS, OVERLAY_ADDRESS_V6};
+use crate::kernel::uplink::{OVERLAY_ADDRESS, OVERLAY_ADDRESS_V6};
 
 /// From `linux/netfilter/nfnetlink.h` and `nfnetlink_conntrack.h`.
 const SUBSYSTEM: u16 = 1 << 8;

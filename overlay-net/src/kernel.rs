@@ -8,12 +8,13 @@
 
 pub(crate) mod fast_path;
 pub(crate) mod links;
+pub(crate) mod uplink;
 pub(crate) mod vxlan;
 pub(crate) mod wireguard;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{Ipv4Addr, Ipv6Addr};
 use std::os::fd::AsRawFd as _;
 use std::path::Path;
 use std::sync::Arc;
@@ -27,10 +28,13 @@ use rtnetlink::packet_route::route::RouteMessage;
 use rtnetlink::packet_route::rule::RuleAction;
 use rtnetlink::{Handle, LinkUnspec, LinkVeth, RouteMessageBuilder};
 use skep_api::IpSubnet;
-use skep_host_net::nftables::Family;
 use skep_host_net::{
     Ipv6Prefix, LOOPBACK_INDEX, Netlink, Netns, add_ipv6_address, allow_ipv6, allow_ipv6_in, forward_ipv6, has_ipv6,
     ignore_already_exists, link_index,
+};
+use uplink::{
+    HOST_ADDRESS, HOST_ADDRESS_V6, MESH_DEVICE, OVERLAY_ADDRESS, OVERLAY_ADDRESS_V6, UPLINK, UPLINK_PREFIX_LEN,
+    UPLINK_V6_PREFIX_LEN,
 };
 use vxlan::{Vxlan, VxlanState};
 use wireguard::{KernelWireguard, WireguardState};
@@ -40,19 +44,6 @@ use crate::path::DEVICE;
 use crate::path::message::PeerIndex;
 use crate::path::peers::{BY_ADDRESS, THIS_NODE, mac};
 
-/// The veth pair between the namespaces: `skep-mesh` is the end in the host's namespace, and
-/// `uplink` the end in the overlay namespace.
-pub(crate) const MESH_DEVICE: &str = "skep-mesh";
-pub(crate) const UPLINK: &str = "uplink";
-const HOST_ADDRESS: Ipv4Addr = Ipv4Addr::new(169, 254, 77, 1);
-/// Address in the overlay namespace to which published ports of the host are forwarded.
-pub(crate) const OVERLAY_ADDRESS: Ipv4Addr = Ipv4Addr::new(169, 254, 77, 2);
-const UPLINK_PREFIX_LEN: u8 = 30;
-/// IPv6 addresses of the same veth pair. All hosts use the same ones, because packets with these
-/// addresses never leave the host.
-const HOST_ADDRESS_V6: Ipv6Addr = Ipv6Addr::new(0xfd73, 0x6b65, 0x7077, 0, 0, 0, 0, 1);
-pub(crate) const OVERLAY_ADDRESS_V6: Ipv6Addr = Ipv6Addr::new(0xfd73, 0x6b65, 0x7077, 0, 0, 0, 0, 2);
-const UPLINK_V6_PREFIX_LEN: u8 = 126;
 /// Address of this node on the devices that connect to other nodes.
 const NODE_ADDRESS: Ipv4Addr = Ipv4Addr::new(169, 254, 78, 1);
 /// Number of the first routing table for replies to connections that arrived through a peer. Each
@@ -61,14 +52,6 @@ const TABLE_BASE: u32 = 20_000;
 /// Priority of the routing rules that select the per-peer tables. The kernel evaluates these rules
 /// before the rule for the main table.
 const RULE_PRIORITY: u32 = 20_000;
-
-/// Returns the address in the overlay namespace to which published ports of the host are forwarded.
-pub(crate) const fn overlay_address(family: Family) -> IpAddr {
-    match family {
-        Family::V4 => IpAddr::V4(OVERLAY_ADDRESS),
-        Family::V6 => IpAddr::V6(OVERLAY_ADDRESS_V6),
-    }
-}
 
 /// Returns the next hop that represents a peer in routes. This address only exists on this node.
 fn next_hop(index: PeerIndex) -> Ipv4Addr {

@@ -15,7 +15,7 @@ use skep_host_net::nftables::{
     Chain, Expression, Family, Field, Hook, HookPoint, MapKind, Table, Target, Value, delete_table,
 };
 
-use crate::kernel::{MESH_DEVICE, UPLINK, overlay_address};
+use crate::kernel::uplink::{MESH_DEVICE, UPLINK, overlay_address};
 use crate::path::DEVICE;
 
 /// Name of the table in the overlay namespace.

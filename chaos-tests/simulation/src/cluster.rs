@@ -1,5 +1,4 @@
-//! Runs one simulation: creates a cluster, causes faults while clients use it, and waits until it
-//! has recovered.
+//! A simulated cluster: its hosts and their network.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -17,15 +16,10 @@ use skep_pki::{PendingIdentity, RootAuthority, Subject, TlsIdentity};
 use tokio::time::Instant;
 
 use crate::checks::{InvariantChecker, unmet_condition};
-use crate::clients::Clients;
 use crate::host::Host;
 use crate::network::Network;
-use crate::{Summary, faults};
 
 const PORT: u16 = 2377;
-const CLIENTS: usize = 4;
-/// Duration of the phase with faults.
-const FAULTS_DURATION: Duration = Duration::from_secs(15);
 /// Time in which the cluster must recover after the faults have ended.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(90);
 const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -36,31 +30,12 @@ const DAY_SECONDS: u64 = 24 * 3600;
 pub(crate) struct Cluster {
     pub(crate) hosts: Vec<Arc<Host>>,
     pub(crate) network: Network,
-    checks: InvariantChecker,
-}
-
-pub(crate) async fn run() -> Result<Summary, String> {
-    let start = Instant::now();
-    let cluster = Arc::new(Cluster::create().await?);
-    let clients = Clients::start(&cluster, CLIENTS).await?;
-    let faults = faults::inject(&cluster, FAULTS_DURATION).await;
-    let history = clients.stop().await;
-    cluster.recover().await?;
-    cluster.checks.violation().map_or(Ok(()), Err)?;
-    history.check()?;
-    let entries = cluster.hosts.iter().find_map(|host| Some(host.manager()?.0.stale_view().index));
-    Ok(Summary {
-        acknowledged: history.acknowledged(),
-        reads: history.reads(),
-        faults,
-        entries: entries.unwrap_or_default(),
-        milliseconds: u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX),
-    })
+    pub(crate) checks: InvariantChecker,
 }
 
 impl Cluster {
     /// Creates a cluster of one, three or five managers and up to two workers.
-    async fn create() -> Result<Self, String> {
+    pub(crate) async fn create() -> Result<Self, String> {
         let managers = [1, 3, 3, 3, 5][rand::random_range(0..5)];
         let workers = rand::random_range(0..=2);
         let now = SystemTime::now();
@@ -118,9 +93,8 @@ impl Cluster {
         Err(self.checks.violation().unwrap_or_else(|| format!("manager {} does not start", self.hosts[at].addr)))
     }
 
-    /// Ends all faults, and waits until the cluster has reached its desired state.
-    async fn recover(&self) -> Result<(), String> {
-        faults::end(self);
+    /// Waits until the cluster has reached its desired state.
+    pub(crate) async fn recover(&self) -> Result<(), String> {
         let deadline = Instant::now() + RECOVERY_TIMEOUT;
         loop {
             self.checks.violation().map_or(Ok(()), Err)?;

@@ -16,6 +16,7 @@ mod faults;
 mod host;
 mod linearizability;
 mod network;
+mod scenario;
 mod thread;
 mod worker;
 
@@ -59,5 +60,5 @@ impl fmt::Display for Violation {
 ///
 /// Fails if an invariant did not hold at some moment, or if the cluster did not recover.
 pub fn run(seed: u64) -> Result<Summary, Violation> {
-    thread::simulate(seed, || async { cluster::run().await }).map_err(|description| Violation { seed, description })
+    thread::simulate(seed, || async { scenario::run().await }).map_err(|description| Violation { seed, description })
 }

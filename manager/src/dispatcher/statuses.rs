@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-use crate::leader::ENTRY_LEN_MAX;
+use crate::entry_limits::ENTRY_LEN_MAX;
 
 /// Maximum number of queued reports. While the queue is full, sessions wait.
 const REPORTS_MAX: usize = 1024;

@@ -11,8 +11,9 @@ use skep_host_net::Netns;
 use skep_name_server::Zone;
 
 use super::{ContainerNetworkConfig, Overlay};
+use crate::kernel::Mtu;
 use crate::kernel::links::{ContainerLinks, Endpoint, add_default_routes, endpoints};
-use crate::kernel::{Mtu, OVERLAY_ADDRESS};
+use crate::kernel::uplink::OVERLAY_ADDRESS;
 use crate::plan::NetworkAddress;
 
 /// How long a starting container waits until the managers have described its networks.
