@@ -379,4 +379,10 @@ mod tests {
         std::fs::write(&path, "{").unwrap();
         assert!(first.reload().unwrap_err().to_string().contains("daemon.json"));
     }
+
+    #[test]
+    fn host_name_that_looks_like_loopback_requires_tls() {
+        let args = DaemonArgs { hosts: vec!["tcp://127.example.com:2375".into()], ..DaemonArgs::default() };
+        assert!(DaemonConfig::load(args).unwrap_err().to_string().contains("take over this machine"));
+    }
 }

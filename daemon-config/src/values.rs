@@ -200,7 +200,8 @@ pub(super) fn listeners(
                 },
             }
         } else if let Some(addr) = tcp_address(host) {
-            let loopback = addr.starts_with("127.") || addr.starts_with("localhost:") || addr.starts_with("[::1]");
+            let loopback =
+                addr.starts_with("localhost:") || addr.parse().is_ok_and(|addr: SocketAddr| addr.ip().is_loopback());
             if !protected && !loopback {
                 problems.push(format!(
                     "host {host} would let anyone on the network take over this machine: set tlsverify, tlscacert, \
