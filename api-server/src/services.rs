@@ -105,12 +105,26 @@ async fn pin_image(state: &State, spec: &mut ServiceSpec) -> Result<(), ApiError
 }
 
 /// Returns an error if a program on this host listens on a port that the service newly publishes.
-fn check_ports(spec: &ServiceSpec, before: Option<&ServiceSpec>) -> Result<(), ApiError> {
+fn check_ports(state: &State, spec: &ServiceSpec, before: Option<&ServiceSpec>) -> Result<(), ApiError> {
     let is_new = |port: &&PortConfig| {
         let mut existing = before.into_iter().flat_map(ServiceSpec::ingress_ports);
         port.published_port != 0 && !existing.any(|old| old.published_port == port.published_port)
     };
     for port in spec.ingress_ports().filter(is_new) {
+        for container in state.engine.list() {
+            let skep_engine::ContainerState::Running(running) = &container.state else { continue };
+            // A task may still hold the port while its service changes from host mode to ingress.
+            let is_task = container.config.labels.contains_key(skep_worker::TASK_ID_LABEL);
+            if !is_task
+                && running
+                    .ports
+                    .iter()
+                    .any(|used| used.protocol == port.protocol && used.host_port == port.published_port)
+            {
+                let (number, name) = (port.published_port, &container.config.name);
+                return Err(ApiError::conflict(format!("port {number} is used by container {name} on this host")));
+            }
+        }
         check_published(port.protocol, port.published_port).map_err(ApiError::conflict)?;
     }
     Ok(())
@@ -123,7 +137,7 @@ pub(super) async fn create(
 ) -> Result<(axum::http::StatusCode, Json<api::CreateResponse>), ApiError> {
     let mut spec = parse_service(&body)?;
     set_registry_auth(&mut spec, registry_auth(&headers)?);
-    check_ports(&spec, None)?;
+    check_ports(&state, &spec, None)?;
     pin_image(&state, &mut spec).await?;
     let warnings = spec.warnings();
     let outcome = state.swarm.manager().await?.execute(Command::CreateService { spec }).await?;
@@ -241,7 +255,7 @@ pub(super) async fn update(
             let auth =
                 if provided.is_empty() { auth_source.task_template.container.registry_auth.clone() } else { provided };
             set_registry_auth(&mut spec, auth);
-            check_ports(&spec, Some(&before.spec))?;
+            check_ports(&state, &spec, Some(&before.spec))?;
             // Only pin a changed image name, even if an earlier version of Skep did not pin the
             // current one.
             if spec.task_template.container.image != before.spec.task_template.container.image {

@@ -31,6 +31,9 @@ fn service_cannot_take_a_port_from_a_program_of_the_host() {
     let _server = host.within_network(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, 8022)).unwrap());
     let refused = host.fails(&["service", "create", "-d", "-p", "8022:8000", "skep/whoami"]);
     assert!(refused.contains("port 8022/tcp is used by"), "{refused}");
+    host.ok(&["run", "-d", "--name", "local", "-p", "8024:8000", "skep/whoami"]);
+    let refused = host.fails(&["service", "create", "-d", "-p", "8024:8000", "skep/whoami"]);
+    assert!(refused.contains("port 8024 is used by container local"), "{refused}");
     host.ok(&["service", "create", "-d", "-p", "8023:8000", "skep/whoami"]);
 }
 
