@@ -11,7 +11,7 @@ use skep_api::{ServiceMode, ServiceSpec, TaskSpec};
 use skep_engine_api::image::Distribution;
 
 use super::references::{PayloadReference, attachment, publish, reference};
-use crate::client::Client;
+use crate::client::{Client, read_json};
 use crate::commands::command_line::CommandLine;
 use crate::commands::image::with_default_tag;
 use crate::commands::values::{
@@ -20,6 +20,7 @@ use crate::commands::values::{
 };
 use crate::converge::WaitArgs;
 use crate::credentials::Config;
+use crate::pipes::full_body;
 
 #[derive(clap::Args)]
 pub(crate) struct CreateArgs {
@@ -472,7 +473,14 @@ pub(crate) async fn with_digest(client: &Client, image: &str) -> String {
     if skep_images::builtin::is_builtin(&image) {
         return image;
     }
-    match client.get::<Distribution>(&format!("/distribution/{image}/json")).await {
+    let resolve = async {
+        let auth = Config::header_for_image(&image).unwrap_or_default().unwrap_or_default();
+        let request = hyper::Request::builder().header("x-registry-auth", auth);
+        let response =
+            client.send_request(request, &format!("/distribution/{image}/json"), full_body(Vec::new())).await?;
+        read_json::<Distribution>(response).await
+    };
+    match resolve.await {
         Ok(found) if found.descriptor.digest.is_empty() => image,
         Ok(found) => format!("{image}@{}", found.descriptor.digest),
         Err(error) => {
