@@ -13,9 +13,7 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use serde::Deserialize;
 use skep_api::{SecretBytes, with_causes};
-use skep_builder::{
-    BuildClient, BuildError, BuildOptions, BuildOutput, BuildSession, SessionFuture, build_for, remote,
-};
+use skep_builder::{BuildClient, BuildError, BuildEvent, BuildOptions, BuildSession, SessionFuture, build_for, remote};
 use skep_buildkit::{CacheRetention, ContextDir, allows_host_network, extra_hosts};
 use skep_engine::{Engine, NetworkMode, ResourceLimits};
 use skep_engine_api::build::PruneResponse;
@@ -90,7 +88,7 @@ impl BuildQuery {
             no_cache: is_on(&self.nocache),
             pull: is_on(&self.pull),
             network: NetworkMode::Bridge,
-            // A request to run all steps in the host's network implies the permission for it.
+            // Requesting the host's network for all steps implies the `network.host` entitlement.
             allows_host_network: self.networkmode == "host"
                 || allows_host_network(&map::<Vec<String>>("allow", &self.allow)?).map_err(ApiError::bad_request)?,
             hosts: Vec::new(),
@@ -269,7 +267,7 @@ pub(super) async fn build(state: State, request: Request) -> Result<Response, Ap
         let relay = async {
             while let Some(output) = events.recv().await {
                 let value = match output {
-                    BuildOutput::Image(id) => Progress { aux: Some(Aux::Image { id }), ..Progress::default() },
+                    BuildEvent::Image(id) => Progress { aux: Some(Aux::Image { id }), ..Progress::default() },
                     other => match other.text().filter(|_| !quiet) {
                         Some(text) => Progress::output(text),
                         None => continue,

@@ -20,7 +20,7 @@ use axum::extract::Path;
 use axum::response::Response;
 use axum::{Extension, Json};
 use serde::Deserialize;
-use skep_engine::{ContainerState, Engine, Inspection, MountSource, NetworkMode};
+use skep_engine::{ContainerDetails, ContainerState, Engine, MountSource, NetworkMode};
 use skep_engine_api::container::{Container, ContainerSummary};
 use skep_images::familiar;
 
@@ -121,11 +121,11 @@ pub(super) async fn list(
     Ok(Json(rows))
 }
 
-fn image_size(state: &State, container: &Inspection) -> u64 {
+fn image_size(state: &State, container: &ContainerDetails) -> u64 {
     state.engine.image(&container.config.image_id).map_or(0, |image| image.size_bytes)
 }
 
-fn matches_filters(engine: &Engine, c: &Inspection, filters: &Filters) -> bool {
+fn matches_filters(engine: &Engine, c: &ContainerDetails, filters: &Filters) -> bool {
     let name = &c.config.name;
     let named =
         |pattern: &str| Engine::name_matches(pattern, name) || Engine::name_matches(pattern, &format!("/{name}"));
@@ -173,7 +173,7 @@ fn matches_filters(engine: &Engine, c: &Inspection, filters: &Filters) -> bool {
 }
 
 /// Returns whether a container's image is based on `ancestor`.
-fn is_descendant(engine: &Engine, c: &Inspection, ancestor: &str) -> bool {
+fn is_descendant(engine: &Engine, c: &ContainerDetails, ancestor: &str) -> bool {
     match (engine.image(&c.config.image_id), engine.image(ancestor)) {
         (Ok(own), Ok(below)) => engine.is_based_on(&own, &below),
         _ => false,
@@ -184,7 +184,7 @@ fn is_descendant(engine: &Engine, c: &Inspection, ancestor: &str) -> bool {
 const ID_LEN_MIN: usize = 4;
 
 /// Returns whether a container is connected to a network, given by name or id.
-fn in_network(engine: &Engine, c: &Inspection, wanted: &str) -> bool {
+fn in_network(engine: &Engine, c: &ContainerDetails, wanted: &str) -> bool {
     match &c.config.network {
         NetworkMode::Local(specs) => {
             let own = engine.network(wanted).ok();

@@ -111,7 +111,8 @@ impl From<ControlError> for ApiError {
             ControlErrorKind::Invalid => StatusCode::BAD_REQUEST,
             ControlErrorKind::NotFound => StatusCode::NOT_FOUND,
             ControlErrorKind::Conflict | ControlErrorKind::TemporarilyInUse => StatusCode::CONFLICT,
-            // Docker returns status 500, and clients match on the text.
+            // For an update with an outdated object version, Docker returns status 500, and clients
+            // match on the message.
             ControlErrorKind::Stale => StatusCode::INTERNAL_SERVER_ERROR,
             ControlErrorKind::Unsupported => StatusCode::NOT_IMPLEMENTED,
             ControlErrorKind::NotLeader | ControlErrorKind::Unavailable | ControlErrorKind::Unknown => {

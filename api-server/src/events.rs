@@ -121,7 +121,8 @@ pub(super) async fn events(
 struct EventStream {
     past: Vec<(Timestamp, Event)>,
     local: broadcast::Receiver<EngineEvent>,
-    /// `None` if this node is not a manager.
+    /// The committed changes of the cluster state, which become swarm events. `None` if this node
+    /// is not a manager.
     commits: Option<broadcast::Receiver<Arc<Commit>>>,
     /// The time of the last swarm event in `past`. Events up to this time are skipped in `commits`,
     /// to avoid duplicates.
@@ -178,8 +179,8 @@ impl EventStream {
     }
 }
 
-/// Returns the next commit, or `None` if some were missed. Never completes if this node is not a
-/// manager.
+/// Returns the next committed change of the cluster state, or `None` if changes were missed. Never
+/// completes if this node is not a manager.
 async fn next(commits: &mut Option<broadcast::Receiver<Arc<Commit>>>) -> Option<Arc<Commit>> {
     match commits {
         Some(receiver) => match receiver.recv().await {
@@ -227,7 +228,7 @@ fn matches_filters(event: &Event, filters: &Filters) -> bool {
     let is_wanted = |filter: &str| {
         filters.any(filter, |wanted| kind == filter && (id.starts_with(wanted) || attribute("name") == wanted))
     };
-    // Matches events of an image and of its containers.
+    // The `image` filter matches events of an image and of its containers.
     let of_image = filters.any("image", |wanted| {
         let own = match kind.as_str() {
             "image" => [id, attribute("name")],

@@ -67,8 +67,8 @@ pub(super) async fn start(state: State, Path(id): Path<String>, request: Request
     // Return invalid requests as HTTP errors. If the program itself cannot start, the reason is
     // sent in place of its output.
     state.engine.require_startable(&exec)?;
-    // The client chooses the format by its own `Tty` field. Without it, output is multiplexed even
-    // if the process has a terminal.
+    // The `Tty` field of the start request selects the output format. If the field is false, output
+    // is multiplexed even if the process has a terminal.
     let tty = body.tty;
     let streams = AttachOptions {
         tty,

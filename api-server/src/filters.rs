@@ -22,7 +22,7 @@ enum Values {
 }
 
 impl Filters {
-    /// Parses the parameter. Returns an error for a filter that is not in `known`.
+    /// Parses the `filters` parameter. Returns an error for a filter that is not in `known`.
     pub(crate) fn parse(text: Option<&str>, known: &[&str]) -> Result<Self, String> {
         let Some(text) = text.filter(|text| !text.is_empty()) else { return Ok(Self::default()) };
         let json: BTreeMap<String, Values> =

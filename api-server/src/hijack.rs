@@ -21,7 +21,7 @@ use crate::logs::stream_frame;
 use crate::state::DaemonState;
 
 /// A frame without content, which clients ignore. The daemon sends it to detect clients that have
-/// disconnected. The end of their input does not show this, as clients without input close their
+/// disconnected. EOF on the input does not prove a disconnect, as clients without input close their
 /// side immediately.
 const EMPTY_FRAME: [u8; 8] = [1, 0, 0, 0, 0, 0, 0, 0];
 /// Interval without output after which the daemon checks whether the client is still connected.
@@ -38,7 +38,7 @@ const RAW: HeaderValue = HeaderValue::from_static("application/vnd.docker.raw-st
 /// headers.
 pub(super) type AttachFuture = Pin<Box<dyn Future<Output = AttachResult> + Send>>;
 
-/// The result of attaching.
+/// The result of attaching a client to the standard streams of a process.
 pub(super) enum AttachResult {
     Attached(AttachedStreams),
     /// There is no process to attach to. The client receives this output instead.
@@ -101,13 +101,13 @@ impl AttachOptions {
                 AttachResult::OutputOnly(output) => {
                     // Some clients lose output that arrives together with the response headers.
                     tokio::time::sleep(FIRST_OUTPUT_DELAY).await;
-                    // The client may have disconnected.
+                    // Ignore errors: the client may have disconnected.
                     drop(client.write_all(&output).await);
                     CloseReason::Output
                 }
             };
             ended(end).await;
-            // This tells the client that the stream has ended.
+            // Shut down the connection to tell the client that the output has ended.
             drop(client.shutdown().await);
         });
         let mut response = StatusCode::SWITCHING_PROTOCOLS.into_response();
@@ -249,14 +249,15 @@ impl AttachOptions {
         }
         if self.stdin && self.tty {
             // With a terminal, the end of the input means that the client has disconnected. If the
-            // process writes nothing, there is no other way to detect this.
+            // process writes nothing, there is no other way to detect the disconnect.
             return CloseReason::Disconnected;
         }
         if self.stdin && self.closes_stdin {
-            // The process may have exited.
+            // Ignore errors: the process may have exited.
             drop(input.end().await);
         }
-        // Clients without input close their side immediately and continue to read.
+        // Keep the connection open: clients without input close their side immediately and continue
+        // to read.
         std::future::pending().await
     }
 }

@@ -213,7 +213,7 @@ pub(super) async fn load(state: State, query: ImageQuery, request: Request) -> R
     };
     let (lines, stream) = mpsc::channel(messages.len().max(1));
     for value in messages {
-        // The channel has capacity for all messages.
+        // `try_send` drops nothing, because the channel has capacity for all messages.
         drop(lines.try_send(value));
     }
     Ok(progress_response(stream))
@@ -308,7 +308,7 @@ fn pushed_lines(PushResult { tag, digest, size_bytes }: PushResult) -> Vec<Progr
 /// Forwards progress messages of a pull or push to the client.
 async fn relay(mut steps: mpsc::Receiver<PullProgress>, lines: &mpsc::Sender<Progress>) {
     while let Some(step) = steps.recv().await {
-        // The operation continues if the client disconnects.
+        // Ignore send errors: the pull or push continues if the client disconnects.
         drop(lines.send(step_line(&step)).await);
     }
 }
@@ -427,7 +427,7 @@ pub(super) async fn remove(
     Ok(Json(deleted_items(&removal)))
 }
 
-fn deleted_items(removal: &skep_images::store::Removal) -> Vec<DeletedItem> {
+fn deleted_items(removal: &skep_images::store::ImageRemovalResult) -> Vec<DeletedItem> {
     let untagged = removal.untagged.iter().map(|tag| DeletedItem::Untagged(familiar(tag).to_owned()));
     untagged.chain(removal.deleted.iter().map(|id| DeletedItem::Deleted(id.to_string()))).collect()
 }

@@ -134,8 +134,8 @@ pub(super) fn parse_service(body: &[u8]) -> Result<ServiceSpec, ApiError> {
         }
     }
     if template.runtime == "container" {
-        // This is the default. Specs that differ only in this field must be equal, as an update
-        // would otherwise replace all tasks.
+        // Store the default runtime as an empty string. Otherwise, an update that only names the
+        // default explicitly would change the spec and replace all tasks.
         template.runtime.clear();
     }
     check_seccomp_profile(&spec).map_err(ApiError::bad_request)?;

@@ -37,7 +37,7 @@ pub(crate) struct LogParams {
     timestamps: String,
     details: String,
     tail: String,
-    /// Whether to send the lines without frames.
+    /// Whether to send the lines without the 8-byte headers that multiplex stdout and stderr.
     #[serde(skip)]
     raw: bool,
 }
@@ -151,7 +151,8 @@ pub(crate) async fn task_logs(
 ) -> Result<Response, ApiError> {
     let query = params.query()?;
     let node = daemon.swarm.node().await?;
-    // If all tasks have terminals, there is only one stream.
+    // If all tasks have terminals, stdout and stderr are merged, so the output needs no frame
+    // headers.
     let raw = !tasks.is_empty() && tasks.iter().all(|task| task.spec.container.tty);
     let relay = TaskLogRelay { daemon: daemon.clone(), params: params.clone().raw(raw), query, own: node.id() };
     let (frames, stream) = mpsc::channel(QUEUED_FRAMES_MAX);

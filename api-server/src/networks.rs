@@ -16,7 +16,7 @@ use serde::Deserialize;
 use skep_api::overlay::OverlayNetwork;
 use skep_api::port::PortConfig;
 use skep_api::{IpSubnet, Network, NetworkId, SubnetUsage};
-use skep_engine::{ContainerState, DEFAULT_NETWORK, Endpoint, Engine, Inspection, LocalNetwork, NetworkMode};
+use skep_engine::{ContainerDetails, ContainerState, DEFAULT_NETWORK, Endpoint, Engine, LocalNetwork, NetworkMode};
 use skep_engine_api::network as api;
 use skep_manager::address_usage;
 use skep_manager::control::{Command, ControlErrorKind};
@@ -264,8 +264,8 @@ pub(super) async fn inspect(
 ) -> Result<Json<api::Network>, ApiError> {
     let is_verbose = parse_flag("verbose", &query.verbose)?;
     let network = find(&state, &name).await?;
-    // Predefined networks match any scope, as services can use them: clients look for them in scope
-    // "swarm".
+    // Predefined networks match any scope, because clients look them up with scope "swarm" when a
+    // service uses them.
     let in_scope =
         query.scope.is_empty() || query.scope == network.scope() || matches!(network, KnownNetwork::Predefined(_));
     if !in_scope {
@@ -344,7 +344,7 @@ fn members(state: &State, id: &str) -> BTreeMap<String, api::EndpointResource> {
 fn containers(state: &State, network: NetworkId) -> BTreeMap<String, api::EndpointResource> {
     let id = network.to_string();
     let provided = state.engine.provided_network(&id);
-    let resource = |container: &Inspection, address: Ipv4Addr| {
+    let resource = |container: &ContainerDetails, address: Ipv4Addr| {
         let prefix_len = provided.as_ref().map_or(32, |provided| provided.subnet.prefix_len());
         let v6 = provided.as_ref().and_then(|provided| Some((provided.v6?, provided.subnet)));
         let v6 = v6.map(|(ipv6, v4)| format!("{}/{}", ipv6.address(v4, address), ipv6.subnet.prefix_len()));
@@ -424,8 +424,8 @@ pub(super) async fn remove(state: State, Path(name): Path<String>) -> Result<Sta
         KnownNetwork::Stored(network) => network.id,
         KnownNetwork::Assigned(network) => network.id,
     };
-    // When clients remove a stack, they remove the networks directly after the services, without
-    // waiting for the tasks to stop.
+    // Retry until the deadline: `docker stack rm` removes networks right after the services,
+    // without waiting for the tasks to stop.
     let deadline = tokio::time::Instant::now() + REMOVAL_TIMEOUT;
     loop {
         match state.swarm.manager().await?.execute(Command::RemoveNetwork { id }).await {
@@ -459,7 +459,7 @@ pub(super) async fn prune(state: State, Query(query): Query<ListQuery>) -> Resul
     let mut deleted = Vec::new();
     for network in state.engine.networks() {
         let is_candidate = network.id != DEFAULT_NETWORK && is_selected(&network.labels, network.created);
-        // Networks in use cannot be removed.
+        // The engine refuses to remove networks in use, so they are skipped.
         if is_candidate && state.engine.remove_network(&network.id).await.is_ok() {
             deleted.push(network.name);
         }

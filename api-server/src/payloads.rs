@@ -26,14 +26,14 @@ pub(super) struct ListQuery {
 const FILTERS: [&str; 4] = ["id", "name", "names", "label"];
 
 /// The common fields of secrets and configs.
-trait NamedObject: Record {
+trait SecretOrConfig: Record {
     const KIND: &'static str;
     fn name(&self) -> &str;
     fn labels(&self) -> &std::collections::BTreeMap<String, String>;
     fn id_text(&self) -> String;
 }
 
-impl NamedObject for Secret {
+impl SecretOrConfig for Secret {
     const KIND: &'static str = "secret";
     fn name(&self) -> &str {
         &self.spec.name
@@ -46,7 +46,7 @@ impl NamedObject for Secret {
     }
 }
 
-impl NamedObject for Config {
+impl SecretOrConfig for Config {
     const KIND: &'static str = "config";
     fn name(&self) -> &str {
         &self.spec.name
@@ -59,7 +59,7 @@ impl NamedObject for Config {
     }
 }
 
-fn select<T: NamedObject>(table: &Table<T>, query: &ListQuery) -> Result<Json<Vec<Payload>>, ApiError>
+fn select<T: SecretOrConfig>(table: &Table<T>, query: &ListQuery) -> Result<Json<Vec<Payload>>, ApiError>
 where
     Payload: for<'a> From<&'a T>,
 {
@@ -74,7 +74,7 @@ where
 }
 
 /// Finds an object by id, name or unique id prefix.
-fn find<'a, T: NamedObject>(table: &'a Table<T>, name: &str) -> Result<&'a std::sync::Arc<T>, ApiError> {
+fn find<'a, T: SecretOrConfig>(table: &'a Table<T>, name: &str) -> Result<&'a std::sync::Arc<T>, ApiError> {
     let exact = table.iter().find(|object| object.id_text() == name);
     if let Some(object) = exact.or_else(|| table.by_name(name)) {
         return Ok(object);

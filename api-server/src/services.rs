@@ -68,7 +68,7 @@ fn status(service: &Service, tables: &Tables) -> api::ServiceStatus {
     let iteration = service.job_status.map(|status| status.iteration);
     let tasks: Vec<_> = tables.tasks_of_service(service.id).filter(|task| task.job_iteration == iteration).collect();
     let count = |counts: &dyn Fn(&Task) -> bool| tasks.iter().filter(|task| counts(task)).count() as u64;
-    // A slot has two tasks while an update replaces one by the other.
+    // Count slots instead of tasks: during an update, a slot can have both an old and a new task.
     let slots = |counts: &dyn Fn(&Task) -> bool| {
         tasks.iter().filter(|task| counts(task)).map(|task| task.slot).collect::<BTreeSet<_>>().len() as u64
     };
@@ -256,8 +256,8 @@ pub(super) async fn update(
                 if provided.is_empty() { auth_source.task_template.container.registry_auth.clone() } else { provided };
             set_registry_auth(&mut spec, auth);
             check_ports(&state, &spec, Some(&before.spec))?;
-            // Only pin a changed image name, even if an earlier version of Skep did not pin the
-            // current one.
+            // Only add a digest if the update changes the image. An unchanged image name stays as
+            // it is, even if an earlier version of Skep stored it without a digest.
             if spec.task_template.container.image != before.spec.task_template.container.image {
                 pin_image(&state, &mut spec).await?;
             }
@@ -285,7 +285,8 @@ pub(super) async fn logs(
 }
 
 /// Returns an error if another program on this host listens on a port that a service is about to
-/// publish. The routing mesh would take its connections, for example those of the SSH server.
+/// publish. The routing mesh would take that program's connections, for example those of the SSH
+/// server.
 fn check_published(protocol: Protocol, port: u16) -> Result<(), String> {
     let any = (Ipv4Addr::UNSPECIFIED, port);
     let bound = match protocol {
@@ -294,7 +295,7 @@ fn check_published(protocol: Protocol, port: u16) -> Result<(), String> {
         Protocol::Sctp => Ok(()),
     };
     let name = protocol.as_str();
-    // The proxy for published ports of containers belongs to Skep itself.
+    // Ignore `skep-forward`, which is Skep's own proxy for the published ports of containers.
     match port_owner(name, port).filter(|owner| is_in_use(&bound) && !owner.starts_with("skep-forward")) {
         Some(owner) => {
             Err(format!("port {port}/{name} is used by {owner} on this host: choose another published port"))

@@ -12,9 +12,9 @@ use tokio_util::sync::CancellationToken;
 
 /// The state shared by all request handlers.
 pub struct DaemonState {
-    /// The configuration at startup. See [`Reloadable`] for settings that may have changed since.
+    /// The configuration at startup. See [`ReloadableSettings`] for settings that may have changed since.
     pub config: DaemonConfig,
-    reloadable: Mutex<Reloadable>,
+    reloadable: Mutex<ReloadableSettings>,
     pub engine: Arc<Engine>,
     pub swarm: Arc<Swarm>,
     /// The unique id of this daemon, shown by `docker info`.
@@ -31,18 +31,18 @@ impl std::fmt::Debug for DaemonState {
 
 /// The settings that take effect without a restart.
 #[derive(Clone)]
-pub struct Reloadable {
+pub struct ReloadableSettings {
     pub registries: RegistryConfig,
     pub log_level: String,
 }
 
-impl std::fmt::Debug for Reloadable {
+impl std::fmt::Debug for ReloadableSettings {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Reloadable").finish_non_exhaustive()
     }
 }
 
-impl Reloadable {
+impl ReloadableSettings {
     fn from_config(config: &DaemonConfig) -> Self {
         Self { registries: config.registries.clone(), log_level: config.log_level.clone() }
     }
@@ -58,7 +58,7 @@ impl DaemonState {
             engine,
             swarm,
             stop: CancellationToken::new(),
-            reloadable: Mutex::new(Reloadable::from_config(&config)),
+            reloadable: Mutex::new(ReloadableSettings::from_config(&config)),
             config,
         }
     }
@@ -66,17 +66,18 @@ impl DaemonState {
     /// Applies the settings of `config` that need no restart.
     pub fn reload(&self, config: &DaemonConfig) {
         self.engine.set_registries(config.registries.clone());
-        *self.reloadable.lock().expect("no thread panics while holding the lock") = Reloadable::from_config(config);
+        *self.reloadable.lock().expect("no thread panics while holding the lock") =
+            ReloadableSettings::from_config(config);
         self.engine.emit_event_for_daemon("reload", &self.id, self.attributes());
     }
 
-    pub fn reloadable(&self) -> Reloadable {
+    pub fn reloadable(&self) -> ReloadableSettings {
         self.reloadable.lock().expect("no thread panics while holding the lock").clone()
     }
 
     /// Returns the current settings as the attributes of a `reload` event.
     fn attributes(&self) -> BTreeMap<String, String> {
-        let Reloadable { registries, log_level } = self.reloadable();
+        let ReloadableSettings { registries, log_level } = self.reloadable();
         let list = |list: Vec<&String>| serde_json::to_string(&list).unwrap_or_default();
         let labels: Vec<_> = self.config.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
         let attributes = [

@@ -128,7 +128,7 @@ pub(super) fn stream_response(
     tokio::task::spawn_blocking(move || {
         let mut writer = BodyWriter { chunks: chunks.clone(), buffer: Vec::new() };
         if let Err(error) = write(&mut writer).and_then(|()| writer.flush()) {
-            // The client may have disconnected.
+            // Ignore send errors: the client may have disconnected.
             drop(chunks.blocking_send(Err(error)));
         }
     });

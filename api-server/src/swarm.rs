@@ -68,7 +68,7 @@ pub(super) async fn init(state: State, body: JsonBody) -> Result<Json<String>, A
     reject_external_ca(&body.spec)?;
     body.spec.encryption_config.auto_lock_managers |= body.auto_lock_managers;
     check_pools(&body.default_addr_pool, body.subnet_size)?;
-    // A new swarm first generates its own root certificate. It is then rotated to the one in the
+    // A new swarm first generates its own root certificate, then rotates to the certificate in the
     // request.
     let has_custom_root = !body.spec.ca_config.signing_ca_cert.is_empty();
     let mut spec = body.spec.clone().applied_to(ClusterSpec::default());
@@ -96,7 +96,8 @@ pub(super) async fn init(state: State, body: JsonBody) -> Result<Json<String>, A
     Ok(Json(node_id))
 }
 
-/// Applies the settings in the request to an existing swarm. All others stay unchanged.
+/// Applies the settings in the request to an existing swarm. Settings missing from the request stay
+/// unchanged.
 async fn apply_spec(state: &State, requested: SwarmSpec) -> Result<(), ApiError> {
     let manager = state.swarm.manager().await?;
     let tables = manager.read().await?;
@@ -125,7 +126,8 @@ async fn apply_spec(state: &State, requested: SwarmSpec) -> Result<(), ApiError>
             }
         }
     };
-    // An unreachable node delays the rotation. 'swarm ca' shows its progress.
+    // Ignore a timeout: an unreachable node can delay the CA rotation, and `swarm ca` shows the
+    // progress.
     let _ = tokio::time::timeout(CA_ROTATION_TIMEOUT, rotated).await;
     Ok(())
 }
@@ -133,7 +135,7 @@ async fn apply_spec(state: &State, requested: SwarmSpec) -> Result<(), ApiError>
 /// Timeout for the rotation to the root certificate in an init request.
 const CA_ROTATION_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Returns the address in the request, or else the one in the daemon's configuration.
+/// Returns the advertise address from the request, or else from the daemon's configuration.
 fn advertised(state: &State, requested: String) -> String {
     if requested.is_empty() { state.config.advertise_addr.clone() } else { requested }
 }

@@ -21,7 +21,7 @@ use skep_log_drivers::config::LogDriver;
 use super::query::Query;
 use super::{API_VERSION, ApiError, MINOR_MAX, MINOR_MIN, State};
 use crate::filters::Filters;
-use crate::state::{DaemonState, Reloadable};
+use crate::state::{DaemonState, ReloadableSettings};
 
 const NETWORK_DRIVERS: [&str; 5] = ["bridge", "host", "macvlan", "null", "overlay"];
 const VOLUME_DRIVERS: [&str; 1] = ["local"];
@@ -106,7 +106,7 @@ pub(super) async fn info(state: State) -> Json<Info> {
     let running = containers.iter().filter(|c| matches!(c.state, ContainerState::Running(_))).count();
     let paused =
         containers.iter().filter(|c| matches!(&c.state, ContainerState::Running(running) if running.paused)).count();
-    let Reloadable { registries, log_level } = state.reloadable();
+    let ReloadableSettings { registries, log_level } = state.reloadable();
     let (settings, proxies) = (&state.config.containers, &registries.proxies);
     Json(Info {
         id: state.id.clone(),

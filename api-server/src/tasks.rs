@@ -56,7 +56,8 @@ fn describe(task: &Task, tables: &Tables) -> api::Task {
     let attachment = |membership: &TaskAddress| {
         let network = tables.networks.get(membership.network)?;
         let v4 = format!("{}/{}", membership.address, network.subnet.prefix_len());
-        // Docker's ingress network only has IPv4 addresses. Traefik connects to the last one.
+        // Omit IPv6 in the ingress network, as Docker does, because Traefik connects to a task's
+        // last address.
         let v6 = network.v6.filter(|_| !network.spec.ingress);
         let v6 =
             v6.map(|ipv6| format!("{}/{}", ipv6.address(network.subnet, membership.address), ipv6.subnet.prefix_len()));

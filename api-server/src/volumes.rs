@@ -124,8 +124,8 @@ pub(super) async fn update(
     cluster::update(&state, &name, query.version, spec).await
 }
 
-/// Since this version, pruning only removes anonymous volumes by default. Older clients tell their
-/// users that all unused volumes are removed.
+/// From this minor API version on, pruning only removes anonymous volumes by default. Older clients
+/// tell their users that all unused volumes are removed.
 const PRUNES_ANONYMOUS_SINCE: u32 = 42;
 
 pub(super) async fn prune(

@@ -99,7 +99,8 @@ impl Digests {
         }
     }
 
-    /// Returns the checksum of a network or, for `None`, of the objects without one.
+    /// Returns the checksum of the objects in `network`. `None` selects the objects that belong to
+    /// no network.
     #[must_use]
     pub fn of(&self, network: Option<NetworkId>) -> u64 {
         self.0.get(&network).copied().unwrap_or(0)

@@ -22,7 +22,7 @@ use tokio::sync::mpsc;
 
 use crate::cache::cache_key;
 use crate::error::BuildError;
-use crate::events::{BuildOutput, BuildStep};
+use crate::events::{BuildEvent, BuildStep};
 use crate::options::NamedContext;
 use crate::plan::BuildPlan;
 use crate::stage_state::{StageState, absolute, args};
@@ -36,10 +36,10 @@ pub(super) struct StageBuilder {
     pub(super) number: usize,
     /// The finished stages that this stage depends on.
     pub(super) finished: BTreeMap<usize, StageState>,
-    pub(super) output: mpsc::Sender<BuildOutput>,
+    pub(super) output: mpsc::Sender<BuildEvent>,
     /// The number of the current step, see [`BuildStep::number`].
     pub(super) step: usize,
-    /// The number of steps of this stage so far that can change files.
+    /// Counts this stage's steps so far. Only steps that can change files are counted.
     pub(super) position: usize,
 }
 
@@ -50,14 +50,14 @@ fn changes_files(instruction: &Instruction) -> bool {
 }
 
 impl StageBuilder {
-    pub(super) async fn send(&self, output: BuildOutput) -> Result<(), BuildError> {
+    pub(super) async fn send(&self, output: BuildEvent) -> Result<(), BuildError> {
         self.output.send(output).await.map_err(|_| BuildError::Cancelled)
     }
 
     pub(super) async fn build(mut self) -> Result<StageState, BuildError> {
         let built = self.run_steps().await;
         if let Err(error) = &built {
-            self.send(BuildOutput::Failed(self.step, error.to_string())).await?;
+            self.send(BuildEvent::Failed(self.step, error.to_string())).await?;
         }
         built
     }
@@ -68,10 +68,10 @@ impl StageBuilder {
         self.next_step(&parsed.from).await?;
         let platform = plan.platform(parsed)?;
         let mut stage = self.base(&plan.base_name(parsed)?, platform.as_ref()).await?;
-        self.send(BuildOutput::Ended(self.step, stage.key.clone())).await?;
+        self.send(BuildEvent::Ended(self.step, stage.key.clone())).await?;
         let triggers = std::mem::take(&mut stage.config_builder.config.on_build);
         if !triggers.is_empty() {
-            self.send(BuildOutput::Text(format!("# Executing {} build triggers\n", triggers.len()))).await?;
+            self.send(BuildEvent::Text(format!("# Executing {} build triggers\n", triggers.len()))).await?;
         }
         for trigger in triggers {
             let instruction = parse::trigger(parsed.from.line, &trigger).map_err(BuildError::Dockerfile)?;
@@ -80,7 +80,7 @@ impl StageBuilder {
         for instruction in &parsed.body {
             self.next_step(instruction).await?;
             self.apply(&mut stage, instruction).await?;
-            self.send(BuildOutput::Ended(self.step, stage.key.clone())).await?;
+            self.send(BuildEvent::Ended(self.step, stage.key.clone())).await?;
         }
         Ok(stage)
     }
@@ -98,7 +98,7 @@ impl StageBuilder {
             stage: self.plan.stage_name(self.number),
             position: changes_files(instruction).then_some((self.position, count)),
         };
-        self.send(BuildOutput::Started(step)).await
+        self.send(BuildEvent::Started(step)).await
     }
 
     /// Returns the initial state of a stage whose FROM names `scratch`, another stage, or an image.
@@ -197,7 +197,7 @@ impl StageBuilder {
             let state = serde_json::to_string(&stage.config_builder.config).unwrap_or_default();
             stage.key = cache_key(&[&before.key, &instruction.name, &state]);
             if self.cached(&stage.key).is_some() {
-                self.send(BuildOutput::Cached(self.step)).await?;
+                self.send(BuildEvent::Cached(self.step)).await?;
             } else {
                 self.plan.store_result(&stage.key, None)?;
             }
@@ -258,7 +258,7 @@ impl StageBuilder {
         let failed = |error: io::Error| BuildError::Step { step: format!("WORKDIR {dir}"), reason: error.to_string() };
         let store = self.plan.engine.image_store();
         if let Some(layer) = self.cached(&stage.key) {
-            self.send(BuildOutput::Cached(self.step)).await?;
+            self.send(BuildEvent::Cached(self.step)).await?;
             self.add_history(stage, instruction, layer.is_none());
             layer.into_iter().for_each(|layer| stage.add_layer(layer));
             return Ok(());
@@ -269,7 +269,7 @@ impl StageBuilder {
             self.add_history(stage, instruction, true);
             return self.plan.store_result(&stage.key, None);
         }
-        // Like with BuildKit, the directory belongs to the current USER.
+        // As in BuildKit, a new WORKDIR directory belongs to the current USER.
         let owner = resolve_user(&mounted.root(), &user, &[]).map_err(|error| failed(io::Error::other(error)))?;
         root::ensure_dir(&mounted.root(), &clean(&dir), Some((owner.uid, owner.gid))).map_err(failed)?;
         let layer = mounted.commit(store).map_err(failed)?;
@@ -283,8 +283,8 @@ impl StageBuilder {
     pub(super) fn add_history(&self, stage: &mut StageState, instruction: &Instruction, empty_layer: bool) {
         let text = match instruction.name.as_str() {
             "RUN" => {
-                // Clients parse this format: the number of build arguments, the arguments, then the
-                // command.
+                // Clients parse the history entry of RUN in this format: the number of build
+                // arguments, the arguments, then the command.
                 let args: Vec<String> = args(stage).collect();
                 let prefix =
                     if args.is_empty() { String::new() } else { format!("|{} {} ", args.len(), args.join(" ")) };

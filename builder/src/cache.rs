@@ -15,7 +15,7 @@ use crate::error::BuildError;
 
 /// A record of the results of a build's steps, and of the images that the build is based on.
 #[derive(Clone, Debug, Default)]
-pub struct BuildSteps(Arc<Mutex<StepRecords>>);
+pub struct BuildRecord(Arc<Mutex<StepRecords>>);
 
 #[derive(Debug, Default)]
 struct StepRecords {
@@ -25,7 +25,7 @@ struct StepRecords {
     materials: BTreeMap<String, String>,
 }
 
-impl BuildSteps {
+impl BuildRecord {
     fn lock(&self) -> MutexGuard<'_, StepRecords> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -66,7 +66,7 @@ pub(super) fn imported_steps(engine: &Engine, images: &[String]) -> BTreeMap<Str
 
 /// Creates an image that contains only the build cache and its layers. Other hosts can use the
 /// cache after the image is pushed to a registry.
-pub fn store_cache(engine: &Engine, steps: &BuildSteps, name: &str) -> Result<Image, BuildError> {
+pub fn store_cache(engine: &Engine, steps: &BuildRecord, name: &str) -> Result<Image, BuildError> {
     let failed =
         |error: io::Error| BuildError::Step { step: "storing the build cache".into(), reason: error.to_string() };
     let tag = normalize(name).ok_or_else(|| BuildError::Dockerfile(format!("invalid reference format: {name:?}")))?;

@@ -123,8 +123,8 @@ impl SourceTree {
         let path = root::clean(pattern);
         let text = path.to_string_lossy();
         if !has_wildcard(&text) {
-            // An excluded path counts as missing, unless a negated pattern may include a part of
-            // it.
+            // A path that .dockerignore excludes counts as missing, unless there is any `!`
+            // pattern, which might re-include files below the path.
             let exists = path.as_os_str().is_empty() || root::open_in_root(&self.root, &path).is_ok();
             let is_excluded = self.is_ignored(&path) && !self.ignored.iter().any(|(_, is_negated)| *is_negated);
             return if exists && !is_excluded { Ok(vec![path]) } else { Err(missing(pattern)) };
@@ -132,7 +132,8 @@ impl SourceTree {
         let depth = path.components().count().max(depth);
         let matcher = glob(&text)?;
         let mut found = BTreeSet::new();
-        // The directories before the first wildcard may be symbolic links.
+        // Start the search at the directory before the first wildcard, not at the root, so that
+        // symbolic links in that part of the pattern are followed.
         let parts = path.components().take_while(|part| !has_wildcard(&part.as_os_str().to_string_lossy()));
         let mut open = vec![parts.collect::<PathBuf>()];
         while let Some(dir) = open.pop() {

@@ -17,7 +17,7 @@ use crate::cache::cache_key;
 use crate::context::{SourcePath, SourceTree};
 use crate::download::download_to;
 use crate::error::BuildError;
-use crate::events::BuildOutput;
+use crate::events::BuildEvent;
 use crate::file_copy::{self, CopyOptions};
 use crate::git::GitSource;
 use crate::options::NamedContext;
@@ -52,7 +52,7 @@ impl StageBuilder {
         let options_key = format!("{options:?}");
         stage.key = cache_key(&[&stage.key, &instruction.name, &content, &target, &options_key]);
         if let Some(Some(layer)) = self.cached(&stage.key) {
-            self.send(BuildOutput::Cached(self.step)).await?;
+            self.send(BuildEvent::Cached(self.step)).await?;
             stage.add_layer(layer);
             self.add_history(stage, instruction, false);
             return Ok(());
@@ -155,8 +155,8 @@ impl StageBuilder {
                 }
                 "exclude" => options.exclude.push(value),
                 "parents" => options.parents = parse_bool(&value, instruction)?,
-                // Ignore this flag: a layer never depends on the layers below it, even without
-                // `--link`.
+                // Ignore `--link`: a COPY layer never depends on the layers below it, even without
+                // the flag.
                 "link" => {}
                 _ => {
                     return Err(BuildError::Dockerfile(format!("line {}: unknown flag --{flag}", instruction.line)));
@@ -167,25 +167,25 @@ impl StageBuilder {
     }
 
     /// Resolves the name in `--from`: a named context, another stage, or an image.
-    pub(super) async fn origin(&self, name: &str) -> Result<Origin, BuildError> {
+    pub(super) async fn origin(&self, name: &str) -> Result<CopyFromLocation, BuildError> {
         if let Some(NamedContext::Files(dir)) = self.plan.options.contexts.get(name) {
-            return Ok(Origin::Files(dir.clone()));
+            return Ok(CopyFromLocation::Files(dir.clone()));
         }
         if !self.plan.options.contexts.contains_key(name)
             && let Some(number) = self.plan.find_stage(name, self.number)
         {
-            // The stage is missing if only an ONBUILD instruction of the base image uses it, and
-            // this image was pulled during the build. Its instructions were unknown before.
+            // The stage may not have been built: if the base image was pulled during the build,
+            // stages that only its ONBUILD instructions use were unknown during planning.
             let stage = self.finished.get(&number).ok_or_else(|| {
                 BuildError::Dockerfile(format!(
                     "stage {name:?} was not built, because only the ONBUILD instructions of a newly pulled image \
                      need it: build again"
                 ))
             })?;
-            return Ok(Origin::Layers(stage.layers.clone()));
+            return Ok(CopyFromLocation::Layers(stage.layers.clone()));
         }
         let platform = self.plan.platform(&self.plan.stages[self.number])?;
-        Ok(Origin::Layers(self.image(name, platform.as_ref()).await?.layers))
+        Ok(CopyFromLocation::Layers(self.image(name, platform.as_ref()).await?.layers))
     }
 
     /// Opens the files that `--from` refers to. An empty name means the build context.
@@ -196,8 +196,8 @@ impl StageBuilder {
         let failed = |error: io::Error| BuildError::Step { step: format!("opening {from}"), reason: error.to_string() };
         let origin = self.origin(from).await?;
         let (sources, mounted) = match origin {
-            Origin::Files(dir) => (SourceTree::context(&dir, &dir, "").map_err(failed)?, None),
-            Origin::Layers(layers) => {
+            CopyFromLocation::Files(dir) => (SourceTree::context(&dir, &dir, "").map_err(failed)?, None),
+            CopyFromLocation::Layers(layers) => {
                 let mounted = MountedLayers::new(&self.plan.engine, &layers).map_err(failed)?;
                 (SourceTree::unfiltered(&mounted.root()), Some(mounted))
             }
@@ -219,15 +219,15 @@ fn parse_bool(value: &str, instruction: &Instruction) -> Result<bool, BuildError
 }
 
 /// The location of the files for a `--from` option: a directory, or the layers of a stage or image.
-pub(super) enum Origin {
+pub(super) enum CopyFromLocation {
     Files(PathBuf),
     Layers(Vec<Digest>),
 }
 
-/// The files to copy from. Layers stay mounted until this is dropped.
+/// The files to copy from. Layers stay mounted until this value is dropped.
 #[derive(Default)]
 pub(super) struct CopySource {
-    /// `None` for the build context.
+    /// The tree to copy from, or `None` to copy from the build context.
     sources: Option<SourceTree>,
     _mounted: Option<MountedLayers>,
 }

@@ -5,7 +5,7 @@ use skep_log_drivers::Stream;
 
 /// An event during a build. Steps are identified by their numbers.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum BuildOutput {
+pub enum BuildEvent {
     Started(BuildStep),
     /// The result of the step was found in the cache.
     Cached(usize),
@@ -22,7 +22,7 @@ pub enum BuildOutput {
     Image(String),
 }
 
-impl BuildOutput {
+impl BuildEvent {
     /// Returns the event as text in the format of Docker's classic builder.
     pub fn text(&self) -> Option<String> {
         Some(match self {

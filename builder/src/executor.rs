@@ -17,13 +17,13 @@ use tokio::task::JoinSet;
 use crate::builder::StageBuilder;
 use crate::context::SourceTree;
 use crate::error::BuildError;
-use crate::events::BuildOutput;
+use crate::events::BuildEvent;
 use crate::options::BuildOptions;
 use crate::plan::BuildPlan;
 use crate::stage_state::StageState;
 
-/// The maximum number of queued events per stage. Events are queued until all earlier stages have
-/// sent theirs. A stage pauses when its queue is full.
+/// The maximum number of queued events per stage. A stage's events wait until all events of earlier
+/// stages are sent. A stage pauses when its queue is full.
 const QUEUED_EVENTS_MAX: usize = 1024;
 
 /// The number of stages that may be built in parallel on hosts with few CPUs. It can be higher than
@@ -35,7 +35,7 @@ pub async fn build(
     engine: &Arc<Engine>,
     context: &Path,
     options: &BuildOptions,
-    output: &mpsc::Sender<BuildOutput>,
+    output: &mpsc::Sender<BuildEvent>,
 ) -> Result<Image, BuildError> {
     let _layers_in_use = engine.protect_new_layers().await;
     let name = if options.dockerfile.is_empty() { "Dockerfile" } else { &options.dockerfile };
@@ -55,12 +55,12 @@ pub async fn build(
     let send = async |what| output.send(what).await.map_err(|_| BuildError::Cancelled);
     if let Some(names) = plan.unused_args() {
         let text = format!("[Warning] One or more build-args [{names}] were not consumed\n");
-        send(BuildOutput::Text(text)).await?;
+        send(BuildEvent::Text(text)).await?;
     }
-    send(BuildOutput::Image(image.id.to_string())).await?;
-    send(BuildOutput::Text(format!("Successfully built {}\n", short_id(&image.id)))).await?;
+    send(BuildEvent::Image(image.id.to_string())).await?;
+    send(BuildEvent::Text(format!("Successfully built {}\n", short_id(&image.id)))).await?;
     for tag in &tags {
-        send(BuildOutput::Text(format!("Successfully tagged {}\n", familiar(tag)))).await?;
+        send(BuildEvent::Text(format!("Successfully tagged {}\n", familiar(tag)))).await?;
     }
     tags.iter().for_each(|tag| engine.emit_event_for_image("tag", &image.id, tag));
     Ok(image)
@@ -68,7 +68,7 @@ pub async fn build(
 
 /// Builds the needed stages and returns the target stage. Builds independent stages in parallel.
 /// Unless `interleaves_output` is set, their events are sent in the order of the Dockerfile.
-async fn run(plan: &Arc<BuildPlan>, output: &mpsc::Sender<BuildOutput>) -> Result<StageState, BuildError> {
+async fn run(plan: &Arc<BuildPlan>, output: &mpsc::Sender<BuildEvent>) -> Result<StageState, BuildError> {
     let target = plan.target().map_err(BuildError::Dockerfile)?;
     let mut waiting = BTreeMap::new();
     let mut stage_events = Vec::new();
@@ -117,7 +117,8 @@ async fn run(plan: &Arc<BuildPlan>, output: &mpsc::Sender<BuildOutput>) -> Resul
                 }
                 Some(Err(error)) => match error.try_into_panic() {
                     Ok(panic) => std::panic::resume_unwind(panic),
-                    // The daemon is shutting down.
+                    // Tokio cancelled the stage's task, which means that the daemon is shutting
+                    // down.
                     Err(_) => break Err(BuildError::Cancelled),
                 },
                 None => break Ok(finished.remove(&target).unwrap_or_default()),

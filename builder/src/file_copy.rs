@@ -77,7 +77,8 @@ pub(crate) fn copy(
             Some(below) => (inside.join(below), true),
             None => (inside.clone(), is_dir),
         };
-        // If the source itself is a symbolic link, follow it within the root.
+        // If the source is a symbolic link, follow it without leaving the build context or image
+        // that is copied from.
         let file = root::open_path_in_root(sources.root(), path)?;
         let source = fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()))?;
         let meta = file.metadata()?;
@@ -133,7 +134,8 @@ impl SourceCopier<'_> {
                     tree::copy_changed_attributes(&source, &dir, &entry.metadata()?, &self.changes)?;
                 }
                 if !exists && self.sources.is_excluded(source_root, &below) {
-                    // Fails if some files in the directory were included.
+                    // Remove the excluded directory again. It stays if a `!` pattern included any
+                    // of its files.
                     let _ = fs::remove_dir(&dir);
                 }
             } else if !self.sources.is_excluded(source_root, &below) {
@@ -159,7 +161,8 @@ impl SourceCopier<'_> {
         }
         let kind = meta.file_type();
         if kind.is_char_device() || kind.is_block_device() {
-            // Skip device files, because the container runtime creates the necessary ones.
+            // Skip device files, because the container runtime creates the devices that a container
+            // needs.
             return Ok(());
         }
         self.files.copy_file(source, target, &meta)

@@ -26,11 +26,11 @@ mod temp_files;
 #[cfg(test)]
 mod fuzz;
 
-pub use cache::{BuildSteps, store_cache};
+pub use cache::{BuildRecord, store_cache};
 pub use context::{ignored_patterns, unpack_context};
 pub use download::download;
 pub use error::BuildError;
-pub use events::{BuildOutput, BuildStep};
+pub use events::{BuildEvent, BuildStep};
 pub use executor::{build, check_dockerfile};
 pub use git::GitSource;
 pub use options::{BuildOptions, NamedContext};

@@ -7,7 +7,7 @@ use skep_api::container::Ulimit;
 use skep_engine::{NetworkMode, ResourceLimits};
 use skep_images::Platform;
 
-use crate::cache::BuildSteps;
+use crate::cache::BuildRecord;
 use crate::session::BuildClient;
 
 /// The options of a build.
@@ -29,8 +29,8 @@ pub struct BuildOptions {
     /// Images with an exported build cache (`--cache-from`). It is used in addition to this host's
     /// cache.
     pub caches: Vec<String>,
-    /// Receives the results of the steps, for a cache export.
-    pub steps: BuildSteps,
+    /// The shared record to which the build adds each step's result, for `--cache-to`.
+    pub steps: BuildRecord,
     /// Whether to include the build cache in the image (`--cache-to type=inline`).
     pub embeds_cache: bool,
     /// Whether to pull base images even if they exist locally.

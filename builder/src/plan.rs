@@ -280,7 +280,7 @@ impl BuildPlan {
         let labels = serde_json::to_string(&stage.config_builder.config.labels).unwrap_or_default();
         let build_cache =
             if self.options.embeds_cache { self.options.steps.with_layers_in(&stage.layers) } else { BTreeMap::new() };
-        // Do not change these strings: they are part of cache keys on disk.
+        // Do not change the values of `kind`: they are part of cache keys on disk.
         let kind = if self.options.embeds_cache { "image that tells its steps" } else { "image" };
         let epoch = self.epoch.map(|epoch| epoch.to_string()).unwrap_or_default();
         let image_key = cache_key(&[&stage.key, &labels, &stage.config_builder.author, kind, &epoch]);

@@ -11,7 +11,7 @@ use skep_images::{Platform, familiar, normalize};
 use tokio::sync::mpsc;
 
 use crate::error::BuildError;
-use crate::events::{BuildOutput, BuildStep};
+use crate::events::{BuildEvent, BuildStep};
 use crate::executor::build;
 use crate::options::BuildOptions;
 
@@ -25,7 +25,7 @@ pub async fn build_for(
     platforms: &[Platform],
     context: &Path,
     options: &BuildOptions,
-    output: &mpsc::Sender<BuildOutput>,
+    output: &mpsc::Sender<BuildEvent>,
 ) -> Result<Vec<Image>, BuildError> {
     let [_, _, ..] = platforms else {
         let options = BuildOptions { platform: platforms.first().cloned(), ..options.clone() };
@@ -33,7 +33,7 @@ pub async fn build_for(
     };
     let mut images = Vec::new();
     for platform in platforms {
-        // All variants are tagged together at the end.
+        // Build without tags: the images of all platforms are tagged together at the end.
         let options = BuildOptions { platform: Some(platform.clone()), tags: Vec::new(), ..options.clone() };
         let (sender, mut events) = mpsc::channel(QUEUED_EVENTS_MAX);
         let relay = async {
@@ -55,7 +55,7 @@ pub async fn build_for(
         join_variants(engine, &images, &options.tags)?;
     }
     for tag in &options.tags {
-        let event = BuildOutput::Text(format!("Successfully tagged {}\n", familiar(tag)));
+        let event = BuildEvent::Text(format!("Successfully tagged {}\n", familiar(tag)));
         output.send(event).await.map_err(|_| BuildError::Cancelled)?;
     }
     Ok(images)
@@ -76,11 +76,11 @@ pub fn join_variants(engine: &Engine, images: &[Image], names: &[String]) -> Res
 }
 
 /// Adds the platform to the stage name in an event.
-fn with_platform(event: BuildOutput, platform: &Platform) -> BuildOutput {
+fn with_platform(event: BuildEvent, platform: &Platform) -> BuildEvent {
     match event {
-        BuildOutput::Started(step) => {
+        BuildEvent::Started(step) => {
             let stage = format!("{platform} {}", step.stage);
-            BuildOutput::Started(BuildStep { stage: stage.trim_end().to_owned(), ..step })
+            BuildEvent::Started(BuildStep { stage: stage.trim_end().to_owned(), ..step })
         }
         other => other,
     }

@@ -53,7 +53,8 @@ fn extract(mut file: File, root: PathBuf) -> io::Result<RemoteContext> {
     let mut head = Vec::new();
     (&file).take(HEAD_LEN).read_to_end(&mut head)?;
     file.rewind()?;
-    // `head` may end in the middle of a character.
+    // `head` is only the start of the file, so accept an incomplete UTF-8 character at its end
+    // (`error_len` is `None`).
     let is_utf8 = std::str::from_utf8(&head).err().is_none_or(|error| error.error_len().is_none());
     let is_dockerfile = is_utf8 && !head.contains(&0);
     if is_dockerfile {

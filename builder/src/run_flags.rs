@@ -65,7 +65,7 @@ pub(super) enum CacheSharing {
 /// The default mode of cache directories.
 pub(super) const CACHE_MODE: u32 = 0o755;
 
-/// The default path of agent sockets, without the `.ID` suffix.
+/// The default path of SSH agent sockets, without the `.ID` suffix.
 const AGENT_SOCKET_PREFIX: &str = "/run/buildkit/ssh_agent";
 
 /// The supported mount types.
@@ -97,8 +97,7 @@ fn check_flags(instruction: &Instruction) -> Result<(), String> {
                             privileged steps"
                     .into());
             }
-            // Like with BuildKit, steps run without a device that is missing, unless it is
-            // required.
+            // As in BuildKit, an unavailable `--device` is ignored unless it is marked `required`.
             ("device", spec) if !spec.split(',').any(|part| matches!(part, "required" | "required=true")) => {}
             ("device", spec) => {
                 return Err(format!("--device={spec}: this builder does not support devices: remove \"required\""));

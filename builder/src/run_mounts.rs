@@ -21,7 +21,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::builder::StageBuilder;
 use crate::cache::cache_key;
-use crate::copy_step::Origin;
+use crate::copy_step::CopyFromLocation;
 use crate::error::BuildError;
 use crate::file_copy::{self, CopyOptions};
 use crate::run_flags::{self, CACHE_MODE, CacheSharing, RunMount, RunMountKind};
@@ -46,9 +46,9 @@ impl Drop for MountResources {
     }
 }
 
-/// The file name of an agent's socket in its temporary directory.
+/// The file name of an SSH agent's socket in its temporary directory.
 const SOCKET: &str = "agent";
-/// The maximum number of concurrent connections to an agent. Further connections wait.
+/// The maximum number of concurrent connections to an SSH agent. Further connections wait.
 const CONNECTIONS_MAX: usize = 64;
 
 /// The file name of the copied source of a bind mount, in its temporary directory.
@@ -80,8 +80,8 @@ impl StageBuilder {
             let layers = match from.as_str() {
                 "" => None,
                 from => match self.origin(from).await? {
-                    Origin::Layers(layers) => Some(layers),
-                    Origin::Files(_) => None,
+                    CopyFromLocation::Layers(layers) => Some(layers),
+                    CopyFromLocation::Files(_) => None,
                 },
             };
             parts.push(if let Some(layers) = layers {
@@ -160,8 +160,8 @@ impl StageBuilder {
         Ok(dir.join(COPY_NAME))
     }
 
-    /// Returns the mounts with cache IDs that also depend on the cache's owner, mode and initial
-    /// content. Mounts with different values therefore use different caches.
+    /// Returns a copy of `mounts` in which each cache ID is combined with the cache's owner, mode
+    /// and initial content. Mounts that differ in any of these do not share a cache.
     async fn with_content_ids(&self, mounts: &[RunMount]) -> Result<Vec<RunMount>, BuildError> {
         let mut mounts = mounts.to_vec();
         let namespace = self.plan.options.build_args.get("BUILDKIT_CACHE_MOUNT_NS").cloned().flatten();
@@ -177,15 +177,15 @@ impl StageBuilder {
                 continue;
             }
             let base = match self.origin(from).await? {
-                Origin::Layers(layers) => layers.join(" "),
-                Origin::Files(_) => from.clone(),
+                CopyFromLocation::Layers(layers) => layers.join(" "),
+                CopyFromLocation::Files(_) => from.clone(),
             };
             *id = cache_key(&[id, &base, source]);
         }
         Ok(mounts)
     }
 
-    /// Creates a cache with its initial content.
+    /// Creates the directory of a cache mount, with the initial content given by its `from` option.
     async fn create_cache_from(
         &self,
         dir: &Path,
@@ -298,7 +298,8 @@ impl StageBuilder {
     }
 }
 
-/// Returns the directory name of a cache. `number` is 0, except for extra private caches.
+/// Returns the directory name of a cache mount. `number` is 0, except for the additional
+/// directories that concurrent builds get with `sharing=private`.
 fn cache_name(id: &str, number: u32) -> String {
     cache_key(&[id, &number.to_string()])
 }
@@ -327,7 +328,8 @@ pub(super) fn remove_mount_points(changed: &Path, layers: &[PathBuf], mounts: &[
         let mut inside = clean(&mount.target);
         while !inside.as_os_str().is_empty() {
             let below = layers.iter().any(|layer| root::open_in_root(layer, &inside).is_ok());
-            // Removal fails if the path is missing or not empty.
+            // Stop removing parent directories at the first path that exists in a lower layer
+            // (`below`), is missing, or is not empty.
             if below || remove_empty(changed, &inside).is_err() {
                 break;
             }

@@ -14,7 +14,7 @@ use skep_log_drivers::config::{LogConfig, LogDriver};
 use crate::builder::StageBuilder;
 use crate::cache::cache_key;
 use crate::error::BuildError;
-use crate::events::BuildOutput;
+use crate::events::BuildEvent;
 use crate::options::PROXY_ARGS;
 use crate::run_flags::{self, RunMount};
 use crate::run_mounts;
@@ -40,7 +40,7 @@ impl StageBuilder {
             stage.key = cache_key(&[&stage.key, &self.mounts_key(&mounts).await?]);
         }
         if let Some(Some(layer)) = self.cached(&stage.key) {
-            self.send(BuildOutput::Cached(self.step)).await?;
+            self.send(BuildEvent::Cached(self.step)).await?;
             stage.add_layer(layer);
             self.add_history(stage, instruction, false);
             return Ok(());
@@ -104,12 +104,12 @@ impl StageBuilder {
         let layer_dirs: Vec<_> = layers.iter().map(|layer| self.plan.engine.image_store().layer_dir(layer)).collect();
         let id = self.plan.engine.create_from_layers(config, layers)?;
         let container = BuildContainer { engine: self.plan.engine.clone(), id: id.clone() };
-        self.send(BuildOutput::Running(self.step, id.clone())).await?;
+        self.send(BuildEvent::Running(self.step, id.clone())).await?;
         let attachment = self.plan.engine.attach(&id)?;
         self.plan.engine.start(&id).await?;
         if let Ok(mut attachment) = attachment.await {
             while let Some((stream, bytes)) = attachment.output.next().await {
-                self.send(BuildOutput::Written(self.step, stream, bytes)).await?;
+                self.send(BuildEvent::Written(self.step, stream, bytes)).await?;
             }
         }
         let exit = self.plan.engine.wait(&id).await?;
@@ -147,7 +147,7 @@ impl Drop for BuildContainer {
 }
 
 /// Returns environment variables for the proxies in the build arguments. Sets each variable in
-/// upper and lower case, even if the build argument exists in only one of them.
+/// upper and lower case, even if the build argument exists in only one spelling.
 fn proxies(build_args: &BTreeMap<String, Option<String>>) -> Vec<String> {
     let names = PROXY_ARGS.iter().flat_map(|name| [(*name).to_owned(), name.to_uppercase()]);
     let value = |name: &str| {
@@ -169,7 +169,7 @@ fn command_line(stage: &StageState, instruction: &Instruction) -> (Vec<String>, 
             match doc.content.strip_prefix("#!") {
                 Some(shebang) => {
                     let interpreter = shebang.lines().next().unwrap_or("/bin/sh").trim().to_owned();
-                    // BuildKit uses the same path.
+                    // BuildKit also puts heredoc scripts in `/dev/pipes`.
                     let target = format!("/dev/pipes/{}", doc.name);
                     let words = interpreter.split_whitespace().map(str::to_owned).chain([target.clone()]).collect();
                     let bytes = SecretBytes::new(doc.content.clone().into_bytes());

@@ -8,8 +8,8 @@ use skep_api::SecretBytes;
 use skep_images::credentials::Credentials;
 use tokio::net::UnixStream;
 
-/// The client of a build. By default, there is no connection to it, and it provides no secrets,
-/// credentials or SSH agents.
+/// The client of a build. By default, there is no connection to a client, so the build has no
+/// secrets, credentials or SSH agents.
 #[derive(Clone, Default)]
 pub struct BuildClient(Option<Arc<dyn BuildSession>>);
 

@@ -25,7 +25,8 @@ pub(crate) struct TempFile {
 impl TempFile {
     /// Creates an empty file in `dir`, and opens it for writing.
     pub(crate) fn create(dir: TempDir, name: &str, mode: u32) -> io::Result<(Self, File)> {
-        // The name comes from the Dockerfile. A path could point to any file on the host.
+        // Accept only a plain file name: `name` comes from the Dockerfile, and with `/` or `..` it
+        // could point to any file on the host.
         if !matches!(Path::new(name).components().collect::<Vec<_>>().as_slice(), [Component::Normal(_)]) {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, format!("invalid file name {name:?}")));
         }

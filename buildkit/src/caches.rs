@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use skep_api::buildkit::{CacheOptionsEntry, SolveRequest};
 use skep_api::with_causes;
-use skep_builder::{BuildSession as _, BuildSteps, store_cache};
+use skep_builder::{BuildRecord, BuildSession as _, store_cache};
 use skep_engine::Engine;
 use tokio::sync::mpsc;
 use tonic::Status;
@@ -14,16 +14,16 @@ use super::session::Session;
 
 /// The settings `--cache-from` and `--cache-to` of a build.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Caches {
+pub(super) struct CacheSettings {
     from: Vec<String>,
     to: Vec<String>,
     /// Whether to store the cache information in the built image itself.
     pub(super) inline: bool,
 }
 
-impl Caches {
-    /// Reads the settings. Unsupported cache imports are ignored, as their steps can be run again.
-    /// Unsupported exports are errors.
+impl CacheSettings {
+    /// Reads the cache settings of a request. Unsupported cache imports are ignored, as the build
+    /// also works without them. Unsupported exports are errors.
     pub(super) fn read(request: &SolveRequest) -> Result<Self, Status> {
         let Some(requested) = &request.cache else { return Ok(Self::default()) };
         let registry = |entry: &CacheOptionsEntry| {
@@ -52,7 +52,7 @@ impl Caches {
         for name in &self.from {
             let step = progress.begin(&format!("importing cache manifest from {name}"));
             let credentials = session.credentials(&registry_of(name)).await;
-            // Clients are not shown the progress of single layers.
+            // Discard per-layer pull progress, which is not shown to clients.
             let (layer_progress, _) = mpsc::channel(1);
             let pulled = engine.pull(name, None, &credentials, &layer_progress).await;
             progress.finish(step, pulled.as_ref().err().map(|error| with_causes(error)).as_deref());
@@ -66,7 +66,7 @@ impl Caches {
         engine: &Arc<Engine>,
         session: &Session,
         progress: &BuildProgress,
-        steps: &BuildSteps,
+        steps: &BuildRecord,
     ) -> Result<(), Status> {
         for name in &self.to {
             let step = progress.begin(&format!("exporting cache to registry {name}"));
@@ -106,12 +106,15 @@ mod tests {
     #[test]
     fn only_registry_and_inline_caches_are_supported() {
         let read = |exports, imports| {
-            Caches::read(&SolveRequest { cache: Some(CacheOptions { exports, imports }), ..SolveRequest::default() })
+            CacheSettings::read(&SolveRequest {
+                cache: Some(CacheOptions { exports, imports }),
+                ..SolveRequest::default()
+            })
         };
         let registry = entry("registry", &[("ref", "hive:5000/cache"), ("mode", "max")]);
         let read_all = read(vec![registry.clone(), entry("inline", &[])], vec![registry, entry("gha", &[])]).unwrap();
         let names = vec!["hive:5000/cache".to_owned()];
-        assert_eq!(read_all, Caches { from: names.clone(), to: names, inline: true });
+        assert_eq!(read_all, CacheSettings { from: names.clone(), to: names, inline: true });
         let refused = read(vec![entry("local", &[("dest", "dir")])], Vec::new()).unwrap_err();
         assert!(refused.message().contains("type=local"), "{refused}");
         assert!(read(vec![entry("gha", &[("ignore-error", "true")])], Vec::new()).is_ok());

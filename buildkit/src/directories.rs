@@ -81,7 +81,7 @@ impl ContextCache {
 
     /// Removes a directory unless it is in use. Returns whether it was removed.
     fn remove_dir(&self, path: &Path) -> bool {
-        // Lock the directory, so that no build uses it meanwhile.
+        // Lock the directory, so that no build starts to use it during the removal.
         if !self.in_use.lock().unwrap_or_else(PoisonError::into_inner).insert(path.to_owned()) {
             return false;
         }

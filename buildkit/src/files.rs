@@ -74,7 +74,8 @@ pub(super) async fn receive(
     });
     while let Some(packet) = packets.message().await? {
         bytes.fetch_add(packet.data.len() as u64, Ordering::Relaxed);
-        // The writer has failed and returns the error below.
+        // Sending fails if the task that writes the files has failed. Its error is returned after
+        // the loop.
         if incoming.send(packet).await.is_err() {
             break;
         }
@@ -106,14 +107,14 @@ fn put(header: &mut MetadataMap, key: &'static str, values: &[String]) -> Result
 struct FileReceiver {
     root: PathBuf,
     requests: mpsc::Sender<Packet>,
-    /// The number of files listed so far.
+    /// The number of files whose metadata the client has sent so far.
     listed: u32,
     is_list_complete: bool,
     /// Directories created by this transfer. Files are only written into these, so that no symbolic
     /// link can redirect them to other places.
     dirs: BTreeSet<PathBuf>,
     files: BTreeSet<PathBuf>,
-    /// All listed paths.
+    /// All paths that the client has listed in this transfer.
     seen: BTreeSet<PathBuf>,
     /// Files whose content must still be requested.
     waiting: VecDeque<(u32, PathBuf, Stat)>,
@@ -236,7 +237,7 @@ impl FileReceiver {
         self.requests.blocking_send(packet).map_err(|_| io::ErrorKind::BrokenPipe.into())
     }
 
-    /// Removes files from earlier builds that were not listed this time.
+    /// Removes files from earlier builds that the client did not list in this transfer.
     fn finish(&self) -> io::Result<()> {
         if !self.is_done {
             return Err(invalid("the client closed the connection before the transfer was complete"));
@@ -253,7 +254,7 @@ impl FileReceiver {
     }
 }
 
-/// Returns whether a file on disk has the listed size, mode and modification time.
+/// Returns whether a file on disk has the size, mode and modification time that the client sent.
 fn is_same(meta: &fs::Metadata, stat: &Stat) -> bool {
     meta.is_file()
         && i64::try_from(meta.len()) == Ok(stat.size)
@@ -408,7 +409,7 @@ mod tests {
             vec![stat("f", 0o600, ""), stat("f", DIRECTORY, "")],
             vec![data(7, "x")],
             vec![Packet { r#type: Type::Err.into(), data: "no".into(), ..Packet::default() }],
-            // The end of the list is missing.
+            // The packet that ends the file list is missing.
             vec![stat("f", 0o600, ""), data(0, "")],
         ] {
             let dir = tempfile::tempdir().unwrap();

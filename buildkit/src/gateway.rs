@@ -19,8 +19,8 @@ use crate::BuildKit;
 const CAPABILITIES: [&str; 6] =
     ["solve.base", "return", "returnmap", "proto.refarray", "gateway.evaluate", "gateway.solve.evaluate"];
 
-/// The supported capabilities of build definitions. Clients check this one before they request
-/// attestations.
+/// The supported capabilities of build definitions. Clients check for `exporter.image.attestations`
+/// before they request attestations.
 const DEFINITION_CAPABILITIES: [&str; 1] = ["exporter.image.attestations"];
 
 impl BuildKit {

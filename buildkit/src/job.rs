@@ -17,7 +17,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
 use super::BuildKit;
-use super::caches::Caches;
+use super::caches::CacheSettings;
 use super::directories::{CachedDirectory, ContextCache};
 use super::files::{self, FileSelection};
 use super::progress::{BuildProgress, InternalStep};
@@ -56,9 +56,9 @@ pub struct BuildJob {
     pub(super) returned: watch::Sender<Option<GatewayResult>>,
     /// The build context, if it was part of the HTTP request.
     uploaded_context: Option<ContextDir>,
-    caches: Caches,
+    caches: CacheSettings,
     allows_host_network: bool,
-    /// The results of the build. The names are assigned by this daemon.
+    /// The results of the build, by the names that the daemon gave them for the gateway API.
     built: Mutex<BTreeMap<String, BuildResult>>,
 }
 
@@ -121,7 +121,7 @@ impl Jobs {
             progress: BuildProgress::new(name),
             returned: watch::Sender::default(),
             uploaded_context,
-            caches: Caches::read(request)?,
+            caches: CacheSettings::read(request)?,
             allows_host_network: allows_host_network(&request.entitlements).map_err(Status::permission_denied)?,
             built: Mutex::default(),
         });
@@ -293,7 +293,7 @@ impl ContextFetcher<'_> {
         }
         let step = "[internal] load .dockerignore";
         let dir = self.fetch(&requested.context, "ignore", step, vec![IGNORE_FILE.into()], Vec::new()).await?;
-        // The file is optional.
+        // A missing `.dockerignore` excludes nothing.
         Ok(skep_builder::ignored_patterns(&dir, IGNORE_FILE).unwrap_or_default())
     }
 
@@ -312,7 +312,7 @@ impl ContextFetcher<'_> {
             Err(error) => Err(Status::internal(format!("{}: {error}", dir.display()))),
         };
         if fetched.is_err() {
-            // A partial copy may have filled the disk.
+            // Delete the files of the failed transfer, because they may have filled the disk.
             let partial = dir.clone();
             drop(tokio::task::spawn_blocking(move || skep_host_files::removal::remove_tree(partial)).await);
         }

@@ -80,7 +80,8 @@ impl std::fmt::Debug for BuildKit {
 }
 
 impl BuildKit {
-    /// Creates the state. Copies of the clients' directories are cached below `data_root`.
+    /// Creates the shared BuildKit state. Copies of the clients' directories are cached below
+    /// `data_root`.
     #[must_use]
     pub fn new(id: String, engine: Arc<Engine>, data_root: &Path) -> Self {
         let directories = ContextCache::new(data_root.join("build-contexts"));

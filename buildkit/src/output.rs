@@ -30,7 +30,7 @@ use super::provenance::PREDICATE_TYPE;
 use super::session::Session;
 use crate::BuildKit;
 
-/// Size of the data in a packet.
+/// The maximum number of file bytes in one message to the client.
 const CHUNK_LEN: usize = 32 << 10;
 const QUEUED_CHUNKS_MAX: usize = 64;
 /// The client's gRPC method that receives files as well as archives.
@@ -168,7 +168,8 @@ impl BuildKit {
                 self.name(job, images, names, step)?;
                 if *push {
                     let digest = self.push(job, &session().await?, names, step).await?;
-                    // The digest in the registry, by which clients pin the image.
+                    // Report the digest that the image has in the registry, because clients pin the
+                    // image by that digest.
                     let mut response = output.response(images);
                     response.extend(digest.map(|digest| ("containerimage.digest".to_owned(), digest)));
                     return Ok(response);
@@ -228,7 +229,7 @@ impl BuildKit {
             let credentials = session.credentials(&registry_of(name)).await;
             let line = format!("pushing {name}");
             job.progress.update(step, &line, 0, false);
-            // Clients are not shown the progress of single layers.
+            // Discard per-layer push progress, which is not shown to clients.
             let (progress, _) = mpsc::channel(1);
             let pushed = self.engine.push(name, None, &credentials, &progress).await;
             digest = Some(pushed.map_err(|error| Status::unknown(with_causes(&error)))?.digest);
@@ -238,7 +239,7 @@ impl BuildKit {
     }
 }
 
-/// Calls the client's method to receive files, and streams `messages` to it.
+/// Streams `messages` to the gRPC method through which the client accepts exported files.
 async fn call<Out, In>(session: &Session, messages: mpsc::Receiver<Out>) -> Result<Streaming<In>, Status>
 where
     Out: Message + 'static,
@@ -266,10 +267,12 @@ async fn send_archive(
         write(&mut to)?;
         to.flush()
     });
-    // The client does not respond before it has received data.
+    // Make the call while the archive is being written: the client only responds after receiving
+    // data.
     let mut responses = call::<BytesMessage, BytesMessage>(session, incoming).await?;
     let written = writing.await.map_err(|error| Status::internal(error.to_string()))?;
-    // If the client stopped early, it returns the reason here.
+    // Read all responses: if the client aborted the transfer, the stream ends with the client's
+    // error.
     while responses.message().await?.is_some() {}
     written.map_err(|error| Status::internal(with_causes(&error)))
 }

@@ -7,13 +7,14 @@ use std::time::SystemTime;
 
 use sha2::{Digest as _, Sha256};
 use skep_api::buildkit::{StatusResponse, Timestamp, Vertex, VertexLog, VertexStatus};
-use skep_builder::{BuildOutput, BuildStep};
+use skep_builder::{BuildEvent, BuildStep};
 use skep_log_drivers::Stream as LogSource;
 use tokio::sync::watch;
 
 /// The maximum output of one step in bytes. The rest is dropped.
 const LOG_LEN_MAX: usize = 2 << 20;
-/// The first number of internal steps. Steps of the Dockerfile are numbered from 1.
+/// The first number for steps that are not in the Dockerfile, such as the context transfer.
+/// Dockerfile steps are numbered from 1.
 const FIRST_INTERNAL_STEP: usize = usize::MAX / 2;
 
 /// All progress messages of a build. Each reader receives them from the beginning.
@@ -68,13 +69,13 @@ impl BuildProgress {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Marks the progress as complete.
+    /// Marks the build as finished, so that readers stop after the last progress message.
     pub fn end(&self) {
         self.change(|state| state.is_finished = true);
     }
 
-    /// Returns the message after the first `seen` ones, and waits for it if necessary. Returns
-    /// `None` after the last one.
+    /// Returns the progress message at index `seen`, waiting for it if necessary. Returns `None` if
+    /// the build has ended without further messages.
     pub async fn next(&self, seen: usize) -> Option<StatusResponse> {
         let mut message_count = self.message_count.subscribe();
         loop {
@@ -126,21 +127,21 @@ impl BuildProgress {
         self.change(|state| state.finish(step.0, failure));
     }
 
-    /// Adds an event of the builder.
-    pub(super) fn record(&self, output: BuildOutput) {
+    /// Converts an event of the Dockerfile builder to progress messages for BuildKit clients.
+    pub(super) fn record(&self, output: BuildEvent) {
         self.change(|state| match output {
-            BuildOutput::Started(step) if step.position.is_some() => state.start(step.number, name(&step)),
+            BuildEvent::Started(step) if step.position.is_some() => state.start(step.number, name(&step)),
             // Steps that change no files are only shown if they fail.
-            BuildOutput::Started(step) => state.register(step.number, name(&step)),
-            BuildOutput::Cached(number) => {
+            BuildEvent::Started(step) => state.register(step.number, name(&step)),
+            BuildEvent::Cached(number) => {
                 if let Some(step) = state.steps.get_mut(&number) {
                     step.vertex.cached = true;
                 }
             }
-            BuildOutput::Written(number, source, bytes) => state.write(number, source, bytes),
-            BuildOutput::Ended(number, _) => state.finish(number, None),
-            BuildOutput::Failed(number, reason) => state.finish(number, Some(&reason)),
-            BuildOutput::Running(..) | BuildOutput::Text(_) | BuildOutput::Image(_) => {}
+            BuildEvent::Written(number, source, bytes) => state.write(number, source, bytes),
+            BuildEvent::Ended(number, _) => state.finish(number, None),
+            BuildEvent::Failed(number, reason) => state.finish(number, Some(&reason)),
+            BuildEvent::Running(..) | BuildEvent::Text(_) | BuildEvent::Image(_) => {}
         });
     }
 }
@@ -205,22 +206,22 @@ fn now() -> Timestamp {
 mod tests {
     use super::*;
 
-    fn step(number: usize, text: &str, position: Option<(usize, usize)>) -> BuildOutput {
-        BuildOutput::Started(BuildStep { number, total: 3, text: text.into(), stage: "a".into(), position })
+    fn step(number: usize, text: &str, position: Option<(usize, usize)>) -> BuildEvent {
+        BuildEvent::Started(BuildStep { number, total: 3, text: text.into(), stage: "a".into(), position })
     }
 
     #[tokio::test]
     async fn progress_can_be_read_from_the_beginning() {
         let progress = BuildProgress::new("build");
         progress.record(step(1, "FROM x", Some((1, 2))));
-        progress.record(BuildOutput::Ended(1, "key".into()));
+        progress.record(BuildEvent::Ended(1, "key".into()));
         progress.record(step(2, "ENV a=b", None));
-        progress.record(BuildOutput::Ended(2, "key".into()));
+        progress.record(BuildEvent::Ended(2, "key".into()));
         progress.record(step(3, "RUN y", Some((2, 2))));
-        progress.record(BuildOutput::Written(3, LogSource::Stderr, b"out".to_vec()));
-        progress.record(BuildOutput::Written(3, LogSource::Stdout, vec![0; LOG_LEN_MAX]));
-        progress.record(BuildOutput::Written(3, LogSource::Stdout, b"more".to_vec()));
-        progress.record(BuildOutput::Failed(3, "no".into()));
+        progress.record(BuildEvent::Written(3, LogSource::Stderr, b"out".to_vec()));
+        progress.record(BuildEvent::Written(3, LogSource::Stdout, vec![0; LOG_LEN_MAX]));
+        progress.record(BuildEvent::Written(3, LogSource::Stdout, b"more".to_vec()));
+        progress.record(BuildEvent::Failed(3, "no".into()));
         progress.end();
         let mut messages = Vec::new();
         while let Some(message) = progress.next(messages.len()).await {

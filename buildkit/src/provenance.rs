@@ -5,7 +5,7 @@ use std::time::SystemTime;
 
 use serde_json::{Value, json};
 use skep_api::Timestamp;
-use skep_builder::BuildSteps;
+use skep_builder::BuildRecord;
 use skep_images::Platform;
 use tonic::Status;
 
@@ -26,7 +26,7 @@ pub(super) struct Provenance {
     build: String,
     started: Timestamp,
     ended: Timestamp,
-    steps: BuildSteps,
+    steps: BuildRecord,
 }
 
 impl Provenance {
@@ -57,12 +57,12 @@ impl Provenance {
             build: build.to_owned(),
             started: Timestamp::from_system(SystemTime::now()),
             ended: Timestamp::NEVER,
-            steps: BuildSteps::default(),
+            steps: BuildRecord::default(),
         }))
     }
 
-    /// Records the end of the build and its steps, which contain the base images.
-    pub(super) fn end(&mut self, steps: BuildSteps) {
+    /// Records the build's end time. Keeps `steps` to list the base images later.
+    pub(super) fn end(&mut self, steps: BuildRecord) {
         (self.ended, self.steps) = (Timestamp::from_system(SystemTime::now()), steps);
     }
 

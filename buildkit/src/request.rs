@@ -58,8 +58,8 @@ pub(super) struct BuildRequest {
 /// A source of files for a build.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum ContextSource {
-    /// A directory of the client with this name. `session` is set if it belongs to another session
-    /// than the build's.
+    /// A directory that the client shares as `name`. `session` is set only if the directory comes
+    /// from a session other than the build's own.
     Dir {
         name: String,
         session: Option<String>,

@@ -27,7 +27,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
 use tower::Service;
 
-/// The maximum time that a build waits for its session. Clients send both requests concurrently.
+/// The maximum time that a build waits for its session. Clients open the session and start the
+/// build concurrently.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between keepalive pings, and the timeout for their answers.
 pub(super) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
@@ -186,10 +187,10 @@ impl Session {
             }
         };
         let relay_responses = async move {
-            // The client does not respond before it has received data.
+            // `forward_agent` only returns after the client has received data from the build step.
             let mut responses = SshClient::with_origin(channel, origin).forward_agent(request).await?.into_inner();
             while let Some(response) = responses.message().await? {
-                // The step may have ended without reading the answer.
+                // The build step may have exited without reading the SSH agent's response.
                 if to_step.write_all(&response.data).await.is_err() {
                     break;
                 }

@@ -9,12 +9,12 @@ use serde_json::Value;
 
 use crate::schema;
 
-/// Read timeout of a connection. It is longer than any command waits for a leader.
+/// Read timeout for API responses. It exceeds the time for which the daemon waits for a leader.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A connection to a daemon. It handles one request at a time.
 #[derive(Debug)]
-pub struct Api {
+pub struct ApiClient {
     stream: BufReader<UnixStream>,
     validates: bool,
 }
@@ -26,7 +26,7 @@ pub struct ApiResponse {
     pub body: Value,
 }
 
-impl Api {
+impl ApiClient {
     /// Connects to a daemon's socket and validates each response against the Engine API's schema. A
     /// request panics if its response does not match.
     pub fn connect_validating(socket: &Path) -> io::Result<Self> {

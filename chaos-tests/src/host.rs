@@ -11,7 +11,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
 
-use crate::{Api, LIMIT, processes, wait_until};
+use crate::{ApiClient, LIMIT, processes, wait_until};
 
 const START_TIMEOUT: Duration = Duration::from_secs(20);
 const PRINTED_LOG_LINES: usize = 60;
@@ -85,8 +85,8 @@ impl Host {
 
     /// Connects to the daemon's API. Each response is validated against the API's schema.
     #[must_use]
-    pub fn api(&self) -> Api {
-        Api::connect_validating(&self.settings.dir.join("skep.sock")).expect("the daemon runs")
+    pub fn api(&self) -> ApiClient {
+        ApiClient::connect_validating(&self.settings.dir.join("skep.sock")).expect("the daemon runs")
     }
 
     /// Returns the PID of the idle process that keeps the host's namespaces alive.
@@ -217,7 +217,7 @@ impl Host {
 
     fn reap(&self) {
         if let Some(mut child) = self.daemon.lock().expect("no test panics while holding the lock").take() {
-            // Waiting is short: the caller has already sent the daemon a signal to exit.
+            // The wait is short, because the caller has already signalled the daemon to exit.
             let _ = child.wait();
         }
     }
@@ -369,8 +369,8 @@ impl Host {
         text.lines().filter(|line| !line.starts_with('#')).filter_map(parse_line).collect()
     }
 
-    /// Starts a program in the host's namespaces. It is killed with the cluster if its arguments
-    /// contain the host's directory.
+    /// Starts a background program in the host's namespaces. Dropping the cluster kills the program
+    /// only if `args` contain the host's directory.
     pub fn spawn(&self, program: &str, args: &[&str]) {
         let child = self.command(Path::new(program)).args(args).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
         drop(child.expect("the program is installed"));
@@ -418,8 +418,8 @@ impl Host {
         running
     }
 
-    /// Runs a program of the host in the network namespace of a container. `container` is the
-    /// beginning of its name.
+    /// Runs a program of the host in the network namespace of the container whose name starts with
+    /// `container`.
     #[track_caller]
     #[must_use]
     pub fn inside(&self, container: &str, command: &[&str]) -> String {
@@ -442,7 +442,7 @@ impl Host {
     #[must_use]
     pub fn look_up(&self, container: &str, name: &str) -> BTreeSet<String> {
         let answer = self.inside(container, &["busybox", "nslookup", "-type=a", name, "127.0.0.11"]);
-        // The text before the first name contains the address of the DNS server itself.
+        // Skip the output before the first `Name:`, which contains the DNS server's own address.
         let addresses = answer.split("Name:").skip(1).collect::<String>();
         addresses.lines().filter_map(|line| line.strip_prefix("Address:")).map(|text| text.trim().to_owned()).collect()
     }

@@ -15,7 +15,7 @@ mod security_fixture;
 mod test_cluster;
 mod wait;
 
-pub use api::{Api, ApiResponse};
+pub use api::{ApiClient, ApiResponse};
 pub use host::{CommandOutput, Host, within_network_of};
 pub use requirements::{TestGuard, has_aes_instructions, has_docker, is_root, skip, start_test};
 pub use security_fixture::{SECRET, SecurityFixture};

@@ -33,7 +33,8 @@ pub fn skip(reason: &str) {
     let _ = writeln!(std::io::stderr(), "SKIPPED: {reason}");
 }
 
-/// A lock that lets some tests run alone: they lock it for writing, and all others for reading.
+/// A lock that tests hold while they run: for writing if a test must run alone, otherwise for
+/// reading.
 static TEST_LOCK: RwLock<()> = RwLock::new(());
 
 /// The lock guard that a test holds until it ends. See [`start_test`].

@@ -10,8 +10,7 @@ const API_SPEC: &str = include_str!("../schema/engine-api-1.56.json");
 /// clients use `ID`.
 const UPPERCASE_ID_PATHS: [&str; 2] = ["/secrets/create", "/configs/create"];
 
-/// Returns all differences between a response and its schema. The list is empty if there is no
-/// schema for it.
+/// Returns all schema violations in a response, or an empty list if the request has no schema.
 pub(crate) fn violations(method: &str, path: &str, status: u16, body: &Value) -> Vec<String> {
     let api_spec = api_spec();
     let path = path.split('?').next().unwrap_or_default();

@@ -55,7 +55,7 @@ impl TestCluster {
         let cgroup = format!("/skep-test-{}-{number}", std::process::id());
         let dir =
             tempfile::Builder::new().prefix("skep-cluster-").tempdir().expect("a temporary directory can be created");
-        // Users of containers must be able to traverse this directory, as they can with `/var/lib`.
+        // Non-root container users must be able to traverse the test directory, like `/var/lib`.
         fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o711)).expect("this process owns the directory");
         let switch = spawn_namespace_holder(&["--net"]);
         let switch_pid = switch.id();
@@ -179,7 +179,7 @@ impl TestCluster {
         });
     }
 
-    /// Returns the number of the leader, according to host `observer`.
+    /// Returns the host number (starting at 1) of the leader, as seen by host `observer`.
     #[must_use]
     pub fn leader(&self, observer: usize) -> usize {
         let find_leader = || {

@@ -23,7 +23,7 @@ pub fn wait_for<T>(condition: &str, limit: Duration, mut check: impl FnMut() -> 
     }
 }
 
-/// Waits until `check` returns true. The text that it returns describes the current state.
+/// Waits until `check` returns true. On a timeout, panics with the text that `check` last returned.
 #[track_caller]
 pub fn wait_until(condition: &str, limit: Duration, mut check: impl FnMut() -> (bool, String)) {
     wait_for(condition, limit, || {

@@ -14,7 +14,7 @@ fn source_files_are_not_too_long() {
     assert!(too_long.is_empty(), "split these files, which have more than {LINES_MAX} lines: {too_long:#?}");
 }
 
-/// After a fuzz target is moved or renamed, the inputs in its old directory are silently ignored.
+/// Detects fuzz inputs that are silently ignored because their target was moved or renamed.
 #[test]
 fn fuzz_directories_belong_to_fuzz_targets() {
     let expected: BTreeSet<PathBuf> = source_files().flat_map(|file| fuzz_directories(&file)).collect();

@@ -240,7 +240,7 @@ impl Client {
         self.post_json::<IgnoredAny>(path, body).await.map(drop)
     }
 
-    /// Like [`update`](Self::update), with a PUT request.
+    /// Sends a PUT request with a JSON body, and ignores the content of the response.
     pub(crate) async fn put(&self, path: &str, body: &impl Serialize) -> anyhow::Result<()> {
         read_json::<IgnoredAny>(self.send_json(Method::PUT, path, body).await?).await.map(drop)
     }
@@ -276,7 +276,7 @@ async fn response_error(response: Response<Incoming>) -> anyhow::Result<anyhow::
     let body = response.into_body().collect().await?.to_bytes();
     let message = json::read::<ErrorMessage>(&body).unwrap_or_default().message;
     let message = if message.is_empty() { format!("the daemon returned status {status}") } else { message };
-    // dockerd passes on gRPC errors of swarmkit: remove their prefix.
+    // Strip the gRPC prefix from SwarmKit errors, which dockerd passes on unchanged.
     let without_prefix =
         message.strip_prefix("rpc error: code = ").and_then(|rest| Some(rest.split_once(" desc = ")?.1));
     let message = without_prefix.map(str::to_owned).unwrap_or(message);

@@ -22,7 +22,7 @@ const MAX_ARCHIVE_LEN: u64 = 10 << 20;
 /// The content of `meta.json`.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub(crate) struct Meta {
+pub(crate) struct ContextMetaFile {
     pub(crate) name: String,
     pub(crate) metadata: Metadata,
     pub(crate) endpoints: Endpoints,
@@ -73,10 +73,10 @@ impl NamedContext {
         (self.skip_verify || files.ca.is_some() || files.cert.is_some()).then_some(files)
     }
 
-    pub(crate) fn meta(&self) -> Meta {
+    pub(crate) fn meta(&self) -> ContextMetaFile {
         let docker = DockerEndpoint { host: self.host.clone(), skip_verify: self.skip_verify };
         let metadata = Metadata { description: self.description.clone() };
-        Meta { name: self.name.clone(), metadata, endpoints: Endpoints { docker } }
+        ContextMetaFile { name: self.name.clone(), metadata, endpoints: Endpoints { docker } }
     }
 }
 
@@ -106,7 +106,7 @@ impl ContextStore {
     }
 
     fn read(&self, bytes: &[u8]) -> anyhow::Result<NamedContext> {
-        let Meta { name, metadata, endpoints } = skep_engine_api::json::read(bytes)?;
+        let ContextMetaFile { name, metadata, endpoints } = skep_engine_api::json::read(bytes)?;
         let DockerEndpoint { host, skip_verify } = endpoints.docker;
         anyhow::ensure!(!name.is_empty(), "the name is missing");
         anyhow::ensure!(!host.is_empty(), "the host is missing");
@@ -280,7 +280,7 @@ mod tests {
         assert!(found.tls().unwrap().ca.is_some());
         assert!(store.find("comb").unwrap_err().to_string().contains("comb"));
 
-        // Export and import.
+        // A context survives an export and import.
         let mut exported = Vec::new();
         store.export("hive", &mut exported).unwrap();
         store.import("far", exported.as_slice()).unwrap();
@@ -301,7 +301,7 @@ mod tests {
         assert!(import_error("other", &with_unknown_file.into_inner().unwrap()).contains("more.pem"));
         let truncated = &exported[..512 + 40];
         assert!(import_error("other", truncated).contains("middle of meta.json"));
-        // An archive of the Docker CLI, without its last padding.
+        // Simulate an archive of the Docker CLI, which omits the padding after the last file.
         let ca_ends = 3 * 512 + 2;
         store.import("from-docker", &exported[..ca_ends]).unwrap();
         assert!(store.find("from-docker").unwrap().tls().unwrap().ca.is_some());

@@ -53,7 +53,7 @@ pub(crate) async fn wait(client: &Client, service: &str, options: &WaitArgs) -> 
     let bar = if is_hidden { ProgressBar::hidden() } else { ProgressBar::new(1) };
     bar.set_style(ProgressStyle::with_template("{bar:30} {pos}/{len} running {wide_msg}")?);
     let mut stable_since: Option<Instant> = None;
-    // Failures from before the command are not printed.
+    // Treat existing task failures as reported, so that only new failures are printed.
     let mut reported = observe(client, service, options).await?.failures;
     let mut last = String::new();
     loop {
@@ -113,16 +113,16 @@ pub(crate) async fn wait(client: &Client, service: &str, options: &WaitArgs) -> 
 #[derive(Debug, Default)]
 struct ServiceObservation {
     is_job: bool,
-    /// Number of running tasks; for a job, of completed ones.
+    /// Number of running tasks, or of completed tasks if the service is a job.
     running: u64,
     /// Number of replicas that have ended without an error and are not restarted.
     finished: u64,
     desired: u64,
-    /// Whether no further change is expected.
+    /// Whether the service's tasks are expected to stay in their current states.
     settled: bool,
-    /// How long the service must stay settled.
+    /// Time for which `settled` must stay true before the wait ends.
     monitor: Duration,
-    /// Why a settled service does not match its spec; empty if it does.
+    /// The reason why the service has stopped changing without matching its spec, or empty.
     incomplete_reason: String,
     /// Why a task is not running, for example because no node is suitable; may be empty.
     waiting_reason: String,
@@ -150,7 +150,7 @@ fn assess(name: &str, service: &Service, tasks: &[&Task], options: &WaitArgs) ->
         |task: &&Task| task.spec.container == spec.container && task.spec.force_update == spec.force_update;
     let live: Vec<&Task> = tasks.iter().copied().filter(should_run).collect();
     let current: Vec<&Task> = live.iter().copied().filter(is_current).collect();
-    // A running task with an error is on a node that is down.
+    // Do not count a running task that has an error: the error means that its node is down.
     let runs = |task: &&&Task| task.status.state == TaskState::Running && task.status.error.is_empty();
     let running = current.iter().filter(runs).count() as u64;
     let desired = match service.spec.mode {
@@ -191,11 +191,11 @@ fn assess(name: &str, service: &Service, tasks: &[&Task], options: &WaitArgs) ->
         desired,
         waiting_reason: current
             .iter()
-            // Failures are printed with the names of their tasks.
+            // Skip failed tasks, whose errors are reported separately.
             .filter(|task| !has_failed(task))
             .map(|task| &task.status.error)
             .find(|error| !error.is_empty())
-            // If the update has not created a task yet, its message contains the reason.
+            // Before an update has created a task, the update's message explains the delay.
             .or_else(|| Some(&update.message).filter(|_| is_updating && current.is_empty()))
             .cloned()
             .unwrap_or_default(),
@@ -248,7 +248,7 @@ fn observe_job(name: &str, service: &Service, tasks: &[&Task]) -> ServiceObserva
     let nodes: BTreeSet<&str> = current.iter().map(|task| task.node_id.as_str()).collect();
     let desired = match service.spec.mode {
         ServiceMode::ReplicatedJob { total_completions, .. } => Some(total_completions),
-        // One task for each node.
+        // A global job needs one completed task per node.
         _ => Some(nodes.len() as u64).filter(|&nodes| nodes > 0),
     };
     let failed: Vec<&Task> = current.iter().copied().filter(has_failed).collect();

@@ -41,12 +41,12 @@ struct ConfigContent {
     /// The names of credential helpers, by registry.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     cred_helpers: BTreeMap<String, String>,
-    /// The credential helper of all other registries.
+    /// The credential helper for registries without an entry in `credHelpers`.
     #[serde(skip_serializing_if = "String::is_empty")]
     creds_store: String,
     #[serde(skip_serializing_if = "String::is_empty")]
     current_context: String,
-    /// The settings of other programs, which are preserved.
+    /// The keys of `config.json` that Skep does not use. Rewriting the file preserves them.
     #[serde(flatten)]
     others: BTreeMap<String, serde_json::Value>,
 }
@@ -80,7 +80,7 @@ static DIR: OnceLock<PathBuf> = OnceLock::new();
 impl Config {
     /// Sets the configuration directory, which takes precedence over the environment.
     pub(crate) fn set_dir(dir: PathBuf) {
-        // This function is called at most once, at startup.
+        // Setting cannot fail, because `set_dir` is called at most once, at startup.
         let _ = DIR.set(dir);
     }
 
@@ -204,13 +204,13 @@ impl Config {
         Ok(known || entry.is_some())
     }
 
-    /// Replaces the file atomically, readable only by its owner.
+    /// Replaces `config.json` atomically with a file that only its owner can read.
     fn write(&self) -> anyhow::Result<()> {
         let failed = || format!("cannot write {}", self.path.display());
         if let Some(dir) = self.path.parent() {
             std::fs::create_dir_all(dir).with_context(failed)?;
         }
-        // Some users replace this file by a symbolic link, which must remain one.
+        // If `config.json` is a symbolic link, write to its target to preserve the link.
         let path = std::fs::canonicalize(&self.path).unwrap_or_else(|_| self.path.clone());
         let next = path.with_extension(format!("json.{}", std::process::id()));
         let mut file = std::fs::OpenOptions::new().create(true).truncate(true).write(true).mode(0o600).open(&next)?;

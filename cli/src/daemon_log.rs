@@ -21,7 +21,7 @@ pub(crate) fn init(level: &str, is_json: bool) -> anyhow::Result<impl Fn(&str) +
     tracing_subscriber::registry().with(filter).with(lines).init();
     Ok(move |level: &str| {
         if let Ok(filter) = self::filter(level) {
-            // This fails only if the subscriber was dropped, which never happens.
+            // Reloading only fails if the subscriber was dropped, which never happens.
             let _ = handle.reload(filter);
         }
     })
@@ -29,7 +29,7 @@ pub(crate) fn init(level: &str, is_json: bool) -> anyhow::Result<impl Fn(&str) +
 
 /// Returns the log filter. `EnvFilter` is not used because it costs megabytes of memory.
 fn filter(level: &str) -> anyhow::Result<Targets> {
-    // "skep" matches all our crates, as their names start with it.
+    // Targets match by prefix, so `skep` covers all Skep crates.
     Ok(format!("warn,openraft=error,libcgroups=error,libcontainer=error,h2=error,skep={level}").parse()?)
 }
 

@@ -103,7 +103,7 @@ impl Transport {
                 let mut child = ssh.spawn().context("cannot run ssh: check that it is installed")?;
                 let (input, output) =
                     child.stdin.take().zip(child.stdout.take()).context("cannot open pipes to ssh")?;
-                // Waits for the process so that it does not become a zombie.
+                // Reap the `ssh` process so that it does not become a zombie.
                 tokio::spawn(async move { drop(child.wait().await) });
                 Box::new(tokio::io::join(output, input))
             }

@@ -93,13 +93,13 @@ enum Command {
     ImageShorthand(commands::image::ImageCommand),
     /// Manage containers
     #[command(subcommand)]
-    Container(commands::container::ContainerGroup),
+    Container(commands::container::ContainerSubcommand),
     /// Manage builds
     #[command(subcommand)]
     Builder(commands::build::BuilderCommand),
     /// Manage images
     #[command(subcommand)]
-    Image(commands::image::ImageGroup),
+    Image(commands::image::ImageSubcommand),
     /// Manage contexts
     #[command(subcommand)]
     Context(commands::context::ContextCommand),
@@ -205,13 +205,13 @@ fn main() -> ExitCode {
     }
 }
 
-/// Runs one of the internal commands that the daemon uses to start helper processes. This happens
-/// before the command line is parsed, which would cost every helper memory.
+/// Runs an internal helper process of the daemon, such as a shim, if `args` name one. Called before
+/// clap parses the command line, to save memory in each helper.
 fn run_helper(args: &[OsString]) -> Option<ExitCode> {
     let text = |index: usize| args.get(index).and_then(|arg| arg.to_str());
     let path = |index: usize| args.get(index).map(Path::new);
     let number = |index: usize| text(index).and_then(|text| text.parse::<i32>().ok());
-    // Containers and the data path do not inherit the scheduling settings of the daemon.
+    // Helper processes and containers must not inherit the daemon's short scheduler time slice.
     let is_helper = |name: &str| name.starts_with("shim") || name == "datapath" || name == "forward";
     if text(1).is_some_and(is_helper) {
         drop(skep_engine::reset_time_slice());
@@ -247,8 +247,8 @@ fn run_daemon(mut args: skep_daemon_config::DaemonArgs, host: Option<String>) ->
         return output::print_line("configuration OK").map(|()| ExitCode::SUCCESS);
     }
     let set_log_level = daemon_log::init(&config.log_level, config.log_is_json)?;
-    // Short time slices let managers answer quickly while containers use all CPUs. The daemon also
-    // works without them.
+    // A short scheduler time slice keeps the daemon responsive while containers use all CPUs.
+    // Ignore errors, because this is only an optimization.
     drop(skep_engine::set_short_time_slice());
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().thread_stack_size(STACK_LEN).build()?;
     runtime.block_on(skep_daemon::run(config, set_log_level))?;
@@ -259,7 +259,7 @@ fn run_client(target: &client::ConnectionArgs, command: Command) -> anyhow::Resu
     let client = client::Client::new(target)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let code = runtime.block_on(dispatch(&client, command));
-    // A thread may still be blocked on reading standard input.
+    // Do not wait for blocking threads: a read of standard input may never return.
     runtime.shutdown_background();
     code
 }
@@ -267,7 +267,7 @@ fn run_client(target: &client::ConnectionArgs, command: Command) -> anyhow::Resu
 async fn dispatch(client: &client::Client, command: Command) -> anyhow::Result<ExitCode> {
     use commands::container;
     let done = match command {
-        // These return the exit code of the container.
+        // Container commands return early to pass on the container's exit code.
         Command::ContainerShorthand(command) => return container::run(client, command).await,
         Command::Container(command) => return container::run_group(client, command).await,
         Command::Daemon(_)

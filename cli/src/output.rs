@@ -48,7 +48,7 @@ impl ListArgs {
         Filters::parse(&self.filter)
     }
 
-    /// Prints rows in the order of the column `key`. Otherwise like [`print`](Self::print).
+    /// Sorts rows by the column `key`, and prints them in the selected format.
     pub(crate) fn print_sorted(
         &self,
         key: &str,
@@ -60,8 +60,8 @@ impl ListArgs {
         self.print_values(columns, &rows)
     }
 
-    /// Prints rows in the selected format. The default is a table with the given columns, each a
-    /// field of the row and its title.
+    /// Prints rows in the selected format, by default as a table. `columns` contains pairs of field
+    /// name and column title.
     pub(crate) fn print(&self, columns: &[(&str, &str)], rows: &[impl Serialize]) -> anyhow::Result<()> {
         self.print_values(columns, &to_values(rows)?)
     }
@@ -153,7 +153,7 @@ impl Filters {
         self.0.entry(key.to_owned()).or_default().push(value.to_owned());
     }
 
-    /// Replaces all accepted values of a key.
+    /// Sets the values of the filter `key`, replacing any previous ones.
     pub(crate) fn set(&mut self, key: &str, values: &[String]) {
         self.0.insert(key.to_owned(), values.to_vec());
     }
@@ -311,9 +311,9 @@ pub(crate) fn age(then: u64) -> String {
 
 /// The errors of a command that continues with its remaining arguments after a failure.
 #[derive(Debug, Default)]
-pub(crate) struct Failures(Vec<String>);
+pub(crate) struct CollectedErrors(Vec<String>);
 
-impl Failures {
+impl CollectedErrors {
     pub(crate) fn record<T>(&mut self, result: anyhow::Result<T>) -> Option<T> {
         result.map_err(|error| self.0.push(format!("{error:#}"))).ok()
     }

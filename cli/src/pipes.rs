@@ -29,7 +29,7 @@ pub(crate) fn streamed_body(write: impl FnOnce(&mut dyn Write) -> anyhow::Result
     std::thread::spawn(move || {
         let mut pipe = BufWriter::with_capacity(CHUNK_LEN, ChannelWriter(chunks.clone()));
         if let Err(error) = write(&mut pipe).and_then(|()| Ok(pipe.flush()?)) {
-            // Fails if the request has already ended.
+            // Ignore errors: sending only fails if the request has already ended.
             drop(chunks.blocking_send(Err(io::Error::other(error))));
         }
     });
@@ -60,7 +60,7 @@ pub(crate) async fn read_body_with<T: Send + 'static>(
     reading.await?
 }
 
-/// The blocking end of a channel, for writing.
+/// A blocking writer that sends chunks through a channel to an HTTP request body.
 struct ChannelWriter(mpsc::Sender<io::Result<Bytes>>);
 
 impl Write for ChannelWriter {
@@ -74,7 +74,7 @@ impl Write for ChannelWriter {
     }
 }
 
-/// The blocking end of a channel, for reading.
+/// A blocking reader that receives chunks of an HTTP response body through a channel.
 struct ChannelReader {
     receiver: mpsc::Receiver<Bytes>,
     chunk: Bytes,

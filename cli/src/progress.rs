@@ -1,4 +1,4 @@
-//! The progress messages in responses.
+//! Reads the JSON progress messages that the daemon streams during pulls, pushes and builds.
 
 use std::io::Write as _;
 
@@ -12,7 +12,7 @@ use skep_engine_api::progress::Progress;
 
 use crate::output::print_line;
 
-/// Calls `each` for each progress message of a response. Returns the first error among them.
+/// Passes every progress message of a response to `each`. Fails if a message reports an error.
 pub(crate) async fn for_each_message(
     response: Response<Incoming>,
     mut each: impl FnMut(&Progress) -> anyhow::Result<()>,
@@ -24,7 +24,7 @@ pub(crate) async fn for_each_message(
     .await
 }
 
-/// Calls `each` for each line of a response, which contains a JSON object.
+/// Parses every line of a response as a JSON object and passes the object to `each`.
 pub(crate) async fn for_each_object<T: DeserializeOwned>(
     response: Response<Incoming>,
     mut each: impl FnMut(T) -> anyhow::Result<()>,

@@ -9,12 +9,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use anyhow::{Context as _, ensure};
 
-/// Exit code of `ssh` if the connection failed, as opposed to the command.
+/// Exit code with which `ssh` reports a connection error rather than a failed remote command.
 const SSH_FAILED: i32 = 255;
 
 /// Runs shell scripts as root on a host.
 pub(crate) struct RootShell {
-    /// `None` for this host.
+    /// The SSH connection, or `None` if scripts run on the local host.
     ssh: Option<Ssh>,
     /// Command that runs a shell as root.
     command: &'static str,
@@ -26,7 +26,7 @@ struct Ssh {
     target: String,
     /// Options for `ssh`.
     options: Vec<String>,
-    /// Contains the socket of the shared connection.
+    /// The directory that contains the control socket of the shared SSH connection.
     directory: PathBuf,
 }
 
@@ -78,8 +78,8 @@ impl RootShell {
         Ok(shell)
     }
 
-    /// Runs a script and returns its standard output. `input` becomes its standard input. Fails if
-    /// the script does.
+    /// Runs a script with `input` as standard input, and returns its standard output. Returns an
+    /// error if the script fails.
     pub(crate) fn run(&self, script: &str, input: Option<File>) -> anyhow::Result<String> {
         // On some systems, sudo removes /usr/local/bin from PATH.
         let script = &format!("PATH=$PATH:/usr/local/bin; {script}");

@@ -12,14 +12,14 @@ use tokio::signal::unix::{SignalKind, signal};
 use crate::client::Client;
 
 /// The standard streams that are connected to a process.
-pub(crate) struct Streams {
+pub(crate) struct AttachedStreams {
     pub(crate) tty: bool,
     pub(crate) interactive: bool,
     /// Whether to show standard output and standard error.
     pub(crate) outputs: [bool; 2],
 }
 
-/// Switches the terminal to raw mode, and restores the contained settings when dropped.
+/// A guard for the terminal's raw mode. It restores the saved terminal settings when dropped.
 struct RawTerminal(Termios);
 
 impl RawTerminal {
@@ -34,7 +34,7 @@ impl RawTerminal {
 
 impl Drop for RawTerminal {
     fn drop(&mut self) {
-        // This fails only if the terminal was closed.
+        // Ignore errors: restoring the settings only fails if the terminal was closed.
         let _ = tcsetattr(std::io::stdin(), SetArg::TCSANOW, &self.0);
     }
 }
@@ -44,8 +44,8 @@ pub(crate) fn terminal_size(tty: bool) -> Option<[u16; 2]> {
     if tty { console::Term::stdout().size_checked().map(Into::into) } else { None }
 }
 
-impl Streams {
-    /// Connects both standard output and standard error.
+impl AttachedStreams {
+    /// Creates a stream selection that includes both standard output and standard error.
     pub(crate) const fn new(tty: bool, interactive: bool) -> Self {
         Self { tty, interactive, outputs: [true, true] }
     }
@@ -66,7 +66,7 @@ impl Streams {
         let input = tokio::spawn(async move {
             let mut stdin = tokio::io::stdin();
             if interactive {
-                // Fails if the process exits before its input ends.
+                // Ignore errors: the process may exit before it has read all input.
                 drop(tokio::io::copy(&mut stdin, &mut to).await);
             }
             drop(to.shutdown().await);
@@ -79,7 +79,7 @@ impl Streams {
             let Ok(mut changes) = signal(SignalKind::window_change()) else { return std::future::pending().await };
             loop {
                 let (rows, columns) = console::Term::stdout().size();
-                // Fails if the process has not started yet.
+                // Ignore errors: resizing fails if the process has not started yet.
                 drop(client.post(&format!("{resize}/resize?h={rows}&w={columns}")).await);
                 if changes.recv().await.is_none() {
                     return std::future::pending().await;
@@ -148,7 +148,7 @@ pub(crate) async fn forward_signals(client: &Client, container: &str) -> anyhow:
             })
         });
         let (name, ..) = futures::future::select_all(next).await;
-        // Fails if the container has already exited.
+        // Ignore errors: the container may already have exited.
         drop(client.post(&format!("{container}/kill?signal={name}")).await);
     }
 }

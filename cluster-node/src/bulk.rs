@@ -36,7 +36,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 pub use distribution::{FetchImageRequest, FetchProgress};
 use images::ImageTraffic;
-use skep_log_drivers::reader::LogOptions;
+use skep_log_drivers::reader::LogReadOptions;
 use skep_log_drivers::{LogLine, Stream as LogSource};
 
 /// UDP port for bulk traffic: Raft snapshots, task logs and images.
@@ -88,8 +88,8 @@ pub struct LogQuery {
 }
 
 impl LogQuery {
-    pub fn options(&self) -> LogOptions {
-        LogOptions {
+    pub fn options(&self) -> LogReadOptions {
+        LogReadOptions {
             stdout: self.stdout,
             stderr: self.stderr,
             since: self.since,

@@ -39,7 +39,8 @@ pub struct Driver {
 /// The capabilities of a driver's controller.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ControllerCapabilities {
-    /// Creates and deletes volumes. Otherwise, volumes are expected to exist under their name.
+    /// Whether the driver can create and delete volumes. If not, a volume of the same name must
+    /// already exist in the storage system.
     pub creates: bool,
     /// Publishes volumes to nodes, and unpublishes them.
     pub publishes: bool,

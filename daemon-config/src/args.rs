@@ -211,13 +211,13 @@ pub struct DaemonArgs {
     #[arg(long, value_name = "FILE")]
     pub tlskey: Option<PathBuf>,
     #[command(flatten)]
-    pub fixed: FixedArgs,
+    pub fixed: DockerdCompatArgs,
 }
 
 /// Flags of dockerd that have only one possible value in Skep. See [`fixed`](super::fixed).
 #[derive(Clone, Debug, Default, clap::Args, Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub struct FixedArgs {
+pub struct DockerdCompatArgs {
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", hide = true)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tls: Option<bool>,

@@ -17,7 +17,8 @@ enum AcceptedValues {
     Empty,
 }
 
-/// The settings with their accepted values, and the reason why others are rejected.
+/// Settings of dockerd that Skep restricts or ignores. Each entry has the name, the accepted
+/// values, and the reason for rejecting any other value.
 const FIXED: [(&str, AcceptedValues, &str); 25] = [
     ("allow-nondistributable-artifacts", AcceptedValues::Any, ""),
     ("authorization-plugins", AcceptedValues::Empty, "plugins are not supported"),

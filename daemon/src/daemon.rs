@@ -11,7 +11,7 @@ use sd_notify::NotifyState;
 use skep_api_server::DaemonState;
 use skep_cluster_node::{Swarm, SwarmConfig};
 use skep_daemon_config::{DaemonConfig, DataPathMode};
-use skep_engine::{Engine, EngineConfig, Uninstall};
+use skep_engine::{Engine, EngineConfig, Uninstaller};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -113,7 +113,7 @@ pub async fn run(config: DaemonConfig, set_log_level: impl Fn(&str)) -> anyhow::
     engine.close(Duration::from_millis(100)).await;
     if stops_containers {
         // The shims record the exit status. The next daemon applies the restart policies.
-        let cleanup = Uninstall::new(&daemon.config.data_root, &daemon.config.exec_root);
+        let cleanup = Uninstaller::new(&daemon.config.data_root, &daemon.config.exec_root);
         match tokio::task::spawn_blocking(move || cleanup.stop_containers()).await? {
             Ok(count) => tracing::info!(count, "stopped the containers"),
             Err(error) => tracing::error!(%error, "cannot stop all containers"),
@@ -179,7 +179,7 @@ fn reload(daemon: &DaemonState, set_log_level: &impl Fn(&str)) {
 
 /// Regularly returns freed memory to the operating system.
 async fn release_memory(stop: CancellationToken) {
-    let mut freed = skep_engine::FreedMemory::default();
+    let mut freed = skep_engine::HeapTrimmer::default();
     while tokio::time::timeout(RELEASE_MEMORY_INTERVAL, stop.cancelled()).await.is_err() {
         tokio::task::block_in_place(|| freed.release_to_kernel());
     }

@@ -8,7 +8,7 @@ use anyhow::Context as _;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use skep_daemon_config::Roots;
-use skep_engine::Uninstall;
+use skep_engine::Uninstaller;
 
 use crate::daemon::LOCK_FILE;
 
@@ -32,7 +32,7 @@ pub async fn uninstall(roots: &Roots, delete_data: bool, report_progress: &dyn F
     if stop_daemon(roots)? {
         report_progress("Stopped the daemon.");
     }
-    let cleanup = Uninstall::new(&roots.data, &roots.exec);
+    let cleanup = Uninstaller::new(&roots.data, &roots.exec);
     let count = cleanup.stop_containers().context("cannot stop the containers")?;
     report_progress(&format!("Stopped {count} containers."));
     cleanup.kill_helpers();
@@ -42,7 +42,7 @@ pub async fn uninstall(roots: &Roots, delete_data: bool, report_progress: &dyn F
     cleanup.delete_runtime_files()?;
     report_progress(&format!("Removed processes, mounts, networks, firewall rules, and {}.", roots.exec.display()));
     if !bridges.is_empty() {
-        report_progress(&format!("Kept {}: other interfaces are attached.", bridges.join(", ")));
+        report_progress(&format!("Kept bridges that still have other interfaces: {}.", bridges.join(", ")));
     }
     if delete_data {
         cleanup.delete_data()?;

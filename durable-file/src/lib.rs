@@ -25,7 +25,7 @@ pub fn write(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
 
 /// Like [`write`], but does not wait for the disk, which is much faster.
 ///
-/// The file may be empty after a power cut, so callers must be able to do without its content.
+/// The file may be empty after a power cut, so use this only for data that is safe to lose.
 ///
 /// # Errors
 ///
@@ -74,7 +74,8 @@ pub fn remove(path: &Path) -> io::Result<()> {
     let is_missing = |error: &io::Error| error.kind() == io::ErrorKind::NotFound;
     match fs::remove_file(path) {
         Err(error) if !is_missing(&error) => return Err(error),
-        // An earlier call may have failed before it could sync the directory.
+        // Sync the directory even if the file is already gone: an earlier call may have deleted it
+        // and then failed to sync.
         _ => {}
     }
     match sync_directory_of(path) {

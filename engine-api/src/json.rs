@@ -30,13 +30,13 @@ pub fn read<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ReadError> {
 
 /// Like [`read`], for JSON that is already parsed.
 pub fn from_value<T: DeserializeOwned>(value: Value) -> Result<T, Error> {
-    T::deserialize(GoValue(value))
+    T::deserialize(GoCompatibleDeserializer(value))
 }
 
 /// A JSON value that is deserialized like in Go.
-struct GoValue(Value);
+struct GoCompatibleDeserializer(Value);
 
-impl<'de> Deserializer<'de> for GoValue {
+impl<'de> Deserializer<'de> for GoCompatibleDeserializer {
     type Error = Error;
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
@@ -98,7 +98,7 @@ impl<'de> Deserializer<'de> for GoValue {
     }
 }
 
-impl IntoDeserializer<'_, Error> for GoValue {
+impl IntoDeserializer<'_, Error> for GoCompatibleDeserializer {
     type Deserializer = Self;
 
     fn into_deserializer(self) -> Self {

@@ -89,8 +89,8 @@ pub struct MemoryStats {
     pub stats: Option<BTreeMap<String, u64>>,
 }
 
-/// The I/O of block devices. The lists from `io_queue_recursive` on only exist with cgroup v1, but
-/// clients expect the fields.
+/// I/O statistics of block devices. Only cgroup v1 provides `io_queue_recursive` and the fields
+/// after it, but clients expect them to be present.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct BlkioStats {

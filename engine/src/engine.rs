@@ -26,7 +26,7 @@ mod volumes;
 pub use crate::container::attached_streams::{AttachedStreams, InputWriter, OutputReader};
 pub use api_socket::is_docker_socket;
 pub(crate) use container::Container;
-pub use container::Probe;
+pub use container::HealthCheckResult;
 
 pub(crate) use dirs::mounts_dir;
 
@@ -57,7 +57,7 @@ use skep_images::store::ImageStore;
 use skep_images::{builtin, familiar};
 use skep_local_net::Networks;
 use skep_log_drivers::config::{LogConfig, LogConfigError};
-use skep_log_drivers::reader::{self, LogOptions, LogStream};
+use skep_log_drivers::reader::{self, LogReadOptions, LogStream};
 use tokio::sync::{broadcast, watch};
 use tokio_util::task::TaskTracker;
 
@@ -140,7 +140,7 @@ pub struct EngineEvent {
 
 /// The configuration and state of one container, for `docker inspect`.
 #[derive(Clone, Debug)]
-pub struct Inspection {
+pub struct ContainerDetails {
     pub id: String,
     pub config: Arc<ContainerConfig>,
     pub created: Timestamp,
@@ -155,7 +155,7 @@ pub struct Inspection {
     /// The number of restarts by the restart policy.
     pub restarts: u32,
     /// The latest results of the health check, the oldest first.
-    pub probes: Vec<Probe>,
+    pub probes: Vec<HealthCheckResult>,
     /// The number of consecutive failures of the health check.
     pub failing_streak: u32,
     /// The ids of running execs.
@@ -337,7 +337,8 @@ impl Engine {
     /// Returns the stored past events since the given time, and a receiver of future events.
     #[must_use]
     pub fn events(&self, since: Option<Timestamp>) -> (Vec<EngineEvent>, broadcast::Receiver<EngineEvent>) {
-        // Holding the lock for both steps ensures that no event is missed or returned twice.
+        // Hold the lock while copying past events and subscribing, so that no event is missed or
+        // returned twice.
         let past = self.past_events.lock().expect("no thread panics while holding the lock");
         let wanted = past.iter().filter(|event| since.is_some_and(|since| event.at >= since));
         (wanted.cloned().collect(), self.events.subscribe())
@@ -349,7 +350,7 @@ impl Engine {
 
     /// Returns the directories that make up a container's file system, the lowest layer first.
     fn layer_dirs(&self, layers: &[Digest]) -> io::Result<Vec<PathBuf>> {
-        // This reads layers completely if a power failure may have damaged them.
+        // The check may block: it reads whole layers if a power failure may have damaged them.
         tokio::task::block_in_place(|| self.images.require_usable(layers))?;
         let mut dirs: Vec<_> = layers.iter().map(|layer| self.images.layer_dir(layer)).collect();
         dirs.push(init_layer(&self.config.data_dir.join("image/init"), &dirs)?);
@@ -360,7 +361,7 @@ impl Engine {
         Ok(self.find(name)?.dirs.clone())
     }
 
-    pub fn inspect(&self, name: &str) -> Result<Inspection, EngineError> {
+    pub fn inspect(&self, name: &str) -> Result<ContainerDetails, EngineError> {
         let container = self.find(name)?;
         let mut inspection = container.inspection(self.execs.running_ids(&container.id));
         let layer = |layer: &Digest| self.images.layer_dir(layer).display().to_string();
@@ -371,7 +372,7 @@ impl Engine {
 
     /// Returns all containers, sorted by id.
     #[must_use]
-    pub fn list(&self) -> Vec<Inspection> {
+    pub fn list(&self) -> Vec<ContainerDetails> {
         self.lock().values().map(|container| container.inspection(Vec::new())).collect()
     }
 
@@ -408,14 +409,15 @@ impl Engine {
     }
 
     /// Reads a container's log.
-    pub fn logs(&self, name: &str, options: LogOptions) -> Result<LogStream, EngineError> {
+    pub fn logs(&self, name: &str, options: LogReadOptions) -> Result<LogStream, EngineError> {
         let container = self.find(name)?;
         let Some(format) = container.config().log.file_format() else {
             return Err(EngineError::LogsNotStored(container.config().log.driver.as_str()));
         };
         let (state, reading) = (container.state.subscribe(), container.readers.clone());
         let ended = move || {
-            // The closure owns `reading`, which counts the readers of this log.
+            // Capture `reading`, so that this reader of the log is counted until the closure is
+            // dropped.
             let _ = &reading;
             match &*state.borrow() {
                 ContainerState::Running(_) | ContainerState::Restarting(_) | ContainerState::Created => {
@@ -439,7 +441,7 @@ impl Engine {
         self.config.runtime.clone()
     }
 
-    /// Returns the path of this program.
+    /// Returns the path of the `skep` executable.
     #[must_use]
     pub fn program(&self) -> &Path {
         &self.config.program

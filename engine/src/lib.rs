@@ -36,18 +36,18 @@ pub use container::shim::{exec_main, shim_main, watch_main};
 pub use container::spec::is_capability;
 pub use container::state::{ContainerState, Exit, Running};
 
-pub use container::usage::{BlockCount, ResourceUsage};
+pub use container::usage::{BlockIoCounter, ResourceUsage};
 pub use container::user::{UserError, resolve as resolve_user};
 pub use engine::{
-    AddressPool, ArchiveProcess, AttachedStreams, BUILD_IMAGE, BuildCache, CommitOptions, ContainerDefaults, Engine,
-    EngineConfig, EngineError, EngineEvent, Exec, ExecSpec, ExecState, ExtractOptions, FileChange, HistoryLine,
-    ImageFiles, InputWriter, Inspection, LocalNetworkSpec, MountedLayers, NetworkRef, OutputReader, PathStat, Probe,
-    RemoveOptions, is_docker_socket, parse_link,
+    AddressPool, ArchiveProcess, AttachedStreams, BUILD_IMAGE, BuildCache, CommitOptions, ContainerDefaults,
+    ContainerDetails, Engine, EngineConfig, EngineError, EngineEvent, Exec, ExecSpec, ExecState, ExtractOptions,
+    FileChange, HealthCheckResult, HistoryLine, ImageFiles, InputWriter, LocalNetworkSpec, MountedLayers, NetworkRef,
+    OutputReader, PathStat, RemoveOptions, is_docker_socket, parse_link,
 };
 pub use skep_local_net::{
     BridgeConfig, ConnectParams, DEFAULT_NETWORK, Endpoint, EndpointSpec, HOST_BINDING, Ipv4Subnet, Ipv6Subnet,
     LocalNetwork, MTU, MacAddress, NetworkProvider, Parent, ProvidedNetwork, ProviderEndpoint, ProviderFuture,
 };
-pub use sys::{FreedMemory, host_name, memory_total, release_code_pages, reset_time_slice, set_short_time_slice};
-pub use uninstall::Uninstall;
+pub use sys::{HeapTrimmer, host_name, memory_total, release_code_pages, reset_time_slice, set_short_time_slice};
+pub use uninstall::Uninstaller;
 pub use volume::{Volume, VolumeError};

@@ -50,7 +50,8 @@ fn volume(number: u32) -> Volume {
     }
 }
 
-/// Does nothing unless the test below starts it as a separate process.
+/// Runs the operations for the power failure test. Does nothing unless that test starts this
+/// function in a separate process.
 #[test]
 fn writer() {
     let Some(writer) = skep_power_loss::writer() else { return };
@@ -82,7 +83,7 @@ fn check(directory: &Path, output: &[String]) {
             assert_eq!(volumes.get(&format!("data{number}")), Some(volume(number)));
         }
     }
-    // New images and volumes can be created despite incomplete earlier ones.
+    // Leftovers of interrupted operations must not prevent creating new images and volumes.
     store_image(&images, 0);
     volumes.ensure(&volume(0)).unwrap();
 }

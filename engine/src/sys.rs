@@ -16,16 +16,17 @@ use tokio::io::unix::AsyncFd;
 pub(crate) fn create_files_as(uid: u32, gid: u32) -> io::Result<()> {
     let header = CapabilityHeader { version: CAPABILITY_VERSION, pid: 0 };
     let mut sets = [CapabilitySets::default(); 2];
-    // SAFETY: the header and the sets are valid during the call and have the length for this
-    // version.
+    // SAFETY: the header and the sets are valid during the call and have the length that
+    // `CAPABILITY_VERSION` requires.
     let read = unsafe { libc::syscall(libc::SYS_capget, &raw const header, sets.as_mut_ptr()) };
     if read < 0 {
         return Err(io::Error::last_os_error());
     }
-    // These calls return the previous id and do not report errors.
+    // `setfsgid` and `setfsuid` return the previous id and do not report errors.
     nix::unistd::setfsgid(gid.into());
     nix::unistd::setfsuid(uid.into());
-    // SAFETY: as above.
+    // SAFETY: `header` and `sets` are valid during the call and have the layout that
+    // `CAPABILITY_VERSION` requires.
     let written = unsafe { libc::syscall(libc::SYS_capset, &raw const header, sets.as_ptr()) };
     if written < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
@@ -49,7 +50,7 @@ struct CapabilitySets {
 
 /// Returns a file descriptor that becomes readable when the process exits.
 pub(crate) fn pidfd_open(pid: i32) -> io::Result<OwnedFd> {
-    // SAFETY: the call only takes numbers.
+    // SAFETY: `pidfd_open` takes only integers, no pointers.
     let fd = unsafe { libc::syscall(libc::SYS_pidfd_open, pid, 0) };
     if fd < 0 {
         return Err(io::Error::last_os_error());
@@ -69,7 +70,7 @@ pub(crate) fn pidfd_signal(pidfd: &OwnedFd, signal: i32) -> io::Result<()> {
 
 /// Registers a file descriptor with Tokio, to wait until it is readable.
 pub(crate) fn watch_fd(fd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
-    // SAFETY: the watcher owns the descriptor, so it stays open.
+    // SAFETY: the `AsyncFd` owns the descriptor, which therefore stays open while registered.
     unsafe { AsyncFd::register(fd) }.map_err(Into::into)
 }
 
@@ -135,14 +136,14 @@ fn with_short_path<T>(path: &Path, act: impl FnOnce(&Path) -> io::Result<T>) -> 
 /// other programs expect `true`.
 pub(crate) fn set_default_sigpipe(terminates: bool) {
     let action = if terminates { libc::SIG_DFL } else { libc::SIG_IGN };
-    // SAFETY: neither action runs code of this program.
+    // SAFETY: `action` is `SIG_DFL` or `SIG_IGN`, so no signal handler is installed.
     unsafe { libc::signal(libc::SIGPIPE, action) };
 }
 
 /// Takes ownership of a file descriptor that this process inherited.
 pub(crate) fn inherited_fd(fd: RawFd) -> OwnedFd {
-    // SAFETY: the number comes from the command line, which this program wrote itself before
-    // `exec`, or from a message that passes ownership.
+    // SAFETY: `fd` comes from the command line, which this program wrote itself before `exec`, or
+    // from a message that passes ownership.
     unsafe { OwnedFd::from_raw_fd(fd) }
 }
 
@@ -196,7 +197,7 @@ pub fn reset_time_slice() -> io::Result<()> {
 }
 
 fn set_time_slice(nanos: u64) -> io::Result<()> {
-    // SAFETY: all fields may be zero.
+    // SAFETY: `sched_attr` contains only integers, for which zero is valid.
     let mut attributes: libc::sched_attr = unsafe { std::mem::zeroed() };
     let size = u32::try_from(size_of_val(&attributes)).expect("the structure is small");
     // SAFETY: the kernel writes at most `size` bytes, which is the size of the structure. Process
@@ -206,7 +207,7 @@ fn set_time_slice(nanos: u64) -> io::Result<()> {
     }
     attributes.size = size;
     attributes.sched_runtime = nanos;
-    // SAFETY: the kernel only reads the structure.
+    // SAFETY: the kernel only reads `attributes`, which is valid during the call.
     match unsafe { libc::syscall(libc::SYS_sched_setattr, 0, &raw const attributes, 0) } {
         0 => Ok(()),
         _ => Err(io::Error::last_os_error()),
@@ -226,7 +227,8 @@ pub fn release_code_pages() -> io::Result<()> {
         // SAFETY: the range is a read-only mapping of the program's file. The advice only disables
         // read-ahead.
         unsafe { libc::madvise(address, end - start, libc::MADV_RANDOM) };
-        // SAFETY: the same range. Released pages are read again from the file when they are used.
+        // SAFETY: the range is an unmodified, read-only mapping of the program's file. Released
+        // pages are read again from the file when they are used.
         if unsafe { libc::madvise(address, end - start, libc::MADV_DONTNEED) } != 0 {
             return Err(io::Error::last_os_error());
         }
@@ -236,23 +238,23 @@ pub fn release_code_pages() -> io::Result<()> {
 
 /// Memory that the program has freed, but that the allocator has not returned to the kernel yet.
 #[derive(Debug, Default)]
-pub struct FreedMemory {
+pub struct HeapTrimmer {
     baseline: MemoryUsage,
 }
 
-/// The amounts of memory when it was last returned to the kernel, or the lowest amounts since then.
+/// The freed and resident memory at the last heap trim, or the lowest values since then.
 #[derive(Clone, Copy, Debug, Default)]
 struct MemoryUsage {
     freed: usize,
-    /// Resident memory. It is needed because the allocator still counts returned memory as freed.
-    /// If such memory is used and freed again, only the resident memory grows.
+    /// The resident memory in bytes. The allocator's count of freed memory includes pages already
+    /// returned to the kernel, so only this value grows when such pages are used and freed again.
     resident: usize,
 }
 
-/// The growth in bytes from which trimming the heap is worth its cost.
+/// The minimum growth of freed or resident memory, in bytes, that triggers a heap trim.
 const GROWTH_MIN: usize = 2 << 20;
 
-impl FreedMemory {
+impl HeapTrimmer {
     /// Returns freed memory to the kernel if the amount has grown since the last call. The
     /// allocator itself only does so at the end of its heap, but memory freed after a burst of work
     /// is usually in the middle.
@@ -286,11 +288,11 @@ fn freed() -> usize {
 
 #[cfg(target_env = "gnu")]
 fn release_to_kernel() {
-    // SAFETY: this only returns unused pages.
+    // SAFETY: `malloc_trim` only releases pages that no allocation uses.
     unsafe { libc::malloc_trim(0) };
 }
 
-/// Returns 0, because other allocators return freed memory to the kernel themselves.
+/// Returns 0, because allocators other than glibc's return freed memory to the kernel themselves.
 #[cfg(not(target_env = "gnu"))]
 const fn freed() -> usize {
     0
@@ -300,7 +302,7 @@ const fn freed() -> usize {
 const fn release_to_kernel() {}
 
 /// Returns the read-only mappings of a program in the text of `/proc/self/smaps`, without those
-/// that were written to. `program` is its path after a space.
+/// that were written to. `program` is the executable's path with a leading space.
 fn unmodified_mappings(smaps: &str, program: &str) -> Vec<(usize, usize)> {
     let mut found = Vec::new();
     let mut current = None;
@@ -362,14 +364,14 @@ mod tests {
     fn memory_freed_in_the_middle_of_the_heap_is_returned() {
         const BLOCK: usize = 2048;
         let blocks: Vec<Vec<u8>> = (0..(64 << 20) / BLOCK).map(|_| vec![1; BLOCK]).collect();
-        let mut freed_memory = FreedMemory::default();
+        let mut freed_memory = HeapTrimmer::default();
         freed_memory.release_to_kernel();
         // Keep every hundredth block, including the last one.
-        let is_read_only: Vec<_> = blocks.into_iter().rev().step_by(100).collect();
+        let retained: Vec<_> = blocks.into_iter().rev().step_by(100).collect();
         let before = resident();
         freed_memory.release_to_kernel();
         assert!(resident() + (32 << 20) < before, "{before} bytes before, {} now", resident());
-        drop(is_read_only);
+        drop(retained);
     }
 
     #[test]

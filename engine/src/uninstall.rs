@@ -30,7 +30,7 @@ const HELPERS: [&str; 7] = ["shim", "shim-exec", "shim-watch", "forward", "datap
 
 /// Uninstalls the engine with the given directories.
 #[derive(Debug)]
-pub struct Uninstall {
+pub struct Uninstaller {
     data_dir: PathBuf,
     run_dir: PathBuf,
     mounts_dir: PathBuf,
@@ -46,7 +46,7 @@ struct RunningContainer {
     stop_grace: Duration,
 }
 
-impl Uninstall {
+impl Uninstaller {
     #[must_use]
     pub fn new(data_dir: &Path, run_dir: &Path) -> Self {
         Self { data_dir: data_dir.to_owned(), run_dir: run_dir.to_owned(), mounts_dir: mounts_dir(run_dir) }
@@ -130,7 +130,8 @@ impl Uninstall {
             let [_, command, dir, pid, ..] = args.as_slice() else { return None };
             let (dir, pid) = (Path::new(dir), pid.parse().ok()?);
             let id = dir.file_name()?.to_str()?;
-            // The process id may have been reused.
+            // Check that the shim is the parent, because another process may have reused the
+            // process id.
             let watched = command == "shim-watch" && parent_pid(pid) == Some(shim);
             let (stop_signal, stop_grace) = stop_settings(dir);
             watched.then(|| RunningContainer { pid, cgroups: cgroups_of(pid, id), stop_signal, stop_grace })
@@ -155,14 +156,14 @@ fn stop_settings(container: &Path) -> (i32, Duration) {
     let record = fs::read(container.join("container.json")).ok();
     let record = record.and_then(|bytes| serde_json::from_slice::<Record>(&bytes).ok());
     let signal = record.as_ref().and_then(|record| parse_signal(&record.config.stop_signal));
-    // Nobody can kill a container through the API at this point, so the wait must have a limit.
+    // Limit the grace period: the daemon is stopped, so nobody can end the wait with `docker kill`.
     let grace =
         record.and_then(|record| record.config.stop_timeout).filter(|&timeout| timeout != UNLIMITED_STOP_TIMEOUT);
     (signal.unwrap_or(libc::SIGTERM), grace.unwrap_or(STOP_GRACE))
 }
 
 fn signal(pid: i32, number: i32) {
-    // This fails if the process has exited.
+    // Ignore errors: the process may have exited already.
     let _ = sys::pidfd_open(pid).and_then(|process| sys::pidfd_signal(&process, number));
 }
 
@@ -174,7 +175,7 @@ fn await_exit(pids: &[i32], limit: Duration) {
 }
 
 /// Returns the directories of a container's cgroup in all hierarchies. Ignores cgroups that are not
-/// named after the container, because they do not belong to it alone.
+/// named after the container, because other processes may share them.
 fn cgroups_of(pid: i32, id: &str) -> Vec<PathBuf> {
     let text = fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
     let dir = |line: &str| {
@@ -253,7 +254,8 @@ fn delete_tree(dir: &Path) -> io::Result<()> {
         }
     }
     match fs::remove_dir(dir) {
-        // The directory may be a mount point or a symlink. It then stays, without its content.
+        // A directory that is a mount point or a symlink cannot be removed. Leaving it empty is
+        // enough.
         Err(error) if !matches!(error.raw_os_error(), Some(libc::ENOENT | libc::EBUSY | libc::ENOTDIR)) => Err(error),
         _ => Ok(()),
     }

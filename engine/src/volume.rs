@@ -16,7 +16,7 @@ use skep_host_files::{disk, quota};
 use skep_images::layer;
 use skep_images::unpack::{self, UnpackOptions};
 
-/// A volume and its record on disk.
+/// The metadata of a local volume, as saved on disk.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Volume {
     pub name: String,
@@ -46,7 +46,7 @@ pub enum VolumeError {
         "invalid volume name {0:?}: must have at least two of the characters a-z, A-Z, 0-9, _, . and -, and start with a letter or digit"
     )]
     Name(String),
-    #[error("invalid option: {0:?}: valid options are type, device and o, or size")]
+    #[error("invalid option: {0:?}: valid options are 'type', 'device', 'o' and 'size'")]
     Option(String),
     #[error("missing required option: {0:?}: type and device require each other, and o requires both")]
     MissingOption(&'static str),
@@ -147,7 +147,7 @@ impl VolumeStore {
         Ok(true)
     }
 
-    /// Limits the size of a volume with a quota for a new project.
+    /// Limits the size of a volume with a file system project quota, using a new project id.
     fn limit(&self, name: &str, bytes: u64) -> io::Result<()> {
         let _guard = self.quota_lock.lock().expect("no thread panics while holding the lock");
         let others =
@@ -205,8 +205,8 @@ impl VolumeStore {
     }
 }
 
-/// Applies flags such as read-only to a new bind mount. The kernel ignores them when it creates
-/// one.
+/// Applies flags such as read-only to a new bind mount. The kernel ignores these flags in the call
+/// that creates the bind mount.
 fn restrict_bind(target: &Path, flags: MsFlags) -> nix::Result<()> {
     let others = flags - MsFlags::MS_BIND - MsFlags::MS_REC;
     if !flags.contains(MsFlags::MS_BIND) || others.is_empty() {
@@ -249,7 +249,7 @@ fn resolve_server(options: &str) -> io::Result<String> {
         let found = (host, 0).to_socket_addrs();
         let found =
             found.map_err(|error| io::Error::new(error.kind(), format!("cannot resolve server {host:?}: {error}")))?;
-        // Prefer IPv4, as only one address can be passed.
+        // The `addr=` mount option takes only one address. Prefer IPv4 if the server has several.
         let (v4, v6): (Vec<_>, Vec<_>) = found.map(|address| address.ip()).partition(IpAddr::is_ipv4);
         let address = v4.first().or_else(|| v6.first());
         address.map(|address| format!("addr={address}")).ok_or_else(|| io::ErrorKind::NotFound.into())
@@ -268,15 +268,16 @@ pub(crate) fn is_empty(volume: &Path) -> io::Result<bool> {
     Ok(fs::read_dir(volume)?.next().is_none())
 }
 
-/// Copies files of the image to a volume if it is empty.
+/// Copies files of the image to a volume if the volume is empty.
 pub(crate) fn populate(volume: &Path, from: &Path) -> io::Result<()> {
-    // With a subpath, both may be files.
+    // Copy only from a directory into an empty directory. With `volume-subpath`, either path may be
+    // a regular file.
     if !from.is_dir() || !volume.is_dir() || !is_empty(volume)? {
         return Ok(());
     }
     let (mut archive, writer) = io::pipe()?;
-    // Another container that uses the volume may replace files with links at any time. Unpacking an
-    // archive does not follow them out of the volume.
+    // Copy through a tar archive: another container may replace files in the volume with symlinks
+    // at any time, and unpacking never follows symlinks out of the volume.
     std::thread::scope(|scope| {
         let packing = scope.spawn(move || layer::pack_children(from, io::BufWriter::new(writer)));
         let options = UnpackOptions { skips_devices: true, ..UnpackOptions::default() };
@@ -285,7 +286,8 @@ pub(crate) fn populate(volume: &Path, from: &Path) -> io::Result<()> {
         io::copy(&mut archive, &mut io::sink())?;
         unpacked.and(packing.join().map_err(|_| io::Error::other("reading the image's files panicked"))?)
     })?;
-    // `join(".")` resolves the symlink if `volume` is a path in `/proc/self/fd`.
+    // `volume` may be a symlink in `/proc/self/fd`. Appending `.` sets the attributes on the
+    // directory instead of on the link.
     copy_attributes(from, &volume.join("."), &fs::metadata(from)?)
 }
 
@@ -348,11 +350,12 @@ mod tests {
             let populating = scope.spawn(|| populate(&volume, &image));
             while !populating.is_finished() {
                 for number in 0..FILES {
-                    // Fails if the directory or the file does not exist yet, or exists already.
+                    // Ignore errors: depending on the concurrent copy, the directory may be missing
+                    // or the name taken.
                     let _ = symlink(outside.join(number.to_string()), volume.join(format!("d/{number}")));
                 }
             }
-            // The copy may fail because of the links.
+            // Ignore the result: the concurrently created symlinks may make the copy fail.
             let _ = populating.join().unwrap();
         });
         assert_eq!(fs::read_dir(&outside).unwrap().count(), 0);

@@ -19,7 +19,8 @@ use tokio::process::Command;
 #[derive(Debug)]
 pub struct HelperProgram {
     path: PathBuf,
-    /// The read-only mount. `None` if the kernel does not support it (before 5.12).
+    /// The read-only mount of the binary. `None` on kernels before 5.12, which cannot create this
+    /// mount.
     read_only_mount: Option<OwnedFd>,
 }
 
@@ -36,7 +37,7 @@ impl HelperProgram {
     #[must_use]
     pub fn command(&self) -> Command {
         let mut command = match &self.read_only_mount {
-            // The descriptor is closed when the program is executed.
+            // `mount_fd` is closed on exec, so the helper does not inherit it.
             Some(mount_fd) => Command::new(format!("/proc/self/fd/{}", mount_fd.as_raw_fd())),
             None => Command::new(&self.path),
         };

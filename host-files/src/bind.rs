@@ -12,27 +12,27 @@ use std::path::Path;
 /// Opens a program through a read-only mount of its file. Processes started from it cannot be used
 /// to overwrite the program through `/proc/PID/exe`.
 pub fn open_program_read_only(path: &Path) -> io::Result<OwnedFd> {
-    let mount_fd = clone_mount(path, Depth::NonRecursive)?;
-    set_mount(&mount_fd, &mount_attr(libc::MOUNT_ATTR_RDONLY, 0), Depth::NonRecursive)?;
+    let mount_fd = clone_mount(path, MountRecursion::NonRecursive)?;
+    set_mount(&mount_fd, &mount_attr(libc::MOUNT_ATTR_RDONLY, 0), MountRecursion::NonRecursive)?;
     Ok(mount_fd)
 }
 
 /// Mounts `path` at `target` with owners translated according to the id mapping of
 /// `user_namespace`. Excludes mounts below `path`.
 pub fn mount_id_mapped(path: &Path, target: &Path, user_namespace: BorrowedFd<'_>) -> io::Result<()> {
-    let mount_fd = clone_mount(path, Depth::NonRecursive)?;
+    let mount_fd = clone_mount(path, MountRecursion::NonRecursive)?;
     let attributes = libc::mount_attr {
         userns_fd: u64::try_from(user_namespace.as_raw_fd()).map_err(io::Error::other)?,
-        // New mounts in one directory must not appear in the other.
+        // Use private propagation, so that new mounts do not propagate between `path` and `target`.
         ..mount_attr(libc::MOUNT_ATTR_IDMAP, libc::MS_PRIVATE)
     };
-    set_mount(&mount_fd, &attributes, Depth::NonRecursive)?;
+    set_mount(&mount_fd, &attributes, MountRecursion::NonRecursive)?;
     attach_mount(&mount_fd, &open_mount_point(target)?)
 }
 
 /// Whether a change of a mount also applies to the mounts below it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Depth {
+pub enum MountRecursion {
     NonRecursive,
     Recursive,
 }
@@ -40,10 +40,10 @@ pub enum Depth {
 /// Options of a bind mount.
 #[derive(Clone, Copy, Debug)]
 pub struct Bind {
-    pub depth: Depth,
-    pub read_only: Option<Depth>,
+    pub depth: MountRecursion,
+    pub read_only: Option<MountRecursion>,
     /// The propagation type, such as `MS_PRIVATE`.
-    pub propagation: (u64, Depth),
+    pub propagation: (u64, MountRecursion),
 }
 
 /// Creates a bind mount of `path` at the open file or directory `target`.
@@ -72,7 +72,7 @@ fn open_mount_point(path: &Path) -> io::Result<File> {
 }
 
 /// Creates a mount of `path` that is not attached anywhere yet.
-fn clone_mount(path: &Path, depth: Depth) -> io::Result<OwnedFd> {
+fn clone_mount(path: &Path, depth: MountRecursion) -> io::Result<OwnedFd> {
     let path = CString::new(path.as_os_str().as_encoded_bytes())?;
     let flags = libc::OPEN_TREE_CLONE | libc::OPEN_TREE_CLOEXEC | depth.flag();
     // SAFETY: the path is NUL-terminated and valid during the call.
@@ -85,11 +85,11 @@ fn clone_mount(path: &Path, depth: Depth) -> io::Result<OwnedFd> {
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }
 
-fn set_mount(mount_fd: &OwnedFd, attributes: &libc::mount_attr, depth: Depth) -> io::Result<()> {
+fn set_mount(mount_fd: &OwnedFd, attributes: &libc::mount_attr, depth: MountRecursion) -> io::Result<()> {
     let (fd, empty, len) = (mount_fd.as_raw_fd(), c"".as_ptr(), size_of::<libc::mount_attr>());
     let flags = libc::AT_EMPTY_PATH.cast_unsigned() | depth.flag();
-    // SAFETY: the path and the attributes are valid during the call, and the length is that of the
-    // attributes.
+    // SAFETY: the path and the attributes are valid during the call, and the size argument matches
+    // the attributes struct.
     let result =
         unsafe { libc::syscall(libc::SYS_mount_setattr, fd, empty, flags, std::ptr::from_ref(attributes), len) };
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
@@ -105,7 +105,7 @@ pub fn attach_mount(mount_fd: &OwnedFd, target: &File) -> io::Result<()> {
     if moved < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
-impl Depth {
+impl MountRecursion {
     const fn flag(self) -> u32 {
         match self {
             Self::NonRecursive => 0,

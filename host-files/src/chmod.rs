@@ -44,8 +44,8 @@ fn invalid_mode(text: &str) -> String {
     format!("invalid --chmod={text}: use an octal number such as 755, or a change such as u=rwX,go=rX")
 }
 
-/// Parses the changes for one set of classes: `u+x-w` contains two. Returns `None` if the text is
-/// invalid.
+/// Parses one comma-separated part of a symbolic mode. For example, `u+x-w` yields two clauses.
+/// Returns `None` if the text is invalid.
 fn clauses(text: &str) -> Option<Vec<Clause>> {
     let (who, mut rest) = text.split_at(text.find(['+', '-', '='])?);
     let bits = |who| match who {

@@ -40,12 +40,12 @@ fn mount_points(mountinfo: &str) -> impl Iterator<Item = PathBuf> + '_ {
 /// Unmounts everything that is mounted at `path`, including mounts on top of each other.
 pub fn unmount(path: &Path) -> io::Result<()> {
     loop {
-        // A bind mount may share the mounts below it with the original directory. Without this
-        // step, they would be unmounted there as well.
+        // Make the mount a slave first. Otherwise, unmounting a bind mount could propagate and also
+        // unmount the submounts of its source directory.
         let detached = mount(None::<&str>, path, None::<&str>, MsFlags::MS_SLAVE | MsFlags::MS_REC, None::<&str>);
         match detached.and_then(|()| umount2(path, MntFlags::MNT_DETACH)) {
             Ok(()) => {}
-            // Nothing is mounted there, or the path does not exist.
+            // Nothing is mounted at `path`, or the path does not exist.
             Err(nix::Error::EINVAL | nix::Error::ENOENT) => return Ok(()),
             Err(error) => return Err(error.into()),
         }

@@ -15,7 +15,7 @@ const INHERITS_PROJECT: u32 = 0x200;
 /// The command `Q_XSETQLIM` for project quotas.
 const SET_LIMITS: libc::c_int = 0x5804 << 8 | 2;
 const HARD_BLOCKS: u16 = 1 << 3;
-/// The unit of limits in bytes.
+/// The size in bytes of the blocks in which quota limits are given.
 const BLOCK_LEN: u64 = 512;
 
 #[repr(C)]
@@ -40,7 +40,7 @@ struct DiskQuota {
     others: [u64; 12],
 }
 
-/// Returns the project of a directory, or 0 if it has none.
+/// Returns the quota project id of a directory, or 0 if it has none.
 pub fn project_of(dir: &File) -> io::Result<u32> {
     attributes(dir).map(|attributes| attributes.project)
 }
@@ -60,13 +60,13 @@ pub fn limit(dir: &File, id: u32, bytes: u64) -> io::Result<()> {
     check_result(unsafe { libc::syscall(libc::SYS_quotactl_fd, dir.as_raw_fd(), SET_LIMITS, id, &raw const limits) })?;
     let before = attributes(dir)?;
     let attributes = FsXattr { flags: before.flags | INHERITS_PROJECT, project: id, ..before };
-    // SAFETY: the kernel reads the attributes, whose length is in the request.
+    // SAFETY: the kernel reads only `attributes`, whose size is encoded in the ioctl number.
     check_result(unsafe { libc::ioctl(dir.as_raw_fd(), SET_ATTRIBUTES, &raw const attributes) }.into())
 }
 
 fn attributes(dir: &File) -> io::Result<FsXattr> {
     let mut attributes = FsXattr::default();
-    // SAFETY: the kernel writes the attributes, whose length is in the request.
+    // SAFETY: the kernel writes only to `attributes`, whose size is encoded in the ioctl number.
     check_result(unsafe { libc::ioctl(dir.as_raw_fd(), GET_ATTRIBUTES, &raw mut attributes) }.into())?;
     Ok(attributes)
 }

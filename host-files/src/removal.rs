@@ -44,7 +44,7 @@ fn empty(top: &OwnedFd) -> io::Result<()> {
 
 struct TreeRemover<'a> {
     top: BorrowedFd<'a>,
-    /// The number of directories moved to the top so far.
+    /// The number of deeply nested directories that were moved into `top` to limit recursion.
     moved: u64,
 }
 
@@ -60,7 +60,8 @@ impl TreeRemover<'_> {
             let name = name.as_c_str();
             match unlinkat(directory, name, UnlinkatFlags::NoRemoveDir) {
                 Ok(()) | Err(Errno::ENOENT) => continue,
-                // POSIX has EPERM for directories, Linux EISDIR.
+                // The entry is a directory: `unlink` then fails with EISDIR on Linux, and EPERM
+                // according to POSIX.
                 Err(Errno::EISDIR | Errno::EPERM) => {}
                 Err(error) => return Err(error.into()),
             }

@@ -20,8 +20,8 @@ pub fn open_in_root(root: &Path, path: &Path) -> io::Result<File> {
     File::options().read(true).custom_flags(OFlag::O_NONBLOCK.bits()).open(path_of(&target))
 }
 
-/// Opens `path` inside `root` as a mount point (`O_PATH`), so its content cannot be read. Otherwise
-/// works like [`open_in_root`].
+/// Like [`open_in_root`], but uses `O_PATH`: the returned file can serve as the target of a mount,
+/// but cannot be read.
 pub fn open_path_in_root(root: &Path, path: &Path) -> io::Result<File> {
     open_in_root_for(root, path, OFlag::O_PATH)
 }

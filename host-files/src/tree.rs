@@ -57,7 +57,7 @@ impl Copier {
         if kind.is_symlink() {
             symlink(fs::read_link(from)?, to)?;
         } else if kind.is_file() {
-            // Creates a reflink if the file system supports it.
+            // `fs::copy` creates a reflink if the file system supports reflinks.
             fs::copy(from, to)?;
         } else {
             let kind = SFlag::from_bits_truncate(meta.mode() & libc::S_IFMT);

@@ -20,11 +20,12 @@ use crate::nfnetlink::{Batch, PacketFilter};
 use crate::nftables::{self, BaseChain, ChainKind, Expression, Field, ForeignRule, Hook, HookPoint, Value};
 
 const CHAIN: &str = "SKEP-FORWARD";
-/// Docker's chain for rules of users. Other programs write to it, too.
+/// The iptables chain that Docker reserves for user-defined rules. Other programs add rules to the
+/// chain, too.
 const USER_CHAIN: &str = "DOCKER-USER";
 /// The comment that marks our rules in tables of other programs.
 const COMMENT: &str = "skep";
-/// The numbers of address families. `inet` stands for both IPv4 and IPv6.
+/// The netfilter address family `inet`, which covers both IPv4 and IPv6.
 const INET: u8 = 1;
 const IPV4: u8 = 2;
 const IPV6: u8 = 10;

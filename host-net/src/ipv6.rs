@@ -22,7 +22,7 @@ pub fn has_ipv6() -> bool {
 /// ignored, and duplicate address detection is off, because Skep assigns all addresses.
 pub fn allow_ipv6(link: &str) {
     for (setting, value) in [("accept_ra", "0"), ("accept_dad", "0"), ("disable_ipv6", "0")] {
-        // If the kernel does not support IPv6, adding an address will fail later.
+        // Ignore errors: if the kernel lacks IPv6, adding an address reports the problem later.
         let _ = fs::write(format!("{SETTINGS}/{link}/{setting}"), value);
     }
 }
@@ -63,9 +63,8 @@ pub async fn add_ipv6_address(
     ignore_already_exists(request.execute().await)
 }
 
-/// Enables IPv6 forwarding in the calling thread's namespace. Interfaces that accept router
-/// advertisements continue to do so, which the kernel would otherwise stop when forwarding is
-/// enabled.
+/// Enables IPv6 forwarding in the calling thread's namespace. Forwarding normally makes the kernel
+/// ignore router advertisements, so this function keeps them enabled where they were accepted.
 pub fn forward_ipv6() -> io::Result<()> {
     let with_path =
         |path: &Path, error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));

@@ -46,7 +46,8 @@ impl Netns {
         Ok(Self { file: Arc::new(file), path: path.to_owned() })
     }
 
-    /// Opens the namespace at `path`, or creates it. Returns true in the second case.
+    /// Opens the namespace at `path`, or creates it. Also returns whether the namespace was
+    /// created.
     pub async fn ensure(path: &Path) -> io::Result<(Self, bool)> {
         match Self::open(path) {
             Ok(netns) => Ok((netns, false)),

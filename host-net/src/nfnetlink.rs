@@ -90,7 +90,8 @@ pub fn nested(kind: u16, parts: &[Vec<u8>]) -> Vec<u8> {
 const REQUEST: u16 = 0x01;
 /// Message flag that requests an answer even if there is no error.
 pub const ACKNOWLEDGE: u16 = 0x04;
-/// Message type of answers with a result. The body starts with an error number, or zero.
+/// Message type of errors and acknowledgements (`NLMSG_ERROR`). The body starts with an error
+/// number, which is zero on success.
 pub const ERROR: u16 = 2;
 
 /// Opens a connection to the packet filter in the calling thread's namespace.
@@ -125,10 +126,10 @@ pub fn request(kind: u16, flags: u16, sequence: u32, generic: [u8; GENERIC_LEN],
 
 const BATCH_BEGIN: u16 = 16;
 const BATCH_END: u16 = 17;
-/// Subsystem for tables, chains and rules.
+/// The nfnetlink subsystem ID of nftables (`NFNL_SUBSYS_NFTABLES`).
 const NFTABLES: u16 = 10;
 const BATCH_GENERIC: [u8; GENERIC_LEN] = [0, 0, NFTABLES.to_be_bytes()[0], NFTABLES.to_be_bytes()[1]];
-/// Positions of the flags and of the sender's port in a message.
+/// Byte offset of the flags in a netlink message header.
 const FLAGS_OFFSET: usize = 6;
 const PORT_OFFSET: usize = 12;
 const RESPONSE_TIMEOUT_SECS: i64 = 10;
@@ -181,8 +182,8 @@ impl Batch {
     }
 }
 
-/// Closes a socket of the packet filter in the background. The kernel first frees all rules that
-/// were replaced, which takes tens of milliseconds.
+/// Closes a netfilter socket on a background thread, because closing blocks for tens of
+/// milliseconds while the kernel frees replaced rules.
 pub fn close_in_background(socket: OwnedFd) {
     // If no thread can be started, the socket is closed right here.
     drop(std::thread::Builder::new().name("nftables".into()).spawn(move || drop(socket)));
@@ -240,7 +241,7 @@ impl PacketFilter {
         }
     }
 
-    /// Applies the changes, and waits until they are active.
+    /// Applies `batch` in one nftables transaction, and waits for the kernel's acknowledgement.
     pub fn commit(&self, batch: Batch) -> io::Result<()> {
         let Some(socket) = &self.0 else { return Ok(()) };
         if batch.is_empty() {

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 pub use existing::{BaseChain, ForeignRule, base_chains, device_names, foreign_rules, table_exists};
-pub use rule::{Expression, Field, ICMP, ICMPV6, Rule, SCTP, TCP, Target, UDP, Value};
+pub use rule::{DnatTarget, Expression, Field, ICMP, ICMPV6, Rule, SCTP, TCP, UDP, Value};
 
 use crate::nfnetlink::{Batch, nested, number, text};
 use encode::{
@@ -86,7 +86,7 @@ pub struct Set {
 pub struct Hook {
     pub kind: ChainKind,
     pub point: HookPoint,
-    /// Chains with lower numbers come first.
+    /// The chain's priority on the hook. Chains with lower values run first.
     pub priority: i32,
     /// Whether the chain's policy is `drop` instead of `accept`.
     pub drops: bool,
@@ -163,7 +163,7 @@ impl Table {
         Self { family, name, ..Self::default() }
     }
 
-    /// Declares a set, or a map with a `value`.
+    /// Declares a set, or a map if `value` is `Some`.
     pub fn declare(&mut self, name: &'static str, key: &[Field], value: Option<MapKind>) {
         self.sets.insert(name, Set { key: key.to_vec(), value, has_subnets: false, elements: BTreeMap::new() });
     }
@@ -197,7 +197,7 @@ impl Table {
         self.sets.get_mut(set).expect("the set is declared").elements.insert(key, value);
     }
 
-    /// Deletes the table, if it exists, and creates it again.
+    /// Adds messages to `batch` that delete the table, if it exists, and create it again.
     pub fn replace(&self, batch: &mut Batch) {
         delete_table(self.family, self.name, batch);
         let empty = Self::new(self.family, self.name);
@@ -206,7 +206,8 @@ impl Table {
         self.update_content(&empty, batch);
     }
 
-    /// Changes the table from `before` to this state. Replaces it if sets or hooks are different.
+    /// Adds messages to `batch` that turn the table `before` into `self`. Replaces the whole table
+    /// if the set declarations or hooks differ.
     pub fn update(&self, before: &Self, batch: &mut Batch) {
         if self.has_same_structure(before) { self.update_content(before, batch) } else { self.replace(batch) }
     }
@@ -236,15 +237,14 @@ impl Table {
             let existing = before.sets.get(name).map(elements).unwrap_or_default();
             self.update_elements(name, set, &existing, batch);
         }
-        // No element refers to these chains any more.
+        // Obsolete chains can be deleted now, because no map element refers to them any more.
         let removed = before.chains.keys().filter(|name| !self.chains.contains_key(*name));
         removed.for_each(|name| self.remove_chain(name, batch));
     }
 
-    /// Changes the table from its state in the kernel, which may be unknown, to this state. All
-    /// rules are written again, which loses no packets. Replaces the table only if its structure is
-    /// different, because new sets of subnets only start to match some time after the rules that
-    /// use them become active.
+    /// Adds messages to `batch` that make the kernel's table match `self`, rewriting all rules
+    /// without packet loss. Recreates the table only if its sets or hooks differ, because a new
+    /// subnet set starts matching slightly later than the rules that use it.
     pub fn restore(&self, filter: &crate::nfnetlink::PacketFilter, batch: &mut Batch) -> std::io::Result<()> {
         let existing = ExistingTable::read(filter, self.family, self.name)?;
         let Some(existing) = existing.filter(|existing| existing.has_structure_of(self)) else {

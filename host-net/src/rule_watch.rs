@@ -17,10 +17,11 @@ use crate::nfnetlink::{GENERIC_LEN, attributes, messages_with_ports};
 const NEW_GENERATION: u16 = 10 << 8 | 15;
 /// Size of a watch's receive buffer, in bytes.
 const RECEIVE_BUFFER_LEN: usize = 16 << 20;
-/// `NFNLGRP_NFTABLES` of `linux/netfilter/nfnetlink.h`.
+/// The netlink multicast group for nftables changes (`NFNLGRP_NFTABLES`).
 const CHANGES_GROUP: u32 = 7;
 
-/// Like [`changes`], but registers the socket with tokio.
+/// Opens a socket that becomes readable when any program changes nftables rules in the calling
+/// thread's namespace.
 pub fn changes() -> io::Result<OwnedFd> {
     let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
     let protocol = SockProtocol::NetlinkNetFilter;
@@ -29,11 +30,11 @@ pub fn changes() -> io::Result<OwnedFd> {
     Ok(socket)
 }
 
-/// Opens a socket that becomes readable when any program changes rules in the calling thread's
-/// namespace.
+/// Opens a socket for nftables change notifications like [`changes`], and registers it with tokio.
 #[expect(unsafe_code, reason = "tokio has no safe function to watch a file descriptor")]
 pub fn watch_changes() -> io::Result<AsyncFd<OwnedFd>> {
-    // SAFETY: the watcher owns the descriptor, so it stays open.
+    // SAFETY: the `AsyncFd` owns the descriptor, so the descriptor stays open while it is
+    // registered.
     unsafe { AsyncFd::register(changes()?) }.map_err(Into::into)
 }
 
@@ -41,7 +42,7 @@ pub fn watch_changes() -> io::Result<AsyncFd<OwnedFd>> {
 pub fn drain_changes(socket: &OwnedFd) -> bool {
     let mut buffer = [0; 8192];
     let mut any = false;
-    // The kernel reports lost notifications with an error, once.
+    // Keep reading after `ENOBUFS`, which the kernel returns once when notifications were lost.
     while matches!(recv(socket.as_raw_fd(), &mut buffer, MsgFlags::empty()), Ok(_) | Err(Errno::ENOBUFS)) {
         any = true;
     }
@@ -62,7 +63,8 @@ impl RuleWatch {
     /// families. Changes from the netlink port `own` are ignored.
     pub fn open(table: &'static str, own: u32) -> io::Result<Self> {
         let socket = changes()?;
-        // There is one notification for each element of a set, and large sets have many.
+        // Enlarge the receive buffer, because the kernel sends one notification per changed set
+        // element.
         setsockopt(&socket, sockopt::RcvBufForce, &RECEIVE_BUFFER_LEN)?;
         Ok(Self { socket, table, own })
     }
@@ -90,7 +92,7 @@ impl RuleWatch {
         if kind == NEW_GENERATION || port == self.own {
             return false;
         }
-        // The first attribute of all these messages is the name of the table.
+        // In notifications about nftables objects, attribute 1 is the name of the table.
         let attributes = attributes(body.get(GENERIC_LEN..).unwrap_or_default());
         let table = attributes.iter().find(|(kind, ..)| *kind == 1);
         table.is_some_and(|(_, _, name)| name.strip_suffix(&[0]) == Some(self.table.as_bytes()))

@@ -20,8 +20,8 @@ use crate::Netns;
 /// A public or private X25519 key.
 pub type Key = [u8; 32];
 
-/// Maximum number of addresses in one message. Each needs about 30 bytes, and an attribute may have
-/// 64 KiB.
+/// Maximum number of allowed IPs in one netlink message. An address takes about 30 bytes, and an
+/// attribute is limited to 64 KiB.
 const ADDRESSES_MAX: usize = 1000;
 
 /// The status of a device.
@@ -81,8 +81,8 @@ impl WireGuard {
         self.set(device, vec![WireguardAttribute::PrivateKey(private_key), WireguardAttribute::ListenPort(port)]).await
     }
 
-    /// Adds a peer, or changes its endpoint. Assigns `addresses` to this peer, even if they
-    /// belonged to another one.
+    /// Adds a peer, or changes its endpoint. Assigns `addresses` to the peer, taking them away from
+    /// any other peer.
     pub async fn add_peer(
         &mut self,
         device: &str,

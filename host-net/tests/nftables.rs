@@ -8,7 +8,7 @@ use std::process::Command;
 
 use skep_host_net::nfnetlink::{Batch, PacketFilter, commit};
 use skep_host_net::nftables::{
-    Chain, Expression, Family, Field, Hook, HookPoint, ICMP, MapKind, TCP, Table, Target, UDP, Value, device_names,
+    Chain, DnatTarget, Expression, Family, Field, Hook, HookPoint, ICMP, MapKind, TCP, Table, UDP, Value, device_names,
 };
 
 /// Runs `work` in a new network namespace. Returns `None` if this process is not root.
@@ -29,7 +29,8 @@ fn list() -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// Returns the tables with their handles, which are never used twice.
+/// Returns the kernel's tables with their handles. Handles are never reused, so a new handle
+/// reveals a recreated table.
 fn tables() -> Vec<String> {
     let output = Command::new("nft").args(["-a", "list", "ruleset"]).output().unwrap();
     let list = String::from_utf8(output.stdout).unwrap();
@@ -77,7 +78,7 @@ fn full_table(family: Family) -> Table {
     table.map("gateway_of", [address(family, 2).into()], address(family, 1).into());
     table.map("peer_of", [Value::Mac([2, 0x73, 0x6b, 0x70, 0, 1])], Value::Mark(7));
     table.map("published", [Value::Protocol(TCP), Value::Port(80)], Value::Goto("target".into()));
-    let target = |last, port| Target { address: address(family, last), port };
+    let target = |last, port| DnatTarget { address: address(family, last), port };
     let one = |expressions: &[Expression]| expressions.to_vec();
     table.hook(
         "forwarding",
@@ -107,7 +108,7 @@ fn full_table(family: Family) -> Table {
         Hook::filter(HookPoint::Output, 3),
         vec![with(port(UDP, 53), SetPort(UDP, DestinationPort, 5353))],
     );
-    let dnat = |targets: Vec<Target>| DestinationNat(targets);
+    let dnat = |targets: Vec<DnatTarget>| DestinationNat(targets);
     table.hook(
         "incoming",
         Hook::nat(HookPoint::Prerouting, -100),

@@ -16,11 +16,11 @@ use skep_host_files::root;
 use crate::attestation::{self, Attestation, AttestationManifest};
 use crate::digest::Digest;
 use crate::layer::LayerBlob;
-use crate::manifest::{self, Document};
+use crate::manifest::{self, OciDocument};
 use crate::platform::{self, Platform};
 use crate::store::{ConfigBlob, Image, ImageStore};
 use crate::unpack;
-use crate::variant::Variant;
+use crate::variant::PlatformImage;
 
 /// The maximum number of bytes read from a JSON file in an archive.
 const JSON_LEN_MAX: u64 = 16 << 20;
@@ -41,7 +41,7 @@ pub fn save(store: &ImageStore, images: &[ImageToSave], to: impl Write) -> io::R
     for ImageToSave { variants, tags } in images {
         let written = variants.iter().map(|image| writer.image(store, image)).collect::<io::Result<Vec<_>>>()?;
         let Some(first) = variants.first() else { continue };
-        let root_document = Document::root(&written);
+        let root_document = OciDocument::root(&written);
         writer.blob(&root_document.digest, &root_document.bytes, 0)?;
         let entry = root_document.descriptor();
         index.extend(if tags.is_empty() { vec![entry.clone()] } else { Vec::new() });
@@ -62,10 +62,11 @@ pub fn save(store: &ImageStore, images: &[ImageToSave], to: impl Write) -> io::R
     }
     let files = [
         ("oci-layout", json!({"imageLayoutVersion": "1.0.0"}).to_string().into_bytes()),
-        ("index.json", Document::index(index).bytes),
+        ("index.json", OciDocument::index(index).bytes),
         ("manifest.json", Value::Array(legacy).to_string().into_bytes()),
     ];
-    // For very old programs. Like Docker, omit the file if no image has a tag.
+    // Only very old tools read the `repositories` file. Like Docker, omit the file if no image has
+    // a tag.
     let names = (!repositories.is_empty()).then(|| ("repositories", json!(repositories).to_string().into_bytes()));
     for (name, bytes) in files.into_iter().chain(names) {
         writer.append(name, bytes.len() as u64, bytes.as_slice(), 0)?;
@@ -73,7 +74,7 @@ pub fn save(store: &ImageStore, images: &[ImageToSave], to: impl Write) -> io::R
     writer.tar.into_inner()?.flush()
 }
 
-/// Writes an archive, each blob once.
+/// A writer for image archives that stores shared blobs only once.
 struct ArchiveWriter<W: Write> {
     tar: tar::Builder<W>,
     /// Digests of the blobs written so far. Images can share blobs.
@@ -82,7 +83,7 @@ struct ArchiveWriter<W: Write> {
 
 impl<W: Write> ArchiveWriter<W> {
     /// Writes an image's layers, configuration, manifest and attestations. Returns its index entry.
-    fn image(&mut self, store: &ImageStore, image: &Image) -> io::Result<Variant> {
+    fn image(&mut self, store: &ImageStore, image: &Image) -> io::Result<PlatformImage> {
         let variant = store.variant(image)?;
         for (path, blob) in image.layers.iter().filter_map(|diff_id| store.blob(diff_id)) {
             if self.written.insert(blob.digest.clone()) {
@@ -134,7 +135,7 @@ fn digest_of(descriptor: &Value) -> io::Result<Digest> {
 struct LegacyEntry {
     config: String,
     repo_tags: Option<Vec<String>>,
-    /// Optional, because Go encodes an empty list as null.
+    /// The paths of the layer archives. Optional, because Go encodes an empty list as null.
     layers: Option<Vec<String>>,
 }
 
@@ -241,7 +242,7 @@ fn load_image(
     for (kind, path) in &files.statements {
         match read_file(dir, path) {
             Ok(statement) => statements.push((kind.clone(), statement)),
-            // The image works without its attestations.
+            // Only warn, because the image is usable without its attestations.
             Err(error) => tracing::warn!(%error, "loading an image without one of its attestations"),
         }
     }
@@ -260,7 +261,7 @@ fn load_layer(store: &ImageStore, dir: &Path, path: &str, diff_id: &Digest) -> i
         store.insert_layer(&into, &archive, &LayerBlob::from_file(&archive)?, diff_id)
     })();
     if stored.is_err() {
-        // Report the first error, not one from the cleanup.
+        // Ignore cleanup errors, so that the caller sees the original error.
         let _ = skep_host_files::removal::remove_tree(&into);
         let _ = fs::remove_file(&archive);
     }
@@ -297,7 +298,8 @@ fn read_oci_layout(dir: &Path) -> io::Result<Vec<ArchivedImage>> {
         let Some(entries) = root_document["manifests"].as_array() else {
             return Ok(ArchivedImage { names, variants: vec![variant_files(dir, &digest, &[])?] });
         };
-        // The index may list variants that were not saved.
+        // An image index may list platforms whose manifests are not in the archive. Such entries
+        // are filtered out below.
         let listed = entries.iter().map(|entry| Ok((entry, digest_of(entry)?))).collect::<io::Result<Vec<_>>>()?;
         let present: Vec<(&Value, Digest)> =
             listed.into_iter().filter(|(_, digest)| dir.join(blob_name(digest)).exists()).collect();
@@ -360,7 +362,7 @@ pub fn import(
         store.commit_layer(&dir)
     })();
     if committed.is_err() {
-        // Report the first error, not one from the cleanup.
+        // Ignore cleanup errors, so that the caller sees the original error.
         let _ = skep_host_files::removal::remove_tree(&dir);
     }
     config.rootfs.kind = "layers".into();

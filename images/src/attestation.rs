@@ -8,12 +8,11 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::digest::Digest;
-use crate::manifest::Document;
+use crate::manifest::OciDocument;
 
 /// Media type of an in-toto statement.
 const STATEMENT: &str = "application/vnd.in-toto+json";
-/// Annotation names and values: the predicate type of a statement, and the image that an index
-/// entry refers to.
+/// The annotation that holds the predicate type of an in-toto statement.
 const PREDICATE_TYPE: &str = "in-toto.io/predicate-type";
 const REFERENCE_TYPE: &str = "vnd.docker.reference.type";
 const REFERENCE_DIGEST: &str = "vnd.docker.reference.digest";
@@ -53,28 +52,28 @@ impl Attestation {
 /// The manifest that lists all attestations of one image.
 #[derive(Clone, Debug)]
 pub struct AttestationManifest {
-    pub manifest: Document,
+    pub manifest: OciDocument,
     /// The digest and content of the manifest's configuration, which OCI requires.
     pub(crate) config: (Digest, Vec<u8>),
 }
 
 impl AttestationManifest {
-    /// Returns `None` if there are no statements.
+    /// Creates the manifest that lists `statements`. Returns `None` if there are no statements.
     pub(crate) fn new(statements: &[Attestation]) -> Option<Self> {
         let digests: Vec<_> = statements.iter().map(|one| &one.digest).collect();
         let config = json!({"architecture": "unknown", "os": "unknown", "config": {},
             "rootfs": {"type": "layers", "diff_ids": digests}});
-        let config = Document::config(&config);
+        let config = OciDocument::config(&config);
         let layers = statements.iter().map(Attestation::descriptor).collect::<Vec<_>>();
         (!layers.is_empty()).then(|| Self {
-            manifest: Document::manifest_from_descriptors(&config.descriptor(), &layers),
+            manifest: OciDocument::manifest_from_descriptors(&config.descriptor(), &layers),
             config: (config.digest, config.bytes),
         })
     }
 
     /// Returns the index entry of this manifest. `image` is the manifest of the image that the
     /// attestations refer to.
-    pub(crate) fn entry(&self, image: &Document) -> Value {
+    pub(crate) fn entry(&self, image: &OciDocument) -> Value {
         let mut entry = self.manifest.descriptor();
         entry["platform"] = json!({"architecture": "unknown", "os": "unknown"});
         entry["annotations"] = json!({REFERENCE_TYPE: ATTESTATION, REFERENCE_DIGEST: image.digest});
@@ -82,8 +81,8 @@ impl AttestationManifest {
     }
 }
 
-/// Returns whether an index entry with these annotations has attestations of the image whose
-/// manifest has this digest.
+/// Returns whether `annotations` mark an index entry as the attestations of the given image
+/// manifest.
 pub(crate) fn refers_to(annotations: Option<&BTreeMap<String, String>>, manifest_digest: &str) -> bool {
     let has = |name: &str, value: &str| annotations.and_then(|all| all.get(name)).is_some_and(|actual| actual == value);
     has(REFERENCE_TYPE, ATTESTATION) && has(REFERENCE_DIGEST, manifest_digest)
@@ -102,7 +101,7 @@ mod tests {
         let manifest: Value = serde_json::from_slice(&attestation_manifest.manifest.bytes).unwrap();
         assert_eq!(Attestation::from_descriptor(&manifest["layers"][0]).as_ref(), Some(&statement));
         assert_eq!(manifest["config"]["digest"], attestation_manifest.config.0.as_str());
-        let image = Document::manifest(&Digest::of(b"2"), 5, &[]);
+        let image = OciDocument::manifest(&Digest::of(b"2"), 5, &[]);
         let entry = attestation_manifest.entry(&image);
         let annotations: BTreeMap<String, String> = serde_json::from_value(entry["annotations"].clone()).unwrap();
         assert!(refers_to(Some(&annotations), &image.digest) && !refers_to(Some(&annotations), "sha256:3"));

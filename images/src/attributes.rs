@@ -2,7 +2,7 @@
 //!
 //! An archive stores them in PAX records before the header of the file. The `tar` crate ends a
 //! record at its first line break, but the value of an attribute may contain line breaks.
-//! Therefore, [`AttributeReader`] parses the records itself. It receives all bytes of the archive
+//! Therefore, [`PaxRecordParser`] parses the records itself. It receives all bytes of the archive
 //! before the `tar` crate does.
 
 use std::fs::File;
@@ -18,15 +18,15 @@ pub(super) const PREFIX: &str = "SCHILY.xattr.";
 const BLOCK_LEN: usize = 512;
 /// The maximum total length of a file's PAX records, in bytes.
 const RECORDS_LEN_MAX: u64 = 1 << 20;
-/// Offsets of a flag in the header blocks of a sparse file in GNU's format: in the first block, and
-/// in all further blocks. If the flag is set, another header block follows.
+/// Offsets of the `isextended` flag of a GNU sparse file: in the first header block, and in each
+/// further block. The flag means that another header block follows.
 const SPARSE_CONTINUES: [usize; 2] = [482, 504];
 
 /// The name and value of an extended attribute.
 pub(super) type Attribute = (String, Vec<u8>);
 
-/// Returns whether images may contain an extended attribute. All others are ignored, because some
-/// of them change which files overlayfs shows.
+/// Returns whether images may contain the extended attribute `name`. Attributes are restricted
+/// because some of them control which files overlayfs shows.
 pub(super) fn is_allowed(name: &[u8]) -> bool {
     let is_user_attribute = name.starts_with(b"user.") && !name.starts_with(b"user.overlay.");
     is_user_attribute
@@ -48,12 +48,12 @@ pub(super) fn set(file: &File, attributes: &[Attribute]) -> io::Result<()> {
 /// A parser for the PAX records in an archive. It stores the records of the current file: the last
 /// one whose header was read.
 #[derive(Debug, Default)]
-pub(super) struct AttributeReader {
+pub(super) struct PaxRecordParser {
     /// The received part of the current header block.
     block: Vec<u8>,
     /// The number of data bytes before the next header block.
     data_left: u64,
-    /// Whether these data bytes are PAX records for the next file.
+    /// Whether the data before the next header block consists of PAX records for the next file.
     is_records: bool,
     records_of_next: Vec<u8>,
     records: Vec<u8>,
@@ -64,7 +64,7 @@ pub(super) struct AttributeReader {
     has_long_header: bool,
 }
 
-impl AttributeReader {
+impl PaxRecordParser {
     pub(super) fn read(&mut self, mut bytes: &[u8]) {
         while !bytes.is_empty() {
             if self.data_left > 0 {
@@ -200,7 +200,7 @@ mod tests {
         append("last", b"", &[(&key("user.a"), b"b")]);
         let bytes = archive.into_inner().unwrap();
         for step in [1, 7, 512, 10_000] {
-            let mut reader = AttributeReader::default();
+            let mut reader = PaxRecordParser::default();
             let mut seen = Vec::new();
             for chunk in bytes.chunks(step) {
                 reader.read(chunk);

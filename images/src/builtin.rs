@@ -26,7 +26,7 @@ pub fn is_builtin(name: &str) -> bool {
 pub fn ensure(store: &ImageStore) -> io::Result<()> {
     let digest = hex::encode(Sha256::digest(PROGRAM));
     let tag = super::normalize(WHOAMI).expect("a valid name");
-    // Holds the digest of the program that the stored image was created from.
+    // The marker file holds the digest of the program in the stored built-in image.
     let marker = store.dir().join("builtin");
     let is_current = std::fs::read_to_string(&marker).is_ok_and(|stored| stored == digest);
     if is_current && store.find(WHOAMI).is_some_and(|image| image.layers.iter().all(|layer| store.has_layer(layer))) {

@@ -25,7 +25,7 @@ pub struct Digest(String);
 #[error("invalid digest {0:?}: must be \"sha256:\" and 64 lower-case hex digits")]
 pub struct DigestError(String);
 
-/// Longer strings are truncated in error messages.
+/// Maximum number of characters of an invalid digest that an error message shows.
 const SHOWN_CHARS_MAX: usize = 100;
 
 impl Digest {

@@ -24,8 +24,8 @@ use tar::EntryType;
 
 use super::attributes::{self, PaxRecords};
 
-/// The extended attributes that mark a directory as opaque: overlayfs then hides its content in
-/// lower layers. The second one is used if the first one cannot be set.
+/// The extended attributes that mark a directory as opaque, so that overlayfs hides its content in
+/// lower layers. `user.*` is the fallback if `trusted.*` cannot be set.
 pub const OPAQUE: [&str; 2] = ["trusted.overlay.opaque", "user.overlay.opaque"];
 
 /// The maximum length of an unpacked file in bytes. Even a small archive can contain a huge sparse
@@ -84,7 +84,7 @@ impl Unpacker {
     /// Creates the file that an entry describes. Replaces an existing file at the same path.
     pub(super) fn create<R: Read>(&mut self, entry: &mut tar::Entry<'_, R>, records: &PaxRecords) -> io::Result<()> {
         let path = path_of(entry, records)?;
-        // The entry describes the root directory, which already exists. Do not change it.
+        // A path without a file name is the root directory, which exists and stays unchanged.
         let Some(name) = path.file_name() else { return Ok(()) };
         let parent = path.parent().unwrap_or_else(|| Path::new(""));
         if self.is_layer {
@@ -112,7 +112,8 @@ impl Unpacker {
             if was_whiteout {
                 set_opaque(&parent, name)?;
             }
-            // The name may be a symlink to a directory. `open` does not follow it out of the root.
+            // `path` may be a symlink to a directory. Following it is safe, because `open` resolves
+            // links inside the destination directory.
             let directory = File::from(self.open(&path, OFlag::O_DIRECTORY)?);
             self.set_owner(&directory, OsStr::new(""), entry, AtFlags::AT_EMPTY_PATH)?;
             fchmod(&directory, mode)?;
@@ -145,7 +146,8 @@ impl Unpacker {
                 let flags = OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_WRONLY | OFlag::O_CLOEXEC;
                 let mut file = File::from(openat(&parent, name, flags, Mode::S_IRUSR | Mode::S_IWUSR)?);
                 write(entry, records, &mut file)?;
-                // Changing the owner removes capabilities and the set-user-ID bit.
+                // Set the owner first, because changing the owner clears capabilities and the
+                // set-user-ID bit.
                 self.set_owner(&parent, name, entry, AtFlags::AT_SYMLINK_NOFOLLOW)?;
                 fchmod(&file, mode)?;
                 attributes::set(&file, &records.attributes())?;
@@ -163,7 +165,7 @@ impl Unpacker {
     /// Sets the modification times of directories. Must be called after all files were created.
     pub(super) fn finish(self) -> io::Result<()> {
         for (path, time) in &self.directories {
-            // A later entry may have replaced the directory.
+            // Skip a directory that a later tar entry has deleted or replaced with a file.
             match self.open(path, OFlag::O_DIRECTORY) {
                 Ok(directory) => futimens(&directory, time, time)?,
                 Err(Errno::ENOENT | Errno::ENOTDIR) => {}
@@ -297,11 +299,11 @@ fn create_special(parent: &OwnedFd, name: &OsStr, header: &tar::Header, mode: Mo
         _ => (SFlag::S_IFBLK, device()?),
     };
     if kind == SFlag::S_IFCHR && device == 0 {
-        // overlayfs treats the character device 0:0 as a whiteout.
+        // Skip the character device 0:0, which overlayfs would treat as a whiteout.
         return Ok(false);
     }
     match mknodat(parent, name, kind, mode, device) {
-        // Devices cannot be created in a user namespace.
+        // Skip the device node if creating it is forbidden, as in a user namespace.
         Err(Errno::EPERM) => Ok(false),
         created => Ok(created.map(|()| true)?),
     }

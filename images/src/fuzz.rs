@@ -10,7 +10,7 @@ use serde::de::DeserializeOwned;
 use tempfile::TempDir;
 
 use crate::digest::Digest;
-use crate::manifest::Document;
+use crate::manifest::OciDocument;
 use crate::oci::{ManifestContent, ManifestOrIndex};
 use crate::platform::Platform;
 use crate::store::{ConfigBlob, Image, ImageStore};
@@ -39,7 +39,7 @@ fn fuzz_image_documents() {
         {
             assert!(chosen.platform.iter().all(|platform| Platform::host().accepts(platform)));
         }
-        if let Some(document) = Document::original_manifest(bytes.to_vec(), &Digest::of(b""), &[]) {
+        if let Some(document) = OciDocument::original_manifest(bytes.to_vec(), &Digest::of(b""), &[]) {
             assert_eq!(document.digest, Digest::of(bytes));
         }
     });
@@ -65,13 +65,14 @@ fn scratch() -> TempDir {
     tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap()
 }
 
-/// A directory next to the one where archives are unpacked. No archive may change it.
-struct Outside {
+/// A sentinel directory outside the unpack destination, used to detect archives that escape the
+/// destination.
+struct SentinelDir {
     top: TempDir,
     before: Vec<String>,
 }
 
-impl Outside {
+impl SentinelDir {
     fn new() -> Self {
         let top = scratch();
         fs::create_dir(top.path().join("outside")).unwrap();
@@ -124,7 +125,7 @@ fn with_checksums(archive: &[u8]) -> Vec<u8> {
 #[test]
 fn fuzz_layers() {
     bolero::check!().with_iterations(200).for_each(|bytes: &[u8]| {
-        let outside = Outside::new();
+        let outside = SentinelDir::new();
         let archive = with_checksums(bytes);
         let [layer, context] = ["layer", "context"].map(|name| outside.top.path().join(name));
         fs::create_dir(&layer).unwrap();
@@ -142,7 +143,7 @@ fn fuzz_layers() {
 #[test]
 fn fuzz_image_archives() {
     bolero::check!().with_iterations(50).for_each(|bytes: &[u8]| {
-        let outside = Outside::new();
+        let outside = SentinelDir::new();
         let open = |name: &str| ImageStore::open(&outside.top.path().join(name)).unwrap();
         let store = open("image");
         let loaded = archive::load(&store, with_checksums(bytes).as_slice(), &[]);

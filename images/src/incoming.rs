@@ -42,8 +42,8 @@ impl IncomingLayer {
     ) -> Result<(), PullError> {
         let (store, diff_id, image) = (store.clone(), diff_id.clone(), image.to_owned());
         let name = image.clone();
-        // The closure owns the temporary files. If the pull is cancelled now, they must not be
-        // deleted while the layer is being stored.
+        // Move the temporary files into the blocking task, so that cancelling the pull cannot
+        // delete them while the layer is being stored.
         let stored = tokio::task::spawn_blocking(move || {
             let disk = |cause| PullError::Disk { image: image.clone(), cause };
             let (dir, archive) = (&self.dir.0, &self.archive.0);
@@ -59,7 +59,7 @@ struct TempDir(PathBuf);
 
 impl Drop for TempDir {
     fn drop(&mut self) {
-        // Fails if the layer was moved into the store.
+        // Ignore errors: the directory no longer exists if the layer was moved into the store.
         let _ = skep_host_files::removal::remove_tree(&self.0);
     }
 }

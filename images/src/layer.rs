@@ -132,7 +132,7 @@ impl<W: Write> Packer<W> {
         }
         let mut header = tar::Header::new_gnu();
         header.set_metadata(&meta);
-        // Do not store user and group names: the names on this host do not apply to the image.
+        // Only regular files have content in a tar archive. Their size is set below.
         header.set_size(0);
         let inode = (meta.dev(), meta.ino());
         let linked = self.links.get(&inode).filter(|_| kind.is_file() && meta.nlink() > 1).cloned();
@@ -210,7 +210,7 @@ mod tests {
 
     #[test]
     fn archive_stays_valid_if_files_are_shorter_than_expected() {
-        // These files report a length of a page, but contain a number.
+        // Files in sysfs report a size of one memory page, but contain only a few bytes.
         let dir = Path::new("/sys/class/net/lo/statistics");
         let mut packed = Vec::new();
         pack_children(dir, &mut packed).unwrap();
@@ -228,7 +228,8 @@ mod tests {
         fs::write(dir.join("sub/file"), "text").unwrap();
         fs::hard_link(dir.join("sub/file"), dir.join("sub/same")).unwrap();
         std::os::unix::fs::symlink("sub/file", dir.join("link")).unwrap();
-        // The test covers an archive that begins with a PAX header.
+        // This file sorts first and gets an extended attribute, so the archive begins with a PAX
+        // header.
         fs::write(dir.join("capable"), "").unwrap();
         xattr::set(dir.join("capable"), "security.capability", &CAPABILITY).unwrap();
         std::os::unix::fs::chown(dir.join("sub/file"), Some(7), Some(8)).unwrap();

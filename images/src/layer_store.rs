@@ -26,7 +26,7 @@ const MARKER_EXTENSION: &str = "whole";
 /// The minimum number of characters of a layer's directory name that appear in mount options.
 pub const LAYER_NAME_LEN: usize = 20;
 
-/// The state of a layer that containers can use.
+/// The result of verifying a usable layer against its archive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LayerIntegrity {
     Verified,
@@ -111,7 +111,8 @@ impl LayerStore {
     fn verify_or_repair(&self, diff_id: &Digest) -> io::Result<LayerIntegrity> {
         let (dir, archive) = (self.path(diff_id), self.archive(diff_id));
         if !archive.exists() {
-            // Early versions did not store archives, so the files cannot be verified.
+            // Early Skep versions did not keep layer archives. Without the archive, the unpacked
+            // files cannot be verified.
             return if dir.is_dir() {
                 Ok(LayerIntegrity::Unverified)
             } else {
@@ -134,7 +135,7 @@ impl LayerStore {
             let unpacked = unpack::unpack(File::open(&archive)?, &new, diff_id).map_err(io::Error::other);
             let repaired = unpacked.and_then(|_| self.replace(&new, diff_id));
             if let Err(error) = repaired {
-                // The first error is the one to report.
+                // Ignore cleanup errors, so that the caller sees the original error.
                 let _ = skep_host_files::removal::remove_tree(&new);
                 return Err(error);
             }
@@ -169,7 +170,8 @@ impl LayerStore {
     pub(crate) fn insert(&self, from: &Path, archive: &Path, blob: &LayerBlob, diff_id: &Digest) -> io::Result<()> {
         let mut unsynced = self.lock();
         if unsynced.contains(diff_id) || self.is_marked(diff_id) {
-            // Two pulls or build steps may produce the same layer.
+            // The layer is already stored, because another pull or build step produced it. Discard
+            // the duplicate.
             fs::remove_file(archive)?;
             return skep_host_files::removal::remove_tree(from);
         }
@@ -242,7 +244,8 @@ impl LayerStore {
         let mut unsynced = self.lock();
         unsynced.remove(diff_id);
         let (dir, archive) = (self.path(diff_id), self.archive(diff_id));
-        // Delete the marker first, so that a partly deleted layer is not considered complete.
+        // First delete the marker file that declares the layer complete, so that a partly deleted
+        // layer is not trusted after a crash.
         for path in [archive.with_extension(MARKER_EXTENSION), archive.with_extension(DESCRIPTOR_EXTENSION), archive] {
             match fs::remove_file(path) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
@@ -263,8 +266,8 @@ impl LayerStore {
         let mut unsynced = self.lock();
         unsynced.retain(|diff_id| used.contains(diff_id));
         let names: BTreeSet<&str> = used.iter().map(|diff_id| short_name(diff_id)).collect();
-        // Delete `blobs` first. It contains the markers, and a layer without a marker is checked
-        // before it is used.
+        // Clean `blobs` first, because it holds the marker files that declare layers complete. A
+        // crash then cannot leave a partly deleted layer marked as complete.
         let entries = ["blobs", "layers"].map(|sub| fs::read_dir(self.dir.join(sub)));
         let mut bytes = 0;
         for path in entries.into_iter().flatten().flatten().flatten().map(|entry| entry.path()) {
@@ -294,8 +297,8 @@ fn is_mounted(diff_id: &Digest) -> io::Result<bool> {
     Ok(mounts.lines().any(|line| line.contains("lowerdir") && line.contains(name)))
 }
 
-/// Returns whether a directory tree has files that are all empty. A power cut can leave a layer in
-/// this state.
+/// Returns whether a directory tree contains at least one file and all its files are empty, which
+/// indicates damage from a power cut.
 fn has_only_empty_files(dir: &Path) -> bool {
     let mut dirs = vec![dir.to_owned()];
     let mut has_files = false;

@@ -42,8 +42,8 @@ pub fn normalize(name: &str) -> Option<String> {
     let reference: Reference = name.parse().ok()?;
     let tag = reference.tag().unwrap_or("latest");
     let full = format!("{}/{}:{tag}", reference.registry(), reference.repository());
-    // `A/app` can be read as a host name and a repository, but without a dot it is a repository,
-    // and its name must be lower case.
+    // Parse the full name again to reject names such as `A/app`: `A` first passes as a host name,
+    // but ends up in the repository, which must be lower case.
     full.parse::<Reference>().is_ok().then_some(full)
 }
 

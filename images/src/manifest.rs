@@ -11,13 +11,13 @@ pub(crate) const INDEX: &str = "application/vnd.oci.image.index.v1+json";
 
 /// A manifest, index or configuration, with its digest and media type.
 #[derive(Clone, Debug)]
-pub struct Document {
+pub struct OciDocument {
     pub digest: Digest,
     pub media_type: String,
     pub bytes: Vec<u8>,
 }
 
-impl Document {
+impl OciDocument {
     fn new(media_type: &str, bytes: Vec<u8>) -> Self {
         Self { digest: Digest::of(&bytes), media_type: media_type.to_owned(), bytes }
     }
@@ -55,7 +55,7 @@ impl Document {
         Self::new(INDEX, content.to_string().into_bytes())
     }
 
-    /// Returns the descriptor with which other documents refer to this one.
+    /// Returns the OCI descriptor of this document.
     #[must_use]
     pub fn descriptor(&self) -> Value {
         json!({"mediaType": self.media_type, "digest": self.digest, "size": self.bytes.len()})

@@ -10,11 +10,11 @@ use crate::platform::{self, Platform};
 use crate::pull_error::PullError;
 use crate::registry::{RegistryClient, RegistryError};
 
-/// The maximum total size of an image's attestations. Larger ones are skipped. SBOMs have some
-/// megabytes.
+/// The maximum total size of an image's attestations, in bytes. Attestations beyond the limit are
+/// skipped. A typical SBOM has a few megabytes.
 const ATTESTATIONS_LEN_MAX: usize = 64 << 20;
-/// The maximum number of attestation manifests per image, and of statements per manifest. Others
-/// are ignored.
+/// The maximum number of attestation manifests fetched per image, and of statements fetched per
+/// manifest.
 const ATTESTATIONS_MAX: usize = 100;
 
 /// A manifest or an index, with the registry that it was fetched from.
@@ -25,7 +25,7 @@ pub(crate) struct FetchedManifest {
     pub(crate) client: RegistryClient,
 }
 
-/// One variant of an image, with its attestations.
+/// The manifest and attestations of an image for the selected platform.
 pub(crate) struct SelectedVariant {
     pub(crate) manifest: ImageManifest,
     /// The manifest exactly as the registry sent it.
@@ -67,7 +67,7 @@ impl FetchedManifest {
         for attestation in attestations.take(ATTESTATIONS_MAX) {
             match self.statements(&attestation.digest, &mut remaining_bytes).await {
                 Ok(fetched) => statements.extend(fetched),
-                // The image works without its attestations.
+                // Continue the pull, because the image is usable without its attestations.
                 Err(error) => {
                     tracing::info!(image, %error, "cannot fetch an attestation, pulling the image without it")
                 }

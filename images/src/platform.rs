@@ -23,7 +23,7 @@ const ARCHITECTURES: [&str; 12] =
 /// The error for a string that is not a valid platform.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ParsePlatformError {
-    #[error("{0:?}: unknown operating system or architecture: invalid argument; write it as {host}", host = Platform::host())]
+    #[error("{0:?}: unknown operating system or architecture: invalid argument; use OS/ARCH, such as {host}", host = Platform::host())]
     UnknownName(String),
     #[error("{0:?} is an invalid component of {1:?}: use letters, digits and _.-, as in {host}", host = Platform::host())]
     InvalidComponent(String, String),
@@ -154,7 +154,8 @@ impl FromStr for Platform {
                 Some(os) => (os, architecture(), ""),
                 None => ("linux".into(), *one, ""),
             },
-            // Accept unknown names if both parts are given: an image may exist for such a platform.
+            // Accept an unknown OS or architecture in the form `OS/ARCHITECTURE`: an image may
+            // exist for such a platform.
             [os, name] => (system(os).unwrap_or_else(|| os.to_ascii_lowercase()), *name, ""),
             [os, name, variant] => (system(os).unwrap_or_else(|| os.to_ascii_lowercase()), *name, *variant),
             _ => return Err(unknown()),

@@ -24,7 +24,7 @@ use crate::oci::{Descriptor, ManifestContent, ManifestOrIndex};
 use crate::platform::Platform;
 use crate::pull_error::PullError;
 pub use crate::registry::config::{Proxies, RegistryConfig};
-use crate::registry::{Access, RegistryClient, RegistryError};
+use crate::registry::{RegistryClient, RegistryError, TokenScope};
 use crate::sharing::partial::PartialLayers;
 use crate::store::{ConfigBlob, Image, ImageStore};
 
@@ -40,8 +40,8 @@ pub struct PullProgress {
 
 /// A download reports its progress after this many bytes, like with dockerd.
 const REPORT_EVERY_BYTES: u64 = 512 << 10;
-/// The maximum size of an image's configuration. Typical ones have a few kilobytes, and some are
-/// larger because of a long history.
+/// The maximum size of an image's configuration, in bytes. Most configurations have a few
+/// kilobytes, but a long history makes them larger.
 const CONFIG_LEN_MAX: usize = 16 << 20;
 
 /// Pulls and pushes images for one engine.
@@ -121,7 +121,8 @@ impl ImageTransfer {
         let mut mirrors = mirrors.iter();
         loop {
             let mirror = mirrors.next().map(String::as_str);
-            let result = match RegistryClient::connect(&config, &reference, mirror, Access::Pull, credentials).await {
+            let result = match RegistryClient::connect(&config, &reference, mirror, TokenScope::Pull, credentials).await
+            {
                 Ok(client) => request(client).await,
                 Err(error) => Err(error),
             };
@@ -218,7 +219,7 @@ impl ImageTransfer {
     ) -> Result<(), PullError> {
         let digest = layer.digest.clone();
         let id = super::short_id(&digest).to_owned();
-        // Ignore errors: the pull continues if the client has disconnected.
+        // Progress reports are best effort: the pull continues if the client has disconnected.
         let step = |status: &str, bytes| PullProgress { id: id.clone(), status: status.to_owned(), bytes };
         let report = |status: &str| drop(progress.try_send(step(status, None)));
         if !self.has_layer(diff_id).await {

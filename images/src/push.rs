@@ -20,12 +20,12 @@ use tokio::sync::mpsc;
 use crate::credentials::Credentials;
 use crate::digest::Digest;
 use crate::layer::{self, HashingWriter, LayerBlob};
-use crate::manifest::Document;
+use crate::manifest::OciDocument;
 use crate::pull::{ImageTransfer, PullProgress};
 use crate::pull_error::PullError;
-use crate::registry::{Access, RegistryClient, RegistryError};
+use crate::registry::{RegistryClient, RegistryError, TokenScope};
 use crate::store::{Image, ImageStore};
-use crate::variant::Variant;
+use crate::variant::PlatformImage;
 
 /// The compression level of layers. Higher levels take much longer and save little space.
 const COMPRESSION_LEVEL: Compression = Compression::new(3);
@@ -54,7 +54,7 @@ impl ImageTransfer {
         let disk = |cause| PullError::Disk { image: name.to_owned(), cause };
         let failed = |reason| PullError::Push { image: name.to_owned(), reason };
         let client =
-            RegistryClient::connect(&self.config.load_full(), &reference, None, Access::Push, credentials).await;
+            RegistryClient::connect(&self.config.load_full(), &reference, None, TokenScope::Push, credentials).await;
         let client = client.map_err(|error| failed(with_causes(&error)))?;
         let tag = reference.tag().unwrap_or("latest").to_owned();
         let push = RepositoryPush { transfer: self, store, client, reference };
@@ -62,7 +62,7 @@ impl ImageTransfer {
         for image in images {
             variants.push(push.image(image, progress).await.map_err(failed)?);
         }
-        let root = Document::root(&variants);
+        let root = OciDocument::root(&variants);
         let attestation_manifests =
             variants.iter().filter_map(|variant| Some(&variant.attestation_manifest.as_ref()?.manifest));
         let parts = variants.iter().map(|variant| &variant.manifest).chain(attestation_manifests);
@@ -72,7 +72,7 @@ impl ImageTransfer {
         push.manifest(push.reference.digest().unwrap_or(&tag), &root).await.map_err(failed)?;
         store.save_root_document(&root.bytes).map_err(disk)?;
         for image in images {
-            // The image may have lost tags or been deleted during the upload.
+            // Look up the image again: it may have been untagged or deleted during the upload.
             let Some(mut known) = store.find(&image.id) else { continue };
             let published = format!("{}@{}", super::repository(name), root.digest);
             known.unpublished.remove(&published);
@@ -98,7 +98,7 @@ impl ImageTransfer {
             PullError::Login { registry: host.to_owned(), reason }
         };
         let client =
-            RegistryClient::connect(&self.config.load_full(), &reference, None, Access::Login, credentials).await;
+            RegistryClient::connect(&self.config.load_full(), &reference, None, TokenScope::Login, credentials).await;
         client.map_err(failed)?.check_credentials().await.map_err(failed)
     }
 }
@@ -114,7 +114,7 @@ struct RepositoryPush<'a> {
 impl RepositoryPush<'_> {
     /// Pushes an image's layers, configuration and attestations. Returns its index entry, but does
     /// not push its manifest.
-    async fn image(&self, image: &Image, progress: &mpsc::Sender<PullProgress>) -> Result<Variant, String> {
+    async fn image(&self, image: &Image, progress: &mpsc::Sender<PullProgress>) -> Result<PlatformImage, String> {
         let config = self.store.config_blob(&image.id).map_err(|_| {
             "its layers were stored without archives by an old version of Skep: pull it again".to_owned()
         })?;
@@ -127,7 +127,8 @@ impl RepositoryPush<'_> {
         let pushed = futures::stream::iter(pushes).buffered(self.transfer.max_concurrent_uploads()).try_collect();
         let _: Vec<LayerBlob> = pushed.await?;
         self.blob(&image.id, config).await?;
-        // The manifest must be created after the upload, because the upload compresses the layers.
+        // Create the manifest after the upload, which compresses the layers and so changes the
+        // digests that the manifest lists.
         let variant = self.store.variant(image).map_err(|error| error.to_string())?;
         if let Some(attestation_manifest) = &variant.attestation_manifest {
             for one in &image.attestations {
@@ -146,7 +147,7 @@ impl RepositoryPush<'_> {
         Ok(())
     }
 
-    async fn manifest(&self, tag_or_digest: &str, manifest: &Document) -> Result<(), String> {
+    async fn manifest(&self, tag_or_digest: &str, manifest: &OciDocument) -> Result<(), String> {
         let uploaded = self.client.upload_manifest(tag_or_digest, &manifest.media_type, &manifest.bytes).await;
         uploaded.map_err(|error| with_causes(&error))
     }

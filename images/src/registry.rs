@@ -44,7 +44,7 @@ const MANIFEST_MEDIA_TYPES: &str = "application/vnd.oci.image.manifest.v1+json, 
 
 /// The permissions that a client requests from a registry's token server.
 #[derive(Clone, Copy)]
-pub(crate) enum Access {
+pub(crate) enum TokenScope {
     /// No access to a repository: only the credentials are checked.
     Login,
     Pull,
@@ -57,7 +57,7 @@ pub(crate) struct RegistryClient {
     /// The root of the API, such as `https://registry.example/v2/`.
     root: Url,
     repository: String,
-    access: Access,
+    access: TokenScope,
     credentials: Credentials,
     /// The response to the registry's latest authentication challenge.
     authorization: ArcSwapOption<Authorization>,
@@ -70,7 +70,7 @@ impl RegistryClient {
         config: &RegistryConfig,
         reference: &Reference,
         mirror: Option<&str>,
-        access: Access,
+        access: TokenScope,
         credentials: &Credentials,
     ) -> Result<Self, RegistryError> {
         let root_of = |base: &str| {
@@ -219,9 +219,9 @@ impl RegistryClient {
         let mut response = self.execute(cached.map_or_else(request, |cached| cached.add_to(request()))).await?;
         if response.status() == StatusCode::UNAUTHORIZED && is_registry(&url) && is_registry(response.url()) {
             let scope = match self.access {
-                Access::Login => None,
-                Access::Pull => Some(format!("repository:{}:pull", self.repository)),
-                Access::Push => Some(format!("repository:{}:pull,push", self.repository)),
+                TokenScope::Login => None,
+                TokenScope::Pull => Some(format!("repository:{}:pull", self.repository)),
+                TokenScope::Push => Some(format!("repository:{}:pull,push", self.repository)),
             };
             if let Some(new) = auth::authenticate(&self.http, response.headers(), scope, &self.credentials).await? {
                 let request = new.add_to(request());
@@ -249,7 +249,8 @@ fn http_client(config: &RegistryConfig, host: &str) -> Result<reqwest::Client, R
         .connect_timeout(CONNECT_TIMEOUT)
         .tls_backend_preconfigured(tls);
     let proxies = &config.proxies;
-    // Like dockerd, never use a proxy for loopback addresses: it would connect to its own host.
+    // Like dockerd, bypass the proxy for loopback addresses, which would otherwise refer to the
+    // proxy's host.
     let direct = format!("localhost,127.0.0.0/8,::1,{}", proxies.no_proxy.as_deref().unwrap_or_default());
     for proxy in proxies.http.iter().map(Proxy::http).chain(proxies.https.iter().map(Proxy::https)) {
         client = client.proxy(proxy?.no_proxy(NoProxy::from_string(direct.trim_end_matches(','))));

@@ -33,20 +33,20 @@ use crate::manifest_fetch::select_variant;
 use crate::oci::{Descriptor, ImageManifest, ManifestContent, ManifestOrIndex};
 use crate::platform::Platform;
 use crate::pull::ImageTransfer;
-use crate::store::{ConfigBlob, Image, ImageDocuments, ImageStore};
-use partial::PartialLayers;
-use partial::{LAYER_LEN_MAX, PartialLayer, read_piece};
+use crate::store::{ConfigBlob, Image, ImageStore, ManifestsAndConfigs};
+use partial::{LAYER_LEN_MAX, PartialLayer, PartialLayers, read_piece};
 pub use partial::{PIECE_LEN, SharedLayer};
 
 use crate::pull_error::PullError;
 pub use pieces::PieceSet;
 
-/// The maximum total size of the manifests and the configuration of an image. Larger ones are not
-/// shared. Typical ones have a few kilobytes.
+/// The maximum total size of the manifests and configuration of an image shared between nodes, in
+/// bytes. A few kilobytes are typical.
 pub const DOCUMENTS_LEN_MAX: usize = 4 << 20;
-/// The number of nodes from which an image's documents are requested in parallel.
+/// The maximum number of nodes that are asked at once for an image's manifests and configuration.
 const CONCURRENT_LOOKUPS_MAX: usize = 8;
-/// A node that does not send an image's documents within this time counts as not having it.
+/// How long to wait for a node to send an image's manifests and configuration before assuming that
+/// the node lacks the image.
 pub const DOCUMENTS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The reply to a request for a piece of a layer.
@@ -63,8 +63,8 @@ pub trait ImagePeer: Send + Sync {
     /// Returns the node's name for log messages.
     fn name(&self) -> &str;
 
-    /// Requests the documents that describe an image.
-    fn documents<'a>(&'a self, image: &'a Digest) -> BoxFuture<'a, Result<ImageDocuments, String>>;
+    /// Requests the index, manifests and configurations of an image from the peer.
+    fn documents<'a>(&'a self, image: &'a Digest) -> BoxFuture<'a, Result<ManifestsAndConfigs, String>>;
 
     /// Requests a piece of a layer. Without a number, only asks which pieces the node has.
     fn piece<'a>(&'a self, layer: &'a SharedLayer, number: Option<u32>) -> BoxFuture<'a, Result<LayerPiece, String>>;
@@ -86,7 +86,7 @@ impl std::fmt::Debug for PeerPull<'_> {
     }
 }
 
-/// The verified documents that describe an image for this host's platform.
+/// The digest-verified manifests and configuration of an image for this host's platform.
 struct VerifiedDocuments {
     /// The index, or the manifest if there is no index.
     root: Vec<u8>,
@@ -99,8 +99,8 @@ struct VerifiedDocuments {
 impl VerifiedDocuments {
     /// Finds the image with the digest `root` among documents from another node. Returns the reason
     /// if some are missing or invalid.
-    fn find(image: &str, root: &Digest, received: ImageDocuments) -> Result<Self, String> {
-        let ImageDocuments { documents, is_unpublished } = received;
+    fn find(image: &str, root: &Digest, received: ManifestsAndConfigs) -> Result<Self, String> {
+        let ManifestsAndConfigs { documents, is_unpublished } = received;
         let mut documents: BTreeMap<Digest, Vec<u8>> =
             documents.into_iter().map(|bytes| (Digest::of(&bytes), bytes)).collect();
         let mut take = |digest: &Digest| documents.remove(digest).ok_or_else(|| format!("{digest} is missing"));
@@ -144,8 +144,8 @@ impl ImageTransfer {
         let received = AtomicU64::new(0);
         let on_received = |len| {
             let before = received.fetch_add(len, Ordering::Relaxed);
-            // A damaged layer is downloaded again, so the number of received bytes can exceed the
-            // total.
+            // Cap the progress at `total`, because the bytes of a damaged layer are downloaded and
+            // counted again.
             (pull.on_progress)((before + len).min(total), total);
         };
         futures::stream::iter(missing.into_iter().map(Ok))
@@ -192,7 +192,8 @@ impl ImageTransfer {
     }
 }
 
-/// Returns the description of an image from the first node that sends a valid one.
+/// Returns an image's manifests and configuration from the first node whose reply passes
+/// verification.
 async fn fetch_documents(pull: &PeerPull<'_>, digest: &Digest) -> Result<VerifiedDocuments, String> {
     let query_peer = |peer: &Arc<dyn ImagePeer>| {
         let peer = peer.clone();

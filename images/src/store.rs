@@ -25,7 +25,7 @@ use crate::layer::LayerBlob;
 use crate::layer_store::LayerStore;
 use crate::platform::Platform;
 
-pub use documents::ImageDocuments;
+pub use documents::ManifestsAndConfigs;
 
 /// A stored image.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -61,8 +61,7 @@ impl Image {
         Platform { os, architecture, variant: self.variant.clone() }
     }
 
-    /// Returns whether both images are variants of one multi-platform image: they came with the
-    /// same index.
+    /// Returns whether both images belong to the same multi-platform index.
     fn is_variant_of(&self, other: &Self) -> bool {
         !self.digests.is_disjoint(&other.digests)
     }
@@ -179,7 +178,8 @@ impl From<StepLayer> for String {
 pub struct RootFs {
     #[serde(rename = "type", default)]
     pub kind: String,
-    /// May be null, because Go encodes an empty list like that.
+    /// The digests of the uncompressed layers. May be null in JSON, because Go encodes an empty
+    /// list as null.
     #[serde(default, deserialize_with = "or_empty")]
     pub diff_ids: Vec<Digest>,
 }
@@ -235,9 +235,10 @@ impl ImageStore {
             Ok(image) if self.record_path(&image.id) == path => {
                 return drop(self.lock().insert(image.id.clone(), image));
             }
-            Ok(image) => {
-                io::Error::new(io::ErrorKind::InvalidData, format!("the record belongs to image {}", image.id))
-            }
+            Ok(image) => io::Error::new(
+                io::ErrorKind::InvalidData,
+                format!("the file contains the record of another image: {}", image.id),
+            ),
             Err(error) => error,
         };
         disk::remove_any(path);
@@ -308,7 +309,7 @@ impl ImageStore {
         self.layers.has_directory(name)
     }
 
-    /// Returns whether a layer is stored and undamaged, with its archive.
+    /// Returns whether both a layer and its archive are stored, and the layer is undamaged.
     pub fn has_layer(&self, diff_id: &Digest) -> bool {
         self.layers.has(diff_id)
     }
@@ -395,8 +396,8 @@ impl ImageStore {
             }
         }
         if let Some(before) = images.get(&image.id) {
-            // For names that are in both records, only the new record determines whether they are
-            // published.
+            // If the old and the new record share a digest name, the new record decides whether a
+            // registry is known to have that name.
             image.unpublished.extend(before.unpublished.difference(&image.digests).cloned().collect::<Vec<_>>());
             image.tags.extend(before.tags.iter().cloned());
             image.digests.extend(before.digests.iter().cloned());
@@ -434,10 +435,10 @@ impl ImageStore {
         image: &Image,
         in_use: &BTreeSet<Digest>,
         is_image_in_use: bool,
-    ) -> io::Result<Removal> {
+    ) -> io::Result<ImageRemovalResult> {
         let mut images = self.lock();
-        let Some(stored) = images.get_mut(&image.id) else { return Ok(Removal::default()) };
-        let mut removal = Removal::default();
+        let Some(stored) = images.get_mut(&image.id) else { return Ok(ImageRemovalResult::default()) };
+        let mut removal = ImageRemovalResult::default();
         let tag = super::normalize(name).filter(|tag| stored.tags.remove(tag));
         let repository = tag.as_deref().map(super::repository).unwrap_or_default();
         removal.untagged.extend(tag);
@@ -464,7 +465,7 @@ impl ImageStore {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }
-        // Images stored by old versions have no configuration file.
+        // Ignore errors: images stored by old Skep versions have no configuration file.
         let _ = fs::remove_file(self.config_path(&image.id));
         images.remove(&image.id);
         let is_used =
@@ -500,16 +501,15 @@ impl ImageStore {
 
 /// The result of removing an image's name.
 #[derive(Debug, Default)]
-pub struct Removal {
+pub struct ImageRemovalResult {
     pub untagged: Vec<String>,
     /// The ids of deleted images and layers.
     pub deleted: Vec<String>,
     pub bytes: u64,
 }
 
-impl Removal {
-    /// Adds the result for another variant. Variants share names and layers, so duplicates are
-    /// omitted.
+impl ImageRemovalResult {
+    /// Merges the removal result of another platform variant, omitting duplicate names and layers.
     pub fn add(&mut self, other: Self) {
         for (own, others) in [(&mut self.untagged, other.untagged), (&mut self.deleted, other.deleted)] {
             for one in others {

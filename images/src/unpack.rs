@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use sha2::{Digest as _, Sha256};
 
-use crate::attributes::{AttributeReader, PaxRecords};
+use crate::attributes::{PaxRecordParser, PaxRecords};
 use crate::digest::Digest;
 use crate::entries::OPAQUE;
 pub use crate::entries::UnpackOptions;
@@ -79,7 +79,7 @@ fn unpack_and_hash(archive: impl Read, dir: &Path, diff_id: &str) -> Result<(u64
     let mut unpacker = Unpacker::new(dir).map_err(io_error)?;
     unpacker.is_layer = true;
     unpack_entries(&mut decompressed, unpacker).map_err(io_error)?;
-    // The digest also covers data after the end marker of the archive.
+    // Read to the end, because the layer's digest also covers data after the tar end marker.
     io::copy(&mut decompressed, &mut io::sink()).map_err(io_error)?;
     Ok((decompressed.len, Digest::finish(decompressed.hash)))
 }
@@ -158,7 +158,7 @@ fn read_to_first_file(archive: &mut impl Read) -> io::Result<(Vec<u8>, usize)> {
 
 /// Returns whether a file is a tar archive, compressed or not.
 pub fn is_archive(path: &Path) -> io::Result<bool> {
-    // Opening a FIFO would block.
+    // Check the file type first, because opening a FIFO would block.
     if !std::fs::metadata(path)?.is_file() {
         return Ok(false);
     }
@@ -190,7 +190,7 @@ pub(crate) struct PaddingReader<'a, R> {
 pub(crate) struct ReadState {
     /// The number of bytes read, without the zeros added by [`PaddingReader`].
     len: Cell<u64>,
-    attributes: RefCell<AttributeReader>,
+    attributes: RefCell<PaxRecordParser>,
 }
 
 impl ReadState {
@@ -365,7 +365,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         assert!(unpack_files(bytes.as_slice(), dir.path()).is_err());
         assert_eq!(outside.path().metadata().unwrap().permissions().mode() & 0o777, 0o711);
-        // A link to a directory of the archive is accepted.
+        // A directory entry may have the path of a symlink to a directory within the archive.
         let (bytes, _) = archive(&[("b", Directory, ""), ("c", Symlink, "/b"), ("c", Directory, "")]);
         unpack_files(bytes.as_slice(), dir.path()).unwrap();
         assert!(dir.path().join("c").is_symlink());
@@ -431,7 +431,8 @@ mod tests {
             let dir = top.path().join("a/layer");
             std::fs::create_dir_all(&dir).unwrap();
             let (bytes, digest) = archive(attack);
-            // Symlinks are resolved within the layer, so unpacking may succeed.
+            // An attack through a symlink need not return an error: the link is resolved inside the
+            // layer directory, which makes it harmless.
             let has_links = attack.iter().any(|(_, kind, _)| kind.is_symlink());
             assert!(unpack(bytes.as_slice(), &dir, &digest).is_err() || has_links, "{attack:?}");
             let outside: Vec<_> = std::fs::read_dir(top.path()).unwrap().flatten().map(|e| e.file_name()).collect();

@@ -44,7 +44,7 @@ unsafe extern "C" {
     fn poll(poll_fd: *mut PollFd, count: usize, timeout_millis: i32) -> i32;
 }
 
-/// `struct pollfd`.
+/// The C `struct pollfd`, an argument of `poll(2)`.
 #[repr(C)]
 struct PollFd {
     fd: i32,
@@ -80,7 +80,7 @@ extern "C" fn request_stop(_number: i32) {
 /// Returns whether there are connections that have not been accepted yet.
 fn has_pending_connections(listener: i32) -> bool {
     let mut poll_fd = PollFd { fd: listener, events: POLLIN, found: 0 };
-    // SAFETY: the entry is valid during the call, which returns immediately.
+    // SAFETY: `poll_fd` outlives the call, and the count of 1 matches the single entry.
     unsafe { poll(&raw mut poll_fd, 1, 0) > 0 }
 }
 
@@ -91,7 +91,8 @@ fn exit_when_idle(listener: i32) {
         std::thread::sleep(CHECK_INTERVAL);
         let done = STOPPING.load(Ordering::Relaxed)
             && CONNECTIONS.load(Ordering::Relaxed) == 0
-            // On a busy host, connections may wait for longer than two intervals.
+            // Do not exit while connections wait in the listen backlog: on a busy host, accepting
+            // them may take several check intervals.
             && !has_pending_connections(listener);
         idle = if done { idle + 1 } else { 0 };
     }
@@ -144,7 +145,7 @@ fn serve(port: u16) -> ExitCode {
     for stream in listener.incoming().flatten() {
         CONNECTIONS.fetch_add(1, Ordering::Relaxed);
         std::thread::spawn(move || {
-            // Errors only mean that the client has disconnected.
+            // Ignore I/O errors, which only mean that the client has disconnected.
             drop(handle_connection(stream));
             CONNECTIONS.fetch_sub(1, Ordering::Relaxed);
         });

@@ -7,7 +7,7 @@ use std::io;
 use skep_host_net::nfnetlink::{Batch, commit};
 use skep_host_net::{firewall, has_ipv6};
 
-use crate::lease::Lease;
+use crate::lease::AddressLease;
 use crate::ruleset::ruleset;
 use crate::{LocalNetwork, Networks, forwarder, v6};
 
@@ -70,7 +70,7 @@ impl Networks {
         self.set_port_proxy(&networks, &leases).await;
     }
 
-    async fn set_port_proxy(&self, networks: &BTreeMap<String, LocalNetwork>, leases: &BTreeMap<String, Lease>) {
+    async fn set_port_proxy(&self, networks: &BTreeMap<String, LocalNetwork>, leases: &BTreeMap<String, AddressLease>) {
         // An empty set stops a proxy that was started before the configuration changed.
         let forwards =
             if self.has_port_proxy { forwarder::forwards(networks, leases, has_ipv6()) } else { BTreeSet::new() };

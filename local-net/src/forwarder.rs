@@ -23,7 +23,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::{GATEWAY_MODE, GATEWAY_MODE_V6, LocalNetwork};
 use crate::PublishedPort;
-use crate::lease::Lease;
+use crate::lease::AddressLease;
 
 pub use server::forward_main;
 
@@ -179,7 +179,7 @@ impl ProxyTask {
 /// Returns the forwards for the published ports of all containers.
 pub(super) fn forwards(
     networks: &BTreeMap<String, LocalNetwork>,
-    leases: &BTreeMap<String, Lease>,
+    leases: &BTreeMap<String, AddressLease>,
     has_ipv6: bool,
 ) -> BTreeSet<Forward> {
     let mut forwards = BTreeSet::new();

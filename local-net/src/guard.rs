@@ -9,7 +9,7 @@ use skep_host_net::nfnetlink::PacketFilter;
 use skep_host_net::nftables::{Family, table_exists};
 
 use super::Networks;
-use super::lease::Lease;
+use super::lease::AddressLease;
 use super::ruleset::TABLE;
 
 /// The time to wait after a change, so that a firewall can finish reloading.
@@ -49,7 +49,7 @@ impl Networks {
     async fn restore_rules(&self) -> io::Result<bool> {
         // After a restart of the daemon, `indexes` is empty although there may be containers.
         // Containers that are only connected to the swarm's networks need no rules.
-        let needs_rules = |lease: &Lease| !lease.endpoints.is_empty() || !lease.ports.is_empty();
+        let needs_rules = |lease: &AddressLease| !lease.endpoints.is_empty() || !lease.ports.is_empty();
         if !self.leases().values().any(needs_rules) && self.indexes.lock().await.is_empty() {
             return Ok(false);
         }

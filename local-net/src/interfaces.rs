@@ -9,7 +9,7 @@ use skep_host_net::{
 };
 
 use crate::endpoint::interface_name;
-use crate::lease::{Lease, LeasedEndpoint, pick_address, pick_address_v6, taken_addresses};
+use crate::lease::{AddressLease, LeasedEndpoint, pick_address, pick_address_v6, taken_addresses};
 use crate::links::{create_bridge, create_veth};
 use crate::{ContainerNetConfig, Endpoint, EndpointSpec, MacAddress, Networks};
 
@@ -105,7 +105,7 @@ impl Networks {
 
     /// Deletes a container's macvlan interfaces. The kernel would remove them with the namespace,
     /// but possibly only after some seconds, and their addresses could not be used until then.
-    pub(super) async fn delete_macvlan_interfaces(&self, container: &str, lease: &Lease) -> io::Result<()> {
+    pub(super) async fn delete_macvlan_interfaces(&self, container: &str, lease: &AddressLease) -> io::Result<()> {
         let on_parent =
             |endpoint: &&LeasedEndpoint| self.get(&endpoint.network).is_some_and(|network| network.parent.is_some());
         let links: Vec<u32> = lease.endpoints.iter().filter(on_parent).map(|endpoint| endpoint.link).collect();

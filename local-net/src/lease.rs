@@ -15,7 +15,7 @@ const DYNAMIC_PORTS: std::ops::RangeInclusive<u16> = 32768..=60999;
 
 /// The endpoints and published ports of one container.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Lease {
+pub(crate) struct AddressLease {
     /// The endpoints, in the order in which they were created.
     pub(crate) endpoints: Vec<LeasedEndpoint>,
     /// The address to which the host forwards published ports. `None` forwards them directly to the
@@ -25,7 +25,7 @@ pub(crate) struct Lease {
     pub(crate) ports: Vec<PublishedPort>,
 }
 
-impl Lease {
+impl AddressLease {
     /// Returns the lowest free interface number.
     pub(crate) fn free_interface_number(&self) -> u32 {
         (0..).find(|link| !self.endpoints.iter().any(|endpoint| endpoint.link == *link)).unwrap_or(0)
@@ -53,13 +53,13 @@ pub(crate) struct LeasedEndpoint {
 }
 
 /// Returns the IPv4 addresses of all containers in a network.
-pub(crate) fn taken_addresses(leases: &BTreeMap<String, Lease>, network: &str) -> BTreeSet<Ipv4Addr> {
+pub(crate) fn taken_addresses(leases: &BTreeMap<String, AddressLease>, network: &str) -> BTreeSet<Ipv4Addr> {
     let endpoints = leases.values().flat_map(|lease| &lease.endpoints);
     endpoints.filter(|endpoint| endpoint.network == network).filter_map(|endpoint| endpoint.address).collect()
 }
 
 /// Returns the numbers of used and available addresses in each subnet of a network.
-pub(crate) fn usage(network: &LocalNetwork, leases: &BTreeMap<String, Lease>) -> Vec<(IpSubnet, SubnetUsage)> {
+pub(crate) fn usage(network: &LocalNetwork, leases: &BTreeMap<String, AddressLease>) -> Vec<(IpSubnet, SubnetUsage)> {
     let endpoints =
         || leases.values().flat_map(|lease| &lease.endpoints).filter(|endpoint| endpoint.network == network.id);
     let v4 = network.v4.as_ref().map(|v4| {
@@ -111,7 +111,7 @@ pub(crate) fn pick_address(
 /// Returns the requested IPv6 address, or a free one. Returns `None` if the network has no IPv6.
 pub(crate) fn pick_address_v6(
     network: &LocalNetwork,
-    leases: &BTreeMap<String, Lease>,
+    leases: &BTreeMap<String, AddressLease>,
     requested: Option<Ipv6Addr>,
 ) -> io::Result<Option<Ipv6Addr>> {
     let name = &network.name;
@@ -165,7 +165,7 @@ fn check_requested(
 /// allowed range. `port_problem` returns the reason if another program or an address of this host
 /// prevents publishing a port.
 pub(crate) fn pick_ports(
-    leases: &BTreeMap<String, Lease>,
+    leases: &BTreeMap<String, AddressLease>,
     ports: &[PublishedPort],
     port_problem: impl Fn(&PublishedPort) -> Option<String>,
 ) -> io::Result<Vec<PublishedPort>> {
@@ -264,7 +264,7 @@ mod tests {
                 link: 0,
                 gateway_priority: 0,
             };
-            leases.insert(last.to_string(), Lease { endpoints: vec![endpoint], ..Lease::default() });
+            leases.insert(last.to_string(), AddressLease { endpoints: vec![endpoint], ..AddressLease::default() });
         }
         assert_eq!(pick_address_v6(&network, &leases, Some(requested)).unwrap(), Some(requested));
         for invalid in ["fd00::1", "fd00::3", "fd01::3"] {
@@ -288,7 +288,7 @@ mod tests {
     #[test]
     fn host_ports_are_unique_per_address() {
         let mut leases = BTreeMap::new();
-        leases.insert("a".to_owned(), Lease { ports: vec![port(8080)], ..Lease::default() });
+        leases.insert("a".to_owned(), AddressLease { ports: vec![port(8080)], ..AddressLease::default() });
         assert!(
             pick_ports(&leases, &[port(8080)], any)
                 .unwrap_err()
@@ -296,7 +296,7 @@ mod tests {
                 .contains("Bind for 0.0.0.0:8080 failed: port is already allocated")
         );
         let at = |last: u8| PublishedPort { host_ip: Some(Ipv4Addr::new(127, 0, 0, last).into()), ..port(9090) };
-        leases.insert("b".to_owned(), Lease { ports: vec![at(1)], ..Lease::default() });
+        leases.insert("b".to_owned(), AddressLease { ports: vec![at(1)], ..AddressLease::default() });
         let range = PublishedPort { host_port_last: 9092, ..port(9090) };
         let picked = pick_ports(&leases, &[range.clone(), port(9091)], any).unwrap();
         assert_eq!(

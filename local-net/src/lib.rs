@@ -38,7 +38,7 @@ use tokio::sync::watch;
 
 use crate::endpoint::interface_name;
 use crate::forwarder::{PortProxy, host_port_problem};
-use crate::lease::{Lease, LeasedEndpoint, pick_ports};
+use crate::lease::{AddressLease, LeasedEndpoint, pick_ports};
 use crate::names::LinksByNetwork;
 use crate::ruleset::TABLE;
 
@@ -74,7 +74,7 @@ pub struct Networks {
     netns_dir: PathBuf,
     all: Mutex<BTreeMap<String, LocalNetwork>>,
     /// The endpoints and published ports of running containers, by container id.
-    leases: Mutex<BTreeMap<String, Lease>>,
+    leases: Mutex<BTreeMap<String, AddressLease>>,
     /// The interfaces that are allowed in other firewalls on the host, such as firewalld.
     allowed_in_firewalls: Mutex<BTreeSet<String>>,
     /// The reasons why other firewalls on the host may drop the traffic of containers.
@@ -152,7 +152,7 @@ impl Networks {
         self.netns_dir.join(container)
     }
 
-    fn leases(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, Lease>> {
+    fn leases(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, AddressLease>> {
         self.leases.lock().expect("no thread panics while holding the lock")
     }
 
@@ -229,7 +229,7 @@ impl Networks {
             gateway_priority: endpoint.gateway_priority,
         };
         let endpoints = endpoints.iter().map(to_leased).collect();
-        self.leases().insert(container.to_owned(), Lease { endpoints, forward_address, ports });
+        self.leases().insert(container.to_owned(), AddressLease { endpoints, forward_address, ports });
         self.resolvers
             .lock()
             .expect("no thread panics while holding the lock")
@@ -268,7 +268,7 @@ impl Networks {
         let leased = {
             let mut leases = self.leases();
             let leased = pick_ports(&leases, container.ports, |port| self.port_conflict(port, &gateways))?;
-            leases.insert(container.id.to_owned(), Lease { ports: leased.clone(), ..Lease::default() });
+            leases.insert(container.id.to_owned(), AddressLease { ports: leased.clone(), ..AddressLease::default() });
             leased
         };
         self.create_netns(container).await?;
@@ -344,7 +344,7 @@ impl Networks {
                 // The ports are only reachable at the container's own addresses.
                 false => container.ports.iter().map(|port| PublishedPort { host_port: 0, ..port.clone() }).collect(),
             };
-            leases.insert(container.id.to_owned(), Lease { ports: ports.clone(), ..Lease::default() });
+            leases.insert(container.id.to_owned(), AddressLease { ports: ports.clone(), ..AddressLease::default() });
             ports
         };
         let resolvers = container.resolvers.to_vec();

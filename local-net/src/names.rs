@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use skep_name_server::{NameServerConfig, Zone};
 
-use super::lease::Lease;
+use super::lease::AddressLease;
 use super::{LocalNetwork, Networks};
 
 impl Networks {
@@ -62,7 +62,7 @@ impl Networks {
     fn dns_configs(
         &self,
         all: &BTreeMap<String, LocalNetwork>,
-        leases: &BTreeMap<String, Lease>,
+        leases: &BTreeMap<String, AddressLease>,
         resolvers: &BTreeMap<String, Vec<String>>,
     ) -> BTreeMap<String, NameServerConfig<String>> {
         let mut configs = BTreeMap::new();
@@ -77,7 +77,7 @@ impl Networks {
                 id.clone(),
                 NameServerConfig {
                     netns: self.netns_path(id),
-                    // The container's own links take precedence.
+                    // The container's `--link` aliases take precedence over other names.
                     networks: std::iter::once(links_zone_name(id))
                         .chain(networks.iter().filter(|n| n.has_dns()).map(|n| n.id.clone()))
                         .collect(),
@@ -124,7 +124,7 @@ fn zone_of(network: &LocalNetwork) -> Zone {
 }
 
 /// Returns a DNS zone for each network, with the names of its containers.
-fn zones(all: &BTreeMap<String, LocalNetwork>, leases: &BTreeMap<String, Lease>) -> BTreeMap<String, Zone> {
+fn zones(all: &BTreeMap<String, LocalNetwork>, leases: &BTreeMap<String, AddressLease>) -> BTreeMap<String, Zone> {
     let mut zones: BTreeMap<String, Zone> =
         all.values().filter(|network| network.has_dns()).map(|n| (n.id.clone(), zone_of(n))).collect();
     for endpoint in leases.values().flat_map(|lease| &lease.endpoints) {

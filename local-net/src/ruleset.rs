@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use skep_host_net::nftables::{self, Expression, Field, Hook, HookPoint, ICMP, ICMPV6, Rule, Table, Target, Value};
+use skep_host_net::nftables::{self, DnatTarget, Expression, Field, Hook, HookPoint, ICMP, ICMPV6, Rule, Table, Value};
 
-use crate::lease::Lease;
+use crate::lease::AddressLease;
 use crate::{GATEWAY_MODE, GatewayMode, HOST_SOURCE, LocalNetwork, PublishedPort};
 
 /// The name of the tables.
@@ -47,7 +47,7 @@ pub(super) struct PortRules {
 }
 
 /// Returns the IPv4 table.
-pub(super) fn ruleset(networks: &BTreeMap<String, LocalNetwork>, leases: &BTreeMap<String, Lease>) -> Table {
+pub(super) fn ruleset(networks: &BTreeMap<String, LocalNetwork>, leases: &BTreeMap<String, AddressLease>) -> Table {
     let subnet_of = |network: &LocalNetwork| {
         let v4 = network.v4.as_ref()?;
         Some((Value::Subnet(v4.subnet.base().into(), v4.subnet.prefix_len()), v4.gateway.into()))
@@ -202,7 +202,7 @@ impl NetworkRules {
     }
 }
 
-fn published(networks: &BTreeMap<String, LocalNetwork>, leases: &BTreeMap<String, Lease>) -> PortRules {
+fn published(networks: &BTreeMap<String, LocalNetwork>, leases: &BTreeMap<String, AddressLease>) -> PortRules {
     let mut published = PortRules::default();
     for lease in leases.values() {
         let external = |network: &str| networks.get(network).filter(|network| !network.internal);
@@ -215,8 +215,8 @@ fn published(networks: &BTreeMap<String, LocalNetwork>, leases: &BTreeMap<String
         }
         for port in lease.ports.iter().filter(|port| port.has_family(false)) {
             let target = match (lease.forward_address, own) {
-                (Some(forward_address), _) => Target { address: forward_address.into(), port: None },
-                (None, Some((_, address))) => Target { address: address.into(), port: Some(port.container_port) },
+                (Some(forward_address), _) => DnatTarget { address: forward_address.into(), port: None },
+                (None, Some((_, address))) => DnatTarget { address: address.into(), port: Some(port.container_port) },
                 (None, None) => continue,
             };
             published.forwarded.push(dnat_rule(port, target));
@@ -226,7 +226,7 @@ fn published(networks: &BTreeMap<String, LocalNetwork>, leases: &BTreeMap<String
 }
 
 /// Returns the rule that forwards a port of the host.
-pub(super) fn dnat_rule(port: &PublishedPort, target: Target) -> Rule {
+pub(super) fn dnat_rule(port: &PublishedPort, target: DnatTarget) -> Rule {
     let at = port.single_address().map(|address| to(address.into()));
     let rest = [
         Expression::Is(Field::Protocol, Value::Protocol(port.protocol.number())),
@@ -284,7 +284,7 @@ mod tests {
         };
         let leases = BTreeMap::from([(
             "c".to_owned(),
-            Lease { endpoints: vec![endpoint], forward_address: None, ports: vec![port] },
+            AddressLease { endpoints: vec![endpoint], forward_address: None, ports: vec![port] },
         )]);
         let rules = ruleset(&networks, &leases).to_string();
         assert!(rules.contains("ip daddr 127.0.0.1 meta l4proto tcp th dport 8080 dnat ip to 10.1.0.2:80"), "{rules}");
@@ -302,7 +302,7 @@ mod tests {
         let one = networks.get_mut("one").unwrap();
         one.internal = false;
         one.options.insert(GATEWAY_MODE.into(), "routed".into());
-        let on_all_addresses = |lease: &Lease| Lease {
+        let on_all_addresses = |lease: &AddressLease| AddressLease {
             ports: lease.ports.iter().map(|port| PublishedPort { host_ip: None, ..port.clone() }).collect(),
             ..lease.clone()
         };

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
 
-use skep_host_net::nftables::{self, Expression, Field, Table, Target, Value};
+use skep_host_net::nftables::{self, DnatTarget, Expression, Field, Table, Value};
 
-use super::lease::Lease;
+use super::lease::AddressLease;
 use super::ruleset::{FamilyConfig, PortRules, accept_rules, dnat_rule, table};
 use super::{GATEWAY_MODE_V6, GatewayMode, HOST_SOURCE_V6, LocalNetwork};
 
@@ -25,7 +25,10 @@ fn family() -> FamilyConfig {
 
 /// Returns the IPv6 table, or `None` if no network has IPv6, because some kernels do not support
 /// such rules.
-pub(super) fn ruleset(networks: &BTreeMap<String, LocalNetwork>, leases: &BTreeMap<String, Lease>) -> Option<Table> {
+pub(super) fn ruleset(
+    networks: &BTreeMap<String, LocalNetwork>,
+    leases: &BTreeMap<String, AddressLease>,
+) -> Option<Table> {
     let subnet_of = |network: &LocalNetwork| {
         let v6 = network.v6.as_ref()?;
         Some((Value::Subnet(v6.subnet.base().into(), v6.subnet.prefix_len()), v6.gateway.into()))
@@ -35,7 +38,7 @@ pub(super) fn ruleset(networks: &BTreeMap<String, LocalNetwork>, leases: &BTreeM
 }
 
 /// Returns the rules for published ports of containers that have an IPv6 address.
-fn published(networks: &BTreeMap<String, LocalNetwork>, leases: &BTreeMap<String, Lease>) -> PortRules {
+fn published(networks: &BTreeMap<String, LocalNetwork>, leases: &BTreeMap<String, AddressLease>) -> PortRules {
     let mut published = PortRules::default();
     for lease in leases.values() {
         let external = |network: &str| networks.get(network).filter(|network| !network.internal);
@@ -47,7 +50,7 @@ fn published(networks: &BTreeMap<String, LocalNetwork>, leases: &BTreeMap<String
             continue;
         }
         for port in lease.ports.iter().filter(|port| port.has_family(true)) {
-            let target = Target { address: address.into(), port: Some(port.container_port) };
+            let target = DnatTarget { address: address.into(), port: Some(port.container_port) };
             published.forwarded.push(dnat_rule(port, target));
         }
     }
@@ -96,8 +99,10 @@ mod tests {
             PublishedPort { host_port: 9090, ..at(Some(Ipv4Addr::LOCALHOST.into())) },
             PublishedPort { host_port: 9191, ..at(one) },
         ];
-        let leases =
-            BTreeMap::from([("c".to_owned(), Lease { endpoints: vec![endpoint], forward_address: None, ports })]);
+        let leases = BTreeMap::from([(
+            "c".to_owned(),
+            AddressLease { endpoints: vec![endpoint], forward_address: None, ports },
+        )]);
         let rules = ruleset(&networks, &leases).unwrap().to_string();
         assert!(rules.contains("tcp th dport 8080 dnat ip6 to [fd00:1::2]:80"), "{rules}");
         assert!(

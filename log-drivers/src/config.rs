@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use skep_api::units::parse_size;
 
-use super::forward::cloud::aws::{self, CloudWatch};
-use super::forward::cloud::google::{self, CloudLogging};
-use super::forward::fluentd::{self, Fluentd};
-use super::forward::gelf::{self, Gelf};
-use super::forward::splunk::{self, Splunk};
-use super::forward::syslog::{self, Syslog};
+use super::forward::cloud::aws::{self, CloudWatchConfig};
+use super::forward::cloud::google::{self, CloudLoggingConfig};
+use super::forward::fluentd::{self, FluentdConfig};
+use super::forward::gelf::{self, GelfConfig};
+use super::forward::splunk::{self, SplunkConfig};
+use super::forward::syslog::{self, SyslogConfig};
 pub use crate::options::LogConfigError;
 use crate::options::is_template;
 
@@ -24,8 +24,8 @@ pub struct LogConfig {
     pub max_files: u32,
     /// Whether to compress rotated files.
     pub compress: bool,
-    /// Whether to store no local copy of logs that are sent to a server. `docker logs` then does
-    /// not work.
+    /// Whether the local copy of forwarded logs is disabled (`cache-disabled`). Without the copy,
+    /// `docker logs` does not work.
     pub cache_disabled: bool,
     /// The options given by the user.
     pub options: BTreeMap<String, String>,
@@ -41,21 +41,21 @@ pub enum LogDriver {
     /// Files in a shorter binary format, compressed after rotation.
     Local,
     /// A syslog server.
-    Syslog(Syslog),
+    Syslog(SyslogConfig),
     /// The host's systemd journal.
     Journald,
     /// A GELF server, such as Graylog or Logstash.
-    Gelf(Gelf),
+    Gelf(GelfConfig),
     /// A server with Fluentd's forward protocol.
-    Fluentd(Fluentd),
+    Fluentd(FluentdConfig),
     /// Splunk's HTTP Event Collector.
-    Splunk(Splunk),
+    Splunk(SplunkConfig),
     /// Amazon `CloudWatch` Logs.
     #[serde(rename = "awslogs")]
-    CloudWatch(Box<CloudWatch>),
+    CloudWatch(Box<CloudWatchConfig>),
     /// Google Cloud Logging.
     #[serde(rename = "gcplogs")]
-    CloudLogging(Box<CloudLogging>),
+    CloudLogging(Box<CloudLoggingConfig>),
     None,
 }
 
@@ -125,13 +125,13 @@ impl LogConfig {
         let driver = match driver {
             "json-file" => LogDriver::JsonFile,
             "local" => LogDriver::Local,
-            "syslog" => LogDriver::Syslog(Syslog::parse(options)?),
+            "syslog" => LogDriver::Syslog(SyslogConfig::parse(options)?),
             "journald" => LogDriver::Journald,
-            "gelf" => LogDriver::Gelf(Gelf::parse(options)?),
-            "fluentd" => LogDriver::Fluentd(Fluentd::parse(options)?),
-            "splunk" => LogDriver::Splunk(Splunk::parse(options)?),
-            "awslogs" => LogDriver::CloudWatch(Box::new(CloudWatch::parse(options)?)),
-            "gcplogs" => LogDriver::CloudLogging(Box::new(CloudLogging::parse(options)?)),
+            "gelf" => LogDriver::Gelf(GelfConfig::parse(options)?),
+            "fluentd" => LogDriver::Fluentd(FluentdConfig::parse(options)?),
+            "splunk" => LogDriver::Splunk(SplunkConfig::parse(options)?),
+            "awslogs" => LogDriver::CloudWatch(Box::new(CloudWatchConfig::parse(options)?)),
+            "gcplogs" => LogDriver::CloudLogging(Box::new(CloudLoggingConfig::parse(options)?)),
             "none" => LogDriver::None,
             other => return Err(LogConfigError::Driver(other.to_owned())),
         };
@@ -151,8 +151,8 @@ impl LogConfig {
             }
             "compress" | "cache-compress" => self.compress = boolean()?,
             "cache-disabled" => self.cache_disabled = boolean()?,
-            // Both modes behave the same: lines are always stored locally, and an unresponsive
-            // server never blocks the container for long.
+            // Only validate `mode`. Blocking and non-blocking behave the same, because an
+            // unresponsive log server never blocks the container for long.
             "mode" if value != "blocking" && value != "non-blocking" => return Err("must be blocking or non-blocking"),
             "max-buffer-size" if parse_size(value).is_none() => return Err("must be a size such as 4m"),
             "tag" if !is_template(value) => return Err("must be a template such as {{.Name}}/{{.ID}}"),
@@ -208,7 +208,7 @@ impl LogDriver {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::forward::connection::Address;
+    use crate::forward::connection::LogServerAddress;
 
     fn parse(driver: &str, options: &[(&str, &str)]) -> Result<LogConfig, LogConfigError> {
         let options = options.iter().map(|&(key, value)| (key.into(), value.into())).collect();
@@ -246,9 +246,9 @@ mod tests {
     fn syslog_address_has_defaults() {
         let options = [("syslog-address", "udp://logs.example"), ("syslog-facility", "local3")];
         let LogDriver::Syslog(syslog) = parse("syslog", &options).unwrap().driver else { panic!("another driver") };
-        assert_eq!((syslog.address, syslog.facility), (Address::Udp("logs.example:514".into()), 19));
+        assert_eq!((syslog.address, syslog.facility), (LogServerAddress::Udp("logs.example:514".into()), 19));
         let LogDriver::Syslog(syslog) = parse("syslog", &[]).unwrap().driver else { panic!("another driver") };
-        assert_eq!(syslog.address, Address::Unix("/dev/log".into()));
+        assert_eq!(syslog.address, LogServerAddress::Unix("/dev/log".into()));
     }
 
     #[test]
@@ -256,7 +256,7 @@ mod tests {
         let address = ("syslog-address", "tcp+tls://logs.example:6514");
         let options = [address, ("syslog-tls-ca-cert", "/ca.pem"), ("syslog-tls-skip-verify", "true")];
         let LogDriver::Syslog(syslog) = parse("syslog", &options).unwrap().driver else { panic!("another driver") };
-        let Address::Tls(at, tls) = syslog.address else { panic!("another way") };
+        let LogServerAddress::Tls(at, tls) = syslog.address else { panic!("another way") };
         assert_eq!((at.as_str(), tls.server.as_str()), ("logs.example:6514", "logs.example"));
         assert_eq!((tls.authorities, tls.skips_verification), (Some("/ca.pem".into()), true));
         let half = parse("syslog", &[address, ("syslog-tls-key", "/key.pem")]).unwrap_err().to_string();

@@ -82,7 +82,8 @@ impl LogFile {
             self.rotate()?;
         }
         if let Err(error) = self.file.write_all(batch) {
-            // Remove incomplete lines, for example if the disk is full.
+            // A failed write, for example on a full disk, may leave a partial line. Truncate the
+            // file to its previous length.
             self.file.set_len(self.len)?;
             return Err(error);
         }
@@ -93,7 +94,7 @@ impl LogFile {
     /// Waits until the latest rotated file is compressed.
     pub(super) fn finish(&mut self) {
         if let Some(compression) = self.compression.take() {
-            // If the compression fails, the uncompressed file stays.
+            // Ignore a failed compression: the rotated log file remains readable uncompressed.
             let _ = compression.join();
         }
     }

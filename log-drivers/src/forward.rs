@@ -44,7 +44,7 @@ fn protocol(config: &LogConfig, container: &ContainerMetadata) -> Option<Box<dyn
 /// Forwards the log lines of one container.
 pub(super) enum LogForwarder {
     /// Sends lines immediately.
-    Direct(DirectSender),
+    Direct(BlockingSender),
     /// Sends lines in batches from a separate thread.
     Batched(BatchSender),
 }
@@ -52,7 +52,7 @@ pub(super) enum LogForwarder {
 impl LogForwarder {
     /// Returns `None` if the driver does not forward lines.
     pub(super) fn new(config: &LogConfig, container: &ContainerMetadata) -> Option<Self> {
-        let direct = protocol(config, container).map(|protocol| Self::Direct(DirectSender::new(protocol)));
+        let direct = protocol(config, container).map(|protocol| Self::Direct(BlockingSender::new(protocol)));
         direct.or_else(|| cloud::setup::sender(config, container).map(Self::Batched))
     }
 
@@ -73,8 +73,8 @@ impl LogForwarder {
     }
 }
 
-/// Sends lines synchronously: the container's output waits meanwhile.
-pub(super) struct DirectSender {
+/// A sender that forwards each log line synchronously, blocking the container's output meanwhile.
+pub(super) struct BlockingSender {
     protocol: Box<dyn LogProtocol>,
     connection: Option<LogConnection>,
     /// The earliest time for the next connection attempt.
@@ -86,13 +86,14 @@ const RETRY_DELAY_AFTER_REFUSAL: Duration = Duration::from_secs(1);
 /// The delay before reconnecting to a server that did not respond in time.
 const RETRY_DELAY_AFTER_TIMEOUT: Duration = Duration::from_secs(30);
 
-impl DirectSender {
+impl BlockingSender {
     fn new(protocol: Box<dyn LogProtocol>) -> Self {
         Self { protocol, connection: None, next_attempt: Instant::now() }
     }
 
     fn attempt(&mut self, mut send_line: impl FnMut(&mut dyn LogProtocol, &mut LogConnection) -> io::Result<()>) {
-        // Try twice, so that a restarted server is reconnected immediately.
+        // If the log server has restarted, the first attempt fails on the stale connection. The
+        // second attempt reconnects and resends.
         for _ in 0..2 {
             if self.connection.is_none() && !self.connect() {
                 return;

@@ -155,13 +155,13 @@ mod tests {
 
     use super::config::{FileFormat, LogDriver};
     use super::file::{compressed, numbered};
-    use super::forward::connection::Address;
-    use super::forward::syslog::{Syslog, SyslogFormat};
-    use super::reader::{LogOptions, LogStream, read};
+    use super::forward::connection::LogServerAddress;
+    use super::forward::syslog::{SyslogConfig, SyslogFormat};
+    use super::reader::{LogReadOptions, LogStream, read};
     use super::*;
 
-    fn options(tail: Option<usize>) -> LogOptions {
-        LogOptions { stdout: true, stderr: true, since: None, until: None, tail, follow: false }
+    fn options(tail: Option<usize>) -> LogReadOptions {
+        LogReadOptions { stdout: true, stderr: true, since: None, until: None, tail, follow: false }
     }
 
     fn text(mut stream: LogStream) -> String {
@@ -220,7 +220,11 @@ mod tests {
     fn lines_reach_a_restarted_syslog_server() {
         let dir = tempfile::tempdir().unwrap();
         let socket = dir.path().join("syslog");
-        let syslog = Syslog { address: Address::Unix(socket.clone()), facility: 1, format: SyslogFormat::Rfc5424 };
+        let syslog = SyslogConfig {
+            address: LogServerAddress::Unix(socket.clone()),
+            facility: 1,
+            format: SyslogFormat::Rfc5424,
+        };
         let config = LogConfig { driver: LogDriver::Syslog(syslog), ..LogConfig::default() };
         let mut writer = writer(&dir.path().join("log"), &config);
         let mut write_line =
@@ -273,14 +277,15 @@ mod tests {
     fn unresponsive_server_delays_output_only_once() {
         let server = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let address = server.local_addr().unwrap().to_string();
-        let syslog = Syslog { address: Address::Tcp(address), facility: 1, format: SyslogFormat::Rfc5424 };
+        let syslog =
+            SyslogConfig { address: LogServerAddress::Tcp(address), facility: 1, format: SyslogFormat::Rfc5424 };
         let config = LogConfig { driver: LogDriver::Syslog(syslog), max_size_bytes: u64::MAX, ..LogConfig::default() };
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("log");
         let mut writer = writer(&path, &config);
         let line = "x".repeat(16 << 10) + "\n";
         let partial_lines = std::time::Instant::now();
-        // This is far more than the connection's buffers can hold.
+        // Write far more data than the socket buffers can hold.
         for _ in 0..2000 {
             writer.write(Stream::Stdout, line.as_bytes(), Timestamp::from_nanos(1)).unwrap();
         }
@@ -306,7 +311,7 @@ mod tests {
                 true
             };
             let lines =
-                read(path, config.file_format().unwrap(), LogOptions { follow: true, ..options(None) }, has_exited);
+                read(path, config.file_format().unwrap(), LogReadOptions { follow: true, ..options(None) }, has_exited);
             assert_eq!(text(lines).replace('\n', ""), "123456789");
         }
     }

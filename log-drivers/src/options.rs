@@ -47,7 +47,7 @@ pub enum LogConfigError {
 pub(super) const TAG_FIELDS: [&str; 8] =
     ["ID", "FullID", "Name", "ImageID", "ImageFullID", "ImageName", "DaemonName", "Command"];
 
-/// Returns whether all fields in the template of a tag are known.
+/// Returns whether `text` is a valid `tag` option: each `{{.Field}}` must name a known field.
 pub(super) fn is_template(text: &str) -> bool {
     let mut rest = text;
     while let Some((_, tail)) = rest.split_once("{{") {

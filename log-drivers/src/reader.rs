@@ -17,7 +17,7 @@ use super::{LogLine, Stream};
 
 /// Options for reading a log.
 #[derive(Clone, Debug)]
-pub struct LogOptions {
+pub struct LogReadOptions {
     pub stdout: bool,
     pub stderr: bool,
     pub since: Option<Timestamp>,
@@ -40,7 +40,7 @@ const QUEUED_LINES_MAX: usize = 256;
 pub fn read(
     path: PathBuf,
     format: FileFormat,
-    options: LogOptions,
+    options: LogReadOptions,
     ended: impl Fn() -> bool + Send + 'static,
 ) -> LogStream {
     let (lines, stream) = mpsc::channel(QUEUED_LINES_MAX);
@@ -62,7 +62,7 @@ pub fn read(
 struct LogReader {
     path: PathBuf,
     format: FileFormat,
-    options: LogOptions,
+    options: LogReadOptions,
     ended: Box<dyn Fn() -> bool + Send>,
     lines: mpsc::Sender<LogLine>,
 }
@@ -107,7 +107,8 @@ impl LogReader {
             self.drain_open(&mut reader, &mut deliver)?;
             if is_rotated {
                 let Some(current) = self.wait_for_file() else { break };
-                // A slow reader can be several rotations behind.
+                // The log may have been rotated several times since the last read, so read all
+                // files between the open file and the current file.
                 for rotated in self.files_between(Some(reader.get_ref()), Some(&current))? {
                     self.drain(&mut rotated.reader()?, &mut deliver)?;
                 }
@@ -142,7 +143,8 @@ impl LogReader {
                 break;
             }
             if Some(time) == newer {
-                // `newer` has been rotated too, so the files found so far come after it.
+                // `newer` has been rotated too. The files collected so far were written after
+                // `newer`, so discard them.
                 files.clear();
             } else if seen.insert(time) {
                 files.push(file);
@@ -195,8 +197,7 @@ impl LogReader {
         Ok(())
     }
 
-    /// Delivers all complete lines, and returns the number of bytes that were read of an incomplete
-    /// one.
+    /// Delivers all complete lines. Returns the number of bytes read from an incomplete last line.
     fn drain(&self, reader: &mut impl BufRead, deliver: &mut dyn FnMut(LogLine) -> bool) -> io::Result<usize> {
         let mut bytes = Vec::new();
         loop {
@@ -238,7 +239,8 @@ impl RotatedFile {
             let plain = File::open(&path).map(|file| Self { file, is_compressed: false });
             plain.or_else(|_| File::open(compressed(&path)).map(|file| Self { file, is_compressed: true })).ok()
         };
-        // While a rotation renames the files, one number is missing.
+        // Skip a single missing file number, because a concurrent rotation leaves a gap while it
+        // renames the files.
         (1..).map_while(|number| open(number).or_else(|| open(number + 1))).collect()
     }
 

@@ -28,7 +28,7 @@ const UDP_LEN: u16 = 512;
 const REVERSE_SUFFIX: &str = ".in-addr.arpa.";
 const REVERSE_SUFFIX_V6: &str = ".ip6.arpa.";
 
-/// The names of a network, in lower case and without a trailing dot.
+/// The DNS names of one network, in lower case and without a trailing dot.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Zone {
     /// Name of the network, or an empty string. Queries may use it as a suffix: `web.front` is
@@ -44,7 +44,7 @@ pub struct Zone {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
     Reply(Vec<u8>),
-    /// The name does not belong to these zones: forward the query.
+    /// The name is in none of the container's zones, so the query must be forwarded upstream.
     Forward,
     /// The message is invalid, or not a query.
     Ignore,
@@ -68,9 +68,9 @@ pub fn answer(request: &[u8], zones: &[&Zone], transport: Transport, rotation: u
     }
     let name = query.name().to_ascii().to_lowercase();
     match look_up(&name, query, zones, rotation) {
-        Lookup::Records(records) => reply(&message, query, ResponseCode::NoError, records, transport),
-        Lookup::NoSuchName => reply(&message, query, ResponseCode::NXDomain, Vec::new(), transport),
-        Lookup::External => Answer::Forward,
+        LookupResult::Records(records) => reply(&message, query, ResponseCode::NoError, records, transport),
+        LookupResult::NoSuchName => reply(&message, query, ResponseCode::NXDomain, Vec::new(), transport),
+        LookupResult::External => Answer::Forward,
     }
 }
 
@@ -88,14 +88,14 @@ fn parse_query(bytes: &[u8]) -> Option<Message> {
     Message::from_vec(bytes).ok().filter(|message| message.metadata.message_type == MessageType::Query)
 }
 
-enum Lookup {
+enum LookupResult {
     /// The name exists, but there may be no records of the requested type.
     Records(Vec<RData>),
     NoSuchName,
     External,
 }
 
-fn look_up(name: &str, query: &Query, zones: &[&Zone], rotation: usize) -> Lookup {
+fn look_up(name: &str, query: &Query, zones: &[&Zone], rotation: usize) -> LookupResult {
     let reversed = name.strip_suffix(REVERSE_SUFFIX).map(|reversed| {
         let address = reversed_address(reversed);
         address.and_then(|address| zones.iter().find_map(|zone| zone.reverse.get(&address)))
@@ -106,9 +106,9 @@ fn look_up(name: &str, query: &Query, zones: &[&Zone], rotation: usize) -> Looku
     });
     if let Some(found) = reversed {
         return match found.and_then(|name| Name::from_ascii(format!("{name}.")).ok()) {
-            Some(name) if query.query_type() == RecordType::PTR => Lookup::Records(vec![RData::PTR(PTR(name))]),
-            Some(_) => Lookup::Records(Vec::new()),
-            None => Lookup::External,
+            Some(name) if query.query_type() == RecordType::PTR => LookupResult::Records(vec![RData::PTR(PTR(name))]),
+            Some(_) => LookupResult::Records(Vec::new()),
+            None => LookupResult::External,
         };
     }
     let name_without_dot = name.trim_end_matches('.');
@@ -124,12 +124,12 @@ fn look_up(name: &str, query: &Query, zones: &[&Zone], rotation: usize) -> Looku
         let v4 = rotated(zone.names.get(name).filter(|_| is_requested(RecordType::A)), rotation);
         let v6 = rotated(zone.names_v6.get(name).filter(|_| is_requested(RecordType::AAAA)), rotation);
         let v6 = v6.into_iter().map(|address| RData::AAAA(AAAA(address)));
-        return Lookup::Records(v4.into_iter().map(|address| RData::A(A(address))).chain(v6).collect());
+        return LookupResult::Records(v4.into_iter().map(|address| RData::A(A(address))).chain(v6).collect());
     }
-    // Single-label names do not exist in the public DNS, but an unknown `tasks.NAME` may. For known
-    // services, the zone contains `tasks.NAME` even while they have no tasks.
+    // Answer unknown single-label names with NXDOMAIN, since they do not exist in the public DNS.
+    // Forward all other unknown names, even `tasks.NAME`, which may be a public domain.
     let is_single_label = !name_without_dot.contains('.');
-    if is_single_label && !name_without_dot.is_empty() { Lookup::NoSuchName } else { Lookup::External }
+    if is_single_label && !name_without_dot.is_empty() { LookupResult::NoSuchName } else { LookupResult::External }
 }
 
 fn rotated<A: Clone>(addresses: Option<&Vec<A>>, rotation: usize) -> Vec<A> {
@@ -164,7 +164,8 @@ fn reply(request: &Message, query: &Query, code: ResponseCode, data: Vec<RData>,
     let Ok(mut bytes) = message.to_vec() else { return Answer::Ignore };
     let limit = usize::from(request.max_payload().max(UDP_LEN));
     while transport == Transport::Udp && bytes.len() > limit && !message.answers.is_empty() {
-        // Most clients ask again over TCP. Others, such as Alpine Linux before 3.18, use the answers that fit.
+        // Mark the reply as truncated, so that clients retry over TCP. Keep the answers that fit
+        // for clients that do not retry, such as Alpine Linux before 3.18.
         message.metadata.truncation = true;
         let fitting = message.answers.len() * limit / bytes.len();
         message.answers.truncate(fitting.min(message.answers.len() - 1));

@@ -32,14 +32,15 @@ const UPSTREAMS_MAX: usize = 3;
 // The following limits apply to each container. They bound the memory and the sockets of this
 // process that a container can use, however slow upstream servers are: about 2 MiB and 80 sockets.
 
-/// Maximum number of queries that are being forwarded. Further ones wait.
+/// Maximum number of concurrent upstream queries per container. Additional queries wait.
 const FORWARDS_MAX: usize = 64;
-/// Maximum number of UDP queries that are waiting or being forwarded. Further ones are dropped, and
-/// the container sends them again.
+/// Maximum number of pending UDP queries per container. The server drops additional queries, and
+/// the client retries them.
 const QUERIES_MAX: usize = 256;
-/// Maximum number of TCP connections. Further ones wait to be accepted.
+/// Maximum number of DNS connections over TCP per container. Additional connections wait to be
+/// accepted.
 const CONNECTIONS_MAX: usize = 16;
-/// Maximum length of a query, in bytes. Usual ones have less than 512.
+/// Maximum length of a DNS query, in bytes. Typical queries are shorter than 512 bytes.
 const QUERY_LEN_MAX: usize = 4096;
 
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -53,7 +54,7 @@ pub struct NameServerConfig<K> {
     pub netns: PathBuf,
     /// Zones of the container's networks, in search order.
     pub networks: Vec<K>,
-    /// Whether queries for other names are forwarded to upstream servers.
+    /// Whether queries for names outside the container's zones are forwarded to upstream servers.
     pub forward: bool,
     /// Upstream servers. If there are none, the host's DNS servers are used.
     pub resolvers: Vec<IpAddr>,
@@ -129,15 +130,16 @@ impl<K: Ord + Clone + Send + Sync + 'static> NameServers<K> {
 
 /// Opens the sockets of a server in the namespace of its container.
 ///
-/// They use another port than 53, so that a DNS server in the container can listen on port 53 of all addresses. Rules in the
-/// namespace change the port in all packets on the way.
+/// The sockets use a random port, so that the container can run its own DNS server on `0.0.0.0:53`.
+/// nftables rules in the namespace translate between port 53 and the random port.
 fn bind() -> io::Result<(std::net::UdpSocket, std::net::TcpListener)> {
     let tcp = std::net::TcpListener::bind((ADDRESS, 0))?;
     let port = tcp.local_addr()?.port();
     let udp = std::net::UdpSocket::bind((ADDRESS, port))?;
     match commit(port_rules(port)) {
         Ok(()) => Ok((udp, tcp)),
-        // The rules cannot be installed. Listen on port 53 itself, so that DNS still works.
+        // Without the nftables rules that redirect port 53, listen on port 53 directly so that DNS
+        // still works.
         Err(_) => Ok((std::net::UdpSocket::bind((ADDRESS, PORT))?, std::net::TcpListener::bind((ADDRESS, PORT))?)),
     }
 }
@@ -210,7 +212,7 @@ impl<K: Ord + Clone + Send + Sync + 'static> RunningServer<K> {
         self.tasks.spawn(async move { stop.run_until_cancelled(serving).await });
     }
 
-    /// Stops the server. Afterwards, another one can use its address.
+    /// Stops the DNS server, and waits until its address is free for a new server.
     async fn stop_and_wait(self) {
         self.stop.cancel();
         self.tasks.close();

@@ -10,13 +10,14 @@ use std::time::{Duration, Instant};
 
 use skep_host_net::Netns;
 use skep_host_net::nfnetlink::{PacketFilter, commit};
-use skep_overlay_net::benchmark::ManyServices;
+use skep_overlay_net::benchmark::BenchmarkCluster;
 
 /// Delay between two changes.
 const PAUSE: Duration = Duration::from_millis(100);
 
 fn main() {
-    // Test runners call every binary with `--list`.
+    // Test runners call every binary with `--list` to discover tests. Do not run the benchmark
+    // then.
     if std::env::args().any(|argument| argument == "--list") {
         return;
     }
@@ -33,7 +34,7 @@ fn main() {
 
 /// Returns the median time to plan a change, and to apply it in the kernel.
 async fn measure(services: u128, rounds: usize) -> (Duration, Duration) {
-    let mut many = ManyServices::new(services, 10);
+    let mut many = BenchmarkCluster::new(services, 10);
     let dir = tempfile::tempdir().expect("cannot create a directory");
     let path = dir.path().join("netns");
     let netns = Netns::create(&path).await.ok();
@@ -59,7 +60,7 @@ async fn measure(services: u128, rounds: usize) -> (Duration, Duration) {
         }
         times.1.push(start.elapsed());
     }
-    // Fails if the namespace could not be created.
+    // Ignore cleanup errors: the namespace may never have been created.
     drop(Netns::remove(&path));
     let median = |mut times: Vec<Duration>| {
         times.sort();

@@ -12,7 +12,7 @@ use skep_host_net::nftables::{Chain, Family};
 
 use crate::path::message::{DataPathChange, NameUpdates, ZoneKey};
 use crate::plan::{Backends, DataPlaneConfig, PlanInput, port_chain, service_names, vip_chain};
-use crate::rules::Tables;
+use crate::rules::DualStackTables;
 
 /// How the network state has changed since it was last applied.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -20,7 +20,8 @@ pub(crate) enum PendingChanges {
     /// For these services, the tasks that receive connections have changed. Nothing else has
     /// changed.
     Backends(BTreeSet<ServiceId>),
-    /// Anything may have changed.
+    /// Any part of the network state may have changed, so the whole configuration must be
+    /// recomputed.
     #[default]
     Other,
 }
@@ -60,7 +61,7 @@ impl BackendUpdate {
     /// the kernel. Returns `None`, without changing anything, if chains would have to be added or
     /// deleted.
     pub(crate) fn apply_to(self, desired: &mut DataPlaneConfig) -> Option<(DataPathChange, Batch)> {
-        let Tables { v4, v6 } = &mut desired.overlay_rules;
+        let DualStackTables { v4, v6 } = &mut desired.overlay_rules;
         let mut rules = [Some(v4), v6.as_mut()];
         let chain_exists = |(family, name, _): &(Family, String, Chain)| {
             rules[*family as usize].as_ref().is_some_and(|rules| rules.chains.contains_key(name))
@@ -80,7 +81,8 @@ impl BackendUpdate {
     }
 }
 
-/// Computes the update for `services`. Returns `None` if a complete plan is necessary.
+/// Computes the nftables and DNS changes for the backends of `services`. Returns `None` if the
+/// node's whole configuration must be recomputed.
 pub(crate) fn plan_update(input: &PlanInput<'_>, services: &BTreeSet<ServiceId>) -> Option<BackendUpdate> {
     let backend_ips = input.backends(|service| services.contains(&service));
     let mut update = BackendUpdate::default();
@@ -99,8 +101,8 @@ fn add(
     let families = [Family::V4, Family::V6];
     for joined in &service.networks {
         let network = input.network(joined.network)?;
-        // Elements of maps also change when the last task stops receiving connections or the first
-        // one starts. This requires a complete plan.
+        // A service that loses its last backend or gains its first also needs changes to nftables
+        // maps, which an incremental update cannot make.
         let backend_ips = backend_ips.get(&(service.id, network.id))?;
         let chains = families.into_iter().filter_map(|family| {
             let (_, name, chain) = vip_chain(family, network, joined, backend_ips)?;
@@ -177,8 +179,8 @@ mod tests {
         Ipv4Addr::new(10, 0, u8::try_from(network).unwrap(), u8::try_from(last).unwrap())
     }
 
-    /// Returns a service in the ingress network and two others. Service 1 has no VIP in the last
-    /// one.
+    /// Returns a test service in the ingress network and two more networks. The service with ID 1
+    /// has no VIP in the last network.
     fn service(id: u128, aliases: &[String]) -> NetworkObject {
         let joined = |network: u128| ServiceNetwork {
             network: NetworkId::from_u128(network),
@@ -237,7 +239,7 @@ mod tests {
         ) {
             let (locals, indexes) = (BTreeMap::new(), BTreeMap::new());
             let (existing, updated) = (objects(&before, &[]), objects(&after, &[]));
-            // Unchanged objects are not recorded.
+            // Record only the objects that differ between `before` and `after`.
             let mut changes = PendingChanges::none();
             let differ = updated.iter().filter(|(key, object)| existing.get(key) != Some(object));
             differ.for_each(|(key, object)| changes.record(existing.get(key), object));
@@ -294,7 +296,8 @@ mod tests {
         check(Some(&network(1)), &network(1), false);
     }
 
-    /// The DNS server would forward queries for a missing name to upstream servers.
+    /// If the service's names were removed, the DNS server would forward queries for them to
+    /// upstream servers.
     #[test]
     fn service_without_tasks_keeps_its_dns_names() {
         let (locals, indexes) = (BTreeMap::new(), BTreeMap::new());

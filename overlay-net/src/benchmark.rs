@@ -19,14 +19,14 @@ const NETWORK: NetworkId = NetworkId::from_u128(1);
 
 /// The network state of a cluster with many services in one network, and one node's plan for it.
 #[derive(Debug)]
-pub struct ManyServices {
+pub struct BenchmarkCluster {
     objects: BTreeMap<NetworkObjectKey, NetworkObject>,
     indexes: BTreeMap<NodeId, PeerIndex>,
     keys: Vec<SecretBytes>,
     planned: DataPlaneConfig,
 }
 
-impl ManyServices {
+impl BenchmarkCluster {
     /// Creates services with `tasks` tasks each.
     #[must_use]
     pub fn new(services: u128, tasks: u128) -> Self {
@@ -101,7 +101,7 @@ impl ManyServices {
         })
     }
 
-    /// Returns the changes that create all rules.
+    /// Returns the batch that creates all nftables rules of the benchmark cluster.
     #[must_use]
     pub fn rules(&self) -> Batch {
         let mut batch = Batch::default();

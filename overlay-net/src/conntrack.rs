@@ -17,7 +17,8 @@ use tokio::sync::Notify;
 
 use crate::kernel::uplink::{OVERLAY_ADDRESS, OVERLAY_ADDRESS_V6};
 
-/// From `linux/netfilter/nfnetlink.h` and `nfnetlink_conntrack.h`.
+/// The conntrack subsystem in a netlink message type. This and the following constants are from
+/// `linux/netfilter/nfnetlink.h` and `nfnetlink_conntrack.h`.
 const SUBSYSTEM: u16 = 1 << 8;
 const GET: u16 = SUBSYSTEM | 1;
 const DELETE: u16 = SUBSYSTEM | 2;
@@ -49,10 +50,10 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 /// A background task that removes connections. It collects addresses, and removes the connections
 /// of all of them with one scan.
 #[derive(Debug)]
-pub(crate) struct ConntrackCleaner(Arc<Queue>);
+pub(crate) struct ConntrackCleaner(Arc<RemovalQueue>);
 
 #[derive(Debug, Default)]
-struct Queue {
+struct RemovalQueue {
     addresses: Mutex<Addresses>,
     added: Notify,
     urgent: Notify,
@@ -68,13 +69,13 @@ struct Addresses {
     closed: bool,
 }
 
-impl Queue {
+impl RemovalQueue {
     fn addresses(&self) -> MutexGuard<'_, Addresses> {
         self.addresses.lock().expect("no thread panics while holding the lock")
     }
 
-    /// Waits for addresses to process. Returns `None` once all are processed and no more can be
-    /// added.
+    /// Waits for addresses whose conntrack entries must be removed. Returns `None` once the queue
+    /// is closed and empty.
     async fn next(&self) -> Option<BTreeSet<IpAddr>> {
         loop {
             {
@@ -95,7 +96,7 @@ impl Queue {
 impl ConntrackCleaner {
     /// Starts the background task for a namespace.
     pub(crate) fn start(netns: Netns) -> Self {
-        let queue = Arc::new(Queue::default());
+        let queue = Arc::new(RemovalQueue::default());
         let own = queue.clone();
         tokio::spawn(async move {
             while let Some(in_progress) = own.next().await {
@@ -104,15 +105,16 @@ impl ConntrackCleaner {
                 }
                 own.addresses().in_progress.clear();
                 own.done.notify_waiters();
-                // The delay ends early if a caller waits in `wait_until_removed`.
+                // Pause between scans of the conntrack table. `wait_until_removed` ends the pause
+                // early, because its caller is blocked until the next scan.
                 drop(tokio::time::timeout(SCAN_INTERVAL, own.urgent.notified()).await);
             }
         });
         Self(queue)
     }
 
-    /// Schedules the removal of all connections of these addresses. It starts at most a second
-    /// later.
+    /// Schedules the removal of all conntrack entries of `addresses`. The removal starts within a
+    /// second.
     pub(crate) fn schedule(&self, addresses: BTreeSet<IpAddr>) {
         self.0.addresses().pending.extend(addresses);
         self.0.added.notify_one();
@@ -199,7 +201,8 @@ fn list(socket: &OwnedFd) -> io::Result<Vec<Entry>> {
 fn delete(socket: &OwnedFd, entry: &Entry) -> io::Result<()> {
     send(socket, &request(DELETE, ACKNOWLEDGE, 0, [entry.family, 0, 0, 0], &entry.reply_tuple))?;
     let mut buffer = vec![0; BUFFER_LEN];
-    // Errors are ignored: the connection may have ended in the meantime.
+    // Read the kernel's reply but ignore its error code: the conntrack entry may already have
+    // expired.
     recv(socket.as_raw_fd(), &mut buffer, MsgFlags::empty())?;
     Ok(())
 }

@@ -19,7 +19,7 @@ use crate::kernel::KernelNetwork;
 use crate::path::client::DataPathClient;
 use crate::path::message::PeerIndex;
 use crate::plan::{DataPlaneConfig, LocalContainer};
-use crate::rules::{MESH_TABLE, TABLE, Tables};
+use crate::rules::{DualStackTables, MESH_TABLE, TABLE};
 
 /// The data plane of this node. It exists as long as the node needs any overlay network.
 pub(crate) struct DataPlane {
@@ -64,7 +64,8 @@ impl DataPlane {
 
     pub(crate) async fn apply(&mut self, desired: DataPlaneConfig, is_fresh: bool) -> io::Result<()> {
         if is_fresh {
-            // The configuration of a process that was already running is unknown.
+            // The data path process may still have an unknown configuration from an earlier daemon,
+            // so send the complete configuration instead of a diff.
             self.path.replace(desired.path.clone()).await?;
         } else {
             self.path.update(desired.path.clone()).await?;
@@ -81,7 +82,7 @@ impl DataPlane {
         change_rules(overlay, &desired.overlay_rules, applied.map(|applied| &applied.overlay_rules)).await?;
         change_rules(host, &desired.host_rules, applied.map(|applied| &applied.host_rules)).await?;
         self.kernel.set_fast_path(&desired.fast_path).await;
-        // Remove the connections of deleted containers. Otherwise, their packets would be sent to
+        // Delete the conntrack entries of deleted containers. Stale entries would direct packets to
         // an unused address, or to a new container with the same address.
         let removed = self.applied.live_addresses.difference(&desired.live_addresses).copied();
         self.conntrack.schedule(removed.chain(UNASSIGNED).collect());
@@ -105,7 +106,8 @@ impl DataPlane {
         self.path.sync().await?;
         self.kernel.check_tunnel_device().await?;
         self.kernel.check_wireguard(&self.applied.wireguard).await;
-        // Query both watchers, because each of them reports a change only once.
+        // Query both nftables watchers without short-circuiting. A query clears the watcher's
+        // pending change, which would otherwise also fail the next check.
         let [overlay_rules, host_rules] = self.watches.each_mut().map(RuleWatch::changed_externally);
         if overlay_rules || host_rules {
             return Err(io::Error::other("another program has changed the nftables rules"));
@@ -115,7 +117,11 @@ impl DataPlane {
 }
 
 /// Changes the rules of one namespace. `before` is `None` if the rules in the kernel are unknown.
-async fn change_rules(filter: &Arc<PacketFilter>, desired: &Tables, before: Option<&Tables>) -> io::Result<()> {
+async fn change_rules(
+    filter: &Arc<PacketFilter>,
+    desired: &DualStackTables,
+    before: Option<&DualStackTables>,
+) -> io::Result<()> {
     let batch = match before {
         Some(before) => desired.changes(before),
         None => {
@@ -128,8 +134,8 @@ async fn change_rules(filter: &Arc<PacketFilter>, desired: &Tables, before: Opti
     commit(filter, batch).await
 }
 
-/// Applies changes of rules. This may block while the kernel frees objects that earlier changes
-/// replaced.
+/// Commits a batch of nftables changes. The kernel may delay the commit while it frees objects that
+/// earlier batches replaced.
 async fn commit(filter: &Arc<PacketFilter>, batch: Batch) -> io::Result<()> {
     let filter = filter.clone();
     tokio::task::spawn_blocking(move || filter.commit(batch)).await.map_err(io::Error::other)?

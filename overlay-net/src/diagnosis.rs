@@ -81,8 +81,9 @@ pub(crate) fn describe_wireguard(
         Some(Finding::new(
             match reachable {
                 true => format!("packets to {hostname} pass through the kernel's WireGuard"),
-                // Falling back to the data path is no error: all packets still arrive.
-                false => format!("packets to {hostname} pass through the data path: UDP port {port} does not answer"),
+                // A blocked port of the kernel's WireGuard is not reported as a problem, because
+                // the userspace tunnel still delivers all packets.
+                false => format!("packets to {hostname} use the userspace tunnel: UDP port {port} does not answer"),
             },
             None,
         ))

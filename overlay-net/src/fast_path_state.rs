@@ -7,7 +7,7 @@ use skep_api::NetworkId;
 
 use crate::path::message::PeerIndex;
 
-/// The addresses that may use the fast path.
+/// The container addresses whose packets the eBPF fast path may forward, bypassing nftables.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct FastPathState {
     /// Network of each local container, by interface and address.
@@ -19,7 +19,8 @@ pub(crate) struct FastPathState {
 /// How packets reach an address on another node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RemotePath {
-    /// Through the data path, which selects the peer by the address.
+    /// Through an encrypted tunnel of the data path process, which selects the peer by destination
+    /// address.
     Tunnel,
     /// Through VXLAN, to this peer.
     Vxlan(PeerIndex),

@@ -126,8 +126,8 @@ impl KernelNetwork {
         if let Some(index) = link_index(host.handle(), MESH_DEVICE).await {
             host.handle().link().del(index).execute().await.map_err(io::Error::other)?;
         }
-        // The kernel deletes namespaces in the background. Until that is done, these devices would
-        // prevent the creation of new ones of the same kind.
+        // Delete the devices explicitly. The kernel deletes namespaces in the background, and until
+        // then the old devices would conflict with new devices of the same kind.
         if let Ok(overlay) = Netns::open(netns) {
             let overlay = Netlink::open_in(&overlay).await?;
             for device in [vxlan::DEVICE, wireguard::DEVICE] {
@@ -150,7 +150,8 @@ impl KernelNetwork {
         }
         self.configure_tunnel_device(handle, tunnel_device).await.map_err(io::Error::other)?;
         self.tunnel_device = Some(tunnel_device);
-        // If the device is new, the old routes were deleted with its predecessor.
+        // Forget the installed routes: if the tunnel device was recreated, the kernel has deleted
+        // them.
         self.peers.clear();
         self.subnets.clear();
         Ok(())
@@ -198,7 +199,8 @@ impl KernelNetwork {
                 .map_err(io::Error::other)?;
         }
         for &subnet in self.subnets.difference(&subnets) {
-            // An error is harmless: the route disappears with the device at the latest.
+            // Ignore errors: a leftover route is harmless, and the kernel deletes it with the
+            // device.
             drop(handle.route().del(subnet_route(tunnel_device, subnet)).execute().await);
         }
         // Routes to removed peers are harmless and stay, because peer indexes are never reused.
@@ -218,7 +220,7 @@ impl KernelNetwork {
         if let Err(error) =
             self.wireguard.set(self.links.netlink(), self.links.netns(), self.mtu.tunnel_bytes, desired).await
         {
-            tracing::warn!(%error, "cannot use the kernel's WireGuard: packets pass through the data path");
+            tracing::warn!(%error, "cannot use the kernel's WireGuard: using the userspace tunnel");
             self.wireguard = KernelWireguard::default();
             // Delete the device. An error is harmless: the device may not exist.
             drop(
@@ -361,7 +363,8 @@ fn disable_ipv6_by_default() -> io::Result<()> {
     if Path::new(path).exists() { std::fs::write(path, "1") } else { Ok(()) }
 }
 
-/// These settings enable forwarding, and allow replies to take another route than requests.
+/// Sysctls of the overlay namespace. They enable forwarding, and allow replies to take a different
+/// route than requests.
 const OVERLAY_SYSCTLS: [(&str, &str); 3] =
     [("net/ipv4/ip_forward", "1"), ("net/ipv4/conf/all/rp_filter", "0"), ("net/ipv4/conf/default/rp_filter", "0")];
 const HOST_SYSCTLS: [(&str, &str); 3] = [
@@ -416,7 +419,7 @@ async fn host_mtu_bytes(host: &Handle) -> Result<u32, rtnetlink::Error> {
             _ => None,
         });
         let up = link.header.flags.contains(LinkFlags::Up);
-        // Bridges and veth pairs of containers do not connect to other nodes.
+        // Ignore the MTU of loopback and container interfaces, which do not lead to other nodes.
         let ignored = ["lo", "skep", "docker", "veth", "br-", "skv"]
             .iter()
             .any(|prefix| name.is_none_or(|name| name.starts_with(prefix)));

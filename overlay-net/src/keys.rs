@@ -12,22 +12,23 @@ use boringtun::x25519::{PublicKey, StaticSecret};
 use skep_api::SecretBytes;
 
 const KEY_LEN: usize = 32;
-/// Other nodes learn a new key this long before it is used. The old key stays valid for the same
-/// time afterwards.
+/// How long a new key is announced to other nodes before it is used, and how long the old key stays
+/// valid afterwards.
 const OVERLAP: Duration = Duration::from_secs(60);
 
 /// The phase of the key rotation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RotationPhase {
-    /// There is only one key.
+    /// No rotation is in progress, so the node has a single key.
     Idle,
-    /// The second key is the next one. Peers learn about it, but it is not used yet.
+    /// A new key is announced to peers, but this node still uses the old key.
     Announced,
-    /// The second key is the previous one. It is still accepted, until peers use the new one.
+    /// This node uses the new key, but still accepts the old key until peers have switched.
     Replaced,
 }
 
-/// The keys of this node. The first is the one in use.
+/// The WireGuard keys of this node: the active key first, followed by a second key during a
+/// rotation.
 #[derive(Debug)]
 pub(crate) struct KeyRing {
     file: PathBuf,
@@ -36,8 +37,8 @@ pub(crate) struct KeyRing {
 }
 
 impl KeyRing {
-    /// Reads the keys. Creates the first one if the file does not exist or is damaged, since peers
-    /// learn about new keys anyway.
+    /// Reads the keys from `file`. Generates a new key if the file is missing or damaged, which is
+    /// safe because new keys are announced to peers.
     pub(crate) fn open(file: &Path) -> io::Result<Self> {
         let keys: Option<Vec<SecretBytes>> = match fs::read(file) {
             Ok(bytes) if (1..=2).contains(&(bytes.len() / KEY_LEN)) && bytes.len() % KEY_LEN == 0 => {

@@ -29,7 +29,7 @@ use crate::path::message::PeerIndex;
 use crate::path::{DataPathConfig, PeerReport};
 use crate::plan::{LocalContainer, LocalPort, NetworkAddress, PlanInput, kernel_port, plan};
 use crate::rules::delete_host_tables;
-use crate::silent_nodes::SilentNodes;
+use crate::silent_nodes::UnresponsiveNodes;
 
 /// Delay before retrying after an error.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -67,8 +67,8 @@ pub struct ContainerNetworkConfig {
     pub ports: Vec<LocalPort>,
     /// DNS servers for names outside the cluster. If empty, the servers of the host are used.
     pub resolvers: Vec<IpAddr>,
-    /// Whether the container's default route uses one of these networks. If false, it uses another
-    /// network of the container.
+    /// Whether the container's default route goes through an overlay network rather than a local
+    /// network.
     pub is_default_route: bool,
     /// DNS names that the container can resolve through its other networks, which are not overlay
     /// networks.
@@ -108,8 +108,8 @@ struct Inputs {
     attaching: usize,
     /// Changes of `objects` that have not been applied yet.
     changed: PendingChanges,
-    /// Nodes whose data path does not answer.
-    silent_nodes: SilentNodes,
+    /// Nodes that do not answer pings through their tunnels.
+    silent_nodes: UnresponsiveNodes,
 }
 
 /// The overlay networks of this node.
@@ -134,8 +134,8 @@ impl std::fmt::Debug for Overlay {
 }
 
 impl Overlay {
-    /// Reads the node's keys, or creates the first one. Everything else is created when this node
-    /// needs its first overlay network.
+    /// Creates the overlay, and loads or generates the node's WireGuard keys. The namespace and the
+    /// data path process are only created once a network is needed.
     pub fn open(config: OverlayConfig) -> io::Result<Arc<Self>> {
         let keys = KeyRing::open(&config.keys)?;
         Ok(Arc::new(Self {
@@ -202,7 +202,7 @@ impl Overlay {
         self.applied_revision.subscribe()
     }
 
-    /// Returns the nodes that do not answer on the data path although their tasks are running.
+    /// Returns a watch of the nodes that run tasks but do not answer pings through their tunnels.
     #[must_use]
     pub fn unreachable(&self) -> watch::Receiver<BTreeSet<NodeId>> {
         self.unreachable.subscribe()
@@ -212,9 +212,8 @@ impl Overlay {
         self.inputs.lock().expect("no thread panics while holding the lock")
     }
 
-    /// Returns digests of the applied network state, with its revision. The managers compare them
-    /// with their own. Returns `None` if there is no state, or if a newer revision is not applied
-    /// yet.
+    /// Returns the revision and digests of the applied network state, which managers use to detect
+    /// divergence. Returns `None` if there is no state, or if a newer revision is not applied yet.
     #[must_use]
     pub fn digests(&self) -> Option<(u64, Digests)> {
         let applied = *self.applied_revision.borrow();
@@ -306,8 +305,8 @@ impl Overlay {
         }
     }
 
-    /// Returns whether the rules and the data path are still configured as applied, and the same
-    /// nodes answer as before.
+    /// Returns whether the nftables rules and the data path process still have the applied
+    /// configuration, and the set of reachable nodes is unchanged.
     async fn is_up_to_date(&self) -> bool {
         let mut guard = self.data_plane.lock().await;
         let Some(data_plane) = guard.as_mut() else { return true };
@@ -325,11 +324,11 @@ impl Overlay {
         }
     }
 
-    /// Updates the set of nodes that do not answer. Returns whether connections have to be
-    /// distributed differently.
+    /// Updates the set of nodes that do not answer pings. Returns whether the backends of services
+    /// must be recomputed.
     fn update_silent_nodes(&self, reports: &[PeerReport]) -> bool {
         let mut inputs = self.inputs();
-        let silent_nodes = SilentNodes::new(&inputs.objects, reports);
+        let silent_nodes = UnresponsiveNodes::new(&inputs.objects, reports);
         for node in silent_nodes.reported.difference(&inputs.silent_nodes.reported) {
             let Some(NetworkObject::Peer(peer)) = inputs.objects.get(&NetworkObjectKey::Peer(*node)) else { continue };
             tracing::warn!(
@@ -548,21 +547,21 @@ fn without_unsupported_ipv6(object: NetworkObject) -> NetworkObject {
     }
 }
 
-/// Deletes everything that an overlay created on this host. No daemon may be using it. Does nothing
-/// if it is already deleted.
+/// Deletes all overlay networking resources from this host. Idempotent. Must not be called while a
+/// daemon uses `run_dir`.
 pub async fn remove(run_dir: &Path) -> io::Result<()> {
     let socket = run_dir.join("datapath.sock");
     terminate_process(&socket).await;
     KernelNetwork::remove(&run_dir.join("netns")).await?;
     tokio::task::spawn_blocking(|| nfnetlink::commit(delete_host_tables())).await.map_err(io::Error::other)??;
     for file in [socket, run_dir.join("peers.json")] {
-        // The file may not exist.
+        // Ignore errors: the file may never have been created.
         drop(fs::remove_file(file));
     }
     Ok(())
 }
 
-/// Returns whether a service publishes the same host port.
+/// Returns whether the published port `other` conflicts with the given host port and address.
 fn is_same_port(other: &PortConfig, protocol: Protocol, port: u16, address: Option<IpAddr>) -> bool {
     let is_same_address = match (other.host_ip, address) {
         (Some(other), Some(address)) => address == other || address.is_unspecified(),

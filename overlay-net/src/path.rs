@@ -41,12 +41,13 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The startup configuration of the data path process.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct DataPathConfig {
-    /// The overlay namespace. The encrypted packets use the host's namespace.
+    /// Path of the network namespace for the tunnel device. The tunnels' UDP sockets stay in the
+    /// host's namespace.
     pub(crate) netns: PathBuf,
-    /// Unix socket for the daemon.
+    /// Path of the Unix socket on which the data path process accepts the daemon's connection.
     pub(crate) socket: PathBuf,
     pub(crate) port: u16,
-    /// Number of queues; `None` for the default.
+    /// Number of parallel queues of the tunnel device. `None` uses half the number of processors.
     pub(crate) queues: Option<NonZeroU8>,
 }
 
@@ -104,8 +105,8 @@ async fn run(config: &Path) -> io::Result<()> {
             accepted = listener.accept() => match accepted {
                 Ok((stream, _)) => stream,
                 Err(_) => {
-                    // The process may be out of file descriptors. Packet forwarding is not
-                    // affected.
+                    // `accept` may have run out of file descriptors, so retry after a delay. Packet
+                    // forwarding continues in the meantime.
                     tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                     continue;
                 }
@@ -113,7 +114,8 @@ async fn run(config: &Path) -> io::Result<()> {
         };
         tokio::select! {
             _ = terminate.recv() => return Ok(()),
-            // Errors are ignored: a daemon that restarts sends its complete configuration again.
+            // Ignore errors on the control connection: the daemon sends its complete configuration
+            // again when it reconnects.
             ended = data_path.serve_daemon(stream) => drop(ended),
         }
         // Without the daemon, nobody would notice if a peer became unreachable through the kernel's
@@ -162,7 +164,7 @@ impl DataPath {
     async fn apply(&mut self) {
         self.tunnels.replace_peers(&self.state);
         for (id, error) in self.names.update(&self.state.zones, &self.state.dns_servers).await {
-            // The container may have just exited.
+            // Only log the error: the container may have just exited.
             eprintln!("cannot serve DNS to container {id}: {error}");
         }
     }

@@ -14,14 +14,14 @@ use skep_api::overlay::{
     ServiceNetwork,
 };
 use skep_api::{AttachmentId, IpSubnet, NetworkId, NodeId, SecretBytes, ServiceId, TaskId};
-use skep_host_net::nftables::{Chain, Family, Table, Target, Value};
+use skep_host_net::nftables::{Chain, DnatTarget, Family, Table, Value};
 use skep_name_server::Zone;
 
 use crate::kernel::vxlan::{self, VxlanState};
 use crate::kernel::wireguard::WireguardState;
 use crate::path::message::{ContainerDns, DataPathState, PeerConfig, PeerIndex, ZoneKey};
 use crate::path::peers::mac;
-use crate::rules::{Tables, distribute, host_table, overlay_table, protocol, subnet};
+use crate::rules::{DualStackTables, distribute, host_table, overlay_table, protocol, subnet};
 pub(crate) use names::service_names;
 use names::zone;
 use skep_api::port::{PortConfig, Protocol};
@@ -36,7 +36,8 @@ pub(crate) struct LocalContainer {
     /// Ports of the container that are published on this node only.
     pub(crate) ports: Vec<LocalPort>,
     pub(crate) resolvers: Vec<IpAddr>,
-    /// Whether the container's default route uses one of these networks.
+    /// Whether the container's default route goes through an overlay network rather than a local
+    /// network.
     pub(crate) is_default_route: bool,
     /// DNS names that the container can resolve through its other networks, which are not overlay
     /// networks.
@@ -69,15 +70,15 @@ pub(crate) struct DataPlaneConfig {
     pub(crate) wireguard: WireguardState,
     pub(crate) fast_path: FastPathState,
     /// nftables tables in the overlay namespace.
-    pub(crate) overlay_rules: Tables,
+    pub(crate) overlay_rules: DualStackTables,
     /// nftables tables in the host's namespace.
-    pub(crate) host_rules: Tables,
+    pub(crate) host_rules: DualStackTables,
     /// Addresses of all existing tasks and containers. When an address disappears, its connections
     /// are removed from the conntrack table.
     pub(crate) live_addresses: BTreeSet<IpAddr>,
 }
 
-/// The input for computing the configuration.
+/// The cluster state and local settings from which a node's data plane configuration is computed.
 pub(crate) struct PlanInput<'a> {
     pub(crate) own: NodeId,
     pub(crate) keys: &'a [SecretBytes],
@@ -116,7 +117,7 @@ impl PlanInput<'_> {
         self.objects.range(first..=last).map(|(_, object)| object)
     }
 
-    /// Returns all other nodes that have a number and a valid address.
+    /// Returns all other nodes that have a peer index and a valid address.
     fn peers(&self) -> impl Iterator<Item = (PeerIndex, &Peer, SocketAddr)> {
         let id = NodeId::from_u128;
         self.range(NetworkObjectKey::Peer(id(0)), NetworkObjectKey::Peer(id(u128::MAX))).filter_map(|object| {
@@ -235,11 +236,14 @@ pub(crate) fn plan(input: &PlanInput<'_>) -> DataPlaneConfig {
         fast_path: fast_path_state(input, &vxlan, &wireguard),
         vxlan,
         wireguard,
-        overlay_rules: Tables {
+        overlay_rules: DualStackTables {
             v4: overlay_rules(input, &backends, Family::V4),
             v6: v6.then(|| overlay_rules(input, &backends, Family::V6)),
         },
-        host_rules: Tables { v4: host_rules(input, Family::V4), v6: v6.then(|| host_rules(input, Family::V6)) },
+        host_rules: DualStackTables {
+            v4: host_rules(input, Family::V4),
+            v6: v6.then(|| host_rules(input, Family::V6)),
+        },
         live_addresses,
     }
 }
@@ -274,7 +278,7 @@ fn data_path_state(input: &PlanInput<'_>, backends: &Backends) -> DataPathState 
     }
 }
 
-/// Returns the DNS zone with the names in a container's other networks, unless it is empty.
+/// Returns the DNS zone of a container's non-overlay networks, or `None` if the zone is empty.
 fn local_zone(id: &str, local: &LocalContainer) -> Option<(ZoneKey, Zone)> {
     let has_names = local.local_names != Zone::default();
     has_names.then(|| (ZoneKey::Container(id.to_owned()), local.local_names.clone()))
@@ -355,7 +359,7 @@ fn local_rules(input: &PlanInput<'_>, rules: &mut Table, (id, local): (&str, &Lo
     let Some((_, address)) = local.addresses.iter().find_map(own) else { return };
     for port in &local.ports {
         let name = format!("local-{}-{}", port.protocol.as_str(), port.host_port);
-        let targets = vec![Target { address, port: Some(port.container_port) }];
+        let targets = vec![DnatTarget { address, port: Some(port.container_port) }];
         publish(rules, (port.protocol, port.host_port), name, Some(distribute(Some(port.protocol), targets)));
     }
 }
@@ -377,8 +381,8 @@ fn add_vip(
     }
 }
 
-/// Allows a task on this node to reach itself at its service's VIP while no task receives
-/// connections.
+/// Adds a rule that lets a local task reach itself through its service's VIP while the service has
+/// no backends, for example in a health check.
 fn add_own_vip(input: &PlanInput<'_>, rules: &mut Table, task: &OverlayTask, joined: &ServiceNetwork) {
     let Some(network) = input.network(joined.network) else { return };
     let own = task.addresses.iter().find(|(id, _)| *id == joined.network);
@@ -387,7 +391,7 @@ fn add_own_vip(input: &PlanInput<'_>, rules: &mut Table, task: &OverlayTask, joi
     let (Some(address), Some(vip)) = (own, vip) else { return };
     let name = format!("own-{address}").replace(['.', ':'], "-");
     rules.map("own_virtual", [address.into(), vip.into()], Value::Goto(name.clone()));
-    rules.chains.insert(name, distribute(None, vec![Target { address, port: None }]));
+    rules.chains.insert(name, distribute(None, vec![DnatTarget { address, port: None }]));
 }
 
 /// Returns a service's VIP in `family`, and the name and content of the chain that distributes its
@@ -401,7 +405,7 @@ pub(crate) fn vip_chain(
 ) -> Option<(IpAddr, String, Option<Chain>)> {
     let vip = joined.vip.and_then(|vip| address_in(family, network, vip))?;
     let targets = backend_ips.iter().filter_map(|&host| address_in(family, network, host));
-    let targets: Vec<_> = targets.map(|address| Target { address, port: None }).collect();
+    let targets: Vec<_> = targets.map(|address| DnatTarget { address, port: None }).collect();
     let name = format!("vip-{vip}").replace(['.', ':'], "-");
     Some((vip, name, (!targets.is_empty()).then(|| distribute(None, targets))))
 }
@@ -416,7 +420,7 @@ pub(crate) fn port_chain(
     backend_ips: &BTreeSet<Ipv4Addr>,
 ) -> (String, Option<Chain>) {
     let targets = backend_ips.iter().filter_map(|&host| address_in(family, ingress, host));
-    let targets: Vec<_> = targets.map(|address| Target { address, port: Some(port.target_port) }).collect();
+    let targets: Vec<_> = targets.map(|address| DnatTarget { address, port: Some(port.target_port) }).collect();
     let name = format!("port-{}-{}", port.protocol.as_str(), port.published_port);
     (name, (!targets.is_empty()).then(|| distribute(Some(port.protocol), targets)))
 }
@@ -445,7 +449,8 @@ fn host_rules(input: &PlanInput<'_>, family: Family) -> Table {
             None => rules.insert("published", [protocol, port]),
         }
     }
-    // For IPv4, the caller of `Overlay::attach` forwards these ports.
+    // Forward the published ports of local containers for IPv6 only. For IPv4, the caller of
+    // `Overlay::attach` forwards them.
     let has_v6 = |local: &&LocalContainer| {
         local
             .addresses

@@ -12,7 +12,7 @@ use skep_api::port::Protocol;
 use skep_host_net::has_ipv6;
 use skep_host_net::nfnetlink::{Batch, PacketFilter};
 use skep_host_net::nftables::{
-    Chain, Expression, Family, Field, Hook, HookPoint, MapKind, Table, Target, Value, delete_table,
+    Chain, DnatTarget, Expression, Family, Field, Hook, HookPoint, MapKind, Table, Value, delete_table,
 };
 
 use crate::kernel::uplink::{MESH_DEVICE, UPLINK, overlay_address};
@@ -27,16 +27,16 @@ const VXLAN_DEVICE: &str = "plain0";
 /// Name pattern of the interfaces that connect to containers.
 const CONTAINERS: &str = "skv*";
 
-/// The tables of one namespace.
+/// The IPv4 and IPv6 nftables tables of one network namespace.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Tables {
+pub(crate) struct DualStackTables {
     pub(crate) v4: Table,
-    /// `None` if no network uses IPv6.
+    /// The IPv6 table, or `None` if no network uses IPv6.
     pub(crate) v6: Option<Table>,
 }
 
-impl Tables {
-    /// Returns the changes since `before`.
+impl DualStackTables {
+    /// Returns the nftables batch that turns the tables `before` into `self`.
     pub(crate) fn changes(&self, before: &Self) -> Batch {
         let mut batch = Batch::default();
         self.v4.update(&before.v4, &mut batch);
@@ -49,8 +49,8 @@ impl Tables {
         batch
     }
 
-    /// Returns the changes to the tables that are currently in the kernel. An earlier daemon may
-    /// have created them.
+    /// Returns the changes that make the kernel's tables match `self`. The kernel may still have
+    /// tables from an earlier run of the daemon.
     pub(crate) fn changes_since_restart(&self, filter: &PacketFilter) -> io::Result<Batch> {
         let mut batch = Batch::default();
         self.v4.restore(filter, &mut batch)?;
@@ -86,7 +86,7 @@ pub(crate) fn protocol(protocol: Protocol) -> Value {
 
 /// Returns a chain that distributes connections to `targets`. `port` is the protocol of a published
 /// port, or `None` if the chain is for a VIP.
-pub(crate) fn distribute(port: Option<Protocol>, targets: Vec<Target>) -> Chain {
+pub(crate) fn distribute(port: Option<Protocol>, targets: Vec<DnatTarget>) -> Chain {
     let matched = port.map(|port| Expression::Is(Field::Protocol, protocol(port)));
     let rule = matched.into_iter().chain([Expression::DestinationNat(targets)]).collect();
     Chain { hook: None, rules: vec![rule] }
@@ -201,7 +201,7 @@ pub(crate) fn host_table(family: Family) -> Table {
     }
     local.push(vec![IsToThisHost, Jump("enter")]);
     let forward = |fields: &[Field], set| {
-        let target = Target { address: inside, port: None };
+        let target = DnatTarget { address: inside, port: None };
         vec![In(fields.to_vec(), set), Expression::DestinationNat(vec![target])]
     };
     let enter = vec![

@@ -11,13 +11,13 @@ use crate::path::PeerReport;
 /// Time without an answer, in seconds, after which a node gets no new connections. Nodes are pinged
 /// every two seconds.
 pub(crate) const SILENCE_SECS_MAX: u64 = 6;
-/// Time without an answer, in seconds, after which the managers are informed. If a node is down,
-/// they usually notice it earlier.
+/// Seconds without an answer to pings after which a node is reported to the managers as
+/// unreachable. Managers usually detect a node that is down sooner.
 const REPORT_SECS: u64 = 15;
 
-/// The nodes that do not answer this one.
+/// The nodes that do not answer this node's pings through their tunnels.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct SilentNodes {
+pub(crate) struct UnresponsiveNodes {
     /// Nodes that get no new connections as long as other nodes have tasks of the same service.
     pub(crate) avoided: BTreeSet<NodeId>,
     /// Nodes to report to the managers as unreachable. The managers still consider them running,
@@ -25,15 +25,15 @@ pub(crate) struct SilentNodes {
     pub(crate) reported: BTreeSet<NodeId>,
 }
 
-impl SilentNodes {
-    /// Evaluates the reports of the data path. Nodes without tasks in this node's networks are
-    /// ignored, since no packets are sent to them.
+impl UnresponsiveNodes {
+    /// Determines the unresponsive nodes from the tunnel reports. Ignores nodes without tasks in
+    /// this node's networks, since no packets are sent to them.
     pub(crate) fn new(objects: &BTreeMap<NetworkObjectKey, NetworkObject>, reports: &[PeerReport]) -> Self {
         let tasks = objects.values().filter_map(|object| match object {
             NetworkObject::Task(task) if !task.addresses.is_empty() => Some(task),
             _ => None,
         });
-        // Whether any task of the node receives connections.
+        // Maps each node to whether at least one of its tasks receives load-balanced connections.
         let mut serving: BTreeMap<NodeId, bool> = BTreeMap::new();
         for task in tasks {
             *serving.entry(task.node).or_default() |= task.serving;
@@ -84,10 +84,10 @@ mod tests {
             received_bytes: 0,
         };
         let silence =
-            |secs| SilentNodes::new(&objects, &[report(1, secs), report(2, secs), report(3, 0), report(4, secs)]);
+            |secs| UnresponsiveNodes::new(&objects, &[report(1, secs), report(2, secs), report(3, 0), report(4, secs)]);
         let nodes = |ids: &[u128]| ids.iter().map(|&id| NodeId::from_u128(id)).collect::<BTreeSet<_>>();
-        assert_eq!(silence(2), SilentNodes::default());
-        assert_eq!(silence(7), SilentNodes { avoided: nodes(&[1, 2]), reported: nodes(&[]) });
-        assert_eq!(silence(20), SilentNodes { avoided: nodes(&[1, 2]), reported: nodes(&[1]) });
+        assert_eq!(silence(2), UnresponsiveNodes::default());
+        assert_eq!(silence(7), UnresponsiveNodes { avoided: nodes(&[1, 2]), reported: nodes(&[]) });
+        assert_eq!(silence(20), UnresponsiveNodes { avoided: nodes(&[1, 2]), reported: nodes(&[1]) });
     }
 }

@@ -7,7 +7,7 @@ use std::io;
 use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 
-/// From `linux/if_tun.h`.
+/// The ioctl that creates a TUN or TAP device (`linux/if_tun.h`).
 const TUNSETIFF: libc::c_ulong = 0x4004_54ca;
 const TUNSETOFFLOAD: libc::c_ulong = 0x4004_54d0;
 const TUN_F_CSUM: libc::c_ulong = 0x01;
@@ -32,7 +32,7 @@ fn open_queue(name: &str, multi_queue_flag: libc::c_int) -> io::Result<File> {
         .write(true)
         .custom_flags(libc::O_CLOEXEC | libc::O_NONBLOCK)
         .open("/dev/net/tun")?;
-    // SAFETY: all bits zero is a valid request, which only holds numbers.
+    // SAFETY: `ifreq` is a plain C struct, for which all-zero bytes are a valid value.
     let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
     let room = request.ifr_name.len() - 1;
     for (to, from) in request.ifr_name.iter_mut().take(room).zip(name.bytes()) {
@@ -41,14 +41,14 @@ fn open_queue(name: &str, multi_queue_flag: libc::c_int) -> io::Result<File> {
     request.ifr_ifru.ifru_flags =
         i16::try_from(libc::IFF_TAP | libc::IFF_NO_PI | libc::IFF_VNET_HDR | multi_queue_flag)
             .map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
-    // SAFETY: the request lives until the call is over; the kernel reads and writes within it.
+    // SAFETY: `request` outlives the call, and the kernel only accesses memory within `request`.
     if unsafe { libc::ioctl(file.as_raw_fd(), TUNSETIFF, &raw mut request) } < 0 {
         return Err(io::Error::last_os_error());
     }
     let without_udp = TUN_F_CSUM | TUN_F_TSO4 | TUN_F_TSO6;
-    // Kernels before 6.2 do not support UDP segmentation offload.
+    // Retry without UDP segmentation offload, which kernels before 6.2 do not support.
     for offload in [without_udp | TUN_F_USO4 | TUN_F_USO6, without_udp] {
-        // SAFETY: all arguments are numbers.
+        // SAFETY: `TUNSETOFFLOAD` takes an integer argument, so the kernel dereferences no pointer.
         if unsafe { libc::ioctl(file.as_raw_fd(), TUNSETOFFLOAD, offload) } == 0 {
             return Ok(file);
         }

@@ -157,7 +157,7 @@ impl ResolvesClientCert for CurrentCertificates {
 /// The clients that may connect to a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Clients {
-    /// Also clients without a certificate, which can then request one.
+    /// Clients with or without a certificate. A joining node connects to request its first one.
     Anyone,
     Members,
 }

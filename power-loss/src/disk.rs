@@ -47,7 +47,7 @@ struct File {
 /// A change of the directory tree. Paths are relative to the recorded directory.
 #[derive(Clone, Debug)]
 pub(crate) enum TreeChange {
-    Add(PathBuf, Node),
+    Add(PathBuf, TreeEntry),
     Remove(PathBuf),
     Rename(PathBuf, PathBuf),
 }
@@ -63,7 +63,7 @@ impl TreeChange {
 }
 
 #[derive(Clone, Debug)]
-pub(crate) enum Node {
+pub(crate) enum TreeEntry {
     Directory,
     File(FileId),
     Link(PathBuf),
@@ -78,7 +78,7 @@ enum Loss {
     Latest,
     /// Loses random sectors of each write.
     Sectors,
-    /// Keeps the length of files, but replaces the content since the last sync by zeros.
+    /// Keeps each file's current length, but loses unsynced writes: appended data reads as zeros.
     Data,
 }
 
@@ -90,9 +90,10 @@ pub(crate) struct Disk {
     durable_tree: usize,
 }
 
-/// A sync in progress. It covers the changes before it began.
+/// A sync call that has not returned yet. When it returns, only changes made before it began become
+/// durable. The `usize` values count those changes.
 #[derive(Clone, Debug)]
-pub(crate) enum Sync {
+pub(crate) enum PendingSync {
     File(FileId, usize),
     Directory(PathBuf, usize),
     Everything(Vec<usize>, usize),
@@ -126,31 +127,31 @@ impl Disk {
         self.tree.push(change);
     }
 
-    /// Returns the current node at `path`.
-    pub(crate) fn find(&self, path: &Path) -> Option<Node> {
+    /// Returns the file or directory at `path`, taking unsynced changes into account.
+    pub(crate) fn find(&self, path: &Path) -> Option<TreeEntry> {
         tree_after(&self.tree).remove(path)
     }
 
-    pub(crate) fn begin_sync_of_file(&self, file: FileId) -> Sync {
-        Sync::File(file, self.files[file].written())
+    pub(crate) fn begin_sync_of_file(&self, file: FileId) -> PendingSync {
+        PendingSync::File(file, self.files[file].written())
     }
 
-    pub(crate) fn begin_sync_of_directory(&self, directory: &Path) -> Sync {
-        Sync::Directory(directory.to_owned(), self.tree.len())
+    pub(crate) fn begin_sync_of_directory(&self, directory: &Path) -> PendingSync {
+        PendingSync::Directory(directory.to_owned(), self.tree.len())
     }
 
-    pub(crate) fn begin_sync_of_everything(&self) -> Sync {
-        Sync::Everything(self.files.iter().map(File::written).collect(), self.tree.len())
+    pub(crate) fn begin_sync_of_everything(&self) -> PendingSync {
+        PendingSync::Everything(self.files.iter().map(File::written).collect(), self.tree.len())
     }
 
-    pub(crate) fn end_sync(&mut self, sync: Sync) {
+    pub(crate) fn end_sync(&mut self, sync: PendingSync) {
         match sync {
-            Sync::File(file, written) => self.files[file].sync(written),
-            Sync::Directory(directory, changes) => {
+            PendingSync::File(file, written) => self.files[file].sync(written),
+            PendingSync::Directory(directory, changes) => {
                 let last = self.tree[..changes].iter().rposition(|change| change.is_in(&directory));
                 self.durable_tree = self.durable_tree.max(last.map_or(0, |last| last + 1));
             }
-            Sync::Everything(written, changes) => {
+            PendingSync::Everything(written, changes) => {
                 self.files.iter_mut().zip(written).for_each(|(file, written)| file.sync(written));
                 self.durable_tree = self.durable_tree.max(changes);
             }
@@ -200,7 +201,7 @@ impl File {
     }
 }
 
-/// Applies a random selection of the sectors that a change writes.
+/// Simulates a torn write: applies or skips each sector of a write, or a whole resize, at random.
 fn tear(change: &Change, content: &mut Vec<u8>, random: &mut impl Rng) {
     let Change::Write { offset, data } = change else {
         if random.random() {
@@ -218,8 +219,8 @@ fn tear(change: &Change, content: &mut Vec<u8>, random: &mut impl Rng) {
     }
 }
 
-fn tree_after(changes: &[TreeChange]) -> BTreeMap<PathBuf, Node> {
-    let mut tree = BTreeMap::from([(PathBuf::new(), Node::Directory)]);
+fn tree_after(changes: &[TreeChange]) -> BTreeMap<PathBuf, TreeEntry> {
+    let mut tree = BTreeMap::from([(PathBuf::new(), TreeEntry::Directory)]);
     for change in changes {
         match change {
             TreeChange::Add(path, node) => drop(tree.insert(path.clone(), node.clone())),
@@ -242,9 +243,9 @@ fn write_tree(changes: &[TreeChange], to: &Path, mut content: impl FnMut(FileId)
     for (path, node) in tree_after(changes) {
         let path = to.join(path);
         match node {
-            Node::Directory => fs::create_dir_all(path)?,
-            Node::File(file) => fs::write(path, content(file))?,
-            Node::Link(target) => std::os::unix::fs::symlink(target, path)?,
+            TreeEntry::Directory => fs::create_dir_all(path)?,
+            TreeEntry::File(file) => fs::write(path, content(file))?,
+            TreeEntry::Link(target) => std::os::unix::fs::symlink(target, path)?,
         }
     }
     Ok(())

@@ -11,13 +11,13 @@ use std::process::Command;
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 
-use crate::disk::{Disk, FileId, Node, Sync, TreeChange};
+use crate::disk::{Disk, FileId, PendingSync, TreeChange, TreeEntry};
 use crate::trace::{self, Call, Event};
 
 const DIRECTORY: &str = "SKEP_POWER_LOSS_DIRECTORY";
 const SEED: &str = "SKEP_POWER_LOSS_SEED";
 
-/// The instructions for a test that was started by [`Recording::record_test`].
+/// The parameters for a test that [`Recording::record_test`] runs under `strace`.
 #[derive(Clone, Debug)]
 pub struct Writer {
     /// An empty directory. Operations on files in it are recorded.
@@ -25,8 +25,8 @@ pub struct Writer {
     pub seed: u64,
 }
 
-/// Returns the instructions for the calling test, or `None` if it was started normally. It should
-/// then do nothing.
+/// Returns the directory and seed for a test that [`Recording::record_test`] started. Returns
+/// `None` in a normal test run, in which case the test should do nothing.
 #[must_use]
 pub fn writer() -> Option<Writer> {
     let seed = std::env::var(SEED).ok()?.parse().ok()?;
@@ -64,7 +64,7 @@ impl Recording {
         Ok(Self { root, events: trace::parse(&fs::read_to_string(output.path())?), seed })
     }
 
-    /// Simulates power cuts after each recorded operation, and returns their number.
+    /// Simulates power cuts after each recorded operation. Returns the total number of power cuts.
     ///
     /// For each operation, creates `states` random states that the disk can have after a power cut.
     /// Calls `check` for each state with its directory, and with the lines that the program had
@@ -95,8 +95,8 @@ impl Recording {
     }
 }
 
-/// Creates a temporary directory, in memory if possible, as the tests write and sync thousands of
-/// stores.
+/// Creates a temporary directory, in memory if possible, because tests write and sync thousands of
+/// simulated disk states.
 fn scratch_directory() -> io::Result<tempfile::TempDir> {
     tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir())
 }
@@ -111,19 +111,19 @@ struct OpenFile {
     appends: bool,
 }
 
-/// The state while a recording is repeated.
+/// The state of replaying recorded system calls on the simulated disk.
 struct Replay<'a> {
     recording: &'a Recording,
     next: usize,
     disk: Disk,
     open: BTreeMap<i64, OpenFile>,
     /// Syncs in progress, by thread.
-    syncs: BTreeMap<String, Sync>,
+    syncs: BTreeMap<String, PendingSync>,
     output: Vec<u8>,
 }
 
 impl Replay<'_> {
-    /// Repeats operations until one has changed the disk. Returns false after the last one.
+    /// Replays recorded operations until one changes the disk. Returns false if none are left.
     fn step(&mut self) -> bool {
         while let Some(event) = self.recording.events.get(self.next) {
             self.next += 1;
@@ -195,8 +195,8 @@ impl Replay<'_> {
         }
     }
 
-    /// Returns the absolute path of an argument. `at` is the file descriptor of the directory that
-    /// a relative path refers to.
+    /// Resolves a path argument of a system call. `at` is the file descriptor of the base directory
+    /// for a relative path, as in `openat`.
     fn path(&self, at: Option<&str>, path: Vec<u8>) -> PathBuf {
         let path = PathBuf::from(OsString::from_vec(path));
         match at.and_then(|at| at.parse().ok()).and_then(|at: i64| self.open.get(&at)) {
@@ -214,10 +214,10 @@ impl Replay<'_> {
         let mut changed = false;
         let file =
             self.relative(&path).filter(|_| !has("O_DIRECTORY")).and_then(|relative| match self.disk.find(&relative) {
-                Some(Node::File(file)) => Some(file),
+                Some(TreeEntry::File(file)) => Some(file),
                 None if has("O_CREAT") => {
                     let file = self.disk.create_file();
-                    self.disk.change_tree(TreeChange::Add(relative, Node::File(file)));
+                    self.disk.change_tree(TreeChange::Add(relative, TreeEntry::File(file)));
                     changed = true;
                     Some(file)
                 }
@@ -265,11 +265,11 @@ impl Replay<'_> {
         let one = |index| self.relative(&self.path(None, call.bytes(index)));
         let at = |index| self.relative(&self.path(Some(call.text(index)), call.bytes(index + 1)));
         let add = |path: Option<PathBuf>, node| path.map(|path| TreeChange::Add(path, node));
-        let link = || Node::Link(PathBuf::from(OsString::from_vec(call.bytes(0))));
+        let link = || TreeEntry::Link(PathBuf::from(OsString::from_vec(call.bytes(0))));
         let hard_link = |from: Option<PathBuf>, to| add(to, self.disk.find(&from?)?);
         let change = match call.name.as_str() {
-            "mkdir" => add(one(0), Node::Directory),
-            "mkdirat" => add(at(0), Node::Directory),
+            "mkdir" => add(one(0), TreeEntry::Directory),
+            "mkdirat" => add(at(0), TreeEntry::Directory),
             "unlink" | "rmdir" => one(0).map(TreeChange::Remove),
             "unlinkat" => at(0).map(TreeChange::Remove),
             "rename" => one(0).zip(one(1)).map(|(from, to)| TreeChange::Rename(from, to)),

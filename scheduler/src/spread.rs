@@ -9,7 +9,7 @@ use crate::filter::Filters;
 use crate::group::Group;
 use crate::view::{ClusterView, NodeIndex, NodeView};
 
-/// The nodes of one group, as a tree of label values with nodes at its leaves.
+/// The candidate nodes for a group of tasks, arranged in a tree by their label values.
 pub(crate) struct SpreadTree<'a> {
     group: &'a Group,
     root: Branch<'a>,

@@ -22,12 +22,12 @@ use crate::assignments::{AssignmentsInbox, AssignmentsUpdate, Payloads};
 use crate::attachments::Attachments;
 use crate::conversion::TASK_ID_LABEL;
 use crate::images::{ImagePeers, Images};
-use crate::networks::NetworkObjectsInbox;
+use crate::networks::NetworkUpdateAssembler;
 use crate::reporter::Reporter;
 use crate::runner::TaskRunner;
 use crate::volumes::Volumes;
 
-/// The first and the longest delay between connection attempts.
+/// The initial and maximum delay between connection attempts.
 ///
 /// A new leader waits only a few seconds for its workers before it marks them as down. Delays and
 /// timeouts here must allow several attempts within that time.
@@ -36,16 +36,16 @@ const BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from
 /// them with its own.
 const DIGEST_INTERVAL_MILLIS: u64 = 2000;
 const SEND_QUEUE_LEN: usize = 64;
-/// Number of messages in the queue that are reserved for heartbeats and similar messages.
+/// Space in the send queue that is reserved for heartbeats and pings, in messages.
 const SEND_QUEUE_RESERVE: usize = 16;
 const WELCOME_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum size of the list of volumes in a node's description, in bytes. Managers accept
 /// descriptions of up to 256 KiB.
 const VOLUMES_LEN_MAX: usize = 128 << 10;
-/// Maximum size of a volume in that list, without its name.
+/// Maximum encoded size of one volume in a node's description, excluding its name, in bytes.
 const VOLUME_LEN: usize = 16;
 
-/// The connection that a [`Connect`] opens, or the error.
+/// The future returned by [`Connect::connect`].
 pub type Connecting<'a> = Pin<Box<dyn Future<Output = io::Result<Box<dyn session::Connection>>> + Send + 'a>>;
 type ToManager = mpsc::Sender<WorkerMessage>;
 
@@ -101,7 +101,7 @@ pub struct Agent {
     reporter: Reporter,
     runners: BTreeMap<TaskId, watch::Sender<TaskState>>,
     tasks: TaskTracker,
-    /// Removes the containers of tasks that the managers have deleted.
+    /// The background jobs that remove the containers of tasks that the managers have deleted.
     removals: TaskTracker,
     events: mpsc::Sender<AgentEvent>,
 }
@@ -116,7 +116,8 @@ impl Agent {
     #[must_use]
     pub fn new(config: AgentConfig, events: mpsc::Sender<AgentEvent>) -> Self {
         let removals = TaskTracker::new();
-        // Only a closed tracker can be waited for. It still accepts tasks.
+        // `TaskTracker::wait` returns only if the tracker is closed. Closing it does not prevent
+        // spawning more tasks.
         removals.close();
         Self {
             images: Images::new(config.image_peers.clone()),
@@ -130,7 +131,8 @@ impl Agent {
         }
     }
 
-    /// Keeps a session with the leader until `stop`. Containers keep running afterwards.
+    /// Keeps a session with the leader until `stop` is cancelled. Containers keep running
+    /// afterwards.
     pub async fn run(mut self, stop: CancellationToken) {
         let volumes = self.config.volumes.clone();
         let _watcher = AbortOnDropHandle::new(tokio::spawn(async move { volumes.watch_drivers().await }));
@@ -198,14 +200,16 @@ impl Agent {
         let hello = Hello { description: updates.description(), bulk_port: u32::from(self.config.bulk_port) };
         send(&to_manager, worker_message::Kind::Hello(hello))?;
         let mut inbox = AssignmentsInbox::default();
-        let mut objects = NetworkObjectsInbox::default();
+        let mut objects = NetworkUpdateAssembler::default();
         let mut heartbeat = tokio::time::interval(Duration::from_secs(1));
         let (mut last_message, mut ping_sent_at) = (tokio::time::Instant::now(), None);
         loop {
-            // Sending never blocks: the manager may itself be waiting for this side to read.
+            // Check for room in the queue instead of blocking on a send. Blocking could deadlock,
+            // because the manager may be waiting for this node to read.
             let room = *welcomed && to_manager.capacity() > SEND_QUEUE_RESERVE;
             tokio::select! {
-                // Handle received messages before checking the idle timeout.
+                // Poll in order, so that the session does not time out while a message from the
+                // manager is waiting to be read.
                 biased;
                 _ = heartbeat.tick(), if *welcomed => {
                     send(&to_manager, worker_message::Kind::Heartbeat(Heartbeat {}))?;
@@ -283,7 +287,7 @@ impl Agent {
             }
             Some(manager_message::Kind::Pong(Pong {})) => {}
             Some(manager_message::Kind::End(end)) => return Err(Status::new(end.code.into(), end.message)),
-            // Network objects are handled by the caller. Messages that only later versions know are
+            // `run_session` handles network objects. Unknown message types from newer managers are
             // ignored.
             Some(manager_message::Kind::NetworkObjects(_)) | None => {}
         }
@@ -339,7 +343,8 @@ impl Agent {
         }
     }
 
-    /// Returns the tasks that have a container on this node, even if an earlier daemon created it.
+    /// Returns the tasks that have a container on this node, including containers created before
+    /// the daemon restarted.
     fn tasks_with_containers(&self) -> impl Iterator<Item = TaskId> {
         let containers = self.config.engine.list();
         containers.into_iter().filter_map(|container| container.config.labels.get(TASK_ID_LABEL)?.parse().ok())
@@ -430,8 +435,8 @@ impl NodeUpdates {
     async fn next(&mut self) -> worker_message::Kind {
         loop {
             tokio::select! {
-                // The manager must learn where a task's volume is before it learns that the task
-                // has ended.
+                // Send volume changes before task statuses: the manager must know that a volume is
+                // on this node before it replaces an ended task that used the volume.
                 biased;
                 changed = self.local_volumes.changed() => if changed.is_ok() {
                     return worker_message::Kind::Description(self.description());

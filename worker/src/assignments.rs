@@ -15,18 +15,18 @@ use skep_api::{
 };
 use skep_engine::Payload;
 
-/// The current secrets and configs. Shared with the runners.
+/// The secrets and configs assigned to this node, shared by all task runners.
 #[derive(Clone, Default)]
-pub(crate) struct Payloads(Arc<Mutex<PayloadStore>>);
+pub(crate) struct Payloads(Arc<Mutex<SecretsAndConfigs>>);
 
 #[derive(Default)]
-struct PayloadStore {
-    secrets: BTreeMap<SecretId, Content>,
-    configs: BTreeMap<ConfigId, Content>,
+struct SecretsAndConfigs {
+    secrets: BTreeMap<SecretId, SecretOrConfigContent>,
+    configs: BTreeMap<ConfigId, SecretOrConfigContent>,
 }
 
 /// The content of a secret or config.
-struct Content {
+struct SecretOrConfigContent {
     bytes: SecretBytes,
     is_template: bool,
     is_secret: bool,
@@ -56,7 +56,7 @@ pub(crate) struct AssignmentsInbox {
 }
 
 impl Payloads {
-    fn lock(&self) -> std::sync::MutexGuard<'_, PayloadStore> {
+    fn lock(&self) -> std::sync::MutexGuard<'_, SecretsAndConfigs> {
         self.0.lock().expect("no thread panics while holding the lock")
     }
 
@@ -65,11 +65,12 @@ impl Payloads {
         let stored = self.lock();
         let context = TemplateContext::new(task, node);
         let container = task.spec.container.expanded(&context).map_err(|error| error.to_string())?;
-        let fill = |content: &Content, name: &str| {
+        let fill = |content: &SecretOrConfigContent, name: &str| {
             if !content.is_template {
                 return Ok(content.bytes.clone());
             }
-            // This error must not contain secrets: everybody who can see the task can read it.
+            // Template errors must not contain secrets: anyone who can see the task can read its
+            // error message.
             let (hide_details, missing) = (Cell::new(content.is_secret), RefCell::new(None));
             let other = |kind: &str, name: &str| {
                 let found = stored.template_lookup(&container, kind, name);
@@ -97,7 +98,7 @@ impl Payloads {
                 _ => Ok(SecretBytes::new(expanded.into_bytes())),
             }
         };
-        let file = |dir: &str, file: &FileTarget, content: Option<&Content>, name: &str| {
+        let file = |dir: &str, file: &FileTarget, content: Option<&SecretOrConfigContent>, name: &str| {
             let content = content.ok_or_else(|| format!("this node has not received {name}"))?;
             payload(dir, file, fill(content, name)?, name)
         };
@@ -111,7 +112,7 @@ impl Payloads {
     }
 }
 
-impl PayloadStore {
+impl SecretsAndConfigs {
     /// Returns the result of the template functions `secret "TARGET"`, `config "TARGET"` and `env
     /// "NAME"`, or `None` for other functions.
     fn template_lookup(&self, container: &ContainerSpec, kind: &str, name: &str) -> Option<LookupResult> {
@@ -157,16 +158,24 @@ impl AssignmentsInbox {
             for bytes in &part.secrets {
                 let secret: Secret = encoding::decode(bytes)?;
                 let SecretSpec { data: bytes, templating, .. } = secret.spec;
-                let content =
-                    Content { bytes, is_template: templating.is_some(), is_secret: true, len_max: SECRET_LEN_MAX };
+                let content = SecretOrConfigContent {
+                    bytes,
+                    is_template: templating.is_some(),
+                    is_secret: true,
+                    len_max: SECRET_LEN_MAX,
+                };
                 self.secrets.insert(secret.id);
                 stored.secrets.insert(secret.id, content);
             }
             for bytes in &part.configs {
                 let config: Config = encoding::decode(bytes)?;
                 let ConfigSpec { data: bytes, templating, .. } = config.spec;
-                let content =
-                    Content { bytes, is_template: templating.is_some(), is_secret: false, len_max: CONFIG_LEN_MAX };
+                let content = SecretOrConfigContent {
+                    bytes,
+                    is_template: templating.is_some(),
+                    is_secret: false,
+                    len_max: CONFIG_LEN_MAX,
+                };
                 self.configs.insert(config.id);
                 stored.configs.insert(config.id, content);
             }

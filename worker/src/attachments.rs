@@ -15,12 +15,13 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(20);
 
 type AttachResult = Result<AttachmentGrant, String>;
 
-/// The attachments that this node needs, and which ones still have to be sent in this session.
+/// The overlay network attachments of this node's standalone containers, and the requests not yet
+/// sent to the manager.
 #[derive(Clone, Debug, Default)]
-pub struct Attachments(Arc<Inner>);
+pub struct Attachments(Arc<SharedAttachmentState>);
 
 #[derive(Debug, Default)]
-struct Inner {
+struct SharedAttachmentState {
     state: Mutex<AttachmentState>,
     updates: Notify,
 }
@@ -65,7 +66,8 @@ impl Attachments {
         Ok(grant)
     }
 
-    /// Adds an attachment that this node needs, or updates its names.
+    /// Queues a request for a network attachment, unless an identical one exists. It replaces any
+    /// earlier request with the same id.
     pub(crate) fn ensure(&self, request: AttachmentRequest) {
         let mut state = self.lock();
         if state.requests.get(&request.id) != Some(&request) {
@@ -136,12 +138,14 @@ impl Attachments {
             if reply.grant.is_empty() { Err(reply.refusal.clone()) } else { Ok(encoding::decode(&reply.grant)?) };
         let mut state = self.lock();
         if let (Ok(grant), Some(request)) = (&answer, state.requests.get_mut(&id)) {
-            // Later requests ask for the network and address that were allocated.
+            // Save the allocated network and address in the request, so that the container keeps
+            // them when the request is sent to a manager again.
             request.network = grant.network.to_string();
             request.address = Some(grant.address);
         }
         match (state.waiting.remove(&id), &answer) {
-            // A container that no longer waits has already released the attachment.
+            // Sending fails only if the request timed out or was cancelled. In both cases,
+            // `ReleaseOnDrop` releases the attachment.
             (Some(waiting), _) => drop(waiting.send(answer)),
             (None, Err(reason)) => {
                 tracing::error!(attachment = %id, reason, "the managers rejected a running container's attachment to a network: restart the container");

@@ -95,7 +95,7 @@ pub(crate) fn container_config(
     })
 }
 
-/// Returns the lines of `/etc/hosts` that the user and the service add.
+/// Returns additional lines for `/etc/hosts`: the `--host` entries, and the task's own DNS names.
 fn hosts(spec: &ContainerSpec, task: &Task) -> Vec<String> {
     let own = (!task.own_names.is_empty()).then(|| format!("{OWN_ADDRESS} {}", task.own_names.join(" ")));
     spec.hosts.iter().cloned().chain(own).collect()
@@ -144,8 +144,8 @@ fn labels(task: &Task, node: NodeId) -> BTreeMap<String, String> {
     labels
 }
 
-/// Returns the mount with the host path of its cluster volume as its source. Other mounts stay the
-/// same.
+/// Returns a copy of `mount`. For a cluster volume, replaces the source with the volume's path on
+/// the host.
 fn with_host_path(mount: &Mount, volumes: &BTreeMap<String, PathBuf>) -> Mount {
     let source = volumes.get(&mount.target).filter(|_| mount.kind == MountKind::Cluster);
     let source = source.map_or_else(|| mount.source.clone(), |path| path.display().to_string());
@@ -218,7 +218,7 @@ fn limits(task: &Task) -> ResourceLimits {
         cpu_shares: u64::try_from(reserved.nano_cpus.0 * 1024 / 1_000_000_000).unwrap_or(0),
         memory_bytes: limits.memory_bytes.0,
         memory_reservation_bytes: reserved.memory_bytes.0,
-        // Containers have a common limit for memory and swap.
+        // The service spec limits swap alone, but the engine's limit is for memory plus swap.
         memory_swap_bytes: match resources.swap_bytes {
             Some(bytes) if bytes >= 0 => limits.memory_bytes.0.saturating_add(bytes),
             configured => configured.unwrap_or(0),

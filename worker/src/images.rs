@@ -24,7 +24,7 @@ pub trait ImagePeers: Send + Sync + 'static {
     fn find<'a>(&'a self, image: &'a str) -> BoxFuture<'a, Vec<Arc<dyn ImagePeer>>>;
 }
 
-/// Gets images. Shared with the runners.
+/// The image puller that all task runners share.
 #[derive(Clone)]
 pub(crate) struct Images {
     peers: Arc<dyn ImagePeers>,
@@ -92,7 +92,7 @@ async fn pull(
         tracing::debug!(reason, "asking the registry for an image");
     }
     let credentials = Credentials::from_header(registry_auth.expose()).map_err(|error| error.to_string())?;
-    // Nothing reads the progress of this pull. Messages that do not fit are dropped.
+    // Nothing reads the progress of this pull, so its progress messages are discarded.
     let (progress, _) = mpsc::channel(1);
     match engine.pull(&name, None, &credentials, &progress).await {
         Ok(image) => Ok(Arc::new(image.config)),

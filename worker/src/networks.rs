@@ -14,11 +14,11 @@ use skep_overlay_net::{LocalPort, NetworkAddress, NetworkObjectsUpdate, Overlay}
 
 use crate::attachments::Attachments;
 
-/// Combines the messages of an update of the networks' state.
+/// A buffer that reassembles a network update that the leader has split into several messages.
 #[derive(Debug, Default)]
-pub(crate) struct NetworkObjectsInbox(NetworkObjectsUpdate);
+pub(crate) struct NetworkUpdateAssembler(NetworkObjectsUpdate);
 
-impl NetworkObjectsInbox {
+impl NetworkUpdateAssembler {
     /// Adds one message. Returns the complete update after its last part.
     pub(crate) fn receive(
         &mut self,

@@ -29,7 +29,7 @@ const STOP_GRACE: Duration = Duration::from_secs(10);
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a task may take to listen on its ports before it counts as running anyway.
 const LISTEN_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a task that listens on one of its ports may take to listen on the others.
+/// After a starting task listens on its first port, the maximum wait for its remaining ports.
 const OTHER_PORTS_TIMEOUT: Duration = Duration::from_secs(1);
 const LISTEN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -49,12 +49,13 @@ pub(crate) struct TaskRunner {
 impl TaskRunner {
     /// Runs the task until it has ended.
     ///
-    /// A change of the desired state takes effect at the next step. It interrupts a pull of the
-    /// image and the waiting for a running container.
+    /// A change of the desired state takes effect after the current step. Two steps are interrupted
+    /// instead: pulling the image, and waiting on a running container.
     pub(crate) async fn run(mut self) {
         self.adopt().await;
         loop {
-            // The agent has stopped. Containers keep running without it.
+            // A closed channel means that the agent has stopped. Return and leave the container
+            // running.
             if self.desired.has_changed().is_err() {
                 return;
             }
@@ -81,14 +82,15 @@ impl TaskRunner {
         self.task.name()
     }
 
-    /// Continues with a container that existed before the daemon restarted.
+    /// Resumes managing the task's container, if one exists from before the daemon restarted.
     async fn adopt(&mut self) {
         if self.task.status.state.is_terminal() {
             return;
         }
         let Ok(inspection) = self.engine.inspect(&self.name()) else { return };
         match inspection.state {
-            // Create the container again, as its secrets and configs were only in memory.
+            // Remove the container so that a later step recreates it: its secrets and configs were
+            // only in memory and were lost in the restart.
             ContainerState::Created => {
                 if let Err(error) =
                     self.engine.remove(&self.name(), skep_engine::RemoveOptions { force: true, volumes: true }).await
@@ -96,7 +98,8 @@ impl TaskRunner {
                     tracing::warn!(task = %self.task.id, %error, "cannot remove a prepared container");
                 }
             }
-            // If the container has exited, the next step detects that.
+            // Treat an exited container as running too: the runner's next iteration detects and
+            // reports the exit.
             ContainerState::Running(_) | ContainerState::Restarting(_) | ContainerState::Exited(_) => {
                 self.move_to(TaskState::Running, "started");
             }
@@ -202,7 +205,8 @@ impl TaskRunner {
             return;
         }
         if self.engine.inspect(&self.name()).is_ok_and(|inspection| is_starting(&inspection.state)) {
-            // This report releases services that depend on this one with `service_started`.
+            // This report allows services to start that depend on this one with the condition
+            // `service_started`.
             self.report(TaskState::Starting, "waiting until the container is healthy");
         }
         // A container with a health check counts as running once it is healthy.
@@ -217,9 +221,9 @@ impl TaskRunner {
         }
     }
 
-    /// Waits until the task listens on its published ports, as it receives connections once it
-    /// counts as running. Gives up after [`LISTEN_TIMEOUT`], as a task may listen later on
-    /// purpose.
+    /// Waits until the task listens on its published TCP ports, because the routing mesh sends it
+    /// connections as soon as it is reported as running. Gives up after [`LISTEN_TIMEOUT`], because
+    /// some tasks open their ports late on purpose.
     async fn await_listening(&self, pid: i32) {
         let ports = self.task.mesh_ports.iter().filter(|(protocol, _)| *protocol == Protocol::Tcp);
         let ports: Vec<u16> = ports.map(|&(_, port)| port).collect();
@@ -227,8 +231,8 @@ impl TaskRunner {
             let mut first_seen = None;
             while !ports.is_empty() {
                 let count = listening::count(pid, &ports);
-                // A port may never get a listener, such as 443 of a web server without a
-                // certificate.
+                // Once one port is listening, wait at most `OTHER_PORTS_TIMEOUT` for the rest. Some
+                // never open, such as 443 of a web server without a certificate.
                 if count == ports.len()
                     || count > 0 && first_seen.get_or_insert_with(Instant::now).elapsed() > OTHER_PORTS_TIMEOUT
                 {
@@ -252,7 +256,8 @@ impl TaskRunner {
             self.create_container().await?;
         }
         self.engine.start(&self.name()).await.map_err(|error| match error {
-            // Task lists have little space, and the task already identifies the container.
+            // Report only the reason, without the container's name: the error column of a task
+            // listing is narrow.
             EngineError::Start { reason, .. } => reason,
             other => with_causes(&other),
         })

@@ -1,9 +1,9 @@
 //! Mounts the cluster volumes that managers assign to this node, and unmounts them when the
 //! managers request it and no container uses them.
 //!
-//! Each volume has its own background task, which calls the node service of the storage driver
-//! until that succeeds. A volume is recorded on disk before it is mounted. A restarted daemon can
-//! therefore unmount it.
+//! Each volume has its own background task, which retries calls to the storage driver's CSI Node
+//! service until they succeed. The task saves the volume's assignment to disk before mounting, so
+//! that the daemon can still unmount the volume after a restart.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -19,7 +19,7 @@ use skep_csi::Drivers;
 use skep_engine::{ContainerState, Engine, MountSource};
 use tokio::sync::{Notify, watch};
 
-/// The first and the longest delay between attempts.
+/// The initial and maximum delay between attempts to mount or unmount a volume.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(10));
 /// How long a task waits for its volumes before it fails.
 const READY_TIMEOUT: Duration = Duration::from_secs(300);
@@ -66,8 +66,9 @@ enum MountState {
 }
 
 impl Volumes {
-    /// Records volumes in `dir`, and mounts them below `mounts`. Volumes of an earlier daemon stay
-    /// mounted until the leader sends the first assignments.
+    /// Creates an instance that saves volume assignments in `dir` and mounts volumes below
+    /// `mounts`. Volumes mounted before a daemon restart stay mounted at least until the leader
+    /// sends the first assignments.
     #[must_use]
     pub fn new(engine: Arc<Engine>, drivers: Drivers, dir: PathBuf, mounts: PathBuf) -> Self {
         Self(Arc::new(Inner {
@@ -124,7 +125,7 @@ impl Volumes {
         tokio::spawn(self.clone().reconcile(id, changes));
     }
 
-    /// Returns the volumes that an earlier daemon has recorded.
+    /// Returns the volumes recorded on disk, including those from before a daemon restart.
     fn recorded_volumes(&self) -> Vec<VolumeId> {
         let Ok(entries) = std::fs::read_dir(&self.0.dir) else { return Vec::new() };
         entries.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect()
@@ -159,7 +160,8 @@ impl Volumes {
                 }
                 (Ok(()), DesiredState::Unmounted) => {
                     let mut wanted = self.desired();
-                    // The volume was assigned again in the meantime.
+                    // If the manager assigned the volume to this node again during the unmount,
+                    // keep reconciling the volume instead of releasing it.
                     if changes.has_changed().unwrap_or(false) {
                         continue;
                     }
@@ -199,8 +201,8 @@ impl Volumes {
         std::fs::create_dir_all(&staging).map_err(|error| format!("{}: {error}", staging.display()))?;
         // Secrets are not stored, because unmounting does not need them.
         let record = VolumeAssignment { secrets: BTreeMap::new(), ..volume.clone() };
-        // Written atomically, even on a full disk: without this record, the volume could not be
-        // unmounted.
+        // Unmounting needs this record. Write it atomically, so that a full disk cannot leave it
+        // incomplete.
         skep_host_files::disk::write_whole(&dir.join(RECORD), &encoding::encode(&record)).map_err(failed)?;
         let driver = self.0.drivers.connect(&volume.driver).await.map_err(|error| error.to_string())?;
         let published = driver.node_publish(volume, &staging, &mount_point).await;
@@ -213,7 +215,8 @@ impl Volumes {
         let record = match std::fs::read(dir.join(RECORD)) {
             Ok(record) => record,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-                // The daemon stopped before it recorded the volume, or after it unmounted it.
+                // Without a record file, there is nothing to unmount: the record is written before
+                // mounting and deleted after unmounting.
                 return self.remove(id).map_err(failed);
             }
             Err(error) => return Err(failed(error)),
@@ -235,7 +238,7 @@ impl Volumes {
         for dir in [&staging, &mount_point, &self.0.mounts.join(id.to_string())] {
             remove_dir(dir)?;
         }
-        // The record, and temporary files of an interrupted write.
+        // Delete the assignment file, and any temporary files left by an interrupted write.
         for entry in std::fs::read_dir(&dir).into_iter().flatten().flatten() {
             if entry.file_name().to_string_lossy().starts_with(RECORD) {
                 std::fs::remove_file(entry.path())?;
@@ -258,8 +261,8 @@ impl Volumes {
         })
     }
 
-    /// Waits until a task's volumes are mounted. Returns their directories, by the targets of the
-    /// task's mounts.
+    /// Waits until a task's volumes are mounted. Returns a map from each mount's path in the
+    /// container to the volume's path on the host.
     pub(crate) async fn ready(&self, wanted: &[VolumeAttachment]) -> Result<BTreeMap<String, PathBuf>, String> {
         let mut states = self.0.states.subscribe();
         let all_mounted =
@@ -317,8 +320,8 @@ impl Volumes {
         self.0.driver_infos.subscribe()
     }
 
-    /// Keeps the information about this node up to date for all drivers, including new ones. Runs
-    /// until it is cancelled.
+    /// Periodically discovers storage drivers and asks each for its information about this node.
+    /// Runs until it is cancelled.
     pub(crate) async fn watch_drivers(&self) {
         let mut known: BTreeMap<String, (NodeCsiInfo, tokio::time::Instant)> = BTreeMap::new();
         loop {

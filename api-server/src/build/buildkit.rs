@@ -145,7 +145,7 @@ fn solve_request(uri: &Uri, query: &BuildQuery) -> Result<SolveRequest, ApiError
         frontend: "dockerfile.v0".to_owned(),
         frontend_attrs: attributes,
         exporters: vec![exporter(query, &tags)?],
-        // A request to run all steps in the host's network implies the permission for it.
+        // Requesting the host's network for all steps implies the `network.host` entitlement.
         entitlements: if query.networkmode == "host" { vec![HOST_NETWORK.to_owned()] } else { Vec::new() },
         ..SolveRequest::default()
     })

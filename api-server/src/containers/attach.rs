@@ -10,7 +10,7 @@ use axum::response::{IntoResponse as _, Response};
 use serde::Deserialize;
 use skep_engine::{ContainerState, Engine, Exit};
 use skep_engine_api::container::{WaitError, WaitResponse};
-use skep_log_drivers::reader::LogOptions;
+use skep_log_drivers::reader::LogReadOptions;
 use tokio::sync::watch;
 
 use crate::hijack::{AttachFuture, AttachOptions, AttachResult, CloseReason, parse_detach_keys};
@@ -86,7 +86,8 @@ pub(crate) async fn attach(
     let detached = move |end| async move {
         match end {
             CloseReason::Detached => engine.emit_event_for_detach(&id),
-            // Clients request the exit code as soon as the stream has ended.
+            // Wait for the container's exit before closing: clients request the exit code as soon
+            // as the stream ends.
             CloseReason::Output => {
                 if let Ok(mut state) = engine.watch(&id) {
                     let ended = state.wait_for(|state| !matches!(state, ContainerState::Running(_)));
@@ -101,7 +102,7 @@ pub(crate) async fn attach(
 
 /// Returns the container's output until now.
 async fn read_logs(engine: &Engine, id: &str, query: &AttachQuery, tty: bool) -> Result<Vec<Bytes>, ApiError> {
-    let options = LogOptions {
+    let options = LogReadOptions {
         stdout: is_on(&query.stdout),
         stderr: is_on(&query.stderr),
         since: None,
@@ -154,9 +155,9 @@ pub(crate) async fn wait(
     Query(query): Query<WaitQuery>,
 ) -> Result<Response, ApiError> {
     let condition = match query.condition.as_str() {
-        "" | "not-running" => Condition::NotRunning,
-        "next-exit" => Condition::NextExit,
-        "removed" => Condition::Removed,
+        "" | "not-running" => WaitCondition::NotRunning,
+        "next-exit" => WaitCondition::NextExit,
+        "removed" => WaitCondition::Removed,
         other => {
             return Err(ApiError::bad_request(format!(
                 "invalid condition: {other:?}; use not-running, next-exit or removed"
@@ -172,7 +173,7 @@ pub(crate) async fn wait(
         // With the condition `removed`, omit the reason for a failed start: the client already got
         // it from its start request.
         let error = error
-            .filter(|text| !text.is_empty() && condition != Condition::Removed)
+            .filter(|text| !text.is_empty() && condition != WaitCondition::Removed)
             .map(|message| WaitError { message });
         json_line(&WaitResponse { status_code: code.into(), error })
     };
@@ -181,18 +182,19 @@ pub(crate) async fn wait(
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Condition {
+enum WaitCondition {
     NotRunning,
     NextExit,
     Removed,
 }
 
-/// Waits for the condition. Returns `None` if the container is removed before it ran.
+/// Waits for the `condition` of a wait request. Returns `None` if the container is removed before
+/// it ran.
 async fn wait_for_exit(
     engine: &Arc<Engine>,
     id: &str,
     mut state: watch::Receiver<ContainerState>,
-    condition: Condition,
+    condition: WaitCondition,
 ) -> Option<Exit> {
     let exit_of = |state: &ContainerState| match state {
         ContainerState::Restarting(exit) | ContainerState::Exited(exit) => Some(exit.clone()),
@@ -203,7 +205,7 @@ async fn wait_for_exit(
         ContainerState::Running(_) | ContainerState::Restarting(_) => false,
     };
     match condition {
-        Condition::NotRunning => {
+        WaitCondition::NotRunning => {
             if is_stopped(&state.borrow()) {
                 return exit_of(&state.borrow());
             }
@@ -211,12 +213,12 @@ async fn wait_for_exit(
             state.wait_for(|state| !matches!(state, ContainerState::Restarting(_))).await.ok()?;
             return state.wait_for(|state| exit_of(state).is_some()).await.ok().and_then(|state| exit_of(&state));
         }
-        Condition::NextExit => {
+        WaitCondition::NextExit => {
             state.wait_for(|state| exit_of(state).is_none()).await.ok()?;
         }
-        Condition::Removed => {}
+        WaitCondition::Removed => {}
     }
-    if condition == Condition::NextExit {
+    if condition == WaitCondition::NextExit {
         return state.wait_for(|state| exit_of(state).is_some()).await.ok().and_then(|state| exit_of(&state));
     }
     // Remember the latest exit status, because it is unavailable after the removal.

@@ -147,7 +147,7 @@ pub(crate) struct RemoveQuery {
     v: String,
 }
 
-/// Removes a link, given by the container that has it and its alias.
+/// Removes a `--link`, identified by the linking container's name and the alias.
 pub(crate) async fn remove_link(
     state: State,
     Path((owner, alias)): Path<(String, String)>,
@@ -183,7 +183,7 @@ pub(crate) async fn prune(state: State, Query(query): Query<PruneQuery>) -> Resu
             && filters.labels("label", &container.config.labels)
             && !filters.any_label("label!", &container.config.labels)
             && until.is_none_or(|until| container.created < until);
-        // Containers of tasks are managed by their service.
+        // Skip the containers of swarm tasks, because their service manages them.
         if !wanted || container.config.labels.contains_key(skep_worker::TASK_ID_LABEL) {
             continue;
         }

@@ -8,9 +8,9 @@ use std::time::Duration;
 use skep_api::container::{BindOptions, HealthConfig, Mount, MountKind, TmpfsOptions, VolumeOptions};
 use skep_api::units::{ByteSize, Nanos};
 use skep_engine::{
-    ContainerConfig, ContainerMount, ContainerState, DEFAULT_NETWORK, Endpoint, EndpointSpec, Engine, HealthStatus,
-    Inspection, JoinedNetwork, Link, LocalNetwork, MountSource, NamespaceMode, NetworkMode, Probe, ProvidedNetwork,
-    PublishedPort, StorageDriver, UNLIMITED_STOP_TIMEOUT,
+    ContainerConfig, ContainerDetails, ContainerMount, ContainerState, DEFAULT_NETWORK, Endpoint, EndpointSpec, Engine,
+    HealthCheckResult, HealthStatus, JoinedNetwork, Link, LocalNetwork, MountSource, NamespaceMode, NetworkMode,
+    ProvidedNetwork, PublishedPort, StorageDriver, UNLIMITED_STOP_TIMEOUT,
 };
 use skep_engine_api::container::{EndpointSettings, HostConfig};
 use skep_engine_api::{Empty, container as api};
@@ -22,7 +22,7 @@ use crate::networks::endpoint_id;
 
 /// Returns a container's health status. Like in Docker, a stopped container with a health check is
 /// unhealthy.
-pub(super) fn health_of(container: &Inspection) -> HealthStatus {
+pub(super) fn health_of(container: &ContainerDetails) -> HealthStatus {
     match &container.state {
         ContainerState::Running(running) => running.health,
         ContainerState::Restarting(_) | ContainerState::Exited(_) if container.config.health.is_some() => {
@@ -40,9 +40,8 @@ pub(super) fn ports(state: &ContainerState) -> &[PublishedPort] {
 }
 
 /// Returns the host addresses on which a published port is reachable. Without a requested address,
-/// these are the unspecified addresses of IPv4 and IPv6, as far as the container is reachable
-/// through them.
-pub(super) fn published_addresses(engine: &Engine, container: &Inspection, port: &PublishedPort) -> Vec<IpAddr> {
+/// returns `0.0.0.0` and `::`, each only if the container is reachable over that IP version.
+pub(super) fn published_addresses(engine: &Engine, container: &ContainerDetails, port: &PublishedPort) -> Vec<IpAddr> {
     let specs = container.state.endpoints();
     // Ports of containers in swarm networks are published through IPv4.
     let by_v4 = |active: &Endpoint| active.address.is_some() && engine.publishes_ports(&active.network, false);
@@ -59,7 +58,7 @@ const UNSPECIFIED_V4: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
 const UNSPECIFIED_V6: IpAddr = IpAddr::V6(Ipv6Addr::UNSPECIFIED);
 
 /// Returns all details of a container, for `docker inspect`.
-pub(super) fn describe(engine: &Engine, container: &Inspection) -> api::Container {
+pub(super) fn describe(engine: &Engine, container: &ContainerDetails) -> api::Container {
     let config = &container.config;
     let mut command = config.command().into_iter();
     api::Container {
@@ -102,7 +101,7 @@ fn links(engine: &Engine, config: &ContainerConfig) -> Vec<String> {
     config.links.iter().map(link).collect()
 }
 
-fn graph_driver(container: &Inspection) -> api::GraphDriver {
+fn graph_driver(container: &ContainerDetails) -> api::GraphDriver {
     let dir = |name: &str| path_text(&container.data_dir.join(name));
     let mut data = vec![("MergedDir", dir("rootfs"))];
     match container.config.storage {
@@ -117,11 +116,11 @@ fn graph_driver(container: &Inspection) -> api::GraphDriver {
     api::GraphDriver { name: container.config.storage.as_str().to_owned(), data }
 }
 
-fn container_config(engine: &Engine, container: &Inspection) -> api::ContainerConfig {
+fn container_config(engine: &Engine, container: &ContainerDetails) -> api::ContainerConfig {
     let config = &container.config;
     let requested = config.requested.as_deref().cloned().unwrap_or_default();
     let volumes = config.mounts.iter().filter(|mount| is_anonymous(mount)).map(|mount| mount.target.clone());
-    // Also include a check that was explicitly turned off.
+    // Also include a health check that was explicitly turned off.
     let has_check =
         config.health.is_some() || requested.healthcheck.as_ref().is_some_and(|check| !check.test.is_empty());
     api::ContainerConfig {
@@ -154,8 +153,8 @@ fn container_config(engine: &Engine, container: &Inspection) -> api::ContainerCo
     }
 }
 
-/// Returns the health check from the request, completed with the one of the image.
-fn health_check(engine: &Engine, container: &Inspection) -> HealthConfig {
+/// Returns the health check from the create request, with missing values taken from the image.
+fn health_check(engine: &Engine, container: &ContainerDetails) -> HealthConfig {
     let own = container.config.requested.as_ref().and_then(|requested| requested.healthcheck.clone());
     let image = engine.image(&container.config.image_id).ok().and_then(|image| image.config.healthcheck);
     match (own, image, &container.config.health) {
@@ -204,7 +203,7 @@ fn runtime(config: &ContainerConfig) -> String {
 }
 
 /// Returns the host configuration from the request, completed with the actual settings.
-fn host_config(engine: &Engine, container: &Inspection) -> HostConfig {
+fn host_config(engine: &Engine, container: &ContainerDetails) -> HostConfig {
     let config = &container.config;
     let mut host = match &config.requested {
         Some(requested) => requested.host_config.clone(),
@@ -276,7 +275,7 @@ fn requested_mount(mount: &ContainerMount) -> Mount {
     }
 }
 
-fn network_settings(engine: &Engine, container: &Inspection) -> api::NetworkSettings {
+fn network_settings(engine: &Engine, container: &ContainerDetails) -> api::NetworkSettings {
     let mut bindings: BTreeMap<String, Option<Vec<api::PortBinding>>> = BTreeMap::new();
     for port in ports(&container.state) {
         let key = format!("{}/{}", port.container_port, port.protocol.as_str());
@@ -311,7 +310,7 @@ fn network_settings(engine: &Engine, container: &Inspection) -> api::NetworkSett
 }
 
 /// Returns the container's endpoints with the names of their networks. The container's main network comes first.
-pub(super) fn networks(engine: &Engine, container: &Inspection) -> Vec<(String, EndpointSettings)> {
+pub(super) fn networks(engine: &Engine, container: &ContainerDetails) -> Vec<(String, EndpointSettings)> {
     let default = [EndpointSpec { network: DEFAULT_NETWORK.into(), ..EndpointSpec::default() }];
     let specs = match &container.config.network {
         NetworkMode::Bridge => &default[..],
@@ -424,8 +423,8 @@ fn ipam_config(spec: &EndpointSpec) -> api::EndpointIpamConfig {
 }
 
 /// Returns the container's mounts, except for those in the request's `Tmpfs` field: clients expect
-/// them only there.
-pub(super) fn mounts(engine: &Engine, container: &Inspection) -> Vec<api::MountPoint> {
+/// them only in `HostConfig.Tmpfs`.
+pub(super) fn mounts(engine: &Engine, container: &ContainerDetails) -> Vec<api::MountPoint> {
     let requested = container.config.requested.as_ref().map(|requested| &requested.host_config);
     let is_in_tmpfs = |mount: &&ContainerMount| {
         let mut targets = requested.into_iter().flat_map(|host| host.tmpfs.keys());
@@ -478,7 +477,7 @@ pub(super) fn add_short_id_to_aliases(container: &mut api::Container) {
     }
 }
 
-fn state(container: &Inspection) -> api::State {
+fn state(container: &ContainerDetails) -> api::State {
     let state = &container.state;
     let described = match state {
         ContainerState::Created => api::State::default(),
@@ -499,7 +498,7 @@ fn state(container: &Inspection) -> api::State {
         },
     };
     let restarting = matches!(state, ContainerState::Restarting(_));
-    let result = |probe: &Probe| api::HealthcheckResult {
+    let result = |probe: &HealthCheckResult| api::HealthcheckResult {
         start: probe.started_at,
         end: probe.ended_at,
         exit_code: probe.code,

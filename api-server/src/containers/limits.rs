@@ -83,7 +83,8 @@ pub(super) fn describe(limits: &ResourceLimits, host: &mut HostConfig) {
     host.oom_kill_disable = limits.oom_kill_disable;
     host.pids_limit = Some(limits.pids).filter(|&pids| pids != 0);
     host.blkio_weight = limits.blkio_weight;
-    // Earlier versions did not store the paths of devices. For their containers, the limits in the request are shown.
+    // Earlier versions of Skep did not store device paths. For containers created by those
+    // versions, show the limits from the create request.
     if limits.block.iter().any(|limit| limit.path.is_empty()) {
         return;
     }
@@ -102,8 +103,8 @@ pub(super) fn describe(limits: &ResourceLimits, host: &mut HostConfig) {
     host.blkio_device_write_iops = rates(BlockLimitKind::WriteOperations);
 }
 
-/// Returns the current limits with those that a request changes. Zero and empty values stand for unchanged limits,
-/// except for the number of processes, where zero means unlimited.
+/// Returns the current limits with the changes of an update request applied. Zero and empty values
+/// stand for unchanged limits, except for the number of processes, where zero means unlimited.
 pub(super) fn updated(request: &HostConfig, current: &ResourceLimits) -> Result<ResourceLimits, ApiError> {
     fn pick<T: Default + PartialEq>(new: T, old: T) -> T {
         if new == T::default() { old } else { new }
@@ -225,8 +226,8 @@ fn check_set(name: &str, text: &str, allowed: &str, what: &str) -> Result<(), Ap
         Some(existing) if desired.iter().any(|number| !existing.contains(number)) => {
             reject(format!("Requested {what} are not available - requested {text}, available: {available}"))
         }
-        // If the available numbers are unknown, the kernel validates the list when the container
-        // starts.
+        // If the host's CPUs or memory nodes are unknown, the kernel validates the list when the
+        // container starts.
         _ => Ok(()),
     }
 }

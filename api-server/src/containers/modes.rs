@@ -23,7 +23,8 @@ pub(super) struct NamespaceModes {
 impl NamespaceModes {
     pub(super) async fn read(state: &State, CreateRequest { config, host }: &CreateRequest) -> Result<Self, ApiError> {
         let (engine, endpoints, host) = (&state.engine, &host.networking_config.endpoints_config, &host.host_config);
-        // The other container may be created later, before this one starts.
+        // Keep an unknown name: the container whose namespace is joined only has to exist at the
+        // start.
         let peer = |name: &str| engine.inspect(name).map_or_else(|_| name.to_owned(), |peer| peer.id);
         let mode = |flag: &str, text: &str| match text {
             "" | "private" | "shareable" | "none" => Ok(NamespaceMode::Private),

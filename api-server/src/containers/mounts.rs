@@ -264,8 +264,8 @@ fn bind(text: &str) -> Result<ContainerMount, ApiError> {
     }
     let has = |wanted: &str| options.split(',').any(|option| option == wanted);
     let source = if source.starts_with('/') {
-        // Like dockerd, create a missing source directory for mounts in `Binds`. The engine replaces
-        // Docker's socket if it is missing.
+        // Like dockerd, create a missing source directory for mounts in `Binds`. Docker's socket is
+        // an exception: if it is missing, the engine mounts its own API socket.
         if !is_docker_socket(source) {
             std::fs::create_dir_all(source)
                 .or_else(|error| if Path::new(source).exists() { Ok(()) } else { Err(error) })

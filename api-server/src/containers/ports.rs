@@ -54,7 +54,7 @@ pub(super) fn published(
 }
 
 /// Parses a host port or a range of ports, from which one is chosen. Returns its first and last
-/// port. Without a range, the last one is 0; without any port, both are.
+/// port. A single port yields `(port, 0)`, and no port yields `(0, 0)`.
 fn host_ports(text: &str) -> Result<(u16, u16), ApiError> {
     let invalid = || ApiError::bad_request(format!("invalid port specification: {text:?}: use 1 to 65535"));
     if text.is_empty() {

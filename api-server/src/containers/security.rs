@@ -7,7 +7,7 @@ use crate::ApiError;
 /// The parsed values of `--security-opt`.
 #[derive(Debug)]
 pub(super) struct Security {
-    /// `None` for the daemon's default.
+    /// The `no-new-privileges` option, or `None` for the daemon's default.
     pub(super) no_new_privileges: Option<bool>,
     /// Whether system calls are filtered.
     pub(super) seccomp: bool,

@@ -10,7 +10,7 @@ use axum::extract::Path;
 use axum::response::{IntoResponse as _, Response};
 use serde::Deserialize;
 use skep_api::Timestamp;
-use skep_engine::{BlockCount, ContainerState, Engine, ResourceUsage, memory_total};
+use skep_engine::{BlockIoCounter, ContainerState, Engine, ResourceUsage, memory_total};
 use skep_engine_api::container::Processes;
 use skep_engine_api::stats::{
     BlkioEntry, BlkioStats, CpuStats, CpuUsage, MemoryStats, NetworkStats, PidsStats, Stats, ThrottlingData,
@@ -99,11 +99,11 @@ pub(crate) async fn stats(
 ) -> Result<Response, ApiError> {
     let id = state.engine.inspect(&id)?.id;
     if !query.stream.is_empty() && !is_on(&query.stream) {
-        let mut sample = Sample::take(&state.engine, &id)?;
+        let mut sample = UsageSample::take(&state.engine, &id)?;
         let mut before = None;
         if !is_on(&query.one_shot) && sample.is_running() {
             tokio::time::sleep(STATS_PERIOD).await;
-            before = Some(std::mem::replace(&mut sample, Sample::take(&state.engine, &id)?));
+            before = Some(std::mem::replace(&mut sample, UsageSample::take(&state.engine, &id)?));
         }
         return Ok(Json(sample.stats(before.as_ref())).into_response());
     }
@@ -111,7 +111,7 @@ pub(crate) async fn stats(
     let (engine, stop) = (state.engine.clone(), state.stop.clone());
     tokio::spawn(async move {
         let mut before = None;
-        while let Ok(sample) = Sample::take(&engine, &id) {
+        while let Ok(sample) = UsageSample::take(&engine, &id) {
             if lines.send(json_line(&sample.stats(before.as_ref()))).await.is_err() {
                 return;
             }
@@ -126,18 +126,18 @@ pub(crate) async fn stats(
     Ok(([("content-type", "application/json")], Body::from_stream(ReceiverStream::new(stream))).into_response())
 }
 
-struct Sample {
+struct UsageSample {
     id: String,
     name: String,
     at: Timestamp,
-    /// `None` if the container is not running.
+    /// The container's resource usage, or `None` if the container is not running.
     usage: Option<ResourceUsage>,
     memory_limit: u64,
     networks: Option<BTreeMap<String, NetworkStats>>,
     host_cpu_nanos: u64,
 }
 
-impl Sample {
+impl UsageSample {
     fn take(engine: &Engine, id: &str) -> Result<Self, ApiError> {
         let container = engine.inspect(id)?;
         let pid = match &container.state {
@@ -147,7 +147,7 @@ impl Sample {
         let limit = u64::try_from(container.config.limits.memory_bytes).ok().filter(|&limit| limit > 0);
         Ok(Self {
             at: Timestamp::from_system(std::time::SystemTime::now()),
-            // The container may exit between the two calls.
+            // Ignore errors: the container may have exited since its process id was read.
             usage: pid.and_then(|_| engine.usage(id).ok()),
             memory_limit: limit.unwrap_or_else(|| u64::try_from(memory_total()).unwrap_or(0)),
             networks: pid.and_then(networks),
@@ -161,7 +161,8 @@ impl Sample {
         self.usage.is_some()
     }
 
-    /// Returns the usage, with the CPU usage of an earlier sample.
+    /// Converts this sample to the API's format. The earlier sample `before` provides
+    /// `precpu_stats`.
     fn stats(&self, before: Option<&Self>) -> Stats {
         let stats = Stats {
             id: self.id.clone(),
@@ -213,7 +214,7 @@ impl Sample {
     }
 }
 
-fn block_count(count: &BlockCount) -> BlkioEntry {
+fn block_count(count: &BlockIoCounter) -> BlkioEntry {
     BlkioEntry { major: count.major, minor: count.minor, op: count.operation.clone(), value: count.value }
 }
 
@@ -255,7 +256,7 @@ mod tests {
 
     #[test]
     fn stats_without_a_sample_have_the_fields_that_clients_require() {
-        let sample = Sample {
+        let sample = UsageSample {
             id: "5f4d".into(),
             name: "web".into(),
             at: Timestamp::NEVER,

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use skep_api::Timestamp;
-use skep_engine::{ContainerState, Engine, HealthStatus, Inspection, PublishedPort};
+use skep_engine::{ContainerDetails, ContainerState, Engine, HealthStatus, PublishedPort};
 use skep_engine_api::container::{ContainerSummary, HealthSummary, HostConfigSummary, NetworkSettingsSummary, Port};
 use skep_images::familiar;
 use skep_images::store::Image;
@@ -17,7 +17,7 @@ use super::image_size;
 /// come from links.
 pub(crate) fn summary(
     engine: &Engine,
-    container: &Inspection,
+    container: &ContainerDetails,
     linked: &BTreeMap<String, Vec<String>>,
 ) -> ContainerSummary {
     let config = &container.config;
@@ -73,7 +73,7 @@ pub(crate) fn summary(
 }
 
 /// Adds the sizes of the container's own files and of its whole file system.
-pub(crate) fn add_size(state: &State, container: &Inspection, summary: &mut ContainerSummary) {
+pub(crate) fn add_size(state: &State, container: &ContainerDetails, summary: &mut ContainerSummary) {
     let own = state.engine.container_size(&container.id);
     summary.size_rw = Some(own);
     summary.size_root_fs = Some(own + image_size(state, container));

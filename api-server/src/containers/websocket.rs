@@ -46,7 +46,7 @@ async fn relay(socket: WebSocket, attachment: AttachedStreams, query: &AttachQue
                 return;
             }
         }
-        // The client may have disconnected.
+        // Ignore errors: the client may have disconnected.
         drop(to_client.close().await);
     };
     let incoming = async {

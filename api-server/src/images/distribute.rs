@@ -74,7 +74,7 @@ async fn send_to(
     };
     let relayed = async {
         while let Some((current, total)) = progress.recv().await {
-            // The nodes continue if the client disconnects.
+            // The nodes keep fetching the image if the client disconnects.
             let detail = ProgressDetail { current: Some(current), total: Some(total) };
             drop(lines.send(line("Downloading", detail)).await);
         }

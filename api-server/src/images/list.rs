@@ -8,7 +8,7 @@ use skep_engine_api::image::{
     AttestationData, Descriptor, ImageData, ImageSummary, ManifestSize, ManifestSummary, UnpackedSize,
 };
 use skep_engine_api::json;
-use skep_images::manifest::Document;
+use skep_images::manifest::OciDocument;
 use skep_images::store::Image;
 use skep_images::{Platform, familiar};
 
@@ -90,8 +90,8 @@ pub(crate) fn summary(image: &Image) -> ImageSummary {
 /// Groups the variants of an image for different platforms into one list entry.
 ///
 /// A name that several variants have is shown for the variant that fits this host best, and the
-/// others are added to its entry. A variant gets its own entry if it has other names, or no names
-/// at all.
+/// remaining variants are added to that entry. A variant gets its own entry if it has other names,
+/// or no names at all.
 fn group_variants(mut images: Vec<Image>) -> Vec<(Image, Vec<Image>)> {
     let own = Platform::host();
     images.sort_by_key(|image| own.rank(&image.platform()).unwrap_or(u32::MAX));
@@ -141,7 +141,7 @@ pub(super) fn manifests(state: &State, variants: &[Image]) -> Vec<ManifestSummar
     variants.iter().flat_map(described).collect()
 }
 
-/// The parts of a manifest that have a size.
+/// The fields of a manifest that are needed to compute an image's size.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Manifest {
@@ -151,7 +151,7 @@ struct Manifest {
 
 /// Describes a manifest. `unpacked` is the size of its layers on disk, in addition to the
 /// compressed content.
-fn describe_manifest(document: &Document, kind: &str, unpacked: u64) -> ManifestSummary {
+fn describe_manifest(document: &OciDocument, kind: &str, unpacked: u64) -> ManifestSummary {
     let manifest: Manifest = json::read(&document.bytes).unwrap_or_default();
     let content = manifest.config.size + manifest.layers.iter().map(|layer| layer.size).sum::<u64>();
     ManifestSummary {

@@ -52,7 +52,7 @@ struct PullJob {
     credentials: Credentials,
     lines: mpsc::Sender<Progress>,
     /// Reports the first success or failure, which determines the status of the response. `None`
-    /// after that.
+    /// once the result has been sent.
     first_result: Option<oneshot::Sender<Result<(), EngineError>>>,
 }
 

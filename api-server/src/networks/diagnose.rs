@@ -40,8 +40,8 @@ pub(crate) async fn diagnose(state: State, Query(query): Query<DiagnoseQuery>) -
     Ok(Json(found))
 }
 
-/// Checks a service's tasks, addresses and ports. Returns the subject and the problem, if any, of
-/// each check.
+/// Checks a service's tasks, addresses and ports. Returns one pair per check: what was checked, and
+/// the problem that was found, if any.
 fn service_findings(tables: &Tables, service: &skep_api::Service) -> Vec<(String, Option<String>)> {
     let name = &service.spec.name;
     let mut findings = Vec::new();

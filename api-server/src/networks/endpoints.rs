@@ -15,8 +15,8 @@ use crate::{ApiError, State};
 /// A network that a standalone container can be connected to.
 pub(crate) enum AttachableNetwork {
     Local(Box<LocalNetwork>),
-    /// A swarm network. If this node does not know it, a manager checks later whether it exists and
-    /// is attachable.
+    /// A swarm network. If this node does not know the network, a manager checks later whether it
+    /// exists and is attachable.
     Swarm(NetworkRef),
 }
 

@@ -60,7 +60,8 @@ pub(super) async fn create(
     body: api::VolumeCreate,
     mut cluster: ClusterVolumeSpec,
 ) -> Result<api::Volume, ApiError> {
-    // Clients send these fields even if they are empty.
+    // Treat empty values as unset, because clients send fields such as `CapacityRange` even if they
+    // are empty.
     cluster.capacity_range = cluster.capacity_range.filter(|range| *range != Default::default());
     cluster.accessibility_requirements = cluster
         .accessibility_requirements

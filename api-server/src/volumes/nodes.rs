@@ -1,4 +1,5 @@
-//! The volumes of all nodes, for `skep volume ls` on a manager. Docker's clients do not use this.
+//! The volumes of all nodes, for `skep volume ls` on a manager. Docker's clients do not request
+//! this list.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,8 +12,8 @@ use skep_raft_store::Tables;
 use super::super::State;
 use crate::filters::Filters;
 
-/// Adds the node and the services that use it to each volume of this node, then appends the volumes
-/// of other nodes. Does nothing if this node is not a manager.
+/// Annotates each local volume with its node and the services that use the volume, then appends the
+/// volumes of other nodes. Does nothing if this node is not a manager.
 pub(super) async fn add(state: &State, filters: &Filters, volumes: &mut Vec<api::Volume>) {
     let (Ok(own), Ok(manager)) = (state.swarm.node().await, state.swarm.manager().await) else { return };
     let Ok(tables) = manager.read().await else { return };
@@ -23,7 +24,8 @@ pub(super) async fn add(state: &State, filters: &Filters, volumes: &mut Vec<api:
             volume.services = Some(services(&tables, node, &volume.name));
         }
     }
-    // Managers only know the names of volumes on other nodes, so other filters cannot match.
+    // Managers only know the names of volumes on other nodes, so filters such as `label` and
+    // `dangling` cannot match.
     if ["label", "dangling"].iter().any(|filter| filters.is_set(filter))
         || !filters.any("driver", |name| name == "local")
     {

@@ -59,7 +59,9 @@ pub(super) fn call(name: &str, arguments: &[Value]) -> anyhow::Result<Value> {
         ("eq", [first, others @ ..]) if !others.is_empty() => json!(others.contains(first)),
         ("ne", [one, other]) => json!(one != other),
         ("lt" | "le" | "gt" | "ge", [one, other]) => json!(compare(name, one, other)?),
-        _ if FUNCTIONS.contains(&name) => bail!("{name} does not take {} arguments of these kinds", arguments.len()),
+        _ if FUNCTIONS.contains(&name) => {
+            bail!("wrong number or types of arguments for {name} ({} given)", arguments.len())
+        }
         _ => bail!("{{{{{name}}}}} is not known: write a field such as .Name, or one of {}", FUNCTIONS.join(", ")),
     })
 }

@@ -17,7 +17,7 @@ pub(crate) struct InvariantChecker(Arc<Mutex<Observations>>);
 #[derive(Default)]
 struct Observations {
     violation: Option<String>,
-    /// Index of the newest state that was checked.
+    /// Raft log index of the newest cluster state that was checked.
     index: u64,
     states: BTreeMap<TaskId, TaskState>,
 }
@@ -37,7 +37,7 @@ impl InvariantChecker {
         self.observed().violation.clone()
     }
 
-    /// Checks each state of the cluster that a manager applies, until its store is closed.
+    /// Checks the invariants in each cluster state that a manager applies, until `store` is closed.
     pub(crate) async fn follow(self, store: Store) {
         let mut applied = store.applied();
         while applied.changed().await.is_ok() {
@@ -119,7 +119,9 @@ pub(crate) fn unmet_condition(tables: &Tables, running: &BTreeSet<TaskId>) -> Op
             });
             let (name, states) = (&service.spec.name, states.collect::<Vec<_>>().join(", "));
             let (image, update) = (&service.spec.task_template.container.image, &service.update_status);
-            return Some(format!("{replicas} tasks of service {name} ({image}) should run: {states}; {update:?}"));
+            return Some(format!(
+                "service {name} ({image}) should run {replicas} tasks, but has: {states}; update: {update:?}"
+            ));
         }
         expected.extend(tasks.iter().map(|task| task.id));
     }

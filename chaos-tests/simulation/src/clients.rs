@@ -25,7 +25,7 @@ const VALUE: &str = "value";
 const PAUSE_MILLIS_MAX: u64 = 300;
 const REPLICAS_MAX: u64 = 4;
 
-/// The running clients.
+/// The simulated clients that send requests to the managers during a run.
 pub(crate) struct Clients {
     running: JoinSet<()>,
     shared: Arc<ClientState>,
@@ -39,7 +39,7 @@ struct ClientState {
     history: Mutex<History>,
 }
 
-/// The operations of all clients on each register.
+/// The reads and writes of all clients on each register (a swarm config that holds one value).
 #[derive(Clone, Default)]
 pub(crate) struct History(BTreeMap<usize, Vec<Event>>);
 
@@ -68,7 +68,8 @@ impl History {
 }
 
 impl Clients {
-    /// Creates the services and registers, and starts the clients.
+    /// Creates the services and the registers (configs that hold one value), and starts the
+    /// clients.
     pub(crate) async fn start(cluster: &Arc<Cluster>, count: usize) -> Result<Self, String> {
         let (manager, _) = cluster.hosts[0].manager().ok_or("the first manager does not run")?;
         create_objects(&manager).await.map_err(|error| format!("cannot create the objects for the test: {error}"))?;
@@ -154,7 +155,7 @@ impl ClientState {
         }
     }
 
-    /// Reads a register, and sometimes replaces the value that was read.
+    /// Reads a register (a config that holds one value), and sometimes writes a new value to it.
     async fn access_register(&self, manager: &Manager, killed: &CancellationToken) {
         let register = rand::random_range(0..REGISTERS);
         let called = self.tick();
@@ -171,11 +172,11 @@ impl ClientState {
         let update = Command::UpdateConfig { id: config.id, version: config.meta.version, spec };
         match killed.run_until_cancelled(manager.execute(update)).await {
             Some(Ok(_)) => self.record(register, Event { operation, called, responded: Some(self.tick()) }),
-            // The response is missing. The change may be applied, now or later.
+            // The outcome of the write is unknown: it may take effect now, later or never.
             None | Some(Err(ControlError { reason: ControlErrorKind::Unknown, .. })) => {
                 self.record(register, Event { operation, called, responded: None });
             }
-            // Any other error means that nothing was changed. The recorded reads must confirm this.
+            // A definite rejection must leave the register unchanged, so the write is not recorded.
             Some(Err(error)) => tracing::debug!(register, to = called, ?error, "a change was rejected"),
         }
     }

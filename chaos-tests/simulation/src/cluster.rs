@@ -117,7 +117,10 @@ impl Cluster {
             }
             let objects: Vec<_> = tables.objects().map(|object| skep_api::encoding::encode(&object)).collect();
             if indexes.entry(tables.index).or_insert_with(|| objects.clone()) != &objects {
-                return Some(format!("manager {} has another state at entry {}", host.addr, tables.index));
+                return Some(format!(
+                    "the state of manager {} differs from the others at log index {}",
+                    host.addr, tables.index
+                ));
             }
         }
         None

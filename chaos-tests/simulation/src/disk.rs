@@ -31,7 +31,7 @@ struct DiskState {
     process: u64,
 }
 
-/// The information that is needed to undo a change.
+/// The data needed to undo an unsynced disk write in a simulated power cut.
 struct UndoRecord {
     table: String,
     key: Vec<u8>,
@@ -43,21 +43,20 @@ impl Disk {
         self.0.lock().expect("no thread panics while holding the lock")
     }
 
-    /// Returns the disk for a new process. Earlier ones can no longer use it.
+    /// Returns a disk handle for a new daemon process, and invalidates all earlier handles.
     pub(crate) fn open(&self) -> Arc<dyn skep_raft_store::Disk> {
         let process = self.close();
         Arc::new(DiskHandle { disk: self.clone(), process })
     }
 
-    /// Blocks the current process from using the disk, because it was killed.
+    /// Invalidates the current disk handle, so that a killed daemon can no longer use the disk.
     pub(crate) fn close(&self) -> u64 {
         let mut content = self.content();
         content.process += 1;
         content.process
     }
 
-    /// Simulates a power cut. A random number of the latest changes is lost, if they are not
-    /// durable.
+    /// Simulates a power cut by undoing a random number of the latest unsynced changes.
     pub(crate) fn cut_power(&self) {
         let mut content = self.content();
         let surviving = rand::random_range(0..=content.unsynced.len());
@@ -93,7 +92,7 @@ impl DiskState {
     }
 }
 
-/// The disk as one process uses it. All operations fail after the process was killed.
+/// One daemon process's handle to the disk. All operations fail after the process was killed.
 #[derive(Clone)]
 struct DiskHandle {
     disk: Disk,

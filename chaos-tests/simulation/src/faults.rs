@@ -8,7 +8,7 @@ use crate::cluster::Cluster;
 use crate::thread::move_wall_clock;
 
 const PAUSE_MILLIS_MAX: u64 = 1500;
-/// Possible delays of messages: from a local network to one across continents.
+/// Message delays to choose from, ranging from a LAN to an intercontinental link.
 const DELAYS_MILLIS: [u64; 3] = [1, 10, 100];
 const JUMP_SECONDS_MAX: u64 = 3600;
 

@@ -64,7 +64,7 @@ impl Host {
         self.tls.peer().role() == skep_api::NodeRole::Manager
     }
 
-    /// Returns the host's manager, if it is running. The token is cancelled when its process is
+    /// Returns the host's running manager, if any, and a token that is cancelled when the daemon is
     /// killed.
     pub(crate) fn manager(&self) -> Option<(Manager, CancellationToken)> {
         let daemon = self.daemon().clone()?;

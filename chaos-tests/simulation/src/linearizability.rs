@@ -1,5 +1,5 @@
-//! Checks whether the history of a register is linearizable: a single copy of it could have given
-//! the same responses.
+//! Checks whether the history of a register is linearizable, that is, whether an unreplicated
+//! register could have given the same responses.
 //!
 //! Each operation must take effect at one moment between its call and its response. The search
 //! tries the operations in every possible order (Wing and Gong), and caches the states that it has
@@ -7,7 +7,7 @@
 
 use std::collections::HashSet;
 
-/// An operation of a client on a register. All changes write different values.
+/// A client's read or write of a register. Every write uses a unique value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Operation {
     Read(u64),
@@ -33,7 +33,7 @@ pub(crate) fn is_linearizable(events: &[Event]) -> bool {
     let mut queue = vec![(vec![false; events.len()], 0)];
     while let Some((done, value)) = queue.pop() {
         let remaining = || events.iter().enumerate().filter(|&(at, _)| !done[at]);
-        // An operation that was called after the response to another one must follow it.
+        // Only operations called before the earliest remaining response can take effect next.
         let Some(first_response) = remaining().filter_map(|(_, event)| event.responded).min() else { return true };
         for (at, event) in remaining().filter(|(_, event)| event.called < first_response) {
             let after = match event.operation {
@@ -55,7 +55,7 @@ pub(crate) fn is_linearizable(events: &[Event]) -> bool {
 mod tests {
     use super::*;
 
-    /// Returns an operation with the times of its call and response. 0 means that there was no
+    /// Creates an event with the given call and response times. `responded` is 0 if there was no
     /// response.
     fn event(operation: Operation, called: u64, responded: u64) -> Event {
         Event { operation, called, responded: (responded > 0).then_some(responded) }
@@ -78,7 +78,7 @@ mod tests {
         // A change without a response may take effect late, or never.
         check(&[event(change(0, 1), 1, 0), event(read(0), 2, 3), event(read(1), 4, 5)], true);
         check(&[event(change(0, 1), 1, 0), event(change(0, 2), 2, 3), event(read(2), 4, 5)], true);
-        // Two changes of the same value cannot both succeed.
+        // Two writes that replace the same old value cannot both succeed.
         check(&[event(change(0, 1), 1, 4), event(change(0, 2), 2, 3)], false);
     }
 }

@@ -1,4 +1,4 @@
-//! Runs simulations of many seeds, or one with its log.
+//! Runs the simulation for many seeds, or for a single seed with log output.
 #![allow(clippy::print_stdout, reason = "the program prints its results")]
 
 use std::process::{Command, ExitCode};
@@ -29,7 +29,7 @@ fn main() -> ExitCode {
         return run_all(seed, count);
     }
     if !quiet {
-        // Openraft would log hundreds of thousands of lines.
+        // Limit Openraft to errors: at debug level, it logs hundreds of thousands of lines.
         let levels = Targets::new().with_default(tracing::Level::DEBUG).with_target("openraft", tracing::Level::ERROR);
         let lines = tracing_subscriber::fmt::layer().with_writer(std::io::stderr);
         tracing_subscriber::registry().with(lines.with_filter(levels)).init();

@@ -77,7 +77,8 @@ impl Network {
         links.partitions.get(&from) == links.partitions.get(&to)
     }
 
-    /// Waits until a message has arrived. Returns false if it was lost.
+    /// Simulates the transit time of a message between two hosts. Returns false if the message is
+    /// lost.
     async fn deliver(&self, from: SocketAddr, to: SocketAddr, limit: Duration) -> bool {
         let delay = self.links().delay_max.mul_f64(rand::random());
         if from != to && !delay.is_zero() {
@@ -94,7 +95,7 @@ impl Network {
     }
 }
 
-/// The network from the perspective of one process on a host.
+/// A handle through which one daemon process uses the simulated network.
 #[derive(Clone)]
 pub(crate) struct Endpoint {
     pub(crate) network: Network,

@@ -11,7 +11,7 @@ use std::ffi::{c_int, c_uint, c_void};
 use std::future::Future;
 use std::time::Duration;
 
-/// The state of a simulated thread.
+/// The simulated clocks and random number generator of a thread.
 #[derive(Clone, Copy)]
 struct ThreadState {
     random: u64,
@@ -39,7 +39,7 @@ const START_NANOS: i64 = 1_767_225_600_000_000_000;
 /// Number of reads after which the monotonic clock advances by 1 ms, so that busy loops with a
 /// deadline end.
 ///
-/// Fewer reads have no effect. Logging reads the clock, too, and must not change a run.
+/// Single reads do not advance the clock, because enabling logging must not change a run.
 const READS_MAX: u32 = 100_000;
 const STACK_LEN: usize = 8 << 20;
 
@@ -114,7 +114,7 @@ unsafe extern "C" fn clock_gettime(clock: libc::clockid_t, time: *mut libc::time
     let nanos = change(|simulated| {
         let nanos = i64::try_from(simulated.nanos).unwrap_or(i64::MAX);
         if clock == libc::CLOCK_REALTIME {
-            // Reads of the wall clock do not count, because logging must not change a run.
+            // Wall clock reads never advance time, so that log timestamps cannot change a run.
             return nanos + simulated.wall_offset_nanos;
         }
         simulated.reads += 1;

@@ -31,13 +31,13 @@ pub(crate) struct Worker {
     checks: InvariantChecker,
     managers: Vec<String>,
     reporter: Reporter,
-    runners: BTreeMap<TaskId, Runner>,
+    runners: BTreeMap<TaskId, TaskRunnerHandle>,
     /// Secrets that the manager sent to this node. `used` contains those that its tasks reference.
     secrets: BTreeSet<SecretId>,
     used: BTreeMap<TaskId, BTreeSet<SecretId>>,
 }
 
-struct Runner {
+struct TaskRunnerHandle {
     desired: watch::Sender<TaskState>,
     _running: AbortOnDropHandle<()>,
 }
@@ -75,8 +75,8 @@ impl Worker {
         testing::node(u128::from_be_bytes(self.endpoint.identity.node().to_bytes())).description
     }
 
-    /// Runs a session with the manager at `addr`. Returns the leader's address if this is another
-    /// manager.
+    /// Runs a session with the manager at `addr`. Returns the leader's address if the manager
+    /// redirects the worker.
     async fn session(&mut self, addr: &str) -> io::Result<Option<String>> {
         let connection = self.endpoint.open_session(addr).await?;
         let (mut from_manager, mut to_manager) = session::split::<_, ManagerMessage>(connection);
@@ -136,7 +136,7 @@ impl Worker {
         }
     }
 
-    /// Applies a message with assignments.
+    /// Updates the worker's tasks and secrets from an assignments message of the manager.
     fn apply(&mut self, part: Assignments) -> io::Result<()> {
         let tasks = part.tasks.iter().map(|bytes| encoding::decode(bytes)).collect::<Result<Vec<Task>, _>>();
         let tasks = tasks.map_err(io::Error::other)?;
@@ -190,7 +190,7 @@ impl Worker {
         let (desired, desired_receiver) = watch::channel(task.desired_state);
         let id = task.id;
         let running = run_task(task, self.containers.clone(), self.reporter.clone(), desired_receiver);
-        self.runners.insert(id, Runner { desired, _running: AbortOnDropHandle::new(tokio::spawn(running)) });
+        self.runners.insert(id, TaskRunnerHandle { desired, _running: AbortOnDropHandle::new(tokio::spawn(running)) });
     }
 }
 

@@ -33,9 +33,9 @@ const DISK: &str = "disk";
 const DISK_LEN: u64 = 8 << 20;
 
 #[derive(Clone)]
-struct TestDriver(Arc<Inner>);
+struct TestDriver(Arc<DriverConfig>);
 
-struct Inner {
+struct DriverConfig {
     dir: PathBuf,
     node: String,
     zone: Option<String>,
@@ -50,7 +50,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         return Err("csi-test-driver SOCKET DIRECTORY NODE [ZONE]".into());
     };
     let zone = zone.first().cloned();
-    let driver = TestDriver(Arc::new(Inner { dir: dir.into(), node: node.clone(), zone }));
+    let driver = TestDriver(Arc::new(DriverConfig { dir: dir.into(), node: node.clone(), zone }));
     fs::create_dir_all(&driver.0.dir)?;
     let socket = Path::new(socket);
     fs::create_dir_all(socket.parent().ok_or("the socket's path has no parent directory")?)?;

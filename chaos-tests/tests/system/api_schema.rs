@@ -1,12 +1,12 @@
 //! Validates the daemon's responses against the schema of the Engine API.
-//! [`Api`](skep_chaos_tests::Api) checks each response.
+//! [`ApiClient`](skep_chaos_tests::Api) checks each response.
 
 use serde_json::{Value, json};
-use skep_chaos_tests::{Api, LIMIT, SecurityFixture, TestCluster, require_root, wait_until};
+use skep_chaos_tests::{ApiClient, LIMIT, SecurityFixture, TestCluster, require_root, wait_until};
 
 /// Sends a GET request that must succeed. Returns the body of the response.
 #[track_caller]
-fn get(api: &mut Api, path: &str) -> Value {
+fn get(api: &mut ApiClient, path: &str) -> Value {
     let answer = api.get(path).unwrap();
     assert_eq!(answer.status, 200, "{path}: {answer:?}");
     answer.body
@@ -14,7 +14,7 @@ fn get(api: &mut Api, path: &str) -> Value {
 
 /// Sends a POST request that must succeed. Returns the id of the created object, if there is one.
 #[track_caller]
-fn post(api: &mut Api, path: &str, body: &Value) -> String {
+fn post(api: &mut ApiClient, path: &str, body: &Value) -> String {
     let answer = api.post(path, body).unwrap();
     assert!(matches!(answer.status, 200..=204), "{path}: {answer:?}");
     let id = ["Id", "ID", "Name"].iter().find_map(|key| answer.body[key].as_str());
@@ -72,7 +72,7 @@ fn engine_responses_match_the_schema() {
         (&1.into(), &1.into(), &container.into())
     );
     // By default, a container can use as much swap as memory. `MemorySwap` is the sum of both.
-    let swap = |api: &mut Api| get(api, "/containers/web/json")["HostConfig"]["MemorySwap"].as_i64().unwrap();
+    let swap = |api: &mut ApiClient| get(api, "/containers/web/json")["HostConfig"]["MemorySwap"].as_i64().unwrap();
     assert_eq!(swap(api), 128 << 20);
     post(api, "/containers/web/update", &json!({ "Memory": 32 << 20 }));
     assert_eq!(swap(api), 64 << 20);
@@ -185,8 +185,8 @@ fn swarm_responses_match_the_schema() {
     assert_eq!(api.delete("/services/web").unwrap().status, 200);
 }
 
-/// Tests filters, and the statuses of requests that the API's specification does not describe.
-/// Scripts and SDKs rely on what dockerd returns for them.
+/// Tests filters and status codes that the API specification leaves open. Scripts and SDKs rely on
+/// dockerd's behaviour in these cases.
 #[test]
 fn unusual_requests_get_the_same_status_as_from_dockerd() {
     require_root!();
@@ -196,14 +196,14 @@ fn unusual_requests_get_the_same_status_as_from_dockerd() {
     let api = &mut host.api();
     post(api, "/networks/create", &json!({ "Name": "proxy" }));
     post(api, "/volumes/create", &json!({ "Name": "proxy" }));
-    // Names are matched as regular expressions: this one is `^pr.xy$`.
+    // Name filters are regular expressions. The URL-encoded filter here is `^pr.xy$`.
     let filter = "filters=%7B%22name%22%3A%5B%22%5Epr.xy%24%22%5D%7D";
     assert_eq!(get(api, &format!("/networks?{filter}"))[0]["Name"], "proxy");
     assert_eq!(get(api, &format!("/volumes?{filter}"))["Volumes"][0]["Name"], "proxy");
     for (path, status) in [
         ("/containers/json?limit=&all=1&all=0", 200),
         ("/containers/json?limit=x", 400),
-        // The filters are `health=x`, `is-task=x` and `type=x`.
+        // The URL-encoded filters `health=x`, `is-task=x` and `type=x` have invalid values.
         ("/containers/json?filters=%7B%22health%22%3A%5B%22x%22%5D%7D", 400),
         ("/containers/json?filters=%7B%22is-task%22%3A%5B%22x%22%5D%7D", 400),
         ("/networks?filters=%7B%22type%22%3A%5B%22x%22%5D%7D", 400),

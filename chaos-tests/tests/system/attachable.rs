@@ -7,8 +7,7 @@ fn run(host: &Host, name: &str, args: &[&str]) {
     host.ok(&all);
 }
 
-/// Sends a request from `container` to the container `name`, which it finds by DNS. Returns the
-/// response.
+/// Sends a request from `container` to the DNS name `name`, and returns the response.
 #[track_caller]
 fn connect_by_name(host: &Host, container: &str, name: &str) -> String {
     let mut response = String::new();
@@ -48,7 +47,7 @@ fn containers_on_any_node_can_join_an_attachable_network() {
     run(second, "thief", &["--network", "open", "--network-alias", "web"]);
     let vip = third.look_up("app", "web");
     assert!(vip.len() == 1 && !vip.contains(second.look_up("db", "thief").first().unwrap()), "{vip:?}");
-    // Invalid attachments are rejected with their reason.
+    // Invalid network attachments are rejected with an error that explains the problem.
     for (host, args, want) in [
         (second, ["--network", "closed"].as_slice(), "not manually attachable"),
         (manager, &["--network", "closed"], "not manually attachable"),
@@ -59,7 +58,7 @@ fn containers_on_any_node_can_join_an_attachable_network() {
     ] {
         let stderr = host.fails(&[&["run", "-d", "--name", "odd"], args, &["skep/whoami"]].concat());
         assert!(stderr.contains(want), "{args:?}: {stderr}");
-        // Like Docker, the daemon may create the container before connecting it fails.
+        // Clean up: as in Docker, a failed network attachment may leave a created container.
         drop(host.run(&["rm", "-f", "odd"]));
     }
 

@@ -73,8 +73,7 @@ async fn manager_calls(channel: ManagerChannel) -> Vec<(&'static str, Result<(),
     ]
 }
 
-/// Opens a session with an invalid first message. Returns the error with which the manager closes
-/// it.
+/// Opens a worker session with an invalid first message, and returns the manager's error.
 async fn rejected_session(identity: Option<NodeIdentity>) -> Status {
     let response = first_response(identity, worker_message::Kind::Heartbeat(Heartbeat {})).await;
     response.expect_err("the manager closes the session")
@@ -164,7 +163,8 @@ fn managers_only_accept_calls_from_nodes_with_the_required_role() {
     assert_eq!(refused.unwrap_err().code(), Code::NotFound);
 }
 
-/// Opens a bulk connection to a node. Returns whether the node accepts the peer `identity`.
+/// Opens a connection for bulk data transfers to a node. Returns whether the node accepts the
+/// certificate of `identity`.
 async fn is_accepted_for_bulk(identity: NodeIdentity, host: &str) -> bool {
     let tls = TlsIdentity::new(identity).unwrap().client_config(&[b"skep-bulk/1"]).unwrap();
     let mut endpoint = quinn::Endpoint::client(SocketAddr::from(([0, 0, 0, 0], 0))).unwrap();

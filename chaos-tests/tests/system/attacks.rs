@@ -107,7 +107,7 @@ fn no_file_descriptors_leak_into_containers() {
             assert!(!ran.stdout.contains(SECRET), "{run:?}: {ran:?}");
         }
     }
-    // Descriptor 3 belongs to `ls` itself.
+    // File descriptor 3 is not a leak: `ls` opens it to read the directory.
     for run in [&["run", "--rm", "busybox"][..], &["exec", "box"]] {
         let list = host.ok(&[run, &["ls", "/proc/self/fd"]].concat());
         assert_eq!(list.split_whitespace().collect::<Vec<_>>(), ["0", "1", "2", "3"], "{run:?}");
@@ -116,7 +116,7 @@ fn no_file_descriptors_leak_into_containers() {
 }
 
 /// CVE-2021-30465 and CVE-2024-45310: a container replaces a mount point with a symbolic link while
-/// another one starts.
+/// a second container starts.
 #[test]
 fn mounts_stay_in_the_container_if_a_link_replaces_the_mount_point() {
     require_root!();
@@ -194,10 +194,10 @@ fn requests_with_an_ambiguous_length_are_rejected() {
     let send = |request: &str| {
         let mut stream = UnixStream::connect(socket.trim_start_matches("unix://")).unwrap();
         stream.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
-        // The server may close the connection before it has received everything.
+        // Ignore write errors: the server may close the connection before the request ends.
         let _ = stream.write_all(request.as_bytes());
         let mut response = Vec::new();
-        // A timeout is fine, too: the server may keep the connection open.
+        // Ignore read timeouts, because the server may keep the connection open.
         let _ = stream.read_to_end(&mut response);
         String::from_utf8_lossy(&response).into_owned()
     };
@@ -243,7 +243,7 @@ fn internal_networks_send_no_dns_queries_to_other_hosts() {
         drop(host.run(&run));
     };
     query("internal", "leaked.example.com");
-    // A query from another network must arrive. This shows that the capture works.
+    // As a control, a DNS query from a non-internal network must be captured.
     query("open", "allowed.example.com");
     wait_until("the query from the other network arrives", LIMIT, || {
         let text = fs::read_to_string(&log).unwrap_or_default();
@@ -494,12 +494,12 @@ fn apparmor_restricts_containers_with_extra_capabilities() {
     let sys_admin = ["--cap-add", "SYS_ADMIN"];
     assert!(run(&[&sys_admin[..], &["--security-opt", "apparmor=unconfined"]].concat(), &mount).success);
     assert!(!run(&sys_admin, &mount).success);
-    // This option removes the masked and read-only paths in `/proc`. AppArmor must still protect
-    // them.
+    // `systempaths=unconfined` exposes the masked and read-only paths in `/proc`. AppArmor must
+    // still protect these paths.
     let files = ["--security-opt", "systempaths=unconfined"];
     let write = |to: &str| run(&files, &["busybox", "sh", "-c", &format!("echo 1 > {to}")]).success;
     assert!(!write("/proc/sys/vm/drop_caches") && !write("/proc/sysrq-trigger") && write("/proc/self/oom_score_adj"));
-    // Signals, execs and `inspect` work in a container with a profile.
+    // Signals, execs and `inspect` work in a container with an AppArmor profile.
     host.ok(&["run", "-d", "--name", "box", "busybox", "sh", "-c", "trap 'exit 7' TERM; while :; do sleep 1; done"]);
     assert_eq!(host.ok(&["inspect", "--format", "{{.AppArmorProfile}}", "box"]).trim(), "skep-default");
     assert_eq!(host.ok(&[&["exec", "box"], &label[1..]].concat()).trim(), "skep-default (enforce)");
@@ -508,7 +508,7 @@ fn apparmor_restricts_containers_with_extra_capabilities() {
     host.ok(&["kill", "--signal", "TERM", "box"]);
     assert_eq!(host.ok(&["wait", "box"]).trim(), "7");
     assert!(host.ok(&["info", "--format", "{{json .SecurityOptions}}"]).contains("name=apparmor"));
-    // Users can choose their own profile, which must be loaded.
+    // Users can choose a custom AppArmor profile if it is loaded into the kernel.
     let profile = host.dir().join("profile");
     let text = "profile skep-test flags=(attach_disconnected) { file, network, capability, deny /tmp/** w, }\n";
     fs::write(&profile, text).unwrap();
@@ -520,7 +520,7 @@ fn apparmor_restricts_containers_with_extra_capabilities() {
     let ran = run(&own, &["busybox", "sh", "-c", "cat /proc/self/attr/current; echo 1 > /tmp/x"]);
     assert!(host.exec("apparmor_parser", &["-R", &profile]).success);
     assert!(ran.stdout.starts_with("skep-test (enforce)") && ran.stderr.contains("denied"), "{ran:?}");
-    // The daemon loads its profile again if it was removed.
+    // The daemon reloads the default AppArmor profile if the profile was unloaded.
     assert!(host.exec("sh", &["-c", "echo 'profile skep-default {}' | apparmor_parser -R"]).success);
     assert_eq!(run(&[], &label).stdout.trim(), "skep-default (enforce)");
 }

@@ -39,8 +39,8 @@ fn bridge_networks_resolve_names_and_are_isolated() {
     ok(&["network", "disconnect", "back", "client"]);
     assert!(!reaches("client", "db") && reaches("client", "renamed"));
 
-    // A port that is published on one address is not available on others. An internal network has
-    // no default route.
+    // A port that is published on one host address is closed on the other addresses. An internal
+    // network has no default route.
     ok(&[
         "run",
         "-d",

@@ -172,7 +172,7 @@ fn failed_builds_report_the_cause_and_clean_up() {
     fixture.fails(&["build", "."], "pass: not found");
     fixture.fails(&["build", "--target", "nosuch", "."], "nosuch");
     fixture.fails(&["build", "--output", "type=registry", "."], "tag is needed");
-    // If the client disconnects, the step's container is removed, even if it prints nothing.
+    // If the client disconnects, the daemon removes the container of a step, even a silent step.
     fixture.write("Dockerfile", "FROM busybox\nRUN echo begun; sleep 1000\n");
     let client = fixture.client(&["build", "."]).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
     let client = KillOnDrop(client);
@@ -203,7 +203,7 @@ fn build_flags_select_contexts_cache_network_and_output() {
 
 fn check_named_contexts_replace_stages_and_images(fixture: &BuildFixture) {
     fixture.write("lib/part", "part");
-    // The first stage is not built, because a directory replaces it.
+    // The first stage is not built, because a named build context replaces it.
     fixture
         .write("Dockerfile", "FROM busybox AS lib\nRUN false\nFROM busybox\nCOPY --from=lib part /\nCMD cat /part\n");
     fixture.docker(&["build", "--build-context", "lib=lib", "-t", "replaced", "."]);
@@ -415,8 +415,7 @@ fn provenance_survives_push_pull_save_and_load() {
     let base = statement["predicate"]["materials"][0]["uri"].as_str().unwrap();
     assert!(base.starts_with("pkg:docker/busybox@latest?platform=linux%2F"), "{base}");
     assert_eq!(attestations(first_host, "&type=https://spdx.dev/Document"), serde_json::json!([]));
-    // In the registry, the attestation is stored as BuildKit does it, with a reference to the
-    // image's manifest.
+    // As with BuildKit, the pushed attestation contains a reference to the image's manifest.
     let index = second_host.exec(
         "curl",
         &[
@@ -480,7 +479,7 @@ fn steps_reach_the_client_s_ssh_agent() {
     };
     run("ssh-keygen", &["-q", "-t", "ed25519", "-N", "", "-C", "a key", "-f", "key"]);
     run("ssh-add", &["-q", "key"]);
-    // The build needs `ssh-add` to query the agent, and the libraries of that program.
+    // The build needs `ssh-add` and its shared libraries to query the SSH agent.
     let libraries = run("ldd", &["/usr/bin/ssh-add"]);
     for path in libraries.split_whitespace().filter(|word| word.starts_with('/')).chain(["/usr/bin/ssh-add"]) {
         let inside = fixture.context.join(path.trim_start_matches('/'));

@@ -229,7 +229,7 @@ fn git_repositories_can_be_build_contexts() {
 /// Dockerfiles that must build as they do with BuildKit, each with a part of the expected error
 /// message. An empty message means that the build must succeed.
 const BUILDKIT_CASES: &[(&str, &str)] = &[
-    // Arguments: the name of the target, defaults that are not used, and inherited arguments.
+    // Cases for `ARG`: the built-in `TARGETSTAGE`, unused defaults, and inheritance.
     ("FROM busybox AS base\nARG TARGETSTAGE\nRUN test $TARGETSTAGE = last\nFROM base AS last", ""),
     ("FROM busybox\nARG GIVEN=${MISSING:?unneeded}\nRUN test $GIVEN = yes", ""),
     ("FROM busybox\nARG OTHER=${MISSING:?needed}", "MISSING: needed"),
@@ -316,7 +316,7 @@ fn owners_modes_and_dates_are_kept() {
     assert!(!other.success && other.stderr.contains("digest mismatch"), "{}", other.stderr);
 }
 
-/// Copies only the package lists of a source tree, as many Dockerfiles do before they install
+/// Tests copying only the package lists of a source tree, as many Dockerfiles do before installing
 /// dependencies.
 #[test]
 fn copy_supports_parents_exclude_and_chmod() {
@@ -364,7 +364,7 @@ RUN --mount=type=secret,id=pass,mode=0440 --mount=type=secret,id=word,env=WORD -
     stat -c %a /run/secrets/pass > /told && cat /run/secrets/pass >> /told && echo $WORD >> /told
 "#;
 
-/// Tests that steps can use their mounts, and that the image does not contain them.
+/// Checks that `RUN` steps can use their mounts, and that mounted files stay out of the image.
 fn check_mounts(flags: &[&str]) {
     let cluster = TestCluster::new(1);
     let host = cluster.host(1);
@@ -443,8 +443,8 @@ fn cache_mounts_are_initialized_from_their_source() {
     assert!(steps.contains("|1 WHO=bees /bin/sh -c cp /cache/one"), "{steps}");
 }
 
-/// One step mounts the same locked cache twice, and two concurrent stages lock two caches in
-/// opposite order. There must be no deadlock.
+/// A Dockerfile that provokes deadlocks: one step mounts the same locked cache twice, and two
+/// concurrent stages lock two caches in opposite order.
 const LOCKED_CACHES: &str = r#"
 FROM busybox AS one
 RUN --mount=type=cache,id=x,target=/x,sharing=locked --mount=type=cache,id=y,target=/y,sharing=locked \
@@ -468,8 +468,8 @@ fn locked_cache_mounts_do_not_deadlock() {
     assert!(ran.success, "{ran:?}");
 }
 
-/// Tests the largest number of layers that Docker allows, although the kernel limits the length of
-/// mount options.
+/// Tests an image with Docker's maximum number of layers. The paths of all layers must fit into the
+/// kernel's size limit for mount options.
 #[test]
 fn an_image_can_have_125_layers() {
     require_root!();

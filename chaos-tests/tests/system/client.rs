@@ -243,7 +243,7 @@ fn make_certificates(dir: &Path, addr: &str) {
     }
 }
 
-/// Tests that `skep` and `docker` can import contexts that the other one exported.
+/// Checks that `skep` and `docker` can import each other's exported contexts.
 fn check_exported_contexts(skep: &impl Fn(&[&str]) -> CommandOutput, (host, config_dir): (&Host, &str), address: &str) {
     let file = |name: &str| host.dir().join(name).display().to_string();
     let (exported, exported_by_docker) = (file("hive.tar"), file("docker.tar"));
@@ -339,7 +339,7 @@ fn client_connects_to_remote_daemons_by_tls_ssh_and_context() {
     assert_eq!(skep(&["context", "show"]).stdout, "default\n");
 }
 
-/// Starts an SSH server on host 1 with `skep` in its path, and gives host 2 a key for it.
+/// Starts an SSH server on host 1 with `skep` in `PATH`, and gives host 2 a key to log in.
 ///
 /// The server is dropbear, because its package does not start a system service.
 fn serve_ssh(cluster: &TestCluster) {
@@ -401,7 +401,7 @@ fn audit_reports_insecure_settings_of_a_host() {
 /// Commands and flags of `docker` 28 that `skep` does not have. They belong to unsupported features
 /// or other operating systems, or are experimental.
 const UNSUPPORTED: &[(&str, &[&str])] = &[
-    // The daemon does not support these features either.
+    // Commands for features that the Skep daemon does not implement.
     ("checkpoint", &[]),
     ("plugin", &[]),
     ("manifest", &[]),

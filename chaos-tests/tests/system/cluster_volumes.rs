@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use serde_json::Value;
 use skep_chaos_tests::{Host, LIMIT, TestCluster, require_root, wait_until};
 
-/// A swarm with the storage driver on each host.
+/// A swarm with the CSI test driver running on each host.
 struct VolumeCluster {
     cluster: TestCluster,
     storage: PathBuf,
@@ -67,7 +67,7 @@ impl VolumeCluster {
         });
     }
 
-    /// Waits until a task of the service is pending for this reason.
+    /// Waits until a task of the service is pending with the given reason.
     #[track_caller]
     fn await_pending_reason(&self, service: &str, reason: &str) {
         wait_until("the pending task reports the reason", LIMIT, || {
@@ -100,7 +100,7 @@ const ANYWHERE: &str = "node.hostname!=nowhere";
 const DATA: &str = "type=cluster,src=data,dst=/data";
 const SLEEP: [&str; 2] = ["sleep", "1000"];
 
-/// Appends the host's name to a file on the volume, then keeps running.
+/// A script that appends the hostname to a file on the volume and then keeps running.
 const APPEND_HOSTNAME: &str = "cat /etc/hostname >> /data/log; exec sleep 1000";
 
 #[test]
@@ -123,7 +123,7 @@ fn volume_moves_with_its_task_and_is_only_attached_there() {
     swarm.await_pending_reason("other", "volume data is in use by another task");
     manager.docker(&["service", "rm", "other"]);
 
-    // Killing the daemon does not affect its tasks. The next daemon recognizes the mounted volume.
+    // Tasks survive a killed daemon, and the restarted daemon recognizes the mounted volume.
     let running = second.running();
     second.kill_daemon();
     second.start_daemon();
@@ -407,7 +407,8 @@ fn driver_errors_are_reported_and_retried() {
     swarm.await_pending_reason("waiting", "there is no cluster volume full");
     manager.ok(&["service", "rm", "waiting"]);
 
-    // A volume can need a secret and a zone. A service can use any volume of a group.
+    // A cluster volume can require a secret and a topology zone. A service can mount any volume of
+    // a volume group.
     let secret = manager.dir().join("key");
     std::fs::write(&secret, "sesame").unwrap();
     manager.ok(&["secret", "create", "key", secret.to_str().unwrap()]);

@@ -65,7 +65,7 @@ fn connections_of_killed_clients_are_closed_even_if_the_container_is_silent() {
     let host = cluster.host(1);
     let (code, _, stderr) = docker(&cluster, &["run", "-d", "--name", "web", "skep/whoami"]);
     assert_eq!(code, 0, "{stderr}");
-    // The client runs outside of the host's namespaces, so `ss` lists its connections here.
+    // The client runs outside the simulated host, so run `ss` in this test's own namespaces.
     let socket = host.socket();
     let path = socket.trim_start_matches("unix://");
     let list = || String::from_utf8(Command::new("ss").arg("-xH").output().unwrap().stdout).unwrap();
@@ -416,8 +416,7 @@ fn exit_code_and_output(output: &std::process::Output) -> (i32, String, String) 
 /// Runs the `docker` client. Returns its exit code, output and errors.
 pub(crate) fn docker(cluster: &TestCluster, args: &[&str]) -> (i32, String, String) {
     let mut client = Command::new("docker");
-    // Use the classic builder. Without this variable, the client may print a warning about
-    // BuildKit.
+    // Select the classic builder explicitly, or the client may print a warning about BuildKit.
     client.env("DOCKER_BUILDKIT", "0").arg("-H").arg(cluster.host(1).socket()).args(args);
     exit_code_and_output(&client.output().unwrap())
 }

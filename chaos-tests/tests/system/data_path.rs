@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use skep_chaos_tests::{Host, TestCluster, has_aes_instructions, require_root, skip, wait_until, within_network_of};
 
-/// Returns the PID of a container on a host. `task` is the beginning of its name.
+/// Returns the PID of the host's container whose name starts with `task`.
 fn pid_of(host: &Host, task: &str) -> u32 {
     let found = host.running().into_iter().find(|(name, _)| name.starts_with(task));
     u32::try_from(found.unwrap_or_else(|| panic!("{task} is not on {}", host.name())).1).unwrap()
@@ -210,8 +210,8 @@ fn kernel_has_wireguard(host: &Host) -> bool {
     created && host.exec("ip", &["link", "del", "probe"]).success
 }
 
-/// Waits until packets from `host` to all `others` use the kernel's WireGuard, or until none of
-/// them do.
+/// Waits until kernel WireGuard carries the packets from `host` to all `others` (if `want` is true)
+/// or to none of these hosts (if false).
 fn await_kernel_wireguard(host: &Host, others: &[&Host], want: bool) {
     let path = if want { "the kernel's WireGuard" } else { "the data path" };
     wait_until(&format!("packets pass through {path}"), Duration::from_secs(30), || {
@@ -310,8 +310,8 @@ fn kernel_wireguard_is_used_if_both_hosts_support_it() {
 /// The result of [`missing_replies`] if no packet was lost.
 const NO_LOSSES: &[Duration] = &[];
 
-/// Daemon flags that disable the kernel's WireGuard, which would bypass the data path and the fast
-/// path.
+/// Daemon flags that disable kernel WireGuard, so that packets use the userspace data path or the
+/// eBPF fast path.
 const USERSPACE_DATA_PATH: [&str; 2] = ["--data-path", "userspace"];
 
 /// Creates a swarm with one manager that does not use the kernel's WireGuard.
@@ -357,7 +357,8 @@ fn await_no_open_connections(host: &Host) {
     });
 }
 
-/// Returns whether the hosts' kernel supports the fast path. Prints a message if it does not.
+/// Returns whether the kernel supports forwarding overlay packets with eBPF. Prints a message if
+/// not.
 fn has_fast_path(host: &Host) -> bool {
     let diagnosis = host.ok(&["network", "diagnose"]);
     let has = diagnosis.contains("packets of known flows take the fast path");
@@ -399,7 +400,7 @@ fn traffic_between_nodes_uses_the_fast_path_while_daemons_run() {
                 (counts.iter().all(|&count| count < 60), format!("{counts:?}"))
             });
         }
-        // Interface statistics in the container include packets on the fast path.
+        // The container's interface statistics include packets forwarded by the eBPF fast path.
         let links = second.inside(name, &["cat", "/proc/net/dev"]);
         let received = links.lines().find_map(|line| line.trim().strip_prefix("eth0:")).unwrap_or_default();
         let received: u64 = received.split_whitespace().next().map_or(0, |bytes| bytes.parse().unwrap());
@@ -453,7 +454,7 @@ impl Flow {
     }
 
     /// Sends a datagram to the server from `source_ip` and the client's port. Returns the result of
-    /// receiving it.
+    /// the server's receive call.
     fn send_forged(&self, source_ip: IpAddr) -> std::io::Result<usize> {
         let source = SocketAddr::new(source_ip, self.client.local_addr().unwrap().port());
         UdpSocket::bind(source).unwrap().send_to(b"forged", self.to)?;
@@ -560,7 +561,7 @@ fn one_client_port_can_connect_to_both_addresses_of_a_task() {
     first.await_replicas("b", "1/1");
     let virtual_address = first.look_up("a.", "b").pop_first().unwrap();
     let own = addresses_of(second, "b")[0].to_string();
-    // Connect to both addresses from the same port, and use the connections alternately.
+    // Connect to the VIP and to the task's address from one source port, then use both in turn.
     let client = pid_of(first, "a");
     let mut streams: Vec<TcpStream> = [virtual_address, own]
         .iter()
@@ -577,7 +578,7 @@ fn one_client_port_can_connect_to_both_addresses_of_a_task() {
     }
 }
 
-/// Opens a connection from a port that other connections may use, too.
+/// Connects to `to` from the local `port`, which several connections can share.
 fn connect_from(port: u16, to: &str) -> TcpStream {
     use nix::sys::socket::{AddressFamily, SockFlag, SockType, SockaddrIn, bind, connect, setsockopt, socket, sockopt};
     let socket = socket(AddressFamily::Inet, SockType::Stream, SockFlag::SOCK_CLOEXEC, None).unwrap();

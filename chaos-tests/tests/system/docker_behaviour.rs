@@ -30,7 +30,7 @@ fn links_make_containers_available_under_an_alias() {
     host.docker(&["run", "-d", "--name", "app", "--link", "db", "busybox", "sleep", "600"]);
     assert_eq!(host.docker(&["inspect", "-f", "{{.HostConfig.Links}}", "app"]).trim(), "[/db:/app/db]");
     assert!(host.docker(&["ps", "--format", "{{.Names}}", "--no-trunc"]).contains("app/db"));
-    // The link follows a container whose address has changed.
+    // A `--link` entry is updated when the address of the linked container changes.
     host.docker(&["stop", "-t", "0", "db"]);
     let first = ["run", "-d", "--name", "first", "busybox", "sleep", "600"];
     host.docker(&first);
@@ -157,7 +157,7 @@ fn mounts_have_the_requested_content_and_options() {
     );
     let part = ["--mount", "type=volume,src=data,dst=/p,volume-subpath=a/b", "busybox", "cat", "/p/f"];
     assert_eq!(run(host, &part).trim(), "part");
-    // The subpath can also be a file.
+    // A volume subpath can be a file as well as a directory.
     let file =
         ["--mount", "type=volume,src=data,dst=/etc/passwd,volume-subpath=a/b/f", "busybox", "cat", "/etc/passwd"];
     assert_eq!(run(host, &file).trim(), "part");
@@ -177,8 +177,8 @@ fn mounts_have_the_requested_content_and_options() {
     std::fs::write(&resolv, "nameserver 10.1.1.1\n").unwrap();
     let own = format!("{}:/etc/resolv.conf", resolv.display());
     assert_eq!(run(host, &["-v", &own, "busybox", "cat", "/etc/resolv.conf"]).trim(), "nameserver 10.1.1.1");
-    // A container that mounts the daemon's data directory must not keep the mounts in it busy. This
-    // needs the propagation `rslave`.
+    // A bind mount of the daemon's data directory needs `rslave` propagation. Otherwise the
+    // container would keep the daemon's mounts busy.
     let root = format!("{}:/data", host.data().display());
     host.docker(&["create", "--name", "nosy", "-v", &root, "--tmpfs", "/t", "-v", "data:/d:ro", "busybox", "true"]);
     let mounts = "{{range .Mounts}}{{.Destination}} {{.Mode}} {{.Propagation}};{{end}}";
@@ -230,8 +230,8 @@ fn copied_files_are_those_that_the_container_sees() {
     assert_eq!(std::fs::read_to_string(copied.join("l/f")).unwrap(), "1\n");
     host.docker(&["cp", "source:/d/.", &into("new")]);
     assert_eq!(std::fs::read_to_string(copied.join("new/f")).unwrap(), "1\n");
-    // The target of a link is reported as a path in the container. A file may replace a directory
-    // unless the client forbids it.
+    // The archive API reports symlink targets as paths in the container. An uploaded file may
+    // replace a directory unless the client forbids replacing.
     let socket = host.dir().join("skep.sock").display().to_string();
     let script = format!(
         "curl -sI --unix-socket {socket} 'http://d/containers/source/archive?path=/l' | tr -d '\\r' |
@@ -361,7 +361,7 @@ fn events_include_all_actions_on_containers_and_services() {
         events(&["--filter", "image=busybox"]).contains("container start"),
         "filtering by image includes events of its containers"
     );
-    // The events of the swarm are included, in chronological order.
+    // The event stream also includes swarm events, in chronological order.
     host.docker(&["swarm", "init", "--advertise-addr", host.addr()]);
     host.docker(&["network", "create", "-d", "overlay", "tide"]);
     host.docker(&["run", "--rm", "--name", "late", "busybox", "true"]);

@@ -1,4 +1,5 @@
-//! Tests operations of one daemon that interact with restarts, links, caches and filters.
+//! Tests edge cases on a single daemon, such as killed containers staying stopped, links in
+//! `/etc/hosts`, the history of cached build steps, and prune filters.
 
 use std::fs;
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -28,11 +29,11 @@ fn killed_container_does_not_start_again() {
     require_root!();
     let cluster = start_host();
     let host = cluster.host(1);
-    // The first run exits immediately, and the second one keeps running.
+    // The container exits immediately on its first start, and keeps running after the restart.
     let script = "[ -e /exited ] && exec sleep 1000; touch /exited";
     for attempt in 0..10 {
         host.ok(&["run", "-d", "--name", "box", "--restart", "always", "busybox", "sh", "-c", script]);
-        // The signal arrives in different phases of the automatic restart.
+        // Vary the delay, so that the signal hits different phases of the automatic restart.
         std::thread::sleep(Duration::from_millis(70 + attempt * 15));
         host.ok(&["kill", "box"]);
         // `rm` waits for a start in progress, and fails if the container runs afterwards.

@@ -79,8 +79,8 @@ fn check_confinement(host: &Host, options: &[&str]) {
     host.ok(&["rm", "-f", "box"]);
 }
 
-/// Tests that execs keep running when the daemon is killed, and that the next daemon reports their
-/// exit codes.
+/// Tests that execs survive a killed daemon, and that the restarted daemon reports their exit
+/// codes.
 #[test]
 fn execs_survive_the_daemon_and_their_exit_codes_are_reported() {
     require_root!();

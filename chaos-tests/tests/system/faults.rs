@@ -151,8 +151,8 @@ fn manager_reports_a_full_disk_and_recovers_once_there_is_space() {
     assert_eq!(cluster.running(), before);
 }
 
-/// Tests a manager whose link is ten times slower than the cluster's writes. It falls behind, but
-/// must not delay the others.
+/// Tests a manager whose link carries only a tenth of the cluster's write rate. This manager falls
+/// behind, but must not delay the other managers.
 #[test]
 fn manager_with_a_slow_link_delays_no_other() {
     const CONFIGS: usize = 16;
@@ -204,7 +204,7 @@ fn longer_heartbeat_keeps_distant_managers_stable() {
     other.await_replicas("web", "5/5");
 }
 
-/// Tests that an older version neither misinterprets nor changes files of a newer one.
+/// Tests that the daemon neither misinterprets nor changes files written by a newer Skep version.
 #[test]
 fn data_directory_of_a_newer_version_is_rejected() {
     require_root!();
@@ -376,8 +376,8 @@ fn cluster_is_recovered_from_a_single_surviving_manager() {
 
 fn check_returning_managers_join_the_recovered_swarm(cluster: &TestCluster) {
     let [first, second, third] = [1, 2, 3].map(|number| cluster.host(number));
-    // Two managers of the old cluster return while the recovered one is disconnected. They have a
-    // majority, so there are two clusters. Neither may overwrite the other.
+    // Two old managers return while the recovered manager is disconnected. The two form a quorum of
+    // the old cluster, so two clusters exist. Neither may overwrite the other's state.
     first.disconnect();
     let sessions = |host: &Host| host.log().matches("opened a session with the leader").count();
     let before = [second, third].map(sessions);

@@ -66,8 +66,8 @@ fn container_traffic_passes_other_firewalls() {
         works(&format!("traffic passes {name}, started before the daemon"));
         run(host, take_down);
     }
-    // The node reports a firewall that it cannot configure. Adding a table makes the daemon check
-    // the firewalls again.
+    // The node must report a firewall that it cannot configure. Adding an nftables table triggers
+    // the daemon's firewall check.
     run(host, "iptables -P FORWARD DROP; mount --bind /bin/false $(readlink -f /usr/sbin/iptables-nft)");
     run(host, "nft add table inet changed");
     let problem = || host.ok(&["node", "inspect", "n1"]);

@@ -23,7 +23,7 @@ fn dev_null_link_in_an_image_does_not_unmask_proc_files() {
         symlink("/proc/sys/kernel/core_pattern", root.join("dev/null")).unwrap();
     };
     host.import("hostile", &[], link);
-    // The link can also be in a volume that is filled from the image.
+    // Also try the attack with the `/dev/null` symlink in a volume that is filled from the image.
     for flags in [&[][..], &["-v", "devices:/dev"]] {
         let write = "for file in /proc/kcore /proc/keys /proc/timer_list /dev/null /proc/sys/kernel/core_pattern; do \
                      echo '|/evil' > $file; cat $file | head -c 100; done";
@@ -271,8 +271,7 @@ fn image_of_layer(layer: &[u8]) -> Vec<u8> {
     archive.into_inner().unwrap()
 }
 
-/// CVE-2024-23653: a build step gets additional privileges. It must not mount files of the host
-/// either.
+/// CVE-2024-23653: a build step gains privileges. Also tests that steps cannot mount host files.
 #[test]
 fn build_steps_cannot_mount_host_files_or_gain_privileges() {
     require_root!();
@@ -305,7 +304,7 @@ fn build_steps_cannot_mount_host_files_or_gain_privileges() {
         let ran = build(&step, link);
         assert!(!format!("{ran:?}").contains(SECRET), "{source}: {ran:?}");
     }
-    // The id of a cache is not used as a path.
+    // The builder must not use the id of a cache mount as a path, which would allow traversal.
     let ran = build(&format!("RUN --mount=type=cache,id={up},target=/c touch /c/made"), None);
     assert!(ran.success, "{ran:?}");
     let ran = build("RUN grep -h CapEff /proc/self/status; ! mount -t tmpfs x /tmp", None);

@@ -1,4 +1,4 @@
-//! Tests images that are in no registry: other nodes fetch them from the nodes that have them.
+//! Tests that nodes fetch an image from other nodes if the image is in no registry.
 
 use std::fmt::Write as _;
 use std::time::{Duration, Instant};
@@ -83,7 +83,7 @@ fn image_outlives_the_node_that_built_it() {
         let list = other.run(&["node", "ls"]);
         (list.success && list.stdout.contains("Leader") && list.stdout.contains("Down"), format!("{list:?}"))
     });
-    // The new task's node has never had the image.
+    // Move the task to a node that has never had the image.
     let constraints = ["--constraint-rm", "node.hostname==n2", "--constraint-add", "node.hostname==n4"];
     other.ok(&[&["service", "update", "-d"], &constraints[..], &["shop"]].concat());
     wait_until("the task runs on the last node", LIMIT, || {

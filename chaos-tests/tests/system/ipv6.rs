@@ -51,8 +51,8 @@ fn containers_get_ipv6_from_their_network() {
         [&json!("fd60::50"), &json!(64), &json!("fd60::1")]
     );
 
-    // Other hosts can use published ports by IPv6, and the container sees their addresses. They
-    // cannot connect to the container's own address.
+    // Other hosts can use published ports over IPv6, and the container sees the client's address.
+    // Direct connections to the container's address are blocked.
     let answer = other.curl("http://[fd77::1]:8080/");
     assert!(answer.contains("fd77::2"), "{answer:?}");
     assert!(other.exec("ip", &["-6", "route", "add", "fd60::/64", "via", "fd77::1"]).success);
@@ -83,7 +83,7 @@ fn containers_get_ipv6_from_their_network() {
     let refused = host.fails(&["network", "create", "-d", "bridge", "--subnet", "fd61::/64", "invalid"]);
     assert!(refused.contains("--ipv6"), "{refused}");
 
-    // Everything still works after the daemon was killed.
+    // IPv6 networking keeps working after the daemon is killed.
     host.kill_daemon();
     host.start_daemon();
     assert!(other.curl("http://[fd77::1]:8080/").contains("fd77::2"));
@@ -274,7 +274,7 @@ fn ports_are_published_by_ipv6_and_tasks_see_the_client_s_address() {
             (answer.contains(&format!("RemoteAddr: [fd77::{from}]:")), format!("{url} from n{from}: {answer}"))
         });
     }
-    // Processes on the node itself can use the port, too. On `::1`, they are refused immediately.
+    // The node itself can use the published port, except on `::1`, which refuses connections.
     assert!(cluster.host(1).curl("http://[fd77::1]:8080/").contains("Hostname:"));
     let start = std::time::Instant::now();
     assert_eq!(cluster.host(1).curl("http://[::1]:8080/"), "");
@@ -439,7 +439,7 @@ fn gateway_modes_decide_how_other_hosts_reach_containers() {
         "http://[fd77::1]:8000/".to_owned(),
         "http://[fd77::1]:8070/".to_owned(),
         "http://10.70.2.2:8000/".to_owned(),
-        // This port is not published.
+        // Port 22 of the container is not published, so it must be unreachable.
         "http://10.70.1.3:8000/".replace(".3:8000", ".3:22"),
     ] {
         assert_eq!(other.curl(&closed), "", "{closed}");

@@ -30,8 +30,8 @@ fn output_is_stored_in_rotated_files() {
     host.import_busybox();
     let driver = |name: &str| host.ok(&["inspect", "-f", "{{.HostConfig.LogConfig.Type}}", name]).trim().to_owned();
 
-    // The `local` driver writes short records and compresses closed files. All of them are read in
-    // order. Lines that were written to both streams at the same time may be in any order.
+    // The `local` driver compresses rotated files, and `logs` must read all files in order. Only
+    // lines written to stdout and stderr at the same time may be reordered.
     let count = "i=0; while [ $i -lt 3000 ]; do echo line $i; i=$((i+1)); done; sleep 1; echo end >&2";
     host.ok(&["run", "--name", "local", "busybox", "sh", "-c", count]);
     assert_eq!(driver("local"), "local");
@@ -157,7 +157,7 @@ fn syslog_by_tls_requires_a_trusted_server_certificate() {
         let received = std::fs::read_to_string(&received).unwrap_or_default();
         (ran.success && received.contains(" - in secret\n"), format!("{ran:?} {received}"))
     });
-    // Each message starts with its length.
+    // Over TLS, each syslog message is prefixed with its length.
     let text = std::fs::read_to_string(&received).unwrap();
     let line = text.lines().find(|line| line.ends_with("in secret")).unwrap();
     let (len, message) = line.split_once(' ').unwrap();
@@ -197,7 +197,7 @@ fn output_is_sent_to_graylog_and_fluentd() {
     let listener = host.within_network(|| TcpListener::bind("127.0.0.1:0").unwrap());
     let address = format!("--log-opt=fluentd-address={}", listener.local_addr().unwrap());
     let server = std::thread::spawn(move || {
-        // The first connection only checks whether the server is available.
+        // Skip the first connection, with which the log driver only probes the server.
         let mut client = listener.incoming().flatten().nth(1).unwrap();
         let mut buffer = [0; 4096];
         let len = client.read(&mut buffer).unwrap();
@@ -336,7 +336,7 @@ fn output_is_sent_to_amazon_cloudwatch() {
     assert!(reason.contains("log driver awslogs") && reason.contains("no such group"), "{reason}");
     let options = ["--name=chatty", "--log-opt=tag={{.Name}}", "--log-opt=awslogs-create-group=true"];
     host.ok(&[&run[..], &options, &["busybox", "seq", "1", "1000"]].concat());
-    // All lines have been sent when the container has exited.
+    // The log driver sends all lines before the container's exit is reported.
     let requests = requests.lock().unwrap();
     let puts = requests.iter().filter(|(head, _)| head.contains("x-amz-target: Logs_20140328.PutLogEvents\r\n"));
     let puts: Vec<_> = puts.map(|(head, body)| (head, serde_json::from_str::<Value>(body).unwrap())).collect();
@@ -354,7 +354,7 @@ fn output_is_sent_to_google_cloud_logging() {
     require_root!();
     let cluster = TestCluster::new(1);
     let host = cluster.host(1);
-    // The same server issues access tokens and returns the metadata of the virtual machine.
+    // One fake server acts as logging API, token endpoint and VM metadata service.
     let (address, requests) = start_cloud_server(host, |head, _| match head.split(' ').nth(1).unwrap() {
         "/token" => {
             ("200 OK", json!({ "access_token": "pass", "expires_in": 3600, "token_type": "Bearer" }).to_string())

@@ -44,8 +44,7 @@ fn macvlan_containers_are_reachable_in_the_host_s_network() {
     assert_eq!(host.ok(&["exec", "more", "ping", "-c1", "-W2", "10.77.0.2"]).matches(" 0% packet loss").count(), 1);
     let network = host.ok(&["network", "inspect", "-f", "{{.Driver}} {{.Options.parent}}", "lan"]);
     assert_eq!(network.trim(), "macvlan eth0");
-    // The container stays connected without the daemon. It can be disconnected, and connected
-    // again.
+    // The container stays connected while the daemon is down, and can later be reconnected.
     host.kill_daemon();
     host.start_daemon();
     assert!(responds(other, "10.77.0.50"));

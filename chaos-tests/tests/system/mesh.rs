@@ -48,7 +48,7 @@ fn every_node_serves_a_published_port_and_preserves_the_client_address() {
         .filter_map(|answer| answer.lines().next().map(str::to_owned))
         .collect();
     assert_eq!(answers.len(), 2, "{answers:?}");
-    // Processes on the node itself can use any of its addresses.
+    // Processes on a node can reach the published port at any address of that node.
     for url in ["http://127.0.0.1:8080/".to_owned(), format!("http://{}:8080/", manager.addr())] {
         assert!(manager.curl(&url).contains("Hostname:"), "{url}");
     }
@@ -141,8 +141,8 @@ fn service_reaches_its_host() {
     }
 }
 
-/// Responds to UDP datagrams in the network of a container, with the sender's address. Stops after
-/// 5 s without any.
+/// Starts a UDP server in a container's network that replies with the sender's address. The server
+/// stops after 5 idle seconds.
 fn echo(pid: u32, port: u16) -> std::thread::JoinHandle<()> {
     let socket = within_network_of(pid, || UdpSocket::bind(("0.0.0.0", port)).unwrap());
     socket.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
@@ -294,8 +294,8 @@ fn incrementally_updated_rules_equal_rebuilt_rules() {
     // Record which programs change the rules. The daemon should make all changes itself, without
     // running `nft`.
     //
-    // The option `-I` has no effect, except that the process is killed with the cluster because its
-    // arguments contain the host's directory.
+    // `-I` only puts the host's directory into the monitor's command line, so that the cluster's
+    // cleanup finds and kills the process.
     let (dir, monitor) = (host.dir().display(), host.dir().join("generations"));
     let line = format!("exec nsenter --net={dir}/run/overlay/netns nft -I {dir} monitor > {}", monitor.display());
     host.spawn("sh", &["-c", &line]);

@@ -76,9 +76,9 @@ fn services_connect_by_name_and_networks_are_isolated() {
 }
 
 /// A `wrk` process that continuously sends HTTP requests to a port of the first host.
-struct Load(std::process::Child);
+struct HttpLoadGenerator(std::process::Child);
 
-impl Load {
+impl HttpLoadGenerator {
     fn start(cluster: &TestCluster, from: usize, port: u16, keep_alive: bool) -> Self {
         let url = format!("http://{}:{port}/", cluster.host(1).addr());
         let pid = cluster.host(from).holder_pid().to_string();
@@ -128,7 +128,7 @@ fn requests_succeed_during_updates_scaling_and_drains() {
     ]);
     manager.await_replicas("web", "4/4");
     for keep_alive in [false, true] {
-        let load = Load::start(&cluster, 3, 8080, keep_alive);
+        let load = HttpLoadGenerator::start(&cluster, 3, 8080, keep_alive);
         for (order, value) in [("stop-first", "1"), ("start-first", "2")] {
             let env = format!("ROUND={keep_alive}{value}");
             manager.ok(&["service", "update", "-d", "--update-order", order, "--env", &env, "web"]);
@@ -173,14 +173,14 @@ fn traffic_flows_without_daemons_and_damaged_networks_are_repaired() {
     let responds = || cluster.host(3).curl(&url).contains("RemoteAddr: 10.77.0.3:");
     wait_until("the published port responds", LIMIT, || (responds(), String::new()));
 
-    // Kill the daemons under load. After their restart, they keep the existing rules.
+    // Kill the daemons under load. The restarted daemons must keep the existing nftables rules.
     let table = |host: &Host| {
         let overlay = format!("--net={}", host.dir().join("run/overlay/netns").display());
         let rules = host.exec("nsenter", &[&overlay, "nft", "-a", "-t", "list", "table", "ip", "skep"]).stdout;
         rules.lines().next().unwrap_or_default().to_owned()
     };
     let tables: Vec<_> = cluster.hosts().map(table).collect();
-    let load = Load::start(&cluster, 3, 8080, true);
+    let load = HttpLoadGenerator::start(&cluster, 3, 8080, true);
     wait_until("requests succeed under load", LIMIT, || (responds(), String::new()));
     cluster.hosts().for_each(Host::kill_daemon);
     for _ in 0..20 {
@@ -198,7 +198,7 @@ fn traffic_flows_without_daemons_and_damaged_networks_are_repaired() {
 
     assert_nothing_repaired(&cluster);
 
-    // Change a rule while the daemon is not running.
+    // Change an nftables rule while the daemon is not running.
     let overlay = format!("--net={}", second.dir().join("run/overlay/netns").display());
     second.kill_daemon();
     let ran = second.exec("nsenter", &[&overlay, "nft", "insert", "rule", "ip", "skep", "reach", "drop"]);
@@ -206,7 +206,7 @@ fn traffic_flows_without_daemons_and_damaged_networks_are_repaired() {
     second.start_daemon();
     wait_until("the restarted daemon repairs its rules", LIMIT, || (responds(), second.log()));
 
-    // Damage the rules and the data path while the daemon is running.
+    // Damage the nftables rules and the data path process while the daemon is running.
     let data_path = format!("datapath {}/", second.dir().display());
     for (case, command) in [
         ("repair after deleting the rules", vec!["nsenter", &overlay, "nft", "delete", "table", "ip", "skep"]),
@@ -225,8 +225,8 @@ fn traffic_flows_without_daemons_and_damaged_networks_are_repaired() {
     }
 }
 
-/// Checks that no node has repaired its networks. A repair would mean that it has mistaken its
-/// own changes for changes by another program.
+/// Checks that no daemon has repaired its network configuration. A repair would mean that a daemon
+/// mistook its own changes for those of another program.
 fn assert_nothing_repaired(cluster: &TestCluster) {
     for host in cluster.hosts() {
         assert!(!host.log().contains("repairing the overlay networks"), "{}", host.log());
@@ -431,7 +431,7 @@ fn service_gets_the_virtual_ip_it_requests() {
         assert_eq!(host.look_up("b", name), [address.to_owned()].into());
         assert!(host.inside("b", &["curl", "-s", "-m", "3", &format!("http://{address}:8000/")]).contains("Hostname"));
     }
-    // Updates keep the address unless they set another one.
+    // A service keeps its fixed VIP unless an update sets a different address.
     host.ok(&["service", "update", "--force", "a"]);
     assert_eq!(host.look_up("b", "a"), ["10.50.0.77".to_owned()].into());
     host.ok(&["service", "update", "--network-rm", "wide", "--network-add", "name=wide,ip=10.50.0.79", "a"]);
@@ -472,7 +472,7 @@ fn network_can_be_recreated_right_after_its_removal() {
             ["service", "create", "-d", "--name", "web", "--replicas", "8", "--network", "open", "skep/whoami"];
         host.ok(&create);
         host.await_replicas("web", "8/8");
-        // The kernel needs some time to clean up the nine network namespaces.
+        // The kernel frees the removed tasks' network namespaces asynchronously.
         host.ok(&["service", "rm", "web"]);
         wait_until("the network can be removed", LIMIT, || {
             let ran = host.run(&["network", "rm", "open"]);
@@ -482,8 +482,7 @@ fn network_can_be_recreated_right_after_its_removal() {
     assert!(!host.log().contains("cannot configure the overlay networks"), "{}", host.log());
 }
 
-/// Tests that nodes learn the new address of a peer from the managers, even if they have never
-/// received a packet from it.
+/// Tests that nodes learn a peer's new address from the managers, without any packet from the peer.
 #[test]
 fn node_is_reachable_after_its_address_changed() {
     require_root!();

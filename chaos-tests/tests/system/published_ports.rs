@@ -195,8 +195,8 @@ fn ports_used_by_other_programs_cannot_be_published() {
     assert!(!is_free(host, 7000), "other programs cannot bind a published port");
     host.ok(&["rm", "-f", "web"]);
 
-    // With `--userland-proxy=false`, no process listens on published ports, including existing
-    // ones. The daemon still detects conflicts with other programs.
+    // With `--userland-proxy=false`, no process listens on published ports, even for existing
+    // containers. The daemon still detects port conflicts with other programs.
     host.ok(&["run", "-d", "--name", "before", "-p", "7003:8000", "skep/whoami"]);
     assert!(proxy_pid(host).is_some());
     host.kill_daemon();
@@ -220,8 +220,8 @@ const REROUTE_LOOPBACK: &str = "ip addr flush dev lo; ip route flush table local
 
 /// Tests that other hosts and containers cannot reach ports on the host's loopback interface.
 ///
-/// They try to route packets to 127.0.0.1, and to the address through which the host forwards ports
-/// to overlay networks.
+/// The attackers route packets to 127.0.0.1, and to the address through which the host forwards
+/// ports to overlay networks.
 #[test]
 fn loopback_ports_are_unreachable_through_crafted_routes() {
     require_root!();

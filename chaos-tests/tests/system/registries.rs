@@ -364,7 +364,7 @@ fn check_multi_platform_image(host: &Host, name: &dyn Fn(&str) -> String, dir: &
     assert_eq!((listed.as_str(), platforms(&name("2")).as_str()), ("2\n", "arm arm64"));
     let tree = host.docker(&["image", "ls", "--tree", &name("2")]);
     assert!(tree.contains("linux/arm64") && tree.contains("linux/arm/v7"), "{tree}");
-    // Pushing and saving include all variants.
+    // Pushing and saving an image include all its platform variants.
     host.docker(&["push", &name("2")]);
     let saved = dir.join("both").display().to_string();
     host.docker(&["save", "-o", &saved, &name("2")]);
@@ -385,7 +385,7 @@ fn check_multi_platform_image(host: &Host, name: &dyn Fn(&str) -> String, dir: &
         }
         assert_eq!(platforms(&name("2")), "arm arm64", "from {from}");
     }
-    // Removing one variant keeps the other. Moving the tag to another image replaces both.
+    // Removing one platform variant keeps the other variant. Retagging replaces both variants.
     host.docker(&["image", "rm", "--platform", "linux/arm64", &name("2")]);
     assert_eq!(platforms(&name("2")), "arm");
     host.docker(&["tag", &name("z"), &name("2")]);

@@ -6,7 +6,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use serde_json::json;
-use skep_chaos_tests::{Api, Host, LIMIT, TestCluster, has_docker, require_root, wait_until};
+use skep_chaos_tests::{ApiClient, Host, LIMIT, TestCluster, has_docker, require_root, wait_until};
 
 #[test]
 fn reload_applies_settings_and_emits_an_event() {
@@ -62,7 +62,7 @@ fn api_supports_socket_activation() {
     let mut output = [0; 64];
     let len = manager.recv(&mut output).unwrap();
     assert_eq!(std::str::from_utf8(&output[..len]).unwrap().trim_end(), "READY=1");
-    assert_eq!(Api::connect(&path).unwrap().get("/_ping").unwrap().status, 200);
+    assert_eq!(ApiClient::connect(&path).unwrap().get("/_ping").unwrap().status, 200);
 }
 
 /// Tests that a network can be removed as soon as the processes of its containers have exited.
@@ -85,7 +85,7 @@ fn network_can_be_removed_as_soon_as_its_containers_exit() {
         host.docker(&["rm", "-f", "box"]);
     }
     let duration = "{{.Actor.Attributes.execDuration}}";
-    // The client rounds the time down to whole seconds.
+    // Add one second, because the client rounds `--until` down to whole seconds.
     let until = (SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() + 1).to_string();
     let ends = ["events", "--since", "1h", "--until", &until, "--filter", "event=die", "--format", duration];
     let durations = host.docker(&ends);
@@ -128,7 +128,7 @@ fn created_containers_behave_as_in_docker_for_each_api_version() {
     let Some(cluster) = TestCluster::with_docker_and_busybox() else { return };
     let host = cluster.host(1);
     let mut api = host.api();
-    // The working directory of a created container already exists.
+    // `create` already creates the working directory, before the container starts.
     host.docker(&["create", "--name", "waiting", "-w", "/home/of/it", "busybox", "sleep", "600"]);
     host.docker(&["cp", "waiting:/home/of/it", &host.dir().join("it").display().to_string()]);
     assert!(host.dir().join("it").is_dir());
@@ -216,8 +216,8 @@ fn check_cgroup_parent_cannot_escape(host: &Host) {
     let _ = std::fs::remove_dir("/sys/fs/cgroup/skep-climbed");
 }
 
-/// Checks `--network container:NAME`. The named container may be created later, and may itself use
-/// the network of a third one.
+/// Checks `--network container:NAME`. The named container may be created later, and may itself
+/// share the network of a third container.
 fn check_shared_network_namespaces(host: &Host) {
     host.docker(&["create", "--name", "third", "--net", "container:second", "busybox", "cat", "/etc/hosts"]);
     assert!(host.docker_fails(&["start", "-a", "third"]).contains("No such container: second"));
@@ -238,8 +238,7 @@ fn check_network_inspect(host: &Host) {
     let output =
         host.docker(&["network", "inspect", "-f", "{{.Attachable}} {{.IPAM.Options}} {{json .IPAM.Config}}", "net"]);
     assert!(output.starts_with("true map[a:b] ") && output.contains("fd71:0:0a::/64"), "{output}");
-    // The container's IPv6 address is shown in canonical form, although the subnet was not given in
-    // it.
+    // The container's IPv6 address is shown in canonical form, even for a non-canonical subnet.
     host.docker(&["run", "-d", "--name", "in", "--network", "net", "busybox", "sleep", "600"]);
     let address = host.docker(&["inspect", "-f", "{{.NetworkSettings.Networks.net.GlobalIPv6Address}}", "in"]);
     assert_eq!(address.trim(), "fd71:0:a::2");

@@ -46,7 +46,7 @@ fn check_runtime(host: &Host, runtime: &str, flags: &[&str]) {
     host.ok(&["unpause", "box"]);
     host.ok(&["update", "--memory", "96m", "box"]);
 
-    // The container keeps running without the daemon. The next daemon can still control it.
+    // The container survives a killed daemon, and the restarted daemon can control it.
     host.kill_daemon();
     host.start_daemon_with(flags);
     assert_eq!(host.ok(&["exec", "box", "id", "-u"]), "1000\n");
@@ -133,7 +133,7 @@ fn systemd_creates_the_cgroups_if_configured() {
         // A reload of systemd must not reset the limits.
         assert!(host.exec("systemctl", &["daemon-reload"]).success);
         assert_eq!(read(), "100663296 50000 100000 77 0 ", "{runtime}");
-        // Crun creates another cgroup below that of systemd, and sets the limits there.
+        // crun sets the limits in a child cgroup, so the systemd unit does not show them.
         let has_limit = |limit: &str| runtime == "crun" || property_of("MemoryMax") == limit;
         assert!(has_limit("100663296"), "{runtime}: {}", property_of("MemoryMax"));
         assert!(
@@ -185,7 +185,7 @@ fn disk_bandwidth_of_containers_is_limited() {
     let device = format!("{}:{} ", fields[0], fields[1]);
     let initial = limits();
     assert!(initial.contains(&device) && initial.contains("1048576"), "{initial}");
-    // Raise the limit and then remove it while the container is running.
+    // Raise and then remove the disk I/O limit while the container is running.
     let update = |devices: Value| {
         let changed = host.api().post("/containers/slow/update", &json!({ "BlkioDeviceWriteBps": devices })).unwrap();
         assert_eq!(changed.status, 200, "{changed:?}");

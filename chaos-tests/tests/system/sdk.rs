@@ -1,6 +1,6 @@
 //! Tests unmodified clients: the Rust SDK bollard, Docker's SDK for Python, and Debian's Compose.
 //!
-//! Bollard has a type for each response of the Engine API, so it fails if one does not match.
+//! Bollard parses each Engine API response into a Rust type, so it detects malformed responses.
 
 use std::collections::HashMap;
 
@@ -279,7 +279,7 @@ fn docker_s_sdk_for_python_works() {
     }
     host.start_daemon();
     host.import_busybox();
-    // Use Debian's Python, as another one may come first in the path.
+    // Use Debian's Python explicitly, because `PATH` may lead to a different installation.
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/system/sdk.py");
     let ran = host.exec("/usr/bin/python3", &[script, &host.socket(), host.addr()]);
     assert!(ran.success, "{}\n{}\n{}", ran.stdout, ran.stderr, host.log());
@@ -318,8 +318,7 @@ fn bollard_builds_images_with_buildkit() {
         assert!(traces.iter().flat_map(|trace| &trace.statuses).any(|status| status.id == step), "{output:?}");
         let error = build("second", "FROM busybox\nRUN exit 3\n").await.unwrap_err().to_string();
         assert!(error.contains("exit code: 3"), "{error}");
-        // Like buildx, this driver uses gRPC. Unlike buildx, it leaves the whole build to the
-        // daemon.
+        // Bollard's `Moby` driver uses gRPC like buildx, but leaves the whole build to the daemon.
         let context = archive("Dockerfile", "FROM base\nCMD cat /word\n").into();
         let base = NamedContext { path: "docker-image://first:1".into() };
         let frontend = ImageBuildFrontendOptions::builder().named_context("base", base).build();

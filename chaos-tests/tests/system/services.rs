@@ -481,7 +481,7 @@ fn tasks_reserve_named_and_counted_generic_resources() {
         host.run(&["inspect", "-f", "{{json .Config.Env}}", id.trim()]).stdout
     };
     assert!(env_of(second, "one").contains(r#""DOCKER_RESOURCE_CARD=c""#), "{}", env_of(second, "one"));
-    // All resources are reserved. The next task waits until some are released.
+    // Once all generic resources are reserved, a new task waits until resources are released.
     create("two", "1", &["card=1", "slot=5"]);
     wait_until("the task waits for resources", LIMIT, || {
         let tasks = first.ok(&["service", "ps", "--no-trunc", "two"]);

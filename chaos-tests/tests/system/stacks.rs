@@ -5,8 +5,7 @@ use std::collections::BTreeMap;
 use serde_json::{Value, json};
 use skep_chaos_tests::{Host, TestCluster, has_docker, require_root};
 
-/// A Compose file with nearly all keys that swarm services support. Keys with two forms appear in
-/// both.
+/// A Compose file with nearly all keys that swarm services support, in both short and long syntax.
 const FULL_STACK: &str = r#"
 version: "3.13"
 x-usual: &usual
@@ -134,7 +133,7 @@ fn specs_of(host: &Host, stack: &str) -> BTreeMap<String, Value> {
                 _ => (object["ID"].take(), object["Spec"].take()),
             };
             if let Some(spec) = spec.as_object_mut() {
-                // Docker ignores `depends_on`.
+                // Leave `DependsOn` out of the comparison, because Docker ignores `depends_on`.
                 spec.remove("DependsOn");
             }
             if let Some(container) = spec["TaskTemplate"]["ContainerSpec"].as_object_mut() {

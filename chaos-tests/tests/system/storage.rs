@@ -68,8 +68,7 @@ fn driver_of(host: &Host, container: &str) -> String {
     host.ok(&["inspect", "-f", "{{.GraphDriver.Name}}", container]).trim().to_owned()
 }
 
-/// Tests that containers see the same files with `driver` as with overlay2. Both use the same
-/// images.
+/// Checks that containers of the same image see the same files with `driver` as with overlay2.
 fn compare(host: &Host, driver: &str) {
     let by_driver = ["--storage-driver", driver];
     host.start_daemon_with(&by_driver);
@@ -78,7 +77,7 @@ fn compare(host: &Host, driver: &str) {
     assert_eq!(entries(host, "containers"), 0, "no container is left");
     host.ok(&["run", "-d", "--name", "before", "committed", "sleep", "1000"]);
     assert_eq!(driver_of(host, "before"), driver);
-    // Each driver can use layers that the other one has created. A container keeps its driver.
+    // Storage drivers can use each other's layers. A container keeps its original driver.
     host.stop_daemon();
     host.start_daemon_with(&["--storage-driver", "overlay2"]);
     let list = |image: &str| host.ok(&["run", "--rm", image, "sh", "-c", LIST]);
@@ -128,7 +127,7 @@ fn btrfs_driver_gives_the_same_files_as_overlay2() {
         return;
     }
     compare(host, "btrfs");
-    // Removing the last image also removes its snapshots.
+    // Removing the last image also removes the btrfs snapshots of its layers.
     host.start_daemon_with(&["--storage-driver", "btrfs"]);
     host.ok(&["run", "--rm", "busybox", "true"]);
     assert!(entries(host, "image/trees") > 0);

@@ -124,7 +124,7 @@ fn containers_keep_running_when_daemons_crash_and_restart() {
     cluster.host(1).await_replicas("web", "6/6");
     assert_eq!(before, cluster.running(), "the same processes are still running");
 
-    // If a container exits while the daemon is down, the next daemon reports it.
+    // If a container exits while the daemon is down, the restarted daemon reports the exit.
     let (name, pid) = cluster.host(1).running().first().cloned().unwrap();
     cluster.host(1).kill_daemon();
     assert!(Command::new("kill").args(["-9", &pid.to_string()]).status().unwrap().success());
@@ -141,7 +141,7 @@ fn restarted_leader_creates_no_duplicate_tasks() {
     require_root!();
     let cluster = TestCluster::swarm(1, 1);
     let host = cluster.host(1);
-    // These tasks stay pending, so they only exist in the store.
+    // No node matches the constraint, so the tasks stay pending and start no containers.
     let nowhere = ["--constraint", "node.labels.nowhere==1"];
     host.ok(
         &[&["service", "create", "-d", "--name", "many", "--replicas", "0"], &nowhere[..], &["skep/whoami"]].concat()
@@ -241,7 +241,7 @@ fn invalid_and_rotated_join_tokens_are_rejected() {
     let refused = second.fails(&["swarm", "join", "--token", "SWMTKN-1-abc-def", &target]);
     assert!(refused.contains("invalid join token"), "{refused}");
 
-    // This token has the right CA but a wrong secret.
+    // Build a join token with the right CA digest but a wrong secret.
     let (head, _) = token.rsplit_once('-').unwrap();
     let forged = format!("{head}-{}", "0".repeat(25));
     let refused = second.fails(&["swarm", "join", "--token", &forged, &target]);
@@ -423,8 +423,8 @@ fn restarted_managers_of_a_locked_swarm_wait_for_its_key() {
     (1..=3).for_each(|manager| await_keys(cluster.host(manager), true));
     await_keys(cluster.host(4), false);
 
-    // Restart a manager. Its containers keep running, but it does not respond to cluster commands
-    // without the key.
+    // A restarted manager keeps its containers running, but serves no cluster commands until it
+    // gets the unlock key.
     let second = cluster.host(2);
     let before = second.running();
     restart(second);
@@ -475,8 +475,7 @@ fn restarted_managers_of_a_locked_swarm_wait_for_its_key() {
     // A locked manager can leave the swarm. This deletes its keys.
     second.ok(&["swarm", "leave", "--force"]);
     assert_eq!((state_of(second).as_str(), second.running().len()), ("inactive", 0));
-    // Workers do not need the key. After autolock has been disabled, managers do not need it
-    // either.
+    // Workers never need the unlock key. Managers only need it while autolock is enabled.
     first.ok(&["node", "demote", "n2"]);
     wait_until("the node that left can be removed", LIMIT, || {
         let ran = first.run(&["node", "rm", "--force", "n2"]);
@@ -490,8 +489,8 @@ fn restarted_managers_of_a_locked_swarm_wait_for_its_key() {
     assert_eq!(state_of(first), "active");
 }
 
-/// Tests that other nodes know a reachable address of the leader, although its own worker connects
-/// locally.
+/// Tests that other nodes learn a reachable address of the leader, although the leader's own agent
+/// uses a local connection.
 #[test]
 fn tasks_on_the_leader_are_placed_by_its_address_and_show_their_logs() {
     require_root!();

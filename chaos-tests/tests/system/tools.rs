@@ -38,7 +38,7 @@ fn traefik_finds_the_addresses_of_services_and_tasks() {
     let front = networks.as_array().unwrap().iter().find(|network| network["Name"] == "front").unwrap();
     let service = &get(host, "/services")[0];
     assert_eq!(service["Spec"]["Labels"]["traefik.enable"], "true");
-    // Traefik ignores the virtual addresses of services without this mode.
+    // Traefik only uses a service's virtual IPs if the endpoint mode is `vip`.
     assert_eq!(service["Spec"]["EndpointSpec"]["Mode"], "vip");
     let virtual_ip = &service["Endpoint"]["VirtualIPs"][0];
     assert_eq!(virtual_ip["NetworkID"], front["Id"]);

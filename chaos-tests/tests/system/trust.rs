@@ -64,8 +64,8 @@ fn root_ca_rotation_completes_once_every_node_has_a_new_certificate() {
     let tasks: Vec<_> = (1..=3).flat_map(|number| cluster.host(number).running()).collect();
     let (before, token) = (roots(members()), token_of(first, "worker"));
 
-    // The rotation waits for a node that is down, and the command shows its name. The other nodes
-    // already get new certificates.
+    // The CA rotation waits for a node that is down, and `swarm ca` names that node. The other
+    // nodes already get new certificates.
     worker.kill_daemon();
     wait_until("the worker counts as down", LIMIT, || {
         let list = first.ok(&["node", "ls", "--format", "{{.Hostname}} {{.Status}}"]);
@@ -108,7 +108,7 @@ fn root_ca_rotation_completes_once_every_node_has_a_new_certificate() {
     await_root(&cluster);
     assert!(roots(cluster.hosts()).is_disjoint(&before));
 
-    // Join tokens contain the fingerprint of the root, so old ones are invalid.
+    // Join tokens contain the root CA's fingerprint, so the rotation invalidates old tokens.
     late.ok(&["swarm", "leave"]);
     let refused = join(late, &token);
     assert!(refused.stderr.contains("does not match fingerprint"), "{refused:?}");
@@ -227,7 +227,7 @@ fn swarm_is_created_and_recovered_with_the_requested_settings() {
         assert_eq!(host.ok(&["inspect", "-f", "{{.HostConfig.LogConfig.Type}}", id.trim()]).trim(), driver);
     }
 
-    // A recovery applies the given settings and keeps the others.
+    // Recovery with `ForceNewCluster` applies the given settings and keeps all other settings.
     assert_eq!(init(true, json!({"EncryptionConfig": {"AutoLockManagers": true}})).status, 200);
     assert!(host.ok(&["swarm", "unlock-key", "-q"]).starts_with("SWMKEY-1-"));
     let spec = &swarm_of(host)["Spec"];

@@ -72,11 +72,10 @@ fn uninstall_removes_everything_but_the_data() {
         });
         assert!(bound.join("ended").exists(), "the container should be stopped with SIGTERM");
         assert_eq!(std::fs::read_to_string(host.data().join("volumes/kept/_data/file")).unwrap(), "kept\n");
-        // Running the command again is harmless.
+        // A second `skep uninstall` also succeeds.
         assert!(uninstall(host, &[]).success);
 
-        // Data is not deleted while something is mounted in it, such as a separate disk for a
-        // volume.
+        // The data directory is not deleted while it contains a mount, such as a volume's disk.
         let disk = host.data().join("volumes/kept").display().to_string();
         assert!(host.exec("mount", &["--bind", bound.to_str().unwrap(), &disk]).success);
         let refused = uninstall(host, &["--delete-data"]);

@@ -90,8 +90,7 @@ fn container_root_has_no_privileges_on_the_host() {
     host.start_daemon_with(&REMAPPED);
     assert_eq!(inside("id -u").stdout, "0\n");
     assert_eq!(owner_of(host, "web"), 165_536);
-    // If the daemon restarts without the flag, existing containers keep their user namespace. New
-    // ones do not get one.
+    // After a restart without `--userns-remap`, only existing containers have a user namespace.
     host.kill_daemon();
     host.start_daemon();
     assert_eq!(inside("id -u").stdout, "0\n");
@@ -102,8 +101,8 @@ fn container_root_has_no_privileges_on_the_host() {
     host.ok(&["rm", "-f", "web", "plain"]);
 }
 
-/// Tests that files on disk have unmapped owners. Images, volumes, copies and commits are then the
-/// same for all containers.
+/// Tests that file owners on disk are not remapped, so that images, volumes, copies and commits are
+/// the same with and without user namespaces.
 #[test]
 fn file_owners_are_the_same_in_all_containers() {
     require_root!();

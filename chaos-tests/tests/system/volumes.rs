@@ -1,6 +1,6 @@
 //! Tests volumes, bind mounts and image mounts.
 
-use skep_chaos_tests::{Api, Host, LIMIT, TestCluster, require_root, skip, wait_until};
+use skep_chaos_tests::{ApiClient, Host, LIMIT, TestCluster, require_root, skip, wait_until};
 
 /// Builds an image that is based on busybox.
 fn build(host: &Host, name: &str, lines: &str) {
@@ -141,7 +141,7 @@ fn volumes_are_filled_when_their_container_is_created() {
         build(host, "data", &format!("RUN {run}\nVOLUME /data\n"));
         host.ok(&["create", "--name", "owner", "-v", "named:/data", "data", "true"]);
         assert_eq!(host.ok(&["run", "--rm", "--volumes-from", "owner", "busybox", "cat", "/data/kept"]), "kept\n");
-        // Files that are copied before the first start are added to those of the image.
+        // Files copied into a volume before the first start are merged with the image's files.
         let file = host.dir().join("mine");
         std::fs::write(&file, "mine").unwrap();
         host.ok(&["create", "--name", "copied", "-v", "more:/link", "data", "cat", "/link/kept", "/link/mine"]);
@@ -223,8 +223,8 @@ fn mount_targets_can_be_dangling_links() {
     }
 }
 
-/// Tests image mounts. A container can mount all files of another image or a subdirectory. Its
-/// changes are private, and kept until it is removed.
+/// Tests mounting an image, or a subdirectory of it, into a container. Writes to the mount are
+/// private to the container and last until the container is removed.
 #[test]
 fn containers_can_mount_files_of_other_images() {
     require_root!();
@@ -366,7 +366,7 @@ fn service_stays_on_the_node_of_its_local_volume() {
 
     check_outage(&cluster, &home);
 
-    // After the service was removed, a new one is placed on the node with the data.
+    // A service that is removed and recreated is placed on the node that has its volume.
     host.ok(&["service", "rm", "db"]);
     cluster.await_no_container();
     host.ok(&[&create[..], &["skep/whoami"]].concat());
@@ -408,7 +408,7 @@ fn containers_can_use_the_api_also_after_a_restart_of_the_daemon() {
         for path in ["run/docker.sock", "own.sock"] {
             let path = format!("/proc/{pid}/root/{path}");
             wait_until("the container can use the API", LIMIT, || {
-                let answer = Api::connect(path.as_ref()).and_then(|mut api| api.get("/version"));
+                let answer = ApiClient::connect(path.as_ref()).and_then(|mut api| api.get("/version"));
                 (
                     answer.as_ref().is_ok_and(|answer| answer.status == 200),
                     format!("{path}: {answer:?}\n{}", host.log()),

@@ -54,9 +54,9 @@ struct HostState {
     containers: Vec<Container>,
     images: Vec<Image>,
     networks: Vec<Network>,
-    /// `None` unless this host is a swarm manager.
+    /// The state of the swarm, or `None` unless this host is a manager.
     cluster: Option<SwarmState>,
-    /// `None` if the daemon runs on another host.
+    /// Details of the daemon's files, or `None` if the daemon runs on another host.
     files: Option<HostFiles>,
 }
 

@@ -119,8 +119,8 @@ pub(crate) struct BuildArgs {
     context: PathBuf,
 }
 
-/// Converts KEY=VALUE pairs to a map. Keys without a value get that of the client's environment variable, if there is
-/// one.
+/// Converts KEY=VALUE pairs to a map. A key without a value takes its value from the client's
+/// environment, if set.
 fn arguments(pairs: &[String]) -> BTreeMap<&str, Option<String>> {
     let pair = |text: &'_ String| text.split_once('=').map(|(_, value)| value.to_owned());
     let name = |text: &'_ str| text.find('=').unwrap_or(text.len());
@@ -210,7 +210,7 @@ pub(crate) async fn build(client: &Client, args: &BuildArgs) -> anyhow::Result<(
 
 /// Returns the `X-Skep-Build-Secrets` header, which contains the secrets by ID.
 fn secrets(given: &[String]) -> anyhow::Result<String> {
-    /// Maximum size of the header, which is limited by what the daemon accepts for all headers.
+    /// Maximum size of the secrets header. It must fit the daemon's limit for all request headers.
     const LEN_MAX: usize = 200 << 10;
     let mut secrets = BTreeMap::new();
     for text in given {
@@ -224,7 +224,7 @@ fn secrets(given: &[String]) -> anyhow::Result<String> {
             (None, Some(name)) => std::env::var(name)
                 .with_context(|| format!("secret {id}: environment variable {name} is not set"))?
                 .into_bytes(),
-            // As in Docker: the environment variable of that name, or else the file.
+            // As in Docker, default to the environment variable `id`, then to the file `id`.
             (None, None) => match std::env::var(id) {
                 Ok(value) => value.into_bytes(),
                 Err(_) => std::fs::read(id)

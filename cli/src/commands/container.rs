@@ -18,12 +18,12 @@ use super::run::{CreateArgs, LimitArgs, create_request, restart_policy};
 use super::stats::StatsArgs;
 use super::system::{LogsArgs, PsArgs};
 use crate::client::{Client, escape, is_not_found, read_json};
-use crate::output::{Failures, print_line, socket};
-use crate::streams::{Streams, exit_code, forward_signals};
+use crate::output::{CollectedErrors, print_line, socket};
+use crate::streams::{AttachedStreams, exit_code, forward_signals};
 
 /// The exit code of `skep run` if the container was not started. Docker uses the same.
 const NOT_STARTED_EXIT_CODE: u8 = 125;
-/// Maximum time between the end of a process's output and its exit, if it was not detached.
+/// Time to wait for a container to exit after its output ends, before assuming a detach.
 const EXIT_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(1);
 
 /// Commands that exist both at the top level and in `skep container`.
@@ -104,7 +104,7 @@ pub(crate) enum ContainerCommand {
 
 /// `skep container …`
 #[derive(clap::Subcommand)]
-pub(crate) enum ContainerGroup {
+pub(crate) enum ContainerSubcommand {
     #[command(flatten)]
     Shared(ContainerCommand),
     /// List containers
@@ -252,12 +252,12 @@ pub(crate) async fn run(client: &Client, command: ContainerCommand) -> anyhow::R
     done.map(|()| ExitCode::SUCCESS)
 }
 
-pub(crate) async fn run_group(client: &Client, command: ContainerGroup) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run_group(client: &Client, command: ContainerSubcommand) -> anyhow::Result<ExitCode> {
     let done = match command {
-        ContainerGroup::Shared(command) => return run(client, command).await,
-        ContainerGroup::Ls(args) => super::system::ps(client, args).await,
-        ContainerGroup::Inspect(args) => inspect(client, &args, Some("container"), "").await,
-        ContainerGroup::Prune(args) => prune::run(client, prune::PruneKind::Containers, &args).await,
+        ContainerSubcommand::Shared(command) => return run(client, command).await,
+        ContainerSubcommand::Ls(args) => super::system::ps(client, args).await,
+        ContainerSubcommand::Inspect(args) => inspect(client, &args, Some("container"), "").await,
+        ContainerSubcommand::Prune(args) => prune::run(client, prune::PruneKind::Containers, &args).await,
     };
     done.map(|()| ExitCode::SUCCESS)
 }
@@ -274,7 +274,7 @@ async fn create_container(client: &Client, args: &CreateArgs) -> anyhow::Result<
         fetch().await?;
     }
     let created: CreateResponse = match client.post_json(&path, &body).await {
-        // "Not found" can only refer to the image.
+        // A 404 response to a create request means that the image is missing.
         Err(error) if is_not_found(&error) && args.pull != "never" => {
             eprintln!("Unable to find image '{}' locally", args.line.name);
             fetch().await?;
@@ -317,7 +317,7 @@ async fn run_container(client: &Client, args: RunArgs) -> anyhow::Result<ExitCod
 async fn start_attached(
     client: &Client,
     container: &str,
-    streams: &Streams,
+    streams: &AttachedStreams,
     keys: &AttachOptions,
     condition: &str,
 ) -> anyhow::Result<ExitCode> {
@@ -347,7 +347,7 @@ async fn failed_start_code(wait_response: Response<Incoming>) -> ExitCode {
 async fn wait_for_exit(
     client: &Client,
     container: &str,
-    streams: &Streams,
+    streams: &AttachedStreams,
     wait_response: Response<Incoming>,
 ) -> anyhow::Result<ExitCode> {
     let mut end = std::pin::pin!(read_json::<WaitResponse>(wait_response));
@@ -364,7 +364,7 @@ async fn wait_for_exit(
     }
 }
 
-fn attach_path(container: &str, streams: &Streams, keys: &AttachOptions) -> String {
+fn attach_path(container: &str, streams: &AttachedStreams, keys: &AttachOptions) -> String {
     let [output, errors] = streams.outputs.map(u8::from);
     format!(
         "{container}/attach?stream=1&stdout={output}&stderr={errors}&stdin={}&detachKeys={}",
@@ -378,7 +378,7 @@ fn attach_path(container: &str, streams: &Streams, keys: &AttachOptions) -> Stri
 async fn follow(
     client: &Client,
     container: &str,
-    streams: &Streams,
+    streams: &AttachedStreams,
     forwards_signals: bool,
     connection: Upgraded,
 ) -> anyhow::Result<()> {
@@ -395,7 +395,7 @@ async fn attach(client: &Client, args: &AttachArgs) -> anyhow::Result<ExitCode> 
     let path = format!("/containers/{}", escape(&args.container));
     let Container { state, config, .. } = client.get(&format!("{path}/json")).await?;
     anyhow::ensure!(state.running, "cannot attach to container {}: it is not running", args.container);
-    let streams = Streams::new(config.tty, config.open_stdin && !args.no_stdin);
+    let streams = AttachedStreams::new(config.tty, config.open_stdin && !args.no_stdin);
     let connection = client.upgrade(&attach_path(&path, &streams, &args.keys), &Empty {}).await?;
     let wait_response = client.send(Method::POST, &format!("{path}/wait")).await?;
     follow(client, &path, &streams, args.keys.sig_proxy && !streams.tty, connection).await?;
@@ -431,7 +431,7 @@ async fn start(client: &Client, args: &StartArgs) -> anyhow::Result<ExitCode> {
     };
     let path = format!("/containers/{}", escape(name));
     let Container { config, .. } = client.get(&format!("{path}/json")).await?;
-    let streams = Streams::new(config.tty, config.open_stdin && args.interactive);
+    let streams = AttachedStreams::new(config.tty, config.open_stdin && args.interactive);
     streams.check()?;
     start_attached(client, &path, &streams, &args.keys, "next-exit").await
 }
@@ -478,7 +478,7 @@ async fn rm(client: &Client, args: &RmArgs) -> anyhow::Result<ExitCode> {
     let options = format!("force={}&v={}&link={}", args.force, args.volumes, args.link);
     // The API expects the slash in the name of a link unescaped.
     let path = |name: &str| if args.link { name.replace("%2F", "/") } else { name.to_owned() };
-    let mut failures = Failures::default();
+    let mut failures = CollectedErrors::default();
     for name in &args.names.containers {
         let removed = client.delete(&format!("/containers/{}?{options}", path(&escape(name)))).await;
         // With --force, a container that does not exist is no error, so that scripts can be repeated.

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, bail};
 use serde::Serialize;
 
-use crate::context::{ContextStore, Meta, NamedContext, check_name};
+use crate::context::{ContextMetaFile, ContextStore, NamedContext, check_name};
 use crate::credentials::{Config, DEFAULT_CONTEXT};
 use crate::endpoint::{Endpoint, TlsFiles};
 use crate::output::{FormatArg, ListArgs, print_line};
@@ -179,7 +179,7 @@ fn export(store: &ContextStore, name: &str, file: Option<PathBuf>) -> anyhow::Re
     }
     let file = file.unwrap_or_else(|| format!("{name}.dockercontext").into());
     store.find(name)?;
-    // The archive contains a private key.
+    // Only the owner may read the archive, because it contains a private key.
     let new = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&file);
     let new = new.with_context(|| format!("cannot create {}", file.display()))?;
     store.export(name, new)?;
@@ -193,7 +193,7 @@ struct Row {
     #[serde(rename = "ID")]
     id: String,
     name: String,
-    /// The name with a mark for the current context.
+    /// The context's name, with a marker if it is the current context.
     marked: String,
     description: String,
     docker_endpoint: String,
@@ -225,26 +225,26 @@ fn default_context() -> NamedContext {
     NamedContext { name: DEFAULT_CONTEXT.to_owned(), description, host, skip_verify: false, tls_dir }
 }
 
-/// All details of a context.
+/// The output of `skep context inspect` for one context.
 #[derive(Serialize)]
-struct Details {
+struct ContextDetails {
     #[serde(flatten)]
-    meta: Meta,
+    meta: ContextMetaFile,
     /// The names of the TLS files, by endpoint.
     #[serde(rename = "TLSMaterial")]
     tls_material: BTreeMap<&'static str, Vec<&'static str>>,
 }
 
-fn describe(store: &ContextStore, name: &str) -> anyhow::Result<Details> {
+fn describe(store: &ContextStore, name: &str) -> anyhow::Result<ContextDetails> {
     if name == DEFAULT_CONTEXT {
-        return Ok(Details { meta: default_context().meta(), tls_material: BTreeMap::new() });
+        return Ok(ContextDetails { meta: default_context().meta(), tls_material: BTreeMap::new() });
     }
     let context = store.find(name)?;
     let files = TlsFiles::in_dir(&context.tls_dir);
     let names = [("ca.pem", &files.ca), ("cert.pem", &files.cert), ("key.pem", &files.key)];
     let names: Vec<_> = names.into_iter().filter(|(_, file)| file.is_some()).map(|(name, _)| name).collect();
     let tls_material = if names.is_empty() { BTreeMap::new() } else { BTreeMap::from([("docker", names)]) };
-    Ok(Details { meta: context.meta(), tls_material })
+    Ok(ContextDetails { meta: context.meta(), tls_material })
 }
 
 /// Parses `host=…,ca=FILE,cert=FILE,key=FILE,skip-tls-verify=true`.

@@ -37,7 +37,7 @@ pub(crate) fn run() -> anyhow::Result<()> {
     });
     print_line("\nRemoving the three hosts.")?;
     let removed = hosts.remove();
-    // After an interrupt, a step of the demo may still be running.
+    // Do not wait for blocking tasks: after an interrupt, a demo step may still be running.
     runtime.shutdown_background();
     result.and(removed)
 }

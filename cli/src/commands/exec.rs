@@ -9,7 +9,7 @@ use super::command_line::CommandLine;
 use super::system::find_service;
 use super::values::{environment, file_lines};
 use crate::client::{Client, escape, is_not_found};
-use crate::streams::{Streams, exit_code};
+use crate::streams::{AttachedStreams, exit_code};
 
 #[derive(clap::Args)]
 pub(crate) struct ExecArgs {
@@ -46,7 +46,7 @@ pub(crate) struct ExecArgs {
 
 pub(super) async fn exec(client: &Client, args: ExecArgs) -> anyhow::Result<ExitCode> {
     anyhow::ensure!(!args.line.command.is_empty(), "specify the command to run in container {}", args.line.name);
-    let streams = Streams::new(args.tty, args.interactive && !args.detach);
+    let streams = AttachedStreams::new(args.tty, args.interactive && !args.detach);
     streams.check()?;
     let env = environment(&[file_lines(&args.env_files)?, args.env].concat());
     let config = ExecConfig {

@@ -59,12 +59,12 @@ pub(crate) struct CommitArgs {
 }
 
 /// The source or target of a copy.
-enum Location<'a> {
+enum CopyLocation<'a> {
     Local(&'a str),
     Container { name: &'a str, path: &'a str },
 }
 
-impl<'a> Location<'a> {
+impl<'a> CopyLocation<'a> {
     /// Parses `CONTAINER:PATH` or a local path. A path that starts with `/` or `.` is always local.
     fn parse(text: &'a str) -> Self {
         match text.split_once(':') {
@@ -75,17 +75,17 @@ impl<'a> Location<'a> {
 }
 
 pub(crate) async fn copy(client: &Client, args: &CopyArgs) -> anyhow::Result<()> {
-    match (Location::parse(&args.source), Location::parse(&args.target)) {
-        (Location::Container { name, path }, Location::Local(target)) => {
+    match (CopyLocation::parse(&args.source), CopyLocation::parse(&args.target)) {
+        (CopyLocation::Container { name, path }, CopyLocation::Local(target)) => {
             copy_out(client, args, name, path, target).await
         }
-        (Location::Local(source), Location::Container { name, path }) => {
+        (CopyLocation::Local(source), CopyLocation::Container { name, path }) => {
             copy_in(client, args, source, name, path).await
         }
-        (Location::Container { .. }, Location::Container { .. }) => {
+        (CopyLocation::Container { .. }, CopyLocation::Container { .. }) => {
             anyhow::bail!("copying between containers is not supported")
         }
-        (Location::Local(_), Location::Local(_)) => {
+        (CopyLocation::Local(_), CopyLocation::Local(_)) => {
             anyhow::bail!(
                 "neither {:?} nor {:?} is in a container: specify one of them as CONTAINER:PATH",
                 args.source,
@@ -123,8 +123,8 @@ async fn copy_out(client: &Client, args: &CopyArgs, name: &str, path: &str, targ
     Ok(())
 }
 
-/// Extracts an archive with a single file or directory, and renames it to `target`. Only writes to
-/// directories of the archive itself, so that links in it cannot lead to other local files.
+/// Extracts an archive's single top-level file or directory as `target`. Only writes into
+/// directories from the archive, so that symlinks cannot redirect writes to other local files.
 fn unpack_as(mut tar: tar::Archive<impl Read>, target: &Path) -> anyhow::Result<()> {
     let failed = || format!("cannot write {}", target.display());
     let mut directories: BTreeSet<PathBuf> = BTreeSet::new();
@@ -214,7 +214,7 @@ fn archive_path(name: &str, path: &str) -> String {
 
 /// Returns information about a file in a container, or `None` if it does not exist.
 async fn stat(client: &Client, name: &str, path: &str) -> anyhow::Result<Option<PathStat>> {
-    // Fails if the container does not exist.
+    // Check the container first, so that a missing container is not mistaken for a missing file.
     client.require_exists(&format!("/containers/{}/json", escape(name))).await?;
     let Ok(response) = client.send(Method::HEAD, &archive_path(name, path)).await else { return Ok(None) };
     let header = response
@@ -288,9 +288,9 @@ mod tests {
 
     #[test]
     fn locations_are_local_or_in_a_container() {
-        let parse = |text| match Location::parse(text) {
-            Location::Local(path) => format!("local {path}"),
-            Location::Container { name, path } => format!("{name} {path}"),
+        let parse = |text| match CopyLocation::parse(text) {
+            CopyLocation::Local(path) => format!("local {path}"),
+            CopyLocation::Container { name, path } => format!("{name} {path}"),
         };
         for (text, want) in [
             ("web:/etc", "web /etc"),

@@ -16,7 +16,7 @@ use super::inspect::{InspectArgs, inspect};
 use super::prune::{self, PruneAllArgs};
 use crate::client::{Client, escape, read_json};
 use crate::credentials::Config;
-use crate::output::{Failures, ListArgs, age, print_line, short_id};
+use crate::output::{CollectedErrors, ListArgs, age, print_line, short_id};
 use crate::pipes::{Body, full_body, streamed_body};
 use crate::progress::{for_each_message, print_message, status_text};
 
@@ -96,7 +96,7 @@ pub(crate) enum ImageCommand {
 
 /// `skep image …`
 #[derive(clap::Subcommand)]
-pub(crate) enum ImageGroup {
+pub(crate) enum ImageSubcommand {
     #[command(flatten)]
     Shared(ImageCommand),
     /// List images
@@ -132,8 +132,8 @@ pub(crate) struct PlatformArg {
 }
 
 impl PlatformArg {
-    /// Returns the query parameter of the Engine API, prefixed with `separator` (`?` or `&`), or an
-    /// empty string.
+    /// Returns the `platform` query parameter, prefixed with `separator` (`?` or `&`), or an empty
+    /// string if no platform is given.
     fn query(&self, separator: char) -> anyhow::Result<String> {
         let Some(name) = &self.name else { return Ok(String::new()) };
         let platform: skep_images::Platform = name.parse()?;
@@ -248,14 +248,16 @@ pub(crate) async fn run(client: &Client, command: ImageCommand) -> anyhow::Resul
     }
 }
 
-pub(crate) async fn run_group(client: &Client, command: ImageGroup) -> anyhow::Result<()> {
+pub(crate) async fn run_group(client: &Client, command: ImageSubcommand) -> anyhow::Result<()> {
     match command {
-        ImageGroup::Shared(command) => run(client, command).await,
-        ImageGroup::Ls(args) => list(client, &args).await,
-        ImageGroup::Inspect { platform, args } => inspect(client, &args, Some("image"), &platform.query('&')?).await,
-        ImageGroup::Rm(args) => remove(client, &args).await,
-        ImageGroup::Prune(args) => prune::run_images(client, &args).await,
-        ImageGroup::Distribute { image } => distribute(client, &image).await,
+        ImageSubcommand::Shared(command) => run(client, command).await,
+        ImageSubcommand::Ls(args) => list(client, &args).await,
+        ImageSubcommand::Inspect { platform, args } => {
+            inspect(client, &args, Some("image"), &platform.query('&')?).await
+        }
+        ImageSubcommand::Rm(args) => remove(client, &args).await,
+        ImageSubcommand::Prune(args) => prune::run_images(client, &args).await,
+        ImageSubcommand::Distribute { image } => distribute(client, &image).await,
     }
 }
 
@@ -398,7 +400,7 @@ fn file_body(file: Option<&Path>) -> anyhow::Result<Body> {
     Ok(streamed_body(move |to| Ok(std::io::copy(&mut input, to).map(drop)?)))
 }
 
-/// Prints the progress messages of a response. Returns the first error among them.
+/// Prints the progress messages of a response. Fails if a message reports an error.
 pub(crate) async fn print_progress(response: Response<Incoming>) -> anyhow::Result<()> {
     for_each_message(response, print_message).await
 }
@@ -410,7 +412,7 @@ async fn push(client: &Client, args: &PushArgs) -> anyhow::Result<()> {
     };
     let tag = if args.all_tags { "" } else { tag };
     let query = format!("?tag={}{}", escape(tag), args.platform.query('&')?);
-    // The API requires this header even without credentials: "e30=" is an empty object.
+    // A push requires `X-Registry-Auth` even without credentials. "e30=" is `{}` in Base64.
     let auth = Config::header_for_image(name)?.unwrap_or_else(|| "e30=".to_owned());
     let response = client.post_with_auth(&format!("/images/{name}/push{query}"), Some(auth), &Empty {}).await?;
     if args.quiet { for_each_message(response, |_| Ok(())).await } else { print_progress(response).await }
@@ -418,7 +420,7 @@ async fn push(client: &Client, args: &PushArgs) -> anyhow::Result<()> {
 
 pub(crate) async fn remove(client: &Client, args: &RemoveArgs) -> anyhow::Result<()> {
     let platform = args.platform.query('&')?.replace("platform=", "platforms=");
-    let mut failures = Failures::default();
+    let mut failures = CollectedErrors::default();
     for image in &args.images {
         let path = format!("/images/{image}?force={}{platform}", args.force);
         let removed = async { read_json::<Vec<DeletedItem>>(client.send(Method::DELETE, &path).await?).await };
@@ -462,7 +464,7 @@ async fn distribute(client: &Client, image: &str) -> anyhow::Result<()> {
     .await
 }
 
-/// Sends the search request. The daemon rejects it with an explanation.
+/// Sends an image search request. Skep's daemon does not support search and returns an error.
 pub(crate) async fn search(client: &Client, term: &str) -> anyhow::Result<()> {
     let found = client.get_unparsed(&format!("/images/search?term={}", escape(term))).await?;
     print_line(&found.to_string())

@@ -1,4 +1,4 @@
-//! `skep info` and `skep version`, in the format of `docker`, because scripts search for its lines.
+//! `skep info` and `skep version`. The output matches Docker's, because scripts parse it.
 
 use serde::Serialize;
 use skep_engine_api::system::{Info, SwarmInfo, VersionInfo};

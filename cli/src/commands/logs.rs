@@ -62,8 +62,8 @@ pub(crate) async fn print_frames(
     .await
 }
 
-/// Calls `handle` for each piece of log output, with whether it is from standard error. Ends when
-/// the log ends, or when `handle` fails.
+/// Calls `handle` with each chunk of log output and a flag that is true for standard error. Returns
+/// when the log ends or `handle` fails.
 pub(crate) async fn for_each_frame(
     client: &Client,
     path: &str,
@@ -87,14 +87,15 @@ pub(crate) async fn for_each_frame(
     Ok(())
 }
 
-/// Converts a duration such as `10m` to the time that long ago. Other values are returned as is.
+/// Converts a duration such as `10m` to the timestamp "now minus duration". Returns other values
+/// unchanged.
 pub(crate) fn to_timestamp(text: &str) -> String {
     let Ok(ago) = duration(text) else { return text.to_owned() };
     let then = jiff::Timestamp::now().as_nanosecond() - i128::from(ago);
     format!("{}.{:09}", then / 1_000_000_000, then % 1_000_000_000)
 }
 
-/// Returns the range of the payload of the first frame, if the frame is complete.
+/// Returns the payload range of the first frame of a multiplexed log stream, if it is complete.
 fn first_frame(buffer: &[u8]) -> Option<std::ops::Range<usize>> {
     let (header, rest) = buffer.split_first_chunk::<8>()?;
     let [.., a, b, c, d] = *header;

@@ -10,7 +10,7 @@ use skep_engine_api::network::{
 use super::prune::{self, PruneArgs};
 use super::values::to_map;
 use crate::client::{Client, escape, is_not_found};
-use crate::output::{Failures, FormatArg, ListArgs, print_line, short_id};
+use crate::output::{CollectedErrors, FormatArg, ListArgs, print_line, short_id};
 
 #[derive(clap::Subcommand)]
 pub(crate) enum NetworkCommand {
@@ -166,7 +166,7 @@ pub(crate) async fn run(client: &Client, command: NetworkCommand) -> anyhow::Res
             format.print_all(&values)
         }
         NetworkCommand::Rm { force, networks } => {
-            let mut failures = Failures::default();
+            let mut failures = CollectedErrors::default();
             for network in networks {
                 match client.delete(&format!("/networks/{}", escape(&network))).await {
                     Err(error) if force && is_not_found(&error) => {}

@@ -13,7 +13,7 @@ use skep_engine_api::system::Info;
 use super::service::{TasksArgs, print_tasks};
 use super::values::{parse_enum, replace, to_map};
 use crate::client::Client;
-use crate::output::{Failures, FormatArg, ListArgs, capitalize, print_line};
+use crate::output::{CollectedErrors, FormatArg, ListArgs, capitalize, print_line};
 
 #[derive(clap::Subcommand)]
 pub(crate) enum NodeCommand {
@@ -81,7 +81,7 @@ pub(crate) enum NodeCommand {
     },
 }
 
-/// Printed after a manager was demoted, which is required before it can be removed.
+/// The security hint that is printed after a manager is demoted.
 const FORMER_MANAGER_HINT: &str = "hint: a former manager knows the swarm's CA key and join tokens. If you no longer trust \
                                    it, remove it and then run 'skep swarm ca --rotate' to replace them.";
 
@@ -124,7 +124,7 @@ pub(crate) async fn run(client: &Client, command: NodeCommand) -> anyhow::Result
         NodeCommand::Promote { nodes } => set_role(client, nodes, NodeRole::Manager).await,
         NodeCommand::Demote { nodes } => set_role(client, nodes, NodeRole::Worker).await,
         NodeCommand::Rm { force, nodes } => {
-            let mut failures = Failures::default();
+            let mut failures = CollectedErrors::default();
             for node in nodes {
                 if failures.record(client.delete(&format!("/nodes/{node}?force={force}")).await).is_some() {
                     print_line(&node)?;
@@ -141,7 +141,7 @@ pub(crate) async fn run(client: &Client, command: NodeCommand) -> anyhow::Result
 struct NodeRow<'a> {
     #[serde(rename = "ID")]
     id: &'a str,
-    /// The ID with a mark for the node that the client is connected to.
+    /// The node's ID, with a marker if the client is connected to this node.
     shown: String,
     hostname: &'a str,
     status: String,

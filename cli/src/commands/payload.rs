@@ -10,7 +10,7 @@ use skep_engine_api::payload::{Payload, PayloadSpec};
 
 use crate::client::Client;
 use crate::commands::values::to_map;
-use crate::output::{Failures, FormatArg, ListArgs, ago, print_line};
+use crate::output::{CollectedErrors, FormatArg, ListArgs, ago, print_line};
 
 #[derive(clap::Subcommand)]
 pub(crate) enum SecretCommand {
@@ -136,7 +136,7 @@ async fn inspect(client: &Client, kind: &str, args: InspectArgs) -> anyhow::Resu
 }
 
 async fn remove(client: &Client, kind: &str, args: RemoveArgs) -> anyhow::Result<()> {
-    let mut failures = Failures::default();
+    let mut failures = CollectedErrors::default();
     for name in args.names {
         if failures.record(client.delete(&format!("/{kind}/{name}")).await).is_some() {
             print_line(&name)?;

@@ -11,7 +11,7 @@ use anyhow::bail;
 use crate::client::{ConnectionArgs, DEFAULT_HOST, host_from_environment};
 use crate::credentials::{Config, DEFAULT_CONTEXT};
 
-/// System-wide plugin directories, which are searched after that of the user.
+/// System-wide plugin directories, which are searched after the user's plugin directory.
 const SYSTEM_DIRS: [&str; 4] = [
     "/usr/local/lib/docker/cli-plugins",
     "/usr/local/libexec/docker/cli-plugins",

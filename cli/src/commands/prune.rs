@@ -145,7 +145,7 @@ pub(crate) async fn run_system(client: &Client, args: &PruneSystemArgs) -> anyho
         let args = with_filter(&args.prune, kind == PruneKind::Images && args.all, "dangling=false");
         let mut filters = Filters::parse(&args.filter)?;
         if kind == PruneKind::Volumes {
-            // The API does not support this filter for volumes.
+            // The API does not support the `until` filter for volumes.
             filters.remove("until");
         }
         freed += prune(client, kind, &filters, "").await?;

@@ -16,7 +16,7 @@ use skep_engine_api::container::{
 use super::command_line::CommandLine;
 use super::values::{HealthArgs, environment, file_lines, mount, optional_size, parse_network, to_map};
 use crate::client::escape;
-use crate::streams::Streams;
+use crate::streams::AttachedStreams;
 pub(crate) use limits::LimitArgs;
 
 #[derive(clap::Args)]
@@ -258,13 +258,13 @@ struct IgnoredArgs {
 
 impl CreateArgs {
     /// Returns the streams that `skep run` attaches to.
-    pub(crate) fn streams(&self, detached: bool) -> anyhow::Result<Streams> {
+    pub(crate) fn streams(&self, detached: bool) -> anyhow::Result<AttachedStreams> {
         anyhow::ensure!(
             !detached || self.attach.is_empty(),
             "conflicting options: cannot specify both --attach and --detach"
         );
         let attaches_to = |stream| self.attach.is_empty() || self.attach.contains(&stream);
-        Ok(Streams {
+        Ok(AttachedStreams {
             tty: self.tty,
             interactive: self.interactive && !detached && attaches_to(StdStream::Stdin),
             outputs: [attaches_to(StdStream::Stdout), attaches_to(StdStream::Stderr)],
@@ -295,8 +295,7 @@ impl CreateArgs {
     }
 }
 
-/// Applies an option such as `--ip`, if given. Returns an error if `--network` has set the same
-/// value.
+/// Applies an option such as `--ip`, if given. Fails if `--network` also contains that setting.
 fn set_once<T: Default + PartialEq + Clone>(option: &str, setting: &mut T, given: &T) -> anyhow::Result<()> {
     if *given != T::default() {
         anyhow::ensure!(*setting == T::default(), "conflicting options: {option} is also set in --network");
@@ -344,7 +343,7 @@ fn anonymous_volumes(args: &CreateArgs) -> impl Iterator<Item = &String> {
     args.volumes.iter().filter(|volume| !volume.contains(':'))
 }
 
-/// Returns the settings that depend on the host, except for networks and ports.
+/// Builds the container's `HostConfig`, except for networks and ports.
 fn host_config(args: &CreateArgs) -> anyhow::Result<HostConfig> {
     let tmpfs = args.tmpfs.iter().map(|text| text.split_once(':').unwrap_or((text, "")));
     // CDI device names such as nvidia.com/gpu=all are not paths.
@@ -427,8 +426,8 @@ pub(crate) fn restart_policy(text: &str) -> anyhow::Result<RestartPolicy> {
 }
 
 fn add_security_options(options: &[String], host_config: &mut HostConfig) -> anyhow::Result<()> {
-    /// Disables the masked and read-only paths in `/proc` and `/sys`. The API expects two empty
-    /// lists instead of this option.
+    /// The security option that exposes the masked and read-only paths in `/proc` and `/sys`. The
+    /// API expects empty `MaskedPaths` and `ReadonlyPaths` instead.
     const UNMASKED_PATHS: &str = "systempaths=unconfined";
     let one = |option: &String| match option.split_once('=') {
         // Send the content of the profile, because the daemon may run on another host.
@@ -463,7 +462,7 @@ fn device(text: &str) -> DeviceMapping {
 fn absolute(volume: &str) -> anyhow::Result<String> {
     match volume.split_once(':') {
         Some((source, rest)) if source.starts_with('.') => {
-            // The daemon creates missing directories.
+            // The source need not exist yet, because the daemon creates missing directories.
             let path = std::fs::canonicalize(source).or_else(|_| std::path::absolute(source));
             let path = path.with_context(|| format!("cannot resolve {source}"))?;
             Ok(format!("{}:{rest}", path.display()))

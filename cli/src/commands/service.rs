@@ -18,7 +18,7 @@ use spec::CreateArgs;
 
 use crate::client::{Client, read_json};
 use crate::converge::{self, WaitArgs};
-use crate::output::{Failures, Filters, FormatArg, ListArgs, ago, natural_key, print_line, short_id};
+use crate::output::{CollectedErrors, Filters, FormatArg, ListArgs, ago, natural_key, print_line, short_id};
 pub(super) use spec::with_digest;
 use update::{UpdateArgs, update};
 
@@ -55,7 +55,7 @@ pub(crate) enum ServiceCommand {
         #[command(flatten)]
         options: LogOptions,
         #[command(flatten)]
-        prefix_args: PrefixArgs,
+        prefix_args: LogPrefixArgs,
         /// Name or ID of the service, or ID of a task
         service: String,
     },
@@ -86,7 +86,7 @@ pub(crate) enum ServiceCommand {
 
 /// Options for the prefix of log lines.
 #[derive(Default, clap::Args)]
-pub(crate) struct PrefixArgs {
+pub(crate) struct LogPrefixArgs {
     /// Do not prefix lines with the task and node
     #[arg(long)]
     raw: bool,
@@ -129,7 +129,7 @@ pub(crate) async fn run(client: &Client, command: ServiceCommand) -> anyhow::Res
             if wait.detach { print_line(&service) } else { converge::wait(client, &service, &wait).await }
         }
         ServiceCommand::Rm { services } => {
-            let mut failures = Failures::default();
+            let mut failures = CollectedErrors::default();
             for service in services {
                 if failures.record(client.delete(&format!("/services/{service}")).await).is_some() {
                     print_line(&service)?;
@@ -241,7 +241,7 @@ struct TaskRow {
 
 impl TaskRow {
     fn new(task: &Task, name: String, node: String, no_trunc: bool) -> Self {
-        /// Maximum number of characters of an error.
+        /// Maximum number of characters of a task's error that the table shows.
         const ERROR_LEN_MAX: usize = 60;
         let (status, image) = (&task.status, &task.spec.container.image);
         let is_long = status.error.chars().count() > ERROR_LEN_MAX;
@@ -306,7 +306,7 @@ pub(super) async fn print_tasks(client: &Client, filters: &Filters, args: &Tasks
 pub(super) async fn logs(
     client: &Client,
     options: &LogOptions,
-    prefix_args: &PrefixArgs,
+    prefix_args: &LogPrefixArgs,
     name: &str,
 ) -> anyhow::Result<()> {
     let kind = if client.require_exists(&format!("/services/{name}")).await.is_ok() { "services" } else { "tasks" };
@@ -320,7 +320,7 @@ pub(super) async fn logs(
     let hosts: BTreeMap<String, String> = nodes.into_iter().map(|node| (node.id, node.description.hostname)).collect();
     let short = |id: &str| if prefix_args.no_trunc { id.to_owned() } else { id.chars().take(12).collect() };
     let prefix = |text: &str| {
-        // A line starts with the timestamp, if requested, followed by the details.
+        // A log line starts with an optional timestamp, then attributes such as the node ID.
         let known = text.find("com.docker.swarm.node.id=")?;
         let start = text[..known].rfind(' ').map_or(0, |space| space + 1);
         let (details, rest) = text[start..].split_once(' ')?;

@@ -9,7 +9,7 @@ use anyhow::{Context as _, bail, ensure};
 use skep_daemon::{Finding, Severity, check_host};
 use skep_daemon_config::Roots;
 
-use self::files::Layout;
+use self::files::InstallLayout;
 use crate::output::{print_aligned, print_line};
 
 #[derive(clap::Args)]
@@ -48,10 +48,10 @@ pub(crate) fn check() -> anyhow::Result<bool> {
 /// upgrade. Shell completions and manual pages are generated from `command`.
 pub(crate) fn run(args: &SetupArgs, command: clap::Command) -> anyhow::Result<()> {
     if let Some(root) = &args.package {
-        return Layout::package(root).write(command).map(drop);
+        return InstallLayout::package(root).write(command).map(drop);
     }
     require_root("installing Skep")?;
-    let layout = Layout::host();
+    let layout = InstallLayout::host();
     let errors: Vec<Finding> =
         run_host_checks()?.into_iter().filter(|finding| finding.severity == Severity::Error).collect();
     for Finding { subject, text, .. } in &errors {
@@ -91,7 +91,7 @@ fn require_root(what: &str) -> anyhow::Result<()> {
 
 /// Deletes the files that [`run`] installed.
 pub(crate) fn remove_files() -> anyhow::Result<()> {
-    Layout::host().remove()
+    InstallLayout::host().remove()
 }
 
 /// Returns an error if `path` exists and is not a link to `target`.
@@ -100,8 +100,8 @@ fn ensure_free_or_linked(path: &Path, target: &Path) -> anyhow::Result<()> {
         Ok(current) if current == target => Ok(()),
         Ok(_) => bail!("{} belongs to other software: remove Docker first", path.display()),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
-        // Container engines create an empty directory if a container mounts a missing socket. The
-        // daemon replaces it.
+        // Accept an empty directory, which engines create when a container mounts a missing socket.
+        // The daemon replaces the directory.
         Err(_) if std::fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_none()) => Ok(()),
         Err(error) if error.kind() == std::io::ErrorKind::InvalidInput => {
             bail!("{} exists: remove Docker first", path.display())

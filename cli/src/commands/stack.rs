@@ -213,7 +213,7 @@ pub(super) fn check_name(stack: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns the label of all objects of a stack.
+/// Returns the label filter that selects all objects of a stack.
 pub(super) fn label(stack: &str) -> String {
     format!("{NAMESPACE_LABEL}={stack}")
 }
@@ -265,7 +265,7 @@ async fn list(client: &Client, args: &ListArgs) -> anyhow::Result<()> {
 /// Removes the services, networks, secrets and configs of a stack. Returns whether there were any.
 pub(super) async fn remove(client: &Client, stack: &str, detach: bool) -> anyhow::Result<bool> {
     let services: Vec<Service> = list_stack_objects(client, "services", stack).await?;
-    // After its services are removed, the API no longer lists the tasks of a stack.
+    // List the tasks first: the API no longer finds them by stack once the services are removed.
     let tasks: Vec<Task> = list_stack_objects(client, "tasks", stack).await?;
     let needed_secrets = secrets_of_volumes(client).await?;
     for service in &services {

@@ -130,7 +130,7 @@ impl Row {
     }
 }
 
-/// Formats a share, such as `12.50%`.
+/// Formats `part` as a percentage of `whole`, such as `12.50%`.
 fn percent(part: u64, whole: u64) -> String {
     let whole = u128::from(whole.max(1));
     let hundredths = (u128::from(part) * 10_000 + whole / 2) / whole;

@@ -14,7 +14,7 @@ use skep_engine_api::volume::Volume;
 use tokio::io::AsyncWriteExt as _;
 
 use super::prune::PruneSystemArgs;
-use super::service::{PrefixArgs, without_digest};
+use super::service::{LogPrefixArgs, without_digest};
 use super::stats::bytes;
 use crate::client::{Client, escape, is_not_found};
 use crate::commands::logs::{LogOptions, print_frames, to_timestamp};
@@ -105,8 +105,8 @@ pub(crate) struct LogsArgs {
     container: String,
 }
 
-/// Finds a service by its name, or by the name that it has in a Compose file. Returns `None` if there
-/// are several, and on nodes that are not managers.
+/// Finds a service by its full name or its name in a Compose file. Returns `None` if the name is
+/// ambiguous or this node is not a manager.
 pub(super) async fn find_service(client: &Client, name: &str) -> Option<String> {
     let services: Vec<Service> = client.get("/services").await.ok()?;
     let names = || services.iter().map(|service| &service.spec.name);
@@ -125,7 +125,7 @@ pub(crate) async fn logs(client: &Client, args: LogsArgs) -> anyhow::Result<()> 
     let container: Container = match client.get(&format!("{path}/json")).await {
         Err(error) if is_not_found(&error) => {
             let Some(service) = find_service(client, &args.container).await else { return Err(error) };
-            return super::service::logs(client, &args.options, &PrefixArgs::default(), &service).await;
+            return super::service::logs(client, &args.options, &LogPrefixArgs::default(), &service).await;
         }
         container => container?,
     };
@@ -156,7 +156,7 @@ struct ContainerRow<'a> {
 
 impl<'a> ContainerRow<'a> {
     fn new(container: &'a ContainerSummary, no_trunc: bool) -> Self {
-        /// Maximum number of characters of a command.
+        /// Maximum number of characters of a container's command that `skep ps` shows.
         const COMMAND_LEN_MAX: usize = 20;
         let ContainerSummary { id, image, command, created, .. } = container;
         let short: String = command.chars().take(COMMAND_LEN_MAX).collect();

@@ -123,7 +123,7 @@ pub(crate) async fn up(client: &Client, mut args: UpArgs) -> anyhow::Result<()> 
             Ok(DeployOutcome::Detached) => return Ok(()),
             Ok(DeployOutcome::Running) | Err(_) => {}
         }
-        // The layers that did not change come from the build cache.
+        // Rebuild images on each change. The build cache provides the unchanged layers.
         args.build = true;
         app = loop {
             print_line("Watching for changes. Press Ctrl-C to stop watching; the application keeps running.")?;
@@ -188,7 +188,7 @@ async fn run(
     }
     let hint = format!("See 'skep stack ps {name}' for its progress.");
     if args.wait.detach {
-        print_line(&format!("The cluster starts the application. {hint}"))?;
+        print_line(&format!("The application is starting in the background. {hint}"))?;
         return Ok(DeployOutcome::Detached);
     }
     let services = project.service_names();
@@ -215,11 +215,11 @@ async fn ensure_cluster(client: &Client) -> anyhow::Result<String> {
     Ok(info.swarm.node_id)
 }
 
-/// Builds the images that are missing, or all if `is_forced` is set.
+/// Builds the project's missing images, or all its images if `is_forced` is set.
 async fn build_images(client: &Client, project: &Project, is_forced: bool) -> anyhow::Result<()> {
     /// The command line of `skep build`.
     #[derive(clap::Parser)]
-    struct Line {
+    struct BuildCommandLine {
         #[command(flatten)]
         args: BuildArgs,
     }
@@ -238,7 +238,7 @@ async fn build_images(client: &Client, project: &Project, is_forced: bool) -> an
         let context = build_section.context.display().to_string();
         let words = ["build".to_owned(), "--tag".to_owned(), image.clone()].into_iter();
         let words = words.chain(build_section.options.iter().cloned()).chain(["--".to_owned(), context]);
-        build(client, &Line::try_parse_from(words)?.args).await?;
+        build(client, &BuildCommandLine::try_parse_from(words)?.args).await?;
     }
     Ok(())
 }

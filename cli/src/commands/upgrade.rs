@@ -20,7 +20,7 @@ use crate::remote::RootShell;
 
 /// Time within which a node and its services must be healthy after an upgrade.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(120);
-/// Time for which everything must be healthy before the next node is upgraded.
+/// Time for which an upgraded node and the services must stay healthy before the next upgrade.
 const STABLE_TIME: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// A shell command that prints the digests of the installed binary and of the previous one.
@@ -138,7 +138,7 @@ async fn wait_until_healthy(client: &Client, node: &Node, missing_before: u64) -
     let start = Instant::now();
     let mut healthy_since: Option<Instant> = None;
     loop {
-        // The leader may change during the upgrade.
+        // Tolerate failed requests, because the leader may change during the upgrade.
         let state = match client.get::<Node>(&format!("/nodes/{}", node.id)).await {
             Ok(now) if now.is_ready() && now.is_manager() && !now.is_reachable_manager() => {
                 "not reachable as a manager".to_owned()

@@ -10,7 +10,7 @@ use skep_api::container::{BindOptions, HealthConfig, ImageOptions, Mount, TmpfsO
 use skep_api::units::{ByteSize, Nanos};
 use skep_engine_api::container::{EndpointIpamConfig, EndpointSettings};
 
-/// Converts KEY=VALUE pairs to a map. Keys without a value have an empty one.
+/// Converts KEY=VALUE pairs to a map. A key without a value maps to an empty string.
 pub(crate) fn to_map(pairs: &[String]) -> BTreeMap<String, String> {
     pairs.iter().map(|pair| key_and_value(pair)).collect()
 }
@@ -76,7 +76,7 @@ pub(crate) fn size(text: &str) -> anyhow::Result<i64> {
         .with_context(|| format!("invalid size {text:?}: use a value such as 512m or 2g, or a number of bytes"))
 }
 
-/// Parses an optional size. `-1` stands for an unlimited one.
+/// Parses an optional size in bytes. `-1` means unlimited.
 pub(crate) fn size_or_unlimited(text: Option<&String>) -> anyhow::Result<Option<i64>> {
     text.map(|text| if text == "-1" { Ok(-1) } else { size(text) }).transpose()
 }
@@ -91,8 +91,8 @@ pub(crate) fn words(text: &str) -> anyhow::Result<Vec<String>> {
     shlex::split(text).with_context(|| format!("missing closing quote in {text:?}"))
 }
 
-/// Returns environment variables as `NAME=VALUE`. Names without a value get that of the client's
-/// environment, and are left out if it has none.
+/// Returns environment variables as `NAME=VALUE`. A bare `NAME` takes its value from the client's
+/// environment, and is omitted if it is not set there.
 pub(crate) fn environment(given: &[String]) -> Vec<String> {
     let one = |text: &String| {
         if text.contains('=') {
@@ -173,7 +173,7 @@ fn set_bind_option(
         ("propagation", _) => value.clone_into(&mut options.propagation),
         ("nonrecursive", _) => options.non_recursive = flag()?,
         ("create-src", _) => options.create_mountpoint = flag()?,
-        // Read-only mounts are recursive unless another value is given.
+        // Nothing to set: by default, submounts are included, and are read-only if the mount is.
         ("recursive", "enabled" | "readonly") => {}
         ("recursive", "disabled") => options.non_recursive = true,
         ("recursive", "writable") => options.read_only_non_recursive = true,

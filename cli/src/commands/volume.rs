@@ -10,7 +10,7 @@ use skep_engine_api::volume::{ClusterVolume, Volume, VolumeCreate, VolumeList, V
 use crate::client::{Client, escape};
 use crate::commands::prune::{self, PruneAllArgs};
 use crate::commands::values::{fields, optional_size, parse_enum, to_map};
-use crate::output::{Failures, FormatArg, ListArgs, print_line};
+use crate::output::{CollectedErrors, FormatArg, ListArgs, print_line};
 
 #[derive(clap::Subcommand)]
 pub(crate) enum VolumeCommand {
@@ -245,7 +245,7 @@ pub(crate) async fn run(client: &Client, command: VolumeCommand) -> anyhow::Resu
             format.print_all(&found)
         }
         VolumeCommand::Rm { force, volumes } => {
-            let mut failures = Failures::default();
+            let mut failures = CollectedErrors::default();
             for volume in &volumes {
                 let removed = client.delete(&format!("/volumes/{}?force={force}", escape(volume))).await;
                 if failures.record(removed).is_some() {

@@ -18,10 +18,11 @@ use crate::commands::values::duration;
 use crate::output::{Filters, print_line};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// A service without running tasks counts as failed after this many task failures: about 20 s if
-/// tasks fail immediately. The cluster keeps restarting them.
+/// Number of task failures after which the client stops waiting for a service without running
+/// tasks. This takes about 20 s if tasks fail immediately.
 const FAILURES_MAX: usize = 4;
-/// The maximum monitor period for a service with a health check or a published TCP port.
+/// The longest time to watch for failures after a service with a health check or a published TCP
+/// port is running.
 const CHECKED_MONITOR_PERIOD: Duration = Duration::from_secs(1);
 /// The number of lines of a failed task's log that are printed.
 const LOG_LINES: u32 = 20;
@@ -30,7 +31,7 @@ const LOG_LINES: u32 = 20;
 /// can tell new tasks from old ones.
 #[derive(Debug)]
 pub(crate) struct StackWaiter {
-    /// Selects the stack's services and tasks.
+    /// The API filters that select the stack's services and tasks.
     filters: Filters,
     /// The prefix `STACK_`, which is removed from service names in the output.
     prefix: String,
@@ -45,7 +46,7 @@ struct ServiceProgress {
     settled_since: Option<Instant>,
     /// Whether the service has converged.
     is_done: bool,
-    /// Whether failed tasks are not restarted.
+    /// Whether the orchestrator has stopped restarting the service's failed tasks.
     has_given_up: bool,
     /// IDs of new tasks that have failed.
     failures: BTreeSet<String>,
@@ -234,7 +235,7 @@ impl ProgressDisplay {
             self.print(&format!("    {}", text.trim_end()));
             Ok(())
         };
-        // There is no log if the container was never created.
+        // Ignore errors: a task has no log if its container was never created.
         drop(for_each_frame(client, &path, print).await);
     }
 
@@ -242,7 +243,7 @@ impl ProgressDisplay {
     fn print(&self, text: &str) {
         match &self.bars {
             _ if self.is_quiet => {}
-            // Fails only if the terminal is gone.
+            // Ignore errors: printing only fails if the terminal was closed.
             Some(bars) => drop(bars.println(text)),
             None => eprintln!("{text}"),
         }

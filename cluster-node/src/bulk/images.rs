@@ -14,7 +14,7 @@ use quinn::{Connection, RecvStream, SendStream};
 use skep_api::{Extensible, NodeId, encoding};
 use skep_images::digest::Digest;
 use skep_images::sharing::{DOCUMENTS_LEN_MAX, ImagePeer, LayerPiece, PIECE_LEN, SharedLayer};
-use skep_images::store::ImageDocuments;
+use skep_images::store::ManifestsAndConfigs;
 use skep_manager::authorization::Permission;
 use skep_manager::{ImageSource, image_sources};
 use skep_pki::PeerIdentity;
@@ -63,7 +63,7 @@ struct Sources {
 }
 
 #[derive(Extensible)]
-struct Documents {
+struct DocumentsReply {
     documents: Vec<Vec<u8>>,
     is_unpublished: bool,
 }
@@ -134,11 +134,11 @@ impl BulkEndpoint {
                 let _permit = self.images.documents.acquire().await?;
                 let (engine, digest) = (self.engine.clone(), digest.parse::<Digest>()?);
                 let found = tokio::task::spawn_blocking(move || engine.shared_documents(&digest)).await?;
-                let ImageDocuments { mut documents, is_unpublished } = found;
+                let ManifestsAndConfigs { mut documents, is_unpublished } = found;
                 if documents.iter().map(Vec::len).sum::<usize>() > DOCUMENTS_LEN_MAX {
                     documents.clear();
                 }
-                write_frame(send, &encoding::encode(&Documents { documents, is_unpublished })).await?;
+                write_frame(send, &encoding::encode(&DocumentsReply { documents, is_unpublished })).await?;
             }
             ImageRequest::Piece { diff_id, digest, size_bytes, number } => {
                 let layer = SharedLayer { diff_id: diff_id.parse()?, digest: digest.parse()?, size_bytes };
@@ -244,11 +244,11 @@ impl NodePeer {
         send_request(&current, request).await
     }
 
-    async fn request_documents(&self, digest: &Digest) -> anyhow::Result<ImageDocuments> {
+    async fn request_documents(&self, digest: &Digest) -> anyhow::Result<ManifestsAndConfigs> {
         let mut recv = self.request(&ImageRequest::Documents { digest: digest.to_string() }).await?;
         let reply = read_frame(&mut recv, DOCUMENTS_LEN_MAX + REPLY_LEN_MAX).await?;
-        let Documents { documents, is_unpublished } = encoding::decode(&reply)?;
-        Ok(ImageDocuments { documents, is_unpublished })
+        let DocumentsReply { documents, is_unpublished } = encoding::decode(&reply)?;
+        Ok(ManifestsAndConfigs { documents, is_unpublished })
     }
 
     async fn request_piece(&self, layer: &SharedLayer, number: Option<u32>) -> anyhow::Result<LayerPiece> {
@@ -271,7 +271,7 @@ impl ImagePeer for NodePeer {
         &self.source.hostname
     }
 
-    fn documents<'a>(&'a self, image: &'a Digest) -> BoxFuture<'a, Result<ImageDocuments, String>> {
+    fn documents<'a>(&'a self, image: &'a Digest) -> BoxFuture<'a, Result<ManifestsAndConfigs, String>> {
         self.request_documents(image).map(|reply| reply.map_err(|error| format!("{error:#}"))).boxed()
     }
 

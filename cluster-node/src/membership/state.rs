@@ -49,8 +49,8 @@ impl NodeStateFile {
         }
     }
 
-    /// Returns the address at which other nodes reach this node's WireGuard endpoint. Empty if they
-    /// use the address from which this node connects.
+    /// Returns the address of this node's WireGuard endpoint. If it is empty, other nodes use the
+    /// source address of this node's connection instead.
     pub(crate) fn tunnel_addr(&self) -> String {
         if !self.data_path_addr.is_empty() {
             return self.data_path_addr.clone();

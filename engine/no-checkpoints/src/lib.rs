@@ -1,6 +1,6 @@
 //! A replacement for the crate `rust-criu` that reports that checkpoints are not supported.
 //!
-//! libcontainer can save the state of a running container with CRIU. Skep does not use this, and
+//! libcontainer can save the state of a running container with CRIU. Skep does not use CRIU, and
 //! the original crate compiles a protobuf compiler. This crate provides the part of the API that
 //! libcontainer needs, and replaces the original through `[patch.crates-io]` in the workspace's
 //! `Cargo.toml`.
@@ -40,7 +40,7 @@ macro_rules! methods {
 
 #[allow(clippy::missing_errors_doc, reason = "no method can be called")]
 impl Criu {
-    /// Always fails.
+    /// Always returns an error, because checkpoints are not supported.
     pub const fn new() -> Result<Self, CriuError> {
         Err(CriuError)
     }

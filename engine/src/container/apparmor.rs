@@ -75,8 +75,8 @@ fn parser() -> Option<PathBuf> {
 }
 
 impl ContainerConfig {
-    /// Returns the name of the container's profile, or `None` if it has none because the host does
-    /// not support AppArmor.
+    /// Returns the name of the container's profile, or `None` if the host does not support
+    /// AppArmor.
     #[must_use]
     pub fn apparmor_profile(&self) -> Option<&str> {
         match self.apparmor.as_str() {
@@ -169,7 +169,7 @@ fn run_parser(what: &str, profile: &str) -> io::Result<()> {
         .stderr(Stdio::piped())
         .spawn()
         .map_err(|error| fail(format!("{}: {error}", program.display())))?;
-    // The profile fits into the pipe's buffer, so this does not block.
+    // The profile fits into the pipe's buffer, so the write does not block.
     let written = child.stdin.take().map_or(Ok(()), |mut stdin| stdin.write_all(profile.as_bytes()));
     let output = child.wait_with_output()?;
     if output.status.success() {

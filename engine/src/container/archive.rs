@@ -1,8 +1,8 @@
 //! Reads and writes files of a container as tar archives.
 //!
 //! The container may change its files meanwhile, in particular replace them with symlinks.
-//! Therefore, this runs in a separate process that uses the container's root as its own root
-//! directory, so that symlinks cannot lead out of it.
+//! Therefore, the archive code runs in a separate process that uses the container's root as its own
+//! root directory, so that symlinks cannot lead out of it.
 
 use std::path::Path;
 use std::{fs, io};
@@ -14,8 +14,8 @@ use skep_images::unpack::{self, UnpackOptions};
 pub(crate) const NOT_FOUND: i32 = 44;
 pub(crate) const NOT_A_DIRECTORY: i32 = 45;
 
-/// The value of `KINDS` that forbids replacing directories with other files and the other way
-/// round.
+/// The value of the `KINDS` argument of `skep archive-in` that forbids replacing a directory with a
+/// non-directory, and the other way round.
 pub(crate) const KEEP_KINDS: &str = "keep";
 
 /// Runs `skep archive-out USERS ROOT PATH NAME`: writes the file or directory PATH to standard
@@ -42,7 +42,7 @@ pub fn archive_in_main(users: &Path, root: &Path, path: &Path, kinds: &str, owne
         let mut archive = io::stdin().lock();
         unpack::unpack_into(&mut archive, path, options).map_err(io::Error::other)?;
         // Read the padding after the archive as well: otherwise, the client gets an error while
-        // sending it.
+        // sending the padding.
         io::copy(&mut archive, &mut io::sink()).map(drop)
     }))
 }

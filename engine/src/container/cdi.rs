@@ -13,8 +13,8 @@ use serde_json::{Value, json};
 
 use crate::container::devices;
 
-/// The maximum size of a file in bytes. The file of a host with many graphics cards has about 100
-/// KB.
+/// The maximum size of a CDI spec file in bytes. The spec of a host with many graphics cards has
+/// about 100 KB.
 const FILE_LEN_MAX: u64 = 4 << 20;
 
 /// An error for CDI devices that cannot be added to a container.
@@ -41,20 +41,20 @@ struct CdiFile {
     #[serde(default)]
     devices: Vec<CdiDevice>,
     #[serde(default, rename = "containerEdits")]
-    edits: Edits,
+    edits: ContainerEdits,
 }
 
 #[derive(Clone, Debug, Deserialize)]
 struct CdiDevice {
     name: String,
     #[serde(default, rename = "containerEdits")]
-    edits: Edits,
+    edits: ContainerEdits,
 }
 
 /// Changes to a container's spec (`containerEdits`).
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-struct Edits {
+struct ContainerEdits {
     env: Vec<String>,
     device_nodes: Vec<DeviceNode>,
     mounts: Vec<CdiMount>,
@@ -114,7 +114,7 @@ pub fn is_cdi_name(text: &str) -> bool {
 /// Returns the names of all devices defined in `dirs`, sorted.
 #[must_use]
 pub fn cdi_devices(dirs: &[PathBuf]) -> Vec<String> {
-    Registry::read(dirs).devices.into_keys().collect()
+    CdiRegistry::read(dirs).devices.into_keys().collect()
 }
 
 /// Applies the changes of the named devices to a container's spec.
@@ -122,7 +122,7 @@ pub(crate) fn apply(names: &[String], dirs: &[PathBuf], spec: &mut Value) -> Res
     if names.is_empty() {
         return Ok(());
     }
-    let registry = Registry::read(dirs);
+    let registry = CdiRegistry::read(dirs);
     let unknown: Vec<_> = names.iter().filter(|name| !registry.devices.contains_key(*name)).cloned().collect();
     if !unknown.is_empty() {
         return Err(CdiError::Unknown { names: unknown.join(", "), known: registry.describe(dirs) });
@@ -133,7 +133,8 @@ pub(crate) fn apply(names: &[String], dirs: &[PathBuf], spec: &mut Value) -> Res
         if let Some(other) = registry.conflicts.get(name) {
             return Err(CdiError::Duplicate { name: name.clone(), files: (file.clone(), other.clone()) });
         }
-        // The changes that a file defines for all its devices are only applied once.
+        // A CDI spec file can have edits common to all its devices. Apply them once per file, even
+        // if several of its devices are requested.
         if files.insert(file) {
             registry.files[file].apply(name, spec)?;
         }
@@ -142,13 +143,14 @@ pub(crate) fn apply(names: &[String], dirs: &[PathBuf], spec: &mut Value) -> Res
     Ok(())
 }
 
-/// All device definitions.
+/// The CDI device definitions from all spec directories.
 #[derive(Default)]
-struct Registry {
+struct CdiRegistry {
     devices: BTreeMap<String, DeviceDefinition>,
-    /// The changes that apply to all devices of a file.
-    files: BTreeMap<PathBuf, Edits>,
-    /// Devices that are defined twice in the same directory, with the second file.
+    /// The container edits that apply to all devices in a CDI file, by the file's path.
+    files: BTreeMap<PathBuf, ContainerEdits>,
+    /// Devices that are defined twice in the same directory, with the file that contains the second
+    /// definition.
     conflicts: BTreeMap<String, PathBuf>,
     read_errors: Vec<String>,
 }
@@ -156,15 +158,14 @@ struct Registry {
 struct DeviceDefinition {
     device: CdiDevice,
     file: PathBuf,
-    /// The index of the file's directory.
+    /// The index of the CDI directory that defines the device. Higher indexes take precedence.
     dir: usize,
 }
 
-impl Registry {
+impl CdiRegistry {
     fn read(dirs: &[PathBuf]) -> Self {
         let mut registry = Self::default();
         for (index, dir) in dirs.iter().enumerate() {
-            // Missing directories are ignored.
             let mut paths: Vec<_> =
                 fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path()).collect();
             paths.sort();
@@ -227,7 +228,7 @@ fn read_file(path: &Path) -> Option<Result<CdiFile, String>> {
     Some(read())
 }
 
-impl Edits {
+impl ContainerEdits {
     fn apply(&self, name: &str, spec: &mut Value) -> Result<(), CdiError> {
         let unsupported = [
             (!self.net_devices.is_empty(), "network devices (netDevices)"),

@@ -18,7 +18,7 @@ pub fn has_cgroups_v2() -> bool {
     Path::new(ROOT).join("cgroup.controllers").exists()
 }
 
-/// The manager of the containers' cgroups.
+/// The component that creates the cgroups of containers: the engine or systemd.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum CgroupDriver {
     /// The engine creates cgroups directly in the cgroup file system.
@@ -135,7 +135,8 @@ impl Cgroup {
         self.set_limits_directly(id, limits)
     }
 
-    /// Like [`limit`](Self::limit), but does not inform systemd, which would take longer.
+    /// Like [`limit`](Self::limit), but only writes the cgroup's files, which is faster than going
+    /// through systemd.
     pub(crate) fn set_limits_directly(&self, id: &str, limits: Value) -> io::Result<()> {
         apply(&self.reader(id)?, limits)
     }

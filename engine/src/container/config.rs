@@ -122,7 +122,7 @@ pub struct ContainerConfig {
     pub stop_timeout: Option<Duration>,
     /// Settings of the request that created the container. `None` for containers of services.
     ///
-    /// Earlier versions stored the whole request under this name.
+    /// Earlier versions stored the whole request under the JSON key `request`.
     #[serde(rename = "request", deserialize_with = "requested_settings")]
     pub requested: Option<Box<RequestedSettings>>,
 }
@@ -147,7 +147,7 @@ fn requested_settings<'de, D: Deserializer<'de>>(d: D) -> Result<Option<Box<Requ
     Ok(skep_engine_api::json::from_value(value).unwrap_or_default())
 }
 
-/// The kind of a namespace of a container.
+/// Whether a container has its own namespace, or shares that of the host or another container.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NamespaceMode {
     #[default]
@@ -157,7 +157,7 @@ pub enum NamespaceMode {
     Container(String),
 }
 
-/// The kind of `/dev/shm` in a container with its own IPC namespace.
+/// The sharing mode of `/dev/shm` in a container with its own IPC namespace.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SharedMemory {
     /// Only this container can use the shared memory.
@@ -381,7 +381,8 @@ impl ContainerConfig {
 
     /// Returns whether the process is started as root and
     /// [`ProcessPrivileges`](super::starter::ProcessPrivileges) sets the user, capabilities and
-    /// seccomp filter. If there is a custom profile and no user namespace, libcontainer does so.
+    /// seccomp filter. If there is a custom profile and no user namespace, libcontainer sets these
+    /// three instead.
     pub(crate) fn uses_process_privileges(&self) -> bool {
         self.runtime.is_none() && (self.id_map.is_some() || self.seccomp_profile.is_null())
     }
@@ -409,7 +410,7 @@ pub enum MountSource {
         #[serde(rename = "writable_below")]
         writable_submounts: bool,
     },
-    /// The name of an anonymous volume is empty until the container is created.
+    /// A volume. The name of an anonymous volume is empty until the container is created.
     Volume {
         name: String,
         labels: BTreeMap<String, String>,
@@ -432,7 +433,7 @@ pub enum MountSource {
     Image {
         /// The image reference given by the user.
         image: String,
-        /// The id and layers are resolved when the container is created.
+        /// The id of the mounted image, resolved when the container is created.
         image_id: String,
         layers: Vec<Digest>,
         /// The subdirectory to mount. Empty means the whole image.

@@ -40,11 +40,11 @@ pub(crate) fn rules(config: &ContainerConfig) -> Value {
     json!(rules)
 }
 
-/// Returns the device nodes to create in `/dev` in addition to the standard ones: the configured
-/// ones, and all others of the host if the container is privileged.
+/// Returns the device nodes to create in `/dev` in addition to the standard devices: the configured
+/// devices, and all host devices if the container is privileged.
 pub(crate) fn nodes(config: &ContainerConfig) -> Value {
-    // A privileged container already has all devices of the host. Only add those that get another
-    // path.
+    // A privileged container already has all devices of the host. Only add devices that have a
+    // different path in the container.
     let configured = config.devices.iter().filter(|device| !config.privileged || device.path != device.host_path);
     let mut nodes: Vec<DeviceFile> =
         configured.flat_map(|device| find_nodes(&device.host_path, &device.path)).collect();
@@ -109,8 +109,8 @@ fn rule(text: &str) -> Option<Value> {
 }
 
 /// Restricts a container to the devices allowed in its spec. With cgroups v2, this requires a BPF
-/// program, which libcontainer does not load. With v1, libcontainer has already done this. `pid` is
-/// a process of the container. Call this before its program runs.
+/// program, which libcontainer does not load. With v1, libcontainer has already applied the rules.
+/// `pid` is a process of the container. Call this function before the container's program runs.
 pub(crate) fn confine(spec: &Path, pid: i32) -> io::Result<()> {
     if !has_cgroups_v2() {
         return Ok(());
@@ -120,7 +120,7 @@ pub(crate) fn confine(spec: &Path, pid: i32) -> io::Result<()> {
     Program::load(ProgramKind::Devices, &program)?.attach_to_cgroup(File::open(cgroup::process_cgroup_dir(pid)?)?)
 }
 
-/// The relevant parts of the OCI runtime spec.
+/// The parts of the OCI runtime spec that contain the device rules.
 #[derive(Deserialize)]
 struct Spec {
     linux: Linux,
@@ -302,7 +302,7 @@ mod tests {
         assert!(is_allowed(char, read | write | make, 10, 200) && !is_allowed(char, read, 10, 201));
         assert!(is_allowed(block, read, 8, 5) && !is_allowed(block, read | write, 8, 5));
         assert!(is_allowed(block, write, 77, 1) && is_allowed(char, write, 77, 1) && !is_allowed(char, write, 77, 2));
-        // No program is needed if everything is allowed.
+        // No BPF program is needed if everything is allowed.
         assert!(program(&rules_of(&ContainerConfig { privileged: true, ..config })).is_none());
     }
 }

@@ -24,7 +24,7 @@ use crate::sys;
 
 /// The subdirectories of the data directory that containers need. They get id-mapped mounts. Other
 /// directories, such as the one with the node's keys, do not: a process that escaped from a
-/// container could read them there.
+/// container could read their files through such a mount.
 const MAPPED_DIRS: [&str; 4] = ["bin", "containers", "image", "volumes"];
 
 /// The user whose subordinate ids are used for `default`. If it has none, it gets `DEFAULT_LEN`
@@ -127,8 +127,8 @@ fn allocate_range(file: &str) -> io::Result<()> {
     fs::OpenOptions::new().create(true).append(true).open(file)?.write_all(line.as_bytes())
 }
 
-/// A mapping together with its user namespace and its id-mapped mounts of the data directory. All
-/// containers with this mapping share them.
+/// An id mapping together with its user namespace and its id-mapped mounts of the data directory.
+/// All containers with this mapping share the namespace and the mounts.
 #[derive(Clone, Debug)]
 pub(crate) struct UserRemap {
     map: IdMap,
@@ -157,8 +157,8 @@ impl UserRemap {
         self.dir.join("data")
     }
 
-    /// Returns the path in the id-mapped mounts for a path in the data directory. Returns other
-    /// paths unchanged.
+    /// Translates a path in the data directory to its id-mapped equivalent. Returns other paths
+    /// unchanged.
     pub(crate) fn mapped_path(&self, path: &Path) -> PathBuf {
         path.strip_prefix(&self.data_dir).map_or_else(|_| path.to_owned(), |rest| self.mapped_data_dir().join(rest))
     }
@@ -182,8 +182,8 @@ impl UserRemap {
         let user = self.user_namespace();
         let views = MAPPED_DIRS.map(|name| (self.data_dir.join(name), self.mapped_data_dir().join(name)));
         views.iter().try_for_each(|(_, view)| fs::create_dir_all(view))?;
-        // Files keep their permissions in these mounts, so prevent other users of the host from
-        // entering them.
+        // Files keep their permissions in the id-mapped mounts, so deny other host users access to
+        // the directory that contains the mounts.
         chown(&self.dir, Some(0), Some(self.map.gid))?;
         fs::set_permissions(&self.dir, fs::Permissions::from_mode(0o710))?;
         if !is_pinned_namespace(&user) {
@@ -191,7 +191,7 @@ impl UserRemap {
                 fs::write(format!("/proc/{pid}/uid_map"), format!("0 {} {}", self.map.uid, self.map.len))?;
                 fs::write(format!("/proc/{pid}/gid_map"), format!("0 {} {}", self.map.gid, self.map.len))
             })?;
-            // Existing mounts belong to the previous user namespace.
+            // Remove existing id-mapped mounts, because they belong to the previous user namespace.
             views.iter().try_for_each(|(_, view)| unmount(view))?;
         }
         let users = File::open(&user)?;
@@ -208,8 +208,8 @@ impl UserRemap {
         Ok(())
     }
 
-    /// Runs `work` so that files it creates in the id-mapped mounts belong to root of the
-    /// containers.
+    /// Runs `work` so that files it creates in the id-mapped mounts belong to the containers' root
+    /// user.
     pub(crate) fn run<T: Send>(&self, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
         std::thread::scope(|scope| {
             let worker = scope.spawn(|| {

@@ -14,10 +14,11 @@ use nix::mount::{MsFlags, mount};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use skep_api::with_causes;
-use skep_host_files::bind::{self, Bind, Depth};
+use skep_host_files::bind::{self, Bind, MountRecursion};
 use skep_host_files::root;
 
-/// The devices that libcontainer creates. It fails if something is mounted at their paths.
+/// The devices that libcontainer creates. libcontainer fails if something is mounted at their
+/// paths.
 const DEVICES: [&str; 7] =
     ["/dev/null", "/dev/zero", "/dev/full", "/dev/random", "/dev/urandom", "/dev/tty", "/dev/ptmx"];
 /// The mount point of the container's terminals.
@@ -33,12 +34,14 @@ struct LateMount {
     options: Vec<String>,
 }
 
-/// Removes mounts that must be made late from `mounts`, and returns a hook that makes them. These
-/// are all mounts at and below `/dev` if the container has its own mount at `/dev`, and otherwise
-/// only the mounts that replace a device. The hook writes errors to the file `errors`.
+/// Some mounts must wait until libcontainer has created the devices. Removes them from `mounts` and
+/// returns a hook that mounts them later. The hook writes errors to the file `errors`.
 ///
-/// The container keeps its own `/dev/pts`, because on many hosts only root can use the one of the
-/// host.
+/// If the container has its own mount at `/dev`, this applies to all mounts at and below `/dev`.
+/// Otherwise, it applies only to mounts that replace a device.
+///
+/// The container keeps its own `/dev/pts`, because on many hosts only root can use the host's
+/// `/dev/pts`.
 pub(crate) fn take_hook(mounts: &mut Vec<Value>, rootfs: &Path, errors: &Path) -> Option<Value> {
     let target = |mount: &Value| PathBuf::from(mount["destination"].as_str().unwrap_or_default());
     let first = mounts.iter().rposition(|mount| target(mount) == Path::new("/dev"))?;
@@ -80,15 +83,18 @@ fn mount_all(root: &Path, mounts: &[LateMount]) -> io::Result<()> {
             io::Error::new(error.kind(), format!("cannot mount {source} at {mount_point}: {error}"))
         });
         match result {
-            // The directory mounted at /dev may not contain `pts`.
+            // Skip the `/dev/pts` mount if the user mounted a directory without `pts` at `/dev`.
             Err(error) if mount.destination == Path::new(TERMINALS) && error.kind() == io::ErrorKind::NotFound => {}
             result => result?,
         }
     }
     let has_own_dev = mounts.iter().any(|mount| mount.destination == Path::new("/dev"));
     if has_own_dev && let (Ok(own), Ok(mount_point)) = (open_in(root, "dev/pts/ptmx"), open_in(root, "dev/ptmx")) {
-        let options =
-            Bind { depth: Depth::NonRecursive, read_only: None, propagation: (libc::MS_PRIVATE, Depth::NonRecursive) };
+        let options = Bind {
+            depth: MountRecursion::NonRecursive,
+            read_only: None,
+            propagation: (libc::MS_PRIVATE, MountRecursion::NonRecursive),
+        };
         bind::bind(&path_of(&own), &mount_point, options)?;
     }
     Ok(())
@@ -108,7 +114,8 @@ impl LateMount {
         let mount_point = open_in(root, self.destination.strip_prefix("/").unwrap_or(&self.destination))?;
         let has = |option: &str| self.options.iter().any(|given| given == option);
         if self.kind == "bind" {
-            let depth_of = |recursive: bool| if recursive { Depth::Recursive } else { Depth::NonRecursive };
+            let depth_of =
+                |recursive: bool| if recursive { MountRecursion::Recursive } else { MountRecursion::NonRecursive };
             let read_only = has("ro").then(|| depth_of(has("rro")));
             return bind::bind(
                 &self.source,
@@ -133,15 +140,15 @@ impl LateMount {
         )?)
     }
 
-    fn propagation(&self) -> (u64, Depth) {
+    fn propagation(&self) -> (u64, MountRecursion) {
         let words = [("private", libc::MS_PRIVATE), ("slave", libc::MS_SLAVE), ("shared", libc::MS_SHARED)];
         let configured = self.options.iter().find_map(|option| {
             let (word, depth) = option
                 .strip_prefix('r')
-                .map_or((option.as_str(), Depth::NonRecursive), |word| (word, Depth::Recursive));
+                .map_or((option.as_str(), MountRecursion::NonRecursive), |word| (word, MountRecursion::Recursive));
             words.iter().find(|(name, _)| *name == word).map(|(_, flag)| (*flag, depth))
         });
-        configured.unwrap_or((libc::MS_PRIVATE, Depth::Recursive))
+        configured.unwrap_or((libc::MS_PRIVATE, MountRecursion::Recursive))
     }
 }
 

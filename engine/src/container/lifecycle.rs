@@ -30,7 +30,7 @@ pub(crate) enum LifecycleEvent {
     RestartFailed,
     /// The delay before an automatic restart is over.
     DelayEnded,
-    /// The first process runs.
+    /// The container's first process has started.
     Started(Running),
     StartFailed(Exit),
     /// The first process has exited. The container's resources still have to be released.
@@ -47,7 +47,8 @@ pub(crate) enum LifecycleAction {
     Remove,
 }
 
-/// The data that transitions need in addition to the state.
+/// The inputs of a container's state transitions besides the state itself, such as the restart
+/// count.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Lifecycle {
     pub(crate) desired_state: DesiredState,
@@ -57,7 +58,7 @@ pub(crate) struct Lifecycle {
 }
 
 impl Lifecycle {
-    /// Restores the data from the record on disk.
+    /// Restores the lifecycle data from the container's record on disk.
     pub(crate) fn restore(is_stopped_by_user: bool, restarts: u32) -> Self {
         let desired_state = if is_stopped_by_user { DesiredState::Stop } else { DesiredState::Run };
         Self { desired_state, restarts, ..Self::default() }

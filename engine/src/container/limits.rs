@@ -22,7 +22,7 @@ pub fn can_limit_swap() -> bool {
         if !has_cgroups_v2() {
             return root.join("memory/memory.memsw.limit_in_bytes").exists();
         }
-        // The root cgroup has no limits. Check its children instead.
+        // The root cgroup never has a `memory.swap.max` file, so look for the file in its children.
         let groups = fs::read_dir(root).into_iter().flatten().flatten();
         groups.into_iter().any(|group| group.path().join("memory.swap.max").exists())
     })
@@ -95,7 +95,7 @@ pub(crate) fn updatable_limits(config: &ContainerConfig) -> Value {
     }
     let mut resources = json!({"cpu": cpu, "memory": memory});
     if limits.memory_bytes > 0 && limits.memory_swap_bytes == limits.memory_bytes && has_cgroups_v2() {
-        // libcgroups does not set a swap limit of 0.
+        // libcgroups ignores a swap limit of 0, so set the cgroup file explicitly.
         resources["unified"] = json!({"memory.swap.max": "0"});
     }
     if limits.pids > 0 {

@@ -65,7 +65,7 @@ pub(crate) fn expose_subpaths(
                 format!("cannot access path {subpath} of {description} for the mount at {}: {error}", mount.target);
             io::Error::new(error.kind(), reason)
         })?;
-        // Volume names cannot start with an underscore, so this name is free.
+        // Volume names cannot start with an underscore, so `_part-N` cannot collide with a volume.
         sources.insert(mount.target.clone(), dirs.expose_open_file(&format!("_part-{number}"), &opened)?);
     }
     Ok(sources)

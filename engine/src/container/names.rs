@@ -82,7 +82,8 @@ const PLANTS: [&str; 64] = [
 pub(crate) fn pick(is_taken: impl Fn(&str) -> bool) -> String {
     let mut random = rand::rng();
     let mut word = |list: &[&'static str]| list.choose(&mut random).copied().unwrap_or_default();
-    // After 8 attempts, add a number to the name.
+    // If the first 8 random names are taken, append the attempt number so that a free name is
+    // always found.
     let numbered = |(attempt, name): (u32, String)| if attempt < 8 { name } else { format!("{name}{attempt}") };
     let candidates = (0..).map(|attempt| numbered((attempt, format!("{}_{}", word(&ADJECTIVES), word(&PLANTS)))));
     candidates.into_iter().find(|name| !is_taken(name)).unwrap_or_default()

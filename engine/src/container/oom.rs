@@ -9,27 +9,30 @@ use std::path::{Path, PathBuf};
 const RECORD_LEN_MAX: usize = 8 << 10;
 
 /// Detects out-of-memory kills in one container.
-pub(crate) struct OomKills {
-    /// The cgroup's file with the number of kills.
+pub(crate) struct OomKillDetector {
+    /// The cgroup's file with the number of out-of-memory kills.
     counter: PathBuf,
     /// The kernel's log since the container's start. It is needed because systemd removes an empty
     /// cgroup immediately, often before the counter can be read.
     log: Option<File>,
 }
 
-impl OomKills {
-    /// Starts watching for kills. Opens the kernel's log if systemd manages the container's cgroup.
+impl OomKillDetector {
+    /// Starts watching for out-of-memory kills. Opens the kernel's log if systemd manages the
+    /// container's cgroup.
     pub(crate) fn from_now(counter: &Path, is_managed_by_systemd: bool) -> Self {
         let log = || {
             let mut log = OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open("/dev/kmsg")?;
             log.seek(SeekFrom::End(0))?;
             Ok::<_, io::Error>(log)
         };
-        // If the kernel's log cannot be opened, only the cgroup's counter is used.
+        // systemd may delete the cgroup and its OOM counter when the container exits, so open the
+        // kernel log as a fallback, if possible.
         Self { counter: counter.to_owned(), log: if is_managed_by_systemd { log().ok() } else { None } }
     }
 
-    /// Returns whether a process was killed in the container `id`, whose first process was `pid`.
+    /// Returns whether the OOM killer killed a process in the container `id`, whose first process
+    /// was `pid`.
     pub(crate) fn any(&mut self, id: &str, pid: i32) -> bool {
         match (fs::read_to_string(&self.counter), &mut self.log) {
             // Both cgroup versions count kills in a line `oom_kill N`.
@@ -50,7 +53,8 @@ fn records(log: &mut File) -> impl Iterator<Item = String> + '_ {
             match log.read(&mut buffer) {
                 Ok(0) => return None,
                 Ok(len) => return Some(String::from_utf8_lossy(&buffer[..len]).into_owned()),
-                // Records have been overwritten. The next read returns the oldest available one.
+                // The kernel has overwritten unread log records. The next read returns the oldest
+                // remaining record.
                 Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {}
                 Err(_) => return None,
             }
@@ -81,7 +85,7 @@ mod tests {
     fn kills_are_read_from_the_counter() {
         let dir = tempfile::tempdir().unwrap();
         let counter = dir.path().join("memory.events");
-        let mut kills = OomKills::from_now(&counter, false);
+        let mut kills = OomKillDetector::from_now(&counter, false);
         assert!(!kills.any("abc", 1));
         fs::write(&counter, "max 5\noom 1\noom_kill 0\n").unwrap();
         assert!(!kills.any("abc", 1));

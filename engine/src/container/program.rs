@@ -38,7 +38,7 @@ pub(super) fn execute(args: &[String]) -> ProgramError {
         Ok(never) => match never {},
     };
     let mut head = Vec::new();
-    // If the file cannot be read, the message only contains the system's error.
+    // Ignore read errors: the program's first bytes only serve to add detail to the error message.
     let _ = File::open(&path).and_then(|file| file.take(HEAD_LEN).read_to_end(&mut head));
     explain(&path, errno, &head)
 }
@@ -53,7 +53,7 @@ fn find(program: &str) -> PathBuf {
     found.unwrap_or_else(|| program.into())
 }
 
-/// Explains an error with the help of the file's first bytes.
+/// Explains why executing `path` failed with `errno`, using the file's first bytes (`head`).
 fn explain(path: &Path, errno: Errno, head: &[u8]) -> ProgramError {
     let is_binary = head.starts_with(b"\x7fELF");
     let first_line = head.split(|byte| *byte == b'\n').next().unwrap_or_default();

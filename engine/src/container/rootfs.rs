@@ -73,8 +73,8 @@ impl ContainerDirs {
         self.data.join("made")
     }
 
-    /// Returns the path at which the container can access `path`, which may be in an id-mapped
-    /// mount.
+    /// Translates the host path `path` to its id-mapped equivalent if the container has a user
+    /// namespace mapping.
     pub(crate) fn mapped_path(&self, path: &Path) -> PathBuf {
         self.remap.as_ref().map_or_else(|| path.to_owned(), |remap| remap.mapped_path(path))
     }
@@ -111,7 +111,8 @@ impl ContainerDirs {
     /// original path now refers to another file.
     pub(crate) fn expose_open_file(&self, name: &str, opened: &fs::File) -> io::Result<PathBuf> {
         let mount_dir = self.mount_dir.join(name);
-        // Unmount first, so that nothing is written to a file system that is still mounted there.
+        // Unmount first, so that nothing is written to a file system that is still mounted at
+        // `mount_dir`.
         unmount(&mount_dir)?;
         if opened.metadata()?.is_dir() {
             fs::create_dir_all(&mount_dir)?;
@@ -172,8 +173,8 @@ impl ContainerDirs {
         }
     }
 
-    /// Returns the files to which the shim writes the exit code. The second one is used if the disk
-    /// of the first one is full.
+    /// Returns the files to which the shim writes the exit code. The second file is a fallback for
+    /// a full disk.
     pub(crate) fn exit_files(&self) -> [PathBuf; 2] {
         [self.data.join("exit.json"), self.run.join("exit.json")]
     }
@@ -282,13 +283,13 @@ impl ContainerDirs {
         Ok(mounts)
     }
 
-    /// Unmounts everything in these directories.
+    /// Unmounts everything in the container's directories.
     pub(crate) fn unmount(&self) -> io::Result<()> {
         let root_unmounted = self.storage.unmount_root(self);
         unmount_below(&[&self.mount_dir, &self.run, &self.data, &self.mapped_path(&self.data)]).and(root_unmounted)
     }
 
-    /// Unmounts everything and removes the directories.
+    /// Unmounts the container's file systems and removes its directories.
     pub(crate) fn remove(&self) -> io::Result<()> {
         self.unmount()?;
         [&self.mount_dir, &self.run, &self.data].into_iter().try_for_each(|dir| remove_all(dir))
@@ -329,8 +330,8 @@ const NAME_SERVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 
 /// The file in which systemd-resolved lists its upstream DNS servers.
 const SYSTEMD_RESOLVED: &str = "/run/systemd/resolve/resolv.conf";
-/// The DNS servers of containers if the host only has one on its loopback interface. The same as in
-/// Docker.
+/// The DNS servers of containers if all of the host's DNS servers have loopback addresses. Docker
+/// uses the same fallback.
 const FALLBACK_SERVERS: [&str; 2] = ["8.8.8.8", "8.8.4.4"];
 
 /// Returns the values of all lines in a `resolv.conf` that start with `word`.
@@ -374,8 +375,8 @@ fn resolv_conf_from(config: &ContainerConfig, host: &str) -> String {
     // `--dns-search=.` means no search domain.
     search.retain(|domain| domain != ".");
     let servers = if config.network.uses_embedded_dns() {
-        // The engine's DNS server forwards other queries to the configured servers, or to the
-        // host's servers.
+        // `ndots:0` makes the resolver look up a container name as given before it appends search
+        // domains.
         if !options.iter().any(|option| option.starts_with("ndots:")) {
             options.push("ndots:0".into());
         }

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 /// An external OCI runtime.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExternalRuntime {
-    /// The name that users refer to.
+    /// The name that selects the runtime in `--runtime`.
     pub name: String,
     pub path: PathBuf,
     /// Global arguments before the runtime's command.
@@ -63,8 +63,8 @@ impl RuntimeCli<'_> {
         self.run_command(&["update", "--resources", &file.display().to_string(), id], dir).map_err(io::Error::other)
     }
 
-    /// Kills the remaining processes of a container and deletes its state. Does nothing if that has
-    /// already happened.
+    /// Kills the remaining processes of a container and deletes its state. Does nothing if the
+    /// container is already deleted.
     pub(crate) fn delete(&self, id: &str, dir: &Path) -> io::Result<()> {
         if !self.root.join(id).exists() {
             return Ok(());
@@ -107,7 +107,7 @@ impl RuntimeCli<'_> {
     fn finish(&self, command: &mut Command, dir: &Path) -> Result<(), String> {
         let name = &self.runtime.name;
         let log = log_file(dir);
-        // Remove messages of earlier commands.
+        // Remove the runtime's log, so that errors of earlier commands are not reported again.
         let _ = fs::remove_file(&log);
         let status = command
             .status()

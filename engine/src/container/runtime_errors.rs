@@ -21,7 +21,7 @@ impl RuntimeErrors {
     /// Starts to collect the errors of this process and its children.
     pub(super) fn collect() -> io::Result<Self> {
         let errors = Self(Arc::new(memfd_create(c"errors", MFdFlags::MFD_CLOEXEC)?.into()));
-        // This only fails in tests, which may have another subscriber.
+        // Setting the subscriber only fails in tests, which may already have a subscriber.
         let _ = tracing::subscriber::set_global_default(errors.clone());
         Ok(errors)
     }
@@ -45,7 +45,7 @@ impl Subscriber for RuntimeErrors {
         event.record(&mut message);
         let Message { text, cause } = message;
         let line = if cause.is_empty() { text } else { format!("{text}: {cause}") };
-        // There is no way to report an error here.
+        // Ignore write errors: this file is the only place to report errors to.
         let _ = writeln!(&*self.0, "{}", line.replace('\n', " "));
     }
 
@@ -59,7 +59,7 @@ impl Subscriber for RuntimeErrors {
     fn exit(&self, _: &span::Id) {}
 }
 
-/// The parts of an event that explain an error.
+/// The parts of a `tracing` event that explain an error.
 #[derive(Default)]
 struct Message {
     text: String,

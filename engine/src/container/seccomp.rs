@@ -6,8 +6,9 @@
 //!
 //! Compiling the filter takes libseccomp about 25 ms, which is longer than the rest of a
 //! container's start. Therefore, the daemon compiles each [`Profile`] once, and shims load the
-//! compiled program ([`ProgramExecutor`](super::starter::Starter)). With no-new-privileges, this needs no
-//! capabilities. Without it, the filter has to be installed before the capabilities are dropped.
+//! compiled program ([`ProgramExecutor`](super::starter::ProgramExecutor)). With no-new-privileges,
+//! loading the filter needs no capabilities. Otherwise, the filter has to be installed before the
+//! capabilities are dropped.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -40,11 +41,11 @@ enum FirstArgument {
     Below(u64),
     Is(u64),
     Above(u64),
-    /// None of these bits may be set.
+    /// The argument must have none of the bits in this mask set.
     Without(u64),
 }
 
-/// A rule for some system calls.
+/// A seccomp rule that allows or denies a set of system calls.
 #[derive(Clone, Debug)]
 struct SyscallRule {
     calls: BTreeSet<&'static str>,
@@ -74,7 +75,7 @@ impl Profile {
         let mut allow = |call: &'static str, first: FirstArgument| {
             rules.push(SyscallRule { calls: [call].into(), errno: None, first: Some(first) });
         };
-        // Allowed families: below AF_ALG, between it and AF_VSOCK, and above.
+        // Allow all socket address families except AF_ALG and AF_VSOCK, using three ranges.
         allow("socket", FirstArgument::Below(AF_ALG));
         allow("socket", FirstArgument::Is(AF_ALG + 1));
         allow("socket", FirstArgument::Above(AF_VSOCK));
@@ -85,8 +86,8 @@ impl Profile {
             allow("clone", FirstArgument::Without(CLONE_NAMESPACES));
             rules.push(SyscallRule { calls: ["clone3"].into(), errno: Some(ENOSYS), first: None });
         }
-        // This needs an explicit rule, which has to be the last: libseccomp allows `socketcall` if
-        // `socket` is allowed.
+        // Deny `socketcall` explicitly, in the last rule: libseccomp otherwise allows `socketcall`
+        // whenever `socket` is allowed.
         rules.push(SyscallRule { calls: ["socketcall"].into(), errno: Some(ENOSYS), first: None });
         Self(rules)
     }

@@ -29,7 +29,7 @@ use skep_log_drivers::forward::ContainerMetadata;
 
 use crate::container::cgroup::Cgroup;
 use crate::container::devices;
-use crate::container::oom::OomKills;
+use crate::container::oom::OomKillDetector;
 use crate::container::program::ProgramError;
 use crate::container::runtime::{self, ExternalRuntime, RuntimeCli};
 use crate::container::runtime_errors::RuntimeErrors;
@@ -61,13 +61,14 @@ pub(crate) struct ShimConfig {
     pub(crate) run_dir: PathBuf,
     #[serde(default = "without_input")]
     pub(crate) stdio: Stdio,
-    /// The file with the compiled seccomp filter. `None` if the container has no filter, or if it
-    /// is compiled at the start.
+    /// The file with the compiled seccomp filter. `None` if the container has no filter, or if the
+    /// filter is compiled when the container starts.
     pub(crate) filter: Option<PathBuf>,
     #[serde(default, rename = "descent")]
     pub(crate) privileges: Option<ProcessPrivileges>,
-    /// The container's cgroup and its limits if systemd manages it. The shim sets the limits
-    /// itself, because systemd may not have applied them yet when the container starts.
+    /// The container's cgroup and its limits if systemd manages the cgroup. The shim sets the
+    /// limits itself, because systemd may not have applied the limits yet when the container
+    /// starts.
     #[serde(default, rename = "systemd_s")]
     pub(crate) systemd_cgroup: Option<(Cgroup, Value)>,
     /// The cgroup file with the number of out-of-memory kills.
@@ -218,8 +219,8 @@ impl ContainerStdio {
     fn streams(&self) -> runtime::RuntimeStdio<'_> {
         match self {
             Self::Pipes { stdin, stdout, stderr, .. } => runtime::RuntimeStdio::Pipes([stdin, stdout, stderr]),
-            // Use a path that is short enough for a socket's address, however long the directory's
-            // path is.
+            // Socket paths are limited to 107 bytes, so refer to the console socket's directory by
+            // its short `/proc/PID/fd` path.
             Self::Terminal { path, dir, .. } => {
                 let here = format!("/proc/{}/fd/{}", std::process::id(), dir.as_raw_fd());
                 runtime::RuntimeStdio::Terminal(Path::new(&here).join(path.file_name().unwrap_or_default()))
@@ -235,7 +236,7 @@ impl ContainerStdio {
                 let text = |error: io::Error| format!("the runtime sent no terminal: {error}");
                 let (socket, _) = listener.accept().map_err(text)?;
                 let terminal = sys::receive_fd(&socket).map_err(text)?;
-                // The socket is no longer needed. It is removed with the container at the latest.
+                // Ignore errors: a leftover console socket is removed together with the container.
                 let _ = fs::remove_file(path);
                 let input = Some(terminal.try_clone().map_err(text)?);
                 Ok(StdioFds { outputs: [Some(terminal), None], input, terminal: true })
@@ -263,7 +264,8 @@ fn take_mount_errors(bundle: &Path) -> Option<String> {
 /// fails.
 fn await_program(errors: OwnedFd) -> Result<(), StartFailure> {
     let mut text = Vec::new();
-    // The pipe is closed when the program is executed or the process exits.
+    // Reading blocks until the container's process calls `exec` or exits: both close the pipe's
+    // write end, which has `O_CLOEXEC`.
     fs::File::from(errors).read_to_end(&mut text).map_err(|error| error.to_string())?;
     match serde_json::from_slice::<ProgramError>(&text) {
         Ok(ProgramError { reason, code }) => Err(StartFailure { reason, code: Some(code) }),
@@ -285,7 +287,8 @@ fn create_container(config: &ShimConfig, stdio: &ContainerStdio) -> Result<Pid, 
     let mut container = stdio
         .connect(builder)?
         .as_init(&config.bundle)
-        // This only affects the format of the cgroup's path.
+        // Safe on hosts without systemd: libcontainer only uses systemd if the cgroup path in the
+        // OCI spec is not absolute.
         .with_systemd(true)
         .with_detach(true)
         .build()
@@ -333,7 +336,7 @@ pub fn watch_main(dir: &Path, pid: i32, fds: [i32; 3]) -> i32 {
     match watch(dir, Pid::from_raw(pid), [out, err], input) {
         Ok(()) => 0,
         Err(error) => {
-            // There is no other way to report the error.
+            // Write the error to a file, because the shim has no other way to report it.
             let _ = fs::write(dir.join("shim-error"), error.to_string());
             1
         }
@@ -344,11 +347,11 @@ fn watch(dir: &Path, pid: Pid, outputs: [Option<OwnedFd>; 2], input: Option<Owne
     let config: ShimConfig = read_json(&dir.join("shim.json")).map_err(io::Error::other)?;
     let writer = LogWriter::open(&config.log_path, &config.log, &config.log_subject)?;
     let pidfd = sys::pidfd_open(pid.as_raw())?;
-    let mut oom_kills = OomKills::from_now(&config.oom_file, config.systemd_cgroup.is_some());
+    let mut oom_kills = OomKillDetector::from_now(&config.oom_file, config.systemd_cgroup.is_some());
     let fds = StdioFds { outputs, input, terminal: config.stdio == Stdio::Terminal };
     let mut streams = StdioRelay::new(fds, Some(sys::inherited_fd(0).into()), writer)?;
-    // The process mostly sleeps after this point. Reducing its memory is only an optimization, so
-    // errors are ignored.
+    // The shim mostly sleeps from now on, so release its code pages to save memory. Errors are
+    // ignored because this is only an optimization.
     let release_memory = || drop(sys::release_code_pages());
     release_memory();
     streams.run(&pidfd, None, &|| (), &release_memory)?;
@@ -385,12 +388,12 @@ pub(crate) struct ExecConfig {
     pub(crate) runtime: Option<ExternalRuntime>,
     /// The file with the `process` part of an OCI runtime spec.
     pub(crate) process_path: PathBuf,
-    /// See [`ShimConfig::filter`].
+    /// The file with the compiled seccomp filter. See [`ShimConfig::filter`].
     pub(crate) filter: Option<PathBuf>,
     #[serde(default, rename = "descent")]
     pub(crate) privileges: Option<ProcessPrivileges>,
     pub(crate) stdio: Stdio,
-    /// See [`ShimConfig::owner`].
+    /// The host user id that owns the process's pipes. See [`ShimConfig::owner`].
     #[serde(default)]
     pub(crate) owner: Option<u32>,
     /// The maximum running time, after which the process is killed.
@@ -452,7 +455,7 @@ fn create_exec_process(config: &ExecConfig, stdio: &ContainerStdio) -> Result<i3
 fn watch_exec(pid: Pid, fds: StdioFds, limit: Option<Duration>) -> io::Result<i32> {
     let pidfd = sys::pidfd_open(pid.as_raw())?;
     let mut streams = StdioRelay::new(fds, Some(sys::inherited_fd(0).into()), None)?;
-    // The process may have exited just before the kill.
+    // Ignore errors from SIGKILL: the process may have just exited.
     streams.run(&pidfd, limit, &|| drop(sys::pidfd_signal(&pidfd, libc::SIGKILL)), &|| ())?;
     exit_code(pid)
 }

@@ -142,7 +142,7 @@ pub fn is_capability(name: &str) -> bool {
     ALL_CAPABILITIES.contains(&name)
 }
 
-/// Returns all capabilities of the daemon. It cannot grant others to containers.
+/// Returns the daemon's own capabilities, which are the most that a container can get.
 pub(crate) fn all_capabilities() -> BTreeSet<String> {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let own = status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("CapEff:")?.trim(), 16).ok());
@@ -158,7 +158,8 @@ pub(crate) fn build(config: &ContainerConfig, inputs: &SpecInputs<'_>) -> Value 
     args.splice(0..0, inputs.init_args.iter().map(|&word| word.to_owned()));
     let cwd = if config.working_dir.is_empty() { "/" } else { &config.working_dir };
     let mut mounts = mounts(config, inputs);
-    // External runtimes handle mounts below `/dev` themselves.
+    // The built-in runtime (libcontainer) would create device nodes in a host directory mounted at
+    // `/dev`, so a hook makes the user's `/dev` mounts later. External runtimes need no hook.
     let late = if config.runtime.is_none() {
         late_mounts::take_hook(&mut mounts, inputs.rootfs, &inputs.bundle.join(MOUNT_ERRORS))
     } else {
@@ -228,7 +229,8 @@ pub(crate) fn console_size([rows, columns]: [u16; 2]) -> Value {
 
 fn environment(config: &ContainerConfig, user: &ResolvedUser) -> Vec<String> {
     let mut env: Vec<String> = config.env.iter().filter(|var| var.contains('=')).cloned().collect();
-    // A name without `=` removes the default variable.
+    // An entry without `=`, such as `PATH`, also counts as set, so that the variable gets no
+    // default value.
     let is_set = |name: &str| config.env.iter().any(|var| var.split('=').next() == Some(name));
     for (name, value) in [
         ("PATH", "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"),
@@ -316,12 +318,14 @@ fn system_mounts(config: &ContainerConfig, inputs: &SpecInputs<'_>) -> Vec<Value
     if config.ipc_mode == NamespaceMode::Host {
         mounts.push(match Path::new("/dev/mqueue").exists() {
             true => mount("/dev/mqueue", "bind", "/dev/mqueue", &["rbind"]),
-            // The host has POSIX message queues even if they are not mounted.
+            // The host has no `/dev/mqueue` to bind. A new mqueue mount shows the same queues,
+            // because the container shares the host's IPC namespace.
             false => mount("/dev/mqueue", "mqueue", "mqueue", &["nosuid", "noexec", "nodev"]),
         });
         mounts.push(mount("/dev/shm", "bind", "/dev/shm", &["rbind"]));
     } else {
-        // In a joined IPC namespace, this shows the shared message queues.
+        // An mqueue mount shows the queues of the current IPC namespace, so it also works for
+        // `--ipc=container:NAME`.
         mounts.push(mount("/dev/mqueue", "mqueue", "mqueue", &["nosuid", "noexec", "nodev"]));
         if let Some(shared) = inputs.shared_memory {
             mounts.push(mount(
@@ -338,8 +342,8 @@ fn system_mounts(config: &ContainerConfig, inputs: &SpecInputs<'_>) -> Vec<Value
     mounts.retain(|mount| {
         let target = mount["destination"].as_str().unwrap_or_default();
         match own_mount("/dev") {
-            // The built-in runtime needs a file system to create its devices in, even if the
-            // container's own `/dev` hides them.
+            // The user mounts over `/dev`. Keep the default `/dev` and `/dev/pts` only for the
+            // built-in runtime, which creates device nodes there before the user's mount is made.
             true if matches!(target, "/dev" | "/dev/pts") => config.runtime.is_none(),
             true if target.starts_with("/dev/") => false,
             _ => !own_mount(target),
@@ -354,7 +358,8 @@ fn linux(config: &ContainerConfig, inputs: &SpecInputs<'_>, capabilities: &BTree
     let read_only = config.read_only_paths().map(|paths| existing([cgroup_mounts(), paths].concat()));
     let mut resources = resources(config);
     if inputs.cgroup.is_managed_by_systemd() && config.runtime.is_none() {
-        // The shim sets the cpusets itself.
+        // The shim sets the cpusets itself, because libcontainer passes them to systemd in the
+        // wrong format.
         remove_cpusets(&mut resources);
     }
     let mut linux = json!({
@@ -391,7 +396,8 @@ fn sysctls(config: &ContainerConfig, inputs: &SpecInputs<'_>) -> BTreeMap<String
     }
     let mut defaults = vec![("net.ipv4.ip_unprivileged_port_start", "0")];
     if inputs.remap.is_none() {
-        // The range must only contain groups that exist in the user namespace.
+        // Allow `ping` for all groups. This is skipped with user namespace remapping, where the
+        // kernel rejects a range with unmapped group ids.
         defaults.push(("net.ipv4.ping_group_range", "0 2147483647"));
     }
     for (name, value) in defaults {

@@ -28,7 +28,7 @@ use crate::sys;
 #[derive(Clone)]
 pub(crate) struct ProgramExecutor {
     /// The write end of a pipe. If the program cannot be executed, a [`ProgramError`] is written to
-    /// it as JSON. Executing the program closes it.
+    /// it as JSON. Executing the program closes the pipe.
     report: Arc<OwnedFd>,
     filter: Option<Arc<sys::SeccompFilter>>,
     privileges: Option<ProcessPrivileges>,
@@ -61,7 +61,7 @@ impl Executor for ProgramExecutor {
         let size = spec.process().as_ref().and_then(|process| process.console_size());
         if let Some(size) = size {
             let side = |number: u64| u16::try_from(number).unwrap_or(u16::MAX);
-            // A wrong terminal size is no reason to fail.
+            // Ignore errors: the program can run with a wrong terminal size.
             drop(sys::set_terminal_size(&io::stdin(), side(size.height()), side(size.width())));
         }
         if let (Some(privileges), Some(users)) = (&self.privileges, &self.users) {
@@ -79,7 +79,7 @@ impl Executor for ProgramExecutor {
         let args = spec.process().as_ref().and_then(|process| process.args().clone()).unwrap_or_default();
         let error = program::execute(&args);
         let text = serde_json::to_vec(&error).unwrap_or_default();
-        // If this fails, the shim only knows that the process has exited.
+        // If writing the error report fails, the shim only learns that the process has exited.
         let _ = nix::unistd::write(&self.report, &text);
         Err(ExecutorError::Other(error.to_string()))
     }
@@ -90,10 +90,10 @@ impl Executor for ProgramExecutor {
 }
 
 /// The user, capabilities and seccomp filter that a process switches to just before it executes its
-/// program. Until then, it runs as root of its user namespace with all capabilities.
+/// program. Until then, the process runs as root of its user namespace with all capabilities.
 ///
-/// libcontainer could do this itself, but with three limitations: it cannot add processes to the
-/// user namespace of a running container, it does not install seccomp filters for additional
+/// libcontainer could make the switch itself, but with three limitations: it cannot add processes
+/// to the user namespace of a running container, it does not install seccomp filters for additional
 /// processes, and it compiles the filter for each container, which takes longer than the rest of
 /// the start.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -108,7 +108,7 @@ pub(crate) struct ProcessPrivileges {
     user_namespace: Option<UserNamespaceEntry>,
 }
 
-/// A user namespace for an additional process of a container.
+/// The user namespace that an exec process has to enter.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct UserNamespaceEntry {
     pub(crate) namespace: PathBuf,
@@ -170,7 +170,8 @@ impl ProcessPrivileges {
 
     /// Switches to the program's user and capabilities, and installs its seccomp filter. Like in
     /// libcontainer, the filter comes as late as possible, because it may forbid the other steps.
-    /// Without no-new-privileges, installing it needs capabilities, so they are dropped afterwards.
+    /// Without no-new-privileges, installing the filter needs capabilities, so the capabilities are
+    /// dropped afterwards.
     fn switch_user(&self, no_new_privileges: bool) -> Result<(), String> {
         let id = |field: &str| self.user[field].as_u64().and_then(|id| u32::try_from(id).ok()).unwrap_or(0);
         let groups = self.user["additionalGids"].as_array().map_or(&[][..], Vec::as_slice).iter();
@@ -179,8 +180,8 @@ impl ProcessPrivileges {
         let capabilities: LinuxCapabilities =
             serde_json::from_value(self.capabilities.clone()).map_err(|error| error.to_string())?;
         if io::stdin().is_terminal() {
-            // Allows the program to open /dev/stdout. This may fail if the terminal belongs to
-            // another user of the host.
+            // Make the container's user own the terminal, so that the program can open
+            // `/dev/stdout`. Ignore errors: the terminal may belong to another user of the host.
             let _ = std::os::unix::fs::fchown(io::stdin(), Some(id("uid")), None);
         }
         set_ids(Uid::from_raw(id("uid")), Gid::from_raw(id("gid")), &groups).map_err(|error| error.to_string())?;

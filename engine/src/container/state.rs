@@ -6,7 +6,7 @@ use skep_api::Timestamp;
 use crate::container::cgroup::Cgroup;
 use crate::container::health::HealthStatus;
 
-/// The state of a container with the data that belongs to it.
+/// The lifecycle state of a container, with details such as its process id or exit code.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum ContainerState {
     Created,
@@ -21,7 +21,8 @@ pub struct Running {
     /// The host process id of the container's first process.
     pub pid: i32,
     pub shim_pid: i32,
-    /// The start time of the shim in clock ticks. It detects reused process ids.
+    /// The start time of the shim in clock ticks. Used to detect that another process has reused
+    /// the shim's process id.
     pub shim_start_ticks: u64,
     pub started_at: Timestamp,
     /// The container's first IPv4 address, or the loopback address if it has none.

@@ -59,13 +59,13 @@ impl StorageDriver {
         match (driver.check_support(dir), requested) {
             (Ok(()), _) => Ok(driver),
             (Err(error), Some(_)) => Err(error),
-            // Existing containers need this driver.
+            // Do not switch drivers: existing containers need the previously used driver.
             (Err(error), None) if before.is_some() => {
                 let driver_name = driver.as_str();
                 tracing::error!(%error, "the storage driver {driver_name} does not work: containers cannot start");
                 Ok(driver)
             }
-            // A full disk does not mean that the kernel lacks the driver.
+            // The test of the driver failed only because the disk is full: do not fall back to vfs.
             (Err(error), None) if error.kind() == io::ErrorKind::StorageFull => Ok(driver),
             (Err(error), None) => {
                 let (dir, driver) = (dir.display(), driver.as_str());

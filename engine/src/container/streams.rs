@@ -169,7 +169,7 @@ impl StdioRelay {
 
     fn sources(&self, running: bool) -> Vec<PollSource> {
         let mut sources = Vec::with_capacity(5 + self.clients.len());
-        // Accept new clients before reading output, so that they receive it.
+        // Accept new clients before reading output, so that they do not miss that output.
         if self.listener.is_some() && self.clients.len() < CLIENTS_MAX {
             sources.push(PollSource::Listener);
         }
@@ -294,7 +294,7 @@ impl StdioRelay {
 
     fn resize(&self, bytes: &[u8]) {
         if let (true, Some(fd), &[r0, r1, c0, c1]) = (self.fds.terminal, &self.fds.outputs[0], bytes) {
-            // This fails if the terminal has been closed.
+            // Resizing fails if the terminal has been closed.
             let _ = sys::set_terminal_size(fd, u16::from_be_bytes([r0, r1]), u16::from_be_bytes([c0, c1]));
         }
     }
@@ -324,7 +324,8 @@ impl StdioRelay {
     /// wait for slow clients.
     fn enlarge_send_buffers(&mut self) {
         for client in &mut self.clients {
-            // If this fails, the shim waits for the client at the end, for a limited time.
+            // Enlarge the socket's send buffer so that the remaining output fits and the shim can
+            // exit. If that fails, the shim waits a limited time for the client to read.
             let _ =
                 nix::sys::socket::setsockopt(&client.socket, nix::sys::socket::sockopt::SndBufForce, &LAST_SEND_BUFFER);
             client.flush();
@@ -334,7 +335,7 @@ impl StdioRelay {
     /// Writes the remaining output to the log and to the clients.
     fn finish(&mut self) -> io::Result<()> {
         if let Some(writer) = &mut self.writer {
-            // The exit code must be reported even if the disk is full.
+            // Ignore log errors: the exit code must be reported even if the disk is full.
             let _ = writer.finish(now());
         }
         self.accept();
@@ -342,7 +343,8 @@ impl StdioRelay {
         for client in &mut self.clients {
             client.socket.set_nonblocking(false)?;
             client.socket.set_write_timeout(Some(CLIENT_WRITE_TIMEOUT))?;
-            // A client that does not read loses the rest of the output.
+            // Ignore a write timeout: a client that does not read must not keep the shim from
+            // exiting.
             let _ = client.socket.write_all(&client.pending);
         }
         self.clients.clear();
@@ -405,8 +407,8 @@ mod tests {
         });
         first.write_all(&frame(FrameKind::Input, b"que")).unwrap();
         // Frames may arrive in pieces.
-        let on_idle = [frame(FrameKind::Input, b"stion"), frame(FrameKind::EndOfInput, b"")].concat();
-        for chunk in on_idle.chunks(3) {
+        let frames = [frame(FrameKind::Input, b"stion"), frame(FrameKind::EndOfInput, b"")].concat();
+        for chunk in frames.chunks(3) {
             first.write_all(chunk).unwrap();
         }
         let mut question = String::new();

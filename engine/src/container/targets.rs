@@ -27,7 +27,7 @@ const REPLACEABLE_PROC_FILES: [&str; 11] = [
 /// Returns an error if the target of a mount is forbidden.
 pub(crate) fn check(mount: &ContainerMount) -> Result<(), String> {
     let target = root::clean_absolute(Path::new(&mount.target));
-    // Mounting the host's /proc at /proc is safe.
+    // Mounting over `/proc` is forbidden, except for a bind mount of the host's real `/proc`.
     let real =
         matches!(&mount.source, MountSource::Bind { path, .. } if path == "/proc") && target == Path::new("/proc");
     if real { Ok(()) } else { check_path(&mount.target, &target) }

@@ -19,17 +19,17 @@ pub struct ResourceUsage {
     pub memory_bytes: u64,
     pub memory_max_bytes: u64,
     pub memory_failures: u64,
-    /// Detailed statistics under the kernel's names.
+    /// The memory statistics of the cgroup, by their names in `memory.stat`.
     pub memory_details: BTreeMap<String, u64>,
     pub pids: u64,
     pub pids_limit: u64,
-    pub io_bytes: Vec<BlockCount>,
-    pub io_operations: Vec<BlockCount>,
+    pub io_bytes: Vec<BlockIoCounter>,
+    pub io_operations: Vec<BlockIoCounter>,
 }
 
-/// A counter of one block device.
+/// An I/O counter (bytes or operations) of one block device.
 #[derive(Clone, Debug)]
-pub struct BlockCount {
+pub struct BlockIoCounter {
     pub major: u64,
     pub minor: u64,
     /// The kind of operation, such as `read` or `write`.
@@ -40,7 +40,7 @@ pub struct BlockCount {
 impl From<Stats> for ResourceUsage {
     fn from(stats: Stats) -> Self {
         let blocks = |list: Vec<BlkioDeviceStat>| {
-            let count = |stat: BlkioDeviceStat| BlockCount {
+            let count = |stat: BlkioDeviceStat| BlockIoCounter {
                 major: stat.major,
                 minor: stat.minor,
                 operation: stat.op_type.unwrap_or_default(),
@@ -106,7 +106,7 @@ fn counts(text: &str) -> BTreeMap<String, u64> {
 
 /// Returns the counters for some operations from `io.stat`, which has lines `MAJOR:MINOR
 /// NAME=NUMBER …`.
-fn block_counts(text: &str, operations: [(&str, &str); 2]) -> Vec<BlockCount> {
+fn block_counts(text: &str, operations: [(&str, &str); 2]) -> Vec<BlockIoCounter> {
     let of_device = |line: &str| {
         let (device, rest) = line.split_once(' ')?;
         let (major, minor) = device.split_once(':')?;
@@ -114,7 +114,7 @@ fn block_counts(text: &str, operations: [(&str, &str); 2]) -> Vec<BlockCount> {
         let all: BTreeMap<&str, &str> = rest.split(' ').filter_map(|part| part.split_once('=')).collect();
         let one = |(operation, name): (&str, &str)| {
             let value = all.get(name)?.parse().ok()?;
-            Some(BlockCount { major, minor, operation: operation.to_owned(), value })
+            Some(BlockIoCounter { major, minor, operation: operation.to_owned(), value })
         };
         Some(operations.into_iter().filter_map(one).collect::<Vec<_>>())
     };

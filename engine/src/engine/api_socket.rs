@@ -8,7 +8,7 @@ use std::path::Path;
 
 use nix::mount::{MntFlags, umount2};
 use nix::sched::{CloneFlags, setns, unshare};
-use skep_host_files::bind::{self, Bind, Depth};
+use skep_host_files::bind::{self, Bind, MountRecursion};
 use skep_host_files::root;
 
 use super::{Container, Engine};
@@ -34,8 +34,8 @@ impl Engine {
                 && is_docker_socket(path)
                 && !is_socket(Path::new(path))
             {
-                // Remove the directory that is created for a bind mount whose source is missing.
-                // This fails if it contains files.
+                // An earlier bind mount may have created an empty directory in place of the missing
+                // socket. Remove that directory.
                 let _ = fs::remove_dir(&*path);
                 *path = own.display().to_string();
             }
@@ -43,7 +43,7 @@ impl Engine {
     }
 
     /// Replaces the API sockets that are mounted in a running container with the sockets of this
-    /// daemon. Those of the previous daemon no longer accept connections.
+    /// daemon. The sockets of the previous daemon no longer accept connections.
     pub(super) fn renew_api_sockets(&self, container: &Container, pid: i32) {
         let mut config = ContainerConfig::clone(&container.config());
         self.replace_docker_socket(&mut config);
@@ -76,10 +76,10 @@ fn is_same_file(one: &Path, other: &Path) -> bool {
 /// Mounts `socket` at the mount's target in the container of process `pid`. Does nothing unless a
 /// deleted socket is mounted there.
 fn replace_socket(pid: i32, mount: &ContainerMount, socket: &Path) -> io::Result<()> {
-    let private = (libc::MS_PRIVATE, Depth::NonRecursive);
+    let private = (libc::MS_PRIVATE, MountRecursion::NonRecursive);
     let options = Bind {
-        depth: Depth::NonRecursive,
-        read_only: mount.read_only.then_some(Depth::NonRecursive),
+        depth: MountRecursion::NonRecursive,
+        read_only: mount.read_only.then_some(MountRecursion::NonRecursive),
         propagation: private,
     };
     let view = bind::detached_bind(socket, options)?;
@@ -87,7 +87,8 @@ fn replace_socket(pid: i32, mount: &ContainerMount, socket: &Path) -> io::Result
     let namespace = File::open(format!("/proc/{pid}/ns/mnt"))?;
     let descriptors = File::open("/proc/self/fd")?;
     let replace = || {
-        // A thread can only enter a mount namespace if it has its own root directory.
+        // `setns` refuses to enter a mount namespace while this thread shares its root and working
+        // directory with other threads.
         unshare(CloneFlags::CLONE_FS)?;
         setns(&namespace, CloneFlags::CLONE_NEWNS)?;
         nix::unistd::fchdir(&root)?;
@@ -98,8 +99,8 @@ fn replace_socket(pid: i32, mount: &ContainerMount, socket: &Path) -> io::Result
         if !meta.file_type().is_socket() || meta.nlink() > 0 {
             return Ok(());
         }
-        // Unmount the open socket itself, because its path may now refer to another file. If this
-        // is not allowed, the new socket is mounted on top of it.
+        // Unmount the old API socket through its file descriptor, because its path may now refer to
+        // another file. If unmounting fails, the new socket is mounted on top of the old one.
         nix::unistd::fchdir(&descriptors)?;
         let _ = umount2(old.as_raw_fd().to_string().as_str(), MntFlags::MNT_DETACH);
         bind::attach_mount(&view, &mount_point()?)

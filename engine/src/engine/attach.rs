@@ -20,7 +20,7 @@ impl Container {
     pub(super) fn listen_for_clients(&self) -> io::Result<OwnedFd> {
         let (listener, path) = (sys::listen(&self.socket())?, self.socket());
         for waiting in self.waiting.lock().expect("no thread panics while holding the lock").drain(..) {
-            // This fails if the client has disconnected in the meantime.
+            // Sending fails if the client has disconnected in the meantime.
             drop(waiting.send(attach_at(&path)?));
         }
         Ok(listener.into())

@@ -14,7 +14,7 @@ use crate::container::state::ContainerState;
 use crate::container::usage::ResourceUsage;
 
 impl Container {
-    /// Changes the configuration and saves it.
+    /// Applies `change` to the container's configuration and saves the result to disk.
     pub(super) fn change(&self, change: impl FnOnce(&mut ContainerConfig)) -> Result<(), EngineError> {
         {
             let mut config = self.config.lock().expect("no thread panics while holding the lock");

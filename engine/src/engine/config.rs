@@ -26,10 +26,11 @@ pub struct EngineConfig {
     /// `data_dir` and `run_dir`, so that deleting those two directories does not delete the content
     /// of mounted volumes.
     pub mounts_dir: PathBuf,
-    /// The path of this program. It is also started as the shim of each container.
+    /// The path of the `skep` executable, which also runs as the shim of each container.
     pub program: PathBuf,
     /// The Unix sockets of the API. They must exist when the engine is opened. If a container
-    /// mounts Docker's socket and that does not exist, it gets the first of these sockets.
+    /// mounts Docker's socket and Docker's socket does not exist, the container gets the first of
+    /// these sockets.
     pub api_sockets: Vec<PathBuf>,
     /// Whether systemd or the container runtime creates the containers' cgroups.
     pub cgroup_driver: CgroupDriver,
@@ -94,7 +95,7 @@ impl EngineConfig {
     }
 }
 
-/// Defaults for container settings that are not given.
+/// The daemon's defaults for settings that a container's configuration leaves unset.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ContainerDefaults {
     pub dns: Vec<String>,

@@ -13,7 +13,7 @@ use skep_log_drivers::config::FileFormat;
 use tokio::sync::{oneshot, watch};
 
 use super::processes::start_ticks;
-use super::{AttachedStreams, Inspection};
+use super::{AttachedStreams, ContainerDetails};
 use crate::container::config::{ContainerConfig, MountSource, RestartPolicy};
 use crate::container::lifecycle::{DesiredState, Lifecycle, LifecycleAction, LifecycleEvent};
 use crate::container::rootfs::ContainerDirs;
@@ -21,7 +21,7 @@ use crate::container::state::ContainerState;
 
 /// The result of one run of a health check.
 #[derive(Clone, Debug)]
-pub struct Probe {
+pub struct HealthCheckResult {
     pub started_at: Timestamp,
     pub ended_at: Timestamp,
     /// The exit code. 0 means healthy, and -1 means that the check could not run or timed out.
@@ -35,7 +35,7 @@ const PROBES_MAX: usize = 5;
 /// The state of one container.
 pub(crate) struct Container {
     pub(super) id: String,
-    /// Renaming or updating the container replaces the whole value.
+    /// The container's configuration. A rename or update replaces the whole `Arc`.
     pub(super) config: Mutex<Arc<ContainerConfig>>,
     pub(super) layers: Vec<Digest>,
     pub(super) created: Timestamp,
@@ -48,16 +48,16 @@ pub(crate) struct Container {
     /// Clients that attached before the container was started.
     pub(super) waiting: Mutex<Vec<oneshot::Sender<AttachedStreams>>>,
     lifecycle: Mutex<Lifecycle>,
-    pub(super) probes: Mutex<(u32, VecDeque<Probe>)>,
+    pub(super) probes: Mutex<(u32, VecDeque<HealthCheckResult>)>,
 }
 
-/// The name of the file with a container's record.
+/// The name of the file with a container's saved configuration and state.
 const RECORD: &str = "container.json";
-/// The name of the file with the last synced record. It is used if a power failure has damaged the
-/// newer one.
+/// The name of the last copy of `container.json` that was synced to disk. The engine falls back to
+/// this copy if a power failure has damaged `container.json`.
 const SYNCED_RECORD: &str = "container.synced.json";
 
-/// The record of a container on disk.
+/// The configuration and state of a container as saved in `container.json`.
 #[derive(Serialize, Deserialize)]
 pub(super) struct ContainerRecord {
     pub(super) config: ContainerConfig,
@@ -195,8 +195,8 @@ impl Container {
         self.layers.iter().chain(mounted_layers).cloned().collect()
     }
 
-    /// Returns whether the container's first process exists. The state may be outdated for a moment
-    /// after its exit.
+    /// Returns whether the container's first process exists. The recorded state may still say
+    /// "running" shortly after the exit.
     pub(super) fn is_alive(&self) -> bool {
         matches!(&*self.state.borrow(), ContainerState::Running(running) if start_ticks(running.pid).is_some())
     }
@@ -211,7 +211,7 @@ impl Container {
         matches!(&*self.state.borrow(), ContainerState::Running(running) if running.paused)
     }
 
-    pub(super) fn add_probe(&self, probe: Probe, failing_streak: u32) {
+    pub(super) fn add_probe(&self, probe: HealthCheckResult, failing_streak: u32) {
         let mut probes = self.probes.lock().expect("no thread panics while holding the lock");
         probes.0 = failing_streak;
         probes.1.push_back(probe);
@@ -220,10 +220,10 @@ impl Container {
         }
     }
 
-    pub(super) fn inspection(&self, execs: Vec<String>) -> Inspection {
+    pub(super) fn inspection(&self, execs: Vec<String>) -> ContainerDetails {
         let (failing_streak, probes) = self.probes.lock().expect("no thread panics while holding the lock").clone();
         let log_format = self.config().log.file_format();
-        Inspection {
+        ContainerDetails {
             id: self.id.clone(),
             config: self.config(),
             created: self.created,

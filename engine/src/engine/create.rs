@@ -23,7 +23,7 @@ impl Engine {
     pub fn create(&self, mut config: ContainerConfig) -> Result<String, EngineError> {
         let name = if config.image_id.is_empty() { &config.image } else { &config.image_id };
         let image = self.images.find(name).ok_or_else(|| EngineError::NoImage(config.image.clone()))?;
-        // After this error, clients pull the image, which also repairs damaged layers.
+        // Report damaged layers as `NoImage`: clients then pull the image, which repairs them.
         self.check_layers(&image).map_err(|error| EngineError::NoImage(format!("{}: {error}", config.image)))?;
         config.image_id = image.id.to_string();
         merge_image(&mut config, &image);
@@ -55,7 +55,8 @@ impl Engine {
         }
         for mount in &mut config.mounts {
             if let MountSource::Image { image, image_id, layers, .. } = &mut mount.source {
-                // Do not return `NoImage`: clients would then pull the container's own image.
+                // Do not return `NoImage` for a missing mounted image: clients would then pull the
+                // container's own image.
                 let missing =
                     || format!("invalid mount config for type \"image\": No such image: {image}: pull it first");
                 let found = self.images.find(image).ok_or_else(|| EngineError::Invalid(missing()))?;

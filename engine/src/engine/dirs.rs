@@ -4,8 +4,8 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-/// Returns the directory for mounts that belongs to a runtime directory: `/run/mounts-skep` for
-/// `/run/skep`.
+/// Returns the directory that holds the daemon's mount points. It is next to `run_dir`: for
+/// example, `/run/mounts-skep` if `run_dir` is `/run/skep`.
 ///
 /// File systems that are mounted there may contain files that do not belong to Skep, such as a host
 /// directory behind a volume. They stay mounted while containers use them, even without the daemon.
@@ -21,7 +21,7 @@ pub(super) fn create_dirs(data: &Path, run: &Path, mounts: &Path) -> io::Result<
         fs::create_dir_all(&dir)?;
         fs::set_permissions(&dir, fs::Permissions::from_mode(mode))
     };
-    // Users of containers can pass through these directories, but cannot list them.
+    // Remapped container users can traverse these directories, but cannot list them.
     let passable = [data.join("containers"), data.join("bin"), run.join("containers")];
     let mounts_of = |name: &str| mounts.join(name);
     for dir in passable.into_iter().chain([mounts.to_owned(), mounts_of("containers"), mounts_of("id-maps")]) {
@@ -54,5 +54,6 @@ pub(super) fn init_layer(dir: &Path, layers: &[PathBuf]) -> io::Result<PathBuf> 
     Ok(layer)
 }
 
-/// The files in the init layer. The first one is written last and marks the layer as complete.
+/// The files in the layer that provides mount points to containers. `.dockerenv` is written last
+/// and marks the layer as complete.
 const INIT_LAYER_FILES: [&str; 4] = [".dockerenv", "etc/hosts", "etc/hostname", "etc/resolv.conf"];

@@ -1,5 +1,4 @@
-//! Runs additional processes in running containers (`docker exec`). Each has a shim that watches
-//! it.
+//! Runs additional processes in running containers (`docker exec`). Each process has its own shim.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -60,7 +59,7 @@ pub enum ExecState {
     Running {
         pid: i32,
     },
-    /// `pid` is the former process id, or 0 if the process never started.
+    /// The exec has finished. `pid` is the former process id, or 0 if the process never started.
     Exited {
         code: i32,
         pid: i32,
@@ -93,7 +92,8 @@ struct ExecRecord {
     /// The process id of the exec's shim.
     #[serde(rename = "watcher")]
     shim_pid: i32,
-    /// The start time of the shim in clock ticks. It detects reused process ids.
+    /// The start time of the shim in clock ticks. Used to detect that another process has reused
+    /// the shim's process id.
     #[serde(rename = "watcher_ticks")]
     shim_start_ticks: u64,
 }
@@ -155,7 +155,7 @@ impl Engine {
         let action = format!("exec_create: {}", spec.command.join(" "));
         self.emit_event_for_container(&container, &action, &[("execID", id.clone())]);
         self.execs.insert(Arc::new(Exec {
-            // The name is short because the length of a socket's path is limited.
+            // Shorten the exec id because the length of a socket's path is limited.
             socket: container.dirs.run.join(format!("exec-{}", &id[..16])).join(SOCKET),
             id: id.clone(),
             container: container.id.clone(),
@@ -228,7 +228,7 @@ impl Engine {
     /// Restores the execs of a container that were running when the daemon stopped.
     pub(super) fn restore_execs(self: &Arc<Self>, container: &Arc<Container>) {
         for entry in fs::read_dir(&container.dirs.run).into_iter().flatten().flatten() {
-            // Health checks have no record: they are not restored.
+            // Skip execs without a saved record, such as health checks.
             let Ok(record) = read_json::<ExecRecord>(&entry.path().join(RECORD)) else { continue };
             let exec = Arc::new(Exec {
                 id: record.id,
@@ -290,7 +290,8 @@ impl Engine {
                     let remaining = output_len_max - output.len();
                     output.extend_from_slice(&bytes[..bytes.len().min(remaining)]);
                 }
-                // The shim enforces `limit` and kills the command.
+                // The output has ended, so the shim should exit soon. `KILL_TIMEOUT` is only a
+                // safeguard: the shim itself kills a command that runs longer than `limit`.
                 let status = tokio::time::timeout(KILL_TIMEOUT, child.wait()).await;
                 status.map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "the command did not exit")).flatten().map(
                     |status| {
@@ -386,9 +387,9 @@ fn remove_dir(socket: &Path) {
     }
 }
 
-/// Builds the `process` part of the OCI runtime spec for an exec from the container's. Also returns
-/// the privileges to which the process switches just before it executes its program. For external
-/// runtimes, returns `None` instead, because they do this themselves.
+/// Builds the `process` part of the OCI runtime spec for an exec from the container's spec. Also
+/// returns the privileges to which the process switches just before it executes its program. For
+/// external runtimes, returns `None` instead, because they switch privileges themselves.
 ///
 /// An exec has the same restrictions as the container's first process. A privileged exec has all
 /// capabilities, but keeps the other restrictions.
@@ -411,7 +412,8 @@ fn process(container: &Container, spec: &ExecSpec) -> io::Result<(serde_json::Va
         }
         let is_own = |name: &str| container.config().env.iter().any(|var| name_of(var) == name);
         if !spec.tty && !is_own("TERM") {
-            // The container's TERM was only set for the terminal of its first process.
+            // This exec has no terminal, so remove the default `TERM` that it would inherit from a
+            // container started with `--tty`.
             env.retain(|var| var.as_str().map(name_of).as_deref() != Some("TERM"));
         }
         env.retain(|var| !added.iter().any(|added| var.as_str().map(name_of) == Some(name_of(added))));
@@ -452,7 +454,7 @@ fn process(container: &Container, spec: &ExecSpec) -> io::Result<(serde_json::Va
         })
     });
     let seccomp = match &shim.privileges {
-        // The compiled default filter is used instead.
+        // The exec needs no seccomp profile, because the shim loads the precompiled default filter.
         _ if container.config().uses_default_seccomp() => serde_json::Value::Null,
         Some(privileges) => privileges.seccomp().clone(),
         None => container_spec["linux"]["seccomp"].clone(),

@@ -77,7 +77,7 @@ pub struct CommitOptions {
 
 const ERROR_LEN_MAX: u64 = 4096;
 
-/// Keeps a container's file system mounted until it is dropped.
+/// A guard that keeps a container's file system mounted until the guard is dropped.
 pub(super) struct RootfsGuard {
     container: Arc<Container>,
     /// Whether to unmount the file system on drop, because the container is not running.
@@ -94,7 +94,7 @@ impl Drop for RootfsGuard {
     }
 }
 
-/// Gives access to a container's files until it is dropped.
+/// A guard that keeps a container's files accessible until the guard is dropped.
 struct ContainerFiles {
     container: Arc<Container>,
     root: fs::File,
@@ -144,7 +144,8 @@ impl ArchiveProcess {
     pub async fn finish(mut self) -> Result<(), EngineError> {
         let mut message = String::new();
         if let Some(stderr) = self.child.stderr.take() {
-            // The message is optional: the exit code alone also indicates an error.
+            // Ignore read errors: the helper's exit code reports the failure even without a
+            // message.
             let _ = stderr.take(ERROR_LEN_MAX).read_to_string(&mut message).await;
         }
         let status = self.child.wait().await.map_err(disk_error("copying files"))?;
@@ -177,7 +178,8 @@ impl Engine {
             let mounted = mounted.and_then(|()| self.mount_images(container));
             let config = container.config();
             let result = mounted.and_then(|()| match &*container.state.borrow() {
-                // Before the first start, create the working directory, as the start would do.
+                // The container has never started, so its working directory may still have to be
+                // created.
                 ContainerState::Created if !covers_working_dir(&config) => {
                     let root = container.dirs.rootfs();
                     container.dirs.as_root(|| create_working_dir(&config, &root, &BTreeMap::new()))
@@ -264,16 +266,19 @@ impl Engine {
         };
         if container.require_running().is_ok() {
             let root = open_root();
-            // The open directory stays valid even if the container's exit unmounts the file system.
+            // Check for an exit after opening `root`: if the container still runs, its file system
+            // was mounted when opened, and `root` stays valid even after an unmount.
             if !container.has_exited() {
                 let mounted = RootfsGuard { container: container.clone(), unmounts_on_drop: false };
                 return Ok(ContainerFiles { container, root: root?, _mounted: mounted, _guard: None });
             }
             let mut state = container.state.subscribe();
-            // The sender lives as long as the container, so this cannot fail.
+            // Wait until the exit is recorded. `wait_for` cannot fail, because `container` owns the
+            // channel's sender.
             drop(state.wait_for(|state| !matches!(state, ContainerState::Running(_))).await);
         }
-        // The container must not start while its files are mounted here.
+        // Hold the lock so that the container cannot start while its file system is mounted for
+        // this access.
         let guard = container.operation.clone().lock_owned().await;
         let mounted = self.mount_rootfs(&container)?;
         let root = open_root()?;
@@ -399,7 +404,7 @@ impl Engine {
     /// Pauses a container. Returns false if it has just exited.
     fn try_pause(&self, container: &Container) -> Result<bool, EngineError> {
         let paused = self.pause(&container.id, true);
-        // The container may have exited in the meantime.
+        // A failed pause is not an error if the container has exited in the meantime.
         if paused.is_err() && !container.is_alive() { Ok(false) } else { paused.map(|()| true) }
     }
 
@@ -543,7 +548,7 @@ fn changes_below(
         let entry = entry?;
         let below = path.join(entry.file_name());
         let meta = entry.metadata()?;
-        // Find the topmost layer that contains this path, possibly as deleted.
+        // Find the topmost layer that contains the path or a whiteout for it.
         let lower = layers.iter().rev().find_map(|layer| fs::symlink_metadata(layer.join(&below)).ok());
         let existed = lower.as_ref().is_some_and(|meta| !(meta.file_type().is_char_device() && meta.rdev() == 0));
         let change = if meta.file_type().is_char_device() && meta.rdev() == 0 {

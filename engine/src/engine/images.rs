@@ -14,10 +14,10 @@ use skep_images::credentials::Credentials;
 use skep_images::digest::Digest;
 use skep_images::dockerfile::instruction;
 use skep_images::keyed_mutex::KeyedMutex;
-use skep_images::manifest::Document;
+use skep_images::manifest::OciDocument;
 use skep_images::pull::{PullProgress, RegistryConfig};
 use skep_images::push::{self, PushResult};
-use skep_images::store::{ConfigBlob, HistoryEntry, Image, Removal};
+use skep_images::store::{ConfigBlob, HistoryEntry, Image, ImageRemovalResult};
 use skep_images::{Platform, familiar, normalize, package_url, platform, repository, short_id};
 use tokio::sync::mpsc;
 
@@ -26,7 +26,7 @@ use super::{Container, Engine, EngineError, disk_error, now};
 /// One entry of an image's history.
 #[derive(Clone, Debug)]
 pub struct HistoryLine {
-    /// The image's id for the newest entry. Unknown for older ones.
+    /// The image's id in the newest history entry, and `None` in older entries.
     pub id: Option<String>,
     pub created: Timestamp,
     pub created_by: String,
@@ -38,7 +38,7 @@ pub struct HistoryLine {
 /// A cache directory of builds (`RUN --mount=type=cache`).
 #[derive(Clone, Debug, PartialEq)]
 pub struct BuildCache {
-    /// The name of the directory.
+    /// The name of the cache's directory.
     pub id: String,
     pub bytes: u64,
     /// The creation time. On file systems that do not store it, the time of the last use.
@@ -56,7 +56,7 @@ impl BuildCache {
         Ok(Self { id, bytes: skep_host_files::disk::usage(dir), created, used })
     }
 
-    /// Updates the time of the last use.
+    /// Sets the last-used time of the build cache in `dir` to now.
     pub fn touch(dir: &Path) -> io::Result<()> {
         std::fs::File::open(dir)?.set_modified(SystemTime::now())
     }
@@ -143,8 +143,8 @@ impl Engine {
         Ok(variants)
     }
 
-    /// Returns whether containers can use all layers of an image. If not, it has to be pulled
-    /// again.
+    /// Returns whether containers can use all layers of an image. If not, the image has to be
+    /// pulled again.
     #[must_use]
     pub fn is_usable(&self, image: &Image) -> bool {
         let checked = self.check_layers(image);
@@ -157,7 +157,7 @@ impl Engine {
 
     /// Returns an error if a layer of an image is missing or damaged beyond repair.
     pub(super) fn check_layers(&self, image: &Image) -> io::Result<()> {
-        // This reads layers completely if a power failure may have damaged them.
+        // The check may block: it reads whole layers if a power failure may have damaged them.
         tokio::task::block_in_place(|| self.images.require_usable(&image.layers))
     }
 
@@ -180,7 +180,7 @@ impl Engine {
     /// Returns the manifests of an image and of its attestations. Returns `None` if the compressed
     /// layers are not stored.
     #[must_use]
-    pub fn manifests(&self, image: &Image) -> Option<(Document, Option<Document>)> {
+    pub fn manifests(&self, image: &Image) -> Option<(OciDocument, Option<OciDocument>)> {
         let variant = self.images.variant(image).ok()?;
         Some((variant.manifest, variant.attestation_manifest.map(|attestation_manifest| attestation_manifest.manifest)))
     }
@@ -323,8 +323,13 @@ impl Engine {
 
     /// Removes a name from an image's variants, either from all or from the variants for the given
     /// platforms. Deletes variants that have no names left. If `name` is an id, removes all names
-    /// of the image. If there are several, this requires `force`.
-    pub fn remove_image(&self, name: &str, platforms: &[Platform], force: bool) -> Result<Removal, EngineError> {
+    /// of the image. Removing several names requires `force`.
+    pub fn remove_image(
+        &self,
+        name: &str,
+        platforms: &[Platform],
+        force: bool,
+    ) -> Result<ImageRemovalResult, EngineError> {
         let images = self.variants_for(name, platforms)?;
         let containers = self.lock();
         let extent = |image: &Image| {
@@ -336,11 +341,12 @@ impl Engine {
             let users: Vec<_> = users.map(AsRef::as_ref).collect();
             require_removable(image, by_tag.then_some(name), &users, force)
         };
-        // Check all variants before removing the first one.
+        // Check all platform variants first, so that a conflict does not leave the image partly
+        // removed.
         let removals =
             images.iter().map(|image| Ok((image, extent(image)?))).collect::<Result<Vec<_>, EngineError>>()?;
         let in_use: BTreeSet<Digest> = containers.values().flat_map(|container| container.used_layers()).collect();
-        let mut all = Removal::default();
+        let mut all = ImageRemovalResult::default();
         for (image, extent) in removals {
             let removal = self.images.remove(name, image, &in_use, extent == RemovalExtent::NameOnly);
             let removal = removal.map_err(disk_error(format!("removing image {name}")))?;
@@ -358,12 +364,12 @@ impl Engine {
     }
 
     /// Removes unused images for which `is_selected` returns true. Returns what was removed.
-    pub fn prune_images(&self, is_selected: impl Fn(&Image) -> bool) -> Removal {
-        let mut all = Removal::default();
+    pub fn prune_images(&self, is_selected: impl Fn(&Image) -> bool) -> ImageRemovalResult {
+        let mut all = ImageRemovalResult::default();
         for image in
             self.images().into_iter().filter(|image| is_selected(image) && self.image_users(&image.id).is_empty())
         {
-            // This fails if a container has started to use the image in the meantime.
+            // Removal fails if a container has started to use the image in the meantime.
             if let Ok(removal) = self.remove_image(&image.id, &[], true) {
                 all.add(removal);
             }

@@ -73,7 +73,7 @@ impl Engine {
                 NetworkMode::Container(id) => Some(self.owner_of_network(id).map_err(io::Error::other)?),
                 _ => None,
             };
-            let external = ExternalSetup {
+            let external = BundleInputs {
                 netns,
                 cgroup,
                 init,
@@ -407,7 +407,7 @@ impl Init {
 
 /// The settings and host resources that the engine determines before it prepares a container's
 /// bundle.
-struct ExternalSetup {
+struct BundleInputs {
     /// The network namespace. `None` is the host's.
     netns: Option<PathBuf>,
     cgroup: Cgroup,
@@ -433,7 +433,7 @@ fn prepare(
     config: &ContainerConfig,
     layers: &[PathBuf],
     addresses: &[IpAddr],
-    external: ExternalSetup,
+    external: BundleInputs,
 ) -> io::Result<()> {
     let dirs = &container.dirs;
     require_bind_sources(config)?;

@@ -1,4 +1,4 @@
-//! Mounted layers of images, and new layers from the changes to them.
+//! Mounts image layers with a writable layer on top, and stores the changes as a new layer.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};

@@ -90,8 +90,8 @@ impl Engine {
                 self.emit_event_per_volume("mount", container);
                 self.emit_event_for_container(container, "start", &[]);
                 if let Err(error) = saved {
-                    // Without a saved state, a restarted daemon would not know that the container
-                    // is running.
+                    // Kill the container: without a saved state, a restarted daemon would not know
+                    // that it is running.
                     drop(self.send_signal(container, libc::SIGKILL));
                     return Err(disk_error(format!("saving container {}", container.id))(error));
                 }
@@ -108,7 +108,8 @@ impl Engine {
                     oom_killed: false,
                     error: reason.clone(),
                 }));
-                // The caller gets the reason for the failed start rather than this error.
+                // Ignore errors from saving, so that the caller gets the reason for the failed
+                // start.
                 let _ = container.save_state();
                 drop(guard);
                 self.perform_action(action, container).await;
@@ -228,14 +229,15 @@ impl Engine {
                 };
             let before = monitor.status();
             monitor.handle_result(code == 0, Instant::now());
-            container.add_probe(super::Probe { started_at, ended_at: now(), code, output }, monitor.failures());
+            container
+                .add_probe(super::HealthCheckResult { started_at, ended_at: now(), code, output }, monitor.failures());
             if monitor.status() != before {
                 container.state.send_modify(|state| {
                     if let ContainerState::Running(running) = state {
                         running.health = monitor.status();
                     }
                 });
-                // If this fails, the state on disk is outdated until the next change.
+                // Ignore errors: the next state change saves the health status again.
                 let _ = container.save_state();
                 self.emit_event_for_container(
                     &container,
@@ -361,12 +363,12 @@ impl Engine {
         });
         match sent {
             Ok(()) => {}
-            // The process has just exited.
+            // ESRCH means that the process has just exited, so no signal is needed.
             Err(error) if error.raw_os_error() == Some(libc::ESRCH) => return Ok(()),
             Err(error) => return Err(disk_error(format!("sending a signal to container {}", container.id))(error)),
         }
         self.emit_event_for_container(container, "kill", &[("signal", number.to_string())]);
-        // A paused process does not handle signals.
+        // Resume a paused container, because frozen processes cannot handle the stop signal.
         if is_stop && running.paused { self.set_paused(container, false) } else { Ok(()) }
     }
 
@@ -423,7 +425,8 @@ impl Engine {
                 drop(self.stop_or_kill(&container, Some("SIGKILL"), Some(KILL_TIMEOUT)).await);
             }
             let guard = container.operation.lock().await;
-            // The restart policy may have started the container in the meantime.
+            // Check the state again: the restart policy may have started the container in the
+            // meantime.
             if is_stopped() {
                 break guard;
             }
@@ -472,7 +475,7 @@ pub(super) fn start_failure(error: &io::Error, program: Option<&String>) -> (i32
     // External runtimes, and the child processes of libcontainer, report their errors only as text.
     let code = if reason.contains("not found") || reason.contains("No such file") { 127 } else { 126 };
     match (code, program) {
-        // Clients match on these well-known texts of Docker.
+        // Use Docker's exact error messages, because clients match on them.
         (127, Some(program)) if reason.contains("not found in $PATH") => {
             (code, format!("exec: {program:?}: executable file not found in $PATH"))
         }

@@ -15,7 +15,7 @@ use crate::container::config::{ContainerConfig, Link, NetworkMode};
 /// container has its own.
 const OWN_VARIABLES: [&str; 2] = ["HOME", "PATH"];
 
-/// The target of a link.
+/// The container that a `--link` points to.
 struct LinkTarget {
     alias: String,
     address: Ipv4Addr,
@@ -89,7 +89,8 @@ impl Engine {
     /// invalid expression is treated as plain text.
     #[must_use]
     pub fn name_matches(pattern: &str, name: &str) -> bool {
-        // Most filters are plain text, which is faster to find.
+        // Most patterns are plain text, for which a substring search is faster than a regular
+        // expression.
         let is_plain = pattern.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '_' | '-' | '/'));
         if is_plain {
             return name.contains(pattern);
@@ -155,8 +156,8 @@ impl Engine {
         Ok(Arc::new(extended))
     }
 
-    /// Updates the address of a container that was just started in the `/etc/hosts` of running
-    /// containers that are linked to it.
+    /// Writes the address of the newly started container `target` to the `/etc/hosts` of running
+    /// containers that link to `target`.
     pub(super) fn refresh_links(&self, target: &Container) {
         let Some(address) = target.address_in(DEFAULT_NETWORK) else { return };
         let others: Vec<_> = self.lock().values().cloned().collect();
@@ -195,7 +196,8 @@ impl Engine {
         names
     }
 
-    /// Removes a link given as `OWNER/ALIAS`. A running owner is not affected until its next start.
+    /// Removes a link given as `OWNER/ALIAS`. If the container `OWNER` is running, the change
+    /// applies at its next start.
     pub fn remove_link(&self, name: &str) -> Result<(), EngineError> {
         let not_found = || EngineError::NoContainer(format!("{name}: a link must be given as OWNER/ALIAS"));
         let (owner, alias) = name.trim_start_matches('/').split_once('/').ok_or_else(not_found)?;

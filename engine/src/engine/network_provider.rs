@@ -123,8 +123,8 @@ impl Engine {
         let forward_address = if in_swarm.is_empty() {
             None
         } else {
-            // The provider runs the container's DNS server from now on. Stop the engine's own
-            // server.
+            // The swarm's network provider runs the container's DNS server from now on. Stop the
+            // engine's own server.
             self.networks.update_dns().await;
             let connect_params = self.connect_params(net_config, in_swarm, ports.to_vec());
             let leads_out = connect_params.leads_out;
@@ -144,7 +144,8 @@ impl Engine {
         ConnectParams {
             netns: self.networks.netns_path(net_config.id),
             endpoints,
-            // Ports that are forwarded over a local network do not need the provider.
+            // The swarm's networks publish the ports only if they provide the container's external
+            // route (`leads_out`). Otherwise, a local network publishes them.
             ports: if leads_out { ports } else { Vec::new() },
             resolvers: net_config.resolvers.to_vec(),
             leads_out,

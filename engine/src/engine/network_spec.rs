@@ -34,15 +34,15 @@ pub struct LocalNetworkSpec {
     pub on_parent: bool,
 }
 
-/// Supported options of the macvlan driver.
+/// The macvlan driver option that names the parent interface.
 const PARENT: &str = "parent";
 const PARENT_MODE: &str = "macvlan_mode";
-/// Supported options of the bridge driver.
+/// The bridge driver option that names the bridge device.
 const DEVICE: &str = "com.docker.network.bridge.name";
 const MASQUERADE: &str = "com.docker.network.bridge.enable_ip_masquerade";
-/// Whether containers in this network can reach each other.
+/// The bridge driver option that controls whether containers in the network can reach each other.
 const ENABLE_ICC: &str = "com.docker.network.bridge.enable_icc";
-/// An option that some clients send. It has no effect.
+/// A bridge driver option that is accepted because some clients send it, but has no effect.
 const DEFAULT_BRIDGE: &str = "com.docker.network.bridge.default_bridge";
 /// The longest prefix of an IPv6 subnet, the same as in Docker.
 const V6_LEN_MAX: u8 = 120;
@@ -142,7 +142,8 @@ fn check_option(
     }
 }
 
-/// Returns the IPv4 configuration of a network, or an error if its parts do not match.
+/// Returns the IPv4 configuration of a network, or an error if the addresses in `spec` do not fit
+/// `subnet`.
 fn build_ipv4_subnet(spec: &LocalNetworkSpec, subnet: Subnet) -> Result<Ipv4Subnet, EngineError> {
     let invalid = |reason: String| Err(EngineError::Invalid(reason));
     if subnet.prefix_len() > 30 {

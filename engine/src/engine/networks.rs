@@ -123,7 +123,7 @@ impl Engine {
             }
             let mut state = container.state.subscribe();
             let down = state.wait_for(|state| !matches!(state, ContainerState::Running(_)));
-            // If the time is up, the caller reports the remaining endpoints.
+            // Ignore a timeout: the caller then reports that the network still has endpoints.
             drop(tokio::time::timeout(EXIT_TIMEOUT, down).await);
         }
     }
@@ -264,7 +264,7 @@ impl Engine {
         Ok(())
     }
 
-    /// Updates the network provider with a running container's current endpoints.
+    /// Sends a running container's current endpoints to the provider of the swarm's networks.
     pub(super) async fn update_provider(
         &self,
         container: &Container,
@@ -316,12 +316,10 @@ impl Engine {
         self.emit_event("network", action, &network.id, attributes);
     }
 
-    /// Returns the addresses for `host-gateway`. If none are configured, returns a single default
-    /// address. For containers in the host's network, this is 127.0.0.1. For others, it is the
-    /// first available of these addresses:
-    /// - the host's end of the link to the swarm's networks, if `forward_address` is the other end
-    /// - the gateway of the container's first network
-    /// - the gateway of the default bridge
+    /// Returns the addresses for `host-gateway`. If none are configured, returns one default
+    /// address: 127.0.0.1 for containers in the host's network. Other containers get the host's end
+    /// of the link to the swarm's networks if `forward_address` (the other end) is set, else the
+    /// gateway of their first network, else the gateway of the default bridge.
     pub(super) fn host_gateway(&self, config: &ContainerConfig, forward_address: Option<Ipv4Addr>) -> Vec<IpAddr> {
         if !self.config.host_gateways.is_empty() {
             return self.config.host_gateways.clone();
@@ -333,7 +331,8 @@ impl Engine {
         let first = specs.first().and_then(|spec| self.networks.get(&spec.network));
         let bridge = first.filter(|network| !network.internal && network.parent.is_none());
         let bridge = bridge.and_then(|network| network.host_address());
-        // The two ends of the link have adjacent addresses. The host has the lower one.
+        // `forward_address` is one end of the link between the host and the swarm's networks. The
+        // host's end has the next lower address.
         let host = forward_address.map(|address| Ipv4Addr::from(u32::from(address) - 1));
         vec![host.map(IpAddr::from).or(bridge).unwrap_or_else(|| self.bridge_gateway())]
     }

@@ -17,7 +17,8 @@ use crate::engine::BUILD_IMAGE;
 
 impl Engine {
     /// Loads the containers from disk after a restart of the daemon. Containers that are still
-    /// running are supervised again. Others are started if their restart policy requires it.
+    /// running are supervised again. Stopped containers are started if their restart policy
+    /// requires it.
     pub(super) fn restore_all(self: &Arc<Self>) -> Result<(), EngineError> {
         let dir = self.config.data_dir.join("containers");
         for entry in fs::read_dir(&dir).map_err(disk_error("reading the containers"))?.flatten() {
@@ -69,8 +70,8 @@ impl Engine {
             ContainerState::Restarting(_) => self.start_after(&container, Duration::ZERO),
             ContainerState::Exited(_) if restart::starts_with_daemon(restart, by_user) => {
                 let engine = Arc::clone(self);
-                // The start may fail at first, for example while the swarm's networks are not
-                // available.
+                // Start the container through its restart policy, because the first attempt may
+                // fail, for example while the swarm's networks are not available yet.
                 container.handle(LifecycleEvent::StartRequested);
                 self.tasks.spawn(async move { engine.start_by_policy(&container).await });
             }
@@ -96,8 +97,8 @@ impl Engine {
     }
 }
 
-/// Returns a running container's network endpoints. Records of early versions have none: their
-/// containers were always on the default bridge.
+/// Returns a running container's network endpoints. Early versions of Skep saved no endpoints:
+/// their containers were always on the default bridge.
 fn endpoints_of(running: &Running, config: &ContainerConfig) -> Vec<Endpoint> {
     if running.endpoints.is_empty() && config.network == NetworkMode::Bridge {
         let network = DEFAULT_NETWORK.to_owned();

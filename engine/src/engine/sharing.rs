@@ -11,7 +11,7 @@ use skep_images::credentials::Credentials;
 use skep_images::digest::Digest;
 use skep_images::pull::ResolvedImage;
 use skep_images::sharing::{self, LayerPiece, PeerPull, SharedLayer};
-use skep_images::store::{Image, ImageDocuments};
+use skep_images::store::{Image, ManifestsAndConfigs};
 use skep_images::{familiar, normalize, push, repository};
 use tokio::time::timeout;
 
@@ -23,7 +23,8 @@ const REGISTRY_TIMEOUT: Duration = Duration::from_secs(5);
 const COMPRESSIONS_MAX: usize = 4;
 
 impl Engine {
-    /// Fetches an image from other nodes. Verifies everything with the digest in its name.
+    /// Fetches an image from other nodes. Verifies all content against the digest in the image's
+    /// name.
     pub async fn pull_from_peers(&self, pull: PeerPull<'_>) -> Result<Image, EngineError> {
         let _guard = self.protect_new_layers().await;
         let image = self.transfer.pull_from_peers(pull).await?;
@@ -31,13 +32,15 @@ impl Engine {
         Ok(image)
     }
 
-    /// Returns the documents that describe the image with this digest, for another node.
+    /// Returns the JSON documents (such as manifests) that describe the image with this digest, for
+    /// another node.
     #[must_use]
-    pub fn shared_documents(&self, image: &Digest) -> ImageDocuments {
+    pub fn shared_documents(&self, image: &Digest) -> ManifestsAndConfigs {
         self.images.documents(image)
     }
 
-    /// Returns a piece of a layer for another node, and which pieces this host has. This blocks.
+    /// Reads piece `number` of a layer's archive for another node. Also returns which pieces this
+    /// host has. Blocks the thread.
     pub fn shared_piece(&self, layer: &SharedLayer, number: Option<u32>) -> io::Result<LayerPiece> {
         sharing::shared_piece(&self.images, &self.transfer.partial_layers, layer, number)
     }
@@ -52,7 +55,8 @@ impl Engine {
     /// Resolves an image name to a digest.
     ///
     /// Uses the image on this host if the name has a digest, if no registry is known to have the
-    /// image, or if the registry cannot be reached. Other nodes can then fetch it from here.
+    /// image, or if the registry cannot be reached. Other nodes can then fetch the image from this
+    /// host.
     pub async fn resolve(&self, name: &str, credentials: &Credentials) -> Result<ResolvedImage, EngineError> {
         let digest = name.split_once('@').and_then(|(_, digest)| digest.parse::<Digest>().ok());
         if let Some(resolved) = digest.and_then(|digest| self.describe(&digest, &self.images.variants(name))) {
@@ -93,7 +97,8 @@ impl Engine {
         Ok(format!("{}@{}", familiar(&full), self.resolve_locally(name).await?.digest))
     }
 
-    /// Resolves an image's tag to the digest by which other nodes can fetch the image from here.
+    /// Resolves an image's tag to the digest by which other nodes can fetch the image from this
+    /// host.
     async fn resolve_locally(&self, name: &str) -> Result<ResolvedImage, EngineError> {
         let images = self.variants(name)?;
         // Keep the digest from the registry, if there is one: services may already use it.

@@ -38,7 +38,8 @@ impl Engine {
         let config = container.config();
         let mut empty = config.mounts.iter().filter(|mount| match &mount.source {
             MountSource::Volume { name, no_copy: false, .. } => {
-                // Volumes with a device are only mounted, and filled, when a container starts.
+                // Skip volumes with a `device` option: they are not mounted until the container
+                // starts, so the image's files are copied into them then.
                 let plain = self.volumes.get(name).is_some_and(|volume| !volume.has_device());
                 // If the volume cannot be read, the container's start will report the error.
                 plain && volume::is_empty(&self.volumes.data_dir(name)).unwrap_or(false)
@@ -55,7 +56,8 @@ impl Engine {
         }
         let _guard = container.operation.clone().lock_owned().await;
         if container.require_running().is_ok() {
-            // Another client has already started the container, which has filled the volumes.
+            // Another client has already started the container, and starting copies the image's
+            // files into empty volumes.
             return Ok(());
         }
         let engine = self.clone();

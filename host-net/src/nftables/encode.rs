@@ -3,7 +3,7 @@
 
 use std::net::IpAddr;
 
-use super::rule::{Expression, Field, ICMPV6, TCP, Target, UDP, Value};
+use super::rule::{DnatTarget, Expression, Field, ICMPV6, TCP, UDP, Value};
 use super::{Family, Set};
 use crate::nfnetlink::{Batch, attribute, nested, number, text};
 
@@ -12,28 +12,28 @@ pub(super) const NFT_MSG_NEWSETELEM: u16 = 12;
 pub(super) const NLM_F_CREATE: u16 = 0x400;
 /// Attribute type of the items of all lists.
 pub(super) const NFTA_LIST_ELEM: u16 = 1;
-/// Flags of sets.
+/// Flag of a set that has no name of its own and belongs to a single rule.
 const NFT_SET_ANONYMOUS: u32 = 0x1;
 const NFT_SET_CONSTANT: u32 = 0x2;
 pub(super) const NFT_SET_INTERVAL: u32 = 0x4;
 pub(super) const NFT_SET_MAP: u32 = 0x8;
 pub(super) const NFT_SET_CONCAT: u32 = 0x80;
-/// Verdicts.
+/// The netfilter verdict that drops a packet.
 const NF_DROP: u32 = 0;
 const NF_ACCEPT: u32 = 1;
 const NFT_JUMP: u32 = 3u32.wrapping_neg();
 const NFT_GOTO: u32 = 4u32.wrapping_neg();
 const NFT_RETURN: u32 = 5u32.wrapping_neg();
 const NFT_REG_VERDICT: u32 = 0;
-/// The first register of 16 bytes, and the first register of 4 bytes, which is a part of it.
+/// The first 16-byte nftables register. It overlaps the first four 4-byte registers.
 const NFT_REG_1: u32 = 1;
 const NFT_REG32_00: u32 = 8;
-/// Comparisons.
+/// The equality operator of the nftables `cmp` expression.
 const EQUAL: u32 = 0;
 const NOT_EQUAL: u32 = 1;
 const LESS_OR_EQUAL: u32 = 3;
 const GREATER_OR_EQUAL: u32 = 5;
-/// Bits of the state and the status of a connection.
+/// The conntrack state bits `established` (2) and `related` (4).
 const STATE_KNOWN: u32 = 2 | 4;
 const STATE_NEW: u32 = 8;
 const STATUS_DNAT: u32 = 1 << 5;
@@ -67,7 +67,7 @@ impl Family {
 }
 
 impl Field {
-    /// Returns the type and the length in bytes.
+    /// Returns the field's nftables data type and its length in bytes.
     const fn layout(self, family: Family) -> (u32, u32) {
         match self {
             Self::InputDevice | Self::OutputDevice => (TYPE_DEVICE, 16),
@@ -130,7 +130,7 @@ fn address_bytes(address: IpAddr) -> Vec<u8> {
     }
 }
 
-/// Returns the bits of a subnet's prefix.
+/// Returns the netmask for `prefix_len`, with the same length as `address`.
 fn mask(address: IpAddr, prefix_len: u8) -> Vec<u8> {
     let bits = |at: usize| usize::from(prefix_len).saturating_sub(at * 8).min(8);
     (0..address_bytes(address).len()).map(|at| !(0xff_u32 >> bits(at)).to_le_bytes()[0]).collect()
@@ -195,8 +195,8 @@ impl Element {
         Self { key: joined(Value::bytes), last: set.has_subnets.then(|| joined(Value::last_bytes)), value }
     }
 
-    /// Returns the attributes. Subnets in sets with one field consist of two elements: the first
-    /// address, and the first address after the subnet.
+    /// Encodes the element as netlink attributes. In a set with a single key field, a subnet
+    /// becomes two elements: its first address, and the first address after the subnet.
     fn encode(&self, has_many_fields: bool) -> Vec<Vec<u8>> {
         let key = |kind: u16, bytes: &[u8]| nested(kind, &[attribute(1, bytes)]);
         let mut parts = vec![key(1, &self.key)];
@@ -228,7 +228,8 @@ fn padded(mut bytes: Vec<u8>) -> Vec<u8> {
     bytes
 }
 
-/// Adds messages that add elements to a set or remove them, depending on `message`.
+/// Appends a change of a set to `batch`. The message type `message` determines whether `elements`
+/// are added or removed.
 pub(super) fn push_elements(
     batch: &mut Batch,
     message: u16,
@@ -289,7 +290,7 @@ fn compare(register: u32, operator: u32, value: &[u8]) -> Vec<u8> {
     expression("cmp", &[number(1, register), number(2, operator), nested(3, &[attribute(1, value)])])
 }
 
-/// Clears all bits of a register that `mask` does not have.
+/// Returns an expression that ANDs the first register with `mask`.
 fn keep_bits(mask: &[u8]) -> Vec<u8> {
     let len = u32::try_from(mask.len()).unwrap_or(0);
     let value = |kind: u16, bytes: &[u8]| nested(kind, &[attribute(1, bytes)]);
@@ -326,12 +327,13 @@ fn look_up(fields: &[Field], family: Family, set: &str, more: &[Vec<u8>]) -> Vec
     [load_all(fields, family), vec![lookup]].concat()
 }
 
-/// Loads a property of the connection, given by its key in the kernel.
+/// Returns an expression that loads the conntrack property `key` (an `NFT_CT_*` value).
 fn load_conntrack(key: u32) -> Vec<u8> {
     expression("ct", &[number(2, key), number(1, NFT_REG_1)])
 }
 
-/// Checks whether a property of the connection has any bit of `mask`.
+/// Returns expressions that test the conntrack property `key` for any bit of `mask`, and match if
+/// the result is `expected`.
 fn connection_has(key: u32, mask: u32, expected: bool) -> Vec<Vec<u8>> {
     let operator = if expected { NOT_EQUAL } else { EQUAL };
     vec![load_conntrack(key), keep_bits(&mask.to_ne_bytes()), compare(NFT_REG_1, operator, &[0; 4])]
@@ -433,12 +435,12 @@ fn translate(family: Family, kind: u32, address_register: u32, more: &[Vec<u8>])
     expression("nat", &[&[number(1, kind), number(2, family), number(3, address_register)], more].concat())
 }
 
-fn translate_destination((family, table): (Family, &str), targets: &[Target], batch: &mut Batch) -> Vec<Vec<u8>> {
+fn translate_destination((family, table): (Family, &str), targets: &[DnatTarget], batch: &mut Batch) -> Vec<Vec<u8>> {
     const HAS_PORT: u32 = 0x2;
     const DESTINATION: u32 = 1;
     let port_register = NFT_REG32_00 + family.address_len() / 4;
     let port = number(5, port_register);
-    if let [Target { address, port: target_port }] = targets {
+    if let [DnatTarget { address, port: target_port }] = targets {
         let mut expressions = vec![load_immediate(NFT_REG_1, &address_bytes(*address))];
         let mut more = Vec::new();
         if let Some(number_of_port) = target_port {
@@ -454,7 +456,7 @@ fn translate_destination((family, table): (Family, &str), targets: &[Target], ba
         true => key_layout(&[Field::Destination, Field::DestinationPort], family),
         false => (address_type, address_len),
     };
-    let element = |(at, target): (u32, &Target)| {
+    let element = |(at, target): (u32, &DnatTarget)| {
         let port = target.port.map(|port| padded(port.to_be_bytes().to_vec()));
         (at.to_ne_bytes().to_vec(), Some([address_bytes(target.address), port.unwrap_or_default()].concat()))
     };

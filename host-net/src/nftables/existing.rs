@@ -13,7 +13,8 @@ const NFT_MSG_GETCHAIN: u16 = 4;
 const NFT_MSG_GETRULE: u16 = 7;
 const NFT_MSG_GETSET: u16 = 10;
 const NFT_MSG_GETSETELEM: u16 = 13;
-/// Flags of sets that matter for their content. Newer kernels may report others.
+/// Mask of the set flags that affect a set's content: map (0x8) and interval. Newer kernels may
+/// report additional flags, which are ignored.
 const SET_FLAGS: u32 = 0x8 | NFT_SET_INTERVAL;
 
 /// Attributes of an object, by type.
@@ -34,7 +35,7 @@ fn text_in(attributes: &Attributes<'_>, kind: u16) -> Option<String> {
 
 /// The structure of a table in the kernel.
 pub(super) struct ExistingTable {
-    /// The chains of the table. `None` if a chain has no hook.
+    /// The hook of each chain, by chain name. `None` for a regular chain.
     pub(super) chains: BTreeMap<String, Option<Hook>>,
     sets: BTreeMap<String, SetLayout>,
 }
@@ -56,7 +57,7 @@ impl ExistingTable {
         }
         for body in filter.list(NFT_MSG_GETSET, family.number(), &[text(1, table)])? {
             let set = parse(&body);
-            // Anonymous sets belong to rules.
+            // Skip anonymous sets (flag 1), which the kernel deletes together with their rule.
             let is_named = number_in(&set, 3).is_none_or(|flags| flags & 1 == 0);
             if let (true, Some(name)) = (is_named, text_in(&set, 2)) {
                 let number = |kind| number_in(&set, kind).unwrap_or_default();
@@ -125,7 +126,8 @@ fn parse_element(element: &Attributes<'_>) -> Option<(Element, bool)> {
 
 /// Combines the kernel's two elements for each subnet, its start and its end, into one element.
 fn join_ends(mut elements: Vec<(Element, bool)>) -> BTreeSet<Element> {
-    // The end of a subnet has the same key as the start of the next one, and comes first.
+    // Adjacent subnets share a key: sort the end of the first subnet before the start of the
+    // second.
     elements.sort_by(|(a, a_is_end), (b, b_is_end)| (&a.key, !a_is_end).cmp(&(&b.key, !b_is_end)));
     let mut joined = BTreeSet::new();
     let mut elements = elements.into_iter().peekable();
@@ -186,11 +188,12 @@ fn expressions<'a>(rule: &Attributes<'a>) -> Vec<(String, &'a [u8])> {
     list.into_iter().filter_map(expression).collect()
 }
 
-/// A chain with a hook, which packets pass through without a reference from another chain. It may
-/// belong to any program.
+/// A chain that is attached to a netfilter hook, so packets enter it directly. Any program may have
+/// created it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BaseChain {
-    /// The number of the address family. Tables can also be for IPv4 and IPv6 (`inet`).
+    /// The netfilter address family (`NFPROTO_*`) of the chain's table, such as `ip`, `ip6` or
+    /// `inet`.
     pub family: u8,
     pub table: String,
     pub name: String,
@@ -267,7 +270,8 @@ fn restricts(name: &str, data: &[u8]) -> bool {
             let verdict = parse(data).get(&2).and_then(|value| parse(value).get(&2).map(|verdict| verdict.to_vec()));
             verdict.is_some_and(|verdict| number_in(&parse(&verdict), 1) != Some(ACCEPT))
         }
-        // A verdict map.
+        // A lookup into register 0 is a verdict map, which may drop the packet or jump to another
+        // chain.
         "lookup" => number_in(&parse(data), 3) == Some(0),
         _ => false,
     }
@@ -280,7 +284,7 @@ fn encode_comment(comment: &str) -> Vec<u8> {
     attribute(7, &[&[COMMENT, len][..], &bytes].concat())
 }
 
-/// The type of comments in the user data of a rule.
+/// The type code that marks an entry in a rule's user data as a comment.
 const COMMENT: u8 = 0;
 
 fn comment_in(mut user_data: &[u8]) -> String {

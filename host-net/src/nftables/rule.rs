@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use super::Family;
 
-/// Numbers of transport protocols.
+/// The IP protocol number of TCP.
 pub const TCP: u8 = 6;
 pub const UDP: u8 = 17;
 pub const ICMP: u8 = 1;
@@ -55,7 +55,7 @@ impl From<IpAddr> for Value {
 
 /// The new destination of a connection. Without a port, the original port is kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Target {
+pub struct DnatTarget {
     pub address: IpAddr,
     pub port: Option<u16>,
 }
@@ -75,7 +75,7 @@ pub enum Expression {
     IsNeighborDiscovery,
     /// The first packet of a connection.
     IsNewConnection,
-    /// A packet of an existing connection, or an error message about it.
+    /// Matches packets whose conntrack state is `established` or `related`.
     IsKnownConnection,
     IsUnknownConnection,
     /// A packet from the receiver of a connection to its initiator.
@@ -108,7 +108,7 @@ pub enum Expression {
     /// Looks up the source address in the named map, and translates it to the result.
     SourceNatByMap(&'static str),
     /// Distributes connections to the targets, in round-robin order.
-    DestinationNat(Vec<Target>),
+    DestinationNat(Vec<DnatTarget>),
 }
 
 /// The expressions of a rule, in order.
@@ -151,7 +151,7 @@ impl std::fmt::Display for Value {
     }
 }
 
-impl std::fmt::Display for Target {
+impl std::fmt::Display for DnatTarget {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self.port {
             Some(port) => write!(f, "{} . {port}", self.address),
@@ -204,11 +204,11 @@ fn list(values: &[impl ToString]) -> String {
     values.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }
 
-fn dnat_text(targets: &[Target], family: Family) -> String {
+fn dnat_text(targets: &[DnatTarget], family: Family) -> String {
     let has_ports = targets.iter().any(|target| target.port.is_some());
     let to = if has_ports { format!("dnat {} to", family.name()) } else { "dnat to".into() };
     match targets {
-        [Target { address, port: Some(port) }] => format!("{to} {}", std::net::SocketAddr::new(*address, *port)),
+        [DnatTarget { address, port: Some(port) }] => format!("{to} {}", std::net::SocketAddr::new(*address, *port)),
         [only] => format!("{to} {only}"),
         many => {
             let elements: Vec<_> = many.iter().enumerate().map(|(at, target)| format!("{at} : {target}")).collect();

@@ -22,8 +22,8 @@ pub struct ImageConfigBuilder {
 pub type Lookup<'a> = &'a dyn Fn(&str) -> Option<String>;
 
 impl ImageConfigBuilder {
-    /// Applies an instruction to the configuration. Returns `None` if it is an instruction that can
-    /// change files.
+    /// Applies an instruction to the image configuration. Returns `None` for instructions that can
+    /// change files, such as RUN and COPY.
     pub fn apply(&mut self, instruction: &Instruction, escape: char, lookup: Lookup<'_>) -> Option<Result<(), String>> {
         let rest = instruction.rest.as_str();
         let expand = |word: &str| words::expand(word, escape, lookup);
@@ -120,7 +120,7 @@ pub fn check(instruction: &Instruction, escape: char) -> Result<(), String> {
     let checked = match instruction.name.as_str() {
         "ARG" => words::split(rest, escape).iter().try_for_each(|word| words::arg(word).map(drop)),
         "COPY" | "ADD" if arguments(rest, escape).len() < 2 => Err("the destination is missing".into()),
-        // Whether the argument is a valid port or signal depends on the value.
+        // A port or signal that contains a variable can only be validated after expansion.
         "EXPOSE" | "STOPSIGNAL" if rest.contains('$') => Ok(()),
         _ => {
             return ImageConfigBuilder::default()

@@ -36,7 +36,7 @@ impl Instruction {
 pub struct Heredoc {
     pub name: String,
     pub content: String,
-    /// Whether variables are expanded: false if the name is quoted.
+    /// Whether variables in the heredoc are expanded: false if its delimiter is quoted.
     pub expands: bool,
 }
 
@@ -47,7 +47,7 @@ pub struct Dockerfile {
     pub instructions: Vec<Instruction>,
 }
 
-/// All instructions with their flags.
+/// The names of all Dockerfile instructions, each with the flags that it accepts.
 const INSTRUCTIONS: [(&str, &[&str]); 18] = [
     ("ADD", &["checksum", "chmod", "chown", "exclude", "keep-git-dir", "link", "unpack"]),
     ("ARG", &[]),
@@ -136,8 +136,8 @@ fn directive(text: &str, name: &str) -> Option<String> {
     None
 }
 
-/// Returns an error if a Dockerfile needs another frontend than Docker's. The image may come from a
-/// mirror, and have any tag.
+/// Returns an error unless `image`, from the `# syntax` directive, is Docker's Dockerfile frontend.
+/// Any registry and tag are accepted.
 pub fn require_frontend(image: &str) -> Result<(), String> {
     let name = image.rsplit('/').next().unwrap_or_default().split([':', '@', ' ']).next().unwrap_or_default();
     match FRONTENDS.contains(&name) {
@@ -192,8 +192,8 @@ fn heredoc_delimiters(instruction: &Instruction) -> Vec<(String, bool, bool)> {
         _ => return Vec::new(),
     };
     let mark = |word: &String| {
-        // The number of a file descriptor may come first. In the middle of a word, `<<` has another
-        // meaning, as in `$((1<<2))`.
+        // Only a file descriptor number may precede the `<<` of a heredoc. Elsewhere in a word, as
+        // in `$((1<<2))`, `<<` does not start a heredoc.
         let rest = word.trim_start_matches(|c: char| c.is_ascii_digit()).strip_prefix("<<")?;
         let (rest, strips_tabs) = rest.strip_prefix('-').map_or((rest, false), |rest| (rest, true));
         let bare = rest.trim_matches(['"', '\'']);

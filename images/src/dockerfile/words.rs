@@ -62,8 +62,8 @@ fn edit_distance(word: &str, name: &str) -> usize {
     row[name.len()]
 }
 
-/// The maximum length of an expanded word, in bytes. The kernel accepts no longer arguments and
-/// environment variables.
+/// The maximum length of an expanded word, in bytes. Matches the kernel's limit for a single
+/// argument or environment variable.
 const LEN_MAX: usize = 128 << 10;
 /// The maximum length of an expanded text, in bytes.
 const TEXT_LEN_MAX: usize = 16 << 20;
@@ -230,7 +230,7 @@ impl Expander<'_> {
     }
 
     fn name(&mut self) -> String {
-        // The shell's special parameters are always empty here.
+        // Special shell parameters such as `$@` and `$?` expand to an empty string in a Dockerfile.
         if let Some(c @ ('@' | '*' | '#' | '?' | '-' | '$' | '!')) = self.peek() {
             self.next();
             return c.to_string();

@@ -24,8 +24,8 @@ pub struct RegistryConfig {
     pub image_upload_rate: u64,
 }
 
-/// The default of [`RegistryConfig::image_upload_rate`]. It leaves some capacity of a network with
-/// 1 Gbit/s for other traffic.
+/// The default of [`RegistryConfig::image_upload_rate`]: 100 MiB/s, which leaves room for other
+/// traffic on a 1 Gbit/s link.
 const IMAGE_UPLOAD_RATE: u64 = 100 << 20;
 
 impl RegistryConfig {

@@ -44,7 +44,7 @@ impl From<reqwest::Error> for RegistryError {
 /// Returns the first error of type `T` in the chain of causes.
 pub(super) fn find_cause<'a, T: Error + 'static>(mut error: &'a (dyn Error + 'static)) -> Option<&'a T> {
     while !error.is::<T>() {
-        // `io::Error::source` skips the error that it wraps.
+        // Unwrap an `io::Error` explicitly, because its `source` method skips the wrapped error.
         error = match error.downcast_ref::<io::Error>() {
             Some(wrapper) => wrapper.get_ref()?,
             None => error.source()?,

@@ -22,11 +22,11 @@ pub(crate) fn serve(respond: impl Fn(&str) -> (String, Vec<u8>) + Send + 'static
             }
             let (status, body) = match std::str::from_utf8(&request[..len]) {
                 Ok(request) => respond(request),
-                // The start of a TLS handshake.
+                // The client has started a TLS handshake. Reject it like a plain HTTP server would.
                 Err(_) => ("400".into(), Vec::new()),
             };
             let head = format!("HTTP/1.1 {status}\r\nContent-Length: {}\r\nConnection: close\r\n\r\n", body.len());
-            // The client may close the connection early.
+            // Ignore write errors: the client may close the connection before reading the response.
             let _ = connection.write_all(head.as_bytes()).and_then(|()| connection.write_all(&body));
         }
     });
@@ -39,7 +39,7 @@ fn password() -> Credentials {
 
 async fn client(registry: SocketAddr, credentials: Credentials) -> RegistryClient {
     let reference = format!("{registry}/app").parse().unwrap();
-    RegistryClient::connect(&RegistryConfig::default(), &reference, None, Access::Pull, &credentials).await.unwrap()
+    RegistryClient::connect(&RegistryConfig::default(), &reference, None, TokenScope::Pull, &credentials).await.unwrap()
 }
 
 #[tokio::test]
@@ -121,6 +121,6 @@ async fn registry_on_loopback_bypasses_the_proxy() {
     let mut config = RegistryConfig::default();
     config.proxies.http = Some(format!("http://{}", serve(|_| ("502".into(), vec![]))));
     let reference = format!("{}/app", serve(|_| ("200".into(), "{}".into()))).parse().unwrap();
-    let client = RegistryClient::connect(&config, &reference, None, Access::Pull, &Credentials::Anonymous).await;
+    let client = RegistryClient::connect(&config, &reference, None, TokenScope::Pull, &Credentials::Anonymous).await;
     assert_eq!(client.unwrap().manifest("latest").await.unwrap(), b"{}");
 }

@@ -98,8 +98,8 @@ impl LayerDownload<'_> {
                     if let Some((piece, bytes)) = wanted {
                         last_received = Instant::now();
                         (self.on_received)(bytes.len() as u64);
-                        // Pieces are written one after another. Nothing is written after the last
-                        // one, so the file does not change while it is verified and unpacked.
+                        // Await each write, so that no write is still in progress when the complete
+                        // archive is verified and unpacked.
                         self.write(piece, bytes).await?;
                     }
                     RequestOutcome::Replied { available, is_received }

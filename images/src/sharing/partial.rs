@@ -11,7 +11,7 @@ use crate::digest::Digest;
 use crate::layer::LayerBlob;
 use crate::sharing::pieces::PieceSet;
 
-/// The maximum size of a layer's archive. Larger ones are not shared.
+/// The maximum size of a layer archive that nodes share with each other, in bytes.
 pub(crate) const LAYER_LEN_MAX: u64 = 64 << 30;
 
 /// The length of all pieces of a layer except the last one, in bytes.

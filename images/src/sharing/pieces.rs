@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// Limit of concurrent requests to one peer, and in total, for one layer.
+/// Maximum number of concurrent requests to one peer for one layer.
 const REQUESTS_PER_PEER: usize = 2;
 const REQUESTS_MAX: usize = 8;
 /// The number of consecutive failures after which no more requests are sent to a peer.
@@ -13,11 +13,13 @@ const FAILURES_MAX: u32 = 5;
 const FAILURE_BACKOFF: Duration = Duration::from_millis(500);
 /// Pause before the next request to a peer that was too busy to send a piece.
 const BUSY_BACKOFF: Duration = Duration::from_millis(100);
-/// Interval for asking a peer which pieces it has, while it has no piece that is missing here.
+/// Interval for asking a peer which pieces it has, while the peer has no piece that this node
+/// needs.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// A piece that has not arrived after this time may be requested from a second peer.
 const SLOW_REQUEST_THRESHOLD: Duration = Duration::from_secs(2);
-/// The number of missing pieces among which the rarest one is selected.
+/// The number of missing pieces that the scheduler samples to find the piece that the fewest peers
+/// have.
 const RAREST_SAMPLE_LEN: usize = 16;
 
 /// A set of pieces of one layer, stored as one bit per piece.
@@ -57,7 +59,7 @@ impl PieceSet {
         piece < self.count && self.bits[piece as usize / 8] & (1 << (piece % 8)) != 0
     }
 
-    /// Adds a piece, which must be below the layer's number of pieces.
+    /// Adds the piece with the index `piece`, which must be less than the layer's piece count.
     pub(crate) fn insert(&mut self, piece: u32) {
         self.bits[piece as usize / 8] |= 1 << (piece % 8);
     }

@@ -23,7 +23,7 @@ enum Fault {
 }
 
 /// A peer with the images of another store.
-struct StorePeer {
+struct FakePeer {
     name: String,
     store: Arc<ImageStore>,
     fault: Fault,
@@ -31,12 +31,12 @@ struct StorePeer {
     sent: Mutex<u32>,
 }
 
-impl ImagePeer for StorePeer {
+impl ImagePeer for FakePeer {
     fn name(&self) -> &str {
         &self.name
     }
 
-    fn documents<'a>(&'a self, image: &'a Digest) -> BoxFuture<'a, Result<ImageDocuments, String>> {
+    fn documents<'a>(&'a self, image: &'a Digest) -> BoxFuture<'a, Result<ManifestsAndConfigs, String>> {
         let mut received = self.store.documents(image);
         if self.fault == Fault::WrongDocuments {
             received.documents.iter_mut().for_each(|document| document[0] ^= 1);
@@ -88,7 +88,7 @@ async fn fetch(
     faults: &[Fault],
 ) -> Result<Image, PullError> {
     let peer = |(number, &fault): (usize, &Fault)| {
-        let peer = StorePeer { name: format!("n{number}"), store: from.clone(), fault, sent: Mutex::default() };
+        let peer = FakePeer { name: format!("n{number}"), store: from.clone(), fault, sent: Mutex::default() };
         Arc::new(peer) as Arc<dyn ImagePeer>
     };
     let peers: Vec<_> = faults.iter().enumerate().map(peer).collect();

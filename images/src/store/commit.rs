@@ -19,7 +19,7 @@ impl ImageStore {
             Ok((blob.digest, blob.size_bytes))
         });
         if result.is_err() {
-            // The first error is the one to report.
+            // Ignore cleanup errors, so that the caller sees the original error.
             let _ = fs::remove_file(&archive);
         }
         result
@@ -36,7 +36,7 @@ impl ImageStore {
             Ok(blob.digest)
         });
         if result.is_err() {
-            // The first error is the one to report.
+            // Ignore cleanup errors, so that the caller sees the original error.
             let _ = fs::remove_file(&archive);
             let _ = skep_host_files::removal::remove_tree(&dir);
         }

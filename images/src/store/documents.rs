@@ -8,13 +8,13 @@ use skep_host_files::disk;
 use super::{Image, ImageStore, read_verified};
 use crate::attestation::{Attestation, AttestationManifest};
 use crate::digest::Digest;
-use crate::manifest::Document;
+use crate::manifest::OciDocument;
 use crate::repository;
-use crate::variant::Variant;
+use crate::variant::PlatformImage;
 
-/// The documents that another node needs to fetch an image.
+/// The index, manifests and configurations that another node needs to fetch an image.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ImageDocuments {
+pub struct ManifestsAndConfigs {
     /// The index or manifest with the image's digest, followed by the manifest and configuration of
     /// each stored variant. Empty if the image is not stored.
     pub documents: Vec<Vec<u8>>,
@@ -50,14 +50,14 @@ impl ImageStore {
     }
 
     /// Returns the index entry of an image.
-    pub fn variant(&self, image: &Image) -> io::Result<Variant> {
+    pub fn variant(&self, image: &Image) -> io::Result<PlatformImage> {
         let (manifest, attestation_manifest) = (self.manifest(image)?, AttestationManifest::new(&image.attestations));
-        Ok(Variant { manifest, platform: image.platform(), attestation_manifest })
+        Ok(PlatformImage { manifest, platform: image.platform(), attestation_manifest })
     }
 
     /// Returns the original manifest of an image, or a new one if the original is missing or no
     /// longer matches the stored archives.
-    pub fn manifest(&self, image: &Image) -> io::Result<Document> {
+    pub fn manifest(&self, image: &Image) -> io::Result<OciDocument> {
         let missing = || {
             let reason = format!(
                 "the layers of image {} were stored without archives by an old version of Skep: pull it again",
@@ -69,14 +69,14 @@ impl ImageStore {
         let blobs = image.layers.iter().map(|layer| self.blob(layer).map(|(_, blob)| blob));
         let blobs = blobs.collect::<Option<Vec<_>>>().ok_or_else(missing)?;
         let original = fs::read(self.manifest_path(&image.id)).ok();
-        let original = original.and_then(|raw| Document::original_manifest(raw, &image.id, &blobs));
-        Ok(original.unwrap_or_else(|| Document::manifest(&image.id, config_len, &blobs)))
+        let original = original.and_then(|raw| OciDocument::original_manifest(raw, &image.id, &blobs));
+        Ok(original.unwrap_or_else(|| OciDocument::manifest(&image.id, config_len, &blobs)))
     }
 
     /// Combines images for several platforms into one multi-platform image with these tags.
     pub fn combine_variants(&self, images: &[Image], tags: &BTreeSet<String>) -> io::Result<()> {
         let variants = images.iter().map(|image| self.variant(image)).collect::<io::Result<Vec<_>>>()?;
-        let digest = Document::root(&variants).digest;
+        let digest = OciDocument::root(&variants).digest;
         for image in images {
             let mut image = self.find(&image.id).ok_or(io::ErrorKind::NotFound)?;
             let names = tags.iter().map(|tag| format!("{}@{digest}", repository(tag)));
@@ -94,17 +94,17 @@ impl ImageStore {
         disk::write_whole(&self.manifest_path(&Digest::of(raw)), raw)
     }
 
-    /// Returns the document that an image's digest refers to, if it is stored.
+    /// Returns the index or manifest with this digest, if it is stored.
     pub fn root(&self, digest: &Digest) -> Option<Vec<u8>> {
         read_verified(&self.manifest_path(digest), digest).ok()
     }
 
-    /// Gives an image and its variants a name with the digest of their current manifest or index,
-    /// by which other nodes can fetch it. Returns that digest. The archives of the layers must not
-    /// change afterwards.
+    /// Names the platform variants in `images` `REPOSITORY@DIGEST`, so that other nodes can fetch
+    /// them. Returns the digest, which is that of their manifest or index. The layer archives must
+    /// not change afterwards.
     pub fn assign_digest(&self, images: &[Image], repository: &str) -> io::Result<Digest> {
         let variants = images.iter().map(|image| self.variant(image)).collect::<io::Result<Vec<_>>>()?;
-        let root = Document::root(&variants);
+        let root = OciDocument::root(&variants);
         self.save_root_document(&root.bytes)?;
         let name = format!("{repository}@{}", root.digest);
         for (image, variant) in images.iter().zip(&variants) {
@@ -119,28 +119,29 @@ impl ImageStore {
     }
 
     /// Returns the documents that describe the image with this digest.
-    pub fn documents(&self, digest: &Digest) -> ImageDocuments {
-        let Some(root) = self.root(digest) else { return ImageDocuments::default() };
+    pub fn documents(&self, digest: &Digest) -> ManifestsAndConfigs {
+        let Some(root) = self.root(digest) else { return ManifestsAndConfigs::default() };
         let is_named = |name: &String| name.ends_with(digest.as_str());
         let images: Vec<Image> = self.list().into_iter().filter(|image| image.digests.iter().any(is_named)).collect();
         let manifest_and_config =
             |image: &Image| Some([fs::read(self.manifest_path(&image.id)).ok()?, self.config_blob(&image.id).ok()?]);
         let variant_documents: Vec<Vec<u8>> = images.iter().filter_map(manifest_and_config).flatten().collect();
         if variant_documents.is_empty() {
-            return ImageDocuments::default();
+            return ManifestsAndConfigs::default();
         }
-        ImageDocuments {
+        ManifestsAndConfigs {
             documents: std::iter::once(root).chain(variant_documents).collect(),
             is_unpublished: images.iter().flat_map(|image| &image.unpublished).any(is_named),
         }
     }
 
-    /// Deletes the documents that removed names refer to, unless another image has the same digest.
+    /// Deletes the indexes and manifests that the removed `names` refer to, unless another image
+    /// has the same digest.
     pub(super) fn remove_roots(&self, images: &BTreeMap<Digest, Image>, names: &[String]) {
         for digest in names.iter().filter_map(|name| name.split_once('@')?.1.parse::<Digest>().ok()) {
             let has_digest = |name: &String| name.ends_with(digest.as_str());
             if !images.values().flat_map(|image| &image.digests).any(has_digest) {
-                // Images of early versions have no such file.
+                // Ignore errors: images stored by early Skep versions have no manifest file.
                 let _ = fs::remove_file(self.manifest_path(&digest));
             }
         }

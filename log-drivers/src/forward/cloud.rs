@@ -33,7 +33,7 @@ const WAITING_LEN_MAX: usize = 16 << 20;
 /// The maximum time to wait for queued lines to be sent after the container has exited.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A log entry: one line, or several that belong together.
+/// A log entry for a cloud service: a single line, or a multi-line message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct CloudEntry {
     pub(super) at: Timestamp,
@@ -65,13 +65,13 @@ impl From<reqwest::Error> for CloudError {
     }
 }
 
-/// The log of a cloud service.
+/// A client that writes entries to a cloud logging service.
 pub(super) trait CloudLog: Send + 'static {
     /// The maximum number of entries in one request.
     const ENTRIES_MAX: usize;
     /// The maximum length of one request in bytes.
     const BATCH_LEN_MAX: usize;
-    /// The number of bytes that count for each entry in addition to its text.
+    /// The overhead per entry, in bytes, that counts toward the request size limit.
     const ENTRY_LEN: usize;
     /// The maximum length of an entry's text in bytes.
     const TEXT_LEN_MAX: usize;
@@ -85,7 +85,8 @@ pub(super) trait CloudLog: Send + 'static {
 
 /// Returns an HTTP client for cloud services.
 fn client() -> reqwest::Result<reqwest::Client> {
-    // Install the TLS provider, as this may run in a shim. Fails if there already is one.
+    // A shim process may not have a rustls crypto provider yet. Ignore the error, which only means
+    // that a provider is already installed.
     drop(rustls::crypto::ring::default_provider().install_default());
     reqwest::Client::builder().timeout(REQUEST_TIMEOUT).build()
 }
@@ -167,7 +168,8 @@ impl BatchSender {
 impl Drop for BatchSender {
     fn drop(&mut self) {
         self.entries = None;
-        // After a timeout, the sending thread keeps running until the shim exits.
+        // Give the sending thread a limited time to flush its log entries. After a timeout, the
+        // thread keeps running until the shim exits.
         let _ = self.done.recv_timeout(FLUSH_TIMEOUT);
     }
 }
@@ -192,7 +194,7 @@ struct Batcher {
     queue: Receiver<CloudEntry>,
     waiting_len: Arc<AtomicUsize>,
     batch_config: BatchConfig,
-    /// An entry to which more lines may belong, with the time of its first line.
+    /// The multi-line entry that is still being assembled, with the time of its first line.
     open: Option<(Instant, CloudEntry)>,
 }
 
@@ -253,14 +255,14 @@ mod tests {
     use crate::Stream;
     use crate::forward::LinePart;
 
-    /// A log that rejects the first request.
+    /// A fake cloud logging service that rejects the first request.
     #[derive(Clone, Default)]
-    struct Kept {
+    struct FakeCloudLog {
         batches: Arc<Mutex<Vec<Vec<String>>>>,
         failure: bool,
     }
 
-    impl CloudLog for Kept {
+    impl CloudLog for FakeCloudLog {
         const ENTRIES_MAX: usize = 3;
         const BATCH_LEN_MAX: usize = 1 << 20;
         const ENTRY_LEN: usize = 26;
@@ -280,7 +282,7 @@ mod tests {
     }
 
     fn batched(first_line: Option<&str>, lines: &[(&str, Option<LinePart>)]) -> Vec<Vec<String>> {
-        let cache_options = Kept::default();
+        let cache_options = FakeCloudLog::default();
         let log = cache_options.clone();
         let first_line = first_line.map(|text| Regex::new(text).unwrap());
         let batch_config = BatchConfig { interval: Duration::from_secs(60), waiting_max: 100, first_line };
@@ -302,7 +304,7 @@ mod tests {
 
     #[test]
     fn slow_service_does_not_exhaust_memory() {
-        let cache_options = Kept { failure: true, ..Kept::default() };
+        let cache_options = FakeCloudLog { failure: true, ..FakeCloudLog::default() };
         let (log, (sent, all_sent)) = (cache_options.clone(), channel::<()>());
         let batch_config = BatchConfig { interval: Duration::from_millis(1), waiting_max: 4096, first_line: None };
         let slow = move || {

@@ -18,14 +18,14 @@ pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The address of a log server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Address {
+pub enum LogServerAddress {
     Unix(PathBuf),
     Udp(String),
     Tcp(String),
     Tls(String, Box<Tls>),
 }
 
-impl fmt::Display for Address {
+impl fmt::Display for LogServerAddress {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Unix(path) => write!(out, "unix://{}", path.display()),
@@ -46,7 +46,7 @@ pub(super) fn with_port(text: &str, port: u16) -> Option<String> {
     }
 }
 
-impl Address {
+impl LogServerAddress {
     /// Returns the address with the host name resolved to an IP address. This avoids DNS queries in
     /// the shim, which would block the container.
     pub(super) fn resolved(&self) -> io::Result<Self> {
@@ -75,16 +75,16 @@ pub(super) enum LogConnection {
 }
 
 impl LogConnection {
-    pub(super) fn to(address: &Address) -> io::Result<Self> {
+    pub(super) fn to(address: &LogServerAddress) -> io::Result<Self> {
         match address {
-            Address::Unix(path) => Self::to_socket(path),
-            Address::Udp(address) => {
+            LogServerAddress::Unix(path) => Self::to_socket(path),
+            LogServerAddress::Udp(address) => {
                 let socket = UdpSocket::bind("[::]:0").or_else(|_| UdpSocket::bind("0.0.0.0:0"))?;
                 socket.connect(address)?;
                 Ok(Self::Udp(socket))
             }
-            Address::Tcp(address) => Ok(Self::Tcp(to_tcp(address)?)),
-            Address::Tls(address, tls) => Ok(Self::Tls(Box::new(tls::handshake(to_tcp(address)?, tls)?))),
+            LogServerAddress::Tcp(address) => Ok(Self::Tcp(to_tcp(address)?)),
+            LogServerAddress::Tls(address, tls) => Ok(Self::Tls(Box::new(tls::handshake(to_tcp(address)?, tls)?))),
         }
     }
 
@@ -104,8 +104,8 @@ impl LogConnection {
         Ok(Self::Datagrams(socket))
     }
 
-    /// Sends a message. Checks first whether the server has closed a stream: otherwise, the first
-    /// message after that would be lost without an error.
+    /// Sends a message. First checks whether the server has closed the connection, because the
+    /// first write to a closed stream would be lost without an error.
     pub(super) fn send(&mut self, message: &[u8]) -> io::Result<()> {
         match self {
             Self::Datagrams(socket) => return socket.send(message).map(drop),

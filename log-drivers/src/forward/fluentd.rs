@@ -11,15 +11,15 @@ use serde::{Deserialize, Serialize};
 use skep_api::Timestamp;
 use skep_api::units::parse_size;
 
-use super::connection::{Address, LogConnection, with_port};
+use super::connection::{LogConnection, LogServerAddress, with_port};
 use super::protocol::{ContainerMetadata, Line, LogProtocol};
 use super::tls::Tls;
 use crate::options::{DriverOptions, LogConfigError};
 
 /// The configuration of the `fluentd` log driver.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Fluentd {
-    pub address: Address,
+pub struct FluentdConfig {
+    pub address: LogServerAddress,
     /// Whether containers start even if the server cannot be reached.
     pub is_async: bool,
     /// Whether timestamps have nanoseconds instead of seconds.
@@ -44,7 +44,7 @@ pub(crate) const OPTIONS: [&str; 11] = [
 
 const PORT: u16 = 24224;
 
-impl Fluentd {
+impl FluentdConfig {
     pub(crate) fn parse(options: &BTreeMap<String, String>) -> Result<Self, LogConfigError> {
         let options = DriverOptions(options);
         let address = address(options.get("fluentd-address"));
@@ -74,31 +74,31 @@ impl Fluentd {
     }
 }
 
-fn address(text: &str) -> Result<Address, &'static str> {
+fn address(text: &str) -> Result<LogServerAddress, &'static str> {
     let (scheme, rest) = text.split_once("://").unwrap_or(("tcp", text));
     let rest = if rest.is_empty() && scheme != "unix" { "127.0.0.1" } else { rest };
     let at = || with_port(rest, PORT).ok_or("must be HOST or HOST:PORT");
     match scheme {
-        "tcp" => at().map(Address::Tcp),
+        "tcp" => at().map(LogServerAddress::Tcp),
         "tls" => at().map(|address| {
             let tls = Tls::for_server(&address);
-            Address::Tls(address, Box::new(tls))
+            LogServerAddress::Tls(address, Box::new(tls))
         }),
-        "unix" if rest.starts_with('/') => Ok(Address::Unix(rest.into())),
+        "unix" if rest.starts_with('/') => Ok(LogServerAddress::Unix(rest.into())),
         _ => Err("must be HOST:PORT, tcp://HOST:PORT, tls://HOST:PORT or unix:///PATH"),
     }
 }
 
 /// Encodes log lines for a Fluentd server.
 pub(super) struct Encoder {
-    fluentd: Fluentd,
+    fluentd: FluentdConfig,
     tag: String,
     /// The fields that are the same in all records.
     common: BTreeMap<String, String>,
 }
 
 impl Encoder {
-    pub(super) fn new(fluentd: &Fluentd, container: &ContainerMetadata, tag: String) -> Self {
+    pub(super) fn new(fluentd: &FluentdConfig, container: &ContainerMetadata, tag: String) -> Self {
         let mut common = container.attributes.clone();
         common.insert("container_id".into(), container.id.clone());
         common.insert("container_name".into(), format!("/{}", container.name));
@@ -154,7 +154,7 @@ fn pack_map(packed: &mut Vec<u8>, map: &BTreeMap<&str, &str>) -> io::Result<()> 
 }
 
 impl LogProtocol for Encoder {
-    fn address(&self) -> Address {
+    fn address(&self) -> LogServerAddress {
         self.fluentd.address.clone()
     }
 
@@ -177,7 +177,7 @@ mod tests {
     fn encoder(options: &[(&str, &str)]) -> Encoder {
         let options = options.iter().map(|&(key, value)| (key.to_owned(), value.to_owned())).collect();
         let container = ContainerMetadata { id: "0123".into(), name: "web".into(), ..ContainerMetadata::default() };
-        Encoder::new(&Fluentd::parse(&options).unwrap(), &container, "tag".into())
+        Encoder::new(&FluentdConfig::parse(&options).unwrap(), &container, "tag".into())
     }
 
     type Record = BTreeMap<String, String>;
@@ -201,7 +201,8 @@ mod tests {
             ("source", "stdout"),
         ];
         assert_eq!(record, expected.map(|(name, value)| (name.to_owned(), value.to_owned())).into());
-        // fixarray 3, fixstr 3, fixext 8 of type 0.
+        // The expected MessagePack encoding is an array of 3 items, a 3-byte tag, and an 8-byte
+        // timestamp of extension type 0.
         let message = encoder(&[("fluentd-sub-second-precision", "true")]).message(&line, None);
         assert_eq!(message[..7], [0x93, 0xa3, b't', b'a', b'g', 0xd7, 0]);
         assert_eq!(message[7..15], [1_700_000_000_u32.to_be_bytes(), 123_456_789_u32.to_be_bytes()].concat());
@@ -213,11 +214,11 @@ mod tests {
     #[test]
     fn addresses_and_options_are_validated() {
         let at = |text: &str| encoder(&[("fluentd-address", text)]).fluentd.address;
-        assert_eq!(encoder(&[]).fluentd.address, Address::Tcp("127.0.0.1:24224".into()));
-        assert_eq!(at("logs.example"), Address::Tcp("logs.example:24224".into()));
-        assert_eq!(at("tcp://logs.example:1"), Address::Tcp("logs.example:1".into()));
-        assert_eq!(at("unix:///run/fluentd.sock"), Address::Unix("/run/fluentd.sock".into()));
-        assert!(matches!(at("tls://logs.example:1"), Address::Tls(_, tls) if tls.server == "logs.example"));
+        assert_eq!(encoder(&[]).fluentd.address, LogServerAddress::Tcp("127.0.0.1:24224".into()));
+        assert_eq!(at("logs.example"), LogServerAddress::Tcp("logs.example:24224".into()));
+        assert_eq!(at("tcp://logs.example:1"), LogServerAddress::Tcp("logs.example:1".into()));
+        assert_eq!(at("unix:///run/fluentd.sock"), LogServerAddress::Unix("/run/fluentd.sock".into()));
+        assert!(matches!(at("tls://logs.example:1"), LogServerAddress::Tls(_, tls) if tls.server == "logs.example"));
         for (key, value) in [
             ("fluentd-address", "http://h:1"),
             ("fluentd-address", "unix://run"),
@@ -227,7 +228,7 @@ mod tests {
             ("fluentd-buffer-limit", "much"),
         ] {
             let options = BTreeMap::from([(key.to_owned(), value.to_owned())]);
-            assert!(Fluentd::parse(&options).unwrap_err().to_string().contains(key), "{key}={value}");
+            assert!(FluentdConfig::parse(&options).unwrap_err().to_string().contains(key), "{key}={value}");
         }
     }
 }

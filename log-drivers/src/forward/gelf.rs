@@ -8,15 +8,15 @@ use flate2::write::{GzEncoder, ZlibEncoder};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::connection::{Address, LogConnection, with_port};
+use super::connection::{LogConnection, LogServerAddress, with_port};
 use super::protocol::{ContainerMetadata, Line, LogProtocol, hostname};
 use super::syslog::severity;
 use crate::options::{DriverOptions, LogConfigError};
 
 /// The configuration of the `gelf` log driver.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Gelf {
-    pub address: Address,
+pub struct GelfConfig {
+    pub address: LogServerAddress,
     pub compression: GelfCompression,
     /// The compression level, from 0 to 9.
     pub level: u32,
@@ -50,18 +50,18 @@ const PART_MAGIC: [u8; 2] = [0x1e, 0x0f];
 const PART_HEAD_LEN: usize = 12;
 const PARTS_MAX: usize = 128;
 
-impl Gelf {
+impl GelfConfig {
     pub(crate) fn parse(options: &BTreeMap<String, String>) -> Result<Self, LogConfigError> {
         let options = DriverOptions(options);
         let address = match options.get("gelf-address").split_once("://") {
-            Some(("udp", rest)) => with_port(rest, PORT).map(Address::Udp),
-            Some(("tcp", rest)) => with_port(rest, PORT).map(Address::Tcp),
+            Some(("udp", rest)) => with_port(rest, PORT).map(LogServerAddress::Udp),
+            Some(("tcp", rest)) => with_port(rest, PORT).map(LogServerAddress::Tcp),
             _ => None,
         };
         let address = address.ok_or_else(|| {
             options.invalid("gelf-address", "required option: must be udp://HOST:PORT or tcp://HOST:PORT")
         })?;
-        let is_udp = matches!(address, Address::Udp(_));
+        let is_udp = matches!(address, LogServerAddress::Udp(_));
         for key in OPTIONS {
             let is_applicable = if key.starts_with("gelf-tcp-") { !is_udp } else { is_udp || key == "gelf-address" };
             if options.0.contains_key(key) && !is_applicable {
@@ -107,13 +107,13 @@ impl Gelf {
 
 /// Encodes log lines for a GELF server.
 pub(super) struct Encoder {
-    gelf: Gelf,
+    gelf: GelfConfig,
     /// The fields that are the same in all messages.
     common: serde_json::Map<String, Value>,
 }
 
 impl Encoder {
-    pub(super) fn new(gelf: &Gelf, container: &ContainerMetadata, tag: &str) -> Self {
+    pub(super) fn new(gelf: &GelfConfig, container: &ContainerMetadata, tag: &str) -> Self {
         let own = json!({
             "version": "1.1", "host": hostname(), "_container_id": container.id, "_container_name": container.name,
             "_image_id": container.image_id, "_image_name": container.image, "_command": container.command, "_tag": tag,
@@ -141,13 +141,13 @@ impl Encoder {
 }
 
 impl LogProtocol for Encoder {
-    fn address(&self) -> Address {
+    fn address(&self) -> LogServerAddress {
         self.gelf.address.clone()
     }
 
     fn send_line(&mut self, connection: &mut LogConnection, line: &Line<'_>) -> io::Result<()> {
         let mut message = self.message(line);
-        if !matches!(self.gelf.address, Address::Udp(_)) {
+        if !matches!(self.gelf.address, LogServerAddress::Udp(_)) {
             message.push(0);
             return connection.send(&message);
         }
@@ -186,8 +186,8 @@ mod tests {
     #[test]
     fn message_has_the_fields_required_by_gelf() {
         let options = BTreeMap::from([("gelf-address".to_owned(), "udp://127.0.0.1".to_owned())]);
-        let gelf = Gelf::parse(&options).unwrap();
-        assert_eq!(gelf.address, Address::Udp("127.0.0.1:12201".into()));
+        let gelf = GelfConfig::parse(&options).unwrap();
+        assert_eq!(gelf.address, LogServerAddress::Udp("127.0.0.1:12201".into()));
         let attributes = BTreeMap::from([("team".into(), "bees".into())]);
         let container =
             ContainerMetadata { name: "web".into(), id: "0123".into(), attributes, ..ContainerMetadata::default() };
@@ -236,7 +236,7 @@ mod tests {
             (&[("gelf-address", "udp://h:1"), ("gelf-compression-level", "10")], "gelf-compression-level"),
         ] {
             let options = options.iter().map(|&(key, value)| (key.to_owned(), value.to_owned())).collect();
-            assert!(Gelf::parse(&options).unwrap_err().to_string().contains(invalid));
+            assert!(GelfConfig::parse(&options).unwrap_err().to_string().contains(invalid));
         }
     }
 }

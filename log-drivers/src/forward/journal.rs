@@ -2,7 +2,7 @@
 
 use std::io;
 
-use super::connection::{Address, LogConnection};
+use super::connection::{LogConnection, LogServerAddress};
 use super::protocol::{ContainerMetadata, Line, LogProtocol};
 use super::syslog::severity;
 
@@ -52,8 +52,8 @@ impl Encoder {
 }
 
 impl LogProtocol for Encoder {
-    fn address(&self) -> Address {
-        Address::Unix(SOCKET.into())
+    fn address(&self) -> LogServerAddress {
+        LogServerAddress::Unix(SOCKET.into())
     }
 
     fn send_line(&mut self, connection: &mut LogConnection, line: &Line<'_>) -> io::Result<()> {

@@ -6,7 +6,7 @@ use std::io;
 use serde::{Deserialize, Serialize};
 use skep_api::Timestamp;
 
-use super::connection::{Address, LogConnection};
+use super::connection::{LogConnection, LogServerAddress};
 use crate::Stream;
 
 /// The properties of a container that are sent with its log lines.
@@ -75,7 +75,7 @@ impl LinePart {
 
 /// The protocol of a log server.
 pub(super) trait LogProtocol: Send {
-    fn address(&self) -> Address;
+    fn address(&self) -> LogServerAddress;
     fn send_line(&mut self, connection: &mut LogConnection, line: &Line<'_>) -> io::Result<()>;
 
     /// Checks after connecting that the server accepts log lines.

@@ -8,15 +8,15 @@ use flate2::write::GzEncoder;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::connection::{Address, LogConnection, with_port};
+use super::connection::{LogConnection, LogServerAddress, with_port};
 use super::protocol::{ContainerMetadata, Line, LogProtocol, hostname};
 use super::tls::Tls;
 use crate::options::{DriverOptions, LogConfigError};
 
 /// The configuration of the `splunk` log driver.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Splunk {
-    pub address: Address,
+pub struct SplunkConfig {
+    pub address: LogServerAddress,
     /// The host and port in the URL, for the `Host` header.
     host: String,
     pub format: SplunkFormat,
@@ -59,7 +59,7 @@ const PATH: &str = "/services/collector/event/1.0";
 const RESPONSE_LEN_MAX: usize = 16 << 10;
 const RESPONSE_HEADERS_MAX: usize = 32;
 
-impl Splunk {
+impl SplunkConfig {
     pub(crate) fn parse(options: &BTreeMap<String, String>) -> Result<Self, LogConfigError> {
         let options = DriverOptions(options);
         if options.get("splunk-token").is_empty() {
@@ -90,13 +90,13 @@ impl Splunk {
 }
 
 /// Parses the collector's URL. Returns the host for the `Host` header, and the address.
-fn address(options: &DriverOptions<'_>, skips_verification: bool) -> Result<(String, Address), &'static str> {
+fn address(options: &DriverOptions<'_>, skips_verification: bool) -> Result<(String, LogServerAddress), &'static str> {
     const RULE: &str = "required option: must be https://HOST:PORT or http://HOST:PORT, without a path";
     let (scheme, rest) = options.get("splunk-url").split_once("://").ok_or(RULE)?;
     let host = rest.strip_suffix('/').unwrap_or(rest);
     let at = with_port(host, PORT).filter(|_| !host.contains(['/', '?', '@'])).ok_or(RULE)?;
     let address = match scheme {
-        "http" => Address::Tcp(at),
+        "http" => LogServerAddress::Tcp(at),
         "https" => {
             let named = options.get("splunk-caname");
             let file = Some(options.get("splunk-capath")).filter(|path| !path.is_empty());
@@ -104,7 +104,7 @@ fn address(options: &DriverOptions<'_>, skips_verification: bool) -> Result<(Str
             if !named.is_empty() {
                 named.clone_into(&mut tls.server);
             }
-            Address::Tls(at, Box::new(tls))
+            LogServerAddress::Tls(at, Box::new(tls))
         }
         _ => return Err(RULE),
     };
@@ -113,7 +113,7 @@ fn address(options: &DriverOptions<'_>, skips_verification: bool) -> Result<(Str
 
 /// Encodes log lines for a collector. Lines that are written together are sent in one request.
 pub(super) struct Encoder {
-    splunk: Splunk,
+    splunk: SplunkConfig,
     token: String,
     /// The fields that are the same in all events.
     common: serde_json::Map<String, Value>,
@@ -125,7 +125,7 @@ pub(super) struct Encoder {
 
 impl Encoder {
     pub(super) fn new(
-        splunk: &Splunk,
+        splunk: &SplunkConfig,
         container: &ContainerMetadata,
         options: &BTreeMap<String, String>,
         tag: String,
@@ -142,7 +142,7 @@ impl Encoder {
             splunk: splunk.clone(),
             token: options.get("splunk-token").to_owned(),
             common,
-            // An explicitly empty tag is omitted.
+            // `--log-opt tag=` disables the tag instead of selecting the default tag.
             tag: if options.0.get("tag").is_some_and(String::is_empty) { String::new() } else { tag },
             attributes: container.attributes.clone(),
             batch: Vec::new(),
@@ -196,7 +196,7 @@ impl Encoder {
 }
 
 impl LogProtocol for Encoder {
-    fn address(&self) -> Address {
+    fn address(&self) -> LogServerAddress {
         self.splunk.address.clone()
     }
 
@@ -206,7 +206,7 @@ impl LogProtocol for Encoder {
     }
 
     fn send_line(&mut self, _: &mut LogConnection, line: &Line<'_>) -> io::Result<()> {
-        // Collectors reject a whole request if one of its events is empty.
+        // Skip blank lines, because Splunk rejects a whole request that contains an empty event.
         if line.text.trim_ascii().is_empty() {
             return Ok(());
         }
@@ -254,7 +254,8 @@ fn read_response(connection: &mut LogConnection) -> io::Result<()> {
     }
     match (status, body_len) {
         (200, Some(_)) => Ok(()),
-        // Without a length, the end of the response is unknown.
+        // Without Content-Length, the end of the response is unknown, so the connection cannot be
+        // reused.
         (200, None) => Err(invalid("the response has no Content-Length".into())),
         (status, _) => {
             let body = String::from_utf8_lossy(&response[head_len..]).trim().to_owned();
@@ -287,7 +288,7 @@ mod tests {
         let options = all.iter().chain(options).map(|&(key, value)| (key.to_owned(), value.to_owned())).collect();
         let attributes = [("team".to_owned(), "bees".to_owned())].into();
         let container = ContainerMetadata { attributes, ..ContainerMetadata::default() };
-        let encoder = Encoder::new(&Splunk::parse(&options).unwrap(), &container, &options, "tag".into());
+        let encoder = Encoder::new(&SplunkConfig::parse(&options).unwrap(), &container, &options, "tag".into());
         let at = Timestamp::from_nanos(1_700_000_000_123_456_789);
         encoder.event(&Line { stream: Stream::Stderr, text: text.as_bytes(), at, part: None })
     }
@@ -306,11 +307,11 @@ mod tests {
     #[test]
     fn options_are_validated() {
         let parse = |options: &[(&str, &str)]| {
-            Splunk::parse(&options.iter().map(|&(key, value)| (key.to_owned(), value.to_owned())).collect())
+            SplunkConfig::parse(&options.iter().map(|&(key, value)| (key.to_owned(), value.to_owned())).collect())
         };
         let (token, url) = (("splunk-token", "t"), ("splunk-url", "https://logs.example"));
         let splunk = parse(&[token, url, ("splunk-capath", "/ca.pem"), ("splunk-caname", "splunk")]).unwrap();
-        let Address::Tls(at, tls) = splunk.address else { panic!("another way") };
+        let LogServerAddress::Tls(at, tls) = splunk.address else { panic!("another way") };
         assert_eq!((at.as_str(), tls.server.as_str()), ("logs.example:8088", "splunk"));
         assert_eq!(tls.authorities, Some("/ca.pem".into()));
         assert!(parse(&[url]).unwrap_err().to_string().contains("splunk-token"));

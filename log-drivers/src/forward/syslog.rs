@@ -6,7 +6,7 @@ use std::io;
 use jiff::tz::TimeZone;
 use serde::{Deserialize, Serialize};
 
-use super::connection::{Address, LogConnection, with_port};
+use super::connection::{LogConnection, LogServerAddress, with_port};
 use super::protocol::{Line, LogProtocol, hostname};
 use super::tls::Tls;
 use crate::Stream;
@@ -14,8 +14,8 @@ use crate::options::{DriverOptions, LogConfigError};
 
 /// The configuration of the `syslog` log driver.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Syslog {
-    pub address: Address,
+pub struct SyslogConfig {
+    pub address: LogServerAddress,
     /// The facility (RFC 5424, section 6.2.1).
     pub facility: u8,
     pub format: SyslogFormat,
@@ -51,7 +51,7 @@ const DAEMON_FACILITY: u8 = 3;
 const LOCAL_SOCKET: &str = "/dev/log";
 const PORT: u16 = 514;
 
-impl Syslog {
+impl SyslogConfig {
     pub(crate) fn parse(options: &BTreeMap<String, String>) -> Result<Self, LogConfigError> {
         let options = DriverOptions(options);
         let address = address(&options).map_err(|rule| options.invalid("syslog-address", rule))?;
@@ -78,14 +78,14 @@ fn facility(text: &str) -> Option<u8> {
     named.or_else(|| text.parse().ok().filter(|&code| usize::from(code) < FACILITIES.len()))
 }
 
-fn address(options: &DriverOptions<'_>) -> Result<Address, &'static str> {
+fn address(options: &DriverOptions<'_>) -> Result<LogServerAddress, &'static str> {
     let text = options.get("syslog-address");
     let at = |rest: &str| with_port(rest, PORT).ok_or("must have HOST or HOST:PORT after the scheme");
     match text.split_once("://") {
-        None if text.is_empty() => Ok(Address::Unix(LOCAL_SOCKET.into())),
-        Some(("unix" | "unixgram", path)) if path.starts_with('/') => Ok(Address::Unix(path.into())),
-        Some(("udp", rest)) => at(rest).map(Address::Udp),
-        Some(("tcp", rest)) => at(rest).map(Address::Tcp),
+        None if text.is_empty() => Ok(LogServerAddress::Unix(LOCAL_SOCKET.into())),
+        Some(("unix" | "unixgram", path)) if path.starts_with('/') => Ok(LogServerAddress::Unix(path.into())),
+        Some(("udp", rest)) => at(rest).map(LogServerAddress::Udp),
+        Some(("tcp", rest)) => at(rest).map(LogServerAddress::Tcp),
         Some(("tcp+tls", rest)) => {
             let address = at(rest)?;
             let file = |key: &str| Some(options.get(key)).filter(|path| !path.is_empty()).map(Into::into);
@@ -97,11 +97,12 @@ fn address(options: &DriverOptions<'_>) -> Result<Address, &'static str> {
             let tls = Tls {
                 authorities: file("syslog-tls-ca-cert"),
                 identity,
-                // Like in Docker, any value enables this option.
+                // Like in Docker, any non-empty value disables certificate verification, even
+                // `false`.
                 skips_verification: !options.get("syslog-tls-skip-verify").is_empty(),
                 ..Tls::for_server(&address)
             };
-            Ok(Address::Tls(address, Box::new(tls)))
+            Ok(LogServerAddress::Tls(address, Box::new(tls)))
         }
         _ => Err("must be unix:///PATH, udp://HOST:PORT, tcp://HOST:PORT or tcp+tls://HOST:PORT"),
     }
@@ -118,13 +119,13 @@ pub(super) const fn severity(stream: Stream) -> u8 {
 
 /// Encodes log lines for a syslog server.
 pub(super) struct Encoder {
-    pub(super) syslog: Syslog,
+    pub(super) syslog: SyslogConfig,
     pub(super) hostname: String,
     pub(super) tag: String,
 }
 
 impl Encoder {
-    pub(super) fn new(syslog: &Syslog, tag: String) -> Self {
+    pub(super) fn new(syslog: &SyslogConfig, tag: String) -> Self {
         Self { syslog: syslog.clone(), hostname: hostname(), tag }
     }
 
@@ -144,14 +145,14 @@ impl Encoder {
         };
         let message = [head.as_bytes(), line.text, b"\n"].concat();
         let has_length = matches!(self.syslog.format, SyslogFormat::Rfc5424 | SyslogFormat::Rfc5424Micro)
-            && matches!(self.syslog.address, Address::Tls(..));
+            && matches!(self.syslog.address, LogServerAddress::Tls(..));
         // Over TLS, messages are preceded by their length (RFC 5425, section 4.3).
         if has_length { [format!("{} ", message.len()).as_bytes(), &message].concat() } else { message }
     }
 }
 
 impl LogProtocol for Encoder {
-    fn address(&self) -> Address {
+    fn address(&self) -> LogServerAddress {
         self.syslog.address.clone()
     }
 
@@ -169,7 +170,7 @@ mod tests {
     #[test]
     fn lines_are_encoded_in_the_chosen_format() {
         let line = |format| {
-            let syslog = Syslog { address: Address::Udp("h:1".into()), facility: 3, format };
+            let syslog = SyslogConfig { address: LogServerAddress::Udp("h:1".into()), facility: 3, format };
             let encoder = Encoder { syslog, hostname: "host".into(), tag: "tag".into() };
             let at = Timestamp::from_nanos(1_700_000_000_123_456_789);
             let line = Line { stream: Stream::Stderr, text: b"text", at, part: None };

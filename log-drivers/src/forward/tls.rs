@@ -18,7 +18,7 @@ use skep_pki::AcceptAnyServerCert;
 pub struct Tls {
     /// The host name that the server's certificate must contain.
     pub server: String,
-    /// A file with trusted CA certificates. `None` uses those of the host.
+    /// A file with trusted CA certificates. `None` uses the host's CA certificates.
     pub authorities: Option<PathBuf>,
     /// Files with the client certificate and its key.
     pub identity: Option<(PathBuf, PathBuf)>,

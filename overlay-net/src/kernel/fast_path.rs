@@ -15,7 +15,7 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
 use program::{
-    FLOW_KEY_LEN, FLOW_LEN, LOCAL_KEY_LEN, LOCAL_LEN, Maps, REMOTE_KEY_LEN, REMOTE_LEN, RemoteRoute, local_key,
+    FLOW_KEY_LEN, FLOW_LEN, LOCAL_KEY_LEN, LOCAL_LEN, MapFds, REMOTE_KEY_LEN, REMOTE_LEN, RemoteRoute, local_key,
     local_value, remote_key,
 };
 use skep_api::NetworkId;
@@ -31,11 +31,11 @@ use crate::path::peers::BY_ADDRESS;
 const LOCALS_MAX: u32 = 16_384;
 /// Maximum number of addresses on other nodes. Further addresses do not use the fast path.
 const REMOTES_MAX: u32 = 65_536;
-/// Maximum number of flows, which need 3 MB in total. A new flow replaces the least recently used
-/// one.
+/// Maximum number of connections in the eBPF flow map (3 MB in total). When the map is full, a new
+/// flow evicts the least recently used flow.
 const FLOWS_MAX: u32 = 16_384;
 
-/// The state of the fast path.
+/// The state of the eBPF fast path, which forwards packets of known connections without nftables.
 #[derive(Debug, Default)]
 pub(crate) enum FastPath {
     /// No container has needed the fast path yet.
@@ -62,8 +62,8 @@ impl FastPath {
         }
     }
 
-    /// Updates the fast path. If that fails, the error is logged, and all packets pass through the
-    /// rules.
+    /// Applies the desired addresses to the eBPF fast path. On failure, logs the error and leaves
+    /// all packets to the nftables rules.
     pub(super) async fn set(
         &mut self,
         links: &ContainerLinks,
@@ -103,7 +103,7 @@ pub(super) struct PeerInterfaces {
     pub(super) mtu: Mtu,
 }
 
-/// The programs in the kernel, and the content of their maps.
+/// The loaded eBPF programs of the fast path, and the content of their maps.
 #[derive(Debug)]
 pub(crate) struct LoadedFastPath {
     locals: Map<LOCAL_KEY_LEN, LOCAL_LEN>,
@@ -111,7 +111,7 @@ pub(crate) struct LoadedFastPath {
     epochs: Map<4, 8>,
     epoch: u64,
     programs: Arc<Programs>,
-    /// The attached programs of each interface. They are detached when their files are closed.
+    /// The eBPF attachments, by interface index. Closing a file descriptor detaches its program.
     attached: BTreeMap<u32, Vec<OwnedFd>>,
     applied: ResolvedState,
 }
@@ -133,8 +133,8 @@ struct ResolvedState {
 }
 
 impl ResolvedState {
-    /// Looks up the interfaces. Leaves out addresses whose interface does not exist, and those that
-    /// exceed the limits.
+    /// Resolves interface names to indexes. Omits addresses whose interface does not exist or that
+    /// do not fit into the eBPF maps.
     async fn resolve(
         desired: &FastPathState,
         links: &ContainerLinks,
@@ -176,7 +176,8 @@ impl Programs {
         };
         let attached = programs.iter().map(|(program, side)| program.attach_to_link(link, *side)).collect();
         match attached {
-            // The container has just exited.
+            // The interface is gone because its container has just exited, so there is nothing to
+            // attach to.
             Err(error) if io::Error::raw_os_error(&error) == Some(libc::ENODEV) => Ok(Vec::new()),
             attached => attached,
         }
@@ -184,18 +185,24 @@ impl Programs {
 }
 
 impl LoadedFastPath {
-    /// Loads the programs for a namespace whose rules are already active.
+    /// Loads the eBPF programs of the fast path. The nftables rules of `netns` must already be
+    /// active.
     async fn new(netns: &Netns) -> io::Result<Self> {
-        // On the fast path, conntrack only sees the first and the last packets of a connection.
-        // This setting prevents it from treating the last ones as invalid.
+        // On the eBPF fast path, conntrack only sees the packets that open and close a connection.
+        // Liberal mode stops conntrack from treating the closing packets as invalid.
         netns.run(|| set_sysctls(&[("net/netfilter/nf_conntrack_tcp_be_liberal", "1")])).await?;
         let locals = Map::new(MapKind::Hash, LOCALS_MAX)?;
         let remotes = Map::new(MapKind::Hash, REMOTES_MAX)?;
-        // The programs keep this map alive, so the daemon need not store its file descriptor.
+        // The loaded eBPF programs keep this map alive, so the daemon need not store the map's file
+        // descriptor.
         let flows: Map<FLOW_KEY_LEN, FLOW_LEN> = Map::new(MapKind::LruHash, FLOWS_MAX)?;
         let epochs = Map::new(MapKind::Array, 1)?;
-        let maps =
-            Maps { locals: locals.raw_fd(), remotes: remotes.raw_fd(), flows: flows.raw_fd(), epoch: epochs.raw_fd() };
+        let maps = MapFds {
+            locals: locals.raw_fd(),
+            remotes: remotes.raw_fd(),
+            flows: flows.raw_fd(),
+            epoch: epochs.raw_fd(),
+        };
         let programs = Programs {
             from_container: Program::load(ProgramKind::Packets, &program::from_container(maps))?,
             flow_learner: Program::load(ProgramKind::Packets, &program::flow_learner(maps))?,
@@ -257,8 +264,8 @@ impl LoadedFastPath {
             }
         }
         if removed {
-            // Flows that were learned from the removed entries must not be used any more. Starting
-            // a new epoch invalidates all flows, which are then learned again.
+            // Cached flows may refer to the removed addresses. The eBPF programs only use flows of
+            // the current epoch, so incrementing the epoch invalidates the cache.
             self.epoch += 1;
             self.epochs.set(&0_u32.to_ne_bytes(), &self.epoch.to_ne_bytes())?;
         }

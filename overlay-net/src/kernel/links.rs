@@ -34,7 +34,7 @@ pub(crate) struct Endpoint {
     /// Whether the network has no access to the outside.
     pub(crate) internal: bool,
     pub(crate) mtu_bytes: u32,
-    /// Whether packets to other nodes pass through the data path.
+    /// Whether packets to other nodes are sent through encrypted tunnels instead of VXLAN.
     pub(crate) encrypted: bool,
 }
 
@@ -65,7 +65,7 @@ pub(crate) fn endpoints(
     addresses.iter().map(endpoint).collect()
 }
 
-/// A handle for creating and deleting the veth pairs of containers, also concurrently.
+/// A handle for creating and deleting the veth pairs of containers. It can be used concurrently.
 #[derive(Debug)]
 pub(crate) struct ContainerLinks {
     netns: Netns,
@@ -158,8 +158,8 @@ impl ContainerLinks {
         let (handle, name) = (self.netlink.handle(), link_name(container, link));
         self.indexes().remove(&name);
         if let Some(index) = link_index(handle, &name).await {
-            // The interface may be deleted at the same moment, together with the container's
-            // namespace.
+            // Ignore errors: the kernel may be deleting the interface concurrently, together with
+            // the container's network namespace.
             drop(handle.link().del(index).execute().await);
         }
         Ok(())

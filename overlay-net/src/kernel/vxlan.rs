@@ -41,13 +41,14 @@ pub(crate) struct VxlanPeer {
 /// Returns the MAC address of a node's VXLAN device. All nodes derive it from the node id.
 pub(crate) fn mac(node: NodeId) -> [u8; 6] {
     let [.., a, b, c, d, e] = node.to_bytes();
-    // 0x06: locally administered, unicast.
+    // The first byte, 0x06, marks the MAC address as locally administered and unicast.
     [0x06, a, b, c, d, e]
 }
 
 /// Returns the mark of connections that arrived from a peer over VXLAN.
 pub(crate) fn mark(peer: PeerIndex) -> u32 {
-    /// Offset that keeps these marks distinct from those of connections through tunnels.
+    /// Offset that keeps the marks of VXLAN connections distinct from the marks of connections
+    /// through encrypted tunnels.
     const BASE: u32 = 1 << 16;
     BASE + u32::from(peer)
 }
@@ -65,7 +66,7 @@ impl Vxlan {
         self.index
     }
 
-    /// Updates the device. It is created when it is first needed, and deleted when it is no longer
+    /// Applies the desired configuration to the VXLAN device, creating or deleting the device as
     /// needed.
     pub(crate) async fn set(
         &mut self,
@@ -135,7 +136,8 @@ impl Vxlan {
             handle.route().add(route(index, address, Some(number))).replace().execute().await?;
         }
         for &address in self.applied.addresses.keys().filter(|address| !desired.addresses.contains_key(address)) {
-            // An error is harmless: the route disappears with the device at the latest.
+            // Ignore errors: a leftover route is harmless, and the kernel deletes it with the
+            // device.
             drop(handle.route().del(route(index, address, None)).execute().await);
         }
         Ok(())

@@ -30,8 +30,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(12);
 const SESSION_LIFETIME: Duration = Duration::from_secs(180);
 /// Length of an encrypted empty packet.
 const KEEPALIVE_LEN: u64 = 32;
-/// Public key of a temporary peer for deleting addresses. Older kernels cannot remove single
-/// addresses from a peer. So the addresses are moved to this peer, which is then deleted.
+/// Public key of a temporary WireGuard peer. Older kernels cannot remove single allowed IPs from a
+/// peer, so the daemon moves them to the temporary peer and then deletes that peer.
 const DISCARDED_PEER: Key = [0x5b; 32];
 
 /// Returns whether the kernel supports WireGuard. This loads its module if necessary.
@@ -90,8 +90,8 @@ struct PeerActivity {
 }
 
 impl PeerActivity {
-    /// Evaluates the current counters of a peer. `before` is the result of the previous check, if
-    /// there was one.
+    /// Derives a peer's reachability from its current WireGuard counters. `before` is the result of
+    /// the previous check, if any.
     fn updated(
         before: Option<&Self>,
         status: &PeerStatus,
@@ -101,7 +101,8 @@ impl PeerActivity {
         let unanswered = before.and_then(|before| {
             let answered = status.received_bytes != before.received_bytes;
             let sent = status.sent_bytes.saturating_sub(before.sent_bytes);
-            // WireGuard does not answer keepalives, which are empty packets.
+            // Do not count a keepalive as sent data: WireGuard never answers keepalives, so an idle
+            // peer would appear unreachable.
             let sent_data_at = (sent != 0 && sent != KEEPALIVE_LEN).then_some(now);
             before.unanswered.or(sent_data_at).filter(|_| !answered)
         });
@@ -115,8 +116,8 @@ impl PeerActivity {
 }
 
 impl KernelWireguard {
-    /// Updates the device. It is created when it is first needed, and deleted when it is no longer
-    /// needed.
+    /// Applies the desired configuration to the WireGuard device, creating or deleting the device
+    /// as needed.
     pub(crate) async fn set(
         &mut self,
         netlink: &Netlink,
@@ -139,8 +140,8 @@ impl KernelWireguard {
         if self.device.is_none() {
             self.open_device(netlink, netns, mtu_bytes, &desired).await?;
         }
-        // Packets to addresses whose configuration changes use the tunnels of the data path in the
-        // meantime.
+        // While an address is being reconfigured, its packets use the tunnels of the data path
+        // process instead of the kernel's WireGuard.
         let (before, device) = (&self.applied, self.device.as_mut().ok_or_else(device_is_gone)?);
         let same_key = before.key == desired.key;
         device.activity.retain(|index, _| same_key && before.peers.get(index) == desired.peers.get(index));
@@ -189,7 +190,8 @@ impl KernelWireguard {
         self.applied.peers.keys().map(|index| (*index, reachable(index))).collect()
     }
 
-    /// Creates the device. If an earlier daemon has left one, reads its configuration.
+    /// Creates the WireGuard device, or reads the configuration of the device that an earlier
+    /// daemon left behind.
     async fn open_device(
         &mut self,
         netlink: &Netlink,
@@ -235,7 +237,8 @@ impl Device {
         for (&index, peer) in &desired.peers {
             let (old_addresses, new_addresses) = (before.addresses_of(index), desired.addresses_of(index));
             let same = before.peers.get(&index) == Some(peer);
-            // The device has no addresses yet for a new or changed peer.
+            // Add only the missing allowed IPs to an unchanged WireGuard peer. A new or changed
+            // peer has no allowed IPs yet and needs the full list.
             let new: Vec<IpAddr> = if same {
                 new_addresses.difference(&old_addresses).copied().collect()
             } else {
@@ -250,7 +253,7 @@ impl Device {
     }
 }
 
-/// Returns the configuration of an existing device, with the peer numbers of `desired`.
+/// Returns the configuration of an existing WireGuard device, using the peer indexes of `desired`.
 fn read_configuration(status: &DeviceStatus, desired: &WireguardState) -> WireguardState {
     let mut existing =
         WireguardState { key: status.private_key.map(|key| SecretBytes::new(key.to_vec())), ..Default::default() };
@@ -260,7 +263,8 @@ fn read_configuration(status: &DeviceStatus, desired: &WireguardState) -> Wiregu
     }
     for (&index, peer) in &desired.peers {
         let Some(known) = status.peers.iter().find(|known| known.public_key == peer.key) else { continue };
-        // The device keeps its own endpoint for the peer: the address of the last valid packet.
+        // Treat the peer's endpoint as up to date, because WireGuard itself updates the endpoint to
+        // the source address of the last valid packet.
         existing.peers.insert(index, WireguardPeer { key: peer.key, endpoint: peer.endpoint });
         existing.addresses.extend(known.addresses.iter().map(|address| (*address, index)));
     }
@@ -276,7 +280,7 @@ pub(crate) async fn remove_routes(netns: &Netns) -> io::Result<()> {
         let mut all = netlink.handle().route().get(any).execute();
         while let Some(route) = all.try_next().await.map_err(io::Error::other)? {
             if route.attributes.contains(&RouteAttribute::Oif(index)) {
-                // The route may have been deleted.
+                // Ignore errors: the route may already have been deleted.
                 drop(netlink.handle().route().del(route).execute().await);
             }
         }
@@ -284,7 +288,8 @@ pub(crate) async fn remove_routes(netns: &Netns) -> io::Result<()> {
     Ok(())
 }
 
-/// Adds routes for the addresses of all reachable peers, and removes all others.
+/// Routes the addresses of reachable peers through the WireGuard device, and removes the routes of
+/// all other addresses.
 async fn update_routes(
     handle: &Handle,
     device: &Device,
@@ -295,8 +300,7 @@ async fn update_routes(
     let desired: BTreeSet<IpAddr> =
         addresses.iter().filter(|(_, index)| reachable(index)).map(|(address, _)| *address).collect();
     for &address in routed.difference(&desired) {
-        // This fails if the device was created again, because the old device's routes were deleted
-        // with it.
+        // Ignore errors: if the device was recreated, the kernel has already deleted the route.
         drop(handle.route().del(route(device.index, address)).execute().await);
     }
     for &address in desired.difference(routed) {
@@ -358,11 +362,11 @@ mod tests {
         check(101 * SECOND, &[], false);
         check(SECOND, &[(0, 1000); 12], true);
         check(SECOND, &[(0, 1000); 13], false);
-        // Empty packets need no answer.
+        // A peer stays reachable if only keepalives go unanswered.
         check(SECOND, &[(0, KEEPALIVE_LEN); 60], true);
         check(SECOND, &[[(0, 1000); 11], [(KEEPALIVE_LEN, 1000); 11]].concat(), true);
         check(SECOND, &[&[(0, 1000); 20][..], &[(KEEPALIVE_LEN, 148)]].concat(), true);
-        // Data was sent once and never answered.
+        // A single unanswered data packet is enough to mark the peer as unreachable.
         check(SECOND, &[&[(0, 1000)][..], &[(0, 0); 12]].concat(), false);
     }
 

@@ -61,7 +61,7 @@ impl Overlay {
         Ok((data_plane.kernel.links(), data_plane.kernel.mtu()))
     }
 
-    /// Updates the DNS names that a container can resolve through its other networks.
+    /// Updates the DNS names that a container can resolve through its non-overlay networks.
     pub fn update_names(&self, container: &str, local_names: Zone) {
         if let Some(local) = self.inputs().locals.get_mut(container) {
             local.local_names = local_names;
@@ -141,7 +141,8 @@ impl Drop for AttachGuard<'_> {
     fn drop(&mut self) {
         let mut inputs = self.0.inputs();
         inputs.attaching -= 1;
-        // This guard may have prevented the deletion of unused networks. Reconcile again.
+        // Unused networks are not deleted while a container is attaching. The last attach has
+        // ended, so wake the reconciler to delete them.
         if inputs.attaching == 0 && inputs.locals.is_empty() {
             self.0.wakeup.notify_one();
         }

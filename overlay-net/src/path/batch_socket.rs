@@ -17,10 +17,11 @@ pub(crate) struct BatchSocket {
 }
 
 impl BatchSocket {
-    /// Opens several sockets on one port. The kernel distributes datagrams by their source address.
+    /// Opens `count` sockets on port `number`. The kernel distributes datagrams among the sockets
+    /// by source address.
     pub(crate) fn shared(number: u16, count: u8) -> io::Result<Vec<Self>> {
-        // The port must be free: other sockets with SO_REUSEPORT would receive some of our
-        // datagrams.
+        // Bind once without SO_REUSEPORT to check that the port is free. Otherwise, another process
+        // could share the port and receive some of the datagrams.
         drop(bind(number, false)?);
         (0..count).map(|_| Self::new(bind(number, count > 1)?)).collect()
     }
@@ -36,7 +37,8 @@ impl BatchSocket {
             state.set_recv_buffer_size(UdpSockRef::from(&socket), BUFFER_LEN),
             state.set_send_buffer_size(UdpSockRef::from(&socket), BUFFER_LEN),
         ] {
-            // The host may limit buffer sizes. Smaller buffers only reduce throughput.
+            // Ignore a failure to enlarge a socket buffer: a smaller buffer only reduces
+            // throughput.
             drop(resized);
         }
         Ok(Self { socket, state })
@@ -75,7 +77,7 @@ impl AsFd for BatchSocket {
 
 /// Waits until a file is ready, for at most a second.
 pub(crate) fn wait(file: &impl AsFd, flags: PollFlags) {
-    // The result does not matter, since the caller tries again.
+    // Ignore the result: the caller retries its I/O operation in any case.
     let _ = poll(&mut [PollFd::new(file.as_fd(), flags)], PollTimeout::from(1000u16));
 }
 

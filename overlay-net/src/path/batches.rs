@@ -16,7 +16,7 @@ use crate::path::traffic::ENCRYPTION_OVERHEAD;
 pub(crate) const SEGMENTS_MAX: usize = 64;
 /// Maximum number of bytes per system call; the kernel refuses more.
 pub(crate) const SEND_LEN_MAX: usize = 65_000;
-/// Size of buffers for any packet, and for any message of a tunnel.
+/// Size of a buffer that can hold the largest IP packet or tunnel message, in bytes.
 pub(crate) const SCRATCH_LEN: usize = 66_000;
 /// Maximum number of large packets that are assembled at the same time.
 const MERGED_MAX: usize = 64;
@@ -38,8 +38,8 @@ impl<'a> SendBatch<'a> {
         Self { buffer: vec![0; SEND_LEN_MAX + SCRATCH_LEN], to: nowhere, socket, len: 0, size: 0, count: 0 }
     }
 
-    /// Sets the destination and the socket for the next datagrams. Sends the previous ones first if
-    /// either is different.
+    /// Sets the destination and the socket for the next datagrams. If either changes, sends the
+    /// queued datagrams first.
     pub(crate) fn set_destination(&mut self, to: SocketAddr, socket: &'a BatchSocket) {
         if self.to != to || !std::ptr::eq(self.socket, socket) {
             self.flush();
@@ -64,7 +64,8 @@ impl<'a> SendBatch<'a> {
                 }
                 self.len += encrypted_len;
                 self.count += 1;
-                // Only the last datagram may be shorter.
+                // UDP segmentation offload only allows the last datagram of a batch to be shorter,
+                // so a short datagram ends the batch.
                 if encrypted_len < self.size {
                     self.flush();
                 }
@@ -91,7 +92,8 @@ pub(crate) struct ReceiveBatch {
 /// The position in a [`ReceiveBatch`] to which a packet is decrypted.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum BatchPosition {
-    /// Directly after the last frame, in case the packet continues it.
+    /// Directly after the last frame, so that a packet of the same stream can be merged without
+    /// copying.
     Append,
     /// At the start of a new frame.
     New,
@@ -103,7 +105,7 @@ impl ReceiveBatch {
         Self { scratch: vec![0; SCRATCH_LEN], merged, used: 0 }
     }
 
-    /// Chooses where to decrypt a datagram of `len` bytes.
+    /// Chooses where in this batch to put the decrypted contents of a datagram of `len` bytes.
     pub(crate) fn choose_position(&mut self, len: usize, tap: &File) -> BatchPosition {
         let last = self.merged[..self.used].last_mut();
         if last.is_some_and(|last| last.prepare_next(len)) {
@@ -158,7 +160,8 @@ impl ReceiveBatch {
         }
         let (started, rest) = self.merged.split_at_mut(self.used);
         let packet = &rest[0].buffer()[..len];
-        // Only the newest frame of a stream may grow. Otherwise, packets would be reordered.
+        // Merge the packet only into the newest frame of its TCP or UDP stream. Appending to an
+        // older frame would reorder the stream's packets.
         let newest = started.iter_mut().rev().find(|merged| merged.is_same_stream(&ethernet, packet));
         if newest.is_some_and(|merged| merged.extend(&ethernet, packet)) {
             return;
@@ -169,7 +172,7 @@ impl ReceiveBatch {
 
     pub(crate) fn flush(&mut self, mut tap: &File) {
         for merged in &mut self.merged[..self.used] {
-            // If the kernel does not accept a frame, it is lost like any other packet.
+            // Ignore write errors: a frame that the TAP device rejects is ordinary packet loss.
             drop(tap.write(merged.finish()));
         }
         self.used = 0;

@@ -18,7 +18,7 @@ use super::message::{DataPathChange, DataPathRequest, DataPathResponse, DataPath
 const START_TIMEOUT: Duration = Duration::from_secs(5);
 const START_POLL_INTERVAL: Duration = Duration::from_millis(10);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long the process may take to exit before it is killed.
+/// How long the data path process may take to exit before the daemon kills it.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A connection to the data path's process.
@@ -30,9 +30,9 @@ pub(crate) struct DataPathClient {
 }
 
 impl DataPathClient {
-    /// Connects to the running process or starts a new one, and returns whether it is new. A
-    /// process of another Skep build is replaced. That delays packets for a moment, but breaks no
-    /// connections.
+    /// Connects to the data path process, starting it if necessary, and returns whether it was
+    /// started. Replaces a process of a different Skep build, which briefly delays packets but
+    /// breaks no connections.
     pub(crate) async fn open(program: &Path, dir: &Path, config: &DataPathConfig) -> io::Result<(Self, bool)> {
         if let Ok(client) = Self::connect(&config.socket).await {
             if runs_same_binary(&client.stream) {
@@ -106,7 +106,7 @@ impl DataPathClient {
         self.sync().await
     }
 
-    /// Waits until everything that was sent is applied.
+    /// Waits until the data path process has applied all earlier requests.
     pub(crate) async fn sync(&mut self) -> io::Result<()> {
         self.token += 1;
         send(&mut self.stream, &DataPathRequest::Sync(self.token)).await?;
@@ -143,7 +143,7 @@ pub(crate) async fn terminate_process(socket: &Path) {
     // The PID is 0 if the process is not visible in this PID namespace.
     let Some(pid) = stream.peer_cred().ok().and_then(|peer| peer.pid()).filter(|&pid| pid > 0) else { return };
     for signal in [Signal::SIGTERM, Signal::SIGKILL] {
-        // The process may already have exited.
+        // Ignore errors: the data path process may already have exited.
         let _ = kill(Pid::from_raw(pid), signal);
         let deadline = tokio::time::Instant::now() + EXIT_TIMEOUT;
         while is_running(pid) && tokio::time::Instant::now() < deadline {
@@ -160,11 +160,12 @@ fn is_running(pid: i32) -> bool {
     is_alive || fs::read_dir(format!("/proc/{pid}/task")).is_ok_and(|threads| threads.count() > 1)
 }
 
-/// Returns whether the process at the other end runs the same program file as this one.
+/// Returns whether the process at the other end of `stream` runs the same executable as the daemon.
 fn runs_same_binary(stream: &UnixStream) -> bool {
     let file = |process: &str| fs::metadata(format!("/proc/{process}/exe")).map(|meta| (meta.dev(), meta.ino()));
     let peer = stream.peer_cred().ok().and_then(|peer| file(&peer.pid()?.to_string()).ok());
-    // If the program file is unknown, keep the process: replacing it would delay packets.
+    // If the executable of the data path process cannot be identified, assume that it matches the
+    // daemon's: a needless restart would interrupt traffic.
     peer.is_none() || peer == file("self").ok()
 }
 

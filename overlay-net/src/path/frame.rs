@@ -19,7 +19,7 @@ const GSO_NONE: u8 = 0;
 pub(super) const GSO_TCPV4: u8 = 1;
 pub(super) const GSO_TCPV6: u8 = 4;
 pub(super) const GSO_UDP_L4: u8 = 5;
-/// Added to the type of TCP packets that use explicit congestion notification.
+/// Flag in the virtio GSO type for TCP packets that use explicit congestion notification.
 const GSO_ECN: u8 = 0x80;
 
 pub(super) const PROTOCOL_TCP: u8 = 6;
@@ -53,7 +53,7 @@ pub(crate) struct VnetHeader {
     pub(super) flags: u8,
     pub(super) gso_type: u8,
     pub(super) gso_size: u16,
-    /// Offset from the start of the Ethernet header.
+    /// Offset at which checksumming starts, counted from the start of the Ethernet header.
     pub(super) csum_start: u16,
     pub(super) csum_offset: u16,
 }
@@ -91,7 +91,8 @@ impl VnetHeader {
 pub(super) type PartialChecksum = u64;
 
 fn add(total: PartialChecksum, word: u64) -> PartialChecksum {
-    // Sums of 32-bit words and of 16-bit words fold to the same result.
+    // Add 32 bits at a time for speed. After folding, the Internet checksum is the same as with
+    // 16-bit words (RFC 1071).
     total + (word & 0xffff_ffff) + (word >> 32)
 }
 
@@ -106,7 +107,7 @@ pub(super) fn sum(bytes: &[u8]) -> PartialChecksum {
     words.iter().fold(sum_rest(rest), |total, word| add(total, u64::from_ne_bytes(*word)))
 }
 
-/// Copies bytes and returns their sum, to read them only once.
+/// Copies `from` to `to` and returns the partial checksum of the bytes, in a single pass.
 pub(super) fn copy_and_sum(to: &mut [u8], from: &[u8]) -> PartialChecksum {
     let (words, rest) = from.as_chunks::<8>();
     let (to_words, to_rest) = to.as_chunks_mut::<8>();
@@ -134,7 +135,7 @@ pub(super) fn pseudo_header(packet: &[u8], protocol: u8, len: usize) -> PartialC
         + u64::from(u16::from_ne_bytes(len.to_be_bytes()))
 }
 
-/// Returns the position of both addresses in a packet.
+/// Returns the byte range of the source and destination addresses in an IP packet.
 pub(super) const fn address_range(packet: &[u8]) -> Range<usize> {
     if is_ipv6(packet) { 8..IPV6_LEN } else { 12..20 }
 }
@@ -198,14 +199,14 @@ pub(crate) fn segment(header: VnetHeader, packet: &mut [u8], scratch: &mut [u8],
                 if transport < ip_len || at + 2 > packet.len() {
                     return;
                 }
-                // The field already contains the sum of the pseudo header.
+                // The kernel has already stored the sum of the pseudo header in the checksum field.
                 let total = sum(&packet[transport..]);
                 write_checksum(packet, protocol(packet), at, total);
             }
             emit(packet);
         }
-        // An offset inside the IP header is invalid. (The offset may be larger than `ip_len`: IPv6
-        // extension headers are between the two headers, and are copied to every segment.)
+        // Drop a packet whose transport header would start inside the IP header. An offset beyond
+        // `ip_len` is valid, because IPv6 extension headers may precede the transport header.
         _ if transport < ip_len => {}
         GSO_TCPV4 | GSO_TCPV6 if packet.len() >= transport + 20 => {
             segment_tcp(header, packet, transport, scratch, emit)
@@ -303,7 +304,7 @@ pub(super) fn finish_transport(packet: &mut [u8], protocol: u8, header: Range<us
 
 fn write_checksum(packet: &mut [u8], protocol: u8, at: usize, total: PartialChecksum) {
     let checksum = !fold(total);
-    // In UDP, zero means that there is no checksum.
+    // Send a computed UDP checksum of zero as 0xffff, because zero means "no checksum" (RFC 768).
     let checksum = if checksum == 0 && protocol == PROTOCOL_UDP { u16::MAX } else { checksum };
     packet[at..at + 2].copy_from_slice(&checksum.to_ne_bytes());
 }

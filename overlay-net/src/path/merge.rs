@@ -10,9 +10,10 @@ use super::frame::{
     copy_and_sum, fold, ip_header_len, is_ipv6, protocol, pseudo_header, sum, u16_at, write_ipv4_checksum, write_len,
 };
 
-/// The properties of a TCP or UDP packet that are needed to merge it with others.
+/// The header fields that determine whether a TCP or UDP packet can be merged with adjacent packets
+/// of its stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Segment {
+pub(crate) struct SegmentHeaders {
     protocol: u8,
     headers_len: usize,
     ip_len: usize,
@@ -29,12 +30,13 @@ const PORTS_LEN: usize = 4;
 /// Maximum number of datagrams in one frame; the kernel accepts no more.
 const UDP_SEGMENTS_MAX: usize = 64;
 
-impl Segment {
+impl SegmentHeaders {
     /// Parses a packet that may be merged with others: TCP data without special flags, or a UDP
     /// datagram. The checksum is verified later.
     pub(crate) fn read(packet: &[u8]) -> Option<Self> {
         let ip_len = ip_header_len(packet)?;
-        // IPv6 fragments have another protocol number, and are not merged.
+        // Only unfragmented packets can be merged. IPv6 needs no fragment check here, because the
+        // Next Header field of a fragment is neither TCP nor UDP.
         let whole = if is_ipv6(packet) {
             u16_at(packet, 4) + IPV6_LEN == packet.len()
         } else {
@@ -67,8 +69,8 @@ impl Segment {
     fn read_udp(packet: &[u8], ip_len: usize) -> Option<Self> {
         let headers_len = ip_len + UDP_LEN;
         let whole = packet.len() > headers_len && u16_at(packet, ip_len + 4) == packet.len() - ip_len;
-        // A UDP checksum of zero means "no checksum". Such datagrams are not merged, as that would
-        // add one.
+        // A UDP checksum of zero means "no checksum". Do not merge such datagrams, because merging
+        // would give them a checksum.
         let has_checksum = whole && u16_at(packet, ip_len + UDP_CSUM_OFFSET) != 0;
         has_checksum.then_some(Self { protocol: PROTOCOL_UDP, headers_len, ip_len, sequence: 0, flags: 0 })
     }
@@ -92,8 +94,8 @@ pub(crate) struct MergedFrame {
     /// [`HEAD_LEN`] bytes and then the IP packet, `len` bytes in total. The rest is free.
     frame: Box<[u8]>,
     len: usize,
-    /// `None` if the packet cannot be merged with others.
-    segment: Option<Segment>,
+    /// The header fields used for merging. `None` if no packets can be appended to this frame.
+    segment: Option<SegmentHeaders>,
     size: usize,
     count: usize,
     closed: bool,
@@ -118,8 +120,8 @@ impl MergedFrame {
     /// Starts the frame with the packet of `len` bytes in [`buffer`](Self::buffer).
     pub(crate) fn begin(&mut self, ethernet: &[u8; ETHERNET_LEN], len: usize) {
         let packet = &self.frame[HEAD_LEN..HEAD_LEN + len];
-        let read =
-            Segment::read(packet).filter(|read| read.has_valid_checksum(packet, sum(&packet[read.headers_len..])));
+        let read = SegmentHeaders::read(packet)
+            .filter(|read| read.has_valid_checksum(packet, sum(&packet[read.headers_len..])));
         self.frame[..VNET_LEN].fill(0);
         self.frame[VNET_LEN..HEAD_LEN].copy_from_slice(ethernet);
         self.len = HEAD_LEN + len;
@@ -159,7 +161,7 @@ impl MergedFrame {
     /// [`restore_tail`](Self::restore_tail).
     pub(crate) fn extend_in_place(&mut self, ethernet: &[u8; ETHERNET_LEN], len: usize) -> bool {
         let packet = self.next_packet(len);
-        let Some(next) = Segment::read(packet) else { return false };
+        let Some(next) = SegmentHeaders::read(packet) else { return false };
         let intact = || next.has_valid_checksum(packet, sum(&packet[next.headers_len..]));
         if !self.continues(ethernet, packet, next) || !intact() {
             return false;
@@ -179,7 +181,7 @@ impl MergedFrame {
 
     /// Appends a packet from another buffer if it continues the stream. Returns whether it did.
     pub(crate) fn extend(&mut self, ethernet: &[u8; ETHERNET_LEN], packet: &[u8]) -> bool {
-        let Some(next) = Segment::read(packet) else { return false };
+        let Some(next) = SegmentHeaders::read(packet) else { return false };
         if !self.continues(ethernet, packet, next) {
             return false;
         }
@@ -192,13 +194,13 @@ impl MergedFrame {
         true
     }
 
-    /// Returns whether a packet was sent by the same peer, and has the same addresses and ports as
-    /// this one.
+    /// Returns whether `packet` has the same peer, addresses and ports as this frame.
     pub(crate) fn is_same_stream(&self, ethernet: &[u8; ETHERNET_LEN], packet: &[u8]) -> bool {
         let current = &self.frame[HEAD_LEN..self.len];
         let addresses = address_range(packet);
         let ends = addresses.start..addresses.end + PORTS_LEN;
-        // The Ethernet header distinguishes IPv4 from IPv6.
+        // Equal Ethernet headers imply the same IP version, so both packets have their addresses at
+        // the same offsets.
         self.frame[VNET_LEN..HEAD_LEN] == *ethernet
             && current.len() >= ends.end
             && packet.len() >= ends.end
@@ -206,8 +208,8 @@ impl MergedFrame {
             && current[ends.clone()] == packet[ends]
     }
 
-    /// Returns whether a packet is the next one of the same stream.
-    fn continues(&self, ethernet: &[u8; ETHERNET_LEN], packet: &[u8], next: Segment) -> bool {
+    /// Returns whether `packet` directly follows this frame in the same TCP or UDP stream.
+    fn continues(&self, ethernet: &[u8; ETHERNET_LEN], packet: &[u8], next: SegmentHeaders) -> bool {
         let Some(first) = self.segment.filter(|_| !self.closed) else { return false };
         let current = &self.frame[HEAD_LEN..HEAD_LEN + first.headers_len];
         let (current_len, payload_len) = (self.len - HEAD_LEN, packet.len() - next.headers_len);
@@ -216,8 +218,8 @@ impl MergedFrame {
             && next.headers_len == first.headers_len
             && payload_len <= self.size
             && current_len + payload_len <= PACKET_LEN_MAX
-            // IPv6: version, traffic class, flow label and hop limit. IPv4: type of service and
-            // TTL.
+            // These fields must match: version, traffic class, flow label and hop limit in IPv6;
+            // type of service and TTL in IPv4.
             && if is_ipv6(packet) { same(0..4) && same(7..8) } else { same(1..2) && same(8..9) };
         if first.protocol == PROTOCOL_UDP {
             return shared && self.count < UDP_SEGMENTS_MAX;
@@ -225,13 +227,13 @@ impl MergedFrame {
         let expected = first.sequence.wrapping_add(u32::try_from(current_len - first.headers_len).unwrap_or(0));
         shared
             && next.sequence == expected
-            // Acknowledgement number, window, urgent pointer and options.
+            // The TCP acknowledgement number, window, urgent pointer and options must match.
             && same(next.ip_len + 8..next.ip_len + 12)
             && same(next.ip_len + 14..next.ip_len + 16)
             && same(next.ip_len + 18..next.headers_len)
     }
 
-    fn grow(&mut self, payload_len: usize, next: Segment) {
+    fn grow(&mut self, payload_len: usize, next: SegmentHeaders) {
         self.len += payload_len;
         self.count += 1;
         self.closed = payload_len < self.size || next.flags & PSH != 0;
@@ -288,13 +290,13 @@ mod tests {
 
     /// The IP version of a test packet.
     #[derive(Clone, Copy, Debug)]
-    enum Version {
+    enum IpVersion {
         V4,
         V6,
     }
-    use Version::{V4, V6};
+    use IpVersion::{V4, V6};
 
-    impl Version {
+    impl IpVersion {
         const fn ip_len(self) -> usize {
             match self {
                 V4 => 20,
@@ -304,7 +306,7 @@ mod tests {
     }
 
     /// Returns a packet with ports, but without any other content.
-    fn ip(version: Version, protocol: u8, headers_len: usize) -> Vec<u8> {
+    fn ip(version: IpVersion, protocol: u8, headers_len: usize) -> Vec<u8> {
         let ip_len = version.ip_len();
         let mut packet = vec![0; ip_len + headers_len];
         match version {
@@ -328,7 +330,7 @@ mod tests {
         packet
     }
 
-    fn finish_ip(version: Version, packet: &mut [u8]) {
+    fn finish_ip(version: IpVersion, packet: &mut [u8]) {
         write_len(packet, packet.len());
         if matches!(version, V4) {
             write_ipv4_checksum(packet, 20);
@@ -336,7 +338,7 @@ mod tests {
     }
 
     /// Returns a TCP packet without a checksum.
-    fn tcp(version: Version, payload: &[u8], flags: u8) -> Vec<u8> {
+    fn tcp(version: IpVersion, payload: &[u8], flags: u8) -> Vec<u8> {
         let ip_len = version.ip_len();
         let mut packet = ip(version, PROTOCOL_TCP, 20);
         packet[ip_len + 4..ip_len + 8].copy_from_slice(&0xffff_ff00u32.to_be_bytes());
@@ -347,7 +349,7 @@ mod tests {
         packet
     }
 
-    fn large(version: Version, payload: &[u8], size: u16) -> (VnetHeader, Vec<u8>) {
+    fn large(version: IpVersion, payload: &[u8], size: u16) -> (VnetHeader, Vec<u8>) {
         let gso_type = if matches!(version, V4) { GSO_TCPV4 } else { GSO_TCPV6 };
         let csum_start = u16::try_from(ETHERNET_LEN + version.ip_len()).unwrap();
         let header = VnetHeader { flags: NEEDS_CSUM, gso_type, gso_size: size, csum_start, csum_offset: 16 };
@@ -375,7 +377,7 @@ mod tests {
         extended
     }
 
-    fn udp(version: Version, payload: &[u8]) -> Vec<u8> {
+    fn udp(version: IpVersion, payload: &[u8]) -> Vec<u8> {
         let ip_len = version.ip_len();
         let mut packet = ip(version, PROTOCOL_UDP, UDP_LEN);
         packet.extend_from_slice(payload);
@@ -387,7 +389,7 @@ mod tests {
     }
 
     fn has_valid_checksum(packet: &[u8]) -> bool {
-        Segment::read(packet)
+        SegmentHeaders::read(packet)
             .is_some_and(|segment| segment.has_valid_checksum(packet, sum(&packet[segment.headers_len..])))
     }
 
@@ -439,7 +441,7 @@ mod tests {
     }
 
     #[track_caller]
-    fn check_stream(version: Version) {
+    fn check_stream(version: IpVersion) {
         let ip_len = version.ip_len();
         let parts = {
             let (header, packet) = large(version, &[7; 3000], 1000);
@@ -472,7 +474,7 @@ mod tests {
     }
 
     #[track_caller]
-    fn check_datagrams(version: Version) {
+    fn check_datagrams(version: IpVersion) {
         let (udp, payload_at) = (|payload: &[u8]| udp(version, payload), version.ip_len() + UDP_LEN);
         let mut merged = begin(&udp(&[1; 500]));
         assert!(extend_in_place(&mut merged, &ETHERNET, &udp(&[2; 500])));
@@ -496,7 +498,7 @@ mod tests {
     }
 
     #[track_caller]
-    fn check_incomplete_checksum(version: Version) {
+    fn check_incomplete_checksum(version: IpVersion) {
         let ip_len = version.ip_len();
         let mut packet = tcp(version, &[1, 2, 3], ACK);
         let partial = fold(pseudo_header(&packet, PROTOCOL_TCP, packet.len() - ip_len));
@@ -515,7 +517,7 @@ mod tests {
     #[test]
     fn ipv6_extension_headers_are_copied_to_every_segment() {
         let (mut header, mut packet) = large(V6, &[7; 3000], 1000);
-        // Hop-by-hop options (RFC 8200 §4.3) of eight bytes, then TCP.
+        // Insert an 8-byte hop-by-hop options header (RFC 8200 §4.3) before the TCP header.
         packet[6] = 0;
         packet.splice(IPV6_LEN..IPV6_LEN, [PROTOCOL_TCP, 0, 1, 4, 0, 0, 0, 0]);
         header.csum_start += 8;

@@ -33,7 +33,7 @@ pub(crate) enum ZoneKey {
     Container(String),
 }
 
-/// A container that uses the DNS server of the data path.
+/// The DNS settings of a container whose queries the data path process answers.
 pub(crate) type ContainerDns = NameServerConfig<ZoneKey>;
 
 /// The complete configuration of the data path.
@@ -120,7 +120,7 @@ pub(crate) struct PeerReport {
     pub(crate) endpoint: SocketAddr,
     /// Time since the last handshake; `None` if there was none.
     pub(crate) handshake_secs: Option<u64>,
-    /// How long the peer has not answered.
+    /// Seconds for which the peer has not answered pings.
     pub(crate) silence_secs: u64,
     pub(crate) sent_bytes: u64,
     pub(crate) received_bytes: u64,

@@ -23,11 +23,11 @@ use crate::keys::private_key;
 /// Interval of keepalive packets, in seconds. They keep the mappings of NAT gateways alive while
 /// there is no traffic.
 const KEEPALIVE_SECS: u16 = 25;
-/// Minimum time between two handshakes with a peer. Without it, two peers would answer each other's
-/// handshakes forever.
+/// Minimum time before answering a peer's handshake with another handshake. The limit stops two
+/// peers from triggering each other's handshakes forever.
 const HANDSHAKE_INTERVAL_MIN: Duration = Duration::from_millis(500);
-/// Prefix of the MAC addresses that represent peers on the tunnel device. The number of the peer
-/// follows.
+/// Prefix of the MAC addresses that represent peers on the tunnel device. The last two bytes of
+/// each address are the peer index.
 const MAC_PREFIX: [u8; 4] = [0x02, 0x73, 0x6b, 0x70];
 /// A reserved peer index that means: select the peer by the packet's destination address.
 pub(crate) const BY_ADDRESS: PeerIndex = PeerIndex::MAX;
@@ -69,11 +69,11 @@ pub(crate) struct Peer {
 pub(crate) struct TunnelPair {
     own_key: [u8; 32],
     remote_key: [u8; 32],
-    /// Number of this pair among the pairs of the same peer.
+    /// Distinguishes this tunnel pair from the other tunnel pairs to the same peer.
     number: u8,
     outbound: Mutex<Tunn>,
     inbound: Mutex<Tunn>,
-    /// The traffic keys, for each queue of the sender.
+    /// The AES-GCM keys for sending to the peer, one set per queue.
     outgoing: [Mutex<SendingKeys>; DATA_PATH_QUEUES_MAX as usize],
     incoming: [Mutex<ReceivingKeys>; DATA_PATH_QUEUES_MAX as usize],
 }
@@ -84,9 +84,10 @@ struct PeerState {
     /// or the announced address if there was no message yet.
     endpoint: Mutex<SocketAddr>,
     announced: Mutex<SocketAddr>,
-    /// The time at which this node last answered a handshake of the peer by starting another one.
+    /// When this node last started a handshake in response to a handshake of the peer.
     handshake_answered: Mutex<Option<Instant>>,
-    /// Whether the peer has confirmed a traffic key since it last started a handshake.
+    /// Whether the peer has confirmed an AES-GCM traffic key since the peer last started a
+    /// handshake.
     supports_traffic_keys: AtomicBool,
     sent: AtomicU64,
     received: AtomicU64,
@@ -177,7 +178,8 @@ impl Peer {
             |before| before.state.clone(),
         );
         let peer = Self { node: config.node, index, pairs, state };
-        // The managers have announced a new address. Messages from the peer may correct it later.
+        // Switch to a newly announced address of the peer. The source address of a later valid
+        // message may override it.
         if peer.announced() != config.endpoint {
             peer.announce(config.endpoint);
         }
@@ -197,8 +199,8 @@ impl Peer {
         self.pairs.iter()
     }
 
-    /// Discards the traffic keys for sending, because the peer may have restarted. Packets use the
-    /// tunnel until a new key is confirmed.
+    /// Discards the AES-GCM keys for sending, because the peer may have restarted and lost them.
+    /// Packets use WireGuard encryption until the peer confirms a new key.
     pub(crate) fn discard_traffic_keys(&self) {
         self.state.supports_traffic_keys.store(false, Ordering::Relaxed);
         for pair in self.pairs() {
@@ -215,13 +217,13 @@ impl Peer {
         self.state.supports_traffic_keys.load(Ordering::Relaxed)
     }
 
-    /// Returns the receiver id that the peer has to use in messages. It identifies the tunnel, the
-    /// peer's queue, and the traffic key of this queue.
+    /// Returns the receiver id that the peer must put in the messages it sends to this node. The id
+    /// encodes the tunnel, the queue that the peer sends from, and the number of the traffic key.
     pub(crate) fn receiver(&self, pair: &TunnelPair, queue: QueueNumber, key: KeyNumber) -> u32 {
         tunnel_number(self.index, pair.number, Direction::Inbound) << 8 | traffic::receiver(queue, key)
     }
 
-    /// Returns the tunnels of the current keys.
+    /// Returns the tunnel pair for the active keys of this node and of the peer.
     pub(crate) fn preferred(&self) -> Option<&Arc<TunnelPair>> {
         self.pairs.first()
     }
@@ -240,8 +242,8 @@ impl Peer {
         *self.state.endpoint.lock().expect("no thread panics while holding the lock")
     }
 
-    /// Returns whether to answer a peer's handshake with a handshake of our own. If so, the time is
-    /// recorded.
+    /// Returns whether the rate limit allows starting a handshake in response to the peer's
+    /// handshake. If so, records the attempt.
     pub(crate) fn may_answer_handshake(&self) -> bool {
         let handshake = self.preferred().and_then(|pair| pair.last_handshake());
         let mut handshake_answered =
@@ -282,7 +284,8 @@ impl Peer {
         *self.state.answered.lock().expect("no thread panics while holding the lock") = Some(Instant::now());
     }
 
-    /// Returns the time since the peer last answered a ping, or since it was announced.
+    /// Returns the time since the peer last answered a ping, or since the peer was added if it has
+    /// never answered.
     fn silence(&self) -> Duration {
         let answered = *self.state.answered.lock().expect("no thread panics while holding the lock");
         answered.unwrap_or(self.state.known_since).elapsed()
@@ -301,7 +304,7 @@ impl Peer {
     }
 }
 
-/// Selects one of the tunnels of a pair.
+/// The role of a tunnel within a [`TunnelPair`]: sending or receiving.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Direction {
     Outbound,
@@ -341,7 +344,8 @@ impl KeyPair {
 /// A reference to one tunnel: its peer, its pair, and its direction within the pair.
 pub(crate) type TunnelRef<'a> = (&'a Arc<Peer>, &'a Arc<TunnelPair>, Direction);
 
-/// All tunnels and addresses. This value never changes; a new configuration replaces it.
+/// An immutable snapshot of all peers, with their tunnels and container addresses. A configuration
+/// change replaces the whole snapshot.
 #[derive(Default)]
 pub(crate) struct Peers {
     keys: Vec<Arc<KeyPair>>,
@@ -409,8 +413,8 @@ impl Peers {
         self.iter().filter_map(|peer| peer.report()).collect()
     }
 
-    /// Returns the peer to which a packet has to be sent. `to` is the number in its destination MAC
-    /// address.
+    /// Returns the peer to send `packet` to. `to` is the peer index encoded in the frame's
+    /// destination MAC address.
     pub(crate) fn route(&self, to: PeerIndex, packet: &[u8]) -> Option<&Arc<Peer>> {
         if to != BY_ADDRESS {
             return self.get(to);
@@ -472,9 +476,9 @@ mod tests {
         }
     }
 
-    /// Checks two networks of one address family, which are given by the prefixes of their
-    /// addresses. The first is an ingress network. In the second one, two peers have the addresses
-    /// 2 and 3.
+    /// Checks which packets are accepted from peers. `entry` is the address prefix of an ingress
+    /// network, and `inner` the prefix of a network in which two peers own the host numbers 2 and
+    /// 3.
     #[track_caller]
     fn check_admission([entry, inner]: [&str; 2], subnets: [IpSubnet; 2], external: &str, (icmp, other): (u8, u8)) {
         let [gateway, first, second, local] = [1, 2, 3, 9].map(|host| format!("{inner}{host}"));

@@ -31,8 +31,8 @@ use super::peers::{Direction, Peers, TunnelPair, TunnelRef, peer_of_mac};
 use super::traffic::{ControlMessage, DataMessage, FIRST_QUEUE, QueueNumber};
 use super::tunnels::Tunnels;
 
-/// Maximum number of received buffers per system call. Each contains one datagram, or several that
-/// the kernel has merged. More would not stay in the processor's cache until they are decrypted.
+/// Maximum number of buffers received per system call. A buffer holds one datagram, or several that
+/// the kernel has merged. A larger batch would leave the CPU cache before it is decrypted.
 const RECEIVED_MAX: usize = 8;
 
 pub(crate) struct Queue {
@@ -42,7 +42,7 @@ pub(crate) struct Queue {
 }
 
 impl Queue {
-    /// Starts the threads, which run until the process exits.
+    /// Starts the queue's encryption and decryption threads, which run until the process exits.
     pub(crate) fn start(self) -> io::Result<()> {
         let queue = Arc::new(self);
         for (name, run) in [("encrypt", Self::encrypt_loop as fn(&Self)), ("decrypt", Self::decrypt_loop as fn(&Self))]
@@ -71,7 +71,7 @@ impl Queue {
                     batch.flush();
                     poll.wait(&self.tap);
                 }
-                // The device was deleted. The process cannot do anything without it.
+                // The tunnel device was deleted, so this process can no longer forward packets.
                 Err(_) => std::process::exit(1),
             }
         }
@@ -106,8 +106,8 @@ impl Queue {
             segment(header, packet, scratch, |part| {
                 sent += part.len();
                 batch.add(part.len(), |buffer| match tunnel.encapsulate(part, buffer) {
-                    // The message is the encrypted packet, or a handshake if there is no session
-                    // yet. In that case, boringtun queues the packet.
+                    // `message` is normally the encrypted packet. Without a session, boringtun
+                    // queues the packet and returns a handshake instead.
                     TunnResult::WriteToNetwork(message) => message.len(),
                     TunnResult::Done
                     | TunnResult::Err(_)
@@ -173,7 +173,8 @@ impl Queue {
         let decrypt = |pair: &TunnelPair, buffer: &mut [u8]| {
             let decrypted = pair.tunnel(tunnel.2).decapsulate(Some(from.ip()), datagram, buffer);
             let (TunnResult::WriteToTunnelV4(packet, _) | TunnResult::WriteToTunnelV6(packet, _)) = decrypted else {
-                // The packet is invalid or a duplicate.
+                // WireGuard produced no IP packet, for example because the datagram is invalid or
+                // replayed.
                 return None;
             };
             // Do not update the peer's endpoint for control messages: their source port may not
@@ -228,7 +229,8 @@ struct AdaptivePoll {
 
 /// How long to poll before sleeping.
 const BUSY_POLL_DURATION: Duration = Duration::from_micros(200);
-/// Limits how rarely polling is tried: at least one of 2^7 waits starts with polling.
+/// Maximum exponent of the backoff after failed busy polls: at least one in 2^7 waits tries busy
+/// polling.
 const FAILED_POLLS_MAX: u32 = 7;
 
 impl AdaptivePoll {

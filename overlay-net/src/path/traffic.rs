@@ -16,9 +16,10 @@ use skep_api::SecretBytes;
 /// Overhead of encryption: type, receiver id, counter and tag.
 pub(crate) const ENCRYPTION_OVERHEAD: usize = 32;
 
-/// Type of messages with traffic keys. WireGuard uses 1 to 4 (§5.4 of its paper).
+/// Message type of packets encrypted with an AES-GCM traffic key. WireGuard uses the types 1 to 4
+/// (§5.4 of its paper).
 const TYPE: [u8; 4] = [5, 0, 0, 0];
-/// Length of type, receiver id and counter.
+/// Length of a data message's header (type, receiver id and counter), in bytes.
 const HEADER_LEN: usize = 16;
 const TAG_LEN: usize = ENCRYPTION_OVERHEAD - HEADER_LEN;
 pub(crate) const KEY_LEN: usize = 32;
@@ -27,7 +28,7 @@ const RENEW_AFTER: Duration = Duration::from_secs(120);
 /// Age at which the sender stops using a key, shortly before the receiver rejects it.
 const SEND_LIFETIME: Duration = Duration::from_secs(170);
 const RECEIVE_LIFETIME: Duration = Duration::from_secs(180);
-/// How long to wait for the confirmation of a key before another one is offered.
+/// How long to wait for the peer to confirm an offered key before offering a new key.
 const OFFER_TIMEOUT: Duration = Duration::from_secs(5);
 
 const _: () = assert!(RENEW_AFTER.as_secs() + OFFER_TIMEOUT.as_secs() < SEND_LIFETIME.as_secs());
@@ -77,12 +78,12 @@ fn nonce(counter: [u8; 8]) -> Nonce {
     Nonce::assume_unique_for_key(nonce)
 }
 
-/// The traffic keys for sending to a peer.
+/// The AES-GCM keys that one queue uses to encrypt packets for a peer.
 #[derive(Default)]
 pub(crate) struct SendingKeys {
     sending_key: Option<SendingKey>,
     offered: Option<PendingOffer>,
-    /// Number of offers so far. It is also the number of the latest offer.
+    /// Number of keys offered to the peer so far, which also identifies the latest offer.
     offers: u32,
     /// Whether a traffic key was requested since the last call of [`poll_offer`](Self::poll_offer).
     key_wanted: bool,
@@ -103,7 +104,8 @@ struct PendingOffer {
 }
 
 impl SendingKeys {
-    /// Returns the key for encrypting packets. If there is none, packets have to use the tunnel.
+    /// Returns the confirmed AES-GCM key, or `None` if packets must use WireGuard encryption
+    /// instead.
     pub(crate) fn sending_key(&mut self) -> Option<&mut SendingKey> {
         self.request_key();
         self.sending_key.as_mut()
@@ -124,8 +126,8 @@ impl SendingKeys {
         (self.sending_key, self.offered) = (None, None);
     }
 
-    /// Returns a key to offer to the peer, and the number of the offer, if a new key is needed.
-    /// `key` generates it.
+    /// If a new traffic key is needed, generates it by calling `key`, and returns it with the
+    /// number of the offer to send to the peer.
     pub(crate) fn poll_offer(&mut self, now: Instant, key: impl FnOnce() -> SecretBytes) -> Option<(u32, SecretBytes)> {
         let age = |since: Instant| now.saturating_duration_since(since);
         self.sending_key.take_if(|sending_key| age(sending_key.since) >= SEND_LIFETIME);
@@ -157,7 +159,7 @@ impl SendingKey {
     /// Encrypts `packet` into `buffer`, and returns the length of the message: [`ENCRYPTION_OVERHEAD`] bytes
     /// more than the packet.
     pub(crate) fn encrypt(&mut self, packet: &[u8], buffer: &mut [u8]) -> usize {
-        // Invariant: no two packets have the same key and counter.
+        // The counter is the AES-GCM nonce, so a value must never be used twice with the same key.
         let counter = self.counter.to_le_bytes();
         self.counter += 1;
         buffer[..4].copy_from_slice(&TYPE);
@@ -249,7 +251,8 @@ impl ReceivingKeys {
 
 const WORDS: u64 = 32;
 const WORD_BITS: u64 = 64;
-/// Maximum difference between a counter and the newest one. Lower counters are rejected.
+/// How far a packet's counter may lag behind the highest counter received. Older packets are
+/// rejected as possible replays.
 const REORDER_MAX: u64 = (WORDS - 1) * WORD_BITS;
 
 /// An anti-replay window (RFC 6479). It has one bit for each of the latest counters, in a ring of
@@ -308,8 +311,8 @@ pub(crate) enum ControlMessage {
 }
 
 const CONTROL_HEADER: [u8; 20] = [0x45, 0, 0, CONTROL_LEN as u8, 0, 0, 0, 0, 1, 253, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
-/// Length of the IPv4 header, the type, the queue, the number of the offer, and a key or a receiver
-/// id.
+/// Length of a control message in bytes: IPv4 header, type, queue, offer number, and a key or a
+/// receiver id.
 const CONTROL_LEN: usize = 20 + 1 + 1 + 4 + KEY_LEN;
 const OFFER: u8 = 1;
 const CONFIRM: u8 = 2;
@@ -419,7 +422,7 @@ mod tests {
         assert!(!encrypted.windows(8).any(|part| part == b"a packet"));
         let parsed = DataMessage::parse(&encrypted).unwrap();
         assert_eq!((parsed.receiver, parsed.queue()), (0x0102_03c1, 6));
-        // The other bytes of the receiver id select the peer, not the key.
+        // Skip bytes 5 to 7: this part of the receiver id selects the peer, not the key.
         for at in (0..encrypted.len()).filter(|at| !(5..8).contains(at)) {
             let mut changed = encrypted.clone();
             changed[at] ^= 1;
@@ -484,7 +487,7 @@ mod tests {
     }
 
     proptest! {
-        /// Compares the window with a set of all counters.
+        /// Compares the replay window with a reference model that remembers every counter.
         #[test]
         fn no_counter_is_accepted_twice(steps in prop::collection::vec((0..3000u64, any::<bool>()), 1..400)) {
             let (mut window, mut seen, mut newest) = (ReplayWindow::default(), BTreeSet::new(), 0);

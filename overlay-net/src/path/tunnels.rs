@@ -21,7 +21,7 @@ use crate::keys::new_key;
 /// Length of the longest handshake message (WireGuard §5.4).
 const HANDSHAKE_LEN: usize = 148;
 const TIMER_PERIOD: Duration = Duration::from_millis(250);
-/// Each peer is pinged once in this many timer periods.
+/// Number of timer ticks between two pings to the same peer.
 const PING_PERIODS: PeerIndex = 8;
 
 /// Counters of dropped packets.
@@ -90,8 +90,8 @@ impl Tunnels {
             let known = before.get(peer.index).and_then(|old| old.preferred());
             let unchanged = known.zip(peer.preferred()).is_some_and(|(old, new)| Arc::ptr_eq(old, new));
             if !unchanged {
-                // If this process has restarted, peers would otherwise use their old sessions for
-                // another 15 s. The handshake is also necessary before a new key can be used.
+                // Start a handshake now: a new key cannot be used without it, and after a restart
+                // of this process, peers would keep using their old sessions for 15 s.
                 self.start_handshake(peer, &mut scratch);
             }
         }
@@ -128,7 +128,8 @@ impl Tunnels {
                 let answer = ControlMessage::Confirm { queue, number, receiver };
                 self.send_control_message(&answer, peer, (pair, direction), self.main_socket(), scratch);
             }
-            // AES-GCM is unavailable, so ignore the offer. The peer continues to use the tunnel.
+            // AES-GCM is unavailable, so ignore the offered key. Without a confirmation, the peer
+            // keeps using WireGuard's own encryption.
             ControlMessage::Offer { .. } => {}
             ControlMessage::Ping => {
                 self.send_control_message(&ControlMessage::Pong, peer, (pair, direction), self.main_socket(), scratch)
@@ -152,7 +153,8 @@ impl Tunnels {
         let mut tunnel = pair.tunnel(direction);
         let mut input = datagram;
         while let TunnResult::WriteToNetwork(reply) = tunnel.decapsulate(Some(from.ip()), input, scratch) {
-            // The handshake proves that the sender has the peer's key. Use its address for sending.
+            // A valid handshake authenticates the peer, so send future packets to the handshake's
+            // source address.
             peer.set_endpoint(from);
             self.main_socket().send(from, reply, reply.len());
             if matches!(message, Packet::HandshakeInit(_)) {
@@ -161,12 +163,12 @@ impl Tunnels {
                 self.answer_handshake(peer, scratch);
                 return;
             }
-            // Send the packets that were waiting for the handshake.
+            // With empty input, boringtun returns the packets that it queued during the handshake.
             input = &[];
         }
     }
 
-    /// Returns the tunnel of a handshake message.
+    /// Returns the tunnel to which a received handshake message belongs.
     fn sender<'a>(
         &self,
         peers: &'a Peers,
@@ -176,7 +178,7 @@ impl Tunnels {
     ) -> Option<TunnelRef<'a>> {
         match message {
             Packet::HandshakeInit(_) => {
-                // The message is for one of this node's keys. During a key rotation, there are two.
+                // Try each key of this node, because two keys are valid during a key rotation.
                 peers.keys().iter().find_map(|keys| self.initiator(peers, keys, (datagram, from), scratch))
             }
             Packet::HandshakeResponse(response) => peers.by_receiver(response.receiver_idx),
@@ -193,8 +195,8 @@ impl Tunnels {
         (datagram, from): (&[u8], SocketAddr),
         scratch: &mut [u8],
     ) -> Option<TunnelRef<'a>> {
-        // Decrypting a handshake is expensive. If there are too many, senders must first prove
-        // their address.
+        // Decrypting a handshake is expensive, so under load the rate limiter makes senders prove
+        // their address with a WireGuard cookie first.
         match keys.limiter.verify_packet(Some(from.ip()), datagram, scratch) {
             Ok(Packet::HandshakeInit(init)) => {
                 let half = parse_handshake_anon(&keys.private, &keys.public, &init).ok()?;
@@ -222,7 +224,7 @@ impl Tunnels {
                     }
                 }
                 self.renew_traffic_keys(peer, &mut scratch);
-                // Spread the pings over time.
+                // Ping only a share of the peers on each timer tick, to avoid a burst of pings.
                 if peer.index % PING_PERIODS == round
                     && let Some(pair) = peer.in_use()
                 {
@@ -242,8 +244,8 @@ impl Tunnels {
         let now = Instant::now();
         peer.pairs().for_each(|pair| pair.expire(now));
         let Some(pair) = peer.in_use().filter(|_| traffic::is_enabled()) else { return };
-        // Earlier versions reply to the source port of an offer. The first offer is therefore sent
-        // from the main port, which can receive the reply.
+        // Older Skep versions reply to the source port of a key offer. Until the peer has confirmed
+        // a key, send offers only from the main port, which can receive replies.
         let ready = if peer.supports_traffic_keys() { usize::MAX } else { 1 };
         if self.queues().any(|queue| pair.outgoing(queue).is_key_wanted()) {
             pair.outgoing(FIRST_QUEUE).request_key();
@@ -251,8 +253,8 @@ impl Tunnels {
         for queue in self.queues().take(ready) {
             let offer = pair.outgoing(queue).poll_offer(now, new_key);
             if let Some((number, key)) = offer {
-                // The offer uses the same port as the packets that will follow. If a firewall
-                // blocks it, the key is not confirmed and not used.
+                // Send the key offer from the port that the data packets will use. If a firewall
+                // blocks that port, the key is never confirmed and stays unused.
                 let offer = ControlMessage::Offer { queue, number, key };
                 self.send_control_message(&offer, peer, (pair, Direction::Outbound), self.send_socket(queue), scratch);
             }

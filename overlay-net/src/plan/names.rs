@@ -30,7 +30,7 @@ pub(super) fn zone(input: &PlanInput<'_>, network: &OverlayNetwork, backends: &B
             add(&task.name, &[address]);
         }
     }
-    // Additional names of tasks and containers cannot replace the names of services and tasks.
+    // Aliases of tasks and containers must not override the DNS names of services and tasks.
     let reserved: BTreeSet<String> = zone.names.keys().cloned().collect();
     for task in input.tasks() {
         for &(_, address) in task.addresses.iter().filter(|(id, _)| *id == network.id) {

@@ -5,7 +5,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
-use skep_chaos_tests::{Api, Host, LIMIT, program, wait_for, wait_until};
+use skep_chaos_tests::{ApiClient, Host, LIMIT, program, wait_for, wait_until};
 
 /// Address of the registry that `Host::start_registry` starts.
 pub(crate) const REGISTRY: &str = "10.77.0.1:5000";
@@ -46,7 +46,7 @@ pub(crate) struct Daemon<'a> {
 }
 
 impl<'a> Daemon<'a> {
-    /// Returns a daemon that is used with the client of the same project.
+    /// Creates a daemon that is driven by its native client: `skep` for Skep, `docker` for dockerd.
     pub(crate) fn new(host: &'a Host, implementation: Implementation) -> Self {
         let mut daemon = Self { host, implementation, name: implementation.name(), client: Vec::new() };
         let client = match implementation {
@@ -79,13 +79,13 @@ impl<'a> Daemon<'a> {
         command
     }
 
-    pub(crate) fn api(&self) -> Api {
-        Api::connect(&self.socket()).expect("the daemon runs")
+    pub(crate) fn api(&self) -> ApiClient {
+        ApiClient::connect(&self.socket()).expect("the daemon runs")
     }
 
     /// Sends a GET request. Returns `None` if it fails or if the status is not 200.
     pub(crate) fn get(&self, path: &str) -> Option<Value> {
-        let response = Api::connect(&self.socket()).ok()?.get(path).ok()?;
+        let response = ApiClient::connect(&self.socket()).ok()?.get(path).ok()?;
         (response.status == 200).then_some(response.body)
     }
 
@@ -105,7 +105,7 @@ impl<'a> Daemon<'a> {
         self.get("/v1.41/containers/json").and_then(|list| Some(list.as_array()?.len())).unwrap_or_default()
     }
 
-    /// Imports the same busybox image on every implementation.
+    /// Imports the busybox image, which is identical for Skep and dockerd.
     pub(crate) fn import_busybox(&self) {
         let root = self.host.dir().join("busybox-root");
         let script = format!(
@@ -170,8 +170,8 @@ impl<'a> Daemon<'a> {
         let dir = self.docker_dir();
         std::fs::create_dir_all(&dir).expect("the host's directory is writable");
         let at = |name: &str| dir.join(name).display().to_string();
-        // A killed dockerd remains a zombie of this process. The next one would read its PID file
-        // and refuse to start.
+        // Remove the stale PID file. A killed dockerd remains a zombie, so a new dockerd would find
+        // the PID in use and refuse to start.
         let _ = std::fs::remove_file(dir.join("pid"));
         let socket = format!("unix://{}", at("sock"));
         let dirs = ["--data-root", &at("data"), "--exec-root", &at("exec"), "-p", &at("pid"), "-H", &socket];

@@ -37,7 +37,7 @@ pub(crate) fn image_sharing() {
     report("1 GB to 10 nodes: push to a registry and pull", vec![registry]);
 }
 
-/// Builds a new image on the first node, and measures how long it takes to copy it.
+/// Builds a new image on the first node, and measures how long `copy` takes to distribute it.
 fn measure(daemons: &[Daemon<'_>], image: &str, copy: impl Fn(&str)) -> Duration {
     build_large(&daemons[0], daemons[0].host.dir(), image, LAYERS, LAYER_LEN);
     let start = Instant::now();

@@ -64,7 +64,7 @@ fn measure(first: &Host, mesh: &str) {
         (mesh, format!("{}:{MESH_PORT}", HOST_ADDRS[0])),
         ("HAProxy in TCP mode", format!("{}:{PROXY_PORT}", HOST_ADDRS[0])),
     ];
-    // The second argument selects the measurements whose names start with it, for profiling.
+    // The second command-line argument selects measurements by name prefix, for profiling.
     let only = std::env::args().nth(2).unwrap_or_default();
     let paths: Vec<_> = paths.into_iter().filter(|(name, _)| name.starts_with(&only)).collect();
     for (name, to) in &paths {
@@ -145,7 +145,7 @@ fn flows(cluster: &TestCluster) {
         std::thread::spawn(move || {
             let mut buffer = [0; 2048];
             while let Ok((len, from)) = socket.recv_from(&mut buffer) {
-                // The client may have exited.
+                // Ignore send errors, because the client may have exited.
                 drop(socket.send_to(&buffer[..len], from));
             }
         });

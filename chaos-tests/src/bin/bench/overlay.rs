@@ -193,10 +193,10 @@ pub(crate) struct WireguardGoBuild {
     port: u16,
 }
 
-/// The build in the installed Debian release.
+/// The wireguard-go binary of the installed Debian release.
 pub(crate) const DEBIAN_BUILD: WireguardGoBuild =
     WireguardGoBuild { program: "wireguard-go", device: "skepbench", subnet: "10.99.0", port: 51820 };
-/// The build in Debian's newest packages. `scripts/bootstrap bench` installs it.
+/// The wireguard-go binary of Debian's newest package, installed by `scripts/bootstrap bench`.
 const NEWEST_BUILD: WireguardGoBuild = WireguardGoBuild {
     program: concat!(env!("CARGO_MANIFEST_DIR"), "/../target/newest/wireguard-go"),
     device: "skepnewest",
@@ -204,8 +204,7 @@ const NEWEST_BUILD: WireguardGoBuild = WireguardGoBuild {
     port: 51821,
 };
 
-/// A wireguard-go tunnel between the two hosts. Its ends have the host numbers 1 and 2 in its
-/// subnet.
+/// A wireguard-go tunnel between the two hosts, whose tunnel addresses end in `.1` and `.2`.
 pub(crate) struct WireguardGo {
     device: &'static str,
 }

@@ -11,7 +11,7 @@ use crate::overlay::{UDP_FLAGS, pid_of, round_trip_times, run_iperf, serve_iperf
 
 const ROUNDS: usize = 3;
 const STREAM_SECONDS: &str = "2";
-/// Time for the data paths to exchange AES-GCM keys after the first packets.
+/// Time that the nodes need to exchange AES-GCM keys after the first overlay packets.
 const KEY_EXCHANGE_DELAY: Duration = Duration::from_secs(1);
 /// Time for the iperf3 server to listen again after a measurement.
 const SERVER_DELAY: Duration = Duration::from_millis(100);
@@ -39,8 +39,8 @@ const PATHS: [PacketPath; 6] = [
     PacketPath { name: "kernel-wireguard", encapsulation: Encapsulation::KernelWireguard, uses_ebpf: false },
 ];
 
-/// The medians of all measurements of one path.
-struct Medians {
+/// The median results for one way of carrying overlay packets, such as VXLAN.
+struct PathResults {
     round_trip: Duration,
     tcp_gbits: f64,
     udp_gbits: f64,
@@ -52,7 +52,7 @@ pub(crate) fn packet_paths() {
     for name in selected.split(',') {
         let path = PATHS.iter().find(|path| path.name == name);
         match path.unwrap_or_else(|| panic!("unknown packet path {name:?}: choose from {names}")).measure() {
-            Ok(Medians { round_trip, tcp_gbits, udp_gbits }) => {
+            Ok(PathResults { round_trip, tcp_gbits, udp_gbits }) => {
                 let micros = round_trip.as_micros();
                 println!("{name:<17} round trip {micros} µs, TCP {tcp_gbits:.2} Gbit/s, UDP {udp_gbits:.2} Gbit/s");
             }
@@ -62,8 +62,9 @@ pub(crate) fn packet_paths() {
 }
 
 impl PacketPath {
-    /// Measures the path in a new cluster. Returns an error if this machine does not support it.
-    fn measure(&self) -> Result<Medians, &'static str> {
+    /// Benchmarks this packet path in a new cluster. Fails if this machine does not support the
+    /// path.
+    fn measure(&self) -> Result<PathResults, &'static str> {
         if self.encapsulation == Encapsulation::KernelWireguard && !kernel_has_wireguard() {
             return Err("this kernel has no WireGuard");
         }
@@ -95,7 +96,7 @@ impl PacketPath {
             rates.sort_by(f64::total_cmp);
             rates[ROUNDS / 2]
         };
-        Ok(Medians {
+        Ok(PathResults {
             round_trip: times[times.len() / 2],
             tcp_gbits: median_gbits(&[]),
             udp_gbits: median_gbits(UDP_FLAGS),

@@ -47,7 +47,7 @@ pub(crate) fn one_node() {
         }
     }
     for (daemon, times) in daemons.iter().zip(times) {
-        report(&format!("service create, image present, to 1/1: {}", daemon.name), times);
+        report(&format!("time to start a service with one task, without a pull: {}", daemon.name), times);
     }
     for daemon in &daemons {
         let start = Instant::now();
@@ -68,7 +68,7 @@ pub(crate) fn one_node() {
     }
 }
 
-/// Starts the same implementation on all hosts, and creates a swarm of them.
+/// Starts either Skep or dockerd on all hosts, and joins the hosts into a swarm.
 fn swarm(cluster: &TestCluster, implementation: Implementation, managers: usize) -> Vec<Daemon<'_>> {
     let daemons: Vec<Daemon<'_>> = cluster.hosts().map(|host| Daemon::new(host, implementation)).collect();
     for daemon in &daemons {
@@ -204,7 +204,7 @@ pub(crate) fn writes() {
             let (entries, flushes) = (after.0 - before.0, after.1 - before.1);
             println!(
                 "{:<58} {:.0} per second{}",
-                format!("writes of {clients} clients, three managers: {}", implementation.name()),
+                format!("write rate with {clients} clients and 3 managers: {}", implementation.name()),
                 written as f64 / seconds,
                 match implementation {
                     Implementation::Skep => format!(
@@ -231,7 +231,7 @@ fn write_configs(daemon: &Daemon<'_>, clients: usize, client: usize, until: Inst
     written
 }
 
-/// Returns the numbers of log entries and flushes since the daemon started.
+/// Returns the numbers of Raft log entries and disk flushes since the daemon started.
 fn log_activity(daemon: &Daemon<'_>) -> (f64, f64) {
     let metrics =
         if daemon.implementation == Implementation::Skep { daemon.host.metrics() } else { Default::default() };
@@ -273,7 +273,7 @@ pub(crate) fn rejoin() {
     let cluster = TestCluster::swarm(2, 1);
     let (manager, worker) = (cluster.host(1), cluster.host(2));
     manager.ok(&["swarm", "update", "--task-history-limit", &(ROUNDS * 2).to_string()]);
-    // The image does not exist. Each task is assigned to the worker and rejected.
+    // Use a missing image, so that the worker rejects each task without running a container.
     let on_worker = ["--constraint", "node.hostname==n2", "--restart-condition", "none", "--no-resolve-image"];
     let without_delay = ["--update-parallelism", "0", "--update-failure-action", "continue", "--update-monitor", "1ms"];
     let create = ["service", "create", "-d", "--name", "old", "--replicas"];

@@ -35,8 +35,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const NEW_RULE: u16 = 10 << 8 | 6;
 const NEW_ELEMENT: u16 = 10 << 8 | 12;
 
-/// Measures removed endpoints, first on an idle swarm and then while another service is scaled up
-/// and down.
+/// Measures how soon nodes stop routing to a removed task, first on an idle swarm and then while
+/// another service is scaled up and down.
 pub(crate) fn withdrawal() {
     let cluster = TestCluster::swarm(NODES, MANAGERS);
     let first = cluster.host(1);
@@ -145,7 +145,7 @@ fn await_task_stop(host: &Host, task: &str, start: Instant) -> Duration {
     }
 }
 
-/// Opens a netlink socket that reports changes to the rules in the overlay namespace of a node.
+/// Opens a netlink socket that reports nftables changes in a node's overlay namespace.
 fn watch_rules(host: &Host) -> OwnedFd {
     let inside = host.dir().join("run/overlay/netns");
     let path = format!("/proc/{}/root{}", host.holder_pid(), inside.display());
@@ -157,7 +157,7 @@ fn watch_rules(host: &Host) -> OwnedFd {
     opened.join().expect("the thread does not panic").expect("the kernel reports changes")
 }
 
-/// Rules and set elements that the kernel reported at the same time.
+/// The nftables rules and set elements that the kernel reported at the same time.
 struct RuleChange {
     at: Instant,
     new: Vec<u8>,
@@ -171,7 +171,7 @@ impl RuleChange {
     }
 }
 
-/// Collects the changes that each socket reports until the time limit.
+/// Collects the nftables changes that each netlink socket reports within `limit`.
 fn collect_changes(changes: &[OwnedFd], limit: Duration) -> Vec<Vec<RuleChange>> {
     // This thread takes the timestamps. It needs a high priority, as the nodes keep the CPUs busy.
     let own = nix::unistd::gettid().to_string();

@@ -33,7 +33,7 @@ pub(crate) fn workers() {
                 tokio::time::sleep(SETTLE_TIME).await;
                 kilobytes(&manager.daemon_pids(), "Rss:")
             };
-            // The first sessions allocate memory that all sessions share.
+            // Open some sessions before measuring, so that one-time allocations are not counted.
             for number in 0..10 {
                 tokio::spawn(keep_session_open(connect(number, join(&token).await).await));
             }

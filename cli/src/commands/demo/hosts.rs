@@ -90,7 +90,7 @@ pub(super) struct Hosts {
 impl Hosts {
     /// Creates the hosts and starts their daemons.
     pub(super) async fn create() -> anyhow::Result<Self> {
-        // Users of containers must be able to traverse this directory.
+        // Non-root container users must be able to traverse the demo's directory.
         fs::DirBuilder::new()
             .recursive(true)
             .mode(0o711)
@@ -143,7 +143,7 @@ impl Hosts {
     /// Disconnects a host from the network.
     pub(super) fn disconnect(&self, number: u8) -> anyhow::Result<()> {
         let network = self.switch.network.clone();
-        // The caller is not in an asynchronous context.
+        // Netlink calls are async but the caller is not, so create a temporary runtime.
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         runtime.block_on(async {
             let switch = Netlink::open_in(&network).await?;
@@ -167,7 +167,7 @@ impl Hosts {
     }
 }
 
-/// Name of the bridge's port for a host.
+/// Returns the name of the bridge port that connects host `number`.
 fn port(number: u8) -> String {
     format!("port{number}")
 }

@@ -81,12 +81,12 @@ pub(super) async fn run(client: &Client, args: AddArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The state of the Skep daemon on another host.
+/// The cluster membership of the host that is being added.
 #[derive(PartialEq, Eq)]
 enum Membership {
-    /// Not in a cluster, or not installed.
+    /// The host is not in a cluster, or Skep is not installed.
     None,
-    /// In a cluster, with this node ID.
+    /// The host is in a cluster and has the contained node ID.
     Node(String),
 }
 

@@ -37,8 +37,8 @@ pub(crate) fn install(shell: &RootShell, program: &SkepBinary) -> anyhow::Result
         return shell.run("/usr/local/bin/skep setup", None).map(drop);
     }
     // A lost connection truncates the input, so the script verifies the digest before it runs the
-    // binary. A lost connection can also kill the shell with a signal, which would skip the EXIT
-    // trap.
+    // binary. A lost connection can also send a signal to the shell. The script traps such signals
+    // so that its EXIT trap still runs and removes the temporary file.
     let script = format!(
         "set -e; mkdir -p /usr/local/bin; new=/usr/local/bin/.skep-new; trap 'rm -f \"$new\"' EXIT; \
          trap 'exit 1' HUP INT TERM PIPE; cat >\"$new\"; \

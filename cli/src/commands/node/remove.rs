@@ -1,4 +1,4 @@
-//! `skep node remove`: moves the tasks of a node to others, and takes it out of the cluster.
+//! `skep node remove`: drains a node and removes it from the cluster.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -52,8 +52,8 @@ pub(super) async fn run(client: &Client, args: RemoveArgs) -> anyhow::Result<()>
     }
     delete(client, &node).await?;
     print_line(&format!("Removed {name} from the cluster. Its volumes and images stay on the host."))?;
-    // If the node was down, demote no other manager: the cluster may have just lost a copy of its
-    // state.
+    // If the removed node was down, do not demote a manager to get an odd count: the cluster may
+    // have just lost a copy of its state.
     roles::balance(client, &local_info.swarm.node_id, node.is_ready()).await
 }
 
@@ -71,8 +71,8 @@ async fn delete(client: &Client, node: &Node) -> anyhow::Result<()> {
     }
 }
 
-/// Returns an error if services have local volumes on the node. They would start with empty volumes on
-/// other nodes.
+/// Returns an error if services have local volumes on the node, because their tasks would start
+/// with empty volumes on other nodes.
 async fn require_no_used_volumes(client: &Client, hostname: &str) -> anyhow::Result<()> {
     let found: VolumeList = client.get("/volumes?nodes=all").await?;
     let on_node = found.volumes.iter().filter(|volume| volume.node.as_deref() == Some(hostname));

@@ -65,7 +65,7 @@ pub(crate) struct LimitArgs {
 }
 
 impl LimitArgs {
-    /// Applies the given limits, and leaves the others unchanged.
+    /// Copies the limits given on the command line to `to`, and keeps its other limits.
     pub(crate) fn apply(&self, to: &mut HostConfig) -> anyhow::Result<()> {
         replace(&mut to.memory, size_or_unlimited(self.memory.as_ref())?);
         replace(&mut to.memory_swap, size_or_unlimited(self.memory_swap.as_ref())?);

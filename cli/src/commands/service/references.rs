@@ -67,14 +67,14 @@ pub(super) async fn find_network(client: &Client, name: &str) -> anyhow::Result<
 }
 
 /// A secret or config that a service uses.
-pub(super) struct PayloadReference {
+pub(super) struct SecretOrConfigReference {
     pub(super) id: String,
     pub(super) name: String,
     pub(super) file: FileTarget,
 }
 
 /// Parses a `--secret` or `--config` value, and resolves the name to its ID. `kind` is `secret` or `config`.
-pub(super) async fn reference(client: &Client, kind: &str, text: &str) -> anyhow::Result<PayloadReference> {
+pub(super) async fn reference(client: &Client, kind: &str, text: &str) -> anyhow::Result<SecretOrConfigReference> {
     let fields = if text.contains('=') { fields(text) } else { [("source", text)].into() };
     let first = |names: &[&str]| names.iter().find_map(|name| fields.get(name)).copied();
     let name =
@@ -91,7 +91,7 @@ pub(super) async fn reference(client: &Client, kind: &str, text: &str) -> anyhow
         file.mode = u32::from_str_radix(mode, 8)
             .map_err(|_| anyhow::anyhow!("invalid {kind} {text:?}: mode must be an octal number such as 0400"))?;
     }
-    Ok(PayloadReference { id, name: name.to_owned(), file })
+    Ok(SecretOrConfigReference { id, name: name.to_owned(), file })
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use skep_api::units::{ByteSize, NanoCpus};
 use skep_api::{ServiceMode, ServiceSpec, TaskSpec};
 use skep_engine_api::image::Distribution;
 
-use super::references::{PayloadReference, attachment, publish, reference};
+use super::references::{SecretOrConfigReference, attachment, publish, reference};
 use crate::client::{Client, read_json};
 use crate::commands::command_line::CommandLine;
 use crate::commands::image::with_default_tag;
@@ -308,11 +308,11 @@ impl SpecArgs {
         }
         self.apply_task(task)?;
         for text in &self.secret {
-            let PayloadReference { id, name, file } = reference(client, "secret", text).await?;
+            let SecretOrConfigReference { id, name, file } = reference(client, "secret", text).await?;
             task.container.secrets.push(SecretReference { file, secret_id: id.parse()?, secret_name: name });
         }
         for text in &self.config {
-            let PayloadReference { id, name, file } = reference(client, "config", text).await?;
+            let SecretOrConfigReference { id, name, file } = reference(client, "config", text).await?;
             task.container.configs.push(ConfigReference { file, config_id: id.parse()?, config_name: name });
         }
         Ok(())

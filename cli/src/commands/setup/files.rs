@@ -11,19 +11,19 @@ use serde::{Deserialize, Serialize};
 use super::ensure_free_or_linked;
 
 const SERVICE: &str = include_str!("../../../../packaging/skep.service");
-/// Program path in [`SERVICE`].
+/// The path of the binary as written in the systemd unit [`SERVICE`].
 const SERVICE_PROGRAM: &str = "/usr/local/bin/skep";
-/// The program that the last installation replaced, for `skep upgrade --rollback`.
+/// Backup path of the previously installed binary, for `skep upgrade --rollback`.
 const PREVIOUS: &str = "/usr/local/lib/skep/previous";
 const CONFIG: &str = "/etc/skep/daemon.json";
 const DOCKER_PROGRAM: &str = "/usr/bin/docker";
 const DOCKER_SOCKET: &str = "/var/run/docker.sock";
 
 /// The paths of the installed files.
-pub(super) struct Layout {
-    /// Directory below which the files are written. `/` on a host.
+pub(super) struct InstallLayout {
+    /// Directory below which the files are written: `/`, unless a package is being built.
     root: PathBuf,
-    /// `/usr` or `/usr/local`.
+    /// The installation prefix: `/usr` or `/usr/local`.
     prefix: &'static str,
     program: PathBuf,
     service: &'static str,
@@ -38,7 +38,7 @@ struct ConfigFile {
     others: serde_json::Map<String, serde_json::Value>,
 }
 
-impl Layout {
+impl InstallLayout {
     /// Returns the layout for an installation without a package manager.
     pub(super) fn host() -> Self {
         Self {
@@ -84,7 +84,7 @@ impl Layout {
         ]
     }
 
-    /// Writes all files. Returns whether the program was new or different.
+    /// Writes all files of the installation. Returns whether the installed binary changed.
     pub(super) fn write(&self, command: clap::Command) -> anyhow::Result<bool> {
         let running = fs::read(std::env::current_exe()?).context("cannot read this program")?;
         let installed = self.path(&self.program.display().to_string());
@@ -126,7 +126,7 @@ impl Layout {
         for file in files {
             skep_durable_file::remove(&file).with_context(|| format!("cannot delete {}", file.display()))?;
         }
-        // Fails if the directory does not exist, or if there are other files in it.
+        // Ignore errors: the backup directory may be missing or contain other files.
         let _ = Path::new(PREVIOUS).parent().map(fs::remove_dir);
         Ok(())
     }

@@ -11,7 +11,7 @@ use skep_engine_api::network::{CreateResponse, Network, NetworkCreate};
 use skep_engine_api::service::{self, Service as StoredService};
 use skep_engine_api::volume::VolumeCreate;
 
-use super::payloads::{self, StoredPayload};
+use super::payloads::{self, StoredSecretOrConfig};
 use super::project::{Project, StackObject};
 use super::scope::PREDEFINED_NETWORKS;
 use super::service::{IMAGE_LABEL, PullPolicy, Service};
@@ -81,11 +81,11 @@ pub(in crate::commands) async fn deploy(
     Ok(orphans)
 }
 
-/// The objects in the cluster that services refer to, by their names in the project.
+/// The IDs of the networks, secrets and configs that services use, by name in the Compose project.
 struct ObjectIds {
     networks: BTreeMap<String, String>,
-    secrets: BTreeMap<String, StoredPayload>,
-    configs: BTreeMap<String, StoredPayload>,
+    secrets: BTreeMap<String, StoredSecretOrConfig>,
+    configs: BTreeMap<String, StoredSecretOrConfig>,
 }
 
 impl ObjectIds {
@@ -110,12 +110,12 @@ impl ObjectIds {
             }
         }
         for secret in &service.secrets {
-            let StoredPayload { id, name } = &self.secrets[&secret.name];
+            let StoredSecretOrConfig { id, name } = &self.secrets[&secret.name];
             let (secret_id, secret_name) = (id.parse()?, name.clone());
             task.container.secrets.push(SecretReference { file: secret.target.clone(), secret_id, secret_name });
         }
         for config in &service.configs {
-            let StoredPayload { id, name } = &self.configs[&config.name];
+            let StoredSecretOrConfig { id, name } = &self.configs[&config.name];
             let (config_id, config_name) = (id.parse()?, name.clone());
             task.container.configs.push(ConfigReference { file: config.target.clone(), config_id, config_name });
         }
@@ -243,7 +243,7 @@ async fn image(client: &Client, default: ResolveImage, service: &Service, existi
     }
 }
 
-/// Whether this node has an image.
+/// The presence and origin of an image on this node.
 enum LocalImage {
     /// The node has the image, with this digest from its registry.
     Published(String),

@@ -14,7 +14,7 @@ use skep_api::units::{ByteSize, Nanos};
 
 use crate::commands::values::{duration, size};
 
-/// A value in a file.
+/// A YAML value with its position in a Compose file.
 #[derive(Clone, Debug)]
 pub(super) struct YamlNode {
     pub(super) kind: YamlValue,
@@ -22,7 +22,7 @@ pub(super) struct YamlNode {
     position: Position,
 }
 
-/// How a value is merged with that of an earlier file.
+/// The rule for merging a value with the value of the same key in an earlier Compose file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum MergeMode {
     #[default]
@@ -57,7 +57,7 @@ struct SourceFile {
 impl YamlNode {
     /// Parses the content of a file. Relative paths in it refer to `dir`.
     pub(super) fn parse(file: &str, dir: &Path, text: &str) -> anyhow::Result<Self> {
-        // As in existing Compose files, numbers with a leading zero are octal and `yes` is a
+        // For compatibility with Compose, parse numbers with a leading zero as octal and `yes` as a
         // string.
         let options = serde_saphyr::options! { legacy_octal_numbers: true, strict_booleans: true };
         let parsed = serde_saphyr::from_str_with_options::<Self>(text, options);
@@ -75,7 +75,7 @@ impl YamlNode {
         }
     }
 
-    /// Returns another value with the same position.
+    /// Returns a node with the value `kind` and this node's source position.
     pub(super) fn with_kind(&self, kind: YamlValue) -> Self {
         Self { kind, merging: self.merging, position: self.position.clone() }
     }
@@ -131,8 +131,8 @@ impl<'de> Deserialize<'de> for YamlNode {
 
 impl<'de> Deserialize<'de> for YamlValue {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Any;
-        impl<'de> Visitor<'de> for Any {
+        struct YamlValueVisitor;
+        impl<'de> Visitor<'de> for YamlValueVisitor {
             type Value = YamlValue;
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("a value")
@@ -176,7 +176,7 @@ impl<'de> Deserialize<'de> for YamlValue {
                 Ok(YamlValue::Map(map))
             }
         }
-        deserializer.deserialize_any(Any)
+        deserializer.deserialize_any(YamlValueVisitor)
     }
 }
 
@@ -232,7 +232,7 @@ impl<'a> Field<'a> {
         Ok(self.resolve(&self.text()?))
     }
 
-    /// Like [`file_path`](Self::file_path), for a path that is a part of the value.
+    /// Makes the path `text` absolute, relative to the directory of this field's Compose file.
     pub(super) fn resolve(&self, text: &str) -> PathBuf {
         let home = || Some(Path::new(&std::env::var_os("HOME")?).join(text.strip_prefix("~/")?));
         let path = home().unwrap_or_else(|| PathBuf::from(text));

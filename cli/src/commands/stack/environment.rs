@@ -5,10 +5,9 @@ use std::path::Path;
 
 use anyhow::Context as _;
 
-use super::interpolation::{Lookup, expand};
+use super::interpolation::{VariableLookup, expand};
 
-/// The variables that a project can use. Those of the client's environment take precedence over
-/// those in files.
+/// The variables for interpolating Compose files. The client's environment overrides `.env` files.
 #[derive(Clone, Debug, Default)]
 pub(in crate::commands) struct Environment {
     from_files: BTreeMap<String, String>,
@@ -20,7 +19,7 @@ impl Environment {
         std::env::var(name).ok().or_else(|| self.from_files.get(name).cloned())
     }
 
-    /// Adds the variables of a file. Existing ones are kept.
+    /// Adds the variables of an env file, without overwriting variables that are already set.
     pub(super) fn add_file(&mut self, path: &Path) -> anyhow::Result<()> {
         for (name, value) in read_file(path, &|name| self.get(name))? {
             if let Some(value) = value {
@@ -31,18 +30,18 @@ impl Environment {
     }
 }
 
-/// A variable, with `None` if the file contains only its name.
+/// A variable's name and value. The value is `None` if the env file contains only the name.
 pub(super) type Variable = (String, Option<String>);
 
 /// Reads a file with one variable per line.
-pub(super) fn read_file(path: &Path, lookup: Lookup<'_>) -> anyhow::Result<Vec<Variable>> {
+pub(super) fn read_file(path: &Path, lookup: VariableLookup<'_>) -> anyhow::Result<Vec<Variable>> {
     let text = std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
     parse(&text, lookup).map_err(|reason| anyhow::anyhow!("cannot parse {}: {reason}", path.display()))
 }
 
-/// Parses variables in the format of Compose: values can be in quotes, and unless these are single
-/// quotes, they can contain other variables.
-fn parse(text: &str, lookup: Lookup<'_>) -> Result<Vec<Variable>, String> {
+/// Parses an env file in Compose format. Values may be quoted, and variables are expanded except
+/// within single quotes.
+fn parse(text: &str, lookup: VariableLookup<'_>) -> Result<Vec<Variable>, String> {
     let mut variables: Vec<Variable> = Vec::new();
     // Some editors begin a file with a byte-order mark.
     let mut rest = text.trim_start_matches('\u{feff}').trim_start();
@@ -70,7 +69,7 @@ fn parse(text: &str, lookup: Lookup<'_>) -> Result<Vec<Variable>, String> {
         };
         let value = match value {
             EnvValue::Literal(text) => text,
-            // A value such as `pa$1` contains no variable.
+            // Keep a value such as `pa$1` literally if it is not valid interpolation syntax.
             EnvValue::WithVariables(text) => expand(&text, &earlier, &mut Vec::new()).unwrap_or(text),
         };
         variables.push((name.to_owned(), Some(value)));
@@ -84,7 +83,7 @@ enum EnvValue {
     WithVariables(String),
 }
 
-/// Parses the value at the start of `text`. Returns the text after it, too.
+/// Parses the value at the start of `text`. Returns the value and the remaining text.
 fn value(text: &str) -> Result<(EnvValue, &str), String> {
     let text = text.trim_start_matches([' ', '\t']);
     let missing = || format!("missing closing quote: {}", text.lines().next().unwrap_or_default());

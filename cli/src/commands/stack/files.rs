@@ -10,7 +10,7 @@ use super::environment::Environment;
 use super::interpolation::interpolate;
 use super::merge::merge;
 
-/// The names of a project's file. The first one that exists is used.
+/// The default names of a Compose file, in order of preference.
 const FILE_NAMES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml"];
 /// The top-level keys that `include` adds to.
 const SECTIONS: [&str; 5] = ["services", "networks", "volumes", "configs", "secrets"];
@@ -18,7 +18,7 @@ const SECTIONS: [&str; 5] = ["services", "networks", "volumes", "configs", "secr
 /// The Compose files of a project and the variables that they can use.
 #[derive(Debug)]
 pub(in crate::commands) struct ProjectSources {
-    /// Later files override earlier ones.
+    /// The paths of the Compose files. Later files override earlier files.
     pub(super) files: Vec<PathBuf>,
     /// The directory that relative paths refer to.
     pub(in crate::commands) dir: PathBuf,
@@ -46,8 +46,8 @@ impl MergedFiles {
 }
 
 impl ProjectSources {
-    /// Returns the given files, or those of the project in the current directory if `files` is
-    /// empty. Reads the variables from `env_files`, or from `.env` if there are none.
+    /// Selects `files`, or the Compose files of the current directory if `files` is empty. Reads
+    /// variables from `env_files`, by default from `.env`.
     pub(in crate::commands) fn open(files: &[PathBuf], env_files: &[PathBuf]) -> anyhow::Result<Self> {
         Self::open_in(&std::env::current_dir()?, files, env_files)
     }
@@ -65,7 +65,7 @@ impl ProjectSources {
         if env_files.is_empty() && default.is_file() {
             environment.add_file(&default)?;
         }
-        // The variables of later files take precedence, and `add_file` keeps existing ones.
+        // Read in reverse order: later files take precedence, and `add_file` never overwrites.
         env_files.iter().rev().try_for_each(|path| environment.add_file(path))?;
         if files.is_empty() {
             files = match environment.get("COMPOSE_FILE").filter(|list| !list.is_empty()) {
@@ -164,8 +164,8 @@ impl ComposeReader {
         Ok(file)
     }
 
-    /// Returns a service, merged with the one that it extends. `chain` contains the services that
-    /// are being extended, each with its file.
+    /// Returns a service merged with the base service named in `extends`. `chain` lists the
+    /// services being extended, with their files, to detect cycles.
     fn extended(
         &mut self,
         services: &BTreeMap<String, YamlNode>,

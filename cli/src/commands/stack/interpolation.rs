@@ -5,14 +5,14 @@ use serde_json::Value;
 use super::document::{YamlNode, YamlValue};
 
 /// Returns the value of a variable, if it is set.
-pub(super) type Lookup<'a> = &'a dyn Fn(&str) -> Option<String>;
+pub(super) type VariableLookup<'a> = &'a dyn Fn(&str) -> Option<String>;
 
 /// Replaces all variables in the values below `node`. Unset variables become empty strings, and
 /// their names are added to `unset`.
 pub(super) fn interpolate(
     node: &mut YamlNode,
     path: &str,
-    lookup: Lookup<'_>,
+    lookup: VariableLookup<'_>,
     unset: &mut Vec<String>,
 ) -> anyhow::Result<()> {
     let child = |key: &str| if path.is_empty() { key.to_owned() } else { format!("{path}.{key}") };
@@ -32,7 +32,7 @@ pub(super) fn interpolate(
     Ok(())
 }
 
-pub(super) fn expand(text: &str, lookup: Lookup<'_>, unset: &mut Vec<String>) -> Result<String, String> {
+pub(super) fn expand(text: &str, lookup: VariableLookup<'_>, unset: &mut Vec<String>) -> Result<String, String> {
     let mut expanded = String::new();
     let mut rest = text;
     while let Some((before, after)) = rest.split_once('$') {
@@ -80,7 +80,7 @@ fn closing_brace(text: &str) -> Option<usize> {
     None
 }
 
-fn value_or_empty(name: &str, lookup: Lookup<'_>, unset: &mut Vec<String>) -> String {
+fn value_or_empty(name: &str, lookup: VariableLookup<'_>, unset: &mut Vec<String>) -> String {
     lookup(name).unwrap_or_else(|| {
         if !unset.iter().any(|known| known == name) {
             unset.push(name.to_owned());
@@ -90,7 +90,7 @@ fn value_or_empty(name: &str, lookup: Lookup<'_>, unset: &mut Vec<String>) -> St
 }
 
 /// Returns the value of an expression between braces, such as `NAME` or `NAME:-default`.
-fn substitute(inner: &str, lookup: Lookup<'_>, unset: &mut Vec<String>) -> Result<String, String> {
+fn substitute(inner: &str, lookup: VariableLookup<'_>, unset: &mut Vec<String>) -> Result<String, String> {
     let (name, rule) = inner.split_at(name_len(inner));
     if name.is_empty() {
         return Err(format!("\"${{{inner}}}\" has no valid variable name"));

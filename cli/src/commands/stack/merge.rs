@@ -85,7 +85,7 @@ fn as_build(node: YamlNode) -> YamlNode {
     node.with_kind(YamlValue::Map(BTreeMap::from([("context".to_owned(), node.clone())])))
 }
 
-/// Returns the identity of a list entry. Entries with the same identity replace each other.
+/// Returns the key by which a list entry is merged: a later entry replaces one with the same key.
 fn identity(key: &str, node: &YamlNode) -> String {
     let member = |map: &BTreeMap<String, YamlNode>, key: &str| map.get(key).map(as_text).unwrap_or_default();
     match (key, &node.kind) {

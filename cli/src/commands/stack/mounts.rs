@@ -60,8 +60,8 @@ pub(super) fn read(
     Ok((files, mounts))
 }
 
-/// Makes the source of a bind mount absolute. Returns the mount if other nodes may not have the
-/// files.
+/// Makes the source of a bind mount absolute. Returns a `ProjectFile` if the source may be missing
+/// on other nodes.
 fn locate(scope: &ProjectScope<'_>, field: &Field<'_>, mount: &mut Mount) -> Option<ProjectFile> {
     let source = field.resolve(&mount.source);
     mount.source = source.display().to_string();
@@ -107,7 +107,7 @@ fn short_form(field: &Field<'_>) -> anyhow::Result<Mount> {
     for option in options.split(',').filter(|option| !option.is_empty()) {
         match option {
             "ro" => mount.read_only = true,
-            // Defaults, and SELinux labels, which services do not support.
+            // Ignore options without effect, and SELinux labels, which services do not support.
             "rw" | "z" | "Z" | "consistent" | "cached" | "delegated" => {}
             "nocopy" if !is_bind => {
                 mount.volume_options = Some(VolumeOptions { no_copy: true, ..VolumeOptions::default() });

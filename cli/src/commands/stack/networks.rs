@@ -7,7 +7,7 @@ use skep_api::task::{ADDRESS_OPTION, NetworkAttachmentConfig};
 use super::document::{Field, MapReader, YamlValue};
 use super::scope::{DEFAULT_NETWORK, PREDEFINED_NETWORKS, ProjectScope};
 
-/// A network stack that replaces the networks of the cluster.
+/// A `network_mode` that a service uses instead of overlay networks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum NetworkMode {
     /// The network stack of the node.
@@ -91,7 +91,8 @@ fn attachment(scope: &ProjectScope<'_>, key: &str, field: &Field<'_>) -> anyhow:
         let mut keys = field.keys()?;
         aliases = keys.texts("aliases")?;
         driver_opts = keys.labels("driver_opts")?;
-        // This is the virtual IP of the service. The cluster assigns the addresses of its tasks.
+        // `ipv4_address` sets the service's virtual IP. Task addresses are always allocated
+        // automatically.
         driver_opts.extend(keys.text("ipv4_address")?.map(|address| (ADDRESS_OPTION.to_owned(), address)));
         if let Some(fixed) = keys.take("ipv6_address") {
             return Err(fixed.error_here(

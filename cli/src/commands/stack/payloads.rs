@@ -1,7 +1,7 @@
 //! The secrets and configs of a stack.
 //!
-//! Their content cannot change. If it is different in a later deployment, the services get a new
-//! version: `shop_key.2` instead of `shop_key`.
+//! Secrets and configs are immutable. If a later deployment changes the content, the services get a
+//! new version: `shop_key.2` instead of `shop_key`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,44 +16,45 @@ use crate::output::print_line;
 
 /// A secret or config in the cluster.
 #[derive(Clone, Debug)]
-pub(super) struct StoredPayload {
+pub(super) struct StoredSecretOrConfig {
     pub(super) id: String,
     pub(super) name: String,
 }
 
-impl StoredPayload {
+impl StoredSecretOrConfig {
     fn new(payload: &Payload) -> Self {
         Self { id: payload.id.clone(), name: payload.spec.name.clone() }
     }
 
-    /// Returns the name in the project and the version, counted from 1.
+    /// Returns the base name and version: `shop_key.2` is version 2 of `shop_key`. Versions start
+    /// at 1.
     fn version(&self) -> (&str, u32) {
         let numbered = self.name.rsplit_once('.').and_then(|(name, number)| Some((name, number.parse().ok()?)));
         numbered.unwrap_or((&self.name, 1))
     }
 }
 
-/// Creates the objects that do not exist with this content. Returns all of them by their names in
-/// the project. `kind` is `secret` or `config`.
+/// Creates the secrets or configs that are missing or have new content. Returns both new and
+/// existing objects by name in the project. `kind` is `secret` or `config`.
 pub(super) async fn ensure(
     client: &Client,
     stack: &str,
     kind: &str,
     objects: &[StackObject<PayloadSpec>],
-) -> anyhow::Result<BTreeMap<String, StoredPayload>> {
+) -> anyhow::Result<BTreeMap<String, StoredSecretOrConfig>> {
     let mut all = BTreeMap::new();
     if objects.is_empty() {
         return Ok(all);
     }
     let existing: Vec<Payload> = list_stack_objects(client, &format!("{kind}s"), stack).await?;
-    let existing: Vec<StoredPayload> = existing.iter().map(StoredPayload::new).collect();
+    let existing: Vec<StoredSecretOrConfig> = existing.iter().map(StoredSecretOrConfig::new).collect();
     for StackObject { name, request } in objects {
         let versions = existing.iter().map(|stored| (stored.version(), &stored.name));
         let newest = versions.filter(|((known, _), _)| known == name).max();
         let ((_, version), newest) = newest.unwrap_or(((name, 1), name));
         let found: Option<Payload> = client.find(&format!("/{kind}s/{}", escape(newest))).await?;
         let stored = match (found, request) {
-            (Some(found), None) => StoredPayload::new(&found),
+            (Some(found), None) => StoredSecretOrConfig::new(&found),
             (None, None) => anyhow::bail!(
                 "{kind} {name} is declared as external, but could not be found: create it with 'skep {kind} create'"
             ),
@@ -71,17 +72,22 @@ pub(super) async fn ensure(
     Ok(all)
 }
 
-async fn create(client: &Client, kind: &str, name: &str, spec: &PayloadSpec) -> anyhow::Result<StoredPayload> {
+async fn create(client: &Client, kind: &str, name: &str, spec: &PayloadSpec) -> anyhow::Result<StoredSecretOrConfig> {
     let file = spec.labels.get(FILE_LABEL).map(|file| format!(" from {file}, read-only for services"));
     print_line(&format!("Creating {kind} {name}{}", file.unwrap_or_default()))?;
     let created: CreatedObject = client.post_json(&format!("/{kind}s/create"), &named(spec, name)).await?;
-    Ok(StoredPayload { id: created.id, name: name.to_owned() })
+    Ok(StoredSecretOrConfig { id: created.id, name: name.to_owned() })
 }
 
 /// Updates the labels of a secret or config. The daemon responds with 400 Bad Request if the
 /// content differs.
-async fn update(client: &Client, kind: &str, found: &Payload, spec: &PayloadSpec) -> anyhow::Result<StoredPayload> {
-    let stored = StoredPayload::new(found);
+async fn update(
+    client: &Client,
+    kind: &str,
+    found: &Payload,
+    spec: &PayloadSpec,
+) -> anyhow::Result<StoredSecretOrConfig> {
+    let stored = StoredSecretOrConfig::new(found);
     let path = format!("/{kind}s/{}/update?version={}", stored.id, found.version.index);
     client.update(&path, &named(spec, &stored.name)).await?;
     Ok(stored)
@@ -103,11 +109,11 @@ pub(in crate::commands) async fn remove_unused(client: &Client, stack: &str) -> 
     }
     for kind in ["secrets", "configs"] {
         let found: Vec<Payload> = list_stack_objects(client, kind, stack).await?;
-        let all: Vec<StoredPayload> = found.iter().map(StoredPayload::new).collect();
+        let all: Vec<StoredSecretOrConfig> = found.iter().map(StoredSecretOrConfig::new).collect();
         for (payload, stored) in found.iter().zip(&all).filter(|(_, stored)| !used.contains(&stored.id)) {
             let (name, version) = stored.version();
             let is_replaced =
-                all.iter().map(StoredPayload::version).any(|(other, later)| other == name && later > version);
+                all.iter().map(StoredSecretOrConfig::version).any(|(other, later)| other == name && later > version);
             if is_replaced || payload.spec.labels.contains_key(FILE_LABEL) {
                 match client.delete(&format!("/{kind}/{}", stored.id)).await {
                     // The secret or config is in use by a volume, or by a service of another stack.
@@ -127,7 +133,7 @@ mod tests {
     #[test]
     fn versions_are_numbered_after_the_name() {
         for (name, want) in [("shop_key", ("shop_key", 1)), ("a.12", ("a", 12)), ("key.pem", ("key.pem", 1))] {
-            assert_eq!(StoredPayload { id: String::new(), name: name.to_owned() }.version(), want);
+            assert_eq!(StoredSecretOrConfig { id: String::new(), name: name.to_owned() }.version(), want);
         }
     }
 }

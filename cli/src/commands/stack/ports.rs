@@ -49,7 +49,7 @@ fn long_form(field: &Field<'_>) -> anyhow::Result<PortConfig> {
         host_ip: keys.take("host_ip").map(|field| host_ip(&field, &field.text()?)).transpose()?,
         ..PortConfig::default()
     };
-    // These keys are only informational.
+    // Ignore keys that only document the port.
     keys.ignore("name");
     keys.ignore("app_protocol");
     keys.finish()?;

@@ -34,7 +34,7 @@ pub(in crate::commands) struct Project {
     pub(in crate::commands) external_volumes: BTreeSet<String>,
     /// The services to deploy. Each comes after its dependencies.
     pub(in crate::commands) services: Vec<Service>,
-    /// The keys of services whose profiles are not enabled, with these profiles.
+    /// The profiles of each service that is skipped because none of its profiles is enabled.
     pub(super) disabled: BTreeMap<String, Vec<String>>,
     /// Messages about settings that do not work in a cluster.
     pub(in crate::commands) warnings: Vec<String>,
@@ -51,11 +51,11 @@ pub(super) struct StackObject<T> {
     pub(super) request: Option<T>,
 }
 
-/// The names of secrets or configs, by their keys in the file, and the objects.
-type Payloads = (BTreeMap<String, String>, Vec<StackObject<PayloadSpec>>);
+/// A map from Compose keys to swarm names, and the secrets or configs with these names.
+type SecretsOrConfigs = (BTreeMap<String, String>, Vec<StackObject<PayloadSpec>>);
 
 impl Project {
-    /// Converts the content of the files after interpolation.
+    /// Converts the merged and interpolated Compose files to a project.
     pub(in crate::commands) fn read(
         stack: &str,
         ProjectSources { dir, environment, .. }: &ProjectSources,
@@ -151,7 +151,8 @@ impl Project {
         self.services.iter().map(|service| service.name().to_owned()).collect()
     }
 
-    /// Keeps only the named services and those that they depend on. Without names, keeps all.
+    /// Keeps only the named services and their dependencies. Keeps all services if `names` is
+    /// empty.
     pub(in crate::commands) fn select(&mut self, names: &[String]) -> anyhow::Result<()> {
         if names.is_empty() {
             return Ok(());
@@ -334,8 +335,8 @@ impl ProjectScope<'_> {
         used.map(|volume| StackObject { name: volume.name.clone(), request: volume.cluster.clone() }).collect()
     }
 
-    /// Converts secrets or configs.
-    fn payloads(&self, entries: &[(&str, Field<'_>)]) -> anyhow::Result<Payloads> {
+    /// Converts the entries of the top-level `secrets` or `configs` section to stack objects.
+    fn payloads(&self, entries: &[(&str, Field<'_>)]) -> anyhow::Result<SecretsOrConfigs> {
         let (mut names, mut objects) = (BTreeMap::new(), Vec::new());
         for (key, field) in entries {
             let object = self.payload(key, field)?;
@@ -345,7 +346,7 @@ impl ProjectScope<'_> {
         Ok((names, objects))
     }
 
-    /// Converts a secret or config.
+    /// Converts one top-level secret or config definition to a stack object.
     fn payload(&self, key: &str, field: &Field<'_>) -> anyhow::Result<StackObject<PayloadSpec>> {
         let mut keys = field.keys()?;
         let (name, is_external) = self.name_of(key, &mut keys)?;

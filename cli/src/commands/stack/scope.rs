@@ -18,7 +18,7 @@ pub(super) const DEFAULT_NETWORK: &str = "default";
 /// Networks that exist on every node and are not created.
 pub(super) const PREDEFINED_NETWORKS: [&str; 3] = ["host", "bridge", "none"];
 
-/// The settings for converting Compose files that depend on the command.
+/// The Compose conversion settings that differ between `skep up` and `skep stack deploy`.
 #[derive(Clone, Debug)]
 pub(in crate::commands) struct ConversionSettings {
     pub(in crate::commands) default_restart: DefaultRestart,
@@ -29,14 +29,15 @@ pub(in crate::commands) struct ConversionSettings {
 /// The restart condition for services without a restart policy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::commands) enum DefaultRestart {
-    /// After every exit, as in `docker stack deploy`.
+    /// Restart after every exit, as in `docker stack deploy`.
     Always,
-    /// Only after failures. Containers that exit with code 0 stay stopped, as in `docker compose`.
+    /// Restart only after failures. As in `docker compose`, containers that exit with 0 stay
+    /// stopped.
     OnFailure,
 }
 
-/// The objects that services can refer to. The maps are indexed by the keys in the file, and
-/// contain the names in the cluster.
+/// The top-level Compose objects that services can refer to. The maps translate Compose keys to
+/// swarm object names.
 pub(super) struct ProjectScope<'a> {
     pub(super) stack: &'a str,
     /// The directory of the project.
@@ -73,7 +74,7 @@ impl ProjectScope<'_> {
         labels
     }
 
-    /// Returns the name in the cluster of an object of this stack.
+    /// Prefixes an object's name with the name of the stack.
     pub(super) fn scoped_name(&self, name: &str) -> String {
         format!("{}_{name}", self.stack)
     }

@@ -48,8 +48,8 @@ const UNSUPPORTED_KEYS: [(&str, &str); 29] = [
     ("uts", "each task has its own host name"),
     ("credential_spec", "credential specs only exist on Windows"),
 ];
-/// Keys that are ignored without a warning: a cluster does not need them, or they are processed
-/// elsewhere.
+/// Compose service keys that are skipped without a warning, because they are irrelevant in a swarm
+/// or are read elsewhere.
 const IGNORED_KEYS: [&str; 4] = ["attach", "develop", "expose", "profiles"];
 /// Label with the image name as written in the file. The image in the service spec can also contain
 /// a digest.
@@ -74,7 +74,7 @@ pub(in crate::commands) struct Service {
     pub(super) project_files: Vec<ProjectFile>,
 }
 
-/// When an image is pulled or built.
+/// The Compose `pull_policy`, which decides when an image is pulled or built.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(in crate::commands) enum PullPolicy {
     /// The service has no `pull_policy`, so the command's default applies.
@@ -95,7 +95,7 @@ pub(super) struct FileReference {
 }
 
 impl Service {
-    /// Returns the name in the cluster.
+    /// Returns the name of the swarm service, including the stack prefix.
     pub(in crate::commands) fn name(&self) -> &str {
         &self.spec.name
     }

@@ -1,4 +1,4 @@
-//! Brings the files of a project to the nodes.
+//! Distributes the bind-mounted files of a Compose project to other nodes.
 //!
 //! A bind mount such as `./nginx.conf:/etc/nginx/nginx.conf` refers to a file of this host. If the
 //! cluster has other nodes, small files become configs, which the managers send to every node that
@@ -23,12 +23,12 @@ use super::service::{FileReference, Service};
 
 /// The maximum number of files of one mount that become configs.
 const FILES_PER_MOUNT_MAX: usize = 100;
-/// Label of configs that were created for a file, with its path.
+/// The label that marks a config created from a bind-mounted file. Its value is the file's path.
 pub(super) const FILE_LABEL: &str = "skep.file";
 /// The number of characters of the content's hash in the name of a config.
 const HASH_LEN: usize = 16;
 
-/// The nodes that may need the files of a project.
+/// The cluster state that decides whether bind-mounted files become configs or stay on this host.
 #[derive(Clone, Debug, Default)]
 pub(in crate::commands) struct FileDistribution {
     /// Whether this host is the only node.
@@ -41,14 +41,14 @@ pub(in crate::commands) struct FileDistribution {
     pub(in crate::commands) previous_writable_binds: BTreeSet<(String, String)>,
 }
 
-/// A file that becomes a config.
+/// A bind-mounted file that is small enough to be distributed as a swarm config.
 struct SmallFile {
     content: Vec<u8>,
     target: FileTarget,
 }
 
 impl Project {
-    /// Replaces mounts of small files by configs, unless the only node has the files anyway.
+    /// Replaces bind mounts of small files with swarm configs, unless this host is the only node.
     pub(in crate::commands) fn distribute_files(&mut self, to: &FileDistribution) -> anyhow::Result<()> {
         let mut services = std::mem::take(&mut self.services);
         for service in &mut services {
@@ -70,7 +70,7 @@ impl Project {
         Ok(())
     }
 
-    /// Replaces a mount by configs.
+    /// Replaces a bind mount with swarm configs that contain the mounted files.
     fn replace_mount(
         &mut self,
         service: &mut Service,
@@ -80,7 +80,7 @@ impl Project {
         let mounts = &mut service.task_mut().container.mounts;
         mounts.retain(|mount| mount.target != file.target);
         if file.source.is_dir() {
-            // Hides the files that the image has in this directory, as a bind mount would.
+            // Mount a tmpfs to hide the image's files in the directory, as a bind mount would.
             let mode = Some(fs::metadata(&file.source)?.mode() & 0o7777);
             let tmpfs_options = Some(TmpfsOptions { mode, ..TmpfsOptions::default() });
             let (kind, target) = (MountKind::Tmpfs, file.target.clone());
@@ -126,9 +126,9 @@ impl Project {
 }
 
 impl ProjectFile {
-    /// Returns an error if a file is missing. Missing directories are created, as in Docker.
+    /// Returns an error if a bind-mounted project file is missing. Missing directories are allowed.
     fn check(&self) -> anyhow::Result<()> {
-        // Directories such as `conf.d` also have an extension.
+        // Assume that a name with an extension is a file, except for names such as `conf.d`.
         let is_file_name = |path: &Path| path.extension().is_some_and(|extension| extension != "d");
         let is_file = is_file_name(&self.source) && is_file_name(Path::new(&self.target));
         ensure!(
@@ -142,7 +142,7 @@ impl ProjectFile {
 }
 
 impl SmallFile {
-    /// Returns the start of the content's hash.
+    /// Returns the first [`HASH_LEN`] characters of the hash of the file's content.
     fn hash(&self) -> String {
         let hash: String = Sha256::digest(&self.content).iter().map(|byte| format!("{byte:02x}")).collect();
         hash[..HASH_LEN].to_owned()
@@ -159,7 +159,7 @@ fn pin_to_local_node(service: &mut Service, file: &ProjectFile, has_placement: b
         constraints.push(constraint);
     }
     if !file.source.exists() {
-        // If this is not permitted, the task reports that the directory is missing.
+        // Ignore errors: the task will report the missing directory.
         drop(fs::create_dir_all(&file.source));
     }
 }
@@ -173,7 +173,7 @@ fn add_hash_label(service: &mut Service, file: &ProjectFile, small: &SmallFile) 
     }
 }
 
-/// Reads the files of a mount. The error says why they cannot become configs.
+/// Reads the files of a bind mount. Fails with the reason if the files cannot become configs.
 fn read(
     service: &Service,
     file: &ProjectFile,
@@ -205,7 +205,8 @@ fn read(
     Ok(found)
 }
 
-/// Adds a file, or all files of a directory, to `found`. Reduces `remaining_bytes` by their size in bytes.
+/// Adds a file, or all files of a directory, to `found`, and subtracts their sizes from
+/// `remaining_bytes`.
 fn collect(
     path: &Path,
     metadata: &Metadata,
@@ -227,10 +228,10 @@ fn collect(
     ensure!(found.len() < FILES_PER_MOUNT_MAX, "contains more than {FILES_PER_MOUNT_MAX} files");
     let mut content = fs::read(path).context("cannot be read")?;
     if content.is_empty() {
-        // A config cannot be empty.
+        // A config cannot be empty, so an empty file becomes a single newline.
         content.push(b'\n');
     }
-    // The same owner and permissions as with a bind mount.
+    // Give the config the file's owner and permissions, as a bind mount would.
     let (uid, gid) = (metadata.uid().to_string(), metadata.gid().to_string());
     let target = FileTarget { name: target.to_owned(), uid, gid, mode: metadata.mode() & 0o7777 };
     found.push(SmallFile { content, target });

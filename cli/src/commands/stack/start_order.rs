@@ -54,8 +54,8 @@ pub(super) fn resolve(
     Ok(())
 }
 
-/// Returns the error message for a dependency cycle. Each of `services` must depend on one of
-/// `services`.
+/// Returns the error message for a dependency cycle. Every service in `services` must have a
+/// dependency within that list.
 fn describe_cycle(services: &[Service]) -> String {
     let next = |key: &str| {
         let service = services.iter().find(|service| service.key == key)?;

@@ -34,7 +34,7 @@ fn spec(project: &Project, key: &str) -> Value {
     serde_json::to_value(&service.spec).unwrap()
 }
 
-/// Checks a part of the task template for a service with one more key.
+/// Adds a Compose key to a minimal service, and checks a part of the resulting task template.
 #[track_caller]
 fn check(key: &str, pointer: &str, want: &Value) {
     let project = read(&format!("services: {{web: {{image: a, {key}}}}}"), &[]).unwrap();

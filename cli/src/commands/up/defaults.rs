@@ -44,7 +44,7 @@ pub(super) async fn prepare_images(client: &Client, project: &mut Project) -> an
             );
         }
         if let Some(image) = found.filter(|_| service.has_single_replica()) {
-            // The `VOLUME` instructions of the Dockerfile.
+            // Add a named volume for each `VOLUME` instruction of the image.
             add_volumes(&stack, service, image.config.volumes.into_keys());
         }
     }

@@ -19,8 +19,7 @@ use crate::output::print_line;
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// Returns the names of the volumes that belong to a stack: those of its services in the cluster,
-/// and those in its files.
+/// Returns the names of a stack's volumes, from both its deployed services and its Compose files.
 pub(super) async fn stack_volume_names(
     client: &Client,
     stack: &str,
@@ -37,8 +36,8 @@ pub(super) async fn stack_volume_names(
     Ok(deployed.chain(declared).filter(is_candidate).map(|mount| mount.source.clone()).collect())
 }
 
-/// Removes volumes from this node. Returns whether there were any, or an error if some remain on
-/// other nodes.
+/// Removes a stack's volumes from this node, and returns whether any existed. Fails if volumes
+/// remain on other nodes.
 pub(super) async fn remove(client: &Client, stack: &str, names: &BTreeSet<String>) -> anyhow::Result<bool> {
     let (info, nodes): (Info, Vec<Node>) = (client.get("/info").await?, client.get("/nodes").await?);
     let local_hostname = nodes.iter().find(|node| node.id == info.swarm.node_id).map(|node| &node.description.hostname);

@@ -18,9 +18,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The files that an application is built from.
 #[derive(Debug)]
 pub(super) struct WatchedFiles {
-    /// Files, and directories with all files in them.
+    /// The files and directories to watch. Directories are watched recursively.
     paths: BTreeSet<PathBuf>,
-    /// Paths that are left out, such as the data of services.
+    /// Paths that are not watched, such as directories in which services store data.
     excluded: BTreeSet<PathBuf>,
     /// The fingerprint of the files at the last deployment.
     last_fingerprint: u64,

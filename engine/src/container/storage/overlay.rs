@@ -78,8 +78,8 @@ pub(super) fn check_support(dir: &Path) -> io::Result<()> {
         let [lower, upper, work] = ["lower", "upper", "work"].map(|name| path(name).display().to_string());
         let options = format!("lowerdir={lower},upperdir={upper},workdir={work}");
         mount(Some("overlay"), &path("root"), Some("overlay"), MsFlags::empty(), Some(options.as_str()))?;
-        // The mount above also succeeds on file systems without the necessary extended attributes,
-        // so set one.
+        // Test setting an extended attribute: mounting overlayfs also succeeds on file systems that
+        // lack the attributes it needs.
         let written = fs::write(path("root").join("file"), "").and_then(|()| {
             xattr::set(path("upper"), "trusted.overlay.trial", b"y")?;
             unmount(&path("root"))
@@ -87,7 +87,7 @@ pub(super) fn check_support(dir: &Path) -> io::Result<()> {
         written.or_else(|error| unmount(&path("root")).and(Err(error)))
     };
     let result = trial();
-    // The directory may not exist.
+    // Ignore errors: the test directory may not exist.
     let _ = skep_host_files::removal::remove_tree(&test_dir);
     result
 }
@@ -107,8 +107,8 @@ fn join(layers: &[PathBuf]) -> String {
     layers.iter().map(|dir| dir.display().to_string()).collect::<Vec<_>>().join(":")
 }
 
-/// Creates a symlink to each layer in a new directory `links`, and returns their names. These are
-/// shorter than the layers' names, but start in the same way, so that mounted layers can be
+/// Creates a symlink to each layer in a new directory `links`, and returns their names. Each link
+/// name is shorter than its layer's name, but has the same prefix, so that mounted layers can be
 /// identified.
 fn link_all(links: &Path, layers: &[PathBuf]) -> io::Result<Vec<PathBuf>> {
     disk::remove_any(links);
@@ -122,7 +122,7 @@ fn link_all(links: &Path, layers: &[PathBuf]) -> io::Result<Vec<PathBuf>> {
     layers.iter().map(link).collect()
 }
 
-/// Runs `work` in a thread with its own working directory `dir`. Usually, all threads share one.
+/// Runs `work` in a thread with the working directory `dir`, without affecting other threads.
 fn in_directory<T: Send>(dir: &Path, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
     let run = || {
         unshare(CloneFlags::CLONE_FS)?;

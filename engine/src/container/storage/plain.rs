@@ -57,7 +57,7 @@ impl Btrfs {
         Self { trees: data_dir.join("image/trees") }
     }
 
-    /// Returns the copy of these layers. Creates it if it does not exist.
+    /// Returns the subvolume with the merged content of `layers`, creating it if necessary.
     fn tree(&self, layers: &[PathBuf]) -> io::Result<PathBuf> {
         let names: Vec<String> = layers.iter().map(|layer| name_of(layer)).collect();
         let tree = self.trees.join(hex::encode(&Sha256::digest(names.join(":"))[..16]));
@@ -65,7 +65,7 @@ impl Btrfs {
             return Ok(tree);
         }
         fs::create_dir_all(&self.trees)?;
-        // Use a unique name, because another thread may create the same copy.
+        // Use a unique name, because another thread may be copying the same layers.
         let new = self.trees.join(format!("new-{:016x}", rand::random::<u64>()));
         btrfs::create_subvolume(&new)?;
         let result = apply_all(layers, &new).and_then(|()| {
@@ -74,7 +74,7 @@ impl Btrfs {
             disk::write_unsynced(&tree.with_extension("layers"), names.join("\n").as_bytes())
         });
         match result {
-            // Another thread was faster. Use its copy.
+            // Another thread has copied the same layers first. Use that copy and discard ours.
             Err(_) if tree.with_extension("layers").exists() => remove(&new).map(|()| tree),
             Err(error) => remove(&new).and(Err(error)),
             Ok(()) => Ok(tree),
@@ -107,7 +107,8 @@ impl Storage for Btrfs {
                 continue;
             }
             if !fs::read_to_string(&path)?.lines().all(layer_exists) {
-                // Remove this file first: without it, the copy counts as incomplete.
+                // Remove the `.layers` file first: it marks the subvolume as complete, and a
+                // partly deleted subvolume must not be reused.
                 fs::remove_file(&path)?;
                 remove(&path.with_extension(""))?;
                 fs::remove_file(path.with_extension("made"))?;
@@ -254,7 +255,7 @@ struct ChangeCollector<'a> {
 }
 
 impl ChangeCollector<'_> {
-    /// Collects the changes in a directory that existed originally.
+    /// Collects the changes in a directory that already existed in the image.
     fn directory(&mut self, dir: &Path) -> io::Result<()> {
         let mut present = BTreeSet::new();
         for entry in fs::read_dir(self.root.join(dir))? {
@@ -282,7 +283,7 @@ impl ChangeCollector<'_> {
         Ok(())
     }
 
-    /// Returns the original entries of a directory.
+    /// Returns the entries that `dir` had when the root file system was created.
     fn children_before(&self, dir: &Path) -> Vec<PathBuf> {
         let mut prefix = dir.as_os_str().as_bytes().to_vec();
         if !prefix.is_empty() {
@@ -311,7 +312,7 @@ impl ChangeCollector<'_> {
         copy_attributes(&from, &to, meta)
     }
 
-    /// Creates a directory that existed originally, and its parents, in the `upper` directory.
+    /// Creates a directory of the image, and its parents, in the `upper` directory.
     fn ensure_upper_dir(&self, dir: &Path) -> io::Result<()> {
         let mut ancestor = PathBuf::new();
         for part in dir.components() {
@@ -324,8 +325,8 @@ impl ChangeCollector<'_> {
         Ok(())
     }
 
-    /// Copies the attributes of directories that existed originally. Starts with the innermost
-    /// ones, because creating files changes the times of a directory.
+    /// Copies the attributes of directories that already existed in the image. Starts with the
+    /// innermost ones, because creating files changes the times of a directory.
     fn finish(&self, dir: &Path) -> io::Result<()> {
         for entry in fs::read_dir(self.upper.join(dir))? {
             let entry = entry?;

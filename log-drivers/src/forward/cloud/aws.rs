@@ -17,10 +17,10 @@ use crate::options::{DriverOptions, LogConfigError};
 
 /// The configuration of the `awslogs` log driver.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CloudWatch {
-    /// The region. If empty, the region of the host.
+pub struct CloudWatchConfig {
+    /// The AWS region. If empty, the host's region is used.
     pub region: String,
-    /// The URL of the service. If empty, that of the region.
+    /// The URL of the `CloudWatch` Logs API. If empty, the region's default endpoint is used.
     endpoint: String,
     group: String,
     /// The log stream. If empty, it is named after the container's tag or id.
@@ -98,7 +98,7 @@ fn time_expression(format: &str) -> Option<String> {
     Some(expression)
 }
 
-impl CloudWatch {
+impl CloudWatchConfig {
     pub(crate) fn parse(options: &BTreeMap<String, String>) -> Result<Self, LogConfigError> {
         let options = DriverOptions(options);
         let text = |key: &str| options.get(key).to_owned();
@@ -182,7 +182,7 @@ impl CloudWatch {
 
 /// A client of the `CloudWatch` Logs API.
 pub(super) struct CloudWatchClient {
-    config: CloudWatch,
+    config: CloudWatchConfig,
     stream: String,
     http: reqwest::Client,
     signer: DefaultSigner,
@@ -190,7 +190,7 @@ pub(super) struct CloudWatchClient {
 
 impl CloudWatchClient {
     /// Creates a client. `tag` is the name of the log stream unless one is configured.
-    pub(super) fn new(config: CloudWatch, tag: &str) -> reqwest::Result<Self> {
+    pub(super) fn new(config: CloudWatchConfig, tag: &str) -> reqwest::Result<Self> {
         let credentials = match config.credentials_path.as_str() {
             "" => DefaultCredentialProvider::new(),
             path => DefaultCredentialProvider::builder()
@@ -207,7 +207,7 @@ impl CloudWatchClient {
         let signer =
             DefaultSigner::new(reqsign::default_context(), credentials, RequestSigner::new("logs", &config.region));
         let stream = if config.stream.is_empty() { tag } else { &config.stream };
-        // Names of log streams must not contain these characters.
+        // AWS does not allow `:` or `*` in the names of log streams.
         let stream = stream.replace([':', '*'], "_");
         Ok(Self { config, stream, http, signer })
     }
@@ -299,7 +299,7 @@ impl CloudLog for CloudWatchClient {
             .collect();
         let request = json!({"logGroupName": self.config.group, "logStreamName": self.stream, "logEvents": events});
         match self.call("PutLogEvents", &request).await {
-            // The stream was deleted. Create it again.
+            // The CloudWatch log stream was deleted. Recreate it and resend the events.
             Err(failure) if failure.is_missing() => {
                 self.open().await?;
                 Ok(self.call("PutLogEvents", &request).await?)
@@ -313,10 +313,10 @@ impl CloudLog for CloudWatchClient {
 mod tests {
     use super::*;
 
-    fn parse(options: &[(&str, &str)]) -> Result<CloudWatch, LogConfigError> {
+    fn parse(options: &[(&str, &str)]) -> Result<CloudWatchConfig, LogConfigError> {
         let group = [("awslogs-group", "bees")];
         let options = group.iter().chain(options).map(|&(key, value)| (key.to_owned(), value.to_owned()));
-        CloudWatch::parse(&options.collect())
+        CloudWatchConfig::parse(&options.collect())
     }
 
     #[test]

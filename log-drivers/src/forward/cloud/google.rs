@@ -15,8 +15,8 @@ use crate::options::{DriverOptions, LogConfigError};
 
 /// The configuration of the `gcplogs` log driver.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CloudLogging {
-    /// The project. If empty, the project of the credentials.
+pub struct CloudLoggingConfig {
+    /// The Google Cloud project. If empty, the project of the credentials is used.
     project: String,
     endpoint: String,
     /// Whether entries contain the container's command.
@@ -37,7 +37,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const WAITING_MAX: usize = 4096;
 const METADATA_TIMEOUT: Duration = Duration::from_secs(2);
 
-impl CloudLogging {
+impl CloudLoggingConfig {
     pub(crate) fn parse(options: &BTreeMap<String, String>) -> Result<Self, LogConfigError> {
         let options = DriverOptions(options);
         let endpoint = match options.get("gcp-endpoint").trim_end_matches('/') {
@@ -56,7 +56,7 @@ impl CloudLogging {
     }
 }
 
-impl CloudLogging {
+impl CloudLoggingConfig {
     /// Returns the configuration completed with the zone, name and id of the host's VM instance, if
     /// it runs on Google Cloud.
     pub(super) fn with_host_metadata(mut self) -> io::Result<Self> {
@@ -71,7 +71,8 @@ impl CloudLogging {
                 let result = http.get(url).header("metadata-flavor", "Google").timeout(METADATA_TIMEOUT).send().await;
                 if let Ok(body) = result.and_then(reqwest::Response::error_for_status) {
                     let body = body.text().await.unwrap_or_default();
-                    // The zone has the form `projects/PROJECT/zones/ZONE`.
+                    // Keep only the last path segment, because the metadata server returns the zone
+                    // as `projects/PROJECT/zones/ZONE`.
                     let body = body.rsplit('/').next().unwrap_or_default().to_owned();
                     self.instance.insert(name.to_owned(), body);
                 }
@@ -93,7 +94,7 @@ fn metadata_host() -> Option<String> {
 
 /// A client of the Cloud Logging API.
 pub(super) struct CloudLoggingClient {
-    config: CloudLogging,
+    config: CloudLoggingConfig,
     /// The fields that are the same in all entries.
     common: Value,
     http: reqwest::Client,
@@ -102,7 +103,7 @@ pub(super) struct CloudLoggingClient {
 }
 
 impl CloudLoggingClient {
-    pub(super) fn new(config: CloudLogging, container: &ContainerMetadata) -> reqwest::Result<Self> {
+    pub(super) fn new(config: CloudLoggingConfig, container: &ContainerMetadata) -> reqwest::Result<Self> {
         let mut fields = json!({
             "name": container.name, "id": container.id, "imageName": container.image, "imageId": container.image_id,
             "created": container.created,

@@ -22,8 +22,8 @@ pub(crate) fn sender(config: &LogConfig, container: &ContainerMetadata) -> Optio
     }
 }
 
-/// Checks that a cloud service accepts log lines, and returns its driver's configuration completed
-/// with information about the host, such as the region. Returns `None` for other drivers.
+/// Returns a cloud driver's configuration with host details, such as the region, filled in. Also
+/// checks that the service accepts log lines. Returns `None` for non-cloud drivers.
 pub(crate) fn check_reachable(config: &LogConfig, container: &ContainerMetadata) -> io::Result<Option<LogDriver>> {
     let is_checked = config.options.get("mode").is_none_or(|mode| mode != "non-blocking");
     Ok(Some(match &config.driver {

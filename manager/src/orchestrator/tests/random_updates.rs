@@ -236,7 +236,7 @@ fn updates_respect_their_limits_and_always_end() {
             run.step();
         }
         run.heal();
-        // Nodes where tasks failed lately are avoided.
+        // Skip ten minutes, so that the scheduler stops avoiding nodes where tasks have failed.
         run.world.now = run.world.now.plus(Duration::from_secs(600));
         // With a good version, the service recovers from everything.
         let good = run.next_version + 4;

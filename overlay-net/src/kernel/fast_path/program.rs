@@ -35,7 +35,7 @@ mod packet {
     pub(super) const GSO_SIZE: i16 = 176;
 }
 
-/// Lengths of headers.
+/// Length of the Ethernet header, in bytes.
 const ETHER_LEN: i16 = 14;
 const IPV4_LEN: i16 = 20;
 const IPV6_LEN: i16 = 40;
@@ -59,7 +59,7 @@ pub(super) const REMOTE_LEN: usize = 48;
 pub(super) const FLOW_KEY_LEN: usize = 40;
 pub(super) const FLOW_LEN: usize = 56;
 
-/// Returns the key of a local container: the index of its interface, and its address.
+/// Returns the eBPF map key of a local container: its interface index and its address.
 pub(super) fn local_key(link: u32, address: IpAddr) -> [u8; LOCAL_KEY_LEN] {
     let mut key = [0; LOCAL_KEY_LEN];
     key[..4].copy_from_slice(&link.to_ne_bytes());
@@ -73,7 +73,7 @@ pub(super) fn local_value(network: NetworkId) -> [u8; LOCAL_LEN] {
     std::array::from_fn(|at| bytes[at + LOCAL_LEN])
 }
 
-/// Returns the key of an address on another node. IPv4 addresses are mapped to IPv6.
+/// Returns the eBPF map key of an address on another node. IPv4 addresses are mapped to IPv6.
 pub(super) fn remote_key(address: IpAddr) -> [u8; REMOTE_KEY_LEN] {
     match address {
         IpAddr::V4(address) => address.to_ipv6_mapped().octets(),
@@ -89,8 +89,8 @@ pub(super) struct RemoteRoute {
     pub(super) link: u32,
     pub(super) next_hop: IpAddr,
     pub(super) mtu_bytes: u32,
-    /// Whether only TCP uses the fast path. UDP senders do not slow down when the data path is
-    /// overloaded, and the fast path would leave it even less processor time.
+    /// Whether only TCP may use the eBPF fast path. UDP has no congestion control, so faster UDP
+    /// senders would take CPU time from an already overloaded data path process.
     pub(super) tcp_only: bool,
 }
 
@@ -126,7 +126,8 @@ const EPOCH: i16 = 0;
 const OUT: i16 = 8;
 const FRAME_LEN: i16 = 12;
 const SEGMENT_LEN: i16 = 16;
-/// In a flow: whether its outgoing packets have to pass through the rules.
+/// Offset of the `tcp_only` flag. In a flow entry, the flag is only set for UDP, and makes outgoing
+/// packets pass through the nftables rules.
 const TCP_ONLY: i16 = 20;
 const NEXT_HOP: i16 = 24;
 const LINK: i16 = 44;
@@ -142,9 +143,9 @@ const KEY_PROTOCOL: i16 = KEY + 36;
 const LOCAL_KEY: i16 = KEY - LOCAL_KEY_LEN as i16;
 const FLOW: i16 = LOCAL_KEY - FLOW_LEN as i16;
 
-/// File descriptors of the maps, by which programs refer to them.
+/// File descriptors of the eBPF maps that the fast path programs use.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Maps {
+pub(super) struct MapFds {
     pub(super) locals: i32,
     pub(super) remotes: i32,
     pub(super) flows: i32,
@@ -162,12 +163,12 @@ enum Direction {
 
 /// Returns the program for packets that leave a container. It passes packets of known flows to the
 /// interface that connects to the other node, and marks packets whose flow may be learned.
-pub(super) fn from_container(maps: Maps) -> Vec<u64> {
+pub(super) fn from_container(maps: MapFds) -> Vec<u64> {
     let mut code = Assembler::default();
     read_key(&mut code, Direction::Out);
     find_flow(&mut code, maps, "unknown");
-    // The packet must come from the container to which the flow belongs. Otherwise, a container
-    // could use the flows of another one by sending from its address.
+    // The packet must come from the interface of the container that owns the flow. Otherwise, a
+    // container could use another container's flows by spoofing the source address.
     require_equal(&mut code, LINK, packet::IFINDEX, "unknown");
     code.load(Width::Word, R1, R7, TCP_ONLY);
     code.jump_if(R1, JumpCondition::NotEqual, 0, "pass");
@@ -198,9 +199,9 @@ pub(super) fn from_container(maps: Maps) -> Vec<u64> {
     code.finish()
 }
 
-/// Returns the program that learns flows. It sees packets to other nodes after they have passed the
-/// rules.
-pub(super) fn flow_learner(maps: Maps) -> Vec<u64> {
+/// Returns the eBPF program that records connections in the flow map. It runs on packets to other
+/// nodes that the nftables rules have accepted.
+pub(super) fn flow_learner(maps: MapFds) -> Vec<u64> {
     let mut code = Assembler::default();
     read_key(&mut code, Direction::Out);
     code.load(Width::Word, R1, R6, packet::MARK);
@@ -216,11 +217,12 @@ pub(super) fn flow_learner(maps: Maps) -> Vec<u64> {
 
 /// Returns the program for packets from other nodes. It passes packets of known flows to their
 /// containers.
-pub(super) fn from_peer(maps: Maps) -> Vec<u64> {
+pub(super) fn from_peer(maps: MapFds) -> Vec<u64> {
     let mut code = Assembler::default();
     read_key(&mut code, Direction::In);
     find_flow(&mut code, maps, "pass");
-    // Packets of flows through a tunnel are only accepted from the tunnel.
+    // Only forward a packet that arrived on the flow's outgoing interface, so that unencrypted
+    // packets cannot enter an encrypted flow.
     require_equal(&mut code, OUT, packet::IFINDEX, "pass");
     code.load(Width::Word, R1, R7, LINK);
     code.set(R2, 0);
@@ -230,16 +232,17 @@ pub(super) fn from_peer(maps: Maps) -> Vec<u64> {
     code.finish()
 }
 
-/// Copies the current epoch to the flow on the stack.
-fn load_epoch(code: &mut Assembler, maps: Maps) {
+/// Emits code that copies the current epoch to the flow entry on the stack. The epoch is a counter
+/// whose increment invalidates all flows.
+fn load_epoch(code: &mut Assembler, maps: MapFds) {
     code.map_value(R1, maps.epoch);
     code.load(Width::Double, R1, R1, 0);
     code.store(Width::Double, FRAME, FLOW + EPOCH, R1);
 }
 
-/// Looks up the packet's flow and stores its address in `R7`. Jumps to `otherwise` if there is
-/// none, or if it has expired.
-fn find_flow(code: &mut Assembler, maps: Maps, otherwise: &'static str) {
+/// Emits code that stores a pointer to the packet's flow entry in `R7`, or jumps to `otherwise` if
+/// the entry is missing or expired.
+fn find_flow(code: &mut Assembler, maps: MapFds, otherwise: &'static str) {
     load_epoch(code, maps);
     look_up(code, maps.flows, KEY);
     code.jump_if(R0, JumpCondition::Equal, 0, otherwise);
@@ -254,7 +257,7 @@ fn find_flow(code: &mut Assembler, maps: Maps, otherwise: &'static str) {
     code.jump_if(R0, JumpCondition::Greater, FLOW_LIFETIME, otherwise);
 }
 
-/// Stores the mark for the packet in `R2`.
+/// Emits code that computes the packet mark (`MARK` plus the source port) in `R2`.
 fn compute_mark(code: &mut Assembler) {
     code.load(Width::Half, R2, FRAME, KEY_PORTS);
     code.add(R2, MARK);
@@ -270,7 +273,7 @@ fn require_equal(code: &mut Assembler, at: i16, packet_offset: i16, otherwise: &
 
 /// Passes the packet on to the next program, or to the network stack.
 fn pass(code: &mut Assembler) {
-    /// `TCX_NEXT`
+    /// The kernel's `TCX_NEXT` return code: continue with the next program or the network stack.
     const NEXT: i32 = -1;
     code.label("pass");
     code.set(R0, NEXT);
@@ -296,7 +299,8 @@ fn read_key(code: &mut Assembler, direction: Direction) {
     code.label("ipv4");
     require_len(code, R7, ETHER_LEN + IPV4_LEN + 8);
     code.load(Width::Byte, R1, R7, ETHER_LEN);
-    // Options and fragments are not supported.
+    // IPv4 packets with options, and fragments, skip the fast path. 0x45 means version 4 with a
+    // 20-byte header.
     code.jump_if(R1, JumpCondition::NotEqual, 0x45, "pass");
     code.load(Width::Half, R1, R7, ETHER_LEN + 6);
     code.jump_if(R1, JumpCondition::AnyBitSet, i32::from(0x3fff_u16.to_be()), "pass");
@@ -313,7 +317,8 @@ fn read_key(code: &mut Assembler, direction: Direction) {
 
     code.label("ipv6");
     require_len(code, R7, ETHER_LEN + IPV6_LEN + 8);
-    // A packet with extension headers has another protocol number here, and skips the fast path.
+    // Load the IPv6 Next Header field. With extension headers, its value is neither TCP nor UDP, so
+    // the packet skips the fast path.
     code.load(Width::Byte, R9, R7, ETHER_LEN + 6);
     for (key, at) in [(from, 8), (to, 24)] {
         for word in [0, 4, 8, 12] {
@@ -354,8 +359,9 @@ fn look_up(code: &mut Assembler, map: i32, key: i16) {
     code.call(Helper::MapLookup);
 }
 
-/// Stores the flow if both of its addresses belong to the same network.
-fn learn_flow(code: &mut Assembler, maps: Maps) {
+/// Emits code that adds the packet's flow to the flow map if its source and destination are in the
+/// same network.
+fn learn_flow(code: &mut Assembler, maps: MapFds) {
     code.load(Width::Word, R1, R6, packet::INGRESS_IFINDEX);
     code.store(Width::Word, FRAME, LOCAL_KEY, R1);
     code.store(Width::Word, FRAME, FLOW + LINK, R1);

@@ -63,7 +63,7 @@ impl Node {
     /// Encrypts packets with `encrypt`, passes them to the data path, and returns the frames for the
     /// kernel.
     fn decrypt(&self, packets: &[Vec<u8>], encrypt: impl Fn(&mut SendingKeys, &[u8]) -> Vec<u8>) -> Vec<Vec<u8>> {
-        // After a failure, bolero runs shorter versions of the same input.
+        // Ignore poisoning: after a panic, the fuzzer reruns the test to shrink the input.
         let mut used = self.used.lock().unwrap_or_else(PoisonError::into_inner);
         let FuzzState { batch, peer } = &mut *used;
         for packet in packets {
@@ -135,7 +135,7 @@ fn normalized(packet: &[u8]) -> Vec<u8> {
     let mut packet = packet.to_vec();
     let Some(ip_len) = ip_header_len(&packet) else { return packet };
     if !is_ipv6(&packet) {
-        // Identification, flags and checksum.
+        // Clear the IPv4 identification, flags and header checksum.
         packet[4..8].fill(0);
         packet[10..12].fill(0);
     }
@@ -161,7 +161,7 @@ fn fuzz_datagrams() {
 fn fuzz_packets_of_peers() {
     static NODE: LazyLock<Node> = LazyLock::new(Node::new);
     bolero::check!().with_iterations(1_000).for_each(|bytes: &[u8]| {
-        // Control messages would change the keys.
+        // Skip control messages, because they could replace the traffic keys that the test uses.
         let packets: Vec<_> = packets(bytes).into_iter().filter(|packet| !ControlMessage::matches(packet)).collect();
         let frames = NODE.decrypt(&packets, |peer, packet| {
             let mut encrypted = vec![0; packet.len() + ENCRYPTION_OVERHEAD];
@@ -177,7 +177,7 @@ fn fuzz_packets_of_peers() {
         let peers = NODE.queue.tunnels.peers();
         let admitted = packets.iter().filter(|packet| peers.accepts(PEER, packet));
         let mut sent: Vec<_> = admitted.map(|packet| normalized(packet)).collect();
-        // Packets of different streams may be reordered.
+        // Sort before comparing, because merging may reorder packets of different streams.
         sent.sort();
         arrived.sort();
         assert_eq!(arrived, sent);
