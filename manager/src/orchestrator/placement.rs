@@ -41,11 +41,16 @@ pub(super) fn place(cluster: &ClusterSnapshot<'_>, changes: &mut [TaskChange], w
         existing.map(|change| (change.task.service_id, change.task.slot)).collect();
     let is_first = |task: &&Task| occupied.contains(&(task.service_id, task.slot));
     let (first, others): (Vec<&Task>, Vec<&Task>) = waiting().partition(is_first);
+    // Checked once per service, because the check reads all tasks of the service.
+    let mut unmet_dependencies = BTreeMap::new();
     for task in first.into_iter().chain(others) {
         let service = cluster.tables.services.get(task.service_id);
-        let new = service.filter(|service| !dependencies::has_run(cluster.tables, service));
-        if let Some(reason) = new.and_then(|service| dependencies::waiting_reason(cluster.tables, service)) {
-            decisions.insert(task.id, Err(reason));
+        let unmet_dependency = unmet_dependencies.entry(task.service_id).or_insert_with(|| {
+            let new = service.filter(|service| !dependencies::has_run(cluster.tables, service))?;
+            dependencies::waiting_reason(cluster.tables, new)
+        });
+        if let Some(reason) = unmet_dependency {
+            decisions.insert(task.id, Err(reason.clone()));
             continue;
         }
         if let Some(node) = task.node_id {
