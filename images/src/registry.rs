@@ -59,6 +59,8 @@ pub(crate) struct RegistryClient {
     repository: String,
     access: TokenScope,
     credentials: Credentials,
+    /// Whether credentials may only be sent over HTTPS. False for insecure registries.
+    requires_tls: bool,
     /// The response to the registry's latest authentication challenge.
     authorization: ArcSwapOption<Authorization>,
 }
@@ -66,6 +68,7 @@ pub(crate) struct RegistryClient {
 impl RegistryClient {
     /// Creates a client for the repository of `reference`, in its own registry or in a `mirror`
     /// (a URL). Falls back to HTTP if the registry is configured as insecure and has no TLS.
+    /// `credentials` belong to the registry, so a mirror never receives them.
     pub(crate) async fn connect(
         config: &RegistryConfig,
         reference: &Reference,
@@ -81,14 +84,13 @@ impl RegistryClient {
         let mut root = root_of(mirror.unwrap_or(&format!("https://{address}")))?;
         let host = if mirror.is_some() { root.authority() } else { reference.registry() };
         let http = http_client(config, host)?;
-        if mirror.is_none()
-            && config.is_insecure(host)
-            && http.get(root.clone()).timeout(CONNECT_TIMEOUT).send().await.is_err()
-        {
+        let requires_tls = !config.is_insecure(host);
+        if mirror.is_none() && !requires_tls && http.get(root.clone()).timeout(CONNECT_TIMEOUT).send().await.is_err() {
             root = root_of(&format!("http://{address}"))?;
         }
-        let (repository, credentials) = (reference.repository().to_owned(), credentials.clone());
-        Ok(Self { http, root, repository, access, credentials, authorization: ArcSwapOption::empty() })
+        let repository = reference.repository().to_owned();
+        let credentials = if mirror.is_some() { Credentials::Anonymous } else { credentials.clone() };
+        Ok(Self { http, root, repository, access, credentials, requires_tls, authorization: ArcSwapOption::empty() })
     }
 
     /// Returns an error if the registry does not accept the credentials.
@@ -223,7 +225,8 @@ impl RegistryClient {
                 TokenScope::Pull => Some(format!("repository:{}:pull", self.repository)),
                 TokenScope::Push => Some(format!("repository:{}:pull,push", self.repository)),
             };
-            if let Some(new) = auth::authenticate(&self.http, response.headers(), scope, &self.credentials).await? {
+            let new = auth::authenticate(&self.http, response.headers(), scope, &self.credentials, self.requires_tls);
+            if let Some(new) = new.await? {
                 let request = new.add_to(request());
                 self.authorization.store(Some(new.into()));
                 response = self.execute(request).await?;

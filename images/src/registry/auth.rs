@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use http_auth::{ChallengeParser, ChallengeRef};
-use reqwest::RequestBuilder;
 use reqwest::header::{HeaderMap, WWW_AUTHENTICATE};
+use reqwest::{RequestBuilder, Url};
 use serde::Deserialize;
 use skep_api::SecretBytes;
 
@@ -33,17 +33,19 @@ impl Authorization {
 
 /// Responds to the challenge in the headers of a 401 response. Returns `None` if they contain no
 /// supported challenge. A token is requested for `scope` and for the scopes in the challenge.
+/// With `requires_tls`, fails instead of sending credentials to a token server without HTTPS.
 pub(super) async fn authenticate(
     http: &reqwest::Client,
     headers: &HeaderMap,
     scope: Option<String>,
     credentials: &Credentials,
+    requires_tls: bool,
 ) -> Result<Option<Authorization>, RegistryError> {
     let values = headers.get_all(WWW_AUTHENTICATE).iter().filter_map(|value| value.to_str().ok());
     let challenges: Vec<_> = values.flat_map(|value| ChallengeParser::new(value).map_while(Result::ok)).collect();
     let find = |scheme| challenges.iter().find(|challenge| challenge.scheme.eq_ignore_ascii_case(scheme));
     match (find("bearer"), find("basic"), credentials) {
-        (Some(challenge), _, _) => fetch_token(http, challenge, scope, credentials).await.map(Some),
+        (Some(challenge), _, _) => fetch_token(http, challenge, scope, credentials, requires_tls).await.map(Some),
         (None, Some(_), Credentials::Basic { username, password }) => {
             Ok(Some(Authorization::Basic { username: username.clone(), password: password.clone() }))
         }
@@ -57,6 +59,7 @@ async fn fetch_token(
     challenge: &ChallengeRef<'_>,
     scope: Option<String>,
     credentials: &Credentials,
+    requires_tls: bool,
 ) -> Result<Authorization, RegistryError> {
     #[derive(Default, Deserialize)]
     struct TokenResponse {
@@ -68,6 +71,12 @@ async fn fetch_token(
         param.map(|(_, value)| value.to_unescaped()).unwrap_or_default()
     };
     let (realm, service, demanded) = (param("realm"), param("service"), param("scope"));
+    let is_https = Url::parse(&realm).is_ok_and(|url| url.scheme() == "https");
+    if requires_tls && !is_https && !matches!(credentials, Credentials::Anonymous) {
+        return Err(RegistryError::Invalid(format!(
+            "cannot send credentials to token server {realm:?}: it does not use HTTPS"
+        )));
+    }
     let scopes: BTreeSet<&str> = demanded.split_whitespace().chain(scope.as_deref()).collect();
     let query: Vec<_> = scopes.iter().map(|&scope| ("scope", scope)).chain([("service", service.as_str())]).collect();
     let request = match credentials {

@@ -124,3 +124,26 @@ async fn registry_on_loopback_bypasses_the_proxy() {
     let client = RegistryClient::connect(&config, &reference, None, TokenScope::Pull, &Credentials::Anonymous).await;
     assert_eq!(client.unwrap().manifest("latest").await.unwrap(), b"{}");
 }
+
+#[tokio::test]
+async fn mirrors_never_receive_credentials() {
+    let mirror = serve(|request| match request.contains("authorization") {
+        false => ("401\r\nWWW-Authenticate: Basic realm=\"r\"".into(), vec![]),
+        true => ("200".into(), vec![]),
+    });
+    let (config, reference, mirror) = (RegistryConfig::default(), "app".parse().unwrap(), format!("http://{mirror}"));
+    let client = RegistryClient::connect(&config, &reference, Some(&mirror), TokenScope::Pull, &password()).await;
+    assert!(matches!(client.unwrap().manifest("latest").await, Err(RegistryError::NoCredentials)));
+}
+
+#[tokio::test]
+async fn credentials_of_a_secure_registry_are_not_sent_over_http() {
+    let (config, reference) = (RegistryConfig::default(), "registry.example/app".parse().unwrap());
+    let mut client = RegistryClient::connect(&config, &reference, None, TokenScope::Pull, &password()).await.unwrap();
+    let token_server = serve(|_| ("403".into(), vec![]));
+    let challenge = format!("401\r\nWWW-Authenticate: Bearer realm=\"http://{token_server}/token\"");
+    // The test server has no TLS, so it replaces the registry after the client was configured.
+    client.root = format!("http://{}/v2/", serve(move |_| (challenge.clone(), vec![]))).parse().unwrap();
+    let error = client.manifest("latest").await.unwrap_err().to_string();
+    assert!(error.contains("does not use HTTPS"), "{error}");
+}
