@@ -12,7 +12,7 @@ use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_t
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
-use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
+use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
 
 const DIRS: [&str; 2] = ["/etc/skep/certs.d", "/etc/docker/certs.d"];
 
@@ -101,6 +101,21 @@ struct Verifier {
     trusted: Vec<CertificateDer<'static>>,
 }
 
+impl Verifier {
+    /// Fails if the certificate has expired or is not valid yet.
+    fn check_validity_period(&self, cert: &ParsedCertificate<'_>, now: UnixTime) -> Result<(), rustls::Error> {
+        use CertificateError::{BadEncoding, Expired, ExpiredContext, NotValidYet, NotValidYetContext};
+        // rustls does not expose the dates, but checks them first when it verifies a chain. Errors
+        // of the later checks, such as an unknown issuer, do not apply to a trusted certificate.
+        match verify_server_cert_signed_by_trust_anchor(cert, &RootCertStore::empty(), &[], now, self.algorithms.all) {
+            Err(rustls::Error::InvalidCertificate(
+                error @ (BadEncoding | Expired | ExpiredContext { .. } | NotValidYet | NotValidYetContext { .. }),
+            )) => Err(error.into()),
+            _ => Ok(()),
+        }
+    }
+}
+
 impl ServerCertVerifier for Verifier {
     fn verify_server_cert(
         &self,
@@ -114,7 +129,9 @@ impl ServerCertVerifier for Verifier {
             return Ok(ServerCertVerified::assertion());
         }
         let parsed = ParsedCertificate::try_from(end_entity)?;
-        if !self.trusted.contains(end_entity) {
+        if self.trusted.contains(end_entity) {
+            self.check_validity_period(&parsed, now)?;
+        } else {
             let mut roots = HOST_ROOTS.clone();
             roots.add_parsable_certificates(self.trusted.iter().cloned());
             verify_server_cert_signed_by_trust_anchor(&parsed, &roots, intermediates, now, self.algorithms.all)?;
@@ -159,5 +176,33 @@ mod tests {
         let dirs = [dir.path().to_owned(), "/not/there".into()];
         assert_eq!(RegistryCerts::read(&dirs), RegistryCerts::default(), "the key is missing");
         assert!(read_certificates(&dir.path().join("a.crt")).unwrap_err().contains("no certificate"));
+    }
+
+    /// A self-signed CA certificate for the host `registry`, valid from 2026-12-25 to 2027-12-25.
+    const SELF_SIGNED: &str = "-----BEGIN CERTIFICATE-----
+MIIBkDCCATagAwIBAgIUI2S+J5Xk+IPON/lAvomNZNzu+EowCgYIKoZIzj0EAwIw
+EzERMA8GA1UEAwwIcmVnaXN0cnkwHhcNMjYxMjI1MTAyMDU5WhcNMjcxMjI1MTAy
+MDU5WjATMREwDwYDVQQDDAhyZWdpc3RyeTBZMBMGByqGSM49AgEGCCqGSM49AwEH
+A0IABKURC/RbRQ4KMuFG+tZTu/mZNkfEsienaCLsDoZHt9UvTIHlc89qOnf9zbm/
+Kd5qanlSwBboECRdxyNBtkHf4/WjaDBmMB0GA1UdDgQWBBQWnthbxthYWXSfMXvd
+bKR5h5U3cjAfBgNVHSMEGDAWgBQWnthbxthYWXSfMXvdbKR5h5U3cjAPBgNVHRMB
+Af8EBTADAQH/MBMGA1UdEQQMMAqCCHJlZ2lzdHJ5MAoGCCqGSM49BAMCA0gAMEUC
+IFxPngGo4SMBm03iuitUqf7EZm5MSAq65KF9Mpq5amERAiEA1h8HZog6naKE++sp
+MUQLHr/fRyxwFDGXsnduKerrh0k=
+-----END CERTIFICATE-----
+";
+
+    #[test]
+    fn self_signed_certificate_is_accepted_only_while_valid() {
+        let cert = CertificateDer::from_pem_slice(SELF_SIGNED.as_bytes()).unwrap();
+        let algorithms = default_provider().signature_verification_algorithms;
+        let verifier = Verifier { algorithms, is_insecure: false, trusted: vec![cert.clone()] };
+        for (year, seconds, is_valid) in
+            [(2023, 1_700_000_000, false), (2027, 1_810_000_000, true), (2030, 1_900_000_000, false)]
+        {
+            let now = UnixTime::since_unix_epoch(std::time::Duration::from_secs(seconds));
+            let result = verifier.verify_server_cert(&cert, &[], &"registry".try_into().unwrap(), &[], now);
+            assert_eq!(result.is_ok(), is_valid, "{year}: {result:?}");
+        }
     }
 }
