@@ -17,6 +17,8 @@ const ATTEMPTS_MAX: u32 = 5;
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// A download is interrupted and resumed if the registry sends nothing for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// The download of a layer whose size is not in the manifest fails after this many bytes.
+const UNKNOWN_LEN_MAX: u64 = 10 << 30;
 
 /// The reason why a layer could not be downloaded.
 #[derive(Debug, thiserror::Error)]
@@ -27,6 +29,8 @@ pub(super) enum DownloadError {
     RetriesExhausted { digest: Digest, reason: String },
     #[error("layer {digest} is damaged: {reason}")]
     Damaged { digest: Digest, reason: String },
+    #[error("layer {digest} exceeds the limit of {UNKNOWN_LEN_MAX} bytes for layers without a size in the manifest")]
+    TooLarge { digest: Digest },
     #[error("cannot write the layer to disk")]
     Disk(#[source] io::Error),
 }
@@ -108,6 +112,9 @@ impl<'a> Download<'a> {
             if let Some(len) = self.len.filter(|&len| self.received_bytes > len) {
                 return Err(self.damaged(format!("received more than the {len} bytes stated in the manifest")));
             }
+            if self.len.is_none() && self.received_bytes > UNKNOWN_LEN_MAX {
+                return Err(DownloadError::TooLarge { digest: self.digest.clone() });
+            }
             on_progress(self.received_bytes);
         }
     }
@@ -127,5 +134,22 @@ impl<'a> Download<'a> {
 
     fn damaged(&self, reason: String) -> DownloadError {
         DownloadError::Damaged { digest: self.digest.clone(), reason }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::credentials::Credentials;
+    use crate::registry::tests::{client, serve};
+
+    #[tokio::test]
+    async fn layer_of_unknown_size_is_limited() {
+        let client = client(serve(|_| ("206".into(), "ab".into())), Credentials::Anonymous).await;
+        let (digest, mut file) = (Digest::of(b"ab"), File::from_std(tempfile::tempfile().unwrap()));
+        assert_eq!(Download::new(&client, &digest, None, &mut file).run(|_| ()).await.unwrap(), 2);
+        let mut download = Download::new(&client, &digest, None, &mut file);
+        download.received_bytes = UNKNOWN_LEN_MAX - 1;
+        assert!(matches!(download.run(|_| ()).await, Err(DownloadError::TooLarge { .. })));
     }
 }

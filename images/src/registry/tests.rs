@@ -37,7 +37,7 @@ fn password() -> Credentials {
     Credentials::Basic { username: "a".into(), password: SecretBytes::new(b"b".to_vec()) }
 }
 
-async fn client(registry: SocketAddr, credentials: Credentials) -> RegistryClient {
+pub(crate) async fn client(registry: SocketAddr, credentials: Credentials) -> RegistryClient {
     let reference = format!("{registry}/app").parse().unwrap();
     RegistryClient::connect(&RegistryConfig::default(), &reference, None, TokenScope::Pull, &credentials).await.unwrap()
 }
