@@ -31,6 +31,10 @@ use response::{header, read_body, require_success};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time within which a registry must start to respond.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The delays before the retries of a request, unless the server asks for others.
+const RETRY_DELAYS: [Duration; 3] = [Duration::from_millis(250), Duration::from_millis(500), Duration::from_secs(1)];
+/// A request is not retried if the server asks for a longer delay than this.
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(10);
 /// An upload times out if it is slower than this on average, in bytes per second.
 const UPLOAD_RATE_MIN: u64 = 10_000;
 /// The maximum size of a manifest or of a page of tags, in bytes.
@@ -206,9 +210,34 @@ impl RegistryClient {
         url
     }
 
-    /// Sends a request to which `prepare` adds headers and a body. After status 401, authenticates
-    /// and retries once, which also replaces an expired token.
+    /// Sends a request to which `prepare` adds headers and a body. Retries `GET` and `HEAD` if the
+    /// registry or its token server is overloaded or fails temporarily. Uploads are not retried,
+    /// because the registry may have stored a part of the data.
     async fn send(
+        &self,
+        method: Method,
+        url: Url,
+        prepare: &(dyn Fn(RequestBuilder) -> RequestBuilder + Sync),
+    ) -> Result<Response, RegistryError> {
+        for delay in RETRY_DELAYS {
+            let delay = match self.send_authenticated(method.clone(), url.clone(), prepare).await {
+                Err(RegistryError::Status { status, retry_after, .. })
+                    if method.is_safe()
+                        && matches!(status.as_u16(), 429 | 500 | 502..=504)
+                        && retry_after.is_none_or(|delay| delay <= RETRY_AFTER_MAX) =>
+                {
+                    retry_after.unwrap_or(delay)
+                }
+                result => return result,
+            };
+            tokio::time::sleep(delay).await;
+        }
+        self.send_authenticated(method, url, prepare).await
+    }
+
+    /// Sends a request. After status 401, authenticates and retries once, which also replaces an
+    /// expired token.
+    async fn send_authenticated(
         &self,
         method: Method,
         url: Url,

@@ -4,7 +4,7 @@ use std::io;
 use std::time::Duration;
 
 use reqwest::Response;
-use reqwest::header::HeaderName;
+use reqwest::header::{HeaderName, RETRY_AFTER};
 use serde::Deserialize;
 
 use super::error::{RegistryError, find_cause};
@@ -43,6 +43,7 @@ pub(super) async fn require_success(response: Response) -> Result<Response, Regi
     if status.is_success() {
         return Ok(response);
     }
+    let retry_after = header(&response, RETRY_AFTER).and_then(|seconds| seconds.parse().ok()).map(Duration::from_secs);
     let body = read_body(response, ERROR_LEN_MAX).await.unwrap_or_default();
     let ErrorBody { errors, details, error } = serde_json::from_slice(&body).unwrap_or_default();
     let ErrorEntry { code, message } = errors.into_iter().next().unwrap_or_default();
@@ -51,7 +52,7 @@ pub(super) async fn require_success(response: Response) -> Result<Response, Regi
         Some(text) => format!("{kind}: {text}"),
         None => kind,
     };
-    Err(RegistryError::Status { status, code, message })
+    Err(RegistryError::Status { status, code, message, retry_after })
 }
 
 /// The body of an error response. Registries send `errors`, token servers one of the other fields.

@@ -147,3 +147,20 @@ async fn credentials_of_a_secure_registry_are_not_sent_over_http() {
     let error = client.manifest("latest").await.unwrap_err().to_string();
     assert!(error.contains("does not use HTTPS"), "{error}");
 }
+
+#[tokio::test]
+async fn temporary_errors_are_retried_a_few_times() {
+    for (status, failures, expected_requests) in
+        [("503", 1, 2), ("429\r\nRetry-After: 0", 9, 4), ("429\r\nRetry-After: 3600", 1, 1), ("404", 1, 1)]
+    {
+        let requests = Arc::new(AtomicU32::new(0));
+        let counter = requests.clone();
+        let registry = serve(move |_| {
+            let fails = counter.fetch_add(1, Ordering::SeqCst) < failures;
+            (if fails { status } else { "200" }.into(), vec![])
+        });
+        let result = client(registry, Credentials::Anonymous).await.manifest("latest").await;
+        assert_eq!(requests.load(Ordering::SeqCst), expected_requests, "{status}");
+        assert_eq!(result.is_ok(), expected_requests > failures, "{status}");
+    }
+}
