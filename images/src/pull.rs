@@ -24,7 +24,7 @@ use crate::oci::{Descriptor, ManifestContent, ManifestOrIndex};
 use crate::platform::Platform;
 use crate::pull_error::PullError;
 pub use crate::registry::config::{Proxies, RegistryConfig};
-use crate::registry::{RegistryClient, RegistryError, TokenScope};
+use crate::registry::{RegistryClient, TokenScope};
 use crate::sharing::partial::PartialLayers;
 use crate::store::{ConfigBlob, Image, ImageStore};
 
@@ -110,7 +110,7 @@ impl ImageTransfer {
 
     /// Returns the first successful result of `request`. For an image on Docker Hub, tries the
     /// mirrors before the registry itself.
-    async fn try_registries<T, F: Future<Output = Result<T, RegistryError>>>(
+    async fn try_registries<T, F: Future<Output = Result<T, PullError>>>(
         &self,
         image: &str,
         credentials: &Credentials,
@@ -124,36 +124,38 @@ impl ImageTransfer {
             let result = match RegistryClient::connect(&config, &reference, mirror, TokenScope::Pull, credentials).await
             {
                 Ok(client) => request(client).await,
-                Err(error) => Err(error),
+                Err(error) => Err(PullError::from_lookup(image, &error)),
             };
             match result {
-                Err(error) if mirror.is_some() => tracing::debug!(image, mirror, %error, "cannot use a mirror"),
-                result => return result.map_err(|error| PullError::from_lookup(image, &error)),
+                Err(error @ (PullError::Registry { .. } | PullError::NotFound { .. })) if mirror.is_some() => {
+                    tracing::debug!(image, mirror, %error, "cannot use a mirror")
+                }
+                result => return result,
             }
         }
     }
 
     /// Returns the manifest or index that `image` refers to, without pulling the image.
     pub async fn resolve(&self, image: &str, credentials: &Credentials) -> Result<ResolvedImage, PullError> {
-        let FetchedManifest { manifest, raw, client } = self.manifest(image, credentials).await?;
-        let platform = match &manifest.content {
-            ManifestContent::Index(_) => None,
-            ManifestContent::Image(manifest) => {
-                Some(fetch_config(image, &client, &manifest.config).await?.0.platform())
-            }
-        };
-        Ok(ResolvedImage::new(Digest::of(&raw).into(), raw.len(), &manifest, platform))
+        self.try_registries(image, credentials, |client| async move {
+            let FetchedManifest { manifest, raw, client } = fetch_manifest(image, client).await?;
+            let platform = match &manifest.content {
+                ManifestContent::Index(_) => None,
+                ManifestContent::Image(manifest) => {
+                    Some(fetch_config(image, &client, &manifest.config).await?.0.platform())
+                }
+            };
+            Ok(ResolvedImage::new(Digest::of(&raw).into(), raw.len(), &manifest, platform))
+        })
+        .await
     }
 
     /// Returns all tags of a repository, from the first mirror or registry that has it.
     pub async fn tags(&self, name: &str, credentials: &Credentials) -> Result<Vec<String>, PullError> {
-        self.try_registries(name, credentials, |client| async move { client.tags().await }).await
-    }
-
-    async fn manifest(&self, image: &str, credentials: &Credentials) -> Result<FetchedManifest, PullError> {
-        let reference = parse(image)?;
-        let tag_or_digest = reference.digest().or_else(|| reference.tag()).unwrap_or("latest");
-        self.try_registries(image, credentials, |client| FetchedManifest::fetch(client, tag_or_digest)).await
+        self.try_registries(name, credentials, |client| async move {
+            client.tags().await.map_err(|error| PullError::from_lookup(name, &error))
+        })
+        .await
     }
 
     /// Pulls `image` for a platform (by default, for this host) and returns the stored image.
@@ -164,8 +166,19 @@ impl ImageTransfer {
         credentials: &Credentials,
         progress: &mpsc::Sender<PullProgress>,
     ) -> Result<Image, PullError> {
+        self.try_registries(image, credentials, |client| self.pull_from(client, image, platform, progress)).await
+    }
+
+    /// Pulls `image` from one registry or mirror. Skips layers that are already stored.
+    async fn pull_from(
+        &self,
+        client: RegistryClient,
+        image: &str,
+        platform: Option<&Platform>,
+        progress: &mpsc::Sender<PullProgress>,
+    ) -> Result<Image, PullError> {
         let reference = parse(image)?;
-        let fetched = self.manifest(image, credentials).await?;
+        let fetched = fetch_manifest(image, client).await?;
         let SelectedVariant { manifest, raw: raw_manifest, statements } = fetched.select(image, platform).await?;
         let FetchedManifest { raw: raw_root, client, .. } = fetched;
         let digest = Digest::of(&raw_root);
@@ -251,6 +264,12 @@ impl ImageTransfer {
         report("Pull complete");
         Ok(())
     }
+}
+
+async fn fetch_manifest(image: &str, client: RegistryClient) -> Result<FetchedManifest, PullError> {
+    let reference = parse(image)?;
+    let tag_or_digest = reference.digest().or_else(|| reference.tag()).unwrap_or("latest");
+    FetchedManifest::fetch(client, tag_or_digest).await.map_err(|error| PullError::from_lookup(image, &error))
 }
 
 /// Downloads an image's configuration. Returns it parsed and as the original bytes.

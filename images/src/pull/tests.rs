@@ -14,14 +14,14 @@ fn serve(files: BTreeMap<String, Vec<u8>>) -> SocketAddr {
     })
 }
 
-/// Pulls an image with one layer from a test registry. `change` can modify its configuration and
+/// Returns the files of an image with one layer, by path. `change` can modify its configuration and
 /// manifest.
-async fn pull(store: &Arc<ImageStore>, change: impl Fn(&str, &mut Value)) -> Result<Image, PullError> {
+fn image_files(change: impl Fn(&str, &mut Value)) -> BTreeMap<String, Vec<u8>> {
     let mut files = BTreeMap::new();
     let mut add = |kind: &str, bytes: Vec<u8>| {
         let digest = Digest::of(&bytes);
         let descriptor = json!({"mediaType": "application/octet-stream", "digest": digest, "size": bytes.len()});
-        files.insert(format!("/v2/app/{kind}/{digest}"), bytes);
+        files.insert(format!("/v2/library/app/{kind}/{digest}"), bytes);
         descriptor
     };
     let layer = tar::Builder::new(Vec::new()).into_inner().unwrap();
@@ -31,10 +31,16 @@ async fn pull(store: &Arc<ImageStore>, change: impl Fn(&str, &mut Value)) -> Res
     let mut manifest = json!({"schemaVersion": 2, "mediaType": "application/vnd.oci.image.manifest.v1+json",
         "config": add("blobs", config.to_string().into_bytes()), "layers": [add("blobs", layer)]});
     change("manifest", &mut manifest);
-    files.insert("/v2/app/manifests/latest".into(), manifest.to_string().into_bytes());
+    files.insert("/v2/library/app/manifests/latest".into(), manifest.to_string().into_bytes());
+    files
+}
+
+/// Pulls the image of [`image_files`] from a test registry.
+async fn pull(store: &Arc<ImageStore>, change: impl Fn(&str, &mut Value)) -> Result<Image, PullError> {
+    let files = image_files(change);
     let transfer = ImageTransfer::new(RegistryConfig::default(), store.clone());
     let (progress, _) = mpsc::channel(1);
-    transfer.pull(&format!("{}/app:latest", serve(files)), None, &Credentials::Anonymous, &progress).await
+    transfer.pull(&format!("{}/library/app:latest", serve(files)), None, &Credentials::Anonymous, &progress).await
 }
 
 #[tokio::test]
@@ -131,4 +137,19 @@ fn entry_without_platform_is_selected_if_no_entry_has_one() {
     let has_variant = |entries| crate::manifest_fetch::select_variant("app", &Platform::host(), entries).is_ok();
     assert!(has_variant(&entries[..1]));
     assert!(!has_variant(&entries[..]));
+}
+
+#[tokio::test]
+async fn pull_uses_the_next_source_if_a_mirror_lacks_a_blob() {
+    let complete = image_files(|_, _| ());
+    for missing in complete.keys() {
+        let mut incomplete = complete.clone();
+        incomplete.remove(missing);
+        let mirrors = [incomplete, complete.clone()].map(|files| format!("http://{}", serve(files))).into();
+        let dir = tempfile::tempdir().unwrap();
+        let store = Arc::new(ImageStore::open(dir.path()).unwrap());
+        let transfer = ImageTransfer::new(RegistryConfig { mirrors, ..RegistryConfig::default() }, store);
+        let (progress, _) = mpsc::channel(1);
+        transfer.pull("app", None, &Credentials::Anonymous, &progress).await.expect(missing);
+    }
 }
