@@ -99,9 +99,11 @@ impl ImageStore {
         read_verified(&self.manifest_path(digest), digest).ok()
     }
 
-    /// Names the platform variants in `images` `REPOSITORY@DIGEST`, so that other nodes can fetch
-    /// them. Returns the digest, which is that of their manifest or index. The layer archives must
-    /// not change afterwards.
+    /// Makes a local image available to other nodes as `REPOSITORY@DIGEST`, and returns the digest.
+    ///
+    /// `images` holds one variant of the image per platform. This stores their manifests and, if
+    /// needed, an index, and adds the reference to each variant. The manifests contain the digests
+    /// of the layer archives, so the archives must not change afterwards.
     pub fn assign_digest(&self, images: &[Image], repository: &str) -> io::Result<Digest> {
         let variants = images.iter().map(|image| self.variant(image)).collect::<io::Result<Vec<_>>>()?;
         let root = OciDocument::root(&variants);
