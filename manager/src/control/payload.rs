@@ -1,7 +1,10 @@
 //! Creates, updates and removes secrets and configs.
 
 use skep_api::secret::PayloadError;
-use skep_api::{Config, ConfigId, ConfigSpec, Meta, ObjectKey, Secret, SecretId, SecretSpec, Service, ServiceSpec};
+use skep_api::service::UpdateState;
+use skep_api::{
+    Config, ConfigId, ConfigSpec, Meta, ObjectKey, Secret, SecretId, SecretSpec, Service, ServiceSpec, TaskSpec,
+};
 use skep_raft_store::{Tables, Transaction};
 
 use super::{ControlError, ControlErrorKind, Outcome};
@@ -48,8 +51,8 @@ pub(super) fn update_secret(
 
 pub(super) fn remove_secret(tables: &Tables, tx: &mut Transaction, id: SecretId) -> Result<Outcome, ControlError> {
     let secret = tables.secrets.get(id).ok_or_else(|| ControlError::not_found("secret", id))?;
-    check_unused(tables, "secret", &secret.spec.name, |service| {
-        service.spec.task_template.container.secrets.iter().any(|reference| reference.secret_id == id)
+    check_unused(tables, "secret", &secret.spec.name, |spec| {
+        spec.container.secrets.iter().any(|reference| reference.secret_id == id)
     })?;
     if let Some(volume) = tables.volumes.iter().find(|volume| volume.secrets().any(|(_, secret)| secret == id)) {
         let (secret, volume) = (&secret.spec.name, &volume.spec.name);
@@ -87,18 +90,34 @@ pub(super) fn update_config(
 
 pub(super) fn remove_config(tables: &Tables, tx: &mut Transaction, id: ConfigId) -> Result<Outcome, ControlError> {
     let config = tables.configs.get(id).ok_or_else(|| ControlError::not_found("config", id))?;
-    check_unused(tables, "config", &config.spec.name, |service| {
-        service.spec.task_template.container.configs.iter().any(|reference| reference.config_id == id)
+    check_unused(tables, "config", &config.spec.name, |spec| {
+        spec.container.configs.iter().any(|reference| reference.config_id == id)
     })?;
     tx.delete(ObjectKey::Config(id), config.meta.version);
     Ok(Outcome::Done)
 }
 
-fn check_unused(tables: &Tables, kind: &str, name: &str, uses: impl Fn(&Service) -> bool) -> Result<(), ControlError> {
+/// Returns whether `uses` is true for a task spec that the service still needs. Until an update or
+/// rollback has finished, this includes the specs of old tasks and the target of a rollback.
+fn is_needed_by(tables: &Tables, service: &Service, uses: impl Fn(&TaskSpec) -> bool) -> bool {
+    if uses(&service.spec.task_template) {
+        return true;
+    }
+    let is_used_by_task = || tables.tasks_of_service(service.id).any(|task| task.is_runnable() && uses(&task.spec));
+    match service.update_status.as_ref().map(|status| status.state) {
+        Some(UpdateState::Updating | UpdateState::Paused) => {
+            service.previous_spec.as_ref().is_some_and(|spec| uses(&spec.task_template)) || is_used_by_task()
+        }
+        Some(UpdateState::RollbackStarted | UpdateState::RollbackPaused) => is_used_by_task(),
+        Some(UpdateState::Completed | UpdateState::RollbackCompleted) | None => false,
+    }
+}
+
+fn check_unused(tables: &Tables, kind: &str, name: &str, uses: impl Fn(&TaskSpec) -> bool) -> Result<(), ControlError> {
     let users: Vec<&str> = tables
         .services
         .iter()
-        .filter(|service| !service.removed && uses(service))
+        .filter(|service| !service.removed && is_needed_by(tables, service, &uses))
         .map(|service| service.spec.name.as_str())
         .collect();
     if users.is_empty() {
@@ -106,7 +125,8 @@ fn check_unused(tables: &Tables, kind: &str, name: &str, uses: impl Fn(&Service)
     }
     let noun = if users.len() == 1 { "service" } else { "services" };
     Err(ControlError::invalid(format!(
-        "{kind} '{name}' is in use by the following {noun}: {}; remove it from there first",
+        "{kind} '{name}' is in use by the following {noun}: {}; remove it from there first, and wait for the \
+         update to finish",
         users.join(", ")
     )))
 }
@@ -131,4 +151,54 @@ pub(crate) fn check_references(tables: &Tables, spec: &ServiceSpec) -> Result<()
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use skep_api::service::{Endpoint, UpdateStatus};
+    use skep_api::{Task, Timestamp};
+
+    use super::*;
+
+    #[test]
+    fn previous_spec_is_in_use_until_the_update_has_finished() {
+        let now = Timestamp::from_nanos(1);
+        let old = Arc::new(TaskSpec { force_update: 1, ..TaskSpec::default() });
+        for (state, has_old_task, is_in_use) in [
+            (UpdateState::Updating, false, true),
+            (UpdateState::Paused, false, true),
+            (UpdateState::Completed, false, false),
+            (UpdateState::RollbackPaused, true, true),
+            (UpdateState::RollbackPaused, false, false),
+            (UpdateState::RollbackCompleted, false, false),
+        ] {
+            let task = Task { spec: old.clone(), ..crate::fixtures::task(1, 1, 1) };
+            let mut tx = Transaction::new(now);
+            tx.create(Service {
+                id: task.service_id,
+                meta: Meta::default(),
+                spec: ServiceSpec::default(),
+                previous_spec: Some(ServiceSpec { task_template: old.clone(), ..ServiceSpec::default() }),
+                endpoint: Endpoint::default(),
+                update_status: Some(UpdateStatus {
+                    state,
+                    started_at: now,
+                    completed_at: None,
+                    message: String::new(),
+                }),
+                job_status: None,
+                removed: false,
+                awaits_dependencies: false,
+            });
+            if has_old_task {
+                tx.create(task);
+            }
+            let mut tables = Tables::default();
+            tables.apply_for_test(1, tx).unwrap();
+            let result = check_unused(&tables, "secret", "key", |spec| *spec == *old);
+            assert_eq!(result.is_err(), is_in_use, "{state:?}, old task: {has_old_task}");
+        }
+    }
 }
