@@ -156,6 +156,17 @@ async fn call_driver(
         };
     };
     let driver = drivers.connect(&volume.spec.driver.name).await?;
+    // Drivers that do not attach volumes may report the same ID on all nodes.
+    if let ControllerCall::Publish(node) = step
+        && let Some(id) = csi_node_id(volume, node)
+        && let Some(other) = other_node_with_csi_id(tables, node, &volume.spec.driver.name, id)
+        && driver.capabilities().await?.publishes
+    {
+        return Ok(CallOutcome::Blocked(format!(
+            "cannot attach the volume to node {node}: node {other} reports the same CSI node ID; correct the ID, or \
+             remove one of the nodes from the swarm"
+        )));
+    }
     let secrets = secrets(tables, volume);
     match step {
         ControllerCall::Create => Ok(CallOutcome::Done),
@@ -178,6 +189,14 @@ async fn call_driver(
             driver.controller_unpublish(info, name, secrets).await.map(|()| CallOutcome::Done)
         }
     }
+}
+
+/// Returns a node other than `node` that reports the CSI node ID `id` for `driver`. Ignores nodes
+/// that are down, because a host that rejoins the swarm leaves such a node behind.
+fn other_node_with_csi_id(tables: &Tables, node: NodeId, driver: &str, id: &str) -> Option<NodeId> {
+    let mut others = tables.nodes.iter().filter(|other| other.id != node && other.status.state != NodeState::Down);
+    let other = others.find(|other| other.description.csi_driver(driver).is_some_and(|info| info.node_id == id))?;
+    Some(other.id)
 }
 
 /// Returns whether the volume is also published to another node with the same CSI node ID.
@@ -265,6 +284,7 @@ pub(crate) fn record_unpublished(tables: &Tables, tx: &mut Transaction, node: No
 
 #[cfg(test)]
 mod tests {
+    use skep_api::node::{NodeCsiInfo, testing};
     use skep_api::volume::PublishStatus;
     use skep_api::{Meta, VolumeSpec};
 
@@ -296,5 +316,23 @@ mod tests {
             call(&volume, ControllerCall::Unpublish(victim)).await.is_err(),
             "the driver is called for the last node"
         );
+    }
+
+    #[test]
+    fn csi_id_of_another_node_is_detected() {
+        let mut tx = Transaction::new(Timestamp::from_nanos(1));
+        for (number, id, state) in [(1, "a", NodeState::Ready), (2, "b", NodeState::Ready), (3, "b", NodeState::Down)] {
+            let mut node = testing::node(number);
+            node.status.state = state;
+            node.description.csi =
+                vec![NodeCsiInfo { plugin_name: "disks".into(), node_id: id.into(), ..NodeCsiInfo::default() }];
+            tx.create(node);
+        }
+        let mut tables = Tables::default();
+        tables.apply_for_test(1, tx).unwrap();
+        let other = |driver, id| other_node_with_csi_id(&tables, NodeId::from_u128(2), driver, id);
+        assert_eq!(other("disks", "a"), Some(NodeId::from_u128(1)));
+        assert_eq!(other("files", "a"), None, "each driver has its own IDs");
+        assert_eq!(other("disks", "b"), None, "node 3 is down");
     }
 }
