@@ -6,7 +6,7 @@ mod fuzz;
 use std::time::SystemTime;
 
 use skep_api::grpc::{CertificateRequest, IssuedCertificate};
-use skep_api::{Availability, NodeId, NodeRole, Timestamp};
+use skep_api::{Availability, NodeId, NodeRole};
 use skep_pki::{JoinToken, PeerIdentity, RootAuthority, Subject};
 use skep_raft_store::Tables;
 use tonic::Status;
@@ -47,10 +47,11 @@ pub(crate) fn decide(
         .parse()
         .map_err(|error: skep_api::node::ParseAvailabilityError| Status::invalid_argument(error.to_string()))?;
     let id = NodeId::random();
-    Ok(CertificateDecision::Admit {
-        command: Box::new(Command::AdmitNode { id, role, availability }),
-        subject: Subject { node: id, role, cluster: cluster.id },
-    })
+    let subject = Subject { node: id, role, cluster: cluster.id };
+    // Sign once as a check, so that an invalid CSR does not add a node that can never connect. The
+    // node's real certificate needs a log index from after its admission.
+    sign(request, subject, tables, now)?;
+    Ok(CertificateDecision::Admit { command: Box::new(Command::AdmitNode { id, role, availability }), subject })
 }
 
 fn role_of_token(text: &str, tables: &Tables) -> Result<NodeRole, Status> {
@@ -85,7 +86,6 @@ pub(crate) fn sign(
     let certificate = root
         .sign(&csr, subject, tables.index, validity, now)
         .map_err(|error| Status::invalid_argument(error.to_string()))?;
-    tracing::info!(node = %subject.node, role = subject.role.as_str(), at = %Timestamp::from_system(now), "issued a certificate");
     Ok(IssuedCertificate {
         certificate_pem: (certificate + &signing.cross_signed_pem).into_bytes(),
         root_certificate_pem: cluster.root_ca.certificate_pem.clone().into_bytes(),

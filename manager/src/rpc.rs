@@ -101,7 +101,9 @@ impl NodeCa for GrpcServices {
                 (subject, self.0.read().await.map_err(unavailable)?)
             }
         };
-        Ok(Response::new(ca_server::sign(&request, subject, &tables, SystemTime::now())?))
+        let certificate = ca_server::sign(&request, subject, &tables, SystemTime::now())?;
+        tracing::info!(node = %subject.node, role = subject.role.as_str(), "issued a certificate");
+        Ok(Response::new(certificate))
     }
 }
 

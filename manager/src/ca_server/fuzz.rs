@@ -3,8 +3,8 @@
 use std::sync::LazyLock;
 
 use prost::Message as _;
-use skep_api::SecretBytes;
 use skep_api::node::testing;
+use skep_api::{SecretBytes, Timestamp};
 use skep_raft_store::Transaction;
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
@@ -64,4 +64,15 @@ fn fuzz_join_requests() {
             assert_eq!(PeerIdentity::from_certificate(&certificate).unwrap().subject, subject);
         }
     });
+}
+
+#[test]
+fn node_with_an_invalid_csr_is_not_admitted() {
+    let join = |csr: &str| {
+        let request =
+            CertificateRequest { csr_pem: csr.into(), join_token: WORKER_TOKEN.into(), availability: "active".into() };
+        decide(&request, None, &SWARM, SystemTime::now())
+    };
+    join(&skep_pki::PendingIdentity::generate().unwrap().request_pem().unwrap()).unwrap();
+    assert_eq!(join("nonsense").unwrap_err().code(), tonic::Code::InvalidArgument);
 }
