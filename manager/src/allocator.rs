@@ -286,14 +286,18 @@ pub(crate) fn endpoint(
 /// host-mode ports do not conflict here, as the scheduler places their tasks on different nodes.
 fn port_conflict(service: &Service, requested: &PortConfig) -> Option<PublishMode> {
     let same = |port: &&PortConfig| {
-        let different_ips = port.host_ip.is_some() && requested.host_ip.is_some() && port.host_ip != requested.host_ip;
         let both_host = port.publish_mode == PublishMode::Host && requested.publish_mode == PublishMode::Host;
         requested.published_port != 0
             && (port.protocol, port.published_port) == (requested.protocol, requested.published_port)
-            && !different_ips
+            && addresses_overlap(port, requested)
             && !both_host
     };
     service.endpoint.ports.iter().find(same).map(|port| port.publish_mode)
+}
+
+/// Returns whether two ports share a host address. Both `None` and 0.0.0.0 mean all addresses.
+fn addresses_overlap(a: &PortConfig, b: &PortConfig) -> bool {
+    a.host_ip.zip(b.host_ip).is_none_or(|(a, b)| a == b || a.is_unspecified() || b.is_unspecified())
 }
 
 /// Returns the overlay networks that a service's tasks join, the ingress network first.
@@ -341,5 +345,13 @@ mod tests {
         let mut network = network("10.0.1.0/29", None);
         network.cursor = 5;
         check(&network, 3, &["10.0.1.5", "10.0.1.6", "10.0.1.2"]);
+    }
+
+    #[test]
+    fn unspecified_host_address_overlaps_with_all_others() {
+        let on = |ip: &str| PortConfig { host_ip: ip.parse().ok(), ..PortConfig::default() };
+        for (ip, overlaps) in [("", true), ("0.0.0.0", true), ("10.0.0.1", true), ("10.0.0.2", false)] {
+            assert_eq!(addresses_overlap(&on(ip), &on("10.0.0.1")), overlaps, "{ip}");
+        }
     }
 }

@@ -1,6 +1,7 @@
 //! The scheduler's view of the cluster. The caller keeps it up to date.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use skep_api::generic_resource::{GenericResource, count_of};
@@ -14,6 +15,9 @@ use crate::volumes::Volumes;
 /// Index of a node in [`ClusterView`]. Smaller than a node id, which keeps other indexes small.
 pub(crate) type NodeIndex = u32;
 
+/// A published port and its host address. The address 0.0.0.0 stands for all addresses.
+type HostPort = (Protocol, u16, Ipv4Addr);
+
 /// A node with the resources and ports that its tasks use.
 #[derive(Clone, Debug)]
 pub(crate) struct NodeView {
@@ -23,7 +27,7 @@ pub(crate) struct NodeView {
     /// Reserved amount of each kind of generic resource.
     generic: BTreeMap<String, i64>,
     pub(crate) tasks: u32,
-    pub(crate) host_ports: BTreeSet<(Protocol, u16)>,
+    pub(crate) host_ports: BTreeSet<HostPort>,
     /// Services whose tasks keep failing on this node. Their tasks go to other nodes if possible.
     pub(crate) failing: BTreeSet<ServiceId>,
 }
@@ -53,12 +57,20 @@ impl NodeView {
     }
 
     pub(crate) fn ports_free(&self, ports: &[PortConfig]) -> bool {
-        fixed_ports(ports).all(|port| !self.host_ports.contains(&port))
+        fixed_ports(ports).all(|(protocol, port, ip)| {
+            let same_port = (protocol, port, Ipv4Addr::UNSPECIFIED)..=(protocol, port, Ipv4Addr::BROADCAST);
+            self.host_ports
+                .range(same_port)
+                .all(|&(_, _, used)| used != ip && !used.is_unspecified() && !ip.is_unspecified())
+        })
     }
 }
 
-fn fixed_ports(ports: &[PortConfig]) -> impl Iterator<Item = (Protocol, u16)> + '_ {
-    ports.iter().filter(|port| port.published_port != 0).map(|port| (port.protocol, port.published_port))
+fn fixed_ports(ports: &[PortConfig]) -> impl Iterator<Item = HostPort> + '_ {
+    ports
+        .iter()
+        .filter(|port| port.published_port != 0)
+        .map(|port| (port.protocol, port.published_port, port.host_ip.unwrap_or(Ipv4Addr::UNSPECIFIED)))
 }
 
 /// The resources that a task uses on its node.

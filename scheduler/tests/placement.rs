@@ -231,3 +231,20 @@ proptest! {
         prop_assert_eq!(before, summary(&place(&mut view, &[group])));
     }
 }
+
+#[test]
+fn host_ports_conflict_only_if_their_addresses_overlap() {
+    let (first, second, any) = (Some([10, 0, 0, 1]), Some([10, 0, 0, 2]), Some([0; 4]));
+    let on = |ip: Option<[u8; 4]>| {
+        let mut group = group("web*1 port=80");
+        group.requirements.ports[0].host_ip = ip.map(Into::into);
+        group
+    };
+    for (used, requested, fits) in
+        [(first, second, true), (first, first, false), (first, None, false), (None, first, false), (any, first, false)]
+    {
+        let mut view = cluster("n1");
+        view.add_task(NodeId::from_u128(1), &on(used).requirements);
+        assert_eq!(place(&mut view, &[on(requested)]).unplaced.is_empty(), fits, "{used:?}, {requested:?}");
+    }
+}
