@@ -17,7 +17,7 @@ use skep_api::{Task, TaskState, Timestamp};
 
 use super::local_volumes::uses_local_volumes;
 use super::service_plan::ServicePlan;
-use super::{ClusterSnapshot, NextWakeup, StoreOperation, TaskIdGenerator};
+use super::{ClusterSnapshot, NextWakeup, TaskChange, TaskIdGenerator};
 
 const DELAY: Duration = Duration::from_secs(5);
 /// Number of failures after which each further one doubles the delay, up to [`DELAY_MAX`].
@@ -51,13 +51,17 @@ pub(super) fn fill_empty_slots(
     let newest: BTreeMap<Slot, &Task> = kept.map(|change| (change.task.slot, &*change.task)).collect();
     let unfinished = plan.changes.iter().filter(|change| blocks_slot(cluster, &change.task));
     let occupied: BTreeSet<Slot> = unfinished.map(|change| change.task.slot).collect();
+    if wanted.is_subset(&filled) {
+        return;
+    }
+    let histories = slot_histories(plan);
     let new_tasks = wanted.difference(&filled).filter_map(|&slot| {
         let desired = match newest.get(&slot) {
             // Tasks of the job's previous run may still be stopping in this slot.
             None if plan.is_job() && occupied.contains(&slot) => TaskState::Ready,
             None => plan.target_state(),
             Some(newest) if !may_restart(plan, cluster, newest, wakeup) => return None,
-            Some(newest) if waits_after_rejection(plan, cluster, newest, wakeup) => return None,
+            Some(newest) if waits_after_rejection(plan, cluster, newest, &histories[&slot], wakeup) => return None,
             Some(_) => TaskState::Ready,
         };
         let mut change = plan.new_task(cluster, slot, desired, ids);
@@ -119,12 +123,13 @@ fn waits_after_rejection(
     plan: &ServicePlan,
     cluster: &ClusterSnapshot<'_>,
     ended: &Task,
+    history: &[&TaskChange],
     wakeup: &mut NextWakeup,
 ) -> bool {
     let is_rejected = ended.status.state == TaskState::Rejected && !plan.is_dirty(ended);
     // `updated_at` is from the leader's clock. The time in the task's status is from the node's,
     // which may differ.
-    let end = cluster.now.end_of_wait(ended.meta.updated_at, delay(plan, cluster, ended.slot)).filter(|_| is_rejected);
+    let end = cluster.now.end_of_wait(ended.meta.updated_at, delay(plan, cluster, history)).filter(|_| is_rejected);
     end.inspect(|&end| wakeup.request(end)).is_some()
 }
 
@@ -132,11 +137,11 @@ fn ended_without_stop(task: &Task) -> bool {
     matches!(task.status.state, TaskState::Complete | TaskState::Failed | TaskState::Rejected)
 }
 
-/// Returns the number of consecutive failures in `slot`, counted back from the newest task. Only
+/// Returns the number of consecutive failures in a slot, counted back from the newest task. Only
 /// tasks of the current spec count.
-fn failures_in_a_row(plan: &ServicePlan, cluster: &ClusterSnapshot<'_>, slot: Slot) -> usize {
-    let ended = plan.changes.iter().rev().map(|change| &change.task);
-    let ended = ended.filter(|task| task.slot == slot && !plan.is_dirty(task) && ended_without_stop(task));
+fn failures_in_a_row(plan: &ServicePlan, cluster: &ClusterSnapshot<'_>, history: &[&TaskChange]) -> usize {
+    let ended = history.iter().rev().map(|change| &change.task);
+    let ended = ended.filter(|task| !plan.is_dirty(task) && ended_without_stop(task));
     ended
         .take_while(|task| {
             let end = task.status.timestamp;
@@ -159,17 +164,15 @@ fn failures(plan: &ServicePlan, slot: Slot) -> impl Iterator<Item = Timestamp> +
 
 /// Starts prepared replacements whose delay has passed and whose slot is free.
 pub(super) fn start_replacements(plan: &mut ServicePlan, cluster: &ClusterSnapshot<'_>, wakeup: &mut NextWakeup) {
-    for index in 0..plan.changes.len() {
-        let change = &plan.changes[index];
-        if change.operation == StoreOperation::Delete
-            || change.task.desired_state != TaskState::Ready
-            || !change.is_live()
-        {
+    let histories = slot_histories(plan);
+    let mut startable = Vec::new();
+    for (index, change) in plan.changes.iter().enumerate() {
+        if change.task.desired_state != TaskState::Ready || !change.is_live() {
             continue;
         }
-        let slot = change.task.slot;
-        let has_waited = predecessor(plan, slot).is_some_and(|task| task.status.state == TaskState::Rejected);
-        let delay = if has_waited { Duration::ZERO } else { delay(plan, cluster, slot) };
+        let history = &histories[&change.task.slot];
+        let has_waited = predecessor(history).is_some_and(|task| task.status.state == TaskState::Rejected);
+        let delay = if has_waited { Duration::ZERO } else { delay(plan, cluster, history) };
         if let Some(due) = cluster.now.end_of_wait(change.task.meta.created_at, delay) {
             wakeup.request(due);
             continue;
@@ -178,27 +181,37 @@ pub(super) fn start_replacements(plan: &mut ServicePlan, cluster: &ClusterSnapsh
         // predecessor. It must not start before that one has ended, however long the node is down.
         let waits_for_node = change.task.node_id.is_none() && uses_local_volumes(&change.task);
         let may_run = |task: &Task| !task.status.state.is_terminal() && task.node_id.is_some();
-        let occupied = plan.changes.iter().enumerate().any(|(other, change)| {
-            other != index
-                && change.task.slot == slot
-                && (blocks_slot(cluster, &change.task) || (waits_for_node && may_run(&change.task)))
+        let occupied = history.iter().any(|other| {
+            other.task.id != change.task.id
+                && (blocks_slot(cluster, &other.task) || (waits_for_node && may_run(&other.task)))
         });
         if !occupied {
-            let target_state = plan.target_state();
-            plan.changes[index].advance_desired_state(target_state);
+            startable.push(index);
         }
+    }
+    let target_state = plan.target_state();
+    for index in startable {
+        plan.changes[index].advance_desired_state(target_state);
     }
 }
 
-fn predecessor(plan: &ServicePlan, slot: Slot) -> Option<&Task> {
-    let ended = plan.changes.iter().rev().find(|change| change.task.slot == slot && !change.is_live());
-    ended.map(|change| &*change.task)
+/// Returns the history of each slot: its tasks, oldest first.
+fn slot_histories(plan: &ServicePlan) -> BTreeMap<Slot, Vec<&TaskChange>> {
+    let mut histories: BTreeMap<Slot, Vec<&TaskChange>> = BTreeMap::new();
+    for change in &plan.changes {
+        histories.entry(change.task.slot).or_default().push(change);
+    }
+    histories
 }
 
-/// Returns the restart delay of a replacement in `slot`. Zero if its predecessor was stopped on
+fn predecessor<'a>(history: &[&'a TaskChange]) -> Option<&'a Task> {
+    history.iter().rev().find(|change| !change.is_live()).map(|change| &*change.task)
+}
+
+/// Returns the restart delay of a replacement in a slot. Zero if its predecessor was stopped on
 /// purpose.
-fn delay(plan: &ServicePlan, cluster: &ClusterSnapshot<'_>, slot: Slot) -> Duration {
-    let was_not_stopped = predecessor(plan, slot).is_some_and(|task| {
+fn delay(plan: &ServicePlan, cluster: &ClusterSnapshot<'_>, history: &[&TaskChange]) -> Duration {
+    let was_not_stopped = predecessor(history).is_some_and(|task| {
         ended_without_stop(task)
             && !plan.is_dirty(task)
             && task.node_id.is_none_or(|node| !cluster.must_evict_tasks(node))
@@ -208,7 +221,41 @@ fn delay(plan: &ServicePlan, cluster: &ClusterSnapshot<'_>, slot: Slot) -> Durat
     }
     let policy = plan.service.spec.task_template.restart_policy.as_ref();
     let base = policy.and_then(|policy| policy.delay).map_or(DELAY, skep_api::units::Nanos::duration);
-    let failed = failures_in_a_row(plan, cluster, slot);
+    let failed = failures_in_a_row(plan, cluster, history);
     let doublings = u32::try_from(failed.saturating_sub(FAILURES_WITHOUT_BACKOFF)).unwrap_or(0).min(8);
     (base * 2u32.pow(doublings)).min(DELAY_MAX.max(base))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+    use std::time::Instant;
+
+    use skep_api::TaskId;
+
+    use super::*;
+    use crate::orchestrator::tests::{World, replicated};
+
+    #[test]
+    fn starting_replacements_does_not_take_quadratic_time() {
+        const SLOTS: u64 = 50_000;
+        let world = World::new(0, replicated(SLOTS));
+        let cluster = ClusterSnapshot {
+            tables: &world.tables,
+            now: world.now,
+            nodes: BTreeMap::new(),
+            lost: BTreeSet::new(),
+            history_limit: 5,
+        };
+        let mut plan = ServicePlan::new(&cluster, &Arc::new(world.service().clone()));
+        for slot in 1..=SLOTS {
+            let mut id = || TaskId::from_u128(slot.into());
+            plan.changes.push(plan.new_task(&cluster, Slot::Replica(slot), TaskState::Ready, &mut id));
+        }
+        let start = Instant::now();
+        start_replacements(&mut plan, &cluster, &mut NextWakeup::default());
+        // The limit is generous, but too short to compare all 2.5 billion pairs of tasks.
+        assert!(start.elapsed() < Duration::from_secs(10), "{:?}", start.elapsed());
+        assert!(plan.changes.iter().all(|change| change.task.desired_state == TaskState::Running));
+    }
 }
