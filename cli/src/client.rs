@@ -14,8 +14,8 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use skep_engine_api::{ErrorMessage, json};
 
 use crate::context::ContextStore;
-use crate::credentials::{Config, DEFAULT_CONTEXT};
-use crate::endpoint::{Endpoint, Stream, TlsFiles};
+use crate::credentials::{DEFAULT_CONTEXT, DockerCliConfig};
+use crate::endpoint::{DaemonEndpoint, DaemonStream, TlsFiles};
 use crate::pipes::{Body, full_body};
 
 pub(crate) use skep_api::escape;
@@ -82,19 +82,19 @@ impl ConnectionArgs {
         if host_from_environment().is_some() {
             return Ok(DEFAULT_CONTEXT.to_owned());
         }
-        let configured = || Config::load().ok()?.context().map(str::to_owned);
+        let configured = || DockerCliConfig::load().ok()?.context().map(str::to_owned);
         let named = from_environment(&["SKEP_CONTEXT", "DOCKER_CONTEXT"]).or_else(configured);
         Ok(named.unwrap_or_else(|| DEFAULT_CONTEXT.to_owned()))
     }
 
-    fn endpoint(&self) -> anyhow::Result<Endpoint> {
+    fn endpoint(&self) -> anyhow::Result<DaemonEndpoint> {
         let name = self.context()?;
         if name != DEFAULT_CONTEXT {
             let context = ContextStore::open()?.find(&name)?;
-            return Endpoint::parse(&context.host, context.tls().as_ref());
+            return DaemonEndpoint::parse(&context.host, context.tls().as_ref());
         }
         let host = self.host.clone().or_else(host_from_environment).unwrap_or_else(|| DEFAULT_HOST.to_owned());
-        Endpoint::parse(&host, self.tls()?.as_ref())
+        DaemonEndpoint::parse(&host, self.tls()?.as_ref())
     }
 
     fn tls(&self) -> anyhow::Result<Option<TlsFiles>> {
@@ -103,7 +103,7 @@ impl ConnectionArgs {
             return Ok(None);
         }
         let dir = from_environment(&["DOCKER_CERT_PATH"]).map(PathBuf::from);
-        let defaults = TlsFiles::in_dir(&dir.map_or_else(Config::dir, Ok)?);
+        let defaults = TlsFiles::in_dir(&dir.map_or_else(DockerCliConfig::dir, Ok)?);
         Ok(Some(TlsFiles {
             ca: self.tlscacert.clone().or(defaults.ca),
             cert: self.tlscert.clone().or(defaults.cert),
@@ -115,7 +115,7 @@ impl ConnectionArgs {
 
 /// A client that opens a new connection for each request.
 pub(crate) struct Client {
-    endpoint: Endpoint,
+    endpoint: DaemonEndpoint,
 }
 
 impl Client {
@@ -129,7 +129,7 @@ impl Client {
     }
 
     /// Opens a raw connection to the daemon.
-    pub(crate) async fn dial(&self) -> anyhow::Result<Box<dyn Stream>> {
+    pub(crate) async fn dial(&self) -> anyhow::Result<Box<dyn DaemonStream>> {
         self.endpoint.connect().await
     }
 

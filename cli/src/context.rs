@@ -9,7 +9,7 @@ use anyhow::{Context as _, bail};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
-use crate::credentials::{Config, DEFAULT_CONTEXT};
+use crate::credentials::{DEFAULT_CONTEXT, DockerCliConfig};
 use crate::endpoint::TlsFiles;
 
 /// Paths in an exported archive: the metadata of the context, and the directory of its TLS files.
@@ -22,22 +22,22 @@ const MAX_ARCHIVE_LEN: u64 = 10 << 20;
 /// The content of `meta.json`.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub(crate) struct ContextMetaFile {
+pub(crate) struct ContextMetadataFile {
     pub(crate) name: String,
-    pub(crate) metadata: Metadata,
-    pub(crate) endpoints: Endpoints,
+    pub(crate) metadata: ContextMetadata,
+    pub(crate) endpoints: ContextEndpoints,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub(crate) struct Metadata {
+pub(crate) struct ContextMetadata {
     #[serde(skip_serializing_if = "String::is_empty")]
     pub(crate) description: String,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Endpoints {
+pub(crate) struct ContextEndpoints {
     pub(crate) docker: DockerEndpoint,
 }
 
@@ -73,16 +73,16 @@ impl NamedContext {
         (self.skip_verify || files.ca.is_some() || files.cert.is_some()).then_some(files)
     }
 
-    pub(crate) fn meta(&self) -> ContextMetaFile {
+    pub(crate) fn meta(&self) -> ContextMetadataFile {
         let docker = DockerEndpoint { host: self.host.clone(), skip_verify: self.skip_verify };
-        let metadata = Metadata { description: self.description.clone() };
-        ContextMetaFile { name: self.name.clone(), metadata, endpoints: Endpoints { docker } }
+        let metadata = ContextMetadata { description: self.description.clone() };
+        ContextMetadataFile { name: self.name.clone(), metadata, endpoints: ContextEndpoints { docker } }
     }
 }
 
 impl ContextStore {
     pub(crate) fn open() -> anyhow::Result<Self> {
-        Ok(Self { dir: Config::dir()?.join("contexts") })
+        Ok(Self { dir: DockerCliConfig::dir()?.join("contexts") })
     }
 
     fn meta(&self, name: &str) -> PathBuf {
@@ -106,10 +106,10 @@ impl ContextStore {
     }
 
     fn read(&self, bytes: &[u8]) -> anyhow::Result<NamedContext> {
-        let ContextMetaFile { name, metadata, endpoints } = skep_engine_api::json::read(bytes)?;
+        let ContextMetadataFile { name, metadata, endpoints } = skep_engine_api::json::read(bytes)?;
         let DockerEndpoint { host, skip_verify } = endpoints.docker;
-        anyhow::ensure!(!name.is_empty(), "the name is missing");
-        anyhow::ensure!(!host.is_empty(), "the host is missing");
+        anyhow::ensure!(!name.is_empty(), "the context has no name");
+        anyhow::ensure!(!host.is_empty(), "the context has no daemon address");
         let tls_dir = self.tls_dir(&name);
         Ok(NamedContext { name, description: metadata.description, host, skip_verify, tls_dir })
     }

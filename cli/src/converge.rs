@@ -111,7 +111,7 @@ pub(crate) async fn wait(client: &Client, service: &str, options: &WaitArgs) -> 
 
 /// The observed state of a service.
 #[derive(Debug, Default)]
-struct ServiceObservation {
+struct ObservedServiceState {
     is_job: bool,
     /// Number of running tasks, or of completed tasks if the service is a job.
     running: u64,
@@ -122,7 +122,7 @@ struct ServiceObservation {
     settled: bool,
     /// Time for which `settled` must stay true before the wait ends.
     monitor: Duration,
-    /// The reason why the service has stopped changing without matching its spec, or empty.
+    /// The error message if tasks have failed and will not be restarted; otherwise empty.
     incomplete_reason: String,
     /// Why a task is not running, for example because no node is suitable; may be empty.
     waiting_reason: String,
@@ -134,14 +134,14 @@ struct ServiceObservation {
     failure: Option<String>,
 }
 
-async fn observe(client: &Client, service: &str, options: &WaitArgs) -> anyhow::Result<ServiceObservation> {
+async fn observe(client: &Client, service: &str, options: &WaitArgs) -> anyhow::Result<ObservedServiceState> {
     let found: Service = client.get(&format!("/services/{service}")).await?;
     let tasks: Vec<Task> = client.get(&format!("/tasks?{}", Filters::single("service", service).query())).await?;
     Ok(assess(service, &found, &tasks.iter().collect::<Vec<_>>(), options))
 }
 
-/// Compares a service with its tasks.
-fn assess(name: &str, service: &Service, tasks: &[&Task], options: &WaitArgs) -> ServiceObservation {
+/// Computes how far a service has converged, from its spec and its tasks.
+fn assess(name: &str, service: &Service, tasks: &[&Task], options: &WaitArgs) -> ObservedServiceState {
     if service.job_status.is_some() {
         return observe_job(name, service, tasks);
     }
@@ -181,7 +181,7 @@ fn assess(name: &str, service: &Service, tasks: &[&Task], options: &WaitArgs) ->
     };
     let is_complete = running + finished == desired && current.len() == live.len() && !is_updating;
     let monitor = service.spec.update_config.as_ref().and_then(|config| config.monitor);
-    ServiceObservation {
+    ObservedServiceState {
         is_job: false,
         finished,
         settled: is_complete || !incomplete_reason.is_empty(),
@@ -240,7 +240,7 @@ fn may_restart(spec: &TaskSpec, failed: &[&Task]) -> bool {
     condition(spec) != RestartCondition::None && !attempts.is_some_and(is_exhausted)
 }
 
-fn observe_job(name: &str, service: &Service, tasks: &[&Task]) -> ServiceObservation {
+fn observe_job(name: &str, service: &Service, tasks: &[&Task]) -> ObservedServiceState {
     let iteration = service.job_status.as_ref().map(|status| status.job_iteration);
     let current: Vec<&Task> = tasks.iter().copied().filter(|task| task.job_iteration == iteration).collect();
     let wanted: Vec<_> = current.iter().filter(|task| task.desired_state != TaskState::Shutdown).collect();
@@ -257,7 +257,7 @@ fn observe_job(name: &str, service: &Service, tasks: &[&Task]) -> ServiceObserva
     let incomplete_reason =
         format!("job {name}: only {done} tasks completed, and the failed ones are not restarted: {reason}");
     let waiting_reason = wanted.iter().map(|task| &task.status.error).find(|error| !error.is_empty());
-    ServiceObservation {
+    ObservedServiceState {
         is_job: true,
         finished: 0,
         running: done,

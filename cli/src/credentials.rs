@@ -26,18 +26,18 @@ const TOKEN_USER: &str = "<token>";
 const NOT_FOUND: &str = "credentials not found";
 
 /// The configuration file of the Docker CLI, `config.json`.
-pub(crate) struct Config {
+pub(crate) struct DockerCliConfig {
     path: PathBuf,
-    content: ConfigContent,
+    content: DockerConfigJson,
 }
 
 /// The content of `config.json`.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-struct ConfigContent {
+struct DockerConfigJson {
     /// The credentials, by registry.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    auths: BTreeMap<String, AuthEntry>,
+    auths: BTreeMap<String, RegistryAuthEntry>,
     /// The names of credential helpers, by registry.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     cred_helpers: BTreeMap<String, String>,
@@ -54,7 +54,7 @@ struct ConfigContent {
 /// The credentials for a registry in `config.json`. Empty if a credential helper has them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-struct AuthEntry {
+struct RegistryAuthEntry {
     /// `USER:PASSWORD` in Base64.
     #[serde(skip_serializing_if = "String::is_empty")]
     auth: String,
@@ -67,7 +67,7 @@ struct AuthEntry {
 /// Credentials in the format of credential helpers.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-struct HelperCredentials {
+struct CredentialHelperEntry {
     #[serde(rename = "ServerURL")]
     server_url: String,
     username: String,
@@ -77,10 +77,10 @@ struct HelperCredentials {
 /// Directory given by `--config`.
 static DIR: OnceLock<PathBuf> = OnceLock::new();
 
-impl Config {
+impl DockerCliConfig {
     /// Sets the configuration directory, which takes precedence over the environment.
     pub(crate) fn set_dir(dir: PathBuf) {
-        // Setting cannot fail, because `set_dir` is called at most once, at startup.
+        // `OnceLock::set` cannot fail, because `set_dir` is called at most once, at startup.
         let _ = DIR.set(dir);
     }
 
@@ -109,7 +109,7 @@ impl Config {
             Ok(bytes) => {
                 skep_engine_api::json::read(&bytes).with_context(|| format!("cannot read {}", path.display()))?
             }
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => ConfigContent::default(),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => DockerConfigJson::default(),
             Err(error) => return Err(error).with_context(|| format!("cannot read {}", path.display())),
         };
         Ok(Self { path, content })
@@ -146,7 +146,7 @@ impl Config {
             |identitytoken| AuthConfig { identitytoken, serveraddress: registry.to_owned(), ..AuthConfig::default() };
         if let Some(helper) = self.helper(registry) {
             let Some(stdout_text) = run_helper(helper, "get", registry)? else { return Ok(None) };
-            let HelperCredentials { username, secret, .. } = serde_json::from_str(&stdout_text)
+            let CredentialHelperEntry { username, secret, .. } = serde_json::from_str(&stdout_text)
                 .with_context(|| format!("cannot parse the output of docker-credential-{helper}"))?;
             return Ok(Some(if username == TOKEN_USER {
                 with_token(secret)
@@ -154,7 +154,9 @@ impl Config {
                 AuthConfig { username, password: secret, serveraddress, ..AuthConfig::default() }
             }));
         }
-        let Some(AuthEntry { auth, identitytoken, .. }) = self.content.auths.get(registry) else { return Ok(None) };
+        let Some(RegistryAuthEntry { auth, identitytoken, .. }) = self.content.auths.get(registry) else {
+            return Ok(None);
+        };
         if !identitytoken.is_empty() {
             return Ok(Some(with_token(identitytoken.clone())));
         }
@@ -175,17 +177,17 @@ impl Config {
         let helper = self.helper(registry).map(str::to_owned);
         let login = if let Some(helper) = &helper {
             let (username, secret) = if token.is_empty() { (username.as_str(), password) } else { (TOKEN_USER, token) };
-            let login = HelperCredentials {
+            let login = CredentialHelperEntry {
                 server_url: registry.to_owned(),
                 username: username.to_owned(),
                 secret: secret.clone(),
             };
             run_helper(helper, "store", &serde_json::to_string(&login)?)?;
-            AuthEntry::default()
+            RegistryAuthEntry::default()
         } else {
             let password = if token.is_empty() { password } else { "" };
             let auth = BASE64_STANDARD.encode(format!("{username}:{password}"));
-            AuthEntry { auth, identitytoken: token.clone(), ..AuthEntry::default() }
+            RegistryAuthEntry { auth, identitytoken: token.clone(), ..RegistryAuthEntry::default() }
         };
         self.content.auths.insert(registry.to_owned(), login);
         self.write().map(|()| helper.is_none())
@@ -261,10 +263,10 @@ pub(crate) fn registry_key(server: &str) -> String {
 mod tests {
     use super::*;
 
-    fn config(content: &str) -> (tempfile::TempDir, Config) {
+    fn config(content: &str) -> (tempfile::TempDir, DockerCliConfig) {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("docker/config.json");
-        (dir, Config { path, content: serde_json::from_str(content).unwrap() })
+        (dir, DockerCliConfig { path, content: serde_json::from_str(content).unwrap() })
     }
 
     #[test]
@@ -287,7 +289,7 @@ mod tests {
         let (username, password) = ("ann".to_owned(), "se:cret".to_owned());
         let auth = AuthConfig { username, password, ..AuthConfig::default() };
         assert!(config.store("registry.example", &auth).unwrap());
-        let again = Config {
+        let again = DockerCliConfig {
             path: config.path.clone(),
             content: serde_json::from_slice(&std::fs::read(&config.path).unwrap()).unwrap(),
         };

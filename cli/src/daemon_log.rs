@@ -17,7 +17,7 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 pub(crate) fn init(level: &str, is_json: bool) -> anyhow::Result<impl Fn(&str) + use<>> {
     let (filter, handle) = tracing_subscriber::reload::Layer::new(filter(level)?);
     let lines = tracing_subscriber::fmt::layer().with_writer(std::io::stderr).with_ansi(false);
-    let lines = if is_json { lines.event_format(JsonLine).boxed() } else { lines.boxed() };
+    let lines = if is_json { lines.event_format(JsonLogFormatter).boxed() } else { lines.boxed() };
     tracing_subscriber::registry().with(filter).with(lines).init();
     Ok(move |level: &str| {
         if let Ok(filter) = self::filter(level) {
@@ -35,16 +35,16 @@ fn filter(level: &str) -> anyhow::Result<Targets> {
 
 /// Formats an event as a JSON object with dockerd's keys `time`, `level` and `msg`, followed by the
 /// fields of the event.
-struct JsonLine;
+struct JsonLogFormatter;
 
-impl<S, N> FormatEvent<S, N> for JsonLine
+impl<S, N> FormatEvent<S, N> for JsonLogFormatter
 where
     S: Subscriber + for<'a> LookupSpan<'a>,
     N: for<'a> FormatFields<'a> + 'static,
 {
     fn format_event(&self, _: &FmtContext<'_, S, N>, mut line: Writer<'_>, event: &Event<'_>) -> fmt::Result {
         let level = event.metadata().level().as_str().to_ascii_lowercase();
-        let mut fields = JsonFields(Map::new());
+        let mut fields = JsonLogFields(Map::new());
         fields.0.insert("time".into(), jiff::Timestamp::now().to_string().into());
         fields.0.insert("level".into(), if level == "warn" { "warning".into() } else { level.into() });
         fields.0.insert("msg".into(), "".into());
@@ -54,16 +54,16 @@ where
     }
 }
 
-struct JsonFields(Map<String, Value>);
+struct JsonLogFields(Map<String, Value>);
 
-impl JsonFields {
+impl JsonLogFields {
     fn put(&mut self, field: &Field, value: Value) {
         let name = if field.name() == "message" { "msg" } else { field.name() };
         self.0.insert(name.to_owned(), value);
     }
 }
 
-impl Visit for JsonFields {
+impl Visit for JsonLogFields {
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
         self.put(field, format!("{value:?}").into());
     }

@@ -21,9 +21,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 const REMOTE_COMMAND: [&str; 3] = ["skep", "system", "dial-stdio"];
 
 /// A bidirectional byte stream.
-pub(crate) trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
+pub(crate) trait DaemonStream: AsyncRead + AsyncWrite + Unpin + Send {}
 
-impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
+impl<T: AsyncRead + AsyncWrite + Unpin + Send> DaemonStream for T {}
 
 /// Paths of the TLS files.
 #[derive(Clone, Debug, Default)]
@@ -36,38 +36,38 @@ pub(crate) struct TlsFiles {
 }
 
 /// The address of a daemon.
-pub(crate) struct Endpoint {
+pub(crate) struct DaemonEndpoint {
     /// The address as given by the user.
     host: String,
-    transport: Transport,
+    transport: DaemonTransport,
 }
 
-enum Transport {
+enum DaemonTransport {
     Socket(PathBuf),
     Tcp(String),
     Tls { address: String, name: ServerName<'static>, connector: TlsConnector },
     Ssh(Vec<String>),
 }
 
-impl Endpoint {
+impl DaemonEndpoint {
     /// Parses `unix://PATH`, `tcp://HOST:PORT` or `ssh://[USER@]HOST[:PORT]`.
     pub(crate) fn parse(host: &str, tls: Option<&TlsFiles>) -> anyhow::Result<Self> {
         let transport = if let Some(path) = host.strip_prefix("unix://") {
-            Transport::Socket(path.into())
+            DaemonTransport::Socket(path.into())
         } else if let Some(address) = host.strip_prefix("tcp://") {
             let address = address.trim_end_matches('/');
             match tls {
-                None => Transport::Tcp(address.to_owned()),
+                None => DaemonTransport::Tcp(address.to_owned()),
                 Some(files) => {
                     let name = address.rsplit_once(':').map_or(address, |(name, _)| name).trim_matches(['[', ']']);
                     let name =
                         ServerName::try_from(name.to_owned()).with_context(|| format!("invalid host {host:?}"))?;
                     let connector = TlsConnector::from(Arc::new(files.config()?));
-                    Transport::Tls { address: address.to_owned(), name, connector }
+                    DaemonTransport::Tls { address: address.to_owned(), name, connector }
                 }
             }
         } else if let Some(target) = host.strip_prefix("ssh://") {
-            Transport::Ssh(ssh_arguments(target).with_context(|| format!("invalid host {host:?}"))?)
+            DaemonTransport::Ssh(ssh_arguments(target).with_context(|| format!("invalid host {host:?}"))?)
         } else {
             bail!("invalid host {host:?}: expected unix://PATH, tcp://HOST:PORT or ssh://[USER@]HOST[:PORT]");
         };
@@ -79,17 +79,17 @@ impl Endpoint {
     }
 
     pub(crate) fn socket(&self) -> Option<&Path> {
-        if let Transport::Socket(path) = &self.transport { Some(path) } else { None }
+        if let DaemonTransport::Socket(path) = &self.transport { Some(path) } else { None }
     }
 
-    pub(crate) async fn connect(&self) -> anyhow::Result<Box<dyn Stream>> {
+    pub(crate) async fn connect(&self) -> anyhow::Result<Box<dyn DaemonStream>> {
         let connected = tokio::time::timeout(CONNECT_TIMEOUT, self.transport.connect()).await;
         connected.map_err(|_| anyhow::anyhow!("connection timed out after {CONNECT_TIMEOUT:?}"))?
     }
 }
 
-impl Transport {
-    async fn connect(&self) -> anyhow::Result<Box<dyn Stream>> {
+impl DaemonTransport {
+    async fn connect(&self) -> anyhow::Result<Box<dyn DaemonStream>> {
         Ok(match self {
             Self::Socket(path) => Box::new(UnixStream::connect(path).await?),
             Self::Tcp(address) => Box::new(TcpStream::connect(address).await?),
@@ -193,11 +193,11 @@ mod tests {
 
     #[test]
     fn errors_contain_the_invalid_host() {
-        let error = |host: &str| Endpoint::parse(host, None).err().map(|error| format!("{error:#}")).unwrap();
+        let error = |host: &str| DaemonEndpoint::parse(host, None).err().map(|error| format!("{error:#}")).unwrap();
         assert!(error("http://x").contains("http://x"));
         assert!(error("ssh://-x").contains("ssh://-x"));
         let tls = TlsFiles::default();
-        let error = Endpoint::parse("tcp://hive:2376", Some(&tls)).err().unwrap().to_string();
+        let error = DaemonEndpoint::parse("tcp://hive:2376", Some(&tls)).err().unwrap().to_string();
         assert!(error.contains("--tlscacert"), "{error}");
     }
 }

@@ -43,7 +43,7 @@ struct Cli {
 enum Command {
     /// Check whether this host can run Skep
     Check,
-    /// Install this program on this host and start the daemon
+    /// Install Skep on this host and start the daemon
     Setup(commands::setup::SetupArgs),
     /// Create a cluster with this host as its first node
     Init(commands::init::InitArgs),
@@ -177,7 +177,7 @@ fn main() -> ExitCode {
     let parsed = Cli::from_arg_matches(&command.get_matches_from(&args));
     let mut cli = parsed.unwrap_or_else(|error| error.exit());
     if let Some(dir) = cli.target.config.take() {
-        credentials::Config::set_dir(dir);
+        credentials::DockerCliConfig::set_dir(dir);
     }
     let result = match cli.command {
         // With `daemon`, --host is the address to listen on.
@@ -277,7 +277,7 @@ async fn dispatch(client: &client::Client, command: Command) -> anyhow::Result<E
         | Command::Demo
         | Command::Uninstall(_)
         | Command::Plugin(_) => {
-            unreachable!("handled before")
+            unreachable!("main runs these commands without a client")
         }
         Command::Init(args) => commands::init::init(client, args).await,
         Command::Join(args) => commands::init::join(client, args).await,

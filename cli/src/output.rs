@@ -215,7 +215,7 @@ impl FormatArg {
     }
 }
 
-/// Formats an object as indented lines, without empty members.
+/// Formats a JSON object as indented lines, omitting empty fields.
 fn outline(value: &Value, depth: usize) -> Vec<String> {
     let indent = "  ".repeat(depth);
     let is_empty = |value: &Value| match value {

@@ -11,7 +11,7 @@ use hyper::Response;
 use hyper::body::{Frame, Incoming};
 use tokio::sync::mpsc;
 
-/// Size of a chunk in bytes, and the maximum number of queued chunks.
+/// Size in bytes of one chunk of a streamed HTTP body.
 const CHUNK_LEN: usize = 128 << 10;
 const MAX_CHUNKS: usize = 4;
 

@@ -31,7 +31,7 @@ pub(crate) async fn for_each_object<T: DeserializeOwned>(
 ) -> anyhow::Result<()> {
     let mut handle = |text: &[u8]| match text.trim_ascii() {
         b"" => Ok(()),
-        text => each(json::read(text).context("cannot parse a message of the daemon")?),
+        text => each(json::read(text).context("cannot parse a streamed message from the daemon")?),
     };
     let mut body = response.into_body();
     let mut buffer = Vec::new();

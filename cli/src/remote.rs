@@ -1,5 +1,4 @@
-//! Runs commands as root on this host, or on another one over SSH with the user's own `ssh` and its
-//! configuration.
+//! Runs commands as root, either locally or on a remote host through the user's `ssh` client.
 
 use std::fs::{DirBuilder, File};
 use std::os::unix::fs::DirBuilderExt as _;
@@ -15,13 +14,13 @@ const SSH_FAILED: i32 = 255;
 /// Runs shell scripts as root on a host.
 pub(crate) struct RootShell {
     /// The SSH connection, or `None` if scripts run on the local host.
-    ssh: Option<Ssh>,
+    ssh: Option<SshConnection>,
     /// Command that runs a shell as root.
     command: &'static str,
 }
 
 /// A connection to a host. All commands share it, so the user enters a password at most once.
-struct Ssh {
+struct SshConnection {
     /// `[USER@]HOST`, as `ssh` accepts it.
     target: String,
     /// Options for `ssh`.
@@ -37,7 +36,7 @@ impl RootShell {
         Ok(Self { ssh: None, command: "sh -c" })
     }
 
-    /// Connects to another host and finds out how to become root there.
+    /// Connects to a host over SSH, and detects whether commands need `sudo` there.
     pub(crate) fn connect(target: &str, port: Option<u16>) -> anyhow::Result<Self> {
         // ssh would interpret a leading dash as an option.
         ensure!(!target.is_empty() && !target.starts_with('-'), "invalid host {target:?}: expected [USER@]HOST");
@@ -63,7 +62,7 @@ impl RootShell {
         if let Some(port) = port {
             options.extend(["-p".to_owned(), port.to_string()]);
         }
-        let ssh = Ssh { target: target.to_owned(), options, directory };
+        let ssh = SshConnection { target: target.to_owned(), options, directory };
         let mut shell = Self { ssh: Some(ssh), command: "sh -c" };
         let user = shell.run("id -u", None)?;
         if user.trim() != "0" {
@@ -99,15 +98,15 @@ impl RootShell {
         command.stdin(input.map_or_else(Stdio::null, Stdio::from));
         let output = command.output().context("cannot run ssh: check that it is installed")?;
         let errors = String::from_utf8_lossy(&output.stderr);
-        if let Some(Ssh { target, .. }) = &self.ssh {
-            let reason = if errors.trim().is_empty() { "it was lost" } else { errors.trim() };
+        if let Some(SshConnection { target, .. }) = &self.ssh {
+            let reason = if errors.trim().is_empty() { "connection lost" } else { errors.trim() };
             ensure!(
                 output.status.code() != Some(SSH_FAILED),
                 "the SSH connection to {target} failed: {reason}\nCheck that 'ssh {target}' works."
             );
         }
         let reason = match errors.trim().trim_start_matches("skep: ") {
-            "" => format!("a command failed without an error message ({})", output.status),
+            "" => format!("a shell command failed without an error message ({})", output.status),
             reason => reason.to_owned(),
         };
         ensure!(output.status.success(), "{reason}");
@@ -115,7 +114,7 @@ impl RootShell {
     }
 }
 
-impl Drop for Ssh {
+impl Drop for SshConnection {
     fn drop(&mut self) {
         let mut close = Command::new("ssh");
         close.args(&self.options).args(["-O", "exit", "--", &self.target]).stderr(Stdio::null());

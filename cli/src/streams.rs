@@ -20,9 +20,9 @@ pub(crate) struct AttachedStreams {
 }
 
 /// A guard for the terminal's raw mode. It restores the saved terminal settings when dropped.
-struct RawTerminal(Termios);
+struct RawModeGuard(Termios);
 
-impl RawTerminal {
+impl RawModeGuard {
     fn enter() -> anyhow::Result<Self> {
         let before = tcgetattr(std::io::stdin())?;
         let mut raw = before.clone();
@@ -32,14 +32,14 @@ impl RawTerminal {
     }
 }
 
-impl Drop for RawTerminal {
+impl Drop for RawModeGuard {
     fn drop(&mut self) {
         // Ignore errors: restoring the settings only fails if the terminal was closed.
         let _ = tcsetattr(std::io::stdin(), SetArg::TCSANOW, &self.0);
     }
 }
 
-/// Returns the rows and columns of the client's terminal if the process gets a terminal (`tty`).
+/// Returns the rows and columns of the client's terminal, or `None` if `tty` is false.
 pub(crate) fn terminal_size(tty: bool) -> Option<[u16; 2]> {
     if tty { console::Term::stdout().size_checked().map(Into::into) } else { None }
 }
@@ -57,10 +57,10 @@ impl AttachedStreams {
         Ok(())
     }
 
-    /// Copies data until the output of the process ends. `resize` is the API path of the container
-    /// or exec instance whose terminal follows the size of the client's.
+    /// Copies the standard streams until the process's output ends. Terminal size changes are sent
+    /// to the container or exec instance at the API path `resize`.
     pub(crate) async fn copy_streams(&self, client: &Client, connection: Upgraded, resize: &str) -> anyhow::Result<()> {
-        let _raw = (self.tty && self.interactive).then(RawTerminal::enter).transpose()?;
+        let _raw = (self.tty && self.interactive).then(RawModeGuard::enter).transpose()?;
         let (mut from, mut to) = tokio::io::split(TokioIo::new(connection));
         let interactive = self.interactive;
         let input = tokio::spawn(async move {

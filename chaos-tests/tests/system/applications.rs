@@ -152,6 +152,6 @@ fn failures_are_explained_and_waiting_can_be_interrupted() {
     let (skep, socket) = (skep.to_str().unwrap(), host.socket());
     let interrupted =
         host.exec("timeout", &["-s", "INT", "1", skep, "-H", &socket, "up", "-f", file.to_str().unwrap()]);
-    assert!(interrupted.stdout.contains("The cluster continues to start the application"), "{interrupted:?}");
+    assert!(interrupted.stdout.contains("The application continues to start in the background"), "{interrupted:?}");
     assert!(host.ok(&["service", "ls"]).contains("shop_web"));
 }

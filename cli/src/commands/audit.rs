@@ -31,9 +31,9 @@ pub(crate) struct AuditArgs {
 
 /// The result of a check.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum CheckResult {
+enum AuditResult {
     Pass,
-    /// The check failed. Contains the objects that violate the rule, and how to fix them.
+    /// The check failed. Contains the names of the offending objects and the suggested fix.
     Warn(String),
     /// The reason why the check was skipped.
     Skip(&'static str),
@@ -44,32 +44,32 @@ struct AuditFinding {
     /// Number of the recommendation, such as "5.4".
     id: &'static str,
     title: &'static str,
-    verdict: CheckResult,
+    verdict: AuditResult,
 }
 
 /// The state of the host that the checks examine.
 #[derive(Default)]
-struct HostState {
+struct AuditedHostState {
     info: Info,
     containers: Vec<Container>,
     images: Vec<Image>,
     networks: Vec<Network>,
     /// The state of the swarm, or `None` unless this host is a manager.
-    cluster: Option<SwarmState>,
+    cluster: Option<AuditedSwarmState>,
     /// Details of the daemon's files, or `None` if the daemon runs on another host.
-    files: Option<HostFiles>,
+    files: Option<DaemonFilePermissions>,
 }
 
-struct SwarmState {
+struct AuditedSwarmState {
     swarm: Swarm,
     nodes: Vec<Node>,
     services: Vec<Service>,
 }
 
-/// Owner, group and mode.
+/// The user ID, group ID and permission bits of a file.
 type FileOwnership = (u32, u32, u32);
 
-struct HostFiles {
+struct DaemonFilePermissions {
     socket: Option<FileOwnership>,
     config: Option<FileOwnership>,
     /// Whether the data root is on another file system than `/`.
@@ -78,13 +78,13 @@ struct HostFiles {
 
 /// Runs and prints all checks. Returns false if `--strict` is given and there is a warning.
 pub(crate) async fn run(client: &Client, args: &AuditArgs) -> anyhow::Result<bool> {
-    let findings = run_checks(&HostState::gather(client).await?);
-    let passed = findings.iter().all(|finding| !matches!(finding.verdict, CheckResult::Warn(_)));
+    let findings = run_checks(&AuditedHostState::gather(client).await?);
+    let passed = findings.iter().all(|finding| !matches!(finding.verdict, AuditResult::Warn(_)));
     if args.json {
         /// A finding in the JSON output.
         #[derive(Serialize)]
         #[serde(rename_all = "PascalCase")]
-        struct Row<'a> {
+        struct JsonFinding<'a> {
             #[serde(rename = "ID")]
             id: &'a str,
             title: &'a str,
@@ -93,7 +93,7 @@ pub(crate) async fn run(client: &Client, args: &AuditArgs) -> anyhow::Result<boo
         }
         let rows = findings.iter().map(|finding| {
             let (result, detail) = finding.verdict.result_and_detail();
-            Row { id: finding.id, title: finding.title, result, detail }
+            JsonFinding { id: finding.id, title: finding.title, result, detail }
         });
         print_line(&serde_json::to_string_pretty(&rows.collect::<Vec<_>>())?)?;
     } else {
@@ -112,7 +112,7 @@ pub(crate) async fn run(client: &Client, args: &AuditArgs) -> anyhow::Result<boo
     Ok(passed || !args.strict)
 }
 
-impl CheckResult {
+impl AuditResult {
     fn result_and_detail(&self) -> (&str, &str) {
         match self {
             Self::Pass => ("PASS", ""),
@@ -131,7 +131,7 @@ impl CheckResult {
     }
 }
 
-impl HostState {
+impl AuditedHostState {
     async fn gather(client: &Client) -> anyhow::Result<Self> {
         let info: Info = client.get("/info").await?;
         let (mut containers, mut images, mut networks) = (Vec::new(), Vec::new(), Vec::new());
@@ -147,9 +147,9 @@ impl HostState {
         let mut cluster = None;
         if info.swarm.control_available {
             let (swarm, nodes) = (client.get("/swarm").await?, client.get("/nodes").await?);
-            cluster = Some(SwarmState { swarm, nodes, services: client.get("/services").await? });
+            cluster = Some(AuditedSwarmState { swarm, nodes, services: client.get("/services").await? });
         }
-        let files = client.socket().map(|socket| HostFiles {
+        let files = client.socket().map(|socket| DaemonFilePermissions {
             socket: access(socket),
             config: access(Path::new("/etc/skep/daemon.json")),
             has_separate_partition: device(Path::new(&info.docker_root_dir)) != device(Path::new("/")),
@@ -171,7 +171,7 @@ fn name(container: &Container) -> String {
     container.name.trim_start_matches('/').to_owned()
 }
 
-fn run_checks(state: &HostState) -> Vec<AuditFinding> {
+fn run_checks(state: &AuditedHostState) -> Vec<AuditFinding> {
     let mut findings = Vec::new();
     host(state, &mut findings);
     daemon(state, &mut findings);
@@ -183,19 +183,19 @@ fn run_checks(state: &HostState) -> Vec<AuditFinding> {
         findings.push(AuditFinding {
             id: check.id,
             title: check.title,
-            verdict: CheckResult::pass_if_empty(&names, check.remedy),
+            verdict: AuditResult::pass_if_empty(&names, check.remedy),
         });
     }
     cluster(state, &mut findings);
     findings
 }
 
-const REMOTE_DAEMON: CheckResult = CheckResult::Skip("the daemon is on another host");
+const REMOTE_DAEMON: AuditResult = AuditResult::Skip("the daemon is on another host");
 
-fn host(state: &HostState, findings: &mut Vec<AuditFinding>) {
+fn host(state: &AuditedHostState, findings: &mut Vec<AuditFinding>) {
     let remedy = "mount a separate file system at the data root";
     let partition =
-        state.files.as_ref().map_or(REMOTE_DAEMON, |files| CheckResult::pass_if(files.has_separate_partition, remedy));
+        state.files.as_ref().map_or(REMOTE_DAEMON, |files| AuditResult::pass_if(files.has_separate_partition, remedy));
     findings.push(AuditFinding {
         id: "1.1.1",
         title: "Ensure a separate partition for containers has been created",
@@ -203,7 +203,7 @@ fn host(state: &HostState, findings: &mut Vec<AuditFinding>) {
     });
 }
 
-fn daemon(state: &HostState, findings: &mut Vec<AuditFinding>) {
+fn daemon(state: &AuditedHostState, findings: &mut Vec<AuditFinding>) {
     let info = &state.info;
     let has_option = |name: &str| info.security_options.iter().any(|option| option.starts_with(name));
     let bridge = state.networks.iter().find(|network| network.name == "bridge");
@@ -213,75 +213,75 @@ fn daemon(state: &HostState, findings: &mut Vec<AuditFinding>) {
     let registries = info.registry_config.index_configs.iter().filter(|(_, config)| !config.secure);
     let insecure_registries: Vec<String> = registries.map(|(name, _)| name.clone()).collect();
     let mut add = |id, title, verdict| findings.push(AuditFinding { id, title, verdict });
-    add("2.1", "Run the daemon as a non-root user", CheckResult::Warn("rootless mode is not supported".into()));
+    add("2.1", "Run the daemon as a non-root user", AuditResult::Warn("rootless mode is not supported".into()));
     add(
         "2.2",
         "Ensure network traffic is restricted between containers on the default bridge",
-        CheckResult::pass_if(is_isolated, "start the daemon with --icc=false"),
+        AuditResult::pass_if(is_isolated, "start the daemon with --icc=false"),
     );
-    add("2.4", "Ensure the daemon is allowed to change firewall rules", CheckResult::Pass);
+    add("2.4", "Ensure the daemon is allowed to change firewall rules", AuditResult::Pass);
     add(
         "2.5",
         "Ensure insecure registries are not used",
-        CheckResult::pass_if_empty(&insecure_registries, "enable TLS on the registry and remove --insecure-registry"),
+        AuditResult::pass_if_empty(&insecure_registries, "enable TLS on the registry and remove --insecure-registry"),
     );
     add(
         "2.6",
         "Ensure aufs storage driver is not used",
-        CheckResult::pass_if(info.driver != "aufs", "start the daemon with --storage-driver overlay2"),
+        AuditResult::pass_if(info.driver != "aufs", "start the daemon with --storage-driver overlay2"),
     );
     add(
         "2.7",
         "Ensure TLS authentication for the daemon is configured",
-        CheckResult::pass_if(!is_unencrypted, "start the daemon with --tlsverify"),
+        AuditResult::pass_if(!is_unencrypted, "start the daemon with --tlsverify"),
     );
     add(
         "2.9",
         "Enable user namespace support",
-        CheckResult::pass_if(has_option("name=userns"), "start the daemon with --userns-remap=default"),
+        AuditResult::pass_if(has_option("name=userns"), "start the daemon with --userns-remap=default"),
     );
     add(
         "2.12",
         "Ensure that authorization for client commands is enabled",
-        CheckResult::Warn("authorization plugins are not supported".into()),
+        AuditResult::Warn("authorization plugins are not supported".into()),
     );
     let central = matches!(info.logging_driver.as_str(), "syslog" | "journald");
     add(
         "2.13",
         "Ensure centralized and remote logging is configured",
-        CheckResult::pass_if(central, "start the daemon with --log-driver syslog or journald"),
+        AuditResult::pass_if(central, "start the daemon with --log-driver syslog or journald"),
     );
     let no_new_privileges = has_option("name=no-new-privileges");
     add(
         "2.14",
         "Ensure containers are restricted from acquiring new privileges",
-        CheckResult::pass_if(no_new_privileges, "start the daemon with --no-new-privileges"),
+        AuditResult::pass_if(no_new_privileges, "start the daemon with --no-new-privileges"),
     );
     add(
         "2.15",
         "Ensure live restore is enabled",
-        CheckResult::pass_if(info.live_restore_enabled, "upgrade the daemon"),
+        AuditResult::pass_if(info.live_restore_enabled, "upgrade the daemon"),
     );
     add(
         "2.16",
         "Ensure userland proxy is disabled",
-        CheckResult::Skip("cannot be checked: start the daemon with --userland-proxy=false"),
+        AuditResult::Skip("cannot be checked: start the daemon with --userland-proxy=false"),
     );
     add(
         "2.18",
         "Ensure experimental features are not used in production",
-        CheckResult::pass_if(!info.experimental_build, "install a release build"),
+        AuditResult::pass_if(!info.experimental_build, "install a release build"),
     );
 }
 
-fn files(state: &HostState, findings: &mut Vec<AuditFinding>) {
+fn files(state: &AuditedHostState, findings: &mut Vec<AuditFinding>) {
     let mut check =
         |id, title, access: Option<Option<FileOwnership>>, good: &dyn Fn(FileOwnership) -> bool, remedy: &str| {
             let verdict = match access {
                 None => REMOTE_DAEMON,
                 // A missing file needs no protection.
-                Some(None) => CheckResult::Pass,
-                Some(Some(access)) => CheckResult::pass_if(good(access), remedy),
+                Some(None) => AuditResult::Pass,
+                Some(Some(access)) => AuditResult::pass_if(good(access), remedy),
             };
             findings.push(AuditFinding { id, title, verdict });
         };
@@ -318,7 +318,7 @@ fn files(state: &HostState, findings: &mut Vec<AuditFinding>) {
     );
 }
 
-fn images(state: &HostState, findings: &mut Vec<AuditFinding>) {
+fn images(state: &AuditedHostState, findings: &mut Vec<AuditFinding>) {
     let used: BTreeSet<&str> = state.containers.iter().map(|container| container.image.as_str()).collect();
     let unchecked =
         state.images.iter().filter(|image| used.contains(image.id.as_str()) && image.config.healthcheck.is_none());
@@ -330,12 +330,12 @@ fn images(state: &HostState, findings: &mut Vec<AuditFinding>) {
         (
             "4.1",
             "Ensure that containers do not run as root",
-            CheckResult::pass_if_empty(&root, "add USER to the Dockerfile, or use --user"),
+            AuditResult::pass_if_empty(&root, "add USER to the Dockerfile, or use --user"),
         ),
         (
             "4.6",
             "Ensure that HEALTHCHECK instructions have been added to images",
-            CheckResult::pass_if_empty(&unchecked, "add HEALTHCHECK to the Dockerfile"),
+            AuditResult::pass_if_empty(&unchecked, "add HEALTHCHECK to the Dockerfile"),
         ),
     ] {
         findings.push(AuditFinding { id, title, verdict });
@@ -343,7 +343,7 @@ fn images(state: &HostState, findings: &mut Vec<AuditFinding>) {
 }
 
 /// A recommendation for running containers.
-struct ContainerCheck {
+struct ContainerAuditRule {
     id: &'static str,
     title: &'static str,
     violates: fn(&Container) -> bool,
@@ -355,14 +355,14 @@ const fn container(
     title: &'static str,
     violates: fn(&Container) -> bool,
     remedy: &'static str,
-) -> ContainerCheck {
-    ContainerCheck { id, title, violates, remedy }
+) -> ContainerAuditRule {
+    ContainerAuditRule { id, title, violates, remedy }
 }
 
 const SENSITIVE_DIRS: [&str; 9] = ["/", "/boot", "/dev", "/etc", "/lib", "/proc", "/run", "/sys", "/usr"];
 const PRIVILEGED_PORTS_END: u16 = 1024;
 
-const CONTAINER_CHECKS: [ContainerCheck; 22] = [
+const CONTAINER_CHECKS: [ContainerAuditRule; 22] = [
     container(
         "5.2",
         "Ensure that, if applicable, an AppArmor profile is enabled",
@@ -496,13 +496,14 @@ fn security_option(container: &Container, wanted: impl Fn(&str) -> bool) -> bool
     container.host_config.security_opt.iter().any(|option| wanted(option))
 }
 
-/// Returns whether `wanted` accepts the host port and address of any published port.
+/// Returns whether the predicate `wanted` is true for the host port and address of any published
+/// port.
 fn any_published_port(container: &Container, wanted: impl Fn(u16, &str) -> bool) -> bool {
     let mut bindings = container.network_settings.ports.values().flatten().flatten();
     bindings.any(|binding| binding.host_port.parse().is_ok_and(|port| wanted(port, &binding.host_ip)))
 }
 
-fn cluster(state: &HostState, findings: &mut Vec<AuditFinding>) {
+fn cluster(state: &AuditedHostState, findings: &mut Vec<AuditFinding>) {
     const TITLES: [(&str, &str); 9] = [
         ("7.1", "Ensure that the recommended number of manager nodes has been created"),
         ("7.2", "Ensure that swarm services are bound to a specific host interface"),
@@ -516,7 +517,7 @@ fn cluster(state: &HostState, findings: &mut Vec<AuditFinding>) {
     ];
     let Some(cluster) = &state.cluster else {
         let reason = "this host is not a swarm manager";
-        findings.extend(TITLES.map(|(id, title)| AuditFinding { id, title, verdict: CheckResult::Skip(reason) }));
+        findings.extend(TITLES.map(|(id, title)| AuditFinding { id, title, verdict: AuditResult::Skip(reason) }));
         return;
     };
     let managers = cluster.nodes.iter().filter(|node| node.spec.role == NodeRole::Manager).count();
@@ -538,21 +539,21 @@ fn cluster(state: &HostState, findings: &mut Vec<AuditFinding>) {
     const NINETY_DAYS: i64 = 90 * 24 * 3600 * 1_000_000_000;
     let listen_addr_unknown = "cannot be checked: set --listen-addr in 'skep swarm init' and 'skep swarm join'";
     let verdicts = [
-        CheckResult::pass_if(
+        AuditResult::pass_if(
             (1..=7).contains(&managers) && managers % 2 == 1,
             "use 3, 5 or 7 managers: run 'skep node promote' or 'skep node demote'",
         ),
-        CheckResult::Skip(listen_addr_unknown),
-        CheckResult::pass_if_empty(&unencrypted, "create the network again without encrypted=false"),
-        CheckResult::pass_if_empty(
+        AuditResult::Skip(listen_addr_unknown),
+        AuditResult::pass_if_empty(&unencrypted, "create the network again without encrypted=false"),
+        AuditResult::pass_if_empty(
             &in_env,
             "move passwords and tokens from environment variables to 'skep secret create'",
         ),
-        CheckResult::pass_if(spec.encryption_config.auto_lock_managers, "run 'skep swarm update --autolock'"),
-        CheckResult::Skip("cannot be checked: rotate it with 'skep swarm unlock-key --rotate'"),
-        CheckResult::pass_if((1..=NINETY_DAYS).contains(&expiry), "run 'skep swarm update --cert-expiry 2160h'"),
-        CheckResult::Skip("cannot be checked: rotate the CA with 'skep swarm ca --rotate'"),
-        CheckResult::Skip("cannot be checked: set --data-path-addr in 'skep swarm init' and 'skep swarm join'"),
+        AuditResult::pass_if(spec.encryption_config.auto_lock_managers, "run 'skep swarm update --autolock'"),
+        AuditResult::Skip("cannot be checked: rotate it with 'skep swarm unlock-key --rotate'"),
+        AuditResult::pass_if((1..=NINETY_DAYS).contains(&expiry), "run 'skep swarm update --cert-expiry 2160h'"),
+        AuditResult::Skip("cannot be checked: rotate the CA with 'skep swarm ca --rotate'"),
+        AuditResult::Skip("cannot be checked: set --data-path-addr in 'skep swarm init' and 'skep swarm join'"),
     ];
     findings.extend(TITLES.into_iter().zip(verdicts).map(|((id, title), verdict)| AuditFinding { id, title, verdict }));
 }
@@ -561,7 +562,7 @@ fn cluster(state: &HostState, findings: &mut Vec<AuditFinding>) {
 mod tests {
     use super::*;
 
-    fn verdict(state: &HostState, id: &str) -> CheckResult {
+    fn verdict(state: &AuditedHostState, id: &str) -> AuditResult {
         run_checks(state).into_iter().find(|finding| finding.id == id).unwrap().verdict
     }
 
@@ -574,21 +575,21 @@ mod tests {
             "NetworkSettings": {"Ports": {"80/tcp": [{"HostIp": "0.0.0.0", "HostPort": "80"}]}}
         }"#;
         let bad: Container = skep_engine_api::json::read(bad).unwrap();
-        let state = HostState { containers: vec![bad], ..HostState::default() };
+        let state = AuditedHostState { containers: vec![bad], ..AuditedHostState::default() };
         for id in ["4.1", "5.4", "5.5", "5.6", "5.8", "5.10", "5.11", "5.13", "5.14", "5.26", "5.32"] {
-            let CheckResult::Warn(detail) = verdict(&state, id) else { panic!("{id} passes") };
+            let AuditResult::Warn(detail) = verdict(&state, id) else { panic!("{id} passes") };
             assert!(detail.starts_with("web: "), "{id}: {detail}");
         }
         for id in ["5.15", "5.16", "5.21", "5.22"] {
-            assert_eq!(verdict(&state, id), CheckResult::Pass, "{id}");
+            assert_eq!(verdict(&state, id), AuditResult::Pass, "{id}");
         }
-        assert!(matches!(verdict(&state, "7.1"), CheckResult::Skip(_)));
-        assert!(matches!(verdict(&state, "3.16"), CheckResult::Skip(_)));
+        assert!(matches!(verdict(&state, "7.1"), AuditResult::Skip(_)));
+        assert!(matches!(verdict(&state, "3.16"), AuditResult::Skip(_)));
     }
 
     #[test]
     fn check_numbers_are_unique() {
-        let findings = run_checks(&HostState::default());
+        let findings = run_checks(&AuditedHostState::default());
         let ids: BTreeSet<_> = findings.iter().map(|finding| finding.id).collect();
         assert_eq!(ids.len(), findings.len());
     }

@@ -14,7 +14,7 @@ use skep_engine_api::progress::Aux;
 use super::prune::{self, PruneArgs};
 use super::values::{size, size_or_unlimited};
 use crate::client::{Client, escape};
-use crate::credentials::Config;
+use crate::credentials::DockerCliConfig;
 use crate::pipes::{Body, full_body, streamed_body};
 use crate::progress::{for_each_message, print_message};
 
@@ -189,7 +189,7 @@ pub(crate) async fn build(client: &Client, args: &BuildArgs) -> anyhow::Result<(
     let mut request = Request::builder()
         .method(Method::POST)
         .header("content-type", "application/x-tar")
-        .header("x-registry-config", Config::header_for_build()?);
+        .header("x-registry-config", DockerCliConfig::header_for_build()?);
     if !args.secrets.is_empty() {
         request = request.header("x-skep-build-secrets", secrets(&args.secrets)?);
     }
@@ -287,7 +287,7 @@ pub(crate) enum BuilderCommand {
     Build(Box<BuildArgs>),
     /// Remove build cache
     Prune {
-        /// Accepted for compatibility with docker: the build cache consists of unused layers only
+        /// Accepted for compatibility with docker; all unused build cache is always removed
         #[arg(short, long, hide = true)]
         all: bool,
         /// Keep this much of the build cache, such as 10GB

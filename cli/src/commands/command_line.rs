@@ -5,8 +5,8 @@ use clap::{Arg, ArgMatches, Command};
 
 const ID: &str = "command_line";
 
-/// The name of an image or container, and a command. As with docker, all arguments after the name belong to the command,
-/// also those that look like options of this program.
+/// An image or container name followed by a command. As in Docker, all arguments after the name
+/// belong to the command, even if they look like `skep` options.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct CommandLine {
     pub(crate) name: String,

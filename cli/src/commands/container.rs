@@ -14,7 +14,7 @@ use super::files::{self, CommitArgs, CopyArgs};
 use super::image::pull_for_run;
 use super::inspect::{InspectArgs, inspect};
 use super::prune::{self, PruneArgs};
-use super::run::{CreateArgs, LimitArgs, create_request, restart_policy};
+use super::run::{ContainerCreateArgs, ResourceLimitArgs, create_request, restart_policy};
 use super::stats::StatsArgs;
 use super::system::{LogsArgs, PsArgs};
 use crate::client::{Client, escape, is_not_found, read_json};
@@ -34,7 +34,7 @@ pub(crate) enum ContainerCommand {
     Run(Box<RunArgs>),
     /// Create a new container
     #[command(disable_help_flag = true)]
-    Create(Box<CreateArgs>),
+    Create(Box<ContainerCreateArgs>),
     /// Execute a command in a running container
     Exec(ExecArgs),
     /// Attach local standard input, output, and error streams to a running container
@@ -48,11 +48,11 @@ pub(crate) enum ContainerCommand {
     /// Kill one or more running containers
     Kill(KillArgs),
     /// Pause all processes within one or more containers
-    Pause(Containers),
+    Pause(ContainerNameArgs),
     /// Unpause all processes within one or more containers
-    Unpause(Containers),
+    Unpause(ContainerNameArgs),
     /// Update configuration of one or more containers
-    Update(Box<UpdateArgs>),
+    Update(Box<ContainerUpdateArgs>),
     /// Remove one or more containers
     Rm(RmArgs),
     /// Rename a container
@@ -63,7 +63,7 @@ pub(crate) enum ContainerCommand {
         name: String,
     },
     /// Block until one or more containers stop, then print their exit codes
-    Wait(Containers),
+    Wait(ContainerNameArgs),
     /// Display the running processes of a container
     Top {
         /// Name or ID of the container
@@ -149,19 +149,19 @@ pub(crate) struct StartArgs {
     #[command(flatten)]
     keys: AttachOptions,
     #[command(flatten)]
-    names: Containers,
+    names: ContainerNameArgs,
 }
 
 #[derive(clap::Args)]
-pub(crate) struct UpdateArgs {
+pub(crate) struct ContainerUpdateArgs {
     #[command(flatten)]
-    limits: LimitArgs,
+    limits: ResourceLimitArgs,
     /// Restart policy to apply when a container exits: no, always, unless-stopped or
     /// on-failure[:MAX_RETRIES]
     #[arg(long)]
     restart: Option<String>,
     #[command(flatten)]
-    names: Containers,
+    names: ContainerNameArgs,
 }
 
 #[derive(clap::Args)]
@@ -172,12 +172,12 @@ pub(crate) struct RunArgs {
     #[command(flatten)]
     keys: AttachOptions,
     #[command(flatten)]
-    create: CreateArgs,
+    create: ContainerCreateArgs,
 }
 
 /// One or more containers, by name or ID.
 #[derive(clap::Args)]
-pub(crate) struct Containers {
+pub(crate) struct ContainerNameArgs {
     /// Names or IDs of the containers
     #[arg(required = true)]
     pub(crate) containers: Vec<String>,
@@ -192,7 +192,7 @@ pub(crate) struct StopArgs {
     #[arg(short, long)]
     signal: Option<String>,
     #[command(flatten)]
-    names: Containers,
+    names: ContainerNameArgs,
 }
 
 #[derive(clap::Args)]
@@ -201,7 +201,7 @@ pub(crate) struct KillArgs {
     #[arg(short, long, default_value = "KILL")]
     signal: String,
     #[command(flatten)]
-    names: Containers,
+    names: ContainerNameArgs,
 }
 
 #[derive(clap::Args)]
@@ -216,7 +216,7 @@ pub(crate) struct RmArgs {
     #[arg(short, long)]
     link: bool,
     #[command(flatten)]
-    names: Containers,
+    names: ContainerNameArgs,
 }
 
 pub(crate) async fn run(client: &Client, command: ContainerCommand) -> anyhow::Result<ExitCode> {
@@ -263,7 +263,7 @@ pub(crate) async fn run_group(client: &Client, command: ContainerSubcommand) -> 
 }
 
 /// Creates a container and pulls its image according to `--pull`. Returns the container ID.
-async fn create_container(client: &Client, args: &CreateArgs) -> anyhow::Result<String> {
+async fn create_container(client: &Client, args: &ContainerCreateArgs) -> anyhow::Result<String> {
     let (query, body) = create_request(args)?;
     if let Some(file) = args.cidfile.as_ref().filter(|file| file.exists()) {
         anyhow::bail!("container ID file {} already exists: remove it or use another --cidfile", file.display());
@@ -289,7 +289,7 @@ async fn create_container(client: &Client, args: &CreateArgs) -> anyhow::Result<
     Ok(created.id)
 }
 
-async fn create(client: &Client, args: CreateArgs) -> anyhow::Result<()> {
+async fn create(client: &Client, args: ContainerCreateArgs) -> anyhow::Result<()> {
     print_line(&create_container(client, &args).await?)
 }
 
@@ -405,7 +405,7 @@ async fn attach(client: &Client, args: &AttachArgs) -> anyhow::Result<ExitCode> 
 /// Sends a request for each container. Continues after an error, but then returns a failure code.
 async fn send_to_each(
     client: &Client,
-    names: &Containers,
+    names: &ContainerNameArgs,
     method: Method,
     path: impl Fn(&str) -> String,
 ) -> anyhow::Result<ExitCode> {
@@ -436,7 +436,7 @@ async fn start(client: &Client, args: &StartArgs) -> anyhow::Result<ExitCode> {
     start_attached(client, &path, &streams, &args.keys, "next-exit").await
 }
 
-async fn update(client: &Client, args: &UpdateArgs) -> anyhow::Result<ExitCode> {
+async fn update(client: &Client, args: &ContainerUpdateArgs) -> anyhow::Result<ExitCode> {
     let mut changes = HostConfig::default();
     args.limits.apply(&mut changes)?;
     if let Some(policy) = &args.restart {
@@ -470,7 +470,7 @@ async fn kill(client: &Client, args: &KillArgs) -> anyhow::Result<ExitCode> {
     send_to_each(client, &args.names, Method::POST, |name| format!("/containers/{name}/kill?signal={signal}")).await
 }
 
-async fn pause(client: &Client, names: &Containers, verb: &str) -> anyhow::Result<ExitCode> {
+async fn pause(client: &Client, names: &ContainerNameArgs, verb: &str) -> anyhow::Result<ExitCode> {
     send_to_each(client, names, Method::POST, |name| format!("/containers/{name}/{verb}")).await
 }
 
@@ -497,7 +497,7 @@ async fn rename(client: &Client, old: &str, new: &str) -> anyhow::Result<()> {
     client.post(&path).await
 }
 
-async fn wait(client: &Client, names: &Containers) -> anyhow::Result<()> {
+async fn wait(client: &Client, names: &ContainerNameArgs) -> anyhow::Result<()> {
     for name in &names.containers {
         let wait_response = client.send(Method::POST, &format!("/containers/{}/wait", escape(name))).await?;
         let end: WaitResponse = read_json(wait_response).await?;

@@ -9,9 +9,9 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, bail};
 use serde::Serialize;
 
-use crate::context::{ContextMetaFile, ContextStore, NamedContext, check_name};
-use crate::credentials::{Config, DEFAULT_CONTEXT};
-use crate::endpoint::{Endpoint, TlsFiles};
+use crate::context::{ContextMetadataFile, ContextStore, NamedContext, check_name};
+use crate::credentials::{DEFAULT_CONTEXT, DockerCliConfig};
+use crate::endpoint::{DaemonEndpoint, TlsFiles};
 use crate::output::{FormatArg, ListArgs, print_line};
 
 #[derive(clap::Subcommand)]
@@ -83,7 +83,7 @@ pub(crate) enum ContextCommand {
     },
 }
 
-/// Creates a context from the endpoint in `docker`, or from the existing context `from`.
+/// Creates a context from the value of `--docker`, or by copying the context named in `--from`.
 fn create(
     store: &ContextStore,
     name: String,
@@ -146,7 +146,7 @@ pub(crate) fn run(command: ContextCommand, current: &str) -> anyhow::Result<()> 
             if name != DEFAULT_CONTEXT {
                 store.find(&name)?;
             }
-            Config::load()?.set_context(&name)?;
+            DockerCliConfig::load()?.set_context(&name)?;
             print_line(&name)
         }
         ContextCommand::Rm { force, names } => {
@@ -159,7 +159,7 @@ pub(crate) fn run(command: ContextCommand, current: &str) -> anyhow::Result<()> 
                     }
                 }
                 store.remove(&name)?;
-                let mut config = Config::load()?;
+                let mut config = DockerCliConfig::load()?;
                 if config.context() == Some(&name) {
                     config.set_context(DEFAULT_CONTEXT)?;
                 }
@@ -186,10 +186,10 @@ fn export(store: &ContextStore, name: &str, file: Option<PathBuf>) -> anyhow::Re
     print_line(&format!("Written file {}", file.display()))
 }
 
-/// A line of `skep context ls`.
+/// A table row of `skep context ls`.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Row {
+struct ContextRow {
     #[serde(rename = "ID")]
     id: String,
     name: String,
@@ -203,7 +203,7 @@ struct Row {
 fn list(store: &ContextStore, list: &ListArgs, current: &str) -> anyhow::Result<()> {
     let row = |NamedContext { name, description, host, .. }| {
         let is_current = name == current;
-        Row {
+        ContextRow {
             id: name.clone(),
             marked: if is_current { format!("{name} *") } else { name.clone() },
             name,
@@ -214,11 +214,11 @@ fn list(store: &ContextStore, list: &ListArgs, current: &str) -> anyhow::Result<
     };
     let mut default = default_context();
     default.description = "Command-line options and environment variables".to_owned();
-    let rows: Vec<Row> = std::iter::once(default).chain(store.list()).map(row).collect();
+    let rows: Vec<ContextRow> = std::iter::once(default).chain(store.list()).map(row).collect();
     list.print(&[("Marked", "NAME"), ("Description", "DESCRIPTION"), ("DockerEndpoint", "DOCKER ENDPOINT")], &rows)
 }
 
-/// Returns the built-in context.
+/// Returns the built-in context named `default`.
 fn default_context() -> NamedContext {
     let host = crate::client::host_from_environment().unwrap_or_else(|| crate::client::DEFAULT_HOST.to_owned());
     let (description, tls_dir) = (String::new(), PathBuf::new());
@@ -229,7 +229,7 @@ fn default_context() -> NamedContext {
 #[derive(Serialize)]
 struct ContextDetails {
     #[serde(flatten)]
-    meta: ContextMetaFile,
+    meta: ContextMetadataFile,
     /// The names of the TLS files, by endpoint.
     #[serde(rename = "TLSMaterial")]
     tls_material: BTreeMap<&'static str, Vec<&'static str>>,
@@ -266,6 +266,6 @@ fn parse_endpoint(text: &str) -> anyhow::Result<(String, TlsFiles)> {
         host.context("the host is missing: add host=tcp://HOST:2376, host=ssh://USER@HOST or host=unix://PATH")?;
     let uses_tls = tls.ca.is_some() || tls.cert.is_some() || tls.skip_verify;
     // Reject invalid endpoints before they are stored.
-    Endpoint::parse(&host, uses_tls.then_some(&tls))?;
+    DaemonEndpoint::parse(&host, uses_tls.then_some(&tls))?;
     Ok((host, tls))
 }

@@ -1,4 +1,4 @@
-//! `skep demo`: shows a cluster of three hosts on this machine.
+//! `skep demo`: runs a cluster of three simulated hosts on the local machine.
 
 mod hosts;
 
@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 
-use self::hosts::{Host, Hosts};
+use self::hosts::{DemoCluster, DemoHost};
 use crate::output::print_line;
 
 const PORT: u16 = 8080;
@@ -27,7 +27,7 @@ pub(crate) fn run() -> anyhow::Result<()> {
     );
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     print_line("Starting three hosts on this machine, each with a network and a Skep daemon of its own.")?;
-    let hosts = Arc::new(runtime.block_on(Hosts::create())?);
+    let hosts = Arc::new(runtime.block_on(DemoCluster::create())?);
     let result = runtime.block_on(async {
         let shared_hosts = Arc::clone(&hosts);
         tokio::select! {
@@ -42,16 +42,16 @@ pub(crate) fn run() -> anyhow::Result<()> {
     result.and(removed)
 }
 
-fn run_steps(hosts: &Hosts) -> anyhow::Result<()> {
+fn run_steps(hosts: &DemoCluster) -> anyhow::Result<()> {
     form_cluster(hosts)?;
     let first = hosts.get(1);
 
     print_line("\nA service with six containers, which answers at port 8080 of every host:")?;
     first.skep("service create --name web --replicas 6 --publish 8080:8000 --update-monitor 1s skep/whoami")?;
-    print_line("\nMore containers:")?;
+    print_line("\nScaling the service to nine containers:")?;
     first.skep("service scale web=9")?;
 
-    print_line("\nA new version, while a client sends requests to all hosts:")?;
+    print_line("\nA rolling update, while a client sends requests to all hosts:")?;
     let load = LoadGenerator::start(hosts)?;
     first.skep("service update --env VERSION=2 --update-parallelism 3 web")?;
     let (requests, failed) = load.stop()?;
@@ -60,7 +60,7 @@ fn run_steps(hosts: &Hosts) -> anyhow::Result<()> {
     disconnect_leader(hosts)
 }
 
-fn form_cluster(hosts: &Hosts) -> anyhow::Result<()> {
+fn form_cluster(hosts: &DemoCluster) -> anyhow::Result<()> {
     let first = hosts.get(1);
     first.skep_output(&["init"])?;
     let token = first.skep_output(&["swarm", "join-token", "--quiet", "manager"])?;
@@ -73,15 +73,15 @@ fn form_cluster(hosts: &Hosts) -> anyhow::Result<()> {
     first.skep("node ls")
 }
 
-/// Disconnects the first host, which leads the cluster.
-fn disconnect_leader(hosts: &Hosts) -> anyhow::Result<()> {
+/// Disconnects the Raft leader from the network, and waits until its tasks are rescheduled.
+fn disconnect_leader(hosts: &DemoCluster) -> anyhow::Result<()> {
     let second = hosts.get(2);
     print_line("\nNow demo1, the leading manager, loses its network. The next command has to wait for a new leader:")?;
     hosts.disconnect(1)?;
     let start = Instant::now();
     second.skep("service update --detach --label-add note=changed web")?;
     print_line(&format!(
-        "This took {:.1} s. The containers of demo1 are replaced soon:",
+        "The leader election took {:.1} s. The containers of demo1 are now rescheduled on the other hosts:",
         start.elapsed().as_secs_f64()
     ))?;
     wait_until("the containers of demo1 are replaced", || {
@@ -96,7 +96,10 @@ fn disconnect_leader(hosts: &Hosts) -> anyhow::Result<()> {
         ])?;
         Ok(tasks.lines().filter(|task| !task.starts_with("demo1") && task.contains("Running")).count() == 9)
     })?;
-    print_line(&format!("All nine run again after {:.0} s.", start.elapsed().as_secs_f64()))?;
+    print_line(&format!(
+        "All nine replicas of the service are running again after {:.0} s.",
+        start.elapsed().as_secs_f64()
+    ))?;
     second.skep("status")
 }
 
@@ -109,7 +112,7 @@ fn wait_until(what: &str, mut is_done: impl FnMut() -> anyhow::Result<bool>) -> 
     Ok(())
 }
 
-/// A client that sends requests to all hosts in turn.
+/// An HTTP client that sends requests to the demo hosts in round-robin order.
 struct LoadGenerator {
     should_stop: Arc<AtomicBool>,
     /// The client thread. Its result is the number of requests sent and the number that failed.
@@ -117,10 +120,10 @@ struct LoadGenerator {
 }
 
 impl LoadGenerator {
-    fn start(hosts: &Hosts) -> anyhow::Result<Self> {
+    fn start(hosts: &DemoCluster) -> anyhow::Result<Self> {
         let should_stop = Arc::new(AtomicBool::new(false));
         let stop_flag = Arc::clone(&should_stop);
-        let addresses: Vec<Ipv4Addr> = hosts.iter().map(Host::address).collect();
+        let addresses: Vec<Ipv4Addr> = hosts.iter().map(DemoHost::address).collect();
         let client = hosts.spawn_client(move || {
             let (mut requests, mut failed) = (0, 0);
             for address in addresses.iter().cycle() {
@@ -137,7 +140,7 @@ impl LoadGenerator {
 
     fn stop(self) -> anyhow::Result<(u32, u32)> {
         self.should_stop.store(true, Ordering::Relaxed);
-        self.client.join().ok().context("the client failed")
+        self.client.join().ok().context("the load generator thread panicked")
     }
 }
 

@@ -220,7 +220,7 @@ async fn stat(client: &Client, name: &str, path: &str) -> anyhow::Result<Option<
     let header = response
         .headers()
         .get("x-docker-container-path-stat")
-        .context("the response of the daemon has no file information")?;
+        .context("the daemon's response has no X-Docker-Container-Path-Stat header")?;
     Ok(Some(serde_json::from_slice(&BASE64_STANDARD.decode(header.as_bytes())?)?))
 }
 

@@ -15,7 +15,7 @@ use super::files::write_to;
 use super::inspect::{InspectArgs, inspect};
 use super::prune::{self, PruneAllArgs};
 use crate::client::{Client, escape, read_json};
-use crate::credentials::Config;
+use crate::credentials::DockerCliConfig;
 use crate::output::{CollectedErrors, ListArgs, age, print_line, short_id};
 use crate::pipes::{Body, full_body, streamed_body};
 use crate::progress::{for_each_message, print_message, status_text};
@@ -115,8 +115,8 @@ pub(crate) enum ImageSubcommand {
     Prune(PruneAllArgs),
     /// Copy an image from this node to all other nodes of the cluster
     ///
-    /// Services do not need this: their nodes fetch missing images by themselves. It makes new tasks
-    /// start faster, and keeps the image available if this node fails.
+    /// This is optional, because nodes fetch missing images on demand. Copying in advance makes new
+    /// tasks start faster, and keeps the image available if this node fails.
     Distribute {
         /// Name of the image, with an optional tag
         image: String,
@@ -163,7 +163,7 @@ pub(crate) struct RemoveArgs {
     /// Force removal of the image
     #[arg(short, long)]
     force: bool,
-    /// Accepted for compatibility with docker; images have no untagged parents to keep
+    /// Accepted for compatibility with docker; has no effect
     #[arg(long, hide = true)]
     no_prune: bool,
     #[command(flatten)]
@@ -182,7 +182,7 @@ pub(crate) struct PullArgs {
     #[arg(long, default_value = "", hide_default_value = true)]
     platform: String,
     #[command(flatten)]
-    trust: TrustArg,
+    trust: ContentTrustArg,
     /// Suppress verbose output
     #[arg(short, long)]
     quiet: bool,
@@ -192,7 +192,7 @@ pub(crate) struct PullArgs {
 
 /// The option for Docker Content Trust, which is not supported.
 #[derive(clap::Args)]
-pub(crate) struct TrustArg {
+pub(crate) struct ContentTrustArg {
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", hide = true)]
     disable_content_trust: Option<bool>,
 }
@@ -205,7 +205,7 @@ pub(crate) struct PushArgs {
     #[command(flatten)]
     platform: PlatformArg,
     #[command(flatten)]
-    trust: TrustArg,
+    trust: ContentTrustArg,
     /// Suppress verbose output
     #[arg(short, long)]
     quiet: bool,
@@ -261,7 +261,7 @@ pub(crate) async fn run_group(client: &Client, command: ImageSubcommand) -> anyh
     }
 }
 
-/// A line of `skep images`.
+/// A table row of `skep images`.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct ImageRow<'a> {
@@ -315,7 +315,7 @@ fn megabytes(bytes: u64) -> String {
     format!("{}.{} MB", tenths / 10, tenths % 10)
 }
 
-/// A line of `skep history`.
+/// A table row of `skep history`.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct HistoryRow<'a> {
@@ -374,7 +374,7 @@ fn pull_path(image: &str, platform: &str) -> String {
 /// container's ID from standard output.
 pub(crate) async fn pull_for_run(client: &Client, image: &str, platform: &str, quiet: bool) -> anyhow::Result<()> {
     let path = pull_path(image, platform);
-    let response = client.post_with_auth(&path, Config::header_for_image(image)?, &Empty {}).await?;
+    let response = client.post_with_auth(&path, DockerCliConfig::header_for_image(image)?, &Empty {}).await?;
     for_each_message(response, |step| {
         status_text(step).filter(|_| !quiet).into_iter().for_each(|text| eprintln!("{text}"));
         Ok(())
@@ -383,7 +383,7 @@ pub(crate) async fn pull_for_run(client: &Client, image: &str, platform: &str, q
 }
 
 async fn send_pull(client: &Client, path: &str, image: &str, quiet: bool) -> anyhow::Result<()> {
-    let response = client.post_with_auth(path, Config::header_for_image(image)?, &Empty {}).await?;
+    let response = client.post_with_auth(path, DockerCliConfig::header_for_image(image)?, &Empty {}).await?;
     if quiet {
         for_each_message(response, |_| Ok(())).await?;
         return print_line(image);
@@ -391,7 +391,7 @@ async fn send_pull(client: &Client, path: &str, image: &str, quiet: bool) -> any
     print_progress(response).await
 }
 
-/// Streams a file or, if there is none, standard input.
+/// Returns a request body that streams `file`, or standard input if `file` is `None`.
 fn file_body(file: Option<&Path>) -> anyhow::Result<Body> {
     let mut input: Box<dyn std::io::Read + Send> = match file {
         None => Box::new(std::io::stdin()),
@@ -413,7 +413,7 @@ async fn push(client: &Client, args: &PushArgs) -> anyhow::Result<()> {
     let tag = if args.all_tags { "" } else { tag };
     let query = format!("?tag={}{}", escape(tag), args.platform.query('&')?);
     // A push requires `X-Registry-Auth` even without credentials. "e30=" is `{}` in Base64.
-    let auth = Config::header_for_image(name)?.unwrap_or_else(|| "e30=".to_owned());
+    let auth = DockerCliConfig::header_for_image(name)?.unwrap_or_else(|| "e30=".to_owned());
     let response = client.post_with_auth(&format!("/images/{name}/push{query}"), Some(auth), &Empty {}).await?;
     if args.quiet { for_each_message(response, |_| Ok(())).await } else { print_progress(response).await }
 }

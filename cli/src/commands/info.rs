@@ -7,7 +7,7 @@ use super::stats::bytes;
 use crate::client::Client;
 use crate::output::{FormatArg, print_line};
 
-/// Returns the lines that describe the host.
+/// Returns the output lines of `skep info`.
 fn describe(info: &Info) -> Vec<String> {
     let mut lines = vec![
         format!("Containers: {}", info.containers),
@@ -88,7 +88,7 @@ pub(crate) async fn version(client: &Client, format: FormatArg) -> anyhow::Resul
     /// The data for `--format` templates.
     #[derive(Serialize)]
     #[serde(rename_all = "PascalCase")]
-    struct Versions {
+    struct ClientAndServerVersions {
         client: ClientVersion,
         server: VersionInfo,
     }
@@ -99,7 +99,10 @@ pub(crate) async fn version(client: &Client, format: FormatArg) -> anyhow::Resul
     }
     let version = env!("CARGO_PKG_VERSION");
     if format.format.is_some() {
-        return format.print(&Versions { client: ClientVersion { version }, server: client.get("/version").await? });
+        return format.print(&ClientAndServerVersions {
+            client: ClientVersion { version },
+            server: client.get("/version").await?,
+        });
     }
     print_line(&format!("Client:\n Version: {version}"))?;
     let server: VersionInfo = client.get("/version").await?;

@@ -22,7 +22,7 @@ pub(crate) struct InitArgs {
 #[derive(clap::Args)]
 pub(crate) struct JoinArgs {
     /// Address at which other nodes reach this host: IP[:PORT] or INTERFACE[:PORT] [default: the
-    /// one from which it reaches the manager]
+    /// local address used to connect to the manager]
     #[arg(long, value_name = "ADDR")]
     advertise_addr: Option<String>,
     /// Join token from 'skep swarm join-token worker', or - to read it from standard input

@@ -35,8 +35,8 @@ const KINDS: [(&str, &str, &str); 9] = [
     ("config", "/configs/", ""),
 ];
 
-/// Prints objects of the given kind, or of the first kind that has an object of that name. `query`
-/// contains additional query parameters, starting with `&`.
+/// Prints the details of the named objects. If no object type is given, tries each type in turn.
+/// `query` contains additional query parameters, starting with `&`.
 pub(crate) async fn inspect(
     client: &Client,
     args: &InspectArgs,

@@ -15,7 +15,7 @@ use crate::output::{CollectedErrors, FormatArg, ListArgs, print_line, short_id};
 #[derive(clap::Subcommand)]
 pub(crate) enum NetworkCommand {
     /// Create a network
-    Create(CreateArgs),
+    Create(NetworkCreateArgs),
     /// List networks
     Ls {
         /// Do not truncate the output
@@ -93,7 +93,7 @@ pub(crate) enum NetworkCommand {
 }
 
 #[derive(clap::Args)]
-pub(crate) struct CreateArgs {
+pub(crate) struct NetworkCreateArgs {
     /// Driver to manage the network: bridge (one host) or overlay (whole swarm) [default: bridge]
     #[arg(short, long)]
     driver: Option<String>,
@@ -225,7 +225,7 @@ async fn diagnose(client: &Client, name: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-impl CreateArgs {
+impl NetworkCreateArgs {
     fn request(&self) -> anyhow::Result<NetworkCreate> {
         for text in &self.aux_addresses {
             anyhow::ensure!(text.contains('='), "invalid aux-address {text:?}: expected NAME=IP");
@@ -275,7 +275,7 @@ impl CreateArgs {
     }
 }
 
-/// A line of `skep network ls`.
+/// A table row of `skep network ls`.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct NetworkRow<'a> {

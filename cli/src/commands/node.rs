@@ -10,7 +10,7 @@ use skep_api::{NodeRole, NodeSpec};
 use skep_engine_api::node::Node;
 use skep_engine_api::system::Info;
 
-use super::service::{TasksArgs, print_tasks};
+use super::service::{TaskListArgs, print_tasks};
 use super::values::{parse_enum, replace, to_map};
 use crate::client::Client;
 use crate::output::{CollectedErrors, FormatArg, ListArgs, capitalize, print_line};
@@ -18,9 +18,9 @@ use crate::output::{CollectedErrors, FormatArg, ListArgs, capitalize, print_line
 #[derive(clap::Subcommand)]
 pub(crate) enum NodeCommand {
     /// Install Skep on another host over SSH, and add it to this cluster
-    Add(add::AddArgs),
-    /// Move the tasks of a node to others, and remove it from the cluster
-    Remove(remove::RemoveArgs),
+    Add(add::NodeAddArgs),
+    /// Drain a node and remove it from the cluster
+    Remove(remove::NodeRemoveArgs),
     /// List nodes in the swarm
     Ls(ListArgs),
     /// Display detailed information on one or more nodes
@@ -39,7 +39,7 @@ pub(crate) enum NodeCommand {
         /// Names or IDs of the nodes [default: this node]
         nodes: Vec<String>,
         #[command(flatten)]
-        tasks: TasksArgs,
+        tasks: TaskListArgs,
     },
     /// Update a node
     Update {
@@ -135,7 +135,7 @@ pub(crate) async fn run(client: &Client, command: NodeCommand) -> anyhow::Result
     }
 }
 
-/// A line of `skep node ls`.
+/// A table row of `skep node ls`.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct NodeRow<'a> {

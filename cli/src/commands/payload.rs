@@ -44,7 +44,7 @@ pub(crate) struct CreateArgs {
     /// Template driver that expands the content for each task; only golang is supported
     #[arg(long, value_name = "DRIVER")]
     template_driver: Option<String>,
-    /// Name of the new object
+    /// Name of the new secret or config
     name: String,
     /// File with the content, or - for standard input
     file: String,
@@ -52,7 +52,7 @@ pub(crate) struct CreateArgs {
 
 #[derive(clap::Args)]
 pub(crate) struct InspectArgs {
-    /// Names or IDs of the objects
+    /// Names or IDs of the secrets or configs
     #[arg(required = true)]
     names: Vec<String>,
     /// Print the information in a human friendly format
@@ -64,7 +64,7 @@ pub(crate) struct InspectArgs {
 
 #[derive(clap::Args)]
 pub(crate) struct RemoveArgs {
-    /// Names or IDs of the objects to remove
+    /// Names or IDs of the secrets or configs to remove
     #[arg(required = true)]
     names: Vec<String>,
 }
@@ -104,10 +104,10 @@ async fn create(client: &Client, kind: &str, args: CreateArgs) -> anyhow::Result
     print_line(&created.id)
 }
 
-/// A line of `skep secret ls` and `skep config ls`.
+/// A table row of `skep secret ls` and `skep config ls`.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Row {
+struct SecretOrConfigRow {
     #[serde(rename = "ID")]
     id: String,
     name: String,
@@ -117,13 +117,13 @@ struct Row {
 
 async fn list(client: &Client, kind: &str, args: &ListArgs) -> anyhow::Result<()> {
     let payloads: Vec<Payload> = client.get(&format!("/{kind}?{}", args.query()?)).await?;
-    let row = |payload: Payload| Row {
+    let row = |payload: Payload| SecretOrConfigRow {
         id: payload.id,
         name: payload.spec.name,
         created: ago(payload.created_at),
         updated: ago(payload.updated_at),
     };
-    let rows: Vec<Row> = payloads.into_iter().map(row).collect();
+    let rows: Vec<SecretOrConfigRow> = payloads.into_iter().map(row).collect();
     args.print_sorted("Name", &[("ID", "ID"), ("Name", "NAME"), ("Created", "CREATED"), ("Updated", "UPDATED")], &rows)
 }
 

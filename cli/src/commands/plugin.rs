@@ -9,7 +9,7 @@ use std::process::{Command, ExitCode};
 use anyhow::bail;
 
 use crate::client::{ConnectionArgs, DEFAULT_HOST, host_from_environment};
-use crate::credentials::{Config, DEFAULT_CONTEXT};
+use crate::credentials::{DEFAULT_CONTEXT, DockerCliConfig};
 
 /// System-wide plugin directories, which are searched after the user's plugin directory.
 const SYSTEM_DIRS: [&str; 4] = [
@@ -38,7 +38,7 @@ pub(crate) fn run(target: &ConnectionArgs, command: &[OsString], line: &[OsStrin
             plugin.env("DOCKER_HOST", host.unwrap_or_else(|| DEFAULT_HOST.to_owned()))
         }
     };
-    plugin.env("DOCKER_CONFIG", Config::dir()?);
+    plugin.env("DOCKER_CONFIG", DockerCliConfig::dir()?);
     Err(anyhow::Error::new(plugin.exec()).context(format!("cannot run the plugin docker-{name}")))
 }
 
@@ -46,7 +46,7 @@ fn find(name: &str) -> anyhow::Result<Option<PathBuf>> {
     if name.is_empty() || !name.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit()) {
         return Ok(None);
     }
-    let own = Config::dir()?.join("cli-plugins");
+    let own = DockerCliConfig::dir()?.join("cli-plugins");
     let dirs = [own].into_iter().chain(SYSTEM_DIRS.map(PathBuf::from));
     Ok(dirs.map(|dir| dir.join(format!("docker-{name}"))).find(|program| program.is_file()))
 }

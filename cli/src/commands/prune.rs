@@ -33,7 +33,7 @@ impl PruneKind {
     }
 }
 
-/// The objects that a request has removed.
+/// The objects removed by a prune request.
 struct PruneResult {
     names: Vec<String>,
     /// The reclaimed space in bytes.
@@ -52,7 +52,7 @@ pub(crate) struct PruneArgs {
 
 #[derive(clap::Args)]
 pub(crate) struct PruneAllArgs {
-    /// Remove all unused objects, including those with a name
+    /// Remove all unused images or volumes, not just dangling or anonymous ones
     #[arg(short, long)]
     all: bool,
     #[command(flatten)]
@@ -79,7 +79,7 @@ pub(crate) fn confirm(force: bool, what: &[&str]) -> anyhow::Result<bool> {
     }
     anyhow::ensure!(
         std::io::stdin().is_terminal(),
-        "this removes {}: use --force to confirm, because standard input is not a terminal",
+        "this command removes {}: use --force to confirm, because standard input is not a terminal",
         what.join(", ")
     );
     write!(

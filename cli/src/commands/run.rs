@@ -17,10 +17,10 @@ use super::command_line::CommandLine;
 use super::values::{HealthArgs, environment, file_lines, mount, optional_size, parse_network, to_map};
 use crate::client::escape;
 use crate::streams::AttachedStreams;
-pub(crate) use limits::LimitArgs;
+pub(crate) use limits::ResourceLimitArgs;
 
 #[derive(clap::Args)]
-pub(crate) struct CreateArgs {
+pub(crate) struct ContainerCreateArgs {
     /// Print help (-h sets the host name of the container)
     #[arg(long, action = clap::ArgAction::Help)]
     help: Option<bool>,
@@ -141,9 +141,9 @@ pub(crate) struct CreateArgs {
     #[arg(long, default_value = "no")]
     restart: String,
     #[command(flatten)]
-    ignored: IgnoredArgs,
+    ignored: IgnoredDockerArgs,
     #[command(flatten)]
-    limits: LimitArgs,
+    limits: ResourceLimitArgs,
     #[command(flatten)]
     health: HealthArgs,
     /// Size of /dev/shm, such as 64m
@@ -247,7 +247,7 @@ enum StdStream {
 /// Options that are accepted for compatibility with docker and have no effect: content trust is not
 /// supported, Linux has only one isolation technology, and kernels no longer limit kernel memory.
 #[derive(clap::Args)]
-struct IgnoredArgs {
+struct IgnoredDockerArgs {
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", hide = true)]
     disable_content_trust: Option<bool>,
     #[arg(long, hide = true)]
@@ -256,7 +256,7 @@ struct IgnoredArgs {
     kernel_memory: Option<String>,
 }
 
-impl CreateArgs {
+impl ContainerCreateArgs {
     /// Returns the streams that `skep run` attaches to.
     pub(crate) fn streams(&self, detached: bool) -> anyhow::Result<AttachedStreams> {
         anyhow::ensure!(
@@ -305,7 +305,7 @@ fn set_once<T: Default + PartialEq + Clone>(option: &str, setting: &mut T, given
 }
 
 /// Returns the query parameters and the body of the request to create the container.
-pub(crate) fn create_request(args: &CreateArgs) -> anyhow::Result<(String, CreateRequest)> {
+pub(crate) fn create_request(args: &ContainerCreateArgs) -> anyhow::Result<(String, CreateRequest)> {
     let port_bindings = ports(&args.publish)?;
     let exposed_ports = port_bindings.keys().cloned().chain(args.expose.iter().map(|port| with_protocol(port)));
     let mut config = ContainerConfig {
@@ -338,13 +338,13 @@ pub(crate) fn create_request(args: &CreateArgs) -> anyhow::Result<(String, Creat
     Ok((query, CreateRequest { config, host: HostSettings { host_config, networking_config } }))
 }
 
-/// Returns the targets of volumes without a name or source.
-fn anonymous_volumes(args: &CreateArgs) -> impl Iterator<Item = &String> {
+/// Returns the container paths of anonymous volumes.
+fn anonymous_volumes(args: &ContainerCreateArgs) -> impl Iterator<Item = &String> {
     args.volumes.iter().filter(|volume| !volume.contains(':'))
 }
 
 /// Builds the container's `HostConfig`, except for networks and ports.
-fn host_config(args: &CreateArgs) -> anyhow::Result<HostConfig> {
+fn host_config(args: &ContainerCreateArgs) -> anyhow::Result<HostConfig> {
     let tmpfs = args.tmpfs.iter().map(|text| text.split_once(':').unwrap_or((text, "")));
     // CDI device names such as nvidia.com/gpu=all are not paths.
     let (names, paths): (Vec<_>, Vec<_>) =

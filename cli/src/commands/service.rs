@@ -14,13 +14,13 @@ use skep_api::{ServiceMode, ServiceSpec};
 use skep_engine_api::node::Node;
 use skep_engine_api::service::{CreateResponse, Service, UpdateResponse};
 use skep_engine_api::task::Task;
-use spec::CreateArgs;
+use spec::ServiceCreateArgs;
 
 use crate::client::{Client, read_json};
 use crate::converge::{self, WaitArgs};
 use crate::output::{CollectedErrors, Filters, FormatArg, ListArgs, ago, natural_key, print_line, short_id};
 pub(super) use spec::with_digest;
-use update::{UpdateArgs, update};
+use update::{ServiceUpdateArgs, update};
 
 use crate::commands::logs::{LogOptions, print_frames};
 use crate::output::capitalize;
@@ -28,7 +28,7 @@ use crate::output::capitalize;
 #[derive(clap::Subcommand)]
 pub(crate) enum ServiceCommand {
     /// Create a new service
-    Create(Box<CreateArgs>),
+    Create(Box<ServiceCreateArgs>),
     /// List services
     Ls(ListArgs),
     /// List the tasks of one or more services
@@ -37,7 +37,7 @@ pub(crate) enum ServiceCommand {
         #[arg(required = true)]
         services: Vec<String>,
         #[command(flatten)]
-        tasks: TasksArgs,
+        tasks: TaskListArgs,
     },
     /// Display detailed information on one or more services
     Inspect {
@@ -60,7 +60,7 @@ pub(crate) enum ServiceCommand {
         service: String,
     },
     /// Update a service
-    Update(Box<UpdateArgs>),
+    Update(Box<ServiceUpdateArgs>),
     /// Scale one or multiple replicated services
     Scale {
         #[command(flatten)]
@@ -140,7 +140,7 @@ pub(crate) async fn run(client: &Client, command: ServiceCommand) -> anyhow::Res
     }
 }
 
-async fn create(client: &Client, args: CreateArgs) -> anyhow::Result<()> {
+async fn create(client: &Client, args: ServiceCreateArgs) -> anyhow::Result<()> {
     let mut spec = ServiceSpec { name: args.name, ..ServiceSpec::default() };
     let container = &mut Arc::make_mut(&mut spec.task_template).container;
     container.image = args.spec.image(client, &args.line.name).await;
@@ -155,7 +155,7 @@ async fn create(client: &Client, args: CreateArgs) -> anyhow::Result<()> {
     if args.spec.wait.detach { Ok(()) } else { converge::wait(client, &created.id, &args.spec.wait).await }
 }
 
-/// A line of `skep service ls`.
+/// A table row of `skep service ls`.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct ServiceRow<'a> {
@@ -214,7 +214,7 @@ pub(super) async fn list(client: &Client, filters: &Filters, args: &ListArgs) ->
 
 /// Options of commands that list tasks.
 #[derive(clap::Args)]
-pub(crate) struct TasksArgs {
+pub(crate) struct TaskListArgs {
     /// Do not truncate output
     #[arg(long)]
     no_trunc: bool,
@@ -225,7 +225,7 @@ pub(crate) struct TasksArgs {
     pub(super) list: ListArgs,
 }
 
-/// A line of `skep service ps`.
+/// A table row of `skep service ps`.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct TaskRow {
@@ -262,8 +262,8 @@ impl TaskRow {
 }
 
 /// Prints a table of tasks, grouped by slot with the newest task first.
-pub(super) async fn print_tasks(client: &Client, filters: &Filters, args: &TasksArgs) -> anyhow::Result<()> {
-    let &TasksArgs { no_trunc, no_resolve, ref list } = args;
+pub(super) async fn print_tasks(client: &Client, filters: &Filters, args: &TaskListArgs) -> anyhow::Result<()> {
+    let &TaskListArgs { no_trunc, no_resolve, ref list } = args;
     let mut tasks: Vec<Task> = client.get(&format!("/tasks?{}", filters.query())).await?;
     let services: Vec<Service> = client.get("/services").await?;
     let nodes: Vec<Node> = client.get("/nodes").await?;

@@ -17,13 +17,13 @@ pub(crate) struct SetupArgs {
     /// Also provide /usr/bin/docker and /var/run/docker.sock, for tools that need these paths
     #[arg(long)]
     as_docker: bool,
-    /// Install the program, but do not start the daemon
+    /// Install the binary, but do not start the daemon
     #[arg(long)]
     no_start: bool,
     /// Continue although 'skep check' finds errors
     #[arg(long)]
     force: bool,
-    /// Only write the files of a package below this directory
+    /// For packagers: write the installation files to this directory instead of installing them
     #[arg(long, value_name = "DIR", hide = true, conflicts_with_all = ["as_docker", "no_start"])]
     package: Option<PathBuf>,
 }
@@ -98,10 +98,10 @@ pub(crate) fn remove_files() -> anyhow::Result<()> {
 fn ensure_free_or_linked(path: &Path, target: &Path) -> anyhow::Result<()> {
     match std::fs::read_link(path) {
         Ok(current) if current == target => Ok(()),
-        Ok(_) => bail!("{} belongs to other software: remove Docker first", path.display()),
+        Ok(_) => bail!("{} is a symlink that Skep did not create: remove Docker first", path.display()),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
-        // Accept an empty directory, which engines create when a container mounts a missing socket.
-        // The daemon replaces the directory.
+        // Accept an empty directory, which the daemon replaces with its socket. Docker creates such
+        // a directory when a container bind-mounts a missing socket.
         Err(_) if std::fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_none()) => Ok(()),
         Err(error) if error.kind() == std::io::ErrorKind::InvalidInput => {
             bail!("{} exists: remove Docker first", path.display())

@@ -38,16 +38,16 @@ use skep_engine_api::service::Service;
 use skep_engine_api::task::Task;
 use skep_engine_api::volume::VolumeList;
 
-use self::deploy::{DeployOptions, ResolveImage};
-use self::files::ProjectSources;
-use self::project::Project;
-use self::scope::{ConversionSettings, DefaultRestart, NAMESPACE_LABEL};
-use self::small_files::FileDistribution;
+use self::deploy::{DeployOptions, ResolveImagePolicy};
+use self::files::ComposeSources;
+use self::project::ComposeProject;
+use self::scope::{ComposeConversionSettings, DefaultRestartCondition, NAMESPACE_LABEL};
+use self::small_files::BindMountContext;
 use super::service as services;
-use super::service::{TasksArgs, print_tasks};
+use super::service::{TaskListArgs, print_tasks};
 use crate::client::{Client, is_not_found};
 use crate::converge::WaitArgs;
-use crate::converge::stack::StackWaiter;
+use crate::converge::stack::StackConvergenceWaiter;
 use crate::output::{Filters, ListArgs, print_line};
 
 /// Interval for checking whether the tasks of a removed stack still exist.
@@ -68,7 +68,7 @@ pub(crate) enum StackCommand {
         /// Name of the stack
         stack: String,
         #[command(flatten)]
-        tasks: TasksArgs,
+        tasks: TaskListArgs,
     },
     /// List the services in the stack
     Services {
@@ -90,7 +90,7 @@ pub(crate) enum StackCommand {
     /// Output the final Compose file, after doing merges and interpolations
     Config {
         #[command(flatten)]
-        files: FileArgs,
+        files: ComposeFileArgs,
         /// Skip interpolation and output only merged config
         #[arg(long)]
         skip_interpolation: bool,
@@ -98,18 +98,18 @@ pub(crate) enum StackCommand {
 }
 
 #[derive(clap::Args)]
-pub(crate) struct FileArgs {
+pub(crate) struct ComposeFileArgs {
     /// Path to a Compose file, or - to read from stdin; later files override earlier ones
     /// (repeatable)
     #[arg(short, long = "compose-file", value_name = "FILE", required = true)]
     compose_file: Vec<PathBuf>,
     #[command(flatten)]
-    project: ProjectArgs,
+    project: ComposeProjectArgs,
 }
 
 /// Options of all commands that read Compose files.
 #[derive(clap::Args)]
-pub(crate) struct ProjectArgs {
+pub(crate) struct ComposeProjectArgs {
     /// File with variables for the Compose files (repeatable) [default: .env]
     #[arg(long, value_name = "FILE")]
     pub(super) env_file: Vec<PathBuf>,
@@ -122,16 +122,16 @@ pub(crate) struct ProjectArgs {
 #[derive(clap::Args)]
 pub(crate) struct DeployArgs {
     #[command(flatten)]
-    files: FileArgs,
+    files: ComposeFileArgs,
     /// Prune services that are no longer referenced
     #[arg(long)]
     prune: bool,
     /// Send registry authentication details to swarm agents
     #[arg(long)]
     with_registry_auth: bool,
-    /// Query the registry to resolve image digests; with changed, only for changed images
+    /// Query the registry to resolve image digests; "changed" only resolves changed image names
     #[arg(long, value_name = "WHEN", default_value = "always")]
-    resolve_image: ResolveImage,
+    resolve_image: ResolveImagePolicy,
     #[command(flatten)]
     wait: WaitArgs,
     /// Name of the stack
@@ -161,15 +161,15 @@ pub(crate) async fn run(client: &Client, command: StackCommand) -> anyhow::Resul
             Ok(())
         }
         StackCommand::Config { files, skip_interpolation } => {
-            let sources = ProjectSources::open(&files.compose_file, &files.project.env_file)?;
+            let sources = ComposeSources::open(&files.compose_file, &files.project.env_file)?;
             print_line(&sources.load(!skip_interpolation)?.to_yaml()?)
         }
     }
 }
 
-impl ProjectArgs {
+impl ComposeProjectArgs {
     /// Returns the names of the enabled profiles.
-    pub(super) fn profiles(&self, sources: &ProjectSources) -> Vec<String> {
+    pub(super) fn profiles(&self, sources: &ComposeSources) -> Vec<String> {
         match sources.environment.get("COMPOSE_PROFILES") {
             Some(list) if self.profile.is_empty() => list.split(',').map(|name| name.trim().to_owned()).collect(),
             _ => self.profile.clone(),
@@ -185,14 +185,16 @@ pub(super) async fn count_nodes(client: &Client) -> anyhow::Result<usize> {
 async fn deploy_stack(client: &Client, args: DeployArgs) -> anyhow::Result<()> {
     let stack = &args.stack;
     check_name(stack)?;
-    let sources = ProjectSources::open(&args.files.compose_file, &args.files.project.env_file)?;
-    let settings =
-        ConversionSettings { default_restart: DefaultRestart::Always, profiles: args.files.project.profiles(&sources) };
-    let mut project = Project::read(stack, &sources, &settings, &sources.load(true)?)?;
+    let sources = ComposeSources::open(&args.files.compose_file, &args.files.project.env_file)?;
+    let settings = ComposeConversionSettings {
+        default_restart: DefaultRestartCondition::Always,
+        profiles: args.files.project.profiles(&sources),
+    };
+    let mut project = ComposeProject::read(stack, &sources, &settings, &sources.load(true)?)?;
     project.use_existing_images()?;
     let is_only_node = client.socket().is_some() && count_nodes(client).await? == 1;
-    project.distribute_files(&FileDistribution { is_only_node, ..FileDistribution::default() })?;
-    let waiter = StackWaiter::open(client, &label(stack), &format!("{stack}_")).await?;
+    project.distribute_files(&BindMountContext { is_only_node, ..BindMountContext::default() })?;
+    let waiter = StackConvergenceWaiter::open(client, &label(stack), &format!("{stack}_")).await?;
     let (prune, with_registry_auth) = (args.prune, args.with_registry_auth);
     let options = DeployOptions { prune, with_registry_auth, resolve_image: args.resolve_image };
     deploy::deploy(client, &project, options).await?;
@@ -234,10 +236,10 @@ fn not_found(stack: &str) -> String {
     format!("nothing found in stack {stack}: run 'skep stack ls' to list all stacks")
 }
 
-/// A line of `skep stack ls`.
+/// A table row of `skep stack ls`.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Row {
+struct StackRow {
     #[serde(rename = "ID")]
     id: String,
     name: String,
@@ -252,13 +254,13 @@ async fn list(client: &Client, args: &ListArgs) -> anyhow::Result<()> {
     for service in &services {
         *stacks.entry(service.spec.labels.get(NAMESPACE_LABEL).map_or("", String::as_str)).or_default() += 1;
     }
-    let row = |(name, count): (&str, usize)| Row {
+    let row = |(name, count): (&str, usize)| StackRow {
         id: name.to_owned(),
         name: name.to_owned(),
         services: count.to_string(),
         orchestrator: "Swarm",
     };
-    let rows: Vec<Row> = stacks.into_iter().map(row).collect();
+    let rows: Vec<StackRow> = stacks.into_iter().map(row).collect();
     args.print_sorted("Name", &[("Name", "NAME"), ("Services", "SERVICES")], &rows)
 }
 

@@ -33,7 +33,7 @@ pub(crate) async fn stats(client: &Client, args: &StatsArgs) -> anyhow::Result<(
         let names = if args.containers.is_empty() { all(client, args.all).await? } else { args.containers.clone() };
         // Each request takes a second: the daemon takes two samples to calculate the CPU usage.
         let requests = names.iter().map(|name| fetch_row(client, name, args.no_trunc));
-        let rows: anyhow::Result<Vec<Row>> = join_all(requests).await.into_iter().collect();
+        let rows: anyhow::Result<Vec<ContainerStatsRow>> = join_all(requests).await.into_iter().collect();
         let rows = match rows {
             // A container may have been removed since the list was requested: try again.
             Err(_) if args.containers.is_empty() && !args.no_stream => continue,
@@ -67,14 +67,14 @@ async fn all(client: &Client, all: bool) -> anyhow::Result<Vec<String>> {
     Ok(found.into_iter().map(|container| container.id).collect())
 }
 
-async fn fetch_row(client: &Client, name: &str, no_trunc: bool) -> anyhow::Result<Row> {
+async fn fetch_row(client: &Client, name: &str, no_trunc: bool) -> anyhow::Result<ContainerStatsRow> {
     let stats: Stats = client.get(&format!("/containers/{}/stats?stream=false", escape(name))).await?;
-    Ok(Row::new(&stats, no_trunc))
+    Ok(ContainerStatsRow::new(&stats, no_trunc))
 }
 
-/// A line of `skep stats`.
+/// A table row of `skep stats`.
 #[derive(Serialize)]
-struct Row {
+struct ContainerStatsRow {
     #[serde(rename = "ID")]
     id: String,
     #[serde(rename = "Name")]
@@ -95,7 +95,7 @@ struct Row {
     pids: u64,
 }
 
-impl Row {
+impl ContainerStatsRow {
     fn new(stats: &Stats, no_trunc: bool) -> Self {
         let (now, before) = (&stats.cpu_stats, &stats.precpu_stats);
         let used_cpu = now.cpu_usage.total_usage.saturating_sub(before.cpu_usage.total_usage);
@@ -167,7 +167,7 @@ mod tests {
             "memory_stats": {"usage": 3145728, "limit": 4194304, "stats": {"total_inactive_file": 1048576}},
             "networks": {"eth0": {"rx_bytes": 1000, "tx_bytes": 1}, "eth1": {"rx_bytes": 48, "tx_bytes": 1}}
         }"#;
-        let row = Row::new(&skep_engine_api::json::read(stats).unwrap(), false);
+        let row = ContainerStatsRow::new(&skep_engine_api::json::read(stats).unwrap(), false);
         let row = serde_json::to_value(row).unwrap();
         for (key, want) in [
             ("ID", "0123456789ab"),

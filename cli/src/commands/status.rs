@@ -54,7 +54,7 @@ pub(crate) async fn run(client: &Client) -> anyhow::Result<()> {
     problems.iter().try_for_each(|problem| print_line(&format!("- {problem}")))
 }
 
-/// Explains why this manager does not know the state of the cluster.
+/// Prints the managers' addresses and recovery advice when the cluster has no quorum.
 fn print_without_quorum(info: &Info, error: &anyhow::Error) -> anyhow::Result<()> {
     print_line(&format!(
         "{error:#}\n\nContainers running on this host: {}. The managers are:",
@@ -65,8 +65,8 @@ fn print_without_quorum(info: &Info, error: &anyhow::Error) -> anyhow::Result<()
         print_line(&format!("  {}{mark}", manager.addr))?;
     }
     print_line(
-        "\nServices continue, but nothing can be changed until a majority of them answers. If the others are lost for \
-         good, run 'skep swarm init --force-new-cluster' here.",
+        "\nServices continue, but nothing can be changed until a majority of the managers responds. If the other \
+         managers are lost for good, run 'skep swarm init --force-new-cluster' here.",
     )?;
     anyhow::bail!("the cluster has no leader")
 }
@@ -159,7 +159,7 @@ fn problems(nodes: &[Node], services: &[Service], tasks: &[Task]) -> Vec<String>
     problems
 }
 
-/// Returns why tasks of a service are missing.
+/// Returns the reason why a service has fewer running tasks than desired.
 fn missing_reason<'a>(nodes: &[Node], tasks: impl Iterator<Item = &'a Task>) -> String {
     let mut slots: BTreeMap<(u64, &str), Vec<&Task>> = BTreeMap::new();
     for task in tasks {

@@ -35,7 +35,7 @@ pub(crate) enum SwarmCommand {
         #[arg(long, default_value_t = 24)]
         default_addr_pool_mask_length: u8,
         #[command(flatten)]
-        data_path: DataPathAddr,
+        data_path: DataPathAddrArg,
         /// Port number to use for data path traffic (UDP) [default: 4789]
         #[arg(long, value_name = "PORT", default_value_t = 0, hide_default_value = true)]
         data_path_port: u16,
@@ -60,7 +60,7 @@ pub(crate) enum SwarmCommand {
         #[arg(long, default_value = "active")]
         availability: String,
         #[command(flatten)]
-        data_path: DataPathAddr,
+        data_path: DataPathAddrArg,
         /// Address of a manager in the swarm
         #[arg(value_name = "HOST:PORT")]
         manager: String,
@@ -103,7 +103,7 @@ pub(crate) enum SwarmCommand {
 }
 
 #[derive(Clone, Debug, Default, clap::Args)]
-pub(crate) struct DataPathAddr {
+pub(crate) struct DataPathAddrArg {
     /// Address or interface to use for data path traffic [default: the advertised address]
     #[arg(long, value_name = "ADDR")]
     data_path_addr: Option<String>,

@@ -18,7 +18,7 @@ use super::service::{LogPrefixArgs, without_digest};
 use super::stats::bytes;
 use crate::client::{Client, escape, is_not_found};
 use crate::commands::logs::{LogOptions, print_frames, to_timestamp};
-use crate::credentials::{Config, registry_key};
+use crate::credentials::{DockerCliConfig, registry_key};
 use crate::output::{Filters, FormatArg, ListArgs, age, print_aligned, print_line, short_id, socket};
 use crate::progress::for_each_object;
 
@@ -136,7 +136,7 @@ pub(crate) async fn logs(client: &Client, args: LogsArgs) -> anyhow::Result<()> 
     print_frames(client, &query, |_| None).await
 }
 
-/// A line of `skep ps`.
+/// A table row of `skep ps`.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct ContainerRow<'a> {
@@ -255,7 +255,7 @@ fn event_line(event: &Event) -> String {
 /// The disk usage of one type of objects: a line of `skep system df`.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct UsageRow {
+struct DiskUsageRow {
     #[serde(rename = "Type")]
     kind: &'static str,
     total_count: usize,
@@ -264,7 +264,7 @@ struct UsageRow {
     reclaimable: String,
 }
 
-impl UsageRow {
+impl DiskUsageRow {
     /// Creates a row from the size of each object and whether it is in use. `total` overrides the
     /// sum of the sizes, for images that share layers.
     fn new(kind: &'static str, objects: &[(u64, bool)], total: Option<u64>) -> Self {
@@ -297,10 +297,10 @@ async fn df(client: &Client, verbose: bool, format: &FormatArg) -> anyhow::Resul
     });
     let builds = used.build_cache.iter().flatten().map(|record| (record.size, record.in_use));
     let rows = [
-        UsageRow::new("Images", &images.collect::<Vec<_>>(), Some(used.layers_size)),
-        UsageRow::new("Containers", &containers.collect::<Vec<_>>(), None),
-        UsageRow::new("Local Volumes", &volumes.collect::<Vec<_>>(), None),
-        UsageRow::new("Build Cache", &builds.collect::<Vec<_>>(), None),
+        DiskUsageRow::new("Images", &images.collect::<Vec<_>>(), Some(used.layers_size)),
+        DiskUsageRow::new("Containers", &containers.collect::<Vec<_>>(), None),
+        DiskUsageRow::new("Local Volumes", &volumes.collect::<Vec<_>>(), None),
+        DiskUsageRow::new("Build Cache", &builds.collect::<Vec<_>>(), None),
     ];
     let columns = [
         ("Type", "TYPE"),
@@ -384,7 +384,7 @@ pub(crate) async fn login(client: &Client, args: LoginArgs) -> anyhow::Result<()
     let mut auth = AuthConfig { username, password, serveraddress: registry.clone(), identitytoken: String::new() };
     let response: AuthResponse = client.post_json("/auth", &auth).await?;
     auth.identitytoken = response.identity_token;
-    if Config::load()?.store(&registry, &auth)? {
+    if DockerCliConfig::load()?.store(&registry, &auth)? {
         eprintln!(
             "WARNING! Your credentials are stored unencrypted in config.json. Configure a credential helper to remove this warning."
         );
@@ -394,7 +394,7 @@ pub(crate) async fn login(client: &Client, args: LoginArgs) -> anyhow::Result<()
 
 pub(crate) fn logout(server: &str) -> anyhow::Result<()> {
     let registry = registry_key(server);
-    let known = Config::load()?.delete(&registry)?;
+    let known = DockerCliConfig::load()?.delete(&registry)?;
     print_line(&if known {
         format!("Removed login credentials for {registry}")
     } else {

@@ -12,7 +12,7 @@ pub(crate) struct UninstallArgs {
     /// Also delete all data: images, volumes, containers and the node's keys
     #[arg(long)]
     delete_data: bool,
-    /// Also delete the program, its service, shell completions and manual pages
+    /// Also delete the binary, its systemd unit, shell completions and manual pages
     #[arg(long)]
     delete_program: bool,
     /// Do not prompt for confirmation

@@ -15,19 +15,19 @@ use watch::WatchedFiles;
 
 use super::build::{BuildArgs, build};
 use super::init::create_cluster;
-use super::stack::builds::Build;
-use super::stack::deploy::{DeployOptions, ResolveImage, deploy, writable_binds};
-use super::stack::files::{MergedFiles, ProjectSources};
+use super::stack::builds::BuildSection;
+use super::stack::deploy::{DeployOptions, ResolveImagePolicy, deploy, writable_binds};
+use super::stack::files::{ComposeSources, MergedComposeFiles};
 use super::stack::payloads::remove_unused;
-use super::stack::project::Project;
-use super::stack::scope::{ConversionSettings, DefaultRestart};
+use super::stack::project::ComposeProject;
+use super::stack::scope::{ComposeConversionSettings, DefaultRestartCondition};
 use super::stack::service::PullPolicy;
-use super::stack::small_files::FileDistribution;
-use super::stack::{ProjectArgs, check_name, count_nodes, label, remove};
+use super::stack::small_files::BindMountContext;
+use super::stack::{ComposeProjectArgs, check_name, count_nodes, label, remove};
 use crate::client::Client;
 use crate::commands::stack::services;
 use crate::converge::WaitArgs;
-use crate::converge::stack::StackWaiter;
+use crate::converge::stack::StackConvergenceWaiter;
 use crate::output::print_line;
 
 #[derive(clap::Args)]
@@ -39,7 +39,7 @@ pub(crate) struct UpArgs {
     #[arg(long, value_name = "SERVICE=NUMBER")]
     scale: Vec<String>,
     #[command(flatten)]
-    select: SelectArgs,
+    select: ProjectSelectionArgs,
     /// Rebuild images even if they already exist
     #[arg(long)]
     build: bool,
@@ -56,15 +56,15 @@ pub(crate) struct UpArgs {
 #[derive(clap::Args)]
 pub(crate) struct DownArgs {
     #[command(flatten)]
-    select: SelectArgs,
+    select: ProjectSelectionArgs,
     /// Also remove the volumes of the application, with their data
     #[arg(short, long)]
     volumes: bool,
 }
 
-/// Options that select the application.
+/// Options that select the Compose files and the project name.
 #[derive(clap::Args)]
-struct SelectArgs {
+struct ProjectSelectionArgs {
     /// Compose file; later files override earlier ones (repeatable) [default: compose.yaml in this
     /// directory or a parent]
     #[arg(short, long, value_name = "FILE")]
@@ -73,32 +73,32 @@ struct SelectArgs {
     #[arg(short, long, value_name = "NAME")]
     project_name: Option<String>,
     #[command(flatten)]
-    project: ProjectArgs,
+    project: ComposeProjectArgs,
 }
 
-/// An application as its Compose files describe it.
-struct Application {
-    project: Project,
+/// A parsed Compose project, and the files to watch for changes.
+struct WatchedProject {
+    project: ComposeProject,
     /// The files that `--watch` monitors.
     watched: WatchedFiles,
 }
 
-impl SelectArgs {
-    fn read(&self) -> anyhow::Result<Application> {
-        let sources = ProjectSources::open(&self.file, &self.project.env_file)?;
+impl ProjectSelectionArgs {
+    fn read(&self) -> anyhow::Result<WatchedProject> {
+        let sources = ComposeSources::open(&self.file, &self.project.env_file)?;
         let loaded = sources.load(true)?;
         let name = self.name(&sources, &loaded)?;
-        let settings = ConversionSettings {
-            default_restart: DefaultRestart::OnFailure,
+        let settings = ComposeConversionSettings {
+            default_restart: DefaultRestartCondition::OnFailure,
             profiles: self.project.profiles(&sources),
         };
-        let project = Project::read(&name, &sources, &settings, &loaded)?;
+        let project = ComposeProject::read(&name, &sources, &settings, &loaded)?;
         let watched = WatchedFiles::new(&loaded, &project);
-        Ok(Application { project, watched })
+        Ok(WatchedProject { project, watched })
     }
 
     /// Returns the name of the application. Its stack has the same name.
-    fn name(&self, sources: &ProjectSources, loaded: &MergedFiles) -> anyhow::Result<String> {
+    fn name(&self, sources: &ComposeSources, loaded: &MergedComposeFiles) -> anyhow::Result<String> {
         let configured = || sources.environment.get("COMPOSE_PROJECT_NAME").filter(|name| !name.is_empty());
         let given = self.project_name.clone().or_else(configured).or_else(|| loaded.name());
         let name = given.unwrap_or_else(|| {
@@ -107,7 +107,10 @@ impl SelectArgs {
             let name: String = dir.chars().filter(is_allowed).collect();
             name.trim_start_matches(['-', '_']).to_owned()
         });
-        anyhow::ensure!(!name.is_empty(), "the directory's name cannot be used: choose a name with --project-name");
+        anyhow::ensure!(
+            !name.is_empty(),
+            "cannot derive a project name from the directory name: set one with --project-name"
+        );
         check_name(&name)?;
         Ok(name)
     }
@@ -151,24 +154,24 @@ enum DeployOutcome {
 async fn run(
     client: &Client,
     args: &UpArgs,
-    mut project: Project,
+    mut project: ComposeProject,
     interrupts: &mut Signal,
 ) -> anyhow::Result<DeployOutcome> {
     anyhow::ensure!(!project.services.is_empty(), "no service is enabled: select some with --profile");
     project.select(&args.services)?;
     project.scale(&args.scale)?;
-    project.services.iter().filter_map(|service| service.build.as_ref()).try_for_each(Build::check_context)?;
+    project.services.iter().filter_map(|service| service.build.as_ref()).try_for_each(BuildSection::check_context)?;
     let name = project.name.clone();
     let local_node = ensure_cluster(client).await?;
     let is_local = client.socket().is_some();
     let is_only_node = is_local && count_nodes(client).await? == 1;
     let previous_writable_binds = services(client, &name).await?.iter().flat_map(writable_binds).collect();
-    project.distribute_files(&FileDistribution {
+    project.distribute_files(&BindMountContext {
         is_only_node,
         local_node: is_local.then_some(local_node),
         previous_writable_binds,
     })?;
-    let waiter = StackWaiter::open(client, &label(&name), &format!("{name}_")).await?;
+    let waiter = StackConvergenceWaiter::open(client, &label(&name), &format!("{name}_")).await?;
     let prepare_images = async {
         defaults::check_external_volumes(client, &project).await?;
         build_images(client, &project, args.build).await?;
@@ -178,13 +181,16 @@ async fn run(
         prepared = prepare_images => prepared?,
         _ = interrupts.recv() => anyhow::bail!("interrupted: nothing was deployed"),
     }
-    let options =
-        DeployOptions { prune: args.remove_orphans, with_registry_auth: true, resolve_image: ResolveImage::Missing };
+    let options = DeployOptions {
+        prune: args.remove_orphans,
+        with_registry_auth: true,
+        resolve_image: ResolveImagePolicy::Missing,
+    };
     tokio::select! {
         orphans = deploy(client, &project, options) => for service in orphans? {
             eprintln!("warning: service {service} is no longer in the Compose files: --remove-orphans removes it");
         },
-        _ = interrupts.recv() => anyhow::bail!("interrupted: run 'skep up' again to deploy the rest"),
+        _ = interrupts.recv() => anyhow::bail!("interrupted: run 'skep up' again to finish the deployment"),
     }
     let hint = format!("See 'skep stack ps {name}' for its progress.");
     if args.wait.detach {
@@ -195,7 +201,7 @@ async fn run(
     tokio::select! {
         waited = waiter.wait(client, &services, &args.wait) => waited?,
         _ = interrupts.recv() => {
-            print_line(&format!("\nThe cluster continues to start the application. {hint}"))?;
+            print_line(&format!("\nStopped waiting. The application continues to start in the background. {hint}"))?;
             return Ok(DeployOutcome::Detached);
         }
     }
@@ -216,7 +222,7 @@ async fn ensure_cluster(client: &Client) -> anyhow::Result<String> {
 }
 
 /// Builds the project's missing images, or all its images if `is_forced` is set.
-async fn build_images(client: &Client, project: &Project, is_forced: bool) -> anyhow::Result<()> {
+async fn build_images(client: &Client, project: &ComposeProject, is_forced: bool) -> anyhow::Result<()> {
     /// The command line of `skep build`.
     #[derive(clap::Parser)]
     struct BuildCommandLine {
@@ -248,7 +254,7 @@ pub(crate) async fn down(client: &Client, mut args: DownArgs) -> anyhow::Result<
     let (name, project) = match &args.select.project_name {
         Some(name) => (name.clone(), None),
         None => {
-            let Application { project, .. } = args.select.read()?;
+            let WatchedProject { project, .. } = args.select.read()?;
             (project.name.clone(), Some(project))
         }
     };

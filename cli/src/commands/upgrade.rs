@@ -1,4 +1,4 @@
-//! `skep upgrade`: replaces the program on all nodes, one after the other.
+//! `skep upgrade`: replaces the `skep` binary on all nodes, one node at a time.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -20,7 +20,8 @@ use crate::remote::RootShell;
 
 /// Time within which a node and its services must be healthy after an upgrade.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(120);
-/// Time for which an upgraded node and the services must stay healthy before the next upgrade.
+/// Time for which an upgraded node and all services must stay healthy before the next node is
+/// upgraded.
 const STABLE_TIME: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// A shell command that prints the digests of the installed binary and of the previous one.
@@ -31,10 +32,10 @@ const ROLLBACK_SCRIPT: &str = "/usr/local/lib/skep/previous setup";
 
 #[derive(clap::Args)]
 pub(crate) struct UpgradeArgs {
-    /// Program to install on all nodes [default: this program]
+    /// Skep binary to install on all nodes [default: the running binary]
     #[arg(long, value_name = "FILE", conflicts_with = "rollback")]
     program: Option<PathBuf>,
-    /// Return to the program that the last upgrade replaced
+    /// Restore the binary that the last upgrade replaced
     #[arg(long)]
     rollback: bool,
     /// SSH user on the other nodes
@@ -48,7 +49,7 @@ pub(crate) struct UpgradeArgs {
 /// Upgrades workers first, then managers, and the leader last. Stops at the first failure.
 pub(crate) async fn run(client: &Client, args: UpgradeArgs) -> anyhow::Result<()> {
     let local_info: Info = client.get("/info").await?;
-    ensure!(local_info.swarm.control_available, "this host is not a manager: run the command on one");
+    ensure!(local_info.swarm.control_available, "this host is not a manager: run the command on a manager");
     let mut nodes: Vec<Node> = client.get("/nodes").await?;
     nodes.sort_by_key(|node| (node.is_leader(), node.is_manager()));
     let down: Vec<&str> =
@@ -76,15 +77,19 @@ pub(crate) async fn run(client: &Client, args: UpgradeArgs) -> anyhow::Result<()
         let hint = "'skep upgrade --rollback' undoes the upgrade";
         changed.with_context(|| match index {
             0 => "no node was changed".to_owned(),
-            _ => format!("{name} was not changed, but {index} of {total} nodes were. {hint}"),
+            _ => format!(
+                "cannot install the binary on node {name}; {index} of {total} nodes were already changed. {hint}"
+            ),
         })?;
         if node.is_manager() && !unlock_key.is_empty() {
             unlock(shell, &unlock_key).with_context(|| format!("cannot unlock {name} after its restart"))?;
         }
         let healthy = wait_until_healthy(client, node, missing_before).await;
-        healthy.with_context(|| format!("stopped at {name}, after {index} of {total} nodes. {hint}"))?;
+        healthy.with_context(|| {
+            format!("upgrade stopped at {name}, which is unhealthy; {index} of {total} nodes were completed. {hint}")
+        })?;
         let version = if args.rollback { "runs the previous version" } else { "runs the new version" };
-        print_line(&format!("{name} {version} and is healthy."))?;
+        print_line(&format!("Node {name} {version} and is healthy."))?;
     }
     Ok(())
 }
@@ -113,7 +118,10 @@ fn nodes_to_roll_back(targets: Vec<(&Node, RootShell)>) -> anyhow::Result<Vec<(&
     for (node, _, _, previous) in &found {
         ensure!(previous.is_some(), "there is no previous version on {}", node.description.hostname);
     }
-    ensure!(!found.is_empty(), "the nodes run different versions: install one of them on each with --program");
+    ensure!(
+        !found.is_empty(),
+        "the nodes run different versions: use --program to install the same binary on all nodes"
+    );
     Ok(found.into_iter().map(|(node, shell, ..)| (node, shell)).collect())
 }
 
@@ -127,13 +135,14 @@ fn unlock(shell: &RootShell, key: &str) -> anyhow::Result<()> {
     shell.run("skep info | grep -q 'Swarm: locked' || exit 0; skep swarm unlock", Some(input)).map(drop)
 }
 
-/// Returns how many tasks of all services are not running.
+/// Returns the number of desired tasks that are not running, summed over all services.
 async fn missing_tasks(client: &Client) -> anyhow::Result<u64> {
     let services: Vec<Service> = client.get("/services?status=true").await?;
     Ok(services.iter().map(Service::missing_tasks).sum())
 }
 
-/// Waits until a node is ready and no more tasks are missing than before the upgrade.
+/// Waits until a node is ready and the number of tasks that are not running is at most
+/// `missing_before`.
 async fn wait_until_healthy(client: &Client, node: &Node, missing_before: u64) -> anyhow::Result<()> {
     let start = Instant::now();
     let mut healthy_since: Option<Instant> = None;
@@ -141,15 +150,15 @@ async fn wait_until_healthy(client: &Client, node: &Node, missing_before: u64) -
         // Tolerate failed requests, because the leader may change during the upgrade.
         let state = match client.get::<Node>(&format!("/nodes/{}", node.id)).await {
             Ok(now) if now.is_ready() && now.is_manager() && !now.is_reachable_manager() => {
-                "not reachable as a manager".to_owned()
+                "the node is not reachable as a manager".to_owned()
             }
             Ok(now) if now.is_ready() => match missing_tasks(client).await {
                 Ok(missing) if missing <= missing_before => String::new(),
-                Ok(missing) => format!("ready, but {missing} tasks of the cluster's services are not running"),
-                Err(error) => format!("ready, but the cluster does not respond: {error:#}"),
+                Ok(missing) => format!("the node is ready, but {missing} service tasks are not running"),
+                Err(error) => format!("the node is ready, but listing the services failed: {error:#}"),
             },
             Ok(now) => now.status.state,
-            Err(error) => format!("unknown: {error:#}"),
+            Err(error) => format!("cannot inspect the node: {error:#}"),
         };
         if state.is_empty() {
             if healthy_since.get_or_insert_with(Instant::now).elapsed() >= STABLE_TIME {
@@ -157,7 +166,11 @@ async fn wait_until_healthy(client: &Client, node: &Node, missing_before: u64) -
             }
         } else {
             healthy_since = None;
-            ensure!(start.elapsed() < HEALTH_TIMEOUT, "{} is {state}", node.description.hostname);
+            ensure!(
+                start.elapsed() < HEALTH_TIMEOUT,
+                "node {} did not become healthy: {state}",
+                node.description.hostname
+            );
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }

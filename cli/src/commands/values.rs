@@ -20,7 +20,8 @@ fn key_and_value(pair: &str) -> (String, String) {
     (key.to_owned(), value.to_owned())
 }
 
-/// Parses one of the names that the Engine API uses for a setting, such as `start-first`.
+/// Parses an enum value by its Engine API name, such as `start-first`. `setting` is used in the
+/// error message.
 pub(crate) fn parse_enum<T: DeserializeOwned>(setting: &str, name: &str) -> anyhow::Result<T> {
     let deserializer: StrDeserializer<'_, Error> = name.into_deserializer();
     T::deserialize(deserializer).map_err(|error| anyhow::anyhow!("invalid {setting} {name:?}: {error}"))

@@ -29,7 +29,7 @@ pub(crate) enum VolumeCommand {
         #[arg(long = "label", value_name = "KEY=VALUE")]
         labels: Vec<String>,
         #[command(flatten)]
-        cluster: Box<ClusterArgs>,
+        cluster: Box<ClusterVolumeArgs>,
     },
     /// Update a cluster volume
     Update {
@@ -73,7 +73,7 @@ pub(crate) enum VolumeCommand {
 
 /// Options of cluster volumes. Any of them makes `volume create` create a cluster volume.
 #[derive(Clone, Debug, Default, PartialEq, clap::Args)]
-pub(crate) struct ClusterArgs {
+pub(crate) struct ClusterVolumeArgs {
     /// Cluster volume availability: active, pause or drain [default: active]
     #[arg(long, help_heading = "Cluster volume options")]
     availability: Option<String>,
@@ -106,7 +106,7 @@ pub(crate) struct ClusterArgs {
     topology_preferred: Vec<String>,
 }
 
-impl ClusterArgs {
+impl ClusterVolumeArgs {
     fn spec(&self) -> anyhow::Result<ClusterVolumeSpec> {
         let mut access_mode = AccessMode {
             scope: parse_enum("scope", self.scope.as_deref().unwrap_or_default())?,
@@ -142,7 +142,7 @@ impl ClusterArgs {
     }
 }
 
-/// A line of `skep volume ls`.
+/// A table row of `skep volume ls`.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct VolumeRow<'a> {
@@ -167,7 +167,7 @@ impl<'a> From<&'a Volume> for VolumeRow<'a> {
     }
 }
 
-/// A line of `skep volume ls --cluster`.
+/// A table row of `skep volume ls --cluster`.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct ClusterVolumeRow<'a> {
@@ -199,7 +199,11 @@ pub(crate) async fn run(client: &Client, command: VolumeCommand) -> anyhow::Resu
                 driver,
                 driver_opts: to_map(&options),
                 labels: to_map(&labels),
-                cluster_volume_spec: if *cluster == ClusterArgs::default() { None } else { Some(cluster.spec()?) },
+                cluster_volume_spec: if *cluster == ClusterVolumeArgs::default() {
+                    None
+                } else {
+                    Some(cluster.spec()?)
+                },
             };
             let created: Volume = client.post_json("/volumes/create", &request).await?;
             print_line(&created.name)

@@ -11,7 +11,7 @@ use skep_api::port::Protocol;
 use skep_engine_api::service::Service;
 use skep_engine_api::task::Task;
 
-use super::{ServiceObservation, WaitArgs, assess};
+use super::{ObservedServiceState, WaitArgs, assess};
 use crate::client::Client;
 use crate::commands::logs::for_each_frame;
 use crate::commands::values::duration;
@@ -30,7 +30,7 @@ const LOG_LINES: u32 = 20;
 /// Waits for the services of a stack to converge. Must be created before the deployment, so that it
 /// can tell new tasks from old ones.
 #[derive(Debug)]
-pub(crate) struct StackWaiter {
+pub(crate) struct StackConvergenceWaiter {
     /// The API filters that select the stack's services and tasks.
     filters: Filters,
     /// The prefix `STACK_`, which is removed from service names in the output.
@@ -42,7 +42,7 @@ pub(crate) struct StackWaiter {
 /// The progress of a service towards its desired state.
 #[derive(Default)]
 struct ServiceProgress {
-    /// The time since which no further change of the service is expected.
+    /// The time at which the service's tasks reached a stable state; `None` while they are changing.
     settled_since: Option<Instant>,
     /// Whether the service has converged.
     is_done: bool,
@@ -55,14 +55,14 @@ struct ServiceProgress {
     state: String,
 }
 
-impl StackWaiter {
+impl StackConvergenceWaiter {
     /// Records the existing tasks of the stack that `label` selects.
     pub(crate) async fn open(client: &Client, label: &str, prefix: &str) -> anyhow::Result<Self> {
         let filters = Filters::single("label", label);
-        let mut group = Self { filters, prefix: prefix.to_owned(), old_task_ids: BTreeSet::new() };
-        let tasks: Vec<Task> = group.list(client, "tasks").await?;
-        group.old_task_ids = tasks.into_iter().map(|task| task.id).collect();
-        Ok(group)
+        let mut waiter = Self { filters, prefix: prefix.to_owned(), old_task_ids: BTreeSet::new() };
+        let tasks: Vec<Task> = waiter.list(client, "tasks").await?;
+        waiter.old_task_ids = tasks.into_iter().map(|task| task.id).collect();
+        Ok(waiter)
     }
 
     async fn list<T: DeserializeOwned>(&self, client: &Client, kind: &str) -> anyhow::Result<Vec<T>> {
@@ -125,7 +125,7 @@ impl StackWaiter {
         &self,
         progress: &mut ServiceProgress,
         tasks: &[&'a Task],
-        observed: &ServiceObservation,
+        observed: &ObservedServiceState,
     ) -> Vec<&'a Task> {
         let is_new = |id: &String| observed.failed_ids.contains(id) && !self.old_task_ids.contains(id);
         let mut is_first = |id: &String| is_new(id) && progress.failures.insert(id.clone());
@@ -161,20 +161,22 @@ fn has_readiness_check(service: &Service) -> bool {
 }
 
 /// Returns an error message if a service has failed.
-fn failure(name: &str, progress: &ServiceProgress, observed: &ServiceObservation) -> Option<String> {
+fn failure(name: &str, progress: &ServiceProgress, observed: &ObservedServiceState) -> Option<String> {
     let keeps_failing = progress.failures.len() >= FAILURES_MAX && observed.running == 0;
     let last = observed.failures.last().map(String::as_str).unwrap_or_default();
     match &observed.failure {
         Some(reason) => Some(reason.clone()),
         None if progress.has_given_up => Some(format!("service {name} failed: {last}")),
-        None if keeps_failing => Some(format!("service {name} keeps failing: {last} (the cluster tries again)")),
+        None if keeps_failing => {
+            Some(format!("service {name} keeps failing: {last} (its tasks continue to be restarted)"))
+        }
         None => None,
     }
 }
 
 /// Describes the state of a service.
-fn describe(is_done: bool, observed: &ServiceObservation) -> String {
-    let ServiceObservation { is_job, running, finished, desired, waiting_reason, .. } = observed;
+fn describe(is_done: bool, observed: &ObservedServiceState) -> String {
+    let ObservedServiceState { is_job, running, finished, desired, waiting_reason, .. } = observed;
     let is_complete = observed.settled && observed.incomplete_reason.is_empty();
     match (is_complete, is_done) {
         (true, _) if *is_job || (*finished > 0 && finished == desired) => "finished".to_owned(),
@@ -278,10 +280,14 @@ mod tests {
         let tasks: Vec<Task> = tasks.iter().enumerate().map(task).collect();
         let tasks: Vec<&Task> = tasks.iter().collect();
         let observed = assess("shop_web", &service, &tasks, &WaitArgs::default());
-        let observed = ServiceObservation { monitor: Duration::ZERO, ..observed };
-        let group = StackWaiter { filters: Filters::default(), prefix: "shop_".into(), old_task_ids: BTreeSet::new() };
+        let observed = ObservedServiceState { monitor: Duration::ZERO, ..observed };
+        let waiter = StackConvergenceWaiter {
+            filters: Filters::default(),
+            prefix: "shop_".into(),
+            old_task_ids: BTreeSet::new(),
+        };
         let mut progress = ServiceProgress::default();
-        group.update(&mut progress, &tasks, &observed);
+        waiter.update(&mut progress, &tasks, &observed);
         (progress.is_done, failure("shop_web", &progress, &observed).unwrap_or(progress.state))
     }
 
@@ -303,7 +309,7 @@ mod tests {
         let twice = [(Failed, false), (Failed, false), (Ready, true)];
         assert_eq!(state(Any, &twice), (false, "starting".into()));
         let often = [[(Failed, false)].repeat(5), vec![(Ready, true)]].concat();
-        let want = "service shop_web keeps failing: shop_web.1: exit 1 (the cluster tries again)";
+        let want = "service shop_web keeps failing: shop_web.1: exit 1 (its tasks continue to be restarted)";
         assert_eq!(state(Any, &often).1, want);
     }
 }

@@ -1,6 +1,6 @@
-//! Simulated hosts. Each has its own network, hostname and mounts (Linux namespaces), and runs the
-//! real daemon. They are connected by a bridge in a namespace of its own, so that this machine's
-//! network does not change.
+//! Simulated hosts for `skep demo`. Each runs a daemon in its own network, UTS and mount
+//! namespaces. The bridge that connects the hosts is in a separate network namespace, so the
+//! machine's network configuration does not change.
 
 use std::fs::{self, File};
 use std::io;
@@ -29,23 +29,23 @@ const PREFIX_LEN: u8 = 24;
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Returns an address in the hosts' network.
+/// Returns the IP address in the demo subnet whose last octet is `number`.
 const fn address(number: u8) -> Ipv4Addr {
     Ipv4Addr::new(192, 168, 77, number)
 }
 
-type Job = Box<dyn FnOnce() + Send>;
+type NamespaceJob = Box<dyn FnOnce() + Send>;
 
-/// A thread in new network, mount and UTS namespaces. Processes and threads that it starts inherit
-/// them.
-struct Namespaces {
-    jobs: mpsc::Sender<Job>,
+/// A thread that runs in new network, mount and UTS namespaces. Its child processes and threads
+/// inherit these namespaces.
+struct NamespaceThread {
+    jobs: mpsc::Sender<NamespaceJob>,
     network: Netns,
 }
 
-impl Namespaces {
+impl NamespaceThread {
     fn create(hostname: String) -> anyhow::Result<Self> {
-        let (jobs, queue) = mpsc::channel::<Job>();
+        let (jobs, queue) = mpsc::channel::<NamespaceJob>();
         let (sender, result) = mpsc::channel();
         std::thread::spawn(move || {
             let network = enter_new_namespaces(&hostname);
@@ -60,8 +60,11 @@ impl Namespaces {
 
     fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> anyhow::Result<T> {
         let (sender, result) = mpsc::channel();
-        self.jobs.send(Box::new(move || drop(sender.send(work())))).ok().context("the host's thread has ended")?;
-        result.recv().context("the host's thread has ended")
+        self.jobs
+            .send(Box::new(move || drop(sender.send(work()))))
+            .ok()
+            .context("the thread of the simulated host has exited")?;
+        result.recv().context("the thread of the simulated host has exited")
     }
 }
 
@@ -73,21 +76,21 @@ fn enter_new_namespaces(hostname: &str) -> io::Result<Netns> {
 }
 
 /// A simulated host.
-pub(super) struct Host {
+pub(super) struct DemoHost {
     number: u8,
     dir: PathBuf,
-    namespaces: Namespaces,
+    namespaces: NamespaceThread,
 }
 
 /// All simulated hosts and their network.
-pub(super) struct Hosts {
-    switch: Namespaces,
-    hosts: Vec<Host>,
+pub(super) struct DemoCluster {
+    switch: NamespaceThread,
+    hosts: Vec<DemoHost>,
     /// A file lock that prevents a second demo from running.
     _lock: File,
 }
 
-impl Hosts {
+impl DemoCluster {
     /// Creates the hosts and starts their daemons.
     pub(super) async fn create() -> anyhow::Result<Self> {
         // Non-root container users must be able to traverse the demo's directory.
@@ -98,10 +101,10 @@ impl Hosts {
             .with_context(|| format!("cannot create {DIR}"))?;
         let lock = File::create(Path::new(DIR).join("lock"))?;
         ensure!(lock.try_lock().is_ok(), "the demo is already running on this machine");
-        let hosts: anyhow::Result<_> = (1..=COUNT).map(Host::create).collect();
-        let hosts = Self { switch: Namespaces::create("demo".into())?, hosts: hosts?, _lock: lock };
+        let hosts: anyhow::Result<_> = (1..=COUNT).map(DemoHost::create).collect();
+        let hosts = Self { switch: NamespaceThread::create("demo".into())?, hosts: hosts?, _lock: lock };
         let started = match hosts.connect().await {
-            Ok(()) => hosts.iter().try_for_each(Host::start_daemon),
+            Ok(()) => hosts.iter().try_for_each(DemoHost::start_daemon),
             Err(error) => Err(error.into()),
         };
         if started.is_err() {
@@ -110,12 +113,12 @@ impl Hosts {
         started.map(|()| hosts)
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = &Host> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = &DemoHost> {
         self.hosts.iter()
     }
 
     /// Returns a host by its number, starting at 1.
-    pub(super) fn get(&self, number: usize) -> &Host {
+    pub(super) fn get(&self, number: usize) -> &DemoHost {
         &self.hosts[number - 1]
     }
 
@@ -152,7 +155,7 @@ impl Hosts {
         })
     }
 
-    /// Runs `work` on a thread that reaches the hosts over the network.
+    /// Runs `work` on a new thread in a network namespace that can reach all demo hosts.
     pub(super) fn spawn_client<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
@@ -162,7 +165,7 @@ impl Hosts {
 
     /// Removes all hosts with their containers and files.
     pub(super) fn remove(&self) -> anyhow::Result<()> {
-        self.iter().try_for_each(Host::uninstall)?;
+        self.iter().try_for_each(DemoHost::uninstall)?;
         fs::remove_dir_all(DIR).with_context(|| format!("cannot delete {DIR}"))
     }
 }
@@ -178,11 +181,11 @@ async fn add_link(netlink: &Netlink, link: rtnetlink::packet_route::link::LinkMe
     link_index(netlink.handle(), name).await.ok_or_else(|| io::Error::other(format!("{name} does not exist")))
 }
 
-impl Host {
+impl DemoHost {
     /// Creates the host's namespaces, and removes any leftovers of a demo that was killed.
     fn create(number: u8) -> anyhow::Result<Self> {
         let dir = Path::new(DIR).join(number.to_string());
-        let host = Self { number, dir, namespaces: Namespaces::create(format!("demo{number}"))? };
+        let host = Self { number, dir, namespaces: NamespaceThread::create(format!("demo{number}"))? };
         if host.dir.exists() {
             host.uninstall()?;
         }
@@ -200,8 +203,9 @@ impl Host {
 
     async fn set_up_network(&self) -> io::Result<()> {
         let netlink = Netlink::open_in(&self.namespaces.network).await?;
-        let index =
-            link_index(netlink.handle(), "eth0").await.ok_or_else(|| io::Error::other("the host has no interface"))?;
+        let index = link_index(netlink.handle(), "eth0")
+            .await
+            .ok_or_else(|| io::Error::other("the simulated host has no eth0 interface"))?;
         let add = netlink.handle().address().add(index, self.address().into(), PREFIX_LEN);
         add.execute().await.map_err(io::Error::other)?;
         for index in [LOOPBACK_INDEX, index] {
@@ -230,7 +234,7 @@ impl Host {
         Ok(())
     }
 
-    /// Returns the flags for the daemon's directories.
+    /// Returns the daemon options that set this host's data root and exec root.
     fn roots(&self) -> [String; 4] {
         let path = |name: &str| self.dir.join(name).display().to_string();
         ["--data-root".into(), path("data"), "--exec-root".into(), path("exec")]
@@ -250,12 +254,12 @@ impl Host {
         Ok(())
     }
 
-    /// Prints a command and runs it on the host.
+    /// Prints a `skep` command line and runs it on this demo host.
     pub(super) fn skep(&self, command: &str) -> anyhow::Result<()> {
         print_line(&format!("$ skep {command}"))?;
         let status =
             Command::new(std::env::current_exe()?).args(["-H", &self.socket()]).args(command.split(' ')).status()?;
-        ensure!(status.success(), "the command failed");
+        ensure!(status.success(), "a skep command of the demo failed");
         Ok(())
     }
 

@@ -25,18 +25,18 @@ const READY_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(clap::Args)]
-pub(crate) struct AddArgs {
+pub(crate) struct NodeAddArgs {
     /// Make the new node a manager
     #[arg(long, conflicts_with = "worker")]
     manager: bool,
-    /// Do not make the new node a manager [default: up to five nodes are managers, always an odd
-    /// number]
+    /// Do not make the new node a manager [default: promote nodes to keep 1, 3 or 5 managers]
     #[arg(long)]
     worker: bool,
     /// SSH port [default: as in your SSH configuration, or 22]
     #[arg(short, long)]
     port: Option<u16>,
-    /// Program to install on the host, for another processor architecture [default: this program]
+    /// Skep binary to install, if the host has another CPU architecture [default: the running
+    /// binary]
     #[arg(long, value_name = "FILE")]
     program: Option<PathBuf>,
     /// Address at which other nodes reach the host: IP[:PORT] or INTERFACE[:PORT] [default: detected]
@@ -47,15 +47,16 @@ pub(crate) struct AddArgs {
     host: String,
 }
 
-/// Adds a host. Every step can be repeated, so a failed command can be run again.
-pub(super) async fn run(client: &Client, args: AddArgs) -> anyhow::Result<()> {
+/// Adds a host to the cluster. All steps are idempotent, so the command can be rerun after a
+/// failure.
+pub(super) async fn run(client: &Client, args: NodeAddArgs) -> anyhow::Result<()> {
     let local: Info = client.get("/info").await?;
     ensure!(local.swarm.control_available, "this host is not a manager of a cluster: run 'skep init' first");
     let host = &args.host;
     let shell = RootShell::connect(host, args.port)?;
     check_host(&shell, host, args.program.is_some())?;
-    let membership = Membership::query(&shell)?;
-    if let Membership::Node(id) = &membership {
+    let membership = ClusterMembership::query(&shell)?;
+    if let ClusterMembership::Node(id) = &membership {
         let is_known = client.exists(&format!("/nodes/{id}")).await?;
         ensure!(
             is_known,
@@ -63,10 +64,12 @@ pub(super) async fn run(client: &Client, args: AddArgs) -> anyhow::Result<()> {
         );
     }
     install(&shell, &SkepBinary::read(args.program)?).with_context(|| format!("cannot install Skep on {host}"))?;
-    if membership == Membership::None {
+    if membership == ClusterMembership::None {
         join(client, &shell, &local, args.advertise_addr.as_deref()).await?;
     }
-    let Membership::Node(id) = Membership::query(&shell)? else { bail!("{host} did not join the cluster") };
+    let ClusterMembership::Node(id) = ClusterMembership::query(&shell)? else {
+        bail!("{host} did not join the cluster")
+    };
     let node = wait_until_ready(client, &id).await?;
     let name = &node.description.hostname;
     print_line(&format!("{name} is ready."))?;
@@ -83,14 +86,14 @@ pub(super) async fn run(client: &Client, args: AddArgs) -> anyhow::Result<()> {
 
 /// The cluster membership of the host that is being added.
 #[derive(PartialEq, Eq)]
-enum Membership {
+enum ClusterMembership {
     /// The host is not in a cluster, or Skep is not installed.
     None,
-    /// The host is in a cluster and has the contained node ID.
+    /// The host is a cluster node with this ID.
     Node(String),
 }
 
-impl Membership {
+impl ClusterMembership {
     fn query(shell: &RootShell) -> anyhow::Result<Self> {
         let script = "command -v skep >/dev/null && skep info --format '{{.Swarm.NodeID}}' 2>/dev/null || true";
         let id = shell.run(script, None)?.trim().to_owned();
@@ -98,17 +101,21 @@ impl Membership {
     }
 }
 
-/// Returns an error if this program or the cluster's certificates would not work on the host.
+/// Returns an error if the remote host's OS or architecture does not match the binary, or if its
+/// clock is too far off for certificates to be valid.
 fn check_host(shell: &RootShell, host: &str, has_other_program: bool) -> anyhow::Result<()> {
     let output = shell.run("uname -sm; date +%s", None)?;
-    let (system, time) = output.trim().split_once('\n').context("cannot read the host's system and time")?;
+    let (system, time) = output
+        .trim()
+        .split_once('\n')
+        .context("cannot detect the remote host's platform and clock: unexpected output from uname and date")?;
     let local = format!("Linux {}", std::env::consts::ARCH);
     ensure!(
         system == local || has_other_program && system.starts_with("Linux "),
-        "{host} runs {system}, but this program is for {local}: specify a matching binary with --program FILE"
+        "{host} runs {system}, but this skep binary is built for {local}: specify a matching binary with --program FILE"
     );
-    let time =
-        SystemTime::UNIX_EPOCH + Duration::from_secs(time.trim().parse().context("cannot read the host's time")?);
+    let time = SystemTime::UNIX_EPOCH
+        + Duration::from_secs(time.trim().parse().context("cannot parse the output of date on the remote host")?);
     let now = SystemTime::now();
     let (difference, direction) = match now.duration_since(time) {
         Ok(late) => (late, "behind"),
@@ -135,10 +142,9 @@ async fn join(client: &Client, shell: &RootShell, local: &Info, advertise_addr: 
     if let Some(addr) = advertise_addr {
         script = format!("{script} --advertise-addr {}", shlex::try_quote(addr)?);
     }
-    shell
-        .run(&script, Some(input))
-        .map(drop)
-        .with_context(|| format!("the host cannot join the cluster. It must reach this one at {manager} (2377/tcp)"))
+    shell.run(&script, Some(input)).map(drop).with_context(|| {
+        format!("the host cannot join the cluster: check that it can reach the manager at {manager} (2377/tcp)")
+    })
 }
 
 async fn wait_until_ready(client: &Client, id: &str) -> anyhow::Result<Node> {
@@ -150,7 +156,7 @@ async fn wait_until_ready(client: &Client, id: &str) -> anyhow::Result<Node> {
         }
         ensure!(
             start.elapsed() < READY_TIMEOUT,
-            "{} has joined, but is {}: check its log with 'journalctl -u skep'",
+            "node {} has joined the cluster, but its state is {}: check its log with 'journalctl -u skep'",
             node.description.hostname,
             node.status.state
         );

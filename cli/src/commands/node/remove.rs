@@ -19,22 +19,26 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const DEMOTION_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(clap::Args)]
-pub(crate) struct RemoveArgs {
+pub(crate) struct NodeRemoveArgs {
     /// Maximum time to wait until the tasks have moved to other nodes
     #[arg(long, value_name = "TIME", default_value = "5m")]
     timeout: String,
-    /// Remove the node even if its tasks cannot move, for example because their volumes are there
+    /// Remove the node even if its tasks cannot be rescheduled, for example because they use local
+    /// volumes
     #[arg(short, long)]
     force: bool,
     /// Name or ID of the node
     node: String,
 }
 
-pub(super) async fn run(client: &Client, args: RemoveArgs) -> anyhow::Result<()> {
+pub(super) async fn run(client: &Client, args: NodeRemoveArgs) -> anyhow::Result<()> {
     let node: Node = client.get(&format!("/nodes/{}", escape(&args.node))).await?;
     let name = &node.description.hostname;
     let local_info: Info = client.get("/info").await?;
-    ensure!(local_info.swarm.node_id != node.id, "{name} is this host: run the command on another manager");
+    ensure!(
+        local_info.swarm.node_id != node.id,
+        "cannot remove the local node {name}: run the command on another manager"
+    );
     if !args.force {
         require_no_used_volumes(client, name).await?;
     }
@@ -52,8 +56,8 @@ pub(super) async fn run(client: &Client, args: RemoveArgs) -> anyhow::Result<()>
     }
     delete(client, &node).await?;
     print_line(&format!("Removed {name} from the cluster. Its volumes and images stay on the host."))?;
-    // If the removed node was down, do not demote a manager to get an odd count: the cluster may
-    // have just lost a copy of its state.
+    // If the removed node was down, keep an even number of managers: a demotion would further
+    // reduce the number of Raft replicas.
     roles::balance(client, &local_info.swarm.node_id, node.is_ready()).await
 }
 
@@ -112,7 +116,7 @@ async fn wait_until_drained(
                 return Ok(());
             }
             bail!(
-                "{left} tasks still run on {name}. It stays in the cluster and gets no new tasks. See 'skep node ps \
+                "{left} tasks still run on {name}. The node was not removed, but gets no new tasks. See 'skep node ps \
                  {name}', or use --force"
             );
         }

@@ -15,8 +15,8 @@ const MANAGERS_MAX: usize = 5;
 const ROLE_CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Returns how many of `nodes` should be managers. The number is odd, because the next even number
-/// tolerates no additional failure.
+/// Returns the desired number of managers for a cluster of `nodes` nodes. The number is odd,
+/// because one more manager would not improve fault tolerance.
 fn wanted_managers(nodes: usize) -> usize {
     nodes.min(MANAGERS_MAX).div_ceil(2) * 2 - 1
 }
@@ -41,7 +41,7 @@ pub(super) async fn balance(client: &Client, local_id: &str, may_demote: bool) -
         managers.iter().filter(|node| node.id != local_id && node.is_ready()).min_by_key(|node| node.is_leader());
     if is_even && !may_demote {
         return print_line(&format!(
-            "The cluster has {total} managers. Add a host, so that it survives the loss of another one."
+            "The cluster has {total} managers. Add a host, so that the cluster can tolerate another manager failure."
         ));
     }
     if let Some(node) = other.filter(|_| is_even) {
@@ -50,7 +50,7 @@ pub(super) async fn balance(client: &Client, local_id: &str, may_demote: bool) -
     }
     match (total - 1) / 2 {
         _ if promoted.is_empty() && !is_even => Ok(()),
-        0 => print_line("The cluster has one manager: add hosts, so that it survives the loss of one."),
+        0 => print_line("The cluster has one manager: add hosts, so that the cluster can tolerate a manager failure."),
         1 => print_line(&format!("The cluster has {total} managers: it keeps working if one of them fails.")),
         failures => {
             print_line(&format!("The cluster has {total} managers: it keeps working if {failures} of them fail."))

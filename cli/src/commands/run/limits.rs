@@ -7,7 +7,7 @@ use crate::commands::values::{replace, size, size_or_unlimited};
 
 /// Resource limits of `skep run`, `skep create` and `skep update`.
 #[derive(Clone, Debug, Default, clap::Args)]
-pub(crate) struct LimitArgs {
+pub(crate) struct ResourceLimitArgs {
     /// Memory limit, such as 512m
     #[arg(short, long, value_name = "SIZE")]
     memory: Option<String>,
@@ -64,7 +64,7 @@ pub(crate) struct LimitArgs {
     device_write_iops: Vec<String>,
 }
 
-impl LimitArgs {
+impl ResourceLimitArgs {
     /// Copies the limits given on the command line to `to`, and keeps its other limits.
     pub(crate) fn apply(&self, to: &mut HostConfig) -> anyhow::Result<()> {
         replace(&mut to.memory, size_or_unlimited(self.memory.as_ref())?);
@@ -126,11 +126,15 @@ mod tests {
 
     #[test]
     fn limits_are_parsed_or_rejected() {
-        let limits = LimitArgs { memory: Some("64m".into()), memory_swap: Some("-1".into()), ..LimitArgs::default() };
+        let limits = ResourceLimitArgs {
+            memory: Some("64m".into()),
+            memory_swap: Some("-1".into()),
+            ..ResourceLimitArgs::default()
+        };
         let mut changed = HostConfig { cpu_shares: 5, ..HostConfig::default() };
         limits.apply(&mut changed).unwrap();
         let want = HostConfig { memory: 64 << 20, memory_swap: -1, cpu_shares: 5, ..HostConfig::default() };
         assert_eq!(changed, want, "only the given limits are changed");
-        assert!(LimitArgs { memory: Some("much".into()), ..limits }.apply(&mut changed).is_err());
+        assert!(ResourceLimitArgs { memory: Some("much".into()), ..limits }.apply(&mut changed).is_err());
     }
 }

@@ -19,13 +19,13 @@ use crate::commands::values::{
     words,
 };
 use crate::converge::WaitArgs;
-use crate::credentials::Config;
+use crate::credentials::DockerCliConfig;
 use crate::pipes::full_body;
 
 #[derive(clap::Args)]
-pub(crate) struct CreateArgs {
+pub(crate) struct ServiceCreateArgs {
     #[command(flatten)]
-    pub(super) spec: SpecArgs,
+    pub(super) spec: ServiceSpecArgs,
     /// Service name [default: a random name]
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(super) name: String,
@@ -35,7 +35,7 @@ pub(crate) struct CreateArgs {
 
 /// Options that `service create` and `service update` share. `service update` appends to lists.
 #[derive(Clone, Debug, Default, clap::Args)]
-pub(crate) struct SpecArgs {
+pub(crate) struct ServiceSpecArgs {
     #[command(flatten)]
     pub(super) wait: WaitArgs,
     /// Number of tasks
@@ -128,9 +128,9 @@ pub(crate) struct SpecArgs {
     #[arg(long, value_name = "TIME")]
     restart_window: Option<String>,
     #[command(flatten)]
-    update: UpdateFlags,
+    update: RollingUpdateArgs,
     #[command(flatten)]
-    rollback: RollbackFlags,
+    rollback: RollbackArgs,
     #[command(flatten)]
     health: HealthArgs,
     /// Container hostname
@@ -205,7 +205,7 @@ pub(crate) struct SpecArgs {
 }
 
 #[derive(Clone, Debug, Default, clap::Args)]
-struct UpdateFlags {
+struct RollingUpdateArgs {
     /// Maximum number of tasks updated simultaneously; 0 to update all at once [default: 1]
     #[arg(long, value_name = "N")]
     update_parallelism: Option<u64>,
@@ -227,7 +227,7 @@ struct UpdateFlags {
 }
 
 #[derive(Clone, Debug, Default, clap::Args)]
-struct RollbackFlags {
+struct RollbackArgs {
     /// Maximum number of tasks rolled back simultaneously; 0 to roll back all at once [default: 1]
     #[arg(long, value_name = "N")]
     rollback_parallelism: Option<u64>,
@@ -248,8 +248,8 @@ struct RollbackFlags {
     rollback_order: Option<String>,
 }
 
-/// Options for updates or rollbacks. Each is `None` if it is not given.
-struct UpdateOptions<'a> {
+/// The values of the `--update-*` or `--rollback-*` options. Omitted options are `None`.
+struct UpdateConfigOverrides<'a> {
     parallelism: Option<u64>,
     delay: Option<&'a String>,
     action: Option<&'a String>,
@@ -258,7 +258,7 @@ struct UpdateOptions<'a> {
     order: Option<&'a String>,
 }
 
-impl UpdateOptions<'_> {
+impl UpdateConfigOverrides<'_> {
     fn apply(&self, config: &mut Option<UpdateConfig>) -> anyhow::Result<()> {
         let before = config.clone().unwrap_or(UpdateConfig::ABSENT);
         let mut changed = before.clone();
@@ -275,7 +275,7 @@ impl UpdateOptions<'_> {
     }
 }
 
-impl SpecArgs {
+impl ServiceSpecArgs {
     /// Returns the image name for the spec, with the current digest unless `--no-resolve-image` is
     /// given.
     pub(super) async fn image(&self, client: &Client, image: &str) -> String {
@@ -284,7 +284,7 @@ impl SpecArgs {
 
     /// Returns the credentials for the image's registry if `--with-registry-auth` is given.
     pub(super) fn registry_auth(&self, image: &str) -> anyhow::Result<Option<String>> {
-        if self.with_registry_auth { Config::header_for_image(image) } else { Ok(None) }
+        if self.with_registry_auth { DockerCliConfig::header_for_image(image) } else { Ok(None) }
     }
 
     /// Applies all options to a service spec.
@@ -349,7 +349,7 @@ impl SpecArgs {
 
     fn apply_update_options(&self, spec: &mut ServiceSpec) -> anyhow::Result<()> {
         let (update, rollback) = (&self.update, &self.rollback);
-        UpdateOptions {
+        UpdateConfigOverrides {
             parallelism: update.update_parallelism,
             delay: update.update_delay.as_ref(),
             action: update.update_failure_action.as_ref(),
@@ -358,7 +358,7 @@ impl SpecArgs {
             order: update.update_order.as_ref(),
         }
         .apply(&mut spec.update_config)?;
-        UpdateOptions {
+        UpdateConfigOverrides {
             parallelism: rollback.rollback_parallelism,
             delay: rollback.rollback_delay.as_ref(),
             action: rollback.rollback_failure_action.as_ref(),
@@ -474,7 +474,7 @@ pub(crate) async fn with_digest(client: &Client, image: &str) -> String {
         return image;
     }
     let resolve = async {
-        let auth = Config::header_for_image(&image).unwrap_or_default().unwrap_or_default();
+        let auth = DockerCliConfig::header_for_image(&image).unwrap_or_default().unwrap_or_default();
         let request = hyper::Request::builder().header("x-registry-auth", auth);
         let response =
             client.send_request(request, &format!("/distribution/{image}/json"), full_body(Vec::new())).await?;
@@ -499,7 +499,7 @@ mod tests {
     #[derive(clap::Parser)]
     struct Line {
         #[command(flatten)]
-        spec: SpecArgs,
+        spec: ServiceSpecArgs,
     }
 
     /// Returns a task template after `service update` with the given options.
@@ -511,7 +511,8 @@ mod tests {
 
     #[test]
     fn settings_without_an_option_stay_as_they_are() {
-        // Docker's client sends empty objects, and any difference would restart all tasks.
+        // The Docker CLI creates specs with empty sections. An update must preserve them, because
+        // any change to the task template restarts all tasks.
         let sent = br#"{"ContainerSpec": {"Image": "a", "DNSConfig": {}, "Healthcheck": {}, "Privileges": {}},
             "Resources": {"Limits": {}, "Reservations": {}}, "RestartPolicy": {}, "LogDriver": {}}"#;
         let before: TaskSpec = skep_engine_api::json::read(sent).unwrap();

@@ -7,7 +7,7 @@ use skep_api::{ServiceSpec, TaskSpec};
 use skep_engine_api::service::Service;
 
 use super::references::find_network;
-use super::spec::SpecArgs;
+use super::spec::ServiceSpecArgs;
 use super::{post_update, roll_back};
 use crate::client::Client;
 use crate::commands::values::{name_of, words};
@@ -15,9 +15,9 @@ use crate::converge::{self, WaitArgs};
 use crate::output::print_line;
 
 #[derive(clap::Args)]
-pub(crate) struct UpdateArgs {
+pub(crate) struct ServiceUpdateArgs {
     #[command(flatten)]
-    spec: SpecArgs,
+    spec: ServiceSpecArgs,
     /// Service image
     #[arg(long)]
     image: Option<String>,
@@ -88,7 +88,7 @@ pub(crate) struct UpdateArgs {
     service: String,
 }
 
-pub(super) async fn update(client: &Client, args: UpdateArgs) -> anyhow::Result<()> {
+pub(super) async fn update(client: &Client, args: ServiceUpdateArgs) -> anyhow::Result<()> {
     if args.rollback {
         roll_back(client, &args.service).await?;
     } else {
@@ -115,7 +115,7 @@ pub(super) async fn update(client: &Client, args: UpdateArgs) -> anyhow::Result<
     if wait.detach { print_line(&args.service) } else { converge::wait(client, &args.service, &wait).await }
 }
 
-impl UpdateArgs {
+impl ServiceUpdateArgs {
     fn apply_removals(&self, spec: &mut ServiceSpec) {
         if let Some(endpoint) = &mut spec.endpoint_spec {
             endpoint.ports.retain(|port| {

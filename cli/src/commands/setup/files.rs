@@ -1,4 +1,4 @@
-//! The files of an installation: program, service, shell completions and manual pages.
+//! The files that `skep setup` installs: binary, systemd unit, shell completions and man pages.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -29,9 +29,10 @@ pub(super) struct InstallLayout {
     service: &'static str,
 }
 
-/// The part of `daemon.json` that lists the sockets. Keeps all other settings.
+/// The content of `daemon.json`. Only the listening sockets are parsed; other settings are
+/// preserved.
 #[derive(Default, Deserialize, Serialize)]
-struct ConfigFile {
+struct DaemonJson {
     #[serde(default)]
     hosts: Vec<String>,
     #[serde(flatten)]
@@ -49,7 +50,7 @@ impl InstallLayout {
         }
     }
 
-    /// Returns the layout for a package whose files are collected in `root`.
+    /// Returns the layout for building a distribution package in the staging directory `root`.
     pub(super) fn package(root: &Path) -> Self {
         Self {
             root: root.to_owned(),
@@ -86,7 +87,7 @@ impl InstallLayout {
 
     /// Writes all files of the installation. Returns whether the installed binary changed.
     pub(super) fn write(&self, command: clap::Command) -> anyhow::Result<bool> {
-        let running = fs::read(std::env::current_exe()?).context("cannot read this program")?;
+        let running = fs::read(std::env::current_exe()?).context("cannot read the running skep binary")?;
         let installed = self.path(&self.program.display().to_string());
         let is_new = fs::read(&installed).ok().is_none_or(|before| before != running);
         if is_new {
@@ -141,7 +142,8 @@ impl InstallLayout {
         Ok(())
     }
 
-    /// Links the program as `docker`, and lets the daemon also listen on Docker's socket.
+    /// Creates the symlink `/usr/bin/docker`, and configures the daemon to also listen on Docker's
+    /// socket.
     pub(super) fn add_docker_paths(&self) -> anyhow::Result<()> {
         if !Path::new(DOCKER_PROGRAM).exists() {
             symlink(&self.program, DOCKER_PROGRAM).with_context(|| format!("cannot create {DOCKER_PROGRAM}"))?;
@@ -159,10 +161,10 @@ impl InstallLayout {
     }
 }
 
-fn read_config() -> anyhow::Result<ConfigFile> {
+fn read_config() -> anyhow::Result<DaemonJson> {
     match fs::read(CONFIG) {
         Ok(text) => serde_json::from_slice(&text).with_context(|| format!("invalid configuration file {CONFIG}")),
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(ConfigFile::default()),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(DaemonJson::default()),
         Err(error) => Err(error).with_context(|| format!("cannot read {CONFIG}")),
     }
 }

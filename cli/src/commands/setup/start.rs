@@ -45,7 +45,7 @@ pub(super) fn start(program: &Path, restart: bool) -> anyhow::Result<()> {
     }
     start_in_background(program)?;
     print_line(&format!(
-        "This host does not use systemd: let it run '{} daemon' whenever it boots. The daemon's log is {LOG}.",
+        "This host does not use systemd: configure its init system to run '{} daemon' at boot. The daemon's log is {LOG}.",
         program.display()
     ))
 }
@@ -68,7 +68,7 @@ fn start_in_background(program: &Path) -> anyhow::Result<()> {
     let log = OpenOptions::new().create(true).append(true).open(LOG).with_context(|| format!("cannot open {LOG}"))?;
     let mut command = Command::new(program);
     command.arg("daemon").stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).current_dir("/");
-    // The daemon must not end with the session of the user who starts it.
+    // Start a new session, so that the daemon keeps running after the user logs out.
     detach(&mut command);
     let mut daemon = command.spawn().context("cannot start the daemon")?;
     let start = Instant::now();

@@ -1,13 +1,13 @@
-//! The images that are built for services: the `build` section.
+//! Parses the `build` section of a Compose service.
 
 use std::path::PathBuf;
 
-use super::document::{Field, YamlValue};
-use super::scope::ProjectScope;
+use super::document::{YamlField, YamlValue};
+use super::scope::ComposeContext;
 
-/// An image to build.
+/// The parsed `build` section of a Compose service.
 #[derive(Clone, Debug)]
-pub(in crate::commands) struct Build {
+pub(in crate::commands) struct BuildSection {
     /// The options of `skep build` for this image, without its name and context.
     pub(in crate::commands) options: Vec<String>,
     /// A directory, or a URL that the daemon downloads.
@@ -18,9 +18,18 @@ pub(in crate::commands) struct Build {
     pub(super) location: String,
 }
 
-pub(super) fn read(scope: &ProjectScope<'_>, field: &Field<'_>, is_image_named: bool) -> anyhow::Result<Build> {
+pub(super) fn read(
+    scope: &ComposeContext<'_>,
+    field: &YamlField<'_>,
+    is_image_named: bool,
+) -> anyhow::Result<BuildSection> {
     if let YamlValue::Scalar(_) = &field.node.kind {
-        return Ok(Build { options: Vec::new(), context: context(field)?, is_image_named, location: field.location() });
+        return Ok(BuildSection {
+            options: Vec::new(),
+            context: context(field)?,
+            is_image_named,
+            location: field.location(),
+        });
     }
     let mut keys = field.keys()?;
     let context = keys.take("context").map_or_else(|| Ok(field.resolve(".")), |field| context(&field))?;
@@ -57,9 +66,9 @@ pub(super) fn read(scope: &ProjectScope<'_>, field: &Field<'_>, is_image_named: 
     }
     for (key, reason) in [
         ("additional_contexts", "copy the files into the context"),
-        ("dockerfile_inline", "write it to a file, and name that in dockerfile"),
-        ("secrets", "use 'skep build --secret', and image instead of build"),
-        ("ssh", "use 'docker buildx build --ssh', and image instead of build"),
+        ("dockerfile_inline", "save the Dockerfile to a file, and set 'dockerfile' to its path"),
+        ("secrets", "use 'skep build --secret', and replace the 'build' key with 'image'"),
+        ("ssh", "use 'docker buildx build --ssh', and replace the 'build' key with 'image'"),
     ] {
         if let Some(field) = keys.take(key) {
             return Err(field.error_here(format_args!("not supported: {reason}")));
@@ -71,10 +80,10 @@ pub(super) fn read(scope: &ProjectScope<'_>, field: &Field<'_>, is_image_named: 
         }
     }
     keys.finish()?;
-    Ok(Build { options, context, is_image_named, location: field.location() })
+    Ok(BuildSection { options, context, is_image_named, location: field.location() })
 }
 
-impl Build {
+impl BuildSection {
     /// Returns an error if the context is a directory that does not exist.
     pub(in crate::commands) fn check_context(&self) -> anyhow::Result<()> {
         let is_missing = self.context.is_absolute() && !self.context.is_dir();
@@ -84,7 +93,7 @@ impl Build {
 }
 
 /// Returns the build context: an absolute path, or a URL.
-fn context(field: &Field<'_>) -> anyhow::Result<PathBuf> {
+fn context(field: &YamlField<'_>) -> anyhow::Result<PathBuf> {
     let text = field.text()?;
     let is_remote = text.contains("://") || text.starts_with("git@") || text.starts_with("github.com/");
     Ok(if is_remote { PathBuf::from(text) } else { field.resolve(&text) })

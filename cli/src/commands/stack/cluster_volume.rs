@@ -7,11 +7,11 @@ use skep_api::volume::{
     AccessMode, BlockAccess, CapacityRange, ClusterVolumeSpec, MountAccess, TopologyRequirement, VolumeSecret,
 };
 
-use super::document::{Field, MapReader};
+use super::document::{YamlField, YamlMapReader};
 use crate::commands::values::{parse_enum, size};
 
 /// Converts `x-cluster-spec`. `secrets` maps the secrets of the file to their names in the swarm.
-pub(super) fn read(field: &Field<'_>, secrets: &BTreeMap<String, String>) -> anyhow::Result<ClusterVolumeSpec> {
+pub(super) fn read(field: &YamlField<'_>, secrets: &BTreeMap<String, String>) -> anyhow::Result<ClusterVolumeSpec> {
     let mut keys = field.keys()?;
     let mode = keys.take("access_mode");
     let mode = mode
@@ -40,7 +40,7 @@ pub(super) fn read(field: &Field<'_>, secrets: &BTreeMap<String, String>) -> any
     Ok(spec)
 }
 
-fn access_mode(field: &Field<'_>) -> anyhow::Result<AccessMode> {
+fn access_mode(field: &YamlField<'_>) -> anyhow::Result<AccessMode> {
     let mut keys = field.keys()?;
     let mut mode = AccessMode {
         scope: field.with_location(parse_enum("scope", &keys.text("scope")?.unwrap_or_default()))?,
@@ -61,12 +61,12 @@ fn access_mode(field: &Field<'_>) -> anyhow::Result<AccessMode> {
     Ok(mode)
 }
 
-fn bytes(keys: &mut MapReader<'_>, key: &str) -> anyhow::Result<i64> {
+fn bytes(keys: &mut YamlMapReader<'_>, key: &str) -> anyhow::Result<i64> {
     keys.take(key).map_or(Ok(0), |field| field.with_location(size(&field.text()?)))
 }
 
-fn topologies(keys: &mut MapReader<'_>, key: &str) -> anyhow::Result<Vec<Topology>> {
-    let topology = |field: &Field<'_>| {
+fn topologies(keys: &mut YamlMapReader<'_>, key: &str) -> anyhow::Result<Vec<Topology>> {
+    let topology = |field: &YamlField<'_>| {
         let mut keys = field.keys()?;
         let segments = keys.labels("segments")?;
         keys.finish()?;
@@ -75,7 +75,7 @@ fn topologies(keys: &mut MapReader<'_>, key: &str) -> anyhow::Result<Vec<Topolog
     keys.items(key)?.iter().map(topology).collect()
 }
 
-fn secret(field: &Field<'_>, secrets: &BTreeMap<String, String>) -> anyhow::Result<VolumeSecret> {
+fn secret(field: &YamlField<'_>, secrets: &BTreeMap<String, String>) -> anyhow::Result<VolumeSecret> {
     let mut keys = field.keys()?;
     let (key, name) = (keys.text("key")?.unwrap_or_default(), keys.text("secret")?.unwrap_or_default());
     keys.finish()?;

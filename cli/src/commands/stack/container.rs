@@ -1,4 +1,4 @@
-//! The settings of a service's containers.
+//! Converts the container settings of a Compose service to a `ContainerSpec`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,17 +10,17 @@ use skep_api::container::{
     SeccompMode, SeccompOptions, SelinuxContext, TmpfsOptions, Ulimit,
 };
 
-use super::document::{Field, MapReader, YamlValue};
+use super::document::{YamlField, YamlMapReader, YamlValue};
 use super::environment;
 use super::scheduling::{gpus, reserved_devices};
-use super::scope::ProjectScope;
+use super::scope::ComposeContext;
 use crate::commands::values::{file_lines, words};
 
 /// Permissions of a directory in which all users can create files, but only delete their own.
 const SHARED_DIR_MODE: u32 = 0o1777;
 
-/// Reads the keys that concern the containers, except for `image` and `volumes`.
-pub(super) fn read(scope: &ProjectScope<'_>, keys: &mut MapReader<'_>) -> anyhow::Result<ContainerSpec> {
+/// Converts the container settings of a Compose service, except for `image` and `volumes`.
+pub(super) fn read(scope: &ComposeContext<'_>, keys: &mut YamlMapReader<'_>) -> anyhow::Result<ContainerSpec> {
     let mut container = ContainerSpec {
         hostname: keys.text("hostname")?.unwrap_or_default(),
         user: keys.text("user")?.unwrap_or_default(),
@@ -75,7 +75,7 @@ pub(super) fn read(scope: &ProjectScope<'_>, keys: &mut MapReader<'_>) -> anyhow
 }
 
 /// Parses a command line: a list, or a string that is split as in a shell.
-fn command(keys: &mut MapReader<'_>, key: &str) -> anyhow::Result<Vec<String>> {
+fn command(keys: &mut YamlMapReader<'_>, key: &str) -> anyhow::Result<Vec<String>> {
     let Some(field) = keys.take(key) else { return Ok(Vec::new()) };
     match &field.node.kind {
         YamlValue::Scalar(_) => field.with_location(words(&field.text()?)),
@@ -84,7 +84,7 @@ fn command(keys: &mut MapReader<'_>, key: &str) -> anyhow::Result<Vec<String>> {
 }
 
 /// Returns the labels of `label_file` and `labels`.
-fn labels(keys: &mut MapReader<'_>) -> anyhow::Result<BTreeMap<String, String>> {
+fn labels(keys: &mut YamlMapReader<'_>) -> anyhow::Result<BTreeMap<String, String>> {
     let mut labels = BTreeMap::new();
     if let Some(field) = keys.take("label_file") {
         let files: Vec<_> = field.texts()?.iter().map(|file| field.resolve(file)).collect();
@@ -99,7 +99,7 @@ fn labels(keys: &mut MapReader<'_>) -> anyhow::Result<BTreeMap<String, String>> 
 
 /// Returns the environment variables of `env_file` and `environment`. A variable without a value is
 /// looked up in the project's environment.
-fn environment(scope: &ProjectScope<'_>, keys: &mut MapReader<'_>) -> anyhow::Result<Vec<String>> {
+fn environment(scope: &ComposeContext<'_>, keys: &mut YamlMapReader<'_>) -> anyhow::Result<Vec<String>> {
     let mut all = BTreeMap::new();
     let files = keys.take("env_file");
     let one_or_many = files.iter().map(|field| match &field.node.kind {
@@ -141,7 +141,7 @@ fn environment(scope: &ProjectScope<'_>, keys: &mut MapReader<'_>) -> anyhow::Re
 }
 
 /// Returns the full names of capabilities, with the prefix `CAP_`.
-fn capabilities(keys: &mut MapReader<'_>, key: &str) -> anyhow::Result<Vec<String>> {
+fn capabilities(keys: &mut YamlMapReader<'_>, key: &str) -> anyhow::Result<Vec<String>> {
     let full = |name: &String| {
         let name = name.to_uppercase();
         if name == "ALL" || name.starts_with("CAP_") { name } else { format!("CAP_{name}") }
@@ -150,7 +150,7 @@ fn capabilities(keys: &mut MapReader<'_>, key: &str) -> anyhow::Result<Vec<Strin
     Ok(names.into_iter().collect())
 }
 
-fn hosts(field: &Field<'_>) -> anyhow::Result<Vec<String>> {
+fn hosts(field: &YamlField<'_>) -> anyhow::Result<Vec<String>> {
     if field.node.map().is_some() {
         let mut all = Vec::new();
         for (name, field) in field.entries()? {
@@ -158,7 +158,7 @@ fn hosts(field: &Field<'_>) -> anyhow::Result<Vec<String>> {
         }
         return Ok(all);
     }
-    let host = |field: &Field<'_>| {
+    let host = |field: &YamlField<'_>| {
         let text = field.text()?;
         let parts = text.split_once('=').or_else(|| text.split_once(':'));
         let (name, ip) =
@@ -168,8 +168,8 @@ fn hosts(field: &Field<'_>) -> anyhow::Result<Vec<String>> {
     field.items()?.iter().map(host).collect()
 }
 
-fn ulimits(field: &Field<'_>) -> anyhow::Result<Vec<Ulimit>> {
-    let limit = |(name, field): (&str, Field<'_>)| {
+fn ulimits(field: &YamlField<'_>) -> anyhow::Result<Vec<Ulimit>> {
+    let limit = |(name, field): (&str, YamlField<'_>)| {
         let name = name.to_owned();
         if field.node.map().is_none() {
             let limit: i64 = field.number()?;
@@ -183,7 +183,7 @@ fn ulimits(field: &Field<'_>) -> anyhow::Result<Vec<Ulimit>> {
     field.entries()?.into_iter().map(limit).collect()
 }
 
-fn health(field: &Field<'_>) -> anyhow::Result<HealthConfig> {
+fn health(field: &YamlField<'_>) -> anyhow::Result<HealthConfig> {
     let mut keys = field.keys()?;
     let test = keys.take("test");
     let test = match (keys.flag("disable")?, test) {
@@ -210,7 +210,7 @@ fn health(field: &Field<'_>) -> anyhow::Result<HealthConfig> {
 }
 
 /// Parses file permissions: a number, or a string with octal digits.
-pub(super) fn mode(field: &Field<'_>) -> anyhow::Result<u32> {
+pub(super) fn mode(field: &YamlField<'_>) -> anyhow::Result<u32> {
     match &field.node.kind {
         YamlValue::Scalar(Value::String(text)) => u32::from_str_radix(text.trim_start_matches("0o"), 8)
             .map_err(|_| field.error_here(format_args!("invalid mode {text:?}: use octal digits such as 0440"))),
@@ -219,7 +219,7 @@ pub(super) fn mode(field: &Field<'_>) -> anyhow::Result<u32> {
 }
 
 /// Parses a device: `PATH[:TARGET[:ACCESS]]` or a CDI name.
-fn device(field: &Field<'_>) -> anyhow::Result<DeviceMapping> {
+fn device(field: &YamlField<'_>) -> anyhow::Result<DeviceMapping> {
     if field.node.map().is_some() {
         let mut keys = field.keys()?;
         let device = DeviceMapping {
@@ -238,7 +238,7 @@ fn device(field: &Field<'_>) -> anyhow::Result<DeviceMapping> {
 }
 
 /// Reads `security_opt`.
-fn privileges(scope: &ProjectScope<'_>, field: &Field<'_>) -> anyhow::Result<Privileges> {
+fn privileges(scope: &ComposeContext<'_>, field: &YamlField<'_>) -> anyhow::Result<Privileges> {
     let mut privileges = Privileges::default();
     for field in field.items()? {
         let text = field.text()?;
@@ -269,12 +269,12 @@ fn privileges(scope: &ProjectScope<'_>, field: &Field<'_>) -> anyhow::Result<Pri
     Ok(privileges)
 }
 
-fn read_file(field: &Field<'_>, file: &str) -> anyhow::Result<Vec<u8>> {
+fn read_file(field: &YamlField<'_>, file: &str) -> anyhow::Result<Vec<u8>> {
     let path = field.resolve(file);
     std::fs::read(&path).map_err(|error| field.error_here(format_args!("cannot read {}: {error}", path.display())))
 }
 
-fn set_label(field: &Field<'_>, context: &mut SelinuxContext, label: &str) -> anyhow::Result<()> {
+fn set_label(field: &YamlField<'_>, context: &mut SelinuxContext, label: &str) -> anyhow::Result<()> {
     match label.split_once(':').unwrap_or((label, "")) {
         ("disable", "") => context.disable = true,
         ("user", value) => value.clone_into(&mut context.user),

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use skep_api::service::DependencyCondition;
 
-use super::document::{Field, MapReader, YamlNode, YamlValue};
+use super::document::{YamlField, YamlMapReader, YamlNode, YamlValue};
 
 /// An entry of `depends_on` or `links`: a service that must start first.
 #[derive(Clone, Debug)]
@@ -18,8 +18,8 @@ pub(super) struct ServiceDependency {
 }
 
 /// Reads `depends_on` and `links`.
-pub(super) fn read(keys: &mut MapReader<'_>) -> anyhow::Result<Vec<ServiceDependency>> {
-    let started = |service: &str, field: &Field<'_>| ServiceDependency {
+pub(super) fn read(keys: &mut YamlMapReader<'_>) -> anyhow::Result<Vec<ServiceDependency>> {
+    let started = |service: &str, field: &YamlField<'_>| ServiceDependency {
         service: service.to_owned(),
         condition: DependencyCondition::ServiceStarted,
         is_required: true,
@@ -47,7 +47,7 @@ pub(super) fn read(keys: &mut MapReader<'_>) -> anyhow::Result<Vec<ServiceDepend
     Ok(depends_on)
 }
 
-fn long_form(service: &str, field: &Field<'_>) -> anyhow::Result<ServiceDependency> {
+fn long_form(service: &str, field: &YamlField<'_>) -> anyhow::Result<ServiceDependency> {
     let mut keys = field.keys()?;
     let condition = keys.take("condition").map(|field| match field.text()?.as_str() {
         "service_started" => Ok(DependencyCondition::ServiceStarted),
@@ -68,7 +68,7 @@ fn long_form(service: &str, field: &Field<'_>) -> anyhow::Result<ServiceDependen
 
 /// Returns the services that another service depends on with the condition
 /// `service_completed_successfully`.
-pub(super) fn awaited_jobs(services: &[(&str, Field<'_>)]) -> BTreeSet<String> {
+pub(super) fn awaited_jobs(services: &[(&str, YamlField<'_>)]) -> BTreeSet<String> {
     let depends_on = services.iter().filter_map(|(_, field)| field.node.map()?.get("depends_on")?.map());
     let completes = |node: &YamlNode| {
         let condition = node.map().and_then(|map| map.get("condition"));
@@ -80,7 +80,7 @@ pub(super) fn awaited_jobs(services: &[(&str, Field<'_>)]) -> BTreeSet<String> {
 }
 
 /// Returns the aliases that `links` entries define, by the key of the linked service.
-pub(super) fn links(services: &[(&str, Field<'_>)]) -> anyhow::Result<BTreeMap<String, Vec<String>>> {
+pub(super) fn links(services: &[(&str, YamlField<'_>)]) -> anyhow::Result<BTreeMap<String, Vec<String>>> {
     let mut names: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for (_, field) in services {
         for link in field.keys()?.texts("links")? {

@@ -12,14 +12,14 @@ use skep_engine_api::service::{self, Service as StoredService};
 use skep_engine_api::volume::VolumeCreate;
 
 use super::payloads::{self, StoredSecretOrConfig};
-use super::project::{Project, StackObject};
+use super::project::{ComposeProject, StackObject};
 use super::scope::PREDEFINED_NETWORKS;
-use super::service::{IMAGE_LABEL, PullPolicy, Service};
+use super::service::{ComposeService, IMAGE_LABEL, PullPolicy};
 use crate::client::{Client, escape, read_json};
 use crate::commands::image::with_default_tag;
 use crate::commands::service::{post_update, with_digest};
 use crate::commands::stack::services;
-use crate::credentials::Config;
+use crate::credentials::DockerCliConfig;
 use crate::output::print_line;
 
 /// Options for creating and updating the services of a stack.
@@ -29,17 +29,17 @@ pub(in crate::commands) struct DeployOptions {
     pub(in crate::commands) prune: bool,
     /// Whether nodes get the user's credentials for registries.
     pub(in crate::commands) with_registry_auth: bool,
-    pub(in crate::commands) resolve_image: ResolveImage,
+    pub(in crate::commands) resolve_image: ResolveImagePolicy,
 }
 
 /// The policy for resolving an image's name to its current digest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub(in crate::commands) enum ResolveImage {
+pub(in crate::commands) enum ResolveImagePolicy {
     Always,
-    /// Only if the image name in the Compose file has changed.
+    /// Resolve the digest only if the image name in the Compose file has changed.
     Changed,
     Never,
-    /// Only if this node does not have the image. Otherwise, all nodes use this node's version.
+    /// Query the registry only if the local node lacks the image; otherwise use the local digest.
     #[value(skip)]
     Missing,
 }
@@ -55,7 +55,7 @@ pub(in crate::commands) fn writable_binds(service: &StoredService) -> impl Itera
 /// names of services that are no longer in the files and were not removed.
 pub(in crate::commands) async fn deploy(
     client: &Client,
-    project: &Project,
+    project: &ComposeProject,
     options: DeployOptions,
 ) -> anyhow::Result<Vec<String>> {
     project.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
@@ -70,7 +70,7 @@ pub(in crate::commands) async fn deploy(
             orphans.push(name.clone());
         }
     }
-    let ids = ObjectIds::create(client, project).await?;
+    let ids = StackObjectIds::create(client, project).await?;
     for volume in &project.volumes {
         ensure_volume(client, volume).await?;
     }
@@ -82,15 +82,15 @@ pub(in crate::commands) async fn deploy(
 }
 
 /// The IDs of the networks, secrets and configs that services use, by name in the Compose project.
-struct ObjectIds {
+struct StackObjectIds {
     networks: BTreeMap<String, String>,
     secrets: BTreeMap<String, StoredSecretOrConfig>,
     configs: BTreeMap<String, StoredSecretOrConfig>,
 }
 
-impl ObjectIds {
+impl StackObjectIds {
     /// Creates all missing networks, secrets and configs of a project.
-    async fn create(client: &Client, project: &Project) -> anyhow::Result<Self> {
+    async fn create(client: &Client, project: &ComposeProject) -> anyhow::Result<Self> {
         let mut networks = BTreeMap::new();
         for network in &project.networks {
             networks.insert(network.name.clone(), ensure_network(client, network).await?);
@@ -101,7 +101,7 @@ impl ObjectIds {
     }
 
     /// Returns the complete spec of a service, with IDs instead of names.
-    fn resolve(&self, service: &Service) -> anyhow::Result<ServiceSpec> {
+    fn resolve(&self, service: &ComposeService) -> anyhow::Result<ServiceSpec> {
         let mut spec = service.spec.clone();
         let task = Arc::make_mut(&mut spec.task_template);
         for network in &mut task.networks {
@@ -180,13 +180,13 @@ async fn ensure_volume(client: &Client, volume: &StackObject<VolumeCreate>) -> a
 async fn deploy_service(
     client: &Client,
     options: DeployOptions,
-    ids: &ObjectIds,
-    service: &Service,
+    ids: &StackObjectIds,
+    service: &ComposeService,
     existing: Option<&StoredService>,
 ) -> anyhow::Result<()> {
     let name = service.name();
     let mut spec = ids.resolve(service)?;
-    let auth = if options.with_registry_auth { Config::header_for_image(&service.image)? } else { None };
+    let auth = if options.with_registry_auth { DockerCliConfig::header_for_image(&service.image)? } else { None };
     let image = image(client, options.resolve_image, service, existing).await;
     let task = Arc::make_mut(&mut spec.task_template);
     task.container.image = image;
@@ -218,25 +218,32 @@ async fn deploy_service(
 }
 
 /// Returns the image for the service spec, with a digest if possible.
-async fn image(client: &Client, default: ResolveImage, service: &Service, existing: Option<&StoredService>) -> String {
+async fn image(
+    client: &Client,
+    default: ResolveImagePolicy,
+    service: &ComposeService,
+    existing: Option<&StoredService>,
+) -> String {
     let image = &service.image;
     if image.contains('@') {
         return image.clone();
     }
     let resolve = match service.pull_policy {
         PullPolicy::Unset | PullPolicy::Build => default,
-        PullPolicy::Always => ResolveImage::Always,
-        PullPolicy::Never if matches!(find_local(client, image).await, LocalImage::Missing) => ResolveImage::Never,
-        PullPolicy::Missing | PullPolicy::Never => ResolveImage::Missing,
+        PullPolicy::Always => ResolveImagePolicy::Always,
+        PullPolicy::Never if matches!(find_local(client, image).await, LocalImageState::Missing) => {
+            ResolveImagePolicy::Never
+        }
+        PullPolicy::Missing | PullPolicy::Never => ResolveImagePolicy::Missing,
     };
     let unchanged = existing.filter(|existing| existing.spec.labels.get(IMAGE_LABEL) == Some(image));
     match (resolve, unchanged) {
-        (ResolveImage::Always, _) | (ResolveImage::Changed, None) => with_digest(client, image).await,
-        (ResolveImage::Missing, _) => match (find_local(client, image).await, unchanged) {
-            (LocalImage::Published(digest), _) => format!("{}@{digest}", with_default_tag(image)),
-            (LocalImage::Unpublished, _) => with_digest(client, image).await,
-            (LocalImage::Missing, Some(existing)) => existing.spec.task_template.container.image.clone(),
-            (LocalImage::Missing, None) => with_digest(client, image).await,
+        (ResolveImagePolicy::Always, _) | (ResolveImagePolicy::Changed, None) => with_digest(client, image).await,
+        (ResolveImagePolicy::Missing, _) => match (find_local(client, image).await, unchanged) {
+            (LocalImageState::Published(digest), _) => format!("{}@{digest}", with_default_tag(image)),
+            (LocalImageState::Unpublished, _) => with_digest(client, image).await,
+            (LocalImageState::Missing, Some(existing)) => existing.spec.task_template.container.image.clone(),
+            (LocalImageState::Missing, None) => with_digest(client, image).await,
         },
         (_, Some(existing)) => existing.spec.task_template.container.image.clone(),
         (_, None) => with_default_tag(image),
@@ -244,7 +251,7 @@ async fn image(client: &Client, default: ResolveImage, service: &Service, existi
 }
 
 /// The presence and origin of an image on this node.
-enum LocalImage {
+enum LocalImageState {
     /// The node has the image, with this digest from its registry.
     Published(String),
     /// The node has built or loaded the image, so no registry knows its digest.
@@ -252,11 +259,11 @@ enum LocalImage {
     Missing,
 }
 
-async fn find_local(client: &Client, image: &str) -> LocalImage {
+async fn find_local(client: &Client, image: &str) -> LocalImageState {
     let found = client.find::<Image>(&format!("/images/{image}/json")).await;
-    let Ok(Some(found)) = found else { return LocalImage::Missing };
+    let Ok(Some(found)) = found else { return LocalImageState::Missing };
     let full = skep_images::normalize(image).unwrap_or_default();
     let repository = skep_images::familiar(&full).rsplit_once(':').map_or("", |(repository, _)| repository);
     let own = found.repo_digests.iter().filter_map(|name| name.split_once('@')).find(|(name, _)| *name == repository);
-    own.map_or(LocalImage::Unpublished, |(_, digest)| LocalImage::Published(digest.to_owned()))
+    own.map_or(LocalImageState::Unpublished, |(_, digest)| LocalImageState::Published(digest.to_owned()))
 }

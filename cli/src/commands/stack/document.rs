@@ -1,4 +1,4 @@
-//! Parsed YAML files whose values know their file and line, for error messages.
+//! A YAML tree that records the file and line of each value, for error messages.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -18,13 +18,13 @@ use crate::commands::values::{duration, size};
 #[derive(Clone, Debug)]
 pub(super) struct YamlNode {
     pub(super) kind: YamlValue,
-    pub(super) merging: MergeMode,
-    position: Position,
+    pub(super) merging: YamlMergeMode,
+    position: SourcePosition,
 }
 
 /// The rule for merging a value with the value of the same key in an earlier Compose file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum MergeMode {
+pub(super) enum YamlMergeMode {
     #[default]
     Merge,
     /// The YAML tag `!override`: replaces the earlier value.
@@ -42,7 +42,7 @@ pub(super) enum YamlValue {
 }
 
 #[derive(Clone, Debug, Default)]
-struct Position {
+struct SourcePosition {
     file: Rc<SourceFile>,
     line: u64,
 }
@@ -118,12 +118,12 @@ impl YamlNode {
 impl<'de> Deserialize<'de> for YamlNode {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let spanned = serde_saphyr::Spanned::<Tagged<YamlValue>>::deserialize(deserializer)?;
-        let position = Position { line: spanned.referenced.line(), ..Position::default() };
+        let position = SourcePosition { line: spanned.referenced.line(), ..SourcePosition::default() };
         let Tagged(kind, tag) = spanned.value;
         let merging = match tag.as_deref() {
-            Some("!override") => MergeMode::Replace,
-            Some("!reset") => MergeMode::Remove,
-            _ => MergeMode::Merge,
+            Some("!override") => YamlMergeMode::Replace,
+            Some("!reset") => YamlMergeMode::Remove,
+            _ => YamlMergeMode::Merge,
         };
         Ok(Self { kind, merging, position })
     }
@@ -192,12 +192,12 @@ impl Serialize for YamlNode {
 
 /// A value with its path from the top of the file, such as `services.web.ports[0]`.
 #[derive(Clone, Debug)]
-pub(super) struct Field<'a> {
+pub(super) struct YamlField<'a> {
     pub(super) path: String,
     pub(super) node: &'a YamlNode,
 }
 
-impl<'a> Field<'a> {
+impl<'a> YamlField<'a> {
     pub(super) fn error_here(&self, reason: impl fmt::Display) -> anyhow::Error {
         self.node.error_here(&self.path, reason)
     }
@@ -327,20 +327,20 @@ impl<'a> Field<'a> {
         Ok(self.pairs()?.into_iter().map(|(key, value)| (key, value.unwrap_or_default())).collect())
     }
 
-    pub(super) fn keys(&self) -> anyhow::Result<MapReader<'a>> {
-        Ok(MapReader { parent: self.clone(), remaining: self.entries()?.into_iter().collect() })
+    pub(super) fn keys(&self) -> anyhow::Result<YamlMapReader<'a>> {
+        Ok(YamlMapReader { parent: self.clone(), remaining: self.entries()?.into_iter().collect() })
     }
 }
 
-/// The keys of a map that have not been processed yet. [`finish`](Self::finish) rejects unknown
-/// keys.
-pub(super) struct MapReader<'a> {
-    parent: Field<'a>,
-    remaining: BTreeMap<&'a str, Field<'a>>,
+/// A reader that consumes the keys of a YAML map. [`finish`](Self::finish) rejects any keys left
+/// unread.
+pub(super) struct YamlMapReader<'a> {
+    parent: YamlField<'a>,
+    remaining: BTreeMap<&'a str, YamlField<'a>>,
 }
 
-impl<'a> MapReader<'a> {
-    pub(super) fn take(&mut self, key: &str) -> Option<Field<'a>> {
+impl<'a> YamlMapReader<'a> {
+    pub(super) fn take(&mut self, key: &str) -> Option<YamlField<'a>> {
         self.remaining.remove(key).filter(|field| !field.node.is_null())
     }
 
@@ -371,7 +371,7 @@ impl<'a> MapReader<'a> {
     }
 
     /// Returns the elements of a list. A missing list is empty.
-    pub(super) fn items(&mut self, key: &str) -> anyhow::Result<Vec<Field<'a>>> {
+    pub(super) fn items(&mut self, key: &str) -> anyhow::Result<Vec<YamlField<'a>>> {
         self.take(key).map_or(Ok(Vec::new()), |field| field.items())
     }
 

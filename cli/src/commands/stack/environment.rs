@@ -9,11 +9,11 @@ use super::interpolation::{VariableLookup, expand};
 
 /// The variables for interpolating Compose files. The client's environment overrides `.env` files.
 #[derive(Clone, Debug, Default)]
-pub(in crate::commands) struct Environment {
+pub(in crate::commands) struct ComposeEnvironment {
     from_files: BTreeMap<String, String>,
 }
 
-impl Environment {
+impl ComposeEnvironment {
     /// Returns the value of a variable, if it is set.
     pub(in crate::commands) fn get(&self, name: &str) -> Option<String> {
         std::env::var(name).ok().or_else(|| self.from_files.get(name).cloned())
@@ -31,18 +31,18 @@ impl Environment {
 }
 
 /// A variable's name and value. The value is `None` if the env file contains only the name.
-pub(super) type Variable = (String, Option<String>);
+pub(super) type EnvFileEntry = (String, Option<String>);
 
 /// Reads a file with one variable per line.
-pub(super) fn read_file(path: &Path, lookup: VariableLookup<'_>) -> anyhow::Result<Vec<Variable>> {
+pub(super) fn read_file(path: &Path, lookup: VariableLookup<'_>) -> anyhow::Result<Vec<EnvFileEntry>> {
     let text = std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
     parse(&text, lookup).map_err(|reason| anyhow::anyhow!("cannot parse {}: {reason}", path.display()))
 }
 
 /// Parses an env file in Compose format. Values may be quoted, and variables are expanded except
 /// within single quotes.
-fn parse(text: &str, lookup: VariableLookup<'_>) -> Result<Vec<Variable>, String> {
-    let mut variables: Vec<Variable> = Vec::new();
+fn parse(text: &str, lookup: VariableLookup<'_>) -> Result<Vec<EnvFileEntry>, String> {
+    let mut variables: Vec<EnvFileEntry> = Vec::new();
     // Some editors begin a file with a byte-order mark.
     let mut rest = text.trim_start_matches('\u{feff}').trim_start();
     while !rest.is_empty() {
@@ -68,9 +68,9 @@ fn parse(text: &str, lookup: VariableLookup<'_>) -> Result<Vec<Variable>, String
             lookup(name).or_else(|| earlier?.1.clone())
         };
         let value = match value {
-            EnvValue::Literal(text) => text,
+            EnvFileValue::Literal(text) => text,
             // Keep a value such as `pa$1` literally if it is not valid interpolation syntax.
-            EnvValue::WithVariables(text) => expand(&text, &earlier, &mut Vec::new()).unwrap_or(text),
+            EnvFileValue::WithVariables(text) => expand(&text, &earlier, &mut Vec::new()).unwrap_or(text),
         };
         variables.push((name.to_owned(), Some(value)));
         rest = after.trim_start();
@@ -78,30 +78,30 @@ fn parse(text: &str, lookup: VariableLookup<'_>) -> Result<Vec<Variable>, String
     Ok(variables)
 }
 
-enum EnvValue {
+enum EnvFileValue {
     Literal(String),
     WithVariables(String),
 }
 
 /// Parses the value at the start of `text`. Returns the value and the remaining text.
-fn value(text: &str) -> Result<(EnvValue, &str), String> {
+fn value(text: &str) -> Result<(EnvFileValue, &str), String> {
     let text = text.trim_start_matches([' ', '\t']);
     let missing = || format!("missing closing quote: {}", text.lines().next().unwrap_or_default());
     if let Some(quoted) = text.strip_prefix('\'') {
         let (value, rest) = quoted.split_once('\'').ok_or_else(missing)?;
-        return Ok((EnvValue::Literal(value.to_owned()), after_line(rest)));
+        return Ok((EnvFileValue::Literal(value.to_owned()), after_line(rest)));
     }
     let Some(quoted) = text.strip_prefix('"') else {
         let line = text.lines().next().unwrap_or_default();
         let comment = [" #", "\t#"].iter().filter_map(|start| line.find(start)).min();
         let value = if line.starts_with('#') { "" } else { line[..comment.unwrap_or(line.len())].trim_end() };
-        return Ok((EnvValue::WithVariables(value.to_owned()), &text[line.len()..]));
+        return Ok((EnvFileValue::WithVariables(value.to_owned()), &text[line.len()..]));
     };
     let mut value = String::new();
     let mut chars = quoted.char_indices();
     while let Some((index, letter)) = chars.next() {
         match letter {
-            '"' => return Ok((EnvValue::WithVariables(value), after_line(&quoted[index + 1..]))),
+            '"' => return Ok((EnvFileValue::WithVariables(value), after_line(&quoted[index + 1..]))),
             '\\' => match chars.next().ok_or_else(missing)?.1 {
                 'n' => value.push('\n'),
                 'r' => value.push('\r'),
@@ -116,7 +116,7 @@ fn value(text: &str) -> Result<(EnvValue, &str), String> {
     Err(missing())
 }
 
-/// Skips the rest of a line, which can only be a comment.
+/// Returns the text after the current line, skipping any trailing comment.
 fn after_line(text: &str) -> &str {
     text.find('\n').map_or("", |end| &text[end..])
 }

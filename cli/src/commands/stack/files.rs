@@ -5,47 +5,47 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 
-use super::document::{Field, YamlNode, YamlValue};
-use super::environment::Environment;
+use super::document::{YamlField, YamlNode, YamlValue};
+use super::environment::ComposeEnvironment;
 use super::interpolation::interpolate;
 use super::merge::merge;
 
 /// The default names of a Compose file, in order of preference.
 const FILE_NAMES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml"];
-/// The top-level keys that `include` adds to.
+/// The top-level Compose sections that are imported from the files listed in `include`.
 const SECTIONS: [&str; 5] = ["services", "networks", "volumes", "configs", "secrets"];
 
 /// The Compose files of a project and the variables that they can use.
 #[derive(Debug)]
-pub(in crate::commands) struct ProjectSources {
+pub(in crate::commands) struct ComposeSources {
     /// The paths of the Compose files. Later files override earlier files.
     pub(super) files: Vec<PathBuf>,
     /// The directory that relative paths refer to.
     pub(in crate::commands) dir: PathBuf,
-    pub(in crate::commands) environment: Environment,
+    pub(in crate::commands) environment: ComposeEnvironment,
 }
 
 /// The merged content of all files.
 #[derive(Debug)]
-pub(in crate::commands) struct MergedFiles {
+pub(in crate::commands) struct MergedComposeFiles {
     pub(super) content: YamlNode,
     /// All files that were read.
     pub(in crate::commands) files: Vec<PathBuf>,
 }
 
-impl MergedFiles {
+impl MergedComposeFiles {
     pub(super) fn to_yaml(&self) -> anyhow::Result<String> {
         Ok(serde_saphyr::to_string(&self.content)?.trim_end().to_owned())
     }
 
-    /// Returns the `name` at the top level.
+    /// Returns the project name from the top-level `name` key.
     pub(in crate::commands) fn name(&self) -> Option<String> {
-        let field = |node| Field { path: "name".to_owned(), node };
+        let field = |node| YamlField { path: "name".to_owned(), node };
         self.content.map()?.get("name").map(field)?.text().ok().filter(|name| !name.is_empty())
     }
 }
 
-impl ProjectSources {
+impl ComposeSources {
     /// Selects `files`, or the Compose files of the current directory if `files` is empty. Reads
     /// variables from `env_files`, by default from `.env`.
     pub(in crate::commands) fn open(files: &[PathBuf], env_files: &[PathBuf]) -> anyhow::Result<Self> {
@@ -60,7 +60,7 @@ impl ProjectSources {
             Some(_) => current.to_owned(),
             None => find_dir(current).unwrap_or_else(|| current.to_owned()),
         };
-        let mut environment = Environment::default();
+        let mut environment = ComposeEnvironment::default();
         let default = dir.join(".env");
         if env_files.is_empty() && default.is_file() {
             environment.add_file(&default)?;
@@ -93,7 +93,7 @@ impl ProjectSources {
     }
 
     /// Reads and merges the files.
-    pub(in crate::commands) fn load(&self, interpolates: bool) -> anyhow::Result<MergedFiles> {
+    pub(in crate::commands) fn load(&self, interpolates: bool) -> anyhow::Result<MergedComposeFiles> {
         let environment = self.environment.clone();
         let mut reader =
             ComposeReader { environment, interpolates, unset: Vec::new(), files: Vec::new(), including: Vec::new() };
@@ -101,7 +101,7 @@ impl ProjectSources {
         for name in reader.unset {
             eprintln!("variable {name} is not set: using an empty string");
         }
-        Ok(MergedFiles { content, files: reader.files })
+        Ok(MergedComposeFiles { content, files: reader.files })
     }
 }
 
@@ -110,7 +110,8 @@ fn find_dir(dir: &Path) -> Option<PathBuf> {
     dir.ancestors().find(|dir| !files_in(dir).is_empty()).map(Path::to_owned)
 }
 
-/// Returns the Compose file in a directory, and the file that overrides it, if there is one.
+/// Returns the paths of a directory's Compose file and its optional override file, such as
+/// `compose.override.yaml`.
 fn files_in(dir: &Path) -> Vec<PathBuf> {
     let Some(name) = FILE_NAMES.into_iter().find(|name| dir.join(name).is_file()) else { return Vec::new() };
     let stem = name.split('.').next().unwrap_or(name);
@@ -119,12 +120,12 @@ fn files_in(dir: &Path) -> Vec<PathBuf> {
 }
 
 struct ComposeReader {
-    environment: Environment,
+    environment: ComposeEnvironment,
     interpolates: bool,
     /// Variables that are used, but not set.
     unset: Vec<String>,
     files: Vec<PathBuf>,
-    /// The files whose `include` is being processed.
+    /// The stack of files whose `include` section is being read, used to detect cycles.
     including: Vec<PathBuf>,
 }
 
@@ -174,7 +175,7 @@ impl ComposeReader {
     ) -> anyhow::Result<YamlNode> {
         let mut service = services[name].clone();
         let Some(extends) = service.map_mut().and_then(|map| map.remove("extends")) else { return Ok(service) };
-        let field = Field { path: format!("services.{name}.extends"), node: &extends };
+        let field = YamlField { path: format!("services.{name}.extends"), node: &extends };
         chain.push((service.file().to_owned(), name.to_owned()));
         let (base, path) = match &extends.kind {
             YamlValue::Map(_) => {
@@ -204,7 +205,7 @@ impl ComposeReader {
     fn include(&mut self, file: &mut YamlNode, path: &Path) -> anyhow::Result<()> {
         let Some(list) = file.map_mut().and_then(|map| map.remove("include")) else { return Ok(()) };
         self.including.push(path.to_owned());
-        for field in (Field { path: "include".to_owned(), node: &list }).items()? {
+        for field in (YamlField { path: "include".to_owned(), node: &list }).items()? {
             let included = self.included(&field)?;
             for section in SECTIONS {
                 let entries = included.map().and_then(|map| map.get(section)).and_then(YamlNode::map);
@@ -218,7 +219,7 @@ impl ComposeReader {
     }
 
     /// Reads the files of one entry of `include`.
-    fn included(&mut self, field: &Field<'_>) -> anyhow::Result<YamlNode> {
+    fn included(&mut self, field: &YamlField<'_>) -> anyhow::Result<YamlNode> {
         let (mut paths, mut dir, mut env_files) = (Vec::new(), None, Vec::new());
         if let YamlValue::Map(_) = &field.node.kind {
             let mut keys = field.keys()?;
@@ -249,7 +250,7 @@ impl ComposeReader {
 
 /// Adds an included service, network or other object to a file. Returns an error if the file has a
 /// different definition with the same name.
-fn add(file: &mut YamlNode, section: &str, name: &str, node: &YamlNode, include: &Field<'_>) -> anyhow::Result<()> {
+fn add(file: &mut YamlNode, section: &str, name: &str, node: &YamlNode, include: &YamlField<'_>) -> anyhow::Result<()> {
     let empty = file.with_kind(YamlValue::Map(BTreeMap::new()));
     let Some(map) = file.map_mut() else { return Ok(()) };
     let section_node = map.entry(section.to_owned()).or_insert(empty);
@@ -260,7 +261,10 @@ fn add(file: &mut YamlNode, section: &str, name: &str, node: &YamlNode, include:
     match entries.get(name) {
         Some(own) if serde_json::to_value(own)? != serde_json::to_value(node)? => Err(own.error_here(
             &format!("{section}.{name}"),
-            format_args!("{} defines it differently: rename one of them", include.text().unwrap_or_default()),
+            format_args!(
+                "included file {} defines it differently: rename one of them",
+                include.text().unwrap_or_default()
+            ),
         )),
         Some(_) => Ok(()),
         None => {
@@ -282,7 +286,7 @@ mod tests {
             std::fs::create_dir_all(path.parent().unwrap()).unwrap();
             std::fs::write(path, text).unwrap();
         }
-        let sources = ProjectSources::open(&[dir.path().join("compose.yaml")], &[]).unwrap();
+        let sources = ComposeSources::open(&[dir.path().join("compose.yaml")], &[]).unwrap();
         let loaded = sources.load(true).map_err(|error| format!("{error:#}"));
         loaded.map(|loaded| serde_json::to_value(loaded.content).unwrap())
     }
@@ -325,7 +329,7 @@ mod tests {
         std::fs::write(dir.path().join(".env"), "COMPOSE_FILE=deploy/compose.yaml").unwrap();
         std::fs::write(project.join(".env"), "TAG=7").unwrap();
         std::fs::write(project.join("compose.yaml"), "services: {}").unwrap();
-        let sources = ProjectSources::open_in(dir.path(), &[], &[]).unwrap();
+        let sources = ComposeSources::open_in(dir.path(), &[], &[]).unwrap();
         assert_eq!((sources.dir, sources.environment.get("TAG")), (project, Some("7".to_owned())));
     }
 

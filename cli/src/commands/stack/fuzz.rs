@@ -5,12 +5,12 @@ use std::path::Path;
 use serde_json::Value;
 
 use super::document::YamlNode;
-use super::environment::Environment;
-use super::files::{MergedFiles, ProjectSources};
+use super::environment::ComposeEnvironment;
+use super::files::{ComposeSources, MergedComposeFiles};
 use super::interpolation::interpolate;
 use super::merge::merge;
-use super::project::Project;
-use super::scope::{ConversionSettings, DefaultRestart, PREDEFINED_NETWORKS};
+use super::project::ComposeProject;
+use super::scope::{ComposeConversionSettings, DefaultRestartCondition, PREDEFINED_NETWORKS};
 
 fn json(file: &YamlNode) -> Value {
     serde_json::to_value(file).unwrap()
@@ -39,12 +39,18 @@ fn fuzz_compose_files() {
 
 /// Asserts that every network of a service is either predefined or created with the stack.
 fn check_networks(content: YamlNode) {
-    let sources = ProjectSources { files: Vec::new(), dir: "/nowhere".into(), environment: Environment::default() };
-    let settings = ConversionSettings { default_restart: DefaultRestart::OnFailure, profiles: vec!["*".to_owned()] };
-    let Ok(project) = Project::read("stack", &sources, &settings, &MergedFiles { content, files: Vec::new() }) else {
+    let sources =
+        ComposeSources { files: Vec::new(), dir: "/nowhere".into(), environment: ComposeEnvironment::default() };
+    let settings = ComposeConversionSettings {
+        default_restart: DefaultRestartCondition::OnFailure,
+        profiles: vec!["*".to_owned()],
+    };
+    let Ok(project) =
+        ComposeProject::read("stack", &sources, &settings, &MergedComposeFiles { content, files: Vec::new() })
+    else {
         return;
     };
-    for name in project.services.iter().flat_map(super::service::Service::networks) {
+    for name in project.services.iter().flat_map(super::service::ComposeService::networks) {
         let is_known = PREDEFINED_NETWORKS.contains(&name) || project.networks.iter().any(|known| known.name == name);
         assert!(is_known, "{name}");
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-use super::document::{MergeMode, YamlNode, YamlValue};
+use super::document::{YamlMergeMode, YamlNode, YamlValue};
 
 /// Keys whose values are maps, even if they are written as lists of `KEY=VALUE`.
 const MAP_KEYS: [&str; 8] =
@@ -16,7 +16,7 @@ const REPLACED_KEYS: [&str; 3] = ["command", "entrypoint", "test"];
 
 /// Merges two values of `key`. `over` takes precedence.
 pub(super) fn merge(key: &str, base: YamlNode, over: YamlNode) -> YamlNode {
-    if over.merging == MergeMode::Replace {
+    if over.merging == YamlMergeMode::Replace {
         return over;
     }
     if over.is_null() {
@@ -36,7 +36,7 @@ pub(super) fn merge(key: &str, base: YamlNode, over: YamlNode) -> YamlNode {
         (YamlValue::Map(mut earlier), YamlValue::Map(map)) => {
             for (key, node) in map.clone() {
                 let merged = match earlier.remove(&key) {
-                    _ if node.merging == MergeMode::Remove => continue,
+                    _ if node.merging == YamlMergeMode::Remove => continue,
                     Some(before) => merge(&key, before, node),
                     None => node,
                 };

@@ -5,17 +5,17 @@ use std::path::{Path, PathBuf};
 use skep_api::container::{BindOptions, ImageOptions, Mount, MountKind, TmpfsOptions, VolumeOptions};
 
 use super::container::mode;
-use super::document::{Field, MapReader};
-use super::scope::{DeclaredVolume, ProjectScope};
+use super::document::{YamlField, YamlMapReader};
+use super::scope::{ComposeContext, DeclaredVolume};
 
-/// Directories that are part of every host.
+/// System directories that are assumed to exist on every node.
 const SYSTEM_DIRS: [&str; 7] = ["/dev", "/etc", "/lib", "/proc", "/run", "/sys", "/var/run"];
 
-/// A bind mount of files that may only exist on this host.
+/// A bind mount whose source may exist only on the client's host.
 #[derive(Clone, Debug)]
-pub(super) struct ProjectFile {
+pub(super) struct LocalBindMount {
     pub(super) source: PathBuf,
-    /// The target of the mount, which identifies it.
+    /// The mount's path in the container, which is unique within the service.
     pub(super) target: String,
     /// Whether the files are in the directory of the project.
     pub(super) is_in_project: bool,
@@ -24,9 +24,9 @@ pub(super) struct ProjectFile {
 }
 
 pub(super) fn read(
-    scope: &ProjectScope<'_>,
-    keys: &mut MapReader<'_>,
-) -> anyhow::Result<(Vec<ProjectFile>, Vec<Mount>)> {
+    scope: &ComposeContext<'_>,
+    keys: &mut YamlMapReader<'_>,
+) -> anyhow::Result<(Vec<LocalBindMount>, Vec<Mount>)> {
     let (mut files, mut mounts) = (Vec::new(), Vec::new());
     for field in keys.items("volumes")? {
         let mut mount = if field.node.map().is_some() { long_form(scope, &field)? } else { short_form(&field)? };
@@ -60,9 +60,9 @@ pub(super) fn read(
     Ok((files, mounts))
 }
 
-/// Makes the source of a bind mount absolute. Returns a `ProjectFile` if the source may be missing
+/// Makes the source of a bind mount absolute. Returns a `LocalBindMount` if the source may be missing
 /// on other nodes.
-fn locate(scope: &ProjectScope<'_>, field: &Field<'_>, mount: &mut Mount) -> Option<ProjectFile> {
+fn locate(scope: &ComposeContext<'_>, field: &YamlField<'_>, mount: &mut Mount) -> Option<LocalBindMount> {
     let source = field.resolve(&mount.source);
     mount.source = source.display().to_string();
     let is_in_project = source.starts_with(scope.dir);
@@ -71,11 +71,11 @@ fn locate(scope: &ProjectScope<'_>, field: &Field<'_>, mount: &mut Mount) -> Opt
     }
     let is_on_every_host = source == Path::new("/") || SYSTEM_DIRS.iter().any(|dir| source.starts_with(dir));
     let (target, location) = (mount.target.clone(), field.location());
-    (is_in_project || !is_on_every_host).then_some(ProjectFile { source, target, is_in_project, location })
+    (is_in_project || !is_on_every_host).then_some(LocalBindMount { source, target, is_in_project, location })
 }
 
-/// Sets the name, labels and driver of a declared volume.
-fn use_volume(scope: &ProjectScope<'_>, field: &Field<'_>, mount: &mut Mount) -> anyhow::Result<()> {
+/// Copies the name, labels and driver of a top-level volume definition into `mount`.
+fn use_volume(scope: &ComposeContext<'_>, field: &YamlField<'_>, mount: &mut Mount) -> anyhow::Result<()> {
     let volume = volume(scope, field, &mount.source)?;
     mount.source.clone_from(&volume.name);
     if let Some(defaults) = &volume.options {
@@ -86,13 +86,13 @@ fn use_volume(scope: &ProjectScope<'_>, field: &Field<'_>, mount: &mut Mount) ->
     Ok(())
 }
 
-fn volume<'a>(scope: &'a ProjectScope<'_>, field: &Field<'_>, key: &str) -> anyhow::Result<&'a DeclaredVolume> {
+fn volume<'a>(scope: &'a ComposeContext<'_>, field: &YamlField<'_>, key: &str) -> anyhow::Result<&'a DeclaredVolume> {
     let volume = scope.volumes.get(key);
     volume.ok_or_else(|| field.error_here(format_args!("undefined volume {key:?}: add it to the top-level volumes")))
 }
 
 /// Parses the short syntax: `[SOURCE:]TARGET[:OPTIONS]`.
-fn short_form(field: &Field<'_>) -> anyhow::Result<Mount> {
+fn short_form(field: &YamlField<'_>) -> anyhow::Result<Mount> {
     let text = field.text()?;
     let parts: Vec<&str> = text.split(':').collect();
     let (source, target, options) = match parts[..] {
@@ -127,7 +127,7 @@ fn short_form(field: &Field<'_>) -> anyhow::Result<Mount> {
 }
 
 /// Parses the long syntax, which is a map.
-fn long_form(scope: &ProjectScope<'_>, field: &Field<'_>) -> anyhow::Result<Mount> {
+fn long_form(scope: &ComposeContext<'_>, field: &YamlField<'_>) -> anyhow::Result<Mount> {
     let mut keys = field.keys()?;
     let type_name = keys.text("type")?.unwrap_or_else(|| "volume".to_owned());
     let kind = match type_name.as_str() {

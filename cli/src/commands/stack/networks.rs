@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use skep_api::task::{ADDRESS_OPTION, NetworkAttachmentConfig};
 
-use super::document::{Field, MapReader, YamlValue};
-use super::scope::{DEFAULT_NETWORK, PREDEFINED_NETWORKS, ProjectScope};
+use super::document::{YamlField, YamlMapReader, YamlValue};
+use super::scope::{ComposeContext, DEFAULT_NETWORK, PREDEFINED_NETWORKS};
 
 /// A `network_mode` that a service uses instead of overlay networks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -17,7 +17,7 @@ pub(super) enum NetworkMode {
 }
 
 /// Reads `network_mode`. Returns `None` if the service uses the networks of the cluster.
-pub(super) fn mode(keys: &mut MapReader<'_>) -> anyhow::Result<Option<NetworkMode>> {
+pub(super) fn mode(keys: &mut YamlMapReader<'_>) -> anyhow::Result<Option<NetworkMode>> {
     let Some(field) = keys.take("network_mode") else { return Ok(None) };
     match field.text()?.as_str() {
         "host" => Ok(Some(NetworkMode::Host)),
@@ -32,16 +32,16 @@ pub(super) fn mode(keys: &mut MapReader<'_>) -> anyhow::Result<Option<NetworkMod
 
 /// Returns the networks of a service, sorted by name.
 pub(super) fn attachments(
-    scope: &ProjectScope<'_>,
+    scope: &ComposeContext<'_>,
     service: &str,
-    keys: &mut MapReader<'_>,
+    keys: &mut YamlMapReader<'_>,
     mode: Option<NetworkMode>,
 ) -> anyhow::Result<Vec<NetworkAttachmentConfig>> {
     let field = keys.take("networks");
     let container_name = keys.take("container_name");
-    let container_alias = container_name.as_ref().map(Field::text).transpose()?;
+    let container_alias = container_name.as_ref().map(YamlField::text).transpose()?;
     if let Some(field) = &container_name {
-        scope.warn(field, "other services can use this name, but the cluster names the containers of tasks");
+        scope.warn(field, "only used as a DNS alias: the names of task containers are generated");
     }
     // As with `docker compose`, `container_name` and the aliases in `links` are DNS names of the
     // service.
@@ -54,7 +54,7 @@ pub(super) fn attachments(
         let target = if mode == NetworkMode::Host { "host" } else { "none" };
         return Ok(vec![NetworkAttachmentConfig { target: target.to_owned(), ..NetworkAttachmentConfig::default() }]);
     }
-    let named: Vec<(String, Field<'_>)> = match field.as_ref().map(|field| (&field.node.kind, field)) {
+    let named: Vec<(String, YamlField<'_>)> = match field.as_ref().map(|field| (&field.node.kind, field)) {
         Some((YamlValue::Map(_), field)) => {
             field.entries()?.into_iter().map(|(key, field)| (key.to_owned(), field)).collect()
         }
@@ -78,7 +78,7 @@ pub(super) fn attachments(
     Ok(all)
 }
 
-fn attachment(scope: &ProjectScope<'_>, key: &str, field: &Field<'_>) -> anyhow::Result<NetworkAttachmentConfig> {
+fn attachment(scope: &ComposeContext<'_>, key: &str, field: &YamlField<'_>) -> anyhow::Result<NetworkAttachmentConfig> {
     let target = match scope.networks.get(key) {
         Some(name) => name,
         None if PREDEFINED_NETWORKS.contains(&key) => key,

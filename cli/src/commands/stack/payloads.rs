@@ -34,8 +34,8 @@ impl StoredSecretOrConfig {
     }
 }
 
-/// Creates the secrets or configs that are missing or have new content. Returns both new and
-/// existing objects by name in the project. `kind` is `secret` or `config`.
+/// Creates the secrets or configs that are missing or have new content. Returns a map from each
+/// declared name to its current version in the cluster. `kind` is `secret` or `config`.
 pub(super) async fn ensure(
     client: &Client,
     stack: &str,
@@ -73,7 +73,7 @@ pub(super) async fn ensure(
 }
 
 async fn create(client: &Client, kind: &str, name: &str, spec: &PayloadSpec) -> anyhow::Result<StoredSecretOrConfig> {
-    let file = spec.labels.get(FILE_LABEL).map(|file| format!(" from {file}, read-only for services"));
+    let file = spec.labels.get(FILE_LABEL).map(|file| format!(" from {file} (mounted read-only in containers)"));
     print_line(&format!("Creating {kind} {name}{}", file.unwrap_or_default()))?;
     let created: CreatedObject = client.post_json(&format!("/{kind}s/create"), &named(spec, name)).await?;
     Ok(StoredSecretOrConfig { id: created.id, name: name.to_owned() })

@@ -5,13 +5,13 @@ use std::ops::RangeInclusive;
 
 use skep_api::port::{PortConfig, Protocol, PublishMode};
 
-use super::document::{Field, MapReader};
+use super::document::{YamlField, YamlMapReader};
 use super::networks::NetworkMode;
-use super::scope::ProjectScope;
+use super::scope::ComposeContext;
 
 pub(super) fn read(
-    scope: &ProjectScope<'_>,
-    keys: &mut MapReader<'_>,
+    scope: &ComposeContext<'_>,
+    keys: &mut YamlMapReader<'_>,
     mode: Option<NetworkMode>,
 ) -> anyhow::Result<Vec<PortConfig>> {
     let Some(field) = keys.take("ports") else { return Ok(Vec::new()) };
@@ -32,7 +32,7 @@ pub(super) fn read(
 }
 
 /// Converts a port that is written as a map.
-fn long_form(field: &Field<'_>) -> anyhow::Result<PortConfig> {
+fn long_form(field: &YamlField<'_>) -> anyhow::Result<PortConfig> {
     let mut keys = field.keys()?;
     let target_port = keys.number("target")?.ok_or_else(|| field.error_here("target is missing"))?;
     let protocol = keys.take("protocol").map(|field| protocol(&field, &field.text()?)).transpose()?;
@@ -57,7 +57,7 @@ fn long_form(field: &Field<'_>) -> anyhow::Result<PortConfig> {
 }
 
 /// Converts a port such as `8080:80`. A port range results in several ports.
-fn short_form(field: &Field<'_>) -> anyhow::Result<Vec<PortConfig>> {
+fn short_form(field: &YamlField<'_>) -> anyhow::Result<Vec<PortConfig>> {
     let text = field.text()?;
     let invalid = || {
         field.error_here(format_args!("invalid port {text:?}: use a value such as 80, 8080:80 or 8080-8081:80-81/udp"))
@@ -87,7 +87,7 @@ fn short_form(field: &Field<'_>) -> anyhow::Result<Vec<PortConfig>> {
     Ok(targets.enumerate().map(port).collect())
 }
 
-fn protocol(field: &Field<'_>, text: &str) -> anyhow::Result<Protocol> {
+fn protocol(field: &YamlField<'_>, text: &str) -> anyhow::Result<Protocol> {
     match text.to_ascii_lowercase().as_str() {
         "" | "tcp" => Ok(Protocol::Tcp),
         "udp" => Ok(Protocol::Udp),
@@ -96,7 +96,7 @@ fn protocol(field: &Field<'_>, text: &str) -> anyhow::Result<Protocol> {
     }
 }
 
-fn host_ip(field: &Field<'_>, text: &str) -> anyhow::Result<Ipv4Addr> {
+fn host_ip(field: &YamlField<'_>, text: &str) -> anyhow::Result<Ipv4Addr> {
     text.parse().map_err(|_| field.error_here(format_args!("invalid host address {text:?}: use an IPv4 address")))
 }
 

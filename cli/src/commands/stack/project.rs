@@ -11,18 +11,18 @@ use skep_engine_api::network::{Ipam, IpamConfig, NetworkCreate};
 use skep_engine_api::payload::PayloadSpec;
 use skep_engine_api::volume::VolumeCreate;
 
-use super::builds::Build;
-use super::document::{Field, MapReader};
-use super::files::{MergedFiles, ProjectSources};
-use super::scope::{ConversionSettings, DEFAULT_NETWORK, DeclaredVolume, ProjectScope};
-use super::service::{self, Service};
+use super::builds::BuildSection;
+use super::document::{YamlField, YamlMapReader};
+use super::files::{ComposeSources, MergedComposeFiles};
+use super::scope::{ComposeContext, ComposeConversionSettings, DEFAULT_NETWORK, DeclaredVolume};
+use super::service::{self, ComposeService};
 use super::{cluster_volume, dependencies, start_order};
 
-/// The driver of networks that connect all nodes.
+/// The name of the overlay network driver.
 const OVERLAY: &str = "overlay";
 /// The definition of a stack.
 #[derive(Debug, Default)]
-pub(in crate::commands) struct Project {
+pub(in crate::commands) struct ComposeProject {
     /// The name of the stack.
     pub(in crate::commands) name: String,
     pub(super) networks: Vec<StackObject<NetworkCreate>>,
@@ -33,10 +33,10 @@ pub(in crate::commands) struct Project {
     /// Names of volumes that services use and that are not part of the stack.
     pub(in crate::commands) external_volumes: BTreeSet<String>,
     /// The services to deploy. Each comes after its dependencies.
-    pub(in crate::commands) services: Vec<Service>,
+    pub(in crate::commands) services: Vec<ComposeService>,
     /// The profiles of each service that is skipped because none of its profiles is enabled.
     pub(super) disabled: BTreeMap<String, Vec<String>>,
-    /// Messages about settings that do not work in a cluster.
+    /// Warnings about Compose settings that have no effect in a cluster.
     pub(in crate::commands) warnings: Vec<String>,
     /// Files that were read for services, secrets and configs.
     pub(in crate::commands) files: Vec<PathBuf>,
@@ -45,29 +45,30 @@ pub(in crate::commands) struct Project {
 /// A network, secret, config or cluster volume.
 #[derive(Debug)]
 pub(super) struct StackObject<T> {
-    /// Name in the cluster.
+    /// The object's name in the cluster, such as `shop_default`.
     pub(super) name: String,
     /// The request that creates the object; `None` for an external one.
     pub(super) request: Option<T>,
 }
 
-/// A map from Compose keys to swarm names, and the secrets or configs with these names.
-type SecretsOrConfigs = (BTreeMap<String, String>, Vec<StackObject<PayloadSpec>>);
+/// The parsed top-level `secrets` or `configs` section. The map translates each Compose key
+/// (`db_key`) to its name in the cluster (`shop_db_key`); the list contains the definitions.
+type SecretOrConfigSection = (BTreeMap<String, String>, Vec<StackObject<PayloadSpec>>);
 
-impl Project {
+impl ComposeProject {
     /// Converts the merged and interpolated Compose files to a project.
     pub(in crate::commands) fn read(
         stack: &str,
-        ProjectSources { dir, environment, .. }: &ProjectSources,
-        settings: &ConversionSettings,
-        loaded: &MergedFiles,
+        ComposeSources { dir, environment, .. }: &ComposeSources,
+        settings: &ComposeConversionSettings,
+        loaded: &MergedComposeFiles,
     ) -> anyhow::Result<Self> {
-        let mut keys = Field { path: String::new(), node: &loaded.content }.keys()?;
+        let mut keys = YamlField { path: String::new(), node: &loaded.content }.keys()?;
         // `version` is obsolete, and the name of the stack takes precedence over `name`.
         keys.ignore("version");
         keys.ignore("name");
         let mut project = Self { name: stack.to_owned(), ..Self::default() };
-        let mut scope = ProjectScope {
+        let mut scope = ComposeContext {
             stack,
             dir,
             environment,
@@ -108,7 +109,7 @@ impl Project {
         project.volumes = scope.cluster_volumes(&project.services);
         project.external_volumes = scope.external_volumes(&project.services);
         check_ports(&services, &project.services)?;
-        let used: BTreeSet<_> = project.services.iter().flat_map(Service::networks).collect();
+        let used: BTreeSet<_> = project.services.iter().flat_map(ComposeService::networks).collect();
         let default = &scope.networks[DEFAULT_NETWORK];
         if !is_named && used.contains(default.as_str()) {
             let request = NetworkCreate {
@@ -130,9 +131,9 @@ impl Project {
     /// `disabled`.
     fn enabled<'a>(
         &mut self,
-        settings: &ConversionSettings,
-        services: Vec<(&'a str, Field<'a>)>,
-    ) -> anyhow::Result<Vec<(&'a str, Field<'a>)>> {
+        settings: &ComposeConversionSettings,
+        services: Vec<(&'a str, YamlField<'a>)>,
+    ) -> anyhow::Result<Vec<(&'a str, YamlField<'a>)>> {
         let mut enabled = Vec::new();
         for (key, field) in services {
             let profiles = field.keys()?.texts("profiles")?;
@@ -173,7 +174,7 @@ impl Project {
         let (retained, others) =
             std::mem::take(&mut self.services).into_iter().partition(|own| selected.contains(&own.key));
         self.services = retained;
-        self.disabled.extend(others.into_iter().map(|service: Service| (service.key, Vec::new())));
+        self.disabled.extend(others.into_iter().map(|service: ComposeService| (service.key, Vec::new())));
         Ok(())
     }
 
@@ -198,12 +199,15 @@ impl Project {
     pub(super) fn use_existing_images(&mut self) -> anyhow::Result<()> {
         for service in &mut self.services {
             let Some(build) = service.build.take() else { continue };
-            let Build { location, is_image_named, .. } = build;
+            let BuildSection { location, is_image_named, .. } = build;
             anyhow::ensure!(
                 is_image_named,
-                "{location}: image is missing: 'skep up' builds images, this command does not"
+                "{location}: image is missing: 'skep stack deploy' does not build images, use 'skep up'"
             );
-            self.warnings.push(format!("{location}: not built: the service uses image {}", service.image));
+            self.warnings.push(format!(
+                "{location}: not built: 'skep stack deploy' ignores the build section and uses image {}",
+                service.image
+            ));
         }
         Ok(())
     }
@@ -216,7 +220,7 @@ impl Project {
 }
 
 /// Returns an error if two services publish the same port in the routing mesh.
-fn check_ports(fields: &[(&str, Field<'_>)], services: &[Service]) -> anyhow::Result<()> {
+fn check_ports(fields: &[(&str, YamlField<'_>)], services: &[ComposeService]) -> anyhow::Result<()> {
     let mut users = BTreeMap::new();
     for service in services {
         for port in service.spec.ingress_ports().filter(|port| port.published_port != 0) {
@@ -233,13 +237,13 @@ fn check_ports(fields: &[(&str, Field<'_>)], services: &[Service]) -> anyhow::Re
     Ok(())
 }
 
-fn entries<'a>(keys: &mut MapReader<'a>, key: &str) -> anyhow::Result<Vec<(&'a str, Field<'a>)>> {
+fn entries<'a>(keys: &mut YamlMapReader<'a>, key: &str) -> anyhow::Result<Vec<(&'a str, YamlField<'a>)>> {
     keys.take(key).map_or(Ok(Vec::new()), |field| field.entries())
 }
 
-impl ProjectScope<'_> {
+impl ComposeContext<'_> {
     /// Returns the name of an object in the swarm, and whether the object is external.
-    fn name_of(&self, key: &str, keys: &mut MapReader<'_>) -> anyhow::Result<(String, bool)> {
+    fn name_of(&self, key: &str, keys: &mut YamlMapReader<'_>) -> anyhow::Result<(String, bool)> {
         let name = keys.text("name")?;
         let Some(external) = keys.take("external") else {
             return Ok((name.unwrap_or_else(|| self.scoped_name(key)), false));
@@ -254,7 +258,7 @@ impl ProjectScope<'_> {
         Ok((name.unwrap_or_else(|| if is_external { key.to_owned() } else { self.scoped_name(key) }), is_external))
     }
 
-    fn network(&self, key: &str, field: &Field<'_>) -> anyhow::Result<StackObject<NetworkCreate>> {
+    fn network(&self, key: &str, field: &YamlField<'_>) -> anyhow::Result<StackObject<NetworkCreate>> {
         let mut keys = field.keys()?;
         let (name, is_external) = self.name_of(key, &mut keys)?;
         if is_external {
@@ -287,7 +291,7 @@ impl ProjectScope<'_> {
         Ok(StackObject { name, request: Some(request) })
     }
 
-    fn volume(&self, key: &str, field: &Field<'_>) -> anyhow::Result<DeclaredVolume> {
+    fn volume(&self, key: &str, field: &YamlField<'_>) -> anyhow::Result<DeclaredVolume> {
         let mut keys = field.keys()?;
         let (name, is_external) = self.name_of(key, &mut keys)?;
         let mut options = None;
@@ -315,15 +319,16 @@ impl ProjectScope<'_> {
     }
 
     /// Returns the names of external volumes that services mount.
-    fn external_volumes(&self, services: &[Service]) -> BTreeSet<String> {
+    fn external_volumes(&self, services: &[ComposeService]) -> BTreeSet<String> {
         let external = self.volumes.values().filter(|volume| volume.options.is_none()).map(|volume| &volume.name);
-        let is_used = |name: &&String| services.iter().flat_map(Service::mounts).any(|mount| mount.source == **name);
+        let is_used =
+            |name: &&String| services.iter().flat_map(ComposeService::mounts).any(|mount| mount.source == **name);
         external.filter(is_used).cloned().collect()
     }
 
     /// Returns the cluster volumes that services mount.
-    fn cluster_volumes(&self, services: &[Service]) -> Vec<StackObject<VolumeCreate>> {
-        let mounts = services.iter().flat_map(Service::mounts).filter(|mount| mount.kind == MountKind::Cluster);
+    fn cluster_volumes(&self, services: &[ComposeService]) -> Vec<StackObject<VolumeCreate>> {
+        let mounts = services.iter().flat_map(ComposeService::mounts).filter(|mount| mount.kind == MountKind::Cluster);
         let sources: BTreeSet<&str> = mounts.map(|mount| mount.source.as_str()).collect();
         let is_used = |volume: &&DeclaredVolume| {
             let spec = volume.cluster.as_ref().and_then(|request| request.cluster_volume_spec.as_ref());
@@ -336,7 +341,7 @@ impl ProjectScope<'_> {
     }
 
     /// Converts the entries of the top-level `secrets` or `configs` section to stack objects.
-    fn payloads(&self, entries: &[(&str, Field<'_>)]) -> anyhow::Result<SecretsOrConfigs> {
+    fn payloads(&self, entries: &[(&str, YamlField<'_>)]) -> anyhow::Result<SecretOrConfigSection> {
         let (mut names, mut objects) = (BTreeMap::new(), Vec::new());
         for (key, field) in entries {
             let object = self.payload(key, field)?;
@@ -347,7 +352,7 @@ impl ProjectScope<'_> {
     }
 
     /// Converts one top-level secret or config definition to a stack object.
-    fn payload(&self, key: &str, field: &Field<'_>) -> anyhow::Result<StackObject<PayloadSpec>> {
+    fn payload(&self, key: &str, field: &YamlField<'_>) -> anyhow::Result<StackObject<PayloadSpec>> {
         let mut keys = field.keys()?;
         let (name, is_external) = self.name_of(key, &mut keys)?;
         if is_external {
@@ -384,7 +389,7 @@ impl ProjectScope<'_> {
 }
 
 /// Converts an entry of `ipam.config`.
-fn pool(field: &Field<'_>) -> anyhow::Result<IpamConfig> {
+fn pool(field: &YamlField<'_>) -> anyhow::Result<IpamConfig> {
     let mut keys = field.keys()?;
     let pool = IpamConfig {
         subnet: keys.text("subnet")?.unwrap_or_default(),

@@ -1,4 +1,4 @@
-//! The `deploy` section of a service, and its limits.
+//! Converts the `deploy` section and the resource limits of a Compose service.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use skep_api::task::{Limits, PlacementPreference, ResourceRequirements, RestartC
 use skep_api::units::{ByteSize, NanoCpus};
 use skep_api::{ServiceSpec, TaskSpec};
 
-use super::document::{Field, MapReader};
+use super::document::{YamlField, YamlMapReader};
 
 /// The names of the service modes.
 const MODES: &str = "replicated, global, replicated-job, global-job";
@@ -20,7 +20,7 @@ const MODES: &str = "replicated, global, replicated-job, global-job";
 pub(super) fn apply_deploy(
     spec: &mut ServiceSpec,
     task: &mut TaskSpec,
-    mut keys: MapReader<'_>,
+    mut keys: YamlMapReader<'_>,
 ) -> anyhow::Result<BTreeMap<String, String>> {
     let labels = keys.labels("labels")?;
     spec.mode = mode(keys.take("mode").as_ref(), keys.take("replicas").as_ref())?;
@@ -72,13 +72,13 @@ pub(super) fn apply_deploy(
 pub(super) fn apply_service_keys(
     spec: &mut ServiceSpec,
     task: &mut TaskSpec,
-    keys: &mut MapReader<'_>,
+    keys: &mut YamlMapReader<'_>,
 ) -> anyhow::Result<()> {
     if let Some(field) = keys.take("scale") {
         match &mut spec.mode {
             ServiceMode::Replicated { replicas } => *replicas = field.number()?,
             ServiceMode::Global | ServiceMode::ReplicatedJob { .. } | ServiceMode::GlobalJob => {
-                return Err(field.error_here("only a replicated service can have scale: remove it, or deploy.mode"));
+                return Err(field.error_here("'scale' requires a replicated service: remove 'scale' or 'deploy.mode'"));
             }
         }
     }
@@ -105,7 +105,7 @@ pub(super) fn apply_service_keys(
 
 /// Converts `memswap_limit` and `mem_swappiness`. In Compose files, the limit is the sum of memory
 /// and swap; in the service spec, it is only the swap.
-fn apply_swap(resources: &mut ResourceRequirements, keys: &mut MapReader<'_>) -> anyhow::Result<()> {
+fn apply_swap(resources: &mut ResourceRequirements, keys: &mut YamlMapReader<'_>) -> anyhow::Result<()> {
     resources.memory_swappiness = keys.number("mem_swappiness")?;
     let Some(field) = keys.take("memswap_limit") else { return Ok(()) };
     if field.text()? == "-1" {
@@ -123,8 +123,8 @@ fn apply_swap(resources: &mut ResourceRequirements, keys: &mut MapReader<'_>) ->
 }
 
 /// Converts `mode` and `replicas`.
-fn mode(mode: Option<&Field<'_>>, replicas: Option<&Field<'_>>) -> anyhow::Result<ServiceMode> {
-    let name = mode.map(Field::text).transpose()?.unwrap_or_else(|| "replicated".to_owned());
+fn mode(mode: Option<&YamlField<'_>>, replicas: Option<&YamlField<'_>>) -> anyhow::Result<ServiceMode> {
+    let name = mode.map(YamlField::text).transpose()?.unwrap_or_else(|| "replicated".to_owned());
     let count = replicas.map(|field| field.number::<u64>()).transpose()?;
     match (name.as_str(), replicas) {
         ("replicated", _) => Ok(ServiceMode::Replicated { replicas: count.unwrap_or(1) }),
@@ -145,7 +145,7 @@ fn mode(mode: Option<&Field<'_>>, replicas: Option<&Field<'_>>) -> anyhow::Resul
     }
 }
 
-fn spread(field: &Field<'_>) -> anyhow::Result<PlacementPreference> {
+fn spread(field: &YamlField<'_>) -> anyhow::Result<PlacementPreference> {
     let mut keys = field.keys()?;
     let by = keys.text("spread")?;
     let spread_descriptor =
@@ -154,19 +154,19 @@ fn spread(field: &Field<'_>) -> anyhow::Result<PlacementPreference> {
     Ok(PlacementPreference { spread: SpreadOver { spread_descriptor } })
 }
 
-fn cpu_and_memory(keys: &mut MapReader<'_>) -> anyhow::Result<(NanoCpus, ByteSize)> {
+fn cpu_and_memory(keys: &mut YamlMapReader<'_>) -> anyhow::Result<(NanoCpus, ByteSize)> {
     let nano_cpus = keys.take("cpus").map(|field| nano_cpus(&field)).transpose()?;
     Ok((nano_cpus.unwrap_or_default(), keys.bytes("memory")?.unwrap_or_default()))
 }
 
-fn nano_cpus(field: &Field<'_>) -> anyhow::Result<NanoCpus> {
+fn nano_cpus(field: &YamlField<'_>) -> anyhow::Result<NanoCpus> {
     #[expect(clippy::cast_possible_truncation, reason = "the number of CPUs is small")]
     let nanos = (field.number::<f64>()? * 1e9).round() as i64;
     Ok(NanoCpus(nanos))
 }
 
 /// Converts an entry of `generic_resources`.
-fn generic_resource(field: &Field<'_>) -> anyhow::Result<GenericResource> {
+fn generic_resource(field: &YamlField<'_>) -> anyhow::Result<GenericResource> {
     let mut keys = field.keys()?;
     let missing =
         || field.error_here("invalid generic resource: expected discrete_resource_spec: {kind: KIND, value: NUMBER}");
@@ -180,7 +180,7 @@ fn generic_resource(field: &Field<'_>) -> anyhow::Result<GenericResource> {
 }
 
 /// Converts an entry of `resources.reservations.devices`. Only NVIDIA GPUs are supported.
-pub(super) fn reserved_devices(field: &Field<'_>) -> anyhow::Result<Vec<DeviceMapping>> {
+pub(super) fn reserved_devices(field: &YamlField<'_>) -> anyhow::Result<Vec<DeviceMapping>> {
     let mut keys = field.keys()?;
     let driver = keys.text("driver")?;
     let (count, ids) = (keys.text("count")?, keys.texts("device_ids")?);
@@ -195,7 +195,7 @@ pub(super) fn reserved_devices(field: &Field<'_>) -> anyhow::Result<Vec<DeviceMa
 
 /// Returns the CDI devices for the GPUs with these `ids`, or else for the first `count` GPUs.
 /// `count` may be `all`.
-pub(super) fn gpus(field: &Field<'_>, count: &str, ids: Vec<String>) -> anyhow::Result<Vec<DeviceMapping>> {
+pub(super) fn gpus(field: &YamlField<'_>, count: &str, ids: Vec<String>) -> anyhow::Result<Vec<DeviceMapping>> {
     let names = match (ids.is_empty(), count) {
         (false, _) => ids,
         (true, "all" | "-1") => vec!["all".to_owned()],
@@ -210,7 +210,7 @@ pub(super) fn gpus(field: &Field<'_>, count: &str, ids: Vec<String>) -> anyhow::
     Ok(names.into_iter().map(device).collect())
 }
 
-fn restart_policy(field: &Field<'_>) -> anyhow::Result<RestartPolicy> {
+fn restart_policy(field: &YamlField<'_>) -> anyhow::Result<RestartPolicy> {
     let mut keys = field.keys()?;
     let condition = keys.take("condition").map(|field| match field.text()?.as_str() {
         "none" => Ok(RestartCondition::None),
@@ -229,7 +229,7 @@ fn restart_policy(field: &Field<'_>) -> anyhow::Result<RestartPolicy> {
 }
 
 /// Converts `update_config` or `rollback_config`.
-fn update_config(field: &Field<'_>) -> anyhow::Result<UpdateConfig> {
+fn update_config(field: &YamlField<'_>) -> anyhow::Result<UpdateConfig> {
     let mut keys = field.keys()?;
     let failure_action = keys.take("failure_action").map(|field| match field.text()?.as_str() {
         "pause" => Ok(FailureAction::Pause),

@@ -8,27 +8,27 @@ use std::path::{Path, PathBuf};
 use skep_api::container::VolumeOptions;
 use skep_engine_api::volume::VolumeCreate;
 
-use super::document::Field;
-use super::environment::Environment;
+use super::document::YamlField;
+use super::environment::ComposeEnvironment;
 
 /// Label with the name of the stack that an object belongs to.
 pub(in crate::commands) const NAMESPACE_LABEL: &str = "com.docker.stack.namespace";
-/// The network of services that do not specify any.
+/// The network for services without a `networks` key.
 pub(super) const DEFAULT_NETWORK: &str = "default";
 /// Networks that exist on every node and are not created.
 pub(super) const PREDEFINED_NETWORKS: [&str; 3] = ["host", "bridge", "none"];
 
 /// The Compose conversion settings that differ between `skep up` and `skep stack deploy`.
 #[derive(Clone, Debug)]
-pub(in crate::commands) struct ConversionSettings {
-    pub(in crate::commands) default_restart: DefaultRestart,
+pub(in crate::commands) struct ComposeConversionSettings {
+    pub(in crate::commands) default_restart: DefaultRestartCondition,
     /// The enabled profiles. `*` stands for all.
     pub(in crate::commands) profiles: Vec<String>,
 }
 
 /// The restart condition for services without a restart policy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::commands) enum DefaultRestart {
+pub(in crate::commands) enum DefaultRestartCondition {
     /// Restart after every exit, as in `docker stack deploy`.
     Always,
     /// Restart only after failures. As in `docker compose`, containers that exit with 0 stay
@@ -38,12 +38,12 @@ pub(in crate::commands) enum DefaultRestart {
 
 /// The top-level Compose objects that services can refer to. The maps translate Compose keys to
 /// swarm object names.
-pub(super) struct ProjectScope<'a> {
+pub(super) struct ComposeContext<'a> {
     pub(super) stack: &'a str,
     /// The directory of the project.
     pub(super) dir: &'a Path,
-    pub(super) environment: &'a Environment,
-    pub(super) settings: &'a ConversionSettings,
+    pub(super) environment: &'a ComposeEnvironment,
+    pub(super) settings: &'a ComposeConversionSettings,
     pub(super) networks: BTreeMap<String, String>,
     pub(super) secrets: BTreeMap<String, String>,
     pub(super) configs: BTreeMap<String, String>,
@@ -57,7 +57,7 @@ pub(super) struct ProjectScope<'a> {
     pub(super) files: RefCell<Vec<PathBuf>>,
 }
 
-/// A volume that is declared in the file.
+/// A volume in the top-level `volumes` section of a Compose file.
 #[derive(Debug)]
 pub(super) struct DeclaredVolume {
     pub(super) name: String,
@@ -67,7 +67,7 @@ pub(super) struct DeclaredVolume {
     pub(super) cluster: Option<VolumeCreate>,
 }
 
-impl ProjectScope<'_> {
+impl ComposeContext<'_> {
     /// Adds the label of the stack.
     pub(super) fn with_stack_label(&self, mut labels: BTreeMap<String, String>) -> BTreeMap<String, String> {
         labels.insert(NAMESPACE_LABEL.to_owned(), self.stack.to_owned());
@@ -79,13 +79,13 @@ impl ProjectScope<'_> {
         format!("{}_{name}", self.stack)
     }
 
-    /// Records that the project depends on the content of a file.
+    /// Records a file that the project reads, so that `skep up --watch` monitors it.
     pub(super) fn track_file(&self, path: &Path) {
         self.files.borrow_mut().push(path.to_owned());
     }
 
-    /// Adds a warning that begins with the position of a value.
-    pub(super) fn warn(&self, field: &Field<'_>, reason: impl fmt::Display) {
+    /// Adds a warning, prefixed with the file name and line of `field`.
+    pub(super) fn warn(&self, field: &YamlField<'_>, reason: impl fmt::Display) {
         self.warnings.borrow_mut().push(format!("{}: {reason}", field.location()));
     }
 }

@@ -9,11 +9,11 @@ use skep_api::service::EndpointSpec;
 use skep_api::task::{RestartCondition, RestartPolicy};
 use skep_api::{ServiceSpec, TaskSpec};
 
-use super::builds::{self, Build};
+use super::builds::{self, BuildSection};
 use super::dependencies::{self, ServiceDependency};
-use super::document::{Field, MapReader};
-use super::mounts::ProjectFile;
-use super::scope::{DefaultRestart, ProjectScope};
+use super::document::{YamlField, YamlMapReader};
+use super::mounts::LocalBindMount;
+use super::scope::{ComposeContext, DefaultRestartCondition};
 use super::{container, networks, ports, scheduling};
 
 /// Keys that have no effect in a cluster, each with the reason.
@@ -55,23 +55,23 @@ const IGNORED_KEYS: [&str; 4] = ["attach", "develop", "expose", "profiles"];
 /// a digest.
 pub(super) const IMAGE_LABEL: &str = "com.docker.stack.image";
 
-/// A service of the project.
+/// A service defined in a Compose file.
 #[derive(Debug)]
-pub(in crate::commands) struct Service {
+pub(in crate::commands) struct ComposeService {
     /// The key of the service in the Compose file, without the prefix of the stack.
     pub(in crate::commands) key: String,
     /// The image as written in the file, or the name for the image to build.
     pub(in crate::commands) image: String,
     pub(in crate::commands) pull_policy: PullPolicy,
-    pub(in crate::commands) build: Option<Build>,
+    pub(in crate::commands) build: Option<BuildSection>,
     /// The service spec without secrets, configs and dependencies. Networks have names instead of
     /// IDs.
     pub(in crate::commands) spec: ServiceSpec,
-    pub(super) secrets: Vec<FileReference>,
-    pub(super) configs: Vec<FileReference>,
+    pub(super) secrets: Vec<SecretOrConfigMount>,
+    pub(super) configs: Vec<SecretOrConfigMount>,
     pub(super) depends_on: Vec<ServiceDependency>,
-    /// The mounts of files that may only exist on this host.
-    pub(super) project_files: Vec<ProjectFile>,
+    /// The bind mounts whose sources may exist only on the client's host.
+    pub(super) local_binds: Vec<LocalBindMount>,
 }
 
 /// The Compose `pull_policy`, which decides when an image is pulled or built.
@@ -86,15 +86,15 @@ pub(in crate::commands) enum PullPolicy {
     Build,
 }
 
-/// A file in the containers with the content of a secret or config.
+/// A reference to a secret or config, and the file as which containers see it.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct FileReference {
+pub(super) struct SecretOrConfigMount {
     /// Name of the secret or config in the cluster.
     pub(super) name: String,
     pub(super) target: FileTarget,
 }
 
-impl Service {
+impl ComposeService {
     /// Returns the name of the swarm service, including the stack prefix.
     pub(in crate::commands) fn name(&self) -> &str {
         &self.spec.name
@@ -125,7 +125,7 @@ impl Service {
     }
 }
 
-pub(super) fn read(scope: &ProjectScope<'_>, key: &str, field: &Field<'_>) -> anyhow::Result<Service> {
+pub(super) fn read(scope: &ComposeContext<'_>, key: &str, field: &YamlField<'_>) -> anyhow::Result<ComposeService> {
     let mut keys = field.keys()?;
     for (key, reason) in UNSUPPORTED_KEYS {
         if let Some(field) = keys.take(key) {
@@ -147,7 +147,7 @@ pub(super) fn read(scope: &ProjectScope<'_>, key: &str, field: &Field<'_>) -> an
     let image = match (image, &build) {
         (Some(image), _) => image,
         (None, Some(_)) => format!("{}-{key}", scope.stack),
-        (None, None) => return Err(field.error_here("image is missing: name an image, or build one with build")),
+        (None, None) => return Err(field.error_here("image is missing: set 'image' or 'build'")),
     };
     let mode = networks::mode(&mut keys)?;
     let mut spec = ServiceSpec { name: scope.scoped_name(key), ..ServiceSpec::default() };
@@ -165,7 +165,7 @@ pub(super) fn read(scope: &ProjectScope<'_>, key: &str, field: &Field<'_>) -> an
     endpoint.ports = ports::read(scope, &mut keys, mode)?;
     task.networks = networks::attachments(scope, key, &mut keys, mode)?;
     task.log_driver = keys.take("logging").map(|field| log_driver(&field)).transpose()?;
-    let (project_files, mounts) = super::mounts::read(scope, &mut keys)?;
+    let (local_binds, mounts) = super::mounts::read(scope, &mut keys)?;
     task.container.mounts.extend(mounts);
     let secrets = references(&mut keys, "secrets", &scope.secrets)?;
     let configs = references(&mut keys, "configs", &scope.configs)?;
@@ -175,17 +175,27 @@ pub(super) fn read(scope: &ProjectScope<'_>, key: &str, field: &Field<'_>) -> an
     task.container.image.clone_from(&image);
     spec.task_template = Arc::new(task);
     field.with_location(spec.validate().map_err(Into::into))?;
-    Ok(Service { key: key.to_owned(), image, pull_policy, build, spec, secrets, configs, depends_on, project_files })
+    Ok(ComposeService {
+        key: key.to_owned(),
+        image,
+        pull_policy,
+        build,
+        spec,
+        secrets,
+        configs,
+        depends_on,
+        local_binds,
+    })
 }
 
 /// Sets the restart policy from `restart`, unless `deploy` contains one. A service becomes a job if
 /// another service depends on its completion.
 fn set_restart_policy(
-    scope: &ProjectScope<'_>,
+    scope: &ComposeContext<'_>,
     key: &str,
     mode: &mut ServiceMode,
     task: &mut TaskSpec,
-    keys: &mut MapReader<'_>,
+    keys: &mut YamlMapReader<'_>,
 ) -> anyhow::Result<()> {
     let restart = keys.take("restart").map(|field| restart_policy(&field)).transpose()?;
     let is_job = scope.awaited_jobs.contains(key) && *mode == ServiceMode::default();
@@ -199,14 +209,14 @@ fn set_restart_policy(
     task.restart_policy = match (restart, scope.settings.default_restart) {
         (Some(restart), _) => Some(restart),
         (None, _) if is_job => Some(with(RestartCondition::None)),
-        (None, DefaultRestart::Always) => None,
-        (None, DefaultRestart::OnFailure) => Some(with(RestartCondition::OnFailure)),
+        (None, DefaultRestartCondition::Always) => None,
+        (None, DefaultRestartCondition::OnFailure) => Some(with(RestartCondition::OnFailure)),
     };
     Ok(())
 }
 
 /// Converts the `restart` key of a service to a restart policy for tasks.
-fn restart_policy(field: &Field<'_>) -> anyhow::Result<RestartPolicy> {
+fn restart_policy(field: &YamlField<'_>) -> anyhow::Result<RestartPolicy> {
     let text = field.text()?;
     let (policy, attempts) =
         text.split_once(':').map_or((text.as_str(), None), |(policy, attempts)| (policy, Some(attempts)));
@@ -225,7 +235,7 @@ fn restart_policy(field: &Field<'_>) -> anyhow::Result<RestartPolicy> {
     Ok(RestartPolicy { condition, max_attempts, ..RestartPolicy::default() })
 }
 
-fn pull_policy(field: &Field<'_>) -> anyhow::Result<PullPolicy> {
+fn pull_policy(field: &YamlField<'_>) -> anyhow::Result<PullPolicy> {
     let text = field.text()?;
     match text.as_str() {
         "always" | "daily" | "weekly" => Ok(PullPolicy::Always),
@@ -237,27 +247,31 @@ fn pull_policy(field: &Field<'_>) -> anyhow::Result<PullPolicy> {
     }
 }
 
-fn log_driver(field: &Field<'_>) -> anyhow::Result<Driver> {
+fn log_driver(field: &YamlField<'_>) -> anyhow::Result<Driver> {
     let mut keys = field.keys()?;
     let driver = Driver { name: keys.text("driver")?.unwrap_or_default(), options: keys.labels("options")? };
     keys.finish()?;
     Ok(driver)
 }
 
-/// Reads the `secrets` or `configs` of a service. `known` maps the keys in the file to names in the
-/// cluster.
+/// Reads the `secrets` or `configs` of a service. `known` maps the top-level Compose keys to object
+/// names in the cluster.
 fn references(
-    keys: &mut MapReader<'_>,
+    keys: &mut YamlMapReader<'_>,
     kind: &str,
     known: &BTreeMap<String, String>,
-) -> anyhow::Result<Vec<FileReference>> {
+) -> anyhow::Result<Vec<SecretOrConfigMount>> {
     let items = keys.items(kind)?;
     let mut references = items.iter().map(|field| reference(field, kind, known)).collect::<anyhow::Result<Vec<_>>>()?;
     references.sort_by(|a, b| a.name.cmp(&b.name));
     Ok(references)
 }
 
-fn reference(field: &Field<'_>, kind: &str, known: &BTreeMap<String, String>) -> anyhow::Result<FileReference> {
+fn reference(
+    field: &YamlField<'_>,
+    kind: &str,
+    known: &BTreeMap<String, String>,
+) -> anyhow::Result<SecretOrConfigMount> {
     let mut target = FileTarget::default();
     let source = if field.node.map().is_some() {
         let mut keys = field.keys()?;
@@ -276,5 +290,5 @@ fn reference(field: &Field<'_>, kind: &str, known: &BTreeMap<String, String>) ->
         let kind = kind.trim_end_matches('s');
         field.error_here(format_args!("undefined {kind} {source:?}: add it to the top level of the file"))
     };
-    Ok(FileReference { name: known.get(&source).ok_or_else(undefined)?.clone(), target })
+    Ok(SecretOrConfigMount { name: known.get(&source).ok_or_else(undefined)?.clone(), target })
 }

@@ -16,21 +16,23 @@ use skep_api::config::CONFIG_LEN_MAX;
 use skep_api::container::{FileTarget, Mount, MountKind, TmpfsOptions};
 use skep_engine_api::payload::PayloadSpec;
 
-use super::mounts::ProjectFile;
-use super::project::{Project, StackObject};
+use super::mounts::LocalBindMount;
+use super::project::{ComposeProject, StackObject};
 use super::scope::NAMESPACE_LABEL;
-use super::service::{FileReference, Service};
+use super::service::{ComposeService, SecretOrConfigMount};
 
-/// The maximum number of files of one mount that become configs.
+/// The maximum number of files in a bind-mounted directory that can be distributed as swarm
+/// configs.
 const FILES_PER_MOUNT_MAX: usize = 100;
 /// The label that marks a config created from a bind-mounted file. Its value is the file's path.
 pub(super) const FILE_LABEL: &str = "skep.file";
 /// The number of characters of the content's hash in the name of a config.
 const HASH_LEN: usize = 16;
 
-/// The cluster state that decides whether bind-mounted files become configs or stay on this host.
+/// The inputs for deciding whether a bind mount is kept, or its files are sent to other nodes as
+/// swarm configs.
 #[derive(Clone, Debug, Default)]
-pub(in crate::commands) struct FileDistribution {
+pub(in crate::commands) struct BindMountContext {
     /// Whether this host is the only node.
     pub(in crate::commands) is_only_node: bool,
     /// The ID of this host's node, to which services are constrained if they need local files.
@@ -42,19 +44,19 @@ pub(in crate::commands) struct FileDistribution {
 }
 
 /// A bind-mounted file that is small enough to be distributed as a swarm config.
-struct SmallFile {
+struct BindMountedFile {
     content: Vec<u8>,
     target: FileTarget,
 }
 
-impl Project {
+impl ComposeProject {
     /// Replaces bind mounts of small files with swarm configs, unless this host is the only node.
-    pub(in crate::commands) fn distribute_files(&mut self, to: &FileDistribution) -> anyhow::Result<()> {
+    pub(in crate::commands) fn distribute_files(&mut self, to: &BindMountContext) -> anyhow::Result<()> {
         let mut services = std::mem::take(&mut self.services);
         for service in &mut services {
             let has_placement = service.has_placement();
             let mut remaining_bytes = CONFIG_LEN_MAX;
-            for file in std::mem::take(&mut service.project_files) {
+            for file in std::mem::take(&mut service.local_binds) {
                 file.check()?;
                 match read(service, &file, &mut remaining_bytes, to) {
                     Ok(small) if !to.is_only_node => self.replace_mount(service, &file, small)?,
@@ -73,9 +75,9 @@ impl Project {
     /// Replaces a bind mount with swarm configs that contain the mounted files.
     fn replace_mount(
         &mut self,
-        service: &mut Service,
-        file: &ProjectFile,
-        small: Vec<SmallFile>,
+        service: &mut ComposeService,
+        file: &LocalBindMount,
+        small: Vec<BindMountedFile>,
     ) -> anyhow::Result<()> {
         let mounts = &mut service.task_mut().container.mounts;
         mounts.retain(|mount| mount.target != file.target);
@@ -95,26 +97,27 @@ impl Project {
                 let spec = PayloadSpec { name: name.clone(), labels, data, templating: None };
                 self.configs.push(StackObject { name: name.clone(), request: Some(spec) });
             }
-            service.configs.push(FileReference { name, target: small.target });
+            service.configs.push(SecretOrConfigMount { name, target: small.target });
         }
         Ok(())
     }
 
-    /// Keeps a bind mount although the cluster has other nodes.
+    /// Handles a bind mount that cannot be replaced with swarm configs: warns that the service
+    /// depends on local files.
     fn keep_mount(
         &mut self,
-        service: &mut Service,
-        file: &ProjectFile,
+        service: &mut ComposeService,
+        file: &LocalBindMount,
         reason: &anyhow::Error,
         has_placement: bool,
-        to: &FileDistribution,
+        to: &BindMountContext,
     ) {
         let (location, source, key) = (&file.location, file.source.display(), &service.key);
         let warning = match (&to.local_node, file.is_in_project) {
             (Some(_), true) => format!("{location}: service {key} can only run on this node, as {source} {reason:#}"),
             (Some(_), false) if !has_placement => format!(
-                "{location}: service {key} can only run on this node, as others may not have {source}: if they do, choose \
-                 nodes with deploy.placement"
+                "{location}: service {key} can only run on this node, as other nodes may not have {source}: if they \
+                 have it, choose nodes with deploy.placement"
             ),
             _ => format!("{location}: every node that runs service {key} must have {source}"),
         };
@@ -125,7 +128,7 @@ impl Project {
     }
 }
 
-impl ProjectFile {
+impl LocalBindMount {
     /// Returns an error if a bind-mounted project file is missing. Missing directories are allowed.
     fn check(&self) -> anyhow::Result<()> {
         // Assume that a name with an extension is a file, except for names such as `conf.d`.
@@ -141,7 +144,7 @@ impl ProjectFile {
     }
 }
 
-impl SmallFile {
+impl BindMountedFile {
     /// Returns the first [`HASH_LEN`] characters of the hash of the file's content.
     fn hash(&self) -> String {
         let hash: String = Sha256::digest(&self.content).iter().map(|byte| format!("{byte:02x}")).collect();
@@ -151,7 +154,7 @@ impl SmallFile {
 
 /// Constrains a service to this host, so that it stays here when nodes are added. Creates the
 /// source of the mount if it does not exist.
-fn pin_to_local_node(service: &mut Service, file: &ProjectFile, has_placement: bool, to: &FileDistribution) {
+fn pin_to_local_node(service: &mut ComposeService, file: &LocalBindMount, has_placement: bool, to: &BindMountContext) {
     let Some(node) = &to.local_node else { return };
     let constraint = format!("node.id=={node}");
     let constraints = &mut service.task_mut().placement.constraints;
@@ -166,7 +169,7 @@ fn pin_to_local_node(service: &mut Service, file: &ProjectFile, has_placement: b
 
 /// Adds a label with the hash of a mounted file, so that a deployment restarts the service if the
 /// file has changed. Does nothing for mounted directories.
-fn add_hash_label(service: &mut Service, file: &ProjectFile, small: &SmallFile) {
+fn add_hash_label(service: &mut ComposeService, file: &LocalBindMount, small: &BindMountedFile) {
     if file.target == small.target.name {
         let label = format!("{FILE_LABEL}:{}", file.target);
         service.task_mut().container.labels.insert(label, small.hash());
@@ -175,17 +178,17 @@ fn add_hash_label(service: &mut Service, file: &ProjectFile, small: &SmallFile) 
 
 /// Reads the files of a bind mount. Fails with the reason if the files cannot become configs.
 fn read(
-    service: &Service,
-    file: &ProjectFile,
+    service: &ComposeService,
+    file: &LocalBindMount,
     remaining_bytes: &mut usize,
-    to: &FileDistribution,
-) -> anyhow::Result<Vec<SmallFile>> {
+    to: &BindMountContext,
+) -> anyhow::Result<Vec<BindMountedFile>> {
     ensure!(file.is_in_project, "is not in the directory of the project");
     ensure!(file.source.exists(), "does not exist yet");
     let metadata = fs::metadata(&file.source).context("cannot be read")?;
     let is_read_only = service.mounts().iter().any(|mount| mount.target == file.target && mount.read_only);
-    // The directory would become a tmpfs, so everything that the service writes to it would be
-    // lost.
+    // Distributed directories are mounted as tmpfs, so reject writable ones: the service's writes
+    // would be lost.
     ensure!(
         !metadata.is_dir() || is_read_only,
         "is a directory that the service can write to (add :ro if it only reads, or use a volume)"
@@ -211,7 +214,7 @@ fn collect(
     path: &Path,
     metadata: &Metadata,
     target: &str,
-    found: &mut Vec<SmallFile>,
+    found: &mut Vec<BindMountedFile>,
     remaining_bytes: &mut usize,
 ) -> anyhow::Result<()> {
     if metadata.is_dir() {
@@ -234,6 +237,6 @@ fn collect(
     // Give the config the file's owner and permissions, as a bind mount would.
     let (uid, gid) = (metadata.uid().to_string(), metadata.gid().to_string());
     let target = FileTarget { name: target.to_owned(), uid, gid, mode: metadata.mode() & 0o7777 };
-    found.push(SmallFile { content, target });
+    found.push(BindMountedFile { content, target });
     Ok(())
 }

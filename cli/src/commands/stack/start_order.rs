@@ -5,14 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use skep_api::service::Dependency;
 
 use super::dependencies::ServiceDependency;
-use super::scope::ProjectScope;
-use super::service::Service;
+use super::scope::ComposeContext;
+use super::service::ComposeService;
 
 /// Validates the dependencies of all services, adds them to the service specs, and sorts the
 /// services so that each comes after its dependencies.
 pub(super) fn resolve(
-    scope: &ProjectScope<'_>,
-    services: &mut Vec<Service>,
+    scope: &ComposeContext<'_>,
+    services: &mut Vec<ComposeService>,
     disabled: &BTreeMap<String, Vec<String>>,
 ) -> anyhow::Result<()> {
     let known: BTreeSet<String> = services.iter().map(|service| service.key.clone()).collect();
@@ -40,9 +40,9 @@ pub(super) fn resolve(
         service.spec.depends_on = satisfied.iter().map(to_spec).collect();
         service.depends_on = satisfied;
     }
-    let mut sorted: Vec<Service> = Vec::new();
+    let mut sorted: Vec<ComposeService> = Vec::new();
     while !services.is_empty() {
-        let is_ready = |service: &Service| {
+        let is_ready = |service: &ComposeService| {
             service.depends_on.iter().all(|dependency| sorted.iter().any(|earlier| earlier.key == dependency.service))
         };
         match services.iter().position(is_ready) {
@@ -56,7 +56,7 @@ pub(super) fn resolve(
 
 /// Returns the error message for a dependency cycle. Every service in `services` must have a
 /// dependency within that list.
-fn describe_cycle(services: &[Service]) -> String {
+fn describe_cycle(services: &[ComposeService]) -> String {
     let next = |key: &str| {
         let service = services.iter().find(|service| service.key == key)?;
         service.depends_on.iter().find(|dependency| services.iter().any(|other| other.key == dependency.service))

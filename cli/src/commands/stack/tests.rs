@@ -4,32 +4,32 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
-use super::files::ProjectSources;
-use super::project::Project;
-use super::scope::{ConversionSettings, DefaultRestart};
-use super::small_files::FileDistribution;
+use super::files::ComposeSources;
+use super::project::ComposeProject;
+use super::scope::{ComposeConversionSettings, DefaultRestartCondition};
+use super::small_files::BindMountContext;
 
 /// Reads a project from the files in a directory.
-fn read_in(dir: &Path, profiles: &[&str]) -> Result<Project, String> {
-    let settings = ConversionSettings {
-        default_restart: DefaultRestart::OnFailure,
+fn read_in(dir: &Path, profiles: &[&str]) -> Result<ComposeProject, String> {
+    let settings = ComposeConversionSettings {
+        default_restart: DefaultRestartCondition::OnFailure,
         profiles: profiles.iter().map(|&name| name.to_owned()).collect(),
     };
     let read = || {
-        let sources = ProjectSources::open(&[dir.join("compose.yaml")], &[])?;
-        Project::read("shop", &sources, &settings, &sources.load(true)?)
+        let sources = ComposeSources::open(&[dir.join("compose.yaml")], &[])?;
+        ComposeProject::read("shop", &sources, &settings, &sources.load(true)?)
     };
     read().map_err(|error: anyhow::Error| format!("{error:#}"))
 }
 
-fn read(text: &str, profiles: &[&str]) -> Result<Project, String> {
+fn read(text: &str, profiles: &[&str]) -> Result<ComposeProject, String> {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("compose.yaml"), text).unwrap();
     read_in(dir.path(), profiles)
 }
 
 /// Returns the spec of a service as JSON.
-fn spec(project: &Project, key: &str) -> Value {
+fn spec(project: &ComposeProject, key: &str) -> Value {
     let service = project.services.iter().find(|service| service.key == key).unwrap();
     serde_json::to_value(&service.spec).unwrap()
 }
@@ -100,7 +100,7 @@ fn single_host_compose_keys_are_converted() {
 fn keys_without_effect_are_reported_with_the_reason() {
     for (key, want) in [
         ("pid: host", "compose.yaml:1: services.web.pid: has no effect: each task has its own PID namespace"),
-        ("container_name: shop-web", "services.web.container_name: other services can use this name, but"),
+        ("container_name: shop-web", "services.web.container_name: only used as a DNS alias"),
         ("network_mode: host, ports: [80]", "services.web.ports: has no effect: with network_mode"),
         ("security_opt: [apparmor=mine]", "services.web.security_opt[0]: has no effect"),
     ] {
@@ -201,10 +201,10 @@ fn small_files_become_configs_if_other_nodes_need_them() {
     let mut project = read_in(dir.path(), &[]).unwrap();
     let local_node = Some("n1".to_owned());
     project
-        .distribute_files(&FileDistribution {
+        .distribute_files(&BindMountContext {
             is_only_node: false,
             local_node: local_node.clone(),
-            ..FileDistribution::default()
+            ..BindMountContext::default()
         })
         .unwrap();
     let web = &project.services[0];
@@ -219,25 +219,25 @@ fn small_files_become_configs_if_other_nodes_need_them() {
     assert_eq!(spec(&project, "web")["TaskTemplate"]["Placement"]["Constraints"], json!(["node.id==n1"]));
     let warnings = project.warnings.join("\n");
     assert!(warnings.contains("volumes[2]: service web can only run on this node, as "), "{warnings}");
-    assert!(warnings.contains("as others may not have /srv/x"), "{warnings}");
+    assert!(warnings.contains("as other nodes may not have /srv/x"), "{warnings}");
 
     let mut project = read_in(dir.path(), &[]).unwrap();
     project
-        .distribute_files(&FileDistribution { is_only_node: true, local_node, ..FileDistribution::default() })
+        .distribute_files(&BindMountContext { is_only_node: true, local_node, ..BindMountContext::default() })
         .unwrap();
     assert_eq!((project.services[0].mounts().len(), project.configs.len()), (5, 0), "one node has all files");
     let labels = spec(&project, "web")["TaskTemplate"]["ContainerSpec"]["Labels"].clone();
     assert!(labels.get("skep.file:/etc/site.conf").is_some(), "a change of the file restarts the service: {labels}");
     std::fs::remove_file(path("site.conf")).unwrap();
     let mut project = read_in(dir.path(), &[]).unwrap();
-    let missing = project.distribute_files(&FileDistribution::default()).unwrap_err().to_string();
+    let missing = project.distribute_files(&BindMountContext::default()).unwrap_err().to_string();
     assert!(missing.contains("compose.yaml:4: services.web.volumes[0]: ") && missing.contains("does not exist"));
 }
 
 #[test]
 fn bind_mounts_pin_only_services_without_placement() {
     let destination =
-        FileDistribution { is_only_node: false, local_node: Some("n1".to_owned()), ..FileDistribution::default() };
+        BindMountContext { is_only_node: false, local_node: Some("n1".to_owned()), ..BindMountContext::default() };
     let check = |keys: &str, want: &Value, warning: &str| {
         let mut project =
             read(&format!("services: {{web: {{image: a, volumes: ['/srv/x:/x'], {keys}}}}}"), &[]).unwrap();
@@ -264,7 +264,10 @@ fn images_are_built_with_the_options_in_the_file() {
     assert!(build.context.ends_with("api") && build.context.is_absolute());
     assert_eq!(build.options, ["--file", "D", "--target", "t", "--build-arg", "A=1", "--no-cache"]);
     let error = project.use_existing_images().unwrap_err().to_string();
-    assert!(error.contains("services.web.build: image is missing: 'skep up' builds images"), "{error}");
+    assert!(
+        error.contains("services.web.build: image is missing: 'skep stack deploy' does not build images"),
+        "{error}"
+    );
 }
 
 #[test]

@@ -71,7 +71,7 @@ async fn wait(client: &Client, quiet: bool) -> anyhow::Result<()> {
     loop {
         let swarm: Swarm = client.get("/swarm").await?;
         let nodes: Vec<Node> = client.get("/nodes").await?;
-        let progress = RotationProgress::new(&swarm, &nodes);
+        let progress = CaRotationProgress::new(&swarm, &nodes);
         bar.set_length(nodes.len() as u64);
         bar.set_position((nodes.len() - progress.pending) as u64);
         bar.set_message(progress.blocked_by.clone());
@@ -88,7 +88,7 @@ async fn wait(client: &Client, quiet: bool) -> anyhow::Result<()> {
 }
 
 /// The progress of a root CA rotation.
-struct RotationProgress {
+struct CaRotationProgress {
     in_progress: bool,
     /// Number of nodes that do not have a certificate of the new root CA yet or, after the
     /// rotation, do not trust it yet.
@@ -97,7 +97,7 @@ struct RotationProgress {
     blocked_by: String,
 }
 
-impl RotationProgress {
+impl CaRotationProgress {
     fn new(swarm: &Swarm, nodes: &[Node]) -> Self {
         let (wanted, in_progress) = (&swarm.tls_info, swarm.root_rotation_in_progress);
         let is_pending = |node: &&Node| {
@@ -152,12 +152,12 @@ mod tests {
             node("n3", "down", "old", "old"),
             node("n4", "ready", "new", "older"),
         ];
-        let progress = RotationProgress::new(&swarm(true), &nodes);
+        let progress = CaRotationProgress::new(&swarm(true), &nodes);
         assert_eq!((progress.pending, progress.in_progress), (2, true));
         assert_eq!(
             progress.blocked_by,
             "waiting for nodes that are down: n3 (start them, or remove them with 'skep node rm')"
         );
-        assert_eq!(RotationProgress::new(&swarm(false), &nodes).pending, 3);
+        assert_eq!(CaRotationProgress::new(&swarm(false), &nodes).pending, 3);
     }
 }

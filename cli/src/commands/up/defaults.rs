@@ -8,14 +8,14 @@ use skep_engine_api::volume::VolumeList;
 
 use crate::client::Client;
 use crate::commands::image;
-use crate::commands::stack::project::Project;
+use crate::commands::stack::project::ComposeProject;
 use crate::commands::stack::scope::NAMESPACE_LABEL;
-use crate::commands::stack::service::{PullPolicy, Service};
+use crate::commands::stack::service::{ComposeService, PullPolicy};
 use crate::output::print_line;
 
 /// Pulls images that this node does not have. Adds named volumes for their `VOLUME` instructions,
 /// because tasks would otherwise get new, empty volumes after each update.
-pub(super) async fn prepare_images(client: &Client, project: &mut Project) -> anyhow::Result<()> {
+pub(super) async fn prepare_images(client: &Client, project: &mut ComposeProject) -> anyhow::Result<()> {
     let stack = project.name.clone();
     let dependencies = project.services.iter().flat_map(|service| &service.spec.depends_on);
     let must_be_healthy: Vec<String> = dependencies
@@ -51,12 +51,12 @@ pub(super) async fn prepare_images(client: &Client, project: &mut Project) -> an
     Ok(())
 }
 
-fn has_health_check(service: &Service, image: &Image) -> bool {
+fn has_health_check(service: &ComposeService, image: &Image) -> bool {
     let checks = [&service.spec.task_template.container.healthcheck, &image.config.healthcheck];
     checks.into_iter().flatten().find_map(|check| check.test.first()).is_some_and(|kind| kind != "NONE")
 }
 
-fn add_volumes(stack: &str, service: &mut Service, targets: impl Iterator<Item = String>) {
+fn add_volumes(stack: &str, service: &mut ComposeService, targets: impl Iterator<Item = String>) {
     for target in targets {
         let is_same = |mount: &Mount| mount.target.trim_end_matches('/') == target.trim_end_matches('/');
         if service.mounts().iter().any(is_same) {
@@ -77,7 +77,7 @@ fn add_volumes(stack: &str, service: &mut Service, targets: impl Iterator<Item =
 
 /// Returns an error if an external volume does not exist. Without this check, the node would create
 /// an empty volume.
-pub(super) async fn check_external_volumes(client: &Client, project: &Project) -> anyhow::Result<()> {
+pub(super) async fn check_external_volumes(client: &Client, project: &ComposeProject) -> anyhow::Result<()> {
     if project.external_volumes.is_empty() {
         return Ok(());
     }

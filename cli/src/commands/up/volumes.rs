@@ -9,13 +9,13 @@ use skep_engine_api::system::Info;
 use skep_engine_api::volume::{Volume, VolumeList};
 
 use crate::client::{Client, escape};
-use crate::commands::stack::project::Project;
+use crate::commands::stack::project::ComposeProject;
 use crate::commands::stack::scope::NAMESPACE_LABEL;
-use crate::commands::stack::service::Service;
+use crate::commands::stack::service::ComposeService;
 use crate::commands::stack::services;
 use crate::output::print_line;
 
-/// How long a volume may stay in use after the tasks have stopped.
+/// Maximum time to retry removing a volume that is still in use after its tasks have stopped.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
@@ -23,11 +23,11 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 pub(super) async fn stack_volume_names(
     client: &Client,
     stack: &str,
-    project: Option<&Project>,
+    project: Option<&ComposeProject>,
 ) -> anyhow::Result<BTreeSet<String>> {
     let services = services(client, stack).await?;
     let deployed = services.iter().flat_map(|service| &service.spec.task_template.container.mounts);
-    let declared = project.into_iter().flat_map(|project| &project.services).flat_map(Service::mounts);
+    let declared = project.into_iter().flat_map(|project| &project.services).flat_map(ComposeService::mounts);
     let is_candidate = |mount: &&Mount| {
         let labels = mount.volume_options.as_ref().map(|options| &options.labels);
         let is_labelled = labels.and_then(|labels| labels.get(NAMESPACE_LABEL)).is_some_and(|name| name == stack);
@@ -57,8 +57,8 @@ pub(super) async fn remove(client: &Client, stack: &str, names: &BTreeSet<String
     Ok(found_any)
 }
 
-/// Returns whether a stack owns a volume. `names` is not sufficient for cluster volumes, because
-/// their mounts do not show whether they are external.
+/// Returns whether a volume belongs to a stack. `names` lists the volumes that the stack mounts; it
+/// may include external cluster volumes, which the stack does not own.
 fn belongs_to_stack(volume: &Volume, stack: &str, names: &BTreeSet<String>) -> bool {
     let is_labelled = volume.labels.get(NAMESPACE_LABEL).is_some_and(|name| name == stack);
     is_labelled || (volume.scope != "global" && names.contains(&volume.name))

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use skep_api::container::MountKind;
 
-use crate::commands::stack::files::MergedFiles;
-use crate::commands::stack::project::Project;
+use crate::commands::stack::files::MergedComposeFiles;
+use crate::commands::stack::project::ComposeProject;
 
 /// Interval for polling the files. A change is reported once the files have been stable for one
 /// interval.
@@ -27,7 +27,7 @@ pub(super) struct WatchedFiles {
 }
 
 impl WatchedFiles {
-    pub(super) fn new(loaded: &MergedFiles, project: &Project) -> Self {
+    pub(super) fn new(loaded: &MergedComposeFiles, project: &ComposeProject) -> Self {
         let mut paths: BTreeSet<PathBuf> = loaded.files.iter().chain(&project.files).cloned().collect();
         let mut excluded = BTreeSet::new();
         for service in &project.services {
