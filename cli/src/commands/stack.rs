@@ -144,15 +144,11 @@ pub(crate) async fn run(client: &Client, command: StackCommand) -> anyhow::Resul
         StackCommand::Ls(args) => list(client, &args).await,
         StackCommand::Ps { stack, tasks } => {
             ensure_exists(client, &stack).await?;
-            let mut filters = tasks.list.filters()?;
-            filters.set("label", &[label(&stack)]);
-            print_tasks(client, &filters, &tasks).await
+            print_tasks(client, &stack_filters(&tasks.list, &stack)?, &tasks).await
         }
         StackCommand::Services { stack, list } => {
             ensure_exists(client, &stack).await?;
-            let mut filters = list.filters()?;
-            filters.add("label", &label(&stack));
-            services::list(client, &filters, &list).await
+            services::list(client, &stack_filters(&list, &stack)?, &list).await
         }
         StackCommand::Rm { detach, stacks } => {
             for stack in stacks {
@@ -218,6 +214,13 @@ pub(super) fn check_name(stack: &str) -> anyhow::Result<()> {
 /// Returns the label filter that selects all objects of a stack.
 pub(super) fn label(stack: &str) -> String {
     format!("{NAMESPACE_LABEL}={stack}")
+}
+
+/// Returns the user's `--filter` conditions, restricted to the objects of a stack.
+fn stack_filters(args: &ListArgs, stack: &str) -> anyhow::Result<Filters> {
+    let mut filters = args.filters()?;
+    filters.add("label", &label(stack));
+    Ok(filters)
 }
 
 /// Returns the objects of one kind that belong to a stack.

@@ -8,6 +8,7 @@ use super::files::ComposeSources;
 use super::project::ComposeProject;
 use super::scope::{ComposeConversionSettings, DefaultRestartCondition};
 use super::small_files::BindMountContext;
+use crate::output::ListArgs;
 
 /// Reads a project from the files in a directory.
 fn read_in(dir: &Path, profiles: &[&str]) -> Result<ComposeProject, String> {
@@ -276,4 +277,12 @@ fn merged_ports_with_different_protocols_are_both_published() {
   base: {image: a, profiles: [never], ports: [{published: 53, target: 53}]}
   dns: {extends: {service: base}, profiles: [dns], ports: [{published: 53, target: 53, protocol: udp}]}";
     assert_eq!(spec(&read(text, &["dns"]).unwrap(), "dns")["EndpointSpec"]["Ports"].as_array().unwrap().len(), 2);
+}
+
+#[test]
+fn label_filter_is_combined_with_the_stack_label() {
+    use clap::{Args as _, FromArgMatches as _};
+    let matches = ListArgs::augment_args(clap::Command::new("ps")).get_matches_from(["ps", "--filter", "label=tier"]);
+    let query = super::stack_filters(&ListArgs::from_arg_matches(&matches).unwrap(), "shop").unwrap().query();
+    assert!(query.contains("tier") && query.contains("shop"), "{query}");
 }
