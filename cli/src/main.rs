@@ -339,4 +339,13 @@ mod tests {
             }
         }
     }
+
+    #[test]
+    fn stop_and_restart_list_timeout_and_accept_time() {
+        for name in ["stop", "restart"] {
+            let help = Cli::command().find_subcommand_mut(name).unwrap().render_help().to_string();
+            assert!(help.contains("-t, --timeout"), "{help}");
+            assert!(Cli::try_parse_from(["skep", name, "--time", "-1", "web"]).is_ok());
+        }
+    }
 }

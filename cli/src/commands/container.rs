@@ -186,8 +186,8 @@ pub(crate) struct ContainerNameArgs {
 #[derive(clap::Args)]
 pub(crate) struct StopArgs {
     /// Seconds to wait before killing the container [default: 10]
-    #[arg(short, long, visible_alias = "timeout", allow_hyphen_values = true)]
-    time: Option<i64>,
+    #[arg(short, long, alias = "time", allow_hyphen_values = true)]
+    timeout: Option<i64>,
     /// Signal to send to the container [default: the container's stop signal]
     #[arg(short, long)]
     signal: Option<String>,
@@ -460,7 +460,7 @@ async fn update(client: &Client, args: &ContainerUpdateArgs) -> anyhow::Result<E
 }
 
 async fn stop(client: &Client, args: &StopArgs, verb: &str) -> anyhow::Result<ExitCode> {
-    let time = args.time.map(|time| format!("t={time}&")).unwrap_or_default();
+    let time = args.timeout.map(|time| format!("t={time}&")).unwrap_or_default();
     let signal = args.signal.as_ref().map(|signal| format!("signal={}", escape(signal))).unwrap_or_default();
     send_to_each(client, &args.names, Method::POST, |name| format!("/containers/{name}/{verb}?{time}{signal}")).await
 }
