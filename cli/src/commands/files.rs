@@ -194,14 +194,17 @@ fn pack_renamed(source: &str, path: &str, args: &CopyArgs) -> anyhow::Result<(St
     Ok((dir.display().to_string(), pack(source, &name.to_string_lossy(), args.follow_link)?))
 }
 
+/// Returns a tar archive that contains `source` as `name`. If `follow_link` is set, `source` itself
+/// is resolved. Symlinks inside a directory are always archived as symlinks.
 fn pack(source: &str, name: &str, follow_link: bool) -> anyhow::Result<Body> {
-    let (source, name) = (source.to_owned(), name.to_owned());
+    let name = name.to_owned();
     let failed = format!("cannot read {source}");
-    let found = if follow_link { std::fs::metadata(&source) } else { std::fs::symlink_metadata(&source) };
-    let is_dir = found.with_context(|| failed.clone())?.is_dir();
+    let source =
+        if follow_link { std::fs::canonicalize(source).with_context(|| failed.clone())? } else { source.into() };
+    let is_dir = std::fs::symlink_metadata(&source).with_context(|| failed.clone())?.is_dir();
     Ok(streamed_body(move |to| {
         let mut tar = tar::Builder::new(to);
-        tar.follow_symlinks(follow_link);
+        tar.follow_symlinks(false);
         let appended = if is_dir { tar.append_dir_all(name, source) } else { tar.append_path_with_name(source, name) };
         appended.context(failed)?;
         Ok(tar.finish()?)
@@ -326,5 +329,20 @@ mod tests {
         assert_eq!(std::fs::read_to_string(&secret).unwrap(), "unchanged");
         unpack("valid", &[(Regular, "d/a", "-"), (Link, "d/b", "d/a")]).unwrap();
         assert!(top.path().join("valid/b").is_file());
+    }
+
+    #[tokio::test]
+    async fn follow_link_resolves_only_the_source_path() {
+        let top = tempfile::tempdir().unwrap();
+        let path = |name: &str| top.path().join(name);
+        std::fs::create_dir(path("dir")).unwrap();
+        std::fs::write(path("secret"), "secret").unwrap();
+        std::os::unix::fs::symlink("../secret", path("dir/nested")).unwrap();
+        std::os::unix::fs::symlink("dir", path("source")).unwrap();
+        let body = pack(path("source").to_str().unwrap(), "copy", true).unwrap();
+        let bytes = body.collect().await.unwrap().to_bytes();
+        let mut archive = tar::Archive::new(&bytes[..]);
+        let kinds: Vec<_> = archive.entries().unwrap().map(|entry| entry.unwrap().header().entry_type()).collect();
+        assert_eq!(kinds, [tar::EntryType::Directory, tar::EntryType::Symlink]);
     }
 }
