@@ -282,22 +282,9 @@ pub(crate) fn endpoint(
     Ok(Endpoint { spec: requested, ports, virtual_ips })
 }
 
-/// Returns how `service` publishes a port that conflicts with `requested`, if it does. Two
-/// host-mode ports do not conflict here, as the scheduler places their tasks on different nodes.
+/// Returns the publish mode of the port of `service` that conflicts with `requested`, if any.
 fn port_conflict(service: &Service, requested: &PortConfig) -> Option<PublishMode> {
-    let same = |port: &&PortConfig| {
-        let both_host = port.publish_mode == PublishMode::Host && requested.publish_mode == PublishMode::Host;
-        requested.published_port != 0
-            && (port.protocol, port.published_port) == (requested.protocol, requested.published_port)
-            && addresses_overlap(port, requested)
-            && !both_host
-    };
-    service.endpoint.ports.iter().find(same).map(|port| port.publish_mode)
-}
-
-/// Returns whether two ports share a host address. Both `None` and 0.0.0.0 mean all addresses.
-fn addresses_overlap(a: &PortConfig, b: &PortConfig) -> bool {
-    a.host_ip.zip(b.host_ip).is_none_or(|(a, b)| a == b || a.is_unspecified() || b.is_unspecified())
+    service.endpoint.ports.iter().find(|port| port.conflicts_with(requested)).map(|port| port.publish_mode)
 }
 
 /// Returns the overlay networks that a service's tasks join, the ingress network first.
@@ -351,7 +338,7 @@ mod tests {
     fn unspecified_host_address_overlaps_with_all_others() {
         let on = |ip: &str| PortConfig { host_ip: ip.parse().ok(), ..PortConfig::default() };
         for (ip, overlaps) in [("", true), ("0.0.0.0", true), ("10.0.0.1", true), ("10.0.0.2", false)] {
-            assert_eq!(addresses_overlap(&on(ip), &on("10.0.0.1")), overlaps, "{ip}");
+            assert_eq!(on(ip).addresses_overlap(&on("10.0.0.1")), overlaps, "{ip}");
         }
     }
 }

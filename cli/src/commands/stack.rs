@@ -16,6 +16,7 @@ mod mounts;
 mod networks;
 pub(super) mod payloads;
 mod ports;
+pub(super) mod preflight;
 pub(super) mod project;
 mod scheduling;
 pub(super) mod scope;
@@ -174,7 +175,7 @@ impl ComposeProjectArgs {
 }
 
 /// Returns the number of nodes in the cluster.
-pub(super) async fn count_nodes(client: &Client) -> anyhow::Result<usize> {
+async fn count_nodes(client: &Client) -> anyhow::Result<usize> {
     Ok(client.get::<Vec<Node>>("/nodes").await?.len())
 }
 

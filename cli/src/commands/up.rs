@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use clap::Parser as _;
+use skep_engine_api::node::Node;
 use skep_engine_api::system::Info;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use watch::WatchedFiles;
@@ -23,7 +24,7 @@ use super::stack::project::ComposeProject;
 use super::stack::scope::{ComposeConversionSettings, DefaultRestartCondition};
 use super::stack::service::PullPolicy;
 use super::stack::small_files::BindMountContext;
-use super::stack::{ComposeProjectArgs, check_name, count_nodes, label, remove};
+use super::stack::{ComposeProjectArgs, check_name, label, preflight, remove};
 use crate::client::Client;
 use crate::commands::stack::services;
 use crate::converge::WaitArgs;
@@ -163,8 +164,10 @@ async fn run(
     project.services.iter().filter_map(|service| service.build.as_ref()).try_for_each(BuildSection::check_context)?;
     let name = project.name.clone();
     let local_node = ensure_cluster(client).await?;
+    let nodes: Vec<Node> = client.get("/nodes").await?;
+    preflight::check_platforms(&project, &nodes)?;
     let is_local = client.socket().is_some();
-    let is_only_node = is_local && count_nodes(client).await? == 1;
+    let is_only_node = is_local && nodes.len() == 1;
     let previous_writable_binds = services(client, &name).await?.iter().flat_map(writable_binds).collect();
     project.distribute_files(&BindMountContext {
         is_only_node,

@@ -12,6 +12,7 @@ use skep_engine_api::service::{self, Service as StoredService};
 use skep_engine_api::volume::VolumeCreate;
 
 use super::payloads::{self, StoredSecretOrConfig};
+use super::preflight;
 use super::project::{ComposeProject, StackObject};
 use super::scope::PREDEFINED_NETWORKS;
 use super::service::{ComposeService, IMAGE_LABEL, PullPolicy};
@@ -59,6 +60,8 @@ pub(in crate::commands) async fn deploy(
     options: DeployOptions,
 ) -> anyhow::Result<Vec<String>> {
     project.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
+    let all_services: Vec<StoredService> = client.get("/services").await?;
+    preflight::check_ports(project, &all_services, options.prune)?;
     let existing = services(client, &project.name).await?;
     let mut orphans = Vec::new();
     for service in existing.iter().filter(|service| !project.contains(&service.spec.name)) {

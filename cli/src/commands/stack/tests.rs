@@ -3,10 +3,13 @@
 use std::path::Path;
 
 use serde_json::{Value, json};
+use skep_engine_api::node::Node;
+use skep_engine_api::service::Service;
 
 use super::files::ComposeSources;
+use super::preflight;
 use super::project::ComposeProject;
-use super::scope::{ComposeConversionSettings, DefaultRestartCondition};
+use super::scope::{ComposeConversionSettings, DefaultRestartCondition, NAMESPACE_LABEL};
 use super::small_files::BindMountContext;
 use crate::output::ListArgs;
 
@@ -285,4 +288,32 @@ fn label_filter_is_combined_with_the_stack_label() {
     let matches = ListArgs::augment_args(clap::Command::new("ps")).get_matches_from(["ps", "--filter", "label=tier"]);
     let query = super::stack_filters(&ListArgs::from_arg_matches(&matches).unwrap(), "shop").unwrap().query();
     assert!(query.contains("tier") && query.contains("shop"), "{query}");
+}
+
+#[test]
+fn port_of_another_service_is_rejected_before_deployment() {
+    let project = read("services: {web: {image: a, ports: ['80:80']}}", &[]).unwrap();
+    for (stack, key, prune, is_allowed) in [
+        ("blog", "web", true, false),
+        ("shop", "web", false, true),
+        ("shop", "old", false, false),
+        ("shop", "old", true, true),
+    ] {
+        let mut other = Service::default();
+        other.spec.name = format!("{stack}_{key}");
+        other.spec.labels.insert(NAMESPACE_LABEL.into(), stack.into());
+        other.endpoint.ports = project.services[0].spec.ingress_ports().cloned().collect();
+        assert_eq!(preflight::check_ports(&project, &[other], prune).is_ok(), is_allowed, "{stack}_{key} {prune}");
+    }
+}
+
+#[test]
+fn platform_that_no_node_has_is_rejected_before_deployment() {
+    let project = read("services: {web: {image: a, platform: linux/arm64}}", &[]).unwrap();
+    for (os, architecture, is_allowed) in [("linux", "x86_64", false), ("linux", "aarch64", true), ("", "", true)] {
+        let mut node = Node::default();
+        node.description.platform.os = os.into();
+        node.description.platform.architecture = architecture.into();
+        assert_eq!(preflight::check_platforms(&project, &[node]).is_ok(), is_allowed, "{architecture}");
+    }
 }
