@@ -51,7 +51,7 @@ pub(crate) async fn wait(client: &Client, service: &str, options: &WaitArgs) -> 
     let start = Instant::now();
     let is_hidden = options.quiet || !std::io::stderr().is_terminal();
     let bar = if is_hidden { ProgressBar::hidden() } else { ProgressBar::new(1) };
-    bar.set_style(ProgressStyle::with_template("{bar:30} {pos}/{len} running {wide_msg}")?);
+    bar.set_style(ProgressStyle::with_template("{bar:30} {pos}/{len} running and up to date {wide_msg}")?);
     let mut stable_since: Option<Instant> = None;
     // Treat existing task failures as reported, so that only new failures are printed.
     let mut reported = observe(client, service, options).await?.failures;
@@ -113,8 +113,10 @@ pub(crate) async fn wait(client: &Client, service: &str, options: &WaitArgs) -> 
 #[derive(Debug, Default)]
 struct ObservedServiceState {
     is_job: bool,
-    /// Number of running tasks, or of completed tasks if the service is a job.
+    /// Number of up-to-date running tasks, or of completed tasks if the service is a job.
     running: u64,
+    /// Number of running tasks that an update has not replaced yet.
+    outdated: u64,
     /// Number of replicas that have ended without an error and are not restarted.
     finished: u64,
     desired: u64,
@@ -183,6 +185,7 @@ fn assess(name: &str, service: &Service, tasks: &[&Task], options: &WaitArgs) ->
     let monitor = service.spec.update_config.as_ref().and_then(|config| config.monitor);
     ObservedServiceState {
         is_job: false,
+        outdated: live.iter().filter(runs).count() as u64 - running,
         finished,
         settled: is_complete || !incomplete_reason.is_empty(),
         monitor: if is_complete { monitor.map_or(DEFAULT_MONITOR_PERIOD, Nanos::duration) } else { GIVE_UP_DELAY },
@@ -259,6 +262,7 @@ fn observe_job(name: &str, service: &Service, tasks: &[&Task]) -> ObservedServic
     let waiting_reason = wanted.iter().map(|task| &task.status.error).find(|error| !error.is_empty());
     ObservedServiceState {
         is_job: true,
+        outdated: 0,
         finished: 0,
         running: done,
         desired: desired.unwrap_or(0),

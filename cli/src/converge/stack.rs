@@ -176,13 +176,16 @@ fn failure(name: &str, progress: &ServiceProgress, observed: &ObservedServiceSta
 
 /// Describes the state of a service.
 fn describe(is_done: bool, observed: &ObservedServiceState) -> String {
-    let ObservedServiceState { is_job, running, finished, desired, waiting_reason, .. } = observed;
+    let ObservedServiceState { is_job, running, outdated, finished, desired, waiting_reason, .. } = observed;
     let is_complete = observed.settled && observed.incomplete_reason.is_empty();
     match (is_complete, is_done) {
         (true, _) if *is_job || (*finished > 0 && finished == desired) => "finished".to_owned(),
         (true, true) => "running".to_owned(),
         (true, false) => "started".to_owned(),
         (false, _) if !waiting_reason.is_empty() => waiting_reason.clone(),
+        (false, _) if *outdated > 0 => {
+            format!("updating, {running} of {desired} tasks are up to date, {} running", running + outdated)
+        }
         (false, _) if *desired > 1 => format!("starting, {running} of {desired} tasks are running"),
         (false, _) => "starting".to_owned(),
     }
@@ -311,5 +314,16 @@ mod tests {
         let often = [[(Failed, false)].repeat(5), vec![(Ready, true)]].concat();
         let want = "service shop_web keeps failing: shop_web.1: exit 1 (its tasks continue to be restarted)";
         assert_eq!(state(Any, &often).1, want);
+    }
+
+    #[test]
+    fn update_progress_counts_old_and_new_tasks() {
+        let mut service = Service::default();
+        service.spec.mode = skep_api::ServiceMode::Replicated { replicas: 3 };
+        let mut new = Task { desired_state: Running, ..Task::default() };
+        new.status.state = Running;
+        let old = Task { spec: Arc::new(TaskSpec { force_update: 1, ..TaskSpec::default() }), ..new.clone() };
+        let observed = assess("web", &service, &[&new, &old, &old], &WaitArgs::default());
+        assert_eq!(describe(false, &observed), "updating, 1 of 3 tasks are up to date, 3 running");
     }
 }
