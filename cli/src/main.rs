@@ -199,7 +199,7 @@ fn main() -> ExitCode {
     match result {
         Ok(code) => code,
         Err(error) => {
-            eprintln!("skep: {error:#}");
+            output::print_error(&error);
             ExitCode::FAILURE
         }
     }

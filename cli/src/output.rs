@@ -309,13 +309,33 @@ pub(crate) fn age(then: u64) -> String {
     }
 }
 
+/// Prints an error and its causes to standard error.
+pub(crate) fn print_error(error: &anyhow::Error) {
+    eprintln!("skep: {}", format_error(error));
+}
+
+/// Joins an error and its causes with colons. Omits a cause that the preceding message already ends
+/// with, and collapses directly repeated parts.
+fn format_error(error: &anyhow::Error) -> String {
+    let mut text = error.to_string();
+    for cause in error.chain().skip(1) {
+        let suffix = format!(": {cause}");
+        if !text.ends_with(&suffix) {
+            text.push_str(&suffix);
+        }
+    }
+    let mut parts: Vec<&str> = text.split(": ").collect();
+    parts.dedup();
+    parts.join(": ")
+}
+
 /// The errors of a command that continues with its remaining arguments after a failure.
 #[derive(Debug, Default)]
 pub(crate) struct CollectedErrors(Vec<String>);
 
 impl CollectedErrors {
     pub(crate) fn record<T>(&mut self, result: anyhow::Result<T>) -> Option<T> {
-        result.map_err(|error| self.0.push(format!("{error:#}"))).ok()
+        result.map_err(|error| self.0.push(format_error(&error))).ok()
     }
 
     /// Returns an error that contains all recorded errors, if there are any.
@@ -349,5 +369,16 @@ mod tests {
         let value = json!({"ID": "x", "Spec": {"Env": ["A=1", "B=2"], "Labels": {}, "Ports": [{"Target": 80, "Mode": "host"}]}});
         let want = ["ID: x", "Spec:", "  Env: A=1 B=2", "  Ports:", "    - Target: 80", "      Mode: host"];
         assert_eq!(outline(&value, 0), want);
+    }
+
+    #[test]
+    fn error_chain_does_not_repeat_itself() {
+        for (context, cause) in [
+            ("cannot pull", "layer 1: timeout"),
+            ("cannot pull: layer 1: timeout", "layer 1: timeout"),
+            ("cannot pull", "cannot pull: layer 1: timeout"),
+        ] {
+            assert_eq!(format_error(&anyhow::anyhow!(cause).context(context)), "cannot pull: layer 1: timeout");
+        }
     }
 }

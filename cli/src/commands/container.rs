@@ -18,7 +18,7 @@ use super::run::{ContainerCreateArgs, ResourceLimitArgs, create_request, restart
 use super::stats::StatsArgs;
 use super::system::{LogsArgs, PsArgs};
 use crate::client::{Client, escape, is_not_found, read_json};
-use crate::output::{CollectedErrors, print_line, socket};
+use crate::output::{CollectedErrors, print_error, print_line, socket};
 use crate::streams::{AttachedStreams, exit_code, forward_signals};
 
 /// The exit code of `skep run` if the container was not started. Docker uses the same.
@@ -223,7 +223,7 @@ pub(crate) async fn run(client: &Client, command: ContainerCommand) -> anyhow::R
     let done = match command {
         ContainerCommand::Run(args) => {
             return run_container(client, *args).await.or_else(|error| {
-                eprintln!("skep: {error:#}");
+                print_error(&error);
                 Ok(ExitCode::from(NOT_STARTED_EXIT_CODE))
             });
         }
@@ -304,7 +304,7 @@ async fn run_container(client: &Client, args: RunArgs) -> anyhow::Result<ExitCod
     if args.detach {
         let wait_response = client.send(Method::POST, &format!("{container}/wait?condition={condition}")).await?;
         if let Err(error) = client.post(&format!("{container}/start")).await {
-            eprintln!("skep: {error:#}");
+            print_error(&error);
             return Ok(failed_start_code(wait_response).await);
         }
         print_line(&id)?;
@@ -324,7 +324,7 @@ async fn start_attached(
     let connection = client.upgrade(&attach_path(container, streams, keys), &Empty {}).await?;
     let wait_response = client.send(Method::POST, &format!("{container}/wait?condition={condition}")).await?;
     if let Err(error) = client.post(&format!("{container}/start")).await {
-        eprintln!("skep: {error:#}");
+        print_error(&error);
         return Ok(failed_start_code(wait_response).await);
     }
     follow(client, container, streams, keys.sig_proxy, connection).await?;
@@ -414,7 +414,7 @@ async fn send_to_each(
         match client.send(method.clone(), &path(&escape(name))).await {
             Ok(_) => print_line(name)?,
             Err(error) => {
-                eprintln!("skep: {error:#}");
+                print_error(&error);
                 code = ExitCode::FAILURE;
             }
         }
@@ -451,7 +451,7 @@ async fn update(client: &Client, args: &ContainerUpdateArgs) -> anyhow::Result<E
                 print_line(name)?;
             }
             Err(error) => {
-                eprintln!("skep: {error:#}");
+                print_error(&error);
                 code = ExitCode::FAILURE;
             }
         }

@@ -29,7 +29,7 @@ use crate::client::Client;
 use crate::commands::stack::services;
 use crate::converge::WaitArgs;
 use crate::converge::stack::StackConvergenceWaiter;
-use crate::output::print_line;
+use crate::output::{print_error, print_line};
 
 #[derive(clap::Args)]
 pub(crate) struct UpArgs {
@@ -122,7 +122,7 @@ pub(crate) async fn up(client: &Client, mut args: UpArgs) -> anyhow::Result<()> 
     let mut app = args.select.read()?;
     loop {
         match run(client, &args, app.project, &mut interrupts).await {
-            Err(error) if args.watch => eprintln!("skep: {error:#}"),
+            Err(error) if args.watch => print_error(&error),
             result if !args.watch => return result.map(drop),
             Ok(DeployOutcome::Detached) => return Ok(()),
             Ok(DeployOutcome::Running) | Err(_) => {}
@@ -137,7 +137,7 @@ pub(crate) async fn up(client: &Client, mut args: UpArgs) -> anyhow::Result<()> 
             }
             match args.select.read() {
                 Ok(app) => break app,
-                Err(error) => eprintln!("skep: {error:#}"),
+                Err(error) => print_error(&error),
             }
         };
     }
