@@ -17,7 +17,7 @@ pub(crate) mod limits;
 pub(crate) mod mount_setup;
 pub(crate) mod names;
 pub(crate) mod oom;
-mod program;
+pub(crate) mod program;
 pub(crate) mod restart;
 pub(crate) mod rootfs;
 pub(crate) mod runtime;

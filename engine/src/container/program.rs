@@ -1,16 +1,17 @@
 //! Executes a container's program, and explains why one cannot be executed.
 
-use std::ffi::CString;
+use std::ffi::{CString, OsStr};
 use std::fs::File;
 use std::io::Read as _;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use nix::errno::Errno;
 use serde::{Deserialize, Serialize};
 
 /// The exit codes of shells and Docker for programs that cannot be executed or do not exist.
-const CODE_NOT_EXECUTABLE: i32 = 126;
-const CODE_NOT_FOUND: i32 = 127;
+pub(crate) const CODE_NOT_EXECUTABLE: i32 = 126;
+pub(crate) const CODE_NOT_FOUND: i32 = 127;
 /// The number of bytes to read from a file to find out why it cannot be executed.
 const HEAD_LEN: u64 = 256;
 
@@ -22,6 +23,26 @@ pub(crate) struct ProgramError {
     pub(crate) code: i32,
 }
 
+// Clients match on these messages, so they must be the same as Docker's.
+impl ProgramError {
+    pub(super) fn not_found(program: &str) -> Self {
+        Self { reason: format!("exec: {program:?}: executable file not found in $PATH"), code: CODE_NOT_FOUND }
+    }
+
+    pub(super) fn permission_denied(program: &str) -> Self {
+        Self { reason: format!("exec: {program:?}: permission denied"), code: CODE_NOT_EXECUTABLE }
+    }
+}
+
+/// Checks that `program` exists and is executable. `search_path` is the container's `PATH`.
+pub(super) fn validate(program: &str, search_path: &OsStr) -> Result<(), ProgramError> {
+    match find(program, search_path).and_then(|path| path.metadata().ok()) {
+        None => Err(ProgramError::not_found(program)),
+        Some(file) if file.is_file() && file.permissions().mode() & 0o111 != 0 => Ok(()),
+        Some(_) => Err(ProgramError::permission_denied(program)),
+    }
+}
+
 /// Replaces this process with a program. Returns only if that fails.
 ///
 /// Unlike `execvp`, this does not run files of an unknown format with a shell: for programs of
@@ -30,7 +51,7 @@ pub(super) fn execute(args: &[String]) -> ProgramError {
     let Some(program) = args.first() else {
         return ProgramError { reason: "no command specified".to_owned(), code: CODE_NOT_FOUND };
     };
-    let path = find(program);
+    let path = find(program, &std::env::var_os("PATH").unwrap_or_default()).unwrap_or_else(|| program.into());
     let text = |text: &[u8]| CString::new(text).unwrap_or_default();
     let words: Vec<CString> = args.iter().map(|arg| text(arg.as_bytes())).collect();
     let errno = match nix::unistd::execv(&text(path.as_os_str().as_encoded_bytes()), &words) {
@@ -43,14 +64,12 @@ pub(super) fn execute(args: &[String]) -> ProgramError {
     explain(&path, errno, &head)
 }
 
-/// Finds a program in the directories of `PATH`.
-fn find(program: &str) -> PathBuf {
+/// Finds a program in the directories of `search_path`. A name with a slash is returned unchanged.
+fn find(program: &str, search_path: &OsStr) -> Option<PathBuf> {
     if program.contains('/') {
-        return program.into();
+        return Some(program.into());
     }
-    let dirs = std::env::var_os("PATH").unwrap_or_default();
-    let found = std::env::split_paths(&dirs).map(|dir| dir.join(program)).find(|path| path.is_file());
-    found.unwrap_or_else(|| program.into())
+    std::env::split_paths(search_path).map(|dir| dir.join(program)).find(|path| path.is_file())
 }
 
 /// Explains why executing `path` failed with `errno`, using the file's first bytes (`head`).
@@ -112,5 +131,13 @@ mod tests {
         check(Errno::ENOENT, b"\x7fELF\x02", 127, &format!("{missing}: its dynamic loader is not in the image"));
         check(Errno::ENOEXEC, b"\x7fELF\x02", 126, "exec format error: it was built for another architecture");
         check(Errno::EACCES, b"#!/bin/sh\n", 126, "permission denied");
+    }
+
+    #[test]
+    fn validation_distinguishes_missing_from_non_executable_programs() {
+        let code = |program| validate(program, OsStr::new("/etc:/bin")).err().map(|error| error.code);
+        assert_eq!(["sh", "/bin/sh"].map(code), [None; 2]);
+        assert_eq!(["no-such-program", "/no/such/program"].map(code), [Some(127); 2]);
+        assert_eq!(["/etc", "/etc/passwd"].map(code), [Some(126); 2]);
     }
 }

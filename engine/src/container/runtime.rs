@@ -7,6 +7,8 @@ use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 
+use crate::container::program::ProgramError;
+
 /// An external OCI runtime.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExternalRuntime {
@@ -121,6 +123,23 @@ impl RuntimeCli<'_> {
     }
 }
 
+/// Parses the error message of an external runtime. Returns `None` unless the message says that
+/// `program` is missing or not executable.
+pub(super) fn parse_program_error(message: &str, program: &str) -> Option<ProgramError> {
+    let message = message.to_lowercase();
+    let contains_any = |phrases: &[&str]| phrases.iter().any(|phrase| message.contains(phrase));
+    // runc writes `exec: "NAME"`. crun, youki and runsc use the word "executable".
+    if !contains_any(&["exec: \"", "executable ", "executable:"]) {
+        None
+    } else if contains_any(&["not found", "no such file"]) {
+        Some(ProgramError::not_found(program))
+    } else if contains_any(&["permission", "not permitted", "is a directory"]) {
+        Some(ProgramError::permission_denied(program))
+    } else {
+        None
+    }
+}
+
 fn log_file(dir: &Path) -> PathBuf {
     dir.join("runtime.log")
 }
@@ -145,5 +164,17 @@ mod tests {
         let error =
             RuntimeCli { runtime: &runtime, root: dir.path() }.delete("id", dir.path()).unwrap_err().to_string();
         assert!(error.contains("gone") && error.contains("/not/there"), "{error}");
+    }
+
+    #[test]
+    fn only_errors_about_the_program_get_its_exit_codes() {
+        for (message, code) in [
+            (r#"exec: "app": executable file not found in $PATH"#, Some(127)),
+            ("executable file `app` not found in $PATH: No such file or directory", Some(127)),
+            (r#"exec: "app": permission denied"#, Some(126)),
+            ("cannot stat `/data`: No such file or directory", None),
+        ] {
+            assert_eq!(parse_program_error(message, "app").map(|error| error.code), code, "{message}");
+        }
     }
 }

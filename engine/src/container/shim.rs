@@ -30,7 +30,7 @@ use skep_log_drivers::forward::ContainerMetadata;
 use crate::container::cgroup::Cgroup;
 use crate::container::devices;
 use crate::container::oom::OomKillDetector;
-use crate::container::program::ProgramError;
+use crate::container::program::{CODE_NOT_EXECUTABLE, ProgramError};
 use crate::container::runtime::{self, ExternalRuntime, RuntimeCli};
 use crate::container::runtime_errors::RuntimeErrors;
 use crate::container::spec::MOUNT_ERRORS;
@@ -110,6 +110,33 @@ impl From<String> for StartFailure {
     }
 }
 
+impl From<ProgramError> for StartFailure {
+    fn from(ProgramError { reason, code }: ProgramError) -> Self {
+        Self { reason, code: Some(code) }
+    }
+}
+
+impl StartFailure {
+    /// Returns the [`ProgramError`] in the pipe `errors`, or libcontainer's `reason` if the pipe is empty.
+    fn from_libcontainer(reason: String, errors: &OwnedFd) -> Self {
+        // Do not block: a child process of libcontainer may still hold the pipe's write end.
+        let pipe = fcntl(errors, FcntlArg::F_SETFL(OFlag::O_NONBLOCK)).ok().and_then(|_| errors.try_clone().ok());
+        let read =
+            |pipe| ProgramError::deserialize(&mut serde_json::Deserializer::from_reader(fs::File::from(pipe))).ok();
+        pipe.and_then(read).map_or_else(|| reason.into(), Self::from)
+    }
+
+    /// Converts the error message of an external runtime. `spec_file` contains the OCI runtime spec,
+    /// or only its `process` part.
+    fn from_external_runtime(message: String, spec_file: &Path) -> Self {
+        let spec: Value = read_json(spec_file).unwrap_or_default();
+        let program = spec.get("process").unwrap_or(&spec)["args"][0].as_str();
+        program
+            .and_then(|program| runtime::parse_program_error(&message, program))
+            .map_or_else(|| message.into(), Self::from)
+    }
+}
+
 /// Runs `skep shim DIR`. Only returns on failure.
 pub fn shim_main(dir: &Path) -> i32 {
     let StartFailure { reason, code } = match start(dir) {
@@ -142,7 +169,7 @@ fn start(dir: &Path) -> Result<std::convert::Infallible, StartFailure> {
             become_subreaper()
                 .and_then(|()| runner.run(&config.id, &config.bundle, dir, &stdio.streams()))
                 .map(Pid::from_raw)
-                .map_err(StartFailure::from)
+                .map_err(|message| StartFailure::from_external_runtime(message, &config.bundle.join("config.json")))
         }
     };
     sys::set_default_sigpipe(false);
@@ -268,7 +295,7 @@ fn await_program(errors: OwnedFd) -> Result<(), StartFailure> {
     // write end, which has `O_CLOEXEC`.
     fs::File::from(errors).read_to_end(&mut text).map_err(|error| error.to_string())?;
     match serde_json::from_slice::<ProgramError>(&text) {
-        Ok(ProgramError { reason, code }) => Err(StartFailure { reason, code: Some(code) }),
+        Ok(error) => Err(error.into()),
         Err(_) => Ok(()),
     }
 }
@@ -292,7 +319,8 @@ fn create_container(config: &ShimConfig, stdio: &ContainerStdio) -> Result<Pid, 
         .with_systemd(true)
         .with_detach(true)
         .build()
-        .map_err(|error| take_mount_errors(&config.bundle).unwrap_or_else(|| fail(error)))?;
+        .map_err(|error| take_mount_errors(&config.bundle).unwrap_or_else(|| fail(error)))
+        .map_err(|reason| StartFailure::from_libcontainer(reason, &errors))?;
     let pid = container.pid().ok_or_else(|| "the container has no process".to_owned());
     let started = pid.map_err(StartFailure::from).and_then(|pid| {
         devices::confine(&config.bundle.join("config.json"), pid.as_raw())
@@ -416,8 +444,9 @@ pub fn exec_main(dir: &Path) -> i32 {
             code
         }
         Err(StartFailure { reason, code }) => {
-            send_response(&ShimResponse::Failed { reason, code });
-            code.unwrap_or(126)
+            let code = code.unwrap_or(CODE_NOT_EXECUTABLE);
+            send_response(&ShimResponse::Failed { reason, code: Some(code) });
+            code
         }
     }
 }
@@ -432,7 +461,7 @@ fn exec(dir: &Path) -> Result<(Pid, StdioFds, Option<Duration>), StartFailure> {
             let runner = RuntimeCli { runtime, root: &config.root };
             become_subreaper()
                 .and_then(|()| runner.exec(&config.id, &config.process_path, dir, &stdio.streams()))
-                .map_err(StartFailure::from)
+                .map_err(|message| StartFailure::from_external_runtime(message, &config.process_path))
         }
     };
     sys::set_default_sigpipe(false);
@@ -447,7 +476,7 @@ fn create_exec_process(config: &ExecConfig, stdio: &ContainerStdio) -> Result<i3
         .with_executor(ProgramExecutor::new(config.filter.as_deref(), config.privileges.clone(), report)?);
     let process = Some(config.process_path.clone());
     let builder = stdio.connect(builder)?.as_tenant().with_detach(true).with_process(process);
-    let pid = builder.build().map(|pid| pid.as_raw()).map_err(|error| with_causes(&error))?;
+    let pid = builder.build().map_err(|error| StartFailure::from_libcontainer(with_causes(&error), &errors))?.as_raw();
     await_program(errors)?;
     Ok(pid)
 }

@@ -10,13 +10,13 @@ use std::sync::Arc;
 use libcontainer::capabilities;
 use libcontainer::oci_spec::runtime::{LinuxCapabilities, LinuxSeccomp, Spec};
 use libcontainer::syscall::syscall::create_syscall;
-use libcontainer::workload::default::get_executor;
 use libcontainer::workload::{Executor, ExecutorError, ExecutorValidationError};
 use nix::unistd::{Gid, Uid};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use skep_api::with_causes;
 
+use crate::container::program::ProgramError;
 use crate::container::{program, spec};
 use crate::sys;
 
@@ -53,6 +53,11 @@ impl ProgramExecutor {
         let filter = filter.map(read).transpose()?.map(Arc::new);
         Ok(Self { report: Arc::new(report), filter, privileges, users: users.map(Arc::new) })
     }
+
+    fn report_error(&self, error: &ProgramError) {
+        // If writing the error report fails, the shim only learns that the process has exited.
+        let _ = nix::unistd::write(&self.report, &serde_json::to_vec(error).unwrap_or_default());
+    }
 }
 
 impl Executor for ProgramExecutor {
@@ -78,14 +83,19 @@ impl Executor for ProgramExecutor {
         }
         let args = spec.process().as_ref().and_then(|process| process.args().clone()).unwrap_or_default();
         let error = program::execute(&args);
-        let text = serde_json::to_vec(&error).unwrap_or_default();
-        // If writing the error report fails, the shim only learns that the process has exited.
-        let _ = nix::unistd::write(&self.report, &text);
+        self.report_error(&error);
         Err(ExecutorError::Other(error.to_string()))
     }
 
     fn validate(&self, spec: &Spec) -> Result<(), ExecutorValidationError> {
-        get_executor().validate(spec)
+        let Some(process) = spec.process() else { return Ok(()) };
+        let Some(name) = process.args().iter().flatten().next() else { return Ok(()) };
+        // libcontainer has not set the environment of this process yet. The last `PATH` entry wins.
+        let search_path = process.env().iter().flatten().rev().find_map(|entry| entry.strip_prefix("PATH="));
+        program::validate(name, search_path.unwrap_or_default().as_ref()).map_err(|error| {
+            self.report_error(&error);
+            ExecutorValidationError::ArgValidationError(error.reason)
+        })
     }
 }
 

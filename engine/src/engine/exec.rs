@@ -16,6 +16,7 @@ use super::lifecycle::start_failure;
 use super::processes::start_ticks;
 use super::{Container, Engine, EngineError, disk_error};
 use crate::container::attached_streams::{AttachedStreams, attach_at};
+use crate::container::program::CODE_NOT_FOUND;
 use crate::container::shim::{EXIT, ExecConfig, ShimConfig, Stdio};
 use crate::container::spec::{TTY_GROUP, console_size};
 use crate::container::starter::{ProcessPrivileges, UserNamespaceEntry};
@@ -197,8 +198,9 @@ impl Engine {
         let (attachment, pid, mut child) = match started {
             Ok(started) => started,
             Err(error) => {
-                let (code, mut reason) = start_failure(&error, exec.spec.command.first());
+                let (mut code, mut reason) = start_failure(&error);
                 if is_missing_dir(&container, &exec.spec.working_dir) {
+                    code = CODE_NOT_FOUND;
                     reason = format!("working directory {:?} does not exist in the container", exec.spec.working_dir);
                 }
                 exec.state.send_replace(ExecState::Exited { code, pid: 0 });

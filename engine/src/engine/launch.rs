@@ -341,7 +341,7 @@ impl Engine {
 #[derive(Debug, thiserror::Error)]
 #[error("{reason}")]
 pub(super) struct RuntimeFailure {
-    reason: String,
+    pub(super) reason: String,
     /// The exit code to report if the program itself could not be executed, such as 127.
     pub(super) code: Option<i32>,
 }

@@ -100,7 +100,7 @@ impl Engine {
             Err(error) => {
                 self.release_resources(container).await;
                 container.waiting.lock().expect("no thread panics while holding the lock").clear();
-                let (code, reason) = start_failure(&error, container.config().command().first());
+                let (code, reason) = start_failure(&error);
                 let action = container.handle(LifecycleEvent::StartFailed(Exit {
                     code,
                     started_at: Timestamp::NEVER,
@@ -464,27 +464,9 @@ impl Container {
 }
 
 /// Returns the exit code and the message to report for a failed start.
-pub(super) fn start_failure(error: &io::Error, program: Option<&String>) -> (i32, String) {
-    let reason = &with_causes(error);
-    let Some(failure) = error.get_ref().and_then(|cause| cause.downcast_ref::<RuntimeFailure>()) else {
-        return (NOT_EXECUTED_EXIT_CODE, reason.to_owned());
-    };
-    if let Some(code) = failure.code {
-        return (code, reason.to_owned());
-    }
-    // External runtimes, and the child processes of libcontainer, report their errors only as text.
-    let code = if reason.contains("not found") || reason.contains("No such file") { 127 } else { 126 };
-    match (code, program) {
-        // Use Docker's exact error messages, because clients match on them.
-        (127, Some(program)) if reason.contains("not found in $PATH") => {
-            (code, format!("exec: {program:?}: executable file not found in $PATH"))
-        }
-        (127, Some(program)) => (code, format!("exec: {program:?}: executable file not found in $PATH ({reason})")),
-        (126, Some(program)) if reason.contains("correct permissions") => {
-            (code, format!("exec: {program:?}: permission denied"))
-        }
-        _ => (code, reason.to_owned()),
-    }
+pub(super) fn start_failure(error: &io::Error) -> (i32, String) {
+    let code = error.get_ref().and_then(|cause| cause.downcast_ref::<RuntimeFailure>()?.code);
+    (code.unwrap_or(NOT_EXECUTED_EXIT_CODE), with_causes(error))
 }
 
 fn read_exit_record(dirs: &ContainerDirs, started_at: Timestamp) -> Exit {
@@ -505,5 +487,17 @@ fn read_exit_record(dirs: &ContainerDirs, started_at: Timestamp) -> Exit {
             oom_killed: false,
             error: "the exit code is unknown: the host or the shim was killed".into(),
         },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn missing_mount_source_is_not_reported_as_a_missing_executable() {
+        let reason = "cannot mount /data: No such file or directory".to_owned();
+        let error = io::Error::other(RuntimeFailure { reason: reason.clone(), code: None });
+        assert_eq!(start_failure(&error), (128, reason));
     }
 }
