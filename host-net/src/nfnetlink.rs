@@ -248,19 +248,32 @@ impl PacketFilter {
             return Ok(());
         }
         send(socket, &batch.finish())?;
-        let mut buffer = vec![0; 16 << 10];
-        loop {
-            let len = recv(socket.as_raw_fd(), &mut buffer, MsgFlags::empty())?;
-            for (kind, body) in messages(&buffer[..len]) {
-                let code = body.first_chunk().map_or(0, |code| i32::from_ne_bytes(*code));
-                match (kind, code) {
-                    (ERROR, 0) => return Ok(()),
-                    (ERROR, code) => return Err(io::Error::from_raw_os_error(-code)),
-                    _ => {}
-                }
+        receive_acknowledgement(socket).inspect_err(|_| discard_replies(socket))
+    }
+}
+
+/// Waits for the first acknowledgement or error in reply to a batch.
+fn receive_acknowledgement(socket: &OwnedFd) -> io::Result<()> {
+    let mut buffer = vec![0; 16 << 10];
+    loop {
+        let len = recv(socket.as_raw_fd(), &mut buffer, MsgFlags::empty())?;
+        for (kind, body) in messages(&buffer[..len]) {
+            let code = body.first_chunk().map_or(0, |code| i32::from_ne_bytes(*code));
+            match (kind, code) {
+                (ERROR, 0) => return Ok(()),
+                (ERROR, code) => return Err(io::Error::from_raw_os_error(-code)),
+                _ => {}
             }
         }
     }
+}
+
+/// Discards the remaining replies to a failed batch, so that the next request does not read them.
+/// The kernel queues one reply per failed change, all before `send` returns.
+fn discard_replies(socket: &OwnedFd) {
+    while let Ok(1..) | Err(Errno::ENOBUFS | Errno::EINTR) =
+        recv(socket.as_raw_fd(), &mut [0; HEADER_LEN], MsgFlags::MSG_DONTWAIT)
+    {}
 }
 
 impl Drop for PacketFilter {
@@ -292,5 +305,28 @@ mod tests {
         let flags: Vec<u16> =
             [20, 20 + 20 + 12 + 12].iter().map(|at| u16_at(&bytes, at + FLAGS_OFFSET).unwrap()).collect();
         assert_eq!(flags, [REQUEST | 0x400, REQUEST | ACKNOWLEDGE], "only the last change requests an acknowledgement");
+    }
+
+    #[test]
+    fn failed_batch_does_not_affect_the_next_commit() {
+        const NEW_TABLE: u16 = 0;
+        const DELETE_TABLE: u16 = 2;
+        let batch = |kind| {
+            let mut batch = Batch::default();
+            for name in ["first", "second"] {
+                batch.push(kind, 0, 2, &[text(1, name)]);
+            }
+            batch
+        };
+        let in_new_namespace = move || {
+            // Only root can create a network namespace.
+            if nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).is_err() {
+                return;
+            }
+            let filter = PacketFilter::open().unwrap();
+            filter.commit(batch(DELETE_TABLE)).unwrap_err();
+            filter.commit(batch(NEW_TABLE)).unwrap();
+        };
+        std::thread::spawn(in_new_namespace).join().unwrap();
     }
 }
