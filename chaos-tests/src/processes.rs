@@ -21,6 +21,28 @@ pub(crate) fn find_by_path(path: &Path) -> Vec<Pid> {
         .collect()
 }
 
+/// Kills all processes with `path` in their command line.
+pub(crate) fn kill_by_path(path: &Path) {
+    kill_until_none_found(|| find_by_path(path));
+}
+
+/// Kills the processes that `find` returns, and repeats the search: a daemon may start another
+/// process, such as its data path, between the search and the signal.
+fn kill_until_none_found(mut find: impl FnMut() -> Vec<Pid>) {
+    const SEARCHES_MAX: usize = 100;
+    for _ in 0..SEARCHES_MAX {
+        let pids = find();
+        if pids.is_empty() {
+            break;
+        }
+        for pid in pids {
+            // Killing fails if the process has already exited.
+            let _ = kill(pid, Signal::SIGKILL);
+        }
+        std::thread::sleep(std::time::Duration::from_millis(10));
+    }
+}
+
 /// Kills all processes in the cgroup `parent` (such as `/name`) and its children, then removes
 /// these cgroups.
 pub(crate) fn clear_cgroups(parent: &str) {
@@ -68,4 +90,19 @@ fn remove_below(dir: &Path) {
 fn subdirs(dir: &Path) -> Vec<std::path::PathBuf> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     entries.map(|entry| entry.path()).filter(|path| path.is_dir()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn process_missed_by_the_first_search_is_killed() {
+        let children = [(); 2].map(|()| std::process::Command::new("sleep").arg("10").spawn().unwrap());
+        let mut searches = children.iter().map(|child| vec![Pid::from_raw(child.id().try_into().unwrap())]);
+        kill_until_none_found(|| searches.next().unwrap_or_default());
+        for mut child in children {
+            assert!(!child.wait().unwrap().success());
+        }
+    }
 }

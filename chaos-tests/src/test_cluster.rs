@@ -7,8 +7,6 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use nix::sys::signal::{Signal, kill};
-
 use crate::host::{Host, HostSettings, run_in_namespaces};
 use crate::{has_docker, processes};
 
@@ -197,10 +195,7 @@ impl Drop for TestCluster {
         if std::thread::panicking() {
             self.hosts().for_each(Host::print_log);
         }
-        for pid in processes::find_by_path(self.dir.path()) {
-            // Killing fails if the process has already exited.
-            let _ = kill(pid, Signal::SIGKILL);
-        }
+        processes::kill_by_path(self.dir.path());
         processes::clear_cgroups(&self.cgroup);
         self.hosts.iter_mut().for_each(Host::release);
         let _ = self.switch.kill();
