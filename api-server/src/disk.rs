@@ -99,7 +99,7 @@ fn containers(state: &State) -> Vec<ContainerSummary> {
 }
 
 fn volumes(state: &State) -> Vec<Volume> {
-    let row = |volume: &skep_engine::Volume| {
+    let row = |volume: &skep_engine::LocalVolume| {
         let size = state.engine.volume_size(&volume.name).cast_signed();
         let ref_count = state.engine.volume_users(&volume.name).len() as i64;
         Volume { usage_data: Some(VolumeUsage { size, ref_count }), ..super::volumes::describe(state, volume) }

@@ -14,7 +14,7 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse as _, Response};
 use serde::Deserialize;
 use skep_api::{SecretBytes, with_causes};
-use skep_engine::{EngineError, HistoryLine};
+use skep_engine::{EngineError, ImageHistoryEntry};
 use skep_engine_api::container::GraphDriver;
 use skep_engine_api::image::DeletedItem;
 use skep_engine_api::progress::{Aux, Progress, ProgressDetail};
@@ -152,7 +152,7 @@ fn attestations(state: &State, image: &Image, query: &ImageQuery) -> Result<Vec<
 }
 
 fn history(state: &State, name: &str) -> Result<Vec<api::HistoryItem>, ApiError> {
-    let item = |line: HistoryLine| api::HistoryItem {
+    let item = |line: ImageHistoryEntry| api::HistoryItem {
         id: line.id.unwrap_or_else(|| "<missing>".into()),
         created: line.created.as_nanos() / 1_000_000_000,
         created_by: line.created_by,

@@ -7,7 +7,7 @@ use axum::extract::Path;
 use axum::http::StatusCode;
 use axum::{Extension, Json};
 use serde::Deserialize;
-use skep_engine::{Engine, EngineError, Volume};
+use skep_engine::{Engine, EngineError, LocalVolume};
 use skep_engine_api::volume as api;
 
 use super::json::{JsonBody, parse};
@@ -17,7 +17,7 @@ use super::{ApiError, ForceQuery, RequestedVersion, State};
 use crate::filters::Filters;
 
 /// Converts a volume of this host for a client.
-pub(super) fn describe(state: &State, volume: &Volume) -> api::Volume {
+pub(super) fn describe(state: &State, volume: &LocalVolume) -> api::Volume {
     let mut labels = volume.labels.clone();
     if volume.anonymous {
         labels.insert("com.docker.volume.anonymous".into(), String::new());
@@ -49,7 +49,7 @@ pub(super) async fn list(
     let known = ["name", "label", "dangling", "driver"];
     let filters = Filters::parse(query.filters.as_deref(), &known).map_err(ApiError::bad_request)?;
     let dangling = filters.flag("dangling").map_err(ApiError::bad_request)?;
-    let is_selected = |volume: &Volume| {
+    let is_selected = |volume: &LocalVolume| {
         filters.any("name", |pattern| Engine::name_matches(pattern, &volume.name))
             && filters.labels("label", &volume.labels)
             && filters.any("driver", |driver| driver == "local")
@@ -83,7 +83,8 @@ pub(super) async fn create(state: State, body: JsonBody) -> Result<(StatusCode, 
              --scope and so on)"
         )));
     }
-    let volume = Volume { name: body.name, labels: body.labels, options: body.driver_opts, ..Volume::default() };
+    let volume =
+        LocalVolume { name: body.name, labels: body.labels, options: body.driver_opts, ..LocalVolume::default() };
     let volume = state.engine.create_volume(volume)?;
     Ok((StatusCode::CREATED, Json(describe(&state, &volume))))
 }
@@ -137,7 +138,7 @@ pub(super) async fn prune(
     let filters = Filters::parse(query.filters.as_deref(), &known).map_err(ApiError::bad_request)?;
     let is_old = version.is_some_and(|Extension(RequestedVersion(minor))| minor < PRUNES_ANONYMOUS_SINCE);
     let all = filters.flag("all").map_err(ApiError::bad_request)? == Some(true) || is_old;
-    let is_selected = |volume: &Volume| {
+    let is_selected = |volume: &LocalVolume| {
         // Named volumes are only removed if all volumes are requested.
         (all || volume.anonymous)
             && filters.labels("label", &volume.labels)

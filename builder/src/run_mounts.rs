@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use sha2::{Digest as _, Sha256};
-use skep_engine::{BuildCache, ContainerConfig, ContainerMount, MountSource, Payload};
+use skep_engine::{BuildCache, ContainerConfig, ContainerMount, InMemoryFile, MountSource};
 use skep_host_files::root::{self, clean};
 use skep_images::dockerfile::parse::Instruction;
 use skep_images::dockerfile::words;
@@ -292,7 +292,7 @@ impl StageBuilder {
         }
         if !mount.target.is_empty() {
             let (target, bytes) = (mount.target.clone(), secret.clone());
-            config.payloads.push(Payload { target, bytes, uid: *uid, gid: *gid, mode: *mode });
+            config.payloads.push(InMemoryFile { target, bytes, uid: *uid, gid: *gid, mode: *mode });
         }
         Ok(())
     }

@@ -6,7 +6,7 @@ use std::io;
 use std::sync::Arc;
 
 use skep_api::SecretBytes;
-use skep_engine::{ContainerConfig, Engine, NetworkMode, Payload, RemoveOptions};
+use skep_engine::{ContainerConfig, Engine, InMemoryFile, NetworkMode, RemoveOptions};
 use skep_images::digest::Digest;
 use skep_images::dockerfile::parse::Instruction;
 use skep_log_drivers::config::{LogConfig, LogDriver};
@@ -159,7 +159,7 @@ fn proxies(build_args: &BTreeMap<String, Option<String>>) -> Vec<String> {
 
 /// Returns the command line of a RUN instruction. A single heredoc is run as a script. If the
 /// script starts with `#!`, also returns it as a file to create in the container.
-fn command_line(stage: &StageState, instruction: &Instruction) -> (Vec<String>, Option<Payload>) {
+fn command_line(stage: &StageState, instruction: &Instruction) -> (Vec<String>, Option<InMemoryFile>) {
     let command = match instruction.heredocs.as_slice() {
         [] => stage.config_builder.command(&instruction.rest),
         [doc]
@@ -173,7 +173,7 @@ fn command_line(stage: &StageState, instruction: &Instruction) -> (Vec<String>, 
                     let target = format!("/dev/pipes/{}", doc.name);
                     let words = interpreter.split_whitespace().map(str::to_owned).chain([target.clone()]).collect();
                     let bytes = SecretBytes::new(doc.content.clone().into_bytes());
-                    return (words, Some(Payload { target, bytes, uid: 0, gid: 0, mode: 0o755 }));
+                    return (words, Some(InMemoryFile { target, bytes, uid: 0, gid: 0, mode: 0o755 }));
                 }
                 None => stage.config_builder.shell().into_iter().chain([doc.content.clone()]).collect(),
             }

@@ -28,7 +28,7 @@ use skep_engine::Engine;
 use skep_manager::Manager;
 use skep_overlay_net::{Overlay, OverlayConfig};
 use skep_pki::{KeyLock, LockError, NodeIdentity, UnlockKey};
-use skep_worker::{TASK_ID_LABEL, Volumes};
+use skep_worker::{ClusterVolumeMounter, TASK_ID_LABEL};
 use tokio::sync::{Notify, RwLock};
 
 pub use active::ActiveNode;
@@ -152,7 +152,7 @@ pub struct Swarm {
     inactive: Mutex<Option<Inactive>>,
     events: EventLog,
     drivers: Drivers,
-    volumes: Volumes,
+    volumes: ClusterVolumeMounter,
     /// Serializes init, join, leave, unlock and recovery.
     membership_lock: tokio::sync::Mutex<()>,
     /// Notified when another manager has removed this node from the cluster.
@@ -173,8 +173,12 @@ impl Swarm {
     pub async fn resume(config: SwarmConfig, engine: Arc<Engine>) -> Arc<Self> {
         let (active, events, membership_lock) = (RwLock::default(), EventLog::default(), tokio::sync::Mutex::default());
         let drivers = Drivers::new(&config.run_dir.join("csi"));
-        let volumes =
-            Volumes::new(engine.clone(), drivers.clone(), config.volumes_dir.clone(), config.volume_mounts_dir.clone());
+        let volumes = ClusterVolumeMounter::new(
+            engine.clone(),
+            drivers.clone(),
+            config.volumes_dir.clone(),
+            config.volume_mounts_dir.clone(),
+        );
         let inactive = Mutex::default();
         let removed = Arc::new(Notify::new());
         let swarm = Arc::new(Self {

@@ -35,5 +35,5 @@ fn a_power_cut_leaves_the_old_content_or_the_new_one() {
         assert!(allowed.contains(&found), "after {last:?}: {:?}", found.map(|text| text[..10].to_owned()));
     };
     let cuts = Recording::record_test("writer", 1).unwrap().cut_power(20, check).unwrap();
-    assert!(cuts > 500, "only {cuts} cuts: strace recorded too little");
+    assert!(cuts > 500, "only {cuts} power failures were simulated: strace recorded too few system calls");
 }

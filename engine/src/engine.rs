@@ -33,7 +33,7 @@ pub(crate) use dirs::mounts_dir;
 pub use config::{ContainerDefaults, EngineConfig};
 pub use exec::{Exec, ExecSpec, ExecState};
 pub use files::{ArchiveProcess, CommitOptions, ExtractOptions, FileChange, PathStat};
-pub use images::{BuildCache, HistoryLine};
+pub use images::{BuildCache, ImageHistoryEntry};
 pub use layers::{ImageFiles, MountedLayers};
 pub use lifecycle::RemoveOptions;
 pub use links::parse_link;
@@ -64,9 +64,9 @@ use tokio_util::task::TaskTracker;
 use self::dirs::{create_dirs, init_layer};
 use crate::container::config::{ContainerConfig, StorageDriver};
 use crate::container::id_map::{IdMap, UserRemap};
-use crate::container::rootfs::{ContainerDirs, Storage};
+use crate::container::rootfs::{ContainerDirs, StorageBackend};
 use crate::container::runtime::ExternalRuntime;
-use crate::container::state::{ContainerState, Exit};
+use crate::container::state::{ContainerExit, ContainerState};
 use crate::engine::exec::ExecStore;
 use crate::volume::{VolumeError, VolumeStore};
 
@@ -168,7 +168,7 @@ pub struct Engine {
     containers: Mutex<BTreeMap<String, Arc<Container>>>,
     images: Arc<ImageStore>,
     transfer: ImageTransfer,
-    /// The program that helper processes are started from.
+    /// The executable that the engine runs to start helper processes, such as shims.
     helper: Arc<HelperProgram>,
     storage: StorageDriver,
     /// Held while the mounts for a user namespace mapping are created.
@@ -288,7 +288,7 @@ impl Engine {
         self.storage
     }
 
-    pub(crate) fn storage(&self) -> Arc<dyn Storage> {
+    pub(crate) fn storage(&self) -> Arc<dyn StorageBackend> {
         self.storage.open(&self.config.data_dir)
     }
 
@@ -382,7 +382,7 @@ impl Engine {
     }
 
     /// Waits until the container has exited.
-    pub async fn wait(&self, name: &str) -> Result<Exit, EngineError> {
+    pub async fn wait(&self, name: &str) -> Result<ContainerExit, EngineError> {
         let mut state = self.watch(name)?;
         loop {
             if let ContainerState::Exited(exit) = &*state.borrow_and_update() {
@@ -473,8 +473,8 @@ impl Engine {
     }
 }
 
-/// Ignores the error that a running program cannot be overwritten: the existing file has the same
-/// content.
+/// Ignores `ETXTBSY` from overwriting a running executable, because the existing file already has
+/// the same content.
 fn ignore_busy(error: io::Error) -> io::Result<()> {
     if error.kind() == io::ErrorKind::ExecutableFileBusy { Ok(()) } else { Err(error) }
 }

@@ -20,9 +20,9 @@ pub use container::archive::{archive_in_main, archive_out_main};
 pub use container::cdi::{CdiError, cdi_devices, is_cdi_name};
 pub use container::cgroup::{CgroupDriver, has_cgroups_v2};
 pub use container::config::{
-    BlockLimit, BlockLimitKind, ContainerConfig, ContainerMount, Device, HealthCheck, JoinedNetwork, Link, MountSource,
-    NamespaceMode, NetworkMode, Payload, PublishedPort, RequestedSettings, ResourceLimits, RestartPolicy, SharedMemory,
-    StorageDriver, UNLIMITED_STOP_TIMEOUT, log_attributes,
+    BlockIoLimit, BlockIoLimitKind, ContainerConfig, ContainerLink, ContainerMount, HealthCheck, HostDevice,
+    InMemoryFile, MountSource, NamespaceMode, NetworkMode, PublishedPort, RequestedSettings, ResourceLimits,
+    RestartPolicy, SharedMemoryMode, StorageDriver, TaskNetwork, UNLIMITED_STOP_TIMEOUT, log_attributes,
 };
 pub use container::devices::{block_device, contains_device, is_device_rule};
 pub use container::health::HealthStatus;
@@ -34,15 +34,15 @@ pub use container::runtime::ExternalRuntime;
 pub use container::seccomp::seccomp_profile;
 pub use container::shim::{exec_main, shim_main, watch_main};
 pub use container::spec::is_capability;
-pub use container::state::{ContainerState, Exit, Running};
+pub use container::state::{ContainerExit, ContainerState, RunningState};
 
 pub use container::usage::{BlockIoCounter, ResourceUsage};
 pub use container::user::{UserError, resolve as resolve_user};
 pub use engine::{
     AddressPool, ArchiveProcess, AttachedStreams, BUILD_IMAGE, BuildCache, CommitOptions, ContainerDefaults,
     ContainerDetails, Engine, EngineConfig, EngineError, EngineEvent, Exec, ExecSpec, ExecState, ExtractOptions,
-    FileChange, HealthCheckResult, HistoryLine, ImageFiles, InputWriter, LocalNetworkSpec, MountedLayers, NetworkRef,
-    OutputReader, PathStat, RemoveOptions, is_docker_socket, parse_link,
+    FileChange, HealthCheckResult, ImageFiles, ImageHistoryEntry, InputWriter, LocalNetworkSpec, MountedLayers,
+    NetworkRef, OutputReader, PathStat, RemoveOptions, is_docker_socket, parse_link,
 };
 pub use skep_local_net::{
     BridgeConfig, ConnectParams, DEFAULT_NETWORK, Endpoint, EndpointSpec, HOST_BINDING, Ipv4Subnet, Ipv6Subnet,
@@ -50,4 +50,4 @@ pub use skep_local_net::{
 };
 pub use sys::{HeapTrimmer, host_name, memory_total, release_code_pages, reset_time_slice, set_short_time_slice};
 pub use uninstall::Uninstaller;
-pub use volume::{Volume, VolumeError};
+pub use volume::{LocalVolume, VolumeError};

@@ -10,7 +10,7 @@ use skep_images::Platform;
 use skep_images::store::{ConfigBlob, ImageStore, RootFs};
 use skep_power_loss::Recording;
 
-use crate::volume::{Volume, VolumeStore};
+use crate::volume::{LocalVolume, VolumeStore};
 
 const ROUNDS: u32 = 3;
 
@@ -22,7 +22,7 @@ fn volumes(directory: &Path) -> VolumeStore {
     VolumeStore::open(&directory.join("volumes"), &directory.join("mounts")).unwrap()
 }
 
-/// Stores an image with one layer. Its file `name` contains `number`.
+/// Stores a test image with one layer, which has a file called `name` that contains `number`.
 fn store_image(store: &ImageStore, number: u32) {
     let dir = store.create_staging_dir().unwrap();
     fs::write(dir.join("name"), number.to_string()).unwrap();
@@ -39,9 +39,9 @@ fn tag(number: u32) -> String {
     format!("docker.io/library/app:{number}")
 }
 
-fn volume(number: u32) -> Volume {
+fn volume(number: u32) -> LocalVolume {
     let created = Timestamp::from_nanos(1);
-    Volume {
+    LocalVolume {
         name: format!("data{number}"),
         labels: BTreeMap::new(),
         created,
@@ -91,5 +91,5 @@ fn check(directory: &Path, output: &[String]) {
 #[test]
 fn power_failure_loses_no_image_and_no_volume() {
     let cuts = Recording::record_test("power_loss::writer", 1).unwrap().cut_power(2, check).unwrap();
-    assert!(cuts > 200, "only {cuts} cuts: strace recorded too little");
+    assert!(cuts > 200, "only {cuts} power failures were simulated: strace recorded too few system calls");
 }

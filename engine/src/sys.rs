@@ -236,18 +236,18 @@ pub fn release_code_pages() -> io::Result<()> {
     Ok(())
 }
 
-/// Memory that the program has freed, but that the allocator has not returned to the kernel yet.
+/// A tracker of freed heap memory that decides when to return that memory to the kernel.
 #[derive(Debug, Default)]
 pub struct HeapTrimmer {
     baseline: MemoryUsage,
 }
 
-/// The freed and resident memory at the last heap trim, or the lowest values since then.
+/// The process's freed and resident memory, as a baseline for deciding when to trim the heap.
 #[derive(Clone, Copy, Debug, Default)]
 struct MemoryUsage {
     freed: usize,
-    /// The resident memory in bytes. The allocator's count of freed memory includes pages already
-    /// returned to the kernel, so only this value grows when such pages are used and freed again.
+    /// The resident memory in bytes. It reveals reuse of trimmed pages, which the allocator's count
+    /// of freed memory does not show.
     resident: usize,
 }
 

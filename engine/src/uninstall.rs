@@ -25,7 +25,7 @@ const STOP_GRACE: Duration = Duration::from_secs(10);
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The subcommands of this program that keep running without the daemon.
+/// The `skep` subcommands whose processes outlive the daemon.
 const HELPERS: [&str; 7] = ["shim", "shim-exec", "shim-watch", "forward", "datapath", "archive-in", "archive-out"];
 
 /// Uninstalls the engine with the given directories.

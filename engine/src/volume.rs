@@ -18,7 +18,7 @@ use skep_images::unpack::{self, UnpackOptions};
 
 /// The metadata of a local volume, as saved on disk.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Volume {
+pub struct LocalVolume {
     pub name: String,
     pub labels: BTreeMap<String, String>,
     pub created: Timestamp,
@@ -31,7 +31,7 @@ pub struct Volume {
     pub options: BTreeMap<String, String>,
 }
 
-impl Volume {
+impl LocalVolume {
     /// Returns whether the volume mounts a device instead of having its own directory.
     #[must_use]
     pub fn has_device(&self) -> bool {
@@ -74,8 +74,7 @@ pub(crate) struct VolumeStore {
     quota_lock: Mutex<()>,
 }
 
-/// The first project id for the quotas of volumes. It is chosen to avoid conflicts with other
-/// programs.
+/// The first file system project id for volume quotas, chosen to avoid the ids of other programs.
 const FIRST_PROJECT: u32 = 0x736b_0000;
 
 impl VolumeStore {
@@ -94,18 +93,18 @@ impl VolumeStore {
         self.get(name).map_or_else(|| self.dir.join(name).join("_data"), |volume| self.data_path(&volume))
     }
 
-    fn data_path(&self, volume: &Volume) -> PathBuf {
+    fn data_path(&self, volume: &LocalVolume) -> PathBuf {
         if volume.has_device() { self.mounts.join(&volume.name) } else { self.dir.join(&volume.name).join("_data") }
     }
 
-    pub(crate) fn get(&self, name: &str) -> Option<Volume> {
+    pub(crate) fn get(&self, name: &str) -> Option<LocalVolume> {
         let bytes = is_name(name).then(|| fs::read(self.dir.join(name).join("volume.json")).ok()).flatten()?;
         let damaged = |error: &_| tracing::error!(volume = name, %error, "ignored a volume: its record on disk is damaged, so create the volume again");
         serde_json::from_slice(&bytes).inspect_err(damaged).ok()
     }
 
     /// Returns all volumes, sorted by name.
-    pub(crate) fn list(&self) -> Vec<Volume> {
+    pub(crate) fn list(&self) -> Vec<LocalVolume> {
         let entries = fs::read_dir(&self.dir).into_iter().flatten().flatten();
         let mut volumes: Vec<_> = entries.filter_map(|entry| self.get(&entry.file_name().to_string_lossy())).collect();
         volumes.sort_by(|a, b| a.name.cmp(&b.name));
@@ -113,7 +112,7 @@ impl VolumeStore {
     }
 
     /// Creates a volume unless it exists. Returns whether it was created.
-    pub(crate) fn ensure(&self, volume: &Volume) -> Result<bool, VolumeError> {
+    pub(crate) fn ensure(&self, volume: &LocalVolume) -> Result<bool, VolumeError> {
         if !is_name(&volume.name) {
             return Err(VolumeError::Name(volume.name.clone()));
         }
@@ -173,7 +172,7 @@ impl VolumeStore {
     /// Mounts a volume's device unless it is already mounted. Returns whether the volume has a
     /// device.
     pub(crate) fn mount(&self, name: &str) -> io::Result<bool> {
-        let Some(volume) = self.get(name).filter(Volume::has_device) else { return Ok(false) };
+        let Some(volume) = self.get(name).filter(LocalVolume::has_device) else { return Ok(false) };
         let target = self.data_path(&volume);
         fs::create_dir_all(&target)?;
         if is_mounted(&target)? {
@@ -198,7 +197,7 @@ impl VolumeStore {
 
     /// Unmounts a volume's device. Does nothing if it is not mounted.
     pub(crate) fn unmount(&self, name: &str) -> io::Result<()> {
-        match self.get(name).filter(Volume::has_device) {
+        match self.get(name).filter(LocalVolume::has_device) {
             Some(volume) => unmount(&self.data_path(&volume)),
             None => Ok(()),
         }
@@ -303,10 +302,10 @@ mod tests {
     fn volume_is_created_once_and_keeps_its_options() {
         let dir = tempfile::tempdir().unwrap();
         let store = VolumeStore::open(&dir.path().join("volumes"), &dir.path().join("mounts")).unwrap();
-        let volume = |name: &str, options: &[(&str, &str)]| Volume {
+        let volume = |name: &str, options: &[(&str, &str)]| LocalVolume {
             name: name.into(),
             options: options.iter().map(|&(k, v)| (k.into(), v.into())).collect(),
-            ..Volume::default()
+            ..LocalVolume::default()
         };
         assert!(store.ensure(&volume("data", &[("type", "tmpfs"), ("device", "tmpfs")])).unwrap());
         assert!(!store.ensure(&volume("data", &[])).unwrap());

@@ -64,7 +64,7 @@ pub struct ConnectParams {
     pub resolvers: Vec<String>,
     /// Whether the provider has to route the container's external traffic, because none of its
     /// local networks does.
-    pub leads_out: bool,
+    pub is_default_route: bool,
     /// The DNS names that the container can resolve through its local networks.
     pub neighbours: Zone,
 }

@@ -10,8 +10,8 @@ use skep_api::overlay::{NetworkObject, OverlayService, OverlayTask};
 use skep_host_net::nfnetlink::Batch;
 use skep_host_net::nftables::{Chain, Family};
 
-use crate::path::message::{DataPathChange, NameUpdates, ZoneKey};
-use crate::plan::{Backends, DataPlaneConfig, PlanInput, port_chain, service_names, vip_chain};
+use crate::path::message::{DataPathChange, DnsNameUpdates, DnsZoneKey};
+use crate::plan::{Backends, DataPlaneConfig, DataPlaneInputs, port_chain, service_names, vip_chain};
 use crate::rules::DualStackTables;
 
 /// How the network state has changed since it was last applied.
@@ -51,7 +51,7 @@ impl PendingChanges {
 /// task that receives new connections.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct BackendUpdate {
-    pub(crate) names: BTreeMap<ZoneKey, NameUpdates>,
+    pub(crate) names: BTreeMap<DnsZoneKey, DnsNameUpdates>,
     /// Chains of the overlay namespace, by family and name.
     pub(crate) chains: Vec<(Family, String, Chain)>,
 }
@@ -83,7 +83,7 @@ impl BackendUpdate {
 
 /// Computes the nftables and DNS changes for the backends of `services`. Returns `None` if the
 /// node's whole configuration must be recomputed.
-pub(crate) fn plan_update(input: &PlanInput<'_>, services: &BTreeSet<ServiceId>) -> Option<BackendUpdate> {
+pub(crate) fn plan_update(input: &DataPlaneInputs<'_>, services: &BTreeSet<ServiceId>) -> Option<BackendUpdate> {
     let backend_ips = input.backends(|service| services.contains(&service));
     let mut update = BackendUpdate::default();
     for service in input.services().filter(|service| services.contains(&service.id)) {
@@ -93,7 +93,7 @@ pub(crate) fn plan_update(input: &PlanInput<'_>, services: &BTreeSet<ServiceId>)
 }
 
 fn add(
-    input: &PlanInput<'_>,
+    input: &DataPlaneInputs<'_>,
     update: &mut BackendUpdate,
     service: &OverlayService,
     backend_ips: &Backends,
@@ -128,7 +128,7 @@ fn add(
         if input.services().any(is_taken) {
             return None;
         }
-        let names = update.names.entry(ZoneKey::Network(network.id)).or_default();
+        let names = update.names.entry(DnsZoneKey::Network(network.id)).or_default();
         for (name, addresses) in records {
             let addresses_v6 = addresses.iter().filter_map(|&at| network.address_v6(at)).collect();
             if network.v6.is_some() {
@@ -217,9 +217,9 @@ mod tests {
         locals: &'a BTreeMap<String, crate::plan::LocalContainer>,
         indexes: &'a BTreeMap<NodeId, u16>,
         keys: &'a [SecretBytes],
-    ) -> PlanInput<'a> {
+    ) -> DataPlaneInputs<'a> {
         static AVOIDED: BTreeSet<NodeId> = BTreeSet::new();
-        PlanInput {
+        DataPlaneInputs {
             own: THIS_NODE,
             keys,
             port: 1,
@@ -264,7 +264,7 @@ mod tests {
         let (locals, indexes) = (BTreeMap::new(), BTreeMap::new());
         let objects = objects(&[true, true, false, false, true, false], &[]);
         let avoided = [NodeId::from_u128(1)].into();
-        let input = PlanInput { avoided: &avoided, ..input(&objects, &locals, &indexes, &[]) };
+        let input = DataPlaneInputs { avoided: &avoided, ..input(&objects, &locals, &indexes, &[]) };
         let backends = input.backends(|_| true);
         let backends_of = |service: u128| &backends[&(ServiceId::from_u128(service), NetworkId::from_u128(1))];
         assert_eq!(*backends_of(0), [address(1, 0, 0)].into());
@@ -303,7 +303,7 @@ mod tests {
         let (locals, indexes) = (BTreeMap::new(), BTreeMap::new());
         let objects = objects(&[], &[]);
         let desired = plan(&input(&objects, &locals, &indexes, &[]));
-        let zone = &desired.path.zones[&ZoneKey::Network(NetworkId::from_u128(2))];
+        let zone = &desired.path.zones[&DnsZoneKey::Network(NetworkId::from_u128(2))];
         for id in [0, 1].map(ServiceId::from_u128) {
             assert_eq!(zone.names.get(&format!("tasks.web{id}").to_lowercase()), Some(&Vec::new()));
         }

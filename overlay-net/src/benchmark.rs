@@ -11,7 +11,7 @@ use skep_host_net::nfnetlink::Batch;
 
 use crate::backend_update::plan_update;
 use crate::path::message::PeerIndex;
-use crate::plan::{DataPlaneConfig, PlanInput, plan};
+use crate::plan::{DataPlaneConfig, DataPlaneInputs, plan};
 
 const THIS_NODE: NodeId = NodeId::from_u128(0);
 const NODES: u16 = 25;
@@ -89,7 +89,7 @@ impl BenchmarkCluster {
     fn plan(&self) -> DataPlaneConfig {
         let locals = BTreeMap::new();
         let (keys, objects, indexes) = (&self.keys, &self.objects, &self.indexes);
-        plan(&PlanInput {
+        plan(&DataPlaneInputs {
             own: THIS_NODE,
             keys,
             port: 4789,
@@ -120,7 +120,7 @@ impl BenchmarkCluster {
         let locals = BTreeMap::new();
         let (keys, objects, indexes) = (&self.keys, &self.objects, &self.indexes);
         let update = plan_update(
-            &PlanInput {
+            &DataPlaneInputs {
                 own: THIS_NODE,
                 keys,
                 port: 4789,

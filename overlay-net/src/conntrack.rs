@@ -35,12 +35,13 @@ const DUMP: u16 = 0x300;
 const DONE: u16 = 3;
 const BUFFER_LEN: usize = 64 << 10;
 
-/// Index of the reply direction's source address among the four addresses of a connection.
+/// Index of the reply's source address in a conntrack entry, which has a source and a destination
+/// address for each direction.
 const REPLY_SOURCE: usize = 2;
 
-/// The addresses in the overlay namespace to which published ports are forwarded. If a connection
-/// starts while no task is running, conntrack keeps it assigned to these addresses as long as the
-/// client sends packets. UDP clients may do so indefinitely.
+/// The placeholder destinations of connections to published ports that have no backend. conntrack
+/// keeps such a connection on the placeholder as long as the client sends packets, which UDP
+/// clients may do indefinitely.
 pub(crate) const UNASSIGNED: [IpAddr; 2] = [IpAddr::V4(OVERLAY_ADDRESS), IpAddr::V6(OVERLAY_ADDRESS_V6)];
 
 /// Minimum time between two scans of the conntrack table. The kernel needs milliseconds for each
@@ -50,18 +51,18 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 /// A background task that removes connections. It collects addresses, and removes the connections
 /// of all of them with one scan.
 #[derive(Debug)]
-pub(crate) struct ConntrackCleaner(Arc<RemovalQueue>);
+pub(crate) struct ConntrackCleaner(Arc<ConntrackRemovalQueue>);
 
 #[derive(Debug, Default)]
-struct RemovalQueue {
-    addresses: Mutex<Addresses>,
+struct ConntrackRemovalQueue {
+    addresses: Mutex<RemovalQueueState>,
     added: Notify,
     urgent: Notify,
     done: Notify,
 }
 
 #[derive(Debug, Default)]
-struct Addresses {
+struct RemovalQueueState {
     /// Addresses whose connections have to be removed in the next scan.
     pending: BTreeSet<IpAddr>,
     in_progress: BTreeSet<IpAddr>,
@@ -69,8 +70,8 @@ struct Addresses {
     closed: bool,
 }
 
-impl RemovalQueue {
-    fn addresses(&self) -> MutexGuard<'_, Addresses> {
+impl ConntrackRemovalQueue {
+    fn addresses(&self) -> MutexGuard<'_, RemovalQueueState> {
         self.addresses.lock().expect("no thread panics while holding the lock")
     }
 
@@ -96,12 +97,12 @@ impl RemovalQueue {
 impl ConntrackCleaner {
     /// Starts the background task for a namespace.
     pub(crate) fn start(netns: Netns) -> Self {
-        let queue = Arc::new(RemovalQueue::default());
+        let queue = Arc::new(ConntrackRemovalQueue::default());
         let own = queue.clone();
         tokio::spawn(async move {
             while let Some(in_progress) = own.next().await {
                 if let Err(error) = netns.run(move || remove_connections(&in_progress)).await {
-                    tracing::warn!(%error, "cannot remove connections of deleted containers: they remain until they time out");
+                    tracing::warn!(%error, "cannot remove conntrack entries of deleted containers: they remain until they time out");
                 }
                 own.addresses().in_progress.clear();
                 own.done.notify_waiters();
@@ -162,7 +163,7 @@ fn remove_through(socket: &OwnedFd, addresses: &BTreeSet<IpAddr>) -> io::Result<
 }
 
 /// A connection in the conntrack table.
-struct Entry {
+struct ConntrackEntry {
     /// The attribute with the tuple of the reply direction, as encoded by the kernel. It identifies
     /// the connection to be deleted. The tuple of the original direction would also match a new
     /// connection that the client opens from the same port in the meantime.
@@ -172,7 +173,7 @@ struct Entry {
     addresses: Vec<IpAddr>,
 }
 
-impl Entry {
+impl ConntrackEntry {
     /// Returns whether the connection uses one of `addresses`. An address in [`UNASSIGNED`] only
     /// counts as the source of replies, which means that no task was assigned to the connection.
     fn belongs_to(&self, addresses: &BTreeSet<IpAddr>) -> bool {
@@ -182,7 +183,7 @@ impl Entry {
     }
 }
 
-fn list(socket: &OwnedFd) -> io::Result<Vec<Entry>> {
+fn list(socket: &OwnedFd) -> io::Result<Vec<ConntrackEntry>> {
     send(socket, &request(GET, DUMP, 0, [ANY_FAMILY, 0, 0, 0], &[]))?;
     let mut entries = Vec::new();
     let mut buffer = vec![0; BUFFER_LEN];
@@ -191,14 +192,14 @@ fn list(socket: &OwnedFd) -> io::Result<Vec<Entry>> {
         for (kind, body) in messages(&buffer[..len]) {
             match kind {
                 DONE => return Ok(entries),
-                ERROR => return Err(io::Error::other("the kernel cannot list the connections")),
+                ERROR => return Err(io::Error::other("cannot list the kernel's conntrack entries")),
                 _ => entries.extend(entry(body)),
             }
         }
     }
 }
 
-fn delete(socket: &OwnedFd, entry: &Entry) -> io::Result<()> {
+fn delete(socket: &OwnedFd, entry: &ConntrackEntry) -> io::Result<()> {
     send(socket, &request(DELETE, ACKNOWLEDGE, 0, [entry.family, 0, 0, 0], &entry.reply_tuple))?;
     let mut buffer = vec![0; BUFFER_LEN];
     // Read the kernel's reply but ignore its error code: the conntrack entry may already have
@@ -207,7 +208,7 @@ fn delete(socket: &OwnedFd, entry: &Entry) -> io::Result<()> {
     Ok(())
 }
 
-fn entry(body: &[u8]) -> Option<Entry> {
+fn entry(body: &[u8]) -> Option<ConntrackEntry> {
     let attributes_of_entry = attributes(body.get(GENERIC_LEN..)?);
     let find = |wanted_kind: u16| attributes_of_entry.iter().find(|(kind, ..)| *kind == wanted_kind);
     let (_, reply_tuple, _) = find(TUPLE_REPLY)?;
@@ -217,7 +218,7 @@ fn entry(body: &[u8]) -> Option<Entry> {
             addresses.extend(attributes(ip).into_iter().filter_map(|(kind, _, octets)| address(kind, octets)));
         }
     }
-    Some(Entry { reply_tuple: reply_tuple.to_vec(), family: *body.first()?, addresses })
+    Some(ConntrackEntry { reply_tuple: reply_tuple.to_vec(), family: *body.first()?, addresses })
 }
 
 fn address(kind: u16, octets: &[u8]) -> Option<IpAddr> {

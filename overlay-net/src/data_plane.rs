@@ -1,5 +1,5 @@
-//! The connections to the kernel and the data path process, the configuration that was applied to
-//! them, and the files that a restarted daemon needs to continue.
+//! Applies the overlay configuration to the kernel and the data path process, and saves the state
+//! that the daemon needs after a restart.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -30,10 +30,11 @@ pub(crate) struct DataPlane {
     /// namespace, and in the host's.
     watches: [RuleWatch; 2],
     conntrack: ConntrackCleaner,
-    /// Connections for changing the nftables rules: in the overlay namespace, and in the host's.
+    /// Netlink sockets for changing nftables rules: one in the overlay namespace, one in the
+    /// host's.
     filters: [Arc<PacketFilter>; 2],
     pub(crate) indexes: BTreeMap<NodeId, PeerIndex>,
-    /// The containers and keys that were the input for the applied configuration.
+    /// The local containers and WireGuard keys from which the applied configuration was computed.
     pub(crate) planned_for: (BTreeMap<String, LocalContainer>, Vec<SecretBytes>),
 }
 

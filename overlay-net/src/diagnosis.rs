@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use skep_api::NodeId;
 use skep_api::overlay::{NetworkObject, NetworkObjectKey, Peer};
 
-use crate::path::PeerReport;
+use crate::path::TunnelStatus;
 use crate::path::message::PeerIndex;
 use crate::silent_nodes::SILENCE_SECS_MAX;
 
@@ -14,16 +14,16 @@ use crate::silent_nodes::SILENCE_SECS_MAX;
 /// are sent, including keepalives.
 const HANDSHAKE_SECS_MAX: u64 = 240;
 
-/// The result of one check.
+/// The result of one diagnostic check of the overlay networks.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Finding {
+pub struct DiagnosticResult {
     /// The object that was checked.
     pub subject: String,
     /// The problem and how to solve it; `None` if everything is fine.
     pub problem: Option<String>,
 }
 
-impl Finding {
+impl DiagnosticResult {
     pub(crate) fn new(subject: impl Into<String>, problem: Option<String>) -> Self {
         Self { subject: subject.into(), problem }
     }
@@ -33,8 +33,8 @@ impl Finding {
 pub(crate) fn check_tunnels(
     own: NodeId,
     objects: &BTreeMap<NetworkObjectKey, NetworkObject>,
-    reports: &[PeerReport],
-) -> Vec<Finding> {
+    reports: &[TunnelStatus],
+) -> Vec<DiagnosticResult> {
     let peers = objects.values().filter_map(|object| match object {
         NetworkObject::Peer(peer) if peer.node != own => Some(peer),
         _ => None,
@@ -46,7 +46,7 @@ pub(crate) fn check_tunnels(
                 Some("the tunnel is missing: the node's address is invalid, or there are too many nodes".to_owned())
             }
             Some(report) if peer.keys.first() != Some(&report.public_key) => Some(
-                "the tunnel uses another key than the managers have announced: restart the daemon on this node"
+                "the tunnel's public key differs from the key announced by the managers: restart the daemon on this node"
                     .to_owned(),
             ),
             Some(report) if report.silence_secs > SILENCE_SECS_MAX && report.handshake_secs.is_some() => Some(format!(
@@ -63,22 +63,22 @@ pub(crate) fn check_tunnels(
                 Some(_) => None,
             },
         };
-        Finding::new(format!("tunnel to {} ({endpoint})", peer.hostname), problem)
+        DiagnosticResult::new(format!("tunnel to {} ({endpoint})", peer.hostname), problem)
     };
     peers.map(finding).collect()
 }
 
-/// Returns whether packets to each peer pass through the kernel's WireGuard or through the data
-/// path, for peers whose kernels support WireGuard.
+/// Reports, for each peer that supports kernel WireGuard, whether packets to the peer use kernel
+/// WireGuard or the userspace tunnel.
 pub(crate) fn describe_wireguard(
     objects: &BTreeMap<NetworkObjectKey, NetworkObject>,
     indexes: &BTreeMap<NodeId, PeerIndex>,
     reachable: &BTreeMap<PeerIndex, bool>,
-) -> Vec<Finding> {
+) -> Vec<DiagnosticResult> {
     let finding = |object: &NetworkObject| {
         let NetworkObject::Peer(Peer { node, hostname, kernel_port, .. }) = object else { return None };
         let (port, reachable) = (kernel_port.unwrap_or_default(), reachable.get(indexes.get(node)?)?);
-        Some(Finding::new(
+        Some(DiagnosticResult::new(
             match reachable {
                 true => format!("packets to {hostname} pass through the kernel's WireGuard"),
                 // A blocked port of the kernel's WireGuard is not reported as a problem, because
@@ -101,7 +101,7 @@ mod tests {
         let (keys, endpoint) = (vec![[1; 32]], "10.0.0.2:4789".into());
         let peer = Peer { node, hostname: "n2".into(), keys, endpoint, kernel_port: None };
         let objects = [(NetworkObjectKey::Peer(node), NetworkObject::Peer(peer))].into();
-        let report = PeerReport {
+        let report = TunnelStatus {
             node,
             public_key: [key; 32],
             endpoint: "10.0.0.2:4789".parse().unwrap(),
@@ -120,6 +120,6 @@ mod tests {
         check(1, Some(5), "none");
         check(1, None, "no handshake");
         check(1, Some(500), "500 s ago");
-        check(2, Some(5), "another key");
+        check(2, Some(5), "public key differs");
     }
 }

@@ -1,4 +1,4 @@
-//! The addresses that may use the fast path of eBPF programs.
+//! The desired configuration of the eBPF fast path: the container addresses that may use it.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -13,12 +13,12 @@ pub(crate) struct FastPathState {
     /// Network of each local container, by interface and address.
     pub(crate) locals: BTreeMap<(String, IpAddr), NetworkId>,
     /// Network of each container on other nodes, by address.
-    pub(crate) remotes: BTreeMap<IpAddr, (NetworkId, RemotePath)>,
+    pub(crate) remotes: BTreeMap<IpAddr, (NetworkId, PeerTransport)>,
 }
 
 /// How packets reach an address on another node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum RemotePath {
+pub(crate) enum PeerTransport {
     /// Through an encrypted tunnel of the data path process, which selects the peer by destination
     /// address.
     Tunnel,

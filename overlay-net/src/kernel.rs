@@ -21,7 +21,7 @@ use std::sync::Arc;
 
 use fast_path::{FastPath, PeerInterfaces};
 use futures::TryStreamExt as _;
-use links::ContainerLinks;
+use links::VethManager;
 use rtnetlink::packet_route::link::{InfoData, InfoVeth, LinkAttribute, LinkFlags};
 use rtnetlink::packet_route::neighbour::NeighbourState;
 use rtnetlink::packet_route::route::RouteMessage;
@@ -53,7 +53,7 @@ const TABLE_BASE: u32 = 20_000;
 /// before the rule for the main table.
 const RULE_PRIORITY: u32 = 20_000;
 
-/// Returns the next hop that represents a peer in routes. This address only exists on this node.
+/// Returns the synthetic next-hop address for routes to a peer. It is only meaningful on this node.
 fn next_hop(index: PeerIndex) -> Ipv4Addr {
     if index == BY_ADDRESS {
         return Ipv4Addr::new(169, 254, 79, 1);
@@ -68,7 +68,7 @@ fn next_hop_v6(index: PeerIndex) -> Ipv6Addr {
 
 /// The overlay's interfaces and routes in the kernel.
 pub(crate) struct KernelNetwork {
-    links: Arc<ContainerLinks>,
+    links: Arc<VethManager>,
     uplink: u32,
     tunnel_device: Option<u32>,
     vxlan: Vxlan,
@@ -100,7 +100,7 @@ impl KernelNetwork {
             .ok_or_else(|| io::Error::other(format!("the interface {UPLINK} is missing")))?;
         let (peers, subnets) = (BTreeSet::new(), BTreeSet::new());
         Ok(Self {
-            links: Arc::new(ContainerLinks::new(netns, overlay)),
+            links: Arc::new(VethManager::new(netns, overlay)),
             uplink,
             tunnel_device: None,
             vxlan: Vxlan::default(),
@@ -259,7 +259,7 @@ impl KernelNetwork {
 
     /// Returns a handle for creating and deleting the interfaces of containers. The handle can be
     /// used without locking the data plane.
-    pub(crate) fn links(&self) -> Arc<ContainerLinks> {
+    pub(crate) fn links(&self) -> Arc<VethManager> {
         self.links.clone()
     }
 

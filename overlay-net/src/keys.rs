@@ -18,7 +18,7 @@ const OVERLAP: Duration = Duration::from_secs(60);
 
 /// The phase of the key rotation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum RotationPhase {
+enum KeyRotationPhase {
     /// No rotation is in progress, so the node has a single key.
     Idle,
     /// A new key is announced to peers, but this node still uses the old key.
@@ -33,7 +33,7 @@ enum RotationPhase {
 pub(crate) struct KeyRing {
     file: PathBuf,
     keys: Vec<SecretBytes>,
-    phase: RotationPhase,
+    phase: KeyRotationPhase,
 }
 
 impl KeyRing {
@@ -45,7 +45,7 @@ impl KeyRing {
                 Some(bytes.chunks(KEY_LEN).map(|key| SecretBytes::new(key.to_vec())).collect())
             }
             Ok(_) => {
-                tracing::warn!(file = %file.display(), "the keys of the overlay network were damaged: created a new one");
+                tracing::warn!(file = %file.display(), "the WireGuard key file is corrupt: generated a new key");
                 None
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
@@ -61,7 +61,7 @@ impl KeyRing {
         };
         // The file does not record whether the second key is the next or the previous one. Dropping
         // it is safe in both cases: the next rotation creates a new key.
-        let phase = if keys.len() == 2 { RotationPhase::Replaced } else { RotationPhase::Idle };
+        let phase = if keys.len() == 2 { KeyRotationPhase::Replaced } else { KeyRotationPhase::Idle };
         Ok(Self { file: file.to_owned(), keys, phase })
     }
 
@@ -79,8 +79,8 @@ impl KeyRing {
     pub(crate) fn next_step_delay(&self, period: Duration) -> Option<Duration> {
         let overlap = OVERLAP.min(period / 4);
         match self.phase {
-            RotationPhase::Idle => (!period.is_zero()).then(|| period.saturating_sub(overlap * 2)),
-            RotationPhase::Announced | RotationPhase::Replaced => Some(overlap),
+            KeyRotationPhase::Idle => (!period.is_zero()).then(|| period.saturating_sub(overlap * 2)),
+            KeyRotationPhase::Announced | KeyRotationPhase::Replaced => Some(overlap),
         }
     }
 
@@ -89,17 +89,17 @@ impl KeyRing {
     pub(crate) fn step(&mut self) -> io::Result<()> {
         let mut keys = self.keys.clone();
         let phase = match self.phase {
-            RotationPhase::Idle => {
+            KeyRotationPhase::Idle => {
                 keys.push(new_key());
-                RotationPhase::Announced
+                KeyRotationPhase::Announced
             }
-            RotationPhase::Announced => {
+            KeyRotationPhase::Announced => {
                 keys.reverse();
-                RotationPhase::Replaced
+                KeyRotationPhase::Replaced
             }
-            RotationPhase::Replaced => {
+            KeyRotationPhase::Replaced => {
                 keys.truncate(1);
-                RotationPhase::Idle
+                KeyRotationPhase::Idle
             }
         };
         save(&self.file, &keys)?;
@@ -144,7 +144,7 @@ mod tests {
         fs::write(&key_dir, "in the way").unwrap();
         for _ in 0..3 {
             assert!(ring.step().is_err());
-            assert_eq!((ring.public(), ring.phase), (before.clone(), RotationPhase::Idle));
+            assert_eq!((ring.public(), ring.phase), (before.clone(), KeyRotationPhase::Idle));
         }
         fs::remove_file(&key_dir).unwrap();
         ring.step().unwrap();

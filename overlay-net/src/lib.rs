@@ -28,11 +28,11 @@ mod rules;
 mod silent_nodes;
 mod sys;
 
-pub use diagnosis::Finding;
+pub use diagnosis::DiagnosticResult;
 pub use kernel::wireguard::has_kernel_wireguard;
 pub use overlay::{ContainerNetworkConfig, NetworkObjectsUpdate, Overlay, OverlayConfig, remove};
 pub use path::{DATA_PATH_QUEUES_MAX, data_path_main};
-pub use plan::{LocalPort, NetworkAddress};
+pub use plan::{HostPublishedPort, NetworkAddress};
 
 /// Address at which containers reach their DNS server.
 pub const NAME_SERVER: std::net::Ipv4Addr = skep_name_server::ADDRESS;

@@ -21,13 +21,13 @@ use tokio_util::sync::CancellationToken;
 
 use crate::backend_update::{PendingChanges, plan_update};
 use crate::data_plane::{DataPlane, assign_peer_indexes, load_indexes, save_indexes};
-use crate::diagnosis::{Finding, check_tunnels, describe_wireguard};
+use crate::diagnosis::{DiagnosticResult, check_tunnels, describe_wireguard};
 use crate::kernel::KernelNetwork;
 use crate::keys::KeyRing;
 use crate::path::client::{DataPathClient, terminate_process};
 use crate::path::message::PeerIndex;
-use crate::path::{DataPathConfig, PeerReport};
-use crate::plan::{LocalContainer, LocalPort, NetworkAddress, PlanInput, kernel_port, plan};
+use crate::path::{DataPathConfig, TunnelStatus};
+use crate::plan::{DataPlaneInputs, HostPublishedPort, LocalContainer, NetworkAddress, kernel_port, plan};
 use crate::rules::delete_host_tables;
 use crate::silent_nodes::UnresponsiveNodes;
 
@@ -64,7 +64,7 @@ pub struct OverlayConfig {
 pub struct ContainerNetworkConfig {
     pub netns: PathBuf,
     pub addresses: Vec<NetworkAddress>,
-    pub ports: Vec<LocalPort>,
+    pub ports: Vec<HostPublishedPort>,
     /// DNS servers for names outside the cluster. If empty, the servers of the host are used.
     pub resolvers: Vec<IpAddr>,
     /// Whether the container's default route goes through an overlay network rather than a local
@@ -100,7 +100,7 @@ pub struct NetworkObjectsUpdate {
 }
 
 #[derive(Default)]
-struct Inputs {
+struct DesiredOverlayState {
     objects: BTreeMap<NetworkObjectKey, NetworkObject>,
     revision: u64,
     locals: BTreeMap<String, LocalContainer>,
@@ -117,7 +117,7 @@ pub struct Overlay {
     config: OverlayConfig,
     keys: Mutex<KeyRing>,
     public_keys: watch::Sender<Vec<[u8; 32]>>,
-    inputs: Mutex<Inputs>,
+    inputs: Mutex<DesiredOverlayState>,
     wakeup: Notify,
     /// Revision of the network state that the kernel and the data path have applied.
     applied_revision: watch::Sender<u64>,
@@ -208,7 +208,7 @@ impl Overlay {
         self.unreachable.subscribe()
     }
 
-    fn inputs(&self) -> MutexGuard<'_, Inputs> {
+    fn inputs(&self) -> MutexGuard<'_, DesiredOverlayState> {
         self.inputs.lock().expect("no thread panics while holding the lock")
     }
 
@@ -326,7 +326,7 @@ impl Overlay {
 
     /// Updates the set of nodes that do not answer pings. Returns whether the backends of services
     /// must be recomputed.
-    fn update_silent_nodes(&self, reports: &[PeerReport]) -> bool {
+    fn update_silent_nodes(&self, reports: &[TunnelStatus]) -> bool {
         let mut inputs = self.inputs();
         let silent_nodes = UnresponsiveNodes::new(&inputs.objects, reports);
         for node in silent_nodes.reported.difference(&inputs.silent_nodes.reported) {
@@ -396,7 +396,7 @@ impl Overlay {
                 return Ok(None);
             }
             let plan_input = self.plan_input(&keys, &inputs.objects, &inputs.locals, &data_plane.indexes);
-            let plan_input = PlanInput { avoided: &inputs.silent_nodes.avoided, ..plan_input };
+            let plan_input = DataPlaneInputs { avoided: &inputs.silent_nodes.avoided, ..plan_input };
             let Some(backend_update) = plan_update(&plan_input, &services) else {
                 return Ok(None);
             };
@@ -428,7 +428,8 @@ impl Overlay {
         assign_peer_indexes(&mut data_plane.indexes, objects, self.config.node);
         save_indexes(&self.indexes_file(), &data_plane.indexes)?;
         let keys = self.keys().keys().to_vec();
-        let desired = plan(&PlanInput { avoided, ..self.plan_input(&keys, objects, locals, &data_plane.indexes) });
+        let desired =
+            plan(&DataPlaneInputs { avoided, ..self.plan_input(&keys, objects, locals, &data_plane.indexes) });
         data_plane.apply(desired, is_fresh).await?;
         data_plane.planned_for = (locals.clone(), keys);
         Ok(())
@@ -440,9 +441,9 @@ impl Overlay {
         objects: &'a BTreeMap<NetworkObjectKey, NetworkObject>,
         locals: &'a BTreeMap<String, LocalContainer>,
         indexes: &'a BTreeMap<NodeId, PeerIndex>,
-    ) -> PlanInput<'a> {
+    ) -> DataPlaneInputs<'a> {
         let OverlayConfig { node: own, port, kernel_wireguard, .. } = self.config;
-        PlanInput { own, keys, port, kernel_wireguard, objects, locals, indexes, avoided: &NO_NODES }
+        DataPlaneInputs { own, keys, port, kernel_wireguard, objects, locals, indexes, avoided: &NO_NODES }
     }
 
     async fn set_up(&self) -> io::Result<DataPlane> {
@@ -490,19 +491,23 @@ impl Overlay {
     }
 
     /// Checks the overlay networks of this node, and returns the result of each check.
-    pub async fn diagnose(&self) -> Vec<Finding> {
+    pub async fn diagnose(&self) -> Vec<DiagnosticResult> {
         let (objects, revision) = {
             let inputs = self.inputs();
             (inputs.objects.clone(), inputs.revision)
         };
         let applied = *self.applied_revision.borrow();
-        let problem = (applied < revision)
-            .then(|| format!("only revision {applied} is applied: see the errors in the daemon's log"));
-        let mut findings = vec![Finding::new(format!("network state from the managers, revision {revision}"), problem)];
+        let problem = (applied < revision).then(|| {
+            format!("this node is behind and has only applied revision {applied}: see the errors in the daemon's log")
+        });
+        let mut findings = vec![DiagnosticResult::new(
+            format!("sync with the managers' network configuration (revision {revision})"),
+            problem,
+        )];
         let digests: Digests = objects.values().collect();
         findings.extend(objects.values().filter_map(|object| match object {
             NetworkObject::Network(OverlayNetwork { id, name, .. }) => {
-                Some(Finding::new(format!("network {name}, digest {:016x}", digests.of(Some(*id))), None))
+                Some(DiagnosticResult::new(format!("network {name}, digest {:016x}", digests.of(Some(*id))), None))
             }
             _ => None,
         }));
@@ -511,18 +516,21 @@ impl Overlay {
             let needed = objects.keys().any(|key| matches!(key, NetworkObjectKey::Network(_)));
             let problem =
                 needed.then(|| "the networks are not set up yet: see the daemon's log if this persists".to_owned());
-            findings.push(Finding::new("networks of this node", problem));
+            findings.push(DiagnosticResult::new("networks of this node", problem));
             return findings;
         };
-        let audited =
-            data_plane.audit().await.err().map(|error| format!("{error}: this will be repaired within seconds"));
-        findings.push(Finding::new("nftables rules, tunnel device and data path", audited));
+        let audited = data_plane
+            .audit()
+            .await
+            .err()
+            .map(|error| format!("{error}: the daemon restores the configuration within seconds"));
+        findings.push(DiagnosticResult::new("nftables rules, tunnel device and data path", audited));
         match data_plane.path.report().await {
             Ok(reports) => findings.extend(check_tunnels(self.config.node, &objects, &reports)),
-            Err(error) => findings.push(Finding::new("tunnels", Some(error.to_string()))),
+            Err(error) => findings.push(DiagnosticResult::new("tunnels", Some(error.to_string()))),
         }
         findings.extend(describe_wireguard(&objects, &data_plane.indexes, &data_plane.kernel.reachable_peers()));
-        findings.extend(data_plane.kernel.describe_fast_path().map(|path| Finding::new(path, None)));
+        findings.extend(data_plane.kernel.describe_fast_path().map(|path| DiagnosticResult::new(path, None)));
         findings
     }
 
@@ -531,7 +539,7 @@ impl Overlay {
         let mut data_plane = self.data_plane.lock().await;
         {
             let mut inputs = self.inputs();
-            *inputs = Inputs { attaching: inputs.attaching, ..Inputs::default() };
+            *inputs = DesiredOverlayState { attaching: inputs.attaching, ..DesiredOverlayState::default() };
         }
         self.tear_down(&mut data_plane).await
     }

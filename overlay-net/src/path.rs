@@ -25,9 +25,9 @@ use tokio::net::{UnixListener, UnixStream};
 
 use crate::kernel::wireguard;
 use crate::sys;
-pub(crate) use message::PeerReport;
-use message::{DataPathRequest, DataPathResponse, DataPathState, ZoneKey, receive, send};
-use queue::Queue;
+pub(crate) use message::TunnelStatus;
+use message::{DataPathRequest, DataPathResponse, DataPathState, DnsZoneKey, receive, send};
+use queue::TapQueue;
 use skep_name_server::NameServers;
 pub use traffic::DATA_PATH_QUEUES_MAX;
 use tunnels::Tunnels;
@@ -89,7 +89,7 @@ async fn run(config: &Path) -> io::Result<()> {
     let netns = Netns::open(&config.netns)?;
     let taps = netns.run(move || sys::open_tap(DEVICE, queues)).await?;
     for (number, tap) in (0..).zip(taps) {
-        Queue { number, tap, tunnels: tunnels.clone() }.start()?;
+        TapQueue { number, tap, tunnels: tunnels.clone() }.start()?;
     }
     tunnels.start()?;
     match fs::remove_file(&config.socket) {
@@ -130,7 +130,7 @@ async fn run(config: &Path) -> io::Result<()> {
 struct DataPath {
     tunnels: Arc<Tunnels>,
     state: DataPathState,
-    names: NameServers<ZoneKey>,
+    names: NameServers<DnsZoneKey>,
 }
 
 impl DataPath {

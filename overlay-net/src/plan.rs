@@ -19,7 +19,7 @@ use skep_name_server::Zone;
 
 use crate::kernel::vxlan::{self, VxlanState};
 use crate::kernel::wireguard::WireguardState;
-use crate::path::message::{ContainerDns, DataPathState, PeerConfig, PeerIndex, ZoneKey};
+use crate::path::message::{ContainerDns, DataPathState, DnsZoneKey, PeerConfig, PeerIndex};
 use crate::path::peers::mac;
 use crate::rules::{DualStackTables, distribute, host_table, overlay_table, protocol, subnet};
 pub(crate) use names::service_names;
@@ -34,7 +34,7 @@ pub(crate) struct LocalContainer {
     pub(crate) netns: PathBuf,
     pub(crate) addresses: Vec<NetworkAddress>,
     /// Ports of the container that are published on this node only.
-    pub(crate) ports: Vec<LocalPort>,
+    pub(crate) ports: Vec<HostPublishedPort>,
     pub(crate) resolvers: Vec<IpAddr>,
     /// Whether the container's default route goes through an overlay network rather than a local
     /// network.
@@ -54,7 +54,7 @@ pub struct NetworkAddress {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LocalPort {
+pub struct HostPublishedPort {
     pub protocol: Protocol,
     pub host_port: u16,
     pub container_port: u16,
@@ -79,7 +79,7 @@ pub(crate) struct DataPlaneConfig {
 }
 
 /// The cluster state and local settings from which a node's data plane configuration is computed.
-pub(crate) struct PlanInput<'a> {
+pub(crate) struct DataPlaneInputs<'a> {
     pub(crate) own: NodeId,
     pub(crate) keys: &'a [SecretBytes],
     /// UDP port of the tunnels. VXLAN uses the next port, and the kernel's WireGuard the one after
@@ -95,7 +95,7 @@ pub(crate) struct PlanInput<'a> {
     pub(crate) avoided: &'a BTreeSet<NodeId>,
 }
 
-impl PlanInput<'_> {
+impl DataPlaneInputs<'_> {
     /// Returns the addresses of the tasks that receive new connections, for the services that
     /// `is_selected` selects.
     pub(crate) fn backends(&self, is_selected: impl Fn(ServiceId) -> bool) -> Backends {
@@ -112,7 +112,8 @@ impl PlanInput<'_> {
         backends
     }
 
-    /// Returns all objects with keys from `first` to `last`. Objects of the same kind are adjacent.
+    /// Returns the network objects with keys from `first` to `last`. Keys sort by object kind
+    /// first.
     fn range(&self, first: NetworkObjectKey, last: NetworkObjectKey) -> impl Iterator<Item = &NetworkObject> {
         self.objects.range(first..=last).map(|(_, object)| object)
     }
@@ -226,7 +227,7 @@ fn for_each_family<T>(
 /// Addresses of the tasks that receive connections, by service and network.
 pub(crate) type Backends = BTreeMap<(ServiceId, NetworkId), BTreeSet<Ipv4Addr>>;
 
-pub(crate) fn plan(input: &PlanInput<'_>) -> DataPlaneConfig {
+pub(crate) fn plan(input: &DataPlaneInputs<'_>) -> DataPlaneConfig {
     let backends = input.backends(|_| true);
     let live_addresses = input.container_addresses().map(|(_, _, address)| address).collect();
     let v6 = input.networks().any(|network| network.v6.is_some());
@@ -253,7 +254,7 @@ pub(crate) const fn kernel_port(port: u16) -> u16 {
     port + 2
 }
 
-fn data_path_state(input: &PlanInput<'_>, backends: &Backends) -> DataPathState {
+fn data_path_state(input: &DataPlaneInputs<'_>, backends: &Backends) -> DataPathState {
     let peers = input
         .peers()
         .map(|(index, peer, endpoint)| (index, PeerConfig { node: peer.node, keys: peer.keys.clone(), endpoint }));
@@ -271,7 +272,7 @@ fn data_path_state(input: &PlanInput<'_>, backends: &Backends) -> DataPathState 
             .flat_map(|network| for_each_family(network, subnet_in))
             .collect(),
         zones: zones
-            .map(|network| (ZoneKey::Network(network.id), zone(input, network, backends)))
+            .map(|network| (DnsZoneKey::Network(network.id), zone(input, network, backends)))
             .chain(input.locals.iter().filter_map(|(id, local)| local_zone(id, local)))
             .collect(),
         dns_servers: input.locals.iter().map(|(id, local)| (id.clone(), container_dns(input, id, local))).collect(),
@@ -279,14 +280,14 @@ fn data_path_state(input: &PlanInput<'_>, backends: &Backends) -> DataPathState 
 }
 
 /// Returns the DNS zone of a container's non-overlay networks, or `None` if the zone is empty.
-fn local_zone(id: &str, local: &LocalContainer) -> Option<(ZoneKey, Zone)> {
+fn local_zone(id: &str, local: &LocalContainer) -> Option<(DnsZoneKey, Zone)> {
     let has_names = local.local_names != Zone::default();
-    has_names.then(|| (ZoneKey::Container(id.to_owned()), local.local_names.clone()))
+    has_names.then(|| (DnsZoneKey::Container(id.to_owned()), local.local_names.clone()))
 }
 
-fn container_dns(input: &PlanInput<'_>, id: &str, local: &LocalContainer) -> ContainerDns {
+fn container_dns(input: &DataPlaneInputs<'_>, id: &str, local: &LocalContainer) -> ContainerDns {
     let joined = || local.addresses.iter().filter_map(|interface| input.network(interface.network));
-    let networks = joined().filter(|network| !network.ingress).map(|network| ZoneKey::Network(network.id));
+    let networks = joined().filter(|network| !network.ingress).map(|network| DnsZoneKey::Network(network.id));
     ContainerDns {
         netns: local.netns.clone(),
         networks: networks.chain(local_zone(id, local).map(|(key, _)| key)).collect(),
@@ -295,8 +296,8 @@ fn container_dns(input: &PlanInput<'_>, id: &str, local: &LocalContainer) -> Con
     }
 }
 
-/// Returns the table of the overlay namespace for one address family.
-fn overlay_rules(input: &PlanInput<'_>, backends: &Backends, family: Family) -> Table {
+/// Returns the nftables table of the overlay namespace for one address family.
+fn overlay_rules(input: &DataPlaneInputs<'_>, backends: &Backends, family: Family) -> Table {
     let mut rules = overlay_table(family);
     for network in input.networks() {
         let Some(subnet) = subnet_in(family, network).map(subnet) else { continue };
@@ -342,7 +343,7 @@ fn overlay_rules(input: &PlanInput<'_>, backends: &Backends, family: Family) -> 
 }
 
 /// Adds the rules for a container on this node.
-fn local_rules(input: &PlanInput<'_>, rules: &mut Table, (id, local): (&str, &LocalContainer)) {
+fn local_rules(input: &DataPlaneInputs<'_>, rules: &mut Table, (id, local): (&str, &LocalContainer)) {
     let family = rules.family;
     let own = |interface: &NetworkAddress| {
         let network = input.network(interface.network)?;
@@ -365,7 +366,7 @@ fn local_rules(input: &PlanInput<'_>, rules: &mut Table, (id, local): (&str, &Lo
 }
 
 fn add_vip(
-    input: &PlanInput<'_>,
+    input: &DataPlaneInputs<'_>,
     rules: &mut Table,
     (service, joined): (&OverlayService, &ServiceNetwork),
     backends: &Backends,
@@ -383,7 +384,7 @@ fn add_vip(
 
 /// Adds a rule that lets a local task reach itself through its service's VIP while the service has
 /// no backends, for example in a health check.
-fn add_own_vip(input: &PlanInput<'_>, rules: &mut Table, task: &OverlayTask, joined: &ServiceNetwork) {
+fn add_own_vip(input: &DataPlaneInputs<'_>, rules: &mut Table, task: &OverlayTask, joined: &ServiceNetwork) {
     let Some(network) = input.network(joined.network) else { return };
     let own = task.addresses.iter().find(|(id, _)| *id == joined.network);
     let own = own.and_then(|&(_, address)| address_in(rules.family, network, address));
@@ -434,7 +435,7 @@ fn publish(rules: &mut Table, (kind, port): (Protocol, u16), name: String, chain
 
 /// Returns the table of the host's namespace for one address family. It forwards published ports to
 /// the overlay namespace.
-fn host_rules(input: &PlanInput<'_>, family: Family) -> Table {
+fn host_rules(input: &DataPlaneInputs<'_>, family: Family) -> Table {
     let mut rules = host_table(family);
     let has_ingress = input.networks().any(|network| network.ingress && subnet_in(family, network).is_some());
     let ports = input.services().filter(|_| has_ingress).flat_map(|service| &service.ports);

@@ -1,12 +1,12 @@
-//! Finds the nodes that do not answer on the data path. They are down, or a firewall drops the
-//! packets.
+//! Finds the nodes that do not answer pings through their tunnels, because they are down or a
+//! firewall drops the packets.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use skep_api::NodeId;
 use skep_api::overlay::{NetworkObject, NetworkObjectKey};
 
-use crate::path::PeerReport;
+use crate::path::TunnelStatus;
 
 /// Time without an answer, in seconds, after which a node gets no new connections. Nodes are pinged
 /// every two seconds.
@@ -28,7 +28,7 @@ pub(crate) struct UnresponsiveNodes {
 impl UnresponsiveNodes {
     /// Determines the unresponsive nodes from the tunnel reports. Ignores nodes without tasks in
     /// this node's networks, since no packets are sent to them.
-    pub(crate) fn new(objects: &BTreeMap<NetworkObjectKey, NetworkObject>, reports: &[PeerReport]) -> Self {
+    pub(crate) fn new(objects: &BTreeMap<NetworkObjectKey, NetworkObject>, reports: &[TunnelStatus]) -> Self {
         let tasks = objects.values().filter_map(|object| match object {
             NetworkObject::Task(task) if !task.addresses.is_empty() => Some(task),
             _ => None,
@@ -74,7 +74,7 @@ mod tests {
             })
         };
         let objects = [task(1, true), task(2, false), task(3, true)].map(|object| (object.key(), object)).into();
-        let report = |node: u128, silence_secs| PeerReport {
+        let report = |node: u128, silence_secs| TunnelStatus {
             node: NodeId::from_u128(node),
             public_key: [0; 32],
             endpoint: "10.0.0.2:4789".parse().unwrap(),

@@ -53,5 +53,5 @@ fn check(directory: &Path, output: &[String]) {
 #[test]
 fn a_power_cut_leaves_a_key_that_belongs_to_the_certificate() {
     let cuts = Recording::record_test("writer", 1).unwrap().cut_power(10, check).unwrap();
-    assert!(cuts > 500, "only {cuts} cuts: strace recorded too little");
+    assert!(cuts > 500, "only {cuts} power failures were simulated: strace recorded too few system calls");
 }

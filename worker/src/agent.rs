@@ -11,21 +11,21 @@ use skep_api::grpc::{
 };
 use skep_api::node::{NodeCsiInfo, NodeVolume, TlsInfo};
 use skep_api::{NodeDescription, NodeId, NodeRole, TaskId, TaskState, encoding, session};
-use skep_engine::{Engine, Volume};
+use skep_engine::{Engine, LocalVolume};
 use skep_overlay_net::Overlay;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 use tonic::Status;
 
-use crate::assignments::{AssignmentsInbox, AssignmentsUpdate, Payloads};
-use crate::attachments::Attachments;
+use crate::assignments::{AssignmentsAssembler, AssignmentsUpdate, SecretAndConfigStore};
+use crate::attachments::NetworkAttachments;
 use crate::conversion::TASK_ID_LABEL;
-use crate::images::{ImagePeers, Images};
+use crate::images::{ImagePeers, ImagePuller};
 use crate::networks::NetworkUpdateAssembler;
-use crate::reporter::Reporter;
+use crate::reporter::TaskStatusReporter;
 use crate::runner::TaskRunner;
-use crate::volumes::Volumes;
+use crate::volumes::ClusterVolumeMounter;
 
 /// The initial and maximum delay between connection attempts.
 ///
@@ -45,28 +45,28 @@ const VOLUMES_LEN_MAX: usize = 128 << 10;
 /// Maximum encoded size of one volume in a node's description, excluding its name, in bytes.
 const VOLUME_LEN: usize = 16;
 
-/// The future returned by [`Connect::connect`].
-pub type Connecting<'a> = Pin<Box<dyn Future<Output = io::Result<Box<dyn session::Connection>>> + Send + 'a>>;
-type ToManager = mpsc::Sender<WorkerMessage>;
+/// The future returned by [`ManagerConnector::connect`].
+pub type ConnectFuture<'a> = Pin<Box<dyn Future<Output = io::Result<Box<dyn session::Connection>>> + Send + 'a>>;
+type ManagerSender = mpsc::Sender<WorkerMessage>;
 
 /// Opens connections to managers. The daemon implements it with the node's certificate.
-pub trait Connect: Send + Sync + 'static {
-    fn connect<'a>(&'a self, addr: &'a str) -> Connecting<'a>;
+pub trait ManagerConnector: Send + Sync + 'static {
+    fn connect<'a>(&'a self, addr: &'a str) -> ConnectFuture<'a>;
 }
 
 /// The configuration of an agent.
 pub struct AgentConfig {
     pub node: NodeId,
     pub description: NodeDescription,
-    /// The current certificate information that the node reports.
+    /// The information about this node's TLS certificate that the agent reports to the managers.
     pub tls: watch::Receiver<TlsInfo>,
     pub bulk_port: u16,
     pub managers: Vec<String>,
     pub engine: Arc<Engine>,
     pub overlay: Arc<Overlay>,
-    pub attachments: Attachments,
-    pub volumes: Volumes,
-    pub connect: Arc<dyn Connect>,
+    pub attachments: NetworkAttachments,
+    pub volumes: ClusterVolumeMounter,
+    pub connect: Arc<dyn ManagerConnector>,
     pub image_peers: Arc<dyn ImagePeers>,
 }
 
@@ -82,7 +82,7 @@ pub enum AgentEvent {
     /// The list of managers has changed: their addresses, and the ids of the nodes that may act as
     /// managers.
     Managers { addrs: Vec<String>, ids: BTreeSet<NodeId> },
-    /// The node should have this role.
+    /// The managers have assigned this role (manager or worker) to the node.
     Role(NodeRole),
     /// The node should trust this root certificate, and needs a certificate signed by this key (DER
     /// in base64).
@@ -96,9 +96,9 @@ pub enum AgentEvent {
 /// Runs the tasks of a node.
 pub struct Agent {
     config: AgentConfig,
-    payloads: Payloads,
-    images: Images,
-    reporter: Reporter,
+    payloads: SecretAndConfigStore,
+    images: ImagePuller,
+    reporter: TaskStatusReporter,
     runners: BTreeMap<TaskId, watch::Sender<TaskState>>,
     tasks: TaskTracker,
     /// The background jobs that remove the containers of tasks that the managers have deleted.
@@ -120,10 +120,10 @@ impl Agent {
         // spawning more tasks.
         removals.close();
         Self {
-            images: Images::new(config.image_peers.clone()),
+            images: ImagePuller::new(config.image_peers.clone()),
             config,
-            payloads: Payloads::default(),
-            reporter: Reporter::default(),
+            payloads: SecretAndConfigStore::default(),
+            reporter: TaskStatusReporter::default(),
             runners: BTreeMap::new(),
             tasks: TaskTracker::new(),
             removals,
@@ -151,17 +151,17 @@ impl Agent {
                 end = self.session(&target) => end,
             };
             match end {
-                SessionEnd::Redirect(leader) if !leader.is_empty() && leader != target => {
+                SessionEndReason::Redirect(leader) if !leader.is_empty() && leader != target => {
                     next = Some(leader);
                     delay = BACKOFF.0;
                 }
-                SessionEnd::Lost { welcomed: true } => delay = BACKOFF.0,
-                SessionEnd::Redirect(_) | SessionEnd::Lost { welcomed: false } => {}
-                SessionEnd::Refused(reason) => {
+                SessionEndReason::Lost { welcomed: true } => delay = BACKOFF.0,
+                SessionEndReason::Redirect(_) | SessionEndReason::Lost { welcomed: false } => {}
+                SessionEndReason::Refused(reason) => {
                     // Sending fails only if the daemon is shutting down.
                     drop(self.events.send(AgentEvent::Refused(reason)).await);
                 }
-                SessionEnd::Removed => drop(self.events.send(AgentEvent::Removed).await),
+                SessionEndReason::Removed => drop(self.events.send(AgentEvent::Removed).await),
             }
             tokio::select! {
                 () = stop.cancelled() => return,
@@ -171,7 +171,7 @@ impl Agent {
         }
     }
 
-    async fn session(&mut self, addr: &str) -> SessionEnd {
+    async fn session(&mut self, addr: &str) -> SessionEndReason {
         let mut welcomed = false;
         let ended = self.run_session(addr, &mut welcomed).await;
         match ended {
@@ -179,17 +179,17 @@ impl Agent {
             Err(status) => {
                 tracing::debug!(manager = addr, %status, "the session with a manager ended");
                 if status.code() == tonic::Code::NotFound {
-                    return SessionEnd::Removed;
+                    return SessionEndReason::Removed;
                 }
                 if status.code() == tonic::Code::PermissionDenied {
-                    return SessionEnd::Refused(status.message().to_owned());
+                    return SessionEndReason::Refused(status.message().to_owned());
                 }
-                SessionEnd::Lost { welcomed }
+                SessionEndReason::Lost { welcomed }
             }
         }
     }
 
-    async fn run_session(&mut self, addr: &str, welcomed: &mut bool) -> Result<SessionEnd, Status> {
+    async fn run_session(&mut self, addr: &str, welcomed: &mut bool) -> Result<SessionEndReason, Status> {
         let connection = self.config.connect.connect(addr).await.map_err(lost)?;
         let (mut from_manager, writing) = session::split::<_, ManagerMessage>(connection);
         let (to_manager, messages) = mpsc::channel(SEND_QUEUE_LEN);
@@ -199,7 +199,7 @@ impl Agent {
         let mut updates = NodeUpdates::new(&self.config, self.reporter.clone());
         let hello = Hello { description: updates.description(), bulk_port: u32::from(self.config.bulk_port) };
         send(&to_manager, worker_message::Kind::Hello(hello))?;
-        let mut inbox = AssignmentsInbox::default();
+        let mut inbox = AssignmentsAssembler::default();
         let mut objects = NetworkUpdateAssembler::default();
         let mut heartbeat = tokio::time::interval(Duration::from_secs(1));
         let (mut last_message, mut ping_sent_at) = (tokio::time::Instant::now(), None);
@@ -215,7 +215,7 @@ impl Agent {
                     send(&to_manager, worker_message::Kind::Heartbeat(Heartbeat {}))?;
                 }
                 message = from_manager.next() => {
-                    let Some(message) = message.map_err(lost)? else { return Ok(SessionEnd::Lost { welcomed: *welcomed }) };
+                    let Some(message) = message.map_err(lost)? else { return Ok(SessionEndReason::Lost { welcomed: *welcomed }) };
                     (last_message, ping_sent_at) = (tokio::time::Instant::now(), None);
                     if let Some(manager_message::Kind::NetworkObjects(part)) = message.kind {
                         if let Some(update) = objects.receive(part).map_err(|e| Status::invalid_argument(e.to_string()))? {
@@ -234,7 +234,7 @@ impl Agent {
                     return Err(Status::deadline_exceeded("the manager does not respond"));
                 }
                 () = tokio::time::sleep_until(last_message + WELCOME_TIMEOUT), if !*welcomed => {
-                    return Err(Status::deadline_exceeded("received no welcome message in time"));
+                    return Err(Status::deadline_exceeded("timed out waiting for the manager to accept the session"));
                 }
             }
         }
@@ -243,13 +243,13 @@ impl Agent {
     async fn handle(
         &mut self,
         message: ManagerMessage,
-        inbox: &mut AssignmentsInbox,
+        inbox: &mut AssignmentsAssembler,
         heartbeat: &mut tokio::time::Interval,
         welcomed: &mut bool,
-    ) -> Result<Option<SessionEnd>, Status> {
+    ) -> Result<Option<SessionEndReason>, Status> {
         match message.kind {
             Some(manager_message::Kind::Redirect(redirect)) => {
-                return Ok(Some(SessionEnd::Redirect(redirect.leader_addr)));
+                return Ok(Some(SessionEndReason::Redirect(redirect.leader_addr)));
             }
             Some(manager_message::Kind::Welcome(welcome)) => {
                 *welcomed = true;
@@ -299,7 +299,7 @@ impl Agent {
         drop(self.events.send(event).await);
     }
 
-    /// Starts, changes and removes runners so that they match the assigned tasks.
+    /// Starts, updates and removes task runners so that they match the assigned tasks.
     fn apply(&mut self, update: AssignmentsUpdate) {
         let named: BTreeSet<TaskId> = update.tasks.iter().map(|task| task.id).collect();
         let mut removed = update.removed;
@@ -364,7 +364,7 @@ async fn remove_container(engine: &Engine, task: TaskId) {
     }
 }
 
-enum SessionEnd {
+enum SessionEndReason {
     Redirect(String),
     Lost { welcomed: bool },
     Refused(String),
@@ -377,7 +377,7 @@ struct NodeUpdates {
     tls: watch::Receiver<TlsInfo>,
     overlay: Arc<Overlay>,
     keys: watch::Receiver<Vec<[u8; 32]>>,
-    volumes: Volumes,
+    volumes: ClusterVolumeMounter,
     drivers: watch::Receiver<Vec<NodeCsiInfo>>,
     engine: Arc<Engine>,
     local_volumes: watch::Receiver<()>,
@@ -385,12 +385,12 @@ struct NodeUpdates {
     firewall_problems: watch::Receiver<Vec<String>>,
     held: watch::Receiver<u64>,
     compare: tokio::time::Interval,
-    reporter: Reporter,
-    attachments: Attachments,
+    reporter: TaskStatusReporter,
+    attachments: NetworkAttachments,
 }
 
 impl NodeUpdates {
-    fn new(config: &AgentConfig, reporter: Reporter) -> Self {
+    fn new(config: &AgentConfig, reporter: TaskStatusReporter) -> Self {
         let (overlay, attachments) = (config.overlay.clone(), config.attachments.clone());
         let (keys, held, compare) =
             (overlay.public_keys(), overlay.applied_revision(), interval(DIGEST_INTERVAL_MILLIS));
@@ -472,9 +472,9 @@ impl NodeUpdates {
     }
 }
 
-/// Returns the named volumes, oldest first. Omits the newest ones if the list is too long for a
-/// description.
-fn reported_volumes(volumes: Vec<Volume>) -> Vec<NodeVolume> {
+/// Returns the named volumes to report to the managers, oldest first. Omits the newest volumes if
+/// the list exceeds the size limit.
+fn reported_volumes(volumes: Vec<LocalVolume>) -> Vec<NodeVolume> {
     let named = volumes.into_iter().filter(|volume| !volume.anonymous);
     let mut reported: Vec<_> = named
         .map(|volume| NodeVolume { has_device: volume.has_device(), name: volume.name, created: volume.created })
@@ -496,7 +496,7 @@ fn interval(milliseconds: u64) -> tokio::time::Interval {
     interval
 }
 
-fn send(to_manager: &ToManager, kind: worker_message::Kind) -> Result<(), Status> {
+fn send(to_manager: &ManagerSender, kind: worker_message::Kind) -> Result<(), Status> {
     let sent = to_manager.try_send(WorkerMessage { kind: Some(kind) });
     sent.map_err(|_| Status::unavailable("the manager does not accept messages any more"))
 }
@@ -508,7 +508,7 @@ async fn write(
 ) {
     while let Some(message) = messages.recv().await {
         if let Err(error) = writing.send(&message).await {
-            tracing::debug!(%error, "cannot send on the session's connection");
+            tracing::debug!(%error, "cannot send a message to the manager");
             return;
         }
     }

@@ -13,11 +13,11 @@ use skep_api::volume::VolumeAssignment;
 use skep_api::{
     Config, ConfigId, ConfigSpec, Secret, SecretBytes, SecretId, SecretSpec, Task, TaskId, VolumeId, encoding,
 };
-use skep_engine::Payload;
+use skep_engine::InMemoryFile;
 
 /// The secrets and configs assigned to this node, shared by all task runners.
 #[derive(Clone, Default)]
-pub(crate) struct Payloads(Arc<Mutex<SecretsAndConfigs>>);
+pub(crate) struct SecretAndConfigStore(Arc<Mutex<SecretsAndConfigs>>);
 
 #[derive(Default)]
 struct SecretsAndConfigs {
@@ -48,20 +48,20 @@ pub(crate) struct AssignmentsUpdate {
 
 /// Reassembles an update that the leader has split into several messages.
 #[derive(Debug, Default)]
-pub(crate) struct AssignmentsInbox {
+pub(crate) struct AssignmentsAssembler {
     update: AssignmentsUpdate,
     /// The secrets and configs received with this update so far.
     secrets: BTreeSet<SecretId>,
     configs: BTreeSet<ConfigId>,
 }
 
-impl Payloads {
+impl SecretAndConfigStore {
     fn lock(&self) -> std::sync::MutexGuard<'_, SecretsAndConfigs> {
         self.0.lock().expect("no thread panics while holding the lock")
     }
 
     /// Returns the secret and config files for a task's container, with templates expanded.
-    pub(crate) fn for_task(&self, task: &Task, node: &TemplateNode) -> Result<Vec<Payload>, String> {
+    pub(crate) fn for_task(&self, task: &Task, node: &TemplateNode) -> Result<Vec<InMemoryFile>, String> {
         let stored = self.lock();
         let context = TemplateContext::new(task, node);
         let container = task.spec.container.expanded(&context).map_err(|error| error.to_string())?;
@@ -99,7 +99,7 @@ impl Payloads {
             }
         };
         let file = |dir: &str, file: &FileTarget, content: Option<&SecretOrConfigContent>, name: &str| {
-            let content = content.ok_or_else(|| format!("this node has not received {name}"))?;
+            let content = content.ok_or_else(|| format!("this node has not received {name} from the managers"))?;
             payload(dir, file, fill(content, name)?, name)
         };
         let secrets = container.secrets.iter().map(|reference| {
@@ -140,18 +140,18 @@ fn text<'a>(bytes: &'a SecretBytes, name: &str) -> Result<&'a str, String> {
     std::str::from_utf8(bytes.expose()).map_err(|_| format!("{name} is not valid UTF-8, which templates require"))
 }
 
-fn payload(default_dir: &str, file: &FileTarget, bytes: SecretBytes, name: &str) -> Result<Payload, String> {
+fn payload(default_dir: &str, file: &FileTarget, bytes: SecretBytes, name: &str) -> Result<InMemoryFile, String> {
     let target = if file.name.starts_with('/') { file.name.clone() } else { format!("{default_dir}/{}", file.name) };
     let number = |text: &str| text.parse().map_err(|_| format!("{name}: {text:?} is not a numeric user or group id"));
-    Ok(Payload { target, bytes, uid: number(&file.uid)?, gid: number(&file.gid)?, mode: file.mode })
+    Ok(InMemoryFile { target, bytes, uid: number(&file.uid)?, gid: number(&file.gid)?, mode: file.mode })
 }
 
-impl AssignmentsInbox {
+impl AssignmentsAssembler {
     /// Adds one message. Returns the complete update after its last part.
     pub(crate) fn receive(
         &mut self,
         part: Assignments,
-        payloads: &Payloads,
+        payloads: &SecretAndConfigStore,
     ) -> Result<Option<AssignmentsUpdate>, encoding::DecodeError> {
         {
             let mut stored = payloads.lock();
@@ -225,13 +225,13 @@ mod tests {
         Assignments { complete, last, secrets: secrets.iter().map(secret).collect(), ..Assignments::default() }
     }
 
-    fn stored(payloads: &Payloads) -> Vec<u8> {
+    fn stored(payloads: &SecretAndConfigStore) -> Vec<u8> {
         payloads.lock().secrets.keys().map(|id| id.to_bytes()[15]).collect()
     }
 
     #[test]
     fn complete_set_removes_secrets_that_it_does_not_contain() {
-        let (mut inbox, payloads) = (AssignmentsInbox::default(), Payloads::default());
+        let (mut inbox, payloads) = (AssignmentsAssembler::default(), SecretAndConfigStore::default());
         inbox.receive(message(true, true, &[1, 2]), &payloads).unwrap().unwrap();
         inbox.receive(message(false, true, &[3]), &payloads).unwrap().unwrap();
         assert_eq!(stored(&payloads), [1, 2, 3]);

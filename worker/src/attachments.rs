@@ -18,7 +18,7 @@ type AttachResult = Result<AttachmentGrant, String>;
 /// The overlay network attachments of this node's standalone containers, and the requests not yet
 /// sent to the manager.
 #[derive(Clone, Debug, Default)]
-pub struct Attachments(Arc<SharedAttachmentState>);
+pub struct NetworkAttachments(Arc<SharedAttachmentState>);
 
 #[derive(Debug, Default)]
 struct SharedAttachmentState {
@@ -36,7 +36,7 @@ struct AttachmentState {
     send_all: bool,
 }
 
-impl Attachments {
+impl NetworkAttachments {
     fn lock(&self) -> MutexGuard<'_, AttachmentState> {
         self.0.state.lock().expect("no thread panics while holding the lock")
     }
@@ -47,7 +47,7 @@ impl Attachments {
         let (sender, answer) = oneshot::channel();
         self.lock().waiting.insert(id, sender);
         // Releases the attachment if this call fails or is cancelled.
-        let release_on_failure = ReleaseOnDrop { attachments: self, id };
+        let release_on_failure = AttachmentReleaseGuard { attachments: self, id };
         self.ensure(request);
         let answered = tokio::time::timeout(REPLY_TIMEOUT, answer).await.map_err(|_| {
             io::Error::new(
@@ -112,7 +112,7 @@ impl Attachments {
         self.0.updates.notify_one();
     }
 
-    /// Waits until there are changes to send.
+    /// Waits until network attachments have changed, and returns the message for the manager.
     pub(crate) async fn next_message(&self) -> AttachmentRequests {
         loop {
             {
@@ -145,7 +145,7 @@ impl Attachments {
         }
         match (state.waiting.remove(&id), &answer) {
             // Sending fails only if the request timed out or was cancelled. In both cases,
-            // `ReleaseOnDrop` releases the attachment.
+            // `AttachmentReleaseGuard` releases the attachment.
             (Some(waiting), _) => drop(waiting.send(answer)),
             (None, Err(reason)) => {
                 tracing::error!(attachment = %id, reason, "the managers rejected a running container's attachment to a network: restart the container");
@@ -156,12 +156,12 @@ impl Attachments {
     }
 }
 
-struct ReleaseOnDrop<'a> {
-    attachments: &'a Attachments,
+struct AttachmentReleaseGuard<'a> {
+    attachments: &'a NetworkAttachments,
     id: AttachmentId,
 }
 
-impl Drop for ReleaseOnDrop<'_> {
+impl Drop for AttachmentReleaseGuard<'_> {
     fn drop(&mut self) {
         self.attachments.release_one(self.id);
     }

@@ -11,8 +11,8 @@ use skep_api::task::TaskAddress;
 use skep_api::units::Nanos;
 use skep_api::{NodeId, Task};
 use skep_engine::{
-    ContainerConfig, ContainerMount, Device, HealthCheck, JoinedNetwork, MountSource, NetworkMode, OWN_ADDRESS,
-    Payload, PublishedPort, ResourceLimits,
+    ContainerConfig, ContainerMount, HealthCheck, HostDevice, InMemoryFile, MountSource, NetworkMode, OWN_ADDRESS,
+    PublishedPort, ResourceLimits, TaskNetwork,
 };
 use skep_images::store::ImageConfig;
 use skep_log_drivers::config::LogConfig;
@@ -24,7 +24,7 @@ pub const TASK_ID_LABEL: &str = "com.docker.swarm.task.id";
 pub(crate) fn container_config(
     task: &Task,
     node: &TemplateNode,
-    payloads: Vec<Payload>,
+    payloads: Vec<InMemoryFile>,
     volumes: &BTreeMap<String, PathBuf>,
     image: &ImageConfig,
     log: LogConfig,
@@ -104,7 +104,7 @@ fn hosts(spec: &ContainerSpec, task: &Task) -> Vec<String> {
 fn network(task: &Task) -> NetworkMode {
     let named = |name: &str| task.spec.networks.iter().any(|wanted| wanted.target == name);
     if !task.networks.is_empty() {
-        let joined = |attachment: &TaskAddress| JoinedNetwork {
+        let joined = |attachment: &TaskAddress| TaskNetwork {
             id: attachment.network.to_string(),
             address: attachment.address,
             is_ingress: !task.named_networks().any(|network| network == attachment.network),
@@ -158,18 +158,18 @@ fn is_block_device(mount: &Mount) -> bool {
     mount.kind == MountKind::Cluster && std::fs::metadata(&mount.source).is_ok_and(is_block)
 }
 
-fn device(device: &DeviceMapping) -> Device {
+fn device(device: &DeviceMapping) -> HostDevice {
     let or_default = |text: &str, default: &str| if text.is_empty() { default.to_owned() } else { text.to_owned() };
-    Device {
+    HostDevice {
         host_path: device.path_on_host.clone(),
         path: or_default(&device.path_in_container, &device.path_on_host),
         access: or_default(&device.cgroup_permissions, "rwm"),
     }
 }
 
-fn volume_device(mount: &Mount) -> Device {
+fn volume_device(mount: &Mount) -> HostDevice {
     let access = if mount.read_only { "r" } else { "rwm" };
-    Device { host_path: mount.source.clone(), path: mount.target.clone(), access: access.to_owned() }
+    HostDevice { host_path: mount.source.clone(), path: mount.target.clone(), access: access.to_owned() }
 }
 
 /// Converts a mount for the engine. The source of a cluster volume must be its path on the host.

@@ -15,7 +15,7 @@ use skep_images::store::ImageConfig;
 use tokio::sync::mpsc;
 
 /// A pull that several tasks can wait for. It is cancelled when no task waits any more.
-type Pull = Pin<Box<dyn Future<Output = Result<Arc<ImageConfig>, String>> + Send>>;
+type PullFuture = Pin<Box<dyn Future<Output = Result<Arc<ImageConfig>, String>> + Send>>;
 
 /// Finds other nodes that may have an image. The daemon implements it.
 pub trait ImagePeers: Send + Sync + 'static {
@@ -26,7 +26,7 @@ pub trait ImagePeers: Send + Sync + 'static {
 
 /// The image puller that all task runners share.
 #[derive(Clone)]
-pub(crate) struct Images {
+pub(crate) struct ImagePuller {
     peers: Arc<dyn ImagePeers>,
     pulls: Arc<Mutex<Vec<PullInProgress>>>,
 }
@@ -35,10 +35,10 @@ struct PullInProgress {
     name: String,
     /// Tasks only share a pull if they use the same credentials.
     registry_auth: SecretBytes,
-    pull: WeakShared<Pull>,
+    pull: WeakShared<PullFuture>,
 }
 
-impl Images {
+impl ImagePuller {
     pub(crate) fn new(peers: Arc<dyn ImagePeers>) -> Self {
         Self { peers, pulls: Arc::default() }
     }
@@ -58,14 +58,15 @@ impl Images {
         self.join(engine, name, registry_auth).await
     }
 
-    fn join(&self, engine: &Arc<Engine>, name: &str, registry_auth: &SecretBytes) -> Shared<Pull> {
+    fn join(&self, engine: &Arc<Engine>, name: &str, registry_auth: &SecretBytes) -> Shared<PullFuture> {
         let mut pulls = self.pulls.lock().expect("no thread panics while holding the lock");
         pulls.retain(|in_progress| in_progress.pull.upgrade().is_some());
         let same = pulls.iter().find(|other| other.name == name && other.registry_auth == *registry_auth);
         if let Some(pull) = same.and_then(|in_progress| in_progress.pull.upgrade()) {
             return pull;
         }
-        let pull: Pull = Box::pin(pull(self.peers.clone(), engine.clone(), name.to_owned(), registry_auth.clone()));
+        let pull: PullFuture =
+            Box::pin(pull(self.peers.clone(), engine.clone(), name.to_owned(), registry_auth.clone()));
         let pull = pull.shared();
         if let Some(weak) = pull.downgrade() {
             pulls.push(PullInProgress { name: name.to_owned(), registry_auth: registry_auth.clone(), pull: weak });
@@ -89,7 +90,7 @@ async fn pull(
             Ok(image) => return Ok(Arc::new(image.config)),
             Err(error) => reason = with_causes(&error),
         }
-        tracing::debug!(reason, "asking the registry for an image");
+        tracing::debug!(reason, "cannot get an image from other nodes: pulling it from its registry");
     }
     let credentials = Credentials::from_header(registry_auth.expose()).map_err(|error| error.to_string())?;
     // Nothing reads the progress of this pull, so its progress messages are discarded.

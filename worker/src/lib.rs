@@ -16,10 +16,10 @@ mod runner;
 pub mod step;
 mod volumes;
 
-pub use agent::{Agent, AgentConfig, AgentEvent, Connect, Connecting};
-pub use attachments::Attachments;
+pub use agent::{Agent, AgentConfig, AgentEvent, ConnectFuture, ManagerConnector};
+pub use attachments::NetworkAttachments;
 pub use conversion::{TASK_ID_LABEL, container_mount, health_check};
 pub use images::ImagePeers;
 pub use networks::SwarmNetworks;
-pub use reporter::Reporter;
-pub use volumes::Volumes;
+pub use reporter::TaskStatusReporter;
+pub use volumes::ClusterVolumeMounter;

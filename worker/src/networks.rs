@@ -10,9 +10,9 @@ use skep_engine::{
     PublishedPort,
 };
 use skep_name_server::Zone;
-use skep_overlay_net::{LocalPort, NetworkAddress, NetworkObjectsUpdate, Overlay};
+use skep_overlay_net::{HostPublishedPort, NetworkAddress, NetworkObjectsUpdate, Overlay};
 
-use crate::attachments::Attachments;
+use crate::attachments::NetworkAttachments;
 
 /// A buffer that reassembles a network update that the leader has split into several messages.
 #[derive(Debug, Default)]
@@ -40,7 +40,7 @@ impl NetworkUpdateAssembler {
 #[derive(Debug)]
 pub struct SwarmNetworks {
     pub overlay: Arc<Overlay>,
-    pub attachments: Attachments,
+    pub attachments: NetworkAttachments,
 }
 
 impl NetworkProvider for SwarmNetworks {
@@ -140,7 +140,7 @@ fn convert(joining: ConnectParams) -> skep_overlay_net::ContainerNetworkConfig {
     let place = |at: &Endpoint| {
         Some(NetworkAddress { network: at.network.parse::<NetworkId>().ok()?, address: at.address?, link: at.link })
     };
-    let port = |port: &PublishedPort| LocalPort {
+    let port = |port: &PublishedPort| HostPublishedPort {
         protocol: port.protocol,
         host_port: port.host_port,
         container_port: port.container_port,
@@ -151,7 +151,7 @@ fn convert(joining: ConnectParams) -> skep_overlay_net::ContainerNetworkConfig {
         addresses: joining.endpoints.iter().filter_map(place).collect(),
         ports: joining.ports.iter().map(port).collect(),
         resolvers: joining.resolvers.iter().filter_map(|text| text.parse().ok()).collect(),
-        is_default_route: joining.leads_out,
+        is_default_route: joining.is_default_route,
         local_names: joining.neighbours,
     }
 }

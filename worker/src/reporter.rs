@@ -11,18 +11,18 @@ use tokio::sync::Notify;
 /// Maximum number of task states in one batch, as limited by the protocol.
 const BATCH_MAX: usize = 1000;
 
-/// The newest status of each task, and which ones still have to be sent.
+/// A queue of task statuses for the manager. It keeps only the newest status of each task.
 #[derive(Clone, Default)]
-pub struct Reporter(Arc<Inner>);
+pub struct TaskStatusReporter(Arc<SharedReporterState>);
 
-impl std::fmt::Debug for Reporter {
+impl std::fmt::Debug for TaskStatusReporter {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Reporter").finish_non_exhaustive()
     }
 }
 
 #[derive(Default)]
-struct Inner {
+struct SharedReporterState {
     queue: Mutex<StatusQueue>,
     updates: Notify,
 }
@@ -33,7 +33,7 @@ struct StatusQueue {
     unsent: BTreeMap<TaskId, TaskStatus>,
 }
 
-impl Reporter {
+impl TaskStatusReporter {
     fn lock(&self) -> std::sync::MutexGuard<'_, StatusQueue> {
         self.0.queue.lock().expect("no thread panics while holding the lock")
     }

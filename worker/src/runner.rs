@@ -13,13 +13,13 @@ use skep_engine::{ContainerState, Engine, EngineError, HealthStatus};
 use tokio::sync::watch;
 use tokio_util::task::TaskTracker;
 
-use crate::assignments::Payloads;
+use crate::assignments::SecretAndConfigStore;
 use crate::conversion::container_config;
-use crate::images::Images;
+use crate::images::ImagePuller;
 use crate::listening;
-use crate::reporter::Reporter;
-use crate::step::{Step, next_step};
-use crate::volumes::Volumes;
+use crate::reporter::TaskStatusReporter;
+use crate::step::{TaskStep, next_step};
+use crate::volumes::ClusterVolumeMounter;
 
 /// Maximum length of a task's error message in bytes. It may contain text from an image or a
 /// container.
@@ -33,15 +33,15 @@ const LISTEN_TIMEOUT: Duration = Duration::from_secs(10);
 const OTHER_PORTS_TIMEOUT: Duration = Duration::from_secs(1);
 const LISTEN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Runs one task.
+/// The driver of one swarm task: prepares, starts, watches and stops the task's container.
 pub(crate) struct TaskRunner {
     pub(crate) task: Task,
     pub(crate) node: NodeId,
     pub(crate) engine: Arc<Engine>,
-    pub(crate) payloads: Payloads,
-    pub(crate) images: Images,
-    pub(crate) volumes: Volumes,
-    pub(crate) reporter: Reporter,
+    pub(crate) payloads: SecretAndConfigStore,
+    pub(crate) images: ImagePuller,
+    pub(crate) volumes: ClusterVolumeMounter,
+    pub(crate) reporter: TaskStatusReporter,
     pub(crate) removals: TaskTracker,
     pub(crate) desired: watch::Receiver<TaskState>,
 }
@@ -62,18 +62,18 @@ impl TaskRunner {
             let desired = *self.desired.borrow_and_update();
             let observed = self.task.status.state;
             let Some(step) = next_step(observed, desired) else { return };
-            tracing::debug!(task = %self.task.id, ?observed, ?desired, ?step, "a task's next step");
+            tracing::debug!(task = %self.task.id, ?observed, ?desired, ?step, "running the next step of a task");
             match step {
-                Step::Accept => self.report(TaskState::Accepted, "accepted"),
-                Step::Prepare => self.prepare().await,
-                Step::AwaitStart => {
+                TaskStep::Accept => self.report(TaskState::Accepted, "accepted"),
+                TaskStep::Prepare => self.prepare().await,
+                TaskStep::AwaitStart => {
                     if self.desired.changed().await.is_err() {
                         return;
                     }
                 }
-                Step::Start => self.start().await,
-                Step::Watch => self.watch().await,
-                Step::Stop => self.stop().await,
+                TaskStep::Start => self.start().await,
+                TaskStep::Watch => self.watch().await,
+                TaskStep::Stop => self.stop().await,
             }
         }
     }
@@ -95,7 +95,7 @@ impl TaskRunner {
                 if let Err(error) =
                     self.engine.remove(&self.name(), skep_engine::RemoveOptions { force: true, volumes: true }).await
                 {
-                    tracing::warn!(task = %self.task.id, %error, "cannot remove a prepared container");
+                    tracing::warn!(task = %self.task.id, %error, "cannot remove a task's container that was created but never started");
                 }
             }
             // Treat an exited container as running too: the runner's next iteration detects and
@@ -211,13 +211,15 @@ impl TaskRunner {
         }
         // A container with a health check counts as running once it is healthy.
         match self.await_state(|state| !is_starting(state)).await {
-            WaitOutcome::State(ContainerState::Running(running)) if running.health != HealthStatus::Unhealthy => {
+            ContainerWaitOutcome::State(ContainerState::Running(running))
+                if running.health != HealthStatus::Unhealthy =>
+            {
                 self.await_listening(running.pid).await;
                 self.report(TaskState::Running, "started");
             }
-            WaitOutcome::State(state) => self.report_end(&state).await,
-            WaitOutcome::Removed => self.report_gone("starting"),
-            WaitOutcome::ShouldStop => {}
+            ContainerWaitOutcome::State(state) => self.report_end(&state).await,
+            ContainerWaitOutcome::Removed => self.report_gone("starting"),
+            ContainerWaitOutcome::ShouldStop => {}
         }
     }
 
@@ -265,22 +267,22 @@ impl TaskRunner {
 
     async fn watch(&mut self) {
         match self.await_state(has_ended).await {
-            WaitOutcome::State(state) => self.report_end(&state).await,
-            WaitOutcome::Removed => self.report_gone("started"),
-            WaitOutcome::ShouldStop => {}
+            ContainerWaitOutcome::State(state) => self.report_end(&state).await,
+            ContainerWaitOutcome::Removed => self.report_gone("started"),
+            ContainerWaitOutcome::ShouldStop => {}
         }
     }
 
     /// Waits until the container is in a state that `wanted` accepts, or until the task should
     /// stop.
-    async fn await_state(&self, wanted: fn(&ContainerState) -> bool) -> WaitOutcome {
-        let Ok(mut state) = self.engine.watch(&self.name()) else { return WaitOutcome::Removed };
+    async fn await_state(&self, wanted: fn(&ContainerState) -> bool) -> ContainerWaitOutcome {
+        let Ok(mut state) = self.engine.watch(&self.name()) else { return ContainerWaitOutcome::Removed };
         let mut desired = self.desired.clone();
         tokio::select! {
             found = state.wait_for(wanted) => {
-                found.map_or(WaitOutcome::Removed, |state| WaitOutcome::State(state.clone()))
+                found.map_or(ContainerWaitOutcome::Removed, |state| ContainerWaitOutcome::State(state.clone()))
             }
-            _ = desired.wait_for(|&desired| !desired.is_wanted()) => WaitOutcome::ShouldStop,
+            _ = desired.wait_for(|&desired| !desired.is_wanted()) => ContainerWaitOutcome::ShouldStop,
         }
     }
 
@@ -333,7 +335,7 @@ impl TaskRunner {
 }
 
 /// The result of waiting for a container's state.
-enum WaitOutcome {
+enum ContainerWaitOutcome {
     State(ContainerState),
     /// The task should stop, or the agent has stopped.
     ShouldStop,

@@ -27,23 +27,23 @@ const READY_TIMEOUT: Duration = Duration::from_secs(300);
 const USERS_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval of looking for new storage drivers.
 const DRIVER_SCAN_INTERVAL: Duration = Duration::from_secs(2);
-/// Interval of asking a known driver for its information about this node, which rarely changes.
+/// Interval between `NodeGetInfo` calls to a known CSI driver. The result rarely changes.
 const DRIVER_INFO_INTERVAL: Duration = Duration::from_secs(60);
 /// Name of the file that records a volume's assignment, in the volume's directory.
 const RECORD: &str = "assignment";
 
-/// The cluster volumes on this node.
+/// The component that mounts and unmounts cluster (CSI) volumes on this node.
 #[derive(Clone, Debug)]
-pub struct Volumes(Arc<Inner>);
+pub struct ClusterVolumeMounter(Arc<SharedMounterState>);
 
 #[derive(Debug)]
-struct Inner {
+struct SharedMounterState {
     engine: Arc<Engine>,
     drivers: Drivers,
     dir: PathBuf,
     mounts: PathBuf,
     /// The desired state of each volume.
-    desired: Mutex<BTreeMap<VolumeId, watch::Sender<DesiredState>>>,
+    desired: Mutex<BTreeMap<VolumeId, watch::Sender<DesiredMountState>>>,
     states: watch::Sender<BTreeMap<VolumeId, MountState>>,
     /// Unmounted volumes that still have to be reported to the managers.
     released: Mutex<BTreeSet<VolumeId>>,
@@ -52,7 +52,7 @@ struct Inner {
 }
 
 #[derive(Clone, Debug, PartialEq)]
-enum DesiredState {
+enum DesiredMountState {
     Mounted(Box<VolumeAssignment>),
     Unmounted,
 }
@@ -65,13 +65,13 @@ enum MountState {
     Mounted,
 }
 
-impl Volumes {
+impl ClusterVolumeMounter {
     /// Creates an instance that saves volume assignments in `dir` and mounts volumes below
     /// `mounts`. Volumes mounted before a daemon restart stay mounted at least until the leader
     /// sends the first assignments.
     #[must_use]
     pub fn new(engine: Arc<Engine>, drivers: Drivers, dir: PathBuf, mounts: PathBuf) -> Self {
-        Self(Arc::new(Inner {
+        Self(Arc::new(SharedMounterState {
             engine,
             drivers,
             dir,
@@ -84,7 +84,7 @@ impl Volumes {
         }))
     }
 
-    fn desired(&self) -> MutexGuard<'_, BTreeMap<VolumeId, watch::Sender<DesiredState>>> {
+    fn desired(&self) -> MutexGuard<'_, BTreeMap<VolumeId, watch::Sender<DesiredMountState>>> {
         self.0.desired.lock().expect("no thread panics while holding the lock")
     }
 
@@ -102,14 +102,14 @@ impl Volumes {
             gone.retain(|id| assigned.iter().all(|volume| volume.id != *id));
         }
         for id in gone {
-            self.set_desired(id, DesiredState::Unmounted);
+            self.set_desired(id, DesiredMountState::Unmounted);
         }
         for volume in assigned {
-            self.set_desired(volume.id, DesiredState::Mounted(Box::new(volume)));
+            self.set_desired(volume.id, DesiredMountState::Mounted(Box::new(volume)));
         }
     }
 
-    fn set_desired(&self, id: VolumeId, desired: DesiredState) {
+    fn set_desired(&self, id: VolumeId, desired: DesiredMountState) {
         let mut wanted = self.desired();
         if let Some(sender) = wanted.get(&id) {
             sender.send_if_modified(|before| {
@@ -139,26 +139,26 @@ impl Volumes {
     }
 
     /// Reconciles one volume with its desired state until the volume is unmounted for good.
-    async fn reconcile(self, id: VolumeId, mut changes: watch::Receiver<DesiredState>) {
+    async fn reconcile(self, id: VolumeId, mut changes: watch::Receiver<DesiredMountState>) {
         let mut delay = BACKOFF.0;
         loop {
             let desired = changes.borrow_and_update().clone();
             let done = match &desired {
-                DesiredState::Mounted(volume) => self.mount(volume).await,
-                DesiredState::Unmounted => {
+                DesiredMountState::Mounted(volume) => self.mount(volume).await,
+                DesiredMountState::Unmounted => {
                     self.set_state(id, None);
                     self.unmount(id).await
                 }
             };
             match (done, desired) {
-                (Ok(()), DesiredState::Mounted(_)) => {
+                (Ok(()), DesiredMountState::Mounted(_)) => {
                     self.set_state(id, Some(MountState::Mounted));
                     delay = BACKOFF.0;
                     if changes.changed().await.is_err() {
                         return;
                     }
                 }
-                (Ok(()), DesiredState::Unmounted) => {
+                (Ok(()), DesiredMountState::Unmounted) => {
                     let mut wanted = self.desired();
                     // If the manager assigned the volume to this node again during the unmount,
                     // keep reconciling the volume instead of releasing it.
@@ -173,7 +173,7 @@ impl Volumes {
                 }
                 (Err(problem), desired) => {
                     tracing::warn!(volume = %id, problem, "cannot mount or unmount a cluster volume, retrying");
-                    if let DesiredState::Mounted(_) = desired {
+                    if let DesiredMountState::Mounted(_) = desired {
                         self.set_state(id, Some(MountState::Pending(problem)));
                     }
                     tokio::select! {
@@ -315,7 +315,7 @@ impl Volumes {
         }
     }
 
-    /// Returns a watch of the information that storage drivers report about this node.
+    /// Returns a watch channel with the node information that the CSI drivers report.
     pub(crate) fn drivers(&self) -> watch::Receiver<Vec<NodeCsiInfo>> {
         self.0.driver_infos.subscribe()
     }
@@ -335,7 +335,7 @@ impl Volumes {
                 match requested.await {
                     Ok(info) => drop(known.insert(name, (info, tokio::time::Instant::now()))),
                     Err(error) => {
-                        tracing::debug!(%error, "cannot get a storage driver's information about this node");
+                        tracing::debug!(%error, "cannot get node information from a CSI driver");
                         known.remove(&name);
                     }
                 }

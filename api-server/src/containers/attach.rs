@@ -8,7 +8,7 @@ use axum::extract::{Path, Request};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use serde::Deserialize;
-use skep_engine::{ContainerState, Engine, Exit};
+use skep_engine::{ContainerExit, ContainerState, Engine};
 use skep_engine_api::container::{WaitError, WaitResponse};
 use skep_log_drivers::reader::LogReadOptions;
 use tokio::sync::watch;
@@ -195,7 +195,7 @@ async fn wait_for_exit(
     id: &str,
     mut state: watch::Receiver<ContainerState>,
     condition: WaitCondition,
-) -> Option<Exit> {
+) -> Option<ContainerExit> {
     let exit_of = |state: &ContainerState| match state {
         ContainerState::Restarting(exit) | ContainerState::Exited(exit) => Some(exit.clone()),
         ContainerState::Created | ContainerState::Running(_) => None,

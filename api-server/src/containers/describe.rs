@@ -8,9 +8,9 @@ use std::time::Duration;
 use skep_api::container::{BindOptions, HealthConfig, Mount, MountKind, TmpfsOptions, VolumeOptions};
 use skep_api::units::{ByteSize, Nanos};
 use skep_engine::{
-    ContainerConfig, ContainerDetails, ContainerMount, ContainerState, DEFAULT_NETWORK, Endpoint, EndpointSpec, Engine,
-    HealthCheckResult, HealthStatus, JoinedNetwork, Link, LocalNetwork, MountSource, NamespaceMode, NetworkMode,
-    ProvidedNetwork, PublishedPort, StorageDriver, UNLIMITED_STOP_TIMEOUT,
+    ContainerConfig, ContainerDetails, ContainerLink, ContainerMount, ContainerState, DEFAULT_NETWORK, Endpoint,
+    EndpointSpec, Engine, HealthCheckResult, HealthStatus, LocalNetwork, MountSource, NamespaceMode, NetworkMode,
+    ProvidedNetwork, PublishedPort, StorageDriver, TaskNetwork, UNLIMITED_STOP_TIMEOUT,
 };
 use skep_engine_api::container::{EndpointSettings, HostConfig};
 use skep_engine_api::{Empty, container as api};
@@ -93,7 +93,7 @@ fn path_text(path: &Path) -> String {
 
 /// Returns each link as `/NAME:/OWNER/ALIAS`.
 fn links(engine: &Engine, config: &ContainerConfig) -> Vec<String> {
-    let link = |link: &Link| {
+    let link = |link: &ContainerLink| {
         let name =
             engine.inspect(&link.container).map_or_else(|_| link.container.clone(), |other| other.config.name.clone());
         format!("/{name}:/{}/{}", config.name, link.alias)
@@ -386,7 +386,7 @@ fn add_endpoint_addresses(
 }
 
 /// Returns the name of a swarm network and the endpoint that a task's container has in it.
-fn task_endpoint(engine: &Engine, spec: &JoinedNetwork) -> (String, EndpointSettings) {
+fn task_endpoint(engine: &Engine, spec: &TaskNetwork) -> (String, EndpointSettings) {
     let provided = engine.provided_network(&spec.id);
     let mut endpoint = EndpointSettings {
         network_id: spec.id.clone(),

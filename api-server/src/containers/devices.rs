@@ -2,13 +2,13 @@
 
 use std::path::Path;
 
-use skep_engine::{Device, contains_device, is_cdi_name, is_device_rule};
+use skep_engine::{HostDevice, contains_device, is_cdi_name, is_device_rule};
 use skep_engine_api::container::{DeviceMapping, DeviceRequest};
 
 use crate::ApiError;
 
 /// Checks a device that is given by its path.
-pub(super) fn device(mapping: DeviceMapping) -> Result<Device, ApiError> {
+pub(super) fn device(mapping: DeviceMapping) -> Result<HostDevice, ApiError> {
     let host_path = mapping.path_on_host;
     if !Path::new(&host_path).exists() {
         return Err(ApiError::bad_request(format!(
@@ -25,7 +25,7 @@ pub(super) fn device(mapping: DeviceMapping) -> Result<Device, ApiError> {
         return Err(ApiError::bad_request(format!("invalid device mode {access:?}: use a combination of r, w and m")));
     }
     let path = if mapping.path_in_container.is_empty() { host_path.clone() } else { mapping.path_in_container };
-    Ok(Device { host_path, path, access })
+    Ok(HostDevice { host_path, path, access })
 }
 
 /// Returns the CDI names of the requested devices. Other drivers than `cdi` are not supported.

@@ -2,7 +2,7 @@
 
 use std::ops::RangeInclusive;
 
-use skep_engine::{BlockLimit, BlockLimitKind, ResourceLimits, block_device};
+use skep_engine::{BlockIoLimit, BlockIoLimitKind, ResourceLimits, block_device};
 use skep_engine_api::container::{HostConfig, ThrottleDevice, WeightDevice};
 
 use super::checks::reject;
@@ -39,7 +39,7 @@ fn rates(devices: Option<&Vec<ThrottleDevice>>) -> Option<Vec<(&String, u64)>> {
 }
 
 /// Returns the limits for block devices. Kinds of limits that are missing in the request are taken from `before`.
-pub(super) fn block_limits(host: &HostConfig, before: &[BlockLimit]) -> Result<Vec<BlockLimit>, ApiError> {
+pub(super) fn block_limits(host: &HostConfig, before: &[BlockIoLimit]) -> Result<Vec<BlockIoLimit>, ApiError> {
     let weights = host.blkio_weight_device.as_ref().map(|list| {
         if let Some(invalid) = list.iter().find(|device| !(10..=1000).contains(&device.weight)) {
             return reject(format!("range of blkio weight is from 10 to 1000, not {}", invalid.weight));
@@ -47,11 +47,11 @@ pub(super) fn block_limits(host: &HostConfig, before: &[BlockLimit]) -> Result<V
         Ok(list.iter().map(|device| (&device.path, u64::from(device.weight))).collect::<Vec<_>>())
     });
     let requested = [
-        (BlockLimitKind::Weight, weights.transpose()?),
-        (BlockLimitKind::ReadBytes, rates(host.blkio_device_read_bps.as_ref())),
-        (BlockLimitKind::WriteBytes, rates(host.blkio_device_write_bps.as_ref())),
-        (BlockLimitKind::ReadOperations, rates(host.blkio_device_read_iops.as_ref())),
-        (BlockLimitKind::WriteOperations, rates(host.blkio_device_write_iops.as_ref())),
+        (BlockIoLimitKind::Weight, weights.transpose()?),
+        (BlockIoLimitKind::ReadBytes, rates(host.blkio_device_read_bps.as_ref())),
+        (BlockIoLimitKind::WriteBytes, rates(host.blkio_device_write_bps.as_ref())),
+        (BlockIoLimitKind::ReadOperations, rates(host.blkio_device_read_iops.as_ref())),
+        (BlockIoLimitKind::WriteOperations, rates(host.blkio_device_write_iops.as_ref())),
     ];
     let mut all = Vec::new();
     for (kind, requested) in requested {
@@ -62,7 +62,7 @@ pub(super) fn block_limits(host: &HostConfig, before: &[BlockLimit]) -> Result<V
         for (path, amount) in list {
             let (major, minor) = block_device(path)
                 .map_err(|error| ApiError::bad_request(format!("cannot limit device {path:?}: {error}")))?;
-            all.push(BlockLimit { kind, path: path.clone(), major, minor, amount });
+            all.push(BlockIoLimit { kind, path: path.clone(), major, minor, amount });
         }
     }
     Ok(all)
@@ -88,19 +88,19 @@ pub(super) fn describe(limits: &ResourceLimits, host: &mut HostConfig) {
     if limits.block.iter().any(|limit| limit.path.is_empty()) {
         return;
     }
-    let of_kind = |kind: BlockLimitKind| limits.block.iter().filter(move |limit| limit.kind == kind);
-    let weight = |limit: &BlockLimit| WeightDevice {
+    let of_kind = |kind: BlockIoLimitKind| limits.block.iter().filter(move |limit| limit.kind == kind);
+    let weight = |limit: &BlockIoLimit| WeightDevice {
         path: limit.path.clone(),
         weight: u16::try_from(limit.amount).unwrap_or(u16::MAX),
     };
-    let rates = |kind: BlockLimitKind| {
+    let rates = |kind: BlockIoLimitKind| {
         Some(of_kind(kind).map(|limit| ThrottleDevice { path: limit.path.clone(), rate: limit.amount }).collect())
     };
-    host.blkio_weight_device = Some(of_kind(BlockLimitKind::Weight).map(weight).collect());
-    host.blkio_device_read_bps = rates(BlockLimitKind::ReadBytes);
-    host.blkio_device_write_bps = rates(BlockLimitKind::WriteBytes);
-    host.blkio_device_read_iops = rates(BlockLimitKind::ReadOperations);
-    host.blkio_device_write_iops = rates(BlockLimitKind::WriteOperations);
+    host.blkio_weight_device = Some(of_kind(BlockIoLimitKind::Weight).map(weight).collect());
+    host.blkio_device_read_bps = rates(BlockIoLimitKind::ReadBytes);
+    host.blkio_device_write_bps = rates(BlockIoLimitKind::WriteBytes);
+    host.blkio_device_read_iops = rates(BlockIoLimitKind::ReadOperations);
+    host.blkio_device_write_iops = rates(BlockIoLimitKind::WriteOperations);
 }
 
 /// Returns the current limits with the changes of an update request applied. Zero and empty values

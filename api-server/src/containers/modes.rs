@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use skep_engine::{DEFAULT_NETWORK, NamespaceMode, NetworkMode, SharedMemory};
+use skep_engine::{DEFAULT_NETWORK, NamespaceMode, NetworkMode, SharedMemoryMode};
 use skep_engine_api::container::{CreateRequest, EndpointSettings};
 
 use crate::networks::endpoints::{endpoint_spec, find_attachable, mac_address, reject_aliases};
@@ -16,7 +16,7 @@ pub(super) struct NamespaceModes {
     pub(super) network: NetworkMode,
     pub(super) pid: NamespaceMode,
     pub(super) ipc: NamespaceMode,
-    pub(super) shared_memory: SharedMemory,
+    pub(super) shared_memory: SharedMemoryMode,
     pub(super) uts: NamespaceMode,
 }
 
@@ -55,10 +55,10 @@ impl NamespaceModes {
             pid: mode("PID", &host.pid_mode)?,
             ipc: mode("IPC", &host.ipc_mode)?,
             shared_memory: match host.ipc_mode.as_str() {
-                "shareable" => SharedMemory::Shareable,
-                "" if state.config.containers.is_ipc_shareable => SharedMemory::Shareable,
-                "none" => SharedMemory::None,
-                _ => SharedMemory::Private,
+                "shareable" => SharedMemoryMode::Shareable,
+                "" if state.config.containers.is_ipc_shareable => SharedMemoryMode::Shareable,
+                "none" => SharedMemoryMode::None,
+                _ => SharedMemoryMode::Private,
             },
             uts: mode("UTS", &host.uts_mode)?,
         })

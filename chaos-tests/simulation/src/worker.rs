@@ -10,8 +10,8 @@ use skep_api::grpc::{
 };
 use skep_api::node::testing;
 use skep_api::{NodeDescription, Secret, SecretId, Task, TaskId, TaskState, TaskStatus, Timestamp, encoding, session};
-use skep_worker::Reporter;
-use skep_worker::step::{Step, next_step};
+use skep_worker::TaskStatusReporter;
+use skep_worker::step::{TaskStep, next_step};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
@@ -30,7 +30,7 @@ pub(crate) struct Worker {
     containers: Containers,
     checks: InvariantChecker,
     managers: Vec<String>,
-    reporter: Reporter,
+    reporter: TaskStatusReporter,
     runners: BTreeMap<TaskId, TaskRunnerHandle>,
     /// Secrets that the manager sent to this node. `used` contains those that its tasks reference.
     secrets: BTreeSet<SecretId>,
@@ -54,7 +54,7 @@ impl Worker {
             containers,
             checks,
             managers,
-            reporter: Reporter::default(),
+            reporter: TaskStatusReporter::default(),
             runners: BTreeMap::new(),
             secrets: BTreeSet::new(),
             used: BTreeMap::new(),
@@ -195,7 +195,12 @@ impl Worker {
 }
 
 /// Runs one task until it ends, with the same state machine as the real worker.
-async fn run_task(task: Task, containers: Containers, reporter: Reporter, mut desired: watch::Receiver<TaskState>) {
+async fn run_task(
+    task: Task,
+    containers: Containers,
+    reporter: TaskStatusReporter,
+    mut desired: watch::Receiver<TaskState>,
+) {
     let id = task.id;
     let mut observed = task.status.state;
     let report = |state: TaskState| {
@@ -210,24 +215,24 @@ async fn run_task(task: Task, containers: Containers, reporter: Reporter, mut de
         let target = *desired.borrow_and_update();
         let Some(step) = next_step(observed, target) else { return };
         match step {
-            Step::Accept => observed = report(TaskState::Accepted),
-            Step::Prepare => {
+            TaskStep::Accept => observed = report(TaskState::Accepted),
+            TaskStep::Prepare => {
                 report(TaskState::Preparing);
                 simulate_work().await;
                 observed = report(TaskState::Ready);
             }
-            Step::AwaitStart => {
+            TaskStep::AwaitStart => {
                 if desired.changed().await.is_err() {
                     return;
                 }
             }
-            Step::Start => {
+            TaskStep::Start => {
                 report(TaskState::Starting);
                 simulate_work().await;
                 containers.start(id);
                 observed = report(TaskState::Running);
             }
-            Step::Watch => {
+            TaskStep::Watch => {
                 let Some(mut container) = containers.watch(id) else { return };
                 tokio::select! {
                     exited = container.wait_for(|state| *state != Container::Running) => {
@@ -237,7 +242,7 @@ async fn run_task(task: Task, containers: Containers, reporter: Reporter, mut de
                     changed = desired.changed() => if changed.is_err() { return },
                 }
             }
-            Step::Stop => {
+            TaskStep::Stop => {
                 simulate_work().await;
                 containers.exit(id, 0);
                 observed = report(TaskState::Shutdown);

@@ -129,7 +129,7 @@ fn key_rotation_loses_no_packets() {
         assert!(after.chunks(32).all(|key| key != &before[..32]), "every node has rotated its key");
     }
     let diagnosis = first.ok(&["network", "diagnose"]);
-    assert!(!diagnosis.contains("another key"), "{diagnosis}");
+    assert!(!diagnosis.contains("public key differs"), "{diagnosis}");
 }
 
 #[test]

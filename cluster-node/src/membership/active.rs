@@ -15,7 +15,10 @@ use skep_manager::transport::Channels;
 use skep_manager::{Manager, ManagerConfig};
 use skep_overlay_net::Overlay;
 use skep_pki::{CaDigest, NodeIdentity, TlsIdentity};
-use skep_worker::{Agent, AgentConfig, AgentEvent, Attachments, Connect, Connecting, SwarmNetworks, Volumes};
+use skep_worker::{
+    Agent, AgentConfig, AgentEvent, ClusterVolumeMounter, ConnectFuture, ManagerConnector, NetworkAttachments,
+    SwarmNetworks,
+};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -66,7 +69,7 @@ pub struct ActiveNode {
     events: EventLog,
     overlay: Arc<Overlay>,
     drivers: Drivers,
-    volumes: Volumes,
+    volumes: ClusterVolumeMounter,
     /// The certificate details that the agent reports to the managers.
     tls_info: watch::Sender<TlsInfo>,
     /// The public key of the CA that should sign the node's certificate. Empty until a manager has
@@ -88,8 +91,8 @@ impl std::fmt::Debug for ActiveNode {
 
 struct SessionConnector(Channels);
 
-impl Connect for SessionConnector {
-    fn connect<'a>(&'a self, addr: &'a str) -> Connecting<'a> {
+impl ManagerConnector for SessionConnector {
+    fn connect<'a>(&'a self, addr: &'a str) -> ConnectFuture<'a> {
         Box::pin(async {
             let stream = self.0.session(addr).await?;
             Ok(Box::new(stream) as Box<dyn Connection>)
@@ -273,7 +276,7 @@ impl ActiveNode {
     /// Starts the agent and the background tasks that maintain the certificate and the manager.
     pub(super) fn start_agent(self: &Arc<Self>) {
         let (events, from_agent) = mpsc::channel(EVENT_QUEUE_LEN);
-        let attachments = Attachments::default();
+        let attachments = NetworkAttachments::default();
         self.bulk.set_manager_addrs(self.state().managers);
         let config = AgentConfig {
             node: self.id(),

@@ -10,7 +10,7 @@ use std::{fs, io};
 use skep_images::layer;
 use skep_images::unpack::{self, UnpackOptions};
 
-/// The helper's exit codes for specific errors.
+/// Exit codes with which the archive subprocess reports specific errors to the daemon.
 pub(crate) const NOT_FOUND: i32 = 44;
 pub(crate) const NOT_A_DIRECTORY: i32 = 45;
 

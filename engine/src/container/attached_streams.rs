@@ -56,7 +56,7 @@ impl OutputReader {
 pub struct InputWriter(OwnedWriteHalf);
 
 impl InputWriter {
-    /// Sends input to the process. Waits while the process does not read.
+    /// Writes to the process's standard input. Waits if the input buffer is full.
     pub async fn send(&mut self, bytes: &[u8]) -> io::Result<()> {
         for chunk in bytes.chunks(INPUT_LEN_MAX) {
             self.0.write_all(&frame(FrameKind::Input, chunk)).await?;

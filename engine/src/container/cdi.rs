@@ -20,8 +20,8 @@ const FILE_LEN_MAX: u64 = 4 << 20;
 /// An error for CDI devices that cannot be added to a container.
 #[derive(Debug, thiserror::Error)]
 pub enum CdiError {
-    #[error("CDI device injection failed: unresolvable CDI devices {names}: {known}")]
-    Unknown { names: String, known: String },
+    #[error("CDI device injection failed: unresolvable CDI devices {names}: {available_devices}")]
+    Unknown { names: String, available_devices: String },
     #[error("CDI device injection failed: {name} is defined in {first} and {second}: remove one of them", first = .files.0.display(), second = .files.1.display())]
     Duplicate { name: String, files: (PathBuf, PathBuf) },
     #[error("CDI device injection failed: {name} uses {what}, which are not supported")]
@@ -125,7 +125,7 @@ pub(crate) fn apply(names: &[String], dirs: &[PathBuf], spec: &mut Value) -> Res
     let registry = CdiRegistry::read(dirs);
     let unknown: Vec<_> = names.iter().filter(|name| !registry.devices.contains_key(*name)).cloned().collect();
     if !unknown.is_empty() {
-        return Err(CdiError::Unknown { names: unknown.join(", "), known: registry.describe(dirs) });
+        return Err(CdiError::Unknown { names: unknown.join(", "), available_devices: registry.describe(dirs) });
     }
     let mut files = BTreeSet::new();
     for name in names {
@@ -198,13 +198,13 @@ impl CdiRegistry {
     /// Describes the known devices for an error message.
     fn describe(&self, dirs: &[PathBuf]) -> String {
         let dirs = dirs.iter().map(|dir| dir.display().to_string()).collect::<Vec<_>>().join(" and ");
-        let known = self.devices.keys().cloned().collect::<Vec<_>>().join(", ");
-        let known = match (dirs.is_empty(), known.is_empty()) {
+        let device_names = self.devices.keys().cloned().collect::<Vec<_>>().join(", ");
+        let summary = match (dirs.is_empty(), device_names.is_empty()) {
             (true, _) => "no directories with CDI devices are configured (cdi-spec-dirs)".to_owned(),
-            (false, true) => format!("no devices are defined in {dirs}"),
-            (false, false) => format!("devices defined in {dirs}: {known}"),
+            (false, true) => format!("no CDI devices are defined in {dirs}"),
+            (false, false) => format!("CDI devices defined in {dirs}: {device_names}"),
         };
-        [vec![known], self.read_errors.clone()].concat().join("; ")
+        [vec![summary], self.read_errors.clone()].concat().join("; ")
     }
 }
 
@@ -232,7 +232,7 @@ impl ContainerEdits {
     fn apply(&self, name: &str, spec: &mut Value) -> Result<(), CdiError> {
         let unsupported = [
             (!self.net_devices.is_empty(), "network devices (netDevices)"),
-            (!self.intel_rdt.is_null(), "shares of caches and memory bandwidth (intelRdt)"),
+            (!self.intel_rdt.is_null(), "CPU cache and memory bandwidth allocations (intelRdt)"),
         ];
         if let Some((_, what)) = unsupported.into_iter().find(|(requested, _)| *requested) {
             return Err(CdiError::Unsupported { name: name.to_owned(), what });
@@ -301,7 +301,7 @@ impl CdiHook {
     }
 }
 
-/// Returns the array in `value`. Creates an empty one if there is none.
+/// Returns `value` as a mutable JSON array, first replacing any other value with an empty array.
 fn list(value: &mut Value) -> &mut Vec<Value> {
     if !value.is_array() {
         *value = json!([]);

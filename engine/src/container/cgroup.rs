@@ -96,7 +96,7 @@ impl Cgroup {
         &self.0
     }
 
-    /// Returns the cgroup's directory in a hierarchy.
+    /// Returns the cgroup's directory in the given cgroup hierarchy.
     fn dir(&self, hierarchy: &Path) -> PathBuf {
         let path = self.path();
         hierarchy.join(path.strip_prefix("/").unwrap_or(&path))
@@ -149,7 +149,7 @@ impl Cgroup {
         self.reader(id)?.stats().map(ResourceUsage::from).map_err(io::Error::other)
     }
 
-    /// Returns a manager that accesses the cgroup directly, without systemd.
+    /// Returns a cgroup manager that accesses the cgroup's files directly, without systemd.
     pub(crate) fn reader(&self, id: &str) -> io::Result<AnyCgroupManager> {
         manager(self.path(), id)
     }

@@ -41,7 +41,7 @@ pub struct ContainerConfig {
     pub mounts: Vec<ContainerMount>,
     /// Secrets and configs to provide as files on a tmpfs.
     #[serde(skip)]
-    pub payloads: Vec<Payload>,
+    pub payloads: Vec<InMemoryFile>,
     /// Whether an init process runs as the first process. `None` is the daemon's default.
     pub init: Option<bool>,
     pub read_only: bool,
@@ -68,7 +68,7 @@ pub struct ContainerConfig {
     /// Lines `IP name…` for `/etc/hosts`.
     pub hosts: Vec<String>,
     /// Links to other containers in the default network (`--link`).
-    pub links: Vec<Link>,
+    pub links: Vec<ContainerLink>,
     pub dns: Vec<String>,
     pub dns_search: Vec<String>,
     pub dns_options: Vec<String>,
@@ -77,7 +77,7 @@ pub struct ContainerConfig {
     /// Whether the container is removed after its exit (`--rm`).
     pub auto_remove: bool,
     pub log: LogConfig,
-    /// An external runtime. `None` is the built-in one.
+    /// The external OCI runtime that runs the container. `None` selects the built-in runtime.
     pub runtime: Option<ExternalRuntime>,
     /// Whether the container has a terminal.
     pub tty: bool,
@@ -88,7 +88,7 @@ pub struct ContainerConfig {
     pub restart: RestartPolicy,
     /// Whether the container has all capabilities and devices, without masked paths and seccomp.
     pub privileged: bool,
-    pub devices: Vec<Device>,
+    pub devices: Vec<HostDevice>,
     /// Fully qualified names of CDI devices, such as `nvidia.com/gpu=0`.
     #[serde(default)]
     pub cdi_devices: Vec<String>,
@@ -99,7 +99,7 @@ pub struct ContainerConfig {
     pub pid_mode: NamespaceMode,
     pub ipc_mode: NamespaceMode,
     /// The kind of `/dev/shm` if the container has its own IPC namespace.
-    pub shared_memory: SharedMemory,
+    pub shared_memory: SharedMemoryMode,
     pub uts_mode: NamespaceMode,
     pub cgroup_mode: NamespaceMode,
     pub domainname: String,
@@ -120,9 +120,9 @@ pub struct ContainerConfig {
     pub cgroup_parent: String,
     /// The default time between the stop signal and SIGKILL.
     pub stop_timeout: Option<Duration>,
-    /// Settings of the request that created the container. `None` for containers of services.
-    ///
-    /// Earlier versions stored the whole request under the JSON key `request`.
+    /// The original settings from the client's create request, for `docker inspect`. `None` for
+    /// containers of services. Earlier versions stored the whole request under the JSON key
+    /// `request`.
     #[serde(rename = "request", deserialize_with = "requested_settings")]
     pub requested: Option<Box<RequestedSettings>>,
 }
@@ -159,7 +159,7 @@ pub enum NamespaceMode {
 
 /// The sharing mode of `/dev/shm` in a container with its own IPC namespace.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum SharedMemory {
+pub enum SharedMemoryMode {
     /// Only this container can use the shared memory.
     #[default]
     Private,
@@ -170,7 +170,7 @@ pub enum SharedMemory {
 
 /// A link to another container under an alias.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Link {
+pub struct ContainerLink {
     /// The id of the other container.
     pub container: String,
     pub alias: String,
@@ -178,7 +178,7 @@ pub struct Link {
 
 /// A host device that a container may use.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Device {
+pub struct HostDevice {
     pub host_path: String,
     pub path: String,
     /// The permitted operations: a combination of `r` (read), `w` (write) and `m` (mknod).
@@ -233,10 +233,11 @@ pub enum NetworkMode {
     None,
     /// The network namespace of another container, given by its id. That container must be running.
     Container(String),
-    /// Networks chosen by the user. If empty, the container only has a loopback interface.
+    /// User-defined networks (`--network NAME`). If empty, the container only has a loopback
+    /// interface.
     Local(Vec<EndpointSpec>),
     /// Networks of the swarm, for containers of services.
-    Joined(Vec<JoinedNetwork>),
+    Joined(Vec<TaskNetwork>),
 }
 
 impl NetworkMode {
@@ -265,11 +266,11 @@ impl NetworkMode {
 
 /// A network of the swarm with the address that the manager has allocated for the container.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct JoinedNetwork {
+pub struct TaskNetwork {
     pub id: String,
     pub address: Ipv4Addr,
     /// Whether this is the ingress network, which only carries traffic to published ports. The
-    /// container's name then resolves to its address in another network.
+    /// container's name does not resolve to its ingress address.
     #[serde(default)]
     pub is_ingress: bool,
 }
@@ -379,10 +380,9 @@ impl ContainerConfig {
         self.uses_default_seccomp() && self.runtime.is_none()
     }
 
-    /// Returns whether the process is started as root and
-    /// [`ProcessPrivileges`](super::starter::ProcessPrivileges) sets the user, capabilities and
-    /// seccomp filter. If there is a custom profile and no user namespace, libcontainer sets these
-    /// three instead.
+    /// Returns whether Skep, rather than libcontainer, sets the process's user, capabilities and
+    /// seccomp filter (see [`ProcessPrivileges`](super::starter::ProcessPrivileges)). libcontainer
+    /// sets them for containers with a custom seccomp profile and no user namespace.
     pub(crate) fn uses_process_privileges(&self) -> bool {
         self.runtime.is_none() && (self.id_map.is_some() || self.seccomp_profile.is_null())
     }
@@ -450,9 +450,9 @@ impl ContainerConfig {
     }
 }
 
-/// A secret or config that is provided as a file.
+/// A file, such as a secret or config, that is mounted into a container from a tmpfs.
 #[derive(Clone, PartialEq)]
-pub struct Payload {
+pub struct InMemoryFile {
     /// The absolute path in the container.
     pub target: String,
     pub bytes: skep_api::SecretBytes,
@@ -461,7 +461,7 @@ pub struct Payload {
     pub mode: u32,
 }
 
-impl std::fmt::Debug for Payload {
+impl std::fmt::Debug for InMemoryFile {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Payload").field("target", &self.target).finish_non_exhaustive()
     }
@@ -496,7 +496,7 @@ pub struct ResourceLimits {
     /// The relative weight for block I/O, from 10 to 1000.
     pub blkio_weight: u16,
     /// Limits for individual block devices.
-    pub block: Vec<BlockLimit>,
+    pub block: Vec<BlockIoLimit>,
 }
 
 impl ResourceLimits {
@@ -509,8 +509,8 @@ impl ResourceLimits {
 
 /// A limit for one block device.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BlockLimit {
-    pub kind: BlockLimitKind,
+pub struct BlockIoLimit {
+    pub kind: BlockIoLimitKind,
     /// The device's path given by the user.
     #[serde(default)]
     pub path: String,
@@ -522,7 +522,7 @@ pub struct BlockLimit {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum BlockLimitKind {
+pub enum BlockIoLimitKind {
     Weight,
     ReadBytes,
     WriteBytes,

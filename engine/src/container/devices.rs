@@ -115,24 +115,24 @@ pub(crate) fn confine(spec: &Path, pid: i32) -> io::Result<()> {
     if !has_cgroups_v2() {
         return Ok(());
     }
-    let spec: Spec = serde_json::from_slice(&fs::read(spec)?)?;
+    let spec: OciSpec = serde_json::from_slice(&fs::read(spec)?)?;
     let Some(program) = program(&spec.linux.resources.devices) else { return Ok(()) };
     Program::load(ProgramKind::Devices, &program)?.attach_to_cgroup(File::open(cgroup::process_cgroup_dir(pid)?)?)
 }
 
 /// The parts of the OCI runtime spec that contain the device rules.
 #[derive(Deserialize)]
-struct Spec {
-    linux: Linux,
+struct OciSpec {
+    linux: OciLinuxSection,
 }
 
 #[derive(Deserialize)]
-struct Linux {
-    resources: SpecResources,
+struct OciLinuxSection {
+    resources: OciResources,
 }
 
 #[derive(Deserialize)]
-struct SpecResources {
+struct OciResources {
     devices: Vec<DeviceRule>,
 }
 
@@ -216,8 +216,8 @@ impl DeviceFile {
     }
 }
 
-/// Returns the device at `host_path`, or all devices below that directory, with their paths below
-/// `path`.
+/// Returns the device node at `host_path`, or all device nodes below it if it is a directory.
+/// `path` is the corresponding path in the container.
 fn find_nodes(host_path: &str, path: &str) -> Vec<DeviceFile> {
     let Ok(meta) = fs::metadata(host_path) else { return Vec::new() };
     let kind = meta.file_type();
@@ -252,11 +252,11 @@ fn is_standard(path: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::container::config::Device;
+    use crate::container::config::HostDevice;
 
     #[test]
     fn only_configured_devices_are_allowed() {
-        let device = Device { host_path: "/dev/null".into(), path: "/dev/nothing".into(), access: "r".into() };
+        let device = HostDevice { host_path: "/dev/null".into(), path: "/dev/nothing".into(), access: "r".into() };
         let config = ContainerConfig {
             devices: vec![device],
             device_rules: vec!["c 10:200 rw".into()],
@@ -271,7 +271,7 @@ mod tests {
 
     #[test]
     fn privileged_containers_have_all_devices_and_those_at_other_paths() {
-        let device = |path: &str| Device { host_path: "/dev/null".into(), path: path.into(), access: "rwm".into() };
+        let device = |path: &str| HostDevice { host_path: "/dev/null".into(), path: path.into(), access: "rwm".into() };
         let devices = vec![device("/dev/null"), device("/dev/nothing")];
         let nodes = nodes(&ContainerConfig { privileged: true, devices, ..ContainerConfig::default() });
         let paths: Vec<_> = nodes.as_array().unwrap().iter().map(|node| node["path"].as_str().unwrap()).collect();

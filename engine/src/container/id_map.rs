@@ -27,8 +27,8 @@ use crate::sys;
 /// container could read their files through such a mount.
 const MAPPED_DIRS: [&str; 4] = ["bin", "containers", "image", "volumes"];
 
-/// The user whose subordinate ids are used for `default`. If it has none, it gets `DEFAULT_LEN`
-/// ids.
+/// The host user whose subordinate ids are used with `--userns-remap=default`. If this user has no
+/// subordinate ids, the engine allocates `DEFAULT_LEN` of them.
 const DEFAULT_USER: &str = "skepremap";
 const DEFAULT_LEN: u32 = 65_536;
 const FIRST_ID: u32 = 100_000;
@@ -133,8 +133,8 @@ fn allocate_range(file: &str) -> io::Result<()> {
 pub(crate) struct UserRemap {
     map: IdMap,
     data_dir: PathBuf,
-    /// The directory with the pinned user namespace and the mounts. It is lost when the host
-    /// restarts.
+    /// The runtime directory that holds the id-mapped mounts, and a bind mount that keeps the user
+    /// namespace alive. Its contents do not survive a reboot.
     dir: PathBuf,
 }
 
@@ -208,8 +208,8 @@ impl UserRemap {
         Ok(())
     }
 
-    /// Runs `work` so that files it creates in the id-mapped mounts belong to the containers' root
-    /// user.
+    /// Runs the closure `work` with the file system ids of the containers' root user, who then owns
+    /// the files that `work` creates in id-mapped mounts.
     pub(crate) fn run<T: Send>(&self, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
         std::thread::scope(|scope| {
             let worker = scope.spawn(|| {

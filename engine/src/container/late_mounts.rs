@@ -24,9 +24,9 @@ const DEVICES: [&str; 7] =
 /// The mount point of the container's terminals.
 const TERMINALS: &str = "/dev/pts";
 
-/// An entry of `mounts` in the OCI runtime spec.
+/// An entry of `mounts` in the OCI runtime spec that is mounted only after `/dev` is populated.
 #[derive(Debug, Serialize, Deserialize)]
-struct LateMount {
+struct DeferredMount {
     destination: PathBuf,
     #[serde(rename = "type")]
     kind: String,
@@ -76,7 +76,7 @@ pub fn late_mounts_main(root: &Path, errors: &Path, mounts: &str) -> i32 {
     }
 }
 
-fn mount_all(root: &Path, mounts: &[LateMount]) -> io::Result<()> {
+fn mount_all(root: &Path, mounts: &[DeferredMount]) -> io::Result<()> {
     for mount in mounts {
         let result = mount.make(root).map_err(|error| {
             let (source, mount_point) = (mount.source.display(), mount.destination.display());
@@ -109,7 +109,7 @@ fn path_of(file: &File) -> PathBuf {
     format!("/proc/self/fd/{}", file.as_raw_fd()).into()
 }
 
-impl LateMount {
+impl DeferredMount {
     fn make(&self, root: &Path) -> io::Result<()> {
         let mount_point = open_in(root, self.destination.strip_prefix("/").unwrap_or(&self.destination))?;
         let has = |option: &str| self.options.iter().any(|given| given == option);
@@ -172,7 +172,7 @@ mod tests {
         let hook = take_hook(&mut all, Path::new("/root"), Path::new("/errors")).unwrap();
         let targets: Vec<_> = all.iter().map(|mount| mount["destination"].as_str().unwrap()).collect();
         assert_eq!(targets, ["/proc", "/dev", "/data", "/srv/dev"]);
-        let late: Vec<LateMount> = serde_json::from_str(hook["args"][4].as_str().unwrap()).unwrap();
+        let late: Vec<DeferredMount> = serde_json::from_str(hook["args"][4].as_str().unwrap()).unwrap();
         let targets: Vec<_> = late.iter().map(|mount| mount.destination.to_str().unwrap()).collect();
         assert_eq!(targets, ["/dev", "/dev/pts", "/dev/own"]);
     }
@@ -182,7 +182,7 @@ mod tests {
         let mut all = mounts(&[("/dev/own", "bind"), ("/dev/random", "bind")]);
         let hook = take_hook(&mut all, Path::new("/root"), Path::new("/errors")).unwrap();
         assert_eq!(all, mounts(&[("/dev/own", "bind")]));
-        let late: Vec<LateMount> = serde_json::from_str(hook["args"][4].as_str().unwrap()).unwrap();
+        let late: Vec<DeferredMount> = serde_json::from_str(hook["args"][4].as_str().unwrap()).unwrap();
         assert_eq!(late[0].destination, Path::new("/dev/random"));
     }
 

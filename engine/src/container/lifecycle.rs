@@ -7,7 +7,7 @@ use skep_api::Timestamp;
 
 use crate::container::config::ContainerConfig;
 use crate::container::restart::RestartBackoff;
-use crate::container::state::{ContainerState, Exit, Running};
+use crate::container::state::{ContainerExit, ContainerState, RunningState};
 
 /// The state that the user wants for a container.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -31,12 +31,12 @@ pub(crate) enum LifecycleEvent {
     /// The delay before an automatic restart is over.
     DelayEnded,
     /// The container's first process has started.
-    Started(Running),
-    StartFailed(Exit),
+    Started(RunningState),
+    StartFailed(ContainerExit),
     /// The first process has exited. The container's resources still have to be released.
     ProcessExited,
     /// The resources of the exited container are released.
-    Released(Exit),
+    Released(ContainerExit),
 }
 
 /// An action that the engine has to carry out after an event.
@@ -47,17 +47,16 @@ pub(crate) enum LifecycleAction {
     Remove,
 }
 
-/// The inputs of a container's state transitions besides the state itself, such as the restart
-/// count.
+/// The data that a container's state machine keeps between events, such as the restart count.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Lifecycle {
+pub(crate) struct ContainerLifecycle {
     pub(crate) desired_state: DesiredState,
     backoff: RestartBackoff,
     /// The number of automatic restarts.
     pub(crate) restarts: u32,
 }
 
-impl Lifecycle {
+impl ContainerLifecycle {
     /// Restores the lifecycle data from the container's record on disk.
     pub(crate) fn restore(is_stopped_by_user: bool, restarts: u32) -> Self {
         let desired_state = if is_stopped_by_user { DesiredState::Stop } else { DesiredState::Run };
@@ -110,7 +109,7 @@ impl Lifecycle {
     }
 
     /// Returns the delay before an automatic restart, or `None` if the container stays stopped.
-    fn restart_delay(&mut self, exit: &Exit, config: &ContainerConfig) -> Option<Duration> {
+    fn restart_delay(&mut self, exit: &ContainerExit, config: &ContainerConfig) -> Option<Duration> {
         if self.desired_state != DesiredState::Run {
             return None;
         }
@@ -133,18 +132,18 @@ mod tests {
     use super::*;
     use crate::container::config::RestartPolicy;
 
-    fn exit(code: i32) -> Exit {
+    fn exit(code: i32) -> ContainerExit {
         let at = Timestamp::from_nanos(1);
-        Exit { code, started_at: at, finished_at: at, oom_killed: false, error: String::new() }
+        ContainerExit { code, started_at: at, finished_at: at, oom_killed: false, error: String::new() }
     }
 
-    /// Applies events to a container that has exited. Returns the last action and the name of the
+    /// Applies events to an exited container. Returns the last action and the name of the final
     /// state.
     fn run(
         config: &ContainerConfig,
         events: impl IntoIterator<Item = LifecycleEvent>,
     ) -> (LifecycleAction, &'static str) {
-        let (mut lifecycle, mut state) = (Lifecycle::default(), ContainerState::Exited(exit(0)));
+        let (mut lifecycle, mut state) = (ContainerLifecycle::default(), ContainerState::Exited(exit(0)));
         let last = events.into_iter().map(|event| lifecycle.apply(&mut state, event, config)).last();
         (last.unwrap(), state.as_str())
     }

@@ -8,7 +8,7 @@ use std::sync::OnceLock;
 use serde_json::{Value, json};
 
 use crate::container::cgroup::{self, has_cgroups_v2};
-use crate::container::config::{BlockLimitKind, ContainerConfig, ResourceLimits};
+use crate::container::config::{BlockIoLimitKind, ContainerConfig, ResourceLimits};
 use crate::container::devices;
 
 const CPU_PERIOD_MICROS: i64 = 100_000;
@@ -40,11 +40,11 @@ fn block_limits(limits: &ResourceLimits) -> Value {
         block["weight"] = json!(limits.blkio_weight);
     }
     for (kind, list, amount) in [
-        (BlockLimitKind::Weight, "weightDevice", "weight"),
-        (BlockLimitKind::ReadBytes, "throttleReadBpsDevice", "rate"),
-        (BlockLimitKind::WriteBytes, "throttleWriteBpsDevice", "rate"),
-        (BlockLimitKind::ReadOperations, "throttleReadIOPSDevice", "rate"),
-        (BlockLimitKind::WriteOperations, "throttleWriteIOPSDevice", "rate"),
+        (BlockIoLimitKind::Weight, "weightDevice", "weight"),
+        (BlockIoLimitKind::ReadBytes, "throttleReadBpsDevice", "rate"),
+        (BlockIoLimitKind::WriteBytes, "throttleWriteBpsDevice", "rate"),
+        (BlockIoLimitKind::ReadOperations, "throttleReadIOPSDevice", "rate"),
+        (BlockIoLimitKind::WriteOperations, "throttleWriteIOPSDevice", "rate"),
     ] {
         let of_kind = limits.block.iter().filter(|limit| limit.kind == kind);
         let devices: Vec<_> =

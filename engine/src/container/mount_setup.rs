@@ -12,7 +12,7 @@ use crate::container::rootfs::ContainerDirs;
 use crate::volume;
 
 /// Opens a subdirectory of a volume, or the whole volume if `subpath` is empty. Returns the open
-/// file, and a path through it that stays valid as long as it is open.
+/// directory, and a path to its file descriptor that is valid until the directory is closed.
 fn open_subpath(volume: &Path, subpath: &str) -> io::Result<(fs::File, PathBuf)> {
     let opened = root::open_in_root(volume, Path::new(if subpath.is_empty() { "." } else { subpath }))?;
     let path = Path::new("/proc/self/fd").join(opened.as_raw_fd().to_string());

@@ -78,7 +78,7 @@ const PLANTS: [&str; 64] = [
     "willow",
 ];
 
-/// Returns an unused name.
+/// Generates a container name that is not in use.
 pub(crate) fn pick(is_taken: impl Fn(&str) -> bool) -> String {
     let mut random = rand::rng();
     let mut word = |list: &[&'static str]| list.choose(&mut random).copied().unwrap_or_default();

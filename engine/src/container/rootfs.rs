@@ -13,7 +13,7 @@ use nix::mount::{MsFlags, mount};
 use skep_host_files::mounts::{is_mounted, unmount, unmount_below};
 use skep_log_drivers::config::FileFormat;
 
-use crate::container::config::{ContainerConfig, FileMount, NetworkMode, Payload};
+use crate::container::config::{ContainerConfig, FileMount, InMemoryFile, NetworkMode};
 use crate::container::id_map::UserRemap;
 
 /// The subdirectory for the writable layers of mounted images.
@@ -33,18 +33,16 @@ const PAYLOAD_TMPFS_OPTIONS: &str = "size=64m,mode=0711";
 /// The directories of one container.
 #[derive(Clone, Debug)]
 pub(crate) struct ContainerDirs {
-    /// The directory that exists as long as the container, with its configuration, log and writable
-    /// layer.
+    /// The persistent directory with the container's configuration, log and writable layer.
     pub(crate) data: PathBuf,
-    /// The directory whose content is lost when the host restarts, with sockets, secrets and shared
-    /// memory.
+    /// The runtime directory with sockets, secrets and shared memory. It does not survive a reboot.
     pub(crate) run: PathBuf,
     /// The directory with mounts of volumes and other file systems for the container. It is outside
     /// of `data` and `run`, so that deleting those directories does not delete the mounted files.
     pub(crate) mount_dir: PathBuf,
     /// The user namespace mapping, if the container has one.
     pub(crate) remap: Option<UserRemap>,
-    pub(crate) storage: Arc<dyn Storage>,
+    pub(crate) storage: Arc<dyn StorageBackend>,
 }
 
 impl ContainerDirs {
@@ -135,8 +133,8 @@ impl ContainerDirs {
         self.remap.as_ref().map_or(Ok(uid), |remap| remap.host_ids(uid, 0).map(|(uid, _)| uid))
     }
 
-    /// Runs `work` so that files it creates in the container's file system belong to the
-    /// container's root.
+    /// Runs the closure `work` so that the container's root user owns the files that `work`
+    /// creates.
     pub(crate) fn as_root<T: Send>(&self, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
         match &self.remap {
             Some(remap) => remap.run(work),
@@ -160,8 +158,8 @@ impl ContainerDirs {
         self.data.join("diff")
     }
 
-    /// Returns the path of the log file. JSON logs have the name that other programs expect from
-    /// Docker.
+    /// Returns the path of the log file. JSON logs use Docker's file name, which log collectors
+    /// expect.
     pub(crate) fn log(&self, format: FileFormat) -> PathBuf {
         let plain = self.data.join("output.log");
         match (format, self.data.file_name()) {
@@ -261,7 +259,7 @@ impl ContainerDirs {
     }
 
     /// Writes secrets and configs to a tmpfs, and returns their mounts.
-    pub(crate) fn write_payloads(&self, payloads: &[Payload]) -> io::Result<Vec<FileMount>> {
+    pub(crate) fn write_payloads(&self, payloads: &[InMemoryFile]) -> io::Result<Vec<FileMount>> {
         if payloads.is_empty() {
             return Ok(Vec::new());
         }
@@ -399,7 +397,7 @@ fn resolv_conf_from(config: &ContainerConfig, host: &str) -> String {
 }
 
 /// A storage driver. All operations on a container's directories are idempotent.
-pub(crate) trait Storage: std::fmt::Debug + Send + Sync {
+pub(crate) trait StorageBackend: std::fmt::Debug + Send + Sync {
     /// Creates and mounts the root file system from `layers`, the lowest first, unless it exists.
     fn mount_root(&self, dirs: &ContainerDirs, layers: &[PathBuf]) -> io::Result<()>;
 

@@ -26,7 +26,7 @@ pub(crate) enum RuntimeStdio<'a> {
     Terminal(PathBuf),
 }
 
-/// A runtime together with the directory for its state.
+/// A wrapper for the command line of an external OCI runtime, such as runc.
 pub(crate) struct RuntimeCli<'a> {
     pub(crate) runtime: &'a ExternalRuntime,
     pub(crate) root: &'a Path,

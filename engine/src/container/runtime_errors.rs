@@ -1,5 +1,5 @@
-//! Collects the errors that libcontainer logs. The errors that it returns often only say that
-//! something failed.
+//! Collects the errors that libcontainer logs, because the errors that libcontainer returns often
+//! omit the cause.
 
 use std::fmt::{self, Write as _};
 use std::fs::File;
@@ -10,14 +10,14 @@ use nix::sys::memfd::{MFdFlags, memfd_create};
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level, Metadata, Subscriber, span};
 
-/// The longest message, in bytes.
+/// The maximum number of bytes that are read from libcontainer's error log.
 const MESSAGE_LEN_MAX: u64 = 1024;
 
 /// An in-memory file to which this process and its children write libcontainer's errors.
 #[derive(Clone)]
-pub(super) struct RuntimeErrors(Arc<File>);
+pub(super) struct RuntimeErrorLog(Arc<File>);
 
-impl RuntimeErrors {
+impl RuntimeErrorLog {
     /// Starts to collect the errors of this process and its children.
     pub(super) fn collect() -> io::Result<Self> {
         let errors = Self(Arc::new(memfd_create(c"errors", MFdFlags::MFD_CLOEXEC)?.into()));
@@ -26,7 +26,7 @@ impl RuntimeErrors {
         Ok(errors)
     }
 
-    /// Returns the first error, which is the closest to the cause.
+    /// Returns the first logged error, which usually is the root cause.
     pub(super) fn first(&self) -> Option<String> {
         let mut text = String::new();
         (&*self.0).rewind().ok()?;
@@ -35,15 +35,15 @@ impl RuntimeErrors {
     }
 }
 
-impl Subscriber for RuntimeErrors {
+impl Subscriber for RuntimeErrorLog {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
         *metadata.level() == Level::ERROR
     }
 
     fn event(&self, event: &Event<'_>) {
-        let mut message = Message::default();
+        let mut message = LoggedError::default();
         event.record(&mut message);
-        let Message { text, cause } = message;
+        let LoggedError { text, cause } = message;
         let line = if cause.is_empty() { text } else { format!("{text}: {cause}") };
         // Ignore write errors: this file is the only place to report errors to.
         let _ = writeln!(&*self.0, "{}", line.replace('\n', " "));
@@ -61,12 +61,12 @@ impl Subscriber for RuntimeErrors {
 
 /// The parts of a `tracing` event that explain an error.
 #[derive(Default)]
-struct Message {
+struct LoggedError {
     text: String,
     cause: String,
 }
 
-impl Visit for Message {
+impl Visit for LoggedError {
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
         let into = match field.name() {
             "message" => &mut self.text,

@@ -5,7 +5,7 @@
 //! programs then use the separate system calls, which exist since Linux 4.3.
 //!
 //! Compiling the filter takes libseccomp about 25 ms, which is longer than the rest of a
-//! container's start. Therefore, the daemon compiles each [`Profile`] once, and shims load the
+//! container's start. Therefore, the daemon compiles each [`SeccompProfile`] once, and shims load the
 //! compiled program ([`ProgramExecutor`](super::starter::ProgramExecutor)). With no-new-privileges,
 //! loading the filter needs no capabilities. Otherwise, the filter has to be installed before the
 //! capabilities are dropped.
@@ -31,13 +31,13 @@ const ENOSYS: i32 = 38;
 const CLONE_NAMESPACES: u64 = 0x7E02_0000;
 const AF_ALG: u64 = 38;
 const AF_VSOCK: u64 = 40;
-/// The allowed execution domains: PER_LINUX and PER_LINUX32, each with and without UNAME26, and the
-/// value that only queries the current one.
+/// The allowed arguments of personality(2): PER_LINUX and PER_LINUX32, each with and without
+/// UNAME26, and the value that queries the current personality.
 const PERSONALITIES: [u64; 5] = [0, 8, 0x2_0000, 0x2_0008, 0xFFFF_FFFF];
 
 /// A condition for the first argument of a system call.
 #[derive(Clone, Copy, Debug)]
-enum FirstArgument {
+enum ArgumentCondition {
     Below(u64),
     Is(u64),
     Above(u64),
@@ -51,14 +51,14 @@ struct SyscallRule {
     calls: BTreeSet<&'static str>,
     /// The error number to return. `None` allows the call.
     errno: Option<i32>,
-    first: Option<FirstArgument>,
+    first: Option<ArgumentCondition>,
 }
 
 /// A seccomp profile that has not been compiled yet.
 #[derive(Clone, Debug)]
-pub(crate) struct Profile(Vec<SyscallRule>);
+pub(crate) struct SeccompProfile(Vec<SyscallRule>);
 
-impl Profile {
+impl SeccompProfile {
     /// Returns the default profile of a container with the given capabilities.
     pub(crate) fn new(capabilities: &BTreeSet<String>) -> Self {
         let mut allowed = BTreeSet::new();
@@ -72,18 +72,18 @@ impl Profile {
         }
         let admin = allowed.contains("clone");
         let mut rules = vec![SyscallRule { calls: allowed, errno: None, first: None }];
-        let mut allow = |call: &'static str, first: FirstArgument| {
+        let mut allow = |call: &'static str, first: ArgumentCondition| {
             rules.push(SyscallRule { calls: [call].into(), errno: None, first: Some(first) });
         };
         // Allow all socket address families except AF_ALG and AF_VSOCK, using three ranges.
-        allow("socket", FirstArgument::Below(AF_ALG));
-        allow("socket", FirstArgument::Is(AF_ALG + 1));
-        allow("socket", FirstArgument::Above(AF_VSOCK));
+        allow("socket", ArgumentCondition::Below(AF_ALG));
+        allow("socket", ArgumentCondition::Is(AF_ALG + 1));
+        allow("socket", ArgumentCondition::Above(AF_VSOCK));
         for personality in PERSONALITIES {
-            allow("personality", FirstArgument::Is(personality));
+            allow("personality", ArgumentCondition::Is(personality));
         }
         if !admin {
-            allow("clone", FirstArgument::Without(CLONE_NAMESPACES));
+            allow("clone", ArgumentCondition::Without(CLONE_NAMESPACES));
             rules.push(SyscallRule { calls: ["clone3"].into(), errno: Some(ENOSYS), first: None });
         }
         // Deny `socketcall` explicitly, in the last rule: libseccomp otherwise allows `socketcall`
@@ -101,10 +101,10 @@ impl Profile {
             };
             if let Some(first) = rule.first {
                 let (op, number, second) = match first {
-                    FirstArgument::Below(limit) => ("SCMP_CMP_LT", limit, None),
-                    FirstArgument::Is(number) => ("SCMP_CMP_EQ", number, None),
-                    FirstArgument::Above(limit) => ("SCMP_CMP_GT", limit, None),
-                    FirstArgument::Without(bits) => ("SCMP_CMP_MASKED_EQ", bits, Some(0)),
+                    ArgumentCondition::Below(limit) => ("SCMP_CMP_LT", limit, None),
+                    ArgumentCondition::Is(number) => ("SCMP_CMP_EQ", number, None),
+                    ArgumentCondition::Above(limit) => ("SCMP_CMP_GT", limit, None),
+                    ArgumentCondition::Without(bits) => ("SCMP_CMP_MASKED_EQ", bits, Some(0)),
                 };
                 value["args"] = json!([{"index": 0, "value": number, "valueTwo": second, "op": op}]);
             }
@@ -127,10 +127,10 @@ impl Profile {
         for rule in &self.0 {
             let action = rule.errno.map_or(ScmpAction::Allow, ScmpAction::Errno);
             let compare = rule.first.map(|first| match first {
-                FirstArgument::Below(limit) => ScmpArgCompare::new(0, ScmpCompareOp::Less, limit),
-                FirstArgument::Is(number) => ScmpArgCompare::new(0, ScmpCompareOp::Equal, number),
-                FirstArgument::Above(limit) => ScmpArgCompare::new(0, ScmpCompareOp::Greater, limit),
-                FirstArgument::Without(bits) => ScmpArgCompare::new(0, ScmpCompareOp::MaskedEqual(bits), 0),
+                ArgumentCondition::Below(limit) => ScmpArgCompare::new(0, ScmpCompareOp::Less, limit),
+                ArgumentCondition::Is(number) => ScmpArgCompare::new(0, ScmpCompareOp::Equal, number),
+                ArgumentCondition::Above(limit) => ScmpArgCompare::new(0, ScmpCompareOp::Greater, limit),
+                ArgumentCondition::Without(bits) => ScmpArgCompare::new(0, ScmpCompareOp::MaskedEqual(bits), 0),
             });
             // System calls unknown to this version of libseccomp stay forbidden.
             for call in rule.calls.iter().filter_map(|name| ScmpSyscall::from_name(name).ok()) {
@@ -232,7 +232,7 @@ mod tests {
     use crate::sys;
 
     fn names(capabilities: &[&str]) -> String {
-        Profile::new(&capabilities.iter().map(|&c| c.to_owned()).collect()).to_oci().to_string()
+        SeccompProfile::new(&capabilities.iter().map(|&c| c.to_owned()).collect()).to_oci().to_string()
     }
 
     #[test]
@@ -248,13 +248,13 @@ mod tests {
     #[test]
     fn profile_is_compiled_once_per_set_of_capabilities() {
         let dir = tempfile::tempdir().unwrap();
-        let profile = Profile::new(&BTreeSet::new());
+        let profile = SeccompProfile::new(&BTreeSet::new());
         let path = profile.ensure_compiled(dir.path()).unwrap();
         let modified = fs::metadata(&path).unwrap().modified().unwrap();
         assert_eq!(path, profile.ensure_compiled(dir.path()).unwrap());
         assert_eq!(modified, fs::metadata(&path).unwrap().modified().unwrap());
         assert!(sys::SeccompFilter::parse(&fs::read(&path).unwrap()).is_some());
-        let other = Profile::new(&["CAP_SYS_ADMIN".to_owned()].into()).ensure_compiled(dir.path()).unwrap();
+        let other = SeccompProfile::new(&["CAP_SYS_ADMIN".to_owned()].into()).ensure_compiled(dir.path()).unwrap();
         assert_ne!(path, other);
     }
 

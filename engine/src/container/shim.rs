@@ -32,7 +32,7 @@ use crate::container::devices;
 use crate::container::oom::OomKillDetector;
 use crate::container::program::{CODE_NOT_EXECUTABLE, ProgramError};
 use crate::container::runtime::{self, ExternalRuntime, RuntimeCli};
-use crate::container::runtime_errors::RuntimeErrors;
+use crate::container::runtime_errors::RuntimeErrorLog;
 use crate::container::spec::MOUNT_ERRORS;
 use crate::container::starter::{ProcessPrivileges, ProgramExecutor};
 use crate::container::state::ExitRecord;
@@ -49,7 +49,7 @@ pub(crate) struct ShimConfig {
     pub(crate) root: PathBuf,
     /// The directory that contains `config.json`.
     pub(crate) bundle: PathBuf,
-    /// An external runtime. `None` uses libcontainer.
+    /// The external OCI runtime that runs the container. `None` selects libcontainer.
     #[serde(default)]
     pub(crate) runtime: Option<ExternalRuntime>,
     pub(crate) log: LogConfig,
@@ -188,7 +188,7 @@ pub(crate) enum Stdio {
     Terminal,
 }
 
-/// Both ends of a process's standard streams, until the process has been started.
+/// The shim's and the container's ends of the standard streams of a process that is about to start.
 enum ContainerStdio {
     Pipes {
         shim_fds: StdioFds,
@@ -260,7 +260,7 @@ impl ContainerStdio {
         match self {
             Self::Pipes { shim_fds, .. } => Ok(shim_fds),
             Self::Terminal { listener, path, .. } => {
-                let text = |error: io::Error| format!("the runtime sent no terminal: {error}");
+                let text = |error: io::Error| format!("cannot receive the terminal from the OCI runtime: {error}");
                 let (socket, _) = listener.accept().map_err(text)?;
                 let terminal = sys::receive_fd(&socket).map_err(text)?;
                 // Ignore errors: a leftover console socket is removed together with the container.
@@ -278,8 +278,8 @@ fn become_subreaper() -> Result<(), String> {
     nix::sys::prctl::set_child_subreaper(true).map_err(|error| error.to_string())
 }
 
-/// Returns and deletes the errors of mounts, if there are any. They are more specific than the
-/// runtime's error.
+/// Reads and deletes the error file of the mount hook, if the file exists. Its message is more
+/// specific than the runtime's error.
 fn take_mount_errors(bundle: &Path) -> Option<String> {
     let path = bundle.join(MOUNT_ERRORS);
     let errors = fs::read_to_string(&path).ok()?;
@@ -301,7 +301,7 @@ fn await_program(errors: OwnedFd) -> Result<(), StartFailure> {
 }
 
 fn create_container(config: &ShimConfig, stdio: &ContainerStdio) -> Result<Pid, StartFailure> {
-    let logged = RuntimeErrors::collect().map_err(|error| error.to_string())?;
+    let logged = RuntimeErrorLog::collect().map_err(|error| error.to_string())?;
     let fail = |error: libcontainer::error::LibcontainerError| match logged.first() {
         Some(cause) => format!("{}: {cause}", with_causes(&error)),
         None => with_causes(&error),

@@ -8,14 +8,14 @@ use serde_json::{Value, json};
 
 use crate::container::capabilities::DEFAULT_CAPABILITIES;
 use crate::container::cgroup::{Cgroup, has_cgroups_v2, remove_cpusets};
-use crate::container::config::{ContainerConfig, FileMount, MountSource, NamespaceMode, NetworkMode, SharedMemory};
+use crate::container::config::{ContainerConfig, FileMount, MountSource, NamespaceMode, NetworkMode, SharedMemoryMode};
 use crate::container::id_map::UserRemap;
 use crate::container::limits::resources;
-use crate::container::seccomp::Profile;
+use crate::container::seccomp::SeccompProfile;
 use crate::container::user::ResolvedUser;
 use crate::container::{devices, late_mounts};
 
-/// The name of the file next to `config.json` with errors of mounts.
+/// The name of the file in the bundle to which the mount hook writes its errors.
 pub(crate) const MOUNT_ERRORS: &str = "complaints";
 
 /// The names of all capabilities without `CAP_`. The index is the kernel's number.
@@ -63,7 +63,7 @@ const ALL_CAPABILITIES: [&str; 41] = [
     "CHECKPOINT_RESTORE",
 ];
 
-/// All resource limits of the kernel.
+/// The names of all resource limits (rlimits) that Linux supports.
 const RESOURCES: [Resource; 16] = [
     Resource::RLIMIT_AS,
     Resource::RLIMIT_CORE,
@@ -87,11 +87,11 @@ const RESOURCES: [Resource; 16] = [
 pub(crate) const TTY_GROUP: u32 = 5;
 
 /// The inputs of an OCI runtime spec that do not come from the container's configuration.
-pub(crate) struct SpecInputs<'a> {
+pub(crate) struct OciSpecInputs<'a> {
     pub(crate) rootfs: &'a Path,
     /// The directory that contains `config.json`.
     pub(crate) bundle: &'a Path,
-    /// The network namespace. `None` is the host's.
+    /// The container's network namespace. `None` means that the container uses the host's network.
     pub(crate) netns: Option<&'a Path>,
     pub(crate) cgroup: &'a Cgroup,
     /// Files to mount: `/etc/hosts`, `/etc/hostname`, `/etc/resolv.conf`, secrets and configs.
@@ -152,7 +152,7 @@ pub(crate) fn all_capabilities() -> BTreeSet<String> {
 }
 
 /// Builds the content of `config.json`.
-pub(crate) fn build(config: &ContainerConfig, inputs: &SpecInputs<'_>) -> Value {
+pub(crate) fn build(config: &ContainerConfig, inputs: &OciSpecInputs<'_>) -> Value {
     let capabilities = capabilities(config);
     let mut args = config.command();
     args.splice(0..0, inputs.init_args.iter().map(|&word| word.to_owned()));
@@ -245,7 +245,7 @@ fn environment(config: &ContainerConfig, user: &ResolvedUser) -> Vec<String> {
     env
 }
 
-fn mounts(config: &ContainerConfig, inputs: &SpecInputs<'_>) -> Vec<Value> {
+fn mounts(config: &ContainerConfig, inputs: &OciSpecInputs<'_>) -> Vec<Value> {
     let mut mounts = system_mounts(config, inputs);
     let mut own = config.mounts.clone();
     // Mount outer directories first, so that they do not hide inner ones.
@@ -298,7 +298,7 @@ fn mounts(config: &ContainerConfig, inputs: &SpecInputs<'_>) -> Vec<Value> {
 }
 
 /// Returns the default mounts, except those that the container's own mounts replace.
-fn system_mounts(config: &ContainerConfig, inputs: &SpecInputs<'_>) -> Vec<Value> {
+fn system_mounts(config: &ContainerConfig, inputs: &OciSpecInputs<'_>) -> Vec<Value> {
     let mount = |destination: &str, kind: &str, source: &str, options: &[&str]| json!({"destination": destination, "type": kind, "source": source, "options": options});
     let access = if config.privileged { "rw" } else { "ro" };
     let terminal_group = format!("gid={TTY_GROUP}");
@@ -334,7 +334,7 @@ fn system_mounts(config: &ContainerConfig, inputs: &SpecInputs<'_>) -> Vec<Value
                 &shared.display().to_string(),
                 &["rbind", "nosuid", "noexec", "nodev"],
             ));
-        } else if config.shared_memory != SharedMemory::None {
+        } else if config.shared_memory != SharedMemoryMode::None {
             let size = format!("size={}", config.shm_size_bytes());
             mounts.push(mount("/dev/shm", "tmpfs", "shm", &["nosuid", "noexec", "nodev", "mode=1777", &size]));
         }
@@ -352,7 +352,7 @@ fn system_mounts(config: &ContainerConfig, inputs: &SpecInputs<'_>) -> Vec<Value
     mounts
 }
 
-fn linux(config: &ContainerConfig, inputs: &SpecInputs<'_>, capabilities: &BTreeSet<String>) -> Value {
+fn linux(config: &ContainerConfig, inputs: &OciSpecInputs<'_>, capabilities: &BTreeSet<String>) -> Value {
     let existing = |paths: Vec<String>| paths.into_iter().filter(|path| Path::new(path).exists()).collect::<Vec<_>>();
     let masked = existing(config.masked_paths().unwrap_or_default());
     let read_only = config.read_only_paths().map(|paths| existing([cgroup_mounts(), paths].concat()));
@@ -382,14 +382,14 @@ fn linux(config: &ContainerConfig, inputs: &SpecInputs<'_>, capabilities: &BTree
         return linux;
     }
     if config.uses_default_seccomp() && !config.uses_precompiled_seccomp() {
-        linux["seccomp"] = Profile::new(capabilities).to_oci();
+        linux["seccomp"] = SeccompProfile::new(capabilities).to_oci();
     }
     linux
 }
 
 /// Returns the sysctls. In a container with its own network namespace, all users may bind to any
 /// port and use `ping` by default.
-fn sysctls(config: &ContainerConfig, inputs: &SpecInputs<'_>) -> BTreeMap<String, String> {
+fn sysctls(config: &ContainerConfig, inputs: &OciSpecInputs<'_>) -> BTreeMap<String, String> {
     let mut all = config.sysctls.clone();
     if inputs.netns.is_none() || matches!(config.network, NetworkMode::Container(_)) {
         return all;
@@ -424,7 +424,7 @@ fn root_propagation(config: &ContainerConfig) -> Option<&'static str> {
     }
 }
 
-fn namespaces(config: &ContainerConfig, inputs: &SpecInputs<'_>) -> Vec<Value> {
+fn namespaces(config: &ContainerConfig, inputs: &OciSpecInputs<'_>) -> Vec<Value> {
     let mut namespaces = vec![json!({"type": "mount"})];
     for (kind, file, mode) in [
         ("pid", "pid", &config.pid_mode),

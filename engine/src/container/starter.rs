@@ -115,20 +115,20 @@ pub(crate) struct ProcessPrivileges {
     seccomp: Value,
     /// The user namespace that the process still has to enter, if any.
     #[serde(rename = "way_in")]
-    user_namespace: Option<UserNamespaceEntry>,
+    user_namespace: Option<ExecUserNamespace>,
 }
 
 /// The user namespace that an exec process has to enter.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct UserNamespaceEntry {
+pub(crate) struct ExecUserNamespace {
     pub(crate) namespace: PathBuf,
     /// The host's user and group id for the owner of a terminal.
     pub(crate) terminal: (u32, u32),
 }
 
 impl ProcessPrivileges {
-    /// Removes the privileges from a container's spec, so that libcontainer starts the process as
-    /// root, and returns them.
+    /// Moves the user, capabilities and seccomp profile out of a container's OCI spec, so that
+    /// libcontainer starts the process as root.
     pub(crate) fn take_from(spec: &mut Value) -> Self {
         let seccomp = spec["linux"].as_object_mut().and_then(|linux| linux.remove("seccomp")).unwrap_or_default();
         Self { seccomp, ..Self::take_from_process(&mut spec["process"], None) }
@@ -136,7 +136,7 @@ impl ProcessPrivileges {
 
     /// Like [`take_from`](Self::take_from), for an additional process with the seccomp profile
     /// `seccomp`.
-    pub(crate) fn for_exec(process: &mut Value, seccomp: Value, user_namespace: Option<UserNamespaceEntry>) -> Self {
+    pub(crate) fn for_exec(process: &mut Value, seccomp: Value, user_namespace: Option<ExecUserNamespace>) -> Self {
         Self { seccomp, ..Self::take_from_process(process, user_namespace) }
     }
 
@@ -150,7 +150,7 @@ impl ProcessPrivileges {
         &self.seccomp
     }
 
-    fn take_from_process(process: &mut Value, user_namespace: Option<UserNamespaceEntry>) -> Self {
+    fn take_from_process(process: &mut Value, user_namespace: Option<ExecUserNamespace>) -> Self {
         let all = spec::all_capabilities();
         let root = json!({"uid": 0, "gid": 0, "additionalGids": [], "umask": process["user"]["umask"]});
         let capabilities =
@@ -170,7 +170,7 @@ impl ProcessPrivileges {
     }
 
     fn enter(&self, users: &File) -> io::Result<()> {
-        if let Some(UserNamespaceEntry { terminal: (uid, gid), .. }) = self.user_namespace
+        if let Some(ExecUserNamespace { terminal: (uid, gid), .. }) = self.user_namespace
             && io::stdin().is_terminal()
         {
             std::os::unix::fs::fchown(io::stdin(), Some(uid), Some(gid))?;

@@ -10,14 +10,14 @@ use crate::container::health::HealthStatus;
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum ContainerState {
     Created,
-    Running(Running),
+    Running(RunningState),
     /// The container has exited, and its restart policy will start it again after a delay.
-    Restarting(Exit),
-    Exited(Exit),
+    Restarting(ContainerExit),
+    Exited(ContainerExit),
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Running {
+pub struct RunningState {
     /// The host process id of the container's first process.
     pub pid: i32,
     pub shim_pid: i32,
@@ -27,7 +27,7 @@ pub struct Running {
     pub started_at: Timestamp,
     /// The container's first IPv4 address, or the loopback address if it has none.
     pub address: std::net::Ipv4Addr,
-    /// The endpoints in networks chosen by the user.
+    /// The container's endpoints in user-defined networks.
     #[serde(default)]
     pub endpoints: Vec<skep_local_net::Endpoint>,
     /// The address to which the host forwards published ports. `None` forwards them directly to the
@@ -48,7 +48,7 @@ pub struct Running {
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Exit {
+pub struct ContainerExit {
     /// The exit code, from 0 to 255, or 128 + n if signal n killed the process.
     pub code: i32,
     pub started_at: Timestamp,

@@ -17,7 +17,7 @@ use skep_host_files::disk;
 use self::overlay::Overlay2;
 use self::plain::{Btrfs, Vfs};
 use crate::container::config::StorageDriver;
-use crate::container::rootfs::Storage;
+use crate::container::rootfs::StorageBackend;
 
 impl StorageDriver {
     #[must_use]
@@ -84,7 +84,7 @@ impl StorageDriver {
     }
 
     /// Returns the implementation of this driver.
-    pub(crate) fn open(self, data_dir: &Path) -> Arc<dyn Storage> {
+    pub(crate) fn open(self, data_dir: &Path) -> Arc<dyn StorageBackend> {
         match self {
             Self::Overlay2 => Arc::new(Overlay2),
             Self::Vfs => Arc::new(Vfs),

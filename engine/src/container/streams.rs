@@ -33,7 +33,7 @@ pub(crate) enum FrameKind {
 
 /// The length of a frame's header: the kind (1 byte) and the length of the content (4 bytes).
 pub(crate) const FRAME_HEADER_LEN: usize = 5;
-/// The maximum content of an input frame.
+/// The maximum payload length of an input frame, in bytes.
 pub(crate) const INPUT_LEN_MAX: usize = 4096;
 const OUTPUT_LEN_MAX: usize = 16 << 10;
 /// After the first process has exited, the shim stops copying once there is no output for this
@@ -241,7 +241,7 @@ impl StdioRelay {
         }
     }
 
-    /// Copies available data from one output, and closes the output at its end.
+    /// Forwards available data from stdout or stderr, and closes that stream at EOF.
     fn copy_output(&mut self, slot: usize) {
         let Some(fd) = &self.fds.outputs[slot] else { return };
         let mut buffer = [0; OUTPUT_LEN_MAX];

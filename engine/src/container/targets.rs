@@ -9,7 +9,7 @@ use skep_host_files::root;
 
 use crate::container::config::{ContainerConfig, ContainerMount, MountSource};
 
-/// Files in `/proc` with information about the host that may be replaced. The same list as in runc.
+/// The files in `/proc` over which a container may mount other files. runc uses the same list.
 const REPLACEABLE_PROC_FILES: [&str; 11] = [
     "/proc/cpuinfo",
     "/proc/diskstats",

@@ -7,7 +7,7 @@ use libcgroups::common::CgroupManager as _;
 use skep_host_files::disk;
 
 use super::{Container, Engine, EngineError, disk_error};
-use crate::container::config::{BlockLimit, BlockLimitKind, ContainerConfig, ResourceLimits, RestartPolicy};
+use crate::container::config::{BlockIoLimit, BlockIoLimitKind, ContainerConfig, ResourceLimits, RestartPolicy};
 use crate::container::limits::updatable_limits;
 use crate::container::runtime::RuntimeCli;
 use crate::container::state::ContainerState;
@@ -119,11 +119,11 @@ impl Engine {
     }
 }
 
-/// Returns "unlimited" entries for devices whose limits were removed. Removed weights stay until
-/// the next start, because there is no value that resets them.
-fn removed_limits(before: &[BlockLimit], after: &[BlockLimit]) -> Vec<BlockLimit> {
-    let same = |a: &BlockLimit, b: &BlockLimit| (a.kind, a.major, a.minor) == (b.kind, b.major, b.minor);
+/// Returns "unlimited" block I/O limits for devices whose limits an update has removed. Removed I/O
+/// weights stay in effect until the container restarts, because no value resets them.
+fn removed_limits(before: &[BlockIoLimit], after: &[BlockIoLimit]) -> Vec<BlockIoLimit> {
+    let same = |a: &BlockIoLimit, b: &BlockIoLimit| (a.kind, a.major, a.minor) == (b.kind, b.major, b.minor);
     let removed =
-        before.iter().filter(|old| old.kind != BlockLimitKind::Weight && !after.iter().any(|new| same(old, new)));
-    removed.map(|old| BlockLimit { amount: u64::MAX, ..old.clone() }).collect()
+        before.iter().filter(|old| old.kind != BlockIoLimitKind::Weight && !after.iter().any(|new| same(old, new)));
+    removed.map(|old| BlockIoLimit { amount: u64::MAX, ..old.clone() }).collect()
 }

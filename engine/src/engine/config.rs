@@ -111,7 +111,7 @@ pub struct ContainerDefaults {
 }
 
 impl ContainerDefaults {
-    /// Fills in the settings that are fixed when a container is created.
+    /// Applies the daemon defaults that are stored in a container's configuration at creation.
     pub(super) fn apply(&self, config: &mut ContainerConfig) {
         for (own, default) in [
             (&mut config.dns, &self.dns),
@@ -130,7 +130,7 @@ impl ContainerDefaults {
         }
     }
 
-    /// Fills in the settings that are determined again at each start.
+    /// Applies the daemon defaults that are looked up each time a container starts.
     pub(super) fn apply_at_start(&self, config: &mut ContainerConfig) {
         for default in &self.ulimits {
             if !config.ulimits.iter().any(|own| own.name == default.name) {

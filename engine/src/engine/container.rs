@@ -15,7 +15,7 @@ use tokio::sync::{oneshot, watch};
 use super::processes::start_ticks;
 use super::{AttachedStreams, ContainerDetails};
 use crate::container::config::{ContainerConfig, MountSource, RestartPolicy};
-use crate::container::lifecycle::{DesiredState, Lifecycle, LifecycleAction, LifecycleEvent};
+use crate::container::lifecycle::{ContainerLifecycle, DesiredState, LifecycleAction, LifecycleEvent};
 use crate::container::rootfs::ContainerDirs;
 use crate::container::state::ContainerState;
 
@@ -43,11 +43,11 @@ pub(crate) struct Container {
     pub(super) state: watch::Sender<ContainerState>,
     /// Held during operations that must not overlap, such as start and remove.
     pub(super) operation: Arc<tokio::sync::Mutex<()>>,
-    /// Each reader of the log holds a clone. The strong count minus one is the number of readers.
+    /// A reference count of the container's log readers: each reader holds a clone of this `Arc`.
     pub(super) readers: Arc<()>,
     /// Clients that attached before the container was started.
     pub(super) waiting: Mutex<Vec<oneshot::Sender<AttachedStreams>>>,
-    lifecycle: Mutex<Lifecycle>,
+    lifecycle: Mutex<ContainerLifecycle>,
     pub(super) probes: Mutex<(u32, VecDeque<HealthCheckResult>)>,
 }
 
@@ -100,7 +100,7 @@ impl Container {
             operation: Arc::default(),
             readers: Arc::default(),
             waiting: Mutex::default(),
-            lifecycle: Mutex::new(Lifecycle::restore(record.stopped_by_user, record.restarts)),
+            lifecycle: Mutex::new(ContainerLifecycle::restore(record.stopped_by_user, record.restarts)),
             probes: Mutex::default(),
         }
     }
@@ -113,7 +113,7 @@ impl Container {
         self.config().name.clone()
     }
 
-    fn lifecycle(&self) -> MutexGuard<'_, Lifecycle> {
+    fn lifecycle(&self) -> MutexGuard<'_, ContainerLifecycle> {
         self.lifecycle.lock().expect("no thread panics while holding the lock")
     }
 
@@ -173,7 +173,7 @@ impl Container {
     }
 
     fn record(&self) -> io::Result<Vec<u8>> {
-        let Lifecycle { desired_state, restarts, .. } = *self.lifecycle();
+        let ContainerLifecycle { desired_state, restarts, .. } = *self.lifecycle();
         let record = ContainerRecord {
             config: (*self.config()).clone(),
             layers: self.layers.clone(),

@@ -15,7 +15,7 @@ use crate::container::id_map::IdMap;
 use crate::container::state::ContainerState;
 use crate::container::{names, targets};
 use crate::sys;
-use crate::volume::Volume;
+use crate::volume::LocalVolume;
 
 impl Engine {
     /// Creates a container and returns its id. The image must exist locally. `image_id` selects one
@@ -76,11 +76,11 @@ impl Engine {
         fs::create_dir(&dirs.data).map_err(disk_error(format!("creating {}", dirs.data.display())))?;
         for mount in &mut config.mounts {
             if let MountSource::Volume { name, labels, options, .. } = &mut mount.source {
-                let volume = Volume {
+                let volume = LocalVolume {
                     name: name.clone(),
                     labels: labels.clone(),
                     options: options.clone(),
-                    ..Volume::default()
+                    ..LocalVolume::default()
                 };
                 *name = self.create_volume(volume)?.name;
             }
@@ -133,8 +133,8 @@ impl Engine {
         }
     }
 
-    /// Returns the path at which a container with this configuration can access `path` in the data
-    /// directory.
+    /// Translates `path` in the data directory to its id-mapped equivalent if the container uses
+    /// `userns-remap`.
     pub fn id_mapped_path(&self, config: &ContainerConfig, path: &Path) -> Result<PathBuf, EngineError> {
         let remap = self.choose_id_map(config)?.map(|map| self.remap(map));
         Ok(remap.map_or_else(|| path.to_owned(), |remap| remap.mapped_path(path)))

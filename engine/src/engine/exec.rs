@@ -19,8 +19,8 @@ use crate::container::attached_streams::{AttachedStreams, attach_at};
 use crate::container::program::CODE_NOT_FOUND;
 use crate::container::shim::{EXIT, ExecConfig, ShimConfig, Stdio};
 use crate::container::spec::{TTY_GROUP, console_size};
-use crate::container::starter::{ProcessPrivileges, UserNamespaceEntry};
-use crate::container::state::{ContainerState, ExitRecord, Running};
+use crate::container::starter::{ExecUserNamespace, ProcessPrivileges};
+use crate::container::state::{ContainerState, ExitRecord, RunningState};
 use crate::container::user;
 use crate::sys;
 
@@ -351,7 +351,7 @@ impl Engine {
 
 /// Returns whether `dir` is missing in a running container.
 fn is_missing_dir(container: &Container, dir: &str) -> bool {
-    let ContainerState::Running(Running { pid, .. }) = &*container.state.borrow() else { return false };
+    let ContainerState::Running(RunningState { pid, .. }) = &*container.state.borrow() else { return false };
     let inside = || root::open_in_root(Path::new(&format!("/proc/{pid}/root")), Path::new(dir))?.metadata();
     !dir.is_empty() && !inside().is_ok_and(|found| found.is_dir())
 }
@@ -382,7 +382,8 @@ fn read_json<T: serde::de::DeserializeOwned>(path: &Path) -> io::Result<T> {
     Ok(serde_json::from_slice(&fs::read(path)?)?)
 }
 
-/// Removes the directory of a finished exec. If this fails, it is removed with the container.
+/// Removes the directory of a finished exec. On failure, the directory stays until the container is
+/// removed.
 fn remove_dir(socket: &Path) {
     if let Some(dir) = socket.parent() {
         let _ = skep_host_files::removal::remove_tree(dir);
@@ -450,7 +451,7 @@ fn process(container: &Container, spec: &ExecSpec) -> io::Result<(serde_json::Va
         return Ok((process, None));
     }
     let user_namespace = container.dirs.remap.as_ref().map(|remap| {
-        Ok::<_, io::Error>(UserNamespaceEntry {
+        Ok::<_, io::Error>(ExecUserNamespace {
             namespace: remap.user_namespace(),
             terminal: remap.host_ids(0, TTY_GROUP)?,
         })

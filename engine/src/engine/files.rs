@@ -116,7 +116,7 @@ impl ContainerFiles {
 }
 
 /// The location of a container's file on the host.
-struct HostLocation {
+struct HostFileLocation {
     root: PathBuf,
     inside: PathBuf,
     /// The resolved path in the container.
@@ -172,7 +172,7 @@ impl Engine {
     pub(super) fn mount_rootfs(&self, container: &Arc<Container>) -> Result<RootfsGuard, EngineError> {
         let unmounts_on_drop = container.require_running().is_err();
         if unmounts_on_drop {
-            self.ensure_id_map_mounts(container).map_err(disk_error("mapping owners of files"))?;
+            self.ensure_id_map_mounts(container).map_err(disk_error("creating id-mapped mounts"))?;
             let operation = format!("mounting the files of container {}", container.id);
             let mounted = self.layer_dirs(&container.layers).and_then(|layers| container.dirs.mount_root(&layers));
             let mounted = mounted.and_then(|()| self.mount_images(container));
@@ -193,7 +193,7 @@ impl Engine {
 
     /// Returns the location of a container's path on the host, which may be in a mounted volume or
     /// directory.
-    fn locate(&self, files: &ContainerFiles, path: &str) -> HostLocation {
+    fn locate(&self, files: &ContainerFiles, path: &str) -> HostFileLocation {
         let container = &files.container;
         let resolve = |path: &Path| root::resolve_in_root(&files.root(), path);
         let named = Path::new("/").join(root::clean(path));
@@ -208,12 +208,12 @@ impl Engine {
         if let Some(file) = etc.filter(|file| file.source.is_file() && !is_covered) {
             let inside = Path::new("/").join(file.source.file_name().unwrap_or_default());
             let root = container.dirs.mapped_path(&container.dirs.data);
-            return HostLocation { root, inside, container_path, read_only: config.read_only, is_rootfs: false };
+            return HostFileLocation { root, inside, container_path, read_only: config.read_only, is_rootfs: false };
         }
         let (rootfs, inside) = (files.root(), container_path.clone());
         let mut best = (
             0,
-            HostLocation {
+            HostFileLocation {
                 root: rootfs,
                 inside,
                 container_path: container_path.clone(),
@@ -240,7 +240,7 @@ impl Engine {
                 && depth > best.0
                 && source.is_dir()
             {
-                let location = HostLocation {
+                let location = HostFileLocation {
                     root: source,
                     inside: below.join(rest),
                     container_path: container_path.clone(),
@@ -288,7 +288,7 @@ impl Engine {
     /// Returns the metadata of a file in a container.
     pub async fn stat_path(&self, name: &str, path: &str) -> Result<PathStat, EngineError> {
         let files = self.open_files(name, path).await?;
-        let HostLocation { root, inside, is_rootfs, container_path, .. } = self.locate(&files, path);
+        let HostFileLocation { root, inside, is_rootfs, container_path, .. } = self.locate(&files, path);
         let mut found = stat(&root, &inside).map_err(|_| files.no_such_file(path))?;
         if !found.link_target.is_empty() {
             let joined = container_path.parent().unwrap_or_else(|| Path::new("/")).join(&found.link_target);
@@ -303,7 +303,7 @@ impl Engine {
     /// standard output as a tar archive.
     pub async fn read_archive(&self, name: &str, path: &str) -> Result<ArchiveProcess, EngineError> {
         let files = self.open_files(name, path).await?;
-        let HostLocation { root, inside, .. } = self.locate(&files, path);
+        let HostFileLocation { root, inside, .. } = self.locate(&files, path);
         let found = stat(&root, &inside).map_err(|_| files.no_such_file(path))?;
         if path.ends_with('/') && found.is_file() {
             return Err(EngineError::Invalid(format!("{path}: not a directory: remove the slash at its end")));
@@ -331,7 +331,7 @@ impl Engine {
         options: ExtractOptions,
     ) -> Result<ArchiveProcess, EngineError> {
         let files = self.open_files(name, path).await?;
-        let HostLocation { root, inside, read_only, is_rootfs, .. } = self.locate(&files, &format!("{path}/"));
+        let HostFileLocation { root, inside, read_only, is_rootfs, .. } = self.locate(&files, &format!("{path}/"));
         if read_only {
             return Err(EngineError::Forbidden(if is_rootfs {
                 "container rootfs is marked read-only: choose a path in a volume".into()

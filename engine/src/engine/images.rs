@@ -25,7 +25,7 @@ use super::{Container, Engine, EngineError, disk_error, now};
 
 /// One entry of an image's history.
 #[derive(Clone, Debug)]
-pub struct HistoryLine {
+pub struct ImageHistoryEntry {
     /// The image's id in the newest history entry, and `None` in older entries.
     pub id: Option<String>,
     pub created: Timestamp,
@@ -64,7 +64,7 @@ impl BuildCache {
 
 /// Whether to remove an image or only one of its names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum RemovalExtent {
+enum ImageRemovalScope {
     All,
     NameOnly,
 }
@@ -77,7 +77,7 @@ fn require_removable(
     named: Option<&str>,
     users: &[&Container],
     force: bool,
-) -> Result<RemovalExtent, EngineError> {
+) -> Result<ImageRemovalScope, EngineError> {
     let id = short_id(&image.id);
     let refuse = |reason: String| Err(EngineError::Conflict(format!("conflict: unable to {reason}")));
     if let (Some(name), Some(user), false) = (named, users.first(), force) {
@@ -89,7 +89,7 @@ fn require_removable(
     }
     let running = users.iter().find(|container| container.require_running().is_ok());
     if running.is_some() && named.is_some() {
-        return Ok(RemovalExtent::NameOnly);
+        return Ok(ImageRemovalScope::NameOnly);
     }
     if let Some(user) = running {
         let user = short_id(&user.id);
@@ -103,7 +103,7 @@ fn require_removable(
             let user = short_id(&user.id);
             refuse(format!("delete {id} (must be forced) - image is being used by stopped container {user}"))
         }
-        _ => Ok(RemovalExtent::All),
+        _ => Ok(ImageRemovalScope::All),
     }
 }
 
@@ -335,7 +335,7 @@ impl Engine {
         let extent = |image: &Image| {
             let by_tag = normalize(name).is_some_and(|tag| image.tags.contains(&tag));
             if image.tags.len() > 1 && by_tag {
-                return Ok(RemovalExtent::All);
+                return Ok(ImageRemovalScope::All);
             }
             let users = containers.values().filter(|container| container.config().uses_image(&image.id));
             let users: Vec<_> = users.map(AsRef::as_ref).collect();
@@ -348,7 +348,7 @@ impl Engine {
         let in_use: BTreeSet<Digest> = containers.values().flat_map(|container| container.used_layers()).collect();
         let mut all = ImageRemovalResult::default();
         for (image, extent) in removals {
-            let removal = self.images.remove(name, image, &in_use, extent == RemovalExtent::NameOnly);
+            let removal = self.images.remove(name, image, &in_use, extent == ImageRemovalScope::NameOnly);
             let removal = removal.map_err(disk_error(format!("removing image {name}")))?;
             for tag in &removal.untagged {
                 self.emit_event_for_image("untag", &image.id, tag);
@@ -445,7 +445,7 @@ impl Engine {
     }
 
     /// Returns the history of an image, the latest step first.
-    pub fn history(&self, name: &str) -> Result<Vec<HistoryLine>, EngineError> {
+    pub fn history(&self, name: &str) -> Result<Vec<ImageHistoryEntry>, EngineError> {
         let image = self.image(name)?;
         let blob =
             self.images.config_blob(&image.id).ok().and_then(|raw| serde_json::from_slice::<ConfigBlob>(&raw).ok());
@@ -453,7 +453,7 @@ impl Engine {
         let mut lines = Vec::new();
         for entry in blob.map(|blob| blob.history).unwrap_or_default() {
             let layer = if entry.empty_layer { None } else { layers.next() };
-            lines.push(HistoryLine {
+            lines.push(ImageHistoryEntry {
                 id: None,
                 created: entry.created.and_then(|text| Timestamp::parse(&text)).unwrap_or_default(),
                 created_by: entry.created_by,

@@ -24,7 +24,7 @@ use super::processes::start_ticks;
 use super::{Container, Engine, EngineConfig, now};
 use crate::container::cgroup::Cgroup;
 use crate::container::config::{
-    ContainerConfig, FileMount, MountSource, NamespaceMode, NetworkMode, PublishedPort, SharedMemory,
+    ContainerConfig, FileMount, MountSource, NamespaceMode, NetworkMode, PublishedPort, SharedMemoryMode,
 };
 use crate::container::health::HealthStatus;
 use crate::container::limits::updatable_limits;
@@ -33,11 +33,11 @@ use crate::container::mount_setup::{
 };
 use crate::container::rootfs::ContainerDirs;
 use crate::container::runtime::ExternalRuntime;
-use crate::container::seccomp::Profile;
+use crate::container::seccomp::SeccompProfile;
 use crate::container::shim::{self, ShimConfig, ShimResponse};
-use crate::container::spec::{self, SpecInputs};
+use crate::container::spec::{self, OciSpecInputs};
 use crate::container::starter::ProcessPrivileges;
-use crate::container::state::{ContainerState, Running};
+use crate::container::state::{ContainerState, RunningState};
 use crate::container::{apparmor, cdi, targets, user};
 
 /// The maximum time that the shim may take to start a container.
@@ -45,7 +45,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Engine {
     /// Starts a container and returns its running state.
-    pub(super) async fn launch(&self, container: &Arc<Container>) -> io::Result<Running> {
+    pub(super) async fn launch(&self, container: &Arc<Container>) -> io::Result<RunningState> {
         let config = self.with_links(container.config())?;
         container.dirs.create_run_dirs()?;
         self.ensure_id_map_mounts(container)?;
@@ -65,7 +65,7 @@ impl Engine {
                 }
             };
             let cgroup = self.cgroup(&container);
-            let init = config.init.unwrap_or(self.config.defaults.init).then(|| Init::new(&self.config));
+            let init = config.init.unwrap_or(self.config.defaults.init).then(|| InitProgram::new(&self.config));
             let volumes = self.visible_volumes(&container, &config)?;
             let is_first_start = matches!(*container.state.borrow(), ContainerState::Created);
             let shared_memory = self.shared_memory(&container, &config)?;
@@ -98,7 +98,7 @@ impl Engine {
         let listener = container.listen_for_clients()?;
         let (shim_pid, pid) = self.spawn_shim(&container.dirs.data, listener).await?;
         let health = if config.health.is_some() { HealthStatus::Starting } else { HealthStatus::None };
-        Ok(Running {
+        Ok(RunningState {
             pid,
             shim_pid,
             shim_start_ticks: start_ticks(shim_pid).unwrap_or(0),
@@ -173,7 +173,7 @@ impl Engine {
     /// Returns the path of the compiled seccomp filter if the container uses the default profile.
     pub(super) fn filter(&self, config: &ContainerConfig) -> io::Result<Option<PathBuf>> {
         let compile =
-            || Profile::new(&spec::capabilities(config)).ensure_compiled(&self.config.run_dir.join("seccomp"));
+            || SeccompProfile::new(&spec::capabilities(config)).ensure_compiled(&self.config.run_dir.join("seccomp"));
         config.uses_precompiled_seccomp().then(compile).transpose()
     }
 
@@ -261,13 +261,13 @@ impl Engine {
     /// with `--ipc=shareable`, or that of the container whose IPC namespace it joins.
     fn shared_memory(&self, container: &Container, config: &ContainerConfig) -> io::Result<Option<PathBuf>> {
         match &config.ipc_mode {
-            NamespaceMode::Private if config.shared_memory == SharedMemory::Shareable => {
+            NamespaceMode::Private if config.shared_memory == SharedMemoryMode::Shareable => {
                 container.dirs.create_shared_memory(config.shm_size_bytes()).map(Some)
             }
             NamespaceMode::Private | NamespaceMode::Host => Ok(None),
             NamespaceMode::Container(id) => {
                 let owner = self.find(id).map_err(io::Error::other)?;
-                if owner.config().shared_memory == SharedMemory::Shareable {
+                if owner.config().shared_memory == SharedMemoryMode::Shareable {
                     return Ok(Some(owner.dirs.shared_memory()));
                 }
                 Err(io::Error::other(format!(
@@ -390,13 +390,13 @@ struct NetworkSetup {
 const INIT: &str = "/sbin/skep-init";
 
 /// The init program that runs as a container's first process with `--init`.
-struct Init {
+struct InitProgram {
     path: PathBuf,
-    /// The arguments before the container's command, starting with the program's path.
+    /// The init program's path and arguments, which are prepended to the container's command.
     args: &'static [&'static str],
 }
 
-impl Init {
+impl InitProgram {
     fn new(config: &EngineConfig) -> Self {
         match &config.init_path {
             Some(path) => Self { path: path.clone(), args: &[INIT, "--"] },
@@ -408,17 +408,17 @@ impl Init {
 /// The settings and host resources that the engine determines before it prepares a container's
 /// bundle.
 struct BundleInputs {
-    /// The network namespace. `None` is the host's.
+    /// The container's network namespace. `None` means that the container uses the host's network.
     netns: Option<PathBuf>,
     cgroup: Cgroup,
-    init: Option<Init>,
+    init: Option<InitProgram>,
     volumes: BTreeMap<String, PathBuf>,
     shim: ShimConfig,
     /// Whether this is the container's first start.
     is_first_start: bool,
     /// The process ids of the containers whose namespaces are joined, by container id.
     peers: BTreeMap<String, i32>,
-    /// The addresses for `host-gateway`.
+    /// The host addresses that replace `host-gateway` in `--add-host`.
     host: Vec<IpAddr>,
     shared_memory: Option<PathBuf>,
     /// The container whose network namespace is joined. Its `/etc/hosts`, `/etc/hostname` and
@@ -455,7 +455,7 @@ fn prepare(
     if let Some(init) = &external.init {
         files.push(FileMount { source: dirs.mapped_path(&init.path), target: INIT.into(), read_only: true });
     }
-    let inputs = SpecInputs {
+    let inputs = OciSpecInputs {
         rootfs: &dirs.rootfs(),
         bundle: &dirs.data,
         netns: external.netns.as_deref(),

@@ -14,7 +14,7 @@ use crate::container::health::{HealthMonitor, HealthStatus};
 use crate::container::lifecycle::{LifecycleAction, LifecycleEvent};
 use crate::container::rootfs::ContainerDirs;
 use crate::container::runtime::RuntimeCli;
-use crate::container::state::{ContainerState, Exit, ExitRecord};
+use crate::container::state::{ContainerExit, ContainerState, ExitRecord};
 use crate::sys;
 
 /// The maximum time to wait for a container to exit after SIGKILL.
@@ -101,7 +101,7 @@ impl Engine {
                 self.release_resources(container).await;
                 container.waiting.lock().expect("no thread panics while holding the lock").clear();
                 let (code, reason) = start_failure(&error);
-                let action = container.handle(LifecycleEvent::StartFailed(Exit {
+                let action = container.handle(LifecycleEvent::StartFailed(ContainerExit {
                     code,
                     started_at: Timestamp::NEVER,
                     finished_at: now(),
@@ -144,7 +144,7 @@ impl Engine {
 
     /// Moves a container that has exited to its next state: `Exited`, or `Restarting` if its
     /// restart policy demands that.
-    async fn handle_exit(self: &Arc<Self>, container: &Arc<Container>, exit: Exit) {
+    async fn handle_exit(self: &Arc<Self>, container: &Arc<Container>, exit: ContainerExit) {
         let code = exit.code;
         let never_ran = exit.started_at == Timestamp::NEVER;
         let ran = if never_ran { Duration::ZERO } else { exit.finished_at.since(exit.started_at) };
@@ -284,7 +284,7 @@ impl Engine {
 
     /// Stops a container: sends its stop signal, and SIGKILL after `grace`. `None` is the
     /// container's own stop timeout.
-    pub async fn stop(&self, name: &str, grace: Option<Duration>) -> Result<Exit, EngineError> {
+    pub async fn stop(&self, name: &str, grace: Option<Duration>) -> Result<ContainerExit, EngineError> {
         self.stop_with(name, None, grace).await
     }
 
@@ -295,7 +295,7 @@ impl Engine {
         name: &str,
         signal: Option<&str>,
         grace: Option<Duration>,
-    ) -> Result<Exit, EngineError> {
+    ) -> Result<ContainerExit, EngineError> {
         let container = self.find(name)?;
         let may_be_starting =
             matches!(*container.state.borrow(), ContainerState::Created | ContainerState::Restarting(_));
@@ -319,7 +319,7 @@ impl Engine {
         container: &Container,
         signal: Option<&str>,
         grace: Option<Duration>,
-    ) -> Result<Exit, EngineError> {
+    ) -> Result<ContainerExit, EngineError> {
         let config = container.config();
         let own = if config.stop_signal.is_empty() { "SIGTERM" } else { &config.stop_signal };
         self.kill(&container.id, signal.unwrap_or(own)).await?;
@@ -469,18 +469,18 @@ pub(super) fn start_failure(error: &io::Error) -> (i32, String) {
     (code.unwrap_or(NOT_EXECUTED_EXIT_CODE), with_causes(error))
 }
 
-fn read_exit_record(dirs: &ContainerDirs, started_at: Timestamp) -> Exit {
+fn read_exit_record(dirs: &ContainerDirs, started_at: Timestamp) -> ContainerExit {
     let read = |path| serde_json::from_slice::<ExitRecord>(&fs::read(path).ok()?).ok();
     let record = dirs.exit_files().into_iter().find_map(read);
     match record {
-        Some(record) => Exit {
+        Some(record) => ContainerExit {
             code: record.code,
             started_at,
             finished_at: Timestamp::from_nanos(record.at_nanos),
             oom_killed: record.oom_killed,
             error: String::new(),
         },
-        None => Exit {
+        None => ContainerExit {
             code: UNKNOWN_EXIT_CODE,
             started_at,
             finished_at: now(),

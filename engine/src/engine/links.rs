@@ -9,10 +9,10 @@ use std::{fs, io};
 use skep_local_net::DEFAULT_NETWORK;
 
 use super::{Container, Engine, EngineError, disk_error};
-use crate::container::config::{ContainerConfig, Link, NetworkMode};
+use crate::container::config::{ContainerConfig, ContainerLink, NetworkMode};
 
-/// Environment variables of a linked container that other containers do not get, because every
-/// container has its own.
+/// Environment variables that `--link` does not copy from the linked container, because every
+/// container has its own values.
 const OWN_VARIABLES: [&str; 2] = ["HOME", "PATH"];
 
 /// The container that a `--link` points to.
@@ -99,7 +99,7 @@ impl Engine {
     }
 
     /// Parses `NAME[:ALIAS]` and finds the container.
-    pub fn link(&self, text: &str) -> Result<Link, EngineError> {
+    pub fn link(&self, text: &str) -> Result<ContainerLink, EngineError> {
         let (name, alias) = parse_link(text)?;
         let target = self
             .owner_of_network(name)
@@ -111,7 +111,7 @@ impl Engine {
                     .into(),
             ));
         }
-        Ok(Link { container: target.id.clone(), alias: alias.to_owned() })
+        Ok(ContainerLink { container: target.id.clone(), alias: alias.to_owned() })
     }
 
     /// Returns the container that owns the network namespace of the given container.
@@ -126,7 +126,7 @@ impl Engine {
 
     /// Returns the targets of a container's links. Fails if one of them is not running.
     fn linked(&self, config: &ContainerConfig) -> io::Result<Vec<LinkTarget>> {
-        let linked = |link: &Link| {
+        let linked = |link: &ContainerLink| {
             let target = self.find(&link.container).map_err(io::Error::other)?;
             let address = target.address_in(DEFAULT_NETWORK).ok_or_else(|| {
                 io::Error::other(format!(
@@ -223,7 +223,7 @@ impl Container {
 }
 
 /// Returns whether a line of `/etc/hosts` is the entry for `link`.
-fn is_hosts_entry(line: &str, link: &Link) -> bool {
+fn is_hosts_entry(line: &str, link: &ContainerLink) -> bool {
     line.split_whitespace().nth(1) == Some(&link.alias)
 }
 

@@ -9,13 +9,13 @@ use tokio::sync::watch;
 
 use super::networks::{endpoint_specs, net_config};
 use super::{Container, Engine, EngineError, disk_error};
-use crate::container::config::{JoinedNetwork, NetworkMode, PublishedPort};
+use crate::container::config::{NetworkMode, PublishedPort, TaskNetwork};
 use crate::container::state::ContainerState;
 
 /// Returns the endpoints of a task's container. The scheduler has already allocated their
 /// addresses.
-pub(super) fn planned_endpoints(networks: &[JoinedNetwork]) -> Vec<Endpoint> {
-    let endpoint = |(link, joined): (u32, &JoinedNetwork)| Endpoint {
+pub(super) fn planned_endpoints(networks: &[TaskNetwork]) -> Vec<Endpoint> {
+    let endpoint = |(link, joined): (u32, &TaskNetwork)| Endpoint {
         network: joined.id.clone(),
         address: Some(joined.address),
         address_v6: None,
@@ -127,8 +127,8 @@ impl Engine {
             // engine's own server.
             self.networks.update_dns().await;
             let connect_params = self.connect_params(net_config, in_swarm, ports.to_vec());
-            let leads_out = connect_params.leads_out;
-            Some(self.network_provider()?.join(net_config.id, connect_params).await?).filter(|_| leads_out)
+            let is_default_route = connect_params.is_default_route;
+            Some(self.network_provider()?.join(net_config.id, connect_params).await?).filter(|_| is_default_route)
         };
         self.networks.publish_ports(net_config.id, forward_address).await?;
         Ok(forward_address)
@@ -140,15 +140,15 @@ impl Engine {
         endpoints: Vec<Endpoint>,
         ports: Vec<PublishedPort>,
     ) -> ConnectParams {
-        let leads_out = !self.networks.has_external_route(net_config.id);
+        let is_default_route = !self.networks.has_external_route(net_config.id);
         ConnectParams {
             netns: self.networks.netns_path(net_config.id),
             endpoints,
             // The swarm's networks publish the ports only if they provide the container's external
-            // route (`leads_out`). Otherwise, a local network publishes them.
-            ports: if leads_out { ports } else { Vec::new() },
+            // route (`is_default_route`). Otherwise, a local network publishes them.
+            ports: if is_default_route { ports } else { Vec::new() },
             resolvers: net_config.resolvers.to_vec(),
-            leads_out,
+            is_default_route,
             neighbours: self.networks.neighbours(net_config.id),
         }
     }

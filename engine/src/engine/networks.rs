@@ -343,8 +343,8 @@ impl Engine {
         self.config.host_gateways.first().copied().unwrap_or_else(|| self.config.bridge.gateway.into())
     }
 
-    /// Returns whether ports of containers in this network are published on the host's IPv4 or IPv6
-    /// addresses. This is always the case in the swarm's networks.
+    /// Returns whether the network `id` publishes container ports for the given IP version. Always
+    /// true for swarm networks.
     #[must_use]
     pub fn publishes_ports(&self, id: &str, v6: bool) -> bool {
         self.networks.get(id).is_none_or(|network| network.publishes_ports(v6))
@@ -429,7 +429,7 @@ pub(super) fn endpoint_specs(mode: &NetworkMode) -> Option<Vec<EndpointSpec>> {
     }
 }
 
-/// Returns the properties of a container that its networks need.
+/// Returns the container settings that are needed to connect the container to networks.
 pub(super) fn net_config<'a>(container: &'a Container, config: &'a ContainerConfig) -> ContainerNetConfig<'a> {
     let mut names = vec![config.name.clone(), container.id[..12].to_owned()];
     if !names.contains(&config.hostname) {

@@ -12,7 +12,7 @@ use super::{Container, Engine, EngineError, RemoveOptions, disk_error};
 use crate::container::config::{ContainerConfig, NetworkMode};
 use crate::container::lifecycle::LifecycleEvent;
 use crate::container::restart;
-use crate::container::state::{ContainerState, Running};
+use crate::container::state::{ContainerState, RunningState};
 use crate::engine::BUILD_IMAGE;
 
 impl Engine {
@@ -99,7 +99,7 @@ impl Engine {
 
 /// Returns a running container's network endpoints. Early versions of Skep saved no endpoints:
 /// their containers were always on the default bridge.
-fn endpoints_of(running: &Running, config: &ContainerConfig) -> Vec<Endpoint> {
+fn endpoints_of(running: &RunningState, config: &ContainerConfig) -> Vec<Endpoint> {
     if running.endpoints.is_empty() && config.network == NetworkMode::Bridge {
         let network = DEFAULT_NETWORK.to_owned();
         return vec![Endpoint {

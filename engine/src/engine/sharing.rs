@@ -39,8 +39,8 @@ impl Engine {
         self.images.documents(image)
     }
 
-    /// Reads piece `number` of a layer's archive for another node. Also returns which pieces this
-    /// host has. Blocks the thread.
+    /// Reads chunk `number` of a layer archive for a node that is downloading the layer. The result
+    /// also lists the chunks that this host has. Performs blocking I/O.
     pub fn shared_piece(&self, layer: &SharedLayer, number: Option<u32>) -> io::Result<LayerPiece> {
         sharing::shared_piece(&self.images, &self.transfer.partial_layers, layer, number)
     }
@@ -74,7 +74,7 @@ impl Engine {
             Ok(Err(error)) => with_causes(&error),
             Err(_) => format!("the registry did not respond within {REGISTRY_TIMEOUT:?}"),
         };
-        tracing::warn!(image = name, reason, "cannot resolve an image in its registry: using the one on this host");
+        tracing::warn!(image = name, reason, "cannot resolve an image in its registry: using the local image");
         self.resolve_locally(name).await
     }
 
@@ -90,8 +90,8 @@ impl Engine {
         })
     }
 
-    /// Returns the name of an image on this host with the digest by which other nodes can fetch it,
-    /// such as `shop:latest@sha256:…`.
+    /// Returns a local image's reference with its digest, such as `shop:latest@sha256:…`. Other
+    /// nodes use this reference to fetch the image.
     pub async fn pinned(&self, name: &str) -> Result<String, EngineError> {
         let full = normalize(name).ok_or_else(|| EngineError::NoImage(name.to_owned()))?;
         Ok(format!("{}@{}", familiar(&full), self.resolve_locally(name).await?.digest))

@@ -12,12 +12,12 @@ use super::{Container, Engine, EngineError, disk_error, now};
 use crate::container::config::{ContainerConfig, MountSource};
 use crate::container::mount_setup::populate_volumes;
 use crate::container::state::ContainerState;
-use crate::volume::{self, Volume};
+use crate::volume::{self, LocalVolume};
 
 impl Engine {
     /// Creates a volume, or returns the existing one with this name. Without a name, creates an
     /// anonymous volume.
-    pub fn create_volume(&self, mut volume: Volume) -> Result<Volume, EngineError> {
+    pub fn create_volume(&self, mut volume: LocalVolume) -> Result<LocalVolume, EngineError> {
         if volume.name.is_empty() {
             volume.name = hex::encode(rand::random::<[u8; 32]>());
             volume.anonymous = true;
@@ -68,7 +68,7 @@ impl Engine {
             let dirs = dirs.collect();
             let root = container.dirs.rootfs();
             let filled = container.dirs.as_root(|| populate_volumes(&config, &root, &dirs));
-            filled.map_err(disk_error(format!("filling the volumes of container {}", container.id)))
+            filled.map_err(disk_error(format!("copying image files into the volumes of container {}", container.id)))
         });
         filled.await.map_err(io::Error::other).map_err(disk_error("filling volumes"))?
     }
@@ -101,11 +101,11 @@ impl Engine {
 
     /// Returns all volumes, sorted by name.
     #[must_use]
-    pub fn volumes(&self) -> Vec<Volume> {
+    pub fn volumes(&self) -> Vec<LocalVolume> {
         self.volumes.list()
     }
 
-    pub fn volume(&self, name: &str) -> Result<Volume, EngineError> {
+    pub fn volume(&self, name: &str) -> Result<LocalVolume, EngineError> {
         self.volumes.get(name).ok_or_else(|| EngineError::NoVolume(name.to_owned()))
     }
 
@@ -137,7 +137,7 @@ impl Engine {
 
     /// Removes unused volumes for which `is_selected` returns true. Returns their names and the freed
     /// space in bytes.
-    pub fn prune_volumes(&self, is_selected: impl Fn(&Volume) -> bool) -> (Vec<String>, u64) {
+    pub fn prune_volumes(&self, is_selected: impl Fn(&LocalVolume) -> bool) -> (Vec<String>, u64) {
         let (mut names, mut bytes) = (Vec::new(), 0);
         for volume in self.volumes().into_iter().filter(|volume| is_selected(volume)) {
             let size = disk::usage(&self.volumes.data_dir(&volume.name));

@@ -15,16 +15,16 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
 use program::{
-    FLOW_KEY_LEN, FLOW_LEN, LOCAL_KEY_LEN, LOCAL_LEN, MapFds, REMOTE_KEY_LEN, REMOTE_LEN, RemoteRoute, local_key,
+    BpfMapFds, FLOW_KEY_LEN, FLOW_LEN, LOCAL_KEY_LEN, LOCAL_LEN, REMOTE_KEY_LEN, REMOTE_LEN, RemoteRoute, local_key,
     local_value, remote_key,
 };
 use skep_api::NetworkId;
 use skep_bpf::{LinkDirection, Map, MapKind, Program, ProgramKind};
 use skep_host_net::Netns;
 
-use super::links::ContainerLinks;
+use super::links::VethManager;
 use super::{Mtu, next_hop, next_hop_v6, set_sysctls};
-use crate::fast_path_state::{FastPathState, RemotePath};
+use crate::fast_path_state::{FastPathState, PeerTransport};
 use crate::path::peers::BY_ADDRESS;
 
 /// Maximum number of addresses of local containers. Further addresses do not use the fast path.
@@ -54,22 +54,17 @@ impl FastPath {
     pub(super) const fn description(&self) -> Option<&'static str> {
         match self {
             Self::Idle => None,
-            Self::Disabled => Some("all packets pass through the rules: SKEP_NO_EBPF disables the fast path"),
-            Self::Loaded(_) => Some("packets of known flows take the fast path, which bypasses the rules"),
+            Self::Disabled => Some("all packets pass through nftables: SKEP_NO_EBPF disables the fast path"),
+            Self::Loaded(_) => Some("packets of known flows take the fast path (eBPF), which bypasses nftables"),
             Self::Unsupported => {
-                Some("all packets pass through the rules: this kernel has no fast path, which needs Linux 6.6")
+                Some("all packets pass through nftables: this kernel has no fast path (eBPF, needs Linux 6.6)")
             }
         }
     }
 
     /// Applies the desired addresses to the eBPF fast path. On failure, logs the error and leaves
     /// all packets to the nftables rules.
-    pub(super) async fn set(
-        &mut self,
-        links: &ContainerLinks,
-        peer_interfaces: PeerInterfaces,
-        desired: &FastPathState,
-    ) {
+    pub(super) async fn set(&mut self, links: &VethManager, peer_interfaces: PeerInterfaces, desired: &FastPathState) {
         let idle = desired.locals.is_empty() || desired.remotes.is_empty();
         let set = match self {
             Self::Unsupported | Self::Disabled => return,
@@ -88,7 +83,7 @@ impl FastPath {
         if let Err(error) = set {
             tracing::info!(
                 %error,
-                "cannot use the fast path, which needs Linux 6.6: all packets pass through the rules"
+                "cannot use the fast path (eBPF, needs Linux 6.6): falling back to nftables"
             );
             *self = Self::Unsupported;
         }
@@ -110,14 +105,14 @@ pub(crate) struct LoadedFastPath {
     remotes: Map<REMOTE_KEY_LEN, REMOTE_LEN>,
     epochs: Map<4, 8>,
     epoch: u64,
-    programs: Arc<Programs>,
+    programs: Arc<FastPathPrograms>,
     /// The eBPF attachments, by interface index. Closing a file descriptor detaches its program.
     attached: BTreeMap<u32, Vec<OwnedFd>>,
-    applied: ResolvedState,
+    applied: ResolvedFastPathState,
 }
 
 #[derive(Debug)]
-struct Programs {
+struct FastPathPrograms {
     from_container: Program,
     flow_learner: Program,
     from_peer: Program,
@@ -125,19 +120,19 @@ struct Programs {
 
 /// A [`FastPathState`] in which interface names are resolved to interface indexes.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct ResolvedState {
+struct ResolvedFastPathState {
     locals: BTreeMap<(u32, IpAddr), NetworkId>,
     remotes: BTreeMap<IpAddr, RemoteRoute>,
     /// The interfaces that connect to other nodes.
     peer_interfaces: BTreeSet<u32>,
 }
 
-impl ResolvedState {
+impl ResolvedFastPathState {
     /// Resolves interface names to indexes. Omits addresses whose interface does not exist or that
     /// do not fit into the eBPF maps.
     async fn resolve(
         desired: &FastPathState,
-        links: &ContainerLinks,
+        links: &VethManager,
         PeerInterfaces { tunnel, vxlan, mtu }: PeerInterfaces,
     ) -> Self {
         let mut locals = BTreeMap::new();
@@ -148,14 +143,14 @@ impl ResolvedState {
         }
         let remotes = desired.remotes.iter().filter_map(|(&address, &(network, via))| {
             let (link, peer, mtu_bytes) = match via {
-                RemotePath::Tunnel => (tunnel?, BY_ADDRESS, mtu.tunnel_bytes),
-                RemotePath::Vxlan(peer) => (vxlan?, peer, mtu.vxlan_bytes),
+                PeerTransport::Tunnel => (tunnel?, BY_ADDRESS, mtu.tunnel_bytes),
+                PeerTransport::Vxlan(peer) => (vxlan?, peer, mtu.vxlan_bytes),
             };
             let next_hop = match address {
                 IpAddr::V4(_) => next_hop(peer).into(),
                 IpAddr::V6(_) => next_hop_v6(peer).into(),
             };
-            Some((address, RemoteRoute { network, link, next_hop, mtu_bytes, tcp_only: via == RemotePath::Tunnel }))
+            Some((address, RemoteRoute { network, link, next_hop, mtu_bytes, tcp_only: via == PeerTransport::Tunnel }))
         });
         let remotes = remotes.take(REMOTES_MAX as usize).collect();
         Self { locals, remotes, peer_interfaces: [tunnel, vxlan].into_iter().flatten().collect() }
@@ -166,7 +161,7 @@ impl ResolvedState {
     }
 }
 
-impl Programs {
+impl FastPathPrograms {
     /// Attaches the programs to an interface in the calling thread's namespace.
     fn attach(&self, link: u32, is_peer_interface: bool) -> io::Result<Vec<OwnedFd>> {
         let programs: &[(&Program, LinkDirection)] = if is_peer_interface {
@@ -197,13 +192,13 @@ impl LoadedFastPath {
         // descriptor.
         let flows: Map<FLOW_KEY_LEN, FLOW_LEN> = Map::new(MapKind::LruHash, FLOWS_MAX)?;
         let epochs = Map::new(MapKind::Array, 1)?;
-        let maps = MapFds {
+        let maps = BpfMapFds {
             locals: locals.raw_fd(),
             remotes: remotes.raw_fd(),
             flows: flows.raw_fd(),
             epoch: epochs.raw_fd(),
         };
-        let programs = Programs {
+        let programs = FastPathPrograms {
             from_container: Program::load(ProgramKind::Packets, &program::from_container(maps))?,
             flow_learner: Program::load(ProgramKind::Packets, &program::flow_learner(maps))?,
             from_peer: Program::load(ProgramKind::Packets, &program::from_peer(maps))?,
@@ -215,18 +210,18 @@ impl LoadedFastPath {
             epoch: 0,
             programs: Arc::new(programs),
             attached: BTreeMap::new(),
-            applied: ResolvedState::default(),
+            applied: ResolvedFastPathState::default(),
         })
     }
 
     /// Updates the maps, and attaches or detaches the programs of each interface.
     async fn set(
         &mut self,
-        links: &ContainerLinks,
+        links: &VethManager,
         peer_interfaces: PeerInterfaces,
         desired: &FastPathState,
     ) -> io::Result<()> {
-        let desired = ResolvedState::resolve(desired, links, peer_interfaces).await;
+        let desired = ResolvedFastPathState::resolve(desired, links, peer_interfaces).await;
         if desired == self.applied {
             return Ok(());
         }
@@ -249,7 +244,7 @@ impl LoadedFastPath {
         Ok(())
     }
 
-    fn write(&mut self, desired: &ResolvedState) -> io::Result<()> {
+    fn write(&mut self, desired: &ResolvedFastPathState) -> io::Result<()> {
         let mut removed = false;
         for (key @ (link, address), network) in &self.applied.locals {
             if desired.locals.get(key) != Some(network) {

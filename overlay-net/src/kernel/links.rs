@@ -24,7 +24,7 @@ use crate::plan::{NetworkAddress, link_name};
 
 /// A container's endpoint in a network, with all settings that its interface needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Endpoint {
+pub(crate) struct ContainerInterfaceConfig {
     /// Number of the container's interface: 0 for eth0.
     pub(crate) link: u32,
     pub(crate) address: Ipv4Addr,
@@ -38,7 +38,7 @@ pub(crate) struct Endpoint {
     pub(crate) encrypted: bool,
 }
 
-impl Endpoint {
+impl ContainerInterfaceConfig {
     /// Returns the network's IPv6 settings, and the container's address in it.
     fn v6(&self) -> Option<(OverlayIpv6, Ipv6Addr)> {
         self.v6.map(|ipv6| (ipv6, ipv6.address(self.subnet, self.address)))
@@ -50,7 +50,7 @@ pub(crate) fn endpoints(
     objects: &BTreeMap<NetworkObjectKey, NetworkObject>,
     addresses: &[NetworkAddress],
     mtu: Mtu,
-) -> Option<Vec<Endpoint>> {
+) -> Option<Vec<ContainerInterfaceConfig>> {
     let endpoint = |at: &NetworkAddress| {
         let Some(NetworkObject::Network(network)) = objects.get(&NetworkObjectKey::Network(at.network)) else {
             return None;
@@ -60,21 +60,30 @@ pub(crate) fn endpoints(
         let mtu_bytes = network.mtu_bytes.map_or(mtu_max, |desired| desired.min(mtu_max));
         let v6 = network.v6.filter(|_| mtu_bytes >= IPV6_MTU_BYTES_MIN);
         let (internal, encrypted) = (network.internal, network.encrypted);
-        Some(Endpoint { link: at.link, address: at.address, subnet, gateway, v6, internal, mtu_bytes, encrypted })
+        Some(ContainerInterfaceConfig {
+            link: at.link,
+            address: at.address,
+            subnet,
+            gateway,
+            v6,
+            internal,
+            mtu_bytes,
+            encrypted,
+        })
     };
     addresses.iter().map(endpoint).collect()
 }
 
 /// A handle for creating and deleting the veth pairs of containers. It can be used concurrently.
 #[derive(Debug)]
-pub(crate) struct ContainerLinks {
+pub(crate) struct VethManager {
     netns: Netns,
     netlink: Netlink,
     /// Interface indexes that are already known, by name.
     indexes: Mutex<BTreeMap<String, u32>>,
 }
 
-impl ContainerLinks {
+impl VethManager {
     pub(super) fn new(netns: Netns, netlink: Netlink) -> Self {
         Self { netns, netlink, indexes: Mutex::default() }
     }
@@ -103,7 +112,12 @@ impl ContainerLinks {
     }
 
     /// Connects a container to networks, with one interface each.
-    pub(crate) async fn attach(&self, container: &str, netns: &Netns, endpoints: &[Endpoint]) -> io::Result<()> {
+    pub(crate) async fn attach(
+        &self,
+        container: &str,
+        netns: &Netns,
+        endpoints: &[ContainerInterfaceConfig],
+    ) -> io::Result<()> {
         netns.run(disable_ipv6_by_default).await?;
         for endpoint in endpoints {
             self.create_link(container, netns, endpoint).await.map_err(io::Error::other)?;
@@ -118,7 +132,12 @@ impl ContainerLinks {
         configure_container(netlink.handle(), endpoints).await.map_err(io::Error::other)
     }
 
-    async fn create_link(&self, container: &str, netns: &Netns, endpoint: &Endpoint) -> Result<(), rtnetlink::Error> {
+    async fn create_link(
+        &self,
+        container: &str,
+        netns: &Netns,
+        endpoint: &ContainerInterfaceConfig,
+    ) -> Result<(), rtnetlink::Error> {
         let handle = self.netlink.handle();
         let (name, eth) = (link_name(container, endpoint.link), format!("eth{}", endpoint.link));
         if let Some(stale) = link_index(handle, &name).await {
@@ -138,7 +157,7 @@ impl ContainerLinks {
     }
 
     /// Adds the gateway's address and the route to the container in the overlay namespace.
-    async fn add_route(&self, container: &str, endpoint: &Endpoint) -> Result<(), rtnetlink::Error> {
+    async fn add_route(&self, container: &str, endpoint: &ContainerInterfaceConfig) -> Result<(), rtnetlink::Error> {
         let handle = self.netlink.handle();
         let name = link_name(container, endpoint.link);
         let index = link_index(handle, &name).await.ok_or(rtnetlink::Error::RequestFailed)?;
@@ -167,7 +186,7 @@ impl ContainerLinks {
 }
 
 /// Configures addresses and routes inside a container.
-async fn configure_container(handle: &Handle, endpoints: &[Endpoint]) -> Result<(), rtnetlink::Error> {
+async fn configure_container(handle: &Handle, endpoints: &[ContainerInterfaceConfig]) -> Result<(), rtnetlink::Error> {
     handle.link().set(LinkUnspec::new_with_index(LOOPBACK_INDEX).up().build()).execute().await?;
     for endpoint in endpoints {
         let index =
@@ -206,7 +225,7 @@ async fn configure_container(handle: &Handle, endpoints: &[Endpoint]) -> Result<
 
 /// Adds default routes through the first network that is not internal, unless the container already
 /// has default routes.
-pub(crate) async fn add_default_routes(netns: &Netns, endpoints: &[Endpoint]) -> io::Result<()> {
+pub(crate) async fn add_default_routes(netns: &Netns, endpoints: &[ContainerInterfaceConfig]) -> io::Result<()> {
     let external = || endpoints.iter().filter(|endpoint| !endpoint.internal);
     let netlink = Netlink::open_in(netns).await?;
     let routes = netlink.handle().route();

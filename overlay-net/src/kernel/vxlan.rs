@@ -45,7 +45,7 @@ pub(crate) fn mac(node: NodeId) -> [u8; 6] {
     [0x06, a, b, c, d, e]
 }
 
-/// Returns the mark of connections that arrived from a peer over VXLAN.
+/// Returns the conntrack mark of connections that arrived from a peer over VXLAN.
 pub(crate) fn mark(peer: PeerIndex) -> u32 {
     /// Offset that keeps the marks of VXLAN connections distinct from the marks of connections
     /// through encrypted tunnels.

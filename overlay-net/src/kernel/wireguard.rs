@@ -65,16 +65,16 @@ impl WireguardState {
 /// The WireGuard device, its applied configuration, and the routes through it.
 #[derive(Default)]
 pub(crate) struct KernelWireguard {
-    device: Option<Device>,
+    device: Option<WireguardDevice>,
     applied: WireguardState,
     /// Addresses that are routed through the device.
     routed: BTreeSet<IpAddr>,
 }
 
-struct Device {
+struct WireguardDevice {
     index: u32,
     wireguard: WireGuard,
-    /// When the current key was set. Earlier sessions are invalid.
+    /// The time at which the device's private key was set. Handshakes before this time are invalid.
     key_set_at: SystemTime,
     activity: BTreeMap<PeerIndex, PeerActivity>,
 }
@@ -84,7 +84,7 @@ struct Device {
 struct PeerActivity {
     received_bytes: u64,
     sent_bytes: u64,
-    /// When the first packet without an answer was sent.
+    /// The time since which this node has sent data to the peer without receiving a reply.
     unanswered: Option<Instant>,
     reachable: bool,
 }
@@ -218,12 +218,13 @@ impl KernelWireguard {
         }
         self.routed = status.peers.iter().flat_map(|peer| peer.addresses.iter().copied()).collect();
         self.applied = read_configuration(&status, desired);
-        self.device = Some(Device { index, wireguard, key_set_at: SystemTime::UNIX_EPOCH, activity: BTreeMap::new() });
+        self.device =
+            Some(WireguardDevice { index, wireguard, key_set_at: SystemTime::UNIX_EPOCH, activity: BTreeMap::new() });
         Ok(())
     }
 }
 
-impl Device {
+impl WireguardDevice {
     async fn configure_peers(&mut self, before: &WireguardState, desired: &WireguardState) -> io::Result<()> {
         let removed = before.addresses.keys().filter(|address| !desired.addresses.contains_key(address));
         let removed: Vec<IpAddr> = removed.copied().collect();
@@ -292,7 +293,7 @@ pub(crate) async fn remove_routes(netns: &Netns) -> io::Result<()> {
 /// all other addresses.
 async fn update_routes(
     handle: &Handle,
-    device: &Device,
+    device: &WireguardDevice,
     routed: &mut BTreeSet<IpAddr>,
     addresses: &BTreeMap<IpAddr, PeerIndex>,
 ) -> io::Result<()> {
@@ -333,8 +334,8 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    /// Checks a peer once per second. `samples` contains the bytes that were received and sent
-    /// between two checks.
+    /// Simulates a peer's traffic, and asserts that the peer's final reachability equals `want`.
+    /// Each sample is the number of bytes (received, sent) in one second.
     #[track_caller]
     fn check(handshake_age: Duration, samples: &[(u64, u64)], want: bool) {
         let (start, wall_clock) = (Instant::now(), SystemTime::now());

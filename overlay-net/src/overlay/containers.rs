@@ -12,7 +12,7 @@ use skep_name_server::Zone;
 
 use super::{ContainerNetworkConfig, Overlay};
 use crate::kernel::Mtu;
-use crate::kernel::links::{ContainerLinks, Endpoint, add_default_routes, endpoints};
+use crate::kernel::links::{ContainerInterfaceConfig, VethManager, add_default_routes, endpoints};
 use crate::kernel::uplink::OVERLAY_ADDRESS;
 use crate::plan::NetworkAddress;
 
@@ -35,8 +35,9 @@ impl Overlay {
         let endpoints = endpoints(&self.inputs().objects, &settings.addresses, mtu)
             .ok_or_else(|| io::Error::other("one of the container's networks has just been removed"))?;
         let attached = self.inputs().locals.get(container).map(|local| local.addresses.clone()).unwrap_or_default();
-        let is_new = |endpoint: &&Endpoint| !attached.iter().any(|interface| interface.link == endpoint.link);
-        let new: Vec<Endpoint> = endpoints.iter().filter(is_new).copied().collect();
+        let is_new =
+            |endpoint: &&ContainerInterfaceConfig| !attached.iter().any(|interface| interface.link == endpoint.link);
+        let new: Vec<ContainerInterfaceConfig> = endpoints.iter().filter(is_new).copied().collect();
         let connected = async {
             links.attach(container, &netns, &new).await?;
             if settings.is_default_route { add_default_routes(&netns, &endpoints).await } else { Ok(()) }
@@ -52,7 +53,7 @@ impl Overlay {
 
     /// Applies pending changes, and returns the handle for the containers' interfaces and the MTU.
     /// Creating interfaces is slow, so callers must not hold the lock of the data plane meanwhile.
-    async fn links(&self) -> io::Result<(Arc<ContainerLinks>, Mtu)> {
+    async fn links(&self) -> io::Result<(Arc<VethManager>, Mtu)> {
         let mut data_plane = self.data_plane.lock().await;
         self.apply(&mut data_plane).await?;
         let data_plane = data_plane

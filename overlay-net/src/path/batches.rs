@@ -89,13 +89,13 @@ pub(crate) struct ReceiveBatch {
     used: usize,
 }
 
-/// The position in a [`ReceiveBatch`] to which a packet is decrypted.
+/// The place in a [`ReceiveBatch`]'s buffers where the plaintext of the next packet is written.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum BatchPosition {
+pub(crate) enum DecryptDestination {
     /// Directly after the last frame, so that a packet of the same stream can be merged without
     /// copying.
     Append,
-    /// At the start of a new frame.
+    /// At the start of an empty frame buffer, where the packet begins a new frame.
     New,
 }
 
@@ -106,13 +106,13 @@ impl ReceiveBatch {
     }
 
     /// Chooses where in this batch to put the decrypted contents of a datagram of `len` bytes.
-    pub(crate) fn choose_position(&mut self, len: usize, tap: &File) -> BatchPosition {
+    pub(crate) fn choose_position(&mut self, len: usize, tap: &File) -> DecryptDestination {
         let last = self.merged[..self.used].last_mut();
         if last.is_some_and(|last| last.prepare_next(len)) {
-            return BatchPosition::Append;
+            return DecryptDestination::Append;
         }
         self.flush_if_full(tap);
-        BatchPosition::New
+        DecryptDestination::New
     }
 
     fn flush_if_full(&mut self, tap: &File) {
@@ -121,34 +121,35 @@ impl ReceiveBatch {
         }
     }
 
-    pub(crate) fn buffer(&mut self, position: BatchPosition) -> &mut [u8] {
+    pub(crate) fn buffer(&mut self, position: DecryptDestination) -> &mut [u8] {
         match position {
-            BatchPosition::Append => self.merged[self.used - 1].next_buffer(),
-            BatchPosition::New => self.merged[self.used].buffer(),
+            DecryptDestination::Append => self.merged[self.used - 1].next_buffer(),
+            DecryptDestination::New => self.merged[self.used].buffer(),
         }
     }
 
-    pub(crate) fn packet(&mut self, position: BatchPosition, len: usize) -> &[u8] {
+    pub(crate) fn packet(&mut self, position: DecryptDestination, len: usize) -> &[u8] {
         match position {
-            BatchPosition::Append => self.merged[self.used - 1].next_packet(len),
-            BatchPosition::New => &self.merged[self.used].buffer()[..len],
+            DecryptDestination::Append => self.merged[self.used - 1].next_packet(len),
+            DecryptDestination::New => &self.merged[self.used].buffer()[..len],
         }
     }
 
-    /// Discards the packet that was decrypted in `position`.
-    pub(crate) fn discard(&mut self, position: BatchPosition) {
-        if matches!(position, BatchPosition::Append) {
+    /// Discards the decrypted packet that was written to `position`.
+    pub(crate) fn discard(&mut self, position: DecryptDestination) {
+        if matches!(position, DecryptDestination::Append) {
             self.merged[self.used - 1].restore_tail();
         }
     }
 
-    /// Adds a packet of `len` bytes from `peer`, which was decrypted in `position`.
-    pub(crate) fn push(&mut self, position: BatchPosition, peer: PeerIndex, len: usize, tap: &File) {
+    /// Adds a decrypted packet from `peer` to the batch. Its `len` bytes are already stored at
+    /// `position`.
+    pub(crate) fn push(&mut self, position: DecryptDestination, peer: PeerIndex, len: usize, tap: &File) {
         let mut ethernet = [0; ETHERNET_LEN];
         ethernet[..6].copy_from_slice(&mac(THIS_NODE));
         ethernet[6..12].copy_from_slice(&mac(peer));
         ethernet[12..].copy_from_slice(&ethertype(self.packet(position, len)));
-        if matches!(position, BatchPosition::Append) {
+        if matches!(position, DecryptDestination::Append) {
             let last = &mut self.merged[self.used - 1];
             if last.extend_in_place(&ethernet, len) {
                 return;

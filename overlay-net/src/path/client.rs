@@ -13,7 +13,7 @@ use nix::unistd::Pid;
 use tokio::net::UnixStream;
 
 use super::DataPathConfig;
-use super::message::{DataPathChange, DataPathRequest, DataPathResponse, DataPathState, PeerReport, receive, send};
+use super::message::{DataPathChange, DataPathRequest, DataPathResponse, DataPathState, TunnelStatus, receive, send};
 
 const START_TIMEOUT: Duration = Duration::from_secs(5);
 const START_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -38,7 +38,7 @@ impl DataPathClient {
             if runs_same_binary(&client.stream) {
                 return Ok((client, false));
             }
-            tracing::info!("replacing the data path process, which belongs to another build");
+            tracing::info!("replacing the data path process, which runs a different build of Skep");
             drop(client);
             terminate_process(&config.socket).await;
         }
@@ -119,7 +119,7 @@ impl DataPathClient {
     }
 
     /// Returns the state of all tunnels.
-    pub(crate) async fn report(&mut self) -> io::Result<Vec<PeerReport>> {
+    pub(crate) async fn report(&mut self) -> io::Result<Vec<TunnelStatus>> {
         send(&mut self.stream, &DataPathRequest::Report).await?;
         loop {
             match self.response().await? {

@@ -11,7 +11,7 @@ use std::ops::Range;
 /// Length of the header before each frame of a TAP device with `IFF_VNET_HDR`.
 pub(crate) const VNET_LEN: usize = 10;
 pub(crate) const ETHERNET_LEN: usize = 14;
-/// Length of everything before the IP packet.
+/// Length of the virtio and Ethernet headers that precede the IP packet in a frame.
 pub(crate) const HEAD_LEN: usize = VNET_LEN + ETHERNET_LEN;
 
 pub(super) const NEEDS_CSUM: u8 = 1;

@@ -91,7 +91,8 @@ impl SegmentHeaders {
 /// continues the stream, its payload then does not have to be copied.
 #[derive(Debug)]
 pub(crate) struct MergedFrame {
-    /// [`HEAD_LEN`] bytes and then the IP packet, `len` bytes in total. The rest is free.
+    /// The frame buffer: [`HEAD_LEN`] bytes of headers, then the IP packet. The first `len` bytes
+    /// are in use.
     frame: Box<[u8]>,
     len: usize,
     /// The header fields used for merging. `None` if no packets can be appended to this frame.
@@ -99,13 +100,13 @@ pub(crate) struct MergedFrame {
     size: usize,
     count: usize,
     closed: bool,
-    /// A copy of the end of the frame. The headers of the next packet temporarily overwrite the
-    /// original.
+    /// A backup of the frame's last bytes, which are overwritten while the next packet is decrypted
+    /// in place.
     saved_tail: [u8; SEGMENT_HEAD_LEN_MAX],
 }
 
 impl MergedFrame {
-    /// Creates an empty frame. `slack` bytes may be written after a packet of the maximum length.
+    /// Creates an empty frame whose buffer holds the largest IP packet plus `slack` spare bytes.
     pub(crate) fn with_slack(slack: usize) -> Self {
         let frame = vec![0; HEAD_LEN + PACKET_LEN_MAX + slack].into_boxed_slice();
         let saved_tail = [0; SEGMENT_HEAD_LEN_MAX];
@@ -305,7 +306,7 @@ mod tests {
         }
     }
 
-    /// Returns a packet with ports, but without any other content.
+    /// Builds a test IP packet that has port numbers but no other content.
     fn ip(version: IpVersion, protocol: u8, headers_len: usize) -> Vec<u8> {
         let ip_len = version.ip_len();
         let mut packet = vec![0; ip_len + headers_len];

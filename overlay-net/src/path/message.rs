@@ -27,14 +27,14 @@ pub(crate) struct PeerConfig {
 
 /// The key of a DNS zone.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
-pub(crate) enum ZoneKey {
+pub(crate) enum DnsZoneKey {
     Network(NetworkId),
     /// Names that only this container can resolve.
     Container(String),
 }
 
 /// The DNS settings of a container whose queries the data path process answers.
-pub(crate) type ContainerDns = NameServerConfig<ZoneKey>;
+pub(crate) type ContainerDns = NameServerConfig<DnsZoneKey>;
 
 /// The complete configuration of the data path.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
@@ -48,7 +48,7 @@ pub(crate) struct DataPathState {
     pub(crate) gateways: BTreeSet<IpAddr>,
     /// Subnets of ingress networks, which accept connections from outside the cluster.
     pub(crate) ingress: BTreeSet<IpSubnet>,
-    pub(crate) zones: BTreeMap<ZoneKey, Zone>,
+    pub(crate) zones: BTreeMap<DnsZoneKey, Zone>,
     pub(crate) dns_servers: BTreeMap<String, ContainerDns>,
 }
 
@@ -71,20 +71,20 @@ pub(crate) struct DataPathChange {
     /// Changed addresses, each with its new peer, or with `None` if the address was removed.
     pub(crate) addresses: BTreeMap<IpAddr, Option<PeerIndex>>,
     pub(crate) networks: Option<(BTreeSet<IpSubnet>, BTreeSet<IpAddr>, BTreeSet<IpSubnet>)>,
-    pub(crate) zones: BTreeMap<ZoneKey, Option<Zone>>,
+    pub(crate) zones: BTreeMap<DnsZoneKey, Option<Zone>>,
     /// Changed names in existing zones.
-    pub(crate) names: BTreeMap<ZoneKey, NameUpdates>,
+    pub(crate) names: BTreeMap<DnsZoneKey, DnsNameUpdates>,
     pub(crate) dns_servers: BTreeMap<String, Option<ContainerDns>>,
 }
 
 /// DNS names with their new addresses.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub(crate) struct NameUpdates {
+pub(crate) struct DnsNameUpdates {
     pub(crate) v4: BTreeMap<String, Vec<Ipv4Addr>>,
     pub(crate) v6: BTreeMap<String, Vec<Ipv6Addr>>,
 }
 
-impl NameUpdates {
+impl DnsNameUpdates {
     /// Updates the names in their zone.
     pub(crate) fn apply_to(&self, zone: &mut Zone) {
         zone.names.extend(self.v4.clone());
@@ -93,8 +93,8 @@ impl NameUpdates {
 }
 
 impl DataPathChange {
-    /// Returns the changed names, or `None` if anything else has changed.
-    pub(crate) fn only_names(&self) -> Option<&BTreeMap<ZoneKey, NameUpdates>> {
+    /// Returns the DNS name updates if this change contains nothing else, and `None` otherwise.
+    pub(crate) fn only_names(&self) -> Option<&BTreeMap<DnsZoneKey, DnsNameUpdates>> {
         let Self { keys: None, peers: None, addresses, networks: None, zones, names, dns_servers } = self else {
             return None;
         };
@@ -108,12 +108,12 @@ pub(crate) enum DataPathResponse {
     /// The process is ready: its tunnel device exists.
     Ready,
     Synced(u64),
-    Report(Vec<PeerReport>),
+    Report(Vec<TunnelStatus>),
 }
 
 /// The state of the tunnel to a peer.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub(crate) struct PeerReport {
+pub(crate) struct TunnelStatus {
     pub(crate) node: NodeId,
     /// The peer's key that is used for sending.
     pub(crate) public_key: [u8; 32],
@@ -219,7 +219,7 @@ mod tests {
         let before = DataPathState {
             peers: [(1, peer(1))].into(),
             addresses: [(IpAddr::from([10, 0, 1, 2]), 1), (IpAddr::from([10, 0, 1, 3]), 1)].into(),
-            zones: [(ZoneKey::Network(NetworkId::from_u128(1)), Zone::default())].into(),
+            zones: [(DnsZoneKey::Network(NetworkId::from_u128(1)), Zone::default())].into(),
             ..DataPathState::default()
         };
         let mut after = before.clone();

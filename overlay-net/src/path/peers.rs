@@ -16,7 +16,7 @@ use boringtun::x25519::{PublicKey, StaticSecret};
 use skep_api::{IpSubnet, NodeId, SecretBytes};
 
 use super::frame;
-use super::message::{DataPathState, PeerConfig, PeerIndex, PeerReport};
+use super::message::{DataPathState, PeerConfig, PeerIndex, TunnelStatus};
 use super::traffic::{self, DATA_PATH_QUEUES_MAX, KeyNumber, QueueNumber, ReceivingKeys, SendingKeys};
 use crate::keys::private_key;
 
@@ -51,7 +51,7 @@ pub(crate) fn peer_of_mac(mac: &[u8]) -> Option<PeerIndex> {
 
 /// Another node, and the tunnels to it. During a key rotation, there is a pair of tunnels for each
 /// combination of keys.
-pub(crate) struct Peer {
+pub(crate) struct TunnelPeer {
     pub(crate) node: NodeId,
     pub(crate) index: PeerIndex,
     /// The tunnel pairs, with the preferred one first. There are several only during a key
@@ -78,7 +78,7 @@ pub(crate) struct TunnelPair {
     incoming: [Mutex<ReceivingKeys>; DATA_PATH_QUEUES_MAX as usize],
 }
 
-/// The state of a peer that does not depend on its keys.
+/// The state of a peer that is preserved across key rotations, such as its UDP address.
 struct PeerState {
     /// The address to which packets are sent: the source of the last valid message from the peer,
     /// or the announced address if there was no message yet.
@@ -98,7 +98,7 @@ struct PeerState {
 
 impl TunnelPair {
     fn new(index: PeerIndex, number: u8, keys: &KeyPair, remote_key: [u8; 32]) -> Self {
-        let tunnel = |keepalive, direction: Direction| {
+        let tunnel = |keepalive, direction: TunnelDirection| {
             Mutex::new(Tunn::new(
                 keys.private.clone(),
                 PublicKey::from(remote_key),
@@ -112,8 +112,8 @@ impl TunnelPair {
             own_key: *keys.public.as_bytes(),
             remote_key,
             number,
-            outbound: tunnel(Some(KEEPALIVE_SECS), Direction::Outbound),
-            inbound: tunnel(None, Direction::Inbound),
+            outbound: tunnel(Some(KEEPALIVE_SECS), TunnelDirection::Outbound),
+            inbound: tunnel(None, TunnelDirection::Inbound),
             outgoing: Default::default(),
             incoming: Default::default(),
         }
@@ -132,20 +132,20 @@ impl TunnelPair {
         (0..DATA_PATH_QUEUES_MAX).for_each(|queue| self.incoming(queue).expire(now));
     }
 
-    pub(crate) fn tunnel(&self, direction: Direction) -> MutexGuard<'_, Tunn> {
+    pub(crate) fn tunnel(&self, direction: TunnelDirection) -> MutexGuard<'_, Tunn> {
         let tunnel = match direction {
-            Direction::Outbound => &self.outbound,
-            Direction::Inbound => &self.inbound,
+            TunnelDirection::Outbound => &self.outbound,
+            TunnelDirection::Inbound => &self.inbound,
         };
         tunnel.lock().expect("no thread panics while holding the lock")
     }
 
     fn last_handshake(&self) -> Option<Duration> {
-        self.tunnel(Direction::Outbound).stats().0
+        self.tunnel(TunnelDirection::Outbound).stats().0
     }
 }
 
-impl Peer {
+impl TunnelPeer {
     /// Creates the peer from `config`, and keeps the existing tunnels of `before`.
     fn new(index: PeerIndex, config: &PeerConfig, before: Option<&Self>, keys: &[Arc<KeyPair>]) -> Self {
         let existing = before.map_or(&[][..], |before| &before.pairs);
@@ -220,7 +220,7 @@ impl Peer {
     /// Returns the receiver id that the peer must put in the messages it sends to this node. The id
     /// encodes the tunnel, the queue that the peer sends from, and the number of the traffic key.
     pub(crate) fn receiver(&self, pair: &TunnelPair, queue: QueueNumber, key: KeyNumber) -> u32 {
-        tunnel_number(self.index, pair.number, Direction::Inbound) << 8 | traffic::receiver(queue, key)
+        tunnel_number(self.index, pair.number, TunnelDirection::Inbound) << 8 | traffic::receiver(queue, key)
     }
 
     /// Returns the tunnel pair for the active keys of this node and of the peer.
@@ -233,8 +233,8 @@ impl Peer {
     pub(crate) fn live_tunnels(&self) -> impl Iterator<Item = MutexGuard<'_, Tunn>> {
         let may_initiate = |at: usize, pair: &TunnelPair| at == 0 || pair.last_handshake().is_some();
         self.pairs.iter().enumerate().flat_map(move |(at, pair)| {
-            let outbound = may_initiate(at, pair).then_some(Direction::Outbound);
-            outbound.into_iter().chain([Direction::Inbound]).map(|direction| pair.tunnel(direction))
+            let outbound = may_initiate(at, pair).then_some(TunnelDirection::Outbound);
+            outbound.into_iter().chain([TunnelDirection::Inbound]).map(|direction| pair.tunnel(direction))
         })
     }
 
@@ -291,8 +291,8 @@ impl Peer {
         answered.unwrap_or(self.state.known_since).elapsed()
     }
 
-    fn report(&self) -> Option<PeerReport> {
-        Some(PeerReport {
+    fn report(&self) -> Option<TunnelStatus> {
+        Some(TunnelStatus {
             node: self.node,
             public_key: self.preferred()?.remote_key,
             endpoint: self.endpoint(),
@@ -306,7 +306,7 @@ impl Peer {
 
 /// The role of a tunnel within a [`TunnelPair`]: sending or receiving.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Direction {
+pub(crate) enum TunnelDirection {
     Outbound,
     Inbound,
 }
@@ -314,10 +314,10 @@ pub(crate) enum Direction {
 /// Maximum number of tunnel pairs per peer.
 const PAIRS_MAX: u8 = 128;
 
-/// Returns the number of a tunnel, which is unique on this node. Each message from the peer
-/// contains these 24 bits.
-fn tunnel_number(index: PeerIndex, pair: u8, direction: Direction) -> u32 {
-    u32::from(pair) << 17 | u32::from(index) << 1 | u32::from(direction == Direction::Inbound)
+/// Returns a tunnel's 24-bit id, which is unique on this node. The peer includes the id in each
+/// message.
+fn tunnel_number(index: PeerIndex, pair: u8, direction: TunnelDirection) -> u32 {
+    u32::from(pair) << 17 | u32::from(index) << 1 | u32::from(direction == TunnelDirection::Inbound)
 }
 
 /// A key pair of this node.
@@ -342,21 +342,21 @@ impl KeyPair {
 }
 
 /// A reference to one tunnel: its peer, its pair, and its direction within the pair.
-pub(crate) type TunnelRef<'a> = (&'a Arc<Peer>, &'a Arc<TunnelPair>, Direction);
+pub(crate) type TunnelRef<'a> = (&'a Arc<TunnelPeer>, &'a Arc<TunnelPair>, TunnelDirection);
 
 /// An immutable snapshot of all peers, with their tunnels and container addresses. A configuration
 /// change replaces the whole snapshot.
 #[derive(Default)]
-pub(crate) struct Peers {
+pub(crate) struct PeerTable {
     keys: Vec<Arc<KeyPair>>,
-    by_index: BTreeMap<PeerIndex, Arc<Peer>>,
+    by_index: BTreeMap<PeerIndex, Arc<TunnelPeer>>,
     addresses: HashMap<IpAddr, PeerIndex>,
     subnets: Vec<IpSubnet>,
     gateways: Vec<IpAddr>,
     ingress: Vec<IpSubnet>,
 }
 
-impl Peers {
+impl PeerTable {
     /// Creates the tunnels of `state`. Tunnels of `before` are kept if their keys have not changed.
     pub(crate) fn new(state: &DataPathState, before: &Self) -> Self {
         let keys = state.keys.iter().filter_map(|key| {
@@ -366,7 +366,7 @@ impl Peers {
         let keys: Vec<Arc<KeyPair>> = keys.collect();
         let by_index = state.peers.iter().map(|(&index, config)| {
             let known = before.by_index.get(&index).filter(|peer| peer.node == config.node);
-            (index, Arc::new(Peer::new(index, config, known.map(AsRef::as_ref), &keys)))
+            (index, Arc::new(TunnelPeer::new(index, config, known.map(AsRef::as_ref), &keys)))
         });
         Self {
             by_index: by_index.collect(),
@@ -378,7 +378,7 @@ impl Peers {
         }
     }
 
-    pub(crate) fn get(&self, index: PeerIndex) -> Option<&Arc<Peer>> {
+    pub(crate) fn get(&self, index: PeerIndex) -> Option<&Arc<TunnelPeer>> {
         self.by_index.get(&index)
     }
 
@@ -390,7 +390,7 @@ impl Peers {
     /// number of the tunnel and, in the lowest byte, the number of the session.
     pub(crate) fn by_receiver(&self, receiver: u32) -> Option<TunnelRef<'_>> {
         let number = receiver >> 8;
-        let direction = if number & 1 == 1 { Direction::Inbound } else { Direction::Outbound };
+        let direction = if number & 1 == 1 { TunnelDirection::Inbound } else { TunnelDirection::Outbound };
         let peer = self.get(PeerIndex::try_from(number >> 1 & u32::from(PeerIndex::MAX)).ok()?)?;
         let pair = peer.pairs.iter().find(|pair| u32::from(pair.number) == number >> 17)?;
         Some((peer, pair, direction))
@@ -401,21 +401,21 @@ impl Peers {
         let own = own.public.as_bytes();
         self.iter().find_map(|peer| {
             let pair = peer.pairs.iter().find(|pair| pair.own_key == *own && pair.remote_key == *peer_key)?;
-            Some((peer, pair, Direction::Inbound))
+            Some((peer, pair, TunnelDirection::Inbound))
         })
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = &Arc<Peer>> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &Arc<TunnelPeer>> {
         self.by_index.values()
     }
 
-    pub(crate) fn reports(&self) -> Vec<PeerReport> {
+    pub(crate) fn reports(&self) -> Vec<TunnelStatus> {
         self.iter().filter_map(|peer| peer.report()).collect()
     }
 
     /// Returns the peer to send `packet` to. `to` is the peer index encoded in the frame's
     /// destination MAC address.
-    pub(crate) fn route(&self, to: PeerIndex, packet: &[u8]) -> Option<&Arc<Peer>> {
+    pub(crate) fn route(&self, to: PeerIndex, packet: &[u8]) -> Option<&Arc<TunnelPeer>> {
         if to != BY_ADDRESS {
             return self.get(to);
         }
@@ -493,7 +493,7 @@ mod tests {
             keys: vec![key(7)],
             ..DataPathState::default()
         };
-        let peers = Peers::new(&state, &Peers::default());
+        let peers = PeerTable::new(&state, &PeerTable::default());
         let own = packet(&first, &local, 6);
         assert!(peers.accepts(1, &own) && !peers.accepts(2, &own));
         assert!(!peers.accepts(1, &packet(&format!("{inner}7"), &local, 6)), "an unused address");
@@ -537,16 +537,16 @@ mod tests {
         let with_peer_key = |own: u8, other: u8| {
             let mut state = one_peer(&[own], &[0]);
             state.peers.get_mut(&300).unwrap().keys = vec![public(other)];
-            Peers::new(&state, &Peers::default())
+            PeerTable::new(&state, &PeerTable::default())
         };
         let (own, other) = (with_peer_key(7, 8), with_peer_key(8, 7));
         let (peer, other) = (own.get(300).unwrap(), other.get(300).unwrap());
         let (mut request, mut reply, mut end) = ([0; 148], [0; 148], [0; 148]);
-        let mut outbound = peer.pairs[0].tunnel(Direction::Outbound);
+        let mut outbound = peer.pairs[0].tunnel(TunnelDirection::Outbound);
         let TunnResult::WriteToNetwork(request) = outbound.format_handshake_initiation(&mut request, true) else {
             panic!("no handshake")
         };
-        let mut inbound = other.pairs[0].tunnel(Direction::Inbound);
+        let mut inbound = other.pairs[0].tunnel(TunnelDirection::Inbound);
         let TunnResult::WriteToNetwork(reply) = inbound.decapsulate(None, request, &mut reply) else {
             panic!("no reply")
         };
@@ -560,29 +560,29 @@ mod tests {
 
     #[test]
     fn receiver_id_identifies_tunnel() {
-        let peers = Peers::new(&one_peer(&[7], &[1, 2]), &Peers::default());
+        let peers = PeerTable::new(&one_peer(&[7], &[1, 2]), &PeerTable::default());
         for (at, pair) in peers.get(300).unwrap().pairs.iter().enumerate() {
             assert_eq!(usize::from(pair.number), at);
-            for direction in [Direction::Outbound, Direction::Inbound] {
+            for direction in [TunnelDirection::Outbound, TunnelDirection::Inbound] {
                 let receiver = tunnel_number(300, pair.number, direction) << 8 | 5;
                 let (peer, found, found_direction) = peers.by_receiver(receiver).unwrap();
                 assert!(peer.index == 300 && Arc::ptr_eq(found, pair) && found_direction == direction);
             }
         }
-        assert!(peers.by_receiver(tunnel_number(7, 0, Direction::Inbound) << 8).is_none());
-        assert!(peers.by_receiver(tunnel_number(300, 9, Direction::Inbound) << 8).is_none());
+        assert!(peers.by_receiver(tunnel_number(7, 0, TunnelDirection::Inbound) << 8).is_none());
+        assert!(peers.by_receiver(tunnel_number(300, 9, TunnelDirection::Inbound) << 8).is_none());
     }
 
     #[test]
     fn tunnels_survive_key_rotation() {
-        let pairs = |peers: &Peers| peers.get(300).unwrap().pairs.clone();
-        let before = Peers::new(&one_peer(&[7], &[1]), &Peers::default());
-        let during = Peers::new(&one_peer(&[8, 7], &[2, 1]), &before);
+        let pairs = |peers: &PeerTable| peers.get(300).unwrap().pairs.clone();
+        let before = PeerTable::new(&one_peer(&[7], &[1]), &PeerTable::default());
+        let during = PeerTable::new(&one_peer(&[8, 7], &[2, 1]), &before);
         assert_eq!(pairs(&during).len(), 4);
         assert!(Arc::ptr_eq(&pairs(&during)[3], &pairs(&before)[0]), "the tunnels of the old keys are kept");
         let numbers: std::collections::BTreeSet<_> = pairs(&during).iter().map(|pair| pair.number).collect();
         assert_eq!(numbers.len(), 4, "numbers are unique");
-        let after = Peers::new(&one_peer(&[8], &[2]), &during);
+        let after = PeerTable::new(&one_peer(&[8], &[2]), &during);
         assert!(pairs(&after).len() == 1 && Arc::ptr_eq(&pairs(&after)[0], &pairs(&during)[0]));
         let own = after.keys()[0].clone();
         assert!(after.by_keys(&own, &[2; 32]).is_some() && after.by_keys(&own, &[1; 32]).is_none());

@@ -27,7 +27,7 @@ use quinn_udp::RecvMeta;
 use super::batch_socket::{BatchSocket, wait};
 use super::batches::{ReceiveBatch, SCRATCH_LEN, SendBatch};
 use super::frame::{HEAD_LEN, PACKET_LEN_MAX, VNET_LEN, VnetHeader, ethertype, segment};
-use super::peers::{Direction, Peers, TunnelPair, TunnelRef, peer_of_mac};
+use super::peers::{PeerTable, TunnelDirection, TunnelPair, TunnelRef, peer_of_mac};
 use super::traffic::{ControlMessage, DataMessage, FIRST_QUEUE, QueueNumber};
 use super::tunnels::Tunnels;
 
@@ -35,13 +35,13 @@ use super::tunnels::Tunnels;
 /// the kernel has merged. A larger batch would leave the CPU cache before it is decrypted.
 const RECEIVED_MAX: usize = 8;
 
-pub(crate) struct Queue {
+pub(crate) struct TapQueue {
     pub(crate) number: QueueNumber,
     pub(crate) tap: File,
     pub(crate) tunnels: Arc<Tunnels>,
 }
 
-impl Queue {
+impl TapQueue {
     /// Starts the queue's encryption and decryption threads, which run until the process exits.
     pub(crate) fn start(self) -> io::Result<()> {
         let queue = Arc::new(self);
@@ -102,7 +102,7 @@ impl Queue {
         } else {
             drop(outgoing);
             batch.set_destination(peer.endpoint(), self.tunnels.main_socket());
-            let mut tunnel = pair.tunnel(Direction::Outbound);
+            let mut tunnel = pair.tunnel(TunnelDirection::Outbound);
             segment(header, packet, scratch, |part| {
                 sent += part.len();
                 batch.add(part.len(), |buffer| match tunnel.encapsulate(part, buffer) {
@@ -191,7 +191,7 @@ impl Queue {
     /// send it.
     fn decrypt_data(
         &self,
-        peers: &Peers,
+        peers: &PeerTable,
         tunnel: TunnelRef<'_>,
         len: usize,
         batch: &mut ReceiveBatch,

@@ -34,7 +34,7 @@ const OFFER_TIMEOUT: Duration = Duration::from_secs(5);
 const _: () = assert!(RENEW_AFTER.as_secs() + OFFER_TIMEOUT.as_secs() < SEND_LIFETIME.as_secs());
 const _: () = assert!(SEND_LIFETIME.as_secs() < RECEIVE_LIFETIME.as_secs());
 
-/// The number of a sender's queue. Each queue has its own keys.
+/// The index of a TAP device queue on the sending node. Each queue has its own AES-GCM keys.
 pub(crate) type QueueNumber = u8;
 pub(crate) const FIRST_QUEUE: QueueNumber = 0;
 pub const DATA_PATH_QUEUES_MAX: QueueNumber = 8;
@@ -44,8 +44,8 @@ const KEY_BITS: u32 = 5;
 
 const _: () = assert!((DATA_PATH_QUEUES_MAX as u32) << KEY_BITS == 1 << u8::BITS);
 
-/// Returns the lowest byte of a receiver id. It contains the number of the queue and the number of
-/// its key.
+/// Packs a queue number and a key number into the lowest byte of a receiver id, the header field
+/// that selects the decryption key.
 pub(crate) fn receiver(queue: QueueNumber, key: KeyNumber) -> u32 {
     u32::from(queue) << KEY_BITS | u32::from(key)
 }
@@ -82,7 +82,7 @@ fn nonce(counter: [u8; 8]) -> Nonce {
 #[derive(Default)]
 pub(crate) struct SendingKeys {
     sending_key: Option<SendingKey>,
-    offered: Option<PendingOffer>,
+    offered: Option<PendingKeyOffer>,
     /// Number of keys offered to the peer so far, which also identifies the latest offer.
     offers: u32,
     /// Whether a traffic key was requested since the last call of [`poll_offer`](Self::poll_offer).
@@ -98,7 +98,7 @@ pub(crate) struct SendingKey {
     since: Instant,
 }
 
-struct PendingOffer {
+struct PendingKeyOffer {
     key: SecretBytes,
     at: Instant,
 }
@@ -126,8 +126,8 @@ impl SendingKeys {
         (self.sending_key, self.offered) = (None, None);
     }
 
-    /// If a new traffic key is needed, generates it by calling `key`, and returns it with the
-    /// number of the offer to send to the peer.
+    /// Returns a new AES-GCM key to offer to the peer, and the offer's sequence number, if a new
+    /// key is needed. The closure `key` generates the key.
     pub(crate) fn poll_offer(&mut self, now: Instant, key: impl FnOnce() -> SecretBytes) -> Option<(u32, SecretBytes)> {
         let age = |since: Instant| now.saturating_duration_since(since);
         self.sending_key.take_if(|sending_key| age(sending_key.since) >= SEND_LIFETIME);
@@ -138,12 +138,12 @@ impl SendingKeys {
         }
         let key = key();
         self.offers = self.offers.wrapping_add(1);
-        self.offered = Some(PendingOffer { key: key.clone(), at: now });
+        self.offered = Some(PendingKeyOffer { key: key.clone(), at: now });
         Some((self.offers, key))
     }
 
-    /// Handles the confirmation of offer `number`. `receiver` is the receiver id for messages with
-    /// this key.
+    /// Activates the key of offer `number`, which the peer has confirmed. `receiver` is the id to
+    /// put in the header of messages encrypted with that key.
     pub(crate) fn handle_confirmation(&mut self, number: u32, receiver: u32) {
         if number != self.offers {
             return;
@@ -382,8 +382,8 @@ mod tests {
     }
 
     impl SenderAndReceiver {
-        /// Offers a key if a new one is needed at `now`, and confirms it. Returns whether there was
-        /// an offer.
+        /// Performs a key exchange if the sender needs a new key at time `now`. Returns whether it
+        /// did.
         fn agree(&mut self, now: Instant) -> bool {
             let offer = self.offer(now);
             if let Some((number, key)) = &offer {

@@ -14,7 +14,7 @@ use boringtun::noise::{Packet, Tunn, TunnResult};
 use super::batch_socket::BatchSocket;
 use super::batches::SCRATCH_LEN;
 use super::message::{DataPathState, PeerIndex};
-use super::peers::{Direction, KeyPair, Peer, Peers, TunnelPair, TunnelRef};
+use super::peers::{KeyPair, PeerTable, TunnelDirection, TunnelPair, TunnelPeer, TunnelRef};
 use super::traffic::{self, ControlMessage, FIRST_QUEUE, QueueNumber};
 use crate::keys::new_key;
 
@@ -36,10 +36,10 @@ pub(crate) struct DropCounters {
 pub(crate) struct Tunnels {
     /// Sockets on the data path's port, one for each queue.
     receive_sockets: Vec<BatchSocket>,
-    /// Sockets for sending messages with traffic keys, for all queues but the first. The first
-    /// queue uses the data path's port.
+    /// One UDP socket per queue for sending AES-GCM packets, except for the first queue, which
+    /// sends from the listening socket.
     send_sockets: Vec<BatchSocket>,
-    peers: ArcSwap<Peers>,
+    peers: ArcSwap<PeerTable>,
     pub(crate) drops: DropCounters,
 }
 
@@ -58,7 +58,7 @@ impl Tunnels {
         Ok(())
     }
 
-    /// Returns the socket for messages that pass through tunnels, and for handshakes.
+    /// Returns the UDP socket for WireGuard handshakes and WireGuard-encrypted packets.
     pub(crate) fn main_socket(&self) -> &BatchSocket {
         &self.receive_sockets[0]
     }
@@ -76,14 +76,14 @@ impl Tunnels {
         (0..).take(self.receive_sockets.len())
     }
 
-    pub(crate) fn peers(&self) -> arc_swap::Guard<Arc<Peers>> {
+    pub(crate) fn peers(&self) -> arc_swap::Guard<Arc<PeerTable>> {
         self.peers.load()
     }
 
     /// Applies a new configuration of the tunnels.
     pub(crate) fn replace_peers(&self, state: &DataPathState) {
         let before = self.peers.load();
-        let next = Arc::new(Peers::new(state, &before));
+        let next = Arc::new(PeerTable::new(state, &before));
         self.peers.store(next.clone());
         let mut scratch = [0; HANDSHAKE_LEN];
         for peer in next.iter() {
@@ -98,10 +98,10 @@ impl Tunnels {
     }
 
     /// Starts a handshake of the tunnel for sending to a peer.
-    fn start_handshake(&self, peer: &Peer, scratch: &mut [u8]) {
+    fn start_handshake(&self, peer: &TunnelPeer, scratch: &mut [u8]) {
         let endpoint = peer.endpoint();
         let Some(pair) = peer.preferred() else { return };
-        let mut tunnel = pair.tunnel(Direction::Outbound);
+        let mut tunnel = pair.tunnel(TunnelDirection::Outbound);
         if let TunnResult::WriteToNetwork(message) = tunnel.format_handshake_initiation(scratch, true) {
             self.main_socket().send(endpoint, message, message.len());
         }
@@ -109,7 +109,7 @@ impl Tunnels {
 
     /// Answers a peer's handshake with a handshake of our own, unless there was one recently. The
     /// peer may have restarted and lost its sessions.
-    fn answer_handshake(&self, peer: &Peer, scratch: &mut [u8]) {
+    fn answer_handshake(&self, peer: &TunnelPeer, scratch: &mut [u8]) {
         if peer.may_answer_handshake() {
             self.start_handshake(peer, scratch);
         }
@@ -171,7 +171,7 @@ impl Tunnels {
     /// Returns the tunnel to which a received handshake message belongs.
     fn sender<'a>(
         &self,
-        peers: &'a Peers,
+        peers: &'a PeerTable,
         message: &Packet<'_>,
         (datagram, from): (&[u8], SocketAddr),
         scratch: &mut [u8],
@@ -190,7 +190,7 @@ impl Tunnels {
     /// Returns the tunnel of the peer that has started a handshake with one of this node's keys.
     fn initiator<'a>(
         &self,
-        peers: &'a Peers,
+        peers: &'a PeerTable,
         keys: &KeyPair,
         (datagram, from): (&[u8], SocketAddr),
         scratch: &mut [u8],
@@ -231,7 +231,7 @@ impl Tunnels {
                     self.send_control_message(
                         &ControlMessage::Ping,
                         peer,
-                        (pair, Direction::Outbound),
+                        (pair, TunnelDirection::Outbound),
                         self.main_socket(),
                         &mut scratch,
                     );
@@ -240,7 +240,7 @@ impl Tunnels {
         }
     }
 
-    fn renew_traffic_keys(&self, peer: &Peer, scratch: &mut [u8]) {
+    fn renew_traffic_keys(&self, peer: &TunnelPeer, scratch: &mut [u8]) {
         let now = Instant::now();
         peer.pairs().for_each(|pair| pair.expire(now));
         let Some(pair) = peer.in_use().filter(|_| traffic::is_enabled()) else { return };
@@ -256,7 +256,13 @@ impl Tunnels {
                 // Send the key offer from the port that the data packets will use. If a firewall
                 // blocks that port, the key is never confirmed and stays unused.
                 let offer = ControlMessage::Offer { queue, number, key };
-                self.send_control_message(&offer, peer, (pair, Direction::Outbound), self.send_socket(queue), scratch);
+                self.send_control_message(
+                    &offer,
+                    peer,
+                    (pair, TunnelDirection::Outbound),
+                    self.send_socket(queue),
+                    scratch,
+                );
             }
         }
     }
@@ -265,8 +271,8 @@ impl Tunnels {
     fn send_control_message(
         &self,
         message: &ControlMessage,
-        peer: &Peer,
-        (pair, direction): (&TunnelPair, Direction),
+        peer: &TunnelPeer,
+        (pair, direction): (&TunnelPair, TunnelDirection),
         socket: &BatchSocket,
         scratch: &mut [u8],
     ) {

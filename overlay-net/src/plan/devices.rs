@@ -6,8 +6,8 @@ use std::net::{IpAddr, SocketAddr};
 use skep_api::overlay::{NetworkObject, NetworkObjectKey, OverlayNetwork};
 use skep_host_net::nftables::Family;
 
-use super::{PlanInput, address_in, kernel_port};
-use crate::fast_path_state::{FastPathState, RemotePath};
+use super::{DataPlaneInputs, address_in, kernel_port};
+use crate::fast_path_state::{FastPathState, PeerTransport};
 use crate::kernel::vxlan::{self, VxlanPeer, VxlanState};
 use crate::kernel::wireguard::{WireguardPeer, WireguardState};
 use crate::path::message::PeerIndex;
@@ -16,7 +16,7 @@ use crate::plan::link_name;
 /// Returns the addresses that other nodes have in the networks selected by `is_selected`, with the peer that
 /// each address belongs to.
 pub(super) fn remote_addresses<'a>(
-    input: &'a PlanInput<'_>,
+    input: &'a DataPlaneInputs<'_>,
     is_selected: impl Fn(&OverlayNetwork) -> bool + 'a,
 ) -> impl Iterator<Item = (IpAddr, PeerIndex)> + 'a {
     let remote =
@@ -24,7 +24,7 @@ pub(super) fn remote_addresses<'a>(
     remote.filter_map(|(node, _, address)| Some((address, *input.indexes.get(&node)?)))
 }
 
-pub(super) fn vxlan_state(input: &PlanInput<'_>) -> VxlanState {
+pub(super) fn vxlan_state(input: &DataPlaneInputs<'_>) -> VxlanState {
     if input.networks().all(|network| network.encrypted) {
         return VxlanState::default();
     }
@@ -54,7 +54,7 @@ pub(super) fn vxlan_state(input: &PlanInput<'_>) -> VxlanState {
 /// Returns the configuration of the kernel's WireGuard, which carries packets between containers.
 /// It does not carry connections to published ports: these have arbitrary source addresses, and
 /// WireGuard accepts each address from only one peer.
-pub(super) fn wireguard_state(input: &PlanInput<'_>) -> WireguardState {
+pub(super) fn wireguard_state(input: &DataPlaneInputs<'_>) -> WireguardState {
     let peers: BTreeMap<PeerIndex, WireguardPeer> = input
         .peers()
         .filter(|_| input.kernel_wireguard)
@@ -79,7 +79,11 @@ pub(super) fn wireguard_state(input: &PlanInput<'_>) -> WireguardState {
 /// Returns the addresses that may use the fast path. They belong to containers in the same network
 /// on different nodes. The ingress network is excluded, because replies to published ports are
 /// routed by rules. Addresses that are reached through the kernel's WireGuard are excluded, too.
-pub(super) fn fast_path_state(input: &PlanInput<'_>, vxlan: &VxlanState, wireguard: &WireguardState) -> FastPathState {
+pub(super) fn fast_path_state(
+    input: &DataPlaneInputs<'_>,
+    vxlan: &VxlanState,
+    wireguard: &WireguardState,
+) -> FastPathState {
     let mut state = FastPathState::default();
     for (id, interface) in
         input.locals.iter().flat_map(|(id, local)| local.addresses.iter().map(move |interface| (id, interface)))
@@ -94,8 +98,8 @@ pub(super) fn fast_path_state(input: &PlanInput<'_>, vxlan: &VxlanState, wiregua
     for (node, network, address) in input.container_addresses().filter(|(_, network, _)| !network.ingress) {
         let via = match network.encrypted {
             _ if node == input.own => None,
-            true => Some(RemotePath::Tunnel).filter(|_| !wireguard.addresses.contains_key(&address)),
-            false => vxlan.addresses.get(&address).map(|peer| RemotePath::Vxlan(*peer)),
+            true => Some(PeerTransport::Tunnel).filter(|_| !wireguard.addresses.contains_key(&address)),
+            false => vxlan.addresses.get(&address).map(|peer| PeerTransport::Vxlan(*peer)),
         };
         state.remotes.extend(via.map(|via| (address, (network.id, via))));
     }

@@ -7,10 +7,10 @@ use skep_api::NetworkId;
 use skep_api::overlay::{OverlayNetwork, OverlayService, ServiceNetwork};
 use skep_name_server::Zone;
 
-use super::{Backends, PlanInput};
+use super::{Backends, DataPlaneInputs};
 
 /// Returns the DNS zone of a network.
-pub(super) fn zone(input: &PlanInput<'_>, network: &OverlayNetwork, backends: &Backends) -> Zone {
+pub(super) fn zone(input: &DataPlaneInputs<'_>, network: &OverlayNetwork, backends: &Backends) -> Zone {
     let mut zone = Zone { network: network.name.to_lowercase(), ..Zone::default() };
     let mut add = |name: &str, addresses: &[Ipv4Addr]| {
         let entry = zone.names.entry(name.to_lowercase()).or_default();
@@ -70,7 +70,10 @@ pub(crate) fn service_names(
 }
 
 /// Returns the name of each address in a network, for reverse lookups.
-fn reverse_names<'a>(input: &'a PlanInput<'_>, network: NetworkId) -> impl Iterator<Item = (Ipv4Addr, &'a String)> {
+fn reverse_names<'a>(
+    input: &'a DataPlaneInputs<'_>,
+    network: NetworkId,
+) -> impl Iterator<Item = (Ipv4Addr, &'a String)> {
     let tasks = input.tasks().flat_map(move |task| {
         let own = task.addresses.iter().filter(move |(id, _)| *id == network);
         own.map(|&(_, address)| (address, &task.name))

@@ -11,7 +11,7 @@ use skep_host_files::disk;
 use skep_host_files::mounts::unmount;
 use skep_images::layer_store::LAYER_NAME_LEN;
 
-use super::Storage;
+use super::StorageBackend;
 use crate::container::rootfs::{ContainerDirs, is_mount_point};
 
 /// The maximum length of the mount options, which must fit into one memory page.
@@ -20,7 +20,7 @@ const OPTIONS_LEN_MAX: usize = 4095;
 #[derive(Debug)]
 pub(crate) struct Overlay2;
 
-impl Storage for Overlay2 {
+impl StorageBackend for Overlay2 {
     fn mount_root(&self, dirs: &ContainerDirs, layers: &[PathBuf]) -> io::Result<()> {
         let (upper, work, root) = (dirs.upper(), dirs.work(), dirs.rootfs());
         for dir in [&upper, &work] {
@@ -50,7 +50,7 @@ impl Storage for Overlay2 {
         if short.len() > OPTIONS_LEN_MAX {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidInput,
-                format!("the image has {} layers, and overlayfs accepts about 180", layers.len()),
+                format!("the image has {} layers, but overlayfs supports only about 180", layers.len()),
             ));
         }
         let links = dirs.mapped_path(&links);
@@ -96,8 +96,8 @@ fn mount_overlay(options: &str, root: &Path) -> io::Result<()> {
     Ok(mount(Some("overlay"), root, Some("overlay"), MsFlags::empty(), Some(options))?)
 }
 
-/// Returns the layers in the order that overlayfs expects, without duplicates, which it rejects.
-/// Build steps without changes create duplicates. The uppermost occurrence hides the others anyway.
+/// Returns the layers from top to bottom, as overlayfs expects. overlayfs rejects duplicate layers,
+/// which build steps without changes create, so only the topmost copy of each is kept.
 fn uppermost_first(layers: &[PathBuf]) -> Vec<PathBuf> {
     let mut seen = BTreeSet::new();
     layers.iter().rev().filter(|dir| seen.insert(*dir)).cloned().collect()

@@ -20,19 +20,19 @@ use skep_host_files::{btrfs, disk};
 use skep_images::OPAQUE;
 use skep_images::unpack::is_opaque;
 
-use super::Storage;
+use super::StorageBackend;
 use crate::container::rootfs::ContainerDirs;
 
 /// The `vfs` storage driver.
 #[derive(Debug)]
 pub(super) struct Vfs;
 
-impl Storage for Vfs {
+impl StorageBackend for Vfs {
     fn mount_root(&self, dirs: &ContainerDirs, layers: &[PathBuf]) -> io::Result<()> {
         mount_root(dirs, |root| {
             fs::create_dir(root)?;
             apply_all(layers, root)?;
-            disk::write_unsynced(&dirs.original_state_file(), &OriginalState::scan(root)?.to_bytes())
+            disk::write_unsynced(&dirs.original_state_file(), &RootfsBaseline::scan(root)?.to_bytes())
         })
     }
 
@@ -69,7 +69,7 @@ impl Btrfs {
         let new = self.trees.join(format!("new-{:016x}", rand::random::<u64>()));
         btrfs::create_subvolume(&new)?;
         let result = apply_all(layers, &new).and_then(|()| {
-            disk::write_unsynced(&tree.with_extension("made"), &OriginalState::scan(&new)?.to_bytes())?;
+            disk::write_unsynced(&tree.with_extension("made"), &RootfsBaseline::scan(&new)?.to_bytes())?;
             fs::rename(&new, &tree)?;
             disk::write_unsynced(&tree.with_extension("layers"), names.join("\n").as_bytes())
         });
@@ -82,7 +82,7 @@ impl Btrfs {
     }
 }
 
-impl Storage for Btrfs {
+impl StorageBackend for Btrfs {
     fn mount_root(&self, dirs: &ContainerDirs, layers: &[PathBuf]) -> io::Result<()> {
         mount_root(dirs, |root| {
             let tree = self.tree(layers)?;
@@ -193,9 +193,9 @@ fn file_version(meta: &Metadata) -> FileVersion {
 
 /// The original state of a root file system: the inode and ctime of each file, by path.
 #[derive(Debug, Default, Serialize, Deserialize)]
-struct OriginalState(BTreeMap<Vec<u8>, FileVersion>);
+struct RootfsBaseline(BTreeMap<Vec<u8>, FileVersion>);
 
-impl OriginalState {
+impl RootfsBaseline {
     fn scan(root: &Path) -> io::Result<Self> {
         let mut result = Self::default();
         result.add(root, Path::new(""))?;
@@ -236,8 +236,8 @@ fn collect_changes(dirs: &ContainerDirs) -> io::Result<()> {
         return Ok(());
     }
     let root = dirs.unmapped_rootfs();
-    let mut collector = ChangeCollector {
-        original: OriginalState::read(&dirs.original_state_file())?,
+    let mut collector = FileChangeCollector {
+        original: RootfsBaseline::read(&dirs.original_state_file())?,
         root: &root,
         upper: &upper,
         copier: Copier::default(),
@@ -247,14 +247,14 @@ fn collect_changes(dirs: &ContainerDirs) -> io::Result<()> {
     collector.finish(Path::new(""))
 }
 
-struct ChangeCollector<'a> {
-    original: OriginalState,
+struct FileChangeCollector<'a> {
+    original: RootfsBaseline,
     root: &'a Path,
     upper: &'a Path,
     copier: Copier,
 }
 
-impl ChangeCollector<'_> {
+impl FileChangeCollector<'_> {
     /// Collects the changes in a directory that already existed in the image.
     fn directory(&mut self, dir: &Path) -> io::Result<()> {
         let mut present = BTreeSet::new();

@@ -44,8 +44,8 @@ const UDP: i32 = 17;
 /// The TCP flags that open or close a connection (RFC 9293 §3.1).
 const FIN_SYN_RST: i32 = 0x07;
 
-/// Base value for the mark of packets whose flow is not known yet. The mark is the sum of this
-/// value and the packet's source port.
+/// Base of the firewall mark for packets that are not in the flow map yet. A packet's mark is this
+/// value plus its source port.
 const MARK: i32 = 0x736b_0000;
 /// Lifetime of a flow in units of 2^30 ns. It must be shorter than 30 s: after that time, conntrack
 /// forgets UDP packets without an answer.
@@ -145,7 +145,7 @@ const FLOW: i16 = LOCAL_KEY - FLOW_LEN as i16;
 
 /// File descriptors of the eBPF maps that the fast path programs use.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct MapFds {
+pub(super) struct BpfMapFds {
     pub(super) locals: i32,
     pub(super) remotes: i32,
     pub(super) flows: i32,
@@ -154,7 +154,7 @@ pub(super) struct MapFds {
 
 /// The direction of a packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Direction {
+enum PacketDirection {
     /// From a local container to another node.
     Out,
     /// From another node to a local container.
@@ -163,9 +163,9 @@ enum Direction {
 
 /// Returns the program for packets that leave a container. It passes packets of known flows to the
 /// interface that connects to the other node, and marks packets whose flow may be learned.
-pub(super) fn from_container(maps: MapFds) -> Vec<u64> {
+pub(super) fn from_container(maps: BpfMapFds) -> Vec<u64> {
     let mut code = Assembler::default();
-    read_key(&mut code, Direction::Out);
+    read_key(&mut code, PacketDirection::Out);
     find_flow(&mut code, maps, "unknown");
     // The packet must come from the interface of the container that owns the flow. Otherwise, a
     // container could use another container's flows by spoofing the source address.
@@ -201,9 +201,9 @@ pub(super) fn from_container(maps: MapFds) -> Vec<u64> {
 
 /// Returns the eBPF program that records connections in the flow map. It runs on packets to other
 /// nodes that the nftables rules have accepted.
-pub(super) fn flow_learner(maps: MapFds) -> Vec<u64> {
+pub(super) fn flow_learner(maps: BpfMapFds) -> Vec<u64> {
     let mut code = Assembler::default();
-    read_key(&mut code, Direction::Out);
+    read_key(&mut code, PacketDirection::Out);
     code.load(Width::Word, R1, R6, packet::MARK);
     compute_mark(&mut code);
     code.jump_if_reg(R1, JumpCondition::NotEqual, R2, "pass");
@@ -217,9 +217,9 @@ pub(super) fn flow_learner(maps: MapFds) -> Vec<u64> {
 
 /// Returns the program for packets from other nodes. It passes packets of known flows to their
 /// containers.
-pub(super) fn from_peer(maps: MapFds) -> Vec<u64> {
+pub(super) fn from_peer(maps: BpfMapFds) -> Vec<u64> {
     let mut code = Assembler::default();
-    read_key(&mut code, Direction::In);
+    read_key(&mut code, PacketDirection::In);
     find_flow(&mut code, maps, "pass");
     // Only forward a packet that arrived on the flow's outgoing interface, so that unencrypted
     // packets cannot enter an encrypted flow.
@@ -234,7 +234,7 @@ pub(super) fn from_peer(maps: MapFds) -> Vec<u64> {
 
 /// Emits code that copies the current epoch to the flow entry on the stack. The epoch is a counter
 /// whose increment invalidates all flows.
-fn load_epoch(code: &mut Assembler, maps: MapFds) {
+fn load_epoch(code: &mut Assembler, maps: BpfMapFds) {
     code.map_value(R1, maps.epoch);
     code.load(Width::Double, R1, R1, 0);
     code.store(Width::Double, FRAME, FLOW + EPOCH, R1);
@@ -242,7 +242,7 @@ fn load_epoch(code: &mut Assembler, maps: MapFds) {
 
 /// Emits code that stores a pointer to the packet's flow entry in `R7`, or jumps to `otherwise` if
 /// the entry is missing or expired.
-fn find_flow(code: &mut Assembler, maps: MapFds, otherwise: &'static str) {
+fn find_flow(code: &mut Assembler, maps: BpfMapFds, otherwise: &'static str) {
     load_epoch(code, maps);
     look_up(code, maps.flows, KEY);
     code.jump_if(R0, JumpCondition::Equal, 0, otherwise);
@@ -263,15 +263,15 @@ fn compute_mark(code: &mut Assembler) {
     code.add(R2, MARK);
 }
 
-/// Jumps to `otherwise` unless the flow's field at offset `at` equals the packet's field at offset
-/// `packet_offset`.
+/// Emits code that jumps to `otherwise` unless the flow entry's field at offset `at` equals the
+/// packet's field at `packet_offset`.
 fn require_equal(code: &mut Assembler, at: i16, packet_offset: i16, otherwise: &'static str) {
     code.load(Width::Word, R1, R7, at);
     code.load(Width::Word, R2, R6, packet_offset);
     code.jump_if_reg(R1, JumpCondition::NotEqual, R2, otherwise);
 }
 
-/// Passes the packet on to the next program, or to the network stack.
+/// Emits code that hands the packet to the next eBPF program, or to the network stack.
 fn pass(code: &mut Assembler) {
     /// The kernel's `TCX_NEXT` return code: continue with the next program or the network stack.
     const NEXT: i32 = -1;
@@ -282,7 +282,7 @@ fn pass(code: &mut Assembler) {
 
 /// Stores the packet's addresses and ports on the stack, as the key of a flow. Afterwards, `R6`
 /// points to the packet, and `R9` contains its protocol.
-fn read_key(code: &mut Assembler, direction: Direction) {
+fn read_key(code: &mut Assembler, direction: PacketDirection) {
     code.copy(R6, R1);
     code.load(Width::Word, R7, R6, packet::DATA);
     code.load(Width::Word, R8, R6, packet::DATA_END);
@@ -292,8 +292,8 @@ fn read_key(code: &mut Assembler, direction: Direction) {
     code.jump_if(R1, JumpCondition::Equal, ether_type(0x86dd), "ipv6");
     code.jump("pass");
     let (from, to) = match direction {
-        Direction::Out => (KEY_LOCAL, KEY_REMOTE),
-        Direction::In => (KEY_REMOTE, KEY_LOCAL),
+        PacketDirection::Out => (KEY_LOCAL, KEY_REMOTE),
+        PacketDirection::In => (KEY_REMOTE, KEY_LOCAL),
     };
 
     code.label("ipv4");
@@ -338,14 +338,15 @@ fn read_key(code: &mut Assembler, direction: Direction) {
     code.jump_if(R1, JumpCondition::AnyBitSet, FIN_SYN_RST, "pass");
 
     code.label("store_ports");
-    if direction == Direction::In {
+    if direction == PacketDirection::In {
         code.swap_halves(R4, R3);
     }
     code.store(Width::Word, FRAME, KEY_PORTS, R4);
     code.store(Width::Word, FRAME, KEY_PROTOCOL, R9);
 }
 
-/// Jumps to "pass" unless at least `len` bytes of the packet follow the address in `start`.
+/// Emits a bounds check that jumps to the label "pass" unless the packet has at least `len` bytes
+/// after the pointer in register `start`.
 fn require_len(code: &mut Assembler, start: Reg, len: i16) {
     code.copy(R1, start);
     code.add(R1, len.into());
@@ -361,7 +362,7 @@ fn look_up(code: &mut Assembler, map: i32, key: i16) {
 
 /// Emits code that adds the packet's flow to the flow map if its source and destination are in the
 /// same network.
-fn learn_flow(code: &mut Assembler, maps: MapFds) {
+fn learn_flow(code: &mut Assembler, maps: BpfMapFds) {
     code.load(Width::Word, R1, R6, packet::INGRESS_IFINDEX);
     code.store(Width::Word, FRAME, LOCAL_KEY, R1);
     code.store(Width::Word, FRAME, FLOW + LINK, R1);

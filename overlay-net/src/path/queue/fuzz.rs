@@ -20,13 +20,13 @@ use crate::path::traffic::ENCRYPTION_OVERHEAD;
 const OWN_KEY: [u8; 32] = [7; 32];
 const PEER_KEY: [u8; 32] = [8; 32];
 const PEER: PeerIndex = 1;
-/// Maximum number of packets in one input. The kernel's end of the device cannot hold more.
+/// Maximum number of packets in one fuzz input, limited by the buffer of the simulated TAP device.
 const PACKETS_MAX: usize = 8;
 
 /// The data path of a node, with one peer that has two tasks.
-struct Node {
-    queue: Queue,
-    /// The kernel's end of the device.
+struct DataPathFixture {
+    queue: TapQueue,
+    /// The end of the simulated TAP device from which the test reads frames in place of the kernel.
     kernel: UnixDatagram,
     used: Mutex<FuzzState>,
 }
@@ -37,7 +37,7 @@ struct FuzzState {
     peer: SendingKeys,
 }
 
-impl Node {
+impl DataPathFixture {
     fn new() -> Self {
         let peer = PeerConfig {
             node: NodeId::from_u128(1),
@@ -57,7 +57,7 @@ impl Node {
         let (kernel, tap) = UnixDatagram::pair().unwrap();
         kernel.set_nonblocking(true).unwrap();
         let used = Mutex::new(FuzzState { batch: ReceiveBatch::new(), peer: agree_on_key(&tunnels) });
-        Self { queue: Queue { number: FIRST_QUEUE, tap: File::from(OwnedFd::from(tap)), tunnels }, kernel, used }
+        Self { queue: TapQueue { number: FIRST_QUEUE, tap: File::from(OwnedFd::from(tap)), tunnels }, kernel, used }
     }
 
     /// Encrypts packets with `encrypt`, passes them to the data path, and returns the frames for the
@@ -116,8 +116,8 @@ fn checksum_offset(packet: &[u8], ip_len: usize) -> Option<usize> {
     (packet.len() >= ip_len + headers_len).then_some(ip_len + offset)
 }
 
-/// Corrects the checksum of a packet, unless it is zero. Otherwise, the data path would reject most
-/// changed packets.
+/// Recomputes a packet's checksum, unless it is zero, so that the data path does not reject most
+/// fuzzed packets.
 fn with_checksum(packet: &[u8]) -> Vec<u8> {
     let mut packet = packet.to_vec();
     let Some(ip_len) = ip_header_len(&packet) else { return packet };
@@ -150,7 +150,7 @@ fn normalized(packet: &[u8]) -> Vec<u8> {
 
 #[test]
 fn fuzz_datagrams() {
-    static NODE: LazyLock<Node> = LazyLock::new(Node::new);
+    static NODE: LazyLock<DataPathFixture> = LazyLock::new(DataPathFixture::new);
     bolero::check!().with_iterations(2_000).for_each(|datagram: &[u8]| {
         let frames = NODE.decrypt(&[datagram.to_vec()], |_, datagram| datagram.to_vec());
         assert!(frames.is_empty(), "the kernel got a packet that was not encrypted with a valid key");
@@ -159,7 +159,7 @@ fn fuzz_datagrams() {
 
 #[test]
 fn fuzz_packets_of_peers() {
-    static NODE: LazyLock<Node> = LazyLock::new(Node::new);
+    static NODE: LazyLock<DataPathFixture> = LazyLock::new(DataPathFixture::new);
     bolero::check!().with_iterations(1_000).for_each(|bytes: &[u8]| {
         // Skip control messages, because they could replace the traffic keys that the test uses.
         let packets: Vec<_> = packets(bytes).into_iter().filter(|packet| !ControlMessage::matches(packet)).collect();
