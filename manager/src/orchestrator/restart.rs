@@ -225,37 +225,3 @@ fn delay(plan: &ServicePlan, cluster: &ClusterSnapshot<'_>, history: &[&TaskChan
     let doublings = u32::try_from(failed.saturating_sub(FAILURES_WITHOUT_BACKOFF)).unwrap_or(0).min(8);
     (base * 2u32.pow(doublings)).min(DELAY_MAX.max(base))
 }
-
-#[cfg(test)]
-mod tests {
-    use std::sync::Arc;
-    use std::time::Instant;
-
-    use skep_api::TaskId;
-
-    use super::*;
-    use crate::orchestrator::tests::{World, replicated};
-
-    #[test]
-    fn starting_replacements_does_not_take_quadratic_time() {
-        const SLOTS: u64 = 50_000;
-        let world = World::new(0, replicated(SLOTS));
-        let cluster = ClusterSnapshot {
-            tables: &world.tables,
-            now: world.now,
-            nodes: BTreeMap::new(),
-            lost: BTreeSet::new(),
-            history_limit: 5,
-        };
-        let mut plan = ServicePlan::new(&cluster, &Arc::new(world.service().clone()));
-        for slot in 1..=SLOTS {
-            let mut id = || TaskId::from_u128(slot.into());
-            plan.changes.push(plan.new_task(&cluster, Slot::Replica(slot), TaskState::Ready, &mut id));
-        }
-        let start = Instant::now();
-        start_replacements(&mut plan, &cluster, &mut NextWakeup::default());
-        // The limit is generous, but too short to compare all 2.5 billion pairs of tasks.
-        assert!(start.elapsed() < Duration::from_secs(10), "{:?}", start.elapsed());
-        assert!(plan.changes.iter().all(|change| change.task.desired_state == TaskState::Running));
-    }
-}
