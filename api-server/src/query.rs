@@ -17,14 +17,7 @@ pub(super) struct Query<T>(pub(super) T);
 
 impl<T: DeserializeOwned> Query<T> {
     pub(super) fn from_uri(uri: &Uri) -> Result<Self, ApiError> {
-        let mut names = BTreeSet::new();
-        let parts = uri.query().unwrap_or_default().split('&').filter(|part| {
-            let (name, value) = part.split_once('=').unwrap_or((*part, ""));
-            names.insert(name) && !value.is_empty()
-        });
-        let used = format!("/?{}", parts.collect::<Vec<_>>().join("&"));
-        let used: Uri = used.parse().map_err(ApiError::bad_request)?;
-        let parsed = axum::extract::Query::try_from_uri(&used);
+        let parsed = axum::extract::Query::try_from_uri(&without_ignored_parameters(uri)?);
         parsed.map(|axum::extract::Query(value)| Self(value)).map_err(|error| ApiError::bad_request(error.body_text()))
     }
 }
@@ -35,6 +28,16 @@ impl<T: DeserializeOwned, S: Sync> FromRequestParts<S> for Query<T> {
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
         Self::from_uri(&parts.uri)
     }
+}
+
+/// Removes empty and repeated parameters from the query of `uri`.
+fn without_ignored_parameters(uri: &Uri) -> Result<Uri, ApiError> {
+    let mut names = BTreeSet::new();
+    let parts = uri.query().unwrap_or_default().split('&').filter(|part| {
+        let (name, value) = part.split_once('=').unwrap_or((*part, ""));
+        names.insert(name) && !value.is_empty()
+    });
+    format!("/?{}", parts.collect::<Vec<_>>().join("&")).parse().map_err(ApiError::bad_request)
 }
 
 /// Returns whether a boolean parameter is true. As in dockerd, every value is true except for "",

@@ -5,7 +5,7 @@
 //! a map is `null`, it becomes the default value of its type.
 
 use serde::de::value::{MapDeserializer, SeqDeserializer};
-use serde::de::{DeserializeOwned, Deserializer, Error as _, IntoDeserializer, Visitor};
+use serde::de::{DeserializeOwned, Deserializer, Error as _, IntoDeserializer, MapAccess, Visitor};
 use serde::{Deserialize as _, forward_to_deserialize_any};
 use serde_json::{Error, Map, Value};
 
@@ -13,19 +13,23 @@ use serde_json::{Error, Map, Value};
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
     #[error("invalid JSON: {0}")]
-    Syntax(#[source] Error),
+    Syntax(Error),
     #[error("unexpected content after JSON: send a single value")]
     Trailing,
     #[error("{0}")]
-    Mismatch(#[source] Error),
+    Mismatch(Error),
 }
 
 /// Deserializes a value from JSON text.
 pub fn read<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ReadError> {
+    from_value(parse(bytes)?).map_err(ReadError::Mismatch)
+}
+
+fn parse(bytes: &[u8]) -> Result<Value, ReadError> {
     let mut values = serde_json::Deserializer::from_slice(bytes);
     let value = Value::deserialize(&mut values).map_err(ReadError::Syntax)?;
     values.end().map_err(|_| ReadError::Trailing)?;
-    from_value(value).map_err(ReadError::Mismatch)
+    Ok(value)
 }
 
 /// Like [`read`], for JSON that is already parsed.
@@ -41,11 +45,12 @@ impl<'de> Deserializer<'de> for GoCompatibleDeserializer {
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         match self.0 {
-            Value::Object(members) => {
-                visitor.visit_map(MapDeserializer::new(members.into_iter().map(|(name, value)| (name, Self(value)))))
-            }
+            Value::Object(members) => visitor.visit_map(map_access(members)),
             Value::Array(items) => visitor.visit_seq(SeqDeserializer::new(items.into_iter().map(Self))),
-            other => other.deserialize_any(visitor),
+            Value::Null => visitor.visit_unit(),
+            Value::Bool(value) => visitor.visit_bool(value),
+            Value::Number(number) => number.deserialize_any(visitor),
+            Value::String(text) => visitor.visit_string(text),
         }
     }
 
@@ -55,12 +60,8 @@ impl<'de> Deserializer<'de> for GoCompatibleDeserializer {
         fields: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, Error> {
-        let members = match self.0 {
-            Value::Object(members) => with_exact_names(members, fields),
-            Value::Null => Map::new(),
-            other => return Err(Error::custom(format_args!("expected an object instead of {other}"))),
-        };
-        Self(Value::Object(members)).deserialize_any(visitor)
+        // Calling `deserialize_any` here would compile every method of each struct's visitor.
+        visitor.visit_map(map_access(struct_members(self.0, fields)?))
     }
 
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
@@ -106,9 +107,18 @@ impl IntoDeserializer<'_, Error> for GoCompatibleDeserializer {
     }
 }
 
+fn map_access<'de>(members: Map<String, Value>) -> impl MapAccess<'de, Error = Error> {
+    MapDeserializer::new(members.into_iter().map(|(name, value)| (name, GoCompatibleDeserializer(value))))
+}
+
 /// Returns the members of an object that match the names in `fields`, ignoring case. If several
 /// members match the same field, the one with the exact name takes precedence.
-fn with_exact_names(members: Map<String, Value>, fields: &[&str]) -> Map<String, Value> {
+fn struct_members(object: Value, fields: &[&str]) -> Result<Map<String, Value>, Error> {
+    let members = match object {
+        Value::Object(members) => members,
+        Value::Null => Map::new(),
+        other => return Err(Error::custom(format_args!("expected an object instead of {other}"))),
+    };
     let set = members.into_iter().filter(|(_, value)| !value.is_null());
     let (mut named, others): (Map<_, _>, Map<_, _>) = set.partition(|(name, _)| fields.contains(&name.as_str()));
     for (name, value) in others {
@@ -116,7 +126,7 @@ fn with_exact_names(members: Map<String, Value>, fields: &[&str]) -> Map<String,
             named.entry(*field).or_insert(value);
         }
     }
-    named
+    Ok(named)
 }
 
 #[cfg(test)]
