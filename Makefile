@@ -7,6 +7,7 @@ STATIC := LIBSECCOMP_LINK_TYPE=static LIBSECCOMP_LIB_PATH="$$(scripts/libdir)" \
 
 PROTO := $(wildcard api/proto/*.proto api/proto/buildkit/*.proto csi/proto/*.proto)
 
+PROFILE = release
 SEED ?= 1
 SECONDS ?= 60
 
@@ -17,11 +18,12 @@ help: ## List the targets
 
 build: ## Build the static release binary: target/release/skep
 	@scripts/bootstrap build
-	$(STATIC) cargo build --release --locked --target $(TARGET) --package skep
-	@mkdir -p target/release && cp --force target/$(TARGET)/release/skep target/release/skep
+	$(STATIC) cargo build --profile $(PROFILE) --locked --target $(TARGET) --package skep
+	@mkdir -p target/release && cp --force target/$(TARGET)/$(PROFILE)/skep target/release/skep
 	@ls -l target/release/skep
 
-dist: build ## Build packages and archives for a release: target/dist
+dist: ## Build packages and archives with a fully optimized binary: target/dist
+	$(MAKE) build PROFILE=optimized
 	@scripts/bootstrap dist
 	scripts/dist
 
@@ -43,8 +45,8 @@ test: ## Run all tests (system tests require root)
 
 soak: ## Run randomized tests for several hours: make soak SEED=1000
 	@scripts/bootstrap test
-	SKEP_TEST_SEED=$(SEED) SKEP_TEST_RUNS=500 cargo test --locked --release --package skep-raft-store power_cuts
-	cargo run --locked --release --package skep-simulation -- --seed $(SEED) --count 100000
+	SKEP_TEST_SEED=$(SEED) SKEP_TEST_RUNS=500 cargo test --locked --profile optimized --package skep-raft-store power_cuts
+	cargo run --locked --profile optimized --package skep-simulation -- --seed $(SEED) --count 100000
 
 fuzz: ## Search for inputs that break parsers: make fuzz SECONDS=60 (per target)
 	@scripts/bootstrap fuzz
@@ -66,8 +68,8 @@ lint: format dependencies ## Check format and lints, warnings as errors
 
 bench: ## Run the benchmarks (see docs/PERFORMANCE.md)
 	@scripts/bootstrap bench
-	cargo bench --locked --package skep-scheduler --package skep-overlay-net --bench place --bench many_services
-	$(MAKE) build
+	cargo bench --locked --profile optimized --package skep-scheduler --package skep-overlay-net --bench place --bench many_services
+	$(MAKE) build PROFILE=optimized
 	cargo build --locked --release --package skep-chaos-tests
 	@SKEP_BIN=$(CURDIR)/target/release/skep scripts/as-root target/release/bench
 
