@@ -1,6 +1,8 @@
-//! Applies the most frequent change quickly: some tasks of a service start or stop receiving
-//! connections. Other nodes may be waiting for this change, so only the affected chains and DNS
-//! names are computed, not the complete plan.
+//! Incremental updates for the most frequent change: a task joins or leaves its service's load
+//! balancer.
+//!
+//! Other nodes may be waiting for such an update, so it recomputes only the affected nftables
+//! chains and DNS names.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -17,8 +19,7 @@ use crate::rules::DualStackTables;
 /// How the network state has changed since it was last applied.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) enum PendingChanges {
-    /// For these services, the tasks that receive connections have changed. Nothing else has
-    /// changed.
+    /// Only the load balancer backends of these services have changed.
     Backends(BTreeSet<ServiceId>),
     /// Any part of the network state may have changed, so the whole configuration must be
     /// recomputed.
@@ -52,14 +53,13 @@ impl PendingChanges {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct BackendUpdate {
     pub(crate) names: BTreeMap<DnsZoneKey, DnsNameUpdates>,
-    /// Chains of the overlay namespace, by family and name.
+    /// The new nftables load-balancing chains, each with its address family and name.
     pub(crate) chains: Vec<(Family, String, Chain)>,
 }
 
 impl BackendUpdate {
-    /// Applies this update to `desired`, and returns the changes to send to the data path and to
-    /// the kernel. Returns `None`, without changing anything, if chains would have to be added or
-    /// deleted.
+    /// Applies this update to `desired`, and returns the resulting DNS changes and nftables batch.
+    /// Returns `None`, without changing anything, if the update needs a chain that does not exist.
     pub(crate) fn apply_to(self, desired: &mut DataPlaneConfig) -> Option<(DataPathChange, Batch)> {
         let DualStackTables { v4, v6 } = &mut desired.overlay_rules;
         let mut rules = [Some(v4), v6.as_mut()];

@@ -17,7 +17,8 @@ const THIS_NODE: NodeId = NodeId::from_u128(0);
 const NODES: u16 = 25;
 const NETWORK: NetworkId = NetworkId::from_u128(1);
 
-/// The network state of a cluster with many services in one network, and one node's plan for it.
+/// A simulated cluster with many services in one network, and the data plane configuration computed
+/// for one of its nodes.
 #[derive(Debug)]
 pub struct BenchmarkCluster {
     objects: BTreeMap<NetworkObjectKey, NetworkObject>,

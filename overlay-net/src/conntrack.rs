@@ -39,17 +39,18 @@ const BUFFER_LEN: usize = 64 << 10;
 /// address for each direction.
 const REPLY_SOURCE: usize = 2;
 
-/// The placeholder destinations of connections to published ports that have no backend. conntrack
-/// keeps such a connection on the placeholder as long as the client sends packets, which UDP
-/// clients may do indefinitely.
+/// The internal addresses to which the host forwards traffic for published ports.
+///
+/// If a port has no backend, conntrack records one of these addresses as the connection's final
+/// destination. A UDP client that keeps sending can keep that stale entry alive indefinitely.
 pub(crate) const UNASSIGNED: [IpAddr; 2] = [IpAddr::V4(OVERLAY_ADDRESS), IpAddr::V6(OVERLAY_ADDRESS_V6)];
 
 /// Minimum time between two scans of the conntrack table. The kernel needs milliseconds for each
 /// scan, even if there are few connections.
 const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A background task that removes connections. It collects addresses, and removes the connections
-/// of all of them with one scan.
+/// A handle to the background task that deletes conntrack entries by IP address. The task handles
+/// all queued addresses in one scan of the table.
 #[derive(Debug)]
 pub(crate) struct ConntrackCleaner(Arc<ConntrackRemovalQueue>);
 
@@ -164,9 +165,9 @@ fn remove_through(socket: &OwnedFd, addresses: &BTreeSet<IpAddr>) -> io::Result<
 
 /// A connection in the conntrack table.
 struct ConntrackEntry {
-    /// The attribute with the tuple of the reply direction, as encoded by the kernel. It identifies
-    /// the connection to be deleted. The tuple of the original direction would also match a new
-    /// connection that the client opens from the same port in the meantime.
+    /// The raw netlink attribute with the addresses and ports of the reply direction, used to
+    /// delete this entry. Deleting by the original direction could remove a newer connection from
+    /// the same client port.
     reply_tuple: Vec<u8>,
     /// The address family: `AF_INET` or `AF_INET6`.
     family: u8,
@@ -174,8 +175,10 @@ struct ConntrackEntry {
 }
 
 impl ConntrackEntry {
-    /// Returns whether the connection uses one of `addresses`. An address in [`UNASSIGNED`] only
-    /// counts as the source of replies, which means that no task was assigned to the connection.
+    /// Returns whether the connection uses one of `addresses`.
+    ///
+    /// All connections to published ports pass through the [`UNASSIGNED`] addresses, so those
+    /// addresses only match connections that were not forwarded to a task.
     fn belongs_to(&self, addresses: &BTreeSet<IpAddr>) -> bool {
         let ends = self.addresses.iter().enumerate();
         ends.filter(|(_, address)| addresses.contains(address))

@@ -26,8 +26,8 @@ pub(crate) struct DataPlane {
     pub(crate) kernel: KernelNetwork,
     pub(crate) path: DataPathClient,
     applied: DataPlaneConfig,
-    /// Watchers that detect changes to the nftables rules by other programs: in the overlay
-    /// namespace, and in the host's.
+    /// Watchers that detect when another program changes the nftables rules: one for the overlay's
+    /// network namespace, one for the host's.
     watches: [RuleWatch; 2],
     conntrack: ConntrackCleaner,
     /// Netlink sockets for changing nftables rules: one in the overlay namespace, one in the
@@ -39,8 +39,9 @@ pub(crate) struct DataPlane {
 }
 
 impl DataPlane {
-    /// Creates the data plane without reading the current configuration of the kernel and the data
-    /// path. The first call of [`apply`](Self::apply) must therefore set `is_fresh`.
+    /// Creates the data plane without reading the existing network configuration. The first call of
+    /// [`apply`](Self::apply) must therefore pass `is_fresh = true` to write the full
+    /// configuration.
     pub(crate) async fn new(
         kernel: KernelNetwork,
         path: DataPathClient,
@@ -101,14 +102,14 @@ impl DataPlane {
         Ok(true)
     }
 
-    /// Checks that the kernel and the data path still have the applied configuration. Returns an
-    /// error if they do not.
+    /// Returns an error if the data path process does not respond, its TAP device is
+    /// missing or was replaced, or another program has changed the nftables rules.
     pub(crate) async fn audit(&mut self) -> io::Result<()> {
         self.path.sync().await?;
         self.kernel.check_tunnel_device().await?;
         self.kernel.check_wireguard(&self.applied.wireguard).await;
-        // Query both nftables watchers without short-circuiting. A query clears the watcher's
-        // pending change, which would otherwise also fail the next check.
+        // Always query both nftables watchers: a query resets the watcher, so a skipped watcher
+        // would report an old change in the next check.
         let [overlay_rules, host_rules] = self.watches.each_mut().map(RuleWatch::changed_externally);
         if overlay_rules || host_rules {
             return Err(io::Error::other("another program has changed the nftables rules"));
@@ -142,7 +143,7 @@ async fn commit(filter: &Arc<PacketFilter>, batch: Batch) -> io::Result<()> {
     tokio::task::spawn_blocking(move || filter.commit(batch)).await.map_err(io::Error::other)?
 }
 
-/// Assigns an index to each new peer. An index is never reused for another node.
+/// Assigns an unused number (the peer index) to every other node that has none yet.
 pub(crate) fn assign_peer_indexes(
     indexes: &mut BTreeMap<NodeId, PeerIndex>,
     objects: &BTreeMap<NetworkObjectKey, NetworkObject>,

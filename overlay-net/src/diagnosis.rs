@@ -1,5 +1,5 @@
-//! Translates the state of the data path into findings for users.
-//! [`Overlay::diagnose`](crate::Overlay::diagnose) collects the state.
+//! Turns the status of the tunnels to other nodes into the user-facing results of
+//! [`Overlay::diagnose`](crate::Overlay::diagnose).
 
 use std::collections::BTreeMap;
 
@@ -29,7 +29,7 @@ impl DiagnosticResult {
     }
 }
 
-/// Compares the tunnels of the data path with the peers that the managers have announced.
+/// Checks that this node has a working tunnel to each peer node listed in `objects`.
 pub(crate) fn check_tunnels(
     own: NodeId,
     objects: &BTreeMap<NetworkObjectKey, NetworkObject>,
@@ -81,8 +81,8 @@ pub(crate) fn describe_wireguard(
         Some(DiagnosticResult::new(
             match reachable {
                 true => format!("packets to {hostname} pass through the kernel's WireGuard"),
-                // A blocked port of the kernel's WireGuard is not reported as a problem, because
-                // the userspace tunnel still delivers all packets.
+                // A blocked kernel WireGuard port is not an error: userspace WireGuard still
+                // delivers all packets.
                 false => format!("packets to {hostname} use the userspace tunnel: UDP port {port} does not answer"),
             },
             None,

@@ -19,7 +19,7 @@ use std::os::fd::AsRawFd as _;
 use std::path::Path;
 use std::sync::Arc;
 
-use fast_path::{FastPath, PeerInterfaces};
+use fast_path::{FastPath, InterNodeInterfaces};
 use futures::TryStreamExt as _;
 use links::VethManager;
 use rtnetlink::packet_route::link::{InfoData, InfoVeth, LinkAttribute, LinkFlags};
@@ -44,16 +44,16 @@ use crate::path::DEVICE;
 use crate::path::message::PeerIndex;
 use crate::path::peers::{BY_ADDRESS, THIS_NODE, mac};
 
-/// Address of this node on the devices that connect to other nodes.
+/// The link-local IP address of this node's tunnel interfaces.
 const NODE_ADDRESS: Ipv4Addr = Ipv4Addr::new(169, 254, 78, 1);
-/// Number of the first routing table for replies to connections that arrived through a peer. Each
-/// peer has its own table.
+/// Base id of the per-peer routing tables, which send replies back through the node that forwarded
+/// the connection.
 const TABLE_BASE: u32 = 20_000;
 /// Priority of the routing rules that select the per-peer tables. The kernel evaluates these rules
 /// before the rule for the main table.
 const RULE_PRIORITY: u32 = 20_000;
 
-/// Returns the synthetic next-hop address for routes to a peer. It is only meaningful on this node.
+/// Returns a link-local address that represents a peer as the gateway in this node's routes.
 fn next_hop(index: PeerIndex) -> Ipv4Addr {
     if index == BY_ADDRESS {
         return Ipv4Addr::new(169, 254, 79, 1);
@@ -139,12 +139,13 @@ impl KernelNetwork {
         Netns::remove(netns)
     }
 
-    /// Configures the tunnel device, which the data path must have created.
+    /// Configures the TAP device for encrypted traffic. Fails if the data path process has
+    /// not created the device yet.
     pub(crate) async fn set_up_tunnel_device(&mut self) -> io::Result<()> {
         let handle = self.links.netlink().handle();
         let tunnel_device = link_index(handle, DEVICE)
             .await
-            .ok_or_else(|| io::Error::other(format!("the data path has not created the device {DEVICE}")))?;
+            .ok_or_else(|| io::Error::other(format!("the data path process did not create device {DEVICE}")))?;
         if has_ipv6() {
             allow_ipv6_in(self.links.netns(), DEVICE.to_owned()).await?;
         }
@@ -214,8 +215,8 @@ impl KernelNetwork {
         self.vxlan.set(self.links.netlink(), self.links.netns(), self.mtu.vxlan_bytes, desired).await
     }
 
-    /// Updates the kernel's WireGuard device. If that fails, the error is logged, and all packets
-    /// pass through the data path.
+    /// Updates the kernel WireGuard device. On failure, logs the error and falls back to userspace
+    /// WireGuard.
     pub(crate) async fn set_wireguard(&mut self, desired: WireguardState) {
         if let Err(error) =
             self.wireguard.set(self.links.netlink(), self.links.netns(), self.mtu.tunnel_bytes, desired).await
@@ -234,7 +235,7 @@ impl KernelNetwork {
     /// Updates the addresses that may use the fast path. Packets of all other addresses pass
     /// through the nftables rules.
     pub(crate) async fn set_fast_path(&mut self, desired: &FastPathState) {
-        let out = PeerInterfaces { tunnel: self.tunnel_device, vxlan: self.vxlan.index(), mtu: self.mtu };
+        let out = InterNodeInterfaces { tunnel: self.tunnel_device, vxlan: self.vxlan.index(), mtu: self.mtu };
         self.fast_path.set(&self.links, out, desired).await;
     }
 
@@ -242,8 +243,8 @@ impl KernelNetwork {
         self.fast_path.description()
     }
 
-    /// Checks which peers are reachable through the kernel's WireGuard. If its device does not
-    /// exist any more, it is created again from `desired`.
+    /// Checks which peers are reachable through the kernel WireGuard device. Recreates the device
+    /// from `desired` if the check fails.
     pub(crate) async fn check_wireguard(&mut self, desired: &WireguardState) {
         if let Err(error) = self.wireguard.check_peers(self.links.netlink()).await {
             tracing::warn!(%error, "creating the WireGuard device again");
@@ -310,8 +311,8 @@ async fn connect_namespaces_v6(host: &Netlink, overlay: &Netlink, netns: &Netns)
     add.await.map_err(io::Error::other)
 }
 
-/// Returns the route to a network through the tunnel device. The data path selects the peer by the
-/// destination address.
+/// Returns a route that sends packets for `subnet` to the TAP device. The process that reads the
+/// device chooses the destination node for each packet.
 fn subnet_route(tunnel_device: u32, subnet: IpSubnet) -> RouteMessage {
     match subnet {
         IpSubnet::V4(subnet) => RouteMessageBuilder::<Ipv4Addr>::new()
@@ -329,8 +330,8 @@ fn subnet_route(tunnel_device: u32, subnet: IpSubnet) -> RouteMessage {
     }
 }
 
-/// Adds a route to a peer through `device`, for replies to connections that arrived from this peer
-/// through this device. `mark` is the mark of these connections.
+/// Routes packets with the firewall mark `mark` to the peer `index` through `device`, so that
+/// replies return the same way as their requests came.
 async fn add_return_route(handle: &Handle, device: u32, index: PeerIndex, mark: u32) -> Result<(), rtnetlink::Error> {
     let table = TABLE_BASE + mark;
     let route = RouteMessageBuilder::<Ipv4Addr>::new().gateway(next_hop(index)).output_interface(device).onlink();

@@ -59,8 +59,9 @@ impl KeyRing {
                 first
             }
         };
-        // The file does not record whether the second key is the next or the previous one. Dropping
-        // it is safe in both cases: the next rotation creates a new key.
+        // Two saved keys mean that a rotation was interrupted. Resume at its last phase, which
+        // keeps the active key and drops the other. This is safe whether the other key is old or
+        // new.
         let phase = if keys.len() == 2 { KeyRotationPhase::Replaced } else { KeyRotationPhase::Idle };
         Ok(Self { file: file.to_owned(), keys, phase })
     }
@@ -74,8 +75,8 @@ impl KeyRing {
         self.keys.iter().filter_map(public_key).collect()
     }
 
-    /// Returns the time until the next [`step`](Self::step) if keys are rotated every `period`.
-    /// Returns `None` if there is no next step, because `period` is zero.
+    /// Returns the delay until the next phase of key rotation, given one rotation per `period`.
+    /// Returns `None` if rotation is disabled (`period` is zero) and none is in progress.
     pub(crate) fn next_step_delay(&self, period: Duration) -> Option<Duration> {
         let overlap = OVERLAP.min(period / 4);
         match self.phase {

@@ -52,8 +52,8 @@ pub struct OverlayConfig {
     pub program: PathBuf,
     /// UDP port of the tunnels.
     pub port: u16,
-    /// Number of data path queues, at most 8. Each queue has one thread that encrypts outgoing
-    /// packets and one that decrypts incoming packets. Default: half the number of processors.
+    /// Number of parallel packet queues for the encrypted tunnels, at most 8. Each queue has one
+    /// encryption and one decryption thread. Default: half the number of processors.
     pub queues: Option<NonZeroU8>,
     /// Whether to use the kernel's WireGuard for peers whose kernels support it, too.
     pub kernel_wireguard: bool,
@@ -119,7 +119,7 @@ pub struct Overlay {
     public_keys: watch::Sender<Vec<[u8; 32]>>,
     inputs: Mutex<DesiredOverlayState>,
     wakeup: Notify,
-    /// Revision of the network state that the kernel and the data path have applied.
+    /// The latest revision of the cluster's network state that this node has applied.
     applied_revision: watch::Sender<u64>,
     /// Revision of the network state that the managers have announced.
     announced_revision: watch::Sender<u64>,
@@ -196,7 +196,7 @@ impl Overlay {
         self.config.kernel_wireguard.then(|| kernel_port(self.config.port))
     }
 
-    /// Returns the revision of the network state that the kernel and the data path have applied.
+    /// Returns a watch of the latest network state revision that this node has applied.
     #[must_use]
     pub fn applied_revision(&self) -> watch::Receiver<u64> {
         self.applied_revision.subscribe()
@@ -256,8 +256,8 @@ impl Overlay {
         })
     }
 
-    /// Stores new network state, and applies it in the background. [`applied_revision`](Self::applied_revision) reports
-    /// when that is done.
+    /// Stores new network state, and applies it in the background.
+    /// [`applied_revision`](Self::applied_revision) reports when that is done.
     pub fn update(&self, update: NetworkObjectsUpdate) {
         let mut inputs = self.inputs();
         let inputs_now = &mut *inputs;
@@ -305,8 +305,8 @@ impl Overlay {
         }
     }
 
-    /// Returns whether the nftables rules and the data path process still have the applied
-    /// configuration, and the set of reachable nodes is unchanged.
+    /// Returns false if the overlay networks must be reconfigured, because their configuration was
+    /// damaged or the set of reachable nodes has changed.
     async fn is_up_to_date(&self) -> bool {
         let mut guard = self.data_plane.lock().await;
         let Some(data_plane) = guard.as_mut() else { return true };
@@ -377,15 +377,15 @@ impl Overlay {
         }
         let applied = self.apply_plan(data_plane, &objects, &locals, &avoided).await;
         if applied.is_err() {
-            // The changes may be partially applied. Discard what is known about the data plane, and
-            // start the next attempt from its actual state.
+            // The failed update may be partially applied. Discard the cached configuration, so that
+            // the next attempt reapplies everything.
             *data_plane = None;
         }
         applied.map(|()| revision)
     }
 
-    /// Applies pending changes incrementally if they only affect which tasks receive connections.
-    /// Returns the new revision, or `None` if a complete plan is necessary.
+    /// Applies pending changes incrementally if they only affect load balancer backends. Returns
+    /// the new revision, or `None` if the whole configuration must be recomputed.
     async fn apply_backend_changes(&self, current: &mut Option<DataPlane>) -> io::Result<Option<u64>> {
         let Some(data_plane) = current else { return Ok(None) };
         let keys = self.keys().keys().to_vec();
@@ -457,16 +457,16 @@ impl Overlay {
             if new {
                 return Err(error);
             }
-            // The running data path serves another network namespace. This happens if the previous
-            // daemon had a mount namespace of its own, for example because of PrivateTmp= in its
-            // systemd unit.
-            tracing::info!(%error, "replacing the data path process, which serves another network namespace");
+            // The running data path process has its TAP device in the wrong network
+            // namespace. This happens if the previous daemon had a private mount namespace, for
+            // example because of systemd's PrivateTmp=.
+            tracing::info!(%error, "restarting the data path process: it uses the wrong network namespace");
             drop(path);
             terminate_process(&config.socket).await;
             (path, new) = DataPathClient::open(&self.config.program, &self.config.run_dir, &config).await?;
             kernel.set_up_tunnel_device().await?;
         }
-        tracing::info!(new, uplink = kernel.uplink(), "the data path to other nodes is up");
+        tracing::info!(new, uplink = kernel.uplink(), "overlay packet forwarding is ready");
         let indexes = load_indexes(&self.indexes_file());
         DataPlane::new(kernel, path, indexes).await
     }
@@ -498,10 +498,10 @@ impl Overlay {
         };
         let applied = *self.applied_revision.borrow();
         let problem = (applied < revision).then(|| {
-            format!("this node is behind and has only applied revision {applied}: see the errors in the daemon's log")
+            format!("this node still uses outdated network configuration (revision {applied}): see the daemon's log")
         });
         let mut findings = vec![DiagnosticResult::new(
-            format!("sync with the managers' network configuration (revision {revision})"),
+            format!("network configuration received from the managers (revision {revision})"),
             problem,
         )];
         let digests: Digests = objects.values().collect();
@@ -523,8 +523,8 @@ impl Overlay {
             .audit()
             .await
             .err()
-            .map(|error| format!("{error}: the daemon restores the configuration within seconds"));
-        findings.push(DiagnosticResult::new("nftables rules, tunnel device and data path", audited));
+            .map(|error| format!("{error}: the daemon will try to repair the overlay networks in a few seconds"));
+        findings.push(DiagnosticResult::new("nftables rules, tunnel device and data path process", audited));
         match data_plane.path.report().await {
             Ok(reports) => findings.extend(check_tunnels(self.config.node, &objects, &reports)),
             Err(error) => findings.push(DiagnosticResult::new("tunnels", Some(error.to_string()))),

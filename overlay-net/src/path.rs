@@ -32,7 +32,7 @@ use skep_name_server::NameServers;
 pub use traffic::DATA_PATH_QUEUES_MAX;
 use tunnels::Tunnels;
 
-/// The tunnel device in the overlay namespace.
+/// Name of the TAP device through which packets enter and leave the encrypted tunnels.
 pub(crate) const DEVICE: &str = "wire0";
 
 /// Delay after an error while accepting a connection of the daemon.
@@ -64,14 +64,14 @@ pub fn data_path_main(config: &Path) -> i32 {
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {
-            eprintln!("cannot start the data path: {error}");
+            eprintln!("cannot start the data path process: {error}");
             return 1;
         }
     };
     match runtime.block_on(run(config)) {
         Ok(()) => 0,
         Err(error) => {
-            eprintln!("the data path failed: {error}");
+            eprintln!("the data path process failed: {error}");
             1
         }
     }
@@ -84,7 +84,7 @@ async fn run(config: &Path) -> io::Result<()> {
     let _ = nix::unistd::setsid();
     let queues = config.queues.map_or_else(default_queues, NonZeroU8::get).min(DATA_PATH_QUEUES_MAX);
     let tunnels = Tunnels::listen(config.port, queues).map_err(|error| {
-        io::Error::new(error.kind(), format!("cannot use UDP port {} for the data path: {error}", config.port))
+        io::Error::new(error.kind(), format!("cannot use UDP port {} for overlay networks: {error}", config.port))
     })?;
     let netns = Netns::open(&config.netns)?;
     let taps = netns.run(move || sys::open_tap(DEVICE, queues)).await?;
@@ -118,8 +118,8 @@ async fn run(config: &Path) -> io::Result<()> {
             // again when it reconnects.
             ended = data_path.serve_daemon(stream) => drop(ended),
         }
-        // Without the daemon, nobody would notice if a peer became unreachable through the kernel's
-        // WireGuard. Route all packets through the data path until the daemon is back.
+        // Only the daemon monitors kernel WireGuard peers, so fall back to userspace WireGuard
+        // until the daemon reconnects.
         if let Err(error) = wireguard::remove_routes(&netns).await {
             eprintln!("cannot remove the routes through the kernel's WireGuard: {error}");
         }

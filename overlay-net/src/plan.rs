@@ -1,8 +1,9 @@
-//! Computes the configuration of this node's kernel and data path from the network state and the
-//! local containers. This module performs no I/O.
+//! Computes this node's desired tunnels, nftables rules and DNS records from the cluster's network
+//! state and the local containers. This module performs no I/O.
 
 mod devices;
 mod names;
+mod published_ports;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -21,10 +22,12 @@ use crate::kernel::vxlan::{self, VxlanState};
 use crate::kernel::wireguard::WireguardState;
 use crate::path::message::{ContainerDns, DataPathState, DnsZoneKey, PeerConfig, PeerIndex};
 use crate::path::peers::mac;
-use crate::rules::{DualStackTables, distribute, host_table, overlay_table, protocol, subnet};
+use crate::rules::{DualStackTables, distribute, overlay_table, subnet};
 pub(crate) use names::service_names;
 use names::zone;
-use skep_api::port::{PortConfig, Protocol};
+pub use published_ports::HostPublishedPort;
+pub(crate) use published_ports::port_chain;
+use published_ports::{add_container_ports, add_service_ports, host_rules};
 
 use crate::fast_path_state::FastPathState;
 
@@ -53,16 +56,7 @@ pub struct NetworkAddress {
     pub link: u32,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct HostPublishedPort {
-    pub protocol: Protocol,
-    pub host_port: u16,
-    pub container_port: u16,
-    /// Whether the port is published on all addresses of the host, not on a specific one.
-    pub on_all_addresses: bool,
-}
-
-/// The complete configuration of the kernel and the data path.
+/// A node's complete overlay network configuration: tunnels, DNS, eBPF maps and nftables rules.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct DataPlaneConfig {
     pub(crate) path: DataPathState,
@@ -82,8 +76,7 @@ pub(crate) struct DataPlaneConfig {
 pub(crate) struct DataPlaneInputs<'a> {
     pub(crate) own: NodeId,
     pub(crate) keys: &'a [SecretBytes],
-    /// UDP port of the tunnels. VXLAN uses the next port, and the kernel's WireGuard the one after
-    /// it.
+    /// UDP port of userspace WireGuard. VXLAN uses `port + 1`, and kernel WireGuard `port + 2`.
     pub(crate) port: u16,
     /// Whether to use the kernel's WireGuard.
     pub(crate) kernel_wireguard: bool,
@@ -112,8 +105,8 @@ impl DataPlaneInputs<'_> {
         backends
     }
 
-    /// Returns the network objects with keys from `first` to `last`. Keys sort by object kind
-    /// first.
+    /// Returns the entries of the network state with keys in `first..=last`. Keys of the same kind
+    /// (such as services or tasks) are adjacent.
     fn range(&self, first: NetworkObjectKey, last: NetworkObjectKey) -> impl Iterator<Item = &NetworkObject> {
         self.objects.range(first..=last).map(|(_, object)| object)
     }
@@ -331,12 +324,8 @@ fn overlay_rules(input: &DataPlaneInputs<'_>, backends: &Backends, family: Famil
                 add_own_vip(input, &mut rules, task, joined);
             }
         }
-        let backend_ips = |network: &OverlayNetwork| backends.get(&(service.id, network.id));
-        for port in service.ports.iter().filter(|port| port.published_port != 0) {
-            if let Some((ingress, backend_ips)) = ingress.and_then(|ingress| Some((ingress, backend_ips(ingress)?))) {
-                let (name, chain) = port_chain(family, ingress, port, backend_ips);
-                publish(&mut rules, (port.protocol, port.published_port), name, chain);
-            }
+        if let Some(ingress) = ingress {
+            add_service_ports(&mut rules, ingress, service, backends);
         }
     }
     rules
@@ -358,11 +347,7 @@ fn local_rules(input: &DataPlaneInputs<'_>, rules: &mut Table, (id, local): (&st
         }
     }
     let Some((_, address)) = local.addresses.iter().find_map(own) else { return };
-    for port in &local.ports {
-        let name = format!("local-{}-{}", port.protocol.as_str(), port.host_port);
-        let targets = vec![DnatTarget { address, port: Some(port.container_port) }];
-        publish(rules, (port.protocol, port.host_port), name, Some(distribute(Some(port.protocol), targets)));
-    }
+    add_container_ports(rules, address, &local.ports);
 }
 
 fn add_vip(
@@ -395,9 +380,10 @@ fn add_own_vip(input: &DataPlaneInputs<'_>, rules: &mut Table, task: &OverlayTas
     rules.chains.insert(name, distribute(None, vec![DnatTarget { address, port: None }]));
 }
 
-/// Returns a service's VIP in `family`, and the name and content of the chain that distributes its
-/// connections. The content is `None` if no task receives connections. Returns `None` if the
-/// service has no VIP in this family.
+/// Builds the nftables chain that load-balances a service's VIP, and returns `(VIP, name, chain)`.
+/// The chain is `None` if the service has no backends.
+///
+/// Returns `None` if the service has no VIP in the address family `family`.
 pub(crate) fn vip_chain(
     family: Family,
     network: &OverlayNetwork,
@@ -409,60 +395,6 @@ pub(crate) fn vip_chain(
     let targets: Vec<_> = targets.map(|address| DnatTarget { address, port: None }).collect();
     let name = format!("vip-{vip}").replace(['.', ':'], "-");
     Some((vip, name, (!targets.is_empty()).then(|| distribute(None, targets))))
-}
-
-/// Returns the name and content of the chain that distributes connections to a published port. The
-/// content is `None` if no task receives connections. `backend_ips` are the IPv4 addresses of the tasks
-/// in the ingress network.
-pub(crate) fn port_chain(
-    family: Family,
-    ingress: &OverlayNetwork,
-    port: &PortConfig,
-    backend_ips: &BTreeSet<Ipv4Addr>,
-) -> (String, Option<Chain>) {
-    let targets = backend_ips.iter().filter_map(|&host| address_in(family, ingress, host));
-    let targets: Vec<_> = targets.map(|address| DnatTarget { address, port: Some(port.target_port) }).collect();
-    let name = format!("port-{}-{}", port.protocol.as_str(), port.published_port);
-    (name, (!targets.is_empty()).then(|| distribute(Some(port.protocol), targets)))
-}
-
-fn publish(rules: &mut Table, (kind, port): (Protocol, u16), name: String, chain: Option<Chain>) {
-    if let Some(chain) = chain {
-        rules.map("published", [protocol(kind), Value::Port(port)], Value::Goto(name.clone()));
-        rules.chains.insert(name, chain);
-    }
-}
-
-/// Returns the table of the host's namespace for one address family. It forwards published ports to
-/// the overlay namespace.
-fn host_rules(input: &DataPlaneInputs<'_>, family: Family) -> Table {
-    let mut rules = host_table(family);
-    let has_ingress = input.networks().any(|network| network.ingress && subnet_in(family, network).is_some());
-    let ports = input.services().filter(|_| has_ingress).flat_map(|service| &service.ports);
-    for PortConfig { protocol: kind, published_port, host_ip, .. } in ports {
-        let [protocol, port] = [protocol(*kind), Value::Port(*published_port)];
-        match host_ip {
-            Some(address) if family == Family::V4 => {
-                rules.insert("published_at", [IpAddr::V4(*address).into(), protocol, port]);
-            }
-            // A port that is published on an IPv4 address is not reachable over IPv6.
-            Some(_) => {}
-            None => rules.insert("published", [protocol, port]),
-        }
-    }
-    // Forward the published ports of local containers for IPv6 only. For IPv4, the caller of
-    // `Overlay::attach` forwards them.
-    let has_v6 = |local: &&LocalContainer| {
-        local
-            .addresses
-            .iter()
-            .any(|interface| input.network(interface.network).is_some_and(|network| network.v6.is_some()))
-    };
-    let locals = input.locals.values().filter(has_v6).filter(|_| family == Family::V6);
-    for port in locals.flat_map(|local| &local.ports).filter(|port| port.on_all_addresses) {
-        rules.insert("published", [protocol(port.protocol), Value::Port(port.host_port)]);
-    }
-    rules
 }
 
 /// Returns the name of a container's interface in the overlay namespace.

@@ -84,22 +84,22 @@ pub(crate) fn protocol(protocol: Protocol) -> Value {
     Value::Protocol(protocol.number())
 }
 
-/// Returns a chain that distributes connections to `targets`. `port` is the protocol of a published
-/// port, or `None` if the chain is for a VIP.
+/// Returns an nftables chain that load-balances connections across `targets` with DNAT. The chain
+/// matches only the given protocol (for a published port), or any protocol if `None` (for a VIP).
 pub(crate) fn distribute(port: Option<Protocol>, targets: Vec<DnatTarget>) -> Chain {
     let matched = port.map(|port| Expression::Is(Field::Protocol, protocol(port)));
     let rule = matched.into_iter().chain([Expression::DestinationNat(targets)]).collect();
     Chain { hook: None, rules: vec![rule] }
 }
 
-/// Returns the table of the overlay namespace without networks. Its rules ensure that:
-/// - Containers can only send packets from their own addresses.
-/// - Replies leave through the node from which the connection came.
-/// - Networks cannot reach each other.
-/// - A task reaches itself at the address of its service while no task receives connections. Its
-///   health check may use this address.
-/// - Encrypted networks only accept packets from tunnels. On `plain0`, outside the tunnels, only an
-///   unencrypted ingress network accepts packets from foreign addresses, and replies to them.
+/// Returns the base nftables table of the overlay's network namespace, with empty sets and maps.
+///
+/// The rules isolate networks from each other, drop spoofed packets from containers, and send
+/// replies back through the node that forwarded the connection. They also let a task reach itself
+/// through its service's VIP while the service has no backends, for health checks.
+///
+/// VXLAN packets are only accepted within unencrypted networks, or between an unencrypted ingress
+/// network and its clients.
 pub(crate) fn overlay_table(family: Family) -> Table {
     use Expression::{
         Accept, ClampSegmentSize, Drop, GotoByMap, HasConnectionMark, In, Is, IsKnownConnection, IsNeighborDiscovery,
@@ -173,10 +173,10 @@ pub(crate) fn overlay_table(family: Family) -> Table {
     table
 }
 
-/// Returns the table of the host's namespace, without any published ports. Its rules drop packets
-/// from other hosts to the loopback addresses of this host, and to the address in the overlay
-/// namespace to which published ports are forwarded. Such packets could otherwise reach ports that
-/// are published for this host only.
+/// Returns the host's base nftables table, without any published ports.
+///
+/// The rules stop other hosts from reaching ports that are published only locally. To do so, they
+/// drop external packets sent to a loopback address or directly to the overlay's network namespace.
 pub(crate) fn host_table(family: Family) -> Table {
     use Expression::{Drop, In, Is, IsNot, IsToThisHost, Jump, Masquerade, Return};
     use Field::{Destination, DestinationPort, InputDevice, OutputDevice, Source};

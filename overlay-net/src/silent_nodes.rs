@@ -18,10 +18,10 @@ const REPORT_SECS: u64 = 15;
 /// The nodes that do not answer this node's pings through their tunnels.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct UnresponsiveNodes {
-    /// Nodes that get no new connections as long as other nodes have tasks of the same service.
+    /// Nodes whose tasks the load balancer skips, unless a service has no tasks on other nodes.
     pub(crate) avoided: BTreeSet<NodeId>,
-    /// Nodes to report to the managers as unreachable. The managers still consider them running,
-    /// because their tasks receive connections.
+    /// Unresponsive nodes to report to the managers, which still list tasks on these nodes as load
+    /// balancer backends.
     pub(crate) reported: BTreeSet<NodeId>,
 }
 

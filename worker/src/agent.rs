@@ -21,7 +21,7 @@ use tonic::Status;
 use crate::assignments::{AssignmentsAssembler, AssignmentsUpdate, SecretAndConfigStore};
 use crate::attachments::NetworkAttachments;
 use crate::conversion::TASK_ID_LABEL;
-use crate::images::{ImagePeers, ImagePuller};
+use crate::images::{ImagePeerFinder, ImagePuller};
 use crate::networks::NetworkUpdateAssembler;
 use crate::reporter::TaskStatusReporter;
 use crate::runner::TaskRunner;
@@ -67,7 +67,7 @@ pub struct AgentConfig {
     pub attachments: NetworkAttachments,
     pub volumes: ClusterVolumeMounter,
     pub connect: Arc<dyn ManagerConnector>,
-    pub image_peers: Arc<dyn ImagePeers>,
+    pub image_peers: Arc<dyn ImagePeerFinder>,
 }
 
 impl std::fmt::Debug for AgentConfig {
@@ -84,8 +84,8 @@ pub enum AgentEvent {
     Managers { addrs: Vec<String>, ids: BTreeSet<NodeId> },
     /// The managers have assigned this role (manager or worker) to the node.
     Role(NodeRole),
-    /// The node should trust this root certificate, and needs a certificate signed by this key (DER
-    /// in base64).
+    /// The node should trust the root certificate `root_pem`. Its own certificate must come from
+    /// the CA whose public key is `issuer_public_key` (base64-encoded DER).
     Trust { root_pem: String, issuer_public_key: String },
     /// The managers do not accept the node, for the given reason.
     Refused(String),

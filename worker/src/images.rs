@@ -18,7 +18,7 @@ use tokio::sync::mpsc;
 type PullFuture = Pin<Box<dyn Future<Output = Result<Arc<ImageConfig>, String>> + Send>>;
 
 /// Finds other nodes that may have an image. The daemon implements it.
-pub trait ImagePeers: Send + Sync + 'static {
+pub trait ImagePeerFinder: Send + Sync + 'static {
     /// Returns nodes that may have the image of one of this node's tasks. `image` is its name with
     /// a digest.
     fn find<'a>(&'a self, image: &'a str) -> BoxFuture<'a, Vec<Arc<dyn ImagePeer>>>;
@@ -27,7 +27,7 @@ pub trait ImagePeers: Send + Sync + 'static {
 /// The image puller that all task runners share.
 #[derive(Clone)]
 pub(crate) struct ImagePuller {
-    peers: Arc<dyn ImagePeers>,
+    peers: Arc<dyn ImagePeerFinder>,
     pulls: Arc<Mutex<Vec<PullInProgress>>>,
 }
 
@@ -39,7 +39,7 @@ struct PullInProgress {
 }
 
 impl ImagePuller {
-    pub(crate) fn new(peers: Arc<dyn ImagePeers>) -> Self {
+    pub(crate) fn new(peers: Arc<dyn ImagePeerFinder>) -> Self {
         Self { peers, pulls: Arc::default() }
     }
 
@@ -77,7 +77,7 @@ impl ImagePuller {
 
 /// Gets an image from other nodes, or from its registry if none of them has it.
 async fn pull(
-    peers: Arc<dyn ImagePeers>,
+    peers: Arc<dyn ImagePeerFinder>,
     engine: Arc<Engine>,
     name: String,
     registry_auth: SecretBytes,

@@ -19,7 +19,7 @@ mod volumes;
 pub use agent::{Agent, AgentConfig, AgentEvent, ConnectFuture, ManagerConnector};
 pub use attachments::NetworkAttachments;
 pub use conversion::{TASK_ID_LABEL, container_mount, health_check};
-pub use images::ImagePeers;
+pub use images::ImagePeerFinder;
 pub use networks::SwarmNetworks;
 pub use reporter::TaskStatusReporter;
 pub use volumes::ClusterVolumeMounter;

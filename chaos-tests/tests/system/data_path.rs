@@ -147,7 +147,7 @@ fn upgraded_daemon_replaces_the_data_path_and_keeps_connections() {
     let (mut server, _) = listener.accept().unwrap();
     server.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
     for is_upgrade in [false, true] {
-        let starts = || second.log().matches("the data path to other nodes is up").count();
+        let starts = || second.log().matches("overlay packet forwarding is ready").count();
         let (pid_before, starts_before) = (data_path_pid(), starts());
         second.stop_daemon();
         if is_upgrade {

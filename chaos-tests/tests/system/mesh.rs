@@ -334,7 +334,7 @@ fn incrementally_updated_rules_equal_rebuilt_rules() {
     host.start_daemon();
     wait_until("the daemon has restored its networks", LIMIT, || {
         let log = host.log();
-        (log.matches("the data path to other nodes is up").count() > 1, log)
+        (log.matches("overlay packet forwarding is ready").count() > 1, log)
     });
     let sorted = |text: &str| {
         let mut words: Vec<String> = text.split([',', '{', '}', '\n']).map(|word| word.trim().to_owned()).collect();

@@ -1,10 +1,11 @@
-//! The fast path: eBPF programs pass packets between containers on different nodes directly from
-//! interface to interface. The first packets of a connection pass through the nftables rules. Once
-//! the rules have accepted them, later packets bypass routes, rules and the queue of another
-//! interface ([ADR 32](../../../docs/adr/0032-forward-known-connections-with-ebpf.md)).
+//! The fast path: eBPF programs that forward packets directly between a container's interface and
+//! the interface that leads to another node.
 //!
-//! The fast path is optional: all packets that the programs do not handle pass through the rules.
-//! It is only active while the daemon runs, and needs Linux 6.6 or later.
+//! Once nftables has accepted the first packets of a connection, later packets bypass routing and
+//! nftables ([ADR 32](../../../docs/adr/0032-forward-known-connections-with-ebpf.md)).
+//!
+//! The fast path needs Linux 6.6 or later and a running daemon. Without the fast path, all packets
+//! pass through nftables.
 
 mod program;
 
@@ -64,7 +65,12 @@ impl FastPath {
 
     /// Applies the desired addresses to the eBPF fast path. On failure, logs the error and leaves
     /// all packets to the nftables rules.
-    pub(super) async fn set(&mut self, links: &VethManager, peer_interfaces: PeerInterfaces, desired: &FastPathState) {
+    pub(super) async fn set(
+        &mut self,
+        links: &VethManager,
+        peer_interfaces: InterNodeInterfaces,
+        desired: &FastPathState,
+    ) {
         let idle = desired.locals.is_empty() || desired.remotes.is_empty();
         let set = match self {
             Self::Unsupported | Self::Disabled => return,
@@ -92,7 +98,7 @@ impl FastPath {
 
 /// The interfaces that connect to other nodes, if they exist.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct PeerInterfaces {
+pub(super) struct InterNodeInterfaces {
     pub(super) tunnel: Option<u32>,
     pub(super) vxlan: Option<u32>,
     pub(super) mtu: Mtu,
@@ -133,7 +139,7 @@ impl ResolvedFastPathState {
     async fn resolve(
         desired: &FastPathState,
         links: &VethManager,
-        PeerInterfaces { tunnel, vxlan, mtu }: PeerInterfaces,
+        InterNodeInterfaces { tunnel, vxlan, mtu }: InterNodeInterfaces,
     ) -> Self {
         let mut locals = BTreeMap::new();
         for ((link, address), network) in desired.locals.iter().take(LOCALS_MAX as usize) {
@@ -218,7 +224,7 @@ impl LoadedFastPath {
     async fn set(
         &mut self,
         links: &VethManager,
-        peer_interfaces: PeerInterfaces,
+        peer_interfaces: InterNodeInterfaces,
         desired: &FastPathState,
     ) -> io::Result<()> {
         let desired = ResolvedFastPathState::resolve(desired, links, peer_interfaces).await;
@@ -259,8 +265,8 @@ impl LoadedFastPath {
             }
         }
         if removed {
-            // Cached flows may refer to the removed addresses. The eBPF programs only use flows of
-            // the current epoch, so incrementing the epoch invalidates the cache.
+            // The eBPF connection cache may refer to the removed addresses. Invalidate it by
+            // incrementing its generation counter, `epoch`.
             self.epoch += 1;
             self.epochs.set(&0_u32.to_ne_bytes(), &self.epoch.to_ne_bytes())?;
         }

@@ -192,8 +192,8 @@ async fn configure_container(handle: &Handle, endpoints: &[ContainerInterfaceCon
         let index =
             link_index(handle, &format!("eth{}", endpoint.link)).await.ok_or(rtnetlink::Error::RequestFailed)?;
         handle.link().set(LinkUnspec::new_with_index(index).mtu(endpoint.mtu_bytes).up().build()).execute().await?;
-        // The address has the prefix length of its subnet, but no route to the subnet, since all
-        // packets go through the gateway.
+        // `Noprefixroute` stops the kernel from adding a direct route to the subnet: all packets
+        // must go through the gateway.
         let mut add = handle.address().add(index, endpoint.address.into(), endpoint.subnet.prefix_len());
         add.message_mut().attributes.push(AddressAttribute::Flags(AddressFlags::Noprefixroute));
         add.execute().await?;
@@ -240,8 +240,8 @@ pub(crate) async fn add_default_routes(netns: &Netns, endpoints: &[ContainerInte
     Ok(())
 }
 
-/// Returns the maximum size of packets that a container may pass to the kernel without segmenting
-/// them. The data path can send the segments of such a packet in one system call.
+/// Returns the segmentation offload (GSO) size limit for a container's interface. The limit lets a
+/// tunnel send all segments of one packet in a single system call.
 fn gso_max_bytes(mtu_bytes: u32) -> u32 {
     /// Length of the IP and TCP headers in each packet, with options.
     const HEADERS_LEN: u32 = 60;

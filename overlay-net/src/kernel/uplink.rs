@@ -9,7 +9,8 @@ use skep_host_net::nftables::Family;
 pub(crate) const MESH_DEVICE: &str = "skep-mesh";
 pub(crate) const UPLINK: &str = "uplink";
 pub(super) const HOST_ADDRESS: Ipv4Addr = Ipv4Addr::new(169, 254, 77, 1);
-/// Address in the overlay namespace to which published ports of the host are forwarded.
+/// IPv4 address of the overlay's network namespace on its veth link to the host. The host forwards
+/// traffic for published ports to this address.
 pub(crate) const OVERLAY_ADDRESS: Ipv4Addr = Ipv4Addr::new(169, 254, 77, 2);
 pub(super) const UPLINK_PREFIX_LEN: u8 = 30;
 /// IPv6 addresses of the same veth pair. All hosts use the same ones, because packets with these
@@ -18,7 +19,7 @@ pub(super) const HOST_ADDRESS_V6: Ipv6Addr = Ipv6Addr::new(0xfd73, 0x6b65, 0x707
 pub(crate) const OVERLAY_ADDRESS_V6: Ipv6Addr = Ipv6Addr::new(0xfd73, 0x6b65, 0x7077, 0, 0, 0, 0, 2);
 pub(super) const UPLINK_V6_PREFIX_LEN: u8 = 126;
 
-/// Returns the address in the overlay namespace to which published ports of the host are forwarded.
+/// Returns the address of the overlay's network namespace on its veth link to the host.
 pub(crate) const fn overlay_address(family: Family) -> IpAddr {
     match family {
         Family::V4 => IpAddr::V4(OVERLAY_ADDRESS),

@@ -88,8 +88,8 @@ impl Vxlan {
         let adopted = self.index.is_none() && link_index(netlink.handle(), DEVICE).await.is_some();
         let mut written = self.create_and_configure(netlink, netns, mtu_bytes, &desired).await;
         if written.is_err() && adopted {
-            // The device from an earlier daemon may have the wrong address family, which the kernel
-            // does not report. Create the device again.
+            // Recreate the VXLAN device and retry: a device left by a previous daemon run may use
+            // the wrong IP version, and the kernel does not report which version it uses.
             self.remove(netlink).await?;
             written = self.create_and_configure(netlink, netns, mtu_bytes, &desired).await;
         }
@@ -144,8 +144,8 @@ impl Vxlan {
     }
 }
 
-/// Returns the route to an address through `peer`. Without a peer, the result matches any route to
-/// the address, and can be used to delete it.
+/// Builds a host route to `address` through `peer`. Pass `None` to build a request that deletes the
+/// route regardless of its gateway.
 fn route(device: u32, address: IpAddr, peer: Option<PeerIndex>) -> RouteMessage {
     match address {
         IpAddr::V4(address) => {

@@ -1,9 +1,8 @@
-//! Uses the kernel's WireGuard for packets between containers if both hosts support it. These
-//! packets do not have to pass through the data path process.
+//! Encrypts traffic between containers with kernel WireGuard if both hosts support it.
 //!
-//! This is optional: tunnels of the data path always exist, and packets to a peer use them unless
-//! the peer is known to be reachable through this device. Only the daemon checks that. While it is
-//! not running, the data path process routes all packets through itself.
+//! The daemon routes packets through the kernel device only for peers that it has found reachable
+//! that way. Userspace WireGuard is the fallback for other peers, and for all peers while the
+//! daemon is stopped.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -140,8 +139,8 @@ impl KernelWireguard {
         if self.device.is_none() {
             self.open_device(netlink, netns, mtu_bytes, &desired).await?;
         }
-        // While an address is being reconfigured, its packets use the tunnels of the data path
-        // process instead of the kernel's WireGuard.
+        // Remove the routes of changed addresses first, so that their packets use userspace
+        // WireGuard while the kernel device is reconfigured.
         let (before, device) = (&self.applied, self.device.as_mut().ok_or_else(device_is_gone)?);
         let same_key = before.key == desired.key;
         device.activity.retain(|index, _| same_key && before.peers.get(index) == desired.peers.get(index));
@@ -238,8 +237,8 @@ impl WireguardDevice {
         for (&index, peer) in &desired.peers {
             let (old_addresses, new_addresses) = (before.addresses_of(index), desired.addresses_of(index));
             let same = before.peers.get(&index) == Some(peer);
-            // Add only the missing allowed IPs to an unchanged WireGuard peer. A new or changed
-            // peer has no allowed IPs yet and needs the full list.
+            // An unchanged WireGuard peer only needs the additions to its `AllowedIPs`. A new or
+            // changed peer needs the full list.
             let new: Vec<IpAddr> = if same {
                 new_addresses.difference(&old_addresses).copied().collect()
             } else {
@@ -254,7 +253,8 @@ impl WireguardDevice {
     }
 }
 
-/// Returns the configuration of an existing WireGuard device, using the peer indexes of `desired`.
+/// Converts the status of an existing WireGuard device into a [`WireguardState`]. Omits peers that
+/// are not in `desired`.
 fn read_configuration(status: &DeviceStatus, desired: &WireguardState) -> WireguardState {
     let mut existing =
         WireguardState { key: status.private_key.map(|key| SecretBytes::new(key.to_vec())), ..Default::default() };
@@ -264,16 +264,16 @@ fn read_configuration(status: &DeviceStatus, desired: &WireguardState) -> Wiregu
     }
     for (&index, peer) in &desired.peers {
         let Some(known) = status.peers.iter().find(|known| known.public_key == peer.key) else { continue };
-        // Treat the peer's endpoint as up to date, because WireGuard itself updates the endpoint to
-        // the source address of the last valid packet.
+        // Ignore the endpoint that the kernel reports: WireGuard roaming may have changed it, and
+        // that change should not be undone.
         existing.peers.insert(index, WireguardPeer { key: peer.key, endpoint: peer.endpoint });
         existing.addresses.extend(known.addresses.iter().map(|address| (*address, index)));
     }
     existing
 }
 
-/// Removes all routes through the device, so that packets use the tunnels of the data path. Packets
-/// from peers are still accepted.
+/// Removes all routes through the kernel WireGuard device, so that outgoing packets fall back to
+/// userspace WireGuard. The device still accepts incoming packets.
 pub(crate) async fn remove_routes(netns: &Netns) -> io::Result<()> {
     let netlink = Netlink::open_in(netns).await?;
     let Some(index) = link_index(netlink.handle(), DEVICE).await else { return Ok(()) };

@@ -16,7 +16,7 @@ use crate::kernel::links::{ContainerInterfaceConfig, VethManager, add_default_ro
 use crate::kernel::uplink::OVERLAY_ADDRESS;
 use crate::plan::NetworkAddress;
 
-/// How long a starting container waits until the managers have described its networks.
+/// How long a starting container waits for the managers to send the configuration of its networks.
 const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Overlay {
@@ -26,7 +26,7 @@ impl Overlay {
         tokio::time::timeout(ANNOUNCEMENT_TIMEOUT, self.wait_for_networks(settings)).await.map_err(|_| {
             io::Error::new(
                 io::ErrorKind::TimedOut,
-                format!("the managers have not announced the container's networks within {ANNOUNCEMENT_TIMEOUT:?}"),
+                format!("no manager sent the container's network configuration within {ANNOUNCEMENT_TIMEOUT:?}"),
             )
         })?;
         let _guard = AttachGuard::new(self);
@@ -51,8 +51,8 @@ impl Overlay {
         Ok(OVERLAY_ADDRESS)
     }
 
-    /// Applies pending changes, and returns the handle for the containers' interfaces and the MTU.
-    /// Creating interfaces is slow, so callers must not hold the lock of the data plane meanwhile.
+    /// Applies pending network changes, and returns the [`VethManager`] and the MTU. The caller can
+    /// then create veth pairs, which is slow, without holding the data plane lock.
     async fn links(&self) -> io::Result<(Arc<VethManager>, Mtu)> {
         let mut data_plane = self.data_plane.lock().await;
         self.apply(&mut data_plane).await?;
@@ -142,8 +142,8 @@ impl Drop for AttachGuard<'_> {
     fn drop(&mut self) {
         let mut inputs = self.0.inputs();
         inputs.attaching -= 1;
-        // Unused networks are not deleted while a container is attaching. The last attach has
-        // ended, so wake the reconciler to delete them.
+        // This node has no attached or attaching containers left. Wake the reconcile loop so that
+        // it can delete unused networks.
         if inputs.attaching == 0 && inputs.locals.is_empty() {
             self.0.wakeup.notify_one();
         }

@@ -18,7 +18,7 @@ pub(crate) const SEGMENTS_MAX: usize = 64;
 pub(crate) const SEND_LEN_MAX: usize = 65_000;
 /// Size of a buffer that can hold the largest IP packet or tunnel message, in bytes.
 pub(crate) const SCRATCH_LEN: usize = 66_000;
-/// Maximum number of large packets that are assembled at the same time.
+/// Maximum number of frames in a receive batch. Each frame merges packets of one TCP or UDP stream.
 const MERGED_MAX: usize = 64;
 
 /// Encrypted datagrams of equal size for one destination. They are adjacent in memory, because one
@@ -47,9 +47,9 @@ impl<'a> SendBatch<'a> {
         }
     }
 
-    /// Adds a datagram for a packet of `len` bytes. `encrypt` writes the encrypted packet to the given
-    /// buffer, and returns its length. If `encrypt` writes another message instead, such as a
-    /// handshake, that message is sent separately.
+    /// Encrypts a packet of `len` bytes into this batch. The callback `encrypt` fills the given
+    /// buffer and returns the number of bytes written. Output of an unexpected length, such as a
+    /// WireGuard handshake, is sent outside the batch.
     pub(crate) fn add(&mut self, len: usize, encrypt: impl FnOnce(&mut [u8]) -> usize) {
         let encrypted_len = len + ENCRYPTION_OVERHEAD;
         let full = self.len + encrypted_len > SEND_LEN_MAX || self.count == SEGMENTS_MAX;
@@ -91,11 +91,11 @@ pub(crate) struct ReceiveBatch {
 
 /// The place in a [`ReceiveBatch`]'s buffers where the plaintext of the next packet is written.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum DecryptDestination {
-    /// Directly after the last frame, so that a packet of the same stream can be merged without
-    /// copying.
+pub(crate) enum PlaintextBufferPosition {
+    /// Decrypt to the end of the batch's last frame, so that the packet can be merged into that
+    /// frame without copying.
     Append,
-    /// At the start of an empty frame buffer, where the packet begins a new frame.
+    /// Decrypt into an empty buffer, starting a new Ethernet frame.
     New,
 }
 
@@ -106,13 +106,13 @@ impl ReceiveBatch {
     }
 
     /// Chooses where in this batch to put the decrypted contents of a datagram of `len` bytes.
-    pub(crate) fn choose_position(&mut self, len: usize, tap: &File) -> DecryptDestination {
+    pub(crate) fn choose_position(&mut self, len: usize, tap: &File) -> PlaintextBufferPosition {
         let last = self.merged[..self.used].last_mut();
         if last.is_some_and(|last| last.prepare_next(len)) {
-            return DecryptDestination::Append;
+            return PlaintextBufferPosition::Append;
         }
         self.flush_if_full(tap);
-        DecryptDestination::New
+        PlaintextBufferPosition::New
     }
 
     fn flush_if_full(&mut self, tap: &File) {
@@ -121,35 +121,35 @@ impl ReceiveBatch {
         }
     }
 
-    pub(crate) fn buffer(&mut self, position: DecryptDestination) -> &mut [u8] {
+    pub(crate) fn buffer(&mut self, position: PlaintextBufferPosition) -> &mut [u8] {
         match position {
-            DecryptDestination::Append => self.merged[self.used - 1].next_buffer(),
-            DecryptDestination::New => self.merged[self.used].buffer(),
+            PlaintextBufferPosition::Append => self.merged[self.used - 1].next_buffer(),
+            PlaintextBufferPosition::New => self.merged[self.used].buffer(),
         }
     }
 
-    pub(crate) fn packet(&mut self, position: DecryptDestination, len: usize) -> &[u8] {
+    pub(crate) fn packet(&mut self, position: PlaintextBufferPosition, len: usize) -> &[u8] {
         match position {
-            DecryptDestination::Append => self.merged[self.used - 1].next_packet(len),
-            DecryptDestination::New => &self.merged[self.used].buffer()[..len],
+            PlaintextBufferPosition::Append => self.merged[self.used - 1].next_packet(len),
+            PlaintextBufferPosition::New => &self.merged[self.used].buffer()[..len],
         }
     }
 
     /// Discards the decrypted packet that was written to `position`.
-    pub(crate) fn discard(&mut self, position: DecryptDestination) {
-        if matches!(position, DecryptDestination::Append) {
+    pub(crate) fn discard(&mut self, position: PlaintextBufferPosition) {
+        if matches!(position, PlaintextBufferPosition::Append) {
             self.merged[self.used - 1].restore_tail();
         }
     }
 
     /// Adds a decrypted packet from `peer` to the batch. Its `len` bytes are already stored at
     /// `position`.
-    pub(crate) fn push(&mut self, position: DecryptDestination, peer: PeerIndex, len: usize, tap: &File) {
+    pub(crate) fn push(&mut self, position: PlaintextBufferPosition, peer: PeerIndex, len: usize, tap: &File) {
         let mut ethernet = [0; ETHERNET_LEN];
         ethernet[..6].copy_from_slice(&mac(THIS_NODE));
         ethernet[6..12].copy_from_slice(&mac(peer));
         ethernet[12..].copy_from_slice(&ethertype(self.packet(position, len)));
-        if matches!(position, DecryptDestination::Append) {
+        if matches!(position, PlaintextBufferPosition::Append) {
             let last = &mut self.merged[self.used - 1];
             if last.extend_in_place(&ethernet, len) {
                 return;

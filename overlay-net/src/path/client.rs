@@ -30,15 +30,15 @@ pub(crate) struct DataPathClient {
 }
 
 impl DataPathClient {
-    /// Connects to the data path process, starting it if necessary, and returns whether it was
-    /// started. Replaces a process of a different Skep build, which briefly delays packets but
-    /// breaks no connections.
+    /// Connects to the data path process. Starts the process if it is not running, and
+    /// restarts it if its binary differs from the daemon's. A restart briefly delays packets but
+    /// breaks no connections. The returned flag is true if a new process was started.
     pub(crate) async fn open(program: &Path, dir: &Path, config: &DataPathConfig) -> io::Result<(Self, bool)> {
         if let Ok(client) = Self::connect(&config.socket).await {
             if runs_same_binary(&client.stream) {
                 return Ok((client, false));
             }
-            tracing::info!("replacing the data path process, which runs a different build of Skep");
+            tracing::info!("restarting the data path process: its binary differs from the daemon's");
             drop(client);
             terminate_process(&config.socket).await;
         }
@@ -62,10 +62,13 @@ impl DataPathClient {
                 return Ok((client, true));
             }
             if let Some(status) = child.try_wait()? {
-                return Err(io::Error::other(format!("the data path exited ({status}): {}", last_log_line(dir))));
+                return Err(io::Error::other(format!(
+                    "the data path process exited ({status}): {}",
+                    last_log_line(dir)
+                )));
             }
             if tokio::time::Instant::now() >= deadline {
-                return Err(io::Error::new(io::ErrorKind::TimedOut, "timed out while starting the data path"));
+                return Err(io::Error::new(io::ErrorKind::TimedOut, "timed out while starting the data path process"));
             }
             tokio::time::sleep(START_POLL_INTERVAL).await;
         }
@@ -75,9 +78,9 @@ impl DataPathClient {
         let mut stream = UnixStream::connect(socket).await?;
         match tokio::time::timeout(RESPONSE_TIMEOUT, receive(&mut stream)).await {
             Ok(Ok(Some(DataPathResponse::Ready))) => Ok(Self { stream, sent: DataPathState::default(), token: 0 }),
-            Ok(Ok(_)) => Err(io::Error::other("the data path sent an unexpected message")),
+            Ok(Ok(_)) => Err(io::Error::other("the data path process sent an unexpected message")),
             Ok(Err(error)) => Err(error),
-            Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, "the data path does not answer")),
+            Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, "the data path process does not answer")),
         }
     }
 
@@ -131,9 +134,9 @@ impl DataPathClient {
 
     async fn response(&mut self) -> io::Result<DataPathResponse> {
         let response = tokio::time::timeout(RESPONSE_TIMEOUT, receive(&mut self.stream)).await;
-        let response =
-            response.map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "the data path does not answer"))??;
-        response.ok_or_else(|| io::Error::new(io::ErrorKind::UnexpectedEof, "the data path has exited"))
+        let response = response
+            .map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "the data path process does not answer"))??;
+        response.ok_or_else(|| io::Error::new(io::ErrorKind::UnexpectedEof, "the data path process has exited"))
     }
 }
 

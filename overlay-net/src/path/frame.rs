@@ -205,8 +205,8 @@ pub(crate) fn segment(header: VnetHeader, packet: &mut [u8], scratch: &mut [u8],
             }
             emit(packet);
         }
-        // Drop a packet whose transport header would start inside the IP header. An offset beyond
-        // `ip_len` is valid, because IPv6 extension headers may precede the transport header.
+        // Drop a malformed packet whose TCP or UDP header overlaps its IP header. A gap between the
+        // headers is valid: it may hold IPv6 extension headers.
         _ if transport < ip_len => {}
         GSO_TCPV4 | GSO_TCPV6 if packet.len() >= transport + 20 => {
             segment_tcp(header, packet, transport, scratch, emit)
@@ -266,8 +266,8 @@ fn segment_udp(header: VnetHeader, packet: &[u8], ip_len: usize, scratch: &mut [
     }
 }
 
-/// Creates an IP packet from the headers of a large packet and a part of its payload. Also returns
-/// the sum of the payload.
+/// Creates one segment of a large IP packet from its headers and a part of its payload. Returns the
+/// segment and the partial checksum of the segment's payload.
 fn begin_segment<'a>(
     scratch: &'a mut [u8],
     head: &[u8],

@@ -100,8 +100,8 @@ pub(crate) struct MergedFrame {
     size: usize,
     count: usize,
     closed: bool,
-    /// A backup of the frame's last bytes, which are overwritten while the next packet is decrypted
-    /// in place.
+    /// A backup of the frame's last bytes. Decrypting the next packet into the frame's buffer
+    /// temporarily overwrites them with that packet's headers.
     saved_tail: [u8; SEGMENT_HEAD_LEN_MAX],
 }
 
@@ -132,8 +132,9 @@ impl MergedFrame {
         self.closed = read.is_none_or(|segment| segment.flags & PSH != 0);
     }
 
-    /// Prepares [`next_buffer`](Self::next_buffer) for a packet of `len` bytes. Returns false if
-    /// the frame cannot grow.
+    /// Prepares to decrypt a packet of `len` bytes directly into this frame. The packet's headers
+    /// will overwrite the end of the frame, so this saves a copy of those bytes. Returns false if
+    /// the packet cannot be appended.
     pub(crate) fn prepare_next(&mut self, len: usize) -> bool {
         let Some(segment) = self.segment.filter(|_| !self.closed) else { return false };
         let at = self.len - segment.headers_len;
@@ -144,8 +145,9 @@ impl MergedFrame {
         true
     }
 
-    /// Returns the buffer for the next packet. The packet's headers overwrite the end of the frame,
-    /// so that its payload directly follows the existing payload.
+    /// Returns the buffer into which to decrypt the next packet, positioned so that the new payload
+    /// directly follows the existing payload. The packet's headers overwrite the end of the frame
+    /// until [`restore_tail`](Self::restore_tail) is called.
     pub(crate) fn next_buffer(&mut self) -> &mut [u8] {
         let at = self.len - self.segment.map_or(0, |segment| segment.headers_len);
         &mut self.frame[at..]
@@ -157,9 +159,11 @@ impl MergedFrame {
         &self.frame[at..at + len]
     }
 
-    /// Appends the packet in [`next_buffer`](Self::next_buffer) if it continues the stream.
-    /// Otherwise returns false. The caller must then copy the packet and call
-    /// [`restore_tail`](Self::restore_tail).
+    /// Merges the packet in [`next_buffer`](Self::next_buffer) into this frame if it is the next
+    /// segment of the same stream.
+    ///
+    /// If this returns false, the caller must copy the packet elsewhere and then repair the frame
+    /// with [`restore_tail`](Self::restore_tail).
     pub(crate) fn extend_in_place(&mut self, ethernet: &[u8; ETHERNET_LEN], len: usize) -> bool {
         let packet = self.next_packet(len);
         let Some(next) = SegmentHeaders::read(packet) else { return false };

@@ -1,5 +1,5 @@
-//! The messages between the daemon and the data path process. They are sent over a Unix socket:
-//! first the length, then the message in the versioned encoding.
+//! The length-prefixed messages that the daemon and the data path process (the data path)
+//! exchange over a Unix socket.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -36,7 +36,7 @@ pub(crate) enum DnsZoneKey {
 /// The DNS settings of a container whose queries the data path process answers.
 pub(crate) type ContainerDns = NameServerConfig<DnsZoneKey>;
 
-/// The complete configuration of the data path.
+/// The complete configuration of the data path process: keys, peers, addresses and DNS.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct DataPathState {
     /// Private keys of this node. The first is the one in use.
@@ -85,7 +85,7 @@ pub(crate) struct DnsNameUpdates {
 }
 
 impl DnsNameUpdates {
-    /// Updates the names in their zone.
+    /// Adds these DNS records to `zone`, replacing records of the same name.
     pub(crate) fn apply_to(&self, zone: &mut Zone) {
         zone.names.extend(self.v4.clone());
         zone.names_v6.extend(self.v6.clone());
@@ -102,7 +102,7 @@ impl DataPathChange {
     }
 }
 
-/// A message from the data path.
+/// A message from the data path process to the daemon.
 #[derive(Clone, Debug, Encode, Decode)]
 pub(crate) enum DataPathResponse {
     /// The process is ready: its tunnel device exists.
@@ -115,7 +115,7 @@ pub(crate) enum DataPathResponse {
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct TunnelStatus {
     pub(crate) node: NodeId,
-    /// The peer's key that is used for sending.
+    /// The peer's WireGuard public key that this node currently uses for outgoing packets.
     pub(crate) public_key: [u8; 32],
     pub(crate) endpoint: SocketAddr,
     /// Time since the last handshake; `None` if there was none.
@@ -195,7 +195,10 @@ pub(crate) async fn receive<T: Decode<()>>(stream: &mut (impl AsyncRead + Unpin)
     let len = match stream.read_u32().await {
         Ok(len) if len <= MESSAGE_LEN_MAX => len,
         Ok(len) => {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, format!("a message of {len} bytes is too long")));
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidData,
+                format!("control socket message of {len} bytes exceeds the limit of {MESSAGE_LEN_MAX} bytes"),
+            ));
         }
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
         Err(error) => return Err(error),

@@ -23,8 +23,8 @@ use crate::keys::private_key;
 /// Interval of keepalive packets, in seconds. They keep the mappings of NAT gateways alive while
 /// there is no traffic.
 const KEEPALIVE_SECS: u16 = 25;
-/// Minimum time before answering a peer's handshake with another handshake. The limit stops two
-/// peers from triggering each other's handshakes forever.
+/// Minimum interval between handshakes that this node starts in reaction to a peer's handshake. The
+/// limit prevents an endless handshake loop between two nodes.
 const HANDSHAKE_INTERVAL_MIN: Duration = Duration::from_millis(500);
 /// Prefix of the MAC addresses that represent peers on the tunnel device. The last two bytes of
 /// each address are the peer index.
@@ -54,18 +54,17 @@ pub(crate) fn peer_of_mac(mac: &[u8]) -> Option<PeerIndex> {
 pub(crate) struct TunnelPeer {
     pub(crate) node: NodeId,
     pub(crate) index: PeerIndex,
-    /// The tunnel pairs, with the preferred one first. There are several only during a key
-    /// rotation.
+    /// The WireGuard tunnels to this peer, as send/receive pairs. The first pair uses both nodes'
+    /// active keys; more pairs exist only during a key rotation.
     pairs: Vec<Arc<TunnelPair>>,
     state: Arc<PeerState>,
 }
 
-/// A tunnel for sending to a peer, and another one for receiving.
+/// Two WireGuard tunnels to one peer, with the same keys: one for sending, one for receiving.
 ///
-/// Both have the same keys. This node starts the handshakes of the tunnel for sending, and the peer
-/// those of the tunnel for receiving. Because there are two, the threads that encrypt and decrypt
-/// do not have to wait for each other. A peer that uses one tunnel in both directions is supported,
-/// too.
+/// Separate tunnels let the encryption and decryption threads run without sharing a lock. Each node
+/// initiates the handshakes of the tunnel that it sends on. A peer may also use one tunnel in both
+/// directions.
 pub(crate) struct TunnelPair {
     own_key: [u8; 32],
     remote_key: [u8; 32],
@@ -86,8 +85,8 @@ struct PeerState {
     announced: Mutex<SocketAddr>,
     /// When this node last started a handshake in response to a handshake of the peer.
     handshake_answered: Mutex<Option<Instant>>,
-    /// Whether the peer has confirmed an AES-GCM traffic key since the peer last started a
-    /// handshake.
+    /// Whether the peer has accepted an AES-GCM key from this node. Reset when the peer starts a
+    /// handshake, because it may have restarted.
     supports_traffic_keys: AtomicBool,
     sent: AtomicU64,
     received: AtomicU64,
@@ -127,7 +126,7 @@ impl TunnelPair {
         self.incoming[usize::from(queue)].lock().expect("no thread panics while holding the lock")
     }
 
-    /// Deletes expired traffic keys.
+    /// Deletes expired AES-GCM decryption keys.
     pub(crate) fn expire(&self, now: Instant) {
         (0..DATA_PATH_QUEUES_MAX).for_each(|queue| self.incoming(queue).expire(now));
     }
@@ -146,7 +145,7 @@ impl TunnelPair {
 }
 
 impl TunnelPeer {
-    /// Creates the peer from `config`, and keeps the existing tunnels of `before`.
+    /// Creates a peer from `config`, reusing the tunnels of its previous version, `before`.
     fn new(index: PeerIndex, config: &PeerConfig, before: Option<&Self>, keys: &[Arc<KeyPair>]) -> Self {
         let existing = before.map_or(&[][..], |before| &before.pairs);
         let mut pairs: Vec<Arc<TunnelPair>> = Vec::new();
@@ -178,8 +177,7 @@ impl TunnelPeer {
             |before| before.state.clone(),
         );
         let peer = Self { node: config.node, index, pairs, state };
-        // Switch to a newly announced address of the peer. The source address of a later valid
-        // message may override it.
+        // If the managers report a new address for the peer, send packets there from now on.
         if peer.announced() != config.endpoint {
             peer.announce(config.endpoint);
         }
@@ -208,7 +206,7 @@ impl TunnelPeer {
         }
     }
 
-    /// Records that the peer has confirmed a traffic key.
+    /// Records that the peer has accepted an AES-GCM key from this node.
     pub(crate) fn record_confirmation(&self) {
         self.state.supports_traffic_keys.store(true, Ordering::Relaxed);
     }
@@ -217,8 +215,8 @@ impl TunnelPeer {
         self.state.supports_traffic_keys.load(Ordering::Relaxed)
     }
 
-    /// Returns the receiver id that the peer must put in the messages it sends to this node. The id
-    /// encodes the tunnel, the queue that the peer sends from, and the number of the traffic key.
+    /// Returns the id that the peer must put in its AES-GCM message headers, so that this node can
+    /// find the decryption key. The id encodes `pair`, `queue` and `key`.
     pub(crate) fn receiver(&self, pair: &TunnelPair, queue: QueueNumber, key: KeyNumber) -> u32 {
         tunnel_number(self.index, pair.number, TunnelDirection::Inbound) << 8 | traffic::receiver(queue, key)
     }
@@ -228,8 +226,8 @@ impl TunnelPeer {
         self.pairs.first()
     }
 
-    /// Returns the tunnels whose timers have to be updated. Tunnels with old keys must not start
-    /// new handshakes.
+    /// Returns the WireGuard tunnels whose timers should run. Skips outbound tunnels with inactive
+    /// keys and no session, because their timers would start needless handshakes.
     pub(crate) fn live_tunnels(&self) -> impl Iterator<Item = MutexGuard<'_, Tunn>> {
         let may_initiate = |at: usize, pair: &TunnelPair| at == 0 || pair.last_handshake().is_some();
         self.pairs.iter().enumerate().flat_map(move |(at, pair)| {
@@ -242,8 +240,8 @@ impl TunnelPeer {
         *self.state.endpoint.lock().expect("no thread panics while holding the lock")
     }
 
-    /// Returns whether the rate limit allows starting a handshake in response to the peer's
-    /// handshake. If so, records the attempt.
+    /// When the peer starts a handshake, this node also starts one of its own. Returns whether the
+    /// rate limit allows that now. If so, records the attempt.
     pub(crate) fn may_answer_handshake(&self) -> bool {
         let handshake = self.preferred().and_then(|pair| pair.last_handshake());
         let mut handshake_answered =
@@ -386,8 +384,8 @@ impl PeerTable {
         &self.keys
     }
 
-    /// Returns the tunnel that the receiver id of a message identifies. The id consists of the
-    /// number of the tunnel and, in the lowest byte, the number of the session.
+    /// Looks up a tunnel by the receiver index in a WireGuard message header. The upper 24 bits of
+    /// the index identify the tunnel.
     pub(crate) fn by_receiver(&self, receiver: u32) -> Option<TunnelRef<'_>> {
         let number = receiver >> 8;
         let direction = if number & 1 == 1 { TunnelDirection::Inbound } else { TunnelDirection::Outbound };
@@ -423,9 +421,8 @@ impl PeerTable {
         self.get(*self.addresses.get(&destination)?)
     }
 
-    /// Returns whether `peer` may send a packet. Allowed are packets from addresses of its own
-    /// tasks, ICMP messages from gateways, and packets from outside the cluster to ingress
-    /// networks.
+    /// Returns whether to accept `packet` from `peer`. The packet must come from a container on
+    /// that peer, be ICMP from a gateway, or be external traffic to an ingress network.
     pub(crate) fn accepts(&self, peer: PeerIndex, packet: &[u8]) -> bool {
         let Some((source, destination)) = frame::addresses(packet) else { return false };
         if self.addresses.get(&source) == Some(&peer) {
@@ -476,9 +473,8 @@ mod tests {
         }
     }
 
-    /// Checks which packets are accepted from peers. `entry` is the address prefix of an ingress
-    /// network, and `inner` the prefix of a network in which two peers own the host numbers 2 and
-    /// 3.
+    /// Asserts that packets with spoofed source addresses are rejected and valid ones accepted.
+    /// `entry` and `inner` are the address prefixes of an ingress and a regular network.
     #[track_caller]
     fn check_admission([entry, inner]: [&str; 2], subnets: [IpSubnet; 2], external: &str, (icmp, other): (u8, u8)) {
         let [gateway, first, second, local] = [1, 2, 3, 9].map(|host| format!("{inner}{host}"));

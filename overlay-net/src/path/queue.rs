@@ -154,8 +154,8 @@ impl TapQueue {
             if let Some(tunnel) = peers.by_receiver(message.receiver) {
                 let decrypt = |pair: &TunnelPair, buffer: &mut [u8]| {
                     let len = pair.incoming(message.queue()).decrypt(message, buffer)?;
-                    // Update the peer's endpoint only for its first queue: the source ports of its
-                    // other queues do not receive packets.
+                    // Only the peer's first queue sends from the peer's listening port, so only its
+                    // source address is usable for replies.
                     if message.queue() == FIRST_QUEUE {
                         tunnel.0.set_endpoint(from);
                     }
@@ -177,8 +177,8 @@ impl TapQueue {
                 // replayed.
                 return None;
             };
-            // Do not update the peer's endpoint for control messages: their source port may not
-            // receive packets.
+            // Do not learn the peer's address from key exchange messages or pings: the peer may
+            // send them from a port on which it does not listen.
             if !ControlMessage::matches(packet) {
                 tunnel.0.set_endpoint(from);
             }
@@ -187,8 +187,8 @@ impl TapQueue {
         self.decrypt_data(&peers, tunnel, datagram.len(), batch, decrypt);
     }
 
-    /// Decrypts a message of `len` bytes with `decrypt`. Adds the packet to the batch if the peer may
-    /// send it.
+    /// Decrypts a message of `len` bytes with `decrypt`, and adds the packet to `batch` if it
+    /// passes the anti-spoofing check.
     fn decrypt_data(
         &self,
         peers: &PeerTable,
@@ -212,11 +212,10 @@ impl TapQueue {
     }
 }
 
-/// A strategy for waiting for packets: busy polling, or sleeping in `poll`.
+/// Adaptive waiting for packets, by either busy polling or sleeping in `poll`.
 ///
-/// Waking up takes tens of microseconds, so busy polling is faster if packets arrive soon. After
-/// unsuccessful attempts, busy polling is tried less often. It yields the processor to other
-/// threads.
+/// Busy polling avoids tens of microseconds of wake-up latency. If it finds no packets, later waits
+/// use it less often.
 #[derive(Default)]
 struct AdaptivePoll {
     idle_since: Option<Instant>,
@@ -229,8 +228,8 @@ struct AdaptivePoll {
 
 /// How long to poll before sleeping.
 const BUSY_POLL_DURATION: Duration = Duration::from_micros(200);
-/// Maximum exponent of the backoff after failed busy polls: at least one in 2^7 waits tries busy
-/// polling.
+/// Cap on the exponential backoff of busy polling. At the cap, a thread busy-polls about once per
+/// 2^7 waits for packets.
 const FAILED_POLLS_MAX: u32 = 7;
 
 impl AdaptivePoll {

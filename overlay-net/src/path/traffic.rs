@@ -1,11 +1,11 @@
-//! Traffic keys: most packets are encrypted with AES-256-GCM. On processors with AES instructions,
-//! this is about three times as fast as the cipher of the tunnels.
+//! Encrypts packets with AES-256-GCM keys, called *traffic keys*. With AES instructions, this is
+//! about three times as fast as WireGuard's ChaCha20-Poly1305.
 //!
-//! The sender generates a key and offers it through the tunnel, which authenticates both ends. Once
-//! the peer has confirmed the key, packets are encrypted with it. Before that, and whenever the
-//! peer may have restarted, they pass through the tunnel. So peers without AES instructions and
-//! earlier versions only receive messages that they understand. A key is used no longer than a
-//! WireGuard session (ADR 33). SECURITY.md describes the protocol.
+//! The sender generates a key and offers it to the peer through their WireGuard tunnel. Packets use
+//! WireGuard encryption until the peer confirms the key, and again if the peer may have restarted.
+//! Peers without AES-GCM support never confirm a key.
+//!
+//! A key lives no longer than a WireGuard session (ADR 33). SECURITY.md describes the protocol.
 
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
@@ -38,7 +38,7 @@ const _: () = assert!(SEND_LIFETIME.as_secs() < RECEIVE_LIFETIME.as_secs());
 pub(crate) type QueueNumber = u8;
 pub(crate) const FIRST_QUEUE: QueueNumber = 0;
 pub const DATA_PATH_QUEUES_MAX: QueueNumber = 8;
-/// The number of a traffic key among the keys of one queue.
+/// A sequence number that distinguishes the successive AES-GCM keys of one packet queue.
 pub(crate) type KeyNumber = u8;
 const KEY_BITS: u32 = 5;
 
@@ -50,8 +50,8 @@ pub(crate) fn receiver(queue: QueueNumber, key: KeyNumber) -> u32 {
     u32::from(queue) << KEY_BITS | u32::from(key)
 }
 
-/// Returns whether this node offers and accepts traffic keys. Setting the environment variable
-/// `SKEP_NO_AES` disables them, for benchmarks and debugging.
+/// Returns whether this node may encrypt packets with AES-GCM: the CPU has AES instructions, and
+/// the environment variable `SKEP_NO_AES` (for benchmarks and debugging) is not set.
 pub(crate) fn is_enabled() -> bool {
     static ENABLED: LazyLock<bool> =
         LazyLock::new(|| has_aes_instructions() && std::env::var_os("SKEP_NO_AES").is_none());
@@ -85,14 +85,14 @@ pub(crate) struct SendingKeys {
     offered: Option<PendingKeyOffer>,
     /// Number of keys offered to the peer so far, which also identifies the latest offer.
     offers: u32,
-    /// Whether a traffic key was requested since the last call of [`poll_offer`](Self::poll_offer).
+    /// Whether an AES-GCM key was requested since the last [`poll_offer`](Self::poll_offer).
     key_wanted: bool,
 }
 
-/// A traffic key for encrypting packets, which the peer has confirmed.
+/// An AES-GCM key for outgoing packets that the peer has accepted.
 pub(crate) struct SendingKey {
     key: LessSafeKey,
-    /// The receiver id that the peer has assigned to the key.
+    /// The id by which the peer looks up this key. It is sent in every message header.
     receiver: [u8; 4],
     counter: u64,
     since: Instant,
@@ -111,8 +111,8 @@ impl SendingKeys {
         self.sending_key.as_mut()
     }
 
-    /// Requests a traffic key. The next call of [`poll_offer`](Self::poll_offer) offers one to the
-    /// peer if necessary.
+    /// Records that an AES-GCM key is needed, so that [`poll_offer`](Self::poll_offer) creates one
+    /// if the current key is missing or due for renewal.
     pub(crate) fn request_key(&mut self) {
         self.key_wanted = true;
     }
@@ -156,8 +156,8 @@ impl SendingKeys {
 }
 
 impl SendingKey {
-    /// Encrypts `packet` into `buffer`, and returns the length of the message: [`ENCRYPTION_OVERHEAD`] bytes
-    /// more than the packet.
+    /// Encrypts `packet` into `buffer`, and returns the length of the message:
+    /// [`ENCRYPTION_OVERHEAD`] bytes more than the packet.
     pub(crate) fn encrypt(&mut self, packet: &[u8], buffer: &mut [u8]) -> usize {
         // The counter is the AES-GCM nonce, so a value must never be used twice with the same key.
         let counter = self.counter.to_le_bytes();
@@ -174,10 +174,10 @@ impl SendingKey {
     }
 }
 
-/// A message that is encrypted with a traffic key.
+/// A received datagram that contains an IP packet encrypted with AES-GCM.
 #[derive(Clone, Copy)]
 pub(crate) struct DataMessage<'a> {
-    /// The receiver id, which contains the queue and the number of the key.
+    /// The header field that identifies the decryption key.
     pub(crate) receiver: u32,
     counter: [u8; 8],
     contents: &'a [u8],
@@ -199,8 +199,8 @@ impl<'a> DataMessage<'a> {
     }
 }
 
-/// The traffic keys for receiving from a peer: the current one, and the previous one for delayed
-/// packets.
+/// The AES-GCM keys that decrypt a peer's packets: the current key, and the previous key for
+/// delayed packets.
 #[derive(Default)]
 pub(crate) struct ReceivingKeys {
     keys: [Option<Box<ReceivingKey>>; 2],
@@ -255,8 +255,8 @@ const WORD_BITS: u64 = 64;
 /// rejected as possible replays.
 const REORDER_MAX: u64 = (WORDS - 1) * WORD_BITS;
 
-/// An anti-replay window (RFC 6479). It has one bit for each of the latest counters, in a ring of
-/// words. A word is cleared when the newest counter reaches it.
+/// An anti-replay window (RFC 6479): a circular bitmap that records which recent packet counters
+/// have been received.
 #[derive(Default)]
 struct ReplayWindow {
     next: u64,
@@ -286,11 +286,11 @@ impl ReplayWindow {
     }
 }
 
-/// A message between two data paths, which is sent through a tunnel.
+/// A key exchange or ping message that two nodes send through their WireGuard tunnel.
 ///
-/// Tunnels only transport IP packets. So the message looks like an IPv4 packet from 0.0.0.0 to
-/// 0.0.0.0 with a protocol number for experiments (RFC 3692). Packets of containers that look like
-/// this are dropped.
+/// WireGuard only carries IP packets, so the message is encoded as an IPv4 packet from and to
+/// 0.0.0.0 with an experimental protocol number (RFC 3692). Such packets are dropped if a container
+/// sends them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ControlMessage {
     Offer {
@@ -298,8 +298,8 @@ pub(crate) enum ControlMessage {
         number: u32,
         key: SecretBytes,
     },
-    /// Confirms an offer. `receiver` is the receiver id for messages that are encrypted with the
-    /// key.
+    /// Accepts an offered AES-GCM key. `receiver` is the id to put in the header of messages
+    /// encrypted with that key.
     Confirm {
         queue: QueueNumber,
         number: u32,
@@ -422,7 +422,8 @@ mod tests {
         assert!(!encrypted.windows(8).any(|part| part == b"a packet"));
         let parsed = DataMessage::parse(&encrypted).unwrap();
         assert_eq!((parsed.receiver, parsed.queue()), (0x0102_03c1, 6));
-        // Skip bytes 5 to 7: this part of the receiver id selects the peer, not the key.
+        // Corrupt each byte in turn, except header bytes 5 to 7: they only select the tunnel, and
+        // this test bypasses that lookup.
         for at in (0..encrypted.len()).filter(|at| !(5..8).contains(at)) {
             let mut changed = encrypted.clone();
             changed[at] ^= 1;

@@ -1,5 +1,5 @@
-//! The parts that all queues share: the tunnels to all peers, handshakes, control messages, and
-//! timers.
+//! The userspace WireGuard tunnels to other nodes, with their sockets, handshakes and timers. All
+//! packet processing threads share them.
 
 use std::io;
 use std::net::SocketAddr;
@@ -34,10 +34,10 @@ pub(crate) struct DropCounters {
 }
 
 pub(crate) struct Tunnels {
-    /// Sockets on the data path's port, one for each queue.
+    /// The UDP sockets that receive tunnel traffic, one per packet queue, all on the same port.
     receive_sockets: Vec<BatchSocket>,
-    /// One UDP socket per queue for sending AES-GCM packets, except for the first queue, which
-    /// sends from the listening socket.
+    /// The UDP sockets from which packet queues 1 and up send AES-GCM packets. Queue 0 sends from
+    /// the listening socket.
     send_sockets: Vec<BatchSocket>,
     peers: ArcSwap<PeerTable>,
     pub(crate) drops: DropCounters,
@@ -67,7 +67,7 @@ impl Tunnels {
         &self.receive_sockets[usize::from(queue)]
     }
 
-    /// Returns the socket for messages that a queue encrypts with its traffic keys.
+    /// Returns the UDP socket from which `queue` sends AES-GCM packets.
     pub(crate) fn send_socket(&self, queue: QueueNumber) -> &BatchSocket {
         usize::from(queue).checked_sub(1).map_or_else(|| self.main_socket(), |at| &self.send_sockets[at])
     }
@@ -90,14 +90,14 @@ impl Tunnels {
             let known = before.get(peer.index).and_then(|old| old.preferred());
             let unchanged = known.zip(peer.preferred()).is_some_and(|(old, new)| Arc::ptr_eq(old, new));
             if !unchanged {
-                // Start a handshake now: a new key cannot be used without it, and after a restart
-                // of this process, peers would keep using their old sessions for 15 s.
+                // Start a WireGuard handshake now to activate the new tunnel. If this process has
+                // just restarted, the peer would otherwise use its stale session for another 15 s.
                 self.start_handshake(peer, &mut scratch);
             }
         }
     }
 
-    /// Starts a handshake of the tunnel for sending to a peer.
+    /// Starts a WireGuard handshake on the outbound tunnel to `peer`.
     fn start_handshake(&self, peer: &TunnelPeer, scratch: &mut [u8]) {
         let endpoint = peer.endpoint();
         let Some(pair) = peer.preferred() else { return };
@@ -244,8 +244,8 @@ impl Tunnels {
         let now = Instant::now();
         peer.pairs().for_each(|pair| pair.expire(now));
         let Some(pair) = peer.in_use().filter(|_| traffic::is_enabled()) else { return };
-        // Older Skep versions reply to the source port of a key offer. Until the peer has confirmed
-        // a key, send offers only from the main port, which can receive replies.
+        // Until the peer has accepted an AES-GCM key, offer keys only from the listening port.
+        // Older Skep versions reply to an offer's source port, and the other ports are send-only.
         let ready = if peer.supports_traffic_keys() { usize::MAX } else { 1 };
         if self.queues().any(|queue| pair.outgoing(queue).is_key_wanted()) {
             pair.outgoing(FIRST_QUEUE).request_key();
@@ -278,8 +278,8 @@ impl Tunnels {
     ) {
         let encrypted = pair.tunnel(direction).encapsulate(message.encode().expose(), scratch);
         if let TunnResult::WriteToNetwork(message) = encrypted {
-            // Without a session, the message is a handshake, whose response must reach the main
-            // port.
+            // Without a session, WireGuard produces a handshake instead of a data packet. Send a
+            // handshake from the listening socket, so that the response can be received.
             let has_session = matches!(Tunn::parse_incoming_packet(message), Ok(Packet::PacketData(_)));
             let socket = if has_session { socket } else { self.main_socket() };
             socket.send(peer.endpoint(), message, message.len());

@@ -13,8 +13,8 @@ use crate::kernel::wireguard::{WireguardPeer, WireguardState};
 use crate::path::message::PeerIndex;
 use crate::plan::link_name;
 
-/// Returns the addresses that other nodes have in the networks selected by `is_selected`, with the peer that
-/// each address belongs to.
+/// Returns the addresses that other nodes have in the networks selected by `is_selected`, with the
+/// peer that each address belongs to.
 pub(super) fn remote_addresses<'a>(
     input: &'a DataPlaneInputs<'_>,
     is_selected: impl Fn(&OverlayNetwork) -> bool + 'a,
@@ -76,9 +76,10 @@ pub(super) fn wireguard_state(input: &DataPlaneInputs<'_>) -> WireguardState {
     }
 }
 
-/// Returns the addresses that may use the fast path. They belong to containers in the same network
-/// on different nodes. The ingress network is excluded, because replies to published ports are
-/// routed by rules. Addresses that are reached through the kernel's WireGuard are excluded, too.
+/// Returns the local and remote container addresses whose traffic eBPF may forward directly.
+///
+/// Excludes addresses reached through kernel WireGuard. Also excludes the ingress network, whose
+/// replies need nftables to find their return route.
 pub(super) fn fast_path_state(
     input: &DataPlaneInputs<'_>,
     vxlan: &VxlanState,

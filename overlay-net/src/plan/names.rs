@@ -56,9 +56,8 @@ pub(super) fn zone(input: &DataPlaneInputs<'_>, network: &OverlayNetwork, backen
     zone
 }
 
-/// Returns the DNS names of a service in a network, with the addresses of each. The name and the
-/// aliases have the address of the VIP, or of all tasks if there is no VIP. `tasks.NAME` always has
-/// the addresses of all tasks.
+/// Returns a service's DNS records in one network. Its name and aliases resolve to its VIP, or to
+/// all task addresses if it has no VIP. `tasks.NAME` always resolves to all task addresses.
 pub(crate) fn service_names(
     service: &OverlayService,
     joined: &ServiceNetwork,

@@ -1,20 +1,17 @@
-//! The eBPF programs of the fast path, and the layout of their maps.
+//! The eBPF programs that let established connections bypass nftables, and the layout of their
+//! maps.
 //!
-//! A *flow* consists of all packets between a port of a local container and a port of a container
-//! on another node. Packets of known flows are forwarded immediately. All others pass through the
-//! rules, and so do packets that open or close a connection.
+//! The programs cache *flows*: TCP or UDP connections between a local container and a container on
+//! another node in the same network. They forward packets of cached flows directly. Other packets,
+//! and packets that open or close a connection, pass through nftables.
 //!
-//! A flow is learned when one of its packets leaves for the other node, after it has passed the
-//! rules. It must be sent from the container's own address to an address on another node in the
-//! same network, without address translation. To detect translation, the packet is marked with its
-//! source port before it reaches the rules. Packets to a VIP are not marked, because their replies
-//! have to be translated back. (The kernel may also change the source port of a connection, if
-//! another connection was translated to the same port. Such a connection is accepted, but does not
-//! use the fast path.)
+//! A flow is cached once nftables has accepted one of its outgoing packets without applying NAT. To
+//! detect NAT, one program saves the source port in the packet's firewall mark before nftables
+//! runs, and another compares the port with the mark afterwards. Packets to a VIP always need NAT,
+//! so they get no mark and are never cached.
 //!
-//! Each flow contains the epoch in which it was learned. When addresses are removed, a new epoch
-//! begins, and flows of earlier epochs are ignored. Flows expire before conntrack forgets their
-//! connection.
+//! The cache has a generation counter, the *epoch*. Removing a container address increments the
+//! epoch, which invalidates all flows. A flow also expires before its conntrack entry does.
 
 use std::net::IpAddr;
 
@@ -44,11 +41,11 @@ const UDP: i32 = 17;
 /// The TCP flags that open or close a connection (RFC 9293 §3.1).
 const FIN_SYN_RST: i32 = 0x07;
 
-/// Base of the firewall mark for packets that are not in the flow map yet. A packet's mark is this
-/// value plus its source port.
+/// Base of the firewall mark that records a packet's original source port, to detect NAT later. The
+/// mark is this value plus the port.
 const MARK: i32 = 0x736b_0000;
-/// Lifetime of a flow in units of 2^30 ns. It must be shorter than 30 s: after that time, conntrack
-/// forgets UDP packets without an answer.
+/// Lifetime of an entry in the eBPF connection cache, in units of 2^30 ns (about 1 s). Must be less
+/// than 30 s, the conntrack timeout for unanswered UDP connections.
 const FLOW_LIFETIME: i32 = 18;
 const FLOW_LIFETIME_SHIFT: i32 = 30;
 
@@ -69,7 +66,7 @@ pub(super) fn local_key(link: u32, address: IpAddr) -> [u8; LOCAL_KEY_LEN] {
 
 pub(super) fn local_value(network: NetworkId) -> [u8; LOCAL_LEN] {
     let bytes = network.to_bytes();
-    // Half of the id is enough to identify the network, because the id is random.
+    // Network ids are random, so half of an id's bytes are enough to tell networks apart.
     std::array::from_fn(|at| bytes[at + LOCAL_LEN])
 }
 
@@ -89,8 +86,8 @@ pub(super) struct RemoteRoute {
     pub(super) link: u32,
     pub(super) next_hop: IpAddr,
     pub(super) mtu_bytes: u32,
-    /// Whether only TCP may use the eBPF fast path. UDP has no congestion control, so faster UDP
-    /// senders would take CPU time from an already overloaded data path process.
+    /// Whether eBPF forwarding is limited to TCP. UDP has no congestion control, so a faster UDP
+    /// sender would only take CPU time from the process that encrypts its packets.
     pub(super) tcp_only: bool,
 }
 
@@ -119,15 +116,14 @@ impl RemoteRoute {
     }
 }
 
-/// Offsets in the map entries of remote addresses and flows. Both have the same layout, except that
-/// a flow starts with the epoch instead of the network. A flow also contains the container's
-/// interface and the time at which the flow was learned.
+/// Byte offsets of the fields in an entry of the eBPF connection cache. The fields from `OUT` to
+/// `NEXT_HOP` have the same offsets in an encoded [`RemoteRoute`].
 const EPOCH: i16 = 0;
 const OUT: i16 = 8;
 const FRAME_LEN: i16 = 12;
 const SEGMENT_LEN: i16 = 16;
-/// Offset of the `tcp_only` flag. In a flow entry, the flag is only set for UDP, and makes outgoing
-/// packets pass through the nftables rules.
+/// Offset of the `tcp_only` flag. If a cached UDP connection has this flag, its outgoing packets
+/// pass through nftables instead of being forwarded by eBPF.
 const TCP_ONLY: i16 = 20;
 const NEXT_HOP: i16 = 24;
 const LINK: i16 = 44;
@@ -161,8 +157,8 @@ enum PacketDirection {
     In,
 }
 
-/// Returns the program for packets that leave a container. It passes packets of known flows to the
-/// interface that connects to the other node, and marks packets whose flow may be learned.
+/// Returns the eBPF program for packets that leave a container. The program redirects packets of
+/// cached connections to the tunnel interface, and sets a firewall mark on candidates for caching.
 pub(super) fn from_container(maps: BpfMapFds) -> Vec<u64> {
     let mut code = Assembler::default();
     read_key(&mut code, PacketDirection::Out);
@@ -221,8 +217,8 @@ pub(super) fn from_peer(maps: BpfMapFds) -> Vec<u64> {
     let mut code = Assembler::default();
     read_key(&mut code, PacketDirection::In);
     find_flow(&mut code, maps, "pass");
-    // Only forward a packet that arrived on the flow's outgoing interface, so that unencrypted
-    // packets cannot enter an encrypted flow.
+    // Require the packet to arrive on the interface that its connection sends on. Otherwise, an
+    // attacker could inject plain VXLAN packets into an encrypted connection.
     require_equal(&mut code, OUT, packet::IFINDEX, "pass");
     code.load(Width::Word, R1, R7, LINK);
     code.set(R2, 0);
@@ -232,8 +228,8 @@ pub(super) fn from_peer(maps: BpfMapFds) -> Vec<u64> {
     code.finish()
 }
 
-/// Emits code that copies the current epoch to the flow entry on the stack. The epoch is a counter
-/// whose increment invalidates all flows.
+/// Emits code that copies the connection cache's generation counter (the epoch) into the cache
+/// entry being built on the stack.
 fn load_epoch(code: &mut Assembler, maps: BpfMapFds) {
     code.map_value(R1, maps.epoch);
     code.load(Width::Double, R1, R1, 0);
@@ -280,8 +276,8 @@ fn pass(code: &mut Assembler) {
     code.exit();
 }
 
-/// Stores the packet's addresses and ports on the stack, as the key of a flow. Afterwards, `R6`
-/// points to the packet, and `R9` contains its protocol.
+/// Emits code that builds the connection cache key (the packet's addresses and ports) on the stack.
+/// Afterwards, `R6` points to the packet and `R9` holds its protocol number.
 fn read_key(code: &mut Assembler, direction: PacketDirection) {
     code.copy(R6, R1);
     code.load(Width::Word, R7, R6, packet::DATA);

@@ -23,10 +23,10 @@ const PEER: PeerIndex = 1;
 /// Maximum number of packets in one fuzz input, limited by the buffer of the simulated TAP device.
 const PACKETS_MAX: usize = 8;
 
-/// The data path of a node, with one peer that has two tasks.
+/// A test fixture that simulates a node receiving encrypted packets from one peer with two tasks.
 struct DataPathFixture {
     queue: TapQueue,
-    /// The end of the simulated TAP device from which the test reads frames in place of the kernel.
+    /// The kernel's end of the simulated TAP device. The test reads decrypted frames from it.
     kernel: UnixDatagram,
     used: Mutex<FuzzState>,
 }
@@ -60,8 +60,8 @@ impl DataPathFixture {
         Self { queue: TapQueue { number: FIRST_QUEUE, tap: File::from(OwnedFd::from(tap)), tunnels }, kernel, used }
     }
 
-    /// Encrypts packets with `encrypt`, passes them to the data path, and returns the frames for the
-    /// kernel.
+    /// Encrypts packets with `encrypt`, passes them to the data path, and returns the frames for
+    /// the kernel.
     fn decrypt(&self, packets: &[Vec<u8>], encrypt: impl Fn(&mut SendingKeys, &[u8]) -> Vec<u8>) -> Vec<Vec<u8>> {
         // Ignore poisoning: after a panic, the fuzzer reruns the test to shrink the input.
         let mut used = self.used.lock().unwrap_or_else(PoisonError::into_inner);
@@ -77,7 +77,7 @@ impl DataPathFixture {
     }
 }
 
-/// Exchanges a traffic key between both ends.
+/// Installs a new AES-GCM key in `tunnels`, and returns the simulated peer's copy for encrypting.
 fn agree_on_key(tunnels: &Tunnels) -> SendingKeys {
     let (peers, now) = (tunnels.peers(), Instant::now());
     let peer = peers.get(PEER).unwrap();
