@@ -236,22 +236,30 @@ pub(super) fn without_tag(name: &str) -> &str {
     }
 }
 
+/// The query parameters of requests that tag or push an image.
+#[derive(Default, serde::Deserialize)]
+#[serde(default)]
+pub(super) struct TagOrPushQuery {
+    repo: String,
+    tag: String,
+    platform: Option<String>,
+}
+
 /// Serves POST requests for an image.
 pub(super) async fn post(
     state: State,
     Path(rest): Path<String>,
-    Query(query): Query<BTreeMap<String, String>>,
+    Query(query): Query<TagOrPushQuery>,
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
-    let param = |name: &str| query.get(name).map_or("", String::as_str);
     let (name, what) = rest.rsplit_once('/').unwrap_or(("", &rest));
     match what {
         "tag" => {
-            state.engine.tag(name, &tagged(param("repo"), param("tag")))?;
+            state.engine.tag(name, &tagged(&query.repo, &query.tag))?;
             Ok(StatusCode::CREATED.into_response())
         }
         "distribute" => distribute::run(&state, name).await,
-        "push" => push(&state, name, param("tag"), parse_platform_json(query.get("platform"))?, &headers),
+        "push" => push(&state, name, &query.tag, parse_platform_json(query.platform.as_ref())?, &headers),
         other => Err(ApiError::not_found(format!("page not found: /images/{name}/{other}"))),
     }
 }

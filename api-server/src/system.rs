@@ -14,7 +14,7 @@ use skep_engine_api::Empty;
 use skep_engine_api::node::Plugin;
 use skep_engine_api::system::{
     Component, DeviceInfo, IndexConfig, Info, PeerNode, PlatformName, Plugins, RegistryConfig, Runtime, SwarmInfo,
-    VersionInfo,
+    UNENCRYPTED_API_WARNING, VersionInfo,
 };
 use skep_log_drivers::config::LogDriver;
 
@@ -186,7 +186,7 @@ fn warnings(state: &State) -> Vec<String> {
         Listener::Tcp(address) if state.config.tls.is_none() => Some(address),
         Listener::Tcp(_) | Listener::Unix(_) | Listener::Passed(_) => None,
     });
-    plain.map(|address| format!("WARNING: API is accessible on http://{address} without encryption.")).collect()
+    plain.map(|address| format!("WARNING: API is accessible on http://{address} {UNENCRYPTED_API_WARNING}")).collect()
 }
 
 fn security_options(state: &State) -> Vec<String> {

@@ -9,6 +9,10 @@ use skep_api::generic_resource::GenericResource;
 use crate::swarm::Swarm;
 use crate::{is_default, null_if_empty};
 
+/// The end of the warning about a TCP listener without TLS. The Engine API has no field for this, so
+/// clients have to search the warnings for it.
+pub const UNENCRYPTED_API_WARNING: &str = "without encryption.";
+
 /// The version of the daemon.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]

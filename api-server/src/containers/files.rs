@@ -1,7 +1,5 @@
 //! Files of containers: copying, changes, export and commit.
 
-use std::collections::BTreeMap;
-
 use axum::Json;
 use axum::body::{Body, Bytes};
 use axum::extract::{Path, Request};
@@ -148,13 +146,23 @@ pub(crate) async fn changes(
     Ok(Json(Some(changes).filter(|changes| !changes.is_empty())))
 }
 
+/// The query parameters of a commit, except for `changes`, which can be repeated.
+#[derive(Default, serde::Deserialize)]
+#[serde(default)]
+struct CommitQuery {
+    container: String,
+    repo: String,
+    tag: String,
+    comment: String,
+    author: String,
+}
+
 /// Creates an image from a container.
 pub(crate) async fn commit(state: State, request: Request) -> Result<(StatusCode, Json<Created>), ApiError> {
     let pairs = axum::extract::Query::<Vec<(String, String)>>::try_from_uri(request.uri());
     let axum::extract::Query(pairs) = pairs.map_err(ApiError::bad_request)?;
     let changes = pairs.iter().filter(|(key, _)| key == "changes").map(|(_, value)| value.clone()).collect();
-    let query: BTreeMap<String, String> = pairs.into_iter().collect();
-    let param = |name: &str| query.get(name).cloned().unwrap_or_default();
+    let Query(CommitQuery { container, repo, tag, comment, author }) = Query::from_uri(request.uri())?;
     let is_json = require_json(request.headers());
     let body = axum::body::to_bytes(request.into_body(), 1 << 20).await.map_err(ApiError::bad_request)?;
     if !body.is_empty() {
@@ -162,12 +170,8 @@ pub(crate) async fn commit(state: State, request: Request) -> Result<(StatusCode
     }
     let config: ImageConfig = parse(&body)?;
     let config = Some(config).filter(|config| *config != ImageConfig::default());
-    let name = match (param("repo"), param("tag")) {
-        (repo, tag) if tag.is_empty() => repo,
-        (repo, tag) => format!("{repo}:{tag}"),
-    };
-    let options = CommitOptions { name, comment: param("comment"), author: param("author"), changes, config };
-    let image = state.engine.commit(&param("container"), options).await?;
+    let name = if tag.is_empty() { repo } else { format!("{repo}:{tag}") };
+    let image = state.engine.commit(&container, CommitOptions { name, comment, author, changes, config }).await?;
     Ok((StatusCode::CREATED, Json(Created { id: image.id.into() })))
 }
 

@@ -13,7 +13,7 @@ use skep_engine_api::network::Network;
 use skep_engine_api::node::Node;
 use skep_engine_api::service::Service;
 use skep_engine_api::swarm::Swarm;
-use skep_engine_api::system::Info;
+use skep_engine_api::system::{Info, UNENCRYPTED_API_WARNING};
 
 use super::values::name_of;
 use crate::client::Client;
@@ -209,7 +209,7 @@ fn daemon(state: &AuditedHostState, findings: &mut Vec<AuditFinding>) {
     let bridge = state.networks.iter().find(|network| network.name == "bridge");
     let communication = bridge.and_then(|bridge| bridge.options.get("com.docker.network.bridge.enable_icc"));
     let is_isolated = communication.is_some_and(|value| value == "false");
-    let is_unencrypted = info.warnings.iter().any(|warning| warning.contains("without encryption"));
+    let is_unencrypted = info.warnings.iter().any(|warning| warning.contains(UNENCRYPTED_API_WARNING));
     let registries = info.registry_config.index_configs.iter().filter(|(_, config)| !config.secure);
     let insecure_registries: Vec<String> = registries.map(|(name, _)| name.clone()).collect();
     let mut add = |id, title, verdict| findings.push(AuditFinding { id, title, verdict });

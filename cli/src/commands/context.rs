@@ -74,7 +74,7 @@ pub(crate) enum ContextCommand {
     },
     /// Remove one or more contexts
     Rm {
-        /// Also remove the current context, and do not report an error if a context does not exist
+        /// Remove a context even if it is in use, and ignore contexts that do not exist
         #[arg(short, long)]
         force: bool,
         /// Names of the contexts

@@ -18,7 +18,7 @@ use skep_images::store::ManifestsAndConfigs;
 use skep_manager::authorization::Permission;
 use skep_manager::{ImageSource, image_sources};
 use skep_pki::PeerIdentity;
-use skep_worker::ImagePeers;
+use skep_worker::ImagePeerFinder;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
@@ -199,7 +199,7 @@ impl BulkEndpoint {
     }
 }
 
-impl ImagePeers for BulkEndpoint {
+impl ImagePeerFinder for BulkEndpoint {
     fn find<'a>(&'a self, image: &'a str) -> BoxFuture<'a, Vec<Arc<dyn ImagePeer>>> {
         async move {
             let own = self.store().map(|store| image_sources(&store.view(), self.tls.peer().node(), image));
