@@ -100,6 +100,10 @@ fn subject_name(certificate: &X509Certificate<'_>) -> Result<DistinguishedName, 
         let text = value.as_str().map_err(|_| invalid())?;
         match value.attr_value().header.tag() {
             Tag::Utf8String => name.push(kind, text),
+            // ASN.1 allows this character, but the encoder (yasna) panics on it.
+            Tag::PrintableString if text.contains('?') => {
+                return Err(CaError::InvalidRoot("a question mark in its subject is not supported"));
+            }
             Tag::PrintableString => {
                 name.push(kind, DnValue::PrintableString(text.try_into().map_err(|_| invalid())?));
             }
