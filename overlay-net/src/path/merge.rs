@@ -232,8 +232,9 @@ impl MergedFrame {
         let expected = first.sequence.wrapping_add(u32::try_from(current_len - first.headers_len).unwrap_or(0));
         shared
             && next.sequence == expected
-            // The TCP acknowledgement number, window, urgent pointer and options must match.
-            && same(next.ip_len + 8..next.ip_len + 12)
+            // These TCP fields must match: acknowledgement number, reserved bits (which Accurate ECN
+            // uses), window, urgent pointer and options.
+            && same(next.ip_len + 8..next.ip_len + 13)
             && same(next.ip_len + 14..next.ip_len + 16)
             && same(next.ip_len + 18..next.headers_len)
     }
