@@ -62,10 +62,15 @@ pub fn package_url(name: &str, platform: &Platform) -> String {
 }
 
 /// Returns the short form of a name that users are familiar with: without `docker.io/library/`.
+/// Keeps a prefix if the name would refer to another image without it.
 #[must_use]
 pub fn familiar(name: &str) -> &str {
-    let name = name.strip_prefix("docker.io/").unwrap_or(name);
-    name.strip_prefix("library/").unwrap_or(name)
+    let path = name.strip_prefix("docker.io/").unwrap_or(name);
+    match path.split_once('/') {
+        Some(("library", rest)) if !rest.contains('/') => rest,
+        Some((first, _)) if first.contains('.') || first == "localhost" => name,
+        _ => path,
+    }
 }
 
 /// Returns the repository of an image within its registry, such as `library/app`: without registry,
@@ -102,5 +107,7 @@ mod tests {
         assert_eq!(normalize("UPPER CASE"), None);
         assert_eq!(familiar("docker.io/library/nginx:1"), "nginx:1");
         assert_eq!(familiar("reg:5000/x:1"), "reg:5000/x:1");
+        assert_eq!(familiar("docker.io/example.com/x:1"), "docker.io/example.com/x:1");
+        assert_eq!(familiar("docker.io/library/team/x:1"), "library/team/x:1");
     }
 }
