@@ -372,6 +372,6 @@ mod tests {
         check("include: [compose.yaml]", "compose.yaml:1: include[0]: ");
         let (main, other) = ("include: [b.yaml]\nservices: {a: {image: x}}", "services: {a: {image: y}}");
         let error = load(&[("compose.yaml", main), ("b.yaml", other)]).unwrap_err();
-        assert!(error.contains("compose.yaml:2: services.a: b.yaml defines it differently"), "{error}");
+        assert!(error.contains("compose.yaml:2: services.a: included file b.yaml defines it differently"), "{error}");
     }
 }
