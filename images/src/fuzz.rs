@@ -16,6 +16,9 @@ use crate::platform::Platform;
 use crate::store::{ConfigBlob, Image, ImageStore};
 use crate::{archive, familiar, manifest_fetch, normalize, unpack};
 
+/// Longer inputs are truncated. The default of 4 KiB is too small for any complete image.
+const ARCHIVE_LEN_MAX: usize = 16 << 10;
+
 /// Asserts that a value does not change when it is encoded as JSON and decoded again.
 fn check_encoding<T: Serialize + DeserializeOwned>(value: &T) {
     let written = serde_json::to_vec(value).unwrap();
@@ -124,7 +127,7 @@ fn with_checksums(archive: &[u8]) -> Vec<u8> {
 
 #[test]
 fn fuzz_layers() {
-    bolero::check!().with_iterations(200).for_each(|bytes: &[u8]| {
+    bolero::check!().with_iterations(200).with_max_len(ARCHIVE_LEN_MAX).for_each(|bytes: &[u8]| {
         let outside = SentinelDir::new();
         let archive = with_checksums(bytes);
         let [layer, context] = ["layer", "context"].map(|name| outside.top.path().join(name));
@@ -142,7 +145,7 @@ fn fuzz_layers() {
 
 #[test]
 fn fuzz_image_archives() {
-    bolero::check!().with_iterations(50).for_each(|bytes: &[u8]| {
+    bolero::check!().with_iterations(50).with_max_len(ARCHIVE_LEN_MAX).for_each(|bytes: &[u8]| {
         let outside = SentinelDir::new();
         let open = |name: &str| ImageStore::open(&outside.top.path().join(name)).unwrap();
         let store = open("image");

@@ -4,7 +4,7 @@ use std::sync::{Arc, LazyLock};
 
 use skep_api::node::testing;
 use skep_api::{SecretBytes, ServiceMode, TaskId, Timestamp, encoding};
-use skep_raft_store::{Tables, Transaction};
+use skep_raft_store::{Tables, Transaction, TransactionError};
 
 use super::execute::change;
 use super::request::existing_outcome;
@@ -29,7 +29,12 @@ static SWARM: LazyLock<Tables> = LazyLock::new(|| {
     [1, 2].into_iter().for_each(|number| objects.create(testing::node(number)));
     let mut tables = Tables::default();
     tables.apply_for_test(1, objects).unwrap();
-    let network = |name: &str, ingress| NetworkSpec { name: name.into(), ingress, ..NetworkSpec::default() };
+    let network = |name: &str, ingress| NetworkSpec {
+        name: name.into(),
+        driver: skep_api::container::Driver { name: "overlay".into(), ..Default::default() },
+        ingress,
+        ..NetworkSpec::default()
+    };
     let mut service = ServiceSpec { name: "web".into(), ..ServiceSpec::default() };
     Arc::make_mut(&mut service.task_template).container.image = "web:1".into();
     let commands = [
@@ -68,23 +73,55 @@ fn orchestrate(mut tables: Tables) {
     panic!("the orchestrator still makes changes after {PLANS_MAX} plans");
 }
 
+/// Executes a command and orchestrates the result. Returns whether the command was accepted.
+fn check(command: &Command) -> bool {
+    let mut tables = SWARM.clone();
+    let Ok((transaction, outcome)) = change(&tables, request(100), command.clone(), NOW) else { return false };
+    match tables.apply_for_test(tables.index + 1, transaction) {
+        // The store, not the command, checks names and versions.
+        Err(TransactionError::NameTaken { .. } | TransactionError::Stale { .. }) => return false,
+        result => result.unwrap(),
+    }
+    let known = existing_outcome(&tables, request(100), command);
+    assert!(known.is_none() || known == Some(outcome), "{known:?}");
+    let is_small = |service: &Arc<skep_api::Service>| match service.spec.mode {
+        ServiceMode::Replicated { replicas: tasks } | ServiceMode::ReplicatedJob { max_concurrent: tasks, .. } => {
+            tasks <= REPLICAS_MAX
+        }
+        ServiceMode::Global | ServiceMode::GlobalJob => true,
+    };
+    if tables.services.iter().all(is_small) {
+        orchestrate(tables);
+    }
+    true
+}
+
 #[test]
 fn fuzz_commands() {
-    bolero::check!().with_iterations(1_000).for_each(|bytes: &[u8]| {
-        let Ok(command) = encoding::decode::<Command>(bytes) else { return };
-        let mut tables = SWARM.clone();
-        let Ok((transaction, outcome)) = change(&tables, request(100), command.clone(), NOW) else { return };
-        tables.apply_for_test(tables.index + 1, transaction).unwrap();
-        let known = existing_outcome(&tables, request(100), &command);
-        assert!(known.is_none() || known == Some(outcome), "{known:?}");
-        let is_small = |service: &Arc<skep_api::Service>| match service.spec.mode {
-            ServiceMode::Replicated { replicas: tasks } | ServiceMode::ReplicatedJob { max_concurrent: tasks, .. } => {
-                tasks <= REPLICAS_MAX
+    let service = SWARM.services.iter().next().unwrap();
+    bolero::check!().with_iterations(1_000).for_each({
+        let (id, version) = (service.id, service.meta.version);
+        move |bytes: &[u8]| {
+            // Specs in JSON keep the corpus valid when the binary encoding changes.
+            if let Ok(spec) = serde_json::from_slice::<ServiceSpec>(bytes) {
+                let change = ServiceChange::Spec(Box::new(ServiceSpec { name: "web".into(), ..spec.clone() }));
+                check(&Command::UpdateService { id, version, change });
+                check(&Command::CreateService { spec });
+            } else if let Ok(command) = encoding::decode::<Command>(bytes) {
+                check(&command);
             }
-            ServiceMode::Global | ServiceMode::GlobalJob => true,
-        };
-        if tables.services.iter().all(is_small) {
-            orchestrate(tables);
         }
     });
+}
+
+#[test]
+fn services_in_the_corpus_reach_the_orchestrator() {
+    let corpus = [
+        include_str!("__fuzz__/control__fuzz__commands/corpus/service"),
+        include_str!("__fuzz__/control__fuzz__commands/corpus/job"),
+    ];
+    for text in corpus {
+        let command = Command::CreateService { spec: serde_json::from_str(text).unwrap() };
+        assert!(check(&command), "{:?}", change(&SWARM, request(100), command.clone(), NOW).err());
+    }
 }
