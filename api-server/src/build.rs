@@ -17,6 +17,7 @@ use skep_builder::{BuildClient, BuildError, BuildEvent, BuildOptions, BuildSessi
 use skep_buildkit::{CacheRetention, ContextDir, allows_host_network, extra_hosts};
 use skep_engine::{Engine, NetworkMode, ResourceLimits};
 use skep_engine_api::build::PruneResponse;
+use skep_engine_api::json;
 use skep_engine_api::progress::{Aux, Progress};
 use skep_images::Platform;
 use skep_images::credentials::Credentials;
@@ -118,7 +119,7 @@ fn map<T: serde::de::DeserializeOwned + Default>(name: &str, text: &str) -> Resu
     if text.is_empty() {
         return Ok(T::default());
     }
-    let read = serde_json::from_str::<Option<T>>(text).map(Option::unwrap_or_default);
+    let read = json::read::<Option<T>>(text.as_bytes()).map(Option::unwrap_or_default);
     read.map_err(|error| ApiError::bad_request(format!("invalid {name}: {error}")))
 }
 
@@ -175,7 +176,7 @@ fn registry_config(headers: &HeaderMap) -> Result<BTreeMap<String, Credentials>,
         )
     };
     let bytes = skep_images::credentials::decode_header(header.as_bytes()).map_err(|_| invalid())?;
-    let entries: Option<BTreeMap<String, Entry>> = serde_json::from_slice(&bytes).map_err(|_| invalid())?;
+    let entries: Option<BTreeMap<String, Entry>> = json::read(&bytes).map_err(|_| invalid())?;
     let entry = |(registry, entry): (String, Entry)| {
         let username = entry.username.filter(|name| !name.is_empty())?;
         let password = SecretBytes::new(entry.password.unwrap_or_default().into_bytes());
@@ -326,4 +327,17 @@ pub(super) async fn prune(state: State, Query(query): Query<PruneQuery>) -> Resu
     let bytes = query.max_used_space.max(query.reserved_space).max(query.keep_storage);
     let pruned = state.build_kit.prune(CacheRetention { since, bytes })?;
     Ok(Json(PruneResponse { caches_deleted: pruned.ids, space_reclaimed: pruned.bytes }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn registry_config_keys_are_case_insensitive() {
+        let header = base64::prelude::BASE64_URL_SAFE.encode(r#"{"hub": {"Username": "a", "Password": "b"}}"#);
+        let mut headers = HeaderMap::new();
+        headers.insert("x-registry-config", header.parse().unwrap());
+        assert!(registry_config(&headers).is_ok_and(|config| config.contains_key("hub")));
+    }
 }

@@ -363,7 +363,7 @@ pub(super) fn platform(text: &str) -> Result<Option<Platform>, ApiError> {
 /// Parses a platform, given as a JSON object.
 fn parse_platform_json(text: Option<&String>) -> Result<Option<Platform>, ApiError> {
     let given = text.filter(|text| !text.is_empty());
-    let read = given.map(|text| serde_json::from_str::<Platform>(text).map(|platform| platform.normalized()));
+    let read = given.map(|text| json::read::<Platform>(text.as_bytes()).map(|platform| platform.normalized()));
     read.transpose().map_err(|error| ApiError::bad_request(format!("invalid platform: {error}")))
 }
 
@@ -515,5 +515,11 @@ mod tests {
         assert_eq!(tagged("web", "sha256:7"), "web@sha256:7");
         assert_eq!(tagged("web@sha256:7", "2"), "web:2");
         assert_eq!(tagged("web:1", ""), "web:1");
+    }
+
+    #[test]
+    fn platform_keys_are_case_insensitive() {
+        let text = r#"{"OS": "linux", "Architecture": "arm64"}"#.to_owned();
+        assert_eq!(parse_platform_json(Some(&text)).unwrap().unwrap().architecture, "arm64");
     }
 }

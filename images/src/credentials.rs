@@ -4,6 +4,7 @@ use base64::alphabet::URL_SAFE;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use base64::{DecodeError, Engine as _};
 use serde::Deserialize;
+use serde_json::{Map, Value};
 use skep_api::SecretBytes;
 
 /// URL-safe base64 with optional padding, because some clients omit it.
@@ -33,7 +34,10 @@ impl Credentials {
             return Ok(Self::Anonymous);
         }
         let bytes = decode_header(header).map_err(|_| CredentialsError)?;
-        let auth: RegistryAuthHeader = serde_json::from_slice(&bytes).map_err(|_| CredentialsError)?;
+        let members: Map<String, Value> = serde_json::from_slice(&bytes).map_err(|_| CredentialsError)?;
+        // Docker ignores the case of the keys.
+        let members = members.into_iter().map(|(key, value)| (key.to_ascii_lowercase(), value));
+        let auth: RegistryAuthHeader = serde_json::from_value(members.collect()).map_err(|_| CredentialsError)?;
         if let Some(token) = auth.identitytoken.filter(|token| !token.is_empty()) {
             return Ok(Self::Token(SecretBytes::new(token.into_bytes())));
         }
@@ -58,4 +62,19 @@ pub(crate) struct RegistryAuthHeader {
     username: Option<String>,
     password: Option<String>,
     identitytoken: Option<String>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn header_keys_are_case_insensitive() {
+        let parse = |json: &str| Credentials::from_header(ANY_PADDING.encode(json).as_bytes()).unwrap();
+        let basic = parse(r#"{"Username": "A", "PASSWORD": "B"}"#);
+        assert!(
+            matches!(basic, Credentials::Basic { username, password } if username == "A" && password.expose() == b"B")
+        );
+        assert!(matches!(parse(r#"{"IdentityToken": "t"}"#), Credentials::Token(_)));
+    }
 }
