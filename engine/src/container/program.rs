@@ -36,9 +36,9 @@ impl ProgramError {
 
 /// Checks that `program` exists and is executable. `search_path` is the container's `PATH`.
 pub(super) fn validate(program: &str, search_path: &OsStr) -> Result<(), ProgramError> {
-    match find(program, search_path).and_then(|path| path.metadata().ok()) {
+    match find(program, search_path).filter(|path| path.exists()) {
         None => Err(ProgramError::not_found(program)),
-        Some(file) if file.is_file() && file.permissions().mode() & 0o111 != 0 => Ok(()),
+        Some(path) if is_executable(&path) => Ok(()),
         Some(_) => Err(ProgramError::permission_denied(program)),
     }
 }
@@ -69,7 +69,13 @@ fn find(program: &str, search_path: &OsStr) -> Option<PathBuf> {
     if program.contains('/') {
         return Some(program.into());
     }
-    std::env::split_paths(search_path).map(|dir| dir.join(program)).find(|path| path.is_file())
+    let candidates = || std::env::split_paths(search_path).map(|dir| dir.join(program));
+    // Fall back to a file that is not executable, so that the error is "permission denied".
+    candidates().find(|path| is_executable(path)).or_else(|| candidates().find(|path| path.is_file()))
+}
+
+fn is_executable(path: &Path) -> bool {
+    path.metadata().is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o111 != 0)
 }
 
 /// Explains why executing `path` failed with `errno`, using the file's first bytes (`head`).
@@ -139,5 +145,13 @@ mod tests {
         assert_eq!(["sh", "/bin/sh"].map(code), [None; 2]);
         assert_eq!(["no-such-program", "/no/such/program"].map(code), [Some(127); 2]);
         assert_eq!(["/etc", "/etc/passwd"].map(code), [Some(126); 2]);
+    }
+
+    #[test]
+    fn search_skips_non_executable_files() {
+        let dir = tempfile::tempdir().unwrap();
+        File::create(dir.path().join("sh")).unwrap();
+        let search_path = format!("{}:/bin", dir.path().display());
+        assert_eq!(find("sh", search_path.as_ref()), Some("/bin/sh".into()));
     }
 }
