@@ -150,6 +150,7 @@ impl From<EngineError> for ApiError {
             | EngineError::Invalid(_)
             | EngineError::Volume(_)
             | EngineError::Start { .. }
+            | EngineError::ExecStart(_)
             | EngineError::Pull(PullError::Name(_)) => StatusCode::BAD_REQUEST,
             EngineError::Pull(PullError::NotFound { .. } | PullError::Push { .. } | PullError::Platform { .. }) => {
                 StatusCode::NOT_FOUND

@@ -87,7 +87,7 @@ pub(super) async fn start(state: State, Path(id): Path<String>, request: Request
             Ok(attachment) => AttachResult::Attached(attachment),
             Err(error) => {
                 let reason = match error {
-                    EngineError::Start { reason, .. } => reason,
+                    EngineError::ExecStart(reason) => reason,
                     other => skep_api::with_causes(&other),
                 };
                 let text = format!("OCI runtime exec failed: {reason}\r\n").into_bytes();

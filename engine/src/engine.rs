@@ -91,6 +91,8 @@ pub enum EngineError {
     WrongState { id: String, found: &'static str, wanted: &'static str },
     #[error("container {id} could not be started: {reason}")]
     Start { id: String, reason: String },
+    #[error("OCI runtime exec failed: {0}")]
+    ExecStart(String),
     #[error("network {0} not found")]
     NoNetwork(String),
     #[error("get {0}: no such volume")]

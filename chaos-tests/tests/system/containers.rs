@@ -115,6 +115,10 @@ fn docker_client_uses_streams_terminals_and_execs() {
     );
     let (code, _, stderr) = docker(&cluster, &["exec", "box", "nothing"]);
     assert!(code == 127 && stderr.contains("executable file not found in $PATH"), "{code} {stderr}");
+    let (_, _, stderr) = docker(&cluster, &["exec", "-d", "box", "nothing"]);
+    assert!(stderr.contains("OCI runtime exec failed"), "{stderr}");
+    let (_, _, stderr) = docker(&cluster, &["exec", "-w", "/etc/hosts", "box", "true"]);
+    assert!(stderr.contains("is not a directory"), "{stderr}");
 
     // `SIGPIPE` ends a writer whose reader has exited, as it does outside of containers. No output
     // is lost.
@@ -476,7 +480,7 @@ fn check_start_errors(host: &Host) {
         ("/bash", "127", "exec /bash: no such file or directory: its interpreter /usr/bin/bash is not in the image"),
         ("/text", "126", "exec /text: exec format error"),
         ("/closed", "126", "permission denied"),
-        ("/absent", "127", "executable file not found in $PATH"),
+        ("/absent", "127", "stat /absent: no such file or directory"),
     ] {
         let ran = host.exec(
             "sh",

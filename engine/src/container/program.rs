@@ -26,7 +26,12 @@ pub(crate) struct ProgramError {
 // Clients match on these messages, so they must be the same as Docker's.
 impl ProgramError {
     pub(super) fn not_found(program: &str) -> Self {
-        Self { reason: format!("exec: {program:?}: executable file not found in $PATH"), code: CODE_NOT_FOUND }
+        let reason = if program.contains('/') {
+            format!("exec: {program:?}: stat {program}: no such file or directory")
+        } else {
+            format!("exec: {program:?}: executable file not found in $PATH")
+        };
+        Self { reason, code: CODE_NOT_FOUND }
     }
 
     pub(super) fn permission_denied(program: &str) -> Self {
@@ -153,5 +158,11 @@ mod tests {
         File::create(dir.path().join("sh")).unwrap();
         let search_path = format!("{}:/bin", dir.path().display());
         assert_eq!(find("sh", search_path.as_ref()), Some("/bin/sh".into()));
+    }
+
+    #[test]
+    fn missing_path_is_reported_as_missing_file() {
+        let error = validate("/a/nope", OsStr::new("/bin")).unwrap_err();
+        assert_eq!(error.reason, r#"exec: "/a/nope": stat /a/nope: no such file or directory"#);
     }
 }

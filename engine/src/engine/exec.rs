@@ -199,12 +199,12 @@ impl Engine {
             Ok(started) => started,
             Err(error) => {
                 let (mut code, mut reason) = start_failure(&error);
-                if is_missing_dir(&container, &exec.spec.working_dir) {
+                if let Some(problem) = working_dir_problem(&container, &exec.spec.working_dir) {
                     code = CODE_NOT_FOUND;
-                    reason = format!("working directory {:?} does not exist in the container", exec.spec.working_dir);
+                    reason = format!("working directory {:?} {problem}", exec.spec.working_dir);
                 }
                 exec.state.send_replace(ExecState::Exited { code, pid: 0 });
-                return Err(EngineError::Start { id: container.id.clone(), reason });
+                return Err(EngineError::ExecStart(reason));
             }
         };
         exec.state.send_replace(ExecState::Running { pid });
@@ -349,11 +349,18 @@ impl Engine {
     }
 }
 
-/// Returns whether `dir` is missing in a running container.
-fn is_missing_dir(container: &Container, dir: &str) -> bool {
-    let ContainerState::Running(RunningState { pid, .. }) = &*container.state.borrow() else { return false };
-    let inside = || root::open_in_root(Path::new(&format!("/proc/{pid}/root")), Path::new(dir))?.metadata();
-    !dir.is_empty() && !inside().is_ok_and(|found| found.is_dir())
+/// Returns why `dir` cannot be a working directory in a running container, or `None` if it can.
+fn working_dir_problem(container: &Container, dir: &str) -> Option<&'static str> {
+    let ContainerState::Running(RunningState { pid, .. }) = &*container.state.borrow() else { return None };
+    let inside = || root::open_path_in_root(Path::new(&format!("/proc/{pid}/root")), Path::new(dir))?.metadata();
+    if dir.is_empty() {
+        return None;
+    }
+    match inside() {
+        Ok(found) if found.is_dir() => None,
+        Ok(_) => Some("is not a directory"),
+        Err(_) => Some("does not exist in the container"),
+    }
 }
 
 /// Saves the record of a running exec. A restarted daemon reads it.
