@@ -241,8 +241,8 @@ pub(super) async fn build(state: State, request: Request) -> Result<Response, Ap
     let mut options = query.options(request.headers())?;
     options.network = network(&state, &query.networkmode).await?;
     (options.tags, options.hosts) = lists(request.uri())?;
-    if let Some(invalid) = options.tags.iter().find(|tag| skep_images::normalize(tag).is_none()) {
-        return Err(ApiError::bad_request(format!("invalid reference format: {invalid:?}")));
+    for tag in &options.tags {
+        skep_images::normalize_new_tag(tag).map_err(ApiError::bad_request)?;
     }
     let (context, root) = if query.remote.is_empty() {
         let context = unpack_body(&state.engine, request).await?;

@@ -220,7 +220,7 @@ pub(super) async fn load(state: State, query: ImageQuery, request: Request) -> R
 }
 
 /// Returns an image name with another tag or digest. Returns the name unchanged if `tag` is empty.
-fn tagged(name: &str, tag: &str) -> String {
+pub(super) fn tagged(name: &str, tag: &str) -> String {
     match tag {
         "" => name.to_owned(),
         digest if digest.contains(':') => format!("{}@{digest}", without_tag(name)),

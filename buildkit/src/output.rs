@@ -63,8 +63,8 @@ impl Output {
         let Some(exporter) = exporter else { return Ok(Self::Nothing) };
         let names = exporter.attrs.get("name").map(String::as_str).unwrap_or_default();
         let names: Vec<_> = names.split(',').filter(|name| !name.is_empty()).map(str::to_owned).collect();
-        if let Some(invalid) = names.iter().find(|name| skep_images::normalize(name).is_none()) {
-            return Err(Status::invalid_argument(format!("invalid reference format: {invalid:?}")));
+        for name in &names {
+            skep_images::normalize_new_tag(name).map_err(|error| Status::invalid_argument(error.to_string()))?;
         }
         let is_on = |name: &str| exporter.attrs.get(name).is_some_and(|value| value == "true");
         if is_on("push-by-digest") {

@@ -47,6 +47,25 @@ pub fn normalize(name: &str) -> Option<String> {
     full.parse::<Reference>().is_ok().then_some(full)
 }
 
+/// The reason why a name cannot be given to an image.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum TagError {
+    #[error("invalid reference format: {0:?} is not an image name")]
+    Invalid(String),
+    #[error("refusing to create an ambiguous tag using digest algorithm as name: choose another")]
+    Ambiguous,
+}
+
+/// Like [`normalize`], for a name that is about to be given to an image. Rejects names that contain
+/// a digest or look like one.
+pub fn normalize_new_tag(name: &str) -> Result<String, TagError> {
+    let full = normalize(name).filter(|_| !name.contains('@')).ok_or_else(|| TagError::Invalid(name.to_owned()))?;
+    if familiar(&full).starts_with("sha256:") {
+        return Err(TagError::Ambiguous);
+    }
+    Ok(full)
+}
+
 /// Returns the short form of an image id or digest: 12 hex digits.
 pub fn short_id(id: &str) -> &str {
     let hex = id.strip_prefix("sha256:").unwrap_or(id);
@@ -109,5 +128,13 @@ mod tests {
         assert_eq!(familiar("reg:5000/x:1"), "reg:5000/x:1");
         assert_eq!(familiar("docker.io/example.com/x:1"), "docker.io/example.com/x:1");
         assert_eq!(familiar("docker.io/library/team/x:1"), "library/team/x:1");
+    }
+
+    #[test]
+    fn new_tags_cannot_be_digests() {
+        assert_eq!(normalize_new_tag("a:b").unwrap(), "docker.io/library/a:b");
+        assert_eq!(normalize_new_tag("sha256"), Err(TagError::Ambiguous));
+        let name = format!("a@sha256:{}", "0".repeat(64));
+        assert_eq!(normalize_new_tag(&name), Err(TagError::Invalid(name)));
     }
 }

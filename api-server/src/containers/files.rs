@@ -16,6 +16,7 @@ use skep_images::store::ImageConfig;
 use tokio::io::AsyncWriteExt as _;
 use tokio_util::io::{ReaderStream, StreamReader};
 
+use crate::images::tagged;
 use crate::json::{parse, require_json};
 use crate::query::{Query, is_on};
 use crate::{ApiError, State};
@@ -170,7 +171,7 @@ pub(crate) async fn commit(state: State, request: Request) -> Result<(StatusCode
     }
     let config: ImageConfig = parse(&body)?;
     let config = Some(config).filter(|config| *config != ImageConfig::default());
-    let name = if tag.is_empty() { repo } else { format!("{repo}:{tag}") };
+    let name = tagged(&repo, &tag);
     let image = state.engine.commit(&container, CommitOptions { name, comment, author, changes, config }).await?;
     Ok((StatusCode::CREATED, Json(Created { id: image.id.into() })))
 }

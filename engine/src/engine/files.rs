@@ -13,7 +13,7 @@ use skep_api::Timestamp;
 use skep_host_files::root;
 use skep_images::dockerfile::instruction;
 use skep_images::store::{ConfigBlob, HistoryEntry, Image, ImageConfig};
-use skep_images::{Platform, normalize};
+use skep_images::{Platform, normalize_new_tag};
 use tokio::io::AsyncReadExt as _;
 use tokio::process::{Child, Command};
 
@@ -421,9 +421,7 @@ impl Engine {
         let config = container.config();
         let full = match options.name.as_str() {
             "" => None,
-            name => Some(
-                normalize(name).ok_or_else(|| EngineError::Invalid(format!("invalid reference format: {name:?}")))?,
-            ),
+            name => Some(normalize_new_tag(name).map_err(|error| EngineError::Invalid(error.to_string()))?),
         };
         let base = self.images.find(&config.image_id);
         let mut image_config = ImageConfig {

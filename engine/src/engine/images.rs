@@ -18,7 +18,7 @@ use skep_images::manifest::OciDocument;
 use skep_images::pull::{PullProgress, RegistryConfig};
 use skep_images::push::{self, PushResult};
 use skep_images::store::{ConfigBlob, HistoryEntry, Image, ImageRemovalResult};
-use skep_images::{Platform, familiar, normalize, package_url, platform, repository, short_id};
+use skep_images::{Platform, familiar, normalize, normalize_new_tag, package_url, platform, repository, short_id};
 use tokio::sync::mpsc;
 
 use super::{Container, Engine, EngineError, disk_error, now};
@@ -298,14 +298,7 @@ impl Engine {
     /// Adds a name to an image and all its variants.
     pub fn tag(&self, name: &str, new: &str) -> Result<(), EngineError> {
         let images = self.variants(name)?;
-        let full = normalize(new).filter(|_| !new.contains('@'));
-        let full = full
-            .ok_or_else(|| EngineError::Invalid(format!("invalid reference format: {new:?} is not an image name")))?;
-        if familiar(&full).starts_with("sha256:") {
-            return Err(EngineError::Invalid(
-                "refusing to create an ambiguous tag using digest algorithm as name: choose another".into(),
-            ));
-        }
+        let full = normalize_new_tag(new).map_err(|error| EngineError::Invalid(error.to_string()))?;
         for image in &images {
             self.images.tag(&image.id, full.clone()).map_err(disk_error(format!("tagging image {new}")))?;
         }
@@ -575,8 +568,7 @@ impl Engine {
         let tags = if name.is_empty() {
             BTreeSet::new()
         } else {
-            let full = normalize(name);
-            BTreeSet::from([full.ok_or_else(|| EngineError::Invalid(format!("invalid reference format: {name:?}")))?])
+            BTreeSet::from([normalize_new_tag(name).map_err(|error| EngineError::Invalid(error.to_string()))?])
         };
         let created = now().to_string();
         let mut config = ConfigBlob {
