@@ -377,7 +377,7 @@ pub(super) struct UlimitJson {
 
 /// A size: a number of bytes, or a text such as `64m`.
 #[derive(Debug, Deserialize)]
-#[serde(untagged)]
+#[serde(untagged, expecting = "expected a number of bytes or a size such as 64m")]
 pub(super) enum SizeJson {
     Bytes(u64),
     Text(String),

@@ -56,7 +56,7 @@ pub struct ContainerConfig {
 /// Deserializes a command line from a list of words or from a single string.
 fn words<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<String>, D::Error> {
     #[derive(Deserialize)]
-    #[serde(untagged)]
+    #[serde(untagged, expecting = "expected a string or an array of strings")]
     enum Words {
         List(Vec<String>),
         One(String),

@@ -184,4 +184,10 @@ mod tests {
             assert!(error.contains(want), "{error}");
         }
     }
+
+    #[test]
+    fn invalid_command_error_names_the_expected_types() {
+        let error = read::<crate::container::ContainerConfig>(br#"{"Cmd": 5}"#).unwrap_err().to_string();
+        assert!(error.contains("expected a string or an array of strings"), "{error}");
+    }
 }

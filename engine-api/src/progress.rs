@@ -48,7 +48,7 @@ pub struct ErrorDetail {
 
 /// The result of an operation.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(untagged)]
+#[serde(untagged, expecting = "expected an image ID or the result of a push")]
 pub enum Aux {
     /// The tag and digest of an image that was pushed.
     #[serde(rename_all = "PascalCase")]
