@@ -114,20 +114,22 @@ fn is_needed_by(tables: &Tables, service: &Service, uses: impl Fn(&TaskSpec) -> 
 }
 
 fn check_unused(tables: &Tables, kind: &str, name: &str, uses: impl Fn(&TaskSpec) -> bool) -> Result<(), ControlError> {
-    let users: Vec<&str> = tables
-        .services
-        .iter()
-        .filter(|service| !service.removed && is_needed_by(tables, service, &uses))
-        .map(|service| service.spec.name.as_str())
-        .collect();
+    let users: Vec<_> =
+        tables.services.iter().filter(|service| !service.removed && is_needed_by(tables, service, &uses)).collect();
     if users.is_empty() {
         return Ok(());
     }
+    let advice = if users.iter().any(|service| uses(&service.spec.task_template)) {
+        "remove it from there first, and wait for the update to finish"
+    } else {
+        "an unfinished update or rollback still needs it: wait for that to finish or, if it is paused, update the \
+         service to a version that works"
+    };
     let noun = if users.len() == 1 { "service" } else { "services" };
+    let names: Vec<&str> = users.iter().map(|service| service.spec.name.as_str()).collect();
     Err(ControlError::invalid(format!(
-        "{kind} '{name}' is in use by the following {noun}: {}; remove it from there first, and wait for the \
-         update to finish",
-        users.join(", ")
+        "{kind} '{name}' is in use by the following {noun}: {}; {advice}",
+        names.join(", ")
     )))
 }
 
@@ -199,6 +201,9 @@ mod tests {
             tables.apply_for_test(1, tx).unwrap();
             let result = check_unused(&tables, "secret", "key", |spec| *spec == *old);
             assert_eq!(result.is_err(), is_in_use, "{state:?}, old task: {has_old_task}");
+            if let Err(error) = result {
+                assert!(error.to_string().contains("if it is paused"), "{error}");
+            }
         }
     }
 }
