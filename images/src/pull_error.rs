@@ -48,8 +48,11 @@ impl PullError {
             RegistryError::Status { status: StatusCode::NOT_FOUND, code, .. } if code != "NAME_UNKNOWN" => {
                 format!("manifest for {image} not found: manifest unknown")
             }
-            RegistryError::NoCredentials => format!("pull access denied: {error}"),
-            RegistryError::Status { status, .. } if matches!(status.as_u16(), 401 | 403 | 404) => {
+            RegistryError::NoCredentials
+            | RegistryError::Status {
+                status: StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN | StatusCode::NOT_FOUND,
+                ..
+            } => {
                 format!(
                     "pull access denied for {image}, repository does not exist or may require 'docker login': {error}"
                 )
@@ -57,5 +60,16 @@ impl PullError {
             _ => return Self::from_registry(image, error),
         };
         Self::NotFound { image: image.to_owned(), reason }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn missing_credentials_are_reported_like_docker() {
+        let error = PullError::from_lookup("app", &RegistryError::NoCredentials).to_string();
+        assert!(error.contains("repository does not exist or may require 'docker login': no basic auth"), "{error}");
     }
 }
