@@ -58,6 +58,9 @@ pub(crate) enum TokenScope {
 /// A client for one repository of a registry.
 pub(crate) struct RegistryClient {
     http: reqwest::Client,
+    /// The client for token requests. If they contain credentials that require TLS, it refuses
+    /// redirects to HTTP, because status 307 would send the refresh token there.
+    token_http: reqwest::Client,
     /// The root of the API, such as `https://registry.example/v2/`.
     root: Url,
     repository: String,
@@ -87,14 +90,28 @@ impl RegistryClient {
         let address = if reference.registry() == "docker.io" { "registry-1.docker.io" } else { reference.registry() };
         let mut root = root_of(mirror.unwrap_or(&format!("https://{address}")))?;
         let host = if mirror.is_some() { root.authority() } else { reference.registry() };
-        let http = http_client(config, host)?;
+        let http = client_builder(config, host)?.build()?;
         let requires_tls = !config.is_insecure(host);
+        let credentials = if mirror.is_some() { Credentials::Anonymous } else { credentials.clone() };
+        let token_http = if requires_tls && !matches!(credentials, Credentials::Anonymous) {
+            client_builder(config, host)?.https_only(true).build()?
+        } else {
+            http.clone()
+        };
         if mirror.is_none() && !requires_tls && http.get(root.clone()).timeout(CONNECT_TIMEOUT).send().await.is_err() {
             root = root_of(&format!("http://{address}"))?;
         }
         let repository = reference.repository().to_owned();
-        let credentials = if mirror.is_some() { Credentials::Anonymous } else { credentials.clone() };
-        Ok(Self { http, root, repository, access, credentials, requires_tls, authorization: ArcSwapOption::empty() })
+        Ok(Self {
+            http,
+            token_http,
+            root,
+            repository,
+            access,
+            credentials,
+            requires_tls,
+            authorization: ArcSwapOption::empty(),
+        })
     }
 
     /// Returns an error if the registry does not accept the credentials.
@@ -254,7 +271,8 @@ impl RegistryClient {
                 TokenScope::Pull => Some(format!("repository:{}:pull", self.repository)),
                 TokenScope::Push => Some(format!("repository:{}:pull,push", self.repository)),
             };
-            let new = auth::authenticate(&self.http, response.headers(), scope, &self.credentials, self.requires_tls);
+            let new =
+                auth::authenticate(&self.token_http, response.headers(), scope, &self.credentials, self.requires_tls);
             if let Some(new) = new.await? {
                 let request = new.add_to(request());
                 self.authorization.store(Some(new.into()));
@@ -272,7 +290,7 @@ impl RegistryClient {
     }
 }
 
-fn http_client(config: &RegistryConfig, host: &str) -> Result<reqwest::Client, RegistryError> {
+fn client_builder(config: &RegistryConfig, host: &str) -> Result<reqwest::ClientBuilder, RegistryError> {
     let tls = RegistryCerts::load(host)
         .into_tls_config(config.is_insecure(host))
         .map_err(|error| RegistryError::Invalid(format!("cannot use the client certificate for {host}: {error}")))?;
@@ -287,7 +305,7 @@ fn http_client(config: &RegistryConfig, host: &str) -> Result<reqwest::Client, R
     for proxy in proxies.http.iter().map(Proxy::http).chain(proxies.https.iter().map(Proxy::https)) {
         client = client.proxy(proxy?.no_proxy(NoProxy::from_string(direct.trim_end_matches(','))));
     }
-    Ok(client.build()?)
+    Ok(client)
 }
 
 fn verify(bytes: Vec<u8>, expected: &str) -> Result<Vec<u8>, RegistryError> {

@@ -164,3 +164,11 @@ async fn temporary_errors_are_retried_a_few_times() {
         assert_eq!(result.is_ok(), expected_requests > failures, "{status}");
     }
 }
+
+#[tokio::test]
+async fn token_client_of_a_secure_registry_refuses_http() {
+    let (config, reference) = (RegistryConfig::default(), "192.0.2.1:5000/app".parse().unwrap());
+    let client = RegistryClient::connect(&config, &reference, None, TokenScope::Pull, &password()).await.unwrap();
+    let url = format!("http://{}/token", serve(|_| ("200".into(), vec![])));
+    assert!(client.token_http.get(url).send().await.unwrap_err().is_builder());
+}
