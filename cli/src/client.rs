@@ -1,5 +1,8 @@
 //! HTTP client for the Engine API.
 
+#[cfg(test)]
+pub(crate) mod fake;
+
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};

@@ -90,40 +90,15 @@ async fn add_service_hint(client: &Client, name: &str, error: anyhow::Error) -> 
 
 #[cfg(test)]
 mod tests {
-    use clap::Parser as _;
-    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-    use tokio::net::UnixListener;
-
     use super::*;
-
-    #[derive(clap::Parser)]
-    struct Options<T: clap::Args> {
-        #[command(flatten)]
-        args: T,
-    }
-
-    /// Acts as a daemon that has the service `shop_web` and no containers.
-    async fn serve(listener: UnixListener) {
-        while let Ok((mut stream, _)) = listener.accept().await {
-            let (status, body) = match stream.read_u8().await.unwrap() {
-                b'G' => ("200 OK", r#"[{"Spec": {"Name": "shop_web"}}]"#),
-                _ => ("404 Not Found", r#"{"message": "no such container"}"#),
-            };
-            let response = format!("HTTP/1.1 {status}\r\nContent-Length: {}\r\n\r\n{body}", body.len());
-            stream.write_all(response.as_bytes()).await.unwrap();
-            tokio::spawn(async move { stream.read_to_end(&mut Vec::new()).await });
-        }
-    }
+    use crate::client::fake::{connect, parse_args};
 
     #[tokio::test]
     async fn exec_in_a_service_explains_how_to_find_its_container() {
         let dir = tempfile::tempdir().unwrap();
-        let socket = dir.path().join("socket");
-        tokio::spawn(serve(UnixListener::bind(&socket).unwrap()));
-        let host = format!("unix://{}", socket.display());
-        let client = Client::new(&Options::parse_from(["skep", "-H", &host]).args).unwrap();
+        let client = connect(dir.path(), r#"[{"Spec": {"Name": "shop_web"}}]"#, "no such container");
         for (name, has_hint) in [("shop_web", true), ("web", true), ("other", false)] {
-            let error = exec(&client, Options::parse_from(["exec", name, "sh"]).args).await.unwrap_err().to_string();
+            let error = exec(&client, parse_args(&["exec", name, "sh"])).await.unwrap_err().to_string();
             assert!(error.starts_with("no such container"), "{error}");
             assert_eq!(error.contains("skep service ps shop_web"), has_hint, "{error}");
         }

@@ -31,6 +31,8 @@ use crate::converge::WaitArgs;
 use crate::converge::stack::StackConvergenceWaiter;
 use crate::output::{print_error, print_line};
 
+const DOWN_BY_NAME_HINT: &str = "hint: 'skep down -p NAME' needs no Compose file. 'skep stack ls' lists the names.";
+
 #[derive(clap::Args)]
 pub(crate) struct UpArgs {
     /// Services to deploy, with those that they depend on [default: all]
@@ -257,7 +259,7 @@ pub(crate) async fn down(client: &Client, mut args: DownArgs) -> anyhow::Result<
     let (name, project) = match &args.select.project_name {
         Some(name) => (name.clone(), None),
         None => {
-            let WatchedProject { project, .. } = args.select.read()?;
+            let WatchedProject { project, .. } = args.select.read().map_err(|error| anyhow::anyhow!("{error:#}\n{DOWN_BY_NAME_HINT}"))?;
             (project.name.clone(), Some(project))
         }
     };
@@ -270,4 +272,20 @@ pub(crate) async fn down(client: &Client, mut args: DownArgs) -> anyhow::Result<
         print_line("The volumes were kept. 'skep down --volumes' deletes them.")?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+use super::*;
+use crate::client::fake::{connect, parse_args};
+
+#[tokio::test]
+async fn down_with_an_invalid_file_suggests_the_project_name() {
+let dir = tempfile::tempdir().unwrap();
+let client = connect(dir.path(), "[]", "unused");
+let file = dir.path().join("compose.yaml");
+std::fs::write(&file, "name: shop\nservices: {web: {image: a, colour: red}}").unwrap();
+let error = down(&client, parse_args(&["down", "-f", file.to_str().unwrap()])).await.unwrap_err().to_string();
+assert!(error.contains("unknown key") && error.contains("skep down -p NAME"), "{error}");
+}
 }
