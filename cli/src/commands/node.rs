@@ -126,13 +126,24 @@ pub(crate) async fn run(client: &Client, command: NodeCommand) -> anyhow::Result
         NodeCommand::Rm { force, nodes } => {
             let mut failures = CollectedErrors::default();
             for node in nodes {
-                if failures.record(client.delete(&format!("/nodes/{node}?force={force}")).await).is_some() {
+                if failures.record(delete(client, &node, force).await).is_some() {
                     print_line(&node)?;
                 }
             }
             failures.finish()
         }
     }
+}
+
+/// Deletes a node. If that fails for a manager, adds a hint to the error.
+async fn delete(client: &Client, node: &str, force: bool) -> anyhow::Result<()> {
+    let Err(error) = client.delete(&format!("/nodes/{node}?force={force}")).await else { return Ok(()) };
+    if client.get::<Node>(&format!("/nodes/{node}")).await.is_ok_and(|found| found.is_manager()) {
+        anyhow::bail!(
+            "{error:#}\nhint: to demote and remove it, run 'skep node remove [--force] {node}' on another manager."
+        );
+    }
+    Err(error)
 }
 
 /// A table row of `skep node ls`.
@@ -223,4 +234,21 @@ async fn update_spec(client: &Client, node: &str, change: impl FnOnce(&mut NodeS
     let mut found: Node = client.get(&format!("/nodes/{id}")).await?;
     change(&mut found.spec);
     client.update(&format!("/nodes/{}/update?version={}", found.id, found.version.index), &found.spec).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::client::fake::connect;
+
+    #[tokio::test]
+    async fn rm_of_a_manager_suggests_node_remove() {
+        for (node, has_hint) in [(r#"{"Spec": {"Role": "manager"}}"#, true), (r#"{"Spec": {"Role": "worker"}}"#, false)]
+        {
+            let dir = tempfile::tempdir().unwrap();
+            let error = delete(&connect(dir.path(), node, "refused"), "n2", false).await.unwrap_err().to_string();
+            assert!(error.starts_with("refused"), "{error}");
+            assert_eq!(error.contains("skep node remove [--force] n2"), has_hint, "{error}");
+        }
+    }
 }
