@@ -1,5 +1,7 @@
 //! Checks a Compose project against the cluster before a deployment changes anything.
 
+use std::collections::BTreeSet;
+
 use skep_api::ServiceMode;
 use skep_engine_api::node::Node;
 use skep_engine_api::service::Service;
@@ -7,21 +9,30 @@ use skep_engine_api::service::Service;
 use super::project::ComposeProject;
 use super::scope::NAMESPACE_LABEL;
 
-/// Returns an error if the project publishes a port that an existing service uses. Ignores services
-/// that the deployment updates or, if `prune` is set, removes.
+/// Returns an error if a service publishes a port that another service still uses at that point of
+/// the deployment. If `prune` is set, ignores the services that the deployment removes.
 pub(super) fn check_ports(project: &ComposeProject, existing: &[Service], prune: bool) -> anyhow::Result<()> {
     for other in existing {
         let owner = &other.spec.name;
-        let is_updated = project.services.iter().any(|service| service.name() == owner);
         let is_in_stack = other.spec.labels.get(NAMESPACE_LABEL) == Some(&project.name);
-        if is_in_stack && (is_updated || (prune && !project.contains(owner))) {
+        let is_orphan = is_in_stack && !project.contains(owner);
+        if is_orphan && prune {
             continue;
         }
-        for service in &project.services {
+        let hint = if is_orphan {
+            ", which is no longer in the Compose files: add --remove-orphans (--prune for 'skep stack deploy')"
+                .to_owned()
+        } else if is_in_stack {
+            format!(": to move or swap ports, run 'skep service rm {owner}' and deploy again")
+        } else {
+            String::new()
+        };
+        // Services are deployed in order, so the old ports of `other` are free after its own update.
+        for service in project.services.iter().take_while(|service| !is_in_stack || service.name() != owner) {
             for port in service.spec.endpoint_spec.iter().flat_map(|endpoint| &endpoint.ports) {
                 anyhow::ensure!(
                     !other.endpoint.ports.iter().any(|used| used.conflicts_with(port)),
-                    "cannot deploy service {}: port {} is already in use by service {owner}",
+                    "cannot deploy service {}: port {} is already in use by service {owner}{hint}",
                     service.name(),
                     port.published_port
                 );
@@ -48,11 +59,23 @@ pub(in crate::commands) fn check_platforms(project: &ComposeProject, nodes: &[No
         };
         anyhow::ensure!(
             nodes.iter().any(is_suitable),
-            "cannot deploy service {}: no node has the platform {}/{}: add such a node, or remove 'platform'",
+            "cannot deploy service {}: no node has the platform {}/{} (available: {}): add such a node, or change \
+             or remove 'platform'",
             service.name(),
             first.os,
-            first.architecture
+            first.architecture,
+            list_platforms(nodes)
         );
     }
     Ok(())
+}
+
+/// Lists the distinct platforms of the nodes, as Compose files spell them.
+fn list_platforms(nodes: &[Node]) -> String {
+    let platforms = nodes.iter().map(|node| &node.description.platform);
+    let names: BTreeSet<String> = platforms
+        .map(|platform| format!("{}/{}", platform.os, platform.architecture))
+        .map(|name| name.replace("x86_64", "amd64").replace("aarch64", "arm64"))
+        .collect();
+    Vec::from_iter(names).join(", ")
 }

@@ -317,3 +317,29 @@ fn platform_that_no_node_has_is_rejected_before_deployment() {
         assert_eq!(preflight::check_platforms(&project, &[node]).is_ok(), is_allowed, "{architecture}");
     }
 }
+
+#[test]
+fn platform_error_lists_the_available_platforms() {
+    let project = read("services: {web: {image: a, platform: linux/arm64}}", &[]).unwrap();
+    let mut node = Node::default();
+    node.description.platform.os = "linux".into();
+    node.description.platform.architecture = "x86_64".into();
+    let error = preflight::check_platforms(&project, &[node.clone(), node]).unwrap_err().to_string();
+    assert!(error.contains("(available: linux/amd64)"), "{error}");
+}
+
+#[test]
+fn port_conflict_within_an_application_has_a_hint() {
+    let text = "services: {a: {image: a, ports: ['80:80']}, b: {image: a, ports: ['81:80'], depends_on: [a]}}";
+    let project = read(text, &[]).unwrap();
+    let move_port = |from: &str, to: usize| {
+        let mut other = Service::default();
+        other.spec.name = from.into();
+        other.spec.labels.insert(NAMESPACE_LABEL.into(), "shop".into());
+        other.endpoint.ports = project.services[to].spec.ingress_ports().cloned().collect();
+        preflight::check_ports(&project, &[other], false).map_err(|error| error.to_string())
+    };
+    assert_eq!(move_port("shop_a", 1), Ok(()));
+    assert!(move_port("shop_b", 0).unwrap_err().contains("skep service rm shop_b"));
+    assert!(move_port("shop_old", 0).unwrap_err().contains("--remove-orphans"));
+}
