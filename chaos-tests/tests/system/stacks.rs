@@ -314,7 +314,7 @@ fn invalid_compose_files_are_rejected_with_the_line_and_create_nothing() {
         assert!(stderr.contains(want), "{text}: {want} is missing: {stderr}");
     };
     let web = "services:\n  web:\n    image: skep/whoami\n    ";
-    check(&format!("{web}colour: red\n"), "wrong.yml:4: services.web.colour: unknown key \"colour\" in services.web");
+    check(&format!("{web}colour: red\n"), "wrong.yml:4: services.web.colour: unknown key \"colour\"");
     check(
         &format!("{web}deploy:\n      replicas: many\n"),
         "wrong.yml:5: services.web.deploy.replicas: invalid number \"many\"",

@@ -11,8 +11,21 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::Value;
 use serde_saphyr::Tagged;
 use skep_api::units::{ByteSize, Nanos};
+use skep_images::dockerfile::words::suggest;
 
 use crate::commands::values::{duration, size};
+
+/// Keys of the `deploy` section that are easily put directly into a service by mistake.
+const DEPLOY_KEYS: [&str; 8] = [
+    "endpoint_mode",
+    "mode",
+    "placement",
+    "replicas",
+    "resources",
+    "restart_policy",
+    "rollback_config",
+    "update_config",
+];
 
 /// A YAML value with its position in a Compose file.
 #[derive(Clone, Debug)]
@@ -328,19 +341,21 @@ impl<'a> YamlField<'a> {
     }
 
     pub(super) fn keys(&self) -> anyhow::Result<YamlMapReader<'a>> {
-        Ok(YamlMapReader { parent: self.clone(), remaining: self.entries()?.into_iter().collect() })
+        Ok(YamlMapReader { known: Vec::new(), remaining: self.entries()?.into_iter().collect() })
     }
 }
 
 /// A reader that consumes the keys of a YAML map. [`finish`](Self::finish) rejects any keys left
 /// unread.
 pub(super) struct YamlMapReader<'a> {
-    parent: YamlField<'a>,
+    /// The keys that were asked for, to suggest one in place of a mistyped key.
+    known: Vec<String>,
     remaining: BTreeMap<&'a str, YamlField<'a>>,
 }
 
 impl<'a> YamlMapReader<'a> {
     pub(super) fn take(&mut self, key: &str) -> Option<YamlField<'a>> {
+        self.known.push(key.to_owned());
         self.remaining.remove(key).filter(|field| !field.node.is_null())
     }
 
@@ -381,6 +396,7 @@ impl<'a> YamlMapReader<'a> {
 
     /// Skips a key. Returns whether it was present.
     pub(super) fn ignore(&mut self, key: &str) -> bool {
+        self.known.push(key.to_owned());
         self.remaining.remove(key).is_some()
     }
 
@@ -388,8 +404,12 @@ impl<'a> YamlMapReader<'a> {
     pub(super) fn finish(self) -> anyhow::Result<()> {
         match self.remaining.into_iter().find(|(key, _)| !key.starts_with("x-")) {
             Some((key, field)) => {
-                let within = if self.parent.path.is_empty() { "the file" } else { &self.parent.path };
-                Err(field.error_here(format_args!("unknown key {key:?} in {within}: correct or remove it")))
+                let hint = if DEPLOY_KEYS.contains(&key) && self.known.iter().any(|known| known == "deploy") {
+                    format!(" (did you mean deploy.{key}?)")
+                } else {
+                    suggest(key, self.known.iter().map(String::as_str))
+                };
+                Err(field.error_here(format_args!("unknown key {key:?}{hint}: correct or remove it")))
             }
             None => Ok(()),
         }

@@ -115,7 +115,9 @@ fn keys_without_effect_are_reported_with_the_reason() {
         ("network_mode: 'service:vpn'", "tasks cannot share the network of another container"),
         ("volumes_from: [db]", "list the same volumes in both services"),
         ("platform: amd46", "unknown operating system or architecture"),
-        ("colour: red", "unknown key \"colour\" in services.web"),
+        ("colour: red", "unknown key \"colour\": correct or remove it"),
+        ("replicas: 2", "(did you mean deploy.replicas?)"),
+        ("port: [80]", "(did you mean ports?)"),
         ("pull_policy: often", "invalid policy \"often\""),
         ("build: {context: ., ssh: [default]}", "services.web.build.ssh: not supported"),
     ] {
