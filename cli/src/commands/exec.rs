@@ -81,7 +81,11 @@ pub(super) async fn exec(client: &Client, args: ExecArgs) -> anyhow::Result<Exit
 
 /// Adds a hint to the error for a missing container if `name` is the name of a service.
 async fn add_service_hint(client: &Client, name: &str, error: anyhow::Error) -> anyhow::Error {
-    let Some(service) = find_service(client, name).await else { return error };
+    let service = match find_service(client, name).await {
+        Ok(Some(service)) => service,
+        Ok(None) => return error,
+        Err(hint) => return anyhow::anyhow!("{error:#}\nhint: {hint}"),
+    };
     anyhow::anyhow!(
         "{error:#}\nhint: {service} is a service. Find a node that runs it with 'skep service ps {service}', and the \
          container on that node with 'skep ps --filter label=com.docker.swarm.service.name={service}'."

@@ -18,7 +18,7 @@ use super::build::{BuildArgs, build};
 use super::init::create_cluster;
 use super::stack::builds::BuildSection;
 use super::stack::deploy::{DeployOptions, ResolveImagePolicy, deploy, writable_binds};
-use super::stack::files::{ComposeSources, MergedComposeFiles};
+use super::stack::files::ComposeSources;
 use super::stack::payloads::remove_unused;
 use super::stack::project::ComposeProject;
 use super::stack::scope::{ComposeConversionSettings, DefaultRestartCondition};
@@ -90,7 +90,8 @@ impl ProjectSelectionArgs {
     fn read(&self) -> anyhow::Result<WatchedProject> {
         let sources = ComposeSources::open(&self.file, &self.project.env_file)?;
         let loaded = sources.load(true)?;
-        let name = self.name(&sources, &loaded)?;
+        let name = sources.project_name(self.project_name.clone(), Some(&loaded))?;
+        check_name(&name)?;
         let settings = ComposeConversionSettings {
             default_restart: DefaultRestartCondition::OnFailure,
             profiles: self.project.profiles(&sources),
@@ -98,24 +99,6 @@ impl ProjectSelectionArgs {
         let project = ComposeProject::read(&name, &sources, &settings, &loaded)?;
         let watched = WatchedFiles::new(&loaded, &project);
         Ok(WatchedProject { project, watched })
-    }
-
-    /// Returns the name of the application. Its stack has the same name.
-    fn name(&self, sources: &ComposeSources, loaded: &MergedComposeFiles) -> anyhow::Result<String> {
-        let configured = || sources.environment.get("COMPOSE_PROJECT_NAME").filter(|name| !name.is_empty());
-        let given = self.project_name.clone().or_else(configured).or_else(|| loaded.name());
-        let name = given.unwrap_or_else(|| {
-            let dir = sources.dir.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
-            let is_allowed = |c: &char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
-            let name: String = dir.chars().filter(is_allowed).collect();
-            name.trim_start_matches(['-', '_']).to_owned()
-        });
-        anyhow::ensure!(
-            !name.is_empty(),
-            "cannot derive a project name from the directory name: set one with --project-name"
-        );
-        check_name(&name)?;
-        Ok(name)
     }
 }
 
@@ -259,7 +242,8 @@ pub(crate) async fn down(client: &Client, mut args: DownArgs) -> anyhow::Result<
     let (name, project) = match &args.select.project_name {
         Some(name) => (name.clone(), None),
         None => {
-            let WatchedProject { project, .. } = args.select.read().map_err(|error| anyhow::anyhow!("{error:#}\n{DOWN_BY_NAME_HINT}"))?;
+            let WatchedProject { project, .. } =
+                args.select.read().map_err(|error| anyhow::anyhow!("{error:#}\n{DOWN_BY_NAME_HINT}"))?;
             (project.name.clone(), Some(project))
         }
     };
@@ -276,16 +260,16 @@ pub(crate) async fn down(client: &Client, mut args: DownArgs) -> anyhow::Result<
 
 #[cfg(test)]
 mod tests {
-use super::*;
-use crate::client::fake::{connect, parse_args};
+    use super::*;
+    use crate::client::fake::{connect, parse_args};
 
-#[tokio::test]
-async fn down_with_an_invalid_file_suggests_the_project_name() {
-let dir = tempfile::tempdir().unwrap();
-let client = connect(dir.path(), "[]", "unused");
-let file = dir.path().join("compose.yaml");
-std::fs::write(&file, "name: shop\nservices: {web: {image: a, colour: red}}").unwrap();
-let error = down(&client, parse_args(&["down", "-f", file.to_str().unwrap()])).await.unwrap_err().to_string();
-assert!(error.contains("unknown key") && error.contains("skep down -p NAME"), "{error}");
-}
+    #[tokio::test]
+    async fn down_with_an_invalid_file_suggests_the_project_name() {
+        let dir = tempfile::tempdir().unwrap();
+        let client = connect(dir.path(), "[]", "unused");
+        let file = dir.path().join("compose.yaml");
+        std::fs::write(&file, "name: shop\nservices: {web: {image: a, colour: red}}").unwrap();
+        let error = down(&client, parse_args(&["down", "-f", file.to_str().unwrap()])).await.unwrap_err().to_string();
+        assert!(error.contains("unknown key") && error.contains("skep down -p NAME"), "{error}");
+    }
 }

@@ -92,6 +92,27 @@ impl ComposeSources {
         Ok(Self { files, dir, environment })
     }
 
+    /// Returns the name of the application. Its stack has the same name.
+    pub(in crate::commands) fn project_name(
+        &self,
+        given: Option<String>,
+        loaded: Option<&MergedComposeFiles>,
+    ) -> anyhow::Result<String> {
+        let configured = || self.environment.get("COMPOSE_PROJECT_NAME").filter(|name| !name.is_empty());
+        let given = given.or_else(configured).or_else(|| loaded?.name());
+        let name = given.unwrap_or_else(|| {
+            let dir = self.dir.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
+            let is_allowed = |c: &char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
+            let name: String = dir.chars().filter(is_allowed).collect();
+            name.trim_start_matches(['-', '_']).to_owned()
+        });
+        anyhow::ensure!(
+            !name.is_empty(),
+            "cannot derive a project name from the directory name: set one with --project-name"
+        );
+        Ok(name)
+    }
+
     /// Reads and merges the files.
     pub(in crate::commands) fn load(&self, interpolates: bool) -> anyhow::Result<MergedComposeFiles> {
         let environment = self.environment.clone();
