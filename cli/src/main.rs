@@ -45,9 +45,9 @@ enum Command {
     Check,
     /// Install Skep on this host and start the daemon
     Setup(commands::setup::SetupArgs),
-    /// Create a cluster with this host as its first node
+    /// Create a cluster with this host as its first node ('swarm init' with fewer options)
     Init(commands::init::InitArgs),
-    /// Add this host to a cluster
+    /// Add this host to a cluster ('swarm join' with fewer options)
     Join(commands::init::JoinArgs),
     /// Show nodes, services and their problems
     Status,
@@ -68,7 +68,7 @@ enum Command {
     /// Manage swarm services
     #[command(subcommand)]
     Service(commands::service::ServiceCommand),
-    /// Build and deploy the application of a Compose file
+    /// Build and deploy the application of a Compose file; creates a cluster if this host is in none
     Up(commands::up::UpArgs),
     /// Remove the application of a Compose file
     Down(commands::up::DownArgs),

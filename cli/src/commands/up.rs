@@ -60,7 +60,8 @@ pub(crate) struct UpArgs {
 pub(crate) struct DownArgs {
     #[command(flatten)]
     select: ProjectSelectionArgs,
-    /// Also remove the volumes of the application, with their data
+    /// Also remove the application's volumes on this node, with their data, and list those on other
+    /// nodes
     #[arg(short, long)]
     volumes: bool,
 }
