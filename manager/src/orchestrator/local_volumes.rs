@@ -2,17 +2,22 @@
 //!
 //! A local volume exists only on the node where it was created. If a slot has used a volume, its
 //! next task runs on the same node, or waits until that node is available. The first task of a slot
-//! prefers a volume that no other slot of the service uses, then a node without the volume.
+//! prefers a volume that no other slot of the service uses, then a node without the volume. If
+//! there is neither, it shares the volume of another slot, as in Docker.
 //!
-//! Services with [`FRESH_VOLUMES_LABEL`] do not wait: they start with an empty volume on another
-//! node.
+//! A replica that had a volume to itself on a removed node never shares one: it waits for a node on
+//! which no other replica uses the volume.
+//!
+//! Services with [`FRESH_VOLUMES_LABEL`] do not wait: they start on another node, with the volume
+//! that is there or with an empty one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use skep_api::container::Mount;
 use skep_api::expansion::{TemplateContext, TemplateNode};
 use skep_api::task::Slot;
-use skep_api::{Availability, Node, NodeId, NodeState, ServiceId, ServiceSpec, Task, Timestamp};
+use skep_api::{Availability, Node, NodeId, NodeState, ServiceId, ServiceMode, ServiceSpec, Task, Timestamp};
 
 use super::{ClusterSnapshot, NextWakeup, TaskChange};
 
@@ -31,6 +36,27 @@ pub(super) struct VolumeMap {
     nodes: BTreeMap<String, Vec<NodeId>>,
     /// The node whose volume a slot has used last.
     used: BTreeMap<(ServiceId, String), BTreeMap<Slot, NodeId>>,
+    /// The removed node on which a slot had a volume.
+    lost: BTreeMap<(ServiceId, String), BTreeMap<Slot, NodeId>>,
+}
+
+/// A volume that a replica had to itself on a node that was removed.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct LostVolume {
+    name: String,
+    /// The nodes on which the replica would share a volume with another replica.
+    pub(super) excluded: BTreeSet<NodeId>,
+}
+
+impl LostVolume {
+    /// Explains why the replica waits, and what the user can do.
+    pub(super) fn explain(&self) -> String {
+        format!(
+            "volume {:?} was on a removed node, and no suitable node is free of other replicas' volumes: add a node, \
+             scale the service down, or set its label {FRESH_VOLUMES_LABEL}=true to let replicas share a volume",
+            self.name
+        )
+    }
 }
 
 /// The nodes on which a task should run because of its volumes.
@@ -44,6 +70,8 @@ pub(super) struct VolumeAffinity {
     required_volumes: Vec<(String, Vec<NodeId>)>,
     /// Nodes to avoid if possible, because another replica may use the volume there.
     pub(super) avoided: BTreeSet<NodeId>,
+    /// Set if the task must not share the volume of another replica.
+    pub(super) lost_volume: Option<LostVolume>,
 }
 
 impl VolumeMap {
@@ -69,7 +97,11 @@ impl VolumeMap {
         }
         // The oldest tasks of a slot come first. The newest one overwrites their entries.
         for change in changes.iter().filter(|change| change.operation != super::StoreOperation::Delete) {
-            let Some(node) = change.task.node_id.and_then(|id| cluster.nodes.get(&id)) else { continue };
+            let Some(id) = change.task.node_id else { continue };
+            let Some(node) = cluster.nodes.get(&id) else {
+                map.record_loss(&change.task, id);
+                continue;
+            };
             for name in names(&change.task) {
                 let ended = change.task.status.state.is_terminal();
                 if !ended || node.description.volume(&name).is_some() {
@@ -93,6 +125,34 @@ impl VolumeMap {
             nodes.push(node);
         }
         self.used.entry((task.service_id, name)).or_default().insert(task.slot, node);
+    }
+
+    /// Records that the volumes of a task were on a node that was removed.
+    fn record_loss(&mut self, task: &Task, node: NodeId) {
+        for name in names(task) {
+            let key = (task.service_id, name);
+            if let Some(slots) = self.used.get_mut(&key) {
+                slots.remove(&task.slot);
+            }
+            self.lost.entry(key).or_default().insert(task.slot, node);
+        }
+    }
+
+    /// Returns a writable volume that only the task's slot used on a removed node, unless the slot
+    /// has a new one.
+    fn lost_volume(&self, task: &Task) -> Option<LostVolume> {
+        let writable = task.spec.container.mounts.iter().filter(|mount| !mount.read_only);
+        let lost = volume_names(task, writable).into_iter().filter_map(|name| {
+            let key = (task.service_id, name);
+            let (lost, used) = (self.lost.get(&key)?, self.used.get(&key));
+            let node = lost.get(&task.slot)?;
+            let was_shared = lost.iter().any(|(slot, other)| *slot != task.slot && other == node);
+            let is_replaced = used.is_some_and(|slots| slots.contains_key(&task.slot));
+            let excluded = used.into_iter().flat_map(BTreeMap::values).copied().collect();
+            (!was_shared && !is_replaced).then_some(LostVolume { name: key.1, excluded })
+        });
+        // The volume that is used on the most nodes restricts the task the most.
+        lost.max_by_key(|volume| volume.excluded.len())
     }
 
     /// Returns where a new task of a service should run.
@@ -123,6 +183,11 @@ impl VolumeMap {
         };
         if service.is_some_and(allows_fresh_volumes) {
             affinity.required_volumes.clear();
+        } else if service.is_some_and(|service| matches!(service.mode, ServiceMode::Replicated { .. })) {
+            affinity.lost_volume = self.lost_volume(task);
+        }
+        if let Some(lost) = &affinity.lost_volume {
+            affinity.nodes.retain(|node| !lost.excluded.contains(node));
         }
         affinity
     }
@@ -213,7 +278,11 @@ pub(super) fn uses_local_volumes(task: &Task) -> bool {
 /// Returns the names of the local volumes that a task uses. A name that depends on the node is left
 /// out, as such a volume is different on each node.
 pub fn names(task: &Task) -> BTreeSet<String> {
-    let sources = task.spec.container.mounts.iter().filter_map(skep_api::container::Mount::local_volume);
+    volume_names(task, task.spec.container.mounts.iter())
+}
+
+fn volume_names<'a>(task: &Task, mounts: impl Iterator<Item = &'a Mount>) -> BTreeSet<String> {
+    let sources = mounts.filter_map(Mount::local_volume);
     let named = sources.filter_map(|source| {
         if !source.contains("{{") {
             return Some(source.to_owned());
@@ -237,10 +306,10 @@ mod tests {
     use super::super::tests::{World, replicated};
     use super::super::{Plan, plan};
     use super::*;
-    use skep_api::container::Mount;
-    use skep_api::node::NodeVolume;
+    use skep_api::node::{NodeVolume, testing};
     use skep_api::service::{UpdateConfig, UpdateOrder, UpdateState};
-    use skep_api::{ServiceMode, TaskId, TaskState};
+    use skep_api::{ObjectKey, TaskId, TaskState};
+    use skep_raft_store::{Action, Transaction};
 
     /// A service whose tasks use the volume `data` on three nodes.
     fn world(replicas: u64) -> World {
@@ -264,6 +333,22 @@ mod tests {
                 self.node(number, |node| node.description.volumes = vec![volume.clone()]);
             }
             nodes
+        }
+
+        fn remove_nodes(&mut self, numbers: &[u128]) {
+            self.report_volumes();
+            let mut transaction = Transaction::new(self.now);
+            for &number in numbers {
+                let node = self.tables.nodes.get(NodeId::from_u128(number)).unwrap();
+                transaction.delete(ObjectKey::Node(node.id), node.meta.version);
+            }
+            self.write(transaction.actions);
+            self.pass(Duration::from_secs(60));
+        }
+
+        fn add_node(&mut self, number: u128) {
+            self.write(vec![Action::Create(testing::node(number).into())]);
+            self.pass(Duration::from_secs(60));
         }
 
         fn waiting(&self) -> String {
@@ -352,5 +437,39 @@ mod tests {
             world.settle();
             assert_eq!(world.report_volumes(), [number]);
         }
+    }
+
+    #[test]
+    fn replica_of_a_removed_node_waits_for_a_volume_of_its_own() {
+        let mut world = world(3);
+        world.remove_nodes(&[2, 3]);
+        assert_eq!(world.running(), "n1:1");
+        assert!(world.waiting().contains("was on a removed node"), "{}", world.waiting());
+        world.add_node(4);
+        assert_eq!(world.running(), "n1:1 n4:1");
+        world.change(|service| drop(service.spec.labels.insert(FRESH_VOLUMES_LABEL.into(), "true".into())));
+        world.settle();
+        assert_eq!(world.report_volumes().len(), 3);
+    }
+
+    #[test]
+    fn lost_volume_is_remembered_beyond_the_history_limit() {
+        let mut world = world(3);
+        world.remove_nodes(&[3]);
+        let waiting = Task::clone(world.tables.tasks.iter().find(|task| task.node_id.is_none()).unwrap());
+        for _ in 0..6 {
+            let mut ended = Task { id: TaskId::random(), desired_state: TaskState::Shutdown, ..waiting.clone() };
+            ended.status.state = TaskState::Shutdown;
+            world.write(vec![Action::Create(ended.into())]);
+        }
+        world.pass(Duration::from_secs(60));
+        assert_eq!(world.running(), "n1:1 n2:1");
+    }
+
+    #[test]
+    fn replicas_that_shared_a_volume_on_a_removed_node_share_one_again() {
+        let mut world = world(6);
+        world.remove_nodes(&[3]);
+        assert_eq!(world.running(), "n1:3 n2:3");
     }
 }

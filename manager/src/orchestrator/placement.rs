@@ -8,7 +8,7 @@ use skep_api::task::{Slot, TaskStatus, VolumeAttachment};
 use skep_api::{NodeId, ServiceId, Task, TaskId, TaskState};
 use skep_scheduler::{ClusterView, Group, TaskRequirements, check_node, place as schedule};
 
-use super::local_volumes::VolumeMap;
+use super::local_volumes::{LostVolume, VolumeMap};
 use super::{ClusterSnapshot, NextWakeup, StoreOperation, TaskChange, dependencies};
 
 /// A node is the last choice for a service after this many failures within [`FAILING_WINDOW`].
@@ -59,18 +59,18 @@ pub(super) fn place(cluster: &ClusterSnapshot<'_>, changes: &mut [TaskChange], w
         }
         let affinity = volumes.locate(service.map(|service| &service.spec), task);
         let mut refusals = BTreeMap::new();
-        let found = affinity.nodes.iter().find_map(|&node| match place_on(&mut view, node, task) {
-            Ok(place) => Some(place),
-            Err(reason) => {
-                refusals.insert(node, reason);
-                None
-            }
-        });
+        let found = affinity
+            .nodes
+            .iter()
+            .find_map(|&node| place_on(&mut view, node, task).map_err(|reason| refusals.insert(node, reason)).ok());
         if let Some(place) = found {
             volumes.record_placement(task, place.node);
             decisions.insert(task.id, Ok(place));
         } else if affinity.is_required() {
             decisions.insert(task.id, Err(affinity.explain(cluster, &refusals, wakeup)));
+        } else if let Some(lost) = &affinity.lost_volume {
+            let decision = place_without_sharing(&mut view, task, lost);
+            decisions.insert(task.id, decision.inspect(|place| volumes.record_placement(task, place.node)));
         } else {
             let key = (task.service_id, Arc::as_ptr(&task.spec) as usize);
             let group = groups.entry(key).or_insert_with(|| group_of(task));
@@ -102,6 +102,19 @@ fn place_on(view: &mut ClusterView, node: NodeId, task: &Task) -> Result<NodeAss
     view.add_task(node, &group.requirements);
     view.reserve_volumes(node, &task.spec, &volumes);
     Ok(NodeAssignment { node, volumes })
+}
+
+/// Places a task on a node where no other replica uses its volume, or returns why it has to wait.
+fn place_without_sharing(view: &mut ClusterView, task: &Task, lost: &LostVolume) -> Result<NodeAssignment, String> {
+    let mut group = Group { tasks: vec![task.id], ..group_of(task) };
+    let constraints = &mut Arc::make_mut(&mut group.requirements.spec).placement.constraints;
+    constraints.extend(lost.excluded.iter().map(|node| format!("node.id!={node}")));
+    let mut plan = schedule(view, &[group]);
+    match (plan.placements.pop(), plan.unplaced.pop()) {
+        (Some((_, node)), _) => Ok(NodeAssignment { node, volumes: plan.volumes.remove(&task.id).unwrap_or_default() }),
+        (None, Some(refusal)) if lost.excluded.is_empty() => Err(refusal.reason),
+        (None, _) => Err(lost.explain()),
+    }
 }
 
 /// Returns a scheduling group for tasks like this one. The group has no tasks yet.

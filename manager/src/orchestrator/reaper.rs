@@ -1,7 +1,7 @@
 //! Deletes tasks: those marked for removal once they have ended, and the oldest ones in the history
 //! of each slot.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use skep_api::TaskState;
 use skep_api::task::Slot;
@@ -27,6 +27,7 @@ pub(super) fn reap(plan: &mut ServicePlan, cluster: &ClusterSnapshot<'_>) {
     let counted = attempts.map_or(0, |attempts| usize::try_from(attempts).unwrap_or(usize::MAX).saturating_add(1));
     let limit = usize::try_from(cluster.history_limit).unwrap_or(0).max(counted).max(1);
     let mut per_slot: BTreeMap<Slot, usize> = BTreeMap::new();
+    let mut slots_with_known_volume = BTreeSet::new();
     for change in plan.changes.iter_mut().rev().filter(|change| change.operation != StoreOperation::Delete) {
         let seen = per_slot.entry(change.task.slot).or_default();
         *seen += 1;
@@ -36,7 +37,12 @@ pub(super) fn reap(plan: &mut ServicePlan, cluster: &ClusterSnapshot<'_>) {
         let lost = lost && !uses_local_volumes(&change.task);
         let has_ended =
             change.task.status.state.is_terminal() || (lost && change.task.desired_state > TaskState::Running);
-        if *seen > limit && has_ended {
+        // Only its task on a removed node shows that a slot has lost a volume. Keep that task until
+        // a newer one has run.
+        let is_node_removed = change.task.node_id.is_some_and(|node| !cluster.nodes.contains_key(&node));
+        let had_volume = uses_local_volumes(&change.task) && (is_node_removed || change.task.running_since.is_some());
+        let shows_lost_volume = had_volume && slots_with_known_volume.insert(change.task.slot) && is_node_removed;
+        if *seen > limit && has_ended && !shows_lost_volume {
             change.operation = StoreOperation::Delete;
         }
     }
