@@ -21,7 +21,7 @@ use skep_raft_store::{ProposeError, TransactionError, UpdateError};
 pub(crate) use execute::change;
 pub(crate) use execute::execute;
 pub use network::PREDEFINED as PREDEFINED_NETWORKS;
-pub(crate) use payload::check_references;
+pub(crate) use payload::check_rollback;
 pub(crate) use request::{RequestId, outcome_after_retry};
 
 /// A change that a client requests. Any manager accepts it, and the leader executes it.

@@ -134,25 +134,28 @@ fn check_unused(tables: &Tables, kind: &str, name: &str, uses: impl Fn(&TaskSpec
 }
 
 /// Fails if the spec refers to a secret or config that does not exist.
-pub(crate) fn check_references(tables: &Tables, spec: &ServiceSpec) -> Result<(), ControlError> {
+pub(super) fn check_references(tables: &Tables, spec: &ServiceSpec) -> Result<(), ControlError> {
+    let Some((kind, name, id)) = missing_reference(tables, spec) else { return Ok(()) };
+    Err(ControlError::invalid(format!("{kind} {name} ({id}) does not exist: create it first")))
+}
+
+/// Fails if the spec that a rollback would restore refers to a removed secret or config.
+pub(crate) fn check_rollback(tables: &Tables, previous: &ServiceSpec) -> Result<(), ControlError> {
+    let Some((kind, name, id)) = missing_reference(tables, previous) else { return Ok(()) };
+    Err(ControlError::invalid(format!(
+        "the previous version uses {kind} {name} ({id}), which was removed; a new {kind} of that name has another id: \
+         use 'service update' to restore the previous settings with an existing {kind}"
+    )))
+}
+
+/// Returns the kind, name and id of the first secret or config of the spec that does not exist.
+fn missing_reference<'a>(tables: &Tables, spec: &'a ServiceSpec) -> Option<(&'static str, &'a str, String)> {
     let container = &spec.task_template.container;
-    for reference in &container.secrets {
-        if tables.secrets.get(reference.secret_id).is_none() {
-            return Err(ControlError::invalid(format!(
-                "secret {} ({}) does not exist: create it first",
-                reference.secret_name, reference.secret_id
-            )));
-        }
+    if let Some(secret) = container.secrets.iter().find(|secret| tables.secrets.get(secret.secret_id).is_none()) {
+        return Some(("secret", &secret.secret_name, secret.secret_id.to_string()));
     }
-    for reference in &container.configs {
-        if tables.configs.get(reference.config_id).is_none() {
-            return Err(ControlError::invalid(format!(
-                "config {} ({}) does not exist: create it first",
-                reference.config_name, reference.config_id
-            )));
-        }
-    }
-    Ok(())
+    let config = container.configs.iter().find(|config| tables.configs.get(config.config_id).is_none())?;
+    Some(("config", &config.config_name, config.config_id.to_string()))
 }
 
 #[cfg(test)]

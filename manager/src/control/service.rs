@@ -9,7 +9,7 @@ use skep_api::spec_error::ServiceSpecError;
 use skep_api::{JobStatus, Meta, Node, Service, ServiceId, ServiceMode, ServiceSpec, Timestamp};
 use skep_raft_store::{Tables, Transaction};
 
-use super::payload::check_references;
+use super::payload::{check_references, check_rollback};
 use super::{ControlError, ControlErrorKind, Outcome, ServiceChange, network};
 use crate::allocator::endpoint;
 use crate::orchestrator::{local_volumes, roll_back, start_rollback, start_update};
@@ -136,7 +136,7 @@ pub(super) fn update(
                     format!("service {} was never updated: there is nothing to roll back to", service.spec.name),
                 ));
             };
-            check_references(tables, previous)?;
+            check_rollback(tables, previous)?;
             service.awaits_dependencies = false;
             roll_back(&mut service, tx.at, "manually requested rollback");
         }
@@ -301,5 +301,28 @@ mod tests {
             assert_eq!(service.update_status.as_ref().map(|status| status.state), expected, "{change:?}");
             assert_eq!(service.previous_spec, Some(spec(previous.0, previous.1)), "{change:?}");
         }
+    }
+
+    #[test]
+    fn rollback_to_a_removed_secret_suggests_an_update() {
+        use skep_api::container::{FileTarget, SecretReference};
+        let mut tables = Tables::default();
+        let mut spec =
+            ServiceSpec { name: "web".into(), mode: ServiceMode::Replicated { replicas: 1 }, ..ServiceSpec::default() };
+        Arc::make_mut(&mut spec.task_template).container.image = "web:1".into();
+        let service = execute(&mut tables, Command::CreateService { spec: spec.clone() });
+        let secret = SecretReference {
+            file: FileTarget::default(),
+            secret_id: skep_api::SecretId::from_u128(1),
+            secret_name: "key".into(),
+        };
+        Arc::make_mut(&mut spec.task_template).container.secrets.push(secret);
+        let (id, now) = (service.id, Timestamp::from_nanos(1));
+        let mut written = Transaction::new(now);
+        written.update(Service { previous_spec: Some(spec), ..service });
+        tables.apply_for_test(tables.index + 1, written).unwrap();
+        let version = tables.services.get(id).unwrap().meta.version;
+        let error = update(&tables, &mut Transaction::new(now), id, version, ServiceChange::RollBack).unwrap_err();
+        assert!(error.message.contains("use 'service update'"), "{error}");
     }
 }

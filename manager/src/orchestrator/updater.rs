@@ -17,7 +17,7 @@ use super::local_volumes::allows_fresh_volumes;
 use super::restart::{assign_global_task, may_restart};
 use super::service_plan::ServicePlan;
 use super::{ClusterSnapshot, NextWakeup, TaskChange, TaskIdGenerator};
-use crate::control::check_references;
+use crate::control::check_rollback;
 
 /// The progress of an update.
 #[derive(Default)]
@@ -257,7 +257,7 @@ fn handle_failure(
 ) -> bool {
     let reason = "too many tasks failed";
     let previous = plan.service.previous_spec.as_ref();
-    let rollback_error = previous.and_then(|previous| check_references(cluster.tables, previous).err());
+    let rollback_error = previous.and_then(|previous| check_rollback(cluster.tables, previous).err());
     match (config.failure_action, rolling_back) {
         (FailureAction::Rollback, false) if rollback_error.is_some() => {
             let rollback_error = rollback_error.map(|error| error.to_string()).unwrap_or_default();
