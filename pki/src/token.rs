@@ -24,6 +24,10 @@ pub struct JoinToken {
 pub enum JoinTokenError {
     #[error("invalid join token: expected SWMTKN-1-…-…; get it from 'swarm join-token' on a manager")]
     Malformed,
+    #[error(
+        "invalid join token: it is too short and may be incomplete; copy all of it from 'swarm join-token' on a manager"
+    )]
+    Incomplete,
     #[error("join tokens of version {0} are not supported: expected version 1")]
     Version(String),
 }
@@ -80,6 +84,9 @@ impl FromStr for JoinToken {
     fn from_str(text: &str) -> Result<Self, JoinTokenError> {
         let parts: Vec<&str> = text.trim().split('-').collect();
         match parts.as_slice() {
+            ["SWMTKN", "1", rest @ ..] if rest.concat().len() < DIGEST_CHARS + SECRET_CHARS => {
+                Err(JoinTokenError::Incomplete)
+            }
             ["SWMTKN", "1", digest, secret] => {
                 let digest = decode(digest, DIGEST_CHARS).ok_or(JoinTokenError::Malformed)?;
                 let secret = decode(secret, SECRET_CHARS).ok_or(JoinTokenError::Malformed)?;
@@ -109,7 +116,7 @@ mod tests {
 
     #[test]
     fn invalid_tokens_are_rejected() {
-        for text in ["", "SWMTKN-1-abc-def", "SWMTKN-1", "hello", &"SWMTKN-1-".repeat(20)] {
+        for text in ["", "hello", &"SWMTKN-1-".repeat(20)] {
             assert_eq!(text.parse::<JoinToken>().unwrap_err(), JoinTokenError::Malformed, "{text}");
         }
         let high = format!("SWMTKN-1-{}-{}", "z".repeat(50), "z".repeat(25));
@@ -117,5 +124,13 @@ mod tests {
         let separated = format!("SWMTKN-1-{:0>50}-{:0>25}", "1_0", "1_0");
         assert_eq!(separated.parse::<JoinToken>().unwrap_err(), JoinTokenError::Malformed);
         assert!(matches!("SWMTKN-2-1-a-b".parse::<JoinToken>(), Err(JoinTokenError::Version(_))));
+    }
+
+    #[test]
+    fn truncated_token_is_reported_as_incomplete() {
+        let token = JoinToken::generate(CaDigest(rand::random())).expose();
+        for text in [&token[..token.len() - 1], "SWMTKN-1-abc-def", "SWMTKN-1"] {
+            assert_eq!(text.parse::<JoinToken>().unwrap_err(), JoinTokenError::Incomplete, "{text}");
+        }
     }
 }

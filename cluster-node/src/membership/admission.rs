@@ -14,7 +14,7 @@ use skep_manager::transport::{Channels, channel};
 use skep_pki::{CaDigest, JoinToken, NodeIdentity, PendingIdentity, pinned_client_config};
 use tonic::Code;
 
-use super::{SwarmError, failed};
+use super::{CONTROL_PORT, SwarmError, failed};
 
 const RETRY_DELAY: Duration = Duration::from_millis(300);
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -34,7 +34,7 @@ pub(super) async fn join(
             match try_join(addr, token, token_text, availability).await {
                 Ok(admitted) => return Ok(admitted),
                 Err(JoinAttemptError::Fatal(error)) => return Err(error),
-                Err(JoinAttemptError::Retry(reason)) => last = format!("manager {addr}: {reason}"),
+                Err(JoinAttemptError::Retry(reason)) => last = describe_failure(addr, &reason),
             }
         }
         if tokio::time::Instant::now() >= deadline {
@@ -44,6 +44,15 @@ pub(super) async fn join(
             });
         }
         tokio::time::sleep(RETRY_DELAY).await;
+    }
+}
+
+/// Describes a failed attempt to join. Mentions the default port if `addr` has another one.
+fn describe_failure(addr: &str, reason: &str) -> String {
+    if addr.ends_with(&format!(":{CONTROL_PORT}")) {
+        format!("manager {addr}: {reason}")
+    } else {
+        format!("manager {addr}: {reason}; check the port: managers listen on {CONTROL_PORT} by default")
     }
 }
 
@@ -141,4 +150,15 @@ pub(super) async fn renew(
         channels.forget(addr);
     }
     Err(last)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failure_at_another_port_mentions_the_default_port() {
+        assert!(describe_failure("10.0.0.1:22", "tls handshake eof").contains("2377"));
+        assert_eq!(describe_failure("10.0.0.1:2377", "no leader"), "manager 10.0.0.1:2377: no leader");
+    }
 }
