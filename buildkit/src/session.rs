@@ -155,7 +155,11 @@ impl Session {
                 Credentials::Basic { username: response.username, password: SecretBytes::new(response.secret.into()) }
             }
             Err(status) => {
-                tracing::info!(registry, %status, "a build's client returned no registry credentials");
+                tracing::info!(
+                    registry,
+                    reason = status.message(),
+                    "a build's client returned no registry credentials"
+                );
                 Credentials::default()
             }
         }
@@ -217,7 +221,7 @@ impl BuildSession for Session {
     fn connect_agent<'a>(&'a self, id: &'a str, connection: UnixStream) -> SessionFuture<'a, ()> {
         Box::pin(async move {
             if let Err(status) = self.forward_agent(id, connection).await {
-                tracing::info!(agent = %id, %status, "a build's connection to the client's SSH agent failed");
+                tracing::info!(agent = %id, reason = status.message(), "a build's connection to the client's SSH agent failed");
             }
         })
     }

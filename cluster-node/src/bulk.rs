@@ -232,7 +232,7 @@ impl BulkEndpoint {
         }
         loop {
             if let Err(status) = self.check(&peer, Permission::Manager) {
-                tracing::debug!(peer = %peer.node(), %status, "rejected a bulk connection");
+                tracing::debug!(peer = %peer.node(), reason = status.message(), "rejected a bulk connection");
                 connection.close(1u32.into(), status.message().as_bytes());
                 return;
             }

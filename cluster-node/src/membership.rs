@@ -384,6 +384,11 @@ impl Swarm {
 
     /// Leaves the swarm. Returns an error if this node is a manager and `force` is false.
     pub async fn leave(&self, force: bool) -> Result<(), SwarmError> {
+        self.leave_because(LeaveReason::Requested { force }).await
+    }
+
+    async fn leave_because(&self, reason: LeaveReason) -> Result<(), SwarmError> {
+        let force = matches!(reason, LeaveReason::Requested { force: true } | LeaveReason::Removed);
         let _guard = self.membership_lock.lock().await;
         if let Some(inactive) = self.inactive() {
             return self.leave_inactive(&inactive, force).await;
@@ -392,7 +397,9 @@ impl Swarm {
         if node.is_manager() && !force {
             return Err(SwarmError::Refused(leave_warning(node.manager().as_ref())));
         }
-        if let Some(manager) = node.manager() {
+        if let Some(manager) = node.manager()
+            && reason != LeaveReason::Removed
+        {
             node.demote_self(&manager).await;
         }
         *self.active.write().await = None;
@@ -501,12 +508,22 @@ fn data_path(addr: &str, port: u16) -> Result<(String, u16), SwarmError> {
     Ok((addr, port))
 }
 
+/// The reason why a node leaves its swarm.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum LeaveReason {
+    Requested {
+        force: bool,
+    },
+    /// The managers have removed the node, so there is nothing left to demote.
+    Removed,
+}
+
 /// Leaves the cluster whenever another manager has removed this node from it.
 async fn leave_when_removed(swarm: Weak<Swarm>, removed: Arc<Notify>) {
     loop {
         removed.notified().await;
         let Some(swarm) = swarm.upgrade() else { return };
-        match swarm.leave(true).await {
+        match swarm.leave_because(LeaveReason::Removed).await {
             Ok(()) => tracing::info!("left the swarm, because another node removed this one"),
             // A user has already made this node leave the swarm.
             Err(SwarmError::NotMember) => {}

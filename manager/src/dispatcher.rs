@@ -92,6 +92,20 @@ pub(crate) struct Dispatcher {
 struct Deadline {
     at: Instant,
     session: u64,
+    /// Whether an attempt to mark the node as down has failed since it missed this deadline.
+    has_failed: bool,
+}
+
+impl Deadline {
+    const fn new(at: Instant, session: u64) -> Self {
+        Self { at, session, has_failed: false }
+    }
+
+    /// Records a failed attempt to mark the node as down. Returns true for the first one. Later
+    /// ones are not logged, because all attempts fail while there is no quorum.
+    const fn record_failure(&mut self) -> bool {
+        !std::mem::replace(&mut self.has_failed, true)
+    }
 }
 
 impl Dispatcher {
@@ -101,7 +115,7 @@ impl Dispatcher {
         let tables = store.view();
         let grace = heartbeat_period(&tables) * GRACE_PERIODS + TAKEOVER_GRACE;
         let at = Instant::now() + grace;
-        let deadlines = tables.nodes.iter().map(|node| (node.id, Deadline { at, session: 0 })).collect();
+        let deadlines = tables.nodes.iter().map(|node| (node.id, Deadline::new(at, 0))).collect();
         let statuses = StatusWriter::spawn(store.clone(), stop.clone());
         let restarted_until = is_restart.then(|| Instant::now() + RESTART_GRACE);
         let deadlines = Arc::new(Mutex::new(deadlines));
@@ -132,10 +146,13 @@ impl Dispatcher {
                 let mut deadlines = self.deadlines();
                 deadlines.extract_if(.., |_, deadline| deadline.at < now).collect()
             };
-            for (node, deadline) in overdue {
+            for (node, mut deadline) in overdue {
                 let restarted_until = self.restarted_until.filter(|_| deadline.session == 0);
                 let grace = restarted_until.map_or(Duration::ZERO, |until| until.saturating_duration_since(now));
-                if !self.mark_down(node, grace).await {
+                if let Err(error) = self.mark_down(node, grace).await {
+                    if deadline.record_failure() {
+                        tracing::warn!(%node, %error, "cannot mark a node as down: retrying until the managers have a quorum");
+                    }
                     self.deadlines().entry(node).or_insert(deadline);
                 }
             }
@@ -143,8 +160,8 @@ impl Dispatcher {
     }
 
     /// Marks a node as down in the store. Its tasks are replaced after `grace` at the earliest.
-    /// Returns false if the change could not be written.
-    async fn mark_down(&self, id: NodeId, grace: Duration) -> bool {
+    /// Does nothing if the node was removed or is already down.
+    async fn mark_down(&self, id: NodeId, grace: Duration) -> Result<(), UpdateError<std::convert::Infallible>> {
         let marked = self
             .store
             .update(|tables| {
@@ -163,14 +180,14 @@ impl Dispatcher {
                     };
                     transaction.update(node);
                 }
-                Ok::<_, std::convert::Infallible>((transaction, ()))
+                let is_changed = !transaction.is_empty();
+                Ok::<_, std::convert::Infallible>((transaction, is_changed))
             })
-            .await;
-        match &marked {
-            Ok(()) => tracing::info!(node = %id, "marked a node as down: it missed its heartbeats"),
-            Err(error) => tracing::warn!(node = %id, %error, "cannot mark a node as down yet"),
+            .await?;
+        if marked {
+            tracing::info!(node = %id, "marked a node as down: it missed its heartbeats");
         }
-        marked.is_ok()
+        Ok(())
     }
 
     /// Serves one worker's session until it ends.
@@ -336,7 +353,7 @@ impl Dispatcher {
         let at = Instant::now() + period * GRACE_PERIODS;
         let mut deadlines = self.deadlines();
         if new || deadlines.get(&id).is_some_and(|deadline| deadline.session == session) {
-            deadlines.insert(id, Deadline { at, session });
+            deadlines.insert(id, Deadline::new(at, session));
         }
     }
 
@@ -524,5 +541,12 @@ mod tests {
     fn leader_that_listens_on_ipv6_is_not_listed_with_a_loopback_address() {
         let node = Node { raft: Some(RaftMember { raft_id: 1, addr: "[fd00::1]:2377".into() }), ..testing::node(1) };
         assert_eq!(address_of(&node, "::ffff:127.0.0.1".parse().unwrap()).to_string(), "fd00::1");
+    }
+
+    #[test]
+    fn only_the_first_failure_to_mark_a_node_as_down_is_logged() {
+        let mut deadline = Deadline::new(Instant::now(), 1);
+        assert!(deadline.record_failure());
+        assert!(!deadline.record_failure());
     }
 }

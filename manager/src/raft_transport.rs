@@ -171,7 +171,7 @@ impl RaftTransport {
                 };
                 Err(failure(reason.to_owned(), true))
             }
-            Ok(Err(status)) => Err(failure(status.to_string(), status.code() == Code::FailedPrecondition)),
+            Ok(Err(status)) => Err(failure(describe_status(&status), status.code() == Code::FailedPrecondition)),
             Err(_) => Err(error(format!("no answer within {timeout:?}"))),
         }
     }
@@ -204,5 +204,29 @@ impl Peers for RaftTransport {
             Ok(sent) => sent.map_err(error),
             Err(_) => Err(error(format!("no answer within {timeout:?}"))),
         }
+    }
+}
+
+/// Returns the message of a status and its root cause. The `Display` output of a status contains
+/// `Debug` output, which does not belong in logs.
+fn describe_status(status: &tonic::Status) -> String {
+    let message = if status.message().is_empty() { status.code().description() } else { status.message() };
+    let causes = std::iter::successors(std::error::Error::source(status), |&cause| cause.source());
+    match causes.last().map(ToString::to_string) {
+        Some(cause) if !message.contains(&cause) => format!("{message}: {cause}"),
+        _ => message.to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn status_is_described_without_debug_output() {
+        let mut status = tonic::Status::unavailable("tcp connect error");
+        assert_eq!(describe_status(&status), "tcp connect error");
+        status.set_source(Arc::new(std::io::Error::other("no route to host")));
+        assert_eq!(describe_status(&status), "tcp connect error: no route to host");
     }
 }

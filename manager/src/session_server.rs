@@ -20,7 +20,7 @@ pub(crate) async fn serve(context: Arc<ManagerContext>, info: PeerInfo, connecti
         Ok(None) => return,
         Ok(Some(leader_addr)) => manager_message::Kind::Redirect(Redirect { leader_addr }),
         Err(status) => {
-            tracing::debug!(addr = %info.addr, %status, "a session ended");
+            tracing::debug!(addr = %info.addr, reason = status.message(), "a session ended");
             manager_message::Kind::End(End { code: status.code().into(), message: status.message().to_owned() })
         }
     };

@@ -177,7 +177,7 @@ impl Agent {
         match ended {
             Ok(end) => end,
             Err(status) => {
-                tracing::debug!(manager = addr, %status, "the session with a manager ended");
+                tracing::debug!(manager = addr, reason = status.message(), "the session with a manager ended");
                 if status.code() == tonic::Code::NotFound {
                     return SessionEndReason::Removed;
                 }

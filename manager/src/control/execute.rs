@@ -16,7 +16,11 @@ pub(crate) async fn execute(
     command: Command,
     now: Timestamp,
 ) -> Result<Outcome, ControlError> {
-    store.update(|tables| change(tables, request, command.clone(), now)).await.map_err(Into::into)
+    let outcome = store.update(|tables| change(tables, request, command.clone(), now)).await?;
+    if let Command::RemoveNode { id, force } = command {
+        tracing::info!(node = %id, force, "removed a node from the swarm");
+    }
+    Ok(outcome)
 }
 
 /// Returns the transaction for a command, and its outcome.
