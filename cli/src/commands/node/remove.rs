@@ -88,8 +88,8 @@ async fn require_no_used_volumes(client: &Client, hostname: &str) -> anyhow::Res
     let used: Vec<String> = used.map(describe).collect();
     ensure!(
         used.is_empty(),
-        "{hostname} has volumes that services use: {}. Without the node, these services start with empty volumes. Copy the \
-         data first if you need it, then use --force",
+        "{hostname} has volumes that services use: {}. Without the node, these services start with empty volumes, \
+         or wait for a node that no other replica uses. Copy the data first if you need it, then use --force",
         used.join(", ")
     );
     Ok(())
