@@ -251,7 +251,7 @@ fn run_daemon(mut args: skep_daemon_config::DaemonArgs, host: Option<String>) ->
     // Ignore errors, because this is only an optimization.
     drop(skep_engine::set_short_time_slice());
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().thread_stack_size(STACK_LEN).build()?;
-    runtime.block_on(skep_daemon::run(config, set_log_level))?;
+    skep_daemon::run(&runtime, config, &set_log_level)?;
     Ok(ExitCode::SUCCESS)
 }
 

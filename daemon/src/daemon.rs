@@ -65,7 +65,16 @@ fn swarm_config(config: &DaemonConfig, engine: &Engine, kernel_wireguard: bool) 
 
 /// Runs the daemon until SIGTERM or SIGINT. SIGHUP reloads the configuration file and passes the
 /// new log level to `set_log_level`.
-pub async fn run(config: DaemonConfig, set_log_level: impl Fn(&str)) -> anyhow::Result<()> {
+pub fn run(
+    runtime: &tokio::runtime::Runtime,
+    config: DaemonConfig,
+    set_log_level: &dyn Fn(&str),
+) -> anyhow::Result<()> {
+    // A generic or async function would be compiled in the caller's crate, which is optimized less.
+    runtime.block_on(run_until_stopped(config, set_log_level))
+}
+
+async fn run_until_stopped(config: DaemonConfig, set_log_level: &dyn Fn(&str)) -> anyhow::Result<()> {
     // The default TLS provider. Installing it again fails, which is harmless.
     drop(rustls::crypto::ring::default_provider().install_default());
     anyhow::ensure!(nix::unistd::geteuid().is_root(), "the daemon must run as root: start it with sudo");
@@ -99,7 +108,7 @@ pub async fn run(config: DaemonConfig, set_log_level: impl Fn(&str)) -> anyhow::
     loop {
         tokio::select! {
             shutdown = &mut shutdown => break shutdown?,
-            _ = hangup.recv() => reload(&daemon, &set_log_level),
+            _ = hangup.recv() => reload(&daemon, set_log_level),
         }
     }
     let stops_containers = !daemon.config.live_restore || host_is_shutting_down().await;
@@ -158,7 +167,7 @@ fn notify_service_manager(state: &NotifyState<'_>) {
 }
 
 /// Reloads the configuration file. Applies the settings that need no restart and logs the others.
-fn reload(daemon: &DaemonState, set_log_level: &impl Fn(&str)) {
+fn reload(daemon: &DaemonState, set_log_level: &dyn Fn(&str)) {
     match daemon.config.reload() {
         Ok(next) => {
             set_log_level(&next.log_level);
