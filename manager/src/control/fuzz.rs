@@ -116,12 +116,10 @@ fn fuzz_commands() {
 
 #[test]
 fn services_in_the_corpus_reach_the_orchestrator() {
-    let corpus = [
-        include_str!("__fuzz__/control__fuzz__commands/corpus/service"),
-        include_str!("__fuzz__/control__fuzz__commands/corpus/job"),
-    ];
-    for text in corpus {
-        let command = Command::CreateService { spec: serde_json::from_str(text).unwrap() };
+    let corpus = concat!(env!("CARGO_MANIFEST_DIR"), "/src/control/__fuzz__/control__fuzz__commands/corpus");
+    for name in ["service", "job"] {
+        let text = std::fs::read_to_string(format!("{corpus}/{name}")).unwrap();
+        let command = Command::CreateService { spec: serde_json::from_str(&text).unwrap() };
         assert!(check(&command), "{:?}", change(&SWARM, request(100), command.clone(), NOW).err());
     }
 }
