@@ -78,8 +78,10 @@ fn check(command: &Command) -> bool {
     let mut tables = SWARM.clone();
     let Ok((transaction, outcome)) = change(&tables, request(100), command.clone(), NOW) else { return false };
     match tables.apply_for_test(tables.index + 1, transaction) {
-        // The store, not the command, checks names and versions.
-        Err(TransactionError::NameTaken { .. } | TransactionError::Stale { .. }) => return false,
+        // The store, not the command, checks names, ids and versions.
+        Err(TransactionError::NameTaken { .. } | TransactionError::Exists(_) | TransactionError::Stale { .. }) => {
+            return false;
+        }
         result => result.unwrap(),
     }
     let known = existing_outcome(&tables, request(100), command);

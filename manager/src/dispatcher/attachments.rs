@@ -38,7 +38,11 @@ pub(super) async fn handle(
 pub(super) fn read(wanted: &AttachmentRequests) -> Result<(Vec<AttachmentRequest>, BTreeSet<AttachmentId>), Status> {
     let invalid = |reason: &str| Status::invalid_argument(reason.to_owned());
     let request = |bytes: &Vec<u8>| encoding::decode(bytes).map_err(|error| invalid(&error.to_string()));
-    let requests = wanted.requests.iter().map(request).collect::<Result<_, _>>()?;
+    let requests: Vec<AttachmentRequest> = wanted.requests.iter().map(request).collect::<Result<_, _>>()?;
+    let mut ids = BTreeSet::new();
+    if !requests.iter().all(|request| ids.insert(request.id)) {
+        return Err(invalid("duplicate attachment ID"));
+    }
     let id = |bytes: &Vec<u8>| AttachmentId::from_bytes(bytes).ok_or_else(|| invalid("invalid attachment ID"));
     let released = wanted.released.iter().map(id).collect::<Result<_, _>>()?;
     Ok((requests, released))
