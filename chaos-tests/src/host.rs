@@ -278,7 +278,10 @@ impl Host {
 
     /// Makes the next daemon start from a new copy of the program, as after an upgrade.
     pub fn upgrade(&self) {
-        fs::copy(&self.settings.program, self.upgraded_program()).expect("there is space for a copy of the program");
+        // Copy in a child process. If this process opened the file, the children of other tests could
+        // inherit the descriptor, and executing the copy would fail with "Text file busy".
+        let copied = Command::new("cp").arg(&self.settings.program).arg(self.upgraded_program()).status();
+        assert!(copied.is_ok_and(|status| status.success()), "cannot copy the program");
     }
 
     fn upgraded_program(&self) -> PathBuf {
