@@ -348,7 +348,7 @@ impl<'a> YamlField<'a> {
 /// A reader that consumes the keys of a YAML map. [`finish`](Self::finish) rejects any keys left
 /// unread.
 pub(super) struct YamlMapReader<'a> {
-    /// The keys that were asked for, to suggest one in place of a mistyped key.
+    /// The valid keys, used to suggest a correction for a mistyped key.
     known: Vec<String>,
     remaining: BTreeMap<&'a str, YamlField<'a>>,
 }
