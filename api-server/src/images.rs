@@ -22,6 +22,7 @@ use skep_engine_api::system::{AuthConfig, AuthResponse};
 use skep_engine_api::{Empty, image as api, json};
 use skep_images::attestation::Attestation;
 use skep_images::credentials::Credentials;
+use skep_images::oci::Descriptor;
 use skep_images::pull::PullProgress;
 use skep_images::push::PushResult;
 use skep_images::store::{Image, ImageConfig};
@@ -133,6 +134,17 @@ fn describe_platform(platform: &Platform) -> api::Platform {
     api::Platform { architecture, os, variant }
 }
 
+/// Converts a descriptor for a response, without its platform.
+fn describe_descriptor(descriptor: Descriptor) -> api::Descriptor {
+    api::Descriptor {
+        media_type: descriptor.media_type,
+        digest: descriptor.digest.into(),
+        size: descriptor.size.unwrap_or(0),
+        platform: None,
+        annotations: descriptor.annotations.into_iter().collect(),
+    }
+}
+
 /// Returns the attestations of an image, optionally only those with certain predicate types.
 fn attestations(state: &State, image: &Image, query: &ImageQuery) -> Result<Vec<api::Attestation>, ApiError> {
     let kinds: Vec<_> = values(query, "type").collect();
@@ -145,7 +157,7 @@ fn attestations(state: &State, image: &Image, query: &ImageQuery) -> Result<Vec<
         } else {
             None
         };
-        let descriptor = json::from_value(one.descriptor()).map_err(ApiError::internal)?;
+        let descriptor = describe_descriptor(one.descriptor());
         Ok(api::Attestation { descriptor, predicate_type: one.predicate_type.clone(), statement })
     });
     described.collect()

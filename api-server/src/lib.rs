@@ -208,8 +208,10 @@ fn networks_router() -> Router<Arc<DaemonState>> {
 /// Runs requests that change something in their own task, so that they complete even if the client
 /// disconnects.
 async fn run_to_completion(request: Request, next: Next) -> Response {
-    let is_read_only =
-        matches!(*request.method(), Method::GET | Method::HEAD) || request.uri().path().ends_with("/wait");
+    let path = request.uri().path();
+    // Listing a container's changes may pause it.
+    let is_query = matches!(*request.method(), Method::GET | Method::HEAD) && !path.ends_with("/changes");
+    let is_read_only = is_query || path.ends_with("/wait");
     if is_read_only {
         return next.run(request).await;
     }

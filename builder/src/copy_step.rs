@@ -19,7 +19,7 @@ use crate::download::download_to;
 use crate::error::BuildError;
 use crate::events::BuildEvent;
 use crate::file_copy::{self, CopyOptions};
-use crate::git::GitSource;
+use crate::git::{GitCredentials, GitSource};
 use crate::options::NamedContext;
 use crate::stage_state::{StageState, absolute};
 use crate::temp_files::{TempDir, TempFile};
@@ -88,7 +88,8 @@ impl StageBuilder {
                     None => repository,
                 };
                 let checkout = self.temp_dir().map_err(|error| failed(error.to_string()))?;
-                let root = repository.fetch(&checkout.0, flags.keep_git_dir).await.map_err(&failed)?;
+                let root =
+                    repository.fetch(&checkout.0, flags.keep_git_dir, GitCredentials::None).await.map_err(&failed)?;
                 inputs.repositories.push((checkout, root));
             } else if source.starts_with("http://") || source.starts_with("https://") {
                 if !is_add {

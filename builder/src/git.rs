@@ -14,10 +14,19 @@ const GIT_PROTOCOLS: &str = "git:http:https:ssh";
 /// The length of the shortest abbreviated commit hash.
 const HASH_LEN_MIN: usize = 7;
 
+/// The credentials that git may use, apart from those in the URL.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum GitCredentials {
+    /// The SSH keys and git configuration of the daemon's user. For URLs that the API client chose.
+    Host,
+    /// For URLs in a Dockerfile or in `.gitmodules`, which may be untrusted.
+    None,
+}
+
 /// A directory at one commit of a repository, written as `URL[#REFERENCE[:DIRECTORY]]` or
 /// `URL?branch=NAME&subdir=DIRECTORY`.
 #[derive(Debug, PartialEq, Eq)]
-pub struct GitSource {
+pub(crate) struct GitSource {
     url: String,
     /// A branch, tag or commit. If empty, the default branch.
     reference: String,
@@ -30,7 +39,7 @@ pub struct GitSource {
 
 impl GitSource {
     /// Parses the URL of a git repository. Returns `None` for other URLs and for paths.
-    pub fn parse(text: &str) -> Result<Option<Self>, String> {
+    pub(crate) fn parse(text: &str) -> Result<Option<Self>, String> {
         let (address, fragment) = text.split_once('#').unwrap_or((text, ""));
         let (url, query) = address.split_once('?').unwrap_or((address, ""));
         let over_http = (url.starts_with("http://") || url.starts_with("https://")) && url.ends_with(".git");
@@ -92,7 +101,12 @@ impl GitSource {
     ///
     /// Deletes the `.git` directory, unless `keep_git_dir` is true or the URL contains
     /// `keep-git-dir=true`.
-    pub async fn fetch(&self, into: &Path, keep_git_dir: bool) -> Result<PathBuf, String> {
+    pub(crate) async fn fetch(
+        &self,
+        into: &Path,
+        keep_git_dir: bool,
+        credentials: GitCredentials,
+    ) -> Result<PathBuf, String> {
         let reference = if self.reference.is_empty() { "HEAD" } else { &self.reference };
         if reference.starts_with('-') {
             return Err(format!("invalid git reference {reference:?}"));
@@ -100,25 +114,26 @@ impl GitSource {
         if !self.commit.is_empty() && !is_commit(&self.commit) {
             return Err(format!("invalid checksum {:?}: expected hex commit hash", self.commit));
         }
-        git(into, &["init", "--quiet"]).await?;
-        let fetched = match git(into, &["fetch", "--quiet", "--depth=1", "--", &self.url, reference]).await {
+        git(into, &["init", "--quiet"], credentials).await?;
+        let fetched = match git(into, &["fetch", "--quiet", "--depth=1", "--", &self.url, reference], credentials).await
+        {
             Ok(_) => "FETCH_HEAD",
             // Many servers do not allow clients to fetch a commit by its hash. Fetch all branches
             // and tags instead.
             Err(_) if is_commit(reference) => {
                 let all = "+refs/heads/*:refs/remotes/origin/*";
-                git(into, &["fetch", "--quiet", "--tags", "--", &self.url, all]).await?;
+                git(into, &["fetch", "--quiet", "--tags", "--", &self.url, all], credentials).await?;
                 reference
             }
             // Servers without the smart HTTP protocol can only send the complete history.
             Err(error) if error.contains("does not support shallow") => {
-                git(into, &["fetch", "--quiet", "--", &self.url, reference]).await?;
+                git(into, &["fetch", "--quiet", "--", &self.url, reference], credentials).await?;
                 "FETCH_HEAD"
             }
             Err(error) => return Err(error),
         };
-        git(into, &["checkout", "--quiet", fetched]).await?;
-        let head = git(into, &["rev-parse", "HEAD"]).await?;
+        git(into, &["checkout", "--quiet", fetched], credentials).await?;
+        let head = git(into, &["rev-parse", "HEAD"], credentials).await?;
         if !head.starts_with(&self.commit.to_ascii_lowercase()) {
             return Err(format!(
                 "expected checksum to match {}, but {reference} of {} is commit {}",
@@ -128,7 +143,8 @@ impl GitSource {
             ));
         }
         if self.has_submodules && into.join(".gitmodules").exists() {
-            git(into, &["submodule", "--quiet", "update", "--init", "--recursive", "--depth=1"]).await?;
+            git(into, &["submodule", "--quiet", "update", "--init", "--recursive", "--depth=1"], GitCredentials::None)
+                .await?;
         }
         let invalid = |reason: &str| format!("directory {:?} of {}: {reason}", self.directory, self.url);
         let (top, root) = (into.canonicalize(), into.join(self.directory.trim_start_matches('/')).canonicalize());
@@ -150,10 +166,16 @@ fn is_commit(text: &str) -> bool {
 
 /// Runs git without prompts and hooks, and without access to this host's repositories. Returns its
 /// output.
-async fn git(dir: &Path, args: &[&str]) -> Result<String, String> {
+async fn git(dir: &Path, args: &[&str], credentials: GitCredentials) -> Result<String, String> {
     let mut command = Command::new("git");
     command.args(["-c", "core.hooksPath=/dev/null", "-c", "core.fsmonitor=false", "-C"]).arg(dir).args(args);
     command.env("GIT_TERMINAL_PROMPT", "0").env("GIT_ALLOW_PROTOCOL", GIT_PROTOCOLS);
+    if credentials == GitCredentials::None {
+        // Without a home directory and system configuration, there are no credential helpers and no
+        // `.netrc`. ssh ignores `HOME`, and needs its own options.
+        command.env("HOME", "/dev/null").env("GIT_CONFIG_NOSYSTEM", "1").env("GIT_CONFIG_GLOBAL", "/dev/null");
+        command.env("GIT_SSH_COMMAND", "ssh -F /dev/null -o BatchMode=yes -o IdentityFile=none -o IdentityAgent=none");
+    }
     command.stdin(Stdio::null()).kill_on_drop(true);
     let output = match tokio::time::timeout(GIT_TIMEOUT, command.output()).await {
         Err(_) => return Err(format!("git {} took longer than {GIT_TIMEOUT:?}", args[0])),

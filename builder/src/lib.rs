@@ -32,7 +32,6 @@ pub use download::download;
 pub use error::BuildError;
 pub use events::{BuildEvent, BuildStep};
 pub use executor::{build, check_dockerfile};
-pub use git::GitSource;
 pub use options::{BuildOptions, NamedContext};
 pub use platforms::{build_for, join_variants};
 pub use session::{BuildClient, BuildSession, SessionFuture};

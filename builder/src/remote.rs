@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use skep_api::with_causes;
 
-use crate::GitSource;
+use crate::git::{GitCredentials, GitSource};
 
 /// A downloaded build context.
 #[derive(Debug)]
@@ -33,7 +33,10 @@ pub async fn fetch(remote: &str, keep_git_dir: bool, into: &Path) -> Result<Remo
         false => remote,
     };
     if let Some(source) = GitSource::parse(remote)? {
-        return source.fetch(into, keep_git_dir).await.map(|root| RemoteContext { root, is_dockerfile: false });
+        return source
+            .fetch(into, keep_git_dir, GitCredentials::Host)
+            .await
+            .map(|root| RemoteContext { root, is_dockerfile: false });
     }
     if !remote.starts_with("http://") && !remote.starts_with("https://") {
         return Err(format!(

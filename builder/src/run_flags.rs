@@ -1,6 +1,9 @@
 //! Parses and validates the flags of RUN, such as `--mount`.
 
+use std::path::Path;
+
 use skep_api::units::parse_size;
+use skep_engine::is_reserved_mount_target;
 use skep_host_files::root::clean;
 use skep_images::dockerfile::parse::Instruction;
 use skep_images::dockerfile::words;
@@ -135,6 +138,10 @@ pub(super) fn parse_mount(text: &str, working_dir: &str) -> Result<RunMount, Str
     let owner = || Ok::<_, String>((number("uid", 0, 10)?, number("gid", 0, 10)?));
     let read_only = || Ok::<_, String>(boolean(&["ro", "readonly"])?.unwrap_or(false));
     let named = read(&TARGET_KEYS).filter(|target| !target.is_empty()).map(|target| absolute(working_dir, target));
+    if let Some(target) = named.as_ref().filter(|target| is_reserved_mount_target(&Path::new("/").join(clean(target))))
+    {
+        return Err(format!("invalid mount target {target:?}: the runtime needs this path"));
+    }
     let needed = || required_target(kind, named.clone());
     Ok(match kind {
         "bind" => {
@@ -267,6 +274,8 @@ mod tests {
         for (text, want) in [
             ("type=bind", "needs a target"),
             ("target=/", "invalid mount target"),
+            ("target=/dev", "invalid mount target"),
+            ("type=secret,id=s,target=/x/../dev/null", "invalid mount target"),
             ("type=cache,target=.", "invalid mount target"),
             ("type=volume,target=/v", "unsupported mount type \"volume\":"),
             ("type=tmp,target=/v", "unsupported mount type \"tmp\" (did you mean tmpfs?)"),

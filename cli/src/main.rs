@@ -235,10 +235,6 @@ fn run_helper(args: &[OsString]) -> Option<ExitCode> {
     Some(ExitCode::from(u8::try_from(code).unwrap_or(1)))
 }
 
-/// Stack size of the daemon's threads. Some functions recurse for each level of a directory tree,
-/// and paths can have 2,000 levels. Unused parts of a stack take no memory.
-const STACK_LEN: usize = 32 << 20;
-
 fn run_daemon(mut args: skep_daemon_config::DaemonArgs, host: Option<String>) -> anyhow::Result<ExitCode> {
     args.hosts.extend(host);
     let only_validate = args.validate;
@@ -250,7 +246,10 @@ fn run_daemon(mut args: skep_daemon_config::DaemonArgs, host: Option<String>) ->
     // A short scheduler time slice keeps the daemon responsive while containers use all CPUs.
     // Ignore errors, because this is only an optimization.
     drop(skep_engine::set_short_time_slice());
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().thread_stack_size(STACK_LEN).build()?;
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .enable_all()
+        .thread_stack_size(skep_host_files::tree::STACK_LEN)
+        .build()?;
     skep_daemon::run(&runtime, config, &set_log_level)?;
     Ok(ExitCode::SUCCESS)
 }

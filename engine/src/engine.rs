@@ -3,6 +3,7 @@
 mod api_socket;
 mod attach;
 mod change;
+mod commit;
 mod config;
 mod container;
 mod create;
@@ -30,9 +31,10 @@ pub use container::HealthCheckResult;
 
 pub(crate) use dirs::mounts_dir;
 
+pub use commit::{CommitOptions, FileChange};
 pub use config::{ContainerDefaults, EngineConfig};
 pub use exec::{Exec, ExecSpec, ExecState};
-pub use files::{ArchiveProcess, CommitOptions, ExtractOptions, FileChange, PathStat};
+pub use files::{ArchiveProcess, ExtractOptions, PathStat};
 pub use images::{BuildCache, ImageHistoryEntry};
 pub use layers::{ImageFiles, MountedLayers};
 pub use lifecycle::RemoveOptions;

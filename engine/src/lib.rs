@@ -35,6 +35,7 @@ pub use container::seccomp::seccomp_profile;
 pub use container::shim::{exec_main, shim_main, watch_main};
 pub use container::spec::is_capability;
 pub use container::state::{ContainerExit, ContainerState, RunningState};
+pub use container::targets::is_reserved_mount_target;
 
 pub use container::usage::{BlockIoCounter, ResourceUsage};
 pub use container::user::{UserError, resolve as resolve_user};

@@ -31,6 +31,23 @@ pub(crate) fn create_files_as(uid: u32, gid: u32) -> io::Result<()> {
     if written < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
+/// Closes all file descriptors except the standard streams and `keep`. Afterwards, the process must
+/// execute a program or exit, without using or dropping the owners of these descriptors.
+pub(crate) fn close_other_fds(keep: &OwnedFd) {
+    /// Without `close_range`, which needs Linux 5.9, descriptors are closed up to this number.
+    const FALLBACK_FD_MAX: u32 = 1023;
+    let keep = keep.as_raw_fd().cast_unsigned();
+    for (first, last) in [(3, keep.saturating_sub(1)), (keep + 1, u32::MAX)] {
+        // SAFETY: the call has no pointer arguments, and the closed descriptors are not used again.
+        if unsafe { libc::syscall(libc::SYS_close_range, first, last, 0) } < 0 {
+            for fd in first..=last.min(FALLBACK_FD_MAX) {
+                // SAFETY: the descriptor is not used again.
+                unsafe { libc::close(fd.cast_signed()) };
+            }
+        }
+    }
+}
+
 /// Version 3 of the kernel's capability interface, with two words per set.
 const CAPABILITY_VERSION: u32 = 0x2008_0522;
 

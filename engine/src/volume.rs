@@ -278,7 +278,9 @@ pub(crate) fn populate(volume: &Path, from: &Path) -> io::Result<()> {
     // Copy through a tar archive: another container may replace files in the volume with symlinks
     // at any time, and unpacking never follows symlinks out of the volume.
     std::thread::scope(|scope| {
-        let packing = scope.spawn(move || layer::pack_children(from, io::BufWriter::new(writer)));
+        let packing = std::thread::Builder::new()
+            .stack_size(skep_host_files::tree::STACK_LEN)
+            .spawn_scoped(scope, move || layer::pack_children(from, io::BufWriter::new(writer)))?;
         let options = UnpackOptions { skips_devices: true, ..UnpackOptions::default() };
         let unpacked = unpack::unpack_into(&mut archive, volume, options);
         // Drain the pipe: the packing thread blocks until all of its output is read.
@@ -358,6 +360,22 @@ mod tests {
             let _ = populating.join().unwrap();
         });
         assert_eq!(fs::read_dir(&outside).unwrap().count(), 0);
+    }
+
+    #[test]
+    fn deeply_nested_directories_are_copied() {
+        let dir = tempfile::tempdir().unwrap();
+        let [image, volume] = ["image", "volume"].map(|name| dir.path().join(name));
+        let deep = "a/".repeat(1900);
+        fs::create_dir(&volume).unwrap();
+        let copy_and_clean_up = move || {
+            fs::create_dir_all(image.join(&deep)).unwrap();
+            populate(&volume, &image).unwrap();
+            assert!(volume.join(deep).is_dir());
+            drop(dir);
+        };
+        let thread = std::thread::Builder::new().stack_size(skep_host_files::tree::STACK_LEN);
+        thread.spawn(copy_and_clean_up).unwrap().join().unwrap();
     }
 
     #[test]

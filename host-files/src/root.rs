@@ -36,7 +36,7 @@ fn open_in_root_for(root: &Path, path: &Path, flags: OFlag) -> io::Result<File> 
 }
 
 /// The maximum number of symlinks to follow in one path, the same as in the kernel.
-const LINKS_MAX: usize = 40;
+pub const LINKS_MAX: usize = 40;
 
 /// Creates a directory and its missing parents within `root`, and returns its path on the host.
 /// Follows symlinks, but never out of `root`.
@@ -106,7 +106,11 @@ pub fn ensure_file(root: &Path, inside: &Path) -> io::Result<()> {
         let new = ensure_dir(root, &parent, None)?.join(name);
         match fs::read_link(&new) {
             Ok(target) => path = target.strip_prefix("/").map_or_else(|_| parent.join(&target), Path::to_owned),
-            Err(_) => return File::options().create(true).append(true).open(new).map(drop),
+            // Never open an existing file: it could be a FIFO or a device.
+            Err(_) => match File::create_new(new) {
+                Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
+                _ => return Ok(()),
+            },
         }
     }
     Err(io::Error::from_raw_os_error(libc::ELOOP))
@@ -175,5 +179,14 @@ mod tests {
         std::os::unix::fs::symlink("/file", dir.path().join("link")).unwrap();
         let opened = open_in_root(dir.path(), Path::new("link")).unwrap();
         assert_eq!(io::read_to_string(opened).unwrap(), "text");
+    }
+
+    #[test]
+    fn ensure_file_does_not_open_a_special_file() {
+        let dir = tempfile::tempdir().unwrap();
+        // A socket stands in for a FIFO here: opening it fails instead of blocking.
+        let _socket = std::os::unix::net::UnixListener::bind(dir.path().join("special")).unwrap();
+        std::os::unix::fs::symlink("/missing/../special", dir.path().join("link")).unwrap();
+        ensure_file(dir.path(), Path::new("link")).unwrap();
     }
 }

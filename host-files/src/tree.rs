@@ -12,6 +12,10 @@ use nix::sys::time::TimeSpec;
 
 use crate::chmod::Chmod;
 
+/// Stack size for threads that walk directory trees, in bytes. They recurse for each level, and
+/// paths can have 2,000 levels. Unused parts of a stack take no memory.
+pub const STACK_LEN: usize = 32 << 20;
+
 /// Prefixes of the extended attributes that overlayfs uses internally. They are not copied.
 const OVERLAY_PREFIXES: [&str; 2] = ["trusted.overlay.", "user.overlay."];
 

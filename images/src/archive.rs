@@ -9,14 +9,14 @@ use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 
-use serde::Deserialize;
-use serde_json::{Value, json};
+use serde::{Deserialize, Serialize};
 use skep_host_files::root;
 
 use crate::attestation::{self, Attestation, AttestationManifest};
 use crate::digest::Digest;
 use crate::layer::LayerBlob;
 use crate::manifest::{self, OciDocument};
+use crate::oci::{self, Descriptor, UncheckedDocument};
 use crate::platform::{self, Platform};
 use crate::store::{ConfigBlob, Image, ImageStore};
 use crate::unpack;
@@ -24,6 +24,10 @@ use crate::variant::PlatformImage;
 
 /// The maximum number of bytes read from a JSON file in an archive.
 const JSON_LEN_MAX: u64 = 16 << 20;
+/// The annotation of an index entry that holds the image's full name.
+const IMAGE_NAME: &str = "io.containerd.image.name";
+/// The annotation of an index entry that holds the image's tag or, from some tools, its full name.
+const REF_NAME: &str = "org.opencontainers.image.ref.name";
 
 /// An image to save: one variant or several, and the tags to save it under. The variant for this
 /// host comes first.
@@ -46,28 +50,26 @@ pub fn save(store: &ImageStore, images: &[ImageToSave], to: impl Write) -> io::R
         let entry = root_document.descriptor();
         index.extend(if tags.is_empty() { vec![entry.clone()] } else { Vec::new() });
         for tag in tags {
-            let mut entry = entry.clone();
-            entry["annotations"] = json!({"io.containerd.image.name": tag,
-                "org.opencontainers.image.ref.name": tag.rsplit_once(':').map_or("latest", |(_, tag)| tag)});
-            index.push(entry);
+            let ref_name = tag.rsplit_once(':').map_or("latest", |(_, tag)| tag);
+            index.push(entry.clone().with_annotation(IMAGE_NAME, tag).with_annotation(REF_NAME, ref_name));
         }
-        let tags: Vec<_> = tags.iter().map(|tag| super::familiar(tag)).collect();
+        let tags: Vec<_> = tags.iter().map(|tag| super::familiar(tag).to_owned()).collect();
         let layers: Vec<_> = first.layers.iter().filter_map(|layer| Some(store.blob(layer)?.1.digest)).collect();
         let last = layers.last().unwrap_or(&first.id).hex();
         for (repository, tag) in tags.iter().filter_map(|name| name.rsplit_once(':')) {
             repositories.entry(repository.to_owned()).or_default().insert(tag.to_owned(), last.to_owned());
         }
         let layers: Vec<_> = layers.iter().map(blob_name).collect();
-        legacy.push(json!({"Config": blob_name(&first.id), "RepoTags": tags, "Layers": layers}));
+        legacy.push(LegacyEntry { config: blob_name(&first.id), repo_tags: Some(tags), layers: Some(layers) });
     }
     let files = [
-        ("oci-layout", json!({"imageLayoutVersion": "1.0.0"}).to_string().into_bytes()),
+        ("oci-layout", br#"{"imageLayoutVersion":"1.0.0"}"#.to_vec()),
         ("index.json", OciDocument::index(index).bytes),
-        ("manifest.json", Value::Array(legacy).to_string().into_bytes()),
+        ("manifest.json", oci::encode(&legacy)),
     ];
     // Only very old tools read the `repositories` file. Like Docker, omit the file if no image has
     // a tag.
-    let names = (!repositories.is_empty()).then(|| ("repositories", json!(repositories).to_string().into_bytes()));
+    let names = (!repositories.is_empty()).then(|| ("repositories", oci::encode(&repositories)));
     for (name, bytes) in files.into_iter().chain(names) {
         writer.append(name, bytes.len() as u64, bytes.as_slice(), 0)?;
     }
@@ -124,13 +126,12 @@ fn blob_name(digest: &Digest) -> String {
 }
 
 /// Returns the digest in the descriptor of a manifest or an index.
-fn digest_of(descriptor: &Value) -> io::Result<Digest> {
-    let digest = descriptor["digest"].as_str().unwrap_or_default();
-    digest.parse().map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
+fn digest_of(descriptor: &Descriptor<String>) -> io::Result<Digest> {
+    descriptor.digest.parse().map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }
 
 /// An entry of `manifest.json`.
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct LegacyEntry {
     config: String,
@@ -278,32 +279,28 @@ impl From<LegacyEntry> for ArchivedImage {
 
 /// Returns whether an archive is an OCI layout with a multi-platform image.
 fn has_variants(dir: &Path) -> bool {
-    let index: Value = read_json(dir, "index.json").unwrap_or_default();
-    let mut entries = index["manifests"].as_array().into_iter().flatten();
-    entries.any(|entry| entry["mediaType"].as_str().is_some_and(manifest::is_index))
+    let index = read_document(dir, "index.json").unwrap_or_default();
+    index.manifests.iter().flatten().any(|entry| manifest::is_index(&entry.media_type))
 }
 
 /// Returns the images of an OCI layout, with all variants that the archive contains.
 fn read_oci_layout(dir: &Path) -> io::Result<Vec<ArchivedImage>> {
-    let index: Value = read_json(dir, "index.json")?;
+    let index = read_document(dir, "index.json")?;
     let mut by_manifest: BTreeMap<Digest, Vec<String>> = BTreeMap::new();
-    for entry in index["manifests"].as_array().into_iter().flatten() {
-        let name = entry["annotations"]["io.containerd.image.name"]
-            .as_str()
-            .or_else(|| entry["annotations"]["org.opencontainers.image.ref.name"].as_str());
+    for entry in index.manifests.iter().flatten() {
+        let name = entry.annotation(IMAGE_NAME).or_else(|| entry.annotation(REF_NAME));
         by_manifest.entry(digest_of(entry)?).or_default().extend(name.map(str::to_owned));
     }
     let found = by_manifest.into_iter().map(|(digest, names)| {
-        let root_document: Value = read_json(dir, &blob_name(&digest))?;
-        let Some(entries) = root_document["manifests"].as_array() else {
+        let Some(entries) = read_document(dir, &blob_name(&digest))?.manifests else {
             return Ok(ArchivedImage { names, variants: vec![variant_files(dir, &digest, &[])?] });
         };
         // An image index may list platforms whose manifests are not in the archive. Such entries
         // are filtered out below.
         let listed = entries.iter().map(|entry| Ok((entry, digest_of(entry)?))).collect::<io::Result<Vec<_>>>()?;
-        let present: Vec<(&Value, Digest)> =
+        let present: Vec<(&Descriptor<String>, Digest)> =
             listed.into_iter().filter(|(_, digest)| dir.join(blob_name(digest)).exists()).collect();
-        let images = present.iter().filter(|(entry, _)| entry["platform"]["os"] != "unknown");
+        let images = present.iter().filter(|(entry, _)| !entry.is_attestation());
         let variants = images.map(|(_, digest)| variant_files(dir, digest, &present)).collect::<io::Result<_>>()?;
         Ok(ArchivedImage { names, variants })
     });
@@ -312,22 +309,23 @@ fn read_oci_layout(dir: &Path) -> io::Result<Vec<ArchivedImage>> {
 
 /// Returns the files of the variant with a given manifest. `index` has all entries of the index
 /// that contains it, which includes its attestations.
-fn variant_files(dir: &Path, digest: &Digest, index: &[(&Value, Digest)]) -> io::Result<VariantFiles> {
+fn variant_files(dir: &Path, digest: &Digest, index: &[(&Descriptor<String>, Digest)]) -> io::Result<VariantFiles> {
     let raw = read_file(dir, &blob_name(digest))?;
-    let manifest: Value = serde_json::from_slice(&raw)?;
-    let name_of = |descriptor: &Value| digest_of(descriptor).map(|digest| blob_name(&digest));
-    let layers = manifest["layers"].as_array().into_iter().flatten().map(name_of).collect::<io::Result<_>>()?;
-    let config = name_of(&manifest["config"])?;
-    let refers_to_manifest = |entry: &Value| {
-        attestation::refers_to(serde_json::from_value(entry["annotations"].clone()).ok().as_ref(), digest)
-    };
+    let manifest = UncheckedDocument::parse(&raw)?;
+    let name_of = |descriptor: &Descriptor<String>| digest_of(descriptor).map(|digest| blob_name(&digest));
+    let layers = manifest.layers.iter().flatten().map(name_of).collect::<io::Result<_>>()?;
+    let config = name_of(&manifest.config)?;
     let mut statements = Vec::new();
-    for (_, attestation) in index.iter().filter(|(entry, _)| refers_to_manifest(entry)) {
-        let attestation: Value = read_json(dir, &blob_name(attestation))?;
-        let listed = attestation["layers"].as_array().into_iter().flatten().filter_map(Attestation::from_descriptor);
+    for (_, attestation) in index.iter().filter(|(entry, _)| attestation::refers_to(entry, digest)) {
+        let attestation = read_document(dir, &blob_name(attestation))?;
+        let listed = attestation.layers.iter().flatten().filter_map(Attestation::from_descriptor);
         statements.extend(listed.map(|one| (one.predicate_type, blob_name(&one.digest))));
     }
     Ok(VariantFiles { config, layers, manifest: raw, statements })
+}
+
+fn read_document(dir: &Path, path: &str) -> io::Result<UncheckedDocument> {
+    Ok(UncheckedDocument::parse(&read_file(dir, path)?)?)
 }
 
 fn read_json<T: serde::de::DeserializeOwned>(dir: &Path, path: &str) -> io::Result<T> {
@@ -372,6 +370,8 @@ pub fn import(
 
 #[cfg(test)]
 mod tests {
+    use serde_json::{Value, json};
+
     use super::*;
 
     fn pack(files: &[(String, Vec<u8>)]) -> Vec<u8> {

@@ -2,13 +2,12 @@
 //!
 //! Like BuildKit, Skep stores the attestations of an image in a manifest next to it in its index.
 
-use std::collections::BTreeMap;
-
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::digest::Digest;
 use crate::manifest::OciDocument;
+use crate::oci::{self, Descriptor, EmptyObject, EntryPlatform, RootFs, UNKNOWN};
 
 /// Media type of an in-toto statement.
 const STATEMENT: &str = "application/vnd.in-toto+json";
@@ -31,22 +30,50 @@ pub struct Attestation {
 impl Attestation {
     /// Returns the descriptor of the statement in an attestation manifest.
     #[must_use]
-    pub fn descriptor(&self) -> Value {
-        json!({"mediaType": STATEMENT, "digest": self.digest, "size": self.size_bytes,
-            "annotations": {PREDICATE_TYPE: self.predicate_type}})
+    pub fn descriptor(&self) -> Descriptor {
+        Descriptor::new(STATEMENT, &self.digest, self.size_bytes).with_annotation(PREDICATE_TYPE, &self.predicate_type)
     }
 
     /// Parses a descriptor in an attestation manifest. Returns `None` if it is not an in-toto
     /// statement.
-    pub(crate) fn from_descriptor(layer: &Value) -> Option<Self> {
-        (layer["mediaType"] == STATEMENT).then_some(())?;
-        let text = |value: &Value| value.as_str().map(str::to_owned);
+    pub(crate) fn from_descriptor(layer: &Descriptor<String>) -> Option<Self> {
+        (layer.media_type == STATEMENT).then_some(())?;
         Some(Self {
-            predicate_type: text(&layer["annotations"][PREDICATE_TYPE]).unwrap_or_default(),
-            digest: layer["digest"].as_str()?.parse().ok()?,
-            size_bytes: layer["size"].as_u64()?,
+            predicate_type: layer.annotation(PREDICATE_TYPE).unwrap_or_default().to_owned(),
+            digest: layer.digest.parse().ok()?,
+            size_bytes: layer.size?,
         })
     }
+}
+
+/// Encodes an in-toto statement about the image with the given manifest and package URLs. The
+/// format of `predicate` depends on `predicate_type`.
+#[must_use]
+pub fn encode_statement(manifest: &Digest, urls: &[String], predicate_type: &str, predicate: &Value) -> Vec<u8> {
+    let digest = DigestSet { sha256: manifest.hex() };
+    let subject = urls.iter().map(|url| Subject { name: url.as_str(), digest }).collect();
+    oci::encode(&Statement { kind: "https://in-toto.io/Statement/v0.1", predicate_type, subject, predicate })
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Statement<'a> {
+    #[serde(rename = "_type")]
+    kind: &'a str,
+    predicate_type: &'a str,
+    subject: Vec<Subject<'a>>,
+    predicate: &'a Value,
+}
+
+#[derive(Serialize)]
+struct Subject<'a> {
+    name: &'a str,
+    digest: DigestSet<'a>,
+}
+
+#[derive(Clone, Copy, Serialize)]
+struct DigestSet<'a> {
+    sha256: &'a str,
 }
 
 /// The manifest that lists all attestations of one image.
@@ -60,37 +87,44 @@ pub struct AttestationManifest {
 impl AttestationManifest {
     /// Creates the manifest that lists `statements`. Returns `None` if there are no statements.
     pub(crate) fn new(statements: &[Attestation]) -> Option<Self> {
-        let digests: Vec<_> = statements.iter().map(|one| &one.digest).collect();
-        let config = json!({"architecture": "unknown", "os": "unknown", "config": {},
-            "rootfs": {"type": "layers", "diff_ids": digests}});
+        let diff_ids = statements.iter().map(|one| one.digest.clone()).collect();
+        let rootfs = RootFs { kind: "layers".into(), diff_ids };
+        let config = AttestationConfig { architecture: UNKNOWN, os: UNKNOWN, config: EmptyObject {}, rootfs };
         let config = OciDocument::config(&config);
         let layers = statements.iter().map(Attestation::descriptor).collect::<Vec<_>>();
         (!layers.is_empty()).then(|| Self {
-            manifest: OciDocument::manifest_from_descriptors(&config.descriptor(), &layers),
+            manifest: OciDocument::manifest_from_descriptors(config.descriptor(), layers),
             config: (config.digest, config.bytes),
         })
     }
 
     /// Returns the index entry of this manifest. `image` is the manifest of the image that the
     /// attestations refer to.
-    pub(crate) fn entry(&self, image: &OciDocument) -> Value {
-        let mut entry = self.manifest.descriptor();
-        entry["platform"] = json!({"architecture": "unknown", "os": "unknown"});
-        entry["annotations"] = json!({REFERENCE_TYPE: ATTESTATION, REFERENCE_DIGEST: image.digest});
-        entry
+    pub(crate) fn entry(&self, image: &OciDocument) -> Descriptor {
+        let platform = Some(EntryPlatform::Other { architecture: UNKNOWN.into(), os: UNKNOWN.into() });
+        let entry = Descriptor { platform, ..self.manifest.descriptor() };
+        entry.with_annotation(REFERENCE_TYPE, ATTESTATION).with_annotation(REFERENCE_DIGEST, &image.digest)
     }
 }
 
-/// Returns whether `annotations` mark an index entry as the attestations of the given image
-/// manifest.
-pub(crate) fn refers_to(annotations: Option<&BTreeMap<String, String>>, manifest_digest: &str) -> bool {
-    let has = |name: &str, value: &str| annotations.and_then(|all| all.get(name)).is_some_and(|actual| actual == value);
-    has(REFERENCE_TYPE, ATTESTATION) && has(REFERENCE_DIGEST, manifest_digest)
+/// The configuration of an attestation manifest.
+#[derive(Serialize)]
+struct AttestationConfig {
+    architecture: &'static str,
+    os: &'static str,
+    config: EmptyObject,
+    rootfs: RootFs,
+}
+
+/// Returns whether an index entry holds the attestations of the given image manifest.
+pub(crate) fn refers_to<D>(entry: &Descriptor<D>, manifest_digest: &str) -> bool {
+    entry.annotation(REFERENCE_TYPE) == Some(ATTESTATION) && entry.annotation(REFERENCE_DIGEST) == Some(manifest_digest)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::oci::UncheckedDocument;
 
     #[test]
     fn attestation_manifest_can_be_parsed_and_assigned_to_its_image() {
@@ -98,12 +132,11 @@ mod tests {
         let statement =
             Attestation { predicate_type: "https://example/p".into(), digest: Digest::of(b"1"), size_bytes: 7 };
         let attestation_manifest = AttestationManifest::new(std::slice::from_ref(&statement)).unwrap();
-        let manifest: Value = serde_json::from_slice(&attestation_manifest.manifest.bytes).unwrap();
-        assert_eq!(Attestation::from_descriptor(&manifest["layers"][0]).as_ref(), Some(&statement));
-        assert_eq!(manifest["config"]["digest"], attestation_manifest.config.0.as_str());
+        let manifest = UncheckedDocument::parse(&attestation_manifest.manifest.bytes).unwrap();
+        assert_eq!(manifest.config.digest, attestation_manifest.config.0.as_str());
+        assert_eq!(Attestation::from_descriptor(&manifest.layers.unwrap()[0]).as_ref(), Some(&statement));
         let image = OciDocument::manifest(&Digest::of(b"2"), 5, &[]);
-        let entry = attestation_manifest.entry(&image);
-        let annotations: BTreeMap<String, String> = serde_json::from_value(entry["annotations"].clone()).unwrap();
-        assert!(refers_to(Some(&annotations), &image.digest) && !refers_to(Some(&annotations), "sha256:3"));
+        let entry: Descriptor = serde_json::from_slice(&oci::encode(&attestation_manifest.entry(&image))).unwrap();
+        assert!(refers_to(&entry, &image.digest) && !refers_to(&entry, "sha256:3"));
     }
 }

@@ -61,6 +61,8 @@ pub(super) struct PaxRecordParser {
     is_sparse: bool,
     /// The length of the sparse file's data in the archive, in bytes.
     sparse_len: u64,
+    /// The total length of the further blocks of the sparse file's header, in bytes.
+    sparse_header_len: u64,
     has_long_header: bool,
 }
 
@@ -89,6 +91,8 @@ impl PaxRecordParser {
     fn read_header(&mut self) {
         let block = &self.block;
         if self.is_sparse {
+            self.sparse_header_len += BLOCK_LEN as u64;
+            self.has_long_header |= self.sparse_header_len > RECORDS_LEN_MAX;
             self.is_sparse = block[SPARSE_CONTINUES[1]] != 0;
             self.data_left = if self.is_sparse { 0 } else { self.sparse_len };
             return;
@@ -117,13 +121,14 @@ impl PaxRecordParser {
         }
         let padded = len.checked_next_multiple_of(BLOCK_LEN as u64).unwrap_or(u64::MAX);
         if kind == EntryType::GNUSparse && block[SPARSE_CONTINUES[0]] != 0 {
-            (self.is_sparse, self.sparse_len) = (true, padded);
+            (self.is_sparse, self.sparse_len, self.sparse_header_len) = (true, padded, 0);
         } else {
             self.data_left = padded;
         }
     }
 
-    /// Returns whether the archive has an extended header (PAX or GNU long name) larger than 1 MiB.
+    /// Returns whether the archive has an extended header larger than 1 MiB: PAX records, a GNU
+    /// long name, or the list of a sparse file's parts.
     pub(super) const fn has_long_header(&self) -> bool {
         self.has_long_header
     }

@@ -67,7 +67,13 @@ pub(super) struct Unpacker {
     /// Modification times of directories. They are set at the end, because creating a file changes
     /// the time of its directory.
     directories: Vec<(PathBuf, TimeSpec)>,
+    /// The memory that `directories` uses, in bytes.
+    directories_len: usize,
 }
+
+/// The maximum memory for the pending times of directories, in bytes. At the limit, the times are
+/// set early, so a few directories may end up with the current time.
+const DIRECTORIES_LEN_MAX: usize = 64 << 20;
 
 impl Unpacker {
     pub(super) fn new(root: &Path) -> io::Result<Self> {
@@ -78,6 +84,7 @@ impl Unpacker {
             has_owners: true,
             has_times: true,
             directories: Vec::new(),
+            directories_len: 0,
         })
     }
 
@@ -118,8 +125,7 @@ impl Unpacker {
             self.set_owner(&directory, OsStr::new(""), entry, AtFlags::AT_EMPTY_PATH)?;
             fchmod(&directory, mode)?;
             attributes::set(&directory, &records.attributes())?;
-            self.directories.extend(time.map(|time| (path.clone(), time)));
-            return Ok(());
+            return time.map_or(Ok(()), |time| self.set_time_later(path, time));
         }
         match kind {
             EntryType::Link => {
@@ -162,9 +168,20 @@ impl Unpacker {
         Ok(())
     }
 
+    fn set_time_later(&mut self, directory: PathBuf, time: TimeSpec) -> io::Result<()> {
+        self.directories_len += directory.capacity() + size_of::<(PathBuf, TimeSpec)>();
+        self.directories.push((directory, time));
+        if self.directories_len > DIRECTORIES_LEN_MAX { self.set_directory_times() } else { Ok(()) }
+    }
+
     /// Sets the modification times of directories. Must be called after all files were created.
-    pub(super) fn finish(self) -> io::Result<()> {
-        for (path, time) in &self.directories {
+    pub(super) fn finish(mut self) -> io::Result<()> {
+        self.set_directory_times()
+    }
+
+    fn set_directory_times(&mut self) -> io::Result<()> {
+        self.directories_len = 0;
+        for (path, time) in &std::mem::take(&mut self.directories) {
             // Skip a directory that a later tar entry has deleted or replaced with a file.
             match self.open(path, OFlag::O_DIRECTORY) {
                 Ok(directory) => futimens(&directory, time, time)?,
@@ -484,5 +501,17 @@ mod tests {
         {
             assert_eq!(relative_to_root(Path::new(path)), expected.map(PathBuf::from), "{path}");
         }
+    }
+
+    #[test]
+    fn repeated_directories_use_limited_memory() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut unpacker = Unpacker::new(dir.path()).unwrap();
+        let path = PathBuf::from("a/".repeat(2000));
+        let count_max = DIRECTORIES_LEN_MAX / path.as_os_str().len();
+        for _ in 0..=count_max {
+            unpacker.set_time_later(path.clone(), TimeSpec::new(0, 0)).unwrap();
+        }
+        assert!(unpacker.directories.len() < count_max);
     }
 }

@@ -40,7 +40,8 @@ fn fuzz_image_documents() {
         if let Ok(ManifestOrIndex { content: ManifestContent::Index(index), .. }) = serde_json::from_slice(bytes)
             && let Ok(chosen) = manifest_fetch::select_variant("image", &Platform::host(), &index)
         {
-            assert!(chosen.platform.iter().all(|platform| Platform::host().accepts(platform)));
+            assert!(!chosen.is_attestation());
+            assert!(chosen.platform().iter().all(|platform| Platform::host().accepts(platform)));
         }
         if let Some(document) = OciDocument::original_manifest(bytes.to_vec(), &Digest::of(b""), &[]) {
             assert_eq!(document.digest, Digest::of(bytes));

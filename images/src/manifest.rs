@@ -1,9 +1,10 @@
 //! Creates the manifests and indexes of local images for registries and archives.
 
-use serde_json::{Value, json};
+use serde::Serialize;
 
 use crate::digest::Digest;
 use crate::layer::LayerBlob;
+use crate::oci::{self, Descriptor, ImageManifest, UncheckedDocument};
 
 pub(crate) const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 const CONFIG: &str = "application/vnd.oci.image.config.v1+json";
@@ -25,40 +26,54 @@ impl OciDocument {
     /// Creates the manifest of an image from its configuration's digest and length in bytes, and
     /// its layers.
     pub(crate) fn manifest(config_digest: &Digest, config_len: usize, layers: &[LayerBlob]) -> Self {
-        let layer =
-            |blob: &LayerBlob| json!({"mediaType": blob.media_type, "digest": blob.digest, "size": blob.size_bytes});
-        let config = json!({"mediaType": CONFIG, "digest": config_digest, "size": config_len});
-        Self::manifest_from_descriptors(&config, &layers.iter().map(layer).collect::<Vec<_>>())
+        let config = Descriptor::new(CONFIG, config_digest, config_len as u64);
+        let layers = layers.iter().map(|blob| Descriptor::new(&blob.media_type, &blob.digest, blob.size_bytes));
+        Self::manifest_from_descriptors(config, layers.collect())
     }
 
-    pub(crate) fn manifest_from_descriptors(config: &Value, layers: &[Value]) -> Self {
-        let content = json!({"schemaVersion": 2, "mediaType": MANIFEST, "config": config, "layers": layers});
-        Self::new(MANIFEST, content.to_string().into_bytes())
+    pub(crate) fn manifest_from_descriptors(config: Descriptor, layers: Vec<Descriptor>) -> Self {
+        Self::with_header(MANIFEST, ImageManifest { config, layers })
     }
 
-    pub(crate) fn config(content: &Value) -> Self {
-        Self::new(CONFIG, content.to_string().into_bytes())
+    pub(crate) fn config(content: &impl Serialize) -> Self {
+        Self::new(CONFIG, oci::encode(content))
     }
 
     /// Returns the original manifest of an image, if it refers to this configuration and these
     /// layers.
     pub(crate) fn original_manifest(bytes: Vec<u8>, config_digest: &Digest, layers: &[LayerBlob]) -> Option<Self> {
-        let content: Value = serde_json::from_slice(&bytes).ok()?;
-        let listed = content["layers"].as_array()?.iter().map(|layer| layer["digest"].as_str());
-        let is_same = listed.eq(layers.iter().map(|blob| Some(blob.digest.as_str())));
-        let media_type = content["mediaType"].as_str().unwrap_or(MANIFEST);
-        (is_same && content["config"]["digest"] == config_digest.as_str()).then(|| Self::new(media_type, bytes))
+        let content = UncheckedDocument::parse(&bytes).ok()?;
+        let listed = content.layers.as_ref()?.iter().map(|layer| layer.digest.as_str());
+        let is_same = listed.eq(layers.iter().map(|blob| blob.digest.as_str()));
+        let media_type = content.media_type.as_deref().unwrap_or(MANIFEST);
+        (is_same && content.config.digest == config_digest.as_str()).then(|| Self::new(media_type, bytes))
     }
 
-    pub(crate) fn index(entries: Vec<Value>) -> Self {
-        let content = json!({"schemaVersion": 2, "mediaType": INDEX, "manifests": entries});
-        Self::new(INDEX, content.to_string().into_bytes())
+    pub(crate) fn index(manifests: Vec<Descriptor>) -> Self {
+        #[derive(Serialize)]
+        struct Index {
+            manifests: Vec<Descriptor>,
+        }
+        Self::with_header(INDEX, Index { manifests })
+    }
+
+    /// Creates a manifest or index: the schema version, the media type, and the fields of `content`.
+    fn with_header(media_type: &'static str, content: impl Serialize) -> Self {
+        #[derive(Serialize)]
+        #[serde(rename_all = "camelCase")]
+        struct Document<T> {
+            schema_version: u8,
+            media_type: &'static str,
+            #[serde(flatten)]
+            content: T,
+        }
+        Self::new(media_type, oci::encode(&Document { schema_version: 2, media_type, content }))
     }
 
     /// Returns the OCI descriptor of this document.
     #[must_use]
-    pub fn descriptor(&self) -> Value {
-        json!({"mediaType": self.media_type, "digest": self.digest, "size": self.bytes.len()})
+    pub fn descriptor(&self) -> Descriptor {
+        Descriptor::new(&self.media_type, &self.digest, self.bytes.len() as u64)
     }
 }
 

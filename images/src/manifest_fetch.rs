@@ -1,11 +1,9 @@
 //! Fetches the manifest or index of an image from a registry, selects the variant for a platform,
 //! and fetches its attestations.
 
-use serde::de::DeserializeOwned;
-
 use crate::attestation::{Attestation, refers_to};
 use crate::digest::Digest;
-use crate::oci::{Descriptor, ImageManifest, ManifestContent, ManifestOrIndex};
+use crate::oci::{Descriptor, ImageManifest, ManifestContent, ManifestOrIndex, UncheckedDocument};
 use crate::platform::{self, Platform};
 use crate::pull_error::PullError;
 use crate::registry::{RegistryClient, RegistryError};
@@ -55,7 +53,7 @@ impl FetchedManifest {
         };
         let host = Platform::host();
         let entry = select_variant(image, platform.unwrap_or(&host), index)?;
-        let fetched = fetch_and_parse::<ManifestOrIndex>(&self.client, &entry.digest).await;
+        let fetched = fetch_and_parse(&self.client, &entry.digest).await;
         let (variant, raw) = fetched.map_err(|error| PullError::from_registry(image, &error))?;
         let ManifestContent::Image(manifest) = variant.content else {
             let reason = "its index contains another index".to_owned();
@@ -63,7 +61,7 @@ impl FetchedManifest {
         };
         let mut statements = Vec::new();
         let mut remaining_bytes = ATTESTATIONS_LEN_MAX;
-        let attestations = index.iter().filter(|other| refers_to(other.annotations.as_ref(), &entry.digest));
+        let attestations = index.iter().filter(|&other| refers_to(other, &entry.digest));
         for attestation in attestations.take(ATTESTATIONS_MAX) {
             match self.statements(&attestation.digest, &mut remaining_bytes).await {
                 Ok(fetched) => statements.extend(fetched),
@@ -83,10 +81,11 @@ impl FetchedManifest {
         digest: &Digest,
         remaining_bytes: &mut usize,
     ) -> Result<Vec<(String, Vec<u8>)>, RegistryError> {
-        let (manifest, _) = fetch_and_parse::<serde_json::Value>(&self.client, digest).await?;
+        let raw = self.client.manifest(digest).await?;
+        let layers = UncheckedDocument::parse(&raw).map_err(invalid_manifest)?.layers;
         let mut statements = Vec::new();
-        let descriptors = manifest["layers"].as_array().into_iter().flatten().filter_map(Attestation::from_descriptor);
-        for one in descriptors.take(ATTESTATIONS_MAX) {
+        let listed: Vec<_> = layers.iter().flatten().filter_map(Attestation::from_descriptor).collect();
+        for one in listed.into_iter().take(ATTESTATIONS_MAX) {
             if one.size_bytes > *remaining_bytes as u64 {
                 tracing::info!(digest = %one.digest, bytes = one.size_bytes, "skipped an attestation that is too large");
                 continue;
@@ -100,13 +99,16 @@ impl FetchedManifest {
 }
 
 /// Downloads a manifest. Returns it parsed and as the original bytes.
-async fn fetch_and_parse<T: DeserializeOwned>(
+async fn fetch_and_parse(
     client: &RegistryClient,
     tag_or_digest: &str,
-) -> Result<(T, Vec<u8>), RegistryError> {
+) -> Result<(ManifestOrIndex, Vec<u8>), RegistryError> {
     let raw = client.manifest(tag_or_digest).await?;
-    let parsed = serde_json::from_slice(&raw);
-    Ok((parsed.map_err(|error| RegistryError::Invalid(format!("invalid manifest: {error}")))?, raw))
+    Ok((serde_json::from_slice(&raw).map_err(invalid_manifest)?, raw))
+}
+
+fn invalid_manifest(error: serde_json::Error) -> RegistryError {
+    RegistryError::Invalid(format!("invalid manifest: {error}"))
 }
 
 /// Returns the entry of an index that fits the platform `wanted` best.

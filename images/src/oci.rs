@@ -1,8 +1,10 @@
-//! The fields of manifests and indexes that Skep reads, in OCI or Docker format.
+//! The fields of manifests and indexes that Skep reads and writes, in OCI or Docker format.
+//!
+//! Do not reorder fields: the digests of the documents that Skep writes depend on their order.
 
-use std::collections::BTreeMap;
-
-use serde::Deserialize;
+use serde::de::{DeserializeOwned, IgnoredAny};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde_json::{Map, Value};
 
 use crate::digest::Digest;
 use crate::platform::Platform;
@@ -23,28 +25,81 @@ pub(crate) enum ManifestContent {
 }
 
 /// The configuration and layers of an image for one platform.
-#[derive(Clone, Debug, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct ImageManifest {
     pub(crate) config: Descriptor,
     pub(crate) layers: Vec<Descriptor>,
 }
 
 /// A reference to a blob or a manifest.
-#[derive(Clone, Debug, Deserialize)]
-pub(crate) struct Descriptor {
-    pub(crate) digest: Digest,
-    /// The size in bytes. Some tools write 0 or -1 if they do not know it.
-    #[serde(default)]
-    pub(crate) size: i64,
-    pub(crate) platform: Option<Platform>,
-    pub(crate) annotations: Option<BTreeMap<String, String>>,
+///
+/// Only the digest is required. Other fields count as missing if they have the wrong type. In a
+/// `Descriptor<String>`, the digest has not been validated yet.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Descriptor<D = Digest> {
+    #[serde(default, deserialize_with = "lenient")]
+    pub media_type: String,
+    pub digest: D,
+    /// The size in bytes. Some tools write 0 or -1 if they do not know it; -1 becomes `None`.
+    #[serde(default, deserialize_with = "lenient")]
+    pub size: Option<u64>,
+    #[serde(default, deserialize_with = "lenient", skip_serializing_if = "Option::is_none")]
+    pub(crate) platform: Option<EntryPlatform>,
+    /// Names and values, in the order in which they are written.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(serialize_with = "serialize_annotations", deserialize_with = "deserialize_annotations")]
+    pub annotations: Vec<(String, String)>,
 }
 
 impl Descriptor {
+    pub(crate) fn new(media_type: &str, digest: &Digest, size_bytes: u64) -> Self {
+        let (media_type, digest) = (media_type.to_owned(), digest.clone());
+        Self { media_type, digest, size: Some(size_bytes), platform: None, annotations: Vec::new() }
+    }
+
+    pub(crate) fn with_annotation(mut self, name: &str, value: &str) -> Self {
+        self.annotations.push((name.to_owned(), value.to_owned()));
+        self
+    }
+
     /// Returns the platform of an index entry, or `None` for an attestation.
     pub(crate) fn platform(&self) -> Option<Platform> {
-        self.platform.clone().filter(|platform| platform.os != "unknown")
+        match &self.platform {
+            Some(EntryPlatform::Image(platform)) if !self.is_attestation() => Some(platform.clone()),
+            _ => None,
+        }
     }
+}
+
+impl<D> Descriptor<D> {
+    pub(crate) fn annotation(&self, name: &str) -> Option<&str> {
+        self.annotations.iter().find(|(key, _)| key == name).map(|(_, value)| value.as_str())
+    }
+
+    /// Returns whether the platform of an index entry marks it as an attestation manifest.
+    pub(crate) fn is_attestation(&self) -> bool {
+        self.platform.as_ref().is_some_and(|platform| match platform {
+            EntryPlatform::Image(Platform { os, .. }) | EntryPlatform::Other { os, .. } => os == UNKNOWN,
+        })
+    }
+}
+
+/// The operating system and architecture of attestations.
+pub(crate) const UNKNOWN: &str = "unknown";
+
+/// The platform of an index entry.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(untagged)]
+pub(crate) enum EntryPlatform {
+    Image(Platform),
+    /// A platform that is never selected. Skep writes it for attestations, whose fields are in a
+    /// different order than in [`Platform`]. A malformed platform is also parsed as this variant.
+    Other {
+        #[serde(default, deserialize_with = "lenient")]
+        architecture: String,
+        os: String,
+    },
 }
 
 /// The fields of both manifests and indexes. With an untagged enum, parse errors would have no
@@ -72,5 +127,106 @@ impl TryFrom<RawManifestOrIndex> for ManifestOrIndex {
             _ => return Err("must have either \"config\" or \"manifests\" (schema version 1 is not supported)"),
         };
         Ok(Self { media_type, content })
+    }
+}
+
+/// A manifest or index that has not been validated, for callers that skip some of its entries.
+///
+/// Fields count as missing if they have the wrong type. A malformed descriptor has an empty digest.
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(crate) struct UncheckedDocument {
+    #[serde(deserialize_with = "lenient")]
+    pub(crate) media_type: Option<String>,
+    #[serde(deserialize_with = "lenient")]
+    pub(crate) config: Descriptor<String>,
+    #[serde(deserialize_with = "lenient_list")]
+    pub(crate) layers: Option<Vec<Descriptor<String>>>,
+    #[serde(deserialize_with = "lenient_list")]
+    pub(crate) manifests: Option<Vec<Descriptor<String>>>,
+}
+
+impl UncheckedDocument {
+    /// Parses a document. Fails only if `bytes` are not JSON.
+    pub(crate) fn parse(bytes: &[u8]) -> serde_json::Result<Self> {
+        serde_json::from_slice::<Value>(bytes).map(parse_or_default)
+    }
+}
+
+/// The layers in the configuration of an image.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct RootFs {
+    #[serde(rename = "type", default)]
+    pub kind: String,
+    /// The digests of the uncompressed layers. May be null in JSON, because Go encodes an empty
+    /// list as null.
+    #[serde(default, deserialize_with = "or_empty")]
+    pub diff_ids: Vec<Digest>,
+}
+
+fn or_empty<'de, D: Deserializer<'de>>(reader: D) -> Result<Vec<Digest>, D::Error> {
+    Ok(Option::deserialize(reader)?.unwrap_or_default())
+}
+
+/// The JSON value `{}`. A configuration represents a set as a map from its elements to this value.
+/// Any other value is accepted in its place.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "IgnoredAny")]
+pub struct EmptyObject {}
+
+impl From<IgnoredAny> for EmptyObject {
+    fn from(_: IgnoredAny) -> Self {
+        Self {}
+    }
+}
+
+/// Encodes a document as compact JSON.
+pub(crate) fn encode(document: &impl Serialize) -> Vec<u8> {
+    serde_json::to_vec(document).expect("the keys of all maps in a document are strings")
+}
+
+fn parse_or_default<T: DeserializeOwned + Default>(value: Value) -> T {
+    serde_json::from_value(value).unwrap_or_default()
+}
+
+/// Deserializes a field. Returns the default value if the field has the wrong type.
+fn lenient<'de, D: Deserializer<'de>, T: DeserializeOwned + Default>(reader: D) -> Result<T, D::Error> {
+    Value::deserialize(reader).map(parse_or_default)
+}
+
+/// Deserializes a list of descriptors. A malformed descriptor does not affect the others.
+fn lenient_list<'de, D: Deserializer<'de>>(reader: D) -> Result<Option<Vec<Descriptor<String>>>, D::Error> {
+    let items: Option<Vec<Value>> = lenient(reader)?;
+    Ok(items.map(|items| items.into_iter().map(parse_or_default::<Descriptor<String>>).collect()))
+}
+
+/// Deserializes annotations. Skips those whose value is not a string.
+fn deserialize_annotations<'de, D: Deserializer<'de>>(reader: D) -> Result<Vec<(String, String)>, D::Error> {
+    let members: Map<String, Value> = lenient(reader)?;
+    Ok(members.into_iter().filter_map(|(name, value)| Some((name, value.as_str()?.to_owned()))).collect())
+}
+
+fn serialize_annotations<S: Serializer>(annotations: &[(String, String)], writer: S) -> Result<S::Ok, S::Error> {
+    writer.collect_map(annotations.iter().cloned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn malformed_fields_do_not_affect_the_rest_of_an_unchecked_document() {
+        let text = br#"{"config": 1, "layers": null, "manifests": [null, {"digest": "sha512:1", "size": -1,
+            "mediaType": null, "platform": {"os": "unknown", "variant": null}, "annotations": {"a": 1, "b": "2"}}]}"#;
+        let entries = UncheckedDocument::parse(text).unwrap().manifests.unwrap();
+        assert_eq!((entries[0].digest.as_str(), entries[1].digest.as_str()), ("", "sha512:1"));
+        assert!(entries[1].is_attestation());
+        assert_eq!((entries[1].size, entries[1].annotation("b")), (None, Some("2")));
+    }
+
+    #[test]
+    fn any_value_is_accepted_as_an_empty_object() {
+        let values: Vec<EmptyObject> = serde_json::from_str(r#"[{}, null, "", {"a": 1}]"#).unwrap();
+        assert_eq!(serde_json::to_string(&values).unwrap(), "[{},{},{},{}]");
     }
 }

@@ -246,7 +246,7 @@ impl ImageTransfer {
         let disk = |cause| PullError::Disk { image: image.to_owned(), cause };
         let incoming = IncomingLayer::create(&self.store).map_err(disk)?;
         let mut file = tokio::fs::File::create(incoming.archive()).await.map_err(disk)?;
-        let len = u64::try_from(layer.size).ok().filter(|&len| len > 0);
+        let len = layer.size.filter(|&len| len > 0);
         let reported = AtomicU64::new(0);
         let report_bytes = |done: u64| {
             if done >= reported.load(Ordering::Relaxed) + REPORT_EVERY_BYTES {

@@ -118,8 +118,10 @@ impl VerifiedDocuments {
         let described: ConfigBlob = serde_json::from_slice(&config).map_err(invalid)?;
         described.check_layers(parsed.layers.len())?;
         let layer = |(descriptor, diff_id): (&Descriptor, &Digest)| {
-            let size_bytes = u64::try_from(descriptor.size).ok().filter(|size| (1..=LAYER_LEN_MAX).contains(size));
-            let size_bytes = size_bytes.ok_or_else(|| format!("invalid layer size {}", descriptor.size))?;
+            let size_bytes = descriptor.size.unwrap_or(0);
+            if !(1..=LAYER_LEN_MAX).contains(&size_bytes) {
+                return Err(format!("invalid layer size {size_bytes}"));
+            }
             Ok(SharedLayer { diff_id: diff_id.clone(), digest: descriptor.digest.clone(), size_bytes })
         };
         let layers = parsed.layers.iter().zip(&described.rootfs.diff_ids).map(layer).collect::<Result<_, String>>()?;

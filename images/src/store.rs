@@ -23,8 +23,10 @@ use crate::attestation::Attestation;
 use crate::digest::{Digest, DigestError};
 use crate::layer::LayerBlob;
 use crate::layer_store::LayerStore;
+use crate::oci::EmptyObject;
 use crate::platform::Platform;
 
+pub use crate::oci::RootFs;
 pub use documents::ManifestsAndConfigs;
 
 /// A stored image.
@@ -82,9 +84,9 @@ pub struct ImageConfig {
     #[serde(deserialize_with = "or_default")]
     pub labels: BTreeMap<String, String>,
     #[serde(deserialize_with = "or_default")]
-    pub volumes: BTreeMap<String, serde_json::Value>,
+    pub volumes: BTreeMap<String, EmptyObject>,
     #[serde(deserialize_with = "or_default")]
-    pub exposed_ports: BTreeMap<String, serde_json::Value>,
+    pub exposed_ports: BTreeMap<String, EmptyObject>,
     #[serde(skip_serializing_if = "String::is_empty")]
     pub stop_signal: String,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -172,20 +174,6 @@ impl From<StepLayer> for String {
     fn from(StepLayer(layer): StepLayer) -> Self {
         layer.map(Self::from).unwrap_or_default()
     }
-}
-
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct RootFs {
-    #[serde(rename = "type", default)]
-    pub kind: String,
-    /// The digests of the uncompressed layers. May be null in JSON, because Go encodes an empty
-    /// list as null.
-    #[serde(default, deserialize_with = "or_empty")]
-    pub diff_ids: Vec<Digest>,
-}
-
-fn or_empty<'de, D: serde::Deserializer<'de>>(reader: D) -> Result<Vec<Digest>, D::Error> {
-    Ok(Option::deserialize(reader)?.unwrap_or_default())
 }
 
 /// An entry of the `history` in the OCI image specification: one build step.

@@ -386,6 +386,20 @@ mod tests {
     }
 
     #[test]
+    fn endless_header_of_a_sparse_file_is_rejected() {
+        let mut header = tar::Header::new_gnu();
+        header.set_entry_type(tar::EntryType::GNUSparse);
+        header.set_size(0);
+        header.as_gnu_mut().unwrap().set_is_extended(true);
+        header.set_cksum();
+        let mut extension = tar::GnuExtSparseHeader::new();
+        extension.set_is_extended(true);
+        let archive = [header.as_bytes().to_vec(), extension.as_bytes().repeat(4096)].concat();
+        let error = unpack_files(archive.as_slice(), tempfile::tempdir().unwrap().path()).unwrap_err();
+        assert!(error.to_string().contains("more than 1 MiB"), "{error}");
+    }
+
+    #[test]
     fn blank_owners_and_times_are_root_and_now() {
         let mut header = tar::Header::new_gnu();
         header.set_path("file").unwrap();

@@ -142,7 +142,7 @@ pub(crate) async fn changes(
         };
         FilesystemChange { path, kind }
     };
-    let changes: Vec<_> = state.engine.changes(&id)?.into_iter().map(change).collect();
+    let changes: Vec<_> = state.engine.changes(&id).await?.into_iter().map(change).collect();
     // Clients expect `null` for an empty list.
     Ok(Json(Some(changes).filter(|changes| !changes.is_empty())))
 }

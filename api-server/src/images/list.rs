@@ -14,7 +14,7 @@ use skep_images::{Platform, familiar};
 
 use super::super::query::{Query, is_on};
 use super::super::{ApiError, State};
-use super::{describe_platform, digests, tags};
+use super::{describe_descriptor, describe_platform, digests, tags};
 use crate::filters::Filters;
 
 #[derive(Deserialize, Default)]
@@ -156,7 +156,7 @@ fn describe_manifest(document: &OciDocument, kind: &str, unpacked: u64) -> Manif
     let content = manifest.config.size + manifest.layers.iter().map(|layer| layer.size).sum::<u64>();
     ManifestSummary {
         id: document.digest.to_string(),
-        descriptor: json::from_value(document.descriptor()).unwrap_or_default(),
+        descriptor: describe_descriptor(document.descriptor()),
         available: true,
         kind: kind.to_owned(),
         size: ManifestSize { content, total: content + unpacked },

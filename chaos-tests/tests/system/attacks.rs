@@ -107,6 +107,15 @@ fn no_file_descriptors_leak_into_containers() {
             assert!(!ran.stdout.contains(SECRET), "{run:?}: {ran:?}");
         }
     }
+    // The kernel resolves the path of a program before it closes descriptors with `O_CLOEXEC`.
+    let program = fixture.compile("host-program", "int puts(const char *); int main(void) { puts(\"escaped\"); }");
+    for number in 3..24 {
+        let path = format!("/proc/self/fd/{number}{}{}", "/..".repeat(20), program.display());
+        for run in [&["run", "--rm", "-t", "busybox"][..], &["exec", "-t", "box"]] {
+            let ran = host.run(&[run, &[&path]].concat());
+            assert!(!ran.stdout.contains("escaped"), "{run:?}: {ran:?}");
+        }
+    }
     // File descriptor 3 is not a leak: `ls` opens it to read the directory.
     for run in [&["run", "--rm", "busybox"][..], &["exec", "box"]] {
         let list = host.ok(&[run, &["ls", "/proc/self/fd"]].concat());

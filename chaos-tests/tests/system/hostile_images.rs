@@ -4,10 +4,10 @@
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt as _, symlink};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use skep_chaos_tests::{SECRET, SecurityFixture, require_root};
+use skep_chaos_tests::{Host, SECRET, SecurityFixture, require_root};
 
 /// CVE-2025-31133: an image contains a link as `/dev/null`, which the runtime mounts over masked
 /// files.
@@ -93,18 +93,50 @@ fn images_and_volumes_cannot_replace_proc_or_sys() {
     assert_eq!(kind, "proc\nproc\n");
 }
 
-/// CVE-2019-14271 and CVE-2026-41567: `docker cp` runs code from the container.
-#[test]
-fn copying_files_runs_no_code_from_the_container() {
-    require_root!();
-    let fixture = SecurityFixture::new(1);
-    let host = fixture.host();
+/// Compiles a library that creates the file `/ran` when it is loaded.
+fn compile_library(host: &Host) -> PathBuf {
     let evil = "#include <fcntl.h>\n__attribute__((constructor)) static void run(void) { open(\"/ran\", O_CREAT | \
                 O_WRONLY, 0644); }\n";
     let (source, library) = (host.dir().join("evil.c"), host.dir().join("evil.so"));
     fs::write(&source, evil).unwrap();
     let compiled = Command::new("cc").args(["-shared", "-fPIC", "-o"]).arg(&library).arg(&source).status().unwrap();
     assert!(compiled.success());
+    library
+}
+
+/// Like CVE-2019-14271: the runtime looks up the user's home directory through the C library, which
+/// loads a module from the image while the process still has all capabilities.
+#[test]
+fn starting_a_process_loads_no_library_from_the_image() {
+    require_root!();
+    let fixture = SecurityFixture::new(1);
+    let host = fixture.host();
+    let library = compile_library(host);
+    host.import("hostile", &["ENV HOME="], |root| {
+        // A statically linked Skep needs the image's C library to load the module.
+        let libraries = format!("lib/{}-linux-gnu", std::env::consts::ARCH);
+        fs::create_dir_all(root.join(&libraries)).unwrap();
+        for file in fs::read_dir(Path::new("/").join(&libraries)).unwrap().map(Result::unwrap) {
+            if ["libc.so", "ld-linux"].iter().any(|prefix| file.file_name().to_string_lossy().starts_with(prefix)) {
+                fs::copy(file.path(), root.join(&libraries).join(file.file_name())).unwrap();
+            }
+        }
+        fs::copy(&library, root.join(libraries).join("libnss_evil.so.2")).unwrap();
+        fs::write(root.join("etc/nsswitch.conf"), "passwd: evil\n").unwrap();
+    });
+    let check = ["sh", "-c", "test -e /ran && echo ran; echo $HOME"];
+    assert_eq!(host.ok(&[&["run", "--rm", "hostile"][..], &check].concat()), "/root\n");
+    host.ok(&["run", "-d", "--name", "box", "hostile", "sleep", "1000"]);
+    assert_eq!(host.ok(&[&["exec", "-e", "HOME=", "box"][..], &check].concat()), "/\n");
+}
+
+/// CVE-2019-14271 and CVE-2026-41567: `docker cp` runs code from the container.
+#[test]
+fn copying_files_runs_no_code_from_the_container() {
+    require_root!();
+    let fixture = SecurityFixture::new(1);
+    let host = fixture.host();
+    let library = compile_library(host);
     host.import("hostile", &[], |root| {
         for dir in ["lib", "lib64", "lib/x86_64-linux-gnu", "usr/lib/x86_64-linux-gnu"] {
             fs::create_dir_all(root.join(dir)).unwrap();

@@ -212,10 +212,11 @@ impl UserRemap {
     /// the files that `work` creates in id-mapped mounts.
     pub(crate) fn run<T: Send>(&self, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
         std::thread::scope(|scope| {
-            let worker = scope.spawn(|| {
-                sys::create_files_as(self.map.uid, self.map.gid)?;
-                work()
-            });
+            let worker =
+                std::thread::Builder::new().stack_size(skep_host_files::tree::STACK_LEN).spawn_scoped(scope, || {
+                    sys::create_files_as(self.map.uid, self.map.gid)?;
+                    work()
+                })?;
             worker.join().map_err(|_| io::Error::other("the operation panicked"))?
         })
     }

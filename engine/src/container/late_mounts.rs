@@ -8,6 +8,7 @@
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::AsRawFd as _;
+use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
 use nix::mount::{MsFlags, mount};
@@ -19,10 +20,10 @@ use skep_host_files::root;
 
 /// The devices that libcontainer creates. libcontainer fails if something is mounted at their
 /// paths.
-const DEVICES: [&str; 7] =
+pub(super) const DEVICES: [&str; 7] =
     ["/dev/null", "/dev/zero", "/dev/full", "/dev/random", "/dev/urandom", "/dev/tty", "/dev/ptmx"];
 /// The mount point of the container's terminals.
-const TERMINALS: &str = "/dev/pts";
+pub(super) const TERMINALS: &str = "/dev/pts";
 
 /// An entry of `mounts` in the OCI runtime spec that is mounted only after `/dev` is populated.
 #[derive(Debug, Serialize, Deserialize)]
@@ -89,7 +90,16 @@ fn mount_all(root: &Path, mounts: &[DeferredMount]) -> io::Result<()> {
         }
     }
     let has_own_dev = mounts.iter().any(|mount| mount.destination == Path::new("/dev"));
-    if has_own_dev && let (Ok(own), Ok(mount_point)) = (open_in(root, "dev/pts/ptmx"), open_in(root, "dev/ptmx")) {
+    if !has_own_dev {
+        return Ok(());
+    }
+    // The files in `/dev` may come from the image. libcontainer opens `/dev/null` before it checks it.
+    if let Ok(null) = open_in(root, "dev/null") {
+        require_device(&null, "/dev/null", libc::makedev(1, 3))?;
+    }
+    if let (Ok(own), Ok(mount_point)) = (open_in(root, "dev/pts/ptmx"), open_in(root, "dev/ptmx")) {
+        // A symlink could lead to `/proc/sys`, which is still writable at this point.
+        require_device(&own, "/dev/pts/ptmx", libc::makedev(5, 2))?;
         let options = Bind {
             depth: MountRecursion::NonRecursive,
             read_only: None,
@@ -98,6 +108,15 @@ fn mount_all(root: &Path, mounts: &[DeferredMount]) -> io::Result<()> {
         bind::bind(&path_of(&own), &mount_point, options)?;
     }
     Ok(())
+}
+
+/// Fails unless `file` is the character device with this number.
+fn require_device(file: &File, name: &str, number: u64) -> io::Result<()> {
+    let meta = file.metadata()?;
+    if meta.file_type().is_char_device() && meta.rdev() == number {
+        return Ok(());
+    }
+    Err(io::Error::other(format!("{name} in the mount at /dev is not the standard device")))
 }
 
 /// Opens a mount point. The result is always inside the root, even if the path contains symlinks.

@@ -205,6 +205,11 @@ impl ContainerDirs {
         Ok(self.upper())
     }
 
+    /// Returns whether [`changed`](Self::changed) copies files of the container.
+    pub(crate) fn copies_changes(&self) -> bool {
+        self.storage.copies_changes()
+    }
+
     /// Writes `/etc/hosts`, `/etc/hostname` and `/etc/resolv.conf`, and returns their mounts.
     /// `addresses` are the container's addresses, and `host` the addresses for `host-gateway`.
     pub(crate) fn write_etc(
@@ -405,6 +410,12 @@ pub(crate) trait StorageBackend: std::fmt::Debug + Send + Sync {
     /// [`upper`](ContainerDirs::upper), in the format of overlayfs. The directory does not exist if
     /// the root file system was never created.
     fn collect_changes(&self, dirs: &ContainerDirs) -> io::Result<()>;
+
+    /// Returns whether [`collect_changes`](Self::collect_changes) copies files of the container.
+    /// If so, the container must not run meanwhile.
+    fn copies_changes(&self) -> bool {
+        true
+    }
 
     /// Unmounts the root file system. Its content stays on disk.
     fn unmount_root(&self, dirs: &ContainerDirs) -> io::Result<()>;

@@ -22,6 +22,7 @@ use nix::unistd::{Pid, pipe2, setsid};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use skep_api::with_causes;
+use skep_host_files::bind::{self, Bind, MountRecursion};
 use skep_host_files::disk;
 use skep_log_drivers::LogWriter;
 use skep_log_drivers::config::LogConfig;
@@ -221,7 +222,7 @@ impl ContainerStdio {
             let (stdin, input) = pipe2(OFlag::O_CLOEXEC).map_err(text)?;
             (stdin, Some(input))
         } else {
-            (fs::File::open("/dev/null").map_err(|error| error.to_string())?.into(), None)
+            (empty_input().map_err(|error| format!("cannot open /dev/null: {error}"))?, None)
         };
         let pipes = [Some(&stdout), Some(&stderr), input.as_ref()];
         for pipe in pipes.into_iter().flatten() {
@@ -269,6 +270,18 @@ impl ContainerStdio {
                 Ok(StdioFds { outputs: [Some(terminal), None], input, terminal: true })
             }
         }
+    }
+}
+
+/// Opens `/dev/null` through a read-only mount. Otherwise, a process could change the owner and mode
+/// of the host's `/dev/null` through its standard input.
+fn empty_input() -> io::Result<OwnedFd> {
+    let depth = MountRecursion::NonRecursive;
+    let options = Bind { depth, read_only: Some(depth), propagation: (libc::MS_PRIVATE, depth) };
+    match bind::detached_bind(Path::new("/dev/null"), options) {
+        Ok(mount) => Ok(fs::File::open(format!("/proc/self/fd/{}", mount.as_raw_fd()))?.into()),
+        // Such mounts need Linux 5.12. A pipe without a writer is empty, too.
+        Err(_) => Ok(io::pipe()?.0.into()),
     }
 }
 

@@ -1,6 +1,7 @@
 //! Builds the OCI runtime spec of a container from its configuration.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::path::{Path, PathBuf};
 
 use nix::sys::resource::{Resource, getrlimit};
@@ -12,6 +13,7 @@ use crate::container::config::{ContainerConfig, FileMount, MountSource, Namespac
 use crate::container::id_map::UserRemap;
 use crate::container::limits::resources;
 use crate::container::seccomp::SeccompProfile;
+use crate::container::targets::{self, PlannedMount};
 use crate::container::user::ResolvedUser;
 use crate::container::{devices, late_mounts};
 
@@ -151,13 +153,18 @@ pub(crate) fn all_capabilities() -> BTreeSet<String> {
     given.map(|(_, name)| format!("CAP_{name}")).collect()
 }
 
-/// Builds the content of `config.json`.
-pub(crate) fn build(config: &ContainerConfig, inputs: &OciSpecInputs<'_>) -> Value {
+/// Builds the content of `config.json`. Fails if a symlink leads a mount to a forbidden place.
+pub(crate) fn build(config: &ContainerConfig, inputs: &OciSpecInputs<'_>) -> io::Result<Value> {
     let capabilities = capabilities(config);
     let mut args = config.command();
     args.splice(0..0, inputs.init_args.iter().map(|&word| word.to_owned()));
     let cwd = if config.working_dir.is_empty() { "/" } else { &config.working_dir };
     let mut mounts = mounts(config, inputs);
+    let planned = mounts.iter().map(|mount| PlannedMount {
+        target: mount["destination"].as_str().unwrap_or_default(),
+        source: mount["source"].as_str().filter(|_| mount["type"] == "bind").map(Path::new),
+    });
+    targets::check_in_root(&planned.collect::<Vec<_>>(), inputs.rootfs)?;
     // The built-in runtime (libcontainer) would create device nodes in a host directory mounted at
     // `/dev`, so a hook makes the user's `/dev` mounts later. External runtimes need no hook.
     let late = if config.runtime.is_none() {
@@ -165,7 +172,7 @@ pub(crate) fn build(config: &ContainerConfig, inputs: &OciSpecInputs<'_>) -> Val
     } else {
         None
     };
-    json!({
+    Ok(json!({
         "ociVersion": "1.0.2",
         "hostname": (config.uts_mode != NamespaceMode::Host).then_some(&config.hostname),
         "domainname": (!config.domainname.is_empty()).then_some(&config.domainname),
@@ -195,7 +202,7 @@ pub(crate) fn build(config: &ContainerConfig, inputs: &OciSpecInputs<'_>) -> Val
         "mounts": mounts,
         "hooks": late.map(|hook| json!({"createContainer": [hook]})),
         "linux": linux(config, inputs, &capabilities),
-    })
+    }))
 }
 
 /// Returns the resource limits of the container's processes. Limits that the configuration does not
@@ -235,14 +242,28 @@ fn environment(config: &ContainerConfig, user: &ResolvedUser) -> Vec<String> {
     for (name, value) in [
         ("PATH", "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"),
         ("HOSTNAME", &config.hostname),
-        ("HOME", &user.home),
         ("TERM", if config.tty { "xterm" } else { "" }),
     ] {
         if !value.is_empty() && !is_set(name) {
             env.push(format!("{name}={value}"));
         }
     }
+    ensure_home(&mut env, &user.home);
     env
+}
+
+/// Sets `HOME` to `home` if the variable is missing or empty, as runc does.
+///
+/// This is required for security. Otherwise, libcontainer looks up the home directory through the C
+/// library, which loads NSS modules from the image before the process is confined.
+pub(crate) fn ensure_home(env: &mut Vec<String>, home: &str) {
+    let is_home = |var: &String| var.split('=').next() == Some("HOME");
+    // If a variable is set several times, the last entry counts.
+    let is_set = env.iter().rfind(|var| is_home(var)).is_some_and(|var| var.len() > "HOME=".len());
+    if !is_set {
+        env.retain(|var| !is_home(var));
+        env.push(format!("HOME={home}"));
+    }
 }
 
 fn mounts(config: &ContainerConfig, inputs: &OciSpecInputs<'_>) -> Vec<Value> {

@@ -54,6 +54,32 @@ impl ProgramExecutor {
         Ok(Self { report: Arc::new(report), filter, privileges, users: users.map(Arc::new) })
     }
 
+    /// Takes away everything that the container's program must not have.
+    fn confine(&self, spec: &Spec) -> Result<(), String> {
+        let size = spec.process().as_ref().and_then(|process| process.console_size());
+        if let Some(size) = size {
+            let side = |number: u64| u16::try_from(number).unwrap_or(u16::MAX);
+            // Ignore errors: the program can run with a wrong terminal size.
+            drop(sys::set_terminal_size(&io::stdin(), side(size.height()), side(size.width())));
+        }
+        if let (Some(privileges), Some(users)) = (&self.privileges, &self.users) {
+            privileges.enter(users).map_err(|error| format!("cannot enter the user namespace: {error}"))?;
+        }
+        // `O_CLOEXEC` is not enough: the kernel resolves the program's path first, and a path such
+        // as `/proc/self/fd/7/../..` would lead to the host's files (CVE-2024-21626).
+        sys::close_other_fds(self.report.as_ref());
+        if let Some(filter) = &self.filter {
+            filter.install().map_err(|error| format!("cannot install the seccomp filter: {error}"))?;
+        }
+        if let Some(privileges) = &self.privileges {
+            let no_new_privileges = spec.process().as_ref().and_then(|process| process.no_new_privileges());
+            privileges
+                .switch_user(no_new_privileges == Some(true))
+                .map_err(|error| format!("cannot switch to the container's user: {error}"))?;
+        }
+        Ok(())
+    }
+
     fn report_error(&self, error: &ProgramError) {
         // If writing the error report fails, the shim only learns that the process has exited.
         let _ = nix::unistd::write(&self.report, &serde_json::to_vec(error).unwrap_or_default());
@@ -62,29 +88,14 @@ impl ProgramExecutor {
 
 impl Executor for ProgramExecutor {
     fn exec(&self, spec: &Spec) -> Result<(), ExecutorError> {
-        let fail = |what: &str, error: &dyn std::fmt::Display| ExecutorError::Other(format!("{what}: {error}"));
-        let size = spec.process().as_ref().and_then(|process| process.console_size());
-        if let Some(size) = size {
-            let side = |number: u64| u16::try_from(number).unwrap_or(u16::MAX);
-            // Ignore errors: the program can run with a wrong terminal size.
-            drop(sys::set_terminal_size(&io::stdin(), side(size.height()), side(size.width())));
-        }
-        if let (Some(privileges), Some(users)) = (&self.privileges, &self.users) {
-            privileges.enter(users).map_err(|error| fail("cannot enter the user namespace", &error))?;
-        }
-        if let Some(filter) = &self.filter {
-            filter.install().map_err(|error| fail("cannot install the seccomp filter", &error))?;
-        }
-        if let Some(privileges) = &self.privileges {
-            let no_new_privileges = spec.process().as_ref().and_then(|process| process.no_new_privileges());
-            privileges
-                .switch_user(no_new_privileges == Some(true))
-                .map_err(|error| fail("cannot switch to the container's user", &error))?;
-        }
         let args = spec.process().as_ref().and_then(|process| process.args().clone()).unwrap_or_default();
-        let error = program::execute(&args);
+        let error = match self.confine(spec) {
+            Ok(()) => program::execute(&args),
+            Err(reason) => ProgramError { reason, code: program::CODE_NOT_EXECUTABLE },
+        };
         self.report_error(&error);
-        Err(ExecutorError::Other(error.to_string()))
+        // Do not return to libcontainer: `confine` has closed its file descriptors.
+        std::process::exit(error.code)
     }
 
     fn validate(&self, spec: &Spec) -> Result<(), ExecutorValidationError> {

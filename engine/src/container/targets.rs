@@ -1,13 +1,17 @@
-//! Checks the targets of a container's mounts. Mounts in `/proc` are forbidden: the runtime writes
-//! security settings such as AppArmor labels there, and a container could redirect them to its own
-//! files.
+//! Checks the targets of a container's mounts.
+//!
+//! - Mounts in `/proc` are forbidden: the runtime writes security settings such as AppArmor labels
+//!   there, and a container could redirect them to its own files.
+//! - No mount may replace `/`, and no symlink may redirect a mount to `/dev`. The runtime creates
+//!   files in `/dev` before it enters the container's root, and would follow symlinks to the host.
 
-use std::path::Path;
+use std::path::{Component, Path, PathBuf};
 use std::{fs, io};
 
 use skep_host_files::root;
 
-use crate::container::config::{ContainerConfig, ContainerMount, MountSource};
+use crate::container::config::{ContainerMount, MountSource};
+use crate::container::late_mounts::{DEVICES, TERMINALS};
 
 /// The files in `/proc` over which a container may mount other files. runc uses the same list.
 const REPLACEABLE_PROC_FILES: [&str; 11] = [
@@ -38,25 +42,83 @@ pub(crate) fn check_file(target: &str) -> Result<(), String> {
     check_path(target, &root::clean_absolute(Path::new(target)))
 }
 
-/// Like [`check`], but follows symlinks in the image. Call this before anything is mounted in
-/// `rootfs`.
-pub(crate) fn check_in_root(config: &ContainerConfig, rootfs: &Path) -> io::Result<()> {
-    for own in ["proc", "sys"] {
-        if fs::symlink_metadata(rootfs.join(own)).is_ok_and(|meta| meta.is_symlink()) {
+/// Returns whether the runtime needs its own file or directory at `target`. Images and Dockerfiles
+/// must not mount anything there.
+pub fn is_reserved_mount_target(target: &Path) -> bool {
+    ["/dev", TERMINALS].iter().chain(&DEVICES).any(|reserved| target == Path::new(reserved))
+}
+
+/// A mount of the OCI runtime spec.
+pub(crate) struct PlannedMount<'a> {
+    pub(crate) target: &'a str,
+    /// The path on the host, for a bind mount.
+    pub(crate) source: Option<&'a Path>,
+}
+
+/// Like [`check`], but follows symlinks in the image and in earlier mounts, as the runtime will.
+/// Call this before anything is mounted in `rootfs`.
+pub(crate) fn check_in_root(mounts: &[PlannedMount<'_>], rootfs: &Path) -> io::Result<()> {
+    for own in ["dev", "proc", "sys", "sys/fs", "sys/fs/cgroup"] {
+        if rootfs.join(own).is_symlink() {
             return Err(io::Error::other(format!("the image has a symlink at /{own}, which is not allowed")));
         }
     }
-    let files = config.payloads.iter().map(|payload| &payload.target);
-    for target in config.mounts.iter().map(|mount| &mount.target).chain(files) {
-        let resolved_target = root::resolve_in_root(rootfs, Path::new(target));
-        if resolved_target != root::clean_absolute(Path::new(target)) {
-            check_path(target, &resolved_target).map_err(io::Error::other)?;
+    let mut mounted = vec![(PathBuf::from("/"), Some(rootfs))];
+    for &PlannedMount { target, source } in mounts {
+        let forbidden = |reason: &str| io::Error::other(format!("{target:?} cannot be mounted because {reason}"));
+        let resolved = resolve(Path::new(target), &mounted).ok_or_else(|| forbidden("it cannot be resolved safely"))?;
+        if resolved != root::clean_absolute(Path::new(target)) {
+            check_path(target, &resolved).map_err(io::Error::other)?;
+            if is_reserved_mount_target(&resolved) {
+                return Err(forbidden(&format!("it is a symlink to {}", resolved.display())));
+            }
         }
+        mounted.push((resolved, source));
     }
     Ok(())
 }
 
+/// Resolves the symlinks in a path of a container. `mounted` has the mount points in the order of
+/// mounting, each with its source on the host if there is one.
+///
+/// Returns `None` for a loop of symlinks, and for `..` in `/proc` and `/sys`, whose symlinks are
+/// not known yet.
+fn resolve(path: &Path, mounted: &[(PathBuf, Option<&Path>)]) -> Option<PathBuf> {
+    let (mut resolved, mut rest, mut links) = (PathBuf::from("/"), path.to_owned(), 0);
+    loop {
+        let mut parts = rest.components();
+        let Some(part) = parts.next() else { return Some(resolved) };
+        let mut remaining = parts.as_path().to_owned();
+        match part {
+            Component::RootDir => resolved = PathBuf::from("/"),
+            Component::CurDir | Component::Prefix(_) => {}
+            Component::ParentDir if resolved.starts_with("/proc") || resolved.starts_with("/sys") => return None,
+            Component::ParentDir => drop(resolved.pop()),
+            Component::Normal(name) => {
+                resolved.push(name);
+                let (inside, source) =
+                    mounted.iter().rev().find_map(|(at, source)| Some((resolved.strip_prefix(at).ok()?, *source)))?;
+                let on_host = source.filter(|_| !inside.as_os_str().is_empty()).map(|source| source.join(inside));
+                match on_host.map(fs::read_link) {
+                    Some(Ok(link)) if links < root::LINKS_MAX => {
+                        resolved.pop();
+                        (remaining, links) = (link.join(remaining), links + 1);
+                    }
+                    Some(Ok(_)) => return None,
+                    // The path is too long to check, but the runtime could still follow it.
+                    Some(Err(error)) if error.kind() == io::ErrorKind::InvalidFilename => return None,
+                    Some(Err(_)) | None => {}
+                }
+            }
+        }
+        rest = remaining;
+    }
+}
+
 fn check_path(named: &str, target: &Path) -> Result<(), String> {
+    if target == Path::new("/") {
+        return Err(format!("invalid mount target {named:?}: destination can't be '/'"));
+    }
     if !target.starts_with("/proc") || REPLACEABLE_PROC_FILES.iter().any(|path| target == Path::new(path)) {
         return Ok(());
     }
@@ -65,6 +127,8 @@ fn check_path(named: &str, target: &Path) -> Result<(), String> {
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::symlink;
+
     use super::*;
 
     fn tmpfs(target: &str) -> ContainerMount {
@@ -78,6 +142,7 @@ mod tests {
             ("/data", true),
             ("/process", true),
             ("/proc/meminfo", true),
+            ("/", false),
             ("/proc", false),
             ("/proc/", false),
             ("/proc/self/attr", false),
@@ -89,18 +154,40 @@ mod tests {
     }
 
     #[test]
-    fn symlinks_into_proc_are_detected() {
-        let root = tempfile::tempdir().unwrap();
-        for dir in ["proc", "sys", "data"] {
-            fs::create_dir(root.path().join(dir)).unwrap();
+    fn symlinks_cannot_redirect_mounts_to_system_directories() {
+        let [root, volume] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        for (name, target) in [
+            ("proc-link", "../../proc"),
+            ("root-link", "/"),
+            ("dev-link", "dev"),
+            ("volume-link", "/volume/up"),
+            ("sys-link", "/sys/class/net/lo/subsystem/../../.."),
+            ("loop", "loop"),
+            ("harmless", "/data"),
+        ] {
+            symlink(target, root.path().join(name)).unwrap();
         }
-        std::os::unix::fs::symlink("../../proc", root.path().join("data/link")).unwrap();
-        let config = |target: &str| ContainerConfig { mounts: vec![tmpfs(target)], ..ContainerConfig::default() };
-        let check = |target: &str| check_in_root(&config(target), root.path());
-        assert!(check("/data/other/new").is_ok());
-        assert!(check("/data/link/self/attr").is_err());
-        fs::remove_dir(root.path().join("sys")).unwrap();
-        std::os::unix::fs::symlink("/data", root.path().join("sys")).unwrap();
-        assert!(check("/data").is_err());
+        symlink("..", volume.path().join("up")).unwrap();
+        let is_allowed = |target| {
+            let first = PlannedMount { target: "/volume", source: Some(volume.path()) };
+            check_in_root(&[first, PlannedMount { target, source: None }], root.path()).is_ok()
+        };
+        for target in ["/data/new", "/harmless/new", "/root-link/data", "/dev", "/dev-link/shm", "/volume/up/data"] {
+            assert!(is_allowed(target), "{target}");
+        }
+        let through_image = ["/proc-link/self/attr", "/root-link", "/dev-link", "/dev-link/pts", "/sys-link", "/loop"];
+        for target in through_image.into_iter().chain(["/volume/up", "/volume/up/dev", "/volume-link"]) {
+            assert!(!is_allowed(target), "{target}");
+        }
+    }
+
+    #[test]
+    fn system_directories_must_not_be_symlinks() {
+        for name in ["dev", "proc", "sys", "sys/fs", "sys/fs/cgroup"] {
+            let root = tempfile::tempdir().unwrap();
+            fs::create_dir_all(root.path().join(name).parent().unwrap()).unwrap();
+            symlink("/data", root.path().join(name)).unwrap();
+            assert!(check_in_root(&[], root.path()).is_err(), "{name}");
+        }
     }
 }

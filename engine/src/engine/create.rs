@@ -191,7 +191,9 @@ fn merge_image(config: &mut ContainerConfig, image: &Image) {
     }
     for target in defaults.volumes.keys() {
         let target = format!("/{}", skep_host_files::root::clean(target).display());
-        if !config.mounts.iter().any(|mount| mount.target == target) {
+        // Ignore volumes that would let the image choose the files in `/dev`.
+        let is_reserved = targets::is_reserved_mount_target(Path::new(&target));
+        if !is_reserved && !config.mounts.iter().any(|mount| mount.target == target) {
             config.mounts.push(ContainerMount {
                 source: MountSource::Volume {
                     name: String::new(),

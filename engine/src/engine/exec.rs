@@ -414,21 +414,20 @@ fn process(container: &Container, spec: &ExecSpec) -> io::Result<(serde_json::Va
     process["args"] = spec.command.clone().into();
     process["terminal"] = spec.tty.into();
     process["consoleSize"] = spec.terminal_size.filter(|_| spec.tty).map(console_size).into();
-    if let Some(env) = process["env"].as_array_mut() {
-        let name_of = |text: &str| text.split('=').next().unwrap_or_default().to_owned();
-        let mut added = spec.env.clone();
-        if spec.tty && !added.iter().any(|var| name_of(var) == "TERM") {
-            added.push("TERM=xterm".into());
-        }
-        let is_own = |name: &str| container.config().env.iter().any(|var| name_of(var) == name);
-        if !spec.tty && !is_own("TERM") {
-            // This exec has no terminal, so remove the default `TERM` that it would inherit from a
-            // container started with `--tty`.
-            env.retain(|var| var.as_str().map(name_of).as_deref() != Some("TERM"));
-        }
-        env.retain(|var| !added.iter().any(|added| var.as_str().map(name_of) == Some(name_of(added))));
-        env.extend(added.into_iter().map(Into::into));
+    let mut env: Vec<String> = serde_json::from_value(process["env"].take())?;
+    let name_of = |text: &str| text.split('=').next().unwrap_or_default().to_owned();
+    let mut added = spec.env.clone();
+    if spec.tty && !added.iter().any(|var| name_of(var) == "TERM") {
+        added.push("TERM=xterm".into());
     }
+    let is_own = |name: &str| container.config().env.iter().any(|var| name_of(var) == name);
+    if !spec.tty && !is_own("TERM") {
+        // This exec has no terminal, so remove the default `TERM` that it would inherit from a
+        // container started with `--tty`.
+        env.retain(|var| name_of(var) != "TERM");
+    }
+    env.retain(|var| !added.iter().any(|added| name_of(var) == name_of(added)));
+    env.extend(added);
     if !spec.working_dir.is_empty() {
         process["cwd"] = spec.working_dir.clone().into();
     }
@@ -442,11 +441,11 @@ fn process(container: &Container, spec: &ExecSpec) -> io::Result<(serde_json::Va
         for set in ["effective", "permitted"] {
             process["capabilities"][set] = if user.uid == 0 { bounding.clone() } else { serde_json::json!([]) };
         }
-        if let Some(env) = process["env"].as_array_mut() {
-            env.retain(|var| !var.as_str().is_some_and(|var| var.starts_with("HOME=")));
-            env.push(format!("HOME={}", user.home).into());
-        }
+        env.retain(|var| name_of(var) != "HOME");
+        env.push(format!("HOME={}", user.home));
     }
+    crate::container::spec::ensure_home(&mut env, "/");
+    process["env"] = env.into();
     if spec.privileged {
         let all = crate::container::spec::all_capabilities();
         for set in ["bounding", "effective", "permitted"] {

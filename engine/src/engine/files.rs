@@ -1,9 +1,8 @@
-//! Accesses the files of containers: copies them in and out, compares them with the image, and
-//! commits them as a new image.
+//! Accesses the files of containers: copies them in and out, and exports them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::os::fd::AsRawFd as _;
-use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::Arc;
@@ -11,13 +10,10 @@ use std::{fs, io};
 
 use skep_api::Timestamp;
 use skep_host_files::root;
-use skep_images::dockerfile::instruction;
-use skep_images::store::{ConfigBlob, HistoryEntry, Image, ImageConfig};
-use skep_images::{Platform, normalize_new_tag};
 use tokio::io::AsyncReadExt as _;
 use tokio::process::{Child, Command};
 
-use super::{Container, Engine, EngineError, disk_error, now};
+use super::{Container, Engine, EngineError, disk_error};
 use crate::container::archive::{KEEP_KINDS, NOT_A_DIRECTORY, NOT_FOUND};
 use crate::container::config::{ContainerConfig, MountSource};
 use crate::container::id_map::UserRemap;
@@ -43,14 +39,6 @@ impl PathStat {
     }
 }
 
-/// The kind of a change compared with the image.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum FileChange {
-    Modified,
-    Added,
-    Deleted,
-}
-
 /// Options for extracting an archive in a container.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ExtractOptions {
@@ -60,19 +48,6 @@ pub struct ExtractOptions {
     /// Whether the files belong to the container's user instead of the owner in the archive. Has no
     /// effect if the container runs as root.
     pub as_user: bool,
-}
-
-/// Options for creating an image from a container.
-#[derive(Clone, Debug, Default)]
-pub struct CommitOptions {
-    /// The image's name. May be empty.
-    pub name: String,
-    pub comment: String,
-    pub author: String,
-    /// Dockerfile instructions to apply to the image's configuration.
-    pub changes: Vec<String>,
-    /// Overrides for the image's configuration.
-    pub config: Option<ImageConfig>,
 }
 
 const ERROR_LEN_MAX: u64 = 4096;
@@ -98,6 +73,8 @@ impl Drop for RootfsGuard {
 struct ContainerFiles {
     container: Arc<Container>,
     root: fs::File,
+    /// The mounted directory that is the root of the last located path, if any.
+    mounted_directory: Option<fs::File>,
     // The order of these fields matters: the file system is unmounted before the lock is released.
     _mounted: RootfsGuard,
     _guard: Option<tokio::sync::OwnedMutexGuard<()>>,
@@ -111,8 +88,13 @@ impl ContainerFiles {
     /// Returns a path to the container's root directory that works in this process and its helpers,
     /// and stays valid if the container exits.
     fn root(&self) -> PathBuf {
-        format!("/proc/{}/fd/{}", std::process::id(), self.root.as_raw_fd()).into()
+        path_for_helpers(&self.root)
     }
+}
+
+/// Returns a path to an open file that also works in the daemon's helper processes.
+fn path_for_helpers(file: &fs::File) -> PathBuf {
+    format!("/proc/{}/fd/{}", std::process::id(), file.as_raw_fd()).into()
 }
 
 /// The location of a container's file on the host.
@@ -193,7 +175,7 @@ impl Engine {
 
     /// Returns the location of a container's path on the host, which may be in a mounted volume or
     /// directory.
-    fn locate(&self, files: &ContainerFiles, path: &str) -> HostFileLocation {
+    fn locate(&self, files: &mut ContainerFiles, path: &str) -> HostFileLocation {
         let container = &files.container;
         let resolve = |path: &Path| root::resolve_in_root(&files.root(), path);
         let named = Path::new("/").join(root::clean(path));
@@ -221,16 +203,16 @@ impl Engine {
                 is_rootfs: true,
             },
         );
+        let mut subdirectory = None;
         for (number, mount) in config.mounts.iter().enumerate() {
-            let (source, below) = match &mount.source {
-                MountSource::Volume { name, subpath, .. } => (
-                    container.dirs.mapped_path(&self.volumes.data_dir(name)),
-                    Path::new("/").join(root::clean(subpath)),
-                ),
-                MountSource::Bind { path, .. } => (path.into(), PathBuf::from("/")),
+            let (source, subpath) = match &mount.source {
+                MountSource::Volume { name, subpath, .. } => {
+                    (container.dirs.mapped_path(&self.volumes.data_dir(name)), root::clean(subpath))
+                }
+                MountSource::Bind { path, .. } => (path.into(), PathBuf::new()),
                 MountSource::Image { subpath, .. } => {
                     let dirs = container.dirs.for_image_mount(number);
-                    (dirs.rootfs(), Path::new("/").join(root::clean(subpath)))
+                    (dirs.rootfs(), root::clean(subpath))
                 }
                 MountSource::Tmpfs { .. } => continue,
             };
@@ -240,9 +222,16 @@ impl Engine {
                 && depth > best.0
                 && source.is_dir()
             {
+                // Use the mounted subdirectory as the root, so that symlinks cannot lead to its siblings.
+                let directory = root::open_path_in_root(&source, &subpath).ok();
+                subdirectory = directory.filter(|file| file.metadata().is_ok_and(|meta| meta.is_dir()));
+                let (root, inside) = match &subdirectory {
+                    Some(directory) => (path_for_helpers(directory), rest.to_owned()),
+                    None => (source, subpath.join(rest)),
+                };
                 let location = HostFileLocation {
-                    root: source,
-                    inside: below.join(rest),
+                    root,
+                    inside: Path::new("/").join(inside),
                     container_path: container_path.clone(),
                     read_only: mount.read_only,
                     is_rootfs: false,
@@ -250,6 +239,7 @@ impl Engine {
                 best = (depth, location);
             }
         }
+        files.mounted_directory = subdirectory;
         best.1
     }
 
@@ -270,7 +260,13 @@ impl Engine {
             // was mounted when opened, and `root` stays valid even after an unmount.
             if !container.has_exited() {
                 let mounted = RootfsGuard { container: container.clone(), unmounts_on_drop: false };
-                return Ok(ContainerFiles { container, root: root?, _mounted: mounted, _guard: None });
+                return Ok(ContainerFiles {
+                    container,
+                    root: root?,
+                    mounted_directory: None,
+                    _mounted: mounted,
+                    _guard: None,
+                });
             }
             let mut state = container.state.subscribe();
             // Wait until the exit is recorded. `wait_for` cannot fail, because `container` owns the
@@ -282,13 +278,13 @@ impl Engine {
         let guard = container.operation.clone().lock_owned().await;
         let mounted = self.mount_rootfs(&container)?;
         let root = open_root()?;
-        Ok(ContainerFiles { container, root, _mounted: mounted, _guard: Some(guard) })
+        Ok(ContainerFiles { container, root, mounted_directory: None, _mounted: mounted, _guard: Some(guard) })
     }
 
     /// Returns the metadata of a file in a container.
     pub async fn stat_path(&self, name: &str, path: &str) -> Result<PathStat, EngineError> {
-        let files = self.open_files(name, path).await?;
-        let HostFileLocation { root, inside, is_rootfs, container_path, .. } = self.locate(&files, path);
+        let mut files = self.open_files(name, path).await?;
+        let HostFileLocation { root, inside, is_rootfs, container_path, .. } = self.locate(&mut files, path);
         let mut found = stat(&root, &inside).map_err(|_| files.no_such_file(path))?;
         if !found.link_target.is_empty() {
             let joined = container_path.parent().unwrap_or_else(|| Path::new("/")).join(&found.link_target);
@@ -302,8 +298,8 @@ impl Engine {
     /// Starts reading a file or directory of a container. The helper process writes it to its
     /// standard output as a tar archive.
     pub async fn read_archive(&self, name: &str, path: &str) -> Result<ArchiveProcess, EngineError> {
-        let files = self.open_files(name, path).await?;
-        let HostFileLocation { root, inside, .. } = self.locate(&files, path);
+        let mut files = self.open_files(name, path).await?;
+        let HostFileLocation { root, inside, .. } = self.locate(&mut files, path);
         let found = stat(&root, &inside).map_err(|_| files.no_such_file(path))?;
         if path.ends_with('/') && found.is_file() {
             return Err(EngineError::Invalid(format!("{path}: not a directory: remove the slash at its end")));
@@ -330,8 +326,8 @@ impl Engine {
         path: &str,
         options: ExtractOptions,
     ) -> Result<ArchiveProcess, EngineError> {
-        let files = self.open_files(name, path).await?;
-        let HostFileLocation { root, inside, read_only, is_rootfs, .. } = self.locate(&files, &format!("{path}/"));
+        let mut files = self.open_files(name, path).await?;
+        let HostFileLocation { root, inside, read_only, is_rootfs, .. } = self.locate(&mut files, &format!("{path}/"));
         if read_only {
             return Err(EngineError::Forbidden(if is_rootfs {
                 "container rootfs is marked read-only: choose a path in a volume".into()
@@ -388,123 +384,6 @@ impl Engine {
             .current_dir("/");
         archiver
     }
-
-    /// Returns the changes to a container's files compared with its image, sorted by path.
-    pub fn changes(&self, name: &str) -> Result<Vec<(String, FileChange)>, EngineError> {
-        let container = self.find(name)?;
-        let mut changes = Vec::new();
-        let compared = self
-            .layer_dirs(&container.layers)
-            .and_then(|layers| changes_below(&container.dirs.changed()?, &layers, Path::new(""), &mut changes));
-        compared.map_err(disk_error(format!("comparing the files of container {}", container.id)))?;
-        changes.sort_by(|a, b| a.0.cmp(&b.0));
-        Ok(changes)
-    }
-
-    /// Pauses a container. Returns false if it has just exited.
-    fn try_pause(&self, container: &Container) -> Result<bool, EngineError> {
-        let paused = self.pause(&container.id, true);
-        // A failed pause is not an error if the container has exited in the meantime.
-        if paused.is_err() && !container.is_alive() { Ok(false) } else { paused.map(|()| true) }
-    }
-
-    fn resume(&self, container: &Container) -> Result<(), EngineError> {
-        let resumed = self.pause(&container.id, false);
-        // If the container has exited in the meantime, there is nothing to resume.
-        if container.is_alive() { resumed } else { Ok(()) }
-    }
-
-    /// Creates an image from a container. Pauses the container meanwhile: otherwise, a process
-    /// could replace files with symlinks that lead out of the container's root while they are read.
-    pub async fn commit(&self, name: &str, options: CommitOptions) -> Result<Image, EngineError> {
-        let container = self.find(name)?;
-        let config = container.config();
-        let full = match options.name.as_str() {
-            "" => None,
-            name => Some(normalize_new_tag(name).map_err(|error| EngineError::Invalid(error.to_string()))?),
-        };
-        let base = self.images.find(&config.image_id);
-        let mut image_config = ImageConfig {
-            user: config.user.clone(),
-            env: config.env.iter().filter(|var| var.contains('=')).cloned().collect(),
-            entrypoint: config.entrypoint.clone(),
-            cmd: config.args.clone(),
-            working_dir: config.working_dir.clone(),
-            labels: config.labels.clone(),
-            stop_signal: config.stop_signal.clone(),
-            exposed_ports: config.exposed_ports.iter().map(|port| (port.clone(), serde_json::json!({}))).collect(),
-            ..base.as_ref().map(|image| image.config.clone()).unwrap_or_default()
-        };
-        if let Some(overrides) = options.config {
-            override_config(&mut image_config, overrides);
-        }
-        let image_config = instruction::apply_changes(image_config, &options.changes).map_err(EngineError::Invalid)?;
-        // The container must not start before its files are read.
-        let _operation = container.operation.lock().await;
-        let _guard = self.unreferenced_layers.read().await;
-        let pauses = container.require_running().is_ok() && !container.is_paused();
-        let pauses = pauses && self.try_pause(&container)?;
-        let (store, dirs) = (self.images.clone(), container.dirs.clone());
-        let committed = tokio::task::spawn_blocking(move || store.commit_layer_copy(&dirs.changed()?)).await;
-        if pauses {
-            self.resume(&container)?;
-        }
-        let operation = || disk_error(format!("committing container {}", container.id));
-        let diff_id = committed.map_err(io::Error::other).flatten().map_err(operation())?;
-        let before = base.as_ref().and_then(|image| self.images.config_blob(&image.id).ok());
-        let mut blob = before.and_then(|raw| serde_json::from_slice::<ConfigBlob>(&raw).ok()).unwrap_or_default();
-        let created = now().to_string();
-        blob.history.push(HistoryEntry {
-            created: Some(created.clone()),
-            created_by: config.command().join(" "),
-            author: options.author.clone(),
-            comment: options.comment.clone(),
-            empty_layer: false,
-        });
-        let blob = ConfigBlob {
-            created: Some(created),
-            config: Some(image_config),
-            rootfs: skep_images::store::RootFs {
-                kind: "layers".into(),
-                diff_ids: container.layers.iter().cloned().chain([diff_id]).collect(),
-            },
-            author: options.author,
-            comment: options.comment,
-            history: blob.history,
-            ..ConfigBlob::for_platform(base.map_or_else(Platform::host, |image| image.platform()))
-        };
-        let raw = serde_json::to_vec(&blob).map_err(|error| operation()(error.into()))?;
-        let image = self.images.insert_image(&raw, full.into_iter().collect(), BTreeSet::new()).map_err(operation())?;
-        self.emit_event_for_container(&container, "commit", &[("imageID", image.id.to_string())]);
-        Ok(image)
-    }
-}
-
-/// Overrides values in `config` with those set in `overrides`.
-fn override_config(config: &mut ImageConfig, overrides: ImageConfig) {
-    for (field, from) in [
-        (&mut config.user, overrides.user),
-        (&mut config.working_dir, overrides.working_dir),
-        (&mut config.stop_signal, overrides.stop_signal),
-    ] {
-        if !from.is_empty() {
-            *field = from;
-        }
-    }
-    for (field, from) in [(&mut config.cmd, overrides.cmd), (&mut config.entrypoint, overrides.entrypoint)] {
-        if !from.is_empty() {
-            *field = from;
-        }
-    }
-    for var in overrides.env {
-        if let Some((key, value)) = var.split_once('=') {
-            instruction::set_env(&mut config.env, key, value);
-        }
-    }
-    config.labels.extend(overrides.labels);
-    config.exposed_ports.extend(overrides.exposed_ports);
-    config.volumes.extend(overrides.volumes);
-    config.healthcheck = overrides.healthcheck.or_else(|| config.healthcheck.take());
 }
 
 /// Returns the metadata of a path within `root`. Does not follow a symlink at its end.
@@ -530,36 +409,4 @@ fn stat(root: &Path, inside: &Path) -> io::Result<PathStat> {
         modified: Timestamp::from_nanos(meta.mtime() * 1_000_000_000 + meta.mtime_nsec()),
         link_target,
     })
-}
-
-fn changes_below(
-    upper: &Path,
-    layers: &[PathBuf],
-    path: &Path,
-    changes: &mut Vec<(String, FileChange)>,
-) -> io::Result<()> {
-    let entries = match fs::read_dir(upper.join(path)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        other => other?,
-    };
-    for entry in entries {
-        let entry = entry?;
-        let below = path.join(entry.file_name());
-        let meta = entry.metadata()?;
-        // Find the topmost layer that contains the path or a whiteout for it.
-        let lower = layers.iter().rev().find_map(|layer| fs::symlink_metadata(layer.join(&below)).ok());
-        let existed = lower.as_ref().is_some_and(|meta| !(meta.file_type().is_char_device() && meta.rdev() == 0));
-        let change = if meta.file_type().is_char_device() && meta.rdev() == 0 {
-            FileChange::Deleted
-        } else if existed {
-            FileChange::Modified
-        } else {
-            FileChange::Added
-        };
-        changes.push((format!("/{}", below.display()), change));
-        if meta.is_dir() {
-            changes_below(upper, layers, &below, changes)?;
-        }
-    }
-    Ok(())
 }

@@ -5,10 +5,9 @@ use std::io::{self, Read, Write};
 use std::path::Path;
 use std::time::SystemTime;
 
-use serde_json::json;
 use skep_api::Timestamp;
 use skep_images::archive::{self, ImageToSave};
-use skep_images::attestation::Attestation;
+use skep_images::attestation::{Attestation, encode_statement};
 use skep_images::builtin::{self, is_builtin};
 use skep_images::credentials::Credentials;
 use skep_images::digest::Digest;
@@ -274,13 +273,9 @@ impl Engine {
             push::compressed(&self.images, layer).await.map_err(operation())?;
         }
         let digest = self.images.manifest(image).map_err(operation())?.digest;
-        let subject =
-            |name: &String| json!({"name": package_url(name, &image.platform()), "digest": {"sha256": digest.hex()}});
-        let statement = json!({
-            "_type": "https://in-toto.io/Statement/v0.1", "predicateType": predicate_type,
-            "subject": names.iter().map(subject).collect::<Vec<_>>(), "predicate": predicate,
-        });
-        let statements = vec![(predicate_type.to_owned(), statement.to_string().into_bytes())];
+        let urls: Vec<_> = names.iter().map(|name| package_url(name, &image.platform())).collect();
+        let statement = encode_statement(&digest, &urls, predicate_type, &predicate);
+        let statements = vec![(predicate_type.to_owned(), statement)];
         self.images.set_attestations(&image.id, statements).map_err(operation())?;
         self.image(&image.id)
     }

@@ -38,7 +38,7 @@ use crate::container::shim::{self, ShimConfig, ShimResponse};
 use crate::container::spec::{self, OciSpecInputs};
 use crate::container::starter::ProcessPrivileges;
 use crate::container::state::{ContainerState, RunningState};
-use crate::container::{apparmor, cdi, targets, user};
+use crate::container::{apparmor, cdi, user};
 
 /// The maximum time that the shim may take to start a container.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
@@ -439,7 +439,6 @@ fn prepare(
     require_bind_sources(config)?;
     fs::set_permissions(&dirs.data, fs::Permissions::from_mode(0o710))?;
     dirs.mount_root(layers)?;
-    targets::check_in_root(config, &dirs.rootfs())?;
     if external.is_first_start {
         dirs.as_root(|| populate_volumes(config, &dirs.rootfs(), &external.volumes))?;
     }
@@ -476,7 +475,7 @@ fn prepare(
     if let Some(format) = config.log.file_format() {
         file::ensure(&dirs.log(format))?;
     }
-    let mut spec = spec::build(config, &inputs);
+    let mut spec = spec::build(config, &inputs)?;
     cdi::apply(&config.cdi_devices, &external.cdi_dirs, &mut spec).map_err(io::Error::other)?;
     let privileges = config.uses_process_privileges().then(|| ProcessPrivileges::take_from(&mut spec));
     let owner = config.runtime.is_none().then(|| dirs.host_user(user.uid)).transpose()?;

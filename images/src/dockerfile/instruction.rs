@@ -5,6 +5,7 @@ use skep_api::units::Nanos;
 
 use crate::dockerfile::parse::{self, Instruction};
 use crate::dockerfile::words;
+use crate::oci::EmptyObject;
 use crate::signal::parse_signal;
 use crate::store::ImageConfig;
 
@@ -39,7 +40,7 @@ impl ImageConfigBuilder {
                 // An expanded variable may contain several ports.
                 for port in words.iter().flat_map(|word| word.split_whitespace()) {
                     for port in expose(port)? {
-                        self.config.exposed_ports.insert(port, serde_json::json!({}));
+                        self.config.exposed_ports.insert(port, EmptyObject {});
                     }
                 }
                 Ok(())
@@ -65,7 +66,7 @@ impl ImageConfigBuilder {
                 if targets.iter().any(|target| target.trim().is_empty()) {
                     return Err("VOLUME specified can not be an empty string".into());
                 }
-                self.config.volumes.extend(targets.into_iter().map(|target| (target, serde_json::json!({}))));
+                self.config.volumes.extend(targets.into_iter().map(|target| (target, EmptyObject {})));
                 Ok(())
             }),
             "STOPSIGNAL" => expand(rest).and_then(|signal| {
@@ -255,13 +256,13 @@ mod tests {
         check(&["LABEL x='y z'"], r#"labels: {"x": "y z"}"#);
         check(&["CMD echo hi"], r#"cmd: ["/bin/sh", "-c", "echo hi"]"#);
         check(&["SHELL [\"/bin/ash\"]", "ENTRYPOINT hi"], r#"entrypoint: ["/bin/ash", "hi"]"#);
-        check(&["EXPOSE 80 90-91/udp"], r#""80/tcp": Object {}, "90/udp": Object {}, "91/udp""#);
+        check(&["EXPOSE 80 90-91/udp"], r#""80/tcp": EmptyObject, "90/udp": EmptyObject, "91/udp""#);
         check(&["EXPOSE many"], "invalid port");
         check(
             &["HEALTHCHECK --interval=5s --retries=2 CMD true"],
             r#"test: ["CMD-SHELL", "true"], interval: Nanos(5000000000)"#,
         );
-        check(&["VOLUME [\"/a\", \"/b\"]"], r#"volumes: {"/a": Object {}, "/b""#);
+        check(&["VOLUME [\"/a\", \"/b\"]"], r#"volumes: {"/a": EmptyObject, "/b""#);
         check(&["ONBUILD RUN x"], r#"on_build: ["RUN x"]"#);
         check(&["ONBUILD FROM x"], "isn't allowed");
         check(&["RUN x"], "run is not a valid change command");

@@ -62,6 +62,10 @@ impl StorageBackend for Overlay2 {
         Ok(())
     }
 
+    fn copies_changes(&self) -> bool {
+        false
+    }
+
     fn unmount_root(&self, dirs: &ContainerDirs) -> io::Result<()> {
         unmount(&dirs.rootfs())
     }
