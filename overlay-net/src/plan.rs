@@ -296,16 +296,16 @@ fn overlay_rules(input: &DataPlaneInputs<'_>, backends: &Backends, family: Famil
         let Some(subnet) = subnet_in(family, network).map(subnet) else { continue };
         rules.insert("same_network", [subnet.clone(), subnet.clone()]);
         if !network.encrypted {
-            rules.insert("plain", [subnet.clone()]);
+            rules.insert("unencrypted", [subnet.clone()]);
         }
         if network.ingress {
-            rules.insert("entry", [subnet.clone()]);
+            rules.insert("ingress_subnets", [subnet.clone()]);
             if !network.encrypted {
-                rules.insert("plain_entry", [subnet.clone()]);
+                rules.insert("unencrypted_ingress", [subnet.clone()]);
             }
         }
         if !network.internal {
-            rules.insert("egress", [subnet.clone()]);
+            rules.insert("egress_subnets", [subnet.clone()]);
         }
     }
     for (id, local) in input.locals {
@@ -340,8 +340,8 @@ fn local_rules(input: &DataPlaneInputs<'_>, rules: &mut Table, (id, local): (&st
     };
     for interface in &local.addresses {
         let Some((network, address)) = own(interface) else { continue };
-        rules.insert("own", [Value::Device(link_name(id, interface.link)), address.into()]);
-        rules.insert("itself", [address.into(), address.into()]);
+        rules.insert("container_addresses", [Value::Device(link_name(id, interface.link)), address.into()]);
+        rules.insert("hairpin", [address.into(), address.into()]);
         if let Some(gateway) = gateway_in(family, network) {
             rules.map("gateway_of", [address.into()], gateway.into());
         }
@@ -362,7 +362,7 @@ fn add_vip(
     let Some((vip, name, chain)) = vip_chain(rules.family, network, joined, backend_ips) else { return };
     rules.insert("vips", [vip.into()]);
     if let Some(chain) = chain {
-        rules.map("virtual", [vip.into()], Value::Goto(name.clone()));
+        rules.map("vip_chains", [vip.into()], Value::Goto(name.clone()));
         rules.chains.insert(name, chain);
     }
 }
@@ -376,7 +376,7 @@ fn add_own_vip(input: &DataPlaneInputs<'_>, rules: &mut Table, task: &OverlayTas
     let vip = joined.vip.and_then(|vip| address_in(rules.family, network, vip));
     let (Some(address), Some(vip)) = (own, vip) else { return };
     let name = format!("own-{address}").replace(['.', ':'], "-");
-    rules.map("own_virtual", [address.into(), vip.into()], Value::Goto(name.clone()));
+    rules.map("local_vip_chains", [address.into(), vip.into()], Value::Goto(name.clone()));
     rules.chains.insert(name, distribute(None, vec![DnatTarget { address, port: None }]));
 }
 

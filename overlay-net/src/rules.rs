@@ -16,14 +16,13 @@ use skep_host_net::nftables::{
 };
 
 use crate::kernel::uplink::{MESH_DEVICE, UPLINK, overlay_address};
+use crate::kernel::vxlan::DEVICE as VXLAN_DEVICE;
 use crate::path::DEVICE;
 
 /// Name of the table in the overlay namespace.
 pub(crate) const TABLE: &str = "skep";
 /// Name of the table in the host's namespace.
 pub(crate) const MESH_TABLE: &str = "skep_mesh";
-/// Interface for unencrypted networks.
-const VXLAN_DEVICE: &str = "plain0";
 /// Name pattern of the interfaces that connect to containers.
 const CONTAINERS: &str = "skv*";
 
@@ -108,68 +107,69 @@ pub(crate) fn overlay_table(family: Family) -> Table {
     };
     use Field::{Destination, DestinationPort, InputDevice, OutputDevice, Source, SourceMac};
     let mut table = Table::new(family, TABLE);
-    table.declare("own", &[InputDevice, Source], None);
+    table.declare("container_addresses", &[InputDevice, Source], None);
     table.declare_subnets("same_network", &[Source, Destination]);
-    for set in ["plain", "entry", "plain_entry", "egress"] {
+    for set in ["unencrypted", "ingress_subnets", "unencrypted_ingress", "egress_subnets"] {
         table.declare_subnets(set, &[Source]);
     }
-    table.declare("itself", &[Source, Destination], None);
+    table.declare("hairpin", &[Source, Destination], None);
     table.declare("vips", &[Destination], None);
     table.declare("gateway_of", &[Source], Some(MapKind::Address));
     table.declare("peer_of", &[SourceMac], Some(MapKind::Mark));
-    table.declare("virtual", &[Destination], Some(MapKind::Verdict));
-    table.declare("own_virtual", &[Source, Destination], Some(MapKind::Verdict));
+    table.declare("vip_chains", &[Destination], Some(MapKind::Verdict));
+    table.declare("local_vip_chains", &[Source, Destination], Some(MapKind::Verdict));
     table.declare("published", &[Field::Protocol, DestinationPort], Some(MapKind::Verdict));
 
     let from = |device: &str| Is(InputDevice, device.into());
     let (source, destination) = (|| vec![Source], || vec![Destination]);
-    let mut spoofed = vec![
-        vec![from(CONTAINERS), NotIn(vec![InputDevice, Source], "own"), Drop],
-        vec![from(VXLAN_DEVICE), NotIn(source(), "plain"), NotIn(destination(), "plain_entry"), Drop],
-        vec![from(VXLAN_DEVICE), NotIn(destination(), "plain"), NotIn(source(), "plain_entry"), Drop],
+    let mut anti_spoofing = vec![
+        vec![from(CONTAINERS), NotIn(vec![InputDevice, Source], "container_addresses"), Drop],
+        vec![from(VXLAN_DEVICE), NotIn(source(), "unencrypted"), NotIn(destination(), "unencrypted_ingress"), Drop],
+        vec![from(VXLAN_DEVICE), NotIn(destination(), "unencrypted"), NotIn(source(), "unencrypted_ingress"), Drop],
     ];
     if family == Family::V6 {
         // Allow neighbor discovery between containers and their gateways. A container that sends
         // false advertisements only harms its own interface.
-        spoofed.insert(0, vec![from(CONTAINERS), IsNeighborDiscovery, Accept]);
+        anti_spoofing.insert(0, vec![from(CONTAINERS), IsNeighborDiscovery, Accept]);
     }
-    table.hook("spoofed", Hook::filter(HookPoint::Prerouting, -300), spoofed);
-    let mark_entry =
-        |device| vec![from(device), In(destination(), "entry"), IsNewConnection, SetConnectionMark("peer_of")];
+    table.hook("anti_spoofing", Hook::filter(HookPoint::Prerouting, -300), anti_spoofing);
+    let mark_ingress = |device| {
+        vec![from(device), In(destination(), "ingress_subnets"), IsNewConnection, SetConnectionMark("peer_of")]
+    };
     let not_from_peers = [IsNot(InputDevice, DEVICE.into()), IsNot(InputDevice, VXLAN_DEVICE.into())];
-    let returning = vec![
-        vec![from(VXLAN_DEVICE), NotIn(destination(), "plain"), IsUnknownConnection, Drop],
-        mark_entry(DEVICE),
-        mark_entry(VXLAN_DEVICE),
+    let return_path = vec![
+        vec![from(VXLAN_DEVICE), NotIn(destination(), "unencrypted"), IsUnknownConnection, Drop],
+        mark_ingress(DEVICE),
+        mark_ingress(VXLAN_DEVICE),
         [&not_from_peers[..], &[IsReply, HasConnectionMark, RestoreMark]].concat(),
     ];
-    table.hook("returning", Hook::filter(HookPoint::Prerouting, -150), returning);
+    table.hook("return_path", Hook::filter(HookPoint::Prerouting, -150), return_path);
     let published = vec![
         from(UPLINK),
         Is(Destination, overlay_address(family).into()),
         GotoByMap(vec![Field::Protocol, DestinationPort], "published"),
     ];
-    let to_itself = vec![GotoByMap(vec![Source, Destination], "own_virtual")];
-    let translate = vec![vec![GotoByMap(destination(), "virtual")], to_itself, published];
-    table.hook("translate", Hook::nat(HookPoint::Prerouting, -100), translate);
-    let accept_entry = |device| vec![from(device), HasConnectionMark, In(destination(), "entry"), Accept];
-    let reach = vec![
+    let local_vips = vec![GotoByMap(vec![Source, Destination], "local_vip_chains")];
+    let load_balancing = vec![vec![GotoByMap(destination(), "vip_chains")], local_vips, published];
+    table.hook("load_balancing", Hook::nat(HookPoint::Prerouting, -100), load_balancing);
+    let accept_ingress = |device| vec![from(device), HasConnectionMark, In(destination(), "ingress_subnets"), Accept];
+    let isolation = vec![
         vec![ClampSegmentSize],
         vec![IsKnownConnection, Accept],
         vec![In(vec![Source, Destination], "same_network"), NotIn(destination(), "vips"), Accept],
         vec![from(UPLINK), IsTranslated, Accept],
-        accept_entry(DEVICE),
-        accept_entry(VXLAN_DEVICE),
-        vec![Is(OutputDevice, UPLINK.into()), In(source(), "egress"), Accept],
+        accept_ingress(DEVICE),
+        accept_ingress(VXLAN_DEVICE),
+        vec![Is(OutputDevice, UPLINK.into()), In(source(), "egress_subnets"), Accept],
         vec![In(destination(), "vips"), ResetTcpConnection],
         vec![In(destination(), "vips"), Reject],
     ];
-    table.hook("reach", Hook { drops: true, ..Hook::filter(HookPoint::Forward, 0) }, reach);
-    let hairpin = vec![
-        vec![In(vec![Source, Destination], "itself"), SourceNatByMap("gateway_of")],
+    table.hook("isolation", Hook { drops: true, ..Hook::filter(HookPoint::Forward, 0) }, isolation);
+    let source_nat = vec![
+        vec![In(vec![Source, Destination], "hairpin"), SourceNatByMap("gateway_of")],
         vec![Is(OutputDevice, UPLINK.into()), Masquerade],
     ];
-    table.hook("itself_again", Hook::nat(HookPoint::Postrouting, 100), hairpin);
+    table.hook("source_nat", Hook::nat(HookPoint::Postrouting, 100), source_nat);
     table
 }
 
@@ -184,34 +184,34 @@ pub(crate) fn host_table(family: Family) -> Table {
     table.declare("published", &[Field::Protocol, DestinationPort], None);
     table.declare("published_at", &[Destination, Field::Protocol, DestinationPort], None);
     let inside = overlay_address(family);
-    let not_from_here = IsNot(InputDevice, "lo".into());
-    let mut direct = vec![vec![Is(Destination, inside.into()), not_from_here.clone(), Drop]];
+    let not_from_loopback = IsNot(InputDevice, "lo".into());
+    let mut direct = vec![vec![Is(Destination, inside.into()), not_from_loopback.clone(), Drop]];
     let mut local = Vec::new();
-    let mut leaving = vec![vec![Is(InputDevice, MESH_DEVICE.into()), Masquerade]];
+    let mut source_nat = vec![vec![Is(InputDevice, MESH_DEVICE.into()), Masquerade]];
     match family {
         Family::V4 => {
             let loopback = Value::Subnet(Ipv4Addr::new(127, 0, 0, 0).into(), 8);
-            direct.push(vec![Is(Destination, loopback.clone()), not_from_here, Drop]);
-            leaving.push(vec![Is(Source, loopback), Is(OutputDevice, MESH_DEVICE.into()), Masquerade]);
+            direct.push(vec![Is(Destination, loopback.clone()), not_from_loopback, Drop]);
+            source_nat.push(vec![Is(Source, loopback), Is(OutputDevice, MESH_DEVICE.into()), Masquerade]);
         }
         // Packets from ::1 cannot leave the host. Do not forward connections to ::1, so that
         // clients get an error immediately instead of a timeout. The kernel already drops packets
         // to ::1 that arrive on other interfaces.
         Family::V6 => local.push(vec![Is(Destination, IpAddr::V6(Ipv6Addr::LOCALHOST).into()), Return]),
     }
-    local.push(vec![IsToThisHost, Jump("enter")]);
+    local.push(vec![IsToThisHost, Jump("to_overlay")]);
     let forward = |fields: &[Field], set| {
         let target = DnatTarget { address: inside, port: None };
         vec![In(fields.to_vec(), set), Expression::DestinationNat(vec![target])]
     };
-    let enter = vec![
+    let to_overlay = vec![
         forward(&[Field::Protocol, DestinationPort], "published"),
         forward(&[Destination, Field::Protocol, DestinationPort], "published_at"),
     ];
-    table.chain("enter", enter);
-    table.hook("direct", Hook::filter(HookPoint::Prerouting, -300), direct);
-    table.hook("arriving", Hook::nat(HookPoint::Prerouting, -101), vec![vec![IsToThisHost, Jump("enter")]]);
-    table.hook("local", Hook::nat(HookPoint::Output, -101), local);
-    table.hook("leaving", Hook::nat(HookPoint::Postrouting, 100), leaving);
+    table.chain("to_overlay", to_overlay);
+    table.hook("drop_direct_access", Hook::filter(HookPoint::Prerouting, -300), direct);
+    table.hook("from_network", Hook::nat(HookPoint::Prerouting, -101), vec![vec![IsToThisHost, Jump("to_overlay")]]);
+    table.hook("from_host", Hook::nat(HookPoint::Output, -101), local);
+    table.hook("source_nat", Hook::nat(HookPoint::Postrouting, 100), source_nat);
     table
 }

@@ -498,9 +498,9 @@ fn forged_packets_cannot_use_a_known_flow() {
         assert!(ran.success, "{words:?}: {ran:?}");
         ran.stdout
     };
-    let routes = ip("route show dev plain0");
+    let routes = ip("route show dev vxlan0");
     let hop = routes.split_once("via ").and_then(|(_, rest)| rest.split(' ').next()).unwrap();
-    ip(&format!("route add {} via {hop} dev plain0 onlink", hidden.to.ip()));
+    ip(&format!("route add {} via {hop} dev vxlan0 onlink", hidden.to.ip()));
     for address in [client, hidden_client] {
         ip(&format!("addr add {address}/32 dev lo"));
     }

@@ -384,7 +384,7 @@ fn unencrypted_ingress_network_only_accepts_client_traffic() {
     // The third host acts as a compromised node and sends forged VXLAN packets.
     let mac = |host: &Host| {
         let netns = format!("--net={}", host.dir().join("run/overlay/netns").display());
-        let link = host.exec("nsenter", &[&netns, "ip", "-o", "link", "show", "plain0"]).stdout;
+        let link = host.exec("nsenter", &[&netns, "ip", "-o", "link", "show", "vxlan0"]).stdout;
         let mac = link.split("link/ether ").nth(1).unwrap_or_else(|| panic!("{link}"));
         let bytes: Vec<u8> = mac[..17].split(':').map(|byte| u8::from_str_radix(byte, 16).unwrap()).collect();
         <[u8; 6]>::try_from(bytes).unwrap()

@@ -201,7 +201,7 @@ fn traffic_flows_without_daemons_and_damaged_networks_are_repaired() {
     // Change an nftables rule while the daemon is not running.
     let overlay = format!("--net={}", second.dir().join("run/overlay/netns").display());
     second.kill_daemon();
-    let ran = second.exec("nsenter", &[&overlay, "nft", "insert", "rule", "ip", "skep", "reach", "drop"]);
+    let ran = second.exec("nsenter", &[&overlay, "nft", "insert", "rule", "ip", "skep", "isolation", "drop"]);
     assert!(ran.success && !responds(), "the changed rule blocks all packets: {ran:?}");
     second.start_daemon();
     wait_until("the restarted daemon repairs its rules", LIMIT, || (responds(), second.log()));
@@ -210,7 +210,10 @@ fn traffic_flows_without_daemons_and_damaged_networks_are_repaired() {
     let data_path = format!("datapath {}/", second.dir().display());
     for (case, command) in [
         ("repair after deleting the rules", vec!["nsenter", &overlay, "nft", "delete", "table", "ip", "skep"]),
-        ("repair after adding a rule", vec!["nsenter", &overlay, "nft", "add", "rule", "ip", "skep", "reach", "drop"]),
+        (
+            "repair after adding a rule",
+            vec!["nsenter", &overlay, "nft", "add", "rule", "ip", "skep", "isolation", "drop"],
+        ),
         ("repair after killing the data path", vec!["pkill", "-9", "-f", &data_path]),
         ("repair after deleting the data path's device", vec!["nsenter", &overlay, "ip", "link", "del", "wire0"]),
     ] {
@@ -454,7 +457,7 @@ fn vxlan_device_is_recreated_if_the_address_family_changes() {
     wait_until("the other node's task responds", LIMIT, || (response().contains("Hostname:"), response()));
     second.kill_daemon();
     let overlay = format!("--net={}", second.dir().join("run/overlay/netns").display());
-    let swap = "ip link del plain0; ip link add plain0 type vxlan id 7 dstport 4790 local ::1 nolearning";
+    let swap = "ip link del vxlan0; ip link add vxlan0 type vxlan id 7 dstport 4790 local ::1 nolearning";
     let ran = second.exec("nsenter", &[&overlay, "sh", "-c", swap]);
     assert!(ran.success && !response().contains("Hostname:"), "{ran:?}");
     second.start_daemon();

@@ -15,7 +15,7 @@ use skep_host_net::{Netlink, Netns, allow_ipv6_in, has_ipv6, ignore_already_exis
 use super::{NODE_ADDRESS, add_return_route, next_hop, next_hop_v6};
 use crate::path::message::PeerIndex;
 
-pub(crate) const DEVICE: &str = "plain0";
+pub(crate) const DEVICE: &str = "vxlan0";
 /// All networks share one VNI, since addresses are unique across networks.
 const VNI: u32 = 4096;
 

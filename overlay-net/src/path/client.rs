@@ -68,6 +68,8 @@ impl DataPathClient {
                 )));
             }
             if tokio::time::Instant::now() >= deadline {
+                // Otherwise, the process could keep the UDP port that the next attempt needs.
+                child.start_kill()?;
                 return Err(io::Error::new(io::ErrorKind::TimedOut, "timed out while starting the data path process"));
             }
             tokio::time::sleep(START_POLL_INTERVAL).await;

@@ -153,10 +153,14 @@ impl Tunnels {
         let mut tunnel = pair.tunnel(direction);
         let mut input = datagram;
         while let TunnResult::WriteToNetwork(reply) = tunnel.decapsulate(Some(from.ip()), input, scratch) {
+            self.main_socket().send(from, reply, reply.len());
+            // Under load, boringtun replies with a cookie before it has authenticated the sender.
+            if matches!(Tunn::parse_incoming_packet(reply), Ok(Packet::PacketCookieReply(_))) {
+                return;
+            }
             // A valid handshake authenticates the peer, so send future packets to the handshake's
             // source address.
             peer.set_endpoint(from);
-            self.main_socket().send(from, reply, reply.len());
             if matches!(message, Packet::HandshakeInit(_)) {
                 drop(tunnel);
                 peer.discard_traffic_keys();

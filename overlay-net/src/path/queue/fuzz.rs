@@ -1,9 +1,13 @@
 //! Fuzz tests for datagrams that other nodes or attackers send to the data path.
 
+use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixDatagram;
 use std::sync::{LazyLock, Mutex, PoisonError};
 
+use blake2::digest::consts::U16;
+use blake2::digest::{Digest as _, Mac};
+use blake2::{Blake2s256, Blake2sMac};
 use boringtun::x25519::{PublicKey, StaticSecret};
 use skep_api::{IpSubnet, NodeId, SecretBytes};
 
@@ -20,6 +24,9 @@ use crate::path::traffic::ENCRYPTION_OVERHEAD;
 const OWN_KEY: [u8; 32] = [7; 32];
 const PEER_KEY: [u8; 32] = [8; 32];
 const PEER: PeerIndex = 1;
+const PEER_ENDPOINT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 9);
+/// The source address of all datagrams in these tests.
+const SENDER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(127, 0, 0, 2)), 9);
 /// Maximum number of packets in one fuzz input, limited by the buffer of the simulated TAP device.
 const PACKETS_MAX: usize = 8;
 
@@ -42,7 +49,7 @@ impl DataPathFixture {
         let peer = PeerConfig {
             node: NodeId::from_u128(1),
             keys: vec![*PublicKey::from(&StaticSecret::from(PEER_KEY)).as_bytes()],
-            endpoint: SocketAddr::from(([127, 0, 0, 1], 9)),
+            endpoint: PEER_ENDPOINT,
         };
         let state = DataPathState {
             keys: vec![SecretBytes::new(OWN_KEY.to_vec())],
@@ -67,8 +74,7 @@ impl DataPathFixture {
         let mut used = self.used.lock().unwrap_or_else(PoisonError::into_inner);
         let FuzzState { batch, peer } = &mut *used;
         for packet in packets {
-            let from = SocketAddr::from(([127, 0, 0, 1], 9));
-            self.queue.decrypt(&encrypt(peer, packet), from, batch);
+            self.queue.decrypt(&encrypt(peer, packet), SENDER, batch);
         }
         batch.flush(&self.queue.tap);
         let mut frame = vec![0; HEAD_LEN + PACKET_LEN_MAX];
@@ -148,12 +154,43 @@ fn normalized(packet: &[u8]) -> Vec<u8> {
     packet
 }
 
+/// Recomputes the field `mac1` of a handshake message (WireGuard §5.4.4). Anyone who knows the
+/// receiver's public key can do this, for example another worker.
+fn with_mac1(datagram: &[u8]) -> Vec<u8> {
+    let mut signed = datagram.to_vec();
+    if let Ok(Packet::HandshakeInit(_) | Packet::HandshakeResponse(_)) = Tunn::parse_incoming_packet(datagram) {
+        static KEY: LazyLock<PublicKey> = LazyLock::new(|| PublicKey::from(&StaticSecret::from(OWN_KEY)));
+        let key = Blake2s256::new_with_prefix(b"mac1----").chain_update(KEY.as_bytes()).finalize();
+        let (message, macs) = signed.split_at_mut(datagram.len() - 32);
+        let mac = <Blake2sMac<U16> as Mac>::new_from_slice(&key).unwrap().chain_update(message);
+        macs[..16].copy_from_slice(&mac.finalize().into_bytes());
+    }
+    signed
+}
+
+/// Asserts that a datagram from a sender without the peer's keys has no effect.
+fn check_ignored(node: &DataPathFixture, datagram: &[u8]) {
+    let frames = node.decrypt(&[with_mac1(datagram)], |_, datagram| datagram.to_vec());
+    assert!(frames.is_empty(), "the kernel got a packet that was not encrypted with a valid key");
+    let endpoint = node.queue.tunnels.peers().get(PEER).unwrap().endpoint();
+    assert_eq!(endpoint, PEER_ENDPOINT, "packets for the peer now go to the attacker");
+}
+
+#[test]
+fn flood_of_forged_handshakes_does_not_redirect_a_tunnel() {
+    let node = DataPathFixture::new();
+    let response = include_bytes!("__fuzz__/path__queue__fuzz__datagrams/corpus/handshake-response");
+    // This exceeds the number of handshakes after which the node replies with cookies.
+    (0..300).for_each(|_| check_ignored(&node, response));
+}
+
 #[test]
 fn fuzz_datagrams() {
     static NODE: LazyLock<DataPathFixture> = LazyLock::new(DataPathFixture::new);
     bolero::check!().with_iterations(2_000).for_each(|datagram: &[u8]| {
-        let frames = NODE.decrypt(&[datagram.to_vec()], |_, datagram| datagram.to_vec());
-        assert!(frames.is_empty(), "the kernel got a packet that was not encrypted with a valid key");
+        // Like the timer thread, end the rate limit for handshakes once per second.
+        NODE.queue.tunnels.peers().keys()[0].limiter.reset_count();
+        check_ignored(&NODE, datagram);
     });
 }
 
