@@ -12,6 +12,8 @@ use crate::subnet::Subnet;
 pub const PER_NODE_MAX: usize = 4096;
 const NAMES_MAX: usize = 64;
 const NAME_CHARS_MAX: usize = 253;
+/// Maximum size of all names of an attachment, in bytes. Every node in the network stores them.
+const NAMES_LEN_MAX: usize = 2048;
 
 /// The stored attachment of a standalone container to a network.
 #[derive(Clone, Debug, PartialEq, Eq, Extensible)]
@@ -64,6 +66,9 @@ impl AttachmentRequest {
             return Err(format!(
                 "a container has at most {NAMES_MAX} names in a network, of 1 to {NAME_CHARS_MAX} characters"
             ));
+        }
+        if self.names.iter().map(String::len).sum::<usize>() > NAMES_LEN_MAX {
+            return Err(format!("the names of a container in a network have more than {NAMES_LEN_MAX} bytes in total"));
         }
         Ok(())
     }

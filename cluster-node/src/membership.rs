@@ -257,7 +257,7 @@ impl Swarm {
         let node = ActiveNode::start(self, identity, state, autolock)?;
         match recovery_addr {
             Some(addr) => {
-                if let Err(error) = node.start_manager_with_recovery(Some(addr)).await {
+                if let Err(error) = node.start_recovered_manager(addr).await {
                     node.stop().await;
                     return Err(error);
                 }
@@ -533,7 +533,7 @@ async fn leave_when_removed(swarm: Weak<Swarm>, removed: Arc<Notify>) {
 }
 
 fn leave_warning(manager: Option<&Manager>) -> String {
-    let what = match manager.map_or(0, |manager| manager.store().members().len()) {
+    let what = match manager.map_or(0, |manager| manager.store().voters().len()) {
         0 => "The manager is not running, so it cannot inform the other nodes. Use `--force` to leave anyway.",
         1 => "Removing the last manager erases all current state of the swarm. Use `--force` to ignore this message.",
         2 => {

@@ -203,7 +203,7 @@ impl ManagerContext {
             UpdateError::Caller(status) => status,
             UpdateError::Propose(error) => unavailable(error),
         })?;
-        self.store.add_member(raft_id, addr).await.map_err(unavailable)
+        self.store.add_member(raft_id, addr).await.map_err(|error| Status::unavailable(error.to_string()))
     }
 
     /// Waits for the cluster object, and passes its incarnation (the number of disaster recoveries)

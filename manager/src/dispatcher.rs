@@ -29,7 +29,7 @@ use skep_pki::IssuerInfo;
 use skep_raft_store::{Store, Tables, Transaction, UpdateError};
 use tokio::sync::broadcast;
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::Status;
 
 use applied_revisions::AppliedRevisions;
@@ -81,6 +81,9 @@ pub(crate) struct Dispatcher {
     statuses: StatusWriter,
     applied_revisions: AppliedRevisions,
     deadlines: Arc<Mutex<BTreeMap<NodeId, Deadline>>>,
+    /// The newest session of each node. Replacing an entry ends the older session, so that a node
+    /// cannot use up the leader's memory with many sessions.
+    sessions: Arc<Mutex<BTreeMap<NodeId, DropGuard>>>,
     /// The end of the grace period after a restart of the whole cluster. Until this time, nodes
     /// that have not reconnected keep their tasks.
     restarted_until: Option<Instant>,
@@ -119,7 +122,8 @@ impl Dispatcher {
         let statuses = StatusWriter::spawn(store.clone(), stop.clone());
         let restarted_until = is_restart.then(|| Instant::now() + RESTART_GRACE);
         let deadlines = Arc::new(Mutex::new(deadlines));
-        Self { store, statuses, applied_revisions: AppliedRevisions::default(), deadlines, restarted_until, stop }
+        let (applied_revisions, sessions) = (AppliedRevisions::default(), Arc::default());
+        Self { store, statuses, applied_revisions, deadlines, sessions, restarted_until, stop }
     }
 
     fn deadlines(&self) -> std::sync::MutexGuard<'_, BTreeMap<NodeId, Deadline>> {
@@ -201,19 +205,41 @@ impl Dispatcher {
         mut from_worker: FromWorker,
         to_worker: &mut ToWorker,
     ) -> Result<(), Status> {
-        let first = tokio::time::timeout(HELLO_TIMEOUT, next(&mut from_worker))
+        let (session, replaced) = (rand::random(), CancellationToken::new());
+        self.sessions
+            .lock()
+            .expect("no thread panics while holding the lock")
+            .insert(id, replaced.clone().drop_guard());
+        let ended = tokio::select! {
+            biased;
+            () = replaced.cancelled() => Err(Status::aborted("the node has started a newer session")),
+            ended = async {
+                self.start_session(id, session, addr, &mut from_worker).await?;
+                self.run_session(id, session, &mut from_worker, to_worker).await
+            } => ended,
+        };
+        self.applied_revisions.remove_session(id, session);
+        ended
+    }
+
+    /// Waits for the worker's first message, and registers the node.
+    async fn start_session(
+        &self,
+        id: NodeId,
+        session: u64,
+        addr: SocketAddr,
+        from_worker: &mut FromWorker,
+    ) -> Result<(), Status> {
+        let first = tokio::time::timeout(HELLO_TIMEOUT, next(from_worker))
             .await
             .map_err(|_| Status::deadline_exceeded("received no hello message in time"))??;
         let Some(WorkerMessage { kind: Some(worker_message::Kind::Hello(hello)) }) = first else {
             return Err(Status::invalid_argument("the first message of a session must be a hello"));
         };
-        let session: u64 = rand::random();
         Box::pin(self.register(id, addr, hello)).await?;
         self.extend_deadline(id, session, heartbeat_period(&self.store.view()), true);
         self.applied_revisions.add_session(id, session);
-        let ended = self.run_session(id, session, &mut from_worker, to_worker).await;
-        self.applied_revisions.remove_session(id, session);
-        ended
+        Ok(())
     }
 
     /// Sends changes to the worker and handles its messages, until either side ends the session.
@@ -369,9 +395,10 @@ impl Dispatcher {
         if current.is_some_and(|current| current != session) {
             return Err(Status::aborted("the node has started a newer session"));
         }
+        // Check for removal here, too: a worker that keeps sending never gets to `send_changes`.
+        let state = self.store.view().nodes.get(id).map(|node| node.status.state).ok_or_else(|| removed(id))?;
         // A slow write by `mark_down` can complete after the node has opened this session.
-        let is_down = self.store.view().nodes.get(id).is_some_and(|node| node.status.state == NodeState::Down);
-        if current.is_none() || is_down {
+        if current.is_none() || state == NodeState::Down {
             return Err(Status::aborted("the node was marked as down: start a new session"));
         }
         self.extend_deadline(id, session, sent.period, false);
@@ -433,9 +460,7 @@ impl Dispatcher {
         to_worker: &mut ToWorker,
     ) -> Result<(), Status> {
         let tables = self.store.view();
-        let Some(node) = tables.nodes.get(id) else {
-            return Err(Status::not_found(format!("node {id} was removed from the swarm")));
-        };
+        let node = tables.nodes.get(id).ok_or_else(|| removed(id))?;
         let lowest = *self.applied_revisions.lowest().borrow();
         let now = Timestamp::from_system(SystemTime::now());
         for part in assigned.update(&tables, id, |task| applied_revisions::stop_delayed_until(task, lowest, now)) {
@@ -498,6 +523,10 @@ fn address_of(node: &Node, addr: IpAddr) -> IpAddr {
     let addr = addr.to_canonical();
     let as_manager = || node.raft.as_ref()?.addr.parse::<SocketAddr>().ok().map(|addr| addr.ip());
     if addr.is_loopback() { as_manager().unwrap_or(addr) } else { addr }
+}
+
+fn removed(node: NodeId) -> Status {
+    Status::not_found(format!("node {node} was removed from the swarm"))
 }
 
 /// Rejects a node's description. Logs the node, as only a faulty or compromised node sends an

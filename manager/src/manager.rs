@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use skep_api::grpc::JoinRaftRequest;
 use skep_api::grpc::control_client::ControlClient;
 use skep_api::grpc::control_server::ControlServer;
 use skep_api::grpc::node_ca_server::NodeCaServer;
 use skep_api::grpc::raft_server::RaftServer;
+use skep_api::grpc::{CertificateRequest, IssuedCertificate, JoinRaftRequest};
 use skep_api::node::RaftMember;
 use skep_api::{Cluster, Node, NodeId, NodeRole, Timestamp, session};
 use skep_csi::Drivers;
@@ -19,12 +19,13 @@ use skep_raft_store::{DataKey, Disk, OpenError, ProposeError, Store, StoreConfig
 use tokio::net::TcpListener;
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::Code;
 use tonic::service::Routes;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Server;
+use tonic::{Code, Status};
 
 use crate::authorization::Permission;
+use crate::ca_server;
 use crate::context::{LEADER_POLL_INTERVAL, LEADER_TIMEOUT, ManagerContext, ReadError};
 use crate::control::{self, Command, ControlError, Outcome};
 use crate::forwarding::FORWARD_TIMEOUT;
@@ -290,6 +291,14 @@ impl Manager {
             tokio::time::sleep(LEADER_POLL_INTERVAL * 5).await;
         }
         Err(ManagerError::Join { addr: via.join(", "), reason: last })
+    }
+
+    /// Signs a certificate request of this manager's own node. Unlike a renewal over the network,
+    /// this works after the node's certificate has expired.
+    pub async fn issue_own_certificate(&self, csr_pem: String) -> Result<IssuedCertificate, Status> {
+        let tables = self.read().await.map_err(|error| Status::unavailable(error.to_string()))?;
+        let request = CertificateRequest { csr_pem: csr_pem.into_bytes(), ..CertificateRequest::default() };
+        ca_server::sign(&request, self.context.tls.peer().subject, &tables, SystemTime::now())
     }
 
     /// Executes a command on the leader, which may be another manager.

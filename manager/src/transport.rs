@@ -85,6 +85,13 @@ impl PeerStream {
     fn is_session(&self) -> bool {
         self.inner.get_ref().1.alpn_protocol() == Some(session::ALPN)
     }
+
+    /// Fails if the peer has no certificate and its connection has expired or was replaced.
+    ///
+    /// Writes have to check this, too: the HTTP/2 server stops reading while a write is blocked.
+    fn check_age(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
+        self.quota.as_mut().map_or(Ok(()), |quota| quota.check_age(cx))
+    }
 }
 
 impl Connected for PeerStream {
@@ -107,12 +114,15 @@ impl AsyncRead for PeerStream {
 
 impl AsyncWrite for PeerStream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        self.check_age(cx)?;
         Pin::new(&mut self.inner).poll_write(cx, buf)
     }
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.check_age(cx)?;
         Pin::new(&mut self.inner).poll_flush(cx)
     }
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.check_age(cx)?;
         Pin::new(&mut self.inner).poll_shutdown(cx)
     }
 }
@@ -317,7 +327,7 @@ mod tests {
     use skep_api::grpc::control_client::ControlClient;
     use skep_api::{ClusterId, NodeId, NodeRole};
     use skep_pki::{PendingIdentity, RootAuthority, Subject};
-    use tokio::io::AsyncReadExt as _;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
     use super::*;
 
@@ -353,5 +363,19 @@ mod tests {
         assert!(!was_not_sent(&status), "{status:?}");
         let status = call().await;
         assert!(was_not_sent(&status), "there is no listener: {status:?}");
+    }
+
+    #[tokio::test]
+    async fn anonymous_peer_that_never_reads_is_disconnected() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let addr = listener.local_addr().unwrap().to_string();
+        let AcceptedConnections { mut grpc, .. } = accept(listener, &identity(), CancellationToken::new()).unwrap();
+        let _client = connect(&addr, skep_pki::pinned_client_config(&[GRPC]).unwrap().0.into()).await.unwrap();
+        let mut stream = grpc.recv().await.unwrap().unwrap();
+        // The paused clock advances as soon as the socket's buffers are full.
+        tokio::time::pause();
+        let replies = vec![0; 64 << 20];
+        let written = tokio::time::timeout(Duration::from_secs(60), stream.write_all(&replies)).await;
+        assert_eq!(written.expect("the connection is still open").unwrap_err().kind(), io::ErrorKind::TimedOut);
     }
 }

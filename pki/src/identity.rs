@@ -108,15 +108,21 @@ impl NodeIdentity {
             let path = dir.join(name);
             skep_durable_file::write(&path, content, mode).map_err(io(&path))
         };
-        let seal = |name| {
-            let sealed = lock.map(|lock| SecretBytes::new(lock.seal(name, self.key_pem.expose()).into_bytes()));
-            sealed.unwrap_or_else(|| self.key_pem.clone())
+        let write_key = |name, key: &SecretBytes| {
+            let sealed = lock.map(|lock| SecretBytes::new(lock.seal(name, key.expose()).into_bytes()));
+            write(name, sealed.as_ref().unwrap_or(key).expose(), 0o600)
         };
-        write(ROOT_FILE, self.root_pem.as_bytes(), 0o644)?;
-        write(NEXT_KEY_FILE, seal(NEXT_KEY_FILE).expose(), 0o600)?;
-        write(CERTIFICATE_FILE, self.certificate_pem.as_bytes(), 0o644)?;
-        write(KEY_FILE, seal(KEY_FILE).expose(), 0o600)?;
         let next = dir.join(NEXT_KEY_FILE);
+        // Complete an interrupted save first: `next` may be the only key of the current certificate.
+        if next.exists()
+            && let Ok(Some(current)) = Self::load(dir, lock)
+        {
+            write_key(KEY_FILE, &current.key_pem)?;
+        }
+        write(ROOT_FILE, self.root_pem.as_bytes(), 0o644)?;
+        write_key(NEXT_KEY_FILE, &self.key_pem)?;
+        write(CERTIFICATE_FILE, self.certificate_pem.as_bytes(), 0o644)?;
+        write_key(KEY_FILE, &self.key_pem)?;
         skep_durable_file::remove(&next).map_err(io(&next))
     }
 

@@ -32,6 +32,11 @@ fn writer() {
         }
         identity.save(&dir, (number >= 2).then_some(&lock)).unwrap();
         println!("\nsaved {}", identity.peer.node());
+        if number == 0 {
+            // The next renewal starts from the files of one that failed just before its last step.
+            skep_durable_file::write(&dir.join("swarm-node-next.key"), identity.key_pem.expose(), 0o600).unwrap();
+            skep_durable_file::write(&dir.join("swarm-node.key"), b"an older key", 0o600).unwrap();
+        }
     }
 }
 

@@ -38,7 +38,7 @@ pub use peers::{PeerError, Peers, RpcKind, WrongRecipient};
 pub use raft_types::RaftId;
 pub use rpc::SnapshotHeader;
 pub use seal::{DataKey, DataKeyError};
-pub use store::{ProposeError, Store, UpdateError};
+pub use store::{AddMemberError, ProposeError, Store, UpdateError};
 pub use tables::{Table, Tables};
 pub use transaction::{Action, Change, Commit, Transaction, TransactionError};
 

@@ -4,6 +4,8 @@
 //! Functions that wait for openraft return boxed futures. Otherwise, every crate that calls them
 //! would compile openraft again, which takes a minute each.
 
+mod members;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,10 +14,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use openraft::async_runtime::WatchReceiver as _;
-use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
-use openraft::{BasicNode, ChangeMembers, Instant as _, ReadPolicy, SnapshotPolicy};
+use openraft::errors::{ClientWriteError, RaftError};
+use openraft::{BasicNode, Instant as _, ReadPolicy, SnapshotPolicy};
 use skep_api::encoding;
 use tokio::sync::{RwLock, broadcast, watch};
+
+pub use members::AddMemberError;
 
 use crate::activity::{Activity, ActivityCounts};
 use crate::backup::Backup;
@@ -26,7 +30,7 @@ use crate::loading::{self, LoadedStore, unusable};
 use crate::log::OnCorruption;
 use crate::machine::{PublishedState, Raft};
 use crate::peers::{Peers, RpcKind, WrongRecipient};
-use crate::raft_types::{Proposal, RaftId, Snapshot, TypeConfig};
+use crate::raft_types::{Proposal, RaftId, Snapshot};
 use crate::rpc::{PeerFactory, SnapshotHeader};
 use crate::tables::Tables;
 use crate::transaction::{Commit, Transaction, TransactionError};
@@ -84,8 +88,6 @@ impl std::fmt::Debug for Store {
 
 /// Timeout for a proposal.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Delay before a membership change is retried while another one is in progress.
-const MEMBERSHIP_RETRY_DELAY: Duration = Duration::from_millis(20);
 /// A member is preferred as the next leader if it has replied within this number of heartbeat
 /// intervals.
 const RECENT_HEARTBEATS: u32 = 10;
@@ -341,25 +343,6 @@ impl Store {
         acked.chain(std::iter::once(metrics.id)).collect()
     }
 
-    /// Adds a manager to the Raft group: first as a learner and, once it has caught up, as a voter.
-    pub fn add_member<'a>(&'a self, id: RaftId, addr: &'a str) -> BoxFuture<'a, Result<(), ProposeError>> {
-        Box::pin(async move {
-            let node = BasicNode::new(addr);
-            // This only returns once the learner has caught up.
-            retry_membership_change(|| self.raft.add_learner(id, node.clone(), true)).await?;
-            let voter = || ChangeMembers::AddVoterIds(BTreeSet::from([id]));
-            retry_membership_change(|| self.raft.change_membership(voter(), false)).await
-        })
-    }
-
-    /// Removes a manager from the Raft group.
-    pub fn remove_member(&self, id: RaftId) -> BoxFuture<'_, Result<(), ProposeError>> {
-        Box::pin(async move {
-            let removal = || ChangeMembers::RemoveVoters(BTreeSet::from([id]));
-            retry_membership_change(|| self.raft.change_membership(removal(), false)).await
-        })
-    }
-
     /// Transfers leadership to the most suitable member: it is reachable and has the most log
     /// entries. See [`transfer_leadership_to`].
     ///
@@ -368,7 +351,7 @@ impl Store {
         let metrics = self.raft.metrics().borrow_watched().clone();
         let mut replication = metrics.replication.unwrap_or_default();
         // A learner cannot become the leader.
-        let voters: BTreeSet<RaftId> = metrics.membership_config.membership().voter_ids().collect();
+        let voters = self.voters();
         replication.retain(|id, _| voters.contains(id));
         match successor(metrics.id, &replication, &self.reachable(self.heartbeat * RECENT_HEARTBEATS)) {
             Some(target) => self.transfer_leadership_to(target, timeout).await,
@@ -488,34 +471,6 @@ fn successor<L: Ord>(own: RaftId, replication: &BTreeMap<RaftId, L>, reachable: 
 
 fn reply<T: serde::Serialize, E: std::fmt::Display>(result: Result<T, E>) -> Vec<u8> {
     encoding::encode_serde(&result.map_err(|error| error.to_string()))
-}
-
-/// Changes the membership. Retries while another change is in progress.
-async fn retry_membership_change<F, T>(mut change: impl FnMut() -> F) -> Result<(), ProposeError>
-where
-    F: Future<Output = Result<T, RaftError<TypeConfig, ClientWriteError<TypeConfig>>>>,
-{
-    let deadline = tokio::time::Instant::now() + PROPOSE_TIMEOUT;
-    loop {
-        match change().await {
-            Ok(_) => return Ok(()),
-            Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(ChangeMembershipError::InProgress(_))))
-                if tokio::time::Instant::now() < deadline =>
-            {
-                tokio::time::sleep(MEMBERSHIP_RETRY_DELAY).await;
-            }
-            Err(error) => return Err(change_error(error)),
-        }
-    }
-}
-
-fn change_error(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> ProposeError {
-    match error {
-        RaftError::APIError(ClientWriteError::ForwardToLeader(forward)) => {
-            ProposeError::NotLeader { leader_addr: forward.leader_node.map(|node| node.addr) }
-        }
-        other => ProposeError::Stopped(other.to_string()),
-    }
 }
 
 /// Returns the configuration of openraft. The reasons for each option are in

@@ -13,7 +13,8 @@ use std::time::Duration;
 use skep_api::node::RaftMember;
 use skep_api::{Secret, SecretBytes, SecretId, SecretSpec, Timestamp};
 use skep_raft_store::{
-    DataKey, PeerError, Peers, ProposeError, RpcKind, Store, StoreConfig, Transaction, TransactionError, WrongRecipient,
+    AddMemberError, DataKey, PeerError, Peers, ProposeError, RpcKind, Store, StoreConfig, Transaction,
+    TransactionError, WrongRecipient,
 };
 
 const LIMIT: Duration = Duration::from_secs(20);
@@ -469,4 +470,18 @@ async fn unfinished_database_snapshot_does_not_prevent_opening() {
     let store = reopen(dir.path()).await.unwrap();
     store.leadership().wait_for(|now| now.is_leader).await.unwrap();
     assert_eq!(store.view().secrets.len(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unreachable_manager_does_not_become_a_voter_and_can_be_removed() {
+    let swarm = Swarm { dir: tempfile::tempdir().unwrap(), shared: Arc::default() };
+    swarm.start(1).await.initialize("m1").await.unwrap();
+    let leader = swarm.leader(&[1]).await;
+    let added = tokio::time::timeout(LIMIT, leader.add_member(2, "unreachable")).await.unwrap();
+    assert!(matches!(added, Err(AddMemberError::NotCaughtUp { .. })), "{added:?}");
+    assert_eq!((leader.voters(), leader.members().len()), ([1].into(), 2));
+    leader.remove_member(2).await.unwrap();
+    // This needs the quorum, and gives openraft time to publish the new members.
+    leader.read_index().await.unwrap();
+    assert_eq!(leader.members(), [(1, "m1".to_owned())]);
 }

@@ -10,6 +10,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use prost::Message as _;
 use quinn::crypto::rustls::QuicClientConfig;
 use skep_api::grpc::control_client::ControlClient;
 use skep_api::grpc::node_ca_client::NodeCaClient;
@@ -19,10 +20,11 @@ use skep_api::grpc::{
     ReadIndexRequest, RootCertificateRequest, WorkerMessage, manager_message, worker_message,
 };
 use skep_api::node::DataPath;
-use skep_api::{ClusterId, NodeDescription, NodeId, NodeRole, encoding, session};
+use skep_api::{ClusterId, Extensible, NodeDescription, NodeId, NodeRole, encoding, session};
 use skep_chaos_tests::{Host, LIMIT, TestCluster, require_root, wait_until};
 use skep_manager::transport::{Channels, ManagerChannel, channel, session_connection};
 use skep_pki::{NodeIdentity, PendingIdentity, RootAuthority, Subject, TlsIdentity, pinned_client_config};
+use tokio::io::AsyncWriteExt as _;
 use tonic::{Code, Status};
 
 const MANAGER: &str = "10.77.0.1:2377";
@@ -163,19 +165,29 @@ fn managers_only_accept_calls_from_nodes_with_the_required_role() {
     assert_eq!(refused.unwrap_err().code(), Code::NotFound);
 }
 
-/// Opens a connection for bulk data transfers to a node. Returns whether the node accepts the
-/// certificate of `identity`.
-async fn is_accepted_for_bulk(identity: NodeIdentity, host: &str) -> bool {
-    let tls = TlsIdentity::new(identity).unwrap().client_config(&[b"skep-bulk/1"]).unwrap();
-    let mut endpoint = quinn::Endpoint::client(SocketAddr::from(([0, 0, 0, 0], 0))).unwrap();
-    endpoint.set_default_client_config(quinn::ClientConfig::new(Arc::new(QuicClientConfig::try_from(tls).unwrap())));
+/// Opens a QUIC connection to the port for bulk data of a node.
+async fn connect_for_bulk(
+    identity: NodeIdentity,
+    host: &str,
+    protocol: &[u8],
+    transport: quinn::TransportConfig,
+) -> quinn::Connection {
+    let tls = TlsIdentity::new(identity).unwrap().client_config(&[protocol]).unwrap();
+    let mut config = quinn::ClientConfig::new(Arc::new(QuicClientConfig::try_from(tls).unwrap()));
+    config.transport_config(Arc::new(transport));
+    let endpoint = quinn::Endpoint::client(SocketAddr::from(([0, 0, 0, 0], 0))).unwrap();
     let addr = format!("{host}:7946").parse().unwrap();
     // Managers and workers have different names in their certificates.
-    let connect = async |name| endpoint.connect(addr, name).unwrap().await;
-    let connection = match connect("swarm-manager").await {
+    let connect = async |name| endpoint.connect_with(config.clone(), addr, name).unwrap().await;
+    match connect("swarm-manager").await {
         Ok(connection) => connection,
         Err(_) => connect("swarm-worker").await.unwrap(),
-    };
+    }
+}
+
+/// Returns whether a node accepts the certificate of `identity` for bulk data transfers.
+async fn is_accepted_for_bulk(identity: NodeIdentity, host: &str) -> bool {
+    let connection = connect_for_bulk(identity, host, b"skep-bulk/1", quinn::TransportConfig::default()).await;
     let Ok((mut send, mut recv)) = connection.open_bi().await else { return false };
     // Send an invalid request. A node that accepts the peer only closes the stream, not the
     // connection.
@@ -227,6 +239,86 @@ fn node_cannot_announce_the_tunnel_key_of_another_node() {
         matches!(announce(&victim), Ok(manager_message::Kind::Welcome(_))),
         "the owner of the key can still announce it"
     );
+}
+
+#[test]
+fn compromised_worker_cannot_hold_the_resources_of_a_manager() {
+    require_root!();
+    let cluster = TestCluster::swarm(2, 1);
+    let (manager, worker) = (cluster.host(1), identity(cluster.host(2)));
+    cluster.host(2).stop_daemon();
+    run_on(cluster.host(2), async {
+        check_stalled_image_requests(manager, &worker).await;
+        check_new_session_ends_the_older_one(&worker).await;
+        check_busy_session_ends_on_removal(manager, &worker).await;
+    });
+}
+
+/// Checks that a client that does not receive its replies does not delay those of others.
+async fn check_stalled_image_requests(manager: &Host, worker: &NodeIdentity) {
+    /// The first variants of the request type in `cluster-node`.
+    #[derive(Extensible)]
+    enum ImageRequest {
+        Sources { image: String },
+        Documents { digest: String },
+    }
+    let request = encoding::encode(&ImageRequest::Documents { digest: format!("sha256:{}", "0".repeat(64)) });
+    let frame = with_length(&request);
+    let send = async |connection: &quinn::Connection| {
+        let (mut send, recv) = connection.open_bi().await.unwrap();
+        send.write_all(&frame).await.unwrap();
+        recv
+    };
+    let connect = |transport| connect_for_bulk(worker.clone(), manager.addr(), b"skep-images/1", transport);
+    let mut no_window = quinn::TransportConfig::default();
+    no_window.stream_receive_window(0u32.into());
+    let stalled = connect(no_window).await;
+    let _unread = futures::future::join_all((0..10).map(|_| send(&stalled))).await;
+    let other = connect(quinn::TransportConfig::default()).await;
+    // This is much shorter than the time after which the manager gives up on a stalled reply.
+    let reply = tokio::time::timeout(Duration::from_secs(20), send(&other).await.read_to_end(1000)).await;
+    assert!(!reply.expect("the manager does not reply").unwrap().is_empty());
+}
+
+/// Encodes a message as it is sent in a session.
+fn session_frame(kind: worker_message::Kind) -> Vec<u8> {
+    with_length(&WorkerMessage { kind: Some(kind) }.encode_to_vec())
+}
+
+fn with_length(message: &[u8]) -> Vec<u8> {
+    [&u32::try_from(message.len()).unwrap().to_be_bytes()[..], message].concat()
+}
+
+/// Opens a session of the node `n2`, and sends the first message.
+async fn open_session(worker: &NodeIdentity) -> impl session::Connection + use<> {
+    let channels = Channels::new(TlsIdentity::new(worker.clone()).unwrap());
+    let mut connection = channels.session(MANAGER).await.unwrap();
+    let description = NodeDescription { hostname: "n2".into(), ..NodeDescription::default() };
+    let hello = Hello { description: encoding::encode(&description), bulk_port: 7946 };
+    connection.write_all(&session_frame(worker_message::Kind::Hello(hello))).await.unwrap();
+    connection
+}
+
+async fn check_new_session_ends_the_older_one(worker: &NodeIdentity) {
+    let (mut older, _sender) = session::split::<_, ManagerMessage>(open_session(worker).await);
+    let _welcome = older.next().await.unwrap().unwrap();
+    let _newer = open_session(worker).await;
+    loop {
+        if let Some(manager_message::Kind::End(end)) = older.next().await.unwrap().unwrap().kind {
+            return assert!(end.message.contains("newer session"), "{end:?}");
+        }
+    }
+}
+
+/// Checks that a node cannot keep its session after its removal by sending faster than the manager
+/// reads.
+async fn check_busy_session_ends_on_removal(manager: &Host, worker: &NodeIdentity) {
+    let mut connection = open_session(worker).await;
+    let heartbeats = session_frame(worker_message::Kind::Heartbeat(Heartbeat {})).repeat(100_000);
+    connection.write_all(&heartbeats).await.unwrap();
+    manager.ok(&["node", "rm", "--force", "n2"]);
+    let flood = async { while connection.write_all(&heartbeats).await.is_ok() {} };
+    tokio::time::timeout(LIMIT, flood).await.expect("the removed node still has its session");
 }
 
 /// Returns a field of `/proc/PID/status` of a host's daemon, in KiB.

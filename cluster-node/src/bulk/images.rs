@@ -39,7 +39,9 @@ const CONNECTIONS_MAX: (usize, usize) = (4, 4096);
 /// it from the node that has received it.
 const PIECES_MAX: (usize, usize) = (3, 4);
 /// The maximum number of replies to [`ImageRequest::Documents`] that are sent at the same time.
-const DOCUMENTS_MAX: usize = 4;
+/// Further requests wait. Each connection gets one reply at a time, so that a single node cannot
+/// reach the limit.
+const DOCUMENTS_MAX: usize = 2 * CONNECTIONS_MAX.0;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for asking a manager for the sources of an image.
 const SOURCES_TIMEOUT: Duration = Duration::from_secs(3);
@@ -105,11 +107,13 @@ impl BulkEndpoint {
             connection.close(1u32.into(), b"too many connections");
             return;
         };
+        let one_reply = Arc::new(Semaphore::new(1));
         while self.check(&peer, Permission::AnyNode).is_ok() {
             let Ok((mut send, mut recv)) = connection.accept_bi().await else { return };
-            let bulk = self.clone();
+            let (bulk, one_reply) = (self.clone(), one_reply.clone());
             tokio::spawn(async move {
-                let answered = timeout(SEND_TIMEOUT, bulk.handle_image_request(peer, &mut send, &mut recv)).await;
+                let answered =
+                    timeout(SEND_TIMEOUT, bulk.handle_image_request(peer, &one_reply, &mut send, &mut recv)).await;
                 if let Ok(Err(error)) = answered {
                     tracing::debug!(peer = %peer.node(), %error, "image request failed");
                 }
@@ -121,6 +125,7 @@ impl BulkEndpoint {
     async fn handle_image_request(
         &self,
         peer: PeerIdentity,
+        one_reply: &Semaphore,
         send: &mut SendStream,
         recv: &mut RecvStream,
     ) -> anyhow::Result<()> {
@@ -131,7 +136,7 @@ impl BulkEndpoint {
                 write_frame(send, &encoding::encode(&Sources { nodes })).await?;
             }
             ImageRequest::Documents { digest } => {
-                let _permit = self.images.documents.acquire().await?;
+                let _permits = (one_reply.acquire().await?, self.images.documents.acquire().await?);
                 let (engine, digest) = (self.engine.clone(), digest.parse::<Digest>()?);
                 let found = tokio::task::spawn_blocking(move || engine.shared_documents(&digest)).await?;
                 let ManifestsAndConfigs { mut documents, is_unpublished } = found;

@@ -196,14 +196,16 @@ impl ActiveNode {
         self.dir.join("raft")
     }
 
-    /// Starts the manager. Does not add it to the Raft group of the other managers.
-    pub(super) async fn start_manager(&self) -> anyhow::Result<Manager> {
-        self.start_manager_with_recovery(None).await
+    /// Starts a manager that is the only member of its Raft group. `recovery_addr` is set if the
+    /// group is recovered from existing data, and is the manager's address.
+    pub(super) async fn start_first_manager(&self, recovery_addr: Option<String>) -> anyhow::Result<Manager> {
+        let manager = self.start_manager(recovery_addr).await?;
+        self.change_state(|state| state.in_raft = true);
+        Ok(manager)
     }
 
-    /// Starts the manager. If `recovery_addr` is set, the manager becomes the only member of the
-    /// Raft group, with this address. This is necessary if the other managers are lost permanently.
-    pub(super) async fn start_manager_with_recovery(&self, recovery_addr: Option<String>) -> anyhow::Result<Manager> {
+    /// Starts the manager. Does not add it to the Raft group of the other managers.
+    async fn start_manager(&self, recovery_addr: Option<String>) -> anyhow::Result<Manager> {
         let state = self.state();
         let snapshot_interval = std::env::var("SKEP_SNAPSHOT_INTERVAL").ok().and_then(|n| n.parse().ok());
         let manager = Manager::start(ManagerConfig {
@@ -225,7 +227,6 @@ impl ActiveNode {
         tokio::spawn(self.events.clone().follow(manager.store().watch()));
         self.manager.send_replace(Some(manager.clone()));
         self.set_failure(None);
-        self.change_state(|state| state.in_raft = true);
         Ok(manager)
     }
 
@@ -233,6 +234,15 @@ impl ActiveNode {
     /// Raft data. The other managers must then add it to the group before it can work.
     pub(super) fn must_join_raft(&self) -> bool {
         self.is_manager() && !(self.state().in_raft && self.raft_dir().exists())
+    }
+
+    /// Returns whether the manager runs, but is missing from the leader's list of managers. This
+    /// happens if the node was demoted and promoted again while it was down.
+    fn has_left_raft(&self) -> bool {
+        let listed = self.state().managers;
+        self.manager().is_some_and(|manager| {
+            !manager.store().members().iter().any(|(id, addr)| *id == manager.raft_id() && listed.contains(addr))
+        })
     }
 
     /// Starts the manager if the certificate has the manager role. Joins the Raft group if
@@ -250,7 +260,7 @@ impl ActiveNode {
             });
         }
         let before = self.state();
-        let manager = self.start_manager().await?;
+        let manager = self.start_manager(None).await?;
         if before.in_raft {
             return Ok(());
         }
@@ -258,9 +268,9 @@ impl ActiveNode {
             joined = manager.join(&before.managers, &before.advertise, JOIN_TIMEOUT) => joined.map_err(Into::into),
             () = self.stop.cancelled() => Err(anyhow::anyhow!("the node is stopping")),
         };
-        if joined.is_err() {
-            self.stop_manager().await;
-            self.change_state(|state| state.in_raft = false);
+        match joined {
+            Ok(()) => self.change_state(|state| state.in_raft = true),
+            Err(_) => self.stop_manager().await,
         }
         joined
     }
@@ -381,7 +391,18 @@ impl ActiveNode {
             tracing::info!(role = role.as_str(), "received a certificate for the new role");
         }
         match role {
-            NodeRole::Manager => self.ensure_manager().await?,
+            NodeRole::Manager => {
+                if self.has_left_raft() {
+                    self.stop_manager().await;
+                    self.change_state(|state| state.in_raft = false);
+                }
+                if let Err(error) = self.ensure_manager().await {
+                    self.set_failure(Some(format!("{error:#}")));
+                    // Wake `supervise_manager`, which tries again.
+                    self.manager.send_modify(|_| {});
+                    return Err(error);
+                }
+            }
             NodeRole::Worker => {
                 // A failed manager has already stopped, but its data is still on disk.
                 if self.raft_dir().exists() {
@@ -452,7 +473,10 @@ impl ActiveNode {
     }
 
     /// Replaces the node's identity, first on disk and then in memory.
-    async fn replace_identity(&self, change: impl FnOnce(NodeIdentity) -> NodeIdentity) -> anyhow::Result<()> {
+    pub(super) async fn replace_identity(
+        &self,
+        change: impl FnOnce(NodeIdentity) -> NodeIdentity,
+    ) -> anyhow::Result<()> {
         let autolock = self.autolock.lock().await;
         let identity = change(self.tls.identity());
         let tls_info = tls_info(&identity)?;
@@ -519,7 +543,7 @@ impl ActiveNode {
     /// Demotes this manager before it leaves the swarm. Otherwise, it would still count towards the
     /// quorum of the Raft group. Only logs a warning if this fails.
     pub(super) async fn demote_self(&self, manager: &Manager) {
-        if manager.store().members().len() < 2 {
+        if manager.store().voters().len() < 2 {
             return;
         }
         let demoted = tokio::time::timeout(DEMOTE_TIMEOUT, async {

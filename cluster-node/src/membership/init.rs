@@ -103,7 +103,7 @@ impl Swarm {
         let node = ActiveNode::start(self, identity, state, None)?;
         let unlock_key = cluster.unlock_key.clone();
         let bootstrapped = async {
-            let manager = node.start_manager().await?;
+            let manager = node.start_first_manager(None).await?;
             manager.bootstrap(advertise, cluster, first).await?;
             node.lock_keys(&unlock_key).await?;
             anyhow::Ok(manager)

@@ -2,7 +2,9 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
+
+use skep_pki::PendingIdentity;
 
 use super::active::ActiveNode;
 use super::address::{advertise_addr, listen_addr, match_address_family};
@@ -63,6 +65,25 @@ impl Swarm {
         node.await_ready(&manager).await;
         tracing::warn!(node = %node.id(), "recovered the swarm with this node as its only manager");
         Ok(node.id().to_string())
+    }
+}
+
+impl ActiveNode {
+    /// Starts the manager as the only one of the recovered swarm, with the address `addr`. Replaces
+    /// the node's certificate if it has expired, as it often has in a backup.
+    pub(super) async fn start_recovered_manager(&self, addr: String) -> anyhow::Result<()> {
+        let manager = self.start_first_manager(Some(addr)).await?;
+        if self.tls.peer().is_valid_at(SystemTime::now()) {
+            return Ok(());
+        }
+        let pending = PendingIdentity::generate()?;
+        let issued = manager.issue_own_certificate(pending.request_pem()?).await;
+        let issued = issued.map_err(|status| anyhow::anyhow!("cannot renew the certificate: {}", status.message()))?;
+        let [certificate, root] = [issued.certificate_pem, issued.root_certificate_pem].map(String::from_utf8);
+        let identity = pending.certified(&certificate?, &root?)?;
+        self.replace_identity(|_| identity).await?;
+        tracing::info!("replaced this node's expired certificate");
+        Ok(())
     }
 }
 

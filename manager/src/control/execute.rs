@@ -1,6 +1,6 @@
 //! Executes commands on the leader.
 
-use skep_api::{ConfigId, NetworkId, SecretId, ServiceId, Timestamp, VolumeId};
+use skep_api::{ConfigId, NetworkId, NodeRole, SecretId, ServiceId, Timestamp, VolumeId};
 use skep_raft_store::{Store, Tables, Transaction};
 
 use super::{Command, ControlError, Outcome, RequestId, cluster, network, node, payload, service, volume};
@@ -16,7 +16,16 @@ pub(crate) async fn execute(
     command: Command,
     now: Timestamp,
 ) -> Result<Outcome, ControlError> {
-    let outcome = store.update(|tables| change(tables, request, command.clone(), now)).await?;
+    let outcome = store.update(|tables| {
+        let changed = change(tables, request, command.clone(), now)?;
+        if let Command::UpdateNode { id, spec, .. } = &command
+            && spec.role == NodeRole::Worker
+        {
+            node::check_demotion(tables, *id, &store.voters())?;
+        }
+        Ok::<_, ControlError>(changed)
+    });
+    let outcome = outcome.await?;
     if let Command::RemoveNode { id, force } = command {
         tracing::info!(node = %id, force, "removed a node from the swarm");
     }

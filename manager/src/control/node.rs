@@ -1,5 +1,7 @@
 //! Adds, updates and removes nodes.
 
+use std::collections::BTreeSet;
+
 use skep_api::node::NodeStatus;
 use skep_api::{Availability, Meta, Node, NodeDescription, NodeId, NodeRole, NodeSpec, NodeState, ObjectKey};
 use skep_raft_store::{Tables, Transaction};
@@ -49,18 +51,20 @@ pub(super) fn update(
 ) -> Result<Outcome, ControlError> {
     let node = tables.nodes.get(id).ok_or_else(|| ControlError::not_found("node", id))?;
     ControlError::check_version("node", version, &node.meta)?;
-    if node.spec.role == NodeRole::Manager && spec.role == NodeRole::Worker {
-        check_demotion(tables, id)?;
-    }
     let mut node = (**node).clone();
     node.spec = spec;
     tx.update(node);
     Ok(Outcome::Done)
 }
 
-/// Fails if the swarm would lose its last manager or its quorum without node `id`.
-fn check_demotion(tables: &Tables, id: NodeId) -> Result<(), ControlError> {
-    let managers = tables.nodes.iter().filter(|node| node.raft.is_some() && node.spec.role == NodeRole::Manager);
+/// Fails if the swarm would lose its last manager or its quorum without node `id`. Only the Raft
+/// members in `voters` count, not managers that are still joining.
+pub(super) fn check_demotion(tables: &Tables, id: NodeId, voters: &BTreeSet<u64>) -> Result<(), ControlError> {
+    if tables.nodes.get(id).is_none_or(|node| node.spec.role != NodeRole::Manager) {
+        return Ok(());
+    }
+    let is_voter = |node: &Node| node.raft.as_ref().is_some_and(|member| voters.contains(&member.raft_id));
+    let managers = tables.nodes.iter().filter(|node| is_voter(node) && node.spec.role == NodeRole::Manager);
     let rest: Vec<_> = managers.filter(|node| node.id != id).collect();
     if rest.is_empty() {
         return Err(ControlError::new(

@@ -247,5 +247,6 @@ mod tests {
         refused(request(1, "open", Some("10.0.1.4")), "10.0.1.4 of network open is in use");
         refused(request(1, "open", Some("10.0.9.4")), "10.0.1.0/29");
         refused(AttachmentRequest { names: vec![String::new()], ..request(1, "open", None) }, "names");
+        refused(AttachmentRequest { names: vec!["a".repeat(253); 64], ..request(1, "open", None) }, "bytes in total");
     }
 }

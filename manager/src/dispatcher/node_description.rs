@@ -7,9 +7,12 @@
 //! - Its data path address must be a unicast address. Packets that are sent there can
 //!   only be read with the node's key.
 //! - Its generic resources must have valid counts.
-//! - Its host name, engine labels and platform are trusted. Constraints that keep secrets from a
-//!   node should therefore use node labels.
+//! - Its host name must be short, and its volumes must have different names. Both are repeated in
+//!   other objects and messages.
+//! - Otherwise, its host name, engine labels and platform are trusted. Constraints that keep
+//!   secrets from a node should therefore use node labels.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 
 use skep_api::generic_resource::validate_node_resources;
@@ -21,6 +24,8 @@ use skep_raft_store::Tables;
 const KEYS_MAX: usize = 2;
 /// The largest description, in bytes. Every manager stores it.
 const DESCRIPTION_LEN_MAX: usize = 256 << 10;
+/// The longest host name, in bytes (RFC 1035).
+const HOSTNAME_LEN_MAX: usize = 255;
 
 /// The reason why a node's description is rejected.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -29,6 +34,10 @@ pub(super) enum DescriptionError {
     TooLong(usize),
     #[error("cannot read the description: {0}")]
     Unreadable(String),
+    #[error("the host name has {0} bytes, at most {HOSTNAME_LEN_MAX} are allowed")]
+    Hostname(usize),
+    #[error("the node reports the same volume twice")]
+    DuplicateVolume,
     #[error("the node has {0} tunnel keys, at most {KEYS_MAX} are allowed")]
     Keys(usize),
     #[error("another node has the same tunnel key")]
@@ -46,6 +55,13 @@ pub(super) fn read_description(bytes: &[u8]) -> Result<NodeDescription, Descript
     }
     let description: NodeDescription =
         encoding::decode(bytes).map_err(|error| DescriptionError::Unreadable(error.to_string()))?;
+    if description.hostname.len() > HOSTNAME_LEN_MAX {
+        return Err(DescriptionError::Hostname(description.hostname.len()));
+    }
+    let mut names = BTreeSet::new();
+    if !description.volumes.iter().all(|volume| names.insert(&volume.name)) {
+        return Err(DescriptionError::DuplicateVolume);
+    }
     validate_node_resources(&description.resources.generic)
         .map_err(|error| DescriptionError::Resources(error.to_string()))?;
     if let Some(DataPath { keys, addr, .. }) = &description.data_path {
@@ -76,7 +92,7 @@ pub(super) fn check_keys(tables: &Tables, node: &Node) -> Result<(), Description
 #[cfg(test)]
 mod tests {
     use skep_api::Timestamp;
-    use skep_api::node::testing;
+    use skep_api::node::{NodeVolume, testing};
     use skep_raft_store::Transaction;
 
     use super::*;
@@ -118,5 +134,9 @@ mod tests {
         }
         let long = NodeDescription { hostname: "n".repeat(DESCRIPTION_LEN_MAX), ..NodeDescription::default() };
         assert!(matches!(read(&long), Err(DescriptionError::TooLong(_))));
+        let long_name = NodeDescription { hostname: "n".repeat(256), ..NodeDescription::default() };
+        assert_eq!(read(&long_name), Err(DescriptionError::Hostname(256)));
+        let repeated = NodeDescription { volumes: vec![NodeVolume::default(); 2], ..NodeDescription::default() };
+        assert_eq!(read(&repeated), Err(DescriptionError::DuplicateVolume));
     }
 }

@@ -1,0 +1,76 @@
+//! Tests that managers join and return to the Raft group, and that failed attempts do no harm.
+
+use skep_chaos_tests::{Host, LIMIT, TestCluster, require_root, wait_until};
+
+/// Waits until `node ls` on `observer` shows this manager status for a node.
+#[track_caller]
+fn await_status(observer: &Host, node: &str, status: &str) {
+    wait_until(&format!("{node} has the manager status {status:?}"), LIMIT, || {
+        let list = observer.run(&["node", "ls", "--format", "{{.Hostname}}={{.ManagerStatus}}"]);
+        (list.stdout.lines().any(|line| line == format!("{node}={status}")), format!("{list:?}"))
+    });
+}
+
+fn nft(host: &Host, rules: &str) {
+    let ran = host.exec("nft", &[rules]);
+    assert!(ran.success, "{ran:?}");
+}
+
+#[test]
+fn promoted_node_behind_a_firewall_does_not_cost_the_quorum() {
+    require_root!();
+    let cluster = TestCluster::swarm(2, 1);
+    let (first, second) = (cluster.host(1), cluster.host(2));
+    nft(second, "table inet wall { chain input { type filter hook input priority 0; tcp dport 2377 drop; }; }");
+    first.ok(&["node", "promote", "n2"]);
+    wait_until("the node explains the problem", 2 * LIMIT, || {
+        (second.log().contains("check the advertised address"), second.log())
+    });
+    first.ok(&["config", "create", "written", "/etc/hostname"]);
+    assert!(first.fails(&["node", "demote", "n1"]).contains("last manager"));
+
+    nft(second, "delete table inet wall");
+    await_status(first, "n2", "Reachable");
+    wait_until("the new manager has the data", LIMIT, || {
+        let ran = second.run(&["config", "ls"]);
+        (ran.stdout.contains("written"), format!("{ran:?}"))
+    });
+}
+
+#[test]
+fn manager_returns_after_it_was_demoted_and_promoted_while_it_was_down() {
+    require_root!();
+    let cluster = TestCluster::swarm(3, 3);
+    let (first, third) = (cluster.host(1), cluster.host(3));
+    third.stop_daemon();
+    first.ok(&["node", "demote", "n3"]);
+    wait_until("the manager has left the Raft group", LIMIT, || {
+        let members = first.metrics().into_iter().find(|(name, _)| name.ends_with("swarm_raft_members"));
+        (members.as_ref().is_some_and(|(_, count)| *count < 2.5), format!("{members:?}"))
+    });
+    await_status(first, "n3", "");
+    first.ok(&["node", "promote", "n3"]);
+    third.start_daemon();
+    await_status(first, "n3", "Reachable");
+    await_status(third, "n3", "Reachable");
+}
+
+#[test]
+fn cluster_is_recovered_after_the_certificate_of_its_manager_has_expired() {
+    require_root!();
+    let cluster = TestCluster::new(2);
+    let (first, second) = (cluster.host(1), cluster.host(2));
+    first.start_daemon();
+    first.ok(&["swarm", "init", "--advertise-addr", first.addr()]);
+    first.stop_daemon();
+    for host in cluster.hosts() {
+        host.set_clock("+100d");
+        host.start_daemon();
+    }
+    first.ok(&["swarm", "init", "--force-new-cluster", "--advertise-addr", first.addr()]);
+    let token = first.ok(&["swarm", "join-token", "-q", "worker"]);
+    second.ok(&["swarm", "join", "--token", token.trim(), first.addr()]);
+    first.ok(&["service", "create", "-d", "--name", "web", "--mode", "global", "skep/whoami"]);
+    first.await_replicas("web", "2/2");
+    assert!(first.log().contains("replaced this node's expired certificate"), "is faketime installed?");
+}

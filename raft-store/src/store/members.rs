@@ -1,0 +1,100 @@
+//! Adds managers to the Raft group, and removes them.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use openraft::async_runtime::WatchReceiver as _;
+use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
+use openraft::{BasicNode, ChangeMembers};
+
+use super::{PROPOSE_TIMEOUT, ProposeError, Store};
+use crate::raft_types::{RaftId, TypeConfig};
+
+/// Delay before a membership change is retried while another one is in progress.
+const MEMBERSHIP_RETRY_DELAY: Duration = Duration::from_millis(20);
+/// How long [`Store::add_member`] waits for a new member to receive the log.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The reason why a manager did not become a voter.
+#[derive(Debug, thiserror::Error)]
+pub enum AddMemberError {
+    #[error(transparent)]
+    Propose(#[from] ProposeError),
+    /// The manager stays a learner, which does not count towards the quorum.
+    #[error(
+        "the leader could not send the cluster state to {addr} within {CATCH_UP_TIMEOUT:?}: check the advertised \
+         address, and that firewalls allow this port and 7946/udp"
+    )]
+    NotCaughtUp { addr: String },
+}
+
+impl Store {
+    /// Adds a manager to the Raft group: first as a learner and, once it has caught up, as a voter.
+    /// Can be called again for the same manager.
+    pub fn add_member<'a>(&'a self, id: RaftId, addr: &'a str) -> BoxFuture<'a, Result<(), AddMemberError>> {
+        Box::pin(async move {
+            // Do not let openraft wait for the learner. It accepts a lag of thousands of entries,
+            // even from a learner that has never replied, and such a voter can break the quorum.
+            let node = BasicNode::new(addr);
+            let added = retry_membership_change(|| self.raft.add_learner(id, node.clone(), false)).await?;
+            let wait = self.raft.wait(Some(CATCH_UP_TIMEOUT));
+            let caught_up = wait.metrics(
+                |metrics| {
+                    let received = metrics.replication.as_ref().and_then(|members| members.get(&id));
+                    received.is_some_and(|received| received.as_ref() >= Some(&added.log_id))
+                },
+                "catch up",
+            );
+            caught_up.await.map_err(|_| AddMemberError::NotCaughtUp { addr: addr.to_owned() })?;
+            let voter = || ChangeMembers::AddVoterIds(BTreeSet::from([id]));
+            retry_membership_change(|| self.raft.change_membership(voter(), false)).await?;
+            Ok(())
+        })
+    }
+
+    /// Removes a voter or a learner from the Raft group.
+    pub fn remove_member(&self, id: RaftId) -> BoxFuture<'_, Result<(), ProposeError>> {
+        Box::pin(async move {
+            let removal = || match self.voters().contains(&id) {
+                true => ChangeMembers::RemoveVoters(BTreeSet::from([id])),
+                false => ChangeMembers::RemoveNodes(BTreeSet::from([id])),
+            };
+            retry_membership_change(|| self.raft.change_membership(removal(), false)).await.map(drop)
+        })
+    }
+
+    /// Returns the members that count towards the quorum.
+    #[must_use]
+    pub fn voters(&self) -> BTreeSet<RaftId> {
+        self.raft.metrics().borrow_watched().membership_config.membership().voter_ids().collect()
+    }
+}
+
+/// Changes the membership. Retries while another change is in progress.
+async fn retry_membership_change<F, T>(mut change: impl FnMut() -> F) -> Result<T, ProposeError>
+where
+    F: Future<Output = Result<T, RaftError<TypeConfig, ClientWriteError<TypeConfig>>>>,
+{
+    let deadline = tokio::time::Instant::now() + PROPOSE_TIMEOUT;
+    loop {
+        match change().await {
+            Ok(response) => return Ok(response),
+            Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(ChangeMembershipError::InProgress(_))))
+                if tokio::time::Instant::now() < deadline =>
+            {
+                tokio::time::sleep(MEMBERSHIP_RETRY_DELAY).await;
+            }
+            Err(error) => return Err(change_error(error)),
+        }
+    }
+}
+
+fn change_error(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> ProposeError {
+    match error {
+        RaftError::APIError(ClientWriteError::ForwardToLeader(forward)) => {
+            ProposeError::NotLeader { leader_addr: forward.leader_node.map(|node| node.addr) }
+        }
+        other => ProposeError::Stopped(other.to_string()),
+    }
+}
