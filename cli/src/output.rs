@@ -158,10 +158,6 @@ impl Filters {
         self.0.insert(key.to_owned(), values.to_vec());
     }
 
-    pub(crate) fn remove(&mut self, key: &str) {
-        self.0.remove(key);
-    }
-
     /// Returns the query parameter `filters` of the Engine API.
     pub(crate) fn query(&self) -> String {
         // Serializing a map of strings cannot fail.

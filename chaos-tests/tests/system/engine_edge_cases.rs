@@ -117,6 +117,8 @@ fn manager_reports_its_id_and_applies_prune_filters() {
     }
     let prune = |filter: &str| host.ok(&["network", "prune", "-f", "--filter", filter]);
     assert!(!prune("until=1h").contains("disposable"));
+    let refused = host.fails(&["system", "prune", "-f", "--volumes", "--filter", "until=1h"]);
+    assert!(refused.contains("not supported with \"--volumes\""), "{refused}");
     let removed = prune("label!=precious");
     assert!(removed.contains("disposable") && !removed.contains("precious"), "{removed}");
 

@@ -132,6 +132,9 @@ fn with_filter(args: &PruneArgs, wanted: bool, filter: &str) -> PruneArgs {
 }
 
 pub(crate) async fn run_system(client: &Client, args: &PruneSystemArgs) -> anyhow::Result<()> {
+    // The API has no such filter for volumes. Ignoring it would delete volumes that the user wants to keep.
+    let has_until = args.prune.filter.iter().any(|filter| filter.to_lowercase().starts_with("until="));
+    anyhow::ensure!(!(args.volumes && has_until), "the \"until\" filter is not supported with \"--volumes\"");
     let kinds: Vec<PruneKind> = [PruneKind::Containers, PruneKind::Networks]
         .into_iter()
         .chain(args.volumes.then_some(PruneKind::Volumes))
@@ -143,12 +146,7 @@ pub(crate) async fn run_system(client: &Client, args: &PruneSystemArgs) -> anyho
     let mut freed = 0;
     for kind in kinds {
         let args = with_filter(&args.prune, kind == PruneKind::Images && args.all, "dangling=false");
-        let mut filters = Filters::parse(&args.filter)?;
-        if kind == PruneKind::Volumes {
-            // The API does not support the `until` filter for volumes.
-            filters.remove("until");
-        }
-        freed += prune(client, kind, &filters, "").await?;
+        freed += prune(client, kind, &Filters::parse(&args.filter)?, "").await?;
     }
     print_line(&format!("Total reclaimed space: {}", bytes(freed)))
 }
