@@ -1,7 +1,9 @@
 //! Measures each path that packets can take between containers on two hosts.
 //!
-//! An optional argument selects paths by name: `bench packet-paths vxlan,vxlan-ebpf`.
+//! Optional arguments select the paths and the number of rounds:
+//! `bench packet-paths vxlan,vxlan-ebpf 15`.
 
+use std::collections::BTreeMap;
 use std::process::Command;
 use std::time::Duration;
 
@@ -9,8 +11,9 @@ use skep_chaos_tests::{Host, LIMIT, has_aes_instructions, wait_for};
 
 use crate::overlay::{UDP_FLAGS, pid_of, round_trip_times, run_iperf, serve_iperf, two_hosts};
 
-const ROUNDS: usize = 3;
-const STREAM_SECONDS: &str = "2";
+const DEFAULT_ROUNDS: usize = 7;
+const TCP_SECONDS: &str = "3";
+const UDP_SECONDS: &str = "1";
 /// Time that the nodes need to exchange AES-GCM keys after the first overlay packets.
 const KEY_EXCHANGE_DELAY: Duration = Duration::from_secs(1);
 /// Time for the iperf3 server to listen again after a measurement.
@@ -30,8 +33,9 @@ struct PacketPath {
     uses_ebpf: bool,
 }
 
-const PATHS: [PacketPath; 6] = [
+const PATHS: [PacketPath; 7] = [
     PacketPath { name: "boringtun", encapsulation: Encapsulation::Boringtun, uses_ebpf: false },
+    PacketPath { name: "boringtun-ebpf", encapsulation: Encapsulation::Boringtun, uses_ebpf: true },
     PacketPath { name: "aes-gcm", encapsulation: Encapsulation::AesGcm, uses_ebpf: false },
     PacketPath { name: "aes-gcm-ebpf", encapsulation: Encapsulation::AesGcm, uses_ebpf: true },
     PacketPath { name: "vxlan", encapsulation: Encapsulation::Vxlan, uses_ebpf: false },
@@ -39,9 +43,18 @@ const PATHS: [PacketPath; 6] = [
     PacketPath { name: "kernel-wireguard", encapsulation: Encapsulation::KernelWireguard, uses_ebpf: false },
 ];
 
-/// The median results for one way of carrying overlay packets, such as VXLAN.
-struct PathResults {
-    round_trip: Duration,
+/// Pairs of paths to compare. Each pair shows the gain of one optimization.
+const COMPARISONS: [(&str, &str); 5] = [
+    ("aes-gcm", "boringtun"),
+    ("aes-gcm-ebpf", "boringtun-ebpf"),
+    ("aes-gcm-ebpf", "aes-gcm"),
+    ("vxlan-ebpf", "vxlan"),
+    ("kernel-wireguard", "aes-gcm-ebpf"),
+];
+
+/// The results of one path in one round.
+struct Sample {
+    round_trip_micros: f64,
     tcp_gbits: f64,
     udp_gbits: f64,
 }
@@ -49,22 +62,46 @@ struct PathResults {
 pub(crate) fn packet_paths() {
     let names = PATHS.map(|path| path.name).join(",");
     let selected = std::env::args().nth(2).unwrap_or_else(|| names.clone());
-    for name in selected.split(',') {
-        let path = PATHS.iter().find(|path| path.name == name);
-        match path.unwrap_or_else(|| panic!("unknown packet path {name:?}: choose from {names}")).measure() {
-            Ok(PathResults { round_trip, tcp_gbits, udp_gbits }) => {
-                let micros = round_trip.as_micros();
-                println!("{name:<17} round trip {micros} µs, TCP {tcp_gbits:.2} Gbit/s, UDP {udp_gbits:.2} Gbit/s");
+    let rounds = std::env::args().nth(3).map_or(DEFAULT_ROUNDS, |text| text.parse().expect("a number of rounds"));
+    let mut samples: BTreeMap<&str, Vec<Sample>> = BTreeMap::new();
+    // Alternate between the paths, because the speed of a shared machine changes within minutes.
+    for round in 1..=rounds {
+        for name in selected.split(',') {
+            let path = PATHS.iter().find(|path| path.name == name);
+            match path.unwrap_or_else(|| panic!("unknown packet path {name:?}: choose from {names}")).measure() {
+                Ok(sample) => {
+                    println!("round {round}: {name:<17} TCP {:.2} Gbit/s", sample.tcp_gbits);
+                    samples.entry(name).or_default().push(sample);
+                }
+                Err(reason) => println!("round {round}: {name:<17} skipped: {reason}"),
             }
-            Err(reason) => println!("{name:<17} skipped: {reason}"),
         }
     }
+    for (name, samples) in &samples {
+        let median = |value: fn(&Sample) -> f64| quartiles(samples.iter().map(value))[1];
+        let (tcp, udp) = (median(|sample| sample.tcp_gbits), median(|sample| sample.udp_gbits));
+        let micros = median(|sample| sample.round_trip_micros);
+        println!("{name:<17} round trip {micros:.0} µs, TCP {tcp:.2} Gbit/s, UDP {udp:.2} Gbit/s");
+    }
+    for (path, baseline) in COMPARISONS {
+        let Some((with, without)) = samples.get(path).zip(samples.get(baseline)) else { continue };
+        let ratios = with.iter().zip(without).map(|(with, without)| with.tcp_gbits / without.tcp_gbits);
+        let [low, median, high] = quartiles(ratios);
+        println!("TCP, {path} / {baseline}: {median:.2} (half of the rounds between {low:.2} and {high:.2})");
+    }
+}
+
+/// Returns the lower quartile, the median and the upper quartile of at least one value.
+fn quartiles(values: impl Iterator<Item = f64>) -> [f64; 3] {
+    let mut values: Vec<f64> = values.collect();
+    values.sort_by(f64::total_cmp);
+    [1, 2, 3].map(|quarter| values[values.len() * quarter / 4])
 }
 
 impl PacketPath {
     /// Benchmarks this packet path in a new cluster. Fails if this machine does not support the
     /// path.
-    fn measure(&self) -> Result<PathResults, &'static str> {
+    fn measure(&self) -> Result<Sample, &'static str> {
         if self.encapsulation == Encapsulation::KernelWireguard && !kernel_has_wireguard() {
             return Err("this kernel has no WireGuard");
         }
@@ -88,18 +125,14 @@ impl PacketPath {
 
         let mut times = round_trip_times(&client, &server, &address);
         times.sort();
-        let median_gbits = |flags: &[&str]| {
-            let mut rates: [f64; ROUNDS] = std::array::from_fn(|_| {
-                std::thread::sleep(SERVER_DELAY);
-                run_iperf(&client, &address, STREAM_SECONDS, flags).0
-            });
-            rates.sort_by(f64::total_cmp);
-            rates[ROUNDS / 2]
+        let gbits = |seconds, flags: &[&str]| {
+            std::thread::sleep(SERVER_DELAY);
+            run_iperf(&client, &address, seconds, flags).0
         };
-        Ok(PathResults {
-            round_trip: times[times.len() / 2],
-            tcp_gbits: median_gbits(&[]),
-            udp_gbits: median_gbits(UDP_FLAGS),
+        Ok(Sample {
+            round_trip_micros: times[times.len() / 2].as_secs_f64() * 1e6,
+            tcp_gbits: gbits(TCP_SECONDS, &[]),
+            udp_gbits: gbits(UDP_SECONDS, UDP_FLAGS),
         })
     }
 
