@@ -146,7 +146,7 @@ pub struct DataPath {
     /// Empty: the source address of the node's session.
     pub addr: String,
     pub port: u16,
-    /// UDP port of the `WireGuard` implementation in the kernel, if available.
+    /// No longer used. Fields of stored types cannot be removed.
     pub kernel_port: Option<u16>,
 }
 

@@ -132,8 +132,7 @@ pub struct Peer {
     pub keys: Vec<[u8; 32]>,
     /// The address and UDP port of the node's data plane.
     pub endpoint: String,
-    /// UDP port of the `WireGuard` implementation in the node's kernel, if available. The address
-    /// is the same.
+    /// No longer used. Fields of encoded types cannot be removed.
     pub kernel_port: Option<u16>,
 }
 

@@ -122,8 +122,6 @@ pub struct SwarmConfig {
     pub key_period: Duration,
     /// Interval between the Raft heartbeats of a leader.
     pub heartbeat: Duration,
-    /// Whether to use the WireGuard implementation of the kernel.
-    pub kernel_wireguard: bool,
     /// The number of threads that send overlay traffic, and of threads that receive it. `None` for
     /// the default.
     pub queues: Option<NonZeroU8>,
@@ -327,7 +325,6 @@ impl Swarm {
             program: self.engine.program().to_owned(),
             port: state.data_path_port,
             queues: self.config.queues,
-            kernel_wireguard: self.config.kernel_wireguard,
         })?)
     }
 

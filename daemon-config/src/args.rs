@@ -190,10 +190,6 @@ pub struct DaemonArgs {
     /// all of them [default: 50ms]
     #[arg(long, value_name = "DURATION")]
     pub raft_heartbeat: Option<String>,
-    /// Encryption of traffic between nodes: auto (kernel WireGuard if both nodes support it),
-    /// userspace, or kernel (do not start the daemon without kernel support) [default: auto]
-    #[arg(long, value_name = "MODE")]
-    pub data_path: Option<String>,
     /// Number of threads that encrypt, and number of threads that decrypt, traffic between nodes (1
     /// to 8) [default: half the number of CPUs]
     #[arg(long, value_name = "NUMBER")]
@@ -346,7 +342,6 @@ pub(super) struct ConfigFile {
     pub(super) metrics_addr: Option<String>,
     pub(super) overlay_key_period: Option<String>,
     pub(super) raft_heartbeat: Option<String>,
-    pub(super) data_path: Option<String>,
     pub(super) data_path_queues: Option<u8>,
     pub(super) tlsverify: bool,
     pub(super) tlscacert: Option<PathBuf>,

@@ -22,8 +22,8 @@ pub use self::args::DaemonArgs;
 pub use self::containers::ContainerSettings;
 use self::networks::NetworkSettings;
 use self::values::{
-    api_tls, data_path, data_path_queues, generic_resources, id_map, key_period, labels, listeners, log,
-    raft_heartbeat, read_file, runtimes, storage,
+    api_tls, data_path_queues, generic_resources, id_map, key_period, labels, listeners, log, raft_heartbeat,
+    read_file, runtimes, storage,
 };
 
 /// An address on which the API is served.
@@ -41,14 +41,6 @@ pub struct ApiTls {
     pub ca: PathBuf,
     pub cert: PathBuf,
     pub key: PathBuf,
-}
-
-/// The WireGuard implementation that carries overlay traffic between nodes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum DataPathMode {
-    Auto,
-    Userspace,
-    Kernel,
 }
 
 /// The validated configuration.
@@ -82,7 +74,6 @@ pub struct DaemonConfig {
     pub metrics_addr: Option<String>,
     pub overlay_key_period: Duration,
     pub raft_heartbeat: Duration,
-    pub data_path: DataPathMode,
     pub data_path_queues: Option<NonZeroU8>,
     /// The command-line flags, which [`DaemonConfig::reload`] combines with the changed file.
     args: Box<DaemonArgs>,
@@ -210,7 +201,6 @@ impl DaemonConfig {
             metrics_addr: args.metrics_addr.or(file.metrics_addr),
             overlay_key_period: key_period(args.overlay_key_period.or(file.overlay_key_period), &mut problems),
             raft_heartbeat: raft_heartbeat(args.raft_heartbeat.or(file.raft_heartbeat), &mut problems),
-            data_path: data_path(args.data_path.or(file.data_path), &mut problems),
             data_path_queues: data_path_queues(args.data_path_queues.or(file.data_path_queues), &mut problems),
             args: given,
         };
@@ -272,7 +262,6 @@ impl DaemonConfig {
             ("metrics-addr", self.metrics_addr != next.metrics_addr),
             ("overlay-key-period", self.overlay_key_period != next.overlay_key_period),
             ("raft-heartbeat", self.raft_heartbeat != next.raft_heartbeat),
-            ("data-path", self.data_path != next.data_path),
             ("data-path-queues", self.data_path_queues != next.data_path_queues),
         ];
         settings.into_iter().filter(|(_, differs)| *differs).map(|(name, _)| name).collect()

@@ -14,7 +14,7 @@ use skep_log_drivers::config::LogConfig;
 use skep_overlay_net::DATA_PATH_QUEUES_MAX;
 
 use super::args::{ConfigFile, RuntimeJson};
-use super::{ApiTls, BUILT_IN_RUNTIME, ConfigError, DEFAULT_FILE, DataPathMode, Listener};
+use super::{ApiTls, BUILT_IN_RUNTIME, ConfigError, DEFAULT_FILE, Listener};
 
 /// Combines the runtimes from flags and file. Each program must exist.
 pub(super) fn runtimes(
@@ -81,18 +81,6 @@ pub(super) fn id_map(configured: Option<String>, problems: &mut Vec<String>) -> 
     let map =
         IdMap::resolve(&configured).map_err(|error| problems.push(format!("userns-remap: {}", with_causes(&error))));
     map.ok()
-}
-
-pub(super) fn data_path(configured: Option<String>, problems: &mut Vec<String>) -> DataPathMode {
-    match configured.as_deref().unwrap_or_default() {
-        "" | "auto" => DataPathMode::Auto,
-        "userspace" => DataPathMode::Userspace,
-        "kernel" => DataPathMode::Kernel,
-        other => {
-            problems.push(format!("unknown data-path {other:?}: use auto, userspace or kernel"));
-            DataPathMode::Auto
-        }
-    }
 }
 
 pub(super) fn data_path_queues(configured: Option<u8>, problems: &mut Vec<String>) -> Option<NonZeroU8> {

@@ -10,7 +10,7 @@ use anyhow::Context as _;
 use sd_notify::NotifyState;
 use skep_api_server::DaemonState;
 use skep_cluster_node::{Swarm, SwarmConfig};
-use skep_daemon_config::{DaemonConfig, DataPathMode};
+use skep_daemon_config::DaemonConfig;
 use skep_engine::{Engine, EngineConfig, Uninstaller};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
@@ -48,7 +48,7 @@ fn engine_config(config: &DaemonConfig, api_sockets: Vec<PathBuf>) -> anyhow::Re
     Ok(engine)
 }
 
-fn swarm_config(config: &DaemonConfig, engine: &Engine, kernel_wireguard: bool) -> SwarmConfig {
+fn swarm_config(config: &DaemonConfig, engine: &Engine) -> SwarmConfig {
     SwarmConfig {
         dir: config.data_root.join("swarm"),
         run_dir: config.exec_root.clone(),
@@ -58,7 +58,6 @@ fn swarm_config(config: &DaemonConfig, engine: &Engine, kernel_wireguard: bool) 
         generic: config.generic_resources.clone(),
         key_period: config.overlay_key_period,
         heartbeat: config.raft_heartbeat,
-        kernel_wireguard,
         queues: config.data_path_queues,
     }
 }
@@ -88,8 +87,7 @@ async fn run_until_stopped(config: DaemonConfig, set_log_level: &dyn Fn(&str)) -
         std::fs::write(pidfile, format!("{}\n", std::process::id()))?;
     }
     let engine = Engine::open(engine_config(&config, listeners::unix_paths(&sockets))?)?;
-    let kernel_wireguard = uses_kernel_wireguard(config.data_path).await?;
-    let swarm = Swarm::resume(swarm_config(&config, &engine, kernel_wireguard), engine.clone()).await;
+    let swarm = Swarm::resume(swarm_config(&config, &engine), engine.clone()).await;
     let daemon = Arc::new(DaemonState::new(daemon_id(&config.data_root)?, config, engine.clone(), swarm.clone()));
     let servers = TaskTracker::new();
     listeners::serve(&daemon, sockets, &servers)?;
@@ -229,17 +227,6 @@ async fn wait_for_signal() -> anyhow::Result<()> {
         _ = interrupt.recv() => {}
     }
     Ok(())
-}
-
-/// Returns whether to use the kernel's WireGuard. Fails if the configuration requires it and the
-/// kernel has none.
-async fn uses_kernel_wireguard(mode: DataPathMode) -> anyhow::Result<bool> {
-    let available = mode != DataPathMode::Userspace && skep_overlay_net::has_kernel_wireguard().await;
-    anyhow::ensure!(
-        available || mode != DataPathMode::Kernel,
-        "cannot use data-path kernel: this kernel has no WireGuard: load it (modprobe wireguard), or use auto or userspace"
-    );
-    Ok(available)
 }
 
 #[cfg(test)]

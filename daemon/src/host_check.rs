@@ -18,9 +18,8 @@ const DISK_BYTES_MIN: u64 = 300 << 20;
 const DISK_BYTES_RECOMMENDED: u64 = 2 << 30;
 /// Number of the nftables request that lists tables.
 const LIST_TABLES: u16 = 1;
-/// UDP ports of the data path: `WireGuard` in user space, unencrypted networks, and `WireGuard` in
-/// the kernel.
-const DATA_PORTS: [u16; 3] = [DATA_PATH_PORT, DATA_PATH_PORT + 1, DATA_PATH_PORT + 2];
+/// UDP ports of overlay networks: encrypted and unencrypted ones.
+const DATA_PORTS: [u16; 2] = [DATA_PATH_PORT, DATA_PATH_PORT + 1];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Severity {
@@ -149,7 +148,7 @@ fn check_file_system(release: &str) -> Finding {
 fn check_ports() -> Finding {
     let any = Ipv4Addr::UNSPECIFIED;
     let tcp = [CONTROL_PORT].map(|port| ("tcp", port, TcpListener::bind((any, port)).map(drop)));
-    let udp = [BULK_PORT, DATA_PORTS[0], DATA_PORTS[1], DATA_PORTS[2]];
+    let udp = [BULK_PORT, DATA_PORTS[0], DATA_PORTS[1]];
     let udp = udp.map(|port| ("udp", port, UdpSocket::bind((any, port)).map(drop)));
     let in_use = tcp.into_iter().chain(udp).filter(|(.., bound)| is_in_use(bound));
     let describe = |(protocol, port, _): (&str, u16, io::Result<()>)| {

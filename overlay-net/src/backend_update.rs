@@ -219,16 +219,7 @@ mod tests {
         keys: &'a [SecretBytes],
     ) -> DataPlaneInputs<'a> {
         static AVOIDED: BTreeSet<NodeId> = BTreeSet::new();
-        DataPlaneInputs {
-            own: THIS_NODE,
-            keys,
-            port: 1,
-            kernel_wireguard: false,
-            objects,
-            locals,
-            indexes,
-            avoided: &AVOIDED,
-        }
+        DataPlaneInputs { own: THIS_NODE, keys, port: 1, objects, locals, indexes, avoided: &AVOIDED }
     }
 
     proptest! {

@@ -78,7 +78,6 @@ impl DataPlane {
         let peers: BTreeSet<PeerIndex> = self.indexes.values().copied().collect();
         self.kernel.set_routes(peers, desired.path.subnets.clone()).await?;
         self.kernel.set_vxlan(desired.vxlan.clone()).await?;
-        self.kernel.set_wireguard(desired.wireguard.clone()).await;
         let applied = (!is_fresh).then_some(&self.applied);
         let [overlay, host] = &self.filters;
         change_rules(overlay, &desired.overlay_rules, applied.map(|applied| &applied.overlay_rules)).await?;
@@ -107,7 +106,6 @@ impl DataPlane {
     pub(crate) async fn audit(&mut self) -> io::Result<()> {
         self.path.sync().await?;
         self.kernel.check_tunnel_device().await?;
-        self.kernel.check_wireguard(&self.applied.wireguard).await;
         // Always query both nftables watchers: a query resets the watcher, so a skipped watcher
         // would report an old change in the next check.
         let [overlay_rules, host_rules] = self.watches.each_mut().map(RuleWatch::changed_externally);

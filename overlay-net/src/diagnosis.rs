@@ -7,7 +7,6 @@ use skep_api::NodeId;
 use skep_api::overlay::{NetworkObject, NetworkObjectKey, Peer};
 
 use crate::path::TunnelStatus;
-use crate::path::message::PeerIndex;
 use crate::silent_nodes::SILENCE_SECS_MAX;
 
 /// Maximum age of a handshake, in seconds. Handshakes are repeated every two minutes while packets
@@ -66,29 +65,6 @@ pub(crate) fn check_tunnels(
         DiagnosticResult::new(format!("tunnel to {} ({endpoint})", peer.hostname), problem)
     };
     peers.map(finding).collect()
-}
-
-/// Reports, for each peer that supports kernel WireGuard, whether packets to the peer use kernel
-/// WireGuard or the userspace tunnel.
-pub(crate) fn describe_wireguard(
-    objects: &BTreeMap<NetworkObjectKey, NetworkObject>,
-    indexes: &BTreeMap<NodeId, PeerIndex>,
-    reachable: &BTreeMap<PeerIndex, bool>,
-) -> Vec<DiagnosticResult> {
-    let finding = |object: &NetworkObject| {
-        let NetworkObject::Peer(Peer { node, hostname, kernel_port, .. }) = object else { return None };
-        let (port, reachable) = (kernel_port.unwrap_or_default(), reachable.get(indexes.get(node)?)?);
-        Some(DiagnosticResult::new(
-            match reachable {
-                true => format!("packets to {hostname} pass through the kernel's WireGuard"),
-                // A blocked kernel WireGuard port is not an error: userspace WireGuard still
-                // delivers all packets.
-                false => format!("packets to {hostname} use the userspace tunnel: UDP port {port} does not answer"),
-            },
-            None,
-        ))
-    };
-    objects.values().filter_map(finding).collect()
 }
 
 #[cfg(test)]

@@ -10,9 +10,8 @@ pub(crate) mod fast_path;
 pub(crate) mod links;
 pub(crate) mod uplink;
 pub(crate) mod vxlan;
-pub(crate) mod wireguard;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::os::fd::AsRawFd as _;
@@ -37,7 +36,6 @@ use uplink::{
     UPLINK_V6_PREFIX_LEN,
 };
 use vxlan::{Vxlan, VxlanState};
-use wireguard::{KernelWireguard, WireguardState};
 
 use crate::fast_path_state::FastPathState;
 use crate::path::DEVICE;
@@ -72,7 +70,6 @@ pub(crate) struct KernelNetwork {
     uplink: u32,
     tunnel_device: Option<u32>,
     vxlan: Vxlan,
-    wireguard: KernelWireguard,
     fast_path: FastPath,
     mtu: Mtu,
     /// Peers and subnets whose routes this daemon has set.
@@ -104,7 +101,6 @@ impl KernelNetwork {
             uplink,
             tunnel_device: None,
             vxlan: Vxlan::default(),
-            wireguard: KernelWireguard::default(),
             fast_path: FastPath::default(),
             mtu,
             peers,
@@ -126,14 +122,12 @@ impl KernelNetwork {
         if let Some(index) = link_index(host.handle(), MESH_DEVICE).await {
             host.handle().link().del(index).execute().await.map_err(io::Error::other)?;
         }
-        // Delete the devices explicitly. The kernel deletes namespaces in the background, and until
-        // then the old devices would conflict with new devices of the same kind.
+        // Delete the VXLAN device explicitly. The kernel deletes namespaces in the background, and
+        // until then the old device would conflict with a new one.
         if let Ok(overlay) = Netns::open(netns) {
             let overlay = Netlink::open_in(&overlay).await?;
-            for device in [vxlan::DEVICE, wireguard::DEVICE] {
-                if let Some(index) = link_index(overlay.handle(), device).await {
-                    overlay.handle().link().del(index).execute().await.map_err(io::Error::other)?;
-                }
+            if let Some(index) = link_index(overlay.handle(), vxlan::DEVICE).await {
+                overlay.handle().link().del(index).execute().await.map_err(io::Error::other)?;
             }
         }
         Netns::remove(netns)
@@ -215,23 +209,6 @@ impl KernelNetwork {
         self.vxlan.set(self.links.netlink(), self.links.netns(), self.mtu.vxlan_bytes, desired).await
     }
 
-    /// Updates the kernel WireGuard device. On failure, logs the error and falls back to userspace
-    /// WireGuard.
-    pub(crate) async fn set_wireguard(&mut self, desired: WireguardState) {
-        if let Err(error) =
-            self.wireguard.set(self.links.netlink(), self.links.netns(), self.mtu.tunnel_bytes, desired).await
-        {
-            tracing::warn!(%error, "cannot use the kernel's WireGuard: using the userspace tunnel");
-            self.wireguard = KernelWireguard::default();
-            // Delete the device. An error is harmless: the device may not exist.
-            drop(
-                self.wireguard
-                    .set(self.links.netlink(), self.links.netns(), self.mtu.tunnel_bytes, WireguardState::default())
-                    .await,
-            );
-        }
-    }
-
     /// Updates the addresses that may use the fast path. Packets of all other addresses pass
     /// through the nftables rules.
     pub(crate) async fn set_fast_path(&mut self, desired: &FastPathState) {
@@ -241,21 +218,6 @@ impl KernelNetwork {
 
     pub(crate) const fn describe_fast_path(&self) -> Option<&'static str> {
         self.fast_path.description()
-    }
-
-    /// Checks which peers are reachable through the kernel WireGuard device. Recreates the device
-    /// from `desired` if the check fails.
-    pub(crate) async fn check_wireguard(&mut self, desired: &WireguardState) {
-        if let Err(error) = self.wireguard.check_peers(self.links.netlink()).await {
-            tracing::warn!(%error, "creating the WireGuard device again");
-            self.wireguard = KernelWireguard::default();
-            self.set_wireguard(desired.clone()).await;
-        }
-    }
-
-    /// Returns the peers of the kernel's WireGuard, and whether each is reachable through it.
-    pub(crate) fn reachable_peers(&self) -> BTreeMap<PeerIndex, bool> {
-        self.wireguard.reachable_peers()
     }
 
     /// Returns a handle for creating and deleting the interfaces of containers. The handle can be

@@ -29,7 +29,6 @@ mod silent_nodes;
 mod sys;
 
 pub use diagnosis::DiagnosticResult;
-pub use kernel::wireguard::has_kernel_wireguard;
 pub use overlay::{ContainerNetworkConfig, NetworkObjectsUpdate, Overlay, OverlayConfig, remove};
 pub use path::{DATA_PATH_QUEUES_MAX, data_path_main};
 pub use plan::{HostPublishedPort, NetworkAddress};

@@ -21,13 +21,13 @@ use tokio_util::sync::CancellationToken;
 
 use crate::backend_update::{PendingChanges, plan_update};
 use crate::data_plane::{DataPlane, assign_peer_indexes, load_indexes, save_indexes};
-use crate::diagnosis::{DiagnosticResult, check_tunnels, describe_wireguard};
+use crate::diagnosis::{DiagnosticResult, check_tunnels};
 use crate::kernel::KernelNetwork;
 use crate::keys::KeyRing;
 use crate::path::client::{DataPathClient, terminate_process};
 use crate::path::message::PeerIndex;
 use crate::path::{DataPathConfig, TunnelStatus};
-use crate::plan::{DataPlaneInputs, HostPublishedPort, LocalContainer, NetworkAddress, kernel_port, plan};
+use crate::plan::{DataPlaneInputs, HostPublishedPort, LocalContainer, NetworkAddress, plan};
 use crate::rules::delete_host_tables;
 use crate::silent_nodes::UnresponsiveNodes;
 
@@ -55,8 +55,6 @@ pub struct OverlayConfig {
     /// Number of parallel packet queues for the encrypted tunnels, at most 8. Each queue has one
     /// encryption and one decryption thread. Default: half the number of processors.
     pub queues: Option<NonZeroU8>,
-    /// Whether to use the kernel's WireGuard for peers whose kernels support it, too.
-    pub kernel_wireguard: bool,
 }
 
 /// The networks that a container joins, and its network settings.
@@ -188,12 +186,6 @@ impl Overlay {
     #[must_use]
     pub const fn port(&self) -> u16 {
         self.config.port
-    }
-
-    /// Returns the UDP port of the kernel's WireGuard device, or `None` if it is not used.
-    #[must_use]
-    pub fn kernel_port(&self) -> Option<u16> {
-        self.config.kernel_wireguard.then(|| kernel_port(self.config.port))
     }
 
     /// Returns a watch of the latest network state revision that this node has applied.
@@ -442,8 +434,8 @@ impl Overlay {
         locals: &'a BTreeMap<String, LocalContainer>,
         indexes: &'a BTreeMap<NodeId, PeerIndex>,
     ) -> DataPlaneInputs<'a> {
-        let OverlayConfig { node: own, port, kernel_wireguard, .. } = self.config;
-        DataPlaneInputs { own, keys, port, kernel_wireguard, objects, locals, indexes, avoided: &NO_NODES }
+        let OverlayConfig { node: own, port, .. } = self.config;
+        DataPlaneInputs { own, keys, port, objects, locals, indexes, avoided: &NO_NODES }
     }
 
     async fn set_up(&self) -> io::Result<DataPlane> {
@@ -529,7 +521,6 @@ impl Overlay {
             Ok(reports) => findings.extend(check_tunnels(self.config.node, &objects, &reports)),
             Err(error) => findings.push(DiagnosticResult::new("tunnels", Some(error.to_string()))),
         }
-        findings.extend(describe_wireguard(&objects, &data_plane.indexes, &data_plane.kernel.reachable_peers()));
         findings.extend(data_plane.kernel.describe_fast_path().map(|path| DiagnosticResult::new(path, None)));
         findings
     }

@@ -23,7 +23,6 @@ use serde::{Deserialize, Serialize};
 use skep_host_net::Netns;
 use tokio::net::{UnixListener, UnixStream};
 
-use crate::kernel::wireguard;
 use crate::sys;
 pub(crate) use message::TunnelStatus;
 use message::{DataPathRequest, DataPathResponse, DataPathState, DnsZoneKey, receive, send};
@@ -117,11 +116,6 @@ async fn run(config: &Path) -> io::Result<()> {
             // Ignore errors on the control connection: the daemon sends its complete configuration
             // again when it reconnects.
             ended = data_path.serve_daemon(stream) => drop(ended),
-        }
-        // Only the daemon monitors kernel WireGuard peers, so fall back to userspace WireGuard
-        // until the daemon reconnects.
-        if let Err(error) = wireguard::remove_routes(&netns).await {
-            eprintln!("cannot remove the routes through the kernel's WireGuard: {error}");
         }
     }
 }

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
-use devices::{fast_path_state, remote_addresses, vxlan_state, wireguard_state};
+use devices::{fast_path_state, remote_addresses, vxlan_state};
 use skep_api::overlay::{
     NetworkObject, NetworkObjectKey, OverlayAttachment, OverlayNetwork, OverlayService, OverlayTask, Peer,
     ServiceNetwork,
@@ -19,7 +19,6 @@ use skep_host_net::nftables::{Chain, DnatTarget, Family, Table, Value};
 use skep_name_server::Zone;
 
 use crate::kernel::vxlan::{self, VxlanState};
-use crate::kernel::wireguard::WireguardState;
 use crate::path::message::{ContainerDns, DataPathState, DnsZoneKey, PeerConfig, PeerIndex};
 use crate::path::peers::mac;
 use crate::rules::{DualStackTables, distribute, overlay_table, subnet};
@@ -61,7 +60,6 @@ pub struct NetworkAddress {
 pub(crate) struct DataPlaneConfig {
     pub(crate) path: DataPathState,
     pub(crate) vxlan: VxlanState,
-    pub(crate) wireguard: WireguardState,
     pub(crate) fast_path: FastPathState,
     /// nftables tables in the overlay namespace.
     pub(crate) overlay_rules: DualStackTables,
@@ -76,10 +74,8 @@ pub(crate) struct DataPlaneConfig {
 pub(crate) struct DataPlaneInputs<'a> {
     pub(crate) own: NodeId,
     pub(crate) keys: &'a [SecretBytes],
-    /// UDP port of userspace WireGuard. VXLAN uses `port + 1`, and kernel WireGuard `port + 2`.
+    /// UDP port of the WireGuard tunnels. VXLAN uses `port + 1`.
     pub(crate) port: u16,
-    /// Whether to use the kernel's WireGuard.
-    pub(crate) kernel_wireguard: bool,
     pub(crate) objects: &'a BTreeMap<NetworkObjectKey, NetworkObject>,
     pub(crate) locals: &'a BTreeMap<String, LocalContainer>,
     pub(crate) indexes: &'a BTreeMap<NodeId, PeerIndex>,
@@ -224,12 +220,11 @@ pub(crate) fn plan(input: &DataPlaneInputs<'_>) -> DataPlaneConfig {
     let backends = input.backends(|_| true);
     let live_addresses = input.container_addresses().map(|(_, _, address)| address).collect();
     let v6 = input.networks().any(|network| network.v6.is_some());
-    let (vxlan, wireguard) = (vxlan_state(input), wireguard_state(input));
+    let vxlan = vxlan_state(input);
     DataPlaneConfig {
         path: data_path_state(input, &backends),
-        fast_path: fast_path_state(input, &vxlan, &wireguard),
+        fast_path: fast_path_state(input, &vxlan),
         vxlan,
-        wireguard,
         overlay_rules: DualStackTables {
             v4: overlay_rules(input, &backends, Family::V4),
             v6: v6.then(|| overlay_rules(input, &backends, Family::V6)),
@@ -240,11 +235,6 @@ pub(crate) fn plan(input: &DataPlaneInputs<'_>) -> DataPlaneConfig {
         },
         live_addresses,
     }
-}
-
-/// Returns the UDP port of the kernel's WireGuard, given the port of the tunnels.
-pub(crate) const fn kernel_port(port: u16) -> u16 {
-    port + 2
 }
 
 fn data_path_state(input: &DataPlaneInputs<'_>, backends: &Backends) -> DataPathState {

@@ -135,7 +135,7 @@ fn key_rotation_loses_no_packets() {
 #[test]
 fn upgraded_daemon_replaces_the_data_path_and_keeps_connections() {
     require_root!();
-    let cluster = userspace_swarm(2);
+    let cluster = TestCluster::swarm(2, 1);
     let (first, second) = (cluster.host(1), cluster.host(2));
     create_global_service(first, "a", "wide", &[]);
     let data_path = format!("datapath {}/", second.dir().display());
@@ -153,7 +153,7 @@ fn upgraded_daemon_replaces_the_data_path_and_keeps_connections() {
         if is_upgrade {
             second.upgrade();
         }
-        second.start_daemon_with(&USERSPACE_DATA_PATH);
+        second.start_daemon();
         wait_until("the data path is up", Duration::from_secs(20), || (starts() > starts_before, second.log()));
         assert_eq!(data_path_pid() != pid_before, is_upgrade);
         client.write_all(b"still here").unwrap();
@@ -172,7 +172,7 @@ fn data_path_encrypts_connections_in_parallel_queues() {
     let cluster = TestCluster::new(2);
     let (first, second) = (cluster.host(1), cluster.host(2));
     for (host, queues) in [(first, "3"), (second, "2")] {
-        host.start_daemon_with(&[&USERSPACE_DATA_PATH[..], &["--data-path-queues", queues]].concat());
+        host.start_daemon_with(&["--data-path-queues", queues]);
     }
     cluster.form_swarm(1);
     create_global_service(first, "a", "wide", &[]);
@@ -204,123 +204,8 @@ fn data_path_encrypts_connections_in_parallel_queues() {
     });
 }
 
-/// Returns whether the kernel supports WireGuard.
-fn kernel_has_wireguard(host: &Host) -> bool {
-    let created = host.exec("ip", &["link", "add", "probe", "type", "wireguard"]).success;
-    created && host.exec("ip", &["link", "del", "probe"]).success
-}
-
-/// Waits until kernel WireGuard carries the packets from `host` to all `others` (if `want` is true)
-/// or to none of these hosts (if false).
-fn await_kernel_wireguard(host: &Host, others: &[&Host], want: bool) {
-    let path = if want { "the kernel's WireGuard" } else { "the data path" };
-    wait_until(&format!("packets pass through {path}"), Duration::from_secs(30), || {
-        let diagnosis = host.run(&["network", "diagnose"]).stdout;
-        let uses_path = |other: &&Host| diagnosis.contains(&format!("packets to {} pass through {path}", other.name()));
-        (others.iter().all(uses_path), diagnosis)
-    });
-}
-
-/// Returns how many bytes the WireGuard device of the kernel has received.
-fn received_in_kernel(host: &Host) -> u64 {
-    let netns = host.dir().join("run/overlay/netns");
-    let netns = format!("--net={}", netns.display());
-    let devices = host.exec("nsenter", &[&netns, "cat", "/proc/net/dev"]).stdout;
-    let device = devices.lines().find_map(|line| line.trim().strip_prefix("wireguard0:")).unwrap_or_default();
-    device.split_whitespace().next().map_or(0, |bytes| bytes.parse().unwrap())
-}
-
-#[test]
-fn unavailable_data_path_is_rejected() {
-    require_root!();
-    let cluster = TestCluster::new(1);
-    let host = cluster.host(1);
-    let log_of_rejected = |data_path: &str| {
-        host.spawn_daemon_with(&["--data-path", data_path]);
-        host.wait_daemon_failed();
-        host.log()
-    };
-    let log = log_of_rejected("tunnels");
-    assert!(log.contains("data-path") && log.contains("auto, userspace or kernel"), "{log}");
-    if !kernel_has_wireguard(host) {
-        let log = log_of_rejected("kernel");
-        assert!(log.contains("this kernel has no WireGuard") && log.contains("modprobe wireguard"), "{log}");
-    }
-}
-
-#[test]
-fn kernel_wireguard_is_used_if_both_hosts_support_it() {
-    require_root!();
-    let cluster = TestCluster::new(3);
-    let [first, second, third] = [1, 2, 3].map(|n| cluster.host(n));
-    if !kernel_has_wireguard(first) {
-        return skip("this kernel has no WireGuard");
-    }
-    for host in [first, second] {
-        host.start_daemon_with(&["--data-path", "kernel", "--overlay-key-period", "0s"]);
-    }
-    third.start_daemon_with(&["--data-path", "userspace"]);
-    cluster.form_swarm(1);
-    // Use a long heartbeat period, so that tasks are not replaced while the test restarts daemons.
-    first.ok(&["swarm", "update", "--dispatcher-heartbeat", "30s"]);
-    first.ok(&["network", "create", "-d", "overlay", "--ipv6", "wide"]);
-    first.ok(&["service", "create", "-d", "--name", "a", "--mode", "global", "--network", "wide", "skep/whoami"]);
-    first.await_replicas("a", "3/3");
-    await_kernel_wireguard(first, &[second], true);
-    await_kernel_wireguard(second, &[first], true);
-    let addresses = |host: &Host| -> Vec<IpAddr> {
-        host.inside("a", &["hostname", "-I"]).split_whitespace().map(|text| text.parse().unwrap()).collect()
-    };
-    let before = received_in_kernel(second);
-    for address in addresses(second) {
-        assert_data_arrives(pid_of(first, "a"), pid_of(second, "a"), address);
-    }
-    assert!(received_in_kernel(second) - before > 40 << 20, "all data passed through the kernel's WireGuard");
-    // The host without the kernel's WireGuard is reachable, too.
-    for (from, to) in [(first, third), (third, second)] {
-        for address in addresses(to) {
-            assert_data_arrives(pid_of(from, "a"), pid_of(to, "a"), address);
-        }
-    }
-
-    // Restart both daemons, then rotate the keys.
-    let address = addresses(second)[0].to_string();
-    let (from, to) = (pid_of(first, "a"), pid_of(second, "a"));
-    let restart = |host: &Host| {
-        host.kill_daemon();
-        std::thread::sleep(Duration::from_secs(3));
-        host.start_daemon_with(&["--data-path", "kernel", "--overlay-key-period", "40s"]);
-    };
-    let lost = missing_replies(40, from, (to, &address), || [first, second].into_iter().for_each(restart));
-    assert_eq!(lost, NO_LOSSES, "the restarted daemons keep the existing tunnels");
-    assert_eq!(missing_replies(60, from, (to, &address), || ()), NO_LOSSES, "both hosts rotate their keys");
-    await_kernel_wireguard(first, &[second], true);
-
-    // If a firewall blocks the WireGuard port, packets use the userspace data path.
-    let rules = |script: &str| assert!(second.exec("nft", &[script]).success, "{script}");
-    let block_port = "add table inet blocked; add chain inet blocked input { type filter hook input priority 0; }; \
-                 add rule inet blocked input udp dport 4791 drop";
-    let lost = missing_replies(30, from, (to, &address), || rules(block_port));
-    assert!(lost.len() < 60, "the fallback takes about 14 s, at half a second per missing reply: {lost:?}");
-    await_kernel_wireguard(first, &[second], false);
-    rules("delete table inet blocked");
-    await_kernel_wireguard(first, &[second], true);
-}
-
 /// The result of [`missing_replies`] if no packet was lost.
 const NO_LOSSES: &[Duration] = &[];
-
-/// Daemon flags that disable kernel WireGuard, so that packets use the userspace data path or the
-/// eBPF fast path.
-const USERSPACE_DATA_PATH: [&str; 2] = ["--data-path", "userspace"];
-
-/// Creates a swarm with one manager that does not use the kernel's WireGuard.
-fn userspace_swarm(count: u8) -> TestCluster {
-    let cluster = TestCluster::new(count);
-    cluster.hosts().for_each(|host| host.start_daemon_with(&USERSPACE_DATA_PATH));
-    cluster.form_swarm(1);
-    cluster
-}
 
 /// Creates a network and a global service in it. Waits until each node runs a task.
 fn create_global_service(manager: &Host, name: &str, network: &str, options: &[&str]) {
@@ -372,7 +257,7 @@ fn has_fast_path(host: &Host) -> bool {
 #[test]
 fn traffic_between_nodes_uses_the_fast_path_while_daemons_run() {
     require_root!();
-    let cluster = userspace_swarm(2);
+    let cluster = TestCluster::swarm(2, 1);
     let (first, second) = (cluster.host(1), cluster.host(2));
     // Use a long heartbeat period, so that tasks are not replaced while the test restarts daemons.
     first.ok(&["swarm", "update", "--dispatcher-heartbeat", "30s"]);
@@ -394,7 +279,7 @@ fn traffic_between_nodes_uses_the_fast_path_while_daemons_run() {
             first.kill_daemon();
             let [slow, still_fast] = count_packets();
             assert!(slow > 200 && still_fast < 60, "{name}, {address}: rules saw {slow} and {still_fast} packets");
-            first.start_daemon_with(&USERSPACE_DATA_PATH);
+            first.start_daemon();
             wait_until("the fast path is used again", Duration::from_secs(20), || {
                 let counts = count_packets();
                 (counts.iter().all(|&count| count < 60), format!("{counts:?}"))
@@ -410,7 +295,7 @@ fn traffic_between_nodes_uses_the_fast_path_while_daemons_run() {
     let address = addresses_of(second, "open")[0].to_string();
     let restart = |host: &Host| {
         host.kill_daemon();
-        host.start_daemon_with(&USERSPACE_DATA_PATH);
+        host.start_daemon();
     };
     assert_eq!(
         missing_replies(12, from, (to, &address), || cluster.hosts().for_each(restart)),
@@ -465,7 +350,7 @@ impl Flow {
 #[test]
 fn forged_packets_cannot_use_a_known_flow() {
     require_root!();
-    let cluster = userspace_swarm(2);
+    let cluster = TestCluster::swarm(2, 1);
     let (first, second) = (cluster.host(1), cluster.host(2));
     create_global_service(first, "open", "open", &["--opt", "encrypted=false"]);
     create_global_service(first, "hidden", "hidden", &[]);
@@ -513,7 +398,7 @@ fn forged_packets_cannot_use_a_known_flow() {
 #[test]
 fn known_flow_follows_its_address_to_another_node() {
     require_root!();
-    let cluster = userspace_swarm(3);
+    let cluster = TestCluster::swarm(3, 1);
     let first = cluster.host(1);
     for (name, encrypted) in [("hidden", true), ("open", false)] {
         create_global_service(first, name, name, &["--opt", &format!("encrypted={encrypted}")]);

@@ -115,8 +115,8 @@ impl ActiveNode {
         let overlay = swarm.open_overlay(&state)?;
         let tls_info = tls_info(&identity)?;
         let mut description = swarm.description(tls_info.clone());
-        let (port, kernel_port) = (overlay.port(), overlay.kernel_port());
-        description.data_path = Some(DataPath { keys: Vec::new(), addr: state.tunnel_addr(), port, kernel_port });
+        let (addr, port) = (state.tunnel_addr(), overlay.port());
+        description.data_path = Some(DataPath { keys: Vec::new(), addr, port, kernel_port: None });
         let tls = TlsIdentity::new(identity)?;
         let bulk_addr = SocketAddr::new(state.listen.ip(), BULK_PORT);
         let bulk = BulkEndpoint::listen(bulk_addr, tls.clone(), swarm.engine().clone())?;

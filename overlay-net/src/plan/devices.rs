@@ -1,15 +1,14 @@
-//! Computes the configuration of the devices that connect to other nodes, and of the fast path.
+//! Computes the configuration of the VXLAN device and of the fast path.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
 use skep_api::overlay::{NetworkObject, NetworkObjectKey, OverlayNetwork};
 use skep_host_net::nftables::Family;
 
-use super::{DataPlaneInputs, address_in, kernel_port};
+use super::{DataPlaneInputs, address_in};
 use crate::fast_path_state::{FastPathState, PeerTransport};
 use crate::kernel::vxlan::{self, VxlanPeer, VxlanState};
-use crate::kernel::wireguard::{WireguardPeer, WireguardState};
 use crate::path::message::PeerIndex;
 use crate::plan::link_name;
 
@@ -51,40 +50,10 @@ pub(super) fn vxlan_state(input: &DataPlaneInputs<'_>) -> VxlanState {
     }
 }
 
-/// Returns the configuration of the kernel's WireGuard, which carries packets between containers.
-/// It does not carry connections to published ports: these have arbitrary source addresses, and
-/// WireGuard accepts each address from only one peer.
-pub(super) fn wireguard_state(input: &DataPlaneInputs<'_>) -> WireguardState {
-    let peers: BTreeMap<PeerIndex, WireguardPeer> = input
-        .peers()
-        .filter(|_| input.kernel_wireguard)
-        .filter_map(|(index, peer, endpoint)| {
-            let endpoint = SocketAddr::new(endpoint.ip(), peer.kernel_port?);
-            Some((index, WireguardPeer { key: *peer.keys.first()?, endpoint }))
-        })
-        .collect();
-    let addresses: BTreeMap<IpAddr, PeerIndex> =
-        remote_addresses(input, |network| network.encrypted && !network.ingress)
-            .filter(|(_, index)| peers.contains_key(index))
-            .collect();
-    let owners: BTreeSet<PeerIndex> = addresses.values().copied().collect();
-    WireguardState {
-        key: input.keys.first().filter(|_| !owners.is_empty()).cloned(),
-        port: kernel_port(input.port),
-        peers: peers.into_iter().filter(|(index, _)| owners.contains(index)).collect(),
-        addresses,
-    }
-}
-
 /// Returns the local and remote container addresses whose traffic eBPF may forward directly.
 ///
-/// Excludes addresses reached through kernel WireGuard. Also excludes the ingress network, whose
-/// replies need nftables to find their return route.
-pub(super) fn fast_path_state(
-    input: &DataPlaneInputs<'_>,
-    vxlan: &VxlanState,
-    wireguard: &WireguardState,
-) -> FastPathState {
+/// Excludes the ingress network, whose replies need nftables to find their return route.
+pub(super) fn fast_path_state(input: &DataPlaneInputs<'_>, vxlan: &VxlanState) -> FastPathState {
     let mut state = FastPathState::default();
     for (id, interface) in
         input.locals.iter().flat_map(|(id, local)| local.addresses.iter().map(move |interface| (id, interface)))
@@ -99,7 +68,7 @@ pub(super) fn fast_path_state(
     for (node, network, address) in input.container_addresses().filter(|(_, network, _)| !network.ingress) {
         let via = match network.encrypted {
             _ if node == input.own => None,
-            true => Some(PeerTransport::Tunnel).filter(|_| !wireguard.addresses.contains_key(&address)),
+            true => Some(PeerTransport::Tunnel),
             false => vxlan.addresses.get(&address).map(|peer| PeerTransport::Vxlan(*peer)),
         };
         state.remotes.extend(via.map(|via| (address, (network.id, via))));

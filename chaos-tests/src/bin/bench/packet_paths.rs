@@ -4,7 +4,6 @@
 //! `bench packet-paths vxlan,vxlan-ebpf 15`.
 
 use std::collections::BTreeMap;
-use std::process::Command;
 use std::time::Duration;
 
 use skep_chaos_tests::{Host, LIMIT, has_aes_instructions, wait_for};
@@ -24,7 +23,6 @@ enum Encapsulation {
     Boringtun,
     AesGcm,
     Vxlan,
-    KernelWireguard,
 }
 
 struct PacketPath {
@@ -33,23 +31,21 @@ struct PacketPath {
     uses_ebpf: bool,
 }
 
-const PATHS: [PacketPath; 7] = [
+const PATHS: [PacketPath; 6] = [
     PacketPath { name: "boringtun", encapsulation: Encapsulation::Boringtun, uses_ebpf: false },
     PacketPath { name: "boringtun-ebpf", encapsulation: Encapsulation::Boringtun, uses_ebpf: true },
     PacketPath { name: "aes-gcm", encapsulation: Encapsulation::AesGcm, uses_ebpf: false },
     PacketPath { name: "aes-gcm-ebpf", encapsulation: Encapsulation::AesGcm, uses_ebpf: true },
     PacketPath { name: "vxlan", encapsulation: Encapsulation::Vxlan, uses_ebpf: false },
     PacketPath { name: "vxlan-ebpf", encapsulation: Encapsulation::Vxlan, uses_ebpf: true },
-    PacketPath { name: "kernel-wireguard", encapsulation: Encapsulation::KernelWireguard, uses_ebpf: false },
 ];
 
 /// Pairs of paths to compare. Each pair shows the gain of one optimization.
-const COMPARISONS: [(&str, &str); 5] = [
+const COMPARISONS: [(&str, &str); 4] = [
     ("aes-gcm", "boringtun"),
     ("aes-gcm-ebpf", "boringtun-ebpf"),
     ("aes-gcm-ebpf", "aes-gcm"),
     ("vxlan-ebpf", "vxlan"),
-    ("kernel-wireguard", "aes-gcm-ebpf"),
 ];
 
 /// The results of one path in one round.
@@ -102,9 +98,6 @@ impl PacketPath {
     /// Benchmarks this packet path in a new cluster. Fails if this machine does not support the
     /// path.
     fn measure(&self) -> Result<Sample, &'static str> {
-        if self.encapsulation == Encapsulation::KernelWireguard && !kernel_has_wireguard() {
-            return Err("this kernel has no WireGuard");
-        }
         if self.encapsulation == Encapsulation::AesGcm && !has_aes_instructions() {
             return Err("this processor has no AES instructions");
         }
@@ -143,18 +136,13 @@ impl PacketPath {
         if !self.uses_ebpf {
             host.set_daemon_env("SKEP_NO_EBPF", "1");
         }
-        let mode = if self.encapsulation == Encapsulation::KernelWireguard { "kernel" } else { "userspace" };
-        host.start_daemon_with(&["--data-path", mode]);
+        host.start_daemon();
     }
 
     /// Waits until `network diagnose` reports that the host uses this path.
     fn await_active(&self, host: &Host) -> Result<(), &'static str> {
         const UNSUPPORTED: &str = "this kernel has no fast path";
-        let expected = match (self.encapsulation, self.uses_ebpf) {
-            (Encapsulation::KernelWireguard, _) => "pass through the kernel's WireGuard",
-            (_, true) => "take the fast path",
-            (_, false) => "SKEP_NO_EBPF disables the fast path",
-        };
+        let expected = if self.uses_ebpf { "take the fast path" } else { "SKEP_NO_EBPF disables the fast path" };
         let is_supported = wait_for(expected, LIMIT, || match host.run(&["network", "diagnose"]).stdout {
             diagnosis if diagnosis.contains(expected) => Ok(true),
             diagnosis if diagnosis.contains(UNSUPPORTED) => Ok(false),
@@ -162,10 +150,4 @@ impl PacketPath {
         });
         if is_supported { Ok(()) } else { Err(UNSUPPORTED) }
     }
-}
-
-/// Tries to create a WireGuard device in a temporary network namespace.
-fn kernel_has_wireguard() -> bool {
-    let probe = Command::new("unshare").args(["--net", "ip", "link", "add", "probe", "type", "wireguard"]).output();
-    probe.is_ok_and(|output| output.status.success())
 }
