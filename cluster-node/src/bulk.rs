@@ -3,8 +3,8 @@
 //! nodes.
 //!
 //! Each request uses its own bidirectional stream, which carries frames with a length prefix. The
-//! first frame contains the request. The frames with the data follow: the client sends them for a
-//! snapshot, and the server for all other requests.
+//! first frame contains the request. The data follows in further frames. For a snapshot, the client
+//! sends the data. For all other requests, the server sends it.
 //!
 //! Only managers may make the requests in this file. Requests for images have their own protocol,
 //! see [`images`].
@@ -121,7 +121,8 @@ pub struct BulkEndpoint {
     /// The control addresses of the managers, as last received from the leader.
     manager_addrs: Arc<Mutex<Vec<String>>>,
     images: Arc<ImageTraffic>,
-    /// Copies the images of services to this node while it is a manager.
+    /// The background task that copies the images of services to this node. `None` while the node
+    /// is not a manager.
     copying: Arc<Mutex<Option<AbortOnDropHandle<()>>>>,
     /// Connections that have not finished their handshake.
     anonymous: AnonymousPeers,
@@ -155,8 +156,8 @@ impl BulkEndpoint {
         Ok(bulk)
     }
 
-    /// Sets the Raft store, which receives snapshots and determines who may make requests. `None`
-    /// while the node is a worker.
+    /// Sets the manager's Raft store, or `None` while the node is a worker. The endpoint passes
+    /// received snapshots to the store, and looks up in the store which nodes are managers.
     ///
     /// Also starts or stops copying the images of services to this node.
     pub(crate) fn set_store(&self, store: Option<Store>) {
@@ -166,8 +167,8 @@ impl BulkEndpoint {
         *self.copying.lock().expect("no thread panics while holding the lock") = copying;
     }
 
-    /// Sets the IDs of the managers, who may make requests. Only used while this node is a worker:
-    /// a manager reads them from its store.
+    /// Sets the IDs of the managers, so that the endpoint accepts their requests. Only a worker
+    /// uses this list: a manager reads the IDs from its store.
     pub(crate) fn set_managers(&self, managers: BTreeSet<NodeId>) {
         *self.managers.lock().expect("no thread panics while holding the lock") = managers;
     }
@@ -197,7 +198,8 @@ impl BulkEndpoint {
     /// Closes all connections and releases the port, even if clones of the endpoint still exist.
     pub(crate) async fn close(&self) {
         self.endpoint.close(0u32.into(), b"the node is shutting down");
-        // Peers that do not respond in time close the connection after their idle timeout.
+        // Ignore a timeout: a peer that has not acknowledged the close drops the connection after
+        // its own idle timeout.
         drop(tokio::time::timeout(CLOSE_TIMEOUT, self.endpoint.wait_idle()).await);
         let rebound = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).and_then(|socket| self.endpoint.rebind(socket));
         if let Err(error) = rebound {
@@ -292,7 +294,8 @@ impl BulkEndpoint {
                 _ = send.stopped() => return Ok(()),
             };
             let Some(line) = line else { return Ok(()) };
-            // The peer may have been demoted since it started to follow the logs.
+            // Check the permission for each line, because the peer may have been demoted to a
+            // worker since it started to follow the logs.
             self.check(peer, Permission::Manager)?;
             let line = LogFrame { text: line.text, stderr: line.stream == LogSource::Stderr, time: line.time };
             write_frame(send, &encoding::encode(&line)).await?;
@@ -320,7 +323,7 @@ impl BulkEndpoint {
         send.finish()?;
         let (lines, stream) = mpsc::channel(LOG_QUEUE_LEN);
         tokio::spawn(async move {
-            // Dropping the connection would close the stream.
+            // Keep the connection alive in this task, because dropping it would close the stream.
             let _connection = connection;
             while let Ok(frame) = read_frame(&mut recv, FRAME_LEN_MAX).await {
                 let Ok(line) = encoding::decode::<LogFrame>(&frame) else { return };
@@ -382,8 +385,8 @@ impl BulkEndpoint {
     }
 }
 
-/// Creates an endpoint with a large receive buffer. The kernel's default drops packets when several
-/// nodes send layers at the same time.
+/// Creates an endpoint with a large receive buffer. With the default buffer size, the kernel drops
+/// packets when several nodes send layers at the same time.
 fn bind(config: ServerConfig, addr: SocketAddr) -> std::io::Result<Endpoint> {
     let socket = UdpSocket::bind(addr)?;
     if let Err(error) = setsockopt(&socket, sockopt::RcvBufForce, &SOCKET_BUFFER_LEN) {

@@ -111,7 +111,7 @@ pub struct SwarmConfig {
     pub dir: PathBuf,
     /// The directory for files that do not survive a reboot.
     pub run_dir: PathBuf,
-    /// The directory where volumes are mounted for tasks.
+    /// The directory where this node records which cluster volumes are assigned to it.
     pub volumes_dir: PathBuf,
     /// The directory where CSI drivers mount volumes.
     pub volume_mounts_dir: PathBuf,
@@ -122,8 +122,8 @@ pub struct SwarmConfig {
     pub key_period: Duration,
     /// Interval between the Raft heartbeats of a leader.
     pub heartbeat: Duration,
-    /// The number of threads that send overlay traffic, and of threads that receive it. `None` for
-    /// the default.
+    /// The number of threads for overlay traffic in each direction (sending and receiving). `None`
+    /// selects the default.
     pub queues: Option<NonZeroU8>,
 }
 
@@ -237,7 +237,7 @@ impl Swarm {
     }
 
     /// Starts the manager and the agent. If `recovery_addr` is set, recovers the cluster with this
-    /// node as its only manager. `recovery_addr` is the node's advertised address.
+    /// node as its only manager, which advertises that address.
     async fn start_node(
         &self,
         state: NodeStateFile,
@@ -303,7 +303,8 @@ impl Swarm {
         self.inactive() == Some(Inactive::Locked)
     }
 
-    /// Returns the reason why this member of a cluster runs neither a manager nor an agent.
+    /// Returns the reason why this member of a cluster runs neither a manager nor an agent. Returns
+    /// `None` if the node is running or is not in a cluster.
     pub fn inactive(&self) -> Option<Inactive> {
         self.inactive.lock().expect("no thread panics while holding the lock").clone()
     }
@@ -472,10 +473,10 @@ impl Swarm {
             },
             engine: EngineDescription { engine_version: skep_api::VERSION.into(), labels: self.config.labels.clone() },
             tls,
-            // Set when the node starts.
+            // `ActiveNode::start` sets `data_path`, and the agent sets `csi`.
             data_path: None,
             csi: Vec::new(),
-            // Set by the agent.
+            // The agent fills in the remaining fields.
             volumes: Vec::new(),
             unreachable: BTreeSet::new(),
             firewall_problems: Vec::new(),
@@ -511,7 +512,7 @@ enum LeaveReason {
     Requested {
         force: bool,
     },
-    /// The managers have removed the node, so there is nothing left to demote.
+    /// The managers have removed the node, so a manager need not demote itself before it leaves.
     Removed,
 }
 

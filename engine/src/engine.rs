@@ -149,7 +149,7 @@ pub struct ContainerDetails {
     pub config: Arc<ContainerConfig>,
     pub created: Timestamp,
     pub state: ContainerState,
-    /// The path of the log file, if the log driver is `json-file`.
+    /// The path of the log file. `None` unless the log driver is `json-file`.
     pub log_path: Option<PathBuf>,
     /// The container's own directory.
     pub data_dir: PathBuf,
@@ -183,8 +183,8 @@ pub struct Engine {
     volume_changes: watch::Sender<()>,
     networks: Networks,
     execs: ExecStore,
-    /// Held for reading while layers are added that no image refers to yet. Pruning takes the write
-    /// lock, so that it does not remove them.
+    /// A lock that keeps pruning from removing new layers that no image refers to yet. Code that
+    /// adds layers holds the read lock, and pruning takes the write lock.
     unreferenced_layers: tokio::sync::RwLock<()>,
     /// Locks for the cache mounts of builds (`RUN --mount=type=cache`) that only one step may use
     /// at a time.
@@ -200,11 +200,12 @@ impl std::fmt::Debug for Engine {
     }
 }
 
-/// The maximum time that [`Engine::wait_for_first_output`] waits. Docker takes about as long to respond
-/// after a container has started.
+/// The maximum time that [`Engine::wait_for_first_output`] waits. It matches the time that Docker
+/// needs to answer a start request after the container has started.
 const FIRST_OUTPUT_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// The number of past events that are kept. A subscriber that falls further behind misses events.
+/// The number of past events that are kept. A subscriber that falls behind by more than this number
+/// misses events.
 const EVENTS_MAX: usize = 1024;
 
 pub(crate) fn now() -> Timestamp {
@@ -338,7 +339,8 @@ impl Engine {
         self.emit_event("container", action, &container.id, attributes);
     }
 
-    /// Returns the stored past events since the given time, and a receiver of future events.
+    /// Returns the stored events from the time `since` on, and a receiver of future events. If
+    /// `since` is `None`, returns no stored events.
     #[must_use]
     pub fn events(&self, since: Option<Timestamp>) -> (Vec<EngineEvent>, broadcast::Receiver<EngineEvent>) {
         // Hold the lock while copying past events and subscribing, so that no event is missed or
@@ -352,9 +354,11 @@ impl Engine {
         &self.images
     }
 
-    /// Returns the directories that make up a container's file system, the lowest layer first.
+    /// Returns the directories that make up a container's file system, the lowest layer first: the
+    /// image's `layers`, then the layer with the mount points.
     fn layer_dirs(&self, layers: &[Digest]) -> io::Result<Vec<PathBuf>> {
-        // The check may block: it reads whole layers if a power failure may have damaged them.
+        // `require_usable` may block: it reads whole layers if a power failure may have damaged
+        // them.
         tokio::task::block_in_place(|| self.images.require_usable(layers))?;
         let mut dirs: Vec<_> = layers.iter().map(|layer| self.images.layer_dir(layer)).collect();
         dirs.push(init_layer(&self.config.data_dir.join("image/init"), &dirs)?);
@@ -398,9 +402,9 @@ impl Engine {
         }
     }
 
-    /// Waits up to 100 ms after a container's start for its first output. Scripts written for
-    /// Docker run `docker start` and immediately afterwards `docker logs`, and expect to see
-    /// output.
+    /// Gives a container time to write its first output: waits until 100 ms after its start, or
+    /// until it exits. Scripts written for Docker run `docker logs` right after `docker start`, and
+    /// expect to see output.
     pub async fn wait_for_first_output(&self, name: &str) {
         let Ok(container) = self.find(name) else { return };
         let mut state = container.state.subscribe();
@@ -420,8 +424,8 @@ impl Engine {
         };
         let (state, reading) = (container.state.subscribe(), container.readers.clone());
         let ended = move || {
-            // Capture `reading`, so that this reader of the log is counted until the closure is
-            // dropped.
+            // Move `reading` into the closure, so that the container counts this log reader until
+            // the closure is dropped.
             let _ = &reading;
             match &*state.borrow() {
                 ContainerState::Running(_) | ContainerState::Restarting(_) | ContainerState::Created => {

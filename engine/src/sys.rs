@@ -34,7 +34,8 @@ pub(crate) fn create_files_as(uid: u32, gid: u32) -> io::Result<()> {
 /// Closes all file descriptors except the standard streams and `keep`. Afterwards, the process must
 /// execute a program or exit, without using or dropping the owners of these descriptors.
 pub(crate) fn close_other_fds(keep: &OwnedFd) {
-    /// Without `close_range`, which needs Linux 5.9, descriptors are closed up to this number.
+    /// The highest descriptor that is closed one by one if `close_range` is not available (before
+    /// Linux 5.9).
     const FALLBACK_FD_MAX: u32 = 1023;
     let keep = keep.as_raw_fd().cast_unsigned();
     for (first, last) in [(3, keep.saturating_sub(1)), (keep + 1, u32::MAX)] {
@@ -77,7 +78,8 @@ pub(crate) fn pidfd_open(pid: i32) -> io::Result<OwnedFd> {
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }
 
-/// Sends a signal to the process of `pidfd`. Never reaches another process that has reused its id.
+/// Sends a signal to the process of `pidfd`. Unlike `kill`, this cannot reach another process that
+/// has reused the process id.
 pub(crate) fn pidfd_signal(pidfd: &OwnedFd, signal: i32) -> io::Result<()> {
     let no_info: *const libc::siginfo_t = std::ptr::null();
     // SAFETY: no memory is passed; the descriptor is open.
@@ -148,9 +150,9 @@ fn with_short_path<T>(path: &Path, act: impl FnOnce(&Path) -> io::Result<T>) -> 
     act(&Path::new("/proc/self/fd").join(dir.as_raw_fd().to_string()).join(name))
 }
 
-/// Sets what happens when this process writes to a closed pipe: SIGPIPE terminates it (`true`), or
-/// the write fails (`false`). Rust programs start with `false`, and their children inherit it, but
-/// other programs expect `true`.
+/// Sets what happens when this process writes to a closed pipe: SIGPIPE terminates the process
+/// (`true`), or the write fails (`false`). Rust programs start with `false`. Child processes
+/// inherit the setting, so set `true` before starting programs that expect the usual SIGPIPE.
 pub(crate) fn set_default_sigpipe(terminates: bool) {
     let action = if terminates { libc::SIG_DFL } else { libc::SIG_IGN };
     // SAFETY: `action` is `SIG_DFL` or `SIG_IGN`, so no signal handler is installed.
@@ -263,8 +265,8 @@ pub struct HeapTrimmer {
 #[derive(Clone, Copy, Debug, Default)]
 struct MemoryUsage {
     freed: usize,
-    /// The resident memory in bytes. It reveals reuse of trimmed pages, which the allocator's count
-    /// of freed memory does not show.
+    /// The resident memory in bytes. It grows when the process reuses pages that an earlier trim
+    /// released, which `freed` does not show.
     resident: usize,
 }
 
@@ -272,9 +274,9 @@ struct MemoryUsage {
 const GROWTH_MIN: usize = 2 << 20;
 
 impl HeapTrimmer {
-    /// Returns freed memory to the kernel if the amount has grown since the last call. The
-    /// allocator itself only does so at the end of its heap, but memory freed after a burst of work
-    /// is usually in the middle.
+    /// Returns freed heap memory to the kernel if freed or resident memory has grown by more than
+    /// `GROWTH_MIN`. On its own, the allocator only releases memory at the end of the heap, but
+    /// memory freed after a burst of work is usually in the middle.
     pub fn release_to_kernel(&mut self) {
         let now = MemoryUsage { freed: freed(), resident: resident() };
         if now.freed > self.baseline.freed + GROWTH_MIN || now.resident > self.baseline.resident + GROWTH_MIN {
@@ -318,8 +320,11 @@ const fn freed() -> usize {
 #[cfg(not(target_env = "gnu"))]
 const fn release_to_kernel() {}
 
-/// Returns the read-only mappings of a program in the text of `/proc/self/smaps`, without those
-/// that were written to. `program` is the executable's path with a leading space.
+/// Parses `smaps`, the text of `/proc/self/smaps`. Returns the start and end address of each
+/// mapping of the executable that is read-only and has no modified pages (`Anonymous: 0 kB`).
+///
+/// `program` is a space followed by the executable's path. The space keeps it from matching the end
+/// of a longer path.
 fn unmodified_mappings(smaps: &str, program: &str) -> Vec<(usize, usize)> {
     let mut found = Vec::new();
     let mut current = None;

@@ -1,8 +1,8 @@
 //! Removes everything that an engine has created on the host: containers, processes, mounts,
 //! networks and, if requested, its data.
 //!
-//! This works without the daemon, and mostly without records on disk: it finds processes, mounts
-//! and networks with the help of the kernel. All steps can be repeated.
+//! This works without the daemon, and mostly without records on disk: it asks the kernel for
+//! processes, mounts and networks. All steps are safe to repeat.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -76,23 +76,23 @@ impl Uninstaller {
         Ok(containers.len())
     }
 
-    /// Kills all helper processes: shims, the proxy for published ports, and the data plane of the
-    /// overlay networks.
+    /// Kills all helper processes, such as shims, the proxy for published ports, and the data path
+    /// process of the overlay networks.
     pub fn kill_helpers(&self) {
         let pids: Vec<i32> = self.helpers().into_iter().map(|(pid, _)| pid).collect();
         pids.iter().for_each(|&pid| signal(pid, libc::SIGKILL));
         await_exit(&pids, KILL_TIMEOUT);
     }
 
-    /// Unmounts all file systems that the engine has mounted. Mounts by other programs in its data
-    /// directory stay.
+    /// Unmounts all file systems that the engine has mounted. Mounts that other programs have made
+    /// elsewhere in the data directory stay.
     pub fn unmount(&self) -> io::Result<()> {
         let own = ["containers", "image"].map(|name| self.data_dir.join(name));
         unmount_below(&[&self.run_dir, &self.mounts_dir, &own[0], &own[1]])
     }
 
-    /// Removes all local networks and their firewall rules. Returns the bridges that were kept
-    /// because they have interfaces of other programs.
+    /// Removes all local networks and their firewall rules. Keeps bridges to which other programs
+    /// have attached interfaces, and returns their names.
     pub async fn remove_networks(&self) -> io::Result<Vec<String>> {
         skep_local_net::remove_all(&self.data_dir.join("networks")).await
     }
@@ -156,7 +156,8 @@ fn stop_settings(container: &Path) -> (i32, Duration) {
     let record = fs::read(container.join("container.json")).ok();
     let record = record.and_then(|bytes| serde_json::from_slice::<Record>(&bytes).ok());
     let signal = record.as_ref().and_then(|record| parse_signal(&record.config.stop_signal));
-    // Limit the grace period: the daemon is stopped, so nobody can end the wait with `docker kill`.
+    // Replace an unlimited grace period with the default: the daemon is stopped, so nobody could
+    // end the wait with `docker kill`.
     let grace =
         record.and_then(|record| record.config.stop_timeout).filter(|&timeout| timeout != UNLIMITED_STOP_TIMEOUT);
     (signal.unwrap_or(libc::SIGTERM), grace.unwrap_or(STOP_GRACE))
@@ -174,14 +175,15 @@ fn await_exit(pids: &[i32], limit: Duration) {
     }
 }
 
-/// Returns the directories of a container's cgroup in all hierarchies. Ignores cgroups that are not
-/// named after the container, because other processes may share them.
+/// Returns the directories of a container's cgroup in all hierarchies. Ignores cgroups whose path
+/// lacks the container's id, because they may also contain unrelated processes.
 fn cgroups_of(pid: i32, id: &str) -> Vec<PathBuf> {
     let text = fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
     let dir = |line: &str| {
         let mut parts = line.splitn(3, ':').skip(1);
         let (hierarchy, path) = (parts.next()?.trim_start_matches("name="), Path::new(parts.next()?));
-        // The process may be in a child cgroup created by the container.
+        // The container may have moved the process to a child cgroup, so take the outermost
+        // ancestor whose name contains the container's id.
         let own =
             path.ancestors().filter(|dir| dir.file_name().is_some_and(|name| name.to_string_lossy().contains(id)));
         let own = own.last()?.strip_prefix("/").ok()?;
@@ -190,7 +192,7 @@ fn cgroups_of(pid: i32, id: &str) -> Vec<PathBuf> {
     text.lines().filter_map(dir).collect()
 }
 
-/// Resumes frozen processes, because they do not handle signals.
+/// Resumes the processes of a paused container, because frozen processes do not handle signals.
 fn resume_frozen(cgroups: &[PathBuf]) {
     for (file, thawed) in [("freezer.state", "THAWED"), ("cgroup.freeze", "0")] {
         for file in cgroups.iter().map(|dir| dir.join(file)).filter(|file| file.exists()) {
@@ -235,8 +237,8 @@ fn subdirs(dir: &Path) -> Vec<PathBuf> {
     entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())).map(|entry| entry.path()).collect()
 }
 
-/// Deletes a directory with its content. Fails if something is mounted in it, because those files
-/// may not belong to the engine.
+/// Deletes a directory with its content. Fails if something is mounted in the directory, because
+/// the mounted files may not belong to the engine.
 fn delete_tree(dir: &Path) -> io::Result<()> {
     let mounts: Vec<String> = mounts_below(&[dir])?.iter().map(|point| point.display().to_string()).collect();
     if !mounts.is_empty() {

@@ -32,7 +32,8 @@ pub struct LocalVolume {
 }
 
 impl LocalVolume {
-    /// Returns whether the volume mounts a device instead of having its own directory.
+    /// Returns whether the volume has a `device` option. Its data is then in a separately mounted
+    /// file system or directory, not in the engine's data directory.
     #[must_use]
     pub fn has_device(&self) -> bool {
         self.options.contains_key("device")
@@ -68,9 +69,10 @@ pub enum VolumeError {
 #[derive(Debug)]
 pub(crate) struct VolumeStore {
     dir: PathBuf,
-    /// The directory in which volumes with a device are mounted.
+    /// The directory that holds the mount points of volumes with a `device` option.
     mounts: PathBuf,
-    /// Held while a volume gets a quota, so that project ids are unique.
+    /// Held while a volume gets a size quota, so that two volumes never get the same quota project
+    /// id.
     quota_lock: Mutex<()>,
 }
 
@@ -78,8 +80,9 @@ pub(crate) struct VolumeStore {
 const FIRST_PROJECT: u32 = 0x736b_0000;
 
 impl VolumeStore {
-    /// Opens the volumes in `dir`. Devices are mounted in `mounts`, whose content is lost when the
-    /// host restarts.
+    /// Opens the volume store in `dir`. `mounts` is the directory for the mount points of volumes
+    /// with a `device` option. These mount points do not survive a reboot, so this function creates
+    /// them again.
     pub(crate) fn open(dir: &Path, mounts: &Path) -> io::Result<Self> {
         fs::create_dir_all(dir)?;
         let store = Self { dir: dir.to_owned(), mounts: mounts.to_owned(), quota_lock: Mutex::default() };
@@ -87,8 +90,8 @@ impl VolumeStore {
         Ok(store)
     }
 
-    /// Returns the directory with a volume's data. If the volume has a device, the directory is
-    /// empty while no running container uses it.
+    /// Returns the directory with a volume's data. For a volume with a `device` option, this is a
+    /// mount point, which is empty while no running container uses the volume.
     pub(crate) fn data_dir(&self, name: &str) -> PathBuf {
         self.get(name).map_or_else(|| self.dir.join(name).join("_data"), |volume| self.data_path(&volume))
     }
@@ -169,8 +172,8 @@ impl VolumeStore {
         Ok(())
     }
 
-    /// Mounts a volume's device unless it is already mounted. Returns whether the volume has a
-    /// device.
+    /// Mounts the file system of a volume with a `device` option, unless it is already mounted.
+    /// Returns false, and does nothing, if the volume has no such option.
     pub(crate) fn mount(&self, name: &str) -> io::Result<bool> {
         let Some(volume) = self.get(name).filter(LocalVolume::has_device) else { return Ok(false) };
         let target = self.data_path(&volume);
@@ -275,8 +278,9 @@ pub(crate) fn populate(volume: &Path, from: &Path) -> io::Result<()> {
         return Ok(());
     }
     let (mut archive, writer) = io::pipe()?;
-    // Copy through a tar archive: another container may replace files in the volume with symlinks
-    // at any time, and unpacking never follows symlinks out of the volume.
+    // Copy through a tar archive, because unpacking never follows symlinks out of the volume. A
+    // plain copy would be unsafe: another container may replace files in the volume with symlinks
+    // at any time.
     std::thread::scope(|scope| {
         let packing = std::thread::Builder::new()
             .stack_size(skep_host_files::tree::STACK_LEN)

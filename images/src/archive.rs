@@ -29,8 +29,8 @@ const IMAGE_NAME: &str = "io.containerd.image.name";
 /// The annotation of an index entry that holds the image's tag or, from some tools, its full name.
 const REF_NAME: &str = "org.opencontainers.image.ref.name";
 
-/// An image to save: one variant or several, and the tags to save it under. The variant for this
-/// host comes first.
+/// An image to save, with the tags to save it under. The image has one variant per platform, and
+/// the variant for this host comes first.
 #[derive(Clone, Debug)]
 pub struct ImageToSave {
     pub variants: Vec<Image>,
@@ -146,8 +146,11 @@ struct ArchivedImage {
     variants: Vec<VariantFiles>,
 }
 
-/// The files of one variant: paths of the configuration and the layers within the archive, the
-/// content of the manifest, and the type and path of each attestation.
+/// The files of one platform variant of an image in an archive.
+///
+/// `config` and `layers` are paths within the archive. `manifest` is the manifest's content, or
+/// empty if the variant was read from `manifest.json`. `statements` has the predicate type and path
+/// of each attestation.
 #[derive(Default)]
 struct VariantFiles {
     config: String,
@@ -179,8 +182,8 @@ pub fn load(store: &ImageStore, archive: impl Read, platforms: &[Platform]) -> i
 
 fn load_from(store: &ImageStore, dir: &Path, platforms: &[Platform]) -> io::Result<Vec<(Image, Vec<String>)>> {
     let found = match read_json::<Vec<LegacyEntry>>(dir, "manifest.json") {
-        // `manifest.json` lists only one variant per image, so it is not sufficient for a
-        // multi-platform archive.
+        // `manifest.json` lists only one variant per image. For a multi-platform archive, read the
+        // OCI layout instead.
         Ok(entries) if !has_variants(dir) => entries.into_iter().map(ArchivedImage::from).collect(),
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => read_oci_layout(dir)?,
@@ -307,8 +310,10 @@ fn read_oci_layout(dir: &Path) -> io::Result<Vec<ArchivedImage>> {
     found.collect()
 }
 
-/// Returns the files of the variant with a given manifest. `index` has all entries of the index
-/// that contains it, which includes its attestations.
+/// Returns the files of the variant whose manifest has the digest `digest`.
+///
+/// `index` holds the entries of the image's index, and is searched for the variant's attestations.
+/// It is empty if the image has no index.
 fn variant_files(dir: &Path, digest: &Digest, index: &[(&Descriptor<String>, Digest)]) -> io::Result<VariantFiles> {
     let raw = read_file(dir, &blob_name(digest))?;
     let manifest = UncheckedDocument::parse(&raw)?;

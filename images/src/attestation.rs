@@ -1,6 +1,7 @@
 //! Attestations: in-toto statements about how an image was built, such as provenance and SBOM.
 //!
-//! Like BuildKit, Skep stores the attestations of an image in a manifest next to it in its index.
+//! Like BuildKit, Skep lists the attestations of an image in a separate manifest. The image's index
+//! refers to both that manifest and the image's own manifest.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -46,8 +47,9 @@ impl Attestation {
     }
 }
 
-/// Encodes an in-toto statement about the image with the given manifest and package URLs. The
-/// format of `predicate` depends on `predicate_type`.
+/// Encodes an in-toto statement about an image. `manifest` is the digest of the image's manifest,
+/// and `urls` are the image's names as package URLs (purl). The format of `predicate` depends on
+/// `predicate_type`.
 #[must_use]
 pub fn encode_statement(manifest: &Digest, urls: &[String], predicate_type: &str, predicate: &Value) -> Vec<u8> {
     let digest = DigestSet { sha256: manifest.hex() };
@@ -80,7 +82,8 @@ struct DigestSet<'a> {
 #[derive(Clone, Debug)]
 pub struct AttestationManifest {
     pub manifest: OciDocument,
-    /// The digest and content of the manifest's configuration, which OCI requires.
+    /// The digest and content of a placeholder configuration. OCI requires a configuration in every
+    /// manifest.
     pub(crate) config: (Digest, Vec<u8>),
 }
 

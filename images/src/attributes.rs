@@ -2,8 +2,8 @@
 //!
 //! An archive stores them in PAX records before the header of the file. The `tar` crate ends a
 //! record at its first line break, but the value of an attribute may contain line breaks.
-//! Therefore, [`PaxRecordParser`] parses the records itself. It receives all bytes of the archive
-//! before the `tar` crate does.
+//! Therefore, [`PaxRecordParser`] parses the records itself. This parser sees all bytes of the
+//! archive before the `tar` crate does.
 
 use std::fs::File;
 use std::io;
@@ -18,8 +18,9 @@ pub(super) const PREFIX: &str = "SCHILY.xattr.";
 const BLOCK_LEN: usize = 512;
 /// The maximum total length of a file's PAX records, in bytes.
 const RECORDS_LEN_MAX: u64 = 1 << 20;
-/// Offsets of the `isextended` flag of a GNU sparse file: in the first header block, and in each
-/// further block. The flag means that another header block follows.
+/// Byte offsets of the `isextended` flag in the header of a GNU sparse file: the offset in the
+/// first header block, and the offset in all later blocks. If the flag is set, another header block
+/// follows.
 const SPARSE_CONTINUES: [usize; 2] = [482, 504];
 
 /// The name and value of an extended attribute.
@@ -45,8 +46,8 @@ pub(super) fn set(file: &File, attributes: &[Attribute]) -> io::Result<()> {
     Ok(())
 }
 
-/// A parser for the PAX records in an archive. It stores the records of the current file: the last
-/// one whose header was read.
+/// A parser for the PAX records (extended headers) in a tar archive. It keeps the records of the
+/// current file, which is the file whose header was read last.
 #[derive(Debug, Default)]
 pub(super) struct PaxRecordParser {
     /// The received part of the current header block.
@@ -61,7 +62,7 @@ pub(super) struct PaxRecordParser {
     is_sparse: bool,
     /// The length of the sparse file's data in the archive, in bytes.
     sparse_len: u64,
-    /// The total length of the further blocks of the sparse file's header, in bytes.
+    /// The total length of the sparse file's header blocks after the first one, in bytes.
     sparse_header_len: u64,
     has_long_header: bool,
 }

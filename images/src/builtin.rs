@@ -26,7 +26,8 @@ pub fn is_builtin(name: &str) -> bool {
 pub fn ensure(store: &ImageStore) -> io::Result<()> {
     let digest = hex::encode(Sha256::digest(PROGRAM));
     let tag = super::normalize(WHOAMI).expect("a valid name");
-    // The marker file holds the digest of the program in the stored built-in image.
+    // The marker file records the digest of the program from which the stored image was built. A
+    // different digest means that the image is outdated.
     let marker = store.dir().join("builtin");
     let is_current = std::fs::read_to_string(&marker).is_ok_and(|stored| stored == digest);
     if is_current && store.find(WHOAMI).is_some_and(|image| image.layers.iter().all(|layer| store.has_layer(layer))) {

@@ -14,7 +14,7 @@ const HEX_LEN: usize = 64;
 /// A SHA-256 digest as written in images: `sha256:` and 64 lower-case hex digits.
 ///
 /// The image store uses digests as file names. Strings from registries, archives, requests and
-/// stored files must be parsed into this type first, so that none of them can refer to a file
+/// stored files must be parsed into this type first, so that no such string can refer to a file
 /// outside the store.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]

@@ -59,8 +59,8 @@ impl<'a> Download<'a> {
             let before = self.received_bytes;
             let result = match self.request().await {
                 Ok(response) => self.receive(response, &on_progress).await?,
-                // The request failed before any data was received, so there is no download to
-                // resume.
+                // No data of this layer has been received yet, so there is nothing to resume: fail
+                // without retrying.
                 Err(DownloadError::Registry(error)) if self.received_bytes == 0 => return Err(error.into()),
                 Err(DownloadError::Registry(error)) => Err(with_causes(&error)),
                 Err(other) => return Err(other),
@@ -92,8 +92,8 @@ impl<'a> Download<'a> {
         Ok(response)
     }
 
-    /// Writes the received data to the file until the stream ends. The inner error is a lost
-    /// connection, after which the download can be resumed.
+    /// Writes the received data to the file until the stream ends. Returns `Ok(Err(reason))` if the
+    /// connection was lost or has stalled: the caller can then resume the download.
     async fn receive(
         &mut self,
         mut response: Response,

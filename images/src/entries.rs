@@ -28,8 +28,8 @@ use super::attributes::{self, PaxRecords};
 /// lower layers. `user.*` is the fallback if `trusted.*` cannot be set.
 pub const OPAQUE: [&str; 2] = ["trusted.overlay.opaque", "user.overlay.opaque"];
 
-/// The maximum length of an unpacked file in bytes. Even a small archive can contain a huge sparse
-/// file.
+/// The maximum length of an unpacked file in bytes. The limit is needed because even a small
+/// archive can contain a huge sparse file.
 const FILE_LEN_MAX: u64 = 64 << 30;
 /// The maximum number of parts of a sparse file.
 const SPARSE_PARTS_MAX: u64 = 1 << 20;
@@ -37,8 +37,8 @@ const SPARSE_PARTS_MAX: u64 = 1 << 20;
 const WHITEOUT: &str = ".wh.";
 /// Name of the entry that marks its directory as opaque.
 const OPAQUE_MARKER: &str = ".wh..wh..opq";
-/// Prefix of internal files of AUFS. They are skipped. Old versions of Docker included them in
-/// images.
+/// Prefix of the internal files of the AUFS storage driver, which old versions of Docker included
+/// in images. These files are not unpacked.
 const AUFS_PREFIX: &str = ".wh..wh.";
 
 /// Options for unpacking an archive into a directory that may already contain files.
@@ -71,8 +71,9 @@ pub(super) struct Unpacker {
     directories_len: usize,
 }
 
-/// The maximum memory for the pending times of directories, in bytes. At the limit, the times are
-/// set early, so a few directories may end up with the current time.
+/// The maximum memory, in bytes, for directory modification times that wait to be set at the end of
+/// unpacking. At the limit, the times are set early. A directory in which a file is created
+/// afterwards then gets the current time.
 const DIRECTORIES_LEN_MAX: usize = 64 << 20;
 
 impl Unpacker {
@@ -142,8 +143,8 @@ impl Unpacker {
                 }
                 self.set_owner(&parent, name, entry, AtFlags::AT_SYMLINK_NOFOLLOW)?;
                 match fchmodat(&parent, name, mode, FchmodatFlags::NoFollowSymlink) {
-                    // Old kernels need /proc to change a mode without following symlinks. Keep the
-                    // mode that `mknodat` set.
+                    // On old kernels, changing a mode without following symlinks fails if /proc is
+                    // not mounted. In that case, keep the mode that `mknodat` set.
                     Err(Errno::EOPNOTSUPP) => {}
                     changed => changed?,
                 }
@@ -226,8 +227,8 @@ impl Unpacker {
         Ok(parent)
     }
 
-    /// Removes an existing file so that a new one can be created, unless both are directories.
-    /// Returns whether the removed file was a whiteout.
+    /// Removes the existing file at `path` to make room for a new one. Keeps an existing directory
+    /// if the new file is a directory too. Returns true if an overlayfs whiteout was removed.
     fn remove_conflicting(&self, path: &Path, parent: &OwnedFd, name: &OsStr, is_dir: bool) -> io::Result<bool> {
         let old = match fstatat(parent, name, AtFlags::AT_SYMLINK_NOFOLLOW) {
             Err(Errno::ENOENT) => return Ok(false),
@@ -303,8 +304,8 @@ impl Unpacker {
     }
 }
 
-/// Creates a FIFO or a device. Returns false if the entry was skipped, because the device would be
-/// a whiteout or this process may not create it.
+/// Creates a FIFO or a device. Returns false if the entry was skipped: either overlayfs would treat
+/// the device as a whiteout, or this process lacks the permission to create it.
 fn create_special(parent: &OwnedFd, name: &OsStr, header: &tar::Header, mode: Mode) -> io::Result<bool> {
     let device = || -> io::Result<_> {
         let numbers = (header.device_major()?.unwrap_or(0), header.device_minor()?.unwrap_or(0));
@@ -381,14 +382,14 @@ fn set_opaque(parent: &OwnedFd, name: &OsStr) -> io::Result<()> {
     directory.set_xattr(OPAQUE[0], b"y").or_else(|_| directory.set_xattr(OPAQUE[1], b"y"))
 }
 
-/// Returns the modification time of a file. Only the extended header contains fractions of a
-/// second, so it is preferred.
+/// Returns the modification time of a file. Prefers the time in the PAX records, because the normal
+/// tar header has no fractions of a second.
 fn modification_time<R: Read>(entry: &tar::Entry<'_, R>, records: &PaxRecords) -> io::Result<TimeSpec> {
     if let Some(time) = records.text("mtime").and_then(|text| parse_time(&text)) {
         return Ok(time);
     }
     // GNU tar stores times before 1970 as negative numbers, but the `tar` crate returns them as
-    // unsigned numbers.
+    // unsigned numbers. Cast the value back to a signed number.
     Ok(TimeSpec::new(entry.header().mtime()?.cast_signed(), 0))
 }
 
@@ -420,7 +421,8 @@ fn write<R: Read>(entry: &mut tar::Entry<'_, R>, records: &PaxRecords, file: &mu
 }
 
 /// Writes `content` to a file, with holes for blocks of 64 KiB that contain only zeros. Returns the
-/// length of `content`. The file is shorter if `content` ends with such a block.
+/// length of `content`. If `content` ends with a block of zeros, the file is shorter than this
+/// length, and the caller must extend it.
 fn write_with_holes(content: &mut impl Read, file: &File) -> io::Result<u64> {
     let (mut offset, mut block) = (0, Vec::new());
     loop {
@@ -437,8 +439,8 @@ fn write_with_holes(content: &mut impl Read, file: &File) -> io::Result<u64> {
 }
 
 /// Writes a sparse file from an entry in the POSIX format. The entry's data starts with a list of
-/// the parts that are not holes: their number, then the offset and length of each. `len` is the
-/// length of the file including its holes.
+/// the parts that are not holes: first the count of parts, then the offset and length of each part.
+/// `len` is the length of the file including its holes.
 fn write_sparse(content: &mut impl Read, len: u64, file: &mut File) -> io::Result<()> {
     let invalid = || io::Error::new(io::ErrorKind::InvalidData, "invalid list of a sparse file's parts");
     let mut list_len = 0_u64;

@@ -16,7 +16,8 @@ use crate::platform::Platform;
 use crate::store::{ConfigBlob, Image, ImageStore};
 use crate::{archive, familiar, manifest_fetch, normalize, unpack};
 
-/// Longer inputs are truncated. The default of 4 KiB is too small for any complete image.
+/// The maximum length of a fuzzed archive, in bytes. The fuzzer's default of 4 KiB is too small for
+/// a complete image.
 const ARCHIVE_LEN_MAX: usize = 16 << 10;
 
 /// Asserts that a value does not change when it is encoded as JSON and decoded again.

@@ -104,7 +104,8 @@ pub fn pack_children(dir: &Path, to: impl Write) -> io::Result<()> {
 
 struct Packer<W: Write> {
     tar: tar::Builder<W>,
-    /// The first name of each file with hard links, by device and inode.
+    /// The name under which each hard-linked file was first written to the archive, by device and
+    /// inode. Later names of the file are written as links to this name.
     links: BTreeMap<(u64, u64), PathBuf>,
     /// Whether to convert overlayfs whiteouts to `.wh.` files.
     whiteouts: bool,
@@ -181,9 +182,11 @@ impl<W: Write> Packer<W> {
         self.tar.append_data(&mut header, name, io::empty())
     }
 
-    /// Writes the PAX extended header: extended attributes such as capabilities, and names that
-    /// start with `./`. Clients that copy the content of a directory expect such names, but the
-    /// normal tar header omits the prefix.
+    /// Writes a file's PAX extended header, if the file needs one.
+    ///
+    /// The header holds extended attributes such as capabilities. It also holds the file's name if
+    /// the name starts with `./`: the normal tar header drops this prefix, but clients that copy
+    /// the content of a directory expect it.
     fn extensions(&mut self, path: &Path, name: &Path, is_dir: bool, linked: Option<&Path>) -> io::Result<()> {
         let mut pairs = attributes::to_records(path)?;
         for (key, name) in [("path", Some(name)), ("linkpath", linked)] {

@@ -3,8 +3,8 @@
 //! A layer consists of a directory with its files, the archive it was unpacked from, and a marker
 //! file. The marker is written last, after the directory and the archive were synced to disk. A
 //! layer without a marker may have been damaged by a power cut, or was stored by an old version
-//! that wrote no markers. Such a layer is compared with its archive before it is used, and unpacked
-//! again if they differ.
+//! that wrote no markers. Before such a layer is used, its files are compared with its archive. If
+//! they differ, the archive is unpacked again.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -23,7 +23,8 @@ const DESCRIPTOR_EXTENSION: &str = "json";
 /// Extension of the marker file of a complete layer. The file contains the layer's digest.
 const MARKER_EXTENSION: &str = "whole";
 
-/// The minimum number of characters of a layer's directory name that appear in mount options.
+/// The minimum length to which a layer's directory name may be shortened in overlayfs mount
+/// options, in characters.
 pub const LAYER_NAME_LEN: usize = 20;
 
 /// The result of verifying a usable layer against its archive.
@@ -78,8 +79,8 @@ impl LayerStore {
         Ok(dir)
     }
 
-    /// Returns whether a layer is stored and undamaged, with its archive. Otherwise, it must be
-    /// pulled again.
+    /// Returns whether both a layer and its archive are stored, and the layer is undamaged. If not,
+    /// the layer must be pulled again.
     pub(crate) fn has(&self, diff_id: &Digest) -> bool {
         if !self.archive(diff_id).exists() {
             return false;
@@ -107,7 +108,7 @@ impl LayerStore {
         marker.is_ok_and(|marked| marked == diff_id.as_str()) && self.path(diff_id).is_dir()
     }
 
-    /// Compares a layer with its archive, and unpacks it again if they differ.
+    /// Compares a layer's files with its archive. If they differ, unpacks the archive again.
     fn verify_or_repair(&self, diff_id: &Digest) -> io::Result<LayerIntegrity> {
         let (dir, archive) = (self.path(diff_id), self.archive(diff_id));
         if !archive.exists() {
@@ -146,8 +147,8 @@ impl LayerStore {
         Ok(LayerIntegrity::Verified)
     }
 
-    /// Moves the directory `new` into the store as the layer's directory. Replaces an existing one,
-    /// or returns an error if a container uses it.
+    /// Moves the directory `new` into the store as the layer's directory. If the layer already has
+    /// a directory, replaces that directory, but returns an error if a container uses it.
     fn replace(&self, new: &Path, diff_id: &Digest) -> io::Result<()> {
         let dir = self.path(diff_id);
         if !dir.exists() {
@@ -238,8 +239,8 @@ impl LayerStore {
         disk::write_whole(&path.with_extension(DESCRIPTOR_EXTENSION), &serde_json::to_vec(blob)?)
     }
 
-    /// Deletes a layer. Returns the disk space that its files used, in bytes, or `None` if it had
-    /// no files.
+    /// Deletes a layer. Returns the disk space that its unpacked files used, in bytes, or `None` if
+    /// the layer's directory did not exist.
     pub(crate) fn remove(&self, diff_id: &Digest) -> io::Result<Option<u64>> {
         let mut unsynced = self.lock();
         unsynced.remove(diff_id);
@@ -289,8 +290,9 @@ fn unusable_layer_error(diff_id: &Digest, what: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, reason)
 }
 
-/// Returns whether a layer is part of a mounted root file system. Searches for the layer's name
-/// only, because its path is different within user namespaces.
+/// Returns whether a layer is part of a mounted root file system. Searches the mount table for the
+/// layer's directory name instead of its full path, because the path is different within user
+/// namespaces.
 fn is_mounted(diff_id: &Digest) -> io::Result<bool> {
     let mounts = fs::read_to_string("/proc/self/mountinfo")?;
     let name = &short_name(diff_id)[..LAYER_NAME_LEN];

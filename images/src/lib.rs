@@ -42,8 +42,8 @@ pub fn normalize(name: &str) -> Option<String> {
     let reference: Reference = name.parse().ok()?;
     let tag = reference.tag().unwrap_or("latest");
     let full = format!("{}/{}:{tag}", reference.registry(), reference.repository());
-    // Parse the full name again to reject names such as `A/app`: `A` first passes as a host name,
-    // but ends up in the repository, which must be lower case.
+    // Parse the full name again to reject names such as `A/app`. The first parse accepts `A` as a
+    // host name. In the full name, `A` is part of the repository, which must be lower case.
     full.parse::<Reference>().is_ok().then_some(full)
 }
 
@@ -81,7 +81,7 @@ pub fn package_url(name: &str, platform: &Platform) -> String {
 }
 
 /// Returns the short form of a name that users are familiar with: without `docker.io/library/`.
-/// Keeps a prefix if the name would refer to another image without it.
+/// Keeps `docker.io/` or `library/` if the shorter name would refer to a different image.
 #[must_use]
 pub fn familiar(name: &str) -> &str {
     let path = name.strip_prefix("docker.io/").unwrap_or(name);

@@ -23,8 +23,8 @@ impl OciDocument {
         Self { digest: Digest::of(&bytes), media_type: media_type.to_owned(), bytes }
     }
 
-    /// Creates the manifest of an image from its configuration's digest and length in bytes, and
-    /// its layers.
+    /// Creates the manifest of an image. `config_digest` and `config_len` (in bytes) describe the
+    /// image's configuration.
     pub(crate) fn manifest(config_digest: &Digest, config_len: usize, layers: &[LayerBlob]) -> Self {
         let config = Descriptor::new(CONFIG, config_digest, config_len as u64);
         let layers = layers.iter().map(|blob| Descriptor::new(&blob.media_type, &blob.digest, blob.size_bytes));
@@ -39,8 +39,8 @@ impl OciDocument {
         Self::new(CONFIG, oci::encode(content))
     }
 
-    /// Returns the original manifest of an image, if it refers to this configuration and these
-    /// layers.
+    /// Returns `bytes`, the manifest with which an image was pulled or loaded, as a document.
+    /// Returns `None` unless the manifest lists exactly `config_digest` and `layers`.
     pub(crate) fn original_manifest(bytes: Vec<u8>, config_digest: &Digest, layers: &[LayerBlob]) -> Option<Self> {
         let content = UncheckedDocument::parse(&bytes).ok()?;
         let listed = content.layers.as_ref()?.iter().map(|layer| layer.digest.as_str());

@@ -38,8 +38,8 @@ impl FetchedManifest {
         Ok(Self { manifest, raw, client })
     }
 
-    /// Selects the variant for a platform (by default, for this host) and fetches it with its
-    /// attestations.
+    /// Fetches the manifest and attestations of the image's variant for `platform`. `None` selects
+    /// this host's platform.
     pub(crate) async fn select(&self, image: &str, platform: Option<&Platform>) -> Result<SelectedVariant, PullError> {
         let index = match &self.manifest.content {
             ManifestContent::Image(manifest) => {
@@ -74,8 +74,8 @@ impl FetchedManifest {
         Ok(SelectedVariant { manifest, raw, statements })
     }
 
-    /// Fetches the statements listed in an attestation manifest, up to `remaining_bytes`, and
-    /// subtracts their size from it.
+    /// Fetches the statements listed in an attestation manifest. Subtracts the size of each
+    /// statement from `remaining_bytes`, and skips statements that are larger than the remainder.
     async fn statements(
         &self,
         digest: &Digest,
@@ -118,6 +118,7 @@ pub(crate) fn select_variant<'a>(
     entries: &'a [Descriptor],
 ) -> Result<&'a Descriptor, PullError> {
     // The platform of an entry is optional. Some tools omit it from an index with a single image.
+    // If no entry has a platform, use the first entry.
     let has_platforms = entries.iter().any(|entry| entry.platform().is_some());
     if !has_platforms && let Some(entry) = entries.iter().find(|entry| entry.platform.is_none()) {
         return Ok(entry);

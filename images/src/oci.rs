@@ -1,6 +1,7 @@
 //! The fields of manifests and indexes that Skep reads and writes, in OCI or Docker format.
 //!
-//! Do not reorder fields: the digests of the documents that Skep writes depend on their order.
+//! Do not reorder fields: the digests of the documents that Skep writes depend on the order of the
+//! fields.
 
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -85,7 +86,7 @@ impl<D> Descriptor<D> {
     }
 }
 
-/// The operating system and architecture of attestations.
+/// The placeholder that attestation manifests use as their operating system and architecture.
 pub(crate) const UNKNOWN: &str = "unknown";
 
 /// The platform of an index entry.
@@ -93,8 +94,10 @@ pub(crate) const UNKNOWN: &str = "unknown";
 #[serde(untagged)]
 pub(crate) enum EntryPlatform {
     Image(Platform),
-    /// A platform that is never selected. Skep writes it for attestations, whose fields are in a
-    /// different order than in [`Platform`]. A malformed platform is also parsed as this variant.
+    /// The placeholder platform of an attestation manifest, or a malformed platform. Entries with
+    /// it are never selected as the image to run.
+    ///
+    /// Attestations cannot use [`Platform`], because they need `architecture` before `os` in JSON.
     Other {
         #[serde(default, deserialize_with = "lenient")]
         architecture: String,
@@ -102,8 +105,8 @@ pub(crate) enum EntryPlatform {
     },
 }
 
-/// The fields of both manifests and indexes. With an untagged enum, parse errors would have no
-/// details.
+/// The fields of both manifests and indexes, for parsing a document that may be either. An untagged
+/// enum is not used, because its parse errors have no details.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct RawManifestOrIndex {
@@ -130,7 +133,8 @@ impl TryFrom<RawManifestOrIndex> for ManifestOrIndex {
     }
 }
 
-/// A manifest or index that has not been validated, for callers that skip some of its entries.
+/// A manifest or index that is parsed without validation, so that callers can skip a malformed
+/// entry and still use the others.
 ///
 /// Fields count as missing if they have the wrong type. A malformed descriptor has an empty digest.
 #[derive(Debug, Default, Deserialize)]
@@ -168,8 +172,8 @@ fn or_empty<'de, D: Deserializer<'de>>(reader: D) -> Result<Vec<Digest>, D::Erro
     Ok(Option::deserialize(reader)?.unwrap_or_default())
 }
 
-/// The JSON value `{}`. A configuration represents a set as a map from its elements to this value.
-/// Any other value is accepted in its place.
+/// The JSON value `{}`. Image configurations encode sets as maps with this value, such as
+/// `{"80/tcp": {}}`. Parsing accepts any JSON value in its place.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "IgnoredAny")]
 pub struct EmptyObject {}

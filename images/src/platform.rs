@@ -78,7 +78,7 @@ impl Platform {
     ///
     /// Processors can run images for older variants of their architecture. `amd64` also runs `386`,
     /// and `arm64` also runs `arm`. If `offered` has no operating system or no architecture, the
-    /// result is 1000, because the image may still run.
+    /// result is 1000: the image may still run, but any known match is preferred.
     #[must_use]
     pub fn rank(&self, offered: &Self) -> Option<u32> {
         let (wanted, offered) = (self.normalized(), offered.normalized());

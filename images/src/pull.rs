@@ -38,7 +38,7 @@ pub struct PullProgress {
     pub bytes: Option<(u64, u64)>,
 }
 
-/// A download reports its progress after this many bytes, like with dockerd.
+/// The number of downloaded bytes between two progress reports. dockerd uses the same value.
 const REPORT_EVERY_BYTES: u64 = 512 << 10;
 /// The maximum size of an image's configuration, in bytes. Most configurations have a few
 /// kilobytes, but a long history makes them larger.
@@ -73,8 +73,8 @@ pub struct ResolvedImage {
 }
 
 impl ResolvedImage {
-    /// Summarizes a document of `len` bytes. `platform` is the image's platform, if the document is
-    /// not an index.
+    /// Summarizes a manifest or index of `len` bytes. `platform` is only used for a manifest,
+    /// because an index lists its platforms itself.
     pub fn new(digest: String, len: usize, document: &ManifestOrIndex, platform: Option<Platform>) -> Self {
         let (default_type, platforms) = match &document.content {
             ManifestContent::Index(entries) => (INDEX, entries.iter().filter_map(Descriptor::platform).collect()),

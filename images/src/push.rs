@@ -1,7 +1,7 @@
 //! Pushes images to registries.
 //!
-//! Layers are uploaded first, unless the registry already has them or can mount them from another
-//! repository, followed by the configuration and the manifest.
+//! A push uploads the layers, then the configuration, then the manifest. It skips a layer that the
+//! repository already has, or that the registry can reuse ("mount") from another repository.
 
 use std::fs::File;
 use std::io::{self, Write as _};
@@ -40,8 +40,8 @@ pub struct PushResult {
 }
 
 impl ImageTransfer {
-    /// Pushes images to the registry and repository in `name`: a single image, or the variants of
-    /// one image together with their index.
+    /// Pushes an image to the registry and repository in `name`. `images` holds one variant of the
+    /// image per platform. If there are several variants, also pushes an index that lists them.
     pub async fn push(
         &self,
         store: &ImageStore,
@@ -153,8 +153,8 @@ impl RepositoryPush<'_> {
     }
 }
 
-/// Returns other repositories of the same registry that contain a layer, from which it can be
-/// mounted.
+/// Returns the other repositories in the registry of `to` that are known to contain a layer. The
+/// registry can reuse ("mount") the layer from one of them, which saves the upload.
 fn mount_sources(images: &[Image], diff_id: &Digest, to: &Reference) -> Vec<Reference> {
     let with_layer = images.iter().filter(|image| image.layers.contains(diff_id));
     let parsed = with_layer.flat_map(|image| &image.digests).filter_map(|digest| digest.parse::<Reference>().ok());

@@ -31,7 +31,7 @@ use response::{header, read_body, require_success};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time within which a registry must start to respond.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
-/// The delays before the retries of a request, unless the server asks for others.
+/// The delay before each retry of a request. A `Retry-After` header from the server overrides it.
 const RETRY_DELAYS: [Duration; 3] = [Duration::from_millis(250), Duration::from_millis(500), Duration::from_secs(1)];
 /// A request is not retried if the server asks for a longer delay than this.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(10);
@@ -58,8 +58,9 @@ pub(crate) enum TokenScope {
 /// A client for one repository of a registry.
 pub(crate) struct RegistryClient {
     http: reqwest::Client,
-    /// The client for token requests. If they contain credentials that require TLS, it refuses
-    /// redirects to HTTP, because status 307 would send the refresh token there.
+    /// The HTTP client for requests to the token server. If these requests carry credentials and
+    /// `requires_tls` is set, the client refuses redirects to plain HTTP. Otherwise, a 307 redirect
+    /// could send the refresh token unencrypted.
     token_http: reqwest::Client,
     /// The root of the API, such as `https://registry.example/v2/`.
     root: Url,
@@ -68,14 +69,17 @@ pub(crate) struct RegistryClient {
     credentials: Credentials,
     /// Whether credentials may only be sent over HTTPS. False for insecure registries.
     requires_tls: bool,
-    /// The response to the registry's latest authentication challenge.
+    /// The `Authorization` header for requests to the registry. `None` until the registry has asked
+    /// for authentication.
     authorization: ArcSwapOption<Authorization>,
 }
 
 impl RegistryClient {
-    /// Creates a client for the repository of `reference`, in its own registry or in a `mirror`
-    /// (a URL). Falls back to HTTP if the registry is configured as insecure and has no TLS.
-    /// `credentials` belong to the registry, so a mirror never receives them.
+    /// Creates a client for the repository of `reference`. Connects to the URL `mirror` if it is
+    /// set, and otherwise to the registry named in `reference`.
+    ///
+    /// Falls back to HTTP if the registry is configured as insecure and has no TLS. `credentials`
+    /// belong to the registry, so a mirror never receives them.
     pub(crate) async fn connect(
         config: &RegistryConfig,
         reference: &Reference,
@@ -139,7 +143,8 @@ impl RegistryClient {
         Ok(tags)
     }
 
-    /// Downloads a manifest or an index. Verifies it if it is requested by digest.
+    /// Downloads a manifest or an index. If `tag_or_digest` is a digest, verifies that the content
+    /// matches it.
     pub(crate) async fn manifest(&self, tag_or_digest: &str) -> Result<Vec<u8>, RegistryError> {
         let url = self.url(&format!("manifests/{tag_or_digest}"));
         let response = self.send(Method::GET, url, &|request| request.header(ACCEPT, MANIFEST_MEDIA_TYPES)).await?;
@@ -299,8 +304,8 @@ fn client_builder(config: &RegistryConfig, host: &str) -> Result<reqwest::Client
         .connect_timeout(CONNECT_TIMEOUT)
         .tls_backend_preconfigured(tls);
     let proxies = &config.proxies;
-    // Like dockerd, bypass the proxy for loopback addresses, which would otherwise refer to the
-    // proxy's host.
+    // Like dockerd, bypass the proxy for loopback addresses. The proxy would connect to its own
+    // host instead of this one.
     let direct = format!("localhost,127.0.0.0/8,::1,{}", proxies.no_proxy.as_deref().unwrap_or_default());
     for proxy in proxies.http.iter().map(Proxy::http).chain(proxies.https.iter().map(Proxy::https)) {
         client = client.proxy(proxy?.no_proxy(NoProxy::from_string(direct.trim_end_matches(','))));

@@ -1,12 +1,13 @@
 //! Shares images between nodes: fetches images from other nodes, and sends them the images of this
 //! host.
 //!
-//! An image is identified by the digest in its name. This is the digest of an index or a manifest,
-//! which contains the digests and sizes of the configuration and all layers. All received data is
-//! verified with these digests, so other nodes need not be trusted.
+//! An image is identified by the digest in its name, which is the digest of its index or manifest.
+//! An index contains the digests of the manifests. A manifest contains the digests and sizes of the
+//! configuration and all layers. All received data is verified with these digests, so other nodes
+//! need not be trusted.
 //!
-//! A node may fetch every image whose digest it knows. It only knows the digests of images that its
-//! own tasks use.
+//! The digest also serves as access control: a node may fetch every image whose digest it knows,
+//! and a worker only learns the digests of images that its own tasks use.
 //!
 //! Layers are transferred in pieces. A node fetches pieces from several other nodes in parallel,
 //! including nodes that are still downloading the same layer.
@@ -66,7 +67,7 @@ pub trait ImagePeer: Send + Sync {
     /// Requests the index, manifests and configurations of an image from the peer.
     fn documents<'a>(&'a self, image: &'a Digest) -> BoxFuture<'a, Result<ManifestsAndConfigs, String>>;
 
-    /// Requests a piece of a layer. Without a number, only asks which pieces the node has.
+    /// Requests a piece of a layer. If `number` is `None`, only asks which pieces the peer has.
     fn piece<'a>(&'a self, layer: &'a SharedLayer, number: Option<u32>) -> BoxFuture<'a, Result<LayerPiece, String>>;
 }
 
@@ -97,8 +98,8 @@ struct VerifiedDocuments {
 }
 
 impl VerifiedDocuments {
-    /// Finds the image with the digest `root` among documents from another node. Returns the reason
-    /// if some are missing or invalid.
+    /// Finds the image with the digest `root` among documents from another node. Returns an error
+    /// message if one of the image's documents is missing or invalid.
     fn find(image: &str, root: &Digest, received: ManifestsAndConfigs) -> Result<Self, String> {
         let ManifestsAndConfigs { documents, is_unpublished } = received;
         let mut documents: BTreeMap<Digest, Vec<u8>> =
@@ -227,8 +228,8 @@ async fn fetch_documents(pull: &PeerPull<'_>, digest: &Digest) -> Result<Verifie
     Err(last)
 }
 
-/// Reads a piece of a layer from disk, which blocks the thread. Also returns which pieces this host
-/// has.
+/// Answers another node's request for a piece of a layer: returns which pieces this host has, and
+/// the data of piece `number` if it is one of them. Blocks the thread while reading from disk.
 pub fn shared_piece(
     store: &ImageStore,
     partial_layers: &PartialLayers,

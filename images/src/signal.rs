@@ -1,10 +1,11 @@
 //! Parses the names of signals, such as the stop signal of an image or a container.
 
-/// The first and the last real-time signal. Like in Docker, they do not depend on the C library.
+/// The numbers of the first and the last real-time signal. Like in Docker, they are fixed instead
+/// of being taken from the C library.
 const REAL_TIME_SIGNALS: (i32, i32) = (34, 64);
 
-/// Parses a signal given by number, or by name with or without `SIG`. Real-time signals have names
-/// such as `RTMIN+3`, which stops systemd.
+/// Parses a signal given by number, or by name with or without `SIG`. Also accepts real-time
+/// signals such as `RTMIN+3` (the stop signal of systemd).
 pub fn parse_signal(text: &str) -> Option<i32> {
     let (first, last) = REAL_TIME_SIGNALS;
     if let Ok(number) = text.parse::<i32>() {

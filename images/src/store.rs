@@ -1,8 +1,8 @@
 //! Stores the images of this host: their records as JSON files, and their layers.
 //!
 //! A layer's directory is named after the digest of its uncompressed archive, so images share
-//! identical layers. The archive itself is stored next to it in its original form, so that a push
-//! or `save` reproduces the pulled image exactly.
+//! identical layers. The archive is also kept in its original form, so that a push or `save`
+//! reproduces the pulled image exactly.
 //!
 //! An image's record is written last, after its layers and configuration were written to disk.
 
@@ -94,7 +94,8 @@ pub struct ImageConfig {
     /// Instructions to run in builds that use this image as their base (`ONBUILD`).
     #[serde(deserialize_with = "or_default", skip_serializing_if = "Vec::is_empty")]
     pub on_build: Vec<String>,
-    /// The shell for commands in string form (`SHELL`).
+    /// The shell that runs commands written as a plain string instead of a JSON list (`SHELL`).
+    /// Empty means `/bin/sh -c`.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "Vec::is_empty")]
     pub shell: Vec<String>,
 }
@@ -141,8 +142,8 @@ impl ConfigBlob {
         Platform { os, architecture, variant: self.variant.clone() }
     }
 
-    /// Returns an error if the configuration does not match a manifest with `count` layers, or has
-    /// too many.
+    /// Returns an error if the configuration does not list exactly `count` layers (the number in
+    /// the manifest), or lists more than `LAYERS_MAX`.
     pub(crate) fn check_layers(&self, count: usize) -> Result<(), String> {
         match self.rootfs.diff_ids.len() {
             diff_ids if diff_ids != count => Err(format!("{count} layers but {diff_ids} diff ids")),
@@ -373,8 +374,8 @@ impl ImageStore {
         self.layers.insert(from, archive, blob, diff_id)
     }
 
-    /// Stores an image's record. Other images lose the tags of this image, except for variants of
-    /// the same multi-platform image.
+    /// Stores an image's record. Removes the image's tags from all other images, except from other
+    /// platform variants of the same image.
     pub(crate) fn save_record(&self, mut image: Image) -> io::Result<()> {
         let mut images = self.lock();
         for other in images.values_mut().filter(|other| other.id != image.id && !other.is_variant_of(&image)) {
@@ -384,8 +385,8 @@ impl ImageStore {
             }
         }
         if let Some(before) = images.get(&image.id) {
-            // If the old and the new record share a digest name, the new record decides whether a
-            // registry is known to have that name.
+            // Merge the old record into the new one. A name stays in `unpublished` unless the new
+            // record lists it in `digests`: then the new record decides whether it is unpublished.
             image.unpublished.extend(before.unpublished.difference(&image.digests).cloned().collect::<Vec<_>>());
             image.tags.extend(before.tags.iter().cloned());
             image.digests.extend(before.digests.iter().cloned());
@@ -414,9 +415,10 @@ impl ImageStore {
         self.dir.join("records").join(format!("{}.json", id.hex()))
     }
 
-    /// Removes one name of an image, or all of them if `name` is an id. Deletes the image together
-    /// with its last tag, unless `is_image_in_use` is set because a container uses it. Keeps the layers in
-    /// `in_use`, which are used by containers.
+    /// Removes the name `name` from an image, or all its names if `name` is an id.
+    ///
+    /// If no tag remains, also deletes the image, unless `is_image_in_use` says that a container
+    /// uses it. Never deletes the layers in `in_use`, which containers use.
     pub fn remove(
         &self,
         name: &str,
@@ -519,8 +521,8 @@ fn read_verified(path: &Path, digest: &Digest) -> io::Result<Vec<u8>> {
     Err(io::Error::new(io::ErrorKind::InvalidData, format!("{} is damaged: pull its image again", path.display())))
 }
 
-/// Deletes the temporary files of interrupted pulls, imports and builds. Errors are logged, because
-/// leftover files do no harm.
+/// Deletes the temporary files of interrupted pulls, imports and builds. Errors are only logged,
+/// because leftover files do no harm.
 fn remove_incoming(dir: &Path) {
     for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
         let path = entry.path();

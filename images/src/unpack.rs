@@ -2,7 +2,7 @@
 //! `entries` creates the individual files.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, BufReader, Chain, Cursor, Read};
 use std::path::{Path, PathBuf};
@@ -89,20 +89,32 @@ fn unpack_and_hash(archive: impl Read, dir: &Path, diff_id: &str) -> Result<(u64
 /// can cause such differences.
 pub(crate) fn compare(archive: impl Read, dir: &Path) -> io::Result<(Digest, Option<PathBuf>)> {
     let mut decompressed = HashingReader { inner: decompress(archive)?, hash: Sha256::new(), len: 0 };
-    // The lengths of regular files, and `None` for other entries. If an archive contains a path
-    // twice, the last entry is the valid one.
+    // The expected length of each path, or `None` if the path is not a regular file. If an archive
+    // contains a path twice, the last entry wins.
     let mut files: BTreeMap<PathBuf, Option<u64>> = BTreeMap::new();
+    let mut non_directories = BTreeSet::new();
     let progress = ReadState::default();
     for entry in open(&mut decompressed, &progress, &mut Unpacker::new(dir)?)?.entries()? {
         let entry = entry?;
         let records = progress.records();
         let (path, kind) = (entries::path_of(&entry, &records)?, entry.header().entry_type());
-        let is_whiteout = path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b".wh."));
-        if !is_whiteout && (kind.is_file() || kind.is_dir() || kind.is_symlink() || kind.is_hard_link()) {
+        if path.iter().any(|part| part.as_encoded_bytes().starts_with(b".wh.")) {
+            continue;
+        }
+        non_directories.extend((!kind.is_dir()).then(|| path.clone()));
+        if kind.is_file() || kind.is_dir() || kind.is_symlink() || kind.is_hard_link() {
             files.insert(path, kind.is_file().then(|| entries::len_of(&entry, &records)));
+        } else {
+            files.remove(&path);
         }
     }
     io::copy(&mut decompressed, &mut io::sink())?;
+    // If the archive replaces a directory or writes through a symlink, its entries do not show which
+    // files should exist. Do not report such a layer as damaged.
+    let mut paths = files.keys().chain(&non_directories);
+    if paths.any(|path| path.ancestors().skip(1).any(|parent| non_directories.contains(parent))) {
+        files.clear();
+    }
     let is_same = |path: &Path, len: Option<u64>| {
         let actual = std::fs::symlink_metadata(dir.join(path));
         actual.is_ok_and(|actual| !actual.is_file() || len.is_none_or(|len| len == actual.len()))
@@ -114,7 +126,8 @@ pub(crate) fn compare(archive: impl Read, dir: &Path) -> io::Result<(Digest, Opt
 /// An archive whose first headers were already read into memory.
 type PeekedArchive<'a, R> = tar::Archive<PaddingReader<'a, Chain<Cursor<Vec<u8>>, R>>>;
 
-/// Opens an archive and determines whether it specifies owners and times.
+/// Opens an archive, and records in `unpacker` whether the archive's headers contain file owners
+/// and modification times.
 ///
 /// Some programs leave these fields empty in all entries, so it is sufficient to check the first
 /// file. Files without these fields get the user of this process and the current time.
@@ -176,9 +189,10 @@ const HEADER_LEN: usize = 512;
 const BLOCK_LEN: u64 = HEADER_LEN as u64;
 
 /// A reader that adds missing zeros at the end of an archive's last block. Some programs, such as
-/// umoci, omit them, and Docker accepts such archives.
+/// umoci, omit these zeros, and Docker accepts such archives.
 ///
-/// It returns an error if a header is so long that the `tar` crate would need much memory for it.
+/// Reading fails if an extended header exceeds 1 MiB, because the `tar` crate would load the whole
+/// header into memory.
 pub(crate) struct PaddingReader<'a, R> {
     inner: R,
     progress: &'a ReadState,

@@ -15,8 +15,8 @@ pub struct PlatformImage {
 }
 
 impl OciDocument {
-    /// Returns the document that a tag refers to: the manifest of a single variant without
-    /// attestations, otherwise an index.
+    /// Returns the document that a tag refers to. If there is only one variant and it has no
+    /// attestations, this is the variant's manifest. Otherwise, it is an index.
     pub(crate) fn root(variants: &[PlatformImage]) -> Self {
         if let [PlatformImage { manifest, attestation_manifest: None, .. }] = variants {
             return manifest.clone();

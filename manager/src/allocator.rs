@@ -4,8 +4,8 @@
 //! Nothing can leak, and a new leader needs no further state.
 //!
 //! Invariant: a transaction that allocates an address also updates `Network::cursor`, the position
-//! of the next address to try. Concurrent allocations therefore conflict, and the later one is
-//! computed again.
+//! of the next address to try. Two concurrent allocations in one network therefore conflict: the
+//! store rejects the later transaction, and its author computes it again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -24,7 +24,8 @@ use crate::control::{ControlError, ControlErrorKind};
 /// Published ports that are assigned automatically if a service does not choose one.
 const DYNAMIC_PORTS: std::ops::RangeInclusive<u16> = 30_000..=32_767;
 
-/// Returns a network's subnet and gateway: those in its spec, or free ones.
+/// Returns a network's subnet and gateway as given in `spec`. Chooses a free subnet or gateway if
+/// the spec has none.
 pub(crate) fn subnet(
     others: &[&Network],
     cluster: &Cluster,
@@ -65,8 +66,8 @@ pub(crate) fn subnet(
     Ok((subnet, gateway))
 }
 
-/// Returns a network's IPv6 subnet and gateway. Without a subnet in the spec, generates a unique
-/// local one.
+/// Returns a network's IPv6 subnet and gateway. If the spec has no IPv6 subnet, generates one from
+/// the unique local addresses (RFC 4193).
 pub(crate) fn ipv6_config(
     others: &[&Network],
     spec: &NetworkSpec,
@@ -135,8 +136,8 @@ impl AddressAllocator {
         let address = if range == network.subnet {
             range.free_host(cursor, |addr| used.contains(&addr))?
         } else {
-            // In an IP range within the subnet, every address is usable except the first and last
-            // of the subnet.
+            // The network allocates from only a part of its subnet (`--ip-range`). All addresses of
+            // that part are usable, except the subnet's own first and last address.
             let offsets = (cursor..range.len()).chain(0..cursor.min(range.len()));
             offsets.filter_map(|n| range.nth(n)).find(|addr| !used.contains(addr) && !ends.contains(addr))?
         };
@@ -192,8 +193,8 @@ pub(crate) fn ingress(tables: &Tables) -> Option<&Arc<Network>> {
     tables.networks.iter().find(|network| network.spec.ingress)
 }
 
-/// Allocates the published ports of a service. Automatically assigned ports stay the same if
-/// possible.
+/// Allocates the published ports of a service. An automatically assigned port keeps the number that
+/// it had in `before`, if possible.
 pub(crate) fn ports(
     tables: &Tables,
     service: ServiceId,
@@ -246,7 +247,8 @@ pub(crate) fn ports(
     Ok(ports)
 }
 
-/// Allocates the ports and virtual IPs of a service. Keeps those in `before` if possible.
+/// Allocates the ports and virtual IPs of a service. Keeps those of `before`, the service's current
+/// endpoint, if possible.
 pub(crate) fn endpoint(
     tables: &Tables,
     tx: &mut Transaction,
@@ -262,8 +264,9 @@ pub(crate) fn endpoint(
         EndpointMode::Dnsrr => {}
         EndpointMode::Vip => {
             for network in networks_of_service(tables, spec) {
-                // Update the network even if the VIP stays the same. Two transactions that publish
-                // the same port then conflict on the ingress network.
+                // Update the network even if the VIP stays the same. If two transactions publish
+                // the same port, both then update the ingress network, and the store rejects the
+                // second.
                 addresses.touch(network);
                 let existing = before.virtual_ips.iter().find(|vip| vip.network == network.id).map(|vip| vip.address);
                 let address = match spec.address_in(network.id).filter(|requested| existing != Some(*requested)) {

@@ -25,9 +25,9 @@ pub enum Permission {
 /// The list in which this node looks up whether a peer is a manager.
 #[derive(Clone, Copy, Debug)]
 pub enum ManagerList<'a> {
-    /// The replicated state, on a manager. May be out of date.
+    /// The replicated state, which a manager uses. It may be out of date.
     Tables(&'a Tables),
-    /// The managers in the list that the leader sent, on a worker.
+    /// The ids of the managers as sent by the leader. A worker uses this list.
     Managers(&'a BTreeSet<NodeId>),
 }
 
@@ -36,8 +36,8 @@ impl ManagerList<'_> {
     fn has_manager(self, peer: &PeerIdentity) -> bool {
         match self {
             Self::Managers(managers) => managers.contains(&peer.node()),
-            // The peer may have been promoted after the last log entry that this manager has
-            // applied.
+            // This manager's state is older than the peer's certificate and may lack the peer's
+            // promotion, so trust the certificate.
             Self::Tables(tables) if tables.index < peer.log_index || tables.cluster().is_none() => true,
             Self::Tables(tables) => tables.nodes.get(peer.node()).is_some_and(|node| is_manager(node)),
         }

@@ -48,8 +48,9 @@ pub(crate) fn decide(
         .map_err(|error: skep_api::node::ParseAvailabilityError| Status::invalid_argument(error.to_string()))?;
     let id = NodeId::random();
     let subject = Subject { node: id, role, cluster: cluster.id };
-    // Sign once as a check, so that an invalid CSR does not add a node that can never connect. The
-    // node's real certificate needs a log index from after its admission.
+    // Sign once as a check, so that an invalid certificate signing request does not add a node that
+    // can never connect. This certificate is discarded: the real one must contain a log index at
+    // which the node already exists.
     sign(request, subject, tables, now)?;
     Ok(CertificateDecision::Admit { command: Box::new(Command::AdmitNode { id, role, availability }), subject })
 }
@@ -70,7 +71,8 @@ fn role_of_token(text: &str, tables: &Tables) -> Result<NodeRole, Status> {
     matching.map(|(_, role)| role).ok_or_else(refused)
 }
 
-/// Issues a certificate, signed by the swarm's root CA or, during a CA rotation, by the next one.
+/// Issues a certificate, signed by the swarm's root CA. During a CA rotation, the new root CA signs
+/// it.
 pub(crate) fn sign(
     request: &CertificateRequest,
     subject: Subject,

@@ -26,14 +26,14 @@ use crate::transport::{Channels, PeerInfo};
 
 /// How long a command waits for a leader.
 pub(crate) const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Delay between attempts.
+/// Delay between two attempts to reach the leader.
 pub(crate) const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// A member that has not answered the leader for this long counts as unreachable.
 pub(crate) const REACHABLE_WITHIN: Duration = Duration::from_secs(3);
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time without a leader after which this manager redirects workers to a manager that has run
-/// `swarm init --force-new-cluster`. Much longer than an election, so that workers are not
-/// redirected while the original managers still have a quorum.
+/// `swarm init --force-new-cluster`. It is much longer than an election takes, so that workers are
+/// not redirected while the original managers still have a quorum.
 const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The error of a read that no leader confirmed in time.
@@ -95,7 +95,8 @@ impl ManagerContext {
     /// leader.
     ///
     /// This is the leader's address. After [`LEADERLESS_TIMEOUT`] without a leader, it is the
-    /// address of a swarm that was recovered without this manager. Empty if neither is known.
+    /// address of a manager that has run a disaster recovery without this manager. The string is
+    /// empty if neither address is known.
     pub(crate) fn redirect_target(&self) -> String {
         let leaderless_since = *self.leaderless_since.lock().expect("no thread panics while holding the lock");
         let recovered = || {
@@ -147,7 +148,8 @@ impl ManagerContext {
             None => Vec::new(),
         };
         if reachable.is_empty() {
-            // Leaders of earlier versions do not report reachable members.
+            // The leader is unknown, did not answer, or runs an earlier version that does not
+            // report reachable members. Treat all members as reachable.
             return self.store.members().into_iter().map(|(id, _)| id).collect();
         }
         reachable.into_iter().collect()
@@ -158,12 +160,12 @@ impl ManagerContext {
         let call = tokio::time::timeout(READ_TIMEOUT, client.read_index(ReadIndexRequest {}));
         tokio::select! {
             reply = call => Some(reply.ok()?.ok()?.into_inner()),
-            // A leader that failed will not answer. The caller retries with the next one.
+            // The old leader may have failed and never answer. The caller retries with the new one.
             () = self.wait_for_leader_change(addr) => None,
         }
     }
 
-    /// Waits until the leader that this manager knows is no longer the one at `addr`.
+    /// Waits until this manager no longer regards the manager at `addr` as the leader.
     pub(crate) async fn wait_for_leader_change(&self, addr: &str) {
         let mut leadership = self.store.leadership();
         // An error means that the store was closed. Keep waiting: the caller's own timeout ends the
@@ -179,7 +181,7 @@ impl ManagerContext {
         let leadership = self.store.leadership().borrow().clone();
         if !leadership.is_leader {
             let leader = leadership.leader_addr.ok_or_else(|| Status::unavailable(control::NO_LEADER))?;
-            // The caller reads the leader's address from the details and asks there.
+            // The caller reads the leader's address from the error's details and retries there.
             let message = format!("manager {leader} is the leader");
             return Err(Status::with_details(Code::FailedPrecondition, message, leader.into_bytes().into()));
         }
@@ -222,8 +224,8 @@ impl ManagerContext {
         }
     }
 
-    /// Waits until this newly elected leader has applied all committed entries. With an older
-    /// state, it would repeat decisions that were already made.
+    /// Waits until this newly elected leader has applied all committed entries. Otherwise, the
+    /// leader would work on outdated state and repeat its predecessor's decisions.
     async fn catch_up(&self) {
         loop {
             if let Ok(index) = self.store.read_index().await
@@ -256,8 +258,8 @@ impl ManagerContext {
                 };
             if ready {
                 let stop = self.stop.child_token();
-                // If there was no other leader since this manager started, the whole cluster was
-                // restarted.
+                // If this is the first leader that this manager has seen since it started, assume
+                // that the whole cluster was restarted. Nodes then get more time to reconnect.
                 let is_restart = !has_led && !self.store.has_seen_other_leader();
                 has_led = true;
                 let dispatcher = Dispatcher::new(self.store.clone(), is_restart, stop.clone());

@@ -33,7 +33,7 @@ pub enum Command {
         rotate_worker_token: bool,
         rotate_manager_token: bool,
         rotate_unlock_key: bool,
-        /// The private key of `spec.ca.signing_ca_cert`, if that certificate is new.
+        /// The private key of `spec.ca.signing_ca_cert`. Empty unless that certificate is new.
         #[added]
         root_key: SecretBytes,
     },
@@ -162,10 +162,10 @@ pub enum ControlErrorKind {
     NotLeader,
     /// The command cannot be executed at the moment, for example because there is no leader.
     Unavailable,
-    /// The object is still in use by something that is being removed. The same command will succeed
-    /// soon.
+    /// The object is in use, but its user is being removed. The same command will succeed soon.
     TemporarilyInUse,
-    /// The leader was lost while it worked on the command, which may have been executed.
+    /// The leader was lost while it worked on the command. It is unknown whether the command took
+    /// effect.
     Unknown,
 }
 
@@ -177,7 +177,7 @@ pub struct ControlError {
     pub message: String,
 }
 
-/// Docker's error message for a swarm without a leader, which clients know.
+/// Docker's exact error message for a swarm without a leader, which clients recognize.
 pub const NO_LEADER: &str = "The swarm does not have a leader. It's possible that too few managers are online. \
                              Make sure more than half of the managers are online.";
 
@@ -202,8 +202,8 @@ impl ControlError {
         Self::new(ControlErrorKind::NotFound, format!("{kind} {id} not found"))
     }
 
-    /// Fails if the object's spec has changed since the user read it in the version `requested`.
-    /// Other changes of the object, for example of its status, do not count.
+    /// Fails if the object's spec has changed since version `requested`, which the user read. Other
+    /// changes of the object, for example of its status, do not count.
     pub(crate) fn check_version(kind: &str, requested: u64, meta: &Meta) -> Result<(), Self> {
         if (meta.spec_version..=meta.version).contains(&requested) {
             return Ok(());

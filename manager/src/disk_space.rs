@@ -1,7 +1,7 @@
 //! Prevents a leader with an almost full disk from accepting new objects.
 //!
-//! The leader transfers leadership to a manager with more space. If there is none, it refuses the
-//! command.
+//! Such a leader transfers leadership to a manager that has enough space. If there is no such
+//! manager, the leader refuses commands that need space.
 
 use std::time::Duration;
 
@@ -13,8 +13,8 @@ use skep_api::grpc::control_client::ControlClient;
 use crate::context::ManagerContext;
 use crate::control::{ControlError, ControlErrorKind};
 
-/// Minimum free space in bytes for storing new objects. The reserve is for updates, and for
-/// removing objects.
+/// Free disk space in bytes below which the leader refuses new objects. The remaining space is
+/// reserved for small updates and for removing objects.
 const FREE_BYTES_MIN: u64 = 16 << 20;
 /// How long to wait for the answers of other managers.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -28,7 +28,8 @@ impl ManagerContext {
             tracing::warn!(free, to = addr, "the disk is full: handing leadership to a manager with more space");
             self.store.transfer_leadership_to(id, LEADERSHIP_TRANSFER_TIMEOUT).await;
         }
-        // This command or a concurrent one may have transferred leadership.
+        // If this or a concurrent command has transferred leadership, the caller should retry on
+        // the new leader.
         if !self.store.leadership().borrow().is_leader {
             return Err(ControlError::not_leader());
         }
@@ -41,7 +42,7 @@ impl ManagerContext {
         Err(ControlError::new(ControlErrorKind::Unavailable, message))
     }
 
-    /// Returns the first manager that reports enough space.
+    /// Returns the Raft id and address of the first other manager that reports enough space.
     async fn manager_with_space(&self) -> Option<(u64, String)> {
         let others = self.store.members().into_iter().filter(|(id, _)| *id != self.store.raft_id());
         let ask = |(id, addr): (u64, String)| async move {

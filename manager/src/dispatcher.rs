@@ -41,13 +41,13 @@ pub(crate) use statuses::StatusWriter;
 use crate::authorization::is_manager;
 use crate::volumes;
 
-/// Missed heartbeats after which a node counts as down.
+/// Number of heartbeat periods without a message after which a node counts as down.
 const GRACE_PERIODS: u32 = 3;
 const PERIOD_MIN: Duration = Duration::from_secs(1);
-/// Approximate number of heartbeats per second that the leader receives from a large swarm. The
-/// heartbeat period grows with the number of workers.
+/// Approximate number of heartbeats per second that the leader should receive from all workers
+/// together. In a large swarm, the heartbeat period grows to keep this rate.
 const HEARTBEATS_PER_SECOND: u32 = 200;
-/// Additional time that nodes have to connect to a new leader.
+/// Time that nodes get to connect to a new leader, on top of the usual [`GRACE_PERIODS`].
 const TAKEOVER_GRACE: Duration = Duration::from_secs(4);
 /// How long nodes may take to return after the whole cluster was restarted, before their tasks are
 /// replaced.
@@ -60,8 +60,8 @@ const IDLE_TIMEOUT_MIN: Duration = Duration::from_secs(15);
 pub(crate) type FromWorker = session::Incoming<Box<dyn session::Connection>, WorkerMessage>;
 pub(crate) type ToWorker = session::Outgoing<Box<dyn session::Connection>>;
 
-/// Returns the interval of workers' heartbeats. Unless it is configured, it grows with the number
-/// of workers. Nodes that have never connected do not count.
+/// Returns the heartbeat period of workers: the configured one, or else a period that grows with
+/// the number of nodes. Nodes that have never connected do not count.
 pub(crate) fn heartbeat_period(tables: &Tables) -> Duration {
     let requested = tables.cluster().map(|cluster| cluster.spec.dispatcher.heartbeat_period.duration());
     match requested {
@@ -84,8 +84,8 @@ pub(crate) struct Dispatcher {
     /// The newest session of each node. Replacing an entry ends the older session, so that a node
     /// cannot use up the leader's memory with many sessions.
     sessions: Arc<Mutex<BTreeMap<NodeId, DropGuard>>>,
-    /// The end of the grace period after a restart of the whole cluster. Until this time, nodes
-    /// that have not reconnected keep their tasks.
+    /// The time until which nodes that have not reconnected keep their tasks, after a restart of
+    /// the whole cluster. `None` if this leader was not elected after such a restart.
     restarted_until: Option<Instant>,
     stop: CancellationToken,
 }
@@ -95,7 +95,7 @@ pub(crate) struct Dispatcher {
 struct Deadline {
     at: Instant,
     session: u64,
-    /// Whether an attempt to mark the node as down has failed since it missed this deadline.
+    /// Whether the leader has already tried and failed to mark the node as down for this deadline.
     has_failed: bool,
 }
 
@@ -104,8 +104,8 @@ impl Deadline {
         Self { at, session, has_failed: false }
     }
 
-    /// Records a failed attempt to mark the node as down. Returns true for the first one. Later
-    /// ones are not logged, because all attempts fail while there is no quorum.
+    /// Records a failed attempt to mark the node as down. Returns true only for the first failure,
+    /// so that the caller does not log every retry while there is no quorum.
     const fn record_failure(&mut self) -> bool {
         !std::mem::replace(&mut self.has_failed, true)
     }
@@ -130,7 +130,7 @@ impl Dispatcher {
         self.deadlines.lock().expect("no thread panics while holding the lock")
     }
 
-    /// Marks nodes as down that miss their deadline. Runs while this manager is the leader.
+    /// Marks each node that misses its deadline as down. Runs while this manager is the leader.
     pub(crate) async fn watch_deadlines(&self) {
         let mut tick = tokio::time::interval(Duration::from_millis(100));
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
@@ -285,7 +285,8 @@ impl Dispatcher {
                         Err(broadcast::error::RecvError::Lagged(_)) => Some(None),
                         Ok(commit) => Some(Some(commit)),
                     };
-                    // All pending commits are handled together.
+                    // Collect all pending commits, so that the worker gets one update for all of
+                    // them.
                     while let Some(commit) = next {
                         tasks |= commit.as_ref().is_none_or(|commit| assignments::affects_node(commit, id));
                         changes.add(commit.as_deref());
@@ -303,8 +304,8 @@ impl Dispatcher {
                         Box::pin(self.send_changes(id, &mut assigned, &mut sent, to_worker)).await?;
                     }
                 }
-                // A task is stopped only after all nodes have stopped routing to it, or after a
-                // timeout. The next two branches wait for these events.
+                // The worker is told to stop a task only once all nodes have stopped routing to the
+                // task, or after a timeout. The next two branches wait for these two events.
                 _ = lowest.changed(), if waiting.is_some() => {
                     Box::pin(self.send_changes(id, &mut assigned, &mut sent, to_worker)).await?;
                 }
@@ -318,7 +319,7 @@ impl Dispatcher {
         }
     }
 
-    /// Sends a worker the latest changes in the overlay networks that it takes part in.
+    /// Sends a worker the latest changes in the overlay networks that its node belongs to.
     async fn send_objects(
         &self,
         id: NodeId,
@@ -373,8 +374,8 @@ impl Dispatcher {
         })
     }
 
-    /// Extends the node's deadline if `session` is its newest one. `new` is true if the session has
-    /// just started.
+    /// Extends the node's deadline, unless a newer session has replaced `session`. `new` is true if
+    /// `session` has just started and takes over the deadline.
     fn extend_deadline(&self, id: NodeId, session: u64, period: Duration, new: bool) {
         let at = Instant::now() + period * GRACE_PERIODS;
         let mut deadlines = self.deadlines();
@@ -395,9 +396,11 @@ impl Dispatcher {
         if current.is_some_and(|current| current != session) {
             return Err(Status::aborted("the node has started a newer session"));
         }
-        // Check for removal here, too: a worker that keeps sending never gets to `send_changes`.
+        // End the session if the node was removed. `send_changes` checks this too, but the session
+        // loop handles received messages first, so a busy worker could keep it from running.
         let state = self.store.view().nodes.get(id).map(|node| node.status.state).ok_or_else(|| removed(id))?;
-        // A slow write by `mark_down` can complete after the node has opened this session.
+        // The node can be down despite this session, if a slow write by `mark_down` completed after
+        // the session began. Only a new session marks the node as ready again.
         if current.is_none() || state == NodeState::Down {
             return Err(Status::aborted("the node was marked as down: start a new session"));
         }
@@ -436,7 +439,7 @@ impl Dispatcher {
             }
             Some(worker_message::Kind::VolumesReleased(released)) => self.release_volumes(id, &released.ids).await,
             Some(worker_message::Kind::Hello(_)) => Err(Status::invalid_argument("unexpected message")),
-            // Ignore messages that only later versions know.
+            // Ignore message types that were added in a later version of Skep.
             None => Ok(()),
         }
     }
@@ -474,7 +477,7 @@ impl Dispatcher {
             send(to_worker, manager_message::Kind::Managers(managers.clone())).await?;
             sent.managers = managers;
         }
-        // A demoted manager keeps its role until it has left the Raft group.
+        // Tell a demoted manager its new role only after it has left the Raft group.
         let role = (node.spec.role == skep_api::NodeRole::Manager || node.raft.is_none()).then_some(node.spec.role);
         if let Some(role) = role.filter(|_| role != sent.role) {
             send(to_worker, manager_message::Kind::Role(role.organizational_unit().into())).await?;
@@ -509,15 +512,15 @@ struct SentState {
     /// The trusted root certificate, and the root certificate that signs new certificates.
     trust: (String, String),
     objects: SentObjects,
-    /// The newest revision that was sent and that the worker has not applied yet.
+    /// The revision of the last network objects sent. `None` once the worker has applied it.
     unapplied: Option<u64>,
 }
 
-/// Returns the address at which other nodes reach a node whose session has the source address
-/// `addr`.
+/// Returns the address at which other nodes reach `node`. This is normally `addr`, the source
+/// address of the node's session.
 ///
-/// The leader's own worker connects through the loopback interface. In this case, returns the
-/// address of its manager.
+/// The worker on the leader's own node connects through the loopback interface. In this case,
+/// returns the IP address of the node's control address.
 fn address_of(node: &Node, addr: IpAddr) -> IpAddr {
     // A socket that listens on `[::]` reports IPv4 peers as `::ffff:a.b.c.d`.
     let addr = addr.to_canonical();
@@ -529,8 +532,8 @@ fn removed(node: NodeId) -> Status {
     Status::not_found(format!("node {node} was removed from the swarm"))
 }
 
-/// Rejects a node's description. Logs the node, as only a faulty or compromised node sends an
-/// invalid description.
+/// Returns the error for an invalid node description. Also logs a warning, because only a faulty or
+/// compromised node sends such a description.
 fn reject(node: NodeId, error: &DescriptionError) -> Status {
     tracing::warn!(%node, %error, "rejected a node's description");
     Status::invalid_argument(error.to_string())

@@ -19,11 +19,11 @@ use crate::transport::was_not_sent;
 
 /// How long the leader may work on a command.
 pub(crate) const FORWARD_TIMEOUT: Duration = Duration::from_secs(15);
-/// How long to wait for a late reply of a leader after another one was elected.
+/// How long to keep waiting for the old leader's reply after a new leader was elected.
 const LATE_REPLY_TIMEOUT: Duration = Duration::from_millis(20);
 
 impl ManagerContext {
-    /// Executes a command on the leader; waits for an election if there is none.
+    /// Executes a command on the leader. If there is no leader, waits for an election.
     pub(crate) async fn execute(&self, command: Command) -> Result<Outcome, ControlError> {
         let request = RequestId::random();
         let deadline = tokio::time::Instant::now() + LEADER_TIMEOUT;
@@ -36,8 +36,9 @@ impl ManagerContext {
             match error.reason {
                 ControlErrorKind::NotLeader => {}
                 ControlErrorKind::Unknown => unknown = Some(error),
-                // An earlier attempt with an unknown outcome may have succeeded, and caused this
-                // error.
+                // This error can mean that an earlier attempt with an unknown outcome has
+                // succeeded, as in "already exists". If there was such an attempt, check the
+                // cluster state.
                 _ => match unknown {
                     None => return Err(error),
                     Some(unknown) => {
@@ -85,8 +86,8 @@ impl ManagerContext {
     }
 }
 
-/// Converts the error of a call to the leader. Its reason shows whether the command may have been
-/// executed.
+/// Converts the gRPC status of a failed call to the leader into a [`ControlError`]. The result has
+/// the reason `Unknown` if the leader may have executed the command.
 fn failed_call(status: &Status) -> ControlError {
     match status.code() {
         Code::FailedPrecondition => ControlError::not_leader(),

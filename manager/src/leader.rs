@@ -12,9 +12,9 @@ use crate::dispatcher::Dispatcher;
 use crate::entry_limits::{ACTIONS_PER_ENTRY_MAX, ENTRY_LEN_MAX};
 use crate::{orchestrator, roles, trust, volumes};
 
-/// Delay after the store rejected a plan.
+/// Delay before the orchestrator runs again after the store rejected its plan.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
-/// Delay after a failed change of Raft membership or of the root CA.
+/// Delay before a failed change of Raft membership or of the root CA is retried.
 const ROLE_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Delay between a change of the store and the next check of the nodes. Batches bursts of changes.
 const DEBOUNCE: Duration = Duration::from_millis(10);
@@ -32,8 +32,8 @@ pub(crate) async fn lead(store: Store, dispatcher: Dispatcher, drivers: Drivers,
 
 /// Reconciles Raft membership and the root CA with the stored nodes.
 ///
-/// Other objects may change thousands of times per second. All changes within [`DEBOUNCE`]
-/// therefore cause a single check.
+/// Every change of the store wakes this loop, and there can be thousands per second. The loop
+/// therefore runs a single check for all changes within [`DEBOUNCE`].
 async fn reconcile_nodes(store: &Store) {
     let mut applied = store.applied();
     loop {
@@ -52,7 +52,8 @@ async fn reconcile_nodes(store: &Store) {
     }
 }
 
-/// Runs the orchestrator after each change, and at the times that it asks for.
+/// Runs the orchestrator after each change of the store, and when its last plan's `next_run` is
+/// due.
 async fn orchestrate(store: &Store) {
     let mut commits = store.watch();
     loop {

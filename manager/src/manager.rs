@@ -53,7 +53,7 @@ pub struct ManagerConfig {
     pub tls: Arc<TlsIdentity>,
     /// Directory of the Raft log, its snapshots and their encryption key.
     pub dir: PathBuf,
-    /// Encrypts the store's key on disk if the swarm is locked (`--autolock`).
+    /// The lock that encrypts the store's key on disk (`--autolock`). `None` if autolock is off.
     pub lock: Option<KeyLock>,
     pub listen: SocketAddr,
     pub bulk: Arc<dyn BulkTransport>,
@@ -63,8 +63,8 @@ pub struct ManagerConfig {
     pub log_entries_kept: u64,
     /// The CSI drivers that this manager calls while it is the leader.
     pub drivers: Drivers,
-    /// Set for disaster recovery, when the other managers are lost: this manager continues as the
-    /// only one, with this address.
+    /// This manager's control address for a disaster recovery, in which it continues as the only
+    /// manager. `None` for a normal start.
     pub recovery_addr: Option<String>,
 }
 
@@ -218,7 +218,7 @@ impl Manager {
         });
         let manager = self.clone();
         context.tasks.spawn(async move {
-            // Ends when the listener stops.
+            // The loop ends when the listener stops and closes the channel.
             while let Some(stream) = sessions.recv().await {
                 let serving = manager.clone();
                 manager.context.tasks.spawn(async move {
@@ -323,20 +323,21 @@ impl Manager {
         self.context.store.view()
     }
 
-    /// Returns the store, for watching changes and for Raft snapshots received over QUIC.
+    /// Returns the store, so that the caller can watch changes and pass on the Raft snapshots that
+    /// it receives over QUIC.
     #[must_use]
     pub fn store(&self) -> &Store {
         &self.context.store
     }
 
-    /// Waits until the manager has failed, and returns the reason. The caller should stop it and
-    /// may start a new one.
+    /// Waits until this manager has failed, and returns the reason. The caller should then stop the
+    /// manager, and may start a new one.
     pub async fn failed(&self) -> String {
         let mut leadership = self.context.store.leadership();
         let failed = leadership.wait_for(|now| now.failure.is_some()).await;
         match failed.map(|now| now.failure.clone()) {
             Ok(Some(failure)) => failure,
-            // The store was closed.
+            // The store was closed without a failure, so there is nothing to report.
             Ok(None) | Err(_) => std::future::pending().await,
         }
     }
@@ -351,7 +352,8 @@ impl Manager {
         self.context.dispatcher().is_some()
     }
 
-    /// Transfers leadership if this manager is the leader, then stops it. Tasks keep running.
+    /// Stops this manager. If it is the leader, it transfers leadership first. The swarm's tasks
+    /// keep running.
     pub async fn stop(&self) {
         if self.context.store.leadership().borrow().is_leader && self.context.store.members().len() > 1 {
             let transferred = self.context.store.transfer_leadership(LEADERSHIP_TRANSFER_TIMEOUT).await;

@@ -30,7 +30,8 @@ pub(crate) use updater::{roll_back, start_rollback, start_update};
 /// Generates the ids of new tasks. Tests use a fixed sequence to make runs repeatable.
 pub(crate) type TaskIdGenerator<'a> = &'a mut dyn FnMut() -> TaskId;
 
-/// The changes to write, and the time of the next run if nothing happens before.
+/// The result of one run of the orchestrator: the changes to write, and when to run again even if
+/// the store does not change.
 #[derive(Debug)]
 pub(crate) struct Plan {
     pub(crate) transaction: Transaction,
@@ -103,8 +104,8 @@ impl ClusterSnapshot<'_> {
             || self.nodes.get(&node).is_some_and(|node| node.spec.availability == skep_api::Availability::Drain)
     }
 
-    /// Returns whether the slot belongs to a paused node, whose tasks of global services stay as
-    /// they are.
+    /// Returns whether the slot is a global service's slot on a paused node. The task in such a
+    /// slot is not updated.
     pub(crate) fn is_paused(&self, slot: Slot) -> bool {
         let Slot::Node(node) = slot else { return false };
         self.nodes.get(&node).is_some_and(|node| node.spec.availability == skep_api::Availability::Pause)
@@ -136,7 +137,8 @@ pub(crate) fn plan(tables: &Tables, now: Timestamp, ids: TaskIdGenerator<'_>) ->
     for service in tables.services.iter() {
         let mut plan = ServicePlan::new(&cluster, service);
         reconcile::reconcile_service(&mut plan, &cluster, ids, &mut wakeup);
-        // Only a rollback changes the spec here.
+        // If planning changed the spec, it has rolled the service back. A rollback is written in a
+        // transaction of its own.
         if !Arc::ptr_eq(service, &plan.service) && plan.service.spec != service.spec {
             return rollback_plan(&cluster, service, plan.service);
         }
@@ -158,11 +160,11 @@ pub(crate) fn plan(tables: &Tables, now: Timestamp, ids: TaskIdGenerator<'_>) ->
     Plan { transaction, next_run: wakeup.0 }
 }
 
-/// Returns a plan that writes only a service that was just rolled back, with the ports and
-/// addresses of its old spec.
+/// Returns a plan that writes nothing but one service that was just rolled back. Allocates the
+/// ports and addresses that the restored spec needs.
 ///
-/// All other changes wait for the next run, because addresses can be allocated only once per
-/// transaction.
+/// All other changes wait for the next run, because a transaction can update each network's
+/// allocation cursor only once.
 fn rollback_plan(cluster: &ClusterSnapshot<'_>, before: &Service, mut after: Arc<Service>) -> Plan {
     let mut transaction = Transaction::new(cluster.now);
     let endpoint = allocator::endpoint(cluster.tables, &mut transaction, after.id, &before.endpoint, &after.spec);

@@ -27,8 +27,8 @@ pub(crate) const MESSAGE_LEN_MAX: usize = 64 << 20;
 pub struct Envelope {
     /// Raft id of the receiver. Zero in messages from versions that did not set it.
     pub to: u64,
-    /// The sender's [`Cluster::incarnation`](skep_api::Cluster), or zero if it does not know any
-    /// yet.
+    /// The number of disaster recoveries that the sender knows of
+    /// ([`Cluster::incarnation`](skep_api::Cluster)). Zero if it has no cluster state yet.
     pub incarnation: u64,
 }
 
@@ -39,9 +39,9 @@ impl Envelope {
         if self.to == 0 { store.raft_id() } else { self.to }
     }
 
-    /// Returns the incarnation (number of disaster recoveries) of `store` if the sender has a
-    /// different one. Invariant: messages from before a disaster recovery never overwrite the state
-    /// of the recovered swarm.
+    /// Returns the incarnation (number of disaster recoveries) of `store` if it differs from the
+    /// sender's. The caller must then reject the message, so that messages from before a disaster
+    /// recovery never overwrite the state of the recovered swarm.
     #[must_use]
     pub fn other_incarnation(&self, store: &Store) -> Option<u64> {
         let own = store.view().cluster().map(|cluster| cluster.incarnation);
@@ -49,7 +49,7 @@ impl Envelope {
     }
 }
 
-/// The receiver's reply to a snapshot, or the reason why there is none.
+/// A future that yields the receiver's reply to a snapshot, or an error message.
 pub type BulkReply<'a> = Pin<Box<dyn Future<Output = Result<Vec<u8>, String>> + Send + 'a>>;
 
 /// Streams snapshots to other managers over QUIC. The daemon implements it.
@@ -73,14 +73,16 @@ pub(crate) struct RaftTransport {
     incarnation: Arc<AtomicU64>,
     /// Managers whose last call failed.
     failing: Arc<Mutex<BTreeMap<String, FailingPeer>>>,
-    /// Address of a manager that has performed a disaster recovery without this one.
+    /// The address of a manager that has run a disaster recovery without this manager, if one is
+    /// known.
     recovered: Arc<Mutex<Option<String>>>,
 }
 
 /// A manager whose last call failed.
 struct FailingPeer {
     since: Instant,
-    /// The last problem that was logged: `true` for rejected calls, `false` for no connection.
+    /// The last problem that was logged: `true` for refused calls, `false` for no connection.
+    /// `None` if nothing was logged yet.
     logged: Option<bool>,
 }
 
@@ -101,8 +103,8 @@ impl RaftTransport {
         self.incarnation.store(incarnation, Ordering::Relaxed);
     }
 
-    /// Returns the address of a manager of the swarm that was recovered without this manager, if
-    /// one has answered.
+    /// Returns the address of a manager that has run a disaster recovery without this manager.
+    /// Returns `None` if no such manager has answered a call.
     pub(crate) fn recovered(&self) -> Option<String> {
         self.recovered.lock().expect("no thread panics while holding the lock").clone()
     }
@@ -111,8 +113,9 @@ impl RaftTransport {
         Envelope { to: to.raft_id, incarnation: self.incarnation.load(Ordering::Relaxed) }
     }
 
-    /// Logs when a manager becomes unreachable, refuses calls, or answers again. Logs only changes,
-    /// as there are many calls, and no short interruptions.
+    /// Logs when a manager becomes unreachable, starts to refuse calls, or answers again. Each
+    /// change is logged once, not for every call. Outages shorter than [`SHORT_INTERRUPTION`] are
+    /// not logged.
     fn log_change<T>(&self, addr: &str, called: &Result<T, CallFailure>) {
         let mut failing = self.failing.lock().expect("no thread panics while holding the lock");
         let Err(CallFailure { error, is_refused }) = called else {
@@ -207,8 +210,8 @@ impl Peers for RaftTransport {
     }
 }
 
-/// Returns the message of a status and its root cause. The `Display` output of a status contains
-/// `Debug` output, which does not belong in logs.
+/// Returns the message of a status, followed by its root cause. Use this in logs instead of the
+/// status's `Display` output, which includes hard-to-read `Debug` text.
 fn describe_status(status: &tonic::Status) -> String {
     let message = if status.message().is_empty() { status.code().description() } else { status.message() };
     let causes = std::iter::successors(std::error::Error::source(status), |&cause| cause.source());

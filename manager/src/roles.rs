@@ -1,4 +1,4 @@
-//! Removes demoted managers from the Raft group, and members that no longer belong to a node.
+//! Removes members from the Raft group: demoted managers, and members that no node refers to.
 //!
 //! Promoted nodes are not added here: they send a `JoinRaft` request once they have a manager's
 //! certificate.
@@ -12,8 +12,8 @@ const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Removes one member that should not be in the Raft group. Returns whether there was one.
 pub(crate) async fn remove_next_member(store: &Store) -> Result<bool, ProposeError> {
-    // The members must be read before the tables: a new member is stored with its node before it is
-    // added to the group.
+    // Read the members before the tables. A joining manager is recorded in its node object before
+    // it is added to the group, so in this order it never looks like a member without a node.
     let members = store.members();
     let tables = store.view();
     if let Some(raft_id) = unclaimed_member(&tables, &members).filter(|id| *id != store.raft_id()) {
@@ -31,10 +31,11 @@ pub(crate) async fn remove_next_member(store: &Store) -> Result<bool, ProposeErr
     Ok(true)
 }
 
-/// Returns a member that belongs to no node, such as the old member of a manager that lost its
-/// store. It would count towards the quorum, but never vote.
+/// Returns a Raft member that no node refers to, such as the old Raft id of a manager that lost its
+/// store. Such a member counts towards the quorum, but never votes.
 fn unclaimed_member(tables: &Tables, members: &[(u64, String)]) -> Option<u64> {
-    // During `swarm init`, the first Raft member exists before its node object does.
+    // Report nothing until the cluster object exists: during `swarm init`, the first Raft member is
+    // added before its node object.
     tables.cluster()?;
     let is_claimed =
         |id: u64| tables.nodes.iter().any(|node| node.raft.as_ref().is_some_and(|raft| raft.raft_id == id));

@@ -28,8 +28,8 @@ use crate::transport::PeerInfo;
 pub(crate) struct GrpcServices(pub(crate) Arc<ManagerContext>);
 
 impl GrpcServices {
-    /// Returns an interceptor that checks a service's callers. It runs before the service reads
-    /// anything of a call's body.
+    /// Returns an interceptor that rejects callers without the `required` permission. It runs
+    /// before the service reads the body of a call.
     pub(crate) fn guard(
         &self,
         required: Permission,
@@ -76,7 +76,7 @@ impl NodeCa for GrpcServices {
         _request: Request<RootCertificateRequest>,
     ) -> Result<Response<RootCertificate>, Status> {
         // Prefer the root certificate in the store, because join tokens contain its digest. After a
-        // CA rotation, this manager's TLS configuration can lag behind.
+        // CA rotation, this manager's TLS configuration may still have the old one.
         let root_pem = self.0.store.view().cluster().map(|cluster| cluster.root_ca.certificate_pem.clone());
         let certificate_pem = root_pem.unwrap_or_else(|| self.0.tls.identity().root_pem).into_bytes();
         Ok(Response::new(RootCertificate { certificate_pem }))
@@ -96,8 +96,8 @@ impl NodeCa for GrpcServices {
             CertificateDecision::Renew(subject) => (subject, tables),
             CertificateDecision::Admit { command, subject } => {
                 self.0.execute(*command).await.map_err(|error| Status::unavailable(error.message))?;
-                // The certificate contains a log index. The node must already be in the list of
-                // nodes at that index.
+                // Read again, because the certificate records the log index of these tables, and
+                // the new node must already exist at that index.
                 (subject, self.0.read().await.map_err(unavailable)?)
             }
         };
@@ -129,7 +129,7 @@ impl Control for GrpcServices {
         let message = request.into_inner();
         let command: Command =
             encoding::decode(&message.body).map_err(|error| Status::invalid_argument(error.to_string()))?;
-        // Managers of earlier versions send no id.
+        // Managers of earlier versions send no request id, so generate one.
         let id = RequestId::from_bytes(&message.request_id).unwrap_or_else(RequestId::random);
         if self.0.dispatcher().is_none() {
             return Err(Status::failed_precondition("this manager is not the leader"));

@@ -1,5 +1,5 @@
-//! Accepts the sessions of workers: passes them to the dispatcher on the leader, and redirects
-//! them to the leader on other managers.
+//! Accepts the sessions of workers. The leader passes each session to its dispatcher. Other
+//! managers redirect the worker to the leader.
 
 use std::sync::Arc;
 
@@ -24,7 +24,7 @@ pub(crate) async fn serve(context: Arc<ManagerContext>, info: PeerInfo, connecti
             manager_message::Kind::End(End { code: status.code().into(), message: status.message().to_owned() })
         }
     };
-    // The worker may have disconnected already.
+    // Ignore a send error: the worker may have disconnected already.
     drop(send(&mut to_worker, last).await);
 }
 

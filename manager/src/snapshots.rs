@@ -14,8 +14,8 @@ const BACKUP_DELAY: Duration = Duration::from_secs(10);
 /// backups of a large store take at most 1 % of the time.
 const BACKUP_DELAY_FACTOR: u32 = 100;
 
-/// Takes a snapshot whenever the cluster's `--snapshot-interval` has passed. The store also takes
-/// snapshots on its own, but may wait longer.
+/// Takes a snapshot every `--snapshot-interval` log entries, as set in the cluster's spec. The
+/// store also takes snapshots on its own, but its interval may be longer.
 pub(crate) async fn take_snapshots(store: Store, stop: CancellationToken) {
     let mut applied = store.applied();
     let mut last = store.view().index;

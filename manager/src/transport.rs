@@ -37,11 +37,12 @@ use anonymous::{ConnectionQuota, replaced};
 
 const GRPC: &[u8] = b"h2";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Delay before a further connection attempt starts in parallel.
+/// Time after which another connection attempt starts, while the earlier ones keep trying.
 const ATTEMPT_INTERVAL: Duration = Duration::from_millis(250);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// A dead connection is detected within this interval plus [`KEEPALIVE_TIMEOUT`]. A worker then
-/// still has enough time to find the new leader before its node counts as down.
+/// Interval of HTTP/2 pings. A dead connection is detected within this interval plus
+/// [`KEEPALIVE_TIMEOUT`], which leaves a worker time to find the new leader before its node counts
+/// as down.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_millis(1500);
 const ACCEPT_QUEUE_LEN: usize = 256;
@@ -52,7 +53,7 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The peer of an accepted connection.
 #[derive(Clone, Debug)]
 pub struct PeerInfo {
-    /// `None` for a node that has no certificate yet.
+    /// The identity in the peer's certificate. `None` for a node that has no certificate yet.
     pub identity: Option<PeerIdentity>,
     pub addr: SocketAddr,
 }
@@ -86,9 +87,11 @@ impl PeerStream {
         self.inner.get_ref().1.alpn_protocol() == Some(session::ALPN)
     }
 
-    /// Fails if the peer has no certificate and its connection has expired or was replaced.
+    /// Fails if a connection without a certificate has been open for too long, or was replaced by a
+    /// newer one. Never fails for authenticated peers.
     ///
-    /// Writes have to check this, too: the HTTP/2 server stops reading while a write is blocked.
+    /// Writes call this as well as reads. The HTTP/2 server stops reading while a write is blocked,
+    /// so a peer could otherwise keep its connection by never reading.
     fn check_age(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         self.quota.as_mut().map_or(Ok(()), |quota| quota.check_age(cx))
     }
@@ -232,8 +235,8 @@ impl Channels {
         Self { tls, network, open: Arc::default() }
     }
 
-    /// Returns a channel to the manager at `addr` (`host:port`). Its certificate must be a
-    /// manager's.
+    /// Returns a channel to the manager at `addr` (`host:port`). The channel connects only if the
+    /// peer presents a manager's certificate.
     pub fn to(&self, addr: &str) -> Result<ManagerChannel, TlsError> {
         let mut open = self.open.lock().expect("no thread panics while holding the lock");
         if let Some(channel) = open.get(addr) {

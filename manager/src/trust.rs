@@ -1,5 +1,5 @@
-//! Completes rotations of the root CA: once every node has a certificate from the next root CA,
-//! that one replaces the old one.
+//! Completes rotations of the root CA: the new root CA replaces the old one once it has issued a
+//! certificate to every node.
 
 use std::convert::Infallible;
 use std::time::SystemTime;
@@ -8,7 +8,7 @@ use skep_api::{Cluster, SecretBytes, Timestamp};
 use skep_pki::{CaDigest, IssuerInfo, JoinToken};
 use skep_raft_store::{Store, Tables, Transaction, UpdateError};
 
-/// Replaces the root CA by the next one if all nodes are ready for it.
+/// Replaces the root CA with the new one if every node has a certificate from the new one.
 pub(crate) async fn complete_ca_rotation(store: &Store) -> Result<(), UpdateError<Infallible>> {
     if completed(&store.view()).is_none() {
         return Ok(());

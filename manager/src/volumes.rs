@@ -46,7 +46,7 @@ enum CallOutcome {
     Blocked(String),
 }
 
-/// Makes the calls that the stored volumes require, until the task is cancelled.
+/// Makes the driver calls that the stored volumes require. Runs until its future is dropped.
 pub(crate) async fn reconcile(store: &Store, drivers: &Drivers) {
     let mut applied = store.applied();
     let mut calls: JoinSet<(VolumeCall, Result<CallOutcome, CsiError>)> = JoinSet::new();
@@ -130,8 +130,9 @@ async fn call_driver(
     volume: &Volume,
     step: ControllerCall,
 ) -> Result<CallOutcome, CsiError> {
-    // Nodes report their CSI node IDs themselves. Detaching a volume by an ID that two nodes report
-    // would take the volume from both, so only the last of them causes a call to the driver.
+    // Nodes report their own CSI node IDs, so two nodes can report the same one. Detaching by that
+    // ID would take the volume from both. The driver is therefore called only when the last of
+    // these nodes releases the volume.
     match step {
         ControllerCall::Unpublish(node) if shares_csi_node_id(volume, node) => return Ok(CallOutcome::Done),
         ControllerCall::ForceUnpublish(node) if shares_csi_node_id(volume, node) => {
@@ -148,7 +149,7 @@ async fn call_driver(
                 let driver = drivers.connect(&volume.spec.driver.name).await?;
                 driver.create(volume, secrets(tables, volume)).await.map(CallOutcome::Created)
             }
-            // No driver has confirmed that the volume exists.
+            // The driver never confirmed that it created the volume, so there is nothing to undo.
             ControllerCall::Delete | ControllerCall::Unpublish(_) | ControllerCall::ForceUnpublish(_) => {
                 Ok(CallOutcome::Done)
             }
@@ -156,7 +157,8 @@ async fn call_driver(
         };
     };
     let driver = drivers.connect(&volume.spec.driver.name).await?;
-    // Drivers that do not attach volumes may report the same ID on all nodes.
+    // Refuse to attach the volume if another node reports the same CSI node ID. Drivers that do not
+    // attach volumes are exempt: they may report the same ID on all nodes.
     if let ControllerCall::Publish(node) = step
         && let Some(id) = csi_node_id(volume, node)
         && let Some(other) = other_node_with_csi_id(tables, node, &volume.spec.driver.name, id)
@@ -183,8 +185,8 @@ async fn call_driver(
             )))
         }
         ControllerCall::Unpublish(node) | ControllerCall::ForceUnpublish(node) => {
-            // Without a node id, the driver would detach the volume from all nodes. A volume is
-            // never published to a node without an id.
+            // Skip the call if the node has no CSI node ID: the volume was never published there,
+            // and a call without an ID would detach it from all nodes.
             let Some(name) = csi_node_id(volume, node) else { return Ok(CallOutcome::Done) };
             driver.controller_unpublish(info, name, secrets).await.map(|()| CallOutcome::Done)
         }
@@ -192,7 +194,8 @@ async fn call_driver(
 }
 
 /// Returns a node other than `node` that reports the CSI node ID `id` for `driver`. Ignores nodes
-/// that are down, because a host that rejoins the swarm leaves such a node behind.
+/// that are down: a host that leaves and rejoins the swarm still has its old, down node object with
+/// the same ID.
 fn other_node_with_csi_id(tables: &Tables, node: NodeId, driver: &str, id: &str) -> Option<NodeId> {
     let mut others = tables.nodes.iter().filter(|other| other.id != node && other.status.state != NodeState::Down);
     let other = others.find(|other| other.description.csi_driver(driver).is_some_and(|info| info.node_id == id))?;
@@ -215,7 +218,7 @@ pub(crate) fn secrets(tables: &Tables, volume: &Volume) -> Secrets {
     volume.secrets().filter_map(secret).collect()
 }
 
-/// Stores the result of a call in the volume, if that still exists.
+/// Stores the result of a call in the volume. Does nothing if the volume was removed.
 async fn write(store: &Store, (id, step): VolumeCall, outcome: &Result<CallOutcome, CsiError>) -> Result<(), ()> {
     let problem = match outcome {
         Ok(CallOutcome::Blocked(reason)) => reason.clone(),

@@ -1,8 +1,8 @@
 //! A second copy of the state, in a file next to the database.
 //!
-//! Sled does not open a database with damage in the middle, not even to read the intact part. In
-//! this case, `swarm init --force-new-cluster` recovers the state from the backup. It may be older
-//! than the database.
+//! Sled refuses to open a database that is damaged in the middle, even to read the intact part. In
+//! this case, `swarm init --force-new-cluster` recovers the state from the backup, which may lack
+//! the latest changes.
 
 use std::fs;
 use std::io;
@@ -17,7 +17,7 @@ use crate::machine::{Raft, StateMachine, encode_parts};
 use crate::raft_types::{SnapshotMeta, SnapshotParts};
 use crate::seal::{DataKey, RecordCipher};
 
-/// Table name for the encryption of the records; see [`RecordCipher`].
+/// The table name that [`RecordCipher`] authenticates with each record of the backup.
 const TABLE: &str = "backup";
 
 /// The backup file of a store.

@@ -14,8 +14,8 @@ pub struct StoreConfig {
     pub dir: PathBuf,
     pub key: DataKey,
     pub heartbeat: Duration,
-    /// Minimum election timeout: a follower without a heartbeat for this time starts an election.
-    /// The maximum is twice as long.
+    /// Minimum election timeout: a follower that receives no heartbeat for its election timeout
+    /// starts an election. The actual timeout is random, between this value and twice this value.
     pub election_timeout: Duration,
     /// Number of log entries between two snapshots.
     pub snapshot_interval: u64,

@@ -24,12 +24,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use crate::blocking;
 use crate::watermark::Watermark;
 
-/// Maximum length of a record in bytes. Longer ones are split. Sled stores up to about 20 records
-/// in one page.
+/// Maximum length in bytes of one record in sled. Longer records are split into parts. This keeps
+/// sled's pages small, as each holds up to about 20 records.
 pub const PART_LEN: usize = 2 << 10;
-/// Estimated overhead of a change in bytes. Sled rewrites the whole page after 10 changes.
+/// Estimated number of bytes that sled writes per change, in addition to the data. It is this high
+/// because sled rewrites a whole page after 10 changes.
 const CHANGE_LEN: u64 = 4 << 10;
-/// Maximum amount of unsynced data in bytes: half a segment. Further changes trigger a sync.
+/// Number of unsynced bytes above which a change triggers a sync: half of a sled segment.
 const UNSYNCED_MAX: u64 = 256 << 10;
 const CACHE_LEN: u64 = 8 << 20;
 
@@ -51,7 +52,7 @@ pub trait Disk: Send + Sync + 'static {
 
     /// Returns the watermark: the minimum length of the log. A shorter log has lost entries.
     fn watermark(&self) -> io::Result<u64>;
-    /// Raises the watermark. This may be undone by a power cut.
+    /// Raises the watermark. The new value is not synced, so a power cut may restore the old one.
     fn raise_watermark(&self, length: u64) -> io::Result<()>;
     /// Lowers the watermark. This is durable when the method returns.
     fn lower_watermark(&self, length: u64) -> io::Result<()>;
@@ -67,8 +68,8 @@ pub trait Table: Send + Sync {
     /// Writes a record. Only records of at most [`PART_LEN`] bytes may replace an existing one.
     fn insert(&self, key: &[u8], value: &[u8]) -> io::Result<()>;
 
-    /// Deletes the records in a range of keys, starting with the last one. If it is interrupted by
-    /// a crash, the remaining records have no gap.
+    /// Deletes the records in a range of keys. Starts with the highest key, so that a crash in
+    /// between leaves no gap among the remaining records.
     fn remove(&self, range: KeyRange) -> io::Result<()>;
 
     /// Returns the keys in a range, in ascending order.
@@ -88,7 +89,7 @@ pub(crate) struct SledDisk {
 #[derive(Clone)]
 struct Syncer {
     db: sled::Db,
-    /// A second file handle for sled's file.
+    /// This module's own handle to sled's file, for syncing it.
     file: Arc<File>,
     progress: Arc<SyncProgress>,
 }
@@ -108,8 +109,8 @@ impl SledDisk {
     }
 }
 
-/// Deletes snapshots that sled could not complete, for example because the disk was full. Sled
-/// would consider the database damaged.
+/// Deletes sled's own snapshot files if they are incomplete, for example because the disk was full.
+/// Otherwise, sled would consider the database damaged.
 fn remove_unfinished_snapshots(directory: &Path) -> io::Result<()> {
     let files = match std::fs::read_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -169,8 +170,9 @@ impl Disk for SledDisk {
 
 impl Syncer {
     fn open(dir: &Path) -> io::Result<Self> {
-        // Sled does not sync the files of a new database. This file exists until they are on the
-        // disk. If it still exists after a crash, the database contains nothing of value.
+        // Sled does not sync the files of a new database. The marker file `unfinished` exists until
+        // this function has synced them. If a crash leaves the marker behind, the database holds no
+        // data yet and is created again.
         let unfinished = dir.with_extension("unfinished");
         if unfinished.exists() && dir.exists() {
             std::fs::remove_dir_all(dir)?;
@@ -226,8 +228,8 @@ impl Syncer {
 }
 
 struct SledTable {
-    /// The short records. For each long record, this table contains the number of its parts, in
-    /// [`COUNT_LEN`] bytes.
+    /// The short records. For a long record, this tree holds only the number of its parts, in
+    /// [`COUNT_LEN`] bytes, and `parts` holds the data.
     records: sled::Tree,
     parts: sled::Tree,
     syncer: Syncer,
@@ -251,8 +253,8 @@ impl Table for SledTable {
         Ok(Some(value))
     }
 
-    // Replacing a long record is not supported, as a crash could mix the parts of the old and the
-    // new one.
+    // A value longer than `PART_LEN` is written as several parts, which is not atomic. Callers must
+    // not use such a value to replace a record: a crash could leave a mix of old and new parts.
     fn insert(&self, key: &[u8], value: &[u8]) -> io::Result<()> {
         assert!(value.len() > COUNT_LEN, "a record this short could be confused with a number of parts");
         if value.len() <= PART_LEN {

@@ -19,15 +19,15 @@ pub struct Leadership {
     pub is_leader: bool,
     pub leader: Option<RaftId>,
     pub leader_addr: Option<String>,
-    /// The reason why Raft has stopped on this manager, such as a full disk. The data on disk is
-    /// intact: the store can be opened again.
+    /// The reason why Raft has failed on this manager, such as a full disk. `None` if it has not
+    /// failed. The data on disk stays intact, so the store can be opened again.
     pub failure: Option<String>,
 }
 
 /// Watches the metrics of openraft and publishes changes of the leadership.
 ///
-/// A leader without a reply from a majority for `timeout` is no longer reported as leader, as there
-/// may be a new one.
+/// If this manager is the leader but no majority has replied for `timeout`, it is no longer
+/// reported as the leader, because the others may have elected a new one.
 pub(crate) fn follow_leadership(
     raft: &Raft,
     disk_failure: Arc<OnceLock<String>>,
@@ -64,8 +64,8 @@ pub(crate) fn follow_leadership(
                 *before = now;
                 changed
             });
-            // The metrics do not change if there are no replies, so a leader also checks them
-            // regularly.
+            // A leader that receives no replies sees no change in the metrics. It therefore also
+            // wakes up regularly to notice that it has lost its quorum.
             let interval = if is_leading { timeout / 4 } else { Duration::MAX };
             let changed = tokio::time::timeout(interval, metrics.changed()).await;
             if matches!(changed, Ok(Err(_))) || sender.is_closed() {

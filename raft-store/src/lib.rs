@@ -44,15 +44,16 @@ pub use transaction::{Action, Change, Commit, Transaction, TransactionError};
 
 /// Runs blocking or slow work on a separate thread.
 ///
-/// Runs it directly in a single-threaded runtime. Simulations use one, so that each run with the
-/// same seed has the same result.
+/// In a single-threaded runtime, runs the work on the current thread instead. Simulations use such
+/// a runtime, so that each run with the same seed has the same result.
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> std::io::Result<T> + Send + 'static) -> std::io::Result<T> {
     if tokio::runtime::Handle::current().runtime_flavor() == tokio::runtime::RuntimeFlavor::CurrentThread {
         return work();
     }
     match tokio::task::spawn_blocking(work).await {
         Ok(result) => result,
-        // Sled panics if its files are damaged. The panic message is in the log output.
+        // The work panicked, as sled does if its files are damaged. The panic message is already in
+        // the daemon's log output.
         Err(_) => Err(std::io::Error::new(std::io::ErrorKind::InvalidData, "cannot read the database")),
     }
 }

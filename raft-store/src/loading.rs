@@ -15,7 +15,7 @@ use crate::log::{LogStore, OnCorruption};
 use crate::machine::{PublishedState, StateMachine};
 use crate::raft_types::Vote;
 
-/// Maximum time to wait until the store is closed by this or another process.
+/// Maximum time to wait for the store's previous user, in this or another process, to close it.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(15);
 const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -50,8 +50,8 @@ pub(crate) async fn open_disk(dir: &Path) -> Result<Arc<dyn Disk>, OpenError> {
         let path = dir.to_owned();
         match blocking(move || SledDisk::open(&path)).await {
             Ok(disk) => return Ok(Arc::new(disk)),
-            // After a failure, the previous instance only closes its store when the last request
-            // has ended.
+            // The database is still locked. A manager that has failed keeps it open until its last
+            // request has ended, so wait and retry.
             Err(cause) if cause.kind() == io::ErrorKind::WouldBlock => {
                 if tokio::time::Instant::now() > deadline {
                     return Err(OpenError::InUse { dir: dir.to_owned() });
@@ -63,8 +63,8 @@ pub(crate) async fn open_disk(dir: &Path) -> Result<Arc<dyn Disk>, OpenError> {
     }
 }
 
-/// Loads the available state of a store that may be damaged, from the database or, if that contains
-/// less, from the backup.
+/// Loads as much as possible of a store that may be damaged. Uses the database, unless it is
+/// unreadable or older than the backup.
 pub(crate) async fn recover(config: &StoreConfig) -> Result<LoadedStore, OpenError> {
     let backup = Backup::new(&config.dir, &config.key);
     let saved = backup.load();

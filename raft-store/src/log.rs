@@ -28,8 +28,8 @@ mod version_0_1;
 const LOG: &str = "log";
 const META: &str = "meta";
 const SNAPSHOT: &str = "snapshot";
-/// Maximum size of the entries in one message to another manager, in bytes. Only a single entry can
-/// be larger.
+/// Maximum total size of the entries in one message to another manager, in bytes. An entry that is
+/// larger than this is sent alone.
 const MESSAGE_LEN: usize = 256 << 10;
 
 /// A write that is waiting for the next sync.
@@ -62,13 +62,13 @@ const PENDING_MAX: usize = 4096;
 pub(crate) enum OnCorruption {
     /// Returns an error, as this manager may have acknowledged the missing entries.
     Fail,
-    /// Deletes all entries from the first damaged one. Only for disaster recovery, when there is no
-    /// better copy.
+    /// Deletes the first damaged entry and all later ones. Only for disaster recovery, when there
+    /// is no better copy.
     Truncate,
 }
 
-/// The metadata of a snapshot and the location of its parts. This is a single record, so that a
-/// crash cannot mix two snapshots.
+/// The metadata of a snapshot and the location of its parts. Both are stored in one record, so that
+/// a crash cannot pair the metadata of one snapshot with the parts of another.
 #[derive(Serialize, Deserialize)]
 struct SnapshotHead<M> {
     meta: M,
@@ -182,8 +182,8 @@ impl LogStore {
 
     /// Replaces the snapshot atomically: after a crash, there is either the old or the new one.
     ///
-    /// Does nothing if the stored snapshot is newer. The leader can install a snapshot while this
-    /// manager is still building an older one.
+    /// Does nothing if the stored snapshot is newer. That happens if the leader sends a snapshot
+    /// while this manager is still building an older one.
     pub(crate) async fn save_snapshot<M: SnapshotMetadata>(&self, meta: &M, parts: &[bytes::Bytes]) -> io::Result<()> {
         let _guard = self.snapshot_lock.lock().await;
         let stored = self.snapshot_head::<M>()?;
@@ -191,7 +191,7 @@ impl LogStore {
             return Ok(());
         }
         let generation = stored.map_or(0, |stored| stored.generation + 1);
-        // Deletes the parts of a snapshot that was interrupted by a crash.
+        // Delete any parts left behind by an earlier save that a crash interrupted.
         self.snapshot.remove(keys(generation.to_be_bytes()..))?;
         let mut count = 0;
         for part in parts {
@@ -229,7 +229,7 @@ impl LogStore {
         if let Some(head) = self.read_meta(HEAD)? {
             return Ok(Some(head));
         }
-        // Version 0.1 stored this information in two records.
+        // Version 0.1 stored the metadata and the location of the parts in two separate records.
         let Some(meta) = self.read_meta("snapshot")? else { return Ok(None) };
         let parts: Option<(u64, u32)> = self.read_meta("snapshot-parts")?;
         let (generation, parts) = parts.ok_or_else(|| damaged("the snapshot has no list of parts".into()))?;
@@ -283,7 +283,7 @@ async fn sync_writes(
             let result = result.as_ref().map(|&()| ()).map_err(|error| io::Error::new(error.kind(), error.to_string()));
             match pending {
                 PendingWrite::Append { done, .. } => done.io_completed(result),
-                // The receiver may no longer exist.
+                // Ignore a send error: the caller may have stopped waiting.
                 PendingWrite::Sync(done) => drop(done.send(result)),
             }
         }
@@ -341,7 +341,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
-        // This needs no sync: the value only speeds up a restart and may be outdated.
+        // No sync is needed: the committed index only speeds up a restart, and an outdated value is
+        // harmless.
         self.write_meta("committed", &committed)
     }
 
@@ -367,18 +368,19 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> io::Result<()> {
         let first_removed = last_log_id.map_or(0, |id| id.index + 1);
-        // Waits for pending appends, which would raise the watermark again.
+        // Let pending appends finish first. Each raises the watermark when it is synced, which
+        // would undo the lowering below.
         self.sync().await?;
-        // The watermark is lowered first, as a log shorter than the watermark is considered
-        // damaged.
+        // Lower the watermark before deleting entries. Otherwise, a crash in between would leave a
+        // log shorter than the watermark, which counts as damaged.
         self.disk.lower_watermark(first_removed)?;
         self.log.remove(keys(first_removed.to_be_bytes()..))?;
         self.sync().await
     }
 
     async fn purge(&mut self, log_id: LogId) -> io::Result<()> {
-        // This is synced before the entries are deleted. If they reappear after a crash,
-        // `finish_purge` deletes them.
+        // Make the record of the purge durable before deleting the entries. If a crash undoes the
+        // deletion, `finish_purge` repeats it from that record.
         self.write_meta("purged", &log_id)?;
         self.sync().await?;
         self.log.remove(keys(..=log_id.index.to_be_bytes()))

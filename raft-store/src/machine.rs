@@ -45,7 +45,7 @@ impl PublishedState {
         self.tables.store(Arc::new(tables));
         self.index.send_replace(index);
         if let Some(commit) = commit {
-            // This fails if there are no watchers. That is not an error.
+            // Ignore a send error: it only means that there are no watchers.
             drop(self.commits.send(Arc::new(commit)));
         }
     }
@@ -102,7 +102,8 @@ impl StateMachine {
         for entry in self.disk.clone().try_get_log_entries(first..).await? {
             self.tables.index = entry.log_id.index;
             if let EntryPayload::Normal(proposal) = &entry.payload {
-                // A transaction that was rejected before is rejected again.
+                // Ignore rejections: a transaction that fails here also failed, without effect,
+                // whenever it was applied before.
                 drop(self.apply_entry(entry.log_id.index, proposal));
             }
             self.applied = Some(entry.log_id);

@@ -1,5 +1,5 @@
-//! The interface for communication between managers. The store creates the messages, and its user
-//! transports them.
+//! The interface for communication between managers. The store creates the Raft messages, and an
+//! implementation of [`Peers`] delivers them.
 
 use std::time::Duration;
 

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::transaction::TransactionError;
 
-/// The ID of a member in the Raft group. Generated for each promotion and never reused.
+/// The ID of a member in the Raft group. A node gets a new one each time it becomes a manager.
 pub type RaftId = u64;
 
 /// An encoded [`Transaction`](crate::Transaction). Only decoded when it is applied.

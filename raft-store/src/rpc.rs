@@ -60,8 +60,8 @@ impl PeerConnection {
     }
 }
 
-/// Returns the maximum transfer time for a message. It is added to the timeout, as a large message
-/// would otherwise never arrive over a slow connection.
+/// Returns how long `len` bytes take at [`MIN_BANDWIDTH`]. Callers add this to their timeout, so
+/// that a large message can still arrive over a slow connection.
 fn transfer_time(len: usize) -> Duration {
     Duration::from_micros(u64::try_from(len).unwrap_or(u64::MAX).saturating_mul(1_000_000) / MIN_BANDWIDTH)
 }

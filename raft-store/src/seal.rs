@@ -1,8 +1,8 @@
 //! Encryption at rest with XChaCha20-Poly1305.
 //!
-//! Each manager has its own data key. It is stored in a separate file next to the store, which is
-//! encrypted if autolock is enabled. The table name and key of each record are authenticated, so
-//! that records cannot be swapped.
+//! Each manager has its own data key, in a separate file next to the store. With autolock, that
+//! file is encrypted too. The table name and lookup key of each record are authenticated, so that
+//! records cannot be swapped.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,7 +13,7 @@ use zeroize::Zeroizing;
 
 const KEY_LEN: usize = 32;
 const PLAIN_HEADER: &str = "skep-data-key 1 plain";
-/// Name of the data key for its encryption; see [`KeyLock::seal`].
+/// The name under which [`KeyLock::seal`] encrypts the data key.
 const KEY_NAME: &str = "data.key";
 
 /// The reason why the data key cannot be used.

@@ -2,7 +2,7 @@
 //! members of the Raft group.
 //!
 //! Functions that wait for openraft return boxed futures. Otherwise, every crate that calls them
-//! would compile openraft again, which takes a minute each.
+//! would compile openraft's generic code again, which takes a minute per crate.
 
 mod members;
 
@@ -35,7 +35,7 @@ use crate::rpc::{PeerFactory, SnapshotHeader};
 use crate::tables::Tables;
 use crate::transaction::{Commit, Transaction, TransactionError};
 
-/// The maximum length of an encoded transaction. The limit for decoding is twice as high.
+/// The maximum length of an encoded transaction in bytes: half of the decoder's limit.
 const PROPOSAL_LEN_MAX: usize = encoding::DECODED_LEN_MAX / 2;
 
 /// The reason why a proposal failed.
@@ -48,7 +48,8 @@ pub enum ProposeError {
     NotLeader { leader_addr: Option<String> },
     #[error("the swarm did not commit the change within {0:?}: it may still take effect; check before you retry")]
     TimedOut(Duration),
-    /// The proposal had no effect. A larger entry could not be read again.
+    /// The proposal had no effect. It was refused because managers might be unable to decode a log
+    /// entry of this size.
     #[error("the change has {0} bytes, but at most {PROPOSAL_LEN_MAX} are allowed")]
     TooLarge(usize),
     #[error("Raft was interrupted ({0}): the change may still take effect; check before you retry")]
@@ -73,10 +74,11 @@ pub struct Store {
     activity: Arc<Activity>,
     disk: Arc<dyn Disk>,
     backup: Option<Backup>,
-    /// Locked for reading by each proposal, and for writing during a leadership transfer.
+    /// Keeps proposals and leadership transfers apart: each proposal holds a read lock, and a
+    /// transfer holds the write lock.
     transfer_lock: Arc<RwLock<()>>,
     heartbeat: Duration,
-    /// Set when another manager that is the leader sends a message.
+    /// True once this manager has received an `AppendEntries` message from another leader.
     has_seen_other_leader: Arc<AtomicBool>,
 }
 
@@ -91,8 +93,8 @@ const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A member is preferred as the next leader if it has replied within this number of heartbeat
 /// intervals.
 const RECENT_HEARTBEATS: u32 = 10;
-/// A leader without a reply from a majority for this number of heartbeat intervals is no longer
-/// reported as leader. This is much longer than the other members need for an election.
+/// Number of heartbeat intervals without a reply from a majority after which a leader stops
+/// reporting itself as the leader. The other members need much less time to elect a new one.
 const QUORUM_LOSS_HEARTBEATS: u32 = 60;
 /// Maximum number of attempts for a transaction that conflicts with others.
 const UPDATE_TRIES: usize = 32;
@@ -125,8 +127,8 @@ impl Store {
     /// This manager becomes the only member of the Raft group, with the address `addr`. `change` is
     /// applied in the same step.
     ///
-    /// Damaged data is lost. This affects the end of the log or, if the backup is newer than the
-    /// readable data, all changes since the backup.
+    /// Damaged data cannot be recovered. The log is cut off at the first damaged entry. If the
+    /// backup is newer than what remains, the backup is used, and all changes after it are lost.
     ///
     /// The other managers must not be started again with their old data, as they could form a
     /// majority without this one.
@@ -162,8 +164,8 @@ impl Store {
                 metrics.membership_config.membership().voter_ids().eq([config.raft_id])
             };
             if is_only_voter {
-                // The only voter need not wait for the election timeout. If this call fails, it is
-                // elected after the timeout.
+                // As the only voter, start an election now instead of after the election timeout.
+                // If this call fails, the timeout starts the election.
                 drop(raft.trigger().elect(false).await);
             }
             let leadership = follow_leadership(&raft, disk_failure, config.heartbeat * QUORUM_LOSS_HEARTBEATS);
@@ -220,7 +222,7 @@ impl Store {
         self.published.commits.subscribe()
     }
 
-    /// Returns a channel with the index of the current state.
+    /// Returns a watch of the index of the last applied log entry.
     ///
     /// Suitable for watchers that read the state themselves and may skip intermediate states.
     #[must_use]
@@ -235,7 +237,8 @@ impl Store {
 
     /// Returns whether another manager has been the leader since this store was opened.
     ///
-    /// [`Leadership`] cannot tell: after a restart, it contains the last leader, which may not run.
+    /// [`Leadership`] does not answer this: after a restart, it names the leader from before the
+    /// restart, even if that manager is not running.
     #[must_use]
     pub fn has_seen_other_leader(&self) -> bool {
         self.has_seen_other_leader.load(Ordering::Relaxed)
@@ -303,7 +306,7 @@ impl Store {
         })
     }
 
-    /// Waits until this manager has applied `index`. Returns false after the timeout `timeout`.
+    /// Waits until this manager has applied `index`. Returns false if `timeout` expires first.
     pub async fn wait_applied(&self, index: u64, timeout: Duration) -> bool {
         let mut applied = self.applied();
         let reached = tokio::time::timeout(timeout, applied.wait_for(|&applied| applied >= index)).await;
@@ -331,8 +334,8 @@ impl Store {
         metrics.membership_config.membership().nodes().map(|(&id, node)| (id, node.addr.clone())).collect()
     }
 
-    /// Returns the members that have replied to the leader within the given time, and this one.
-    /// Followers only return themselves.
+    /// Returns this member and all members that have replied to it within the given time. Only the
+    /// leader receives replies, so on a follower the set contains just the follower.
     #[must_use]
     pub fn reachable(&self, within: Duration) -> BTreeSet<RaftId> {
         let metrics = self.raft.metrics().borrow_watched().clone();
@@ -343,8 +346,8 @@ impl Store {
         acked.chain(std::iter::once(metrics.id)).collect()
     }
 
-    /// Transfers leadership to the most suitable member: it is reachable and has the most log
-    /// entries. See [`transfer_leadership_to`].
+    /// Transfers leadership to the reachable voter with the most log entries, or to an unreachable
+    /// one if there is no other. See [`transfer_leadership_to`].
     ///
     /// [`transfer_leadership_to`]: Self::transfer_leadership_to
     pub async fn transfer_leadership(&self, timeout: Duration) -> bool {
@@ -359,8 +362,8 @@ impl Store {
         }
     }
 
-    /// Transfers leadership to another member. Returns true once there is a new leader, or false
-    /// after the timeout `timeout`.
+    /// Transfers leadership to another member. Returns true once there is a new leader, or false if
+    /// the transfer fails or `timeout` expires.
     ///
     /// Waits for current proposals first, as their outcome would otherwise be unknown. New
     /// proposals are rejected during the transfer.
@@ -434,9 +437,9 @@ impl Store {
 
     /// Checks that a message is addressed to this member.
     ///
-    /// Invariant: a member only replies to its own messages. Otherwise, a new member with the
-    /// address of a former one could vote twice, and would be assumed to have log entries that only
-    /// the former one had.
+    /// Invariant: a member only replies to messages addressed to its own Raft id. Otherwise, a new
+    /// member at a former member's address would answer for both. It could then vote twice, and the
+    /// leader would assume that it has the former member's log entries.
     fn check_recipient(&self, to: RaftId) -> Result<(), WrongRecipient> {
         let own = self.raft_id();
         if to == own { Ok(()) } else { Err(WrongRecipient { to, own }) }
@@ -462,8 +465,8 @@ impl Store {
     }
 }
 
-/// Returns the most suitable next leader other than `own`: a reachable member, if there is one,
-/// with the most log entries.
+/// Returns the best next leader other than `own`. Prefers reachable members, and among these the
+/// one with the most log entries.
 fn successor<L: Ord>(own: RaftId, replication: &BTreeMap<RaftId, L>, reachable: &BTreeSet<RaftId>) -> Option<RaftId> {
     let others = replication.iter().filter(|(id, _)| **id != own);
     others.max_by_key(|(id, matched)| (reachable.contains(id), *matched)).map(|(&id, _)| id)

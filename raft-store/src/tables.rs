@@ -1,7 +1,7 @@
 //! The replicated state in memory.
 //!
-//! It consists of persistent maps, which can be copied at almost no cost. Snapshots and slow
-//! readers work on such a copy and do not block writes.
+//! The state consists of maps whose copies share memory, so copying them costs almost nothing.
+//! Snapshots and slow readers work on such a copy and do not block writes.
 
 use std::sync::Arc;
 
@@ -161,8 +161,8 @@ impl Tables {
         self.tasks_by_node.range((node, first)..=(node, last)).filter_map(|&(_, task)| self.tasks.get(task))
     }
 
-    /// Applies the transaction at log index `index`. Has no effect if it returns an error, except
-    /// that the index advances.
+    /// Applies the transaction at log index `index`. If the transaction is rejected, no object
+    /// changes, but `self.index` still advances.
     ///
     /// Invariant: the result only depends on `self`, `index` and `transaction`.
     pub(crate) fn apply(&mut self, index: u64, transaction: Transaction) -> Result<Vec<Change>, TransactionError> {
@@ -310,8 +310,8 @@ impl Tables {
         }
     }
 
-    /// Returns all objects. Services come before their tasks, so that specs are shared again when a
-    /// snapshot is loaded.
+    /// Returns all objects. Services come before tasks, so that a task that is loaded from a
+    /// snapshot can share its service's copy of the spec in memory.
     pub fn objects(&self) -> impl Iterator<Item = Object> + '_ {
         self.clusters
             .iter()
@@ -333,8 +333,8 @@ fn check_version(key: ObjectKey, expected: u64, before: &Object) -> Result<(), T
     if expected == found { Ok(()) } else { Err(TransactionError::Stale { key, expected, found }) }
 }
 
-/// Returns whether two versions of an object have the same spec. Always false for kinds of objects
-/// without a separate status.
+/// Returns whether two versions of an object have the same spec. Only compares clusters, nodes,
+/// services and volumes, and returns false for all other kinds.
 fn has_same_spec(before: &Object, after: &Object) -> bool {
     match (before, after) {
         (Object::Cluster(before), Object::Cluster(after)) => before.spec == after.spec,

@@ -18,7 +18,8 @@ pub const ACTIONS_MAX: usize = 10_000;
 #[derive(Clone, Debug, PartialEq, Extensible)]
 pub enum Action {
     Create(Object),
-    /// Replaces an object. Fails if its version has changed since it was read.
+    /// Replaces an object. Fails if the stored object's version differs from that of the given
+    /// object.
     Update(Object),
     /// Deletes an object. Fails if it no longer has this version.
     Delete(ObjectKey, u64),

@@ -24,15 +24,16 @@ impl Watermark {
         Ok(Self(file))
     }
 
-    /// Returns the index after the last entry that is known to have been on the disk.
+    /// Returns the index after the last entry that is known to have been on the disk, or 0 if the
+    /// watermark is unknown.
     pub(crate) fn read(&self) -> io::Result<u64> {
         let mut bytes = [0; LEN];
         match self.0.read_exact_at(&mut bytes, 0) {
             Ok(()) => {
                 let (index, check) = bytes.split_at(LEN / 2);
                 let index = u64::from_be_bytes(index.try_into().expect("half of 16 bytes"));
-                // After a power cut during a write, the content may be invalid. The watermark is
-                // then unknown.
+                // A power cut during a write can leave invalid content. Return 0 in that case,
+                // which accepts a log of any length.
                 Ok(if check == (!index).to_be_bytes() { index } else { 0 })
             }
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(0),

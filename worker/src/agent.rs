@@ -32,8 +32,8 @@ use crate::volumes::ClusterVolumeMounter;
 /// A new leader waits only a few seconds for its workers before it marks them as down. Delays and
 /// timeouts here must allow several attempts within that time.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_millis(500));
-/// Interval at which digests of this node's network state are sent to the manager, which compares
-/// them with its own.
+/// Interval at which the agent sends digests of this node's network state to the manager. The
+/// manager compares them with the digests of its own state to detect differences.
 const DIGEST_INTERVAL_MILLIS: u64 = 2000;
 const SEND_QUEUE_LEN: usize = 64;
 /// Space in the send queue that is reserved for heartbeats and pings, in messages.
@@ -193,8 +193,8 @@ impl Agent {
         let connection = self.config.connect.connect(addr).await.map_err(lost)?;
         let (mut from_manager, writing) = session::split::<_, ManagerMessage>(connection);
         let (to_manager, messages) = mpsc::channel(SEND_QUEUE_LEN);
-        // The writer task is aborted when the session ends. If it fails earlier, the next `send`
-        // returns an error.
+        // The writer task is aborted when the session ends. If the writer fails before that, the
+        // next `send` returns an error.
         let _writer = AbortOnDropHandle::new(tokio::spawn(write(writing, messages)));
         let mut updates = NodeUpdates::new(&self.config, self.reporter.clone());
         let hello = Hello { description: updates.description(), bulk_port: u32::from(self.config.bulk_port) };
@@ -208,8 +208,8 @@ impl Agent {
             // because the manager may be waiting for this node to read.
             let room = *welcomed && to_manager.capacity() > SEND_QUEUE_RESERVE;
             tokio::select! {
-                // Poll in order, so that the session does not time out while a message from the
-                // manager is waiting to be read.
+                // Poll the branches in the order written, so that the session does not time out
+                // while a message from the manager is waiting to be read.
                 biased;
                 _ = heartbeat.tick(), if *welcomed => {
                     send(&to_manager, worker_message::Kind::Heartbeat(Heartbeat {}))?;

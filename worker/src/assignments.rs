@@ -147,7 +147,8 @@ fn payload(default_dir: &str, file: &FileTarget, bytes: SecretBytes, name: &str)
 }
 
 impl AssignmentsAssembler {
-    /// Adds one message. Returns the complete update after its last part.
+    /// Adds one message of an update. Returns the reassembled update after the last message, and
+    /// `None` before that.
     pub(crate) fn receive(
         &mut self,
         part: Assignments,

@@ -66,8 +66,8 @@ impl NetworkAttachments {
         Ok(grant)
     }
 
-    /// Queues a request for a network attachment, unless an identical one exists. It replaces any
-    /// earlier request with the same id.
+    /// Queues a request for a network attachment, and replaces any earlier request with the same
+    /// id. Does nothing if the earlier request is identical.
     pub(crate) fn ensure(&self, request: AttachmentRequest) {
         let mut state = self.lock();
         if state.requests.get(&request.id) != Some(&request) {
@@ -78,7 +78,7 @@ impl NetworkAttachments {
         }
     }
 
-    /// Releases the attachments of a container, in one network or in all.
+    /// Releases a container's attachments to `network`, or to all networks if `network` is `None`.
     pub(crate) fn release(&self, container: &str, network: Option<NetworkId>) {
         let network = network.map(|id| id.to_string());
         let ids: Vec<AttachmentId> = {
@@ -102,7 +102,8 @@ impl NetworkAttachments {
         self.0.updates.notify_one();
     }
 
-    /// Queues all attachments again for a new session, as its manager may not know about them.
+    /// Queues all attachments again for a new session, because the manager of the new session may
+    /// not know about them.
     pub(crate) fn begin_session(&self) {
         let mut state = self.lock();
         state.unsent = state.requests.keys().copied().collect();

@@ -229,7 +229,8 @@ fn limits(task: &Task) -> ResourceLimits {
     }
 }
 
-/// Returns the effective health check. Each setting of the service overrides that of the image.
+/// Returns the effective health check. Each setting of the service overrides the same setting of
+/// the image. Returns `None` if there is no health check or it is disabled.
 #[must_use]
 pub fn health_check(service: Option<&HealthConfig>, image: Option<&HealthConfig>) -> Option<HealthCheck> {
     let (own, image) = (service.cloned().unwrap_or_default(), image.cloned().unwrap_or_default());

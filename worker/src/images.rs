@@ -19,8 +19,8 @@ type PullFuture = Pin<Box<dyn Future<Output = Result<Arc<ImageConfig>, String>> 
 
 /// Finds other nodes that may have an image. The daemon implements it.
 pub trait ImagePeerFinder: Send + Sync + 'static {
-    /// Returns nodes that may have the image of one of this node's tasks. `image` is its name with
-    /// a digest.
+    /// Returns nodes that may have the image of one of this node's tasks. `image` is the image's
+    /// name with its digest.
     fn find<'a>(&'a self, image: &'a str) -> BoxFuture<'a, Vec<Arc<dyn ImagePeer>>>;
 }
 
@@ -33,7 +33,8 @@ pub(crate) struct ImagePuller {
 
 struct PullInProgress {
     name: String,
-    /// Tasks only share a pull if they use the same credentials.
+    /// The registry credentials of this pull. Tasks only share a pull if they use the same
+    /// credentials.
     registry_auth: SecretBytes,
     pull: WeakShared<PullFuture>,
 }
@@ -43,7 +44,8 @@ impl ImagePuller {
         Self { peers, pulls: Arc::default() }
     }
 
-    /// Returns the image, after pulling it if it is missing, damaged, or for another platform.
+    /// Returns the configuration of an image. First pulls the image if the local copy is missing,
+    /// damaged, or for another platform.
     pub(crate) async fn get(
         &self,
         engine: &Arc<Engine>,

@@ -19,7 +19,8 @@ use crate::attachments::NetworkAttachments;
 pub(crate) struct NetworkUpdateAssembler(NetworkObjectsUpdate);
 
 impl NetworkUpdateAssembler {
-    /// Adds one message. Returns the complete update after its last part.
+    /// Adds one message of an update. Returns the reassembled update after the last message, and
+    /// `None` before that.
     pub(crate) fn receive(
         &mut self,
         part: grpc::NetworkObjects,

@@ -21,15 +21,15 @@ use crate::reporter::TaskStatusReporter;
 use crate::step::{TaskStep, next_step};
 use crate::volumes::ClusterVolumeMounter;
 
-/// Maximum length of a task's error message in bytes. It may contain text from an image or a
-/// container.
+/// Maximum length of a task's error message in bytes. The limit is needed because the message may
+/// include text of any length from an image or a container.
 const ERROR_LEN_MAX: usize = 4096;
 const STOP_GRACE: Duration = Duration::from_secs(10);
 /// How long a task waits for the removal of containers that may still use its volume.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a task may take to listen on its ports before it counts as running anyway.
 const LISTEN_TIMEOUT: Duration = Duration::from_secs(10);
-/// After a starting task listens on its first port, the maximum wait for its remaining ports.
+/// How long to wait for the remaining ports of a starting task once the task listens on one port.
 const OTHER_PORTS_TIMEOUT: Duration = Duration::from_secs(1);
 const LISTEN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -49,8 +49,9 @@ pub(crate) struct TaskRunner {
 impl TaskRunner {
     /// Runs the task until it has ended.
     ///
-    /// A change of the desired state takes effect after the current step. Two steps are interrupted
-    /// instead: pulling the image, and waiting on a running container.
+    /// A change of the desired state takes effect after the current step. However, if the task
+    /// should stop, the runner interrupts preparing the container (such as pulling the image) and
+    /// waiting on a started container.
     pub(crate) async fn run(mut self) {
         self.adopt().await;
         loop {
@@ -205,8 +206,8 @@ impl TaskRunner {
             return;
         }
         if self.engine.inspect(&self.name()).is_ok_and(|inspection| is_starting(&inspection.state)) {
-            // This report allows services to start that depend on this one with the condition
-            // `service_started`.
+            // Other services may depend on this one with the condition `service_started`. This
+            // report allows them to start.
             self.report(TaskState::Starting, "waiting until the container is healthy");
         }
         // A container with a health check counts as running once it is healthy.
@@ -223,9 +224,9 @@ impl TaskRunner {
         }
     }
 
-    /// Waits until the task listens on its published TCP ports, because the routing mesh sends it
-    /// connections as soon as it is reported as running. Gives up after [`LISTEN_TIMEOUT`], because
-    /// some tasks open their ports late on purpose.
+    /// Waits until the task listens on its published TCP ports. The routing mesh sends connections
+    /// to a task as soon as the task is reported as running. Gives up after [`LISTEN_TIMEOUT`],
+    /// because some tasks open their ports late on purpose.
     async fn await_listening(&self, pid: i32) {
         let ports = self.task.mesh_ports.iter().filter(|(protocol, _)| *protocol == Protocol::Tcp);
         let ports: Vec<u16> = ports.map(|&(_, port)| port).collect();
@@ -310,7 +311,8 @@ impl TaskRunner {
         }
     }
 
-    /// Returns the output of the last health check.
+    /// Returns the output of the last health check as a suffix for an error message (`: OUTPUT`),
+    /// or an empty string if there is no output.
     fn last_probe(&self) -> String {
         let probes = self.engine.inspect(&self.name()).map(|inspection| inspection.probes).unwrap_or_default();
         let output = probes.last().map(|probe| probe.output.trim().to_owned()).unwrap_or_default();

@@ -1,9 +1,9 @@
-//! Mounts the cluster volumes that managers assign to this node, and unmounts them when the
-//! managers request it and no container uses them.
+//! Mounts the cluster volumes that managers assign to this node. Unmounts a volume once the
+//! managers have requested this and no container uses the volume any more.
 //!
 //! Each volume has its own background task, which retries calls to the storage driver's CSI Node
-//! service until they succeed. The task saves the volume's assignment to disk before mounting, so
-//! that the daemon can still unmount the volume after a restart.
+//! service until they succeed. The background task saves the volume's assignment to disk before
+//! mounting, so that the daemon can still unmount the volume after a restart.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -189,7 +189,8 @@ impl ClusterVolumeMounter {
         self.0.dir.join(id.to_string())
     }
 
-    /// Returns the staging directory of a volume, and the directory that tasks mount.
+    /// Returns two directories of a volume: the one where the CSI driver first mounts ("stages")
+    /// the volume, and the one that is mounted into the containers of tasks.
     fn directories_of(&self, id: VolumeId) -> [PathBuf; 2] {
         ["staging", "mount"].map(|name| self.0.mounts.join(id.to_string()).join(name))
     }
@@ -231,8 +232,8 @@ impl ClusterVolumeMounter {
         self.remove(id).map_err(failed)
     }
 
-    /// Removes the directories of a volume. To protect its data, fails if one of them contains
-    /// other files or is still a mount point.
+    /// Removes the directories of a volume. To protect the volume's data, fails if a directory
+    /// contains other files or is still a mount point.
     fn remove(&self, id: VolumeId) -> std::io::Result<()> {
         let (dir, [staging, mount_point]) = (self.dir_of(id), self.directories_of(id));
         for dir in [&staging, &mount_point, &self.0.mounts.join(id.to_string())] {

@@ -24,8 +24,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 /// The images that this manager has copied, and those it still has to copy.
 #[derive(Default)]
 struct ImageCopies {
-    /// The time of the next attempt for each image that could not be copied. `None` if no copy is
-    /// necessary, because a registry has the image.
+    /// The time of the next attempt for each image that was not copied. `None` means that there is
+    /// no further attempt, because a registry has the image.
     next_attempts: BTreeMap<String, Option<Instant>>,
     /// The images that this manager has copied. They are deleted when no service needs them.
     copied: BTreeSet<String>,
@@ -44,15 +44,18 @@ impl ImageCopies {
 }
 
 impl BulkEndpoint {
-    /// Copies images until the node stops being a manager. `applied` signals changes of the cluster
-    /// state.
+    /// Copies the service images that are in no registry from other nodes to this manager, until
+    /// the node stops being a manager.
+    ///
+    /// `applied` changes whenever the cluster state changes, which triggers a new check for missing
+    /// images.
     pub(super) async fn copy_images(self, mut applied: watch::Receiver<u64>) {
         let mut copies = ImageCopies::default();
         loop {
             self.check_images(&mut copies).await;
             tokio::time::sleep(CHECK_INTERVAL).await;
-            // Check again after the timeout even if the cluster state is unchanged: a copy may have
-            // failed, or a user may have deleted one.
+            // Check again after the timeout even if the cluster state is unchanged: copying an
+            // image may have failed, or a user may have deleted a copied image.
             if let Ok(Err(_)) = tokio::time::timeout(RETRY_INTERVAL, applied.changed()).await {
                 return;
             }
@@ -84,7 +87,7 @@ impl BulkEndpoint {
         }
     }
 
-    /// Returns whether the image was copied.
+    /// Fetches an image from `peers`. Returns whether this succeeded.
     async fn copy_image(&self, image: &str, peers: &[Arc<dyn ImagePeer>]) -> bool {
         match self.engine.pull_from_peers(PeerPull { image, peers, on_progress: &|_, _| () }).await {
             Ok(_) => {

@@ -57,8 +57,8 @@ impl BulkEndpoint {
         send.finish()?;
         loop {
             match next_step(&mut recv).await? {
-                // Ignore errors: the node continues to fetch the image even if the receiver was
-                // dropped.
+                // Ignore a closed `steps` channel: keep waiting for the result even if nobody reads
+                // the progress.
                 FetchProgress::Progress { received, total } => drop(steps.send((received, total)).await),
                 FetchProgress::Done => return Ok(()),
                 FetchProgress::Failed { reason } => anyhow::bail!(reason),
@@ -66,7 +66,8 @@ impl BulkEndpoint {
         }
     }
 
-    /// Fetches an image for a manager, and reports the progress.
+    /// Handles a manager's [`FetchImageRequest`]: downloads the image from other nodes to this
+    /// node, and writes the progress and the result to `send`, the reply stream to the manager.
     pub(super) async fn fetch_image(&self, request: FetchImageRequest, send: &mut SendStream) -> anyhow::Result<()> {
         let peers: Vec<_> = request.sources.iter().map(|source| self.image_peer(source.clone())).collect();
         let (progress, mut changes) = watch::channel((0, 0));

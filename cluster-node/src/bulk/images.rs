@@ -26,7 +26,8 @@ use super::limits::{PerNodeLimit, RateLimiter};
 use super::{BulkEndpoint, read_frame, write_frame};
 
 pub(super) const ALPN: &[u8] = b"skep-images/1";
-/// The maximum size of a request. Anyone with a node certificate can send one.
+/// The maximum size of a request, in bytes. It is small because any node of the cluster can send
+/// requests.
 const REQUEST_LEN_MAX: usize = 4 << 10;
 /// The maximum size of a reply without image data, such as the list of nodes that have an image.
 const REPLY_LEN_MAX: usize = 64 << 10;
@@ -35,8 +36,8 @@ const CONNECTIONS_MAX: (usize, usize) = (4, 4096);
 /// The maximum number of layer pieces that are sent at the same time: to one node, and in total.
 /// Each takes 1 MiB of memory.
 ///
-/// With low limits, each piece arrives sooner. Other nodes that need the same piece can then fetch
-/// it from the node that has received it.
+/// The limits are low so that each piece gets more bandwidth and arrives sooner. The receiving node
+/// can then pass the piece on to other nodes earlier.
 const PIECES_MAX: (usize, usize) = (3, 4);
 /// The maximum number of replies to [`ImageRequest::Documents`] that are sent at the same time.
 /// Further requests wait. Each connection gets one reply at a time, so that a single node cannot
@@ -54,8 +55,8 @@ enum ImageRequest {
     Sources { image: String },
     /// Asks for the JSON documents (index, manifest and config) of the image with this digest.
     Documents { digest: String },
-    /// Asks for one 1 MiB piece of a layer, and for the list of pieces that the node has. Without a
-    /// `number`, only asks for the list. See [`SharedLayer`].
+    /// Asks for one 1 MiB piece of a layer, and for the list of pieces that the node has. If
+    /// `number` is `None`, only asks for the list. See [`SharedLayer`].
     Piece { diff_id: String, digest: String, size_bytes: u64, number: Option<u32> },
 }
 
@@ -84,7 +85,8 @@ pub(super) struct ImageTraffic {
     pieces: Arc<PerNodeLimit>,
     documents: Semaphore,
     rate_limiter: RateLimiter,
-    /// The nodes from which this node fetches images. All pulls share their connections.
+    /// The clients for the nodes from which this node fetches images. All pulls from the same node
+    /// share one connection.
     peers: Mutex<BTreeMap<NodeId, Weak<NodePeer>>>,
 }
 
@@ -157,7 +159,8 @@ impl BulkEndpoint {
                 if let Some(data) = data {
                     self.images.rate_limiter.wait(data.len(), self.engine.image_upload_rate()).await;
                     write_frame(send, &data).await?;
-                    // The piece is only buffered so far. Keep the permit until the peer has received it.
+                    // So far, the piece is only in the send buffer. Keep the permit until the peer
+                    // has received the piece, so that `PIECES_MAX` limits the buffered pieces too.
                     send.finish()?;
                     send.stopped().await?;
                     return Ok(());
@@ -182,7 +185,8 @@ impl BulkEndpoint {
     }
 
     /// Asks all managers which nodes may have an image, and returns the first reply that is not
-    /// empty. Asking only one is not enough, because it may not know this node's newest task yet.
+    /// empty. A manager only answers for images that this node's tasks use, and a single manager
+    /// may not know this node's newest task yet.
     async fn ask_managers(&self, image: &str) -> Vec<ImageSource> {
         let managers = self.manager_addrs.lock().expect("no thread panics while holding the lock").clone();
         let ask = async |addr: String| {

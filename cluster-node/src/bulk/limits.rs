@@ -20,8 +20,8 @@ impl PerNodeLimit {
         Arc::new(Self { node_max, total_max, counts: Mutex::default() })
     }
 
-    /// Starts an operation for `node`. It counts towards the limits until the result is dropped.
-    /// Returns `None` if a limit is reached.
+    /// Acquires a permit for one operation of `node`. The operation counts towards the limits until
+    /// the permit is dropped. Returns `None` if a limit is reached.
     pub(super) fn acquire(self: &Arc<Self>, node: NodeId) -> Option<Permit> {
         let mut counts = self.counts.lock().expect("no thread panics while holding the lock");
         let is_free = counts.values().sum::<usize>() < self.total_max;

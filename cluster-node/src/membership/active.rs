@@ -196,8 +196,9 @@ impl ActiveNode {
         self.dir.join("raft")
     }
 
-    /// Starts a manager that is the only member of its Raft group. `recovery_addr` is set if the
-    /// group is recovered from existing data, and is the manager's address.
+    /// Starts a manager that is the only member of its Raft group. For disaster recovery from
+    /// existing Raft data, `recovery_addr` is the manager's address. For a new cluster, it is
+    /// `None`.
     pub(super) async fn start_first_manager(&self, recovery_addr: Option<String>) -> anyhow::Result<Manager> {
         let manager = self.start_manager(recovery_addr).await?;
         self.change_state(|state| state.in_raft = true);
@@ -231,7 +232,8 @@ impl ActiveNode {
     }
 
     /// Returns whether this node is a manager that is not in the Raft group yet, or has lost its
-    /// Raft data. The other managers must then add it to the group before it can work.
+    /// Raft data. In both cases, this node can only work as a manager after the other managers have
+    /// added it to the group.
     pub(super) fn must_join_raft(&self) -> bool {
         self.is_manager() && !(self.state().in_raft && self.raft_dir().exists())
     }
@@ -404,7 +406,8 @@ impl ActiveNode {
                 }
             }
             NodeRole::Worker => {
-                // A failed manager has already stopped, but its data is still on disk.
+                // Check for Raft data instead of a running manager: a failed manager has already
+                // stopped, but its data must still be deleted.
                 if self.raft_dir().exists() {
                     self.stop_manager().await;
                     self.set_failure(None);
@@ -498,8 +501,8 @@ impl ActiveNode {
         let mut retry = Duration::ZERO;
         loop {
             let due = match self.has_old_issuer() {
-                // Choose a random delay, because all nodes renew their certificates after a change
-                // of the root CA.
+                // Choose a random delay, so that the nodes do not all renew their certificates at
+                // the same moment after a change of the root CA.
                 true => REISSUE_JITTER.mul_f64(rand::random()),
                 false => self.tls.identity().renew_after(SystemTime::now(), rand::random()),
             };
@@ -522,8 +525,9 @@ impl ActiveNode {
         }
     }
 
-    /// Waits until the cluster state shows this node as ready. Called after a swarm was created or
-    /// recovered, because clients expect a ready node then.
+    /// Waits until the cluster state shows this node as ready. Clients expect a ready node as soon
+    /// as creating or recovering a swarm has returned. After `READY_TIMEOUT`, logs a warning and
+    /// returns.
     pub(super) async fn await_ready(&self, manager: &Manager) {
         let ready = async {
             loop {
@@ -540,8 +544,9 @@ impl ActiveNode {
         }
     }
 
-    /// Demotes this manager before it leaves the swarm. Otherwise, it would still count towards the
-    /// quorum of the Raft group. Only logs a warning if this fails.
+    /// Demotes this manager before it leaves the swarm. Without the demotion, the manager would
+    /// still count towards the quorum of the Raft group. If the demotion fails, only logs a
+    /// warning.
     pub(super) async fn demote_self(&self, manager: &Manager) {
         if manager.store().voters().len() < 2 {
             return;

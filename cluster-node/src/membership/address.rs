@@ -17,8 +17,12 @@ pub(super) fn listen_addr(text: &str) -> Result<SocketAddr, SwarmError> {
     Ok(SocketAddr::new(resolve(&host, "listen-addr")?, port.unwrap_or(CONTROL_PORT)))
 }
 
-/// Returns `listen`, or `[::]` with the same port if `listen` is `0.0.0.0` and `others` is an IPv6
-/// address. Clients send `0.0.0.0` if the user has not chosen an address.
+/// Returns the address to listen on. `others` is this node's advertised address or a manager's
+/// address.
+///
+/// If `listen` is `0.0.0.0` and `others` is an IPv6 address, returns `[::]` with the same port,
+/// because clients send `0.0.0.0` when the user has not chosen an address. Otherwise, returns
+/// `listen`.
 pub(super) fn match_address_family(listen: SocketAddr, others: &str) -> SocketAddr {
     let all = listen.ip() == IpAddr::from(Ipv4Addr::UNSPECIFIED);
     match others.parse() {
@@ -27,7 +31,7 @@ pub(super) fn match_address_family(listen: SocketAddr, others: &str) -> SocketAd
     }
 }
 
-/// Parses `--advertise-addr`. Without it, chooses one of the host's addresses.
+/// Parses `--advertise-addr`. If `text` is empty, chooses one of the host's addresses.
 pub(super) fn advertise_addr(text: &str, listen: SocketAddr) -> Result<String, SwarmError> {
     if !text.is_empty() {
         let (host, port) = split_host_port(text)?;
@@ -49,8 +53,8 @@ pub(super) fn advertise_addr(text: &str, listen: SocketAddr) -> Result<String, S
     }
 }
 
-/// An address on the internet. The route to it determines which address this host prefers. No
-/// packets are sent to it. It is reserved for documentation (RFC 5737).
+/// A placeholder for a host on the internet, from a range reserved for documentation (RFC 5737).
+/// This host looks up the route to it to find its own default source address, but sends no packets.
 const INTERNET_HOST: &str = "203.0.113.1:9";
 
 /// Chooses the address at which other nodes reach this host.

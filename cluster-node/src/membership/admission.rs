@@ -78,8 +78,8 @@ async fn try_join(
     let mut client = NodeCaClient::new(channel(addr, Arc::new(config)));
     let root = call_with_timeout(client.get_root_certificate(RootCertificateRequest {})).await?;
     let root_pem = String::from_utf8_lossy(&root.certificate_pem).into_owned();
-    // Invariant: the token is only sent to a manager whose certificate was signed by the pinned
-    // root.
+    // Invariant: the join token is only sent to a manager whose certificate was signed by the root
+    // CA whose digest is in the token.
     let trusted = seen.is_manager_of(&root_pem, token.ca_digest(), UnixTime::now()).map_err(|error| fatal(&error))?;
     if !trusted {
         return Err(JoinAttemptError::Fatal(SwarmError::Refused(format!(
@@ -102,7 +102,7 @@ async fn try_join(
     Ok(JoinResponse { identity, data_path_port })
 }
 
-/// Waits for a call with a time limit. Classifies errors as final or retryable.
+/// Waits for a call with a time limit. Classifies errors as fatal or retryable.
 async fn call_with_timeout<T>(
     call: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>,
 ) -> Result<T, JoinAttemptError> {

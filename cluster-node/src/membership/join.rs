@@ -47,8 +47,8 @@ impl Swarm {
         let admitted = admission::join(&managers, &token, &request.token, &request.availability, JOIN_TIMEOUT).await?;
         let peer = &admitted.identity.peer;
         let node_id = peer.node();
-        // If a worker has no advertised address, other nodes use the address from which it
-        // connects, even if that changes.
+        // If a worker has no advertised address, other nodes reach it at the source address of its
+        // connection to the manager. The worker's address may therefore change.
         let is_dynamic = request.advertise.is_empty() && peer.role() == NodeRole::Worker;
         let advertise = if is_dynamic { port_only() } else { advertise };
         let data_path = data_path(&request.data_path_addr, check_data_path_port(admitted.data_path_port)?)?;

@@ -70,7 +70,7 @@ impl Swarm {
 
 impl ActiveNode {
     /// Starts the manager as the only one of the recovered swarm, with the address `addr`. Replaces
-    /// the node's certificate if it has expired, as it often has in a backup.
+    /// the node's certificate if it has expired, which is common after restoring a backup.
     pub(super) async fn start_recovered_manager(&self, addr: String) -> anyhow::Result<()> {
         let manager = self.start_first_manager(Some(addr)).await?;
         if self.tls.peer().is_valid_at(SystemTime::now()) {
@@ -107,8 +107,8 @@ impl NodeStateFile {
     }
 }
 
-/// Waits until all background tasks of a stopped node have ended. Detects this by binding the QUIC
-/// port, which is released last.
+/// Waits until a stopped node has released its QUIC port, so that a new node can bind the port.
+/// After `SHUTDOWN_TIMEOUT`, logs a warning and returns.
 async fn wait_for_shutdown(node: Arc<ActiveNode>) {
     let addr = SocketAddr::new(node.state().listen.ip(), BULK_PORT);
     drop(node);

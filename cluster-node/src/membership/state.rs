@@ -15,7 +15,8 @@ pub struct NodeStateFile {
     format: u32,
     pub(crate) node: NodeId,
     pub(crate) listen: SocketAddr,
-    /// `host:port`, or `:port` if other nodes use the address from which this node connects.
+    /// The address that this node advertises, as `host:port`. It is only `:port` if other nodes use
+    /// the source address of this node's connection as the host.
     pub(crate) advertise: String,
     pub managers: Vec<String>,
     /// The node's id in the Raft group. A new one is generated at each promotion.
@@ -49,8 +50,9 @@ impl NodeStateFile {
         }
     }
 
-    /// Returns the address of this node's WireGuard endpoint. If it is empty, other nodes use the
-    /// source address of this node's connection instead.
+    /// Returns the address of this node's WireGuard endpoint. Returns an empty string if the node
+    /// has no fixed address: other nodes then use the source address of this node's connection
+    /// instead.
     pub(crate) fn tunnel_addr(&self) -> String {
         if !self.data_path_addr.is_empty() {
             return self.data_path_addr.clone();

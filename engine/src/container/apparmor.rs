@@ -11,8 +11,8 @@ use super::config::ContainerConfig;
 
 /// The name of the default profile.
 const DEFAULT: &str = "skep-default";
-/// The name of Docker's default profile, which Compose files and services may contain. Skep uses
-/// its own default profile instead.
+/// The name of Docker's default profile, which Compose files and services may contain. Skep treats
+/// this name as a request for `skep-default`.
 const DOCKER_DEFAULT: &str = "docker-default";
 const UNCONFINED: &str = "unconfined";
 
@@ -75,8 +75,8 @@ fn parser() -> Option<PathBuf> {
 }
 
 impl ContainerConfig {
-    /// Returns the name of the container's profile, or `None` if the host does not support
-    /// AppArmor.
+    /// Returns the name of the container's AppArmor profile. Returns `None` if the container would
+    /// get a default profile, but the host does not support AppArmor.
     #[must_use]
     pub fn apparmor_profile(&self) -> Option<&str> {
         match self.apparmor.as_str() {
@@ -125,8 +125,8 @@ fn is_loaded(name: &str) -> io::Result<bool> {
     Ok(loaded.lines().any(|line| line.rsplit_once(" (").is_some_and(|(loaded_name, _)| loaded_name == name)))
 }
 
-/// Loads the default profile if it is missing. The first call after the daemon's start always loads
-/// it, because another version of Skep may have loaded a different profile.
+/// Loads the default profile if it is missing. The first call after the daemon's start also
+/// replaces an already loaded profile, which may come from another version of Skep.
 fn ensure_default() -> io::Result<()> {
     static IS_CURRENT: Mutex<bool> = Mutex::new(false);
     let mut is_current = IS_CURRENT.lock().expect("no thread panics while holding the lock");

@@ -1,8 +1,8 @@
 //! Reads and writes files of a container as tar archives.
 //!
-//! The container may change its files meanwhile, in particular replace them with symlinks.
-//! Therefore, the archive code runs in a separate process that uses the container's root as its own
-//! root directory, so that symlinks cannot lead out of it.
+//! The container may replace its files with symlinks while they are being copied. Therefore, the
+//! archive code runs in a separate process that uses the container's root as its own root
+//! directory, so that symlinks cannot lead to the host's files.
 
 use std::path::Path;
 use std::{fs, io};
@@ -48,8 +48,8 @@ pub fn archive_in_main(users: &Path, root: &Path, path: &Path, kinds: &str, owne
 }
 
 fn enter(users: &Path, root: &Path) -> io::Result<()> {
-    // Change the directory first: after entering the user namespace, this process may not have
-    // access to the path.
+    // Change to `root` first: after entering the user namespace, this process may lack the
+    // permission to look up that path.
     std::env::set_current_dir(root)?;
     if !users.as_os_str().is_empty() {
         skep_helper_process::enter_user_namespace(&fs::File::open(users)?)?;

@@ -133,8 +133,8 @@ pub(crate) fn apply(names: &[String], dirs: &[PathBuf], spec: &mut Value) -> Res
         if let Some(other) = registry.conflicts.get(name) {
             return Err(CdiError::Duplicate { name: name.clone(), files: (file.clone(), other.clone()) });
         }
-        // A CDI spec file can have edits common to all its devices. Apply them once per file, even
-        // if several of its devices are requested.
+        // A CDI spec file can have edits common to all its devices. Apply these common edits only
+        // once, even if several devices of the file are requested.
         if files.insert(file) {
             registry.files[file].apply(name, spec)?;
         }
@@ -208,7 +208,7 @@ impl CdiRegistry {
     }
 }
 
-/// Reads a CDI file. Returns `None` for files with other extensions.
+/// Reads a CDI file. Returns `None` unless the extension is `json`, `yaml` or `yml`.
 fn read_file(path: &Path) -> Option<Result<CdiFile, String>> {
     let extension = path.extension()?.to_str()?;
     if !matches!(extension, "json" | "yaml" | "yml") {

@@ -77,13 +77,13 @@ impl Cgroup {
         if driver == CgroupDriver::Systemd {
             return Self(format!("{parent}:skep:{id}").into());
         }
-        // Ignore `..`, which could refer to a directory outside of the hierarchy.
+        // Drop `..` from `parent`, so that the path cannot lead out of the cgroup hierarchy.
         let parts = Path::new(parent).components().filter(|part| matches!(part, Component::Normal(_)));
         Self(Path::new("/").join(parts.collect::<PathBuf>()).join(id))
     }
 
-    /// Returns whether the cgroup is unknown, because an earlier version of Skep started the
-    /// container without recording it.
+    /// Returns whether the cgroup's path is unknown. This is the case for containers started by
+    /// earlier versions of Skep, which did not record the path.
     pub(crate) fn is_unknown(&self) -> bool {
         self.0.as_os_str().is_empty()
     }
@@ -124,8 +124,8 @@ impl Cgroup {
         }
     }
 
-    /// Changes the limits, which are in the format of the OCI runtime spec. Also passes them to
-    /// systemd if it manages the cgroup, because systemd would otherwise reset them.
+    /// Changes the cgroup's limits. `limits` is in the format of the OCI runtime spec. If systemd
+    /// manages the cgroup, also tells systemd, which would otherwise restore the old limits.
     pub(crate) fn limit(&self, id: &str, limits: Value) -> io::Result<()> {
         if self.is_managed_by_systemd() {
             let mut for_systemd = limits.clone();
@@ -187,8 +187,8 @@ fn slice_dir(slice: &str) -> Option<PathBuf> {
     is_valid.then(|| (1..=parts.len()).map(|count| format!("{}.slice", parts[..count].join("-"))).collect())
 }
 
-/// Removes cpusets: libcontainer passes them to systemd in a format that systemd does not
-/// understand.
+/// Removes the cpuset settings (`cpus` and `mems`) from `resources`, because libcontainer would
+/// pass them to systemd in a format that systemd does not understand.
 pub(crate) fn remove_cpusets(resources: &mut Value) {
     if let Some(cpu) = resources["cpu"].as_object_mut() {
         cpu.retain(|name, _| !matches!(name.as_str(), "cpus" | "mems"));

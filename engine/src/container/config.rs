@@ -42,7 +42,7 @@ pub struct ContainerConfig {
     /// Secrets and configs to provide as files on a tmpfs.
     #[serde(skip)]
     pub payloads: Vec<InMemoryFile>,
-    /// Whether an init process runs as the first process. `None` is the daemon's default.
+    /// Whether an init process runs as the first process. `None` uses the daemon's default.
     pub init: Option<bool>,
     pub read_only: bool,
     /// Whether programs are prevented from gaining privileges, for example through set-user-ID
@@ -52,7 +52,7 @@ pub struct ContainerConfig {
     /// (`--userns=host`).
     pub host_users: bool,
     /// The mapping of the container's user and group ids to those of the host. `None` if the
-    /// container has no user namespace.
+    /// container uses the host's user namespace.
     pub id_map: Option<IdMap>,
     /// The storage driver of the container's root file system.
     pub storage: StorageDriver,
@@ -86,7 +86,8 @@ pub struct ContainerConfig {
     /// Whether standard input is closed when the first attached client closes its input.
     pub stdin_once: bool,
     pub restart: RestartPolicy,
-    /// Whether the container has all capabilities and devices, without masked paths and seccomp.
+    /// Whether the container is privileged: it gets all capabilities and all host devices, and has
+    /// neither masked paths nor a seccomp filter.
     pub privileged: bool,
     pub devices: Vec<HostDevice>,
     /// Fully qualified names of CDI devices, such as `nvidia.com/gpu=0`.
@@ -118,7 +119,8 @@ pub struct ContainerConfig {
     pub exposed_ports: Vec<String>,
     /// The parent cgroup. Empty means the engine's default.
     pub cgroup_parent: String,
-    /// The default time between the stop signal and SIGKILL.
+    /// The time between the stop signal and SIGKILL, unless the stop request sets its own. `None`
+    /// means 10 s.
     pub stop_timeout: Option<Duration>,
     /// The original settings from the client's create request, for `docker inspect`. `None` for
     /// containers of services. Earlier versions stored the whole request under the JSON key
@@ -140,8 +142,8 @@ pub struct RequestedSettings {
     pub host_config: HostConfig,
 }
 
-/// Deserializes the settings of a request. Ignores invalid settings, so that the engine can still
-/// load the container.
+/// Deserializes the saved settings of a create request. Returns `None` instead of an error if they
+/// are invalid, so that the engine can still load the container.
 fn requested_settings<'de, D: Deserializer<'de>>(d: D) -> Result<Option<Box<RequestedSettings>>, D::Error> {
     let value = serde_json::Value::deserialize(d)?;
     Ok(skep_engine_api::json::from_value(value).unwrap_or_default())
@@ -233,8 +235,8 @@ pub enum NetworkMode {
     None,
     /// The network namespace of another container, given by its id. That container must be running.
     Container(String),
-    /// User-defined networks (`--network NAME`). If empty, the container only has a loopback
-    /// interface.
+    /// The listed networks, such as those from `--network NAME`. If the list is empty, the
+    /// container only has a loopback interface.
     Local(Vec<EndpointSpec>),
     /// Networks of the swarm, for containers of services.
     Joined(Vec<TaskNetwork>),
@@ -293,8 +295,8 @@ const MASKED: [&str; 12] = [
 /// Paths that are read-only because writing to them changes the host.
 const READ_ONLY: [&str; 5] = ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
 
-/// Returns the paths of the CPUs' throttling counters. They are hidden because they reveal the
-/// activity of other containers.
+/// Returns the paths of the CPUs' thermal throttling counters. Containers must not see these
+/// counters, which reveal the activity of other containers.
 fn thermal_throttle_paths() -> impl Iterator<Item = String> {
     let cpus = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     (0..cpus).map(|cpu| format!("/sys/devices/system/cpu/cpu{cpu}/thermal_throttle"))
@@ -327,7 +329,7 @@ pub fn log_attributes(
 const SHM_SIZE_BYTES: i64 = 64 << 20;
 
 impl ContainerConfig {
-    /// Returns the masked paths, or `None` if the container is privileged.
+    /// Returns the paths to hide in the container, or `None` if the container is privileged.
     #[must_use]
     pub fn masked_paths(&self) -> Option<Vec<String>> {
         let default = || MASKED.iter().map(|&path| path.to_owned()).chain(thermal_throttle_paths()).collect();
@@ -363,7 +365,8 @@ impl ContainerConfig {
         self.no_new_privileges == Some(true) && !self.privileged
     }
 
-    /// Returns the initial rows and columns of the terminal if the client gave them.
+    /// Returns the initial rows and columns of the terminal. Returns `None` if the container has no
+    /// terminal or the client gave no size.
     pub(crate) fn terminal_size(&self) -> Option<[u16; 2]> {
         let requested = self.requested.as_ref().filter(|_| self.tty)?;
         Some(requested.host_config.console_size).filter(|size| *size != [0, 0])
@@ -374,15 +377,16 @@ impl ContainerConfig {
         self.seccomp && !self.privileged && self.seccomp_profile.is_null()
     }
 
-    /// Returns whether the engine compiles the seccomp filter in advance. External runtimes compile
-    /// it themselves.
+    /// Returns whether the container uses the default seccomp filter that the engine has compiled
+    /// in advance. Always false with an external runtime, which compiles the filter itself.
     pub(crate) fn uses_precompiled_seccomp(&self) -> bool {
         self.uses_default_seccomp() && self.runtime.is_none()
     }
 
-    /// Returns whether Skep, rather than libcontainer, sets the process's user, capabilities and
-    /// seccomp filter (see [`ProcessPrivileges`](super::starter::ProcessPrivileges)). libcontainer
-    /// sets them for containers with a custom seccomp profile and no user namespace.
+    /// Returns whether Skep itself sets the process's user, capabilities and seccomp filter (see
+    /// [`ProcessPrivileges`](super::starter::ProcessPrivileges)). The runtime sets them in two
+    /// cases: if it is an external runtime, or if the container has both a custom seccomp profile
+    /// and no user namespace.
     pub(crate) fn uses_process_privileges(&self) -> bool {
         self.runtime.is_none() && (self.id_map.is_some() || self.seccomp_profile.is_null())
     }
@@ -414,7 +418,7 @@ pub enum MountSource {
     Volume {
         name: String,
         labels: BTreeMap<String, String>,
-        /// Options for the `local` driver if the volume is created with the container.
+        /// Options for the `local` driver, used if the volume does not exist yet.
         #[serde(default)]
         options: BTreeMap<String, String>,
         no_copy: bool,
@@ -493,7 +497,7 @@ pub struct ResourceLimits {
     pub cpu_quota_micros: i64,
     pub cpuset_cpus: String,
     pub cpuset_mems: String,
-    /// The relative weight for block I/O, from 10 to 1000.
+    /// The relative weight for block I/O, from 10 to 1000. 0 keeps the default weight.
     pub blkio_weight: u16,
     /// Limits for individual block devices.
     pub block: Vec<BlockIoLimit>,

@@ -14,9 +14,9 @@ use skep_bpf::{Assembler, JumpCondition, Program, ProgramKind, R0, R1, R2, R3, R
 use crate::container::cgroup::{self, has_cgroups_v2};
 use crate::container::config::ContainerConfig;
 
-/// Returns the rules of the device cgroup. Allows standard devices such as `/dev/null` and the
-/// configured ones. Creating device nodes (`mknod`) is always allowed, because opening them is
-/// still restricted.
+/// Returns the rules of the device cgroup, which allow standard devices such as `/dev/null` and the
+/// configured devices. The container may create a node for any device (`mknod`), but can only open
+/// the allowed devices.
 pub(crate) fn rules(config: &ContainerConfig) -> Value {
     if config.privileged {
         return json!([{"allow": true, "access": "rwm"}]);
@@ -108,9 +108,11 @@ fn rule(text: &str) -> Option<Value> {
     Some(value)
 }
 
-/// Restricts a container to the devices allowed in its spec. With cgroups v2, this requires a BPF
-/// program, which libcontainer does not load. With v1, libcontainer has already applied the rules.
-/// `pid` is a process of the container. Call this function before the container's program runs.
+/// Restricts a container to the devices allowed in its OCI spec. `pid` is a process of the
+/// container. Call this function before the container's program runs.
+///
+/// With cgroups v2, this attaches a BPF program, because libcontainer does not. With cgroups v1,
+/// this does nothing, because libcontainer has already applied the rules.
 pub(crate) fn confine(spec: &Path, pid: i32) -> io::Result<()> {
     if !has_cgroups_v2() {
         return Ok(());
@@ -157,9 +159,11 @@ mod device_context {
     pub(super) const CHAR: i32 = 2;
 }
 
-/// Returns a BPF program that enforces the rules, or `None` if a rule allows everything. Each
-/// matching rule clears the access bits it allows from the requested ones. Access is granted if no
-/// bit is left. Only the first rule denies anything, so `allow: false` rules need no code.
+/// Returns a BPF program that enforces the device rules, or `None` if a rule allows everything.
+///
+/// The program starts with the requested access bits (read, write, mknod). Each matching rule
+/// clears the bits that it allows, and access is granted if no bit is left. The only `allow: false`
+/// rule is the initial "deny all", which needs no code.
 fn program(rules: &[DeviceRule]) -> Option<Vec<u64>> {
     let (kind, access, major, minor) = (R2, R3, R4, R5);
     let mut code = Assembler::default();
@@ -242,7 +246,8 @@ fn find_nodes(host_path: &str, path: &str) -> Vec<DeviceFile> {
     below.collect()
 }
 
-/// Returns whether the runtime creates this device itself, or the path belongs to a separate mount.
+/// Returns whether a privileged container must not get a copy of the host device at `path`: either
+/// the runtime creates that device itself, or the path belongs to a separate mount.
 fn is_standard(path: &str) -> bool {
     const STANDARD: [&str; 8] = ["null", "zero", "full", "random", "urandom", "tty", "console", "ptmx"];
     let rest = path.trim_start_matches("/dev/");

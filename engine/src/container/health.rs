@@ -59,7 +59,8 @@ impl HealthMonitor {
         if starting { self.check.start_interval.min(self.check.interval) } else { self.check.interval }
     }
 
-    /// Processes the result of a check. Failures during the start period do not count.
+    /// Updates the health status with the result of a check. During the start period, failures do
+    /// not count until the first check has passed.
     pub(crate) fn handle_result(&mut self, passed: bool, now: Instant) {
         if passed {
             self.failures = 0;

@@ -22,9 +22,9 @@ use skep_host_files::mounts::{is_mounted, unmount};
 
 use crate::sys;
 
-/// The subdirectories of the data directory that containers need. They get id-mapped mounts. Other
-/// directories, such as the one with the node's keys, do not: a process that escaped from a
-/// container could read their files through such a mount.
+/// The subdirectories of the data directory that containers need and that get id-mapped mounts.
+/// Other subdirectories, such as the one with the node's keys, get no such mount, because a process
+/// that escaped from a container could use it to read their files.
 const MAPPED_DIRS: [&str; 4] = ["bin", "containers", "image", "volumes"];
 
 /// The host user whose subordinate ids are used with `--userns-remap=default`. If this user has no
@@ -176,14 +176,14 @@ impl UserRemap {
         Ok((self.map.uid + uid, self.map.gid + gid))
     }
 
-    /// Creates the user namespace and the id-mapped mounts if they do not exist. Must not run
-    /// concurrently.
+    /// Creates the user namespace and the id-mapped mounts if they do not exist. Calls of this
+    /// function must not overlap.
     pub(crate) fn ensure(&self, helper: &HelperProgram) -> io::Result<()> {
         let user = self.user_namespace();
         let views = MAPPED_DIRS.map(|name| (self.data_dir.join(name), self.mapped_data_dir().join(name)));
         views.iter().try_for_each(|(_, view)| fs::create_dir_all(view))?;
-        // Files keep their permissions in the id-mapped mounts, so deny other host users access to
-        // the directory that contains the mounts.
+        // The id-mapped mounts do not restrict access themselves, so keep other host users out of
+        // the directory that contains them.
         chown(&self.dir, Some(0), Some(self.map.gid))?;
         fs::set_permissions(&self.dir, fs::Permissions::from_mode(0o710))?;
         if !is_pinned_namespace(&user) {
@@ -191,7 +191,8 @@ impl UserRemap {
                 fs::write(format!("/proc/{pid}/uid_map"), format!("0 {} {}", self.map.uid, self.map.len))?;
                 fs::write(format!("/proc/{pid}/gid_map"), format!("0 {} {}", self.map.gid, self.map.len))
             })?;
-            // Remove existing id-mapped mounts, because they belong to the previous user namespace.
+            // Remove existing id-mapped mounts: they refer to an earlier user namespace, not to the
+            // one just created.
             views.iter().try_for_each(|(_, view)| unmount(view))?;
         }
         let users = File::open(&user)?;

@@ -1,9 +1,10 @@
-//! Makes a container's own mounts at and below `/dev` after libcontainer has created the devices.
+//! Delays the user's mounts at and below `/dev` until libcontainer has created the devices.
 //!
 //! libcontainer creates device nodes and symlinks in the file system that is mounted at `/dev`. If
-//! this were a directory of the host, libcontainer would change it, or fail because the files
-//! already exist. Therefore, libcontainer always gets the usual tmpfs at `/dev`. A hook then makes
-//! the container's own mounts on top of it, before the container's process enters its root.
+//! the user mounted a host directory there, libcontainer would change that directory, or fail
+//! because the files already exist. Therefore, libcontainer always gets the usual tmpfs at `/dev`.
+//! A hook then makes the user's mounts on top of the tmpfs, before the container's process changes
+//! its root directory.
 
 use std::fs::{self, File};
 use std::io;
@@ -35,11 +36,12 @@ struct DeferredMount {
     options: Vec<String>,
 }
 
-/// Some mounts must wait until libcontainer has created the devices. Removes them from `mounts` and
-/// returns a hook that mounts them later. The hook writes errors to the file `errors`.
+/// Removes from `mounts` the entries that must wait until libcontainer has created the devices.
+/// Returns an OCI hook that mounts them later, or `None` if no mount has to wait. The hook writes
+/// errors to the file `errors`.
 ///
-/// If the container has its own mount at `/dev`, this applies to all mounts at and below `/dev`.
-/// Otherwise, it applies only to mounts that replace a device.
+/// If the user mounts something at `/dev`, all mounts at and below `/dev` wait. Otherwise, only
+/// mounts that replace a standard device wait.
 ///
 /// The container keeps its own `/dev/pts`, because on many hosts only root can use the host's
 /// `/dev/pts`.
@@ -93,12 +95,14 @@ fn mount_all(root: &Path, mounts: &[DeferredMount]) -> io::Result<()> {
     if !has_own_dev {
         return Ok(());
     }
-    // The files in `/dev` may come from the image. libcontainer opens `/dev/null` before it checks it.
+    // The files in `/dev` may come from the image. Check that `/dev/null` is the real device here,
+    // because libcontainer opens the file first and only checks it afterwards.
     if let Ok(null) = open_in(root, "dev/null") {
         require_device(&null, "/dev/null", libc::makedev(1, 3))?;
     }
     if let (Ok(own), Ok(mount_point)) = (open_in(root, "dev/pts/ptmx"), open_in(root, "dev/ptmx")) {
-        // A symlink could lead to `/proc/sys`, which is still writable at this point.
+        // Check the device before mounting it: a symlink in its place could lead to `/proc/sys`,
+        // which is still writable at this point.
         require_device(&own, "/dev/pts/ptmx", libc::makedev(5, 2))?;
         let options = Bind {
             depth: MountRecursion::NonRecursive,

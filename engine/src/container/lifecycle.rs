@@ -1,5 +1,5 @@
-//! The transitions between the states of a container. This is a pure function: the engine carries
-//! out the resulting actions.
+//! The transitions between the states of a container. This module does no I/O: it returns actions,
+//! which the engine carries out.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ pub(crate) enum DesiredState {
     #[default]
     Run,
     Stop,
-    /// The container is stopped in order to be started again.
+    /// The container is being stopped, and will then be started again (`docker restart`).
     Restart,
 }
 

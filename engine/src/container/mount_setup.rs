@@ -19,7 +19,7 @@ fn open_subpath(volume: &Path, subpath: &str) -> io::Result<(fs::File, PathBuf)>
     Ok((opened, path))
 }
 
-/// Copies the image's files at the mount targets into volumes that are empty.
+/// Fills each empty volume with the files that the image has at the volume's mount target.
 pub(crate) fn populate_volumes(
     config: &ContainerConfig,
     root: &Path,
@@ -37,8 +37,8 @@ pub(crate) fn populate_volumes(
     Ok(())
 }
 
-/// Prepares mounts of images and of subpaths in images and volumes. Returns their sources by mount
-/// target. Fails if a subpath does not exist or leads outside of its image or volume.
+/// Prepares image mounts, and volume mounts that have a subpath. Returns the host path to mount for
+/// each mount target. Fails if a subpath does not exist or leads outside of its image or volume.
 pub(crate) fn expose_subpaths(
     config: &ContainerConfig,
     dirs: &ContainerDirs,
@@ -71,8 +71,9 @@ pub(crate) fn expose_subpaths(
     Ok(sources)
 }
 
-/// Creates the directory or file behind each mount target that is a dangling symlink in the image.
-/// libcontainer creates missing targets itself, but does not follow symlinks.
+/// For each mount target that is a dangling symlink in the image, creates the directory or file
+/// that the symlink points to. libcontainer creates missing targets itself, but does not follow
+/// symlinks.
 pub(crate) fn create_linked_targets(config: &ContainerConfig, root: &Path) -> io::Result<()> {
     for mount in &config.mounts {
         let target = Path::new(&mount.target);
@@ -94,8 +95,9 @@ pub(crate) fn create_linked_targets(config: &ContainerConfig, root: &Path) -> io
     Ok(())
 }
 
-/// Creates the container's working directory if it is missing, also if it lies in a volume or bind
-/// mount. Does nothing in read-only mounts, and in tmpfs mounts, which do not exist yet.
+/// Creates the container's working directory if it is missing, even inside a volume or bind mount.
+/// Does nothing if the directory is inside a read-only mount, a tmpfs, an image mount or a volume
+/// mount with a subpath.
 pub(crate) fn create_working_dir(
     config: &ContainerConfig,
     root: &Path,

@@ -12,8 +12,9 @@ const RECORD_LEN_MAX: usize = 8 << 10;
 pub(crate) struct OomKillDetector {
     /// The cgroup's file with the number of out-of-memory kills.
     counter: PathBuf,
-    /// The kernel's log since the container's start. It is needed because systemd removes an empty
-    /// cgroup immediately, often before the counter can be read.
+    /// The kernel's log since the container's start, as a fallback for `counter`: systemd often
+    /// removes the cgroup of an exited container before the counter can be read. `None` if systemd
+    /// does not manage the cgroup or the log cannot be opened.
     log: Option<File>,
 }
 
@@ -62,8 +63,8 @@ fn records(log: &mut File) -> impl Iterator<Item = String> + '_ {
     })
 }
 
-/// Returns whether a log record reports a kill in the container. The kernel always logs the process
-/// id, but may omit the line with the cgroup.
+/// Returns whether a kernel log record reports an OOM kill in the container. Looks for both the
+/// container's `id` and its `pid`, because the kernel may omit the line that names the cgroup.
 fn reports_kill(record: &str, id: &str, pid: i32) -> bool {
     let is_of_container = || record.contains("oom-kill:") && record.contains(id);
     is_of_container() || record.contains(&format!("Killed process {pid} ("))

@@ -1,4 +1,4 @@
-//! Executes a container's program, and explains why one cannot be executed.
+//! Executes a container's program, and explains the cause if that fails.
 
 use std::ffi::{CString, OsStr};
 use std::fs::File;
@@ -50,8 +50,8 @@ pub(super) fn validate(program: &str, search_path: &OsStr) -> Result<(), Program
 
 /// Replaces this process with a program. Returns only if that fails.
 ///
-/// Unlike `execvp`, this does not run files of an unknown format with a shell: for programs of
-/// another architecture, this would cause confusing messages.
+/// Unlike `execvp`, this does not pass files of an unknown format to a shell. The shell would print
+/// confusing errors for a program that was built for another architecture.
 pub(super) fn execute(args: &[String]) -> ProgramError {
     let Some(program) = args.first() else {
         return ProgramError { reason: "no command specified".to_owned(), code: CODE_NOT_FOUND };

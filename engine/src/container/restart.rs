@@ -6,8 +6,8 @@ use crate::container::config::RestartPolicy;
 
 const DELAY_MIN: Duration = Duration::from_millis(100);
 const DELAY_MAX: Duration = Duration::from_secs(60);
-/// A container that has run for this long counts as started successfully, which resets the delay
-/// and the number of failures.
+/// The running time after which a container counts as started successfully. Its next exit then
+/// resets the restart delay and the number of failures.
 const SUCCESSFUL_START: Duration = Duration::from_secs(10);
 
 /// The restart delay and the number of failures of one container.

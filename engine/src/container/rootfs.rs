@@ -65,8 +65,9 @@ impl ContainerDirs {
         self.data.join("work")
     }
 
-    /// Returns the path of the file that records the original state of the root file system. Only
-    /// the `vfs` and `btrfs` storage drivers use it.
+    /// Returns the path of the file that records the original state of the root file system, which
+    /// is needed to find changed files later. Only the `vfs` and `btrfs` storage drivers use this
+    /// file.
     pub(crate) fn original_state_file(&self) -> PathBuf {
         self.data.join("made")
     }
@@ -77,9 +78,8 @@ impl ContainerDirs {
         self.remap.as_ref().map_or_else(|| path.to_owned(), |remap| remap.mapped_path(path))
     }
 
-    /// Creates the `run` and `mount_dir` directories. Only root can access them. If there is a user
-    /// namespace mapping, the group of the container's root can also access their content, but
-    /// cannot list it.
+    /// Creates the `run` and `mount_dir` directories, which only the host's root can list. With a
+    /// user namespace mapping, the group of the container's root user may also traverse them.
     pub(crate) fn create_run_dirs(&self) -> io::Result<()> {
         let (group, mode) = self.remap.as_ref().map_or((0, 0o700), |remap| (remap.group(), 0o710));
         for dir in [&self.run, &self.mount_dir] {
@@ -90,9 +90,9 @@ impl ContainerDirs {
         Ok(())
     }
 
-    /// Bind-mounts `dir` below the `mount_dir` directory, where the container's users can access it.
-    /// The owners of files are not mapped. Returns `dir` itself if there is no user namespace
-    /// mapping.
+    /// Makes `dir` reachable for the users of a container with a user namespace mapping, by
+    /// bind-mounting it at `mount_dir/name`. File owners are not mapped. Returns the mount point,
+    /// or `dir` itself if the container has no mapping.
     pub(crate) fn expose_dir(&self, name: &str, dir: &Path) -> io::Result<PathBuf> {
         if self.remap.is_none() {
             return Ok(dir.to_owned());
@@ -105,8 +105,8 @@ impl ContainerDirs {
         Ok(mount_dir)
     }
 
-    /// Bind-mounts an open file or directory below the `mount_dir` directory. This works even if its
-    /// original path now refers to another file.
+    /// Bind-mounts an open file or directory at `mount_dir/name`, and returns that path. The mount
+    /// shows the opened file even if another file has replaced it at its original path.
     pub(crate) fn expose_open_file(&self, name: &str, opened: &fs::File) -> io::Result<PathBuf> {
         let mount_dir = self.mount_dir.join(name);
         // Unmount first, so that nothing is written to a file system that is still mounted at
@@ -122,8 +122,8 @@ impl ContainerDirs {
         Ok(mount_dir)
     }
 
-    /// Returns a path to a network namespace that the container's users can access. The original
-    /// path is only accessible to root.
+    /// Returns a path at which the container's users can open the network namespace `pin`. The path
+    /// `pin` itself is only accessible to the host's root.
     pub(crate) fn expose_netns(&self, pin: PathBuf) -> io::Result<PathBuf> {
         if self.remap.is_none() { Ok(pin) } else { self.expose_open_file("_netns", &fs::File::open(pin)?) }
     }
@@ -199,13 +199,15 @@ impl ContainerDirs {
     }
 
     /// Collects the changes to the root file system, and returns the directory that contains them
-    /// in the format of overlayfs. The directory may not exist.
+    /// in the format of overlayfs. The directory does not exist if the root file system was never
+    /// created.
     pub(crate) fn changed(&self) -> io::Result<PathBuf> {
         self.storage.collect_changes(self)?;
         Ok(self.upper())
     }
 
-    /// Returns whether [`changed`](Self::changed) copies files of the container.
+    /// Returns whether [`changed`](Self::changed) copies files of the container. If so, the
+    /// container must be paused or stopped during that call.
     pub(crate) fn copies_changes(&self) -> bool {
         self.storage.copies_changes()
     }
@@ -299,7 +301,8 @@ impl ContainerDirs {
     }
 }
 
-/// Removes a directory. Tries again if files are created meanwhile, for example by the shim.
+/// Removes a directory with its content. Retries if another process, such as the shim, creates
+/// files in the directory during the removal.
 fn remove_all(dir: &Path) -> io::Result<()> {
     let mut attempts_left = REMOVE_ATTEMPTS;
     loop {
@@ -403,7 +406,8 @@ fn resolv_conf_from(config: &ContainerConfig, host: &str) -> String {
 
 /// A storage driver. All operations on a container's directories are idempotent.
 pub(crate) trait StorageBackend: std::fmt::Debug + Send + Sync {
-    /// Creates and mounts the root file system from `layers`, the lowest first, unless it exists.
+    /// Creates and mounts the root file system from `layers`, the lowest layer first. Reuses an
+    /// existing root file system.
     fn mount_root(&self, dirs: &ContainerDirs, layers: &[PathBuf]) -> io::Result<()>;
 
     /// Writes the changes since the creation of the root file system to the directory
@@ -411,8 +415,8 @@ pub(crate) trait StorageBackend: std::fmt::Debug + Send + Sync {
     /// the root file system was never created.
     fn collect_changes(&self, dirs: &ContainerDirs) -> io::Result<()>;
 
-    /// Returns whether [`collect_changes`](Self::collect_changes) copies files of the container.
-    /// If so, the container must not run meanwhile.
+    /// Returns whether [`collect_changes`](Self::collect_changes) copies files of the container. If
+    /// so, the container must be paused or stopped during that call.
     fn copies_changes(&self) -> bool {
         true
     }

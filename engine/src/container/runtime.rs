@@ -15,7 +15,7 @@ pub struct ExternalRuntime {
     /// The name that selects the runtime in `--runtime`.
     pub name: String,
     pub path: PathBuf,
-    /// Global arguments before the runtime's command.
+    /// Global arguments for the runtime, placed before its subcommand (such as `create`).
     pub args: Vec<String>,
 }
 

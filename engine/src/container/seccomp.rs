@@ -1,14 +1,14 @@
 //! The default seccomp profile. System calls that are not listed fail with EPERM.
 //!
-//! Docker allows the same system calls, except for `socketcall`, which fails here with ENOSYS:
-//! seccomp cannot check its arguments, so it would allow sockets that `socket` forbids. 32-bit
-//! programs then use the separate system calls, which exist since Linux 4.3.
+//! Docker allows the same system calls, plus `socketcall`. Here, `socketcall` fails with ENOSYS:
+//! seccomp cannot check its arguments, so programs could use it to create forbidden kinds of
+//! sockets. 32-bit programs fall back to `socket`, `bind` and so on, which exist since Linux 4.3.
 //!
 //! Compiling the filter takes libseccomp about 25 ms, which is longer than the rest of a
-//! container's start. Therefore, the daemon compiles each [`SeccompProfile`] once, and shims load the
-//! compiled program ([`ProgramExecutor`](super::starter::ProgramExecutor)). With no-new-privileges,
-//! loading the filter needs no capabilities. Otherwise, the filter has to be installed before the
-//! capabilities are dropped.
+//! container's start. Therefore, the daemon compiles each [`SeccompProfile`] once, and shims load
+//! the compiled program ([`ProgramExecutor`](super::starter::ProgramExecutor)). With
+//! no-new-privileges, loading the filter needs no capabilities. Otherwise, the filter has to be
+//! installed before the capabilities are dropped.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -75,7 +75,8 @@ impl SeccompProfile {
         let mut allow = |call: &'static str, first: ArgumentCondition| {
             rules.push(SyscallRule { calls: [call].into(), errno: None, first: Some(first) });
         };
-        // Allow all socket address families except AF_ALG and AF_VSOCK, using three ranges.
+        // Allow all socket address families except AF_ALG (38) and AF_VSOCK (40): those below 38,
+        // 39 itself, and those above 40.
         allow("socket", ArgumentCondition::Below(AF_ALG));
         allow("socket", ArgumentCondition::Is(AF_ALG + 1));
         allow("socket", ArgumentCondition::Above(AF_VSOCK));
@@ -159,9 +160,9 @@ impl SeccompProfile {
     }
 }
 
-/// Converts a seccomp profile from Docker's format to that of the OCI runtime spec. Evaluates rules
-/// that depend on capabilities or architectures for this host and a container with the default
-/// capabilities.
+/// Converts a seccomp profile from Docker's format to that of the OCI runtime spec. A conditional
+/// rule is kept only if it applies to this host's architecture and to the default capabilities of
+/// containers.
 pub fn seccomp_profile(docker: &Value) -> Result<Value, String> {
     let default = docker["defaultAction"].as_str().ok_or("defaultAction is missing")?;
     let has = |list: &Value, wanted: &dyn Fn(&str) -> bool| {

@@ -1,10 +1,10 @@
 //! The shim: a process that starts and supervises one container.
 //!
 //! `skep shim DIR` reads `DIR/shim.json`, creates the container with libcontainer or an external
-//! runtime, starts it, and reports the result in one line on standard output. It then replaces
-//! itself with `skep shim-watch …` through `exec`, which needs far less memory. The container stays
-//! its child. The watcher copies output, writes `DIR/exit.json` when the container's first process
-//! has exited, and exits.
+//! runtime, starts the container, and reports the result in one line on standard output. The shim
+//! then uses `exec` to become `skep shim-watch …`, which needs far less memory and is still the
+//! container's parent. This watcher copies the container's output. When the container's first
+//! process has exited, the watcher writes `DIR/exit.json` and exits.
 
 use std::ffi::CString;
 use std::fs;
@@ -62,20 +62,20 @@ pub(crate) struct ShimConfig {
     pub(crate) run_dir: PathBuf,
     #[serde(default = "without_input")]
     pub(crate) stdio: Stdio,
-    /// The file with the compiled seccomp filter. `None` if the container has no filter, or if the
-    /// filter is compiled when the container starts.
+    /// The file with the precompiled seccomp filter. `None` if the container has no filter, or if
+    /// its filter is only compiled when the container starts.
     pub(crate) filter: Option<PathBuf>,
     #[serde(default, rename = "descent")]
     pub(crate) privileges: Option<ProcessPrivileges>,
-    /// The container's cgroup and its limits if systemd manages the cgroup. The shim sets the
-    /// limits itself, because systemd may not have applied the limits yet when the container
-    /// starts.
+    /// The container's cgroup and its resource limits. `None` unless systemd manages the cgroup.
+    /// The shim writes these limits to the cgroup itself, because systemd might apply them only
+    /// after the container's program has started.
     #[serde(default, rename = "systemd_s")]
     pub(crate) systemd_cgroup: Option<(Cgroup, Value)>,
     /// The cgroup file with the number of out-of-memory kills.
     pub(crate) oom_file: PathBuf,
-    /// The host user id of the program's user. The pipes belong to this user, which allows the
-    /// program to open /dev/stdout.
+    /// The host user id that owns the pipes of the standard streams. It is the id of the program's
+    /// user, so that the program can open `/dev/stdout`. `None` leaves the owner unchanged.
     #[serde(default)]
     pub(crate) owner: Option<u32>,
 }
@@ -93,7 +93,8 @@ pub(crate) enum ShimResponse {
     },
     Failed {
         reason: String,
-        /// The exit code to report if the program itself could not be executed, such as 127.
+        /// The exit code to report, such as 127, if the program itself could not be executed.
+        /// `None` if the start failed for another reason.
         #[serde(default)]
         code: Option<i32>,
     },
@@ -118,7 +119,8 @@ impl From<ProgramError> for StartFailure {
 }
 
 impl StartFailure {
-    /// Returns the [`ProgramError`] in the pipe `errors`, or libcontainer's `reason` if the pipe is empty.
+    /// Returns the [`ProgramError`] in the pipe `errors`, or libcontainer's `reason` if the pipe is
+    /// empty.
     fn from_libcontainer(reason: String, errors: &OwnedFd) -> Self {
         // Do not block: a child process of libcontainer may still hold the pipe's write end.
         let pipe = fcntl(errors, FcntlArg::F_SETFL(OFlag::O_NONBLOCK)).ok().and_then(|_| errors.try_clone().ok());
@@ -127,8 +129,8 @@ impl StartFailure {
         pipe.and_then(read).map_or_else(|| reason.into(), Self::from)
     }
 
-    /// Converts the error message of an external runtime. `spec_file` contains the OCI runtime spec,
-    /// or only its `process` part.
+    /// Converts the error message of an external runtime. `spec_file` contains the OCI runtime
+    /// spec, or only its `process` part.
     fn from_external_runtime(message: String, spec_file: &Path) -> Self {
         let spec: Value = read_json(spec_file).unwrap_or_default();
         let program = spec.get("process").unwrap_or(&spec)["args"][0].as_str();
@@ -151,15 +153,15 @@ pub fn shim_main(dir: &Path) -> i32 {
 fn send_response(response: &ShimResponse) {
     let mut line = serde_json::to_vec(response).expect("a response is always valid JSON");
     line.push(b'\n');
-    // The write fails if the daemon has exited. A restarted daemon reads the container's state from
-    // disk.
+    // Ignore errors: the write fails if the daemon has exited, and a restarted daemon reads the
+    // container's state from disk instead.
     let _ = io::stdout().write_all(&line);
 }
 
 fn start(dir: &Path) -> Result<std::convert::Infallible, StartFailure> {
     let config: ShimConfig = read_json(&dir.join("shim.json"))?;
-    // Leave the daemon's session by starting a new one. This fails if the process is already a
-    // session leader, which is fine.
+    // Start a new process session (`setsid`), to detach from the daemon's. The call fails if this
+    // process already leads a session, which is fine.
     let _ = setsid();
     let stdio = ContainerStdio::new(config.stdio, dir, config.owner)?;
     sys::set_default_sigpipe(true);
@@ -273,14 +275,15 @@ impl ContainerStdio {
     }
 }
 
-/// Opens `/dev/null` through a read-only mount. Otherwise, a process could change the owner and mode
-/// of the host's `/dev/null` through its standard input.
+/// Opens `/dev/null` through a read-only mount. Otherwise, a process could change the owner and
+/// mode of the host's `/dev/null` through its standard input.
 fn empty_input() -> io::Result<OwnedFd> {
     let depth = MountRecursion::NonRecursive;
     let options = Bind { depth, read_only: Some(depth), propagation: (libc::MS_PRIVATE, depth) };
     match bind::detached_bind(Path::new("/dev/null"), options) {
         Ok(mount) => Ok(fs::File::open(format!("/proc/self/fd/{}", mount.as_raw_fd()))?.into()),
-        // Such mounts need Linux 5.12. A pipe without a writer is empty, too.
+        // A detached read-only mount needs Linux 5.12. On older kernels, use a pipe without a
+        // writer, which also reads as empty.
         Err(_) => Ok(io::pipe()?.0.into()),
     }
 }
@@ -300,8 +303,8 @@ fn take_mount_errors(bundle: &Path) -> Option<String> {
     Some(errors)
 }
 
-/// Waits until a container's program has been executed. Returns the error from its process if that
-/// fails.
+/// Waits until the container's process has executed its program. If it could not, returns the error
+/// that the process wrote to the pipe `errors`.
 fn await_program(errors: OwnedFd) -> Result<(), StartFailure> {
     let mut text = Vec::new();
     // Reading blocks until the container's process calls `exec` or exits: both close the pipe's
@@ -327,8 +330,8 @@ fn create_container(config: &ShimConfig, stdio: &ContainerStdio) -> Result<Pid, 
     let mut container = stdio
         .connect(builder)?
         .as_init(&config.bundle)
-        // Safe on hosts without systemd: libcontainer only uses systemd if the cgroup path in the
-        // OCI spec is not absolute.
+        // Enabling systemd is harmless on hosts without it: libcontainer only uses systemd if the
+        // cgroup path in the OCI spec is not absolute.
         .with_systemd(true)
         .with_detach(true)
         .build()
@@ -353,8 +356,8 @@ fn create_container(config: &ShimConfig, stdio: &ContainerStdio) -> Result<Pid, 
     started
 }
 
-/// Replaces this process with `skep shim-watch`. The socket for attached clients stays its standard
-/// input.
+/// Replaces this process with `skep shim-watch`. The new program inherits standard input, which is
+/// the socket on which clients attach.
 fn become_watcher(dir: &Path, pid: Pid, fds: &StdioFds) -> Result<std::convert::Infallible, String> {
     let text = |error: &dyn std::fmt::Display| error.to_string();
     let null = fs::OpenOptions::new().write(true).open("/dev/null").map_err(|error| text(&error))?;
@@ -371,7 +374,8 @@ fn become_watcher(dir: &Path, pid: Pid, fds: &StdioFds) -> Result<std::convert::
     nix::unistd::execv(c"/proc/self/exe", &args).map_err(|error| text(&error))
 }
 
-/// Runs `skep shim-watch DIR PID OUT ERR IN`. The last three are file descriptors, or -1.
+/// Runs `skep shim-watch DIR PID OUT ERR IN`. OUT, ERR and IN are the file descriptors of the
+/// container's standard streams, or -1 for a stream that does not exist.
 pub fn watch_main(dir: &Path, pid: i32, fds: [i32; 3]) -> i32 {
     let [out, err, input] = fds.map(|fd| (fd >= 0).then(|| sys::inherited_fd(fd)));
     match watch(dir, Pid::from_raw(pid), [out, err], input) {
@@ -437,13 +441,13 @@ pub(crate) struct ExecConfig {
     /// The host user id that owns the process's pipes. See [`ShimConfig::owner`].
     #[serde(default)]
     pub(crate) owner: Option<u32>,
-    /// The maximum running time, after which the process is killed.
+    /// The maximum running time, after which the process is killed. `None` means no limit.
     pub(crate) limit: Option<Duration>,
 }
 
 /// Runs `skep shim-exec DIR`: starts the process described in `DIR/exec.json` in a container,
-/// reports its process id, supervises it, and exits with its exit code. Clients attach through the
-/// socket that is the standard input.
+/// reports the process id, and exits with the exit code of that process. The shim's standard input
+/// is the socket on which clients attach.
 pub fn exec_main(dir: &Path) -> i32 {
     let started = exec(dir);
     match started {

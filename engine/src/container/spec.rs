@@ -105,7 +105,8 @@ pub(crate) struct OciSpecInputs<'a> {
     pub(crate) user: &'a ResolvedUser,
     /// The name of a loaded AppArmor profile. `None` means unconfined.
     pub(crate) apparmor: Option<&'a str>,
-    /// The directory to mount at `/dev/shm` if it is shared with other containers.
+    /// The directory to mount at `/dev/shm`, shared with other containers. `None` if the container
+    /// shares no memory with other containers.
     pub(crate) shared_memory: Option<&'a Path>,
     /// The process ids of the containers whose namespaces are joined, by container id.
     pub(crate) peers: &'a BTreeMap<String, i32>,
@@ -153,7 +154,8 @@ pub(crate) fn all_capabilities() -> BTreeSet<String> {
     given.map(|(_, name)| format!("CAP_{name}")).collect()
 }
 
-/// Builds the content of `config.json`. Fails if a symlink leads a mount to a forbidden place.
+/// Builds the content of `config.json`. Fails if a symlink redirects a mount target to a forbidden
+/// path, such as one in `/proc`.
 pub(crate) fn build(config: &ContainerConfig, inputs: &OciSpecInputs<'_>) -> io::Result<Value> {
     let capabilities = capabilities(config);
     let mut args = config.command();
@@ -193,8 +195,8 @@ pub(crate) fn build(config: &ContainerConfig, inputs: &OciSpecInputs<'_>) -> io:
                 "ambient": [],
             },
             "rlimits": resource_limits(config),
-            // Omitted unless true: libcontainer interprets any value as a request to load the
-            // seccomp filter late, which fails once the capabilities are dropped.
+            // Omit this field unless it is true. Even `false` makes libcontainer load the seccomp
+            // filter after dropping the capabilities, which fails.
             "noNewPrivileges": config.has_no_new_privileges().then_some(true),
             "oomScoreAdj": config.oom_score_adj,
             "apparmorProfile": inputs.apparmor,
@@ -205,9 +207,9 @@ pub(crate) fn build(config: &ContainerConfig, inputs: &OciSpecInputs<'_>) -> io:
     }))
 }
 
-/// Returns the resource limits of the container's processes. Limits that the configuration does not
-/// set are the same as the daemon's. All limits are listed, so that exec processes get the same
-/// ones even if the daemon's limits have changed.
+/// Returns the resource limits (rlimits) of the container's processes. Limits that the
+/// configuration does not set are copied from the daemon. The result lists every limit, so that
+/// later execs get the same values even if the daemon's limits have changed.
 fn resource_limits(config: &ContainerConfig) -> Vec<Value> {
     let limit = |name: &str, soft: u64, hard: u64| json!({"type": name, "soft": soft, "hard": hard});
     let configured: BTreeMap<String, Value> = config
@@ -236,8 +238,8 @@ pub(crate) fn console_size([rows, columns]: [u16; 2]) -> Value {
 
 fn environment(config: &ContainerConfig, user: &ResolvedUser) -> Vec<String> {
     let mut env: Vec<String> = config.env.iter().filter(|var| var.contains('=')).cloned().collect();
-    // An entry without `=`, such as `PATH`, also counts as set, so that the variable gets no
-    // default value.
+    // An entry without `=`, such as `PATH`, asks to leave the variable unset. It counts as set
+    // here, so that no default value is added.
     let is_set = |name: &str| config.env.iter().any(|var| var.split('=').next() == Some(name));
     for (name, value) in [
         ("PATH", "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"),
@@ -254,8 +256,8 @@ fn environment(config: &ContainerConfig, user: &ResolvedUser) -> Vec<String> {
 
 /// Sets `HOME` to `home` if the variable is missing or empty, as runc does.
 ///
-/// This is required for security. Otherwise, libcontainer looks up the home directory through the C
-/// library, which loads NSS modules from the image before the process is confined.
+/// `HOME` must be set for security: without it, libcontainer looks up the home directory through
+/// the C library, which would run code from the image (NSS modules) before the process is confined.
 pub(crate) fn ensure_home(env: &mut Vec<String>, home: &str) {
     let is_home = |var: &String| var.split('=').next() == Some("HOME");
     // If a variable is set several times, the last entry counts.
@@ -275,7 +277,8 @@ fn mounts(config: &ContainerConfig, inputs: &OciSpecInputs<'_>) -> Vec<Value> {
         let mut options = vec![if own.read_only { "ro".to_owned() } else { "rw".to_owned() }];
         let (kind, source) = match &own.source {
             MountSource::Bind { path, propagation, non_recursive, writable_submounts } => {
-                // External runtimes may be too old to support recursive read-only mounts.
+                // `rro` also makes submounts read-only. Only use it with the built-in runtime,
+                // because external runtimes may be too old to support it.
                 if own.read_only && !writable_submounts && config.runtime.is_none() {
                     options.push("rro".into());
                 }
@@ -408,8 +411,8 @@ fn linux(config: &ContainerConfig, inputs: &OciSpecInputs<'_>, capabilities: &BT
     linux
 }
 
-/// Returns the sysctls. In a container with its own network namespace, all users may bind to any
-/// port and use `ping` by default.
+/// Returns the container's sysctls: the configured ones plus defaults. The defaults let all users
+/// bind to any port and use `ping`, and only apply if the container has its own network namespace.
 fn sysctls(config: &ContainerConfig, inputs: &OciSpecInputs<'_>) -> BTreeMap<String, String> {
     let mut all = config.sysctls.clone();
     if inputs.netns.is_none() || matches!(config.network, NetworkMode::Container(_)) {
@@ -471,9 +474,9 @@ fn namespaces(config: &ContainerConfig, inputs: &OciSpecInputs<'_>) -> Vec<Value
     namespaces
 }
 
-/// Returns the paths in the container where cgroups are mounted. They must be read-only: otherwise,
-/// the container could change its own limits and, with cgroups v1, allow itself any device.
-/// libcontainer always mounts them writable.
+/// Returns the paths in the container where cgroups are mounted. libcontainer always mounts them
+/// writable, so the spec has to list them as read-only paths. Otherwise, the container could change
+/// its own limits and, with cgroups v1, allow itself any device.
 fn cgroup_mounts() -> Vec<String> {
     let root = Path::new("/sys/fs/cgroup");
     let mut mounts = vec![root.display().to_string()];

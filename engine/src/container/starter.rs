@@ -20,8 +20,8 @@ use crate::container::program::ProgramError;
 use crate::container::{program, spec};
 use crate::sys;
 
-/// Drops the remaining privileges of the process, installs a precompiled seccomp filter, and
-/// executes the container's program.
+/// The last step of a process's start in libcontainer: drops the remaining privileges, installs a
+/// precompiled seccomp filter, and executes the container's program.
 ///
 /// Invariant: a program with a seccomp filter never runs without it. If the filter cannot be
 /// installed, the start fails.
@@ -32,8 +32,8 @@ pub(crate) struct ProgramExecutor {
     report: Arc<OwnedFd>,
     filter: Option<Arc<sys::SeccompFilter>>,
     privileges: Option<ProcessPrivileges>,
-    /// The user namespace to enter. It is opened early because its path is not accessible from
-    /// inside the container.
+    /// The user namespace to enter, if any. The namespace file is opened in advance, because its
+    /// path is not accessible from inside the container.
     users: Option<Arc<File>>,
 }
 
@@ -54,7 +54,8 @@ impl ProgramExecutor {
         Ok(Self { report: Arc::new(report), filter, privileges, users: users.map(Arc::new) })
     }
 
-    /// Takes away everything that the container's program must not have.
+    /// Restricts this process before it executes the container's program: enters the user
+    /// namespace, closes inherited file descriptors, installs the seccomp filter and switches user.
     fn confine(&self, spec: &Spec) -> Result<(), String> {
         let size = spec.process().as_ref().and_then(|process| process.console_size());
         if let Some(size) = size {
@@ -65,8 +66,9 @@ impl ProgramExecutor {
         if let (Some(privileges), Some(users)) = (&self.privileges, &self.users) {
             privileges.enter(users).map_err(|error| format!("cannot enter the user namespace: {error}"))?;
         }
-        // `O_CLOEXEC` is not enough: the kernel resolves the program's path first, and a path such
-        // as `/proc/self/fd/7/../..` would lead to the host's files (CVE-2024-21626).
+        // Close the descriptors now instead of relying on `O_CLOEXEC`. The kernel resolves the
+        // program's path before closing them, so a path such as `/proc/self/fd/7/../..` would lead
+        // to the host's files (CVE-2024-21626).
         sys::close_other_fds(self.report.as_ref());
         if let Some(filter) = &self.filter {
             filter.install().map_err(|error| format!("cannot install the seccomp filter: {error}"))?;
@@ -94,14 +96,16 @@ impl Executor for ProgramExecutor {
             Err(reason) => ProgramError { reason, code: program::CODE_NOT_EXECUTABLE },
         };
         self.report_error(&error);
-        // Do not return to libcontainer: `confine` has closed its file descriptors.
+        // Exit instead of returning: `confine` has closed file descriptors that libcontainer would
+        // still use.
         std::process::exit(error.code)
     }
 
     fn validate(&self, spec: &Spec) -> Result<(), ExecutorValidationError> {
         let Some(process) = spec.process() else { return Ok(()) };
         let Some(name) = process.args().iter().flatten().next() else { return Ok(()) };
-        // libcontainer has not set the environment of this process yet. The last `PATH` entry wins.
+        // Take `PATH` from the spec, because libcontainer has not set the environment of this
+        // process yet. If there are several entries, the last one counts.
         let search_path = process.env().iter().flatten().rev().find_map(|entry| entry.strip_prefix("PATH="));
         program::validate(name, search_path.unwrap_or_default().as_ref()).map_err(|error| {
             self.report_error(&error);
@@ -133,7 +137,7 @@ pub(crate) struct ProcessPrivileges {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct ExecUserNamespace {
     pub(crate) namespace: PathBuf,
-    /// The host's user and group id for the owner of a terminal.
+    /// The host user id and group id that will own the exec's terminal.
     pub(crate) terminal: (u32, u32),
 }
 
@@ -145,8 +149,8 @@ impl ProcessPrivileges {
         Self { seccomp, ..Self::take_from_process(&mut spec["process"], None) }
     }
 
-    /// Like [`take_from`](Self::take_from), for an additional process with the seccomp profile
-    /// `seccomp`.
+    /// Like [`take_from`](Self::take_from), but for an exec. `process` is only the `process` part
+    /// of a spec, so the seccomp profile is passed separately.
     pub(crate) fn for_exec(process: &mut Value, seccomp: Value, user_namespace: Option<ExecUserNamespace>) -> Self {
         Self { seccomp, ..Self::take_from_process(process, user_namespace) }
     }
@@ -174,7 +178,8 @@ impl ProcessPrivileges {
         }
     }
 
-    /// Restores the user and capabilities in the `process` part of a spec.
+    /// Writes the user and capabilities that `take_from` removed back into the `process` part of a
+    /// spec.
     pub(crate) fn restore(&self, process: &mut Value) {
         process["user"].clone_from(&self.user);
         process["capabilities"].clone_from(&self.capabilities);
@@ -189,10 +194,11 @@ impl ProcessPrivileges {
         skep_helper_process::enter_user_namespace(users)
     }
 
-    /// Switches to the program's user and capabilities, and installs its seccomp filter. Like in
-    /// libcontainer, the filter comes as late as possible, because it may forbid the other steps.
-    /// Without no-new-privileges, installing the filter needs capabilities, so the capabilities are
-    /// dropped afterwards.
+    /// Switches to the program's user and capabilities, and installs its seccomp filter.
+    ///
+    /// The filter is installed as late as possible, because it may forbid the other steps. With
+    /// no-new-privileges, it is the last step. Otherwise, it comes just before the capabilities are
+    /// dropped, because installing it needs them.
     fn switch_user(&self, no_new_privileges: bool) -> Result<(), String> {
         let id = |field: &str| self.user[field].as_u64().and_then(|id| u32::try_from(id).ok()).unwrap_or(0);
         let groups = self.user["additionalGids"].as_array().map_or(&[][..], Vec::as_slice).iter();

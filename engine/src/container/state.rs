@@ -30,8 +30,8 @@ pub struct RunningState {
     /// The container's endpoints in user-defined networks.
     #[serde(default)]
     pub endpoints: Vec<skep_local_net::Endpoint>,
-    /// The address to which the host forwards published ports. `None` forwards them directly to the
-    /// container.
+    /// The address to which the host forwards published ports if they go through the swarm's
+    /// networks. `None` means that the host forwards them directly to the container.
     #[serde(default)]
     #[serde(rename = "through")]
     pub forward_address: Option<std::net::Ipv4Addr>,
@@ -42,7 +42,8 @@ pub struct RunningState {
     pub paused: bool,
     #[serde(default)]
     pub(crate) cgroup: Cgroup,
-    /// Whether the first process has exited. The container's resources still have to be released.
+    /// Whether the first process has exited. The state stays `Running` until the engine has
+    /// released the container's resources.
     #[serde(skip)]
     pub(crate) has_exited: bool,
 }
@@ -59,7 +60,7 @@ pub struct ContainerExit {
 }
 
 impl ContainerState {
-    /// Returns the network endpoints, or none if the container is not running.
+    /// Returns the network endpoints. The list is empty if the container is not running.
     #[must_use]
     pub fn endpoints(&self) -> &[skep_local_net::Endpoint] {
         match self {

@@ -41,14 +41,15 @@ impl StorageDriver {
         let file = dir.join("storage-driver");
         let before = fs::read_to_string(&file).ok().and_then(|name| Self::from_name(name.trim()));
         let driver = Self::choose_after(before, requested, dir)?;
-        // `vfs` is the last resort. If it was chosen automatically, it is not recorded, so that a
-        // better driver is used as soon as one works.
+        // Do not save `vfs` if it was only chosen as the last resort, so that a later start of the
+        // daemon can switch to a better driver.
         let is_chosen = requested.is_some() || driver != Self::Vfs;
         if is_chosen
             && before != Some(driver)
             && let Err(error) = disk::write_whole(&file, driver.as_str().as_bytes())
         {
-            // The daemon tries to save the name again at its next start.
+            // A warning is enough: the daemon tries to save the driver's name again at its next
+            // start.
             tracing::warn!(path = %file.display(), %error, "cannot save the name of the storage driver");
         }
         Ok(driver)

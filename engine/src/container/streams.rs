@@ -3,9 +3,9 @@
 //! restarts or crashes.
 //!
 //! Clients connect to a Unix socket. They send frames that consist of a kind, a length and the
-//! content. They receive frames in the format in which the Engine API multiplexes output. A client
-//! that does not read blocks the process, as a pipe would. Therefore, no output is lost and no
-//! buffer grows without limit.
+//! content. They receive frames in the format in which the Engine API multiplexes output. If a
+//! client stops reading, the process blocks on its next writes, as with a full pipe. Therefore, no
+//! output is lost and no buffer grows without limit.
 
 use std::io::{self, Read as _, Write as _};
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
@@ -41,8 +41,8 @@ const OUTPUT_LEN_MAX: usize = 16 << 10;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum time that an exiting shim waits for a client to read the remaining output.
 const CLIENT_WRITE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The size of a socket's send buffer after the process's exit. It is larger than a full pipe, so
-/// that all remaining output fits.
+/// The size in bytes to which the send buffers of client sockets grow after the process's exit. It
+/// exceeds the capacity of a pipe, so that all remaining output fits.
 const LAST_SEND_BUFFER: usize = 1 << 20;
 /// The time without any activity after which [`StdioRelay::run`] calls `on_idle`, in milliseconds.
 const IDLE_MILLIS: u16 = 500;
@@ -107,7 +107,8 @@ impl StdioRelay {
             sys::set_nonblocking(fd)?;
         }
         let mut streams = Self { fds, listener, clients: Vec::new(), writer, input: Vec::new(), end_of_input: false };
-        // Clients that connected before the process was started receive all of its output.
+        // Accept waiting clients right away, so that they receive the process's output from the
+        // start.
         streams.accept();
         Ok(streams)
     }
@@ -294,13 +295,13 @@ impl StdioRelay {
 
     fn resize(&self, bytes: &[u8]) {
         if let (true, Some(fd), &[r0, r1, c0, c1]) = (self.fds.terminal, &self.fds.outputs[0], bytes) {
-            // Resizing fails if the terminal has been closed.
+            // Ignore errors: resizing fails if the terminal has been closed.
             let _ = sys::set_terminal_size(fd, u16::from_be_bytes([r0, r1]), u16::from_be_bytes([c0, c1]));
         }
     }
 
-    /// Writes pending input to the process, and closes its standard input after the end of the
-    /// input.
+    /// Writes pending input to the process. Once a client has ended the input and everything is
+    /// written, closes the process's standard input, unless that is a terminal.
     fn write_input(&mut self) {
         while !self.input.is_empty() {
             let Some(fd) = &self.fds.input else {
@@ -324,8 +325,8 @@ impl StdioRelay {
     /// wait for slow clients.
     fn enlarge_send_buffers(&mut self) {
         for client in &mut self.clients {
-            // Enlarge the socket's send buffer so that the remaining output fits and the shim can
-            // exit. If that fails, the shim waits a limited time for the client to read.
+            // Ignore errors: with a smaller buffer, the shim waits a limited time for the client to
+            // read.
             let _ =
                 nix::sys::socket::setsockopt(&client.socket, nix::sys::socket::sockopt::SndBufForce, &LAST_SEND_BUFFER);
             client.flush();

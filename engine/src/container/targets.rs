@@ -43,7 +43,7 @@ pub(crate) fn check_file(target: &str) -> Result<(), String> {
 }
 
 /// Returns whether the runtime needs its own file or directory at `target`. Images and Dockerfiles
-/// must not mount anything there.
+/// must not mount anything at such a path.
 pub fn is_reserved_mount_target(target: &Path) -> bool {
     ["/dev", TERMINALS].iter().chain(&DEVICES).any(|reserved| target == Path::new(reserved))
 }
@@ -78,11 +78,11 @@ pub(crate) fn check_in_root(mounts: &[PlannedMount<'_>], rootfs: &Path) -> io::R
     Ok(())
 }
 
-/// Resolves the symlinks in a path of a container. `mounted` has the mount points in the order of
-/// mounting, each with its source on the host if there is one.
+/// Resolves the symlinks in a path inside a container. `mounted` lists the mount points in the
+/// order of mounting, each with its source on the host (`None` unless it is a bind mount).
 ///
-/// Returns `None` for a loop of symlinks, and for `..` in `/proc` and `/sys`, whose symlinks are
-/// not known yet.
+/// Returns `None` if the path cannot be resolved safely: it has a loop of symlinks, is too long, or
+/// uses `..` inside `/proc` or `/sys`, whose symlinks are unknown before they are mounted.
 fn resolve(path: &Path, mounted: &[(PathBuf, Option<&Path>)]) -> Option<PathBuf> {
     let (mut resolved, mut rest, mut links) = (PathBuf::from("/"), path.to_owned(), 0);
     loop {
@@ -105,7 +105,8 @@ fn resolve(path: &Path, mounted: &[(PathBuf, Option<&Path>)]) -> Option<PathBuf>
                         (remaining, links) = (link.join(remaining), links + 1);
                     }
                     Some(Ok(_)) => return None,
-                    // The path is too long to check, but the runtime could still follow it.
+                    // Reject a path that is too long to check, because the runtime could still
+                    // follow it.
                     Some(Err(error)) if error.kind() == io::ErrorKind::InvalidFilename => return None,
                     Some(Err(_)) | None => {}
                 }

@@ -104,8 +104,8 @@ fn counts(text: &str) -> BTreeMap<String, u64> {
     text.lines().filter_map(pair).collect()
 }
 
-/// Returns the counters for some operations from `io.stat`, which has lines `MAJOR:MINOR
-/// NAME=NUMBER …`.
+/// Parses the text of `io.stat`, whose lines have the form `MAJOR:MINOR KEY=NUMBER …`. Each entry
+/// of `operations` is the name of an operation and its KEY, such as `("read", "rbytes")`.
 fn block_counts(text: &str, operations: [(&str, &str); 2]) -> Vec<BlockIoCounter> {
     let of_device = |line: &str| {
         let (device, rest) = line.split_once(' ')?;

@@ -5,8 +5,8 @@ use std::path::Path;
 
 use skep_host_files::root;
 
-/// The maximum number of bytes to read from `/etc/passwd` or `/etc/group`, because the image is not
-/// trusted.
+/// The maximum number of bytes to read from `/etc/passwd` or `/etc/group`. An untrusted image could
+/// contain huge files.
 const FILE_LEN_MAX: u64 = 1 << 20;
 
 /// The highest valid user or group id, the same as in Docker.
@@ -77,8 +77,8 @@ fn resolve_in(passwd: &str, group: &str, spec: &str, extra_groups: &[String]) ->
         Some(group_name) => group_number(group_name)?,
         None => primary_gid.unwrap_or(0),
     };
-    // Also list the primary group as a supplementary group. Otherwise, a setgid program could leave
-    // the group and access files that are denied to its members.
+    // Also list the primary group as a supplementary group. Otherwise, a process could leave that
+    // group by running a setgid program, and then access files that the group is denied.
     let mut groups = vec![gid];
     if requested_group.is_none() && !name.is_empty() {
         let member_of = group.lines().filter_map(|line| {

@@ -25,8 +25,8 @@ pub fn is_docker_socket(path: &str) -> bool {
 }
 
 impl Engine {
-    /// Changes the source of bind mounts of Docker's socket to the daemon's own socket, unless
-    /// Docker's socket exists.
+    /// Redirects bind mounts of Docker's socket to this daemon's API socket. Leaves a mount
+    /// unchanged if Docker's socket really exists.
     pub(super) fn replace_docker_socket(&self, config: &mut ContainerConfig) {
         let Some(own) = self.config.api_sockets.first() else { return };
         for mount in &mut config.mounts {
@@ -42,8 +42,9 @@ impl Engine {
         }
     }
 
-    /// Replaces the API sockets that are mounted in a running container with the sockets of this
-    /// daemon. The sockets of the previous daemon no longer accept connections.
+    /// Mounts this daemon's API sockets in a container that kept running during a restart of the
+    /// daemon. The sockets that the container got from the previous daemon no longer accept
+    /// connections.
     pub(super) fn renew_api_sockets(&self, container: &Container, pid: i32) {
         let mut config = ContainerConfig::clone(&container.config());
         self.replace_docker_socket(&mut config);
@@ -73,8 +74,8 @@ fn is_same_file(one: &Path, other: &Path) -> bool {
     matches!((id(one), id(other)), (Ok(one), Ok(other)) if one == other)
 }
 
-/// Mounts `socket` at the mount's target in the container of process `pid`. Does nothing unless a
-/// deleted socket is mounted there.
+/// Mounts `socket` at the mount's target in the container of process `pid`. Does nothing unless the
+/// file mounted there is a socket that has been deleted on the host.
 fn replace_socket(pid: i32, mount: &ContainerMount, socket: &Path) -> io::Result<()> {
     let private = (libc::MS_PRIVATE, MountRecursion::NonRecursive);
     let options = Bind {
@@ -87,8 +88,8 @@ fn replace_socket(pid: i32, mount: &ContainerMount, socket: &Path) -> io::Result
     let namespace = File::open(format!("/proc/{pid}/ns/mnt"))?;
     let descriptors = File::open("/proc/self/fd")?;
     let replace = || {
-        // `setns` refuses to enter a mount namespace while this thread shares its root and working
-        // directory with other threads.
+        // Give this thread its own root and working directory. `setns` refuses to enter a mount
+        // namespace while they are shared with other threads.
         unshare(CloneFlags::CLONE_FS)?;
         setns(&namespace, CloneFlags::CLONE_NEWNS)?;
         nix::unistd::fchdir(&root)?;

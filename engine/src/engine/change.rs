@@ -63,8 +63,8 @@ impl Engine {
             let (id, resources) = (container.id.clone(), updatable_limits(&updated));
             let (root, dir) = (self.runtime_root(updated.runtime.as_ref()), container.dirs.data.clone());
             tokio::task::spawn_blocking(move || match &updated.runtime {
-                // With systemd, an external runtime may use more than one cgroup, so it has to set
-                // the limits itself.
+                // With systemd, an external runtime may use more than one cgroup for a container,
+                // so let the runtime set the limits.
                 Some(runtime) if cgroup.is_managed_by_systemd() => {
                     RuntimeCli { runtime, root: &root }.limit(&id, &resources, &dir)
                 }
@@ -119,8 +119,9 @@ impl Engine {
     }
 }
 
-/// Returns "unlimited" block I/O limits for devices whose limits an update has removed. Removed I/O
-/// weights stay in effect until the container restarts, because no value resets them.
+/// Returns an "unlimited" entry for each block I/O limit that is in `before` but not in `after`.
+/// Applying these entries lifts the old limits. Weights have no such reset value, so a removed
+/// weight stays in effect until the container restarts.
 fn removed_limits(before: &[BlockIoLimit], after: &[BlockIoLimit]) -> Vec<BlockIoLimit> {
     let same = |a: &BlockIoLimit, b: &BlockIoLimit| (a.kind, a.major, a.minor) == (b.kind, b.major, b.minor);
     let removed =

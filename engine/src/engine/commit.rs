@@ -23,7 +23,7 @@ pub enum FileChange {
 /// Options for creating an image from a container.
 #[derive(Clone, Debug, Default)]
 pub struct CommitOptions {
-    /// The image's name. May be empty.
+    /// The new image's name. If empty, the image gets no name.
     pub name: String,
     pub comment: String,
     pub author: String,
@@ -54,8 +54,8 @@ impl Engine {
         compared.map_err(operation())
     }
 
-    /// Runs `work` while a container is paused. Otherwise, its processes could replace files with
-    /// symlinks that lead out of the container's root while `work` reads them.
+    /// Pauses a running container, runs `work`, and resumes the container. Without the pause, the
+    /// container could replace files with symlinks to the host's files while `work` reads them.
     async fn run_paused<T: Send + 'static>(
         &self,
         container: &Container,
@@ -69,7 +69,7 @@ impl Engine {
         Ok(result)
     }
 
-    /// Pauses a container. Returns false if it has just exited.
+    /// Pauses a container. Returns false instead of an error if the container has just exited.
     fn try_pause(&self, container: &Container) -> Result<bool, EngineError> {
         let paused = self.pause(&container.id, true);
         // A failed pause is not an error if the container has exited in the meantime.
@@ -82,7 +82,7 @@ impl Engine {
         if container.is_alive() { resumed } else { Ok(()) }
     }
 
-    /// Creates an image from a container. Pauses the container meanwhile.
+    /// Creates an image from a container. A running container is paused while its files are read.
     pub async fn commit(&self, name: &str, options: CommitOptions) -> Result<Image, EngineError> {
         let container = self.find(name)?;
         let config = container.config();
@@ -106,7 +106,7 @@ impl Engine {
             override_config(&mut image_config, overrides);
         }
         let image_config = instruction::apply_changes(image_config, &options.changes).map_err(EngineError::Invalid)?;
-        // The container must not start before its files are read.
+        // Hold the lock, so that the container cannot start while its files are read.
         let _operation = container.operation.lock().await;
         let _guard = self.unreferenced_layers.read().await;
         let (store, dirs) = (self.images.clone(), container.dirs.clone());

@@ -28,16 +28,15 @@ pub struct EngineConfig {
     pub mounts_dir: PathBuf,
     /// The path of the `skep` executable, which also runs as the shim of each container.
     pub program: PathBuf,
-    /// The Unix sockets of the API. They must exist when the engine is opened. If a container
-    /// mounts Docker's socket and Docker's socket does not exist, the container gets the first of
-    /// these sockets.
+    /// The Unix sockets of the API, which must exist when the engine is opened. A container that
+    /// mounts Docker's socket gets the first of them instead, unless Docker's socket exists.
     pub api_sockets: Vec<PathBuf>,
     /// Whether systemd or the container runtime creates the containers' cgroups.
     pub cgroup_driver: CgroupDriver,
     /// The default parent cgroup of containers.
     pub cgroup_parent: String,
-    /// The default of `no-new-privileges`: whether programs gain no privileges from set-user-ID
-    /// bits and file capabilities.
+    /// The default of `no-new-privileges`. If true, programs in containers cannot gain privileges
+    /// from set-user-ID bits or file capabilities.
     pub no_new_privileges: bool,
     /// The user namespace mapping (`userns-remap`) of containers without `--userns=host`.
     pub id_map: Option<IdMap>,
@@ -111,7 +110,8 @@ pub struct ContainerDefaults {
 }
 
 impl ContainerDefaults {
-    /// Applies the daemon defaults that are stored in a container's configuration at creation.
+    /// Fills in the defaults that are fixed when a container is created: DNS settings, the size of
+    /// `/dev/shm` and the seccomp profile.
     pub(super) fn apply(&self, config: &mut ContainerConfig) {
         for (own, default) in [
             (&mut config.dns, &self.dns),
@@ -130,7 +130,8 @@ impl ContainerDefaults {
         }
     }
 
-    /// Applies the daemon defaults that are looked up each time a container starts.
+    /// Fills in the default ulimits. Unlike the defaults in `apply`, they are looked up again each
+    /// time a container starts.
     pub(super) fn apply_at_start(&self, config: &mut ContainerConfig) {
         for default in &self.ulimits {
             if !config.ulimits.iter().any(|own| own.name == default.name) {

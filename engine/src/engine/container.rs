@@ -75,8 +75,8 @@ impl ContainerRecord {
     /// Reads a container's record from its directories. Returns `None` if it was never written.
     pub(super) fn read(data_dir: &Path, run_dir: &Path) -> io::Result<Option<Self>> {
         let read = |path: PathBuf| fs::read(path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
-        // The run directory only contains a record if writing to the data directory failed, so that
-        // record is the newest.
+        // Prefer the record in the run directory. It only exists if the last write to the data
+        // directory failed, so it is the newest.
         if let Ok(record) = read(run_dir.join(RECORD)) {
             return Ok(Some(record));
         }
@@ -153,8 +153,8 @@ impl Container {
     }
 
     /// Saves the record without syncing it to disk. This is enough for containers without a restart
-    /// policy, because their state does not matter after a crash of the host. The last synced
-    /// record is kept in a separate file.
+    /// policy, because their state does not matter after a crash of the host. Keeps the last synced
+    /// record as a fallback, in case a crash damages the new one.
     fn save_unsynced(&self) -> io::Result<()> {
         let (path, synced) = (self.dirs.data.join(RECORD), self.dirs.data.join(SYNCED_RECORD));
         if !synced.exists() {
@@ -195,14 +195,14 @@ impl Container {
         self.layers.iter().chain(mounted_layers).cloned().collect()
     }
 
-    /// Returns whether the container's first process exists. The recorded state may still say
-    /// "running" shortly after the exit.
+    /// Returns whether the container's first process still exists. Unlike the recorded state, which
+    /// says "running" for a moment after the exit, this asks the kernel.
     pub(super) fn is_alive(&self) -> bool {
         matches!(&*self.state.borrow(), ContainerState::Running(running) if start_ticks(running.pid).is_some())
     }
 
-    /// Returns whether the container's first process has exited, also while its resources are being
-    /// released.
+    /// Returns whether the container is not running. This is already true while the engine releases
+    /// the resources of an exited container, when the state is still `Running`.
     pub(super) fn has_exited(&self) -> bool {
         !matches!(&*self.state.borrow(), ContainerState::Running(running) if !running.has_exited)
     }

@@ -18,12 +18,14 @@ use crate::sys;
 use crate::volume::LocalVolume;
 
 impl Engine {
-    /// Creates a container and returns its id. The image must exist locally. `image_id` selects one
-    /// of its platform variants; the default is the best one for this host.
+    /// Creates a container and returns its id. The image must exist locally. `config.image_id`
+    /// selects a platform variant of the image. If it is empty, the best variant for this host is
+    /// used.
     pub fn create(&self, mut config: ContainerConfig) -> Result<String, EngineError> {
         let name = if config.image_id.is_empty() { &config.image } else { &config.image_id };
         let image = self.images.find(name).ok_or_else(|| EngineError::NoImage(config.image.clone()))?;
-        // Report damaged layers as `NoImage`: clients then pull the image, which repairs them.
+        // Report damaged layers as `NoImage`: clients then pull the image, which repairs the
+        // layers.
         self.check_layers(&image).map_err(|error| EngineError::NoImage(format!("{}: {error}", config.image)))?;
         config.image_id = image.id.to_string();
         merge_image(&mut config, &image);
@@ -119,9 +121,9 @@ impl Engine {
         Ok(id)
     }
 
-    /// Returns the host name that the container shares with the host or with another container,
-    /// because it uses their network or UTS namespace. Returns an empty string if it does not share
-    /// one.
+    /// Returns the host name that a new container inherits: the name of the container whose network
+    /// it joins, or the host's name if it uses the host's network or UTS namespace. Otherwise,
+    /// returns an empty string.
     fn shared_hostname(&self, config: &ContainerConfig) -> String {
         match &config.network {
             NetworkMode::Container(id) => {
@@ -140,8 +142,9 @@ impl Engine {
         Ok(remap.map_or_else(|| path.to_owned(), |remap| remap.mapped_path(path)))
     }
 
-    /// Returns the user namespace mapping of a new container, or an error if its configuration does
-    /// not allow one.
+    /// Returns the user namespace mapping of a new container, or `None` if it gets no mapping.
+    /// Fails if the container would get a mapping but has an incompatible setting, such as
+    /// `--privileged`.
     fn choose_id_map(&self, config: &ContainerConfig) -> Result<Option<IdMap>, EngineError> {
         let Some(map) = self.config.id_map.as_ref().filter(|_| !config.host_users) else { return Ok(None) };
         let reason = if config.privileged {
@@ -166,13 +169,14 @@ fn merge_image(config: &mut ContainerConfig, image: &Image) {
             config.args.clone_from(&defaults.cmd);
         }
     } else if config.entrypoint == [""] {
-        // An empty entrypoint in a request removes the image's entrypoint.
+        // The entrypoint `[""]` (`--entrypoint ""`) means no entrypoint, not even the image's.
         config.entrypoint.clear();
     }
     let name_of = |var: &String| var.split('=').next().unwrap_or_default().to_owned();
     let set: BTreeSet<_> = config.env.iter().map(name_of).collect();
     let inherited = defaults.env.iter().filter(|var| !set.contains(&name_of(var)));
-    // A name without `=` removes the image's variable. The entry is kept for `docker inspect`.
+    // An entry without `=`, such as `FOO`, unsets the image's variable of that name. The entry
+    // stays in the list so that `docker inspect` shows it.
     config.env = inherited.chain(&config.env).cloned().collect();
     config.exposed_ports.extend(defaults.exposed_ports.keys().cloned());
     config.exposed_ports.sort();
@@ -191,7 +195,8 @@ fn merge_image(config: &mut ContainerConfig, image: &Image) {
     }
     for target in defaults.volumes.keys() {
         let target = format!("/{}", skep_host_files::root::clean(target).display());
-        // Ignore volumes that would let the image choose the files in `/dev`.
+        // Ignore a `VOLUME` of the image at `/dev` or at a standard device: the image could use it
+        // to replace the container's devices with its own files.
         let is_reserved = targets::is_reserved_mount_target(Path::new(&target));
         if !is_reserved && !config.mounts.iter().any(|mount| mount.target == target) {
             config.mounts.push(ContainerMount {

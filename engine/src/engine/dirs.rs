@@ -7,10 +7,10 @@ use std::{fs, io};
 /// Returns the directory that holds the daemon's mount points. It is next to `run_dir`: for
 /// example, `/run/mounts-skep` if `run_dir` is `/run/skep`.
 ///
-/// File systems that are mounted there may contain files that do not belong to Skep, such as a host
-/// directory behind a volume. They stay mounted while containers use them, even without the daemon.
-/// Therefore, the directory lies outside of the data and runtime directories: deleting those to
-/// remove Skep does not delete such files.
+/// The mounts in this directory may contain files that do not belong to Skep, such as a host
+/// directory behind a volume. They stay mounted while containers use them, even if the daemon is
+/// stopped. The directory lies outside of the data and runtime directories, so that a user who
+/// deletes those two does not delete the mounted files.
 pub(crate) fn mounts_dir(run_dir: &Path) -> PathBuf {
     let name = run_dir.file_name().unwrap_or_default().to_string_lossy();
     run_dir.with_file_name(format!("mounts-{name}"))
@@ -21,7 +21,8 @@ pub(super) fn create_dirs(data: &Path, run: &Path, mounts: &Path) -> io::Result<
         fs::create_dir_all(&dir)?;
         fs::set_permissions(&dir, fs::Permissions::from_mode(mode))
     };
-    // Remapped container users can traverse these directories, but cannot list them.
+    // With `userns-remap`, the users of containers must traverse these directories. Mode 0711
+    // allows that, but not listing them.
     let passable = [data.join("containers"), data.join("bin"), run.join("containers")];
     let mounts_of = |name: &str| mounts.join(name);
     for dir in passable.into_iter().chain([mounts.to_owned(), mounts_of("containers"), mounts_of("id-maps")]) {
@@ -31,10 +32,12 @@ pub(super) fn create_dirs(data: &Path, run: &Path, mounts: &Path) -> io::Result<
     closed.into_iter().chain([mounts_of("csi"), mounts_of("volumes")]).try_for_each(|dir| make(dir, 0o700))
 }
 
-/// Returns the layer directly below each container's writable layer. It contains the mount points
-/// for files and file systems, so that creating them does not count as a change of the container.
-/// There is one such layer for each owner and mode of the image's `/etc`, because the layer's own
-/// `/etc` hides them.
+/// Returns the layer directly below each container's writable layer, and creates it if necessary.
+/// The layer contains mount points such as `/proc` and `/etc/hosts`, so that they do not count as
+/// changes of the container.
+///
+/// The layer's `/etc` overrides the owner and mode of the image's `/etc`. To preserve both, there
+/// is one such layer for each combination of owner and mode.
 pub(super) fn init_layer(dir: &Path, layers: &[PathBuf]) -> io::Result<PathBuf> {
     let etc = layers.iter().rev().find_map(|layer| fs::symlink_metadata(layer.join("etc")).ok());
     let etc = etc.filter(fs::Metadata::is_dir).map_or((0, 0, 0o755), |etc| (etc.uid(), etc.gid(), etc.mode() & 0o7777));

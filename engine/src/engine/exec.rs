@@ -24,8 +24,8 @@ use crate::container::state::{ContainerState, ExitRecord, RunningState};
 use crate::container::user;
 use crate::sys;
 
-/// The maximum number of execs that are kept for all containers together. When it is reached, the
-/// oldest finished one is removed, or the oldest of all if none has finished.
+/// The maximum number of execs that the engine remembers for all containers together. At this
+/// limit, it forgets the oldest finished exec, or the oldest exec if none has finished.
 const EXECS_MAX: usize = 4096;
 /// The maximum time to wait for a command to exit after it was killed.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -84,7 +84,7 @@ impl Exec {
     }
 }
 
-/// The record of a running exec on disk. A restarted daemon reads it.
+/// The record on disk from which a restarted daemon restores a running exec.
 #[derive(Debug, Serialize, Deserialize)]
 struct ExecRecord {
     id: String,
@@ -307,8 +307,8 @@ impl Engine {
         result.map_err(disk_error(operation))
     }
 
-    /// Starts the shim, which starts the exec's process. Returns a connection to the process, its
-    /// id, and the shim.
+    /// Starts the shim, which starts the exec's process. Returns a connection to the process's
+    /// standard streams, the process id, and the shim's process.
     async fn run_exec(
         &self,
         container: &Container,
@@ -363,7 +363,7 @@ fn working_dir_problem(container: &Container, dir: &str) -> Option<&'static str>
     }
 }
 
-/// Saves the record of a running exec. A restarted daemon reads it.
+/// Saves the record from which a restarted daemon restores a running exec.
 fn save_record(exec: &Exec, pid: i32, child: &Child) {
     let shim_pid = child.id().and_then(|pid| i32::try_from(pid).ok()).unwrap_or(0);
     let shim_start_ticks = start_ticks(shim_pid).unwrap_or(0);
@@ -375,8 +375,8 @@ fn save_record(exec: &Exec, pid: i32, child: &Child) {
     }
 }
 
-/// Waits until a process has exited. Returns immediately if its id is already used by another
-/// process.
+/// Waits until the process `pid` has exited. `ticks` is its start time. Returns immediately if the
+/// start time differs, because another process has then reused the id.
 async fn wait_for_exit(pid: i32, ticks: u64) -> io::Result<()> {
     let Ok(process) = sys::pidfd_open(pid) else { return Ok(()) };
     if start_ticks(pid) == Some(ticks) {
@@ -398,8 +398,8 @@ fn remove_dir(socket: &Path) {
 }
 
 /// Builds the `process` part of the OCI runtime spec for an exec from the container's spec. Also
-/// returns the privileges to which the process switches just before it executes its program. For
-/// external runtimes, returns `None` instead, because they switch privileges themselves.
+/// returns the privileges to which the process switches just before it executes its program. The
+/// privileges are `None` for external runtimes, which make that switch themselves.
 ///
 /// An exec has the same restrictions as the container's first process. A privileged exec has all
 /// capabilities, but keeps the other restrictions.
@@ -482,8 +482,8 @@ impl Container {
         }
     }
 
-    /// Returns an error if the container is paused or not running. `named` is the container's name
-    /// or id in the request, for the message.
+    /// Returns an error if the container is paused or not running. `named` is the name or id that
+    /// the client used, and appears in the error message.
     fn require_unpaused(&self, named: &str) -> Result<(), EngineError> {
         self.require_running()?;
         match &*self.state.borrow() {

@@ -45,8 +45,8 @@ pub struct ExtractOptions {
     /// Whether to fail instead of replacing a directory with another kind of file, or the other way
     /// round.
     pub no_overwrite_dir_non_dir: bool,
-    /// Whether the files belong to the container's user instead of the owner in the archive. Has no
-    /// effect if the container runs as root.
+    /// Whether the extracted files belong to the container's user instead of the owner in the
+    /// archive. Has no effect if neither the container nor its image sets a user.
     pub as_user: bool,
 }
 
@@ -55,7 +55,8 @@ const ERROR_LEN_MAX: u64 = 4096;
 /// A guard that keeps a container's file system mounted until the guard is dropped.
 pub(super) struct RootfsGuard {
     container: Arc<Container>,
-    /// Whether to unmount the file system on drop, because the container is not running.
+    /// Whether to unmount the file system on drop. False for a running container, which still needs
+    /// its file system.
     unmounts_on_drop: bool,
 }
 
@@ -73,7 +74,8 @@ impl Drop for RootfsGuard {
 struct ContainerFiles {
     container: Arc<Container>,
     root: fs::File,
-    /// The mounted directory that is the root of the last located path, if any.
+    /// The source directory of the mount in which `locate` found its last path, if any. It is kept
+    /// open because the result of `locate` refers to its file descriptor.
     mounted_directory: Option<fs::File>,
     // The order of these fields matters: the file system is unmounted before the lock is released.
     _mounted: RootfsGuard,
@@ -121,8 +123,8 @@ impl std::fmt::Debug for ArchiveProcess {
 }
 
 impl ArchiveProcess {
-    /// Waits until the helper has exited, and returns its error. Call this after its streams are
-    /// closed.
+    /// Waits until the helper process has exited, and returns an error if it failed. Close the
+    /// helper's standard input and output first.
     pub async fn finish(mut self) -> Result<(), EngineError> {
         let mut message = String::new();
         if let Some(stderr) = self.child.stderr.take() {
@@ -173,8 +175,8 @@ impl Engine {
         Ok(RootfsGuard { container: container.clone(), unmounts_on_drop })
     }
 
-    /// Returns the location of a container's path on the host, which may be in a mounted volume or
-    /// directory.
+    /// Returns where a path of the container is on the host: in the root file system, or in the
+    /// source of a mount such as a volume.
     fn locate(&self, files: &mut ContainerFiles, path: &str) -> HostFileLocation {
         let container = &files.container;
         let resolve = |path: &Path| root::resolve_in_root(&files.root(), path);
@@ -222,7 +224,8 @@ impl Engine {
                 && depth > best.0
                 && source.is_dir()
             {
-                // Use the mounted subdirectory as the root, so that symlinks cannot lead to its siblings.
+                // Use the mounted subdirectory as the root, so that symlinks cannot lead to other
+                // parts of the volume or image.
                 let directory = root::open_path_in_root(&source, &subpath).ok();
                 subdirectory = directory.filter(|file| file.metadata().is_ok_and(|meta| meta.is_dir()));
                 let (root, inside) = match &subdirectory {
@@ -243,8 +246,8 @@ impl Engine {
         best.1
     }
 
-    /// Opens a container's files for reading and writing, whether it is running or not. They stay
-    /// accessible if the container starts or exits in the meantime.
+    /// Opens the files of a running or stopped container for reading and writing. The files stay
+    /// accessible until the result is dropped, even if the container exits.
     async fn open_files(&self, name: &str, path: &str) -> Result<ContainerFiles, EngineError> {
         let container = self.find(name)?;
         if path.is_empty() {
@@ -256,8 +259,8 @@ impl Engine {
         };
         if container.require_running().is_ok() {
             let root = open_root();
-            // Check for an exit after opening `root`: if the container still runs, its file system
-            // was mounted when opened, and `root` stays valid even after an unmount.
+            // Check for an exit only after opening `root`. If the container still runs now, `root`
+            // refers to its mounted file system, and stays valid even after an unmount.
             if !container.has_exited() {
                 let mounted = RootfsGuard { container: container.clone(), unmounts_on_drop: false };
                 return Ok(ContainerFiles {

@@ -68,9 +68,11 @@ enum ImageRemovalScope {
     NameOnly,
 }
 
-/// Decides how to remove an image. Returns an error if the image is in use, or if it has several
-/// names and none was given. `force` ignores additional names and stopped containers. If a running
-/// container uses the image, `force` only removes the given name.
+/// Decides whether to remove an image or only the name `named`. `named` is `None` if the image was
+/// given by id. `users` are the containers that use the image.
+///
+/// Without `force`, fails if the image has users, or is given by id and has several names. An image
+/// that a running container uses is never deleted: `force` only removes the name.
 fn require_removable(
     image: &Image,
     named: Option<&str>,
@@ -123,8 +125,8 @@ impl Engine {
         self.image_for(name, None)
     }
 
-    /// Returns all platform variants of an image, the best one for this host first. There is at
-    /// least one.
+    /// Returns all platform variants of an image, the best one for this host first. The list is
+    /// never empty: a missing image is an error.
     pub fn variants(&self, name: &str) -> Result<Vec<Image>, EngineError> {
         let full = || match skep_images::name_with_digest(name) {
             Some(pinned) => Some(pinned),
@@ -156,7 +158,8 @@ impl Engine {
 
     /// Returns an error if a layer of an image is missing or damaged beyond repair.
     pub(super) fn check_layers(&self, image: &Image) -> io::Result<()> {
-        // The check may block: it reads whole layers if a power failure may have damaged them.
+        // `require_usable` may block: it reads whole layers if a power failure may have damaged
+        // them.
         tokio::task::block_in_place(|| self.images.require_usable(&image.layers))
     }
 
@@ -176,8 +179,8 @@ impl Engine {
         Ok(found)
     }
 
-    /// Returns the manifests of an image and of its attestations. Returns `None` if the compressed
-    /// layers are not stored.
+    /// Returns an image's manifest, and the manifest of its attestations if it has any. Returns
+    /// `None` if the image's compressed layers are not stored.
     #[must_use]
     pub fn manifests(&self, image: &Image) -> Option<(OciDocument, Option<OciDocument>)> {
         let variant = self.images.variant(image).ok()?;
@@ -231,7 +234,8 @@ impl Engine {
         Ok(tags.into_iter().map(|tag| format!("{name}:{tag}")).collect())
     }
 
-    /// Pushes an image to the registry in its name, with all variants unless a platform is given.
+    /// Pushes an image to the registry that `name` refers to. Pushes all platform variants if
+    /// `platform` is `None`.
     pub async fn push(
         &self,
         name: &str,
@@ -309,9 +313,9 @@ impl Engine {
         users.map(|container| container.id.clone()).collect()
     }
 
-    /// Removes a name from an image's variants, either from all or from the variants for the given
-    /// platforms. Deletes variants that have no names left. If `name` is an id, removes all names
-    /// of the image. Removing several names requires `force`.
+    /// Removes `name` from an image's variants for the given platforms, or from all variants if
+    /// `platforms` is empty. Deletes variants that have no names left. If `name` is an id, removes
+    /// all names of the image, which requires `force` if there are several.
     pub fn remove_image(
         &self,
         name: &str,
@@ -357,7 +361,8 @@ impl Engine {
         for image in
             self.images().into_iter().filter(|image| is_selected(image) && self.image_users(&image.id).is_empty())
         {
-            // Removal fails if a container has started to use the image in the meantime.
+            // Skip an image that cannot be removed: a container may have started to use it in the
+            // meantime.
             if let Ok(removal) = self.remove_image(&image.id, &[], true) {
                 all.add(removal);
             }
@@ -401,8 +406,8 @@ impl Engine {
         self.storage().prune(&layer_exists).map_err(disk_error("removing storage for deleted layers"))
     }
 
-    /// Prevents the removal of unused layers until the guard is dropped. Hold it while adding
-    /// layers that no image refers to yet.
+    /// Prevents the removal of unused layers until the returned guard is dropped. Hold the guard
+    /// while adding layers that no image refers to yet.
     pub async fn protect_new_layers(&self) -> tokio::sync::RwLockReadGuard<'_, ()> {
         self.unreferenced_layers.read().await
     }
@@ -458,8 +463,8 @@ impl Engine {
         Ok(lines)
     }
 
-    /// Returns whether an image was built from the image `base`: its layers and history start with
-    /// those of `base`.
+    /// Returns whether `image` was built from `base`, which means that the layers and history of
+    /// `image` start with those of `base`.
     #[must_use]
     pub fn is_based_on(&self, image: &Image, base: &Image) -> bool {
         let steps = |image: &Image| {
@@ -487,13 +492,14 @@ impl Engine {
         blob.map(|blob| (blob.author, blob.comment)).unwrap_or_default()
     }
 
-    /// Returns the images to export for `docker save`. For each image, contains the variants for
-    /// the given platforms, or all if `platforms` is empty.
+    /// Returns the images to export for `docker save`. Each entry has the image's variants for the
+    /// given platforms, or all variants if `platforms` is empty.
     pub fn images_to_save(&self, names: &[String], platforms: &[Platform]) -> Result<Vec<ImageToSave>, EngineError> {
         let mut found: Vec<ImageToSave> = Vec::new();
         for name in names {
             let of_repository = self.names_in(name);
-            // No tag matches: `name` is an id, or does not exist, which `variants_for` reports.
+            // If no tag matches, `name` is an image id or an unknown image. Pass it on unchanged:
+            // `variants_for` finds the id or reports the error.
             let names = if of_repository.is_empty() { std::slice::from_ref(name) } else { &of_repository[..] };
             for name in names {
                 let variants = self.variants_for(name, platforms)?;
@@ -507,7 +513,7 @@ impl Engine {
         Ok(found)
     }
 
-    /// Writes images to a tar archive. This blocks.
+    /// Writes images to a tar archive. Performs blocking I/O.
     pub fn save_images(&self, images: &[ImageToSave], to: impl Write) -> io::Result<()> {
         archive::save(&self.images, images, to)?;
         for image in images.iter().filter_map(|saved| saved.variants.first()) {
@@ -516,8 +522,8 @@ impl Engine {
         Ok(())
     }
 
-    /// Loads images from a tar archive, limited to the given platforms unless `platforms` is empty.
-    /// Returns messages for the user. This blocks.
+    /// Loads images from a tar archive: those for the given platforms, or all if `platforms` is
+    /// empty. Returns messages for the user. Performs blocking I/O.
     pub fn load_images(&self, archive: impl Read, platforms: &[Platform]) -> Result<Vec<String>, EngineError> {
         let _guard = self.unreferenced_layers.blocking_read();
         let before = self.images();
@@ -549,8 +555,8 @@ impl Engine {
         Ok(messages)
     }
 
-    /// Creates an image from a tar archive of a file system. `changes` are Dockerfile instructions.
-    /// This blocks.
+    /// Creates an image from a tar archive of a file system. `changes` are Dockerfile instructions
+    /// to apply to the image's configuration. Performs blocking I/O.
     pub fn import_image(
         &self,
         archive: impl Read,

@@ -114,8 +114,9 @@ impl Engine {
         })
     }
 
-    /// Returns the directories where a container with a user namespace mapping can access its
-    /// volumes, by volume name.
+    /// Mounts the container's volumes that have a `device` option. Returns the host directory to
+    /// mount for each of its volumes, by name. The directories are accessible even with a user
+    /// namespace mapping.
     fn visible_volumes(
         &self,
         container: &Container,
@@ -123,7 +124,9 @@ impl Engine {
     ) -> io::Result<BTreeMap<String, PathBuf>> {
         let mut volumes = self.volume_dirs(config);
         for (name, dir) in &mut volumes {
-            // The id-mapped mounts do not include volumes that have their own file system.
+            // A volume with a `device` option is mounted outside of the data directory, so it has
+            // no id-mapped path. `expose_dir` makes such a volume reachable with a bind mount
+            // instead.
             let own = self.volumes.mount(name)?;
             *dir = if own { container.dirs.expose_dir(name, dir)? } else { container.dirs.mapped_path(dir) };
         }
@@ -170,7 +173,8 @@ impl Engine {
         }
     }
 
-    /// Returns the path of the compiled seccomp filter if the container uses the default profile.
+    /// Returns the path of the precompiled default seccomp filter, and compiles the filter if
+    /// necessary. Returns `None` if the container does not use that filter.
     pub(super) fn filter(&self, config: &ContainerConfig) -> io::Result<Option<PathBuf>> {
         let compile =
             || SeccompProfile::new(&spec::capabilities(config)).ensure_compiled(&self.config.run_dir.join("seccomp"));
@@ -257,8 +261,9 @@ impl Engine {
         Ok(peers)
     }
 
-    /// Returns the directory to mount at `/dev/shm` if its content is shared: the container's own
-    /// with `--ipc=shareable`, or that of the container whose IPC namespace it joins.
+    /// Returns the directory to mount at `/dev/shm` if containers share it: this container's own
+    /// directory with `--ipc=shareable`, or the other container's with `--ipc=container:NAME`.
+    /// Returns `None` in all other cases.
     fn shared_memory(&self, container: &Container, config: &ContainerConfig) -> io::Result<Option<PathBuf>> {
         match &config.ipc_mode {
             NamespaceMode::Private if config.shared_memory == SharedMemoryMode::Shareable => {
@@ -285,8 +290,9 @@ impl Engine {
         names.map(|name| (name.clone(), self.volumes.data_dir(name))).collect()
     }
 
-    /// Makes cluster volumes accessible to a container with a user namespace mapping. They are
-    /// mounted in a directory that only root can enter.
+    /// Makes cluster volumes accessible to a container with a user namespace mapping. Their
+    /// original mount points are in a directory that only the host's root can enter, so this
+    /// bind-mounts them elsewhere and updates the paths in `config`.
     fn expose_cluster_volumes(&self, dirs: &ContainerDirs, config: &mut ContainerConfig) -> io::Result<()> {
         let volumes = self.cluster_volumes_dir();
         for (number, mount) in config.mounts.iter_mut().enumerate() {
@@ -342,7 +348,8 @@ impl Engine {
 #[error("{reason}")]
 pub(super) struct RuntimeFailure {
     pub(super) reason: String,
-    /// The exit code to report if the program itself could not be executed, such as 127.
+    /// The exit code to report, such as 127, if the program itself could not be executed. `None` if
+    /// the start failed for another reason.
     pub(super) code: Option<i32>,
 }
 
@@ -421,8 +428,8 @@ struct BundleInputs {
     /// The host addresses that replace `host-gateway` in `--add-host`.
     host: Vec<IpAddr>,
     shared_memory: Option<PathBuf>,
-    /// The container whose network namespace is joined. Its `/etc/hosts`, `/etc/hostname` and
-    /// `/etc/resolv.conf` are used.
+    /// The other container whose network namespace this container joins, if any. Both then share
+    /// that container's `/etc/hosts`, `/etc/hostname` and `/etc/resolv.conf`.
     network_owner: Option<Arc<Container>>,
     cdi_dirs: Vec<PathBuf>,
 }

@@ -63,8 +63,8 @@ impl Engine {
         MountedLayers::new(self, &image.layers).map(ImageFiles)
     }
 
-    /// Stores the files that a container has changed as a new layer. First calls `clean_up` with the
-    /// directory that contains them.
+    /// Stores the files that a container has changed as a new layer. Before that, calls `clean_up`
+    /// with the directory of changed files, so that the caller can remove unwanted ones.
     pub fn commit_container_layer(&self, id: &str, clean_up: impl FnOnce(&Path)) -> io::Result<Digest> {
         let dirs = self.container_dirs(id).map_err(io::Error::other)?;
         commit_changes(self.image_store(), &dirs, clean_up)
@@ -79,8 +79,8 @@ impl Drop for MountedLayers {
     }
 }
 
-/// Moves the files that were changed in a root file system into the store as a new layer. First
-/// calls `clean_up` with the directory that contains them.
+/// Moves the changed files of a root file system into the store as a new layer. Before that, calls
+/// `clean_up` with the directory of changed files.
 fn commit_changes(store: &ImageStore, dirs: &ContainerDirs, clean_up: impl FnOnce(&Path)) -> io::Result<Digest> {
     let dir = store.create_staging_dir()?;
     fs::remove_dir(&dir)?;

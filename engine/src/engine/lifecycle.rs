@@ -24,7 +24,7 @@ const STOP_GRACE: Duration = Duration::from_secs(10);
 /// The maximum time that the automatic removal of a container waits for readers of its log.
 const LOG_READERS_TIMEOUT: Duration = Duration::from_secs(5);
 const LOG_READERS_POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// The maximum length of the output that is kept of a health check, in bytes.
+/// The maximum number of bytes that are kept of a health check's output.
 const PROBE_OUTPUT_MAX: usize = 4096;
 /// The exit code to report if the real one is unknown because the host or the shim was killed.
 const UNKNOWN_EXIT_CODE: i32 = 255;
@@ -76,7 +76,8 @@ impl Engine {
 
     async fn ensure_started(self: &Arc<Self>, container: &Arc<Container>) -> Result<(), EngineError> {
         let guard = container.operation.lock().await;
-        // A user may have stopped the container while this start was waiting.
+        // Check the state only now: while this call waited for the lock, the container may have
+        // been started, or a user may have stopped it.
         if matches!(*container.state.borrow(), ContainerState::Running(_)) || !container.should_run() {
             return Ok(());
         }
@@ -118,7 +119,8 @@ impl Engine {
         }
     }
 
-    /// Spawns a task that runs the container's health check, and handles its exit.
+    /// Spawns a task that supervises a running container. The task runs the health checks until the
+    /// container exits, then releases the container's resources and applies the restart policy.
     pub(super) fn supervise(self: &Arc<Self>, container: Arc<Container>) {
         let engine = Arc::clone(self);
         self.tasks.spawn(async move {
@@ -195,8 +197,8 @@ impl Engine {
         }
     }
 
-    /// Removes a container that has exited and was created with `--rm`. First waits for readers of
-    /// its log.
+    /// Removes a container that has exited and was created with `--rm`. First gives clients up to
+    /// `LOG_READERS_TIMEOUT` to finish reading the container's log.
     pub(super) async fn auto_remove(&self, container: &Container) {
         let deadline = Instant::now() + LOG_READERS_TIMEOUT;
         while Arc::strong_count(&container.readers) > 1 && Instant::now() < deadline {
@@ -282,14 +284,14 @@ impl Engine {
         }
     }
 
-    /// Stops a container: sends its stop signal, and SIGKILL after `grace`. `None` is the
-    /// container's own stop timeout.
+    /// Stops a container: sends its stop signal, and SIGKILL after `grace`. If `grace` is `None`,
+    /// uses the container's own stop timeout.
     pub async fn stop(&self, name: &str, grace: Option<Duration>) -> Result<ContainerExit, EngineError> {
         self.stop_with(name, None, grace).await
     }
 
-    /// Like [`stop`](Self::stop), but sends `signal` instead of the container's stop signal if
-    /// given.
+    /// Like [`stop`](Self::stop), but if `signal` is set, sends it instead of the container's stop
+    /// signal.
     pub async fn stop_with(
         &self,
         name: &str,
@@ -301,7 +303,8 @@ impl Engine {
             matches!(*container.state.borrow(), ContainerState::Created | ContainerState::Restarting(_));
         container.cancel_restart();
         if may_be_starting {
-            // Wait for a start in progress. Otherwise, the container would run after this call.
+            // Wait for a start in progress to finish. Otherwise, that start could leave the
+            // container running after this stop has returned.
             drop(container.operation.lock().await);
         }
         if let ContainerState::Exited(exit) = &*container.state.borrow() {

@@ -23,7 +23,7 @@ struct LinkTarget {
 }
 
 impl LinkTarget {
-    /// Returns the line that describes this container in `/etc/hosts` of other containers.
+    /// Returns the `/etc/hosts` line for the linked container.
     fn host(&self) -> String {
         let mut names = vec![self.alias.as_str()];
         for name in [&self.config.hostname, &self.config.name] {
@@ -34,8 +34,8 @@ impl LinkTarget {
         format!("{}\t{}", self.address, names.join(" "))
     }
 
-    /// Returns the environment variables that describe this container to the container `owner`, in
-    /// Docker's format.
+    /// Returns the environment variables, in Docker's format, that describe the linked container.
+    /// `owner` is the name of the container that gets the variables.
     fn environment(&self, owner: &str) -> Vec<String> {
         let prefix = self.alias.replace('-', "_").to_ascii_uppercase();
         let mut ports: Vec<(u16, &str)> = self
@@ -114,7 +114,8 @@ impl Engine {
         Ok(ContainerLink { container: target.id.clone(), alias: alias.to_owned() })
     }
 
-    /// Returns the container that owns the network namespace of the given container.
+    /// Returns the container whose network namespace the container `name` uses. Follows
+    /// `--network=container:…`, and returns the container itself if it has no such setting.
     pub(super) fn owner_of_network(&self, name: &str) -> Result<Arc<Container>, EngineError> {
         let mut owner = self.find(name)?;
         for _ in 0..NETWORK_CHAIN_MAX {
@@ -142,7 +143,7 @@ impl Engine {
     }
 
     /// Returns the configuration with additional hosts and environment variables that describe the
-    /// linked containers. The result is only valid for one run of the container.
+    /// linked containers. Do not save the result: their addresses may differ at the next start.
     pub(super) fn with_links(&self, config: Arc<ContainerConfig>) -> io::Result<Arc<ContainerConfig>> {
         if config.links.is_empty() {
             return Ok(config);
@@ -183,7 +184,8 @@ impl Engine {
         }
     }
 
-    /// Returns the link names (`OWNER/ALIAS`) of all linked containers, by container id.
+    /// Returns the names under which containers are linked, by the id of the link's target. A name
+    /// has the form `OWNER/ALIAS`, where OWNER is the container that was created with `--link`.
     #[must_use]
     pub fn link_names(&self) -> BTreeMap<String, Vec<String>> {
         let mut names = BTreeMap::<_, Vec<_>>::new();
@@ -212,8 +214,9 @@ impl Engine {
 }
 
 impl Container {
-    /// Returns the lines that links have added to the `/etc/hosts` of this running container. They
-    /// are read from the file, because a linked container has no address while it is stopped.
+    /// Returns the lines that links have added to the `/etc/hosts` of this running container. Reads
+    /// the file instead of computing the lines again, because a linked container may have stopped
+    /// and then has no address.
     pub(super) fn link_hosts_entries(&self) -> Vec<String> {
         let config = self.config();
         let text = fs::read_to_string(self.dirs.data.join("hosts")).unwrap_or_default();

@@ -29,8 +29,8 @@ pub(super) fn planned_endpoints(networks: &[TaskNetwork]) -> Vec<Endpoint> {
 }
 
 impl Engine {
-    /// Sets or removes the provider of networks that span several hosts, and registers the running
-    /// containers that are connected to such networks.
+    /// Sets the provider of the swarm's networks, or removes it if `provider` is `None`. Tells a
+    /// new provider about the running containers that are already connected to those networks.
     pub fn set_network_provider(&self, provider: Option<Arc<dyn NetworkProvider>>) {
         if let Some(provider) = &provider {
             for container in self.lock().values() {
@@ -109,9 +109,12 @@ impl Engine {
         Ok(granted)
     }
 
-    /// Connects a container to its networks that belong to the swarm. If no local network routes
-    /// the container's external traffic, its published ports also use the swarm's networks. In that
-    /// case, returns the address to which the host has to forward them.
+    /// Connects a container to those of its networks that belong to the swarm, and publishes its
+    /// ports.
+    ///
+    /// If no local network routes the container's external traffic, the published ports go through
+    /// the swarm's networks, and the result is the address to which the host forwards them.
+    /// Otherwise, the result is `None`.
     pub(super) async fn connect_to_provider(
         &self,
         net_config: &ContainerNetConfig<'_>,

@@ -29,8 +29,8 @@ pub struct LocalNetworkSpec {
     pub reserved: BTreeMap<String, Ipv4Addr>,
     pub internal: bool,
     pub v6: Option<Ipv6Subnet>,
-    /// Whether this is a `macvlan` network, which uses an interface of the host, rather than a
-    /// `bridge` network.
+    /// Whether the driver is `macvlan` (true) or `bridge` (false). A `macvlan` network attaches
+    /// containers to an interface of the host, called the parent.
     pub on_parent: bool,
 }
 
@@ -47,7 +47,8 @@ const DEFAULT_BRIDGE: &str = "com.docker.network.bridge.default_bridge";
 /// The longest prefix of an IPv6 subnet, the same as in Docker.
 const V6_LEN_MAX: u8 = 120;
 
-/// Builds a network from its specification. Without an IPv4 `subnet`, the network only has IPv6.
+/// Builds a network from its specification. `subnet` is the IPv4 subnet, or `None` for a network
+/// that only has IPv6.
 pub(super) fn build_network(spec: LocalNetworkSpec, subnet: Option<Subnet>) -> Result<LocalNetwork, EngineError> {
     let invalid = |reason: String| Err(EngineError::Invalid(reason));
     check_options(&spec.options, spec.internal)?;
@@ -162,9 +163,12 @@ fn build_ipv4_subnet(spec: &LocalNetworkSpec, subnet: Subnet) -> Result<Ipv4Subn
     Ok(v4)
 }
 
-/// Returns the bridge device name and the parent interface of a `macvlan` network. Without a
-/// `parent` option, and for internal networks, the parent is a new interface that is not connected
-/// to anything.
+/// Chooses the parent interface of a `macvlan` network. Returns the name of the interface that the
+/// engine has to create, and the parent.
+///
+/// Normally, the parent is the host interface named by the `parent` option, and the returned name
+/// is empty. If that option is missing or the network is internal, the parent is a new interface
+/// that is not connected to anything.
 fn on_parent(id: &str, spec: &LocalNetworkSpec) -> Result<(String, Option<Parent>), EngineError> {
     let option = |name: &str| spec.options.get(name).map_or("", String::as_str);
     let mode = match option(PARENT_MODE) {

@@ -113,8 +113,9 @@ impl Engine {
         self.networks.usage(id)
     }
 
-    /// Waits until containers that have just exited are disconnected from the network. A client may
-    /// remove the network as soon as the container's output ends.
+    /// Waits until containers that have just exited are disconnected from the network. Without this
+    /// wait, a client that removes the network as soon as a container's output ends would get an
+    /// error.
     async fn await_exiting_members(&self, network: &str) {
         for (id, ..) in self.network_members(network) {
             let Ok(container) = self.find(&id) else { continue };
@@ -226,7 +227,8 @@ impl Engine {
         }
     }
 
-    /// Disconnects a container from a network, immediately if the container is running.
+    /// Disconnects a container from a network. If the container is running, also removes its
+    /// endpoint immediately.
     pub async fn disconnect_network(&self, network: &NetworkRef, container: &str) -> Result<(), EngineError> {
         let container = self.find(container)?;
         let _guard = container.operation.lock().await;
@@ -316,10 +318,11 @@ impl Engine {
         self.emit_event("network", action, &network.id, attributes);
     }
 
-    /// Returns the addresses for `host-gateway`. If none are configured, returns one default
-    /// address: 127.0.0.1 for containers in the host's network. Other containers get the host's end
-    /// of the link to the swarm's networks if `forward_address` (the other end) is set, else the
-    /// gateway of their first network, else the gateway of the default bridge.
+    /// Returns the addresses that replace `host-gateway` in `--add-host`: the configured ones, or
+    /// else one default address. The default is 127.0.0.1 for a container in the host's network.
+    /// For other containers, it is the first of these that exists: the host's end of the link to
+    /// the swarm's networks, the gateway of the container's first network, the default bridge's
+    /// gateway.
     pub(super) fn host_gateway(&self, config: &ContainerConfig, forward_address: Option<Ipv4Addr>) -> Vec<IpAddr> {
         if !self.config.host_gateways.is_empty() {
             return self.config.host_gateways.clone();
@@ -356,8 +359,8 @@ impl Engine {
         self.config.userland_proxy && skep_host_net::has_ipv6()
     }
 
-    /// Returns the host address on which ports are published by default, if the container's first
-    /// network sets one.
+    /// Returns the default host address for published ports that the container's first network
+    /// sets. Returns `None` if that network sets no specific address.
     #[must_use]
     pub fn host_binding(&self, mode: &NetworkMode) -> Option<IpAddr> {
         let specs = endpoint_specs(mode).unwrap_or_default();
@@ -400,7 +403,8 @@ impl NetworkRef {
 }
 
 impl Container {
-    /// Returns the network endpoints of a running container, or none if it is not running.
+    /// Returns the container's network endpoints. The list is empty if the container is not
+    /// running.
     fn endpoints(&self) -> Vec<Endpoint> {
         self.state.borrow().endpoints().to_vec()
     }
@@ -419,8 +423,8 @@ impl Container {
     }
 }
 
-/// Returns the networks that a container is connected to. `None` if its network mode does not allow
-/// any.
+/// Returns the networks that a container is connected to. Returns `None` for network modes in which
+/// users cannot connect or disconnect networks, such as `host`.
 pub(super) fn endpoint_specs(mode: &NetworkMode) -> Option<Vec<EndpointSpec>> {
     match mode {
         NetworkMode::Bridge => Some(vec![EndpointSpec { network: DEFAULT_NETWORK.into(), ..EndpointSpec::default() }]),

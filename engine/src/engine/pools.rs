@@ -27,8 +27,8 @@ impl AddressPool {
     }
 }
 
-/// Returns the first subnet in `pools` that does not overlap with other networks or routes of the
-/// host.
+/// Returns the first subnet in `pools` that overlaps neither with the networks in `all` nor with a
+/// route of the host. Returns `None` if no subnet is free.
 pub(super) fn free_subnet(all: &[LocalNetwork], pools: &[AddressPool]) -> Option<Subnet> {
     let routes = std::fs::read_to_string("/proc/net/route").unwrap_or_default();
     let routed: Vec<Subnet> = routes.lines().skip(1).filter_map(route).collect();

@@ -4,7 +4,8 @@ use std::fs;
 
 use crate::sys;
 
-/// Waits until a process has exited. It does not have to be a child of this process.
+/// Waits until the process `pid`, which need not be a child of the daemon, has exited. Returns
+/// immediately if `pid` is 0.
 pub(super) async fn wait_process(pid: i32) {
     if pid == 0 {
         return;
@@ -27,8 +28,8 @@ pub(crate) fn parent_pid(pid: i32) -> Option<i32> {
     stat_fields(pid)?.get(1)?.parse().ok()
 }
 
-/// Returns the fields of `/proc/PID/stat`, starting with the third. The second one, the program's
-/// name, may contain any characters.
+/// Returns the fields of `/proc/PID/stat`, starting with the third. Splits after the last `)`,
+/// because the second field, the program's name, may contain spaces and parentheses.
 fn stat_fields(pid: i32) -> Option<Vec<String>> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     Some(stat.rsplit_once(')')?.1.split_whitespace().map(str::to_owned).collect())

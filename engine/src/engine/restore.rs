@@ -26,7 +26,8 @@ impl Engine {
             let dirs = self.dirs(&id, &ContainerConfig::default());
             match ContainerRecord::read(&dirs.data, &dirs.run) {
                 Ok(Some(record)) => self.adopt(id, record),
-                // The daemon stopped while creating this container, before reporting its id.
+                // Remove a directory without a record: the previous daemon stopped while creating
+                // this container, so no client knows its id.
                 Ok(None) => drop(dirs.remove()),
                 Err(error) => {
                     let files = entry.path().display().to_string();
@@ -70,14 +71,14 @@ impl Engine {
             ContainerState::Restarting(_) => self.start_after(&container, Duration::ZERO),
             ContainerState::Exited(_) if restart::starts_with_daemon(restart, by_user) => {
                 let engine = Arc::clone(self);
-                // Start the container through its restart policy, because the first attempt may
-                // fail, for example while the swarm's networks are not available yet.
+                // Use `start_by_policy`, which retries. The first attempt may fail, for example
+                // while the swarm's networks are not available yet.
                 container.handle(LifecycleEvent::StartRequested);
                 self.tasks.spawn(async move { engine.start_by_policy(&container).await });
             }
             ContainerState::Exited(_) if container.config().auto_remove => {
-                // The daemon may have stopped between the container's exit and its automatic
-                // removal.
+                // Complete the removal for `--rm`: the previous daemon stopped after the
+                // container's exit, but before removing it.
                 let engine = Arc::clone(self);
                 self.tasks.spawn(async move { engine.auto_remove(&container).await });
             }
@@ -97,8 +98,8 @@ impl Engine {
     }
 }
 
-/// Returns a running container's network endpoints. Early versions of Skep saved no endpoints:
-/// their containers were always on the default bridge.
+/// Returns a running container's network endpoints. Records from early versions of Skep have no
+/// endpoints, so this reconstructs the one on the default bridge.
 fn endpoints_of(running: &RunningState, config: &ContainerConfig) -> Vec<Endpoint> {
     if running.endpoints.is_empty() && config.network == NetworkMode::Bridge {
         let network = DEFAULT_NETWORK.to_owned();

@@ -32,15 +32,16 @@ impl Engine {
         Ok(image)
     }
 
-    /// Returns the JSON documents (such as manifests) that describe the image with this digest, for
-    /// another node.
+    /// Returns the index, manifests and configurations of the image with this digest, so that they
+    /// can be sent to another node.
     #[must_use]
     pub fn shared_documents(&self, image: &Digest) -> ManifestsAndConfigs {
         self.images.documents(image)
     }
 
-    /// Reads chunk `number` of a layer archive for a node that is downloading the layer. The result
-    /// also lists the chunks that this host has. Performs blocking I/O.
+    /// Answers another node's request for a piece of a layer. The result lists the pieces that this
+    /// host has, and contains the data of piece `number` if it is among them. If `number` is
+    /// `None`, only the list is returned. Performs blocking I/O.
     pub fn shared_piece(&self, layer: &SharedLayer, number: Option<u32>) -> io::Result<LayerPiece> {
         sharing::shared_piece(&self.images, &self.transfer.partial_layers, layer, number)
     }
@@ -54,9 +55,9 @@ impl Engine {
 
     /// Resolves an image name to a digest.
     ///
-    /// Uses the image on this host if the name has a digest, if no registry is known to have the
-    /// image, or if the registry cannot be reached. Other nodes can then fetch the image from this
-    /// host.
+    /// Normally asks the registry. Uses the image on this host instead in three cases: `name` has a
+    /// digest that is stored here, no registry is known to have the image, or the request for a tag
+    /// fails. Other nodes can then fetch the image from this host.
     pub async fn resolve(&self, name: &str, credentials: &Credentials) -> Result<ResolvedImage, EngineError> {
         let digest = name.split_once('@').and_then(|(_, digest)| digest.parse::<Digest>().ok());
         if let Some(resolved) = digest.and_then(|digest| self.describe(&digest, &self.images.variants(name))) {
@@ -78,8 +79,8 @@ impl Engine {
         self.resolve_locally(name).await
     }
 
-    /// Returns whether `name` is the tag of an image on this host that no registry is known to
-    /// have, because it was built, loaded or imported.
+    /// Returns whether `name` is the tag of a local image that no registry is known to have. Such
+    /// an image was built, loaded or imported on this host.
     #[must_use]
     pub fn is_unpublished(&self, name: &str) -> bool {
         let Some(tag) = normalize(name).filter(|_| !name.contains('@') && !is_builtin(name)) else { return false };
@@ -108,8 +109,8 @@ impl Engine {
             return Ok(resolved);
         }
         let identify = async || {
-            // Compress the layers now. Otherwise, the first push would compress them and change the
-            // digest.
+            // Compress the layers before computing the image's digest. Otherwise, the first push
+            // would compress them, which would change the digest.
             let layers: BTreeSet<&Digest> = images.iter().flat_map(|image| &image.layers).collect();
             futures::stream::iter(layers.into_iter().map(Ok))
                 .try_for_each_concurrent(COMPRESSIONS_MAX, |layer| push::compressed(&self.images, layer).map_ok(drop))
@@ -120,7 +121,8 @@ impl Engine {
         self.describe(&digest, &images).ok_or_else(|| EngineError::NoImage(name.to_owned()))
     }
 
-    /// Returns the stored manifest or index with this digest, which refers to `images`.
+    /// Describes the stored manifest or index with this digest. `images` are the platform variants
+    /// that it refers to. Returns `None` if it is not stored or `images` is empty.
     fn describe(&self, digest: &Digest, images: &[Image]) -> Option<ResolvedImage> {
         let (first, root) = (images.first()?, self.images.root(digest)?);
         Some(ResolvedImage::new(

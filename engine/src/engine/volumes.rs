@@ -23,7 +23,8 @@ impl Engine {
             volume.anonymous = true;
         }
         volume.created = now();
-        // Compose files often contain empty `type=` and `device=` options for a plain volume.
+        // Drop empty options: Compose files often contain `type=` and `device=` without a value for
+        // a plain volume.
         volume.options.retain(|_, value| !value.is_empty());
         if self.volumes.ensure(&volume)? {
             self.emit_event_for_volume("create", &volume.name);
@@ -31,17 +32,18 @@ impl Engine {
         self.volume(&volume.name)
     }
 
-    /// Copies the image's files into the empty volumes of a new container. This happens before the
-    /// first start because some containers are only created for their volumes and never started.
+    /// Copies the image's files into the empty volumes of a new container. The copy does not wait
+    /// for the first start, because some containers are only created for their volumes and never
+    /// start.
     pub async fn fill_volumes(self: &Arc<Self>, id: &str) -> Result<(), EngineError> {
         let container = self.find(id)?;
         let config = container.config();
         let mut empty = config.mounts.iter().filter(|mount| match &mount.source {
             MountSource::Volume { name, no_copy: false, .. } => {
-                // Skip volumes with a `device` option: they are not mounted until the container
-                // starts, so the image's files are copied into them then.
+                // Skip volumes with a `device` option. They are only mounted, and filled, when the
+                // container starts.
                 let plain = self.volumes.get(name).is_some_and(|volume| !volume.has_device());
-                // If the volume cannot be read, the container's start will report the error.
+                // Skip a volume that cannot be read: the container's start will report the error.
                 plain && volume::is_empty(&self.volumes.data_dir(name)).unwrap_or(false)
             }
             MountSource::Volume { .. }
@@ -56,8 +58,8 @@ impl Engine {
         }
         let _guard = container.operation.clone().lock_owned().await;
         if container.require_running().is_ok() {
-            // Another client has already started the container, and starting copies the image's
-            // files into empty volumes.
+            // Nothing to do: another client has started the container, and the start has filled the
+            // volumes.
             return Ok(());
         }
         let engine = self.clone();
@@ -135,8 +137,8 @@ impl Engine {
         Ok(())
     }
 
-    /// Removes unused volumes for which `is_selected` returns true. Returns their names and the freed
-    /// space in bytes.
+    /// Removes unused volumes for which `is_selected` returns true. Returns their names and the
+    /// freed space in bytes.
     pub fn prune_volumes(&self, is_selected: impl Fn(&LocalVolume) -> bool) -> (Vec<String>, u64) {
         let (mut names, mut bytes) = (Vec::new(), 0);
         for volume in self.volumes().into_iter().filter(|volume| is_selected(volume)) {
@@ -187,8 +189,8 @@ impl Engine {
     }
 }
 
-/// Returns whether the image may contain files in a directory. Also returns true if the path
-/// contains symlinks, which are not followed.
+/// Returns whether the image's `layers` may contain files in the directory `target`. If the path
+/// contains a symlink, returns true without following the symlink.
 fn may_contain_files(layers: &[PathBuf], target: &str) -> bool {
     let inside = Path::new(target.trim_start_matches('/'));
     layers.iter().any(|layer| {

@@ -13,8 +13,8 @@ use crate::store::ImageConfig;
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ImageConfigBuilder {
     pub config: ImageConfig,
-    /// Whether CMD was set in this Dockerfile. ENTRYPOINT resets a command that was inherited from
-    /// the base image.
+    /// Whether CMD was set in this Dockerfile. If not, an ENTRYPOINT instruction clears the command
+    /// that was inherited from the base image.
     pub is_cmd_set: bool,
     pub author: String,
 }
@@ -99,7 +99,7 @@ impl ImageConfigBuilder {
         Ok(())
     }
 
-    /// Returns the shell for commands in string form.
+    /// Returns the shell that runs commands written as a plain string instead of a JSON list.
     pub fn shell(&self) -> Vec<String> {
         if self.config.shell.is_empty() { vec!["/bin/sh".into(), "-c".into()] } else { self.config.shell.clone() }
     }
@@ -115,7 +115,8 @@ impl ImageConfigBuilder {
     }
 }
 
-/// Returns an error if an instruction is invalid for all possible values of its variables.
+/// Validates an instruction before the values of its variables are known. Reports only errors that
+/// do not depend on these values.
 pub fn check(instruction: &Instruction, escape: char) -> Result<(), String> {
     let rest = instruction.rest.as_str();
     let checked = match instruction.name.as_str() {

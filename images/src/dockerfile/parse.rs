@@ -180,8 +180,8 @@ pub fn instruction(line: usize, text: &str) -> Result<Instruction, String> {
     Ok(Instruction { line, name, flags, rest: rest.to_owned(), heredocs: Vec::new() })
 }
 
-/// Returns the heredocs that an instruction refers to: the name, whether variables are expanded,
-/// and whether leading tabs are removed.
+/// Returns one tuple for each heredoc that an instruction starts: the heredoc's delimiter, whether
+/// variables are expanded, and whether leading tabs are removed.
 fn heredoc_delimiters(instruction: &Instruction) -> Vec<(String, bool, bool)> {
     let command = match instruction.name.as_str() {
         "RUN" | "COPY" | "ADD" => instruction.rest.as_str(),

@@ -20,7 +20,7 @@ pub fn split(text: &str, escape: char) -> Vec<String> {
     }
 }
 
-/// Returns the word at the start of the text like [`split`], and the text after it.
+/// Returns the first word of `text` and the remaining text. Uses the same rules as [`split`].
 pub fn split_first(text: &str, escape: char) -> (&str, &str) {
     let mut quote = None;
     let mut chars = text.char_indices();
@@ -118,7 +118,8 @@ impl Expander<'_> {
     }
 
     /// Expands the text up to one of the characters in `ends`, or up to the end of the word if
-    /// `ends` is empty. Also returns the character that was found.
+    /// `ends` is empty. Returns the expanded text, and the character of `ends` that ended it, if
+    /// any.
     fn expand_until(&mut self, ends: &[char]) -> Result<(String, Option<char>), String> {
         let is_quoted = ends == ['"'];
         self.depth += 1;
@@ -142,7 +143,7 @@ impl Expander<'_> {
                 '"' => out += &self.expand_until(&['"'])?.0,
                 '$' => out += &self.variable()?,
                 c if c == self.escape => match self.next() {
-                    // Within quotes, the escape character only escapes quotes, `$` and itself.
+                    // Within double quotes, the escape character only escapes `"`, `$` and itself.
                     Some(c) if is_quoted && !matches!(c, '"' | '$') && c != self.escape => {
                         out.push(self.escape);
                         out.push(c);
@@ -198,9 +199,9 @@ impl Expander<'_> {
         }
     }
 
-    /// Removes a prefix (`#`) or a suffix (`%`) from a value, or replaces a part of it (`/`). If
-    /// the operator is doubled, removes the longest match instead of the shortest, or replaces all
-    /// matches.
+    /// Removes a prefix (`#`) or a suffix (`%`) from a value, or replaces a part of the value
+    /// (`/`). `##` and `%%` remove the longest match instead of the shortest. `//` replaces all
+    /// matches instead of the first.
     fn apply_pattern(&mut self, operator: char, value: &str) -> Result<String, String> {
         let is_double = self.peek() == Some(operator);
         if is_double {
@@ -210,8 +211,8 @@ impl Expander<'_> {
         let (pattern, end) = self.expand_until(ends)?;
         let replacement = if end == Some('/') { self.expand_until(&['}'])?.0 } else { String::new() };
         let is_longest = is_double || operator == '/';
-        // Suffixes are removed as prefixes of the reversed text, because a search from the start
-        // would always find the longest suffix.
+        // To remove a suffix, reverse the text and remove a prefix. A regex searches from the
+        // start, so on the original text it would find the longest suffix even for a single `%`.
         let is_reversed = operator == '%';
         let pattern = pattern_regex(&pattern, is_longest, is_reversed);
         let regex = |pattern: &str| regex::Regex::new(pattern).map_err(|error| error.to_string());

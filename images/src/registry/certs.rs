@@ -105,8 +105,9 @@ impl Verifier {
     /// Fails if the certificate has expired or is not valid yet.
     fn check_validity_period(&self, cert: &ParsedCertificate<'_>, now: UnixTime) -> Result<(), rustls::Error> {
         use CertificateError::{BadEncoding, Expired, ExpiredContext, NotValidYet, NotValidYetContext};
-        // rustls does not expose the dates, but checks them first when it verifies a chain. Errors
-        // of the later checks, such as an unknown issuer, do not apply to a trusted certificate.
+        // rustls does not expose the validity dates, but checks them first when it verifies a
+        // chain. So verify a chain, and ignore errors of the later checks, such as an unknown
+        // issuer: the certificate is already trusted.
         match verify_server_cert_signed_by_trust_anchor(cert, &RootCertStore::empty(), &[], now, self.algorithms.all) {
             Err(rustls::Error::InvalidCertificate(
                 error @ (BadEncoding | Expired | ExpiredContext { .. } | NotValidYet | NotValidYetContext { .. }),

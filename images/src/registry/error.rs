@@ -11,7 +11,8 @@ use rustls::CertificateError;
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RegistryError {
     /// The server responded with an error status. `code` is the error code of the OCI distribution
-    /// specification, such as `NAME_UNKNOWN`, or empty. `retry_after` is the `Retry-After` header.
+    /// specification, such as `NAME_UNKNOWN`, or empty if the server sent no code. `retry_after` is
+    /// the `Retry-After` header.
     #[error("{message}")]
     Status { status: StatusCode, code: String, message: String, retry_after: Option<Duration> },
     #[error("no basic auth credentials: log in with 'docker login' first")]

@@ -29,7 +29,8 @@ pub(super) async fn read_body(mut response: Response, len_max: usize) -> Result<
             Ok(Some(chunk)) => body.extend_from_slice(&chunk),
             Ok(None) => return Ok(body),
             // Some servers end the body by closing the connection without TLS `close_notify`.
-            // Callers detect a truncated body, because they parse JSON or verify a digest.
+            // Accepting this is safe: callers still detect a truncated body, because they parse
+            // JSON or verify a digest.
             Err(error) if !has_length && find_cause(&error).is_some_and(is_eof) => return Ok(body),
             Err(error) => return Err(error.into()),
         }

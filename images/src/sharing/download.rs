@@ -43,15 +43,16 @@ pub(super) struct LayerDownload<'a> {
 impl LayerDownload<'_> {
     /// Downloads the archive and verifies its digest.
     ///
-    /// Single pieces have no digests. If the archive is damaged, any of the peers may have sent
-    /// wrong data. Then downloads it again from one peer at a time.
+    /// Single pieces have no digests, so a damaged archive does not show which peer sent wrong
+    /// data. In that case, downloads the whole archive again from one peer after another until a
+    /// copy is intact.
     pub(super) async fn run(&self, peers: &[Arc<dyn ImagePeer>]) -> Result<(), LayerError> {
         let digest = &self.partial.layer().digest;
         self.receive(peers).await?;
         if self.is_intact().await? {
             return Ok(());
         }
-        tracing::warn!(layer = %digest, "a layer from several nodes is damaged: downloading it from one node at a time");
+        tracing::warn!(layer = %digest, "a downloaded layer has the wrong digest: retrying with one node at a time");
         for peer in peers {
             let (_, reply) = self.query_peer(&**peer, PieceRequest { peer: 0, piece: None }).await;
             if !reply.is_some_and(|reply| reply.available.is_full()) {
@@ -110,7 +111,8 @@ impl LayerDownload<'_> {
         Ok(())
     }
 
-    /// Sends a request to a peer. Returns `None` if it fails, or if the reply is invalid.
+    /// Sends a request to a peer, and returns the request with its reply. The reply is `None` if
+    /// the request failed or the peer sent invalid data.
     async fn query_peer(&self, peer: &dyn ImagePeer, request: PieceRequest) -> (PieceRequest, Option<LayerPiece>) {
         let layer = self.partial.layer();
         let reply = match timeout(PIECE_TIMEOUT, peer.piece(layer, request.piece)).await {

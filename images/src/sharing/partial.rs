@@ -17,7 +17,7 @@ pub(crate) const LAYER_LEN_MAX: u64 = 64 << 30;
 /// The length of all pieces of a layer except the last one, in bytes.
 pub const PIECE_LEN: u64 = 1 << 20;
 
-/// A layer's archive of which some pieces have been received. They are not verified: only the
+/// A layer's archive of which some pieces have been received. The pieces are not verified: only the
 /// archive as a whole has a digest.
 pub(crate) struct PartialLayer {
     layer: SharedLayer,
@@ -80,7 +80,7 @@ impl std::fmt::Debug for PartialLayers {
 }
 
 impl PartialLayers {
-    /// Offers the pieces of a layer to other nodes until the result is dropped.
+    /// Offers the pieces of a layer to other nodes until the returned guard is dropped.
     pub(super) fn offer(&self, layer: Arc<PartialLayer>) -> OfferGuard<'_> {
         let digest = layer.layer.digest.clone();
         self.lock().insert(digest.clone(), layer);
@@ -131,7 +131,8 @@ impl SharedLayer {
         usize::try_from(len).expect("a piece fits into memory")
     }
 
-    /// Restores a set of this layer's pieces from its bytes. Returns `None` if the length is wrong.
+    /// Decodes a set of this layer's pieces from a bitmap with one bit per piece. Returns `None` if
+    /// the bitmap's length does not fit the layer's number of pieces.
     #[must_use]
     pub fn piece_set(&self, bytes: Vec<u8>) -> Option<PieceSet> {
         PieceSet::from_bytes(bytes, self.pieces())

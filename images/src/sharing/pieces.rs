@@ -45,7 +45,8 @@ impl PieceSet {
         Self { bits, count }
     }
 
-    /// Restores a set from [`as_bytes`](Self::as_bytes). Returns `None` if the length is wrong.
+    /// Restores a set from [`as_bytes`](Self::as_bytes). Returns `None` if the length of `bits`
+    /// does not fit `count` pieces.
     pub(crate) fn from_bytes(bits: Vec<u8>, count: u32) -> Option<Self> {
         (bits.len() == count.div_ceil(8) as usize).then_some(Self { bits, count })
     }
@@ -86,7 +87,7 @@ pub(super) struct PieceRequest {
 /// The result of a request.
 pub(super) enum RequestOutcome {
     Failed,
-    /// The peer replied with its current pieces.
+    /// The peer replied. `available` is the set of pieces that the peer now has.
     Replied {
         available: PieceSet,
         /// Whether the requested piece was received and stored.
@@ -144,8 +145,8 @@ impl PieceScheduler {
                 && peer.paused_until.is_none_or(|until| until <= now)
         };
         let mut ready: Vec<usize> = (0..self.peers.len()).filter(|&peer| is_ready(&self.peers[peer])).collect();
-        // Prefer idle peers, then peers with few pieces. The peers with all pieces are then
-        // available to nodes that cannot get a piece elsewhere.
+        // Prefer idle peers, and among equally busy peers those with few pieces. This keeps the
+        // peers with all pieces free for nodes that cannot get a piece elsewhere.
         ready.sort_by_key(|&peer| (self.peers[peer].requests.len(), self.peers[peer].available.len()));
         let request = ready.into_iter().find_map(|peer| match self.choose(peer, now, random) {
             Some(piece) => Some(PieceRequest { peer, piece: Some(piece) }),
@@ -157,8 +158,8 @@ impl PieceScheduler {
     }
 
     /// Selects a missing piece to request from a peer, preferably one that few other peers have. If
-    /// all of the peer's useful pieces were already requested, selects one that another peer is
-    /// slow to send.
+    /// all missing pieces that the peer has were already requested, selects one that another peer
+    /// is slow to send.
     fn choose(&self, peer: usize, now: Instant, random: u32) -> Option<u32> {
         let count = self.received.count;
         let start = random % count.max(1);

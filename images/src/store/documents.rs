@@ -28,7 +28,8 @@ impl ImageStore {
         disk::write_whole(&self.manifest_path(id), raw)
     }
 
-    /// Replaces the attestations of an image. Each has a predicate type and its content.
+    /// Replaces the attestations of an image. Each item of `statements` is the predicate type and
+    /// the content of one attestation.
     pub fn set_attestations(&self, id: &Digest, statements: Vec<(String, Vec<u8>)>) -> io::Result<()> {
         let stored = statements.into_iter().map(|(predicate_type, text)| {
             let digest = Digest::of(&text);
@@ -137,8 +138,8 @@ impl ImageStore {
         }
     }
 
-    /// Deletes the indexes and manifests that the removed `names` refer to, unless another image
-    /// has the same digest.
+    /// Deletes the index or manifest of each removed `REPOSITORY@DIGEST` name in `names`. Keeps a
+    /// document if one of the remaining `images` still has a name with its digest.
     pub(super) fn remove_roots(&self, images: &BTreeMap<Digest, Image>, names: &[String]) {
         for digest in names.iter().filter_map(|name| name.split_once('@')?.1.parse::<Digest>().ok()) {
             let has_digest = |name: &String| name.ends_with(digest.as_str());

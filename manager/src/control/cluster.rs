@@ -14,7 +14,8 @@ pub(super) struct KeyRotation {
     pub(super) worker: bool,
     pub(super) manager: bool,
     pub(super) unlock_key: bool,
-    /// The private key of the root certificate in the spec. Empty if there is no new one.
+    /// The private key of the root certificate in the spec. Empty unless the spec has a new root
+    /// certificate.
     pub(super) root_key: SecretBytes,
     pub(super) now: Timestamp,
 }
@@ -32,7 +33,8 @@ pub(super) fn update(
     if spec.name.is_empty() {
         "default".clone_into(&mut spec.name);
     }
-    // Docker's clients drop unknown fields: a missing value means no change.
+    // Docker's clients drop `node_down_delay` because they do not know the field. If it is missing,
+    // keep the current value.
     let orchestration = &mut spec.orchestration;
     orchestration.node_down_delay = orchestration.node_down_delay.or(cluster.spec.orchestration.node_down_delay);
     let mut cluster = (**cluster).clone();
@@ -55,8 +57,8 @@ pub(super) fn update(
     Ok(Outcome::Done)
 }
 
-/// Returns the root CA that replaces the current one, if this change starts a rotation or one is in
-/// progress.
+/// Returns the root CA that will replace the current one. Returns `None` if no CA rotation is in
+/// progress after this change.
 fn next_root(cluster: &Cluster, spec: &ClusterSpec, rotate: &KeyRotation) -> Result<Option<RootCa>, ControlError> {
     let given = spec.ca.signing_ca_cert.trim();
     let now = SystemTime::UNIX_EPOCH + rotate.now.since(Timestamp::from_nanos(0));
@@ -66,7 +68,8 @@ fn next_root(cluster: &Cluster, spec: &ClusterSpec, rotate: &KeyRotation) -> Res
         if given.is_empty() {
             return Err(ControlError::invalid("a root key is given without its certificate: give both (--ca-cert)"));
         }
-        // Clients that change other settings send back the certificate that they have read.
+        // A client that changes other settings sends the existing certificate back without its key.
+        // That is not a request for a rotation.
         if known.contains(&given) || given == cluster.spec.ca.signing_ca_cert.trim() {
             return Ok(cluster.next_root.clone());
         }

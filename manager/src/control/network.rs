@@ -47,8 +47,8 @@ pub(super) fn create(
     let cluster = tables.cluster().ok_or_else(ControlError::no_leader)?;
     let others: Vec<&Network> = tables.networks.iter().map(AsRef::as_ref).collect();
     tx.create(Network { id, ..build_network(&others, cluster, spec)? });
-    // Update an existing object, which makes concurrent creations conflict. Otherwise, two new
-    // networks could get the same subnet.
+    // Rewrite an existing object unchanged, so that the store rejects the second of two concurrent
+    // creations. Otherwise, two new networks could get the same subnet.
     match tables.networks.iter().next() {
         Some(first) => tx.update((**first).clone()),
         None => tx.update((**cluster).clone()),
@@ -56,7 +56,7 @@ pub(super) fn create(
     Ok(Outcome::Created(id.to_string()))
 }
 
-/// Returns a new network with free addresses. `others` are the existing networks.
+/// Returns a new network whose subnets do not overlap those of the existing networks, `others`.
 pub(crate) fn build_network(
     others: &[&Network],
     cluster: &Cluster,
@@ -113,8 +113,8 @@ pub(super) fn remove(tables: &Tables, tx: &mut Transaction, id: NetworkId) -> Re
     Ok(Outcome::Done)
 }
 
-/// Replaces the names of networks in a service spec with their ids, and checks that the service may
-/// join them.
+/// Replaces the network names in a service spec with network ids, and checks that the service may
+/// join these networks.
 pub(super) fn resolve(tables: &Tables, spec: &mut ServiceSpec) -> Result<(), ControlError> {
     if spec.ingress_ports().next().is_some() && allocator::ingress(tables).is_none() {
         return Err(ControlError::invalid(

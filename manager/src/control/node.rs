@@ -9,7 +9,7 @@ use skep_raft_store::{Tables, Transaction};
 use super::{ControlError, ControlErrorKind, Outcome};
 
 /// Maximum number of nodes that have joined but never connected. Further joins are rejected.
-/// Joins that are already in progress can exceed the limit.
+/// Concurrent joins do not see each other, so the number can end up slightly higher.
 const UNCONNECTED_NODES_MAX: usize = 1000;
 
 /// Adds a node that has presented a valid join token.
@@ -57,8 +57,8 @@ pub(super) fn update(
     Ok(Outcome::Done)
 }
 
-/// Fails if the swarm would lose its last manager or its quorum without node `id`. Only the Raft
-/// members in `voters` count, not managers that are still joining.
+/// Fails if demoting node `id` would leave the swarm without a manager or without a quorum. Only
+/// the Raft members in `voters` count, not managers that are still joining.
 pub(super) fn check_demotion(tables: &Tables, id: NodeId, voters: &BTreeSet<u64>) -> Result<(), ControlError> {
     if tables.nodes.get(id).is_none_or(|node| node.spec.role != NodeRole::Manager) {
         return Ok(());

@@ -97,8 +97,9 @@ pub(super) fn remove_config(tables: &Tables, tx: &mut Transaction, id: ConfigId)
     Ok(Outcome::Done)
 }
 
-/// Returns whether `uses` is true for a task spec that the service still needs. Until an update or
-/// rollback has finished, this includes the specs of old tasks and the target of a rollback.
+/// Returns whether `uses` is true for any task spec that the service still needs. Besides the
+/// current spec, an unfinished update or rollback needs the specs of the tasks that still run. An
+/// unfinished update also needs the previous spec, for a possible rollback.
 fn is_needed_by(tables: &Tables, service: &Service, uses: impl Fn(&TaskSpec) -> bool) -> bool {
     if uses(&service.spec.task_template) {
         return true;

@@ -22,14 +22,15 @@ impl RequestId {
         self.0.to_be_bytes()
     }
 
-    /// Returns the id of the object that the command creates, if it creates one.
+    /// Returns the id for any object that the command creates. It equals the request's id, so a
+    /// repeated command cannot create a second object.
     pub(crate) const fn object_id(self) -> u128 {
         self.0
     }
 }
 
-/// Returns the result of a command whose first attempt had an unknown outcome, and whose second
-/// attempt failed.
+/// Returns the result of a command that was sent again because an earlier attempt had an unknown
+/// outcome. `unknown` is the error of that earlier attempt, and `error` that of the retry.
 pub(crate) fn outcome_after_retry(
     tables: &Tables,
     request: RequestId,
@@ -39,14 +40,15 @@ pub(crate) fn outcome_after_retry(
 ) -> Result<Outcome, ControlError> {
     match existing_outcome(tables, request, command) {
         Some(outcome) => Ok(outcome),
-        // Another client changed the object. The first attempt may have succeeded before that.
+        // The object has changed, but the first attempt may have succeeded before another client
+        // changed it again. The outcome therefore stays unknown.
         None if error.reason == ControlErrorKind::Stale => Err(unknown),
         None => Err(error),
     }
 }
 
-/// Returns the outcome of a command if its change is already in `tables`. Returns `None` if it is
-/// not, or if that is unknown, as for a rotation of tokens.
+/// Returns the outcome of a command whose change is already in `tables`. Returns `None` if the
+/// change is missing, or if the tables cannot show it, as with a rotation of join tokens.
 pub(super) fn existing_outcome(tables: &Tables, request: RequestId, command: &Command) -> Option<Outcome> {
     let new = request.object_id();
     let created = |exists: bool| exists.then(|| Outcome::Created(ServiceId::from_u128(new).to_string()));

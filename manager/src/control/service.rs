@@ -160,8 +160,8 @@ pub(super) fn update(
     Ok(Outcome::Done)
 }
 
-/// Keeps the old privileges if both the old and the new ones mean "default". The `docker` and
-/// `skep` clients encode the default differently, and that difference must not restart tasks.
+/// Copies the privileges from `before` into `spec` if both mean "default". The `docker` and `skep`
+/// clients encode the default differently, and that difference must not restart tasks.
 fn keep_default_privileges(before: &ServiceSpec, spec: &mut ServiceSpec) {
     let [before, after] = [before, spec].map(|spec| &spec.task_template.container.privileges);
     if before != after && [before, after].into_iter().all(|options| Privileges::are_default(options.as_ref())) {
@@ -169,7 +169,7 @@ fn keep_default_privileges(before: &ServiceSpec, spec: &mut ServiceSpec) {
     }
 }
 
-/// Replaces the spec of a service. Starts an update if that requires new tasks.
+/// Replaces the spec of a service. Starts a rolling update if the new spec requires new tasks.
 fn replace_spec(service: &mut Service, mut spec: ServiceSpec, now: Timestamp) {
     let before = service.spec.clone();
     let state = service.update_status.as_ref().map(|status| status.state);
@@ -179,7 +179,7 @@ fn replace_spec(service: &mut Service, mut spec: ServiceSpec, now: Timestamp) {
             Some(UpdateState::Paused) => start_update(service, now),
             Some(UpdateState::RollbackPaused) => start_rollback(service, now, "rollback resumed"),
             Some(UpdateState::Updating | UpdateState::RollbackStarted) | None => {}
-            // Clear the status, or clients would take it for the result of this update.
+            // Clear the old status, or clients would mistake it for the result of this update.
             Some(UpdateState::Completed | UpdateState::RollbackCompleted) => service.update_status = None,
         }
         service.spec = spec;
@@ -189,9 +189,9 @@ fn replace_spec(service: &mut Service, mut spec: ServiceSpec, now: Timestamp) {
     let replaces_tasks = *spec.task_template != *before.task_template
         || spec.host_ports().ne(before.host_ports())
         || (has_ingress_ports(&spec) && !has_ingress_ports(&before));
-    // A rollback must not return to a version whose update has not succeeded: keep the version
-    // before it. Use the other settings of the new spec, so that a rollback does not change the
-    // number of replicas.
+    // Choose the spec that a rollback restores. If the last update is unfinished, its version may
+    // be broken, so keep the task template and ports from before that update. All other settings
+    // then come from the new spec, so that a rollback does not change the number of replicas.
     let last_good =
         service.previous_spec.take().filter(|_| matches!(state, Some(UpdateState::Updating | UpdateState::Paused)));
     service.previous_spec = Some(match last_good {
@@ -238,7 +238,8 @@ fn check_unchangeable(before: &ServiceSpec, after: &ServiceSpec) -> Result<(), C
     Ok(())
 }
 
-/// Marks the service as removed. It disappears from all lists, and is deleted with its last task.
+/// Marks the service as removed, which hides it from all lists. The orchestrator deletes the
+/// service once its last task is deleted.
 pub(super) fn remove(tables: &Tables, tx: &mut Transaction, id: ServiceId) -> Result<Outcome, ControlError> {
     let mut service = (**find(tables, id)?).clone();
     service.removed = true;

@@ -70,7 +70,8 @@ pub(super) fn update(
 /// With `force`, the volume is removed from the swarm immediately, and the driver may keep its
 /// data.
 ///
-/// Fails while tasks use the volume. With `force`, tasks on nodes that are down do not count.
+/// Fails while tasks use the volume, even with `force`. However, `force` ignores tasks on nodes
+/// that are down.
 pub(super) fn remove(
     tables: &Tables,
     tx: &mut Transaction,

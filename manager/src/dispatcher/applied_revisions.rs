@@ -45,7 +45,7 @@ impl AppliedRevisions {
         });
     }
 
-    /// Removes a session that has ended. Tasks no longer wait for its node.
+    /// Removes a session that has ended, so that its node no longer delays the stop of any task.
     pub(super) fn remove_session(&self, node: NodeId, session: u64) {
         self.update(|nodes| {
             if nodes.get(&node).is_some_and(|&(current, _)| current == session) {
@@ -65,7 +65,8 @@ impl AppliedRevisions {
         });
     }
 
-    /// Returns a watch of the lowest revision among all connected nodes.
+    /// Returns a watch of the lowest revision that a connected node has applied. The value is
+    /// `u64::MAX` if no node is connected.
     pub(super) fn lowest(&self) -> watch::Receiver<u64> {
         self.0.lowest.subscribe()
     }

@@ -1,7 +1,7 @@
 //! Computes the objects that one worker needs to run its tasks, and the messages that update them.
 //!
-//! Invariant: a worker only receives its own tasks, the secrets and configs of its tasks that have
-//! not ended, and the volumes that are published to it.
+//! Invariant: a worker receives only its own tasks, the secrets and configs that its unfinished
+//! tasks use, and the volumes that are published to its node.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -48,20 +48,21 @@ pub(super) struct SentAssignments {
     tasks: BTreeMap<TaskId, TaskState>,
     secrets: BTreeSet<SecretId>,
     configs: BTreeSet<ConfigId>,
-    /// True if the worker should have the volume, false if it should unpublish it.
+    /// The last instruction sent for each volume: true to publish it, false to unpublish it.
     volumes: BTreeMap<VolumeId, bool>,
     waits_until: Option<Timestamp>,
 }
 
 impl SentAssignments {
-    /// Returns the earliest deadline among the tasks whose stop is being delayed for connection
-    /// draining.
+    /// Returns the earliest time at which a task must stop whose stop is delayed for connection
+    /// draining. Returns `None` if no stop is delayed.
     pub(super) fn waits_until(&self) -> Option<Timestamp> {
         self.waits_until
     }
 
-    /// Returns the messages that bring the worker up to date, if any are necessary.
-    /// `stop_delayed_until` returns until when the stop of a task has to be delayed.
+    /// Returns the messages that bring the worker up to date; none if it already is.
+    /// `stop_delayed_until` returns how long a task must keep running, or `None` if it may stop
+    /// now.
     pub(super) fn update(
         &mut self,
         tables: &Tables,
@@ -135,7 +136,8 @@ impl SentAssignments {
                 | (PublishState::Published, None) => {}
             }
         }
-        // Volumes that were removed by force, or unpublished from the node in the meantime.
+        // Tell the worker to remove volumes that are no longer published to its node, for example
+        // because a user removed them by force.
         for (&removed, _) in self.volumes.iter().filter(|&(id, &is_published)| is_published && !now.contains_key(id)) {
             parts.push(|part| &mut part.removed_volumes, removed.to_bytes().to_vec());
         }

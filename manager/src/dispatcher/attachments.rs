@@ -58,8 +58,8 @@ fn reply(id: AttachmentId, answer: Result<AttachmentGrant, String>) -> Attachmen
 
 pub(super) type AttachResult = Result<AttachmentGrant, String>;
 
-/// Returns the changes to write, and the answer to each request. `complete` is true if `requests`
-/// contains all attachments that the node needs.
+/// Returns the changes to write, and the answer to each request. If `complete` is true, `requests`
+/// lists all attachments that the node needs, and the node's other attachments are deleted.
 pub(super) fn plan(
     tables: &Tables,
     node: NodeId,

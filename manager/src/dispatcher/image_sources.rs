@@ -20,8 +20,8 @@ pub struct ImageSource {
     pub bulk_port: u16,
 }
 
-/// Returns nodes that may have the image of one of the tasks of `node`. Returns nothing if the node
-/// has no task with this image.
+/// Returns the nodes from which `node` may be able to fetch `image`. The list is empty if no task
+/// of `node` uses this image.
 #[must_use]
 pub fn image_sources(tables: &Tables, node: NodeId, image: &str) -> Vec<ImageSource> {
     let tasks = tables.tasks_of_node(node).filter(|task| task.spec.container.image == image);
@@ -29,8 +29,8 @@ pub fn image_sources(tables: &Tables, node: NodeId, image: &str) -> Vec<ImageSou
     if services.is_empty() { Vec::new() } else { sources_of_services(tables, node, image, services) }
 }
 
-/// Returns the images that services use, or used before their last update, and for each image the
-/// services. Omits names without a digest.
+/// Maps each image to the services that use it, or that used it before their last update. Omits
+/// image names without a digest.
 #[must_use]
 pub fn service_images(tables: &Tables) -> BTreeMap<&str, BTreeSet<ServiceId>> {
     let mut images: BTreeMap<&str, BTreeSet<ServiceId>> = BTreeMap::new();
@@ -43,10 +43,11 @@ pub fn service_images(tables: &Tables) -> BTreeMap<&str, BTreeSet<ServiceId>> {
     images
 }
 
-/// Returns nodes other than `node` that may have an image of these services.
+/// Returns nodes other than `node` that may have `image`, which `services` use.
 ///
-/// The image is on the managers, and on the nodes of the services' tasks. Further nodes may have it
-/// from an earlier service, or because a user distributed it.
+/// Prefers managers, then the nodes of the services' tasks, because these are the most likely to
+/// have the image. Other nodes may have it from an earlier service, or because a user distributed
+/// it.
 #[must_use]
 pub fn sources_of_services(
     tables: &Tables,
@@ -60,8 +61,8 @@ pub fn sources_of_services(
     choose_sources(tables, node, |other| (!is_manager(other), !users.contains(&other.id)))
 }
 
-/// Returns up to 32 nodes that are ready, without `node`. Prefers those with the lowest rank.
-/// Breaks ties at random, so that the load is spread in a large cluster.
+/// Returns up to 32 ready nodes other than `node`, those with the lowest `rank` first. Breaks ties
+/// at random, so that the load is spread in a large cluster.
 pub fn choose_sources<R: Ord>(tables: &Tables, node: NodeId, rank: impl Fn(&Node) -> R) -> Vec<ImageSource> {
     let is_ready = |other: &&Node| other.status.state == NodeState::Ready && other.id != node;
     let others = tables.nodes.iter().map(AsRef::as_ref).filter(is_ready);

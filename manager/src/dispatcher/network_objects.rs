@@ -1,9 +1,9 @@
-//! Computes the state of overlay networks that a node needs, as a set of objects, and the messages
-//! that update it.
+//! Computes the network objects that a node needs for its overlay networks, and the messages that
+//! keep the node's copy up to date.
 //!
 //! Invariant: a node only receives the networks that it takes part in, the services, tasks and
-//! containers in these networks, and the addresses of its peers. Without any network, it receives
-//! nothing.
+//! containers in these networks, and the addresses of its peers. A node that takes part in no
+//! network receives no objects.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -34,12 +34,12 @@ const PART_LEN: usize = 512 << 10;
 /// cluster.
 #[derive(Debug, Default)]
 pub(super) struct NetworkObjectChanges {
-    /// Set if any object may have changed.
+    /// True if all objects must be recomputed, because any of them may have changed.
     everything: bool,
     keys: BTreeSet<NetworkObjectKey>,
-    /// Nodes that went down or returned.
+    /// Nodes that went down or came back. Their tasks and attachments must be recomputed.
     nodes: BTreeSet<NodeId>,
-    /// Index of the last commit that is included.
+    /// Log index of the last commit in the batch.
     index: u64,
 }
 
@@ -48,7 +48,8 @@ impl NetworkObjectChanges {
         Self { everything: true, ..Self::default() }
     }
 
-    /// Adds a commit. `None` means that commits were missed.
+    /// Adds the changes of a commit. `None` means that commits were missed, so that all objects
+    /// must be recomputed.
     pub(super) fn add(&mut self, commit: Option<&Commit>) {
         let Some(commit) = commit else {
             self.everything = true;
@@ -83,8 +84,8 @@ impl NetworkObjectChanges {
                     self.nodes.insert(id);
                 }
             }
-            // Each allocation of an address changes the network's cursor, which is not part of the
-            // object.
+            // Ignore changes that nodes do not see, such as the move of the network's cursor with
+            // each allocated address.
             (ObjectKey::Network(_), Some(Object::Network(before)), Some(Object::Network(after)))
                 if network_object(before) == network_object(after) => {}
             (ObjectKey::Network(_), ..) => self.everything = true,
@@ -113,7 +114,7 @@ pub(super) struct SentObjects {
     is_initialized: bool,
     networks: BTreeSet<NetworkId>,
     objects: BTreeMap<NetworkObjectKey, NetworkObject>,
-    /// Digests of `objects`.
+    /// Digests of `objects`, for comparison with the digests that the node reports.
     digests: Digests,
     /// Index of the last commit that `objects` includes.
     revision: u64,
@@ -153,7 +154,8 @@ impl SentObjects {
         };
         self.is_initialized = true;
         self.networks = ids;
-        // The tables may be newer than the last commit in `changes`.
+        // A full update reflects the current tables. A partial one only covers the commits in
+        // `changes`, even if the tables are newer.
         self.revision = self.revision.max(if all { tables.index } else { changes.index });
         let mut parts = MessageBuilder::new(complete, self.revision);
         for (key, object) in now {
@@ -179,8 +181,8 @@ impl SentObjects {
         parts
     }
 
-    /// Returns the names of the networks whose state on the node is wrong. The node reported the
-    /// `digests` of its objects for `revision`.
+    /// Returns the names of the networks whose state on the node differs from the state that was
+    /// sent. `digests` are the node's own digests after it applied `revision`.
     pub(super) fn differences(&self, revision: u64, digests: &Digests) -> Vec<String> {
         // A comparison is only possible once the node has applied the last message.
         let ids = if revision == self.sent_revision { self.digests.different(digests) } else { Vec::new() };
@@ -256,7 +258,8 @@ fn all_objects(
     networks.into_iter().map(NetworkObject::Network).chain(others).map(|object| (object.key(), object)).collect()
 }
 
-/// Returns the object with the given key, if it exists and a node in `networks` needs it.
+/// Returns the object with the given key. Returns `None` if the object does not exist, or if a node
+/// that takes part in `networks` does not need it.
 fn object(tables: &Tables, key: NetworkObjectKey, networks: &BTreeSet<NetworkId>) -> Option<NetworkObject> {
     match key {
         NetworkObjectKey::Peer(id) => peer(tables.nodes.get(id)?).map(NetworkObject::Peer),
@@ -274,8 +277,8 @@ fn object(tables: &Tables, key: NetworkObjectKey, networks: &BTreeSet<NetworkId>
     }
 }
 
-/// Returns the networks of the node's tasks and standalone containers, and the ingress network if
-/// any service publishes a port.
+/// Returns the networks that a node takes part in: those of its tasks and standalone containers.
+/// Adds the ingress network if any service publishes a port through the routing mesh.
 fn networks_of(tables: &Tables, node: NodeId) -> Vec<OverlayNetwork> {
     let live = tables.tasks_of_node(node).filter(|task| !task.status.state.is_terminal());
     let mut ids: BTreeSet<NetworkId> = live.flat_map(|task| &task.networks).map(|joined| joined.network).collect();
@@ -355,7 +358,7 @@ fn task_object(tables: &Tables, task: &Task, networks: &BTreeSet<NetworkId>) -> 
     (!object.addresses.is_empty()).then_some(object)
 }
 
-/// Returns the host name and the short id of a task's container.
+/// Returns the additional DNS names of a task: the host name and the short id of its container.
 fn other_names(tables: &Tables, task: &Task, node: NodeId) -> Vec<String> {
     let id = task.status.container_status.as_ref().and_then(|status| status.container_id.get(..SHORT_ID_LEN));
     // Accept only hex digits, so that a compromised node cannot register arbitrary DNS names.
@@ -370,14 +373,16 @@ fn other_names(tables: &Tables, task: &Task, node: NodeId) -> Vec<String> {
                 os: node.description.platform.os.clone(),
                 architecture: node.description.platform.architecture.clone(),
             };
-            // Specs with invalid templates are rejected when they are created.
+            // Errors are ignored here, because a service spec with an invalid template is rejected
+            // before it is stored.
             TemplateContext::new(task, &node).expand_payload(hostname, &|_, _| None).ok()
         }
     };
     hostname.into_iter().filter(|name| !name.is_empty()).chain(id.map(str::to_owned)).collect()
 }
 
-/// Converts an attachment. A container whose node is down loses its DNS names.
+/// Returns the network object for an attachment. It has no DNS names while the container's node is
+/// down.
 fn attachment_object(tables: &Tables, attachment: &NetworkAttachment) -> OverlayAttachment {
     let NetworkAttachment { id, node, network, address, .. } = *attachment;
     let is_node_up = tables.nodes.get(node).is_some_and(|node| node.status.state != NodeState::Down);

@@ -4,12 +4,12 @@
 //! - Its address is that of the session's connection.
 //! - Its tunnel keys must differ from those of other nodes. Otherwise, packets for another node
 //!   would go to this one.
-//! - Its data path address must be a unicast address. Packets that are sent there can
-//!   only be read with the node's key.
+//! - Its data path address must be a unicast address. A false address does not expose encrypted
+//!   packets, because only the node's key decrypts them.
 //! - Its generic resources must have valid counts.
-//! - Its host name must be short, and its volumes must have different names. Both are repeated in
+//! - Its host name must be short, and its volume names must be unique, because both are copied into
 //!   other objects and messages.
-//! - Otherwise, its host name, engine labels and platform are trusted. Constraints that keep
+//! - Its host name, engine labels and platform cannot be verified. Constraints that keep
 //!   secrets from a node should therefore use node labels.
 
 use std::collections::BTreeSet;

@@ -70,8 +70,8 @@ pub(super) fn read(batch: StatusBatch) -> Result<Vec<(TaskId, TaskStatus)>, Stat
     batch.updates.into_iter().map(status).collect()
 }
 
-/// The newest status of each task, for each node that reported it. A node may report tasks that are
-/// not its own. That must not replace the report of the task's own node.
+/// The newest status of each task, by task and reporting node. The node is part of the key so that
+/// a report about another node's task cannot replace the report of the task's own node.
 type LatestStatuses = BTreeMap<(TaskId, NodeId), TaskStatus>;
 
 async fn write_all(store: &Store, mut reports: mpsc::Receiver<Report>) {
@@ -92,8 +92,8 @@ async fn write_all(store: &Store, mut reports: mpsc::Receiver<Report>) {
                 newest = rest.map_or_else(LatestStatuses::new, |first| newest.split_off(&first));
                 is_logged = false;
             }
-            // Workers do not repeat reports within a session. Keep them until they are written, or
-            // until another manager becomes the leader.
+            // Workers do not repeat reports within a session, so keep the statuses and retry until
+            // the write succeeds or this manager loses leadership.
             Err(error) => {
                 if !is_logged {
                     tracing::warn!(%error, "cannot write the task states that workers reported, retrying");
@@ -114,8 +114,9 @@ fn merge(newest: &mut LatestStatuses, Report { node, statuses }: Report) {
     }
 }
 
-/// Returns the changes to write, and the key of the first status that has to wait for the next log
-/// entry. Task states only move forward, and only the task's own node may change them.
+/// Returns the changes to write, and the key of the first status that did not fit into this log
+/// entry (`None` if all fit). Skips statuses that would move a task's state backwards, or that do
+/// not come from the task's own node.
 fn transaction(tables: &Tables, newest: &LatestStatuses) -> (Transaction, Option<(TaskId, NodeId)>) {
     let now = Timestamp::from_system(SystemTime::now());
     let (mut transaction, mut len) = (Transaction::new(now), 0);

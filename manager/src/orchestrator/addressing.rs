@@ -1,5 +1,5 @@
-//! Allocates the network addresses of new tasks, which can then be assigned to a node. Frees the
-//! addresses of standalone containers on removed nodes.
+//! Allocates the network addresses that new tasks need before they can be assigned to a node. Also
+//! frees the addresses of standalone containers on removed nodes.
 
 use skep_api::task::{TaskAddress, TaskStatus};
 use skep_api::{ObjectKey, Task, TaskState};
@@ -8,8 +8,8 @@ use skep_raft_store::Transaction;
 use super::{ClusterSnapshot, StoreOperation, TaskChange};
 use crate::allocator::{self, AddressAllocator};
 
-/// Moves new tasks to PENDING, with an address in each of their networks. If a task cannot get one,
-/// stores the reason in its status.
+/// Gives each new task an address in each of its networks, and moves it to PENDING. If that fails,
+/// the task stays NEW, with the reason in its status.
 pub(super) fn assign_addresses(cluster: &ClusterSnapshot<'_>, changes: &mut [TaskChange], tx: &mut Transaction) {
     let is_new = |change: &TaskChange| change.is_live() && change.task.status.state == TaskState::New;
     if !changes.iter().any(is_new) {
@@ -40,8 +40,8 @@ pub(super) fn assign_addresses(cluster: &ClusterSnapshot<'_>, changes: &mut [Tas
     addresses.write(cluster.tables, tx);
 }
 
-/// Deletes the network attachments of removed nodes. The removal of a node misses attachments that
-/// the node requests at the same time.
+/// Deletes the network attachments of removed nodes. Removing a node normally deletes them, but
+/// misses any that the node requests during its removal.
 pub(super) fn delete_orphaned_attachments(cluster: &ClusterSnapshot<'_>, tx: &mut Transaction) {
     for attachment in cluster.tables.attachments.iter() {
         if !cluster.nodes.contains_key(&attachment.node) {

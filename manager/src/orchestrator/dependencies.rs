@@ -27,8 +27,8 @@ pub(super) fn has_run(tables: &Tables, service: &Service) -> bool {
     !service.spec.mode.is_job() && tables.tasks_of_service(service.id).any(|task| task.running_since.is_some())
 }
 
-/// Returns the service with the task template and ports from before its postponed update. Returns
-/// `None` if there is no update, or if the update has already created tasks.
+/// Returns a copy of the service with the task template and ports that it had before its postponed
+/// update. Returns `None` if there is no update, or if the update has already created tasks.
 pub(super) fn version_before_update(tables: &Tables, service: &Service) -> Option<Arc<Service>> {
     let update = service.update_status.as_ref().filter(|status| status.state == UpdateState::Updating)?;
     let is_updated = |task: &Arc<Task>| task.meta.created_at >= update.started_at && !is_dirty(service, task);
@@ -42,7 +42,8 @@ pub(super) fn version_before_update(tables: &Tables, service: &Service) -> Optio
     Some(Arc::new(service))
 }
 
-/// Describes a dependency if its condition is not met.
+/// Returns a message that says what the dependent service waits for, or `None` if `dependency` no
+/// longer delays it.
 fn unmet(tables: &Tables, dependency: &Dependency) -> Option<String> {
     let name = &dependency.service;
     let Some(service) = tables.services.by_name(name) else {
@@ -71,13 +72,13 @@ fn is_met(condition: DependencyCondition, service: &Service, tasks: &[&Arc<Task>
     }
     match condition {
         DependencyCondition::ServiceStarted => tasks.iter().any(|task| {
-            // A container that has started but is not healthy yet.
+            // A container with a process counts as started, even if it is not healthy yet.
             let has_process = task.status.container_status.as_ref().is_some_and(|status| status.pid != 0);
             has_process || task.status.state == TaskState::Complete || task.running_since.is_some()
         }),
         // A task that was healthy and has completed its work counts, too.
         DependencyCondition::ServiceHealthy => tasks.iter().any(|task| {
-            // A running task has an error only while its node is down.
+            // Skip running tasks with an error: the error means that the task's node is down.
             let runs = task.is_runnable() && task.status.state == TaskState::Running && task.status.error.is_empty();
             runs || (task.status.state == TaskState::Complete && task.running_since.is_some())
         }),

@@ -5,11 +5,12 @@
 //! prefers a volume that no other slot of the service uses, then a node without the volume. If
 //! there is neither, it shares the volume of another slot, as in Docker.
 //!
-//! A replica that had a volume to itself on a removed node never shares one: it waits for a node on
-//! which no other replica uses the volume.
+//! If a replica was the only user of a volume and that volume's node was removed, the replica does
+//! not fall back to sharing. It waits for a node on which no other replica uses a volume of that
+//! name.
 //!
-//! Services with [`FRESH_VOLUMES_LABEL`] do not wait: they start on another node, with the volume
-//! that is there or with an empty one.
+//! Tasks of services with [`FRESH_VOLUMES_LABEL`] never wait. They start on another node, and use
+//! that node's volume of the same name or a new, empty one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -32,15 +33,17 @@ const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// The local volumes of all nodes, and the slots that use them.
 #[derive(Default)]
 pub(super) struct VolumeMap {
-    /// The nodes that have a volume, by its name. Those with the oldest volume come first.
+    /// For each volume name, the nodes that have such a volume, ordered from oldest volume to
+    /// newest.
     nodes: BTreeMap<String, Vec<NodeId>>,
-    /// The node whose volume a slot has used last.
+    /// For each service and volume name, the node on which each slot last used the volume.
     used: BTreeMap<(ServiceId, String), BTreeMap<Slot, NodeId>>,
-    /// The removed node on which a slot had a volume.
+    /// For each service and volume name, the slots whose volume was on a removed node, and that
+    /// node.
     lost: BTreeMap<(ServiceId, String), BTreeMap<Slot, NodeId>>,
 }
 
-/// A volume that a replica had to itself on a node that was removed.
+/// A volume that was lost when its node was removed, and that only one replica used.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct LostVolume {
     name: String,
@@ -62,20 +65,22 @@ impl LostVolume {
 /// The nodes on which a task should run because of its volumes.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct VolumeAffinity {
-    /// Nodes with the volumes, the best one first. Empty if there is none, or if no node has all
-    /// volumes.
+    /// The nodes that have the task's volumes, the best one first. Empty if the volumes do not
+    /// exist yet, or if no single node has all of them.
     pub(super) nodes: Vec<NodeId>,
     /// The existing volumes that the task must use, each with the nodes that have it. Empty if the
     /// task may run on any node.
     required_volumes: Vec<(String, Vec<NodeId>)>,
     /// Nodes to avoid if possible, because another replica may use the volume there.
     pub(super) avoided: BTreeSet<NodeId>,
-    /// Set if the task must not share the volume of another replica.
+    /// The volume that the task's slot lost with a removed node, if any. Such a task must not share
+    /// the volume of another replica.
     pub(super) lost_volume: Option<LostVolume>,
 }
 
 impl VolumeMap {
-    /// Collects the volumes of all nodes if one of the `waiting` tasks uses any.
+    /// Collects the volumes of all nodes. Returns an empty map if no `waiting` task uses a local
+    /// volume.
     pub(super) fn new<'a>(
         cluster: &ClusterSnapshot<'_>,
         changes: &[TaskChange],
@@ -95,7 +100,8 @@ impl VolumeMap {
             found.sort_unstable();
             map.nodes.insert(name.to_owned(), found.into_iter().map(|(_, node)| node).collect());
         }
-        // The oldest tasks of a slot come first. The newest one overwrites their entries.
+        // `changes` lists older tasks first, so the newest task of each slot determines the slot's
+        // entry in the map.
         for change in changes.iter().filter(|change| change.operation != super::StoreOperation::Delete) {
             let Some(id) = change.task.node_id else { continue };
             let Some(node) = cluster.nodes.get(&id) else {
@@ -138,8 +144,8 @@ impl VolumeMap {
         }
     }
 
-    /// Returns a writable volume that only the task's slot used on a removed node, unless the slot
-    /// has a new one.
+    /// Returns a writable volume that the task's slot lost when a node was removed. Ignores volumes
+    /// that the slot shared with another slot, or has since replaced on another node.
     fn lost_volume(&self, task: &Task) -> Option<LostVolume> {
         let writable = task.spec.container.mounts.iter().filter(|mount| !mount.read_only);
         let lost = volume_names(task, writable).into_iter().filter_map(|name| {
@@ -151,7 +157,7 @@ impl VolumeMap {
             let excluded = used.into_iter().flat_map(BTreeMap::values).copied().collect();
             (!was_shared && !is_replaced).then_some(LostVolume { name: key.1, excluded })
         });
-        // The volume that is used on the most nodes restricts the task the most.
+        // If several volumes were lost, return the one that excludes the most nodes.
         lost.max_by_key(|volume| volume.excluded.len())
     }
 
@@ -194,12 +200,14 @@ impl VolumeMap {
 }
 
 impl VolumeAffinity {
-    /// Returns whether the task has to wait if none of the nodes can take it.
+    /// Returns whether the task must run on one of `self.nodes`, and has to wait if none of them
+    /// can take it.
     pub(super) const fn is_required(&self) -> bool {
         !self.required_volumes.is_empty()
     }
 
-    /// Explains why the task waits. `refusals` says why the scheduler refuses nodes that are ready.
+    /// Explains why the task waits. `refusals` contains the scheduler's reason for each node that
+    /// it rejected.
     pub(super) fn explain(
         &self,
         cluster: &ClusterSnapshot<'_>,
@@ -226,8 +234,8 @@ impl VolumeAffinity {
     }
 }
 
-/// Explains why a task on a lost node has to wait for this node. Returns `None` if the task has no
-/// volumes there, or if the node is drained or was removed.
+/// Explains why a task on a lost node has to wait for that node to return. Returns `None` if the
+/// task need not wait: it uses no local volume, or the node is drained or was removed.
 pub(super) fn outage(cluster: &ClusterSnapshot<'_>, task: &Task, wakeup: &mut NextWakeup) -> Option<String> {
     let node = cluster.nodes.get(&task.node_id?).filter(|node| node.spec.availability != Availability::Drain)?;
     let volume = names(task).into_iter().next()?;
@@ -235,7 +243,7 @@ pub(super) fn outage(cluster: &ClusterSnapshot<'_>, task: &Task, wakeup: &mut Ne
     Some(format!("volume {volume:?} is on node {}, which {outage}", display_name(node)))
 }
 
-/// Returns why a node takes no new tasks.
+/// Returns why a node takes no new tasks, or `None` if it does take them.
 fn unavailability_reason(node: &Node, now: Timestamp, wakeup: &mut NextWakeup) -> Option<String> {
     match (node.status.state, node.spec.availability) {
         (NodeState::Down, _) => Some(describe_outage(node.status.since, now, wakeup)),
@@ -246,11 +254,12 @@ fn unavailability_reason(node: &Node, now: Timestamp, wakeup: &mut NextWakeup) -
     }
 }
 
-/// Describes for how long a node has been down. Requests a new plan for when the text changes.
+/// Describes how long a node has been down. Schedules another run of the orchestrator for the time
+/// when this text becomes outdated.
 fn describe_outage(since: Timestamp, now: Timestamp, wakeup: &mut NextWakeup) -> String {
     let outage = now.since(since);
     let (unit, name) = match outage {
-        // Earlier versions did not store the time.
+        // Earlier versions of Skep did not store when the node went down.
         _ if since == Timestamp::default() => return "is down".to_owned(),
         outage if outage < 2 * HOUR => (MINUTE, "min"),
         outage if outage < 2 * DAY => (HOUR, "h"),
@@ -275,8 +284,8 @@ pub(super) fn uses_local_volumes(task: &Task) -> bool {
     task.spec.container.mounts.iter().any(|mount| mount.local_volume().is_some())
 }
 
-/// Returns the names of the local volumes that a task uses. A name that depends on the node is left
-/// out, as such a volume is different on each node.
+/// Returns the names of the local volumes that a task uses. Omits names whose template refers to
+/// `.Node`, because they name a different volume on each node.
 pub fn names(task: &Task) -> BTreeSet<String> {
     volume_names(task, task.spec.container.mounts.iter())
 }

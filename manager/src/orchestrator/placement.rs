@@ -11,7 +11,8 @@ use skep_scheduler::{ClusterView, Group, TaskRequirements, check_node, place as 
 use super::local_volumes::{LostVolume, VolumeMap};
 use super::{ClusterSnapshot, NextWakeup, StoreOperation, TaskChange, dependencies};
 
-/// A node is the last choice for a service after this many failures within [`FAILING_WINDOW`].
+/// Number of a service's tasks that must fail on a node within [`FAILING_WINDOW`] before the
+/// scheduler uses that node only as a last resort for the service.
 const FAILING_COUNT: usize = 5;
 const FAILING_WINDOW: std::time::Duration = std::time::Duration::from_secs(300);
 
@@ -41,7 +42,7 @@ pub(super) fn place(cluster: &ClusterSnapshot<'_>, changes: &mut [TaskChange], w
         existing.map(|change| (change.task.service_id, change.task.slot)).collect();
     let is_first = |task: &&Task| occupied.contains(&(task.service_id, task.slot));
     let (first, others): (Vec<&Task>, Vec<&Task>) = waiting().partition(is_first);
-    // Checked once per service, because the check reads all tasks of the service.
+    // Cache the result per service, because checking dependencies reads all of the service's tasks.
     let mut unmet_dependencies = BTreeMap::new();
     for task in first.into_iter().chain(others) {
         let service = cluster.tables.services.get(task.service_id);
@@ -122,7 +123,7 @@ fn group_of(task: &Task) -> Group {
     Group { requirements: requirements(task), tasks: Vec::new(), avoided: BTreeSet::new() }
 }
 
-/// Assigns generic resources to tasks that just got a node and reserve some.
+/// Assigns generic resources, such as GPUs, to the newly placed tasks whose spec reserves them.
 fn assign_resources(cluster: &ClusterSnapshot<'_>, changes: &mut [TaskChange]) {
     let waits = |task: &Task| {
         let reserved = task.spec.resources.reservations.as_ref().is_some_and(|reserved| !reserved.generic.is_empty());
@@ -175,8 +176,8 @@ fn write_decision(cluster: &ClusterSnapshot<'_>, change: &mut TaskChange, decisi
     }
 }
 
-/// Returns whether a node may still be using a volume. A lost node may, until the volume is
-/// unpublished from it.
+/// Returns whether a node may still be using a volume. For a lost node, this is true until the
+/// volume has been unpublished from that node.
 fn may_still_use(cluster: &ClusterSnapshot<'_>, node: NodeId, attached: &VolumeAttachment) -> bool {
     let volume = cluster.tables.volumes.get(attached.id);
     !cluster.is_lost(node) || volume.is_some_and(|volume| volume.status_on(node).is_some())
@@ -195,7 +196,8 @@ fn cluster_view(cluster: &ClusterSnapshot<'_>, changes: &[TaskChange]) -> Cluste
         view.set_volume(Arc::clone(volume));
     }
     let mut failures: BTreeMap<(NodeId, ServiceId), usize> = BTreeMap::new();
-    // The newest task of each slot stays. The others stop as soon as it runs.
+    // Only the newest live task of each slot will keep running. The scheduler counts the slot's
+    // other tasks as stopping.
     let live = changes.iter().filter(|change| change.is_live());
     let staying: BTreeMap<(ServiceId, Slot), TaskId> =
         live.map(|change| ((change.task.service_id, change.task.slot), change.task.id)).collect();

@@ -1,5 +1,5 @@
-//! Deletes tasks: those marked for removal once they have ended, and the oldest ones in the history
-//! of each slot.
+//! Deletes tasks that are marked for removal and have ended, and the oldest tasks of slots that
+//! exceed the history limit.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,7 +23,8 @@ pub(super) fn reap(plan: &mut ServicePlan, cluster: &ClusterSnapshot<'_>) {
         return;
     }
     let attempts = plan.service.spec.task_template.restart_policy.as_ref().and_then(|policy| policy.max_attempts);
-    // Keep enough history to enforce `max_attempts`, which counts the ended tasks.
+    // The restart policy enforces `max_attempts` by counting a slot's ended tasks, so keep enough
+    // of them.
     let counted = attempts.map_or(0, |attempts| usize::try_from(attempts).unwrap_or(usize::MAX).saturating_add(1));
     let limit = usize::try_from(cluster.history_limit).unwrap_or(0).max(counted).max(1);
     let mut per_slot: BTreeMap<Slot, usize> = BTreeMap::new();
@@ -32,13 +33,14 @@ pub(super) fn reap(plan: &mut ServicePlan, cluster: &ClusterSnapshot<'_>) {
         let seen = per_slot.entry(change.task.slot).or_default();
         *seen += 1;
         let lost = change.task.node_id.is_none_or(|node| cluster.is_lost(node));
-        // A task with a local volume may still run when its node returns. Keep the task in the
-        // store, because that prevents its replacement from starting.
+        // A task on a lost node may still be running and writing to its local volume. Do not treat
+        // such a task as ended: as long as it is stored, its replacement cannot start.
         let lost = lost && !uses_local_volumes(&change.task);
         let has_ended =
             change.task.status.state.is_terminal() || (lost && change.task.desired_state > TaskState::Running);
-        // Only its task on a removed node shows that a slot has lost a volume. Keep that task until
-        // a newer one has run.
+        // If a slot's local volume was on a removed node, the task that ran there is the only
+        // record of the loss, and placement needs that record. Keep the task until a newer task of
+        // the slot has run.
         let is_node_removed = change.task.node_id.is_some_and(|node| !cluster.nodes.contains_key(&node));
         let had_volume = uses_local_volumes(&change.task) && (is_node_removed || change.task.running_since.is_some());
         let shows_lost_volume = had_volume && slots_with_known_volume.insert(change.task.slot) && is_node_removed;

@@ -46,8 +46,8 @@ pub(super) fn reconcile_service(
 
 /// Fills the empty slots of a service whose update waits for a dependency.
 ///
-/// The new version must not run yet: it may need a database migration that has failed. New tasks
-/// therefore use the previous version, including its restart policy.
+/// The new version must not run yet: the dependency could be a database migration that has failed.
+/// New tasks therefore use the previous version, including its restart policy.
 fn restart_with_previous_version(
     plan: &mut ServicePlan,
     cluster: &ClusterSnapshot<'_>,

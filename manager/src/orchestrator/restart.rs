@@ -6,8 +6,8 @@
 //! another one immediately would only repeat the request to the registry.
 //!
 //! The delay grows while a slot keeps failing, unlike in Docker Swarm, which retries every five
-//! seconds forever. It returns to its initial value after a task has run for [`SUCCESSFUL_RUN`],
-//! and after the slot's node was down.
+//! seconds forever. The delay is reset when a task has run for [`SUCCESSFUL_RUN`], or when the
+//! slot's node has been down.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -20,7 +20,8 @@ use super::service_plan::ServicePlan;
 use super::{ClusterSnapshot, NextWakeup, TaskChange, TaskIdGenerator};
 
 const DELAY: Duration = Duration::from_secs(5);
-/// Number of failures after which each further one doubles the delay, up to [`DELAY_MAX`].
+/// Number of consecutive failures that get the initial restart delay. Each further failure doubles
+/// the delay, up to [`DELAY_MAX`].
 const FAILURES_WITHOUT_BACKOFF: usize = 2;
 const DELAY_MAX: Duration = Duration::from_secs(120);
 /// A task that ran for this long counts as successful, even if it failed in the end.
@@ -57,7 +58,8 @@ pub(super) fn fill_empty_slots(
     let histories = slot_histories(plan);
     let new_tasks = wanted.difference(&filled).filter_map(|&slot| {
         let desired = match newest.get(&slot) {
-            // Tasks of the job's previous run may still be stopping in this slot.
+            // A task of the job's previous run is still stopping in this slot, so only prepare the
+            // new task.
             None if plan.is_job() && occupied.contains(&slot) => TaskState::Ready,
             None => plan.target_state(),
             Some(newest) if !may_restart(plan, cluster, newest, wakeup) => return None,
@@ -79,8 +81,8 @@ pub(super) fn assign_global_task(task: &mut std::sync::Arc<Task>, slot: Slot) {
     }
 }
 
-/// Returns whether a task may still be running on its node. No other task of its slot may run until
-/// then.
+/// Returns whether a task may still be running on its node. While it may, its replacement must not
+/// start.
 fn blocks_slot(cluster: &ClusterSnapshot<'_>, task: &Task) -> bool {
     !task.status.state.is_terminal()
         && task.status.state >= TaskState::Assigned
@@ -110,7 +112,7 @@ pub(super) fn may_restart(
     let recent = failures(plan, ended.slot)
         .filter(|&at| window.is_none_or(|window| cluster.now.end_of_wait(at, window).is_some()));
     let recent: Vec<Timestamp> = recent.collect();
-    // The first run is not a restart.
+    // `recent` includes the first run, which is not a restart, so it may equal `attempts`.
     let allowed = (recent.len() as u64) <= attempts;
     if !allowed && let (Some(window), Some(&oldest)) = (window, recent.iter().min()) {
         wakeup.request(oldest.plus(window));
@@ -127,8 +129,8 @@ fn waits_after_rejection(
     wakeup: &mut NextWakeup,
 ) -> bool {
     let is_rejected = ended.status.state == TaskState::Rejected && !plan.is_dirty(ended);
-    // `updated_at` is from the leader's clock. The time in the task's status is from the node's,
-    // which may differ.
+    // Measure from `updated_at`, which comes from the leader's clock. The timestamp in the task's
+    // status comes from the node's clock, which may be wrong.
     let end = cluster.now.end_of_wait(ended.meta.updated_at, delay(plan, cluster, history)).filter(|_| is_rejected);
     end.inspect(|&end| wakeup.request(end)).is_some()
 }
@@ -153,7 +155,7 @@ fn failures_in_a_row(plan: &ServicePlan, cluster: &ClusterSnapshot<'_>, history:
         .count()
 }
 
-/// Returns when tasks of the current spec in `slot` ended without being stopped.
+/// Returns the end times of the slot's tasks that have the current spec and ended on their own.
 fn failures(plan: &ServicePlan, slot: Slot) -> impl Iterator<Item = Timestamp> + '_ {
     plan.changes
         .iter()
@@ -177,8 +179,8 @@ pub(super) fn start_replacements(plan: &mut ServicePlan, cluster: &ClusterSnapsh
             wakeup.request(due);
             continue;
         }
-        // A task that waits for the node with its volume will run on the same node as its
-        // predecessor. It must not start before that one has ended, however long the node is down.
+        // A replacement that waits for the node with its volume will run on the same node as the
+        // old task. It must not start before the old task has ended, however long the node is down.
         let waits_for_node = change.task.node_id.is_none() && uses_local_volumes(&change.task);
         let may_run = |task: &Task| !task.status.state.is_terminal() && task.node_id.is_some();
         let occupied = history.iter().any(|other| {
@@ -208,8 +210,8 @@ fn predecessor<'a>(history: &[&'a TaskChange]) -> Option<&'a Task> {
     history.iter().rev().find(|change| !change.is_live()).map(|change| &*change.task)
 }
 
-/// Returns the restart delay of a replacement in a slot. Zero if its predecessor was stopped on
-/// purpose.
+/// Returns how long a slot's replacement task waits before it starts. The delay is zero if the
+/// previous task was stopped on purpose.
 fn delay(plan: &ServicePlan, cluster: &ClusterSnapshot<'_>, history: &[&TaskChange]) -> Duration {
     let was_not_stopped = predecessor(history).is_some_and(|task| {
         ended_without_stop(task)

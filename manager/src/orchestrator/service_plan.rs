@@ -14,7 +14,9 @@ use super::{ClusterSnapshot, NextWakeup, StoreOperation, TaskChange, TaskIdGener
 pub(crate) struct ServicePlan {
     pub(crate) service: Arc<Service>,
     pub(crate) changes: Vec<TaskChange>,
-    /// Nodes that new constraints exclude, if there are tasks from before these constraints.
+    /// The nodes that violate the service's current constraints. Filled only while some task still
+    /// has an older placement spec. The rolling update replaces the tasks on these nodes, so they
+    /// are not all stopped at once.
     newly_excluded: BTreeSet<NodeId>,
 }
 
@@ -75,8 +77,8 @@ impl ServicePlan {
         }
     }
 
-    /// Removes the tasks of a job's previous runs, even if they have not ended. Each update starts
-    /// a new run.
+    /// Marks the tasks of a job's previous runs for removal, even if they have not ended. Each
+    /// update of a job starts a new run.
     pub(super) fn remove_previous_job_runs(&mut self) {
         let iteration = self.iteration();
         for change in self.changes.iter_mut().filter(|change| change.task.job_iteration != iteration) {
@@ -86,9 +88,9 @@ impl ServicePlan {
 
     /// Stops tasks that may no longer run on their node. Their slots get new tasks.
     ///
-    /// If the constraints themselves have changed, the update replaces the tasks step by step. If a
-    /// lost node has the volumes of a task, the task stays: only this node can run it, and it may
-    /// still be running when the node returns.
+    /// There are two exceptions. Tasks that violate newly changed constraints are left to the
+    /// rolling update. A task whose local volumes are on a lost node is kept, because no other node
+    /// can run it, and it may still be running when the node returns.
     pub(super) fn stop_misplaced_tasks(&mut self, cluster: &ClusterSnapshot<'_>, wakeup: &mut NextWakeup) {
         let allows_fresh_volumes = local_volumes::allows_fresh_volumes(&self.service.spec);
         let constraints = self.constraints();
@@ -120,9 +122,9 @@ impl ServicePlan {
         self.newly_excluded = newly_excluded;
     }
 
-    /// Keeps at most one task of the current spec and one of an older spec in each slot. There can
-    /// be more if another update started before the tasks of the last one ran, or if the leader
-    /// repeated a write that had succeeded.
+    /// Stops surplus tasks, so that each slot keeps at most one task of the current spec and one of
+    /// an older spec. Surplus tasks appear if an update starts before the previous update's tasks
+    /// run, or if the leader repeats a write that had succeeded.
     pub(super) fn stop_duplicates(&mut self) {
         let mut kept: BTreeMap<(Slot, bool), usize> = BTreeMap::new();
         for at in 0..self.changes.len() {
@@ -160,7 +162,8 @@ impl ServicePlan {
                 self.eligible_node_slots(cluster).chain(done).collect()
             }
             ServiceMode::ReplicatedJob { total_completions, .. } => {
-                // Unlike replicas, these slots start at 0: the Docker CLI relies on it.
+                // Job slots are numbered from 0, not from 1 like replicas: the Docker CLI relies on
+                // this.
                 (0..total_completions).map(Slot::Replica).collect()
             }
             ServiceMode::Replicated { replicas } => {
@@ -169,7 +172,8 @@ impl ServicePlan {
                 if slots.len() > replicas {
                     return self.slots_to_keep(replicas);
                 }
-                // A slot whose task ended keeps its number.
+                // Add the missing slots from the numbers of ended tasks and from 1 to `replicas`,
+                // lowest number first.
                 let ended = self.changes.iter().filter(|change| change.task.desired_state < TaskState::Remove);
                 let mut candidates: BTreeSet<Slot> = ended.map(|change| change.task.slot).collect();
                 candidates.extend((1..).map(Slot::Replica).take(replicas));
@@ -200,8 +204,8 @@ impl ServicePlan {
         self.changes.iter().filter(|change| change.is_live()).map(|change| change.task.slot).collect()
     }
 
-    /// Chooses the slots that remain after scaling down. Slots without a running task are removed
-    /// first, then those on the nodes with the most tasks, then those with the highest numbers.
+    /// Chooses the slots that remain after scaling down. Drops slots without a running task first,
+    /// then slots on the nodes with the most tasks, then slots with the highest numbers.
     fn slots_to_keep(&self, replicas: usize) -> BTreeSet<Slot> {
         let mut running: BTreeMap<Slot, Option<NodeId>> = BTreeMap::new();
         for change in self.changes.iter().filter(|change| change.is_live()) {
@@ -242,8 +246,8 @@ impl ServicePlan {
         let spec = &self.service.spec;
         let task = Task {
             id: ids(),
-            // The store sets the versions. The creation time decides which of a slot's tasks is the
-            // newest.
+            // The store sets the versions later. The creation time is needed now, to tell which of
+            // a slot's tasks is the newest.
             meta: skep_api::Meta { version: 0, spec_version: 0, created_at: cluster.now, updated_at: cluster.now },
             // The labels are only needed to expand templates in the container spec.
             labels: if spec.task_template.container.may_need_expansion() {
@@ -292,8 +296,9 @@ impl ServicePlan {
     }
 }
 
-/// Returns the DNS names that resolve to the task's own address inside its container: the name and
-/// aliases of a service with one replica. The program can then bind to these names.
+/// Returns the DNS names that resolve to the task's own address inside its container, so that the
+/// program can bind to them. These are the service's name and aliases. The list is empty unless the
+/// service has exactly one replica.
 fn own_names(spec: &ServiceSpec) -> Vec<String> {
     if spec.mode != (ServiceMode::Replicated { replicas: 1 }) {
         return Vec::new();
@@ -308,8 +313,8 @@ pub(super) fn is_dirty(service: &Service, task: &Task) -> bool {
     if task.job_iteration != service.job_status.map(|status| status.iteration) {
         return true;
     }
-    // The first port in ingress mode requires a task with an address in the ingress network. Later
-    // changes of such ports do not affect tasks.
+    // When a service publishes its first ingress port, its tasks must be replaced to get an address
+    // in the ingress network. Later changes of ingress ports do not affect tasks.
     if task.mesh_ports.is_empty() && service.spec.ingress_ports().next().is_some() {
         return true;
     }
@@ -318,8 +323,8 @@ pub(super) fn is_dirty(service: &Service, task: &Task) -> bool {
     if Arc::ptr_eq(&task.spec, wanted) && task.ports == ports {
         return false;
     }
-    // A change of the placement does not replace tasks that still fit. New registry credentials do
-    // not either, because the node already has the image.
+    // Ignore two fields in the comparison: the placement, because a task that still fits its node
+    // can stay, and the registry credentials, because the node already has the image.
     let mut now = (**wanted).clone();
     now.container.registry_auth = task.spec.container.registry_auth.clone();
     now.placement = task.spec.placement.clone();

@@ -31,7 +31,7 @@ struct UpdateProgress {
     still_on_old_task: Vec<Slot>,
     /// Number of slots whose new task is still starting, or has run for less than the update delay.
     in_flight: usize,
-    /// When the monitoring of the last new task ends.
+    /// The end of the last new task's monitoring period. `None` if no task is being monitored.
     monitored_until: Option<Timestamp>,
     failures: usize,
     slots: usize,
@@ -53,8 +53,8 @@ pub(super) fn advance(
             if !plan.changes.iter().any(|change| is_outdated(plan, cluster, change)) {
                 return;
             }
-            // Stores the start time. Without it, each run of the planner would count as a new
-            // update and replace more tasks.
+            // Record the update and its start time. Otherwise, each run of the orchestrator would
+            // begin a new update and replace another batch of tasks.
             start_update(Arc::make_mut(&mut plan.service), cluster.now);
         }
     }
@@ -90,7 +90,7 @@ pub(super) fn postpone(plan: &mut ServicePlan, cluster: &ClusterSnapshot<'_>, re
     }
 }
 
-/// Records that the service's dependencies are ready. A postponed update begins.
+/// Records that the service's dependencies are ready, and starts its postponed update, if any.
 pub(super) fn stop_waiting(service: &mut Service, now: Timestamp) {
     service.awaits_dependencies = false;
     if service.update_status.as_ref().is_some_and(|status| status.state == UpdateState::Updating) {
@@ -119,10 +119,11 @@ fn start(service: &mut Service, now: Timestamp, state: UpdateState, message: &st
         Some(UpdateStatus { state, started_at: now, completed_at: None, message: message.to_owned() });
 }
 
-/// Returns the rules of an update or rollback.
+/// Returns the service's update configuration, or its rollback configuration if `rolling_back`.
 ///
-/// Tasks with local volumes stop first, whatever the service asks for. The new task uses the same
-/// volume as the old one, and two databases that write to the same files destroy them.
+/// Forces the order stop-first if the tasks write to a local volume, unless the service allows
+/// fresh volumes. With start-first, the old and the new task would write to the same files, which
+/// corrupts a database.
 fn config(service: &Service, rolling_back: bool) -> UpdateConfig {
     let config = if rolling_back { &service.spec.rollback_config } else { &service.spec.update_config };
     let mut config = config.clone().unwrap_or(UpdateConfig::ABSENT);
@@ -151,8 +152,8 @@ fn measure_progress(
     for change in plan.changes.iter().filter(counts) {
         slots.entry(change.task.slot).or_default().push(&change.task);
     }
-    // A task has also failed if it ends after the monitoring period, but before the update
-    // continues.
+    // If the delay between batches is longer than the monitoring period, a new task that ends
+    // during the delay also counts as failed.
     let failure_window = monitor(config).max(config.delay.duration());
     let runs = |task: &&&Task| task.status.state == TaskState::Running;
     let policy = plan.service.spec.task_template.restart_policy.as_ref();
@@ -160,9 +161,10 @@ fn measure_progress(
     let mut running_dirty = Vec::new();
     let mut progress = UpdateProgress { slots: slots.len(), ..UpdateProgress::default() };
     let mut failed: BTreeSet<Slot> = BTreeSet::new();
-    // With fewer suitable nodes than slots, some slots are pending before the update starts. Such a
-    // slot can take the node that an updated slot has freed. The former then counts as `revived`,
-    // the latter as `displaced`. Only the net loss counts towards the update's parallelism.
+    // If there are fewer suitable nodes than slots, some slots have no node before the update. When
+    // the update stops a task, such a slot can take the freed node (`revived`), which leaves the
+    // updated slot without one (`displaced`). Only `displaced - revived` slots count towards the
+    // update's parallelism.
     let (mut revived, mut displaced) = (0, 0_usize);
     let was_stopped_by_update = |tasks: &[&Task]| {
         tasks.iter().any(|task| {
@@ -185,7 +187,8 @@ fn measure_progress(
             (false, None) if new.is_empty() && has_completed => progress.to_stop.push(slot),
             (false, None) if new.is_empty() && has_failed => match config.order {
                 UpdateOrder::StartFirst if old.iter().any(runs) => progress.still_on_old_task.push(slot),
-                // The restart policy replaces the new task, and the update does not wait for that.
+                // The restart policy will replace the failed new task. The update goes on without
+                // waiting for that replacement.
                 UpdateOrder::StartFirst | UpdateOrder::StopFirst => progress.to_stop.push(slot),
             },
             (false, None) if new.is_empty() && old.iter().any(runs) => running_dirty.push(slot),
@@ -206,8 +209,8 @@ fn measure_progress(
                         progress.monitored_until.max(cluster.now.end_of_wait(since, monitor(config)));
                 }
             },
-            // An earlier attempt at the same update has replaced this task. The slot counts as in
-            // flight until the replacement runs.
+            // The slot's task is from an earlier attempt at the same update, and does not run yet.
+            // The slot counts as in flight while that task is starting or restarting.
             (true, None) if !new.iter().any(runs) => {
                 let newest = tasks.iter().rev().find(|task| !plan.is_dirty(task));
                 progress.in_flight +=
@@ -227,7 +230,7 @@ fn waits_for_node(task: &Task) -> bool {
     task.status.state == TaskState::Pending && !task.status.error.is_empty()
 }
 
-/// Returns whether a task of the current spec does not run, but it or its replacement will.
+/// Returns whether a task of the current spec is still starting, or has ended and will be replaced.
 fn is_restarting(plan: &ServicePlan, cluster: &ClusterSnapshot<'_>, task: &Task, wakeup: &mut NextWakeup) -> bool {
     let state = task.status.state;
     match state.is_terminal() {
@@ -236,7 +239,8 @@ fn is_restarting(plan: &ServicePlan, cluster: &ClusterSnapshot<'_>, task: &Task,
     }
 }
 
-/// Returns whether a task ended on its own before it ran, or within `monitor` afterwards.
+/// Returns whether a task ended on its own, either before it reached RUNNING or within `monitor`
+/// after that.
 fn has_failed(task: &Task, monitor: Duration) -> bool {
     let ended = matches!(task.status.state, TaskState::Failed | TaskState::Rejected | TaskState::Complete);
     ended && task.running_since.is_none_or(|since| task.status.timestamp.since(since) <= monitor)
@@ -360,9 +364,10 @@ fn stop_live(plan: &mut ServicePlan, slot: Slot) {
     }
 }
 
-/// Unblocks slots in which a new task waits for an old task that nothing would stop. This happens
-/// if a rollback makes a prepared task current again, and if the user changes the order to
-/// stop-first because the new task needs a port or memory of the old one.
+/// Unblocks slots in which a new task waits for an old task that nothing would stop: starts the new
+/// task (start-first) or stops the old one (stop-first). A slot can get stuck when a rollback makes
+/// a prepared task current again. It can also get stuck when the new task needs the old one's port
+/// or memory, and the user then switches to stop-first.
 fn replace_by_prepared_tasks(plan: &mut ServicePlan, order: UpdateOrder) {
     let waits = |change: &TaskChange| {
         let waits = match order {

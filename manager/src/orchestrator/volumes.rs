@@ -1,8 +1,8 @@
 //! Decides to which nodes each cluster volume is published, depending on the tasks that use it.
 //!
-//! A volume is published to a node from the time a task that uses it is assigned there until the
-//! last such task has ended. Lost nodes do not count: whether a volume can be detached from them
-//! depends on the storage driver (`crate::volumes`).
+//! A volume is published to a node as long as an unfinished task that uses the volume is assigned
+//! to that node. Tasks on lost nodes do not count. Whether the volume can be detached from a lost
+//! node depends on the storage driver (`crate::volumes`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -47,12 +47,13 @@ fn statuses(cluster: &ClusterSnapshot<'_>, volume: &Arc<Volume>, users: &BTreeSe
         let is_member = cluster.nodes.contains_key(&status.node);
         status.state = match status.state {
             PublishState::Published if !users.contains(&status.node) => PublishState::PendingNodeUnpublish,
-            // The node does not know about the volume yet, but the storage driver may have
-            // published it.
+            // The node was never told about the volume, so skip its step. The driver's controller
+            // may have published the volume already, and has to undo that.
             PublishState::PendingPublish if !users.contains(&status.node) => PublishState::PendingControllerUnpublish,
             state => state,
         };
-        // A user who removes a node from the swarm confirms that it no longer uses the volume.
+        // A removed node will never report that it has unpublished the volume. Treat its removal as
+        // the user's confirmation that the node no longer uses the volume.
         if status.state == PublishState::PendingNodeUnpublish && !is_member {
             status.state = PublishState::PendingControllerUnpublish;
         }

@@ -23,13 +23,15 @@ const CONNECTIONS_MAX: usize = 512;
 const LIFETIME_MAX: Duration = Duration::from_secs(30);
 /// Maximum number of bytes received on a connection. Joining takes about 2 KiB.
 const RECEIVED_BYTES_MAX: usize = 64 << 10;
-/// Addresses in the same /64 network count as one, because an IPv6 host can use all of them.
+/// Number of low bits of an IPv6 address that the limits ignore. One host can use all addresses of
+/// its /64 network, so these count as one address.
 const IPV6_HOST_BITS: u32 = 64;
 
-/// The open connections of peers without a certificate, and those in their TLS handshake.
+/// The open connections of peers without a certificate, and all connections that are still in their
+/// TLS handshake.
 ///
-/// At the limit, a new connection replaces the oldest one. An attacker who uses all connections
-/// therefore cannot keep nodes out.
+/// At the limit, a new connection replaces an old one. An attacker therefore cannot keep nodes out
+/// by holding all connections open.
 #[derive(Clone, Debug, Default)]
 pub struct AnonymousPeers(Arc<Mutex<Connections>>);
 
@@ -41,8 +43,8 @@ struct Connections {
 }
 
 impl AnonymousPeers {
-    /// Counts a new connection from `addr` until the returned value is dropped. Closes the oldest
-    /// connection at the limit.
+    /// Counts a new connection from `addr` until the returned value is dropped. If a limit is
+    /// reached, closes an older connection to make room.
     #[must_use]
     pub fn admit(&self, addr: IpAddr) -> AnonymousPeer {
         let addr = match addr.to_canonical() {
@@ -127,8 +129,8 @@ impl ConnectionQuota {
         Self { bytes: RECEIVED_BYTES_MAX, end: Box::pin(end), replaced: Box::pin(replaced), _peer: peer }
     }
 
-    /// Fails if the connection is too old, or if a newer one replaced it. Otherwise, wakes `cx`
-    /// when that happens.
+    /// Fails if the connection is too old, or if a newer one replaced it. Otherwise, registers `cx`
+    /// to be woken when either happens.
     pub(super) fn check_age(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         if self.replaced.as_mut().poll(cx).is_ready() {
             return Err(replaced());
@@ -141,7 +143,7 @@ impl ConnectionQuota {
         }
     }
 
-    /// Fails once the peer has sent too much.
+    /// Subtracts `received_bytes` from the quota. Fails if the quota is exceeded.
     pub(super) fn take(&mut self, received_bytes: usize) -> io::Result<()> {
         let too_much = || io::Error::new(io::ErrorKind::InvalidData, "a peer without a certificate sent too much");
         self.bytes = self.bytes.checked_sub(received_bytes).ok_or_else(too_much)?;

@@ -176,7 +176,8 @@ impl MergedFrame {
         true
     }
 
-    /// Restores the end of the frame, which the headers of the next packet have overwritten.
+    /// Restores the last bytes of the frame. [`next_buffer`](Self::next_buffer) overlaps these
+    /// bytes, so the headers of a packet that was written to that buffer have overwritten them.
     pub(crate) fn restore_tail(&mut self) {
         if let Some(segment) = self.segment {
             self.frame[self.len - segment.headers_len..self.len]

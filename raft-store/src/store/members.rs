@@ -21,7 +21,8 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 pub enum AddMemberError {
     #[error(transparent)]
     Propose(#[from] ProposeError),
-    /// The manager stays a learner, which does not count towards the quorum.
+    /// The new manager did not receive the log in time. It stays a learner, which does not count
+    /// towards the quorum.
     #[error(
         "the leader could not send the cluster state to {addr} within {CATCH_UP_TIMEOUT:?}: check the advertised \
          address, and that firewalls allow this port and 7946/udp"
@@ -34,8 +35,9 @@ impl Store {
     /// Can be called again for the same manager.
     pub fn add_member<'a>(&'a self, id: RaftId, addr: &'a str) -> BoxFuture<'a, Result<(), AddMemberError>> {
         Box::pin(async move {
-            // Do not let openraft wait for the learner. It accepts a lag of thousands of entries,
-            // even from a learner that has never replied, and such a voter can break the quorum.
+            // Wait for the learner here, not in openraft. Openraft treats a learner as caught up
+            // even if it is thousands of entries behind or has never replied. Making such a learner
+            // a voter can cost the group its quorum.
             let node = BasicNode::new(addr);
             let added = retry_membership_change(|| self.raft.add_learner(id, node.clone(), false)).await?;
             let wait = self.raft.wait(Some(CATCH_UP_TIMEOUT));

@@ -100,8 +100,9 @@ fn mount_overlay(options: &str, root: &Path) -> io::Result<()> {
     Ok(mount(Some("overlay"), root, Some("overlay"), MsFlags::empty(), Some(options))?)
 }
 
-/// Returns the layers from top to bottom, as overlayfs expects. overlayfs rejects duplicate layers,
-/// which build steps without changes create, so only the topmost copy of each is kept.
+/// Returns the layers from top to bottom, as overlayfs expects. If a layer occurs several times,
+/// keeps only the topmost occurrence, because overlayfs rejects duplicates. Duplicates come from
+/// build steps that change no files.
 fn uppermost_first(layers: &[PathBuf]) -> Vec<PathBuf> {
     let mut seen = BTreeSet::new();
     layers.iter().rev().filter(|dir| seen.insert(*dir)).cloned().collect()
@@ -111,9 +112,9 @@ fn join(layers: &[PathBuf]) -> String {
     layers.iter().map(|dir| dir.display().to_string()).collect::<Vec<_>>().join(":")
 }
 
-/// Creates a symlink to each layer in a new directory `links`, and returns their names. Each link
-/// name is shorter than its layer's name, but has the same prefix, so that mounted layers can be
-/// identified.
+/// Creates a symlink to each layer in a new directory `links`, and returns the link names. These
+/// short names let more layers fit into the mount options. Each name is a prefix of its layer's
+/// name, so that the mount options still show which layers are in use.
 fn link_all(links: &Path, layers: &[PathBuf]) -> io::Result<Vec<PathBuf>> {
     disk::remove_any(links);
     fs::create_dir(links)?;

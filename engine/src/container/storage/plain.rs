@@ -1,8 +1,9 @@
 //! The `vfs` and `btrfs` storage drivers. Root file systems are plain directories: copies of the
 //! layers, or snapshots of such a copy.
 //!
-//! To find changes later, the inode and the time of the last status change (ctime) of each file are
-//! recorded. Programs cannot set the ctime, so a file with different values has been changed.
+//! To find changes later, these drivers record the inode number and the time of the last status
+//! change (ctime) of each file. A file has changed if either value differs from the record.
+//! Programs cannot hide a change, because they cannot set the ctime.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, Metadata};
@@ -312,7 +313,8 @@ impl FileChangeCollector<'_> {
         copy_attributes(&from, &to, meta)
     }
 
-    /// Creates a directory of the image, and its parents, in the `upper` directory.
+    /// Creates `dir`, a directory that exists in the image, and its parents in the `upper`
+    /// directory.
     fn ensure_upper_dir(&self, dir: &Path) -> io::Result<()> {
         let mut ancestor = PathBuf::new();
         for part in dir.components() {
@@ -325,8 +327,8 @@ impl FileChangeCollector<'_> {
         Ok(())
     }
 
-    /// Copies the attributes of directories that already existed in the image. Starts with the
-    /// innermost ones, because creating files changes the times of a directory.
+    /// Copies the attributes of directories that already existed in the image to their counterparts
+    /// in `upper`. Call this last, because creating files changes the times of a directory.
     fn finish(&self, dir: &Path) -> io::Result<()> {
         for entry in fs::read_dir(self.upper.join(dir))? {
             let entry = entry?;
