@@ -132,7 +132,8 @@ async fn apply_spec(state: &State, requested: SwarmSpec) -> Result<(), ApiError>
     Ok(())
 }
 
-/// Timeout for the rotation to the root certificate in an init request.
+/// Maximum time that an init request waits for the cluster to switch to a new root certificate.
+/// After this time, the request succeeds and the rotation continues in the background.
 const CA_ROTATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns the advertise address from the request, or else from the daemon's configuration.

@@ -88,7 +88,7 @@ impl JobStatus {
         Self { iteration: 0, last_execution: at }
     }
 
-    /// Returns the status after an update.
+    /// Returns the status of the job's next iteration, which starts at `at`.
     #[must_use]
     pub const fn next(self, at: Timestamp) -> Self {
         Self { iteration: self.iteration + 1, last_execution: at }

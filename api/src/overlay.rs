@@ -106,7 +106,9 @@ impl Digests {
         self.0.get(&network).copied().unwrap_or(0)
     }
 
-    /// Returns the networks whose checksums differ.
+    /// Returns the networks for which `self` and `other` have different checksums. A checksum
+    /// covers a network's settings (except IPv6), services, tasks and attachments. `None` in the
+    /// result means that the peers differ, as peers belong to no network.
     #[must_use]
     pub fn different(&self, other: &Self) -> Vec<Option<NetworkId>> {
         let all: std::collections::BTreeSet<_> = self.0.keys().chain(other.0.keys()).copied().collect();

@@ -52,8 +52,9 @@ pub enum MapKind {
 }
 
 impl MapKind {
-    /// Returns the kernel's number for the type, and the flags. Hash tables allocate memory on
-    /// demand (`BPF_F_NO_PREALLOC`).
+    /// Returns the kernel's `BPF_MAP_TYPE_*` number and the flags for creating the map. Only `Hash`
+    /// sets `BPF_F_NO_PREALLOC`, which allocates entries on demand. The kernel preallocates all
+    /// entries of `Array` and `LruHash`.
     const fn number(self) -> (u32, u32) {
         match self {
             Self::Hash => (1, 1),

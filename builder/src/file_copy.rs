@@ -48,7 +48,8 @@ pub(crate) fn copy(
     let owner = match &options.chown {
         Some(spec) => {
             let user = resolve_user(root, spec, &[]).map_err(io::Error::other)?;
-            // Without a group, `--chown=UID` also sets the group to UID.
+            // If `--chown` names no group, use the user's primary group. If that resolves to GID 0,
+            // use the UID as the GID instead.
             let gid = if spec.contains(':') || user.gid != 0 { user.gid } else { user.uid };
             Some((user.uid, gid))
         }

@@ -58,7 +58,8 @@ pub struct BuildJob {
     uploaded_context: Option<ContextDir>,
     caches: CacheSettings,
     allows_host_network: bool,
-    /// The results of the build, by the names that the daemon gave them for the gateway API.
+    /// The results that this job has built so far, by name. The names are sequence numbers ("1",
+    /// "2"), which clients use to refer to a result in the gateway API.
     built: Mutex<BTreeMap<String, BuildResult>>,
 }
 

@@ -192,6 +192,8 @@ impl Session {
         };
         let relay_responses = async move {
             // `forward_agent` only returns after the client has received data from the build step.
+            // `requests` sends that data, so both futures must run concurrently to avoid a
+            // deadlock.
             let mut responses = SshClient::with_origin(channel, origin).forward_agent(request).await?.into_inner();
             while let Some(response) = responses.message().await? {
                 // The build step may have exited without reading the SSH agent's response.

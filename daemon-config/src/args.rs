@@ -63,8 +63,8 @@ pub struct DaemonArgs {
     /// Set the max concurrent layer uploads for each push [default: 5]
     #[arg(long, value_name = "N")]
     pub max_concurrent_uploads: Option<usize>,
-    /// Set the max rate per second at which images are sent to other nodes; -1 means no limit
-    /// [default: 100m]
+    /// Set the max bytes per second for sending images to other nodes, such as 50m (50 MiB/s); -1
+    /// means no limit [default: 100m]
     #[arg(long, value_name = "SIZE", allow_hyphen_values = true)]
     pub image_upload_rate: Option<String>,
     /// Default address pool for local networks, such as base=172.30.0.0/16,size=24 (repeatable)

@@ -94,8 +94,9 @@ fn cgroup_driver(options: &[String], problems: &mut Vec<String>) -> CgroupDriver
     driver
 }
 
-/// Returns the directories with CDI specs. The list is empty if CDI is turned off in `features`, or
-/// if only empty names are configured.
+/// Returns the directories to search for Container Device Interface (CDI) specs: those from the
+/// command line, else from the configuration file, else the defaults. Empty strings are skipped.
+/// Returns no directories if the file sets `features.cdi` to false.
 fn cdi_dirs(args: &DaemonArgs, file: &ConfigFile) -> Vec<PathBuf> {
     if file.others.get("features").is_some_and(|features| features["cdi"] == false) {
         return Vec::new();

@@ -69,7 +69,8 @@ pub fn run(
     config: DaemonConfig,
     set_log_level: &dyn Fn(&str),
 ) -> anyhow::Result<()> {
-    // A generic or async function would be compiled in the caller's crate, which is optimized less.
+    // Keep `run` non-generic and synchronous. Otherwise the daemon's code would be compiled in the
+    // caller's crate, which is optimized less, and would run more slowly.
     runtime.block_on(run_until_stopped(config, set_log_level))
 }
 

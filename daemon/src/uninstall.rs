@@ -56,7 +56,9 @@ pub async fn uninstall(roots: &Roots, delete_data: bool, report_progress: &dyn F
 /// Stops the daemon. Returns whether it was running.
 fn stop_daemon(roots: &Roots) -> anyhow::Result<bool> {
     let running = daemon_pid(&roots.data);
-    // Also stop the default service if it is about to restart the daemon.
+    // Stop and disable the systemd service that runs the daemon. If none is found and the roots are
+    // the default ones, use the default service: even if no daemon is running now, systemd could
+    // start one.
     let service = running.and_then(service_of).or_else(|| roots.are_default().then(|| SERVICE.to_owned()));
     if let Some(service) = service.filter(|_| Path::new("/run/systemd/system").is_dir()) {
         // The service may not exist.

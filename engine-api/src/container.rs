@@ -53,7 +53,7 @@ pub struct ContainerConfig {
     pub on_build: Vec<String>,
 }
 
-/// Deserializes a command line from a list of words or from a single string.
+/// Deserializes a command line from a list or a string. A string is not split into words.
 fn words<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<String>, D::Error> {
     #[derive(Deserialize)]
     #[serde(untagged, expecting = "expected a string or an array of strings")]
@@ -108,7 +108,7 @@ pub struct HostConfig {
     pub container_id_file: String,
     pub log_config: LogConfig,
     pub network_mode: String,
-    /// The host ports, by published port of the container (such as `80/tcp`).
+    /// The host ports to publish on, keyed by container port (such as `80/tcp`).
     pub port_bindings: BTreeMap<String, Vec<PortBinding>>,
     pub restart_policy: RestartPolicy,
     pub auto_remove: bool,
@@ -159,16 +159,16 @@ pub struct HostConfig {
     pub sysctls: BTreeMap<String, String>,
     pub runtime: String,
     pub isolation: String,
-    /// This setting and the next three only have an effect on Windows.
+    /// The number of CPUs. Windows only, like `cpu_percent` and the two `io_maximum_*` fields.
     pub cpu_count: i64,
     pub cpu_percent: i64,
     #[serde(rename = "IOMaximumIOps")]
     pub io_maximum_iops: u64,
     #[serde(rename = "IOMaximumBandwidth")]
     pub io_maximum_bandwidth: u64,
-    /// `None` selects Docker's default paths.
+    /// The paths that are hidden in the container. `None` selects Docker's defaults.
     pub masked_paths: Option<Vec<String>>,
-    /// `None` selects Docker's default paths.
+    /// The paths that are read-only in the container. `None` selects Docker's defaults.
     pub readonly_paths: Option<Vec<String>>,
     pub init: Option<bool>,
     pub devices: Vec<DeviceMapping>,
@@ -198,8 +198,8 @@ pub struct HostConfig {
     /// current limit.
     pub pids_limit: Option<i64>,
     pub blkio_weight: u16,
-    /// In a request to update a container, `None` keeps the current limits. This also applies to
-    /// the next four fields.
+    /// The I/O weight for each device. In an update request, `None` keeps the current values, here
+    /// and in the four `blkio_device_*` fields.
     pub blkio_weight_device: Option<Vec<WeightDevice>>,
     pub blkio_device_read_bps: Option<Vec<ThrottleDevice>>,
     pub blkio_device_write_bps: Option<Vec<ThrottleDevice>>,
@@ -288,7 +288,8 @@ pub struct UpdateResponse {
     pub warnings: Vec<String>,
 }
 
-/// A container's endpoint in a network. Requests only contain the fields up to `gw_priority`.
+/// A container's endpoint in a network. Clients set the fields from `ipam_config` to `gw_priority`;
+/// the daemon fills in the others in responses.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct EndpointSettings {

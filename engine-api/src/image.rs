@@ -144,7 +144,7 @@ pub struct ManifestSummary {
 pub struct ManifestSize {
     /// The size of the compressed layers and the configuration.
     pub content: u64,
-    /// The size of `content` and of the unpacked layers together.
+    /// The sum of `content` and the size of the unpacked layers, in bytes.
     pub total: u64,
 }
 
@@ -167,7 +167,7 @@ pub struct UnpackedSize {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct AttestationData {
-    /// The digest of the image's manifest.
+    /// The digest of the image manifest that the attestation describes.
     #[serde(rename = "For")]
     pub image: String,
 }
@@ -198,7 +198,7 @@ pub struct HistoryItem {
     pub comment: String,
 }
 
-/// A name or image that was removed.
+/// One result of removing an image: a name that was untagged, or an ID that was deleted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DeletedItem {
     Untagged(String),

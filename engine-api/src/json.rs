@@ -60,7 +60,8 @@ impl<'de> Deserializer<'de> for GoCompatibleDeserializer {
         fields: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, Error> {
-        // Calling `deserialize_any` here would compile every method of each struct's visitor.
+        // Call `visit_map` directly to keep the binary small. `deserialize_any` can call any
+        // `visit_*` method, so the compiler would generate all of them for every struct.
         visitor.visit_map(map_access(struct_members(self.0, fields)?))
     }
 

@@ -34,7 +34,7 @@ pub struct NetworkCreate {
     pub labels: BTreeMap<String, String>,
 }
 
-/// A network whose configuration is used for another network.
+/// A reference to the config-only network from which a network takes its configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ConfigReference {
@@ -78,7 +78,7 @@ pub struct CreateResponse {
     pub warning: String,
 }
 
-/// All details of a network. In lists, some fields are empty.
+/// All details of a network. Responses that list networks leave some fields empty.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Network {

@@ -68,7 +68,7 @@ pub struct JobStatus {
     pub last_execution: Timestamp,
 }
 
-/// The numbers of a service's tasks.
+/// The number of running, desired and completed tasks of a service.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ServiceStatus {

@@ -15,7 +15,7 @@ pub struct Stats {
     /// The name of the container, with a leading slash.
     pub name: String,
     pub read: Timestamp,
-    /// The time of `precpu_stats`.
+    /// The time at which the previous sample (`precpu_stats`) was taken.
     pub preread: Timestamp,
     pub pids_stats: PidsStats,
     pub blkio_stats: BlkioStats,
@@ -31,8 +31,10 @@ pub struct Stats {
     pub networks: Option<BTreeMap<String, NetworkStats>>,
 }
 
-/// The number of processes. If the container is not running, all optional fields of the statistics
-/// are `None`.
+/// The current and maximum number of processes in a container.
+///
+/// If the container is not running, these fields are `None`, as are all other optional fields in
+/// [`Stats`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PidsStats {
@@ -69,7 +71,7 @@ pub struct CpuUsage {
 pub struct ThrottlingData {
     pub periods: u64,
     pub throttled_periods: u64,
-    /// The total time in nanoseconds.
+    /// The total time for which the container was throttled, in nanoseconds.
     pub throttled_time: u64,
 }
 
@@ -84,7 +86,7 @@ pub struct MemoryStats {
     pub limit: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failcnt: Option<u64>,
-    /// Detailed statistics under the kernel's names.
+    /// The counters from the cgroup's `memory.stat` file, by name.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stats: Option<BTreeMap<String, u64>>,
 }

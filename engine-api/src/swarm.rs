@@ -63,7 +63,7 @@ pub struct Dispatcher {
 pub struct CaConfig {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub node_cert_expiry: Option<Nanos>,
-    /// Changing this number replaces the root CA.
+    /// A counter that a client changes to request a rotation of the root CA.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub force_rotate: Option<u64>,
     /// The root certificate of the user's own CA, in PEM.
@@ -124,8 +124,11 @@ impl From<&ClusterSpec> for SwarmSpec {
 }
 
 impl SwarmSpec {
-    /// Returns `before` with the settings in `self`. Most settings that are `None` in `self` keep
-    /// the value from `before`.
+    /// Returns `before`, overwritten with the settings in `self`.
+    ///
+    /// A numeric setting or duration that is `None` keeps its value from `before`, except for
+    /// `node_down_delay`, which is cleared. The name, labels, task defaults, root certificate and
+    /// autolock setting are always overwritten, even if they are empty or false.
     #[must_use]
     pub fn applied_to(self, before: ClusterSpec) -> ClusterSpec {
         fn set<T>(setting: &mut T, given: Option<T>) {
@@ -225,7 +228,8 @@ pub struct InitRequest {
     pub data_path_port: u16,
     pub default_addr_pool: Vec<String>,
     pub subnet_size: u8,
-    /// Whether to recover the cluster from the state of this manager.
+    /// Whether to recover the cluster from this manager's stored state, with this node as the only
+    /// manager.
     pub force_new_cluster: bool,
     pub spec: SwarmSpec,
     pub auto_lock_managers: bool,

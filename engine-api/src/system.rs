@@ -9,8 +9,8 @@ use skep_api::generic_resource::GenericResource;
 use crate::swarm::Swarm;
 use crate::{is_default, null_if_empty};
 
-/// The end of the warning about a TCP listener without TLS. The Engine API has no field for this, so
-/// clients have to search the warnings for it.
+/// The suffix of the warning that the daemon listens on TCP without TLS. The Engine API has no
+/// field for this condition, so clients detect it by searching [`Info::warnings`] for this text.
 pub const UNENCRYPTED_API_WARNING: &str = "without encryption.";
 
 /// The version of the daemon.
@@ -131,7 +131,7 @@ pub struct Plugins {
     pub log: Vec<String>,
 }
 
-/// A device that containers can use by its name.
+/// A device that containers can request by name, such as a CDI device.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DeviceInfo {
@@ -188,7 +188,7 @@ pub struct SwarmInfo {
     pub control_available: bool,
     pub error: String,
     pub remote_managers: Option<Vec<PeerNode>>,
-    /// The number of nodes. Only managers know it.
+    /// The number of nodes in the cluster. `None` unless this node is a manager.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub nodes: Option<usize>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -205,8 +205,8 @@ pub struct PeerNode {
     pub addr: String,
 }
 
-/// Credentials for a registry. Clients send them in the request to check them, and in a header of
-/// other requests.
+/// Credentials for a registry. Clients send them as the body of `POST /auth` (login), and in the
+/// `X-Registry-Auth` header of requests such as pull and push.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AuthConfig {

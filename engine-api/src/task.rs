@@ -31,7 +31,7 @@ pub struct Task {
     pub node_id: String,
     pub status: TaskStatus,
     pub desired_state: TaskState,
-    /// The iteration of the job that the task belongs to. `None` for other services.
+    /// The iteration of the job that the task belongs to. `None` if the service is not a job.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub job_iteration: Option<Version>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -62,7 +62,7 @@ pub struct NetworkAttachment {
     pub addresses: Vec<String>,
 }
 
-/// A network that a task is attached to. Docker uses another format here than for
+/// A network that a task is attached to. Docker's JSON format for it differs from that of
 /// [`Network`](crate::network::Network).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]

@@ -7,7 +7,8 @@ use crate::container::ContainerSummary;
 use crate::image::ImageSummary;
 use crate::volume::Volume;
 
-/// The disk usage. Old clients read `lists`, and new clients read the other fields.
+/// The response to `GET /system/df`. Clients of older API versions read `lists`; newer clients read
+/// the `*_usage` fields.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct DiskUsage {

@@ -16,7 +16,7 @@ pub struct VolumeCreate {
     pub driver: String,
     pub driver_opts: BTreeMap<String, String>,
     pub labels: BTreeMap<String, String>,
-    /// Set for a volume of the cluster.
+    /// The settings of a cluster (CSI) volume. `None` creates a volume on this host only.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cluster_volume_spec: Option<ClusterVolumeSpec>,
 }
@@ -44,7 +44,7 @@ pub struct Volume {
     pub status: Option<VolumeStatus>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub usage_data: Option<VolumeUsage>,
-    /// Set for a volume of the cluster.
+    /// The details of a cluster (CSI) volume. `None` for a volume of a single host.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cluster_volume: Option<ClusterVolume>,
     /// The host name of the node on which the volume is stored. Not part of Docker's API.

@@ -40,7 +40,8 @@ impl Copier {
         Self { changes, links: BTreeMap::new() }
     }
 
-    /// Removes an earlier copy so that another file can be written in its place.
+    /// Deletes `file` so that the caller can write another file at that path. Also forgets it as a
+    /// hard link target, so that later copies are not linked to the wrong file.
     pub fn replace(&mut self, file: &Path) -> io::Result<()> {
         self.links.retain(|_, copy| copy != file);
         fs::remove_file(file)

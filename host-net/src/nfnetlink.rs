@@ -108,7 +108,8 @@ pub fn send(socket: &OwnedFd, messages: &[u8]) -> io::Result<()> {
     Ok(())
 }
 
-/// Encodes a request. `generic` is the first part of its body.
+/// Encodes a request: the netlink header, then `generic`, then `attributes`. `generic` is the
+/// `nfgenmsg` header, which contains the address family, version and resource ID.
 #[must_use]
 pub fn request(kind: u16, flags: u16, sequence: u32, generic: [u8; GENERIC_LEN], attributes: &[u8]) -> Vec<u8> {
     let len = HEADER_LEN + GENERIC_LEN + attributes.len();

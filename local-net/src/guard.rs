@@ -47,8 +47,10 @@ pub async fn guard<T: Send + Sync + 'static>(owner: Weak<T>, networks: fn(&T) ->
 impl Networks {
     /// Writes the firewall rules if they are missing. Returns true if it had to write them.
     async fn restore_rules(&self) -> io::Result<bool> {
-        // After a restart of the daemon, `indexes` is empty although there may be containers.
-        // Containers that are only connected to the swarm's networks need no rules.
+        // Rules are needed if a bridge was set up or a container has a local endpoint or a
+        // published port. `indexes` only lists bridges set up since the daemon started, so also
+        // check the leases to find containers that were started earlier. Containers that are only
+        // connected to the swarm's networks need no rules.
         let needs_rules = |lease: &AddressLease| !lease.endpoints.is_empty() || !lease.ports.is_empty();
         if !self.leases().values().any(needs_rules) && self.indexes.lock().await.is_empty() {
             return Ok(false);

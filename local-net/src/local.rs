@@ -173,8 +173,9 @@ impl LocalNetwork {
             .map_or_else(GatewayMode::default, |found| found.1)
     }
 
-    /// Returns whether published ports are forwarded from the host's addresses, for the address
-    /// family of the option `key`.
+    /// Returns whether published ports use NAT from the host's addresses, which is true in every
+    /// gateway mode except `Routed`. `key` is [`GATEWAY_MODE`] for IPv4 or [`GATEWAY_MODE_V6`] for
+    /// IPv6.
     pub(crate) fn is_translated(&self, key: &str) -> bool {
         self.gateway_mode(key) != GatewayMode::Routed
     }

@@ -53,7 +53,9 @@ pub struct LogWriter {
     /// The attributes to add to each line, as JSON. Empty if there are none.
     attributes: Vec<u8>,
     partial: [Vec<u8>; 2],
-    /// For each stream, the last part of a line that was split and is not complete yet.
+    /// For each stream, the line ID and part number last forwarded for a line that was split
+    /// because of its length. Used to number the next part; `None` once the line has ended. Text
+    /// that has not been written yet is in `partial`.
     last_part: [Option<LinePart>; 2],
 }
 

@@ -144,10 +144,12 @@ fn bind() -> io::Result<(std::net::UdpSocket, std::net::TcpListener)> {
     }
 }
 
-/// Returns the rules that make the server at `port` reachable at port 53.
+/// Returns nftables rules that rewrite the destination port of queries from 53 to `port`, and the
+/// source port of replies from `port` back to 53.
 ///
-/// Connection tracking, which a program in the container may use, sees port 53 in both directions: it runs before queries
-/// are changed (-150), and after replies are changed (-300).
+/// Programs in the container may use connection tracking, which can only match a reply to its query
+/// if it sees port 53 in both. It runs at priority -200, so queries are rewritten after it (-150)
+/// and replies before it (-300).
 fn port_rules(port: u16) -> Batch {
     let change = |address: Field, side: Field, from: u16, to: u16| {
         let rule = |protocol| {

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The counters of a running store.
+/// Counters for the log entries that a store has appended and the disk syncs that it has done.
 #[derive(Debug, Default)]
 pub(crate) struct Activity {
     entries: AtomicU64,

@@ -17,10 +17,11 @@ use crate::machine::{Raft, StateMachine, encode_parts};
 use crate::raft_types::{SnapshotMeta, SnapshotParts};
 use crate::seal::{DataKey, RecordCipher};
 
-/// The table name that [`RecordCipher`] authenticates with each record of the backup.
+/// The table name passed to [`RecordCipher`] when it encrypts the backup. Decryption needs the same
+/// name, so a record from the database cannot be passed off as part of the backup.
 const TABLE: &str = "backup";
 
-/// The backup file of a store.
+/// A handle for reading and writing the backup file, an encrypted copy of the cluster state.
 #[derive(Clone)]
 pub(crate) struct Backup {
     path: PathBuf,
@@ -28,12 +29,12 @@ pub(crate) struct Backup {
 }
 
 impl Backup {
-    /// Returns the backup of the store in `directory`. Does not access the file.
+    /// Creates a handle for the backup file in `directory`. Does not read or create the file.
     pub(crate) fn new(directory: &Path, key: &DataKey) -> Self {
         Self { path: directory.join("backup"), cipher: RecordCipher::new(key) }
     }
 
-    /// Writes the current state. Does nothing if Raft has stopped.
+    /// Writes the current cluster state to the backup file. Does nothing if Raft has stopped.
     pub(crate) async fn write(&self, raft: &Raft) -> io::Result<()> {
         let state = raft.with_state_machine(|machine: &mut StateMachine| {
             let state = (machine.snapshot_meta(), machine.tables());

@@ -19,7 +19,8 @@ pub struct StoreConfig {
     pub election_timeout: Duration,
     /// Number of log entries between two snapshots.
     pub snapshot_interval: u64,
-    /// Number of log entries kept after a snapshot for slow followers.
+    /// Number of log entries to keep although a snapshot already includes them. They let a slow
+    /// follower catch up without receiving the whole snapshot.
     pub log_entries_kept: u64,
 }
 

@@ -1,5 +1,5 @@
-//! The storage layer of a store, whose data survives power cuts. This is the only module that uses
-//! sled.
+//! Stores records on disk so that they survive power cuts. This is the only module that uses sled,
+//! an embedded key-value database.
 //!
 //! The data that sled 0.34 has acknowledged survives if the process is killed, but not if the power
 //! fails:
@@ -27,10 +27,11 @@ use crate::watermark::Watermark;
 /// Maximum length in bytes of one record in sled. Longer records are split into parts. This keeps
 /// sled's pages small, as each holds up to about 20 records.
 pub const PART_LEN: usize = 2 << 10;
-/// Estimated number of bytes that sled writes per change, in addition to the data. It is this high
-/// because sled rewrites a whole page after 10 changes.
+/// Estimated overhead in bytes that sled writes for each insert or delete, in addition to the data.
+/// The estimate is high because sled rewrites a whole page after every 10 changes.
 const CHANGE_LEN: u64 = 4 << 10;
-/// Number of unsynced bytes above which a change triggers a sync: half of a sled segment.
+/// Maximum number of bytes written since the last sync. A write that exceeds it triggers a sync.
+/// The value is half of a segment, the 512 KiB unit in which sled allocates its file.
 const UNSYNCED_MAX: u64 = 256 << 10;
 const CACHE_LEN: u64 = 8 << 20;
 
@@ -39,7 +40,8 @@ pub type KeyRange = (Bound<Vec<u8>>, Bound<Vec<u8>>);
 /// The future of [`Disk::sync`].
 pub type Syncing = Pin<Box<dyn Future<Output = io::Result<()>> + Send>>;
 
-/// A disk with tables of records. Simulations have their own implementation.
+/// Persistent storage for tables of key-value records. The daemon implements it with sled, and
+/// simulation tests provide their own implementation.
 ///
 /// A change is durable after the next [`sync`](Self::sync). If the power fails before that, the
 /// disk keeps all changes up to some point in time and none after it.
@@ -50,11 +52,14 @@ pub trait Disk: Send + Sync + 'static {
     /// Completes once all previous changes are durable.
     fn sync(&self) -> Syncing;
 
-    /// Returns the watermark: the minimum length of the log. A shorter log has lost entries.
+    /// Returns the watermark: the stored minimum length of the Raft log. If the log is shorter than
+    /// this at startup, it has lost entries.
     fn watermark(&self) -> io::Result<u64>;
-    /// Raises the watermark. The new value is not synced, so a power cut may restore the old one.
+    /// Raises the stored minimum length of the log (the watermark) to `length`. Does not sync the
+    /// new value, so a power cut may restore the old one.
     fn raise_watermark(&self, length: u64) -> io::Result<()>;
-    /// Lowers the watermark. This is durable when the method returns.
+    /// Lowers the stored minimum length of the log (the watermark) to `length`, so that deleted
+    /// entries do not count as lost. The new value is on the disk when this method returns.
     fn lower_watermark(&self, length: u64) -> io::Result<()>;
 
     /// Returns the free space in bytes.
@@ -65,7 +70,8 @@ pub trait Disk: Send + Sync + 'static {
 pub trait Table: Send + Sync {
     fn get(&self, key: &[u8]) -> io::Result<Option<Vec<u8>>>;
 
-    /// Writes a record. Only records of at most [`PART_LEN`] bytes may replace an existing one.
+    /// Writes a record. If `key` already exists, `value` must be at most [`PART_LEN`] bytes long,
+    /// because longer values are not written atomically.
     fn insert(&self, key: &[u8], value: &[u8]) -> io::Result<()>;
 
     /// Deletes the records in a range of keys. Starts with the highest key, so that a crash in
@@ -78,7 +84,8 @@ pub trait Table: Send + Sync {
     fn last_key(&self) -> io::Result<Option<Vec<u8>>>;
 }
 
-/// A sled database, and a file with the watermark.
+/// The real [`Disk`]: a sled database for the records, and a separate file with the minimum length
+/// of the log (the watermark), which is used to detect lost log entries.
 pub(crate) struct SledDisk {
     dir: PathBuf,
     watermark: Watermark,
@@ -89,7 +96,8 @@ pub(crate) struct SledDisk {
 #[derive(Clone)]
 struct Syncer {
     db: sled::Db,
-    /// This module's own handle to sled's file, for syncing it.
+    /// A second handle to sled's database file, used to sync it. Sled's own flush does not protect
+    /// against power cuts.
     file: Arc<File>,
     progress: Arc<SyncProgress>,
 }
@@ -102,7 +110,8 @@ struct SyncProgress {
 }
 
 impl SledDisk {
-    /// Opens the database and the watermark in `directory`.
+    /// Opens or creates two things in `directory`: the database, and the file that stores the
+    /// minimum length of the log (the watermark).
     pub(crate) fn open(directory: &Path) -> io::Result<Self> {
         let syncer = Syncer::open(&directory.join("db"))?;
         Ok(Self { dir: directory.to_owned(), watermark: Watermark::open(&directory.join("watermark"))?, syncer })
@@ -218,7 +227,8 @@ impl Syncer {
         Ok(())
     }
 
-    /// Counts a change with `len` bytes of data. Syncs if there is too much unsynced data.
+    /// Adds a write of `len` bytes to the count of unsynced bytes, and syncs the database if that
+    /// count exceeds [`UNSYNCED_MAX`].
     fn count(&self, len: usize) -> io::Result<()> {
         let len = len as u64 + CHANGE_LEN;
         let written = self.progress.written.fetch_add(len, Ordering::AcqRel) + len;
@@ -227,16 +237,17 @@ impl Syncer {
     }
 }
 
+/// A [`Table`] stored in sled. Values longer than [`PART_LEN`] are split into parts.
 struct SledTable {
-    /// The short records. For a long record, this tree holds only the number of its parts, in
-    /// [`COUNT_LEN`] bytes, and `parts` holds the data.
+    /// One record per key. A short value is stored here directly. For a long value, the record
+    /// holds only the number of its parts, and the data is in the `parts` tree.
     records: sled::Tree,
     parts: sled::Tree,
     syncer: Syncer,
 }
 
-/// Size in bytes of a record that contains only a part count. Records with data are always longer,
-/// as each contains a nonce and a checksum.
+/// Size in bytes of the placeholder that is stored for a split value: the number of its parts. Real
+/// values are always longer, as they are encrypted and include a nonce and a checksum.
 const COUNT_LEN: usize = 4;
 
 impl Table for SledTable {
@@ -297,7 +308,7 @@ impl SledTable {
         self.syncer.count(value.len())
     }
 
-    /// Splits long records that were written by version 0.1.
+    /// Splits each record longer than [`PART_LEN`] into parts. Skep 0.1 stored such records whole.
     fn split_long_records(&self) -> io::Result<()> {
         for record in &self.records {
             let (key, record) = record.map_err(io_error)?;
@@ -309,7 +320,8 @@ impl SledTable {
     }
 }
 
-/// Returns the key of a part: the key of the record, followed by the number of the part.
+/// Returns the key under which one part of a split record is stored: the record's key, followed by
+/// the part's number.
 fn part_key(key: &[u8], number: u32) -> Vec<u8> {
     [key, &number.to_be_bytes()].concat()
 }

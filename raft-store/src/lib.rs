@@ -7,8 +7,9 @@
 //! Readers get an immutable copy of the [`Tables`], which is cheap to create. Watchers receive each
 //! change as a [`Commit`].
 //!
-//! The store does not read the clock: each transaction contains its time. It does not interpret
-//! objects beyond its indexes, and never returns data whose integrity it could not verify.
+//! Applying a transaction does not read the clock: each transaction carries its own timestamp. The
+//! store looks into objects only to index and version them; it does not validate their specs. It
+//! never returns data whose integrity it could not verify.
 
 mod disk;
 mod seal;

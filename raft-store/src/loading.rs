@@ -15,7 +15,8 @@ use crate::log::{LogStore, OnCorruption};
 use crate::machine::{PublishedState, StateMachine};
 use crate::raft_types::Vote;
 
-/// Maximum time to wait for the store's previous user, in this or another process, to close it.
+/// Maximum time to wait for the database to be closed if it is still open, in this process or in
+/// another one.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(15);
 const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -97,8 +98,8 @@ pub(crate) async fn recover(config: &StoreConfig) -> Result<LoadedStore, OpenErr
     );
     let mut parts = LoadedStore::load(config, open_disk(&config.dir).await?, OnCorruption::Truncate).await?;
     let restored = match parts.machine.restore(&meta, &state) {
-        // The new term must be at least as high as the one in the backup. Otherwise, new entries
-        // would be considered older than the backup.
+        // Restore the Raft term of the backup's last entry. With a lower term, Raft would consider
+        // new log entries older than the backup.
         Ok(()) => {
             let term = meta.last_log_id.map_or(0, |id| id.committed_leader_id().term);
             parts.log.save_vote(&Vote::new(term, config.raft_id)).await

@@ -50,14 +50,14 @@ pub(crate) struct LogStore {
     disk: Arc<dyn Disk>,
     pending: mpsc::Sender<PendingWrite>,
     pub(crate) activity: Arc<Activity>,
-    /// The first disk error. Raft stops after it.
+    /// The message of the first disk error, if any. Raft stops after such an error.
     pub(crate) failure: Arc<OnceLock<String>>,
 }
 
-/// Maximum number of writes that wait for a sync. Further writes are delayed.
+/// Maximum number of writes in the queue for the next disk sync. Further writers wait for room.
 const PENDING_MAX: usize = 4096;
 
-/// The behavior if log entries are damaged or missing.
+/// The action to take if log entries turn out to be damaged or missing when the store is opened.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum OnCorruption {
     /// Returns an error, as this manager may have acknowledged the missing entries.
@@ -72,6 +72,7 @@ pub(crate) enum OnCorruption {
 #[derive(Serialize, Deserialize)]
 struct SnapshotHead<M> {
     meta: M,
+    /// A number that increases with each saved snapshot. The keys of the parts start with it.
     generation: u64,
     parts: u32,
 }
@@ -116,7 +117,8 @@ impl LogStore {
         Ok(store)
     }
 
-    /// Deletes purged entries that reappeared after a crash.
+    /// Completes a purge (the deletion of old log entries after a snapshot) that a crash
+    /// interrupted.
     fn finish_purge(&self) -> io::Result<()> {
         match self.purged()? {
             Some(purged) => self.log.remove(keys(..=purged.index.to_be_bytes())),
@@ -162,7 +164,8 @@ impl LogStore {
         self.record_failure(self.meta.insert(key.as_bytes(), &sealed))
     }
 
-    /// Stores the first write error, which explains to users why Raft stopped.
+    /// Returns `written` unchanged. If it is the store's first error, also saves its message, so
+    /// that users can be told why Raft stopped.
     fn record_failure<T>(&self, written: io::Result<T>) -> io::Result<T> {
         written.inspect_err(|error| {
             self.failure.get_or_init(|| error.to_string());
@@ -205,7 +208,8 @@ impl LogStore {
         self.snapshot.remove(keys(..generation.to_be_bytes()))
     }
 
-    /// Like [`load_snapshot`](Self::load_snapshot), but waits while the snapshot is being replaced.
+    /// Returns the metadata and parts of the stored snapshot, if there is one. If the snapshot is
+    /// being replaced, waits for that to finish first.
     pub(crate) async fn current_snapshot(&self) -> io::Result<Option<(SnapshotMeta, Vec<bytes::Bytes>)>> {
         let _guard = self.snapshot_lock.lock().await;
         self.load_snapshot()
@@ -237,7 +241,7 @@ impl LogStore {
     }
 }
 
-/// Key of the record with the [`SnapshotHead`].
+/// Key of the record that holds the current snapshot's metadata and the location of its parts.
 const HEAD: &str = "snapshot-head";
 
 fn keys<K: AsRef<[u8]>>(range: impl RangeBounds<K>) -> KeyRange {
@@ -300,7 +304,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
         keys.iter().map(|key| self.entry(key)).collect()
     }
 
-    /// Returns the next entries that fit into one message, but at least one.
+    /// Returns as many entries from `start..end` as fit into one message to another manager. The
+    /// first entry is always included, even if it is too large.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         let (mut entries, mut len) = (Vec::new(), 0);
         for key in self.log.keys(keys(start.to_be_bytes()..end.to_be_bytes()))? {
@@ -368,19 +373,19 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> io::Result<()> {
         let first_removed = last_log_id.map_or(0, |id| id.index + 1);
-        // Let pending appends finish first. Each raises the watermark when it is synced, which
-        // would undo the lowering below.
+        // Wait for pending appends first. Each one raises the stored minimum length of the log (the
+        // watermark) when it is synced, and that must not happen after it is lowered below.
         self.sync().await?;
-        // Lower the watermark before deleting entries. Otherwise, a crash in between would leave a
-        // log shorter than the watermark, which counts as damaged.
+        // Lower the stored minimum length of the log before deleting entries. Otherwise, a crash in
+        // between would leave a log shorter than that minimum, which counts as damaged.
         self.disk.lower_watermark(first_removed)?;
         self.log.remove(keys(first_removed.to_be_bytes()..))?;
         self.sync().await
     }
 
     async fn purge(&mut self, log_id: LogId) -> io::Result<()> {
-        // Make the record of the purge durable before deleting the entries. If a crash undoes the
-        // deletion, `finish_purge` repeats it from that record.
+        // First store durably up to which entry the log is purged, then delete the entries. If a
+        // crash undoes the deletion, `finish_purge` repeats it at the next start.
         self.write_meta("purged", &log_id)?;
         self.sync().await?;
         self.log.remove(keys(..=log_id.index.to_be_bytes()))
@@ -392,7 +397,7 @@ mod tests {
     use super::*;
     use crate::disk::SledDisk;
 
-    /// Tests use only the log index as metadata.
+    /// Lets tests use a plain number, the index of the last log entry, as a snapshot's metadata.
     impl SnapshotMetadata for u64 {
         fn last_index(&self) -> Option<u64> {
             Some(*self)

@@ -39,7 +39,7 @@ impl PublishedState {
         Self { tables: ArcSwap::default(), commits: broadcast::channel(COMMIT_QUEUE_LEN).0, index: watch::channel(0).0 }
     }
 
-    /// Publishes `tables`, and then notifies watchers of the commit that led to them.
+    /// Makes `tables` the state that readers see, and then sends `commit`, if any, to the watchers.
     fn publish(&self, tables: Tables, commit: Option<Commit>) {
         let index = tables.index;
         self.tables.store(Arc::new(tables));
@@ -102,8 +102,8 @@ impl StateMachine {
         for entry in self.disk.clone().try_get_log_entries(first..).await? {
             self.tables.index = entry.log_id.index;
             if let EntryPayload::Normal(proposal) = &entry.payload {
-                // Ignore rejections: a transaction that fails here also failed, without effect,
-                // whenever it was applied before.
+                // Ignore a rejected transaction. Applying is deterministic, so every manager
+                // rejects it in the same way, and it changes no objects.
                 drop(self.apply_entry(entry.log_id.index, proposal));
             }
             self.applied = Some(entry.log_id);

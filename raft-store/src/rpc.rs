@@ -20,7 +20,8 @@ use skep_api::node::RaftMember;
 use crate::peers::{PeerError, Peers, RpcKind};
 use crate::raft_types::{RaftId, Snapshot, SnapshotMeta, SnapshotParts, TypeConfig, Vote};
 
-/// Minimum supported bandwidth between managers, in bytes per second: 1 Mbit/s minus headers.
+/// Lowest bandwidth between managers that timeouts allow for, in bytes per second. This is 1 Mbit/s
+/// minus the overhead of packet headers.
 const MIN_BANDWIDTH: u64 = 120_000;
 
 /// The metadata that is sent before the parts of a snapshot.
@@ -66,7 +67,7 @@ fn transfer_time(len: usize) -> Duration {
     Duration::from_micros(u64::try_from(len).unwrap_or(u64::MAX).saturating_mul(1_000_000) / MIN_BANDWIDTH)
 }
 
-/// Decodes a reply. It contains the result, or an error as text.
+/// Decodes the reply of the manager at `addr`, which contains either a result or an error message.
 fn decode_reply<R: DeserializeOwned>(addr: &str, reply: &[u8]) -> Result<R, RPCError<TypeConfig>> {
     let failed = |reason: String| unreachable(PeerError { addr: addr.to_owned(), reason });
     let result: Result<R, String> = encoding::decode_serde(reply).map_err(|error| failed(error.to_string()))?;

@@ -1,8 +1,9 @@
 //! Encryption at rest with XChaCha20-Poly1305.
 //!
-//! Each manager has its own data key, in a separate file next to the store. With autolock, that
-//! file is encrypted too. The table name and lookup key of each record are authenticated, so that
-//! records cannot be swapped.
+//! Each manager has its own data key, in a separate file next to the store. If the swarm uses
+//! autolock (managers need an unlock key to start), that file is encrypted too. A record can only
+//! be decrypted with the table name and lookup key it was stored under, so records cannot be
+//! swapped.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,7 +14,7 @@ use zeroize::Zeroizing;
 
 const KEY_LEN: usize = 32;
 const PLAIN_HEADER: &str = "skep-data-key 1 plain";
-/// The name under which [`KeyLock::seal`] encrypts the data key.
+/// The name that identifies the data key when [`KeyLock`] encrypts or decrypts the key's file.
 const KEY_NAME: &str = "data.key";
 
 /// The reason why the data key cannot be used.
@@ -54,7 +55,7 @@ impl DataKey {
     /// Reads the data key from the file at `path`. If the file does not exist, generates a key and
     /// writes it with mode 0600.
     ///
-    /// The file is encrypted if there is a `lock`.
+    /// If `lock` is given, it is used to decrypt an existing file or to encrypt a new one.
     pub fn load_or_create(path: &Path, lock: Option<&KeyLock>) -> Result<Self, DataKeyError> {
         match fs::read(path) {
             Ok(text) => {
@@ -72,7 +73,7 @@ impl DataKey {
         }
     }
 
-    /// Atomically writes the key to `path`, encrypted if there is a `lock`.
+    /// Atomically writes the key to `path`. If `lock` is given, encrypts the file with it.
     pub fn save(&self, path: &Path, lock: Option<&KeyLock>) -> Result<(), DataKeyError> {
         let io = |cause| DataKeyError::Io { path: path.to_owned(), cause };
         let plain = Zeroizing::new(format!("{PLAIN_HEADER}\n{}\n", hex::encode(*self.0)));

@@ -35,7 +35,8 @@ use crate::rpc::{PeerFactory, SnapshotHeader};
 use crate::tables::Tables;
 use crate::transaction::{Commit, Transaction, TransactionError};
 
-/// The maximum length of an encoded transaction in bytes: half of the decoder's limit.
+/// Maximum length of an encoded transaction in bytes. It is half of what the decoder accepts, so
+/// that all managers can decode the log entry.
 const PROPOSAL_LEN_MAX: usize = encoding::DECODED_LEN_MAX / 2;
 
 /// The reason why a proposal failed.
@@ -43,20 +44,22 @@ const PROPOSAL_LEN_MAX: usize = encoding::DECODED_LEN_MAX / 2;
 pub enum ProposeError {
     #[error(transparent)]
     Refused(TransactionError),
-    /// The proposal had no effect.
+    /// This manager is not the leader, or is transferring its leadership. The proposal had no
+    /// effect.
     #[error("this manager is not the leader")]
     NotLeader { leader_addr: Option<String> },
     #[error("the swarm did not commit the change within {0:?}: it may still take effect; check before you retry")]
     TimedOut(Duration),
-    /// The proposal had no effect. It was refused because managers might be unable to decode a log
-    /// entry of this size.
+    /// The transaction is too large: managers might be unable to decode its log entry. The proposal
+    /// had no effect.
     #[error("the change has {0} bytes, but at most {PROPOSAL_LEN_MAX} are allowed")]
     TooLarge(usize),
     #[error("Raft was interrupted ({0}): the change may still take effect; check before you retry")]
     Stopped(String),
 }
 
-/// The error of [`Store::update`], from the proposal or from the caller's function.
+/// The reason why [`Store::update`] failed: either the proposal failed, or the caller's function
+/// that builds the transaction returned an error.
 #[derive(Debug, thiserror::Error)]
 pub enum UpdateError<E> {
     #[error(transparent)]
@@ -74,8 +77,8 @@ pub struct Store {
     activity: Arc<Activity>,
     disk: Arc<dyn Disk>,
     backup: Option<Backup>,
-    /// Keeps proposals and leadership transfers apart: each proposal holds a read lock, and a
-    /// transfer holds the write lock.
+    /// Prevents proposals from running during a leadership transfer: each proposal holds a read
+    /// lock, and a transfer holds the write lock.
     transfer_lock: Arc<RwLock<()>>,
     heartbeat: Duration,
     /// True once this manager has received an `AppendEntries` message from another leader.
@@ -90,11 +93,11 @@ impl std::fmt::Debug for Store {
 
 /// Timeout for a proposal.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// A member is preferred as the next leader if it has replied within this number of heartbeat
-/// intervals.
+/// Number of heartbeat intervals within which a member must have replied to count as reachable. A
+/// leader that transfers its leadership prefers reachable members.
 const RECENT_HEARTBEATS: u32 = 10;
-/// Number of heartbeat intervals without a reply from a majority after which a leader stops
-/// reporting itself as the leader. The other members need much less time to elect a new one.
+/// Number of heartbeat intervals that a leader waits for replies from a majority before it stops
+/// reporting itself as the leader. By then, the others have had ample time to elect a new one.
 const QUORUM_LOSS_HEARTBEATS: u32 = 60;
 /// Maximum number of attempts for a transaction that conflicts with others.
 const UPDATE_TRIES: usize = 32;
@@ -208,8 +211,8 @@ impl Store {
 
     /// Returns the current state on this manager, which may be outdated.
     ///
-    /// For a linearizable read, first wait until the index returned by
-    /// [`read_index`](Self::read_index) is applied.
+    /// To see every write that has completed so far (a linearizable read), first wait until the
+    /// index returned by [`read_index`](Self::read_index) is applied.
     #[must_use]
     pub fn view(&self) -> Arc<Tables> {
         self.published.tables.load_full()
@@ -222,7 +225,7 @@ impl Store {
         self.published.commits.subscribe()
     }
 
-    /// Returns a watch of the index of the last applied log entry.
+    /// Returns a channel that always holds the index of the last applied log entry.
     ///
     /// Suitable for watchers that read the state themselves and may skip intermediate states.
     #[must_use]
@@ -291,8 +294,8 @@ impl Store {
         }
     }
 
-    /// Returns the log index that must be applied before a linearizable read. Only succeeds on the
-    /// leader.
+    /// Returns the log index that a manager must have applied for a read to see every write that
+    /// has completed so far (a linearizable read). Only succeeds on the leader.
     pub fn read_index(&self) -> BoxFuture<'_, Result<u64, ProposeError>> {
         Box::pin(async move {
             let read = tokio::time::timeout(PROPOSE_TIMEOUT, self.raft.get_read_log_id(ReadPolicy::ReadIndex));
@@ -346,14 +349,15 @@ impl Store {
         acked.chain(std::iter::once(metrics.id)).collect()
     }
 
-    /// Transfers leadership to the reachable voter with the most log entries, or to an unreachable
-    /// one if there is no other. See [`transfer_leadership_to`].
+    /// Transfers leadership to the reachable voting member with the most log entries. If no other
+    /// voter is reachable, tries an unreachable one. Returns whether there is a new leader; see
+    /// [`transfer_leadership_to`].
     ///
     /// [`transfer_leadership_to`]: Self::transfer_leadership_to
     pub async fn transfer_leadership(&self, timeout: Duration) -> bool {
         let metrics = self.raft.metrics().borrow_watched().clone();
         let mut replication = metrics.replication.unwrap_or_default();
-        // A learner cannot become the leader.
+        // Consider only voters. A learner (a member without a vote) cannot become the leader.
         let voters = self.voters();
         replication.retain(|id, _| voters.contains(id));
         match successor(metrics.id, &replication, &self.reachable(self.heartbeat * RECENT_HEARTBEATS)) {

@@ -93,7 +93,8 @@ pub struct Tables {
     tasks_by_node: OrdSet<(NodeId, TaskId)>,
 }
 
-/// Evaluates an expression for the table that matches the kind of a key or object.
+/// Selects the table for the kind of `$value` (node, service and so on), evaluates `$body` with
+/// that table, and wraps the result in the matching [`Object`] variant.
 macro_rules! by_kind {
     ($tables:expr, $value:expr, $enum:ident, |$table:ident, $inner:ident| $body:expr) => {
         match $value {

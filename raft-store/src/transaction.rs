@@ -6,8 +6,8 @@ use skep_api::{Extensible, Object, ObjectKey, Timestamp};
 /// A list of objects to create, update and delete atomically.
 #[derive(Clone, Debug, Default, PartialEq, Extensible)]
 pub struct Transaction {
-    /// The time on the manager that created the transaction. All managers use it as creation and
-    /// update time of the objects.
+    /// The time at which the transaction was created, by the clock of the manager that created it.
+    /// All managers use this value for the `created_at` and `updated_at` times of the objects.
     pub at: Timestamp,
     pub actions: Vec<Action>,
 }
@@ -15,13 +15,14 @@ pub struct Transaction {
 /// Maximum number of actions in one transaction.
 pub const ACTIONS_MAX: usize = 10_000;
 
+/// One step of a transaction: the creation, update or deletion of an object.
 #[derive(Clone, Debug, PartialEq, Extensible)]
 pub enum Action {
     Create(Object),
     /// Replaces an object. Fails if the stored object's version differs from that of the given
     /// object.
     Update(Object),
-    /// Deletes an object. Fails if it no longer has this version.
+    /// Deletes the object with this key. Fails if its stored version differs from the given number.
     Delete(ObjectKey, u64),
 }
 

@@ -4,15 +4,15 @@
 //! have lost entries that it has acknowledged, and might vote for a leader that lacks them, too. To
 //! detect this, the length of the log is compared with the watermark at each start.
 //!
-//! The watermark is raised after the entries are on the disk, without a sync of its own. After a
-//! power cut, it may therefore be too low, but never too high.
+//! The watermark is raised only after the entries are on the disk, and its file is not synced then.
+//! After a power cut, the watermark may therefore be too low, but never too high.
 
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::Path;
 
-/// A file that contains the watermark.
+/// A file that stores the minimum length of the Raft log, which is used to detect lost entries.
 #[derive(Debug)]
 pub(crate) struct Watermark(File);
 
@@ -24,8 +24,8 @@ impl Watermark {
         Ok(Self(file))
     }
 
-    /// Returns the index after the last entry that is known to have been on the disk, or 0 if the
-    /// watermark is unknown.
+    /// Returns the stored minimum length of the log: the index after the last entry that is known
+    /// to have reached the disk. Returns 0 if the file is empty or invalid.
     pub(crate) fn read(&self) -> io::Result<u64> {
         let mut bytes = [0; LEN];
         match self.0.read_exact_at(&mut bytes, 0) {
@@ -47,7 +47,8 @@ impl Watermark {
         self.0.write_all_at(&bytes, 0)
     }
 
-    /// Records that the entries from `index` will be removed. Returns once this is on the disk.
+    /// Lowers the stored minimum length of the log to `index`, and waits until this is on the disk.
+    /// Call it before deleting the log entries at `index` and later.
     pub(crate) fn lower(&self, index: u64) -> io::Result<()> {
         self.raise(index)?;
         self.0.sync_data()

@@ -1,4 +1,4 @@
-//! A node that may get tasks of a group.
+//! Checks and ranks a node while the scheduler chooses nodes for a group of identical tasks.
 
 use skep_api::generic_resource::GenericResource;
 
@@ -6,17 +6,22 @@ use crate::filter::{FilterFailure, Filters};
 use crate::group::Group;
 use crate::view::{NodeIndex, NodeView};
 
-/// The sort key of a candidate node. Fields are compared in order, and the lowest rank wins.
+/// The sort key that decides which node gets the next task: the node with the lowest rank. Fields
+/// are compared from top to bottom.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Rank {
+    /// Whether the caller asked to use this node only as a last resort ([`Group::avoided`]).
     pub(crate) avoided: bool,
+    /// Whether tasks of the service keep failing on this node.
     pub(crate) failing: bool,
     service_tasks: u32,
+    /// Number of tasks of all services on this node.
     load: u32,
     pub(crate) index: NodeIndex,
 }
 
-/// A node that may get tasks of a group, with the number of tasks assigned to it so far.
+/// A node that the scheduler considers for a group of identical tasks. Counts how many of these
+/// tasks the node has received so far.
 pub(crate) struct Candidate<'a> {
     node: &'a NodeView,
     filters: &'a Filters<'a>,
@@ -30,7 +35,8 @@ impl<'a> Candidate<'a> {
         Self { node, filters, group, service_tasks, new_tasks: 0 }
     }
 
-    /// Returns why the node cannot run one more task, counting the tasks assigned to it so far.
+    /// Returns why the node cannot run one more task in addition to those just assigned to it, or
+    /// `None` if it can.
     pub(crate) fn rejection(&self) -> Option<FilterFailure> {
         if self.new_tasks == 0 {
             return self.filters.rejection(self.node, u64::from(self.service_tasks));
@@ -57,7 +63,7 @@ impl<'a> Candidate<'a> {
         self.new_tasks += 1;
     }
 
-    /// Returns the node's rank. Tasks go to the node with the lowest rank.
+    /// Returns the node's sort key. The node with the lowest key gets the next task.
     pub(crate) fn rank(&self, index: NodeIndex) -> Rank {
         Rank {
             avoided: self.group.avoided.contains(&self.node.node.id),

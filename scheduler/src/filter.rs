@@ -10,7 +10,8 @@ use crate::group::Group;
 use crate::view::NodeView;
 use crate::volumes::{self, Volumes};
 
-/// The reason why a node cannot run a task. The filters are applied in this order.
+/// The reason why a node cannot run a task. The scheduler checks the reasons in the order listed
+/// here, and reports the first that applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum FilterFailure {
     NotReady,
@@ -23,7 +24,8 @@ pub enum FilterFailure {
 }
 
 impl FilterFailure {
-    /// Describes the failure for `count` nodes, in the words of Docker Swarm.
+    /// Returns a message that says that `count` nodes were excluded for this reason, such as
+    /// "insufficient resources on 2 nodes". The wording follows Docker Swarm.
     fn describe(self, count: usize) -> String {
         let nodes = if count == 1 { "1 node".to_owned() } else { format!("{count} nodes") };
         match self {
@@ -51,7 +53,8 @@ pub(crate) fn explain(rejections: impl Iterator<Item = FilterFailure>) -> String
     format!("no suitable node ({})", clauses.join("; "))
 }
 
-/// The filters for one group of tasks, parsed once from their spec.
+/// The conditions that a node must meet to run the tasks of one group. They are parsed once from
+/// the task spec, and then checked for each node.
 pub(crate) struct Filters<'a> {
     constraints: Vec<Constraint>,
     reserved: Resources,
@@ -75,7 +78,8 @@ impl<'a> Filters<'a> {
         }
     }
 
-    /// Returns why `node`, which runs `count` tasks of the service, cannot run one more.
+    /// Returns why `node` cannot run one more task, or `None` if it can. `count` is the number of
+    /// tasks of the same service that are already on the node.
     pub(crate) fn rejection(&self, node: &NodeView, count: u64) -> Option<FilterFailure> {
         if !node.node.accepts_tasks() {
             return Some(FilterFailure::NotReady);
@@ -83,7 +87,8 @@ impl<'a> Filters<'a> {
         self.rejection_if_ready(node, count)
     }
 
-    /// Like [`rejection`](Self::rejection), but does not check whether the node accepts new tasks.
+    /// Returns why `node` could not run one more task even if it accepted new tasks, or `None` if
+    /// it could. `count` is the number of tasks of the same service that are already on the node.
     pub(crate) fn rejection_if_ready(&self, node: &NodeView, count: u64) -> Option<FilterFailure> {
         let spec = &self.group.requirements.spec;
         if !node.fits(&self.reserved) {

@@ -11,6 +11,7 @@ use crate::view::TaskRequirements;
 pub struct Group {
     pub requirements: TaskRequirements,
     pub tasks: Vec<TaskId>,
-    /// Nodes that only get a task if no other node can take it.
+    /// Nodes to use only as a last resort, for example because another replica may use a local
+    /// volume there.
     pub avoided: BTreeSet<NodeId>,
 }

@@ -4,12 +4,13 @@
 //! reason why a task has to wait. It has no clock, no I/O and no randomness: the same input always
 //! gives the same plan.
 //!
-//! A node must pass every filter. Among the remaining nodes, a task goes to the one with the fewest
-//! tasks of its service, then to the one with the fewest tasks overall. Tasks are never moved
-//! afterwards.
+//! Filters first exclude the nodes that cannot run a task, for example for lack of memory. Among
+//! the remaining nodes, the task goes to the one with the fewest tasks of its service. If there is
+//! a tie, it goes to the one with the fewest tasks overall. The scheduler never moves a task later.
 //!
-//! Placing n tasks of a service examines about n nodes, not all of them: the view keeps nodes
-//! sorted by load, and knows which nodes run which service.
+//! Without placement preferences, placing n tasks does not usually examine every node: only the
+//! nodes that already run the service, and about n others. For this, [`ClusterView`] keeps the
+//! nodes sorted by their number of tasks, and records which nodes run which service.
 
 mod candidate;
 mod filter;

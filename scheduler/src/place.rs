@@ -13,7 +13,7 @@ use crate::spread::SpreadTree;
 use crate::view::{ClusterView, NodeIndex};
 use crate::volumes;
 
-/// The decisions of [`place`].
+/// The result of [`place`]: the node chosen for each task, and the tasks for which none was found.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
     pub placements: Vec<(TaskId, NodeId)>,
@@ -37,7 +37,8 @@ pub fn place(view: &mut ClusterView, groups: &[Group]) -> Plan {
             place_group(view, group, &mut plan);
             continue;
         }
-        // Place the tasks one by one: each may use up a volume that the next one then cannot get.
+        // Place tasks with cluster volumes one at a time, because a volume that one task takes may
+        // no longer be available to the next task.
         for &task in &group.tasks {
             place_group(view, &Group { tasks: vec![task], ..group.clone() }, &mut plan);
         }
@@ -67,7 +68,8 @@ fn place_group(view: &mut ClusterView, group: &Group, plan: &mut Plan) {
     }
 }
 
-/// Returns a node for each task of the group, as long as there are suitable ones.
+/// Returns one node per task of the group, in the order of the tasks. The list is shorter if the
+/// nodes cannot take all tasks.
 fn choose(view: &ClusterView, group: &Group) -> Vec<NodeIndex> {
     let filters = Filters::new(&view.volumes, group);
     if group.requirements.spec.placement.preferences.is_empty() {
@@ -87,7 +89,8 @@ fn refusal(view: &ClusterView, group: &Group) -> String {
     with_volumes(view, group, reason)
 }
 
-/// Adds to `reason` why the group's cluster volumes are not available on any node.
+/// Returns `reason`, followed by an explanation if the tasks need a cluster volume that no node can
+/// use.
 fn with_volumes(view: &ClusterView, group: &Group, reason: String) -> String {
     match view.volumes.unavailability_reason(&group.requirements.spec) {
         Some(rejection) => format!("{reason}: {rejection}"),
@@ -95,7 +98,8 @@ fn with_volumes(view: &ClusterView, group: &Group, reason: String) -> String {
     }
 }
 
-/// Checks whether the given node can run a task, such as one of a global service.
+/// Checks whether `node` can run one task of `group`, and returns the reason if it cannot. Used for
+/// tasks whose node is already decided, such as those of a global service.
 pub fn check_node(view: &ClusterView, node: NodeId, group: &Group) -> Result<(), String> {
     let filters = Filters::new(&view.volumes, group);
     match view.find(node) {
@@ -108,8 +112,10 @@ pub fn check_node(view: &ClusterView, node: NodeId, group: &Group) -> Result<(),
     }
 }
 
-/// Places one group without placement preferences: first on nodes that run no task of the service,
-/// starting with the least loaded, then always on the node with the fewest tasks of the service.
+/// The state of the search for nodes for a group of tasks that has no placement preferences.
+///
+/// Nodes that run no task of the service get one task each, starting with the least loaded node.
+/// Each remaining task then goes to the node with the fewest tasks of the service.
 struct GroupPlacement<'a> {
     view: &'a ClusterView,
     group: &'a Group,
@@ -150,8 +156,10 @@ impl<'a> GroupPlacement<'a> {
         self.chosen
     }
 
-    /// Considers a node without tasks of the service. It gets a task immediately, unless it is
-    /// avoided or the service keeps failing there.
+    /// Adds a node that runs no task of the service to the candidates, if it can run one.
+    ///
+    /// Also assigns one task to the node at once, unless the node is only a last resort: the caller
+    /// listed it in [`Group::avoided`], or tasks of the service keep failing on it.
     fn try_unused_node(&mut self, index: NodeIndex) {
         let mut candidate = Candidate::new(self.view.node(index), self.filters, self.group, 0);
         if candidate.rejection().is_some() {

@@ -1,5 +1,6 @@
-//! Placement preferences: spreads tasks evenly over the values of a node label, and within each
-//! value over those of the next label.
+//! Implements placement preferences, which spread tasks evenly over the values of a node label.
+//! With several preferences, tasks are spread by the first label (such as the data center), and
+//! then within each of its values by the second label (such as the rack).
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -15,15 +16,19 @@ pub(crate) struct SpreadTree<'a> {
     root: Branch<'a>,
 }
 
-/// The nodes with the same value of a label.
+/// A subtree of a [`SpreadTree`]: the nodes that share a label value, such as all nodes in one
+/// rack. The root branch contains all nodes.
 struct Branch<'a> {
     /// Number of tasks of the service on these nodes.
     tasks: u64,
     children: Children<'a>,
 }
 
+/// The contents of a [`Branch`]: either further branches or, at the lowest level, the nodes.
 enum Children<'a> {
+    /// One branch for each value of the label that the next placement preference names.
     Values(BTreeMap<&'a str, Branch<'a>>),
+    /// The nodes that may get a task. `heap` yields the best one first.
     Nodes { heap: BinaryHeap<Reverse<Rank>>, candidates: BTreeMap<NodeIndex, Candidate<'a>> },
 }
 
@@ -64,8 +69,8 @@ impl<'a> Branch<'a> {
                 .or_insert_with(|| Branch::new(below))
                 .insert(below, index, node, candidate, count),
             (Children::Nodes { heap, candidates }, _) => {
-                // A node that cannot run more tasks is no candidate, but its tasks still count for
-                // its label values.
+                // Skip a node that cannot run another task. Its existing tasks were still added to
+                // `self.tasks` above, because they matter for spreading tasks evenly.
                 if candidate.rejection().is_none() {
                     heap.push(Reverse(candidate.rank(index)));
                     candidates.insert(index, candidate);
@@ -75,7 +80,8 @@ impl<'a> Branch<'a> {
         }
     }
 
-    /// Adds a task to the best node of the value with the fewest tasks, and returns that node.
+    /// Assigns one task to a node in this branch and returns that node, or `None` if no node can
+    /// run it. At each level, tries the child branch with the fewest tasks of the service first.
     fn place_task(&mut self) -> Option<NodeIndex> {
         let index = match &mut self.children {
             Children::Values(values) => {
@@ -98,8 +104,8 @@ impl<'a> Branch<'a> {
     }
 }
 
-/// Returns the node's value of a label. As in Docker Swarm, nodes without the label share the empty
-/// value.
+/// Returns the node's value of the label that `descriptor` names, such as `node.labels.rack`.
+/// Returns "" if the node lacks the label, so all such nodes form one group, as in Docker Swarm.
 fn label_value<'a>(node: &'a NodeView, descriptor: &str) -> &'a str {
     let spec = &node.node.spec.labels;
     let engine = &node.node.description.engine.labels;

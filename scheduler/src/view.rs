@@ -12,10 +12,12 @@ use skep_api::{Node, NodeId, ServiceId, Volume};
 
 use crate::volumes::Volumes;
 
-/// Index of a node in [`ClusterView`]. Smaller than a node id, which keeps other indexes small.
+/// The position of a node in the node list of [`ClusterView`]. The scheduler's maps and sets use it
+/// instead of the node ID because it takes less memory.
 pub(crate) type NodeIndex = u32;
 
-/// A published port and its host address. The address 0.0.0.0 stands for all addresses.
+/// A port published on a node: protocol, port number and host address. The address 0.0.0.0 stands
+/// for all addresses of the node.
 type HostPort = (Protocol, u16, Ipv4Addr);
 
 /// A node with the resources and ports that its tasks use.
@@ -73,19 +75,22 @@ fn fixed_ports(ports: &[PortConfig]) -> impl Iterator<Item = HostPort> + '_ {
         .map(|port| (port.protocol, port.published_port, port.host_ip.unwrap_or(Ipv4Addr::UNSPECIFIED)))
 }
 
-/// The resources that a task uses on its node.
+/// The data that the scheduler needs about a task: its service, its spec and its host ports.
 #[derive(Clone, Debug)]
 pub struct TaskRequirements {
     pub service: ServiceId,
     pub spec: Arc<TaskSpec>,
-    /// The host-mode ports of the task.
+    /// The ports that the task publishes directly on its node (host mode), not via the routing
+    /// mesh.
     pub ports: Vec<PortConfig>,
 }
 
-/// The nodes, their tasks, and the indexes that the scheduler needs.
+/// The cluster state that the scheduler works with: the nodes, their task counts and reserved
+/// resources, and the cluster volumes.
 #[derive(Clone, Debug, Default)]
 pub struct ClusterView {
     nodes: Vec<Option<NodeView>>,
+    /// Positions in `nodes` that removed nodes left empty. New nodes reuse them.
     free: Vec<NodeIndex>,
     by_id: BTreeMap<NodeId, NodeIndex>,
     by_load: BTreeSet<(u32, NodeIndex)>,
@@ -137,8 +142,8 @@ impl ClusterView {
         self.volumes.set(volume);
     }
 
-    /// Records which cluster volumes a task uses. The task itself is added by
-    /// [`add_task`](Self::add_task).
+    /// Records that a task on `node` uses the cluster volumes in `attachments`. Does not count the
+    /// task or reserve its other resources: call [`add_task`](Self::add_task) for that.
     pub fn reserve_volumes(&mut self, node: NodeId, spec: &TaskSpec, attachments: &[VolumeAttachment]) {
         self.volumes.take(node, spec, attachments);
     }
@@ -157,8 +162,8 @@ impl ClusterView {
         }
     }
 
-    /// Reserves the resources of a task that is about to stop, but does not count the task itself,
-    /// so that its replacement can be placed on the same node.
+    /// Reserves the resources and ports of a task that is about to stop. Does not increase the
+    /// node's task count, so that the stopping task does not push its replacement to another node.
     pub fn add_stopping_task(&mut self, node: NodeId, requirements: &TaskRequirements) {
         let Some(view) = self.by_id.get(&node).and_then(|&index| self.nodes[index as usize].as_mut()) else { return };
         view.reserve(requirements, 1);

@@ -14,14 +14,15 @@ use skep_api::{Node, NodeId, Volume};
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Volumes(BTreeMap<VolumeId, VolumeView>);
 
+/// A cluster volume and its current use by tasks.
 #[derive(Clone, Debug)]
 struct VolumeView {
     volume: Arc<Volume>,
-    /// The node of each task that uses the volume, and whether the task can write to it.
+    /// One entry per task that uses the volume: the task's node, and whether the task may write.
     uses: Vec<(NodeId, bool)>,
 }
 
-/// Returns the cluster mounts of a task.
+/// Returns the mounts in `spec` that refer to cluster volumes.
 pub(crate) fn mounts(spec: &TaskSpec) -> impl Iterator<Item = &Mount> {
     spec.container.mounts.iter().filter(|mount| mount.kind == MountKind::Cluster)
 }
@@ -41,8 +42,8 @@ impl Volumes {
         }
     }
 
-    /// Returns a volume for each of the task's cluster mounts, or `None` if one of them has no
-    /// suitable volume.
+    /// Chooses a volume that is usable on `node` for each cluster volume mount in `spec`. Returns
+    /// `None` if any mount has no suitable volume.
     pub(crate) fn choose(&self, node: &Node, spec: &TaskSpec) -> Option<Vec<VolumeAttachment>> {
         let mut chosen: Vec<VolumeAttachment> = Vec::new();
         for mount in mounts(spec) {
@@ -66,7 +67,8 @@ impl Volumes {
         Some(chosen)
     }
 
-    /// Returns whether the storage driver on the node can attach one more volume.
+    /// Returns whether `node` can use the volume `wanted` without exceeding the storage driver's
+    /// limit of volumes per node.
     fn has_capacity(&self, wanted: &VolumeView, node: &Node) -> bool {
         let name = &wanted.volume.spec.driver.name;
         let volumes_max = node.description.csi_driver(name).map_or(0, |driver| driver.max_volumes_per_node);
@@ -80,8 +82,9 @@ impl Volumes {
         i64::try_from(others).is_ok_and(|others| others < volumes_max)
     }
 
-    /// Returns why a task's volumes are not available on any node. `None` if that depends on the
-    /// node.
+    /// Explains why a cluster volume that `spec` mounts is unusable on every node, for example
+    /// because it does not exist or is paused. Returns `None` if there is no such cluster-wide
+    /// problem; individual nodes may still be unable to use the volume.
     pub(crate) fn unavailability_reason(&self, spec: &TaskSpec) -> Option<String> {
         mounts(spec).find_map(|mount| {
             let mut matching = self.0.values().filter(|view| view.volume.matches_source(&mount.source)).peekable();
@@ -101,7 +104,8 @@ impl Volumes {
 }
 
 impl VolumeView {
-    /// Returns why no further task can use the volume, independent of the node.
+    /// Returns why a new task cannot mount this volume on any node, for example because the volume
+    /// is paused. Returns `None` if there is no such reason.
     fn rejection(&self, read_only: bool) -> Option<String> {
         let (spec, name) = (&self.volume.spec.cluster, &self.volume.spec.name);
         if self.volume.pending_delete {
@@ -127,14 +131,15 @@ impl VolumeView {
         conflict.then(|| format!("volume {name} is in use by another task"))
     }
 
-    /// Returns the last error of the storage driver for a volume that was created.
+    /// Returns a message with the error that the storage driver last reported for this volume, or
+    /// `None` if there is no error.
     fn driver_error(&self) -> Option<String> {
         let Volume { spec, problem, .. } = &*self.volume;
         (!problem.is_empty()).then(|| format!("volume {}: {problem}", spec.name))
     }
 
-    /// Returns whether the volume can be published to `node`. Returns false for a single-node
-    /// volume that another node uses.
+    /// Returns whether the volume can be made available on `node`. The node must have access to the
+    /// storage, and a volume that is limited to one node at a time must not be on another node.
     fn can_publish_to(&self, node: &Node) -> bool {
         let elsewhere = || {
             self.volume.publish_status.iter().any(|status| status.node != node.id)

@@ -21,8 +21,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Number of task failures after which the client stops waiting for a service without running
 /// tasks. This takes about 20 s if tasks fail immediately.
 const FAILURES_MAX: usize = 4;
-/// The longest time to watch for failures after a service with a health check or a published TCP
-/// port is running.
+/// Upper limit for the monitor period, in which the client watches running tasks for failures.
+/// Applies only to services with a health check or a published TCP port: their readiness is checked
+/// directly, so a short period is enough.
 const CHECKED_MONITOR_PERIOD: Duration = Duration::from_secs(1);
 /// The number of lines of a failed task's log that are printed.
 const LOG_LINES: u32 = 20;

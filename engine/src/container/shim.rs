@@ -182,7 +182,7 @@ fn start(dir: &Path) -> Result<std::convert::Infallible, StartFailure> {
     Ok(become_watcher(dir, pid, &fds)?)
 }
 
-/// The kind of a process's standard streams.
+/// The way a process's stdin, stdout and stderr are connected: to pipes or to a terminal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Stdio {
     /// Pipes for output, and one for input if `open_stdin` is set.

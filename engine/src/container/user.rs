@@ -43,9 +43,10 @@ pub fn resolve(rootfs: &Path, spec: &str, extra_groups: &[String]) -> Result<Res
 
 fn read_bounded(rootfs: &Path, path: &str) -> String {
     let Ok(file) = root::open_in_root(rootfs, Path::new(path)) else { return String::new() };
-    let mut text = String::new();
-    match file.take(FILE_LEN_MAX).read_to_string(&mut text) {
-        Ok(_) => text,
+    let mut bytes = Vec::new();
+    match file.take(FILE_LEN_MAX).read_to_end(&mut bytes) {
+        // Older files have full names in Latin-1.
+        Ok(_) => String::from_utf8_lossy(&bytes).into_owned(),
         Err(_) => String::new(),
     }
 }
@@ -123,5 +124,13 @@ mod tests {
         check("0:2147483648", Err(UserError::OutOfRange("2147483648".into())));
         check("nobody", Err(UserError::UnknownUser("nobody".into())));
         check("web:none", Err(UserError::UnknownGroup("none".into())));
+    }
+
+    #[test]
+    fn passwd_file_may_contain_other_encodings() {
+        let root = tempfile::tempdir().unwrap();
+        std::fs::create_dir(root.path().join("etc")).unwrap();
+        std::fs::write(root.path().join("etc/passwd"), b"web:x:1000:1001:Caf\xe9:/home/web:/bin/sh\n").unwrap();
+        assert_eq!(resolve(root.path(), "1000", &[]).unwrap().gid, 1001);
     }
 }

@@ -57,6 +57,7 @@ pub(super) fn init_layer(dir: &Path, layers: &[PathBuf]) -> io::Result<PathBuf> 
     Ok(layer)
 }
 
-/// The files in the layer that provides mount points to containers. `.dockerenv` is written last
-/// and marks the layer as complete.
+/// The empty files in the init layer, which lies between a container's image and its writable layer
+/// and provides mount points such as `/etc/hosts`. `.dockerenv` is created last, so its presence
+/// shows that the layer is complete.
 const INIT_LAYER_FILES: [&str; 4] = [".dockerenv", "etc/hosts", "etc/hostname", "etc/resolv.conf"];

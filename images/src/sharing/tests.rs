@@ -22,7 +22,8 @@ enum Fault {
     Silent,
 }
 
-/// A peer with the images of another store.
+/// A test double for another node that shares images. It serves the images in `store`, and
+/// misbehaves as `fault` specifies.
 struct FakePeer {
     name: String,
     store: Arc<ImageStore>,

@@ -233,7 +233,11 @@ impl Batcher {
         Some(batch).filter(|batch| !batch.is_empty())
     }
 
-    /// Adds a line. Returns the previous entry if this line starts a new one.
+    /// Groups lines into entries, and returns an entry once it is complete.
+    ///
+    /// Without a `first_line` pattern, returns `line` itself. Otherwise appends `line` to the open
+    /// entry and returns `None`. If `line` matches the pattern or would make the entry longer than
+    /// `text_len_max`, it starts a new entry instead, and the previous one is returned.
     fn take(&mut self, line: CloudEntry, text_len_max: usize) -> Option<CloudEntry> {
         let Some(first_line) = &self.batch_config.first_line else { return Some(line) };
         match &mut self.open {

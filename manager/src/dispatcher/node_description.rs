@@ -22,7 +22,7 @@ use skep_raft_store::Tables;
 
 /// Maximum number of tunnel keys that a node may have at the same time.
 const KEYS_MAX: usize = 2;
-/// The largest description, in bytes. Every manager stores it.
+/// Maximum size of a description, in bytes. It is limited because every manager has to store it.
 const DESCRIPTION_LEN_MAX: usize = 256 << 10;
 /// The longest host name, in bytes (RFC 1035).
 const HOSTNAME_LEN_MAX: usize = 255;

@@ -17,7 +17,8 @@ use crate::entry_limits::ENTRY_LEN_MAX;
 const REPORTS_MAX: usize = 1024;
 /// Maximum number of task states in one message, and in one log entry.
 const BATCH_MAX: usize = 5000;
-/// The largest status of a task, in bytes. Every manager stores it.
+/// Maximum size of an encoded task status, in bytes. Larger ones are rejected, because every
+/// manager has to store each status.
 const STATUS_LEN_MAX: usize = 64 << 10;
 /// Delay before a failed write is repeated.
 const RETRY_DELAY: Duration = Duration::from_millis(100);

@@ -112,7 +112,7 @@ pub(super) fn may_restart(
     let recent = failures(plan, ended.slot)
         .filter(|&at| window.is_none_or(|window| cluster.now.end_of_wait(at, window).is_some()));
     let recent: Vec<Timestamp> = recent.collect();
-    // `recent` includes the first run, which is not a restart, so it may equal `attempts`.
+    // After n failures, the next restart is the n-th. It is still allowed if n equals `attempts`.
     let allowed = (recent.len() as u64) <= attempts;
     if !allowed && let (Some(window), Some(&oldest)) = (window, recent.iter().min()) {
         wakeup.request(oldest.plus(window));

@@ -101,7 +101,9 @@ impl DataPathClient {
         self.sync().await
     }
 
-    /// Sends a change that the caller has computed, and waits until it is applied.
+    /// Sends `change` to the data path process, and waits until it is applied. Unlike
+    /// [`update`](Self::update), which computes the difference from a complete configuration, this
+    /// method takes only the difference.
     pub(crate) async fn change(&mut self, change: DataPathChange) -> io::Result<()> {
         if change == DataPathChange::default() {
             return Ok(());

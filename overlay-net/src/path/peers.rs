@@ -83,7 +83,8 @@ struct PeerState {
     /// or the announced address if there was no message yet.
     endpoint: Mutex<SocketAddr>,
     announced: Mutex<SocketAddr>,
-    /// When this node last started a handshake in response to a handshake of the peer.
+    /// The last time this node started its own handshake because the peer had started one. Used to
+    /// limit such handshakes to one per `HANDSHAKE_INTERVAL_MIN`.
     handshake_answered: Mutex<Option<Instant>>,
     /// Whether the peer has accepted an AES-GCM key from this node. Reset when the peer starts a
     /// handshake, because it may have restarted.

@@ -21,11 +21,13 @@ use crate::seal::DataKey;
 
 const OPERATIONS: u64 = 60;
 
-/// The state that must be on the disk, according to the output of the writer.
+/// The data that must survive a power cut, because the `writer` test process had already printed
+/// that it was stored.
 #[derive(Clone, Debug, Default, PartialEq)]
 struct Acknowledged {
     term: u64,
-    /// The number in each entry, by log index.
+    /// The expected log entries: maps each log index to the number that identifies the entry's
+    /// content.
     entries: BTreeMap<u64, u64>,
     snapshot: u64,
 }
@@ -61,7 +63,8 @@ fn number(entry: &Entry) -> u64 {
     u64::from_be_bytes(content[..8].try_into().unwrap())
 }
 
-/// Returns the content of the snapshot up to `index`.
+/// Returns made-up content for a snapshot whose last log entry is `index`. The same index always
+/// gives the same content.
 fn snapshot_parts(index: u64) -> Vec<Bytes> {
     let part = |number: u64| vec![u8::try_from((index + number) % 251).unwrap(); 30_000].into();
     (0..1 + index % 4).map(part).collect()
@@ -73,8 +76,8 @@ async fn append(store: &mut LogStore, entries: Vec<Entry>) {
     synced.await.unwrap().unwrap();
 }
 
-/// Performs random operations on a store and prints the acknowledged ones. Does nothing unless
-/// another test starts it.
+/// Performs random operations on a store and prints them, so that the power-cut test knows which
+/// data must survive. That test runs it as a child process; in a normal test run, it does nothing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writer() {
     let Some(writer) = skep_power_loss::writer() else { return };

@@ -11,7 +11,8 @@ use crate::disk::SledDisk;
 use crate::raft_types::{Entry, Proposal, TypeConfig};
 use crate::seal::{DataKey, RecordCipher};
 
-/// Version 0.1 stored this as a single record. Such long records are now split.
+/// The data of the test's snapshot. Skep 0.1 stored data of this size as one database record,
+/// whereas the current version splits it into several.
 static PART: [u8; 100_000] = [7; 100_000];
 
 #[tokio::test]
@@ -34,8 +35,9 @@ async fn store_with_an_interrupted_purge_opens_with_its_snapshot() {
         write(SNAPSHOT, &part_key(3, 0), &PART);
         write(META, b"snapshot", &encoding::encode_serde(&5u64));
         write(META, b"snapshot-parts", &encoding::encode_serde(&(3u64, 1u32)));
-        // Version 0.1 then deleted the entries up to this one. This simulates a power cut before
-        // the deletion was durable.
+        // Mark the log entries up to index 4 as purged (deleted after a snapshot), but leave them
+        // in the database. Skep 0.1 left this state if the power failed before the deletion was
+        // durable.
         write(META, b"purged", &encoding::encode_serde(&log_id::<TypeConfig>(1, 1, 4)));
         db.flush().unwrap();
     }

@@ -16,7 +16,7 @@ const MEMBERSHIP_RETRY_DELAY: Duration = Duration::from_millis(20);
 /// How long [`Store::add_member`] waits for a new member to receive the log.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The reason why a manager did not become a voter.
+/// The reason why a manager could not be added to the Raft group as a voting member.
 #[derive(Debug, thiserror::Error)]
 pub enum AddMemberError {
     #[error(transparent)]
@@ -31,13 +31,13 @@ pub enum AddMemberError {
 }
 
 impl Store {
-    /// Adds a manager to the Raft group: first as a learner and, once it has caught up, as a voter.
-    /// Can be called again for the same manager.
+    /// Adds a manager to the Raft group. It joins as a learner, which receives the log but does not
+    /// vote, and becomes a voter once it has caught up. Can be called again for the same manager.
     pub fn add_member<'a>(&'a self, id: RaftId, addr: &'a str) -> BoxFuture<'a, Result<(), AddMemberError>> {
         Box::pin(async move {
-            // Wait for the learner here, not in openraft. Openraft treats a learner as caught up
-            // even if it is thousands of entries behind or has never replied. Making such a learner
-            // a voter can cost the group its quorum.
+            // Wait for the new member to catch up here, instead of letting openraft wait. Openraft
+            // treats it as caught up even if it is thousands of entries behind or has never
+            // replied. Giving such a member a vote can make the group lose its quorum.
             let node = BasicNode::new(addr);
             let added = retry_membership_change(|| self.raft.add_learner(id, node.clone(), false)).await?;
             let wait = self.raft.wait(Some(CATCH_UP_TIMEOUT));
@@ -55,7 +55,7 @@ impl Store {
         })
     }
 
-    /// Removes a voter or a learner from the Raft group.
+    /// Removes a member from the Raft group, whether or not it has a vote.
     pub fn remove_member(&self, id: RaftId) -> BoxFuture<'_, Result<(), ProposeError>> {
         Box::pin(async move {
             let removal = || match self.voters().contains(&id) {

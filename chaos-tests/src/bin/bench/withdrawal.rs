@@ -164,7 +164,8 @@ struct RuleChange {
 }
 
 impl RuleChange {
-    /// Returns whether this change sends connections to other endpoints, but not to `removed`.
+    /// Returns whether this change withdraws the endpoint `removed`: the new rules and set elements
+    /// contain the address of at least one other endpoint, but not the address `removed`.
     fn removes_endpoint(&self, endpoints: &[(String, Ipv4Addr)], removed: Ipv4Addr) -> bool {
         let contains = |address: Ipv4Addr| self.new.windows(4).any(|window| window == address.octets());
         endpoints.iter().any(|&(_, other)| other != removed && contains(other)) && !contains(removed)

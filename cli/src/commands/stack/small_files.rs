@@ -176,7 +176,10 @@ fn add_hash_label(service: &mut ComposeService, file: &LocalBindMount, small: &B
     }
 }
 
-/// Reads the files of a bind mount. Fails with the reason if the files cannot become configs.
+/// Reads the files of a bind mount and subtracts their sizes from `remaining_bytes`.
+///
+/// Fails if the files cannot become configs. The error messages have no subject ("is empty"),
+/// because the caller puts them in a sentence about the mount's source path.
 fn read(
     service: &ComposeService,
     file: &LocalBindMount,

@@ -25,11 +25,11 @@ const STEPS: u32 = 400;
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Version {
     Good,
-    /// The node cannot prepare them.
+    /// The node cannot prepare the tasks.
     Rejected,
-    /// They end before they run.
+    /// The tasks fail before they run.
     FailsToStart,
-    /// They end some time after they started to run.
+    /// The tasks start to run, and fail some time later.
     FailsLater,
 }
 
