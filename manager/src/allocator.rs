@@ -21,7 +21,7 @@ use skep_raft_store::{Tables, Transaction};
 
 use crate::control::{ControlError, ControlErrorKind};
 
-/// Published ports that are assigned automatically if a service does not choose one.
+/// The range from which a published port is chosen if the service's spec does not name one.
 const DYNAMIC_PORTS: std::ops::RangeInclusive<u16> = 30_000..=32_767;
 
 /// Returns a network's subnet and gateway as given in `spec`. Chooses a free subnet or gateway if
@@ -151,7 +151,8 @@ impl AddressAllocator {
         self.cursors.entry(network.id).or_insert(network.cursor);
     }
 
-    /// Adds the new cursor of each network with allocations to the transaction.
+    /// Adds the allocation cursors (the position of the next address to try) to `tx`, for each
+    /// network in which this allocator was used.
     pub(crate) fn write(self, tables: &Tables, tx: &mut Transaction) {
         for (id, cursor) in self.cursors {
             if let Some(network) = tables.networks.get(id) {
@@ -264,9 +265,9 @@ pub(crate) fn endpoint(
         EndpointMode::Dnsrr => {}
         EndpointMode::Vip => {
             for network in networks_of_service(tables, spec) {
-                // Update the network even if the VIP stays the same. If two transactions publish
-                // the same port, both then update the ingress network, and the store rejects the
-                // second.
+                // Write the network object even if the VIP stays the same. Two concurrent
+                // transactions that publish the same port then both write the ingress network, so
+                // the store rejects the second.
                 addresses.touch(network);
                 let existing = before.virtual_ips.iter().find(|vip| vip.network == network.id).map(|vip| vip.address);
                 let address = match spec.address_in(network.id).filter(|requested| existing != Some(*requested)) {

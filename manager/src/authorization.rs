@@ -22,10 +22,11 @@ pub enum Permission {
     Manager,
 }
 
-/// The list in which this node looks up whether a peer is a manager.
+/// The source of information that a node uses to check whether a peer is a manager.
 #[derive(Clone, Copy, Debug)]
 pub enum ManagerList<'a> {
-    /// The replicated state, which a manager uses. It may be out of date.
+    /// The replicated cluster state, which may be out of date. Managers check their peers against
+    /// it.
     Tables(&'a Tables),
     /// The ids of the managers as sent by the leader. A worker uses this list.
     Managers(&'a BTreeSet<NodeId>),
@@ -36,8 +37,8 @@ impl ManagerList<'_> {
     fn has_manager(self, peer: &PeerIdentity) -> bool {
         match self {
             Self::Managers(managers) => managers.contains(&peer.node()),
-            // This manager's state is older than the peer's certificate and may lack the peer's
-            // promotion, so trust the certificate.
+            // This manager's cluster state is older than the peer's certificate, so the state may
+            // not show yet that the peer was promoted. Trust the certificate.
             Self::Tables(tables) if tables.index < peer.log_index || tables.cluster().is_none() => true,
             Self::Tables(tables) => tables.nodes.get(peer.node()).is_some_and(|node| is_manager(node)),
         }
@@ -109,8 +110,8 @@ mod tests {
         Node { raft, spec: NodeSpec { role, ..NodeSpec::default() }, ..testing::node(7) }
     }
 
-    /// Asserts whether a node may make a call that requires a manager. The node's certificate was
-    /// issued at `log_index`, and the list of nodes is from index 10.
+    /// Asserts that a manager-only call is allowed if and only if `is_allowed` is true. The
+    /// caller's certificate was issued at `log_index`. The cluster state is at log index 10.
     #[track_caller]
     fn check_call(certificate: NodeRole, log_index: u64, listed: Node, is_allowed: bool) {
         let mut tables = Tables::default();
@@ -136,8 +137,8 @@ mod tests {
         check_call(manager, 0, node(worker, false), false);
         // The demoted node has not left the Raft group yet.
         check_call(manager, 5, node(worker, true), true);
-        // The certificate is newer than the list of nodes: the node may have been promoted in
-        // between.
+        // The certificate (log index 11) is newer than the cluster state (index 10). The node may
+        // have been promoted since, so the call is allowed.
         check_call(manager, 11, node(worker, false), true);
         check_call(worker, 11, node(manager, false), false);
     }

@@ -14,7 +14,7 @@ use tonic::Status;
 use crate::authorization::{self, ManagerList, Permission};
 use crate::control::Command;
 
-/// The action for a valid certificate request.
+/// The action that the CA server takes after it has accepted a certificate request.
 #[derive(Debug)]
 pub(crate) enum CertificateDecision {
     /// Issue a certificate to a node of the swarm.
@@ -48,9 +48,9 @@ pub(crate) fn decide(
         .map_err(|error: skep_api::node::ParseAvailabilityError| Status::invalid_argument(error.to_string()))?;
     let id = NodeId::random();
     let subject = Subject { node: id, role, cluster: cluster.id };
-    // Sign once as a check, so that an invalid certificate signing request does not add a node that
-    // can never connect. This certificate is discarded: the real one must contain a log index at
-    // which the node already exists.
+    // Sign a trial certificate to validate the signing request. Otherwise, an invalid request would
+    // add a node that can never connect. The real certificate is signed after the node was added,
+    // because it must contain a log index at which the node exists.
     sign(request, subject, tables, now)?;
     Ok(CertificateDecision::Admit { command: Box::new(Command::AdmitNode { id, role, availability }), subject })
 }

@@ -31,12 +31,15 @@ pub(crate) const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// A member that has not answered the leader for this long counts as unreachable.
 pub(crate) const REACHABLE_WITHIN: Duration = Duration::from_secs(3);
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time without a leader after which this manager redirects workers to a manager that has run
-/// `swarm init --force-new-cluster`. It is much longer than an election takes, so that workers are
-/// not redirected while the original managers still have a quorum.
+/// How long this manager must be without a leader before it redirects workers to a recovered swarm
+/// (one on which `swarm init --force-new-cluster` was run).
+///
+/// The timeout is much longer than an election, so that workers stay with the original managers
+/// while those have a quorum.
 const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The error of a read that no leader confirmed in time.
+/// The error returned when a read of the cluster state times out, because no leader confirmed that
+/// the state is up to date.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("{}", control::NO_LEADER)]
 pub struct ReadError;
@@ -160,7 +163,8 @@ impl ManagerContext {
         let call = tokio::time::timeout(READ_TIMEOUT, client.read_index(ReadIndexRequest {}));
         tokio::select! {
             reply = call => Some(reply.ok()?.ok()?.into_inner()),
-            // The old leader may have failed and never answer. The caller retries with the new one.
+            // Stop waiting if the leader changes: the old leader may have failed and never answer.
+            // The caller then asks the new leader.
             () = self.wait_for_leader_change(addr) => None,
         }
     }
@@ -208,8 +212,9 @@ impl ManagerContext {
         self.store.add_member(raft_id, addr).await.map_err(|error| Status::unavailable(error.to_string()))
     }
 
-    /// Waits for the cluster object, and passes its incarnation (the number of disaster recoveries)
-    /// to the Raft transport. The number cannot change while the store is open.
+    /// Tells the Raft transport how many disaster recoveries the swarm has had (its incarnation).
+    /// Waits until the store contains the cluster object, which holds this number. Once is enough,
+    /// because the number cannot change while the store is open.
     pub(crate) async fn publish_incarnation(self: Arc<Self>) {
         let mut applied = self.store.applied();
         loop {

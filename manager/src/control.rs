@@ -33,7 +33,8 @@ pub enum Command {
         rotate_worker_token: bool,
         rotate_manager_token: bool,
         rotate_unlock_key: bool,
-        /// The private key of `spec.ca.signing_ca_cert`. Empty unless that certificate is new.
+        /// The private key of the root certificate in `spec.ca.signing_ca_cert`. Empty unless the
+        /// update sets a new root certificate.
         #[added]
         root_key: SecretBytes,
     },
@@ -136,7 +137,7 @@ impl Command {
 #[derive(Clone, Debug, PartialEq, Extensible)]
 pub enum ServiceChange {
     Spec(Box<ServiceSpec>),
-    /// Restores the previous spec.
+    /// Restores the spec that the service had before its last update.
     RollBack,
 }
 
@@ -162,7 +163,8 @@ pub enum ControlErrorKind {
     NotLeader,
     /// The command cannot be executed at the moment, for example because there is no leader.
     Unavailable,
-    /// The object is in use, but its user is being removed. The same command will succeed soon.
+    /// The object is still used by a task or service that is being stopped or removed. The same
+    /// command will succeed soon.
     TemporarilyInUse,
     /// The leader was lost while it worked on the command. It is unknown whether the command took
     /// effect.
@@ -202,8 +204,8 @@ impl ControlError {
         Self::new(ControlErrorKind::NotFound, format!("{kind} {id} not found"))
     }
 
-    /// Fails if the object's spec has changed since version `requested`, which the user read. Other
-    /// changes of the object, for example of its status, do not count.
+    /// Fails if an object's spec has changed since the client read the object at version
+    /// `requested`. Other changes of the object, for example of its status, are ignored.
     pub(crate) fn check_version(kind: &str, requested: u64, meta: &Meta) -> Result<(), Self> {
         if (meta.spec_version..=meta.version).contains(&requested) {
             return Ok(());

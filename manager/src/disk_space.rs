@@ -16,7 +16,7 @@ use crate::control::{ControlError, ControlErrorKind};
 /// Free disk space in bytes below which the leader refuses new objects. The remaining space is
 /// reserved for small updates and for removing objects.
 const FREE_BYTES_MIN: u64 = 16 << 20;
-/// How long to wait for the answers of other managers.
+/// How long the leader waits for other managers to report their free disk space.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -28,8 +28,8 @@ impl ManagerContext {
             tracing::warn!(free, to = addr, "the disk is full: handing leadership to a manager with more space");
             self.store.transfer_leadership_to(id, LEADERSHIP_TRANSFER_TIMEOUT).await;
         }
-        // If this or a concurrent command has transferred leadership, the caller should retry on
-        // the new leader.
+        // This manager may have handed over leadership, just above or for another command. If so,
+        // tell the caller to retry on the new leader.
         if !self.store.leadership().borrow().is_leader {
             return Err(ControlError::not_leader());
         }

@@ -47,10 +47,11 @@ const PERIOD_MIN: Duration = Duration::from_secs(1);
 /// Approximate number of heartbeats per second that the leader should receive from all workers
 /// together. In a large swarm, the heartbeat period grows to keep this rate.
 const HEARTBEATS_PER_SECOND: u32 = 200;
-/// Time that nodes get to connect to a new leader, on top of the usual [`GRACE_PERIODS`].
+/// Extra time that nodes get to connect to a newly elected leader before they count as down. It is
+/// added to the usual [`GRACE_PERIODS`] heartbeat periods.
 const TAKEOVER_GRACE: Duration = Duration::from_secs(4);
-/// How long nodes may take to return after the whole cluster was restarted, before their tasks are
-/// replaced.
+/// How long the leader waits for nodes to reconnect after a restart of the whole cluster. Until
+/// then, it does not replace their tasks.
 const RESTART_GRACE: Duration = Duration::from_secs(60);
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 /// The leader closes a session after this time without a message from the worker, or after
@@ -84,8 +85,8 @@ pub(crate) struct Dispatcher {
     /// The newest session of each node. Replacing an entry ends the older session, so that a node
     /// cannot use up the leader's memory with many sessions.
     sessions: Arc<Mutex<BTreeMap<NodeId, DropGuard>>>,
-    /// The time until which nodes that have not reconnected keep their tasks, after a restart of
-    /// the whole cluster. `None` if this leader was not elected after such a restart.
+    /// After a restart of the whole cluster, nodes get extra time to reconnect before their tasks
+    /// are replaced. This field is the end of that time. `None` if there was no such restart.
     restarted_until: Option<Instant>,
     stop: CancellationToken,
 }
@@ -95,7 +96,7 @@ pub(crate) struct Dispatcher {
 struct Deadline {
     at: Instant,
     session: u64,
-    /// Whether the leader has already tried and failed to mark the node as down for this deadline.
+    /// Whether an attempt to mark the node as down has failed since the node missed its deadline.
     has_failed: bool,
 }
 
@@ -334,7 +335,7 @@ impl Dispatcher {
             send(to_worker, manager_message::Kind::NetworkObjects(part)).await?;
         }
         if sent.unapplied.is_none() {
-            // Nothing had to be sent: the worker already has the state of this revision.
+            // The worker needs no update, so record the latest revision as already applied by it.
             self.applied_revisions.record(id, session, sent.objects.revision());
         }
         Ok(())
@@ -374,8 +375,9 @@ impl Dispatcher {
         })
     }
 
-    /// Extends the node's deadline, unless a newer session has replaced `session`. `new` is true if
-    /// `session` has just started and takes over the deadline.
+    /// Extends the time by which the node must send its next message. Does nothing if the deadline
+    /// belongs to another session, unless `new` is true, which means that `session` has just
+    /// started.
     fn extend_deadline(&self, id: NodeId, session: u64, period: Duration, new: bool) {
         let at = Instant::now() + period * GRACE_PERIODS;
         let mut deadlines = self.deadlines();
@@ -396,11 +398,12 @@ impl Dispatcher {
         if current.is_some_and(|current| current != session) {
             return Err(Status::aborted("the node has started a newer session"));
         }
-        // End the session if the node was removed. `send_changes` checks this too, but the session
-        // loop handles received messages first, so a busy worker could keep it from running.
+        // End the session if the node was removed. The same check in `send_changes` is not enough:
+        // received messages have priority, so a busy worker could keep that function from running.
         let state = self.store.view().nodes.get(id).map(|node| node.status.state).ok_or_else(|| removed(id))?;
-        // The node can be down despite this session, if a slow write by `mark_down` completed after
-        // the session began. Only a new session marks the node as ready again.
+        // A node with an open session can still be marked as down, if a slow `mark_down` finished
+        // after the session began. End the session, because only a new one marks the node as ready
+        // again.
         if current.is_none() || state == NodeState::Down {
             return Err(Status::aborted("the node was marked as down: start a new session"));
         }
@@ -512,7 +515,8 @@ struct SentState {
     /// The trusted root certificate, and the root certificate that signs new certificates.
     trust: (String, String),
     objects: SentObjects,
-    /// The revision of the last network objects sent. `None` once the worker has applied it.
+    /// The revision of the latest network update that was sent to the worker but not yet confirmed.
+    /// `None` if the worker has confirmed all updates.
     unapplied: Option<u64>,
 }
 

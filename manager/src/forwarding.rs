@@ -17,7 +17,7 @@ use crate::control::{self, Command, ControlError, ControlErrorKind, Outcome, Req
 use crate::raft_transport::MESSAGE_LEN_MAX;
 use crate::transport::was_not_sent;
 
-/// How long the leader may work on a command.
+/// How long a manager waits for the leader to answer a forwarded request.
 pub(crate) const FORWARD_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long to keep waiting for the old leader's reply after a new leader was elected.
 const LATE_REPLY_TIMEOUT: Duration = Duration::from_millis(20);
@@ -36,9 +36,9 @@ impl ManagerContext {
             match error.reason {
                 ControlErrorKind::NotLeader => {}
                 ControlErrorKind::Unknown => unknown = Some(error),
-                // This error can mean that an earlier attempt with an unknown outcome has
-                // succeeded, as in "already exists". If there was such an attempt, check the
-                // cluster state.
+                // An error such as "already exists" can mean that an earlier attempt has succeeded.
+                // If an earlier attempt had an unknown outcome, look for its effect in the cluster
+                // state.
                 _ => match unknown {
                     None => return Err(error),
                     Some(unknown) => {

@@ -16,10 +16,11 @@ use crate::{orchestrator, roles, trust, volumes};
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Delay before a failed change of Raft membership or of the root CA is retried.
 const ROLE_RETRY_DELAY: Duration = Duration::from_millis(500);
-/// Delay between a change of the store and the next check of the nodes. Batches bursts of changes.
+/// Delay between a change of the store and the next check of Raft membership and the root CA. One
+/// check then covers all changes made during the delay.
 const DEBOUNCE: Duration = Duration::from_millis(10);
 
-/// Runs the leader's background work until `stop`.
+/// Runs the leader's background work until the `stop` token is cancelled.
 pub(crate) async fn lead(store: Store, dispatcher: Dispatcher, drivers: Drivers, stop: CancellationToken) {
     tokio::select! {
         () = stop.cancelled() => {}
@@ -52,8 +53,8 @@ async fn reconcile_nodes(store: &Store) {
     }
 }
 
-/// Runs the orchestrator after each change of the store, and when its last plan's `next_run` is
-/// due.
+/// Runs the orchestrator after each change of the store, and at the time that the orchestrator
+/// requested in its last plan.
 async fn orchestrate(store: &Store) {
     let mut commits = store.watch();
     loop {
@@ -72,7 +73,8 @@ async fn orchestrate(store: &Store) {
                 if let Err(broadcast::error::RecvError::Closed) = commit {
                     return;
                 }
-                // The next plan covers all commits received so far.
+                // Discard the other queued commit notifications: the next plan reads the latest
+                // state, which includes those commits.
                 while commits.try_recv().is_ok() {}
             }
             () = tokio::time::sleep(delay) => {}

@@ -35,7 +35,7 @@ use crate::session_server;
 use crate::snapshots;
 use crate::transport::{AcceptedConnections, Channels, Network, PeerInfo, accept};
 
-/// The election timeout of a follower, in heartbeats.
+/// Number of Raft heartbeat intervals that make up a follower's election timeout.
 const MISSED_HEARTBEATS: u32 = 2;
 /// Name of the file with the store's encryption key.
 const DATA_KEY: &str = "data.key";
@@ -63,8 +63,8 @@ pub struct ManagerConfig {
     pub log_entries_kept: u64,
     /// The CSI drivers that this manager calls while it is the leader.
     pub drivers: Drivers,
-    /// This manager's control address for a disaster recovery, in which it continues as the only
-    /// manager. `None` for a normal start.
+    /// If set, the manager starts in disaster recovery: it becomes the only manager of the swarm,
+    /// with this control address. `None` for a normal start.
     pub recovery_addr: Option<String>,
 }
 

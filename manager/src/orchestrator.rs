@@ -77,7 +77,7 @@ impl TaskChange {
     }
 }
 
-/// The time of the next run: the earliest of all requested times.
+/// The time at which the orchestrator must run again: the earliest time that was requested.
 #[derive(Debug, Default)]
 pub(crate) struct NextWakeup(Option<Timestamp>);
 
@@ -104,8 +104,8 @@ impl ClusterSnapshot<'_> {
             || self.nodes.get(&node).is_some_and(|node| node.spec.availability == skep_api::Availability::Drain)
     }
 
-    /// Returns whether the slot is a global service's slot on a paused node. The task in such a
-    /// slot is not updated.
+    /// Returns whether `slot` belongs to a global service and its node is paused. Rolling updates
+    /// skip such slots.
     pub(crate) fn is_paused(&self, slot: Slot) -> bool {
         let Slot::Node(node) = slot else { return false };
         self.nodes.get(&node).is_some_and(|node| node.spec.availability == skep_api::Availability::Pause)
@@ -137,8 +137,8 @@ pub(crate) fn plan(tables: &Tables, now: Timestamp, ids: TaskIdGenerator<'_>) ->
     for service in tables.services.iter() {
         let mut plan = ServicePlan::new(&cluster, service);
         reconcile::reconcile_service(&mut plan, &cluster, ids, &mut wakeup);
-        // If planning changed the spec, it has rolled the service back. A rollback is written in a
-        // transaction of its own.
+        // Planning changes a service's spec only to roll back a failed update. Write that rollback
+        // in a transaction of its own.
         if !Arc::ptr_eq(service, &plan.service) && plan.service.spec != service.spec {
             return rollback_plan(&cluster, service, plan.service);
         }
@@ -160,8 +160,8 @@ pub(crate) fn plan(tables: &Tables, now: Timestamp, ids: TaskIdGenerator<'_>) ->
     Plan { transaction, next_run: wakeup.0 }
 }
 
-/// Returns a plan that writes nothing but one service that was just rolled back. Allocates the
-/// ports and addresses that the restored spec needs.
+/// Returns a plan that only stores the rollback of one service. Allocates the ports and addresses
+/// that the restored spec needs.
 ///
 /// All other changes wait for the next run, because a transaction can update each network's
 /// allocation cursor only once.

@@ -27,8 +27,8 @@ pub(crate) const MESSAGE_LEN_MAX: usize = 64 << 20;
 pub struct Envelope {
     /// Raft id of the receiver. Zero in messages from versions that did not set it.
     pub to: u64,
-    /// The number of disaster recoveries that the sender knows of
-    /// ([`Cluster::incarnation`](skep_api::Cluster)). Zero if it has no cluster state yet.
+    /// The number of disaster recoveries that the sender's swarm has had (see
+    /// [`Cluster::incarnation`](skep_api::Cluster)). Zero if the sender has no cluster state yet.
     pub incarnation: u64,
 }
 
@@ -39,9 +39,11 @@ impl Envelope {
         if self.to == 0 { store.raft_id() } else { self.to }
     }
 
-    /// Returns the incarnation (number of disaster recoveries) of `store` if it differs from the
-    /// sender's. The caller must then reject the message, so that messages from before a disaster
-    /// recovery never overwrite the state of the recovered swarm.
+    /// Compares the sender's number of disaster recoveries (its incarnation) with that of `store`.
+    /// Returns the store's number if they differ.
+    ///
+    /// The caller must then reject the message, so that messages from before a disaster recovery
+    /// never overwrite the state of the recovered swarm.
     #[must_use]
     pub fn other_incarnation(&self, store: &Store) -> Option<u64> {
         let own = store.view().cluster().map(|cluster| cluster.incarnation);
@@ -71,18 +73,18 @@ pub(crate) struct RaftTransport {
     bulk: Arc<dyn BulkTransport>,
     /// The number of disaster recoveries of this swarm. Sent with every message.
     incarnation: Arc<AtomicU64>,
-    /// Managers whose last call failed.
+    /// The managers to which the last Raft call failed, by address.
     failing: Arc<Mutex<BTreeMap<String, FailingPeer>>>,
     /// The address of a manager that has run a disaster recovery without this manager, if one is
     /// known.
     recovered: Arc<Mutex<Option<String>>>,
 }
 
-/// A manager whose last call failed.
+/// Information about a manager to which the last Raft call failed.
 struct FailingPeer {
     since: Instant,
-    /// The last problem that was logged: `true` for refused calls, `false` for no connection.
-    /// `None` if nothing was logged yet.
+    /// The kind of failure that was last logged for the manager: `Some(true)` if it refused calls,
+    /// `Some(false)` if it was unreachable. `None` if nothing was logged yet.
     logged: Option<bool>,
 }
 

@@ -88,16 +88,16 @@ impl NodeCa for GrpcServices {
     ) -> Result<Response<IssuedCertificate>, Status> {
         let info = info(&request)?;
         let request = request.into_inner();
-        // A linearizable read: rotated tokens and changed roles must take effect on all managers
-        // immediately.
+        // Read the latest cluster state (a linearizable read), so that rotated join tokens and
+        // changed roles take effect on all managers immediately.
         let unavailable = |error: ReadError| Status::unavailable(error.to_string());
         let tables = self.0.read().await.map_err(unavailable)?;
         let (subject, tables) = match ca_server::decide(&request, info.identity.as_ref(), &tables, SystemTime::now())? {
             CertificateDecision::Renew(subject) => (subject, tables),
             CertificateDecision::Admit { command, subject } => {
                 self.0.execute(*command).await.map_err(|error| Status::unavailable(error.message))?;
-                // Read again, because the certificate records the log index of these tables, and
-                // the new node must already exist at that index.
+                // Read the cluster state again. The certificate contains the log index of that
+                // state, and the new node must already exist at that index.
                 (subject, self.0.read().await.map_err(unavailable)?)
             }
         };

@@ -8,10 +8,10 @@ use tokio_util::sync::CancellationToken;
 
 /// The minimum delay between two checks whether a snapshot is due.
 const SNAPSHOT_CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// The delay between a change and the next backup.
+/// The minimum delay between a change of the store and the next backup.
 const BACKUP_DELAY: Duration = Duration::from_secs(10);
-/// The delay between backups is at least this multiple of the last backup's duration, so that
-/// backups of a large store take at most 1 % of the time.
+/// After a backup, the next one waits at least this many times as long as that backup took. Backups
+/// of a large store therefore use at most 1 % of the time.
 const BACKUP_DELAY_FACTOR: u32 = 100;
 
 /// Takes a snapshot every `--snapshot-interval` log entries, as set in the cluster's spec. The
@@ -29,7 +29,7 @@ pub(crate) async fn take_snapshots(store: Store, stop: CancellationToken) {
         if view.index.saturating_sub(last) >= interval {
             last = view.index;
             store.take_snapshot().await;
-            tracing::info!(index = last, "took a snapshot");
+            tracing::info!(index = last, "requested a snapshot");
         }
         tokio::time::sleep(SNAPSHOT_CHECK_INTERVAL).await;
     }

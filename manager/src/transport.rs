@@ -37,7 +37,8 @@ use anonymous::{ConnectionQuota, replaced};
 
 const GRPC: &[u8] = b"h2";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time after which another connection attempt starts, while the earlier ones keep trying.
+/// Interval at which additional TCP connection attempts start while the earlier ones are still
+/// pending.
 const ATTEMPT_INTERVAL: Duration = Duration::from_millis(250);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval of HTTP/2 pings. A dead connection is detected within this interval plus
@@ -130,7 +131,8 @@ impl AsyncWrite for PeerStream {
     }
 }
 
-/// Accepts connections until `stop`. TLS handshakes run concurrently, each with a time limit.
+/// Accepts connections until the `stop` token is cancelled. TLS handshakes run concurrently, each
+/// with a time limit.
 pub(crate) fn accept(
     listener: TcpListener,
     tls: &Arc<TlsIdentity>,
@@ -188,8 +190,8 @@ async fn handshake(
 /// Sends gRPC calls to one manager.
 pub type ManagerChannel = BoxCloneService<http::Request<Body>, http::Response<Body>, CallError>;
 
-/// The error of a call without a reply. If the call was not sent because there was no connection,
-/// the cause is a [`tonic::ConnectError`].
+/// The error of a gRPC call that got no reply. If the call was never sent because there was no
+/// connection, the error's source is a [`tonic::ConnectError`].
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct CallError(#[source] pub BoxError);
@@ -200,7 +202,7 @@ pub trait Network: Send + Sync + 'static {
     fn channel(&self, addr: &str) -> Result<ManagerChannel, TlsError>;
 }
 
-/// The network between real hosts.
+/// The [`Network`] implementation used outside simulations: it connects over TCP and TLS.
 struct TlsNetwork(Arc<TlsIdentity>);
 
 impl Network for TlsNetwork {
@@ -375,7 +377,8 @@ mod tests {
         let AcceptedConnections { mut grpc, .. } = accept(listener, &identity(), CancellationToken::new()).unwrap();
         let _client = connect(&addr, skep_pki::pinned_client_config(&[GRPC]).unwrap().0.into()).await.unwrap();
         let mut stream = grpc.recv().await.unwrap().unwrap();
-        // The paused clock advances as soon as the socket's buffers are full.
+        // Pause tokio's clock. It then jumps to the next timer as soon as the write blocks on full
+        // socket buffers, so the test does not wait in real time.
         tokio::time::pause();
         let replies = vec![0; 64 << 20];
         let written = tokio::time::timeout(Duration::from_secs(60), stream.write_all(&replies)).await;

@@ -24,9 +24,10 @@ pub(crate) async fn complete_ca_rotation(store: &Store) -> Result<(), UpdateErro
     done.await.inspect_err(|error| tracing::warn!(%error, "cannot complete the rotation of the root CA yet"))
 }
 
-/// Returns the cluster with the next root CA in place, or `None` if there is no rotation or a node
-/// still needs a new certificate. Generates new join tokens, as they contain the digest of the root
-/// certificate.
+/// Returns the cluster object as it should be after the CA rotation: with the new root CA, and with
+/// new join tokens, because tokens contain the digest of the root certificate.
+///
+/// Returns `None` if no rotation is in progress, or if a node still needs a new certificate.
 fn completed(tables: &Tables) -> Option<Cluster> {
     let cluster = tables.cluster()?;
     let next = cluster.next_root.clone()?;

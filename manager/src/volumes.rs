@@ -17,8 +17,8 @@ use tokio::time::Instant;
 
 /// The first and the longest delay before a failed call is retried.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(30));
-/// Delay between a change of the store and the next check of the volumes. Batches bursts of
-/// changes.
+/// Delay between a change of the store and the next check of the volumes. One check then covers all
+/// changes made during the delay.
 const DEBOUNCE: Duration = Duration::from_millis(10);
 const CONCURRENT_CALLS_MAX: usize = 16;
 /// Maximum length of the error message stored in a volume.
@@ -37,12 +37,13 @@ enum ControllerCall {
 
 type VolumeCall = (VolumeId, ControllerCall);
 
-/// The result of a call.
+/// The result of a call to a storage driver.
 enum CallOutcome {
     Created(VolumeInfo),
     Published(BTreeMap<String, String>),
     Done,
-    /// The call is not possible yet, for this reason.
+    /// The storage driver cannot perform the operation yet. The string tells the user why, and may
+    /// be empty.
     Blocked(String),
 }
 
@@ -130,9 +131,8 @@ async fn call_driver(
     volume: &Volume,
     step: ControllerCall,
 ) -> Result<CallOutcome, CsiError> {
-    // Nodes report their own CSI node IDs, so two nodes can report the same one. Detaching by that
-    // ID would take the volume from both. The driver is therefore called only when the last of
-    // these nodes releases the volume.
+    // Two nodes can report the same CSI node ID. Detaching the volume by that ID would detach it
+    // from both, so call the driver only when the last node with that ID releases the volume.
     match step {
         ControllerCall::Unpublish(node) if shares_csi_node_id(volume, node) => return Ok(CallOutcome::Done),
         ControllerCall::ForceUnpublish(node) if shares_csi_node_id(volume, node) => {

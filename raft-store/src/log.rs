@@ -60,7 +60,8 @@ const PENDING_MAX: usize = 4096;
 /// The action to take if log entries turn out to be damaged or missing when the store is opened.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum OnCorruption {
-    /// Returns an error, as this manager may have acknowledged the missing entries.
+    /// Opening the store fails with an error. This manager may have told the leader that it stored
+    /// the damaged or missing entries, so continuing without them could lose committed data.
     Fail,
     /// Deletes the first damaged entry and all later ones. Only for disaster recovery, when there
     /// is no better copy.

@@ -87,8 +87,7 @@ impl<'a> Filters<'a> {
         self.rejection_if_ready(node, count)
     }
 
-    /// Returns why `node` could not run one more task even if it accepted new tasks, or `None` if
-    /// it could. `count` is the number of tasks of the same service that are already on the node.
+    /// Like [`rejection`](Self::rejection), but does not check whether the node accepts new tasks.
     pub(crate) fn rejection_if_ready(&self, node: &NodeView, count: u64) -> Option<FilterFailure> {
         let spec = &self.group.requirements.spec;
         if !node.fits(&self.reserved) {

@@ -314,7 +314,7 @@ fn snapshots_follow_the_configured_interval_and_survive_restarts() {
     for number in 0..30 {
         host.ok(&["service", "update", "-d", "--label", &format!("n={number}"), "web"]);
     }
-    assert!(host.log().matches("took a snapshot").count() >= 2, "{}", host.log());
+    assert!(host.log().matches("requested a snapshot").count() >= 2, "{}", host.log());
     host.kill_daemon();
     host.start_daemon();
     let label = host.ok(&["service", "inspect", "--format", "{{.Spec.Labels.n}}", "web"]);

@@ -9,7 +9,7 @@ use skep_raft_store::{Tables, Transaction};
 
 use super::{ControlError, Outcome};
 
-/// The join tokens and keys that an update of the swarm replaces.
+/// The choice of join tokens and keys to replace during an update of the swarm.
 pub(super) struct KeyRotation {
     pub(super) worker: bool,
     pub(super) manager: bool,
@@ -58,7 +58,7 @@ pub(super) fn update(
 }
 
 /// Returns the root CA that will replace the current one. Returns `None` if no CA rotation is in
-/// progress after this change.
+/// progress once `spec` is applied.
 fn next_root(cluster: &Cluster, spec: &ClusterSpec, rotate: &KeyRotation) -> Result<Option<RootCa>, ControlError> {
     let given = spec.ca.signing_ca_cert.trim();
     let now = SystemTime::UNIX_EPOCH + rotate.now.since(Timestamp::from_nanos(0));
@@ -83,7 +83,8 @@ fn next_root(cluster: &Cluster, spec: &ClusterSpec, rotate: &KeyRotation) -> Res
         return Ok(cluster.next_root.clone());
     };
     if root.certificate_pem() == cluster.root_ca.certificate_pem {
-        // The requested root CA is the current one: this cancels a rotation.
+        // The client asks for the root CA that is already in use. Cancel any CA rotation in
+        // progress.
         return Ok(None);
     }
     let before = &cluster.root_ca;

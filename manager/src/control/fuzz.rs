@@ -12,7 +12,8 @@ use super::*;
 use crate::{fixtures, orchestrator};
 
 const NOW: Timestamp = Timestamp::from_nanos(1_000_000_000_000);
-/// Services with more replicas are skipped, as they take too long.
+/// Maximum number of replicas for which the fuzzer runs the orchestrator. Larger services would
+/// take too long.
 const REPLICAS_MAX: u64 = 20;
 /// Number of plans after which the orchestrator should have nothing left to do.
 const PLANS_MAX: usize = 20;
@@ -78,7 +79,8 @@ fn check(command: &Command) -> bool {
     let mut tables = SWARM.clone();
     let Ok((transaction, outcome)) = change(&tables, request(100), command.clone(), NOW) else { return false };
     match tables.apply_for_test(tables.index + 1, transaction) {
-        // The store, not the command, checks names, ids and versions.
+        // Name, id and version conflicts are detected only when the store applies the transaction.
+        // Treat them as a rejected command.
         Err(TransactionError::NameTaken { .. } | TransactionError::Exists(_) | TransactionError::Stale { .. }) => {
             return false;
         }
@@ -104,7 +106,8 @@ fn fuzz_commands() {
     bolero::check!().with_iterations(1_000).for_each({
         let (id, version) = (service.id, service.meta.version);
         move |bytes: &[u8]| {
-            // Specs in JSON keep the corpus valid when the binary encoding changes.
+            // Also accept a service spec in JSON. Unlike binary inputs, such fuzz inputs stay valid
+            // when the binary encoding changes.
             if let Ok(spec) = serde_json::from_slice::<ServiceSpec>(bytes) {
                 let change = ServiceChange::Spec(Box::new(ServiceSpec { name: "web".into(), ..spec.clone() }));
                 check(&Command::UpdateService { id, version, change });

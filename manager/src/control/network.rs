@@ -47,8 +47,8 @@ pub(super) fn create(
     let cluster = tables.cluster().ok_or_else(ControlError::no_leader)?;
     let others: Vec<&Network> = tables.networks.iter().map(AsRef::as_ref).collect();
     tx.create(Network { id, ..build_network(&others, cluster, spec)? });
-    // Rewrite an existing object unchanged, so that the store rejects the second of two concurrent
-    // creations. Otherwise, two new networks could get the same subnet.
+    // Write an existing object back unchanged, to make concurrent network creations conflict. The
+    // store then rejects the second one, so two new networks cannot get the same subnet.
     match tables.networks.iter().next() {
         Some(first) => tx.update((**first).clone()),
         None => tx.update((**cluster).clone()),

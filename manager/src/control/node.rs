@@ -8,8 +8,8 @@ use skep_raft_store::{Tables, Transaction};
 
 use super::{ControlError, ControlErrorKind, Outcome};
 
-/// Maximum number of nodes that have joined but never connected. Further joins are rejected.
-/// Concurrent joins do not see each other, so the number can end up slightly higher.
+/// Maximum number of nodes that have joined but never connected. At this limit, the leader rejects
+/// further joins. Nodes that join at the same moment can exceed the limit slightly.
 const UNCONNECTED_NODES_MAX: usize = 1000;
 
 /// Adds a node that has presented a valid join token.

@@ -22,7 +22,7 @@ impl From<PayloadError> for ControlError {
     }
 }
 
-/// Docker's exact error message.
+/// Docker's exact error message for an attempt to change the name or data of a secret or config.
 const LABELS_ONLY: &str = "only updates to Labels are allowed";
 
 pub(super) fn create_secret(tx: &mut Transaction, id: SecretId, spec: SecretSpec) -> Result<Outcome, ControlError> {
@@ -97,9 +97,12 @@ pub(super) fn remove_config(tables: &Tables, tx: &mut Transaction, id: ConfigId)
     Ok(Outcome::Done)
 }
 
-/// Returns whether `uses` is true for any task spec that the service still needs. Besides the
-/// current spec, an unfinished update or rollback needs the specs of the tasks that still run. An
-/// unfinished update also needs the previous spec, for a possible rollback.
+/// Returns whether `uses` is true for any task spec that the service still needs. These are:
+///
+/// - The current spec.
+/// - During an unfinished update or rollback, the specs of the tasks that still run.
+/// - During an unfinished update, the previous spec, because a rollback would restore it.
+///
 fn is_needed_by(tables: &Tables, service: &Service, uses: impl Fn(&TaskSpec) -> bool) -> bool {
     if uses(&service.spec.task_template) {
         return true;
@@ -149,7 +152,8 @@ pub(crate) fn check_rollback(tables: &Tables, previous: &ServiceSpec) -> Result<
     )))
 }
 
-/// Returns the kind, name and id of the first secret or config of the spec that does not exist.
+/// Finds the first secret or config that `spec` refers to but that does not exist. Returns its kind
+/// ("secret" or "config"), name and id.
 fn missing_reference<'a>(tables: &Tables, spec: &'a ServiceSpec) -> Option<(&'static str, &'a str, String)> {
     let container = &spec.task_template.container;
     if let Some(secret) = container.secrets.iter().find(|secret| tables.secrets.get(secret.secret_id).is_none()) {

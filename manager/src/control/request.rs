@@ -29,8 +29,10 @@ impl RequestId {
     }
 }
 
-/// Returns the result of a command that was sent again because an earlier attempt had an unknown
-/// outcome. `unknown` is the error of that earlier attempt, and `error` that of the retry.
+/// Decides the result of a command whose retry has failed. The command may still have succeeded,
+/// because the outcome of an earlier attempt is unknown.
+///
+/// `unknown` is the error of the earlier attempt, and `error` is the error of the retry.
 pub(crate) fn outcome_after_retry(
     tables: &Tables,
     request: RequestId,
@@ -40,15 +42,17 @@ pub(crate) fn outcome_after_retry(
 ) -> Result<Outcome, ControlError> {
     match existing_outcome(tables, request, command) {
         Some(outcome) => Ok(outcome),
-        // The object has changed, but the first attempt may have succeeded before another client
-        // changed it again. The outcome therefore stays unknown.
+        // The object does not show the requested change, but its version is newer. The first
+        // attempt may have succeeded and then been overwritten by another client, so report the
+        // outcome as unknown.
         None if error.reason == ControlErrorKind::Stale => Err(unknown),
         None => Err(error),
     }
 }
 
-/// Returns the outcome of a command whose change is already in `tables`. Returns `None` if the
-/// change is missing, or if the tables cannot show it, as with a rotation of join tokens.
+/// Checks whether `tables` already contain the effect of `command`, and if so returns its outcome.
+/// Also returns `None` for commands whose effect cannot be recognized, such as a rotation of join
+/// tokens.
 pub(super) fn existing_outcome(tables: &Tables, request: RequestId, command: &Command) -> Option<Outcome> {
     let new = request.object_id();
     let created = |exists: bool| exists.then(|| Outcome::Created(ServiceId::from_u128(new).to_string()));

@@ -70,7 +70,8 @@ pub(super) fn create(
     Ok(Outcome::Created(id.to_string()))
 }
 
-/// Rejects constraints that keep a replicated service away from the local volumes that it needs.
+/// Fails if the placement constraints of a replicated service exclude the nodes that have its local
+/// volumes.
 fn check_volumes(tables: &Tables, service: Option<&Arc<Service>>, spec: &ServiceSpec) -> Result<(), ControlError> {
     let placement = &spec.task_template.placement;
     let mounts = &spec.task_template.container.mounts;
@@ -160,8 +161,11 @@ pub(super) fn update(
     Ok(Outcome::Done)
 }
 
-/// Copies the privileges from `before` into `spec` if both mean "default". The `docker` and `skep`
-/// clients encode the default differently, and that difference must not restart tasks.
+/// Keeps the old encoding of default container privileges: if `before` and `spec` both have default
+/// privileges, copies them from `before` into `spec`.
+///
+/// The `docker` and `skep` clients encode the default differently, and that difference must not
+/// restart tasks.
 fn keep_default_privileges(before: &ServiceSpec, spec: &mut ServiceSpec) {
     let [before, after] = [before, spec].map(|spec| &spec.task_template.container.privileges);
     if before != after && [before, after].into_iter().all(|options| Privileges::are_default(options.as_ref())) {
@@ -179,7 +183,8 @@ fn replace_spec(service: &mut Service, mut spec: ServiceSpec, now: Timestamp) {
             Some(UpdateState::Paused) => start_update(service, now),
             Some(UpdateState::RollbackPaused) => start_rollback(service, now, "rollback resumed"),
             Some(UpdateState::Updating | UpdateState::RollbackStarted) | None => {}
-            // Clear the old status, or clients would mistake it for the result of this update.
+            // Clear the status of the last, completed update. Otherwise, clients would mistake it
+            // for the result of the current request.
             Some(UpdateState::Completed | UpdateState::RollbackCompleted) => service.update_status = None,
         }
         service.spec = spec;
@@ -189,9 +194,10 @@ fn replace_spec(service: &mut Service, mut spec: ServiceSpec, now: Timestamp) {
     let replaces_tasks = *spec.task_template != *before.task_template
         || spec.host_ports().ne(before.host_ports())
         || (has_ingress_ports(&spec) && !has_ingress_ports(&before));
-    // Choose the spec that a rollback restores. If the last update is unfinished, its version may
-    // be broken, so keep the task template and ports from before that update. All other settings
-    // then come from the new spec, so that a rollback does not change the number of replicas.
+    // Choose the spec that a later rollback restores. Normally, that is the spec being replaced.
+    // But if its update never finished, that spec may be broken. In that case, keep the older task
+    // template and ports, and take all other settings, such as the number of replicas, from the new
+    // spec.
     let last_good =
         service.previous_spec.take().filter(|_| matches!(state, Some(UpdateState::Updating | UpdateState::Paused)));
     service.previous_spec = Some(match last_good {
@@ -203,7 +209,8 @@ fn replace_spec(service: &mut Service, mut spec: ServiceSpec, now: Timestamp) {
     if replaces_tasks {
         start_update(service, now);
     } else {
-        // Keep the `Arc` that the tasks share, so that their specs can be compared by pointer.
+        // The task template is unchanged. Reuse the old `Arc`, which existing tasks share, so that
+        // the orchestrator can compare templates by pointer.
         spec.task_template = before.task_template;
         // An update that is in progress or paused keeps its state.
         if !matches!(state, Some(state) if state.is_in_progress() || state.is_paused()) {

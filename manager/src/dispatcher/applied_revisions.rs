@@ -14,12 +14,12 @@ use tokio::sync::watch;
 /// Maximum time to delay stopping a task while other nodes still route connections to it.
 pub(super) const STOP_DELAY_MAX: Duration = Duration::from_secs(2);
 
-/// The revision that each connected node has applied.
+/// Tracks, for each connected node, which revision of the overlay network state it has applied.
 #[derive(Clone)]
 pub(super) struct AppliedRevisions(Arc<Inner>);
 
 struct Inner {
-    /// The current session of each node, and the revision that the node has applied.
+    /// Maps each connected node to its session id and the latest revision that it has applied.
     nodes: Mutex<BTreeMap<NodeId, (u64, u64)>>,
     lowest: watch::Sender<u64>,
 }
@@ -65,15 +65,15 @@ impl AppliedRevisions {
         });
     }
 
-    /// Returns a watch of the lowest revision that a connected node has applied. The value is
-    /// `u64::MAX` if no node is connected.
+    /// Returns a receiver for the revision of the network state that the slowest connected node has
+    /// applied. The value is `u64::MAX` if no node is connected.
     pub(super) fn lowest(&self) -> watch::Receiver<u64> {
         self.0.lowest.subscribe()
     }
 }
 
-/// Returns the time until which a task must keep running because other nodes may still route
-/// connections to it. Returns `None` if the task may stop now.
+/// Returns when a task must stop at the latest, if its stop is delayed because other nodes may
+/// still route connections to it. Returns `None` if the stop is not delayed.
 pub(super) fn stop_delayed_until(task: &Task, lowest: u64, now: Timestamp) -> Option<Timestamp> {
     let served = task.status.state == TaskState::Running && !task.networks.is_empty();
     let waits = served && !task.desired_state.is_wanted() && lowest < task.meta.version;

@@ -41,7 +41,7 @@ pub(super) fn affects_node(commit: &Commit, node: NodeId) -> bool {
     })
 }
 
-/// The objects that were sent to a worker.
+/// A record of the tasks, secrets, configs and volumes that the leader has sent to one worker.
 #[derive(Debug, Default)]
 pub(super) struct SentAssignments {
     is_initialized: bool,
@@ -54,15 +54,17 @@ pub(super) struct SentAssignments {
 }
 
 impl SentAssignments {
-    /// Returns the earliest time at which a task must stop whose stop is delayed for connection
-    /// draining. Returns `None` if no stop is delayed.
+    /// Returns when the next delayed task stop is due, or `None` if no stop is delayed. The leader
+    /// delays stopping a task while other nodes may still route connections to it.
     pub(super) fn waits_until(&self) -> Option<Timestamp> {
         self.waits_until
     }
 
-    /// Returns the messages that bring the worker up to date; none if it already is.
-    /// `stop_delayed_until` returns how long a task must keep running, or `None` if it may stop
-    /// now.
+    /// Returns the messages that bring the worker's assignments up to date. The list is empty if
+    /// nothing has changed.
+    ///
+    /// The callback `stop_delayed_until` returns the time until which a task's stop is delayed, or
+    /// `None` if the task may stop now.
     pub(super) fn update(
         &mut self,
         tables: &Tables,

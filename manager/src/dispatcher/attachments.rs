@@ -34,7 +34,8 @@ pub(super) async fn handle(
     Ok(requests.iter().zip(answers).map(|(request, answer)| reply(request.id, answer)).collect())
 }
 
-/// Decodes the requested attachments and the ids of those to release.
+/// Decodes a worker's message into the network attachments to create and the ids of the attachments
+/// to release.
 pub(super) fn read(wanted: &AttachmentRequests) -> Result<(Vec<AttachmentRequest>, BTreeSet<AttachmentId>), Status> {
     let invalid = |reason: &str| Status::invalid_argument(reason.to_owned());
     let request = |bytes: &Vec<u8>| encoding::decode(bytes).map_err(|error| invalid(&error.to_string()));

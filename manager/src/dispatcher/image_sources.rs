@@ -43,11 +43,11 @@ pub fn service_images(tables: &Tables) -> BTreeMap<&str, BTreeSet<ServiceId>> {
     images
 }
 
-/// Returns nodes other than `node` that may have `image`, which `services` use.
+/// Returns nodes from which `node` may be able to fetch `image`. `services` are the services that
+/// use the image.
 ///
-/// Prefers managers, then the nodes of the services' tasks, because these are the most likely to
-/// have the image. Other nodes may have it from an earlier service, or because a user distributed
-/// it.
+/// Managers come first, then nodes that have a task with the image. The remaining nodes come last:
+/// they may have the image from an earlier service, or because a user distributed it.
 #[must_use]
 pub fn sources_of_services(
     tables: &Tables,

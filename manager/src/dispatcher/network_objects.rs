@@ -34,12 +34,12 @@ const PART_LEN: usize = 512 << 10;
 /// cluster.
 #[derive(Debug, Default)]
 pub(super) struct NetworkObjectChanges {
-    /// True if all objects must be recomputed, because any of them may have changed.
+    /// True if any network object may have changed, so that the dispatcher must recompute them all.
     everything: bool,
     keys: BTreeSet<NetworkObjectKey>,
     /// Nodes that went down or came back. Their tasks and attachments must be recomputed.
     nodes: BTreeSet<NodeId>,
-    /// Log index of the last commit in the batch.
+    /// Raft log index of the newest commit whose changes were added to this `NetworkObjectChanges`.
     index: u64,
 }
 
@@ -84,8 +84,8 @@ impl NetworkObjectChanges {
                     self.nodes.insert(id);
                 }
             }
-            // Ignore changes that nodes do not see, such as the move of the network's cursor with
-            // each allocated address.
+            // Ignore changes of a network that are not sent to nodes. For example, its allocation
+            // cursor changes with every allocated address.
             (ObjectKey::Network(_), Some(Object::Network(before)), Some(Object::Network(after)))
                 if network_object(before) == network_object(after) => {}
             (ObjectKey::Network(_), ..) => self.everything = true,
@@ -108,17 +108,18 @@ impl NetworkObjectChanges {
     }
 }
 
-/// The objects that were last sent to a node.
+/// A record of the network objects that the leader has sent to one node.
 #[derive(Debug, Default)]
 pub(super) struct SentObjects {
     is_initialized: bool,
     networks: BTreeSet<NetworkId>,
     objects: BTreeMap<NetworkObjectKey, NetworkObject>,
-    /// Digests of `objects`, for comparison with the digests that the node reports.
+    /// Digests of the network objects sent to the node. The leader compares them with the node's
+    /// own digests to detect differences.
     digests: Digests,
-    /// Index of the last commit that `objects` includes.
+    /// Raft log index of the newest commit that the sent network objects reflect.
     revision: u64,
-    /// Revision of the last message that was sent.
+    /// The revision in the last message with network objects that was sent to the node.
     sent_revision: u64,
 }
 
@@ -154,8 +155,8 @@ impl SentObjects {
         };
         self.is_initialized = true;
         self.networks = ids;
-        // A full update reflects the current tables. A partial one only covers the commits in
-        // `changes`, even if the tables are newer.
+        // A full update covers everything up to the log index of `tables`. A partial update covers
+        // only the commits in `changes`, even if `tables` is newer.
         self.revision = self.revision.max(if all { tables.index } else { changes.index });
         let mut parts = MessageBuilder::new(complete, self.revision);
         for (key, object) in now {
@@ -184,7 +185,8 @@ impl SentObjects {
     /// Returns the names of the networks whose state on the node differs from the state that was
     /// sent. `digests` are the node's own digests after it applied `revision`.
     pub(super) fn differences(&self, revision: u64, digests: &Digests) -> Vec<String> {
-        // A comparison is only possible once the node has applied the last message.
+        // Compare the digests only if the node has applied the last message sent to it. Before
+        // that, they are expected to differ.
         let ids = if revision == self.sent_revision { self.digests.different(digests) } else { Vec::new() };
         let name = |network: Option<NetworkId>| match network
             .map(|id| (id, self.objects.get(&NetworkObjectKey::Network(id))))
@@ -429,7 +431,8 @@ mod tests {
         Network { id, meta: Meta::default(), spec, subnet, gateway, v6: None, cursor: 0 }
     }
 
-    /// Computes the objects of a node incrementally, and compares them with the complete set.
+    /// A test helper that updates a node's network objects incrementally, and checks that a full
+    /// recomputation gives the same result.
     #[derive(Default)]
     struct Comparison {
         tables: Tables,

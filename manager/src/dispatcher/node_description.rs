@@ -22,7 +22,7 @@ use skep_raft_store::Tables;
 
 /// Maximum number of tunnel keys that a node may have at the same time.
 const KEYS_MAX: usize = 2;
-/// Maximum size of a description, in bytes. It is limited because every manager has to store it.
+/// Maximum size of a node's description in bytes. It is limited because every manager stores it.
 const DESCRIPTION_LEN_MAX: usize = 256 << 10;
 /// The longest host name, in bytes (RFC 1035).
 const HOSTNAME_LEN_MAX: usize = 255;
@@ -68,7 +68,8 @@ pub(super) fn read_description(bytes: &[u8]) -> Result<NodeDescription, Descript
         if keys.len() > KEYS_MAX {
             return Err(DescriptionError::Keys(keys.len()));
         }
-        // An empty address means that the session's address is used.
+        // An empty data path address is valid: other nodes then use the address from which the node
+        // connected to the leader.
         if !addr.is_empty() && !addr.parse().is_ok_and(is_unicast) {
             return Err(DescriptionError::Address(addr.clone()));
         }

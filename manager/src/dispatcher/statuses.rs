@@ -13,7 +13,8 @@ use tonic::Status;
 
 use crate::entry_limits::ENTRY_LEN_MAX;
 
-/// Maximum number of queued reports. While the queue is full, sessions wait.
+/// Maximum number of task status reports that wait to be written. While the queue is full, the
+/// sessions of reporting workers wait.
 const REPORTS_MAX: usize = 1024;
 /// Maximum number of task states in one message, and in one log entry.
 const BATCH_MAX: usize = 5000;
@@ -28,7 +29,7 @@ struct Report {
     statuses: Vec<(TaskId, TaskStatus)>,
 }
 
-/// Queues reports for the background task that writes them.
+/// A handle that queues workers' task status reports. A background task writes them to the store.
 #[derive(Clone)]
 pub(crate) struct StatusWriter(mpsc::Sender<Report>);
 
@@ -71,8 +72,10 @@ pub(super) fn read(batch: StatusBatch) -> Result<Vec<(TaskId, TaskStatus)>, Stat
     batch.updates.into_iter().map(status).collect()
 }
 
-/// The newest status of each task, by task and reporting node. The node is part of the key so that
-/// a report about another node's task cannot replace the report of the task's own node.
+/// Maps a task and the node that reported on it to the newest reported status.
+///
+/// The key includes the node so that a false report from another node cannot overwrite the report
+/// from the task's own node.
 type LatestStatuses = BTreeMap<(TaskId, NodeId), TaskStatus>;
 
 async fn write_all(store: &Store, mut reports: mpsc::Receiver<Report>) {
@@ -115,9 +118,11 @@ fn merge(newest: &mut LatestStatuses, Report { node, statuses }: Report) {
     }
 }
 
-/// Returns the changes to write, and the key of the first status that did not fit into this log
-/// entry (`None` if all fit). Skips statuses that would move a task's state backwards, or that do
-/// not come from the task's own node.
+/// Builds a transaction that stores as many task statuses as fit into one log entry. Also returns
+/// the key of the first status that did not fit, or `None` if all fit.
+///
+/// Skips a status if it would move the task's state backwards, or if it does not come from the
+/// task's own node.
 fn transaction(tables: &Tables, newest: &LatestStatuses) -> (Transaction, Option<(TaskId, NodeId)>) {
     let now = Timestamp::from_system(SystemTime::now());
     let (mut transaction, mut len) = (Transaction::new(now), 0);

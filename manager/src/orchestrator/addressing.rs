@@ -29,7 +29,8 @@ pub(super) fn assign_addresses(cluster: &ClusterSnapshot<'_>, changes: &mut [Tas
                     ..TaskStatus::default()
                 };
             }),
-            // Update the task only if the reason has changed.
+            // The task got no address. Store the reason only if it is new, to avoid needless
+            // writes.
             Err(reason) if change.task.status.error != reason => change.modify(|task| {
                 task.status.timestamp = cluster.now;
                 task.status.error = reason;
@@ -40,8 +41,8 @@ pub(super) fn assign_addresses(cluster: &ClusterSnapshot<'_>, changes: &mut [Tas
     addresses.write(cluster.tables, tx);
 }
 
-/// Deletes the network attachments of removed nodes. Removing a node normally deletes them, but
-/// misses any that the node requests during its removal.
+/// Deletes the network attachments of removed nodes. The command that removes a node deletes most
+/// of them, but misses those that the node requests while it is being removed.
 pub(super) fn delete_orphaned_attachments(cluster: &ClusterSnapshot<'_>, tx: &mut Transaction) {
     for attachment in cluster.tables.attachments.iter() {
         if !cluster.nodes.contains_key(&attachment.node) {

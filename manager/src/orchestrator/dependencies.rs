@@ -13,7 +13,8 @@ use skep_raft_store::Tables;
 
 use super::service_plan::is_dirty;
 
-/// Returns what a service waits for, or `None` if its dependencies are ready.
+/// Returns a message that names the dependency for which `service` waits, or `None` if the service
+/// does not wait.
 pub(super) fn waiting_reason(tables: &Tables, service: &Service) -> Option<String> {
     if !service.awaits_dependencies {
         return None;
@@ -27,8 +28,9 @@ pub(super) fn has_run(tables: &Tables, service: &Service) -> bool {
     !service.spec.mode.is_job() && tables.tasks_of_service(service.id).any(|task| task.running_since.is_some())
 }
 
-/// Returns a copy of the service with the task template and ports that it had before its postponed
-/// update. Returns `None` if there is no update, or if the update has already created tasks.
+/// Returns `service` as it was before an update that still waits for a dependency: a copy with the
+/// previous task template and ports. Returns `None` if there is no update, or if the update has
+/// already created tasks.
 pub(super) fn version_before_update(tables: &Tables, service: &Service) -> Option<Arc<Service>> {
     let update = service.update_status.as_ref().filter(|status| status.state == UpdateState::Updating)?;
     let is_updated = |task: &Arc<Task>| task.meta.created_at >= update.started_at && !is_dirty(service, task);
@@ -42,14 +44,14 @@ pub(super) fn version_before_update(tables: &Tables, service: &Service) -> Optio
     Some(Arc::new(service))
 }
 
-/// Returns a message that says what the dependent service waits for, or `None` if `dependency` no
-/// longer delays it.
+/// Checks one dependency of a service. Returns a message such as "waits until db is healthy", or
+/// `None` if the service need not wait for this dependency.
 fn unmet(tables: &Tables, dependency: &Dependency) -> Option<String> {
     let name = &dependency.service;
     let Some(service) = tables.services.by_name(name) else {
         return (!dependency.optional).then(|| format!("waits for service {name}, which does not exist"));
     };
-    // Tasks that an update is about to replace do not count.
+    // When checking the dependency, ignore its tasks that an update is about to replace.
     let is_updating = service.update_status.as_ref().is_some_and(|status| status.state.is_in_progress());
     let is_leaving = |task: &Task| (is_updating || service.spec.mode.is_job()) && is_dirty(service, task);
     let tasks: Vec<&Arc<Task>> = tables.tasks_of_service(service.id).filter(|task| !is_leaving(task)).collect();
@@ -76,7 +78,7 @@ fn is_met(condition: DependencyCondition, service: &Service, tasks: &[&Arc<Task>
             let has_process = task.status.container_status.as_ref().is_some_and(|status| status.pid != 0);
             has_process || task.status.state == TaskState::Complete || task.running_since.is_some()
         }),
-        // A task that was healthy and has completed its work counts, too.
+        // A service also counts as healthy if one of its tasks was healthy and then completed.
         DependencyCondition::ServiceHealthy => tasks.iter().any(|task| {
             // Skip running tasks with an error: the error means that the task's node is down.
             let runs = task.is_runnable() && task.status.state == TaskState::Running && task.status.error.is_empty();
@@ -116,7 +118,8 @@ mod tests {
 
     const OTHER: ServiceId = ServiceId::from_u128(2);
 
-    /// A service that depends on another one, which does not exist yet.
+    /// Creates a simulated cluster with a service that depends on the service `db`, which does not
+    /// exist yet.
     fn world(condition: DependencyCondition, optional: bool) -> World {
         let dependency = Dependency { service: "db".into(), condition, optional };
         World::new(2, ServiceSpec { depends_on: vec![dependency], ..replicated(1) })
@@ -165,7 +168,7 @@ mod tests {
         world.settle();
         assert_eq!(world.state(), "running");
 
-        // The task of a lost node is replaced, although the other service no longer exists.
+        // Remove the dependency `db`. The task of a lost node must still be replaced.
         world.write(vec![Action::Update(Service { removed: true, ..world.other() }.into())]);
         let tasks = |world: &World| world.tables.tasks_of_service(world.service().id).cloned().collect::<Vec<_>>();
         let lost = tasks(&world)[0].node_id.unwrap();
@@ -183,7 +186,7 @@ mod tests {
         world.settle();
         assert_eq!(world.state(), "running");
 
-        // The job runs again, as it does after each of its updates.
+        // Start a new run of the job `db`, as an update of the job would.
         let now = world.now;
         let other = world.other();
         let job_status = other.job_status.map(|status| status.next(now));

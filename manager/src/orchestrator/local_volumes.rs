@@ -33,13 +33,14 @@ const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// The local volumes of all nodes, and the slots that use them.
 #[derive(Default)]
 pub(super) struct VolumeMap {
-    /// For each volume name, the nodes that have such a volume, ordered from oldest volume to
-    /// newest.
+    /// The location of local volumes. Maps a volume name to the nodes that have a volume of that
+    /// name, starting with the node whose volume is oldest.
     nodes: BTreeMap<String, Vec<NodeId>>,
-    /// For each service and volume name, the node on which each slot last used the volume.
+    /// A record of where slots last used their volumes. Maps a service and volume name to a second
+    /// map, from each slot to the node on which it used the volume.
     used: BTreeMap<(ServiceId, String), BTreeMap<Slot, NodeId>>,
-    /// For each service and volume name, the slots whose volume was on a removed node, and that
-    /// node.
+    /// A record of the volumes that were lost because their node was removed. Maps a service and
+    /// volume name to a second map, from each affected slot to the removed node.
     lost: BTreeMap<(ServiceId, String), BTreeMap<Slot, NodeId>>,
 }
 
@@ -47,7 +48,8 @@ pub(super) struct VolumeMap {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct LostVolume {
     name: String,
-    /// The nodes on which the replica would share a volume with another replica.
+    /// The nodes that the replica must not run on, because another replica of the service uses a
+    /// volume of the same name there.
     pub(super) excluded: BTreeSet<NodeId>,
 }
 
@@ -62,25 +64,25 @@ impl LostVolume {
     }
 }
 
-/// The nodes on which a task should run because of its volumes.
+/// The nodes that a task requires, prefers or avoids because of its local volumes.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct VolumeAffinity {
     /// The nodes that have the task's volumes, the best one first. Empty if the volumes do not
     /// exist yet, or if no single node has all of them.
     pub(super) nodes: Vec<NodeId>,
-    /// The existing volumes that the task must use, each with the nodes that have it. Empty if the
-    /// task may run on any node.
+    /// The existing volumes that the task must use, as pairs of a volume name and the nodes on
+    /// which the task can use that volume. Empty if no volume ties the task to a node.
     required_volumes: Vec<(String, Vec<NodeId>)>,
     /// Nodes to avoid if possible, because another replica may use the volume there.
     pub(super) avoided: BTreeSet<NodeId>,
-    /// The volume that the task's slot lost with a removed node, if any. Such a task must not share
-    /// the volume of another replica.
+    /// The volume that the task's slot lost when its node was removed, if any. If set, the task
+    /// must not share the volume of another replica.
     pub(super) lost_volume: Option<LostVolume>,
 }
 
 impl VolumeMap {
-    /// Collects the volumes of all nodes. Returns an empty map if no `waiting` task uses a local
-    /// volume.
+    /// Collects the local volumes of all nodes. To save work, returns an empty map if none of the
+    /// tasks that wait for a node (`waiting`) uses a local volume.
     pub(super) fn new<'a>(
         cluster: &ClusterSnapshot<'_>,
         changes: &[TaskChange],
@@ -100,8 +102,8 @@ impl VolumeMap {
             found.sort_unstable();
             map.nodes.insert(name.to_owned(), found.into_iter().map(|(_, node)| node).collect());
         }
-        // `changes` lists older tasks first, so the newest task of each slot determines the slot's
-        // entry in the map.
+        // Record the node on which each slot last used its volumes. `changes` lists older tasks
+        // first, so a slot's newest task overwrites the entries of older ones.
         for change in changes.iter().filter(|change| change.operation != super::StoreOperation::Delete) {
             let Some(id) = change.task.node_id else { continue };
             let Some(node) = cluster.nodes.get(&id) else {
@@ -144,8 +146,9 @@ impl VolumeMap {
         }
     }
 
-    /// Returns a writable volume that the task's slot lost when a node was removed. Ignores volumes
-    /// that the slot shared with another slot, or has since replaced on another node.
+    /// Returns a writable volume that the task's slot lost because its node was removed. A volume
+    /// does not count if the slot shared it with another slot, or if the slot already has a new
+    /// volume of that name on another node.
     fn lost_volume(&self, task: &Task) -> Option<LostVolume> {
         let writable = task.spec.container.mounts.iter().filter(|mount| !mount.read_only);
         let lost = volume_names(task, writable).into_iter().filter_map(|name| {
@@ -161,7 +164,8 @@ impl VolumeMap {
         lost.max_by_key(|volume| volume.excluded.len())
     }
 
-    /// Returns where a new task of a service should run.
+    /// Returns the nodes that a new task requires, prefers or should avoid because of its local
+    /// volumes.
     pub(super) fn locate(&self, service: Option<&ServiceSpec>, task: &Task) -> VolumeAffinity {
         let mut affinity = VolumeAffinity::default();
         let mut unused = Vec::new();
@@ -206,8 +210,8 @@ impl VolumeAffinity {
         !self.required_volumes.is_empty()
     }
 
-    /// Explains why the task waits. `refusals` contains the scheduler's reason for each node that
-    /// it rejected.
+    /// Returns a message that explains why the task cannot run on a node that has its volumes.
+    /// `refusals` maps each node that the scheduler rejected to the reason.
     pub(super) fn explain(
         &self,
         cluster: &ClusterSnapshot<'_>,
@@ -320,7 +324,8 @@ mod tests {
     use skep_api::{ObjectKey, TaskId, TaskState};
     use skep_raft_store::{Action, Transaction};
 
-    /// A service whose tasks use the volume `data` on three nodes.
+    /// Creates a simulated cluster with three nodes and a service whose tasks mount the volume
+    /// `data`.
     fn world(replicas: u64) -> World {
         let mut spec = replicated(replicas);
         let mount = Mount { source: "data".into(), target: "/data".into(), ..Mount::default() };
@@ -331,8 +336,8 @@ mod tests {
     }
 
     impl World {
-        /// Lets the nodes with running tasks report the volume, and returns the numbers of these
-        /// nodes.
+        /// Makes each node with a running task report that it has the volume `data`. Returns the
+        /// node number of each running task, sorted.
         fn report_volumes(&mut self) -> Vec<u128> {
             let running = self.tables.tasks.iter().filter(|task| task.status.state == TaskState::Running);
             let mut nodes: Vec<_> = running.map(|task| u128::from_be_bytes(task.node_id.unwrap().to_bytes())).collect();
@@ -366,7 +371,8 @@ mod tests {
         }
     }
 
-    /// Two databases that write to the same files destroy them.
+    /// Checks that the old and the new task never run at the same time during an update. Two
+    /// database processes that write to the same volume would corrupt its files.
     #[test]
     fn two_tasks_never_use_the_same_volume_during_an_update() {
         let mut world = world(1);

@@ -11,8 +11,8 @@ use skep_scheduler::{ClusterView, Group, TaskRequirements, check_node, place as 
 use super::local_volumes::{LostVolume, VolumeMap};
 use super::{ClusterSnapshot, NextWakeup, StoreOperation, TaskChange, dependencies};
 
-/// Number of a service's tasks that must fail on a node within [`FAILING_WINDOW`] before the
-/// scheduler uses that node only as a last resort for the service.
+/// Number of task failures after which the scheduler avoids a node for a service. Only failures of
+/// that service on that node within [`FAILING_WINDOW`] count.
 const FAILING_COUNT: usize = 5;
 const FAILING_WINDOW: std::time::Duration = std::time::Duration::from_secs(300);
 
@@ -118,7 +118,7 @@ fn place_without_sharing(view: &mut ClusterView, task: &Task, lost: &LostVolume)
     }
 }
 
-/// Returns a scheduling group for tasks like this one. The group has no tasks yet.
+/// Returns an empty scheduling group with the requirements of `task`.
 fn group_of(task: &Task) -> Group {
     Group { requirements: requirements(task), tasks: Vec::new(), avoided: BTreeSet::new() }
 }
@@ -167,7 +167,7 @@ fn write_decision(cluster: &ClusterSnapshot<'_>, change: &mut TaskChange, decisi
                 ..TaskStatus::default()
             };
         }),
-        // Update the task only if the reason has changed.
+        // The task got no node. Store the reason only if it is new, to avoid needless writes.
         Err(reason) if change.task.status.error != reason => change.modify(|task| {
             task.status.timestamp = cluster.now;
             task.status.error = reason;

@@ -23,8 +23,8 @@ pub(super) fn reap(plan: &mut ServicePlan, cluster: &ClusterSnapshot<'_>) {
         return;
     }
     let attempts = plan.service.spec.task_template.restart_policy.as_ref().and_then(|policy| policy.max_attempts);
-    // The restart policy enforces `max_attempts` by counting a slot's ended tasks, so keep enough
-    // of them.
+    // Keep at least `max_attempts + 1` tasks per slot, because the restart policy counts a slot's
+    // ended tasks to enforce `max_attempts`.
     let counted = attempts.map_or(0, |attempts| usize::try_from(attempts).unwrap_or(usize::MAX).saturating_add(1));
     let limit = usize::try_from(cluster.history_limit).unwrap_or(0).max(counted).max(1);
     let mut per_slot: BTreeMap<Slot, usize> = BTreeMap::new();
@@ -33,14 +33,13 @@ pub(super) fn reap(plan: &mut ServicePlan, cluster: &ClusterSnapshot<'_>) {
         let seen = per_slot.entry(change.task.slot).or_default();
         *seen += 1;
         let lost = change.task.node_id.is_none_or(|node| cluster.is_lost(node));
-        // A task on a lost node may still be running and writing to its local volume. Do not treat
-        // such a task as ended: as long as it is stored, its replacement cannot start.
+        // A task on a lost node may still be running and writing to its local volume, so do not
+        // treat it as ended. Deleting the task would allow its replacement to start.
         let lost = lost && !uses_local_volumes(&change.task);
         let has_ended =
             change.task.status.state.is_terminal() || (lost && change.task.desired_state > TaskState::Running);
-        // If a slot's local volume was on a removed node, the task that ran there is the only
-        // record of the loss, and placement needs that record. Keep the task until a newer task of
-        // the slot has run.
+        // Keep a task whose local volume was on a removed node until a newer task of its slot has
+        // run. Without the old task, the orchestrator would not know that the slot lost its volume.
         let is_node_removed = change.task.node_id.is_some_and(|node| !cluster.nodes.contains_key(&node));
         let had_volume = uses_local_volumes(&change.task) && (is_node_removed || change.task.running_since.is_some());
         let shows_lost_volume = had_volume && slots_with_known_volume.insert(change.task.slot) && is_node_removed;

@@ -112,7 +112,8 @@ pub(super) fn may_restart(
     let recent = failures(plan, ended.slot)
         .filter(|&at| window.is_none_or(|window| cluster.now.end_of_wait(at, window).is_some()));
     let recent: Vec<Timestamp> = recent.collect();
-    // After n failures, the next restart is the n-th. It is still allowed if n equals `attempts`.
+    // `recent` also contains the failure of the first run, which was not a restart. Therefore,
+    // compare with `<=` to allow `attempts` restarts.
     let allowed = (recent.len() as u64) <= attempts;
     if !allowed && let (Some(window), Some(&oldest)) = (window, recent.iter().min()) {
         wakeup.request(oldest.plus(window));
@@ -120,7 +121,8 @@ pub(super) fn may_restart(
     allowed
 }
 
-/// Returns whether the task was rejected so recently that its replacement has to wait.
+/// Returns whether the replacement of the task `ended` must wait, because a node rejected that task
+/// and the restart delay has not passed yet.
 fn waits_after_rejection(
     plan: &ServicePlan,
     cluster: &ClusterSnapshot<'_>,
@@ -164,7 +166,8 @@ fn failures(plan: &ServicePlan, slot: Slot) -> impl Iterator<Item = Timestamp> +
         .map(|change| change.task.status.timestamp)
 }
 
-/// Starts prepared replacements whose delay has passed and whose slot is free.
+/// Starts the replacement tasks that are waiting in desired state READY, once their restart delay
+/// has passed and no other task of their slot is running.
 pub(super) fn start_replacements(plan: &mut ServicePlan, cluster: &ClusterSnapshot<'_>, wakeup: &mut NextWakeup) {
     let histories = slot_histories(plan);
     let mut startable = Vec::new();
@@ -179,8 +182,8 @@ pub(super) fn start_replacements(plan: &mut ServicePlan, cluster: &ClusterSnapsh
             wakeup.request(due);
             continue;
         }
-        // A replacement that waits for the node with its volume will run on the same node as the
-        // old task. It must not start before the old task has ended, however long the node is down.
+        // A replacement that uses local volumes and has no node yet may end up on the old task's
+        // node. It must not start before the old task has ended, even if that node is lost.
         let waits_for_node = change.task.node_id.is_none() && uses_local_volumes(&change.task);
         let may_run = |task: &Task| !task.status.state.is_terminal() && task.node_id.is_some();
         let occupied = history.iter().any(|other| {

@@ -14,9 +14,9 @@ use super::{ClusterSnapshot, NextWakeup, StoreOperation, TaskChange, TaskIdGener
 pub(crate) struct ServicePlan {
     pub(crate) service: Arc<Service>,
     pub(crate) changes: Vec<TaskChange>,
-    /// The nodes that violate the service's current constraints. Filled only while some task still
-    /// has an older placement spec. The rolling update replaces the tasks on these nodes, so they
-    /// are not all stopped at once.
+    /// The nodes that violate the service's placement constraints after a change of its spec. The
+    /// rolling update replaces the tasks on these nodes in batches, so they do not all stop at
+    /// once. Empty if all tasks have the current placement settings.
     newly_excluded: BTreeSet<NodeId>,
 }
 
@@ -162,8 +162,8 @@ impl ServicePlan {
                 self.eligible_node_slots(cluster).chain(done).collect()
             }
             ServiceMode::ReplicatedJob { total_completions, .. } => {
-                // Job slots are numbered from 0, not from 1 like replicas: the Docker CLI relies on
-                // this.
+                // Number a job's slots from 0, because the Docker CLI expects that. The slots of a
+                // replicated service start at 1.
                 (0..total_completions).map(Slot::Replica).collect()
             }
             ServiceMode::Replicated { replicas } => {
@@ -172,8 +172,8 @@ impl ServicePlan {
                 if slots.len() > replicas {
                     return self.slots_to_keep(replicas);
                 }
-                // Add the missing slots from the numbers of ended tasks and from 1 to `replicas`,
-                // lowest number first.
+                // Add slots until there are `replicas` of them, lowest number first. The candidates
+                // are the slots of ended tasks and the numbers 1 to `replicas`.
                 let ended = self.changes.iter().filter(|change| change.task.desired_state < TaskState::Remove);
                 let mut candidates: BTreeSet<Slot> = ended.map(|change| change.task.slot).collect();
                 candidates.extend((1..).map(Slot::Replica).take(replicas));
@@ -296,9 +296,9 @@ impl ServicePlan {
     }
 }
 
-/// Returns the DNS names that resolve to the task's own address inside its container, so that the
-/// program can bind to them. These are the service's name and aliases. The list is empty unless the
-/// service has exactly one replica.
+/// Returns the service's name and aliases if it has exactly one replica, and otherwise an empty
+/// list. Inside the container, these DNS names resolve to the task's own address, so that the
+/// program can bind to them.
 fn own_names(spec: &ServiceSpec) -> Vec<String> {
     if spec.mode != (ServiceMode::Replicated { replicas: 1 }) {
         return Vec::new();
@@ -308,7 +308,8 @@ fn own_names(spec: &ServiceSpec) -> Vec<String> {
     names.into_iter().cloned().collect()
 }
 
-/// Like [`ServicePlan::is_dirty`], but ignores where the task runs.
+/// Returns whether a task must be replaced because it differs from the service's current spec.
+/// Unlike [`ServicePlan::is_dirty`], ignores changes of the placement settings.
 pub(super) fn is_dirty(service: &Service, task: &Task) -> bool {
     if task.job_iteration != service.job_status.map(|status| status.iteration) {
         return true;
@@ -323,8 +324,8 @@ pub(super) fn is_dirty(service: &Service, task: &Task) -> bool {
     if Arc::ptr_eq(&task.spec, wanted) && task.ports == ports {
         return false;
     }
-    // Ignore two fields in the comparison: the placement, because a task that still fits its node
-    // can stay, and the registry credentials, because the node already has the image.
+    // Compare the specs without the placement settings and the registry credentials. Changing these
+    // needs no new task: the task can stay if it still fits its node, which already has the image.
     let mut now = (**wanted).clone();
     now.container.registry_auth = task.spec.container.registry_auth.clone();
     now.placement = task.spec.placement.clone();

@@ -306,7 +306,7 @@ fn rollback_restores_a_port_unless_another_service_uses_it() {
         let port = PortConfig { target_port: 80, published_port: number, publish_mode, ..PortConfig::default() };
         EndpointSpec { ports: vec![port], ..EndpointSpec::default() }
     };
-    // The simulated cluster has no ingress network.
+    // Publish the ports in host mode, because the simulated cluster has no ingress network.
     let at = |number| published(number, PublishMode::Host);
     for (taken, want) in [(false, 8001), (true, 8002)] {
         let config = UpdateConfig { failure_action: FailureAction::Rollback, ..UpdateConfig::ABSENT };

@@ -22,16 +22,18 @@ use crate::control::check_rollback;
 /// The progress of an update.
 #[derive(Default)]
 struct UpdateProgress {
-    /// Slots that still have to be updated: they have a live task of an older spec and none of the
-    /// current one. Those without a running task come first.
+    /// Slots that the update still has to replace, because all their live tasks have an older spec.
+    /// Slots without a running task come first.
     dirty: Vec<Slot>,
     /// Slots whose new task has already ended, and whose old task must now be stopped.
     to_stop: Vec<Slot>,
     /// Slots of a start-first update whose new task has failed. Their old task keeps running.
     still_on_old_task: Vec<Slot>,
-    /// Number of slots whose new task is still starting, or has run for less than the update delay.
+    /// Number of slots that are being updated right now: their new task is still starting, or has
+    /// run for less than the delay between batches.
     in_flight: usize,
-    /// The end of the last new task's monitoring period. `None` if no task is being monitored.
+    /// The time until which the update watches its new tasks for failures. `None` if no task is
+    /// being watched.
     monitored_until: Option<Timestamp>,
     failures: usize,
     slots: usize,
@@ -82,7 +84,7 @@ pub(super) fn advance(
     }
 }
 
-/// Shows in the service's status why its update does not begin.
+/// Stores `reason` in the service's update status, to tell users why the update has not begun.
 pub(super) fn postpone(plan: &mut ServicePlan, cluster: &ClusterSnapshot<'_>, reason: &str) {
     let status = plan.service.update_status.as_ref();
     if status.is_some_and(|status| status.state == UpdateState::Updating && status.message != reason) {
@@ -161,10 +163,13 @@ fn measure_progress(
     let mut running_dirty = Vec::new();
     let mut progress = UpdateProgress { slots: slots.len(), ..UpdateProgress::default() };
     let mut failed: BTreeSet<Slot> = BTreeSet::new();
-    // If there are fewer suitable nodes than slots, some slots have no node before the update. When
-    // the update stops a task, such a slot can take the freed node (`revived`), which leaves the
-    // updated slot without one (`displaced`). Only `displaced - revived` slots count towards the
-    // update's parallelism.
+    // With fewer suitable nodes than slots, some slots always wait for a node. They must not block
+    // the update, so count two kinds of slots:
+    //
+    // - `displaced`: the update stopped the slot's task, and the new task has no node.
+    // - `revived`: the slot had no running task for the update to stop, and its new task runs.
+    //
+    // Only `displaced - revived` slots count towards the update's parallelism.
     let (mut revived, mut displaced) = (0, 0_usize);
     let was_stopped_by_update = |tasks: &[&Task]| {
         tasks.iter().any(|task| {
@@ -209,8 +214,9 @@ fn measure_progress(
                         progress.monitored_until.max(cluster.now.end_of_wait(since, monitor(config)));
                 }
             },
-            // The slot's task is from an earlier attempt at the same update, and does not run yet.
-            // The slot counts as in flight while that task is starting or restarting.
+            // The slot has no old task, and no task that this update created. Its task may be from
+            // an earlier attempt at the same update. Count the slot as being updated while that
+            // task starts or restarts.
             (true, None) if !new.iter().any(runs) => {
                 let newest = tasks.iter().rev().find(|task| !plan.is_dirty(task));
                 progress.in_flight +=
@@ -239,8 +245,8 @@ fn is_restarting(plan: &ServicePlan, cluster: &ClusterSnapshot<'_>, task: &Task,
     }
 }
 
-/// Returns whether a task ended on its own, either before it reached RUNNING or within `monitor`
-/// after that.
+/// Returns whether a task failed, was rejected or completed too early: before it reached RUNNING,
+/// or after it had run for at most the duration `monitor`.
 fn has_failed(task: &Task, monitor: Duration) -> bool {
     let ended = matches!(task.status.state, TaskState::Failed | TaskState::Rejected | TaskState::Complete);
     ended && task.running_since.is_none_or(|since| task.status.timestamp.since(since) <= monitor)
@@ -364,10 +370,15 @@ fn stop_live(plan: &mut ServicePlan, slot: Slot) {
     }
 }
 
-/// Unblocks slots in which a new task waits for an old task that nothing would stop: starts the new
-/// task (start-first) or stops the old one (stop-first). A slot can get stuck when a rollback makes
-/// a prepared task current again. It can also get stuck when the new task needs the old one's port
-/// or memory, and the user then switches to stop-first.
+/// Unblocks slots in which a new task would wait forever for the old task to stop. With
+/// start-first, starts the new task. With stop-first, stops the old task.
+///
+/// A slot gets stuck in two cases:
+///
+/// - A rollback restores the spec of a task that was prepared but not yet started.
+/// - The new task needs the old task's port or memory, and the user then switches the update from
+///   start-first to stop-first.
+///
 fn replace_by_prepared_tasks(plan: &mut ServicePlan, order: UpdateOrder) {
     let waits = |change: &TaskChange| {
         let waits = match order {

@@ -47,8 +47,9 @@ fn statuses(cluster: &ClusterSnapshot<'_>, volume: &Arc<Volume>, users: &BTreeSe
         let is_member = cluster.nodes.contains_key(&status.node);
         status.state = match status.state {
             PublishState::Published if !users.contains(&status.node) => PublishState::PendingNodeUnpublish,
-            // The node was never told about the volume, so skip its step. The driver's controller
-            // may have published the volume already, and has to undo that.
+            // No task needs the volume on this node any more. The node never received the volume,
+            // so it has nothing to unpublish. But the storage driver's controller may have
+            // published it already, and must undo that.
             PublishState::PendingPublish if !users.contains(&status.node) => PublishState::PendingControllerUnpublish,
             state => state,
         };

@@ -15,13 +15,15 @@ use std::time::Duration;
 use tokio::time::Sleep;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
-/// Maximum number of connections from one address. Several nodes may share an address, and all of
-/// them connect at the same time after an election.
+/// Maximum number of unauthenticated connections from one IP address. The limit is high because
+/// several nodes may share an address, and they all connect at once after an election.
 const CONNECTIONS_PER_ADDRESS: usize = 64;
 const CONNECTIONS_MAX: usize = 512;
-/// Maximum lifetime of a connection. Joining takes two small calls, which may wait for an election.
+/// Maximum lifetime of a connection without a certificate. Joining the swarm takes only two small
+/// calls, but they may have to wait for an election.
 const LIFETIME_MAX: Duration = Duration::from_secs(30);
-/// Maximum number of bytes received on a connection. Joining takes about 2 KiB.
+/// Maximum number of bytes that a peer without a certificate may send on one connection. Joining
+/// the swarm takes about 2 KiB.
 const RECEIVED_BYTES_MAX: usize = 64 << 10;
 /// Number of low bits of an IPv6 address that the limits ignore. One host can use all addresses of
 /// its /64 network, so these count as one address.
@@ -88,7 +90,8 @@ pub struct AnonymousPeer {
 }
 
 impl AnonymousPeer {
-    /// Waits for a handshake. Returns `None` if a newer connection replaced this one.
+    /// Waits for `handshake` to finish. Returns `None` if the connection was closed first, to make
+    /// room for a newer one.
     pub async fn unless_replaced<T>(&self, handshake: impl IntoFuture<Output = T>) -> Option<T> {
         self.replaced.run_until_cancelled(handshake.into_future()).await
     }
@@ -106,7 +109,7 @@ impl Drop for AnonymousPeer {
     }
 }
 
-/// The error of a connection that a newer one replaced.
+/// Returns the error for a connection that was closed to make room for a newer one.
 pub(super) fn replaced() -> io::Error {
     io::Error::new(
         io::ErrorKind::ConnectionAborted,

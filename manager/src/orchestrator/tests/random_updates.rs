@@ -33,7 +33,8 @@ enum Version {
     FailsLater,
 }
 
-/// Returns the behavior of a task. The tests encode it in `force_update`.
+/// Returns how a task behaves in the simulation. The tests encode the behavior in the
+/// `force_update` field of the task's spec.
 fn version(task: &Task) -> Version {
     match task.spec.force_update % 4 {
         0 => Version::Good,
@@ -58,7 +59,8 @@ impl Run {
         let order = *[UpdateOrder::StopFirst, UpdateOrder::StartFirst].choose(&mut random).unwrap();
         let actions = match order {
             UpdateOrder::StopFirst => &[FailureAction::Pause, FailureAction::Rollback][..],
-            // With stop-first, this would replace all tasks by failing ones.
+            // Test `FailureAction::Continue` only with start-first. With stop-first, it would
+            // replace all running tasks with failing ones.
             UpdateOrder::StartFirst => &[FailureAction::Pause, FailureAction::Rollback, FailureAction::Continue],
         };
         let config = UpdateConfig {
@@ -136,7 +138,8 @@ impl Run {
         }
     }
 
-    /// Runs the planner once, and checks which tasks it stops.
+    /// Runs the orchestrator once, and asserts that the update has not stopped more slots than its
+    /// configuration allows.
     fn plan(&mut self) {
         let world = &mut self.world;
         let mut next_task = world.next_task;
@@ -238,7 +241,8 @@ fn updates_respect_their_limits_and_always_end() {
         run.heal();
         // Skip ten minutes, so that the scheduler stops avoiding nodes where tasks have failed.
         run.world.now = run.world.now.plus(Duration::from_secs(600));
-        // With a good version, the service recovers from everything.
+        // Finally, update to a version that works. The service must then recover from all earlier
+        // failures.
         let good = run.next_version + 4;
         run.change_spec(|spec| std::sync::Arc::make_mut(&mut spec.task_template).force_update = good);
         for _ in 0..1000 {
@@ -255,8 +259,9 @@ fn updates_respect_their_limits_and_always_end() {
             "{}",
             run.history.join("\n")
         );
-        // With `continue`, a failing version keeps failing until it is replaced. Its nodes are
-        // avoided.
+        // Check that the tasks are spread over the nodes, except with `FailureAction::Continue`.
+        // With that action, a bad version keeps failing until the final update, so the scheduler
+        // still avoids some nodes.
         let config = run.world.service().spec.update_config.clone().unwrap();
         if config.failure_action != FailureAction::Continue {
             assert_eq!(on_nodes.len() as u64, replicas.min(NODES as u64), "{}", run.history.join("\n"));

@@ -18,7 +18,8 @@ pub(crate) struct World {
     pub(crate) now: Timestamp,
     index: u64,
     pub(crate) next_task: u128,
-    /// The state that workers report for running tasks.
+    /// A function that returns the next state of a running task. Tests set it to make tasks fail or
+    /// complete.
     pub(crate) outcome: fn(&Task) -> TaskState,
 }
 
@@ -116,7 +117,8 @@ impl World {
         busy
     }
 
-    /// Lets `time` pass. Runs the orchestrator whenever it asked for that.
+    /// Advances the simulated clock by `time`, and runs the orchestrator at each wake-up time that
+    /// it requests on the way.
     pub(crate) fn pass(&mut self, time: Duration) {
         let end = self.now.plus(time);
         while let Some(at) = self.settle().filter(|&at| at <= end) {
