@@ -24,8 +24,8 @@ use crate::control::{ControlError, ControlErrorKind};
 /// The range from which a published port is chosen if the service's spec does not name one.
 const DYNAMIC_PORTS: std::ops::RangeInclusive<u16> = 30_000..=32_767;
 
-/// Returns a network's subnet and gateway as given in `spec`. Chooses a free subnet or gateway if
-/// the spec has none.
+/// Returns a network's subnet and gateway. Uses those in `spec`, and chooses a free one for each
+/// that `spec` omits. Fails if the subnet in `spec` overlaps that of a network in `others`.
 pub(crate) fn subnet(
     others: &[&Network],
     cluster: &Cluster,
@@ -146,7 +146,8 @@ impl AddressAllocator {
         Some(address)
     }
 
-    /// Makes this transaction conflict with concurrent ones that allocate something in `network`.
+    /// Marks `network` so that [`write`](Self::write) updates it even if no address is allocated.
+    /// The transaction then conflicts with concurrent ones that allocate in the same network.
     pub(crate) fn touch(&mut self, network: &Network) {
         self.cursors.entry(network.id).or_insert(network.cursor);
     }
@@ -286,7 +287,8 @@ pub(crate) fn endpoint(
     Ok(Endpoint { spec: requested, ports, virtual_ips })
 }
 
-/// Returns the publish mode of the port of `service` that conflicts with `requested`, if any.
+/// Finds a port of `service` that conflicts with `requested`, and returns that port's publish mode.
+/// Returns `None` if there is no conflict.
 fn port_conflict(service: &Service, requested: &PortConfig) -> Option<PublishMode> {
     service.endpoint.ports.iter().find(|port| port.conflicts_with(requested)).map(|port| port.publish_mode)
 }

@@ -49,8 +49,8 @@ pub(crate) fn decide(
     let id = NodeId::random();
     let subject = Subject { node: id, role, cluster: cluster.id };
     // Sign a trial certificate to validate the signing request. Otherwise, an invalid request would
-    // add a node that can never connect. The real certificate is signed after the node was added,
-    // because it must contain a log index at which the node exists.
+    // add a node that can never connect. The real certificate is signed later: it records the
+    // current Raft log index, and the node must already be stored at that index.
     sign(request, subject, tables, now)?;
     Ok(CertificateDecision::Admit { command: Box::new(Command::AdmitNode { id, role, availability }), subject })
 }

@@ -94,12 +94,11 @@ impl ManagerContext {
         self.store.leadership().borrow().leader_addr.clone()
     }
 
-    /// Returns the address to which this manager redirects nodes while another manager is the
-    /// leader.
+    /// Returns the address to which this manager redirects nodes when it is not the leader.
     ///
-    /// This is the leader's address. After [`LEADERLESS_TIMEOUT`] without a leader, it is the
-    /// address of a manager that has run a disaster recovery without this manager. The string is
-    /// empty if neither address is known.
+    /// If a leader is known, returns its address. After [`LEADERLESS_TIMEOUT`] without a leader,
+    /// returns the address of a manager that has run a disaster recovery without this manager.
+    /// Returns an empty string if neither address is known.
     pub(crate) fn redirect_target(&self) -> String {
         let leaderless_since = *self.leaderless_since.lock().expect("no thread panics while holding the lock");
         let recovered = || {
@@ -142,7 +141,8 @@ impl ManagerContext {
         Some(self.ask_leader(&leadership.leader_addr?).await?.index)
     }
 
-    /// Returns the Raft ids of the members that answer the leader.
+    /// Returns the Raft ids of the members that the leader can reach. Falls back to all members if
+    /// the leader is unknown, does not answer, or does not report this information.
     pub(crate) async fn reachable(&self) -> BTreeSet<u64> {
         let leadership = self.store.leadership().borrow().clone();
         let reachable = match &leadership.leader_addr {
@@ -212,9 +212,9 @@ impl ManagerContext {
         self.store.add_member(raft_id, addr).await.map_err(|error| Status::unavailable(error.to_string()))
     }
 
-    /// Tells the Raft transport how many disaster recoveries the swarm has had (its incarnation).
-    /// Waits until the store contains the cluster object, which holds this number. Once is enough,
-    /// because the number cannot change while the store is open.
+    /// Waits until the store contains the cluster object, then passes its incarnation (the number
+    /// of disaster recoveries) to the Raft transport. This function needs to run only once, because
+    /// the number cannot change while the store is open.
     pub(crate) async fn publish_incarnation(self: Arc<Self>) {
         let mut applied = self.store.applied();
         loop {

@@ -42,7 +42,8 @@ impl ManagerContext {
         Err(ControlError::new(ControlErrorKind::Unavailable, message))
     }
 
-    /// Returns the Raft id and address of the first other manager that reports enough space.
+    /// Asks all other managers concurrently for their free disk space. Of those that have enough,
+    /// returns the Raft id and address of the one that answers first.
     async fn manager_with_space(&self) -> Option<(u64, String)> {
         let others = self.store.members().into_iter().filter(|(id, _)| *id != self.store.raft_id());
         let ask = |(id, addr): (u64, String)| async move {

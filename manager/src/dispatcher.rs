@@ -85,8 +85,8 @@ pub(crate) struct Dispatcher {
     /// The newest session of each node. Replacing an entry ends the older session, so that a node
     /// cannot use up the leader's memory with many sessions.
     sessions: Arc<Mutex<BTreeMap<NodeId, DropGuard>>>,
-    /// After a restart of the whole cluster, nodes get extra time to reconnect before their tasks
-    /// are replaced. This field is the end of that time. `None` if there was no such restart.
+    /// The end of the extra time that nodes get to reconnect after a restart of the whole cluster.
+    /// Their tasks are not replaced before then. `None` if there was no such restart.
     restarted_until: Option<Instant>,
     stop: CancellationToken,
 }
@@ -375,9 +375,9 @@ impl Dispatcher {
         })
     }
 
-    /// Extends the time by which the node must send its next message. Does nothing if the deadline
-    /// belongs to another session, unless `new` is true, which means that `session` has just
-    /// started.
+    /// Sets the deadline for the node's next message to [`GRACE_PERIODS`] times `period` from now.
+    /// If `new` is true, `session` has just started and takes over the deadline. Otherwise, does
+    /// nothing unless the deadline already belongs to `session`.
     fn extend_deadline(&self, id: NodeId, session: u64, period: Duration, new: bool) {
         let at = Instant::now() + period * GRACE_PERIODS;
         let mut deadlines = self.deadlines();
@@ -398,8 +398,8 @@ impl Dispatcher {
         if current.is_some_and(|current| current != session) {
             return Err(Status::aborted("the node has started a newer session"));
         }
-        // End the session if the node was removed. The same check in `send_changes` is not enough:
-        // received messages have priority, so a busy worker could keep that function from running.
+        // End the session if the node was removed. `send_changes` checks this too, but received
+        // messages have priority, so it may never run for a worker that keeps sending.
         let state = self.store.view().nodes.get(id).map(|node| node.status.state).ok_or_else(|| removed(id))?;
         // A node with an open session can still be marked as down, if a slow `mark_down` finished
         // after the session began. End the session, because only a new one marks the node as ready

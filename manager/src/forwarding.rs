@@ -54,8 +54,9 @@ impl ManagerContext {
         }
     }
 
-    /// Sends a command to the leader that this manager knows. The error's reason is
-    /// [`NotLeader`](ControlErrorKind::NotLeader) only if the command certainly had no effect.
+    /// Makes one attempt to execute a command on the manager that this one regards as the leader.
+    /// The error's reason is [`NotLeader`](ControlErrorKind::NotLeader) only if the command
+    /// certainly had no effect.
     async fn try_execute(&self, request: RequestId, command: &Command) -> Result<Outcome, ControlError> {
         let leadership = self.store.leadership().borrow().clone();
         if leadership.is_leader {

@@ -31,7 +31,8 @@ pub(crate) async fn lead(store: Store, dispatcher: Dispatcher, drivers: Drivers,
     }
 }
 
-/// Reconciles Raft membership and the root CA with the stored nodes.
+/// Removes Raft members that are no longer managers, and completes a rotation of the root CA once
+/// every node has a new certificate.
 ///
 /// Every change of the store wakes this loop, and there can be thousands per second. The loop
 /// therefore runs a single check for all changes within [`DEBOUNCE`].

@@ -40,8 +40,9 @@ const MISSED_HEARTBEATS: u32 = 2;
 /// Name of the file with the store's encryption key.
 const DATA_KEY: &str = "data.key";
 const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
-/// Keepalive of incoming HTTP/2 connections: the interval of pings, and the time limit for replies.
+/// Interval between keepalive pings on incoming HTTP/2 connections.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
+/// How long the server waits for the reply to a keepalive ping before it closes the connection.
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of a certificate request in bytes. Small, because anyone may send one.
 const CERTIFICATE_REQUEST_LEN_MAX: usize = 32 << 10;
@@ -113,8 +114,8 @@ pub enum ManagerError {
     Join { addr: String, reason: String },
 }
 
-/// Returns the changes that make `node` the only manager of a recovered swarm. The other managers
-/// become workers when they return.
+/// Returns the changes that make `node` the only manager of a recovered swarm. They demote all
+/// other managers to workers.
 fn recover(tables: &Tables, node: NodeId, own: &RaftMember) -> Transaction {
     let mut transaction = Transaction::new(Timestamp::from_system(SystemTime::now()));
     if let Some(cluster) = tables.cluster() {
@@ -266,7 +267,8 @@ impl Manager {
         Ok(())
     }
 
-    /// Adds this manager to the Raft group of a swarm, through any of the managers in `via`.
+    /// Adds this manager to the Raft group of a swarm. `via` lists the addresses of existing
+    /// managers to ask, and `addr` is this manager's own control address.
     pub async fn join(&self, via: &[String], addr: &str, timeout: Duration) -> Result<(), ManagerError> {
         let deadline = Instant::now() + timeout;
         let mut targets: Vec<String> = via.to_vec();
@@ -312,7 +314,8 @@ impl Manager {
         self.context.read().await
     }
 
-    /// Returns the Raft ids of the managers that answer the leader.
+    /// Returns the Raft ids of the managers that the leader can reach. Falls back to all managers
+    /// if the leader is unknown, does not answer, or does not report this information.
     pub async fn reachable(&self) -> BTreeSet<u64> {
         self.context.reachable().await
     }
@@ -323,8 +326,8 @@ impl Manager {
         self.context.store.view()
     }
 
-    /// Returns the store, so that the caller can watch changes and pass on the Raft snapshots that
-    /// it receives over QUIC.
+    /// Returns the store. The caller uses it to watch changes, and to hand the store the Raft
+    /// snapshots that arrive over QUIC.
     #[must_use]
     pub fn store(&self) -> &Store {
         &self.context.store

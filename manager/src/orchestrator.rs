@@ -163,8 +163,9 @@ pub(crate) fn plan(tables: &Tables, now: Timestamp, ids: TaskIdGenerator<'_>) ->
 /// Returns a plan that only stores the rollback of one service. Allocates the ports and addresses
 /// that the restored spec needs.
 ///
-/// All other changes wait for the next run, because a transaction can update each network's
-/// allocation cursor only once.
+/// All other changes wait for the next run. They could also allocate addresses, and each allocation
+/// step updates `Network::cursor`, the position of the next address to try. A transaction can
+/// update the same network only once.
 fn rollback_plan(cluster: &ClusterSnapshot<'_>, before: &Service, mut after: Arc<Service>) -> Plan {
     let mut transaction = Transaction::new(cluster.now);
     let endpoint = allocator::endpoint(cluster.tables, &mut transaction, after.id, &before.endpoint, &after.spec);

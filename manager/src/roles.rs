@@ -12,9 +12,9 @@ const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Removes one member that should not be in the Raft group. Returns whether there was one.
 pub(crate) async fn remove_next_member(store: &Store) -> Result<bool, ProposeError> {
-    // Read the Raft members before the nodes. A joining manager is stored in its node object first
-    // and becomes a member afterwards. With this order of reads, it is never mistaken for a member
-    // without a node.
+    // Read the Raft members before the nodes. The leader records a joining manager's Raft id in its
+    // node object before it adds the member. With this order of reads, a joining manager is
+    // therefore never mistaken for a member without a node.
     let members = store.members();
     let tables = store.view();
     if let Some(raft_id) = unclaimed_member(&tables, &members).filter(|id| *id != store.raft_id()) {

@@ -23,7 +23,7 @@ use crate::control::{Command, ControlErrorKind, RequestId};
 use crate::raft_transport::Envelope;
 use crate::transport::PeerInfo;
 
-/// All services of one manager.
+/// The implementation of all gRPC services of a manager.
 #[derive(Clone)]
 pub(crate) struct GrpcServices(pub(crate) Arc<ManagerContext>);
 

@@ -10,8 +10,8 @@ use tokio_util::sync::CancellationToken;
 const SNAPSHOT_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// The minimum delay between a change of the store and the next backup.
 const BACKUP_DELAY: Duration = Duration::from_secs(10);
-/// After a backup, the next one waits at least this many times as long as that backup took. Backups
-/// of a large store therefore use at most 1 % of the time.
+/// Factor by which the duration of a backup is multiplied to get the minimum delay before the next
+/// one. Backups of a large store therefore use at most 1 % of the time.
 const BACKUP_DELAY_FACTOR: u32 = 100;
 
 /// Takes a snapshot every `--snapshot-interval` log entries, as set in the cluster's spec. The

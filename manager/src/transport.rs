@@ -88,11 +88,12 @@ impl PeerStream {
         self.inner.get_ref().1.alpn_protocol() == Some(session::ALPN)
     }
 
-    /// Fails if a connection without a certificate has been open for too long, or was replaced by a
-    /// newer one. Never fails for authenticated peers.
+    /// Fails if a connection without a certificate has been open for too long, or was closed to
+    /// make room for a newer one. Never fails for authenticated peers.
     ///
-    /// Writes call this as well as reads. The HTTP/2 server stops reading while a write is blocked,
-    /// so a peer could otherwise keep its connection by never reading.
+    /// Both reads and writes call this function. The HTTP/2 server stops reading while a write is
+    /// blocked, so without the check on writes, a peer could keep its connection open by never
+    /// reading the replies.
     fn check_age(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         self.quota.as_mut().map_or(Ok(()), |quota| quota.check_age(cx))
     }
@@ -211,8 +212,8 @@ impl Network for TlsNetwork {
     }
 }
 
-/// One channel to each manager. A channel connects when it is first used, and reconnects after its
-/// connection was lost.
+/// A cache of gRPC channels, one per manager. A channel connects when it is first used, and
+/// reconnects after its connection was lost.
 #[derive(Clone)]
 pub struct Channels {
     tls: Arc<TlsIdentity>,

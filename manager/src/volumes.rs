@@ -15,7 +15,7 @@ use skep_raft_store::{Store, Tables, Transaction};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-/// The first and the longest delay before a failed call is retried.
+/// The range of delays before a failed call is retried, as (initial delay, maximum delay).
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(30));
 /// Delay between a change of the store and the next check of the volumes. One check then covers all
 /// changes made during the delay.
@@ -212,7 +212,8 @@ fn csi_node_id(volume: &Volume, node: NodeId) -> Option<&str> {
     volume.status_on(node).map(|status| status.csi_node_id.as_str()).filter(|name| !name.is_empty())
 }
 
-/// Returns the secrets that a volume's storage driver needs, by their names in the volume's spec.
+/// Returns the secrets that a volume's storage driver needs, as a map from the key that the
+/// volume's spec gives each secret to the secret's data. Omits secrets that do not exist.
 pub(crate) fn secrets(tables: &Tables, volume: &Volume) -> Secrets {
     let secret = |(key, id): (&str, _)| Some((key.to_owned(), tables.secrets.get(id)?.spec.data.clone()));
     volume.secrets().filter_map(secret).collect()
@@ -272,7 +273,9 @@ fn updated_volume(
     volume
 }
 
-/// Records that a node has unpublished volumes.
+/// Handles the report of `node` that it has unpublished the volumes `ids`. Marks each volume so
+/// that the storage driver's controller detaches it from that node next. Ignores volumes that the
+/// node was not asked to unpublish.
 pub(crate) fn record_unpublished(tables: &Tables, tx: &mut Transaction, node: NodeId, ids: &[VolumeId]) {
     for before in ids.iter().filter_map(|&id| tables.volumes.get(id)) {
         let mut volume = Volume::clone(before);

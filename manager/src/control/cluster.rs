@@ -57,8 +57,8 @@ pub(super) fn update(
     Ok(Outcome::Done)
 }
 
-/// Returns the root CA that will replace the current one. Returns `None` if no CA rotation is in
-/// progress once `spec` is applied.
+/// Returns the root CA to which the swarm rotates under the new `spec`. Returns `None` if `spec`
+/// neither starts a CA rotation nor continues one.
 fn next_root(cluster: &Cluster, spec: &ClusterSpec, rotate: &KeyRotation) -> Result<Option<RootCa>, ControlError> {
     let given = spec.ca.signing_ca_cert.trim();
     let now = SystemTime::UNIX_EPOCH + rotate.now.since(Timestamp::from_nanos(0));

@@ -15,10 +15,12 @@ const NOW: Timestamp = Timestamp::from_nanos(1_000_000_000_000);
 /// Maximum number of replicas for which the fuzzer runs the orchestrator. Larger services would
 /// take too long.
 const REPLICAS_MAX: u64 = 20;
-/// Number of plans after which the orchestrator should have nothing left to do.
+/// Maximum number of orchestrator runs after a command. The fuzz target panics if the last run
+/// still makes changes.
 const PLANS_MAX: usize = 20;
 
-/// Returns the id of the request that creates object `number`.
+/// Returns a request id with the value `number`. An object that the request creates gets the same
+/// id.
 fn request(number: u8) -> RequestId {
     RequestId::from_bytes(&u128::from(number).to_be_bytes()).unwrap()
 }
@@ -60,7 +62,7 @@ static SWARM: LazyLock<Tables> = LazyLock::new(|| {
     tables
 });
 
-/// Runs the orchestrator until it has nothing left to do at this time.
+/// Runs the orchestrator and applies its plans until a plan is empty. The clock stays at `NOW`.
 fn orchestrate(mut tables: Tables) {
     let mut numbers = 1..;
     for _ in 0..PLANS_MAX {

@@ -29,8 +29,9 @@ impl RequestId {
     }
 }
 
-/// Decides the result of a command whose retry has failed. The command may still have succeeded,
-/// because the outcome of an earlier attempt is unknown.
+/// Returns the final result of a command that was sent more than once: an earlier attempt ended
+/// with an unknown outcome, and the retry failed. The command counts as successful if `tables`
+/// contain its effect.
 ///
 /// `unknown` is the error of the earlier attempt, and `error` is the error of the retry.
 pub(crate) fn outcome_after_retry(
@@ -50,9 +51,8 @@ pub(crate) fn outcome_after_retry(
     }
 }
 
-/// Checks whether `tables` already contain the effect of `command`, and if so returns its outcome.
-/// Also returns `None` for commands whose effect cannot be recognized, such as a rotation of join
-/// tokens.
+/// Returns the outcome of `command` if `tables` already contain its effect. Returns `None` if they
+/// do not, or if the effect cannot be recognized, as for a rotation of join tokens.
 pub(super) fn existing_outcome(tables: &Tables, request: RequestId, command: &Command) -> Option<Outcome> {
     let new = request.object_id();
     let created = |exists: bool| exists.then(|| Outcome::Created(ServiceId::from_u128(new).to_string()));

@@ -98,8 +98,8 @@ fn check_volumes(tables: &Tables, service: Option<&Arc<Service>>, spec: &Service
             constraints
                 .find(|text| text.parse::<Constraint>().is_ok_and(|constraint| !constraint.is_satisfied_by(node)))
         };
-        // If replicas use the volume, the constraints must allow all their nodes. Otherwise, they
-        // must allow at least one node that has the volume.
+        // If replicas use the volume, the constraints must allow every node on which such a replica
+        // runs. If no replica uses it, they must allow at least one node that has the volume.
         let mut refusals = nodes.iter().map(|node| excluded(node).map(|constraint| (node, constraint)));
         let refusal = if is_used {
             refusals.flatten().next()
@@ -161,10 +161,9 @@ pub(super) fn update(
     Ok(Outcome::Done)
 }
 
-/// Keeps the old encoding of default container privileges: if `before` and `spec` both have default
-/// privileges, copies them from `before` into `spec`.
+/// Copies the container privileges from `before` into `spec` if both mean "use the defaults".
 ///
-/// The `docker` and `skep` clients encode the default differently, and that difference must not
+/// The `docker` and `skep` clients encode the defaults differently, and that difference must not
 /// restart tasks.
 fn keep_default_privileges(before: &ServiceSpec, spec: &mut ServiceSpec) {
     let [before, after] = [before, spec].map(|spec| &spec.task_template.container.privileges);
@@ -195,9 +194,9 @@ fn replace_spec(service: &mut Service, mut spec: ServiceSpec, now: Timestamp) {
         || spec.host_ports().ne(before.host_ports())
         || (has_ingress_ports(&spec) && !has_ingress_ports(&before));
     // Choose the spec that a later rollback restores. Normally, that is the spec being replaced.
-    // But if its update never finished, that spec may be broken. In that case, keep the older task
-    // template and ports, and take all other settings, such as the number of replicas, from the new
-    // spec.
+    // But if the update to that spec never finished, the spec may be broken. In that case, take the
+    // task template and ports from the existing `previous_spec`, and all other settings, such as
+    // the number of replicas, from the new spec.
     let last_good =
         service.previous_spec.take().filter(|_| matches!(state, Some(UpdateState::Updating | UpdateState::Paused)));
     service.previous_spec = Some(match last_good {

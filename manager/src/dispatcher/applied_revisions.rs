@@ -72,8 +72,9 @@ impl AppliedRevisions {
     }
 }
 
-/// Returns when a task must stop at the latest, if its stop is delayed because other nodes may
-/// still route connections to it. Returns `None` if the stop is not delayed.
+/// Returns the time until which the stop of `task` is delayed, at most, because other nodes may
+/// still route connections to it. Returns `None` if the stop is not delayed. `lowest` is the
+/// revision that the slowest connected node has applied.
 pub(super) fn stop_delayed_until(task: &Task, lowest: u64, now: Timestamp) -> Option<Timestamp> {
     let served = task.status.state == TaskState::Running && !task.networks.is_empty();
     let waits = served && !task.desired_state.is_wanted() && lowest < task.meta.version;

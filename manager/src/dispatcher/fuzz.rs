@@ -72,7 +72,8 @@ fn check_statuses(batch: skep_api::grpc::StatusBatch) {
     }
 }
 
-/// Asserts that no two containers get the same address, and that a node does not exceed its limit.
+/// Asserts that no two containers get the same address, and that the sender gets at most
+/// [`PER_NODE_MAX`] attachments.
 fn check_attachments(requests: &skep_api::grpc::AttachmentRequests) {
     let Ok((requests, released)) = attachments::read(requests) else { return };
     let mut tables = SWARM.clone();

@@ -7,7 +7,7 @@ use skep_raft_store::Tables;
 
 use crate::authorization::is_manager;
 
-/// The maximum number of nodes that one node fetches an image from.
+/// Maximum number of nodes that are offered to a node as sources for one image.
 const SOURCES_MAX: usize = 32;
 
 /// A node that may have an image.

@@ -117,9 +117,11 @@ pub(super) struct SentObjects {
     /// Digests of the network objects sent to the node. The leader compares them with the node's
     /// own digests to detect differences.
     digests: Digests,
-    /// Raft log index of the newest commit that the sent network objects reflect.
+    /// Raft log index up to which the node's network objects have been computed. It also advances
+    /// for commits that require no message to the node.
     revision: u64,
-    /// The revision in the last message with network objects that was sent to the node.
+    /// The value of `revision` in the last message sent to the node. It is lower than `revision` if
+    /// later commits changed nothing for this node.
     sent_revision: u64,
 }
 

@@ -22,15 +22,20 @@ pub(super) fn waiting_reason(tables: &Tables, service: &Service) -> Option<Strin
     service.spec.depends_on.iter().find_map(|dependency| unmet(tables, dependency))
 }
 
-/// Returns whether a task of the service has ever run. If so, dependencies delay only updates, not
-/// restarts. Always false for jobs.
+/// Returns whether any stored task of the service has reached RUNNING. Always returns `false` for
+/// jobs.
+///
+/// Once a service has run, an unmet dependency delays its updates, but not the restarts of its
+/// tasks.
 pub(super) fn has_run(tables: &Tables, service: &Service) -> bool {
     !service.spec.mode.is_job() && tables.tasks_of_service(service.id).any(|task| task.running_since.is_some())
 }
 
-/// Returns `service` as it was before an update that still waits for a dependency: a copy with the
-/// previous task template and ports. Returns `None` if there is no update, or if the update has
-/// already created tasks.
+/// Returns a copy of `service` with the task template and ports of its previous spec. The
+/// orchestrator creates tasks from this copy while the service's update waits for a dependency.
+///
+/// Returns `None` if no update is in progress, if the update has already created tasks, or if there
+/// is no previous spec.
 pub(super) fn version_before_update(tables: &Tables, service: &Service) -> Option<Arc<Service>> {
     let update = service.update_status.as_ref().filter(|status| status.state == UpdateState::Updating)?;
     let is_updated = |task: &Arc<Task>| task.meta.created_at >= update.started_at && !is_dirty(service, task);

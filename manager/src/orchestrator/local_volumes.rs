@@ -2,8 +2,9 @@
 //!
 //! A local volume exists only on the node where it was created. If a slot has used a volume, its
 //! next task runs on the same node, or waits until that node is available. The first task of a slot
-//! prefers a volume that no other slot of the service uses, then a node without the volume. If
-//! there is neither, it shares the volume of another slot, as in Docker.
+//! prefers a node that has the volume and where no other slot of the service uses it. Its second
+//! choice is a node without the volume. If there is no such node either, the task shares the volume
+//! of another slot, as in Docker.
 //!
 //! If a replica was the only user of a volume and that volume's node was removed, the replica does
 //! not fall back to sharing. It waits for a node on which no other replica uses a volume of that
@@ -73,10 +74,11 @@ pub(super) struct VolumeAffinity {
     /// The existing volumes that the task must use, as pairs of a volume name and the nodes on
     /// which the task can use that volume. Empty if no volume ties the task to a node.
     required_volumes: Vec<(String, Vec<NodeId>)>,
-    /// Nodes to avoid if possible, because another replica may use the volume there.
+    /// Nodes that the scheduler avoids if possible. Each has a volume with a name that both this
+    /// task and another replica use, so the two might end up sharing that volume.
     pub(super) avoided: BTreeSet<NodeId>,
-    /// The volume that the task's slot lost when its node was removed, if any. If set, the task
-    /// must not share the volume of another replica.
+    /// The volume that the task's slot used on a node that has since been removed, if any. If set,
+    /// the task must not share the volume of another replica.
     pub(super) lost_volume: Option<LostVolume>,
 }
 

@@ -34,8 +34,8 @@ pub(super) fn place(cluster: &ClusterSnapshot<'_>, changes: &mut [TaskChange], w
     let mut view = cluster_view(cluster, changes);
     let mut groups: BTreeMap<(ServiceId, usize), Group> = BTreeMap::new();
     let mut decisions: BTreeMap<TaskId, Result<NodeAssignment, String>> = BTreeMap::new();
-    // Schedule replacements for existing tasks first, so that other new tasks do not take the nodes
-    // that are becoming free.
+    // First schedule the tasks whose slot still has an old task on a node. Otherwise, another new
+    // task could take the room that the old task frees for its replacement.
     let is_lost = |task: &Task| task.node_id.is_none_or(|node| cluster.is_lost(node));
     let existing = changes.iter().filter(|change| uses_node_resources(change) && !is_lost(&change.task));
     let occupied: BTreeSet<(ServiceId, Slot)> =
@@ -105,7 +105,9 @@ fn place_on(view: &mut ClusterView, node: NodeId, task: &Task) -> Result<NodeAss
     Ok(NodeAssignment { node, volumes })
 }
 
-/// Places a task on a node where no other replica uses its volume, or returns why it has to wait.
+/// Places a task whose slot lost its local volume when a node was removed. Excludes the nodes on
+/// which another replica uses a volume of the same name, so that the two never share a volume.
+/// Returns the reason as an error if no other node can take the task.
 fn place_without_sharing(view: &mut ClusterView, task: &Task, lost: &LostVolume) -> Result<NodeAssignment, String> {
     let mut group = Group { tasks: vec![task.id], ..group_of(task) };
     let constraints = &mut Arc::make_mut(&mut group.requirements.spec).placement.constraints;
@@ -118,7 +120,8 @@ fn place_without_sharing(view: &mut ClusterView, task: &Task, lost: &LostVolume)
     }
 }
 
-/// Returns an empty scheduling group with the requirements of `task`.
+/// Returns a `Group`, the scheduler's input for tasks that have the same requirements. The group
+/// has the requirements of `task`, but contains no tasks yet.
 fn group_of(task: &Task) -> Group {
     Group { requirements: requirements(task), tasks: Vec::new(), avoided: BTreeSet::new() }
 }

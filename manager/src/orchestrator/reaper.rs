@@ -33,8 +33,8 @@ pub(super) fn reap(plan: &mut ServicePlan, cluster: &ClusterSnapshot<'_>) {
         let seen = per_slot.entry(change.task.slot).or_default();
         *seen += 1;
         let lost = change.task.node_id.is_none_or(|node| cluster.is_lost(node));
-        // A task on a lost node may still be running and writing to its local volume, so do not
-        // treat it as ended. Deleting the task would allow its replacement to start.
+        // A task on a lost node may still be running. If it uses a local volume, do not treat it as
+        // ended: deleting it would let its replacement start, and both could write to the volume.
         let lost = lost && !uses_local_volumes(&change.task);
         let has_ended =
             change.task.status.state.is_terminal() || (lost && change.task.desired_state > TaskState::Running);

@@ -112,8 +112,8 @@ pub(super) fn may_restart(
     let recent = failures(plan, ended.slot)
         .filter(|&at| window.is_none_or(|window| cluster.now.end_of_wait(at, window).is_some()));
     let recent: Vec<Timestamp> = recent.collect();
-    // `recent` also contains the failure of the first run, which was not a restart. Therefore,
-    // compare with `<=` to allow `attempts` restarts.
+    // A slot that has failed n times has been restarted only n - 1 times so far. Therefore, compare
+    // with `<=` to allow `attempts` restarts.
     let allowed = (recent.len() as u64) <= attempts;
     if !allowed && let (Some(window), Some(&oldest)) = (window, recent.iter().min()) {
         wakeup.request(oldest.plus(window));

@@ -14,9 +14,9 @@ use super::{ClusterSnapshot, NextWakeup, StoreOperation, TaskChange, TaskIdGener
 pub(crate) struct ServicePlan {
     pub(crate) service: Arc<Service>,
     pub(crate) changes: Vec<TaskChange>,
-    /// The nodes that violate the service's placement constraints after a change of its spec. The
-    /// rolling update replaces the tasks on these nodes in batches, so they do not all stop at
-    /// once. Empty if all tasks have the current placement settings.
+    /// The nodes that do not satisfy the service's current placement constraints. Only filled while
+    /// some task still has older placement settings. The rolling update replaces the tasks on these
+    /// nodes in batches, so that the tasks do not all stop at once.
     newly_excluded: BTreeSet<NodeId>,
 }
 
@@ -223,8 +223,8 @@ impl ServicePlan {
             });
             ranked.push((node.is_none(), nth, slot));
         }
-        // Sort the first slot of every node before the second slot of any node, so that the
-        // remaining slots are evenly spread.
+        // Keep one slot on each node, then a second one on each node, and so on. This spreads the
+        // remaining slots evenly over the nodes.
         ranked.sort_unstable();
         ranked.into_iter().take(replicas).map(|(_, _, slot)| slot).collect()
     }
@@ -246,8 +246,8 @@ impl ServicePlan {
         let spec = &self.service.spec;
         let task = Task {
             id: ids(),
-            // The store sets the versions later. The creation time is needed now, to tell which of
-            // a slot's tasks is the newest.
+            // The store sets `version` and `spec_version` when it writes the task. `created_at` is
+            // needed before that, to tell which of a slot's tasks is the newest.
             meta: skep_api::Meta { version: 0, spec_version: 0, created_at: cluster.now, updated_at: cluster.now },
             // The labels are only needed to expand templates in the container spec.
             labels: if spec.task_template.container.may_need_expansion() {

@@ -25,7 +25,8 @@ struct UpdateProgress {
     /// Slots that the update still has to replace, because all their live tasks have an older spec.
     /// Slots without a running task come first.
     dirty: Vec<Slot>,
-    /// Slots whose new task has already ended, and whose old task must now be stopped.
+    /// Slots whose new task has completed or failed, and whose old task must now be stopped. Does
+    /// not include the slots in `still_on_old_task`.
     to_stop: Vec<Slot>,
     /// Slots of a start-first update whose new task has failed. Their old task keeps running.
     still_on_old_task: Vec<Slot>,
@@ -169,7 +170,9 @@ fn measure_progress(
     // - `displaced`: the update stopped the slot's task, and the new task has no node.
     // - `revived`: the slot had no running task for the update to stop, and its new task runs.
     //
-    // Only `displaced - revived` slots count towards the update's parallelism.
+    // A revived slot makes up for a displaced one, because the number of running tasks stays the
+    // same. So only the difference, `displaced` minus `revived`, counts as being updated and uses
+    // up the update's parallelism.
     let (mut revived, mut displaced) = (0, 0_usize);
     let was_stopped_by_update = |tasks: &[&Task]| {
         tasks.iter().any(|task| {
@@ -214,9 +217,10 @@ fn measure_progress(
                         progress.monitored_until.max(cluster.now.end_of_wait(since, monitor(config)));
                 }
             },
-            // The slot has no old task, and no task that this update created. Its task may be from
-            // an earlier attempt at the same update. Count the slot as being updated while that
-            // task starts or restarts.
+            // The slot has no live task of an older spec, and none that this update created. It may
+            // have a task of the current spec from before this update began, for example from an
+            // earlier update to the same spec. Count the slot as being updated while that task
+            // starts or restarts.
             (true, None) if !new.iter().any(runs) => {
                 let newest = tasks.iter().rev().find(|task| !plan.is_dirty(task));
                 progress.in_flight +=
@@ -245,8 +249,8 @@ fn is_restarting(plan: &ServicePlan, cluster: &ClusterSnapshot<'_>, task: &Task,
     }
 }
 
-/// Returns whether a task failed, was rejected or completed too early: before it reached RUNNING,
-/// or after it had run for at most the duration `monitor`.
+/// Returns whether a task ended too early: before it reached RUNNING, or at most `monitor` after
+/// that. The states FAILED, REJECTED and COMPLETE all count as ended.
 fn has_failed(task: &Task, monitor: Duration) -> bool {
     let ended = matches!(task.status.state, TaskState::Failed | TaskState::Rejected | TaskState::Complete);
     ended && task.running_since.is_none_or(|since| task.status.timestamp.since(since) <= monitor)

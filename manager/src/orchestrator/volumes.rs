@@ -15,7 +15,7 @@ use skep_raft_store::Transaction;
 use super::placement::uses_node_resources;
 use super::{ClusterSnapshot, TaskChange};
 
-/// Updates the publish status of volumes whose tasks have changed.
+/// Updates the publish status of each cluster volume to match the nodes whose tasks use the volume.
 pub(super) fn update_publish_status(
     cluster: &ClusterSnapshot<'_>,
     changes: &[TaskChange],

@@ -15,8 +15,9 @@ use std::time::Duration;
 use tokio::time::Sleep;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
-/// Maximum number of unauthenticated connections from one IP address. The limit is high because
-/// several nodes may share an address, and they all connect at once after an election.
+/// Maximum number of unauthenticated connections from one IP address, including those that are
+/// still in their TLS handshake. The limit is high because several nodes may share an address, and
+/// they all connect at once after an election.
 const CONNECTIONS_PER_ADDRESS: usize = 64;
 const CONNECTIONS_MAX: usize = 512;
 /// Maximum lifetime of a connection without a certificate. Joining the swarm takes only two small
