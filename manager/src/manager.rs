@@ -54,7 +54,7 @@ pub struct ManagerConfig {
     pub tls: Arc<TlsIdentity>,
     /// Directory of the Raft log, its snapshots and their encryption key.
     pub dir: PathBuf,
-    /// The lock that encrypts the store's key on disk (`--autolock`). `None` if autolock is off.
+    /// The key that encrypts the store's own key on disk. `None` if autolock is off.
     pub lock: Option<KeyLock>,
     pub listen: SocketAddr,
     pub bulk: Arc<dyn BulkTransport>,

@@ -9,7 +9,8 @@ use skep_raft_store::{Tables, Transaction};
 
 use super::{ControlError, Outcome};
 
-/// The choice of join tokens and keys to replace during an update of the swarm.
+/// The credentials that a swarm update rotates: the join tokens and the unlock key. Also holds the
+/// key of a new root CA, if the user gave one.
 pub(super) struct KeyRotation {
     pub(super) worker: bool,
     pub(super) manager: bool,

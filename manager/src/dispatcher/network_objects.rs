@@ -97,7 +97,8 @@ impl NetworkObjectChanges {
         !self.everything && self.keys.is_empty() && self.nodes.is_empty()
     }
 
-    /// Returns the keys of all objects that may have changed.
+    /// Returns `self.keys`, plus the keys of the tasks and attachments on `self.nodes`. Ignores
+    /// `self.everything`, which the caller must check first.
     fn all_keys(&self, tables: &Tables) -> BTreeSet<NetworkObjectKey> {
         let of_nodes = self.nodes.iter().flat_map(|&node| {
             let tasks = tables.tasks_of_node(node).map(|task| NetworkObjectKey::Task(task.id));

@@ -25,8 +25,9 @@ struct UpdateProgress {
     /// Slots that the update still has to replace, because all their live tasks have an older spec.
     /// Slots without a running task come first.
     dirty: Vec<Slot>,
-    /// Slots whose new task has completed or failed, and whose old task must now be stopped. Does
-    /// not include the slots in `still_on_old_task`.
+    /// Slots whose old task must now be stopped, because the new task has already exited or failed.
+    /// Exception: if the new task of a start-first update fails while the old one runs, the slot is
+    /// in `still_on_old_task` instead.
     to_stop: Vec<Slot>,
     /// Slots of a start-first update whose new task has failed. Their old task keeps running.
     still_on_old_task: Vec<Slot>,
