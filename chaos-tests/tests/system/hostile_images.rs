@@ -128,6 +128,7 @@ fn starting_a_process_loads_no_library_from_the_image() {
     assert_eq!(host.ok(&[&["run", "--rm", "hostile"][..], &check].concat()), "/root\n");
     host.ok(&["run", "-d", "--name", "box", "hostile", "sleep", "1000"]);
     assert_eq!(host.ok(&[&["exec", "-e", "HOME=", "box"][..], &check].concat()), "/\n");
+    assert_eq!(host.ok(&[&["exec", "-u", "web", "-e", "HOME=/tmp", "box"][..], &check].concat()), "/tmp\n");
 }
 
 /// CVE-2019-14271 and CVE-2026-41567: `docker cp` runs code from the container.

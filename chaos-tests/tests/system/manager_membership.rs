@@ -43,6 +43,8 @@ fn manager_returns_after_it_was_demoted_and_promoted_while_it_was_down() {
     let cluster = TestCluster::swarm(3, 3);
     let (first, third) = (cluster.host(1), cluster.host(3));
     third.stop_daemon();
+    let refused = first.fails(&["node", "demote", "n2"]);
+    assert!(refused.contains("would lose its majority"), "the stopped manager must not count: {refused}");
     first.ok(&["node", "demote", "n3"]);
     wait_until("the manager has left the Raft group", LIMIT, || {
         let members = first.metrics().into_iter().find(|(name, _)| name.ends_with("swarm_raft_members"));

@@ -441,8 +441,11 @@ fn process(container: &Container, spec: &ExecSpec) -> io::Result<(serde_json::Va
         for set in ["effective", "permitted"] {
             process["capabilities"][set] = if user.uid == 0 { bounding.clone() } else { serde_json::json!([]) };
         }
-        env.retain(|var| name_of(var) != "HOME");
-        env.push(format!("HOME={}", user.home));
+        // Replace the default home directory, which belongs to the container's user.
+        if !is_own("HOME") && !spec.env.iter().any(|var| name_of(var) == "HOME") {
+            env.retain(|var| name_of(var) != "HOME");
+        }
+        crate::container::spec::ensure_home(&mut env, &user.home);
     }
     crate::container::spec::ensure_home(&mut env, "/");
     process["env"] = env.into();

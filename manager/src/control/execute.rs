@@ -1,9 +1,16 @@
 //! Executes commands on the leader.
 
+use std::time::Duration;
+
 use skep_api::{ConfigId, NetworkId, NodeRole, SecretId, ServiceId, Timestamp, VolumeId};
 use skep_raft_store::{Store, Tables, Transaction};
+use tokio::time::Instant;
 
 use super::{Command, ControlError, Outcome, RequestId, cluster, network, node, payload, service, volume};
+
+/// How long a demotion waits for answers from the managers that would remain.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
+const ANSWER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The transaction and the outcome of a command, computed from the current tables.
 pub(crate) type Change = Result<(Transaction, Outcome), ControlError>;
@@ -16,14 +23,23 @@ pub(crate) async fn execute(
     command: Command,
     now: Timestamp,
 ) -> Result<Outcome, ControlError> {
+    // A manager that has just stopped still looks healthy. For a demotion, therefore, only managers
+    // count that answer the leader after this point.
+    let start = Instant::now();
+    let check_quorum = |tables: &Tables| match &command {
+        Command::UpdateNode { id, spec, .. } if spec.role == NodeRole::Worker => {
+            let checked = node::check_demotion(tables, *id, &store.voters(), &store.reachable(start.elapsed()));
+            checked
+                .map_err(|error| if store.leadership().borrow().is_leader { error } else { ControlError::not_leader() })
+        }
+        _ => Ok(()),
+    };
+    while check_quorum(&store.view()).is_err() && start.elapsed() < ANSWER_TIMEOUT {
+        tokio::time::sleep(ANSWER_POLL_INTERVAL).await;
+    }
     let outcome = store.update(|tables| {
         let changed = change(tables, request, command.clone(), now)?;
-        if let Command::UpdateNode { id, spec, .. } = &command
-            && spec.role == NodeRole::Worker
-        {
-            node::check_demotion(tables, *id, &store.voters())?;
-        }
-        Ok::<_, ControlError>(changed)
+        check_quorum(tables).map(|()| changed)
     });
     let outcome = outcome.await?;
     if let Command::RemoveNode { id, force } = command {

@@ -58,13 +58,20 @@ pub(super) fn update(
 }
 
 /// Fails if demoting node `id` would leave the swarm without a manager or without a quorum. Only
-/// the Raft members in `voters` count, not managers that are still joining.
-pub(super) fn check_demotion(tables: &Tables, id: NodeId, voters: &BTreeSet<u64>) -> Result<(), ControlError> {
+/// the Raft members in `voters` count, not managers that are still joining. `reachable` are the
+/// members that answer the leader.
+pub(super) fn check_demotion(
+    tables: &Tables,
+    id: NodeId,
+    voters: &BTreeSet<u64>,
+    reachable: &BTreeSet<u64>,
+) -> Result<(), ControlError> {
     if tables.nodes.get(id).is_none_or(|node| node.spec.role != NodeRole::Manager) {
         return Ok(());
     }
-    let is_voter = |node: &Node| node.raft.as_ref().is_some_and(|member| voters.contains(&member.raft_id));
-    let managers = tables.nodes.iter().filter(|node| is_voter(node) && node.spec.role == NodeRole::Manager);
+    let is_in =
+        |members: &BTreeSet<u64>, node: &Node| node.raft.as_ref().is_some_and(|raft| members.contains(&raft.raft_id));
+    let managers = tables.nodes.iter().filter(|node| is_in(voters, node) && node.spec.role == NodeRole::Manager);
     let rest: Vec<_> = managers.filter(|node| node.id != id).collect();
     if rest.is_empty() {
         return Err(ControlError::new(
@@ -72,7 +79,7 @@ pub(super) fn check_demotion(tables: &Tables, id: NodeId, voters: &BTreeSet<u64>
             format!("attempting to demote the last manager of the swarm (node {id}): promote another node first"),
         ));
     }
-    let ready = rest.iter().filter(|node| node.status.state == NodeState::Ready).count();
+    let ready = rest.iter().filter(|node| is_in(reachable, node)).count();
     if ready < rest.len() / 2 + 1 {
         return Err(ControlError::new(
             ControlErrorKind::Invalid,
