@@ -17,7 +17,7 @@ use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::{ClientWriteError, RaftError};
 use openraft::{BasicNode, Instant as _, ReadPolicy, SnapshotPolicy};
 use skep_api::encoding;
-use tokio::sync::{RwLock, broadcast, watch};
+use tokio::sync::{Mutex, RwLock, RwLockWriteGuard, broadcast, watch};
 
 pub use members::AddMemberError;
 
@@ -80,6 +80,11 @@ pub struct Store {
     /// Prevents proposals from running during a leadership transfer: each proposal holds a read
     /// lock, and a transfer holds the write lock.
     transfer_lock: Arc<RwLock<()>>,
+    /// Held during a change of the membership. A change takes two log entries, and fails halfway if
+    /// another change starts between them.
+    membership_lock: Arc<Mutex<()>>,
+    /// Each call of `update` holds a read lock, and `pause_updates` the write lock.
+    update_lock: Arc<RwLock<()>>,
     heartbeat: Duration,
     /// True once this manager has received an `AppendEntries` message from another leader.
     has_seen_other_leader: Arc<AtomicBool>,
@@ -181,6 +186,8 @@ impl Store {
                 disk,
                 backup,
                 transfer_lock,
+                membership_lock: Arc::default(),
+                update_lock: Arc::default(),
                 heartbeat,
                 has_seen_other_leader: Arc::default(),
             })
@@ -278,6 +285,7 @@ impl Store {
         &self,
         mut make: impl FnMut(&Tables) -> Result<(Transaction, T), E>,
     ) -> Result<T, UpdateError<E>> {
+        let _updating = self.update_lock.read().await;
         let mut tries = 0;
         loop {
             let (transaction, value) = make(&self.view()).map_err(UpdateError::Caller)?;
@@ -292,6 +300,12 @@ impl Store {
                 Err(error) => return Err(error.into()),
             }
         }
+    }
+
+    /// Waits for the current calls of [`update`](Self::update), and delays new ones until the guard
+    /// is dropped. In the meantime, the caller can [`propose`](Self::propose) without conflicts.
+    pub async fn pause_updates(&self) -> RwLockWriteGuard<'_, ()> {
+        self.update_lock.write().await
     }
 
     /// Returns the log index that a manager must have applied for a read to see every write that
@@ -337,14 +351,18 @@ impl Store {
         metrics.membership_config.membership().nodes().map(|(&id, node)| (id, node.addr.clone())).collect()
     }
 
-    /// Returns this member and all members that have replied to it within the given time. Only the
+    /// Returns this member and all voters that have replied to it within the given time. Only the
     /// leader receives replies, so on a follower the set contains just the follower.
+    ///
+    /// A manager that is still joining is left out, because the quorum cannot rely on it yet.
     #[must_use]
     pub fn reachable(&self, within: Duration) -> BTreeSet<RaftId> {
         let metrics = self.raft.metrics().borrow_watched().clone();
+        // During a membership change, there are two sets of voters: the old one and the new one.
+        let voter_sets = metrics.committed_membership_config.membership().get_joint_config();
         let acked = metrics.heartbeat.iter().flatten().filter_map(|(&id, at)| {
-            let at = at.as_ref()?;
-            (at.elapsed() < within).then_some(id)
+            let is_voter = voter_sets.iter().all(|voters| voters.contains(&id));
+            (is_voter && at.as_ref()?.elapsed() < within).then_some(id)
         });
         acked.chain(std::iter::once(metrics.id)).collect()
     }

@@ -485,3 +485,73 @@ async fn unreachable_manager_does_not_become_a_voter_and_can_be_removed() {
     leader.read_index().await.unwrap();
     assert_eq!(leader.members(), [(1, "m1".to_owned())]);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn members_can_be_added_and_removed_at_the_same_time() {
+    let swarm = Swarm::with_election_timeout(Duration::from_secs(2)).await;
+    let leader = swarm.leader(&[1]).await;
+    for new in 4..16 {
+        swarm.start(new).await;
+        let addr = format!("m{new}");
+        let add_later = async {
+            // Try different delays, to start the addition at each stage of the removal.
+            tokio::time::sleep(Duration::from_millis(new - 4)).await;
+            leader.add_member(new, &addr).await
+        };
+        let (removed, added) = tokio::join!(leader.remove_member(new - 1), add_later);
+        assert!(removed.is_ok() && added.is_ok(), "{removed:?}, {added:?}");
+        leader.read_index().await.unwrap();
+        assert_eq!(leader.voters(), [1, 2, new].into());
+        swarm.store(new - 1).shutdown().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn manager_without_a_vote_does_not_count_as_reachable() {
+    let swarm = Swarm { dir: tempfile::tempdir().unwrap(), shared: Arc::default() };
+    swarm.start(1).await.initialize("m1").await.unwrap();
+    let leader = swarm.leader(&[1]).await;
+    // The manager is not running yet, so it stays a learner.
+    leader.add_member(2, "m2").await.unwrap_err();
+    let learner = swarm.start(2).await;
+    for number in 0..5 {
+        let index = leader.propose(&create_secret(number)).await.unwrap();
+        assert!(learner.wait_applied(index, LIMIT).await);
+    }
+    assert_eq!(leader.reachable(LIMIT), [1].into());
+    leader.add_member(2, "m2").await.unwrap();
+    leader.read_index().await.unwrap();
+    assert_eq!(leader.reachable(LIMIT), [1, 2].into());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn store_is_recovered_if_only_its_backup_is_left() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = reopen(dir.path()).await.unwrap();
+    store.initialize("m1").await.unwrap();
+    store.leadership().wait_for(|now| now.is_leader).await.unwrap();
+    store.propose(&create_secret(1)).await.unwrap();
+    store.shutdown().await;
+    let original = config(&dir.path().join("m1"), 1, Duration::from_millis(150));
+    let config = StoreConfig { dir: dir.path().join("restored"), ..original };
+    std::fs::create_dir(&config.dir).unwrap();
+    std::fs::copy(dir.path().join("m1/backup"), config.dir.join("backup")).unwrap();
+    let peers = Arc::new(TestNetwork { from: "restored".into(), shared: Arc::default() });
+    let no_change = Box::new(|_: &_| Transaction::new(Timestamp::from_nanos(1)));
+    let restored = Store::open_for_recovery(config, peers, "alone", no_change).await.unwrap();
+    assert_eq!(restored.view().secrets.len(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn paused_updates_wait_while_proposals_go_ahead() {
+    let swarm = Swarm::with_election_timeout(Duration::from_secs(2)).await;
+    let leader = swarm.leader(&[1]).await;
+    let paused = leader.pause_updates().await;
+    let update = leader.update(|tables| Ok::<_, ()>((create_secret(2), tables.secrets.len())));
+    let propose = async {
+        leader.propose(&create_secret(1)).await.unwrap();
+        drop(paused);
+    };
+    let (seen, ()) = tokio::join!(biased; update, propose);
+    assert_eq!(seen.unwrap(), 1);
+}

@@ -235,13 +235,13 @@ fn manager_that_lost_its_store_rejoins_as_a_new_member() {
     third.stop_daemon();
     std::fs::remove_dir_all(third.data().join("swarm/raft")).unwrap();
     third.start_daemon();
-    wait_until("all three managers are reachable", LIMIT, || {
-        let list = roles(first);
-        (list.matches("Reachable").count() + list.matches("Leader").count() == 3, list)
-    });
     wait_until("the lost Raft member is removed", LIMIT, || {
         let logs = [first, second, third].map(Host::log).concat();
         (logs.contains("removed a Raft member that belonged to no node"), logs)
+    });
+    wait_until("all three managers are reachable", LIMIT, || {
+        let list = roles(first);
+        (list.matches("Reachable").count() + list.matches("Leader").count() == 3, list)
     });
     // Writes only succeed if the stale Raft member was removed: two of three members are a quorum,
     // but two of four are not.

@@ -39,7 +39,7 @@ impl Store {
             // treats it as caught up even if it is thousands of entries behind or has never
             // replied. Giving such a member a vote can make the group lose its quorum.
             let node = BasicNode::new(addr);
-            let added = retry_membership_change(|| self.raft.add_learner(id, node.clone(), false)).await?;
+            let added = self.change_members(|| self.raft.add_learner(id, node.clone(), false)).await?;
             let wait = self.raft.wait(Some(CATCH_UP_TIMEOUT));
             let caught_up = wait.metrics(
                 |metrics| {
@@ -50,7 +50,7 @@ impl Store {
             );
             caught_up.await.map_err(|_| AddMemberError::NotCaughtUp { addr: addr.to_owned() })?;
             let voter = || ChangeMembers::AddVoterIds(BTreeSet::from([id]));
-            retry_membership_change(|| self.raft.change_membership(voter(), false)).await?;
+            self.change_members(|| self.raft.change_membership(voter(), false)).await?;
             Ok(())
         })
     }
@@ -62,7 +62,7 @@ impl Store {
                 true => ChangeMembers::RemoveVoters(BTreeSet::from([id])),
                 false => ChangeMembers::RemoveNodes(BTreeSet::from([id])),
             };
-            retry_membership_change(|| self.raft.change_membership(removal(), false)).await.map(drop)
+            self.change_members(|| self.raft.change_membership(removal(), false)).await.map(drop)
         })
     }
 
@@ -71,24 +71,26 @@ impl Store {
     pub fn voters(&self) -> BTreeSet<RaftId> {
         self.raft.metrics().borrow_watched().membership_config.membership().voter_ids().collect()
     }
-}
 
-/// Changes the membership. Retries while another change is in progress.
-async fn retry_membership_change<F, T>(mut change: impl FnMut() -> F) -> Result<T, ProposeError>
-where
-    F: Future<Output = Result<T, RaftError<TypeConfig, ClientWriteError<TypeConfig>>>>,
-{
-    let deadline = tokio::time::Instant::now() + PROPOSE_TIMEOUT;
-    loop {
-        match change().await {
-            Ok(response) => return Ok(response),
-            Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(ChangeMembershipError::InProgress(_))))
-                if tokio::time::Instant::now() < deadline =>
-            {
+    /// Changes the membership, one change at a time. Retries while an earlier change, such as one
+    /// of the previous leader, is not committed yet.
+    async fn change_members<F, T>(&self, mut change: impl FnMut() -> F) -> Result<T, ProposeError>
+    where
+        F: Future<Output = Result<T, RaftError<TypeConfig, ClientWriteError<TypeConfig>>>>,
+    {
+        let changed = async {
+            let _guard = self.membership_lock.lock().await;
+            loop {
+                match change().await {
+                    Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(
+                        ChangeMembershipError::InProgress(_),
+                    ))) => {}
+                    result => return result.map_err(change_error),
+                }
                 tokio::time::sleep(MEMBERSHIP_RETRY_DELAY).await;
             }
-            Err(error) => return Err(change_error(error)),
-        }
+        };
+        tokio::time::timeout(PROPOSE_TIMEOUT, changed).await.unwrap_or(Err(ProposeError::TimedOut(PROPOSE_TIMEOUT)))
     }
 }
 
