@@ -179,9 +179,16 @@ impl RootAuthority {
         let der = CertificateDer::pem_slice_iter(certificate_pem.as_bytes()).collect::<Result<Vec<_>, _>>();
         let [der] = <[_; 1]>::try_from(der.map_err(|_| CaError::InvalidRoot("it is not PEM"))?)
             .map_err(|_| CaError::InvalidRoot("exactly one certificate is expected"))?;
+        // The text is public: it is sent to everyone who connects to a manager.
+        if certificate_pem.matches("-----BEGIN").count() > 1 {
+            return Err(CaError::InvalidRoot("the file must contain only the certificate, and not its key"));
+        }
         let certificate = parse(&der)?;
         if !certificate.is_ca() {
             return Err(CaError::InvalidRoot("it does not belong to a CA"));
+        }
+        if !matches!(certificate.name_constraints(), Ok(None)) {
+            return Err(CaError::InvalidRoot("it has name constraints, which the certificates of nodes may not meet"));
         }
         let now_asn1 = ASN1Time::from_timestamp(Timestamp::from_system(now).as_nanos() / 1_000_000_000);
         if !now_asn1.is_ok_and(|now| certificate.validity().is_valid_at(now)) {

@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 
 use rustls::pki_types::{ServerName, UnixTime};
 use rustls::{ClientConfig, ClientConnection, ServerConfig, ServerConnection};
-use skep_api::{ClusterId, NodeId, NodeRole};
+use skep_api::{ClusterId, NodeId, NodeRole, SecretBytes};
 use skep_pki::{NodeIdentity, PendingIdentity, RootAuthority, Subject, TlsIdentity, pinned_client_config};
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
@@ -192,4 +192,20 @@ fn old_root_is_trusted_during_a_rotation_but_not_after_it() {
         identity(&old, 1, NodeRole::Worker, now).issuer().unwrap().public_key
     );
     assert_eq!(reissued(2).issuer().unwrap(), skep_pki::IssuerInfo::from_pem(new.certificate_pem()).unwrap());
+}
+
+#[test]
+fn root_is_not_imported_if_it_would_reveal_its_key_or_lock_out_the_nodes() {
+    let key = rcgen::KeyPair::generate().unwrap();
+    let key_pem = SecretBytes::new(key.serialize_pem().into_bytes());
+    let import = |pem: &str| RootAuthority::import(pem, &key_pem, SystemTime::now()).map_err(|error| error.to_string());
+    let mut params = rcgen::CertificateParams::default();
+    params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+    let certificate = params.self_signed(&key).unwrap().pem();
+    import(&certificate).unwrap();
+    assert!(import(&(certificate + &key.serialize_pem())).unwrap_err().contains("only the certificate"));
+
+    let permitted_subtrees = vec![rcgen::GeneralSubtree::DnsName("corp.example".into())];
+    params.name_constraints = Some(rcgen::NameConstraints { permitted_subtrees, excluded_subtrees: Vec::new() });
+    assert!(import(&params.self_signed(&key).unwrap().pem()).unwrap_err().contains("name constraints"));
 }

@@ -160,6 +160,10 @@ fn valid_custom_root_certificates_are_accepted() {
     let output = first.ok(&["swarm", "ca", "--rotate", "--ca-cert", &good, "--ca-key", &key]);
     assert_eq!(output.trim(), std::fs::read_to_string(&good).unwrap().trim());
     await_root(&cluster);
+    let renamed = file("renamed.crt");
+    assert!(openssl(&["req", "-x509", "-days", "30", "-key", &key, "-out", &renamed, "-subj", "/CN=renamed"]));
+    let stderr = first.fails(&["swarm", "ca", "--rotate", "--detach", "--ca-cert", &renamed, "--ca-key", &key]);
+    assert!(stderr.contains("another subject"), "{stderr}");
     // `swarm inspect` omits the CA's private key. An update that sends this spec back must not
     // change the root CA.
     let swarm = swarm_of(first);

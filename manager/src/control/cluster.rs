@@ -4,7 +4,7 @@ use std::time::SystemTime;
 
 use skep_api::cluster::RootCa;
 use skep_api::{Cluster, ClusterSpec, SecretBytes, Timestamp};
-use skep_pki::{CaDigest, CaError, JoinToken, RootAuthority, UnlockKey};
+use skep_pki::{CaDigest, CaError, IssuerInfo, JoinToken, RootAuthority, UnlockKey};
 use skep_raft_store::{Tables, Transaction};
 
 use super::{ControlError, Outcome};
@@ -88,8 +88,23 @@ fn next_root(cluster: &Cluster, spec: &ClusterSpec, rotate: &KeyRotation) -> Res
         // progress.
         return Ok(None);
     }
+    let new = IssuerInfo::from_pem(root.certificate_pem()).map_err(invalid)?;
+    for known in [&cluster.root_ca, cluster.signing_root()] {
+        check_same_key_has_same_subject(&IssuerInfo::from_pem(&known.certificate_pem).map_err(invalid)?, &new)?;
+    }
     let before = &cluster.root_ca;
     let before = RootAuthority::load(&before.certificate_pem, &before.key_pem).map_err(invalid)?;
     let cross_signed_pem = before.cross_sign(&root, now).map_err(invalid)?;
     Ok(Some(RootCa { certificate_pem: root.certificate_pem().to_owned(), key_pem, cross_signed_pem }))
+}
+
+/// Nodes request a new certificate only if the CA's key changes. If only the subject changed, their
+/// certificates would name an issuer that nobody trusts any more.
+fn check_same_key_has_same_subject(old: &IssuerInfo, new: &IssuerInfo) -> Result<(), ControlError> {
+    if old.public_key != new.public_key || old.subject == new.subject {
+        return Ok(());
+    }
+    Err(ControlError::invalid(
+        "the root certificate has the key of the swarm's CA, but another subject: keep the subject, or use a new key",
+    ))
 }
