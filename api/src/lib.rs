@@ -44,6 +44,7 @@ pub mod resources;
 pub mod secret;
 pub mod service;
 pub mod spec_error;
+mod spec_limits;
 pub mod task;
 pub mod volume;
 

@@ -15,6 +15,7 @@ use crate::name::check_service_name;
 use crate::port::{PortConfig, PublishMode};
 use crate::resources::Resources;
 use crate::spec_error::ServiceSpecError;
+use crate::spec_limits::check_size;
 use crate::task::{ADDRESS_OPTION, TaskSpec};
 use crate::timestamp::Timestamp;
 use crate::units::Nanos;
@@ -290,6 +291,7 @@ impl ServiceSpec {
             return Err(ServiceSpecError::NoImage);
         }
         self.mode.validate()?;
+        check_size(self)?;
         if self.mode.is_job() && (self.update_config.is_some() || self.rollback_config.is_some()) {
             return Err(ServiceSpecError::Invalid(
                 "update and rollback configuration is not supported for jobs: an update runs the job again".into(),

@@ -261,14 +261,16 @@ pub(crate) fn endpoint(
     let requested = spec.endpoint_spec.clone().unwrap_or_default();
     let ports = ports(tables, id, &before.ports, &requested.ports)?;
     let mut addresses = AddressAllocator::read(tables, tables.tasks.iter().map(AsRef::as_ref));
+    if let Some(ingress) = ingress(tables).filter(|_| !ports.is_empty()) {
+        // Two concurrent transactions that publish the same port, in any mode, both write the
+        // ingress network. The store therefore rejects the second.
+        addresses.touch(ingress);
+    }
     let mut virtual_ips = Vec::new();
     match spec.endpoint_mode() {
         EndpointMode::Dnsrr => {}
         EndpointMode::Vip => {
             for network in networks_of_service(tables, spec) {
-                // Write the network object even if the VIP stays the same. Two concurrent
-                // transactions that publish the same port then both write the ingress network, so
-                // the store rejects the second.
                 addresses.touch(network);
                 let existing = before.virtual_ips.iter().find(|vip| vip.network == network.id).map(|vip| vip.address);
                 let address = match spec.address_in(network.id).filter(|requested| existing != Some(*requested)) {

@@ -261,7 +261,7 @@ impl Dispatcher {
         send(to_worker, manager_message::Kind::Welcome(welcome)).await?;
         let mut sent = SentState { period, ..SentState::default() };
         let mut assigned = SentAssignments::default();
-        let mut last_message = Instant::now();
+        let (mut last_message, mut is_turn_of_commits) = (Instant::now(), false);
         Box::pin(self.send_objects(id, session, &mut sent, &NetworkObjectChanges::everything(), to_worker)).await?;
         Box::pin(self.send_changes(id, &mut assigned, &mut sent, to_worker)).await?;
         loop {
@@ -271,14 +271,15 @@ impl Dispatcher {
                 // Handle received messages before checking the idle timeout.
                 biased;
                 () = self.stop.cancelled() => return Err(Status::unavailable("this manager is no longer the leader")),
-                message = next(from_worker) => match message? {
-                    None => return Ok(()),
-                    Some(message) => {
-                        last_message = Instant::now();
-                        Box::pin(self.handle(id, session, message, &mut sent, to_worker)).await?;
-                    }
-                },
+                // Alternate with commits, so that they cannot pile up while the worker keeps sending.
+                message = next(from_worker), if !is_turn_of_commits => {
+                    let Some(message) = message? else { return Ok(()) };
+                    last_message = Instant::now();
+                    Box::pin(self.handle(id, session, message, &mut sent, to_worker)).await?;
+                    is_turn_of_commits = !commits.is_empty();
+                }
                 commit = commits.recv() => {
+                    is_turn_of_commits = false;
                     let mut changes = NetworkObjectChanges::default();
                     let mut tasks = false;
                     let mut next = match commit {
@@ -398,8 +399,7 @@ impl Dispatcher {
         if current.is_some_and(|current| current != session) {
             return Err(Status::aborted("the node has started a newer session"));
         }
-        // End the session if the node was removed. `send_changes` checks this too, but received
-        // messages have priority, so it may never run for a worker that keeps sending.
+        // Do not act on a message of a node that was removed.
         let state = self.store.view().nodes.get(id).map(|node| node.status.state).ok_or_else(|| removed(id))?;
         // A node with an open session can still be marked as down, if a slow `mark_down` finished
         // after the session began. End the session, because only a new one marks the node as ready
@@ -448,7 +448,7 @@ impl Dispatcher {
     }
 
     async fn release_volumes(&self, node: NodeId, ids: &[Vec<u8>]) -> Result<(), Status> {
-        let ids: Vec<VolumeId> = ids.iter().filter_map(|id| VolumeId::from_bytes(id)).collect();
+        let ids = ids.iter().filter_map(|id| VolumeId::from_bytes(id)).collect();
         let written = self.store.update(|tables| {
             let mut tx = Transaction::new(Timestamp::from_system(SystemTime::now()));
             volumes::record_unpublished(tables, &mut tx, node, &ids);

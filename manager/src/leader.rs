@@ -58,14 +58,22 @@ async fn reconcile_nodes(store: &Store) {
 /// requested in its last plan.
 async fn orchestrate(store: &Store) {
     let mut commits = store.watch();
+    let mut was_rejected = false;
     loop {
+        // After a conflict, make the other writers wait. Otherwise, a worker that keeps changing the
+        // status of one task could make every plan fail, for all services.
+        let paused = if was_rejected { Some(store.pause_updates().await) } else { None };
         let now = Timestamp::from_system(SystemTime::now());
         let plan = orchestrator::plan(&store.view(), now, &mut TaskId::random);
-        if !plan.transaction.is_empty() {
-            if let Err(error) = write(store, plan.transaction).await {
-                tracing::debug!(%error, "discarded a plan of the orchestrator: the store rejected it");
-                tokio::time::sleep(RETRY_DELAY).await;
-            }
+        let is_empty = plan.transaction.is_empty();
+        let written = if is_empty { Ok(()) } else { write(store, plan.transaction).await };
+        drop(paused);
+        was_rejected = written.is_err();
+        if let Err(error) = written {
+            tracing::debug!(%error, "discarded a plan of the orchestrator: the store rejected it");
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+        if !is_empty {
             continue;
         }
         let delay = plan.next_run.map_or(Duration::from_secs(3600), |at| at.since(now));

@@ -276,7 +276,7 @@ fn updated_volume(
 /// Handles the report of `node` that it has unpublished the volumes `ids`. Marks each volume so
 /// that the storage driver's controller detaches it from that node next. Ignores volumes that the
 /// node was not asked to unpublish.
-pub(crate) fn record_unpublished(tables: &Tables, tx: &mut Transaction, node: NodeId, ids: &[VolumeId]) {
+pub(crate) fn record_unpublished(tables: &Tables, tx: &mut Transaction, node: NodeId, ids: &BTreeSet<VolumeId>) {
     for before in ids.iter().filter_map(|&id| tables.volumes.get(id)) {
         let mut volume = Volume::clone(before);
         let mut statuses = volume.publish_status.iter_mut();

@@ -332,4 +332,25 @@ mod tests {
         let error = update(&tables, &mut Transaction::new(now), id, version, ServiceChange::RollBack).unwrap_err();
         assert!(error.message.contains("use 'service update'"), "{error}");
     }
+
+    #[test]
+    fn concurrent_services_cannot_publish_the_same_port_in_different_modes() {
+        use skep_api::port::{PortConfig, PublishMode};
+        let (mut tables, cluster) = (Tables::default(), crate::fixtures::cluster());
+        let mut first = Transaction::new(Timestamp::from_nanos(1));
+        first.create(network::build_network(&[], &cluster, skep_api::NetworkSpec::ingress()).unwrap());
+        tables.apply_for_test(1, first).unwrap();
+        let [host, ingress] =
+            [("host", PublishMode::Host), ("ingress", PublishMode::Ingress)].map(|(name, publish_mode)| {
+                let mut spec = ServiceSpec { name: name.into(), ..ServiceSpec::default() };
+                Arc::make_mut(&mut spec.task_template).container.image = "web".into();
+                let port = PortConfig { target_port: 80, published_port: 80, publish_mode, ..PortConfig::default() };
+                spec.endpoint_spec.get_or_insert_default().ports.push(port);
+                change(&tables, RequestId::random(), Command::CreateService { spec }, Timestamp::from_nanos(1))
+                    .unwrap()
+                    .0
+            });
+        tables.apply_for_test(2, host).unwrap();
+        assert!(tables.apply_for_test(3, ingress).is_err());
+    }
 }

@@ -7,8 +7,8 @@
 //! - Its data path address must be a unicast address. A false address does not expose encrypted
 //!   packets, because only the node's key decrypts them.
 //! - Its generic resources must have valid counts.
-//! - Its host name must be short, and its volume names must be unique, because both are copied into
-//!   other objects and messages.
+//! - Its host name and CSI IDs must be short, and its volume names must be unique, because they are
+//!   copied into other objects and messages.
 //! - Its host name, engine labels and platform cannot be verified. Constraints that keep
 //!   secrets from a node should therefore use node labels.
 
@@ -26,6 +26,8 @@ const KEYS_MAX: usize = 2;
 const DESCRIPTION_LEN_MAX: usize = 256 << 10;
 /// The longest host name, in bytes (RFC 1035).
 const HOSTNAME_LEN_MAX: usize = 255;
+/// The longest ID of a node in a CSI driver, in bytes (from the CSI specification).
+const CSI_ID_LEN_MAX: usize = 256;
 
 /// The reason why a node's description is rejected.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -36,6 +38,8 @@ pub(super) enum DescriptionError {
     Unreadable(String),
     #[error("the host name has {0} bytes, at most {HOSTNAME_LEN_MAX} are allowed")]
     Hostname(usize),
+    #[error("the node's ID in a CSI driver has more than {CSI_ID_LEN_MAX} bytes")]
+    CsiId,
     #[error("the node reports the same volume twice")]
     DuplicateVolume,
     #[error("the node has {0} tunnel keys, at most {KEYS_MAX} are allowed")]
@@ -57,6 +61,9 @@ pub(super) fn read_description(bytes: &[u8]) -> Result<NodeDescription, Descript
         encoding::decode(bytes).map_err(|error| DescriptionError::Unreadable(error.to_string()))?;
     if description.hostname.len() > HOSTNAME_LEN_MAX {
         return Err(DescriptionError::Hostname(description.hostname.len()));
+    }
+    if description.csi.iter().any(|driver| driver.node_id.len() > CSI_ID_LEN_MAX) {
+        return Err(DescriptionError::CsiId);
     }
     let mut names = BTreeSet::new();
     if !description.volumes.iter().all(|volume| names.insert(&volume.name)) {
@@ -93,7 +100,7 @@ pub(super) fn check_keys(tables: &Tables, node: &Node) -> Result<(), Description
 #[cfg(test)]
 mod tests {
     use skep_api::Timestamp;
-    use skep_api::node::{NodeVolume, testing};
+    use skep_api::node::{NodeCsiInfo, NodeVolume, testing};
     use skep_raft_store::Transaction;
 
     use super::*;
@@ -137,6 +144,8 @@ mod tests {
         assert!(matches!(read(&long), Err(DescriptionError::TooLong(_))));
         let long_name = NodeDescription { hostname: "n".repeat(256), ..NodeDescription::default() };
         assert_eq!(read(&long_name), Err(DescriptionError::Hostname(256)));
+        let csi = vec![NodeCsiInfo { node_id: "n".repeat(257), ..NodeCsiInfo::default() }];
+        assert_eq!(read(&NodeDescription { csi, ..NodeDescription::default() }), Err(DescriptionError::CsiId));
         let repeated = NodeDescription { volumes: vec![NodeVolume::default(); 2], ..NodeDescription::default() };
         assert_eq!(read(&repeated), Err(DescriptionError::DuplicateVolume));
     }

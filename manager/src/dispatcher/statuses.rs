@@ -2,12 +2,13 @@
 //! log entry.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use skep_api::grpc::{StatusBatch, TaskStatusUpdate};
 use skep_api::{NodeId, Task, TaskId, TaskState, TaskStatus, Timestamp, encoding};
 use skep_raft_store::{Store, Tables, Transaction};
-use tokio::sync::mpsc;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
@@ -16,6 +17,8 @@ use crate::entry_limits::ENTRY_LEN_MAX;
 /// Maximum number of task status reports that wait to be written. While the queue is full, the
 /// sessions of reporting workers wait.
 const REPORTS_MAX: usize = 1024;
+/// Maximum total size of the reports that wait to be written, in bytes.
+const QUEUED_LEN_MAX: u32 = 32 << 20;
 /// Maximum number of task states in one message, and in one log entry.
 const BATCH_MAX: usize = 5000;
 /// Maximum size of an encoded task status, in bytes. Larger ones are rejected, because every
@@ -31,27 +34,39 @@ struct Report {
 
 /// A handle that queues workers' task status reports. A background task writes them to the store.
 #[derive(Clone)]
-pub(crate) struct StatusWriter(mpsc::Sender<Report>);
+pub(crate) struct StatusWriter {
+    reports: mpsc::Sender<QueuedReport>,
+    /// Has one permit for each byte that still fits into the queue.
+    free_bytes: Arc<Semaphore>,
+}
+
+/// A report, with the permits for its size.
+type QueuedReport = (Report, OwnedSemaphorePermit);
 
 impl StatusWriter {
     pub(crate) fn spawn(store: Store, stop: CancellationToken) -> Self {
-        let (sender, reports) = mpsc::channel(REPORTS_MAX);
+        let (writer, reports) = Self::new();
         tokio::spawn(async move {
             tokio::select! {
                 () = stop.cancelled() => {}
                 () = write_all(&store, reports) => {}
             }
         });
-        Self(sender)
+        writer
+    }
+
+    fn new() -> (Self, mpsc::Receiver<QueuedReport>) {
+        let (reports, receiver) = mpsc::channel(REPORTS_MAX);
+        (Self { reports, free_bytes: Arc::new(Semaphore::new(QUEUED_LEN_MAX as usize)) }, receiver)
     }
 
     /// Queues a worker's report. Waits while the queue is full.
     pub(super) async fn queue(&self, node: NodeId, batch: StatusBatch) -> Result<(), Status> {
-        let statuses = read(batch)?;
-        self.0
-            .send(Report { node, statuses })
-            .await
-            .map_err(|_| Status::unavailable("this manager is no longer the leader"))
+        let len: usize = batch.updates.iter().map(|update| size_of::<TaskStatus>() + update.status.len()).sum();
+        let len = u32::try_from(len).unwrap_or(u32::MAX).min(QUEUED_LEN_MAX);
+        let permits = self.free_bytes.clone().acquire_many_owned(len).await.expect("the semaphore is never closed");
+        let sent = self.reports.send((Report { node, statuses: read(batch)? }, permits)).await;
+        sent.map_err(|_| Status::unavailable("this manager is no longer the leader"))
     }
 }
 
@@ -78,17 +93,22 @@ pub(super) fn read(batch: StatusBatch) -> Result<Vec<(TaskId, TaskStatus)>, Stat
 /// from the task's own node.
 type LatestStatuses = BTreeMap<(TaskId, NodeId), TaskStatus>;
 
-async fn write_all(store: &Store, mut reports: mpsc::Receiver<Report>) {
-    let (mut newest, mut is_logged) = (LatestStatuses::new(), false);
+async fn write_all(store: &Store, mut reports: mpsc::Receiver<QueuedReport>) {
+    let (mut newest, mut permits, mut is_logged) = (LatestStatuses::new(), Vec::new(), false);
     loop {
         if newest.is_empty() {
-            let Some(report) = reports.recv().await else { return };
+            // The reports count towards the queue's size until all of them are written.
+            permits.clear();
+            let Some((report, permit)) = reports.recv().await else { return };
             merge(&mut newest, report);
+            permits.push(permit);
         }
         while newest.len() < BATCH_MAX
-            && let Ok(report) = reports.try_recv()
+            && permits.len() < REPORTS_MAX
+            && let Ok((report, permit)) = reports.try_recv()
         {
             merge(&mut newest, report);
+            permits.push(permit);
         }
         let written = store.update(|tables| Ok::<_, std::convert::Infallible>(transaction(tables, &newest)));
         match written.await {
@@ -191,5 +211,22 @@ mod tests {
         merge(&mut newest, report(2, TaskState::Failed));
         tables.apply_for_test(2, transaction(&tables, &newest).0).unwrap();
         assert_eq!(tables.tasks.get(task.id).unwrap().status.state, TaskState::Complete);
+    }
+
+    #[tokio::test]
+    async fn queue_is_limited_in_bytes() {
+        let (writer, mut reports) = StatusWriter::new();
+        let status = encoding::encode(&TaskStatus { message: "x".repeat(60 << 10), ..TaskStatus::default() });
+        let update = TaskStatusUpdate { task_id: TaskId::from_u128(1).to_bytes().to_vec(), status };
+        let is_queued = async || {
+            let batch = StatusBatch { updates: vec![update.clone(); 128] };
+            tokio::time::timeout(Duration::ZERO, writer.queue(NodeId::from_u128(1), batch)).await.is_ok()
+        };
+        for _ in 0..4 {
+            assert!(is_queued().await);
+        }
+        assert!(!is_queued().await);
+        drop(reports.recv().await);
+        assert!(is_queued().await);
     }
 }

@@ -56,13 +56,14 @@ pub(super) fn fill_empty_slots(
         return;
     }
     let histories = slot_histories(plan);
+    let tasks_in = |slot: Slot| histories[&slot].iter().map(|change| &*change.task);
     let new_tasks = wanted.difference(&filled).filter_map(|&slot| {
         let desired = match newest.get(&slot) {
             // A task of the job's previous run is still stopping in this slot, so only prepare the
             // new task.
             None if plan.is_job() && occupied.contains(&slot) => TaskState::Ready,
             None => plan.target_state(),
-            Some(newest) if !may_restart(plan, cluster, newest, wakeup) => return None,
+            Some(newest) if !may_restart(plan, cluster, newest, tasks_in(slot), wakeup) => return None,
             Some(newest) if waits_after_rejection(plan, cluster, newest, &histories[&slot], wakeup) => return None,
             Some(_) => TaskState::Ready,
         };
@@ -90,10 +91,12 @@ fn blocks_slot(cluster: &ClusterSnapshot<'_>, task: &Task) -> bool {
 }
 
 /// Returns whether the service's restart policy allows a replacement for a task that has ended.
-pub(super) fn may_restart(
+/// `history` contains the tasks of the same slot.
+pub(super) fn may_restart<'a>(
     plan: &ServicePlan,
     cluster: &ClusterSnapshot<'_>,
     ended: &Task,
+    history: impl Iterator<Item = &'a Task>,
     wakeup: &mut NextWakeup,
 ) -> bool {
     let state = ended.status.state;
@@ -109,7 +112,9 @@ pub(super) fn may_restart(
     }
     let Some(attempts) = policy.max_attempts.filter(|&attempts| attempts > 0) else { return true };
     let window = policy.window.filter(|window| !window.is_zero()).map(skep_api::units::Nanos::duration);
-    let recent = failures(plan, ended.slot)
+    let failures = history.filter(|task| !plan.is_dirty(task) && ended_without_stop(task));
+    let recent = failures
+        .map(|task| task.status.timestamp)
         .filter(|&at| window.is_none_or(|window| cluster.now.end_of_wait(at, window).is_some()));
     let recent: Vec<Timestamp> = recent.collect();
     // A slot that has failed n times has been restarted only n - 1 times so far. Therefore, compare
@@ -155,15 +160,6 @@ fn failures_in_a_row(plan: &ServicePlan, cluster: &ClusterSnapshot<'_>, history:
             ran < SUCCESSFUL_RUN && !was_node_down
         })
         .count()
-}
-
-/// Returns the end times of the slot's tasks that have the current spec and ended on their own.
-fn failures(plan: &ServicePlan, slot: Slot) -> impl Iterator<Item = Timestamp> + '_ {
-    plan.changes
-        .iter()
-        .filter(move |change| change.task.slot == slot && !plan.is_dirty(&change.task))
-        .filter(|change| ended_without_stop(&change.task))
-        .map(|change| change.task.status.timestamp)
 }
 
 /// Starts the replacement tasks that are waiting in desired state READY, once their restart delay

@@ -70,9 +70,7 @@ pub(super) fn advance(
     if too_many_failures(&progress, &config) && handle_failure(plan, cluster, &config, rolling_back) {
         return;
     }
-    for slot in &progress.to_stop {
-        stop_live(plan, *slot);
-    }
+    stop_live(plan, &progress.to_stop.iter().copied().collect());
     if progress.dirty.is_empty() && progress.in_flight == 0 {
         finish(plan, cluster, &progress, rolling_back, wakeup);
         return;
@@ -81,9 +79,8 @@ pub(super) fn advance(
         0 => usize::MAX,
         limit => usize::try_from(limit).unwrap_or(usize::MAX).saturating_sub(progress.in_flight),
     };
-    for &slot in progress.dirty.iter().take(free_capacity) {
-        replace_task(plan, cluster, slot, config.order, ids);
-    }
+    let batch = &progress.dirty[..progress.dirty.len().min(free_capacity)];
+    replace_tasks(plan, cluster, batch, config.order, ids);
 }
 
 /// Stores `reason` in the service's update status, to tell users why the update has not begun.
@@ -225,7 +222,7 @@ fn measure_progress(
             (true, None) if !new.iter().any(runs) => {
                 let newest = tasks.iter().rev().find(|task| !plan.is_dirty(task));
                 progress.in_flight +=
-                    usize::from(newest.is_some_and(|task| is_restarting(plan, cluster, task, wakeup)));
+                    usize::from(newest.is_some_and(|task| is_restarting(plan, cluster, task, &tasks, wakeup)));
             }
             _ => {}
         }
@@ -242,10 +239,16 @@ fn waits_for_node(task: &Task) -> bool {
 }
 
 /// Returns whether a task of the current spec is still starting, or has ended and will be replaced.
-fn is_restarting(plan: &ServicePlan, cluster: &ClusterSnapshot<'_>, task: &Task, wakeup: &mut NextWakeup) -> bool {
+fn is_restarting(
+    plan: &ServicePlan,
+    cluster: &ClusterSnapshot<'_>,
+    task: &Task,
+    history: &[&Task],
+    wakeup: &mut NextWakeup,
+) -> bool {
     let state = task.status.state;
     match state.is_terminal() {
-        true => may_restart(plan, cluster, task, wakeup),
+        true => may_restart(plan, cluster, task, history.iter().copied(), wakeup),
         false => state < TaskState::Running && !waits_for_node(task),
     }
 }
@@ -342,35 +345,36 @@ fn finish(
     set_status(plan, cluster, state, &message);
 }
 
-/// Replaces the task of one slot.
-fn replace_task(
+/// Replaces the task of each slot in `slots`.
+fn replace_tasks(
     plan: &mut ServicePlan,
     cluster: &ClusterSnapshot<'_>,
-    slot: Slot,
+    slots: &[Slot],
     order: UpdateOrder,
     ids: TaskIdGenerator<'_>,
 ) {
+    let mut to_stop: BTreeSet<Slot> = slots.iter().copied().collect();
     let desired = match order {
-        UpdateOrder::StopFirst => {
-            stop_live(plan, slot);
-            // The new task is prepared while the old one stops, and runs after that.
-            TaskState::Ready
-        }
+        // The new task is prepared while the old one stops, and runs after that.
+        UpdateOrder::StopFirst => TaskState::Ready,
         UpdateOrder::StartFirst => {
-            let runs = |change: &TaskChange| change.is_live() && change.task.status.state == TaskState::Running;
-            if !plan.changes.iter().any(|change| change.task.slot == slot && runs(change)) {
-                stop_live(plan, slot);
+            let runs = |change: &&TaskChange| change.is_live() && change.task.status.state == TaskState::Running;
+            for change in plan.changes.iter().filter(runs) {
+                to_stop.remove(&change.task.slot);
             }
             TaskState::Running
         }
     };
-    let mut change = plan.new_task(cluster, slot, desired, ids);
-    assign_global_task(&mut change.task, slot);
-    plan.changes.push(change);
+    stop_live(plan, &to_stop);
+    for &slot in slots {
+        let mut change = plan.new_task(cluster, slot, desired, ids);
+        assign_global_task(&mut change.task, slot);
+        plan.changes.push(change);
+    }
 }
 
-fn stop_live(plan: &mut ServicePlan, slot: Slot) {
-    for change in plan.changes.iter_mut().filter(|change| change.task.slot == slot && change.is_live()) {
+fn stop_live(plan: &mut ServicePlan, slots: &BTreeSet<Slot>) {
+    for change in plan.changes.iter_mut().filter(|change| slots.contains(&change.task.slot) && change.is_live()) {
         change.advance_desired_state(TaskState::Shutdown);
     }
 }
