@@ -53,6 +53,8 @@ const STREAMS_MAX: u32 = 256;
 /// Flow control limit: bytes that a peer may send before this node has read them.
 const RECEIVE_WINDOW: u32 = 8 << 20;
 const LOG_QUEUE_LEN: usize = 256;
+/// The largest frame with a log line, in bytes. Log drivers split longer lines.
+const LOG_FRAME_LEN_MAX: usize = 128 << 10;
 /// Maximum time to wait until the peers have acknowledged that the connections are closed.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -325,15 +327,31 @@ impl BulkEndpoint {
         tokio::spawn(async move {
             // Keep the connection alive in this task, because dropping it would close the stream.
             let _connection = connection;
-            while let Ok(frame) = read_frame(&mut recv, FRAME_LEN_MAX).await {
-                let Ok(line) = encoding::decode::<LogFrame>(&frame) else { return };
-                let stream = if line.stderr { LogSource::Stderr } else { LogSource::Stdout };
-                if lines.send(LogLine { text: line.text, stream, time: line.time }).await.is_err() {
-                    return;
-                }
+            let received = tokio::select! {
+                received = receive_logs(&mut recv, &lines) => received,
+                () = lines.closed() => Ok(()),
+            };
+            if let Err(error) = received {
+                let text = format!("warning: incomplete log stream: task {task}: {error:#}\n");
+                drop(lines.send(LogLine { text, stream: LogSource::Stderr, time: Timestamp::NEVER }).await);
             }
         });
         Ok(stream)
+    }
+}
+
+/// Passes the log lines that another node sends on to `lines`, until that node ends the stream.
+async fn receive_logs(recv: &mut RecvStream, lines: &mpsc::Sender<LogLine>) -> anyhow::Result<()> {
+    loop {
+        let frame = match read_frame(recv, LOG_FRAME_LEN_MAX).await {
+            Err(error) if matches!(error.downcast_ref(), Some(quinn::ReadExactError::FinishedEarly(0))) => {
+                return Ok(());
+            }
+            frame => frame?,
+        };
+        let line: LogFrame = encoding::decode(&frame)?;
+        let stream = if line.stderr { LogSource::Stderr } else { LogSource::Stdout };
+        lines.send(LogLine { text: line.text, stream, time: line.time }).await?;
     }
 }
 

@@ -440,10 +440,22 @@ impl Swarm {
     }
 
     async fn require_not_member(&self) -> Result<(), SwarmError> {
-        match self.active.read().await.is_some() {
-            true => Err(SwarmError::AlreadyMember),
-            false => self.inactive().map_or(Ok(()), |inactive| Err(inactive.into())),
+        if self.active.read().await.is_some() {
+            return Err(SwarmError::AlreadyMember);
         }
+        if let Some(inactive) = self.inactive() {
+            return Err(inactive.into());
+        }
+        // Creating or joining a swarm would overwrite the keys, and a failed attempt would delete
+        // the whole directory.
+        if self.config.dir.join("raft").exists() {
+            return Err(SwarmError::Invalid(format!(
+                "{} contains the data of a cluster that is not running. To use that cluster, make sure that \
+                 state.json is in the directory, and restart the daemon. Otherwise, move the directory away",
+                self.config.dir.display()
+            )));
+        }
+        Ok(())
     }
 
     fn delete_state(&self) {

@@ -21,6 +21,7 @@ use skep_worker::{
 };
 use tokio::sync::{Notify, mpsc, watch};
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
 use super::address::{local_addr_towards, local_manager_addr};
 use super::autolock_keys::AutolockKeys;
@@ -81,6 +82,8 @@ pub struct ActiveNode {
     /// Serializes promotions, demotions and the shutdown of the node.
     role: tokio::sync::Mutex<()>,
     pub(super) stop: CancellationToken,
+    /// The background tasks, which end after `stop` is cancelled.
+    pub(super) tasks: TaskTracker,
 }
 
 impl std::fmt::Debug for ActiveNode {
@@ -143,6 +146,7 @@ impl ActiveNode {
             removed: swarm.removed.clone(),
             role: tokio::sync::Mutex::default(),
             stop: CancellationToken::new(),
+            tasks: TaskTracker::new(),
         }))
     }
 
@@ -305,12 +309,12 @@ impl ActiveNode {
         };
         let networks = SwarmNetworks { overlay: self.overlay.clone(), attachments };
         self.engine.set_network_provider(Some(Arc::new(networks)));
-        tokio::spawn(self.overlay.clone().run(self.stop.clone()));
-        tokio::spawn(Agent::new(config, events).run(self.stop.clone()));
-        tokio::spawn(Self::handle_agent_events(Arc::clone(self), from_agent));
-        tokio::spawn(Self::run_certificate_renewal(Arc::clone(self)));
-        tokio::spawn(Self::supervise_manager(Arc::clone(self)));
-        tokio::spawn(Self::follow_autolock(Arc::clone(self)));
+        self.tasks.spawn(self.overlay.clone().run(self.stop.clone()));
+        self.tasks.spawn(Agent::new(config, events).run(self.stop.clone()));
+        self.tasks.spawn(Self::handle_agent_events(Arc::clone(self), from_agent));
+        self.tasks.spawn(Self::run_certificate_renewal(Arc::clone(self)));
+        self.tasks.spawn(Self::supervise_manager(Arc::clone(self)));
+        self.tasks.spawn(Self::follow_autolock(Arc::clone(self)));
         tokio::spawn(async {
             // Drop the pages of the executable that only joining needed, to reduce resident memory.
             // This is only an optimization, so errors are ignored.

@@ -107,18 +107,22 @@ impl NodeStateFile {
     }
 }
 
-/// Waits until a stopped node has released its QUIC port, so that a new node can bind the port.
-/// After `SHUTDOWN_TIMEOUT`, logs a warning and returns.
+/// Waits until the background tasks of a stopped node have ended and its QUIC port is free. The
+/// tasks could otherwise overwrite the files of the new node. After `SHUTDOWN_TIMEOUT`, logs a
+/// warning and returns.
 async fn wait_for_shutdown(node: Arc<ActiveNode>) {
     let addr = SocketAddr::new(node.state().listen.ip(), BULK_PORT);
+    let tasks = node.tasks.clone();
     drop(node);
-    let port_released = async {
+    let stopped = async {
+        tasks.close();
+        tasks.wait().await;
         while std::net::UdpSocket::bind(addr).is_err() {
             tokio::time::sleep(SHUTDOWN_POLL_INTERVAL).await;
         }
     };
-    if tokio::time::timeout(SHUTDOWN_TIMEOUT, port_released).await.is_err() {
-        tracing::warn!(%addr, "the QUIC port is still in use after stopping the node for recovery");
+    if tokio::time::timeout(SHUTDOWN_TIMEOUT, stopped).await.is_err() {
+        tracing::warn!("the node did not stop within {SHUTDOWN_TIMEOUT:?}: starting the recovery anyway");
     }
 }
 
