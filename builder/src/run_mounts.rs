@@ -1,7 +1,8 @@
 //! Implements `RUN --mount`. Mounted files never become part of the layer.
 //!
 //! Bind mounts contain copies of files from the context, a stage or an image. Cache mounts persist
-//! between builds. Secrets are only kept in memory.
+//! between builds. Secret files are only kept in memory. A secret in an environment variable is
+//! part of the container's configuration, which is on disk while the step runs.
 
 use std::collections::BTreeSet;
 use std::os::fd::AsRawFd as _;
@@ -157,7 +158,12 @@ impl StageBuilder {
             let paths = sources.find(source)?;
             file_copy::copy(sources, &paths, &dir, COPY_NAME, &options)
         })?;
-        Ok(dir.join(COPY_NAME))
+        let copied = dir.join(COPY_NAME);
+        // The runtime would resolve a symlink on the host.
+        if copied.is_symlink() {
+            return Err(io::Error::other(format!("{source} is a symlink")));
+        }
+        Ok(copied)
     }
 
     /// Returns a copy of `mounts` in which each cache ID is combined with the cache's owner, mode
@@ -194,6 +200,9 @@ impl StageBuilder {
         resources: &mut MountResources,
     ) -> io::Result<()> {
         let copied = self.copy_mount_source(from, source, resources).await?;
+        if !copied.is_dir() {
+            return Err(io::Error::other(format!("{source} is not a directory")));
+        }
         fs::create_dir_all(dir.parent().unwrap_or_else(|| Path::new("/")))?;
         match fs::rename(copied, dir) {
             // Another build has created the cache in the meantime.

@@ -43,10 +43,10 @@ pub use network_spec::LocalNetworkSpec;
 pub use networks::NetworkRef;
 pub use pools::AddressPool;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, RwLock};
 use std::time::{Duration, SystemTime};
 
 use skep_api::{Timestamp, with_causes};
@@ -180,6 +180,12 @@ pub struct Engine {
     /// Held while the built-in image is added to the image store.
     builtin_image_lock: Mutex<()>,
     volumes: VolumeStore,
+    /// Keeps a volume from being removed while a container that uses it is being created. Creating
+    /// a container takes the read lock, and removing a volume the write lock.
+    volume_lock: RwLock<()>,
+    /// The ids of the containers whose start has begun, until they have stopped. Their volumes must
+    /// stay mounted.
+    started: Mutex<BTreeSet<String>>,
     volume_changes: watch::Sender<()>,
     networks: Networks,
     execs: ExecStore,
@@ -251,6 +257,8 @@ impl Engine {
             storage: StorageDriver::choose(config.storage, &config.data_dir)
                 .map_err(disk_error(format!("choosing a storage driver for {}", config.data_dir.display())))?,
             id_map_lock: Mutex::default(),
+            volume_lock: RwLock::default(),
+            started: Mutex::default(),
             builtin_image_lock: Mutex::default(),
             config,
         });

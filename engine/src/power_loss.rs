@@ -66,7 +66,7 @@ fn writer() {
     println!("removing");
     let first = images.find(&tag(0)).unwrap();
     images.remove(&tag(0), &first, &BTreeSet::new(), false).unwrap();
-    volumes.remove("data0").unwrap();
+    volumes.remove("data0").unwrap().delete_files().unwrap();
 }
 
 fn check(directory: &Path, output: &[String]) {

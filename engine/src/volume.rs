@@ -79,12 +79,35 @@ pub(crate) struct VolumeStore {
 /// The first file system project id for volume quotas, chosen to avoid the ids of other programs.
 const FIRST_PROJECT: u32 = 0x736b_0000;
 
+/// The start of the name of a removed volume's directory. No volume name starts with a dot.
+const REMOVED_PREFIX: &str = ".removed-";
+
+/// The directory of a volume that was removed, but whose files still exist.
+#[must_use]
+pub(crate) struct RemovedVolume(PathBuf);
+
+impl RemovedVolume {
+    pub(crate) fn delete_files(self) -> io::Result<()> {
+        // Unmount everything first, including mounts by other programs, so that only files of the
+        // volume itself are deleted.
+        unmount_below(&[&self.0])?;
+        skep_host_files::removal::remove_tree(self.0)
+    }
+}
+
 impl VolumeStore {
     /// Opens the volume store in `dir`. `mounts` is the directory for the mount points of volumes
     /// with a `device` option. These mount points do not survive a reboot, so this function creates
     /// them again.
     pub(crate) fn open(dir: &Path, mounts: &Path) -> io::Result<Self> {
         fs::create_dir_all(dir)?;
+        for entry in fs::read_dir(dir)?.flatten() {
+            if entry.file_name().to_string_lossy().starts_with(REMOVED_PREFIX)
+                && let Err(error) = RemovedVolume(entry.path()).delete_files()
+            {
+                tracing::warn!(dir = %entry.path().display(), %error, "cannot delete the files of a removed volume");
+            }
+        }
         let store = Self { dir: dir.to_owned(), mounts: mounts.to_owned(), quota_lock: Mutex::default() };
         store.list().iter().try_for_each(|volume| fs::create_dir_all(store.data_path(volume)))?;
         Ok(store)
@@ -158,18 +181,19 @@ impl VolumeStore {
         quota::limit(&fs::File::open(self.data_dir(name))?, taken.max(FIRST_PROJECT) + 1, bytes)
     }
 
-    pub(crate) fn remove(&self, name: &str) -> io::Result<()> {
+    /// Removes a volume at once, so that its name can be used again. The caller deletes the files
+    /// afterwards, which can take long.
+    pub(crate) fn remove(&self, name: &str) -> io::Result<RemovedVolume> {
         self.unmount(name)?;
-        for dir in [self.data_dir(name), self.dir.join(name)] {
-            // Unmount everything first, including mounts by other programs, so that only files of
-            // the volume itself are deleted.
-            unmount_below(&[&dir])?;
-            match skep_host_files::removal::remove_tree(dir) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-                _ => {}
-            }
+        let (dir, mount_point) = (self.dir.join(name), self.mounts.join(name));
+        unmount_below(&[&dir, &mount_point])?;
+        match skep_host_files::removal::remove_tree(mount_point) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            _ => {}
         }
-        Ok(())
+        let renamed = self.dir.join(format!("{REMOVED_PREFIX}{:016x}", rand::random::<u64>()));
+        fs::rename(dir, &renamed)?;
+        Ok(RemovedVolume(renamed))
     }
 
     /// Mounts the file system of a volume with a `device` option, unless it is already mounted.
@@ -328,7 +352,7 @@ mod tests {
         assert!(matches!(store.ensure(&volume("more", &[("type", "nfs")])), Err(VolumeError::MissingOption("device"))));
         assert!(matches!(store.ensure(&volume("more", &[("device", "/d")])), Err(VolumeError::MissingOption("type"))));
         assert_eq!(store.list().len(), 1);
-        store.remove("data").unwrap();
+        store.remove("data").unwrap().delete_files().unwrap();
         assert!(store.list().is_empty());
     }
 
@@ -402,5 +426,22 @@ mod tests {
         fs::remove_file(volume.join("link")).unwrap();
         populate(&volume, &image).unwrap();
         assert!(!volume.join("link").exists());
+    }
+
+    #[test]
+    fn name_of_a_removed_volume_can_be_reused_before_its_files_are_deleted() {
+        let dir = tempfile::tempdir().unwrap();
+        let open = || VolumeStore::open(&dir.path().join("volumes"), &dir.path().join("mounts")).unwrap();
+        let (store, volume) = (open(), LocalVolume { name: "data".into(), ..LocalVolume::default() });
+        store.ensure(&volume).unwrap();
+        let removed = store.remove("data").unwrap();
+        assert!(store.ensure(&volume).unwrap());
+        fs::write(store.data_dir("data").join("new"), "").unwrap();
+        removed.delete_files().unwrap();
+        assert!(store.data_dir("data").join("new").exists());
+
+        // After a crash, the next start deletes the files.
+        drop(store.remove("data").unwrap());
+        assert_eq!(fs::read_dir(open().dir).unwrap().count(), 0);
     }
 }

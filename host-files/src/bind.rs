@@ -9,6 +9,8 @@ use std::os::fd::{AsRawFd as _, BorrowedFd, FromRawFd as _, OwnedFd, RawFd};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
+use nix::mount::MsFlags;
+
 /// Opens a program through a read-only mount of its file. Processes started from it cannot be used
 /// to overwrite the program through `/proc/PID/exe`.
 pub fn open_program_read_only(path: &Path) -> io::Result<OwnedFd> {
@@ -60,6 +62,17 @@ pub fn detached_bind(path: &Path, options: Bind) -> io::Result<OwnedFd> {
         set_mount(&mount_fd, &mount_attr(libc::MOUNT_ATTR_RDONLY, 0), depth)?;
     }
     Ok(mount_fd)
+}
+
+/// Sets `nosuid`, `nodev` and `noexec` on a mount, if they are in `flags`. Ignores other flags.
+pub fn restrict(mount_fd: &OwnedFd, flags: MsFlags) -> io::Result<()> {
+    let known = [
+        (MsFlags::MS_NOSUID, libc::MOUNT_ATTR_NOSUID),
+        (MsFlags::MS_NODEV, libc::MOUNT_ATTR_NODEV),
+        (MsFlags::MS_NOEXEC, libc::MOUNT_ATTR_NOEXEC),
+    ];
+    let attributes = known.iter().filter(|(flag, _)| flags.contains(*flag)).fold(0, |all, (_, bit)| all | bit);
+    set_mount(mount_fd, &mount_attr(attributes, 0), MountRecursion::NonRecursive)
 }
 
 const fn mount_attr(set: u64, propagation: u64) -> libc::mount_attr {

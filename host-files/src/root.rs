@@ -4,9 +4,10 @@
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::{AsFd as _, AsRawFd as _};
-use std::os::unix::fs::{FileTypeExt as _, OpenOptionsExt as _, PermissionsExt as _, chown};
+use std::os::unix::fs::{FileTypeExt as _, OpenOptionsExt as _, PermissionsExt as _, fchown};
 use std::path::{Component, Path, PathBuf};
 
+use nix::errno::Errno;
 use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat2};
 
 /// Opens `path` inside `root` for reading. Symlinks and `..` cannot lead out of `root`. Returns an
@@ -32,8 +33,13 @@ fn open_in_root_for(root: &Path, path: &Path, flags: OFlag) -> io::Result<File> 
         .flags(flags | OFlag::O_CLOEXEC)
         .resolve(ResolveFlag::RESOLVE_IN_ROOT | ResolveFlag::RESOLVE_NO_MAGICLINKS);
     let path = if path.as_os_str().is_empty() { Path::new(".") } else { path };
-    Ok(openat2(root.as_fd(), path, options)?.into())
+    // The kernel asks for a retry if the path has `..` and anything on the host was just renamed.
+    let mut results = std::iter::repeat_with(|| openat2(root.as_fd(), path, options)).take(OPEN_ATTEMPTS_MAX);
+    let opened = results.find(|result| !matches!(result, Err(Errno::EAGAIN)));
+    Ok(opened.unwrap_or(Err(Errno::EAGAIN))?.into())
 }
+
+const OPEN_ATTEMPTS_MAX: usize = 128;
 
 /// The maximum number of symlinks to follow in one path, the same as in the kernel.
 pub const LINKS_MAX: usize = 40;
@@ -64,13 +70,7 @@ fn ensure_dir_after(root: &Path, inside: &Path, owner: Option<(u32, u32)>, links
                     ensure_dir_after(root, &link_target, owner, links + 1)?;
                     open_in_root(root, &prefix)?
                 } else {
-                    fs::create_dir(&new)?;
-                    let created = open_in_root(root, &prefix)?;
-                    fs::set_permissions(path_of(&created), fs::Permissions::from_mode(0o755))?;
-                    if let Some((uid, gid)) = owner {
-                        chown(path_of(&created), Some(uid), Some(gid))?;
-                    }
-                    created
+                    create_dir(&new, owner)?
                 }
             }
             found => found?,
@@ -84,6 +84,27 @@ fn ensure_dir_after(root: &Path, inside: &Path, owner: Option<(u32, u32)>, links
         at = found;
     }
     fs::read_link(path_of(&at))
+}
+
+/// Creates a directory and opens it. If another program has just created it, only opens it.
+fn create_dir(path: &Path, owner: Option<(u32, u32)>) -> io::Result<File> {
+    let is_new = match fs::create_dir(path) {
+        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
+        result => result.is_ok(),
+    };
+    // Do not follow a symlink that has replaced the directory in the meantime.
+    let directory = File::options().read(true).custom_flags(libc::O_DIRECTORY | libc::O_NOFOLLOW).open(path)?;
+    if is_new {
+        // Undo the umask, but keep a setgid bit that the directory has inherited.
+        let mode = directory.metadata()?.permissions().mode();
+        if mode & 0o777 != 0o755 {
+            directory.set_permissions(fs::Permissions::from_mode(0o755 | (mode & libc::S_ISGID)))?;
+        }
+        if let Some((uid, gid)) = owner {
+            fchown(&directory, Some(uid), Some(gid))?;
+        }
+    }
+    Ok(directory)
 }
 
 /// Returns whether `inside` or one of its parents is a symlink to something that does not exist.
@@ -103,7 +124,10 @@ pub fn ensure_file(root: &Path, inside: &Path) -> io::Result<()> {
     for _ in 0..LINKS_MAX {
         let parent = path.parent().unwrap_or_else(|| Path::new("")).to_owned();
         let name = path.file_name().ok_or(io::ErrorKind::IsADirectory)?;
-        let new = ensure_dir(root, &parent, None)?.join(name);
+        ensure_dir(root, &parent, None)?;
+        // Use the open directory, because its path may be replaced with a symlink at any time.
+        let directory = open_path_in_root(root, &parent)?;
+        let new = path_of(&directory).join(name);
         match fs::read_link(&new) {
             Ok(target) => path = target.strip_prefix("/").map_or_else(|_| parent.join(&target), Path::to_owned),
             // Never open an existing file: it could be a FIFO or a device.

@@ -192,6 +192,7 @@ pub fn container_mount(mount: &Mount) -> ContainerMount {
                 labels: options.labels,
                 options: options.driver_config.map(|driver| driver.options).unwrap_or_default(),
                 no_copy: options.no_copy,
+                is_anonymous: false,
                 subpath: options.subpath,
             }
         }

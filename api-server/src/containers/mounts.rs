@@ -235,6 +235,7 @@ fn volume(name: &str) -> MountSource {
         options: BTreeMap::new(),
         no_copy: false,
         subpath: String::new(),
+        is_anonymous: false,
     }
 }
 
@@ -280,7 +281,7 @@ fn bind(text: &str) -> Result<ContainerMount, ApiError> {
     } else {
         match volume(source) {
             MountSource::Volume { name, labels, options, subpath, .. } => {
-                MountSource::Volume { name, labels, options, no_copy: has("nocopy"), subpath }
+                MountSource::Volume { name, labels, options, no_copy: has("nocopy"), subpath, is_anonymous: false }
             }
             other @ (MountSource::Bind { .. } | MountSource::Tmpfs { .. } | MountSource::Image { .. }) => other,
         }

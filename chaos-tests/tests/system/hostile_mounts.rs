@@ -3,9 +3,11 @@
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt as _, symlink};
+use std::sync::atomic::{AtomicBool, Ordering};
 
+use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
 use nix::sys::stat::{Mode, SFlag, makedev, mknod};
-use skep_chaos_tests::{CommandOutput, Host, SecurityFixture, require_root};
+use skep_chaos_tests::{CommandOutput, Host, SecurityFixture, TestCluster, require_root};
 
 fn build(host: &Host, dockerfile: &str) -> CommandOutput {
     let context = tempfile::tempdir_in(host.dir()).unwrap();
@@ -51,6 +53,93 @@ fn build_cannot_replace_the_root_to_create_files_on_the_host() {
         let built = build(host, &format!("{stages}RUN {flags} true\n"));
         fixture.assert_intact();
         assert!(built.stderr.contains("destination can't be '/'"), "{built:?}");
+    }
+}
+
+/// Like the previous test, but the target of the mount becomes a symlink to `/` after the daemon has
+/// checked it. Any container that shares the outer directory could do this.
+#[test]
+fn nested_mount_cannot_be_redirected_while_the_container_starts() {
+    require_root!();
+    let fixture = SecurityFixture::new(1);
+    let host = fixture.host();
+    let [outer, inner] = ["outer", "inner"].map(|name| host.dir().join(name));
+    let (target, link) = (outer.join("target"), outer.join("link"));
+    fs::create_dir_all(&target).unwrap();
+    fs::create_dir(&inner).unwrap();
+    symlink("/", &link).unwrap();
+    symlink(fixture.path(), inner.join("dev")).unwrap();
+    let mounts = [format!("{}:/shared", outer.display()), format!("{}:/shared/target", inner.display())];
+    host.ok(&[
+        "create",
+        "--name",
+        "victim",
+        "--network",
+        "none",
+        "-v",
+        &mounts[0],
+        "-v",
+        &mounts[1],
+        "busybox",
+        "true",
+    ]);
+    let is_done = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            while !is_done.load(Ordering::Relaxed) {
+                renameat2(AT_FDCWD, &target, AT_FDCWD, &link, RenameFlags::RENAME_EXCHANGE).unwrap();
+                std::thread::sleep(std::time::Duration::from_millis(1));
+            }
+        });
+        // Each start may succeed or be refused, depending on the moment.
+        (0..30).for_each(|_| drop(host.run(&["restart", "--timeout", "0", "victim"])));
+        is_done.store(true, Ordering::Relaxed);
+    });
+    fixture.assert_intact();
+}
+
+#[test]
+fn nested_mounts_get_their_options_with_and_without_a_user_namespace() {
+    require_root!();
+    for flags in [&[][..], &["--userns-remap", "default"]] {
+        let cluster = TestCluster::new(1);
+        let host = cluster.host(1);
+        host.isolate_etc();
+        host.start_daemon_with(flags);
+        host.import_busybox();
+        let command = "run --rm -v outer:/v -v inner:/v/new/volume:ro -v /etc/passwd:/v/new/file \
+                       --tmpfs /v/tmp:exec,noatime,size=1m --tmpfs /v/tmp/below busybox mount";
+        let listed = host.ok(&Vec::from_iter(command.split_whitespace()));
+        for (target, options) in [
+            ("/v/new/volume", "(ro,"),
+            ("/v/new/file", "(rw,"),
+            ("/v/tmp", "(rw,nosuid,nodev,noatime,size=1024k"),
+            ("/v/tmp/below", "(rw,nosuid,nodev,noexec,"),
+        ] {
+            let is_listed =
+                listed.lines().any(|line| line.contains(&format!(" on {target} ")) && line.contains(options));
+            assert!(is_listed, "{target} {options} is missing in {listed}");
+        }
+        let error = host.fails(&["run", "--rm", "-v", "outer:/v:ro", "--tmpfs", "/v/missing", "busybox", "true"]);
+        assert!(error.contains("at /v/missing: Read-only file system"), "{error}");
+    }
+}
+
+/// Opening a FIFO as a cache would block a thread of the daemon forever, and a symlink would be
+/// resolved on the host.
+#[test]
+fn build_cannot_use_special_files_as_mount_sources() {
+    require_root!();
+    let fixture = SecurityFixture::new(1);
+    let outside = fixture.path();
+    let stages =
+        format!("FROM busybox AS other\nRUN mkfifo /fifo && mkdir /d && ln -s {outside} /d/link\nFROM busybox\n");
+    let built =
+        build(fixture.host(), &format!("{stages}RUN --mount=type=cache,from=other,source=/fifo,target=/m true\n"));
+    assert!(built.stderr.contains("/fifo is not a directory"), "{built:?}");
+    for mount in ["cache,source=/d/link", "cache,source=/d/l*", "bind,rw,source=/d/link", "bind,rw,source=/d/l*"] {
+        build(fixture.host(), &format!("{stages}RUN --mount=type={mount},from=other,target=/m touch /m/new\n"));
+        fixture.assert_intact();
     }
 }
 

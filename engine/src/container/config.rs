@@ -425,6 +425,9 @@ pub enum MountSource {
         /// The subdirectory to mount. Empty means the whole volume.
         #[serde(default)]
         subpath: String,
+        /// Whether the user gave no name for the volume. Only then is it removed with the container.
+        #[serde(default)]
+        is_anonymous: bool,
     },
     Tmpfs {
         size_bytes: Option<i64>,

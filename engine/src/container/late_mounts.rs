@@ -1,11 +1,14 @@
-//! Delays the user's mounts at and below `/dev` until libcontainer has created the devices.
+//! Makes the mounts that libcontainer cannot make safely. They are made by an OCI hook, after
+//! libcontainer has created the devices and before the container's process changes its root.
 //!
-//! libcontainer creates device nodes and symlinks in the file system that is mounted at `/dev`. If
-//! the user mounted a host directory there, libcontainer would change that directory, or fail
-//! because the files already exist. Therefore, libcontainer always gets the usual tmpfs at `/dev`.
-//! A hook then makes the user's mounts on top of the tmpfs, before the container's process changes
-//! its root directory.
+//! - Mounts at and below `/dev`: libcontainer creates device nodes and symlinks in the file system
+//!   that is mounted there. It would change a host directory, or fail because the files already
+//!   exist. Therefore, libcontainer always gets the usual tmpfs at `/dev`.
+//! - Mounts inside a volume or bind mount: another container could replace the target with a
+//!   symlink to `/` or `/proc` after the daemon has checked it. The hook opens the target, checks
+//!   the open file, and mounts on that file.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::AsRawFd as _;
@@ -19,6 +22,8 @@ use skep_api::with_causes;
 use skep_host_files::bind::{self, Bind, MountRecursion};
 use skep_host_files::root;
 
+use crate::container::targets;
+
 /// The devices that libcontainer creates. libcontainer fails if something is mounted at their
 /// paths.
 pub(super) const DEVICES: [&str; 7] =
@@ -26,32 +31,63 @@ pub(super) const DEVICES: [&str; 7] =
 /// The mount point of the container's terminals.
 pub(super) const TERMINALS: &str = "/dev/pts";
 
-/// An entry of `mounts` in the OCI runtime spec that is mounted only after `/dev` is populated.
+/// The mount options that are flags: the option that sets the flag, the one that clears it, and the
+/// flag itself.
+const FLAGS: [(&str, &str, MsFlags); 11] = [
+    ("ro", "rw", MsFlags::MS_RDONLY),
+    ("nosuid", "suid", MsFlags::MS_NOSUID),
+    ("nodev", "dev", MsFlags::MS_NODEV),
+    ("noexec", "exec", MsFlags::MS_NOEXEC),
+    ("sync", "async", MsFlags::MS_SYNCHRONOUS),
+    ("dirsync", "nodirsync", MsFlags::MS_DIRSYNC),
+    ("mand", "nomand", MsFlags::MS_MANDLOCK),
+    ("noatime", "atime", MsFlags::MS_NOATIME),
+    ("nodiratime", "diratime", MsFlags::MS_NODIRATIME),
+    ("relatime", "norelatime", MsFlags::MS_RELATIME),
+    ("strictatime", "nostrictatime", MsFlags::MS_STRICTATIME),
+];
+/// The options that have no effect on a new file system such as a tmpfs.
+const IGNORED_OPTIONS: [&str; 9] =
+    ["defaults", "private", "rprivate", "shared", "rshared", "slave", "rslave", "unbindable", "runbindable"];
+
+/// An entry of `mounts` in the OCI runtime spec that the hook mounts.
 #[derive(Debug, Serialize, Deserialize)]
 struct DeferredMount {
-    destination: PathBuf,
+    destination: String,
     #[serde(rename = "type")]
     kind: String,
     source: PathBuf,
     options: Vec<String>,
 }
 
-/// Removes from `mounts` the entries that must wait until libcontainer has created the devices.
-/// Returns an OCI hook that mounts them later, or `None` if no mount has to wait. The hook writes
-/// errors to the file `errors`.
+/// Removes from `mounts` the entries that libcontainer must not mount, which include those with a
+/// target in `nested`. Returns an OCI hook that mounts them later, or `None` if there are none. The
+/// hook writes errors to the file `errors`.
+pub(crate) fn take_hook(
+    mounts: &mut Vec<Value>,
+    nested: &BTreeSet<String>,
+    rootfs: &Path,
+    errors: &Path,
+) -> Option<Value> {
+    let mut late = take_device_mounts(mounts);
+    late.extend(mounts.extract_if(.., |mount| nested.contains(mount["destination"].as_str().unwrap_or_default())));
+    let args = || json!(["skep-shim", "shim-mounts", rootfs, errors, json!(late).to_string()]);
+    (!late.is_empty()).then(|| json!({"path": "/proc/self/exe", "args": args()}))
+}
+
+/// Removes and returns the mounts that must wait until libcontainer has created the devices.
 ///
 /// If the user mounts something at `/dev`, all mounts at and below `/dev` wait. Otherwise, only
 /// mounts that replace a standard device wait.
 ///
 /// The container keeps its own `/dev/pts`, because on many hosts only root can use the host's
 /// `/dev/pts`.
-pub(crate) fn take_hook(mounts: &mut Vec<Value>, rootfs: &Path, errors: &Path) -> Option<Value> {
+fn take_device_mounts(mounts: &mut Vec<Value>) -> Vec<Value> {
     let target = |mount: &Value| PathBuf::from(mount["destination"].as_str().unwrap_or_default());
-    let first = mounts.iter().rposition(|mount| target(mount) == Path::new("/dev"))?;
+    let Some(first) = mounts.iter().rposition(|mount| target(mount) == Path::new("/dev")) else { return Vec::new() };
     if mounts[first]["type"] == "tmpfs" && mounts[first]["source"] == "tmpfs" {
         let is_device = |mount: &Value| DEVICES.iter().any(|device| target(mount) == Path::new(device));
-        let late: Vec<Value> = mounts.extract_if(.., |mount| is_device(mount)).collect();
-        return (!late.is_empty()).then(|| hook(&late, rootfs, errors));
+        return mounts.extract_if(.., |mount| is_device(mount)).collect();
     }
     let mut late = mounts.split_off(first);
     let elsewhere: Vec<_> = late.extract_if(.., |mount| !target(mount).starts_with("/dev")).collect();
@@ -59,12 +95,7 @@ pub(crate) fn take_hook(mounts: &mut Vec<Value>, rootfs: &Path, errors: &Path) -
         late.insert(1, mounts.remove(terminals));
     }
     mounts.extend(elsewhere);
-    Some(hook(&late, rootfs, errors))
-}
-
-fn hook(late: &[Value], rootfs: &Path, errors: &Path) -> Value {
-    let late = json!(late).to_string();
-    json!({"path": "/proc/self/exe", "args": ["skep-shim", "shim-mounts", rootfs, errors, late]})
+    late
 }
 
 /// Runs `skep shim-mounts ROOT ERRORS MOUNTS`: makes the given mounts in a container's root. Writes
@@ -82,16 +113,16 @@ pub fn late_mounts_main(root: &Path, errors: &Path, mounts: &str) -> i32 {
 fn mount_all(root: &Path, mounts: &[DeferredMount]) -> io::Result<()> {
     for mount in mounts {
         let result = mount.make(root).map_err(|error| {
-            let (source, mount_point) = (mount.source.display(), mount.destination.display());
+            let (source, mount_point) = (mount.source.display(), &mount.destination);
             io::Error::new(error.kind(), format!("cannot mount {source} at {mount_point}: {error}"))
         });
         match result {
             // Skip the `/dev/pts` mount if the user mounted a directory without `pts` at `/dev`.
-            Err(error) if mount.destination == Path::new(TERMINALS) && error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) if mount.destination == TERMINALS && error.kind() == io::ErrorKind::NotFound => {}
             result => result?,
         }
     }
-    let has_own_dev = mounts.iter().any(|mount| mount.destination == Path::new("/dev"));
+    let has_own_dev = mounts.iter().any(|mount| Path::new(&mount.destination) == Path::new("/dev"));
     if !has_own_dev {
         return Ok(());
     }
@@ -134,33 +165,51 @@ fn path_of(file: &File) -> PathBuf {
 
 impl DeferredMount {
     fn make(&self, root: &Path) -> io::Result<()> {
-        let mount_point = open_in(root, self.destination.strip_prefix("/").unwrap_or(&self.destination))?;
-        let has = |option: &str| self.options.iter().any(|given| given == option);
-        if self.kind == "bind" {
-            let depth_of =
-                |recursive: bool| if recursive { MountRecursion::Recursive } else { MountRecursion::NonRecursive };
-            let read_only = has("ro").then(|| depth_of(has("rro")));
-            return bind::bind(
-                &self.source,
-                &mount_point,
-                Bind { depth: depth_of(has("rbind")), read_only, propagation: self.propagation() },
-            );
+        let mount_point = self.open_target(root)?;
+        let (flags, data) = self.flags_and_data();
+        if self.kind != "bind" {
+            let (source, kind) = (Some(&self.source), Some(self.kind.as_str()));
+            return Ok(mount(source, &path_of(&mount_point), kind, flags, Some(data.as_str()))?);
         }
-        let data: Vec<&str> = self.options.iter().map(String::as_str).filter(|option| option.contains('=')).collect();
-        let flags = [
-            ("ro", MsFlags::MS_RDONLY),
-            ("nosuid", MsFlags::MS_NOSUID),
-            ("nodev", MsFlags::MS_NODEV),
-            ("noexec", MsFlags::MS_NOEXEC),
-        ];
-        let flags = flags.into_iter().filter(|(name, _)| has(name)).map(|(_, flag)| flag).collect();
-        Ok(mount(
-            Some(&self.source),
-            &path_of(&mount_point),
-            Some(self.kind.as_str()),
-            flags,
-            Some(data.join(",").as_str()),
-        )?)
+        let has = |option: &str| self.options.iter().any(|given| given == option);
+        let depth_of = |option| if has(option) { MountRecursion::Recursive } else { MountRecursion::NonRecursive };
+        let read_only = flags.contains(MsFlags::MS_RDONLY).then(|| depth_of("rro"));
+        let options = Bind { depth: depth_of("rbind"), read_only, propagation: self.propagation() };
+        let detached = bind::detached_bind(&self.source, options)?;
+        bind::restrict(&detached, flags)?;
+        bind::attach_mount(&detached, &mount_point)
+    }
+
+    /// Opens the target, and creates it first if it is missing. Fails if the opened file is one on
+    /// which nothing may be mounted.
+    fn open_target(&self, root: &Path) -> io::Result<File> {
+        let inside = root::clean(&self.destination);
+        let target = match open_in(root, &inside) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound && self.destination != TERMINALS => {
+                match self.kind == "bind" && !self.source.is_dir() {
+                    true => root::ensure_file(root, &inside)?,
+                    false => drop(root::ensure_dir(root, &inside, None)?),
+                }
+                open_in(root, &inside)?
+            }
+            opened => opened?,
+        };
+        let (root_path, target_path) = (fs::canonicalize(root)?, fs::read_link(path_of(&target))?);
+        let resolved = target_path.strip_prefix(root_path).map_err(|_| io::Error::other("the target was moved"))?;
+        targets::check_resolved(&self.destination, &Path::new("/").join(resolved))?;
+        Ok(target)
+    }
+
+    /// Splits the options into flags and the options of the file system, such as `size=1m`.
+    fn flags_and_data(&self) -> (MsFlags, String) {
+        let (mut flags, mut data) = (MsFlags::empty(), Vec::new());
+        for option in self.options.iter().map(String::as_str).filter(|option| !IGNORED_OPTIONS.contains(option)) {
+            match FLAGS.iter().find(|(set, clear, _)| option == *set || option == *clear) {
+                Some((set, _, flag)) => flags.set(*flag, option == *set),
+                None => data.push(option),
+            }
+        }
+        (flags, data.join(","))
     }
 
     fn propagation(&self) -> (u64, MountRecursion) {
@@ -192,29 +241,54 @@ mod tests {
     #[test]
     fn mounts_at_dev_and_below_are_made_late() {
         let mut all = mounts(&[("/data", "bind"), ("/dev", "bind"), ("/dev/own", "bind"), ("/srv/dev", "bind")]);
-        let hook = take_hook(&mut all, Path::new("/root"), Path::new("/errors")).unwrap();
+        let hook = take_hook(&mut all, &BTreeSet::new(), Path::new("/root"), Path::new("/errors")).unwrap();
         let targets: Vec<_> = all.iter().map(|mount| mount["destination"].as_str().unwrap()).collect();
         assert_eq!(targets, ["/proc", "/dev", "/data", "/srv/dev"]);
         let late: Vec<DeferredMount> = serde_json::from_str(hook["args"][4].as_str().unwrap()).unwrap();
-        let targets: Vec<_> = late.iter().map(|mount| mount.destination.to_str().unwrap()).collect();
+        let targets: Vec<_> = late.iter().map(|mount| mount.destination.as_str()).collect();
         assert_eq!(targets, ["/dev", "/dev/pts", "/dev/own"]);
     }
 
     #[test]
     fn mounts_in_the_place_of_a_device_are_made_late() {
         let mut all = mounts(&[("/dev/own", "bind"), ("/dev/random", "bind")]);
-        let hook = take_hook(&mut all, Path::new("/root"), Path::new("/errors")).unwrap();
+        let hook = take_hook(&mut all, &BTreeSet::new(), Path::new("/root"), Path::new("/errors")).unwrap();
         assert_eq!(all, mounts(&[("/dev/own", "bind")]));
         let late: Vec<DeferredMount> = serde_json::from_str(hook["args"][4].as_str().unwrap()).unwrap();
-        assert_eq!(late[0].destination, Path::new("/dev/random"));
+        assert_eq!(late[0].destination, "/dev/random");
     }
 
     #[test]
     fn other_mounts_are_not_made_late() {
         for own in [&[("/data", "bind")][..], &[("/dev/own", "bind")]] {
             let mut all = mounts(own);
-            assert!(take_hook(&mut all, Path::new("/root"), Path::new("/errors")).is_none());
+            assert!(take_hook(&mut all, &BTreeSet::new(), Path::new("/root"), Path::new("/errors")).is_none());
             assert_eq!(all, mounts(own));
+        }
+    }
+
+    #[test]
+    fn nested_mounts_are_made_late() {
+        let mut all = mounts(&[("/data", "bind"), ("/data/cache", "tmpfs"), ("/logs", "bind")]);
+        let nested = ["/data/cache".to_owned()].into();
+        let hook = take_hook(&mut all, &nested, Path::new("/root"), Path::new("/errors")).unwrap();
+        assert_eq!(all, mounts(&[("/data", "bind"), ("/logs", "bind")]));
+        assert!(hook["args"][4].as_str().unwrap().contains("/data/cache"));
+    }
+
+    #[test]
+    fn target_is_checked_when_it_is_opened() {
+        let root = tempfile::tempdir().unwrap();
+        for directory in ["proc/sys", "dev", "volume"] {
+            fs::create_dir_all(root.path().join(directory)).unwrap();
+        }
+        let (destination, link) = ("/volume/target".to_owned(), root.path().join("volume/target"));
+        let mount = DeferredMount { destination, kind: "tmpfs".into(), source: "tmpfs".into(), options: Vec::new() };
+        for (target, is_allowed) in [("/", false), ("..", false), ("/proc/sys", false), ("/dev", false), ("/new", true)]
+        {
+            std::os::unix::fs::symlink(target, &link).unwrap();
+            assert_eq!(mount.open_target(root.path()).is_ok(), is_allowed, "{target}");
+            fs::remove_file(&link).unwrap();
         }
     }
 }

@@ -20,8 +20,6 @@ use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 use skep_host_files::disk;
 
-use crate::container::capabilities::DEFAULT_CAPABILITIES;
-
 const TABLE: &str = include_str!("syscalls.txt");
 
 const EPERM: i32 = 1;
@@ -160,15 +158,14 @@ impl SeccompProfile {
     }
 }
 
-/// Converts a seccomp profile from Docker's format to that of the OCI runtime spec. A conditional
-/// rule is kept only if it applies to this host's architecture and to the default capabilities of
-/// containers.
+/// Converts a seccomp profile from Docker's format to that of the OCI runtime spec, and drops the
+/// rules for other architectures. Conditions on capabilities stay in the result. They are evaluated
+/// when a container starts.
 pub fn seccomp_profile(docker: &Value) -> Result<Value, String> {
     let default = docker["defaultAction"].as_str().ok_or("defaultAction is missing")?;
     let has = |list: &Value, wanted: &dyn Fn(&str) -> bool| {
         list.as_array().is_some_and(|list| list.iter().filter_map(Value::as_str).any(wanted))
     };
-    let capability = |name: &str| DEFAULT_CAPABILITIES.contains(&name);
     let architecture = |name: &str| name == skep_images::architecture();
     let is_set = |field: &str| docker[field].as_array().is_some_and(|list| !list.is_empty());
     if is_set("architectures") && is_set("archMap") {
@@ -180,9 +177,7 @@ pub fn seccomp_profile(docker: &Value) -> Result<Value, String> {
     for rule in docker["syscalls"].as_array().into_iter().flatten() {
         let (includes, excludes) = (&rule["includes"], &rule["excludes"]);
         let listed = |list: &Value| list.as_array().is_some_and(|list| !list.is_empty());
-        if (listed(&includes["caps"]) && !has(&includes["caps"], &capability))
-            || (listed(&includes["arches"]) && !has(&includes["arches"], &architecture))
-            || has(&excludes["caps"], &capability)
+        if (listed(&includes["arches"]) && !has(&includes["arches"], &architecture))
             || has(&excludes["arches"], &architecture)
         {
             continue;
@@ -199,7 +194,7 @@ pub fn seccomp_profile(docker: &Value) -> Result<Value, String> {
             _ => return Err("a rule has no system calls".into()),
         };
         let mut converted = json!({"names": names, "action": action});
-        for key in ["args", "errnoRet"] {
+        for key in ["args", "errnoRet", "includes", "excludes"] {
             if !rule[key].is_null() {
                 converted[key] = rule[key].clone();
             }
@@ -215,6 +210,22 @@ pub fn seccomp_profile(docker: &Value) -> Result<Value, String> {
         profile["defaultErrnoRet"] = json!(number);
     }
     Ok(profile)
+}
+
+/// Takes the result of [`seccomp_profile`], and keeps the rules that apply to a container with these
+/// capabilities. As in Docker, the container must have all capabilities in a rule's `includes`, and
+/// none of those in its `excludes`.
+pub(crate) fn for_capabilities(profile: &Value, capabilities: &BTreeSet<String>) -> Value {
+    let mut profile = profile.clone();
+    let has = |name: &Value| name.as_str().is_some_and(|name| capabilities.contains(name));
+    if let Some(rules) = profile.get_mut("syscalls").and_then(Value::as_array_mut) {
+        rules.retain_mut(|rule| {
+            let [includes, excludes] =
+                ["includes", "excludes"].map(|key| rule.as_object_mut()?.remove(key)?["caps"].as_array().cloned());
+            includes.iter().flatten().all(has) && !excludes.iter().flatten().any(has)
+        });
+    }
+    profile
 }
 
 fn architectures() -> &'static [(&'static str, ScmpArch)] {
@@ -260,16 +271,26 @@ mod tests {
     }
 
     #[test]
-    fn docker_profile_is_converted_for_this_host() {
-        let rule = |names: &str, more: &str| format!(r#"{{"names":["{names}"],"action":"SCMP_ACT_ALLOW"{more}}}"#);
+    fn rules_of_a_docker_profile_depend_on_the_architecture_and_the_capabilities() {
         let rules = [
-            rule("read", ""),
-            rule("mount", r#","includes":{"caps":["CAP_SYS_ADMIN"]}"#),
-            rule("chown", r#","includes":{"caps":["CAP_CHOWN"]}"#),
+            json!({"name": "read", "action": "SCMP_ACT_ALLOW"}),
+            json!({"name": "breakpoint", "action": "SCMP_ACT_ALLOW", "includes": {"arches": ["other"]}}),
+            json!({"name": "chown", "action": "SCMP_ACT_ALLOW", "includes": {"caps": ["CAP_CHOWN"]}}),
+            json!({"name": "mount", "action": "SCMP_ACT_ALLOW", "includes": {"caps": ["CAP_CHOWN", "CAP_SYS_ADMIN"]}}),
+            json!({"name": "clone3", "action": "SCMP_ACT_ERRNO", "excludes": {"caps": ["CAP_SYS_ADMIN"]}}),
         ];
-        let text = format!(r#"{{"defaultAction":"SCMP_ACT_ERRNO","syscalls":[{}]}}"#, rules.join(","));
-        let profile = seccomp_profile(&serde_json::from_str(&text).unwrap()).unwrap().to_string();
-        assert!(profile.contains("read") && profile.contains("chown") && !profile.contains("mount"), "{profile}");
+        let profile = seccomp_profile(&json!({"defaultAction": "SCMP_ACT_ERRNO", "syscalls": rules})).unwrap();
+        for (capabilities, expected) in [
+            (&[][..], &["read", "clone3"][..]),
+            (&["CAP_CHOWN"], &["read", "chown", "clone3"]),
+            (&["CAP_CHOWN", "CAP_SYS_ADMIN"], &["read", "chown", "mount"]),
+        ] {
+            let oci = for_capabilities(&profile, &capabilities.iter().map(|&name| name.to_owned()).collect());
+            let rules = oci["syscalls"].as_array().unwrap();
+            let calls: Vec<_> = rules.iter().map(|rule| rule["names"][0].as_str().unwrap()).collect();
+            assert_eq!(calls, expected);
+            assert!(!oci.to_string().contains("caps"), "{oci}");
+        }
         assert!(seccomp_profile(&json!({})).is_err());
     }
 

@@ -12,7 +12,7 @@ use crate::container::cgroup::{Cgroup, has_cgroups_v2, remove_cpusets};
 use crate::container::config::{ContainerConfig, FileMount, MountSource, NamespaceMode, NetworkMode, SharedMemoryMode};
 use crate::container::id_map::UserRemap;
 use crate::container::limits::resources;
-use crate::container::seccomp::SeccompProfile;
+use crate::container::seccomp::{self, SeccompProfile};
 use crate::container::targets::{self, PlannedMount};
 use crate::container::user::ResolvedUser;
 use crate::container::{devices, late_mounts};
@@ -91,7 +91,7 @@ pub(crate) const TTY_GROUP: u32 = 5;
 /// The inputs of an OCI runtime spec that do not come from the container's configuration.
 pub(crate) struct OciSpecInputs<'a> {
     pub(crate) rootfs: &'a Path,
-    /// The directory that contains `config.json`.
+    /// The directory that contains `config.json`, at a path where the container's root can write.
     pub(crate) bundle: &'a Path,
     /// The container's network namespace. `None` means that the container uses the host's network.
     pub(crate) netns: Option<&'a Path>,
@@ -166,11 +166,11 @@ pub(crate) fn build(config: &ContainerConfig, inputs: &OciSpecInputs<'_>) -> io:
         target: mount["destination"].as_str().unwrap_or_default(),
         source: mount["source"].as_str().filter(|_| mount["type"] == "bind").map(Path::new),
     });
-    targets::check_in_root(&planned.collect::<Vec<_>>(), inputs.rootfs)?;
-    // The built-in runtime (libcontainer) would create device nodes in a host directory mounted at
-    // `/dev`, so a hook makes the user's `/dev` mounts later. External runtimes need no hook.
+    let nested = targets::check_in_root(&planned.collect::<Vec<_>>(), inputs.rootfs)?;
+    // A hook makes the mounts that the built-in runtime (libcontainer) cannot make safely. External
+    // runtimes need no hook.
     let late = if config.runtime.is_none() {
-        late_mounts::take_hook(&mut mounts, inputs.rootfs, &inputs.bundle.join(MOUNT_ERRORS))
+        late_mounts::take_hook(&mut mounts, &nested, inputs.rootfs, &inputs.bundle.join(MOUNT_ERRORS))
     } else {
         None
     };
@@ -402,7 +402,7 @@ fn linux(config: &ContainerConfig, inputs: &OciSpecInputs<'_>, capabilities: &BT
         [linux["uidMappings"], linux["gidMappings"]] = remap.mappings();
     }
     if !config.seccomp_profile.is_null() && !config.privileged {
-        linux["seccomp"] = config.seccomp_profile.clone();
+        linux["seccomp"] = seccomp::for_capabilities(&config.seccomp_profile, capabilities);
         return linux;
     }
     if config.uses_default_seccomp() && !config.uses_precompiled_seccomp() {

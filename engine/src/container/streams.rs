@@ -36,9 +36,12 @@ pub(crate) const FRAME_HEADER_LEN: usize = 5;
 /// The maximum payload length of an input frame, in bytes.
 pub(crate) const INPUT_LEN_MAX: usize = 4096;
 const OUTPUT_LEN_MAX: usize = 16 << 10;
-/// After the first process has exited, the shim stops copying once there is no output for this
-/// long. It cannot wait for EOF, because other processes may hold the pipes open.
+/// How long the shim waits for more output after the first process has exited. It cannot wait for
+/// EOF, because other processes may hold the pipes open.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+/// After [`DRAIN_TIMEOUT`], the shim still copies the output that is already waiting, in at most
+/// this many reads. That is enough to empty the largest pipe.
+const LAST_READS_MAX: usize = 256;
 /// The maximum time that an exiting shim waits for a client to read the remaining output.
 const CLIENT_WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The size in bytes to which the send buffers of client sockets grow after the process's exit. It
@@ -96,6 +99,8 @@ enum PollSource {
     Input,
     Output(usize),
     AttachedClient(usize),
+    /// A client that has ended its input closes the connection.
+    Disconnect(usize),
 }
 
 impl StdioRelay {
@@ -124,7 +129,7 @@ impl StdioRelay {
         on_idle: &dyn Fn(),
     ) -> io::Result<()> {
         let mut deadline = limit.map(|limit| Instant::now() + limit);
-        let mut running = true;
+        let (mut running, mut last_reads) = (true, 0);
         let mut was_idle = limit.is_some();
         while running || self.fds.outputs.iter().any(Option::is_some) {
             let sources = self.sources(running);
@@ -146,22 +151,23 @@ impl StdioRelay {
                 polled.iter().map(|fd| fd.any().unwrap_or(false)).collect::<Vec<_>>()
             };
             if deadline.is_some_and(|at| at <= Instant::now()) {
-                if !running {
+                if running {
+                    kill();
+                    deadline = None;
+                } else if ready.contains(&true) && last_reads < LAST_READS_MAX {
+                    last_reads += 1;
+                } else {
                     break;
                 }
-                kill();
-                deadline = None;
             }
             for (&source, _) in sources.iter().zip(&ready).filter(|(_, ready)| **ready) {
                 if source == PollSource::ProcessExit {
                     running = false;
+                    deadline = Some(Instant::now() + DRAIN_TIMEOUT);
                     self.enlarge_send_buffers();
                 } else {
                     self.handle(source);
                 }
-            }
-            if !running {
-                deadline = Some(Instant::now() + DRAIN_TIMEOUT);
             }
             self.clients.retain(|client| !client.is_closed);
         }
@@ -183,11 +189,13 @@ impl StdioRelay {
         if self.clients.iter().all(|client| client.pending.is_empty()) {
             sources.extend((0..2).filter(|&slot| self.fds.outputs[slot].is_some()).map(PollSource::Output));
         }
-        let needs_polling =
-            |client: &AttachedClient| !client.pending.is_empty() || (client.open && self.input.is_empty());
-        sources.extend(
-            (0..self.clients.len()).filter(|&slot| needs_polling(&self.clients[slot])).map(PollSource::AttachedClient),
-        );
+        for (slot, client) in self.clients.iter().enumerate() {
+            if !client.pending.is_empty() || (client.open && self.input.is_empty()) {
+                sources.push(PollSource::AttachedClient(slot));
+            } else if !client.open {
+                sources.push(PollSource::Disconnect(slot));
+            }
+        }
         sources
     }
 
@@ -210,6 +218,8 @@ impl StdioRelay {
                 flags.set(PollFlags::POLLIN, client.open && self.input.is_empty());
                 (client.socket.as_fd(), flags)
             }
+            // `poll` always reports a hangup.
+            PollSource::Disconnect(slot) => (self.clients[slot].socket.as_fd(), PollFlags::empty()),
         };
         PollFd::new(fd, flags)
     }
@@ -224,6 +234,7 @@ impl StdioRelay {
                 self.clients[slot].flush();
                 self.receive(slot);
             }
+            PollSource::Disconnect(slot) => self.clients[slot].is_closed = true,
         }
     }
 
@@ -451,5 +462,40 @@ mod tests {
         writer.join().unwrap();
         shim_pid.join().unwrap();
         assert_eq!(got.iter().filter(|&&byte| byte == b'x').count(), LEN);
+    }
+
+    #[test]
+    fn background_process_that_keeps_writing_does_not_keep_the_shim_alive() {
+        let (out_read, out_write) = pipe().unwrap();
+        let (exited, _) = pipe().unwrap();
+        let fds = StdioFds { outputs: [Some(out_read), None], input: None, terminal: false };
+        let shim = std::thread::spawn(move || {
+            StdioRelay::new(fds, None, None).unwrap().run(&exited, None, &|| (), &|| ()).unwrap();
+        });
+        let start = Instant::now();
+        while !shim.is_finished() && write(&out_write, b"x").is_ok() {
+            assert!(start.elapsed() < 20 * DRAIN_TIMEOUT, "the shim is still reading");
+            std::thread::sleep(DRAIN_TIMEOUT / 10);
+        }
+        shim.join().unwrap();
+    }
+
+    #[test]
+    fn disconnected_clients_do_not_count_towards_the_limit() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("io.sock");
+        let listener = UnixListener::bind(&path).unwrap();
+        let (mut stdin, input) = UnixStream::pair().unwrap();
+        let (end_read, end_write) = pipe().unwrap();
+        let fds = StdioFds { outputs: [None, None], input: Some(input.into()), terminal: false };
+        let shim = std::thread::spawn(move || {
+            StdioRelay::new(fds, Some(listener), None).unwrap().run(&end_read, None, &|| (), &|| ()).unwrap();
+        });
+        (0..CLIENTS_MAX).for_each(|_| drop(UnixStream::connect(&path).unwrap()));
+        UnixStream::connect(&path).unwrap().write_all(&frame(FrameKind::Input, b"x")).unwrap();
+        stdin.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
+        stdin.read_exact(&mut [0]).unwrap();
+        drop(end_write);
+        shim.join().unwrap();
     }
 }

@@ -5,6 +5,7 @@
 //! - No mount may replace `/`, and no symlink may redirect a mount to `/dev`. The runtime creates
 //!   files in `/dev` before it enters the container's root, and would follow symlinks to the host.
 
+use std::collections::BTreeSet;
 use std::path::{Component, Path, PathBuf};
 use std::{fs, io};
 
@@ -57,37 +58,94 @@ pub(crate) struct PlannedMount<'a> {
 
 /// Like [`check`], but follows symlinks in the image and in earlier mounts, as the runtime will.
 /// Call this before anything is mounted in `rootfs`.
-pub(crate) fn check_in_root(mounts: &[PlannedMount<'_>], rootfs: &Path) -> io::Result<()> {
+///
+/// Returns the nested targets: those whose path leads through a volume or bind mount. Another
+/// container can change such a path at any time, so it must be checked again when it is mounted.
+pub(crate) fn check_in_root(mounts: &[PlannedMount<'_>], rootfs: &Path) -> io::Result<BTreeSet<String>> {
     for own in ["dev", "proc", "sys", "sys/fs", "sys/fs/cgroup"] {
         if rootfs.join(own).is_symlink() {
             return Err(io::Error::other(format!("the image has a symlink at /{own}, which is not allowed")));
         }
     }
-    let mut mounted = vec![(PathBuf::from("/"), Some(rootfs))];
+    let mut mounted = vec![MountPoint { path: PathBuf::from("/"), source: Some(rootfs), can_change: false }];
+    let mut nested = BTreeSet::new();
     for &PlannedMount { target, source } in mounts {
-        let forbidden = |reason: &str| io::Error::other(format!("{target:?} cannot be mounted because {reason}"));
-        let resolved = resolve(Path::new(target), &mounted).ok_or_else(|| forbidden("it cannot be resolved safely"))?;
-        if resolved != root::clean_absolute(Path::new(target)) {
-            check_path(target, &resolved).map_err(io::Error::other)?;
-            if is_reserved_mount_target(&resolved) {
-                return Err(forbidden(&format!("it is a symlink to {}", resolved.display())));
-            }
+        let resolved = resolve(Path::new(target), &mounted).ok_or_else(|| {
+            io::Error::other(format!("{target:?} cannot be mounted because it cannot be resolved safely"))
+        })?;
+        check_resolved(target, &resolved.path)?;
+        check_file_type(target, source, &resolved.path, &mounted)?;
+        if resolved.can_change {
+            nested.insert(target.to_owned());
         }
-        mounted.push((resolved, source));
+        mounted.push(MountPoint { path: resolved.path, source, can_change: resolved.can_change || source.is_some() });
+    }
+    Ok(nested)
+}
+
+/// Returns an error if symlinks lead from `target` to `resolved`, and a mount there is forbidden.
+pub(super) fn check_resolved(target: &str, resolved: &Path) -> io::Result<()> {
+    if resolved == root::clean_absolute(Path::new(target)) {
+        return Ok(());
+    }
+    check_path(target, resolved).map_err(io::Error::other)?;
+    if is_reserved_mount_target(resolved) {
+        let resolved = resolved.display();
+        return Err(io::Error::other(format!("{target:?} cannot be mounted because it is a symlink to {resolved}")));
     }
     Ok(())
 }
 
-/// Resolves the symlinks in a path inside a container. `mounted` lists the mount points in the
-/// order of mounting, each with its source on the host (`None` unless it is a bind mount).
+/// Returns an error if a file would be mounted on a directory, or a directory on a file.
+fn check_file_type(target: &str, source: Option<&Path>, resolved: &Path, mounted: &[MountPoint<'_>]) -> io::Result<()> {
+    let existing = containing_mount(resolved, mounted).and_then(|(mount, inside)| Some(mount.source?.join(inside)));
+    let Some(Ok(existing)) = existing.map(fs::metadata) else { return Ok(()) };
+    let is_directory = match source.map(fs::metadata) {
+        None => true,
+        Some(Ok(source)) => source.is_dir(),
+        // The runtime reports a missing source.
+        Some(Err(_)) => return Ok(()),
+    };
+    let problem = match (is_directory, existing.is_dir()) {
+        (true, false) => "the target is not a directory, but the source is",
+        (false, true) => "the source is not a directory, but the target is",
+        _ => return Ok(()),
+    };
+    let source = source.unwrap_or_else(|| Path::new("a file system")).display();
+    Err(io::Error::other(format!("cannot mount {source} at {target}: {problem}")))
+}
+
+/// A mount that the runtime makes before the one that is being checked.
+struct MountPoint<'a> {
+    path: PathBuf,
+    /// The path on the host, for the root and for bind mounts.
+    source: Option<&'a Path>,
+    /// Whether another container may be able to change the mount's content or its location.
+    can_change: bool,
+}
+
+/// A path in a container without symlinks.
+struct ResolvedPath {
+    path: PathBuf,
+    /// Whether the result depends on files that another container may be able to change.
+    can_change: bool,
+}
+
+/// Returns the last of the mounts that contains `path`, and the path relative to that mount.
+fn containing_mount<'a>(path: &'a Path, mounted: &'a [MountPoint<'a>]) -> Option<(&'a MountPoint<'a>, &'a Path)> {
+    mounted.iter().rev().find_map(|mount| Some((mount, path.strip_prefix(&mount.path).ok()?)))
+}
+
+/// Resolves the symlinks in a path inside a container. `mounted` is in the order of mounting.
 ///
 /// Returns `None` if the path cannot be resolved safely: it has a loop of symlinks, is too long, or
 /// uses `..` inside `/proc` or `/sys`, whose symlinks are unknown before they are mounted.
-fn resolve(path: &Path, mounted: &[(PathBuf, Option<&Path>)]) -> Option<PathBuf> {
+fn resolve(path: &Path, mounted: &[MountPoint<'_>]) -> Option<ResolvedPath> {
     let (mut resolved, mut rest, mut links) = (PathBuf::from("/"), path.to_owned(), 0);
+    let mut can_change = false;
     loop {
         let mut parts = rest.components();
-        let Some(part) = parts.next() else { return Some(resolved) };
+        let Some(part) = parts.next() else { return Some(ResolvedPath { path: resolved, can_change }) };
         let mut remaining = parts.as_path().to_owned();
         match part {
             Component::RootDir => resolved = PathBuf::from("/"),
@@ -95,11 +153,11 @@ fn resolve(path: &Path, mounted: &[(PathBuf, Option<&Path>)]) -> Option<PathBuf>
             Component::ParentDir if resolved.starts_with("/proc") || resolved.starts_with("/sys") => return None,
             Component::ParentDir => drop(resolved.pop()),
             Component::Normal(name) => {
+                can_change |= containing_mount(&resolved, mounted)?.0.can_change;
                 resolved.push(name);
-                let (inside, source) =
-                    mounted.iter().rev().find_map(|(at, source)| Some((resolved.strip_prefix(at).ok()?, *source)))?;
-                let on_host = source.filter(|_| !inside.as_os_str().is_empty()).map(|source| source.join(inside));
-                match on_host.map(fs::read_link) {
+                let (mount, inside) = containing_mount(&resolved, mounted)?;
+                let source = mount.source.filter(|_| !inside.as_os_str().is_empty());
+                match source.map(|source| fs::read_link(source.join(inside))) {
                     Some(Ok(link)) if links < root::LINKS_MAX => {
                         resolved.pop();
                         (remaining, links) = (link.join(remaining), links + 1);
@@ -190,5 +248,31 @@ mod tests {
             symlink("/data", root.path().join(name)).unwrap();
             assert!(check_in_root(&[], root.path()).is_err(), "{name}");
         }
+    }
+
+    #[test]
+    fn targets_whose_path_leads_through_a_volume_are_nested() {
+        let [root, volume] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        symlink("/volume", root.path().join("link")).unwrap();
+        symlink("/elsewhere", volume.path().join("out")).unwrap();
+        let tmpfs = ["/tmp", "/tmp/a", "/volume/a", "/volume/a/b", "/link/c", "/volume/out", "/elsewhere/d", "/other"];
+        let mut mounts = vec![PlannedMount { target: "/volume", source: Some(volume.path()) }];
+        mounts.extend(tmpfs.map(|target| PlannedMount { target, source: None }));
+        let nested = Vec::from_iter(check_in_root(&mounts, root.path()).unwrap());
+        assert_eq!(nested, ["/elsewhere/d", "/link/c", "/volume/a", "/volume/a/b", "/volume/out"]);
+    }
+
+    #[test]
+    fn source_and_target_must_both_be_directories_or_both_be_files() {
+        let root = tempfile::tempdir().unwrap();
+        let (file, directory) = (root.path().join("file"), root.path().join("directory"));
+        fs::write(&file, "").unwrap();
+        fs::create_dir(&directory).unwrap();
+        let check = |source, target| check_in_root(&[PlannedMount { target, source: Some(source) }], root.path());
+        for (source, target) in [(&file, "/file"), (&file, "/new"), (&directory, "/directory"), (&directory, "/new")] {
+            check(source, target).unwrap();
+        }
+        assert!(check(&file, "/directory").unwrap_err().to_string().contains("the source is not a directory"));
+        assert!(check(&directory, "/file").unwrap_err().to_string().contains("the target is not a directory"));
     }
 }

@@ -76,17 +76,8 @@ impl Engine {
         }
         let dirs = self.dirs(&id, &config);
         fs::create_dir(&dirs.data).map_err(disk_error(format!("creating {}", dirs.data.display())))?;
-        for mount in &mut config.mounts {
-            if let MountSource::Volume { name, labels, options, .. } = &mut mount.source {
-                let volume = LocalVolume {
-                    name: name.clone(),
-                    labels: labels.clone(),
-                    options: options.clone(),
-                    ..LocalVolume::default()
-                };
-                *name = self.create_volume(volume)?.name;
-            }
-        }
+        let volume_guard = self.volume_lock.read().expect("no thread panics while holding the lock");
+        self.create_volumes_of(&mut config)?;
         let record = ContainerRecord {
             config,
             layers,
@@ -111,6 +102,7 @@ impl Engine {
             }
             containers.insert(id.clone(), container.clone());
         }
+        drop(volume_guard);
         if let Err(error) = container.save() {
             self.lock().remove(&id);
             // Ignore cleanup errors, and return the error that caused the cleanup.
@@ -119,6 +111,24 @@ impl Engine {
         }
         self.emit_event_for_container(&container, "create", &[]);
         Ok(id)
+    }
+
+    /// Creates the missing volumes of a new container, and stores the names of the anonymous ones in
+    /// `config`.
+    fn create_volumes_of(&self, config: &mut ContainerConfig) -> Result<(), EngineError> {
+        for mount in &mut config.mounts {
+            if let MountSource::Volume { name, labels, options, is_anonymous, .. } = &mut mount.source {
+                *is_anonymous |= name.is_empty();
+                let volume = LocalVolume {
+                    name: name.clone(),
+                    labels: labels.clone(),
+                    options: options.clone(),
+                    ..LocalVolume::default()
+                };
+                *name = self.create_volume(volume)?.name;
+            }
+        }
+        Ok(())
     }
 
     /// Returns the host name that a new container inherits: the name of the container whose network
@@ -190,7 +200,9 @@ fn merge_image(config: &mut ContainerConfig, image: &Image) {
             field.clone_from(from);
         }
     }
-    for (key, value) in &defaults.labels {
+    // An image that was committed from a task has the task's labels. A container with these labels
+    // would be mistaken for an old task, and removed.
+    for (key, value) in defaults.labels.iter().filter(|(key, _)| !key.starts_with("com.docker.swarm.")) {
         config.labels.entry(key.clone()).or_insert_with(|| value.clone());
     }
     for target in defaults.volumes.keys() {
@@ -206,6 +218,7 @@ fn merge_image(config: &mut ContainerConfig, image: &Image) {
                     options: BTreeMap::new(),
                     no_copy: false,
                     subpath: String::new(),
+                    is_anonymous: true,
                 },
                 target,
                 read_only: false,

@@ -122,6 +122,7 @@ impl Engine {
         container: &Container,
         config: &ContainerConfig,
     ) -> io::Result<BTreeMap<String, PathBuf>> {
+        self.started.lock().expect("no thread panics while holding the lock").insert(container.id.clone());
         let mut volumes = self.volume_dirs(config);
         for (name, dir) in &mut volumes {
             // A volume with a `device` option is mounted outside of the data directory, so it has
@@ -358,9 +359,15 @@ pub(super) async fn read_response(shim: &mut Child) -> io::Result<i32> {
     let stdout = shim.stdout.take().ok_or_else(|| io::Error::other("the shim has no standard output"))?;
     let mut line = String::new();
     let mut reader = BufReader::new(stdout);
-    tokio::time::timeout(START_TIMEOUT, reader.read_line(&mut line)).await.map_err(|_| {
-        io::Error::new(io::ErrorKind::TimedOut, format!("the shim did not respond within {START_TIMEOUT:?}"))
-    })??;
+    let Ok(read) = tokio::time::timeout(START_TIMEOUT, reader.read_line(&mut line)).await else {
+        // The shim could otherwise start the process after the failure was reported.
+        shim.start_kill()?;
+        return Err(io::Error::new(
+            io::ErrorKind::TimedOut,
+            format!("the shim did not respond within {START_TIMEOUT:?}"),
+        ));
+    };
+    read?;
     match serde_json::from_str(&line) {
         Ok(ShimResponse::Started { pid }) => Ok(pid),
         Ok(ShimResponse::Failed { reason, code }) => Err(io::Error::other(RuntimeFailure { reason, code })),
@@ -463,7 +470,7 @@ fn prepare(
     }
     let inputs = OciSpecInputs {
         rootfs: &dirs.rootfs(),
-        bundle: &dirs.data,
+        bundle: &dirs.mapped_path(&dirs.data),
         netns: external.netns.as_deref(),
         cgroup: &external.cgroup,
         files: &files,

@@ -126,15 +126,17 @@ impl Engine {
     }
 
     pub fn remove_volume(&self, name: &str) -> Result<(), EngineError> {
+        let guard = self.volume_lock.write().expect("no thread panics while holding the lock");
         let volume = self.volume(name)?;
         if let Some(container) = self.volume_users(name).first() {
             return Err(EngineError::Conflict(format!(
                 "remove {name}: volume is in use - [{container}]: remove that container first"
             )));
         }
-        self.volumes.remove(&volume.name).map_err(disk_error(format!("removing volume {name}")))?;
+        let removed = self.volumes.remove(&volume.name).map_err(disk_error(format!("removing volume {name}")))?;
+        drop(guard);
         self.emit_event_for_volume("destroy", name);
-        Ok(())
+        removed.delete_files().map_err(disk_error(format!("deleting the files of volume {name}")))
     }
 
     /// Removes unused volumes for which `is_selected` returns true. Returns their names and the
@@ -143,8 +145,7 @@ impl Engine {
         let (mut names, mut bytes) = (Vec::new(), 0);
         for volume in self.volumes().into_iter().filter(|volume| is_selected(volume)) {
             let size = disk::usage(&self.volumes.data_dir(&volume.name));
-            // Check again: a container may have started to use the volume in the meantime.
-            if self.volume_users(&volume.name).is_empty() && self.remove_volume(&volume.name).is_ok() {
+            if self.remove_volume(&volume.name).is_ok() {
                 names.push(volume.name);
                 bytes += size;
             }
@@ -160,9 +161,9 @@ impl Engine {
 
     /// Removes the anonymous volumes of a container, unless other containers use them.
     pub(super) fn remove_anonymous_volumes(&self, config: &ContainerConfig) {
-        for name in volume_names(config) {
-            let is_anonymous = self.volumes.get(name).is_some_and(|volume| volume.anonymous);
-            if is_anonymous
+        for mount in &config.mounts {
+            if let MountSource::Volume { name, is_anonymous: true, .. } = &mount.source
+                && self.volumes.get(name).is_some()
                 && self.volume_users(name).is_empty()
                 && let Err(error) = self.remove_volume(name)
             {
@@ -171,12 +172,17 @@ impl Engine {
         }
     }
 
-    /// Unmounts the volumes of a container, except those that other running containers use.
+    /// Unmounts the volumes of a container, except those that other starting or running containers
+    /// use.
     pub(super) fn unmount_volumes(&self, id: &str, config: &ContainerConfig) {
+        let mut started = self.started.lock().expect("no thread panics while holding the lock");
+        started.remove(id);
         let others: Vec<_> = {
             let containers = self.lock();
             let running = containers.values().filter(|container| {
-                container.id != id && matches!(&*container.state.borrow(), ContainerState::Running(_))
+                // A container that an earlier daemon has started is not in `started`.
+                let is_running = matches!(&*container.state.borrow(), ContainerState::Running(_));
+                container.id != id && (is_running || started.contains(&container.id))
             });
             running.map(|container| container.config()).collect()
         };
