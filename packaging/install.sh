@@ -40,6 +40,8 @@ verify() {
         echo "$PUBLIC_KEY" >key.pem
         openssl pkeyutl -verify -rawin -pubin -inkey key.pem -in SHA256SUMS -sigfile SHA256SUMS.sig >/dev/null 2>&1 ||
             fail "the signature of SHA256SUMS is wrong: the download may have been changed"
+    elif [ -n "$PUBLIC_KEY" ]; then
+        echo "install.sh: warning: the signature is not checked, because openssl is not installed" >&2
     fi
     grep " $1\$" SHA256SUMS | sha256sum -c - >/dev/null 2>&1 ||
         fail "the checksum of $1 is wrong: try again"

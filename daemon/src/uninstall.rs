@@ -29,6 +29,12 @@ const SERVICE: &str = "skep.service";
 pub async fn uninstall(roots: &Roots, delete_data: bool, report_progress: &dyn Fn(&str)) -> anyhow::Result<()> {
     anyhow::ensure!(nix::unistd::geteuid().is_root(), "uninstalling requires root: use sudo");
     let data = roots.data.display();
+    let [real_data, real_exec] = [&roots.data, &roots.exec].map(std::fs::canonicalize);
+    anyhow::ensure!(
+        delete_data || !matches!((real_data, real_exec), (Ok(data), Ok(exec)) if data.starts_with(&exec)),
+        "uninstalling deletes {}, which contains the data in {data}: stop the daemon and move the data first",
+        roots.exec.display()
+    );
     if stop_daemon(roots)? {
         report_progress("Stopped the daemon.");
     }

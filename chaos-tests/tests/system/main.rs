@@ -17,6 +17,7 @@ mod cluster_volumes;
 mod compatibility;
 mod containers;
 mod daemon_settings;
+mod data_loss;
 mod data_path;
 mod demo;
 mod docker_behaviour;

@@ -88,3 +88,15 @@ fn uninstall_removes_everything_but_the_data() {
         std::fs::remove_file(bound.join("ended")).unwrap();
     }
 }
+
+#[test]
+fn uninstall_refuses_to_delete_an_exec_root_that_contains_the_data() {
+    require_root!();
+    let cluster = TestCluster::new(1);
+    let host = cluster.host(1);
+    let (exec, data) = (host.dir().join("outer"), host.dir().join("outer/data"));
+    std::fs::create_dir_all(&data).unwrap();
+    let roots = ["--data-root", data.to_str().unwrap(), "--exec-root", exec.to_str().unwrap()];
+    let error = host.fails(&[&["uninstall", "--force"], &roots[..]].concat());
+    assert!(error.contains("contains the data") && data.exists(), "{error}");
+}

@@ -1,6 +1,5 @@
 //! Positional arguments that end with a command line, as in `run IMAGE COMMAND`.
 
-use clap::error::ErrorKind;
 use clap::{Arg, ArgMatches, Command};
 
 const ID: &str = "command_line";
@@ -17,11 +16,6 @@ impl clap::FromArgMatches for CommandLine {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let mut words = matches.get_many::<String>(ID).unwrap_or_default().cloned();
         let name = words.next().unwrap_or_default();
-        // Clap accepts unknown options as positional arguments here, because the command may
-        // contain options.
-        if name.starts_with('-') {
-            return Err(clap::Error::raw(ErrorKind::UnknownArgument, format!("unexpected argument '{name}' found\n")));
-        }
         Ok(Self { name, command: words.collect() })
     }
 
@@ -35,7 +29,7 @@ impl clap::Args for CommandLine {
     fn augment_args(command: Command) -> Command {
         let words = Arg::new(ID).value_name("NAME [COMMAND] [ARG]").required(true).num_args(1..);
         let help = "Name of the image or container, followed by the command to run and its arguments";
-        command.arg(words.trailing_var_arg(true).allow_hyphen_values(true).help(help))
+        command.arg(words.trailing_var_arg(true).help(help))
     }
 
     fn augment_args_for_update(command: Command) -> Command {
@@ -70,6 +64,7 @@ mod tests {
             ("run -d -c 2 image -c 64 -d", true, Some(2), "-c 64 -d"),
             ("run --cpus 2 image --cpus x", false, Some(2), "--cpus x"),
             ("run image sh -c true --help", false, None, "sh -c true --help"),
+            ("run -dc2 image -- -c3", true, Some(2), "-- -c3"),
             ("run -d -- image -d", true, None, "-d"),
         ] {
             let run = parse(text).unwrap();

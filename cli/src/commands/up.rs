@@ -248,12 +248,12 @@ pub(crate) async fn down(client: &Client, mut args: DownArgs) -> anyhow::Result<
             (project.name.clone(), Some(project))
         }
     };
-    let volumes = volumes::stack_volume_names(client, &name, project.as_ref()).await?;
+    let volumes = volumes::mounted_by_stack(client, &name, project.as_ref()).await?;
     let has_removed_services = remove(client, &name, false).await?;
     let has_removed_volumes = args.volumes && volumes::remove(client, &name, &volumes).await?;
     if !has_removed_services && !has_removed_volumes {
         print_line(&format!("Application {name} is not deployed: there is nothing to remove."))?;
-    } else if !args.volumes && !volumes.is_empty() {
+    } else if !args.volumes && volumes.has_removable() {
         print_line("The volumes were kept. 'skep down --volumes' deletes them.")?;
     }
     Ok(())

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use skep_api::container::{Mount, MountKind};
+use skep_api::container::MountKind;
 use skep_engine_api::node::Node;
 use skep_engine_api::system::Info;
 use skep_engine_api::volume::{Volume, VolumeList};
@@ -19,30 +19,53 @@ use crate::output::print_line;
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// Returns the names of a stack's volumes, from both its deployed services and its Compose files.
-pub(super) async fn stack_volume_names(
+/// The names of the volumes that a stack mounts.
+#[derive(Default)]
+pub(super) struct MountedVolumes {
+    /// The local volumes that belong to the stack.
+    own: BTreeSet<String>,
+    /// The volumes that must be kept even if the stack once created them.
+    external: BTreeSet<String>,
+    has_cluster_volumes: bool,
+}
+
+impl MountedVolumes {
+    /// Returns whether the stack may have volumes that [`remove`] would delete.
+    pub(super) fn has_removable(&self) -> bool {
+        self.has_cluster_volumes || !self.own.is_subset(&self.external)
+    }
+}
+
+/// Collects the volumes of a stack from both its deployed services and its Compose files.
+pub(super) async fn mounted_by_stack(
     client: &Client,
     stack: &str,
     project: Option<&ComposeProject>,
-) -> anyhow::Result<BTreeSet<String>> {
+) -> anyhow::Result<MountedVolumes> {
     let services = services(client, stack).await?;
     let deployed = services.iter().flat_map(|service| &service.spec.task_template.container.mounts);
     let declared = project.into_iter().flat_map(|project| &project.services).flat_map(ComposeService::mounts);
-    let is_candidate = |mount: &&Mount| {
+    let mut volumes = MountedVolumes::default();
+    for mount in deployed.chain(declared) {
         let labels = mount.volume_options.as_ref().map(|options| &options.labels);
         let is_labelled = labels.and_then(|labels| labels.get(NAMESPACE_LABEL)).is_some_and(|name| name == stack);
-        is_labelled || mount.kind == MountKind::Cluster
-    };
-    Ok(deployed.chain(declared).filter(is_candidate).map(|mount| mount.source.clone()).collect())
+        if mount.kind == MountKind::Cluster {
+            volumes.has_cluster_volumes = true;
+        } else if mount.kind == MountKind::Volume {
+            let names = if is_labelled { &mut volumes.own } else { &mut volumes.external };
+            names.insert(mount.source.clone());
+        }
+    }
+    Ok(volumes)
 }
 
 /// Removes a stack's volumes from this node, and returns whether any existed. Fails if volumes
 /// remain on other nodes.
-pub(super) async fn remove(client: &Client, stack: &str, names: &BTreeSet<String>) -> anyhow::Result<bool> {
+pub(super) async fn remove(client: &Client, stack: &str, mounted: &MountedVolumes) -> anyhow::Result<bool> {
     let (info, nodes): (Info, Vec<Node>) = (client.get("/info").await?, client.get("/nodes").await?);
     let local_hostname = nodes.iter().find(|node| node.id == info.swarm.node_id).map(|node| &node.description.hostname);
     let found: VolumeList = client.get("/volumes?nodes=all").await?;
-    let stack_volumes = found.volumes.iter().filter(|volume| belongs_to_stack(volume, stack, names));
+    let stack_volumes = found.volumes.iter().filter(|volume| belongs_to_stack(volume, stack, mounted));
     let (mut found_any, mut remaining) = (false, String::new());
     for Volume { name, node, .. } in stack_volumes {
         found_any = true;
@@ -57,11 +80,10 @@ pub(super) async fn remove(client: &Client, stack: &str, names: &BTreeSet<String
     Ok(found_any)
 }
 
-/// Returns whether a volume belongs to a stack. `names` lists the volumes that the stack mounts; it
-/// may include external cluster volumes, which the stack does not own.
-fn belongs_to_stack(volume: &Volume, stack: &str, names: &BTreeSet<String>) -> bool {
+fn belongs_to_stack(volume: &Volume, stack: &str, mounted: &MountedVolumes) -> bool {
     let is_labelled = volume.labels.get(NAMESPACE_LABEL).is_some_and(|name| name == stack);
-    is_labelled || (volume.scope != "global" && names.contains(&volume.name))
+    let is_own = is_labelled || (volume.scope != "global" && mounted.own.contains(&volume.name));
+    is_own && !mounted.external.contains(&volume.name)
 }
 
 async fn remove_one(client: &Client, name: &str) -> anyhow::Result<()> {
@@ -82,7 +104,7 @@ mod tests {
 
     #[test]
     fn external_cluster_volume_does_not_belong_to_the_stack() {
-        let names = BTreeSet::from(["data".to_owned()]);
+        let names = MountedVolumes { own: ["data".to_owned()].into(), ..MountedVolumes::default() };
         let mut volume = Volume { name: "data".into(), scope: "global".into(), ..Volume::default() };
         assert!(!belongs_to_stack(&volume, "shop", &names));
         volume.labels.insert(NAMESPACE_LABEL.into(), "shop".into());

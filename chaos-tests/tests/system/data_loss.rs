@@ -1,0 +1,67 @@
+//! Tests that clean-ups only delete what they own.
+
+use std::fs;
+
+use skep_chaos_tests::{LIMIT, TestCluster, require_root, wait_until};
+
+#[test]
+fn clean_ups_keep_volumes_and_containers_that_they_do_not_own() {
+    require_root!();
+    let cluster = TestCluster::swarm(1, 1);
+    let host = cluster.host(1);
+    host.import_busybox();
+    let volumes = || host.ok(&["volume", "ls", "-q"]);
+
+    // An anonymous volume is only removed with a container that did not name it.
+    host.ok(&["run", "--name", "db", "-v", "/data", "busybox", "true"]);
+    host.ok(&["rm", "db"]);
+    let orphan = volumes();
+    host.ok(&["create", "--name", "rescue", "-v", &format!("{}:/old", orphan.trim()), "-v", "/new", "busybox", "true"]);
+    host.ok(&["rm", "-v", "rescue"]);
+    assert_eq!(volumes(), orphan);
+
+    // A volume that the application has created is declared as external later.
+    let file = host.dir().join("compose.yaml");
+    let compose = |volume: &str, command: &[&str]| {
+        let service = "{image: busybox, command: sleep 1000, stop_grace_period: 0s, volumes: ['data:/data']}";
+        fs::write(&file, format!("name: shop\nservices: {{db: {service}}}\nvolumes: {{data: {volume}}}\n")).unwrap();
+        host.ok(&[command, &["-f", file.to_str().unwrap()]].concat());
+    };
+    compose("{}", &["up"]);
+    host.ok(&["commit", host.ok(&["ps", "-q"]).trim(), "copy"]);
+    compose("{external: true, name: shop_data}", &["down", "--volumes"]);
+    assert!(volumes().contains("shop_data"));
+
+    // A container from the image of a task is not a task.
+    host.ok(&["create", "--name", "standalone", "copy"]);
+    host.ok(&["swarm", "leave", "--force"]);
+    host.ok(&["inspect", "standalone"]);
+}
+
+#[test]
+fn volume_stays_mounted_for_a_container_that_is_starting() {
+    require_root!();
+    let cluster = TestCluster::new(1);
+    let host = cluster.host(1);
+    host.start_daemon();
+    host.import_busybox();
+    let bound = host.dir().join("bound");
+    fs::create_dir(&bound).unwrap();
+    let device = format!("device={}", bound.display());
+    host.ok(&["volume", "create", "-o", "type=none", "-o", "o=bind", "-o", &device, "host-dir"]);
+    // This runtime pauses the start after the volume was mounted on the host.
+    let [runtime, waiting, resume] = ["runtime", "waiting", "resume"].map(|name| host.dir().join(name));
+    let pause = format!("touch {}; until [ -e {} ]; do sleep 0.05; done", waiting.display(), resume.display());
+    fs::write(&runtime, format!("#!/bin/sh\n{pause}\nexec runc \"$@\"\n")).unwrap();
+    fs::set_permissions(&runtime, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
+    host.stop_daemon();
+    host.start_daemon_with(&["--add-runtime", &format!("slow={}", runtime.display())]);
+    host.ok(&["create", "--name", "other", "-v", "host-dir:/v", "busybox", "true"]);
+    std::thread::scope(|scope| {
+        scope.spawn(|| host.ok(&["run", "--runtime", "slow", "-v", "host-dir:/v", "busybox", "touch", "/v/written"]));
+        wait_until("the runtime was started", LIMIT, || (waiting.exists(), String::new()));
+        host.ok(&["rm", "other"]);
+        fs::write(&resume, "").unwrap();
+    });
+    assert!(bound.join("written").exists());
+}
