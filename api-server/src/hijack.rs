@@ -16,6 +16,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::mpsc;
 use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::logs::stream_frame;
 use crate::state::DaemonState;
@@ -189,15 +190,14 @@ impl AttachOptions {
         let outgoing = async {
             // Cancelling a read would lose data, so the output is read in its own task.
             let (frames, mut incoming) = mpsc::channel(1);
-            let reader = tokio::spawn(async move {
+            let _reader = AbortOnDropHandle::new(tokio::spawn(async move {
                 while let Some(frame) = output.next().await {
                     if frames.send(frame).await.is_err() {
                         return;
                     }
                 }
-            });
-            let _stop = reader.abort_handle();
-            let end = loop {
+            }));
+            loop {
                 let frame = match tokio::time::timeout(KEEPALIVE_INTERVAL, incoming.recv()).await {
                     Ok(Some((source, bytes))) => match self.outgoing(source, bytes) {
                         Some(frame) => frame,
@@ -215,9 +215,7 @@ impl AttachOptions {
                 if to_client.write_all(&frame).await.is_err() {
                     break CloseReason::Disconnected;
                 }
-            };
-            reader.abort();
-            end
+            }
         };
         tokio::select! {
             end = outgoing => end,

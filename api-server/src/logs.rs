@@ -196,10 +196,15 @@ impl TaskLogRelay {
                 return;
             }
         };
-        while let Some(line) = lines.recv().await {
-            if frames.send(self.params.frame(&line, &details)).await.is_err() {
-                return;
-            }
+        let forward = async {
+            while let Some(line) = lines.recv().await
+                && frames.send(self.params.frame(&line, &details)).await.is_ok()
+            {}
+        };
+        tokio::select! {
+            () = forward => {}
+            // The client has disconnected while the task was quiet.
+            () = frames.closed() => {}
         }
     }
 

@@ -93,6 +93,19 @@ fn set_registry_auth(spec: &mut ServiceSpec, auth: SecretBytes) {
     Arc::make_mut(&mut spec.task_template).container.registry_auth = auth;
 }
 
+/// Returns the registry credentials of `old`, unless the image of `new` is in another registry,
+/// which must not see them.
+fn inherited_auth(old: &ServiceSpec, new: &ServiceSpec) -> SecretBytes {
+    let registry = |spec: &ServiceSpec| {
+        let name = skep_images::normalize(spec.task_template.container.image.split('@').next()?)?;
+        Some(name.split('/').next()?.to_owned())
+    };
+    match registry(old) == registry(new) {
+        true => old.task_template.container.registry_auth.clone(),
+        false => SecretBytes::default(),
+    }
+}
+
 /// Adds the digest to the name of an image that only this host has. All nodes then run exactly this
 /// image, and fetch it from each other.
 async fn pin_image(state: &State, spec: &mut ServiceSpec) -> Result<(), ApiError> {
@@ -252,8 +265,7 @@ pub(super) async fn update(
                     )));
                 }
             };
-            let auth =
-                if provided.is_empty() { auth_source.task_template.container.registry_auth.clone() } else { provided };
+            let auth = if provided.is_empty() { inherited_auth(auth_source, &spec) } else { provided };
             set_registry_auth(&mut spec, auth);
             check_ports(&state, &spec, Some(&before.spec))?;
             // Only add a digest if the update changes the image. An unchanged image name stays as
@@ -336,6 +348,26 @@ mod tests {
             assert_eq!(returned(&described).unwrap(), spec);
             insert_defaults(&mut described);
             assert!(returned(&described).is_ok());
+        }
+    }
+
+    #[test]
+    fn credentials_are_only_kept_for_the_same_registry() {
+        let spec = |image: &str| {
+            let mut spec = ServiceSpec::default();
+            Arc::make_mut(&mut spec.task_template).container.image = image.into();
+            set_registry_auth(&mut spec, SecretBytes::new(b"password".to_vec()));
+            spec
+        };
+        let pinned = format!("corp.example/app:1@sha256:{}", "0".repeat(64));
+        for (old, new, is_kept) in [
+            (pinned.as_str(), "corp.example/other:2", true),
+            ("team/app", "docker.io/team/app:2", true),
+            (pinned.as_str(), "other.example/app", false),
+            ("corp.example/app", "corp.example:5000/app", false),
+            ("corp.example/app", "nginx", false),
+        ] {
+            assert_eq!(!inherited_auth(&spec(old), &spec(new)).is_empty(), is_kept, "{old} to {new}");
         }
     }
 }
