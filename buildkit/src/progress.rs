@@ -13,6 +13,10 @@ use tokio::sync::watch;
 
 /// The maximum output of one step in bytes. The rest is dropped.
 const LOG_LEN_MAX: usize = 2 << 20;
+/// The maximum memory for the output of a whole build in bytes. The rest is dropped.
+const LOG_MEMORY_MAX: usize = 128 << 20;
+/// The approximate memory that a message needs in addition to the output that it contains.
+const MESSAGE_OVERHEAD: usize = 512;
 /// The first number for steps that are not in the Dockerfile, such as the context transfer.
 /// Dockerfile steps are numbered from 1.
 const FIRST_INTERNAL_STEP: usize = usize::MAX / 2;
@@ -39,6 +43,8 @@ struct ProgressState {
     is_finished: bool,
     steps: BTreeMap<usize, RunningStep>,
     internal_steps: usize,
+    /// The approximate memory of all messages with output, in bytes.
+    log_memory: usize,
 }
 
 struct RunningStep {
@@ -174,8 +180,12 @@ impl ProgressState {
     fn write(&mut self, number: usize, source: LogSource, mut bytes: Vec<u8>) {
         let Some(step) = self.steps.get_mut(&number).filter(|step| step.written <= LOG_LEN_MAX) else { return };
         step.written += bytes.len();
+        self.log_memory += MESSAGE_OVERHEAD + bytes.len();
         if step.written > LOG_LEN_MAX {
             bytes = format!("\n[output clipped, log limit of {LOG_LEN_MAX} bytes reached]\n").into_bytes();
+        } else if self.log_memory > LOG_MEMORY_MAX {
+            step.written = usize::MAX;
+            bytes = b"\n[output clipped, log limit of the build reached]\n".to_vec();
         }
         let stream = match source {
             LogSource::Stdout => 1,
@@ -239,5 +249,14 @@ mod tests {
         assert_eq!((logs.len(), logs[0].stream, logs[0].msg.as_slice()), (2, 2, b"out".as_slice()));
         assert!(logs[1].msg.starts_with(b"\n[output clipped"));
         assert_eq!(logs[0].vertex, vertexes[3].digest);
+    }
+
+    #[test]
+    fn many_small_writes_need_limited_memory() {
+        let progress = BuildProgress::new("build");
+        progress.record(step(1, "RUN y", Some((1, 1))));
+        let limit = LOG_MEMORY_MAX / MESSAGE_OVERHEAD;
+        (0..limit + 100).for_each(|_| progress.record(BuildEvent::Written(1, LogSource::Stdout, b"x".to_vec())));
+        assert!(progress.lock().messages.len() <= limit);
     }
 }

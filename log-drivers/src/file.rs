@@ -136,7 +136,8 @@ fn compress_file(path: &Path) -> io::Result<()> {
         let out = OpenOptions::new().create(true).write(true).truncate(true).mode(0o640).open(&part)?;
         let mut encoder = GzEncoder::new(out, Compression::fast());
         io::copy(&mut File::open(path)?, &mut encoder)?;
-        encoder.finish()?;
+        // Sync before the original is removed, so that a power cut cannot lose both.
+        encoder.finish()?.sync_all()?;
         fs::rename(&part, &target)
     };
     match write_compressed() {

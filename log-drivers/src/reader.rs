@@ -83,7 +83,7 @@ impl LogReader {
         };
         let current = current.or_else(|| self.wait_for_file());
         for rotated in self.files_between(None, current.as_ref())? {
-            self.drain(&mut rotated.reader()?, &mut deliver)?;
+            self.drain_rotated(&rotated, &mut deliver);
         }
         let Some(file) = current else { return Ok(()) };
         let mut reader = BufReader::new(file);
@@ -110,7 +110,7 @@ impl LogReader {
                 // The log may have been rotated several times since the last read, so read all
                 // files between the open file and the current file.
                 for rotated in self.files_between(Some(reader.get_ref()), Some(&current))? {
-                    self.drain(&mut rotated.reader()?, &mut deliver)?;
+                    self.drain_rotated(&rotated, &mut deliver);
                 }
                 reader = BufReader::new(current);
             } else if has_exited {
@@ -138,7 +138,7 @@ impl LogReader {
         let (older, newer) = (start_time(older)?, start_time(newer)?);
         let (mut files, mut seen) = (Vec::new(), BTreeSet::new());
         for file in candidates {
-            let Some(time) = self.start_time(file.reader()?)? else { continue };
+            let Ok(Some(time)) = self.start_time(file.reader()?) else { continue };
             if Some(time) == older {
                 break;
             }
@@ -184,6 +184,13 @@ impl LogReader {
                 }
                 Err(_) => return None,
             }
+        }
+    }
+
+    /// Delivers the lines of a rotated file. If it is damaged, the later files can still be read.
+    fn drain_rotated(&self, file: &RotatedFile, deliver: &mut dyn FnMut(LogLine) -> bool) {
+        if let Err(error) = file.reader().and_then(|mut reader| self.drain(&mut reader, deliver)) {
+            tracing::warn!(path = %self.path.display(), %error, "skipped a damaged part of a container's log");
         }
     }
 
@@ -262,5 +269,35 @@ fn is_replaced(path: &Path, open: &File) -> io::Result<bool> {
         Ok(now) => Ok(now.ino() != open.metadata()?.ino()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
         Err(error) => Err(error),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write as _;
+
+    use super::*;
+
+    #[test]
+    fn damaged_rotated_files_do_not_hide_the_rest_of_the_log() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("log");
+        let line = |text: &str, nanos| {
+            let line = LogLine { text: text.into(), stream: Stream::Stdout, time: Timestamp::from_nanos(nanos) };
+            serde_json::to_string(&line).unwrap() + "\n"
+        };
+        fs::write(&path, line("new", 2)).unwrap();
+        fs::write(compressed(&numbered(&path, 1)), "").unwrap();
+        let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::none());
+        encoder.write_all(line("old", 1).repeat(10_000).as_bytes()).unwrap();
+        let whole = encoder.finish().unwrap();
+        fs::write(compressed(&numbered(&path, 2)), &whole[..whole.len() / 2]).unwrap();
+
+        let options =
+            LogReadOptions { stdout: true, stderr: true, since: None, until: None, tail: None, follow: false };
+        let mut lines = read(path, FileFormat::Json, options, || true);
+        let mut texts = Vec::from_iter(std::iter::from_fn(|| Some(lines.blocking_recv()?.text)));
+        texts.dedup();
+        assert_eq!(texts, ["old", "new"]);
     }
 }
