@@ -194,6 +194,10 @@ impl NetworkRules {
             self.forward.push(vec![from(device), not_into(device), Drop]);
             self.forward.push(vec![into(device), not_from(device), Drop]);
         }
+        if network.icc_disabled {
+            // The bridge already separates its ports, but the host would route between them.
+            self.isolation.push(vec![from(device), into(device), Drop]);
+        }
         let others = networks.values().filter(|other| other.device != device);
         let others: Vec<Value> = others.map(|other| other.device.as_str().into()).collect();
         if !others.is_empty() {

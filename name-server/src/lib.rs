@@ -63,7 +63,11 @@ pub enum Transport {
 pub fn answer(request: &[u8], zones: &[&Zone], transport: Transport, rotation: usize) -> Answer {
     let Some(message) = parse_query(request) else { return Answer::Ignore };
     let [query] = message.queries.as_slice() else { return Answer::Ignore };
-    if message.metadata.op_code != OpCode::Query || query.query_class() != DNSClass::IN {
+    if message.metadata.op_code != OpCode::Query {
+        // Never forward an update: the upstream server would see the host as its sender.
+        return reply(&message, query, ResponseCode::NotImp, Vec::new(), transport);
+    }
+    if query.query_class() != DNSClass::IN {
         return Answer::Forward;
     }
     let name = query.name().to_ascii().to_lowercase();
@@ -220,6 +224,14 @@ mod tests {
             Answer::Ignore => "ignore".to_owned(),
         };
         assert_eq!(got.trim(), want, "{name} {kind}");
+    }
+
+    #[test]
+    fn updates_are_not_forwarded() {
+        let mut message = Message::query();
+        message.metadata.op_code = OpCode::Update;
+        message.add_query(Query::query(Name::from_ascii("corp.example.").unwrap(), RecordType::SOA));
+        assert!(matches!(answer(&message.to_vec().unwrap(), &[], Transport::Udp, 0), Answer::Reply(_)));
     }
 
     #[test]

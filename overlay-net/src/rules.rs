@@ -91,6 +91,25 @@ pub(crate) fn distribute(port: Option<Protocol>, targets: Vec<DnatTarget>) -> Ch
     Chain { hook: None, rules: vec![rule] }
 }
 
+/// Returns the table of the overlay's network namespace with its sets and maps, but without rules.
+fn declare_overlay_sets(family: Family) -> Table {
+    use Field::{Destination, DestinationPort, InputDevice, Source, SourceMac};
+    let mut table = Table::new(family, TABLE);
+    table.declare("container_addresses", &[InputDevice, Source], None);
+    table.declare_subnets("same_network", &[Source, Destination]);
+    for set in ["unencrypted", "ingress_subnets", "unencrypted_ingress", "egress_subnets"] {
+        table.declare_subnets(set, &[Source]);
+    }
+    table.declare("hairpin", &[Source, Destination], None);
+    table.declare("vips", &[Destination], None);
+    table.declare("gateway_of", &[Source], Some(MapKind::Address));
+    table.declare("peer_of", &[SourceMac], Some(MapKind::Mark));
+    table.declare("vip_chains", &[Destination], Some(MapKind::Verdict));
+    table.declare("local_vip_chains", &[Source, Destination], Some(MapKind::Verdict));
+    table.declare("published", &[Field::Protocol, DestinationPort], Some(MapKind::Verdict));
+    table
+}
+
 /// Returns the base nftables table of the overlay's network namespace, with empty sets and maps.
 ///
 /// The rules isolate networks from each other, drop spoofed packets from containers, and send
@@ -105,21 +124,8 @@ pub(crate) fn overlay_table(family: Family) -> Table {
         IsNewConnection, IsNot, IsReply, IsTranslated, IsUnknownConnection, Masquerade, NotIn, Reject,
         ResetTcpConnection, RestoreMark, SetConnectionMark, SourceNatByMap,
     };
-    use Field::{Destination, DestinationPort, InputDevice, OutputDevice, Source, SourceMac};
-    let mut table = Table::new(family, TABLE);
-    table.declare("container_addresses", &[InputDevice, Source], None);
-    table.declare_subnets("same_network", &[Source, Destination]);
-    for set in ["unencrypted", "ingress_subnets", "unencrypted_ingress", "egress_subnets"] {
-        table.declare_subnets(set, &[Source]);
-    }
-    table.declare("hairpin", &[Source, Destination], None);
-    table.declare("vips", &[Destination], None);
-    table.declare("gateway_of", &[Source], Some(MapKind::Address));
-    table.declare("peer_of", &[SourceMac], Some(MapKind::Mark));
-    table.declare("vip_chains", &[Destination], Some(MapKind::Verdict));
-    table.declare("local_vip_chains", &[Source, Destination], Some(MapKind::Verdict));
-    table.declare("published", &[Field::Protocol, DestinationPort], Some(MapKind::Verdict));
-
+    use Field::{Destination, DestinationPort, InputDevice, OutputDevice, Source};
+    let mut table = declare_overlay_sets(family);
     let from = |device: &str| Is(InputDevice, device.into());
     let (source, destination) = (|| vec![Source], || vec![Destination]);
     let mut anti_spoofing = vec![
@@ -153,17 +159,23 @@ pub(crate) fn overlay_table(family: Family) -> Table {
     let load_balancing = vec![vec![GotoByMap(destination(), "vip_chains")], local_vips, published];
     table.hook("load_balancing", Hook::nat(HookPoint::Prerouting, -100), load_balancing);
     let accept_ingress = |device| vec![from(device), HasConnectionMark, In(destination(), "ingress_subnets"), Accept];
-    let isolation = vec![
+    let mut isolation = vec![
         vec![ClampSegmentSize],
         vec![IsKnownConnection, Accept],
         vec![In(vec![Source, Destination], "same_network"), NotIn(destination(), "vips"), Accept],
         vec![from(UPLINK), IsTranslated, Accept],
         accept_ingress(DEVICE),
         accept_ingress(VXLAN_DEVICE),
-        vec![Is(OutputDevice, UPLINK.into()), In(source(), "egress_subnets"), Accept],
+        // Only containers on this node may use the uplink. Another node could otherwise reach this
+        // host's ports and private networks through the tunnel.
+        vec![from(CONTAINERS), Is(OutputDevice, UPLINK.into()), In(source(), "egress_subnets"), Accept],
         vec![In(destination(), "vips"), ResetTcpConnection],
         vec![In(destination(), "vips"), Reject],
     ];
+    if family == Family::V6 {
+        // The source of these packets was not checked above.
+        isolation.insert(0, vec![IsNeighborDiscovery, Drop]);
+    }
     table.hook("isolation", Hook { drops: true, ..Hook::filter(HookPoint::Forward, 0) }, isolation);
     let source_nat = vec![
         vec![In(vec![Source, Destination], "hairpin"), SourceNatByMap("gateway_of")],
@@ -214,4 +226,18 @@ pub(crate) fn host_table(family: Family) -> Table {
     table.hook("from_host", Hook::nat(HookPoint::Output, -101), local);
     table.hook("source_nat", Hook::nat(HookPoint::Postrouting, 100), source_nat);
     table
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_local_containers_can_open_connections_through_the_uplink() {
+        for family in [Family::V4, Family::V6] {
+            let rules = overlay_table(family).to_string();
+            let egress: Vec<_> = rules.lines().filter(|rule| rule.contains("@egress_subnets")).collect();
+            assert!(matches!(egress[..], [rule] if rule.contains("iifname \"skv*\"")), "{rules}");
+        }
+    }
 }

@@ -104,11 +104,16 @@ fn check_disabled_icc_isolates_containers(host: &Host) {
             let template = format!("{{{{.NetworkSettings.Networks.{network}.IPAddress}}}}");
             host.ok(&["inspect", "-f", &template, name]).trim().to_owned()
         };
-        let (_, second) = (address("first"), address("second"));
+        let (first, second) = (address("first"), address("second"));
         let reached = host.run(&["exec", "first", "ping", "-c", "1", "-W", "1", &second]).success;
         assert_eq!(reached, network == "together", "{network}");
         let gateway = second.rsplit_once('.').unwrap().0.to_owned() + ".1";
         assert!(host.run(&["exec", "first", "ping", "-c", "1", "-W", "2", &gateway]).success, "{network}");
+        for (name, other) in [("first", &second), ("second", &first)] {
+            host.ok(&["exec", "--privileged", name, "ip", "route", "add", other, "via", &gateway]);
+        }
+        let routed = host.run(&["exec", "first", "ping", "-c", "1", "-W", "1", &second]).success;
+        assert_eq!(routed, network == "together", "through the gateway of {network}");
         host.ok(&["rm", "-f", "first", "second"]);
     }
     host.ok(&["network", "rm", "apart", "together"]);
