@@ -1,6 +1,8 @@
 //! Tests that clean-ups only delete what they own.
 
 use std::fs;
+use std::io::{Read as _, Write as _};
+use std::net::TcpListener;
 
 use skep_chaos_tests::{LIMIT, TestCluster, require_root, wait_until};
 
@@ -64,4 +66,31 @@ fn volume_stays_mounted_for_a_container_that_is_starting() {
         fs::write(&resume, "").unwrap();
     });
     assert!(bound.join("written").exists());
+}
+
+#[test]
+fn build_keeps_the_layers_of_a_base_image_that_is_removed_meanwhile() {
+    require_root!();
+    let cluster = TestCluster::new(1);
+    let host = cluster.host(1);
+    host.start_daemon();
+    host.import_busybox();
+    let context = host.dir().join("context");
+    fs::create_dir(&context).unwrap();
+    fs::write(context.join("Dockerfile"), "FROM busybox\nADD http://127.0.0.1:8000/file /file\n").unwrap();
+    let server = host.within_network(|| TcpListener::bind("127.0.0.1:8000").unwrap());
+    server.set_nonblocking(true).unwrap();
+    std::thread::scope(|scope| {
+        scope.spawn(|| host.ok(&["build", "-t", "app", context.to_str().unwrap()]));
+        let mut download = None;
+        wait_until("the build downloads the file", LIMIT, || {
+            download = server.accept().ok();
+            (download.is_some(), String::new())
+        });
+        host.ok(&["rmi", "busybox"]);
+        let (mut download, _) = download.unwrap();
+        assert!(download.read(&mut [0; 4096]).unwrap() > 0);
+        download.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\ntext").unwrap();
+    });
+    assert_eq!(host.ok(&["run", "--rm", "app", "cat", "/file"]), "text");
 }

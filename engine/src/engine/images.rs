@@ -337,7 +337,12 @@ impl Engine {
         // removed.
         let removals =
             images.iter().map(|image| Ok((image, extent(image)?))).collect::<Result<Vec<_>, EngineError>>()?;
-        let in_use: BTreeSet<Digest> = containers.values().flat_map(|container| container.used_layers()).collect();
+        let mut in_use: BTreeSet<Digest> = containers.values().flat_map(|container| container.used_layers()).collect();
+        let guard = self.unreferenced_layers.try_write();
+        if guard.is_err() {
+            // A running pull or build may rely on these layers. The next prune removes them.
+            in_use.extend(images.iter().flat_map(|image| image.layers.iter().cloned()));
+        }
         let mut all = ImageRemovalResult::default();
         for (image, extent) in removals {
             let removal = self.images.remove(name, image, &in_use, extent == ImageRemovalScope::NameOnly);
@@ -350,7 +355,7 @@ impl Engine {
             }
             all.add(removal);
         }
-        drop(containers);
+        drop((containers, guard));
         self.prune_storage()?;
         Ok(all)
     }
@@ -367,6 +372,7 @@ impl Engine {
                 all.add(removal);
             }
         }
+        all.bytes += self.prune_layers().unwrap_or(0);
         all
     }
 
