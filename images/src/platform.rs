@@ -53,7 +53,7 @@ impl Platform {
     /// `v7`. Returns `None` if the architecture is unknown.
     fn normalize_architecture(name: &str, variant: &str) -> Option<(String, String)> {
         let (name, standard_variant) = match name.to_ascii_lowercase().as_str() {
-            "x86_64" | "x86-64" | "amd64" => ("amd64", if variant == "v1" { "" } else { variant }),
+            "x86_64" | "x86-64" | "amd64" => ("amd64", if matches!(variant, "1" | "v1") { "" } else { variant }),
             "aarch64" | "arm64" => ("arm64", if matches!(variant, "8" | "v8") { "" } else { variant }),
             "i386" | "386" => ("386", variant),
             "armhf" => ("arm", "v7"),
@@ -202,6 +202,7 @@ mod tests {
             ("linux/arm", "linux/arm/v7"),
             ("armel", "linux/arm/v6"),
             ("linux/x86_64", "linux/amd64"),
+            ("linux/amd64/1", "linux/amd64"),
             ("linux/arm/6", "linux/arm/v6"),
             ("windows/amd64", "windows/amd64"),
             ("plan9/sparc64", "plan9/sparc64"),
