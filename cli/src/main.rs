@@ -27,6 +27,7 @@ use clap::{CommandFactory as _, FromArgMatches as _, Parser};
     disable_version_flag = true,
     max_term_width = 100,
     arg_required_else_help = true,
+    args_override_self = true,
     after_help = "Installed Docker CLI plugins, such as compose and buildx, are also available as commands."
 )]
 struct Cli {
@@ -57,7 +58,6 @@ enum Command {
     Demo,
     /// Run the daemon
     // The last occurrence of an option wins, so that scripts can append their own options.
-    #[command(args_override_self = true)]
     Daemon(Box<skep_daemon_config::DaemonArgs>),
     /// Manage the swarm
     #[command(subcommand)]
@@ -223,7 +223,7 @@ fn run_helper(args: &[OsString]) -> Option<ExitCode> {
     let code = match text(1)? {
         "shim" => skep_engine::shim_main(path(2)?),
         "shim-exec" => skep_engine::exec_main(path(2)?),
-        "shim-mounts" => skep_engine::late_mounts_main(path(2)?, path(3)?, text(4)?),
+        "shim-mounts" => skep_engine::late_mounts_main(path(2)?, path(3)?, text(4)?, text(5)?),
         "shim-watch" => skep_engine::watch_main(path(2)?, number(3)?, [number(4)?, number(5)?, number(6)?]),
         "archive-in" => skep_engine::archive_in_main(path(2)?, path(3)?, path(4)?, text(5)?, text(6)?),
         "archive-out" => skep_engine::archive_out_main(path(2)?, path(3)?, path(4)?, text(5)?),

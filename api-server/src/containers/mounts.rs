@@ -81,16 +81,7 @@ pub(super) fn mounts(host: &HostConfig, volumes: &BTreeMap<String, Empty>) -> Re
         all.push(bind(text)?);
     }
     for (target, options) in tmpfs {
-        let option = |name: &str| options.split(',').rev().find_map(|part| part.strip_prefix(name)?.strip_prefix('='));
-        let size_bytes = option("size").and_then(skep_api::units::parse_size).and_then(|size| i64::try_from(size).ok());
-        let mode = option("mode").and_then(|mode| u32::from_str_radix(mode, 8).ok());
-        let read_only = options.split(',').any(|part| part == "ro");
-        let own = |part: &&str| {
-            !matches!(*part, "" | "ro" | "rw") && !part.starts_with("size=") && !part.starts_with("mode=")
-        };
-        let options = options.split(',').filter(own).map(str::to_owned).collect();
-        let source = MountSource::Tmpfs { size_bytes, mode, options };
-        all.push(ContainerMount { source, target: target.clone(), read_only });
+        all.push(tmpfs_mount(target, options)?);
     }
     for target in volumes.keys().filter(|target| !target.is_empty()) {
         if !all.iter().any(|mount| clean_target(&mount.target) == clean_target(target)) {
@@ -226,6 +217,29 @@ pub(super) fn set_data_root_propagation(
 pub(super) fn clean_target(target: &str) -> String {
     let parts: Vec<_> = target.split('/').filter(|part| !matches!(*part, "" | ".")).collect();
     format!("/{}", parts.join("/"))
+}
+
+/// Parses the options of `--tmpfs`.
+fn tmpfs_mount(target: &str, options: &str) -> Result<ContainerMount, ApiError> {
+    let option = |name: &str| options.split(',').rev().find_map(|part| part.strip_prefix(name)?.strip_prefix('='));
+    let invalid = |name: &str, example: &str| {
+        ApiError::bad_request(format!("invalid {name} for the tmpfs at {target}: use a value such as {example}"))
+    };
+    // The kernel converts a percentage of the host's memory itself.
+    let is_percentage = |size: &&str| size.strip_suffix('%').is_some_and(|number| number.parse::<u32>().is_ok());
+    let size = option("size").filter(|size| !is_percentage(size));
+    let size = size.map(|size| i64::try_from(skep_api::units::parse_size(size)?).ok());
+    let size_bytes = size.map(|size| size.ok_or_else(|| invalid("size", "64m or 10%"))).transpose()?;
+    let mode = option("mode").map(|mode| u32::from_str_radix(mode, 8));
+    let mode = mode.transpose().map_err(|_| invalid("mode", "1777"))?;
+    let read_only = options.split(',').any(|part| part == "ro");
+    let own = |part: &&str| {
+        let is_parsed = part.starts_with("mode=") || (part.starts_with("size=") && size_bytes.is_some());
+        !(is_parsed || matches!(*part, "" | "ro" | "rw"))
+    };
+    let options = options.split(',').filter(own).map(str::to_owned).collect();
+    let source = MountSource::Tmpfs { size_bytes, mode, options };
+    Ok(ContainerMount { source, target: target.to_owned(), read_only })
 }
 
 fn volume(name: &str) -> MountSource {

@@ -120,9 +120,36 @@ fn nested_mounts_get_their_options_with_and_without_a_user_namespace() {
                 listed.lines().any(|line| line.contains(&format!(" on {target} ")) && line.contains(options));
             assert!(is_listed, "{target} {options} is missing in {listed}");
         }
+        let limited =
+            ["run", "--rm", "--rm", "--tmpfs", "/t:size=1%", "-w", "/t/new", "busybox", "grep", " /t ", "/proc/mounts"];
+        assert!(host.ok(&limited).contains("size="));
+        assert!(host.fails(&["run", "--tmpfs", "/t:size=1o24", "busybox"]).contains("invalid size"));
+        // Only the host's root can write to this directory.
+        let bound = tempfile::tempdir().unwrap();
+        let bind = format!("{}:/bound", bound.path().display());
+        let ran = host.run(&["run", "--rm", "-v", &bind, "-w", "/bound/new", "busybox", "true"]);
+        assert_eq!(bound.path().join("new").exists(), flags.is_empty(), "{ran:?}");
         let error = host.fails(&["run", "--rm", "-v", "outer:/v:ro", "--tmpfs", "/v/missing", "busybox", "true"]);
         assert!(error.contains("at /v/missing: Read-only file system"), "{error}");
     }
+}
+
+/// Such a mount would be writable even below a read-only bind mount.
+#[test]
+fn later_mounts_of_the_host_only_appear_in_bind_mounts_that_ask_for_them() {
+    require_root!();
+    let fixture = SecurityFixture::new(1);
+    let host = fixture.host();
+    let dir = host.dir().join("shared").display().to_string();
+    let on_host = |script: String| assert!(host.exec("sh", &["-ec", &script]).success, "{script}");
+    on_host(format!("mkdir {dir}; mount -t tmpfs none {dir}; mount --make-shared {dir}; mkdir {dir}/disk"));
+    let (private, slave) = (format!("{dir}:/private:ro"), format!("{dir}:/slave:rslave"));
+    host.ok(&["run", "-d", "--name", "plain", "-v", &private, "busybox", "sleep", "1000"]);
+    host.ok(&["run", "-d", "--name", "mixed", "-v", &private, "-v", &slave, "busybox", "sleep", "1000"]);
+    on_host(format!("mount -t tmpfs none {dir}/disk"));
+    let [plain, mixed] = ["plain", "mixed"].map(|name| host.ok(&["exec", name, "mount"]));
+    assert!(!plain.contains("/private/disk"), "{plain}");
+    assert!(!mixed.contains("/private/disk") && mixed.contains("/slave/disk"), "{mixed}");
 }
 
 /// Opening a FIFO as a cache would block a thread of the daemon forever, and a symlink would be

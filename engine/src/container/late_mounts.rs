@@ -7,6 +7,10 @@
 //! - Mounts inside a volume or bind mount: another container could replace the target with a
 //!   symlink to `/` or `/proc` after the daemon has checked it. The hook opens the target, checks
 //!   the open file, and mounts on that file.
+//! - Private bind mounts next to shared or slave ones: libcontainer gives all mounts the propagation
+//!   of the root.
+//!
+//! The hook also creates a working directory that is inside a mount.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -22,6 +26,7 @@ use skep_api::with_causes;
 use skep_host_files::bind::{self, Bind, MountRecursion};
 use skep_host_files::root;
 
+use crate::container::mount_setup::ensure_working_dir;
 use crate::container::targets;
 
 /// The devices that libcontainer creates. libcontainer fails if something is mounted at their
@@ -61,18 +66,20 @@ struct DeferredMount {
 }
 
 /// Removes from `mounts` the entries that libcontainer must not mount, which include those with a
-/// target in `nested`. Returns an OCI hook that mounts them later, or `None` if there are none. The
-/// hook writes errors to the file `errors`.
+/// target in `deferred`. Returns an OCI hook that mounts them later and then creates `working_dir`,
+/// or `None` if there is nothing to do. The hook writes errors to the file `errors`.
 pub(crate) fn take_hook(
     mounts: &mut Vec<Value>,
-    nested: &BTreeSet<String>,
+    deferred: &BTreeSet<String>,
+    working_dir: Option<&str>,
     rootfs: &Path,
     errors: &Path,
 ) -> Option<Value> {
     let mut late = take_device_mounts(mounts);
-    late.extend(mounts.extract_if(.., |mount| nested.contains(mount["destination"].as_str().unwrap_or_default())));
-    let args = || json!(["skep-shim", "shim-mounts", rootfs, errors, json!(late).to_string()]);
-    (!late.is_empty()).then(|| json!({"path": "/proc/self/exe", "args": args()}))
+    late.extend(mounts.extract_if(.., |mount| deferred.contains(mount["destination"].as_str().unwrap_or_default())));
+    let args =
+        || json!(["skep-shim", "shim-mounts", rootfs, errors, json!(late).to_string(), working_dir.unwrap_or("/")]);
+    (!late.is_empty() || working_dir.is_some()).then(|| json!({"path": "/proc/self/exe", "args": args()}))
 }
 
 /// Removes and returns the mounts that must wait until libcontainer has created the devices.
@@ -98,10 +105,11 @@ fn take_device_mounts(mounts: &mut Vec<Value>) -> Vec<Value> {
     late
 }
 
-/// Runs `skep shim-mounts ROOT ERRORS MOUNTS`: makes the given mounts in a container's root. Writes
-/// errors to the file ERRORS.
-pub fn late_mounts_main(root: &Path, errors: &Path, mounts: &str) -> i32 {
-    match serde_json::from_str(mounts).map_err(io::Error::other).and_then(|mounts: Vec<_>| mount_all(root, &mounts)) {
+/// Runs `skep shim-mounts ROOT ERRORS MOUNTS WORKING_DIR`: makes the given mounts in a container's
+/// root, and creates the working directory. Writes errors to the file ERRORS.
+pub fn late_mounts_main(root: &Path, errors: &Path, mounts: &str, working_dir: &str) -> i32 {
+    let mounts = serde_json::from_str::<Vec<_>>(mounts).map_err(io::Error::other);
+    match mounts.and_then(|mounts| mount_all(root, &mounts)).and_then(|()| ensure_working_dir(root, working_dir)) {
         Ok(()) => 0,
         Err(error) => {
             drop(fs::write(errors, with_causes(&error)));
@@ -241,7 +249,7 @@ mod tests {
     #[test]
     fn mounts_at_dev_and_below_are_made_late() {
         let mut all = mounts(&[("/data", "bind"), ("/dev", "bind"), ("/dev/own", "bind"), ("/srv/dev", "bind")]);
-        let hook = take_hook(&mut all, &BTreeSet::new(), Path::new("/root"), Path::new("/errors")).unwrap();
+        let hook = take_hook(&mut all, &BTreeSet::new(), None, Path::new("/root"), Path::new("/errors")).unwrap();
         let targets: Vec<_> = all.iter().map(|mount| mount["destination"].as_str().unwrap()).collect();
         assert_eq!(targets, ["/proc", "/dev", "/data", "/srv/dev"]);
         let late: Vec<DeferredMount> = serde_json::from_str(hook["args"][4].as_str().unwrap()).unwrap();
@@ -252,7 +260,7 @@ mod tests {
     #[test]
     fn mounts_in_the_place_of_a_device_are_made_late() {
         let mut all = mounts(&[("/dev/own", "bind"), ("/dev/random", "bind")]);
-        let hook = take_hook(&mut all, &BTreeSet::new(), Path::new("/root"), Path::new("/errors")).unwrap();
+        let hook = take_hook(&mut all, &BTreeSet::new(), None, Path::new("/root"), Path::new("/errors")).unwrap();
         assert_eq!(all, mounts(&[("/dev/own", "bind")]));
         let late: Vec<DeferredMount> = serde_json::from_str(hook["args"][4].as_str().unwrap()).unwrap();
         assert_eq!(late[0].destination, "/dev/random");
@@ -262,7 +270,7 @@ mod tests {
     fn other_mounts_are_not_made_late() {
         for own in [&[("/data", "bind")][..], &[("/dev/own", "bind")]] {
             let mut all = mounts(own);
-            assert!(take_hook(&mut all, &BTreeSet::new(), Path::new("/root"), Path::new("/errors")).is_none());
+            assert!(take_hook(&mut all, &BTreeSet::new(), None, Path::new("/root"), Path::new("/errors")).is_none());
             assert_eq!(all, mounts(own));
         }
     }
@@ -271,7 +279,7 @@ mod tests {
     fn nested_mounts_are_made_late() {
         let mut all = mounts(&[("/data", "bind"), ("/data/cache", "tmpfs"), ("/logs", "bind")]);
         let nested = ["/data/cache".to_owned()].into();
-        let hook = take_hook(&mut all, &nested, Path::new("/root"), Path::new("/errors")).unwrap();
+        let hook = take_hook(&mut all, &nested, None, Path::new("/root"), Path::new("/errors")).unwrap();
         assert_eq!(all, mounts(&[("/data", "bind"), ("/logs", "bind")]));
         assert!(hook["args"][4].as_str().unwrap().contains("/data/cache"));
     }

@@ -7,7 +7,7 @@ use std::{fs, io};
 
 use skep_host_files::root;
 
-use crate::container::config::{ContainerConfig, ContainerMount, MountSource};
+use crate::container::config::{ContainerConfig, MountSource};
 use crate::container::rootfs::ContainerDirs;
 use crate::volume;
 
@@ -95,32 +95,25 @@ pub(crate) fn create_linked_targets(config: &ContainerConfig, root: &Path) -> io
     Ok(())
 }
 
-/// Creates the container's working directory if it is missing, even inside a volume or bind mount.
-/// Does nothing if the directory is inside a read-only mount, a tmpfs, an image mount or a volume
-/// mount with a subpath.
-pub(crate) fn create_working_dir(
-    config: &ContainerConfig,
-    root: &Path,
-    volumes: &BTreeMap<String, PathBuf>,
-) -> io::Result<()> {
-    let dir = Path::new(&config.working_dir);
-    let within = |mount: &&ContainerMount| dir.starts_with(&mount.target);
-    let mount = config.mounts.iter().filter(within).max_by_key(|mount| mount.target.len());
-    if mount.is_some_and(|mount| mount.read_only) {
+/// Returns whether the working directory is in one of the container's mounts.
+pub(crate) fn covers_working_dir(config: &ContainerConfig) -> bool {
+    config.mounts.iter().any(|mount| Path::new(&config.working_dir).starts_with(&mount.target))
+}
+
+/// Creates the container's working directory if it is missing. Inside a mount, the runtime or the
+/// mount hook creates it later, with the permissions of the container's root.
+pub(crate) fn create_working_dir(config: &ContainerConfig, root: &Path) -> io::Result<()> {
+    if covers_working_dir(config) { Ok(()) } else { ensure_working_dir(root, &config.working_dir) }
+}
+
+pub(super) fn ensure_working_dir(root: &Path, dir: &str) -> io::Result<()> {
+    let inside = Path::new(dir.trim_start_matches('/'));
+    if root::open_path_in_root(root, inside).and_then(|found| found.metadata()).is_ok_and(|meta| meta.is_dir()) {
         return Ok(());
     }
-    let (root, at) = match mount.map(|mount| (&mount.source, &mount.target)) {
-        Some((MountSource::Volume { subpath, .. }, _)) if !subpath.is_empty() => return Ok(()),
-        Some((MountSource::Volume { name, .. }, target)) => (volumes[name].as_path(), target.as_str()),
-        Some((MountSource::Bind { path, .. }, target)) => (Path::new(path), target.as_str()),
-        Some((MountSource::Tmpfs { .. } | MountSource::Image { .. }, _)) => return Ok(()),
-        None => (root, "/"),
-    };
-    let inside = dir.strip_prefix(at).unwrap_or_else(|_| Path::new(""));
-    let result = root::ensure_dir(root, inside, None);
-    result.map(drop).map_err(|error| {
-        io::Error::new(error.kind(), format!("cannot create working directory {}: {error}", dir.display()))
-    })
+    root::ensure_dir(root, inside, None)
+        .map(drop)
+        .map_err(|error| io::Error::new(error.kind(), format!("cannot create working directory {dir}: {error}")))
 }
 
 /// Returns an error if the source of a bind mount does not exist.

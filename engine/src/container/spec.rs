@@ -9,9 +9,12 @@ use serde_json::{Value, json};
 
 use crate::container::capabilities::DEFAULT_CAPABILITIES;
 use crate::container::cgroup::{Cgroup, has_cgroups_v2, remove_cpusets};
-use crate::container::config::{ContainerConfig, FileMount, MountSource, NamespaceMode, NetworkMode, SharedMemoryMode};
+use crate::container::config::{
+    ContainerConfig, ContainerMount, FileMount, MountSource, NamespaceMode, NetworkMode, SharedMemoryMode,
+};
 use crate::container::id_map::UserRemap;
 use crate::container::limits::resources;
+use crate::container::mount_setup::covers_working_dir;
 use crate::container::seccomp::{self, SeccompProfile};
 use crate::container::targets::{self, PlannedMount};
 use crate::container::user::ResolvedUser;
@@ -167,13 +170,7 @@ pub(crate) fn build(config: &ContainerConfig, inputs: &OciSpecInputs<'_>) -> io:
         source: mount["source"].as_str().filter(|_| mount["type"] == "bind").map(Path::new),
     });
     let nested = targets::check_in_root(&planned.collect::<Vec<_>>(), inputs.rootfs)?;
-    // A hook makes the mounts that the built-in runtime (libcontainer) cannot make safely. External
-    // runtimes need no hook.
-    let late = if config.runtime.is_none() {
-        late_mounts::take_hook(&mut mounts, &nested, inputs.rootfs, &inputs.bundle.join(MOUNT_ERRORS))
-    } else {
-        None
-    };
+    let late = mount_hook(config, inputs, &mut mounts, nested);
     Ok(json!({
         "ociVersion": "1.0.2",
         "hostname": (config.uts_mode != NamespaceMode::Host).then_some(&config.hostname),
@@ -205,6 +202,26 @@ pub(crate) fn build(config: &ContainerConfig, inputs: &OciSpecInputs<'_>) -> io:
         "hooks": late.map(|hook| json!({"createContainer": [hook]})),
         "linux": linux(config, inputs, &capabilities),
     }))
+}
+
+/// Moves the mounts that the built-in runtime (libcontainer) cannot make correctly from `mounts` to
+/// a hook. `deferred` has the targets that are nested in other mounts. External runtimes need no hook.
+fn mount_hook(
+    config: &ContainerConfig,
+    inputs: &OciSpecInputs<'_>,
+    mounts: &mut Vec<Value>,
+    mut deferred: BTreeSet<String>,
+) -> Option<Value> {
+    if config.runtime.is_some() {
+        return None;
+    }
+    if root_propagation(config) != Some("private") {
+        let is_private = |mount: &&ContainerMount| matches!(&mount.source, MountSource::Bind { propagation, .. } if propagation.is_empty() || propagation.ends_with("private"));
+        deferred.extend(config.mounts.iter().filter(is_private).map(|mount| mount.target.clone()));
+    }
+    let is_mount_point = config.mounts.iter().any(|mount| Path::new(&mount.target) == Path::new(&config.working_dir));
+    let working_dir = (covers_working_dir(config) && !is_mount_point).then_some(config.working_dir.as_str());
+    late_mounts::take_hook(mounts, &deferred, working_dir, inputs.rootfs, &inputs.bundle.join(MOUNT_ERRORS))
 }
 
 /// Returns the resource limits (rlimits) of the container's processes. Limits that the
@@ -444,7 +461,9 @@ fn root_propagation(config: &ContainerConfig) -> Option<&'static str> {
     } else if has("slave") {
         Some("slave")
     } else {
-        None
+        // libcontainer ignores the propagation of single mounts, and its default is `slave`. Later
+        // mounts of the host would then appear in bind mounts, writable even in read-only ones.
+        config.runtime.is_none().then_some("private")
     }
 }
 

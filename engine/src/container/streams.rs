@@ -37,8 +37,8 @@ pub(crate) const FRAME_HEADER_LEN: usize = 5;
 pub(crate) const INPUT_LEN_MAX: usize = 4096;
 const OUTPUT_LEN_MAX: usize = 16 << 10;
 /// How long the shim waits for more output after the first process has exited. It cannot wait for
-/// EOF, because other processes may hold the pipes open.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+/// EOF, because other processes may hold the pipes open. Docker waits equally long.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// After [`DRAIN_TIMEOUT`], the shim still copies the output that is already waiting, in at most
 /// this many reads. That is enough to empty the largest pipe.
 const LAST_READS_MAX: usize = 256;

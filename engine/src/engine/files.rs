@@ -1,6 +1,5 @@
 //! Accesses the files of containers: copies them in and out, and exports them.
 
-use std::collections::BTreeMap;
 use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -15,7 +14,7 @@ use tokio::process::{Child, Command};
 
 use super::{Container, Engine, EngineError, disk_error};
 use crate::container::archive::{KEEP_KINDS, NOT_A_DIRECTORY, NOT_FOUND};
-use crate::container::config::{ContainerConfig, MountSource};
+use crate::container::config::MountSource;
 use crate::container::id_map::UserRemap;
 use crate::container::mount_setup::create_working_dir;
 use crate::container::state::ContainerState;
@@ -145,11 +144,6 @@ impl ArchiveProcess {
     }
 }
 
-/// Returns whether the working directory is in one of the container's mounts.
-fn covers_working_dir(config: &ContainerConfig) -> bool {
-    config.mounts.iter().any(|mount| Path::new(&config.working_dir).starts_with(&mount.target))
-}
-
 impl Engine {
     /// Mounts a container's file system unless the container is running. The caller must hold the
     /// container's `operation` lock.
@@ -164,9 +158,9 @@ impl Engine {
             let result = mounted.and_then(|()| match &*container.state.borrow() {
                 // The container has never started, so its working directory may still have to be
                 // created.
-                ContainerState::Created if !covers_working_dir(&config) => {
+                ContainerState::Created => {
                     let root = container.dirs.rootfs();
-                    container.dirs.as_root(|| create_working_dir(&config, &root, &BTreeMap::new()))
+                    container.dirs.as_root(|| create_working_dir(&config, &root))
                 }
                 _ => Ok(()),
             });

@@ -459,7 +459,7 @@ fn prepare(
     let subpath_sources = expose_subpaths(config, dirs, &external.volumes)?;
     let user = user::resolve(&dirs.rootfs(), &config.user, &config.groups).map_err(io::Error::other)?;
     dirs.as_root(|| create_linked_targets(config, &dirs.rootfs()))?;
-    dirs.as_root(|| create_working_dir(config, &dirs.rootfs(), &external.volumes))?;
+    dirs.as_root(|| create_working_dir(config, &dirs.rootfs()))?;
     let mut files = match &external.network_owner {
         Some(other) => other.dirs.etc_mounts(config.read_only),
         None => dirs.write_etc(config, addresses, &external.host)?,
