@@ -76,7 +76,9 @@ pub(crate) fn take_hook(
     errors: &Path,
 ) -> Option<Value> {
     let mut late = take_device_mounts(mounts);
-    late.extend(mounts.extract_if(.., |mount| deferred.contains(mount["destination"].as_str().unwrap_or_default())));
+    // The mount that is left at `/dev` is libcontainer's own tmpfs.
+    let is_deferred = |target: &str| target != "/dev" && deferred.contains(target);
+    late.extend(mounts.extract_if(.., |mount| mount["destination"].as_str().is_some_and(is_deferred)));
     let args =
         || json!(["skep-shim", "shim-mounts", rootfs, errors, json!(late).to_string(), working_dir.unwrap_or("/")]);
     (!late.is_empty() || working_dir.is_some()).then(|| json!({"path": "/proc/self/exe", "args": args()}))
@@ -119,8 +121,11 @@ pub fn late_mounts_main(root: &Path, errors: &Path, mounts: &str, working_dir: &
 }
 
 fn mount_all(root: &Path, mounts: &[DeferredMount]) -> io::Result<()> {
+    let has_own_dev = mounts.iter().any(|mount| Path::new(&mount.destination) == Path::new("/dev"));
     for mount in mounts {
-        let result = mount.make(root).map_err(|error| {
+        // Never create a mount point in the user's `/dev`, which is usually that of the host.
+        let may_create = !(has_own_dev && Path::new(&mount.destination).starts_with("/dev"));
+        let result = mount.open_target(root, may_create).and_then(|target| mount.make(&target)).map_err(|error| {
             let (source, mount_point) = (mount.source.display(), &mount.destination);
             io::Error::new(error.kind(), format!("cannot mount {source} at {mount_point}: {error}"))
         });
@@ -130,7 +135,6 @@ fn mount_all(root: &Path, mounts: &[DeferredMount]) -> io::Result<()> {
             result => result?,
         }
     }
-    let has_own_dev = mounts.iter().any(|mount| Path::new(&mount.destination) == Path::new("/dev"));
     if !has_own_dev {
         return Ok(());
     }
@@ -172,12 +176,11 @@ fn path_of(file: &File) -> PathBuf {
 }
 
 impl DeferredMount {
-    fn make(&self, root: &Path) -> io::Result<()> {
-        let mount_point = self.open_target(root)?;
+    fn make(&self, mount_point: &File) -> io::Result<()> {
         let (flags, data) = self.flags_and_data();
         if self.kind != "bind" {
             let (source, kind) = (Some(&self.source), Some(self.kind.as_str()));
-            return Ok(mount(source, &path_of(&mount_point), kind, flags, Some(data.as_str()))?);
+            return Ok(mount(source, &path_of(mount_point), kind, flags, Some(data.as_str()))?);
         }
         let has = |option: &str| self.options.iter().any(|given| given == option);
         let depth_of = |option| if has(option) { MountRecursion::Recursive } else { MountRecursion::NonRecursive };
@@ -185,15 +188,15 @@ impl DeferredMount {
         let options = Bind { depth: depth_of("rbind"), read_only, propagation: self.propagation() };
         let detached = bind::detached_bind(&self.source, options)?;
         bind::restrict(&detached, flags)?;
-        bind::attach_mount(&detached, &mount_point)
+        bind::attach_mount(&detached, mount_point)
     }
 
-    /// Opens the target, and creates it first if it is missing. Fails if the opened file is one on
-    /// which nothing may be mounted.
-    fn open_target(&self, root: &Path) -> io::Result<File> {
+    /// Opens the target, and creates it first if it is missing and `may_create` is set. Fails if the
+    /// opened file is one on which nothing may be mounted.
+    fn open_target(&self, root: &Path, may_create: bool) -> io::Result<File> {
         let inside = root::clean(&self.destination);
         let target = match open_in(root, &inside) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound && self.destination != TERMINALS => {
+            Err(error) if error.kind() == io::ErrorKind::NotFound && may_create => {
                 match self.kind == "bind" && !self.source.is_dir() {
                     true => root::ensure_file(root, &inside)?,
                     false => drop(root::ensure_dir(root, &inside, None)?),
@@ -295,7 +298,7 @@ mod tests {
         for (target, is_allowed) in [("/", false), ("..", false), ("/proc/sys", false), ("/dev", false), ("/new", true)]
         {
             std::os::unix::fs::symlink(target, &link).unwrap();
-            assert_eq!(mount.open_target(root.path()).is_ok(), is_allowed, "{target}");
+            assert_eq!(mount.open_target(root.path(), true).is_ok(), is_allowed, "{target}");
             fs::remove_file(&link).unwrap();
         }
     }
