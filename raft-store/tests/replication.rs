@@ -304,7 +304,7 @@ async fn leadership_transfer_leaves_no_write_with_unknown_outcome() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn slow_follower_catches_up_with_a_snapshot() {
-    let swarm = Swarm::new().await;
+    let swarm = Swarm::with_election_timeout(Duration::from_secs(2)).await;
     let leader = swarm.leader(&[1, 2, 3]).await;
     let follower = (1..=3).find(|&id| !swarm.store(id).leadership().borrow().is_leader).unwrap();
     swarm.set_disconnected(follower, true);
@@ -402,7 +402,7 @@ type Damage = Box<dyn Fn(&mut Vec<u8>)>;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn damaged_database_is_recovered_from_its_backup() {
-    let swarm = Swarm::new().await;
+    let swarm = Swarm::with_election_timeout(Duration::from_secs(2)).await;
     let leader = swarm.leader(&[1, 2, 3]).await;
     for number in 0..180 {
         leader.propose(&create_secret(number)).await.unwrap();

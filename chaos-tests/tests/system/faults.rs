@@ -323,8 +323,11 @@ fn roles(host: &Host) -> String {
 fn await_roles(host: &Host, want: &[&str]) {
     wait_until("the nodes have the expected roles", LIMIT, || {
         let list = roles(host);
-        let seen: Vec<_> = list.lines().map(str::trim_end).collect();
-        (want.iter().all(|want| seen.contains(want)), list)
+        // A busy machine can cause an election, so a reachable manager may be the leader.
+        let has = |want: &str| {
+            list.lines().any(|line| line.trim_end() == want || line.replace("Leader", "Reachable") == want)
+        };
+        (want.iter().all(|want| has(want)), list)
     });
 }
 

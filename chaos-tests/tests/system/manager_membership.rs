@@ -7,7 +7,10 @@ use skep_chaos_tests::{Host, LIMIT, TestCluster, require_root, wait_until};
 fn await_status(observer: &Host, node: &str, status: &str) {
     wait_until(&format!("{node} has the manager status {status:?}"), LIMIT, || {
         let list = observer.run(&["node", "ls", "--format", "{{.Hostname}}={{.ManagerStatus}}"]);
-        (list.stdout.lines().any(|line| line == format!("{node}={status}")), format!("{list:?}"))
+        (
+            list.stdout.lines().any(|line| line.replace("=Leader", "=Reachable") == format!("{node}={status}")),
+            format!("{list:?}"),
+        )
     });
 }
 

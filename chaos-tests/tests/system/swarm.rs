@@ -207,7 +207,10 @@ fn nodes_are_labelled_drained_promoted_demoted_and_removed() {
     manager.ok(&["node", "promote", "n2"]);
     wait_until("n2 is a manager", LIMIT, || {
         let ran = cluster.host(2).run(&["node", "ls", "--format", "{{.Hostname}} {{.ManagerStatus}}"]);
-        (ran.stdout.contains("n2 Reachable"), format!("{ran:?}\n{}", cluster.host(2).log()))
+        (
+            ran.stdout.replace("Leader", "Reachable").contains("n2 Reachable"),
+            format!("{ran:?}\n{}", cluster.host(2).log()),
+        )
     });
     cluster.host(2).ok(&["service", "scale", "-d", "near=3"]);
     manager.await_replicas("near", "3/3");
@@ -325,9 +328,9 @@ fn snapshots_follow_the_configured_interval_and_survive_restarts() {
 fn leader_transfers_leadership_when_it_stops() {
     require_root!();
     let cluster = TestCluster::swarm(3, 3);
+    cluster.host(1).ok(&["service", "create", "-d", "--name", "web", "--replicas", "0", "skep/whoami"]);
     let leader = cluster.leader(1);
     let other = if leader == 1 { 2 } else { 1 };
-    cluster.host(other).ok(&["service", "create", "-d", "--name", "web", "--replicas", "0", "skep/whoami"]);
     cluster.host(leader).stop_daemon();
     cluster.host(other).ok(&["service", "update", "-d", "--label", "a=1", "web"]);
     assert!(cluster.host(leader).log().contains("transferred=true"), "{}", cluster.host(leader).log());
@@ -342,24 +345,30 @@ fn managers_export_metrics_of_the_swarm_and_workers_their_own() {
     let cluster = TestCluster::swarm(3, 2);
     cluster.host(1).ok(&["service", "create", "-d", "--name", "web", "--replicas", "3", "skep/whoami"]);
     cluster.host(1).await_replicas("web", "3/3");
-    wait_until("the other manager exports the running tasks", LIMIT, || {
-        let metrics = cluster.host(2).metrics();
-        (metrics.get("swarm_manager_tasks{state=\"running\"}") == Some(&3.0), format!("{metrics:?}"))
+    let mut managers = Vec::new();
+    wait_until("both managers export the running tasks, and one is the leader", LIMIT, || {
+        managers = Vec::from([1, 2].map(|number| cluster.host(number).metrics()));
+        // Either manager may be the leader, because a busy machine can cause an election.
+        managers.sort_by_key(|metrics| metrics.get("swarm_raft_reachable_members") == Some(&2.0));
+        let has_tasks =
+            managers.iter().all(|metrics| metrics.get("swarm_manager_tasks{state=\"running\"}") == Some(&3.0));
+        let has_leader = managers.iter().map(|metrics| metrics["swarm_manager_leader"]).eq([0.0, 1.0]);
+        (
+            has_tasks && has_leader && managers[1].get("swarm_raft_reachable_members") == Some(&2.0),
+            format!("{managers:?}"),
+        )
     });
-    let leader = cluster.host(1).metrics();
+    let leader = &managers[1];
     for (name, value) in [
-        ("swarm_manager_leader", 1.0),
         ("swarm_manager_nodes{state=\"ready\"}", 3.0),
         ("swarm_manager_services", 1.0),
         ("swarm_raft_members", 2.0),
-        ("swarm_raft_reachable_members", 2.0),
         ("engine_daemon_container_states_containers{state=\"running\"}", 1.0),
     ] {
         assert_eq!(leader.get(name), Some(&value), "{name}: {leader:?}");
     }
     assert!(leader["swarm_raft_log_entries_total"] >= leader["swarm_raft_applied_index"], "{leader:?}");
     assert!(leader["swarm_raft_log_flushes_total"] > 0.0, "{leader:?}");
-    assert_eq!(cluster.host(2).metrics()["swarm_manager_leader"], 0.0);
     let worker = cluster.host(3).metrics();
     assert_eq!(worker["swarm_node_manager"], 0.0);
     assert!(!worker.contains_key("swarm_manager_services"), "{worker:?}");

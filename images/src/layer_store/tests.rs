@@ -16,6 +16,10 @@ fn insert_test_layer(store: &LayerStore, text: &str) -> Digest {
     fs::create_dir(dir.join("b")).unwrap();
     fs::write(dir.join("a"), text).unwrap();
     fs::write(dir.join("b/c"), "").unwrap();
+    // The digest depends on the modification times.
+    for name in ["a", "b/c", "b"] {
+        File::open(dir.join(name)).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+    }
     layer::pack_children(&dir, File::create(&archive).unwrap()).unwrap();
     let blob = LayerBlob::from_file(&archive).unwrap();
     store.insert(&dir, &archive, &blob, &blob.digest).unwrap();
