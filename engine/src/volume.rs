@@ -181,8 +181,8 @@ impl VolumeStore {
         quota::limit(&fs::File::open(self.data_dir(name))?, taken.max(FIRST_PROJECT) + 1, bytes)
     }
 
-    /// Removes a volume at once, so that its name can be used again. The caller deletes the files
-    /// afterwards, which can take long.
+    /// Removes a volume by renaming its directory, which frees its name immediately. The caller then
+    /// deletes the files with [`RemovedVolume::delete_files`].
     pub(crate) fn remove(&self, name: &str) -> io::Result<RemovedVolume> {
         self.unmount(name)?;
         let (dir, mount_point) = (self.dir.join(name), self.mounts.join(name));

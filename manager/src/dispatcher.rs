@@ -271,7 +271,7 @@ impl Dispatcher {
                 // Handle received messages before checking the idle timeout.
                 biased;
                 () = self.stop.cancelled() => return Err(Status::unavailable("this manager is no longer the leader")),
-                // Alternate with commits, so that they cannot pile up while the worker keeps sending.
+                // Handle pending commits after each message, so that a busy worker cannot starve them.
                 message = next(from_worker), if !is_turn_of_commits => {
                     let Some(message) = message? else { return Ok(()) };
                     last_message = Instant::now();

@@ -188,7 +188,7 @@ impl RootAuthority {
             return Err(CaError::InvalidRoot("it does not belong to a CA"));
         }
         if !matches!(certificate.name_constraints(), Ok(None)) {
-            return Err(CaError::InvalidRoot("it has name constraints, which the certificates of nodes may not meet"));
+            return Err(CaError::InvalidRoot("it has name constraints: use a CA without them"));
         }
         let now_asn1 = ASN1Time::from_timestamp(Timestamp::from_system(now).as_nanos() / 1_000_000_000);
         if !now_asn1.is_ok_and(|now| certificate.validity().is_valid_at(now)) {

@@ -225,9 +225,9 @@ fn tmpfs_mount(target: &str, options: &str) -> Result<ContainerMount, ApiError> 
     let invalid = |name: &str, example: &str| {
         ApiError::bad_request(format!("invalid {name} for the tmpfs at {target}: use a value such as {example}"))
     };
-    // The kernel converts a percentage of the host's memory itself.
+    // Pass a percentage of the host's memory, and 0 for no limit, on to the kernel.
     let is_percentage = |size: &&str| size.strip_suffix('%').is_some_and(|number| number.parse::<u32>().is_ok());
-    let size = option("size").filter(|size| !is_percentage(size));
+    let size = option("size").filter(|size| !is_percentage(size) && *size != "0");
     let size = size.map(|size| i64::try_from(skep_api::units::parse_size(size)?).ok());
     let size_bytes = size.map(|size| size.ok_or_else(|| invalid("size", "64m or 10%"))).transpose()?;
     let mode = option("mode").map(|mode| u32::from_str_radix(mode, 8));

@@ -1,4 +1,4 @@
-//! Tests that clean-ups only delete what they own.
+//! Tests that `rm`, `rmi`, `down` and `swarm leave` keep data that is still needed.
 
 use std::fs;
 use std::io::{Read as _, Write as _};

@@ -123,6 +123,7 @@ fn nested_mounts_get_their_options_with_and_without_a_user_namespace() {
         let limited =
             ["run", "--rm", "--rm", "--tmpfs", "/t:size=1%", "-w", "/t/new", "busybox", "grep", " /t ", "/proc/mounts"];
         assert!(host.ok(&limited).contains("size="));
+        host.ok(&["run", "--rm", "--tmpfs", "/t:size=0", "busybox", "true"]);
         assert!(host.fails(&["run", "--tmpfs", "/t:size=1o24", "busybox"]).contains("invalid size"));
         // Only the host's root can write to this directory.
         let bound = tempfile::tempdir().unwrap();
@@ -134,7 +135,7 @@ fn nested_mounts_get_their_options_with_and_without_a_user_namespace() {
     }
 }
 
-/// Such a mount would be writable even below a read-only bind mount.
+/// A host mount that propagates into a read-only bind mount would be writable in the container.
 #[test]
 fn later_mounts_of_the_host_only_appear_in_bind_mounts_that_ask_for_them() {
     require_root!();

@@ -36,8 +36,7 @@ pub(super) const DEVICES: [&str; 7] =
 /// The mount point of the container's terminals.
 pub(super) const TERMINALS: &str = "/dev/pts";
 
-/// The mount options that are flags: the option that sets the flag, the one that clears it, and the
-/// flag itself.
+/// Maps mount options to kernel flags. Columns: option that sets the flag, option that clears it, flag.
 const FLAGS: [(&str, &str, MsFlags); 11] = [
     ("ro", "rw", MsFlags::MS_RDONLY),
     ("nosuid", "suid", MsFlags::MS_NOSUID),
@@ -123,7 +122,7 @@ pub fn late_mounts_main(root: &Path, errors: &Path, mounts: &str, working_dir: &
 fn mount_all(root: &Path, mounts: &[DeferredMount]) -> io::Result<()> {
     let has_own_dev = mounts.iter().any(|mount| Path::new(&mount.destination) == Path::new("/dev"));
     for mount in mounts {
-        // Never create a mount point in the user's `/dev`, which is usually that of the host.
+        // Do not create mount points in a `/dev` that the user mounted: it is usually the host's.
         let may_create = !(has_own_dev && Path::new(&mount.destination).starts_with("/dev"));
         let result = mount.open_target(root, may_create).and_then(|target| mount.make(&target)).map_err(|error| {
             let (source, mount_point) = (mount.source.display(), &mount.destination);

@@ -115,7 +115,7 @@ fn check_file_type(target: &str, source: Option<&Path>, resolved: &Path, mounted
     Err(io::Error::other(format!("cannot mount {source} at {target}: {problem}")))
 }
 
-/// A mount that the runtime makes before the one that is being checked.
+/// An earlier entry in the list of mounts. The paths of later targets may lead through it.
 struct MountPoint<'a> {
     path: PathBuf,
     /// The path on the host, for the root and for bind mounts.
