@@ -153,6 +153,31 @@ fn later_mounts_of_the_host_only_appear_in_bind_mounts_that_ask_for_them() {
     assert!(!mixed.contains("/private/disk") && mixed.contains("/slave/disk"), "{mixed}");
 }
 
+/// One `rshared` bind mount must not share the container's other mounts with the host.
+#[test]
+fn mounts_of_a_container_only_reach_the_host_through_shared_bind_mounts() {
+    require_root!();
+    let fixture = SecurityFixture::new(1);
+    let host = fixture.host();
+    let dir = host.dir().join("shared").display().to_string();
+    // As on a host with systemd, all mounts are shared.
+    let script = format!("mount --make-rshared /; mkdir -p {dir}/a/disk {dir}/b/disk {dir}/b/nested");
+    assert!(host.exec("sh", &["-ec", &script]).success, "{script}");
+    let (shared, slave) = (format!("{dir}/a:/shared:rshared"), format!("{dir}/b:/slave:rslave"));
+    let mounts = ["-v", &shared, "-v", &slave, "--tmpfs", "/slave/nested", "-v", "data:/data"];
+    let inside =
+        "for path in /shared /slave /data; do mkdir -p $path/disk; mount -t tmpfs made-in-container $path/disk; done";
+    host.ok(&[&["run", "--rm", "--privileged"], &mounts[..], &["busybox", "sh", "-ec", inside]].concat());
+    let on_host = host.exec("cat", &["/proc/self/mounts"]).stdout;
+    let leaked = on_host.lines().filter(|line| line.starts_with("made-in-container") || line.contains("/b/nested"));
+    let targets: Vec<_> = leaked.filter_map(|line| line.split(' ').nth(1)).collect();
+    assert_eq!(targets, [format!("{dir}/a/disk")]);
+
+    host.ok(&["run", "--rm", "-v", &shared, "-v", "/:/host:ro", "-v", "/proc:/host/proc:ro", "busybox", "true"]);
+    assert!(host.exec("test", &["-w", "/proc/sys/net/ipv4/ip_forward"]).success, "the host's /proc is read-only");
+    host.ok(&["run", "--rm", "busybox", "true"]);
+}
+
 /// Opening a FIFO as a cache would block a thread of the daemon forever, and a symlink would be
 /// resolved on the host.
 #[test]

@@ -7,8 +7,8 @@
 //! - Mounts inside a volume or bind mount: another container could replace the target with a
 //!   symlink to `/` or `/proc` after the daemon has checked it. The hook opens the target, checks
 //!   the open file, and mounts on that file.
-//! - Private bind mounts next to shared or slave ones: libcontainer gives all mounts the propagation
-//!   of the root.
+//! - Bind mounts whose propagation differs from that of the root: libcontainer gives all mounts the
+//!   propagation of the root. If that is `shared`, a mount inside any of them would appear on the host.
 //!
 //! The hook also creates a working directory that is inside a mount.
 
@@ -81,6 +81,14 @@ pub(crate) fn take_hook(
     let args =
         || json!(["skep-shim", "shim-mounts", rootfs, errors, json!(late).to_string(), working_dir.unwrap_or("/")]);
     (!late.is_empty() || working_dir.is_some()).then(|| json!({"path": "/proc/self/exe", "args": args()}))
+}
+
+/// Returns the targets of the bind mounts that do not ask for `propagation`, such as `shared`.
+pub(crate) fn binds_without_propagation(mounts: &[Value], propagation: &str) -> Vec<String> {
+    let asks_for_it = |option: &String| option.strip_prefix('r').unwrap_or(option) == propagation;
+    let mounts = mounts.iter().filter_map(|mount| DeferredMount::deserialize(mount).ok());
+    let binds = mounts.filter(|mount| mount.kind == "bind" && !mount.options.iter().any(asks_for_it));
+    binds.map(|mount| mount.destination).collect()
 }
 
 /// Removes and returns the mounts that must wait until libcontainer has created the devices.

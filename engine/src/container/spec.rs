@@ -9,9 +9,7 @@ use serde_json::{Value, json};
 
 use crate::container::capabilities::DEFAULT_CAPABILITIES;
 use crate::container::cgroup::{Cgroup, has_cgroups_v2, remove_cpusets};
-use crate::container::config::{
-    ContainerConfig, ContainerMount, FileMount, MountSource, NamespaceMode, NetworkMode, SharedMemoryMode,
-};
+use crate::container::config::{ContainerConfig, FileMount, MountSource, NamespaceMode, NetworkMode, SharedMemoryMode};
 use crate::container::id_map::UserRemap;
 use crate::container::limits::resources;
 use crate::container::mount_setup::covers_working_dir;
@@ -215,9 +213,8 @@ fn mount_hook(
     if config.runtime.is_some() {
         return None;
     }
-    if root_propagation(config) != Some("private") {
-        let is_private = |mount: &&ContainerMount| matches!(&mount.source, MountSource::Bind { propagation, .. } if propagation.is_empty() || propagation.ends_with("private"));
-        deferred.extend(config.mounts.iter().filter(is_private).map(|mount| mount.target.clone()));
+    if let Some(root) = root_propagation(config).filter(|&root| root != "private") {
+        deferred.extend(late_mounts::binds_without_propagation(mounts, root));
     }
     let is_mount_point = config.mounts.iter().any(|mount| Path::new(&mount.target) == Path::new(&config.working_dir));
     let working_dir = (covers_working_dir(config) && !is_mount_point).then_some(config.working_dir.as_str());
