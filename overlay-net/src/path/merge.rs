@@ -134,11 +134,13 @@ impl MergedFrame {
 
     /// Prepares to decrypt a packet of `len` bytes directly into this frame. The packet's headers
     /// will overwrite the end of the frame, so this saves a copy of those bytes. Returns false if
-    /// the packet cannot be appended.
+    /// the packet cannot be decrypted there.
     pub(crate) fn prepare_next(&mut self, len: usize) -> bool {
         let Some(segment) = self.segment.filter(|_| !self.closed) else { return false };
         let at = self.len - segment.headers_len;
-        if at + len > self.frame.len() {
+        // The frame's own headers must stay intact, because they are compared with the packet's.
+        let overwrites_headers = at < HEAD_LEN + segment.headers_len;
+        if overwrites_headers || at + len > self.frame.len() {
             return false;
         }
         self.saved_tail[..segment.headers_len].copy_from_slice(&self.frame[at..self.len]);
@@ -502,6 +504,13 @@ mod tests {
     fn datagrams_of_same_size_are_merged() {
         check_datagrams(V4);
         check_datagrams(V6);
+    }
+
+    #[test]
+    fn next_packet_does_not_overwrite_the_headers_of_a_short_one() {
+        // The IPv6 and UDP headers have 48 bytes.
+        assert!(!begin(&udp(V6, &[1; 47])).prepare_next(95));
+        assert!(begin(&udp(V6, &[1; 48])).prepare_next(96));
     }
 
     #[track_caller]
