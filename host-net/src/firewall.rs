@@ -124,10 +124,16 @@ fn iptables_script(rules: &str, devices: &BTreeSet<String>) -> Option<String> {
         .iter()
         .flat_map(|device| ["-i", "-o"].map(|side| format!("-A {CHAIN} {side} {device} -j ACCEPT")))
         .collect();
-    let jumps: Vec<String> = [CHAIN, USER_CHAIN].iter().map(|chain| format!("-A FORWARD -j {chain}")).collect();
-    let missing = jumps.iter().filter(|jump| !rules.lines().any(|line| line == *jump));
-    // Each rule is inserted at the top, so the last rule in the list ends up first.
-    let inserts: Vec<String> = missing.map(|jump| jump.replacen("-A", "-I", 1)).collect();
+    let has_jump = |chain: &str| rules.lines().any(|line| line == format!("-A FORWARD -j {chain}"));
+    // Each rule is inserted at the top, so the last one ends up first.
+    let mut inserts = Vec::new();
+    if !has_jump(CHAIN) {
+        inserts.push(format!("-I FORWARD -j {CHAIN}"));
+        inserts.extend(has_jump(USER_CHAIN).then(|| format!("-D FORWARD -j {USER_CHAIN}")));
+    }
+    if !has_jump(CHAIN) || !has_jump(USER_CHAIN) {
+        inserts.push(format!("-I FORWARD -j {USER_CHAIN}"));
+    }
     if is_open || (inserts.is_empty() && lines_starting_with(&format!("-A {CHAIN} ")) == wanted) {
         return None;
     }
@@ -243,5 +249,13 @@ mod tests {
         assert!(script.contains(&format!("{own}-I FORWARD -j SKEP-FORWARD\n-I FORWARD -j DOCKER-USER\n")), "{script}");
         let after = format!("-P FORWARD DROP\n-A FORWARD -j DOCKER-USER\n-A FORWARD -j SKEP-FORWARD\n{own}");
         assert_eq!(iptables_script(&after, &devices()), None);
+    }
+
+    /// Docker or a firewall script may have added the jump to `DOCKER-USER` before Skep starts.
+    #[test]
+    fn existing_user_chain_stays_in_front() {
+        let script = iptables_script("-P FORWARD DROP\n-A FORWARD -j DOCKER-USER\n", &devices()).unwrap();
+        let end = "-I FORWARD -j SKEP-FORWARD\n-D FORWARD -j DOCKER-USER\n-I FORWARD -j DOCKER-USER\nCOMMIT\n";
+        assert!(script.ends_with(end), "{script}");
     }
 }

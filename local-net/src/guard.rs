@@ -14,6 +14,9 @@ use super::ruleset::TABLE;
 
 /// The time to wait after a change, so that a firewall can finish reloading.
 const SETTLE_DELAY: Duration = Duration::from_millis(300);
+/// The time to wait before trying again to configure another firewall. It doubles after each attempt.
+const FIRST_RETRY_DELAY: Duration = Duration::from_secs(1);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(60);
 
 /// Watches the firewall rules until `owner` is dropped, and restores missing ones.
 pub async fn guard<T: Send + Sync + 'static>(owner: Weak<T>, networks: fn(&T) -> &Networks) {
@@ -25,13 +28,27 @@ pub async fn guard<T: Send + Sync + 'static>(owner: Weak<T>, networks: fn(&T) ->
             return;
         }
     };
+    let Some(mut problems) = owner.upgrade().map(|owner| networks(&owner).firewall_problems()) else { return };
     if let Some(owner) = owner.upgrade() {
         networks(&owner).allow_in_other_firewalls().await;
     }
-    while let Ok(mut ready) = changes.readable().await {
-        tokio::time::sleep(SETTLE_DELAY).await;
-        skep_host_net::drain_changes(changes.get_ref());
-        ready.clear_ready();
+    let mut retry_delay = FIRST_RETRY_DELAY;
+    loop {
+        // A firewall that was busy or still starting may never change its rules again.
+        let retry = async {
+            drop(problems.wait_for(|problems| !problems.is_empty()).await);
+            tokio::time::sleep(retry_delay).await;
+        };
+        tokio::select! {
+            ready = changes.readable() => {
+                let Ok(mut ready) = ready else { return };
+                tokio::time::sleep(SETTLE_DELAY).await;
+                ready.clear_ready();
+                skep_host_net::drain_changes(changes.get_ref());
+                retry_delay = FIRST_RETRY_DELAY;
+            }
+            () = retry => retry_delay = (2 * retry_delay).min(RETRY_DELAY_MAX),
+        }
         let Some(owner) = owner.upgrade() else { return };
         networks(&owner).allow_in_other_firewalls().await;
         match networks(&owner).restore_rules().await {

@@ -5,7 +5,7 @@ use skep_chaos_tests::{Host, LIMIT, TestCluster, require_root, wait_until};
 /// A script that starts `firewalld`, with a separate D-Bus daemon for the host.
 const START_FIREWALLD: &str = "mkdir -p /run/dbus && mount -t tmpfs dbus /run/dbus && dbus-daemon --system --fork
     firewalld --nofork --nopid >/dev/null 2>&1 </dev/null & echo $! >/run/dbus/firewalld
-    timeout 20 sh -c 'until firewall-cmd --state; do sleep 0.1; done'";
+    timeout 60 sh -c 'until firewall-cmd --state; do sleep 0.1; done'";
 
 /// Firewalls that drop forwarded packets, with the commands that start, reload and stop them.
 const FIREWALLS: [(&str, &str, &str, &str); 4] = [
@@ -21,12 +21,13 @@ const FIREWALLS: [(&str, &str, &str, &str); 4] = [
         "firewalld",
         START_FIREWALLD,
         "firewall-cmd --reload",
-        "kill $(cat /run/dbus/firewalld); timeout 20 sh -c 'while firewall-cmd --state; do sleep 0.1; done'; kill $(cat /run/dbus/pid)",
+        "kill $(cat /run/dbus/firewalld)
+        timeout 60 sh -c 'while nft list tables | grep -q firewalld; do sleep 0.1; done'; kill $(cat /run/dbus/pid)",
     ),
 ];
 
 fn run(host: &Host, command: &str) {
-    let ran = host.exec("sh", &["-c", command]);
+    let ran = host.exec("sh", &["-ec", command]);
     assert!(ran.success, "{command}: {ran:?}");
 }
 
@@ -74,7 +75,9 @@ fn container_traffic_passes_other_firewalls() {
     wait_until("the node reports the firewall problem", LIMIT, || {
         (problem().contains("containers: iptables-nft"), problem())
     });
-    run(host, "umount $(readlink -f /usr/sbin/iptables-nft); nft delete table inet changed");
+    // The daemon tries again without a further change of the rules. The unmount is lazy, because
+    // the daemon may be running the program right now.
+    run(host, "sleep 1; umount --lazy $(readlink -f /usr/sbin/iptables-nft)");
     wait_until("the node no longer reports the firewall", LIMIT, || (!problem().contains("iptables-nft"), problem()));
     // Rules in the chain DOCKER-USER take precedence over Skep's rules.
     run(host, "iptables -P FORWARD DROP");
