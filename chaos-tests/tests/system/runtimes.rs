@@ -293,6 +293,11 @@ devices:
         );
         std::fs::remove_file(&state).unwrap();
     }
+    // The targets of a device's mounts are checked like all others.
+    host.ok(&["run", "--rm", "-v", "lib:/lib", "busybox", "ln", "-s", "/proc/sys", "/lib/vendor"]);
+    let redirected =
+        host.fails(&["run", "--rm", "-v", "lib:/lib", "--device", "vendor.com/device=one", "busybox", "true"]);
+    assert!(redirected.contains("because it is inside /proc"), "{redirected}");
     let missing = host.fails(&["run", "--rm", "--device", "vendor.com/device=two", "busybox", "true"]);
     assert!(missing.contains("unresolvable CDI devices vendor.com/device=two"), "{missing}");
     assert!(missing.contains(": vendor.com/device=one"), "{missing}");

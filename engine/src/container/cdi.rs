@@ -302,7 +302,7 @@ impl CdiHook {
 }
 
 /// Returns `value` as a mutable JSON array, first replacing any other value with an empty array.
-fn list(value: &mut Value) -> &mut Vec<Value> {
+pub(super) fn list(value: &mut Value) -> &mut Vec<Value> {
     if !value.is_array() {
         *value = json!([]);
     }

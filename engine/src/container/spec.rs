@@ -16,7 +16,7 @@ use crate::container::mount_setup::covers_working_dir;
 use crate::container::seccomp::{self, SeccompProfile};
 use crate::container::targets::{self, PlannedMount};
 use crate::container::user::ResolvedUser;
-use crate::container::{devices, late_mounts};
+use crate::container::{cdi, devices, late_mounts};
 
 /// The name of the file in the bundle to which the mount hook writes its errors.
 pub(crate) const MOUNT_ERRORS: &str = "complaints";
@@ -155,21 +155,31 @@ pub(crate) fn all_capabilities() -> BTreeSet<String> {
     given.map(|(_, name)| format!("CAP_{name}")).collect()
 }
 
-/// Builds the content of `config.json`. Fails if a symlink redirects a mount target to a forbidden
-/// path, such as one in `/proc`.
-pub(crate) fn build(config: &ContainerConfig, inputs: &OciSpecInputs<'_>) -> io::Result<Value> {
-    let capabilities = capabilities(config);
-    let mut args = config.command();
-    args.splice(0..0, inputs.init_args.iter().map(|&word| word.to_owned()));
-    let cwd = if config.working_dir.is_empty() { "/" } else { &config.working_dir };
-    let mut mounts = mounts(config, inputs);
+/// Builds the content of `config.json`, with the CDI devices that are defined in `cdi_dirs`. Fails
+/// if a symlink redirects a mount target to a forbidden path, such as one in `/proc`.
+pub(crate) fn build(config: &ContainerConfig, inputs: &OciSpecInputs<'_>, cdi_dirs: &[PathBuf]) -> io::Result<Value> {
+    let mut spec = base_spec(config, inputs);
+    cdi::apply(&config.cdi_devices, cdi_dirs, &mut spec).map_err(io::Error::other)?;
+    let mounts = cdi::list(&mut spec["mounts"]);
     let planned = mounts.iter().map(|mount| PlannedMount {
         target: mount["destination"].as_str().unwrap_or_default(),
         source: mount["source"].as_str().filter(|_| mount["type"] == "bind").map(Path::new),
     });
     let nested = targets::check_in_root(&planned.collect::<Vec<_>>(), inputs.rootfs)?;
-    let late = mount_hook(config, inputs, &mut mounts, nested);
-    Ok(json!({
+    if let Some(hook) = mount_hook(config, inputs, mounts, nested) {
+        // The hooks of CDI devices expect that everything is mounted.
+        cdi::list(&mut spec["hooks"]["createContainer"]).insert(0, hook);
+    }
+    Ok(spec)
+}
+
+/// Builds the spec without CDI devices and hooks.
+fn base_spec(config: &ContainerConfig, inputs: &OciSpecInputs<'_>) -> Value {
+    let capabilities = capabilities(config);
+    let mut args = config.command();
+    args.splice(0..0, inputs.init_args.iter().map(|&word| word.to_owned()));
+    let cwd = if config.working_dir.is_empty() { "/" } else { &config.working_dir };
+    json!({
         "ociVersion": "1.0.2",
         "hostname": (config.uts_mode != NamespaceMode::Host).then_some(&config.hostname),
         "domainname": (!config.domainname.is_empty()).then_some(&config.domainname),
@@ -196,10 +206,9 @@ pub(crate) fn build(config: &ContainerConfig, inputs: &OciSpecInputs<'_>) -> io:
             "oomScoreAdj": config.oom_score_adj,
             "apparmorProfile": inputs.apparmor,
         },
-        "mounts": mounts,
-        "hooks": late.map(|hook| json!({"createContainer": [hook]})),
+        "mounts": mounts(config, inputs),
         "linux": linux(config, inputs, &capabilities),
-    }))
+    })
 }
 
 /// Moves the mounts that the built-in runtime (libcontainer) cannot make correctly from `mounts` to

@@ -38,7 +38,7 @@ use crate::container::shim::{self, ShimConfig, ShimResponse};
 use crate::container::spec::{self, OciSpecInputs};
 use crate::container::starter::ProcessPrivileges;
 use crate::container::state::{ContainerState, RunningState};
-use crate::container::{apparmor, cdi, user};
+use crate::container::{apparmor, user};
 
 /// The maximum time that the shim may take to start a container.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
@@ -489,8 +489,7 @@ fn prepare(
     if let Some(format) = config.log.file_format() {
         file::ensure(&dirs.log(format))?;
     }
-    let mut spec = spec::build(config, &inputs)?;
-    cdi::apply(&config.cdi_devices, &external.cdi_dirs, &mut spec).map_err(io::Error::other)?;
+    let mut spec = spec::build(config, &inputs, &external.cdi_dirs)?;
     let privileges = config.uses_process_privileges().then(|| ProcessPrivileges::take_from(&mut spec));
     let owner = config.runtime.is_none().then(|| dirs.host_user(user.uid)).transpose()?;
     let log = forward::check_reachable(&config.log, &external.shim.log_subject)?;
