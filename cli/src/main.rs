@@ -17,6 +17,7 @@ use std::ffi::{CString, OsString};
 use std::path::Path;
 use std::process::ExitCode;
 
+use clap::error::ErrorKind;
 use clap::{CommandFactory as _, FromArgMatches as _, Parser};
 
 /// Container engine and swarm manager compatible with the Docker Engine API
@@ -174,8 +175,7 @@ fn main() -> ExitCode {
         // Scripts parse the output of `docker --version`, so use its format.
         command = command.name("Docker").version(concat!("version ", env!("CARGO_PKG_VERSION"), ", build skep"));
     }
-    let parsed = Cli::from_arg_matches(&command.get_matches_from(&args));
-    let mut cli = parsed.unwrap_or_else(|error| error.exit());
+    let mut cli = parse(command, &args).unwrap_or_else(|error| error.exit());
     if let Some(dir) = cli.target.config.take() {
         credentials::DockerCliConfig::set_dir(dir);
     }
@@ -203,6 +203,27 @@ fn main() -> ExitCode {
             ExitCode::FAILURE
         }
     }
+}
+
+/// Parses the command line. As in Docker, a flag can have a value, such as `--rm=false`.
+///
+/// Such values are only allowed in a second attempt, so that they do not clutter `--help`.
+fn parse(command: clap::Command, args: &[OsString]) -> Result<Cli, clap::Error> {
+    let matches = command.try_get_matches_from(args).or_else(|error| match error.kind() {
+        ErrorKind::TooManyValues | ErrorKind::UnknownArgument => {
+            allow_flag_values(Cli::command()).try_get_matches_from(args).map_err(|_| error)
+        }
+        _ => Err(error),
+    });
+    Cli::from_arg_matches(&matches?)
+}
+
+fn allow_flag_values(command: clap::Command) -> clap::Command {
+    let allow = |arg: clap::Arg| match arg.get_action() {
+        clap::ArgAction::SetTrue => arg.num_args(0..=1).require_equals(true),
+        _ => arg,
+    };
+    command.mut_args(allow).mut_subcommands(allow_flag_values)
 }
 
 /// Runs an internal helper process of the daemon, such as a shim, if `args` name one. Called before
@@ -346,5 +367,18 @@ mod tests {
             assert!(help.contains("-t, --timeout"), "{help}");
             assert!(Cli::try_parse_from(["skep", name, "--time", "-1", "web"]).is_ok());
         }
+    }
+
+    #[test]
+    fn flags_accept_true_and_false() {
+        let parsed = |line: &str| parse(Cli::command(), &line.split(' ').map(Into::into).collect::<Vec<_>>()).ok();
+        let no_trunc = |flags: &str| match parsed(&format!("skep search {flags} term"))?.command {
+            Command::Search { no_trunc, .. } => Some(no_trunc),
+            _ => None,
+        };
+        assert_eq!(no_trunc("--no-trunc=true"), Some(true));
+        assert_eq!(no_trunc("--no-trunc --no-trunc=false"), Some(false));
+        assert_eq!(no_trunc("--no-trunc=maybe"), None);
+        assert!(parsed("skep run --rm=false -d=true -it image --other=true").is_some());
     }
 }
