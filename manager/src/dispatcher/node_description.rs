@@ -9,6 +9,7 @@
 //! - Its generic resources must have valid counts.
 //! - Its host name and CSI IDs must be short, and its volume names must be unique, because they are
 //!   copied into other objects and messages.
+//! - Its lists of volumes, CSI drivers and firewall problems are truncated.
 //! - Its host name, engine labels and platform cannot be verified. Constraints that keep
 //!   secrets from a node should therefore use node labels.
 
@@ -28,6 +29,14 @@ const DESCRIPTION_LEN_MAX: usize = 256 << 10;
 const HOSTNAME_LEN_MAX: usize = 255;
 /// The longest ID of a node in a CSI driver, in bytes (from the CSI specification).
 const CSI_ID_LEN_MAX: usize = 256;
+/// Maximum number of volumes of a node. Further ones are dropped. Workers report fewer than this.
+const VOLUMES_MAX: usize = 8192;
+/// Maximum number of CSI drivers of a node. Further ones are dropped.
+const CSI_DRIVERS_MAX: usize = 256;
+/// Maximum number of firewall problems of a node. Further ones are dropped.
+const PROBLEMS_MAX: usize = 16;
+/// Maximum length of a firewall problem in bytes. Longer ones are truncated.
+const PROBLEM_LEN_MAX: usize = 1024;
 
 /// The reason why a node's description is rejected.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -57,8 +66,9 @@ pub(super) fn read_description(bytes: &[u8]) -> Result<NodeDescription, Descript
     if bytes.len() > DESCRIPTION_LEN_MAX {
         return Err(DescriptionError::TooLong(bytes.len()));
     }
-    let description: NodeDescription =
+    let mut description: NodeDescription =
         encoding::decode(bytes).map_err(|error| DescriptionError::Unreadable(error.to_string()))?;
+    truncate_lists(&mut description);
     if description.hostname.len() > HOSTNAME_LEN_MAX {
         return Err(DescriptionError::Hostname(description.hostname.len()));
     }
@@ -82,6 +92,17 @@ pub(super) fn read_description(bytes: &[u8]) -> Result<NodeDescription, Descript
         }
     }
     Ok(description)
+}
+
+/// Truncates the lists in a description. [`DESCRIPTION_LEN_MAX`] alone is not enough, because an
+/// empty list item needs up to 24 times as much memory as its encoding.
+fn truncate_lists(description: &mut NodeDescription) {
+    description.volumes.truncate(VOLUMES_MAX);
+    description.csi.truncate(CSI_DRIVERS_MAX);
+    description.firewall_problems.truncate(PROBLEMS_MAX);
+    for problem in &mut description.firewall_problems {
+        problem.truncate(problem.floor_char_boundary(PROBLEM_LEN_MAX));
+    }
 }
 
 fn is_unicast(addr: IpAddr) -> bool {
@@ -148,5 +169,19 @@ mod tests {
         assert_eq!(read(&NodeDescription { csi, ..NodeDescription::default() }), Err(DescriptionError::CsiId));
         let repeated = NodeDescription { volumes: vec![NodeVolume::default(); 2], ..NodeDescription::default() };
         assert_eq!(read(&repeated), Err(DescriptionError::DuplicateVolume));
+    }
+
+    #[test]
+    fn long_lists_in_a_description_are_truncated() {
+        let volume = |number: usize| NodeVolume { name: number.to_string(), ..NodeVolume::default() };
+        let long = NodeDescription {
+            volumes: (0..=VOLUMES_MAX).map(volume).collect(),
+            csi: vec![NodeCsiInfo::default(); CSI_DRIVERS_MAX + 1],
+            firewall_problems: vec!["x".repeat(PROBLEM_LEN_MAX + 1); PROBLEMS_MAX + 1],
+            ..NodeDescription::default()
+        };
+        let read = read_description(&encoding::encode(&long)).unwrap();
+        assert_eq!((read.volumes.len(), read.csi.len()), (VOLUMES_MAX, CSI_DRIVERS_MAX));
+        assert_eq!(read.firewall_problems, vec!["x".repeat(PROBLEM_LEN_MAX); PROBLEMS_MAX]);
     }
 }

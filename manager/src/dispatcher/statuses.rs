@@ -6,6 +6,8 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use skep_api::grpc::{StatusBatch, TaskStatusUpdate};
+use skep_api::port::PortConfig;
+use skep_api::task::PortStatus;
 use skep_api::{NodeId, Task, TaskId, TaskState, TaskStatus, Timestamp, encoding};
 use skep_raft_store::{Store, Tables, Transaction};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
@@ -24,6 +26,11 @@ const BATCH_MAX: usize = 5000;
 /// Maximum size of an encoded task status, in bytes. Larger ones are rejected, because every
 /// manager has to store each status.
 const STATUS_LEN_MAX: usize = 64 << 10;
+/// Maximum length of a task's error in bytes. Longer ones are truncated, as workers already do.
+const ERROR_LEN_MAX: usize = 4096;
+/// Maximum length of the message and of the container ID in a task status, in bytes. Longer ones
+/// are truncated.
+const TEXT_LEN_MAX: usize = 256;
 /// Delay before a failed write is repeated.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -82,9 +89,26 @@ pub(super) fn read(batch: StatusBatch) -> Result<Vec<(TaskId, TaskStatus)>, Stat
             return Err(invalid("the status of a task is too long"));
         }
         let status = encoding::decode(&update.status).map_err(|error| invalid(&error.to_string()))?;
-        Ok((id, status))
+        Ok((id, truncate_texts(status)))
     };
     batch.updates.into_iter().map(status).collect()
+}
+
+fn truncate_texts(mut status: TaskStatus) -> TaskStatus {
+    status.error.truncate(status.error.floor_char_boundary(ERROR_LEN_MAX));
+    let container_id = status.container_status.as_mut().map(|container| &mut container.container_id);
+    for text in container_id.into_iter().chain([&mut status.message]) {
+        text.truncate(text.floor_char_boundary(TEXT_LEN_MAX));
+    }
+    status
+}
+
+/// Returns `status` with only the ports that `task` asks for. The worker chooses their published
+/// numbers. All other fields of the ports are copied from the task.
+fn restrict_ports(status: &TaskStatus, task: &Task) -> TaskStatus {
+    let ports = task.ports.iter().zip(&status.port_status.ports);
+    let ports = ports.map(|(wanted, got)| PortConfig { published_port: got.published_port, ..wanted.clone() });
+    TaskStatus { port_status: PortStatus { ports: ports.collect() }, ..status.clone() }
 }
 
 /// Maps a task and the node that reported on it to the newest reported status.
@@ -151,12 +175,13 @@ fn transaction(tables: &Tables, newest: &LatestStatuses) -> (Transaction, Option
             return (transaction, Some((id, node)));
         }
         let Some(task) = tables.tasks.get(id).filter(|task| task.node_id == Some(node)) else { continue };
-        let forward = status.state > task.status.state || (status.state == task.status.state && *status != task.status);
+        let status = restrict_ports(status, task);
+        let forward = status.state > task.status.state || (status.state == task.status.state && status != task.status);
         if !forward {
             continue;
         }
         let running_since = task.running_since.or_else(|| (status.state == TaskState::Running).then_some(now));
-        let changed = Task { status: status.clone(), running_since, ..(**task).clone() };
+        let changed = Task { status, running_since, ..(**task).clone() };
         len += encoding::encode(&changed).len();
         transaction.update(changed);
     }
@@ -173,6 +198,8 @@ pub(super) fn write(tables: &Tables, node: NodeId, statuses: Vec<(TaskId, TaskSt
 
 #[cfg(test)]
 mod tests {
+    use skep_api::task::ContainerStatus;
+
     use super::*;
     use crate::fixtures;
 
@@ -228,5 +255,35 @@ mod tests {
         assert!(!is_queued().await);
         drop(reports.recv().await);
         assert!(is_queued().await);
+    }
+
+    #[test]
+    fn long_texts_and_additional_ports_of_a_status_are_not_stored() {
+        let wanted = PortConfig { target_port: 80, ..PortConfig::default() };
+        let task = Task { ports: vec![wanted.clone()], ..fixtures::task(7, 1, 1) };
+        let mut tables = Tables::default();
+        let mut assigned = Transaction::new(Timestamp::from_nanos(1));
+        assigned.create(task.clone());
+        tables.apply_for_test(1, assigned).unwrap();
+
+        // Each character has three bytes, so the limits are in the middle of a character.
+        let long = "€".repeat(2000);
+        let port = PortConfig { name: long.clone(), published_port: 8080, ..PortConfig::default() };
+        let status = encoding::encode(&TaskStatus {
+            timestamp: Timestamp::from_nanos(2),
+            state: TaskState::Running,
+            message: long.clone(),
+            error: long.clone(),
+            container_status: Some(ContainerStatus { container_id: long, ..ContainerStatus::default() }),
+            port_status: PortStatus { ports: vec![port; 3] },
+        });
+        let batch = StatusBatch { updates: vec![TaskStatusUpdate { task_id: task.id.to_bytes().to_vec(), status }] };
+        let written = write(&tables, NodeId::from_u128(1), read(batch).unwrap());
+        tables.apply_for_test(2, written).unwrap();
+
+        let stored = &tables.tasks.get(task.id).unwrap().status;
+        let container_id = &stored.container_status.as_ref().unwrap().container_id;
+        assert_eq!([stored.error.len(), stored.message.len(), container_id.len()], [4095, 255, 255]);
+        assert_eq!(stored.port_status.ports, [PortConfig { published_port: 8080, ..wanted }]);
     }
 }
