@@ -90,10 +90,15 @@ async fn run_until_stopped(config: DaemonConfig, set_log_level: &dyn Fn(&str)) -
     let engine = Engine::open(engine_config(&config, listeners::unix_paths(&sockets))?)?;
     let swarm = Swarm::resume(swarm_config(&config, &engine), engine.clone()).await;
     let daemon = Arc::new(DaemonState::new(daemon_id(&config.data_root)?, config, engine.clone(), swarm.clone()));
+    // Handle signals before the first client can conclude that the daemon is ready.
+    let mut hangup = signal(SignalKind::hangup())?;
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
     let servers = TaskTracker::new();
     listeners::serve(&daemon, sockets, &servers)?;
     if let Some(addr) = &daemon.config.metrics_addr {
-        let server = axum::serve(listeners::bind_tcp(addr).await?, metrics::router(daemon.clone()));
+        let listener = metrics::MetricsListener::new(listeners::bind_tcp(addr).await?);
+        let server = axum::serve(listener, metrics::router(daemon.clone()));
         let server = server.with_graceful_shutdown(daemon.stop.clone().cancelled_owned());
         servers.spawn(async move { drop(server.await) });
     }
@@ -102,11 +107,10 @@ async fn run_until_stopped(config: DaemonConfig, set_log_level: &dyn Fn(&str)) -
     drop(skep_engine::release_code_pages());
     tracing::info!(version = skep_api::VERSION, "the daemon is ready");
     notify_service_manager(&NotifyState::Ready);
-    let mut hangup = signal(SignalKind::hangup())?;
-    let mut shutdown = std::pin::pin!(wait_for_signal());
     loop {
         tokio::select! {
-            shutdown = &mut shutdown => break shutdown?,
+            _ = terminate.recv() => break,
+            _ = interrupt.recv() => break,
             _ = hangup.recv() => reload(&daemon, set_log_level),
         }
     }
@@ -218,16 +222,6 @@ fn daemon_id(data_root: &Path) -> anyhow::Result<String> {
     let mut file = std::fs::File::create(&path)?;
     writeln!(file, "{id}")?;
     Ok(id)
-}
-
-async fn wait_for_signal() -> anyhow::Result<()> {
-    let mut terminate = signal(SignalKind::terminate())?;
-    let mut interrupt = signal(SignalKind::interrupt())?;
-    tokio::select! {
-        _ = terminate.recv() => {}
-        _ = interrupt.recv() => {}
-    }
-    Ok(())
 }
 
 #[cfg(test)]

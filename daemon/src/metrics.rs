@@ -3,14 +3,17 @@
 //! Values are computed from the current state for each request, so there are no counters to
 //! maintain.
 
+use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
 use axum::extract::State;
-use axum::http::header::CONTENT_TYPE;
+use axum::http::header::{CONNECTION, CONTENT_TYPE};
 use axum::response::IntoResponse;
 use axum::routing::get;
+use axum::serve::Listener;
 use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -19,12 +22,42 @@ use prometheus_client::registry::Registry;
 use skep_api_server::DaemonState;
 use skep_engine::ContainerState;
 use skep_manager::Manager;
+use skep_manager::transport::{AnonymousPeers, AnonymousStream};
+use tokio::net::{TcpListener, TcpStream};
 
 const OPENMETRICS_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 /// A manager counts as unreachable if it has not responded to the leader for this long.
 const REACHABLE_WITHIN: Duration = Duration::from_secs(3);
 
 type ByState = Family<Vec<(&'static str, String)>, Gauge>;
+
+/// The listener of the metrics port. Clients are not authenticated, so they have the same limits as
+/// peers without a certificate on the control port.
+pub(crate) struct MetricsListener {
+    listener: TcpListener,
+    peers: AnonymousPeers,
+}
+
+impl MetricsListener {
+    pub(crate) fn new(listener: TcpListener) -> Self {
+        Self { listener, peers: AnonymousPeers::default() }
+    }
+}
+
+impl Listener for MetricsListener {
+    type Io = AnonymousStream<TcpStream>;
+    type Addr = SocketAddr;
+
+    async fn accept(&mut self) -> (Self::Io, Self::Addr) {
+        // Waits and retries if the process has no free file descriptor.
+        let (stream, addr) = Listener::accept(&mut self.listener).await;
+        (AnonymousStream::new(stream, self.peers.admit(addr.ip())), addr)
+    }
+
+    fn local_addr(&self) -> io::Result<SocketAddr> {
+        self.listener.local_addr()
+    }
+}
 
 /// Serves `/metrics`.
 pub(crate) fn router(daemon: Arc<DaemonState>) -> Router {
@@ -46,7 +79,8 @@ async fn render_metrics(State(daemon): State<Arc<DaemonState>>) -> impl IntoResp
     }
     let mut text = String::new();
     encode(&mut text, &registry).expect("writing to a string does not fail");
-    ([(CONTENT_TYPE, OPENMETRICS_TYPE)], text)
+    // Connections have a limited lifetime. On a reused one, it could end during a later response.
+    ([(CONTENT_TYPE, OPENMETRICS_TYPE), (CONNECTION, "close")], text)
 }
 
 fn gauge(registry: &mut Registry, name: &str, help: &str, value: u64) {
@@ -115,4 +149,24 @@ fn swarm(manager: &Manager, registry: &mut Registry) {
         "Disk flushes of the Raft log since the daemon started",
         activity.flushes,
     );
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncReadExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn oldest_connection_is_closed_if_one_address_opens_too_many() {
+        let mut listener = MetricsListener::new(TcpListener::bind("127.0.0.1:0").await.unwrap());
+        let addr = listener.local_addr().unwrap();
+        let (mut clients, mut accepted) = (Vec::new(), Vec::new());
+        for _ in 0..100 {
+            clients.push(TcpStream::connect(addr).await.unwrap());
+            accepted.push(listener.accept().await.0);
+        }
+        assert_eq!(accepted[0].read_u8().await.unwrap_err().kind(), io::ErrorKind::ConnectionAborted);
+        drop(clients);
+    }
 }

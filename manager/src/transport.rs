@@ -32,7 +32,7 @@ use tonic::transport::{Endpoint, Uri};
 use tower::util::BoxCloneService;
 use tower::{BoxError, ServiceExt as _};
 
-pub use anonymous::{AnonymousPeer, AnonymousPeers};
+pub use anonymous::{AnonymousPeer, AnonymousPeers, AnonymousStream};
 use anonymous::{ConnectionQuota, replaced};
 
 const GRPC: &[u8] = b"h2";

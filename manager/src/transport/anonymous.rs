@@ -9,9 +9,10 @@ use std::io;
 use std::net::{IpAddr, Ipv6Addr};
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Sleep;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
@@ -155,8 +156,49 @@ impl ConnectionQuota {
     }
 }
 
+/// A connection that is never authenticated, such as one to the metrics port. Reads and writes fail
+/// once it exceeds a limit of this module.
+#[derive(Debug)]
+pub struct AnonymousStream<S> {
+    inner: S,
+    quota: ConnectionQuota,
+}
+
+impl<S> AnonymousStream<S> {
+    #[must_use]
+    pub fn new(inner: S, peer: AnonymousPeer) -> Self {
+        Self { inner, quota: ConnectionQuota::new(peer) }
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for AnonymousStream<S> {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        self.quota.check_age(cx)?;
+        let before = buf.filled().len();
+        ready!(Pin::new(&mut self.inner).poll_read(cx, buf))?;
+        Poll::Ready(self.quota.take(buf.filled().len() - before))
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for AnonymousStream<S> {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        self.quota.check_age(cx)?;
+        Pin::new(&mut self.inner).poll_write(cx, buf)
+    }
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.quota.check_age(cx)?;
+        Pin::new(&mut self.inner).poll_flush(cx)
+    }
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.quota.check_age(cx)?;
+        Pin::new(&mut self.inner).poll_shutdown(cx)
+    }
+}
+
 #[cfg(test)]
 mod tests {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
     use super::*;
 
     /// Returns how many of `peers` were not replaced.
@@ -208,5 +250,17 @@ mod tests {
         let addrs = (0..).map(|host| IpAddr::from(Ipv6Addr::from_bits((0xfd00 << 112) + host)));
         let held: Vec<_> = addrs.take(2 * CONNECTIONS_PER_ADDRESS).map(|addr| peers.admit(addr)).collect();
         assert_eq!(left(&held), CONNECTIONS_PER_ADDRESS);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn stream_times_out_if_the_peer_neither_writes_nor_reads() {
+        let connect = || {
+            let (server, client) = tokio::io::duplex(1);
+            (AnonymousStream::new(server, AnonymousPeers::default().admit("10.0.0.1".parse().unwrap())), client)
+        };
+        let (mut server, _client) = connect();
+        assert_eq!(server.read_u8().await.unwrap_err().kind(), io::ErrorKind::TimedOut);
+        let (mut server, _client) = connect();
+        assert_eq!(server.write_all(b"reply").await.unwrap_err().kind(), io::ErrorKind::TimedOut);
     }
 }
