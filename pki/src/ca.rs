@@ -21,6 +21,8 @@ use x509_parser::time::ASN1Time;
 
 /// Validity of a root certificate.
 const ROOT_VALIDITY: Duration = Duration::from_secs(20 * 365 * 24 * 3600);
+/// Minimum remaining validity of a root certificate that replaces another one, as in SwarmKit.
+const ROOT_VALIDITY_MIN: Duration = Duration::from_secs(365 * 24 * 3600);
 /// Duration between the start of a certificate's validity and the time of its issue. Tolerates
 /// clock differences between nodes.
 const BACKDATE: Duration = Duration::from_secs(3600);
@@ -209,6 +211,17 @@ impl RootAuthority {
             return Err(CaError::InvalidRoot("its subject has a duplicate attribute"));
         }
         Ok(root)
+    }
+
+    /// Returns an error if the certificate expires within a year.
+    pub fn check_remaining_validity(&self, now: SystemTime) -> Result<(), CaError> {
+        let der = CertificateDer::from_pem_slice(self.certificate_pem.as_bytes())
+            .map_err(|_| CaError::InvalidRoot("it is not PEM"))?;
+        let end_seconds = parse(&der)?.validity().not_after.timestamp();
+        if end_seconds < Timestamp::from_system(now + ROOT_VALIDITY_MIN).as_nanos() / 1_000_000_000 {
+            return Err(CaError::InvalidRoot("it expires too soon: use one that is valid for more than 365 days"));
+        }
+        Ok(())
     }
 
     /// Issues a certificate for another root CA (cross-signing).

@@ -58,6 +58,7 @@ fn root_ca_rotation_completes_once_every_node_has_a_new_certificate() {
     for (number, role) in [(2, "manager"), (3, "manager"), (4, "worker")] {
         assert!(join(cluster.host(number), &token_of(first, role)).success);
     }
+    await_worker_status(first, "Ready");
     first.ok(&["service", "create", "-d", "--name", "web", "--replicas", "4", "-p", "8080:8000", "skep/whoami"]);
     first.await_replicas("web", "4/4");
     let members = || (1..=4).map(|number| cluster.host(number)).collect::<Vec<_>>();
@@ -67,10 +68,7 @@ fn root_ca_rotation_completes_once_every_node_has_a_new_certificate() {
     // The CA rotation waits for a node that is down, and `swarm ca` names that node. The other
     // nodes already get new certificates.
     worker.kill_daemon();
-    wait_until("the worker counts as down", LIMIT, || {
-        let list = first.ok(&["node", "ls", "--format", "{{.Hostname}} {{.Status}}"]);
-        (list.contains("n4 Down"), list)
-    });
+    await_worker_status(first, "Down");
     cluster.host(2).ok(&["swarm", "ca", "--rotate", "-d"]);
     wait_until("the managers have certificates from the new root", LIMIT, || {
         let swarm = swarm_of(first);
@@ -87,11 +85,7 @@ fn root_ca_rotation_completes_once_every_node_has_a_new_certificate() {
         (swarm["RootRotationInProgress"] == true && list.lines().all(|key| key == issuer), list)
     });
     assert_eq!((roots(members()), token_of(first, "worker")), (before.clone(), token.clone()));
-    let ran = first.exec(
-        "timeout",
-        &["3", skep_chaos_tests::program().to_str().unwrap(), "-H", &first.socket(), "swarm", "ca", "--rotate"],
-    );
-    assert!(ran.stderr.contains("waiting for nodes that are down: n4"), "{ran:?}");
+    check_rotation_names_the_worker_that_is_down(first);
     // During the rotation, nodes can join, and the leader can be replaced.
     assert!(join(late, &token).success);
     cluster.host(cluster.leader(1)).kill_daemon();
@@ -121,7 +115,28 @@ fn root_ca_rotation_completes_once_every_node_has_a_new_certificate() {
     first.await_replicas("web", "4/4");
     let now = cluster.running();
     assert!(tasks.iter().all(|task| now.contains(task)), "{tasks:?} {now:?}");
-    assert!(late.curl(&format!("http://{}:8080/", worker.addr())).contains("Hostname"), "the port still works");
+    late.await_response(&format!("http://{}:8080/", worker.addr()), "Hostname");
+}
+
+#[track_caller]
+fn await_worker_status(manager: &Host, status: &str) {
+    wait_until(&format!("the worker has the status {status}"), LIMIT, || {
+        let list = manager.ok(&["node", "ls", "--format", "{{.Hostname}} {{.Status}}"]);
+        (list.contains(&format!("n4 {status}")), list)
+    });
+}
+
+fn check_rotation_names_the_worker_that_is_down(manager: &Host) {
+    let errors = manager.dir().join("errors");
+    let mut command = Command::new(skep_chaos_tests::program());
+    command.arg("-H").arg(manager.socket()).args(["swarm", "ca", "--rotate"]);
+    let mut client = command.stderr(std::fs::File::create(&errors).unwrap()).spawn().unwrap();
+    wait_until("the client names the node that is down", LIMIT, || {
+        let text = std::fs::read_to_string(&errors).unwrap();
+        (text.contains("waiting for nodes that are down: n4"), text)
+    });
+    client.kill().unwrap();
+    client.wait().unwrap();
 }
 
 #[test]
@@ -132,7 +147,7 @@ fn valid_custom_root_certificates_are_accepted() {
     let file = |name: &str| first.dir().join(name).display().to_string();
     let make = |name: &str, subject: &str, extra: &[&str]| {
         let (key, cert) = (file(&format!("{name}.key")), file(&format!("{name}.crt")));
-        let flags = ["req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-days", "30"];
+        let flags = ["req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-days", "730"];
         assert!(openssl(&[&flags[..], &["-keyout", &key, "-out", &cert, "-subj", subject], extra].concat()));
         (cert, key)
     };
@@ -161,7 +176,7 @@ fn valid_custom_root_certificates_are_accepted() {
     assert_eq!(output.trim(), std::fs::read_to_string(&good).unwrap().trim());
     await_root(&cluster);
     let renamed = file("renamed.crt");
-    assert!(openssl(&["req", "-x509", "-days", "30", "-key", &key, "-out", &renamed, "-subj", "/CN=renamed"]));
+    assert!(openssl(&["req", "-x509", "-days", "730", "-key", &key, "-out", &renamed, "-subj", "/CN=renamed"]));
     let stderr = first.fails(&["swarm", "ca", "--rotate", "--detach", "--ca-cert", &renamed, "--ca-key", &key]);
     assert!(stderr.contains("another subject"), "{stderr}");
     // `swarm inspect` omits the CA's private key. An update that sends this spec back must not
@@ -179,7 +194,7 @@ fn valid_custom_root_certificates_are_accepted() {
     }
     // Keys in older formats than PKCS #8 are accepted. The last rotation returns to the first root.
     let (rsa, rsa_key) = (file("rsa.crt"), file("rsa.key"));
-    let new = ["req", "-x509", "-newkey", "rsa:2048", "-nodes", "-days", "30", "-subj", "/CN=rsa"];
+    let new = ["req", "-x509", "-newkey", "rsa:2048", "-nodes", "-days", "730", "-subj", "/CN=rsa"];
     assert!(openssl(&[&new[..], &["-keyout", &rsa_key, "-out", &rsa]].concat()));
     for (kind, cert, key) in [("rsa", &rsa, &rsa_key), ("ec", &good, &key)] {
         let old = file(&format!("{kind}.old"));
@@ -202,7 +217,7 @@ fn swarm_is_created_and_recovered_with_the_requested_settings() {
     let host = cluster.host(1);
     host.start_daemon();
     let file = |name: &str| host.dir().join(name).display().to_string();
-    let flags = ["req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-days", "30"];
+    let flags = ["req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-days", "730"];
     let (cert, key) = (file("own.crt"), file("own.key"));
     assert!(openssl(&[&flags[..], &["-keyout", &key, "-out", &cert, "-subj", "/CN=own"]].concat()));
     let [cert, key] = [cert, key].map(|path| std::fs::read_to_string(path).unwrap());

@@ -88,6 +88,7 @@ fn next_root(cluster: &Cluster, spec: &ClusterSpec, rotate: &KeyRotation) -> Res
         // progress.
         return Ok(None);
     }
+    root.check_remaining_validity(now).map_err(invalid)?;
     let new = IssuerInfo::from_pem(root.certificate_pem()).map_err(invalid)?;
     for known in [&cluster.root_ca, cluster.signing_root()] {
         check_same_key_has_same_subject(&IssuerInfo::from_pem(&known.certificate_pem).map_err(invalid)?, &new)?;
@@ -107,4 +108,37 @@ fn check_same_key_has_same_subject(old: &IssuerInfo, new: &IssuerInfo) -> Result
     Err(ControlError::invalid(
         "the root certificate has the key of the swarm's CA, but another subject: keep the subject, or use a new key",
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::fixtures;
+
+    /// Returns a root CA that expires `days` after `now`.
+    fn root(now: SystemTime, days: u64) -> RootCa {
+        // A generated root CA is valid for 20 years.
+        let age = Duration::from_secs((20 * 365 - days) * 24 * 3600);
+        let (root, key_pem) = RootAuthority::generate(now - age).unwrap();
+        RootCa { certificate_pem: root.certificate_pem().to_owned(), key_pem, cross_signed_pem: String::new() }
+    }
+
+    #[test]
+    fn new_root_must_be_valid_for_a_year() {
+        let now = SystemTime::now();
+        let cluster = Cluster { root_ca: root(now, 30), ..fixtures::cluster() };
+        let starts_rotation = |root: &RootCa| {
+            let mut spec = ClusterSpec::default();
+            spec.ca.signing_ca_cert.clone_from(&root.certificate_pem);
+            let (root_key, now) = (root.key_pem.clone(), Timestamp::from_system(now));
+            let rotate = KeyRotation { worker: false, manager: false, unlock_key: false, root_key, now };
+            next_root(&cluster, &spec, &rotate).map(|next| next.is_some())
+        };
+        let error = starts_rotation(&root(now, 364)).unwrap_err();
+        assert!(error.message.contains("expires too soon"), "{error}");
+        assert_eq!(starts_rotation(&root(now, 366)), Ok(true));
+        assert_eq!(starts_rotation(&cluster.root_ca), Ok(false), "the current root can still cancel a rotation");
+    }
 }
