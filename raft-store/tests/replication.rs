@@ -10,6 +10,7 @@ use std::process::Command;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use skep_api::node::RaftMember;
 use skep_api::{Secret, SecretBytes, SecretId, SecretSpec, Timestamp};
 use skep_raft_store::{
@@ -17,7 +18,10 @@ use skep_raft_store::{
     TransactionError, WrongRecipient,
 };
 
-const LIMIT: Duration = Duration::from_secs(20);
+const LIMIT: Duration = Duration::from_secs(60);
+/// The minimum election timeout. With this value, a leader accepts writes for 4 s after the last
+/// reply, and is replaced after 6 to 8 s. A busy machine therefore causes no elections.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The simulated network between the stores of a test.
 #[derive(Clone)]
@@ -26,16 +30,10 @@ struct TestNetwork {
     shared: Arc<Mutex<NetworkState>>,
 }
 
+#[derive(Default)]
 struct NetworkState {
     stores: BTreeMap<String, Store>,
     disconnected: BTreeSet<String>,
-    election_timeout: Duration,
-}
-
-impl Default for NetworkState {
-    fn default() -> Self {
-        Self { stores: BTreeMap::new(), disconnected: BTreeSet::new(), election_timeout: Duration::from_millis(150) }
-    }
 }
 
 impl TestNetwork {
@@ -77,12 +75,7 @@ struct Swarm {
 
 impl Swarm {
     async fn new() -> Self {
-        Self::with_election_timeout(NetworkState::default().election_timeout).await
-    }
-
-    async fn with_election_timeout(election_timeout: Duration) -> Self {
-        let network = NetworkState { election_timeout, ..NetworkState::default() };
-        let swarm = Self { dir: tempfile::tempdir().unwrap(), shared: Arc::new(Mutex::new(network)) };
+        let swarm = Self { dir: tempfile::tempdir().unwrap(), shared: Arc::default() };
         swarm.start(1).await.initialize("m1").await.unwrap();
         let leader = swarm.leader(&[1]).await;
         for id in [2, 3] {
@@ -121,7 +114,7 @@ impl Swarm {
                         return store;
                     }
                 }
-                tokio::task::yield_now().await;
+                tokio::time::sleep(Duration::from_millis(10)).await;
             }
         })
         .await
@@ -130,18 +123,18 @@ impl Swarm {
 }
 
 async fn open(dir: &Path, id: u64, shared: Arc<Mutex<NetworkState>>) -> Result<Store, skep_raft_store::OpenError> {
-    let config = config(&dir.join(format!("m{id}")), id, shared.lock().unwrap().election_timeout);
+    let config = config(&dir.join(format!("m{id}")), id);
     Store::open(config, Arc::new(TestNetwork { from: format!("m{id}"), shared })).await
 }
 
-fn config(dir: &Path, raft_id: u64, election_timeout: Duration) -> StoreConfig {
+fn config(dir: &Path, raft_id: u64) -> StoreConfig {
     std::fs::create_dir_all(dir).unwrap();
     StoreConfig {
         raft_id,
         key: DataKey::load_or_create(&dir.join("key"), None).unwrap(),
         dir: dir.to_owned(),
         heartbeat: Duration::from_millis(50),
-        election_timeout,
+        election_timeout: ELECTION_TIMEOUT,
         snapshot_interval: 50,
         log_entries_kept: 10,
     }
@@ -195,7 +188,7 @@ async fn new_member_does_not_answer_for_its_predecessor() {
     // Only one of three members remains, although another store uses the address of a lost one.
     let second = swarm.store(2);
     let is_elected =
-        tokio::time::timeout(Duration::from_secs(2), second.leadership().wait_for(|now| now.is_leader)).await.is_ok();
+        tokio::time::timeout(ELECTION_TIMEOUT * 5, second.leadership().wait_for(|now| now.is_leader)).await.is_ok();
     assert!(!is_elected, "the new member has voted for its predecessor");
     assert!(new_member.view().cluster().is_none() && new_member.members().is_empty());
 }
@@ -216,8 +209,7 @@ async fn leader_without_a_majority_steps_down_until_it_has_one() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn leader_restarted_before_an_election_serves_no_stale_reads() {
-    // This long timeout delays the election of another leader.
-    let swarm = Swarm::with_election_timeout(Duration::from_secs(2)).await;
+    let swarm = Swarm::new().await;
     let leader = swarm.leader(&[1, 2, 3]).await;
     let id = leader.raft_id();
     let mut last = 0;
@@ -274,6 +266,7 @@ async fn leadership_is_transferred_on_request() {
 async fn leadership_transfer_leaves_no_write_with_unknown_outcome() {
     let swarm = Swarm::new().await;
     let leader = swarm.leader(&[1, 2, 3]).await;
+    let before = leader.read_index().await.unwrap();
     let writers: Vec<_> = (0..8_u128)
         .map(|writer| {
             let leader = leader.clone();
@@ -289,7 +282,7 @@ async fn leadership_transfer_leaves_no_write_with_unknown_outcome() {
             })
         })
         .collect();
-    tokio::time::sleep(Duration::from_millis(50)).await;
+    assert!(leader.wait_applied(before + 20, LIMIT).await);
     assert!(leader.transfer_leadership(LIMIT).await);
     let mut written = 0;
     for writer in writers {
@@ -304,7 +297,7 @@ async fn leadership_transfer_leaves_no_write_with_unknown_outcome() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn slow_follower_catches_up_with_a_snapshot() {
-    let swarm = Swarm::with_election_timeout(Duration::from_secs(2)).await;
+    let swarm = Swarm::new().await;
     let leader = swarm.leader(&[1, 2, 3]).await;
     let follower = (1..=3).find(|&id| !swarm.store(id).leadership().borrow().is_leader).unwrap();
     swarm.set_disconnected(follower, true);
@@ -402,7 +395,7 @@ type Damage = Box<dyn Fn(&mut Vec<u8>)>;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn damaged_database_is_recovered_from_its_backup() {
-    let swarm = Swarm::with_election_timeout(Duration::from_secs(2)).await;
+    let swarm = Swarm::new().await;
     let leader = swarm.leader(&[1, 2, 3]).await;
     for number in 0..180 {
         leader.propose(&create_secret(number)).await.unwrap();
@@ -442,7 +435,7 @@ async fn damaged_database_is_recovered_from_its_backup() {
         std::fs::write(copy.join("db/db"), database).unwrap();
         let recover = async || {
             let peers = Arc::new(TestNetwork { from: "recovered".into(), shared: Arc::default() });
-            let config = config(&copy, id, Duration::from_millis(150));
+            let config = config(&copy, id);
             Store::open_for_recovery(config, peers, "alone", Box::new(|_| Transaction::new(Timestamp::from_nanos(1))))
                 .await
         };
@@ -488,7 +481,7 @@ async fn unreachable_manager_does_not_become_a_voter_and_can_be_removed() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn members_can_be_added_and_removed_at_the_same_time() {
-    let swarm = Swarm::with_election_timeout(Duration::from_secs(2)).await;
+    let swarm = Swarm::new().await;
     let leader = swarm.leader(&[1]).await;
     for new in 4..16 {
         swarm.start(new).await;
@@ -504,6 +497,21 @@ async fn members_can_be_added_and_removed_at_the_same_time() {
         assert_eq!(leader.voters(), [1, 2, new].into());
         swarm.store(new - 1).shutdown().await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn interrupted_membership_change_is_completed() {
+    let swarm = Swarm::new().await;
+    let leader = swarm.leader(&[1]).await;
+    // Drop the call while its first log entry cannot be committed, as a timeout does.
+    swarm.set_disconnected(2, true);
+    assert!(leader.remove_member(3).now_or_never().is_none());
+    swarm.set_disconnected(2, false);
+    leader.propose(&create_secret(1)).await.unwrap();
+    assert_eq!(leader.voters(), [1, 2, 3].into(), "the old voters still count");
+    leader.complete_membership_change().await.unwrap();
+    leader.read_index().await.unwrap();
+    assert_eq!(leader.voters(), [1, 2].into());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -532,7 +540,7 @@ async fn store_is_recovered_if_only_its_backup_is_left() {
     store.leadership().wait_for(|now| now.is_leader).await.unwrap();
     store.propose(&create_secret(1)).await.unwrap();
     store.shutdown().await;
-    let original = config(&dir.path().join("m1"), 1, Duration::from_millis(150));
+    let original = config(&dir.path().join("m1"), 1);
     let config = StoreConfig { dir: dir.path().join("restored"), ..original };
     std::fs::create_dir(&config.dir).unwrap();
     std::fs::copy(dir.path().join("m1/backup"), config.dir.join("backup")).unwrap();
@@ -544,7 +552,7 @@ async fn store_is_recovered_if_only_its_backup_is_left() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn paused_updates_wait_while_proposals_go_ahead() {
-    let swarm = Swarm::with_election_timeout(Duration::from_secs(2)).await;
+    let swarm = Swarm::new().await;
     let leader = swarm.leader(&[1]).await;
     let paused = leader.pause_updates().await;
     let update = leader.update(|tables| Ok::<_, ()>((create_secret(2), tables.secrets.len())));

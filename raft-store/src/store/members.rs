@@ -66,6 +66,26 @@ impl Store {
         })
     }
 
+    /// Completes a membership change that was interrupted by a timeout or an election. Does nothing
+    /// if there is none.
+    ///
+    /// A change takes two log entries. After the first one, the group has a joint configuration: it
+    /// needs a majority of both the old and the new voters. Openraft does not write the second entry
+    /// once the call that started the change has ended.
+    pub fn complete_membership_change(&self) -> BoxFuture<'_, Result<(), ProposeError>> {
+        Box::pin(self.change_members(move || async move {
+            if !self.has_joint_configuration() {
+                return Ok(());
+            }
+            // An empty change keeps only the new voters.
+            self.raft.change_membership(ChangeMembers::AddVoterIds(BTreeSet::new()), false).await.map(drop)
+        }))
+    }
+
+    fn has_joint_configuration(&self) -> bool {
+        self.raft.metrics().borrow_watched().membership_config.membership().get_joint_config().len() > 1
+    }
+
     /// Returns the members that count towards the quorum.
     #[must_use]
     pub fn voters(&self) -> BTreeSet<RaftId> {
