@@ -4,7 +4,7 @@ use std::fs;
 use std::io::{Read as _, Write as _};
 use std::net::TcpListener;
 
-use skep_chaos_tests::{LIMIT, TestCluster, require_root, wait_until};
+use skep_chaos_tests::{Host, LIMIT, TestCluster, program, require_root, wait_until};
 
 #[test]
 fn clean_ups_keep_volumes_and_containers_that_they_do_not_own() {
@@ -93,4 +93,31 @@ fn build_keeps_the_layers_of_a_base_image_that_is_removed_meanwhile() {
         download.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\ntext").unwrap();
     });
     assert_eq!(host.ok(&["run", "--rm", "app", "cat", "/file"]), "text");
+}
+
+/// After a crash, a manager without a quorum may not know that the last change was committed.
+#[test]
+fn rotated_unlock_key_stays_valid_after_a_crash_without_a_quorum() {
+    require_root!();
+    let cluster = TestCluster::swarm(2, 2);
+    let host = cluster.host(1);
+    let await_locks = |count: usize| {
+        wait_until("the manager has locked its keys", LIMIT, || {
+            (host.log().matches(" locked this manager's keys").count() >= count, host.log())
+        });
+    };
+    host.ok(&["swarm", "update", "--autolock=true"]);
+    await_locks(1);
+    let key = host.ok(&["swarm", "unlock-key", "--rotate", "-q"]);
+    await_locks(2);
+    cluster.hosts().for_each(Host::kill_daemon);
+    for _ in 0..2 {
+        host.start_daemon();
+        let unlock = format!("echo {} | {} -H {} swarm unlock", key.trim(), program().display(), host.socket());
+        let unlocked = host.exec("sh", &["-c", &unlock]);
+        assert!(unlocked.success, "{unlocked:?}");
+        // Give the manager time to apply an outdated key.
+        std::thread::sleep(std::time::Duration::from_secs(1));
+        host.kill_daemon();
+    }
 }

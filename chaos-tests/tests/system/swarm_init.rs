@@ -1,4 +1,4 @@
-//! Tests that a failed `swarm init` leaves nothing running and deletes nothing.
+//! Tests that a failed `swarm init` or `swarm join` leaves nothing behind and deletes nothing.
 
 use std::net::TcpListener;
 
@@ -33,4 +33,18 @@ fn init_keeps_a_cluster_that_was_restored_while_the_daemon_runs() {
     host.stop_daemon();
     host.start_daemon();
     assert!(host.ok(&["config", "ls"]).contains("kept"));
+}
+
+#[test]
+fn join_with_an_invalid_data_path_address_adds_no_node() {
+    require_root!();
+    let cluster = TestCluster::new(2);
+    let [manager, new] = [1, 2].map(|number| cluster.host(number));
+    manager.start_daemon();
+    new.start_daemon();
+    manager.ok(&["swarm", "init", "--advertise-addr", manager.addr()]);
+    let token = manager.ok(&["swarm", "join-token", "-q", "manager"]);
+    let error = new.fails(&["swarm", "join", "--token", token.trim(), "--data-path-addr", "0.0.0.0", manager.addr()]);
+    assert!(error.contains("must be a non-zero IP address"), "{error}");
+    assert_eq!(manager.ok(&["node", "ls", "-q"]).lines().count(), 1);
 }

@@ -187,9 +187,7 @@ pub(crate) async fn run(client: &Client, command: SwarmCommand) -> anyhow::Resul
                 ..InitRequest::default()
             };
             settings.apply(&mut request.spec)?;
-            let node: String = client.post_json("/swarm/init", &request).await?;
-            print_line(&format!("Swarm initialized: current node ({node}) is now a manager.\n"))?;
-            show_token(client, "worker", false).await?;
+            init(client, &request).await?;
             if settings.autolock == Some(true) { show_unlock_key(client, false).await } else { Ok(()) }
         }
         SwarmCommand::Join { token, advertise_addr, listen_addr, availability, data_path, manager } => {
@@ -225,6 +223,29 @@ pub(crate) async fn run(client: &Client, command: SwarmCommand) -> anyhow::Resul
         SwarmCommand::Ca(args) => ca::run(client, args).await,
         SwarmCommand::Inspect(format) => format.print(&client.get_unparsed("/swarm").await?),
     }
+}
+
+/// Creates or recovers a swarm. Warns if a recovery found no data and created an empty swarm, which
+/// the Engine API reports as a success.
+async fn init(client: &Client, request: &InitRequest) -> anyhow::Result<()> {
+    let before_recovery: Option<Info> = if request.force_new_cluster { Some(client.get("/info").await?) } else { None };
+    let node: String = client.post_json("/swarm/init", request).await?;
+    print_line(&format!("Swarm initialized: current node ({node}) is now a manager.\n"))?;
+    show_token(client, "worker", false).await?;
+    // An inactive node can still have data, if a backup was restored while the daemon was running.
+    // A recovered swarm keeps its time of creation.
+    if let Some(before) = before_recovery.filter(|info| info.swarm.local_node_state == "inactive") {
+        let Swarm { created_at, .. } = client.get("/swarm").await?;
+        if created_at >= before.system_time {
+            eprintln!(
+                "warning: nothing was recovered: the new swarm is empty, because {}/swarm contained no manager's \
+                 data. To restore a backup, run 'skep swarm leave --force', put the backup in that directory, and \
+                 repeat this command.",
+                before.docker_root_dir
+            );
+        }
+    }
+    Ok(())
 }
 
 async fn join_token(client: &Client, rotate: bool, quiet: bool, role: &str) -> anyhow::Result<()> {

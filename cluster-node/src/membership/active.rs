@@ -205,7 +205,7 @@ impl ActiveNode {
     /// `None`.
     pub(super) async fn start_first_manager(&self, recovery_addr: Option<String>) -> anyhow::Result<Manager> {
         let manager = self.start_manager(recovery_addr).await?;
-        self.change_state(|state| state.in_raft = true);
+        self.record_raft_membership();
         Ok(manager)
     }
 
@@ -231,7 +231,6 @@ impl ActiveNode {
         self.bulk.set_store(Some(manager.store().clone()));
         tokio::spawn(self.events.clone().follow(manager.store().watch()));
         self.manager.send_replace(Some(manager.clone()));
-        self.set_failure(None);
         Ok(manager)
     }
 
@@ -268,6 +267,7 @@ impl ActiveNode {
         let before = self.state();
         let manager = self.start_manager(None).await?;
         if before.in_raft {
+            self.set_failure(None);
             return Ok(());
         }
         let joined = tokio::select! {
@@ -275,10 +275,15 @@ impl ActiveNode {
             () = self.stop.cancelled() => Err(anyhow::anyhow!("the node is stopping")),
         };
         match joined {
-            Ok(()) => self.change_state(|state| state.in_raft = true),
+            Ok(()) => self.record_raft_membership(),
             Err(_) => self.stop_manager().await,
         }
         joined
+    }
+
+    fn record_raft_membership(&self) {
+        self.change_state(|state| state.in_raft = true);
+        self.set_failure(None);
     }
 
     async fn stop_manager(&self) {

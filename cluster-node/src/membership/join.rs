@@ -8,7 +8,7 @@ use skep_pki::{JoinToken, NodeIdentity};
 use super::active::ActiveNode;
 use super::address::{advertise_addr, listen_addr, match_address_family, with_default_port};
 use super::state::NodeStateFile;
-use super::{Swarm, SwarmError, admission, check_data_path_port, data_path, failed};
+use super::{DATA_PATH_PORT, Swarm, SwarmError, admission, check_data_path_port, data_path, failed};
 
 const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -44,6 +44,8 @@ impl Swarm {
         }
         let managers: Vec<String> = request.managers.iter().map(|addr| with_default_port(addr)).collect();
         let listen = match_address_family(match_address_family(listen, &advertise), &managers[0]);
+        // Validate all addresses first: after the admission, a failure leaves a node in `node ls`.
+        let (data_path_addr, _) = data_path(&request.data_path_addr, DATA_PATH_PORT)?;
         let admitted = admission::join(&managers, &token, &request.token, &request.availability, JOIN_TIMEOUT).await?;
         let peer = &admitted.identity.peer;
         let node_id = peer.node();
@@ -51,7 +53,7 @@ impl Swarm {
         // connection to the manager. The worker's address may therefore change.
         let is_dynamic = request.advertise.is_empty() && peer.role() == NodeRole::Worker;
         let advertise = if is_dynamic { port_only() } else { advertise };
-        let data_path = data_path(&request.data_path_addr, check_data_path_port(admitted.data_path_port)?)?;
+        let data_path = (data_path_addr, check_data_path_port(admitted.data_path_port)?);
         let state = NodeStateFile::new(node_id, listen, &advertise, managers, data_path);
         let started = self.start_joined_node(admitted.identity, state).await;
         if let Err(error) = started {

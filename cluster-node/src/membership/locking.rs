@@ -65,6 +65,11 @@ impl ActiveNode {
         loop {
             let manager = managers.borrow_and_update().clone();
             let mut commits = manager.as_ref().map(|manager| manager.store().watch());
+            tokio::select! {
+                () = self.stop.cancelled() => return,
+                changed = managers.changed() => if changed.is_ok() { continue } else { return },
+                () = catch_up(manager.as_ref()) => {}
+            }
             loop {
                 let key = manager.as_ref().and_then(|manager| Some(manager.stale_view().cluster()?.unlock_key.clone()));
                 if let Some(key) = key
@@ -84,6 +89,14 @@ impl ActiveNode {
             }
         }
     }
+}
+
+/// Waits until the manager has applied all committed changes. After a crash, its state can be older
+/// than the key files, which would then be locked with an old key or not at all.
+async fn catch_up(manager: Option<&Manager>) {
+    let Some(manager) = manager else { return };
+    // A failed read has already waited for a leader.
+    while manager.read().await.is_err() {}
 }
 
 /// Waits for a commit that changes the cluster's settings.

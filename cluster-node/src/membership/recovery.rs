@@ -19,7 +19,7 @@ impl Swarm {
     /// Recovers the cluster from this manager's data after a majority of the managers was lost
     /// permanently. This node becomes the only manager. Returns its ID.
     ///
-    /// If this node is not in a swarm, creates a new one.
+    /// If this node is not in a swarm, logs a warning and creates a new one, like Docker.
     pub async fn recover(&self, request: InitRequest) -> Result<String, SwarmError> {
         let guard = self.membership_lock.lock().await;
         let to_error = failed("recovering the swarm");
@@ -36,6 +36,8 @@ impl Swarm {
             None => NodeStateFile::load(&self.config.dir).map_err(|error| to_error(&format!("{error:#}")))?,
         };
         let Some(mut state) = state else {
+            let dir = self.config.dir.display().to_string();
+            tracing::warn!(dir, "found no manager's data to recover: creating an empty swarm");
             drop(guard);
             return self.init(request).await;
         };
