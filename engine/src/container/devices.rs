@@ -14,6 +14,10 @@ use skep_bpf::{Assembler, JumpCondition, Program, ProgramKind, R0, R1, R2, R3, R
 use crate::container::cgroup::{self, has_cgroups_v2};
 use crate::container::config::ContainerConfig;
 
+/// The number of directory levels that are searched for devices. Any user of the host can create
+/// deeper trees, for example in `/dev/shm`.
+const DEPTH_MAX: usize = 8;
+
 /// Returns the rules of the device cgroup, which allow standard devices such as `/dev/null` and the
 /// configured devices. The container may create a node for any device (`mknod`), but can only open
 /// the allowed devices.
@@ -223,6 +227,11 @@ impl DeviceFile {
 /// Returns the device node at `host_path`, or all device nodes below it if it is a directory.
 /// `path` is the corresponding path in the container.
 fn find_nodes(host_path: &str, path: &str) -> Vec<DeviceFile> {
+    find_nodes_within(DEPTH_MAX, host_path, path)
+}
+
+/// Like [`find_nodes`], but descends at most `depth` levels.
+fn find_nodes_within(depth: usize, host_path: &str, path: &str) -> Vec<DeviceFile> {
     let Ok(meta) = fs::metadata(host_path) else { return Vec::new() };
     let kind = meta.file_type();
     if kind.is_char_device() || kind.is_block_device() {
@@ -236,12 +245,14 @@ fn find_nodes(host_path: &str, path: &str) -> Vec<DeviceFile> {
             gid: meta.gid(),
         }];
     }
+    let Some(depth) = depth.checked_sub(1) else { return Vec::new() };
     let entries = fs::read_dir(host_path).into_iter().flatten().flatten();
     // Skip symlinks, because they may form loops.
     let entries = entries.filter(|entry| entry.file_type().is_ok_and(|kind| !kind.is_symlink()));
     let below = entries.flat_map(|entry| {
         let name = entry.file_name().to_string_lossy().into_owned();
-        find_nodes(&Path::new(host_path).join(&name).to_string_lossy(), &Path::new(path).join(&name).to_string_lossy())
+        let [host_path, path] = [host_path, path].map(|dir| Path::new(dir).join(&name));
+        find_nodes_within(depth, &host_path.to_string_lossy(), &path.to_string_lossy())
     });
     below.collect()
 }
@@ -309,5 +320,14 @@ mod tests {
         assert!(is_allowed(block, write, 77, 1) && is_allowed(char, write, 77, 1) && !is_allowed(char, write, 77, 2));
         // No BPF program is needed if everything is allowed.
         assert!(program(&rules_of(&ContainerConfig { privileged: true, ..config })).is_none());
+    }
+
+    #[test]
+    fn search_in_a_deep_directory_needs_little_stack() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::create_dir_all(dir.path().join("a/".repeat(400))).unwrap();
+        let path = dir.path().display().to_string();
+        let search = std::thread::Builder::new().stack_size(128 << 10).spawn(move || contains_device(&path));
+        assert!(!search.unwrap().join().unwrap());
     }
 }

@@ -5,7 +5,7 @@ use skep_api::container::MountKind;
 use super::*;
 
 /// Converts a request like [`create`] does. Removes bind mounts, as their source directories would
-/// be created on this host.
+/// be created on this host, and replaces devices, as their paths would be searched.
 fn read_request(body: &[u8]) -> Result<ContainerConfig, ApiError> {
     let settings = ContainerSettings::default();
     let mut request = parse_request(body)?;
@@ -14,6 +14,7 @@ fn read_request(body: &[u8]) -> Result<ContainerConfig, ApiError> {
     reject_unsupported(host)?;
     host.binds.retain(|bind| !bind.starts_with('/'));
     host.mounts.retain(|mount| mount.kind != MountKind::Bind);
+    host.devices.iter_mut().for_each(|device| "/dev/null".clone_into(&mut device.path_on_host));
     let default = Defaults { containers: &settings, log: LogConfig::default(), host_ip: None };
     let config = convert(&request, "name", None, default)?;
     Ok(ContainerConfig { requested: Some(Box::new(requested_settings(request))), ..config })
