@@ -152,12 +152,12 @@ impl Engine {
         let ran = if never_ran { Duration::ZERO } else { exit.finished_at.since(exit.started_at) };
         let is_out_of_memory = code == SIGKILL_EXIT_CODE && exit.oom_killed;
         let action = container.handle(LifecycleEvent::Released(exit));
-        container.try_save_state();
         if is_out_of_memory {
             self.emit_event_for_container(container, "oom", &[]);
         }
         let attributes = [("exitCode", code.to_string()), ("execDuration", ran.as_secs().to_string())];
         self.emit_event_for_container(container, "die", &attributes);
+        container.try_save_state();
         self.perform_action(action, container).await;
     }
 
@@ -325,15 +325,21 @@ impl Engine {
     ) -> Result<ContainerExit, EngineError> {
         let config = container.config();
         let own = if config.stop_signal.is_empty() { "SIGTERM" } else { &config.stop_signal };
-        self.kill(&container.id, signal.unwrap_or(own)).await?;
+        self.kill_unless_exited(container, signal.unwrap_or(own)).await?;
         let grace = grace.or(config.stop_timeout).unwrap_or(STOP_GRACE);
         if let Ok(exit) = tokio::time::timeout(grace, self.wait(&container.id)).await {
             return exit;
         }
-        self.kill(&container.id, "SIGKILL").await?;
+        self.kill_unless_exited(container, "SIGKILL").await?;
         tokio::time::timeout(KILL_TIMEOUT, self.wait(&container.id)).await.unwrap_or_else(|_| {
             Err(EngineError::WrongState { id: container.id.clone(), found: "running", wanted: "killed" })
         })
+    }
+
+    /// Like [`kill`](Self::kill), but succeeds if the container has just exited on its own.
+    async fn kill_unless_exited(&self, container: &Container, signal: &str) -> Result<(), EngineError> {
+        let sent = self.kill(&container.id, signal).await;
+        if matches!(*container.state.borrow(), ContainerState::Exited(_)) { Ok(()) } else { sent }
     }
 
     /// Sends a signal, given by name or number, to a container's first process.
