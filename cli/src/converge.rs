@@ -38,6 +38,9 @@ pub(crate) struct WaitArgs {
     /// Whether the user requested a rollback. Any other rollback is reported as a failure.
     #[arg(skip)]
     pub(crate) is_rollback: bool,
+    /// Whether the service has just been created.
+    #[arg(skip)]
+    pub(crate) is_new: bool,
 }
 
 /// Waits until all tasks of the service have been running for the monitor period, or until the job
@@ -55,6 +58,7 @@ pub(crate) async fn wait(client: &Client, service: &str, options: &WaitArgs) -> 
     let mut stable_since: Option<Instant> = None;
     // Treat existing task failures as reported, so that only new failures are printed.
     let mut reported = observe(client, service, options).await?.failures;
+    reported.retain(|_| !options.is_new);
     let mut last = String::new();
     loop {
         let observed = observe(client, service, options).await?;

@@ -152,7 +152,8 @@ async fn create(client: &Client, args: ServiceCreateArgs) -> anyhow::Result<()> 
     if !args.spec.wait.quiet {
         print_line(&created.id)?;
     }
-    if args.spec.wait.detach { Ok(()) } else { converge::wait(client, &created.id, &args.spec.wait).await }
+    let wait = WaitArgs { is_new: true, ..args.spec.wait.clone() };
+    if wait.detach { Ok(()) } else { converge::wait(client, &created.id, &wait).await }
 }
 
 /// A table row of `skep service ls`.
