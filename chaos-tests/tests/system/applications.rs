@@ -1,8 +1,9 @@
 //! Tests `skep up` and `skep down`, which deploy the application of a Compose file.
 
 use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
 
-use skep_chaos_tests::{Host, TestCluster, require_root};
+use skep_chaos_tests::{Host, LIMIT, TestCluster, program, require_root, wait_for, wait_until};
 
 /// A Compose file with a web server that depends on a database and a migration. The server serves
 /// the file `page` from the directory of the Compose file.
@@ -60,7 +61,14 @@ fn application_is_built_deployed_updated_and_removed() {
     let output = up(host, &file);
     assert_eq!(output.matches("Building image shop-web").count(), 1, "{output}");
     assert!(output.contains(&format!("http://{}:8080", host.addr())) && !output.contains("debug"), "{output}");
-    let pages = || cluster.hosts().map(|host| host.curl("http://127.0.0.1:8080/page")).collect::<Vec<_>>();
+    // A node may learn of new tasks after `up` has returned. Until then, it returns no page.
+    let page = |host: &Host| {
+        wait_for("the node returns a page", LIMIT, || {
+            let text = host.curl("http://127.0.0.1:8080/page");
+            if text.is_empty() { Err(host.log()) } else { Ok(text) }
+        })
+    };
+    let pages = || cluster.hosts().map(page).collect::<Vec<_>>();
     assert_eq!(pages(), ["one"; 3]);
 
     // The migration runs again before the web servers are replaced.
@@ -148,10 +156,22 @@ fn failures_are_explained_and_waiting_can_be_interrupted() {
         host,
         "services: {web: {image: busybox, command: sleep 1000, stop_grace_period: 0s, healthcheck: {test: test -e /ready}}}",
     );
-    let skep = skep_chaos_tests::program();
-    let (skep, socket) = (skep.to_str().unwrap(), host.socket());
-    let interrupted =
-        host.exec("timeout", &["-s", "INT", "1", skep, "-H", &socket, "up", "-f", file.to_str().unwrap()]);
-    assert!(interrupted.stdout.contains("The application continues to start in the background"), "{interrupted:?}");
+    let output = interrupt_up(host, &file);
+    assert!(output.contains("The application continues to start in the background"), "{output}");
     assert!(host.ok(&["service", "ls"]).contains("shop_web"));
+}
+
+/// Runs `skep up`, and interrupts it once it waits for the service `web`. Returns its output.
+fn interrupt_up(host: &Host, file: &Path) -> String {
+    let output = host.dir().join("output");
+    let mut command = Command::new(program());
+    command.arg("-H").arg(host.socket()).args(["up", "-f"]).arg(file).stderr(Stdio::null());
+    let mut client = command.stdout(std::fs::File::create(&output).unwrap()).spawn().unwrap();
+    wait_until("the client shows the state of the service", LIMIT, || {
+        let text = std::fs::read_to_string(&output).unwrap();
+        (text.lines().any(|line| line.starts_with("web  ")), text)
+    });
+    assert!(host.exec("kill", &["-INT", &client.id().to_string()]).success);
+    client.wait().unwrap();
+    std::fs::read_to_string(&output).unwrap()
 }

@@ -2,6 +2,8 @@
 
 use skep_chaos_tests::{Host, LIMIT, TestCluster, require_root, wait_until};
 
+use crate::readiness::await_addresses;
+
 fn run(host: &Host, name: &str, args: &[&str]) {
     let all = [&["run", "-d", "--name", name], args, &["skep/whoami"]].concat();
     host.ok(&all);
@@ -45,8 +47,9 @@ fn containers_on_any_node_can_join_an_attachable_network() {
 
     // A network alias cannot take over the name of a service.
     run(second, "thief", &["--network", "open", "--network-alias", "web"]);
+    let thief = await_addresses(third, "app", "thief", 1);
     let vip = third.look_up("app", "web");
-    assert!(vip.len() == 1 && !vip.contains(second.look_up("db", "thief").first().unwrap()), "{vip:?}");
+    assert!(vip.len() == 1 && vip != thief, "{vip:?}");
     // Invalid network attachments are rejected with an error that explains the problem.
     for (host, args, want) in [
         (second, ["--network", "closed"].as_slice(), "not manually attachable"),

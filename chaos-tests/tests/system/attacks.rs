@@ -143,7 +143,8 @@ fn mounts_stay_in_the_container_if_a_link_replaces_the_mount_point() {
     let mounts = || fs::read_to_string(format!("/proc/{}/mounts", host.daemon_pid())).unwrap();
     let until = Instant::now() + Duration::from_secs(8);
     let mut started = 0;
-    while Instant::now() < until {
+    // The attack makes some attempts fail, and a busy machine has time for only a few.
+    while Instant::now() < until || (started == 0 && Instant::now() < until + LIMIT) {
         let flags = ["run", "--rm", "-v", "shared:/shared", "-v", "inner:/shared/place", "--tmpfs", "/shared/place/t"];
         let ran = host.run(&[&flags[..], &["busybox", "sh", "-c", "cat /shared/place/secret; ls /shared"]].concat());
         assert!(!ran.stdout.contains(SECRET), "{ran:?}");
@@ -176,7 +177,8 @@ fn copying_files_never_follows_links_to_the_host() {
     fs::write(&into, "from the user").unwrap();
     let until = Instant::now() + Duration::from_secs(6);
     let mut copied = 0;
-    while Instant::now() < until {
+    // The attack makes some attempts fail, and a busy machine has time for only a few.
+    while Instant::now() < until || (copied == 0 && Instant::now() < until + LIMIT) {
         for dir in ["w", "v"] {
             let inner = format!("attacker:/{dir}/real{}/secret", fixture.path());
             let _ = fs::remove_file(&out);
@@ -275,7 +277,8 @@ fn ports_published_on_localhost_are_unreachable_from_other_hosts() {
     let address = |name: &str| host.ok(&["inspect", "-f", "{{.NetworkSettings.IPAddress}}", name]).trim().to_owned();
     let reaches = |from: &Host, url: &str| from.exec("curl", &["-s", "-m", "2", "-o", "/dev/null", url]).success;
     let url = |port: u16| format!("http://{}:{port}/passwd", host.addr());
-    assert!(reaches(host, "http://127.0.0.1:8088/passwd") && reaches(other, &url(8089)));
+    host.await_response("http://127.0.0.1:8088/passwd", "root");
+    other.await_response(&url(8089), "root");
     let direct = format!("http://{}/passwd", address("own"));
     assert!(other.exec("ip", &["route", "add", "172.17.0.0/16", "via", host.addr()]).success);
     let check = |when: &str| {
@@ -481,10 +484,11 @@ fn local_users_cannot_read_any_file_of_the_daemon() {
 /// Tests the AppArmor profiles of containers, on hosts that support them.
 #[test]
 fn apparmor_restricts_containers_with_extra_capabilities() {
-    require_root!();
     if !fs::read_to_string("/sys/module/apparmor/parameters/enabled").is_ok_and(|text| text.starts_with('Y')) {
         return skip("this kernel has no AppArmor");
     }
+    // This test unloads the default profile, which the containers of all other tests use.
+    require_root!(alone);
     let fixture = SecurityFixture::new(1);
     let host = fixture.host();
     let label = ["busybox", "cat", "/proc/self/attr/current"];

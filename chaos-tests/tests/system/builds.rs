@@ -2,7 +2,7 @@
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::time::{Duration, SystemTime};
 
 use skep_chaos_tests::{LIMIT, TestCluster, program, require_root, wait_until};
@@ -517,10 +517,12 @@ fn a_build_stops_when_its_client_disconnects() {
     require_root!();
     let (cluster, context) = fixture("FROM busybox\nRUN sleep 1000\n");
     let host = cluster.host(1);
-    let (skep, socket) = (program(), host.socket());
-    let build = ["5", skep.to_str().unwrap(), "-H", &socket, "build", context.path().to_str().unwrap()];
-    host.spawn("timeout", &build);
+    let mut client = Command::new(program());
+    client.arg("-H").arg(host.socket()).arg("build").arg(context.path());
+    let mut client = client.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
     let containers = || host.ok(&["ps", "-aq"]);
-    wait_until("the step runs", LIMIT, || (!containers().is_empty(), String::new()));
+    wait_until("the step runs", LIMIT, || (!host.ok(&["ps", "-q"]).is_empty(), containers()));
+    client.kill().unwrap();
+    client.wait().unwrap();
     wait_until("the step's container is removed", LIMIT, || (containers().is_empty(), containers()));
 }

@@ -133,8 +133,9 @@ fn service_flags_add_and_remove_settings() {
     host.await_replicas("web", "1/1");
     let (name, pid) = host.running().into_iter().next().unwrap();
     assert!(name.starts_with("web.1."), "{name}");
-    let environment = std::fs::read(format!("/proc/{pid}/environ")).unwrap();
-    assert!(String::from_utf8_lossy(&environment).contains("GREEN=2"));
+    // The file is empty for a moment while the shell executes `sleep`.
+    let environment = || std::fs::read_to_string(format!("/proc/{pid}/environ")).unwrap();
+    wait_until("the process has its variables", LIMIT, || (environment().contains("GREEN=2"), environment()));
     let pretty = host.ok(&["service", "inspect", "--pretty", "web"]);
     for want in ["Name: web", "Search: ex.am", "Hosts: 10.1.2.3 db", "Target: /scratch", "Command: sh -c sleep 1000"] {
         assert!(pretty.contains(want), "{want} is missing: {pretty}");

@@ -137,8 +137,10 @@ fn volume_moves_with_its_task_and_is_only_attached_there() {
     let update = ["service", "update", "-d", "--constraint-rm", &from, "--constraint-add", &to, "keeper"];
     manager.docker(&update);
     swarm.await_on("keeper", third);
-    let log = || std::fs::read_to_string(find(&swarm.storage, "log")).unwrap();
-    assert_eq!(log(), format!("{}\n{}\n", second.name(), third.name()));
+    wait_until("both tasks have written to the same file", LIMIT, || {
+        let log = std::fs::read_to_string(find(&swarm.storage, "log")).unwrap();
+        (log == format!("{}\n{}\n", second.name(), third.name()), log)
+    });
     let calls = swarm.calls();
     let at = |call: &str| calls.find(call).unwrap_or_else(|| panic!("no {call} in {calls}"));
     let (unstaged, unpublished, published) = (
@@ -363,10 +365,14 @@ fn block_volume_moves_with_its_task() {
     manager.docker(&["volume", "create", "-d", "disks", "--scope", "single", "disk"]);
     swarm.await_volume("disk", "the driver has created the volume", is_created);
     let script = "dd if=/dev/volume bs=16 count=1 2>/dev/null; hostname | dd of=/dev/volume conv=notrunc,fsync 2>/dev/null; \
-                  exec sleep 1000";
+                  echo written; exec sleep 1000";
     let [first, second] = [1, 2].map(|number| format!("node.hostname=={}", swarm.cluster.host(number).name()));
     manager.docker(&service("writer", &first, "type=cluster,src=disk,dst=/dev/volume", &["sh", "-c", script]));
     swarm.await_on("writer", manager);
+    wait_until("the first task has written its data", LIMIT, || {
+        let logs = manager.ok(&["service", "logs", "--raw", "writer"]);
+        (logs.contains("written"), logs)
+    });
     manager.ok(&["service", "update", "-d", "--constraint-rm", &first, "--constraint-add", &second, "writer"]);
     swarm.await_on("writer", swarm.cluster.host(2));
     wait_until("the second task has read the data of the first one", LIMIT, || {
@@ -375,8 +381,11 @@ fn block_volume_moves_with_its_task() {
     });
     manager.ok(&["service", "rm", "writer"]);
     swarm.await_volume("disk", "the volume is detached from all nodes", |volume| nodes_with(volume) == 0);
-    let loop_devices = manager.exec("losetup", &["--list", "--noheadings"]).stdout;
-    assert!(!loop_devices.contains(swarm.storage.to_str().unwrap()), "{loop_devices}");
+    // The kernel delays the removal of a loop device while another process, such as udev, uses it.
+    wait_until("the loop device is removed", LIMIT, || {
+        let loop_devices = manager.exec("losetup", &["--list", "--noheadings"]).stdout;
+        (!loop_devices.contains(swarm.storage.to_str().unwrap()), loop_devices)
+    });
 }
 
 #[test]

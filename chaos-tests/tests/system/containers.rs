@@ -5,6 +5,8 @@ use std::process::{Command, Stdio};
 
 use skep_chaos_tests::{Host, LIMIT, TestCluster, has_docker, require_root, wait_until};
 
+use crate::readiness::await_listening;
+
 #[test]
 fn docker_client_runs_containers() {
     require_root!();
@@ -46,11 +48,19 @@ fn docker_client_runs_containers() {
     });
     assert_eq!(ok(&["ps", "-q", "--no-trunc", "--filter", "label=team=a"]), id);
     assert_eq!(ok(&["inspect", "-f", "{{.State.Running}} {{.HostConfig.Memory}}", "web"]).trim(), "true 67108864");
-    assert!(ok(&["logs", "web"]).contains("whoami listens on port 8000"));
+    let await_starts = |count: usize| {
+        wait_until("the server has logged its start", LIMIT, || {
+            let logs = ok(&["logs", "web"]);
+            (logs.matches("whoami listens on port 8000").count() == count, logs)
+        });
+    };
+    await_starts(1);
     let (code, _, stderr) = docker(&["run", "-d", "--name", "web", "skep/whoami"]);
     assert!(code == 125 && stderr.contains("in use"), "{code} {stderr}");
     ok(&["restart", "-t", "2", "web"]);
-    ok(&["stop", "-t", "2", "web"]);
+    // The server ignores SIGTERM until it has installed its signal handler.
+    await_starts(2);
+    ok(&["stop", "-t", "60", "web"]);
     assert_eq!(ok(&["wait", "web"]).trim(), "0");
     ok(&["start", "web"]);
     ok(&["kill", "web"]);
@@ -183,6 +193,7 @@ fn skep_client_runs_containers() {
         "/www",
     ]);
     host.ok(&["exec", "web", "sh", "-c", "echo page > /www/index.html"]);
+    await_listening(host, "web", 80);
     let page = host.ok(&["run", "--rm", "--network", "front", "busybox", "wget", "-qO-", "http://web/"]);
     assert_eq!(page, "page\n");
     assert!(host.ok(&["inspect", "--format", "{{.State.Status}}", "web"]).contains("running"));
@@ -517,17 +528,21 @@ fn connections_of_disconnected_clients_are_closed() {
     let skep = skep_chaos_tests::program();
     let open_files = || std::fs::read_dir(format!("/proc/{}/fd", host.daemon_pid())).unwrap().count();
     let before = open_files();
+    let mut clients = Vec::new();
     for command in
         [&["attach", "--no-stdin", "plain"][..], &["attach", "--no-stdin", "terminal"], &["logs", "-f", "plain"]]
     {
         for _ in 0..5 {
-            host.spawn(
-                "timeout",
-                &[&["-s", "KILL", "5", skep.to_str().unwrap(), "-H", &host.socket()], command].concat(),
-            );
+            let mut client = Command::new(&skep);
+            client.arg("-H").arg(host.socket()).args(command).stdout(Stdio::null()).stderr(Stdio::null());
+            clients.push(client.spawn().unwrap());
         }
     }
     wait_until("the clients are connected", LIMIT, || (open_files() >= before + 15, String::new()));
+    for mut client in clients {
+        client.kill().unwrap();
+        client.wait().unwrap();
+    }
     wait_until("the connections of exited clients are closed", LIMIT, || {
         (open_files() < before + 5, open_files().to_string())
     });

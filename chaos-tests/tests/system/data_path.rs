@@ -6,7 +6,11 @@ use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::os::fd::AsRawFd as _;
 use std::time::{Duration, Instant};
 
-use skep_chaos_tests::{Host, TestCluster, has_aes_instructions, require_root, skip, wait_until, within_network_of};
+use skep_chaos_tests::{
+    Host, LIMIT, TestCluster, has_aes_instructions, require_root, skip, wait_until, within_network_of,
+};
+
+use crate::readiness::{await_addresses, await_diagnosis, await_response};
 
 /// Returns the PID of the host's container whose name starts with `task`.
 fn pid_of(host: &Host, task: &str) -> u32 {
@@ -17,26 +21,36 @@ fn pid_of(host: &Host, task: &str) -> u32 {
 /// Sends a large datagram and a TCP stream from one container to another. Panics unless both arrive
 /// unchanged.
 fn assert_data_arrives(from: u32, to: u32, address: IpAddr) {
-    let large: Vec<u8> = (0..60_000u32).map(|n| n.to_le_bytes()[0]).collect();
-    let limit = Some(Duration::from_secs(10));
+    assert_datagram_arrives(from, to, address);
+    assert_stream_arrives(from, to, address);
+}
+
+fn large_payload() -> Vec<u8> {
+    (0..60_000u32).map(|n| n.to_le_bytes()[0]).collect()
+}
+
+fn assert_datagram_arrives(from: u32, to: u32, address: IpAddr) {
+    let large = large_payload();
     let receiver = within_network_of(to, || UdpSocket::bind("[::]:0").unwrap());
-    receiver.set_read_timeout(limit).unwrap();
+    receiver.set_read_timeout(Some(LIMIT)).unwrap();
     let target = (address, receiver.local_addr().unwrap().port());
     let any = SocketAddr::new(if address.is_ipv4() { [0; 4].into() } else { [0; 16].into() }, 0);
     within_network_of(from, || UdpSocket::bind(any).unwrap().send_to(&large, target).unwrap());
     let mut received = vec![0; 65_536];
     let len = receiver.recv(&mut received).expect("the fragmented datagram arrives");
     assert!(received[..len] == large, "the datagram is unchanged");
+}
 
+fn assert_stream_arrives(from: u32, to: u32, address: IpAddr) {
     let listener = within_network_of(to, || TcpListener::bind("[::]:0").unwrap());
     let port = listener.local_addr().unwrap().port();
-    let bulk: Vec<u8> = large.iter().copied().cycle().take(20 << 20).collect();
+    let bulk: Vec<u8> = large_payload().into_iter().cycle().take(20 << 20).collect();
     let sent = bulk.clone();
     let sender = std::thread::spawn(move || {
         within_network_of(from, || TcpStream::connect((address, port)).unwrap().write_all(&sent))
     });
     let (mut stream, _) = listener.accept().unwrap();
-    stream.set_read_timeout(limit).unwrap();
+    stream.set_read_timeout(Some(LIMIT)).unwrap();
     let mut received = Vec::new();
     stream.read_to_end(&mut received).expect("the stream arrives");
     sender.join().unwrap().unwrap();
@@ -48,9 +62,11 @@ fn assert_data_arrives(from: u32, to: u32, address: IpAddr) {
 fn missing_replies(secs: u64, from: u32, (to, address): (u32, &str), action: impl FnOnce() + Send) -> Vec<Duration> {
     let server = within_network_of(to, || UdpSocket::bind("0.0.0.0:0").unwrap());
     let port = server.local_addr().unwrap().port();
-    server.set_read_timeout(Some(Duration::from_secs(3))).unwrap();
+    server.set_read_timeout(Some(Duration::from_secs(6))).unwrap();
     let client = within_network_of(from, || UdpSocket::bind("0.0.0.0:0").unwrap());
-    client.set_read_timeout(Some(Duration::from_millis(500))).unwrap();
+    // A busy machine can delay a reply by seconds. WireGuard repeats a handshake after 5 s, so a
+    // datagram that waits for a repeated handshake still counts as lost.
+    client.set_read_timeout(Some(Duration::from_secs(4))).unwrap();
     let mut lost = Vec::new();
     std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -128,7 +144,7 @@ fn key_rotation_loses_no_packets() {
     for (before, after) in before.iter().zip(&after) {
         assert!(after.chunks(32).all(|key| key != &before[..32]), "every node has rotated its key");
     }
-    let diagnosis = first.ok(&["network", "diagnose"]);
+    let diagnosis = await_diagnosis(first);
     assert!(!diagnosis.contains("public key differs"), "{diagnosis}");
 }
 
@@ -194,12 +210,16 @@ fn data_path_encrypts_connections_in_parallel_queues() {
     let sent_by =
         |host: &Host| senders().iter().filter(|sender| sender.starts_with(&format!("{}.", host.addr()))).count();
     wait_until("both hosts send from all of their queues", Duration::from_secs(60), || {
-        std::thread::scope(|scope| {
-            for _ in 0..4 {
-                scope.spawn(|| assert_data_arrives(pids[0], pids[1], addresses[1]));
-                scope.spawn(|| assert_data_arrives(pids[1], pids[0], addresses[0]));
-            }
-        });
+        // Do not send datagrams together with streams, which fill the queues until packets are dropped.
+        let checks: [fn(u32, u32, IpAddr); 2] = [assert_datagram_arrives, assert_stream_arrives];
+        for check in checks {
+            std::thread::scope(|scope| {
+                for _ in 0..4 {
+                    scope.spawn(move || check(pids[0], pids[1], addresses[1]));
+                    scope.spawn(move || check(pids[1], pids[0], addresses[0]));
+                }
+            });
+        }
         ((sent_by(first), sent_by(second)) == (3, 2), format!("{:?}", senders()))
     });
 }
@@ -236,7 +256,7 @@ fn packets_seen_by_rules(host: &Host) -> u64 {
 /// Waits until connection tracking in a host's overlay namespace has no established connections.
 fn await_no_open_connections(host: &Host) {
     let netns = format!("--net={}", host.dir().join("run/overlay/netns").display());
-    wait_until("connection tracking has no established connections", Duration::from_secs(5), || {
+    wait_until("connection tracking has no established connections", LIMIT, || {
         let connections = host.exec("nsenter", &[&netns, "cat", "/proc/net/nf_conntrack"]).stdout;
         (!connections.contains("ESTABLISHED"), connections)
     });
@@ -245,7 +265,7 @@ fn await_no_open_connections(host: &Host) {
 /// Returns whether the kernel supports forwarding overlay packets with eBPF. Prints a message if
 /// not.
 fn has_fast_path(host: &Host) -> bool {
-    let diagnosis = host.ok(&["network", "diagnose"]);
+    let diagnosis = await_diagnosis(host);
     let has = diagnosis.contains("packets of known flows take the fast path");
     if !has {
         assert!(diagnosis.contains("this kernel has no fast path"), "{diagnosis}");
@@ -306,10 +326,11 @@ fn traffic_between_nodes_uses_the_fast_path_while_daemons_run() {
 
 /// Opens a UDP socket in a container.
 fn socket_of(pid: u32, port: u16) -> UdpSocket {
-    let socket = within_network_of(pid, || UdpSocket::bind(("0.0.0.0", port)).unwrap());
-    socket.set_read_timeout(Some(Duration::from_secs(1))).unwrap();
-    socket
+    within_network_of(pid, || UdpSocket::bind(("0.0.0.0", port)).unwrap())
 }
+
+/// The time to wait for a datagram that may be dropped.
+const DROP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A UDP client and server in containers on two nodes. The eBPF fast path has learned their flow.
 struct Flow {
@@ -330,6 +351,12 @@ impl Flow {
     }
 
     fn exchange(&self) -> std::io::Result<SocketAddr> {
+        self.exchange_within(LIMIT)
+    }
+
+    fn exchange_within(&self, limit: Duration) -> std::io::Result<SocketAddr> {
+        self.client.set_read_timeout(Some(limit))?;
+        self.server.set_read_timeout(Some(limit))?;
         let mut buffer = [0; 16];
         self.client.send_to(b"question", self.to)?;
         let (_, client) = self.server.recv_from(&mut buffer)?;
@@ -343,6 +370,7 @@ impl Flow {
     fn send_forged(&self, source_ip: IpAddr) -> std::io::Result<usize> {
         let source = SocketAddr::new(source_ip, self.client.local_addr().unwrap().port());
         UdpSocket::bind(source).unwrap().send_to(b"forged", self.to)?;
+        self.server.set_read_timeout(Some(DROP_TIMEOUT))?;
         self.server.recv(&mut [0; 16])
     }
 }
@@ -408,13 +436,21 @@ fn known_flow_follows_its_address_to_another_node() {
             let host = cluster.host(number);
             let ip_flag = address.map(|address: IpAddr| format!("--ip={address}"));
             let run = ["run", "-d", "--name", "moving", "--network", name];
-            host.ok(&[&run[..], ip_flag.as_deref().as_slice(), &["skep/whoami"]].concat());
+            // The previous node releases the address in the background, after `rm` has returned.
+            wait_until("the address is free", LIMIT, || {
+                let ran = host.run(&[&run[..], ip_flag.as_deref().as_slice(), &["skep/whoami"]].concat());
+                if !ran.success {
+                    assert!(ran.stderr.contains(&format!("of network {name} is in use")), "{ran:?}");
+                    drop(host.run(&["rm", "-f", "moving"]));
+                }
+                (ran.success, ran.stderr)
+            });
             let to = *address.get_or_insert_with(|| addresses_of(host, "moving")[0]);
             let client = client.try_clone().unwrap();
             let server = socket_of(pid_of(host, "moving"), 7000);
             let flow = Flow { client, server, to: SocketAddr::new(to, 7000) };
             wait_until("every node knows the container's new location", Duration::from_secs(10), || {
-                let response = flow.exchange();
+                let response = flow.exchange_within(DROP_TIMEOUT);
                 (response.is_ok(), format!("{name} on {}: {response:?}", host.name()))
             });
             for _ in 0..5 {
@@ -444,17 +480,19 @@ fn one_client_port_can_connect_to_both_addresses_of_a_task() {
         "skep/whoami",
     ]);
     first.await_replicas("b", "1/1");
-    let virtual_address = first.look_up("a.", "b").pop_first().unwrap();
+    let virtual_address = await_addresses(first, "a.", "b", 1).pop_first().unwrap();
+    await_response(|| first.inside("a.", &["curl", "-s", "-m", "3", &format!("http://{virtual_address}:8000/")]));
     let own = addresses_of(second, "b")[0].to_string();
     // Connect to the VIP and to the task's address from one source port, then use both in turn.
+    // The port is not an ephemeral one, so `curl` cannot have used it.
     let client = pid_of(first, "a");
     let mut streams: Vec<TcpStream> = [virtual_address, own]
         .iter()
-        .map(|address| within_network_of(client, || connect_from(40_000, &format!("{address}:8000"))))
+        .map(|address| within_network_of(client, || connect_from(20_000, &format!("{address}:8000"))))
         .collect();
     for round in 0..5 {
         for stream in &mut streams {
-            stream.set_read_timeout(Some(Duration::from_secs(3))).unwrap();
+            stream.set_read_timeout(Some(LIMIT)).unwrap();
             stream.write_all(b"GET / HTTP/1.1\r\nHost: b\r\n\r\n").unwrap();
             let mut response = [0; 4096];
             let len = stream.read(&mut response).unwrap_or_else(|error| panic!("round {round}: {error}"));

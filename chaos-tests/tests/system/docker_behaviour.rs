@@ -224,6 +224,10 @@ fn copied_files_are_those_that_the_container_sees() {
         "-c",
         "mkdir /d; echo 1 > /d/f; ln -s d /l; sleep 600",
     ]);
+    wait_until("the container has created its files", LIMIT, || {
+        let ran = host.run(&["exec", "source", "ls", "/l"]);
+        (ran.success, ran.stderr)
+    });
     host.docker(&["cp", "source:/etc/hostname", &into("hostname")]);
     assert_eq!(std::fs::read_to_string(copied.join("hostname")).unwrap(), "sources\n");
     host.docker(&["cp", "source:/l/", &into("l")]);

@@ -19,7 +19,8 @@ fn clock_jumps_stop_no_task_and_are_named_in_errors() {
     let cluster = TestCluster::new(3);
     for host in cluster.hosts() {
         host.set_clock("+0");
-        host.start_daemon();
+        // The clock of n1 only causes errors while n1 is the leader.
+        host.start_daemon_with_slow_elections();
     }
     cluster.form_swarm(3);
     let (first, third) = (cluster.host(1), cluster.host(3));
@@ -101,7 +102,7 @@ fn leader_with_a_full_disk_transfers_leadership_to_a_manager_with_space() {
     require_root!();
     let cluster = TestCluster::new(3);
     cluster.hosts().take(2).for_each(mount_small_disk);
-    cluster.hosts().for_each(Host::start_daemon);
+    cluster.hosts().for_each(Host::start_daemon_with_slow_elections);
     cluster.form_swarm(3);
     let [first, second, third] = [1, 2, 3].map(|number| cluster.host(number));
     // Fill the second manager's disk, too, so that only the third one can take over.
@@ -135,10 +136,10 @@ fn manager_reports_a_full_disk_and_recovers_once_there_is_space() {
     fill_disk(host, 0);
     wait_until("the manager has stopped", LIMIT, || {
         let ran = host.run(&["node", "update", "--label-add", &format!("a={}", "x".repeat(4000)), "n1"]);
-        (ran.stderr.contains("No space left"), format!("{ran:?}"))
+        // The write can fail before the node has noticed that its manager has stopped.
+        let info = host.ok(&["info"]);
+        (ran.stderr.contains("No space left") && info.contains("No space left"), format!("{ran:?}\n{info}"))
     });
-    let info = host.ok(&["info"]);
-    assert!(info.contains("No space left"), "{info}");
     // The daemon can also start while the disk is full.
     host.kill_daemon();
     host.start_daemon();
@@ -157,7 +158,9 @@ fn manager_reports_a_full_disk_and_recovers_once_there_is_space() {
 fn manager_with_a_slow_link_delays_no_other() {
     const CONFIGS: usize = 16;
     require_root!();
-    let cluster = TestCluster::swarm(3, 3);
+    let cluster = TestCluster::new(3);
+    cluster.hosts().for_each(Host::start_daemon_with_slow_elections);
+    cluster.form_swarm(3);
     let leader = cluster.leader(1);
     let slow = cluster.host(if leader == 3 { 2 } else { 3 });
     let file = cluster.host(leader).dir().join("payload");
@@ -297,6 +300,8 @@ fn damaged_database_is_recovered_with_the_suggested_command() {
     let backup = host.data().join("swarm/raft/store/backup");
     let written = || std::fs::metadata(&backup).and_then(|file| file.modified()).ok();
     let (before, created) = (written(), std::time::SystemTime::now());
+    // A backup may have been written just now. Only a further change causes another one.
+    host.ok(&["config", "create", "later", "/etc/hostname"]);
     wait_until("the backup contains the config", LIMIT, || {
         (written().is_some_and(|at| at > created), format!("before: {before:?}"))
     });
@@ -369,7 +374,7 @@ fn cluster_is_recovered_from_a_single_surviving_manager() {
     let now = [first, worker].map(Host::running);
     let all_kept = kept.iter().zip(&now).all(|(kept, now)| kept.iter().all(|task| now.contains(task)));
     assert!(all_kept, "{kept:?} {now:?}");
-    assert!(worker.curl(&format!("http://{}:8080/", first.addr())).contains("Hostname"));
+    worker.await_response(&format!("http://{}:8080/", first.addr()), "Hostname");
     first.kill_daemon();
     first.start_daemon();
     first.ok(&["service", "update", "-d", "--label", "a=new", "web"]);
@@ -442,14 +447,16 @@ fn cluster_is_restored_from_a_copy_of_a_manager_s_directory() {
     let init = ["swarm", "init", "--force-new-cluster", "--advertise-addr", new.addr()];
     let nowhere = new.fails(&[&init[..], &["--listen-addr", "10.123.0.1:2377"]].concat());
     assert!(nowhere.contains("10.123.0.1") && nowhere.contains("cannot listen on"), "{nowhere}");
-    new.ok(&init);
+    let recovered = new.run(&init);
+    assert!(recovered.success && !recovered.stderr.contains("nothing was recovered"), "{recovered:?}");
     new.await_replicas("web", "1/1");
     let addr = new.ok(&["info", "--format", "{{.Swarm.NodeAddr}}"]);
     assert_eq!(addr.trim(), new.addr());
     assert!(new.ok(&["swarm", "join-token", "worker"]).contains(new.addr()));
-    // On a node that is not in a swarm, `--force-new-cluster` has no effect.
+    // On a node that is not in a swarm, `--force-new-cluster` creates an empty one and warns.
     new.ok(&["swarm", "leave", "--force"]);
-    new.ok(&["swarm", "init", "--force-new-cluster", "--advertise-addr", new.addr()]);
+    let created = new.run(&init);
+    assert!(created.success && created.stderr.contains("nothing was recovered"), "{created:?}");
     assert_eq!(new.ok(&["service", "ls", "-q"]), "");
 }
 
@@ -463,7 +470,7 @@ fn nodes_get_extra_time_to_return_after_a_cluster_outage() {
     first.await_replicas("web", "3/3");
     let tasks = third.running();
     cluster.hosts().for_each(Host::kill_daemon);
-    [first, second].into_iter().for_each(Host::start_daemon);
+    [first, second].into_iter().for_each(Host::start_daemon_with_slow_elections);
     await_roles(first, &["n3 Down"]);
     // Wait for longer than the usual delay before the tasks of a lost node are replaced.
     let start = Instant::now();
@@ -488,12 +495,18 @@ fn containers_stop_with_the_daemon_if_so_configured() {
     let flags = ["--config-file", file.to_str().unwrap()];
     host.start_daemon_with(&flags);
     host.import_busybox();
-    let script = "trap 'echo stopped; exit 3' TERM; while :; do sleep 0.1; done";
+    let script = "trap 'echo stopped; exit 3' TERM; touch /ready; while :; do sleep 0.1; done";
     host.ok(&["run", "-d", "--name", "always", "--restart", "always", "busybox", "sh", "-c", script]);
     host.ok(&["run", "-d", "--name", "once", "busybox", "sh", "-c", script]);
     assert_eq!(host.running().len(), 2);
-    let names = host.exec("ps", &["-eo", "comm"]).stdout;
-    assert!(names.contains("skep-shim-watch"), "{names}");
+    wait_until("a shim watches its container", LIMIT, || {
+        let names = host.exec("ps", &["-eo", "comm"]).stdout;
+        (names.contains("skep-shim-watch"), names)
+    });
+    wait_until("the container has installed its signal handler", LIMIT, || {
+        let ran = host.run(&["exec", "once", "ls", "/ready"]);
+        (ran.success, ran.stderr)
+    });
     host.stop_daemon();
     host.start_daemon_with(&flags);
     wait_until("only the container with a restart policy is started again", LIMIT, || {

@@ -2,9 +2,13 @@
 //! outside.
 
 use std::collections::BTreeSet;
+use std::io::ErrorKind;
+use std::net::{Ipv6Addr, SocketAddr, TcpStream};
 
 use serde_json::json;
 use skep_chaos_tests::{Host, LIMIT, SecurityFixture, TestCluster, require_root, wait_until};
+
+use crate::readiness::{await_addresses, await_backends, await_diagnosis, await_response};
 
 /// Creates two hosts with IPv4 and IPv6 addresses.
 fn fixture() -> SecurityFixture {
@@ -206,12 +210,16 @@ fn services_connect_by_ipv6_and_networks_are_isolated() {
     require_root!();
     let cluster = swarm_with_two_networks();
     let (first, second) = (cluster.host(1), cluster.host(2));
+    for name in ["tasks.a", "tasks.b"] {
+        await_addresses(first, "a.", name, 2);
+    }
     let (vip, tasks) = (look_up(first, "a.", "b"), look_up(first, "a.", "tasks.b"));
     assert!(vip.len() == 1 && vip[0].starts_with("fd61::"), "{vip:?}");
     assert_eq!((look_up(second, "a.", "b"), tasks.len()), (vip.clone(), 2), "{tasks:?}");
     // Both tasks behind the virtual IP respond, the local and the remote one. They see the client's
     // own address.
     let own = look_up(first, "a.", "tasks.a");
+    await_backends(2, || fetch_inside(first, "a.", &[], &vip[0]));
     let responses: Vec<String> = (0..6).map(|_| fetch_inside(first, "a.", &[], &vip[0])).collect();
     let hosts: BTreeSet<_> = responses.iter().filter_map(|answer| answer.lines().next()).collect();
     assert_eq!(hosts.len(), 2, "{responses:?}");
@@ -244,7 +252,7 @@ fn services_connect_by_ipv6_and_networks_are_isolated() {
     let third = cluster.host(3);
     third.import_busybox();
     third.ok(&["run", "-d", "--name", "single", "--network", "green", "busybox", "sleep", "1000"]);
-    assert!(fetch_inside(third, "single", &[], &vip[0]).contains("Hostname:"));
+    await_response(|| fetch_inside(third, "single", &[], &vip[0]));
     let template =
         "{{with .NetworkSettings.Networks.green}}{{.IPAddress}} {{.GlobalIPv6Address}}/{{.GlobalIPv6PrefixLen}}{{end}}";
     let addresses = third.ok(&["inspect", "-f", template, "single"]);
@@ -253,7 +261,7 @@ fn services_connect_by_ipv6_and_networks_are_isolated() {
     assert_eq!(v6, format!("fd61::{number:x}/64"), "the IPv6 address ends with the number of {v4}");
     let network = first.ok(&["network", "inspect", "-f", "{{.EnableIPv6}} {{json .IPAM.Config}}", "green"]);
     assert!(network.contains("true") && network.contains(r#""Gateway":"fd61::1""#), "{network}");
-    let diagnosis = first.ok(&["network", "diagnose"]);
+    let diagnosis = await_diagnosis(first);
     assert!(!diagnosis.contains("repaired"), "{diagnosis}");
 }
 
@@ -276,16 +284,16 @@ fn ports_are_published_by_ipv6_and_tasks_see_the_client_s_address() {
     }
     // The node itself can use the published port, except on `::1`, which refuses connections.
     assert!(cluster.host(1).curl("http://[fd77::1]:8080/").contains("Hostname:"));
-    let start = std::time::Instant::now();
-    assert_eq!(cluster.host(1).curl("http://[::1]:8080/"), "");
-    assert!(start.elapsed().as_secs() < 2, "the connection is refused immediately");
+    let loopback = SocketAddr::from((Ipv6Addr::LOCALHOST, 8080));
+    let connected = cluster.host(1).within_network(|| TcpStream::connect_timeout(&loopback, LIMIT));
+    assert_eq!(connected.unwrap_err().kind(), ErrorKind::ConnectionRefused);
     // A port in host mode is only available on the node that runs the task.
     cluster.host(1).ok(&["network", "create", "-d", "overlay", "--ipv6", "six"]);
     let port = "mode=host,target=8000,published=9090";
     let create = ["service", "create", "-d", "--name", "one", "--constraint", "node.hostname==n2", "--network", "six"];
     cluster.host(1).ok(&[&create[..], &["--publish", port, "skep/whoami"]].concat());
     cluster.host(1).await_replicas("one", "1/1");
-    assert!(cluster.host(1).curl("http://[fd77::2]:9090/").contains("RemoteAddr: [fd77::1]:"));
+    assert!(await_response(|| cluster.host(1).curl("http://[fd77::2]:9090/")).contains("RemoteAddr: [fd77::1]:"));
     assert_eq!(cluster.host(1).curl("http://[fd77::3]:9090/"), "");
     cluster.host(1).ok(&["service", "rm", "web", "one"]);
     cluster.await_no_container();
@@ -361,10 +369,10 @@ fn swarm_works_without_ipv4_between_its_nodes() {
             assert!(answer.starts_with("Hostname: "), "{option}, {url}: {answer:?}");
         }
         for number in 1..=3 {
-            let answer = cluster.host(2).curl(&format!("http://[fd77::{number}]:8080/"));
+            let answer = await_response(|| cluster.host(2).curl(&format!("http://[fd77::{number}]:8080/")));
             assert!(answer.contains("fd77::2"), "{option}, n{number} hides the client's address: {answer:?}");
         }
-        let diagnosis = first.ok(&["network", "diagnose"]);
+        let diagnosis = await_diagnosis(first);
         assert!(diagnosis.contains("[fd77::2]:4789"), "{diagnosis}");
         wait_until("the logs contain output from all nodes", LIMIT, || {
             let logs = first.ok(&["service", "logs", "a"]);

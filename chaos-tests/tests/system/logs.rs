@@ -32,8 +32,15 @@ fn output_is_stored_in_rotated_files() {
 
     // The `local` driver compresses rotated files, and `logs` must read all files in order. Only
     // lines written to stdout and stderr at the same time may be reordered.
-    let count = "i=0; while [ $i -lt 3000 ]; do echo line $i; i=$((i+1)); done; sleep 1; echo end >&2";
-    host.ok(&["run", "--name", "local", "busybox", "sh", "-c", count]);
+    let count = "trap 'echo end >&2; exit 0' USR1; i=0; while [ $i -lt 3000 ]; do echo line $i; i=$((i+1)); done; \
+                 while :; do sleep 0.1; done";
+    host.ok(&["run", "-d", "--name", "local", "busybox", "sh", "-c", count]);
+    wait_until("the standard output is stored", LIMIT, || {
+        let ran = host.run(&["logs", "--tail", "1", "local"]);
+        (ran.stdout == "line 2999\n", format!("{ran:?}"))
+    });
+    host.ok(&["kill", "--signal", "USR1", "local"]);
+    assert_eq!(host.ok(&["wait", "local"]).trim(), "0");
     assert_eq!(driver("local"), "local");
     let id = host.ok(&["inspect", "-f", "{{.Id}}", "local"]);
     let dir = host.data().join("containers").join(id.trim());

@@ -2,6 +2,8 @@
 
 use skep_chaos_tests::{Host, LIMIT, TestCluster, has_docker, require_root, wait_until};
 
+use crate::readiness::await_listening;
+
 const CREATE: [&str; 11] = [
     "network",
     "create",
@@ -29,7 +31,7 @@ fn macvlan_containers_are_reachable_in_the_host_s_network() {
     host.import_busybox();
     host.ok(&CREATE);
     assert!(host.ok(&["network", "ls"]).contains("macvlan"));
-    let serve = ["busybox", "sh", "-c", "while true; do echo hello | nc -l -p 80; done"];
+    let serve = ["busybox", "nc", "-ll", "-p", "80", "-e", "echo", "hello"];
     host.ok(&[&["run", "-d", "--name", "web", "--network", "lan", "--ip", "10.77.0.50"], &serve[..]].concat());
     host.ok(&["run", "-d", "--name", "more", "--network", "lan", "--ip", "10.77.0.51", "busybox", "sleep", "1000"]);
     wait_until("another host connects to the container's own address", LIMIT, || {
@@ -88,8 +90,9 @@ fn internal_macvlan_is_isolated_and_invalid_options_are_rejected() {
         "busybox",
         "sh",
         "-c",
-        "echo hello | nc -l -p 80",
+        "nc -ll -p 80 -e echo hello",
     ]);
+    await_listening(host, "one", 80);
     assert_eq!(host.ok(&["run", "--rm", "--network", "isolated", "busybox", "nc", "-w", "2", "one", "80"]), "hello\n");
     let routes = host.ok(&["run", "--rm", "--network", "isolated", "busybox", "ip", "route"]);
     assert!(!routes.contains("default"), "{routes}");

@@ -9,6 +9,8 @@ use std::time::Duration;
 use skep_chaos_tests::{Host, LIMIT, TestCluster, require_root, skip, wait_until, within_network_of};
 use socket2::{Domain, Protocol, SockAddr, Socket, Type};
 
+use crate::readiness::{await_backends, await_response};
+
 #[test]
 fn every_node_serves_a_published_port_and_preserves_the_client_address() {
     require_root!();
@@ -43,6 +45,7 @@ fn every_node_serves_a_published_port_and_preserves_the_client_address() {
         });
     }
     // Requests are distributed between both replicas.
+    await_backends(2, || cluster.host(2).curl(&format!("http://{}:8080/", manager.addr())));
     let answers: BTreeSet<String> = (0..8)
         .map(|_| cluster.host(2).curl(&format!("http://{}:8080/", manager.addr())))
         .filter_map(|answer| answer.lines().next().map(str::to_owned))
@@ -107,7 +110,7 @@ fn published_port_uses_the_requested_address_and_belongs_to_one_service() {
     // A task in the host's network opens its ports on the host.
     first.ok(&["service", "create", "-d", "--name", "bare", "--mode", "global", "--network", "host", "skep/whoami"]);
     first.await_replicas("bare", "2/2");
-    assert!(second.curl(&format!("http://{}:8000/", first.addr())).contains("Hostname:"));
+    await_response(|| second.curl(&format!("http://{}:8000/", first.addr())));
 }
 
 #[test]
@@ -171,6 +174,13 @@ fn automatic_rollback_restores_the_published_port() {
     });
 }
 
+/// Waits until every node forwards a published TCP port to both tasks of its service.
+fn await_mesh(cluster: &TestCluster, port: u16) {
+    for host in cluster.hosts() {
+        await_backends(2, || host.curl(&format!("http://{}:{port}/", host.addr())));
+    }
+}
+
 #[test]
 fn datagrams_reach_a_published_port_through_any_node() {
     require_root!();
@@ -179,20 +189,24 @@ fn datagrams_reach_a_published_port_through_any_node() {
     let create = ["service", "create", "-d", "--name", "echo", "--constraint", "node.hostname!=n1", "--mode", "global"];
     manager.ok(&[&create[..], &["--publish", "9000:9000/udp", "--publish", "8080:8000", "skep/whoami"]].concat());
     manager.await_replicas("echo", "2/2");
+    await_mesh(&cluster, 8080);
     let pid = |number: usize| u32::try_from(cluster.host(number).running()[0].1).unwrap();
     let servers = [echo(pid(2), 9000), echo(pid(3), 9000)];
+    // Keep all sockets open, so that each one gets a different port.
+    let mut sockets = Vec::new();
     for entry_node in 1..=3 {
         let client = cluster.host(if entry_node == 3 { 2 } else { 3 });
         let answers: BTreeSet<String> = (0..4)
             .map(|_| {
                 let socket = client.within_network(|| UdpSocket::bind((client.addr(), 0)).unwrap());
-                socket.set_read_timeout(Some(Duration::from_secs(3))).unwrap();
+                socket.set_read_timeout(Some(LIMIT)).unwrap();
                 socket.send_to(b"who am I?", (cluster.host(entry_node).addr(), 9000)).unwrap();
                 let mut buffer = [0; 64];
                 let (len, from) = socket.recv_from(&mut buffer).expect("the server replies");
                 assert_eq!(from.ip().to_string(), cluster.host(entry_node).addr());
                 let seen = String::from_utf8_lossy(&buffer[..len]).into_owned();
                 assert_eq!(seen, socket.local_addr().unwrap().to_string(), "the task sees the client's address");
+                sockets.push(socket);
                 seen
             })
             .collect();
@@ -221,7 +235,10 @@ fn udp_client_reaches_a_service_again_after_scaling_to_zero_and_back() {
         manager.await_replicas("echo", &format!("{replicas}/{replicas}"));
         let tasks = manager.running();
         if replicas == "0" {
-            wait_until("the task has stopped", LIMIT, || (!is_answered(), String::new()));
+            wait_until("the task has stopped", LIMIT, || {
+                let running = manager.running();
+                (!is_answered() && running.is_empty(), format!("{running:?}"))
+            });
             (0..10).for_each(|_| assert!(!is_answered()));
         } else {
             drop(echo(u32::try_from(tasks[0].1).unwrap(), 9000));
@@ -248,6 +265,7 @@ fn sctp_reaches_a_published_port_through_any_node() {
     let create = ["service", "create", "-d", "--name", "web", "--constraint", "node.hostname!=n1", "--mode", "global"];
     manager.ok(&[&create[..], &["--publish", "9000:9000/sctp", "--publish", "9000:8000", "skep/whoami"]].concat());
     manager.await_replicas("web", "2/2");
+    await_mesh(&cluster, 9000);
     let address = |text: &str, port: u16| SockAddr::from(SocketAddr::new(text.parse().unwrap(), port));
     for number in [2, 3] {
         let pid = u32::try_from(cluster.host(number).running()[0].1).unwrap();
@@ -282,6 +300,35 @@ fn rules(host: &Host) -> String {
     list("ip").stdout + &list("ip6").stdout
 }
 
+/// Waits until `nft monitor` has subscribed to the changes of a host's rules.
+fn await_monitor(host: &Host) {
+    wait_until("nft monitors the rules", LIMIT, || {
+        let found = host.exec("pgrep", &["-f", &format!("^nft -I {} monitor", host.dir().display())]).stdout;
+        let pid = found.trim();
+        let sockets = std::fs::read_to_string(format!("/proc/{pid}/net/netlink")).unwrap_or_default();
+        // The third and fourth columns contain the PID and the multicast groups of a socket.
+        let is_subscribed = |line: &str| {
+            let mut columns = line.split_whitespace().skip(2);
+            columns.next() == Some(pid) && columns.next() != Some("00000000")
+        };
+        (sockets.lines().any(is_subscribed), sockets)
+    });
+}
+
+/// Removes a service, and waits until the host's rules no longer contain its virtual IPs. They stay
+/// until the managers have deleted all tasks of the service.
+fn remove_service(host: &Host, name: &str) {
+    let service = host.api().get(&format!("/services/{name}")).unwrap().body;
+    let vips = service["Endpoint"]["VirtualIPs"].as_array().unwrap();
+    let vips: Vec<&str> = vips.iter().filter_map(|vip| vip["Addr"].as_str()?.split('/').next()).collect();
+    host.ok(&["service", "rm", name]);
+    wait_until("the virtual IPs are removed from the rules", LIMIT, || {
+        let ruleset = rules(host);
+        let has_vip = ruleset.split([' ', ',', '\t', '\n']).any(|word| vips.contains(&word));
+        (!has_vip, format!("{vips:?}: {ruleset}"))
+    });
+}
+
 #[test]
 fn incrementally_updated_rules_equal_rebuilt_rules() {
     require_root!();
@@ -299,6 +346,7 @@ fn incrementally_updated_rules_equal_rebuilt_rules() {
     let (dir, monitor) = (host.dir().display(), host.dir().join("generations"));
     let line = format!("exec nsenter --net={dir}/run/overlay/netns nft -I {dir} monitor > {}", monitor.display());
     host.spawn("sh", &["-c", &line]);
+    await_monitor(host);
     // Create services, scale them to zero and back, and remove them.
     let other = ["service", "create", "-d", "--name", "b", "--network", "green", "--replicas", "1"];
     host.ok(&[&other[..], &["--publish", "8081:8000", "skep/whoami"]].concat());
@@ -308,7 +356,7 @@ fn incrementally_updated_rules_equal_rebuilt_rules() {
         host.await_replicas("a", &format!("{replicas}/{replicas}"));
         host.await_replicas("b", &format!("{replicas_b}/{replicas_b}"));
     }
-    host.ok(&["service", "rm", "b"]);
+    remove_service(host, "b");
     // Wait until the rules only contain the remaining tasks. Each task has two interfaces, each
     // with an IPv4 and an IPv6 address.
     let settled = |host: &Host| {
@@ -458,6 +506,9 @@ fn requests_avoid_unreachable_nodes() {
     // With only one of two managers, there is no leader.
     second.disconnect();
     wait_until("requests avoid the lost node without a leader", LIMIT, || answers(first, third));
-    assert!(first.fails(&["service", "ls"]).contains("does not have a leader"));
+    wait_until("the manager reports that there is no leader", LIMIT, || {
+        let stderr = first.fails(&["service", "ls"]);
+        (stderr.contains("does not have a leader"), stderr)
+    });
     second.reconnect();
 }

@@ -41,11 +41,11 @@ async fn report_wrong_state(identity: NodeIdentity, manager: &str) {
     let description = encoding::encode(&skep_api::NodeDescription::default());
     let hello = worker_message::Kind::Hello(Hello { description, bulk_port: 1 });
     to_manager.send(&WorkerMessage { kind: Some(hello) }).await.unwrap();
-    // Waits up to 3 s for network objects. Sends heartbeats meanwhile, so that the node is not
+    // Waits up to `limit` for network objects. Sends heartbeats meanwhile, so that the node is not
     // marked as down.
-    let mut receive_objects = async |to_manager: &mut Outgoing<_>| {
+    let mut receive_objects = async |to_manager: &mut Outgoing<_>, limit: Duration| {
         let beat = WorkerMessage { kind: Some(worker_message::Kind::Heartbeat(Heartbeat {})) };
-        for _ in 0..6 {
+        for _ in 0..limit.as_millis() / 500 {
             to_manager.send(&beat).await.unwrap();
             let objects = async {
                 loop {
@@ -61,7 +61,7 @@ async fn report_wrong_state(identity: NodeIdentity, manager: &str) {
         }
         None
     };
-    let first = receive_objects(&mut to_manager).await.unwrap();
+    let first = receive_objects(&mut to_manager, LIMIT).await.unwrap();
     let objects: Vec<NetworkObject> = first.objects.iter().map(|bytes| encoding::decode(bytes).unwrap()).collect();
     let mut digests: Digests = objects.iter().collect();
     let report = |digests: &Digests| {
@@ -69,10 +69,11 @@ async fn report_wrong_state(identity: NodeIdentity, manager: &str) {
         WorkerMessage { kind: Some(worker_message::Kind::NetworkObjectsApplied(applied)) }
     };
     to_manager.send(&report(&digests)).await.unwrap();
-    assert_eq!(receive_objects(&mut to_manager).await, None, "the manager sends nothing if the state is correct");
+    let unexpected = receive_objects(&mut to_manager, Duration::from_secs(3)).await;
+    assert_eq!(unexpected, None, "the manager sends nothing if the state is correct");
     let task = objects.iter().find(|object| matches!(object, NetworkObject::Task(_))).unwrap();
     digests.remove(task);
     to_manager.send(&report(&digests)).await.unwrap();
-    let resent = receive_objects(&mut to_manager).await.expect("the manager notices the missing task");
+    let resent = receive_objects(&mut to_manager, LIMIT).await.expect("the manager notices the missing task");
     assert!(resent.complete && resent.objects.len() == first.objects.len(), "{} objects", resent.objects.len());
 }

@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use skep_chaos_tests::{Host, LIMIT, TestCluster, require_root, wait_until};
 
+use crate::readiness::{await_addresses, await_backends, await_listening, await_response};
+
 /// Creates two services in one network and one in another. Each has one task on `n1` and one on
 /// `n2`.
 pub(crate) fn three_services(cluster: &TestCluster) {
@@ -30,8 +32,7 @@ fn services_connect_by_name_and_networks_are_isolated() {
     assert_eq!(vip.len(), 1, "{vip:?}");
     assert_eq!(vip, second.look_up("a.", "b"), "the virtual IP is the same on every node");
     assert_eq!(first.look_up("b.", "first"), first.look_up("b.", "a"), "an alias resolves to the same address");
-    let tasks = first.look_up("a.", "tasks.b");
-    assert_eq!(tasks.len(), 2, "{tasks:?}");
+    let tasks = await_addresses(first, "a.", "tasks.b", 2);
     assert!(
         first.look_up("a.", "c").is_empty() && first.look_up("c.", "b").is_empty(),
         "names only resolve within their network"
@@ -44,9 +45,10 @@ fn services_connect_by_name_and_networks_are_isolated() {
 
     // Both tasks behind the virtual IP of `b` respond. They see the client's own address.
     let vip = vip.first().unwrap();
-    let own = first.look_up("b.", "tasks.a");
-    let responses: Vec<_> =
-        (0..6).map(|_| first.inside("a.", &["curl", "-s", "-m", "3", &format!("http://{vip}:8000/")])).collect();
+    let own = await_addresses(first, "b.", "tasks.a", 2);
+    let request = || first.inside("a.", &["curl", "-s", "-m", "3", &format!("http://{vip}:8000/")]);
+    await_backends(2, request);
+    let responses: Vec<_> = (0..6).map(|_| request()).collect();
     let hosts: BTreeSet<_> = responses.iter().filter_map(|answer| answer.lines().next()).collect();
     assert_eq!(hosts.len(), 2, "{responses:?}");
     for answer in &responses {
@@ -127,6 +129,7 @@ fn requests_succeed_during_updates_scaling_and_drains() {
         "skep/whoami",
     ]);
     manager.await_replicas("web", "4/4");
+    await_backends(4, || cluster.host(3).curl(&format!("http://{}:8080/", manager.addr())));
     for keep_alive in [false, true] {
         let load = HttpLoadGenerator::start(&cluster, 3, 8080, keep_alive);
         for (order, value) in [("stop-first", "1"), ("start-first", "2")] {
@@ -179,6 +182,9 @@ fn traffic_flows_without_daemons_and_damaged_networks_are_repaired() {
         let rules = host.exec("nsenter", &[&overlay, "nft", "-a", "-t", "list", "table", "ip", "skep"]).stdout;
         rules.lines().next().unwrap_or_default().to_owned()
     };
+    for host in cluster.hosts() {
+        wait_until("the node has its rules", LIMIT, || (!table(host).is_empty(), host.log()));
+    }
     let tables: Vec<_> = cluster.hosts().map(table).collect();
     let load = HttpLoadGenerator::start(&cluster, 3, 8080, true);
     wait_until("requests succeed under load", LIMIT, || (responds(), String::new()));
@@ -224,7 +230,8 @@ fn traffic_flows_without_daemons_and_damaged_networks_are_repaired() {
         let start = std::time::Instant::now();
         wait_until(case, LIMIT, || (responds() && repairs() > before, second.log()));
         eprintln!("{case}: responded after {:?}", start.elapsed());
-        assert!(start.elapsed() < Duration::from_secs(5), "{case}: {:?}", start.elapsed());
+        // The daemon checks every 2 s, a failed request takes 3 s, and a busy machine adds more.
+        assert!(start.elapsed() < Duration::from_secs(10), "{case}: {:?}", start.elapsed());
     }
 }
 
@@ -257,8 +264,8 @@ fn disconnected_node_gets_no_requests_until_it_returns() {
         ]);
         manager.await_replicas(name, "3/3");
     }
-    let before = manager.look_up("ask.", "tasks.web");
-    assert_eq!(before.len(), 3, "{before:?}");
+    await_addresses(manager, "ask.", "tasks.web", 3);
+    cluster.hosts().for_each(|host| await_listening(host, "web.", 8000));
     wait_until("the diagnosis reports no problem", LIMIT, || {
         let diagnosis = manager.run(&["network", "diagnose", "web"]);
         let is_healthy =
@@ -270,6 +277,8 @@ fn disconnected_node_gets_no_requests_until_it_returns() {
         let now = manager.look_up("ask.", "tasks.web");
         (now.len() == 2, format!("{now:?}"))
     });
+    // A node updates its load balancer after its DNS records. The diagnosis waits for this update.
+    drop(manager.run(&["network", "diagnose"]));
     let vip = manager.look_up("ask.", "web");
     let url = format!("http://{}:8000/", vip.first().unwrap());
     for _ in 0..10 {
@@ -290,8 +299,7 @@ fn disconnected_node_gets_no_requests_until_it_returns() {
     });
     for host in cluster.hosts() {
         for address in host.look_up("ask.", "tasks.web") {
-            let answer = host.inside("ask.", &["curl", "-s", "-m", "2", &format!("http://{address}:8000/")]);
-            assert!(answer.contains("Hostname:"), "{address} from {}: {answer}", host.name());
+            await_response(|| host.inside("ask.", &["curl", "-sS", "-m", "2", &format!("http://{address}:8000/")]));
         }
     }
 }
@@ -331,9 +339,10 @@ fn traffic_between_nodes_is_encrypted_unless_disabled() {
     });
     for name in ["hidden", "visible"] {
         let own = second.inside(name, &["hostname", "-I"]);
-        let remote = first.look_up(name, &format!("tasks.{name}"));
+        let remote = await_addresses(first, name, &format!("tasks.{name}"), 2);
         let remote = remote.iter().find(|address| own.contains(*address)).unwrap_or_else(|| panic!("{remote:?} {own}"));
-        let answer = first.inside(name, &["curl", "-s", "-m", "3", &format!("http://{remote}:8000/")]);
+        let answer =
+            await_response(|| first.inside(name, &["curl", "-s", "-m", "3", &format!("http://{remote}:8000/")]));
         assert!(answer.contains(&format!("the-word-of-{name}")), "{name}: {answer}");
         // Large datagrams arrive in fragments.
         let ran = first.inside(name, &["busybox", "ping", "-c", "2", "-W", "2", "-s", "60000", remote]);
@@ -432,7 +441,7 @@ fn service_gets_the_virtual_ip_it_requests() {
     host.await_replicas("b", "1/1");
     for (name, address) in [("a", "10.50.0.77"), ("b", "10.50.0.78")] {
         assert_eq!(host.look_up("b", name), [address.to_owned()].into());
-        assert!(host.inside("b", &["curl", "-s", "-m", "3", &format!("http://{address}:8000/")]).contains("Hostname"));
+        await_response(|| host.inside("b", &["curl", "-s", "-m", "3", &format!("http://{address}:8000/")]));
     }
     // A service keeps its fixed VIP unless an update sets a different address.
     host.ok(&["service", "update", "--force", "a"]);
@@ -546,6 +555,6 @@ fn tasks_resolve_by_host_name_and_short_id() {
     // A container's own host name must not resolve to its address in the ingress network.
     let container = host.data().join("containers").join(host.ok(&["ps", "-q", "--no-trunc"]).trim());
     let own = std::fs::read_to_string(container.join("hosts")).unwrap();
-    let address = host.look_up("kv.", "kv-n1").into_iter().next().unwrap();
+    let address = await_addresses(host, "kv.", "kv-n1", 1).into_iter().next().unwrap();
     assert!(own.contains(&format!("{address}\tkv-n1")), "{address}: {own}");
 }

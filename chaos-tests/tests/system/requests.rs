@@ -8,6 +8,8 @@ use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use serde_json::json;
 use skep_chaos_tests::{ApiClient, Host, LIMIT, TestCluster, has_docker, require_root, wait_until};
 
+use crate::readiness::await_listening;
+
 #[test]
 fn reload_applies_settings_and_emits_an_event() {
     require_root!();
@@ -108,8 +110,9 @@ fn container_reaches_its_published_port_through_the_host_address() {
             eprintln!("SKIPPED: the kernel has no br_netfilter");
             continue;
         }
-        let serve = "while true; do echo it works | nc -lp 80; done";
+        let serve = "nc -ll -p 80 -e echo it works";
         host.docker(&["run", "-d", "--name", "web", "-p", "8080:80", "busybox", "sh", "-c", serve]);
+        await_listening(host, "web", 80);
         let connect = ["sh", "-c", &format!("nc -w 5 {} 8080 < /dev/null", host.addr())].map(str::to_owned);
         let connect: Vec<&str> = connect.iter().map(String::as_str).collect();
         assert_eq!(

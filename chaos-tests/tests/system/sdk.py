@@ -68,7 +68,7 @@ def containers():
         assert stat["size"] == 5 and tar.extractfile("note").read() == b"noted"
     assert {"Path": "/tmp/note", "Kind": 1} in box.diff()
     assert box.stats(stream=False)["memory_stats"]["usage"] > 0
-    assert len(box.top()["Processes"]) == 1
+    wait_until(lambda: len(box.top()["Processes"]) == 1)  # A running health check is listed, too.
     assert [found.name for found in client.containers.list(filters={"label": "kind=test"})] == ["box"]
     box.pause()
     box.unpause()
@@ -158,7 +158,7 @@ def swarm():
     # The SDK adds a default to the spec when it scales a service. The update that follows stops the first task.
     states = lambda: [(task["DesiredState"], task["Status"]["State"]) for task in service.tasks()]
     wait_until(lambda: states().count(("running", "running")) == 2)
-    assert b"sesameon" in b"".join(service.logs(stdout=True))
+    wait_until(lambda: b"sesameon" in b"".join(service.logs(stdout=True)))
     resolve = lambda: client.containers.run("busybox", "nslookup tasks.web", network="green", remove=True)
     wait_until(lambda: resolve().count(b"Address") >= 3)
     update = lambda: client.api.update_service(service.id, service.version, labels={"a": "b"}, fetch_current_spec=True)

@@ -16,8 +16,10 @@ use bollard::models::{
 };
 use bollard::{API_DEFAULT_VERSION, Docker, body_full, query_parameters as query};
 use futures::{Stream, StreamExt as _, TryStreamExt as _};
-use skep_chaos_tests::{Host, TestCluster, require_root, skip};
+use skep_chaos_tests::{Host, LIMIT, TestCluster, require_root, skip, wait_until};
 use tokio::io::AsyncWriteExt as _;
+
+use crate::readiness::await_response;
 
 const LIMIT_SECONDS: u64 = 30;
 
@@ -374,9 +376,11 @@ fn compose_starts_and_removes_a_project() {
     };
     compose(&["up", "-d", "--build", "--scale", "worker=2"]);
     assert_eq!(host.running().len(), 3);
-    assert!(host.curl("http://127.0.0.1:8080/").contains("Hostname:"));
-    let logs = compose(&["logs", "--no-color", "worker"]);
-    assert!(logs.matches("built").count() >= 2 && logs.contains("compose"), "{logs}");
+    await_response(|| host.curl("http://127.0.0.1:8080/"));
+    wait_until("both workers have written their output", LIMIT, || {
+        let logs = compose(&["logs", "--no-color", "worker"]);
+        (logs.matches("built").count() >= 2 && logs.contains("compose"), logs)
+    });
     let output = compose(&["exec", "-T", "worker", "wget", "-q", "-O", "-", "http://web:8000/"]);
     assert!(output.contains("Hostname:"), "{output}");
     let output = compose(&["exec", "-T", "worker", "nslookup", "helper"]);

@@ -127,17 +127,20 @@ fn waiting_commands_report_why_a_service_does_not_start() {
     let cluster = TestCluster::swarm(1, 1);
     let host = cluster.host(1);
     let create = |name: &str, options: &[&str]| {
-        let start = ["service", "create", "--name", name, "--update-monitor", "1s", "--restart-delay", "1s"];
+        let start = ["service", "create", "--name", name];
         host.run(&[&start, options].concat())
     };
     let ran = create("once", &["--restart-condition", "none", "skep/whoami", "nonsense"]);
     assert!(!ran.success && ran.stderr.contains("are not restarted: task: non-zero exit"), "{ran:?}");
-    let ran = create("again", &["--timeout", "3s", "skep/whoami", "nonsense"]);
+    // The long restart delay ensures that no task is running when the client times out.
+    let ran = create("again", &["--timeout", "8s", "--restart-delay", "1m", "skep/whoami", "nonsense"]);
     assert!(!ran.success && ran.stderr.contains("again.1: task: non-zero exit"), "{ran:?}");
-    assert!(ran.stderr.contains("after 3s: 0 of 1 tasks are running"), "{ran:?}");
+    assert!(ran.stderr.contains("after 8s: 0 of 1 tasks are running"), "{ran:?}");
 
-    assert!(create("web", &["--update-failure-action", "rollback", "skep/whoami"]).stdout.contains("converged"));
-    let ran = host.run(&["service", "update", "--args", "nonsense", "web"]);
+    let web = ["--update-monitor", "1s", "--restart-delay", "1s", "--update-failure-action", "rollback", "skep/whoami"];
+    assert!(create("web", &web).stdout.contains("converged"));
+    // On a busy machine, the new task can take more than a second to fail.
+    let ran = host.run(&["service", "update", "--update-monitor", "10s", "--args", "nonsense", "web"]);
     assert!(!ran.success && ran.stderr.contains("was rolled back"), "{ran:?}");
     host.ok(&["service", "update", "--label-add", "a=b", "web"]);
     assert!(host.ok(&["service", "rollback", "web"]).contains("converged"));
@@ -241,8 +244,9 @@ fn tasks_have_the_limits_ports_and_privileges_of_their_service() {
     ]);
     host.await_replicas("web", "2/2");
     for (host, from) in [(cluster.host(1), cluster.host(2)), (cluster.host(2), cluster.host(1))] {
-        let answer = from.exec("curl", &["-s", "-m", "5", &format!("http://{}:8080/", host.addr())]);
-        assert!(answer.stdout.contains("Hostname:") && answer.stdout.contains(from.addr()), "{answer:?}");
+        // A task with a port in host mode counts as running before it listens.
+        let answer = from.await_response(&format!("http://{}:8080/", host.addr()), "Hostname:");
+        assert!(answer.contains(from.addr()), "{answer}");
     }
     let (_, pid) = host.running().remove(0);
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();

@@ -229,7 +229,10 @@ fn nodes_are_labelled_drained_promoted_demoted_and_removed() {
         let state = cluster.host(3).ok(&["info", "--format", "{{.Swarm.LocalNodeState}}"]);
         (state.trim() == "inactive", state)
     });
-    assert!(cluster.host(3).running().is_empty(), "a node that leaves removes its tasks' containers");
+    wait_until("the node that has left removes its tasks' containers", LIMIT, || {
+        let running = cluster.host(3).running();
+        (running.is_empty(), format!("{running:?}"))
+    });
 }
 
 #[test]
@@ -290,7 +293,10 @@ fn damaged_store_is_never_used_and_does_not_stop_the_daemon() {
     assert!(error.contains("the manager on this node is not running") && error.contains("is damaged"), "{error}");
     host.ok(&["restart", "-t", "0", &container]);
 
-    std::fs::write(&database, &good).unwrap();
+    // Replace the file atomically, because the daemon tries to open it every few seconds.
+    let repaired = host.dir().join("repaired");
+    std::fs::write(&repaired, &good).unwrap();
+    std::fs::rename(&repaired, &database).unwrap();
     wait_until("the manager restarts once its store is repaired", LIMIT, || {
         let ran = host.run(&["service", "ls", "-q"]);
         (ran.stdout.lines().count() == 20, format!("{ran:?}"))
@@ -327,14 +333,16 @@ fn snapshots_follow_the_configured_interval_and_survive_restarts() {
 #[test]
 fn leader_transfers_leadership_when_it_stops() {
     require_root!();
-    let cluster = TestCluster::swarm(3, 3);
+    let cluster = TestCluster::new(3);
+    cluster.hosts().for_each(Host::start_daemon_with_slow_elections);
+    cluster.form_swarm(3);
     cluster.host(1).ok(&["service", "create", "-d", "--name", "web", "--replicas", "0", "skep/whoami"]);
     let leader = cluster.leader(1);
     let other = if leader == 1 { 2 } else { 1 };
     cluster.host(leader).stop_daemon();
     cluster.host(other).ok(&["service", "update", "-d", "--label", "a=1", "web"]);
     assert!(cluster.host(leader).log().contains("transferred=true"), "{}", cluster.host(leader).log());
-    cluster.host(leader).start_daemon();
+    cluster.host(leader).start_daemon_with_slow_elections();
     let found = cluster.host(leader).ok(&["service", "inspect", "--format", "{{.Spec.Labels.a}}", "web"]);
     assert_eq!(found.trim(), "1");
 }

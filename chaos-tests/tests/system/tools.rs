@@ -1,7 +1,7 @@
 //! Replays the requests of tools written for Docker, and checks the responses that they rely on.
 
 use serde_json::{Value, json};
-use skep_chaos_tests::{Host, TestCluster, program, require_root};
+use skep_chaos_tests::{Host, LIMIT, TestCluster, program, require_root, wait_until};
 
 /// Sends a GET request that must succeed. Returns the body of the response.
 #[track_caller]
@@ -18,10 +18,15 @@ fn filters(pairs: &[(&str, &str)]) -> String {
     format!("filters=%7B{}%7D", members.join("%2C"))
 }
 
-/// Returns the URL of the web server at an address with a prefix length, such as `10.0.1.2/24`.
-fn url(address: &Value) -> String {
+/// Waits until the host's task reaches the web server at an address with a prefix length, such as
+/// `10.0.1.2/24`.
+#[track_caller]
+fn await_web_server(host: &Host, address: &Value) {
     let (address, _) = address.as_str().unwrap().split_once('/').unwrap();
-    format!("http://{address}:8000/")
+    wait_until(&format!("the web server at {address} responds"), LIMIT, || {
+        let response = host.inside("web", &["curl", "-s", "-m", "3", &format!("http://{address}:8000/")]);
+        (response.contains("Hostname:"), response)
+    });
 }
 
 #[test]
@@ -42,7 +47,7 @@ fn traefik_finds_the_addresses_of_services_and_tasks() {
     assert_eq!(service["Spec"]["EndpointSpec"]["Mode"], "vip");
     let virtual_ip = &service["Endpoint"]["VirtualIPs"][0];
     assert_eq!(virtual_ip["NetworkID"], front["Id"]);
-    assert!(host.inside("web", &["curl", "-s", &url(&virtual_ip["Addr"])]).contains("Hostname:"));
+    await_web_server(host, &virtual_ip["Addr"]);
 
     let wanted = filters(&[("service", service["ID"].as_str().unwrap()), ("desired-state", "running")]);
     let tasks = get(host, &format!("/tasks?{wanted}"));
@@ -53,7 +58,7 @@ fn traefik_finds_the_addresses_of_services_and_tasks() {
         assert!(cluster.hosts().any(|host| node["Status"]["Addr"] == host.addr()), "{node}");
         let attachment = &task["NetworksAttachments"][0];
         assert_eq!(attachment["Network"]["ID"], front["Id"]);
-        assert!(host.inside("web", &["curl", "-s", &url(&attachment["Addresses"][0])]).contains("Hostname:"));
+        await_web_server(host, &attachment["Addresses"][0]);
     }
 }
 
@@ -99,7 +104,7 @@ fn dokploy_can_be_installed_and_updates_its_services() {
     let ran = host.exec("sh", &["-c", INSTALLATION, "install.sh", &dir, &host.socket(), host.addr()]);
     assert!(ran.success && ran.stdout.ends_with("installed\n"), "{}\n{}\n{}", ran.stdout, ran.stderr, host.log());
     assert_eq!(host.curl("http://127.0.0.1:3000/"), "installed\n");
-    assert_eq!(host.curl("http://127.0.0.1/traefik.yml"), "installed\n");
+    assert_eq!(host.await_response("http://127.0.0.1/traefik.yml", "installed"), "installed\n");
 
     // Dokploy repeats the version in the body, increments `ForceUpdate`, and writes `HealthCheck`.
     let service = get(host, "/services/dokploy");

@@ -21,7 +21,7 @@ fn create_objects(host: &Host, bound: &Path) {
         "busybox",
         "sh",
         "-c",
-        "echo kept > /kept/file; trap 'echo ended > /bound/ended; exit' TERM; sleep 1000 & wait",
+        "trap 'echo ended > /bound/ended; exit' TERM; echo kept > /kept/file; sleep 1000 & wait",
     ];
     host.ok(&[&run[..], &["8080:80", "--network", "near"], &command].concat());
     host.ok(&[&run[..], &["8081:80", "--network", "wide"], &command].concat());

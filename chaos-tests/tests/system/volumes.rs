@@ -335,6 +335,8 @@ fn check_outage(cluster: &TestCluster, home: &str) {
     });
     lost[0].reconnect();
     others[0].await_replicas("db", "1/1");
+    // The node's manager may find the leader later than its worker.
+    lost[0].await_replicas("db", "1/1");
     assert_eq!(lost[0].running(), running, "the container was not restarted");
 }
 
