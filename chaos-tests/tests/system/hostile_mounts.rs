@@ -178,6 +178,28 @@ fn mounts_of_a_container_only_reach_the_host_through_shared_bind_mounts() {
     host.ok(&["run", "--rm", "busybox", "true"]);
 }
 
+/// The runtime mounts terminals, masks and read-only paths inside these directories.
+#[test]
+fn shared_system_directories_add_no_mounts_to_the_host() {
+    require_root!();
+    let fixture = SecurityFixture::new(1);
+    let host = fixture.host();
+    assert!(host.exec("mount", &["--make-rshared", "/"]).success);
+    let system_mounts = || host.exec("grep", &["-E", "^[^ ]* /(dev|proc|sys)", "/proc/self/mounts"]).stdout;
+    let before = system_mounts();
+    for path in ["/dev", "/proc", "/sys", "/sys/fs/cgroup"] {
+        host.ok(&["run", "--rm", "-t", "-v", &format!("{path}:{path}:rshared"), "busybox", "true"]);
+        assert_eq!(system_mounts(), before, "{path}");
+    }
+    for (access, is_writable) in [("rw", true), ("ro", false)] {
+        let cgroups = format!("/sys/fs/cgroup:/sys/fs/cgroup:{access}");
+        // With cgroups v1, each controller has its own directory.
+        let script = "cd /sys/fs/cgroup; test -e cgroup.procs || cd pids; true >> cgroup.procs";
+        let ran = host.run(&["run", "--rm", "-v", &cgroups, "busybox", "sh", "-c", script]);
+        assert_eq!(ran.success, is_writable, "{access}: {ran:?}");
+    }
+}
+
 /// Opening a FIFO as a cache would block a thread of the daemon forever, and a symlink would be
 /// resolved on the host.
 #[test]

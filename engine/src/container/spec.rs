@@ -306,7 +306,7 @@ fn mounts(config: &ContainerConfig, inputs: &OciSpecInputs<'_>) -> Vec<Value> {
                     options.push("rro".into());
                 }
                 options.push(if *non_recursive { "bind".into() } else { "rbind".into() });
-                options.push(if propagation.is_empty() { "rprivate".into() } else { propagation.clone() });
+                options.push(bind_propagation(&own.target, propagation));
                 ("bind", path.clone())
             }
             MountSource::Volume { name, .. } => {
@@ -342,6 +342,33 @@ fn mounts(config: &ContainerConfig, inputs: &OciSpecInputs<'_>) -> Vec<Value> {
         }));
     }
     mounts
+}
+
+/// Returns the propagation option of a bind mount. Mounts at `/dev` and `/proc` are never shared,
+/// because the runtime's mounts inside them would hide the host's terminals and kernel settings.
+fn bind_propagation(target: &str, requested: &str) -> String {
+    match requested {
+        "" => "rprivate".into(),
+        _ if matches!(target, "/dev" | "/proc") => requested.replace("shared", "slave"),
+        _ => requested.into(),
+    }
+}
+
+/// Returns the paths to mask and the paths to make read-only.
+///
+/// The runtime does both with mounts, which would reach the host if they were inside a shared bind
+/// mount. Cgroups stay writable if the user has mounted them that way.
+fn protected_paths(config: &ContainerConfig) -> [Vec<String>; 2] {
+    let is_in_bind = |path: &str, or_writable: bool| {
+        config.mounts.iter().filter(|mount| Path::new(path).starts_with(&mount.target)).any(|mount| {
+            let MountSource::Bind { propagation, .. } = &mount.source else { return false };
+            bind_propagation(&mount.target, propagation).ends_with("shared") || (or_writable && !mount.read_only)
+        })
+    };
+    let cgroups = || cgroup_mounts().into_iter().filter(|path| !is_in_bind(path, true));
+    let read_only = config.read_only_paths().map(|paths| cgroups().chain(paths).collect::<Vec<_>>());
+    let is_needed = |path: &String| Path::new(path).exists() && !is_in_bind(path, false);
+    [config.masked_paths(), read_only].map(|paths| paths.into_iter().flatten().filter(is_needed).collect())
 }
 
 /// Returns the default mounts, except those that the container's own mounts replace.
@@ -400,9 +427,7 @@ fn system_mounts(config: &ContainerConfig, inputs: &OciSpecInputs<'_>) -> Vec<Va
 }
 
 fn linux(config: &ContainerConfig, inputs: &OciSpecInputs<'_>, capabilities: &BTreeSet<String>) -> Value {
-    let existing = |paths: Vec<String>| paths.into_iter().filter(|path| Path::new(path).exists()).collect::<Vec<_>>();
-    let masked = existing(config.masked_paths().unwrap_or_default());
-    let read_only = config.read_only_paths().map(|paths| existing([cgroup_mounts(), paths].concat()));
+    let [masked, read_only] = protected_paths(config);
     let mut resources = resources(config);
     if inputs.cgroup.is_managed_by_systemd() && config.runtime.is_none() {
         // The shim sets the cpusets itself, because libcontainer passes them to systemd in the
@@ -413,7 +438,7 @@ fn linux(config: &ContainerConfig, inputs: &OciSpecInputs<'_>, capabilities: &BT
         "cgroupsPath": inputs.cgroup.spec_path(),
         "namespaces": namespaces(config, inputs),
         "maskedPaths": masked,
-        "readonlyPaths": read_only.unwrap_or_default(),
+        "readonlyPaths": read_only,
         "sysctl": sysctls(config, inputs),
         "devices": devices::nodes(config),
         "resources": resources,
