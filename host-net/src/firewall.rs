@@ -124,14 +124,15 @@ fn iptables_script(rules: &str, devices: &BTreeSet<String>) -> Option<String> {
         .iter()
         .flat_map(|device| ["-i", "-o"].map(|side| format!("-A {CHAIN} {side} {device} -j ACCEPT")))
         .collect();
-    let has_jump = |chain: &str| rules.lines().any(|line| line == format!("-A FORWARD -j {chain}"));
+    let jump_to = |chain: &str| rules.lines().position(|line| line == format!("-A FORWARD -j {chain}"));
+    let (own, user) = (jump_to(CHAIN), jump_to(USER_CHAIN));
     // Each rule is inserted at the top, so the last one ends up first.
     let mut inserts = Vec::new();
-    if !has_jump(CHAIN) {
+    if own.is_none() {
         inserts.push(format!("-I FORWARD -j {CHAIN}"));
-        inserts.extend(has_jump(USER_CHAIN).then(|| format!("-D FORWARD -j {USER_CHAIN}")));
     }
-    if !has_jump(CHAIN) || !has_jump(USER_CHAIN) {
+    if user.zip(own).is_none_or(|(user, own)| user > own) {
+        inserts.extend(user.map(|_| format!("-D FORWARD -j {USER_CHAIN}")));
         inserts.push(format!("-I FORWARD -j {USER_CHAIN}"));
     }
     if is_open || (inserts.is_empty() && lines_starting_with(&format!("-A {CHAIN} ")) == wanted) {
@@ -257,5 +258,8 @@ mod tests {
         let script = iptables_script("-P FORWARD DROP\n-A FORWARD -j DOCKER-USER\n", &devices()).unwrap();
         let end = "-I FORWARD -j SKEP-FORWARD\n-D FORWARD -j DOCKER-USER\n-I FORWARD -j DOCKER-USER\nCOMMIT\n";
         assert!(script.ends_with(end), "{script}");
+        let behind = "-P FORWARD DROP\n-A FORWARD -j SKEP-FORWARD\n-A FORWARD -j DOCKER-USER\n";
+        let script = iptables_script(behind, &devices()).unwrap();
+        assert!(script.ends_with("ACCEPT\n-D FORWARD -j DOCKER-USER\n-I FORWARD -j DOCKER-USER\nCOMMIT\n"), "{script}");
     }
 }
