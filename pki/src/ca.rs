@@ -109,6 +109,7 @@ fn subject_name(certificate: &X509Certificate<'_>) -> Result<DistinguishedName, 
             Tag::PrintableString => {
                 name.push(kind, DnValue::PrintableString(text.try_into().map_err(|_| invalid())?));
             }
+            Tag::Ia5String => name.push(kind, DnValue::Ia5String(text.try_into().map_err(|_| invalid())?)),
             _ => return Err(invalid()),
         }
     }
@@ -208,7 +209,9 @@ impl RootAuthority {
             .expect("cross_sign returns valid PEM");
         let signed = parse(&signed)?;
         if [signed.subject().as_raw(), signed.issuer().as_raw()] != [certificate.subject().as_raw(); 2] {
-            return Err(CaError::InvalidRoot("its subject has a duplicate attribute"));
+            return Err(CaError::InvalidRoot(
+                "its subject has a duplicate attribute, such as two DC or OU, which is not supported",
+            ));
         }
         Ok(root)
     }
@@ -326,9 +329,12 @@ const P384: &[u64] = &[1, 3, 132, 0, 34];
 
 /// Reads a private key in PKCS #8, PKCS #1 (RSA) or SEC 1 (elliptic curve) format.
 fn read_key(pem: &SecretBytes) -> Result<KeyPair, CaError> {
-    let read = |pkcs8: &[u8]| KeyPair::try_from(pkcs8).map_err(CaError::Root);
+    let read = |pkcs8: &[u8]| {
+        let unsupported = "the key is damaged, or is not one of RSA with 2048 to 4096 bits, P-256, P-384 and Ed25519";
+        KeyPair::try_from(pkcs8).map_err(|_| CaError::InvalidRoot(unsupported))
+    };
     match PrivateKeyDer::from_pem_slice(pem.expose())
-        .map_err(|_| CaError::InvalidRoot("the key is not a private key in PEM format"))?
+        .map_err(|_| CaError::InvalidRoot("the key is not a private key in PEM format without a password"))?
     {
         PrivateKeyDer::Pkcs8(key) => read(key.secret_pkcs8_der()),
         PrivateKeyDer::Pkcs1(key) => read(&as_pkcs8(RSA_KEY, None, key.secret_pkcs1_der())),

@@ -193,8 +193,8 @@ fn valid_custom_root_certificates_are_accepted() {
         await_root(&cluster);
     }
     // Keys in older formats than PKCS #8 are accepted. The last rotation returns to the first root.
-    let (rsa, rsa_key) = (file("rsa.crt"), file("rsa.key"));
-    let new = ["req", "-x509", "-newkey", "rsa:2048", "-nodes", "-days", "730", "-subj", "/CN=rsa"];
+    let (rsa, rsa_key, subject) = (file("rsa.crt"), file("rsa.key"), "/CN=rsa/emailAddress=a@example.com");
+    let new = ["req", "-x509", "-newkey", "rsa:2048", "-nodes", "-days", "730", "-subj", subject];
     assert!(openssl(&[&new[..], &["-keyout", &rsa_key, "-out", &rsa]].concat()));
     for (kind, cert, key) in [("rsa", &rsa, &rsa_key), ("ec", &good, &key)] {
         let old = file(&format!("{kind}.old"));
