@@ -82,7 +82,7 @@ pub enum SwarmError {
     Invalid(String),
     #[error("{0}")]
     Refused(String),
-    #[error("the manager on this node is not running: {0}. It restarts once this is fixed.")]
+    #[error("the manager on this node is not running: {0}. The daemon keeps trying to start it.")]
     ManagerNotRunning(String),
     #[error(
         "this node is part of a cluster, but cannot take part in it: {0}. It tries again every few seconds. Use \"skep swarm \
@@ -447,7 +447,7 @@ impl Swarm {
             return Err(inactive.into());
         }
         // Creating or joining a swarm would overwrite the keys, and a failed attempt would delete
-        // the whole directory.
+        // the cluster's data.
         if self.config.dir.join("raft").exists() {
             return Err(SwarmError::Invalid(format!(
                 "{} contains the data of a cluster that is not running. To use that cluster, make sure that \
@@ -459,7 +459,7 @@ impl Swarm {
     }
 
     fn delete_state(&self) {
-        if let Err(error) = skep_host_files::removal::remove_tree(&self.config.dir) {
+        if let Err(error) = NodeStateFile::delete_with_node_data(&self.config.dir) {
             tracing::warn!(dir = %self.config.dir.display(), %error, "cannot delete the node's swarm state");
         }
     }

@@ -48,3 +48,15 @@ fn join_with_an_invalid_data_path_address_adds_no_node() {
     assert!(error.contains("must be a non-zero IP address"), "{error}");
     assert_eq!(manager.ok(&["node", "ls", "-q"]).lines().count(), 1);
 }
+
+#[test]
+fn leave_keeps_a_backup_that_was_unpacked_in_the_wrong_place() {
+    require_root!();
+    let cluster = TestCluster::swarm(1, 1);
+    let (host, swarm) = (cluster.host(1), cluster.host(1).data().join("swarm"));
+    std::fs::create_dir_all(swarm.join("swarm/raft")).unwrap();
+    host.ok(&["swarm", "leave", "--force"]);
+    let left: Vec<_> = std::fs::read_dir(&swarm).unwrap().map(|entry| entry.unwrap().file_name()).collect();
+    assert_eq!(left, ["swarm"]);
+    host.ok(&["swarm", "init", "--advertise-addr", host.addr()]);
+}

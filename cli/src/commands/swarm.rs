@@ -239,8 +239,8 @@ async fn init(client: &Client, request: &InitRequest) -> anyhow::Result<()> {
         if created_at >= before.system_time {
             eprintln!(
                 "warning: nothing was recovered: the new swarm is empty, because {}/swarm contained no manager's \
-                 data. To restore a backup, run 'skep swarm leave --force', put the backup in that directory, and \
-                 repeat this command.",
+                 data. To restore a backup, run 'skep swarm leave --force', unpack the backup so that \
+                 state.json is directly in that directory, and repeat this command.",
                 before.docker_root_dir
             );
         }

@@ -84,4 +84,22 @@ impl NodeStateFile {
         skep_durable_file::create_directory(dir, 0o755)?;
         skep_durable_file::write(&dir.join(FILE), &serde_json::to_vec_pretty(self)?, 0o644)
     }
+
+    /// Deletes the file, and the node's keys and Raft data next to it. Keeps `dir` if it contains
+    /// anything else, such as a backup that was unpacked in the wrong place.
+    pub(super) fn delete_with_node_data(dir: &Path) -> std::io::Result<()> {
+        if !dir.exists() {
+            return Ok(());
+        }
+        for name in ["raft", "certificates"].iter().filter(|name| dir.join(name).exists()) {
+            skep_host_files::removal::remove_tree(dir.join(name))?;
+        }
+        skep_durable_file::remove_unfinished(dir)?;
+        for name in ["overlay.key", FILE] {
+            skep_durable_file::remove(&dir.join(name))?;
+        }
+        // This fails if the directory is not empty.
+        drop(std::fs::remove_dir(dir));
+        Ok(())
+    }
 }
