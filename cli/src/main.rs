@@ -13,10 +13,12 @@ mod progress;
 mod remote;
 mod streams;
 
+use std::any::TypeId;
 use std::ffi::{CString, OsString};
 use std::path::Path;
 use std::process::ExitCode;
 
+use clap::builder::BoolishValueParser;
 use clap::error::ErrorKind;
 use clap::{CommandFactory as _, FromArgMatches as _, Parser};
 
@@ -205,12 +207,12 @@ fn main() -> ExitCode {
     }
 }
 
-/// Parses the command line. As in Docker, a flag can have a value, such as `--rm=false`.
+/// Parses the command line. As in Docker, a flag can have a value, such as `--rm=false` or `--rm=0`.
 ///
 /// Such values are only allowed in a second attempt, so that they do not clutter `--help`.
 fn parse(command: clap::Command, args: &[OsString]) -> Result<Cli, clap::Error> {
     let matches = command.try_get_matches_from(args).or_else(|error| match error.kind() {
-        ErrorKind::TooManyValues | ErrorKind::UnknownArgument => {
+        ErrorKind::TooManyValues | ErrorKind::UnknownArgument | ErrorKind::InvalidValue => {
             allow_flag_values(Cli::command()).try_get_matches_from(args).map_err(|_| error)
         }
         _ => Err(error),
@@ -220,7 +222,10 @@ fn parse(command: clap::Command, args: &[OsString]) -> Result<Cli, clap::Error> 
 
 fn allow_flag_values(command: clap::Command) -> clap::Command {
     let allow = |arg: clap::Arg| match arg.get_action() {
-        clap::ArgAction::SetTrue => arg.num_args(0..=1).require_equals(true),
+        clap::ArgAction::SetTrue => arg.num_args(0..=1).require_equals(true).value_parser(BoolishValueParser::new()),
+        clap::ArgAction::Set if arg.get_value_parser().type_id() == TypeId::of::<bool>() => {
+            arg.value_parser(BoolishValueParser::new())
+        }
         _ => arg,
     };
     command.mut_args(allow).mut_subcommands(allow_flag_values)
@@ -378,6 +383,8 @@ mod tests {
         };
         assert_eq!(no_trunc("--no-trunc=true"), Some(true));
         assert_eq!(no_trunc("--no-trunc --no-trunc=false"), Some(false));
+        assert_eq!((no_trunc("--no-trunc=0"), no_trunc("--no-trunc=True")), (Some(false), Some(true)));
+        assert!(parsed("skep run --init=0 image").is_some());
         assert_eq!(no_trunc("--no-trunc=maybe"), None);
         assert!(parsed("skep run --rm=false -d=true -it image --other=true").is_some());
     }

@@ -79,3 +79,22 @@ fn cluster_is_recovered_after_the_certificate_of_its_manager_has_expired() {
     first.await_replicas("web", "2/2");
     assert!(first.log().contains("replaced this node's expired certificate"), "is faketime installed?");
 }
+
+#[test]
+fn node_that_goes_down_while_it_is_drained_is_removed() {
+    require_root!();
+    let cluster = TestCluster::swarm(2, 1);
+    let (manager, worker) = (cluster.host(1), cluster.host(2));
+    // As process 1, `sleep` ignores the stop signal.
+    let create = ["service", "create", "-d", "--name", "slow", "--constraint", "node.hostname==n2"];
+    manager.ok(&[&create[..], &["--stop-grace-period", "10m", "busybox", "sleep", "1000"]].concat());
+    manager.await_replicas("slow", "1/1");
+    std::thread::scope(|scope| {
+        scope.spawn(|| manager.ok(&["node", "remove", "--timeout", "1m", "n2"]));
+        wait_until("the node is drained", LIMIT, || {
+            let nodes = manager.ok(&["node", "ls"]);
+            (nodes.contains("Drain"), nodes)
+        });
+        worker.kill_daemon();
+    });
+}

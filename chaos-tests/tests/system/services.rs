@@ -248,6 +248,7 @@ fn tasks_have_the_limits_ports_and_privileges_of_their_service() {
         let answer = from.await_response(&format!("http://{}:8080/", host.addr()), "Hostname:");
         assert!(answer.contains(from.addr()), "{answer}");
     }
+    assert!(host.ok(&["service", "ps", "web"]).contains("*:8080->8000/tcp"));
     let (_, pid) = host.running().remove(0);
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
     let field = |name: &str| status.lines().find_map(|line| line.strip_prefix(name)).unwrap_or("").trim().to_owned();

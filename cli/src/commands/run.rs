@@ -150,8 +150,8 @@ pub(crate) struct ContainerCreateArgs {
     #[arg(long, value_name = "SIZE")]
     shm_size: Option<String>,
     /// Run an init inside the container that forwards signals and reaps processes
-    #[arg(long)]
-    init: bool,
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL", hide_possible_values = true)]
+    init: Option<bool>,
     /// Mount the container's root filesystem as read only
     #[arg(long)]
     read_only: bool,
@@ -359,7 +359,7 @@ fn host_config(args: &ContainerCreateArgs) -> anyhow::Result<HostConfig> {
         volume_driver: args.volume_driver.clone(),
         auto_remove: args.rm,
         restart_policy: restart_policy(&args.restart)?,
-        init: args.init.then_some(true),
+        init: args.init,
         readonly_rootfs: args.read_only,
         shm_size: optional_size(args.shm_size.as_deref())?,
         privileged: args.privileged,

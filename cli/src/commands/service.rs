@@ -238,6 +238,7 @@ struct TaskRow {
     desired_state: String,
     current_state: String,
     error: String,
+    ports: String,
 }
 
 impl TaskRow {
@@ -246,7 +247,11 @@ impl TaskRow {
         const ERROR_LEN_MAX: usize = 60;
         let (status, image) = (&task.status, &task.spec.container.image);
         let is_long = status.error.chars().count() > ERROR_LEN_MAX;
+        let ports = status.port_status.ports.iter();
+        let ports =
+            ports.map(|port| format!("*:{}->{}/{}", port.published_port, port.target_port, port.protocol.as_str()));
         Self {
+            ports: ports.collect::<Vec<_>>().join(","),
             id: if no_trunc { task.id.clone() } else { short_id(&task.id) },
             name,
             image: if no_trunc { image.clone() } else { without_digest(image).to_owned() },
@@ -300,6 +305,7 @@ pub(super) async fn print_tasks(client: &Client, filters: &Filters, args: &TaskL
         ("DesiredState", "DESIRED STATE"),
         ("CurrentState", "CURRENT STATE"),
         ("Error", "ERROR"),
+        ("Ports", "PORTS"),
     ];
     list.print(&columns, &shown)
 }

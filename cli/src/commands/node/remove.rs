@@ -32,8 +32,8 @@ pub(crate) struct NodeRemoveArgs {
 }
 
 pub(super) async fn run(client: &Client, args: NodeRemoveArgs) -> anyhow::Result<()> {
-    let node: Node = client.get(&format!("/nodes/{}", escape(&args.node))).await?;
-    let name = &node.description.hostname;
+    let mut node: Node = client.get(&format!("/nodes/{}", escape(&args.node))).await?;
+    let name = &node.description.hostname.clone();
     let local_info: Info = client.get("/info").await?;
     ensure!(
         local_info.swarm.node_id != node.id,
@@ -46,6 +46,8 @@ pub(super) async fn run(client: &Client, args: NodeRemoveArgs) -> anyhow::Result
         let timeout_duration = Duration::from_nanos(duration(&args.timeout)?.unsigned_abs());
         super::update_spec(client, &node.id, |spec| spec.availability = Availability::Drain).await?;
         wait_until_drained(client, &node, timeout_duration, args.force).await?;
+        // The node may have gone down in the meantime.
+        node = client.get(&format!("/nodes/{}", node.id)).await?;
     }
     if node.is_manager() {
         if node.is_ready() {
@@ -95,7 +97,7 @@ async fn require_no_used_volumes(client: &Client, hostname: &str) -> anyhow::Res
     Ok(())
 }
 
-/// Waits until no task runs on a drained node.
+/// Waits until no task runs on a drained node, or until the node is down.
 async fn wait_until_drained(
     client: &Client,
     node: &Node,
@@ -108,7 +110,7 @@ async fn wait_until_drained(
     loop {
         let tasks: Vec<Task> = client.get(&format!("/tasks?{filters}")).await?;
         let left = tasks.iter().filter(|task| task.status.state == TaskState::Running).count();
-        if left == 0 {
+        if left == 0 || !client.get::<Node>(&format!("/nodes/{}", node.id)).await?.is_ready() {
             return Ok(());
         }
         if start.elapsed() > timeout_duration {
