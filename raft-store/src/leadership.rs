@@ -30,7 +30,7 @@ pub struct Leadership {
 /// reported as the leader, because the others may have elected a new one.
 pub(crate) fn follow_leadership(
     raft: &Raft,
-    disk_failure: Arc<OnceLock<String>>,
+    disk_failure: Arc<OnceLock<std::io::Error>>,
     timeout: Duration,
 ) -> watch::Receiver<Leadership> {
     let mut metrics = raft.metrics();
@@ -55,7 +55,8 @@ pub(crate) fn follow_leadership(
                     is_leader: is_leading && leader == Some(metrics.id),
                     leader,
                     leader_addr: leader.and_then(|id| nodes.get_node(&id)).map(|node| node.addr.clone()),
-                    failure: failure.map(|fatal| disk_failure.get().cloned().unwrap_or_else(|| with_causes(fatal))),
+                    failure: failure
+                        .map(|fatal| disk_failure.get().map_or_else(|| with_causes(fatal), ToString::to_string)),
                 };
                 (is_leading, now)
             };

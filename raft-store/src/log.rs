@@ -51,7 +51,7 @@ pub(crate) struct LogStore {
     pending: mpsc::Sender<PendingWrite>,
     pub(crate) activity: Arc<Activity>,
     /// The message of the first disk error, if any. Raft stops after such an error.
-    pub(crate) failure: Arc<OnceLock<String>>,
+    pub(crate) failure: Arc<OnceLock<io::Error>>,
 }
 
 /// Maximum number of writes in the queue for the next disk sync. Further writers wait for room.
@@ -165,11 +165,11 @@ impl LogStore {
         self.record_failure(self.meta.insert(key.as_bytes(), &sealed))
     }
 
-    /// Returns `written` unchanged. If it is the store's first error, also saves its message, so
+    /// Returns `written` unchanged. If it is the store's first error, also saves a copy, so
     /// that users can be told why Raft stopped.
     fn record_failure<T>(&self, written: io::Result<T>) -> io::Result<T> {
         written.inspect_err(|error| {
-            self.failure.get_or_init(|| error.to_string());
+            self.failure.get_or_init(|| io::Error::new(error.kind(), error.to_string()));
         })
     }
 
@@ -270,7 +270,7 @@ async fn sync_writes(
     disk: Arc<dyn Disk>,
     mut waiting: mpsc::Receiver<PendingWrite>,
     activity: Arc<Activity>,
-    failure: Arc<OnceLock<String>>,
+    failure: Arc<OnceLock<io::Error>>,
 ) {
     let mut batch = Vec::new();
     while waiting.recv_many(&mut batch, PENDING_MAX).await > 0 {
@@ -282,7 +282,7 @@ async fn sync_writes(
         let result = disk.sync().await.and_then(|()| last.map_or(Ok(()), |last| disk.raise_watermark(last + 1)));
         activity.count_flush();
         if let Err(error) = &result {
-            failure.get_or_init(|| error.to_string());
+            failure.get_or_init(|| io::Error::new(error.kind(), error.to_string()));
         }
         for pending in batch.drain(..) {
             let result = result.as_ref().map(|&()| ()).map_err(|error| io::Error::new(error.kind(), error.to_string()));
@@ -379,8 +379,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.sync().await?;
         // Lower the stored minimum length of the log before deleting entries. Otherwise, a crash in
         // between would leave a log shorter than that minimum, which counts as damaged.
-        self.disk.lower_watermark(first_removed)?;
-        self.log.remove(keys(first_removed.to_be_bytes()..))?;
+        self.record_failure(self.disk.lower_watermark(first_removed))?;
+        self.record_failure(self.log.remove(keys(first_removed.to_be_bytes()..)))?;
         self.sync().await
     }
 
@@ -389,7 +389,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         // crash undoes the deletion, `finish_purge` repeats it at the next start.
         self.write_meta("purged", &log_id)?;
         self.sync().await?;
-        self.log.remove(keys(..=log_id.index.to_be_bytes()))
+        self.record_failure(self.log.remove(keys(..=log_id.index.to_be_bytes())))
     }
 }
 

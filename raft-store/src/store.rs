@@ -164,9 +164,14 @@ impl Store {
             let LoadedStore { disk, log, machine, published } = parts;
             let raft_config = Arc::new(raft_config(config).map_err(|error| OpenError::Raft(error.to_string()))?);
             let (activity, disk_failure) = (log.activity.clone(), log.failure.clone());
-            let raft = Raft::new(config.raft_id, raft_config, PeerFactory(peers), log, machine)
-                .await
-                .map_err(|error| OpenError::Raft(error.to_string()))?;
+            let raft =
+                Raft::new(config.raft_id, raft_config, PeerFactory(peers), log, machine).await.map_err(|error| {
+                    match disk_failure.get() {
+                        // Openraft may write at its start, for example to delete entries that a snapshot covers.
+                        Some(cause) => unusable(&config.dir, std::io::Error::new(cause.kind(), cause.to_string())),
+                        None => OpenError::Raft(error.to_string()),
+                    }
+                })?;
             let is_only_voter = {
                 let metrics = raft.metrics().borrow_watched().clone();
                 metrics.membership_config.membership().voter_ids().eq([config.raft_id])
