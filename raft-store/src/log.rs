@@ -165,8 +165,7 @@ impl LogStore {
         self.record_failure(self.meta.insert(key.as_bytes(), &sealed))
     }
 
-    /// Returns `written` unchanged. If it is the store's first error, also saves a copy, so
-    /// that users can be told why Raft stopped.
+    /// Remembers the store's first write error, which explains why Raft stopped. Returns `written`.
     fn record_failure<T>(&self, written: io::Result<T>) -> io::Result<T> {
         written.inspect_err(|error| {
             self.failure.get_or_init(|| io::Error::new(error.kind(), error.to_string()));

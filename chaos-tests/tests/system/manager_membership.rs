@@ -86,7 +86,7 @@ fn node_that_goes_down_while_it_is_drained_is_removed() {
     let cluster = TestCluster::swarm(2, 1);
     let (manager, worker) = (cluster.host(1), cluster.host(2));
     worker.import_busybox();
-    // As process 1, `sleep` ignores the stop signal.
+    // `sleep` runs as PID 1 and therefore ignores SIGTERM.
     let create = ["service", "create", "-d", "--name", "slow", "--constraint", "node.hostname==n2"];
     manager.ok(&[&create[..], &["--stop-grace-period", "10m", "busybox", "sleep", "1000"]].concat());
     manager.await_replicas("slow", "1/1");
