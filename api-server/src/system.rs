@@ -17,6 +17,7 @@ use skep_engine_api::system::{
     UNENCRYPTED_API_WARNING, VersionInfo,
 };
 use skep_log_drivers::config::LogDriver;
+use skep_raft_store::DataLoss;
 
 use super::query::Query;
 use super::{API_VERSION, ApiError, MINOR_MAX, MINOR_MIN, State};
@@ -124,7 +125,7 @@ pub(super) async fn info(state: State) -> Json<Info> {
         registry_config: registry_config(&registries),
         docker_root_dir: state.engine.data_dir().display().to_string(),
         labels: state.config.labels.iter().map(|(key, value)| format!("{key}={value}")).collect(),
-        warnings: warnings(&state),
+        warnings: api_warnings(&state).into_iter().chain(recovery_warning(&state).await).collect(),
         generic_resources: state.config.generic_resources.clone(),
         swarm: swarm_info(&state).await,
         security_options: security_options(&state),
@@ -180,8 +181,21 @@ fn devices(dirs: &[std::path::PathBuf]) -> Vec<DeviceInfo> {
     cdi_devices(dirs).into_iter().map(|id| DeviceInfo { source: "cdi".into(), id }).collect()
 }
 
-/// Returns warnings with the same text as dockerd.
-fn warnings(state: &State) -> Vec<String> {
+/// Returns a warning if `swarm init --force-new-cluster` could not restore all changes.
+async fn recovery_warning(state: &DaemonState) -> Option<String> {
+    let lost = match state.swarm.manager().await.ok()?.store().data_loss()? {
+        DataLoss::EndOfLog => "The newest changes are lost".to_owned(),
+        DataLoss::SinceBackup(at) => {
+            format!("The automatic backup was used, so changes after {} are lost", Timestamp::from_system(at))
+        }
+    };
+    Some(format!(
+        "WARNING: The swarm was recovered from a damaged database. {lost}. Check your services, secrets and configs."
+    ))
+}
+
+/// Returns warnings about API listeners without TLS, with the same text as dockerd.
+fn api_warnings(state: &State) -> Vec<String> {
     let plain = state.config.listeners.iter().filter_map(|listener| match listener {
         Listener::Tcp(address) if state.config.tls.is_none() => Some(address),
         Listener::Tcp(_) | Listener::Unix(_) | Listener::Passed(_) => None,

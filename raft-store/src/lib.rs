@@ -35,6 +35,7 @@ pub use activity::ActivityCounts;
 pub use config::{OpenError, StoreConfig};
 pub use disk::{Disk, KeyRange, PART_LEN, Syncing, Table as DiskTable};
 pub use leadership::Leadership;
+pub use loading::DataLoss;
 pub use peers::{PeerError, Peers, RpcKind, WrongRecipient};
 pub use raft_types::RaftId;
 pub use rpc::SnapshotHeader;

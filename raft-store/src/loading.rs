@@ -3,7 +3,7 @@
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use openraft::storage::RaftLogStorage as _;
 
@@ -20,12 +20,22 @@ use crate::raft_types::Vote;
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(15);
 const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
+/// The changes that a disaster recovery could not restore, because the database was damaged.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DataLoss {
+    /// The changes in the first damaged log entry and in all later entries.
+    EndOfLog,
+    /// The changes after the backup, which was written at this time.
+    SinceBackup(SystemTime),
+}
+
 /// A store that has been loaded from disk, before Raft starts.
 pub(crate) struct LoadedStore {
     pub disk: Arc<dyn Disk>,
     pub log: LogStore,
     pub machine: StateMachine,
     pub published: Arc<PublishedState>,
+    pub data_loss: Option<DataLoss>,
 }
 
 impl LoadedStore {
@@ -39,7 +49,8 @@ impl LoadedStore {
             let published = Arc::new(PublishedState::new());
             let log = LogStore::open(disk.clone(), &key, damage)?;
             let machine = StateMachine::load(log.clone(), published.clone())?;
-            Ok(Self { disk, log, machine, published })
+            let data_loss = log.is_truncated.then_some(DataLoss::EndOfLog);
+            Ok(Self { disk, log, machine, published, data_loss })
         };
         blocking(load).await.map_err(|cause| unusable(&config.dir, cause))
     }
@@ -88,13 +99,13 @@ pub(crate) async fn recover(config: &StoreConfig) -> Result<LoadedStore, OpenErr
         Ok(saved) => saved,
         Err(backup) => return Err(OpenError::Lost { dir: config.dir.clone(), cause, backup }),
     };
+    let written_at = backup.written_at().map_err(|cause| unusable(&config.dir, cause))?;
     let damaged = rename_damaged_database(&config.dir).map_err(|cause| unusable(&config.dir, cause))?;
-    let age = backup.written_at().ok().and_then(|at| at.elapsed().ok()).unwrap_or_default();
     tracing::warn!(
         error = %cause,
         damaged = %damaged.display(),
         "recovering the cluster's state from a backup that is {} s old: later changes are lost",
-        age.as_secs()
+        written_at.elapsed().unwrap_or_default().as_secs()
     );
     let mut parts = LoadedStore::load(config, open_disk(&config.dir).await?, OnCorruption::Truncate).await?;
     let restored = match parts.machine.restore(&meta, &state) {
@@ -107,7 +118,7 @@ pub(crate) async fn recover(config: &StoreConfig) -> Result<LoadedStore, OpenErr
         Err(error) => Err(error),
     };
     restored.map_err(|cause| unusable(&config.dir, cause))?;
-    Ok(parts)
+    Ok(LoadedStore { data_loss: Some(DataLoss::SinceBackup(written_at)), ..parts })
 }
 
 async fn load_with_log(config: &StoreConfig) -> Result<LoadedStore, OpenError> {

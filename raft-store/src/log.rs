@@ -52,6 +52,8 @@ pub(crate) struct LogStore {
     pub(crate) activity: Arc<Activity>,
     /// The message of the first disk error, if any. Raft stops after such an error.
     pub(crate) failure: Arc<OnceLock<io::Error>>,
+    /// Whether [`OnCorruption::Truncate`] deleted entries when the store was opened.
+    pub(crate) is_truncated: bool,
 }
 
 /// Maximum number of writes in the queue for the next disk sync. Further writers wait for room.
@@ -94,7 +96,7 @@ impl LogStore {
     /// Opens the store on `disk` and verifies all log entries.
     pub(crate) fn open(disk: Arc<dyn Disk>, key: &DataKey, damage: OnCorruption) -> io::Result<Self> {
         let (pending, waiting) = mpsc::channel(PENDING_MAX);
-        let store = Self {
+        let mut store = Self {
             log: disk.table(LOG)?,
             meta: disk.table(META)?,
             snapshot: disk.table(SNAPSHOT)?,
@@ -104,6 +106,7 @@ impl LogStore {
             pending,
             activity: Arc::default(),
             failure: Arc::default(),
+            is_truncated: false,
         };
         store.finish_purge()?;
         match (store.verify(), damage) {
@@ -111,6 +114,7 @@ impl LogStore {
                 tracing::warn!(%cause, "the log is damaged: deleting all entries from {next} on");
                 store.disk.lower_watermark(next)?;
                 store.log.remove(keys(next.to_be_bytes()..))?;
+                store.is_truncated = true;
             }
             (verified, _) => verified.map_err(|(_, cause)| cause)?,
         }
@@ -413,5 +417,16 @@ mod tests {
         tokio::try_join!(store.save_snapshot(&9u64, &newer), store.save_snapshot(&5u64, &older)).unwrap();
         store.save_snapshot(&5u64, &older).await.unwrap();
         assert_eq!(store.load_snapshot::<u64>().unwrap(), Some((9, newer)));
+    }
+
+    #[tokio::test]
+    async fn only_a_damaged_log_counts_as_truncated() {
+        let dir = tempfile::tempdir().unwrap();
+        let (disk, key) = (Arc::new(SledDisk::open(dir.path()).unwrap()), DataKey::generate());
+        let open = || LogStore::open(disk.clone(), &key, OnCorruption::Truncate).unwrap();
+        let intact = open();
+        assert!(!intact.is_truncated);
+        intact.log.insert(&0u64.to_be_bytes(), b"damaged").unwrap();
+        assert!(open().is_truncated);
     }
 }

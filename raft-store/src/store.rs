@@ -26,7 +26,7 @@ use crate::backup::Backup;
 use crate::config::{OpenError, StoreConfig};
 use crate::disk::Disk;
 use crate::leadership::{Leadership, follow_leadership};
-use crate::loading::{self, LoadedStore, unusable};
+use crate::loading::{self, DataLoss, LoadedStore, unusable};
 use crate::log::OnCorruption;
 use crate::machine::{PublishedState, Raft};
 use crate::peers::{Peers, RpcKind, WrongRecipient};
@@ -77,6 +77,7 @@ pub struct Store {
     activity: Arc<Activity>,
     disk: Arc<dyn Disk>,
     backup: Option<Backup>,
+    data_loss: Option<DataLoss>,
     /// Prevents proposals from running during a leadership transfer: each proposal holds a read
     /// lock, and a transfer holds the write lock.
     transfer_lock: Arc<RwLock<()>>,
@@ -161,7 +162,7 @@ impl Store {
         backup: Option<Backup>,
     ) -> BoxFuture<'_, Result<Self, OpenError>> {
         Box::pin(async move {
-            let LoadedStore { disk, log, machine, published } = parts;
+            let LoadedStore { disk, log, machine, published, data_loss } = parts;
             let raft_config = Arc::new(raft_config(config).map_err(|error| OpenError::Raft(error.to_string()))?);
             let (activity, disk_failure) = (log.activity.clone(), log.failure.clone());
             let raft =
@@ -190,6 +191,7 @@ impl Store {
                 activity,
                 disk,
                 backup,
+                data_loss,
                 transfer_lock,
                 membership_lock: Arc::default(),
                 update_lock: Arc::default(),
@@ -208,6 +210,13 @@ impl Store {
                 tracing::warn!(%error, "cannot write the backup of the cluster's state");
             }
         })
+    }
+
+    /// Returns the changes that were lost if this store was opened with
+    /// [`open_for_recovery`](Self::open_for_recovery) and its database was damaged.
+    #[must_use]
+    pub const fn data_loss(&self) -> Option<DataLoss> {
+        self.data_loss
     }
 
     /// Returns the free space on the disk of the store, in bytes.

@@ -441,6 +441,10 @@ async fn damaged_database_is_recovered_from_its_backup() {
         };
         let store = recover().await.unwrap_or_else(|error| panic!("{damage}: {error:?}"));
         assert_eq!(store.view().secrets.len(), 180, "{damage}");
+        if damage == "everything is missing" {
+            let written_at = std::fs::metadata(original.join("backup")).unwrap().modified().unwrap();
+            assert_eq!(store.data_loss(), Some(skep_raft_store::DataLoss::SinceBackup(written_at)));
+        }
         store.leadership().wait_for(|now| now.is_leader).await.unwrap();
         let index = store.propose(&create_secret(1000)).await.unwrap_or_else(|error| panic!("{damage}: {error}"));
         assert!(index > 180, "{damage}: the log index restarted at {index}");

@@ -1,6 +1,6 @@
 //! `skep swarm …`
 
-mod ca;
+pub(super) mod ca;
 
 use std::io::{BufRead as _, IsTerminal as _, Read as _};
 
@@ -225,16 +225,20 @@ pub(crate) async fn run(client: &Client, command: SwarmCommand) -> anyhow::Resul
     }
 }
 
-/// Creates or recovers a swarm. Warns if a recovery found no data and created an empty swarm, which
-/// the Engine API reports as a success.
+/// Creates or recovers a swarm. Warns if a recovery lost changes, or found no data and created an
+/// empty swarm. The Engine API reports both as a success.
 async fn init(client: &Client, request: &InitRequest) -> anyhow::Result<()> {
     let before_recovery: Option<Info> = if request.force_new_cluster { Some(client.get("/info").await?) } else { None };
     let node: String = client.post_json("/swarm/init", request).await?;
     print_line(&format!("Swarm initialized: current node ({node}) is now a manager.\n"))?;
     show_token(client, "worker", false).await?;
+    let Some(before) = before_recovery else { return Ok(()) };
+    let after: Info = client.get("/info").await?;
+    let new_warnings = after.warnings.iter().filter(|warning| !before.warnings.contains(warning));
+    new_warnings.for_each(|warning| eprintln!("{warning}"));
     // An inactive node can still have data, if a backup was restored while the daemon was running.
     // A recovered swarm keeps its time of creation.
-    if let Some(before) = before_recovery.filter(|info| info.swarm.local_node_state == "inactive") {
+    if before.swarm.local_node_state == "inactive" {
         let Swarm { created_at, .. } = client.get("/swarm").await?;
         if created_at >= before.system_time {
             eprintln!(
