@@ -9,6 +9,7 @@ use skep_engine_api::service::Service;
 use skep_engine_api::system::Info;
 use skep_engine_api::task::Task;
 
+use super::swarm::ca::blocked_rotation;
 use crate::client::Client;
 use crate::output::{print_aligned, print_line};
 
@@ -47,7 +48,8 @@ pub(crate) async fn run(client: &Client) -> anyhow::Result<()> {
         print_line("")?;
         print_services(&services)?;
     }
-    let problems = problems(&nodes, &services, &tasks);
+    let mut problems = problems(&nodes, &services, &tasks);
+    problems.extend(blocked_rotation(&client.get("/swarm").await?, &nodes));
     if !problems.is_empty() {
         print_line("\nProblems:")?;
     }
