@@ -44,8 +44,9 @@ pub(crate) fn check_tunnels(
             None => {
                 Some("the tunnel is missing: the node's address is invalid, or there are too many nodes".to_owned())
             }
-            Some(report) if peer.keys.first() != Some(&report.public_key) => Some(
-                "the tunnel's public key differs from the key announced by the managers: restart the daemon on this node"
+            // During a key rotation, the tunnel may still use the peer's second key.
+            Some(report) if !peer.keys.contains(&report.public_key) => Some(
+                "the tunnel's public key differs from the keys announced by the managers: restart the daemon on this node"
                     .to_owned(),
             ),
             Some(report) if report.silence_secs > SILENCE_SECS_MAX && report.handshake_secs.is_some() => Some(format!(
@@ -74,7 +75,7 @@ mod tests {
     #[track_caller]
     fn check(key: u8, handshake_secs: Option<u64>, want: &str) {
         let node = NodeId::from_u128(2);
-        let (keys, endpoint) = (vec![[1; 32]], "10.0.0.2:4789".into());
+        let (keys, endpoint) = (vec![[1; 32], [3; 32]], "10.0.0.2:4789".into());
         let peer = Peer { node, hostname: "n2".into(), keys, endpoint, kernel_port: None };
         let objects = [(NetworkObjectKey::Peer(node), NetworkObject::Peer(peer))].into();
         let report = TunnelStatus {
@@ -97,5 +98,10 @@ mod tests {
         check(1, None, "no handshake");
         check(1, Some(500), "500 s ago");
         check(2, Some(5), "public key differs");
+    }
+
+    #[test]
+    fn second_key_of_a_rotation_is_no_problem() {
+        check(3, Some(5), "none");
     }
 }
