@@ -11,7 +11,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
 
-use crate::{ApiClient, LIMIT, processes, wait_for, wait_until};
+use crate::{ApiClient, LIMIT, processes, wait_until};
 
 const START_TIMEOUT: Duration = Duration::from_secs(20);
 const PRINTED_LOG_LINES: usize = 60;
@@ -444,16 +444,6 @@ impl Host {
     #[must_use]
     pub fn curl(&self, url: &str) -> String {
         self.exec("curl", &["-s", "-m", "3", "-g", url]).stdout
-    }
-
-    /// Waits until the response to a GET request from this host contains `text`, and returns it.
-    #[track_caller]
-    #[allow(clippy::must_use_candidate, reason = "called for its side effects")]
-    pub fn await_response(&self, url: &str, text: &str) -> String {
-        wait_for(&format!("{url} returns {text:?} to {}", self.name()), LIMIT, || {
-            let response = self.curl(url);
-            if response.contains(text) { Ok(response) } else { Err(response) }
-        })
     }
 
     /// Returns the IPv4 addresses that the DNS server of a container returns for a name.

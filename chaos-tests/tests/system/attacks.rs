@@ -11,6 +11,8 @@ use std::time::{Duration, Instant};
 
 use skep_chaos_tests::{Host, LIMIT, SECRET, SecurityFixture, TestCluster, require_root, skip, wait_until};
 
+use crate::readiness::await_response;
+
 /// A C program that opens the executables of other processes through `/proc/PID/exe`, and tries to
 /// write to them.
 const WRITER: &str = r#"
@@ -277,8 +279,8 @@ fn ports_published_on_localhost_are_unreachable_from_other_hosts() {
     let address = |name: &str| host.ok(&["inspect", "-f", "{{.NetworkSettings.IPAddress}}", name]).trim().to_owned();
     let reaches = |from: &Host, url: &str| from.exec("curl", &["-s", "-m", "2", "-o", "/dev/null", url]).success;
     let url = |port: u16| format!("http://{}:{port}/passwd", host.addr());
-    host.await_response("http://127.0.0.1:8088/passwd", "root");
-    other.await_response(&url(8089), "root");
+    await_response("root", || host.curl("http://127.0.0.1:8088/passwd"));
+    await_response("root", || other.curl(&url(8089)));
     let direct = format!("http://{}/passwd", address("own"));
     assert!(other.exec("ip", &["route", "add", "172.17.0.0/16", "via", host.addr()]).success);
     let check = |when: &str| {

@@ -481,7 +481,9 @@ fn one_client_port_can_connect_to_both_addresses_of_a_task() {
     ]);
     first.await_replicas("b", "1/1");
     let virtual_address = await_addresses(first, "a.", "b", 1).pop_first().unwrap();
-    await_response(|| first.inside("a.", &["curl", "-s", "-m", "3", &format!("http://{virtual_address}:8000/")]));
+    await_response("Hostname:", || {
+        first.inside("a.", &["curl", "-s", "-m", "3", &format!("http://{virtual_address}:8000/")])
+    });
     let own = addresses_of(second, "b")[0].to_string();
     // Connect to the VIP and to the task's address from one source port, then use both in turn.
     // The port is not an ephemeral one, so `curl` cannot have used it.

@@ -6,6 +6,8 @@ use std::time::{Duration, Instant};
 
 use skep_chaos_tests::{Host, LIMIT, TestCluster, require_root, skip, wait_until};
 
+use crate::readiness::await_response;
+
 /// Tests clock jumps. A jump of one hour has no effect. A jump beyond the validity of the
 /// certificates causes errors that mention the clocks, until the clock is corrected.
 #[test]
@@ -321,6 +323,26 @@ fn damaged_database_is_recovered_with_the_suggested_command() {
     assert_eq!(host.running(), tasks);
 }
 
+#[test]
+fn recovery_warns_only_if_changes_may_be_lost() {
+    require_root!();
+    let cluster = TestCluster::swarm(1, 1);
+    let host = cluster.host(1);
+    let recover = || {
+        let ran = host.run(&["swarm", "init", "--force-new-cluster", "--advertise-addr", host.addr()]);
+        assert!(ran.success, "{ran:?}");
+        ran.stderr
+    };
+    assert_eq!(recover(), "");
+    // The recovery has stopped the old manager, which wrote a backup.
+    host.kill_daemon();
+    std::fs::write(host.data().join("swarm/raft/store/db/db"), "").unwrap();
+    host.start_daemon();
+    let warning = recover();
+    assert!(warning.contains("The automatic backup was used, so changes after 2"), "{warning}");
+    assert_eq!(host.run(&["info"]).stderr, warning);
+}
+
 fn roles(host: &Host) -> String {
     host.ok(&["node", "ls", "--format", "{{.Hostname}} {{.Status}} {{.ManagerStatus}}"])
 }
@@ -374,7 +396,7 @@ fn cluster_is_recovered_from_a_single_surviving_manager() {
     let now = [first, worker].map(Host::running);
     let all_kept = kept.iter().zip(&now).all(|(kept, now)| kept.iter().all(|task| now.contains(task)));
     assert!(all_kept, "{kept:?} {now:?}");
-    worker.await_response(&format!("http://{}:8080/", first.addr()), "Hostname");
+    await_response("Hostname", || worker.curl(&format!("http://{}:8080/", first.addr())));
     first.kill_daemon();
     first.start_daemon();
     first.ok(&["service", "update", "-d", "--label", "a=new", "web"]);

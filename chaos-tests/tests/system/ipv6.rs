@@ -252,7 +252,7 @@ fn services_connect_by_ipv6_and_networks_are_isolated() {
     let third = cluster.host(3);
     third.import_busybox();
     third.ok(&["run", "-d", "--name", "single", "--network", "green", "busybox", "sleep", "1000"]);
-    await_response(|| fetch_inside(third, "single", &[], &vip[0]));
+    await_response("Hostname:", || fetch_inside(third, "single", &[], &vip[0]));
     let template =
         "{{with .NetworkSettings.Networks.green}}{{.IPAddress}} {{.GlobalIPv6Address}}/{{.GlobalIPv6PrefixLen}}{{end}}";
     let addresses = third.ok(&["inspect", "-f", template, "single"]);
@@ -293,7 +293,10 @@ fn ports_are_published_by_ipv6_and_tasks_see_the_client_s_address() {
     let create = ["service", "create", "-d", "--name", "one", "--constraint", "node.hostname==n2", "--network", "six"];
     cluster.host(1).ok(&[&create[..], &["--publish", port, "skep/whoami"]].concat());
     cluster.host(1).await_replicas("one", "1/1");
-    assert!(await_response(|| cluster.host(1).curl("http://[fd77::2]:9090/")).contains("RemoteAddr: [fd77::1]:"));
+    assert!(
+        await_response("Hostname:", || cluster.host(1).curl("http://[fd77::2]:9090/"))
+            .contains("RemoteAddr: [fd77::1]:")
+    );
     assert_eq!(cluster.host(1).curl("http://[fd77::3]:9090/"), "");
     cluster.host(1).ok(&["service", "rm", "web", "one"]);
     cluster.await_no_container();
@@ -369,7 +372,8 @@ fn swarm_works_without_ipv4_between_its_nodes() {
             assert!(answer.starts_with("Hostname: "), "{option}, {url}: {answer:?}");
         }
         for number in 1..=3 {
-            let answer = await_response(|| cluster.host(2).curl(&format!("http://[fd77::{number}]:8080/")));
+            let answer =
+                await_response("Hostname:", || cluster.host(2).curl(&format!("http://[fd77::{number}]:8080/")));
             assert!(answer.contains("fd77::2"), "{option}, n{number} hides the client's address: {answer:?}");
         }
         let diagnosis = await_diagnosis(first);

@@ -110,7 +110,7 @@ fn published_port_uses_the_requested_address_and_belongs_to_one_service() {
     // A task in the host's network opens its ports on the host.
     first.ok(&["service", "create", "-d", "--name", "bare", "--mode", "global", "--network", "host", "skep/whoami"]);
     first.await_replicas("bare", "2/2");
-    await_response(|| second.curl(&format!("http://{}:8000/", first.addr())));
+    await_response("Hostname:", || second.curl(&format!("http://{}:8000/", first.addr())));
 }
 
 #[test]

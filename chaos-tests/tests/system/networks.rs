@@ -299,7 +299,9 @@ fn disconnected_node_gets_no_requests_until_it_returns() {
     });
     for host in cluster.hosts() {
         for address in host.look_up("ask.", "tasks.web") {
-            await_response(|| host.inside("ask.", &["curl", "-sS", "-m", "2", &format!("http://{address}:8000/")]));
+            await_response("Hostname:", || {
+                host.inside("ask.", &["curl", "-sS", "-m", "2", &format!("http://{address}:8000/")])
+            });
         }
     }
 }
@@ -341,8 +343,9 @@ fn traffic_between_nodes_is_encrypted_unless_disabled() {
         let own = second.inside(name, &["hostname", "-I"]);
         let remote = await_addresses(first, name, &format!("tasks.{name}"), 2);
         let remote = remote.iter().find(|address| own.contains(*address)).unwrap_or_else(|| panic!("{remote:?} {own}"));
-        let answer =
-            await_response(|| first.inside(name, &["curl", "-s", "-m", "3", &format!("http://{remote}:8000/")]));
+        let answer = await_response("Hostname:", || {
+            first.inside(name, &["curl", "-s", "-m", "3", &format!("http://{remote}:8000/")])
+        });
         assert!(answer.contains(&format!("the-word-of-{name}")), "{name}: {answer}");
         // Large datagrams arrive in fragments.
         let ran = first.inside(name, &["busybox", "ping", "-c", "2", "-W", "2", "-s", "60000", remote]);
@@ -441,7 +444,9 @@ fn service_gets_the_virtual_ip_it_requests() {
     host.await_replicas("b", "1/1");
     for (name, address) in [("a", "10.50.0.77"), ("b", "10.50.0.78")] {
         assert_eq!(host.look_up("b", name), [address.to_owned()].into());
-        await_response(|| host.inside("b", &["curl", "-s", "-m", "3", &format!("http://{address}:8000/")]));
+        await_response("Hostname:", || {
+            host.inside("b", &["curl", "-s", "-m", "3", &format!("http://{address}:8000/")])
+        });
     }
     // A service keeps its fixed VIP unless an update sets a different address.
     host.ok(&["service", "update", "--force", "a"]);

@@ -5,6 +5,8 @@ use std::net::{Ipv4Addr, Ipv6Addr, TcpListener, UdpSocket};
 
 use skep_chaos_tests::{Host, LIMIT, SecurityFixture, TestCluster, require_root, wait_until, within_network_of};
 
+use crate::readiness::await_response;
+
 /// Returns the PID of the userland proxy, if it is running. There is one for all published ports of
 /// a host.
 fn proxy_pid(host: &Host) -> Option<String> {
@@ -62,12 +64,9 @@ fn ipv6_clients_reach_an_ipv4_only_container() {
         "skep/whoami",
     ]);
     let answers = |host: &Host, url: &str| host.curl(url).contains("Hostname:");
-    let await_response = |url: &'static str| {
-        wait_until(&format!("{url} answers"), LIMIT, || (answers(host, url), host.log()));
-    };
-    await_response("http://[::1]:8080/");
-    await_response("http://[::1]:8081/");
-    await_response("http://127.0.0.1:8080/");
+    await_response("Hostname:", || host.curl("http://[::1]:8080/"));
+    await_response("Hostname:", || host.curl("http://[::1]:8081/"));
+    await_response("Hostname:", || host.curl("http://127.0.0.1:8080/"));
     assert!(answers(other, "http://[fd77::1]:8080/"));
     // A port that is published on one address is only available there.
     assert!(!answers(other, "http://[fd77::1]:8081/"), "a port on ::1 is unreachable from other hosts");
@@ -105,11 +104,11 @@ fn ipv6_clients_reach_an_ipv4_only_container() {
     assert!(answers(other, "http://[fd77::1]:8080/"));
     let first = proxy_pid(host).unwrap();
     assert!(host.exec("kill", &["-9", &first]).success);
-    await_response("http://[::1]:8081/");
+    await_response("Hostname:", || host.curl("http://[::1]:8081/"));
     assert_ne!(proxy_pid(host), Some(first));
     assert!(!is_free(host, 8080));
     host.ok(&["restart", "-t", "0", "web"]);
-    await_response("http://[::1]:8080/");
+    await_response("Hostname:", || host.curl("http://[::1]:8080/"));
 
     host.ok(&["rm", "-f", "web"]);
     assert!(is_free(host, 8080) && is_free(host, 8081));

@@ -25,12 +25,12 @@ pub(crate) fn await_addresses(host: &Host, container: &str, name: &str, count: u
     })
 }
 
-/// Repeats `request` until `skep/whoami` responds, and returns the response.
+/// Repeats `request` until the response contains `text`, and returns the response.
 #[track_caller]
-pub(crate) fn await_response(request: impl Fn() -> String) -> String {
-    wait_for("the server responds", LIMIT, || {
+pub(crate) fn await_response(text: &str, request: impl Fn() -> String) -> String {
+    wait_for(&format!("the response contains {text:?}"), LIMIT, || {
         let response = request();
-        if response.starts_with("Hostname:") { Ok(response) } else { Err(response) }
+        if response.contains(text) { Ok(response) } else { Err(response) }
     })
 }
 

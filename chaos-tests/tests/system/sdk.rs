@@ -376,7 +376,7 @@ fn compose_starts_and_removes_a_project() {
     };
     compose(&["up", "-d", "--build", "--scale", "worker=2"]);
     assert_eq!(host.running().len(), 3);
-    await_response(|| host.curl("http://127.0.0.1:8080/"));
+    await_response("Hostname:", || host.curl("http://127.0.0.1:8080/"));
     wait_until("both workers have written their output", LIMIT, || {
         let logs = compose(&["logs", "--no-color", "worker"]);
         (logs.matches("built").count() >= 2 && logs.contains("compose"), logs)

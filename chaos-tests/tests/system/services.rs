@@ -6,6 +6,8 @@ use std::process::Command;
 use serde_json::json;
 use skep_chaos_tests::{Host, LIMIT, TestCluster, has_docker, require_root, wait_for, wait_until};
 
+use crate::readiness::await_response;
+
 #[test]
 fn services_are_created_scaled_updated_rolled_back_and_removed() {
     require_root!();
@@ -245,7 +247,7 @@ fn tasks_have_the_limits_ports_and_privileges_of_their_service() {
     host.await_replicas("web", "2/2");
     for (host, from) in [(cluster.host(1), cluster.host(2)), (cluster.host(2), cluster.host(1))] {
         // A task with a port in host mode counts as running before it listens.
-        let answer = from.await_response(&format!("http://{}:8080/", host.addr()), "Hostname:");
+        let answer = await_response("Hostname:", || from.curl(&format!("http://{}:8080/", host.addr())));
         assert!(answer.contains(from.addr()), "{answer}");
     }
     assert!(host.ok(&["service", "ps", "web"]).contains("*:8080->8000/tcp"));

@@ -3,6 +3,8 @@
 use serde_json::{Value, json};
 use skep_chaos_tests::{Host, LIMIT, TestCluster, program, require_root, wait_until};
 
+use crate::readiness::await_response;
+
 /// Sends a GET request that must succeed. Returns the body of the response.
 #[track_caller]
 fn get(host: &Host, path: &str) -> Value {
@@ -104,7 +106,7 @@ fn dokploy_can_be_installed_and_updates_its_services() {
     let ran = host.exec("sh", &["-c", INSTALLATION, "install.sh", &dir, &host.socket(), host.addr()]);
     assert!(ran.success && ran.stdout.ends_with("installed\n"), "{}\n{}\n{}", ran.stdout, ran.stderr, host.log());
     assert_eq!(host.curl("http://127.0.0.1:3000/"), "installed\n");
-    assert_eq!(host.await_response("http://127.0.0.1/traefik.yml", "installed"), "installed\n");
+    assert_eq!(await_response("installed", || host.curl("http://127.0.0.1/traefik.yml")), "installed\n");
 
     // Dokploy repeats the version in the body, increments `ForceUpdate`, and writes `HealthCheck`.
     let service = get(host, "/services/dokploy");

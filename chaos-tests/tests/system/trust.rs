@@ -7,6 +7,8 @@ use std::process::Command;
 use serde_json::{Value, json};
 use skep_chaos_tests::{Host, LIMIT, TestCluster, require_root, wait_until};
 
+use crate::readiness::await_response;
+
 fn swarm_of(host: &Host) -> Value {
     serde_json::from_str(&host.ok(&["swarm", "inspect", "--format", "{{json .}}"])).unwrap()
 }
@@ -115,7 +117,7 @@ fn root_ca_rotation_completes_once_every_node_has_a_new_certificate() {
     first.await_replicas("web", "4/4");
     let now = cluster.running();
     assert!(tasks.iter().all(|task| now.contains(task)), "{tasks:?} {now:?}");
-    late.await_response(&format!("http://{}:8080/", worker.addr()), "Hostname");
+    await_response("Hostname", || late.curl(&format!("http://{}:8080/", worker.addr())));
 }
 
 #[track_caller]
@@ -137,6 +139,8 @@ fn check_rotation_names_the_worker_that_is_down(manager: &Host) {
     });
     client.kill().unwrap();
     client.wait().unwrap();
+    let status = manager.ok(&["status"]);
+    assert!(status.contains("the rotation of the root CA is waiting for nodes that are down: n4"), "{status}");
 }
 
 #[test]
