@@ -25,7 +25,7 @@ const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub enum DataLoss {
     /// The changes in the first damaged log entry and in all later entries.
     EndOfLog,
-    /// The changes after the backup, which was written at this time.
+    /// All changes that are newer than the backup. Contains the time when the backup was written.
     SinceBackup(SystemTime),
 }
 
