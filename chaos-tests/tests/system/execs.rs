@@ -36,8 +36,9 @@ fn execs_have_the_same_restrictions_as_the_first_process() {
             &["--user", "1000:1000", "--group-add", "7", confined[0], confined[1]],
             &["--ulimit", "nofile=100:200", "--ulimit", "core=0", "--memory", "64m", "--pids-limit", "50"],
             &["--privileged", "--userns", "host"],
-            &["--runtime", "runc", confined[0], confined[1]],
-            // Use equal soft and hard limits, because runc sometimes raises the soft limit.
+            // runc 1.1.5 sometimes raises the soft limit of open files to the hard limit, so all
+            // cases with runc must set both to the same value.
+            &["--runtime", "runc", "--ulimit", "nofile=200:200", confined[0], confined[1]],
             &["--runtime", "runc", "--ulimit", "nofile=200:200", "--security-opt", &profile],
             &["--runtime", "crun", confined[0], confined[1]],
         ] {
@@ -71,7 +72,11 @@ fn check_confinement(host: &Host, options: &[&str]) {
     let expected = host.ok(&["exec", "box", "cat", "/dev/shm/first"]);
     assert!(expected.contains("Seccomp:") && expected.contains("Max open files"), "{expected}");
     let ran = exec();
-    assert_eq!(ran.stdout, expected, "exec with {options:?}: {}", ran.stderr);
+    assert!(ran.success, "exec with {options:?}: {ran:?}");
+    for (actual, expected) in ran.stdout.lines().zip(expected.lines()) {
+        assert_eq!(actual, expected, "exec with {options:?}");
+    }
+    assert_eq!(ran.stdout.lines().count(), expected.lines().count(), "exec with {options:?}: {ran:?}");
     wait_until("a health check has printed the same restrictions", LIMIT, || {
         let checked = host.run(&["exec", "box", "cat", "/dev/shm/check"]);
         (checked.stdout == expected, format!("{options:?}: {checked:?}\nbut the first process has\n{expected}"))
