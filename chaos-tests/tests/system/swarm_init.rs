@@ -1,6 +1,6 @@
 //! Tests that a failed `swarm init` or `swarm join` leaves nothing behind and deletes nothing.
 
-use std::net::TcpListener;
+use std::net::{TcpListener, UdpSocket};
 
 use skep_chaos_tests::{TestCluster, require_root};
 
@@ -47,6 +47,34 @@ fn join_with_an_invalid_data_path_address_adds_no_node() {
     let error = new.fails(&["swarm", "join", "--token", token.trim(), "--data-path-addr", "0.0.0.0", manager.addr()]);
     assert!(error.contains("must be a non-zero IP address"), "{error}");
     assert_eq!(manager.ok(&["node", "ls", "-q"]).lines().count(), 1);
+}
+
+#[test]
+fn join_with_a_port_in_use_adds_no_node_or_explains_how_to_remove_it() {
+    require_root!();
+    let cluster = TestCluster::new(2);
+    let [manager, new] = [1, 2].map(|number| cluster.host(number));
+    manager.start_daemon();
+    new.start_daemon();
+    manager.ok(&["swarm", "init", "--advertise-addr", manager.addr()]);
+    let token = manager.ok(&["swarm", "join-token", "-q", "manager"]);
+    let join = ["swarm", "join", "--token", token.trim(), "--advertise-addr", new.addr(), manager.addr()];
+    let node_count = || manager.ok(&["node", "ls", "-q"]).lines().count();
+
+    let socket = new.within_network(|| UdpSocket::bind("0.0.0.0:7946").unwrap());
+    let error = new.fails(&join);
+    assert!(error.contains("cannot listen on 0.0.0.0:7946/udp"), "{error}");
+    assert_eq!(node_count(), 1);
+    drop(socket);
+
+    // Only managers need port 2377, and a node learns its role when the swarm admits it.
+    let _listener = new.within_network(|| TcpListener::bind("0.0.0.0:2377").unwrap());
+    let error = new.fails(&join);
+    let (_, advice) = error.split_once("still lists this node").unwrap_or_else(|| panic!("{error}"));
+    for quoted_command in advice.split('\'').skip(1).step_by(2) {
+        manager.ok(&quoted_command.split(' ').collect::<Vec<_>>());
+    }
+    assert_eq!(node_count(), 1);
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! Joins an existing swarm (`swarm join`).
 
+use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use skep_api::{Availability, NodeRole};
@@ -8,7 +9,7 @@ use skep_pki::{JoinToken, NodeIdentity};
 use super::active::ActiveNode;
 use super::address::{advertise_addr, listen_addr, match_address_family, with_default_port};
 use super::state::NodeStateFile;
-use super::{DATA_PATH_PORT, Swarm, SwarmError, admission, check_data_path_port, data_path, failed};
+use super::{BULK_PORT, DATA_PATH_PORT, Swarm, SwarmError, admission, check_data_path_port, data_path, failed};
 
 const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -46,6 +47,10 @@ impl Swarm {
         let listen = match_address_family(match_address_family(listen, &advertise), &managers[0]);
         // Validate all addresses first: after the admission, a failure leaves a node in `node ls`.
         let (data_path_addr, _) = data_path(&request.data_path_addr, DATA_PATH_PORT)?;
+        let bulk_addr = SocketAddr::new(listen.ip(), BULK_PORT);
+        if let Err(error) = UdpSocket::bind(bulk_addr) {
+            return Err(failed("joining the swarm")(&format!("cannot listen on {bulk_addr}/udp: {error}")));
+        }
         let admitted = admission::join(&managers, &token, &request.token, &request.availability, JOIN_TIMEOUT).await?;
         let peer = &admitted.identity.peer;
         let node_id = peer.node();
@@ -55,10 +60,16 @@ impl Swarm {
         let advertise = if is_dynamic { port_only() } else { advertise };
         let data_path = (data_path_addr, check_data_path_port(admitted.data_path_port)?);
         let state = NodeStateFile::new(node_id, listen, &advertise, managers, data_path);
+        let cleanup = match peer.role() {
+            NodeRole::Manager => format!("'node demote {node_id}' and 'node rm {node_id}'"),
+            NodeRole::Worker => format!("'node rm {node_id}'"),
+        };
         let started = self.start_joined_node(admitted.identity, state).await;
         if let Err(error) = started {
             self.delete_state();
-            return Err(failed("joining the swarm")(&format!("{error:#}")));
+            return Err(failed("joining the swarm")(&format!(
+                "{error:#}; the swarm still lists this node: run {cleanup} on a manager"
+            )));
         }
         Ok(())
     }
