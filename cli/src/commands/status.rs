@@ -178,8 +178,8 @@ fn missing_reason<'a>(nodes: &[Node], tasks: impl Iterator<Item = &'a Task>) -> 
             }
             (true, _) => None,
             // Also check the previous task of the slot: the newest one may be replacing a failed
-            // task.
-            (false, _) => tasks.iter().take(2).find_map(|task| {
+            // task. Its error only applies if the service has not been updated since.
+            (false, _) => tasks.iter().take(2).filter(|task| task.spec == newest.spec).find_map(|task| {
                 let reason = match task.status.state {
                     _ if !task.status.error.is_empty() => &task.status.error,
                     TaskState::Complete => "its command has exited with code 0",
@@ -213,6 +213,22 @@ mod tests {
         )
         .unwrap();
         assert_eq!(problems(&[], &services, &tasks), ["service web runs 1 of 2 tasks: no such image"]);
+    }
+
+    #[test]
+    fn failure_before_an_update_does_not_explain_missing_tasks() {
+        let reason = |new_image: &str| {
+            let tasks = serde_json::json!([
+                {"CreatedAt": "2026-01-01T00:00:01Z", "Spec": {"ContainerSpec": {"Image": "typo"}},
+                    "Status": {"State": "rejected", "Err": "no such image"}},
+                {"CreatedAt": "2026-01-01T00:00:02Z", "Spec": {"ContainerSpec": {"Image": new_image}},
+                    "Status": {"State": "preparing"}},
+            ]);
+            let tasks: Vec<Task> = json::read(tasks.to_string().as_bytes()).unwrap();
+            missing_reason(&[], tasks.iter())
+        };
+        assert_eq!(reason("typo"), "no such image");
+        assert_eq!(reason("web"), "its tasks are starting");
     }
 
     #[test]
