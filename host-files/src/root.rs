@@ -206,6 +206,26 @@ mod tests {
     }
 
     #[test]
+    fn path_with_parent_components_opens_while_other_files_are_renamed() {
+        let dir = tempfile::tempdir().unwrap();
+        let [file, old, new] = ["file", "old", "new"].map(|name| dir.path().join(name));
+        fs::create_dir(dir.path().join("sub")).unwrap();
+        fs::write(file, "").unwrap();
+        fs::write(&old, "").unwrap();
+        std::thread::scope(|scope| {
+            let renames = scope.spawn(|| {
+                for _ in 0..2000 {
+                    fs::rename(&old, &new).unwrap();
+                    fs::rename(&new, &old).unwrap();
+                }
+            });
+            while !renames.is_finished() {
+                open_path_in_root(dir.path(), Path::new("sub/../file")).unwrap();
+            }
+        });
+    }
+
+    #[test]
     fn ensure_file_does_not_open_a_special_file() {
         let dir = tempfile::tempdir().unwrap();
         // A socket stands in for a FIFO here: opening it fails instead of blocking.
