@@ -394,7 +394,7 @@ impl Engine {
 
     /// Returns a receiver of the container's state changes.
     pub fn watch(&self, name: &str) -> Result<watch::Receiver<ContainerState>, EngineError> {
-        Ok(self.find(name)?.state.subscribe())
+        Ok(self.find(name)?.watch_state())
     }
 
     /// Waits until the container has exited.
@@ -415,7 +415,7 @@ impl Engine {
     /// expect to see output.
     pub async fn wait_for_first_output(&self, name: &str) {
         let Ok(container) = self.find(name) else { return };
-        let mut state = container.state.subscribe();
+        let mut state = container.watch_state();
         let since = match &*state.borrow() {
             ContainerState::Running(running) => now().since(running.started_at),
             ContainerState::Created | ContainerState::Restarting(_) | ContainerState::Exited(_) => return,
@@ -430,7 +430,7 @@ impl Engine {
         let Some(format) = container.config().log.file_format() else {
             return Err(EngineError::LogsNotStored(container.config().log.driver.as_str()));
         };
-        let (state, reading) = (container.state.subscribe(), container.readers.clone());
+        let (state, reading) = (container.watch_state(), container.readers.clone());
         let ended = move || {
             // Move `reading` into the closure, so that the container counts this log reader until
             // the closure is dropped.

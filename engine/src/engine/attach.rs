@@ -34,7 +34,7 @@ impl Engine {
         self.emit_event_for_container(&container, "attach", &[]);
         let (ready, attachment) = oneshot::channel();
         let mut waiting = container.waiting.lock().expect("no thread panics while holding the lock");
-        if matches!(*container.state.borrow(), ContainerState::Running(_)) {
+        if matches!(container.state(), ContainerState::Running(_)) {
             let operation = format!("attaching to container {}", container.id);
             drop(ready.send(attach_at(&container.socket()).map_err(disk_error(operation))?));
         } else {

@@ -58,7 +58,7 @@ impl Engine {
         let _guard = container.operation.lock().await;
         let mut updated = ContainerConfig { limits: limits.clone(), ..(*container.config()).clone() };
         updated.limits.block.extend(removed_limits(&container.config().limits.block, &limits.block));
-        if matches!(*container.state.borrow(), ContainerState::Running(_)) {
+        if matches!(container.state(), ContainerState::Running(_)) {
             let cgroup = self.cgroup(&container);
             let (id, resources) = (container.id.clone(), updatable_limits(&updated));
             let (root, dir) = (self.runtime_root(updated.runtime.as_ref()), container.dirs.data.clone());

@@ -17,7 +17,7 @@ use super::{AttachedStreams, ContainerDetails};
 use crate::container::config::{ContainerConfig, MountSource, RestartPolicy};
 use crate::container::lifecycle::{ContainerLifecycle, DesiredState, LifecycleAction, LifecycleEvent};
 use crate::container::rootfs::ContainerDirs;
-use crate::container::state::ContainerState;
+use crate::container::state::{ContainerState, RunningState};
 
 /// The result of one run of a health check.
 #[derive(Clone, Debug)]
@@ -40,7 +40,9 @@ pub(crate) struct Container {
     pub(super) layers: Vec<Digest>,
     pub(super) created: Timestamp,
     pub(super) dirs: ContainerDirs,
-    pub(super) state: watch::Sender<ContainerState>,
+    /// Read it with [`Self::state`]. `handle` locks `lifecycle` first, so locking that while the
+    /// state is borrowed would deadlock.
+    state: watch::Sender<ContainerState>,
     /// Held during operations that must not overlap, such as start and remove.
     pub(super) operation: Arc<tokio::sync::Mutex<()>>,
     /// A reference count of the container's log readers: each reader holds a clone of this `Arc`.
@@ -113,6 +115,24 @@ impl Container {
         self.config().name.clone()
     }
 
+    /// Returns a copy of the state, so that the caller holds no lock.
+    pub(super) fn state(&self) -> ContainerState {
+        self.state.borrow().clone()
+    }
+
+    pub(super) fn watch_state(&self) -> watch::Receiver<ContainerState> {
+        self.state.subscribe()
+    }
+
+    /// Changes the state if the container is running. `change` must not take a lock.
+    pub(super) fn update_running(&self, change: impl FnOnce(&mut RunningState)) {
+        self.state.send_modify(|state| {
+            if let ContainerState::Running(running) = state {
+                change(running);
+            }
+        });
+    }
+
     fn lifecycle(&self) -> MutexGuard<'_, ContainerLifecycle> {
         self.lifecycle.lock().expect("no thread panics while holding the lock")
     }
@@ -178,7 +198,7 @@ impl Container {
             config: (*self.config()).clone(),
             layers: self.layers.clone(),
             created: self.created,
-            state: self.state.borrow().clone(),
+            state: self.state(),
             stopped_by_user: desired_state != DesiredState::Run,
             restarts,
         };
@@ -227,7 +247,7 @@ impl Container {
             id: self.id.clone(),
             config: self.config(),
             created: self.created,
-            state: self.state.borrow().clone(),
+            state: self.state(),
             log_path: log_format.filter(|&format| format == FileFormat::Json).map(|format| self.dirs.log(format)),
             data_dir: self.dirs.data.clone(),
             layer_dirs: Vec::new(),
@@ -236,6 +256,51 @@ impl Container {
             probes: probes.into(),
             failing_streak,
             execs,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+    use std::time::Duration;
+
+    use super::*;
+    use crate::container::config::StorageDriver;
+
+    #[test]
+    fn reading_a_container_during_its_state_changes_does_not_deadlock() {
+        let dirs = ContainerDirs {
+            data: PathBuf::new(),
+            run: PathBuf::new(),
+            mount_dir: PathBuf::new(),
+            remap: None,
+            storage: StorageDriver::Overlay2.open(Path::new("")),
+        };
+        let record = ContainerRecord {
+            config: ContainerConfig::default(),
+            layers: Vec::new(),
+            created: Timestamp::NEVER,
+            state: ContainerState::Created,
+            stopped_by_user: false,
+            restarts: 0,
+        };
+        let container = Arc::new(Container::from_record("id".into(), dirs, record));
+        let operations: [fn(&Container); 3] = [
+            |container| assert_eq!(container.handle(LifecycleEvent::StartRequested), LifecycleAction::None),
+            |container| drop(container.inspection(Vec::new())),
+            |container| drop(container.record()),
+        ];
+        let (done, finished) = mpsc::channel();
+        for operation in operations {
+            let (container, done) = (container.clone(), done.clone());
+            std::thread::spawn(move || {
+                (0..50_000).for_each(|_| operation(&container));
+                done.send(()).unwrap();
+            });
+        }
+        for _ in operations {
+            finished.recv_timeout(Duration::from_secs(120)).expect("the threads do not block each other");
         }
     }
 }

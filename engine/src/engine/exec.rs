@@ -351,7 +351,7 @@ impl Engine {
 
 /// Returns why `dir` cannot be a working directory in a running container, or `None` if it can.
 fn working_dir_problem(container: &Container, dir: &str) -> Option<&'static str> {
-    let ContainerState::Running(RunningState { pid, .. }) = &*container.state.borrow() else { return None };
+    let ContainerState::Running(RunningState { pid, .. }) = container.state() else { return None };
     let inside = || root::open_path_in_root(Path::new(&format!("/proc/{pid}/root")), Path::new(dir))?.metadata();
     if dir.is_empty() {
         return None;
@@ -477,7 +477,7 @@ fn process(container: &Container, spec: &ExecSpec) -> io::Result<(serde_json::Va
 
 impl Container {
     pub(super) fn require_running(&self) -> Result<(), EngineError> {
-        match &*self.state.borrow() {
+        match self.state() {
             ContainerState::Running(_) => Ok(()),
             other @ (ContainerState::Created | ContainerState::Restarting(_) | ContainerState::Exited(_)) => {
                 Err(EngineError::WrongState { id: self.id.clone(), found: other.as_str(), wanted: "running" })
@@ -489,7 +489,7 @@ impl Container {
     /// the client used, and appears in the error message.
     fn require_unpaused(&self, named: &str) -> Result<(), EngineError> {
         self.require_running()?;
-        match &*self.state.borrow() {
+        match self.state() {
             ContainerState::Running(running) if running.paused => {
                 Err(EngineError::Conflict(format!("Container {named} is paused, unpause the container before exec")))
             }

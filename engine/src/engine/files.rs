@@ -155,7 +155,7 @@ impl Engine {
             let mounted = self.layer_dirs(&container.layers).and_then(|layers| container.dirs.mount_root(&layers));
             let mounted = mounted.and_then(|()| self.mount_images(container));
             let config = container.config();
-            let result = mounted.and_then(|()| match &*container.state.borrow() {
+            let result = mounted.and_then(|()| match container.state() {
                 // The container has never started, so its working directory may still have to be
                 // created.
                 ContainerState::Created => {
@@ -265,7 +265,7 @@ impl Engine {
                     _guard: None,
                 });
             }
-            let mut state = container.state.subscribe();
+            let mut state = container.watch_state();
             // Wait until the exit is recorded. `wait_for` cannot fail, because `container` owns the
             // channel's sender.
             drop(state.wait_for(|state| !matches!(state, ContainerState::Running(_))).await);

@@ -67,7 +67,7 @@ impl Engine {
             let cgroup = self.cgroup(&container);
             let init = config.init.unwrap_or(self.config.defaults.init).then(|| InitProgram::new(&self.config));
             let volumes = self.visible_volumes(&container, &config)?;
-            let is_first_start = matches!(*container.state.borrow(), ContainerState::Created);
+            let is_first_start = matches!(container.state(), ContainerState::Created);
             let shared_memory = self.shared_memory(&container, &config)?;
             let network_owner = match &config.network {
                 NetworkMode::Container(id) => Some(self.owner_of_network(id).map_err(io::Error::other)?),
@@ -216,8 +216,8 @@ impl Engine {
     /// Returns a container's cgroup. If the container is not running, this is the cgroup for its
     /// next start.
     pub(super) fn cgroup(&self, container: &Container) -> Cgroup {
-        match &*container.state.borrow() {
-            ContainerState::Running(running) if !running.cgroup.is_unknown() => return running.cgroup.clone(),
+        match container.state() {
+            ContainerState::Running(running) if !running.cgroup.is_unknown() => return running.cgroup,
             _ => {}
         }
         let own = &container.config().cgroup_parent;
@@ -252,7 +252,7 @@ impl Engine {
                     "container {id} has a different user namespace mapping, so its namespaces cannot be shared: use --userns=host for both containers, or for neither"
                 )));
             }
-            let ContainerState::Running(running) = peer.state.borrow().clone() else {
+            let ContainerState::Running(running) = peer.state() else {
                 return Err(io::Error::other(format!(
                     "cannot join {what} of a non running container: failed to join {what} namespace: container {id} is not running; start that container first"
                 )));

@@ -63,7 +63,7 @@ impl Engine {
     ) -> Result<(), EngineError> {
         let container = self.find(name)?;
         container.handle(LifecycleEvent::RestartRequested);
-        let is_stopped = matches!(*container.state.borrow(), ContainerState::Exited(_) | ContainerState::Created);
+        let is_stopped = matches!(container.state(), ContainerState::Exited(_) | ContainerState::Created);
         let stopped = if is_stopped { Ok(()) } else { self.stop_with(&container.id, signal, grace).await.map(drop) };
         if let Err(error) = stopped {
             container.handle(LifecycleEvent::RestartFailed);
@@ -78,7 +78,7 @@ impl Engine {
         let guard = container.operation.lock().await;
         // Check the state only now: while this call waited for the lock, the container may have
         // been started, or a user may have stopped it.
-        if matches!(*container.state.borrow(), ContainerState::Running(_)) || !container.should_run() {
+        if matches!(container.state(), ContainerState::Running(_)) || !container.should_run() {
             return Ok(());
         }
         match self.launch(container).await {
@@ -124,10 +124,7 @@ impl Engine {
     pub(super) fn supervise(self: &Arc<Self>, container: Arc<Container>) {
         let engine = Arc::clone(self);
         self.tasks.spawn(async move {
-            let running = match &*container.state.borrow() {
-                ContainerState::Running(running) => running.clone(),
-                ContainerState::Created | ContainerState::Restarting(_) | ContainerState::Exited(_) => return,
-            };
+            let ContainerState::Running(running) = container.state() else { return };
             let ended = wait_process(running.shim_pid);
             let health_checks = engine.clone().run_health_checks(container.clone(), running.health);
             tokio::select! {
@@ -173,7 +170,7 @@ impl Engine {
     pub(super) fn start_after(self: &Arc<Self>, container: &Arc<Container>, delay: Duration) {
         let (engine, container) = (Arc::clone(self), container.clone());
         self.tasks.spawn(async move {
-            let mut state = container.state.subscribe();
+            let mut state = container.watch_state();
             let other = state.wait_for(|state| !matches!(state, ContainerState::Restarting(_)));
             tokio::select! {
                 _ = other => return,
@@ -189,10 +186,7 @@ impl Engine {
     pub(super) async fn start_by_policy(self: &Arc<Self>, container: &Arc<Container>) {
         if let Err(error) = Box::pin(self.ensure_started(container)).await {
             tracing::warn!(container = %container.id, %error, "cannot restart a container");
-            let exit = match &*container.state.borrow() {
-                ContainerState::Exited(exit) => exit.clone(),
-                ContainerState::Created | ContainerState::Restarting(_) | ContainerState::Running(_) => return,
-            };
+            let ContainerState::Exited(exit) = container.state() else { return };
             Box::pin(self.handle_exit(container, exit)).await;
         }
     }
@@ -234,11 +228,7 @@ impl Engine {
             container
                 .add_probe(super::HealthCheckResult { started_at, ended_at: now(), code, output }, monitor.failures());
             if monitor.status() != before {
-                container.state.send_modify(|state| {
-                    if let ContainerState::Running(running) = state {
-                        running.health = monitor.status();
-                    }
-                });
+                container.update_running(|running| running.health = monitor.status());
                 // Ignore errors: the next state change saves the health status again.
                 let _ = container.save_state();
                 self.emit_event_for_container(
@@ -299,16 +289,15 @@ impl Engine {
         grace: Option<Duration>,
     ) -> Result<ContainerExit, EngineError> {
         let container = self.find(name)?;
-        let may_be_starting =
-            matches!(*container.state.borrow(), ContainerState::Created | ContainerState::Restarting(_));
+        let may_be_starting = matches!(container.state(), ContainerState::Created | ContainerState::Restarting(_));
         container.cancel_restart();
         if may_be_starting {
             // Wait for a start in progress to finish. Otherwise, that start could leave the
             // container running after this stop has returned.
             drop(container.operation.lock().await);
         }
-        if let ContainerState::Exited(exit) = &*container.state.borrow() {
-            return Ok(exit.clone());
+        if let ContainerState::Exited(exit) = container.state() {
+            return Ok(exit);
         }
         let exit = self.stop_or_kill(&container, signal, grace).await?;
         self.emit_event_for_container(&container, "stop", &[]);
@@ -339,7 +328,7 @@ impl Engine {
     /// Like [`kill`](Self::kill), but succeeds if the container has just exited on its own.
     async fn kill_unless_exited(&self, container: &Container, signal: &str) -> Result<(), EngineError> {
         let sent = self.kill(&container.id, signal).await;
-        if matches!(*container.state.borrow(), ContainerState::Exited(_)) { Ok(()) } else { sent }
+        if matches!(container.state(), ContainerState::Exited(_)) { Ok(()) } else { sent }
     }
 
     /// Sends a signal, given by name or number, to a container's first process.
@@ -347,7 +336,7 @@ impl Engine {
     pub async fn kill(&self, name: &str, signal: &str) -> Result<(), EngineError> {
         let container = self.find(name)?;
         let number = parse_signal(signal).ok_or_else(|| EngineError::Signal(signal.to_owned()))?;
-        if container.is_stopped_by(number) && matches!(*container.state.borrow(), ContainerState::Restarting(_)) {
+        if container.is_stopped_by(number) && matches!(container.state(), ContainerState::Restarting(_)) {
             container.cancel_restart();
             // If the restart is already in progress, wait for it and signal the new process.
             drop(container.operation.lock().await);
@@ -362,7 +351,7 @@ impl Engine {
     fn send_signal(&self, container: &Container, number: i32) -> Result<(), EngineError> {
         container.require_running()?;
         let is_stop = container.is_stopped_by(number);
-        let ContainerState::Running(running) = container.state.borrow().clone() else { return Ok(()) };
+        let ContainerState::Running(running) = container.state() else { return Ok(()) };
         if is_stop {
             container.handle(LifecycleEvent::StopRequested);
         }
@@ -405,11 +394,7 @@ impl Engine {
                 .map_err(io::Error::other),
         };
         done.map_err(disk_error(format!("{operation} container {}", container.id)))?;
-        container.state.send_modify(|state| {
-            if let ContainerState::Running(running) = state {
-                running.paused = paused;
-            }
-        });
+        container.update_running(|running| running.paused = paused);
         container.try_save_state();
         self.emit_event_for_container(container, if paused { "pause" } else { "unpause" }, &[]);
         Ok(())
@@ -418,12 +403,12 @@ impl Engine {
     /// Removes a container. Fails if the container is running, unless `options.force` is set.
     pub async fn remove(&self, name: &str, options: RemoveOptions) -> Result<(), EngineError> {
         let container = self.find(name)?;
-        let is_stopped = || matches!(*container.state.borrow(), ContainerState::Created | ContainerState::Exited(_));
+        let is_stopped = || matches!(container.state(), ContainerState::Created | ContainerState::Exited(_));
         let mut attempts = 0..REMOVE_ATTEMPTS;
         let _guard = loop {
             if !is_stopped() {
                 if !options.force || attempts.next().is_none() {
-                    let found = container.state.borrow().as_str();
+                    let found = container.state().as_str();
                     return Err(EngineError::Conflict(format!(
                         "cannot remove container {:?}: container is {found}: stop the container before removing or \
                          force remove",

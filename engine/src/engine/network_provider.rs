@@ -34,7 +34,7 @@ impl Engine {
     pub fn set_network_provider(&self, provider: Option<Arc<dyn NetworkProvider>>) {
         if let Some(provider) = &provider {
             for container in self.lock().values() {
-                let ContainerState::Running(running) = &*container.state.borrow() else { continue };
+                let ContainerState::Running(running) = container.state() else { continue };
                 let config = container.config();
                 let endpoints = match &config.network {
                     NetworkMode::Joined(networks) => planned_endpoints(networks),

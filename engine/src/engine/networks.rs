@@ -99,7 +99,7 @@ impl Engine {
         let containers = self.lock();
         let mut members = Vec::new();
         for container in containers.values() {
-            if let ContainerState::Running(running) = &*container.state.borrow() {
+            if let ContainerState::Running(running) = container.state() {
                 let endpoint = running.endpoints.iter().find(|endpoint| endpoint.network == id);
                 members.extend(endpoint.map(|e| (container.id.clone(), container.name(), e.clone())));
             }
@@ -122,7 +122,7 @@ impl Engine {
             if container.is_alive() {
                 continue;
             }
-            let mut state = container.state.subscribe();
+            let mut state = container.watch_state();
             let down = state.wait_for(|state| !matches!(state, ContainerState::Running(_)));
             // Ignore a timeout: the caller then reports that the network still has endpoints.
             drop(tokio::time::timeout(EXIT_TIMEOUT, down).await);
@@ -272,13 +272,9 @@ impl Engine {
         container: &Container,
         net_config: &ContainerNetConfig<'_>,
     ) -> std::io::Result<()> {
-        let ContainerState::Running(running) = container.state.borrow().clone() else { return Ok(()) };
+        let ContainerState::Running(running) = container.state() else { return Ok(()) };
         let forward_address = self.connect_to_provider(net_config, &running.endpoints, &running.ports).await?;
-        container.state.send_modify(|state| {
-            if let ContainerState::Running(running) = state {
-                running.forward_address = forward_address;
-            }
-        });
+        container.update_running(|running| running.forward_address = forward_address);
         Ok(())
     }
 
@@ -406,7 +402,7 @@ impl Container {
     /// Returns the container's network endpoints. The list is empty if the container is not
     /// running.
     fn endpoints(&self) -> Vec<Endpoint> {
-        self.state.borrow().endpoints().to_vec()
+        self.state().endpoints().to_vec()
     }
 
     /// Returns the IPv4 address of a running container in a network.
@@ -415,11 +411,7 @@ impl Container {
     }
 
     pub(super) fn change_endpoints(&self, change: impl FnOnce(&mut Vec<Endpoint>)) {
-        self.state.send_modify(|state| {
-            if let ContainerState::Running(running) = state {
-                change(&mut running.endpoints);
-            }
-        });
+        self.update_running(|running| change(&mut running.endpoints));
     }
 }
 

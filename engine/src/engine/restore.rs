@@ -56,11 +56,7 @@ impl Engine {
                 } else {
                     // The shim has exited. Process id 0 makes `supervise` skip waiting and read the
                     // saved exit code.
-                    container.state.send_modify(|state| {
-                        if let ContainerState::Running(running) = state {
-                            running.shim_pid = 0;
-                        }
-                    });
+                    container.update_running(|running| running.shim_pid = 0);
                 }
                 if let Err(error) = container.dirs.create_run_dirs() {
                     tracing::warn!(container = %id, %error, "cannot restrict access to a container's directories");

@@ -181,7 +181,7 @@ impl Engine {
             let containers = self.lock();
             let running = containers.values().filter(|container| {
                 // A container that an earlier daemon has started is not in `started`.
-                let is_running = matches!(&*container.state.borrow(), ContainerState::Running(_));
+                let is_running = matches!(container.state(), ContainerState::Running(_));
                 container.id != id && (is_running || started.contains(&container.id))
             });
             running.map(|container| container.config()).collect()
