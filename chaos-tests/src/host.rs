@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::Mutex;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -14,6 +14,9 @@ use serde_json::Value;
 use crate::{ApiClient, LIMIT, processes, wait_until};
 
 const START_TIMEOUT: Duration = Duration::from_secs(20);
+/// Time after which a command of the client counts as hanging. Without a limit, a deadlock in one
+/// daemon would block the whole test run.
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(300);
 const PRINTED_LOG_LINES: usize = 60;
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 /// Address of the daemon's metrics. Each host has its own loopback interface.
@@ -312,8 +315,12 @@ impl Host {
     /// Runs the `skep` client on this host.
     #[must_use]
     pub fn run(&self, args: &[&str]) -> CommandOutput {
-        let output = self.command(&self.settings.program).args(["-H", &self.socket()]).args(args).output();
+        let mut client = self.command(Path::new("timeout"));
+        client.args(["--foreground", &CLIENT_TIMEOUT.as_secs().to_string()]).arg(&self.settings.program);
+        let started = Instant::now();
+        let output = client.args(["-H", &self.socket()]).args(args).output();
         let output = output.expect("nsenter runs (package util-linux)");
+        assert!(started.elapsed() < CLIENT_TIMEOUT, "skep {args:?} hangs on {}:\n{}", self.name(), self.log());
         CommandOutput {
             success: output.status.success(),
             stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
