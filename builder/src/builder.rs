@@ -18,7 +18,7 @@ use skep_images::dockerfile::parse::{self, Instruction};
 use skep_images::dockerfile::words;
 use skep_images::store::{ConfigBlob, HistoryEntry, Image};
 use skep_images::{Platform, normalize};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 
 use crate::cache::cache_key;
 use crate::error::BuildError;
@@ -37,6 +37,9 @@ pub(super) struct StageBuilder {
     /// The finished stages that this stage depends on.
     pub(super) finished: BTreeMap<usize, StageState>,
     pub(super) output: mpsc::Sender<BuildEvent>,
+    /// The number of the last stage whose output reaches the client. The output of later stages
+    /// waits in a queue.
+    pub(super) shown_stage: watch::Receiver<usize>,
     /// The number of the current step, see [`BuildStep::number`].
     pub(super) step: usize,
     /// Counts this stage's steps so far. Only steps that can change files are counted.

@@ -11,7 +11,7 @@ use skep_images::dockerfile::instruction;
 use skep_images::dockerfile::parse::{self, Dockerfile};
 use skep_images::store::Image;
 use skep_images::{familiar, normalize, short_id};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
 use crate::builder::StageBuilder;
@@ -79,12 +79,14 @@ async fn run(plan: &Arc<BuildPlan>, output: &mpsc::Sender<BuildEvent>) -> Result
         } else {
             let (output, events) = mpsc::channel(QUEUED_EVENTS_MAX);
             waiting.insert(number, (step, output));
-            stage_events.push(events);
+            stage_events.push((number, events));
         }
         step += plan.step_count(number);
     }
-    let relay = async {
-        for mut events in stage_events {
+    let (show_stage, shown_stage) = watch::channel(if plan.options.interleaves_output { usize::MAX } else { 0 });
+    let relay = async move {
+        for (number, mut events) in stage_events {
+            show_stage.send_replace(number);
             while let Some(event) = events.recv().await {
                 if output.send(event).await.is_err() {
                     // The client disconnected. Stages stop when they send their next event.
@@ -102,8 +104,8 @@ async fn run(plan: &Arc<BuildPlan>, output: &mpsc::Sender<BuildEvent>) -> Result
             let next = waiting.keys().copied().find(|number| running.len() < parallel_max && ready(number));
             if let Some((number, (step, output))) = next.and_then(|number| waiting.remove_entry(&number)) {
                 let used = plan.uses(number).into_iter().filter_map(|used| Some((used, finished.get(&used)?.clone())));
-                let builder =
-                    StageBuilder { plan: plan.clone(), number, finished: used.collect(), output, step, position: 0 };
+                let (plan, finished, shown_stage) = (plan.clone(), used.collect(), shown_stage.clone());
+                let builder = StageBuilder { plan, number, finished, output, shown_stage, step, position: 0 };
                 running.spawn(async move { (number, builder.build().await) });
                 continue;
             }

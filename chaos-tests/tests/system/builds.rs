@@ -458,14 +458,32 @@ COPY --from=one /bin/busybox /one
 COPY --from=two /bin/busybox /two
 "#;
 
+/// A Dockerfile whose second stage asks for a locked cache before the first stage does. It then
+/// writes more output than the daemon queues for a later stage.
+const LOCKED_CACHE_WITH_MUCH_OUTPUT: &str = r#"
+FROM busybox AS one
+RUN sleep 1
+RUN --mount=type=cache,target=/cache,sharing=locked true
+
+FROM busybox AS two
+RUN --mount=type=cache,target=/cache,sharing=locked for i in $(seq 2000); do echo $i; usleep 1000; done
+
+FROM busybox
+COPY --from=one /bin/busybox /one
+COPY --from=two /bin/busybox /two
+"#;
+
 #[test]
 fn locked_cache_mounts_do_not_deadlock() {
     require_root!();
-    let (cluster, context) = fixture(LOCKED_CACHES);
+    let (cluster, _) = fixture("");
     let host = cluster.host(1);
-    let (skep, dir) = (program().display().to_string(), context.path().display().to_string());
-    let ran = host.exec("timeout", &["60", &skep, "-H", &host.socket(), "build", &dir]);
-    assert!(ran.success, "{ran:?}");
+    for dockerfile in [LOCKED_CACHES, LOCKED_CACHE_WITH_MUCH_OUTPUT] {
+        let context = build_context(dockerfile);
+        let (skep, dir) = (program().display().to_string(), context.path().display().to_string());
+        let ran = host.exec("timeout", &["60", &skep, "-H", &host.socket(), "build", &dir]);
+        assert!(ran.success, "{ran:?}");
+    }
 }
 
 /// Tests an image with Docker's maximum number of layers. The paths of all layers must fit into the
