@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use tokio::io::AsyncWriteExt as _;
 use tokio::net::UnixStream;
 
 use super::DataPathConfig;
@@ -88,7 +89,7 @@ impl DataPathClient {
 
     /// Sends the complete configuration, and waits until it is applied.
     pub(crate) async fn replace(&mut self, state: DataPathState) -> io::Result<()> {
-        send(&mut self.stream, &DataPathRequest::Replace(Box::new(state.clone()))).await?;
+        self.request(&DataPathRequest::Replace(Box::new(state.clone()))).await?;
         self.sent = state;
         self.sync().await
     }
@@ -96,7 +97,7 @@ impl DataPathClient {
     /// Sends the changes since the last configuration, and waits until they are applied.
     pub(crate) async fn update(&mut self, state: DataPathState) -> io::Result<()> {
         let Some(change) = self.sent.change_to(&state) else { return Ok(()) };
-        send(&mut self.stream, &DataPathRequest::Change(Box::new(change))).await?;
+        self.request(&DataPathRequest::Change(Box::new(change))).await?;
         self.sent = state;
         self.sync().await
     }
@@ -109,14 +110,14 @@ impl DataPathClient {
             return Ok(());
         }
         self.sent.apply(change.clone());
-        send(&mut self.stream, &DataPathRequest::Change(Box::new(change))).await?;
+        self.request(&DataPathRequest::Change(Box::new(change))).await?;
         self.sync().await
     }
 
     /// Waits until the data path process has applied all earlier requests.
     pub(crate) async fn sync(&mut self) -> io::Result<()> {
         self.token += 1;
-        send(&mut self.stream, &DataPathRequest::Sync(self.token)).await?;
+        self.request(&DataPathRequest::Sync(self.token)).await?;
         loop {
             match self.response().await? {
                 DataPathResponse::Synced(token) if token == self.token => return Ok(()),
@@ -127,13 +128,22 @@ impl DataPathClient {
 
     /// Returns the state of all tunnels.
     pub(crate) async fn report(&mut self) -> io::Result<Vec<TunnelStatus>> {
-        send(&mut self.stream, &DataPathRequest::Report).await?;
+        self.request(&DataPathRequest::Report).await?;
         loop {
             match self.response().await? {
                 DataPathResponse::Report(reports) => return Ok(reports),
                 DataPathResponse::Synced(_) | DataPathResponse::Ready => {}
             }
         }
+    }
+
+    async fn request(&mut self, request: &DataPathRequest) -> io::Result<()> {
+        if let Ok(sent) = tokio::time::timeout(RESPONSE_TIMEOUT, send(&mut self.stream, request)).await {
+            return sent;
+        }
+        // A part of the request may have been sent, so no further request may follow it.
+        self.stream.shutdown().await?;
+        Err(io::Error::new(io::ErrorKind::TimedOut, "the data path process does not read requests"))
     }
 
     async fn response(&mut self) -> io::Result<DataPathResponse> {
@@ -180,4 +190,24 @@ fn last_log_line(dir: &Path) -> String {
     let log: PathBuf = dir.join("datapath.log");
     let text = fs::read_to_string(log).unwrap_or_default();
     text.lines().last().unwrap_or("its log is empty").to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{IpAddr, Ipv6Addr};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn large_request_times_out_if_the_process_does_not_read() {
+        let (stream, mut frozen_process) = UnixStream::pair().unwrap();
+        let mut client = DataPathClient { stream, sent: DataPathState::default(), token: 0 };
+        let gateways = (0..200_000).map(|number| IpAddr::V6(Ipv6Addr::from_bits(number))).collect();
+        let replace = client.replace(DataPathState { gateways, ..DataPathState::default() });
+        let error =
+            tokio::time::timeout(RESPONSE_TIMEOUT * 4, replace).await.expect("the client gives up").unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::TimedOut);
+        let received = tokio::time::timeout(RESPONSE_TIMEOUT, receive::<DataPathRequest>(&mut frozen_process)).await;
+        assert!(received.expect("the connection ends within the request").is_err());
+    }
 }
