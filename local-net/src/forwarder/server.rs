@@ -156,12 +156,13 @@ pub(super) fn open(protocol: Protocol, at: SocketAddr) -> io::Result<Socket> {
 
 async fn accept(listener: tokio::net::TcpListener, to: SocketAddr, clients: Arc<Semaphore>) {
     loop {
-        // The semaphore is never closed.
-        let Ok(permit) = clients.clone().acquire_owned().await else { return };
         let Ok((mut client, _)) = listener.accept().await else {
             tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             continue;
         };
+        // Take the permit only now, so that idle ports do not use up the limit. The semaphore is
+        // never closed.
+        let Ok(permit) = clients.clone().acquire_owned().await else { return };
         // Established connections stay open after the listener is closed. Connections that are
         // forwarded by NAT rules behave in the same way.
         tokio::spawn(async move {
@@ -225,5 +226,26 @@ async fn relay_responses(socket: &tokio::net::UdpSocket, client_socket: &tokio::
         if let Ok(len) = received {
             drop(socket.send_to(&buffer[..len], client).await);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn idle_ports_do_not_count_as_clients() {
+        let bind = async || TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (idle, used, container) = (bind().await, bind().await, bind().await);
+        let (published, to) = (used.local_addr().unwrap(), container.local_addr().unwrap());
+        let clients = Arc::new(Semaphore::new(1));
+        for listener in [idle, used] {
+            tokio::spawn(accept(listener, to, clients.clone()));
+        }
+        let _client = TcpStream::connect(published).await.unwrap();
+        let forwarded = tokio::time::timeout(Duration::from_secs(20), container.accept()).await;
+        assert!(forwarded.is_ok(), "the connection reaches the container");
     }
 }
