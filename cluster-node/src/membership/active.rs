@@ -452,6 +452,9 @@ impl ActiveNode {
                 }
                 () = tokio::time::sleep(RESTART_DELAY), if self.manager_failure().is_some() => {
                     let _guard = self.role.lock().await;
+                    if self.stop.is_cancelled() {
+                        return;
+                    }
                     let started = self.ensure_manager().await;
                     self.set_failure(started.err().map(|error| format!("{error:#}")));
                 }
