@@ -190,7 +190,8 @@ pub struct Engine {
     networks: Networks,
     execs: ExecStore,
     /// A lock that keeps pruning from removing new layers that no image refers to yet. Code that
-    /// adds layers holds the read lock, and pruning takes the write lock.
+    /// adds layers holds the read lock, and pruning takes the write lock. Read locks are nested, so
+    /// only use `try_write`: a waiting writer would deadlock.
     unreferenced_layers: tokio::sync::RwLock<()>,
     /// Locks for the cache mounts of builds (`RUN --mount=type=cache`) that only one step may use
     /// at a time.

@@ -268,7 +268,9 @@ impl Engine {
             let mut state = container.watch_state();
             // Wait until the exit is recorded. `wait_for` cannot fail, because `container` owns the
             // channel's sender.
-            drop(state.wait_for(|state| !matches!(state, ContainerState::Running(_))).await);
+            drop(
+                state.wait_for(|state| !matches!(state, ContainerState::Running(running) if running.has_exited)).await,
+            );
         }
         // Hold the lock so that the container cannot start while its file system is mounted for
         // this access.
