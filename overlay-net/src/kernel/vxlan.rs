@@ -174,7 +174,9 @@ async fn ensure_device(netlink: &Netlink, netns: &Netns, mtu_bytes: u32, desired
         allow_ipv6_in(netns, DEVICE.to_owned()).await?;
     }
     let link = LinkUnspec::new_with_index(index).mtu(mtu_bytes).up().build();
-    handle.link().set(link).execute().await.map_err(io::Error::other)?;
+    // The kernel binds the UDP port when the device goes up.
+    let cannot_listen = |error| io::Error::other(format!("cannot start VXLAN on UDP port {}: {error}", desired.port));
+    handle.link().set(link).execute().await.map_err(cannot_listen)?;
     ignore_already_exists(handle.address().add(index, NODE_ADDRESS.into(), 32).execute().await)
         .map_err(io::Error::other)?;
     Ok(index)
