@@ -37,6 +37,7 @@ mod mesh;
 mod network_state;
 mod networks;
 mod published_ports;
+mod races;
 mod readiness;
 mod registries;
 mod requests;

@@ -27,6 +27,7 @@ impl Container {
 impl Engine {
     pub async fn rename(&self, name: &str, new: &str) -> Result<(), EngineError> {
         let container = self.find(name)?;
+        let _guard = container.begin_operation().await?;
         let old = container.name();
         if old == new {
             return Err(EngineError::Invalid(format!(
@@ -55,25 +56,28 @@ impl Engine {
         restart: Option<RestartPolicy>,
     ) -> Result<(), EngineError> {
         let container = self.find(name)?;
-        let _guard = container.operation.lock().await;
+        let _guard = container.begin_operation().await?;
         let mut updated = ContainerConfig { limits: limits.clone(), ..(*container.config()).clone() };
         updated.limits.block.extend(removed_limits(&container.config().limits.block, &limits.block));
         if matches!(container.state(), ContainerState::Running(_)) {
             let cgroup = self.cgroup(&container);
             let (id, resources) = (container.id.clone(), updatable_limits(&updated));
             let (root, dir) = (self.runtime_root(updated.runtime.as_ref()), container.dirs.data.clone());
-            tokio::task::spawn_blocking(move || match &updated.runtime {
+            let apply = move || match &updated.runtime {
                 // With systemd, an external runtime may use more than one cgroup for a container,
                 // so let the runtime set the limits.
                 Some(runtime) if cgroup.is_managed_by_systemd() => {
                     RuntimeCli { runtime, root: &root }.limit(&id, &resources, &dir)
                 }
                 _ => cgroup.limit(&id, resources),
-            })
-            .await
-            .map_err(io::Error::other)
-            .flatten()
-            .map_err(disk_error(format!("changing the limits of container {}", container.id)))?;
+            };
+            // If the container has just exited, its next start applies the limits.
+            let running = container.clone();
+            tokio::task::spawn_blocking(move || running.use_cgroup(apply))
+                .await
+                .map_err(io::Error::other)
+                .flatten()
+                .map_err(disk_error(format!("changing the limits of container {}", container.id)))?;
         }
         container.change(|config| {
             config.limits = limits;
@@ -101,9 +105,10 @@ impl Engine {
     pub fn processes(&self, name: &str) -> Result<Vec<i32>, EngineError> {
         let container = self.find(name)?;
         container.require_running()?;
-        let reader = self.cgroup(&container).reader(&container.id);
-        let pids = reader.and_then(|reader| reader.get_all_pids().map_err(io::Error::other));
+        let cgroup = self.cgroup(&container);
+        let pids = container.use_cgroup(|| cgroup.reader(&container.id)?.get_all_pids().map_err(io::Error::other));
         let pids = pids.map_err(disk_error(format!("listing the processes of container {}", container.id)))?;
+        let pids = pids.ok_or_else(|| container.exited_error())?;
         let mut pids: Vec<i32> = pids.into_iter().map(|pid| pid.as_raw()).collect();
         pids.sort_unstable();
         pids.dedup();

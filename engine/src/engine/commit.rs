@@ -46,7 +46,7 @@ impl Engine {
             Ok(changes)
         };
         let compared = if container.dirs.copies_changes() {
-            let _operation = container.operation.lock().await;
+            let _operation = container.begin_operation().await?;
             self.run_paused(&container, compare).await?
         } else {
             run_blocking(compare).await
@@ -107,7 +107,7 @@ impl Engine {
         }
         let image_config = instruction::apply_changes(image_config, &options.changes).map_err(EngineError::Invalid)?;
         // Hold the lock, so that the container cannot start while its files are read.
-        let _operation = container.operation.lock().await;
+        let _operation = container.begin_operation().await?;
         let _guard = self.unreferenced_layers.read().await;
         let (store, dirs) = (self.images.clone(), container.dirs.clone());
         let committed = self.run_paused(&container, move || store.commit_layer_copy(&dirs.changed()?)).await?;

@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::{fs, io};
 
@@ -10,10 +11,10 @@ use skep_api::Timestamp;
 use skep_host_files::disk;
 use skep_images::digest::Digest;
 use skep_log_drivers::config::FileFormat;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{OwnedMutexGuard, oneshot, watch};
 
 use super::processes::start_ticks;
-use super::{AttachedStreams, ContainerDetails};
+use super::{AttachedStreams, ContainerDetails, EngineError};
 use crate::container::config::{ContainerConfig, MountSource, RestartPolicy};
 use crate::container::lifecycle::{ContainerLifecycle, DesiredState, LifecycleAction, LifecycleEvent};
 use crate::container::rootfs::ContainerDirs;
@@ -45,6 +46,10 @@ pub(crate) struct Container {
     state: watch::Sender<ContainerState>,
     /// Held during operations that must not overlap, such as start and remove.
     pub(super) operation: Arc<tokio::sync::Mutex<()>>,
+    /// Set before the container's directories are deleted, so that nothing creates them again.
+    is_removed: AtomicBool,
+    /// Held while the cgroup and the runtime's state are used or deleted.
+    cgroup_lock: Mutex<()>,
     /// A reference count of the container's log readers: each reader holds a clone of this `Arc`.
     pub(super) readers: Arc<()>,
     /// Clients that attached before the container was started.
@@ -100,6 +105,8 @@ impl Container {
             dirs,
             state: watch::channel(record.state).0,
             operation: Arc::default(),
+            is_removed: AtomicBool::new(false),
+            cgroup_lock: Mutex::default(),
             readers: Arc::default(),
             waiting: Mutex::default(),
             lifecycle: Mutex::new(ContainerLifecycle::restore(record.stopped_by_user, record.restarts)),
@@ -131,6 +138,41 @@ impl Container {
                 change(running);
             }
         });
+    }
+
+    /// Waits for other operations to finish. Fails if one of them has removed the container.
+    pub(super) async fn begin_operation(&self) -> Result<OwnedMutexGuard<()>, EngineError> {
+        let guard = self.operation.clone().lock_owned().await;
+        if self.is_removed.load(Ordering::SeqCst) { Err(EngineError::NoContainer(self.id.clone())) } else { Ok(guard) }
+    }
+
+    /// Deletes the container's directories. The caller must hold the `operation` lock.
+    pub(super) fn remove_dirs(&self) -> io::Result<()> {
+        self.is_removed.store(true, Ordering::SeqCst);
+        self.dirs.remove().inspect_err(|_| self.is_removed.store(false, Ordering::SeqCst))
+    }
+
+    pub(super) fn lock_cgroup(&self) -> MutexGuard<'_, ()> {
+        self.cgroup_lock.lock().expect("no thread panics while holding the lock")
+    }
+
+    /// Runs `work` while the container's cgroup cannot be deleted. Returns `None` instead if the
+    /// container is not running, or if `work` fails because the container has just exited.
+    pub(super) fn use_cgroup<T>(&self, work: impl FnOnce() -> io::Result<T>) -> io::Result<Option<T>> {
+        // Check before locking too, because deleting a cgroup can take long.
+        if self.has_exited() {
+            return Ok(None);
+        }
+        let _guard = self.lock_cgroup();
+        if self.has_exited() {
+            return Ok(None);
+        }
+        work().map(Some).or_else(|error| if self.is_alive() { Err(error) } else { Ok(None) })
+    }
+
+    /// Returns the error for a request that came just after the container has exited.
+    pub(super) fn exited_error(&self) -> EngineError {
+        EngineError::WrongState { id: self.id.clone(), found: "exited", wanted: "running" }
     }
 
     fn lifecycle(&self) -> MutexGuard<'_, ContainerLifecycle> {
@@ -165,6 +207,9 @@ impl Container {
     /// Saves the container's state. If the disk is full, the record is written to the run
     /// directory, which is in memory.
     pub(super) fn save_state(&self) -> io::Result<()> {
+        if self.is_removed.load(Ordering::SeqCst) {
+            return Ok(());
+        }
         let saved = if self.config().restart == RestartPolicy::No { self.save_unsynced() } else { self.save() };
         saved.or_else(|error| {
             tracing::warn!(container = %self.id, %error, "cannot write to the data directory; the state is kept in memory");

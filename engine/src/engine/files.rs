@@ -274,7 +274,7 @@ impl Engine {
         }
         // Hold the lock so that the container cannot start while its file system is mounted for
         // this access.
-        let guard = container.operation.clone().lock_owned().await;
+        let guard = container.begin_operation().await?;
         let mounted = self.mount_rootfs(&container)?;
         let root = open_root()?;
         Ok(ContainerFiles { container, root, mounted_directory: None, _mounted: mounted, _guard: Some(guard) })

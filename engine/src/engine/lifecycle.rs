@@ -75,7 +75,7 @@ impl Engine {
     }
 
     async fn ensure_started(self: &Arc<Self>, container: &Arc<Container>) -> Result<(), EngineError> {
-        let guard = container.operation.lock().await;
+        let guard = container.begin_operation().await?;
         // Check the state only now: while this call waited for the lock, the container may have
         // been started, or a user may have stopped it.
         if matches!(container.state(), ContainerState::Running(_)) || !container.should_run() {
@@ -184,7 +184,9 @@ impl Engine {
     /// Starts a container because of its restart policy. If the start fails, the policy decides
     /// whether to try again.
     pub(super) async fn start_by_policy(self: &Arc<Self>, container: &Arc<Container>) {
-        if let Err(error) = Box::pin(self.ensure_started(container)).await {
+        if let Err(error) = Box::pin(self.ensure_started(container)).await
+            && !matches!(error, EngineError::NoContainer(_))
+        {
             tracing::warn!(container = %container.id, %error, "cannot restart a container");
             let ContainerState::Exited(exit) = container.state() else { return };
             Box::pin(self.handle_exit(container, exit)).await;
@@ -242,14 +244,16 @@ impl Engine {
 
     /// Releases the resources of a container that has exited: runtime state, mounts and networks.
     /// Errors are logged.
-    async fn release_resources(&self, container: &Container) {
+    async fn release_resources(&self, container: &Arc<Container>) {
         let config = container.config();
         let root = self.runtime_root(config.runtime.as_ref());
-        let (id, dirs) = (container.id.clone(), container.dirs.clone());
+        let released = container.clone();
         let result = tokio::task::spawn_blocking(move || {
-            let state = root.join(&id);
+            let _guard = released.lock_cgroup();
+            let (id, dirs) = (&released.id, &released.dirs);
+            let state = root.join(id);
             let deleted = if let Some(runtime) = &config.runtime {
-                RuntimeCli { runtime, root: &root }.delete(&id, &dirs.data)
+                RuntimeCli { runtime, root: &root }.delete(id, &dirs.data)
             } else if state.exists() {
                 libcontainer::container::Container::load(state)
                     .and_then(|mut container| container.delete(true))
@@ -367,7 +371,8 @@ impl Engine {
         }
         self.emit_event_for_container(container, "kill", &[("signal", number.to_string())]);
         // Resume a paused container, because frozen processes cannot handle the stop signal.
-        if is_stop && running.paused { self.set_paused(container, false) } else { Ok(()) }
+        let resumed = if is_stop && running.paused { self.set_paused(container, false) } else { Ok(()) };
+        if container.is_alive() { resumed } else { Ok(()) }
     }
 
     /// Pauses or resumes all processes of a container.
@@ -385,7 +390,7 @@ impl Engine {
         let operation = if paused { "pausing" } else { "unpausing" };
         let config = container.config();
         let root = self.runtime_root(config.runtime.as_ref());
-        let done = match &config.runtime {
+        let apply = || match &config.runtime {
             Some(runtime) => {
                 RuntimeCli { runtime, root: &root }.set_paused(&container.id, paused, &container.dirs.data)
             }
@@ -393,8 +398,10 @@ impl Engine {
                 .and_then(|mut inner| if paused { inner.pause() } else { inner.resume() })
                 .map_err(io::Error::other),
         };
-        done.map_err(disk_error(format!("{operation} container {}", container.id)))?;
-        container.update_running(|running| running.paused = paused);
+        container
+            .use_cgroup(|| apply().map(|()| container.update_running(|running| running.paused = paused)))
+            .map_err(disk_error(format!("{operation} container {}", container.id)))?
+            .ok_or_else(|| container.exited_error())?;
         container.try_save_state();
         self.emit_event_for_container(container, if paused { "pause" } else { "unpause" }, &[]);
         Ok(())
@@ -418,6 +425,7 @@ impl Engine {
                 container.cancel_restart();
                 drop(self.stop_or_kill(&container, Some("SIGKILL"), Some(KILL_TIMEOUT)).await);
             }
+            // Do not use `begin_operation`: an earlier removal may have been cancelled halfway.
             let guard = container.operation.lock().await;
             // Check the state again: the restart policy may have started the container in the
             // meantime.
@@ -426,8 +434,8 @@ impl Engine {
             }
         };
         self.release_resources(&container).await;
-        let dirs = container.dirs.clone();
-        tokio::task::spawn_blocking(move || dirs.remove())
+        let removed = container.clone();
+        tokio::task::spawn_blocking(move || removed.remove_dirs())
             .await
             .map_err(io::Error::other)
             .flatten()

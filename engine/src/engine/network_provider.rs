@@ -79,7 +79,7 @@ impl Engine {
     }
 
     async fn leave_provider(&self, container: &Arc<Container>) -> Result<(), EngineError> {
-        let _guard = container.operation.lock().await;
+        let Ok(_guard) = container.begin_operation().await else { return Ok(()) };
         let config = container.config();
         let all = endpoint_specs(&config.network).unwrap_or_default().into_iter();
         let (in_swarm, local): (Vec<_>, Vec<_>) = all.partition(|spec| spec.in_swarm);

@@ -156,7 +156,7 @@ impl Engine {
         spec: EndpointSpec,
     ) -> Result<(), EngineError> {
         let container = self.find(container)?;
-        let _guard = container.operation.lock().await;
+        let _guard = container.begin_operation().await?;
         let config = container.config();
         let mut specs = endpoint_specs(&config.network).ok_or_else(|| {
             let rule = match &config.network {
@@ -231,7 +231,7 @@ impl Engine {
     /// endpoint immediately.
     pub async fn disconnect_network(&self, network: &NetworkRef, container: &str) -> Result<(), EngineError> {
         let container = self.find(container)?;
-        let _guard = container.operation.lock().await;
+        let _guard = container.begin_operation().await?;
         let config = container.config();
         let not_in = || {
             EngineError::Forbidden(format!("container {} is not connected to network {}", config.name, network.name))

@@ -56,7 +56,7 @@ impl Engine {
         if !std::iter::once(first).chain(empty).any(|mount| may_contain_files(&layers, &mount.target)) {
             return Ok(());
         }
-        let _guard = container.operation.clone().lock_owned().await;
+        let _guard = container.begin_operation().await?;
         if container.require_running().is_ok() {
             // Nothing to do: another client has started the container, and the start has filled the
             // volumes.
