@@ -219,9 +219,9 @@ impl StageBuilder {
             _ => None,
         });
         for name in locked.collect::<BTreeSet<_>>() {
-            // Until its output is shown, this stage can block on a full queue. It must not hold a
-            // cache then, because an earlier stage may need it. An error means that the client has
-            // disconnected, so no output is queued.
+            // Wait until the client receives this stage's output. Otherwise, the stage could block on
+            // its full output queue while holding a cache that an earlier stage needs. The wait
+            // only fails if the client has disconnected.
             drop(self.shown_stage.clone().wait_for(|&shown| shown >= self.number).await);
             resources.cache_guards.push(self.plan.engine.caches().lock(&name).await);
         }

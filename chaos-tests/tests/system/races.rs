@@ -31,6 +31,7 @@ fn requests_during_a_removal_leave_no_files() {
             let (mut first, mut second) = (connect(), connect());
             let response = std::thread::scope(|scope| {
                 let removal = scope.spawn(|| first.delete(&format!("/containers/{id}?force=1")).unwrap());
+                // Vary the delay to hit different phases of the removal.
                 std::thread::sleep(Duration::from_micros(200) * delay);
                 let path = format!("/containers/{id}/{request}");
                 let response = match request {

@@ -41,12 +41,12 @@ pub(crate) struct Container {
     pub(super) layers: Vec<Digest>,
     pub(super) created: Timestamp,
     pub(super) dirs: ContainerDirs,
-    /// Read it with [`Self::state`]. `handle` locks `lifecycle` first, so locking that while the
-    /// state is borrowed would deadlock.
+    /// Read through [`Self::state`]. Lock order: `lifecycle` first, then `state`. The opposite order
+    /// deadlocks with [`Self::handle`].
     state: watch::Sender<ContainerState>,
     /// Held during operations that must not overlap, such as start and remove.
     pub(super) operation: Arc<tokio::sync::Mutex<()>>,
-    /// Set before the container's directories are deleted, so that nothing creates them again.
+    /// Whether the removal has begun. Later requests must not recreate the container's directories.
     is_removed: AtomicBool,
     /// Held while the cgroup and the runtime's state are used or deleted.
     cgroup_lock: Mutex<()>,
@@ -122,7 +122,7 @@ impl Container {
         self.config().name.clone()
     }
 
-    /// Returns a copy of the state, so that the caller holds no lock.
+    /// Returns a copy of the state. A borrow would keep the state locked.
     pub(super) fn state(&self) -> ContainerState {
         self.state.borrow().clone()
     }

@@ -160,8 +160,8 @@ async fn accept(listener: tokio::net::TcpListener, to: SocketAddr, clients: Arc<
             tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             continue;
         };
-        // Take the permit only now, so that idle ports do not use up the limit. The semaphore is
-        // never closed.
+        // Acquire the permit after `accept`: idle listeners must not count as clients. The
+        // semaphore is never closed.
         let Ok(permit) = clients.clone().acquire_owned().await else { return };
         // Established connections stay open after the listener is closed. Connections that are
         // forwarded by NAT rules behave in the same way.

@@ -141,7 +141,7 @@ impl DataPathClient {
         if let Ok(sent) = tokio::time::timeout(RESPONSE_TIMEOUT, send(&mut self.stream, request)).await {
             return sent;
         }
-        // A part of the request may have been sent, so no further request may follow it.
+        // Close the connection: another request after a partial one would corrupt the stream.
         self.stream.shutdown().await?;
         Err(io::Error::new(io::ErrorKind::TimedOut, "the data path process does not read requests"))
     }
