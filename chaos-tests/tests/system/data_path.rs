@@ -57,43 +57,23 @@ fn assert_stream_arrives(from: u32, to: u32, address: IpAddr) {
     assert!(received == bulk, "the stream is unchanged");
 }
 
-/// Sends a datagram every few milliseconds from one container to another, and calls `action`
-/// after 2 s. Returns the times at which a reply was missing.
-fn missing_replies(secs: u64, from: u32, (to, address): (u32, &str), action: impl FnOnce() + Send) -> Vec<Duration> {
-    let server = within_network_of(to, || UdpSocket::bind("0.0.0.0:0").unwrap());
-    let port = server.local_addr().unwrap().port();
-    server.set_read_timeout(Some(Duration::from_secs(6))).unwrap();
-    let client = within_network_of(from, || UdpSocket::bind("0.0.0.0:0").unwrap());
-    // A busy machine can delay a reply by seconds. WireGuard repeats a handshake after 5 s, so a
-    // datagram that waits for a repeated handshake still counts as lost.
-    client.set_read_timeout(Some(Duration::from_secs(4))).unwrap();
-    let mut lost = Vec::new();
+/// Exchanges datagrams every few milliseconds for `secs` seconds, and calls `action` after 2 s.
+/// Panics if a datagram is lost. Returns the duration of the slowest exchange.
+fn exchange_without_loss(flow: &Flow, secs: u64, action: impl FnOnce() + Send) -> Duration {
     std::thread::scope(|scope| {
-        scope.spawn(|| {
-            let mut buffer = [0; 16];
-            while let Ok((len, from)) = server.recv_from(&mut buffer) {
-                server.send_to(&buffer[..len], from).unwrap();
-            }
-        });
-        scope.spawn(|| {
+        let action = scope.spawn(|| {
             std::thread::sleep(Duration::from_secs(2));
             action();
         });
-        let start = Instant::now();
-        for sent in 0u32.. {
-            if start.elapsed() > Duration::from_secs(secs) {
-                assert!(sent > 100, "only {sent} datagrams were sent");
-                break;
-            }
-            client.send_to(&sent.to_be_bytes(), (address, port)).unwrap();
-            let mut buffer = [0; 16];
-            if client.recv(&mut buffer).ok() != Some(4) {
-                lost.push(start.elapsed());
-            }
+        let (start, mut slowest) = (Instant::now(), Duration::ZERO);
+        while start.elapsed() < Duration::from_secs(secs) || !action.is_finished() {
+            let sent_at = start.elapsed();
+            flow.exchange().unwrap_or_else(|error| panic!("the exchange at {sent_at:?} failed: {error}"));
+            slowest = slowest.max(start.elapsed().saturating_sub(sent_at));
             std::thread::sleep(Duration::from_millis(5));
         }
-    });
-    lost
+        slowest
+    })
 }
 
 #[test]
@@ -135,11 +115,13 @@ fn key_rotation_loses_no_packets() {
     first.ok(&["network", "create", "-d", "overlay", "wide"]);
     first.ok(&["service", "create", "-d", "--name", "a", "--mode", "global", "--network", "wide", "skep/whoami"]);
     first.await_replicas("a", "2/2");
-    let address = second.inside("a", &["hostname", "-I"]).trim().to_owned();
+    let flow = Flow::between(pid_of(first, "a"), pid_of(second, "a"), addresses_of(second, "a")[0]);
     let keys = || cluster.hosts().map(|host| std::fs::read(host.data().join("swarm/overlay.key")).unwrap()).collect();
     let before: Vec<Vec<u8>> = keys();
 
-    assert_eq!(missing_replies(20, pid_of(first, "a"), (pid_of(second, "a"), &address), || ()), NO_LOSSES);
+    let slowest = exchange_without_loss(&flow, 20, || ());
+    // WireGuard repeats a failed handshake after 5 s.
+    assert!(slowest < Duration::from_secs(4), "a datagram waited {slowest:?} for a handshake");
     let after: Vec<Vec<u8>> = keys();
     for (before, after) in before.iter().zip(&after) {
         assert!(after.chunks(32).all(|key| key != &before[..32]), "every node has rotated its key");
@@ -224,9 +206,6 @@ fn data_path_encrypts_connections_in_parallel_queues() {
     });
 }
 
-/// The result of [`missing_replies`] if no packet was lost.
-const NO_LOSSES: &[Duration] = &[];
-
 /// Creates a network and a global service in it. Waits until each node runs a task.
 fn create_global_service(manager: &Host, name: &str, network: &str, options: &[&str]) {
     manager.ok(&[&["network", "create", "-d", "overlay", "--attachable"], options, &[network]].concat());
@@ -276,7 +255,7 @@ fn has_fast_path(host: &Host) -> bool {
 
 #[test]
 fn traffic_between_nodes_uses_the_fast_path_while_daemons_run() {
-    require_root!();
+    require_root!(alone);
     let cluster = TestCluster::swarm(2, 1);
     let (first, second) = (cluster.host(1), cluster.host(2));
     // Use a long heartbeat period, so that tasks are not replaced while the test restarts daemons.
@@ -311,22 +290,30 @@ fn traffic_between_nodes_uses_the_fast_path_while_daemons_run() {
         let received: u64 = received.split_whitespace().next().map_or(0, |bytes| bytes.parse().unwrap());
         assert!(received > 120 << 20, "{links}");
     }
-    let (from, to) = (pid_of(first, "open"), pid_of(second, "open"));
-    let address = addresses_of(second, "open")[0].to_string();
+    let flow = Flow::between(pid_of(first, "open"), pid_of(second, "open"), addresses_of(second, "open")[0]);
     let restart = |host: &Host| {
         host.kill_daemon();
         host.start_daemon();
     };
-    assert_eq!(
-        missing_replies(12, from, (to, &address), || cluster.hosts().for_each(restart)),
-        NO_LOSSES,
-        "after both daemons were killed and restarted"
-    );
+    exchange_without_loss(&flow, 12, || cluster.hosts().for_each(restart));
 }
 
 /// Opens a UDP socket in a container.
 fn socket_of(pid: u32, port: u16) -> UdpSocket {
     within_network_of(pid, || UdpSocket::bind(("0.0.0.0", port)).unwrap())
+}
+
+/// Waits for a datagram and returns its sender. `what` names the datagram in errors.
+fn receive(socket: &UdpSocket, limit: Duration, what: &str) -> std::io::Result<SocketAddr> {
+    socket.set_read_timeout(Some(limit))?;
+    loop {
+        match socket.recv_from(&mut [0; 16]) {
+            Ok((_, sender)) => return Ok(sender),
+            // The kernel does not restart an interrupted call on a socket that has a timeout.
+            Err(error) if error.kind() == std::io::ErrorKind::Interrupted => {}
+            Err(error) => return Err(std::io::Error::new(error.kind(), format!("no {what} arrived: {error}"))),
+        }
+    }
 }
 
 /// The time to wait for a datagram that may be dropped.
@@ -355,13 +342,10 @@ impl Flow {
     }
 
     fn exchange_within(&self, limit: Duration) -> std::io::Result<SocketAddr> {
-        self.client.set_read_timeout(Some(limit))?;
-        self.server.set_read_timeout(Some(limit))?;
-        let mut buffer = [0; 16];
         self.client.send_to(b"question", self.to)?;
-        let (_, client) = self.server.recv_from(&mut buffer)?;
+        let client = receive(&self.server, limit, "question")?;
         self.server.send_to(b"answer", client)?;
-        self.client.recv(&mut buffer)?;
+        receive(&self.client, limit, "answer")?;
         Ok(client)
     }
 
