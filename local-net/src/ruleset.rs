@@ -92,6 +92,8 @@ pub(super) fn table(
         // local network could reach services of the host that only listen on the loopback
         // interface.
         rules.direct.push(vec![to(loopback.clone()), not_from("lo"), Drop]);
+        // They could also pose as a local client.
+        rules.direct.push(vec![Expression::Is(Field::Source, loopback.clone()), not_from("lo"), Drop]);
     }
     let external_devices = networks.values().filter(|network| !network.internal).map(|network| network.device.as_str());
     let external_devices: Vec<Value> = external_devices.chain([SWARM_DEVICE]).map(Value::from).collect();

@@ -284,7 +284,10 @@ fn overlay_rules(input: &DataPlaneInputs<'_>, backends: &Backends, family: Famil
     let mut rules = overlay_table(family);
     for network in input.networks() {
         let Some(subnet) = subnet_in(family, network).map(subnet) else { continue };
-        rules.insert("same_network", [subnet.clone(), subnet.clone()]);
+        // All services with published ports are in the ingress network, so it must not connect them.
+        if !network.ingress {
+            rules.insert("same_network", [subnet.clone(), subnet.clone()]);
+        }
         if !network.encrypted {
             rules.insert("unencrypted", [subnet.clone()]);
         }

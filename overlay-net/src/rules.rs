@@ -144,6 +144,8 @@ pub(crate) fn overlay_table(family: Family) -> Table {
     };
     let not_from_peers = [IsNot(InputDevice, DEVICE.into()), IsNot(InputDevice, VXLAN_DEVICE.into())];
     let return_path = vec![
+        // Clients of published ports must not use the addresses of containers.
+        vec![from(UPLINK), IsNewConnection, Expression::IsFromWrongDevice, Drop],
         vec![from(VXLAN_DEVICE), NotIn(destination(), "unencrypted"), IsUnknownConnection, Drop],
         mark_ingress(DEVICE),
         mark_ingress(VXLAN_DEVICE),
@@ -203,7 +205,9 @@ pub(crate) fn host_table(family: Family) -> Table {
     match family {
         Family::V4 => {
             let loopback = Value::Subnet(Ipv4Addr::new(127, 0, 0, 0).into(), 8);
-            direct.push(vec![Is(Destination, loopback.clone()), not_from_loopback, Drop]);
+            direct.extend(
+                [Source, Destination].map(|side| vec![Is(side, loopback.clone()), not_from_loopback.clone(), Drop]),
+            );
             source_nat.push(vec![Is(Source, loopback), Is(OutputDevice, MESH_DEVICE.into()), Masquerade]);
         }
         // Packets from ::1 cannot leave the host. Do not forward connections to ::1, so that

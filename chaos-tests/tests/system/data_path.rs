@@ -13,7 +13,7 @@ use skep_chaos_tests::{
 use crate::readiness::{await_addresses, await_diagnosis, await_response};
 
 /// Returns the PID of the host's container whose name starts with `task`.
-fn pid_of(host: &Host, task: &str) -> u32 {
+pub(crate) fn pid_of(host: &Host, task: &str) -> u32 {
     let found = host.running().into_iter().find(|(name, _)| name.starts_with(task));
     u32::try_from(found.unwrap_or_else(|| panic!("{task} is not on {}", host.name())).1).unwrap()
 }
@@ -214,7 +214,7 @@ fn create_global_service(manager: &Host, name: &str, network: &str, options: &[&
     manager.await_replicas(name, &format!("{nodes}/{nodes}"));
 }
 
-fn addresses_of(host: &Host, container: &str) -> Vec<IpAddr> {
+pub(crate) fn addresses_of(host: &Host, container: &str) -> Vec<IpAddr> {
     host.inside(container, &["hostname", "-I"]).split_whitespace().map(|text| text.parse().unwrap()).collect()
 }
 

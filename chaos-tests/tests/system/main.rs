@@ -29,6 +29,7 @@ mod hostile_images;
 mod hostile_mounts;
 mod image_sharing;
 mod ipv6;
+mod isolation;
 mod jobs;
 mod logs;
 mod macvlan;

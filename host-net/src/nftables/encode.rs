@@ -354,6 +354,21 @@ fn check(field: Field, family: Family, operator: u32, value: &Value) -> Vec<Vec<
     expressions
 }
 
+/// The results and the flags of a route lookup: `NFT_FIB_RESULT_*` and `NFTA_FIB_F_*`.
+const FIB_OUTPUT_DEVICE: u32 = 1;
+const FIB_ADDRESS_TYPE: u32 = 3;
+const FIB_BY_SOURCE: u32 = 1;
+const FIB_BY_DESTINATION: u32 = 2;
+const FIB_BY_INPUT_DEVICE: u32 = 8;
+/// The address type `RTN_LOCAL`.
+const LOCAL_ADDRESS: u32 = 2;
+
+/// Returns the expressions that look up a packet's route and compare the result with `expected`.
+fn route_is(result: u32, flags: u32, expected: u32) -> Vec<Vec<u8>> {
+    let load = [number(1, NFT_REG_1), number(2, result), number(3, flags)];
+    vec![expression("fib", &load), compare(NFT_REG_1, EQUAL, &expected.to_ne_bytes())]
+}
+
 impl Expression {
     /// Returns the encoded expressions. Adds the sets that they need to the batch.
     pub(super) fn encode(&self, (family, table): (Family, &str), batch: &mut Batch) -> Vec<Vec<u8>> {
@@ -374,11 +389,8 @@ impl Expression {
             }
             Self::In(fields, set) => look_up(fields, family, set, &[]),
             Self::NotIn(fields, set) => look_up(fields, family, set, &[inverted]),
-            Self::IsToThisHost => {
-                let (address_type, destination, local) = (3, 2, 2u32);
-                let load = [number(1, NFT_REG_1), number(2, address_type), number(3, destination)];
-                vec![expression("fib", &load), compare(NFT_REG_1, EQUAL, &local.to_ne_bytes())]
-            }
+            Self::IsToThisHost => route_is(FIB_ADDRESS_TYPE, FIB_BY_DESTINATION, LOCAL_ADDRESS),
+            Self::IsFromWrongDevice => route_is(FIB_OUTPUT_DEVICE, FIB_BY_SOURCE | FIB_BY_INPUT_DEVICE, 0),
             Self::IsNeighborDiscovery => {
                 let (solicitation, advertisement) = (135, 136);
                 let kind = [number(1, NFT_REG_1), number(2, 2), number(3, 0), number(4, 1)];

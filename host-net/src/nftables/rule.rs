@@ -71,6 +71,8 @@ pub enum Expression {
     NotIn(Vec<Field>, &'static str),
     /// The destination is an address of this host.
     IsToThisHost,
+    /// A reply to the packet would leave through another device than the one it has arrived on.
+    IsFromWrongDevice,
     /// An ICMPv6 message that finds the MAC address of a neighbor.
     IsNeighborDiscovery,
     /// The first packet of a connection.
@@ -171,6 +173,7 @@ impl Expression {
             Self::In(fields, set) => format!("{} @{set}", join(fields, family)),
             Self::NotIn(fields, set) => format!("{} != @{set}", join(fields, family)),
             Self::IsToThisHost => "fib daddr type local".into(),
+            Self::IsFromWrongDevice => "fib saddr . iif oif 0".into(),
             Self::IsNeighborDiscovery => "icmpv6 type 135-136".into(),
             Self::IsNewConnection => "ct state new".into(),
             Self::IsKnownConnection => "ct state established,related".into(),

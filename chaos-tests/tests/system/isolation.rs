@@ -1,0 +1,97 @@
+//! Tests that forged source addresses and the ingress network do not get around network isolation.
+
+use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::time::Duration;
+
+use skep_chaos_tests::{Host, LIMIT, TestCluster, require_root, wait_until, within_network_of};
+use socket2::{Domain, Socket, Type};
+
+use crate::data_path::{addresses_of, pid_of};
+
+/// Sends a datagram from the current network namespace. `from` may be any address.
+fn send_from(from: IpAddr, to: SocketAddr) {
+    let socket = Socket::new(Domain::for_address(to), Type::DGRAM, None).unwrap();
+    if from.is_ipv4() { socket.set_ip_transparent_v4(true) } else { socket.set_freebind_v6(true) }.unwrap();
+    socket.bind(&SocketAddr::new(from, 0).into()).unwrap();
+    socket.send_to(b"hello", &to.into()).unwrap();
+}
+
+fn listen(port: u16) -> UdpSocket {
+    let socket = UdpSocket::bind(("::", port)).unwrap();
+    socket.set_read_timeout(Some(Duration::from_millis(200))).unwrap();
+    socket
+}
+
+/// Calls `send` with `forged` and then with `honest`, until `receiver` has got three datagrams.
+/// Panics unless all of them come from `honest`.
+fn assert_forgery_is_dropped(receiver: &UdpSocket, [forged, honest]: [IpAddr; 2], send: impl Fn(IpAddr)) {
+    for _ in 0..3 {
+        wait_until("a datagram arrives", LIMIT, || {
+            [forged, honest].into_iter().for_each(&send);
+            let sender = receiver.recv_from(&mut [0; 16]).map(|(_, sender)| sender.ip().to_canonical());
+            assert!(sender.as_ref().map_or(true, |sender| *sender == honest), "a datagram came from {sender:?}");
+            (sender.is_ok(), format!("{sender:?}"))
+        });
+    }
+}
+
+fn run_sleeper(host: &Host, name: &str, options: &[&str]) {
+    host.ok(&[&["run", "-d", "--name", name], options, &["busybox", "sleep", "1000"]].concat());
+}
+
+#[test]
+fn outsiders_cannot_pose_as_the_host_or_as_an_overlay_container() {
+    require_root!();
+    let cluster = TestCluster::new(2);
+    let (host, neighbour) = (cluster.host(1), cluster.host(2));
+    host.start_daemon();
+    host.import_busybox();
+    host.ok(&["swarm", "init", "--advertise-addr", host.addr()]);
+    for host in cluster.hosts() {
+        assert!(host.exec("sysctl", &["net.ipv4.conf.all.rp_filter=0", "net.ipv4.conf.default.rp_filter=0"]).success);
+    }
+
+    host.ok(&["network", "create", "--subnet", "172.30.0.0/24", "near"]);
+    run_sleeper(host, "attacker", &["--network", "near"]);
+    let attacker = pid_of(host, "attacker");
+    within_network_of(attacker, || std::fs::write("/proc/sys/net/ipv4/conf/all/route_localnet", "1").unwrap());
+    let sources = [[127, 0, 0, 2].into(), [172, 30, 0, 2].into()];
+    assert_forgery_is_dropped(&host.within_network(|| listen(7001)), sources, |from| {
+        within_network_of(attacker, || send_from(from, ([172, 30, 0, 1], 7001).into()));
+    });
+
+    host.ok(&["network", "create", "-d", "overlay", "--attachable", "--ipv6", "wide"]);
+    run_sleeper(host, "victim", &["--network", "wide", "-p", "7000:7000/udp"]);
+    host.ok(&["run", "-d", "--name", "trusted", "--network", "wide", "skep/whoami"]);
+    for (host, address) in [(host, "fd77::1/64"), (neighbour, "fd77::2/64")] {
+        assert!(host.exec("ip", &["-6", "addr", "add", address, "dev", "eth0", "nodad"]).success);
+    }
+    for forged in addresses_of(host, "trusted") {
+        let addresses = if forged.is_ipv4() { [host.addr(), neighbour.addr()] } else { ["fd77::1", "fd77::2"] };
+        let [to, honest] = addresses.map(|address| address.parse().unwrap());
+        let receiver = within_network_of(pid_of(host, "victim"), || listen(7000));
+        assert_forgery_is_dropped(&receiver, [forged, honest], |from| {
+            neighbour.within_network(|| send_from(from, SocketAddr::new(to, 7000)));
+        });
+    }
+}
+
+#[test]
+fn services_cannot_reach_each_other_through_the_ingress_network() {
+    require_root!();
+    let cluster = TestCluster::swarm(1, 1);
+    let host = cluster.host(1);
+    for (name, ports) in [("victim", "7000:7000/udp"), ("attacker", "7002:7002/udp")] {
+        host.ok(&["service", "create", "-d", "--name", name, "-p", ports, "skep/whoami"]);
+        host.await_replicas(name, "1/1");
+    }
+    let (victim, attacker) = (pid_of(host, "victim"), pid_of(host, "attacker"));
+    let [published, private] = within_network_of(victim, || [listen(7000), listen(7001)]);
+    let (sender, address) = (within_network_of(attacker, || listen(0)), addresses_of(host, "victim")[0]);
+    wait_until("the published port is reachable", LIMIT, || {
+        sender.send_to(b"hello", (address, 7001)).unwrap();
+        sender.send_to(b"hello", (host.addr(), 7000)).unwrap();
+        (published.recv(&mut [0; 16]).is_ok(), String::new())
+    });
+    assert!(private.recv(&mut [0; 16]).is_err(), "a port that is not published is reachable");
+}
