@@ -9,6 +9,8 @@ mod events;
 mod init;
 mod join;
 mod locking;
+#[cfg(test)]
+mod power_loss;
 mod recovery;
 mod state;
 
@@ -18,6 +20,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
+use anyhow::Context as _;
 use skep_api::NodeDescription;
 use skep_api::generic_resource::GenericResource;
 use skep_api::node::{EngineDescription, TlsInfo};
@@ -85,8 +88,9 @@ pub enum SwarmError {
     #[error("the manager on this node is not running: {0}. The daemon keeps trying to start it.")]
     ManagerNotRunning(String),
     #[error(
-        "this node is part of a cluster, but cannot take part in it: {0}. It tries again every few seconds. Use \"skep swarm \
-         leave --force\" to give up its membership."
+        "this node is part of a cluster, but cannot take part in it: {0}. It tries again every few seconds. If it is the \
+         only manager, try \"skep swarm init --force-new-cluster\", or restore a backup. Otherwise, use \"skep swarm leave \
+         --force\", which deletes its copy of the cluster's data, and join again."
     )]
     CannotResume(String),
     #[error("{operation} failed: {reason}")]
@@ -190,6 +194,9 @@ impl Swarm {
             membership_lock,
             removed: removed.clone(),
         });
+        if let Err(error) = NodeStateFile::finish_deletion(&swarm.config.dir) {
+            tracing::warn!(%error, "cannot delete the data of the swarm that this node has left");
+        }
         swarm.try_resume().await;
         tokio::spawn(leave_when_removed(Arc::downgrade(&swarm), removed));
         // Retry in the background whenever the node has failed to start, here or in `recover`.
@@ -244,14 +251,15 @@ impl Swarm {
         autolock: Option<AutolockKeys>,
         recovery_addr: Option<String>,
     ) -> anyhow::Result<()> {
-        let identity = NodeIdentity::load(&self.certificates(), autolock.as_ref().map(AutolockKeys::lock))?
-            .ok_or_else(|| {
-                anyhow::anyhow!(
-                    "{} contains no certificate: restore it, or remove {} and join again",
-                    self.certificates().display(),
-                    self.config.dir.display()
-                )
-            })?;
+        let identity = match self.load_identity(autolock.as_ref()) {
+            Ok(identity) => identity,
+            // The store has the key of the CA, so a recovery can issue a new certificate.
+            Err(error) if recovery_addr.is_some() && state.in_raft && self.config.dir.join("raft").exists() => {
+                tracing::warn!(error = format!("{error:#}"), "the recovery replaces this node's certificate");
+                recovery::expired_identity(state.node)?
+            }
+            Err(error) => return Err(error),
+        };
         let node = ActiveNode::start(self, identity, state, autolock)?;
         match recovery_addr {
             Some(addr) => {
@@ -275,6 +283,18 @@ impl Swarm {
         node.start_agent();
         *self.active.write().await = Some(node);
         Ok(())
+    }
+
+    /// Reads this node's certificates and key, and checks that TLS can use them.
+    fn load_identity(&self, autolock: Option<&AutolockKeys>) -> anyhow::Result<NodeIdentity> {
+        let load = || {
+            let identity = NodeIdentity::load(&self.certificates(), autolock.map(AutolockKeys::lock))?;
+            let identity = identity.context("the node's certificate is missing")?;
+            active::tls_info(&identity)?;
+            skep_pki::TlsIdentity::new(identity.clone())?;
+            anyhow::Ok(identity)
+        };
+        load().with_context(|| format!("cannot use the files in {}", self.certificates().display()))
     }
 
     /// Decrypts this manager's keys with the swarm's unlock key and starts the node.

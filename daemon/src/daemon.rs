@@ -97,10 +97,7 @@ async fn run_until_stopped(config: DaemonConfig, set_log_level: &dyn Fn(&str)) -
     let servers = TaskTracker::new();
     listeners::serve(&daemon, sockets, &servers)?;
     if let Some(addr) = &daemon.config.metrics_addr {
-        let listener = metrics::MetricsListener::new(listeners::bind_tcp(addr).await?);
-        let server = axum::serve(listener, metrics::router(daemon.clone()));
-        let server = server.with_graceful_shutdown(daemon.stop.clone().cancelled_owned());
-        servers.spawn(async move { drop(server.await) });
+        servers.spawn(metrics::serve(listeners::bind_tcp(addr).await?, daemon.clone()));
     }
     tokio::spawn(release_memory(daemon.stop.clone()));
     // Code pages that are only needed during startup can be unloaded. A failure is harmless.
@@ -157,7 +154,9 @@ fn create_dirs(config: &DaemonConfig) -> anyhow::Result<()> {
     }
     // Earlier versions created these directories with wider permissions.
     for dir in [data, &run.join("overlay")] {
-        std::fs::set_permissions(dir, std::fs::Permissions::from_mode(0o700))?;
+        if dir.metadata()?.permissions().mode() & 0o777 != 0o700 {
+            std::fs::set_permissions(dir, std::fs::Permissions::from_mode(0o700))?;
+        }
     }
     Ok(())
 }
@@ -203,7 +202,9 @@ pub(crate) const LOCK_FILE: &str = "daemon.lock";
 /// Locks the data root, so that no second daemon can use and corrupt it.
 fn lock(data_root: &Path) -> anyhow::Result<std::fs::File> {
     let path = data_root.join(LOCK_FILE);
-    let file = std::fs::OpenOptions::new().create(true).truncate(false).write(true).open(&path)?;
+    // Avoid opening the file for writing: the file system may be read-only after a disk error.
+    let file = std::fs::File::open(&path).or_else(|_| std::fs::File::options().create(true).append(true).open(&path));
+    let file = file.with_context(|| format!("cannot open {}", path.display()))?;
     file.try_lock().map_err(|_| anyhow::anyhow!("another daemon is using {}: stop it first", data_root.display()))?;
     Ok(file)
 }

@@ -3,8 +3,6 @@
 //! Values are computed from the current state for each request, so there are no counters to
 //! maintain.
 
-use std::io;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,6 +12,9 @@ use axum::http::header::{CONNECTION, CONTENT_TYPE};
 use axum::response::IntoResponse;
 use axum::routing::get;
 use axum::serve::Listener;
+use hyper::server::conn::http1;
+use hyper_util::rt::TokioIo;
+use hyper_util::service::TowerToHyperService;
 use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -33,35 +34,31 @@ type ByState = Family<Vec<(&'static str, String)>, Gauge>;
 
 /// The listener of the metrics port. Clients are not authenticated, so they have the same limits as
 /// peers without a certificate on the control port.
-pub(crate) struct MetricsListener {
+struct MetricsListener {
     listener: TcpListener,
     peers: AnonymousPeers,
 }
 
 impl MetricsListener {
-    pub(crate) fn new(listener: TcpListener) -> Self {
+    fn new(listener: TcpListener) -> Self {
         Self { listener, peers: AnonymousPeers::default() }
     }
-}
 
-impl Listener for MetricsListener {
-    type Io = AnonymousStream<TcpStream>;
-    type Addr = SocketAddr;
-
-    async fn accept(&mut self) -> (Self::Io, Self::Addr) {
+    async fn accept(&mut self) -> AnonymousStream<TcpStream> {
         // Waits and retries if the process has no free file descriptor.
         let (stream, addr) = Listener::accept(&mut self.listener).await;
-        (AnonymousStream::new(stream, self.peers.admit(addr.ip())), addr)
-    }
-
-    fn local_addr(&self) -> io::Result<SocketAddr> {
-        self.listener.local_addr()
+        AnonymousStream::new(stream, self.peers.admit(addr.ip()))
     }
 }
 
-/// Serves `/metrics`.
-pub(crate) fn router(daemon: Arc<DaemonState>) -> Router {
-    Router::new().route("/metrics", get(render_metrics)).with_state(daemon)
+/// Serves `/metrics` until the daemon stops. Does not offer HTTP/2, with which a client could open
+/// hundreds of requests on each connection.
+pub(crate) async fn serve(listener: TcpListener, daemon: Arc<DaemonState>) {
+    let (mut listener, stop) = (MetricsListener::new(listener), daemon.stop.clone());
+    let service = TowerToHyperService::new(Router::new().route("/metrics", get(render_metrics)).with_state(daemon));
+    while let Some(stream) = stop.run_until_cancelled(listener.accept()).await {
+        tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), service.clone()));
+    }
 }
 
 async fn render_metrics(State(daemon): State<Arc<DaemonState>>) -> impl IntoResponse {
@@ -160,13 +157,13 @@ mod tests {
     #[tokio::test]
     async fn oldest_connection_is_closed_if_one_address_opens_too_many() {
         let mut listener = MetricsListener::new(TcpListener::bind("127.0.0.1:0").await.unwrap());
-        let addr = listener.local_addr().unwrap();
+        let addr = listener.listener.local_addr().unwrap();
         let (mut clients, mut accepted) = (Vec::new(), Vec::new());
         for _ in 0..100 {
             clients.push(TcpStream::connect(addr).await.unwrap());
-            accepted.push(listener.accept().await.0);
+            accepted.push(listener.accept().await);
         }
-        assert_eq!(accepted[0].read_u8().await.unwrap_err().kind(), io::ErrorKind::ConnectionAborted);
+        assert_eq!(accepted[0].read_u8().await.unwrap_err().kind(), std::io::ErrorKind::ConnectionAborted);
         drop(clients);
     }
 }

@@ -2,7 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
-use skep_power_loss::Recording;
+use skep_power_loss::{Cuts, check_power_cuts};
 
 /// Replaces one file several times. Does nothing unless the test below starts it.
 #[test]
@@ -34,6 +34,5 @@ fn a_power_cut_leaves_the_old_content_or_the_new_one() {
         let allowed = [last.map(content), (next < 10).then(|| content(next))];
         assert!(allowed.contains(&found), "after {last:?}: {:?}", found.map(|text| text[..10].to_owned()));
     };
-    let cuts = Recording::record_test("writer", 1).unwrap().cut_power(20, check).unwrap();
-    assert!(cuts > 500, "only {cuts} power failures were simulated: strace recorded too few system calls");
+    check_power_cuts("writer", Cuts { runs: 1, states: 20, at_least: 500 }, check);
 }

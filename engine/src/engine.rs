@@ -227,16 +227,14 @@ impl Engine {
         let _ = skep_host_files::removal::remove_tree(config.data_dir.join("tmp"));
         create_dirs(&config.data_dir, &config.run_dir, &config.mounts_dir)
             .map_err(disk_error("creating the engine's directories"))?;
-        let images =
-            Arc::new(ImageStore::open(&config.data_dir.join("image")).map_err(disk_error("opening the image store"))?);
-        builtin::install(&config.data_dir.join("bin/skep-init"))
-            .or_else(ignore_busy)
-            .map_err(disk_error("storing skep-init"))?;
+        let images = Arc::new(ImageStore::open(&config.data_dir.join("image")));
+        if let Err(error) = builtin::install(&config.data_dir.join("bin/skep-init")) {
+            tracing::error!(%error, "cannot store skep-init: containers with --init may fail to start");
+        }
         let helper = Arc::new(HelperProgram::new(&config.program));
         let engine = Arc::new(Self {
             transfer: ImageTransfer::new(config.registries.clone(), images.clone()),
-            volumes: VolumeStore::open(&config.data_dir.join("volumes"), &config.mounts_dir.join("volumes"))
-                .map_err(disk_error("opening the volumes"))?,
+            volumes: VolumeStore::open(&config.data_dir.join("volumes"), &config.mounts_dir.join("volumes")),
             networks: Networks::open(
                 &config.bridge,
                 config.data_dir.join("networks"),
@@ -488,10 +486,4 @@ impl Engine {
             tracing::debug!("closing the engine; containers keep running under their shims");
         }
     }
-}
-
-/// Ignores `ETXTBSY` from overwriting a running executable, because the existing file already has
-/// the same content.
-fn ignore_busy(error: io::Error) -> io::Result<()> {
-    if error.kind() == io::ErrorKind::ExecutableFileBusy { Ok(()) } else { Err(error) }
 }

@@ -8,18 +8,18 @@ use std::path::Path;
 use skep_api::Timestamp;
 use skep_images::Platform;
 use skep_images::store::{ConfigBlob, ImageStore, RootFs};
-use skep_power_loss::Recording;
+use skep_power_loss::{Cuts, check_power_cuts};
 
 use crate::volume::{LocalVolume, VolumeStore};
 
 const ROUNDS: u32 = 3;
 
 fn images(directory: &Path) -> ImageStore {
-    ImageStore::open(&directory.join("image")).unwrap()
+    ImageStore::open(&directory.join("image"))
 }
 
 fn volumes(directory: &Path) -> VolumeStore {
-    VolumeStore::open(&directory.join("volumes"), &directory.join("mounts")).unwrap()
+    VolumeStore::open(&directory.join("volumes"), &directory.join("mounts"))
 }
 
 /// Stores a test image with one layer, which has a file called `name` that contains `number`.
@@ -67,6 +67,14 @@ fn writer() {
     let first = images.find(&tag(0)).unwrap();
     images.remove(&tag(0), &first, &BTreeSet::new(), false).unwrap();
     volumes.remove("data0").unwrap().delete_files().unwrap();
+    println!("removed");
+}
+
+fn assert_image_is_intact(images: &ImageStore, number: u32) {
+    let image = images.find(&tag(number)).expect("the image exists");
+    images.require_usable(&image.layers).expect("its layer is undamaged");
+    let file = images.layer_dir(&image.layers[0]).join("name");
+    assert_eq!(fs::read_to_string(file).unwrap(), number.to_string());
 }
 
 fn check(directory: &Path, output: &[String]) {
@@ -74,22 +82,23 @@ fn check(directory: &Path, output: &[String]) {
     let surviving = if output.contains(&"removing".to_owned()) { 1.. } else { 0.. };
     for number in surviving.take(ROUNDS as usize) {
         if output.contains(&format!("image {number}")) {
-            let image = images.find(&tag(number)).expect("the image exists");
-            images.require_usable(&image.layers).expect("its layer is undamaged");
-            let file = images.layer_dir(&image.layers[0]).join("name");
-            assert_eq!(fs::read_to_string(file).unwrap(), number.to_string());
+            assert_image_is_intact(&images, number);
         }
         if output.contains(&format!("volume {number}")) {
             assert_eq!(volumes.get(&format!("data{number}")), Some(volume(number)));
         }
     }
+    if output.contains(&"removed".to_owned()) {
+        assert!(images.find(&tag(0)).is_none(), "the removed image is back");
+        assert!(volumes.get("data0").is_none(), "the removed volume is back");
+    }
     // Leftovers of interrupted operations must not prevent creating new images and volumes.
     store_image(&images, 0);
+    assert_image_is_intact(&images, 0);
     volumes.ensure(&volume(0)).unwrap();
 }
 
 #[test]
-fn power_failure_loses_no_image_and_no_volume() {
-    let cuts = Recording::record_test("power_loss::writer", 1).unwrap().cut_power(2, check).unwrap();
-    assert!(cuts > 200, "only {cuts} power failures were simulated: strace recorded too few system calls");
+fn power_cut_loses_no_image_and_no_volume() {
+    check_power_cuts("power_loss::writer", Cuts { runs: 1, states: 3, at_least: 300 }, check);
 }

@@ -99,9 +99,9 @@ impl VolumeStore {
     /// Opens the volume store in `dir`. `mounts` is the directory for the mount points of volumes
     /// with a `device` option. These mount points do not survive a reboot, so this function creates
     /// them again.
-    pub(crate) fn open(dir: &Path, mounts: &Path) -> io::Result<Self> {
-        fs::create_dir_all(dir)?;
-        for entry in fs::read_dir(dir)?.flatten() {
+    pub(crate) fn open(dir: &Path, mounts: &Path) -> Self {
+        disk::prepare_store(dir);
+        for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
             if entry.file_name().to_string_lossy().starts_with(REMOVED_PREFIX)
                 && let Err(error) = RemovedVolume(entry.path()).delete_files()
             {
@@ -109,14 +109,27 @@ impl VolumeStore {
             }
         }
         let store = Self { dir: dir.to_owned(), mounts: mounts.to_owned(), quota_lock: Mutex::default() };
-        store.list().iter().try_for_each(|volume| fs::create_dir_all(store.data_path(volume)))?;
-        Ok(store)
+        for volume in store.list() {
+            if let Err(error) = fs::create_dir_all(store.data_path(&volume)) {
+                tracing::error!(volume = volume.name, %error, "cannot create the directory of a volume");
+            }
+        }
+        store
     }
 
     /// Returns the directory with a volume's data. For a volume with a `device` option, this is a
-    /// mount point, which is empty while no running container uses the volume.
+    /// mount point, which is empty while no running container uses the volume. For an invalid name,
+    /// the path is empty.
     pub(crate) fn data_dir(&self, name: &str) -> PathBuf {
-        self.get(name).map_or_else(|| self.dir.join(name).join("_data"), |volume| self.data_path(&volume))
+        match self.get(name) {
+            Some(volume) => self.data_path(&volume),
+            None => self.dir_of(name).map(|dir| dir.join("_data")).unwrap_or_default(),
+        }
+    }
+
+    /// Returns the directory with a volume's record, or `None` if the name is invalid.
+    fn dir_of(&self, name: &str) -> Option<PathBuf> {
+        is_name(name).then(|| self.dir.join(name))
     }
 
     fn data_path(&self, volume: &LocalVolume) -> PathBuf {
@@ -124,9 +137,11 @@ impl VolumeStore {
     }
 
     pub(crate) fn get(&self, name: &str) -> Option<LocalVolume> {
-        let bytes = is_name(name).then(|| fs::read(self.dir.join(name).join("volume.json")).ok()).flatten()?;
+        let bytes = fs::read(self.dir_of(name)?.join("volume.json")).ok()?;
         let damaged = |error: &_| tracing::error!(volume = name, %error, "ignored a volume: its record on disk is damaged, so create the volume again");
-        serde_json::from_slice(&bytes).inspect_err(damaged).ok()
+        let record = serde_json::from_slice(&bytes).inspect_err(damaged).ok()?;
+        // If the directory is a copy, the record has the name of another volume.
+        Some(LocalVolume { name: name.to_owned(), ..record })
     }
 
     /// Returns all volumes, sorted by name.
@@ -139,9 +154,7 @@ impl VolumeStore {
 
     /// Creates a volume unless it exists. Returns whether it was created.
     pub(crate) fn ensure(&self, volume: &LocalVolume) -> Result<bool, VolumeError> {
-        if !is_name(&volume.name) {
-            return Err(VolumeError::Name(volume.name.clone()));
-        }
+        let dir = self.dir_of(&volume.name).ok_or_else(|| VolumeError::Name(volume.name.clone()))?;
         if let Some(key) = volume.options.keys().find(|key| !matches!(key.as_str(), "type" | "device" | "o" | "size")) {
             return Err(VolumeError::Option(key.clone()));
         }
@@ -159,14 +172,14 @@ impl VolumeStore {
             return if same { Ok(false) } else { Err(VolumeError::Differs(volume.name.clone())) };
         }
         let make = || {
-            fs::create_dir_all(self.dir.join(&volume.name))?;
+            disk::create_dir(&dir)?;
             fs::create_dir_all(self.data_path(volume))?;
-            disk::write_whole(&self.dir.join(&volume.name).join("volume.json"), &serde_json::to_vec(volume)?)
+            disk::write_whole(&dir.join("volume.json"), &serde_json::to_vec(volume)?)
         };
         make().map_err(|cause| VolumeError::Disk(volume.name.clone(), cause))?;
         if let Some(Err(reason)) = size.map(|bytes| self.limit(&volume.name, bytes)) {
             // Remove the volume, because the requested size limit could not be set.
-            let _ = skep_host_files::removal::remove_tree(self.dir.join(&volume.name));
+            let _ = skep_host_files::removal::remove_tree(&dir);
             return Err(VolumeError::NoQuota(reason));
         }
         Ok(true)
@@ -184,8 +197,9 @@ impl VolumeStore {
     /// Removes a volume by renaming its directory, which frees its name immediately. The caller then
     /// deletes the files with [`RemovedVolume::delete_files`].
     pub(crate) fn remove(&self, name: &str) -> io::Result<RemovedVolume> {
+        let dir = self.dir_of(name).ok_or(io::ErrorKind::NotFound)?;
         self.unmount(name)?;
-        let (dir, mount_point) = (self.dir.join(name), self.mounts.join(name));
+        let mount_point = self.mounts.join(name);
         unmount_below(&[&dir, &mount_point])?;
         match skep_host_files::removal::remove_tree(mount_point) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
@@ -193,6 +207,7 @@ impl VolumeStore {
         }
         let renamed = self.dir.join(format!("{REMOVED_PREFIX}{:016x}", rand::random::<u64>()));
         fs::rename(dir, &renamed)?;
+        disk::sync_directory_of(&renamed)?;
         Ok(RemovedVolume(renamed))
     }
 
@@ -331,7 +346,7 @@ mod tests {
     #[test]
     fn volume_is_created_once_and_keeps_its_options() {
         let dir = tempfile::tempdir().unwrap();
-        let store = VolumeStore::open(&dir.path().join("volumes"), &dir.path().join("mounts")).unwrap();
+        let store = VolumeStore::open(&dir.path().join("volumes"), &dir.path().join("mounts"));
         let volume = |name: &str, options: &[(&str, &str)]| LocalVolume {
             name: name.into(),
             options: options.iter().map(|&(k, v)| (k.into(), v.into())).collect(),
@@ -354,6 +369,20 @@ mod tests {
         assert_eq!(store.list().len(), 1);
         store.remove("data").unwrap().delete_files().unwrap();
         assert!(store.list().is_empty());
+    }
+
+    #[test]
+    fn volume_name_only_refers_to_the_directory_with_this_name() {
+        let dir = tempfile::tempdir().unwrap();
+        let volumes = dir.path().join("volumes");
+        let store = VolumeStore::open(&volumes, &dir.path().join("mounts"));
+        store.ensure(&LocalVolume { name: "data".into(), ..LocalVolume::default() }).unwrap();
+        fs::create_dir(volumes.join("copy")).unwrap();
+        fs::copy(volumes.join("data/volume.json"), volumes.join("copy/volume.json")).unwrap();
+        assert_eq!(store.get("copy").unwrap().name, "copy");
+        assert_eq!(store.data_dir("copy"), volumes.join("copy/_data"));
+        assert_eq!(store.data_dir("../volumes/data"), PathBuf::new());
+        assert!(store.remove("../volumes/data").is_err());
     }
 
     #[test]
@@ -431,7 +460,7 @@ mod tests {
     #[test]
     fn name_of_a_removed_volume_can_be_reused_before_its_files_are_deleted() {
         let dir = tempfile::tempdir().unwrap();
-        let open = || VolumeStore::open(&dir.path().join("volumes"), &dir.path().join("mounts")).unwrap();
+        let open = || VolumeStore::open(&dir.path().join("volumes"), &dir.path().join("mounts"));
         let (store, volume) = (open(), LocalVolume { name: "data".into(), ..LocalVolume::default() });
         store.ensure(&volume).unwrap();
         let removed = store.remove("data").unwrap();

@@ -3,6 +3,8 @@
 use std::path::Path;
 use std::{fs, io};
 
+pub use skep_durable_file::sync_directory_of;
+
 /// Permissions of the engine's own files.
 const MODE: u32 = 0o600;
 
@@ -22,12 +24,17 @@ pub fn write_unsynced(path: &Path, bytes: &[u8]) -> io::Result<()> {
     skep_durable_file::write_unsynced(path, bytes, MODE)
 }
 
-/// Removes temporary files in `dir` that a killed daemon did not finish writing.
-pub fn remove_unfinished(dir: &Path) {
-    if let Err(error) = skep_durable_file::remove_unfinished(dir)
-        && error.kind() != io::ErrorKind::NotFound
-    {
-        tracing::warn!(path = %dir.display(), %error, "cannot remove unfinished files");
+/// Creates a directory and its missing parents. Once this returns, they survive a power cut.
+pub fn create_dir(path: &Path) -> io::Result<()> {
+    skep_durable_file::create_directory(path, 0o777)
+}
+
+/// Creates the directory of a store, and removes temporary files that a killed daemon left in it.
+///
+/// Only logs errors: the daemon must start without the store, so that containers stay manageable.
+pub fn prepare_store(dir: &Path) {
+    if let Err(error) = create_dir(dir).and_then(|()| skep_durable_file::remove_unfinished(dir)) {
+        tracing::error!(path = %dir.display(), %error, "cannot use a directory: repair it and restart the daemon");
     }
 }
 

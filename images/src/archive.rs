@@ -423,7 +423,7 @@ mod tests {
         // With this descriptor file, the directory outside the store looks like a stored layer.
         let description = LayerBlob { digest: Digest::of(b""), media_type: crate::layer::TAR.into(), size_bytes: 0 };
         fs::write(top.path().join("outside.json"), serde_json::to_vec(&description).unwrap()).unwrap();
-        let store = ImageStore::open(&top.path().join("data/image")).unwrap();
+        let store = ImageStore::open(&top.path().join("data/image"));
         let layer = tar::Builder::new(Vec::new()).into_inner().unwrap();
         let good = config(&Digest::of(&layer));
         let mut hostile = Vec::new();

@@ -59,6 +59,8 @@ pub fn ensure(store: &ImageStore) -> io::Result<()> {
 
 /// Writes the image's program to `path` and makes it executable.
 pub fn install(path: &Path) -> io::Result<()> {
-    std::fs::write(path, PROGRAM)?;
+    if !std::fs::read(path).is_ok_and(|content| content == PROGRAM) {
+        skep_host_files::disk::write_unsynced(path, PROGRAM)?;
+    }
     std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o755))
 }

@@ -149,7 +149,7 @@ fn fuzz_layers() {
 fn fuzz_image_archives() {
     bolero::check!().with_iterations(50).with_max_len(ARCHIVE_LEN_MAX).for_each(|bytes: &[u8]| {
         let outside = SentinelDir::new();
-        let open = |name: &str| ImageStore::open(&outside.top.path().join(name)).unwrap();
+        let open = |name: &str| ImageStore::open(&outside.top.path().join(name));
         let store = open("image");
         let loaded = archive::load(&store, with_checksums(bytes).as_slice(), &[]);
         outside.check();

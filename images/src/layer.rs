@@ -225,7 +225,7 @@ mod tests {
     #[test]
     fn packed_layer_unpacks_to_the_same_files() {
         let top = tempfile::tempdir().unwrap();
-        let store = ImageStore::open(&top.path().join("image")).unwrap();
+        let store = ImageStore::open(&top.path().join("image"));
         let dir = store.create_staging_dir().unwrap();
         fs::create_dir(dir.join("sub")).unwrap();
         fs::write(dir.join("sub/file"), "text").unwrap();

@@ -45,12 +45,11 @@ pub(crate) struct LayerStore {
 }
 
 impl LayerStore {
-    pub(crate) fn open(dir: &Path) -> io::Result<Self> {
+    pub(crate) fn open(dir: &Path) -> Self {
         for sub in ["layers", "blobs", "incoming"] {
-            fs::create_dir_all(dir.join(sub))?;
+            disk::prepare_store(&dir.join(sub));
         }
-        disk::remove_unfinished(&dir.join("blobs"));
-        Ok(Self { dir: dir.to_owned(), unsynced: Mutex::default() })
+        Self { dir: dir.to_owned(), unsynced: Mutex::default() }
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeSet<Digest>> {
@@ -170,13 +169,16 @@ impl LayerStore {
     /// the next [`sync`](Self::sync).
     pub(crate) fn insert(&self, from: &Path, archive: &Path, blob: &LayerBlob, diff_id: &Digest) -> io::Result<()> {
         let mut unsynced = self.lock();
-        if unsynced.contains(diff_id) || self.is_marked(diff_id) {
+        if unsynced.contains(diff_id) || self.is_marked(diff_id) && self.blob(diff_id).is_some() {
             // The layer is already stored, because another pull or build step produced it. Discard
             // the duplicate.
             fs::remove_file(archive)?;
             return skep_host_files::removal::remove_tree(from);
         }
-        let dir = self.path(diff_id);
+        let (dir, marker) = (self.path(diff_id), self.archive(diff_id).with_extension(MARKER_EXTENSION));
+        if fs::remove_file(&marker).is_ok() {
+            disk::sync_directory_of(&marker)?;
+        }
         let is_same = dir.is_dir() && matches!(unpack::compare(File::open(archive)?, &dir), Ok((_, None)));
         if is_same {
             skep_host_files::removal::remove_tree(from)?;
@@ -214,7 +216,8 @@ impl LayerStore {
         disk::write_unsynced(&self.archive(diff_id).with_extension(MARKER_EXTENSION), diff_id.as_bytes())
     }
 
-    /// Returns the path and the descriptor of a layer's archive.
+    /// Returns the path and the descriptor of a layer's archive. Returns `None` if the archive is
+    /// missing or truncated.
     pub(crate) fn blob(&self, diff_id: &Digest) -> Option<(PathBuf, LayerBlob)> {
         let path = self.archive(diff_id);
         let len = fs::metadata(&path).ok()?.len();
@@ -224,7 +227,8 @@ impl LayerStore {
             return Some((path, blob));
         }
         // The descriptor is missing or outdated, for example because the daemon was killed after
-        // replacing the archive. Create a new one.
+        // replacing the archive. Create a new one, unless the archive is damaged.
+        unpack::compare(File::open(&path).ok()?, &self.path(diff_id)).ok().filter(|(digest, _)| digest == diff_id)?;
         let blob = LayerBlob::from_file(&path).ok()?;
         disk::write_whole(&path.with_extension(DESCRIPTOR_EXTENSION), &serde_json::to_vec(&blob).ok()?).ok()?;
         Some((path, blob))
@@ -256,6 +260,7 @@ impl LayerStore {
         if !dir.exists() {
             return Ok(None);
         }
+        disk::sync_directory_of(&self.archive(diff_id))?;
         let bytes = disk::usage(&dir);
         skep_host_files::removal::remove_tree(dir)?;
         Ok(Some(bytes))
@@ -277,6 +282,10 @@ impl LayerStore {
                 continue;
             }
             if path.is_dir() {
+                // Make the removal of the marker durable first. If that fails, keep the layer.
+                if File::open(self.dir.join("blobs")).and_then(|blobs| blobs.sync_all()).is_err() {
+                    continue;
+                }
                 bytes += disk::usage(&path);
             }
             disk::remove_any(&path);

@@ -115,9 +115,10 @@ impl RepositoryPush<'_> {
     /// Pushes an image's layers, configuration and attestations. Returns its index entry, but does
     /// not push its manifest.
     async fn image(&self, image: &Image, progress: &mpsc::Sender<PullProgress>) -> Result<PlatformImage, String> {
-        let config = self.store.config_blob(&image.id).map_err(|_| {
-            "its layers were stored without archives by an old version of Skep: pull it again".to_owned()
-        })?;
+        let config = self
+            .store
+            .config_blob(&image.id)
+            .map_err(|_| "its stored files are missing or damaged: pull, load or import it again".to_owned())?;
         let known = self.store.list();
         let push = |diff_id| {
             let mount_sources = mount_sources(&known, diff_id, &self.reference);
@@ -255,7 +256,7 @@ mod tests {
     #[tokio::test]
     async fn tag_that_moves_during_a_push_stays_on_the_new_image() {
         let dir = tempfile::tempdir().unwrap();
-        let store = std::sync::Arc::new(ImageStore::open(dir.path()).unwrap());
+        let store = std::sync::Arc::new(ImageStore::open(dir.path()));
         let name = format!("{}/app:1", crate::registry::tests::serve(|_| ("200".into(), vec![])));
         let [old, new] = ["old", "new"].map(|author| {
             let config = serde_json::json!({"author": author, "rootfs": {}}).to_string();

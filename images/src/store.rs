@@ -200,20 +200,26 @@ pub struct ImageStore {
     dir: PathBuf,
     layers: LayerStore,
     images: Mutex<BTreeMap<Digest, Image>>,
+    /// False if the records could not be listed. Layers that look unused may then belong to images.
+    knows_all_images: bool,
 }
 
 impl ImageStore {
-    pub fn open(dir: &Path) -> io::Result<Self> {
+    /// Opens the store in `dir`. If the directory is unusable, logs why and returns a store without
+    /// images.
+    #[must_use]
+    pub fn open(dir: &Path) -> Self {
         remove_incoming(&dir.join("incoming"));
         for sub in ["records", "configs", "manifests"] {
-            fs::create_dir_all(dir.join(sub))?;
-            disk::remove_unfinished(&dir.join(sub));
+            disk::prepare_store(&dir.join(sub));
         }
-        let store = Self { dir: dir.to_owned(), layers: LayerStore::open(dir)?, images: Mutex::default() };
-        for entry in fs::read_dir(dir.join("records"))? {
-            store.read_record(&entry?.path());
+        let records = fs::read_dir(dir.join("records")).and_then(Iterator::collect::<io::Result<Vec<_>>>);
+        let (layers, knows_all_images) = (LayerStore::open(dir), records.is_ok());
+        let store = Self { dir: dir.to_owned(), layers, images: Mutex::default(), knows_all_images };
+        for entry in records.unwrap_or_default() {
+            store.read_record(&entry.path());
         }
-        Ok(store)
+        store
     }
 
     /// Reads an image's record from disk. If the record is damaged but the image's configuration is
@@ -453,7 +459,7 @@ impl ImageStore {
         }
         match fs::remove_file(self.record_path(&image.id)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            _ => {}
+            _ => disk::sync_directory_of(&self.record_path(&image.id))?,
         }
         // Ignore errors: images stored by old Skep versions have no configuration file.
         let _ = fs::remove_file(self.config_path(&image.id));
@@ -480,6 +486,9 @@ impl ImageStore {
     /// Deletes layers that neither an image nor a container uses, such as those of failed builds.
     /// Returns the disk space freed, in bytes. Must not be called while a build or pull is running.
     pub fn remove_orphans(&self, in_use: &BTreeSet<Digest>) -> u64 {
+        if !self.knows_all_images {
+            return 0;
+        }
         let images = self.lock();
         self.layers.retain(&images.values().flat_map(|image| &image.layers).chain(in_use).collect())
     }

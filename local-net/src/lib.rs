@@ -16,6 +16,7 @@ mod names;
 pub mod parent;
 mod provider;
 mod published_port;
+mod records;
 mod removal;
 mod ruleset;
 mod v6;
@@ -29,7 +30,6 @@ use std::{fs, io};
 use rtnetlink::LinkUnspec;
 use skep_api::{IpSubnet, Subnet, SubnetUsage};
 use skep_helper_process::{HelperProgram, pin_network};
-use skep_host_files::disk;
 use skep_host_net::nfnetlink::Batch;
 use skep_host_net::nftables::{Family, delete_table};
 use skep_host_net::{LOOPBACK_INDEX, Netlink, Netns, has_ipv6, link_index};
@@ -107,7 +107,6 @@ impl Networks {
     ) -> io::Result<Self> {
         let netns_dir = run_dir.join("netns");
         fs::create_dir_all(&netns_dir)?;
-        fs::create_dir_all(&dir)?;
         let subnet = Subnet::new(config.gateway, config.prefix_len)
             .ok_or_else(|| io::Error::other("invalid prefix length for the default bridge"))?;
         let v4 = Ipv4Subnet { gateway: config.gateway, range: config.range, ..Ipv4Subnet::new(subnet) };
@@ -119,15 +118,7 @@ impl Networks {
             ..LocalNetwork::new(DEFAULT_NETWORK, Some(v4))
         };
         let mut all = BTreeMap::from([(default.id.clone(), default)]);
-        disk::remove_unfinished(&dir);
-        for entry in fs::read_dir(&dir)?.flatten() {
-            match fs::read(entry.path()).and_then(|bytes| Ok(serde_json::from_slice::<LocalNetwork>(&bytes)?)) {
-                Ok(network) => drop(all.insert(network.id.clone(), network)),
-                Err(error) => {
-                    tracing::error!(path = %entry.path().display(), %error, "ignored a network: its record on disk is damaged, so create the network again");
-                }
-            }
-        }
+        all.extend(records::load_all(&dir).into_iter().map(|network| (network.id.clone(), network)));
         Ok(Self {
             dir,
             netns_dir,
@@ -184,8 +175,7 @@ impl Networks {
 
     /// Saves a new network. Its bridge is created when the first container connects.
     pub fn add(&self, network: LocalNetwork) -> io::Result<()> {
-        let bytes = serde_json::to_vec_pretty(&network)?;
-        disk::write_whole(&self.dir.join(format!("{}.json", network.id)), &bytes)?;
+        records::save(&self.dir, &network)?;
         self.all().insert(network.id.clone(), network);
         Ok(())
     }
@@ -193,7 +183,7 @@ impl Networks {
     /// Removes a network. The caller ensures that no container is connected to it.
     pub async fn remove(&self, network: &LocalNetwork) -> io::Result<()> {
         let known_index = self.indexes.lock().await.remove(&network.id);
-        fs::remove_file(self.dir.join(format!("{}.json", network.id)))?;
+        records::remove(&self.dir, network)?;
         self.all().remove(&network.id);
         let netlink = Netlink::open()?;
         // `indexes` does not contain bridges that were created before the daemon restarted.

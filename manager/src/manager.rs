@@ -14,7 +14,7 @@ use skep_api::grpc::{CertificateRequest, IssuedCertificate, JoinRaftRequest};
 use skep_api::node::RaftMember;
 use skep_api::{Cluster, Node, NodeId, NodeRole, Timestamp, session};
 use skep_csi::Drivers;
-use skep_pki::{KeyLock, TlsIdentity};
+use skep_pki::{KeyLock, Subject, TlsIdentity};
 use skep_raft_store::{DataKey, Disk, OpenError, ProposeError, Store, StoreConfig, Tables, Transaction};
 use tokio::net::TcpListener;
 use tokio::time::Instant;
@@ -39,6 +39,11 @@ use crate::transport::{AcceptedConnections, Channels, Network, PeerInfo, accept}
 const MISSED_HEARTBEATS: u32 = 2;
 /// Name of the file with the store's encryption key.
 const DATA_KEY: &str = "data.key";
+/// The name of the directory with the database and its backup.
+const STORE_DIR: &str = "store";
+/// The maximum number of unfinished calls on a connection without a certificate. A call needs only
+/// a few bytes on the wire, but kilobytes of memory.
+const ANONYMOUS_CALLS_MAX: u32 = 2;
 const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval between keepalive pings on incoming HTTP/2 connections.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
@@ -79,7 +84,7 @@ impl ManagerConfig {
     fn store(&self, key: DataKey) -> StoreConfig {
         StoreConfig {
             raft_id: self.raft_id,
-            dir: self.dir.join("store"),
+            dir: self.dir.join(STORE_DIR),
             key,
             heartbeat: self.heartbeat,
             election_timeout: self.heartbeat * MISSED_HEARTBEATS,
@@ -92,6 +97,8 @@ impl ManagerConfig {
 /// The reason why a manager cannot start.
 #[derive(Debug, thiserror::Error)]
 pub enum ManagerError {
+    #[error("data key {0} is missing: restore it from a backup, or let this manager leave and join again")]
+    MissingDataKey(PathBuf),
     #[error(
         "cannot listen on {addr}: check that the address belongs to this host and that no other daemon uses the port"
     )]
@@ -147,12 +154,20 @@ impl std::fmt::Debug for Manager {
     }
 }
 
+/// Reads the key of the store in `dir`. Only creates one if there is no database yet.
+fn data_key(dir: &Path, lock: Option<&KeyLock>) -> Result<DataKey, ManagerError> {
+    let path = dir.join(DATA_KEY);
+    if dir.join(STORE_DIR).exists() && matches!(path.try_exists(), Ok(false)) {
+        return Err(ManagerError::MissingDataKey(path));
+    }
+    Ok(DataKey::load_or_create(&path, lock)?)
+}
+
 impl Manager {
     /// Re-encrypts the store's data key in `dir` for autolock: decrypts it with `before` and
     /// encrypts it with `after`. `None` means unencrypted.
     pub fn lock_store(dir: &Path, before: Option<&KeyLock>, after: Option<&KeyLock>) -> Result<(), ManagerError> {
-        let path = dir.join(DATA_KEY);
-        Ok(DataKey::load_or_create(&path, before)?.save(&path, after)?)
+        Ok(data_key(dir, before)?.save(&dir.join(DATA_KEY), after)?)
     }
 
     /// Opens the store and accepts connections. Afterwards, call [`bootstrap`](Self::bootstrap) on
@@ -161,7 +176,7 @@ impl Manager {
     pub async fn start(config: ManagerConfig) -> Result<Self, ManagerError> {
         skep_durable_file::create_directory(&config.dir, 0o755)
             .map_err(|cause| ManagerError::Dir(config.dir.clone(), cause))?;
-        let key = DataKey::load_or_create(&config.dir.join(DATA_KEY), config.lock.as_ref())?;
+        let key = data_key(&config.dir, config.lock.as_ref())?;
         let channels = Channels::new(config.tls.clone());
         let listener = TcpListener::bind(config.listen)
             .await
@@ -206,17 +221,22 @@ impl Manager {
     /// Serves the connections of other nodes until this manager stops.
     fn listen(&self, listener: TcpListener) -> Result<(), ManagerError> {
         let context = &self.context;
-        let AcceptedConnections { grpc, mut sessions } = accept(listener, &context.tls, context.stop.clone())?;
-        let server = Server::builder()
-            .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
-            .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
-            .add_routes(self.routes());
-        let stopped = context.stop.clone().cancelled_owned();
-        context.tasks.spawn(async move {
-            if let Err(error) = server.serve_with_incoming_shutdown(ReceiverStream::new(grpc), stopped).await {
-                tracing::error!(%error, "the server on the control port failed");
-            }
-        });
+        let AcceptedConnections { grpc, anonymous_grpc, mut sessions } =
+            accept(listener, &context.tls, context.stop.clone())?;
+        for (connections, calls_max) in [(grpc, None), (anonymous_grpc, Some(ANONYMOUS_CALLS_MAX))] {
+            let server = Server::builder()
+                .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
+                .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
+                .max_concurrent_streams(calls_max)
+                .add_routes(self.routes());
+            let stopped = context.stop.clone().cancelled_owned();
+            context.tasks.spawn(async move {
+                if let Err(error) = server.serve_with_incoming_shutdown(ReceiverStream::new(connections), stopped).await
+                {
+                    tracing::error!(%error, "the server on the control port failed");
+                }
+            });
+        }
         let manager = self.clone();
         context.tasks.spawn(async move {
             // The loop ends when the listener stops and closes the channel.
@@ -300,7 +320,10 @@ impl Manager {
     pub async fn issue_own_certificate(&self, csr_pem: String) -> Result<IssuedCertificate, Status> {
         let tables = self.read().await.map_err(|error| Status::unavailable(error.to_string()))?;
         let request = CertificateRequest { csr_pem: csr_pem.into_bytes(), ..CertificateRequest::default() };
-        ca_server::sign(&request, self.context.tls.peer().subject, &tables, SystemTime::now())
+        // A temporary certificate does not have the cluster's ID.
+        let own = self.context.tls.peer().subject;
+        let subject = Subject { cluster: tables.cluster().map_or(own.cluster, |cluster| cluster.id), ..own };
+        ca_server::sign(&request, subject, &tables, SystemTime::now())
     }
 
     /// Executes a command on the leader, which may be another manager.

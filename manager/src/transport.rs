@@ -62,6 +62,8 @@ pub struct PeerInfo {
 /// The connections accepted on the control port: gRPC connections and worker sessions.
 pub(crate) struct AcceptedConnections {
     pub(crate) grpc: mpsc::Receiver<io::Result<PeerStream>>,
+    /// The gRPC connections of peers without a certificate.
+    pub(crate) anonymous_grpc: mpsc::Receiver<io::Result<PeerStream>>,
     pub(crate) sessions: mpsc::Receiver<PeerStream>,
 }
 
@@ -141,6 +143,7 @@ pub(crate) fn accept(
 ) -> Result<AcceptedConnections, TlsError> {
     let config: Arc<ServerConfig> = Arc::new(tls.server_config(&[GRPC, session::ALPN])?);
     let (to_grpc, grpc) = mpsc::channel(ACCEPT_QUEUE_LEN);
+    let (to_anonymous, anonymous_grpc) = mpsc::channel(ACCEPT_QUEUE_LEN);
     let (to_sessions, sessions) = mpsc::channel(ACCEPT_QUEUE_LEN);
     let anonymous = AnonymousPeers::default();
     tokio::spawn(async move {
@@ -159,11 +162,12 @@ pub(crate) fn accept(
             };
             let peer = anonymous.admit(addr.ip());
             let acceptor = TlsAcceptor::from(config.clone());
-            let (to_grpc, to_sessions) = (to_grpc.clone(), to_sessions.clone());
+            let (to_grpc, to_anonymous, to_sessions) = (to_grpc.clone(), to_anonymous.clone(), to_sessions.clone());
             tokio::spawn(async move {
                 match tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake(acceptor, stream, addr, peer)).await {
                     // Sending fails only if the manager is shutting down.
                     Ok(Ok(stream)) if stream.is_session() => drop(to_sessions.send(stream).await),
+                    Ok(Ok(stream)) if stream.quota.is_some() => drop(to_anonymous.send(Ok(stream)).await),
                     Ok(Ok(stream)) => drop(to_grpc.send(Ok(stream)).await),
                     Ok(Err(error)) => tracing::debug!(%addr, %error, "TLS handshake failed"),
                     Err(_) => tracing::debug!(%addr, "TLS handshake timed out"),
@@ -171,7 +175,7 @@ pub(crate) fn accept(
             });
         }
     });
-    Ok(AcceptedConnections { grpc, sessions })
+    Ok(AcceptedConnections { grpc, anonymous_grpc, sessions })
 }
 
 async fn handshake(

@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 
 use skep_api::{ClusterId, NodeId, NodeRole};
 use skep_pki::{KeyLock, NodeIdentity, PendingIdentity, RootAuthority, Subject, TlsIdentity, UnlockKey};
-use skep_power_loss::Recording;
+use skep_power_loss::{Cuts, check_power_cuts};
 
 const KEY: &str = "SWMKEY-1-AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA";
 
@@ -57,6 +57,5 @@ fn check(directory: &Path, output: &[String]) {
 
 #[test]
 fn a_power_cut_leaves_a_key_that_belongs_to_the_certificate() {
-    let cuts = Recording::record_test("writer", 1).unwrap().cut_power(10, check).unwrap();
-    assert!(cuts > 500, "only {cuts} power failures were simulated: strace recorded too few system calls");
+    check_power_cuts("writer", Cuts { runs: 1, states: 10, at_least: 500 }, check);
 }

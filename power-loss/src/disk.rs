@@ -1,17 +1,18 @@
 //! A model of a disk that distinguishes durable data from data that a power cut can destroy.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use rand::Rng;
 use rand::seq::IndexedRandom as _;
 
+use crate::tree::{DirectoryId, FileId, Tree, TreeEntry};
+
 /// Size of the units that a disk writes atomically.
 const SECTOR_LEN: usize = 512;
-
-pub(crate) type FileId = usize;
+/// The maximum number of changes of directories that [`Loss::Latest`] undoes.
+const RECENT_CHANGES: usize = 12;
 
 /// A change of a file's content.
 #[derive(Clone, Debug)]
@@ -44,31 +45,6 @@ struct File {
     synced: usize,
 }
 
-/// A change of the directory tree. Paths are relative to the recorded directory.
-#[derive(Clone, Debug)]
-pub(crate) enum TreeChange {
-    Add(PathBuf, TreeEntry),
-    Remove(PathBuf),
-    Rename(PathBuf, PathBuf),
-}
-
-impl TreeChange {
-    fn is_in(&self, directory: &Path) -> bool {
-        let has = |path: &PathBuf| path.parent() == Some(directory);
-        match self {
-            Self::Add(path, _) | Self::Remove(path) => has(path),
-            Self::Rename(from, to) => has(from) || has(to),
-        }
-    }
-}
-
-#[derive(Clone, Debug)]
-pub(crate) enum TreeEntry {
-    Directory,
-    File(FileId),
-    Link(PathBuf),
-}
-
 /// The effect of a power cut on data that was not synced.
 #[derive(Clone, Copy, Debug)]
 enum Loss {
@@ -76,7 +52,7 @@ enum Loss {
     Nothing,
     /// Loses all changes after a random point in time.
     Latest,
-    /// Loses random sectors of each write.
+    /// Loses random sectors of each write, and the latest changes of random directories.
     Sectors,
     /// Keeps each file's current length, but loses unsynced writes: appended data reads as zeros.
     Data,
@@ -85,9 +61,7 @@ enum Loss {
 #[derive(Debug, Default)]
 pub(crate) struct Disk {
     files: Vec<File>,
-    tree: Vec<TreeChange>,
-    /// Number of changes of the directory tree that are durable.
-    durable_tree: usize,
+    pub(crate) tree: Tree,
 }
 
 /// A sync call that has not returned yet. When it returns, only changes made before it began become
@@ -95,7 +69,7 @@ pub(crate) struct Disk {
 #[derive(Clone, Debug)]
 pub(crate) enum PendingSync {
     File(FileId, usize),
-    Directory(PathBuf, usize),
+    Directory(DirectoryId, usize),
     Everything(Vec<usize>, usize),
 }
 
@@ -123,21 +97,12 @@ impl Disk {
         file.pending.push(change);
     }
 
-    pub(crate) fn change_tree(&mut self, change: TreeChange) {
-        self.tree.push(change);
-    }
-
-    /// Returns the file or directory at `path`, taking unsynced changes into account.
-    pub(crate) fn find(&self, path: &Path) -> Option<TreeEntry> {
-        tree_after(&self.tree).remove(path)
-    }
-
     pub(crate) fn begin_sync_of_file(&self, file: FileId) -> PendingSync {
         PendingSync::File(file, self.files[file].written())
     }
 
-    pub(crate) fn begin_sync_of_directory(&self, directory: &Path) -> PendingSync {
-        PendingSync::Directory(directory.to_owned(), self.tree.len())
+    pub(crate) fn begin_sync_of_directory(&self, directory: DirectoryId) -> PendingSync {
+        PendingSync::Directory(directory, self.tree.len())
     }
 
     pub(crate) fn begin_sync_of_everything(&self) -> PendingSync {
@@ -147,13 +112,10 @@ impl Disk {
     pub(crate) fn end_sync(&mut self, sync: PendingSync) {
         match sync {
             PendingSync::File(file, written) => self.files[file].sync(written),
-            PendingSync::Directory(directory, changes) => {
-                let last = self.tree[..changes].iter().rposition(|change| change.is_in(&directory));
-                self.durable_tree = self.durable_tree.max(last.map_or(0, |last| last + 1));
-            }
+            PendingSync::Directory(directory, changes) => self.tree.sync(Some(directory), changes),
             PendingSync::Everything(written, changes) => {
                 self.files.iter_mut().zip(written).for_each(|(file, written)| file.sync(written));
-                self.durable_tree = self.durable_tree.max(changes);
+                self.tree.sync(None, changes);
             }
         }
     }
@@ -162,12 +124,22 @@ impl Disk {
     pub(crate) fn write_after_power_cut(&self, to: &Path, random: &mut impl Rng) -> io::Result<()> {
         let losses = [Loss::Everything, Loss::Nothing, Loss::Latest, Loss::Sectors, Loss::Data];
         let loss = *losses.choose(random).expect("the list is not empty");
-        let kept = match loss {
-            Loss::Everything => self.durable_tree,
-            Loss::Nothing | Loss::Data => self.tree.len(),
-            Loss::Latest | Loss::Sectors => random.random_range(self.durable_tree..=self.tree.len()),
-        };
-        write_tree(&self.tree[..kept], to, |file| self.files[file].after_power_cut(loss, random))
+        let first_lost = self.tree.len().saturating_sub(random.random_range(0..=RECENT_CHANGES));
+        let paths = self.tree.after_power_cut(|number| match loss {
+            Loss::Everything => false,
+            Loss::Nothing | Loss::Data => true,
+            Loss::Latest => number < first_lost,
+            Loss::Sectors => random.random_bool(0.25),
+        });
+        for (path, entry) in paths {
+            let path = to.join(path);
+            match entry {
+                TreeEntry::Directory(_) => fs::create_dir(path)?,
+                TreeEntry::File(file) => fs::write(path, self.files[file].after_power_cut(loss, random))?,
+                TreeEntry::Link(target) => std::os::unix::fs::symlink(target, path)?,
+            }
+        }
+        Ok(())
     }
 }
 
@@ -217,36 +189,4 @@ fn tear(change: &Change, content: &mut Vec<u8>, random: &mut impl Rng) {
         }
         start = end;
     }
-}
-
-fn tree_after(changes: &[TreeChange]) -> BTreeMap<PathBuf, TreeEntry> {
-    let mut tree = BTreeMap::from([(PathBuf::new(), TreeEntry::Directory)]);
-    for change in changes {
-        match change {
-            TreeChange::Add(path, node) => drop(tree.insert(path.clone(), node.clone())),
-            TreeChange::Remove(path) => drop(tree.remove(path)),
-            TreeChange::Rename(from, to) => {
-                let moved: Vec<_> = tree.keys().filter(|path| path.starts_with(from)).cloned().collect();
-                for path in moved {
-                    let node = tree.remove(&path).expect("it was found just now");
-                    let rest = path.strip_prefix(from).expect("it starts with this path");
-                    tree.insert(if rest.as_os_str().is_empty() { to.clone() } else { to.join(rest) }, node);
-                }
-            }
-        }
-    }
-    tree
-}
-
-fn write_tree(changes: &[TreeChange], to: &Path, mut content: impl FnMut(FileId) -> Vec<u8>) -> io::Result<()> {
-    // Paths are sorted, so each directory is created before its content.
-    for (path, node) in tree_after(changes) {
-        let path = to.join(path);
-        match node {
-            TreeEntry::Directory => fs::create_dir_all(path)?,
-            TreeEntry::File(file) => fs::write(path, content(file))?,
-            TreeEntry::Link(target) => std::os::unix::fs::symlink(target, path)?,
-        }
-    }
-    Ok(())
 }

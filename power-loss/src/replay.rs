@@ -11,13 +11,14 @@ use std::process::Command;
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 
-use crate::disk::{Disk, FileId, PendingSync, TreeChange, TreeEntry};
+use crate::disk::{Disk, PendingSync};
 use crate::trace::{self, Call, Event};
+use crate::tree::{FileId, TreeChange, TreeEntry};
 
 const DIRECTORY: &str = "SKEP_POWER_LOSS_DIRECTORY";
 const SEED: &str = "SKEP_POWER_LOSS_SEED";
 
-/// The parameters for a test that [`Recording::record_test`] runs under `strace`.
+/// The parameters for a test that [`check_power_cuts`] runs under `strace`.
 #[derive(Clone, Debug)]
 pub struct Writer {
     /// An empty directory. Operations on files in it are recorded.
@@ -25,7 +26,7 @@ pub struct Writer {
     pub seed: u64,
 }
 
-/// Returns the directory and seed for a test that [`Recording::record_test`] started. Returns
+/// Returns the directory and seed for a test that [`check_power_cuts`] started. Returns
 /// `None` in a normal test run, in which case the test should do nothing.
 #[must_use]
 pub fn writer() -> Option<Writer> {
@@ -33,22 +34,48 @@ pub fn writer() -> Option<Writer> {
     Some(Writer { directory: std::env::var_os(DIRECTORY)?.into(), seed })
 }
 
+/// The number of simulated power cuts.
+#[derive(Clone, Copy, Debug)]
+pub struct Cuts {
+    /// The number of recordings, each with its own seed. `SKEP_TEST_RUNS` overrides it, and
+    /// `SKEP_TEST_SEED` sets the first seed.
+    pub runs: u64,
+    /// The number of random states of the disk after each recorded operation.
+    pub states: usize,
+    /// The minimum number of cuts per run. Fewer mean that the recording has missed operations.
+    pub at_least: usize,
+}
+
+/// Records the test named `writer`, and simulates power cuts after each of its file operations.
+/// That test must call [`writer`], and must not start other processes.
+///
+/// Calls `check` with each state of the disk, and with the lines that the test had printed before
+/// the power cut.
+///
+/// # Panics
+///
+/// Panics if `strace` is missing, the recorded test fails, or there are too few cuts.
+pub fn check_power_cuts(writer: &str, cuts: Cuts, mut check: impl FnMut(&Path, &[String])) {
+    let variable = |name, default| std::env::var(name).map_or(default, |text| text.parse().expect("it is a number"));
+    let first = variable("SKEP_TEST_SEED", 1);
+    for seed in first..first + variable("SKEP_TEST_RUNS", cuts.runs) {
+        let recording = Recording::record_test(writer, seed).expect("the test can be recorded");
+        let count = recording.cut_power(cuts.states, &mut check).expect("the temporary directory is writable");
+        assert!(count >= cuts.at_least, "only {count} power cuts were simulated: strace recorded too few system calls");
+    }
+}
+
 /// The file operations of one run of a program.
 #[derive(Debug)]
-pub struct Recording {
+struct Recording {
     root: PathBuf,
     events: Vec<Event>,
     seed: u64,
 }
 
 impl Recording {
-    /// Runs and records one test of the current test program. The test must call [`writer`], and
-    /// must not start other processes.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if `strace` is missing or the test fails.
-    pub fn record_test(name: &str, seed: u64) -> io::Result<Self> {
+    /// Runs and records one test of the current test program.
+    fn record_test(name: &str, seed: u64) -> io::Result<Self> {
         let directory = scratch_directory()?;
         let root = directory.path().canonicalize()?;
         let output = tempfile::NamedTempFile::new()?;
@@ -65,16 +92,8 @@ impl Recording {
     }
 
     /// Simulates power cuts after each recorded operation. Returns the total number of power cuts.
-    ///
-    /// For each operation, creates `states` random states that the disk can have after a power cut.
-    /// Calls `check` for each state with its directory, and with the lines that the program had
-    /// printed before the power cut.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the directory cannot be written.
     #[expect(clippy::print_stdout, reason = "says which cut it was if the check fails")]
-    pub fn cut_power(&self, states: usize, mut check: impl FnMut(&Path, &[String])) -> io::Result<usize> {
+    fn cut_power(&self, states: usize, mut check: impl FnMut(&Path, &[String])) -> io::Result<usize> {
         let (mut replay, mut random, mut cuts) = (self.replay(), StdRng::seed_from_u64(self.seed), 0);
         while replay.step() {
             let output = replay.output();
@@ -123,10 +142,12 @@ struct Replay<'a> {
 }
 
 impl Replay<'_> {
-    /// Replays recorded operations until one changes the disk. Returns false if none are left.
+    /// Replays recorded operations until one changes the disk or prints something. Returns false if
+    /// none are left.
     fn step(&mut self) -> bool {
         while let Some(event) = self.recording.events.get(self.next) {
             self.next += 1;
+            let printed = self.output.len();
             let changed = match event {
                 Event::Begin(call) => {
                     self.begin_sync(call);
@@ -134,7 +155,7 @@ impl Replay<'_> {
                 }
                 Event::End(call) => self.end(call),
             };
-            if changed {
+            if changed || self.output.len() > printed {
                 return true;
             }
         }
@@ -150,9 +171,9 @@ impl Replay<'_> {
             "sync" | "syncfs" => self.disk.begin_sync_of_everything(),
             "fsync" | "fdatasync" => match self.open.get(&call.number(0)) {
                 Some(OpenFile { file: Some(file), .. }) => self.disk.begin_sync_of_file(*file),
-                Some(open) => match open.path.strip_prefix(&self.recording.root) {
-                    Ok(directory) => self.disk.begin_sync_of_directory(directory),
-                    Err(_) => return,
+                Some(open) => match self.relative(&open.path).and_then(|path| self.disk.tree.find(&path)) {
+                    Some(TreeEntry::Directory(directory)) => self.disk.begin_sync_of_directory(directory),
+                    _ => return,
                 },
                 None => return,
             },
@@ -212,17 +233,18 @@ impl Replay<'_> {
     fn open(&mut self, call: &Call, path: PathBuf, flags: &str) -> bool {
         let has = |flag| flags.split('|').any(|given| given == flag);
         let mut changed = false;
-        let file =
-            self.relative(&path).filter(|_| !has("O_DIRECTORY")).and_then(|relative| match self.disk.find(&relative) {
+        let file = self.relative(&path).filter(|_| !has("O_DIRECTORY")).and_then(|relative| {
+            match self.disk.tree.find(&relative) {
                 Some(TreeEntry::File(file)) => Some(file),
                 None if has("O_CREAT") => {
                     let file = self.disk.create_file();
-                    self.disk.change_tree(TreeChange::Add(relative, TreeEntry::File(file)));
+                    self.disk.tree.change(TreeChange::Add(relative, TreeEntry::File(file)));
                     changed = true;
                     Some(file)
                 }
                 _ => None,
-            });
+            }
+        });
         if let Some(file) = file.filter(|&file| has("O_TRUNC") && self.disk.len(file) > 0) {
             self.disk.resize(file, 0);
             changed = true;
@@ -266,10 +288,10 @@ impl Replay<'_> {
         let at = |index| self.relative(&self.path(Some(call.text(index)), call.bytes(index + 1)));
         let add = |path: Option<PathBuf>, node| path.map(|path| TreeChange::Add(path, node));
         let link = || TreeEntry::Link(PathBuf::from(OsString::from_vec(call.bytes(0))));
-        let hard_link = |from: Option<PathBuf>, to| add(to, self.disk.find(&from?)?);
+        let hard_link = |from: Option<PathBuf>, to| add(to, self.disk.tree.find(&from?)?);
         let change = match call.name.as_str() {
-            "mkdir" => add(one(0), TreeEntry::Directory),
-            "mkdirat" => add(at(0), TreeEntry::Directory),
+            "mkdir" => one(0).map(TreeChange::AddDirectory),
+            "mkdirat" => at(0).map(TreeChange::AddDirectory),
             "unlink" | "rmdir" => one(0).map(TreeChange::Remove),
             "unlinkat" => at(0).map(TreeChange::Remove),
             "rename" => one(0).zip(one(1)).map(|(from, to)| TreeChange::Rename(from, to)),
@@ -280,7 +302,7 @@ impl Replay<'_> {
             "linkat" => hard_link(at(0), at(2)),
             other => unreachable!("{other} is not among the recorded calls"),
         };
-        change.map(|change| self.disk.change_tree(change)).is_some()
+        change.map(|change| self.disk.tree.change(change)).is_some()
     }
 }
 

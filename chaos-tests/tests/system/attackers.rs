@@ -8,6 +8,7 @@ use std::future::Future;
 use std::io::Read as _;
 use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, SystemTime};
 
 use prost::Message as _;
@@ -221,6 +222,20 @@ fn demoted_manager_is_rejected_despite_its_valid_certificate() {
 }
 
 #[test]
+fn removed_manager_is_rejected_and_its_removal_suggests_a_new_ca() {
+    require_root!();
+    let cluster = TestCluster::swarm(3, 2);
+    let (former, attacker) = (identity(cluster.host(2)), cluster.host(2));
+    let removal = cluster.host(1).run(&["node", "remove", "n2"]);
+    assert!(removal.success && removal.stderr.contains("skep swarm ca --rotate"), "{removal:?}");
+    for host in [cluster.host(1), cluster.host(3)] {
+        wait_until("the node refuses bulk connections of the removed manager", LIMIT, || {
+            (!run_on(attacker, is_accepted_for_bulk(former.clone(), host.addr())), host.name().to_owned())
+        });
+    }
+}
+
+#[test]
 fn node_cannot_announce_the_tunnel_key_of_another_node() {
     require_root!();
     let cluster = TestCluster::swarm(3, 1);
@@ -364,6 +379,118 @@ fn peers_without_a_certificate_cannot_exhaust_a_manager() {
             other => panic!("the manager should close the connection: {other:?}"),
         }
     }
+}
+
+/// Returns the start of an HTTP/2 connection with `count` requests that never end.
+fn unfinished_requests(path: &str, count: u32) -> Vec<u8> {
+    let mut bytes = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0".to_vec();
+    // In HPACK: POST, https, and the path. Later requests refer to the path by its index.
+    let first = [&[0x83, 0x87, 0x44, u8::try_from(path.len()).unwrap()], path.as_bytes()].concat();
+    for number in 0..count {
+        let headers = if number == 0 { &first[..] } else { &[0x83, 0x87, 0xbe] };
+        bytes.extend([0, 0, u8::try_from(headers.len()).unwrap(), 1, 4]);
+        bytes.extend((2 * number + 1).to_be_bytes());
+        bytes.extend(headers);
+    }
+    bytes
+}
+
+#[test]
+fn unfinished_requests_without_a_certificate_cannot_exhaust_a_manager() {
+    require_root!();
+    let cluster = TestCluster::new(1);
+    let manager = cluster.host(1);
+    manager.start_daemon_with(&["--metrics-addr", "127.0.0.1:9324"]);
+    manager.ok(&["swarm", "init", "--advertise-addr", manager.addr()]);
+    std::fs::write(format!("/proc/{}/clear_refs", manager.daemon_pid()), "5").unwrap();
+    let before = daemon_memory(manager, "VmRSS");
+    run_on(manager, async {
+        let requests = unfinished_requests("/skep.swarm.v1.NodeCa/IssueCertificate", 3500);
+        let mut open = Vec::new();
+        for _ in 0..5 {
+            let config = pinned_client_config(&[b"h2"]).unwrap().0;
+            let mut connection = session_connection(config.into(), MANAGER).await.unwrap();
+            drop(connection.write_all(&requests).await);
+            open.push(connection);
+        }
+        tokio::time::sleep(Duration::from_secs(2)).await;
+    });
+    let grown = daemon_memory(manager, "VmHWM") - before;
+    assert!(grown < 20 << 10, "the daemon grew by {grown} KiB");
+
+    // The metrics port only speaks HTTP/1, which has one request at a time.
+    let url = "http://127.0.0.1:9324/metrics";
+    assert!(manager.exec("curl", &["-sf", url]).success);
+    assert!(!manager.exec("curl", &["-sf", "--http2-prior-knowledge", url]).success);
+}
+
+/// Passes QUIC packets to a manager's port for bulk data. Of the answers, it only passes requests to
+/// validate the address, so that no handshake finishes. Counts those requests.
+async fn stall_handshakes(relay: tokio::net::UdpSocket, client: SocketAddr, retries: &AtomicUsize) {
+    const RETRY_PACKET: u8 = 0xb0;
+    let (manager, mut packet) = ("10.77.0.1:7946".parse().unwrap(), [0; 2048]);
+    while let Ok((len, from)) = relay.recv_from(&mut packet).await {
+        if from != manager {
+            relay.send_to(&packet[..len], manager).await.unwrap();
+        } else if packet[0] & RETRY_PACKET == RETRY_PACKET {
+            retries.fetch_add(1, Ordering::Relaxed);
+            relay.send_to(&packet[..len], client).await.unwrap();
+        }
+    }
+}
+
+#[test]
+fn unfinished_handshakes_cannot_exhaust_the_port_for_bulk_data() {
+    require_root!();
+    const HANDSHAKES: usize = 1000;
+    let cluster = TestCluster::swarm(2, 1);
+    let (manager, attacker) = (cluster.host(1), cluster.host(2));
+    std::fs::write(format!("/proc/{}/clear_refs", manager.daemon_pid()), "5").unwrap();
+    let (before, retries) = (daemon_memory(manager, "VmRSS"), AtomicUsize::new(0));
+    run_on(attacker, async {
+        let relay = tokio::net::UdpSocket::bind("0.0.0.0:0").await.unwrap();
+        let relay_addr = SocketAddr::from(([127, 0, 0, 1], relay.local_addr().unwrap().port()));
+        let (tls, _) = pinned_client_config(&[b"skep-bulk/1"]).unwrap();
+        let mut client = quinn::Endpoint::client(([127, 0, 0, 1], 0).into()).unwrap();
+        client.set_default_client_config(quinn::ClientConfig::new(Arc::new(QuicClientConfig::try_from(tls).unwrap())));
+        let flood = async {
+            let mut open = Vec::new();
+            while retries.load(Ordering::Relaxed) < HANDSHAKES {
+                open.push(client.connect(relay_addr, "swarm-manager").unwrap());
+                tokio::time::sleep(Duration::from_millis(2)).await;
+            }
+        };
+        tokio::select! {
+            () = stall_handshakes(relay, client.local_addr().unwrap(), &retries) => panic!("the relay failed"),
+            flooded = tokio::time::timeout(LIMIT, flood) => flooded.expect("the manager answers"),
+        }
+    });
+    assert!(run_on(attacker, is_accepted_for_bulk(identity(manager), manager.addr())));
+    let grown = daemon_memory(manager, "VmHWM") - before;
+    assert!(grown < 30 << 10, "the daemon grew by {grown} KiB");
+}
+
+#[test]
+fn health_checks_cannot_fill_the_daemon_with_output_or_events() {
+    require_root!();
+    let cluster = TestCluster::new(1);
+    let host = cluster.host(1);
+    host.start_daemon();
+    host.import_busybox();
+    let noisy = ["--health-interval", "10ms", "--health-cmd", "yes | head -c 1000000"];
+    host.ok(&[&["run", "-d", "--name", "noisy"], &noisy[..], &["busybox", "sleep", "1000"]].concat());
+    let lengths = || host.ok(&["inspect", "-f", "{{range .State.Health.Log}}{{len .Output}} {{end}}", "noisy"]);
+    wait_until("five health checks have run", LIMIT, || (lengths().split_whitespace().count() >= 5, lengths()));
+    assert_eq!(lengths().split_whitespace().collect::<Vec<_>>(), ["4096"; 5]);
+    host.ok(&["rm", "--force", "noisy"]);
+
+    // Each request causes an event.
+    host.ok(&["run", "-d", "-t", "--name", "resized", "busybox", "sleep", "1000"]);
+    let url = "http://localhost/containers/resized/resize?h=24&w=[1-1200]";
+    let socket = host.socket();
+    assert!(host.exec("curl", &["-sf", "-XPOST", "--unix-socket", socket.trim_start_matches("unix://"), url]).success);
+    let soon = (SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs() + 2).to_string();
+    assert_eq!(host.docker(&["events", "--since", "1", "--until", &soon]).lines().count(), 1024);
 }
 
 #[test]

@@ -121,3 +121,54 @@ fn rotated_unlock_key_stays_valid_after_a_crash_without_a_quorum() {
         host.kill_daemon();
     }
 }
+
+/// Stops the daemon, calls `damage`, and checks that the next daemon manages a running container.
+fn assert_container_stays_manageable(host: &Host, damage: impl FnOnce()) {
+    host.ok(&["run", "-d", "--name", "survivor", "--stop-timeout", "0", "busybox", "sleep", "1000"]);
+    host.stop_daemon();
+    damage();
+    host.start_daemon();
+    assert_eq!(host.ok(&["exec", "survivor", "echo", "alive"]), "alive\n");
+    host.ok(&["stop", "survivor"]);
+}
+
+#[test]
+fn daemon_starts_with_unusable_stores_and_deletes_nothing() {
+    require_root!();
+    let cluster = TestCluster::new(1);
+    let host = cluster.host(1);
+    host.start_daemon();
+    host.import_busybox();
+    host.ok(&["run", "--rm", "-v", "kept:/data", "busybox", "sh", "-c", "echo kept > /data/file"]);
+    let stores = ["image/records", "volumes", "networks"].map(|name| host.data().join(name));
+    assert_container_stays_manageable(host, || {
+        for store in &stores {
+            fs::rename(store, store.with_extension("saved")).unwrap();
+            fs::write(store, "not a directory").unwrap();
+        }
+    });
+    assert!(host.log().contains("cannot use a directory"));
+    host.ok(&["rm", "survivor"]);
+    host.ok(&["image", "prune", "--force"]);
+    host.stop_daemon();
+    for store in &stores {
+        fs::remove_file(store).unwrap();
+        fs::rename(store.with_extension("saved"), store).unwrap();
+    }
+    host.start_daemon();
+    assert_eq!(host.ok(&["run", "--rm", "-v", "kept:/data", "busybox", "cat", "/data/file"]), "kept\n");
+}
+
+/// After a disk error, the kernel makes a file system read-only.
+#[test]
+fn daemon_starts_with_a_read_only_data_root() {
+    require_root!();
+    let cluster = TestCluster::swarm(1, 1);
+    let host = cluster.host(1);
+    host.import_busybox();
+    let data = host.data().display().to_string();
+    assert_container_stays_manageable(host, || {
+        assert!(host.exec("mount", &["--bind", "-o", "ro", &data, &data]).success);
+    });
+    assert!(host.exec("umount", &["--lazy", &data]).success);
+}

@@ -81,6 +81,32 @@ fn cluster_is_recovered_after_the_certificate_of_its_manager_has_expired() {
 }
 
 #[test]
+fn cluster_is_recovered_after_the_certificate_files_of_its_manager_were_damaged() {
+    require_root!();
+    let cluster = TestCluster::swarm(2, 1);
+    let (manager, swarm) = (cluster.host(1), cluster.host(1).data().join("swarm"));
+    manager.ok(&["config", "create", "kept", "/etc/hostname"]);
+    for file in ["swarm-node.crt", "swarm-node.key", "swarm-root-ca.crt"] {
+        manager.stop_daemon();
+        std::fs::write(swarm.join("certificates").join(file), "").unwrap();
+        manager.start_daemon();
+        let error = manager.fails(&["config", "ls"]);
+        assert!(error.contains("--force-new-cluster") && error.contains("swarm/certificates"), "{error}");
+        manager.ok(&["swarm", "init", "--force-new-cluster"]);
+        assert!(manager.ok(&["config", "ls"]).contains("kept"));
+    }
+    manager.ok(&["service", "create", "-d", "--name", "web", "--mode", "global", "skep/whoami"]);
+    manager.await_replicas("web", "2/2");
+
+    // A new key for the database would make it look damaged.
+    manager.stop_daemon();
+    std::fs::remove_file(swarm.join("raft/data.key")).unwrap();
+    manager.start_daemon();
+    let error = manager.fails(&["config", "ls"]);
+    assert!(error.contains("data.key is missing") && !swarm.join("raft/data.key").exists(), "{error}");
+}
+
+#[test]
 fn node_that_goes_down_while_it_is_drained_is_removed() {
     require_root!();
     let cluster = TestCluster::swarm(2, 1);

@@ -98,8 +98,7 @@ impl Swarm {
         cluster: Cluster,
         first: Node,
     ) -> anyhow::Result<()> {
-        identity.save(&self.certificates(), None)?;
-        state.save(&self.config.dir)?;
+        state.save_with_identity(&self.config.dir, &identity)?;
         let node = ActiveNode::start(self, identity, state, None)?;
         let unlock_key = cluster.unlock_key.clone();
         let bootstrapped = async {

@@ -75,8 +75,7 @@ impl Swarm {
     }
 
     async fn start_joined_node(&self, identity: NodeIdentity, state: NodeStateFile) -> anyhow::Result<()> {
-        identity.save(&self.certificates(), None)?;
-        state.save(&self.config.dir)?;
+        state.save_with_identity(&self.config.dir, &identity)?;
         let node = ActiveNode::start(self, identity, state, None)?;
         if let Err(error) = node.ensure_manager().await {
             node.stop().await;

@@ -1,11 +1,12 @@
 //! Encryption of this manager's keys on disk while the swarm's autolock is on.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use skep_api::{ObjectKey, SecretBytes};
 use skep_manager::Manager;
-use skep_pki::{KeyLock, UnlockKey};
+use skep_pki::{KeyLock, NodeIdentity, UnlockKey};
 use skep_raft_store::Commit;
 use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::RecvError;
@@ -19,11 +20,16 @@ pub(super) const LOCK_FILE: &str = "swarm-node.lock";
 /// Interval at which the unlock key is checked even if no change was reported.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-impl ActiveNode {
-    /// Encrypts this manager's keys on disk. After a restart, the manager then needs the unlock key
-    /// `key`. If `key` is empty, decrypts the keys on disk instead.
-    pub(super) async fn lock_keys(&self, key: &SecretBytes) -> anyhow::Result<()> {
-        let mut autolock = self.autolock.lock().await;
+/// The files with a manager's keys.
+pub(super) struct KeyFiles<'a> {
+    pub(super) identity: &'a NodeIdentity,
+    pub(super) certificates: &'a Path,
+    pub(super) raft: &'a Path,
+}
+
+impl KeyFiles<'_> {
+    /// Implements [`ActiveNode::lock_keys`]. `autolock` has the keys with which the files are encrypted.
+    pub(super) fn lock(&self, autolock: &mut Option<AutolockKeys>, key: &SecretBytes) -> anyhow::Result<()> {
         let file = self.certificates.join(LOCK_FILE);
         if key.is_empty() {
             if let Some(current) = autolock.as_ref() {
@@ -52,11 +58,22 @@ impl ActiveNode {
     }
 
     fn write_keys(&self, before: Option<&KeyLock>, after: Option<&KeyLock>) -> anyhow::Result<()> {
-        self.tls.identity().save(&self.certificates, after)?;
-        if self.raft_dir().exists() {
-            Manager::lock_store(&self.raft_dir(), before, after)?;
+        self.identity.save(self.certificates, after)?;
+        if self.raft.exists() {
+            Manager::lock_store(self.raft, before, after)?;
         }
         Ok(())
+    }
+}
+
+impl ActiveNode {
+    /// Encrypts this manager's keys on disk. After a restart, the manager then needs the unlock key
+    /// `key`. If `key` is empty, decrypts the keys on disk instead.
+    pub(super) async fn lock_keys(&self, key: &SecretBytes) -> anyhow::Result<()> {
+        let mut autolock = self.autolock.lock().await;
+        let files =
+            KeyFiles { identity: &self.tls.identity(), certificates: &self.certificates, raft: &self.raft_dir() };
+        files.lock(&mut autolock, key)
     }
 
     /// Applies changes of the swarm's unlock key while this node is a manager.

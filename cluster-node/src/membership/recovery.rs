@@ -4,7 +4,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use skep_pki::PendingIdentity;
+use skep_api::{ClusterId, NodeId, NodeRole};
+use skep_pki::{NodeIdentity, PendingIdentity, RootAuthority, Subject};
 
 use super::active::ActiveNode;
 use super::address::{advertise_addr, listen_addr, match_address_family};
@@ -89,6 +90,17 @@ impl ActiveNode {
     }
 }
 
+/// Returns a temporary identity for a manager whose own is damaged. No node trusts it. It has
+/// already expired, so [`ActiveNode::start_recovered_manager`] replaces it.
+pub(super) fn expired_identity(node: NodeId) -> anyhow::Result<NodeIdentity> {
+    const DAY: Duration = Duration::from_secs(24 * 3600);
+    let issued_at = SystemTime::now() - 2 * DAY;
+    let ((root, _), pending) = (RootAuthority::generate(issued_at)?, PendingIdentity::generate()?);
+    let subject = Subject { node, role: NodeRole::Manager, cluster: ClusterId::random() };
+    let certificate = root.sign(&pending.request_pem()?, subject, 0, DAY, issued_at)?;
+    Ok(pending.certified(&certificate, root.certificate_pem())?)
+}
+
 impl NodeStateFile {
     /// Applies the addresses in a request and removes the other managers. Addresses that are
     /// missing in the request stay unchanged.
@@ -134,7 +146,7 @@ mod tests {
 
     #[test]
     fn recovered_manager_listens_on_ipv6_if_it_advertises_ipv6() {
-        let (node, listen) = (skep_api::NodeId::from_u128(1), "[::]:2377".parse().unwrap());
+        let (node, listen) = (NodeId::from_u128(1), "[::]:2377".parse().unwrap());
         let mut state = NodeStateFile::new(node, listen, "[fd00::1]:2377", Vec::new(), (String::new(), 4789));
         state.apply_addresses(&InitRequest { listen: "0.0.0.0:2377".into(), ..InitRequest::default() }).unwrap();
         assert_eq!(state.listen, listen);

@@ -5,8 +5,11 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 use skep_api::NodeId;
+use skep_pki::NodeIdentity;
 
 const FILE: &str = "state.json";
+/// The name of [`FILE`] while the data of a node that has left is being deleted.
+const DELETING: &str = "deleting";
 /// The version of the file format. Newer formats are rejected.
 const FORMAT: u32 = 1;
 
@@ -85,21 +88,45 @@ impl NodeStateFile {
         skep_durable_file::write(&dir.join(FILE), &serde_json::to_vec_pretty(self)?, 0o644)
     }
 
+    /// Saves the files of a node that has just joined or created a swarm. This file comes last,
+    /// because it makes the node a member.
+    pub(super) fn save_with_identity(&self, dir: &Path, identity: &NodeIdentity) -> anyhow::Result<()> {
+        identity.save(&dir.join("certificates"), None)?;
+        Ok(self.save(dir)?)
+    }
+
     /// Deletes the file, and the node's keys and Raft data next to it. Keeps `dir` if it contains
     /// anything else, such as a backup that was unpacked in the wrong place.
     pub(super) fn delete_with_node_data(dir: &Path) -> std::io::Result<()> {
         if !dir.exists() {
             return Ok(());
         }
+        // End the membership in one step, so that a crash cannot leave a member without its keys.
+        if dir.join(FILE).exists() {
+            std::fs::rename(dir.join(FILE), dir.join(DELETING))?;
+            skep_durable_file::sync_directory_of(&dir.join(DELETING))?;
+        }
         for name in ["raft", "certificates"].iter().filter(|name| dir.join(name).exists()) {
             skep_host_files::removal::remove_tree(dir.join(name))?;
         }
         skep_durable_file::remove_unfinished(dir)?;
-        for name in ["overlay.key", FILE] {
+        for name in ["overlay.key", DELETING] {
             skep_durable_file::remove(&dir.join(name))?;
         }
         // This fails if the directory is not empty.
         drop(std::fs::remove_dir(dir));
         Ok(())
+    }
+
+    /// Completes a [`Self::delete_with_node_data`] that a crash has interrupted. Deletes no data if
+    /// the node is a member again, for example because a backup was restored.
+    pub(super) fn finish_deletion(dir: &Path) -> std::io::Result<()> {
+        if !dir.join(DELETING).exists() {
+            Ok(())
+        } else if dir.join(FILE).try_exists()? {
+            skep_durable_file::remove(&dir.join(DELETING))
+        } else {
+            Self::delete_with_node_data(dir)
+        }
     }
 }

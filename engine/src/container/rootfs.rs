@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::{fs, io};
 
 use nix::mount::{MsFlags, mount};
+use skep_host_files::disk;
 use skep_host_files::mounts::{is_mounted, unmount, unmount_below};
 use skep_log_drivers::config::FileFormat;
 
@@ -294,10 +295,17 @@ impl ContainerDirs {
         unmount_below(&[&self.mount_dir, &self.run, &self.data, &self.mapped_path(&self.data)]).and(root_unmounted)
     }
 
-    /// Unmounts the container's file systems and removes its directories.
+    /// Creates the directory for the container's record.
+    pub(crate) fn create_data_dir(&self) -> io::Result<()> {
+        disk::create_dir(&self.data)
+    }
+
+    /// Unmounts the container's file systems and removes its directories. Once this returns, a
+    /// power cut cannot bring the container back.
     pub(crate) fn remove(&self) -> io::Result<()> {
         self.unmount()?;
-        [&self.mount_dir, &self.run, &self.data].into_iter().try_for_each(|dir| remove_all(dir))
+        [&self.mount_dir, &self.run, &self.data].into_iter().try_for_each(|dir| remove_all(dir))?;
+        disk::sync_directory_of(&self.data)
     }
 }
 

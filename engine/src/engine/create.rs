@@ -1,7 +1,6 @@
 //! Creates containers.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -75,7 +74,7 @@ impl Engine {
             return Err(EngineError::NameTaken { name: config.name, id });
         }
         let dirs = self.dirs(&id, &config);
-        fs::create_dir(&dirs.data).map_err(disk_error(format!("creating {}", dirs.data.display())))?;
+        dirs.create_data_dir().map_err(disk_error(format!("creating {}", dirs.data.display())))?;
         let volume_guard = self.volume_lock.read().expect("no thread panics while holding the lock");
         self.create_volumes_of(&mut config)?;
         let record = ContainerRecord {

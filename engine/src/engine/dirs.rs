@@ -18,7 +18,11 @@ pub(crate) fn mounts_dir(run_dir: &Path) -> PathBuf {
 
 pub(super) fn create_dirs(data: &Path, run: &Path, mounts: &Path) -> io::Result<()> {
     let make = |dir: PathBuf, mode: u32| {
-        fs::create_dir_all(&dir)?;
+        skep_host_files::disk::create_dir(&dir)?;
+        // Avoid needless changes: they fail if the file system is read-only after a disk error.
+        if fs::metadata(&dir)?.mode() & 0o7777 == mode {
+            return Ok(());
+        }
         fs::set_permissions(&dir, fs::Permissions::from_mode(mode))
     };
     // With `userns-remap`, the users of containers must traverse these directories. Mode 0711

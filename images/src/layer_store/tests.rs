@@ -3,7 +3,7 @@ use crate::layer;
 
 /// Creates a store with one layer that contains the files `a` and `b/c`.
 fn store_with_layer(top: &Path) -> (LayerStore, Digest) {
-    let store = LayerStore::open(top).unwrap();
+    let store = LayerStore::open(top);
     let digest = insert_test_layer(&store, "text");
     store.sync().unwrap();
     (store, digest)
@@ -37,11 +37,21 @@ fn damaged_layer_is_repaired_from_its_archive() {
     let top = tempfile::tempdir().unwrap();
     let (store, digest) = store_with_layer(top.path());
     damage(&store, &digest);
-    let store = LayerStore::open(top.path()).unwrap();
+    let store = LayerStore::open(top.path());
     assert_eq!(store.ensure_usable(&digest).unwrap(), LayerIntegrity::Verified);
     assert_eq!(fs::read_to_string(store.path(&digest).join("a")).unwrap(), "text");
     assert!(store.is_marked(&digest), "the layer is checked only once");
     assert_eq!(fs::read_dir(top.path().join("incoming")).unwrap().count(), 0);
+}
+
+#[test]
+fn truncated_archive_is_not_exported_and_is_replaced() {
+    let top = tempfile::tempdir().unwrap();
+    let (store, digest) = store_with_layer(top.path());
+    fs::write(store.archive(&digest), "").unwrap();
+    assert!(store.blob(&digest).is_none() && !store.has(&digest));
+    insert_test_layer(&store, "text");
+    assert_eq!(store.blob(&digest).unwrap().1.digest, digest);
 }
 
 #[test]
@@ -50,7 +60,7 @@ fn damaged_layer_with_damaged_archive_is_missing_until_stored_again() {
     let (store, digest) = store_with_layer(top.path());
     damage(&store, &digest);
     fs::write(store.archive(&digest), "").unwrap();
-    let store = LayerStore::open(top.path()).unwrap();
+    let store = LayerStore::open(top.path());
     assert!(!store.has(&digest));
     assert!(store.ensure_usable(&digest).unwrap_err().to_string().contains("is damaged: pull"));
     assert_eq!(insert_test_layer(&store, "text"), digest);
@@ -65,7 +75,7 @@ fn undamaged_layer_without_marker_is_kept() {
     fs::remove_file(store.archive(&digest).with_extension(MARKER_EXTENSION)).unwrap();
     let inode = |path: PathBuf| std::os::unix::fs::MetadataExt::ino(&fs::metadata(path).unwrap());
     let before = inode(store.path(&digest));
-    let store = LayerStore::open(top.path()).unwrap();
+    let store = LayerStore::open(top.path());
     assert!(store.has(&digest));
     assert_eq!(inode(store.path(&digest)), before);
     // A layer without an archive cannot be verified. Containers can use it, but the next pull

@@ -51,7 +51,7 @@ async fn invalid_digests_from_a_registry_are_refused() {
     // With this descriptor file, the directory outside the store looks like a stored layer.
     let description = json!({"digest": Digest::of(b""), "media_type": "", "size_bytes": 0});
     std::fs::write(top.path().join("outside.json"), description.to_string()).unwrap();
-    let store = Arc::new(ImageStore::open(&top.path().join("data/image")).unwrap());
+    let store = Arc::new(ImageStore::open(&top.path().join("data/image")));
     for (file, pointer) in [
         ("config", "/rootfs/diff_ids/0"),
         ("manifest", "/config/digest"),
@@ -75,7 +75,7 @@ async fn invalid_digests_from_a_registry_are_refused() {
 #[tokio::test]
 async fn content_with_a_wrong_digest_is_refused() {
     let top = tempfile::tempdir().unwrap();
-    let store = Arc::new(ImageStore::open(top.path()).unwrap());
+    let store = Arc::new(ImageStore::open(top.path()));
     let other = Digest::of(b"other");
     for (file, pointer, want) in [
         ("config", "/rootfs/diff_ids/0", "digest mismatch"),
@@ -147,7 +147,7 @@ async fn pull_uses_the_next_source_if_a_mirror_lacks_a_blob() {
         incomplete.remove(missing);
         let mirrors = [incomplete, complete.clone()].map(|files| format!("http://{}", serve(files))).into();
         let dir = tempfile::tempdir().unwrap();
-        let store = Arc::new(ImageStore::open(dir.path()).unwrap());
+        let store = Arc::new(ImageStore::open(dir.path()));
         let transfer = ImageTransfer::new(RegistryConfig { mirrors, ..RegistryConfig::default() }, store);
         let (progress, _) = mpsc::channel(1);
         transfer.pull("app", None, &Credentials::Anonymous, &progress).await.expect(missing);

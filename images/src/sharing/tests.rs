@@ -99,7 +99,7 @@ async fn fetch(
 }
 
 fn open(dir: &std::path::Path, name: &str) -> Arc<ImageStore> {
-    Arc::new(ImageStore::open(&dir.join(name)).unwrap())
+    Arc::new(ImageStore::open(&dir.join(name)))
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -60,10 +60,8 @@ impl ImageStore {
     /// longer matches the stored archives.
     pub fn manifest(&self, image: &Image) -> io::Result<OciDocument> {
         let missing = || {
-            let reason = format!(
-                "the layers of image {} were stored without archives by an old version of Skep: pull it again",
-                image.id
-            );
+            let reason =
+                format!("stored files of image {} are missing or damaged: pull, load or import it again", image.id);
             io::Error::new(io::ErrorKind::NotFound, reason)
         };
         let config_len = self.config_blob(&image.id).map_err(|_| missing())?.len();

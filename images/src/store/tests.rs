@@ -16,7 +16,7 @@ fn insert_test_image(store: &ImageStore) -> Image {
 #[test]
 fn temporary_files_of_a_killed_daemon_are_deleted_on_start() {
     let dir = tempfile::tempdir().unwrap();
-    let store = ImageStore::open(dir.path()).unwrap();
+    let store = ImageStore::open(dir.path());
     let image = insert_test_image(&store);
     let record = fs::read(store.record_path(&image.id)).unwrap();
     fs::create_dir_all(dir.path().join("incoming/0123/rootfs")).unwrap();
@@ -24,34 +24,34 @@ fn temporary_files_of_a_killed_daemon_are_deleted_on_start() {
     std::os::unix::fs::symlink("/etc", dir.path().join("incoming/link")).unwrap();
     fs::write(store.record_path(&image.id).with_extension("4567.new"), &record).unwrap();
     fs::write(dir.path().join("records/89ab.cdef.new"), &record[..record.len() / 2]).unwrap();
-    let store = ImageStore::open(dir.path()).unwrap();
+    let store = ImageStore::open(dir.path());
     let count = |sub: &str| fs::read_dir(dir.path().join(sub)).unwrap().count();
     assert_eq!((count("incoming"), count("records")), (0, 1));
     assert!(Path::new("/etc/passwd").exists());
     // The image is listed once and can be deleted completely.
     assert_eq!(store.list(), std::slice::from_ref(&image));
     store.remove("app", &image, &BTreeSet::new(), false).unwrap();
-    assert!(ImageStore::open(dir.path()).unwrap().list().is_empty());
+    assert!(ImageStore::open(dir.path()).list().is_empty());
     assert_eq!((count("layers"), count("blobs"), count("configs")), (0, 0, 0));
 }
 
 #[test]
 fn image_with_damaged_record_loses_only_its_names() {
     let dir = tempfile::tempdir().unwrap();
-    let store = ImageStore::open(dir.path()).unwrap();
+    let store = ImageStore::open(dir.path());
     let image = insert_test_image(&store);
     fs::write(store.record_path(&image.id), "").unwrap();
-    let store = ImageStore::open(dir.path()).unwrap();
+    let store = ImageStore::open(dir.path());
     assert_eq!(store.list(), [Image { tags: BTreeSet::new(), ..image.clone() }]);
     fs::write(store.record_path(&image.id), "").unwrap();
     fs::write(store.config_path(&image.id), "").unwrap();
-    assert!(ImageStore::open(dir.path()).unwrap().list().is_empty());
+    assert!(ImageStore::open(dir.path()).list().is_empty());
 }
 
 #[test]
 fn stored_image_with_invalid_layer_digest_is_ignored() {
     let dir = tempfile::tempdir().unwrap();
-    let store = ImageStore::open(dir.path()).unwrap();
+    let store = ImageStore::open(dir.path());
     let image = insert_test_image(&store);
     let hostile =
         |path: &Path| fs::read_to_string(path).unwrap().replace(image.layers[0].as_str(), "sha256:../../outside");
@@ -61,6 +61,6 @@ fn stored_image_with_invalid_layer_digest_is_ignored() {
     let id = Digest::of(config.as_bytes());
     fs::write(store.config_path(&id), config).unwrap();
     fs::write(store.record_path(&id), record.replace(image.id.as_str(), &id)).unwrap();
-    assert_eq!(ImageStore::open(dir.path()).unwrap().list(), [image]);
+    assert_eq!(ImageStore::open(dir.path()).list(), [image]);
     assert!(!store.record_path(&id).exists());
 }

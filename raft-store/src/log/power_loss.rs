@@ -12,7 +12,7 @@ use openraft::type_config::TypeConfigExt as _;
 use openraft::{EntryPayload, RaftLogReader as _};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
-use skep_power_loss::Recording;
+use skep_power_loss::{Cuts, check_power_cuts};
 
 use super::{LogStore, OnCorruption};
 use crate::disk::SledDisk;
@@ -151,12 +151,6 @@ async fn check(dir: &Path, expected: &Acknowledged) {
 #[test]
 fn power_cuts_lose_no_acknowledged_data() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let variable = |name: &str, default| std::env::var(name).map_or(default, |text| text.parse().unwrap());
-    let (first, runs) = (variable("SKEP_TEST_SEED", 1), variable("SKEP_TEST_RUNS", 8));
-    for seed in first..first + runs {
-        let recording = Recording::record_test("log::power_loss::writer", seed).unwrap();
-        let check = |dir: &Path, output: &[String]| runtime.block_on(check(dir, &Acknowledged::read(output)));
-        let cuts = recording.cut_power(1, check).unwrap();
-        assert!(cuts > 200, "only {cuts} simulated power cuts: strace recorded too few operations");
-    }
+    let check = |dir: &Path, output: &[String]| runtime.block_on(check(dir, &Acknowledged::read(output)));
+    check_power_cuts("log::power_loss::writer", Cuts { runs: 8, states: 1, at_least: 200 }, check);
 }

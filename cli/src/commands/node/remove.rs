@@ -58,6 +58,9 @@ pub(super) async fn run(client: &Client, args: NodeRemoveArgs) -> anyhow::Result
     }
     delete(client, &node).await?;
     print_line(&format!("Removed {name} from the cluster. Its volumes and images stay on the host."))?;
+    if node.is_manager() {
+        eprintln!("{}", super::FORMER_MANAGER_HINT);
+    }
     // If the removed node was down, keep an even number of managers: a demotion would further
     // reduce the number of Raft replicas.
     roles::balance(client, &local_info.swarm.node_id, node.is_ready()).await
