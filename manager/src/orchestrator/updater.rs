@@ -8,12 +8,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use skep_api::container::Mount;
+use skep_api::container::{Mount, MountKind};
+use skep_api::resources::Resources;
 use skep_api::service::{FailureAction, UpdateConfig, UpdateOrder, UpdateState, UpdateStatus};
 use skep_api::task::{RestartCondition, Slot};
 use skep_api::{Service, Task, TaskState, Timestamp};
 
-use super::local_volumes::allows_fresh_volumes;
+use super::local_volumes::{allows_fresh_volumes, uses_local_volumes};
 use super::restart::{assign_global_task, may_restart};
 use super::service_plan::ServicePlan;
 use super::{ClusterSnapshot, NextWakeup, TaskChange, TaskIdGenerator};
@@ -227,10 +228,34 @@ fn measure_progress(
             _ => {}
         }
     }
-    progress.in_flight += displaced.saturating_sub(revived);
+    let blocked = if running_dirty.is_empty() { 0 } else { count_blocked_slots(plan) };
+    progress.in_flight += displaced.saturating_sub(revived).max(blocked);
     progress.dirty.append(&mut running_dirty);
     progress.failures = failed.len();
     progress
+}
+
+/// Returns the number of slots whose only live task waits for a node, for a reason that would keep
+/// every other new task of the service waiting too.
+///
+/// Stopping more tasks cannot help these slots. They therefore use up the update's parallelism, even
+/// if it was an earlier update that stopped their old task.
+fn count_blocked_slots(plan: &ServicePlan) -> usize {
+    let live = plan.changes.iter().filter(|change| change.is_live()).map(|change| &*change.task);
+    let (old, new): (Vec<&Task>, Vec<&Task>) = live.partition(|task| plan.is_dirty(task));
+    let with_old_task: BTreeSet<Slot> = old.iter().map(|task| task.slot).collect();
+    let is_blocked = |task: &Task| waits_for_node(task) && !may_wait_alone(task);
+    new.iter().filter(|task| is_blocked(task) && !with_old_task.contains(&task.slot)).count()
+}
+
+/// Returns whether a task may find no node although other tasks of the same spec do: it competes
+/// with them for room on the nodes, or it needs a particular node.
+fn may_wait_alone(task: &Task) -> bool {
+    let spec = &task.spec;
+    let competes =
+        spec.resources.reserved() != Resources::default() || spec.placement.max_replicas != 0 || !task.ports.is_empty();
+    let uses_cluster_volumes = spec.container.mounts.iter().any(|mount| mount.kind == MountKind::Cluster);
+    competes || uses_cluster_volumes || uses_local_volumes(task) || matches!(task.slot, Slot::Node(_))
 }
 
 /// Returns whether no node is suitable for the task at the moment.
