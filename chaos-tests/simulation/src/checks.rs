@@ -2,13 +2,15 @@
 //! have ended.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Debug;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use skep_api::port::PublishMode;
 use skep_api::service::UpdateOrder;
 use skep_api::{NodeState, ServiceId, ServiceMode, TaskId, TaskState};
 use skep_raft_store::{Store, Tables};
+
+use crate::allocations::{self, require_unique};
+use crate::availability::AvailabilityChecker;
+use crate::containers::Containers;
 
 /// Collects the states of managers and workers, and keeps the first violation of an invariant.
 #[derive(Clone, Default)]
@@ -20,6 +22,8 @@ struct Observations {
     /// Raft log index of the newest cluster state that was checked.
     index: u64,
     states: BTreeMap<TaskId, TaskState>,
+    /// `None` while faults may make services unavailable.
+    availability: Option<AvailabilityChecker>,
 }
 
 impl InvariantChecker {
@@ -35,6 +39,11 @@ impl InvariantChecker {
 
     pub(crate) fn violation(&self) -> Option<String> {
         self.observed().violation.clone()
+    }
+
+    /// Starts or stops checking that services stay available.
+    pub(crate) fn require_availability(&self, is_required: bool) {
+        self.observed().availability = is_required.then(AvailabilityChecker::default);
     }
 
     /// Checks the invariants in each cluster state that a manager applies, until `store` is closed.
@@ -62,16 +71,12 @@ impl InvariantChecker {
                 ));
             }
         }
-        let live = || tables.tasks.iter().filter(|task| !task.status.state.is_terminal());
-        let addresses = live().flat_map(|task| &task.networks).map(|at| (at.network, at.address));
-        let vips = tables.services.iter().flat_map(|service| &service.endpoint.virtual_ips);
-        let vips = vips.map(|vip| (vip.network, vip.address));
-        require_unique("address", addresses.chain(vips))?;
-        let ports = tables.services.iter().flat_map(|service| &service.endpoint.ports);
-        let ports = ports.filter(|port| port.publish_mode == PublishMode::Ingress);
-        require_unique("port", ports.map(|port| (port.protocol.as_str(), port.published_port)))?;
+        if let Some(availability) = &mut observed.availability {
+            availability.check(tables)?;
+        }
+        allocations::check_unique(tables)?;
         let is_reachable = |node| tables.nodes.get(node).is_some_and(|node| node.status.state == NodeState::Ready);
-        let running = live().filter(|task| {
+        let running = tables.tasks.iter().filter(|task| {
             task.status.state == TaskState::Running
                 && task.desired_state == TaskState::Running
                 && task.node_id.is_some_and(is_reachable)
@@ -87,17 +92,6 @@ fn starts_first(tables: &Tables, service: ServiceId) -> bool {
     let specs = std::iter::once(&service.spec).chain(&service.previous_spec);
     let configs = specs.flat_map(|spec| [&spec.update_config, &spec.rollback_config]);
     configs.flatten().any(|config| config.order == UpdateOrder::StartFirst)
-}
-
-fn require_unique<T: Ord + Debug>(kind: &str, values: impl Iterator<Item = T>) -> Result<(), String> {
-    let mut used = BTreeSet::new();
-    for value in values {
-        if used.contains(&value) {
-            return Err(format!("{kind} {value:?} is used twice"));
-        }
-        used.insert(value);
-    }
-    Ok(())
 }
 
 /// Returns the first difference from the desired state after the faults have ended. `running`
@@ -128,5 +122,18 @@ pub(crate) fn unmet_condition(tables: &Tables, running: &BTreeSet<TaskId>) -> Op
     (expected != *running).then(|| {
         let (lost, extra) = (expected.difference(running).count(), running.difference(&expected).count());
         format!("{lost} expected containers are not running, and {extra} unexpected ones are")
+    })
+}
+
+/// Describes a task whose container ended by itself on this host, if the cluster state has another
+/// exit code for it than the container.
+pub(crate) fn lost_exit_code(tables: &Tables, containers: &Containers) -> Option<String> {
+    let mut ended =
+        tables.tasks.iter().filter(|task| matches!(task.status.state, TaskState::Complete | TaskState::Failed));
+    ended.find_map(|task| {
+        let code = containers.exit_code(task.id)?;
+        let stored = task.status.container_status.as_ref().map(|status| status.exit_code);
+        (stored != Some(code))
+            .then(|| format!("task {} exited with code {code}, but its status has {stored:?}", task.id))
     })
 }

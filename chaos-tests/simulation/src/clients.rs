@@ -8,22 +8,20 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use skep_api::container::{FileTarget, SecretReference};
-use skep_api::service::{UpdateConfig, UpdateOrder};
-use skep_api::{Availability, Config, ConfigSpec, SecretBytes, SecretId, SecretSpec, ServiceMode, ServiceSpec};
+use skep_api::{Config, ConfigSpec, SecretBytes};
 use skep_manager::Manager;
-use skep_manager::control::{Command, ControlError, ControlErrorKind, Outcome, ServiceChange};
+use skep_manager::control::{Command, ControlError, ControlErrorKind};
 use skep_raft_store::Tables;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::cluster::Cluster;
 use crate::linearizability::{Event, Operation, is_linearizable};
+use crate::services;
 
 const REGISTERS: usize = 2;
 const VALUE: &str = "value";
 const PAUSE_MILLIS_MAX: u64 = 300;
-const REPLICAS_MAX: u64 = 4;
 
 /// The simulated clients that send requests to the managers during a run.
 pub(crate) struct Clients {
@@ -68,11 +66,10 @@ impl History {
 }
 
 impl Clients {
-    /// Creates the services and the registers (configs that hold one value), and starts the
-    /// clients.
+    /// Creates the registers (configs that hold one value), and starts the clients.
     pub(crate) async fn start(cluster: &Arc<Cluster>, count: usize) -> Result<Self, String> {
-        let (manager, _) = cluster.hosts[0].manager().ok_or("the first manager does not run")?;
-        create_objects(&manager).await.map_err(|error| format!("cannot create the objects for the test: {error}"))?;
+        let created = create_registers(&cluster.first_manager().await?).await;
+        created.map_err(|error| format!("cannot create the registers: {error}"))?;
         let shared = Arc::new(ClientState {
             cluster: cluster.clone(),
             is_stopped: AtomicBool::new(false),
@@ -95,36 +92,13 @@ impl Clients {
     }
 }
 
-async fn create_objects(manager: &Manager) -> Result<(), ControlError> {
+async fn create_registers(manager: &Manager) -> Result<(), ControlError> {
     for register in 0..REGISTERS {
-        let spec = ConfigSpec { name: format!("register-{register}"), data: bytes(), ..ConfigSpec::default() };
+        let data = SecretBytes::new(b"content".to_vec());
+        let spec = ConfigSpec { name: format!("register-{register}"), data, ..ConfigSpec::default() };
         manager.execute(Command::CreateConfig { spec }).await?;
     }
-    for (name, order) in [("web", UpdateOrder::StartFirst), ("api", UpdateOrder::StopFirst)] {
-        let spec = SecretSpec { name: format!("{name}-key"), data: bytes(), ..SecretSpec::default() };
-        let Outcome::Created(id) = manager.execute(Command::CreateSecret { spec }).await? else { continue };
-        let secret = id.parse().expect("a manager returns an id");
-        manager.execute(Command::CreateService { spec: service(name, order, secret) }).await?;
-    }
     Ok(())
-}
-
-fn bytes() -> SecretBytes {
-    SecretBytes::new(b"content".to_vec())
-}
-
-fn service(name: &str, order: UpdateOrder, secret_id: SecretId) -> ServiceSpec {
-    let mut spec = ServiceSpec {
-        name: name.to_owned(),
-        mode: ServiceMode::Replicated { replicas: 2 },
-        update_config: Some(UpdateConfig { order, ..UpdateConfig::default() }),
-        ..ServiceSpec::default()
-    };
-    let container = &mut Arc::make_mut(&mut spec.task_template).container;
-    container.image = "app:1".into();
-    let file = FileTarget { name: "key".into(), uid: "0".into(), gid: "0".into(), mode: 0o444 };
-    container.secrets.push(SecretReference { file, secret_id, secret_name: format!("{name}-key") });
-    spec
 }
 
 impl ClientState {
@@ -147,10 +121,10 @@ impl ClientState {
             tokio::time::sleep(Duration::from_millis(rand::random_range(0..PAUSE_MILLIS_MAX))).await;
             let host = &self.cluster.hosts[rand::random_range(0..self.cluster.hosts.len())];
             let Some((manager, killed)) = host.manager() else { continue };
-            if rand::random_range(0..4) == 0 {
-                killed.run_until_cancelled(change_service(&manager)).await;
-            } else {
-                self.access_register(&manager, &killed).await;
+            match rand::random_range(0..10) {
+                0 | 1 => _ = killed.run_until_cancelled(services::change_permanent(&manager)).await,
+                2 => _ = killed.run_until_cancelled(services::change_temporary(&manager)).await,
+                _ => self.access_register(&manager, &killed).await,
             }
         }
     }
@@ -188,35 +162,4 @@ fn register_of(tables: &Tables, register: usize) -> Option<&Config> {
 
 fn value_of(config: &Config) -> u64 {
     config.spec.labels.get(VALUE).map_or(0, |value| value.parse().expect("only numbers are written"))
-}
-
-/// Scales, updates or rolls back a service, or drains a node. Errors are ignored, as concurrent
-/// changes conflict.
-async fn change_service(manager: &Manager) {
-    let Ok(tables) = manager.read().await else { return };
-    let services: Vec<_> = tables.services.iter().collect();
-    let service = services[rand::random_range(0..services.len())];
-    let mut spec = service.spec.clone();
-    let change = match rand::random_range(0..5) {
-        0 => {
-            spec.mode = ServiceMode::Replicated { replicas: rand::random_range(0..=REPLICAS_MAX) };
-            ServiceChange::Spec(Box::new(spec))
-        }
-        1 | 2 => {
-            Arc::make_mut(&mut spec.task_template).container.image = format!("app:{}", rand::random_range(1..100));
-            ServiceChange::Spec(Box::new(spec))
-        }
-        3 => ServiceChange::RollBack,
-        _ => return change_node(manager, &tables).await,
-    };
-    drop(manager.execute(Command::UpdateService { id: service.id, version: service.meta.version, change }).await);
-}
-
-/// Drains a node, or makes it active again. The first node stays active.
-async fn change_node(manager: &Manager, tables: &Tables) {
-    let nodes: Vec<_> = tables.nodes.iter().skip(1).collect();
-    let Some(node) = nodes.get(rand::random_range(0..nodes.len().max(1))) else { return };
-    let mut spec = node.spec.clone();
-    spec.availability = if rand::random() { Availability::Active } else { Availability::Drain };
-    drop(manager.execute(Command::UpdateNode { id: node.id, version: node.meta.version, spec }).await);
 }

@@ -15,7 +15,7 @@ use skep_manager::control::Command;
 use skep_pki::{PendingIdentity, RootAuthority, Subject, TlsIdentity};
 use tokio::time::Instant;
 
-use crate::checks::{InvariantChecker, unmet_condition};
+use crate::checks::{InvariantChecker, lost_exit_code, unmet_condition};
 use crate::host::Host;
 use crate::network::Network;
 
@@ -25,6 +25,8 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(90);
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(90 * DAY_SECONDS);
+/// Largest error of a host's wall clock at the start of a run.
+const SKEW_MILLIS_MAX: u64 = 2000;
 const DAY_SECONDS: u64 = 24 * 3600;
 
 pub(crate) struct Cluster {
@@ -47,7 +49,10 @@ impl Cluster {
             let addr = SocketAddr::from((Ipv4Addr::new(192, 168, 0, number), PORT));
             Arc::new(Host::new(addr, number.into(), identity(&root, subject, now)))
         };
-        let hosts = (1..=managers + workers).map(host).collect();
+        let hosts: Vec<_> = (1..=managers + workers).map(host).collect();
+        for host in &hosts {
+            host.clock.jump(Duration::from_millis(rand::random_range(0..SKEW_MILLIS_MAX)), rand::random());
+        }
         let cluster = Self { hosts, network: Network::default(), checks: InvariantChecker::default() };
         cluster.network.set_delay(Duration::from_millis(5));
         cluster.start_daemons();
@@ -63,7 +68,7 @@ impl Cluster {
     }
 
     async fn form_cluster(&self, object: ClusterObject) -> Result<(), String> {
-        let first = self.started_manager(0).await?;
+        let first = self.first_manager().await?;
         let addr = self.hosts[0].addr.to_string();
         let spec = NodeSpec { role: NodeRole::Manager, ..NodeSpec::default() };
         let node = Node { spec, ..testing::node(1) };
@@ -80,6 +85,11 @@ impl Cluster {
             }
         }
         Ok(())
+    }
+
+    /// Waits until the manager on the first host runs, and returns it.
+    pub(crate) async fn first_manager(&self) -> Result<Manager, String> {
+        self.started_manager(0).await
     }
 
     async fn started_manager(&self, at: usize) -> Result<Manager, String> {
@@ -114,6 +124,9 @@ impl Cluster {
             let running: BTreeSet<_> = self.hosts.iter().flat_map(|host| host.containers.running()).collect();
             if let Some(unmet_condition) = unmet_condition(&tables, &running) {
                 return Some(unmet_condition);
+            }
+            if let Some(lost) = self.hosts.iter().find_map(|host| lost_exit_code(&tables, &host.containers)) {
+                return Some(lost);
             }
             let objects: Vec<_> = tables.objects().map(|object| skep_api::encoding::encode(&object)).collect();
             if indexes.entry(tables.index).or_insert_with(|| objects.clone()) != &objects {

@@ -43,6 +43,14 @@ impl Containers {
         }
     }
 
+    /// Returns the exit code of a container, or `None` if it is running or does not exist.
+    pub(crate) fn exit_code(&self, task: TaskId) -> Option<i32> {
+        match *self.all().get(&task)?.borrow() {
+            Container::Running => None,
+            Container::Exited(code) => Some(code),
+        }
+    }
+
     pub(crate) fn running(&self) -> Vec<TaskId> {
         self.all().iter().filter(|(_, state)| *state.borrow() == Container::Running).map(|(&task, _)| task).collect()
     }

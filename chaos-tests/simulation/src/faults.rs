@@ -5,12 +5,14 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::cluster::Cluster;
-use crate::thread::move_wall_clock;
 
 const PAUSE_MILLIS_MAX: u64 = 1500;
 /// Message delays to choose from, ranging from a LAN to an intercontinental link.
 const DELAYS_MILLIS: [u64; 3] = [1, 10, 100];
 const JUMP_SECONDS_MAX: u64 = 3600;
+/// Times for which a restarted daemon is away. The longest is enough for the leader to mark the node
+/// as down, but not to replace its tasks.
+const DOWNTIMES_MILLIS: [u64; 3] = [10, 500, 4000];
 
 /// Starts or ends a random fault, about once per second. Returns the number of faults.
 pub(crate) async fn inject(cluster: &Cluster, duration: Duration) -> u64 {
@@ -54,8 +56,10 @@ pub(crate) async fn inject(cluster: &Cluster, duration: Duration) -> u64 {
                 if is_full { "filled a disk" } else { "freed space on a disk" }
             }
             9 => {
-                move_wall_clock(Duration::from_secs(rand::random_range(0..JUMP_SECONDS_MAX)), rand::random());
-                "moved the wall clock"
+                for host in cluster.hosts.iter().filter(|_| rand::random()) {
+                    host.clock.jump(Duration::from_secs(rand::random_range(0..JUMP_SECONDS_MAX)), rand::random());
+                }
+                "moved the wall clocks of some hosts"
             }
             10 => {
                 for task in host.containers.running() {
@@ -74,6 +78,23 @@ pub(crate) async fn inject(cluster: &Cluster, duration: Duration) -> u64 {
             cluster.start_daemons();
             tracing::info!("started all daemons");
         }
+    }
+    count
+}
+
+/// Kills one daemon after the other, and starts each again soon. Returns the number of restarts.
+pub(crate) async fn restart_daemons(cluster: &Cluster, duration: Duration) -> u64 {
+    let end = Instant::now() + duration;
+    let mut count = 0;
+    while Instant::now() < end {
+        tokio::time::sleep(Duration::from_millis(rand::random_range(0..PAUSE_MILLIS_MAX))).await;
+        let host = &cluster.hosts[rand::random_range(0..cluster.hosts.len())];
+        host.kill();
+        tracing::info!(host = %host.addr, "killed a daemon");
+        tokio::time::sleep(Duration::from_millis(DOWNTIMES_MILLIS[rand::random_range(0..3)])).await;
+        cluster.start_daemons();
+        tracing::info!("started all daemons");
+        count += 1;
     }
     count
 }

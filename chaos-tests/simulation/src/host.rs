@@ -8,13 +8,15 @@ use std::time::Duration;
 use skep_csi::Drivers;
 use skep_manager::{Manager, ManagerConfig, ManagerError};
 use skep_pki::TlsIdentity;
-use skep_raft_store::{DataKey, OpenError};
+use skep_raft_store::{DataKey, Leadership, OpenError};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::checks::InvariantChecker;
 use crate::containers::Containers;
 use crate::disk::Disk;
 use crate::network::{Endpoint, Network};
+use crate::thread::WallClock;
 use crate::worker::Worker;
 
 const HEARTBEAT: Duration = Duration::from_millis(50);
@@ -32,6 +34,7 @@ pub(crate) struct Host {
     key: DataKey,
     pub(crate) disk: Disk,
     pub(crate) containers: Containers,
+    pub(crate) clock: WallClock,
     daemon: Mutex<Option<Daemon>>,
 }
 
@@ -52,6 +55,7 @@ impl Host {
             key,
             disk: Disk::default(),
             containers: Containers::default(),
+            clock: WallClock(usize::try_from(raft_id).expect("a cluster has few hosts")),
             daemon: Mutex::default(),
         }
     }
@@ -84,7 +88,7 @@ impl Host {
         if self.is_manager() {
             tokio::spawn(self.clone().supervise_manager(endpoint.clone(), started.clone(), checks.clone()));
         }
-        let worker = Worker::new(endpoint, self.containers.clone(), checks.clone(), managers.to_vec());
+        let worker = Worker::new(endpoint, self.containers.clone(), self.clock, checks.clone(), managers.to_vec());
         tokio::spawn(async move { killed.run_until_cancelled(worker.run()).await });
         *daemon = Some(started);
     }
@@ -107,6 +111,8 @@ impl Host {
                 Ok(manager) => {
                     endpoint.network.listen(self.addr, manager.clone(), daemon.killed.clone());
                     tokio::spawn(checks.clone().follow(manager.store().clone()));
+                    let selecting = select_clock_while_leader(self.clock, manager.store().leadership());
+                    tokio::spawn(daemon.killed.clone().run_until_cancelled_owned(selecting));
                     publish(Some(manager.clone()));
                     tokio::select! {
                         failure = manager.failed() => tracing::info!(addr = %self.addr, failure, "a manager failed"),
@@ -141,6 +147,21 @@ impl Host {
             log_entries_kept: LOG_ENTRIES_KEPT,
             drivers: Drivers::new(&PathBuf::from("/nonexistent")),
             recovery_addr: None,
+        }
+    }
+}
+
+/// Makes all managers read `clock` whenever the manager of its host becomes the leader.
+///
+/// The managers share one thread, so `SystemTime::now` cannot tell which of them calls it. This is
+/// close enough, because only the leader writes times to the cluster state and acts on them.
+async fn select_clock_while_leader(clock: WallClock, mut leadership: watch::Receiver<Leadership>) {
+    loop {
+        if leadership.borrow_and_update().is_leader {
+            clock.select();
+        }
+        if leadership.changed().await.is_err() {
+            return;
         }
     }
 }

@@ -7,6 +7,8 @@
 //!
 //! Read [`run`] first, then [`faults`] and [`checks`].
 
+mod allocations;
+mod availability;
 mod checks;
 mod clients;
 mod cluster;
@@ -17,6 +19,7 @@ mod host;
 mod linearizability;
 mod network;
 mod scenario;
+mod services;
 mod thread;
 mod worker;
 

@@ -1,6 +1,7 @@
-//! Runs one simulation: creates a cluster, causes faults while clients use it, and waits until it
-//! has recovered.
+//! Runs one simulation: creates a cluster, causes faults while clients use it, waits until it has
+//! recovered, and removes its services.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,21 +9,30 @@ use tokio::time::Instant;
 
 use crate::clients::Clients;
 use crate::cluster::Cluster;
-use crate::{Summary, faults};
+use crate::{Summary, allocations, faults, services};
 
 const CLIENTS: usize = 4;
 /// Duration of the phase with faults.
 const FAULTS_DURATION: Duration = Duration::from_secs(15);
+/// Duration of the phase in which daemons restart, but services must stay available.
+const RESTARTS_DURATION: Duration = Duration::from_secs(6);
+/// One in this many runs has the phase with restarts. It makes a run much longer.
+const RUNS_PER_RESTART_PHASE: u32 = 4;
+const CHANGE_PAUSE_MILLIS: Range<u64> = 50..600;
 
 pub(crate) async fn run() -> Result<Summary, String> {
     let start = Instant::now();
     let cluster = Arc::new(Cluster::create().await?);
+    let created = services::create(&cluster.first_manager().await?).await;
+    created.map_err(|error| format!("cannot create the services: {error}"))?;
+    let restarts = if rand::random_ratio(1, RUNS_PER_RESTART_PHASE) { restart_phase(&cluster).await? } else { 0 };
     let clients = Clients::start(&cluster, CLIENTS).await?;
-    let faults = faults::inject(&cluster, FAULTS_DURATION).await;
+    let faults = restarts + faults::inject(&cluster, FAULTS_DURATION).await;
     let history = clients.stop().await;
     faults::end(&cluster);
     cluster.recover().await?;
-    cluster.checks.violation().map_or(Ok(()), Err)?;
+    let freed = allocations::check_freed(&cluster.first_manager().await?).await;
+    cluster.checks.violation().map_or(freed, Err)?;
     history.check()?;
     let entries = cluster.hosts.iter().find_map(|host| Some(host.manager()?.0.stale_view().index));
     Ok(Summary {
@@ -32,4 +42,26 @@ pub(crate) async fn run() -> Result<Summary, String> {
         entries: entries.unwrap_or_default(),
         milliseconds: u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX),
     })
+}
+
+/// Restarts daemons while one client changes services and drains nodes, and checks that the services
+/// stay available. Returns the number of restarts.
+async fn restart_phase(cluster: &Cluster) -> Result<u64, String> {
+    cluster.checks.require_availability(true);
+    cluster.recover().await?;
+    let client = async {
+        loop {
+            tokio::time::sleep(Duration::from_millis(rand::random_range(CHANGE_PAUSE_MILLIS))).await;
+            if let Some((manager, killed)) = cluster.hosts[rand::random_range(0..cluster.hosts.len())].manager() {
+                killed.run_until_cancelled(services::change_permanent(&manager)).await;
+            }
+        }
+    };
+    let restarts = tokio::select! {
+        restarts = faults::restart_daemons(cluster, RESTARTS_DURATION) => restarts,
+        never = client => never,
+    };
+    cluster.recover().await?;
+    cluster.checks.require_availability(false);
+    Ok(restarts)
 }

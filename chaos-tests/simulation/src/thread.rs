@@ -9,7 +9,7 @@
 use std::cell::Cell;
 use std::ffi::{c_int, c_uint, c_void};
 use std::future::Future;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 /// The simulated clocks and random number generator of a thread.
 #[derive(Clone, Copy)]
@@ -19,8 +19,10 @@ struct ThreadState {
     nanos: u64,
     /// Number of reads of the monotonic clock since it last advanced.
     reads: u32,
-    /// Difference between the wall clock and the monotonic clock.
-    wall_offset_nanos: i64,
+    /// Difference between the wall clock of each host and the monotonic clock.
+    wall_offsets_nanos: [i64; WALL_CLOCKS],
+    /// Index of the wall clock that `clock_gettime` reads.
+    selected_clock: usize,
 }
 
 impl ThreadState {
@@ -42,6 +44,8 @@ const START_NANOS: i64 = 1_767_225_600_000_000_000;
 /// Single reads do not advance the clock, because enabling logging must not change a run.
 const READS_MAX: u32 = 100_000;
 const STACK_LEN: usize = 8 << 20;
+/// Number of wall clocks. Host numbers must be lower than this.
+const WALL_CLOCKS: usize = 8;
 
 /// Runs a future on a new thread, on which time and randomness depend only on `seed`.
 pub(crate) fn simulate<F: Future<Output = T>, T: Send>(seed: u64, work: impl FnOnce() -> F + Send) -> T {
@@ -50,7 +54,8 @@ pub(crate) fn simulate<F: Future<Output = T>, T: Send>(seed: u64, work: impl FnO
             random: seed,
             nanos: 1_000_000_000,
             reads: 0,
-            wall_offset_nanos: START_NANOS,
+            wall_offsets_nanos: [START_NANOS; WALL_CLOCKS],
+            selected_clock: 0,
         }));
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.expect("the process has free file descriptors");
@@ -68,10 +73,26 @@ pub(crate) fn simulate<F: Future<Output = T>, T: Send>(seed: u64, work: impl FnO
     })
 }
 
-/// Sets the wall clock forward or back.
-pub(crate) fn move_wall_clock(by: Duration, is_forward: bool) {
-    let nanos = i64::try_from(by.as_nanos()).expect("a jump of less than 292 years");
-    change(|simulated| simulated.wall_offset_nanos += if is_forward { nanos } else { -nanos });
+/// The wall clock of the host with the given number.
+#[derive(Clone, Copy)]
+pub(crate) struct WallClock(pub(crate) usize);
+
+impl WallClock {
+    /// Sets the clock forward or back.
+    pub(crate) fn jump(self, by: Duration, is_forward: bool) {
+        let nanos = i64::try_from(by.as_nanos()).expect("a jump of less than 292 years");
+        change(|simulated| simulated.wall_offsets_nanos[self.0] += if is_forward { nanos } else { -nanos });
+    }
+
+    pub(crate) fn now(self) -> SystemTime {
+        let nanos = change(|simulated| simulated.nanos.saturating_add_signed(simulated.wall_offsets_nanos[self.0]));
+        SystemTime::UNIX_EPOCH + Duration::from_nanos(nanos.expect("hosts run on a simulated thread"))
+    }
+
+    /// Makes [`SystemTime::now`] read this clock, in all code on the thread.
+    pub(crate) fn select(self) {
+        change(|simulated| simulated.selected_clock = self.0);
+    }
 }
 
 fn change<T>(change: impl FnOnce(&mut ThreadState) -> T) -> Option<T> {
@@ -115,7 +136,7 @@ unsafe extern "C" fn clock_gettime(clock: libc::clockid_t, time: *mut libc::time
         let nanos = i64::try_from(simulated.nanos).unwrap_or(i64::MAX);
         if clock == libc::CLOCK_REALTIME {
             // Wall clock reads never advance time, so that log timestamps cannot change a run.
-            return nanos + simulated.wall_offset_nanos;
+            return nanos + simulated.wall_offsets_nanos[simulated.selected_clock];
         }
         simulated.reads += 1;
         if simulated.reads > READS_MAX {

@@ -2,14 +2,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use skep_api::grpc::{
     Assignments, Heartbeat, Hello, ManagerMessage, NetworkObjectsApplied, Ping, VolumesReleased, WorkerMessage,
     manager_message, worker_message,
 };
 use skep_api::node::testing;
-use skep_api::{NodeDescription, Secret, SecretId, Task, TaskId, TaskState, TaskStatus, Timestamp, encoding, session};
+use skep_api::task::ContainerStatus;
+use skep_api::{
+    Config, ConfigId, NodeDescription, ObjectKey, Secret, SecretId, Task, TaskId, TaskState, TaskStatus, Timestamp,
+    encoding, session,
+};
 use skep_worker::TaskStatusReporter;
 use skep_worker::step::{TaskStep, next_step};
 use tokio::sync::watch;
@@ -19,6 +23,7 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::checks::InvariantChecker;
 use crate::containers::{Container, Containers};
 use crate::network::Endpoint;
+use crate::thread::WallClock;
 
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
@@ -28,13 +33,15 @@ const STEP_MILLIS_MAX: u64 = 300;
 pub(crate) struct Worker {
     endpoint: Endpoint,
     containers: Containers,
+    clock: WallClock,
     checks: InvariantChecker,
     managers: Vec<String>,
     reporter: TaskStatusReporter,
     runners: BTreeMap<TaskId, TaskRunnerHandle>,
-    /// Secrets that the manager sent to this node. `used` contains those that its tasks reference.
-    secrets: BTreeSet<SecretId>,
-    used: BTreeMap<TaskId, BTreeSet<SecretId>>,
+    /// The secrets and configs that the manager sent to this node.
+    received: BTreeSet<ObjectKey>,
+    /// The secrets and configs that each task of this node references.
+    used: BTreeMap<TaskId, Vec<ObjectKey>>,
 }
 
 struct TaskRunnerHandle {
@@ -46,17 +53,19 @@ impl Worker {
     pub(crate) fn new(
         endpoint: Endpoint,
         containers: Containers,
+        clock: WallClock,
         checks: InvariantChecker,
         managers: Vec<String>,
     ) -> Self {
         Self {
             endpoint,
             containers,
+            clock,
             checks,
             managers,
             reporter: TaskStatusReporter::default(),
             runners: BTreeMap::new(),
-            secrets: BTreeSet::new(),
+            received: BTreeSet::new(),
             used: BTreeMap::new(),
         }
     }
@@ -136,7 +145,7 @@ impl Worker {
         }
     }
 
-    /// Updates the worker's tasks and secrets from an assignments message of the manager.
+    /// Updates the worker's tasks, secrets and configs from an assignments message of the manager.
     fn apply(&mut self, part: Assignments) -> io::Result<()> {
         let tasks = part.tasks.iter().map(|bytes| encoding::decode(bytes)).collect::<Result<Vec<Task>, _>>();
         let tasks = tasks.map_err(io::Error::other)?;
@@ -146,18 +155,12 @@ impl Worker {
             assert!(part.last, "a complete set in several parts");
             self.runners.retain(|id, _| assigned.contains(id));
             self.used.clear();
-            self.secrets.clear();
+            self.received.clear();
             for task in self.containers.running().into_iter().filter(|id| !assigned.contains(id)) {
                 self.containers.exit(task, 0);
             }
         }
-        for bytes in &part.secrets {
-            let secret: Secret = encoding::decode(bytes).map_err(io::Error::other)?;
-            self.secrets.insert(secret.id);
-        }
-        for id in part.removed_secrets.iter().filter_map(|bytes| SecretId::from_bytes(bytes)) {
-            self.secrets.remove(&id);
-        }
+        self.apply_secrets_and_configs(&part)?;
         for id in part.removed_tasks.iter().filter_map(|bytes| TaskId::from_bytes(bytes)) {
             self.runners.remove(&id);
             self.used.remove(&id);
@@ -165,15 +168,37 @@ impl Worker {
             self.containers.exit(id, 0);
         }
         for task in tasks {
-            let secrets = task.spec.container.secrets.iter().map(|reference| reference.secret_id).collect();
-            self.used.insert(task.id, secrets);
+            self.checks.require(task.node_id == Some(self.endpoint.identity.node()), || {
+                format!("node {} received task {}, which is not assigned to it", self.endpoint.addr, task.id)
+            });
+            let secrets = task.spec.container.secrets.iter().map(|secret| ObjectKey::Secret(secret.secret_id));
+            let configs = task.spec.container.configs.iter().map(|config| ObjectKey::Config(config.config_id));
+            self.used.insert(task.id, secrets.chain(configs).collect());
             self.assign(task);
         }
         if part.last {
-            let used: BTreeSet<SecretId> = self.used.values().flatten().copied().collect();
-            self.checks.require(self.secrets.is_subset(&used), || {
-                format!("node {} has secrets that none of its tasks uses", self.endpoint.addr)
+            let unused = self.received.iter().find(|key| !self.used.values().any(|used| used.contains(key)));
+            self.checks.require(unused.is_none(), || {
+                format!("node {} has a secret or config that none of its tasks uses: {unused:?}", self.endpoint.addr)
             });
+        }
+        Ok(())
+    }
+
+    fn apply_secrets_and_configs(&mut self, part: &Assignments) -> io::Result<()> {
+        for bytes in &part.secrets {
+            let secret: Secret = encoding::decode(bytes).map_err(io::Error::other)?;
+            self.received.insert(ObjectKey::Secret(secret.id));
+        }
+        for bytes in &part.configs {
+            let config: Config = encoding::decode(bytes).map_err(io::Error::other)?;
+            self.received.insert(ObjectKey::Config(config.id));
+        }
+        for id in part.removed_secrets.iter().filter_map(|bytes| SecretId::from_bytes(bytes)) {
+            self.received.remove(&ObjectKey::Secret(id));
+        }
+        for id in part.removed_configs.iter().filter_map(|bytes| ConfigId::from_bytes(bytes)) {
+            self.received.remove(&ObjectKey::Config(id));
         }
         Ok(())
     }
@@ -189,7 +214,7 @@ impl Worker {
         }
         let (desired, desired_receiver) = watch::channel(task.desired_state);
         let id = task.id;
-        let running = run_task(task, self.containers.clone(), self.reporter.clone(), desired_receiver);
+        let running = run_task(task, self.containers.clone(), self.clock, self.reporter.clone(), desired_receiver);
         self.runners.insert(id, TaskRunnerHandle { desired, _running: AbortOnDropHandle::new(tokio::spawn(running)) });
     }
 }
@@ -198,14 +223,17 @@ impl Worker {
 async fn run_task(
     task: Task,
     containers: Containers,
+    clock: WallClock,
     reporter: TaskStatusReporter,
     mut desired: watch::Receiver<TaskState>,
 ) {
     let id = task.id;
     let mut observed = task.status.state;
     let report = |state: TaskState| {
-        let timestamp = Timestamp::from_system(SystemTime::now());
-        reporter.report(id, TaskStatus { timestamp, state, ..TaskStatus::default() });
+        let timestamp = Timestamp::from_system(clock.now());
+        let exit_code = containers.exit_code(id);
+        let container_status = exit_code.map(|exit_code| ContainerStatus { exit_code, ..ContainerStatus::default() });
+        reporter.report(id, TaskStatus { timestamp, state, container_status, ..TaskStatus::default() });
         state
     };
     if !observed.is_terminal() && containers.watch(id).is_some() {
