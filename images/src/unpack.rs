@@ -85,17 +85,17 @@ fn unpack_and_hash(archive: impl Read, dir: &Path, diff_id: &str) -> Result<(u64
 }
 
 /// Compares a layer's directory with its archive. Returns the digest of the uncompressed archive,
-/// and the path of a file that is missing or has a different length, if there is one. A power cut
-/// can cause such differences.
+/// and the path of a file that is missing or has a different content, if there is one. After a power
+/// cut, a file can be too short, or have the right length but contain zeros.
 pub(crate) fn compare(archive: impl Read, dir: &Path) -> io::Result<(Digest, Option<PathBuf>)> {
     let mut decompressed = HashingReader { inner: decompress(archive)?, hash: Sha256::new(), len: 0 };
-    // The expected length of each path, or `None` if the path is not a regular file. If an archive
-    // contains a path twice, the last entry wins.
-    let mut files: BTreeMap<PathBuf, Option<u64>> = BTreeMap::new();
+    // `None` if the path is not a regular file. If an archive contains a path twice, the last entry
+    // wins.
+    let mut files: BTreeMap<PathBuf, Option<ExpectedFile>> = BTreeMap::new();
     let mut non_directories = BTreeSet::new();
     let progress = ReadState::default();
     for entry in open(&mut decompressed, &progress, &mut Unpacker::new(dir)?)?.entries()? {
-        let entry = entry?;
+        let mut entry = entry?;
         let records = progress.records();
         let (path, kind) = (entries::path_of(&entry, &records)?, entry.header().entry_type());
         if path.iter().any(|part| part.as_encoded_bytes().starts_with(b".wh.")) {
@@ -103,7 +103,7 @@ pub(crate) fn compare(archive: impl Read, dir: &Path) -> io::Result<(Digest, Opt
         }
         non_directories.extend((!kind.is_dir()).then(|| path.clone()));
         if kind.is_file() || kind.is_dir() || kind.is_symlink() || kind.is_hard_link() {
-            files.insert(path, kind.is_file().then(|| entries::len_of(&entry, &records)));
+            files.insert(path, kind.is_file().then(|| ExpectedFile::read(&mut entry, &records)).transpose()?);
         } else {
             files.remove(&path);
         }
@@ -115,12 +115,37 @@ pub(crate) fn compare(archive: impl Read, dir: &Path) -> io::Result<(Digest, Opt
     if paths.any(|path| path.ancestors().skip(1).any(|parent| non_directories.contains(parent))) {
         files.clear();
     }
-    let is_same = |path: &Path, len: Option<u64>| {
-        let actual = std::fs::symlink_metadata(dir.join(path));
-        actual.is_ok_and(|actual| !actual.is_file() || len.is_none_or(|len| len == actual.len()))
+    let is_same = |path: &Path, expected: Option<&ExpectedFile>| {
+        let actual = std::fs::symlink_metadata(path);
+        actual.is_ok_and(|actual| !actual.is_file() || expected.is_none_or(|file| file.matches(path, actual.len())))
     };
-    let difference = files.into_iter().find(|(path, len)| !is_same(path, *len));
+    let difference = files.into_iter().find(|(path, expected)| !is_same(&dir.join(path), expected.as_ref()));
     Ok((Digest::finish(decompressed.hash), difference.map(|(path, _)| path)))
+}
+
+/// A regular file as an archive describes it.
+struct ExpectedFile {
+    len: u64,
+    /// `None` for a sparse file, whose entry does not contain the file's bytes as they are.
+    digest: Option<Digest>,
+}
+
+impl ExpectedFile {
+    fn read(entry: &mut tar::Entry<'_, impl Read>, records: &PaxRecords) -> io::Result<Self> {
+        let (len, is_sparse) = (entries::len_of(entry, records), records.text("GNU.sparse.major").is_some());
+        Ok(Self { len, digest: (!is_sparse).then(|| digest_of(entry)).transpose()? })
+    }
+
+    fn matches(&self, path: &Path, len: u64) -> bool {
+        let has_digest = |expected: &Digest| File::open(path).and_then(digest_of).is_ok_and(|found| found == *expected);
+        len == self.len && self.digest.as_ref().is_none_or(has_digest)
+    }
+}
+
+fn digest_of(content: impl Read) -> io::Result<Digest> {
+    let mut reader = HashingReader { inner: content, hash: Sha256::new(), len: 0 };
+    io::copy(&mut reader, &mut io::sink())?;
+    Ok(Digest::finish(reader.hash))
 }
 
 /// An archive whose first headers were already read into memory.

@@ -467,7 +467,7 @@ fn unfinished_handshakes_cannot_exhaust_the_port_for_bulk_data() {
     });
     assert!(run_on(attacker, is_accepted_for_bulk(identity(manager), manager.addr())));
     let grown = daemon_memory(manager, "VmHWM") - before;
-    assert!(grown < 30 << 10, "the daemon grew by {grown} KiB");
+    assert!(grown < 20 << 10, "the daemon grew by {grown} KiB");
 }
 
 #[test]

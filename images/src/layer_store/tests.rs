@@ -45,6 +45,16 @@ fn damaged_layer_is_repaired_from_its_archive() {
 }
 
 #[test]
+fn file_with_the_right_length_but_only_zeros_is_repaired() {
+    let top = tempfile::tempdir().unwrap();
+    let (store, digest) = store_with_layer(top.path());
+    damage(&store, &digest);
+    fs::write(store.path(&digest).join("a"), [0; 4]).unwrap();
+    assert!(store.has(&digest));
+    assert_eq!(fs::read_to_string(store.path(&digest).join("a")).unwrap(), "text");
+}
+
+#[test]
 fn truncated_archive_is_not_exported_and_is_replaced() {
     let top = tempfile::tempdir().unwrap();
     let (store, digest) = store_with_layer(top.path());
