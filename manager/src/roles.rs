@@ -25,14 +25,22 @@ pub(crate) async fn remove_next_member(store: &Store) -> Result<bool, ProposeErr
         tracing::warn!(raft_id, "removed a Raft member that belonged to no node");
         return Ok(true);
     }
-    let mut demoted = tables.nodes.iter().filter(|node| node.spec.role == NodeRole::Worker);
-    let leaving = demoted.find_map(|node| Some((node.id, node.raft.as_ref()?.raft_id)));
-    let Some((node, raft_id)) = leaving else { return Ok(false) };
+    let Some((node, raft_id)) = next_demoted(&tables, |id| store.time_since_answer(id)) else { return Ok(false) };
     let released = release(store, node, raft_id).await;
     released.inspect_err(
         |error| tracing::warn!(%node, %error, "cannot remove a demoted manager from the Raft group yet"),
     )?;
     Ok(true)
+}
+
+/// Returns the demoted manager that has not answered for the longest time, and its Raft id.
+///
+/// A demotion only checks that the managers that stay have a quorum. Until all demoted managers are
+/// removed, the group may need the votes of those that still answer.
+fn next_demoted(tables: &Tables, time_since_answer: impl Fn(u64) -> Duration) -> Option<(NodeId, u64)> {
+    let demoted = tables.nodes.iter().filter(|node| node.spec.role == NodeRole::Worker);
+    let members = demoted.filter_map(|node| Some((node.id, node.raft.as_ref()?.raft_id)));
+    members.max_by_key(|&(_, raft_id)| time_since_answer(raft_id))
 }
 
 /// Returns a Raft member that no node refers to, such as the old Raft id of a manager that lost its
@@ -68,4 +76,33 @@ async fn release(store: &Store, id: NodeId, raft_id: u64) -> Result<(), ProposeE
         UpdateError::Propose(error) => error,
         UpdateError::Caller(never) => match never {},
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use skep_api::node::{NodeStatus, RaftMember};
+    use skep_api::{Meta, Node, NodeDescription, NodeSpec};
+
+    use super::*;
+
+    #[test]
+    fn demoted_manager_that_is_down_is_removed_before_those_that_answer() {
+        let (mut tables, mut transaction) = (Tables::default(), Transaction::new(Timestamp::NEVER));
+        for raft_id in 1..=3 {
+            transaction.create(Node {
+                id: NodeId::from_u128(raft_id.into()),
+                meta: Meta::default(),
+                spec: NodeSpec { role: NodeRole::Worker, ..NodeSpec::default() },
+                description: NodeDescription::default(),
+                status: NodeStatus::default(),
+                raft: Some(RaftMember { raft_id, addr: String::new() }),
+                bulk_port: 0,
+            });
+        }
+        tables.apply_for_test(1, transaction).unwrap();
+        for down in 1..=3 {
+            let time_since_answer = |id| Duration::from_millis(if id == down { 3000 } else { 50 });
+            assert_eq!(next_demoted(&tables, time_since_answer).unwrap().1, down);
+        }
+    }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
-use openraft::{BasicNode, ChangeMembers};
+use openraft::{BasicNode, ChangeMembers, Instant as _};
 
 use super::{PROPOSE_TIMEOUT, ProposeError, Store};
 use crate::raft_types::{RaftId, TypeConfig};
@@ -90,6 +90,17 @@ impl Store {
     #[must_use]
     pub fn voters(&self) -> BTreeSet<RaftId> {
         self.raft.metrics().borrow_watched().membership_config.membership().voter_ids().collect()
+    }
+
+    /// Returns the time since a member has last answered this leader: zero for the leader itself,
+    /// and [`Duration::MAX`] if it never has.
+    #[must_use]
+    pub fn time_since_answer(&self, id: RaftId) -> Duration {
+        if id == self.raft_id() {
+            return Duration::ZERO;
+        }
+        let answered_at = self.raft.metrics().borrow_watched().heartbeat.as_ref().and_then(|all| *all.get(&id)?);
+        answered_at.map_or(Duration::MAX, |at| at.elapsed())
     }
 
     /// Changes the membership, one change at a time. Retries while an earlier change, such as one
