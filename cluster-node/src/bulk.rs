@@ -48,6 +48,8 @@ const SOCKET_BUFFER_LEN: usize = 4 << 20;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long QUIC keeps the state of a failed handshake. It counts towards the limits until then.
+const DRAIN_TIME: Duration = Duration::from_secs(3);
 /// Limit of open streams per peer.
 const STREAMS_MAX: u32 = 256;
 /// Flow control limit: bytes that a peer may send before this node has read them.
@@ -216,13 +218,19 @@ impl BulkEndpoint {
                 drop(incoming.retry());
                 continue;
             }
-            let anonymous = self.anonymous.admit(incoming.remote_address().ip());
+            let Some(anonymous) = self.anonymous.try_admit(incoming.remote_address().ip()) else {
+                // A node repeats its first packet, so it gets in as soon as there is room.
+                incoming.ignore();
+                continue;
+            };
             let bulk = self.clone();
             tokio::spawn(async move {
                 let connection = tokio::time::timeout(HANDSHAKE_TIMEOUT, anonymous.unless_replaced(incoming)).await;
-                drop(anonymous);
                 if let Ok(Some(Ok(connection))) = connection {
+                    drop(anonymous);
                     bulk.serve(&connection).await;
+                } else {
+                    anonymous.unless_replaced(tokio::time::sleep(DRAIN_TIME)).await;
                 }
             });
         }

@@ -465,7 +465,7 @@ fn unfinished_handshakes_cannot_exhaust_the_port_for_bulk_data() {
             flooded = tokio::time::timeout(LIMIT, flood) => flooded.expect("the manager answers"),
         }
     });
-    assert!(run_on(attacker, is_accepted_for_bulk(identity(manager), manager.addr())));
+    assert!(run_on(manager, is_accepted_for_bulk(identity(manager), manager.addr())));
     let grown = daemon_memory(manager, "VmHWM") - before;
     assert!(grown < 20 << 10, "the daemon grew by {grown} KiB");
 }

@@ -51,15 +51,12 @@ impl AnonymousPeers {
     /// reached, closes an older connection to make room.
     #[must_use]
     pub fn admit(&self, addr: IpAddr) -> AnonymousPeer {
-        let addr = match addr.to_canonical() {
-            IpAddr::V6(addr) => Ipv6Addr::from_bits(addr.to_bits() >> IPV6_HOST_BITS << IPV6_HOST_BITS).into(),
-            addr @ IpAddr::V4(_) => addr,
-        };
+        let addr = counted_address(addr);
         let mut connections = self.connections();
         let own = connections.open.get(&addr).map_or(0, BTreeMap::len);
         if own >= CONNECTIONS_PER_ADDRESS {
             connections.replace_oldest(addr);
-        } else if connections.open.values().map(BTreeMap::len).sum::<usize>() >= CONNECTIONS_MAX {
+        } else if connections.len() >= CONNECTIONS_MAX {
             let most = connections.open.iter().max_by_key(|(_, own)| own.len()).map(|(addr, _)| *addr);
             connections.replace_oldest(most.unwrap_or(addr));
         }
@@ -69,12 +66,35 @@ impl AnonymousPeers {
         AnonymousPeer { peers: self.clone(), addr, number, replaced }
     }
 
+    /// Like [`Self::admit`], but at a limit only admits addresses that have no connection yet. This
+    /// is for QUIC, where closing a connection does not free its memory at once.
+    #[must_use]
+    pub fn try_admit(&self, addr: IpAddr) -> Option<AnonymousPeer> {
+        let connections = self.connections();
+        let own = connections.open.get(&counted_address(addr)).map_or(0, BTreeMap::len);
+        let is_at_limit = own >= CONNECTIONS_PER_ADDRESS || own > 0 && connections.len() >= CONNECTIONS_MAX;
+        drop(connections);
+        (!is_at_limit).then(|| self.admit(addr))
+    }
+
     fn connections(&self) -> MutexGuard<'_, Connections> {
         self.0.lock().expect("no thread panics while holding the lock")
     }
 }
 
+/// Returns the address under which connections from `addr` are counted.
+fn counted_address(addr: IpAddr) -> IpAddr {
+    match addr.to_canonical() {
+        IpAddr::V6(addr) => Ipv6Addr::from_bits(addr.to_bits() >> IPV6_HOST_BITS << IPV6_HOST_BITS).into(),
+        addr @ IpAddr::V4(_) => addr,
+    }
+}
+
 impl Connections {
+    fn len(&self) -> usize {
+        self.open.values().map(BTreeMap::len).sum()
+    }
+
     fn replace_oldest(&mut self, addr: IpAddr) {
         if let Some((_, replaced)) = self.open.get_mut(&addr).and_then(BTreeMap::pop_first) {
             replaced.cancel();
@@ -224,7 +244,8 @@ mod tests {
         let addrs = (0..=255).map(|host| IpAddr::from([10, 0, 1, host])).cycle();
         let held: Vec<_> = addrs.take(CONNECTIONS_MAX).map(|addr| peers.admit(addr)).collect();
         assert_eq!(left(&held), CONNECTIONS_MAX);
-        let node = peers.admit("10.0.0.1".parse().unwrap());
+        assert!(peers.try_admit("10.0.1.1".parse().unwrap()).is_none());
+        let node = peers.try_admit("10.0.0.1".parse().unwrap()).unwrap();
         assert!(!node.replaced.is_cancelled());
         assert_eq!(left(&held), CONNECTIONS_MAX - 1);
     }
