@@ -256,7 +256,7 @@ impl Swarm {
             // The store has the key of the CA, so a recovery can issue a new certificate.
             Err(error) if recovery_addr.is_some() && state.in_raft && self.config.dir.join("raft").exists() => {
                 tracing::warn!(error = format!("{error:#}"), "the recovery replaces this node's certificate");
-                recovery::expired_identity(state.node)?
+                recovery::temporary_identity(state.node)?
             }
             Err(error) => return Err(error),
         };

@@ -433,7 +433,7 @@ impl ImageStore {
         is_image_in_use: bool,
     ) -> io::Result<ImageRemovalResult> {
         let mut images = self.lock();
-        let Some(stored) = images.get_mut(&image.id) else { return Ok(ImageRemovalResult::default()) };
+        let Some(mut stored) = images.get(&image.id).cloned() else { return Ok(ImageRemovalResult::default()) };
         let mut removal = ImageRemovalResult::default();
         let tag = super::normalize(name).filter(|tag| stored.tags.remove(tag));
         let repository = tag.as_deref().map(super::repository).unwrap_or_default();
@@ -453,7 +453,8 @@ impl ImageStore {
         if stored.tags.is_empty() && !is_image_in_use {
             removal.untagged.extend(std::mem::take(&mut stored.digests));
         } else {
-            self.write(stored)?;
+            self.write(&stored)?;
+            images.insert(stored.id.clone(), stored);
             self.remove_roots(&images, &removal.untagged);
             return Ok(removal);
         }

@@ -97,7 +97,7 @@ impl ManagerConfig {
 /// The reason why a manager cannot start.
 #[derive(Debug, thiserror::Error)]
 pub enum ManagerError {
-    #[error("data key {0} is missing: restore it from a backup, or let this manager leave and join again")]
+    #[error("data key {0} is missing: restore it from a backup, or, if other managers run, leave and join again")]
     MissingDataKey(PathBuf),
     #[error(
         "cannot listen on {addr}: check that the address belongs to this host and that no other daemon uses the port"

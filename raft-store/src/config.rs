@@ -48,6 +48,8 @@ pub enum OpenError {
         #[source]
         cause: std::io::Error,
     },
+    #[error("the file system of the replicated store in {dir} is read-only: repair it, and mount it for writing")]
+    ReadOnly { dir: PathBuf },
     #[error("the replicated store in {dir} is already open, possibly in another daemon")]
     InUse { dir: PathBuf },
     #[error("cannot start Raft: {0}")]

@@ -131,6 +131,7 @@ pub(crate) fn unusable(dir: &Path, cause: io::Error) -> OpenError {
     let dir = dir.to_owned();
     match cause.kind() {
         io::ErrorKind::StorageFull => OpenError::Full { dir, cause },
+        io::ErrorKind::ReadOnlyFilesystem => OpenError::ReadOnly { dir },
         _ => OpenError::Unusable { dir, cause },
     }
 }

@@ -26,7 +26,7 @@ pub enum DataKeyError {
         #[source]
         cause: std::io::Error,
     },
-    #[error("data key {0} is damaged: restore it from a backup, or let this manager leave and join again")]
+    #[error("data key {0} is damaged: restore it from a backup, or, if other managers run, leave and join again")]
     Damaged(PathBuf),
     #[error("data key {path} is locked")]
     Locked {

@@ -170,5 +170,8 @@ fn daemon_starts_with_a_read_only_data_root() {
     assert_container_stays_manageable(host, || {
         assert!(host.exec("mount", &["--bind", "-o", "ro", &data, &data]).success);
     });
+    host.fails(&["rmi", "--force", "busybox"]);
+    host.ok(&["image", "inspect", "busybox"]);
+    assert!(host.fails(&["node", "ls"]).contains("is read-only"));
     assert!(host.exec("umount", &["--lazy", &data]).success);
 }

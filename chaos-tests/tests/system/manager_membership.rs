@@ -77,7 +77,7 @@ fn cluster_is_recovered_after_the_certificate_of_its_manager_has_expired() {
     second.ok(&["swarm", "join", "--token", token.trim(), first.addr()]);
     first.ok(&["service", "create", "-d", "--name", "web", "--mode", "global", "skep/whoami"]);
     first.await_replicas("web", "2/2");
-    assert!(first.log().contains("replaced this node's expired certificate"), "is faketime installed?");
+    assert!(first.log().contains("had_expired=true"), "is faketime installed?");
 }
 
 #[test]
@@ -95,6 +95,15 @@ fn cluster_is_recovered_after_the_certificate_files_of_its_manager_were_damaged(
         manager.ok(&["swarm", "init", "--force-new-cluster"]);
         assert!(manager.ok(&["config", "ls"]).contains("kept"));
     }
+    // A certificate with a wrong signature can still be parsed.
+    manager.stop_daemon();
+    let certificate = swarm.join("certificates/swarm-node.crt");
+    let mut pem = std::fs::read(&certificate).unwrap();
+    let in_signature = (0..pem.len() - 50).rev().find(|&at| pem[at] != b'\n').unwrap();
+    pem[in_signature] = if pem[in_signature] == b'A' { b'B' } else { b'A' };
+    std::fs::write(certificate, pem).unwrap();
+    manager.start_daemon();
+    manager.ok(&["swarm", "init", "--force-new-cluster"]);
     manager.ok(&["service", "create", "-d", "--name", "web", "--mode", "global", "skep/whoami"]);
     manager.await_replicas("web", "2/2");
 

@@ -73,28 +73,26 @@ impl Swarm {
 
 impl ActiveNode {
     /// Starts the manager as the only one of the recovered swarm, with the address `addr`. Replaces
-    /// the node's certificate if it has expired, which is common after restoring a backup.
+    /// the node's certificate, which may be damaged, or have expired if it comes from a backup.
     pub(super) async fn start_recovered_manager(&self, addr: String) -> anyhow::Result<()> {
         let manager = self.start_first_manager(Some(addr)).await?;
-        if self.tls.peer().is_valid_at(SystemTime::now()) {
-            return Ok(());
-        }
+        let had_expired = !self.tls.peer().is_valid_at(SystemTime::now());
         let pending = PendingIdentity::generate()?;
         let issued = manager.issue_own_certificate(pending.request_pem()?).await;
         let issued = issued.map_err(|status| anyhow::anyhow!("cannot renew the certificate: {}", status.message()))?;
         let [certificate, root] = [issued.certificate_pem, issued.root_certificate_pem].map(String::from_utf8);
         let identity = pending.certified(&certificate?, &root?)?;
         self.replace_identity(|_| identity).await?;
-        tracing::info!("replaced this node's expired certificate");
+        tracing::info!(had_expired, "replaced this node's certificate");
         Ok(())
     }
 }
 
-/// Returns a temporary identity for a manager whose own is damaged. No node trusts it. It has
-/// already expired, so [`ActiveNode::start_recovered_manager`] replaces it.
-pub(super) fn expired_identity(node: NodeId) -> anyhow::Result<NodeIdentity> {
+/// Returns a temporary identity for a manager whose own is damaged. No node trusts it.
+/// [`ActiveNode::start_recovered_manager`] replaces it.
+pub(super) fn temporary_identity(node: NodeId) -> anyhow::Result<NodeIdentity> {
     const DAY: Duration = Duration::from_secs(24 * 3600);
-    let issued_at = SystemTime::now() - 2 * DAY;
+    let issued_at = SystemTime::now();
     let ((root, _), pending) = (RootAuthority::generate(issued_at)?, PendingIdentity::generate()?);
     let subject = Subject { node, role: NodeRole::Manager, cluster: ClusterId::random() };
     let certificate = root.sign(&pending.request_pem()?, subject, 0, DAY, issued_at)?;
