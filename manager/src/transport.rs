@@ -379,9 +379,10 @@ mod tests {
     async fn anonymous_peer_that_never_reads_is_disconnected() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = listener.local_addr().unwrap().to_string();
-        let AcceptedConnections { mut grpc, .. } = accept(listener, &identity(), CancellationToken::new()).unwrap();
+        let AcceptedConnections { mut anonymous_grpc, .. } =
+            accept(listener, &identity(), CancellationToken::new()).unwrap();
         let _client = connect(&addr, skep_pki::pinned_client_config(&[GRPC]).unwrap().0.into()).await.unwrap();
-        let mut stream = grpc.recv().await.unwrap().unwrap();
+        let mut stream = anonymous_grpc.recv().await.unwrap().unwrap();
         // Pause tokio's clock. It then jumps to the next timer as soon as the write blocks on full
         // socket buffers, so the test does not wait in real time.
         tokio::time::pause();
