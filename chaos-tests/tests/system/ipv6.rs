@@ -358,16 +358,18 @@ fn swarm_works_without_ipv4_between_its_nodes() {
     });
     for encrypted in [true, false] {
         let option = format!("encrypted={encrypted}");
-        first.ok(&["network", "create", "-d", "overlay", "--ipv6", "--opt", &option, "wide"]);
+        let subnets = ["--subnet", "10.9.0.0/24", "--subnet", "fd00:9::/64"];
+        first
+            .ok(&[&["network", "create", "-d", "overlay", "--ipv6", "--opt", &option], &subnets[..], &["wide"]]
+                .concat());
         let create = ["service", "create", "-d", "--name", "a", "--mode", "global", "--network", "wide"];
         first.ok(&[&create[..], &["--publish", "8080:8000", "skep/whoami"]].concat());
         first.await_replicas("a", "3/3");
-        for address in cluster.host(2).inside("a", &["hostname", "-I"]).split_whitespace() {
-            let url = if address.contains(':') {
-                format!("http://[{address}]:8000/")
-            } else {
-                format!("http://{address}:8000/")
-            };
+        // The other two addresses are in the ingress network, which does not connect tasks.
+        let addresses = cluster.host(2).inside("a", &["hostname", "-I"]);
+        for prefix in ["10.9.0.", "fd00:9::"] {
+            let address = addresses.split_whitespace().find(|address| address.starts_with(prefix)).unwrap();
+            let url = format!("http://{}/", SocketAddr::new(address.parse().unwrap(), 8000));
             let answer = first.inside("a", &["curl", "-s", "-m", "3", "-g", &url]);
             assert!(answer.starts_with("Hostname: "), "{option}, {url}: {answer:?}");
         }
