@@ -219,7 +219,7 @@ impl BulkEndpoint {
                 continue;
             }
             let Some(anonymous) = self.anonymous.try_admit(incoming.remote_address().ip()) else {
-                // A node repeats its first packet, so it gets in as soon as there is room.
+                // QUIC clients resend their first packet, so a node can connect a moment later.
                 incoming.ignore();
                 continue;
             };

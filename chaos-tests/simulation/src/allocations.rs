@@ -23,7 +23,7 @@ const OTHER_ADDRESSES: u64 = 4;
 pub(crate) fn check_unique(tables: &Tables) -> Result<(), String> {
     for network in tables.networks.iter() {
         if tables.networks.iter().any(|other| other.id != network.id && other.subnet.overlaps(network.subnet)) {
-            return Err(format!("subnet {} overlaps with that of another network", network.subnet));
+            return Err(format!("subnet {} overlaps the subnet of another network", network.subnet));
         }
     }
     let live = tables.tasks.iter().filter(|task| !task.status.state.is_terminal());

@@ -19,7 +19,7 @@ struct ServiceHistory {
     reasons: BTreeMap<TaskId, StopReasons>,
     /// The tasks that were up in the previous state.
     up: Vec<(Slot, TaskId)>,
-    /// Slots in which an update stopped a task, and no other task is up yet.
+    /// Slots whose task an update has stopped, until their next task runs.
     updating: BTreeSet<Slot>,
 }
 
@@ -65,7 +65,7 @@ impl ServiceHistory {
         let before = std::mem::replace(&mut self.up, up);
         let up: BTreeSet<Slot> = self.up.iter().map(|&(slot, _)| slot).collect();
         let wanted: BTreeSet<Slot> = tasks().filter(|task| task.is_runnable()).map(|task| task.slot).collect();
-        // A drain stops the tasks of a node at once, whatever the update settings say.
+        // Update settings do not limit how many tasks a drain stops.
         let drained: BTreeSet<Slot> =
             before.iter().filter(|(_, id)| self.reasons[id].was_drained).map(|&(slot, _)| slot).collect();
         let mut replicas_required = 0;
@@ -94,7 +94,7 @@ impl ServiceHistory {
     }
 }
 
-/// Returns whether a task serves requests: it runs, and has not been told to stop.
+/// Returns whether a task serves requests: it is running, and the managers want it to continue.
 fn is_up(task: &Task) -> bool {
     task.is_runnable() && task.status.state == TaskState::Running
 }

@@ -10,8 +10,8 @@ const PAUSE_MILLIS_MAX: u64 = 1500;
 /// Message delays to choose from, ranging from a LAN to an intercontinental link.
 const DELAYS_MILLIS: [u64; 3] = [1, 10, 100];
 const JUMP_SECONDS_MAX: u64 = 3600;
-/// Times for which a restarted daemon is away. The longest is enough for the leader to mark the node
-/// as down, but not to replace its tasks.
+/// Possible downtimes of a restarted daemon. With the longest, the leader marks the node as down,
+/// but does not replace its tasks yet.
 const DOWNTIMES_MILLIS: [u64; 3] = [10, 500, 4000];
 
 /// Starts or ends a random fault, about once per second. Returns the number of faults.

@@ -413,12 +413,13 @@ fn unfinished_requests_without_a_certificate_cannot_exhaust_a_manager() {
             drop(connection.write_all(&requests).await);
             open.push(connection);
         }
+        // Give the manager time to read the requests. It sends no response to wait for.
         tokio::time::sleep(Duration::from_secs(2)).await;
     });
     let grown = daemon_memory(manager, "VmHWM") - before;
     assert!(grown < 20 << 10, "the daemon grew by {grown} KiB");
 
-    // The metrics port only speaks HTTP/1, which has one request at a time.
+    // The metrics port must refuse HTTP/2, which would allow the same attack.
     let url = "http://127.0.0.1:9324/metrics";
     assert!(manager.exec("curl", &["-sf", url]).success);
     assert!(!manager.exec("curl", &["-sf", "--http2-prior-knowledge", url]).success);

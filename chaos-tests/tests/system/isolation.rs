@@ -29,7 +29,10 @@ fn assert_forgery_is_dropped(receiver: &UdpSocket, [forged, honest]: [IpAddr; 2]
         wait_until("a datagram arrives", LIMIT, || {
             [forged, honest].into_iter().for_each(&send);
             let sender = receiver.recv_from(&mut [0; 16]).map(|(_, sender)| sender.ip().to_canonical());
-            assert!(sender.as_ref().map_or(true, |sender| *sender == honest), "a datagram came from {sender:?}");
+            assert!(
+                sender.as_ref().map_or(true, |sender| *sender == honest),
+                "received a datagram with the forged source {sender:?}"
+            );
             (sender.is_ok(), format!("{sender:?}"))
         });
     }

@@ -28,7 +28,8 @@ pub(super) struct KeyFiles<'a> {
 }
 
 impl KeyFiles<'_> {
-    /// Implements [`ActiveNode::lock_keys`]. `autolock` has the keys with which the files are encrypted.
+    /// Encrypts the files for the unlock key `key`, or decrypts them if it is empty. `autolock` holds
+    /// the current encryption keys, and is updated.
     pub(super) fn lock(&self, autolock: &mut Option<AutolockKeys>, key: &SecretBytes) -> anyhow::Result<()> {
         let file = self.certificates.join(LOCK_FILE);
         if key.is_empty() {

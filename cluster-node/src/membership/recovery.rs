@@ -88,7 +88,7 @@ impl ActiveNode {
     }
 }
 
-/// Returns a temporary identity for a manager whose own is damaged. No node trusts it.
+/// Returns a temporary identity for a manager with damaged certificate files. No node trusts it.
 /// [`ActiveNode::start_recovered_manager`] replaces it.
 pub(super) fn temporary_identity(node: NodeId) -> anyhow::Result<NodeIdentity> {
     const DAY: Duration = Duration::from_secs(24 * 3600);
