@@ -95,6 +95,24 @@ pub(super) fn place(cluster: &ClusterSnapshot<'_>, changes: &mut [TaskChange], w
     assign_resources(cluster, changes);
 }
 
+/// Returns whether a task with the requirements `new` could run on the node of `old`, once `old`
+/// has stopped.
+pub(super) fn fits_in_place_of(cluster: &ClusterSnapshot<'_>, old: &Task, new: &TaskRequirements) -> bool {
+    let Some(&node) = old.node_id.and_then(|node| cluster.nodes.get(&node)) else { return false };
+    let mut view = ClusterView::default();
+    view.set_node(Arc::clone(node));
+    for volume in cluster.tables.volumes.iter() {
+        view.set_volume(Arc::clone(volume));
+    }
+    let stays = |task: &&Arc<Task>| task.id != old.id && task.is_runnable() && task.status.state >= TaskState::Assigned;
+    for task in cluster.tables.tasks_of_node(node.id).filter(stays) {
+        view.add_task(node.id, &requirements(task));
+        view.reserve_volumes(node.id, &task.spec, &task.volumes);
+    }
+    let group = Group { requirements: new.clone(), tasks: Vec::new(), avoided: BTreeSet::new() };
+    check_node(&view, node.id, &group).is_ok()
+}
+
 /// Places a task on `node`, or returns why that is not possible.
 fn place_on(view: &mut ClusterView, node: NodeId, task: &Task) -> Result<NodeAssignment, String> {
     let group = group_of(task);
@@ -186,7 +204,7 @@ fn may_still_use(cluster: &ClusterSnapshot<'_>, node: NodeId, attached: &VolumeA
     !cluster.is_lost(node) || volume.is_some_and(|volume| volume.status_on(node).is_some())
 }
 
-fn requirements(task: &Task) -> TaskRequirements {
+pub(super) fn requirements(task: &Task) -> TaskRequirements {
     TaskRequirements { service: task.service_id, spec: task.spec.clone(), ports: task.ports.clone() }
 }
 

@@ -2,6 +2,7 @@
 //! control the time.
 
 mod random_updates;
+mod updates_without_room;
 mod world;
 
 use std::collections::BTreeMap;
@@ -276,23 +277,6 @@ fn constraint_that_no_node_meets_stops_one_task_until_the_rollback() {
         (world.running().as_str(), world.update_state()),
         ("n1:1 n2:1 n3:1", Some(UpdateState::RollbackCompleted))
     );
-}
-
-#[test]
-fn repeated_updates_that_find_no_node_stop_no_further_tasks() {
-    let mut world = World::new(3, with_update(3, UpdateConfig::ABSENT));
-    world.settle();
-    for version in [1, 2, 2, 3] {
-        world.update(|spec| {
-            spec.force_update = version;
-            spec.placement.constraints = vec!["node.labels.no == x".into()];
-        });
-        world.pass(Duration::from_secs(60));
-        assert_eq!((world.running().as_str(), world.update_state()), ("n2:1 n3:1", Some(UpdateState::Updating)));
-    }
-    world.update(|spec| spec.placement.constraints.clear());
-    world.pass(Duration::from_secs(60));
-    assert_eq!((world.running().as_str(), world.update_state()), ("n1:1 n2:1 n3:1", Some(UpdateState::Completed)));
 }
 
 #[test]

@@ -17,7 +17,7 @@ use skep_api::{Service, Task, TaskState, Timestamp};
 use super::local_volumes::{allows_fresh_volumes, uses_local_volumes};
 use super::restart::{assign_global_task, may_restart};
 use super::service_plan::ServicePlan;
-use super::{ClusterSnapshot, NextWakeup, TaskChange, TaskIdGenerator};
+use super::{ClusterSnapshot, NextWakeup, TaskChange, TaskIdGenerator, placement};
 use crate::control::check_rollback;
 
 /// The progress of an update.
@@ -32,6 +32,8 @@ struct UpdateProgress {
     to_stop: Vec<Slot>,
     /// Slots of a start-first update whose new task has failed. Their old task keeps running.
     still_on_old_task: Vec<Slot>,
+    /// Slots that keep their old task for now, because a new task would find no node.
+    postponed: BTreeSet<Slot>,
     /// Number of slots that are being updated right now: their new task is still starting, or has
     /// run for less than the delay between batches.
     in_flight: usize,
@@ -72,7 +74,7 @@ pub(super) fn advance(
         return;
     }
     stop_live(plan, &progress.to_stop.iter().copied().collect());
-    if progress.dirty.is_empty() && progress.in_flight == 0 {
+    if progress.dirty.is_empty() && progress.postponed.is_empty() && progress.in_flight == 0 {
         finish(plan, cluster, &progress, rolling_back, wakeup);
         return;
     }
@@ -228,24 +230,39 @@ fn measure_progress(
             _ => {}
         }
     }
-    let blocked = if running_dirty.is_empty() { 0 } else { count_blocked_slots(plan) };
+    let waiting = if running_dirty.is_empty() { Vec::new() } else { tasks_without_a_node(plan) };
+    // These slots use up the parallelism even if it was an earlier update that stopped their task.
+    let blocked = waiting.iter().filter(|task| !may_wait_alone(task)).count();
     progress.in_flight += displaced.saturating_sub(revived).max(blocked);
-    progress.dirty.append(&mut running_dirty);
+    progress.postponed = waiting.first().map(|new| slots_without_room(plan, cluster, new)).unwrap_or_default();
+    progress.dirty.extend(running_dirty.iter().filter(|slot| !progress.postponed.contains(slot)));
     progress.failures = failed.len();
     progress
 }
 
-/// Returns the number of slots whose only live task waits for a node, for a reason that would keep
-/// every other new task of the service waiting too.
-///
-/// Stopping more tasks cannot help these slots. They therefore use up the update's parallelism, even
-/// if it was an earlier update that stopped their old task.
-fn count_blocked_slots(plan: &ServicePlan) -> usize {
+/// Returns the tasks of the current spec that wait for a node while their slot has no other task.
+fn tasks_without_a_node(plan: &ServicePlan) -> Vec<&Task> {
     let live = plan.changes.iter().filter(|change| change.is_live()).map(|change| &*change.task);
-    let (old, new): (Vec<&Task>, Vec<&Task>) = live.partition(|task| plan.is_dirty(task));
+    let (old, mut new): (Vec<&Task>, Vec<&Task>) = live.partition(|task| plan.is_dirty(task));
     let with_old_task: BTreeSet<Slot> = old.iter().map(|task| task.slot).collect();
-    let is_blocked = |task: &Task| waits_for_node(task) && !may_wait_alone(task);
-    new.iter().filter(|task| is_blocked(task) && !with_old_task.contains(&task.slot)).count()
+    new.retain(|task| waits_for_node(task) && !with_old_task.contains(&task.slot));
+    new
+}
+
+/// Returns the slots whose running old task would not leave room for a task like `new`.
+///
+/// `new` already waits for a node, so stopping these tasks would only leave more slots empty.
+fn slots_without_room(plan: &ServicePlan, cluster: &ClusterSnapshot<'_>, new: &Task) -> BTreeSet<Slot> {
+    let new = placement::requirements(new);
+    // Check each node only once for each old spec, because a check reads all tasks of the node.
+    let mut checked = BTreeMap::new();
+    let mut fits = |old: &Task| {
+        let key = (old.node_id, Arc::as_ptr(&old.spec));
+        *checked.entry(key).or_insert_with(|| placement::fits_in_place_of(cluster, old, &new))
+    };
+    let live = plan.changes.iter().filter(|change| change.is_live()).map(|change| &*change.task);
+    let old = live.filter(|task| task.status.state == TaskState::Running && plan.is_dirty(task));
+    old.filter(|task| !fits(task)).map(|task| task.slot).collect()
 }
 
 /// Returns whether a task may find no node although other tasks of the same spec do: it competes
