@@ -32,9 +32,15 @@ impl Watermark {
             Ok(()) => {
                 let (index, check) = bytes.split_at(LEN / 2);
                 let index = u64::from_be_bytes(index.try_into().expect("half of 16 bytes"));
-                // A power cut during a write can leave invalid content. Return 0 in that case,
-                // which accepts a log of any length.
-                Ok(if check == (!index).to_be_bytes() { index } else { 0 })
+                if check == (!index).to_be_bytes() {
+                    return Ok(index);
+                }
+                // A power cut during a write can leave invalid content, so accept a log of any
+                // length.
+                tracing::warn!(
+                    "the file raft/store/watermark is damaged: cannot check whether the Raft log is complete"
+                );
+                Ok(0)
             }
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(0),
             Err(error) => Err(error),

@@ -302,6 +302,13 @@ fn damaged_store_is_never_used_and_does_not_stop_the_daemon() {
         (ran.stdout.lines().count() == 20, format!("{ran:?}"))
     });
 
+    host.stop_daemon();
+    std::fs::write(host.data().join("swarm/raft/store/watermark"), [7; 16]).unwrap();
+    host.start_daemon();
+    wait_until("the manager warns that it cannot check its log", LIMIT, || {
+        (host.log().contains("watermark is damaged"), host.log())
+    });
+
     let key = host.data().join("swarm/raft/data.key");
     host.stop_daemon();
     std::fs::write(&key, "skep-data-key 1 plain\nnonsense\n").unwrap();
