@@ -75,7 +75,7 @@ fn check_kernel(release: &str) -> Finding {
 }
 
 fn check_cgroups() -> Finding {
-    let mounts = std::fs::read_to_string("/proc/mounts").unwrap_or_default();
+    let mounts = skep_host_files::disk::read_lossy("/proc/mounts").unwrap_or_default();
     let is_mounted = |kind: &str| mounts.lines().any(|line| line.split(' ').nth(2) == Some(kind));
     match (is_mounted("cgroup2"), is_mounted("cgroup")) {
         (_, true) => finding("cgroups", Severity::Ok, "version 1"),

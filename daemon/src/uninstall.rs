@@ -100,7 +100,7 @@ pub fn daemon_pid(data_root: &Path) -> Option<i32> {
 
 /// Returns the systemd service whose main process is `pid`.
 fn service_of(pid: i32) -> Option<String> {
-    let cgroups = std::fs::read_to_string(format!("/proc/{pid}/cgroup")).ok()?;
+    let cgroups = skep_host_files::disk::read_lossy(format!("/proc/{pid}/cgroup")).ok()?;
     let service = cgroups.lines().find_map(|line| line.rsplit('/').next().filter(|name| name.ends_with(".service")))?;
     let systemctl =
         Command::new("systemctl").args(["show", "--property", "MainPID", "--value", service]).output().ok()?;

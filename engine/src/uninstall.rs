@@ -178,7 +178,7 @@ fn await_exit(pids: &[i32], limit: Duration) {
 /// Returns the directories of a container's cgroup in all hierarchies. Ignores cgroups whose path
 /// lacks the container's id, because they may also contain unrelated processes.
 fn cgroups_of(pid: i32, id: &str) -> Vec<PathBuf> {
-    let text = fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
+    let text = skep_host_files::disk::read_lossy(format!("/proc/{pid}/cgroup")).unwrap_or_default();
     let dir = |line: &str| {
         let mut parts = line.splitn(3, ':').skip(1);
         let (hierarchy, path) = (parts.next()?.trim_start_matches("name="), Path::new(parts.next()?));

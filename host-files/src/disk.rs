@@ -8,6 +8,14 @@ pub use skep_durable_file::sync_directory_of;
 /// Permissions of the engine's own files.
 const MODE: u32 = 0o600;
 
+/// Reads a text file, and replaces bytes that are not valid UTF-8.
+///
+/// Use it for files in `/proc` that contain names of processes, mounts, cgroups or interfaces.
+/// Containers and local users can put any bytes into these names.
+pub fn read_lossy(path: impl AsRef<Path>) -> io::Result<String> {
+    Ok(String::from_utf8_lossy(&fs::read(path)?).into_owned())
+}
+
 /// Replaces the file at `path`. Once this returns, the new content survives a power cut.
 ///
 /// # Errors

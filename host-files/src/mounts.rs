@@ -1,7 +1,7 @@
 //! Reads the mount table and unmounts file systems.
 
+use std::io;
 use std::path::{Path, PathBuf};
-use std::{fs, io};
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 
@@ -21,7 +21,7 @@ pub fn mounts_below(dirs: &[&Path]) -> io::Result<Vec<PathBuf>> {
 }
 
 fn read_mountinfo() -> io::Result<String> {
-    Ok(String::from_utf8_lossy(&fs::read("/proc/self/mountinfo")?).into_owned())
+    crate::disk::read_lossy("/proc/self/mountinfo")
 }
 
 /// Returns the mount points in the text of `/proc/PID/mountinfo`, which escapes some characters as

@@ -303,7 +303,7 @@ fn unusable_layer_error(diff_id: &Digest, what: &str) -> io::Error {
 /// layer's directory name instead of its full path, because the path is different within user
 /// namespaces.
 fn is_mounted(diff_id: &Digest) -> io::Result<bool> {
-    let mounts = fs::read_to_string("/proc/self/mountinfo")?;
+    let mounts = disk::read_lossy("/proc/self/mountinfo")?;
     let name = &short_name(diff_id)[..LAYER_NAME_LEN];
     Ok(mounts.lines().any(|line| line.contains("lowerdir") && line.contains(name)))
 }

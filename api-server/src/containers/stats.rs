@@ -68,7 +68,7 @@ pub(crate) async fn top(
 
 fn table_from_proc(pids: &[i32]) -> Processes {
     let row = |&pid: &i32| {
-        let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+        let status = skep_host_files::disk::read_lossy(format!("/proc/{pid}/status")).ok()?;
         let field = |name: &str| {
             let line = status.lines().find_map(|line| line.strip_prefix(name))?;
             line.split_whitespace().next().map(str::to_owned)
@@ -220,7 +220,7 @@ fn block_count(count: &BlockIoCounter) -> BlkioEntry {
 
 /// Returns the traffic counters of each network interface in the container, except loopback.
 fn networks(pid: i32) -> Option<BTreeMap<String, NetworkStats>> {
-    let text = fs::read_to_string(format!("/proc/{pid}/net/dev")).unwrap_or_default();
+    let text = skep_host_files::disk::read_lossy(format!("/proc/{pid}/net/dev")).unwrap_or_default();
     let mut links = BTreeMap::new();
     for line in text.lines().skip(2) {
         let Some((name, counts)) = line.split_once(':') else { continue };

@@ -523,3 +523,19 @@ fn daemon_without_free_file_descriptors_waits_without_busy_looping() {
     });
     drop(waiting);
 }
+
+#[test]
+fn container_cannot_evade_signals_with_a_process_name_that_is_not_utf8() {
+    require_root!();
+    let cluster = TestCluster::new(1);
+    let host = cluster.host(1);
+    host.start_daemon();
+    host.import_busybox();
+    let script = r"printf '\377' > /proc/self/comm; echo renamed; sleep 1000 & wait";
+    host.ok(&["run", "-d", "--name", "evader", "busybox", "sh", "-c", script]);
+    wait_until("the process has renamed itself", LIMIT, || {
+        let logs = host.ok(&["logs", "evader"]);
+        (logs.contains("renamed"), logs)
+    });
+    host.ok(&["rm", "--force", "evader"]);
+}

@@ -67,6 +67,7 @@ fn requests_during_an_exit_cause_no_internal_errors() {
                 api.post(&format!("{path}/pause"), &Value::Null).unwrap(),
                 api.post(&format!("{path}/unpause"), &Value::Null).unwrap(),
                 api.post(&format!("{path}/update"), &json!({"CpuShares": 512})).unwrap(),
+                api.get(&format!("{path}/top")).unwrap(),
             ] {
                 assert!(matches!(response.status, 200 | 204 | 409), "{response:?}");
             }
@@ -74,4 +75,27 @@ fn requests_during_an_exit_cause_no_internal_errors() {
         assert_eq!(api.delete(&format!("{path}?force=1")).unwrap().status, 204);
     }
     assert!(!host.log().contains("cannot restart a container"), "{}", host.log());
+}
+
+#[test]
+fn exec_during_an_exit_reports_that_the_container_has_stopped() {
+    require_root!();
+    let cluster = start_host();
+    let host = cluster.host(1);
+    let mut api = host.api();
+    let path = format!("/containers/{}", create(host, &json!({"Image": "busybox", "Cmd": ["sleep", "0.1"]})));
+    for _ in 0..25 {
+        assert_eq!(api.post(&format!("{path}/start"), &Value::Null).unwrap().status, 204);
+        let refused = loop {
+            let exec = api.post(&format!("{path}/exec"), &json!({"Cmd": ["true"]})).unwrap();
+            let Some(id) = exec.body["Id"].as_str() else { break exec };
+            let started = api.post(&format!("/exec/{id}/start"), &json!({"Detach": true})).unwrap();
+            if started.status != 200 {
+                break started;
+            }
+        };
+        // The exit deletes execs that were not started yet, so 404 is possible too.
+        assert!(matches!(refused.status, 404 | 409), "{refused:?}");
+        assert_eq!(api.post(&format!("{path}/wait"), &Value::Null).unwrap().status, 200);
+    }
 }

@@ -1,7 +1,7 @@
 //! The cgroups of containers: their paths, limits and statistics.
 
+use std::io;
 use std::path::{Component, Path, PathBuf};
-use std::{fs, io};
 
 use libcgroups::common::{AnyCgroupManager, CgroupConfig, CgroupManager as _, ControllerOpt, create_cgroup_manager};
 use libcontainer::oci_spec::runtime::LinuxResources;
@@ -170,7 +170,7 @@ fn apply(manager: &AnyCgroupManager, limits: Value) -> io::Result<()> {
 
 /// Returns the cgroup directory of a process. Only for cgroups v2.
 pub(crate) fn process_cgroup_dir(pid: i32) -> io::Result<PathBuf> {
-    let cgroups = fs::read_to_string(format!("/proc/{pid}/cgroup"))?;
+    let cgroups = skep_host_files::disk::read_lossy(format!("/proc/{pid}/cgroup"))?;
     let cgroup = cgroups.lines().find_map(|line| line.strip_prefix("0::/"));
     cgroup.map(|cgroup| Path::new(ROOT).join(cgroup)).ok_or_else(|| io::ErrorKind::NotFound.into())
 }

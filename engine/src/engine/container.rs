@@ -13,7 +13,7 @@ use skep_images::digest::Digest;
 use skep_log_drivers::config::FileFormat;
 use tokio::sync::{OwnedMutexGuard, oneshot, watch};
 
-use super::processes::start_ticks;
+use super::processes::is_running;
 use super::{AttachedStreams, ContainerDetails, EngineError};
 use crate::container::config::{ContainerConfig, MountSource, RestartPolicy};
 use crate::container::lifecycle::{ContainerLifecycle, DesiredState, LifecycleAction, LifecycleEvent};
@@ -260,10 +260,10 @@ impl Container {
         self.layers.iter().chain(mounted_layers).cloned().collect()
     }
 
-    /// Returns whether the container's first process still exists. Unlike the recorded state, which
+    /// Returns whether the container's first process still runs. Unlike the recorded state, which
     /// says "running" for a moment after the exit, this asks the kernel.
     pub(super) fn is_alive(&self) -> bool {
-        matches!(&*self.state.borrow(), ContainerState::Running(running) if start_ticks(running.pid).is_some())
+        matches!(&*self.state.borrow(), ContainerState::Running(running) if is_running(running.pid))
     }
 
     /// Returns whether the container is not running. This is already true while the engine releases

@@ -204,6 +204,9 @@ impl Engine {
                     reason = format!("working directory {:?} {problem}", exec.spec.working_dir);
                 }
                 exec.state.send_replace(ExecState::Exited { code, pid: 0 });
+                if !container.is_alive() {
+                    return Err(container.exited_error());
+                }
                 return Err(EngineError::ExecStart(reason));
             }
         };

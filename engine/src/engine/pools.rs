@@ -30,7 +30,7 @@ impl AddressPool {
 /// Returns the first subnet in `pools` that overlaps neither with the networks in `all` nor with a
 /// route of the host. Returns `None` if no subnet is free.
 pub(super) fn free_subnet(all: &[LocalNetwork], pools: &[AddressPool]) -> Option<Subnet> {
-    let routes = std::fs::read_to_string("/proc/net/route").unwrap_or_default();
+    let routes = skep_host_files::disk::read_lossy("/proc/net/route").unwrap_or_default();
     let routed: Vec<Subnet> = routes.lines().skip(1).filter_map(route).collect();
     let pools = pools.iter();
     pools.flat_map(|pool| pool.base.parts(pool.prefix_len).collect::<Vec<_>>()).find(|subnet| {
