@@ -337,7 +337,7 @@ async fn check_busy_session_ends_on_removal(manager: &Host, worker: &NodeIdentit
 }
 
 /// Returns a field of `/proc/PID/status` of a host's daemon, in KiB.
-fn daemon_memory(host: &Host, name: &str) -> i64 {
+pub(crate) fn daemon_memory(host: &Host, name: &str) -> i64 {
     let status = std::fs::read_to_string(format!("/proc/{}/status", host.daemon_pid())).unwrap();
     let line = status.lines().find_map(|line| line.strip_prefix(name)).unwrap();
     line.trim_matches([':', ' ', '\t', 'k', 'B']).parse().unwrap()
@@ -522,20 +522,4 @@ fn daemon_without_free_file_descriptors_waits_without_busy_looping() {
         (ran.success, ran.stderr)
     });
     drop(waiting);
-}
-
-#[test]
-fn container_cannot_evade_signals_with_a_process_name_that_is_not_utf8() {
-    require_root!();
-    let cluster = TestCluster::new(1);
-    let host = cluster.host(1);
-    host.start_daemon();
-    host.import_busybox();
-    let script = r"printf '\377' > /proc/self/comm; echo renamed; sleep 1000 & wait";
-    host.ok(&["run", "-d", "--name", "evader", "busybox", "sh", "-c", script]);
-    wait_until("the process has renamed itself", LIMIT, || {
-        let logs = host.ok(&["logs", "evader"]);
-        (logs.contains("renamed"), logs)
-    });
-    host.ok(&["rm", "--force", "evader"]);
 }

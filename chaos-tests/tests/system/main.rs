@@ -25,6 +25,7 @@ mod engine_edge_cases;
 mod execs;
 mod faults;
 mod firewalls;
+mod hostile_containers;
 mod hostile_images;
 mod hostile_mounts;
 mod image_sharing;

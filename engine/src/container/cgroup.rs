@@ -7,8 +7,10 @@ use libcgroups::common::{AnyCgroupManager, CgroupConfig, CgroupManager as _, Con
 use libcontainer::oci_spec::runtime::LinuxResources;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use skep_host_files::disk;
 
 use crate::container::usage::ResourceUsage;
+use crate::sys;
 
 pub(crate) const ROOT: &str = "/sys/fs/cgroup";
 
@@ -141,6 +143,19 @@ impl Cgroup {
         apply(&self.reader(id)?, limits)
     }
 
+    /// Sends SIGKILL to all processes in the cgroup of the container `id`.
+    pub(crate) fn kill_all(&self, id: &str) -> io::Result<()> {
+        for pid in self.reader(id)?.get_all_pids().map_err(io::Error::other)? {
+            let Ok(process) = sys::pidfd_open(pid.as_raw()) else { continue };
+            // Check the cgroup again, because another process may have reused the id.
+            if disk::read_lossy(format!("/proc/{pid}/cgroup")).is_ok_and(|cgroups| cgroups.contains(id)) {
+                // Ignore errors: the process may have just exited.
+                drop(sys::pidfd_signal(&process, libc::SIGKILL));
+            }
+        }
+        Ok(())
+    }
+
     /// Returns the container's resource usage.
     pub(crate) fn usage(&self, id: &str) -> io::Result<ResourceUsage> {
         if has_cgroups_v2() {
@@ -170,7 +185,7 @@ fn apply(manager: &AnyCgroupManager, limits: Value) -> io::Result<()> {
 
 /// Returns the cgroup directory of a process. Only for cgroups v2.
 pub(crate) fn process_cgroup_dir(pid: i32) -> io::Result<PathBuf> {
-    let cgroups = skep_host_files::disk::read_lossy(format!("/proc/{pid}/cgroup"))?;
+    let cgroups = disk::read_lossy(format!("/proc/{pid}/cgroup"))?;
     let cgroup = cgroups.lines().find_map(|line| line.strip_prefix("0::/"));
     cgroup.map(|cgroup| Path::new(ROOT).join(cgroup)).ok_or_else(|| io::ErrorKind::NotFound.into())
 }

@@ -94,7 +94,9 @@ fn resolve_in(passwd: &str, group: &str, spec: &str, extra_groups: &[String]) ->
     }
     groups.sort_unstable();
     groups.dedup();
-    Ok(ResolvedUser { uid, gid, groups, home: if home.is_empty() { "/".into() } else { home.to_owned() } })
+    // The home directory becomes an environment variable, which cannot contain NUL.
+    let home = if home.is_empty() || home.contains('\0') { "/" } else { home };
+    Ok(ResolvedUser { uid, gid, groups, home: home.to_owned() })
 }
 
 #[cfg(test)]
@@ -124,6 +126,11 @@ mod tests {
         check("0:2147483648", Err(UserError::OutOfRange("2147483648".into())));
         check("nobody", Err(UserError::UnknownUser("nobody".into())));
         check("web:none", Err(UserError::UnknownGroup("none".into())));
+    }
+
+    #[test]
+    fn home_directory_with_a_nul_byte_is_ignored() {
+        assert_eq!(resolve_in("root:x:0:0::/a\0b:/bin/sh", "", "root", &[]).unwrap().home, "/");
     }
 
     #[test]

@@ -19,6 +19,9 @@ use crate::sys;
 
 /// The maximum time to wait for a container to exit after SIGKILL.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
+/// The interval at which all processes of a container are killed while its first process survives
+/// SIGKILL.
+const KILL_ALL_INTERVAL: Duration = Duration::from_secs(1);
 /// The default time between the stop signal and SIGKILL.
 const STOP_GRACE: Duration = Duration::from_secs(10);
 /// The maximum time that the automatic removal of a container waits for readers of its log.
@@ -324,9 +327,7 @@ impl Engine {
             return exit;
         }
         self.kill_unless_exited(container, "SIGKILL").await?;
-        tokio::time::timeout(KILL_TIMEOUT, self.wait(&container.id)).await.unwrap_or_else(|_| {
-            Err(EngineError::WrongState { id: container.id.clone(), found: "running", wanted: "killed" })
-        })
+        tokio::time::timeout(KILL_TIMEOUT, self.wait(&container.id)).await.map_err(|_| not_killed(container))?
     }
 
     /// Like [`kill`](Self::kill), but succeeds if the container has just exited on its own.
@@ -336,7 +337,8 @@ impl Engine {
     }
 
     /// Sends a signal, given by name or number, to a container's first process.
-    /// SIGKILL and the stop signal also cancel an automatic restart.
+    /// SIGKILL and the stop signal also cancel an automatic restart. After SIGKILL, waits until the
+    /// process has exited.
     pub async fn kill(&self, name: &str, signal: &str) -> Result<(), EngineError> {
         let container = self.find(name)?;
         let number = parse_signal(signal).ok_or_else(|| EngineError::Signal(signal.to_owned()))?;
@@ -349,7 +351,36 @@ impl Engine {
                 return Ok(());
             }
         }
-        self.send_signal(&container, number)
+        let state = container.state();
+        self.send_signal(&container, number)?;
+        match state {
+            ContainerState::Running(running) if number == libc::SIGKILL => {
+                self.finish_kill(&container, running.pid).await
+            }
+            ContainerState::Running(_)
+            | ContainerState::Created
+            | ContainerState::Restarting(_)
+            | ContainerState::Exited(_) => Ok(()),
+        }
+    }
+
+    /// Waits until a container's first process `pid` has exited after SIGKILL.
+    ///
+    /// The kernel only kills the other processes once the first one exits, and one of them can
+    /// prevent that exit with `ptrace`. If the exit takes long, this function kills them itself.
+    async fn finish_kill(&self, container: &Container, pid: i32) -> Result<(), EngineError> {
+        let mut exit = std::pin::pin!(wait_process(pid));
+        let deadline = Instant::now() + KILL_TIMEOUT;
+        while tokio::time::timeout(KILL_ALL_INTERVAL, &mut exit).await.is_err() {
+            if Instant::now() >= deadline {
+                return Err(not_killed(container));
+            }
+            let cgroup = self.cgroup(container);
+            if let Err(error) = container.use_cgroup(|| cgroup.kill_all(&container.id)) {
+                tracing::warn!(container = %container.id, %error, "cannot kill the processes of a container");
+            }
+        }
+        Ok(())
     }
 
     fn send_signal(&self, container: &Container, number: i32) -> Result<(), EngineError> {
@@ -463,6 +494,10 @@ impl Container {
         self.handle(LifecycleEvent::StopRequested);
         self.try_save_state();
     }
+}
+
+fn not_killed(container: &Container) -> EngineError {
+    EngineError::Conflict(format!("container {} did not exit within {KILL_TIMEOUT:?} after SIGKILL", container.id))
 }
 
 /// Returns the exit code and the message to report for a failed start.

@@ -2,6 +2,7 @@
 //! linked containers are added to `/etc/hosts` and described in environment variables.
 
 use std::collections::BTreeMap;
+use std::io::Read as _;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::{fs, io};
@@ -10,6 +11,10 @@ use skep_local_net::DEFAULT_NETWORK;
 
 use super::{Container, Engine, EngineError, disk_error};
 use crate::container::config::{ContainerConfig, ContainerLink, NetworkMode};
+
+/// The maximum size in bytes of an `/etc/hosts` that the engine reads. The container can make the
+/// file as large as it likes.
+const HOSTS_LEN_MAX: u64 = 1 << 20;
 
 /// Environment variables that `--link` does not copy from the linked container, because every
 /// container has its own values.
@@ -168,15 +173,14 @@ impl Engine {
             if aliases.is_empty() {
                 continue;
             }
-            let path = other.dirs.data.join("hosts");
-            let renewed = fs::read_to_string(&path).and_then(|text| {
+            let renewed = other.read_hosts().and_then(|text| {
                 let renew = |line: &str| match line.split_once('\t') {
                     Some((_, names)) if aliases.iter().any(|link| is_hosts_entry(line, link)) => {
                         format!("{address}\t{names}\n")
                     }
                     _ => format!("{line}\n"),
                 };
-                fs::write(&path, text.lines().map(renew).collect::<String>())
+                fs::write(other.dirs.data.join("hosts"), text.lines().map(renew).collect::<String>())
             });
             if let Err(error) = renewed {
                 tracing::warn!(container = %other.id, %error, "cannot update the address of a linked container");
@@ -214,12 +218,23 @@ impl Engine {
 }
 
 impl Container {
+    /// Reads the container's `/etc/hosts`. Fails if it is larger than [`HOSTS_LEN_MAX`].
+    fn read_hosts(&self) -> io::Result<String> {
+        let mut file = fs::File::open(self.dirs.data.join("hosts"))?.take(HOSTS_LEN_MAX + 1);
+        let mut text = String::new();
+        file.read_to_string(&mut text)?;
+        if file.limit() == 0 {
+            return Err(io::Error::other(format!("/etc/hosts is larger than {HOSTS_LEN_MAX} bytes")));
+        }
+        Ok(text)
+    }
+
     /// Returns the lines that links have added to the `/etc/hosts` of this running container. Reads
     /// the file instead of computing the lines again, because a linked container may have stopped
     /// and then has no address.
     pub(super) fn link_hosts_entries(&self) -> Vec<String> {
         let config = self.config();
-        let text = fs::read_to_string(self.dirs.data.join("hosts")).unwrap_or_default();
+        let text = self.read_hosts().unwrap_or_default();
         let entries = text.lines().filter(|line| config.links.iter().any(|link| is_hosts_entry(line, link)));
         entries.map(str::to_owned).filter(|line| !config.hosts.contains(line)).collect()
     }
