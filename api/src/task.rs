@@ -121,7 +121,7 @@ pub struct TaskSpec {
     pub resources: ResourceRequirements,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub restart_policy: Option<RestartPolicy>,
-    #[serde(skip_serializing_if = "is_zero")]
+    /// Always present in JSON: `docker service update --replicas-max-per-node` crashes without it.
     pub placement: Placement,
     /// A counter. Changing it replaces every task.
     pub force_update: u64,

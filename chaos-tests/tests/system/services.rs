@@ -391,6 +391,9 @@ fn docker_client_manages_services() {
     assert!(ok(&["service", "ps", "web"]).contains("Running"));
     assert!(ok(&["service", "update", "--env-add", "A=1", "web"]).contains("converged"));
     assert!(ok(&["service", "logs", "web"]).contains("whoami listens"));
+    // Recent clients crash with `--replicas-max-per-node` if the spec has no `Placement`.
+    assert!(host.api().get("/services/web").unwrap().body["Spec"]["TaskTemplate"]["Placement"].is_object());
+    ok(&["service", "update", "-d", "--replicas-max-per-node", "1", "web"]);
     assert!(ok(&["info", "-f", "{{.Swarm.LocalNodeState}}"]).contains("active"));
     let (success, _, stderr) = docker(&["service", "create", "--name", "web", "skep/whoami"]);
     assert!(!success && stderr.contains("already exists"), "{stderr}");
