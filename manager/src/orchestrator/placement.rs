@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use skep_api::generic_resource::{self, GenericResource};
 use skep_api::task::{Slot, TaskStatus, VolumeAttachment};
-use skep_api::{NodeId, ServiceId, Task, TaskId, TaskState};
+use skep_api::{Node, NodeId, ServiceId, Task, TaskId, TaskState};
 use skep_scheduler::{ClusterView, Group, TaskRequirements, check_node, place as schedule};
 
 use super::local_volumes::{LostVolume, VolumeMap};
@@ -22,6 +22,17 @@ struct NodeAssignment {
     volumes: Vec<VolumeAttachment>,
 }
 
+/// The order in which tasks get a node. It keeps other tasks from taking the room that a task
+/// leaves for its replacement.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Priority {
+    /// The slot still has an old task on a node.
+    Occupied,
+    /// The slot's old task has ended, on a node that is still available.
+    Vacated,
+    NewSlot,
+}
+
 /// Assigns a node to every task that waits for one. If that is not possible, stores the reason in
 /// the task's status.
 pub(super) fn place(cluster: &ClusterSnapshot<'_>, changes: &mut [TaskChange], wakeup: &mut NextWakeup) {
@@ -32,19 +43,15 @@ pub(super) fn place(cluster: &ClusterSnapshot<'_>, changes: &mut [TaskChange], w
     let waiting = || changes.iter().filter(|change| waits(change)).map(|change| &*change.task);
     let mut volumes = VolumeMap::new(cluster, changes, waiting());
     let mut view = cluster_view(cluster, changes);
-    let mut groups: BTreeMap<(ServiceId, usize), Group> = BTreeMap::new();
+    let mut groups: BTreeMap<(Priority, ServiceId, usize), Group> = BTreeMap::new();
     let mut decisions: BTreeMap<TaskId, Result<NodeAssignment, String>> = BTreeMap::new();
-    // First schedule the tasks whose slot still has an old task on a node. Otherwise, another new
-    // task could take the room that the old task frees for its replacement.
-    let is_lost = |task: &Task| task.node_id.is_none_or(|node| cluster.is_lost(node));
-    let existing = changes.iter().filter(|change| uses_node_resources(change) && !is_lost(&change.task));
-    let occupied: BTreeSet<(ServiceId, Slot)> =
-        existing.map(|change| (change.task.service_id, change.task.slot)).collect();
-    let is_first = |task: &&Task| occupied.contains(&(task.service_id, task.slot));
-    let (first, others): (Vec<&Task>, Vec<&Task>) = waiting().partition(is_first);
+    let priorities = slot_priorities(cluster, changes);
+    let priority = |task: &Task| priorities.get(&(task.service_id, task.slot)).copied().unwrap_or(Priority::NewSlot);
+    let mut tasks: Vec<&Task> = waiting().collect();
+    tasks.sort_by_cached_key(|task| priority(task));
     // Cache the result per service, because checking dependencies reads all of the service's tasks.
     let mut unmet_dependencies = BTreeMap::new();
-    for task in first.into_iter().chain(others) {
+    for task in tasks {
         let service = cluster.tables.services.get(task.service_id);
         let unmet_dependency = unmet_dependencies.entry(task.service_id).or_insert_with(|| {
             let new = service.filter(|service| !dependencies::has_run(cluster.tables, service))?;
@@ -73,7 +80,7 @@ pub(super) fn place(cluster: &ClusterSnapshot<'_>, changes: &mut [TaskChange], w
             let decision = place_without_sharing(&mut view, task, lost);
             decisions.insert(task.id, decision.inspect(|place| volumes.record_placement(task, place.node)));
         } else {
-            let key = (task.service_id, Arc::as_ptr(&task.spec) as usize);
+            let key = (priority(task), task.service_id, Arc::as_ptr(&task.spec) as usize);
             let group = groups.entry(key).or_insert_with(|| group_of(task));
             group.tasks.push(task.id);
             group.avoided.extend(affinity.avoided);
@@ -95,10 +102,37 @@ pub(super) fn place(cluster: &ClusterSnapshot<'_>, changes: &mut [TaskChange], w
     assign_resources(cluster, changes);
 }
 
-/// Returns whether a task with the requirements `new` could run on the node of `old`, once `old`
-/// has stopped.
-pub(super) fn fits_in_place_of(cluster: &ClusterSnapshot<'_>, old: &Task, new: &TaskRequirements) -> bool {
-    let Some(&node) = old.node_id.and_then(|node| cluster.nodes.get(&node)) else { return false };
+/// Returns the priority of each slot that has or had a task on an available node.
+fn slot_priorities(cluster: &ClusterSnapshot<'_>, changes: &[TaskChange]) -> BTreeMap<(ServiceId, Slot), Priority> {
+    let mut priorities = BTreeMap::new();
+    for change in changes {
+        let task = &change.task;
+        let priority = match task.node_id {
+            Some(node) if uses_node_resources(change) && !cluster.is_lost(node) => Priority::Occupied,
+            Some(node) if task.running_since.is_some() && !cluster.must_evict_tasks(node) => Priority::Vacated,
+            Some(_) | None => continue,
+        };
+        let best = priorities.entry((task.service_id, task.slot)).or_insert(priority);
+        *best = priority.min(*best);
+    }
+    priorities
+}
+
+/// Returns whether stopping `old` leaves room for a task with the requirements `new`.
+pub(super) fn leaves_room(cluster: &ClusterSnapshot<'_>, old: &Task, new: &TaskRequirements) -> bool {
+    let mut group = Group { requirements: new.clone(), tasks: Vec::new(), avoided: BTreeSet::new() };
+    if old.volumes.is_empty() {
+        let node = old.node_id.and_then(|node| cluster.nodes.get(&node));
+        return node.is_some_and(|node| fits_without(cluster, node, old, &group));
+    }
+    // The old task releases its cluster volumes, and the new one may use them on another node.
+    let mounts = &mut Arc::make_mut(&mut group.requirements.spec).container.mounts;
+    mounts.retain(|mount| !old.volumes.iter().any(|held| held.source == mount.source));
+    cluster.nodes.values().any(|node| fits_without(cluster, node, old, &group))
+}
+
+/// Returns whether a task of `group` could run on `node` if `old` did not exist.
+fn fits_without(cluster: &ClusterSnapshot<'_>, node: &Arc<Node>, old: &Task, group: &Group) -> bool {
     let mut view = ClusterView::default();
     view.set_node(Arc::clone(node));
     for volume in cluster.tables.volumes.iter() {
@@ -109,8 +143,7 @@ pub(super) fn fits_in_place_of(cluster: &ClusterSnapshot<'_>, old: &Task, new: &
         view.add_task(node.id, &requirements(task));
         view.reserve_volumes(node.id, &task.spec, &task.volumes);
     }
-    let group = Group { requirements: new.clone(), tasks: Vec::new(), avoided: BTreeSet::new() };
-    check_node(&view, node.id, &group).is_ok()
+    check_node(&view, node.id, group).is_ok()
 }
 
 /// Places a task on `node`, or returns why that is not possible.
@@ -204,7 +237,7 @@ fn may_still_use(cluster: &ClusterSnapshot<'_>, node: NodeId, attached: &VolumeA
     !cluster.is_lost(node) || volume.is_some_and(|volume| volume.status_on(node).is_some())
 }
 
-pub(super) fn requirements(task: &Task) -> TaskRequirements {
+fn requirements(task: &Task) -> TaskRequirements {
     TaskRequirements { service: task.service_id, spec: task.spec.clone(), ports: task.ports.clone() }
 }
 

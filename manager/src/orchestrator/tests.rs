@@ -264,12 +264,12 @@ fn tasks_that_complete_are_updated_without_failures() {
 }
 
 #[test]
-fn constraint_that_no_node_meets_stops_one_task_until_the_rollback() {
+fn constraint_that_no_node_meets_is_rolled_back_without_stopping_a_task() {
     let mut world = World::new(3, with_update(3, UpdateConfig::ABSENT));
     world.settle();
     world.update(|spec| spec.placement.constraints = vec!["node.labels.no == x".into()]);
     world.pass(Duration::from_secs(60));
-    assert_eq!(world.tables.tasks.iter().filter(|task| task.is_runnable() && task.running_since.is_some()).count(), 2);
+    assert_eq!(world.tables.tasks.iter().filter(|task| task.is_runnable() && task.running_since.is_some()).count(), 3);
     let now = world.now;
     world.change(|service| super::roll_back(service, now, "requested"));
     world.pass(Duration::from_secs(60));

@@ -8,13 +8,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use skep_api::container::{Mount, MountKind};
-use skep_api::resources::Resources;
+use skep_api::container::Mount;
 use skep_api::service::{FailureAction, UpdateConfig, UpdateOrder, UpdateState, UpdateStatus};
 use skep_api::task::{RestartCondition, Slot};
 use skep_api::{Service, Task, TaskState, Timestamp};
+use skep_scheduler::TaskRequirements;
 
-use super::local_volumes::{allows_fresh_volumes, uses_local_volumes};
+use super::local_volumes::allows_fresh_volumes;
 use super::restart::{assign_global_task, may_restart};
 use super::service_plan::ServicePlan;
 use super::{ClusterSnapshot, NextWakeup, TaskChange, TaskIdGenerator, placement};
@@ -32,8 +32,6 @@ struct UpdateProgress {
     to_stop: Vec<Slot>,
     /// Slots of a start-first update whose new task has failed. Their old task keeps running.
     still_on_old_task: Vec<Slot>,
-    /// Slots that keep their old task for now, because a new task would find no node.
-    postponed: BTreeSet<Slot>,
     /// Number of slots that are being updated right now: their new task is still starting, or has
     /// run for less than the delay between batches.
     in_flight: usize,
@@ -68,13 +66,13 @@ pub(super) fn advance(
     let started_at = plan.service.update_status.as_ref().map_or(cluster.now, |status| status.started_at);
     let rolling_back = state == Some(UpdateState::RollbackStarted);
     let config = config(&plan.service, rolling_back);
-    replace_by_prepared_tasks(plan, config.order);
+    replace_by_prepared_tasks(plan, cluster, config.order);
     let progress = measure_progress(plan, cluster, &config, started_at, wakeup);
     if too_many_failures(&progress, &config) && handle_failure(plan, cluster, &config, rolling_back) {
         return;
     }
     stop_live(plan, &progress.to_stop.iter().copied().collect());
-    if progress.dirty.is_empty() && progress.postponed.is_empty() && progress.in_flight == 0 {
+    if progress.dirty.is_empty() && progress.in_flight == 0 {
         finish(plan, cluster, &progress, rolling_back, wakeup);
         return;
     }
@@ -82,8 +80,9 @@ pub(super) fn advance(
         0 => usize::MAX,
         limit => usize::try_from(limit).unwrap_or(usize::MAX).saturating_sub(progress.in_flight),
     };
-    let batch = &progress.dirty[..progress.dirty.len().min(free_capacity)];
-    replace_tasks(plan, cluster, batch, config.order, ids);
+    if free_capacity > 0 {
+        replace_tasks(plan, cluster, &progress.dirty, free_capacity, config.order, ids);
+    }
 }
 
 /// Stores `reason` in the service's update status, to tell users why the update has not begun.
@@ -202,6 +201,8 @@ fn measure_progress(
             },
             (false, None) if new.is_empty() && old.iter().any(runs) => running_dirty.push(slot),
             (false, None) if new.is_empty() => progress.dirty.push(slot),
+            // An earlier update to the same spec has created the new task.
+            (false, None) => progress.in_flight += 1,
             (_, Some(_)) if has_failed => {}
             (_, Some(newest)) => match newest.running_since {
                 None if waits_for_node(newest) && old.is_empty() => {
@@ -227,52 +228,13 @@ fn measure_progress(
                 progress.in_flight +=
                     usize::from(newest.is_some_and(|task| is_restarting(plan, cluster, task, &tasks, wakeup)));
             }
-            _ => {}
+            (true, None) => {}
         }
     }
-    let waiting = if running_dirty.is_empty() { Vec::new() } else { tasks_without_a_node(plan) };
-    // These slots use up the parallelism even if it was an earlier update that stopped their task.
-    let blocked = waiting.iter().filter(|task| !may_wait_alone(task)).count();
-    progress.in_flight += displaced.saturating_sub(revived).max(blocked);
-    progress.postponed = waiting.first().map(|new| slots_without_room(plan, cluster, new)).unwrap_or_default();
-    progress.dirty.extend(running_dirty.iter().filter(|slot| !progress.postponed.contains(slot)));
+    progress.in_flight += displaced.saturating_sub(revived);
+    progress.dirty.append(&mut running_dirty);
     progress.failures = failed.len();
     progress
-}
-
-/// Returns the tasks of the current spec that wait for a node while their slot has no other task.
-fn tasks_without_a_node(plan: &ServicePlan) -> Vec<&Task> {
-    let live = plan.changes.iter().filter(|change| change.is_live()).map(|change| &*change.task);
-    let (old, mut new): (Vec<&Task>, Vec<&Task>) = live.partition(|task| plan.is_dirty(task));
-    let with_old_task: BTreeSet<Slot> = old.iter().map(|task| task.slot).collect();
-    new.retain(|task| waits_for_node(task) && !with_old_task.contains(&task.slot));
-    new
-}
-
-/// Returns the slots whose running old task would not leave room for a task like `new`.
-///
-/// `new` already waits for a node, so stopping these tasks would only leave more slots empty.
-fn slots_without_room(plan: &ServicePlan, cluster: &ClusterSnapshot<'_>, new: &Task) -> BTreeSet<Slot> {
-    let new = placement::requirements(new);
-    // Check each node only once for each old spec, because a check reads all tasks of the node.
-    let mut checked = BTreeMap::new();
-    let mut fits = |old: &Task| {
-        let key = (old.node_id, Arc::as_ptr(&old.spec));
-        *checked.entry(key).or_insert_with(|| placement::fits_in_place_of(cluster, old, &new))
-    };
-    let live = plan.changes.iter().filter(|change| change.is_live()).map(|change| &*change.task);
-    let old = live.filter(|task| task.status.state == TaskState::Running && plan.is_dirty(task));
-    old.filter(|task| !fits(task)).map(|task| task.slot).collect()
-}
-
-/// Returns whether a task may find no node although other tasks of the same spec do: it competes
-/// with them for room on the nodes, or it needs a particular node.
-fn may_wait_alone(task: &Task) -> bool {
-    let spec = &task.spec;
-    let competes =
-        spec.resources.reserved() != Resources::default() || spec.placement.max_replicas != 0 || !task.ports.is_empty();
-    let uses_cluster_volumes = spec.container.mounts.iter().any(|mount| mount.kind == MountKind::Cluster);
-    competes || uses_cluster_volumes || uses_local_volumes(task) || matches!(task.slot, Slot::Node(_))
 }
 
 /// Returns whether no node is suitable for the task at the moment.
@@ -387,15 +349,23 @@ fn finish(
     set_status(plan, cluster, state, &message);
 }
 
-/// Replaces the task of each slot in `slots`.
+/// Replaces the tasks of up to `count` slots of `dirty`.
+///
+/// A running task is only stopped now if that makes room for the new one. Otherwise, it keeps
+/// running until the new task has a node. These slots come last, as they may wait for a long time.
 fn replace_tasks(
     plan: &mut ServicePlan,
     cluster: &ClusterSnapshot<'_>,
-    slots: &[Slot],
+    dirty: &[Slot],
+    count: usize,
     order: UpdateOrder,
     ids: TaskIdGenerator<'_>,
 ) {
-    let mut to_stop: BTreeSet<Slot> = slots.iter().copied().collect();
+    let without_room = slots_without_room(plan, cluster);
+    let mut slots = dirty.to_vec();
+    slots.sort_by_key(|slot| without_room.contains(slot));
+    slots.truncate(count);
+    let mut to_stop: BTreeSet<Slot> = slots.iter().copied().filter(|slot| !without_room.contains(slot)).collect();
     let desired = match order {
         // The new task is prepared while the old one stops, and runs after that.
         UpdateOrder::StopFirst => TaskState::Ready,
@@ -408,11 +378,30 @@ fn replace_tasks(
         }
     };
     stop_live(plan, &to_stop);
-    for &slot in slots {
+    for slot in slots {
         let mut change = plan.new_task(cluster, slot, desired, ids);
         assign_global_task(&mut change.task, slot);
         plan.changes.push(change);
     }
+}
+
+/// Returns the slots with a running old task that would not leave room for a new task by stopping.
+fn slots_without_room(plan: &ServicePlan, cluster: &ClusterSnapshot<'_>) -> BTreeSet<Slot> {
+    let spec = &plan.service.spec;
+    let new = TaskRequirements {
+        service: plan.service.id,
+        spec: spec.task_template.clone(),
+        ports: spec.host_ports().cloned().collect(),
+    };
+    // Check each node only once for each old spec, because a check reads all tasks of the node.
+    let mut checked = BTreeMap::new();
+    let mut leaves_room = |old: &Task| {
+        let key = (old.node_id, Arc::as_ptr(&old.spec));
+        *checked.entry(key).or_insert_with(|| placement::leaves_room(cluster, old, &new))
+    };
+    let live = plan.changes.iter().filter(|change| change.is_live()).map(|change| &*change.task);
+    let old = live.filter(|task| task.status.state == TaskState::Running && plan.is_dirty(task));
+    old.filter(|task| !leaves_room(task)).map(|task| task.slot).collect()
 }
 
 fn stop_live(plan: &mut ServicePlan, slots: &BTreeSet<Slot>) {
@@ -424,13 +413,13 @@ fn stop_live(plan: &mut ServicePlan, slots: &BTreeSet<Slot>) {
 /// Unblocks slots in which a new task would wait forever for the old task to stop. With
 /// start-first, starts the new task. With stop-first, stops the old task.
 ///
-/// A slot gets stuck in two cases:
+/// This is necessary in three cases:
 ///
+/// - The old task was kept for lack of room, and now there is room or the new task has a node.
 /// - A rollback restores the spec of a task that was prepared but not yet started.
 /// - The new task needs the old task's port or memory, and the user then switches the update from
 ///   start-first to stop-first.
-///
-fn replace_by_prepared_tasks(plan: &mut ServicePlan, order: UpdateOrder) {
+fn replace_by_prepared_tasks(plan: &mut ServicePlan, cluster: &ClusterSnapshot<'_>, order: UpdateOrder) {
     let waits = |change: &TaskChange| {
         let waits = match order {
             UpdateOrder::StartFirst => change.task.desired_state == TaskState::Ready,
@@ -441,12 +430,16 @@ fn replace_by_prepared_tasks(plan: &mut ServicePlan, order: UpdateOrder) {
     let changes = plan.changes.iter().enumerate();
     let waiting: BTreeMap<Slot, usize> =
         changes.filter(|(_, change)| waits(change)).map(|(at, change)| (change.task.slot, at)).collect();
+    let lacks_node = |change: &TaskChange| change.task.status.state < TaskState::Assigned;
+    let any_lacks_node = waiting.values().any(|&new| lacks_node(&plan.changes[new]));
+    let without_room = if any_lacks_node { slots_without_room(plan, cluster) } else { BTreeSet::new() };
     for at in 0..plan.changes.len() {
         let old = &plan.changes[at];
         let Some(&new) = waiting.get(&old.task.slot) else { continue };
         if old.is_live() && plan.is_dirty(&old.task) {
             match order {
                 UpdateOrder::StartFirst => plan.changes[new].advance_desired_state(TaskState::Running),
+                UpdateOrder::StopFirst if lacks_node(&plan.changes[new]) && without_room.contains(&old.task.slot) => {}
                 UpdateOrder::StopFirst => plan.changes[at].advance_desired_state(TaskState::Shutdown),
             }
         }

@@ -7,7 +7,8 @@ use skep_api::container::{Mount, MountKind};
 use skep_api::node::testing;
 use skep_api::resources::Resources;
 use skep_api::service::{UpdateConfig, UpdateState};
-use skep_api::{ServiceMode, ServiceSpec, TaskSpec};
+use skep_api::{Service, ServiceId, ServiceMode, ServiceSpec, TaskSpec, TaskState};
+use skep_raft_store::Action;
 
 use super::{World, with_update};
 
@@ -44,6 +45,10 @@ fn memory_of_a_node() -> i64 {
     testing::node(1).description.resources.memory_bytes.0
 }
 
+fn waiting_tasks(world: &World) -> usize {
+    world.tables.tasks.iter().filter(|task| task.is_runnable() && task.status.error.contains("node")).count()
+}
+
 /// Updates the service, waits, and returns the number of nodes with a running task.
 fn update(world: &mut World, change: impl FnOnce(&mut TaskSpec)) -> (usize, Option<UpdateState>) {
     world.pass(Duration::from_secs(1));
@@ -53,7 +58,7 @@ fn update(world: &mut World, change: impl FnOnce(&mut TaskSpec)) -> (usize, Opti
 }
 
 #[test]
-fn repeated_updates_that_find_no_node_stop_no_further_tasks() {
+fn updates_that_find_no_node_stop_no_tasks() {
     let obstacles: [fn(&mut TaskSpec); 2] = [
         |spec| reserve(spec, memory_of_a_node() + 1),
         |spec| spec.placement.constraints = vec!["node.labels.no == x".into()],
@@ -68,7 +73,8 @@ fn repeated_updates_that_find_no_node_stop_no_further_tasks() {
                     spec.force_update = version;
                     obstacle(spec);
                 });
-                assert_eq!(result, (2, Some(UpdateState::Updating)), "{name}, version {version}");
+                assert_eq!(result, (3, Some(UpdateState::Updating)), "{name}, version {version}");
+                assert_eq!(waiting_tasks(&world), 1, "{name}, version {version}");
             }
             let repaired = TaskSpec { force_update: 4, ..(*service.task_template).clone() };
             assert_eq!(update(&mut world, |spec| *spec = repaired), (3, Some(UpdateState::Completed)), "{name}");
@@ -77,18 +83,58 @@ fn repeated_updates_that_find_no_node_stop_no_further_tasks() {
 }
 
 #[test]
-fn update_continues_on_the_nodes_that_have_room() {
+fn scaling_down_while_an_update_waits_keeps_the_remaining_tasks() {
+    let mut world = World::new(3, with_update(3, UpdateConfig::ABSENT));
+    update(&mut world, |spec| reserve(spec, memory_of_a_node() + 1));
+    for replicas in [2, 1] {
+        world.change(|service| service.spec.mode = ServiceMode::Replicated { replicas });
+        world.pass(Duration::from_secs(60));
+        assert_eq!(world.running().split_whitespace().count() as u64, replicas);
+    }
+}
+
+#[test]
+fn update_begins_on_the_nodes_that_have_room() {
     let global = ServiceSpec { mode: ServiceMode::Global, ..with_update(0, UpdateConfig::ABSENT) };
     let mut world = World::new(3, global);
+    let renewed = |world: &World| {
+        let new = world.tables.tasks.iter().filter(|task| task.spec.resources.reservations.is_some());
+        new.filter(|task| task.running_since.is_some()).count()
+    };
     world.node(3, |node| node.description.resources.memory_bytes.0 *= 2);
-    for _ in 0..3 {
-        update(&mut world, |spec| reserve(spec, memory_of_a_node() + 1));
-    }
-    let is_new = |spec: &TaskSpec| spec.resources.reservations.is_some();
-    let started = world.tables.tasks.iter().filter(|task| is_new(&task.spec) && task.running_since.is_some());
-    assert_eq!((started.count(), world.running().as_str()), (1, "n2:1 n3:1"));
+    assert_eq!(update(&mut world, |spec| reserve(spec, memory_of_a_node() + 1)), (3, Some(UpdateState::Updating)));
+    assert_eq!(renewed(&world), 1);
 
-    world.node(2, |node| node.description.resources.memory_bytes.0 *= 2);
+    for number in [1, 2] {
+        world.node(number, |node| node.description.resources.memory_bytes.0 *= 2);
+    }
     world.pass(Duration::from_secs(60));
-    assert_eq!((world.running().as_str(), world.update_state()), ("n2:1 n3:1", Some(UpdateState::Completed)));
+    assert_eq!((renewed(&world), world.update_state()), (3, Some(UpdateState::Completed)));
+}
+
+#[test]
+fn task_moves_if_only_another_node_has_room() {
+    let mut world = World::new(2, with_update(1, UpdateConfig::ABSENT));
+    world.settle();
+    assert_eq!(world.running(), "n1:1");
+    world.node(2, |node| node.description.resources.memory_bytes.0 *= 2);
+    let result = update(&mut world, |spec| reserve(spec, memory_of_a_node() + 1));
+    assert_eq!((result, world.running().as_str()), ((1, Some(UpdateState::Completed)), "n2:1"));
+}
+
+#[test]
+fn waiting_tasks_of_another_service_do_not_take_the_room_of_updated_tasks() {
+    let mut spec = with_update(3, UpdateConfig::ABSENT);
+    reserve(Arc::make_mut(&mut spec.task_template), memory_of_a_node());
+    let mut world = World::new(3, spec);
+    world.settle();
+    // Without a priority, the service with the lower id would come first.
+    let mut other = Service { id: ServiceId::from_u128(0), ..world.service().clone() };
+    other.spec.name = "other".into();
+    world.write(vec![Action::Create(other.into())]);
+    for version in 1..=3 {
+        assert_eq!(update(&mut world, |spec| spec.force_update = version), (3, Some(UpdateState::Completed)));
+        let mut running = world.tables.tasks.iter().filter(|task| task.status.state == TaskState::Running);
+        assert!(running.all(|task| task.service_name == "web"), "version {version}");
+    }
 }
