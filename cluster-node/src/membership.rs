@@ -89,8 +89,9 @@ pub enum SwarmError {
     ManagerNotRunning(String),
     #[error(
         "this node is part of a cluster, but cannot take part in it: {0}. It tries again every few seconds. If it is the \
-         only manager, try \"skep swarm init --force-new-cluster\", or restore a backup. Otherwise, use \"skep swarm leave \
-         --force\", which deletes its copy of the cluster's data, and join again."
+         only manager, try \"skep swarm init --force-new-cluster\", or restore a backup. Otherwise, use \"skep node remove\" \
+         on another manager, then \"skep swarm leave --force\" here, which deletes this node's copy of the cluster's data, \
+         and join again."
     )]
     CannotResume(String),
     #[error("{operation} failed: {reason}")]
@@ -272,11 +273,7 @@ impl Swarm {
             // and the agent works without it. `supervise_manager` starts the manager in the
             // background.
             None if node.must_join_raft() => {
-                node.set_failure(Some(
-                    "its copy of the cluster state is missing. It joins again as soon as another manager responds. If there is \
-                     none, restore a backup, or create a new cluster after 'swarm leave --force'"
-                        .into(),
-                ));
+                node.set_failure(Some(skep_manager::ManagerError::MissingState.to_string()))
             }
             None => node.set_failure(node.ensure_manager().await.err().map(|error| format!("{error:#}"))),
         }

@@ -72,6 +72,9 @@ pub struct ManagerConfig {
     /// If set, the manager starts in disaster recovery: it becomes the only manager of the swarm,
     /// with this control address. `None` for a normal start.
     pub recovery_addr: Option<String>,
+    /// Whether `raft_id` already belongs to the Raft group. An empty store then means that the
+    /// manager has lost its data.
+    pub is_member: bool,
 }
 
 impl std::fmt::Debug for ManagerConfig {
@@ -97,8 +100,16 @@ impl ManagerConfig {
 /// The reason why a manager cannot start.
 #[derive(Debug, thiserror::Error)]
 pub enum ManagerError {
-    #[error("data key {0} is missing: restore it from a backup, or, if other managers run, leave and join again")]
+    #[error(
+        "data key {0} is missing: restore it from a backup. If other managers run, you can instead use \
+         'node remove' on one of them, then 'swarm leave --force' here, and join again"
+    )]
     MissingDataKey(PathBuf),
+    #[error(
+        "its copy of the cluster state is missing. It joins again as soon as another manager responds. If there is \
+         none, restore a backup, or create a new cluster after 'swarm leave --force'"
+    )]
+    MissingState,
     #[error(
         "cannot listen on {addr}: check that the address belongs to this host and that no other daemon uses the port"
     )]
@@ -191,6 +202,10 @@ impl Manager {
                 Store::open_for_recovery(config.store(key), peers, addr, Box::new(change)).await?
             }
         };
+        if config.is_member && config.recovery_addr.is_none() && store.was_empty() {
+            store.shutdown().await;
+            return Err(ManagerError::MissingState);
+        }
         let manager = Self::run(config, store, channels, raft_transport);
         manager.listen(listener)?;
         Ok(manager)

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use skep_api::encoding;
 
 use crate::blocking;
+use crate::disk::Disk;
 use crate::machine::{Raft, StateMachine, encode_parts};
 use crate::raft_types::{SnapshotMeta, SnapshotParts};
 use crate::seal::{DataKey, RecordCipher};
@@ -35,12 +36,15 @@ impl Backup {
     }
 
     /// Writes the current cluster state to the backup file. Does nothing if Raft has stopped.
-    pub(crate) async fn write(&self, raft: &Raft) -> io::Result<()> {
+    pub(crate) async fn write(&self, raft: &Raft, disk: &dyn Disk) -> io::Result<()> {
         let state = raft.with_state_machine(|machine: &mut StateMachine| {
             let state = (machine.snapshot_meta(), machine.tables());
             Box::pin(async { state })
         });
         let Ok((meta, tables)) = state.await else { return Ok(()) };
+        // Raft may apply entries before they are on this manager's disk. Sync them first, because a
+        // database that is older than its backup counts as damaged.
+        disk.sync().await?;
         let backup = self.clone();
         blocking(move || backup.save(&meta, &encode_parts(&tables))).await
     }

@@ -36,6 +36,8 @@ pub(crate) struct LoadedStore {
     pub machine: StateMachine,
     pub published: Arc<PublishedState>,
     pub data_loss: Option<DataLoss>,
+    /// The index of the last entry that the log or the snapshot had when they were loaded.
+    pub last_index: Option<u64>,
 }
 
 impl LoadedStore {
@@ -50,7 +52,8 @@ impl LoadedStore {
             let log = LogStore::open(disk.clone(), &key, damage)?;
             let machine = StateMachine::load(log.clone(), published.clone())?;
             let data_loss = log.is_truncated.then_some(DataLoss::EndOfLog);
-            Ok(Self { disk, log, machine, published, data_loss })
+            let last_index = log.last_index()?.max(machine.snapshot_meta().last_log_id.map(|id| id.index));
+            Ok(Self { disk, log, machine, published, data_loss, last_index })
         };
         blocking(load).await.map_err(|cause| unusable(&config.dir, cause))
     }
@@ -73,6 +76,22 @@ pub(crate) async fn open_disk(dir: &Path) -> Result<Arc<dyn Disk>, OpenError> {
             Err(cause) => return Err(unusable(dir, cause)),
         }
     }
+}
+
+/// Loads a store, and fails if it is damaged.
+///
+/// A database that is older than its backup has lost data, even if it looks intact. Using it would
+/// soon overwrite the backup, which may be the only copy of that data.
+pub(crate) async fn load_intact(config: &StoreConfig, backup: &Backup) -> Result<LoadedStore, OpenError> {
+    let parts = LoadedStore::load(config, open_disk(&config.dir).await?, OnCorruption::Fail).await?;
+    let backup = backup.clone();
+    // A missing or unreadable backup says nothing about the database.
+    let saved = blocking(move || backup.load()).await.ok().and_then(|(meta, _)| meta.last_log_id);
+    if parts.last_index < saved.map(|id| id.index) {
+        let cause = io::Error::new(io::ErrorKind::InvalidData, "the database is older than its backup");
+        return Err(unusable(&config.dir, cause));
+    }
+    Ok(parts)
 }
 
 /// Loads as much as possible of a store that may be damaged. Uses the database, unless it is

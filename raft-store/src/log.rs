@@ -149,6 +149,11 @@ impl LogStore {
         Ok(())
     }
 
+    /// Returns the index of the last entry, or `None` if the log has no entries.
+    pub(crate) fn last_index(&self) -> io::Result<Option<u64>> {
+        self.log.last_key()?.map(|key| Ok(self.entry(&key)?.log_id.index)).transpose()
+    }
+
     fn entry(&self, key: &[u8]) -> io::Result<Entry> {
         let sealed = self.log.get(key)?.ok_or_else(|| damaged("a log entry was removed while it was read".into()))?;
         self.unseal(LOG, key, &sealed)

@@ -26,7 +26,10 @@ pub enum DataKeyError {
         #[source]
         cause: std::io::Error,
     },
-    #[error("data key {0} is damaged: restore it from a backup, or, if other managers run, leave and join again")]
+    #[error(
+        "data key {0} is damaged: restore it from a backup. If other managers run, you can instead use \
+         'node remove' on one of them, then 'swarm leave --force' here, and join again"
+    )]
     Damaged(PathBuf),
     #[error("data key {path} is locked")]
     Locked {

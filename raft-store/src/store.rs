@@ -78,6 +78,7 @@ pub struct Store {
     disk: Arc<dyn Disk>,
     backup: Option<Backup>,
     data_loss: Option<DataLoss>,
+    was_empty: bool,
     /// Prevents proposals from running during a leadership transfer: each proposal holds a read
     /// lock, and a transfer holds the write lock.
     transfer_lock: Arc<RwLock<()>>,
@@ -112,9 +113,9 @@ impl Store {
     /// Opens the store in `config.dir`, verifies it and starts Raft.
     pub fn open(config: StoreConfig, peers: Arc<dyn Peers>) -> BoxFuture<'static, Result<Self, OpenError>> {
         Box::pin(async move {
-            let disk = loading::open_disk(&config.dir).await?;
-            let parts = LoadedStore::load(&config, disk, OnCorruption::Fail).await?;
-            Self::run(&config, parts, peers, Some(Backup::new(&config.dir, &config.key))).await
+            let backup = Backup::new(&config.dir, &config.key);
+            let parts = loading::load_intact(&config, &backup).await?;
+            Self::run(&config, parts, peers, Some(backup)).await
         })
     }
 
@@ -162,7 +163,7 @@ impl Store {
         backup: Option<Backup>,
     ) -> BoxFuture<'_, Result<Self, OpenError>> {
         Box::pin(async move {
-            let LoadedStore { disk, log, machine, published, data_loss } = parts;
+            let LoadedStore { disk, log, machine, published, data_loss, last_index } = parts;
             let raft_config = Arc::new(raft_config(config).map_err(|error| OpenError::Raft(error.to_string()))?);
             let (activity, disk_failure) = (log.activity.clone(), log.failure.clone());
             let raft =
@@ -192,6 +193,7 @@ impl Store {
                 disk,
                 backup,
                 data_loss,
+                was_empty: last_index.is_none(),
                 transfer_lock,
                 membership_lock: Arc::default(),
                 update_lock: Arc::default(),
@@ -206,7 +208,7 @@ impl Store {
     pub fn write_backup(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             let Some(backup) = &self.backup else { return };
-            if let Err(error) = backup.write(&self.raft).await {
+            if let Err(error) = backup.write(&self.raft, &*self.disk).await {
                 tracing::warn!(%error, "cannot write the backup of the cluster's state");
             }
         })
@@ -217,6 +219,12 @@ impl Store {
     #[must_use]
     pub const fn data_loss(&self) -> Option<DataLoss> {
         self.data_loss
+    }
+
+    /// Returns whether the database had neither log entries nor a snapshot when it was opened.
+    #[must_use]
+    pub const fn was_empty(&self) -> bool {
+        self.was_empty
     }
 
     /// Returns the free space on the disk of the store, in bytes.

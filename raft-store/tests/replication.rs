@@ -549,6 +549,8 @@ async fn store_is_recovered_if_only_its_backup_is_left() {
     std::fs::create_dir(&config.dir).unwrap();
     std::fs::copy(dir.path().join("m1/backup"), config.dir.join("backup")).unwrap();
     let peers = Arc::new(TestNetwork { from: "restored".into(), shared: Arc::default() });
+    let refused = Store::open(config.clone(), peers.clone()).await.unwrap_err();
+    assert!(matches!(refused, skep_raft_store::OpenError::Unusable { .. }), "{refused}");
     let no_change = Box::new(|_: &_| Transaction::new(Timestamp::from_nanos(1)));
     let restored = Store::open_for_recovery(config, peers, "alone", no_change).await.unwrap();
     assert_eq!(restored.view().secrets.len(), 1);

@@ -147,6 +147,7 @@ impl Host {
             log_entries_kept: LOG_ENTRIES_KEPT,
             drivers: Drivers::new(&PathBuf::from("/nonexistent")),
             recovery_addr: None,
+            is_member: false,
         }
     }
 }

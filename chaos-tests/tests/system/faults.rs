@@ -235,10 +235,20 @@ fn data_directory_of_a_newer_version_is_rejected() {
 #[test]
 fn manager_that_lost_its_store_rejoins_as_a_new_member() {
     require_root!();
+    check_manager_rejoins_without("swarm/raft");
+}
+
+#[test]
+fn manager_that_kept_only_the_key_of_its_store_rejoins_as_a_new_member() {
+    require_root!();
+    check_manager_rejoins_without("swarm/raft/store");
+}
+
+fn check_manager_rejoins_without(lost_dir: &str) {
     let cluster = TestCluster::swarm(3, 3);
     let [first, second, third] = [1, 2, 3].map(|number| cluster.host(number));
     third.stop_daemon();
-    std::fs::remove_dir_all(third.data().join("swarm/raft")).unwrap();
+    std::fs::remove_dir_all(third.data().join(lost_dir)).unwrap();
     third.start_daemon();
     wait_until("the lost Raft member is removed", LIMIT, || {
         let logs = [first, second, third].map(Host::log).concat();

@@ -1,5 +1,7 @@
 //! A running member of a swarm: its identity, its agent and, on managers, the manager.
 
+mod raft_membership;
+
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -31,7 +33,6 @@ use super::{BULK_PORT, Swarm, admission};
 use crate::bulk::BulkEndpoint;
 
 const EVENT_QUEUE_LEN: usize = 16;
-const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
 const DEMOTE_TIMEOUT: Duration = Duration::from_secs(5);
 const READY_TIMEOUT: Duration = Duration::from_secs(5);
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -226,64 +227,13 @@ impl ActiveNode {
             log_entries_kept: LOG_ENTRIES_KEPT,
             drivers: self.drivers.clone(),
             recovery_addr,
+            is_member: state.in_raft,
         })
         .await?;
         self.bulk.set_store(Some(manager.store().clone()));
         tokio::spawn(self.events.clone().follow(manager.store().watch()));
         self.manager.send_replace(Some(manager.clone()));
         Ok(manager)
-    }
-
-    /// Returns whether this node is a manager that is not in the Raft group yet, or has lost its
-    /// Raft data. In both cases, this node can only work as a manager after the other managers have
-    /// added it to the group.
-    pub(super) fn must_join_raft(&self) -> bool {
-        self.is_manager() && !(self.state().in_raft && self.raft_dir().exists())
-    }
-
-    /// Returns whether the manager runs, but is missing from the leader's list of managers. This
-    /// happens if the node was demoted and promoted again while it was down.
-    fn has_left_raft(&self) -> bool {
-        let listed = self.state().managers;
-        self.manager().is_some_and(|manager| {
-            !manager.store().members().iter().any(|(id, addr)| *id == manager.raft_id() && listed.contains(addr))
-        })
-    }
-
-    /// Starts the manager if the certificate has the manager role. Joins the Raft group if
-    /// necessary.
-    pub(super) async fn ensure_manager(&self) -> anyhow::Result<()> {
-        if self.tls.peer().role() != NodeRole::Manager || self.manager().is_some() {
-            return Ok(());
-        }
-        if !self.raft_dir().exists() {
-            // Without its Raft log, the manager does not know how it has voted. It must therefore
-            // join the Raft group as a new member.
-            self.change_state(|state| {
-                state.raft_id = rand::random();
-                state.in_raft = false;
-            });
-        }
-        let before = self.state();
-        let manager = self.start_manager(None).await?;
-        if before.in_raft {
-            self.set_failure(None);
-            return Ok(());
-        }
-        let joined = tokio::select! {
-            joined = manager.join(&before.managers, &before.advertise, JOIN_TIMEOUT) => joined.map_err(Into::into),
-            () = self.stop.cancelled() => Err(anyhow::anyhow!("the node is stopping")),
-        };
-        match joined {
-            Ok(()) => self.record_raft_membership(),
-            Err(_) => self.stop_manager().await,
-        }
-        joined
-    }
-
-    fn record_raft_membership(&self) {
-        self.change_state(|state| state.in_raft = true);
-        self.set_failure(None);
     }
 
     async fn stop_manager(&self) {

@@ -21,7 +21,7 @@ impl Engine {
     /// requires it.
     pub(super) fn restore_all(self: &Arc<Self>) -> Result<(), EngineError> {
         let dir = self.config.data_dir.join("containers");
-        for entry in fs::read_dir(&dir).map_err(disk_error("reading the containers"))?.flatten() {
+        for entry in fs::read_dir(&dir).map_err(disk_error(format!("reading {}", dir.display())))?.flatten() {
             let id = entry.file_name().to_string_lossy().into_owned();
             let dirs = self.dirs(&id, &ContainerConfig::default());
             match ContainerRecord::read(&dirs.data, &dirs.run) {

@@ -85,7 +85,7 @@ pub(super) fn check_demotion(
             ControlErrorKind::Invalid,
             format!(
                 "without node {id} only {ready} of {} managers would be reachable, and the swarm would lose its \
-                 majority: restart the other managers first",
+                 majority: restart the unreachable managers, or demote them first",
                 rest.len()
             ),
         ));
