@@ -152,8 +152,11 @@ fn assess(name: &str, service: &Service, tasks: &[&Task], options: &WaitArgs) ->
         return observe_job(name, service, tasks);
     }
     let spec = &service.spec.task_template;
-    let is_current =
-        |task: &&Task| task.spec.container == spec.container && task.spec.force_update == spec.force_update;
+    let is_current = |task: &&Task| {
+        task.spec.container == spec.container
+            && task.spec.resources == spec.resources
+            && task.spec.force_update == spec.force_update
+    };
     let live: Vec<&Task> = tasks.iter().copied().filter(should_run).collect();
     let current: Vec<&Task> = live.iter().copied().filter(is_current).collect();
     // Do not count a running task that has an error: the error means that its node is down.

@@ -12,6 +12,7 @@ mod placement;
 mod reaper;
 mod reconcile;
 mod restart;
+mod room;
 mod service_plan;
 mod updater;
 mod volumes;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use skep_api::generic_resource::{self, GenericResource};
 use skep_api::task::{Slot, TaskStatus, VolumeAttachment};
-use skep_api::{Node, NodeId, ServiceId, Task, TaskId, TaskState};
+use skep_api::{NodeId, ServiceId, Task, TaskId, TaskState};
 use skep_scheduler::{ClusterView, Group, TaskRequirements, check_node, place as schedule};
 
 use super::local_volumes::{LostVolume, VolumeMap};
@@ -30,6 +30,8 @@ enum Priority {
     Occupied,
     /// The slot's old task has ended, on a node that is still available.
     Vacated,
+    /// A stop-first update keeps the slot's old task running until the new one has a node.
+    Kept,
     NewSlot,
 }
 
@@ -115,35 +117,13 @@ fn slot_priorities(cluster: &ClusterSnapshot<'_>, changes: &[TaskChange]) -> BTr
         let best = priorities.entry((task.service_id, task.slot)).or_insert(priority);
         *best = priority.min(*best);
     }
+    let live = || changes.iter().filter(|change| change.is_live()).map(|change| &*change.task);
+    let running = live().filter(|task| task.status.state == TaskState::Running);
+    let running: BTreeSet<_> = running.map(|task| (task.service_id, task.slot)).collect();
+    let prepared =
+        live().filter(|task| task.desired_state == TaskState::Ready).map(|task| (task.service_id, task.slot));
+    priorities.extend(prepared.filter(|slot| running.contains(slot)).map(|slot| (slot, Priority::Kept)));
     priorities
-}
-
-/// Returns whether stopping `old` leaves room for a task with the requirements `new`.
-pub(super) fn leaves_room(cluster: &ClusterSnapshot<'_>, old: &Task, new: &TaskRequirements) -> bool {
-    let mut group = Group { requirements: new.clone(), tasks: Vec::new(), avoided: BTreeSet::new() };
-    if old.volumes.is_empty() {
-        let node = old.node_id.and_then(|node| cluster.nodes.get(&node));
-        return node.is_some_and(|node| fits_without(cluster, node, old, &group));
-    }
-    // The old task releases its cluster volumes, and the new one may use them on another node.
-    let mounts = &mut Arc::make_mut(&mut group.requirements.spec).container.mounts;
-    mounts.retain(|mount| !old.volumes.iter().any(|held| held.source == mount.source));
-    cluster.nodes.values().any(|node| fits_without(cluster, node, old, &group))
-}
-
-/// Returns whether a task of `group` could run on `node` if `old` did not exist.
-fn fits_without(cluster: &ClusterSnapshot<'_>, node: &Arc<Node>, old: &Task, group: &Group) -> bool {
-    let mut view = ClusterView::default();
-    view.set_node(Arc::clone(node));
-    for volume in cluster.tables.volumes.iter() {
-        view.set_volume(Arc::clone(volume));
-    }
-    let stays = |task: &&Arc<Task>| task.id != old.id && task.is_runnable() && task.status.state >= TaskState::Assigned;
-    for task in cluster.tables.tasks_of_node(node.id).filter(stays) {
-        view.add_task(node.id, &requirements(task));
-        view.reserve_volumes(node.id, &task.spec, &task.volumes);
-    }
-    check_node(&view, node.id, group).is_ok()
 }
 
 /// Places a task on `node`, or returns why that is not possible.
@@ -237,7 +217,7 @@ fn may_still_use(cluster: &ClusterSnapshot<'_>, node: NodeId, attached: &VolumeA
     !cluster.is_lost(node) || volume.is_some_and(|volume| volume.status_on(node).is_some())
 }
 
-fn requirements(task: &Task) -> TaskRequirements {
+pub(super) fn requirements(task: &Task) -> TaskRequirements {
     TaskRequirements { service: task.service_id, spec: task.spec.clone(), ports: task.ports.clone() }
 }
 

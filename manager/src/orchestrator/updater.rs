@@ -8,16 +8,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use skep_api::container::Mount;
+use skep_api::container::{Mount, MountKind};
+use skep_api::resources::Resources;
 use skep_api::service::{FailureAction, UpdateConfig, UpdateOrder, UpdateState, UpdateStatus};
 use skep_api::task::{RestartCondition, Slot};
 use skep_api::{Service, Task, TaskState, Timestamp};
-use skep_scheduler::TaskRequirements;
 
-use super::local_volumes::allows_fresh_volumes;
+use super::local_volumes::{allows_fresh_volumes, uses_local_volumes};
 use super::restart::{assign_global_task, may_restart};
+use super::room::Room;
 use super::service_plan::ServicePlan;
-use super::{ClusterSnapshot, NextWakeup, TaskChange, TaskIdGenerator, placement};
+use super::{ClusterSnapshot, NextWakeup, TaskChange, TaskIdGenerator};
 use crate::control::check_rollback;
 
 /// The progress of an update.
@@ -66,12 +67,13 @@ pub(super) fn advance(
     let started_at = plan.service.update_status.as_ref().map_or(cluster.now, |status| status.started_at);
     let rolling_back = state == Some(UpdateState::RollbackStarted);
     let config = config(&plan.service, rolling_back);
-    replace_by_prepared_tasks(plan, cluster, config.order);
     let progress = measure_progress(plan, cluster, &config, started_at, wakeup);
     if too_many_failures(&progress, &config) && handle_failure(plan, cluster, &config, rolling_back) {
         return;
     }
     stop_live(plan, &progress.to_stop.iter().copied().collect());
+    let mut room = Room::new(plan, cluster);
+    replace_by_prepared_tasks(plan, &mut room, config.order);
     if progress.dirty.is_empty() && progress.in_flight == 0 {
         finish(plan, cluster, &progress, rolling_back, wakeup);
         return;
@@ -80,9 +82,8 @@ pub(super) fn advance(
         0 => usize::MAX,
         limit => usize::try_from(limit).unwrap_or(usize::MAX).saturating_sub(progress.in_flight),
     };
-    if free_capacity > 0 {
-        replace_tasks(plan, cluster, &progress.dirty, free_capacity, config.order, ids);
-    }
+    let batch = choose_batch(plan, &mut room, &progress.dirty, free_capacity);
+    replace_tasks(plan, cluster, batch, config.order, ids);
 }
 
 /// Stores `reason` in the service's update status, to tell users why the update has not begun.
@@ -231,10 +232,34 @@ fn measure_progress(
             (true, None) => {}
         }
     }
-    progress.in_flight += displaced.saturating_sub(revived);
+    let blocked = if running_dirty.is_empty() { 0 } else { count_blocked_slots(plan) };
+    progress.in_flight += displaced.saturating_sub(revived).max(blocked);
     progress.dirty.append(&mut running_dirty);
     progress.failures = failed.len();
     progress
+}
+
+/// Returns the number of slots whose only live task waits for a node, for a reason that would keep
+/// every other new task of the service waiting too.
+///
+/// Stopping more tasks cannot help these slots. They therefore use up the update's parallelism, even
+/// if it was an earlier update that stopped their old task.
+fn count_blocked_slots(plan: &ServicePlan) -> usize {
+    let live = plan.changes.iter().filter(|change| change.is_live()).map(|change| &*change.task);
+    let (old, new): (Vec<&Task>, Vec<&Task>) = live.partition(|task| plan.is_dirty(task));
+    let with_old_task: BTreeSet<Slot> = old.iter().map(|task| task.slot).collect();
+    let is_blocked = |task: &Task| waits_for_node(task) && !may_wait_alone(task);
+    new.iter().filter(|task| is_blocked(task) && !with_old_task.contains(&task.slot)).count()
+}
+
+/// Returns whether a task may find no node although other tasks of the same spec do: it competes
+/// with them for room on the nodes, or it needs a particular node.
+fn may_wait_alone(task: &Task) -> bool {
+    let spec = &task.spec;
+    let competes =
+        spec.resources.reserved() != Resources::default() || spec.placement.max_replicas != 0 || !task.ports.is_empty();
+    let uses_cluster_volumes = spec.container.mounts.iter().any(|mount| mount.kind == MountKind::Cluster);
+    competes || uses_cluster_volumes || uses_local_volumes(task) || matches!(task.slot, Slot::Node(_))
 }
 
 /// Returns whether no node is suitable for the task at the moment.
@@ -349,23 +374,43 @@ fn finish(
     set_status(plan, cluster, state, &message);
 }
 
-/// Replaces the tasks of up to `count` slots of `dirty`.
-///
-/// A running task is only stopped now if that makes room for the new one. Otherwise, it keeps
-/// running until the new task has a node. These slots come last, as they may wait for a long time.
+/// The slots that an update begins to replace next.
+#[derive(Default)]
+struct Batch {
+    /// Slots whose old task can stop now: it does not run, or it makes room for the new task.
+    ready: Vec<Slot>,
+    /// Slots whose old task keeps running until the new task has a node.
+    without_room: Vec<Slot>,
+}
+
+/// Chooses up to `count` slots of `dirty`. Slots without room come last, as they may wait for long.
+fn choose_batch(plan: &ServicePlan, room: &mut Room<'_>, dirty: &[Slot], count: usize) -> Batch {
+    let live = plan.changes.iter().filter(|change| change.is_live()).map(|change| &*change.task);
+    let running: BTreeMap<Slot, &Task> =
+        live.filter(|task| task.status.state == TaskState::Running).map(|task| (task.slot, task)).collect();
+    let mut batch = Batch::default();
+    for &slot in dirty {
+        if batch.ready.len() == count {
+            break;
+        }
+        match running.get(&slot) {
+            Some(old) if !room.claim_in_place_of(old) => batch.without_room.push(slot),
+            Some(_) | None => batch.ready.push(slot),
+        }
+    }
+    batch.without_room.truncate(count - batch.ready.len());
+    batch
+}
+
+/// Replaces the task of each slot in `batch`.
 fn replace_tasks(
     plan: &mut ServicePlan,
     cluster: &ClusterSnapshot<'_>,
-    dirty: &[Slot],
-    count: usize,
+    batch: Batch,
     order: UpdateOrder,
     ids: TaskIdGenerator<'_>,
 ) {
-    let without_room = slots_without_room(plan, cluster);
-    let mut slots = dirty.to_vec();
-    slots.sort_by_key(|slot| without_room.contains(slot));
-    slots.truncate(count);
-    let mut to_stop: BTreeSet<Slot> = slots.iter().copied().filter(|slot| !without_room.contains(slot)).collect();
+    let mut to_stop: BTreeSet<Slot> = batch.ready.iter().copied().collect();
     let desired = match order {
         // The new task is prepared while the old one stops, and runs after that.
         UpdateOrder::StopFirst => TaskState::Ready,
@@ -378,30 +423,11 @@ fn replace_tasks(
         }
     };
     stop_live(plan, &to_stop);
-    for slot in slots {
+    for slot in batch.ready.into_iter().chain(batch.without_room) {
         let mut change = plan.new_task(cluster, slot, desired, ids);
         assign_global_task(&mut change.task, slot);
         plan.changes.push(change);
     }
-}
-
-/// Returns the slots with a running old task that would not leave room for a new task by stopping.
-fn slots_without_room(plan: &ServicePlan, cluster: &ClusterSnapshot<'_>) -> BTreeSet<Slot> {
-    let spec = &plan.service.spec;
-    let new = TaskRequirements {
-        service: plan.service.id,
-        spec: spec.task_template.clone(),
-        ports: spec.host_ports().cloned().collect(),
-    };
-    // Check each node only once for each old spec, because a check reads all tasks of the node.
-    let mut checked = BTreeMap::new();
-    let mut leaves_room = |old: &Task| {
-        let key = (old.node_id, Arc::as_ptr(&old.spec));
-        *checked.entry(key).or_insert_with(|| placement::leaves_room(cluster, old, &new))
-    };
-    let live = plan.changes.iter().filter(|change| change.is_live()).map(|change| &*change.task);
-    let old = live.filter(|task| task.status.state == TaskState::Running && plan.is_dirty(task));
-    old.filter(|task| !leaves_room(task)).map(|task| task.slot).collect()
 }
 
 fn stop_live(plan: &mut ServicePlan, slots: &BTreeSet<Slot>) {
@@ -419,7 +445,7 @@ fn stop_live(plan: &mut ServicePlan, slots: &BTreeSet<Slot>) {
 /// - A rollback restores the spec of a task that was prepared but not yet started.
 /// - The new task needs the old task's port or memory, and the user then switches the update from
 ///   start-first to stop-first.
-fn replace_by_prepared_tasks(plan: &mut ServicePlan, cluster: &ClusterSnapshot<'_>, order: UpdateOrder) {
+fn replace_by_prepared_tasks(plan: &mut ServicePlan, room: &mut Room<'_>, order: UpdateOrder) {
     let waits = |change: &TaskChange| {
         let waits = match order {
             UpdateOrder::StartFirst => change.task.desired_state == TaskState::Ready,
@@ -430,16 +456,15 @@ fn replace_by_prepared_tasks(plan: &mut ServicePlan, cluster: &ClusterSnapshot<'
     let changes = plan.changes.iter().enumerate();
     let waiting: BTreeMap<Slot, usize> =
         changes.filter(|(_, change)| waits(change)).map(|(at, change)| (change.task.slot, at)).collect();
-    let lacks_node = |change: &TaskChange| change.task.status.state < TaskState::Assigned;
-    let any_lacks_node = waiting.values().any(|&new| lacks_node(&plan.changes[new]));
-    let without_room = if any_lacks_node { slots_without_room(plan, cluster) } else { BTreeSet::new() };
     for at in 0..plan.changes.len() {
         let old = &plan.changes[at];
         let Some(&new) = waiting.get(&old.task.slot) else { continue };
         if old.is_live() && plan.is_dirty(&old.task) {
+            let needs_room = old.task.status.state == TaskState::Running
+                && plan.changes[new].task.status.state < TaskState::Assigned;
             match order {
                 UpdateOrder::StartFirst => plan.changes[new].advance_desired_state(TaskState::Running),
-                UpdateOrder::StopFirst if lacks_node(&plan.changes[new]) && without_room.contains(&old.task.slot) => {}
+                UpdateOrder::StopFirst if needs_room && !room.claim_in_place_of(&old.task) => {}
                 UpdateOrder::StopFirst => plan.changes[at].advance_desired_state(TaskState::Shutdown),
             }
         }

@@ -138,3 +138,19 @@ fn waiting_tasks_of_another_service_do_not_take_the_room_of_updated_tasks() {
         assert!(running.all(|task| task.service_name == "web"), "version {version}");
     }
 }
+
+#[test]
+fn tasks_of_one_batch_do_not_count_on_the_same_room() {
+    for parallelism in 0..=3 {
+        let mut spec = with_update(3, UpdateConfig { parallelism, ..UpdateConfig::ABSENT });
+        reserve(Arc::make_mut(&mut spec.task_template), memory_of_a_node() / 100 * 30);
+        let mut world = World::new(1, spec);
+        world.settle();
+        // The node has enough memory to replace one task, but not two.
+        update(&mut world, |spec| reserve(spec, memory_of_a_node() / 100 * 39));
+        assert_eq!(world.running(), "n1:3", "parallelism {parallelism}");
+        update(&mut world, |spec| reserve(spec, memory_of_a_node() / 100 * 33));
+        let result = (world.running(), world.update_state());
+        assert_eq!(result, ("n1:3".to_owned(), Some(UpdateState::Completed)), "parallelism {parallelism}");
+    }
+}
