@@ -454,7 +454,11 @@ impl Engine {
                     )));
                 }
                 container.cancel_restart();
-                drop(self.stop_or_kill(&container, Some("SIGKILL"), Some(KILL_TIMEOUT)).await);
+                match self.stop_or_kill(&container, Some("SIGKILL"), Some(KILL_TIMEOUT)).await {
+                    Err(error @ EngineError::Conflict(_)) if !container.has_exited() => return Err(error),
+                    // Other errors come from a concurrent start, exit or removal.
+                    Ok(_) | Err(_) => {}
+                }
             }
             // Do not use `begin_operation`: an earlier removal may have been cancelled halfway.
             let guard = container.operation.lock().await;
