@@ -51,8 +51,8 @@ pub(crate) struct ManagerContext {
     pub(crate) channels: Channels,
     raft_transport: RaftTransport,
     drivers: Drivers,
-    /// When this manager lost its leader. `None` while a leader is known.
-    leaderless_since: Mutex<Option<Instant>>,
+    /// The time since which this manager has not been the leader. `None` while it is the leader.
+    following_since: Mutex<Option<Instant>>,
     dispatcher: Mutex<Option<Dispatcher>>,
     pub(crate) tasks: TaskTracker,
     pub(crate) stop: CancellationToken,
@@ -72,7 +72,7 @@ impl ManagerContext {
             channels,
             drivers,
             raft_transport,
-            leaderless_since: Mutex::new(Some(Instant::now())),
+            following_since: Mutex::new(Some(Instant::now())),
             dispatcher: Mutex::default(),
             tasks: TaskTracker::new(),
             stop: CancellationToken::new(),
@@ -96,17 +96,16 @@ impl ManagerContext {
 
     /// Returns the address to which this manager redirects nodes when it is not the leader.
     ///
-    /// If a leader is known, returns its address. After [`LEADERLESS_TIMEOUT`] without a leader,
-    /// returns the address of a manager that has run a disaster recovery without this manager.
-    /// Returns an empty string if neither address is known.
+    /// After [`LEADERLESS_TIMEOUT`] without a working leader, returns the address of a manager that
+    /// has run a disaster recovery without this manager. Otherwise, returns the leader's address,
+    /// or an empty string if it is unknown.
     pub(crate) fn redirect_target(&self) -> String {
-        let leaderless_since = *self.leaderless_since.lock().expect("no thread panics while holding the lock");
-        let recovered = || {
-            self.raft_transport
-                .recovered()
-                .filter(|_| leaderless_since.is_some_and(|at| at.elapsed() >= LEADERLESS_TIMEOUT))
-        };
-        self.leader_addr().or_else(recovered).unwrap_or_default()
+        let following_since = *self.following_since.lock().expect("no thread panics while holding the lock");
+        // Raft keeps naming the last leader until there is a new one, so check for its messages.
+        let is_leaderless = following_since.is_some_and(|at| at.elapsed() >= LEADERLESS_TIMEOUT)
+            && !self.store.has_heard_leader_within(LEADERLESS_TIMEOUT);
+        let recovered = self.raft_transport.recovered().filter(|_| is_leaderless);
+        recovered.or_else(|| self.leader_addr()).unwrap_or_default()
     }
 
     /// Executes a command on this manager, which must be the leader.
@@ -242,10 +241,9 @@ impl ManagerContext {
         }
     }
 
-    fn record_leader(&self, is_known: bool) {
-        let mut leaderless_since = self.leaderless_since.lock().expect("no thread panics while holding the lock");
-        // A failed election does not reset the time since the leader was lost.
-        *leaderless_since = if is_known { None } else { leaderless_since.or_else(|| Some(Instant::now())) };
+    fn record_leader(&self, is_leader: bool) {
+        let mut following_since = self.following_since.lock().expect("no thread panics while holding the lock");
+        *following_since = if is_leader { None } else { following_since.or_else(|| Some(Instant::now())) };
     }
 
     /// Runs the leader's work whenever this manager is the leader.
@@ -254,7 +252,7 @@ impl ManagerContext {
         let mut has_led = false;
         loop {
             let term = leadership.borrow_and_update().clone();
-            self.record_leader(term.leader.is_some());
+            self.record_leader(term.is_leader);
             let ready = term.is_leader
                 && tokio::select! {
                     () = self.catch_up() => true,

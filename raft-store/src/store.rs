@@ -8,7 +8,6 @@ mod members;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -88,8 +87,8 @@ pub struct Store {
     /// Each call of `update` holds a read lock, and `pause_updates` the write lock.
     update_lock: Arc<RwLock<()>>,
     heartbeat: Duration,
-    /// True once this manager has received an `AppendEntries` message from another leader.
-    has_seen_other_leader: Arc<AtomicBool>,
+    /// When this manager last received an `AppendEntries` message from another leader.
+    leader_heard_at: watch::Sender<Option<tokio::time::Instant>>,
 }
 
 impl std::fmt::Debug for Store {
@@ -198,7 +197,7 @@ impl Store {
                 membership_lock: Arc::default(),
                 update_lock: Arc::default(),
                 heartbeat,
-                has_seen_other_leader: Arc::default(),
+                leader_heard_at: watch::Sender::default(),
             })
         })
     }
@@ -273,7 +272,13 @@ impl Store {
     /// restart, even if that manager is not running.
     #[must_use]
     pub fn has_seen_other_leader(&self) -> bool {
-        self.has_seen_other_leader.load(Ordering::Relaxed)
+        self.leader_heard_at.borrow().is_some()
+    }
+
+    /// Returns whether another manager has acted as the leader within the last `period`.
+    #[must_use]
+    pub fn has_heard_leader_within(&self, period: Duration) -> bool {
+        self.leader_heard_at.borrow().is_some_and(|at| at.elapsed() < period)
     }
 
     /// Replicates and applies `transaction`. Returns its log index.
@@ -439,7 +444,7 @@ impl Store {
             Ok(match kind {
                 RpcKind::AppendEntries => match encoding::decode_serde(body) {
                     Ok(request) => {
-                        self.has_seen_other_leader.store(true, Ordering::Relaxed);
+                        self.leader_heard_at.send_replace(Some(tokio::time::Instant::now()));
                         reply(self.raft.append_entries(request).await)
                     }
                     Err(error) => reply::<(), _>(Err(error)),

@@ -144,8 +144,11 @@ impl Agent {
             if managers.is_empty() {
                 return;
             }
-            let target = next.take().unwrap_or_else(|| managers[attempt % managers.len()].clone());
-            attempt += 1;
+            // A redirect does not count as an attempt, so that no manager of the list is skipped.
+            let target = next.take().unwrap_or_else(|| {
+                attempt += 1;
+                managers[(attempt - 1) % managers.len()].clone()
+            });
             let end = tokio::select! {
                 () = stop.cancelled() => return,
                 end = self.session(&target) => end,

@@ -134,3 +134,29 @@ fn node_that_goes_down_while_it_is_drained_is_removed() {
         worker.kill_daemon();
     });
 }
+
+#[test]
+fn manager_whose_last_leader_is_gone_returns_after_a_recovery() {
+    require_root!();
+    // The agent finds the recovered manager in its list, or its own manager redirects it there.
+    check_former_leader_returns(&[3, 1, 2]);
+    check_former_leader_returns(&[1, 2]);
+}
+
+/// `known_managers` are the hosts that the former leader's agent tries, in this order.
+fn check_former_leader_returns(known_managers: &[usize]) {
+    let cluster = TestCluster::swarm(3, 3);
+    let [first, second, third] = [1, 2, 3].map(|number| cluster.host(number));
+    // The first manager hands the leadership to the second one, and remembers that after a restart.
+    [third, first, second].into_iter().for_each(Host::stop_daemon);
+    third.start_daemon();
+    third.ok(&["swarm", "init", "--force-new-cluster", "--advertise-addr", third.addr()]);
+    let path = first.data().join("swarm/state.json");
+    let mut state: serde_json::Value = serde_json::from_slice(&std::fs::read(&path).unwrap()).unwrap();
+    state["managers"] = known_managers.iter().map(|&number| format!("{}:2377", cluster.host(number).addr())).collect();
+    std::fs::write(path, state.to_string()).unwrap();
+    first.start_daemon();
+    wait_until("the former leader becomes a worker", LIMIT, || {
+        (!first.data().join("swarm/raft").exists(), first.log())
+    });
+}
