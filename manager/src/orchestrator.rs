@@ -135,9 +135,10 @@ pub(crate) fn plan(tables: &Tables, now: Timestamp, ids: TaskIdGenerator<'_>) ->
     let cluster = ClusterSnapshot { tables, nodes, lost, history_limit, now };
     let mut transaction = Transaction::new(now);
     let mut changes = Vec::new();
+    let mut room = room::Room::new(&cluster);
     for service in tables.services.iter() {
         let mut plan = ServicePlan::new(&cluster, service);
-        reconcile::reconcile_service(&mut plan, &cluster, ids, &mut wakeup);
+        reconcile::reconcile_service(&mut plan, &cluster, &mut room, ids, &mut wakeup);
         // Planning changes a service's spec only to roll back a failed update. Write that rollback
         // in a transaction of its own.
         if !Arc::ptr_eq(service, &plan.service) && plan.service.spec != service.spec {

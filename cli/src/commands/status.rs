@@ -152,7 +152,10 @@ fn problems(nodes: &[Node], services: &[Service], tasks: &[Task]) -> Vec<String>
             problems.push(format!("service {} has an unfinished update: {}", service.spec.name, update.message));
         }
         if service.missing_tasks() == 0 {
-            let waits = |task: &&Task| task.status.state == TaskState::Pending && task.desired_state.is_wanted();
+            let is_updating =
+                service.update_status.as_ref().and_then(|update| update.state).is_some_and(UpdateState::is_in_progress);
+            let waits =
+                |task: &&Task| is_updating && task.status.state == TaskState::Pending && task.desired_state.is_wanted();
             if let Some(task) = service_tasks().filter(waits).find(|task| !task.status.error.is_empty()) {
                 problems.push(format!("the update of service {} waits: {}", service.spec.name, task.status.error));
             }
@@ -221,7 +224,8 @@ mod tests {
 
     #[test]
     fn update_that_waits_for_a_node_is_reported() {
-        let services: Vec<Service> = json::read(br#"[{"ID":"a","Spec":{"Name":"web"}}]"#).unwrap();
+        let services: Vec<Service> =
+            json::read(br#"[{"ID":"a","Spec":{"Name":"web"},"UpdateStatus":{"State":"updating"}}]"#).unwrap();
         let task = br#"[{"ServiceID":"a","DesiredState":"ready","Status":{"State":"pending","Err":"no node"}}]"#;
         let tasks: Vec<Task> = json::read(task).unwrap();
         assert_eq!(problems(&[], &services, &tasks), ["the update of service web waits: no node"]);

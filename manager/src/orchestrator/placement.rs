@@ -23,7 +23,7 @@ struct NodeAssignment {
 }
 
 /// The order in which tasks get a node. It keeps other tasks from taking the room that a task
-/// leaves for its replacement.
+/// leaves for its replacement. Tasks that need a particular node come before all others, though.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Priority {
     /// The slot still has an old task on a node.

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use skep_api::TaskState;
 use skep_api::task::Slot;
 
+use super::room::Room;
 use super::service_plan::ServicePlan;
 use super::{ClusterSnapshot, NextWakeup, StoreOperation, TaskIdGenerator, dependencies, reaper, restart, updater};
 
@@ -13,6 +14,7 @@ use super::{ClusterSnapshot, NextWakeup, StoreOperation, TaskIdGenerator, depend
 pub(super) fn reconcile_service(
     plan: &mut ServicePlan,
     cluster: &ClusterSnapshot<'_>,
+    room: &mut Room<'_>,
     ids: TaskIdGenerator<'_>,
     wakeup: &mut NextWakeup,
 ) {
@@ -35,7 +37,7 @@ pub(super) fn reconcile_service(
         } else {
             restart::fill_empty_slots(plan, cluster, &wanted, ids, wakeup);
             if !plan.is_job() {
-                updater::advance(plan, cluster, ids, wakeup);
+                updater::advance(plan, cluster, room, ids, wakeup);
             }
             restart::start_replacements(plan, cluster, wakeup);
         }

@@ -3,68 +3,66 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use skep_api::{NodeId, Task, TaskState};
+use skep_api::container::{Mount, MountKind};
+use skep_api::task::Slot;
+use skep_api::{NodeId, Service, Task, TaskState};
 use skep_scheduler::{ClusterView, Group, TaskRequirements, check_node};
 
 use super::ClusterSnapshot;
+use super::local_volumes::uses_local_volumes;
 use super::placement::requirements;
-use super::service_plan::ServicePlan;
 
-/// The room that the nodes will have for new tasks of one service, once all stopping tasks have
-/// ended. Each new task claims its share, so that no two count on the same port or memory.
+/// The room that the nodes will have for new tasks, once all stopping tasks have ended. Each new
+/// task claims its share, so that no two count on the same port or memory.
+///
+/// Assumes that existing cluster volumes are not in use.
 pub(super) struct Room<'a> {
     cluster: &'a ClusterSnapshot<'a>,
-    new: TaskRequirements,
     view: ClusterView,
     /// The nodes in `view`. They are added on demand, because an update usually needs only a few.
     nodes: BTreeSet<NodeId>,
+    /// The result of [`vacated_slots`], once it is needed.
+    vacated: Option<BTreeMap<NodeId, Vec<TaskRequirements>>>,
 }
 
 impl<'a> Room<'a> {
-    pub(super) fn new(plan: &ServicePlan, cluster: &'a ClusterSnapshot<'a>) -> Self {
-        let (service, spec) = (plan.service.id, &plan.service.spec);
-        let new =
-            TaskRequirements { service, spec: spec.task_template.clone(), ports: spec.host_ports().cloned().collect() };
-        let mut room = Self { cluster, new, view: ClusterView::default(), nodes: BTreeSet::new() };
+    pub(super) fn new(cluster: &'a ClusterSnapshot<'a>) -> Self {
+        let mut view = ClusterView::default();
         for volume in cluster.tables.volumes.iter() {
-            room.view.set_volume(Arc::clone(volume));
+            view.set_volume(Arc::clone(volume));
         }
-        // A slot that has already given up its old task has the first claim to that task's node.
-        let placed = plan.changes.iter().filter(|change| change.task.status.state >= TaskState::Assigned);
-        let (live, stopped): (Vec<_>, Vec<_>) = placed.partition(|change| change.is_live());
-        let mut vacated: BTreeMap<_, _> =
-            stopped.iter().filter_map(|change| Some((change.task.slot, change.task.node_id?))).collect();
-        for change in live {
-            vacated.remove(&change.task.slot);
-        }
-        for change in plan.changes.iter().filter(|change| change.is_live() && !plan.is_dirty(&change.task)) {
-            if let Some(node) = vacated.remove(&change.task.slot) {
-                room.claim(node, room.new.clone());
-            }
-        }
-        room
+        Self { cluster, view, nodes: BTreeSet::new(), vacated: None }
     }
 
-    /// Claims room for a new task in place of the running task `old`. Returns false if stopping
-    /// `old` would not make enough room.
-    pub(super) fn claim_in_place_of(&mut self, old: &Task) -> bool {
-        let Some(node) = old.node_id else { return false };
+    /// Claims room for a new task of `service` in place of its running task `old`. Returns false if
+    /// the old task should keep running, because stopping it would not make enough room.
+    pub(super) fn claim_in_place_of(&mut self, service: &Service, old: &Task) -> bool {
+        // A task on a lost node serves nobody, so there is no reason to keep it.
+        let Some(node) = old.node_id.filter(|&node| !self.cluster.is_lost(node)) else { return true };
         self.load(node);
         self.view.remove_task(node, &requirements(old));
-        let mut new = self.new.clone();
-        let is_claimed = if old.volumes.is_empty() {
-            self.claim(node, new)
-        } else {
-            // The old task releases its cluster volumes, and the new one may use them on any node.
-            let mounts = &mut Arc::make_mut(&mut new.spec).container.mounts;
-            mounts.retain(|mount| !old.volumes.iter().any(|held| held.source == mount.source));
-            let mut nodes = [node].into_iter().chain(self.cluster.nodes.keys().copied());
-            nodes.any(|node| self.claim(node, new.clone()))
-        };
+        let is_claimed = self.claim(node, new_task_of(service)) || self.claim_with_volumes_of(service, old);
         if !is_claimed {
             self.view.add_task(node, &requirements(old));
         }
         is_claimed
+    }
+
+    /// Claims room on any node for a task that can only move there once `old` has released its
+    /// cluster volumes.
+    fn claim_with_volumes_of(&mut self, service: &Service, old: &Task) -> bool {
+        if old.volumes.is_empty() || matches!(old.slot, Slot::Node(_)) || uses_local_volumes(old) {
+            return false;
+        }
+        let cluster = self.cluster;
+        let held = || old.volumes.iter().filter_map(|held| cluster.tables.volumes.get(held.id));
+        let is_held = |mount: &Mount| {
+            mount.kind == MountKind::Cluster && held().any(|volume| volume.matches_source(&mount.source))
+        };
+        let mut new = new_task_of(service);
+        Arc::make_mut(&mut new.spec).container.mounts.retain(|mount| !is_held(mount));
+        let mut reachable = cluster.nodes.values().filter(|node| held().all(|volume| volume.is_accessible_from(node)));
+        reachable.any(|node| self.claim(node.id, new.clone()))
     }
 
     /// Adds a task to `node` if it fits there, and returns whether it does.
@@ -78,14 +76,51 @@ impl<'a> Room<'a> {
         fits
     }
 
-    /// Adds a node and the tasks that stay on it to the view, unless it is already there.
+    /// Adds a node to the view unless it is already there, with the tasks that stay on it and the
+    /// replacements of those that have stopped.
     fn load(&mut self, id: NodeId) {
-        let Some(node) = self.cluster.nodes.get(&id).filter(|_| self.nodes.insert(id)) else { return };
+        let cluster = self.cluster;
+        let Some(node) = cluster.nodes.get(&id).filter(|_| self.nodes.insert(id)) else { return };
         self.view.set_node(Arc::clone(node));
-        let stays = |task: &&Arc<Task>| task.is_runnable() && task.status.state >= TaskState::Assigned;
-        for task in self.cluster.tables.tasks_of_node(id).filter(stays) {
+        for task in cluster.tables.tasks_of_node(id).filter(|task| stays(task)) {
             self.view.add_task(id, &requirements(task));
-            self.view.reserve_volumes(id, &task.spec, &task.volumes);
+        }
+        for replacement in self.vacated.get_or_insert_with(|| vacated_slots(cluster)).remove(&id).unwrap_or_default() {
+            self.claim(id, replacement);
         }
     }
+}
+
+fn new_task_of(service: &Service) -> TaskRequirements {
+    let spec = &service.spec;
+    TaskRequirements {
+        service: service.id,
+        spec: spec.task_template.clone(),
+        ports: spec.host_ports().cloned().collect(),
+    }
+}
+
+fn stays(task: &Task) -> bool {
+    task.is_runnable() && task.status.state >= TaskState::Assigned
+}
+
+/// Finds the slots whose task has stopped and whose replacement has no node yet. Returns what the
+/// replacements need, by the node of the stopped task.
+fn vacated_slots(cluster: &ClusterSnapshot<'_>) -> BTreeMap<NodeId, Vec<TaskRequirements>> {
+    let mut vacated: BTreeMap<NodeId, Vec<TaskRequirements>> = BTreeMap::new();
+    for service in cluster.tables.services.iter().filter(|service| !service.removed) {
+        let mut slots: BTreeMap<Slot, Vec<&Task>> = BTreeMap::new();
+        for task in cluster.tables.tasks_of_service(service.id) {
+            slots.entry(task.slot).or_default().push(task);
+        }
+        for tasks in slots.values().filter(|tasks| !tasks.iter().any(|task| stays(task))) {
+            // A task that has just failed is still wanted, and its replacement does not exist yet.
+            let needs_task = tasks.iter().any(|task| task.desired_state.is_wanted() && !task.is_done());
+            let placed = tasks.iter().filter(|task| needs_task && task.status.state >= TaskState::Assigned);
+            if let Some(node) = placed.max_by_key(|task| task.meta.created_at).and_then(|task| task.node_id) {
+                vacated.entry(node).or_default().push(new_task_of(service));
+            }
+        }
+    }
+    vacated
 }

@@ -47,6 +47,7 @@ struct UpdateProgress {
 pub(super) fn advance(
     plan: &mut ServicePlan,
     cluster: &ClusterSnapshot<'_>,
+    room: &mut Room<'_>,
     ids: TaskIdGenerator<'_>,
     wakeup: &mut NextWakeup,
 ) {
@@ -72,8 +73,7 @@ pub(super) fn advance(
         return;
     }
     stop_live(plan, &progress.to_stop.iter().copied().collect());
-    let mut room = Room::new(plan, cluster);
-    replace_by_prepared_tasks(plan, &mut room, config.order);
+    replace_by_prepared_tasks(plan, room, config.order);
     if progress.dirty.is_empty() && progress.in_flight == 0 {
         finish(plan, cluster, &progress, rolling_back, wakeup);
         return;
@@ -82,7 +82,7 @@ pub(super) fn advance(
         0 => usize::MAX,
         limit => usize::try_from(limit).unwrap_or(usize::MAX).saturating_sub(progress.in_flight),
     };
-    let batch = choose_batch(plan, &mut room, &progress.dirty, free_capacity);
+    let batch = choose_batch(plan, room, &progress.dirty, free_capacity);
     replace_tasks(plan, cluster, batch, config.order, ids);
 }
 
@@ -377,9 +377,9 @@ fn finish(
 /// The slots that an update begins to replace next.
 #[derive(Default)]
 struct Batch {
-    /// Slots whose old task can stop now: it does not run, or it makes room for the new task.
+    /// Slots whose old task does not run, or would make room for the new task by stopping.
     ready: Vec<Slot>,
-    /// Slots whose old task keeps running until the new task has a node.
+    /// Slots whose old task keeps running until there is room for the new task.
     without_room: Vec<Slot>,
 }
 
@@ -394,7 +394,7 @@ fn choose_batch(plan: &ServicePlan, room: &mut Room<'_>, dirty: &[Slot], count: 
             break;
         }
         match running.get(&slot) {
-            Some(old) if !room.claim_in_place_of(old) => batch.without_room.push(slot),
+            Some(old) if !room.claim_in_place_of(&plan.service, old) => batch.without_room.push(slot),
             Some(_) | None => batch.ready.push(slot),
         }
     }
@@ -464,7 +464,7 @@ fn replace_by_prepared_tasks(plan: &mut ServicePlan, room: &mut Room<'_>, order:
                 && plan.changes[new].task.status.state < TaskState::Assigned;
             match order {
                 UpdateOrder::StartFirst => plan.changes[new].advance_desired_state(TaskState::Running),
-                UpdateOrder::StopFirst if needs_room && !room.claim_in_place_of(&old.task) => {}
+                UpdateOrder::StopFirst if needs_room && !room.claim_in_place_of(&plan.service, &old.task) => {}
                 UpdateOrder::StopFirst => plan.changes[at].advance_desired_state(TaskState::Shutdown),
             }
         }

@@ -7,7 +7,7 @@ use skep_api::container::{Mount, MountKind};
 use skep_api::node::testing;
 use skep_api::resources::Resources;
 use skep_api::service::{UpdateConfig, UpdateState};
-use skep_api::{Service, ServiceId, ServiceMode, ServiceSpec, TaskSpec, TaskState};
+use skep_api::{NodeState, Service, ServiceId, ServiceMode, ServiceSpec, TaskSpec, TaskState};
 use skep_raft_store::Action;
 
 use super::{World, with_update};
@@ -153,4 +153,39 @@ fn tasks_of_one_batch_do_not_count_on_the_same_room() {
         let result = (world.running(), world.update_state());
         assert_eq!(result, ("n1:3".to_owned(), Some(UpdateState::Completed)), "parallelism {parallelism}");
     }
+}
+
+#[test]
+fn updates_of_two_services_do_not_count_on_the_same_room() {
+    let percent = |share: i64| memory_of_a_node() / 100 * share;
+    let mut spec = with_update(1, UpdateConfig::ABSENT);
+    reserve(Arc::make_mut(&mut spec.task_template), percent(40));
+    let mut world = World::new(1, spec);
+    let mut other = Service { id: ServiceId::from_u128(2), ..world.service().clone() };
+    other.spec.name = "other".into();
+    world.write(vec![Action::Create(other.clone().into())]);
+    world.settle();
+
+    other.meta = world.tables.services.get(other.id).unwrap().meta;
+    reserve(Arc::make_mut(&mut other.spec.task_template), percent(55));
+    world.write(vec![Action::Update(other.into())]);
+    world.update(|spec| reserve(spec, percent(55)));
+    world.pass(Duration::from_secs(60));
+    assert_eq!((world.running().as_str(), world.update_state()), ("n1:2", Some(UpdateState::Completed)));
+
+    // The waiting update of the other service must not take the room of a restarting task.
+    world.outcome = |task| if task.service_name == "web" { TaskState::Failed } else { TaskState::Running };
+    world.settle();
+    world.outcome = |_| TaskState::Running;
+    world.pass(Duration::from_secs(60));
+    assert_eq!(world.running(), "n1:2");
+}
+
+#[test]
+fn update_completes_while_the_node_of_a_local_volume_is_lost() {
+    let (_, service) = services().into_iter().find(|(name, _)| *name == "local volume").unwrap();
+    let mut world = World::new(3, service);
+    world.settle();
+    world.node(3, |node| node.status.state = NodeState::Down);
+    assert_eq!(update(&mut world, |spec| spec.force_update = 1), (2, Some(UpdateState::Completed)));
 }
