@@ -101,7 +101,8 @@ impl ManagerContext {
     /// or an empty string if it is unknown.
     pub(crate) fn redirect_target(&self) -> String {
         let following_since = *self.following_since.lock().expect("no thread panics while holding the lock");
-        // Raft keeps naming the last leader until there is a new one, so check for its messages.
+        // Raft reports the previous leader until a new one is elected, even if that leader is down.
+        // So check when its last message arrived.
         let is_leaderless = following_since.is_some_and(|at| at.elapsed() >= LEADERLESS_TIMEOUT)
             && !self.store.has_heard_leader_within(LEADERLESS_TIMEOUT);
         let recovered = self.raft_transport.recovered().filter(|_| is_leaderless);

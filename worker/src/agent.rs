@@ -144,7 +144,7 @@ impl Agent {
             if managers.is_empty() {
                 return;
             }
-            // A redirect does not count as an attempt, so that no manager of the list is skipped.
+            // Advance in the list only without a redirect. Otherwise, some managers are never tried.
             let target = next.take().unwrap_or_else(|| {
                 attempt += 1;
                 managers[(attempt - 1) % managers.len()].clone()

@@ -94,7 +94,7 @@ fn exec_during_an_exit_reports_that_the_container_has_stopped() {
                 break started;
             }
         };
-        // The exit deletes execs that were not started yet, so 404 is possible too.
+        // 404 is also correct: when a container exits, the engine deletes its unstarted execs.
         assert!(matches!(refused.status, 404 | 409), "{refused:?}");
         assert_eq!(api.post(&format!("{path}/wait"), &Value::Null).unwrap().status, 200);
     }

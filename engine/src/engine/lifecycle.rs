@@ -456,7 +456,8 @@ impl Engine {
                 container.cancel_restart();
                 match self.stop_or_kill(&container, Some("SIGKILL"), Some(KILL_TIMEOUT)).await {
                     Err(error @ EngineError::Conflict(_)) if !container.has_exited() => return Err(error),
-                    // Other errors come from a concurrent start, exit or removal.
+                    // Ignore other errors: the container changed its state in the meantime, and the
+                    // loop checks that state again.
                     Ok(_) | Err(_) => {}
                 }
             }

@@ -22,8 +22,10 @@ struct NodeAssignment {
     volumes: Vec<VolumeAttachment>,
 }
 
-/// The order in which tasks get a node. It keeps other tasks from taking the room that a task
-/// leaves for its replacement. Tasks that need a particular node come before all others, though.
+/// The order in which tasks are scheduled. Replacements come first, so that other tasks do not take
+/// the resources that an old task frees.
+///
+/// Tasks that are bound to one node, such as global tasks, are scheduled before all unbound tasks.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Priority {
     /// The slot still has an old task on a node.

@@ -12,10 +12,10 @@ use super::ClusterSnapshot;
 use super::local_volumes::uses_local_volumes;
 use super::placement::requirements;
 
-/// The room that the nodes will have for new tasks, once all stopping tasks have ended. Each new
-/// task claims its share, so that no two count on the same port or memory.
+/// A forecast of the free CPU, memory and host ports of each node after its stopping tasks have
+/// ended. Every planned task is subtracted, so two tasks are never promised the same resources.
 ///
-/// Assumes that existing cluster volumes are not in use.
+/// The forecast ignores whether another task uses a cluster volume.
 pub(super) struct Room<'a> {
     cluster: &'a ClusterSnapshot<'a>,
     view: ClusterView,
@@ -34,10 +34,10 @@ impl<'a> Room<'a> {
         Self { cluster, view, nodes: BTreeSet::new(), vacated: None }
     }
 
-    /// Claims room for a new task of `service` in place of its running task `old`. Returns false if
-    /// the old task should keep running, because stopping it would not make enough room.
+    /// Checks whether a new task of `service` fits once the running task `old` has stopped. If so,
+    /// reserves its resources and returns true, which means that the caller may stop `old`.
     pub(super) fn claim_in_place_of(&mut self, service: &Service, old: &Task) -> bool {
-        // A task on a lost node serves nobody, so there is no reason to keep it.
+        // A task on a lost node receives no requests, so stopping it causes no downtime.
         let Some(node) = old.node_id.filter(|&node| !self.cluster.is_lost(node)) else { return true };
         self.load(node);
         self.view.remove_task(node, &requirements(old));
@@ -48,8 +48,8 @@ impl<'a> Room<'a> {
         is_claimed
     }
 
-    /// Claims room on any node for a task that can only move there once `old` has released its
-    /// cluster volumes.
+    /// Reserves resources for the new task on any node that can access the cluster volumes of `old`.
+    /// The new task can only start there after `old` has stopped and released the volumes.
     fn claim_with_volumes_of(&mut self, service: &Service, old: &Task) -> bool {
         if old.volumes.is_empty() || matches!(old.slot, Slot::Node(_)) || uses_local_volumes(old) {
             return false;
@@ -76,8 +76,8 @@ impl<'a> Room<'a> {
         fits
     }
 
-    /// Adds a node to the view unless it is already there, with the tasks that stay on it and the
-    /// replacements of those that have stopped.
+    /// Adds a node to the view on first use. Reserves resources for its current tasks, and for the
+    /// replacements of its stopped tasks.
     fn load(&mut self, id: NodeId) {
         let cluster = self.cluster;
         let Some(node) = cluster.nodes.get(&id).filter(|_| self.nodes.insert(id)) else { return };
@@ -104,8 +104,8 @@ fn stays(task: &Task) -> bool {
     task.is_runnable() && task.status.state >= TaskState::Assigned
 }
 
-/// Finds the slots whose task has stopped and whose replacement has no node yet. Returns what the
-/// replacements need, by the node of the stopped task.
+/// Returns the requirements of all replacement tasks that have no node yet. The key is the node on
+/// which the previous task of the slot ran.
 fn vacated_slots(cluster: &ClusterSnapshot<'_>) -> BTreeMap<NodeId, Vec<TaskRequirements>> {
     let mut vacated: BTreeMap<NodeId, Vec<TaskRequirements>> = BTreeMap::new();
     for service in cluster.tables.services.iter().filter(|service| !service.removed) {

@@ -383,7 +383,8 @@ struct Batch {
     without_room: Vec<Slot>,
 }
 
-/// Chooses up to `count` slots of `dirty`. Slots without room come last, as they may wait for long.
+/// Chooses up to `count` slots of `dirty`. Prefers slots whose new task has room, because the others
+/// may block the update for a long time.
 fn choose_batch(plan: &ServicePlan, room: &mut Room<'_>, dirty: &[Slot], count: usize) -> Batch {
     let live = plan.changes.iter().filter(|change| change.is_live()).map(|change| &*change.task);
     let running: BTreeMap<Slot, &Task> =

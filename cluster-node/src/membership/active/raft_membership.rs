@@ -61,8 +61,8 @@ impl ActiveNode {
         self.set_failure(None);
     }
 
-    /// Makes the manager join the Raft group as a new member at its next start. Without its log, the
-    /// manager does not know how it has voted, so it must not use its old Raft id.
+    /// Gives the manager a new Raft id, so that it joins as a new member at its next start. A manager
+    /// that has lost its data could otherwise vote twice in the same term.
     fn forget_raft_membership(&self) {
         self.change_state(|state| {
             state.raft_id = rand::random();

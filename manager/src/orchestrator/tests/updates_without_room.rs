@@ -64,7 +64,7 @@ fn updates_that_find_no_node_stop_no_tasks() {
         |spec| spec.placement.constraints = vec!["node.labels.no == x".into()],
     ];
     for (name, service) in services() {
-        // Constraints decide on which nodes a global service has slots, so they block no task.
+        // Skip the constraint for a global service: it would remove the tasks instead of waiting.
         let count = if service.mode == ServiceMode::Global { 1 } else { obstacles.len() };
         for obstacle in &obstacles[..count] {
             let mut world = World::new(3, service.clone());
