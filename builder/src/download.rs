@@ -6,6 +6,7 @@ use std::io;
 use std::path::Path;
 use std::time::SystemTime;
 
+use skep_images::redirects;
 use tokio::io::AsyncWriteExt as _;
 
 /// The maximum size of a download in bytes. Larger downloads fail.
@@ -28,7 +29,13 @@ pub async fn download(url: &str, dir: &Path) -> Result<File, String> {
 pub(crate) async fn download_to(url: &str, file: File) -> Result<Option<SystemTime>, String> {
     let http_error = |error: reqwest::Error| format!("{url}: {}", skep_api::with_causes(&error));
     let disk_error = |error: io::Error| format!("cannot save {url}: {error}");
-    let mut response = reqwest::get(url).await.and_then(reqwest::Response::error_for_status).map_err(http_error)?;
+    // The URL may contain a password.
+    let client = redirects::client_builder().build().map_err(http_error)?;
+    let response = redirects::execute(&client, client.get(url).build().map_err(http_error)?).await;
+    let mut response = response.and_then(reqwest::Response::error_for_status).map_err(http_error)?;
+    if response.status().is_redirection() {
+        return Err(format!("{url}: cannot follow the redirect: {}", response.status()));
+    }
     let modified = response.headers().get(reqwest::header::LAST_MODIFIED).and_then(|date| date.to_str().ok());
     let modified = modified.and_then(|date| httpdate::parse_http_date(date).ok());
     let (mut file, mut len) = (tokio::fs::File::from_std(file), 0);

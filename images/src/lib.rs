@@ -20,6 +20,7 @@ pub mod platform;
 pub mod pull;
 pub mod pull_error;
 pub mod push;
+pub mod redirects;
 mod registry;
 pub mod sharing;
 pub mod signal;

@@ -22,6 +22,7 @@ use tokio_util::io::ReaderStream;
 
 use crate::credentials::Credentials;
 use crate::digest::Digest;
+use crate::redirects;
 use auth::Authorization;
 use certs::RegistryCerts;
 use config::RegistryConfig;
@@ -58,10 +59,6 @@ pub(crate) enum TokenScope {
 /// A client for one repository of a registry.
 pub(crate) struct RegistryClient {
     http: reqwest::Client,
-    /// The HTTP client for requests to the token server. If these requests carry credentials and
-    /// `requires_tls` is set, the client refuses redirects to plain HTTP. Otherwise, a 307 redirect
-    /// could send the refresh token unencrypted.
-    token_http: reqwest::Client,
     /// The root of the API, such as `https://registry.example/v2/`.
     root: Url,
     repository: String,
@@ -97,25 +94,11 @@ impl RegistryClient {
         let http = client_builder(config, host)?.build()?;
         let requires_tls = !config.is_insecure(host);
         let credentials = if mirror.is_some() { Credentials::Anonymous } else { credentials.clone() };
-        let token_http = if requires_tls && !matches!(credentials, Credentials::Anonymous) {
-            client_builder(config, host)?.https_only(true).build()?
-        } else {
-            http.clone()
-        };
         if mirror.is_none() && !requires_tls && http.get(root.clone()).timeout(CONNECT_TIMEOUT).send().await.is_err() {
             root = root_of(&format!("http://{address}"))?;
         }
         let repository = reference.repository().to_owned();
-        Ok(Self {
-            http,
-            token_http,
-            root,
-            repository,
-            access,
-            credentials,
-            requires_tls,
-            authorization: ArcSwapOption::empty(),
-        })
+        Ok(Self { http, root, repository, access, credentials, requires_tls, authorization: ArcSwapOption::empty() })
     }
 
     /// Returns an error if the registry does not accept the credentials.
@@ -276,8 +259,7 @@ impl RegistryClient {
                 TokenScope::Pull => Some(format!("repository:{}:pull", self.repository)),
                 TokenScope::Push => Some(format!("repository:{}:pull,push", self.repository)),
             };
-            let new =
-                auth::authenticate(&self.token_http, response.headers(), scope, &self.credentials, self.requires_tls);
+            let new = auth::authenticate(&self.http, response.headers(), scope, &self.credentials, self.requires_tls);
             if let Some(new) = new.await? {
                 let request = new.add_to(request());
                 self.authorization.store(Some(new.into()));
@@ -290,7 +272,7 @@ impl RegistryClient {
     async fn execute(&self, request: RequestBuilder) -> Result<Response, RegistryError> {
         let request = request.build()?;
         let timeout = request.timeout().copied().unwrap_or(RESPONSE_TIMEOUT);
-        let response = tokio::time::timeout(timeout, self.http.execute(request)).await;
+        let response = tokio::time::timeout(timeout, redirects::execute(&self.http, request)).await;
         Ok(response.map_err(|_| RegistryError::Timeout(timeout))??)
     }
 }
@@ -299,7 +281,7 @@ fn client_builder(config: &RegistryConfig, host: &str) -> Result<reqwest::Client
     let tls = RegistryCerts::load(host)
         .into_tls_config(config.is_insecure(host))
         .map_err(|error| RegistryError::Invalid(format!("cannot use the client certificate for {host}: {error}")))?;
-    let mut client = reqwest::Client::builder()
+    let mut client = redirects::client_builder()
         .user_agent(concat!("skep/", env!("CARGO_PKG_VERSION")))
         .connect_timeout(CONNECT_TIMEOUT)
         .tls_backend_preconfigured(tls);

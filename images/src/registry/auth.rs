@@ -12,6 +12,7 @@ use skep_api::SecretBytes;
 use super::error::RegistryError;
 use super::response::{read_body, require_success};
 use crate::credentials::Credentials;
+use crate::redirects;
 
 const TOKEN_TIMEOUT: Duration = Duration::from_secs(60);
 const TOKEN_RESPONSE_LEN_MAX: usize = 1 << 20;
@@ -92,7 +93,7 @@ async fn fetch_token(
             ("scope", &Vec::from_iter(scopes).join(" ")),
         ]),
     };
-    let response = require_success(request.timeout(TOKEN_TIMEOUT).send().await?).await?;
+    let response = require_success(redirects::execute(http, request.timeout(TOKEN_TIMEOUT).build()?).await?).await?;
     let body = read_body(response, TOKEN_RESPONSE_LEN_MAX).await?;
     let TokenResponse { token, access_token } = serde_json::from_slice(&body).unwrap_or_default();
     match [token, access_token].into_iter().flatten().find(|token| !token.is_empty()) {

@@ -76,7 +76,11 @@ async fn tokens_are_reused_until_they_expire() {
 
 #[tokio::test]
 async fn storage_servers_never_receive_credentials() {
-    let storage = serve(|request| (if request.contains("authorization") { "400" } else { "200" }.into(), vec![]));
+    let storage = serve(|request| match request {
+        _ if request.contains("authorization") => ("400".into(), vec![]),
+        _ if request.starts_with("GET /blob") => ("307\r\nLocation: /moved".into(), vec![]),
+        _ => ("200".into(), vec![]),
+    });
     let registry = serve(move |request| match (request.contains("Basic YTpi"), request.starts_with("POST")) {
         (false, _) => ("401\r\nWWW-Authenticate: Basic realm=\"r\"".into(), vec![]),
         (true, true) => (format!("202\r\nLocation: http://{storage}/upload"), vec![]),
@@ -85,6 +89,26 @@ async fn storage_servers_never_receive_credentials() {
     let client = client(registry, password()).await;
     client.small_blob(&Digest::of(b""), 1).await.unwrap();
     client.upload_bytes(&Digest::of(b""), b"").await.unwrap();
+}
+
+#[tokio::test]
+async fn token_server_cannot_pass_credentials_on_to_another_server() {
+    for credentials in [password(), Credentials::Token(SecretBytes::new(b"id".to_vec()))] {
+        let leaks = Arc::new(AtomicU32::new(0));
+        let counter = leaks.clone();
+        let other = serve(move |request| {
+            counter.fetch_add(
+                u32::from(request.contains("authorization") || request.starts_with("POST")),
+                Ordering::SeqCst,
+            );
+            (if request.contains(" /first ") { "307\r\nLocation: /second" } else { "403" }.into(), vec![])
+        });
+        let token_server = serve(move |_| (format!("307\r\nLocation: http://{other}/first"), vec![]));
+        let challenge = format!("401\r\nWWW-Authenticate: Bearer realm=\"http://{token_server}/token\"");
+        let client = client(serve(move |_| (challenge.clone(), vec![])), credentials).await;
+        client.manifest("latest").await.unwrap_err();
+        assert_eq!(leaks.load(Ordering::SeqCst), 0);
+    }
 }
 
 #[tokio::test]

@@ -88,7 +88,8 @@ fn client() -> reqwest::Result<reqwest::Client> {
     // A shim process may not have a rustls crypto provider yet. Ignore the error, which only means
     // that a provider is already installed.
     drop(rustls::crypto::ring::default_provider().install_default());
-    reqwest::Client::builder().timeout(REQUEST_TIMEOUT).build()
+    // A redirect could send credentials to another server, and these services have none.
+    reqwest::Client::builder().timeout(REQUEST_TIMEOUT).redirect(reqwest::redirect::Policy::none()).build()
 }
 
 fn runtime() -> io::Result<Runtime> {
