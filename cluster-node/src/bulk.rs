@@ -13,6 +13,7 @@ mod copies;
 mod distribution;
 mod images;
 mod limits;
+mod tickets;
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
@@ -38,6 +39,7 @@ pub use distribution::{FetchImageRequest, FetchProgress};
 use images::ImageTraffic;
 use skep_log_drivers::reader::LogReadOptions;
 use skep_log_drivers::{LogLine, Stream as LogSource};
+use tickets::ImageTicket;
 
 /// UDP port for bulk traffic: Raft snapshots, task logs and images.
 pub const BULK_PORT: u16 = 7946;
@@ -59,6 +61,8 @@ const LOG_QUEUE_LEN: usize = 256;
 const LOG_FRAME_LEN_MAX: usize = 128 << 10;
 /// Maximum time to wait until the peers have acknowledged that the connections are closed.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
+const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A request that a manager sends to another node.
 #[derive(Debug, Extensible)]
@@ -77,7 +81,11 @@ enum Request {
     },
     /// Asks the node to fetch an image from other nodes. The reply is one frame per progress
     /// message.
-    FetchImage { request: FetchImageRequest },
+    FetchImage {
+        request: FetchImageRequest,
+        #[added]
+        ticket: ImageTicket,
+    },
 }
 
 /// Selects log lines of a task.
@@ -205,10 +213,26 @@ impl BulkEndpoint {
         // Ignore a timeout: a peer that has not acknowledged the close drops the connection after
         // its own idle timeout.
         drop(tokio::time::timeout(CLOSE_TIMEOUT, self.endpoint.wait_idle()).await);
-        let rebound = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).and_then(|socket| self.endpoint.rebind(socket));
-        if let Err(error) = rebound {
+        if let Err(error) = self.release_port().await {
             tracing::warn!(%error, "cannot release the port for bulk traffic");
         }
+    }
+
+    /// Moves the endpoint to another socket, and waits until its port is free. Connections to peers
+    /// that do not answer would otherwise hold the port until they time out.
+    async fn release_port(&self) -> std::io::Result<()> {
+        let addr = self.endpoint.local_addr()?;
+        // The endpoint keeps its previous socket open, so replace that one too.
+        for _ in 0..2 {
+            self.endpoint.rebind(UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))?)?;
+        }
+        // Each connection closes its handle to the socket in the background.
+        let released = async {
+            while UdpSocket::bind(addr).is_err_and(|error| error.kind() == std::io::ErrorKind::AddrInUse) {
+                tokio::time::sleep(RELEASE_POLL_INTERVAL).await;
+            }
+        };
+        Ok(tokio::time::timeout(RELEASE_TIMEOUT, released).await?)
     }
 
     async fn accept(self) {
@@ -282,7 +306,7 @@ impl BulkEndpoint {
                 let reply = store.handle_snapshot(envelope.recipient(&store), &header, received).await?;
                 write_frame(&mut send, &reply).await?;
             }
-            Request::FetchImage { request } => self.fetch_image(request, &mut send).await?,
+            Request::FetchImage { request, ticket } => self.fetch_image(request, &ticket, &mut send).await?,
         }
         send.finish()?;
         Ok(())

@@ -6,9 +6,6 @@
 //! configuration and all layers. All received data is verified with these digests, so other nodes
 //! need not be trusted.
 //!
-//! The digest also serves as access control: a node may fetch every image whose digest it knows,
-//! and a worker only learns the digests of images that its own tasks use.
-//!
 //! Layers are transferred in pieces. A node fetches pieces from several other nodes in parallel,
 //! including nodes that are still downloading the same layer.
 
@@ -137,6 +134,7 @@ impl ImageTransfer {
         let digest = pull.image.split_once('@').and_then(|(_, digest)| digest.parse().ok());
         let digest: Digest = digest.ok_or_else(|| PullError::Name(pull.image.to_owned()))?;
         let verified = fetch_documents(&pull, &digest).await.map_err(failed)?;
+        let _offer = self.partial_layers.offer_image(digest.clone(), verified.layers.clone());
         let mut missing: Vec<&SharedLayer> = Vec::new();
         for layer in &verified.layers {
             if !missing.contains(&layer) && !self.has_layer(&layer.diff_id).await {
@@ -230,12 +228,23 @@ async fn fetch_documents(pull: &PeerPull<'_>, digest: &Digest) -> Result<Verifie
 
 /// Answers another node's request for a piece of a layer: returns which pieces this host has, and
 /// the data of piece `number` if it is one of them. Blocks the thread while reading from disk.
+///
+/// `image` is the digest of the image that the node may fetch. Other layers count as missing.
 pub fn shared_piece(
     store: &ImageStore,
     partial_layers: &PartialLayers,
+    image: &Digest,
     layer: &SharedLayer,
     number: Option<u32>,
 ) -> io::Result<LayerPiece> {
+    let missing = || Ok(LayerPiece { available: PieceSet::empty(layer.pieces()), data: None });
+    let lists_layer = |document: &Vec<u8>| {
+        let manifest = serde_json::from_slice::<ImageManifest>(document);
+        manifest.is_ok_and(|manifest| manifest.layers.iter().any(|listed| listed.digest == layer.digest))
+    };
+    if !partial_layers.is_layer_of(image, layer) && !store.documents(image).documents.iter().any(lists_layer) {
+        return missing();
+    }
     let is_same = |blob: &crate::layer::LayerBlob| {
         blob.digest == layer.digest && blob.size_bytes == layer.size_bytes && blob.size_bytes <= LAYER_LEN_MAX
     };
@@ -244,9 +253,7 @@ pub fn shared_piece(
         let data = number.map(|number| read_piece(&File::open(path)?, layer, number)).transpose()?;
         return Ok(LayerPiece { available: PieceSet::full(layer.pieces()), data });
     }
-    let Some(partial) = partial_layers.get(layer) else {
-        return Ok(LayerPiece { available: PieceSet::empty(layer.pieces()), data: None });
-    };
+    let Some(partial) = partial_layers.get(layer) else { return missing() };
     let available = partial.received();
     let data = number.filter(|&number| available.contains(number)).map(|number| partial.read(number)).transpose()?;
     Ok(LayerPiece { available, data })

@@ -26,5 +26,5 @@ pub use identity::{NodeIdentity, PendingIdentity};
 pub use identity_error::IdentityError;
 pub use lock::{KeyLock, LockError, UnlockKey};
 pub use peer::{PeerIdentity, PeerIdentityError};
-pub use tls::{TlsError, TlsIdentity, pinned_client_config};
+pub use tls::{Signature, TlsError, TlsIdentity, pinned_client_config};
 pub use token::{JoinToken, JoinTokenError};

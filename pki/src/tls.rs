@@ -6,6 +6,7 @@
 //! the permissions of the client for each call.
 
 use std::sync::{Arc, Mutex};
+use std::time::SystemTime;
 
 use arc_swap::ArcSwap;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -48,6 +49,17 @@ struct LoadedIdentity {
     clients: Arc<dyn ClientCertVerifier>,
     servers: Arc<WebPkiServerVerifier>,
 }
+
+/// A node's signature of a message.
+#[derive(Clone, Debug)]
+pub struct Signature {
+    /// The node's certificate and any intermediate certificates, in DER.
+    pub certificates: Vec<Vec<u8>>,
+    pub bytes: Vec<u8>,
+}
+
+/// The algorithm of [`Signature`]. The keys of all nodes use it.
+const SIGNATURE_SCHEME: SignatureScheme = SignatureScheme::ECDSA_NISTP256_SHA256;
 
 /// The error for TLS 1.2 handshakes, which no configuration allows.
 const NO_TLS12: rustls::Error = rustls::Error::PeerIncompatible(rustls::PeerIncompatible::Tls12NotOffered);
@@ -94,6 +106,31 @@ impl TlsIdentity {
     #[must_use]
     pub fn peer(&self) -> PeerIdentity {
         self.current.load().identity.peer
+    }
+
+    /// Signs a message with the node's key. The message must start with a text that names its
+    /// purpose, because the key also signs TLS handshakes.
+    pub fn sign(&self, message: &[u8]) -> Result<Signature, TlsError> {
+        let key = self.current.load().key.clone();
+        let signer = key.key.choose_scheme(&[SIGNATURE_SCHEME]);
+        let signer = signer.ok_or_else(|| rustls::Error::General("the node's key is not a P-256 key".into()))?;
+        let certificates = key.cert.iter().map(|certificate| certificate.to_vec()).collect();
+        Ok(Signature { certificates, bytes: signer.sign(message)? })
+    }
+
+    /// Returns the node that has signed `message`. Returns `None` if the signature is wrong, or if
+    /// its certificate is not valid in this cluster at the time `now`.
+    #[must_use]
+    pub fn verify(&self, message: &[u8], signature: &Signature, now: SystemTime) -> Option<PeerIdentity> {
+        let chain: Vec<_> = signature.certificates.iter().map(|der| CertificateDer::from(der.as_slice())).collect();
+        let (certificate, intermediates) = chain.split_first()?;
+        let now = UnixTime::since_unix_epoch(now.duration_since(SystemTime::UNIX_EPOCH).ok()?);
+        self.current.load().clients.verify_client_cert(certificate, intermediates, now).ok()?;
+        let (_, parsed) = x509_parser::parse_x509_certificate(certificate).ok()?;
+        let algorithms = provider().signature_verification_algorithms.mapping;
+        let algorithm = algorithms.iter().find(|(scheme, _)| *scheme == SIGNATURE_SCHEME)?.1.first()?;
+        algorithm.verify_signature(&parsed.public_key().subject_public_key.data, message, &signature.bytes).ok()?;
+        PeerIdentity::from_certificate(certificate).ok()
     }
 
     /// Returns the configuration of a server for nodes of the swarm and nodes that are joining it.

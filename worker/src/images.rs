@@ -3,6 +3,7 @@
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, Shared, WeakShared};
@@ -12,7 +13,13 @@ use skep_images::Platform;
 use skep_images::credentials::Credentials;
 use skep_images::sharing::{ImagePeer, PeerPull};
 use skep_images::store::ImageConfig;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
+use tokio::time::Instant;
+
+/// Other nodes count as slow if they send less than this on average, in bytes per second.
+const PEER_RATE_MIN: u64 = 1 << 20;
+/// Time that other nodes get in addition, to find the image and connect.
+const PEER_START_TIME: Duration = Duration::from_secs(10);
 
 /// A pull that several tasks can wait for. It is cancelled when no task waits any more.
 type PullFuture = Pin<Box<dyn Future<Output = Result<Arc<ImageConfig>, String>> + Send>>;
@@ -77,29 +84,53 @@ impl ImagePuller {
     }
 }
 
-/// Gets an image from other nodes, or from its registry if none of them has it.
+/// Gets an image from other nodes, or from its registry if none of them has it or they are slow.
 async fn pull(
     peers: Arc<dyn ImagePeerFinder>,
     engine: Arc<Engine>,
     name: String,
     registry_auth: SecretBytes,
 ) -> Result<Arc<ImageConfig>, String> {
+    let credentials = Credentials::from_header(registry_auth.expose()).map_err(|error| error.to_string())?;
     let mut reason = String::new();
     if name.contains('@') {
         let peers = peers.find(&name).await;
-        let pull = PeerPull { image: &name, peers: &peers, on_progress: &|_, _| () };
-        match engine.pull_from_peers(pull).await {
-            Ok(image) => return Ok(Arc::new(image.config)),
-            Err(error) => reason = with_causes(&error),
-        }
+        let (progress, watched) = watch::channel((0, u64::MAX));
+        let on_progress = |received, total| progress.send_modify(|now| *now = (received, total));
+        let has_better_source = async {
+            wait_until_slow(watched).await;
+            engine.is_in_registry(&name, &credentials).await
+        };
+        reason = tokio::select! {
+            pulled = engine.pull_from_peers(PeerPull { image: &name, peers: &peers, on_progress: &on_progress }) => {
+                match pulled {
+                    Ok(image) => return Ok(Arc::new(image.config)),
+                    Err(error) => with_causes(&error),
+                }
+            }
+            true = has_better_source => "other nodes send the image too slowly".to_owned(),
+        };
         tracing::debug!(reason, "cannot get an image from other nodes: pulling it from its registry");
     }
-    let credentials = Credentials::from_header(registry_auth.expose()).map_err(|error| error.to_string())?;
     // Nothing reads the progress of this pull, so its progress messages are discarded.
     let (progress, _) = mpsc::channel(1);
     match engine.pull(&name, None, &credentials, &progress).await {
         Ok(image) => Ok(Arc::new(image.config)),
         Err(error) if reason.is_empty() => Err(with_causes(&error)),
         Err(error) => Err(format!("{}; {reason}", with_causes(&error))),
+    }
+}
+
+/// Waits until a download has fallen behind [`PEER_RATE_MIN`]. `progress` has the received and the
+/// total number of bytes.
+async fn wait_until_slow(progress: watch::Receiver<(u64, u64)>) {
+    let start = Instant::now();
+    loop {
+        let (received, total) = *progress.borrow();
+        let deadline = start + PEER_START_TIME + Duration::from_secs(received / PEER_RATE_MIN);
+        if received < total && Instant::now() >= deadline {
+            return;
+        }
+        tokio::time::sleep(Duration::from_secs(1)).await;
     }
 }

@@ -43,7 +43,7 @@ pub(super) async fn run(state: &State, name: &str) -> Result<Response, ApiError>
             send_to(node.clone(), other, order, lines.clone())
         };
         let sent = futures::stream::iter(others).map(send).buffer_unordered(CONCURRENT_NODES_MAX);
-        let mut failed: Vec<String> = sent.filter_map(async |failed| failed).collect().await;
+        let mut failed: Vec<String> = sent.filter_map(std::future::ready).collect().await;
         failed.sort();
         if !failed.is_empty() {
             let text = format!("{} of {count} nodes did not get the image: {}", failed.len(), failed.join(", "));

@@ -21,7 +21,7 @@ use skep_api::grpc::{
     ReadIndexRequest, RootCertificateRequest, WorkerMessage, manager_message, worker_message,
 };
 use skep_api::node::DataPath;
-use skep_api::{ClusterId, Extensible, NodeDescription, NodeId, NodeRole, encoding, session};
+use skep_api::{ClusterId, Extensible, NodeDescription, NodeId, NodeRole, Timestamp, encoding, session};
 use skep_chaos_tests::{Host, LIMIT, TestCluster, require_root, wait_until};
 use skep_manager::transport::{Channels, ManagerChannel, channel, session_connection};
 use skep_pki::{NodeIdentity, PendingIdentity, RootAuthority, Subject, TlsIdentity, pinned_client_config};
@@ -263,28 +263,50 @@ fn compromised_worker_cannot_hold_the_resources_of_a_manager() {
     let (manager, worker) = (cluster.host(1), identity(cluster.host(2)));
     cluster.host(2).stop_daemon();
     run_on(cluster.host(2), async {
-        check_stalled_image_requests(manager, &worker).await;
+        check_image_requests(manager, &worker).await;
         check_new_session_ends_the_older_one(&worker).await;
         check_busy_session_ends_on_removal(manager, &worker).await;
     });
 }
 
-/// Checks that a client that does not receive its replies does not delay those of others.
-async fn check_stalled_image_requests(manager: &Host, worker: &NodeIdentity) {
-    /// The first variants of the request type in `cluster-node`.
+/// Returns a request of `worker` for the documents of an image, with a ticket that `signer` has
+/// signed. The types are copies of those in `cluster-node`.
+fn image_request(worker: &NodeIdentity, signer: NodeIdentity) -> Vec<u8> {
     #[derive(Extensible)]
     enum ImageRequest {
         Sources { image: String },
-        Documents { digest: String },
+        Documents { ticket: ImageTicket },
     }
-    let request = encoding::encode(&ImageRequest::Documents { digest: format!("sha256:{}", "0".repeat(64)) });
-    let frame = with_length(&request);
+    #[derive(Extensible)]
+    struct ImageTicket {
+        digest: String,
+        expires_at: Timestamp,
+        certificates: Vec<Vec<u8>>,
+        signature: Vec<u8>,
+    }
+    let (digest, expires_at) =
+        (format!("sha256:{}", "0".repeat(64)), Timestamp::from_system(SystemTime::now() + 10 * LIMIT));
+    let parts = [
+        &b"skep image ticket\0"[..],
+        &worker.peer.node().to_bytes(),
+        &encoding::encode(&expires_at),
+        digest.as_bytes(),
+    ];
+    let signed = TlsIdentity::new(signer).unwrap().sign(&parts.concat()).unwrap();
+    let ticket = ImageTicket { digest, expires_at, certificates: signed.certificates, signature: signed.bytes };
+    with_length(&encoding::encode(&ImageRequest::Documents { ticket }))
+}
+
+/// Checks that a client that does not receive its replies does not delay those of others, and that
+/// a worker cannot allow itself to fetch an image.
+async fn check_image_requests(manager: &Host, worker: &NodeIdentity) {
+    let frame = image_request(worker, identity(manager));
     let send = async |connection: &quinn::Connection| {
         let (mut send, recv) = connection.open_bi().await.unwrap();
         send.write_all(&frame).await.unwrap();
         recv
     };
-    let connect = |transport| connect_for_bulk(worker.clone(), manager.addr(), b"skep-images/1", transport);
+    let connect = |transport| connect_for_bulk(worker.clone(), manager.addr(), b"skep-images/2", transport);
     let mut no_window = quinn::TransportConfig::default();
     no_window.stream_receive_window(0u32.into());
     let stalled = connect(no_window).await;
@@ -293,6 +315,9 @@ async fn check_stalled_image_requests(manager: &Host, worker: &NodeIdentity) {
     // This is much shorter than the time after which the manager gives up on a stalled reply.
     let reply = tokio::time::timeout(Duration::from_secs(20), send(&other).await.read_to_end(1000)).await;
     assert!(!reply.expect("the manager does not reply").unwrap().is_empty());
+    let (mut send, mut recv) = other.open_bi().await.unwrap();
+    send.write_all(&image_request(worker, worker.clone())).await.unwrap();
+    assert!(recv.read_to_end(1000).await.unwrap().is_empty());
 }
 
 /// Encodes a message as it is sent in a session.

@@ -111,3 +111,22 @@ fn image_is_distributed_in_advance() {
     assert_eq!(id(cluster.host(2)), id(host));
     assert!(host.fails(&["image", "distribute", "missing"]).contains("No such image"));
 }
+
+#[test]
+fn registry_replaces_a_node_that_sends_slowly() {
+    const IMAGE: &str = "10.77.0.1:5000/shop";
+    require_root!();
+    let cluster = TestCluster::new(2);
+    let (manager, worker) = (cluster.host(1), cluster.host(2));
+    manager.start_registry();
+    // At this rate, the manager sends one piece every two minutes.
+    manager.start_daemon_with(&["--insecure-registry", "10.77.0.1:5000", "--image-upload-rate", "8k"]);
+    worker.start_daemon_with(&["--insecure-registry", "10.77.0.1:5000"]);
+    cluster.form_swarm(1);
+    manager.import_busybox();
+    build(manager, "1");
+    manager.ok(&["tag", "shop", IMAGE]);
+    manager.ok(&["push", IMAGE]);
+    manager.ok(&[&CREATE[..], &["--constraint", "node.hostname==n2", IMAGE]].concat());
+    manager.await_replicas("shop", "1/1");
+}

@@ -74,7 +74,7 @@ impl BulkEndpoint {
                 continue;
             }
             let sources = sources_of_services(&tables, self.tls.peer().node(), image, services);
-            let peers: Vec<_> = sources.into_iter().map(|source| self.image_peer(source)).collect();
+            let peers = self.own_image_peers(sources, image);
             let next_attempt = match is_unpublished(&peers, image).await {
                 Some(false) => None,
                 Some(true) if self.copy_image(image, &peers).await => {

@@ -1,7 +1,7 @@
 //! Distributes an image to nodes before they need it: a manager asks each node to fetch the image.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use quinn::{RecvStream, SendStream};
 use skep_api::{Extensible, Node, encoding, with_causes};
@@ -11,6 +11,7 @@ use skep_manager::ImageSource;
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 
+use super::tickets::ImageTicket;
 use super::{ALPN, BulkEndpoint, FRAME_LEN_MAX, Request, read_frame, write_frame};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -53,7 +54,8 @@ impl BulkEndpoint {
         let addr = std::net::SocketAddr::new(node.status.addr.parse()?, node.bulk_port);
         let connection = timeout(CONNECT_TIMEOUT, self.connect(addr, &skep_pki::ca::tls_name(node.id), ALPN)).await??;
         let (mut send, mut recv) = connection.open_bi().await?;
-        write_frame(&mut send, &encoding::encode(&Request::FetchImage { request })).await?;
+        let ticket = ImageTicket::issue(&self.tls, node.id, &request.image, SystemTime::now())?;
+        write_frame(&mut send, &encoding::encode(&Request::FetchImage { request, ticket })).await?;
         send.finish()?;
         loop {
             match next_step(&mut recv).await? {
@@ -68,8 +70,13 @@ impl BulkEndpoint {
 
     /// Handles a manager's [`FetchImageRequest`]: downloads the image from other nodes to this
     /// node, and writes the progress and the result to `send`, the reply stream to the manager.
-    pub(super) async fn fetch_image(&self, request: FetchImageRequest, send: &mut SendStream) -> anyhow::Result<()> {
-        let peers: Vec<_> = request.sources.iter().map(|source| self.image_peer(source.clone())).collect();
+    pub(super) async fn fetch_image(
+        &self,
+        request: FetchImageRequest,
+        ticket: &ImageTicket,
+        send: &mut SendStream,
+    ) -> anyhow::Result<()> {
+        let peers = self.image_peers(request.sources.clone(), ticket);
         let (progress, mut changes) = watch::channel((0, 0));
         let mut fetch = std::pin::pin!(fetch(&self.engine, &request, &peers, &progress));
         let last = loop {

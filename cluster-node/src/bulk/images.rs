@@ -1,10 +1,10 @@
 //! Transfers images between nodes, over connections with their own ALPN protocol. Unlike other bulk
-//! requests, these are open to all nodes of the cluster.
+//! requests, these are open to all nodes of the cluster. A node needs a ticket for each image.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, Weak};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use anyhow::Context as _;
 use futures::future::BoxFuture;
@@ -23,12 +23,13 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use super::limits::{PerNodeLimit, RateLimiter};
+use super::tickets::ImageTicket;
 use super::{BulkEndpoint, read_frame, write_frame};
 
-pub(super) const ALPN: &[u8] = b"skep-images/1";
+pub(super) const ALPN: &[u8] = b"skep-images/2";
 /// The maximum size of a request, in bytes. It is small because any node of the cluster can send
 /// requests.
-const REQUEST_LEN_MAX: usize = 4 << 10;
+const REQUEST_LEN_MAX: usize = 8 << 10;
 /// The maximum size of a reply without image data, such as the list of nodes that have an image.
 const REPLY_LEN_MAX: usize = 64 << 10;
 /// The maximum number of connections to this node: from one other node, and in total.
@@ -53,16 +54,17 @@ const SEND_TIMEOUT: Duration = Duration::from_secs(60);
 enum ImageRequest {
     /// Asks a manager which nodes may have an image that one of the client's tasks uses.
     Sources { image: String },
-    /// Asks for the JSON documents (index, manifest and config) of the image with this digest.
-    Documents { digest: String },
+    /// Asks for the JSON documents (index, manifest and config) of the ticket's image.
+    Documents { ticket: ImageTicket },
     /// Asks for one 1 MiB piece of a layer, and for the list of pieces that the node has. If
     /// `number` is `None`, only asks for the list. See [`SharedLayer`].
-    Piece { diff_id: String, digest: String, size_bytes: u64, number: Option<u32> },
+    Piece { ticket: ImageTicket, diff_id: String, digest: String, size_bytes: u64, number: Option<u32> },
 }
 
-#[derive(Extensible)]
+#[derive(Default, Extensible)]
 struct Sources {
     nodes: Vec<ImageSource>,
+    ticket: ImageTicket,
 }
 
 #[derive(Extensible)]
@@ -87,7 +89,7 @@ pub(super) struct ImageTraffic {
     rate_limiter: RateLimiter,
     /// The clients for the nodes from which this node fetches images. All pulls from the same node
     /// share one connection.
-    peers: Mutex<BTreeMap<NodeId, Weak<NodePeer>>>,
+    peers: Mutex<BTreeMap<NodeId, Weak<PeerConnection>>>,
 }
 
 impl Default for ImageTraffic {
@@ -135,11 +137,18 @@ impl BulkEndpoint {
             ImageRequest::Sources { image } => {
                 let store = self.store().context("this node is not a manager")?;
                 let nodes = image_sources(&store.view(), peer.node(), &image);
-                write_frame(send, &encoding::encode(&Sources { nodes })).await?;
+                let sources = match nodes.is_empty() {
+                    true => Sources::default(),
+                    false => Sources {
+                        nodes,
+                        ticket: ImageTicket::issue(&self.tls, peer.node(), &image, SystemTime::now())?,
+                    },
+                };
+                write_frame(send, &encoding::encode(&sources)).await?;
             }
-            ImageRequest::Documents { digest } => {
+            ImageRequest::Documents { ticket } => {
+                let (engine, digest) = (self.engine.clone(), self.allowed_image(&peer, ticket)?);
                 let _permits = (one_reply.acquire().await?, self.images.documents.acquire().await?);
-                let (engine, digest) = (self.engine.clone(), digest.parse::<Digest>()?);
                 let found = tokio::task::spawn_blocking(move || engine.shared_documents(&digest)).await?;
                 let ManifestsAndConfigs { mut documents, is_unpublished } = found;
                 if documents.iter().map(Vec::len).sum::<usize>() > DOCUMENTS_LEN_MAX {
@@ -147,13 +156,14 @@ impl BulkEndpoint {
                 }
                 write_frame(send, &encoding::encode(&DocumentsReply { documents, is_unpublished })).await?;
             }
-            ImageRequest::Piece { diff_id, digest, size_bytes, number } => {
+            ImageRequest::Piece { ticket, diff_id, digest, size_bytes, number } => {
+                let image = self.allowed_image(&peer, ticket)?;
                 let layer = SharedLayer { diff_id: diff_id.parse()?, digest: digest.parse()?, size_bytes };
                 // If too many pieces are being sent, only return the list of pieces, without data.
                 let permit = self.images.pieces.acquire(peer.node());
                 let (engine, number) = (self.engine.clone(), number.filter(|_| permit.is_some()));
                 let LayerPiece { available, data } =
-                    tokio::task::spawn_blocking(move || engine.shared_piece(&layer, number)).await??;
+                    tokio::task::spawn_blocking(move || engine.shared_piece(&image, &layer, number)).await??;
                 let reply = PieceReply { available: available.as_bytes().to_vec(), has_data: data.is_some() };
                 write_frame(send, &encoding::encode(&reply)).await?;
                 if let Some(data) = data {
@@ -171,40 +181,59 @@ impl BulkEndpoint {
         Ok(())
     }
 
-    /// Returns a client that fetches images from another node. Reuses an existing client if
-    /// possible.
-    pub(super) fn image_peer(&self, source: ImageSource) -> Arc<dyn ImagePeer> {
+    /// Returns the digest of the image that `ticket` allows `peer` to fetch.
+    fn allowed_image(&self, peer: &PeerIdentity, ticket: ImageTicket) -> anyhow::Result<Digest> {
+        let (image, signer) = ticket.verify(&self.tls, peer.node(), SystemTime::now())?;
+        self.check(&signer, Permission::Manager)?;
+        Ok(image)
+    }
+
+    /// Returns clients that fetch the ticket's image from other nodes. Reuses existing connections.
+    pub(super) fn image_peers(&self, sources: Vec<ImageSource>, ticket: &ImageTicket) -> Vec<Arc<dyn ImagePeer>> {
         let mut peers = self.images.peers.lock().expect("no thread panics while holding the lock");
         peers.retain(|_, peer| peer.strong_count() > 0);
-        let known = peers.get(&source.node).and_then(Weak::upgrade);
-        known.filter(|peer| peer.source == source).unwrap_or_else(|| {
-            let peer = Arc::new(NodePeer { bulk: self.clone(), source, connection: tokio::sync::Mutex::default() });
-            peers.insert(peer.source.node, Arc::downgrade(&peer));
-            peer
-        })
+        let client = |source: ImageSource| {
+            let known = peers.get(&source.node).and_then(Weak::upgrade).filter(|known| known.source == source);
+            let new = || PeerConnection { bulk: self.clone(), source, connection: tokio::sync::Mutex::default() };
+            let connection = known.unwrap_or_else(|| Arc::new(new()));
+            peers.insert(connection.source.node, Arc::downgrade(&connection));
+            Arc::new(NodePeer { connection, ticket: ticket.clone() }) as Arc<dyn ImagePeer>
+        };
+        sources.into_iter().map(client).collect()
+    }
+
+    /// Like [`image_peers`](Self::image_peers), for a manager, which signs its own ticket.
+    pub(super) fn own_image_peers(&self, sources: Vec<ImageSource>, image: &str) -> Vec<Arc<dyn ImagePeer>> {
+        match ImageTicket::issue(&self.tls, self.tls.peer().node(), image, SystemTime::now()) {
+            Ok(ticket) => self.image_peers(sources, &ticket),
+            Err(error) => {
+                tracing::warn!(image, error = format!("{error:#}"), "cannot sign a ticket for an image");
+                Vec::new()
+            }
+        }
     }
 
     /// Asks all managers which nodes may have an image, and returns the first reply that is not
     /// empty. A manager only answers for images that this node's tasks use, and a single manager
     /// may not know this node's newest task yet.
-    async fn ask_managers(&self, image: &str) -> Vec<ImageSource> {
+    async fn ask_managers(&self, image: &str) -> Sources {
         let managers = self.manager_addrs.lock().expect("no thread panics while holding the lock").clone();
         let ask = async |addr: String| {
             let connection = self.connect_to_manager(&addr, ALPN).await?;
             let request = ImageRequest::Sources { image: image.to_owned() };
             let reply = read_frame(&mut send_request(&connection, &request).await?, REPLY_LEN_MAX).await?;
-            anyhow::Ok(encoding::decode::<Sources>(&reply)?.nodes)
+            anyhow::Ok(encoding::decode::<Sources>(&reply)?)
         };
         let mut replies: FuturesUnordered<_> =
             managers.into_iter().map(|addr| timeout(SOURCES_TIMEOUT, ask(addr))).collect();
         while let Some(reply) = replies.next().await {
             match reply {
-                Ok(Ok(nodes)) if !nodes.is_empty() => return nodes,
+                Ok(Ok(sources)) if !sources.nodes.is_empty() => return sources,
                 Ok(Err(error)) => tracing::debug!(%error, "cannot ask a manager for the sources of an image"),
                 _ => {}
             }
         }
-        Vec::new()
+        Sources::default()
     }
 }
 
@@ -212,11 +241,11 @@ impl ImagePeerFinder for BulkEndpoint {
     fn find<'a>(&'a self, image: &'a str) -> BoxFuture<'a, Vec<Arc<dyn ImagePeer>>> {
         async move {
             let own = self.store().map(|store| image_sources(&store.view(), self.tls.peer().node(), image));
-            let sources = match own {
-                Some(sources) if !sources.is_empty() => sources,
-                _ => self.ask_managers(image).await,
-            };
-            sources.into_iter().map(|source| self.image_peer(source)).collect()
+            if let Some(sources) = own.filter(|sources| !sources.is_empty()) {
+                return self.own_image_peers(sources, image);
+            }
+            let Sources { nodes, ticket } = self.ask_managers(image).await;
+            self.image_peers(nodes, &ticket)
         }
         .boxed()
     }
@@ -230,14 +259,14 @@ async fn send_request(connection: &Connection, request: &ImageRequest) -> anyhow
     Ok(recv)
 }
 
-/// A client that fetches images from another node.
-struct NodePeer {
+/// A connection to another node that is opened when it is needed.
+struct PeerConnection {
     bulk: BulkEndpoint,
     source: ImageSource,
     connection: tokio::sync::Mutex<Option<Connection>>,
 }
 
-impl NodePeer {
+impl PeerConnection {
     async fn request(&self, request: &ImageRequest) -> anyhow::Result<RecvStream> {
         let mut connection = self.connection.lock().await;
         let current = match connection.as_ref().filter(|connection| connection.close_reason().is_none()) {
@@ -252,9 +281,17 @@ impl NodePeer {
         drop(connection);
         send_request(&current, request).await
     }
+}
 
-    async fn request_documents(&self, digest: &Digest) -> anyhow::Result<ManifestsAndConfigs> {
-        let mut recv = self.request(&ImageRequest::Documents { digest: digest.to_string() }).await?;
+/// A client that fetches one image from another node.
+struct NodePeer {
+    connection: Arc<PeerConnection>,
+    ticket: ImageTicket,
+}
+
+impl NodePeer {
+    async fn request_documents(&self) -> anyhow::Result<ManifestsAndConfigs> {
+        let mut recv = self.connection.request(&ImageRequest::Documents { ticket: self.ticket.clone() }).await?;
         let reply = read_frame(&mut recv, DOCUMENTS_LEN_MAX + REPLY_LEN_MAX).await?;
         let DocumentsReply { documents, is_unpublished } = encoding::decode(&reply)?;
         Ok(ManifestsAndConfigs { documents, is_unpublished })
@@ -263,8 +300,9 @@ impl NodePeer {
     async fn request_piece(&self, layer: &SharedLayer, number: Option<u32>) -> anyhow::Result<LayerPiece> {
         let SharedLayer { diff_id, digest, size_bytes } = layer;
         let (diff_id, digest) = (diff_id.to_string(), digest.to_string());
-        let request = ImageRequest::Piece { diff_id, digest, size_bytes: *size_bytes, number };
-        let mut recv = self.request(&request).await?;
+        let request =
+            ImageRequest::Piece { ticket: self.ticket.clone(), diff_id, digest, size_bytes: *size_bytes, number };
+        let mut recv = self.connection.request(&request).await?;
         let reply: PieceReply = encoding::decode(&read_frame(&mut recv, REPLY_LEN_MAX).await?)?;
         let available = layer.piece_set(reply.available).context("the list of pieces has a wrong length")?;
         let data = match reply.has_data {
@@ -277,11 +315,11 @@ impl NodePeer {
 
 impl ImagePeer for NodePeer {
     fn name(&self) -> &str {
-        &self.source.hostname
+        &self.connection.source.hostname
     }
 
-    fn documents<'a>(&'a self, image: &'a Digest) -> BoxFuture<'a, Result<ManifestsAndConfigs, String>> {
-        self.request_documents(image).map(|reply| reply.map_err(|error| format!("{error:#}"))).boxed()
+    fn documents<'a>(&'a self, _image: &'a Digest) -> BoxFuture<'a, Result<ManifestsAndConfigs, String>> {
+        self.request_documents().map(|reply| reply.map_err(|error| format!("{error:#}"))).boxed()
     }
 
     fn piece<'a>(&'a self, layer: &'a SharedLayer, number: Option<u32>) -> BoxFuture<'a, Result<LayerPiece, String>> {

@@ -10,11 +10,10 @@ use skep_pki::{NodeIdentity, PendingIdentity, RootAuthority, Subject};
 use super::active::ActiveNode;
 use super::address::{advertise_addr, listen_addr, match_address_family};
 use super::state::NodeStateFile;
-use super::{BULK_PORT, Inactive, InitRequest, Swarm, SwarmError, data_path, failed};
+use super::{Inactive, InitRequest, Swarm, SwarmError, data_path, failed};
 
 /// Timeout for the old manager and agent to stop before the recovery starts new ones.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
-const SHUTDOWN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 impl Swarm {
     /// Recovers the cluster from this manager's data after a majority of the managers was lost
@@ -119,21 +118,13 @@ impl NodeStateFile {
     }
 }
 
-/// Waits until the background tasks of a stopped node have ended and its QUIC port is free. The
-/// tasks could otherwise overwrite the files of the new node. After `SHUTDOWN_TIMEOUT`, logs a
-/// warning and returns.
+/// Waits until the background tasks of a stopped node have ended. They could otherwise overwrite
+/// the files of the new node. After `SHUTDOWN_TIMEOUT`, logs a warning and returns.
 async fn wait_for_shutdown(node: Arc<ActiveNode>) {
-    let addr = SocketAddr::new(node.state().listen.ip(), BULK_PORT);
     let tasks = node.tasks.clone();
     drop(node);
-    let stopped = async {
-        tasks.close();
-        tasks.wait().await;
-        while std::net::UdpSocket::bind(addr).is_err() {
-            tokio::time::sleep(SHUTDOWN_POLL_INTERVAL).await;
-        }
-    };
-    if tokio::time::timeout(SHUTDOWN_TIMEOUT, stopped).await.is_err() {
+    tasks.close();
+    if tokio::time::timeout(SHUTDOWN_TIMEOUT, tasks.wait()).await.is_err() {
         tracing::warn!("the node did not stop within {SHUTDOWN_TIMEOUT:?}: starting the recovery anyway");
     }
 }

@@ -41,9 +41,15 @@ impl Engine {
 
     /// Answers another node's request for a piece of a layer. The result lists the pieces that this
     /// host has, and contains the data of piece `number` if it is among them. If `number` is
-    /// `None`, only the list is returned. Performs blocking I/O.
-    pub fn shared_piece(&self, layer: &SharedLayer, number: Option<u32>) -> io::Result<LayerPiece> {
-        sharing::shared_piece(&self.images, &self.transfer.partial_layers, layer, number)
+    /// `None`, only the list is returned. Layers that do not belong to `image` count as missing.
+    /// Performs blocking I/O.
+    pub fn shared_piece(&self, image: &Digest, layer: &SharedLayer, number: Option<u32>) -> io::Result<LayerPiece> {
+        sharing::shared_piece(&self.images, &self.transfer.partial_layers, image, layer, number)
+    }
+
+    /// Returns whether the registry in an image's name offers the image.
+    pub async fn is_in_registry(&self, name: &str, credentials: &Credentials) -> bool {
+        self.transfer.resolve(name, credentials).await.is_ok()
     }
 
     /// Returns the maximum rate at which this host sends images to other nodes, in bytes per

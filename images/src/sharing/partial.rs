@@ -5,7 +5,7 @@ use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 
 use crate::digest::Digest;
 use crate::layer::LayerBlob;
@@ -71,7 +71,14 @@ pub(super) fn read_piece(archive: &File, layer: &SharedLayer, piece: u32) -> io:
 
 /// The layers that this host is currently fetching from other nodes.
 #[derive(Default)]
-pub struct PartialLayers(Mutex<BTreeMap<Digest, Arc<PartialLayer>>>);
+pub struct PartialLayers(Mutex<Offers>);
+
+#[derive(Default)]
+struct Offers {
+    layers: BTreeMap<Digest, Arc<PartialLayer>>,
+    /// The digests and layers of the images that are being fetched.
+    images: Vec<Weak<(Digest, Vec<SharedLayer>)>>,
+}
 
 impl std::fmt::Debug for PartialLayers {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -83,15 +90,28 @@ impl PartialLayers {
     /// Offers the pieces of a layer to other nodes until the returned guard is dropped.
     pub(super) fn offer(&self, layer: Arc<PartialLayer>) -> OfferGuard<'_> {
         let digest = layer.layer.digest.clone();
-        self.lock().insert(digest.clone(), layer);
+        self.lock().layers.insert(digest.clone(), layer);
         OfferGuard { layers: self, digest }
     }
 
-    pub(super) fn get(&self, layer: &SharedLayer) -> Option<Arc<PartialLayer>> {
-        self.lock().get(&layer.digest).filter(|partial| partial.layer == *layer).cloned()
+    /// Records the layers of an image that is being fetched, until the returned value is dropped.
+    pub(super) fn offer_image(&self, image: Digest, layers: Vec<SharedLayer>) -> Arc<(Digest, Vec<SharedLayer>)> {
+        let (offer, mut offers) = (Arc::new((image, layers)), self.lock());
+        offers.images.retain(|other| other.strong_count() > 0);
+        offers.images.push(Arc::downgrade(&offer));
+        offer
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, BTreeMap<Digest, Arc<PartialLayer>>> {
+    /// Returns whether `image` is being fetched, and `layer` belongs to it.
+    pub(super) fn is_layer_of(&self, image: &Digest, layer: &SharedLayer) -> bool {
+        self.lock().images.iter().filter_map(Weak::upgrade).any(|offer| offer.0 == *image && offer.1.contains(layer))
+    }
+
+    pub(super) fn get(&self, layer: &SharedLayer) -> Option<Arc<PartialLayer>> {
+        self.lock().layers.get(&layer.digest).filter(|partial| partial.layer == *layer).cloned()
+    }
+
+    fn lock(&self) -> std::sync::MutexGuard<'_, Offers> {
         self.0.lock().expect("no thread panics while holding the lock")
     }
 }
@@ -104,7 +124,7 @@ pub(super) struct OfferGuard<'a> {
 
 impl Drop for OfferGuard<'_> {
     fn drop(&mut self) {
-        self.layers.lock().remove(&self.digest);
+        self.layers.lock().layers.remove(&self.digest);
     }
 }
 

@@ -6,6 +6,8 @@ use std::time::{Duration, Instant};
 
 /// Maximum number of concurrent requests to one peer for one layer.
 const REQUESTS_PER_PEER: usize = 2;
+/// Maximum number of concurrent requests for one layer. Requests to slow peers do not count, so that
+/// they cannot keep the others from being asked.
 const REQUESTS_MAX: usize = 8;
 /// The number of consecutive failures after which no more requests are sent to a peer.
 const FAILURES_MAX: u32 = 5;
@@ -98,6 +100,8 @@ pub(super) enum RequestOutcome {
 struct Peer {
     available: PieceSet,
     requests: Vec<Option<u32>>,
+    /// When the last request was sent.
+    asked_at: Option<Instant>,
     /// The number of consecutive failures.
     failures: u32,
     /// No request is sent before this time.
@@ -115,7 +119,13 @@ pub(super) struct PieceScheduler {
 impl PieceScheduler {
     pub(super) fn new(pieces: u32, peers: usize) -> Self {
         let available = PieceSet::empty(pieces);
-        let peer = || Peer { available: available.clone(), requests: Vec::new(), failures: 0, paused_until: None };
+        let peer = || Peer {
+            available: available.clone(),
+            requests: Vec::new(),
+            asked_at: None,
+            failures: 0,
+            paused_until: None,
+        };
         Self { received: available.clone(), requested: BTreeMap::new(), peers: (0..peers).map(|_| peer()).collect() }
     }
 
@@ -136,7 +146,8 @@ impl PieceScheduler {
     /// pieces, so that nodes that download the same layer fetch different pieces and can exchange
     /// them.
     pub(super) fn next_request(&mut self, now: Instant, random: u32) -> Option<PieceRequest> {
-        if self.peers.iter().map(|peer| peer.requests.len()).sum::<usize>() >= REQUESTS_MAX {
+        let is_recent = |peer: &&Peer| peer.asked_at.is_some_and(|at| now.duration_since(at) < SLOW_REQUEST_THRESHOLD);
+        if self.peers.iter().filter(is_recent).map(|peer| peer.requests.len()).sum::<usize>() >= REQUESTS_MAX {
             return None;
         }
         let is_ready = |peer: &Peer| {
@@ -153,6 +164,7 @@ impl PieceScheduler {
             None => self.peers[peer].requests.is_empty().then_some(PieceRequest { peer, piece: None }),
         })?;
         self.peers[request.peer].requests.push(request.piece);
+        self.peers[request.peer].asked_at = Some(now);
         self.requested.extend(request.piece.map(|piece| (piece, now)));
         Some(request)
     }
@@ -258,6 +270,14 @@ mod tests {
         // If the first node sent all pieces to ten nodes, this would take 2000 rounds.
         let (rounds, sent_by_first) = simulate(11, 200);
         assert!(rounds < 500 && sent_by_first < 500, "{rounds} rounds, {sent_by_first} pieces");
+    }
+
+    #[test]
+    fn many_slow_peers_do_not_keep_another_from_being_asked() {
+        let (mut scheduler, start) = (PieceScheduler::new(100, REQUESTS_MAX + 1), Instant::now());
+        assert_eq!(std::iter::from_fn(|| scheduler.next_request(start, 0)).count(), REQUESTS_MAX);
+        let request = scheduler.next_request(start + SLOW_REQUEST_THRESHOLD, 0);
+        assert_eq!(request.map(|request| request.peer), Some(REQUESTS_MAX));
     }
 
     #[test]

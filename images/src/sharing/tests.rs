@@ -27,6 +27,8 @@ enum Fault {
 struct FakePeer {
     name: String,
     store: Arc<ImageStore>,
+    /// The digest of the image that is being fetched.
+    image: Digest,
     fault: Fault,
     /// The number of pieces that the peer has sent.
     sent: Mutex<u32>,
@@ -46,7 +48,7 @@ impl ImagePeer for FakePeer {
     }
 
     fn piece<'a>(&'a self, layer: &'a SharedLayer, number: Option<u32>) -> BoxFuture<'a, Result<LayerPiece, String>> {
-        let mut piece = shared_piece(&self.store, &PartialLayers::default(), layer, number).unwrap();
+        let mut piece = shared_piece(&self.store, &PartialLayers::default(), &self.image, layer, number).unwrap();
         *self.sent.lock().unwrap() += u32::from(piece.data.is_some());
         match (&mut piece.data, self.fault) {
             (Some(data), Fault::WrongPieces) => data[0] ^= 1,
@@ -89,7 +91,8 @@ async fn fetch(
     faults: &[Fault],
 ) -> Result<Image, PullError> {
     let peer = |(number, &fault): (usize, &Fault)| {
-        let peer = FakePeer { name: format!("n{number}"), store: from.clone(), fault, sent: Mutex::default() };
+        let image = image.split_once('@').unwrap().1.parse().unwrap();
+        let peer = FakePeer { name: format!("n{number}"), store: from.clone(), image, fault, sent: Mutex::default() };
         Arc::new(peer) as Arc<dyn ImagePeer>
     };
     let peers: Vec<_> = faults.iter().enumerate().map(peer).collect();
@@ -162,4 +165,20 @@ async fn node_fetches_its_variant_of_a_multi_platform_image() {
     let store = open(top.path(), "to");
     assert_eq!(fetch(&store, &name, &from, &[Fault::None]).await.unwrap().id, images[0].id);
     assert_eq!(store.list().len(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn permission_for_an_image_does_not_cover_the_layers_of_others() {
+    let top = tempfile::tempdir().unwrap();
+    let store = open(top.path(), "from");
+    let [allowed, other] = [(); 2].map(|()| build(&store, Platform::host()));
+    let name = compress_and_pin(&store, std::slice::from_ref(&allowed)).await;
+    compress_and_pin(&store, std::slice::from_ref(&other)).await;
+    let digest = name.split_once('@').unwrap().1.parse().unwrap();
+    let is_sent = [allowed, other].map(|image| {
+        let (diff_id, (_, blob)) = (image.layers[0].clone(), store.blob(&image.layers[0]).unwrap());
+        let layer = SharedLayer { diff_id, digest: blob.digest, size_bytes: blob.size_bytes };
+        shared_piece(&store, &PartialLayers::default(), &digest, &layer, Some(0)).unwrap().data.is_some()
+    });
+    assert_eq!(is_sent, [true, false]);
 }
