@@ -80,7 +80,10 @@ fn status(service: &Service, tables: &Tables) -> api::ServiceStatus {
     let running = if service.spec.mode.is_job() { count(&runs) } else { slots(&runs) };
     let desired = match service.spec.mode {
         ServiceMode::Replicated { replicas } => replicas,
-        ServiceMode::Global => slots(&|task| task.desired_state.is_wanted()),
+        // A running task with an error is on a lost node, which is not expected to run it.
+        ServiceMode::Global => slots(&|task| {
+            task.desired_state.is_wanted() && (task.status.state != TaskState::Running || task.status.error.is_empty())
+        }),
         ServiceMode::ReplicatedJob { max_concurrent, .. } => max_concurrent,
         ServiceMode::GlobalJob => slots(&|_| true) - slots(&Task::is_done),
     };

@@ -157,10 +157,12 @@ fn assess(name: &str, service: &Service, tasks: &[&Task], options: &WaitArgs) ->
             && task.spec.resources == spec.resources
             && task.spec.force_update == spec.force_update
     };
-    let live: Vec<&Task> = tasks.iter().copied().filter(should_run).collect();
+    // A running task with an error is on a node that is down. A global service does not wait for it.
+    let is_lost = |task: &Task| task.status.state == TaskState::Running && !task.status.error.is_empty();
+    let counts = |task: &&Task| should_run(task) && !(service.spec.mode == ServiceMode::Global && is_lost(task));
+    let live: Vec<&Task> = tasks.iter().copied().filter(counts).collect();
     let current: Vec<&Task> = live.iter().copied().filter(is_current).collect();
-    // Do not count a running task that has an error: the error means that its node is down.
-    let runs = |task: &&&Task| task.status.state == TaskState::Running && task.status.error.is_empty();
+    let runs = |task: &&&Task| task.status.state == TaskState::Running && !is_lost(task);
     let running = current.iter().filter(runs).count() as u64;
     let desired = match service.spec.mode {
         ServiceMode::Replicated { replicas } => replicas,
@@ -189,6 +191,7 @@ fn assess(name: &str, service: &Service, tasks: &[&Task], options: &WaitArgs) ->
         _ => String::new(),
     };
     let is_complete = running + finished == desired && current.len() == live.len() && !is_updating;
+    let is_stuck = service.spec.mode == ServiceMode::Global && running == current.len() as u64 && running < desired;
     let monitor = service.spec.update_config.as_ref().and_then(|config| config.monitor);
     ObservedServiceState {
         is_job: false,
@@ -205,8 +208,8 @@ fn assess(name: &str, service: &Service, tasks: &[&Task], options: &WaitArgs) ->
             .filter(|task| !has_failed(task))
             .map(|task| &task.status.error)
             .find(|error| !error.is_empty())
-            // Before an update has created a task, the update's message explains the delay.
-            .or_else(|| Some(&update.message).filter(|_| is_updating && current.is_empty()))
+            // While no new task is starting, the update's message explains the delay.
+            .or_else(|| Some(&update.message).filter(|_| is_updating && (current.is_empty() || is_stuck)))
             .cloned()
             .unwrap_or_default(),
         failures: describe(service, &failed),

@@ -31,7 +31,7 @@ use skep_engine::Engine;
 use skep_manager::Manager;
 use skep_overlay_net::{Overlay, OverlayConfig};
 use skep_pki::{KeyLock, LockError, NodeIdentity, UnlockKey};
-use skep_worker::{ClusterVolumeMounter, TASK_ID_LABEL};
+use skep_worker::{ClusterVolumeMounter, TASK_ID_LABEL, remove_task_container};
 use tokio::sync::{Notify, RwLock};
 
 pub use active::ActiveNode;
@@ -346,16 +346,10 @@ impl Swarm {
         })?)
     }
 
-    /// Removes the containers of tasks and the overlay networks from this node.
+    /// Stops and removes the containers of tasks, and removes the overlay networks from this node.
     async fn remove_containers(&self, overlay: &Overlay) {
-        for container in self.engine.list() {
-            if container.config.labels.contains_key(TASK_ID_LABEL)
-                && let Err(error) =
-                    self.engine.remove(&container.id, skep_engine::RemoveOptions { force: true, volumes: true }).await
-            {
-                tracing::warn!(container = container.id, %error, "cannot remove a task's container");
-            }
-        }
+        let tasks = self.engine.list().into_iter().filter(|found| found.config.labels.contains_key(TASK_ID_LABEL));
+        futures::future::join_all(tasks.map(|container| remove_task_container(&self.engine, container.id))).await;
         self.engine.set_network_provider(None);
         self.engine.leave_provided_networks().await;
         if let Err(error) = overlay.close().await {

@@ -22,6 +22,7 @@ mod pools;
 pub(crate) mod processes;
 mod restore;
 mod sharing;
+mod supervised;
 mod volumes;
 
 pub use crate::container::attached_streams::{AttachedStreams, InputWriter, OutputReader};

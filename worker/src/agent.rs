@@ -10,8 +10,8 @@ use skep_api::grpc::{
     Heartbeat, Hello, ManagerMessage, NetworkObjectsApplied, Ping, Pong, WorkerMessage, manager_message, worker_message,
 };
 use skep_api::node::{NodeCsiInfo, NodeVolume, TlsInfo};
-use skep_api::{NodeDescription, NodeId, NodeRole, TaskId, TaskState, encoding, session};
-use skep_engine::{Engine, LocalVolume};
+use skep_api::{NodeDescription, NodeId, NodeRole, Task, TaskId, TaskState, encoding, session};
+use skep_engine::{Engine, LocalVolume, RemoveOptions};
 use skep_overlay_net::Overlay;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
@@ -25,6 +25,7 @@ use crate::images::{ImagePeerFinder, ImagePuller};
 use crate::networks::NetworkUpdateAssembler;
 use crate::reporter::TaskStatusReporter;
 use crate::runner::TaskRunner;
+use crate::stopping::StoppingContainers;
 use crate::volumes::ClusterVolumeMounter;
 
 /// The initial and maximum delay between connection attempts.
@@ -101,8 +102,7 @@ pub struct Agent {
     reporter: TaskStatusReporter,
     runners: BTreeMap<TaskId, watch::Sender<TaskState>>,
     tasks: TaskTracker,
-    /// The background jobs that remove the containers of tasks that the managers have deleted.
-    removals: TaskTracker,
+    stopping: StoppingContainers,
     events: mpsc::Sender<AgentEvent>,
 }
 
@@ -115,10 +115,6 @@ impl std::fmt::Debug for Agent {
 impl Agent {
     #[must_use]
     pub fn new(config: AgentConfig, events: mpsc::Sender<AgentEvent>) -> Self {
-        let removals = TaskTracker::new();
-        // `TaskTracker::wait` returns only if the tracker is closed. Closing it does not prevent
-        // spawning more tasks.
-        removals.close();
         Self {
             images: ImagePuller::new(config.image_peers.clone()),
             config,
@@ -126,7 +122,7 @@ impl Agent {
             reporter: TaskStatusReporter::default(),
             runners: BTreeMap::new(),
             tasks: TaskTracker::new(),
-            removals,
+            stopping: StoppingContainers::default(),
             events,
         }
     }
@@ -305,19 +301,24 @@ impl Agent {
     /// Starts, updates and removes task runners so that they match the assigned tasks.
     fn apply(&mut self, update: AssignmentsUpdate) {
         let named: BTreeSet<TaskId> = update.tasks.iter().map(|task| task.id).collect();
-        let mut removed = update.removed;
+        let mut removed: BTreeSet<TaskId> = update.removed.into_iter().collect();
+        let mut containers = if update.complete || !removed.is_empty() { self.containers() } else { BTreeMap::new() };
         if update.complete {
-            removed.extend(self.runners.keys().filter(|id| !named.contains(id)));
-            removed.extend(self.tasks_with_containers().filter(|id| !named.contains(id)));
+            removed.extend(self.runners.keys().chain(containers.keys()).filter(|id| !named.contains(id)));
         }
+        containers.retain(|id, _| removed.contains(id));
+        let unwanted = update.tasks.iter().filter(|task| !task.is_runnable()).map(Task::name);
+        self.stopping.add(&self.config.engine, containers.values().cloned().chain(unwanted));
         self.config.volumes.apply(update.complete, update.volumes, &update.removed_volumes);
         for id in removed {
             if let Some(desired) = self.runners.remove(&id) {
                 desired.send_replace(TaskState::Remove);
             }
             self.reporter.forget(id);
+        }
+        for container in containers.into_values() {
             let engine = self.config.engine.clone();
-            self.removals.spawn(async move { remove_container(&engine, id).await });
+            self.tasks.spawn(async move { remove_task_container(&engine, container).await });
         }
         for task in update.tasks {
             let id = task.id;
@@ -339,31 +340,27 @@ impl Agent {
                 images: self.images.clone(),
                 volumes: self.config.volumes.clone(),
                 reporter: self.reporter.clone(),
-                removals: self.removals.clone(),
+                stopping: self.stopping.clone(),
                 desired,
             };
             self.tasks.spawn(runner.run());
         }
     }
 
-    /// Returns the tasks that have a container on this node, including containers created before
+    /// Returns the id of each task's container on this node, including containers created before
     /// the daemon restarted.
-    fn tasks_with_containers(&self) -> impl Iterator<Item = TaskId> {
-        let containers = self.config.engine.list();
-        containers.into_iter().filter_map(|container| container.config.labels.get(TASK_ID_LABEL)?.parse().ok())
+    fn containers(&self) -> BTreeMap<TaskId, String> {
+        let containers = self.config.engine.list().into_iter();
+        containers.filter_map(|found| Some((found.config.labels.get(TASK_ID_LABEL)?.parse().ok()?, found.id))).collect()
     }
 }
 
-/// Removes the container of a task that the managers have deleted.
-async fn remove_container(engine: &Engine, task: TaskId) {
-    let label = task.to_string();
-    let container =
-        engine.list().into_iter().find(|container| container.config.labels.get(TASK_ID_LABEL) == Some(&label));
-    if let Some(container) = container
-        && let Err(error) =
-            engine.remove(&container.id, skep_engine::RemoveOptions { force: true, volumes: true }).await
-    {
-        tracing::warn!(%task, %error, "cannot remove the container of a task");
+/// Stops the container of a task within its grace period, and removes it. Logs errors.
+pub async fn remove_task_container(engine: &Engine, container: String) {
+    // If this fails, the removal tries SIGKILL and reports the error.
+    drop(engine.retire(&container).await);
+    if let Err(error) = engine.remove(&container, RemoveOptions { force: true, volumes: true }).await {
+        tracing::warn!(container, %error, "cannot remove the container of a task");
     }
 }
 

@@ -19,6 +19,7 @@ use skep_log_drivers::config::LogConfig;
 
 /// The container label with the id of the task.
 pub const TASK_ID_LABEL: &str = "com.docker.swarm.task.id";
+pub(crate) const SERVICE_ID_LABEL: &str = "com.docker.swarm.service.id";
 
 /// Returns the configuration of the container of `task` on `node`.
 pub(crate) fn container_config(
@@ -136,7 +137,7 @@ fn labels(task: &Task, node: NodeId) -> BTreeMap<String, String> {
         (TASK_ID_LABEL, task.id.to_string()),
         ("com.docker.swarm.task.name", task.name()),
         ("com.docker.swarm.node.id", node.to_string()),
-        ("com.docker.swarm.service.id", task.service_id.to_string()),
+        (SERVICE_ID_LABEL, task.service_id.to_string()),
         ("com.docker.swarm.service.name", task.service_name.clone()),
     ] {
         labels.insert(key.to_owned(), value);

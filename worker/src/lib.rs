@@ -14,9 +14,10 @@ mod networks;
 mod reporter;
 mod runner;
 pub mod step;
+mod stopping;
 mod volumes;
 
-pub use agent::{Agent, AgentConfig, AgentEvent, ConnectFuture, ManagerConnector};
+pub use agent::{Agent, AgentConfig, AgentEvent, ConnectFuture, ManagerConnector, remove_task_container};
 pub use attachments::NetworkAttachments;
 pub use conversion::{TASK_ID_LABEL, container_mount, health_check};
 pub use images::ImagePeerFinder;

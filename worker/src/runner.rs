@@ -11,7 +11,6 @@ use skep_api::task::{ContainerStatus, PortStatus};
 use skep_api::{NodeId, Task, TaskState, TaskStatus, Timestamp, with_causes};
 use skep_engine::{ContainerState, Engine, EngineError, HealthStatus};
 use tokio::sync::watch;
-use tokio_util::task::TaskTracker;
 
 use crate::assignments::SecretAndConfigStore;
 use crate::conversion::container_config;
@@ -19,14 +18,12 @@ use crate::images::ImagePuller;
 use crate::listening;
 use crate::reporter::TaskStatusReporter;
 use crate::step::{TaskStep, next_step};
+use crate::stopping::StoppingContainers;
 use crate::volumes::ClusterVolumeMounter;
 
 /// Maximum length of a task's error message in bytes. The limit is needed because the message may
 /// include text of any length from an image or a container.
 const ERROR_LEN_MAX: usize = 4096;
-const STOP_GRACE: Duration = Duration::from_secs(10);
-/// How long a task waits for the removal of containers that may still use its volume.
-const REMOVAL_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a task may take to listen on its ports before it counts as running anyway.
 const LISTEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait for the remaining ports of a starting task once the task listens on one port.
@@ -42,7 +39,7 @@ pub(crate) struct TaskRunner {
     pub(crate) images: ImagePuller,
     pub(crate) volumes: ClusterVolumeMounter,
     pub(crate) reporter: TaskStatusReporter,
-    pub(crate) removals: TaskTracker,
+    pub(crate) stopping: StoppingContainers,
     pub(crate) desired: watch::Receiver<TaskState>,
 }
 
@@ -62,7 +59,11 @@ impl TaskRunner {
             }
             let desired = *self.desired.borrow_and_update();
             let observed = self.task.status.state;
-            let Some(step) = next_step(observed, desired) else { return };
+            let Some(step) = next_step(observed, desired) else {
+                // Keep users from starting the container next to the task's replacement. A task
+                // that was rejected has no container.
+                return drop(self.engine.retire(&self.name()).await);
+            };
             tracing::debug!(task = %self.task.id, ?observed, ?desired, ?step, "running the next step of a task");
             match step {
                 TaskStep::Accept => self.report(TaskState::Accepted, "accepted"),
@@ -102,6 +103,10 @@ impl TaskRunner {
             // Treat an exited container as running too: the runner's next iteration detects and
             // reports the exit.
             ContainerState::Running(_) | ContainerState::Restarting(_) | ContainerState::Exited(_) => {
+                // A user may restart the container, which then needs its secrets and configs again.
+                if let Ok(payloads) = self.payloads.for_task(&self.task, &self.template_node()) {
+                    drop(self.engine.restore_payloads(&self.name(), payloads));
+                }
                 self.move_to(TaskState::Running, "started");
             }
         }
@@ -196,11 +201,6 @@ impl TaskRunner {
 
     async fn start(&mut self) {
         self.report(TaskState::Starting, "starting");
-        if self.task.spec.container.mounts.iter().any(|mount| mount.local_volume().is_some()) {
-            // Wait until the containers of deleted tasks are removed. One of them may still write
-            // to the same volume.
-            let _ = tokio::time::timeout(REMOVAL_TIMEOUT, self.removals.wait()).await;
-        }
         if let Err(error) = self.start_container().await {
             self.report_error(TaskState::Failed, "starting", error);
             return;
@@ -220,7 +220,7 @@ impl TaskRunner {
             }
             ContainerWaitOutcome::State(state) => self.report_end(&state).await,
             ContainerWaitOutcome::Removed => self.report_gone("starting"),
-            ContainerWaitOutcome::ShouldStop => {}
+            ContainerWaitOutcome::Restarted | ContainerWaitOutcome::ShouldStop => {}
         }
     }
 
@@ -258,7 +258,12 @@ impl TaskRunner {
         if self.engine.inspect(&self.name()).is_err() {
             self.create_container().await?;
         }
-        self.engine.start(&self.name()).await.map_err(|error| match error {
+        let (name, mut desired) = (self.name(), self.desired.clone());
+        tokio::select! {
+            () = self.stopping.wait_for_room(&self.engine, &name) => {}
+            _ = desired.wait_for(|&desired| !desired.is_wanted()) => return Ok(()),
+        }
+        self.engine.start(&name).await.map_err(|error| match error {
             // Report only the reason, without the container's name: the error column of a task
             // listing is narrow.
             EngineError::Start { reason, .. } => reason,
@@ -269,6 +274,7 @@ impl TaskRunner {
     async fn watch(&mut self) {
         match self.await_state(has_ended).await {
             ContainerWaitOutcome::State(state) => self.report_end(&state).await,
+            ContainerWaitOutcome::Restarted => self.report(TaskState::Running, "restarted"),
             ContainerWaitOutcome::Removed => self.report_gone("started"),
             ContainerWaitOutcome::ShouldStop => {}
         }
@@ -279,10 +285,17 @@ impl TaskRunner {
     async fn await_state(&self, wanted: fn(&ContainerState) -> bool) -> ContainerWaitOutcome {
         let Ok(mut state) = self.engine.watch(&self.name()) else { return ContainerWaitOutcome::Removed };
         let mut desired = self.desired.clone();
-        tokio::select! {
-            found = state.wait_for(wanted) => {
-                found.map_or(ContainerWaitOutcome::Removed, |state| ContainerWaitOutcome::State(state.clone()))
+        let outcome = async {
+            let Ok(found) = state.wait_for(wanted).await.map(|state| state.clone()) else {
+                return ContainerWaitOutcome::Removed;
+            };
+            if matches!(found, ContainerState::Exited(_)) && self.engine.is_running_after_restart(&self.name()).await {
+                return ContainerWaitOutcome::Restarted;
             }
+            ContainerWaitOutcome::State(found)
+        };
+        tokio::select! {
+            outcome = outcome => outcome,
             _ = desired.wait_for(|&desired| !desired.is_wanted()) => ContainerWaitOutcome::ShouldStop,
         }
     }
@@ -302,7 +315,7 @@ impl TaskRunner {
                 self.report_error(TaskState::Failed, "started", error);
             }
             ContainerState::Running(_) => {
-                let stopped = self.engine.stop(&self.name(), Some(self.grace())).await;
+                let stopped = self.engine.stop(&self.name(), None).await;
                 let code = stopped.map_or_else(|error| with_causes(&error), |exit| exit.code.to_string());
                 let error = format!("task: non-zero exit ({code}): unhealthy container{}", self.last_probe());
                 self.report_error(TaskState::Failed, "started", error);
@@ -319,18 +332,9 @@ impl TaskRunner {
         if output.is_empty() { output } else { format!(": {output}") }
     }
 
-    fn grace(&self) -> Duration {
-        self.task.spec.container.stop_grace_period.map_or(STOP_GRACE, skep_api::units::Nanos::duration)
-    }
-
     async fn stop(&mut self) {
-        let running = matches!(
-            self.engine.inspect(&self.name()).map(|inspection| inspection.state),
-            Ok(ContainerState::Running(_))
-        );
-        let stopped = if running { self.engine.stop(&self.name(), Some(self.grace())).await.map(drop) } else { Ok(()) };
-        match stopped {
-            Ok(()) => self.report(TaskState::Shutdown, "shutdown"),
+        match self.engine.retire(&self.name()).await {
+            Ok(()) | Err(EngineError::NoContainer(_)) => self.report(TaskState::Shutdown, "shutdown"),
             Err(error) => self.report_error(TaskState::Failed, "shutting down", with_causes(&error)),
         }
     }
@@ -339,6 +343,8 @@ impl TaskRunner {
 /// The result of waiting for a container's state.
 enum ContainerWaitOutcome {
     State(ContainerState),
+    /// A user has restarted the container. The task goes on.
+    Restarted,
     /// The task should stop, or the agent has stopped.
     ShouldStop,
     /// The container does not exist.

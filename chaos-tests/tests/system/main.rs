@@ -43,6 +43,7 @@ mod races;
 mod readiness;
 mod registries;
 mod requests;
+mod returning_nodes;
 mod runtimes;
 mod sdk;
 mod services;

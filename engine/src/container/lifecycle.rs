@@ -18,6 +18,8 @@ pub(crate) enum DesiredState {
     Stop,
     /// The container is being stopped, and will then be started again (`docker restart`).
     Restart,
+    /// The container must never run again.
+    Retired,
 }
 
 /// Something that happened to a container.
@@ -28,6 +30,8 @@ pub(crate) enum LifecycleEvent {
     RestartRequested,
     /// The container could not be stopped for a restart.
     RestartFailed,
+    /// The container must never run again.
+    Retired,
     /// The delay before an automatic restart is over.
     DelayEnded,
     /// The container's first process has started.
@@ -72,6 +76,9 @@ impl ContainerLifecycle {
         config: &ContainerConfig,
     ) -> LifecycleAction {
         match event {
+            LifecycleEvent::Retired => self.desired_state = DesiredState::Retired,
+            LifecycleEvent::StartRequested | LifecycleEvent::RestartRequested | LifecycleEvent::RestartFailed
+                if self.desired_state == DesiredState::Retired => {}
             LifecycleEvent::StartRequested => {
                 (self.desired_state, self.backoff) = (DesiredState::Run, RestartBackoff::default())
             }

@@ -46,6 +46,8 @@ pub(crate) struct Container {
     state: watch::Sender<ContainerState>,
     /// Held during operations that must not overlap, such as start and remove.
     pub(super) operation: Arc<tokio::sync::Mutex<()>>,
+    /// Each restart holds a read lock from before the stop until after the start.
+    pub(super) restarts: tokio::sync::RwLock<()>,
     /// Whether the removal has begun. Later requests must not recreate the container's directories.
     is_removed: AtomicBool,
     /// Held while the cgroup and the runtime's state are used or deleted.
@@ -105,6 +107,7 @@ impl Container {
             dirs,
             state: watch::channel(record.state).0,
             operation: Arc::default(),
+            restarts: tokio::sync::RwLock::default(),
             is_removed: AtomicBool::new(false),
             cgroup_lock: Mutex::default(),
             readers: Arc::default(),
@@ -195,6 +198,10 @@ impl Container {
     /// requested.
     pub(super) fn should_run(&self) -> bool {
         self.lifecycle().desired_state == DesiredState::Run
+    }
+
+    pub(super) fn is_retired(&self) -> bool {
+        self.lifecycle().desired_state == DesiredState::Retired
     }
 
     pub(super) fn save(&self) -> io::Result<()> {

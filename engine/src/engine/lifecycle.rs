@@ -52,6 +52,12 @@ impl Engine {
     /// Starts a container. Returns once its first process is running.
     pub async fn start(self: &Arc<Self>, name: &str) -> Result<(), EngineError> {
         let container = self.find(name)?;
+        if container.is_retired() {
+            return Err(EngineError::Conflict(format!(
+                "cannot start container {}: its task has ended. To get new tasks, use 'service update --force'",
+                container.name()
+            )));
+        }
         container.handle(LifecycleEvent::StartRequested);
         self.ensure_started(&container).await
     }
@@ -65,6 +71,7 @@ impl Engine {
         grace: Option<Duration>,
     ) -> Result<(), EngineError> {
         let container = self.find(name)?;
+        let _restarting = container.restarts.read().await;
         container.handle(LifecycleEvent::RestartRequested);
         let is_stopped = matches!(container.state(), ContainerState::Exited(_) | ContainerState::Created);
         let stopped = if is_stopped { Ok(()) } else { self.stop_with(&container.id, signal, grace).await.map(drop) };

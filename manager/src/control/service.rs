@@ -6,7 +6,7 @@ use skep_api::constraint::Constraint;
 use skep_api::container::{Mount, Privileges};
 use skep_api::service::{Endpoint, UpdateState};
 use skep_api::spec_error::ServiceSpecError;
-use skep_api::{JobStatus, Meta, Node, Service, ServiceId, ServiceMode, ServiceSpec, Timestamp};
+use skep_api::{JobStatus, Meta, Node, Service, ServiceId, ServiceMode, ServiceSpec, TaskState, Timestamp};
 use skep_raft_store::{Tables, Transaction};
 
 use super::payload::{check_references, check_rollback};
@@ -149,7 +149,7 @@ pub(super) fn update(
             check_volumes(tables, Some(before), &spec)?;
             service.awaits_dependencies = !spec.depends_on.is_empty();
             keep_default_privileges(&service.spec, &mut spec);
-            replace_spec(&mut service, *spec, tx.at);
+            replace_spec(&mut service, *spec, only_lacks_nodes(tables, before), tx.at);
         }
     }
     if let Some(job) = service.job_status {
@@ -172,8 +172,18 @@ fn keep_default_privileges(before: &ServiceSpec, spec: &mut ServiceSpec) {
     }
 }
 
+/// Returns whether the current spec has replaced all older tasks and runs, while some of its tasks
+/// wait for a node. The update does not complete then, possibly for a long time.
+fn only_lacks_nodes(tables: &Tables, service: &Service) -> bool {
+    let live = || tables.tasks_of_service(service.id).filter(|task| task.is_runnable());
+    let has = |state| live().any(|task| task.status.state == state);
+    has(TaskState::Running) && has(TaskState::Pending) && live().all(|task| task.spec == service.spec.task_template)
+}
+
 /// Replaces the spec of a service. Starts a rolling update if the new spec requires new tasks.
-fn replace_spec(service: &mut Service, mut spec: ServiceSpec, now: Timestamp) {
+///
+/// `is_proven` says that the current spec works, even if the update to it has not finished.
+fn replace_spec(service: &mut Service, mut spec: ServiceSpec, is_proven: bool, now: Timestamp) {
     let before = service.spec.clone();
     let state = service.update_status.as_ref().map(|status| status.state);
     if is_same(&before, &spec) {
@@ -197,8 +207,8 @@ fn replace_spec(service: &mut Service, mut spec: ServiceSpec, now: Timestamp) {
     // But if the update to that spec never finished, the spec may be broken. In that case, take the
     // task template and ports from the existing `previous_spec`, and all other settings, such as
     // the number of replicas, from the new spec.
-    let last_good =
-        service.previous_spec.take().filter(|_| matches!(state, Some(UpdateState::Updating | UpdateState::Paused)));
+    let is_doubtful = state == Some(UpdateState::Paused) || (state == Some(UpdateState::Updating) && !is_proven);
+    let last_good = service.previous_spec.take().filter(|_| is_doubtful);
     service.previous_spec = Some(match last_good {
         Some(ServiceSpec { task_template, endpoint_spec, .. }) => {
             ServiceSpec { task_template, endpoint_spec, ..spec.clone() }
@@ -308,6 +318,30 @@ mod tests {
             assert_eq!(service.update_status.as_ref().map(|status| status.state), expected, "{change:?}");
             assert_eq!(service.previous_spec, Some(spec(previous.0, previous.1)), "{change:?}");
         }
+    }
+
+    #[test]
+    fn spec_that_only_lacks_a_node_is_the_target_of_the_next_rollback() {
+        let mut tables = Tables::default();
+        let spec = |version: u64| {
+            let mut spec = ServiceSpec { name: "web".into(), ..ServiceSpec::default() };
+            Arc::make_mut(&mut spec.task_template).container.image = format!("web:{version}");
+            spec
+        };
+        let update = |tables: &mut Tables, service: Service, version| {
+            let change = ServiceChange::Spec(Box::new(spec(version)));
+            execute(tables, Command::UpdateService { id: service.id, version: service.meta.version, change })
+        };
+        let created = execute(&mut tables, Command::CreateService { spec: spec(1) });
+        let service = update(&mut tables, created, 2);
+        let mut tasks = Transaction::new(Timestamp::from_nanos(1));
+        for (id, state) in [(1, TaskState::Running), (2, TaskState::Pending)] {
+            let mut task = crate::fixtures::task(id, 1, 1);
+            (task.service_id, task.spec, task.status.state) = (service.id, service.spec.task_template.clone(), state);
+            tasks.create(task);
+        }
+        tables.apply_for_test(tables.index + 1, tasks).unwrap();
+        assert_eq!(update(&mut tables, service, 3).previous_spec, Some(spec(2)));
     }
 
     #[test]

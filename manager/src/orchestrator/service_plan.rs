@@ -89,12 +89,13 @@ impl ServicePlan {
     /// Stops tasks that may no longer run on their node. Their slots get new tasks.
     ///
     /// There are two exceptions. Tasks that violate newly changed constraints are left to the
-    /// rolling update. A task whose local volumes are on a lost node is kept, because no other node
-    /// can run it, and it may still be running when the node returns.
+    /// rolling update. A task on a lost node is kept if it has local volumes there or belongs to a
+    /// global service: no other node can run it, and it may still be running when the node returns.
     pub(super) fn stop_misplaced_tasks(&mut self, cluster: &ClusterSnapshot<'_>, wakeup: &mut NextWakeup) {
         let allows_fresh_volumes = local_volumes::allows_fresh_volumes(&self.service.spec);
         let constraints = self.constraints();
         let newly_excluded = std::mem::take(&mut self.newly_excluded);
+        let service = self.service.clone();
         for change in self.changes.iter_mut().filter(|change| change.is_live()) {
             let Some(node_id) = change.task.node_id else { continue };
             let violates_constraints = cluster.nodes.get(&node_id).is_some_and(|node| {
@@ -106,9 +107,11 @@ impl ServicePlan {
                 let volume = cluster.tables.volumes.get(attached.id);
                 volume.is_some_and(|volume| volume.spec.cluster.availability == skep_api::Availability::Drain)
             });
-            let waits = match cluster.is_lost(node_id) && !allows_fresh_volumes {
-                true => local_volumes::outage(cluster, &change.task, wakeup),
-                false => None,
+            let waits = match change.task.slot {
+                _ if !cluster.is_lost(node_id) => None,
+                Slot::Node(_) => global_outage(cluster, &service, &change.task),
+                Slot::Replica(_) if allows_fresh_volumes => None,
+                Slot::Replica(_) => local_volumes::outage(cluster, &change.task, wakeup),
             };
             match waits {
                 Some(reason) if !drained && change.task.status.error == reason => {}
@@ -188,13 +191,13 @@ impl ServicePlan {
         }
     }
 
-    /// Returns the slots of a global service: one for each suitable node. A paused node keeps its
-    /// task, but gets no new one.
+    /// Returns the slots of a global service: one for each suitable node. A paused or lost node
+    /// keeps its task, but gets no new one.
     fn eligible_node_slots<'a>(&self, cluster: &'a ClusterSnapshot<'_>) -> impl Iterator<Item = Slot> + use<'a> {
         let (constraints, live) = (self.constraints(), self.live_slots());
         let fits = move |node: &Node| {
-            !cluster.must_evict_tasks(node.id)
-                && (!cluster.is_paused(Slot::Node(node.id)) || live.contains(&Slot::Node(node.id)))
+            let takes_tasks = !cluster.must_evict_tasks(node.id) && !cluster.is_paused(Slot::Node(node.id));
+            (takes_tasks || live.contains(&Slot::Node(node.id)))
                 && constraints.iter().all(|constraint| constraint.is_satisfied_by(node))
         };
         cluster.nodes.iter().filter(move |(_, node)| fits(node)).map(|(&id, _)| Slot::Node(id))
@@ -294,6 +297,18 @@ impl ServicePlan {
         let template = &self.service.spec.task_template;
         !Arc::ptr_eq(&task.spec, template) && task.spec.placement != template.placement
     }
+}
+
+/// Explains why the task of a global service waits for its lost node. Returns `None` if the task
+/// cannot go on when the node returns, or holds a cluster volume that other nodes may need.
+fn global_outage(cluster: &ClusterSnapshot<'_>, service: &Service, task: &Task) -> Option<String> {
+    let node = cluster.nodes.get(&task.node_id?)?;
+    let can_go_on = service.spec.mode == ServiceMode::Global
+        && node.spec.availability != skep_api::Availability::Drain
+        && task.status.state == TaskState::Running
+        && task.volumes.is_empty()
+        && !is_dirty(service, task);
+    can_go_on.then(|| format!("node {} is down", node.description.hostname))
 }
 
 /// Returns the service's name and aliases if it has exactly one replica, and otherwise an empty

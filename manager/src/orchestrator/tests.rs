@@ -58,6 +58,18 @@ fn global_service_has_one_task_on_each_available_node() {
 }
 
 #[test]
+fn global_task_of_a_lost_node_is_kept_while_it_matches_its_service() {
+    let mut world = World::new(2, ServiceSpec { mode: ServiceMode::Global, ..replicated(0) });
+    world.settle();
+    world.node(2, |node| node.status.state = NodeState::Down);
+    world.pass(Duration::from_secs(600));
+    assert_eq!((world.running().as_str(), world.tables.tasks.len()), ("n1:1 n2:1", 2));
+    world.update(|spec| spec.force_update = 1);
+    world.pass(Duration::from_secs(60));
+    assert_eq!((world.running().as_str(), world.update_state()), ("n1:1", Some(UpdateState::Completed)));
+}
+
+#[test]
 fn tasks_of_a_lost_node_are_replaced_immediately_and_never_run_twice() {
     let mut world = World::new(2, replicated(4));
     world.settle();
@@ -226,7 +238,13 @@ fn replica_without_a_node_does_not_block_the_update_of_others() {
             world.pass(Duration::from_secs(60));
             let old =
                 world.tables.tasks.iter().filter(|task| task.is_runnable() && task.spec.force_update == 0).count();
-            assert_eq!((old, world.update_state()), (0, Some(UpdateState::Completed)), "{order:?} {state:?}");
+            assert_eq!((old, world.update_state()), (0, Some(UpdateState::Updating)), "{order:?} {state:?}");
+            let message = &world.service().update_status.as_ref().unwrap().message;
+            assert!(message.starts_with("update waits: no suitable node"), "{message}");
+            world
+                .node(3, |node| (node.status.state, node.spec.availability) = (NodeState::Ready, Availability::Active));
+            world.pass(Duration::from_secs(60));
+            assert_eq!(world.update_state(), Some(UpdateState::Completed), "{order:?} {state:?}");
         }
     }
 }
@@ -493,7 +511,7 @@ fn paused_node_keeps_its_global_task_and_gets_no_new_one() {
             .into_values()
             .collect::<Vec<_>>()
     };
-    assert_eq!((versions(&world), world.update_state()), (vec![1, 0, 1], Some(UpdateState::Completed)));
+    assert_eq!((versions(&world), world.update_state()), (vec![1, 0, 1], Some(UpdateState::Updating)));
     world.node(2, |node| node.spec.availability = Availability::Active);
     world.pass(Duration::from_secs(60));
     assert_eq!((versions(&world), world.update_state()), (vec![1, 1, 1], Some(UpdateState::Completed)));

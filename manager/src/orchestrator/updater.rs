@@ -339,11 +339,13 @@ pub(crate) fn roll_back(service: &mut Service, now: Timestamp, message: &str) {
 fn set_status(plan: &mut ServicePlan, cluster: &ClusterSnapshot<'_>, state: UpdateState, message: &str) {
     let started_at = plan.service.update_status.as_ref().map_or(cluster.now, |status| status.started_at);
     let completed_at = (!state.is_in_progress()).then_some(cluster.now);
-    Arc::make_mut(&mut plan.service).update_status =
-        Some(UpdateStatus { state, started_at, completed_at, message: message.to_owned() });
+    let status = Some(UpdateStatus { state, started_at, completed_at, message: message.to_owned() });
+    if plan.service.update_status != status {
+        Arc::make_mut(&mut plan.service).update_status = status;
+    }
 }
 
-/// Ends the update after the monitoring period of the last new task.
+/// Ends the update after the monitoring period of the last new task, unless a slot still waits.
 fn finish(
     plan: &mut ServicePlan,
     cluster: &ClusterSnapshot<'_>,
@@ -356,6 +358,11 @@ fn finish(
         return;
     }
     let still_on_old_task = progress.still_on_old_task.len();
+    if let Some(reason) = waiting_reason(plan, cluster).filter(|_| still_on_old_task == 0) {
+        let (state, name) =
+            if rolling_back { (UpdateState::RollbackStarted, "rollback") } else { (UpdateState::Updating, "update") };
+        return set_status(plan, cluster, state, &format!("{name} waits: {reason}"));
+    }
     let (state, message) = match (rolling_back, still_on_old_task) {
         (false, 0) => (UpdateState::Completed, "update completed".to_owned()),
         (true, 0) => (UpdateState::RollbackCompleted, "rollback completed".to_owned()),
@@ -372,6 +379,19 @@ fn finish(
         }
     };
     set_status(plan, cluster, state, &message);
+}
+
+/// Returns why a slot does not run the current spec, although the update has done all that it can.
+fn waiting_reason(plan: &ServicePlan, cluster: &ClusterSnapshot<'_>) -> Option<String> {
+    plan.changes.iter().filter(|change| change.is_live()).find_map(|change| match &*change.task {
+        task if task.status.state < TaskState::Assigned && !task.status.error.is_empty() => {
+            Some(task.status.error.clone())
+        }
+        task if cluster.is_paused(task.slot) && plan.is_dirty(task) => {
+            Some(format!("node {} is paused", cluster.nodes.get(&task.node_id?)?.description.hostname))
+        }
+        _ => None,
+    })
 }
 
 /// The slots that an update begins to replace next.

@@ -182,10 +182,13 @@ fn updates_of_two_services_do_not_count_on_the_same_room() {
 }
 
 #[test]
-fn update_completes_while_the_node_of_a_local_volume_is_lost() {
+fn update_goes_on_but_does_not_complete_while_the_node_of_a_local_volume_is_lost() {
     let (_, service) = services().into_iter().find(|(name, _)| *name == "local volume").unwrap();
     let mut world = World::new(3, service);
     world.settle();
     world.node(3, |node| node.status.state = NodeState::Down);
-    assert_eq!(update(&mut world, |spec| spec.force_update = 1), (2, Some(UpdateState::Completed)));
+    assert_eq!(update(&mut world, |spec| spec.force_update = 1), (2, Some(UpdateState::Updating)));
+    world.node(3, |node| node.status.state = NodeState::Ready);
+    world.pass(Duration::from_secs(60));
+    assert_eq!((world.running().as_str(), world.update_state()), ("n1:1 n2:1 n3:1", Some(UpdateState::Completed)));
 }

@@ -1,0 +1,64 @@
+//! Makes a new task wait for old containers that still hold something that it needs.
+//!
+//! The leader normally starts a replacement only after the old task has ended. It cannot do so for
+//! a node that was lost: when the node returns, it gets both instructions at once.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex};
+
+use skep_engine::{ContainerConfig, ContainerState, Engine, MountSource, NetworkMode};
+
+use crate::conversion::SERVICE_ID_LABEL;
+
+/// The names of the containers whose tasks should stop or were deleted.
+#[derive(Clone, Default)]
+pub(crate) struct StoppingContainers(Arc<Mutex<BTreeSet<String>>>);
+
+impl StoppingContainers {
+    /// Adds containers, and forgets those that have ended.
+    pub(crate) fn add(&self, engine: &Engine, containers: impl Iterator<Item = String>) {
+        let mut names = self.0.lock().expect("no thread panics while holding the lock");
+        names.extend(containers);
+        names.retain(|name| engine.inspect(name).is_ok_and(|container| is_running(&container.state)));
+    }
+
+    /// Waits until all stopping containers that are in the way of the container `name` have ended.
+    pub(crate) async fn wait_for_room(&self, engine: &Engine, name: &str) {
+        let Ok(new) = engine.inspect(name) else { return };
+        let names = self.0.lock().expect("no thread panics while holding the lock").clone();
+        for old in names.iter().filter_map(|name| engine.inspect(name).ok()) {
+            if old.id != new.id
+                && is_in_the_way(&old.config, &new.config)
+                && let Ok(mut state) = engine.watch(&old.id)
+            {
+                // An error means that the container was removed.
+                drop(state.wait_for(|state| !is_running(state)).await);
+            }
+        }
+    }
+}
+
+const fn is_running(state: &ContainerState) -> bool {
+    matches!(state, ContainerState::Running(_))
+}
+
+/// Returns whether two containers may need the same port of the host, or the same files.
+fn is_in_the_way(old: &ContainerConfig, new: &ContainerConfig) -> bool {
+    let is_same_service = old.labels.get(SERVICE_ID_LABEL) == new.labels.get(SERVICE_ID_LABEL);
+    // The ports of a container in the host's network are unknown.
+    let uses_host_network = [old, new].iter().any(|config| config.network == NetworkMode::Host);
+    let shares_port = old.ports.iter().any(|old| {
+        let is_same = |new: &skep_engine::PublishedPort| (new.protocol, new.host_port) == (old.protocol, old.host_port);
+        old.host_port != 0 && new.ports.iter().any(is_same)
+    });
+    let shares_files = old.mounts.iter().any(|old| {
+        new.mounts.iter().any(|new| match (&old.source, &new.source) {
+            (MountSource::Volume { name: old, .. }, MountSource::Volume { name: new, .. }) => old == new,
+            (MountSource::Bind { path: old_path, .. }, MountSource::Bind { path: new_path, .. }) => {
+                is_same_service && !new.read_only && old_path == new_path
+            }
+            _ => false,
+        })
+    });
+    shares_port || shares_files || (is_same_service && uses_host_network)
+}
