@@ -267,11 +267,10 @@ impl Host {
         set(self.holder.id(), "eth0");
     }
 
-    /// Delays each packet that the host sends, for example by `80ms`. Returns false if the kernel
-    /// does not support this (netem).
+    /// Moves the host away from the others, until the returned link is dropped.
     #[must_use]
-    pub fn delay(&self, time: &str) -> bool {
-        self.exec("tc", &["qdisc", "add", "dev", "eth0", "root", "netem", "delay", time]).success
+    pub fn move_away(&self, round_trip: Duration) -> crate::DistantLink {
+        crate::DistantLink::insert(self.settings.switch, &self.settings.port, round_trip)
     }
 
     /// Sets the clock of the host's daemons to the current time plus `offset`, such as `+0` or

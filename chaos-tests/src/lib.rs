@@ -5,6 +5,7 @@
 //! them. Dropping a [`TestCluster`] removes all of its hosts.
 
 mod api;
+mod distant_link;
 mod host;
 mod image;
 mod processes;
@@ -16,6 +17,7 @@ mod test_cluster;
 mod wait;
 
 pub use api::{ApiClient, ApiResponse};
+pub use distant_link::DistantLink;
 pub use host::{CommandOutput, Host, within_network_of};
 pub use requirements::{TestGuard, has_aes_instructions, has_docker, is_root, skip, start_test};
 pub use security_fixture::{SECRET, SecurityFixture};

@@ -186,8 +186,8 @@ pub struct DaemonArgs {
     /// 12h]
     #[arg(long, value_name = "DURATION")]
     pub overlay_key_period: Option<String>,
-    /// Raft heartbeat interval: several times the round-trip time between managers, and the same on
-    /// all of them [default: 50ms]
+    /// Raft heartbeat interval, the same on all managers. A longer one tolerates longer pauses of a
+    /// host, and slows failover. Distance needs no setting [default: 50ms]
     #[arg(long, value_name = "DURATION")]
     pub raft_heartbeat: Option<String>,
     /// Number of threads that encrypt, and number of threads that decrypt, traffic between nodes (1

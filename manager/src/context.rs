@@ -2,7 +2,7 @@
 //! is: linearizable reads, adding Raft members, and starting and stopping the leader's work.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, SystemTime};
 
 use skep_api::grpc::control_client::ControlClient;
@@ -11,7 +11,7 @@ use skep_api::node::RaftMember;
 use skep_api::{Node, NodeId, NodeRole, Timestamp};
 use skep_csi::Drivers;
 use skep_pki::{PeerIdentity, TlsIdentity};
-use skep_raft_store::{ProposeError, Store, Tables, Transaction, UpdateError};
+use skep_raft_store::{AddMemberError, ProposeError, Store, Tables, Transaction, UpdateError};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -21,6 +21,7 @@ use crate::authorization::{self, ManagerList, Permission};
 use crate::control::{self, Command, ControlError, Outcome, RequestId};
 use crate::dispatcher::Dispatcher;
 use crate::leader;
+use crate::no_leader::Contacts;
 use crate::raft_transport::RaftTransport;
 use crate::transport::{Channels, PeerInfo};
 
@@ -31,18 +32,12 @@ pub(crate) const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// A member that has not answered the leader for this long counts as unreachable.
 pub(crate) const REACHABLE_WITHIN: Duration = Duration::from_secs(3);
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long this manager must be without a leader before it redirects workers to a recovered swarm
-/// (one on which `swarm init --force-new-cluster` was run).
-///
-/// The timeout is much longer than an election, so that workers stay with the original managers
-/// while those have a quorum.
-const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The error returned when a read of the cluster state times out, because no leader confirmed that
 /// the state is up to date.
 #[derive(Debug, Clone, thiserror::Error)]
-#[error("{}", control::NO_LEADER)]
-pub struct ReadError;
+#[error("{0}")]
+pub struct ReadError(String);
 
 /// State shared by the services and background tasks of a manager.
 pub(crate) struct ManagerContext {
@@ -51,8 +46,8 @@ pub(crate) struct ManagerContext {
     pub(crate) channels: Channels,
     raft_transport: RaftTransport,
     drivers: Drivers,
-    /// The time since which this manager has not been the leader. `None` while it is the leader.
-    following_since: Mutex<Option<Instant>>,
+    /// The address of a manager that has run a disaster recovery without this one.
+    recovered: OnceLock<String>,
     dispatcher: Mutex<Option<Dispatcher>>,
     pub(crate) tasks: TaskTracker,
     pub(crate) stop: CancellationToken,
@@ -72,7 +67,7 @@ impl ManagerContext {
             channels,
             drivers,
             raft_transport,
-            following_since: Mutex::new(Some(Instant::now())),
+            recovered: OnceLock::new(),
             dispatcher: Mutex::default(),
             tasks: TaskTracker::new(),
             stop: CancellationToken::new(),
@@ -96,17 +91,25 @@ impl ManagerContext {
 
     /// Returns the address to which this manager redirects nodes when it is not the leader.
     ///
-    /// After [`LEADERLESS_TIMEOUT`] without a working leader, returns the address of a manager that
-    /// has run a disaster recovery without this manager. Otherwise, returns the leader's address,
-    /// or an empty string if it is unknown.
+    /// This is the manager that has run a disaster recovery without this one, or else the leader.
+    /// Returns an empty string if neither is known.
     pub(crate) fn redirect_target(&self) -> String {
-        let following_since = *self.following_since.lock().expect("no thread panics while holding the lock");
-        // Raft reports the previous leader until a new one is elected, even if that leader is down.
-        // So check when its last message arrived.
-        let is_leaderless = following_since.is_some_and(|at| at.elapsed() >= LEADERLESS_TIMEOUT)
-            && !self.store.has_heard_leader_within(LEADERLESS_TIMEOUT);
-        let recovered = self.raft_transport.recovered().filter(|_| is_leaderless);
-        recovered.or_else(|| self.leader_addr()).unwrap_or_default()
+        self.recovered.get().cloned().or_else(|| self.leader_addr()).unwrap_or_default()
+    }
+
+    /// Returns the error message for a read or write that found no leader.
+    pub(crate) fn explain_no_leader(&self) -> String {
+        let mut contacts = Contacts { recovered: self.recovered.get().cloned(), ..Contacts::default() };
+        let voters = self.store.voters();
+        for (id, addr) in self.store.members() {
+            match id {
+                _ if id == self.store.raft_id() => contacts.own_addr = addr,
+                _ if !voters.contains(&id) => {}
+                _ if self.raft_transport.answers(&addr) => contacts.answering.push(addr),
+                _ => contacts.silent.push(addr),
+            }
+        }
+        contacts.explain()
     }
 
     /// Executes a command on this manager, which must be the leader.
@@ -127,7 +130,7 @@ impl ManagerContext {
                 return Ok(self.store.view());
             }
             if Instant::now() >= deadline {
-                return Err(ReadError);
+                return Err(ReadError(self.explain_no_leader()));
             }
             tokio::time::sleep(LEADER_POLL_INTERVAL).await;
         }
@@ -209,7 +212,10 @@ impl ManagerContext {
             UpdateError::Caller(status) => status,
             UpdateError::Propose(error) => unavailable(error),
         })?;
-        self.store.add_member(raft_id, addr).await.map_err(|error| Status::unavailable(error.to_string()))
+        self.store.add_member(raft_id, addr).await.map_err(|error| match error {
+            AddMemberError::NotCaughtUp { .. } => Status::deadline_exceeded(error.to_string()),
+            AddMemberError::Propose(error) => unavailable(error),
+        })
     }
 
     /// Waits until the store contains the cluster object, then passes its incarnation (the number
@@ -229,6 +235,28 @@ impl ManagerContext {
         }
     }
 
+    /// Stops Raft as soon as this manager learns of a disaster recovery that it has missed.
+    /// Otherwise, the former managers could form a majority and run a second cluster.
+    ///
+    /// The manager then redirects all nodes to the recovered cluster. Its own node becomes a worker
+    /// there.
+    pub(crate) async fn step_down_after_recovery(self: Arc<Self>) {
+        // A manager that is still joining cannot have missed anything. Any other manager without a
+        // cluster object has no snapshot, which each recovery writes.
+        let unknown = if self.store.was_empty() { u64::MAX } else { 0 };
+        let own = || self.store.view().cluster().map_or(unknown, |cluster| cluster.incarnation);
+        let Some(addr) = self.stop.run_until_cancelled(self.raft_transport.wait_for_recovery(own)).await else {
+            return;
+        };
+        tracing::warn!(
+            manager = addr,
+            "the swarm was recovered without this manager: it steps down and becomes a worker. Changes that the \
+             recovered manager has not received are lost"
+        );
+        self.recovered.get_or_init(|| addr);
+        self.store.shutdown().await;
+    }
+
     /// Waits until this newly elected leader has applied all committed entries. Otherwise, the
     /// leader would work on outdated state and repeat its predecessor's decisions.
     async fn catch_up(&self) {
@@ -242,18 +270,12 @@ impl ManagerContext {
         }
     }
 
-    fn record_leader(&self, is_leader: bool) {
-        let mut following_since = self.following_since.lock().expect("no thread panics while holding the lock");
-        *following_since = if is_leader { None } else { following_since.or_else(|| Some(Instant::now())) };
-    }
-
     /// Runs the leader's work whenever this manager is the leader.
     pub(crate) async fn follow_leadership(self: Arc<Self>) {
         let mut leadership = self.store.leadership();
         let mut has_led = false;
         loop {
             let term = leadership.borrow_and_update().clone();
-            self.record_leader(term.is_leader);
             let ready = term.is_leader
                 && tokio::select! {
                     () = self.catch_up() => true,

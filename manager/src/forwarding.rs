@@ -48,7 +48,8 @@ impl ManagerContext {
                 },
             }
             if tokio::time::Instant::now() >= deadline {
-                return Err(unknown.unwrap_or_else(ControlError::no_leader));
+                let no_leader = || ControlError::new(ControlErrorKind::Unavailable, self.explain_no_leader());
+                return Err(unknown.unwrap_or_else(no_leader));
             }
             tokio::time::sleep(LEADER_POLL_INTERVAL).await;
         }

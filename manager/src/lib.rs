@@ -19,6 +19,7 @@ mod entry_limits;
 mod fixtures;
 mod forwarding;
 mod leader;
+mod no_leader;
 mod orchestrator;
 mod raft_transport;
 mod roles;

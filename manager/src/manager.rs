@@ -35,7 +35,7 @@ use crate::session_server;
 use crate::snapshots;
 use crate::transport::{AcceptedConnections, Channels, Network, PeerInfo, accept};
 
-/// Number of Raft heartbeat intervals that make up a follower's election timeout.
+/// Number of Raft heartbeat intervals that make up the election timeout in a LAN.
 const MISSED_HEARTBEATS: u32 = 2;
 /// Name of the file with the store's encryption key.
 const DATA_KEY: &str = "data.key";
@@ -63,7 +63,7 @@ pub struct ManagerConfig {
     pub lock: Option<KeyLock>,
     pub listen: SocketAddr,
     pub bulk: Arc<dyn BulkTransport>,
-    /// Interval of Raft heartbeats. Also determines the election timeout.
+    /// Interval of Raft heartbeats. With the round-trip time, it determines the election timeout.
     pub heartbeat: Duration,
     pub snapshot_interval: u64,
     pub log_entries_kept: u64,
@@ -230,6 +230,7 @@ impl Manager {
         context.tasks.spawn(snapshots::take_snapshots(context.store.clone(), context.stop.clone()));
         context.tasks.spawn(snapshots::write_backups(context.store.clone(), context.stop.clone()));
         context.tasks.spawn(context.clone().publish_incarnation());
+        context.tasks.spawn(context.clone().step_down_after_recovery());
         Self { context, raft_id: config.raft_id }
     }
 
@@ -303,15 +304,18 @@ impl Manager {
     }
 
     /// Adds this manager to the Raft group of a swarm. `via` lists the addresses of existing
-    /// managers to ask, and `addr` is this manager's own control address.
+    /// managers to ask, and `addr` is this manager's own control address. Fails after
+    /// `timeout` without progress.
     pub async fn join(&self, via: &[String], addr: &str, timeout: Duration) -> Result<(), ManagerError> {
-        let deadline = Instant::now() + timeout;
+        let (mut deadline, mut applied) = (Instant::now() + timeout, self.stale_view().index);
         let mut targets: Vec<String> = via.to_vec();
         let mut last = String::from("no manager is known");
         while let Some(target) = targets.first().cloned() {
             let mut client = ControlClient::new(self.context.channels.to(&target)?);
             let request = JoinRaftRequest { raft_id: self.raft_id, addr: addr.to_owned() };
-            match tokio::time::timeout(FORWARD_TIMEOUT, client.join_raft(request)).await {
+            let reply = tokio::time::timeout(FORWARD_TIMEOUT, client.join_raft(request)).await;
+            let is_catching_up = matches!(&reply, Ok(Err(status)) if status.code() == Code::DeadlineExceeded);
+            match reply {
                 Ok(Ok(_)) => return Ok(()),
                 Ok(Err(status)) if status.code() == Code::FailedPrecondition => {
                     targets.insert(0, String::from_utf8_lossy(status.details()).into_owned());
@@ -321,6 +325,10 @@ impl Manager {
                     targets.rotate_left(1);
                 }
                 Err(_) => targets.rotate_left(1),
+            }
+            // A long log takes its time over a long distance.
+            if std::mem::replace(&mut applied, self.stale_view().index) < applied && is_catching_up {
+                deadline = Instant::now() + timeout;
             }
             if Instant::now() >= deadline {
                 break;

@@ -12,6 +12,7 @@ use skep_api::grpc::RaftMessage;
 use skep_api::grpc::raft_client::RaftClient;
 use skep_api::node::RaftMember;
 use skep_raft_store::{PeerError, Peers, RpcKind, Store};
+use tokio::sync::watch;
 use tonic::Code;
 
 use crate::transport::Channels;
@@ -76,14 +77,16 @@ pub(crate) struct RaftTransport {
     incarnation: Arc<AtomicU64>,
     /// The managers to which the last Raft call failed, by address.
     failing: Arc<Mutex<BTreeMap<String, FailingPeer>>>,
-    /// The address of a manager that has run a disaster recovery without this manager, if one is
-    /// known.
-    recovered: Arc<Mutex<Option<String>>>,
+    /// The highest incarnation with which another manager has rejected a message, and the address
+    /// of that manager.
+    newest: watch::Sender<(u64, String)>,
 }
 
 /// Information about a manager to which the last Raft call failed.
 struct FailingPeer {
     since: Instant,
+    /// Whether the manager answered and refused the last call.
+    is_refused: bool,
     /// The kind of failure that was last logged for the manager: `Some(true)` if it refused calls,
     /// `Some(false)` if it was unreachable. `None` if nothing was logged yet.
     logged: Option<bool>,
@@ -98,7 +101,7 @@ struct CallFailure {
 
 impl RaftTransport {
     pub(crate) fn new(channels: Channels, bulk: Arc<dyn BulkTransport>) -> Self {
-        Self { channels, bulk, incarnation: Arc::default(), failing: Arc::default(), recovered: Arc::default() }
+        Self { channels, bulk, incarnation: Arc::default(), failing: Arc::default(), newest: watch::Sender::default() }
     }
 
     /// Sets the number of disaster recoveries, which is sent with every message.
@@ -106,10 +109,18 @@ impl RaftTransport {
         self.incarnation.store(incarnation, Ordering::Relaxed);
     }
 
-    /// Returns the address of a manager that has run a disaster recovery without this manager.
-    /// Returns `None` if no such manager has answered a call.
-    pub(crate) fn recovered(&self) -> Option<String> {
-        self.recovered.lock().expect("no thread panics while holding the lock").clone()
+    /// Waits until another manager reports a later incarnation than `own()`, and returns its
+    /// address. That manager has run a disaster recovery without this one.
+    pub(crate) async fn wait_for_recovery(&self, own: impl Fn() -> u64) -> String {
+        let mut newest = self.newest.subscribe();
+        let later = newest.wait_for(|(incarnation, _)| *incarnation > own()).await;
+        later.expect("the sender lives as long as self").1.clone()
+    }
+
+    /// Returns whether the manager at `addr` has answered the last call, even if with a refusal.
+    pub(crate) fn answers(&self, addr: &str) -> bool {
+        let failing = self.failing.lock().expect("no thread panics while holding the lock");
+        failing.get(addr).is_none_or(|peer| peer.is_refused)
     }
 
     fn envelope(&self, to: &RaftMember) -> Envelope {
@@ -127,8 +138,9 @@ impl RaftTransport {
             }
             return;
         };
-        let problem =
-            failing.entry(addr.to_owned()).or_insert_with(|| FailingPeer { since: Instant::now(), logged: None });
+        let new = || FailingPeer { since: Instant::now(), is_refused: false, logged: None };
+        let problem = failing.entry(addr.to_owned()).or_insert_with(new);
+        problem.is_refused = *is_refused;
         if problem.logged == Some(*is_refused) || problem.since.elapsed() < SHORT_INTERRUPTION {
             return;
         }
@@ -164,20 +176,20 @@ impl RaftTransport {
         match tokio::time::timeout(timeout, call).await {
             Ok(Ok(reply)) if reply.get_ref().incarnation == incarnation => Ok(reply.into_inner().body),
             Ok(Ok(reply)) => {
-                let is_later = reply.get_ref().incarnation > incarnation;
-                if is_later {
-                    *self.recovered.lock().expect("no thread panics while holding the lock") =
-                        Some(member.addr.clone());
-                }
-                let reason = if is_later {
-                    "the swarm was recovered without this manager: make this node leave and join again, or wait: if there is no \
-                     other leader, it becomes a worker of the recovered swarm"
+                let other = reply.get_ref().incarnation;
+                self.newest.send_modify(|newest| *newest = newest.clone().max((other, member.addr.clone())));
+                let reason = if other > incarnation {
+                    "the swarm was recovered without this manager"
                 } else {
                     "it missed a recovery of the swarm: make that node leave and join again"
                 };
                 Err(failure(reason.to_owned(), true))
             }
-            Ok(Err(status)) => Err(failure(describe_status(&status), status.code() == Code::FailedPrecondition)),
+            Ok(Err(status)) => {
+                let is_refused =
+                    matches!(status.code(), Code::FailedPrecondition | Code::PermissionDenied | Code::NotFound);
+                Err(failure(describe_status(&status), is_refused))
+            }
             Err(_) => Err(error(format!("no answer within {timeout:?}"))),
         }
     }

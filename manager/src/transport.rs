@@ -20,6 +20,7 @@ use skep_pki::{PeerIdentity, TlsError, TlsIdentity};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
+use tokio::time::{Instant, timeout};
 use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_rustls::rustls::{ClientConfig, ServerConfig};
 use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
@@ -36,7 +37,11 @@ pub use anonymous::{AnonymousPeer, AnonymousPeers, AnonymousStream};
 use anonymous::{ConnectionQuota, replaced};
 
 const GRPC: &[u8] = b"h2";
+/// Timeout for opening a TCP connection, and in a LAN also for the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Number of round trips by which the timeout of the TLS handshake grows. It needs one, and two more
+/// for each lost packet.
+const HANDSHAKE_ROUND_TRIPS: u32 = 5;
 /// Interval at which additional TCP connection attempts start while the earlier ones are still
 /// pending.
 const ATTEMPT_INTERVAL: Duration = Duration::from_millis(250);
@@ -164,7 +169,7 @@ pub(crate) fn accept(
             let acceptor = TlsAcceptor::from(config.clone());
             let (to_grpc, to_anonymous, to_sessions) = (to_grpc.clone(), to_anonymous.clone(), to_sessions.clone());
             tokio::spawn(async move {
-                match tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake(acceptor, stream, addr, peer)).await {
+                match timeout(HANDSHAKE_TIMEOUT, handshake(acceptor, stream, addr, peer)).await {
                     // Sending fails only if the manager is shutting down.
                     Ok(Ok(stream)) if stream.is_session() => drop(to_sessions.send(stream).await),
                     Ok(Ok(stream)) if stream.quota.is_some() => drop(to_anonymous.send(Ok(stream)).await),
@@ -293,15 +298,17 @@ async fn dial(addr: &str) -> io::Result<TcpStream> {
 
 /// Connects to the manager at `addr` for a worker session, with the TLS settings in `config`.
 pub async fn session_connection(config: Arc<ClientConfig>, addr: &str) -> io::Result<client::TlsStream<TcpStream>> {
-    tokio::time::timeout(CONNECT_TIMEOUT, connect(addr, config)).await?
+    connect(addr, config).await
 }
 
 /// Connects to a manager. Fails if the peer's certificate is not a manager's.
 async fn connect(addr: &str, config: Arc<ClientConfig>) -> io::Result<client::TlsStream<TcpStream>> {
-    let stream = dial(addr).await?;
+    let start = Instant::now();
+    let stream = timeout(CONNECT_TIMEOUT, dial(addr)).await??;
+    let limit = CONNECT_TIMEOUT + start.elapsed() * HANDSHAKE_ROUND_TRIPS;
     stream.set_nodelay(true)?;
     let name = ServerName::try_from("swarm-manager").expect("a valid name");
-    TlsConnector::from(config).connect(name, stream).await
+    timeout(limit, TlsConnector::from(config).connect(name, stream)).await?
 }
 
 /// Returns whether a call failed before it was sent, because there was no connection.
@@ -321,7 +328,6 @@ pub fn channel(addr: &str, config: Arc<ClientConfig>) -> ManagerChannel {
     });
     let channel = Endpoint::from_shared(format!("http://{addr}"))
         .unwrap_or_else(|_| Endpoint::from_static("http://invalid"))
-        .connect_timeout(CONNECT_TIMEOUT)
         .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
         .keep_alive_timeout(KEEPALIVE_TIMEOUT)
         .keep_alive_while_idle(true)
@@ -387,7 +393,7 @@ mod tests {
         // socket buffers, so the test does not wait in real time.
         tokio::time::pause();
         let replies = vec![0; 64 << 20];
-        let written = tokio::time::timeout(Duration::from_secs(60), stream.write_all(&replies)).await;
+        let written = timeout(Duration::from_secs(60), stream.write_all(&replies)).await;
         assert_eq!(written.expect("the connection is still open").unwrap_err().kind(), io::ErrorKind::TimedOut);
     }
 }

@@ -14,8 +14,8 @@ pub struct StoreConfig {
     pub dir: PathBuf,
     pub key: DataKey,
     pub heartbeat: Duration,
-    /// Minimum election timeout: a follower that receives no heartbeat for its election timeout
-    /// starts an election. The actual timeout is random, between this value and twice this value.
+    /// Minimum election timeout in a LAN. Twice the measured round-trip time is added to it. A
+    /// follower starts an election after three to four such timeouts without a heartbeat.
     pub election_timeout: Duration,
     /// Number of log entries between two snapshots.
     pub snapshot_interval: u64,

@@ -10,6 +10,7 @@ use skep_api::with_causes;
 use tokio::sync::watch;
 
 use crate::machine::Raft;
+use crate::pacemaker::SharedTimers;
 use crate::raft_types::RaftId;
 
 /// The current leader, as known to this manager.
@@ -26,18 +27,19 @@ pub struct Leadership {
 
 /// Watches the metrics of openraft and publishes changes of the leadership.
 ///
-/// If this manager is the leader but no majority has replied for `timeout`, it is no longer
-/// reported as the leader, because the others may have elected a new one.
+/// If this manager is the leader but no majority has replied for the quorum timeout, it is no
+/// longer reported as the leader, because the others may have elected a new one.
 pub(crate) fn follow_leadership(
     raft: &Raft,
     disk_failure: Arc<OnceLock<std::io::Error>>,
-    timeout: Duration,
+    timers: SharedTimers,
 ) -> watch::Receiver<Leadership> {
     let mut metrics = raft.metrics();
     let (sender, leadership) = watch::channel(Leadership::default());
     tokio::spawn(async move {
         let mut leader_since = tokio::time::Instant::now();
         loop {
+            let timeout = timers.lock().quorum_timeout();
             let (is_leading, now) = {
                 let metrics = metrics.borrow_watched();
                 let failure = metrics.running_state.as_ref().err().filter(|fatal| !matches!(fatal, Fatal::Stopped));
@@ -49,7 +51,7 @@ pub(crate) fn follow_leadership(
                 let since_ack = metrics.last_quorum_acked.map_or(Duration::MAX, |at| at.elapsed());
                 let silence = since_ack.min(leader_since.elapsed());
                 let has_quorum = !is_leading || nodes.voter_ids().count() < 2 || silence < timeout;
-                let leader = metrics.current_leader.filter(|_| failure.is_none() && has_quorum);
+                let leader = metrics.current_leader.filter(|_| metrics.running_state.is_ok() && has_quorum);
                 let now = Leadership {
                     term: metrics.current_term,
                     is_leader: is_leading && leader == Some(metrics.id),

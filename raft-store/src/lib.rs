@@ -26,7 +26,9 @@ mod loading;
 mod log;
 mod machine;
 mod raft_types;
+mod timers;
 
+mod pacemaker;
 pub mod peers;
 mod rpc;
 mod store;

@@ -65,8 +65,8 @@ pub(crate) async fn open_disk(dir: &Path) -> Result<Arc<dyn Disk>, OpenError> {
         let path = dir.to_owned();
         match blocking(move || SledDisk::open(&path)).await {
             Ok(disk) => return Ok(Arc::new(disk)),
-            // The database is still locked. A manager that has failed keeps it open until its last
-            // request has ended, so wait and retry.
+            // The database is still locked. A store that has just stopped closes it in the
+            // background, so wait and retry.
             Err(cause) if cause.kind() == io::ErrorKind::WouldBlock => {
                 if tokio::time::Instant::now() > deadline {
                     return Err(OpenError::InUse { dir: dir.to_owned() });

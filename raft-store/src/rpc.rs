@@ -20,9 +20,9 @@ use skep_api::node::RaftMember;
 use crate::peers::{PeerError, Peers, RpcKind};
 use crate::raft_types::{RaftId, Snapshot, SnapshotMeta, SnapshotParts, TypeConfig, Vote};
 
-/// Lowest bandwidth between managers that timeouts allow for, in bytes per second. This is 1 Mbit/s
-/// minus the overhead of packet headers.
-const MIN_BANDWIDTH: u64 = 120_000;
+/// Lowest bandwidth between managers that timeouts allow for, in bytes per second. This is half of
+/// what TCP achieves with a round-trip time of 300 ms and 1 % packet loss.
+const MIN_BANDWIDTH: u64 = 30_000;
 
 /// The metadata that is sent before the parts of a snapshot.
 #[derive(Debug, Serialize, Deserialize)]

@@ -5,18 +5,19 @@
 //! would compile openraft's generic code again, which takes a minute per crate.
 
 mod members;
+mod messages;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::future::BoxFuture;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::{ClientWriteError, RaftError};
 use openraft::{BasicNode, Instant as _, ReadPolicy, SnapshotPolicy};
 use skep_api::encoding;
 use tokio::sync::{Mutex, RwLock, RwLockWriteGuard, broadcast, watch};
+use tokio::task::JoinSet;
 
 pub use members::AddMemberError;
 
@@ -28,10 +29,12 @@ use crate::leadership::{Leadership, follow_leadership};
 use crate::loading::{self, DataLoss, LoadedStore, unusable};
 use crate::log::OnCorruption;
 use crate::machine::{PublishedState, Raft};
-use crate::peers::{Peers, RpcKind, WrongRecipient};
-use crate::raft_types::{Proposal, RaftId, Snapshot};
-use crate::rpc::{PeerFactory, SnapshotHeader};
+use crate::pacemaker::{self, SharedTimers};
+use crate::peers::Peers;
+use crate::raft_types::{Proposal, RaftId};
+use crate::rpc::PeerFactory;
 use crate::tables::Tables;
+use crate::timers::Timers;
 use crate::transaction::{Commit, Transaction, TransactionError};
 
 /// Maximum length of an encoded transaction in bytes. It is half of what the decoder accepts, so
@@ -74,7 +77,9 @@ pub struct Store {
     published: Arc<PublishedState>,
     leadership: watch::Receiver<Leadership>,
     activity: Arc<Activity>,
-    disk: Arc<dyn Disk>,
+    /// Only Raft keeps the database open. Requests and connections may hold a handle to the store
+    /// long after a shutdown, and must not keep it from being opened again.
+    disk: Weak<dyn Disk>,
     backup: Option<Backup>,
     data_loss: Option<DataLoss>,
     was_empty: bool,
@@ -86,9 +91,9 @@ pub struct Store {
     membership_lock: Arc<Mutex<()>>,
     /// Each call of `update` holds a read lock, and `pause_updates` the write lock.
     update_lock: Arc<RwLock<()>>,
-    heartbeat: Duration,
-    /// When this manager last received an `AppendEntries` message from another leader.
-    leader_heard_at: watch::Sender<Option<tokio::time::Instant>>,
+    timers: SharedTimers,
+    /// The task that sends heartbeats and starts elections. It ends with the last handle.
+    _pacemaker: Arc<JoinSet<()>>,
 }
 
 impl std::fmt::Debug for Store {
@@ -99,12 +104,9 @@ impl std::fmt::Debug for Store {
 
 /// Timeout for a proposal.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Number of heartbeat intervals within which a member must have replied to count as reachable. A
-/// leader that transfers its leadership prefers reachable members.
-const RECENT_HEARTBEATS: u32 = 10;
-/// Number of heartbeat intervals that a leader waits for replies from a majority before it stops
-/// reporting itself as the leader. By then, the others have had ample time to elect a new one.
-const QUORUM_LOSS_HEARTBEATS: u32 = 60;
+/// Number of leases within which a member must have replied to count as reachable. A leader that
+/// transfers its leadership prefers reachable members.
+const RECENT_LEASES: u32 = 2;
 /// Maximum number of attempts for a transaction that conflicts with others.
 const UPDATE_TRIES: usize = 32;
 
@@ -163,16 +165,18 @@ impl Store {
     ) -> BoxFuture<'_, Result<Self, OpenError>> {
         Box::pin(async move {
             let LoadedStore { disk, log, machine, published, data_loss, last_index } = parts;
-            let raft_config = Arc::new(raft_config(config).map_err(|error| OpenError::Raft(error.to_string()))?);
+            let timers = Timers::new(config.heartbeat, config.election_timeout);
+            let raft_config = raft_config(config, timers.longest_lease());
+            let raft_config = Arc::new(raft_config.map_err(|error| OpenError::Raft(error.to_string()))?);
+            let (timers, network) = (SharedTimers::new(timers), PeerFactory(peers.clone()));
             let (activity, disk_failure) = (log.activity.clone(), log.failure.clone());
-            let raft =
-                Raft::new(config.raft_id, raft_config, PeerFactory(peers), log, machine).await.map_err(|error| {
-                    match disk_failure.get() {
-                        // Openraft may write at its start, for example to delete entries that a snapshot covers.
-                        Some(cause) => unusable(&config.dir, std::io::Error::new(cause.kind(), cause.to_string())),
-                        None => OpenError::Raft(error.to_string()),
-                    }
-                })?;
+            let raft = Raft::new(config.raft_id, raft_config, network, log, machine).await.map_err(|error| {
+                match disk_failure.get() {
+                    // Openraft may write at its start, for example to delete entries that a snapshot covers.
+                    Some(cause) => unusable(&config.dir, std::io::Error::new(cause.kind(), cause.to_string())),
+                    None => OpenError::Raft(error.to_string()),
+                }
+            })?;
             let is_only_voter = {
                 let metrics = raft.metrics().borrow_watched().clone();
                 metrics.membership_config.membership().voter_ids().eq([config.raft_id])
@@ -182,22 +186,23 @@ impl Store {
                 // If this call fails, the timeout starts the election.
                 drop(raft.trigger().elect(false).await);
             }
-            let leadership = follow_leadership(&raft, disk_failure, config.heartbeat * QUORUM_LOSS_HEARTBEATS);
-            let (transfer_lock, heartbeat) = (Arc::default(), config.heartbeat);
+            let leadership = follow_leadership(&raft, disk_failure, timers.clone());
+            let mut pacemaker = JoinSet::new();
+            pacemaker.spawn(pacemaker::run(raft.clone(), peers, timers.clone()));
             Ok(Self {
                 raft,
                 published,
                 leadership,
                 activity,
-                disk,
+                disk: Arc::downgrade(&disk),
                 backup,
                 data_loss,
                 was_empty: last_index.is_none(),
-                transfer_lock,
+                transfer_lock: Arc::default(),
                 membership_lock: Arc::default(),
                 update_lock: Arc::default(),
-                heartbeat,
-                leader_heard_at: watch::Sender::default(),
+                timers,
+                _pacemaker: Arc::new(pacemaker),
             })
         })
     }
@@ -206,8 +211,8 @@ impl Store {
     /// recover if the database is damaged. Does nothing for simulated disks.
     pub fn write_backup(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            let Some(backup) = &self.backup else { return };
-            if let Err(error) = backup.write(&self.raft, &*self.disk).await {
+            let (Some(backup), Some(disk)) = (&self.backup, self.disk.upgrade()) else { return };
+            if let Err(error) = backup.write(&self.raft, &*disk).await {
                 tracing::warn!(%error, "cannot write the backup of the cluster's state");
             }
         })
@@ -228,7 +233,7 @@ impl Store {
 
     /// Returns the free space on the disk of the store, in bytes.
     pub fn free_bytes(&self) -> std::io::Result<u64> {
-        self.disk.free_bytes()
+        self.disk.upgrade().ok_or_else(|| std::io::Error::other("the store is closed"))?.free_bytes()
     }
 
     /// Returns the disk activity since the store was opened.
@@ -272,13 +277,7 @@ impl Store {
     /// restart, even if that manager is not running.
     #[must_use]
     pub fn has_seen_other_leader(&self) -> bool {
-        self.leader_heard_at.borrow().is_some()
-    }
-
-    /// Returns whether another manager has acted as the leader within the last `period`.
-    #[must_use]
-    pub fn has_heard_leader_within(&self, period: Duration) -> bool {
-        self.leader_heard_at.borrow().is_some_and(|at| at.elapsed() < period)
+        self.timers.lock().leader_heard_at().is_some()
     }
 
     /// Replicates and applies `transaction`. Returns its log index.
@@ -287,6 +286,9 @@ impl Store {
             let Ok(_proposing) = self.transfer_lock.try_read() else {
                 return Err(ProposeError::NotLeader { leader_addr: None });
             };
+            if self.is_cut_off() {
+                return Err(ProposeError::NotLeader { leader_addr: None });
+            }
             let encoded = encoding::encode(transaction);
             if encoded.len() > PROPOSAL_LEN_MAX {
                 return Err(ProposeError::TooLarge(encoded.len()));
@@ -302,6 +304,16 @@ impl Store {
                 Ok(Err(error)) => Err(ProposeError::Stopped(error.to_string())),
             }
         })
+    }
+
+    /// Returns whether this manager is the leader, but no majority has replied for so long that the
+    /// others may elect a new one. It then refuses writes, as their outcome would stay unknown.
+    fn is_cut_off(&self) -> bool {
+        let lease = self.timers.lock().lease();
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        metrics.membership_config.membership().voter_ids().count() > 1
+            && metrics.last_quorum_acked.is_some_and(|at| at.elapsed() > lease)
     }
 
     /// Creates a transaction from the current state and proposes it.
@@ -405,7 +417,8 @@ impl Store {
         // Consider only voters. A learner (a member without a vote) cannot become the leader.
         let voters = self.voters();
         replication.retain(|id, _| voters.contains(id));
-        match successor(metrics.id, &replication, &self.reachable(self.heartbeat * RECENT_HEARTBEATS)) {
+        let recent = self.timers.lock().lease() * RECENT_LEASES;
+        match successor(metrics.id, &replication, &self.reachable(recent)) {
             Some(target) => self.transfer_leadership_to(target, timeout).await,
             None => false,
         }
@@ -431,69 +444,6 @@ impl Store {
         })
     }
 
-    /// Handles a Raft message from another manager and returns the reply. `to` is the addressed
-    /// member, which must be this one.
-    pub fn handle_rpc<'a>(
-        &'a self,
-        to: RaftId,
-        kind: RpcKind,
-        body: &'a [u8],
-    ) -> BoxFuture<'a, Result<Vec<u8>, WrongRecipient>> {
-        Box::pin(async move {
-            self.check_recipient(to)?;
-            Ok(match kind {
-                RpcKind::AppendEntries => match encoding::decode_serde(body) {
-                    Ok(request) => {
-                        self.leader_heard_at.send_replace(Some(tokio::time::Instant::now()));
-                        reply(self.raft.append_entries(request).await)
-                    }
-                    Err(error) => reply::<(), _>(Err(error)),
-                },
-                RpcKind::Vote => match encoding::decode_serde(body) {
-                    Ok(request) => reply(self.raft.vote(request).await),
-                    Err(error) => reply::<(), _>(Err(error)),
-                },
-                RpcKind::PreVote => match encoding::decode_serde(body) {
-                    Ok(request) => reply(self.raft.pre_vote(request).await),
-                    Err(error) => reply::<(), _>(Err(error)),
-                },
-                RpcKind::TransferLeader => match encoding::decode_serde(body) {
-                    Ok(request) => reply(self.raft.handle_transfer_leader(request).await),
-                    Err(error) => reply::<(), _>(Err(error)),
-                },
-            })
-        })
-    }
-
-    /// Handles a snapshot from another manager and returns the reply. `to` is the addressed member,
-    /// which must be this one.
-    pub fn handle_snapshot<'a>(
-        &'a self,
-        to: RaftId,
-        header: &'a [u8],
-        parts: Vec<Bytes>,
-    ) -> BoxFuture<'a, Result<Vec<u8>, WrongRecipient>> {
-        Box::pin(async move {
-            self.check_recipient(to)?;
-            Ok(match encoding::decode_serde::<SnapshotHeader>(header) {
-                Ok(SnapshotHeader { vote, meta }) => {
-                    reply(self.raft.install_full_snapshot(vote, Snapshot { meta, snapshot: parts }).await)
-                }
-                Err(error) => reply::<(), _>(Err(error)),
-            })
-        })
-    }
-
-    /// Checks that a message is addressed to this member.
-    ///
-    /// Invariant: a member only replies to messages addressed to its own Raft id. Otherwise, a new
-    /// member at a former member's address would answer for both. It could then vote twice, and the
-    /// leader would assume that it has the former member's log entries.
-    fn check_recipient(&self, to: RaftId) -> Result<(), WrongRecipient> {
-        let own = self.raft_id();
-        if to == own { Ok(()) } else { Err(WrongRecipient { to, own }) }
-    }
-
     /// Triggers a snapshot.
     pub fn take_snapshot(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
@@ -503,7 +453,7 @@ impl Store {
         })
     }
 
-    /// Writes a backup and stops Raft. Keeps the data on the disk.
+    /// Writes a backup, stops Raft and closes the database. Keeps the data on the disk.
     pub fn shutdown(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             self.write_backup().await;
@@ -521,23 +471,21 @@ fn successor<L: Ord>(own: RaftId, replication: &BTreeMap<RaftId, L>, reachable: 
     others.max_by_key(|(id, matched)| (reachable.contains(id), *matched)).map(|(&id, _)| id)
 }
 
-fn reply<T: serde::Serialize, E: std::fmt::Display>(result: Result<T, E>) -> Vec<u8> {
-    encoding::encode_serde(&result.map_err(|error| error.to_string()))
-}
-
 /// Returns the configuration of openraft. The reasons for each option are in
 /// `docs/adr/0037-choose-openraft-s-options.md`.
-fn raft_config(config: &StoreConfig) -> Result<openraft::Config, openraft::ConfigError> {
-    let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+fn raft_config(config: &StoreConfig, longest_lease: Duration) -> Result<openraft::Config, openraft::ConfigError> {
+    let limit = u64::try_from(longest_lease.as_millis()).unwrap_or(u64::MAX);
     openraft::Config {
         cluster_name: "skep".into(),
-        heartbeat_interval: millis(config.heartbeat),
-        election_timeout_min: millis(config.election_timeout),
-        election_timeout_max: millis(config.election_timeout * 2),
+        // The pacemaker sends heartbeats and starts elections. The next three values are therefore
+        // only the time limits of heartbeats, votes and reads. Openraft requires them to differ.
+        enable_tick: false,
+        heartbeat_interval: limit,
+        election_timeout_min: limit.saturating_add(1),
+        election_timeout_max: limit.saturating_add(2),
         snapshot_policy: SnapshotPolicy::LogsSinceLast(config.snapshot_interval),
         max_in_snapshot_log_to_keep: config.log_entries_kept,
         install_snapshot_timeout: 60_000,
-        enable_pre_vote: Some(true),
         // The tables are in memory, so they are outdated after a restart. A restarted leader must
         // be elected again to learn which entries were committed.
         enable_leader_restore: Some(false),

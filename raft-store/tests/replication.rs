@@ -326,8 +326,8 @@ async fn restarted_manager_has_all_acknowledged_writes_and_conflicting_writes_fa
     let (one, two) = tokio::join!(store.propose(&change), store.propose(&change));
     let stale = |r: &Result<u64, ProposeError>| matches!(r, Err(ProposeError::Refused(TransactionError::Stale { .. })));
     assert!(one.is_ok() && stale(&two) || two.is_ok() && stale(&one), "{one:?} {two:?}");
+    // A handle that is still in use, as by a connection to a lost manager, does not lock the database.
     store.shutdown().await;
-    drop(store);
 
     let restarted = reopen(dir.path()).await.unwrap();
     restarted.leadership().wait_for(|now| now.is_leader).await.unwrap();

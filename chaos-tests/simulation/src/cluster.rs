@@ -37,9 +37,11 @@ pub(crate) struct Cluster {
 
 impl Cluster {
     /// Creates a cluster of one, three or five managers and up to two workers.
-    pub(crate) async fn create() -> Result<Self, String> {
-        let managers = [1, 3, 3, 3, 5][rand::random_range(0..5)];
-        let workers = rand::random_range(0..=2);
+    pub(crate) async fn create(round_trip: Duration) -> Result<Self, String> {
+        Self::with([1, 3, 3, 3, 5][rand::random_range(0..5)], rand::random_range(0..=2), round_trip).await
+    }
+
+    pub(crate) async fn with(managers: u8, workers: u8, round_trip: Duration) -> Result<Self, String> {
         let now = SystemTime::now();
         let (root, key_pem) = RootAuthority::generate(now).map_err(|error| error.to_string())?;
         let id = ClusterId::random();
@@ -55,6 +57,7 @@ impl Cluster {
         }
         let cluster = Self { hosts, network: Network::default(), checks: InvariantChecker::default() };
         cluster.network.set_delay(Duration::from_millis(5));
+        cluster.network.set_round_trip(round_trip);
         cluster.start_daemons();
         cluster.form_cluster(cluster_object(id, &root, key_pem)).await?;
         Ok(cluster)
@@ -181,7 +184,7 @@ mod tests {
     #[test]
     fn node_marked_down_by_mistake_becomes_ready_again() {
         let recovered = crate::thread::simulate(1, || async {
-            let cluster = Cluster::create().await.unwrap();
+            let cluster = Cluster::create(Duration::ZERO).await.unwrap();
             cluster.recover().await.unwrap();
             let (manager, _) = cluster.hosts[0].manager().unwrap();
             // Mark the node as down although its session is open.

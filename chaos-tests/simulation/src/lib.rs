@@ -14,6 +14,7 @@ mod clients;
 mod cluster;
 mod containers;
 mod disk;
+mod distance;
 mod faults;
 mod host;
 mod linearizability;

@@ -1,4 +1,4 @@
-//! The network between the hosts. It simulates delays, partitions, and connections that break when
+//! The network between the hosts. It simulates distance, delays, partitions, and connections that break when
 //! a host fails.
 
 use std::collections::BTreeMap;
@@ -24,6 +24,12 @@ const CONNECTION_TIMEOUT: Duration = Duration::from_millis(2500);
 /// Timeout for new connections.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_millis(50);
+/// The share of the messages that a long-distance link loses.
+const LOSS: f64 = 0.01;
+/// The largest deviation from the average delay of a long-distance link, as a share of it.
+const JITTER: f64 = 0.15;
+/// The time that TCP waits in addition to the round trip before it sends a lost packet again.
+const RETRANSMISSION_DELAY: Duration = Duration::from_millis(200);
 const CONNECTION_BUFFER_LEN: usize = 1 << 20;
 
 /// The network that connects all hosts.
@@ -36,8 +42,25 @@ struct NetworkState {
     listeners: BTreeMap<String, Listener>,
     /// Partition of each host. Hosts in different partitions cannot reach each other.
     partitions: BTreeMap<SocketAddr, u8>,
-    /// Longest delay of a message.
+    /// Longest random delay of a message.
     delay_max: Duration,
+    /// The average round-trip time between any two hosts, without that delay. Zero in a LAN.
+    round_trip: Duration,
+}
+
+impl NetworkState {
+    fn transit_time(&self) -> Duration {
+        let mut time = self.delay_max.mul_f64(rand::random());
+        if !self.round_trip.is_zero() {
+            time += (self.round_trip / 2).mul_f64(rand::random_range(1.0 - JITTER..1.0 + JITTER));
+            let mut retransmission = self.round_trip + RETRANSMISSION_DELAY;
+            while rand::random_bool(LOSS) {
+                time += retransmission;
+                retransmission *= 2;
+            }
+        }
+        time
+    }
 }
 
 #[derive(Clone)]
@@ -53,6 +76,10 @@ impl Network {
 
     pub(crate) fn set_delay(&self, max: Duration) {
         self.links().delay_max = max;
+    }
+
+    pub(crate) fn set_round_trip(&self, round_trip: Duration) {
+        self.links().round_trip = round_trip;
     }
 
     pub(crate) fn set_partition(&self, host: SocketAddr, partition: u8) {
@@ -80,7 +107,7 @@ impl Network {
     /// Simulates the transit time of a message between two hosts. Returns false if the message is
     /// lost.
     async fn deliver(&self, from: SocketAddr, to: SocketAddr, limit: Duration) -> bool {
-        let delay = self.links().delay_max.mul_f64(rand::random());
+        let delay = self.links().transit_time();
         if from != to && !delay.is_zero() {
             tokio::time::sleep(delay).await;
         }

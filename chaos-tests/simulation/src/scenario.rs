@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use crate::clients::Clients;
 use crate::cluster::Cluster;
-use crate::{Summary, allocations, faults, services};
+use crate::{Summary, allocations, distance, faults, services};
 
 const CLIENTS: usize = 4;
 /// Duration of the phase with faults.
@@ -18,11 +18,21 @@ const FAULTS_DURATION: Duration = Duration::from_secs(15);
 const RESTARTS_DURATION: Duration = Duration::from_secs(6);
 /// One in this many runs has the phase with restarts. It makes a run much longer.
 const RUNS_PER_RESTART_PHASE: u32 = 4;
+/// One in this many runs has hosts that are far apart.
+const RUNS_PER_DISTANT_RUN: u32 = 8;
+const ROUND_TRIP_MILLIS: Range<u64> = 40..301;
+/// Duration of the phase in which distant managers must work without any error.
+const DISTANCE_DURATION: Duration = Duration::from_secs(8);
 const CHANGE_PAUSE_MILLIS: Range<u64> = 50..600;
 
 pub(crate) async fn run() -> Result<Summary, String> {
     let start = Instant::now();
-    let cluster = Arc::new(Cluster::create().await?);
+    let is_distant = rand::random_ratio(1, RUNS_PER_DISTANT_RUN);
+    let round_trip = Duration::from_millis(if is_distant { rand::random_range(ROUND_TRIP_MILLIS) } else { 0 });
+    let cluster = Arc::new(Cluster::create(round_trip).await?);
+    if is_distant {
+        distance::check_stable(&cluster, DISTANCE_DURATION).await?;
+    }
     let created = services::create(&cluster.first_manager().await?).await;
     created.map_err(|error| format!("cannot create the services: {error}"))?;
     let restarts = if rand::random_ratio(1, RUNS_PER_RESTART_PHASE) { restart_phase(&cluster).await? } else { 0 };

@@ -4,7 +4,7 @@
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use skep_chaos_tests::{Host, LIMIT, TestCluster, require_root, skip, wait_until};
+use skep_chaos_tests::{Host, LIMIT, TestCluster, require_root, wait_until};
 
 use crate::readiness::await_response;
 
@@ -184,29 +184,34 @@ fn manager_with_a_slow_link_delays_no_other() {
     assert_eq!(cluster.leader(1), leader);
 }
 
-/// Tests managers on different continents, with a round-trip time of 160 ms.
+/// Tests managers on three continents: the round trips between them take 100, 200 and 300 ms.
 #[test]
-fn longer_heartbeat_keeps_distant_managers_stable() {
+fn distant_managers_work_with_default_settings() {
     require_root!();
     let cluster = TestCluster::new(3);
-    if !cluster.hosts().all(|host| host.delay("80ms")) {
-        return skip("this kernel cannot delay packets: it has no netem");
-    }
-    cluster.hosts().for_each(|host| host.start_daemon_with(&["--raft-heartbeat", "500ms"]));
+    let _links = [(2, 100), (3, 200)].map(|(host, millis)| cluster.host(host).move_away(Duration::from_millis(millis)));
+    cluster.hosts().for_each(Host::start_daemon);
     cluster.form_swarm(3);
-    let first = cluster.host(1);
-    first.ok(&["service", "create", "-d", "--name", "web", "--replicas", "3", "skep/whoami"]);
+    let [first, second, third] = [1, 2, 3].map(|number| cluster.host(number));
+    third.ok(&["service", "create", "-d", "--name", "web", "--replicas", "3", "skep/whoami"]);
     first.await_replicas("web", "3/3");
-    let leader = cluster.host(cluster.leader(1));
-    assert!(!leader.log().contains("no longer the leader"), "{}", leader.log());
-    leader.kill_daemon();
-    let other = cluster.hosts().find(|host| host.name() != leader.name()).unwrap();
-    wait_until("another manager is the leader", LIMIT, || {
-        let ran = other.run(&["service", "scale", "-d", "web=5"]);
+    let write = |hosts: &[&Host], round: &str| {
+        for (number, host) in hosts.iter().cycle().take(6).enumerate() {
+            host.ok(&["config", "create", &format!("{round}{number}"), "/etc/hostname"]);
+        }
+    };
+    write(&[first, second, third], "before");
+
+    first.disconnect();
+    wait_until("the two most distant managers have a leader", LIMIT, || {
+        let ran = second.run(&["service", "scale", "-d", "web=5"]);
         (ran.success, ran.stderr)
     });
-    leader.start_daemon_with(&["--raft-heartbeat", "500ms"]);
-    other.await_replicas("web", "5/5");
+    write(&[second, third], "after");
+    first.reconnect();
+    await_roles(first, &["n1 Ready Reachable", "n2 Ready Reachable", "n3 Ready Reachable"]);
+    first.ok(&["node", "demote", "n3"]);
+    first.await_replicas("web", "5/5");
 }
 
 /// Tests that the daemon neither misinterprets nor changes files written by a newer Skep version.
@@ -392,10 +397,17 @@ fn cluster_is_recovered_from_a_single_surviving_manager() {
     first.await_replicas("web", "4/4");
     let kept = [first, worker].map(Host::running);
     assert!(worker.fails(&["swarm", "init", "--force-new-cluster"]).contains("is a worker"));
+    // After a power cut, nobody closes the connections.
+    [second, third].into_iter().for_each(Host::disconnect);
     [second, third].into_iter().for_each(Host::kill_daemon);
+    // This makes the first manager connect to port 7946 of the lost hosts.
+    drop(first.run(&["service", "logs", "web"]));
     wait_until("the remaining manager has no majority", LIMIT, || {
         let ran = first.run(&["service", "ls"]);
-        (ran.stderr.contains("does not have a leader"), format!("{ran:?}"))
+        (
+            ran.stderr.contains("does not have a leader") && ran.stderr.contains("--force-new-cluster"),
+            format!("{ran:?}"),
+        )
     });
 
     let output = first.ok(&["swarm", "init", "--force-new-cluster", "--advertise-addr", first.addr()]);
@@ -419,6 +431,7 @@ fn check_returning_managers_join_the_recovered_swarm(cluster: &TestCluster) {
     // Two old managers return while the recovered manager is disconnected. The two form a quorum of
     // the old cluster, so two clusters exist. Neither may overwrite the other's state.
     first.disconnect();
+    [second, third].into_iter().for_each(Host::reconnect);
     let sessions = |host: &Host| host.log().matches("opened a session with the leader").count();
     let before = [second, third].map(sessions);
     [second, third].into_iter().for_each(Host::start_daemon);
@@ -431,23 +444,16 @@ fn check_returning_managers_join_the_recovered_swarm(cluster: &TestCluster) {
         (now[0] > before[0] && now[1] > before[1], format!("{before:?} {now:?}"))
     });
     first.reconnect();
-    wait_until("the two swarms reject each other", LIMIT, || {
-        let logs = [second, third].map(Host::log).concat();
-        (logs.contains("the swarm was recovered without this manager"), logs)
-    });
+    // The old managers step down although they have a leader, and become workers.
+    await_roles(first, &["n1 Ready Leader", "n2 Ready", "n3 Ready", "n4 Ready"]);
+    for host in [second, third] {
+        assert!(host.log().contains("the swarm was recovered without this manager: it steps down"));
+        host.fails(&["service", "update", "-d", "--label", "a=old", "web"]);
+    }
     let label = first.ok(&["service", "inspect", "--format", "{{.Spec.Labels.a}}", "web"]);
     assert_eq!(label.trim(), "new");
-    assert!(roles(first).contains("n1 Ready Leader"), "{}", roles(first));
-    third.ok(&["swarm", "leave", "--force"]);
-    // An old manager without a leader joins the recovered cluster as a worker, and can be promoted.
-    await_roles(first, &["n1 Ready Leader", "n2 Ready", "n3 Down", "n4 Ready"]);
-    first.ok(&["node", "promote", "n2"]);
-    await_roles(first, &["n2 Ready Reachable"]);
-    first.ok(&["node", "rm", "--force", "n3"]);
-    let token = first.ok(&["swarm", "join-token", "-q", "manager"]);
-    let target = format!("{}:2377", first.addr());
-    third.ok(&["swarm", "join", "--token", token.trim(), "--advertise-addr", third.addr(), &target]);
-    await_roles(first, &["n3 Ready Reachable"]);
+    first.ok(&["node", "promote", "n2", "n3"]);
+    await_roles(first, &["n2 Ready Reachable", "n3 Ready Reachable"]);
     wait_until("all managers have the recovered state", LIMIT, || {
         let ran =
             [second, third].map(|host| host.run(&["service", "inspect", "--format", "{{.Spec.Labels.a}}", "web"]));

@@ -160,3 +160,19 @@ fn check_former_leader_returns(known_managers: &[usize]) {
         (!first.data().join("swarm/raft").exists(), first.log())
     });
 }
+
+#[test]
+fn manager_with_a_new_address_does_not_suggest_a_recovery() {
+    require_root!();
+    let cluster = TestCluster::swarm(3, 3);
+    let (first, moved) = (cluster.host(1), cluster.host(3));
+    moved.stop_daemon();
+    for (change, addr) in [("del", "10.77.0.3/24"), ("add", "10.77.0.33/24")] {
+        assert!(moved.exec("ip", &["addr", change, addr, "dev", "eth0"]).success);
+    }
+    first.ok(&["config", "create", "missed", "/etc/hostname"]);
+    moved.start_daemon();
+    let status = moved.run(&["status"]);
+    assert!(status.stdout.contains("cannot connect to 10.77.0.3:2377"), "{status:?}");
+    assert!(!format!("{status:?}").contains("force-new-cluster"), "{status:?}");
+}

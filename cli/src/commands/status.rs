@@ -56,7 +56,7 @@ pub(crate) async fn run(client: &Client) -> anyhow::Result<()> {
     problems.iter().try_for_each(|problem| print_line(&format!("- {problem}")))
 }
 
-/// Prints the managers' addresses and recovery advice when the cluster has no quorum.
+/// Prints the daemon's explanation and the managers' addresses when this manager has no leader.
 fn print_without_quorum(info: &Info, error: &anyhow::Error) -> anyhow::Result<()> {
     print_line(&format!(
         "{error:#}\n\nContainers running on this host: {}. The managers are:",
@@ -66,11 +66,8 @@ fn print_without_quorum(info: &Info, error: &anyhow::Error) -> anyhow::Result<()
         let mark = if manager.node_id == info.swarm.node_id { " (this host)" } else { "" };
         print_line(&format!("  {}{mark}", manager.addr))?;
     }
-    print_line(
-        "\nServices continue, but nothing can be changed until a majority of the managers responds. If the other \
-         managers are lost for good, run 'skep swarm init --force-new-cluster' here.",
-    )?;
-    anyhow::bail!("the cluster has no leader")
+    print_line("\nServices keep running.")?;
+    anyhow::bail!("this manager has no leader")
 }
 
 fn print_nodes(nodes: &[Node], services: &[Service], tasks: &[Task], local_id: &str) -> anyhow::Result<()> {

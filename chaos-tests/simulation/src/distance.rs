@@ -1,0 +1,68 @@
+//! Checks that managers work at any distance from each other, and how fast they replace a leader.
+
+use std::time::Duration;
+
+use skep_api::{ConfigSpec, SecretBytes};
+use skep_manager::Manager;
+use skep_manager::control::Command;
+use tokio::time::Instant;
+
+use crate::cluster::Cluster;
+
+/// Time in which the managers have measured their distance.
+const MEASURING_TIME: Duration = Duration::from_secs(3);
+const WRITE_PAUSE: Duration = Duration::from_millis(300);
+
+/// Writes and reads through all managers for `duration`. Fails if one request fails, or if the
+/// managers hold an election.
+pub(crate) async fn check_stable(cluster: &Cluster, duration: Duration) -> Result<(), String> {
+    tokio::time::sleep(MEASURING_TIME).await;
+    let managers = managers(cluster);
+    let term = || managers.iter().map(|manager| manager.store().leadership().borrow().term).max();
+    let (first_term, end) = (term(), Instant::now() + duration);
+    for manager in managers.iter().cycle().take_while(|_| Instant::now() < end) {
+        write(manager).await?;
+        manager.read().await.map_err(|error| format!("a read failed without any fault: {error}"))?;
+        tokio::time::sleep(WRITE_PAUSE).await;
+    }
+    if term() == first_term { Ok(()) } else { Err("the managers held an election without any fault".to_owned()) }
+}
+
+fn managers(cluster: &Cluster) -> Vec<Manager> {
+    cluster.hosts.iter().filter_map(|host| Some(host.manager()?.0)).collect()
+}
+
+async fn write(manager: &Manager) -> Result<(), String> {
+    let (name, data) = (format!("distance-{:x}", rand::random::<u64>()), SecretBytes::new(b"content".to_vec()));
+    let command = Command::CreateConfig { spec: ConfigSpec { name, data, ..ConfigSpec::default() } };
+    manager.execute(command).await.map(drop).map_err(|error| format!("a write failed: {error}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Cuts off the leader of three managers, and returns the time until the next write succeeds.
+    fn failover(seed: u64, round_trip: Duration) -> Duration {
+        crate::thread::simulate(seed, move || async move {
+            let cluster = Cluster::with(3, 0, round_trip).await.unwrap();
+            cluster.network.set_delay(Duration::ZERO);
+            check_stable(&cluster, Duration::from_secs(20)).await.unwrap();
+            let managers = managers(&cluster);
+            let leader = managers.iter().position(Manager::is_leader).unwrap();
+            cluster.network.set_partition(cluster.hosts[leader].addr, 1);
+            let start = Instant::now();
+            write(&managers[(leader + 1) % managers.len()]).await.unwrap();
+            start.elapsed()
+        })
+    }
+
+    #[test]
+    fn time_of_a_failover_follows_the_distance() {
+        for (round_trip, limit) in [(0, 450), (70, 1600), (300, 5500)] {
+            let times = (1..=5).map(|seed| failover(seed, Duration::from_millis(round_trip)));
+            let longest = times.max().unwrap();
+            assert!(longest < Duration::from_millis(limit), "{longest:?} with a round trip of {round_trip} ms");
+        }
+    }
+}
