@@ -15,6 +15,7 @@ use openraft::errors::Fatal;
 use openraft::raft::{TransferLeaderRequest, VoteRequest};
 use skep_api::encoding;
 use skep_api::node::RaftMember;
+use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use crate::machine::Raft;
@@ -39,11 +40,27 @@ impl SharedTimers {
     }
 }
 
-/// Runs until Raft has stopped.
-pub(crate) async fn run(raft: Raft, peers: Arc<dyn Peers>, timers: SharedTimers) {
-    tokio::select! {
-        _ = send_heartbeats_or_elect(&raft, &timers) => {}
-        () = measure_round_trips(&raft, &*peers, &timers) => {}
+/// The task that drives a Raft node. It ends when Raft stops, or when this value is dropped.
+pub(crate) struct Pacemaker(JoinHandle<()>);
+
+impl Pacemaker {
+    pub(crate) fn start(raft: Raft, peers: Arc<dyn Peers>, timers: SharedTimers) -> Self {
+        Self(tokio::spawn(async move {
+            tokio::select! {
+                _ = send_heartbeats_or_elect(&raft, &timers) => {}
+                () = measure_round_trips(&raft, &*peers, &timers) => {}
+            }
+        }))
+    }
+
+    pub(crate) fn stop(&self) {
+        self.0.abort();
+    }
+}
+
+impl Drop for Pacemaker {
+    fn drop(&mut self) {
+        self.stop();
     }
 }
 

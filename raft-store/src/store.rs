@@ -17,7 +17,6 @@ use openraft::errors::{ClientWriteError, RaftError};
 use openraft::{BasicNode, Instant as _, ReadPolicy, SnapshotPolicy};
 use skep_api::encoding;
 use tokio::sync::{Mutex, RwLock, RwLockWriteGuard, broadcast, watch};
-use tokio::task::JoinSet;
 
 pub use members::AddMemberError;
 
@@ -29,7 +28,7 @@ use crate::leadership::{Leadership, follow_leadership};
 use crate::loading::{self, DataLoss, LoadedStore, unusable};
 use crate::log::OnCorruption;
 use crate::machine::{PublishedState, Raft};
-use crate::pacemaker::{self, SharedTimers};
+use crate::pacemaker::{Pacemaker, SharedTimers};
 use crate::peers::Peers;
 use crate::raft_types::{Proposal, RaftId};
 use crate::rpc::PeerFactory;
@@ -92,8 +91,7 @@ pub struct Store {
     /// Each call of `update` holds a read lock, and `pause_updates` the write lock.
     update_lock: Arc<RwLock<()>>,
     timers: SharedTimers,
-    /// The task that sends heartbeats and starts elections. It ends with the last handle.
-    _pacemaker: Arc<JoinSet<()>>,
+    pacemaker: Arc<Pacemaker>,
 }
 
 impl std::fmt::Debug for Store {
@@ -187,8 +185,7 @@ impl Store {
                 drop(raft.trigger().elect(false).await);
             }
             let leadership = follow_leadership(&raft, disk_failure, timers.clone());
-            let mut pacemaker = JoinSet::new();
-            pacemaker.spawn(pacemaker::run(raft.clone(), peers, timers.clone()));
+            let pacemaker = Arc::new(Pacemaker::start(raft.clone(), peers, timers.clone()));
             Ok(Self {
                 raft,
                 published,
@@ -202,7 +199,7 @@ impl Store {
                 membership_lock: Arc::default(),
                 update_lock: Arc::default(),
                 timers,
-                _pacemaker: Arc::new(pacemaker),
+                pacemaker,
             })
         })
     }
@@ -457,6 +454,7 @@ impl Store {
     pub fn shutdown(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             self.write_backup().await;
+            self.pacemaker.stop();
             if let Err(error) = self.raft.shutdown().await {
                 tracing::warn!(%error, "Raft did not stop cleanly");
             }
