@@ -6,12 +6,21 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 const LINES_MAX: usize = 600;
+const FILE_LEN_MAX: u64 = 256 << 10;
 
 #[test]
 fn source_files_are_not_too_long() {
     let lengths = source_files().map(|file| (read(&file).lines().count(), file));
     let too_long: Vec<_> = lengths.filter(|(lines, _)| *lines > LINES_MAX).collect();
     assert!(too_long.is_empty(), "split these files, which have more than {LINES_MAX} lines: {too_long:#?}");
+}
+
+/// Each version of a large file stays in the history for ever.
+#[test]
+fn files_are_small() {
+    let is_large = |file: &PathBuf| fs::metadata(root().join(file)).unwrap().len() > FILE_LEN_MAX;
+    let large: Vec<_> = files_below(root()).into_iter().filter(is_large).collect();
+    assert!(large.is_empty(), "keep these files in target/, not in the repository: {large:#?}");
 }
 
 /// Detects fuzz inputs that are silently ignored because their target was moved or renamed.
