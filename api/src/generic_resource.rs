@@ -30,8 +30,6 @@ pub enum GenericResourceError {
     NamedAndDiscrete(String),
     #[error("generic resource {0} is listed twice")]
     Duplicate(String),
-    #[error("cannot reserve generic resource {kind}={value} by name: reserve a number, such as {kind}=1")]
-    Reserved { kind: String, value: String },
 }
 
 impl GenericResource {
@@ -40,6 +38,11 @@ impl GenericResource {
         match self {
             Self::Named { kind, .. } | Self::Discrete { kind, .. } => kind,
         }
+    }
+
+    #[must_use]
+    pub const fn is_named(&self) -> bool {
+        matches!(self, Self::Named { .. })
     }
 
     /// Returns the number of resources that this entry stands for.
@@ -78,36 +81,25 @@ impl FromStr for GenericResource {
     }
 }
 
-/// Validates the generic resources of a node.
+/// Validates the generic resources of a node. Each kind has either names or a count.
 pub fn validate_node_resources(resources: &[GenericResource]) -> Result<(), GenericResourceError> {
-    let mut seen = BTreeMap::<&str, bool>::new();
-    let mut all = BTreeSet::new();
-    for resource in resources {
-        let is_named = matches!(resource, GenericResource::Named { .. });
-        let kind = resource.kind();
-        check_count(resource)?;
-        match seen.insert(kind, is_named) {
-            Some(before) if before != is_named => return Err(GenericResourceError::NamedAndDiscrete(kind.to_owned())),
-            Some(false) => return Err(GenericResourceError::Duplicate(kind.to_owned())),
-            Some(true) | None => {}
-        }
-        if !all.insert(resource) {
-            return Err(GenericResourceError::Duplicate(resource.to_string()));
-        }
+    validate_reservations(resources)?;
+    let counted: BTreeSet<_> = resources.iter().filter(|one| !one.is_named()).map(GenericResource::kind).collect();
+    match resources.iter().find(|one| one.is_named() && counted.contains(one.kind())) {
+        Some(mixed) => Err(GenericResourceError::NamedAndDiscrete(mixed.kind().to_owned())),
+        None => Ok(()),
     }
-    Ok(())
 }
 
-/// Validates the reservations of a task. They must be numbers, with one entry per kind.
+/// Validates the reservations of a task. Each kind can have a count and names, which add up:
+/// `gpu=1` and `gpu=a` reserve `a` and one more.
 pub fn validate_reservations(resources: &[GenericResource]) -> Result<(), GenericResourceError> {
     let mut seen = BTreeSet::new();
     for resource in resources {
-        if let GenericResource::Named { kind, value } = resource {
-            return Err(GenericResourceError::Reserved { kind: kind.clone(), value: value.clone() });
-        }
         check_count(resource)?;
-        if !seen.insert(resource.kind()) {
-            return Err(GenericResourceError::Duplicate(resource.kind().to_owned()));
+        let key = if resource.is_named() { resource.to_string() } else { resource.kind().to_owned() };
+        if let Some(duplicate) = seen.replace(key) {
+            return Err(GenericResourceError::Duplicate(duplicate));
         }
     }
     Ok(())
@@ -129,19 +121,20 @@ pub fn count_of(resources: &[GenericResource], kind: &str) -> i64 {
 
 /// Selects the resources of a node that a new task gets for its reservations.
 ///
-/// For named resources, these are the first ones not in `taken`.
+/// A reservation by name gets that name. A reservation of a number gets the first names that are
+/// neither in `taken` nor reserved by name.
 #[must_use]
 pub fn assign<'a>(
     node_resources: &[GenericResource],
     taken: impl Iterator<Item = &'a GenericResource>,
-    reserved: &[GenericResource],
+    reserved: &'a [GenericResource],
 ) -> Vec<GenericResource> {
-    let taken: BTreeSet<_> = taken.collect();
+    let taken: BTreeSet<_> = taken.chain(reserved).collect();
     let mut assigned = Vec::new();
     for wanted in reserved {
         let of_kind = node_resources.iter().filter(|has| has.kind() == wanted.kind());
-        let mut named = of_kind.filter(|has| matches!(has, GenericResource::Named { .. })).peekable();
-        if named.peek().is_none() {
+        let mut named = of_kind.filter(|has| has.is_named()).peekable();
+        if wanted.is_named() || named.peek().is_none() {
             assigned.push(wanted.clone());
             continue;
         }
@@ -192,7 +185,8 @@ mod tests {
             assert!(text.parse::<GenericResource>().is_err(), "{text}");
         }
         assert!(validate_reservations(&read(&["gpu=2", "ssd=1"])).is_ok());
-        assert!(validate_reservations(&read(&["gpu=a"])).unwrap_err().to_string().contains("reserve a number"));
+        assert!(validate_reservations(&read(&["gpu=1", "gpu=a", "gpu=b"])).is_ok());
+        assert!(validate_reservations(&read(&["gpu=a", "gpu=a"])).is_err());
         assert!(validate_reservations(&read(&["gpu=1", "gpu=1"])).is_err());
     }
 
@@ -205,6 +199,7 @@ mod tests {
         assert_eq!(second, read(&["gpu=c"]));
         assert_eq!(variables(&first), ["DOCKER_RESOURCE_GPU=a,b", "DOCKER_RESOURCE_SSD=1"]);
         assert_eq!(count_of(&node, "gpu"), 3);
+        assert_eq!(assign(&node, [].iter(), &read(&["gpu=1", "gpu=a"])), read(&["gpu=b", "gpu=a"]));
     }
 
     #[test]

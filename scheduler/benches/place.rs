@@ -34,6 +34,7 @@ fn groups(tasks: u128, services: u128, constraint: Option<&str>) -> Vec<Group> {
                 service: ServiceId::from_u128(service),
                 spec: spec.clone(),
                 ports: vec![],
+                assigned: vec![],
             },
             tasks: (0..tasks / services).map(|n| TaskId::from_u128(service << 64 | n)).collect(),
             avoided: BTreeSet::new(),

@@ -50,6 +50,9 @@ impl<'a> Candidate<'a> {
         if max != 0 && u64::from(self.service_tasks + self.new_tasks) >= max {
             return Some(FilterFailure::MaxReplicas);
         }
+        if reserved.generic.iter().any(GenericResource::is_named) {
+            return Some(FilterFailure::Resources);
+        }
         let times = i64::from(self.new_tasks) + 1;
         let all = skep_api::resources::Resources {
             nano_cpus: skep_api::units::NanoCpus(reserved.nano_cpus.0 * times),

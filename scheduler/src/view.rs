@@ -28,6 +28,8 @@ pub(crate) struct NodeView {
     pub(crate) reserved: Resources,
     /// Reserved amount of each kind of generic resource.
     generic: BTreeMap<String, i64>,
+    /// The named generic resources that tasks have or reserve.
+    names: BTreeSet<GenericResource>,
     pub(crate) tasks: u32,
     pub(crate) host_ports: BTreeSet<HostPort>,
     /// Services whose tasks keep failing on this node. Their tasks go to other nodes if possible.
@@ -38,14 +40,15 @@ impl NodeView {
     /// Returns whether the node has enough unreserved resources for `wanted`.
     pub(crate) fn fits(&self, wanted: &Resources) -> bool {
         let total = &self.node.description.resources;
-        let fits_kind = |wanted: &GenericResource| {
-            let kind = wanted.kind();
+        let is_free = |resource: &GenericResource| {
+            let kind = resource.kind();
             let reserved = self.generic.get(kind).copied().unwrap_or(0);
-            reserved + wanted.count() <= count_of(&total.generic, kind)
+            reserved + count_of(&wanted.generic, kind) <= count_of(&total.generic, kind)
+                && (!resource.is_named() || (total.generic.contains(resource) && !self.names.contains(resource)))
         };
         self.reserved.nano_cpus.0 + wanted.nano_cpus.0 <= total.nano_cpus.0
             && self.reserved.memory_bytes.0 + wanted.memory_bytes.0 <= total.memory_bytes.0
-            && wanted.generic.iter().all(fits_kind)
+            && wanted.generic.iter().all(is_free)
     }
 
     /// Reserves the resources of `times` identical tasks, or releases them if `times` is negative.
@@ -55,6 +58,13 @@ impl NodeView {
         self.reserved.memory_bytes.0 += reserved.memory_bytes.0 * times;
         for resource in &reserved.generic {
             *self.generic.entry(resource.kind().to_owned()).or_default() += resource.count() * times;
+        }
+        for name in reserved.generic.iter().chain(&requirements.assigned).filter(|resource| resource.is_named()) {
+            if times > 0 {
+                self.names.insert(name.clone());
+            } else {
+                self.names.remove(name);
+            }
         }
     }
 
@@ -83,6 +93,8 @@ pub struct TaskRequirements {
     /// The ports that the task publishes directly on its node (host mode), not via the routing
     /// mesh.
     pub ports: Vec<PortConfig>,
+    /// The generic resources that the task has got on its node. Empty for a task without a node.
+    pub assigned: Vec<GenericResource>,
 }
 
 /// The cluster state that the scheduler works with: the nodes, their task counts and reserved
@@ -112,6 +124,7 @@ impl ClusterView {
             node,
             reserved: Resources::default(),
             generic: BTreeMap::new(),
+            names: BTreeSet::new(),
             tasks: 0,
             host_ports: BTreeSet::new(),
             failing: BTreeSet::new(),

@@ -58,7 +58,7 @@ fn service(name: &str) -> ServiceId {
 }
 
 fn requirements(service: ServiceId, spec: TaskSpec, ports: Vec<PortConfig>) -> TaskRequirements {
-    TaskRequirements { service, spec: Arc::new(spec), ports }
+    TaskRequirements { service, spec: Arc::new(spec), ports, assigned: Vec::new() }
 }
 
 fn spec(words: &str) -> TaskSpec {

@@ -53,7 +53,12 @@ fn place_tasks(view: &mut ClusterView, source: &str, read_only: bool, count: u12
     let mount =
         Mount { kind: MountKind::Cluster, source: source.into(), target: "/d".into(), read_only, ..Mount::default() };
     spec.container.mounts.push(mount);
-    let requirements = TaskRequirements { service: ServiceId::from_u128(1), spec: Arc::new(spec), ports: Vec::new() };
+    let requirements = TaskRequirements {
+        service: ServiceId::from_u128(1),
+        spec: Arc::new(spec),
+        ports: Vec::new(),
+        assigned: Vec::new(),
+    };
     place(
         view,
         &[Group { requirements, tasks: (1..=count).map(TaskId::from_u128).collect(), avoided: BTreeSet::new() }],

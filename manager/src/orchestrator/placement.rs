@@ -171,7 +171,9 @@ fn assign_resources(cluster: &ClusterSnapshot<'_>, changes: &mut [TaskChange]) {
     let mut taken: BTreeMap<NodeId, Vec<GenericResource>> = BTreeMap::new();
     for change in changes.iter().filter(|change| uses_node_resources(change)) {
         if let Some(node) = change.task.node_id {
-            taken.entry(node).or_default().extend(change.task.assigned.iter().cloned());
+            // Include the reservations, so that no task gets a name that another new task asks for.
+            let reserved = change.task.spec.resources.reserved().generic;
+            taken.entry(node).or_default().extend(change.task.assigned.iter().cloned().chain(reserved));
         }
     }
     for change in changes {
@@ -220,7 +222,12 @@ fn may_still_use(cluster: &ClusterSnapshot<'_>, node: NodeId, attached: &VolumeA
 }
 
 pub(super) fn requirements(task: &Task) -> TaskRequirements {
-    TaskRequirements { service: task.service_id, spec: task.spec.clone(), ports: task.ports.clone() }
+    TaskRequirements {
+        service: task.service_id,
+        spec: task.spec.clone(),
+        ports: task.ports.clone(),
+        assigned: task.assigned.clone(),
+    }
 }
 
 fn cluster_view(cluster: &ClusterSnapshot<'_>, changes: &[TaskChange]) -> ClusterView {

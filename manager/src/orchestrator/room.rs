@@ -97,6 +97,7 @@ fn new_task_of(service: &Service) -> TaskRequirements {
         service: service.id,
         spec: spec.task_template.clone(),
         ports: spec.host_ports().cloned().collect(),
+        assigned: Vec::new(),
     }
 }
 

@@ -1,6 +1,7 @@
 //! Runs the orchestrator against a simulated cluster with services, nodes and workers. The tests
 //! control the time.
 
+mod generic_resources;
 mod random_updates;
 mod updates_without_room;
 mod world;

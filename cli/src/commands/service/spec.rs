@@ -113,7 +113,7 @@ pub(crate) struct ServiceSpecArgs {
     #[arg(long, value_name = "BYTES")]
     reserve_memory: Option<String>,
     /// User defined resource to reserve (see 'skep daemon --node-generic-resource') (repeatable)
-    #[arg(long = "generic-resource", visible_alias = "generic-resource-add", value_name = "KIND=NUMBER")]
+    #[arg(long = "generic-resource", visible_alias = "generic-resource-add", value_name = "KIND=NUMBER|NAME")]
     generic_resource: Vec<String>,
     /// Restart when condition is met: none, on-failure or any [default: any]
     #[arg(long)]
@@ -412,12 +412,11 @@ impl ServiceSpecArgs {
             let reservations = resources.reservations.get_or_insert_default();
             replace(&mut reservations.nano_cpus, self.reserve_cpu.map(cpus));
             replace(&mut reservations.memory_bytes, bytes(&self.reserve_memory)?);
-            for text in &self.generic_resource {
-                let resource: GenericResource = text.parse()?;
-                // Replace an existing reservation of the same kind.
-                reservations.generic.retain(|before| before.kind() != resource.kind());
-                reservations.generic.push(resource);
-            }
+            let added = self.generic_resource.iter().map(|text| text.parse());
+            let added: Vec<GenericResource> = added.collect::<Result<_, _>>()?;
+            // Replace existing reservations of the same kinds.
+            reservations.generic.retain(|before| added.iter().all(|new| new.kind() != before.kind()));
+            reservations.generic.extend(added);
         }
         resources.swap_bytes = size_or_unlimited(self.memory_swap.as_ref())?.or(resources.swap_bytes);
         resources.memory_swappiness = self.memory_swappiness.or(resources.memory_swappiness);
