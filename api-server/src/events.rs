@@ -235,7 +235,8 @@ fn matches_filters(event: &Event, filters: &Filters) -> bool {
             "container" => ["", attribute("image")],
             _ => return false,
         };
-        own.into_iter().any(|own| !own.is_empty() && (own == wanted || without_tag(own) == without_tag(wanted)))
+        let is_same = |own| without_tag(skep_images::familiar(own)) == without_tag(skep_images::familiar(wanted));
+        own.into_iter().any(|own| !own.is_empty() && is_same(own))
     });
     filters.any("type", |wanted| kind == wanted)
         && filters.any("scope", |scope| event.scope == scope)

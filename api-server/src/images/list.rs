@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use axum::Json;
+use globset::{GlobBuilder, GlobSet};
 use serde::Deserialize;
 use skep_engine_api::image::{
     AttestationData, Descriptor, ImageData, ImageSummary, ManifestSize, ManifestSummary, UnpackedSize,
@@ -10,11 +11,11 @@ use skep_engine_api::image::{
 use skep_engine_api::json;
 use skep_images::manifest::OciDocument;
 use skep_images::store::Image;
-use skep_images::{Platform, familiar};
+use skep_images::{Platform, name_with_digest, normalize};
 
 use super::super::query::{Query, is_on};
 use super::super::{ApiError, State};
-use super::{describe_descriptor, describe_platform, digests, tags};
+use super::{describe_descriptor, describe_platform, digests, tags, without_tag};
 use crate::filters::Filters;
 
 #[derive(Deserialize, Default)]
@@ -38,16 +39,14 @@ pub(crate) async fn list(state: State, Query(query): Query<ListQuery>) -> Result
         Ok(named.map(|image| image.created))
     };
     let (before, since) = (created_of("before")?, created_of("since")?);
-    let has_name = filters.is_set("reference");
-    let is_named = |name: &String| filters.any("reference", |pattern| matches_reference(name, pattern));
+    let old_filter = query.filter.as_deref().filter(|pattern| !pattern.is_empty());
+    let references = parse_references(filters.values("reference").chain(old_filter)).map_err(ApiError::bad_request)?;
+    let has_name = !references.is_empty();
+    let is_named = |name: &String| !has_name || matches_reference(name, &references);
     let is_selected = |image: &&Image| {
-        let named = |pattern: &str| {
-            image.tags.iter().chain(&image.digests).any(|tag| matches_reference(familiar(tag), pattern))
-        };
         dangling.is_none_or(|dangling| image.tags.is_empty() == dangling)
             && filters.labels("label", &image.config.labels)
             && (!has_name || tags(image).iter().chain(&digests(image)).any(is_named))
-            && query.filter.as_deref().is_none_or(|pattern| pattern.is_empty() || named(pattern))
             && before.is_none_or(|at| image.created < at)
             && since.is_none_or(|at| image.created > at)
             && until.is_none_or(|at| image.created < at)
@@ -164,23 +163,17 @@ fn describe_manifest(document: &OciDocument, kind: &str, unpacked: u64) -> Manif
     }
 }
 
-/// Returns whether a name matches `repo`, `repo:tag`, or a pattern with wildcards.
-fn matches_reference(name: &str, pattern: &str) -> bool {
-    let (repository, _) = name.split_once('@').or_else(|| name.rsplit_once(':')).unwrap_or((name, ""));
-    let is_selected = |text: &str| wildcard(pattern.as_bytes(), text.as_bytes());
-    is_selected(name) || is_selected(repository)
+/// Parses filters by reference: `repo`, `repo:tag`, or a pattern in which `*` matches no slash.
+fn parse_references<'a>(patterns: impl Iterator<Item = &'a str>) -> Result<GlobSet, globset::Error> {
+    let globs = patterns.map(|pattern| GlobBuilder::new(pattern).literal_separator(true).build());
+    GlobSet::new(globs.collect::<Result<Vec<_>, _>>()?)
 }
 
-/// Matches wildcards: `*` stands for any characters except slashes, `?` for one such character.
-fn wildcard(pattern: &[u8], text: &[u8]) -> bool {
-    match (pattern.split_first(), text.split_first()) {
-        (None, None) => true,
-        (Some((b'*', rest)), _) => {
-            wildcard(rest, text) || text.split_first().is_some_and(|(&c, after)| c != b'/' && wildcard(pattern, after))
-        }
-        (Some((&p, rest)), Some((&c, after))) => (p == c || (p == b'?' && c != b'/')) && wildcard(rest, after),
-        (Some(_), None) | (None, Some(_)) => false,
-    }
+/// Returns whether a pattern matches the short name (`busybox:1`) or the full one
+/// (`docker.io/library/busybox:1`), with or without its tag.
+fn matches_reference(name: &str, patterns: &GlobSet) -> bool {
+    let full = name_with_digest(name).or_else(|| normalize(name)).unwrap_or_else(|| name.to_owned());
+    [name, &full].into_iter().any(|name| patterns.is_match(name) || patterns.is_match(without_tag(name)))
 }
 
 #[cfg(test)]
@@ -222,8 +215,14 @@ mod tests {
 
     #[test]
     fn references_are_matched_with_and_without_tag() {
+        let matches_reference =
+            |name, pattern| matches_reference(name, &parse_references([pattern].into_iter()).unwrap());
         assert!(matches_reference("busybox:1", "busybox") && matches_reference("busybox:1", "busybox:1"));
         assert!(matches_reference("busybox:1", "busy*") && matches_reference("a/b:1", "*/b"));
         assert!(!matches_reference("a/b:1", "*") && !matches_reference("busybox:1", "busybox:2"));
+        for pattern in ["docker.io/library/busybox", "docker.io/library/busybox:1", "docker.io/*/b*", "[a-c]usybox"] {
+            assert!(matches_reference("busybox:1", pattern) && !matches_reference("hive:5000/busybox:1", pattern));
+        }
+        assert!(matches_reference("a/b:1", "docker.io/a/b") && matches_reference("hive:5000/b:1", "hive:5000/b"));
     }
 }
