@@ -169,6 +169,7 @@ impl StageBuilder {
                 tokio::join!(pulled, drain).0?
             }
         };
+        self.plan.options.steps.lease(&self.plan.engine, &image.id);
         self.plan.options.steps.record_material(name, &image);
         Ok(image)
     }

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use sha2::{Digest as _, Sha256};
 use skep_engine::Engine;
 use skep_images::digest::Digest;
-use skep_images::store::{ConfigBlob, Image, RootFs, StepLayer};
+use skep_images::store::{ConfigBlob, Image, ImageLease, RootFs, StepLayer};
 use skep_images::{Platform, normalize, package_url};
 
 use crate::error::BuildError;
@@ -23,6 +23,8 @@ struct StepRecords {
     layers: BTreeMap<String, StepLayer>,
     /// Digests of the base images, by package URL.
     materials: BTreeMap<String, String>,
+    /// The leases on the images that the build uses or creates.
+    leases: Vec<ImageLease>,
 }
 
 impl BuildRecord {
@@ -32,6 +34,12 @@ impl BuildRecord {
 
     pub(super) fn record(&self, key: &str, layer: Option<&Digest>) {
         self.lock().layers.insert(key.to_owned(), StepLayer(layer.cloned()));
+    }
+
+    /// Keeps an image from being pruned until all clones of this record are dropped.
+    pub(super) fn lease(&self, engine: &Engine, id: &Digest) {
+        let lease = engine.image_store().lease(id);
+        self.lock().leases.push(lease);
     }
 
     pub(super) fn record_material(&self, name: &str, image: &Image) {
@@ -78,6 +86,7 @@ pub fn store_cache(engine: &Engine, steps: &BuildRecord, name: &str) -> Result<I
         ..ConfigBlob::for_platform(Platform::host())
     };
     let raw = serde_json::to_vec(&blob).map_err(|error| failed(error.into()))?;
+    steps.lease(engine, &Digest::of(&raw));
     engine.image_store().insert_image(&raw, BTreeSet::from([tag]), BTreeSet::new()).map_err(failed)
 }
 

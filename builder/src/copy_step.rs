@@ -7,7 +7,6 @@ use std::time::SystemTime;
 
 use sha2::{Digest as _, Sha256};
 use skep_engine::MountedLayers;
-use skep_host_files::root::clean;
 use skep_images::digest::Digest;
 use skep_images::dockerfile::parse::Instruction;
 use skep_images::dockerfile::words;
@@ -21,6 +20,7 @@ use crate::events::BuildEvent;
 use crate::file_copy::{self, CopyOptions};
 use crate::git::{GitCredentials, GitSource};
 use crate::options::NamedContext;
+use crate::run_flags::parse_bool;
 use crate::stage_state::{StageState, absolute};
 use crate::temp_files::{TempDir, TempFile};
 
@@ -80,7 +80,7 @@ impl StageBuilder {
         let is_add = instruction.name == "ADD";
         let mut inputs = CopyInputs::default();
         for source in sources {
-            if let Some(name) = source.strip_prefix("<<") {
+            if let Some(name) = source.strip_prefix("<<").filter(|_| flags.checksum.is_none()) {
                 inputs.files.push(self.heredoc(stage, instruction, name)?);
             } else if let Some(repository) = GitSource::parse(source).map_err(&failed)?.filter(|_| is_add) {
                 let repository = match &flags.checksum {
@@ -138,24 +138,24 @@ impl StageBuilder {
         let mut flags = CopyFlags::default();
         let options = &mut flags.options;
         options.unpacks = instruction.name == "ADD";
+        let invalid = |reason: String| BuildError::Dockerfile(format!("line {}: {reason}", instruction.line));
         for (flag, value) in &instruction.flags {
             let value = words::expand(value, self.plan.escape, &|name| Self::lookup(stage, name))
                 .map_err(BuildError::Dockerfile)?;
             match flag.as_str() {
                 "from" => flags.from = Some(value),
                 "checksum" => flags.checksum = Some(value),
-                "keep-git-dir" => flags.keep_git_dir = parse_bool(&value, instruction)?,
+                "keep-git-dir" => flags.keep_git_dir = parse_bool(flag, &value).map_err(invalid)?,
                 "unpack" => {
-                    options.unpacks = parse_bool(&value, instruction)?;
+                    options.unpacks = parse_bool(flag, &value).map_err(invalid)?;
                     flags.unpacks_downloads = options.unpacks;
                 }
                 "chown" => options.chown = Some(value),
                 "chmod" => {
-                    let invalid = |reason| BuildError::Dockerfile(format!("line {}: {reason}", instruction.line));
                     options.chmod = Some(value.parse().map_err(invalid)?);
                 }
                 "exclude" => options.exclude.push(value),
-                "parents" => options.parents = parse_bool(&value, instruction)?,
+                "parents" => options.parents = parse_bool(flag, &value).map_err(invalid)?,
                 // Ignore `--link`: a COPY layer never depends on the layers below it, even without
                 // the flag.
                 "link" => {}
@@ -204,18 +204,6 @@ impl StageBuilder {
             }
         };
         Ok(CopySource { sources: Some(sources), _mounted: mounted })
-    }
-}
-
-/// Parses a boolean flag. Without a value, it is true.
-fn parse_bool(value: &str, instruction: &Instruction) -> Result<bool, BuildError> {
-    match value {
-        "" | "true" | "1" => Ok(true),
-        "false" | "0" => Ok(false),
-        other => Err(BuildError::Dockerfile(format!(
-            "line {}: invalid value {other:?}: must be true or false",
-            instruction.line
-        ))),
     }
 }
 
@@ -280,19 +268,6 @@ impl CopyInputs {
     }
 
     fn copy(&self, sources: &SourceTree, root: &Path, target: &str, options: &CopyOptions) -> io::Result<()> {
-        let others = self.files.len() + self.repositories.len();
-        if others > 0
-            && self.paths.len() + others > 1
-            && !options.parents
-            && !target.ends_with('/')
-            && !skep_host_files::root::open_in_root(root, &clean(target))
-                .is_ok_and(|file| file.metadata().is_ok_and(|meta| meta.is_dir()))
-        {
-            return Err(io::Error::new(
-                io::ErrorKind::InvalidInput,
-                "when more than one file is copied, the destination must be a directory and end with a /",
-            ));
-        }
         if !self.paths.is_empty() {
             file_copy::copy(sources, &self.paths, root, target, options)?;
         }

@@ -59,24 +59,12 @@ pub(crate) fn copy(
     let changes = Changes { owner, mode: options.chmod.clone() };
     let mut copier = SourceCopier { sources, root, files: tree::Copier::new(changes.clone()), changes };
     let inside = clean(target);
-    let is_dir =
-        root::open_in_root(root, &inside).ok().and_then(|file| file.metadata().ok()).is_some_and(|meta| meta.is_dir());
-    let is_unpacked = |SourcePath { path, .. }: &SourcePath| {
-        root::open_in_root(sources.root(), path)
-            .and_then(|file| unpack::is_archive(&PathBuf::from(format!("/proc/self/fd/{}", file.as_raw_fd()))))
-            .unwrap_or(false)
-    };
-    let is_file = paths.len() > 1 && !target.ends_with('/') && !is_dir && !options.parents;
-    if is_file && !(options.unpacks && paths.iter().all(is_unpacked)) {
-        return Err(io::Error::new(
-            io::ErrorKind::InvalidInput,
-            "when using COPY with more than one source file, the destination must be a directory and end with a /",
-        ));
-    }
+    // As in BuildKit, each source is copied as if it were the only one. Several files therefore
+    // overwrite each other, unless the target is a directory or ends with a slash.
     for SourcePath { path, below } in paths {
         let (inside, is_dir) = match below {
             Some(below) => (inside.join(below), true),
-            None => (inside.clone(), is_dir),
+            None => (inside.clone(), is_dir_in_root(root, &inside)),
         };
         // If the source is a symbolic link, follow it without leaving the build context or image
         // that is copied from.
@@ -106,6 +94,10 @@ pub(crate) fn copy(
         }
     }
     Ok(())
+}
+
+fn is_dir_in_root(root: &Path, inside: &Path) -> bool {
+    root::open_path_in_root(root, inside).and_then(|file| file.metadata()).is_ok_and(|meta| meta.is_dir())
 }
 
 impl SourceCopier<'_> {
@@ -220,7 +212,7 @@ mod tests {
         let copied = copy(&sources, &paths, &dir.path().join("root"), target, &CopyOptions::default());
         match copied {
             Ok(()) => assert!(dir.path().join("root").join(want).exists(), "{target} should create {want}"),
-            Err(error) => assert!(error.to_string().contains(want), "{error} should contain {want}"),
+            Err(error) => panic!("{target}: {error}"),
         }
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2, "a file was written outside of the root");
     }
@@ -234,7 +226,9 @@ mod tests {
         check(&["f"], "/up/x/", "x/f");
         check(&["d"], "/new", "new/e/g");
         check(&["f", "d"], "/new/", "new/e/g");
-        check(&["f", "d"], "/new", "end with a /");
+        check(&["d", "d/e"], "/new", "new/g");
+        check(&["d", "f"], "/new", "new/f");
+        check(&["f", "d/e/g"], "/new", "new");
     }
 
     #[test]

@@ -171,6 +171,7 @@ impl BuildPlan {
                     let name = if let Some(NamedContext::Image(image)) = context { image } else { &base };
                     let platform = self.platform(stage).ok().flatten();
                     let image = self.engine.image_for(name, platform.as_ref());
+                    let image = image.inspect(|image| self.options.steps.lease(&self.engine, &image.id));
                     image.map(|image| image.config.on_build).unwrap_or_default()
                 }
             };
@@ -285,6 +286,8 @@ impl BuildPlan {
         let epoch = self.epoch.map(|epoch| epoch.to_string()).unwrap_or_default();
         let image_key = cache_key(&[&stage.key, &labels, &stage.config_builder.author, kind, &epoch]);
         let existing = fs::read_to_string(self.cache_path(&image_key)).ok().filter(|_| !self.options.no_cache);
+        let existing = existing.and_then(|id| id.parse::<Digest>().ok());
+        let existing = existing.inspect(|id| self.options.steps.lease(&self.engine, id));
         if let Some(image) = existing.and_then(|id| self.engine.image(&id).ok()) {
             for tag in tags {
                 self.engine.image_store().tag(&image.id, tag).map_err(failed)?;
@@ -301,6 +304,7 @@ impl BuildPlan {
             ..ConfigBlob::for_platform(stage.platform)
         };
         let raw = serde_json::to_vec(&blob).map_err(|error| failed(error.into()))?;
+        self.options.steps.lease(&self.engine, &Digest::of(&raw));
         let image = self.engine.image_store().insert_image(&raw, tags, BTreeSet::new()).map_err(failed)?;
         self.write_entry(&image_key, &image.id)?;
         Ok(image)

@@ -77,6 +77,9 @@ const KINDS: [&str; 5] = ["bind", "cache", "tmpfs", "secret", "ssh"];
 /// The accepted names of the target option.
 const TARGET_KEYS: [&str; 3] = ["target", "dst", "destination"];
 
+/// The options that BuildKit accepts for all mount types, even where they have no effect.
+const COMMON_KEYS: [&str; 8] = ["type", "id", "source", "src", "ro", "readonly", "rw", "readwrite"];
+
 /// Validates the flags of a RUN instruction, except for mounts with variables. Accepts all other
 /// instructions.
 pub(super) fn check(instruction: &Instruction, escape: char) -> Result<(), String> {
@@ -116,37 +119,32 @@ fn check_mount(text: &str, escape: char) -> Result<(), String> {
     parse_mount(&words::expand(text, escape, &|_| None)?, "/a/working/directory").map(drop)
 }
 
-/// Parses the value of `--mount`. A relative target is relative to `working_dir`.
+/// Parses the value of `--mount`. A relative target is relative to `working_dir`, which is also the
+/// default target of directories.
 pub(super) fn parse_mount(text: &str, working_dir: &str) -> Result<RunMount, String> {
-    let pairs: Vec<(&str, &str)> = text.split(',').map(|part| part.split_once('=').unwrap_or((part, ""))).collect();
-    let read = |names: &[&str]| pairs.iter().rev().find(|(name, _)| names.contains(name)).map(|(_, value)| *value);
-    let boolean = |names: &[&str]| match read(names) {
-        None => Ok(None),
-        Some("") => Ok(Some(true)),
-        Some(value) => {
-            value.parse().map(Some).map_err(|_| format!("invalid {}={value:?}: must be true or false", names[0]))
-        }
-    };
+    let pairs: Vec<_> = options(text).collect();
+    let read = |names: &[&str]| pairs.iter().rev().find(|(name, _)| names.contains(&&**name)).map(|(_, value)| *value);
+    let boolean = |names: &[&str]| read(names).map(|value| parse_bool(names[0], value)).transpose();
     let number = |name: &str, default: u32, base: u32| match read(&[name]) {
         None => Ok(default),
         Some(value) => {
             u32::from_str_radix(value, base).map_err(|_| format!("invalid {name}={value:?}: must be a number"))
         }
     };
-    let kind = read(&["type"]).unwrap_or("bind");
+    let kind = &*read(&["type"]).unwrap_or("bind").to_ascii_lowercase();
     check_keys(kind, &pairs)?;
     let owner = || Ok::<_, String>((number("uid", 0, 10)?, number("gid", 0, 10)?));
-    let read_only = || Ok::<_, String>(boolean(&["ro", "readonly"])?.unwrap_or(false));
+    let read_only = boolean(&["ro", "readonly"])?.or(boolean(&["rw", "readwrite"])?.map(|writable| !writable));
     let named = read(&TARGET_KEYS).filter(|target| !target.is_empty()).map(|target| absolute(working_dir, target));
     if let Some(target) = named.as_ref().filter(|target| is_reserved_mount_target(&Path::new("/").join(clean(target))))
     {
         return Err(format!("invalid mount target {target:?}: the runtime needs this path"));
     }
-    let needed = || required_target(kind, named.clone());
+    let needed = || require_below_root(named.clone().unwrap_or_else(|| working_dir.to_owned()));
     Ok(match kind {
         "bind" => {
             let source = read(&["source", "src"]).unwrap_or("/").to_owned();
-            let writable = boolean(&["rw", "readwrite"])?.unwrap_or(false) && !read_only()?;
+            let writable = read_only == Some(false);
             let from = read(&["from"]).unwrap_or_default().to_owned();
             RunMount { target: needed()?, kind: RunMountKind::Bind { from, source, writable } }
         }
@@ -154,7 +152,7 @@ pub(super) fn parse_mount(text: &str, working_dir: &str) -> Result<RunMount, Str
             let target = needed()?;
             let sharing = parse_sharing(read(&["sharing"]).unwrap_or("shared"))?;
             let id = read(&["id"]).unwrap_or(&target).to_owned();
-            let (owner, mode, read_only) = (owner()?, number("mode", CACHE_MODE, 8)?, read_only()?);
+            let (owner, mode, read_only) = (owner()?, number("mode", CACHE_MODE, 8)?, read_only == Some(true));
             let from = read(&["from"]).unwrap_or_default().to_owned();
             let source = read(&["source", "src"]).unwrap_or("/").to_owned();
             RunMount { target, kind: RunMountKind::Cache { id, sharing, owner, mode, read_only, from, source } }
@@ -187,18 +185,29 @@ pub(super) fn parse_mount(text: &str, working_dir: &str) -> Result<RunMount, Str
     })
 }
 
-/// Returns the options of a mount type, except for the target. Cache mounts have more options if
-/// they also have a `from` option (`has_origin`).
-fn known_keys(kind: &str, has_origin: bool) -> Result<&'static [&'static str], String> {
+/// Splits the value of `--mount` into names, in lower case, and values.
+fn options(text: &str) -> impl Iterator<Item = (String, &str)> {
+    let pairs = text.split(',').map(|part| part.split_once('=').unwrap_or((part, "")));
+    pairs.map(|(name, value)| (name.to_ascii_lowercase(), value))
+}
+
+/// Parses a boolean option as Go does. Without a value, it is true.
+pub(super) fn parse_bool(name: &str, value: &str) -> Result<bool, String> {
+    match value.to_ascii_lowercase().as_str() {
+        "" | "true" | "t" | "1" => Ok(true),
+        "false" | "f" | "0" => Ok(false),
+        _ => Err(format!("invalid {name}={value:?}: must be true or false")),
+    }
+}
+
+/// Returns the options of a mount type, except for the target and [`COMMON_KEYS`].
+fn known_keys(kind: &str) -> Result<&'static [&'static str], String> {
     Ok(match kind {
-        "bind" => &["source", "src", "from", "rw", "readwrite", "ro", "readonly"],
-        "cache" if has_origin => {
-            &["id", "sharing", "from", "source", "src", "uid", "gid", "mode", "ro", "readonly", "rw", "readwrite"]
-        }
-        "cache" => &["id", "sharing", "uid", "gid", "mode", "ro", "readonly", "rw", "readwrite"],
+        "bind" => &["from"],
+        "cache" => &["sharing", "from", "uid", "gid", "mode"],
         "tmpfs" => &["size"],
-        "secret" => &["id", "source", "src", "env", "required", "uid", "gid", "mode"],
-        "ssh" => &["id", "required", "uid", "gid", "mode"],
+        "secret" => &["env", "required", "uid", "gid", "mode"],
+        "ssh" => &["required", "uid", "gid", "mode"],
         other => {
             let hint = words::suggest(other, KINDS.into_iter());
             return Err(format!("unsupported mount type {other:?}{hint}: use bind, cache, tmpfs, secret or ssh"));
@@ -207,23 +216,24 @@ fn known_keys(kind: &str, has_origin: bool) -> Result<&'static [&'static str], S
 }
 
 /// Returns an error if a mount has options that its type does not support.
-fn check_keys(kind: &str, pairs: &[(&str, &str)]) -> Result<(), String> {
-    let known = known_keys(kind, pairs.iter().any(|(name, value)| *name == "from" && !value.is_empty()))?;
-    let all = known.iter().chain(&TARGET_KEYS).chain(&["type"]).copied();
-    let Some((name, _)) = pairs.iter().find(|(name, _)| !all.clone().any(|known| known == *name)) else {
+fn check_keys(kind: &str, pairs: &[(String, &str)]) -> Result<(), String> {
+    let all = known_keys(kind)?.iter().chain(&TARGET_KEYS).chain(&COMMON_KEYS).copied();
+    let Some((name, _)) = pairs.iter().find(|(name, _)| !all.clone().any(|known| known == name)) else {
         return Ok(());
     };
     Err(format!("unexpected key '{name}' for a mount of type {kind}{}", words::suggest(name, all)))
 }
 
-/// Returns the target of a mount, or an error if it is missing or the root directory.
-fn required_target(kind: &str, target: Option<String>) -> Result<String, String> {
-    let target = target.ok_or_else(|| format!("a mount of type {kind} needs a target"))?;
-    if clean(&target).as_os_str().is_empty() { Err("invalid mount target \"/\"".into()) } else { Ok(target) }
+/// Returns the target of a mount, or an error if it is the root directory.
+fn require_below_root(target: String) -> Result<String, String> {
+    if clean(&target).as_os_str().is_empty() {
+        return Err("invalid mount target \"/\": set a target or a WORKDIR below it".into());
+    }
+    Ok(target)
 }
 
 fn parse_sharing(text: &str) -> Result<CacheSharing, String> {
-    match text {
+    match text.to_ascii_lowercase().as_str() {
         "shared" => Ok(CacheSharing::Shared),
         "private" => Ok(CacheSharing::Private),
         "locked" => Ok(CacheSharing::Locked),
@@ -240,7 +250,7 @@ fn parse_tmpfs_size(text: &str) -> Result<i64, String> {
 /// variable expansion.
 pub(super) fn origins(instruction: &Instruction) -> impl Iterator<Item = String> + '_ {
     let mounts = instruction.flags.iter().filter(|(flag, _)| flag == "mount");
-    mounts.filter_map(|(_, text)| text.split(',').find_map(|part| part.strip_prefix("from=")).map(str::to_owned))
+    mounts.filter_map(|(_, text)| options(text).find(|(name, _)| name == "from").map(|(_, from)| from.to_owned()))
 }
 
 #[cfg(test)]
@@ -254,6 +264,14 @@ mod tests {
         let bind = |source: &str, writable| RunMountKind::Bind { from: String::new(), source: source.into(), writable };
         assert_eq!(read("target=src"), RunMount { target: "/work/src".into(), kind: bind("/", false) });
         assert_eq!(read("type=bind,src=a,dst=/b,rw").kind, bind("a", true));
+        for text in ["type=bind", "type=bind,target=", "type=cache", "type=tmpfs"] {
+            assert_eq!(read(text).target, "/work", "{text}");
+        }
+        for text in ["Type=Bind,RW=1", "ro=false", "rw=True,id=unused"] {
+            assert_eq!(read(text).kind, bind("/", true), "{text}");
+        }
+        assert!(matches!(read("type=cache,rw=false").kind, RunMountKind::Cache { read_only: true, .. }));
+        assert_eq!(read("type=secret,id=s,ro").target, "/run/secrets/s");
         let RunMountKind::Cache { id, sharing, mode, .. } = read("type=cache,target=/c,sharing=locked,mode=0700").kind
         else {
             panic!("not a cache mount")
@@ -272,7 +290,7 @@ mod tests {
     #[test]
     fn invalid_options_are_named_in_the_error() {
         for (text, want) in [
-            ("type=bind", "needs a target"),
+            ("type=bind", "set a target"),
             ("target=/", "invalid mount target"),
             ("target=/dev", "invalid mount target"),
             ("type=secret,id=s,target=/x/../dev/null", "invalid mount target"),

@@ -10,7 +10,7 @@ use skep_api::buildkit::SolveRequest;
 use skep_api::buildkit::upload::BytesMessage;
 use skep_api::buildkit::upload::upload_client::UploadClient;
 use skep_api::with_causes;
-use skep_builder::{BuildClient, BuildError, NamedContext, build_for, remote};
+use skep_builder::{BuildClient, BuildError, BuildRecord, NamedContext, build_for, remote};
 use skep_images::store::Image;
 use tokio::sync::{mpsc, watch};
 use tokio_util::task::AbortOnDropHandle;
@@ -46,6 +46,8 @@ pub(super) type GatewayResult = Result<Option<String>, Status>;
 pub(super) struct BuildResult {
     pub(super) images: Vec<Image>,
     pub(super) provenance: Option<Provenance>,
+    /// Keeps the images from being pruned until they are exported.
+    _record: BuildRecord,
 }
 
 /// The state of a running build.
@@ -99,6 +101,7 @@ impl std::ops::Deref for RunningJob {
 
 impl Drop for RunningJob {
     fn drop(&mut self) {
+        self.job.built.lock().unwrap_or_else(PoisonError::into_inner).clear();
         self.job.progress.end();
         let (known, name) = (self.known.clone(), std::mem::take(&mut self.name));
         tokio::spawn(async move {
@@ -194,6 +197,8 @@ impl BuildJob {
         options.embeds_cache = self.caches.inline;
         options.caches = self.caches.fetch(engine, &session, &self.progress).await;
         let steps = options.steps.clone();
+        // The export of the cache also needs the layers of earlier stages, which are in no image.
+        let _layers_in_use = engine.protect_new_layers().await;
         let (output, mut events) = mpsc::channel(QUEUED_EVENTS_MAX);
         let building_engine = engine.clone();
         // The build is cancelled and its containers are removed when nobody waits for the result.
@@ -209,11 +214,11 @@ impl BuildJob {
             building.await.map_err(|error| Status::internal(error.to_string()))?.map_err(|error| status(&error))?;
         self.caches.export(engine, &session, &self.progress, &steps).await?;
         if let Some(provenance) = &mut provenance {
-            provenance.end(steps);
+            provenance.end(steps.clone());
         }
         let mut built = self.built.lock().unwrap_or_else(PoisonError::into_inner);
         let name = format!("{}", built.len() + 1);
-        built.insert(name.clone(), BuildResult { images, provenance });
+        built.insert(name.clone(), BuildResult { images, provenance, _record: steps });
         Ok(name)
     }
 }

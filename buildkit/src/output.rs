@@ -135,7 +135,7 @@ impl BuildKit {
 
     /// Attaches the provenance to the images, if the client requested it for this kind of output.
     async fn attest(&self, built: BuildResult, output: &Output) -> Result<Vec<Image>, Status> {
-        let BuildResult { mut images, provenance } = built;
+        let BuildResult { mut images, provenance, .. } = built;
         let (names, is_exported) = match output {
             Output::Image { names, push } => (names, *push),
             Output::Layout(names) => (names, true),

@@ -11,7 +11,7 @@ use tonic::Status;
 
 pub(super) const PREDICATE_TYPE: &str = "https://slsa.dev/provenance/v0.2";
 /// The SLSA build type: a Dockerfile, built by Skep.
-const BUILD_TYPE: &str = "https://github.com/skep/skep/dockerfile@v1";
+const BUILD_TYPE: &str = "urn:skep:dockerfile:v1";
 
 /// The requested level of detail, and the recorded facts about the build.
 #[derive(Clone, Debug)]

@@ -2,6 +2,7 @@
 
 mod client;
 mod commands;
+mod content_trust;
 mod context;
 mod converge;
 mod credentials;
@@ -216,8 +217,9 @@ fn parse(command: clap::Command, args: &[OsString]) -> Result<Cli, clap::Error> 
             allow_flag_values(Cli::command()).try_get_matches_from(args).map_err(|_| error)
         }
         _ => Err(error),
-    });
-    Cli::from_arg_matches(&matches?)
+    })?;
+    content_trust::refuse(&matches, &std::env::var("DOCKER_CONTENT_TRUST").unwrap_or_default())?;
+    Cli::from_arg_matches(&matches)
 }
 
 fn allow_flag_values(command: clap::Command) -> clap::Command {
@@ -251,7 +253,7 @@ fn run_helper(args: &[OsString]) -> Option<ExitCode> {
         "shim-exec" => skep_engine::exec_main(path(2)?),
         "shim-mounts" => skep_engine::late_mounts_main(path(2)?, path(3)?, text(4)?, text(5)?),
         "shim-watch" => skep_engine::watch_main(path(2)?, number(3)?, [number(4)?, number(5)?, number(6)?]),
-        "archive-in" => skep_engine::archive_in_main(path(2)?, path(3)?, path(4)?, text(5)?, text(6)?),
+        "archive-in" => skep_engine::archive_in_main(path(2)?, path(3)?, path(4)?, text(5)?, text(6)?, text(7)?),
         "archive-out" => skep_engine::archive_out_main(path(2)?, path(3)?, path(4)?, text(5)?),
         "forward" => skep_local_net::forward_main(path(2)?),
         "hold-namespace" => skep_helper_process::hold_namespace_main(path(2)),

@@ -196,6 +196,8 @@ fn load_from(store: &ImageStore, dir: &Path, platforms: &[Platform]) -> io::Resu
             Ok((serde_json::from_slice::<ConfigBlob>(&raw)?, raw, files))
         });
         let variants = variants.collect::<io::Result<Vec<_>>>()?;
+        // The images get their names after all variants are stored.
+        let _leases: Vec<_> = variants.iter().map(|(_, raw, _)| store.lease(&Digest::of(raw))).collect();
         available.extend(variants.iter().map(|(config, ..)| config.platform().to_string()));
         let best = |wanted| platform::best(wanted, &variants, |(config, ..)| Some(config.platform()));
         let is_wanted = |raw: &Vec<u8>| {
@@ -345,6 +347,9 @@ fn read_file(dir: &Path, path: &str) -> io::Result<Vec<u8>> {
     if bytes.len() as u64 > JSON_LEN_MAX {
         return Err(invalid(&format!("{path} in the archive is larger than {} MiB", JSON_LEN_MAX >> 20)));
     }
+    if path.starts_with("blobs/sha256/") && blob_name(&Digest::of(&bytes)) != path {
+        return Err(invalid(&format!("{path} in the archive does not match its digest")));
+    }
     Ok(bytes)
 }
 
@@ -450,5 +455,16 @@ mod tests {
         for archive in [legacy(&good, &layer), oci(&good, &layer, |_, _| ())] {
             assert_eq!(load(&store, archive.as_slice(), &[]).unwrap().len(), 1);
         }
+    }
+
+    #[test]
+    fn changed_configuration_in_an_archive_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let layer = tar::Builder::new(Vec::new()).into_inner().unwrap();
+        let mut archive = oci(&config(&Digest::of(&layer)), &layer, |_, _| ());
+        let at = archive.windows(5).position(|bytes| bytes == b"amd64").unwrap();
+        archive[at..at + 5].copy_from_slice(b"arm64");
+        let error = load(&ImageStore::open(dir.path()), archive.as_slice(), &[]).unwrap_err();
+        assert!(error.to_string().contains("does not match its digest"), "{error}");
     }
 }

@@ -22,6 +22,12 @@ pub fn is_builtin(name: &str) -> bool {
     super::normalize(name).is_some_and(|name| Some(name) == super::normalize(WHOAMI))
 }
 
+/// Returns whether `name` is in the repository of the built-in image. On Docker Hub, anybody could
+/// own this name, so nothing may be pulled from it.
+pub(crate) fn is_in_repository(name: &str) -> bool {
+    super::repository(name) == super::repository(WHOAMI)
+}
+
 /// Adds the built-in image to the store if it is missing or outdated.
 pub fn ensure(store: &ImageStore) -> io::Result<()> {
     let digest = hex::encode(Sha256::digest(PROGRAM));

@@ -8,6 +8,7 @@ use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, Read, Seek as _, SeekFrom};
 use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Component, Path, PathBuf};
 
@@ -23,6 +24,7 @@ use skep_host_files::removal::remove_tree_at;
 use tar::EntryType;
 
 use super::attributes::{self, PaxRecords};
+use super::mount_points::MountPoints;
 
 /// The extended attributes that mark a directory as opaque, so that overlayfs hides its content in
 /// lower layers. `user.*` is the fallback if `trusted.*` cannot be set.
@@ -34,7 +36,7 @@ const FILE_LEN_MAX: u64 = 64 << 30;
 /// The maximum number of parts of a sparse file.
 const SPARSE_PARTS_MAX: u64 = 1 << 20;
 /// Prefix of whiteouts: the entry `.wh.NAME` in a layer hides the file `NAME` of lower layers.
-const WHITEOUT: &str = ".wh.";
+pub(super) const WHITEOUT: &str = ".wh.";
 /// Name of the entry that marks its directory as opaque.
 const OPAQUE_MARKER: &str = ".wh..wh..opq";
 /// Prefix of the internal files of the AUFS storage driver, which old versions of Docker included
@@ -57,6 +59,8 @@ pub struct UnpackOptions {
 /// this directory.
 pub(super) struct Unpacker {
     root: OwnedFd,
+    root_path: PathBuf,
+    pub(super) mounts: MountPoints,
     pub(super) options: UnpackOptions,
     /// Whether the archive is a layer, in which entries with the prefix `.wh.` are whiteouts.
     pub(super) is_layer: bool,
@@ -80,6 +84,8 @@ impl Unpacker {
     pub(super) fn new(root: &Path) -> io::Result<Self> {
         Ok(Self {
             root: File::open(root)?.into(),
+            root_path: root.to_owned(),
+            mounts: MountPoints::default(),
             options: UnpackOptions::default(),
             is_layer: false,
             has_owners: true,
@@ -91,7 +97,7 @@ impl Unpacker {
 
     /// Creates the file that an entry describes. Replaces an existing file at the same path.
     pub(super) fn create<R: Read>(&mut self, entry: &mut tar::Entry<'_, R>, records: &PaxRecords) -> io::Result<()> {
-        let path = path_of(entry, records)?;
+        let path = self.mounts.resolve(&self.root_path, path_of(entry, records)?);
         // A path without a file name is the root directory, which exists and stays unchanged.
         let Some(name) = path.file_name() else { return Ok(()) };
         let parent = path.parent().unwrap_or_else(|| Path::new(""));
@@ -107,18 +113,18 @@ impl Unpacker {
         if self.options.skips_devices && matches!(kind, EntryType::Char | EntryType::Block) {
             return Ok(());
         }
+        if self.mounts.is_read_only(parent) {
+            return Err(io::Error::new(io::ErrorKind::ReadOnlyFilesystem, "mounted volume is marked read-only"));
+        }
         let parent = self.open_parent(parent)?;
         let is_dir = kind.is_dir() || (entry.header().as_ustar().is_none() && entry.path_bytes().ends_with(b"/"));
         let was_whiteout = self.remove_conflicting(&path, &parent, name, is_dir)?;
         let mode = Mode::from_bits_truncate(entry.header().mode()? & 0o7777);
         let time = self.has_times.then(|| modification_time(entry, records)).transpose()?;
         if is_dir {
-            match mkdirat(&parent, name, Mode::S_IRWXU) {
-                Err(Errno::EEXIST) => {}
-                created => created?,
-            }
-            if was_whiteout {
-                set_opaque(&parent, name)?;
+            ensure_directory(&parent, name, was_whiteout)?;
+            if self.mounts.is_read_only(&path) {
+                return Ok(());
             }
             // `path` may be a symlink to a directory. Following it is safe, because `open` resolves
             // links inside the destination directory.
@@ -142,12 +148,7 @@ impl Unpacker {
                     return Ok(());
                 }
                 self.set_owner(&parent, name, entry, AtFlags::AT_SYMLINK_NOFOLLOW)?;
-                match fchmodat(&parent, name, mode, FchmodatFlags::NoFollowSymlink) {
-                    // On old kernels, changing a mode without following symlinks fails if /proc is
-                    // not mounted. In that case, keep the mode that `mknodat` set.
-                    Err(Errno::EOPNOTSUPP) => {}
-                    changed => changed?,
-                }
+                set_mode_of_special(&parent, name, mode)?;
             }
             _ => {
                 let flags = OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_WRONLY | OFlag::O_CLOEXEC;
@@ -197,7 +198,9 @@ impl Unpacker {
         let how = OpenHow::new()
             .flags(flags | OFlag::O_CLOEXEC)
             .resolve(ResolveFlag::RESOLVE_IN_ROOT | ResolveFlag::RESOLVE_NO_MAGICLINKS);
-        openat2(&self.root, if path.as_os_str().is_empty() { Path::new(".") } else { path }, how)
+        let mounted = self.mounts.source_of(path).map(|(source, path)| (source.as_fd(), path));
+        let (root, path) = mounted.unwrap_or_else(|| (self.root.as_fd(), path));
+        openat2(root, if path.as_os_str().is_empty() { Path::new(".") } else { path }, how)
     }
 
     /// Opens a directory. Creates it and its parents if they are missing.
@@ -246,6 +249,7 @@ impl Unpacker {
             let text = format!("cannot overwrite {old} {:?} with {new}", name.display());
             return Err(io::Error::new(io::ErrorKind::AlreadyExists, text));
         }
+        self.mounts.require_deletable(path)?;
         if was_dir {
             remove_tree_at(parent.as_fd(), name)?;
         } else {
@@ -261,13 +265,13 @@ impl Unpacker {
         if marker == OPAQUE_MARKER {
             return set_opaque(&parent, OsStr::new("."));
         }
-        let hidden = marker.to_str().and_then(|marker| marker.strip_prefix(WHITEOUT)).unwrap_or_default();
-        if matches!(hidden, "" | "." | "..") {
+        let hidden = OsStr::from_bytes(&marker.as_bytes()[WHITEOUT.len()..]);
+        if matches!(hidden.as_bytes(), b"" | b"." | b"..") {
             return Err(io::Error::new(io::ErrorKind::InvalidData, format!("invalid whiteout {marker:?}")));
         }
         match fstatat(&parent, hidden, AtFlags::AT_SYMLINK_NOFOLLOW) {
             Err(Errno::ENOENT) => Ok(mknodat(&parent, hidden, SFlag::S_IFCHR, Mode::empty(), makedev(0, 0))?),
-            Ok(found) if is_kind(&found, SFlag::S_IFDIR) => set_opaque(&parent, OsStr::new(hidden)),
+            Ok(found) if is_kind(&found, SFlag::S_IFDIR) => set_opaque(&parent, hidden),
             Ok(_) => Ok(()),
             Err(error) => Err(error.into()),
         }
@@ -277,6 +281,7 @@ impl Unpacker {
     /// absolute, because kaniko writes such archives.
     fn link(&self, source: &Path, parent: &OwnedFd, name: &OsStr) -> io::Result<()> {
         let source = relative_to_root(source).ok_or_else(|| outside_root_error(source))?;
+        let source = self.mounts.resolve(&self.root_path, source);
         let source_name = source.file_name().ok_or(io::ErrorKind::InvalidData)?;
         let source_parent = self.open(source.parent().unwrap_or_else(|| Path::new("")), OFlag::O_PATH)?;
         linkat(&source_parent, source_name, parent, name, AtFlags::empty()).map_err(|error| {
@@ -327,6 +332,24 @@ fn create_special(parent: &OwnedFd, name: &OsStr, header: &tar::Header, mode: Mo
     }
 }
 
+fn set_mode_of_special(parent: &OwnedFd, name: &OsStr, mode: Mode) -> Result<(), Errno> {
+    match fchmodat(parent, name, mode, FchmodatFlags::NoFollowSymlink) {
+        // On old kernels, changing a mode without following symlinks fails if /proc is not mounted.
+        // In that case, keep the mode that `mknodat` set.
+        Err(Errno::EOPNOTSUPP) => Ok(()),
+        changed => changed,
+    }
+}
+
+/// Creates a directory unless it exists. If it replaces a whiteout, it must hide lower layers too.
+fn ensure_directory(parent: &OwnedFd, name: &OsStr, was_whiteout: bool) -> io::Result<()> {
+    match mkdirat(parent, name, Mode::S_IRWXU) {
+        Err(Errno::EEXIST) => {}
+        created => created?,
+    }
+    if was_whiteout { set_opaque(parent, name) } else { Ok(()) }
+}
+
 /// Returns the path of an entry relative to the root, without `.` and `..`. Returns an error if the
 /// path is outside the root.
 pub(super) fn path_of<R: Read>(entry: &tar::Entry<'_, R>, records: &PaxRecords) -> io::Result<PathBuf> {
@@ -362,7 +385,7 @@ fn outside_root_error(path: &Path) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidInput, text)
 }
 
-fn has_prefix(name: &OsStr, prefix: &str) -> bool {
+pub(super) fn has_prefix(name: &OsStr, prefix: &str) -> bool {
     name.as_encoded_bytes().starts_with(prefix.as_bytes())
 }
 

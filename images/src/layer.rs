@@ -1,6 +1,7 @@
 //! Packs layer directories in the format of overlayfs into tar archives as used by registries.
 
 use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Write};
 use std::os::unix::ffi::OsStrExt as _;
@@ -12,6 +13,7 @@ use sha2::{Digest as _, Sha256};
 
 use crate::attributes;
 use crate::digest::Digest;
+use crate::entries::{WHITEOUT, has_prefix};
 use crate::unpack::is_opaque;
 
 /// The descriptor of a layer's archive.
@@ -85,10 +87,11 @@ fn pack(dir: &Path, to: impl Write) -> io::Result<()> {
 }
 
 /// Writes the file or directory at `path` to an archive under `name`. Does not convert whiteouts,
-/// and skips sockets.
+/// and skips sockets. If `name` is `/`, all paths in the archive are absolute.
 pub fn pack_tree(path: &Path, name: &Path, to: impl Write) -> io::Result<()> {
     let mut packer = Packer { tar: tar::Builder::new(to), links: BTreeMap::new(), whiteouts: false };
     packer.tar.follow_symlinks(false);
+    packer.tar.preserve_absolute(true);
     packer.entry(path, name)?;
     packer.tar.into_inner()?.flush()
 }
@@ -125,8 +128,9 @@ impl<W: Write> Packer<W> {
         let meta = fs::symlink_metadata(path)?;
         let kind = meta.file_type();
         if kind.is_char_device() && meta.rdev() == 0 && self.whiteouts {
-            let hidden = name.file_name().unwrap_or_default().to_string_lossy().into_owned();
-            return self.marker(&name.with_file_name(format!(".wh.{hidden}")), &meta);
+            let mut marker = OsString::from(WHITEOUT);
+            marker.push(name.file_name().unwrap_or_default());
+            return self.marker(&name.with_file_name(marker), &meta);
         }
         if kind.is_socket() {
             return Ok(());
@@ -162,7 +166,9 @@ impl<W: Write> Packer<W> {
             header.set_entry_type(tar::EntryType::Link);
             return self.tar.append_link(&mut header, name, first);
         }
-        if meta.nlink() > 1 {
+        // A file with the name of a whiteout is not unpacked, so other names cannot link to it.
+        let is_unpacked = !self.whiteouts || !name.iter().any(|part| has_prefix(part, WHITEOUT));
+        if meta.nlink() > 1 && is_unpacked {
             self.links.insert(inode, name.to_owned());
         }
         header.set_entry_type(tar::EntryType::Regular);
@@ -247,5 +253,20 @@ mod tests {
         let same = fs::metadata(again.join("sub/same")).unwrap();
         assert_eq!((same.nlink(), same.uid(), same.gid()), (2, 7, 8));
         assert_eq!(xattr::get(again.join("capable"), "security.capability").unwrap().unwrap(), CAPABILITY);
+    }
+
+    #[test]
+    fn layer_with_unusual_names_can_be_unpacked() {
+        let (dir, again) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        fs::write(dir.path().join(".wh.x"), "text").unwrap();
+        fs::hard_link(dir.path().join(".wh.x"), dir.path().join("same")).unwrap();
+        let deleted = std::ffi::OsStr::from_bytes(b"caf\xe9");
+        let (kind, mode) = (nix::sys::stat::SFlag::S_IFCHR, nix::sys::stat::Mode::empty());
+        nix::sys::stat::mknod(&dir.path().join(deleted), kind, mode, 0).unwrap();
+        let mut packed = Vec::new();
+        pack(dir.path(), &mut packed).unwrap();
+        unpack::unpack_unchecked(packed.as_slice(), again.path()).unwrap();
+        assert_eq!(fs::read_to_string(again.path().join("same")).unwrap(), "text");
+        assert!(again.path().join(deleted).exists());
     }
 }

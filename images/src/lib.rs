@@ -15,6 +15,7 @@ pub mod layer;
 pub mod layer_store;
 pub mod manifest;
 mod manifest_fetch;
+pub mod mount_points;
 pub mod oci;
 pub mod platform;
 pub mod pull;

@@ -286,6 +286,10 @@ async fn fetch_config(
 }
 
 fn parse(image: &str) -> Result<Reference, PullError> {
+    if crate::builtin::is_in_repository(image) {
+        let reason = "skep/whoami is built into Skep, and only has the tag latest".to_owned();
+        return Err(PullError::NotFound { image: image.to_owned(), reason });
+    }
     image.parse().map_err(|_| PullError::Name(image.to_owned()))
 }
 

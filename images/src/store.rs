@@ -8,10 +8,11 @@
 
 mod commit;
 mod documents;
+mod leases;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
+use std::sync::{Mutex, Weak};
 use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
@@ -28,6 +29,7 @@ use crate::platform::Platform;
 
 pub use crate::oci::RootFs;
 pub use documents::ManifestsAndConfigs;
+pub use leases::ImageLease;
 
 /// A stored image.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -200,6 +202,8 @@ pub struct ImageStore {
     dir: PathBuf,
     layers: LayerStore,
     images: Mutex<BTreeMap<Digest, Image>>,
+    /// The images that must not be pruned. Lock order: `leases` first, then `images`.
+    leases: Mutex<BTreeMap<Digest, Weak<()>>>,
     /// False if the records could not be listed. Layers that look unused may then belong to images.
     knows_all_images: bool,
 }
@@ -215,7 +219,8 @@ impl ImageStore {
         }
         let records = fs::read_dir(dir.join("records")).and_then(Iterator::collect::<io::Result<Vec<_>>>);
         let (layers, knows_all_images) = (LayerStore::open(dir), records.is_ok());
-        let store = Self { dir: dir.to_owned(), layers, images: Mutex::default(), knows_all_images };
+        let store =
+            Self { dir: dir.to_owned(), layers, images: Mutex::default(), leases: Mutex::default(), knows_all_images };
         for entry in records.unwrap_or_default() {
             store.read_record(&entry.path());
         }
@@ -386,8 +391,9 @@ impl ImageStore {
         let mut images = self.lock();
         for other in images.values_mut().filter(|other| other.id != image.id && !other.is_variant_of(&image)) {
             if !other.tags.is_disjoint(&image.tags) {
-                other.tags = &other.tags - &image.tags;
-                self.write(other)?;
+                let untagged = Image { tags: &other.tags - &image.tags, ..other.clone() };
+                self.write(&untagged)?;
+                *other = untagged;
             }
         }
         if let Some(before) = images.get(&image.id) {
@@ -407,6 +413,7 @@ impl ImageStore {
 
     /// Adds a tag to an image. The image that had the tag before loses it.
     pub fn tag(&self, id: &Digest, tag: String) -> io::Result<()> {
+        let _lease = self.lease(id);
         let image = self.lock().get(id).cloned();
         let mut image = image.ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "the image was deleted"))?;
         image.tags.insert(tag);

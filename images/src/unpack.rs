@@ -14,6 +14,7 @@ use crate::digest::Digest;
 use crate::entries::OPAQUE;
 pub use crate::entries::UnpackOptions;
 use crate::entries::{self, Unpacker};
+use crate::mount_points::MountPoints;
 
 /// The maximum length of a layer's uncompressed archive, in bytes. Prevents a small malicious
 /// archive from filling the disk.
@@ -48,8 +49,18 @@ pub fn unpack_files(archive: impl Read, dir: &Path) -> io::Result<()> {
 
 /// Unpacks an archive that is not a layer into a directory that may already contain files.
 pub fn unpack_into(archive: impl Read, dir: &Path, options: UnpackOptions) -> io::Result<()> {
+    unpack_into_container(archive, dir, options, MountPoints::default())
+}
+
+/// Like [`unpack_into`], for a directory of a container that has `mounts` below it.
+pub fn unpack_into_container(
+    archive: impl Read,
+    dir: &Path,
+    options: UnpackOptions,
+    mounts: MountPoints,
+) -> io::Result<()> {
     let mut unpacker = Unpacker::new(dir)?;
-    unpacker.options = options;
+    (unpacker.options, unpacker.mounts) = (options, mounts);
     unpack_entries(decompress(archive)?, unpacker)
 }
 
@@ -63,14 +74,22 @@ fn unpack_entries(archive: impl Read, mut unpacker: Unpacker) -> io::Result<()> 
             continue;
         }
         let records = progress.records();
-        let created = unpacker.create(&mut entry, &records);
-        progress.require_complete(&entry)?;
+        let created = unpacker.create(&mut entry, &records).and_then(|()| skip_content(&mut entry));
+        // After other errors, the rest of the entry has not been read yet.
+        if created.as_ref().err().is_none_or(|error| error.kind() == io::ErrorKind::UnexpectedEof) {
+            progress.require_complete(&entry)?;
+        }
         created.map_err(|error| {
             let path = String::from_utf8_lossy(&entry.path_bytes()).into_owned();
             io::Error::new(error.kind(), format!("{path}: {error}"))
         })?;
     }
     unpacker.finish()
+}
+
+/// Reads the content of a file that was not created, such as that of a whiteout.
+fn skip_content(entry: &mut tar::Entry<'_, impl Read>) -> io::Result<()> {
+    if entry.header().entry_type().is_file() { io::copy(entry, &mut io::sink()).map(drop) } else { Ok(()) }
 }
 
 fn unpack_and_hash(archive: impl Read, dir: &Path, diff_id: &str) -> Result<(u64, Digest), UnpackError> {
@@ -509,6 +528,19 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         unpack(gz.as_slice(), dir.path(), &digest).unwrap();
         assert_eq!(std::fs::read_to_string(dir.path().join("etc/motd")).unwrap(), "hello");
+    }
+
+    #[test]
+    fn whiteouts_may_have_content() {
+        use std::os::unix::fs::FileTypeExt as _;
+
+        use tar::EntryType::Regular;
+        let names = [".wh.x", "d/.wh..wh..opq", ".wh..wh.plnk/1", "last"];
+        let (bytes, digest) = archive(&names.map(|name| (name, Regular, "content")));
+        let dir = tempfile::tempdir().unwrap();
+        unpack(bytes.as_slice(), dir.path(), &digest).unwrap();
+        assert!(dir.path().join("x").metadata().unwrap().file_type().is_char_device());
+        assert!(dir.path().join("last").is_file());
     }
 
     #[test]

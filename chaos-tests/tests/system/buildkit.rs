@@ -542,3 +542,24 @@ fn compose_plugin_builds_and_starts_a_project() {
     fixture.docker(&["compose", "down", "-t", "0"]);
     assert!(host.ok(&["ps", "-a", "-q"]).is_empty());
 }
+
+#[test]
+fn pruning_does_not_disturb_builds() {
+    require_root!();
+    let Some(fixture) = BuildFixture::new() else { return };
+    fixture.write("Dockerfile", "FROM busybox AS first\nARG N\nRUN echo $N >/n\nFROM busybox\nCOPY --from=first /n /");
+    let mut api = fixture.cluster.host(1).api();
+    let mut prune = || assert_eq!(api.post("/images/prune", &serde_json::Value::Null).unwrap().status, 200);
+    for number in [1, 2, 2, 3] {
+        let mut build = fixture.client(&["build", "-q", "-t", "app", "--build-arg", &format!("N={number}"), "."]);
+        let mut build = build.stdout(Stdio::null()).spawn().unwrap();
+        while build.try_wait().unwrap().is_none() {
+            prune();
+        }
+        assert!(build.wait().unwrap().success());
+        assert_eq!(fixture.docker(&["run", "--rm", "app", "cat", "/n"]), format!("{number}\n"));
+    }
+    fixture.docker(&["build", "-q", "--build-arg", "N=4", "."]);
+    prune();
+    assert_eq!(fixture.docker(&["images", "-q", "--filter", "dangling=true"]), "");
+}

@@ -325,6 +325,10 @@ fn full_disk_loses_no_exit_codes_and_leaves_no_partial_objects() {
     // A container that is running when the disk fills up can still be paused, resumed and stopped.
     ok(&["run", "-d", "--name", "live", "busybox", "sleep", "1000"]);
     assert_eq!(docker(&cluster, &["exec", "live", "sh", "-c", fill]).0, 7);
+    for change in [&["rename", "live", "renamed"][..], &["update", "--restart", "always", "live"]] {
+        assert!(docker(&cluster, change).2.contains("No space left"), "{change:?}");
+    }
+    assert_eq!(ok(&["inspect", "-f", "{{.Name}} {{.HostConfig.RestartPolicy.Name}}", "live"]), "/live no\n");
     ok(&["pause", "live"]);
     ok(&["unpause", "live"]);
     ok(&["stop", "-t", "0", "live"]);

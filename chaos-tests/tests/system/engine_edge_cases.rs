@@ -125,3 +125,25 @@ fn manager_reports_its_id_and_applies_prune_filters() {
     let info = host.api().get("/info").unwrap().body;
     assert_eq!(info["Swarm"]["RemoteManagers"][0]["NodeID"], info["Swarm"]["NodeID"]);
 }
+
+#[test]
+fn copies_respect_the_root_directory_and_mounts() {
+    require_root!();
+    let Some(cluster) = TestCluster::with_docker_and_busybox() else { return };
+    let host = cluster.host(1);
+    let local = |name: &str| host.dir().join(name).display().to_string();
+    host.ok(&["run", "-d", "--name", "box", "-v", "data:/data", "busybox", "sleep", "1000"]);
+    host.ok(&["exec", "box", "sh", "-c", "echo 1 >/first && ln /first /second"]);
+    host.docker(&["cp", "box:/", &local("by-docker")]);
+    host.ok(&["cp", "box:/", &local("by-skep")]);
+    for copy in ["by-docker/second", "by-skep/second"] {
+        assert_eq!(fs::read_to_string(local(copy)).unwrap(), "1\n");
+    }
+    let refused = host.docker_fails(&["cp", &local("by-docker/first"), "box:/etc/hosts"]);
+    assert!(refused.contains("device or resource busy"), "{refused}");
+    host.ok(&["exec", "box", "grep", "-q", "/etc/hosts", "/proc/mounts"]);
+    fs::create_dir_all(local("tree/data")).unwrap();
+    fs::write(local("tree/data/note"), "in the volume").unwrap();
+    host.docker(&["cp", &local("tree/."), "box:/"]);
+    assert_eq!(host.ok(&["run", "--rm", "-v", "data:/data", "busybox", "cat", "/data/note"]), "in the volume");
+}

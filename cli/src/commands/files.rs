@@ -103,7 +103,9 @@ async fn copy_out(client: &Client, args: &CopyArgs, name: &str, path: &str, targ
     {
         path = link_target;
     }
-    let response = client.send(Method::GET, &archive_path(name, &path)).await?;
+    // The archive of `/` has absolute paths, whose hard links cannot be unpacked elsewhere.
+    let requested = if target != "-" && path.trim_matches('/').is_empty() { "/." } else { &path };
+    let response = client.send(Method::GET, &archive_path(name, requested)).await?;
     if target == "-" {
         return write_body(response, &mut std::io::stdout()).await;
     }

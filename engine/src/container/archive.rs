@@ -8,6 +8,7 @@ use std::path::Path;
 use std::{fs, io};
 
 use skep_images::layer;
+use skep_images::mount_points::MountPoints;
 use skep_images::unpack::{self, UnpackOptions};
 
 /// Exit codes with which the archive subprocess reports specific errors to the daemon.
@@ -28,19 +29,22 @@ pub fn archive_out_main(users: &Path, root: &Path, path: &Path, name: &str) -> i
     }))
 }
 
-/// Runs `skep archive-in USERS ROOT PATH KINDS OWNER`: extracts standard input to the directory
-/// PATH. If KINDS is `keep`, directories are not replaced with other files, nor the other way
-/// round. OWNER is `UID:GID`, or empty to use the owners in the archive.
-pub fn archive_in_main(users: &Path, root: &Path, path: &Path, kinds: &str, owner: &str) -> i32 {
+/// Runs `skep archive-in USERS ROOT PATH KINDS OWNER MOUNTS`: extracts standard input to the
+/// directory PATH. If KINDS is `keep`, directories are not replaced with other files, nor the other
+/// way round. OWNER is `UID:GID`, or empty to use the owners in the archive. MOUNTS is a JSON list of
+/// the mount points below PATH.
+pub fn archive_in_main(users: &Path, root: &Path, path: &Path, kinds: &str, owner: &str, mounts: &str) -> i32 {
     let owner = owner.split_once(':').and_then(|(uid, gid)| Some((uid.parse().ok()?, gid.parse().ok()?)));
     let options = UnpackOptions { no_overwrite_dir_non_dir: kinds == KEEP_KINDS, owner, skips_devices: false };
-    finish(enter(users, root).and_then(|()| {
+    let mounts = serde_json::from_str(mounts).map_err(io::Error::from).and_then(MountPoints::open);
+    finish(mounts.and_then(|mounts| {
+        enter(users, root)?;
         let meta = fs::metadata(path)?;
         if !meta.is_dir() {
             return Err(io::Error::from(io::ErrorKind::NotADirectory));
         }
         let mut archive = io::stdin().lock();
-        unpack::unpack_into(&mut archive, path, options).map_err(io::Error::other)?;
+        unpack::unpack_into_container(&mut archive, path, options, mounts).map_err(io::Error::other)?;
         // Read the padding after the archive as well: otherwise, the client gets an error while
         // sending the padding.
         io::copy(&mut archive, &mut io::sink()).map(drop)

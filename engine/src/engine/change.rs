@@ -14,13 +14,19 @@ use crate::container::state::ContainerState;
 use crate::container::usage::ResourceUsage;
 
 impl Container {
-    /// Applies `change` to the container's configuration and saves the result to disk.
+    /// Applies `change` to the container's configuration and saves the result to disk. If that
+    /// fails, the container keeps its old configuration.
     pub(super) fn change(&self, change: impl FnOnce(&mut ContainerConfig)) -> Result<(), EngineError> {
-        {
-            let mut config = self.config.lock().expect("no thread panics while holding the lock");
-            change(Arc::make_mut(&mut config));
-        }
-        self.save().map_err(disk_error(format!("saving container {}", self.id)))
+        let config = || self.config.lock().expect("no thread panics while holding the lock");
+        let before = self.config();
+        change(Arc::make_mut(&mut config()));
+        self.save().inspect_err(|_| *config() = before).map_err(disk_error(format!("saving container {}", self.id)))
+    }
+
+    /// Saves the container to find out whether its disk has space. Call this before changing a
+    /// running container, so that a full disk does not leave the change half done.
+    pub(super) fn require_writable(&self) -> Result<(), EngineError> {
+        self.change(|_| ())
     }
 }
 
@@ -60,6 +66,7 @@ impl Engine {
         let mut updated = ContainerConfig { limits: limits.clone(), ..(*container.config()).clone() };
         updated.limits.block.extend(removed_limits(&container.config().limits.block, &limits.block));
         if matches!(container.state(), ContainerState::Running(_)) {
+            container.require_writable()?;
             let cgroup = self.cgroup(&container);
             let (id, resources) = (container.id.clone(), updatable_limits(&updated));
             let (root, dir) = (self.runtime_root(updated.runtime.as_ref()), container.dirs.data.clone());

@@ -23,6 +23,7 @@ impl Engine {
     pub fn create(&self, mut config: ContainerConfig) -> Result<String, EngineError> {
         let name = if config.image_id.is_empty() { &config.image } else { &config.image_id };
         let image = self.images.find(name).ok_or_else(|| EngineError::NoImage(config.image.clone()))?;
+        let _lease = self.images.lease(&image.id);
         // Report damaged layers as `NoImage`: clients then pull the image, which repairs the
         // layers.
         self.check_layers(&image).map_err(|error| EngineError::NoImage(format!("{}: {error}", config.image)))?;

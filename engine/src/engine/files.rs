@@ -9,9 +9,11 @@ use std::{fs, io};
 
 use skep_api::Timestamp;
 use skep_host_files::root;
+use skep_images::mount_points::MountPoint;
 use tokio::io::AsyncReadExt as _;
 use tokio::process::{Child, Command};
 
+use super::launch::INIT;
 use super::{Container, Engine, EngineError, disk_error};
 use crate::container::archive::{KEEP_KINDS, NOT_A_DIRECTORY, NOT_FOUND};
 use crate::container::config::MountSource;
@@ -73,9 +75,9 @@ impl Drop for RootfsGuard {
 struct ContainerFiles {
     container: Arc<Container>,
     root: fs::File,
-    /// The source directory of the mount in which `locate` found its last path, if any. It is kept
-    /// open because the result of `locate` refers to its file descriptor.
-    mounted_directory: Option<fs::File>,
+    /// The source directories of the mounts in which `locate` found paths. They are kept open
+    /// because the results of `locate` refer to their file descriptors.
+    mounted_directories: Vec<fs::File>,
     // The order of these fields matters: the file system is unmounted before the lock is released.
     _mounted: RootfsGuard,
     _guard: Option<tokio::sync::OwnedMutexGuard<()>>,
@@ -236,8 +238,36 @@ impl Engine {
                 best = (depth, location);
             }
         }
-        files.mounted_directory = subdirectory;
+        files.mounted_directories.extend(subdirectory);
         best.1
+    }
+
+    /// Returns the mount points of a container that are below the directory `dir`.
+    fn mount_points_below(&self, files: &mut ContainerFiles, dir: &Path) -> Vec<MountPoint> {
+        let (container, root) = (files.container.clone(), files.root());
+        let (config, is_new) = (container.config(), container.state() == ContainerState::Created);
+        let relative = |target: &str| {
+            let resolved = root::resolve_in_root(&root, Path::new(target));
+            resolved.strip_prefix(dir).ok().filter(|path| !path.as_os_str().is_empty()).map(Path::to_owned)
+        };
+        // These exist only after the first start.
+        let own = container.dirs.etc_mounts(false).into_iter().map(|file| file.target);
+        let own = own.chain(config.payloads.iter().map(|payload| payload.target.clone()));
+        let own = own.chain(["/dev", "/proc", "/sys", INIT].map(str::to_owned)).filter(|_| !is_new);
+        let own =
+            own.filter_map(|target| Some(MountPoint { path: relative(&target)?, source: None, read_only: false }));
+        let mut points: Vec<_> = own.collect();
+        for mount in &config.mounts {
+            let Some(path) = relative(&mount.target) else { continue };
+            let location = self.locate(files, &format!("{}/", mount.target));
+            let source = (location.inside == Path::new("/")).then_some(location.root);
+            // The first start fills an empty volume with the files at its target, old and new ones.
+            let is_empty = |dir: &PathBuf| fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_none());
+            let is_filled_later = is_new && matches!(mount.source, MountSource::Volume { no_copy: false, .. });
+            let source = source.filter(|source| !(is_filled_later && is_empty(source)));
+            points.push(MountPoint { path, source, read_only: mount.read_only });
+        }
+        points
     }
 
     /// Opens the files of a running or stopped container for reading and writing. The files stay
@@ -260,7 +290,7 @@ impl Engine {
                 return Ok(ContainerFiles {
                     container,
                     root: root?,
-                    mounted_directory: None,
+                    mounted_directories: Vec::new(),
                     _mounted: mounted,
                     _guard: None,
                 });
@@ -277,7 +307,7 @@ impl Engine {
         let guard = container.begin_operation().await?;
         let mounted = self.mount_rootfs(&container)?;
         let root = open_root()?;
-        Ok(ContainerFiles { container, root, mounted_directory: None, _mounted: mounted, _guard: Some(guard) })
+        Ok(ContainerFiles { container, root, mounted_directories: Vec::new(), _mounted: mounted, _guard: Some(guard) })
     }
 
     /// Returns the metadata of a file in a container.
@@ -303,12 +333,9 @@ impl Engine {
         if path.ends_with('/') && found.is_file() {
             return Err(EngineError::Invalid(format!("{path}: not a directory: remove the slash at its end")));
         }
-        let last =
-            if path.ends_with("/.") { "." } else { path.trim_end_matches('/').rsplit('/').next().unwrap_or("/") };
-        let last = if last.is_empty() { "." } else { last };
         let child = self
             .archiver("archive-out", &files.container, &root, &inside)
-            .arg(last)
+            .arg(name_in_archive(path))
             .stdout(Stdio::piped())
             .stdin(Stdio::null())
             .spawn();
@@ -326,7 +353,8 @@ impl Engine {
         options: ExtractOptions,
     ) -> Result<ArchiveProcess, EngineError> {
         let mut files = self.open_files(name, path).await?;
-        let HostFileLocation { root, inside, read_only, is_rootfs, .. } = self.locate(&mut files, &format!("{path}/"));
+        let HostFileLocation { root, inside, read_only, is_rootfs, container_path } =
+            self.locate(&mut files, &format!("{path}/"));
         if read_only {
             return Err(EngineError::Forbidden(if is_rootfs {
                 "container rootfs is marked read-only: choose a path in a volume".into()
@@ -342,10 +370,13 @@ impl Engine {
         } else {
             String::new()
         };
+        let mounts = serde_json::to_string(&self.mount_points_below(&mut files, &container_path));
+        let mounts = mounts.map_err(io::Error::from).map_err(disk_error("starting the archiver"))?;
         let child = self
             .archiver("archive-in", &files.container, &root, &inside)
             .arg(if options.no_overwrite_dir_non_dir { KEEP_KINDS } else { "" })
             .arg(owner)
+            .arg(mounts)
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .spawn();
@@ -385,6 +416,15 @@ impl Engine {
     }
 }
 
+/// Returns the name of the first entry in the archive of `path`. Clients replace this name with that
+/// of their target, so it must be the same as in Docker.
+fn name_in_archive(path: &str) -> std::ffi::OsString {
+    if path.trim_end_matches('/').rsplit('/').next() == Some(".") {
+        return ".".into();
+    }
+    root::clean(path).file_name().unwrap_or_else(|| "/".as_ref()).to_owned()
+}
+
 /// Returns the metadata of a path within `root`. Does not follow a symlink at its end.
 fn stat(root: &Path, inside: &Path) -> io::Result<PathStat> {
     let relative = inside.strip_prefix("/").unwrap_or(inside);
@@ -408,4 +448,18 @@ fn stat(root: &Path, inside: &Path) -> io::Result<PathStat> {
         modified: Timestamp::from_nanos(meta.mtime() * 1_000_000_000 + meta.mtime_nsec()),
         link_target,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn archives_are_named_as_in_docker() {
+        for (path, name) in
+            [("/", "/"), ("/a/..", "/"), ("/.", "."), (".", "."), ("/a/./", "."), ("a/b/", "b"), ("/a/b/..", "a")]
+        {
+            assert_eq!(name_in_archive(path), name, "{path}");
+        }
+    }
 }

@@ -363,14 +363,13 @@ impl Engine {
     /// Removes unused images for which `is_selected` returns true. Returns what was removed.
     pub fn prune_images(&self, is_selected: impl Fn(&Image) -> bool) -> ImageRemovalResult {
         let mut all = ImageRemovalResult::default();
-        for image in
-            self.images().into_iter().filter(|image| is_selected(image) && self.image_users(&image.id).is_empty())
-        {
-            // Skip an image that cannot be removed: a container may have started to use it in the
-            // meantime.
-            if let Ok(removal) = self.remove_image(&image.id, &[], true) {
-                all.add(removal);
-            }
+        for id in self.images().into_iter().map(|image| image.id) {
+            // Look at each image just before its removal, because it may have got a name by then.
+            let prune = || {
+                let is_unused = is_selected(&self.images.find(&id)?) && self.image_users(&id).is_empty();
+                is_unused.then(|| self.remove_image(&id, &[], true).ok())?
+            };
+            all.add(self.images.unless_leased(&id, prune).unwrap_or_default());
         }
         all.bytes += self.prune_layers().unwrap_or(0);
         all

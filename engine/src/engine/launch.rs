@@ -401,7 +401,7 @@ struct NetworkSetup {
 }
 
 /// The path in the container where the init program is mounted.
-const INIT: &str = "/sbin/skep-init";
+pub(super) const INIT: &str = "/sbin/skep-init";
 
 /// The init program that runs as a container's first process with `--init`.
 struct InitProgram {

@@ -178,6 +178,7 @@ impl Engine {
             )));
         }
         if container.require_running().is_ok() {
+            container.require_writable()?;
             let net_config = net_config(&container, &config);
             let operation = |error: std::io::Error| {
                 EngineError::Conflict(format!(
@@ -240,6 +241,7 @@ impl Engine {
         let at = specs.iter().position(|spec| network.is(&spec.network)).ok_or_else(not_in)?;
         specs.remove(at);
         if container.require_running().is_ok() {
+            container.require_writable()?;
             let operation =
                 || disk_error(format!("disconnecting container {} from network {}", config.name, network.name));
             self.remove_endpoint(&container, network).await.map_err(operation())?;

@@ -1,5 +1,7 @@
 //! Implements the instructions that only change the image's configuration, not its files.
 
+use std::net::IpAddr;
+
 use skep_api::container::HealthConfig;
 use skep_api::units::Nanos;
 
@@ -170,21 +172,24 @@ fn pairs(name: &str, rest: &str, escape: char, lookup: Lookup<'_>) -> Result<Vec
 }
 
 /// Parses ports such as `80`, `80/udp` and `8000-8002`. Returns one entry per port, with its
-/// protocol.
+/// protocol. As in BuildKit, a host's address and port (`127.0.0.1:8080:80`) are allowed and ignored.
 fn expose(text: &str) -> Result<Vec<String>, String> {
     let invalid =
         || format!("invalid port {text:?}: must be a port such as 80 or 80/udp, or a range such as 8000-8002");
-    let (numbers, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
-    let protocol = protocol.to_ascii_lowercase();
-    if !matches!(protocol.as_str(), "tcp" | "udp" | "sctp") {
+    let range = |numbers: &str| {
+        let (first, last) = numbers.split_once('-').unwrap_or((numbers, numbers));
+        Some(first.parse::<u16>().ok()?..=last.parse().ok()?).filter(|range| !range.is_empty())
+    };
+    let (host, port) = text.rsplit_once(':').unwrap_or(("", text));
+    let (address, host_port) = host.rsplit_once(':').unwrap_or(("", host));
+    let is_address = address.is_empty() || address.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
+    let (numbers, protocol) = port.split_once('/').unwrap_or((port, ""));
+    let protocol = if protocol.is_empty() { "tcp".to_owned() } else { protocol.to_ascii_lowercase() };
+    let is_protocol = matches!(protocol.as_str(), "tcp" | "udp" | "sctp");
+    if !is_address || !is_protocol || (!host_port.is_empty() && range(host_port).is_none()) {
         return Err(invalid());
     }
-    let (first, last) = numbers.split_once('-').unwrap_or((numbers, numbers));
-    let (first, last): (u16, u16) = (first.parse().map_err(|_| invalid())?, last.parse().map_err(|_| invalid())?);
-    if first > last {
-        return Err(invalid());
-    }
-    Ok((first..=last).map(|port| format!("{port}/{protocol}")).collect())
+    Ok(range(numbers).ok_or_else(invalid)?.map(|port| format!("{port}/{protocol}")).collect())
 }
 
 fn health_check(instruction: &Instruction, shell: Vec<String>) -> Result<HealthConfig, String> {
@@ -258,7 +263,12 @@ mod tests {
         check(&["CMD echo hi"], r#"cmd: ["/bin/sh", "-c", "echo hi"]"#);
         check(&["SHELL [\"/bin/ash\"]", "ENTRYPOINT hi"], r#"entrypoint: ["/bin/ash", "hi"]"#);
         check(&["EXPOSE 80 90-91/udp"], r#""80/tcp": EmptyObject, "90/udp": EmptyObject, "91/udp""#);
-        check(&["EXPOSE many"], "invalid port");
+        for port in ["3000:80", "127.0.0.1:3000:80/tcp", "[::1]::80", "3000-3005:80", "80/"] {
+            check(&[&format!("EXPOSE {port}")], r#"exposed_ports: {"80/tcp": EmptyObject}"#);
+        }
+        for port in ["many", "80:", "x:80", "host:80:80", "90-80", "80/icmp"] {
+            check(&[&format!("EXPOSE {port}")], "invalid port");
+        }
         check(
             &["HEALTHCHECK --interval=5s --retries=2 CMD true"],
             r#"test: ["CMD-SHELL", "true"], interval: Nanos(5000000000)"#,

@@ -153,3 +153,9 @@ async fn pull_uses_the_next_source_if_a_mirror_lacks_a_blob() {
         transfer.pull("app", None, &Credentials::Anonymous, &progress).await.expect(missing);
     }
 }
+
+#[test]
+fn other_versions_of_the_built_in_image_are_not_pulled_from_docker_hub() {
+    assert!(parse("skep/whoami:2").unwrap_err().to_string().contains("built into Skep"));
+    assert!(parse("hive:5000/skep/whoami:2").is_ok());
+}

@@ -42,8 +42,10 @@ impl ImageStore {
         if image.attestations == stored {
             return Ok(());
         }
-        image.attestations = stored;
-        self.write(image)
+        let attested = Image { attestations: stored, ..image.clone() };
+        self.write(&attested)?;
+        *image = attested;
+        Ok(())
     }
 
     pub fn statement(&self, attestation: &Attestation) -> io::Result<Vec<u8>> {

@@ -64,3 +64,28 @@ fn stored_image_with_invalid_layer_digest_is_ignored() {
     assert_eq!(ImageStore::open(dir.path()).list(), [image]);
     assert!(!store.record_path(&id).exists());
 }
+
+#[test]
+fn image_is_not_pruned_until_its_last_lease_ends() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, id) = (ImageStore::open(dir.path()), Digest::of(b"image"));
+    let is_pruned = || store.unless_leased(&id, || Some(())).is_some();
+    let (first, second) = (store.lease(&id), store.lease(&id));
+    drop(first);
+    assert!(!is_pruned());
+    drop(second);
+    assert!(is_pruned());
+}
+
+#[test]
+fn tag_stays_with_its_image_if_moving_it_fails() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = ImageStore::open(dir.path());
+    let old = insert_test_image(&store);
+    let config = serde_json::to_vec(&ConfigBlob::for_platform(Platform::host())).unwrap();
+    let new = store.insert_image(&config, BTreeSet::new(), BTreeSet::new()).unwrap();
+    fs::remove_dir_all(dir.path().join("records")).unwrap();
+    fs::write(dir.path().join("records"), "").unwrap();
+    assert!(store.tag(&new.id, old.tags.first().unwrap().clone()).is_err());
+    assert_eq!(store.find("app"), Some(old));
+}
