@@ -1,6 +1,8 @@
-# `make help` lists the targets. They install their own dependencies, except for the Rust toolchain.
+# `make help` lists the targets. On Debian and Ubuntu, they install what they need, including Rust.
+# With SKEP_BIN=FILE, `demo`, `install` and `try-readme` use that binary instead of building one.
 
-TARGET := $(shell rustc -vV | sed -n 's/^host: //p')
+export PATH := $(CURDIR)/target/tools/bin:$(PATH)
+TARGET = $$(rustc -vV | sed -n 's/^host: //p')
 # `scripts/libdir` runs inside the recipe, after `scripts/bootstrap` has installed libseccomp.
 STATIC := LIBSECCOMP_LINK_TYPE=static LIBSECCOMP_LIB_PATH="$$(scripts/libdir)" \
 	RUSTFLAGS="-C target-feature=+crt-static -C relocation-model=static"
@@ -11,7 +13,7 @@ PROFILE = release
 SEED ?= 1
 SECONDS ?= 60
 
-.PHONY: help build dist try-readme demo test soak fuzz grpc format dependencies lint bench clean
+.PHONY: help build install packages dist try-readme demo test soak fuzz grpc format dependencies lint bench clean
 
 help: ## List the targets
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 14
@@ -22,20 +24,30 @@ build: ## Build the static release binary: target/release/skep
 	@mkdir -p target/release && cp --force target/$(TARGET)/$(PROFILE)/skep target/release/skep
 	@ls -l target/release/skep
 
-dist: ## Build packages and archives with a fully optimized binary: target/dist
-	$(MAKE) build PROFILE=optimized
+install: $(if $(SKEP_BIN),,build) ## Install Skep on this host, or update it, and start its daemon
+	scripts/as-root $(abspath $(or $(SKEP_BIN),target/release/skep)) setup
+
+packages: ## Build an archive and packages with a fully optimized binary: target/dist
 	@scripts/bootstrap dist
-	scripts/dist
+	$(MAKE) build PROFILE=optimized
+	SKEP_BIN= scripts/dist pack
 
-try-readme: ## Run the README's commands on fresh Debian hosts
+dist: ## Build and sign a release: make dist SKEP_SIGNING_KEY=FILE RELEASE_URL=URL
+	@scripts/bootstrap dist
+	@scripts/dist check
+	$(MAKE) packages
+	scripts/dist sign
+
+try-readme: $(if $(SKEP_BIN),,build) ## Run the README's commands on fresh Debian hosts
 	@scripts/bootstrap try-readme
-	@test -e target/dist/SHA256SUMS || $(MAKE) dist
-	@scripts/as-root scripts/try-readme
+	@scripts/as-root scripts/try-readme $(abspath $(or $(SKEP_BIN),target/release/skep))
 
-demo: ## Show a cluster of three hosts on this machine
+demo: ## Show three nodes, a service, an update and a lost leader on this machine
+ifndef SKEP_BIN
 	@scripts/bootstrap build
 	cargo build --locked --package skep
-	@scripts/as-root target/debug/skep demo
+endif
+	@scripts/as-root $(abspath $(or $(SKEP_BIN),target/debug/skep)) demo
 
 test: ## Run all tests (system tests require root)
 	@scripts/bootstrap test
@@ -53,14 +65,17 @@ fuzz: ## Search for inputs that break parsers: make fuzz SECONDS=60 (per target)
 	scripts/fuzz $(SECONDS)
 
 grpc: ## Regenerate the gRPC code after a change to a .proto file
+	@scripts/bootstrap build
 	cargo run --locked --manifest-path scripts/generate-grpc/Cargo.toml --target-dir target/generate-grpc
 	sha256sum $(PROTO) > scripts/generate-grpc/sources.sha256
 
 format: ## Check the format of the code, and whether generated code is up to date
+	@scripts/bootstrap build
 	cargo fmt --all --check
 	@sha256sum --check --quiet scripts/generate-grpc/sources.sha256 || { echo "run 'make grpc'" >&2; exit 1; }
 
 dependencies: ## Check licences, duplicate versions and security advisories of dependencies
+	@scripts/bootstrap build
 	@scripts/check-dependencies
 
 lint: format dependencies ## Check format and lints, warnings as errors

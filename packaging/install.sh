@@ -1,16 +1,13 @@
 #!/bin/sh
-# Installs Skep on this host, or updates it:
+# Installs a release of Skep on this host, or updates it: sh install.sh [OPTIONS]
 #
-#   curl -fsSL https://github.com/skep/skep/releases/latest/download/install.sh | sh
-#
-# Options follow "sh -s --":
 #   --from SOURCE    directory, or URL of a directory, with the release's files
 #   --uninstall      removes Skep, and asks before it deletes data
 # All other options are passed to "skep setup", for example --as-docker.
 set -eu
 
-URL=https://github.com/skep/skep/releases/latest/download
-# The public key for verifying the release signature. scripts/dist fills it in.
+# scripts/dist fills these in: the address of the release's files, and the key that verifies their signature.
+URL=''
 PUBLIC_KEY=''
 
 fail() {
@@ -34,17 +31,17 @@ fetch() {
     esac
 }
 
-verify() {
-    if [ -n "$PUBLIC_KEY" ] && command -v openssl >/dev/null; then
-        fetch SHA256SUMS.sig
-        echo "$PUBLIC_KEY" >key.pem
-        openssl pkeyutl -verify -rawin -pubin -inkey key.pem -in SHA256SUMS -sigfile SHA256SUMS.sig >/dev/null 2>&1 ||
-            fail "the signature of SHA256SUMS is wrong: the download may have been changed"
-    elif [ -n "$PUBLIC_KEY" ]; then
-        echo "install.sh: warning: the signature is not checked, because openssl is not installed" >&2
-    fi
-    grep " $1\$" SHA256SUMS | sha256sum -c - >/dev/null 2>&1 ||
-        fail "the checksum of $1 is wrong: try again"
+# Fetches SHA256SUMS and verifies its signature.
+fetch_checksums() {
+    [ -n "$PUBLIC_KEY" ] || fail "this copy has no key to verify a release: use the install.sh of the release"
+    case $(openssl version 2>/dev/null) in
+        '' | 'OpenSSL '[01].* | LibreSSL*) fail "cannot verify the signature: install openssl, version 3 or later" ;;
+    esac
+    fetch SHA256SUMS
+    fetch SHA256SUMS.sig
+    printf '%s\n' '-----BEGIN PUBLIC KEY-----' "$PUBLIC_KEY" '-----END PUBLIC KEY-----' >key.pem
+    openssl pkeyutl -verify -rawin -pubin -inkey key.pem -in SHA256SUMS -sigfile SHA256SUMS.sig >/dev/null 2>&1 ||
+        fail "the signature of SHA256SUMS is wrong: the download may have been changed"
 }
 
 uninstall() {
@@ -79,16 +76,17 @@ main() {
     [ "$(uname -s)" = Linux ] || fail "Skep needs Linux"
     case $from in
         http://* | https://*) ;;
+        '') fail "this copy does not know where the release is: use --from DIRECTORY or --from URL" ;;
         *) from=$(cd "$from" && pwd) ;;
     esac
     archive=skep-linux-$(uname -m).tar.gz
     directory=$(mktemp -d)
     trap 'rm -rf "$directory"' EXIT
     cd "$directory"
-    fetch SHA256SUMS
-    grep -q " $archive\$" SHA256SUMS || fail "there is no release for $(uname -m) processors"
+    fetch_checksums
+    checksum=$(grep " $archive\$" SHA256SUMS) || fail "there is no release for $(uname -m) processors"
     fetch "$archive"
-    verify "$archive"
+    [ "$(sha256sum "$archive")" = "$checksum" ] || fail "the checksum of $archive is wrong: try again"
     tar -xzf "$archive"
     $sudo ./usr/bin/skep setup "$@"
 }

@@ -4,7 +4,6 @@ Version: %{skep_version}
 Release: 1
 Summary: Container engine and cluster manager compatible with the Docker API
 License: Apache-2.0
-URL: https://github.com/skep/skep
 AutoReqProv: no
 %global __os_install_post %{nil}
 

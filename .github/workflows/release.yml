@@ -1,0 +1,59 @@
+# Publishes a release when a tag such as v0.1.0 is pushed. See "Release" in CONTRIBUTING.md.
+name: release
+
+on:
+  push:
+    tags: ["v*"]
+
+permissions:
+  contents: read
+
+jobs:
+  # This job compiles the code of other people, so it does not get the signing key.
+  build:
+    strategy:
+      fail-fast: false
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.runner }}
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: make packages
+      - name: Compare the tag with the version
+        run: test "v$(target/release/skep --version | cut -d ' ' -f 2)" = "$GITHUB_REF_NAME"
+      - name: Run a cluster with the binary
+        run: make demo SKEP_BIN=target/release/skep
+      - uses: actions/upload-artifact@v4
+        with:
+          name: ${{ matrix.runner }}
+          path: target/dist
+          if-no-files-found: error
+
+  publish:
+    needs: build
+    runs-on: ubuntu-24.04
+    permissions:
+      contents: write
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: actions/download-artifact@v4
+        with:
+          path: target/dist
+          merge-multiple: true
+      - name: Sign
+        env:
+          KEY: ${{ secrets.SKEP_SIGNING_KEY }}
+          RELEASE_URL: ${{ github.server_url }}/${{ github.repository }}/releases/latest/download
+        run: |
+          export SKEP_SIGNING_KEY=$RUNNER_TEMP/key.pem
+          trap 'rm -f "$SKEP_SIGNING_KEY"' EXIT
+          (umask 077 && printenv KEY >"$SKEP_SIGNING_KEY")
+          scripts/dist sign
+      - name: Publish
+        env:
+          GH_TOKEN: ${{ github.token }}
+        run: gh release create "$GITHUB_REF_NAME" --verify-tag --notes-file CHANGELOG.md target/dist/*
