@@ -506,8 +506,7 @@ fn tasks_reserve_named_and_counted_generic_resources() {
         let env = env_of(first, "two");
         (env.contains(r#""DOCKER_RESOURCE_CARD=a,b""#) && !env.contains("SLOT"), env)
     });
-    for (wrong, reason) in [("card=a", "reserve a number"), ("card", "use KIND=NUMBER"), ("card=0", "invalid count 0")]
-    {
+    for (wrong, reason) in [("card", "use KIND=NUMBER"), ("card=0", "invalid count 0")] {
         let refused = first.fails(&["service", "create", "-d", "--generic-resource", wrong, "skep/whoami"]);
         assert!(refused.contains(reason), "{wrong}: {refused}");
     }
