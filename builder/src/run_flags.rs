@@ -155,6 +155,9 @@ pub(super) fn parse_mount(text: &str, working_dir: &str) -> Result<RunMount, Str
             let (owner, mode, read_only) = (owner()?, number("mode", CACHE_MODE, 8)?, read_only == Some(true));
             let from = read(&["from"]).unwrap_or_default().to_owned();
             let source = read(&["source", "src"]).unwrap_or("/").to_owned();
+            if from.is_empty() && source != "/" {
+                return Err("unexpected key 'source' for a mount of type cache without 'from'".into());
+            }
             RunMount { target, kind: RunMountKind::Cache { id, sharing, owner, mode, read_only, from, source } }
         }
         "tmpfs" => {
