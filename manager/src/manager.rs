@@ -33,7 +33,7 @@ use crate::raft_transport::{BulkTransport, MESSAGE_LEN_MAX, RaftTransport};
 use crate::rpc::GrpcServices;
 use crate::session_server;
 use crate::snapshots;
-use crate::transport::{AcceptedConnections, Channels, Network, PeerInfo, accept};
+use crate::transport::{AcceptedConnections, Channels, Network, PeerInfo, accept, bind};
 
 /// Number of Raft heartbeat intervals that make up a follower's election timeout.
 const MISSED_HEARTBEATS: u32 = 2;
@@ -189,9 +189,8 @@ impl Manager {
             .map_err(|cause| ManagerError::Dir(config.dir.clone(), cause))?;
         let key = data_key(&config.dir, config.lock.as_ref())?;
         let channels = Channels::new(config.tls.clone());
-        let listener = TcpListener::bind(config.listen)
-            .await
-            .map_err(|cause| ManagerError::Listen { addr: config.listen, cause })?;
+        let listener =
+            bind(config.listen).await.map_err(|cause| ManagerError::Listen { addr: config.listen, cause })?;
         let raft_transport = RaftTransport::new(channels.clone(), config.bulk.clone());
         let peers = Arc::new(raft_transport.clone());
         let store = match &config.recovery_addr {

@@ -15,6 +15,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use hyper_util::rt::TokioIo;
+use nix::sys::socket::{setsockopt, sockopt};
 use skep_api::session;
 use skep_pki::{PeerIdentity, TlsError, TlsIdentity};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -50,6 +51,16 @@ const ACCEPT_QUEUE_LEN: usize = 256;
 /// Delay after a connection could not be accepted, for example because the process has no file
 /// descriptors left.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// Maximum TCP segment size in bytes. It fits every path that carries QUIC's 1200-byte datagrams.
+const SEGMENT_LEN_MAX: u32 = 1188;
+
+/// Opens the control port. Its connections use small segments in both directions, because larger
+/// ones would hang behind a link that has a small MTU and drops ICMP.
+pub(crate) async fn bind(addr: SocketAddr) -> io::Result<TcpListener> {
+    let listener = TcpListener::bind(addr).await?;
+    setsockopt(&listener, sockopt::TcpMaxSeg, &SEGMENT_LEN_MAX)?;
+    Ok(listener)
+}
 
 /// The peer of an accepted connection.
 #[derive(Clone, Debug)]
