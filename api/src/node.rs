@@ -1,6 +1,7 @@
 //! The nodes of a swarm.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
@@ -126,6 +127,10 @@ pub struct NodeDescription {
     #[added]
     #[serde(skip)]
     pub firewall_problems: Vec<String>,
+    /// The addresses that the node's network interfaces had when it started.
+    #[added]
+    #[serde(skip)]
+    pub addresses: Vec<IpAddr>,
 }
 
 /// A local volume of a node.

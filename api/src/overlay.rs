@@ -1,10 +1,10 @@
 //! The configuration of overlay networks on a node.
 //!
 //! It consists of objects, each with its own key, that managers send to the node. A node only gets
-//! the objects about networks that it uses.
+//! the peers, and the objects about networks that it uses.
 
 use std::collections::BTreeMap;
-use std::net::{Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use sha2::{Digest as _, Sha256};
 use skep_api_derive::Extensible;
@@ -136,6 +136,13 @@ pub struct Peer {
     pub endpoint: String,
     /// No longer used. Fields of encoded types cannot be removed.
     pub kernel_port: Option<u16>,
+    /// All addresses of the node that the managers know. Containers must not reach the cluster's
+    /// ports there.
+    #[added]
+    pub addresses: Vec<IpAddr>,
+    /// The TCP port of the node's manager. `None` for a worker.
+    #[added]
+    pub control_port: Option<u16>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Extensible)]

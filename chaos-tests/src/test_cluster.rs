@@ -113,6 +113,17 @@ impl TestCluster {
         run_in_namespaces(self.switch.id(), &["ip", "link", "set", "br0", "mtu", &bytes]);
     }
 
+    /// Makes the switch drop packets above `bytes` to and from host `number`, without ICMP errors.
+    /// The kernel may allow 4 more bytes, for a VLAN tag.
+    pub fn limit_path_mtu(&self, number: usize, bytes: u32) {
+        let bytes = bytes.to_string();
+        run_in_namespaces(self.switch.id(), &["ip", "link", "set", &format!("port{number}"), "mtu", &bytes]);
+        // Packets that are not segmented yet would pass at any size.
+        for host in &self.hosts {
+            run_in_namespaces(host.holder_pid(), &["ip", "link", "set", "eth0", "gso_max_segs", "1"]);
+        }
+    }
+
     /// Returns a host by its number, starting at 1.
     #[must_use]
     pub fn host(&self, number: usize) -> &Host {

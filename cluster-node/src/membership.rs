@@ -5,6 +5,7 @@ mod active;
 mod address;
 mod admission;
 mod autolock_keys;
+mod cluster_ports;
 mod events;
 mod init;
 mod join;
@@ -228,6 +229,7 @@ impl Swarm {
             }
             Ok(Some(state)) => self.start_node(state, None, None).await,
             Ok(None) => {
+                cluster_ports::release(&self.engine).await;
                 // Unmount the remaining volumes of a cluster that this node has left.
                 let volumes = self.volumes.clone();
                 tokio::spawn(async move { volumes.unmount_all(UNMOUNT_TIMEOUT).await });
@@ -358,6 +360,7 @@ impl Swarm {
         }
         self.engine.set_network_provider(None);
         self.engine.leave_provided_networks().await;
+        cluster_ports::release(&self.engine).await;
         if let Err(error) = overlay.close().await {
             tracing::warn!(%error, "cannot remove all parts of the overlay networks");
         }
@@ -504,6 +507,7 @@ impl Swarm {
             tls,
             // `ActiveNode::start` sets `data_path`, and the agent sets `csi`.
             data_path: None,
+            addresses: address::host_addrs(),
             csi: Vec::new(),
             // The agent fills in the remaining fields.
             volumes: Vec::new(),

@@ -46,8 +46,9 @@ pub use engine::{
     NetworkRef, OutputReader, PathStat, RemoveOptions, is_docker_socket, parse_link,
 };
 pub use skep_local_net::{
-    BridgeConfig, ConnectParams, DEFAULT_NETWORK, Endpoint, EndpointSpec, HOST_BINDING, Ipv4Subnet, Ipv6Subnet,
-    LocalNetwork, MTU, MacAddress, NetworkProvider, Parent, ProvidedNetwork, ProviderEndpoint, ProviderFuture,
+    BridgeConfig, ClusterPorts, ConnectParams, DEFAULT_NETWORK, Endpoint, EndpointSpec, HOST_BINDING, Ipv4Subnet,
+    Ipv6Subnet, LocalNetwork, MTU, MacAddress, NetworkProvider, Parent, ProvidedNetwork, ProviderEndpoint,
+    ProviderFuture,
 };
 pub use sys::{HeapTrimmer, host_name, memory_total, release_code_pages, reset_time_slice, set_short_time_slice};
 pub use uninstall::Uninstaller;

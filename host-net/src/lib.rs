@@ -4,6 +4,7 @@
 //!
 //! This crate makes no decisions. Its callers know which interfaces and rules there should be.
 
+pub mod conntrack;
 mod features;
 pub mod firewall;
 mod ipv6;

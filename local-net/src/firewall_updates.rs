@@ -4,15 +4,26 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
+use skep_api::port::Protocol;
+use skep_host_net::conntrack::UdpForwards;
 use skep_host_net::nfnetlink::{Batch, commit};
+use skep_host_net::nftables::{Family, Table};
 use skep_host_net::{firewall, has_ipv6};
 
 use crate::lease::AddressLease;
-use crate::ruleset::ruleset;
+use crate::ruleset::{published, ruleset};
 use crate::{LocalNetwork, Networks, forwarder, v6};
 
 /// The host's network interface that connects it to the overlay networks of the swarm.
-const CLUSTER_DEVICE: &str = "skep-mesh";
+pub(super) const CLUSTER_DEVICE: &str = "skep-mesh";
+
+/// What the daemon has last written to the kernel. The default value means that it is unknown.
+#[derive(Debug, Default)]
+pub(super) struct WrittenRules {
+    udp_forwards: UdpForwards,
+    /// The tables that keep containers away from the cluster's ports.
+    pub(super) cluster_tables: Option<Vec<Table>>,
+}
 
 impl Networks {
     pub(super) async fn write_rules(&self) -> io::Result<()> {
@@ -21,7 +32,8 @@ impl Networks {
 
     /// Replaces all firewall rules, in the same transaction as the changes in `batch`.
     pub(super) async fn write_rules_after(&self, mut batch: Batch) -> io::Result<()> {
-        let _guard = self.rules.lock().await;
+        let mut written = self.rules.lock().await;
+        self.write_cluster_tables(&mut written).await?;
         let (mut networks, leases) = (self.all().clone(), self.leases().clone());
         // Traffic of `macvlan` networks does not pass the host's firewall.
         networks.retain(|_, network| network.parent.is_none());
@@ -29,6 +41,12 @@ impl Networks {
             table.replace(&mut batch);
         }
         tokio::task::spawn_blocking(|| commit(batch)).await.map_err(io::Error::other)??;
+        let now = udp_forwards(&networks, &leases);
+        let before = std::mem::replace(&mut written.udp_forwards, now.clone());
+        let deleted = tokio::task::spawn_blocking(move || now.delete_stale_connections(&before)).await;
+        if let Err(error) = deleted.map_err(io::Error::other).flatten() {
+            tracing::warn!(%error, "cannot remove stale conntrack entries: UDP senders may not reach published ports");
+        }
         let devices = devices(&networks);
         if *self.allowed_in_firewalls.lock().expect("no thread panics while holding the lock") != devices {
             self.update_other_firewalls(devices).await;
@@ -76,6 +94,17 @@ impl Networks {
             if self.has_port_proxy { forwarder::forwards(networks, leases, has_ipv6()) } else { BTreeSet::new() };
         self.forwarder.set(forwards).await;
     }
+}
+
+/// Returns where the rules send the packets to published UDP ports.
+fn udp_forwards(networks: &BTreeMap<String, LocalNetwork>, leases: &BTreeMap<String, AddressLease>) -> UdpForwards {
+    let mut forwards = UdpForwards::default();
+    for (family, rules) in [(Family::V4, published(networks, leases)), (Family::V6, v6::published(networks, leases))] {
+        for (port, target) in rules.forwarded.into_iter().filter(|(port, _)| port.protocol == Protocol::Udp) {
+            forwards.insert(family, port.single_address(), Some(port.host_port), vec![target]);
+        }
+    }
+    forwards
 }
 
 /// Returns the host's network interfaces that connect it to containers: the bridges, and the

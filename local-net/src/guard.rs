@@ -9,6 +9,7 @@ use skep_host_net::nfnetlink::PacketFilter;
 use skep_host_net::nftables::{Family, table_exists};
 
 use super::Networks;
+use super::firewall_updates::WrittenRules;
 use super::lease::AddressLease;
 use super::ruleset::TABLE;
 
@@ -51,6 +52,9 @@ pub async fn guard<T: Send + Sync + 'static>(owner: Weak<T>, networks: fn(&T) ->
         }
         let Some(owner) = owner.upgrade() else { return };
         networks(&owner).allow_in_other_firewalls().await;
+        if let Err(error) = networks(&owner).restore_cluster_tables().await {
+            tracing::error!(%error, "cannot restore the firewall rules that protect the cluster's ports");
+        }
         match networks(&owner).restore_rules().await {
             Ok(true) => {
                 tracing::warn!("restored the firewall rules of local networks: another program had deleted them")
@@ -80,6 +84,8 @@ impl Networks {
         };
         let exists = tokio::task::spawn_blocking(check).await.map_err(io::Error::other)??;
         if !exists {
+            // UDP flows that started without the rules lead to the wrong place.
+            *self.rules.lock().await = WrittenRules::default();
             self.write_rules().await?;
         }
         Ok(!exists)

@@ -4,6 +4,7 @@
 //! This crate also allocates addresses, provides DNS, and publishes ports. All firewall rules are
 //! in nftables tables that are always replaced as a whole.
 
+mod cluster_ports;
 mod endpoint;
 mod firewall_updates;
 mod forwarder;
@@ -37,11 +38,13 @@ use skep_name_server::NameServers;
 use tokio::sync::watch;
 
 use crate::endpoint::interface_name;
+use crate::firewall_updates::WrittenRules;
 use crate::forwarder::{PortProxy, host_port_problem};
 use crate::lease::{AddressLease, LeasedEndpoint, pick_ports};
 use crate::names::LinksByNetwork;
 use crate::ruleset::TABLE;
 
+pub use cluster_ports::ClusterPorts;
 pub use endpoint::{Endpoint, EndpointSpec, MacAddress, ProviderEndpoint};
 pub use forwarder::forward_main;
 pub use guard::guard;
@@ -84,7 +87,9 @@ pub struct Networks {
     /// id.
     indexes: tokio::sync::Mutex<BTreeMap<String, u32>>,
     /// Held while firewall rules are written.
-    rules: tokio::sync::Mutex<()>,
+    rules: tokio::sync::Mutex<WrittenRules>,
+    /// The ports that containers must not reach. `None` outside of a cluster.
+    cluster_ports: Mutex<Option<ClusterPorts>>,
     names: tokio::sync::Mutex<NameServers<String>>,
     /// The external DNS servers by container id.
     resolvers: Mutex<BTreeMap<String, Vec<String>>>,
@@ -120,6 +125,7 @@ impl Networks {
         let mut all = BTreeMap::from([(default.id.clone(), default)]);
         all.extend(records::load_all(&dir).into_iter().map(|network| (network.id.clone(), network)));
         Ok(Self {
+            cluster_ports: Mutex::new(cluster_ports::load(&dir)),
             dir,
             netns_dir,
             all: Mutex::new(all),

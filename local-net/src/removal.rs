@@ -10,8 +10,8 @@ use skep_host_net::nfnetlink::{Batch, PacketFilter};
 use skep_host_net::nftables::{self, Family};
 use skep_host_net::{Netlink, firewall, link_index};
 
-use super::LocalNetwork;
 use super::ruleset::TABLE;
+use super::{LocalNetwork, cluster_ports};
 
 /// Removes the firewall rules of all networks and the bridges named in them. Returns the bridges
 /// that were kept because they have interfaces of other programs.
@@ -23,6 +23,9 @@ pub async fn remove_all(records: &Path) -> io::Result<Vec<String>> {
         if nftables::table_exists(&filter, family, TABLE)? {
             devices.extend(nftables::device_names(&filter, family, TABLE)?);
             nftables::delete_table(family, TABLE, &mut batch);
+        }
+        if nftables::table_exists(&filter, family, cluster_ports::TABLE)? {
+            nftables::delete_table(family, cluster_ports::TABLE, &mut batch);
         }
     }
     filter.commit(batch)?;

@@ -40,8 +40,8 @@ impl FamilyConfig {
 /// Rules for published ports.
 #[derive(Default)]
 pub(super) struct PortRules {
-    /// DNAT rules that forward ports of the host to containers.
-    pub(super) forwarded: Vec<Rule>,
+    /// The ports of the host that DNAT rules forward to containers.
+    pub(super) forwarded: Vec<(PublishedPort, DnatTarget)>,
     /// Rules that allow access to ports at the containers' own addresses.
     pub(super) opened: Vec<Rule>,
 }
@@ -111,7 +111,8 @@ pub(super) fn table(
     }
     let mut table = Table::new(family, TABLE);
     let to_published = || vec![vec![IsToThisHost, Jump("publish")]];
-    table.chain("publish", [unpublished, published.forwarded].concat());
+    let forwarded = published.forwarded.iter().map(|(port, target)| dnat_rule(port, *target));
+    table.chain("publish", unpublished.into_iter().chain(forwarded).collect());
     table.hook("direct", Hook::filter(HookPoint::Prerouting, -300), direct);
     table.hook("prerouting", Hook::nat(HookPoint::Prerouting, -100), to_published());
     table.hook("output", Hook::nat(HookPoint::Output, -100), to_published());
@@ -208,7 +209,10 @@ impl NetworkRules {
     }
 }
 
-fn published(networks: &BTreeMap<String, LocalNetwork>, leases: &BTreeMap<String, AddressLease>) -> PortRules {
+pub(super) fn published(
+    networks: &BTreeMap<String, LocalNetwork>,
+    leases: &BTreeMap<String, AddressLease>,
+) -> PortRules {
     let mut published = PortRules::default();
     for lease in leases.values() {
         let external = |network: &str| networks.get(network).filter(|network| !network.internal);
@@ -225,14 +229,14 @@ fn published(networks: &BTreeMap<String, LocalNetwork>, leases: &BTreeMap<String
                 (None, Some((_, address))) => DnatTarget { address: address.into(), port: Some(port.container_port) },
                 (None, None) => continue,
             };
-            published.forwarded.push(dnat_rule(port, target));
+            published.forwarded.push((port.clone(), target));
         }
     }
     published
 }
 
 /// Returns the rule that forwards a port of the host.
-pub(super) fn dnat_rule(port: &PublishedPort, target: DnatTarget) -> Rule {
+fn dnat_rule(port: &PublishedPort, target: DnatTarget) -> Rule {
     let at = port.single_address().map(|address| to(address.into()));
     let rest = [
         Expression::Is(Field::Protocol, Value::Protocol(port.protocol.number())),

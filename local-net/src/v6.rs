@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use skep_host_net::nftables::{self, DnatTarget, Expression, Field, Table, Value};
 
 use super::lease::AddressLease;
-use super::ruleset::{FamilyConfig, PortRules, accept_rules, dnat_rule, table};
+use super::ruleset::{FamilyConfig, PortRules, accept_rules, table};
 use super::{GATEWAY_MODE_V6, GatewayMode, HOST_SOURCE_V6, LocalNetwork};
 
 /// Returns the parts of the rules that are specific to IPv6. Packets from `::1` cannot leave the
@@ -38,7 +38,10 @@ pub(super) fn ruleset(
 }
 
 /// Returns the rules for published ports of containers that have an IPv6 address.
-fn published(networks: &BTreeMap<String, LocalNetwork>, leases: &BTreeMap<String, AddressLease>) -> PortRules {
+pub(super) fn published(
+    networks: &BTreeMap<String, LocalNetwork>,
+    leases: &BTreeMap<String, AddressLease>,
+) -> PortRules {
     let mut published = PortRules::default();
     for lease in leases.values() {
         let external = |network: &str| networks.get(network).filter(|network| !network.internal);
@@ -51,7 +54,7 @@ fn published(networks: &BTreeMap<String, LocalNetwork>, leases: &BTreeMap<String
         }
         for port in lease.ports.iter().filter(|port| port.has_family(true)) {
             let target = DnatTarget { address: address.into(), port: Some(port.container_port) };
-            published.forwarded.push(dnat_rule(port, target));
+            published.forwarded.push((port.clone(), target));
         }
     }
     published

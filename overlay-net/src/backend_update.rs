@@ -148,7 +148,7 @@ mod tests {
     use skep_api::{NetworkId, NodeId, OverlayIpv6, SecretBytes, Subnet, TaskId};
 
     use super::*;
-    use crate::plan::plan;
+    use crate::plan::{Mtus, plan};
 
     const TASKS: u128 = 3;
     const THIS_NODE: NodeId = NodeId::from_u128(1);
@@ -219,7 +219,8 @@ mod tests {
         keys: &'a [SecretBytes],
     ) -> DataPlaneInputs<'a> {
         static AVOIDED: BTreeSet<NodeId> = BTreeSet::new();
-        DataPlaneInputs { own: THIS_NODE, keys, port: 1, objects, locals, indexes, avoided: &AVOIDED }
+        static MTUS: Mtus = Mtus { overlay_bytes: 1420, path_bytes: BTreeMap::new() };
+        DataPlaneInputs { own: THIS_NODE, keys, port: 1, objects, locals, indexes, avoided: &AVOIDED, mtus: &MTUS }
     }
 
     proptest! {

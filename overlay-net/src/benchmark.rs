@@ -11,7 +11,7 @@ use skep_host_net::nfnetlink::Batch;
 
 use crate::backend_update::plan_update;
 use crate::path::message::PeerIndex;
-use crate::plan::{DataPlaneConfig, DataPlaneInputs, plan};
+use crate::plan::{DataPlaneConfig, DataPlaneInputs, Mtus, plan};
 
 const THIS_NODE: NodeId = NodeId::from_u128(0);
 const NODES: u16 = 25;
@@ -58,6 +58,8 @@ impl BenchmarkCluster {
                 keys,
                 endpoint: "192.0.2.1:4789".into(),
                 kernel_port: None,
+                addresses: Vec::new(),
+                control_port: None,
             }));
         }
         let mut addresses = (u32::from(gateway) + 1..).map(Ipv4Addr::from);
@@ -98,6 +100,7 @@ impl BenchmarkCluster {
             locals: &locals,
             indexes,
             avoided: &BTreeSet::new(),
+            mtus: &Mtus::default(),
         })
     }
 
@@ -128,6 +131,7 @@ impl BenchmarkCluster {
                 locals: &locals,
                 indexes,
                 avoided: &BTreeSet::new(),
+                mtus: &Mtus::default(),
             },
             &services,
         );

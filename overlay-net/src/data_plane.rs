@@ -14,11 +14,12 @@ use skep_host_net::RuleWatch;
 use skep_host_net::nfnetlink::{Batch, PacketFilter};
 
 use crate::backend_update::BackendUpdate;
-use crate::conntrack::{ConntrackCleaner, UNASSIGNED};
+use crate::conntrack::ConntrackCleaner;
 use crate::kernel::KernelNetwork;
+use crate::path::TunnelStatus;
 use crate::path::client::DataPathClient;
 use crate::path::message::PeerIndex;
-use crate::plan::{DataPlaneConfig, LocalContainer};
+use crate::plan::{DataPlaneConfig, LocalContainer, Mtus};
 use crate::rules::{DualStackTables, MESH_TABLE, TABLE};
 
 /// The data plane of this node. It exists as long as the node needs any overlay network.
@@ -34,6 +35,7 @@ pub(crate) struct DataPlane {
     /// host's.
     filters: [Arc<PacketFilter>; 2],
     pub(crate) indexes: BTreeMap<NodeId, PeerIndex>,
+    pub(crate) mtus: Mtus,
     /// The local containers and WireGuard keys from which the applied configuration was computed.
     pub(crate) planned_for: (BTreeMap<String, LocalContainer>, Vec<SecretBytes>),
 }
@@ -52,7 +54,8 @@ impl DataPlane {
         let overlay_rules = kernel.netns().run(move || RuleWatch::open(TABLE, port)).await?;
         let host_rules = RuleWatch::open(MESH_TABLE, filters[1].port()?)?;
         let conntrack = ConntrackCleaner::start(kernel.netns().clone());
-        Ok(Self {
+        let mut data_plane = Self {
+            mtus: Mtus { overlay_bytes: kernel.mtu_bytes(), ..Mtus::default() },
             kernel,
             path,
             conntrack,
@@ -61,7 +64,17 @@ impl DataPlane {
             filters,
             indexes,
             planned_for: Default::default(),
-        })
+        };
+        // A data path process that is older than the daemon has already measured the paths.
+        let reports = data_plane.path.report().await?;
+        data_plane.update_path_mtus(&reports);
+        Ok(data_plane)
+    }
+
+    /// Stores the measured path MTUs. Returns whether they have changed.
+    pub(crate) fn update_path_mtus(&mut self, reports: &[TunnelStatus]) -> bool {
+        let now = reports.iter().filter_map(|report| Some((report.node, report.path_mtu_bytes?))).collect();
+        std::mem::replace(&mut self.mtus.path_bytes, now) != self.mtus.path_bytes
     }
 
     pub(crate) async fn apply(&mut self, desired: DataPlaneConfig, is_fresh: bool) -> io::Result<()> {
@@ -86,7 +99,11 @@ impl DataPlane {
         // Delete the conntrack entries of deleted containers. Stale entries would direct packets to
         // an unused address, or to a new container with the same address.
         let removed = self.applied.live_addresses.difference(&desired.live_addresses).copied();
-        self.conntrack.schedule(removed.chain(UNASSIGNED).collect());
+        self.conntrack.schedule(removed.collect(), desired.overlay_rules.overlay_udp_forwards());
+        let (before, now) = (self.applied.host_rules.host_udp_forwards(), desired.host_rules.host_udp_forwards());
+        if now != before {
+            delete_host_connections(move || now.delete_stale_connections(&before)).await;
+        }
         self.applied = desired;
         Ok(())
     }
@@ -97,7 +114,7 @@ impl DataPlane {
         let Some((change, batch)) = update.apply_to(&mut self.applied) else { return Ok(false) };
         self.path.change(change).await?;
         commit(&self.filters[0], batch).await?;
-        self.conntrack.schedule(UNASSIGNED.into());
+        self.conntrack.schedule(BTreeSet::new(), self.applied.overlay_rules.overlay_udp_forwards());
         Ok(true)
     }
 
@@ -113,6 +130,13 @@ impl DataPlane {
             return Err(io::Error::other("another program has changed the nftables rules"));
         }
         Ok(())
+    }
+}
+
+/// Runs `delete`, which deletes conntrack entries of the host, on a blocking thread. Logs errors.
+pub(crate) async fn delete_host_connections(delete: impl FnOnce() -> io::Result<()> + Send + 'static) {
+    if let Err(error) = tokio::task::spawn_blocking(delete).await.map_err(io::Error::other).flatten() {
+        tracing::warn!(%error, "cannot remove stale conntrack entries: UDP senders may not reach published ports");
     }
 }
 

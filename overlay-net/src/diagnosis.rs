@@ -6,12 +6,16 @@ use std::collections::BTreeMap;
 use skep_api::NodeId;
 use skep_api::overlay::{NetworkObject, NetworkObjectKey, Peer};
 
+use crate::kernel::vxlan::packet_bytes_max;
 use crate::path::TunnelStatus;
+use crate::path::mtu::udp_headers_len;
 use crate::silent_nodes::SILENCE_SECS_MAX;
 
 /// Maximum age of a handshake, in seconds. Handshakes are repeated every two minutes while packets
 /// are sent, including keepalives.
 const HANDSHAKE_SECS_MAX: u64 = 240;
+/// The datagram size that QUIC needs (RFC 9000 §14).
+const QUIC_DATAGRAM_LEN: u16 = 1200;
 
 /// The result of one diagnostic check of the overlay networks.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,18 +33,28 @@ impl DiagnosticResult {
 }
 
 /// Checks that this node has a working tunnel to each peer node listed in `objects`.
+/// `mtu_bytes` is the MTU of the overlay networks on this node.
 pub(crate) fn check_tunnels(
     own: NodeId,
     objects: &BTreeMap<NetworkObjectKey, NetworkObject>,
     reports: &[TunnelStatus],
+    mtu_bytes: u32,
 ) -> Vec<DiagnosticResult> {
     let peers = objects.values().filter_map(|object| match object {
         NetworkObject::Peer(peer) if peer.node != own => Some(peer),
         _ => None,
     });
+    let unencrypted = objects.values().filter_map(|object| match object {
+        NetworkObject::Network(network) if !network.encrypted => {
+            Some(network.mtu_bytes.unwrap_or(mtu_bytes).min(mtu_bytes))
+        }
+        _ => None,
+    });
+    let unencrypted_bytes = unencrypted.max();
     let finding = |peer: &Peer| {
         let endpoint = &peer.endpoint;
-        let problem = match reports.iter().find(|report| report.node == peer.node) {
+        let report = reports.iter().find(|report| report.node == peer.node);
+        let problem = match report {
             None => {
                 Some("the tunnel is missing: the node's address is invalid, or there are too many nodes".to_owned())
             }
@@ -60,12 +74,29 @@ pub(crate) fn check_tunnels(
                 Some(secs) if secs > HANDSHAKE_SECS_MAX => Some(format!(
                     "the last handshake with {endpoint} was {secs} s ago: check that the node is up and its UDP port open"
                 )),
-                Some(_) => None,
+                Some(_) => check_path_mtu(report),
             },
         };
-        DiagnosticResult::new(format!("tunnel to {} ({endpoint})", peer.hostname), problem)
+        let path = report.filter(|_| problem.is_none()).map(|report| describe_path(report, unencrypted_bytes));
+        DiagnosticResult::new(format!("tunnel to {} ({endpoint}){}", peer.hostname, path.unwrap_or_default()), problem)
     };
     peers.map(finding).collect()
+}
+
+fn check_path_mtu(report: &TunnelStatus) -> Option<String> {
+    let (bytes, needed) = (report.path_mtu_bytes?, QUIC_DATAGRAM_LEN + udp_headers_len(report.endpoint.ip()));
+    (bytes < needed).then(|| format!("path MTU {bytes} is too small: traffic between nodes needs at least {needed}"))
+}
+
+/// Describes the path of a tunnel. `unencrypted_bytes` is the largest MTU of an unencrypted network.
+fn describe_path(report: &TunnelStatus, unencrypted_bytes: Option<u32>) -> String {
+    let Some(bytes) = report.path_mtu_bytes else { return ", path MTU not measured yet".to_owned() };
+    let vxlan_bytes = packet_bytes_max(report.endpoint.ip(), bytes);
+    if unencrypted_bytes > Some(vxlan_bytes) {
+        format!(", path MTU {bytes}: also carries unencrypted networks with an MTU above {vxlan_bytes}")
+    } else {
+        format!(", path MTU {bytes}")
+    }
 }
 
 #[cfg(test)]
@@ -74,9 +105,22 @@ mod tests {
 
     #[track_caller]
     fn check(key: u8, handshake_secs: Option<u64>, want: &str) {
+        let problem = diagnose(key, handshake_secs, None).problem.unwrap_or_else(|| "none".into());
+        assert!(problem.contains(want), "{problem:?} should contain {want:?}");
+    }
+
+    fn diagnose(key: u8, handshake_secs: Option<u64>, path_mtu_bytes: Option<u16>) -> DiagnosticResult {
         let node = NodeId::from_u128(2);
         let (keys, endpoint) = (vec![[1; 32], [3; 32]], "10.0.0.2:4789".into());
-        let peer = Peer { node, hostname: "n2".into(), keys, endpoint, kernel_port: None };
+        let peer = Peer {
+            node,
+            hostname: "n2".into(),
+            keys,
+            endpoint,
+            kernel_port: None,
+            addresses: Vec::new(),
+            control_port: None,
+        };
         let objects = [(NetworkObjectKey::Peer(node), NetworkObject::Peer(peer))].into();
         let report = TunnelStatus {
             node,
@@ -84,12 +128,18 @@ mod tests {
             endpoint: "10.0.0.2:4789".parse().unwrap(),
             handshake_secs,
             silence_secs: 0,
+            path_mtu_bytes,
             sent_bytes: 0,
             received_bytes: 0,
         };
-        let found = check_tunnels(NodeId::from_u128(1), &objects, &[report]);
-        let problem = found[0].problem.clone().unwrap_or_else(|| "none".into());
-        assert!(problem.contains(want), "{problem:?} should contain {want:?}");
+        check_tunnels(NodeId::from_u128(1), &objects, &[report], 1420).remove(0)
+    }
+
+    #[test]
+    fn path_mtu_is_reported_and_must_carry_quic() {
+        let small = DiagnosticResult::new("tunnel to n2 (10.0.0.2:4789), path MTU 1228", None);
+        assert_eq!(diagnose(1, Some(5), Some(1228)), small);
+        assert!(diagnose(1, Some(5), Some(1227)).problem.unwrap().contains("path MTU 1227 is too small"));
     }
 
     #[test]

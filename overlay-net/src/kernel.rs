@@ -8,20 +8,20 @@
 
 pub(crate) mod fast_path;
 pub(crate) mod links;
+pub(crate) mod mtu;
 pub(crate) mod uplink;
 pub(crate) mod vxlan;
 
 use std::collections::BTreeSet;
 use std::io;
-use std::net::{Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::AsRawFd as _;
 use std::path::Path;
 use std::sync::Arc;
 
 use fast_path::{FastPath, InterNodeInterfaces};
-use futures::TryStreamExt as _;
 use links::VethManager;
-use rtnetlink::packet_route::link::{InfoData, InfoVeth, LinkAttribute, LinkFlags};
+use rtnetlink::packet_route::link::{InfoData, InfoVeth};
 use rtnetlink::packet_route::neighbour::NeighbourState;
 use rtnetlink::packet_route::route::RouteMessage;
 use rtnetlink::packet_route::rule::RuleAction;
@@ -71,7 +71,8 @@ pub(crate) struct KernelNetwork {
     tunnel_device: Option<u32>,
     vxlan: Vxlan,
     fast_path: FastPath,
-    mtu: Mtu,
+    /// The MTU of the devices to other nodes, and of containers.
+    mtu_bytes: u32,
     /// Peers and subnets whose routes this daemon has set.
     peers: BTreeSet<PeerIndex>,
     subnets: BTreeSet<IpSubnet>,
@@ -79,11 +80,12 @@ pub(crate) struct KernelNetwork {
 
 impl KernelNetwork {
     /// Creates the overlay namespace and connects it to the host's, or opens the existing one.
-    pub(crate) async fn open(netns: &Path) -> io::Result<Self> {
+    /// `address` is the address at which other nodes reach this one.
+    pub(crate) async fn open(netns: &Path, address: Option<IpAddr>) -> io::Result<Self> {
         let (netns, new) = Netns::ensure(netns).await?;
         netns.run(disable_ipv6_by_default).await?;
         let (overlay, host) = (Netlink::open_in(&netns).await?, Netlink::open()?);
-        let mtu = Mtu::from_host(host.handle()).await?;
+        let mtu_bytes = mtu::overlay_mtu_bytes(host.handle(), address).await;
         if new || link_index(overlay.handle(), UPLINK).await.is_none() {
             connect_namespaces(&host, &overlay, &netns).await.map_err(io::Error::other)?;
         }
@@ -102,14 +104,14 @@ impl KernelNetwork {
             tunnel_device: None,
             vxlan: Vxlan::default(),
             fast_path: FastPath::default(),
-            mtu,
+            mtu_bytes,
             peers,
             subnets,
         })
     }
 
-    pub(crate) const fn mtu(&self) -> Mtu {
-        self.mtu
+    pub(crate) const fn mtu_bytes(&self) -> u32 {
+        self.mtu_bytes
     }
 
     pub(crate) fn netns(&self) -> &Netns {
@@ -163,8 +165,7 @@ impl KernelNetwork {
     }
 
     async fn configure_tunnel_device(&self, handle: &Handle, tunnel_device: u32) -> Result<(), rtnetlink::Error> {
-        let link =
-            LinkUnspec::new_with_index(tunnel_device).address(mac(THIS_NODE).to_vec()).mtu(self.mtu.tunnel_bytes).up();
+        let link = LinkUnspec::new_with_index(tunnel_device).address(mac(THIS_NODE).to_vec()).mtu(self.mtu_bytes).up();
         handle.link().set(link.build()).execute().await?;
         ignore_already_exists(handle.address().add(tunnel_device, NODE_ADDRESS.into(), 32).execute().await)?;
         add_neighbour(handle, tunnel_device, BY_ADDRESS).await
@@ -206,13 +207,15 @@ impl KernelNetwork {
 
     /// Updates the VXLAN device for unencrypted networks.
     pub(crate) async fn set_vxlan(&mut self, desired: VxlanState) -> io::Result<()> {
-        self.vxlan.set(self.links.netlink(), self.links.netns(), self.mtu.vxlan_bytes, desired).await
+        let tunnel = self.tunnel_device.ok_or_else(|| io::Error::other("the tunnel device does not exist"))?;
+        self.vxlan.set(self.links.netlink(), self.links.netns(), tunnel, desired).await
     }
 
     /// Updates the addresses that may use the fast path. Packets of all other addresses pass
     /// through the nftables rules.
     pub(crate) async fn set_fast_path(&mut self, desired: &FastPathState) {
-        let out = InterNodeInterfaces { tunnel: self.tunnel_device, vxlan: self.vxlan.index(), mtu: self.mtu };
+        let out =
+            InterNodeInterfaces { tunnel: self.tunnel_device, vxlan: self.vxlan.index(), mtu_bytes: self.mtu_bytes };
         self.fast_path.set(&self.links, out, desired).await;
     }
 
@@ -347,48 +350,4 @@ fn set_sysctls(sysctls: &[(&str, &str)]) -> io::Result<()> {
         }
     }
     Ok(())
-}
-
-/// The maximum size of packets to other nodes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Mtu {
-    pub(crate) tunnel_bytes: u32,
-    pub(crate) vxlan_bytes: u32,
-}
-
-impl Mtu {
-    /// Subtracts the overhead of tunnels (80 bytes for IPv6, UDP and encryption) and of VXLAN (70
-    /// bytes, also with IPv6) from the MTU of the host.
-    async fn from_host(host: &Handle) -> io::Result<Self> {
-        const TUNNEL_LEN: u32 = 80;
-        const VXLAN_LEN: u32 = 70;
-        let host = host_mtu_bytes(host).await.map_err(io::Error::other)?.max(576 + TUNNEL_LEN);
-        Ok(Self { tunnel_bytes: host - TUNNEL_LEN, vxlan_bytes: host - VXLAN_LEN })
-    }
-}
-
-/// Returns the smallest MTU of all interfaces that may connect to other nodes.
-async fn host_mtu_bytes(host: &Handle) -> Result<u32, rtnetlink::Error> {
-    const ETHERNET_MTU: u32 = 1500;
-    let mut links = host.link().get().execute();
-    let mut smallest = None;
-    while let Some(link) = links.try_next().await? {
-        let name = link.attributes.iter().find_map(|attribute| match attribute {
-            LinkAttribute::IfName(name) => Some(name.as_str()),
-            _ => None,
-        });
-        let mtu = link.attributes.iter().find_map(|attribute| match attribute {
-            LinkAttribute::Mtu(bytes) => Some(*bytes),
-            _ => None,
-        });
-        let up = link.header.flags.contains(LinkFlags::Up);
-        // Ignore the MTU of loopback and container interfaces, which do not lead to other nodes.
-        let ignored = ["lo", "skep", "docker", "veth", "br-", "skv"]
-            .iter()
-            .any(|prefix| name.is_none_or(|name| name.starts_with(prefix)));
-        if let Some(mtu) = mtu.filter(|_| up && !ignored) {
-            smallest = Some(smallest.map_or(mtu, |before: u32| before.min(mtu)));
-        }
-    }
-    Ok(smallest.unwrap_or(ETHERNET_MTU))
 }

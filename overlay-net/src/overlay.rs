@@ -2,6 +2,7 @@
 //! containers from the worker, and keeps the kernel and the data path process up to date.
 
 mod containers;
+mod diagnose;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -11,23 +12,23 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use std::{fs, io};
 
-use skep_api::overlay::{Digests, NetworkObject, NetworkObjectKey, OverlayNetwork};
+use skep_api::overlay::{Digests, NetworkObject, NetworkObjectKey, OverlayNetwork, Peer};
 use skep_api::port::{PortConfig, Protocol};
 use skep_api::{NetworkId, NodeId, SecretBytes};
+use skep_host_net::conntrack::{Connection, delete_connections};
 use skep_host_net::{has_ipv6, nfnetlink};
 use skep_name_server::Zone;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::backend_update::{PendingChanges, plan_update};
-use crate::data_plane::{DataPlane, assign_peer_indexes, load_indexes, save_indexes};
-use crate::diagnosis::{DiagnosticResult, check_tunnels};
+use crate::conntrack::UNASSIGNED;
+use crate::data_plane::{DataPlane, assign_peer_indexes, delete_host_connections, load_indexes, save_indexes};
 use crate::kernel::KernelNetwork;
 use crate::keys::KeyRing;
 use crate::path::client::{DataPathClient, terminate_process};
-use crate::path::message::PeerIndex;
 use crate::path::{DataPathConfig, TunnelStatus};
-use crate::plan::{DataPlaneInputs, HostPublishedPort, LocalContainer, NetworkAddress, plan};
+use crate::plan::{DataPlaneInputs, HostPublishedPort, LocalContainer, NetworkAddress, own_address, plan};
 use crate::rules::delete_host_tables;
 use crate::silent_nodes::UnresponsiveNodes;
 
@@ -122,6 +123,7 @@ pub struct Overlay {
     /// Revision of the network state that the managers have announced.
     announced_revision: watch::Sender<u64>,
     unreachable: watch::Sender<BTreeSet<NodeId>>,
+    peers: watch::Sender<Vec<Peer>>,
     data_plane: tokio::sync::Mutex<Option<DataPlane>>,
 }
 
@@ -145,6 +147,7 @@ impl Overlay {
             applied_revision: watch::channel(0).0,
             announced_revision: watch::channel(0).0,
             unreachable: watch::Sender::default(),
+            peers: watch::Sender::default(),
             data_plane: tokio::sync::Mutex::default(),
         }))
     }
@@ -198,6 +201,12 @@ impl Overlay {
     #[must_use]
     pub fn unreachable(&self) -> watch::Receiver<BTreeSet<NodeId>> {
         self.unreachable.subscribe()
+    }
+
+    /// Returns a watch of all nodes of the cluster. It is empty until a manager has sent them.
+    #[must_use]
+    pub fn peers(&self) -> watch::Receiver<Vec<Peer>> {
+        self.peers.subscribe()
     }
 
     fn inputs(&self) -> MutexGuard<'_, DesiredOverlayState> {
@@ -266,6 +275,14 @@ impl Overlay {
             inputs_now.changed.record(inputs_now.objects.get(&object.key()), &object);
             inputs_now.objects.insert(object.key(), object);
         }
+        // Peers have the lowest keys.
+        let peers = inputs.objects.values().map_while(|object| match object {
+            NetworkObject::Peer(peer) => Some(peer),
+            _ => None,
+        });
+        if !peers.clone().eq(self.peers.borrow().iter()) {
+            self.peers.send_replace(peers.cloned().collect());
+        }
         inputs.revision = update.revision;
         drop(inputs);
         self.announced_revision.send_replace(update.revision);
@@ -298,7 +315,7 @@ impl Overlay {
     }
 
     /// Returns false if the overlay networks must be reconfigured, because their configuration was
-    /// damaged or the set of reachable nodes has changed.
+    /// damaged, or the set of reachable nodes or a path MTU has changed.
     async fn is_up_to_date(&self) -> bool {
         let mut guard = self.data_plane.lock().await;
         let Some(data_plane) = guard.as_mut() else { return true };
@@ -307,7 +324,13 @@ impl Overlay {
             Err(error) => Err(error),
         };
         match audited {
-            Ok(reports) => !self.update_silent_nodes(&reports),
+            Ok(reports) => {
+                let has_new_mtu = data_plane.update_path_mtus(&reports);
+                if has_new_mtu {
+                    self.inputs().changed = PendingChanges::Other;
+                }
+                !self.update_silent_nodes(&reports) && !has_new_mtu
+            }
             Err(error) => {
                 tracing::warn!(%error, "repairing the overlay networks");
                 *guard = None;
@@ -387,7 +410,7 @@ impl Overlay {
             if data_plane.planned_for != (inputs.locals.clone(), keys.clone()) {
                 return Ok(None);
             }
-            let plan_input = self.plan_input(&keys, &inputs.objects, &inputs.locals, &data_plane.indexes);
+            let plan_input = self.plan_input(&keys, &inputs.objects, &inputs.locals, data_plane);
             let plan_input = DataPlaneInputs { avoided: &inputs.silent_nodes.avoided, ..plan_input };
             let Some(backend_update) = plan_update(&plan_input, &services) else {
                 return Ok(None);
@@ -415,13 +438,12 @@ impl Overlay {
         let is_fresh = data_plane.is_none();
         let data_plane = match data_plane {
             Some(data_plane) => data_plane,
-            None => data_plane.insert(self.set_up().await?),
+            None => data_plane.insert(self.set_up(own_address(objects, self.config.node)).await?),
         };
         assign_peer_indexes(&mut data_plane.indexes, objects, self.config.node);
         save_indexes(&self.indexes_file(), &data_plane.indexes)?;
         let keys = self.keys().keys().to_vec();
-        let desired =
-            plan(&DataPlaneInputs { avoided, ..self.plan_input(&keys, objects, locals, &data_plane.indexes) });
+        let desired = plan(&DataPlaneInputs { avoided, ..self.plan_input(&keys, objects, locals, data_plane) });
         data_plane.apply(desired, is_fresh).await?;
         data_plane.planned_for = (locals.clone(), keys);
         Ok(())
@@ -432,16 +454,16 @@ impl Overlay {
         keys: &'a [SecretBytes],
         objects: &'a BTreeMap<NetworkObjectKey, NetworkObject>,
         locals: &'a BTreeMap<String, LocalContainer>,
-        indexes: &'a BTreeMap<NodeId, PeerIndex>,
+        DataPlane { indexes, mtus, .. }: &'a DataPlane,
     ) -> DataPlaneInputs<'a> {
         let OverlayConfig { node: own, port, .. } = self.config;
-        DataPlaneInputs { own, keys, port, objects, locals, indexes, avoided: &NO_NODES }
+        DataPlaneInputs { own, keys, port, objects, locals, indexes, avoided: &NO_NODES, mtus }
     }
 
-    async fn set_up(&self) -> io::Result<DataPlane> {
+    async fn set_up(&self, address: Option<IpAddr>) -> io::Result<DataPlane> {
         fs::create_dir_all(&self.config.run_dir)?;
         let netns = self.netns_path();
-        let mut kernel = KernelNetwork::open(&netns).await?;
+        let mut kernel = KernelNetwork::open(&netns, address).await?;
         let OverlayConfig { port, queues, .. } = self.config;
         let config = DataPathConfig { netns, socket: self.config.run_dir.join("datapath.sock"), port, queues };
         let (mut path, mut new) = DataPathClient::open(&self.config.program, &self.config.run_dir, &config).await?;
@@ -482,49 +504,6 @@ impl Overlay {
         self.config.run_dir.join("peers.json")
     }
 
-    /// Checks the overlay networks of this node, and returns the result of each check.
-    pub async fn diagnose(&self) -> Vec<DiagnosticResult> {
-        let (objects, revision) = {
-            let inputs = self.inputs();
-            (inputs.objects.clone(), inputs.revision)
-        };
-        let applied = *self.applied_revision.borrow();
-        let problem = (applied < revision).then(|| {
-            format!("this node still uses outdated network configuration (revision {applied}): see the daemon's log")
-        });
-        let mut findings = vec![DiagnosticResult::new(
-            format!("network configuration received from the managers (revision {revision})"),
-            problem,
-        )];
-        let digests: Digests = objects.values().collect();
-        findings.extend(objects.values().filter_map(|object| match object {
-            NetworkObject::Network(OverlayNetwork { id, name, .. }) => {
-                Some(DiagnosticResult::new(format!("network {name}, digest {:016x}", digests.of(Some(*id))), None))
-            }
-            _ => None,
-        }));
-        let mut data_plane = self.data_plane.lock().await;
-        let Some(data_plane) = data_plane.as_mut() else {
-            let needed = objects.keys().any(|key| matches!(key, NetworkObjectKey::Network(_)));
-            let problem =
-                needed.then(|| "the networks are not set up yet: see the daemon's log if this persists".to_owned());
-            findings.push(DiagnosticResult::new("networks of this node", problem));
-            return findings;
-        };
-        let audited = data_plane
-            .audit()
-            .await
-            .err()
-            .map(|error| format!("{error}: the daemon will try to repair the overlay networks in a few seconds"));
-        findings.push(DiagnosticResult::new("nftables rules, tunnel device and data path process", audited));
-        match data_plane.path.report().await {
-            Ok(reports) => findings.extend(check_tunnels(self.config.node, &objects, &reports)),
-            Err(error) => findings.push(DiagnosticResult::new("tunnels", Some(error.to_string()))),
-        }
-        findings.extend(data_plane.kernel.describe_fast_path().map(|path| DiagnosticResult::new(path, None)));
-        findings
-    }
-
     /// Deletes all overlay networks from this node, because it leaves the cluster.
     pub async fn close(&self) -> io::Result<()> {
         let mut data_plane = self.data_plane.lock().await;
@@ -553,6 +532,8 @@ pub async fn remove(run_dir: &Path) -> io::Result<()> {
     terminate_process(&socket).await;
     KernelNetwork::remove(&run_dir.join("netns")).await?;
     tokio::task::spawn_blocking(|| nfnetlink::commit(delete_host_tables())).await.map_err(io::Error::other)??;
+    let is_forwarded = |connection: &Connection| UNASSIGNED.contains(&connection.translated_destination.ip());
+    delete_host_connections(move || delete_connections(is_forwarded)).await;
     for file in [socket, run_dir.join("peers.json")] {
         // Ignore errors: the file may never have been created.
         drop(fs::remove_file(file));

@@ -5,9 +5,11 @@
 mod batch_socket;
 pub(crate) mod batches;
 pub(crate) mod client;
+mod fit;
 mod frame;
 mod merge;
 pub(crate) mod message;
+pub(crate) mod mtu;
 pub(crate) mod peers;
 mod queue;
 pub(crate) mod traffic;

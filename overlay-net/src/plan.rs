@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
-use devices::{fast_path_state, remote_addresses, vxlan_state};
+use devices::{fast_path_state, vxlan_state};
 use skep_api::overlay::{
     NetworkObject, NetworkObjectKey, OverlayAttachment, OverlayNetwork, OverlayService, OverlayTask, Peer,
     ServiceNetwork,
@@ -18,6 +18,7 @@ use skep_api::{AttachmentId, IpSubnet, NetworkId, NodeId, SecretBytes, ServiceId
 use skep_host_net::nftables::{Chain, DnatTarget, Family, Table, Value};
 use skep_name_server::Zone;
 
+use crate::kernel::mtu::OVERHEAD_BYTES;
 use crate::kernel::vxlan::{self, VxlanState};
 use crate::path::message::{ContainerDns, DataPathState, DnsZoneKey, PeerConfig, PeerIndex};
 use crate::path::peers::mac;
@@ -82,6 +83,14 @@ pub(crate) struct DataPlaneInputs<'a> {
     /// Nodes that do not answer. Their tasks only receive connections if no other node has tasks of
     /// the same service.
     pub(crate) avoided: &'a BTreeSet<NodeId>,
+    pub(crate) mtus: &'a Mtus,
+}
+
+/// The MTU of the overlay networks on this node, and the measured path MTUs to other nodes.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Mtus {
+    pub(crate) overlay_bytes: u32,
+    pub(crate) path_bytes: BTreeMap<NodeId, u16>,
 }
 
 impl DataPlaneInputs<'_> {
@@ -182,6 +191,12 @@ impl DataPlaneInputs<'_> {
     }
 }
 
+/// Returns the address at which other nodes reach the data path of the node `own`.
+pub(crate) fn own_address(objects: &BTreeMap<NetworkObjectKey, NetworkObject>, own: NodeId) -> Option<IpAddr> {
+    let NetworkObject::Peer(peer) = objects.get(&NetworkObjectKey::Peer(own))? else { return None };
+    peer.endpoint.parse().ok().map(|endpoint: SocketAddr| endpoint.ip())
+}
+
 /// Converts the IPv4 address `host` to the same container's address in `family`. Returns `None` if
 /// the network does not support this family.
 fn address_in(family: Family, network: &OverlayNetwork, host: Ipv4Addr) -> Option<IpAddr> {
@@ -238,17 +253,19 @@ pub(crate) fn plan(input: &DataPlaneInputs<'_>) -> DataPlaneConfig {
 }
 
 fn data_path_state(input: &DataPlaneInputs<'_>, backends: &Backends) -> DataPathState {
-    let peers = input
-        .peers()
-        .map(|(index, peer, endpoint)| (index, PeerConfig { node: peer.node, keys: peer.keys.clone(), endpoint }));
-    let encrypted = || input.networks().filter(|network| network.encrypted);
+    let path_mtu_bytes_max = u16::try_from(input.mtus.overlay_bytes + OVERHEAD_BYTES).unwrap_or(u16::MAX);
+    let peers = input.peers().map(|(index, peer, endpoint)| {
+        (index, PeerConfig { node: peer.node, keys: peer.keys.clone(), endpoint, path_mtu_bytes_max })
+    });
+    // Unencrypted networks also use the tunnel to a peer if the path is too small for VXLAN.
+    let remote = input.container_addresses().filter(|(node, ..)| *node != input.own);
     let zones = input.networks().filter(|network| !network.ingress);
     DataPathState {
         keys: input.keys.to_vec(),
         peers: peers.collect(),
-        addresses: remote_addresses(input, |network| network.encrypted).collect(),
-        subnets: encrypted().flat_map(|network| for_each_family(network, subnet_in)).collect(),
-        gateways: encrypted().flat_map(|network| for_each_family(network, gateway_in)).collect(),
+        addresses: remote.filter_map(|(node, _, address)| Some((address, *input.indexes.get(&node)?))).collect(),
+        subnets: input.networks().flat_map(|network| for_each_family(network, subnet_in)).collect(),
+        gateways: input.networks().flat_map(|network| for_each_family(network, gateway_in)).collect(),
         ingress: input
             .networks()
             .filter(|network| network.ingress)

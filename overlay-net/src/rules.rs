@@ -9,10 +9,11 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use skep_api::IpSubnet;
 use skep_api::port::Protocol;
+use skep_host_net::conntrack::UdpForwards;
 use skep_host_net::has_ipv6;
 use skep_host_net::nfnetlink::{Batch, PacketFilter};
 use skep_host_net::nftables::{
-    Chain, DnatTarget, Expression, Family, Field, Hook, HookPoint, MapKind, Table, Value, delete_table,
+    Chain, DnatTarget, Expression, Family, Field, Hook, HookPoint, MapKind, Table, UDP, Value, delete_table,
 };
 
 use crate::kernel::uplink::{MESH_DEVICE, UPLINK, overlay_address};
@@ -60,6 +61,49 @@ impl DualStackTables {
         }
         Ok(batch)
     }
+
+    /// Returns where the tables of the host's namespace send UDP packets.
+    pub(crate) fn host_udp_forwards(&self) -> UdpForwards {
+        let mut forwards = UdpForwards::default();
+        for table in std::iter::once(&self.v4).chain(&self.v6) {
+            let target = DnatTarget { address: overlay_address(table.family), port: None };
+            for (key, _) in elements(table, "published").chain(elements(table, "published_at")) {
+                let (address, port) = match key[..] {
+                    [Value::Protocol(UDP), Value::Port(port)] => (None, port),
+                    [Value::Address(address), Value::Protocol(UDP), Value::Port(port)] => (Some(address), port),
+                    _ => continue,
+                };
+                forwards.insert(table.family, address, Some(port), vec![target]);
+            }
+        }
+        forwards
+    }
+
+    /// Returns where the tables of the overlay namespace send UDP packets.
+    pub(crate) fn overlay_udp_forwards(&self) -> UdpForwards {
+        let mut forwards = UdpForwards::default();
+        for table in std::iter::once(&self.v4).chain(&self.v6) {
+            for (key, value) in elements(table, "published").chain(elements(table, "vip_chains")) {
+                let (address, port) = match key[..] {
+                    [Value::Protocol(UDP), Value::Port(port)] => (overlay_address(table.family), Some(port)),
+                    [Value::Address(vip)] => (vip, None),
+                    _ => continue,
+                };
+                if let Some(Value::Goto(name)) = value
+                    && let Some(chain) = table.chains.get(name)
+                    && let Some(Expression::DestinationNat(targets)) = chain.rules.iter().flatten().last()
+                {
+                    forwards.insert(table.family, Some(address), port, targets.clone());
+                }
+            }
+        }
+        forwards
+    }
+}
+
+/// Returns the elements of a set or map, if the table has it.
+fn elements<'a>(table: &'a Table, set: &str) -> impl Iterator<Item = (&'a Vec<Value>, &'a Option<Value>)> + use<'a> {
+    table.sets.get(set).into_iter().flat_map(|set| &set.elements)
 }
 
 /// Returns the changes that delete the tables in the host's namespace, if they exist.

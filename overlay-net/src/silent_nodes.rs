@@ -80,6 +80,7 @@ mod tests {
             endpoint: "10.0.0.2:4789".parse().unwrap(),
             handshake_secs: None,
             silence_secs,
+            path_mtu_bytes: None,
             sent_bytes: 0,
             received_bytes: 0,
         };

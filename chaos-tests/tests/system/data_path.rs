@@ -20,7 +20,7 @@ pub(crate) fn pid_of(host: &Host, task: &str) -> u32 {
 
 /// Sends a large datagram and a TCP stream from one container to another. Panics unless both arrive
 /// unchanged.
-fn assert_data_arrives(from: u32, to: u32, address: IpAddr) {
+pub(crate) fn assert_data_arrives(from: u32, to: u32, address: IpAddr) {
     assert_datagram_arrives(from, to, address);
     assert_stream_arrives(from, to, address);
 }
@@ -81,7 +81,7 @@ fn large_datagrams_and_streams_arrive_with_any_mtu() {
     require_root!();
     let cluster = TestCluster::new(2);
     let (first, second) = (cluster.host(1), cluster.host(2));
-    for (mtu, encrypted) in [(1500, true), (9000, true), (1500, false), (9000, false)] {
+    for (mtu, encrypted) in [(1500, true), (9000, true), (1500, false), (9000, false), (1280, true), (1280, false)] {
         cluster.set_mtu(mtu);
         cluster.hosts().for_each(Host::start_daemon);
         cluster.form_swarm(1);
@@ -91,7 +91,7 @@ fn large_datagrams_and_streams_arrive_with_any_mtu() {
         let link = first.inside("a", &["ip", "-o", "link", "show", "eth0"]);
         let container_mtu =
             link.split_once("mtu ").and_then(|(_, rest)| rest.split(' ').next()?.parse::<u32>().ok()).unwrap();
-        assert!(container_mtu < mtu && container_mtu > mtu - 100, "MTU {mtu}, encrypted {encrypted}: {container_mtu}");
+        assert_eq!(container_mtu, (mtu - 80).max(1280), "MTU {mtu}, encrypted {encrypted}");
         let addresses = second.inside("a", &["hostname", "-I"]);
         let addresses: Vec<IpAddr> = addresses.split_whitespace().map(|text| text.parse().unwrap()).collect();
         assert_eq!(addresses.len(), 2, "one IPv4 and one IPv6 address: {addresses:?}");
@@ -207,7 +207,7 @@ fn data_path_encrypts_connections_in_parallel_queues() {
 }
 
 /// Creates a network and a global service in it. Waits until each node runs a task.
-fn create_global_service(manager: &Host, name: &str, network: &str, options: &[&str]) {
+pub(crate) fn create_global_service(manager: &Host, name: &str, network: &str, options: &[&str]) {
     manager.ok(&[&["network", "create", "-d", "overlay", "--attachable"], options, &[network]].concat());
     manager.ok(&["service", "create", "-d", "--name", name, "--mode", "global", "--network", network, "skep/whoami"]);
     let nodes = manager.ok(&["node", "ls", "-q"]).lines().count();

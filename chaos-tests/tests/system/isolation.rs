@@ -1,6 +1,7 @@
 //! Tests that forged source addresses and the ingress network do not get around network isolation.
 
-use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::io::ErrorKind;
+use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
 use skep_chaos_tests::{Host, LIMIT, TestCluster, require_root, wait_until, within_network_of};
@@ -97,4 +98,90 @@ fn services_cannot_reach_each_other_through_the_ingress_network() {
         (published.recv(&mut [0; 16]).is_ok(), String::new())
     });
     assert!(private.recv(&mut [0; 16]).is_err(), "a port that is not published is reachable");
+}
+
+/// Returns whether a packet from the network of process `pid` is refused.
+fn is_refused(pid: u32, protocol: &str, to: SocketAddr) -> bool {
+    let wait = Duration::from_millis(300);
+    let sent = within_network_of(pid, || match protocol {
+        "tcp" => TcpStream::connect_timeout(&to, wait).map(drop),
+        _ => {
+            let socket = UdpSocket::bind(if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })?;
+            socket.connect(to)?;
+            socket.set_read_timeout(Some(wait))?;
+            socket.send(b"hello")?;
+            socket.recv(&mut [0; 16]).map(drop)
+        }
+    });
+    sent.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
+}
+
+#[test]
+fn containers_cannot_reach_the_ports_of_any_node() {
+    require_root!();
+    let cluster = TestCluster::new(3);
+    let [manager, worker, outsider] = [1, 2, 3].map(|number| cluster.host(number));
+    for (number, host) in (1..).zip(cluster.hosts()) {
+        let script = format!(
+            "ip addr add 10.78.0.{number}/24 dev eth0 && ip addr add fd77::{number}/64 dev eth0 nodad && \
+             sysctl net.ipv4.icmp_ratelimit=0 net.ipv6.icmp.ratelimit=0"
+        );
+        assert!(host.exec("sh", &["-c", &script]).success);
+    }
+    [manager, worker].into_iter().for_each(Host::start_daemon);
+    let addresses = ["--advertise-addr", manager.addr(), "--listen-addr", "[::]:3377", "--data-path-port", "5789"];
+    manager.ok(&[&["swarm", "init"], &addresses[..]].concat());
+    let token = manager.ok(&["swarm", "join-token", "-q", "worker"]);
+    worker.ok(&["swarm", "join", "--token", token.trim(), "10.77.0.1:3377"]);
+    manager.ok(&["network", "create", "-d", "overlay", "--attachable", "--ipv6", "--opt", "encrypted=false", "wide"]);
+    // The worker takes part in no overlay network.
+    worker.ok(&["network", "create", "--ipv6", "near"]);
+    let containers = [(manager, "wide"), (manager, "bridge"), (worker, "near")].map(|(host, network)| {
+        host.ok(&["run", "-d", "--name", network, "--network", network, "skep/whoami"]);
+        pid_of(host, network)
+    });
+    let [overlay, bridge, on_worker] = containers;
+    let ports = [("tcp", 3377), ("udp", 7946), ("udp", 5789), ("udp", 5790)];
+    let await_refusal = |pid, address: &str| {
+        for (protocol, port) in ports {
+            let to = SocketAddr::new(address.parse().unwrap(), port);
+            assert!(!is_refused(outsider.holder_pid(), protocol, to), "{to}/{protocol} is open");
+            wait_until("the container is refused", LIMIT, || {
+                (is_refused(pid, protocol, to), format!("{to}/{protocol}"))
+            });
+        }
+    };
+    for pid in containers {
+        await_refusal(pid, "10.77.0.1");
+    }
+    await_refusal(on_worker, "10.78.0.1");
+    for (pid, to) in [(overlay, "[fd77::1]:7946"), (on_worker, "[fd77::1]:5789"), (overlay, "10.78.0.2:7946")] {
+        assert!(is_refused(pid, "udp", to.parse().unwrap()), "{to}");
+    }
+
+    // The same ports of other hosts, and published ports with these numbers, stay reachable.
+    let _listeners = outsider.within_network(|| (TcpListener::bind("0.0.0.0:3377").unwrap(), listen(7946)));
+    worker.ok(&["run", "-d", "--name", "web", "-p", "7946:3377", "-p", "17946:7946/udp", "skep/whoami"]);
+    let _published =
+        within_network_of(pid_of(worker, "web"), || (TcpListener::bind("0.0.0.0:3377").unwrap(), listen(7946)));
+    for pid in containers {
+        for (protocol, to) in [
+            ("tcp", "10.77.0.3:3377"),
+            ("udp", "10.77.0.3:7946"),
+            ("tcp", "10.77.0.2:7946"),
+            ("udp", "10.77.0.2:17946"),
+        ] {
+            assert!(!is_refused(pid, protocol, to.parse().unwrap()), "{to}/{protocol}");
+        }
+    }
+
+    // The rules return after a firewall has deleted them, even without a manager.
+    let to_manager = "10.77.0.1:5789".parse().unwrap();
+    [manager, worker].into_iter().for_each(Host::stop_daemon);
+    assert!(worker.exec("nft", &["delete table ip skep_cluster"]).success);
+    assert!(is_refused(bridge, "udp", to_manager) && !is_refused(on_worker, "udp", to_manager));
+    worker.start_daemon();
+    wait_until("the rules are restored", LIMIT, || (is_refused(on_worker, "udp", to_manager), String::new()));
+    worker.ok(&["swarm", "leave"]);
+    assert!(!is_refused(on_worker, "udp", to_manager));
 }

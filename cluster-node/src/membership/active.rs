@@ -29,7 +29,7 @@ use super::address::{local_addr_towards, local_manager_addr};
 use super::autolock_keys::AutolockKeys;
 use super::events::EventLog;
 use super::state::NodeStateFile;
-use super::{BULK_PORT, Swarm, admission};
+use super::{BULK_PORT, Swarm, admission, cluster_ports};
 use crate::bulk::BulkEndpoint;
 
 const EVENT_QUEUE_LEN: usize = 16;
@@ -265,6 +265,8 @@ impl ActiveNode {
         let networks = SwarmNetworks { overlay: self.overlay.clone(), attachments };
         self.engine.set_network_provider(Some(Arc::new(networks)));
         self.tasks.spawn(self.overlay.clone().run(self.stop.clone()));
+        let peers = self.overlay.peers();
+        self.tasks.spawn(cluster_ports::protect(self.engine.clone(), self.state(), peers, self.stop.clone()));
         self.tasks.spawn(Agent::new(config, events).run(self.stop.clone()));
         self.tasks.spawn(Self::handle_agent_events(Arc::clone(self), from_agent));
         self.tasks.spawn(Self::run_certificate_renewal(Arc::clone(self)));

@@ -42,7 +42,7 @@ pub(super) fn advertise_addr(text: &str, listen: SocketAddr) -> Result<String, S
     if !listen.ip().is_unspecified() {
         return Ok(listen.to_string());
     }
-    let addrs: Vec<IpAddr> = interface_addrs().into_iter().map(|(_, addr)| addr).collect();
+    let addrs = addrs_where(is_external);
     match choose(&addrs, local_addr_towards(INTERNET_HOST)) {
         Some(addr) => Ok(SocketAddr::new(addr, listen.port()).to_string()),
         None => Err(SwarmError::Invalid(
@@ -137,35 +137,41 @@ fn resolve(host: &str, flag: &str) -> Result<IpAddr, SwarmError> {
     }
     // Accept all interfaces here, including loopback interfaces and container bridges.
     let found = addrs_where(|interface| interface.interface_name == host).into_iter().next();
-    found.map(|(_, addr)| addr).ok_or_else(|| {
+    found.ok_or_else(|| {
         SwarmError::Invalid(format!("invalid --{flag} {host:?}: neither an IP address nor an interface with one"))
     })
 }
 
-/// Returns the names and addresses of interfaces that other hosts may be able to reach. Excludes
-/// loopback interfaces and container bridges.
-fn interface_addrs() -> Vec<(String, IpAddr)> {
-    addrs_where(|interface| {
-        !interface.flags.contains(InterfaceFlags::IFF_LOOPBACK)
-            && !["skep", "docker", "veth", "br-"].iter().any(|p| interface.interface_name.starts_with(p))
-    })
+/// Returns whether other hosts may be able to reach an interface. Excludes loopback interfaces and
+/// container bridges.
+fn is_external(interface: &InterfaceAddress) -> bool {
+    !interface.flags.contains(InterfaceFlags::IFF_LOOPBACK)
+        && !["skep", "docker", "veth", "br-"].iter().any(|p| interface.interface_name.starts_with(p))
+}
+
+/// Returns all addresses at which other hosts may be able to reach this one.
+pub(super) fn host_addrs() -> Vec<IpAddr> {
+    let (v4, v6) = addrs_by_family(is_external);
+    [v4, v6].concat()
 }
 
 /// Returns the addresses of the interfaces that match `wanted`. Returns IPv6 addresses only if
 /// there are no IPv4 addresses.
-fn addrs_where(wanted: impl Fn(&InterfaceAddress) -> bool) -> Vec<(String, IpAddr)> {
-    let Ok(interfaces) = nix::ifaddrs::getifaddrs() else { return Vec::new() };
-    let all: Vec<(String, IpAddr)> = interfaces
-        .filter(wanted)
-        .filter_map(|interface| {
-            let address = interface.address?;
-            let v4 = address.as_sockaddr_in().map(|v4| IpAddr::V4(v4.ip()));
-            let v6 = || address.as_sockaddr_in6().map(|v6| v6.ip()).filter(|ip| !ip.is_unicast_link_local());
-            Some((interface.interface_name, v4.or_else(|| v6().map(IpAddr::V6))?))
-        })
-        .collect();
-    let (v4, v6): (Vec<_>, Vec<_>) = all.into_iter().partition(|(_, address): &(String, IpAddr)| address.is_ipv4());
+fn addrs_where(wanted: impl Fn(&InterfaceAddress) -> bool) -> Vec<IpAddr> {
+    let (v4, v6) = addrs_by_family(wanted);
     if v4.is_empty() { v6 } else { v4 }
+}
+
+/// Returns the IPv4 and the IPv6 addresses of the interfaces that match `wanted`.
+fn addrs_by_family(wanted: impl Fn(&InterfaceAddress) -> bool) -> (Vec<IpAddr>, Vec<IpAddr>) {
+    let Ok(interfaces) = nix::ifaddrs::getifaddrs() else { return Default::default() };
+    let addrs = interfaces.filter(wanted).filter_map(|interface| {
+        let address = interface.address?;
+        let v4 = address.as_sockaddr_in().map(|v4| IpAddr::V4(v4.ip()));
+        let v6 = || address.as_sockaddr_in6().map(|v6| v6.ip()).filter(|ip| !ip.is_unicast_link_local());
+        v4.or_else(|| v6().map(IpAddr::V6))
+    });
+    addrs.partition(IpAddr::is_ipv4)
 }
 
 #[cfg(test)]

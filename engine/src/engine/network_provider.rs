@@ -4,7 +4,9 @@ use std::io;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use skep_local_net::{ConnectParams, ContainerNetConfig, Endpoint, EndpointSpec, NetworkProvider, ProvidedNetwork};
+use skep_local_net::{
+    ClusterPorts, ConnectParams, ContainerNetConfig, Endpoint, EndpointSpec, NetworkProvider, ProvidedNetwork,
+};
 use tokio::sync::watch;
 
 use super::networks::{endpoint_specs, net_config};
@@ -53,6 +55,16 @@ impl Engine {
     #[must_use]
     pub fn firewall_problems(&self) -> watch::Receiver<Vec<String>> {
         self.networks.firewall_problems()
+    }
+
+    /// Returns the ports of the cluster that containers cannot reach.
+    pub fn cluster_ports(&self) -> Option<ClusterPorts> {
+        self.networks.cluster_ports()
+    }
+
+    /// Keeps containers away from the ports of a cluster. `None` lifts the restriction.
+    pub async fn set_cluster_ports(&self, ports: Option<ClusterPorts>) -> io::Result<()> {
+        self.networks.set_cluster_ports(ports).await
     }
 
     /// Returns the properties of a network of the swarm, or `None` if the network is unknown.

@@ -2,11 +2,11 @@
 //! keep the node's copy up to date.
 //!
 //! Invariant: a node only receives the networks that it takes part in, the services, tasks and
-//! containers in these networks, and the addresses of its peers. A node that takes part in no
-//! network receives no objects.
+//! containers in these networks, and its peers. It needs the peers even without a network, to keep
+//! its containers away from their ports.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use skep_api::expansion::{TemplateContext, TemplateNode};
@@ -152,7 +152,8 @@ impl SentObjects {
                 .chain(objects.into_iter().map(|(key, object)| (key, Some(object))))
                 .collect()
         } else if ids.is_empty() {
-            BTreeMap::new()
+            let peers = changes.keys.iter().filter(|key| matches!(key, NetworkObjectKey::Peer(_)));
+            peers.map(|&key| (key, object(tables, key, &ids))).collect()
         } else {
             changes.all_keys(tables).into_iter().map(|key| (key, object(tables, key, &ids))).collect()
         };
@@ -251,16 +252,17 @@ fn all_objects(
     networks: Vec<OverlayNetwork>,
     ids: &BTreeSet<NetworkId>,
 ) -> BTreeMap<NetworkObjectKey, NetworkObject> {
+    let peers = tables.nodes.iter().filter_map(|node| peer(node)).map(NetworkObject::Peer);
+    let mut objects: BTreeMap<_, _> = peers.map(|object| (object.key(), object)).collect();
     if networks.is_empty() {
-        return BTreeMap::new();
+        return objects;
     }
-    let peers = tables.nodes.iter().map(|node| NetworkObjectKey::Peer(node.id));
     let services = tables.services.iter().map(|service| NetworkObjectKey::Service(service.id));
     let tasks = tables.tasks.iter().map(|task| NetworkObjectKey::Task(task.id));
     let attachments = tables.attachments.iter().map(|stored| NetworkObjectKey::Attachment(stored.id));
-    let others = peers.chain(services).chain(tasks).chain(attachments);
-    let others = others.filter_map(|key| object(tables, key, ids));
-    networks.into_iter().map(NetworkObject::Network).chain(others).map(|object| (object.key(), object)).collect()
+    let others = services.chain(tasks).chain(attachments).filter_map(|key| object(tables, key, ids));
+    objects.extend(networks.into_iter().map(NetworkObject::Network).chain(others).map(|object| (object.key(), object)));
+    objects
 }
 
 /// Returns the object with the given key. Returns `None` if the object does not exist, or if a node
@@ -313,12 +315,17 @@ fn peer(node: &Node) -> Option<Peer> {
     let path = node.description.data_path.as_ref()?;
     let addr = if path.addr.is_empty() { &node.status.addr } else { &path.addr };
     let addr: IpAddr = addr.parse().ok()?;
+    let control = node.raft.as_ref().and_then(|raft| raft.addr.parse::<SocketAddr>().ok());
+    let used = [Some(addr), node.status.addr.parse().ok(), control.map(|control| control.ip())];
+    let addresses: BTreeSet<IpAddr> = used.into_iter().flatten().chain(node.description.addresses.clone()).collect();
     Some(Peer {
         node: node.id,
         hostname: node.description.hostname.clone(),
         keys: path.keys.clone(),
-        endpoint: std::net::SocketAddr::new(addr, path.port).to_string(),
+        endpoint: SocketAddr::new(addr, path.port).to_string(),
         kernel_port: None,
+        addresses: addresses.into_iter().collect(),
+        control_port: control.map(|control| control.port()),
     })
 }
 
@@ -484,6 +491,23 @@ mod tests {
             tx.delete(ObjectKey::Task(task.id), task.meta.version);
         };
         assert_eq!(comparison.apply(last), (0, 3), "the node is in no network any more");
+    }
+
+    #[test]
+    fn node_without_networks_learns_all_addresses_of_its_peers() {
+        let mut node = skep_api::node::testing::node(2);
+        let path =
+            skep_api::node::DataPath { keys: Vec::new(), addr: "10.0.0.2".into(), port: 4789, kernel_port: None };
+        node.description.data_path = Some(path);
+        node.description.addresses = vec!["fd00::2".parse().unwrap()];
+        node.status.addr = "10.1.0.2".into();
+        node.raft = Some(skep_api::node::RaftMember { raft_id: 1, addr: "10.2.0.2:3377".into() });
+        let mut comparison = Comparison::default();
+        comparison.apply(|_, tx| tx.create(network(1)));
+        assert_eq!(comparison.apply(|_, tx| tx.create(node)), (1, 0));
+        let Some(NetworkObject::Peer(peer)) = comparison.incremental.objects.values().next() else { panic!("no peer") };
+        assert_eq!(format!("{:?}", peer.addresses), "[10.0.0.2, 10.1.0.2, 10.2.0.2, fd00::2]");
+        assert_eq!(peer.control_port, Some(3377));
     }
 
     #[test]

@@ -9,7 +9,7 @@
 //! - Its generic resources must have valid counts.
 //! - Its host name and CSI IDs must be short, and its volume names must be unique, because they are
 //!   copied into other objects and messages.
-//! - Its lists of volumes, CSI drivers and firewall problems are truncated.
+//! - Its lists of volumes, CSI drivers, addresses and firewall problems are truncated.
 //! - Its host name, engine labels and platform cannot be verified. Constraints that keep
 //!   secrets from a node should therefore use node labels.
 
@@ -33,6 +33,8 @@ const CSI_ID_LEN_MAX: usize = 256;
 const VOLUMES_MAX: usize = 8192;
 /// Maximum number of CSI drivers of a node. Further ones are dropped.
 const CSI_DRIVERS_MAX: usize = 256;
+/// Maximum number of addresses of a node. Further ones are dropped.
+const ADDRESSES_MAX: usize = 64;
 /// Maximum number of firewall problems of a node. Further ones are dropped.
 const PROBLEMS_MAX: usize = 16;
 /// Maximum length of a firewall problem in bytes. Longer ones are truncated.
@@ -99,6 +101,7 @@ pub(super) fn read_description(bytes: &[u8]) -> Result<NodeDescription, Descript
 fn truncate_lists(description: &mut NodeDescription) {
     description.volumes.truncate(VOLUMES_MAX);
     description.csi.truncate(CSI_DRIVERS_MAX);
+    description.addresses.truncate(ADDRESSES_MAX);
     description.firewall_problems.truncate(PROBLEMS_MAX);
     for problem in &mut description.firewall_problems {
         problem.truncate(problem.floor_char_boundary(PROBLEM_LEN_MAX));

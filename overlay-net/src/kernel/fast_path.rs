@@ -24,7 +24,7 @@ use skep_bpf::{LinkDirection, Map, MapKind, Program, ProgramKind};
 use skep_host_net::Netns;
 
 use super::links::VethManager;
-use super::{Mtu, next_hop, next_hop_v6, set_sysctls};
+use super::{next_hop, next_hop_v6, set_sysctls};
 use crate::fast_path_state::{FastPathState, PeerTransport};
 use crate::path::peers::BY_ADDRESS;
 
@@ -101,7 +101,7 @@ impl FastPath {
 pub(super) struct InterNodeInterfaces {
     pub(super) tunnel: Option<u32>,
     pub(super) vxlan: Option<u32>,
-    pub(super) mtu: Mtu,
+    pub(super) mtu_bytes: u32,
 }
 
 /// The loaded eBPF programs of the fast path, and the content of their maps.
@@ -139,7 +139,7 @@ impl ResolvedFastPathState {
     async fn resolve(
         desired: &FastPathState,
         links: &VethManager,
-        InterNodeInterfaces { tunnel, vxlan, mtu }: InterNodeInterfaces,
+        InterNodeInterfaces { tunnel, vxlan, mtu_bytes }: InterNodeInterfaces,
     ) -> Self {
         let mut locals = BTreeMap::new();
         for ((link, address), network) in desired.locals.iter().take(LOCALS_MAX as usize) {
@@ -148,9 +148,9 @@ impl ResolvedFastPathState {
             }
         }
         let remotes = desired.remotes.iter().filter_map(|(&address, &(network, via))| {
-            let (link, peer, mtu_bytes) = match via {
-                PeerTransport::Tunnel => (tunnel?, BY_ADDRESS, mtu.tunnel_bytes),
-                PeerTransport::Vxlan(peer) => (vxlan?, peer, mtu.vxlan_bytes),
+            let (link, peer) = match via {
+                PeerTransport::Tunnel => (tunnel?, BY_ADDRESS),
+                PeerTransport::Vxlan(peer) => (vxlan?, peer),
             };
             let next_hop = match address {
                 IpAddr::V4(_) => next_hop(peer).into(),

@@ -17,7 +17,7 @@ use skep_host_net::{
     Ipv6Prefix, LOOPBACK_INDEX, Netlink, Netns, add_ipv6_address, allow_ipv6_in, ignore_already_exists, link_index,
 };
 
-use super::{Mtu, disable_ipv6_by_default};
+use super::disable_ipv6_by_default;
 use crate::path::batches::{SEGMENTS_MAX, SEND_LEN_MAX};
 use crate::path::traffic::ENCRYPTION_OVERHEAD;
 use crate::plan::{NetworkAddress, link_name};
@@ -49,14 +49,13 @@ impl ContainerInterfaceConfig {
 pub(crate) fn endpoints(
     objects: &BTreeMap<NetworkObjectKey, NetworkObject>,
     addresses: &[NetworkAddress],
-    mtu: Mtu,
+    mtu_max: u32,
 ) -> Option<Vec<ContainerInterfaceConfig>> {
     let endpoint = |at: &NetworkAddress| {
         let Some(NetworkObject::Network(network)) = objects.get(&NetworkObjectKey::Network(at.network)) else {
             return None;
         };
         let (subnet, gateway) = (network.subnet, network.gateway);
-        let mtu_max = if network.encrypted { mtu.tunnel_bytes } else { mtu.vxlan_bytes };
         let mtu_bytes = network.mtu_bytes.map_or(mtu_max, |desired| desired.min(mtu_max));
         let v6 = network.v6.filter(|_| mtu_bytes >= IPV6_MTU_BYTES_MIN);
         let (internal, encrypted) = (network.internal, network.encrypted);

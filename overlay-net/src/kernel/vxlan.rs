@@ -13,7 +13,9 @@ use skep_api::NodeId;
 use skep_host_net::{Netlink, Netns, allow_ipv6_in, has_ipv6, ignore_already_exists, link_index};
 
 use super::{NODE_ADDRESS, add_return_route, next_hop, next_hop_v6};
+use crate::fast_path_state::PeerTransport;
 use crate::path::message::PeerIndex;
+use crate::path::mtu::udp_headers_len;
 
 pub(crate) const DEVICE: &str = "vxlan0";
 /// All networks share one VNI, since addresses are unique across networks.
@@ -26,16 +28,27 @@ pub(crate) struct VxlanState {
     /// Whether the nodes reach each other over IPv6.
     pub(crate) over_ipv6: bool,
     pub(crate) port: u16,
+    pub(crate) mtu_bytes: u32,
     pub(crate) own_mac: [u8; 6],
     pub(crate) peers: BTreeMap<PeerIndex, VxlanPeer>,
-    /// The peer to which each address on another node belongs.
-    pub(crate) addresses: BTreeMap<IpAddr, PeerIndex>,
+    /// How packets reach each address that other nodes have in unencrypted networks.
+    pub(crate) addresses: BTreeMap<IpAddr, PeerTransport>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct VxlanPeer {
     pub(crate) mac: [u8; 6],
     pub(crate) host: IpAddr,
+    /// Whether the path carries the device's largest packets. If not, replies to clients of
+    /// published ports use the tunnel.
+    pub(crate) fits: bool,
+}
+
+/// Returns the size of the largest packet that VXLAN can send to `host` on a path with this MTU.
+pub(crate) fn packet_bytes_max(host: IpAddr, path_mtu_bytes: u16) -> u32 {
+    /// Length of the VXLAN and Ethernet headers.
+    const HEADERS_LEN: u16 = 22;
+    path_mtu_bytes.saturating_sub(udp_headers_len(host) + HEADERS_LEN).into()
 }
 
 /// Returns the MAC address of a node's VXLAN device. All nodes derive it from the node id.
@@ -67,12 +80,12 @@ impl Vxlan {
     }
 
     /// Applies the desired configuration to the VXLAN device, creating or deleting the device as
-    /// needed.
+    /// needed. `tunnel` is the index of the tunnel device.
     pub(crate) async fn set(
         &mut self,
         netlink: &Netlink,
         netns: &Netns,
-        mtu_bytes: u32,
+        tunnel: u32,
         desired: VxlanState,
     ) -> io::Result<()> {
         if !desired.needed {
@@ -86,12 +99,12 @@ impl Vxlan {
             self.remove(netlink).await?;
         }
         let adopted = self.index.is_none() && link_index(netlink.handle(), DEVICE).await.is_some();
-        let mut written = self.create_and_configure(netlink, netns, mtu_bytes, &desired).await;
+        let mut written = self.create_and_configure(netlink, netns, tunnel, &desired).await;
         if written.is_err() && adopted {
             // Recreate the VXLAN device and retry: a device left by a previous daemon run may use
             // the wrong IP version, and the kernel does not report which version it uses.
             self.remove(netlink).await?;
-            written = self.create_and_configure(netlink, netns, mtu_bytes, &desired).await;
+            written = self.create_and_configure(netlink, netns, tunnel, &desired).await;
         }
         written?;
         self.applied = desired;
@@ -102,15 +115,15 @@ impl Vxlan {
         &mut self,
         netlink: &Netlink,
         netns: &Netns,
-        mtu_bytes: u32,
+        tunnel: u32,
         desired: &VxlanState,
     ) -> io::Result<()> {
         let index = match self.index {
             Some(index) => index,
-            None => ensure_device(netlink, netns, mtu_bytes, desired).await?,
+            None => ensure_device(netlink, netns, desired).await?,
         };
         self.index = Some(index);
-        self.write(netlink.handle(), index, desired).await.map_err(io::Error::other)
+        self.write(netlink.handle(), [index, tunnel], desired).await.map_err(io::Error::other)
     }
 
     async fn remove(&mut self, netlink: &Netlink) -> io::Result<()> {
@@ -121,7 +134,12 @@ impl Vxlan {
         Ok(())
     }
 
-    async fn write(&self, handle: &Handle, index: u32, desired: &VxlanState) -> Result<(), rtnetlink::Error> {
+    async fn write(
+        &self,
+        handle: &Handle,
+        [index, tunnel]: [u32; 2],
+        desired: &VxlanState,
+    ) -> Result<(), rtnetlink::Error> {
         for (&number, peer) in desired.peers.iter().filter(|(n, peer)| self.applied.peers.get(n) != Some(peer)) {
             let entry = handle.neighbours().add_bridge(index, &peer.mac).destination(peer.host);
             entry.flags(NeighbourFlags::Own).replace().execute().await?;
@@ -130,10 +148,16 @@ impl Vxlan {
                 let hop = handle.neighbours().add(index, hop).link_layer_address(&peer.mac);
                 hop.state(NeighbourState::Permanent).replace().execute().await?;
             }
-            add_return_route(handle, index, number, mark(number)).await?;
+            add_return_route(handle, if peer.fits { index } else { tunnel }, number, mark(number)).await?;
         }
-        for (&address, &number) in desired.addresses.iter().filter(|(a, n)| self.applied.addresses.get(a) != Some(n)) {
-            handle.route().add(route(index, address, Some(number))).replace().execute().await?;
+        for (&address, &via) in desired.addresses.iter().filter(|(a, via)| self.applied.addresses.get(a) != Some(via)) {
+            match via {
+                PeerTransport::Vxlan(peer) => {
+                    handle.route().add(route(index, address, Some(peer))).replace().execute().await?
+                }
+                // The route of the subnet leads to the tunnel. Ignore errors: there may be no other.
+                PeerTransport::Tunnel => drop(handle.route().del(route(index, address, None)).execute().await),
+            }
         }
         for &address in self.applied.addresses.keys().filter(|address| !desired.addresses.contains_key(address)) {
             // Ignore errors: a leftover route is harmless, and the kernel deletes it with the
@@ -161,7 +185,7 @@ fn route(device: u32, address: IpAddr, peer: Option<PeerIndex>) -> RouteMessage 
 
 /// Creates the device unless it exists. It is created from the host's namespace and then moved to
 /// the overlay namespace, so that its UDP packets use the host's network.
-async fn ensure_device(netlink: &Netlink, netns: &Netns, mtu_bytes: u32, desired: &VxlanState) -> io::Result<u32> {
+async fn ensure_device(netlink: &Netlink, netns: &Netns, desired: &VxlanState) -> io::Result<u32> {
     let handle = netlink.handle();
     if link_index(handle, DEVICE).await.is_none() {
         let device = LinkVxlan::new(DEVICE, VNI).port(desired.port).learning(false).address(desired.own_mac.to_vec());
@@ -173,7 +197,7 @@ async fn ensure_device(netlink: &Netlink, netns: &Netns, mtu_bytes: u32, desired
     if has_ipv6() {
         allow_ipv6_in(netns, DEVICE.to_owned()).await?;
     }
-    let link = LinkUnspec::new_with_index(index).mtu(mtu_bytes).up().build();
+    let link = LinkUnspec::new_with_index(index).mtu(desired.mtu_bytes).up().build();
     // The kernel binds the UDP port when the device goes up.
     let cannot_listen = |error| io::Error::other(format!("cannot start VXLAN on UDP port {}: {error}", desired.port));
     handle.link().set(link).execute().await.map_err(cannot_listen)?;

@@ -11,7 +11,6 @@ use skep_host_net::Netns;
 use skep_name_server::Zone;
 
 use super::{ContainerNetworkConfig, Overlay};
-use crate::kernel::Mtu;
 use crate::kernel::links::{ContainerInterfaceConfig, VethManager, add_default_routes, endpoints};
 use crate::kernel::uplink::OVERLAY_ADDRESS;
 use crate::plan::NetworkAddress;
@@ -30,9 +29,9 @@ impl Overlay {
             )
         })?;
         let _guard = AttachGuard::new(self);
-        let (links, mtu) = self.links().await?;
+        let (links, mtu_bytes) = self.links().await?;
         let netns = Netns::open(&settings.netns)?;
-        let endpoints = endpoints(&self.inputs().objects, &settings.addresses, mtu)
+        let endpoints = endpoints(&self.inputs().objects, &settings.addresses, mtu_bytes)
             .ok_or_else(|| io::Error::other("one of the container's networks has just been removed"))?;
         let attached = self.inputs().locals.get(container).map(|local| local.addresses.clone()).unwrap_or_default();
         let is_new =
@@ -53,13 +52,13 @@ impl Overlay {
 
     /// Applies pending network changes, and returns the [`VethManager`] and the MTU. The caller can
     /// then create veth pairs, which is slow, without holding the data plane lock.
-    async fn links(&self) -> io::Result<(Arc<VethManager>, Mtu)> {
+    async fn links(&self) -> io::Result<(Arc<VethManager>, u32)> {
         let mut data_plane = self.data_plane.lock().await;
         self.apply(&mut data_plane).await?;
         let data_plane = data_plane
             .as_ref()
             .ok_or_else(|| io::Error::other("the overlay networks of this node have just been deleted"))?;
-        Ok((data_plane.kernel.links(), data_plane.kernel.mtu()))
+        Ok((data_plane.kernel.links(), data_plane.kernel.mtu_bytes()))
     }
 
     /// Updates the DNS names that a container can resolve through its non-overlay networks.

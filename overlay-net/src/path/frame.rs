@@ -26,6 +26,8 @@ pub(super) const PROTOCOL_TCP: u8 = 6;
 pub(super) const PROTOCOL_UDP: u8 = 17;
 const PROTOCOL_ICMP: u8 = 1;
 const PROTOCOL_ICMPV6: u8 = 58;
+/// The protocol number of IPv6's fragment header, whose first byte is the protocol of the content.
+pub(super) const IPV6_FRAGMENT: u8 = 44;
 /// Length of the IPv6 header, without extension headers.
 pub(super) const IPV6_LEN: usize = 40;
 pub(super) const TCP_CSUM_OFFSET: usize = 16;
@@ -178,10 +180,13 @@ pub(crate) fn addresses(packet: &[u8]) -> Option<(IpAddr, IpAddr)> {
     Some((at(12)?, at(16)?))
 }
 
-/// Returns whether a packet is an ICMP message.
+/// Returns whether a packet is an ICMP message, or a fragment of one.
 pub(crate) fn is_icmp(packet: &[u8]) -> bool {
-    let kind = if is_ipv6(packet) { PROTOCOL_ICMPV6 } else { PROTOCOL_ICMP };
-    ip_header_len(packet).is_some() && protocol(packet) == kind
+    match ip_header_len(packet).map(|_| (is_ipv6(packet), protocol(packet))) {
+        Some((false, PROTOCOL_ICMP) | (true, PROTOCOL_ICMPV6)) => true,
+        Some((true, IPV6_FRAGMENT)) => packet.get(IPV6_LEN) == Some(&PROTOCOL_ICMPV6),
+        _ => false,
+    }
 }
 
 /// Splits a frame from the kernel into packets that fit the MTU, completes their checksums, and

@@ -23,6 +23,8 @@ pub(crate) struct PeerConfig {
     /// Public keys of the node. The first is used for sending, and all are accepted.
     pub(crate) keys: Vec<[u8; 32]>,
     pub(crate) endpoint: SocketAddr,
+    /// The size of the largest probe. No packet of a container needs a larger path MTU.
+    pub(crate) path_mtu_bytes_max: u16,
 }
 
 /// The key of a DNS zone.
@@ -122,6 +124,8 @@ pub(crate) struct TunnelStatus {
     pub(crate) handshake_secs: Option<u64>,
     /// Seconds for which the peer has not answered pings.
     pub(crate) silence_secs: u64,
+    /// The size of the largest IP packet that reaches the peer; `None` until it is measured.
+    pub(crate) path_mtu_bytes: Option<u16>,
     pub(crate) sent_bytes: u64,
     pub(crate) received_bytes: u64,
 }
@@ -218,6 +222,7 @@ mod tests {
             node: NodeId::from_u128(1),
             keys: vec![[1; 32]],
             endpoint: SocketAddr::new([127, 0, 0, 1].into(), port),
+            path_mtu_bytes_max: 1500,
         };
         let before = DataPathState {
             peers: [(1, peer(1))].into(),

@@ -26,7 +26,8 @@ use quinn_udp::RecvMeta;
 
 use super::batch_socket::{BatchSocket, wait};
 use super::batches::{ReceiveBatch, SCRATCH_LEN, SendBatch};
-use super::frame::{HEAD_LEN, PACKET_LEN_MAX, VNET_LEN, VnetHeader, ethertype, segment};
+use super::fit::segment_to_fit;
+use super::frame::{HEAD_LEN, PACKET_LEN_MAX, VNET_LEN, VnetHeader, ethertype};
 use super::peers::{PeerTable, TunnelDirection, TunnelPair, TunnelRef, peer_of_mac};
 use super::traffic::{ControlMessage, DataMessage, FIRST_QUEUE, QueueNumber};
 use super::tunnels::Tunnels;
@@ -91,11 +92,11 @@ impl TapQueue {
             return;
         };
         let Some(pair) = peer.in_use() else { return };
-        let mut sent = 0;
+        let (mut sent, len_max) = (0, peer.packet_len_max());
         let mut outgoing = pair.outgoing(self.number);
         if let Some(sending_key) = outgoing.sending_key() {
             batch.set_destination(peer.endpoint(), self.tunnels.send_socket(self.number));
-            segment(header, packet, scratch, |part| {
+            segment_to_fit(header, packet, scratch, len_max, |part| {
                 sent += part.len();
                 batch.add(part.len(), |buffer| sending_key.encrypt(part, buffer));
             });
@@ -103,7 +104,7 @@ impl TapQueue {
             drop(outgoing);
             batch.set_destination(peer.endpoint(), self.tunnels.main_socket());
             let mut tunnel = pair.tunnel(TunnelDirection::Outbound);
-            segment(header, packet, scratch, |part| {
+            segment_to_fit(header, packet, scratch, len_max, |part| {
                 sent += part.len();
                 batch.add(part.len(), |buffer| match tunnel.encapsulate(part, buffer) {
                     // `message` is normally the encrypted packet. Without a session, boringtun

@@ -305,9 +305,15 @@ pub(crate) enum ControlMessage {
         number: u32,
         receiver: u32,
     },
-    /// Checks whether the peer answers.
-    Ping,
-    Pong,
+    /// Checks whether the peer answers. A probe for the path MTU is padded, so that the datagram
+    /// becomes an IP packet of `probe_bytes`. Other pings have the value 0.
+    Ping {
+        probe_bytes: u16,
+    },
+    /// Answers a ping, and repeats its value.
+    Pong {
+        probe_bytes: u16,
+    },
 }
 
 const CONTROL_HEADER: [u8; 20] = [0x45, 0, 0, CONTROL_LEN as u8, 0, 0, 0, 0, 1, 253, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
@@ -328,8 +334,8 @@ impl ControlMessage {
         let (kind, queue, number) = match self {
             Self::Offer { queue, number, .. } => (OFFER, *queue, *number),
             Self::Confirm { queue, number, .. } => (CONFIRM, *queue, *number),
-            Self::Ping => (PING, 0, 0),
-            Self::Pong => (PONG, 0, 0),
+            Self::Ping { probe_bytes } => (PING, 0, u32::from(*probe_bytes)),
+            Self::Pong { probe_bytes } => (PONG, 0, u32::from(*probe_bytes)),
         };
         let mut packet = Vec::with_capacity(CONTROL_LEN);
         packet.extend_from_slice(&CONTROL_HEADER);
@@ -338,7 +344,7 @@ impl ControlMessage {
         match self {
             Self::Offer { key, .. } => packet.extend_from_slice(key.expose()),
             Self::Confirm { receiver, .. } => packet.extend_from_slice(&receiver.to_le_bytes()),
-            Self::Ping | Self::Pong => {}
+            Self::Ping { .. } | Self::Pong { .. } => {}
         }
         packet.resize(CONTROL_LEN, 0);
         SecretBytes::new(packet)
@@ -354,8 +360,8 @@ impl ControlMessage {
             _ if queue >= DATA_PATH_QUEUES_MAX => None,
             OFFER => Some(Self::Offer { queue, number, key: SecretBytes::new(content.to_vec()) }),
             CONFIRM => Some(Self::Confirm { queue, number, receiver: u32::from_le_bytes(*content.first_chunk()?) }),
-            PING => Some(Self::Ping),
-            PONG => Some(Self::Pong),
+            PING => Some(Self::Ping { probe_bytes: number.try_into().ok()? }),
+            PONG => Some(Self::Pong { probe_bytes: number.try_into().ok()? }),
             _ => None,
         }
     }

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use arc_swap::ArcSwap;
 use boringtun::noise::handshake::parse_handshake_anon;
 use boringtun::noise::{Packet, Tunn, TunnResult};
+use skep_api::SecretBytes;
 
 use super::batch_socket::BatchSocket;
 use super::batches::SCRATCH_LEN;
@@ -131,10 +132,11 @@ impl Tunnels {
             // AES-GCM is unavailable, so ignore the offered key. Without a confirmation, the peer
             // keeps using WireGuard's own encryption.
             ControlMessage::Offer { .. } => {}
-            ControlMessage::Ping => {
-                self.send_control_message(&ControlMessage::Pong, peer, (pair, direction), self.main_socket(), scratch)
+            ControlMessage::Ping { probe_bytes } => {
+                let answer = ControlMessage::Pong { probe_bytes };
+                self.send_control_message(&answer, peer, (pair, direction), self.main_socket(), scratch);
             }
-            ControlMessage::Pong => peer.record_pong(),
+            ControlMessage::Pong { probe_bytes } => peer.record_pong(probe_bytes),
             ControlMessage::Confirm { queue, number, receiver } => {
                 peer.record_confirmation();
                 pair.outgoing(queue).handle_confirmation(number, receiver);
@@ -229,18 +231,17 @@ impl Tunnels {
                 }
                 self.renew_traffic_keys(peer, &mut scratch);
                 // Ping only a share of the peers on each timer tick, to avoid a burst of pings.
-                if peer.index % PING_PERIODS == round
-                    && let Some(pair) = peer.in_use()
-                {
-                    self.send_control_message(
-                        &ControlMessage::Ping,
-                        peer,
-                        (pair, TunnelDirection::Outbound),
-                        self.main_socket(),
-                        &mut scratch,
-                    );
-                }
+                self.ping(peer, peer.index % PING_PERIODS == round, &mut scratch);
             }
+        }
+    }
+
+    /// Sends a small ping if `is_due`, and the probes for the path MTU.
+    fn ping(&self, peer: &TunnelPeer, is_due: bool, scratch: &mut [u8]) {
+        let Some(pair) = peer.in_use() else { return };
+        for probe_bytes in is_due.then_some(0).into_iter().chain(peer.poll_probes(is_due)) {
+            let ping = ControlMessage::Ping { probe_bytes };
+            self.send_control_message(&ping, peer, (pair, TunnelDirection::Outbound), self.main_socket(), scratch);
         }
     }
 
@@ -280,7 +281,14 @@ impl Tunnels {
         socket: &BatchSocket,
         scratch: &mut [u8],
     ) {
-        let encrypted = pair.tunnel(direction).encapsulate(message.encode().expose(), scratch);
+        let mut packet = message.encode();
+        if let ControlMessage::Ping { probe_bytes: bytes @ 1.. } = *message {
+            // The receiver's WireGuard removes everything after the length in the IP header.
+            let mut padded = packet.expose().to_vec();
+            padded.resize(peer.packet_len(bytes), 0);
+            packet = SecretBytes::new(padded);
+        }
+        let encrypted = pair.tunnel(direction).encapsulate(packet.expose(), scratch);
         if let TunnResult::WriteToNetwork(message) = encrypted {
             // Without a session, WireGuard produces a handshake instead of a data packet. Send a
             // handshake from the listening socket, so that the response can be received.

@@ -1,49 +1,45 @@
 //! Computes the configuration of the VXLAN device and of the fast path.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
 
-use skep_api::overlay::{NetworkObject, NetworkObjectKey, OverlayNetwork};
 use skep_host_net::nftables::Family;
 
-use super::{DataPlaneInputs, address_in};
+use super::{DataPlaneInputs, address_in, own_address};
 use crate::fast_path_state::{FastPathState, PeerTransport};
 use crate::kernel::vxlan::{self, VxlanPeer, VxlanState};
 use crate::path::message::PeerIndex;
 use crate::plan::link_name;
 
-/// Returns the addresses that other nodes have in the networks selected by `is_selected`, with the
-/// peer that each address belongs to.
-pub(super) fn remote_addresses<'a>(
-    input: &'a DataPlaneInputs<'_>,
-    is_selected: impl Fn(&OverlayNetwork) -> bool + 'a,
-) -> impl Iterator<Item = (IpAddr, PeerIndex)> + 'a {
-    let remote =
-        input.container_addresses().filter(move |(node, network, _)| *node != input.own && is_selected(network));
-    remote.filter_map(|(node, _, address)| Some((address, *input.indexes.get(&node)?)))
-}
-
 pub(super) fn vxlan_state(input: &DataPlaneInputs<'_>) -> VxlanState {
     if input.networks().all(|network| network.encrypted) {
         return VxlanState::default();
     }
-    let own = input.objects.get(&NetworkObjectKey::Peer(input.own)).and_then(|object| match object {
-        NetworkObject::Peer(peer) => peer.endpoint.parse::<SocketAddr>().ok(),
-        _ => None,
-    });
-    let over_ipv6 = own.is_some_and(|own| own.is_ipv6());
+    let over_ipv6 = own_address(input.objects, input.own).is_some_and(|own| own.is_ipv6());
+    let mtu_bytes = input.mtus.overlay_bytes;
+    // The kernel cannot split packets for VXLAN without ICMP, so larger ones take the tunnel.
+    let fits = |node, host, bytes| {
+        input.mtus.path_bytes.get(&node).is_none_or(|&path_bytes| bytes <= vxlan::packet_bytes_max(host, path_bytes))
+    };
     // A VXLAN device only supports peers of one address family.
-    let peers: BTreeMap<PeerIndex, VxlanPeer> = input
-        .peers()
-        .filter(|(_, _, endpoint)| endpoint.is_ipv6() == over_ipv6)
-        .map(|(index, peer, endpoint)| (index, VxlanPeer { mac: vxlan::mac(peer.node), host: endpoint.ip() }))
-        .collect();
-    let addresses =
-        remote_addresses(input, |network| !network.encrypted).filter(|(_, index)| peers.contains_key(index));
+    let peers =
+        input.peers().filter(|(_, _, endpoint)| endpoint.is_ipv6() == over_ipv6).map(|(index, peer, endpoint)| {
+            let host = endpoint.ip();
+            (index, VxlanPeer { mac: vxlan::mac(peer.node), host, fits: fits(peer.node, host, mtu_bytes) })
+        });
+    let peers: BTreeMap<PeerIndex, VxlanPeer> = peers.collect();
+    let remote = input.container_addresses().filter(|(node, network, _)| *node != input.own && !network.encrypted);
+    let addresses = remote.filter_map(|(node, network, address)| {
+        let index = *input.indexes.get(&node)?;
+        // The packets of outside clients are not limited by the MTU option of the ingress network.
+        let bytes = network.mtu_bytes.filter(|_| !network.ingress).map_or(mtu_bytes, |bytes| bytes.min(mtu_bytes));
+        let is_direct = peers.get(&index).is_some_and(|peer| fits(node, peer.host, bytes));
+        Some((address, if is_direct { PeerTransport::Vxlan(index) } else { PeerTransport::Tunnel }))
+    });
     VxlanState {
         needed: true,
         over_ipv6,
         port: input.port + 1,
+        mtu_bytes,
         own_mac: vxlan::mac(input.own),
         addresses: addresses.collect(),
         peers,
@@ -69,7 +65,7 @@ pub(super) fn fast_path_state(input: &DataPlaneInputs<'_>, vxlan: &VxlanState) -
         let via = match network.encrypted {
             _ if node == input.own => None,
             true => Some(PeerTransport::Tunnel),
-            false => vxlan.addresses.get(&address).map(|peer| PeerTransport::Vxlan(*peer)),
+            false => vxlan.addresses.get(&address).copied(),
         };
         state.remotes.extend(via.map(|via| (address, (network.id, via))));
     }

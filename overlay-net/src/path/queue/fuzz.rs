@@ -13,7 +13,7 @@ use skep_api::{IpSubnet, NodeId, SecretBytes};
 
 use super::super::frame::{
     IPV6_LEN, PROTOCOL_TCP, PROTOCOL_UDP, PSH, TCP_CSUM_OFFSET, UDP_CSUM_OFFSET, finish_transport, ip_header_len,
-    is_ipv6, protocol, sum, u16_at,
+    is_ipv6, protocol, segment, sum, u16_at,
 };
 use super::super::message::{DataPathState, PeerConfig, PeerIndex};
 use super::super::traffic::SendingKeys;
@@ -50,6 +50,7 @@ impl DataPathFixture {
             node: NodeId::from_u128(1),
             keys: vec![*PublicKey::from(&StaticSecret::from(PEER_KEY)).as_bytes()],
             endpoint: PEER_ENDPOINT,
+            path_mtu_bytes_max: 1500,
         };
         let state = DataPathState {
             keys: vec![SecretBytes::new(OWN_KEY.to_vec())],

@@ -1,0 +1,59 @@
+//! Tells the engine which ports of this node and of the others containers must not reach.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use skep_api::overlay::Peer;
+use skep_engine::{ClusterPorts, Engine};
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use super::BULK_PORT;
+use super::state::NodeStateFile;
+
+const RETRY_DELAY: Duration = Duration::from_secs(2);
+
+/// Keeps the engine's list of the cluster's ports up to date until `stop` is cancelled.
+pub(super) async fn protect(
+    engine: Arc<Engine>,
+    state: NodeStateFile,
+    mut peers: watch::Receiver<Vec<Peer>>,
+    stop: CancellationToken,
+) {
+    while !stop.is_cancelled() {
+        let ports = cluster_ports(&state, &peers.borrow_and_update(), engine.cluster_ports());
+        let applied = engine.set_cluster_ports(Some(ports)).await;
+        if let Err(error) = &applied {
+            tracing::error!(%error, "cannot keep containers away from the cluster's ports: trying again");
+        }
+        tokio::select! {
+            () = stop.cancelled() => {}
+            Ok(()) = peers.changed() => {}
+            () = tokio::time::sleep(RETRY_DELAY), if applied.is_err() => {}
+        }
+    }
+}
+
+/// Lets containers reach all ports again, because this node is not in a cluster.
+pub(super) async fn release(engine: &Engine) {
+    if let Err(error) = engine.set_cluster_ports(None).await {
+        tracing::warn!(%error, "cannot remove the firewall rules that protect the cluster's ports");
+    }
+}
+
+/// Returns the ports to protect. Until a manager has sent `peers`, the nodes of `before` stay.
+fn cluster_ports(state: &NodeStateFile, peers: &[Peer], before: Option<ClusterPorts>) -> ClusterPorts {
+    let advertised = state.advertise.parse::<SocketAddr>().ok().map(|addr| addr.ip());
+    let mut ports = ClusterPorts {
+        udp: [BULK_PORT, state.data_path_port, state.data_path_port + 1].into(),
+        own_control_port: state.listen.port(),
+        advertised: advertised.into_iter().chain(state.data_path_addr.parse().ok()).collect(),
+        ..before.filter(|_| peers.is_empty()).unwrap_or_default()
+    };
+    for peer in peers {
+        ports.nodes.extend(&peer.addresses);
+        ports.managers.extend(peer.addresses.iter().filter_map(|&address| Some((address, peer.control_port?))));
+    }
+    ports
+}
