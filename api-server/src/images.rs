@@ -17,6 +17,7 @@ use skep_api::{SecretBytes, with_causes};
 use skep_engine::{EngineError, ImageHistoryEntry};
 use skep_engine_api::container::GraphDriver;
 use skep_engine_api::image::DeletedItem;
+use skep_engine_api::image::LocalImageUse;
 use skep_engine_api::progress::{Aux, Progress, ProgressDetail};
 use skep_engine_api::system::{AuthConfig, AuthResponse};
 use skep_engine_api::{Empty, image as api, json};
@@ -498,14 +499,30 @@ pub(super) async fn auth(state: State, body: axum::body::Bytes) -> Result<Json<A
 pub(super) async fn distribution(
     state: State,
     Path(rest): Path<String>,
+    Query(query): Query<DistributionQuery>,
     headers: HeaderMap,
 ) -> Result<Json<api::Distribution>, ApiError> {
     let name = rest.strip_suffix("/json").ok_or_else(|| ApiError::not_found("page not found"))?;
     if skep_images::builtin::is_builtin(name) {
         return Err(ApiError::not_found(format!("{name} is a built-in image and not in a registry")));
     }
-    let resolved = state.engine.resolve(name, &credentials(&headers)).await?;
+    let is_unpublished = state.engine.is_unpublished(name);
+    let prefers_local = match query.local {
+        None | Some(LocalImageUse::Fallback) => false,
+        Some(LocalImageUse::Unpublished) => is_unpublished,
+        Some(LocalImageUse::Any) => state.engine.image(name).is_ok(),
+    };
+    let (resolved, mut warning) = if prefers_local {
+        (state.engine.resolve_locally(name).await?, is_unpublished.then(|| unpublished_warning(name)))
+    } else {
+        let (resolved, failure) = state.engine.resolve(name, &credentials(&headers)).await?;
+        (resolved, failure.map(|reason| format!("using the local image {name}: {reason}")))
+    };
+    if query.local.is_none() {
+        state.image_warnings.replace(&resolved.digest, warning.take());
+    }
     Ok(Json(api::Distribution {
+        warning,
         descriptor: api::Descriptor {
             media_type: resolved.media_type,
             digest: resolved.digest,
@@ -514,6 +531,16 @@ pub(super) async fn distribution(
         },
         platforms: resolved.platforms.iter().map(describe_platform).collect(),
     }))
+}
+
+#[derive(Deserialize)]
+pub(super) struct DistributionQuery {
+    /// Only set by Skep's client.
+    local: Option<LocalImageUse>,
+}
+
+pub(super) fn unpublished_warning(name: &str) -> String {
+    format!("using the local image {name}, which was not pulled from a registry")
 }
 
 #[cfg(test)]

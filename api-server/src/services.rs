@@ -1,5 +1,7 @@
 //! Endpoints for services.
 
+pub(crate) mod warnings;
+
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 use std::sync::Arc;
@@ -19,7 +21,7 @@ use skep_host_net::port_use::{is_in_use, port_owner};
 use skep_manager::control::{Command, Outcome, ServiceChange};
 use skep_raft_store::Tables;
 
-use super::images::registry_auth;
+use super::images::{registry_auth, unpublished_warning};
 use super::json::{JsonBody, parse_service};
 use super::nodes::VersionQuery;
 use super::query::{Query, parse_flag};
@@ -107,14 +109,21 @@ fn inherited_auth(old: &ServiceSpec, new: &ServiceSpec) -> SecretBytes {
 }
 
 /// Adds the digest to the name of an image that only this host has. All nodes then run exactly this
-/// image, and fetch it from each other.
-async fn pin_image(state: &State, spec: &mut ServiceSpec) -> Result<(), ApiError> {
-    let image = &spec.task_template.container.image;
-    if state.engine.is_unpublished(image) {
-        let pinned = state.engine.pinned(image).await?;
-        Arc::make_mut(&mut spec.task_template).container.image = pinned;
+/// image, and fetch it from each other. Returns a warning that says so.
+async fn pin_image(state: &State, spec: &mut ServiceSpec) -> Result<Option<String>, ApiError> {
+    let image = spec.task_template.container.image.clone();
+    if !state.engine.is_unpublished(&image) {
+        return Ok(None);
     }
-    Ok(())
+    Arc::make_mut(&mut spec.task_template).container.image = state.engine.pinned(&image).await?;
+    Ok(Some(unpublished_warning(&image)))
+}
+
+/// Parses the spec in a request, and names its anonymous volumes if it belongs to a stack.
+fn read_spec(body: &JsonBody) -> Result<ServiceSpec, ApiError> {
+    let mut spec = parse_service(body)?;
+    spec.name_anonymous_volumes(&[]).map_err(ApiError::bad_request)?;
+    Ok(spec)
 }
 
 /// Returns an error if a program on this host listens on a port that the service newly publishes.
@@ -148,11 +157,11 @@ pub(super) async fn create(
     headers: HeaderMap,
     body: JsonBody,
 ) -> Result<(axum::http::StatusCode, Json<api::CreateResponse>), ApiError> {
-    let mut spec = parse_service(&body)?;
+    let mut spec = read_spec(&body)?;
     set_registry_auth(&mut spec, registry_auth(&headers)?);
     check_ports(&state, &spec, None)?;
-    pin_image(&state, &mut spec).await?;
-    let warnings = spec.warnings();
+    let mut warnings = Vec::from_iter(pin_image(&state, &mut spec).await?);
+    warnings.extend(warnings::for_spec(&state, &spec, None));
     let outcome = state.swarm.manager().await?.execute(Command::CreateService { spec }).await?;
     Ok((axum::http::StatusCode::CREATED, Json(api::CreateResponse { id: created(outcome), warnings })))
 }
@@ -233,6 +242,7 @@ pub(super) async fn remove(state: State, Path(id): Path<String>) -> Result<(), A
 pub(super) struct UpdateQuery {
     rollback: String,
     /// Which spec to take the credentials from if the request has none: `spec` or `previous-spec`.
+    /// Skep also accepts `none`, which removes the credentials.
     registry_auth_from: String,
 }
 
@@ -251,11 +261,12 @@ pub(super) async fn update(
     let mut warnings = Vec::new();
     let change = match query.rollback.as_str() {
         "" => {
-            let mut spec = parse_service(&body)?;
+            let mut spec = read_spec(&body)?;
             let provided = registry_auth(&headers)?;
             let auth_source = match (query.registry_auth_from.as_str(), &before.previous_spec) {
-                ("" | "spec", _) => &before.spec,
-                ("previous-spec", Some(previous)) => previous,
+                ("" | "spec", _) => Some(&before.spec),
+                ("none", _) => None,
+                ("previous-spec", Some(previous)) => Some(previous),
                 ("previous-spec", None) => {
                     return Err(ApiError::bad_request("service has no previous spec to take credentials from"));
                 }
@@ -265,15 +276,16 @@ pub(super) async fn update(
                     )));
                 }
             };
-            let auth = if provided.is_empty() { inherited_auth(auth_source, &spec) } else { provided };
+            let inherited = auth_source.map(|source| inherited_auth(source, &spec)).unwrap_or_default();
+            let auth = if provided.is_empty() { inherited } else { provided };
             set_registry_auth(&mut spec, auth);
             check_ports(&state, &spec, Some(&before.spec))?;
             // Only add a digest if the update changes the image. An unchanged image name stays as
             // it is, even if an earlier version of Skep stored it without a digest.
             if spec.task_template.container.image != before.spec.task_template.container.image {
-                pin_image(&state, &mut spec).await?;
+                warnings.extend(pin_image(&state, &mut spec).await?);
             }
-            warnings = spec.warnings();
+            warnings.extend(warnings::for_spec(&state, &spec, Some(&before.spec)));
             ServiceChange::Spec(Box::new(spec))
         }
         "previous" => ServiceChange::RollBack,

@@ -10,6 +10,8 @@ use skep_engine::{Engine, host_name};
 use skep_images::pull::RegistryConfig;
 use tokio_util::sync::CancellationToken;
 
+use crate::services::warnings::PendingImageWarnings;
+
 /// The state shared by all request handlers.
 pub struct DaemonState {
     /// The configuration at startup. See [`ReloadableSettings`] for settings that may have changed since.
@@ -21,6 +23,7 @@ pub struct DaemonState {
     pub id: String,
     pub stop: CancellationToken,
     pub(crate) build_kit: Arc<BuildKit>,
+    pub(crate) image_warnings: PendingImageWarnings,
 }
 
 impl std::fmt::Debug for DaemonState {
@@ -54,6 +57,7 @@ impl DaemonState {
     pub fn new(id: String, config: DaemonConfig, engine: Arc<Engine>, swarm: Arc<Swarm>) -> Self {
         Self {
             build_kit: Arc::new(BuildKit::new(id.clone(), engine.clone(), &config.data_root)),
+            image_warnings: PendingImageWarnings::default(),
             id,
             engine,
             swarm,

@@ -39,6 +39,7 @@ pub(super) fn describe(cluster: &Cluster) -> Swarm {
         default_addr_pool: cluster.default_addr_pool.clone(),
         subnet_size: cluster.subnet_size,
         join_tokens: None,
+        lost_volumes: cluster.lost_volumes.clone(),
     }
 }
 

@@ -9,6 +9,7 @@ use crate::container::Driver;
 use crate::id::{ClusterId, NodeId};
 use crate::meta::Meta;
 use crate::secret_bytes::SecretBytes;
+use crate::timestamp::Timestamp;
 use crate::units::Nanos;
 
 /// The settings that `swarm update` changes.
@@ -201,6 +202,33 @@ pub struct Cluster {
     /// once all nodes have one from it.
     #[added]
     pub next_root: Option<RootCa>,
+    /// The most recent volumes that were lost because their node was removed, oldest first.
+    #[added]
+    pub lost_volumes: Vec<LostVolume>,
+}
+
+/// A local volume that had the data of services when its node was removed from the cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Extensible, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct LostVolume {
+    pub volume: String,
+    pub services: BTreeSet<String>,
+    /// The host name of the removed node.
+    pub node: String,
+    pub removed_at: Timestamp,
+}
+
+/// Explains why a node is only removed by force. `volumes` are the names of its volumes, each with
+/// the services whose data it has.
+pub fn removal_refusal<'a>(node: &str, volumes: impl Iterator<Item = (&'a str, &'a BTreeSet<String>)>) -> String {
+    let describe = |(name, services): (&str, &BTreeSet<String>)| {
+        format!("{name} (of {})", services.iter().map(String::as_str).collect::<Vec<_>>().join(", "))
+    };
+    format!(
+        "node {node} has volumes with the data of services: {}. Without the node, these services start with empty \
+         volumes, or wait for a node that no other replica uses. Copy the data first if you need it, then use --force",
+        volumes.map(describe).collect::<Vec<_>>().join(", ")
+    )
 }
 
 impl Cluster {

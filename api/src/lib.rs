@@ -27,6 +27,7 @@ pub mod units;
 
 pub mod name;
 
+pub mod anonymous_volumes;
 pub mod attachment;
 pub mod cluster;
 pub mod config;

@@ -9,8 +9,13 @@ use skep_api_derive::Extensible;
 use crate::id::NodeId;
 use crate::meta::Meta;
 use crate::resources::{Platform, Resources};
+use crate::task::Slot;
 use crate::timestamp::Timestamp;
 use crate::units::is_zero;
+
+/// The node label that allows `skep node add` and `skep node remove` to promote a worker, if it is
+/// `true`. Only managers can set node labels, and a demotion removes this one.
+pub const AUTO_PROMOTE_LABEL: &str = "skep.auto-promote";
 
 /// The settings of a node, chosen by the user.
 #[derive(Clone, Debug, Default, PartialEq, Extensible, Serialize, Deserialize)]
@@ -136,6 +141,20 @@ pub struct NodeVolume {
     /// Whether the volume mounts a device, such as an NFS export, instead of storing files on the
     /// node.
     pub has_device: bool,
+}
+
+/// A record that a slot of a service uses a local volume of a node, or has used it.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Extensible)]
+pub struct VolumeUse {
+    pub volume: String,
+    /// The name of the service, which may have been removed since.
+    pub service: String,
+    pub slot: Slot,
+    /// `None` while the slot has a task on the node. Otherwise, a sequence number that is higher
+    /// for uses that ended later. It is not a time, because the clocks of leaders can differ.
+    pub ended: Option<u64>,
+    /// Whether the slot has since moved to a volume of the same name on another node.
+    pub is_outdated: bool,
 }
 
 /// A node's endpoint of the encrypted tunnels between nodes.
@@ -265,6 +284,10 @@ pub struct Node {
     /// Port of the node's QUIC endpoint at [`NodeStatus::addr`].
     #[serde(skip)]
     pub bulk_port: u16,
+    /// The uses of the node's local volumes. Written by the orchestrator, not by the node.
+    #[added]
+    #[serde(skip)]
+    pub volume_uses: BTreeSet<VolumeUse>,
 }
 
 impl Node {
@@ -318,6 +341,7 @@ pub mod testing {
             status: NodeStatus { state: NodeState::Ready, ..NodeStatus::default() },
             raft: None,
             bulk_port: 0,
+            volume_uses: std::collections::BTreeSet::new(),
         }
     }
 }

@@ -63,6 +63,7 @@ fn cluster() -> Cluster {
         subnet_size: 24,
         incarnation: 0,
         next_root: None,
+        lost_volumes: Vec::new(),
     }
 }
 
@@ -98,6 +99,7 @@ fn node() -> Node {
         status: NodeStatus { state: NodeState::Ready, addr: "10.99.0.1".into(), ..NodeStatus::default() },
         raft: Some(RaftMember { raft_id: 5, addr: "10.99.0.1:2377".into() }),
         bulk_port: 7946,
+        volume_uses: BTreeSet::new(),
     }
 }
 

@@ -124,6 +124,7 @@ fn ssh_arguments(target: &str) -> anyhow::Result<Vec<String>> {
         bail!("expected ssh://[USER@]HOST[:PORT] without a path");
     }
     let mut arguments = vec!["-o".to_owned(), format!("ConnectTimeout={}", CONNECT_TIMEOUT.as_secs()), "-T".to_owned()];
+    arguments.extend(crate::remote::NO_FORWARDING.map(str::to_owned));
     if let Some(user) = user {
         arguments.extend(["-l".to_owned(), user.to_owned()]);
     }
@@ -182,13 +183,24 @@ mod tests {
 
     #[test]
     fn ssh_arguments_contain_user_port_host_and_command() {
-        let arguments_for = |target: &str| ssh_arguments(target).map(|all| all[3..].join(" "));
+        let arguments_for = |target: &str| ssh_arguments(target).map(|all| all[10..].join(" "));
         assert_eq!(arguments_for("bee@hive:2222").unwrap(), "-l bee -p 2222 -- hive skep system dial-stdio");
         assert_eq!(arguments_for("hive/").unwrap(), "-- hive skep system dial-stdio");
         assert_eq!(arguments_for("[fd00::1]:22").unwrap(), "-p 22 -- fd00::1 skep system dial-stdio");
         for invalid in ["", "-oProxyCommand=x", "bee@-x", "hive:port", "hive/path", "-l@hive"] {
             assert!(arguments_for(invalid).is_err(), "{invalid}");
         }
+    }
+
+    #[test]
+    fn ssh_forwards_nothing_whatever_its_configuration_says() {
+        let config = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&config, "ForwardAgent yes\nForwardX11 yes\nRemoteForward /tmp/far /tmp/agent\n").unwrap();
+        let mut ssh = std::process::Command::new("ssh");
+        let output = ssh.args(["-G", "-F"]).arg(config.path()).args(ssh_arguments("hive").unwrap()).output().unwrap();
+        let settings = String::from_utf8(output.stdout).unwrap();
+        assert!(settings.contains("forwardagent no\n") && settings.contains("forwardx11 no\n"), "{settings}");
+        assert!(!settings.contains("/tmp/agent"), "{settings}");
     }
 
     #[test]

@@ -11,6 +11,11 @@ use anyhow::{Context as _, ensure};
 /// Exit code with which `ssh` reports a connection error rather than a failed remote command.
 const SSH_FAILED: i32 = 255;
 
+/// Options for every SSH connection. They override the user's configuration, so that a host gets no
+/// access to the user's SSH agent, X server, Kerberos tickets or forwarded sockets.
+pub(crate) const NO_FORWARDING: [&str; 7] =
+    ["-o", "ForwardAgent=no", "-o", "ForwardX11=no", "-o", "ClearAllForwardings=yes", "-k"];
+
 /// Runs shell scripts as root on a host.
 pub(crate) struct RootShell {
     /// The SSH connection, or `None` if scripts run on the local host.
@@ -59,6 +64,7 @@ impl RootShell {
         .iter()
         .flat_map(|option| ["-o".to_owned(), (*option).to_owned()])
         .collect();
+        options.extend(NO_FORWARDING.map(str::to_owned));
         if let Some(port) = port {
             options.extend(["-p".to_owned(), port.to_string()]);
         }
@@ -97,7 +103,7 @@ impl RootShell {
         };
         command.stdin(input.map_or_else(Stdio::null, Stdio::from));
         let output = command.output().context("cannot run ssh: check that it is installed")?;
-        let errors = String::from_utf8_lossy(&output.stderr);
+        let errors = printable(&output.stderr);
         if let Some(SshConnection { target, .. }) = &self.ssh {
             let reason = if errors.trim().is_empty() { "connection lost" } else { errors.trim() };
             ensure!(
@@ -110,8 +116,14 @@ impl RootShell {
             reason => reason.to_owned(),
         };
         ensure!(output.status.success(), "{reason}");
-        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+        Ok(printable(&output.stdout))
     }
+}
+
+/// Removes control characters from the output of a host, because they could control the user's
+/// terminal.
+fn printable(output: &[u8]) -> String {
+    String::from_utf8_lossy(output).replace(|c: char| c.is_control() && !matches!(c, '\n' | '\t'), "")
 }
 
 impl Drop for SshConnection {

@@ -229,4 +229,32 @@ pub struct PruneResponse {
 pub struct Distribution {
     pub descriptor: Descriptor,
     pub platforms: Vec<Platform>,
+    /// Present if the digest is that of a local image, which may differ from the registry's. Not
+    /// part of Docker's API.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
+}
+
+/// When the daemon resolves a tag with its own image instead of the registry's. It is the query
+/// parameter `local` of `GET /distribution/{name}/json`, which is not part of Docker's API.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum LocalImageUse {
+    /// Only if the registry does not provide the image.
+    Fallback,
+    /// Also if the image was built, loaded or tagged on the host.
+    Unpublished,
+    /// Whenever the host has the image.
+    Any,
+}
+
+impl LocalImageUse {
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Fallback => "fallback",
+            Self::Unpublished => "unpublished",
+            Self::Any => "any",
+        }
+    }
 }

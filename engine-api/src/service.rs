@@ -27,6 +27,9 @@ pub struct Service {
     /// The task counts. Only present in lists requested with `status=true`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub service_status: Option<ServiceStatus>,
+    /// Whether nodes get registry credentials with the service's tasks. Not part of Docker's API.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_registry_auth: bool,
 }
 
 /// The ports and virtual IPs of a service.
@@ -119,6 +122,7 @@ impl From<&skep_api::Service> for Service {
             updated_at: service.meta.updated_at,
             spec: service.spec.clone(),
             previous_spec: service.previous_spec.clone(),
+            has_registry_auth: !service.spec.task_template.container.registry_auth.is_empty(),
             endpoint: Endpoint {
                 spec: endpoint.spec.clone(),
                 ports: endpoint.ports.clone(),

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use skep_api::cluster::TaskDefaults;
+use skep_api::cluster::{LostVolume, TaskDefaults};
 use skep_api::node::TlsInfo;
 use skep_api::units::Nanos;
 use skep_api::{ClusterSpec, SecretBytes, Timestamp};
@@ -209,6 +209,9 @@ pub struct Swarm {
     pub subnet_size: u8,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub join_tokens: Option<JoinTokens>,
+    /// Volumes that were lost because their node was removed. Not part of Docker's API.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub lost_volumes: Vec<LostVolume>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

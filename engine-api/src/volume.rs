@@ -50,7 +50,11 @@ pub struct Volume {
     /// The host name of the node on which the volume is stored. Not part of Docker's API.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
-    /// The services that use the volume. Not part of Docker's API.
+    /// The ID of that node. Not part of Docker's API.
+    #[serde(rename = "NodeID", skip_serializing_if = "Option::is_none")]
+    pub node_id: Option<String>,
+    /// The services whose data is in the volume, including those that are stopped or removed. Not
+    /// part of Docker's API.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub services: Option<BTreeSet<String>>,
 }

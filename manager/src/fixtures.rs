@@ -30,6 +30,7 @@ pub(crate) fn cluster() -> Cluster {
         subnet_size: 24,
         incarnation: 0,
         next_root: None,
+        lost_volumes: Vec::new(),
     }
 }
 

@@ -35,5 +35,5 @@ pub use allocator::address_usage;
 pub use context::ReadError;
 pub use dispatcher::image_sources::{ImageSource, choose_sources, image_sources, service_images, sources_of_services};
 pub use manager::{Manager, ManagerConfig, ManagerError};
-pub use orchestrator::local_volumes::names as local_volumes;
+pub use orchestrator::volume_copies::services_of_volume;
 pub use raft_transport::{BulkReply, BulkTransport, Envelope};

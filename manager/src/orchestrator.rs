@@ -15,6 +15,7 @@ mod restart;
 mod room;
 mod service_plan;
 mod updater;
+pub(crate) mod volume_copies;
 mod volumes;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -149,6 +150,7 @@ pub(crate) fn plan(tables: &Tables, now: Timestamp, ids: TaskIdGenerator<'_>) ->
     }
     addressing::assign_addresses(&cluster, &mut changes, &mut transaction);
     placement::place(&cluster, &mut changes, &mut wakeup);
+    volume_copies::record_uses(&cluster, &changes, &mut transaction);
     volumes::update_publish_status(&cluster, &changes, &mut transaction);
     addressing::delete_orphaned_attachments(&cluster, &mut transaction);
     for TaskChange { task, operation } in changes {

@@ -97,6 +97,7 @@ mod tests {
                 status: NodeStatus::default(),
                 raft: Some(RaftMember { raft_id, addr: String::new() }),
                 bulk_port: 0,
+                volume_uses: std::collections::BTreeSet::new(),
             });
         }
         tables.apply_for_test(1, transaction).unwrap();

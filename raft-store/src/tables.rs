@@ -428,6 +428,7 @@ mod tests {
             status: NodeStatus::default(),
             raft: None,
             bulk_port: 0,
+            volume_uses: std::collections::BTreeSet::new(),
         };
         apply(&mut tables, Action::Create(node.into())).unwrap();
         let mut change = |change: fn(&mut Node)| {

@@ -1,13 +1,9 @@
 //! The volumes of all nodes, for `skep volume ls` on a manager. Docker's clients do not request
 //! this list.
 
-use std::collections::BTreeSet;
-use std::sync::Arc;
-
-use skep_api::Node;
 use skep_engine::Engine;
 use skep_engine_api::volume as api;
-use skep_raft_store::Tables;
+use skep_manager::services_of_volume;
 
 use super::super::State;
 use crate::filters::Filters;
@@ -21,7 +17,8 @@ pub(super) async fn add(state: &State, filters: &Filters, volumes: &mut Vec<api:
     if let Some(node) = tables.nodes.get(own) {
         for volume in &mut *volumes {
             volume.node = Some(node.description.hostname.clone());
-            volume.services = Some(services(&tables, node, &volume.name));
+            volume.node_id = Some(own.to_string());
+            volume.services = Some(services_of_volume(&tables, node, &volume.name));
         }
     }
     // Managers only know the names of volumes on other nodes, so filters such as `label` and
@@ -40,15 +37,9 @@ pub(super) async fn add(state: &State, filters: &Filters, volumes: &mut Vec<api:
             scope: "local".into(),
             created_at: volume.created,
             node: Some(node.description.hostname.clone()),
-            services: Some(services(&tables, node, &volume.name)),
+            node_id: Some(node.id.to_string()),
+            services: Some(services_of_volume(&tables, node, &volume.name)),
             ..api::Volume::default()
         }));
     }
-}
-
-/// Returns the names of the services that use a volume on `node`.
-fn services(tables: &Tables, node: &Arc<Node>, volume: &str) -> BTreeSet<String> {
-    let tasks = tables.tasks_of_node(node.id).filter(|task| task.is_runnable());
-    let users = tasks.filter(|task| skep_manager::local_volumes(task).contains(volume));
-    users.map(|task| task.service_name.clone()).collect()
 }

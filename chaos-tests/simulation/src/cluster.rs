@@ -168,6 +168,7 @@ fn cluster_object(id: ClusterId, root: &RootAuthority, key_pem: SecretBytes) -> 
         subnet_size: 24,
         incarnation: 0,
         next_root: None,
+        lost_volumes: Vec::new(),
     }
 }
 

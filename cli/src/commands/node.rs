@@ -6,6 +6,7 @@ mod remove;
 mod roles;
 
 use serde::Serialize;
+use skep_api::node::AUTO_PROMOTE_LABEL;
 use skep_api::{NodeRole, NodeSpec};
 use skep_engine_api::node::Node;
 use skep_engine_api::system::Info;
@@ -111,7 +112,7 @@ pub(crate) async fn run(client: &Client, command: NodeCommand) -> anyhow::Result
             let availability = availability.map(|availability| availability.parse()).transpose()?;
             update_spec(client, &node, |spec| {
                 replace(&mut spec.availability, availability);
-                replace(&mut spec.role, role);
+                role.into_iter().for_each(|role| assign_role(spec, role));
                 spec.labels.extend(to_map(&label_add));
                 spec.labels.retain(|key, _| !label_rm.contains(key));
             })
@@ -216,7 +217,7 @@ async fn resolve(client: &Client, node: &str) -> anyhow::Result<String> {
 
 async fn set_role(client: &Client, nodes: Vec<String>, role: NodeRole) -> anyhow::Result<()> {
     for node in nodes {
-        update_spec(client, &node, |spec| spec.role = role).await?;
+        update_spec(client, &node, |spec| assign_role(spec, role)).await?;
         let done = match role {
             NodeRole::Manager => "promoted to a manager in the swarm",
             NodeRole::Worker => "demoted in the swarm",
@@ -227,6 +228,14 @@ async fn set_role(client: &Client, nodes: Vec<String>, role: NodeRole) -> anyhow
         eprintln!("{FORMER_MANAGER_HINT}");
     }
     Ok(())
+}
+
+/// Sets the role that the user asks for. A node that is already a worker then also stays one.
+fn assign_role(spec: &mut NodeSpec, role: NodeRole) {
+    spec.role = role;
+    if role == NodeRole::Worker {
+        spec.labels.remove(AUTO_PROMOTE_LABEL);
+    }
 }
 
 async fn update_spec(client: &Client, node: &str, change: impl FnOnce(&mut NodeSpec)) -> anyhow::Result<()> {

@@ -19,7 +19,7 @@ use spec::ServiceCreateArgs;
 use crate::client::{Client, read_json};
 use crate::converge::{self, WaitArgs};
 use crate::output::{CollectedErrors, Filters, FormatArg, ListArgs, ago, natural_key, print_line, short_id};
-pub(super) use spec::with_digest;
+pub(super) use spec::{resolve_digest, with_digest};
 use update::{ServiceUpdateArgs, update};
 
 use crate::commands::logs::{LogOptions, print_frames};
@@ -343,13 +343,27 @@ pub(super) async fn logs(
     print_frames(client, &path, prefix).await
 }
 
+/// The registry credentials that nodes get after an update.
+pub(super) enum RegistryAuthUpdate {
+    /// Those that the service already has, if any.
+    Keep,
+    /// This value of the `X-Registry-Auth` header.
+    Set(String),
+    Remove,
+}
+
 pub(super) async fn post_update(
     client: &Client,
     found: &Service,
     spec: &ServiceSpec,
-    auth: Option<String>,
+    auth: RegistryAuthUpdate,
 ) -> anyhow::Result<()> {
-    let path = format!("/services/{}/update?version={}", found.id, found.version.index);
+    let (auth, query) = match auth {
+        RegistryAuthUpdate::Keep => (None, ""),
+        RegistryAuthUpdate::Set(header) => (Some(header), ""),
+        RegistryAuthUpdate::Remove => (None, "&registryAuthFrom=none"),
+    };
+    let path = format!("/services/{}/update?version={}{query}", found.id, found.version.index);
     let updated: UpdateResponse = read_json(client.post_with_auth(&path, auth, spec).await?).await?;
     updated.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
     Ok(())
@@ -376,7 +390,7 @@ async fn scale(client: &Client, wait: &WaitArgs, targets: Vec<String>) -> anyhow
                 anyhow::bail!("cannot scale service {name}: it is global and has one task per node")
             }
         }
-        post_update(client, &found, &spec, None).await?;
+        post_update(client, &found, &spec, RegistryAuthUpdate::Keep).await?;
         print_line(&format!("{name} scaled to {replicas}"))?;
         scaled.push(name.to_owned());
     }

@@ -10,6 +10,7 @@ mod environment;
 pub(super) mod files;
 #[cfg(test)]
 mod fuzz;
+pub(super) mod images;
 mod interpolation;
 mod merge;
 mod mounts;
@@ -39,8 +40,9 @@ use skep_engine_api::service::Service;
 use skep_engine_api::task::Task;
 use skep_engine_api::volume::VolumeList;
 
-use self::deploy::{DeployOptions, ResolveImagePolicy};
+use self::deploy::DeployOptions;
 use self::files::ComposeSources;
+use self::images::ResolveImagePolicy;
 use self::project::ComposeProject;
 use self::scope::{ComposeConversionSettings, DefaultRestartCondition, NAMESPACE_LABEL};
 use self::small_files::BindMountContext;
@@ -193,7 +195,8 @@ async fn deploy_stack(client: &Client, args: DeployArgs) -> anyhow::Result<()> {
     project.distribute_files(&BindMountContext { is_only_node, ..BindMountContext::default() })?;
     let waiter = StackConvergenceWaiter::open(client, &label(stack), &format!("{stack}_")).await?;
     let (prune, with_registry_auth) = (args.prune, args.with_registry_auth);
-    let options = DeployOptions { prune, with_registry_auth, resolve_image: args.resolve_image };
+    let options = DeployOptions { prune, with_registry_auth, removes_registry_auth: false };
+    images::prepare(client, &mut project, args.resolve_image).await?;
     deploy::deploy(client, &project, options).await?;
     if args.wait.detach {
         return Ok(());

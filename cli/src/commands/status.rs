@@ -1,17 +1,23 @@
 //! `skep status`: shows the nodes and services of the cluster, and explains their problems.
 
 use std::collections::BTreeMap;
+use std::time::{Duration, SystemTime};
 
+use skep_api::cluster::LostVolume;
 use skep_api::service::UpdateState;
-use skep_api::{Availability, TaskState};
+use skep_api::{Availability, TaskState, Timestamp};
 use skep_engine_api::node::Node;
 use skep_engine_api::service::Service;
+use skep_engine_api::swarm::Swarm;
 use skep_engine_api::system::Info;
 use skep_engine_api::task::Task;
 
 use super::swarm::ca::blocked_rotation;
 use crate::client::Client;
-use crate::output::{print_aligned, print_line};
+use crate::output::{ago, print_aligned, print_line};
+
+/// How long a volume that was lost with its node counts as a problem.
+const LOSS_REPORT_TIME: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 
 pub(crate) async fn run(client: &Client) -> anyhow::Result<()> {
     let info: Info = client.get("/info").await?;
@@ -49,7 +55,9 @@ pub(crate) async fn run(client: &Client) -> anyhow::Result<()> {
         print_services(&services)?;
     }
     let mut problems = problems(&nodes, &services, &tasks);
-    problems.extend(blocked_rotation(&client.get("/swarm").await?, &nodes));
+    let swarm: Swarm = client.get("/swarm").await?;
+    problems.extend(blocked_rotation(&swarm, &nodes));
+    problems.extend(swarm.lost_volumes.iter().filter_map(describe_loss));
     if !problems.is_empty() {
         print_line("\nProblems:")?;
     }
@@ -166,6 +174,18 @@ fn problems(nodes: &[Node], services: &[Service], tasks: &[Task]) -> Vec<String>
         problems.push(format!("service {name} runs {running} of {desired} tasks: {reason}"));
     }
     problems
+}
+
+/// Describes the loss of a volume, if it was recent.
+fn describe_loss(LostVolume { volume, services, node, removed_at }: &LostVolume) -> Option<String> {
+    let services = services.iter().map(String::as_str).collect::<Vec<_>>().join(", ");
+    (Timestamp::from_system(SystemTime::now()).since(*removed_at) < LOSS_REPORT_TIME).then(|| {
+        format!(
+            "volume {volume} (of {services}) was lost when node {node} was removed, {}: unless you have restored it, \
+             its tasks start with an empty volume. The removal has not deleted it from that host",
+            ago(*removed_at).to_lowercase()
+        )
+    })
 }
 
 /// Returns the reason why a service has fewer running tasks than desired.

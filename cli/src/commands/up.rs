@@ -1,7 +1,6 @@
 //! `skep up` and `skep down`: an application from a Compose file, as with `docker compose`.
 
 mod addresses;
-mod defaults;
 mod volumes;
 mod watch;
 
@@ -17,8 +16,9 @@ use watch::WatchedFiles;
 use super::build::{BuildArgs, build};
 use super::init::create_cluster;
 use super::stack::builds::BuildSection;
-use super::stack::deploy::{DeployOptions, ResolveImagePolicy, deploy, writable_binds};
+use super::stack::deploy::{DeployOptions, deploy, writable_binds};
 use super::stack::files::ComposeSources;
+use super::stack::images::{self, ResolveImagePolicy};
 use super::stack::payloads::remove_unused;
 use super::stack::project::ComposeProject;
 use super::stack::scope::{ComposeConversionSettings, DefaultRestartCondition};
@@ -46,6 +46,13 @@ pub(crate) struct UpArgs {
     /// Rebuild images even if they already exist
     #[arg(long)]
     build: bool,
+    /// When to pull images [default: each service's pull_policy, or missing]
+    #[arg(long, value_name = "WHEN")]
+    pull: Option<PullPolicy>,
+    /// Send your registry credentials to the nodes that run the services. Only nodes with another
+    /// CPU architecture need them: the others fetch the images from this node
+    #[arg(long)]
+    with_registry_auth: bool,
     /// Remove services that are no longer in the Compose files
     #[arg(long)]
     remove_orphans: bool,
@@ -147,6 +154,7 @@ async fn run(
     anyhow::ensure!(!project.services.is_empty(), "no service is enabled: select some with --profile");
     project.select(&args.services)?;
     project.scale(&args.scale)?;
+    apply_pull_policy(&mut project, args);
     project.services.iter().filter_map(|service| service.build.as_ref()).try_for_each(BuildSection::check_context)?;
     let name = project.name.clone();
     let local_node = ensure_cluster(client).await?;
@@ -162,9 +170,9 @@ async fn run(
     })?;
     let waiter = StackConvergenceWaiter::open(client, &label(&name), &format!("{name}_")).await?;
     let prepare_images = async {
-        defaults::check_external_volumes(client, &project).await?;
-        build_images(client, &project, args.build).await?;
-        defaults::prepare_images(client, &mut project).await
+        volumes::check_external(client, &project).await?;
+        build_images(client, &project).await?;
+        images::prepare(client, &mut project, ResolveImagePolicy::Missing).await
     };
     tokio::select! {
         prepared = prepare_images => prepared?,
@@ -172,8 +180,8 @@ async fn run(
     }
     let options = DeployOptions {
         prune: args.remove_orphans,
-        with_registry_auth: true,
-        resolve_image: ResolveImagePolicy::Missing,
+        with_registry_auth: args.with_registry_auth,
+        removes_registry_auth: true,
     };
     tokio::select! {
         orphans = deploy(client, &project, options) => for service in orphans? {
@@ -199,6 +207,14 @@ async fn run(
     Ok(DeployOutcome::Running)
 }
 
+/// Applies `--pull`. An image that is built on request is not replaced by the registry's.
+fn apply_pull_policy(project: &mut ComposeProject, args: &UpArgs) {
+    for service in &mut project.services {
+        let is_built = service.build.is_some() && (args.build || service.pull_policy == PullPolicy::Build);
+        service.pull_policy = if is_built { PullPolicy::Build } else { args.pull.unwrap_or(service.pull_policy) };
+    }
+}
+
 /// Returns the ID of the daemon's node. If the node is not in a cluster, creates one.
 async fn ensure_cluster(client: &Client) -> anyhow::Result<String> {
     let mut info: Info = client.get("/info").await?;
@@ -210,8 +226,8 @@ async fn ensure_cluster(client: &Client) -> anyhow::Result<String> {
     Ok(info.swarm.node_id)
 }
 
-/// Builds the project's missing images, or all its images if `is_forced` is set.
-async fn build_images(client: &Client, project: &ComposeProject, is_forced: bool) -> anyhow::Result<()> {
+/// Builds the project's missing images, and those with the pull policy `build`.
+async fn build_images(client: &Client, project: &ComposeProject) -> anyhow::Result<()> {
     /// The command line of `skep build`.
     #[derive(clap::Parser)]
     struct BuildCommandLine {
@@ -224,8 +240,7 @@ async fn build_images(client: &Client, project: &ComposeProject, is_forced: bool
         if !seen.insert(image) {
             continue;
         }
-        let is_needed = is_forced || service.pull_policy == PullPolicy::Build;
-        if !is_needed && client.exists(&format!("/images/{image}/json")).await? {
+        if service.pull_policy != PullPolicy::Build && client.exists(&format!("/images/{image}/json")).await? {
             print_line(&format!("Using the existing image {image}. To build it again, add --build."))?;
             continue;
         }

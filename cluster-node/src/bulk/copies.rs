@@ -1,5 +1,5 @@
-//! Replicates the service images that are in no registry to all managers. These images then
-//! remain available if the node that built them fails.
+//! Replicates the service images that are in no public registry to all managers. These images
+//! then remain available if the node that built or pulled them fails.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,7 +25,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 #[derive(Default)]
 struct ImageCopies {
     /// The time of the next attempt for each image that was not copied. `None` means that there is
-    /// no further attempt, because a registry has the image.
+    /// no further attempt, because a public registry has the image.
     next_attempts: BTreeMap<String, Option<Instant>>,
     /// The images that this manager has copied. They are deleted when no service needs them.
     copied: BTreeSet<String>,
@@ -76,12 +76,12 @@ impl BulkEndpoint {
             let sources = sources_of_services(&tables, self.tls.peer().node(), image, services);
             let peers: Vec<_> = sources.into_iter().map(|source| self.image_peer(source)).collect();
             let next_attempt = match is_unpublished(&peers, image).await {
-                Some(false) => None,
-                Some(true) if self.copy_image(image, &peers).await => {
+                Some(false) if self.engine.is_public(image).await => None,
+                Some(_) if self.copy_image(image, &peers).await => {
                     copies.copied.insert(image.to_owned());
                     continue;
                 }
-                Some(true) | None => Some(Instant::now() + RETRY_INTERVAL),
+                Some(_) | None => Some(Instant::now() + RETRY_INTERVAL),
             };
             copies.next_attempts.insert(image.to_owned(), next_attempt);
         }

@@ -69,6 +69,7 @@ impl Swarm {
             subnet_size: if request.subnet_size == 0 { 24 } else { request.subnet_size },
             incarnation: 0,
             next_root: None,
+            lost_volumes: Vec::new(),
             spec,
         };
         let data_path = data_path(&request.data_path_addr, cluster.data_path_port)?;
@@ -81,6 +82,7 @@ impl Swarm {
             status: NodeStatus::default(),
             raft: None,
             bulk_port: BULK_PORT,
+            volume_uses: BTreeSet::new(),
         };
         let started = self.create_first_node(identity, state, &advertise, cluster, first).await;
         if let Err(error) = started {

@@ -55,28 +55,34 @@ impl Engine {
 
     /// Resolves an image name to a digest.
     ///
-    /// Normally asks the registry. Uses the image on this host instead in three cases: `name` has a
-    /// digest that is stored here, no registry is known to have the image, or the request for a tag
-    /// fails. Other nodes can then fetch the image from this host.
-    pub async fn resolve(&self, name: &str, credentials: &Credentials) -> Result<ResolvedImage, EngineError> {
+    /// Asks the registry, unless `name` has a digest that is stored here. If the request for a tag
+    /// fails, uses the image on this host, and also returns the reason for the failure. Other nodes
+    /// can then fetch the image from this host.
+    pub async fn resolve(
+        &self,
+        name: &str,
+        credentials: &Credentials,
+    ) -> Result<(ResolvedImage, Option<String>), EngineError> {
         let digest = name.split_once('@').and_then(|(_, digest)| digest.parse::<Digest>().ok());
         if let Some(resolved) = digest.and_then(|digest| self.describe(&digest, &self.images.variants(name))) {
-            return Ok(resolved);
-        }
-        if self.is_unpublished(name) {
-            return self.resolve_locally(name).await;
+            return Ok((resolved, None));
         }
         let resolving = self.transfer.resolve(name, credentials);
         if name.contains('@') || self.images.find(name).is_none() {
-            return Ok(resolving.await?);
+            return Ok((resolving.await?, None));
         }
         let reason = match timeout(REGISTRY_TIMEOUT, resolving).await {
-            Ok(Ok(resolved)) => return Ok(resolved),
+            Ok(Ok(resolved)) => return Ok((resolved, None)),
             Ok(Err(error)) => with_causes(&error),
             Err(_) => format!("the registry did not respond within {REGISTRY_TIMEOUT:?}"),
         };
         tracing::warn!(image = name, reason, "cannot resolve an image in its registry: using the local image");
-        self.resolve_locally(name).await
+        Ok((self.resolve_locally(name).await?, Some(reason)))
+    }
+
+    /// Returns whether the image's registry provides it without a login.
+    pub async fn is_public(&self, name: &str) -> bool {
+        matches!(timeout(REGISTRY_TIMEOUT, self.transfer.resolve(name, &Credentials::default())).await, Ok(Ok(_)))
     }
 
     /// Returns whether `name` is the tag of a local image that no registry is known to have. Such
@@ -100,7 +106,7 @@ impl Engine {
 
     /// Resolves an image's tag to the digest by which other nodes can fetch the image from this
     /// host.
-    async fn resolve_locally(&self, name: &str) -> Result<ResolvedImage, EngineError> {
+    pub async fn resolve_locally(&self, name: &str) -> Result<ResolvedImage, EngineError> {
         let images = self.variants(name)?;
         // Keep the digest from the registry, if there is one: services may already use it.
         let prefix = format!("{}@", repository(name));

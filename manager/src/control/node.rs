@@ -2,15 +2,22 @@
 
 use std::collections::BTreeSet;
 
-use skep_api::node::NodeStatus;
-use skep_api::{Availability, Meta, Node, NodeDescription, NodeId, NodeRole, NodeSpec, NodeState, ObjectKey};
+use skep_api::cluster::{LostVolume, removal_refusal};
+use skep_api::node::{AUTO_PROMOTE_LABEL, NodeStatus};
+use skep_api::{
+    Availability, Meta, Node, NodeDescription, NodeId, NodeRole, NodeSpec, NodeState, ObjectKey, Timestamp,
+};
 use skep_raft_store::{Tables, Transaction};
 
 use super::{ControlError, ControlErrorKind, Outcome};
+use crate::orchestrator::local_volumes::display_name;
+use crate::orchestrator::volume_copies::services_of_volume;
 
 /// Maximum number of nodes that have joined but never connected. At this limit, the leader rejects
 /// further joins. Nodes that join at the same moment can exceed the limit slightly.
 const UNCONNECTED_NODES_MAX: usize = 1000;
+/// Maximum number of lost volumes that the cluster remembers. It forgets the oldest first.
+const LOST_VOLUMES_MAX: usize = 100;
 
 /// Adds a node that has presented a valid join token.
 pub(super) fn admit(
@@ -38,6 +45,7 @@ pub(super) fn admit(
         status: NodeStatus::default(),
         raft: None,
         bulk_port: 0,
+        volume_uses: BTreeSet::new(),
     });
     Ok(Outcome::Created(id.to_string()))
 }
@@ -47,11 +55,14 @@ pub(super) fn update(
     tx: &mut Transaction,
     id: NodeId,
     version: u64,
-    spec: NodeSpec,
+    mut spec: NodeSpec,
 ) -> Result<Outcome, ControlError> {
     let node = tables.nodes.get(id).ok_or_else(|| ControlError::not_found("node", id))?;
     ControlError::check_version("node", version, &node.meta)?;
     let mut node = (**node).clone();
+    if node.spec.role == NodeRole::Manager && spec.role == NodeRole::Worker {
+        spec.labels.remove(AUTO_PROMOTE_LABEL);
+    }
     node.spec = spec;
     tx.update(node);
     Ok(Outcome::Done)
@@ -104,7 +115,14 @@ pub(super) fn remove(tables: &Tables, tx: &mut Transaction, id: NodeId, force: b
     if node.status.state == NodeState::Ready && !force {
         return refuse(format!("node {id} is not down: make it leave the swarm first, or use --force"));
     }
+    let lost = volumes_of_services(tables, node, tx.at);
+    if !lost.is_empty() && !force {
+        let volumes = lost.iter().map(|lost| (lost.volume.as_str(), &lost.services));
+        return refuse(removal_refusal(&display_name(node), volumes));
+    }
     let mut cluster = tables.cluster().ok_or_else(ControlError::no_leader)?.as_ref().clone();
+    cluster.lost_volumes.extend(lost);
+    cluster.lost_volumes.drain(..cluster.lost_volumes.len().saturating_sub(LOST_VOLUMES_MAX));
     cluster.removed_nodes.insert(id);
     tx.update(cluster);
     for attachment in tables.attachments.iter().filter(|attachment| attachment.node == id) {
@@ -114,9 +132,20 @@ pub(super) fn remove(tables: &Tables, tx: &mut Transaction, id: NodeId, force: b
     Ok(Outcome::Done)
 }
 
+/// Returns the volumes that services would lose with the node.
+fn volumes_of_services(tables: &Tables, node: &Node, now: Timestamp) -> Vec<LostVolume> {
+    let volumes = node.description.volumes.iter().filter(|volume| !volume.has_device).map(|volume| LostVolume {
+        volume: volume.name.clone(),
+        services: services_of_volume(tables, node, &volume.name),
+        node: display_name(node),
+        removed_at: now,
+    });
+    volumes.filter(|volume| !volume.services.is_empty()).collect()
+}
+
 #[cfg(test)]
 mod tests {
-    use skep_api::Timestamp;
+    use skep_api::node::testing;
 
     use super::*;
     use crate::dispatcher::heartbeat_period;
@@ -149,5 +178,21 @@ mod tests {
     #[test]
     fn nodes_that_never_connected_do_not_slow_down_heartbeats() {
         assert_eq!(heartbeat_period(&swarm_at_the_limit()), heartbeat_period(&Tables::default()));
+    }
+
+    #[test]
+    fn demotion_ends_automatic_promotion() {
+        let mut tables = Tables::default();
+        let mut tx = Transaction::new(Timestamp::NEVER);
+        tx.create(testing::node(1));
+        tables.apply_for_test(1, tx).unwrap();
+        let id = NodeId::from_u128(1);
+        for (role, is_kept) in [(NodeRole::Worker, true), (NodeRole::Manager, true), (NodeRole::Worker, false)] {
+            let labels = [(AUTO_PROMOTE_LABEL.to_owned(), "true".to_owned())].into();
+            let mut tx = Transaction::new(Timestamp::NEVER);
+            update(&tables, &mut tx, id, tables.index, NodeSpec { role, labels, ..NodeSpec::default() }).unwrap();
+            tables.apply_for_test(tables.index + 1, tx).unwrap();
+            assert_eq!(tables.nodes.get(id).unwrap().spec.labels.contains_key(AUTO_PROMOTE_LABEL), is_kept);
+        }
     }
 }

@@ -1,6 +1,7 @@
 //! Finds out whether a command was executed although its reply was lost.
 
-use skep_api::{ConfigId, NetworkId, SecretId, ServiceId, VolumeId};
+use skep_api::node::AUTO_PROMOTE_LABEL;
+use skep_api::{ConfigId, NetworkId, NodeRole, SecretId, ServiceId, VolumeId};
 use skep_raft_store::Tables;
 
 use super::{Command, ControlError, ControlErrorKind, Outcome, ServiceChange, network};
@@ -74,7 +75,12 @@ pub(super) fn existing_outcome(tables: &Tables, request: RequestId, command: &Co
             done(tables.services.get(*id)?.spec == wanted)
         }
         Command::UpdateService { change: ServiceChange::RollBack, .. } => None,
-        Command::UpdateNode { id, spec, .. } => done(tables.nodes.get(*id)?.spec == *spec),
+        Command::UpdateNode { id, spec, .. } => {
+            // A demotion removes this label.
+            let mut demoted = spec.clone();
+            demoted.labels.retain(|key, _| spec.role == NodeRole::Manager || key != AUTO_PROMOTE_LABEL);
+            done([spec, &demoted].contains(&&tables.nodes.get(*id)?.spec))
+        }
         Command::UpdateSecret { id, spec, .. } => done(tables.secrets.get(*id)?.spec.labels == spec.labels),
         Command::UpdateConfig { id, spec, .. } => done(tables.configs.get(*id)?.spec.labels == spec.labels),
         Command::UpdateVolume { id, spec, .. } => done(tables.volumes.get(*id)?.spec == *spec),

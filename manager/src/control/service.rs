@@ -1,17 +1,20 @@
 //! Creates, updates and removes services.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use skep_api::constraint::Constraint;
-use skep_api::container::{Mount, Privileges};
+use skep_api::container::Privileges;
 use skep_api::service::{Endpoint, UpdateState};
 use skep_api::spec_error::ServiceSpecError;
-use skep_api::{JobStatus, Meta, Node, Service, ServiceId, ServiceMode, ServiceSpec, Timestamp};
+use skep_api::task::Slot;
+use skep_api::{JobStatus, Meta, Node, SecretBytes, Service, ServiceId, ServiceMode, ServiceSpec, Timestamp};
 use skep_raft_store::{Tables, Transaction};
 
 use super::payload::{check_references, check_rollback};
 use super::{ControlError, ControlErrorKind, Outcome, ServiceChange, network};
 use crate::allocator::endpoint;
+use crate::orchestrator::volume_copies::{self, CopyChoice};
 use crate::orchestrator::{local_volumes, roll_back, start_rollback, start_update};
 
 /// Length of a generated service name: the first characters of the service's id.
@@ -71,7 +74,7 @@ pub(super) fn create(
 }
 
 /// Fails if the placement constraints of a replicated service exclude the nodes that have its local
-/// volumes.
+/// volumes, or if it is unclear which nodes have the data of a new service.
 fn check_volumes(tables: &Tables, service: Option<&Arc<Service>>, spec: &ServiceSpec) -> Result<(), ControlError> {
     let placement = &spec.task_template.placement;
     let mounts = &spec.task_template.container.mounts;
@@ -85,14 +88,21 @@ fn check_volumes(tables: &Tables, service: Option<&Arc<Service>>, spec: &Service
     }
     let tasks = service.map(|service| tables.tasks_of_service(service.id).filter(|task| task.is_runnable()));
     let tasks: Vec<_> = tasks.into_iter().flatten().collect();
-    for volume in mounts.iter().filter_map(Mount::local_volume) {
+    let (mut unclear, mut has_known_copy) = (None, false);
+    for volume in &local_volumes::names_in_spec(spec) {
         let users = tasks.iter().filter(|task| local_volumes::names(task).contains(volume));
         let mut nodes: Vec<_> = users.filter_map(|task| tables.nodes.get(task.node_id?)).collect();
         let is_used = !nodes.is_empty();
         if !is_used {
             let has_volume = |node: &&Arc<Node>| node.description.volume(volume).is_some_and(|found| !found.has_device);
-            nodes = tables.nodes.iter().filter(has_volume).collect();
+            let copies: Vec<&Node> = tables.nodes.iter().filter(has_volume).map(AsRef::as_ref).collect();
+            match volume_copies::choose(volume, &copies, (spec, Slot::Replica(1)), &BTreeSet::new()) {
+                CopyChoice::Any => {}
+                CopyChoice::OneOf(ids) => nodes.extend(ids.into_iter().filter_map(|id| tables.nodes.get(id))),
+                CopyChoice::Unclear { reason, .. } => unclear = Some(reason),
+            }
         }
+        has_known_copy |= !nodes.is_empty();
         let excluded = |node: &Arc<Node>| {
             let mut constraints = placement.constraints.iter();
             constraints
@@ -116,7 +126,8 @@ fn check_volumes(tables: &Tables, service: Option<&Arc<Service>>, spec: &Service
             )));
         }
     }
-    Ok(())
+    // In the other cases, the scheduler decides, and a task that has to wait shows the reason.
+    unclear.filter(|_| service.is_none() && !has_known_copy).map_or(Ok(()), |reason| Err(ControlError::invalid(reason)))
 }
 
 pub(super) fn update(
@@ -150,6 +161,7 @@ pub(super) fn update(
             service.awaits_dependencies = !spec.depends_on.is_empty();
             keep_default_privileges(&service.spec, &mut spec);
             replace_spec(&mut service, *spec, tx.at);
+            forget_removed_credentials(&mut service);
         }
     }
     if let Some(job) = service.job_status {
@@ -217,6 +229,18 @@ fn replace_spec(service: &mut Service, mut spec: ServiceSpec, now: Timestamp) {
         }
     }
     service.spec = spec;
+}
+
+/// Removes the registry credentials from the previous spec if the current one has none for the same
+/// registry. Otherwise, a rollback would send them to nodes again.
+fn forget_removed_credentials(service: &mut Service) {
+    let registry = |image: &str| image.split_once('/').map(|(first, _)| first.to_owned());
+    let current = &service.spec.task_template.container;
+    let Some(previous) = service.previous_spec.as_mut().map(|spec| &mut spec.task_template) else { return };
+    let were_removed = current.registry_auth.is_empty() && !previous.container.registry_auth.is_empty();
+    if were_removed && registry(&previous.container.image) == registry(&current.image) {
+        Arc::make_mut(previous).container.registry_auth = SecretBytes::default();
+    }
 }
 
 /// Returns whether two specs are the same, apart from the registry credentials, which clients send
@@ -352,5 +376,22 @@ mod tests {
             });
         tables.apply_for_test(2, host).unwrap();
         assert!(tables.apply_for_test(3, ingress).is_err());
+    }
+
+    #[test]
+    fn rollback_does_not_restore_removed_credentials() {
+        let spec = |image: &str, auth: &[u8]| {
+            let mut spec = ServiceSpec { name: "web".into(), ..ServiceSpec::default() };
+            let container = &mut Arc::make_mut(&mut spec.task_template).container;
+            (container.image, container.registry_auth) = (image.into(), SecretBytes::new(auth.to_vec()));
+            spec
+        };
+        for (image, is_kept) in [("corp.example/web:2", false), ("other.example/web:2", true)] {
+            let mut tables = Tables::default();
+            let old = execute(&mut tables, Command::CreateService { spec: spec("corp.example/web:1", b"password") });
+            let change = ServiceChange::Spec(Box::new(spec(image, b"")));
+            let new = execute(&mut tables, Command::UpdateService { id: old.id, version: old.meta.version, change });
+            assert_eq!(!new.previous_spec.unwrap().task_template.container.registry_auth.is_empty(), is_kept);
+        }
     }
 }

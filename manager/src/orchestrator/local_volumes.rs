@@ -1,7 +1,8 @@
 //! Keeps tasks on the nodes that have their volumes.
 //!
 //! A local volume exists only on the node where it was created. If a slot has used a volume, its
-//! next task runs on the same node, or waits until that node is available. The first task of a slot
+//! next task runs on the same node, or waits until that node is available. This also holds after
+//! the service was removed and created again: see [`volume_copies`]. A slot that has no data yet
 //! prefers a node that has the volume and where no other slot of the service uses it. Its second
 //! choice is a node without the volume. If there is no such node either, the task shares the volume
 //! of another slot, as in Docker.
@@ -21,6 +22,7 @@ use skep_api::expansion::{TemplateContext, TemplateNode};
 use skep_api::task::Slot;
 use skep_api::{Availability, Node, NodeId, NodeState, ServiceId, ServiceMode, ServiceSpec, Task, Timestamp};
 
+use super::volume_copies::{self, CopyChoice};
 use super::{ClusterSnapshot, NextWakeup, TaskChange};
 
 /// A service with this label set to `true` may start with an empty volume if the node with its
@@ -74,6 +76,8 @@ pub(super) struct VolumeAffinity {
     /// The existing volumes that the task must use, as pairs of a volume name and the nodes on
     /// which the task can use that volume. Empty if no volume ties the task to a node.
     required_volumes: Vec<(String, Vec<NodeId>)>,
+    /// The reason why the task must wait until the user chooses among the copies of a volume.
+    unclear: Option<String>,
     /// Nodes that the scheduler avoids if possible. Each has a volume with a name that both this
     /// task and another replica use, so the two might end up sharing that volume.
     pub(super) avoided: BTreeSet<NodeId>,
@@ -114,7 +118,7 @@ impl VolumeMap {
             };
             for name in names(&change.task) {
                 let ended = change.task.status.state.is_terminal();
-                if !ended || node.description.volume(&name).is_some() {
+                if !ended || node.description.volume(&name).is_some() && !volume_copies::is_outdated(node, &name) {
                     map.record(&change.task, name, node.id);
                 }
             }
@@ -152,8 +156,7 @@ impl VolumeMap {
     /// does not count if the slot shared it with another slot, or if the slot already has a new
     /// volume of that name on another node.
     fn lost_volume(&self, task: &Task) -> Option<LostVolume> {
-        let writable = task.spec.container.mounts.iter().filter(|mount| !mount.read_only);
-        let lost = volume_names(task, writable).into_iter().filter_map(|name| {
+        let lost = writable_names(task).into_iter().filter_map(|name| {
             let key = (task.service_id, name);
             let (lost, used) = (self.lost.get(&key)?, self.used.get(&key));
             let node = lost.get(&task.slot)?;
@@ -168,7 +171,7 @@ impl VolumeMap {
 
     /// Returns the nodes that a new task requires, prefers or should avoid because of its local
     /// volumes.
-    pub(super) fn locate(&self, service: Option<&ServiceSpec>, task: &Task) -> VolumeAffinity {
+    pub(super) fn locate(&self, cluster: &ClusterSnapshot<'_>, service: &ServiceSpec, task: &Task) -> VolumeAffinity {
         let mut affinity = VolumeAffinity::default();
         let mut unused = Vec::new();
         for name in names(task) {
@@ -179,11 +182,19 @@ impl VolumeMap {
                 continue;
             }
             let used: BTreeSet<NodeId> = by_slots.into_iter().flat_map(BTreeMap::values).copied().collect();
-            if used.is_empty() {
-                affinity.required_volumes.push((name, nodes.clone()));
-            } else {
-                unused.extend(nodes.iter().copied().filter(|node| !used.contains(node)));
-                affinity.avoided.extend(nodes);
+            let copies: Vec<&Node> = nodes.iter().filter_map(|id| Some(cluster.nodes.get(id)?.as_ref())).collect();
+            match volume_copies::choose(&name, &copies, (service, task.slot), &used) {
+                CopyChoice::OneOf(nodes) => affinity.required_volumes.push((name, nodes)),
+                CopyChoice::Unclear { .. } if allows_fresh_volumes(service) => unused.extend(nodes),
+                CopyChoice::Unclear { nodes, reason } => {
+                    affinity.required_volumes.push((name, nodes));
+                    affinity.unclear = Some(reason);
+                }
+                CopyChoice::Any => {
+                    let is_free = |node: &&&Node| !used.contains(&node.id) && !volume_copies::is_outdated(node, &name);
+                    unused.extend(copies.iter().filter(is_free).map(|node| node.id));
+                    affinity.avoided.extend(nodes);
+                }
             }
         }
         affinity.nodes = match affinity.required_volumes.split_first() {
@@ -193,9 +204,13 @@ impl VolumeMap {
                 first.iter().filter(has_all).copied().collect()
             }
         };
-        if service.is_some_and(allows_fresh_volumes) {
+        // Another volume of the task may have decided among the copies.
+        if affinity.unclear.is_some() && affinity.nodes.len() > volume_copies::replicas(service) {
+            affinity.nodes.clear();
+        }
+        if allows_fresh_volumes(service) {
             affinity.required_volumes.clear();
-        } else if service.is_some_and(|service| matches!(service.mode, ServiceMode::Replicated { .. })) {
+        } else if matches!(service.mode, ServiceMode::Replicated { .. }) {
             affinity.lost_volume = self.lost_volume(task);
         }
         if let Some(lost) = &affinity.lost_volume {
@@ -233,6 +248,9 @@ impl VolumeAffinity {
             format!("volume {volume:?} is {}", nodes.collect::<Vec<_>>().join("; "))
         };
         if self.nodes.is_empty() {
+            if let Some(reason) = &self.unclear {
+                return reason.clone();
+            }
             let volumes: Vec<_> = self.required_volumes.iter().map(describe).collect();
             return format!("no node has all volumes of the task: {}", volumes.join(", "));
         }
@@ -292,24 +310,38 @@ pub(super) fn uses_local_volumes(task: &Task) -> bool {
 
 /// Returns the names of the local volumes that a task uses. Omits names whose template refers to
 /// `.Node`, because they name a different volume on each node.
-pub fn names(task: &Task) -> BTreeSet<String> {
-    volume_names(task, task.spec.container.mounts.iter())
+pub(crate) fn names(task: &Task) -> BTreeSet<String> {
+    volume_names(task.spec.container.mounts.iter(), || template_context(task))
 }
 
-fn volume_names<'a>(task: &Task, mounts: impl Iterator<Item = &'a Mount>) -> BTreeSet<String> {
-    let sources = mounts.filter_map(Mount::local_volume);
-    let named = sources.filter_map(|source| {
+pub(super) fn writable_names(task: &Task) -> BTreeSet<String> {
+    volume_names(task.spec.container.mounts.iter().filter(|mount| !mount.read_only), || template_context(task))
+}
+
+/// Returns the names of the local volumes that the first replica of a service uses.
+pub(crate) fn names_in_spec(spec: &ServiceSpec) -> BTreeSet<String> {
+    volume_names(spec.task_template.container.mounts.iter(), || TemplateContext::sample(&spec.name, &spec.labels))
+}
+
+fn template_context(task: &Task) -> TemplateContext {
+    let node = TemplateNode {
+        id: NodeId::from_u128(0),
+        hostname: String::new(),
+        os: String::new(),
+        architecture: String::new(),
+    };
+    TemplateContext::new(task, &node)
+}
+
+fn volume_names<'a>(
+    mounts: impl Iterator<Item = &'a Mount>,
+    context: impl Fn() -> TemplateContext,
+) -> BTreeSet<String> {
+    let named = mounts.filter_map(Mount::local_volume).filter_map(|source| {
         if !source.contains("{{") {
             return Some(source.to_owned());
         }
-        let node = TemplateNode {
-            id: NodeId::from_u128(0),
-            hostname: String::new(),
-            os: String::new(),
-            architecture: String::new(),
-        };
-        let context = TemplateContext::new(task, &node);
-        if source.contains(".Node") { None } else { context.expand_payload(source, &|_, _| None).ok() }
+        if source.contains(".Node") { None } else { context().expand_payload(source, &|_, _| None).ok() }
     });
     named.collect()
 }

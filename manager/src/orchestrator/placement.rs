@@ -69,7 +69,7 @@ pub(super) fn place(cluster: &ClusterSnapshot<'_>, changes: &mut [TaskChange], w
             decisions.insert(task.id, place_on(&mut view, node, task));
             continue;
         }
-        let affinity = volumes.locate(service.map(|service| &service.spec), task);
+        let affinity = service.map(|service| volumes.locate(cluster, &service.spec, task)).unwrap_or_default();
         let mut refusals = BTreeMap::new();
         let found = affinity
             .nodes

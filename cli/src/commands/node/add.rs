@@ -5,7 +5,7 @@ use std::io::{Seek as _, Write as _};
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, ensure};
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use skep_api::NodeRole;
 use skep_engine_api::node::Node;
@@ -29,7 +29,8 @@ pub(crate) struct NodeAddArgs {
     /// Make the new node a manager
     #[arg(long, conflicts_with = "worker")]
     manager: bool,
-    /// Do not make the new node a manager [default: promote nodes to keep 1, 3 or 5 managers]
+    /// Never make the new node a manager automatically [default: promote it when that helps to keep
+    /// 1, 3 or 5 managers]
     #[arg(long)]
     worker: bool,
     /// SSH port [default: as in your SSH configuration, or 22]
@@ -55,21 +56,26 @@ pub(super) async fn run(client: &Client, args: NodeAddArgs) -> anyhow::Result<()
     let host = &args.host;
     let shell = RootShell::connect(host, args.port)?;
     check_host(&shell, host, args.program.is_some())?;
-    let membership = ClusterMembership::query(&shell)?;
-    if let ClusterMembership::Node(id) = &membership {
-        let is_known = client.exists(&format!("/nodes/{id}")).await?;
-        ensure!(
-            is_known,
-            "{host} is a node of another cluster: first remove it there, or run 'skep swarm leave --force' on it"
-        );
-    }
+    let before: Vec<Node> = client.get("/nodes").await?;
+    let member = reported_id(&shell)?;
+    ensure!(
+        member.as_ref().is_none_or(|id| before.iter().any(|node| node.id == *id)),
+        "{host} is a node of another cluster: first remove it there, or run 'skep swarm leave --force' on it"
+    );
     install(&shell, &SkepBinary::read(args.program)?).with_context(|| format!("cannot install Skep on {host}"))?;
-    if membership == ClusterMembership::None {
-        join(client, &shell, &local, args.advertise_addr.as_deref()).await?;
-    }
-    let ClusterMembership::Node(id) = ClusterMembership::query(&shell)? else {
-        bail!("{host} did not join the cluster")
+    let id = match &member {
+        Some(id) => id.clone(),
+        None => {
+            let before: Vec<Node> = client.get("/nodes").await?;
+            join(client, &shell, &local, args.advertise_addr.as_deref()).await?;
+            let after: Vec<Node> = client.get("/nodes").await?;
+            joined_id(&before, &after, reported_id(&shell)?).with_context(|| format!("cannot add {host}"))?
+        }
     };
+    // A host that claims to be a member already may name any node, so that node gains nothing.
+    if member.is_none() || args.worker {
+        roles::set_auto_promotion(client, &id, !args.worker).await?;
+    }
     let node = wait_until_ready(client, &id).await?;
     let name = &node.description.hostname;
     print_line(&format!("{name} is ready."))?;
@@ -77,6 +83,11 @@ pub(super) async fn run(client: &Client, args: NodeAddArgs) -> anyhow::Result<()
         print_line(&format!("Problem on {name}: {}", node.status.message))?;
     }
     if args.manager {
+        ensure!(
+            member.is_none() || node.is_manager(),
+            "{host} claims to be the worker {name} already, which cannot be verified: if that is right, run 'skep \
+             node promote {id}'"
+        );
         roles::set(client, &node, NodeRole::Manager).await?;
     } else if !args.worker {
         roles::balance(client, &local.swarm.node_id, true).await?;
@@ -84,21 +95,24 @@ pub(super) async fn run(client: &Client, args: NodeAddArgs) -> anyhow::Result<()
     Ok(())
 }
 
-/// The cluster membership of the host that is being added.
-#[derive(PartialEq, Eq)]
-enum ClusterMembership {
-    /// The host is not in a cluster, or Skep is not installed.
-    None,
-    /// The host is a cluster node with this ID.
-    Node(String),
+/// Returns the node ID that the host reports, which may be false. Returns `None` if the host is not
+/// in a cluster, or if Skep is not installed.
+fn reported_id(shell: &RootShell) -> anyhow::Result<Option<String>> {
+    let script = "command -v skep >/dev/null && skep info --format '{{.Swarm.NodeID}}' 2>/dev/null || true";
+    Ok(Some(shell.run(script, None)?.trim().to_owned()).filter(|id| !id.is_empty()))
 }
 
-impl ClusterMembership {
-    fn query(shell: &RootShell) -> anyhow::Result<Self> {
-        let script = "command -v skep >/dev/null && skep info --format '{{.Swarm.NodeID}}' 2>/dev/null || true";
-        let id = shell.run(script, None)?.trim().to_owned();
-        Ok(if id.is_empty() { Self::None } else { Self::Node(id) })
-    }
+/// Returns the ID of the node that a join has added. `before` and `after` are the cluster's nodes.
+/// The ID that the host has `reported` only counts if it is that of a new node.
+fn joined_id(before: &[Node], after: &[Node], reported: Option<String>) -> anyhow::Result<String> {
+    let id = reported.context("the host did not join the cluster")?;
+    let is_in = |nodes: &[Node]| nodes.iter().any(|node| node.id == id);
+    ensure!(
+        is_in(after) && !is_in(before),
+        "the host reports the ID {id:?}, but no such node has just joined. No role was changed. The host knows the \
+         worker token: if you do not trust it, check 'skep node ls' and run 'skep swarm join-token --rotate worker'"
+    );
+    Ok(id)
 }
 
 /// Returns an error if the remote host's OS or architecture does not match the binary, or if its
@@ -114,8 +128,8 @@ fn check_host(shell: &RootShell, host: &str, has_other_program: bool) -> anyhow:
         system == local || has_other_program && system.starts_with("Linux "),
         "{host} runs {system}, but this skep binary is built for {local}: specify a matching binary with --program FILE"
     );
-    let time = SystemTime::UNIX_EPOCH
-        + Duration::from_secs(time.trim().parse().context("cannot parse the output of date on the remote host")?);
+    let time = time.trim().parse().ok().and_then(|secs| SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(secs)));
+    let time = time.context("cannot parse the output of date on the remote host")?;
     let now = SystemTime::now();
     let (difference, direction) = match now.duration_since(time) {
         Ok(late) => (late, "behind"),
@@ -161,5 +175,18 @@ async fn wait_until_ready(client: &Client, id: &str) -> anyhow::Result<Node> {
             node.status.state
         );
         tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn host_cannot_claim_to_be_another_node() {
+        let nodes = ["old", "new"].map(|id| Node { id: id.into(), ..Node::default() });
+        let joined = |id: &str| joined_id(&nodes[..1], &nodes, Some(id.to_owned())).ok();
+        assert_eq!(joined("new").as_deref(), Some("new"));
+        assert_eq!(["old", "ne", "self", "new/../old"].map(joined), [None, None, None, None]);
     }
 }

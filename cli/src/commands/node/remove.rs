@@ -1,9 +1,9 @@
 //! `skep node remove`: drains a node and removes it from the cluster.
 
-use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use anyhow::{bail, ensure};
+use skep_api::cluster::removal_refusal;
 use skep_api::{Availability, NodeRole, TaskState};
 use skep_engine_api::node::Node;
 use skep_engine_api::system::Info;
@@ -23,8 +23,7 @@ pub(crate) struct NodeRemoveArgs {
     /// Maximum time to wait until the tasks have moved to other nodes
     #[arg(long, value_name = "TIME", default_value = "5m")]
     timeout: String,
-    /// Remove the node even if its tasks cannot be rescheduled, for example because they use local
-    /// volumes
+    /// Remove the node even if its volumes have the data of services, or its tasks do not stop
     #[arg(short, long)]
     force: bool,
     /// Name or ID of the node
@@ -40,7 +39,7 @@ pub(super) async fn run(client: &Client, args: NodeRemoveArgs) -> anyhow::Result
         "cannot remove the local node {name}: run the command on another manager"
     );
     if !args.force {
-        require_no_used_volumes(client, name).await?;
+        require_no_used_volumes(client, &node).await?;
     }
     if node.is_ready() {
         let timeout_duration = Duration::from_nanos(duration(&args.timeout)?.unsigned_abs());
@@ -48,6 +47,10 @@ pub(super) async fn run(client: &Client, args: NodeRemoveArgs) -> anyhow::Result
         wait_until_drained(client, &node, timeout_duration, args.force).await?;
         // The node may have gone down in the meantime.
         node = client.get(&format!("/nodes/{}", node.id)).await?;
+        if !args.force {
+            // A task may have been placed on the node just before the drain.
+            require_no_used_volumes(client, &node).await?;
+        }
     }
     if node.is_manager() {
         if node.is_ready() {
@@ -80,23 +83,14 @@ async fn delete(client: &Client, node: &Node) -> anyhow::Result<()> {
     }
 }
 
-/// Returns an error if services have local volumes on the node, because their tasks would start
-/// with empty volumes on other nodes.
-async fn require_no_used_volumes(client: &Client, hostname: &str) -> anyhow::Result<()> {
+/// Returns an error if the node's volumes have the data of services, which would start with empty
+/// volumes on other nodes.
+async fn require_no_used_volumes(client: &Client, node: &Node) -> anyhow::Result<()> {
     let found: VolumeList = client.get("/volumes?nodes=all").await?;
-    let on_node = found.volumes.iter().filter(|volume| volume.node.as_deref() == Some(hostname));
-    let used = on_node.filter_map(|volume| Some((&volume.name, volume.services.as_ref()?)));
-    let used = used.filter(|(_, services)| !services.is_empty());
-    let describe = |(name, services): (&String, &BTreeSet<String>)| {
-        format!("{name} (of {})", services.iter().map(String::as_str).collect::<Vec<_>>().join(", "))
-    };
-    let used: Vec<String> = used.map(describe).collect();
-    ensure!(
-        used.is_empty(),
-        "{hostname} has volumes that services use: {}. Without the node, these services start with empty volumes, \
-         or wait for a node that no other replica uses. Copy the data first if you need it, then use --force",
-        used.join(", ")
-    );
+    let on_node = found.volumes.iter().filter(|volume| volume.node_id.as_ref() == Some(&node.id));
+    let used = on_node.filter_map(|volume| Some((volume.name.as_str(), volume.services.as_ref()?)));
+    let mut used = used.filter(|(_, services)| !services.is_empty()).peekable();
+    ensure!(used.peek().is_none(), removal_refusal(&node.description.hostname, used));
     Ok(())
 }
 

@@ -8,7 +8,7 @@ use skep_api::service::UpdateConfig;
 use skep_api::task::{PlacementPreference, ResourceRequirements, RestartPolicy, SpreadOver};
 use skep_api::units::{ByteSize, NanoCpus};
 use skep_api::{ServiceMode, ServiceSpec, TaskSpec};
-use skep_engine_api::image::Distribution;
+use skep_engine_api::image::{Distribution, LocalImageUse};
 
 use super::references::{SecretOrConfigReference, attachment, publish, reference};
 use crate::client::{Client, read_json};
@@ -279,7 +279,11 @@ impl ServiceSpecArgs {
     /// Returns the image name for the spec, with the current digest unless `--no-resolve-image` is
     /// given.
     pub(super) async fn image(&self, client: &Client, image: &str) -> String {
-        if self.no_resolve_image { with_default_tag(image) } else { with_digest(client, image).await }
+        if self.no_resolve_image {
+            with_default_tag(image)
+        } else {
+            with_digest(client, image, LocalImageUse::Unpublished).await
+        }
     }
 
     /// Returns the credentials for the image's registry if `--with-registry-auth` is given.
@@ -465,29 +469,35 @@ impl ServiceSpecArgs {
 
 /// Adds the current digest to an image name, so that all nodes run the same version. If the
 /// registry cannot be queried, prints a warning and returns the name without a digest.
-pub(crate) async fn with_digest(client: &Client, image: &str) -> String {
-    if image.contains('@') {
-        return image.to_owned();
-    }
+pub(crate) async fn with_digest(client: &Client, image: &str, local: LocalImageUse) -> String {
     let image = with_default_tag(image);
-    if skep_images::builtin::is_builtin(&image) {
-        return image;
-    }
-    let resolve = async {
-        let auth = DockerCliConfig::header_for_image(&image).unwrap_or_default().unwrap_or_default();
-        let request = hyper::Request::builder().header("x-registry-auth", auth);
-        let response =
-            client.send_request(request, &format!("/distribution/{image}/json"), full_body(Vec::new())).await?;
-        read_json::<Distribution>(response).await
-    };
-    match resolve.await {
-        Ok(found) if found.descriptor.digest.is_empty() => image,
-        Ok(found) => format!("{image}@{}", found.descriptor.digest),
+    match resolve_digest(client, &image, local).await {
+        Ok((pinned, warning)) => {
+            warning.iter().for_each(|warning| eprintln!("warning: {warning}"));
+            pinned
+        }
         Err(error) => {
             eprintln!("cannot resolve the digest of image {image}: nodes may run different versions of it ({error})");
             image
         }
     }
+}
+
+/// Adds the digest to an image's tag. Also returns the daemon's warning if it used a local image.
+pub(crate) async fn resolve_digest(
+    client: &Client,
+    image: &str,
+    local: LocalImageUse,
+) -> anyhow::Result<(String, Option<String>)> {
+    if image.contains('@') || skep_images::builtin::is_builtin(image) {
+        return Ok((image.to_owned(), None));
+    }
+    let auth = DockerCliConfig::header_for_image(image).unwrap_or_default().unwrap_or_default();
+    let request = hyper::Request::builder().header("x-registry-auth", auth);
+    let path = format!("/distribution/{image}/json?local={}", local.as_str());
+    let found: Distribution = read_json(client.send_request(request, &path, full_body(Vec::new())).await?).await?;
+    let digest = found.descriptor.digest;
+    Ok((if digest.is_empty() { image.to_owned() } else { format!("{image}@{digest}") }, found.warning))
 }
 
 #[cfg(test)]

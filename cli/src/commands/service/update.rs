@@ -8,7 +8,7 @@ use skep_engine_api::service::Service;
 
 use super::references::find_network;
 use super::spec::ServiceSpecArgs;
-use super::{post_update, roll_back};
+use super::{RegistryAuthUpdate, post_update, roll_back};
 use crate::client::Client;
 use crate::commands::values::{name_of, words};
 use crate::converge::{self, WaitArgs};
@@ -109,7 +109,7 @@ pub(super) async fn update(client: &Client, args: ServiceUpdateArgs) -> anyhow::
         args.apply_removals(&mut spec);
         args.spec.apply(client, &mut spec).await?;
         let auth = args.spec.registry_auth(&spec.task_template.container.image)?;
-        post_update(client, &found, &spec, auth).await?;
+        post_update(client, &found, &spec, auth.map_or(RegistryAuthUpdate::Keep, RegistryAuthUpdate::Set)).await?;
     }
     let wait = WaitArgs { is_rollback: args.rollback, ..args.spec.wait.clone() };
     if wait.detach { print_line(&args.service) } else { converge::wait(client, &args.service, &wait).await }

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use skep_api::ServiceSpec;
 use skep_api::container::{ConfigReference, MountKind, SecretReference};
 use skep_api::service::UpdateState;
-use skep_engine_api::image::Image;
 use skep_engine_api::network::{CreateResponse, Network, NetworkCreate};
 use skep_engine_api::service::{self, Service as StoredService};
 use skep_engine_api::volume::VolumeCreate;
@@ -15,10 +14,9 @@ use super::payloads::{self, StoredSecretOrConfig};
 use super::preflight;
 use super::project::{ComposeProject, StackObject};
 use super::scope::PREDEFINED_NETWORKS;
-use super::service::{ComposeService, IMAGE_LABEL, PullPolicy};
+use super::service::{ComposeService, PullPolicy};
 use crate::client::{Client, escape, read_json};
-use crate::commands::image::with_default_tag;
-use crate::commands::service::{post_update, with_digest};
+use crate::commands::service::{RegistryAuthUpdate, post_update};
 use crate::commands::stack::services;
 use crate::credentials::DockerCliConfig;
 use crate::output::print_line;
@@ -30,19 +28,8 @@ pub(in crate::commands) struct DeployOptions {
     pub(in crate::commands) prune: bool,
     /// Whether nodes get the user's credentials for registries.
     pub(in crate::commands) with_registry_auth: bool,
-    pub(in crate::commands) resolve_image: ResolveImagePolicy,
-}
-
-/// The policy for resolving an image's name to its current digest.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub(in crate::commands) enum ResolveImagePolicy {
-    Always,
-    /// Resolve the digest only if the image name in the Compose file has changed.
-    Changed,
-    Never,
-    /// Query the registry only if the local node lacks the image; otherwise use the local digest.
-    #[value(skip)]
-    Missing,
+    /// Whether services lose the credentials of earlier deployments if they get no new ones.
+    pub(in crate::commands) removes_registry_auth: bool,
 }
 
 /// Returns the service name and the target path for each writable bind mount of a service.
@@ -189,20 +176,31 @@ async fn deploy_service(
 ) -> anyhow::Result<()> {
     let name = service.name();
     let mut spec = ids.resolve(service)?;
-    let auth = if options.with_registry_auth { DockerCliConfig::header_for_image(&service.image)? } else { None };
-    let image = image(client, options.resolve_image, service, existing).await;
+    // Nodes fetch an image that was built here from each other.
+    let needs_auth =
+        options.with_registry_auth && (service.build.is_none() || service.pull_policy == PullPolicy::Always);
+    let auth = if needs_auth { DockerCliConfig::header_for_image(&service.image)? } else { None };
     let task = Arc::make_mut(&mut spec.task_template);
-    task.container.image = image;
     let is_other_mode =
         |existing: &&StoredService| std::mem::discriminant(&existing.spec.mode) != std::mem::discriminant(&spec.mode);
     if let Some(existing) = existing.filter(|existing| !is_other_mode(existing)) {
         // Keep the counter of forced updates: a change would restart all tasks.
         task.force_update = existing.spec.task_template.force_update;
         task.runtime.clone_from(&existing.spec.task_template.runtime);
-        // An unchanged spec is still sent to run a job again, to refresh credentials, or to resume
+        let auth = match auth {
+            Some(header) => RegistryAuthUpdate::Set(header),
+            None if options.removes_registry_auth && existing.has_registry_auth => {
+                print_line(&format!("Removing the registry credentials that an earlier deployment gave to {name}"))?;
+                RegistryAuthUpdate::Remove
+            }
+            None => RegistryAuthUpdate::Keep,
+        };
+        // An unchanged spec is still sent to run a job again, to change credentials, or to resume
         // a paused update.
         let update = existing.update_status.as_ref().and_then(|status| status.state);
-        let is_needed = spec.mode.is_job() || auth.is_some() || update.is_some_and(UpdateState::is_paused);
+        let is_needed = spec.mode.is_job()
+            || !matches!(auth, RegistryAuthUpdate::Keep)
+            || update.is_some_and(UpdateState::is_paused);
         if existing.spec == spec && !is_needed {
             return print_line(&format!("Service {name} is up to date"));
         }
@@ -218,55 +216,4 @@ async fn deploy_service(
         read_json(client.post_with_auth("/services/create", auth, &spec).await?).await?;
     created.warnings.iter().for_each(|warning| eprintln!("warning: service {name}: {warning}"));
     Ok(())
-}
-
-/// Returns the image for the service spec, with a digest if possible.
-async fn image(
-    client: &Client,
-    default: ResolveImagePolicy,
-    service: &ComposeService,
-    existing: Option<&StoredService>,
-) -> String {
-    let image = &service.image;
-    if image.contains('@') {
-        return image.clone();
-    }
-    let resolve = match service.pull_policy {
-        PullPolicy::Unset | PullPolicy::Build => default,
-        PullPolicy::Always => ResolveImagePolicy::Always,
-        PullPolicy::Never if matches!(find_local(client, image).await, LocalImageState::Missing) => {
-            ResolveImagePolicy::Never
-        }
-        PullPolicy::Missing | PullPolicy::Never => ResolveImagePolicy::Missing,
-    };
-    let unchanged = existing.filter(|existing| existing.spec.labels.get(IMAGE_LABEL) == Some(image));
-    match (resolve, unchanged) {
-        (ResolveImagePolicy::Always, _) | (ResolveImagePolicy::Changed, None) => with_digest(client, image).await,
-        (ResolveImagePolicy::Missing, _) => match (find_local(client, image).await, unchanged) {
-            (LocalImageState::Published(digest), _) => format!("{}@{digest}", with_default_tag(image)),
-            (LocalImageState::Unpublished, _) => with_digest(client, image).await,
-            (LocalImageState::Missing, Some(existing)) => existing.spec.task_template.container.image.clone(),
-            (LocalImageState::Missing, None) => with_digest(client, image).await,
-        },
-        (_, Some(existing)) => existing.spec.task_template.container.image.clone(),
-        (_, None) => with_default_tag(image),
-    }
-}
-
-/// The presence and origin of an image on this node.
-enum LocalImageState {
-    /// The node has the image, with this digest from its registry.
-    Published(String),
-    /// The node has built or loaded the image, so no registry knows its digest.
-    Unpublished,
-    Missing,
-}
-
-async fn find_local(client: &Client, image: &str) -> LocalImageState {
-    let found = client.find::<Image>(&format!("/images/{image}/json")).await;
-    let Ok(Some(found)) = found else { return LocalImageState::Missing };
-    let full = skep_images::normalize(image).unwrap_or_default();
-    let repository = skep_images::familiar(&full).rsplit_once(':').map_or("", |(repository, _)| repository);
-    let own = found.repo_digests.iter().filter_map(|name| name.split_once('@')).find(|(name, _)| *name == repository);
-    own.map_or(LocalImageState::Unpublished, |(_, digest)| LocalImageState::Published(digest.to_owned()))
 }

@@ -8,11 +8,11 @@ use std::path::{Path, PathBuf};
 use skep_api::container::VolumeOptions;
 use skep_engine_api::volume::VolumeCreate;
 
+pub(in crate::commands) use skep_api::anonymous_volumes::NAMESPACE_LABEL;
+
 use super::document::YamlField;
 use super::environment::ComposeEnvironment;
 
-/// Label with the name of the stack that an object belongs to.
-pub(in crate::commands) const NAMESPACE_LABEL: &str = "com.docker.stack.namespace";
 /// The network for services without a `networks` key.
 pub(super) const DEFAULT_NETWORK: &str = "default";
 /// Networks that exist on every node and are not created.

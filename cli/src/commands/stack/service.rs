@@ -75,14 +75,16 @@ pub(in crate::commands) struct ComposeService {
 }
 
 /// The Compose `pull_policy`, which decides when an image is pulled or built.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub(in crate::commands) enum PullPolicy {
     /// The service has no `pull_policy`, so the command's default applies.
     #[default]
+    #[value(skip)]
     Unset,
     Always,
     Missing,
     Never,
+    #[value(skip)]
     Build,
 }
 
@@ -113,11 +115,6 @@ impl ComposeService {
     pub(super) fn has_placement(&self) -> bool {
         let is_global = matches!(self.spec.mode, ServiceMode::Global | ServiceMode::GlobalJob);
         is_global || !self.spec.task_template.placement.constraints.is_empty()
-    }
-
-    /// Returns whether the service has exactly one task.
-    pub(in crate::commands) fn has_single_replica(&self) -> bool {
-        self.spec.mode == ServiceMode::Replicated { replicas: 1 }
     }
 
     pub(in crate::commands) fn task_mut(&mut self) -> &mut TaskSpec {

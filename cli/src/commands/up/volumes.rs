@@ -1,10 +1,9 @@
-//! Removes the volumes of an application.
+//! Checks and removes the volumes of an application.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use skep_api::container::MountKind;
-use skep_engine_api::node::Node;
 use skep_engine_api::system::Info;
 use skep_engine_api::volume::{Volume, VolumeList};
 
@@ -19,6 +18,22 @@ use crate::output::print_line;
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
+/// Returns an error if an external volume does not exist. Without this check, the node would create
+/// an empty volume.
+pub(super) async fn check_external(client: &Client, project: &ComposeProject) -> anyhow::Result<()> {
+    if project.external_volumes.is_empty() {
+        return Ok(());
+    }
+    let existing: VolumeList = client.get("/volumes?nodes=all").await?;
+    for name in &project.external_volumes {
+        anyhow::ensure!(
+            existing.volumes.iter().any(|volume| volume.name == *name),
+            "volume {name} is declared as external, but does not exist: create it with 'skep volume create {name}'"
+        );
+    }
+    Ok(())
+}
+
 /// The names of the volumes that a stack mounts.
 #[derive(Default)]
 pub(super) struct MountedVolumes {
@@ -26,6 +41,8 @@ pub(super) struct MountedVolumes {
     own: BTreeSet<String>,
     /// The volumes that must be kept even if the stack once created them.
     external: BTreeSet<String>,
+    /// The names of the services, with which the names of their anonymous volumes start.
+    services: BTreeSet<String>,
     has_cluster_volumes: bool,
 }
 
@@ -45,7 +62,9 @@ pub(super) async fn mounted_by_stack(
     let services = services(client, stack).await?;
     let deployed = services.iter().flat_map(|service| &service.spec.task_template.container.mounts);
     let declared = project.into_iter().flat_map(|project| &project.services).flat_map(ComposeService::mounts);
-    let mut volumes = MountedVolumes::default();
+    let names = project.into_iter().flat_map(|project| &project.services).map(|service| service.name().to_owned());
+    let names = names.chain(services.iter().map(|service| service.spec.name.clone())).collect();
+    let mut volumes = MountedVolumes { services: names, ..MountedVolumes::default() };
     for mount in deployed.chain(declared) {
         let labels = mount.volume_options.as_ref().map(|options| &options.labels);
         let is_labelled = labels.and_then(|labels| labels.get(NAMESPACE_LABEL)).is_some_and(|name| name == stack);
@@ -62,15 +81,14 @@ pub(super) async fn mounted_by_stack(
 /// Removes a stack's volumes from this node, and returns whether any existed. Fails if volumes
 /// remain on other nodes.
 pub(super) async fn remove(client: &Client, stack: &str, mounted: &MountedVolumes) -> anyhow::Result<bool> {
-    let (info, nodes): (Info, Vec<Node>) = (client.get("/info").await?, client.get("/nodes").await?);
-    let local_hostname = nodes.iter().find(|node| node.id == info.swarm.node_id).map(|node| &node.description.hostname);
+    let info: Info = client.get("/info").await?;
     let found: VolumeList = client.get("/volumes?nodes=all").await?;
     let stack_volumes = found.volumes.iter().filter(|volume| belongs_to_stack(volume, stack, mounted));
     let (mut found_any, mut remaining) = (false, String::new());
-    for Volume { name, node, .. } in stack_volumes {
+    for Volume { name, node, node_id, .. } in stack_volumes {
         found_any = true;
         match node {
-            Some(node) if Some(node) != local_hostname => {
+            Some(node) if node_id.as_ref() != Some(&info.swarm.node_id) => {
                 remaining += &format!("\n  on node {node}: skep volume rm {name}");
             }
             Some(_) | None => remove_one(client, name).await?,
@@ -82,7 +100,10 @@ pub(super) async fn remove(client: &Client, stack: &str, mounted: &MountedVolume
 
 fn belongs_to_stack(volume: &Volume, stack: &str, mounted: &MountedVolumes) -> bool {
     let is_labelled = volume.labels.get(NAMESPACE_LABEL).is_some_and(|name| name == stack);
-    let is_own = is_labelled || (volume.scope != "global" && mounted.own.contains(&volume.name));
+    // The labels of volumes on other nodes are unknown.
+    let mut users = volume.services.iter().flatten().filter(|service| mounted.services.contains(*service));
+    let is_anonymous = volume.mountpoint.is_empty() && users.any(|user| volume.name.starts_with(&format!("{user}_")));
+    let is_own = is_labelled || is_anonymous || (volume.scope != "global" && mounted.own.contains(&volume.name));
     is_own && !mounted.external.contains(&volume.name)
 }
 

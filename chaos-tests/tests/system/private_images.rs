@@ -1,0 +1,69 @@
+//! Tests which image an application runs, and who gets the password of its registry.
+
+use std::fs;
+
+use skep_chaos_tests::{Host, LIMIT, TestCluster, has_docker, require_root, wait_until};
+
+const IMAGE: &str = "10.77.0.1:5000/shop:1";
+/// The user `bee` with the password `secret`, for the registry and for clients.
+const HTPASSWD: &str = "bee:$2b$04$05iqjH/aCK0saIcDrkmzzus7sZM./O88/9D6bGbzEY24Xi.EWc1iu";
+const CLIENT_CONFIG: &str = r#"{"auths": {"10.77.0.1:5000": {"auth": "YmVlOnNlY3JldA=="}}}"#;
+
+/// Imports [`IMAGE`]. Its containers log `origin`.
+fn import(host: &Host, origin: &str) {
+    host.import(IMAGE, &[&format!("CMD echo from {origin}; exec sleep 999")], |_| ());
+}
+
+#[test]
+fn private_image_runs_on_all_nodes_and_a_local_tag_does_not_silently_replace_it() {
+    require_root!();
+    let cluster = TestCluster::swarm(3, 2);
+    let host = cluster.host(1);
+    host.start_registry_with_users(HTPASSWD);
+    let (config, file) = (host.dir().display().to_string(), host.dir().join("compose.yaml").display().to_string());
+    fs::write(host.dir().join("config.json"), CLIENT_CONFIG).unwrap();
+    let deploy = "{mode: global, placement: {constraints: [node.role==worker]}, update_config: {monitor: 100ms}}";
+    fs::write(&file, format!("services: {{web: {{image: '{IMAGE}', stop_grace_period: 0s, deploy: {deploy}}}}}"))
+        .unwrap();
+    let skep = |args: &[&str]| {
+        let ran = host.run(&[&["--config", &config], args].concat());
+        assert!(ran.success, "{ran:?}");
+        ran.stdout + &ran.stderr
+    };
+    let up = |flags: &[&str]| skep(&[&["up", "-p", "shop", "-f", &file], flags].concat());
+    let image = || skep(&["service", "inspect", "--format", "{{.Spec.TaskTemplate.ContainerSpec.Image}}", "shop_web"]);
+    let has_password = || skep(&["service", "inspect", "shop_web"]).contains("HasRegistryAuth");
+    import(host, "the registry");
+    skep(&["push", IMAGE]);
+    skep(&["rmi", IMAGE]);
+
+    up(&[]);
+    let published = image();
+    host.await_replicas("shop_web", "1/1");
+    assert!(!has_password());
+    wait_until("the other manager has a copy of the image", LIMIT, || {
+        (cluster.host(2).run(&["image", "inspect", published.trim()]).success, cluster.host(2).log())
+    });
+    up(&["--with-registry-auth"]);
+    assert!(has_password());
+    assert!(up(&[]).contains("Removing the registry credentials") && !has_password());
+
+    import(host, "this host");
+    let use_local_image = || assert!(up(&[]).contains("using the local image") && image() != published);
+    use_local_image();
+    skep(&["stack", "deploy", "--resolve-image", "always", "-c", &file, "shop"]);
+    assert_eq!(image(), published);
+    assert!(skep(&["service", "update", "-d", "--image", IMAGE, "shop_web"]).contains("using the local image"));
+    if has_docker() {
+        let update = ["service", "update", "-d", "--image", IMAGE, "shop_web"];
+        host.docker(&[&["--config", &config], &update[..], &["--with-registry-auth"]].concat());
+        assert_eq!(image(), published);
+        // Without a login, the registry refuses the request.
+        assert!(host.docker(&update).contains("using the local image"));
+    }
+    let refused = host.fails(&["up", "-p", "shop", "-f", &file, "--pull", "always"]);
+    assert!(refused.contains("nothing was deployed"), "{refused}");
+    use_local_image();
+    up(&["--pull", "always"]);
+    assert_eq!(image(), published);
+}

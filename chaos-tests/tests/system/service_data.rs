@@ -1,0 +1,129 @@
+//! Tests that services keep their data through updates, crashes, `down` and the removal of nodes.
+
+use std::fs;
+
+use skep_chaos_tests::{Host, LIMIT, TestCluster, has_docker, require_root, wait_until};
+
+/// Writes the Compose file of the application `shop`, and returns its path. Each start of the
+/// service `db` adds a line to `/data/n`, and logs the number of lines. `keys` are further keys of
+/// the service.
+fn write_shop(host: &Host, keys: &str) -> String {
+    let file = host.dir().join("compose.yaml");
+    let text = format!(
+        "services:\n  db: {{command: \"sh -c 'echo x >>/data/n; echo starts=$$(wc -l </data/n); exec sleep 999'\", \
+         stop_grace_period: 0s, {keys}}}\nvolumes: {{data: {{}}}}\n"
+    );
+    fs::write(&file, text).unwrap();
+    file.display().to_string()
+}
+
+#[track_caller]
+fn await_starts(host: &Host, starts: usize) {
+    wait_until(&format!("a task logs start number {starts}"), LIMIT, || {
+        let logs = host.run(&["service", "logs", "shop_db"]).stdout;
+        (
+            logs.contains(&format!("starts={starts}\n")),
+            logs + &host.run(&["service", "ps", "--no-trunc", "shop_db"]).stdout,
+        )
+    });
+}
+
+#[test]
+fn anonymous_volumes_survive_updates_and_crashes() {
+    require_root!();
+    let cluster = TestCluster::swarm(1, 1);
+    let host = cluster.host(1);
+    host.import_busybox();
+    host.import("database", &["VOLUME /data"], |_| ());
+    let deploy = "deploy: {restart_policy: {delay: 100ms}, update_config: {monitor: 100ms}}";
+    let write = |keys: &str| write_shop(host, &format!("{deploy}, {keys}"));
+    let file = write("image: busybox, volumes: [/data]");
+    let up = |flags: &[&str]| host.ok(&[&["up", "-p", "shop", "-f", &file], flags].concat());
+    up(&[]);
+    await_starts(host, 1);
+    write("image: busybox, volumes: [{type: volume, target: /data}], environment: {V: '2'}");
+    up(&[]);
+    await_starts(host, 2);
+    host.ok(&["kill", host.ok(&["ps", "-q"]).trim()]);
+    await_starts(host, 3);
+
+    // The volume that an image declares is the same, and a further replica gets its own.
+    host.ok(&["down", "-p", "shop"]);
+    write("image: database");
+    up(&["--scale", "db=2"]);
+    await_starts(host, 4);
+    await_starts(host, 1);
+    write("image: database, environment: {V: '3'}");
+    host.ok(&["stack", "deploy", "--resolve-image", "never", "-c", &file, "shop"]);
+    await_starts(host, 5);
+    if has_docker() {
+        write("image: busybox, volumes: [/data]");
+        host.docker(&["stack", "deploy", "--detach=true", "--resolve-image", "never", "-c", &file, "shop"]);
+        await_starts(host, 6);
+    }
+    host.ok(&["down", "-p", "shop", "--volumes"]);
+    assert_eq!(host.ok(&["volume", "ls", "-q"]), "");
+
+    // Outside of a stack, each task gets a new volume, as in Docker.
+    let create = ["service", "create", "-d", "--replicas", "0", "--mount", "type=volume,dst=/cache", "database"];
+    let warnings = host.run(&create).stderr;
+    assert!(["/cache", "/data"].iter().all(|path| warnings.contains(&format!("{path} has no name"))), "{warnings}");
+}
+
+#[test]
+fn database_stays_with_its_latest_data_until_its_node_is_removed_by_force() {
+    require_root!();
+    let cluster = TestCluster::swarm(3, 1);
+    let host = cluster.host(1);
+    host.import_busybox();
+    let up = |constraints: &str| {
+        let deploy =
+            format!("deploy: {{placement: {{constraints: [{constraints}]}}, update_config: {{monitor: 100ms}}}}");
+        let file = write_shop(host, &format!("image: busybox, volumes: ['data:/data'], {deploy}"));
+        host.run(&["up", "-p", "shop", "-f", &file])
+    };
+    let down = || host.ok(&["down", "-p", "shop"]);
+    let await_copies = |count: usize| {
+        wait_until("the manager knows all copies", LIMIT, || {
+            let list = host.ok(&["volume", "ls"]);
+            (list.matches("shop_data").count() == count, list)
+        });
+    };
+    assert!(up("node.hostname==n2").success);
+    down();
+
+    // The user moves the data to another node.
+    cluster.host(3).import_busybox();
+    cluster.host(3).ok(&["run", "--rm", "-v", "shop_data:/data", "busybox", "sh", "-c", "seq 5 >/data/n"]);
+    await_copies(2);
+    assert!(up("node.hostname==n3").success);
+    await_starts(host, 6);
+    down();
+    assert!(up("").success);
+    await_starts(host, 7);
+
+    host.ok(&["node", "update", "--availability", "drain", "n3"]);
+    host.await_replicas("shop_db", "0/1");
+    let assert_refused = |command: &str| {
+        let refused = host.fails(&["node", command, "n3"]);
+        assert!(refused.contains("shop_data (of shop_db)"), "{refused}");
+    };
+    assert_refused("remove");
+    down();
+    assert_refused("remove");
+    cluster.host(3).ok(&["swarm", "leave"]);
+    wait_until("the node is down", LIMIT, || {
+        let nodes = host.ok(&["node", "ls"]);
+        (nodes.contains("Down"), nodes)
+    });
+    assert_refused("rm");
+
+    host.ok(&["node", "remove", "--force", "n3"]);
+    let refused = up("");
+    assert!(!refused.success && refused.stderr.contains("only older ones remain, on n2"), "{refused:?}");
+    host.ok(&["node", "remove", "n2"]);
+    assert!(up("").success);
+    await_starts(host, 1);
+    let status = host.ok(&["status"]);
+    assert!(status.contains("volume shop_data (of shop_db) was lost when node n3 was removed"), "{status}");
+}

@@ -1,0 +1,169 @@
+//! Chooses the images of a stack's services, and makes their volumes persistent.
+//!
+//! The images are pulled on the node that the client is connected to. Other nodes fetch them from
+//! there, so they do not need the user's credentials.
+
+use anyhow::Context as _;
+use skep_api::container::Mount;
+use skep_api::service::DependencyCondition;
+use skep_engine_api::image::{Image, LocalImageUse};
+use skep_engine_api::service::Service as StoredService;
+
+use super::project::ComposeProject;
+use super::service::{ComposeService, IMAGE_LABEL, PullPolicy};
+use super::services;
+use crate::client::Client;
+use crate::commands::image::{pull_for_run, with_default_tag};
+use crate::commands::service::{resolve_digest, with_digest};
+use crate::output::print_line;
+
+/// The policy for resolving an image's name to its current digest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub(in crate::commands) enum ResolveImagePolicy {
+    Always,
+    /// Resolve the digest only if the image name in the Compose file has changed.
+    Changed,
+    Never,
+    /// Query the registry only if the local node lacks the image; otherwise use the local digest.
+    #[value(skip)]
+    Missing,
+}
+
+/// Sets the image of each service, with a digest if possible, and names its anonymous volumes.
+/// `default` applies to services without a `pull_policy`.
+pub(in crate::commands) async fn prepare(
+    client: &Client,
+    project: &mut ComposeProject,
+    default: ResolveImagePolicy,
+) -> anyhow::Result<()> {
+    let deployed = services(client, &project.name).await?;
+    let dependencies = project.services.iter().flat_map(|service| &service.spec.depends_on);
+    let must_be_healthy: Vec<String> = dependencies
+        .filter(|dependency| dependency.condition == DependencyCondition::ServiceHealthy)
+        .map(|dependency| dependency.service.clone())
+        .collect();
+    for index in 0..project.services.len() {
+        let mounts = project.services.iter().flat_map(ComposeService::mounts);
+        let taken: Vec<String> = mounts.map(|mount| mount.source.clone()).collect();
+        let service = &mut project.services[index];
+        let existing = deployed.iter().find(|existing| existing.spec.name == service.name());
+        let (name, image) = choose(client, default, service, existing).await?;
+        service.task_mut().container.image = name;
+        if must_be_healthy.contains(&service.spec.name)
+            && image.as_ref().is_some_and(|image| !has_health_check(service, image))
+        {
+            eprintln!(
+                "warning: service {} has no health check: service_healthy only waits until it runs",
+                service.name()
+            );
+        }
+        add_volumes_of_image(service, image, existing);
+        let named = service.spec.name_anonymous_volumes(&taken.iter().map(String::as_str).collect::<Vec<_>>());
+        named.with_context(|| format!("cannot deploy service {}", service.name()))?;
+    }
+    Ok(())
+}
+
+/// Returns the image name for the service's spec, and the image if this node has it or can pull it.
+async fn choose(
+    client: &Client,
+    default: ResolveImagePolicy,
+    service: &ComposeService,
+    existing: Option<&StoredService>,
+) -> anyhow::Result<(String, Option<Image>)> {
+    let tag = with_default_tag(&service.image);
+    if skep_images::builtin::is_builtin(&tag) {
+        return Ok((tag, None));
+    }
+    let unchanged = existing.filter(|existing| existing.spec.labels.get(IMAGE_LABEL) == Some(&service.image));
+    let unchanged = unchanged.map(|existing| existing.spec.task_template.container.image.clone());
+    let name = match (service.pull_policy, default, unchanged) {
+        (PullPolicy::Always | PullPolicy::Missing | PullPolicy::Never, _, unchanged)
+        | (_, ResolveImagePolicy::Missing, unchanged) => {
+            pull_by_policy(client, service, &tag).await?;
+            match (find(client, &tag).await?, unchanged) {
+                (Some(_), _) => pin_local_image(client, service, &tag).await?,
+                (None, Some(unchanged)) => unchanged,
+                (None, None) if service.pull_policy == PullPolicy::Never => tag,
+                // The registry may have the image for the platforms of other nodes.
+                (None, None) => with_digest(client, &tag, LocalImageUse::Fallback).await,
+            }
+        }
+        (_, ResolveImagePolicy::Always, _) | (_, ResolveImagePolicy::Changed, None) => {
+            let name = with_digest(client, &tag, LocalImageUse::Fallback).await;
+            // Pull by digest, which leaves the local tags as they are.
+            if name.contains('@') && find(client, &name).await?.is_none() {
+                pull_or_warn(client, &skep_images::name_with_digest(&name).unwrap_or_default()).await?;
+            }
+            name
+        }
+        (_, ResolveImagePolicy::Changed | ResolveImagePolicy::Never, unchanged) => unchanged.unwrap_or(tag),
+    };
+    let image = find(client, &name).await?;
+    Ok((name, image))
+}
+
+/// Pulls an image if the service's `pull_policy` asks for it. With `always`, a failure is an error,
+/// unless the service can use an image that it has built.
+async fn pull_by_policy(client: &Client, service: &ComposeService, tag: &str) -> anyhow::Result<()> {
+    let is_missing = find(client, tag).await?.is_none();
+    match service.pull_policy {
+        PullPolicy::Always if service.build.is_none() => pull(client, tag).await.with_context(|| {
+            format!("nothing was deployed, because the pull policy of service {} is \"always\"", service.name())
+        }),
+        PullPolicy::Always => pull_or_warn(client, tag).await,
+        PullPolicy::Unset | PullPolicy::Missing | PullPolicy::Build if is_missing => pull_or_warn(client, tag).await,
+        PullPolicy::Unset | PullPolicy::Missing | PullPolicy::Build | PullPolicy::Never => Ok(()),
+    }
+}
+
+/// Adds the digest to the tag of an image on this node.
+async fn pin_local_image(client: &Client, service: &ComposeService, tag: &str) -> anyhow::Result<String> {
+    let (name, warning) = resolve_digest(client, tag, LocalImageUse::Any).await?;
+    // A service with a `build` section expects a local image.
+    if let Some(warning) = warning.filter(|_| service.build.is_none() || service.pull_policy == PullPolicy::Always) {
+        eprintln!("warning: {warning}");
+    }
+    Ok(name)
+}
+
+async fn find(client: &Client, image: &str) -> anyhow::Result<Option<Image>> {
+    client.find(&format!("/images/{image}/json")).await
+}
+
+async fn pull(client: &Client, image: &str) -> anyhow::Result<()> {
+    print_line(&format!("Pulling image {}", skep_images::familiar(image)))?;
+    pull_for_run(client, image, "", true).await
+}
+
+/// Pulls an image. A failure is only a warning, because other nodes may have the image.
+async fn pull_or_warn(client: &Client, image: &str) -> anyhow::Result<()> {
+    if let Err(error) = pull(client, image).await {
+        eprintln!("warning: {error:#}");
+    }
+    Ok(())
+}
+
+fn has_health_check(service: &ComposeService, image: &Image) -> bool {
+    let checks = [&service.spec.task_template.container.healthcheck, &image.config.healthcheck];
+    checks.into_iter().flatten().find_map(|check| check.test.first()).is_some_and(|kind| kind != "NONE")
+}
+
+/// Adds a mount for each `VOLUME` instruction of the image. If this node does not have the image,
+/// keeps the volumes of the deployed service.
+fn add_volumes_of_image(service: &mut ComposeService, image: Option<Image>, existing: Option<&StoredService>) {
+    // A job that only uses the tools of a database image must not be tied to a node.
+    if service.spec.mode.is_job() {
+        return;
+    }
+    let targets: Vec<String> = match (image, existing) {
+        (Some(image), _) => image.config.volumes.into_keys().collect(),
+        (None, Some(existing)) => existing.spec.named_anonymous_volumes().map(str::to_owned).collect(),
+        (None, None) => Vec::new(),
+    };
+    for target in targets {
+        if !service.spec.has_mount_at(&target) {
+            service.task_mut().container.mounts.push(Mount { target, ..Mount::default() });
+        }
+    }
+}
