@@ -1,6 +1,8 @@
 //! Tests that nodes fetch an image from other nodes if the image is in no registry.
 
 use std::fmt::Write as _;
+use std::fs::File;
+use std::io::Read as _;
 use std::time::{Duration, Instant};
 
 use skep_chaos_tests::{Host, LIMIT, TestCluster, has_docker, require_root, wait_until};
@@ -123,9 +125,11 @@ fn registry_replaces_a_node_that_sends_slowly() {
     manager.start_daemon_with(&["--insecure-registry", "10.77.0.1:5000", "--image-upload-rate", "8k"]);
     worker.start_daemon_with(&["--insecure-registry", "10.77.0.1:5000"]);
     cluster.form_swarm(1);
-    manager.import_busybox();
-    build(manager, "1");
-    manager.ok(&["tag", "shop", IMAGE]);
+    // Random data cannot be compressed.
+    manager.import(IMAGE, &["CMD sleep 1000"], |root| {
+        let mut random = File::open("/dev/urandom").unwrap().take(8 << 20);
+        std::io::copy(&mut random, &mut File::create(root.join("random")).unwrap()).unwrap();
+    });
     manager.ok(&["push", IMAGE]);
     manager.ok(&[&CREATE[..], &["--constraint", "node.hostname==n2", IMAGE]].concat());
     manager.await_replicas("shop", "1/1");
