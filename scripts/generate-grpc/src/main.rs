@@ -6,9 +6,9 @@ const BUILDKIT: [&str; 6] =
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     for (files, sources, output) in [
-        (&["swarm.proto"][..], "api/proto", "api/generated"),
-        (&BUILDKIT[..], "api/proto/buildkit", "api/generated"),
-        (&["csi.proto"][..], "csi/proto", "csi/generated"),
+        (&["swarm.proto"][..], "cluster/model/proto", "cluster/model/generated"),
+        (&BUILDKIT[..], "cluster/model/proto/buildkit", "cluster/model/generated"),
+        (&["csi.proto"][..], "cluster/csi/proto", "cluster/csi/generated"),
     ] {
         let descriptors = protox::compile(files, [sources])?;
         tonic_prost_build::configure().out_dir(output).compile_fds(descriptors)?;
