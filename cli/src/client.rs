@@ -14,14 +14,14 @@ use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use serde::Serialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
-use skep_engine_api::{ErrorMessage, json};
+use skep_api_types::{ErrorMessage, json};
 
 use crate::context::ContextStore;
 use crate::credentials::{DEFAULT_CONTEXT, DockerCliConfig};
 use crate::endpoint::{DaemonEndpoint, DaemonStream, TlsFiles};
 use crate::pipes::{Body, full_body};
 
-pub(crate) use skep_api::escape;
+pub(crate) use skep_model::escape;
 
 pub(crate) const DEFAULT_HOST: &str = "unix:///run/skep/skep.sock";
 const API_PREFIX: &str = "/v1.50";

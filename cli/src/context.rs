@@ -106,7 +106,7 @@ impl ContextStore {
     }
 
     fn read(&self, bytes: &[u8]) -> anyhow::Result<NamedContext> {
-        let ContextMetadataFile { name, metadata, endpoints } = skep_engine_api::json::read(bytes)?;
+        let ContextMetadataFile { name, metadata, endpoints } = skep_api_types::json::read(bytes)?;
         let DockerEndpoint { host, skip_verify } = endpoints.docker;
         anyhow::ensure!(!name.is_empty(), "the context has no name");
         anyhow::ensure!(!host.is_empty(), "the context has no daemon address");

@@ -7,12 +7,12 @@ use std::io::IsTerminal as _;
 use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressStyle};
-use skep_api::service::UpdateState;
-use skep_api::task::RestartCondition;
-use skep_api::units::Nanos;
-use skep_api::{ServiceMode, TaskSpec, TaskState};
-use skep_engine_api::service::Service;
-use skep_engine_api::task::Task;
+use skep_api_types::service::Service;
+use skep_api_types::task::Task;
+use skep_model::service::UpdateState;
+use skep_model::task::RestartCondition;
+use skep_model::units::Nanos;
+use skep_model::{ServiceMode, TaskSpec, TaskState};
 
 use crate::client::Client;
 use crate::commands::values::duration;

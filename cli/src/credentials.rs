@@ -12,7 +12,7 @@ use anyhow::{Context as _, bail};
 use base64::Engine as _;
 use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE};
 use serde::{Deserialize, Serialize};
-use skep_engine_api::system::AuthConfig;
+use skep_api_types::system::AuthConfig;
 
 /// Name of the built-in context, which is configured by command-line options and environment
 /// variables.
@@ -107,7 +107,7 @@ impl DockerCliConfig {
         let path = Self::dir()?.join("config.json");
         let content = match std::fs::read(&path) {
             Ok(bytes) => {
-                skep_engine_api::json::read(&bytes).with_context(|| format!("cannot read {}", path.display()))?
+                skep_api_types::json::read(&bytes).with_context(|| format!("cannot read {}", path.display()))?
             }
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => DockerConfigJson::default(),
             Err(error) => return Err(error).with_context(|| format!("cannot read {}", path.display())),

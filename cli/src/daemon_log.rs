@@ -94,7 +94,7 @@ mod tests {
     #[test]
     fn level_applies_to_all_crates_of_skep_only() {
         let filter = filter("debug").unwrap();
-        for target in ["skep", "skep_images::pull", "skep_cluster_node"] {
+        for target in ["skep", "skep_images::pull", "skep_membership"] {
             assert!(filter.would_enable(target, &Level::DEBUG), "{target}");
         }
         assert!(!filter.would_enable("hyper", &Level::INFO));

@@ -62,7 +62,7 @@ enum Command {
     Demo,
     /// Run the daemon
     // The last occurrence of an option wins, so that scripts can append their own options.
-    Daemon(Box<skep_daemon_config::DaemonArgs>),
+    Daemon(Box<skep_config::DaemonArgs>),
     /// Manage the swarm
     #[command(subcommand)]
     Swarm(commands::swarm::SwarmCommand),
@@ -263,10 +263,10 @@ fn run_helper(args: &[OsString]) -> Option<ExitCode> {
     Some(ExitCode::from(u8::try_from(code).unwrap_or(1)))
 }
 
-fn run_daemon(mut args: skep_daemon_config::DaemonArgs, host: Option<String>) -> anyhow::Result<ExitCode> {
+fn run_daemon(mut args: skep_config::DaemonArgs, host: Option<String>) -> anyhow::Result<ExitCode> {
     args.hosts.extend(host);
     let only_validate = args.validate;
-    let config = skep_daemon_config::DaemonConfig::load(args)?;
+    let config = skep_config::DaemonConfig::load(args)?;
     if only_validate {
         return output::print_line("configuration OK").map(|()| ExitCode::SUCCESS);
     }

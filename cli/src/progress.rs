@@ -7,8 +7,8 @@ use http_body_util::BodyExt as _;
 use hyper::Response;
 use hyper::body::Incoming;
 use serde::de::DeserializeOwned;
-use skep_engine_api::json;
-use skep_engine_api::progress::Progress;
+use skep_api_types::json;
+use skep_api_types::progress::Progress;
 
 use crate::output::print_line;
 

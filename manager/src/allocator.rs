@@ -11,9 +11,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
-use skep_api::port::{PortConfig, Protocol, PublishMode};
-use skep_api::service::{Endpoint, EndpointMode, VirtualIp};
-use skep_api::{
+use skep_model::port::{PortConfig, Protocol, PublishMode};
+use skep_model::service::{Endpoint, EndpointMode, VirtualIp};
+use skep_model::{
     Cluster, IpSubnet, Network, NetworkId, NetworkSpec, OverlayIpv6, Service, ServiceId, ServiceSpec, Subnet,
     SubnetUsage, SubnetV6, Task,
 };
@@ -308,7 +308,7 @@ pub(crate) fn networks_of_service<'a>(
 
 #[cfg(test)]
 mod tests {
-    use skep_api::Meta;
+    use skep_model::Meta;
 
     use super::*;
 

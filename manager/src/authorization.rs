@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::time::SystemTime;
 
-use skep_api::{Node, NodeId, NodeRole, Timestamp};
+use skep_model::{Node, NodeId, NodeRole, Timestamp};
 use skep_pki::PeerIdentity;
 use skep_raft_store::Tables;
 use tonic::Status;
@@ -95,8 +95,8 @@ pub fn check(
 
 #[cfg(test)]
 mod tests {
-    use skep_api::node::{RaftMember, testing};
-    use skep_api::{ClusterId, NodeSpec};
+    use skep_model::node::{RaftMember, testing};
+    use skep_model::{ClusterId, NodeSpec};
     use skep_pki::Subject;
     use skep_raft_store::Transaction;
 

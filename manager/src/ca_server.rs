@@ -5,8 +5,8 @@ mod fuzz;
 
 use std::time::SystemTime;
 
-use skep_api::grpc::{CertificateRequest, IssuedCertificate};
-use skep_api::{Availability, NodeId, NodeRole};
+use skep_model::grpc::{CertificateRequest, IssuedCertificate};
+use skep_model::{Availability, NodeId, NodeRole};
 use skep_pki::{JoinToken, PeerIdentity, RootAuthority, Subject};
 use skep_raft_store::Tables;
 use tonic::Status;
@@ -45,7 +45,7 @@ pub(crate) fn decide(
     let availability: Availability = request
         .availability
         .parse()
-        .map_err(|error: skep_api::node::ParseAvailabilityError| Status::invalid_argument(error.to_string()))?;
+        .map_err(|error: skep_model::node::ParseAvailabilityError| Status::invalid_argument(error.to_string()))?;
     let id = NodeId::random();
     let subject = Subject { node: id, role, cluster: cluster.id };
     // Sign a trial certificate to validate the signing request. Otherwise, an invalid request would

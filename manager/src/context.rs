@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, SystemTime};
 
-use skep_api::grpc::control_client::ControlClient;
-use skep_api::grpc::{ReadIndexReply, ReadIndexRequest};
-use skep_api::node::RaftMember;
-use skep_api::{Node, NodeId, NodeRole, Timestamp};
 use skep_csi::Drivers;
+use skep_model::grpc::control_client::ControlClient;
+use skep_model::grpc::{ReadIndexReply, ReadIndexRequest};
+use skep_model::node::RaftMember;
+use skep_model::{Node, NodeId, NodeRole, Timestamp};
 use skep_pki::{PeerIdentity, TlsIdentity};
 use skep_raft_store::{AddMemberError, ProposeError, Store, Tables, Transaction, UpdateError};
 use tokio::time::Instant;

@@ -11,7 +11,7 @@ mod request;
 mod service;
 mod volume;
 
-use skep_api::{
+use skep_model::{
     Availability, ClusterSpec, ConfigId, ConfigSpec, Extensible, Meta, NetworkId, NetworkSpec, NodeId, NodeRole,
     NodeSpec, SecretBytes, SecretId, SecretSpec, ServiceId, ServiceSpec, VolumeId, VolumeSpec,
 };

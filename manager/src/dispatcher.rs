@@ -18,13 +18,13 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
-use skep_api::cluster::OrchestrationConfig;
-use skep_api::grpc::{
+use skep_model::cluster::OrchestrationConfig;
+use skep_model::grpc::{
     Heartbeat, HeartbeatPeriod, Hello, ManagerMessage, Managers, Ping, Pong, Trust, Welcome, WorkerMessage,
     manager_message, worker_message,
 };
-use skep_api::node::NodeStatus;
-use skep_api::{Node, NodeId, NodeState, Timestamp, VolumeId, encoding, session};
+use skep_model::node::NodeStatus;
+use skep_model::{Node, NodeId, NodeState, Timestamp, VolumeId, encoding, session};
 use skep_pki::IssuerInfo;
 use skep_raft_store::{Store, Tables, Transaction, UpdateError};
 use tokio::sync::broadcast;
@@ -481,7 +481,7 @@ impl Dispatcher {
             sent.managers = managers;
         }
         // Tell a demoted manager its new role only after it has left the Raft group.
-        let role = (node.spec.role == skep_api::NodeRole::Manager || node.raft.is_none()).then_some(node.spec.role);
+        let role = (node.spec.role == skep_model::NodeRole::Manager || node.raft.is_none()).then_some(node.spec.role);
         if let Some(role) = role.filter(|_| role != sent.role) {
             send(to_worker, manager_message::Kind::Role(role.organizational_unit().into())).await?;
             sent.role = Some(role);
@@ -511,7 +511,7 @@ impl Dispatcher {
 struct SentState {
     period: Duration,
     managers: Managers,
-    role: Option<skep_api::NodeRole>,
+    role: Option<skep_model::NodeRole>,
     /// The trusted root certificate, and the root certificate that signs new certificates.
     trust: (String, String),
     objects: SentObjects,
@@ -569,7 +569,7 @@ pub(crate) async fn send(to_worker: &mut ToWorker, kind: manager_message::Kind) 
 
 #[cfg(test)]
 mod tests {
-    use skep_api::node::{RaftMember, testing};
+    use skep_model::node::{RaftMember, testing};
 
     use super::*;
 

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use skep_api::cluster::{JoinTokens, RootCa};
-use skep_api::task::{Slot, TaskAddress};
-use skep_api::{
+use skep_model::cluster::{JoinTokens, RootCa};
+use skep_model::task::{Slot, TaskAddress};
+use skep_model::{
     Cluster, ClusterId, ClusterSpec, Meta, NetworkId, NodeId, SecretBytes, ServiceId, Task, TaskId, TaskState,
     TaskStatus,
 };

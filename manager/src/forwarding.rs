@@ -7,9 +7,9 @@
 
 use std::time::Duration;
 
-use skep_api::encoding;
-use skep_api::grpc::ControlMessage;
-use skep_api::grpc::control_client::ControlClient;
+use skep_model::encoding;
+use skep_model::grpc::ControlMessage;
+use skep_model::grpc::control_client::ControlClient;
 use tonic::{Code, Status};
 
 use crate::context::{LEADER_POLL_INTERVAL, LEADER_TIMEOUT, ManagerContext};

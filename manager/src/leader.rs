@@ -2,8 +2,8 @@
 
 use std::time::{Duration, SystemTime};
 
-use skep_api::{TaskId, Timestamp, encoding};
 use skep_csi::Drivers;
+use skep_model::{TaskId, Timestamp, encoding};
 use skep_raft_store::{Store, Transaction};
 use tokio::sync::broadcast;
 use tokio_util::sync::CancellationToken;

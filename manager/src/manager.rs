@@ -6,14 +6,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use skep_api::grpc::control_client::ControlClient;
-use skep_api::grpc::control_server::ControlServer;
-use skep_api::grpc::node_ca_server::NodeCaServer;
-use skep_api::grpc::raft_server::RaftServer;
-use skep_api::grpc::{CertificateRequest, IssuedCertificate, JoinRaftRequest};
-use skep_api::node::RaftMember;
-use skep_api::{Cluster, Node, NodeId, NodeRole, Timestamp, session};
 use skep_csi::Drivers;
+use skep_model::grpc::control_client::ControlClient;
+use skep_model::grpc::control_server::ControlServer;
+use skep_model::grpc::node_ca_server::NodeCaServer;
+use skep_model::grpc::raft_server::RaftServer;
+use skep_model::grpc::{CertificateRequest, IssuedCertificate, JoinRaftRequest};
+use skep_model::node::RaftMember;
+use skep_model::{Cluster, Node, NodeId, NodeRole, Timestamp, session};
 use skep_pki::{KeyLock, Subject, TlsIdentity};
 use skep_raft_store::{DataKey, Disk, OpenError, ProposeError, Store, StoreConfig, Tables, Transaction};
 use tokio::net::TcpListener;
@@ -293,7 +293,7 @@ impl Manager {
             return Err(ManagerError::Bootstrap(ControlError::no_leader()));
         }
         let mut transaction = Transaction::new(Timestamp::from_system(SystemTime::now()));
-        let ingress = control::network::build_network(&[], &cluster, skep_api::NetworkSpec::ingress());
+        let ingress = control::network::build_network(&[], &cluster, skep_model::NetworkSpec::ingress());
         transaction.create(ingress.map_err(ManagerError::Bootstrap)?);
         transaction.create(cluster);
         let member = RaftMember { raft_id: self.raft_id, addr: addr.to_owned() };

@@ -21,8 +21,8 @@ mod volumes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use skep_api::task::Slot;
-use skep_api::{Node, NodeId, ObjectKey, Service, Task, TaskId, TaskState, Timestamp};
+use skep_model::task::Slot;
+use skep_model::{Node, NodeId, ObjectKey, Service, Task, TaskId, TaskState, Timestamp};
 use skep_raft_store::{Tables, Transaction};
 
 use crate::allocator;
@@ -103,14 +103,14 @@ impl ClusterSnapshot<'_> {
     /// Returns whether the node's tasks must be replaced: the node is lost, drained or removed.
     pub(crate) fn must_evict_tasks(&self, node: NodeId) -> bool {
         self.is_lost(node)
-            || self.nodes.get(&node).is_some_and(|node| node.spec.availability == skep_api::Availability::Drain)
+            || self.nodes.get(&node).is_some_and(|node| node.spec.availability == skep_model::Availability::Drain)
     }
 
     /// Returns whether `slot` belongs to a global service and its node is paused. Rolling updates
     /// skip such slots.
     pub(crate) fn is_paused(&self, slot: Slot) -> bool {
         let Slot::Node(node) = slot else { return false };
-        self.nodes.get(&node).is_some_and(|node| node.spec.availability == skep_api::Availability::Pause)
+        self.nodes.get(&node).is_some_and(|node| node.spec.availability == skep_model::Availability::Pause)
     }
 
     /// Returns whether the node was removed, or has been down for too long to wait for it.
@@ -123,7 +123,7 @@ impl ClusterSnapshot<'_> {
 pub(crate) fn plan(tables: &Tables, now: Timestamp, ids: TaskIdGenerator<'_>) -> Plan {
     let history_limit = tables.cluster().map_or(5, |c| c.spec.orchestration.task_history_retention_limit);
     let mut wakeup = NextWakeup::default();
-    let down = tables.nodes.iter().filter(|node| node.status.state == skep_api::NodeState::Down);
+    let down = tables.nodes.iter().filter(|node| node.status.state == skep_model::NodeState::Down);
     let lost = down.filter(|node| match node.status.end_of_grace(now) {
         Some(end) => {
             wakeup.request(end);
@@ -156,8 +156,8 @@ pub(crate) fn plan(tables: &Tables, now: Timestamp, ids: TaskIdGenerator<'_>) ->
     for TaskChange { task, operation } in changes {
         match operation {
             StoreOperation::Keep => {}
-            StoreOperation::Create => transaction.create(skep_api::Object::Task(task)),
-            StoreOperation::Update => transaction.update(skep_api::Object::Task(task)),
+            StoreOperation::Create => transaction.create(skep_model::Object::Task(task)),
+            StoreOperation::Update => transaction.update(skep_model::Object::Task(task)),
             StoreOperation::Delete => transaction.delete(ObjectKey::Task(task.id), task.meta.version),
         }
     }
@@ -184,7 +184,7 @@ fn rollback_plan(cluster: &ClusterSnapshot<'_>, before: &Service, mut after: Arc
             }
         }
     }
-    transaction.update(skep_api::Object::Service(after));
+    transaction.update(skep_model::Object::Service(after));
     Plan { transaction, next_run: Some(cluster.now) }
 }
 
@@ -193,7 +193,7 @@ fn write_service(transaction: &mut Transaction, before: &Arc<Service>, after: Ar
     if after.removed && empty {
         transaction.delete(ObjectKey::Service(after.id), after.meta.version);
     } else if !Arc::ptr_eq(before, &after) {
-        transaction.update(skep_api::Object::Service(after));
+        transaction.update(skep_model::Object::Service(after));
     }
 }
 

@@ -8,9 +8,9 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use skep_api::grpc::RaftMessage;
-use skep_api::grpc::raft_client::RaftClient;
-use skep_api::node::RaftMember;
+use skep_model::grpc::RaftMessage;
+use skep_model::grpc::raft_client::RaftClient;
+use skep_model::node::RaftMember;
 use skep_raft_store::{PeerError, Peers, RpcKind, Store};
 use tokio::sync::watch;
 use tonic::Code;
@@ -29,7 +29,7 @@ pub struct Envelope {
     /// Raft id of the receiver. Zero in messages from versions that did not set it.
     pub to: u64,
     /// The number of disaster recoveries that the sender's swarm has had (see
-    /// [`Cluster::incarnation`](skep_api::Cluster)). Zero if the sender has no cluster state yet.
+    /// [`Cluster::incarnation`](skep_model::Cluster)). Zero if the sender has no cluster state yet.
     pub incarnation: u64,
 }
 

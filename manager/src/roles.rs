@@ -5,7 +5,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use skep_api::{NodeId, NodeRole, Timestamp};
+use skep_model::{NodeId, NodeRole, Timestamp};
 use skep_raft_store::{ProposeError, Store, Tables, Transaction, UpdateError};
 
 const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -80,8 +80,8 @@ async fn release(store: &Store, id: NodeId, raft_id: u64) -> Result<(), ProposeE
 
 #[cfg(test)]
 mod tests {
-    use skep_api::node::{NodeStatus, RaftMember};
-    use skep_api::{Meta, Node, NodeDescription, NodeSpec};
+    use skep_model::node::{NodeStatus, RaftMember};
+    use skep_model::{Meta, Node, NodeDescription, NodeSpec};
 
     use super::*;
 

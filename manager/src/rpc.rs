@@ -5,11 +5,11 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use skep_api::encoding;
-use skep_api::grpc::control_server::Control;
-use skep_api::grpc::node_ca_server::NodeCa;
-use skep_api::grpc::raft_server::Raft;
-use skep_api::grpc::{
+use skep_model::encoding;
+use skep_model::grpc::control_server::Control;
+use skep_model::grpc::node_ca_server::NodeCa;
+use skep_model::grpc::raft_server::Raft;
+use skep_model::grpc::{
     CertificateRequest, ControlMessage, FreeSpaceReply, FreeSpaceRequest, IssuedCertificate, JoinRaftReply,
     JoinRaftRequest, RaftMessage, ReadIndexReply, ReadIndexRequest, RootCertificate, RootCertificateRequest,
 };

@@ -3,8 +3,8 @@
 
 use std::sync::Arc;
 
-use skep_api::grpc::{End, Redirect, manager_message};
-use skep_api::session;
+use skep_model::grpc::{End, Redirect, manager_message};
+use skep_model::session;
 use tonic::Status;
 
 use crate::authorization::Permission;

@@ -16,7 +16,7 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use hyper_util::rt::TokioIo;
 use nix::sys::socket::{setsockopt, sockopt};
-use skep_api::session;
+use skep_model::session;
 use skep_pki::{PeerIdentity, TlsError, TlsIdentity};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
@@ -350,9 +350,9 @@ pub fn channel(addr: &str, config: Arc<ClientConfig>) -> ManagerChannel {
 mod tests {
     use std::time::SystemTime;
 
-    use skep_api::grpc::ReadIndexRequest;
-    use skep_api::grpc::control_client::ControlClient;
-    use skep_api::{ClusterId, NodeId, NodeRole};
+    use skep_model::grpc::ReadIndexRequest;
+    use skep_model::grpc::control_client::ControlClient;
+    use skep_model::{ClusterId, NodeId, NodeRole};
     use skep_pki::{PendingIdentity, RootAuthority, Subject};
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 

@@ -4,7 +4,7 @@
 use std::convert::Infallible;
 use std::time::SystemTime;
 
-use skep_api::{Cluster, SecretBytes, Timestamp};
+use skep_model::{Cluster, SecretBytes, Timestamp};
 use skep_pki::{CaDigest, IssuerInfo, JoinToken};
 use skep_raft_store::{Store, Tables, Transaction, UpdateError};
 
@@ -32,7 +32,8 @@ fn completed(tables: &Tables) -> Option<Cluster> {
     let cluster = tables.cluster()?;
     let next = cluster.next_root.clone()?;
     let issuer = IssuerInfo::from_pem(&next.certificate_pem).ok()?;
-    let has_new_certificate = |node: &skep_api::Node| node.description.tls.cert_issuer_public_key == issuer.public_key;
+    let has_new_certificate =
+        |node: &skep_model::Node| node.description.tls.cert_issuer_public_key == issuer.public_key;
     if !tables.nodes.iter().all(|node| has_new_certificate(node)) {
         return None;
     }

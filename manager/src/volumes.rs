@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use skep_api::volume::{PublishState, VolumeInfo};
-use skep_api::{NodeId, NodeState, ObjectKey, Timestamp, Volume, VolumeId};
 use skep_csi::{CsiError, Drivers, Secrets};
+use skep_model::volume::{PublishState, VolumeInfo};
+use skep_model::{NodeId, NodeState, ObjectKey, Timestamp, Volume, VolumeId};
 use skep_raft_store::{Store, Tables, Transaction};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -290,9 +290,9 @@ pub(crate) fn record_unpublished(tables: &Tables, tx: &mut Transaction, node: No
 
 #[cfg(test)]
 mod tests {
-    use skep_api::node::{NodeCsiInfo, testing};
-    use skep_api::volume::PublishStatus;
-    use skep_api::{Meta, VolumeSpec};
+    use skep_model::node::{NodeCsiInfo, testing};
+    use skep_model::volume::PublishStatus;
+    use skep_model::{Meta, VolumeSpec};
 
     use super::*;
 

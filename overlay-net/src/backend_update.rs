@@ -7,10 +7,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
-use skep_api::ServiceId;
-use skep_api::overlay::{NetworkObject, OverlayService, OverlayTask};
 use skep_host_net::nfnetlink::Batch;
 use skep_host_net::nftables::{Chain, Family};
+use skep_model::ServiceId;
+use skep_model::overlay::{NetworkObject, OverlayService, OverlayTask};
 
 use crate::path::message::{DataPathChange, DnsNameUpdates, DnsZoneKey};
 use crate::plan::{Backends, DataPlaneConfig, DataPlaneInputs, port_chain, service_names, vip_chain};
@@ -143,9 +143,9 @@ fn add(
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use skep_api::overlay::{NetworkObjectKey, OverlayNetwork, ServiceNetwork};
-    use skep_api::port::PortConfig;
-    use skep_api::{NetworkId, NodeId, OverlayIpv6, SecretBytes, Subnet, TaskId};
+    use skep_model::overlay::{NetworkObjectKey, OverlayNetwork, ServiceNetwork};
+    use skep_model::port::PortConfig;
+    use skep_model::{NetworkId, NodeId, OverlayIpv6, SecretBytes, Subnet, TaskId};
 
     use super::*;
     use crate::plan::{Mtus, plan};

@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
-use skep_api::overlay::{
+use skep_host_net::nfnetlink::Batch;
+use skep_model::overlay::{
     NetworkObject, NetworkObjectKey, OverlayNetwork, OverlayService, OverlayTask, Peer, ServiceNetwork,
 };
-use skep_api::{NetworkId, NodeId, SecretBytes, ServiceId, TaskId};
-use skep_host_net::nfnetlink::Batch;
+use skep_model::{NetworkId, NodeId, SecretBytes, ServiceId, TaskId};
 
 use crate::backend_update::plan_update;
 use crate::path::message::PeerIndex;

@@ -8,10 +8,10 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
 
-use skep_api::overlay::{NetworkObject, NetworkObjectKey};
-use skep_api::{NodeId, SecretBytes};
 use skep_host_net::RuleWatch;
 use skep_host_net::nfnetlink::{Batch, PacketFilter};
+use skep_model::overlay::{NetworkObject, NetworkObjectKey};
+use skep_model::{NodeId, SecretBytes};
 
 use crate::backend_update::BackendUpdate;
 use crate::conntrack::ConntrackCleaner;

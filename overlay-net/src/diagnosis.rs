@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use skep_api::NodeId;
-use skep_api::overlay::{NetworkObject, NetworkObjectKey, Peer};
+use skep_model::NodeId;
+use skep_model::overlay::{NetworkObject, NetworkObjectKey, Peer};
 
 use crate::kernel::vxlan::packet_bytes_max;
 use crate::path::TunnelStatus;

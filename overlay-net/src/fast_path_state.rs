@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use skep_api::NetworkId;
+use skep_model::NetworkId;
 
 use crate::path::message::PeerIndex;
 

@@ -26,11 +26,11 @@ use rtnetlink::packet_route::neighbour::NeighbourState;
 use rtnetlink::packet_route::route::RouteMessage;
 use rtnetlink::packet_route::rule::RuleAction;
 use rtnetlink::{Handle, LinkUnspec, LinkVeth, RouteMessageBuilder};
-use skep_api::IpSubnet;
 use skep_host_net::{
     Ipv6Prefix, LOOPBACK_INDEX, Netlink, Netns, add_ipv6_address, allow_ipv6, allow_ipv6_in, forward_ipv6, has_ipv6,
     ignore_already_exists, link_index,
 };
+use skep_model::IpSubnet;
 use uplink::{
     HOST_ADDRESS, HOST_ADDRESS_V6, MESH_DEVICE, OVERLAY_ADDRESS, OVERLAY_ADDRESS_V6, UPLINK, UPLINK_PREFIX_LEN,
     UPLINK_V6_PREFIX_LEN,

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use boringtun::x25519::{PublicKey, StaticSecret};
-use skep_api::SecretBytes;
+use skep_model::SecretBytes;
 
 const KEY_LEN: usize = 32;
 /// How long a new key is announced to other nodes before it is used, and how long the old key stays

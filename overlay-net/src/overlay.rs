@@ -12,11 +12,11 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use std::{fs, io};
 
-use skep_api::overlay::{Digests, NetworkObject, NetworkObjectKey, OverlayNetwork, Peer};
-use skep_api::port::{PortConfig, Protocol};
-use skep_api::{NetworkId, NodeId, SecretBytes};
 use skep_host_net::conntrack::{Connection, delete_connections};
 use skep_host_net::{has_ipv6, nfnetlink};
+use skep_model::overlay::{Digests, NetworkObject, NetworkObjectKey, OverlayNetwork, Peer};
+use skep_model::port::{PortConfig, Protocol};
+use skep_model::{NetworkId, NodeId, SecretBytes};
 use skep_name_server::Zone;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;

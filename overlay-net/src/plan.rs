@@ -10,12 +10,12 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
 use devices::{fast_path_state, vxlan_state};
-use skep_api::overlay::{
+use skep_host_net::nftables::{Chain, DnatTarget, Family, Table, Value};
+use skep_model::overlay::{
     NetworkObject, NetworkObjectKey, OverlayAttachment, OverlayNetwork, OverlayService, OverlayTask, Peer,
     ServiceNetwork,
 };
-use skep_api::{AttachmentId, IpSubnet, NetworkId, NodeId, SecretBytes, ServiceId, TaskId};
-use skep_host_net::nftables::{Chain, DnatTarget, Family, Table, Value};
+use skep_model::{AttachmentId, IpSubnet, NetworkId, NodeId, SecretBytes, ServiceId, TaskId};
 use skep_name_server::Zone;
 
 use crate::kernel::mtu::OVERHEAD_BYTES;

@@ -7,14 +7,14 @@
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use skep_api::IpSubnet;
-use skep_api::port::Protocol;
 use skep_host_net::conntrack::UdpForwards;
 use skep_host_net::has_ipv6;
 use skep_host_net::nfnetlink::{Batch, PacketFilter};
 use skep_host_net::nftables::{
     Chain, DnatTarget, Expression, Family, Field, Hook, HookPoint, MapKind, Table, UDP, Value, delete_table,
 };
+use skep_model::IpSubnet;
+use skep_model::port::Protocol;
 
 use crate::kernel::uplink::{MESH_DEVICE, UPLINK, overlay_address};
 use crate::kernel::vxlan::DEVICE as VXLAN_DEVICE;

@@ -3,8 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use skep_api::NodeId;
-use skep_api::overlay::{NetworkObject, NetworkObjectKey};
+use skep_model::NodeId;
+use skep_model::overlay::{NetworkObject, NetworkObjectKey};
 
 use crate::path::TunnelStatus;
 
@@ -53,8 +53,8 @@ impl UnresponsiveNodes {
 mod tests {
     use std::net::Ipv4Addr;
 
-    use skep_api::overlay::OverlayTask;
-    use skep_api::{NetworkId, ServiceId, TaskId};
+    use skep_model::overlay::OverlayTask;
+    use skep_model::{NetworkId, ServiceId, TaskId};
 
     use super::*;
 

@@ -13,7 +13,7 @@ use rcgen::{
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use sha2::{Digest as _, Sha256};
-use skep_api::{ClusterId, NodeId, NodeRole, SecretBytes, Timestamp};
+use skep_model::{ClusterId, NodeId, NodeRole, SecretBytes, Timestamp};
 use x509_parser::der_parser::asn1_rs::Tag;
 use x509_parser::extensions::ParsedExtension;
 use x509_parser::prelude::{FromDer as _, X509Certificate};

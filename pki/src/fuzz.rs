@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject as _;
-use skep_api::{ClusterId, NodeId, NodeRole, SecretBytes};
+use skep_model::{ClusterId, NodeId, NodeRole, SecretBytes};
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 use crate::{JoinToken, PeerIdentity, PendingIdentity, RootAuthority, Subject, UnlockKey};

@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime};
 use rcgen::{CertificateParams, KeyPair, PKCS_ECDSA_P256_SHA256};
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject as _;
-use skep_api::{SecretBytes, Timestamp};
+use skep_model::{SecretBytes, Timestamp};
 
 use crate::ca::{CaError, IssuerInfo};
 use crate::identity_error::IdentityError;

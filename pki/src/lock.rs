@@ -13,7 +13,7 @@ use std::str::FromStr;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD_NO_PAD;
-use skep_api::SecretBytes;
+use skep_model::SecretBytes;
 use zeroize::Zeroizing;
 
 use crate::cipher::{Cipher, KEY_LEN};

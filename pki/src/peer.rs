@@ -3,7 +3,7 @@
 use std::time::SystemTime;
 
 use rustls_pki_types::CertificateDer;
-use skep_api::{NodeId, NodeRole, Timestamp};
+use skep_model::{NodeId, NodeRole, Timestamp};
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 use x509_parser::x509::X509Name;
 

@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 
 use rustls::pki_types::{ServerName, UnixTime};
 use rustls::{ClientConfig, ClientConnection, ServerConfig, ServerConnection};
-use skep_api::{ClusterId, NodeId, NodeRole, SecretBytes};
+use skep_model::{ClusterId, NodeId, NodeRole, SecretBytes};
 use skep_pki::{NodeIdentity, PendingIdentity, RootAuthority, Subject, TlsIdentity, pinned_client_config};
 
 const DAY: Duration = Duration::from_secs(24 * 3600);

@@ -5,7 +5,7 @@
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-use skep_api::{ClusterId, NodeId, NodeRole};
+use skep_model::{ClusterId, NodeId, NodeRole};
 use skep_pki::{KeyLock, NodeIdentity, PendingIdentity, RootAuthority, Subject, TlsIdentity, UnlockKey};
 use skep_power_loss::{Cuts, check_power_cuts};
 

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use bytes::Bytes;
-use skep_api::encoding;
+use skep_model::encoding;
 
 use crate::blocking;
 use crate::disk::Disk;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::Fatal;
-use skep_api::with_causes;
+use skep_model::with_causes;
 use tokio::sync::watch;
 
 use crate::machine::Raft;

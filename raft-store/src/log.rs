@@ -12,7 +12,7 @@ use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{EntryPayload, OptionalSend, RaftLogReader};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use skep_api::encoding;
+use skep_model::encoding;
 use tokio::sync::{Mutex, mpsc, oneshot};
 
 use crate::activity::Activity;

@@ -9,8 +9,8 @@ use bytes::Bytes;
 use futures::{Stream, TryStreamExt as _};
 use openraft::storage::{EntryResponder, RaftLogStorage as _, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{BasicNode, EntryPayload, Membership, OptionalSend, RaftLogReader as _};
-use skep_api::Object;
-use skep_api::encoding::{self, ListEncoder};
+use skep_model::Object;
+use skep_model::encoding::{self, ListEncoder};
 use tokio::sync::{broadcast, watch};
 
 use crate::blocking;

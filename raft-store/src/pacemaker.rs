@@ -13,8 +13,8 @@ use futures::stream::FuturesUnordered;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::Fatal;
 use openraft::raft::{TransferLeaderRequest, VoteRequest};
-use skep_api::encoding;
-use skep_api::node::RaftMember;
+use skep_model::encoding;
+use skep_model::node::RaftMember;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior};
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use skep_api::node::RaftMember;
+use skep_model::node::RaftMember;
 
 use crate::raft_types::RaftId;
 

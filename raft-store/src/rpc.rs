@@ -14,8 +14,8 @@ use openraft::raft::{
 use openraft::{BasicNode, OptionalSend};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use skep_api::encoding;
-use skep_api::node::RaftMember;
+use skep_model::encoding;
+use skep_model::node::RaftMember;
 
 use crate::peers::{PeerError, Peers, RpcKind};
 use crate::raft_types::{RaftId, Snapshot, SnapshotMeta, SnapshotParts, TypeConfig, Vote};

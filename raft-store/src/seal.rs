@@ -8,7 +8,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use skep_api::SecretBytes;
+use skep_model::SecretBytes;
 use skep_pki::{Cipher, KeyLock, LockError};
 use zeroize::Zeroizing;
 

@@ -15,7 +15,7 @@ use futures::future::BoxFuture;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::{ClientWriteError, RaftError};
 use openraft::{BasicNode, Instant as _, ReadPolicy, SnapshotPolicy};
-use skep_api::encoding;
+use skep_model::encoding;
 use tokio::sync::{Mutex, RwLock, RwLockWriteGuard, broadcast, watch};
 
 pub use members::AddMemberError;

@@ -6,8 +6,8 @@
 use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
-use skep_api::object::Record;
-use skep_api::{
+use skep_model::object::Record;
+use skep_model::{
     Cluster, Config, Network, NetworkAttachment, Node, NodeId, Object, ObjectKey, Secret, Service, ServiceId, Task,
     TaskId, Volume,
 };
@@ -196,7 +196,7 @@ impl Tables {
     fn apply_action(
         &mut self,
         index: u64,
-        at: skep_api::Timestamp,
+        at: skep_model::Timestamp,
         action: Action,
     ) -> Result<Change, TransactionError> {
         match action {
@@ -206,7 +206,7 @@ impl Tables {
                     return Err(TransactionError::Exists(key));
                 }
                 let object = with_meta(object, |meta| {
-                    *meta = skep_api::Meta { version: index, spec_version: index, created_at: at, updated_at: at };
+                    *meta = skep_model::Meta { version: index, spec_version: index, created_at: at, updated_at: at };
                 });
                 self.put(object.clone())?;
                 Ok(Change { key, before: None, after: Some(object) })
@@ -215,10 +215,10 @@ impl Tables {
                 let key = object.key();
                 let before = self.get(key).ok_or(TransactionError::Missing(key))?;
                 check_version(key, meta(&object).version, &before)?;
-                let skep_api::Meta { created_at, spec_version, .. } = meta(&before);
+                let skep_model::Meta { created_at, spec_version, .. } = meta(&before);
                 let spec_version = if has_same_spec(&before, &object) { spec_version } else { index };
                 let object = with_meta(object, |meta| {
-                    *meta = skep_api::Meta { version: index, spec_version, created_at, updated_at: at };
+                    *meta = skep_model::Meta { version: index, spec_version, created_at, updated_at: at };
                 });
                 self.put(object.clone())?;
                 Ok(Change { key, before: Some(before), after: Some(object) })
@@ -356,7 +356,7 @@ fn check_name<T: Record>(table: &Table<T>, object: &T, key: fn(T::Id) -> ObjectK
     }
 }
 
-fn meta(object: &Object) -> skep_api::Meta {
+fn meta(object: &Object) -> skep_model::Meta {
     match object {
         Object::Cluster(object) => object.meta,
         Object::Node(object) => object.meta,
@@ -370,7 +370,7 @@ fn meta(object: &Object) -> skep_api::Meta {
     }
 }
 
-fn with_meta(mut object: Object, set: impl FnOnce(&mut skep_api::Meta)) -> Object {
+fn with_meta(mut object: Object, set: impl FnOnce(&mut skep_model::Meta)) -> Object {
     match &mut object {
         Object::Cluster(object) => set(Arc::make_mut(object).meta_mut()),
         Object::Node(object) => set(Arc::make_mut(object).meta_mut()),
@@ -387,15 +387,15 @@ fn with_meta(mut object: Object, set: impl FnOnce(&mut skep_api::Meta)) -> Objec
 
 #[cfg(test)]
 mod tests {
-    use skep_api::node::NodeStatus;
-    use skep_api::{Node, NodeDescription, NodeId, NodeSpec, SecretId, SecretSpec, Timestamp};
+    use skep_model::node::NodeStatus;
+    use skep_model::{Node, NodeDescription, NodeId, NodeSpec, SecretId, SecretSpec, Timestamp};
 
     use super::*;
 
     fn secret(id: u128, name: &str) -> Secret {
         Secret {
             id: SecretId::from_u128(id),
-            meta: skep_api::Meta::default(),
+            meta: skep_model::Meta::default(),
             spec: SecretSpec { name: name.into(), ..SecretSpec::default() },
         }
     }
@@ -422,7 +422,7 @@ mod tests {
         let id = NodeId::from_u128(1);
         let node = Node {
             id,
-            meta: skep_api::Meta::default(),
+            meta: skep_model::Meta::default(),
             spec: NodeSpec::default(),
             description: NodeDescription::default(),
             status: NodeStatus::default(),

@@ -1,7 +1,7 @@
 //! Atomic transactions.
 
 use serde::{Deserialize, Serialize};
-use skep_api::{Extensible, Object, ObjectKey, Timestamp};
+use skep_model::{Extensible, Object, ObjectKey, Timestamp};
 
 /// A list of objects to create, update and delete atomically.
 #[derive(Clone, Debug, Default, PartialEq, Extensible)]

@@ -11,8 +11,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::FutureExt as _;
-use skep_api::node::RaftMember;
-use skep_api::{Secret, SecretBytes, SecretId, SecretSpec, Timestamp};
+use skep_model::node::RaftMember;
+use skep_model::{Secret, SecretBytes, SecretId, SecretSpec, Timestamp};
 use skep_raft_store::{
     AddMemberError, DataKey, PeerError, Peers, ProposeError, RpcKind, Store, StoreConfig, Transaction,
     TransactionError, WrongRecipient,
@@ -144,7 +144,7 @@ fn create_secret(number: u128) -> Transaction {
     let mut transaction = Transaction::new(Timestamp::from_nanos(1));
     transaction.create(Secret {
         id: SecretId::from_u128(number),
-        meta: skep_api::Meta::default(),
+        meta: skep_model::Meta::default(),
         spec: SecretSpec {
             name: format!("s{number}"),
             data: SecretBytes::new(b"top-secret-payload".to_vec()),

@@ -1,6 +1,6 @@
 //! Checks and ranks a node while the scheduler chooses nodes for a group of identical tasks.
 
-use skep_api::generic_resource::GenericResource;
+use skep_model::generic_resource::GenericResource;
 
 use crate::filter::{FilterFailure, Filters};
 use crate::group::Group;
@@ -54,9 +54,9 @@ impl<'a> Candidate<'a> {
             return Some(FilterFailure::Resources);
         }
         let times = i64::from(self.new_tasks) + 1;
-        let all = skep_api::resources::Resources {
-            nano_cpus: skep_api::units::NanoCpus(reserved.nano_cpus.0 * times),
-            memory_bytes: skep_api::units::ByteSize(reserved.memory_bytes.0 * times),
+        let all = skep_model::resources::Resources {
+            nano_cpus: skep_model::units::NanoCpus(reserved.nano_cpus.0 * times),
+            memory_bytes: skep_model::units::ByteSize(reserved.memory_bytes.0 * times),
             generic: reserved.generic.iter().map(|resource| multiply(resource, times)).collect(),
         };
         (!self.node.fits(&all)).then_some(FilterFailure::Resources)

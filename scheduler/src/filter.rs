@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use skep_api::constraint::Constraint;
-use skep_api::resources::Resources;
-use skep_api::task::TaskSpec;
+use skep_model::constraint::Constraint;
+use skep_model::resources::Resources;
+use skep_model::task::TaskSpec;
 
 use crate::group::Group;
 use crate::view::NodeView;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use skep_api::{NodeId, TaskId};
+use skep_model::{NodeId, TaskId};
 
 use crate::view::TaskRequirements;
 

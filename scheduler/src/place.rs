@@ -3,8 +3,8 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 
-use skep_api::task::VolumeAttachment;
-use skep_api::{NodeId, TaskId};
+use skep_model::task::VolumeAttachment;
+use skep_model::{NodeId, TaskId};
 
 use crate::candidate::{Candidate, Rank};
 use crate::filter::{Filters, explain};

@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use skep_api::generic_resource::{GenericResource, count_of};
-use skep_api::port::{PortConfig, Protocol};
-use skep_api::resources::Resources;
-use skep_api::task::{TaskSpec, VolumeAttachment};
-use skep_api::{Node, NodeId, ServiceId, Volume};
+use skep_model::generic_resource::{GenericResource, count_of};
+use skep_model::port::{PortConfig, Protocol};
+use skep_model::resources::Resources;
+use skep_model::task::{TaskSpec, VolumeAttachment};
+use skep_model::{Node, NodeId, ServiceId, Volume};
 
 use crate::volumes::Volumes;
 

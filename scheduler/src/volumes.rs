@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use skep_api::container::{Mount, MountKind};
-use skep_api::id::VolumeId;
-use skep_api::node::Availability;
-use skep_api::task::{TaskSpec, VolumeAttachment};
-use skep_api::volume::{GROUP_PREFIX, Scope, Sharing};
-use skep_api::{Node, NodeId, Volume};
+use skep_model::container::{Mount, MountKind};
+use skep_model::id::VolumeId;
+use skep_model::node::Availability;
+use skep_model::task::{TaskSpec, VolumeAttachment};
+use skep_model::volume::{GROUP_PREFIX, Scope, Sharing};
+use skep_model::{Node, NodeId, Volume};
 
 /// The cluster volumes and the tasks that use them.
 #[derive(Clone, Debug, Default)]

@@ -7,12 +7,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use proptest::prelude::*;
-use skep_api::node::testing;
-use skep_api::port::{PortConfig, PublishMode};
-use skep_api::resources::Resources;
-use skep_api::task::{PlacementPreference, SpreadOver, TaskSpec};
-use skep_api::units::{ByteSize, NanoCpus};
-use skep_api::{Availability, NodeId, NodeState, ServiceId, TaskId};
+use skep_model::node::testing;
+use skep_model::port::{PortConfig, PublishMode};
+use skep_model::resources::Resources;
+use skep_model::task::{PlacementPreference, SpreadOver, TaskSpec};
+use skep_model::units::{ByteSize, NanoCpus};
+use skep_model::{Availability, NodeId, NodeState, ServiceId, TaskId};
 use skep_scheduler::{ClusterView, Group, Plan, TaskRequirements, check_node, place};
 
 /// Parses a cluster such as `n1 cpu=2 web=1 zone=a; n2 drain`. `web=1` is the number of running
@@ -82,7 +82,7 @@ fn spec(words: &str) -> TaskSpec {
             "arch" => spec
                 .placement
                 .platforms
-                .push(skep_api::resources::Platform { architecture: value.into(), os: "linux".into() }),
+                .push(skep_model::resources::Platform { architecture: value.into(), os: "linux".into() }),
             "port" | "avoid" => {}
             other => panic!("{other}?"),
         }

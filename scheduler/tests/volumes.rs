@@ -5,13 +5,13 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use skep_api::container::{Driver, Mount, MountKind};
-use skep_api::node::{NodeCsiInfo, testing};
-use skep_api::task::TaskSpec;
-use skep_api::volume::{
+use skep_model::container::{Driver, Mount, MountKind};
+use skep_model::node::{NodeCsiInfo, testing};
+use skep_model::task::TaskSpec;
+use skep_model::volume::{
     AccessMode, ClusterVolumeSpec, MountAccess, PublishState, PublishStatus, Scope, Sharing, VolumeInfo,
 };
-use skep_api::{Availability, Meta, NodeId, ServiceId, TaskId, Volume, VolumeId, VolumeSpec};
+use skep_model::{Availability, Meta, NodeId, ServiceId, TaskId, Volume, VolumeId, VolumeSpec};
 use skep_scheduler::{ClusterView, Group, Plan, TaskRequirements, place};
 
 fn volume(number: u128, name: &str, scope: Scope, sharing: Sharing) -> Volume {

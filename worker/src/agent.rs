@@ -6,12 +6,12 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use skep_api::grpc::{
+use skep_engine::{Engine, LocalVolume, RemoveOptions};
+use skep_model::grpc::{
     Heartbeat, Hello, ManagerMessage, NetworkObjectsApplied, Ping, Pong, WorkerMessage, manager_message, worker_message,
 };
-use skep_api::node::{NodeCsiInfo, NodeVolume, TlsInfo};
-use skep_api::{NodeDescription, NodeId, NodeRole, Task, TaskId, TaskState, encoding, session};
-use skep_engine::{Engine, LocalVolume, RemoveOptions};
+use skep_model::node::{NodeCsiInfo, NodeVolume, TlsInfo};
+use skep_model::{NodeDescription, NodeId, NodeRole, Task, TaskId, TaskState, encoding, session};
 use skep_overlay_net::Overlay;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;

@@ -4,16 +4,16 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
-use skep_api::config::CONFIG_LEN_MAX;
-use skep_api::container::{ContainerSpec, FileTarget};
-use skep_api::expansion::{LookupResult, TemplateContext, TemplateNode};
-use skep_api::grpc::Assignments;
-use skep_api::secret::SECRET_LEN_MAX;
-use skep_api::volume::VolumeAssignment;
-use skep_api::{
+use skep_engine::InMemoryFile;
+use skep_model::config::CONFIG_LEN_MAX;
+use skep_model::container::{ContainerSpec, FileTarget};
+use skep_model::expansion::{LookupResult, TemplateContext, TemplateNode};
+use skep_model::grpc::Assignments;
+use skep_model::secret::SECRET_LEN_MAX;
+use skep_model::volume::VolumeAssignment;
+use skep_model::{
     Config, ConfigId, ConfigSpec, Secret, SecretBytes, SecretId, SecretSpec, Task, TaskId, VolumeId, encoding,
 };
-use skep_engine::InMemoryFile;
 
 /// The secrets and configs assigned to this node, shared by all task runners.
 #[derive(Clone, Default)]
@@ -213,7 +213,7 @@ impl AssignmentsAssembler {
 
 #[cfg(test)]
 mod tests {
-    use skep_api::Meta;
+    use skep_model::Meta;
 
     use super::*;
 

@@ -5,17 +5,17 @@ use std::os::unix::fs::FileTypeExt as _;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use skep_api::container::{AppArmorMode, ContainerSpec, DeviceMapping, HealthConfig, Mount, MountKind, SeccompMode};
-use skep_api::expansion::{TemplateContext, TemplateNode};
-use skep_api::task::TaskAddress;
-use skep_api::units::Nanos;
-use skep_api::{NodeId, Task};
 use skep_engine::{
     ContainerConfig, ContainerMount, HealthCheck, HostDevice, InMemoryFile, MountSource, NetworkMode, OWN_ADDRESS,
     PublishedPort, ResourceLimits, TaskNetwork,
 };
 use skep_images::store::ImageConfig;
 use skep_log_drivers::config::LogConfig;
+use skep_model::container::{AppArmorMode, ContainerSpec, DeviceMapping, HealthConfig, Mount, MountKind, SeccompMode};
+use skep_model::expansion::{TemplateContext, TemplateNode};
+use skep_model::task::TaskAddress;
+use skep_model::units::Nanos;
+use skep_model::{NodeId, Task};
 
 /// The container label with the id of the task.
 pub const TASK_ID_LABEL: &str = "com.docker.swarm.task.id";
@@ -54,7 +54,7 @@ pub(crate) fn container_config(
         image_id: String::new(),
         entrypoint: spec.command.clone(),
         args: spec.args.clone(),
-        env: [spec.env.clone(), skep_api::generic_resource::variables(&task.assigned)].concat(),
+        env: [spec.env.clone(), skep_model::generic_resource::variables(&task.assigned)].concat(),
         working_dir: spec.dir.clone(),
         user: spec.user.clone(),
         groups: spec.groups.clone(),
@@ -120,7 +120,7 @@ fn network(task: &Task) -> NetworkMode {
     }
 }
 
-fn port(port: &skep_api::port::PortConfig) -> PublishedPort {
+fn port(port: &skep_model::port::PortConfig) -> PublishedPort {
     PublishedPort {
         protocol: port.protocol,
         container_port: port.target_port,
@@ -281,7 +281,7 @@ mod tests {
 
     #[test]
     fn host_mode_port_is_published_only_on_its_host_ip() {
-        let config = skep_api::port::PortConfig { host_ip: Some([127, 0, 0, 1].into()), ..Default::default() };
+        let config = skep_model::port::PortConfig { host_ip: Some([127, 0, 0, 1].into()), ..Default::default() };
         assert_eq!(port(&config).host_ip, Some([127, 0, 0, 1].into()));
     }
 }

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, Shared, WeakShared};
-use skep_api::{SecretBytes, with_causes};
 use skep_engine::Engine;
 use skep_images::Platform;
 use skep_images::credentials::Credentials;
 use skep_images::sharing::{ImagePeer, PeerPull};
 use skep_images::store::ImageConfig;
+use skep_model::{SecretBytes, with_causes};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 

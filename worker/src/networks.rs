@@ -3,12 +3,12 @@
 
 use std::sync::Arc;
 
-use skep_api::overlay::OverlayNetwork;
-use skep_api::{AttachmentId, AttachmentRequest, NetworkId, encoding, grpc};
 use skep_engine::{
     ConnectParams, Endpoint, EndpointSpec, NetworkProvider, ProvidedNetwork, ProviderEndpoint, ProviderFuture,
     PublishedPort,
 };
+use skep_model::overlay::OverlayNetwork;
+use skep_model::{AttachmentId, AttachmentRequest, NetworkId, encoding, grpc};
 use skep_name_server::Zone;
 use skep_overlay_net::{HostPublishedPort, NetworkAddress, NetworkObjectsUpdate, Overlay};
 

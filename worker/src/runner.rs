@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use skep_api::container::ContainerSpec;
-use skep_api::expansion::TemplateNode;
-use skep_api::port::{PortConfig, Protocol};
-use skep_api::task::{ContainerStatus, PortStatus};
-use skep_api::{NodeId, Task, TaskState, TaskStatus, Timestamp, with_causes};
 use skep_engine::{ContainerState, Engine, EngineError, HealthStatus};
+use skep_model::container::ContainerSpec;
+use skep_model::expansion::TemplateNode;
+use skep_model::port::{PortConfig, Protocol};
+use skep_model::task::{ContainerStatus, PortStatus};
+use skep_model::{NodeId, Task, TaskState, TaskStatus, Timestamp, with_causes};
 use tokio::sync::watch;
 
 use crate::assignments::SecretAndConfigStore;

@@ -1,6 +1,6 @@
 //! Chooses the next step of a task from its observed and its desired state.
 
-use skep_api::TaskState;
+use skep_model::TaskState;
 
 /// A step in the lifecycle of a task, such as preparing or starting its container.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -10,13 +10,13 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use skep_api::grpc::VolumesReleased;
-use skep_api::node::NodeCsiInfo;
-use skep_api::task::VolumeAttachment;
-use skep_api::volume::VolumeAssignment;
-use skep_api::{VolumeId, encoding};
 use skep_csi::Drivers;
 use skep_engine::{ContainerState, Engine, MountSource};
+use skep_model::grpc::VolumesReleased;
+use skep_model::node::NodeCsiInfo;
+use skep_model::task::VolumeAttachment;
+use skep_model::volume::VolumeAssignment;
+use skep_model::{VolumeId, encoding};
 use tokio::sync::{Notify, watch};
 
 /// The initial and maximum delay between attempts to mount or unmount a volume.

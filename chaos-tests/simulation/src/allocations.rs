@@ -5,10 +5,10 @@ use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::Duration;
 
-use skep_api::TaskState;
-use skep_api::port::PublishMode;
 use skep_manager::Manager;
 use skep_manager::control::Command;
+use skep_model::TaskState;
+use skep_model::port::PublishMode;
 use skep_raft_store::Tables;
 use tokio::time::Instant;
 

@@ -5,9 +5,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use skep_api::service::{UpdateConfig, UpdateOrder};
-use skep_api::task::Slot;
-use skep_api::{Availability, Service, ServiceId, ServiceMode, Task, TaskId, TaskState};
+use skep_model::service::{UpdateConfig, UpdateOrder};
+use skep_model::task::Slot;
+use skep_model::{Availability, Service, ServiceId, ServiceMode, Task, TaskId, TaskState};
 use skep_raft_store::Tables;
 
 /// Compares each cluster state with the previous one.

@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use skep_api::service::UpdateOrder;
-use skep_api::{NodeState, ServiceId, ServiceMode, TaskId, TaskState};
+use skep_model::service::UpdateOrder;
+use skep_model::{NodeState, ServiceId, ServiceMode, TaskId, TaskState};
 use skep_raft_store::{Store, Tables};
 
 use crate::allocations::{self, require_unique};

@@ -8,9 +8,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use skep_api::{Config, ConfigSpec, SecretBytes};
 use skep_manager::Manager;
 use skep_manager::control::{Command, ControlError, ControlErrorKind};
+use skep_model::{Config, ConfigSpec, SecretBytes};
 use skep_raft_store::Tables;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;

@@ -5,13 +5,13 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use skep_api::cluster::{JoinTokens, RootCa};
-use skep_api::node::testing;
-use skep_api::{
-    Availability, Cluster as ClusterObject, ClusterId, ClusterSpec, Meta, Node, NodeId, NodeRole, NodeSpec, SecretBytes,
-};
 use skep_manager::Manager;
 use skep_manager::control::Command;
+use skep_model::cluster::{JoinTokens, RootCa};
+use skep_model::node::testing;
+use skep_model::{
+    Availability, Cluster as ClusterObject, ClusterId, ClusterSpec, Meta, Node, NodeId, NodeRole, NodeSpec, SecretBytes,
+};
 use skep_pki::{PendingIdentity, RootAuthority, Subject, TlsIdentity};
 use tokio::time::Instant;
 
@@ -131,7 +131,7 @@ impl Cluster {
             if let Some(lost) = self.hosts.iter().find_map(|host| lost_exit_code(&tables, &host.containers)) {
                 return Some(lost);
             }
-            let objects: Vec<_> = tables.objects().map(|object| skep_api::encoding::encode(&object)).collect();
+            let objects: Vec<_> = tables.objects().map(|object| skep_model::encoding::encode(&object)).collect();
             if indexes.entry(tables.index).or_insert_with(|| objects.clone()) != &objects {
                 return Some(format!(
                     "the state of manager {} differs from the others at log index {}",
@@ -177,7 +177,7 @@ fn cluster_object(id: ClusterId, root: &RootAuthority, key_pem: SecretBytes) -> 
 
 #[cfg(test)]
 mod tests {
-    use skep_api::{NodeState, Timestamp};
+    use skep_model::{NodeState, Timestamp};
     use skep_raft_store::Transaction;
 
     use super::*;

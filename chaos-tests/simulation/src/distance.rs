@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use skep_api::{ConfigSpec, SecretBytes};
 use skep_manager::Manager;
 use skep_manager::control::Command;
+use skep_model::{ConfigSpec, SecretBytes};
 use tokio::time::Instant;
 
 use crate::cluster::Cluster;

@@ -65,7 +65,7 @@ impl Host {
     }
 
     pub(crate) fn is_manager(&self) -> bool {
-        self.tls.peer().role() == skep_api::NodeRole::Manager
+        self.tls.peer().role() == skep_model::NodeRole::Manager
     }
 
     /// Returns the host's running manager, if any, and a token that is cancelled when the daemon is
@@ -126,7 +126,7 @@ impl Host {
                 }
                 Err(ManagerError::Store(OpenError::Full { .. })) => {}
                 Err(error) => checks.require(daemon.killed.is_cancelled(), || {
-                    format!("manager {} does not start: {}", self.addr, skep_api::with_causes(&error))
+                    format!("manager {} does not start: {}", self.addr, skep_model::with_causes(&error))
                 }),
             }
             tokio::time::sleep(RESTART_DELAY).await;

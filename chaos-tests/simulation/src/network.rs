@@ -8,9 +8,9 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
-use skep_api::session::Connection;
 use skep_manager::transport::{CallError, ManagerChannel, PeerInfo};
 use skep_manager::{BulkReply, BulkTransport, Envelope, Manager};
+use skep_model::session::Connection;
 use skep_pki::{PeerIdentity, TlsError};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, ReadHalf, WriteHalf};
 use tokio_util::sync::CancellationToken;

@@ -6,13 +6,13 @@
 
 use std::sync::Arc;
 
-use skep_api::container::{ConfigReference, FileTarget, SecretReference};
-use skep_api::port::{PortConfig, PublishMode};
-use skep_api::service::{EndpointSpec, UpdateConfig, UpdateOrder};
-use skep_api::task::NetworkAttachmentConfig;
-use skep_api::{Availability, ConfigSpec, NetworkSpec, SecretBytes, SecretSpec, ServiceMode, ServiceSpec};
 use skep_manager::Manager;
 use skep_manager::control::{Command, ControlError, Outcome, ServiceChange};
+use skep_model::container::{ConfigReference, FileTarget, SecretReference};
+use skep_model::port::{PortConfig, PublishMode};
+use skep_model::service::{EndpointSpec, UpdateConfig, UpdateOrder};
+use skep_model::task::NetworkAttachmentConfig;
+use skep_model::{Availability, ConfigSpec, NetworkSpec, SecretBytes, SecretSpec, ServiceMode, ServiceSpec};
 use skep_raft_store::Tables;
 
 const PERMANENT_SERVICES: [(&str, UpdateOrder); 2] =

@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::time::Duration;
 
-use skep_api::grpc::{
+use skep_model::grpc::{
     Assignments, Heartbeat, Hello, ManagerMessage, NetworkObjectsApplied, Ping, VolumesReleased, WorkerMessage,
     manager_message, worker_message,
 };
-use skep_api::node::testing;
-use skep_api::task::ContainerStatus;
-use skep_api::{
+use skep_model::node::testing;
+use skep_model::task::ContainerStatus;
+use skep_model::{
     Config, ConfigId, NodeDescription, ObjectKey, Secret, SecretId, Task, TaskId, TaskState, TaskStatus, Timestamp,
     encoding, session,
 };

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use skep_api::encoding;
-use skep_api::grpc::{
-    Heartbeat, Hello, ManagerMessage, NetworkObjectsApplied, WorkerMessage, manager_message, worker_message,
-};
-use skep_api::overlay::{Digests, NetworkObject};
-use skep_api::session::{self, Outgoing};
 use skep_chaos_tests::{LIMIT, TestCluster, require_root, wait_until};
 use skep_manager::transport::Channels;
+use skep_model::encoding;
+use skep_model::grpc::{
+    Heartbeat, Hello, ManagerMessage, NetworkObjectsApplied, WorkerMessage, manager_message, worker_message,
+};
+use skep_model::overlay::{Digests, NetworkObject};
+use skep_model::session::{self, Outgoing};
 use skep_pki::{NodeIdentity, TlsIdentity};
 
 use crate::networks::three_services;
@@ -38,7 +38,7 @@ async fn report_wrong_state(identity: NodeIdentity, manager: &str) {
     let channels = Channels::new(TlsIdentity::new(identity).unwrap());
     let connection = channels.session(&format!("{manager}:2377")).await.unwrap();
     let (mut from_manager, mut to_manager) = session::split::<_, ManagerMessage>(connection);
-    let description = encoding::encode(&skep_api::NodeDescription::default());
+    let description = encoding::encode(&skep_model::NodeDescription::default());
     let hello = worker_message::Kind::Hello(Hello { description, bulk_port: 1 });
     to_manager.send(&WorkerMessage { kind: Some(hello) }).await.unwrap();
     // Waits up to `limit` for network objects. Sends heartbeats meanwhile, so that the node is not

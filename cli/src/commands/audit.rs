@@ -6,14 +6,14 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::Path;
 
 use serde::Serialize;
-use skep_api::NodeRole;
-use skep_engine_api::container::{Container, ContainerSummary};
-use skep_engine_api::image::{Image, ImageSummary};
-use skep_engine_api::network::Network;
-use skep_engine_api::node::Node;
-use skep_engine_api::service::Service;
-use skep_engine_api::swarm::Swarm;
-use skep_engine_api::system::{Info, UNENCRYPTED_API_WARNING};
+use skep_api_types::container::{Container, ContainerSummary};
+use skep_api_types::image::{Image, ImageSummary};
+use skep_api_types::network::Network;
+use skep_api_types::node::Node;
+use skep_api_types::service::Service;
+use skep_api_types::swarm::Swarm;
+use skep_api_types::system::{Info, UNENCRYPTED_API_WARNING};
+use skep_model::NodeRole;
 
 use super::values::name_of;
 use crate::client::Client;
@@ -574,7 +574,7 @@ mod tests {
             "Mounts": [{"Source": "/etc", "RW": true}, {"Source": "/run/skep/skep.sock", "RW": false}],
             "NetworkSettings": {"Ports": {"80/tcp": [{"HostIp": "0.0.0.0", "HostPort": "80"}]}}
         }"#;
-        let bad: Container = skep_engine_api::json::read(bad).unwrap();
+        let bad: Container = skep_api_types::json::read(bad).unwrap();
         let state = AuditedHostState { containers: vec![bad], ..AuditedHostState::default() };
         for id in ["4.1", "5.4", "5.5", "5.6", "5.8", "5.10", "5.11", "5.13", "5.14", "5.26", "5.32"] {
             let AuditResult::Warn(detail) = verdict(&state, id) else { panic!("{id} passes") };

@@ -8,8 +8,8 @@ use anyhow::Context as _;
 use base64::Engine as _;
 use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE};
 use hyper::{Method, Request};
-use skep_api::container::Ulimit;
-use skep_engine_api::progress::Aux;
+use skep_api_types::progress::Aux;
+use skep_model::container::Ulimit;
 
 use super::prune::{self, PruneArgs};
 use super::values::{size, size_or_unlimited};

@@ -6,8 +6,8 @@ use anyhow::Context as _;
 use hyper::body::Incoming;
 use hyper::upgrade::Upgraded;
 use hyper::{Method, Response};
-use skep_engine_api::Empty;
-use skep_engine_api::container::{Container, CreateResponse, HostConfig, Processes, UpdateResponse, WaitResponse};
+use skep_api_types::Empty;
+use skep_api_types::container::{Container, CreateResponse, HostConfig, Processes, UpdateResponse, WaitResponse};
 
 use super::exec::{ExecArgs, exec};
 use super::files::{self, CommitArgs, CopyArgs};

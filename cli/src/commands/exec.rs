@@ -2,8 +2,8 @@
 
 use std::process::ExitCode;
 
-use skep_engine_api::Created;
-use skep_engine_api::exec::{Exec, ExecConfig, ExecStart};
+use skep_api_types::Created;
+use skep_api_types::exec::{Exec, ExecConfig, ExecStart};
 
 use super::command_line::CommandLine;
 use super::system::find_service;

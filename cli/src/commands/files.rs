@@ -10,8 +10,8 @@ use base64::prelude::BASE64_STANDARD;
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use hyper::{Method, Response};
-use skep_engine_api::Created;
-use skep_engine_api::container::{FilesystemChange, PathStat};
+use skep_api_types::Created;
+use skep_api_types::container::{FilesystemChange, PathStat};
 
 use crate::client::{Client, escape, read_json};
 use crate::output::print_line;

@@ -7,8 +7,8 @@ use anyhow::Context as _;
 use hyper::body::Incoming;
 use hyper::{Method, Response};
 use serde::Serialize;
-use skep_engine_api::Empty;
-use skep_engine_api::image::{DeletedItem, HistoryItem, ImageSummary};
+use skep_api_types::Empty;
+use skep_api_types::image::{DeletedItem, HistoryItem, ImageSummary};
 
 use super::build::{BuildArgs, build};
 use super::files::write_to;

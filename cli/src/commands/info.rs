@@ -1,7 +1,7 @@
 //! `skep info` and `skep version`. The output matches Docker's, because scripts parse it.
 
 use serde::Serialize;
-use skep_engine_api::system::{Info, SwarmInfo, VersionInfo};
+use skep_api_types::system::{Info, SwarmInfo, VersionInfo};
 
 use super::stats::bytes;
 use crate::client::Client;
@@ -119,7 +119,7 @@ mod tests {
             "Swarm": {"NodeID": "n1", "LocalNodeState": "active", "ControlAvailable": true, "Nodes": 3, "Managers": 1},
             "SecurityOptions": ["name=seccomp,profile=builtin", "name=cgroupns"], "Labels": ["zone=a"]
         }"#;
-        let text = describe(&skep_engine_api::json::read(info).unwrap()).join("\n");
+        let text = describe(&skep_api_types::json::read(info).unwrap()).join("\n");
         assert!(text.contains("Swarm: active\n NodeID: n1\n Is Manager: true\n Managers: 1\n Nodes: 3\n"), "{text}");
         assert!(text.contains("Security Options:\n seccomp\n  profile: builtin\n cgroupns\n"), "{text}");
         assert!(text.contains("Labels:\n zone=a\n"), "{text}");

@@ -2,8 +2,8 @@
 
 use std::io::{BufRead as _, Read as _};
 
-use skep_engine_api::swarm::{InitRequest, JoinRequest};
-use skep_engine_api::system::Info;
+use skep_api_types::swarm::{InitRequest, JoinRequest};
+use skep_api_types::system::Info;
 
 use crate::client::Client;
 use crate::output::print_line;

@@ -1,8 +1,8 @@
 //! `skep network …`
 
 use serde::Serialize;
-use skep_engine_api::container::{EndpointIpamConfig, EndpointSettings};
-use skep_engine_api::network::{
+use skep_api_types::container::{EndpointIpamConfig, EndpointSettings};
+use skep_api_types::network::{
     ConfigReference, ConnectRequest, CreateResponse, DisconnectRequest, Finding, Ipam, IpamConfig, Network,
     NetworkCreate,
 };

@@ -6,10 +6,10 @@ mod remove;
 mod roles;
 
 use serde::Serialize;
-use skep_api::node::AUTO_PROMOTE_LABEL;
-use skep_api::{NodeRole, NodeSpec};
-use skep_engine_api::node::Node;
-use skep_engine_api::system::Info;
+use skep_api_types::node::Node;
+use skep_api_types::system::Info;
+use skep_model::node::AUTO_PROMOTE_LABEL;
+use skep_model::{NodeRole, NodeSpec};
 
 use super::service::{TaskListArgs, print_tasks};
 use super::values::{parse_enum, replace, to_map};

@@ -3,10 +3,10 @@
 use std::io::Read as _;
 
 use serde::Serialize;
-use skep_api::SecretBytes;
-use skep_api::container::Driver;
-use skep_engine_api::CreatedObject;
-use skep_engine_api::payload::{Payload, PayloadSpec};
+use skep_api_types::CreatedObject;
+use skep_api_types::payload::{Payload, PayloadSpec};
+use skep_model::SecretBytes;
+use skep_model::container::Driver;
 
 use crate::client::Client;
 use crate::commands::values::to_map;

@@ -4,7 +4,7 @@ use std::io::{BufRead as _, IsTerminal as _, Write as _};
 
 use hyper::Method;
 use serde::de::DeserializeOwned;
-use skep_engine_api::{build, container, image, network, volume};
+use skep_api_types::{build, container, image, network, volume};
 
 use super::stats::bytes;
 use crate::client::{Client, read_json};

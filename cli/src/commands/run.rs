@@ -6,12 +6,12 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use anyhow::Context as _;
-use skep_api::container::Ulimit;
-use skep_engine_api::Empty;
-use skep_engine_api::container::{
+use skep_api_types::Empty;
+use skep_api_types::container::{
     ContainerConfig, CreateRequest, DeviceMapping, DeviceRequest, EndpointIpamConfig, EndpointSettings, HostConfig,
     HostSettings, LogConfig, NetworkingConfig, PortBinding, RestartPolicy,
 };
+use skep_model::container::Ulimit;
 
 use super::command_line::CommandLine;
 use super::values::{HealthArgs, environment, file_lines, mount, optional_size, parse_network, to_map};

@@ -9,11 +9,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde::Serialize;
-use skep_api::port::PortConfig;
-use skep_api::{ServiceMode, ServiceSpec};
-use skep_engine_api::node::Node;
-use skep_engine_api::service::{CreateResponse, Service, UpdateResponse};
-use skep_engine_api::task::Task;
+use skep_api_types::node::Node;
+use skep_api_types::service::{CreateResponse, Service, UpdateResponse};
+use skep_api_types::task::Task;
+use skep_model::port::PortConfig;
+use skep_model::{ServiceMode, ServiceSpec};
 use spec::ServiceCreateArgs;
 
 use crate::client::{Client, read_json};

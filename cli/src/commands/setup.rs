@@ -6,8 +6,8 @@ mod start;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail, ensure};
+use skep_config::Roots;
 use skep_daemon::{Finding, Severity, check_host};
-use skep_daemon_config::Roots;
 
 use self::files::InstallLayout;
 use crate::output::{print_aligned, print_line};
@@ -66,7 +66,7 @@ pub(crate) fn run(args: &SetupArgs, command: clap::Command) -> anyhow::Result<()
         layout.add_docker_paths()?;
         print_line("Added /usr/bin/docker and /var/run/docker.sock.")?;
     }
-    let version = skep_api::VERSION;
+    let version = skep_model::VERSION;
     print_line(&format!("Installed Skep {version} as {}.", layout.program().display()))?;
     if args.no_start {
         return Ok(());

@@ -33,12 +33,12 @@ use std::time::{Duration, Instant};
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use skep_engine_api::network::Network;
-use skep_engine_api::node::Node;
-use skep_engine_api::payload::Payload;
-use skep_engine_api::service::Service;
-use skep_engine_api::task::Task;
-use skep_engine_api::volume::VolumeList;
+use skep_api_types::network::Network;
+use skep_api_types::node::Node;
+use skep_api_types::payload::Payload;
+use skep_api_types::service::Service;
+use skep_api_types::task::Task;
+use skep_api_types::volume::VolumeList;
 
 use self::deploy::DeployOptions;
 use self::files::ComposeSources;

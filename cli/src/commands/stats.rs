@@ -5,8 +5,8 @@ use std::io::IsTerminal as _;
 
 use futures::future::join_all;
 use serde::Serialize;
-use skep_engine_api::container::ContainerSummary;
-use skep_engine_api::stats::Stats;
+use skep_api_types::container::ContainerSummary;
+use skep_api_types::stats::Stats;
 
 use crate::client::{Client, escape};
 use crate::output::{ListArgs, short_id};
@@ -167,7 +167,7 @@ mod tests {
             "memory_stats": {"usage": 3145728, "limit": 4194304, "stats": {"total_inactive_file": 1048576}},
             "networks": {"eth0": {"rx_bytes": 1000, "tx_bytes": 1}, "eth1": {"rx_bytes": 48, "tx_bytes": 1}}
         }"#;
-        let row = ContainerStatsRow::new(&skep_engine_api::json::read(stats).unwrap(), false);
+        let row = ContainerStatsRow::new(&skep_api_types::json::read(stats).unwrap(), false);
         let row = serde_json::to_value(row).unwrap();
         for (key, want) in [
             ("ID", "0123456789ab"),

@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
-use skep_api::cluster::LostVolume;
-use skep_api::service::UpdateState;
-use skep_api::{Availability, TaskState, Timestamp};
-use skep_engine_api::node::Node;
-use skep_engine_api::service::Service;
-use skep_engine_api::swarm::Swarm;
-use skep_engine_api::system::Info;
-use skep_engine_api::task::Task;
+use skep_api_types::node::Node;
+use skep_api_types::service::Service;
+use skep_api_types::swarm::Swarm;
+use skep_api_types::system::Info;
+use skep_api_types::task::Task;
+use skep_model::cluster::LostVolume;
+use skep_model::service::UpdateState;
+use skep_model::{Availability, TaskState, Timestamp};
 
 use super::swarm::ca::blocked_rotation;
 use crate::client::Client;
@@ -219,7 +219,7 @@ fn missing_reason<'a>(nodes: &[Node], tasks: impl Iterator<Item = &'a Task>) -> 
 
 #[cfg(test)]
 mod tests {
-    use skep_engine_api::json;
+    use skep_api_types::json;
 
     use super::*;
 

@@ -4,9 +4,9 @@ pub(super) mod ca;
 
 use std::io::{BufRead as _, IsTerminal as _, Read as _};
 
-use skep_engine_api::node::Node;
-use skep_engine_api::swarm::{ExternalCa, InitRequest, JoinRequest, JoinTokens, Swarm, SwarmSpec, UnlockKey};
-use skep_engine_api::system::Info;
+use skep_api_types::node::Node;
+use skep_api_types::swarm::{ExternalCa, InitRequest, JoinRequest, JoinTokens, Swarm, SwarmSpec, UnlockKey};
+use skep_api_types::system::Info;
 
 use super::values::{fields, nanos};
 use crate::client::Client;

@@ -5,12 +5,12 @@ use std::io::{IsTerminal as _, Read as _};
 
 use hyper::Method;
 use serde::Serialize;
-use skep_engine_api::container::{Container, ContainerSummary, Port};
-use skep_engine_api::event::Event;
-use skep_engine_api::service::Service;
-use skep_engine_api::system::{AuthConfig, AuthResponse};
-use skep_engine_api::usage::DiskUsageLists;
-use skep_engine_api::volume::Volume;
+use skep_api_types::container::{Container, ContainerSummary, Port};
+use skep_api_types::event::Event;
+use skep_api_types::service::Service;
+use skep_api_types::system::{AuthConfig, AuthResponse};
+use skep_api_types::usage::DiskUsageLists;
+use skep_api_types::volume::Volume;
 use tokio::io::AsyncWriteExt as _;
 
 use super::prune::PruneSystemArgs;

@@ -30,7 +30,7 @@ pub(crate) struct UninstallArgs {
 }
 
 pub(crate) fn run(args: UninstallArgs) -> anyhow::Result<()> {
-    let roots = skep_daemon_config::Roots::find(args.data_root, args.exec_root, args.config_file)?;
+    let roots = skep_config::Roots::find(args.data_root, args.exec_root, args.config_file)?;
     if roots.has_cluster_data() {
         print_line(
             "This host is a node of a cluster. If the cluster has other managers, remove the node there with 'skep node \

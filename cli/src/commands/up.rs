@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use clap::Parser as _;
-use skep_engine_api::node::Node;
-use skep_engine_api::system::Info;
+use skep_api_types::node::Node;
+use skep_api_types::system::Info;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use watch::WatchedFiles;
 

@@ -8,10 +8,10 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
-use skep_engine_api::node::Node;
-use skep_engine_api::service::Service;
-use skep_engine_api::swarm::UnlockKey;
-use skep_engine_api::system::Info;
+use skep_api_types::node::Node;
+use skep_api_types::service::Service;
+use skep_api_types::swarm::UnlockKey;
+use skep_api_types::system::Info;
 
 use super::node::install::{SkepBinary, install};
 use crate::client::Client;

@@ -6,9 +6,9 @@ use std::path::PathBuf;
 use anyhow::Context as _;
 use serde::de::value::{Error, StrDeserializer};
 use serde::de::{DeserializeOwned, IntoDeserializer as _};
-use skep_api::container::{BindOptions, HealthConfig, ImageOptions, Mount, TmpfsOptions, VolumeOptions};
-use skep_api::units::{ByteSize, Nanos};
-use skep_engine_api::container::{EndpointIpamConfig, EndpointSettings};
+use skep_api_types::container::{EndpointIpamConfig, EndpointSettings};
+use skep_model::container::{BindOptions, HealthConfig, ImageOptions, Mount, TmpfsOptions, VolumeOptions};
+use skep_model::units::{ByteSize, Nanos};
 
 /// Converts KEY=VALUE pairs to a map. A key without a value maps to an empty string.
 pub(crate) fn to_map(pairs: &[String]) -> BTreeMap<String, String> {
@@ -72,7 +72,7 @@ pub(crate) fn nanos(text: Option<&String>) -> anyhow::Result<Option<Nanos>> {
 
 /// Parses a size such as `512m`, and returns it in bytes.
 pub(crate) fn size(text: &str) -> anyhow::Result<i64> {
-    skep_api::units::parse_limit(text)
+    skep_model::units::parse_limit(text)
         .and_then(|bytes| i64::try_from(bytes).ok())
         .with_context(|| format!("invalid size {text:?}: use a value such as 512m or 2g, or a number of bytes"))
 }

@@ -1,11 +1,11 @@
 //! `skep volume …`
 
 use serde::Serialize;
-use skep_api::node::Topology;
-use skep_api::volume::{
+use skep_api_types::volume::{ClusterVolume, Volume, VolumeCreate, VolumeList, VolumeUpdate};
+use skep_model::node::Topology;
+use skep_model::volume::{
     AccessMode, BlockAccess, CapacityRange, ClusterVolumeSpec, MountAccess, TopologyRequirement, VolumeSecret,
 };
-use skep_engine_api::volume::{ClusterVolume, Volume, VolumeCreate, VolumeList, VolumeUpdate};
 
 use crate::client::{Client, escape};
 use crate::commands::prune::{self, PruneAllArgs};

@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 use serde::de::DeserializeOwned;
-use skep_api::TaskState;
-use skep_api::port::Protocol;
-use skep_engine_api::service::Service;
-use skep_engine_api::task::Task;
+use skep_api_types::service::Service;
+use skep_api_types::task::Task;
+use skep_model::TaskState;
+use skep_model::port::Protocol;
 
 use super::{ObservedServiceState, WaitArgs, assess};
 use crate::client::Client;
@@ -260,10 +260,10 @@ impl ProgressDisplay {
 mod tests {
     use std::sync::Arc;
 
-    use skep_api::TaskSpec;
-    use skep_api::TaskState::{Complete, Failed, Ready, Running, Shutdown};
-    use skep_api::task::RestartCondition::{self, Any, OnFailure};
-    use skep_api::task::RestartPolicy;
+    use skep_model::TaskSpec;
+    use skep_model::TaskState::{Complete, Failed, Ready, Running, Shutdown};
+    use skep_model::task::RestartCondition::{self, Any, OnFailure};
+    use skep_model::task::RestartPolicy;
 
     use super::*;
 
@@ -320,7 +320,7 @@ mod tests {
     #[test]
     fn update_progress_counts_old_and_new_tasks() {
         let mut service = Service::default();
-        service.spec.mode = skep_api::ServiceMode::Replicated { replicas: 3 };
+        service.spec.mode = skep_model::ServiceMode::Replicated { replicas: 3 };
         let mut new = Task { desired_state: Running, ..Task::default() };
         new.status.state = Running;
         let old = Task { spec: Arc::new(TaskSpec { force_update: 1, ..TaskSpec::default() }), ..new.clone() };

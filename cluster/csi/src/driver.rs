@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
-use skep_api::node::{NodeCsiInfo, Topology};
-use skep_api::volume::{AccessMode, Scope, Sharing, TopologyRequirement, VolumeAssignment, VolumeInfo};
-use skep_api::{SecretBytes, Volume};
+use skep_model::node::{NodeCsiInfo, Topology};
+use skep_model::volume::{AccessMode, Scope, Sharing, TopologyRequirement, VolumeAssignment, VolumeInfo};
+use skep_model::{SecretBytes, Volume};
 use tokio::net::UnixStream;
 use tonic::transport::{Channel, Endpoint, Uri};
 use tonic::{Response, Status};

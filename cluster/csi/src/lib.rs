@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use skep_api::with_causes;
+use skep_model::with_causes;
 
 pub use driver::{ControllerCapabilities, Driver, Secrets};
 

@@ -24,11 +24,11 @@ use bytes::Bytes;
 use nix::sys::socket::{setsockopt, sockopt};
 use quinn::crypto::rustls::{HandshakeData, QuicClientConfig, QuicServerConfig};
 use quinn::{ClientConfig, Connection, Endpoint, RecvStream, SendStream, ServerConfig, TransportConfig};
-use skep_api::{Extensible, NodeId, TaskId, Timestamp, encoding};
 use skep_engine::Engine;
 use skep_manager::authorization::{ManagerList, Permission, check};
 use skep_manager::transport::AnonymousPeers;
 use skep_manager::{BulkReply, BulkTransport, Envelope};
+use skep_model::{Extensible, NodeId, TaskId, Timestamp, encoding};
 use skep_pki::{PeerIdentity, TlsIdentity};
 use skep_raft_store::Store;
 use skep_worker::TASK_ID_LABEL;
@@ -346,7 +346,7 @@ impl BulkEndpoint {
     /// Reads the logs of a task from the node that runs it.
     pub async fn task_logs(
         &self,
-        node: &skep_api::Node,
+        node: &skep_model::Node,
         task: TaskId,
         query: LogQuery,
     ) -> anyhow::Result<mpsc::Receiver<LogLine>> {

@@ -22,14 +22,14 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use skep_api::NodeDescription;
-use skep_api::generic_resource::GenericResource;
-use skep_api::node::{EngineDescription, TlsInfo};
-use skep_api::resources::{Platform, Resources};
-use skep_api::units::{ByteSize, NanoCpus};
 use skep_csi::Drivers;
 use skep_engine::Engine;
 use skep_manager::Manager;
+use skep_model::NodeDescription;
+use skep_model::generic_resource::GenericResource;
+use skep_model::node::{EngineDescription, TlsInfo};
+use skep_model::resources::{Platform, Resources};
+use skep_model::units::{ByteSize, NanoCpus};
 use skep_overlay_net::{Overlay, OverlayConfig};
 use skep_pki::{KeyLock, LockError, NodeIdentity, UnlockKey};
 use skep_worker::{ClusterVolumeMounter, TASK_ID_LABEL, remove_task_container};
@@ -497,7 +497,10 @@ impl Swarm {
                 memory_bytes: ByteSize(skep_engine::memory_total()),
                 generic: self.config.generic.clone(),
             },
-            engine: EngineDescription { engine_version: skep_api::VERSION.into(), labels: self.config.labels.clone() },
+            engine: EngineDescription {
+                engine_version: skep_model::VERSION.into(),
+                labels: self.config.labels.clone(),
+            },
             tls,
             // `ActiveNode::start` sets `data_path`, and the agent sets `csi`.
             data_path: None,

@@ -28,7 +28,7 @@ pub struct IssuedCertificate {
     pub data_path_port: u32,
 }
 /// Messages of a worker's session with the leader. Sessions do not use gRPC but a simpler protocol,
-/// `skep_api::session`, because a leader can have thousands of them.
+/// `skep_model::session`, because a leader can have thousands of them.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct WorkerMessage {
     #[prost(oneof = "worker_message::Kind", tags = "1, 2, 3, 4, 5, 6, 7, 8")]
@@ -82,7 +82,7 @@ pub struct Heartbeat {}
 pub struct NetworkObjectsApplied {
     #[prost(uint64, tag = "1")]
     pub revision: u64,
-    /// Encoded Digests of `skep_api::overlay`. May be empty.
+    /// Encoded Digests of `skep_model::overlay`. May be empty.
     #[prost(bytes = "vec", tag = "2")]
     pub digests: ::prost::alloc::vec::Vec<u8>,
 }
@@ -225,7 +225,7 @@ pub struct Assignments {
     pub removed_secrets: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
     #[prost(bytes = "vec", repeated, tag = "8")]
     pub removed_configs: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
-    /// Encoded VolumeAssignment of `skep_api::volume`.
+    /// Encoded VolumeAssignment of `skep_model::volume`.
     #[prost(bytes = "vec", repeated, tag = "9")]
     pub volumes: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
     /// Volumes to release. The worker confirms each in VolumesReleased.
@@ -242,7 +242,7 @@ pub struct NetworkObjects {
     pub last: bool,
     #[prost(uint64, tag = "3")]
     pub revision: u64,
-    /// Encoded NetworkObject and NetworkObjectKey of `skep_api::overlay`.
+    /// Encoded NetworkObject and NetworkObjectKey of `skep_model::overlay`.
     #[prost(bytes = "vec", repeated, tag = "4")]
     pub objects: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
     #[prost(bytes = "vec", repeated, tag = "5")]

@@ -2,7 +2,7 @@
 
 use std::net::Ipv4Addr;
 
-use skep_api_derive::Extensible;
+use skep_model_derive::Extensible;
 
 use crate::id::{AttachmentId, NetworkId, NodeId};
 use crate::meta::Meta;

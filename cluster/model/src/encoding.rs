@@ -16,7 +16,7 @@ mod fuzz;
 use bincode::config::{Configuration, Limit, LittleEndian, Varint};
 pub use bincode::de::Decode;
 pub use bincode::enc::Encode;
-pub use skep_api_derive::{Decode, Encode};
+pub use skep_model_derive::{Decode, Encode};
 
 /// The types that implementations of `Encode` and `Decode` need.
 pub mod codec {

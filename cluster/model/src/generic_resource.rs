@@ -5,7 +5,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
-use skep_api_derive::Extensible;
+use skep_model_derive::Extensible;
 
 /// Maximum number of resources of one kind per node or task.
 const COUNT_MAX: i64 = 1_000_000;

@@ -1,7 +1,7 @@
 //! The metadata of all objects.
 
 use serde::{Serialize, Serializer};
-use skep_api_derive::Extensible;
+use skep_model_derive::Extensible;
 
 use crate::timestamp::Timestamp;
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize, Serializer};
-use skep_api_derive::Extensible;
+use skep_model_derive::Extensible;
 
 use crate::spec_error::{REPLICAS_MAX, ServiceSpecError};
 use crate::timestamp::Timestamp;

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, Ipv6Addr};
 
-use skep_api_derive::Extensible;
+use skep_model_derive::Extensible;
 
 use crate::container::Driver;
 use crate::id::NetworkId;

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
-use skep_api_derive::Extensible;
+use skep_model_derive::Extensible;
 
 use crate::id::NodeId;
 use crate::meta::Meta;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use skep_api_derive::Extensible;
+use skep_model_derive::Extensible;
 
 use crate::attachment::NetworkAttachment;
 use crate::cluster::Cluster;

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use sha2::{Digest as _, Sha256};
-use skep_api_derive::Extensible;
+use skep_model_derive::Extensible;
 
 use crate::encoding;
 use crate::id::{AttachmentId, NetworkId, NodeId, ServiceId, TaskId};

@@ -1,7 +1,7 @@
 //! Published ports of services.
 
 use serde::{Deserialize, Serialize};
-use skep_api_derive::Extensible;
+use skep_model_derive::Extensible;
 
 use crate::units::is_zero;
 

@@ -1,7 +1,7 @@
 //! The resources and the platform of a node, and those that a task needs.
 
 use serde::{Deserialize, Serialize};
-use skep_api_derive::Extensible;
+use skep_model_derive::Extensible;
 
 use crate::generic_resource::GenericResource;
 use crate::units::{ByteSize, NanoCpus};

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use skep_api_derive::Extensible;
+use skep_model_derive::Extensible;
 
 use crate::constraint::Constraint;
 use crate::generic_resource;

@@ -5,19 +5,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use skep_api::attachment::NetworkAttachment;
-use skep_api::cluster::{Cluster, ClusterSpec, JoinTokens, RootCa};
-use skep_api::container::Driver;
-use skep_api::network::{Ipam, Network, NetworkSpec};
-use skep_api::node::{
+use skep_model::attachment::NetworkAttachment;
+use skep_model::cluster::{Cluster, ClusterSpec, JoinTokens, RootCa};
+use skep_model::container::Driver;
+use skep_model::network::{Ipam, Network, NetworkSpec};
+use skep_model::node::{
     DataPath, EngineDescription, Node, NodeDescription, NodeSpec, NodeState, NodeStatus, RaftMember, TlsInfo,
 };
-use skep_api::port::Protocol;
-use skep_api::resources::{Platform, Resources};
-use skep_api::service::{Endpoint, Service, ServiceSpec, UpdateState, UpdateStatus, VirtualIp};
-use skep_api::task::{ContainerStatus, PortStatus, Slot, Task, TaskAddress, TaskState, TaskStatus};
-use skep_api::units::{ByteSize, NanoCpus};
-use skep_api::{
+use skep_model::port::Protocol;
+use skep_model::resources::{Platform, Resources};
+use skep_model::service::{Endpoint, Service, ServiceSpec, UpdateState, UpdateStatus, VirtualIp};
+use skep_model::task::{ContainerStatus, PortStatus, Slot, Task, TaskAddress, TaskState, TaskStatus};
+use skep_model::units::{ByteSize, NanoCpus};
+use skep_model::{
     AttachmentId, ClusterId, Config, ConfigId, ConfigSpec, JobStatus, Meta, NetworkId, NodeId, Object, OverlayIpv6,
     Secret, SecretBytes, SecretId, SecretSpec, ServiceId, TaskId, Timestamp, encoding,
 };

@@ -27,7 +27,7 @@ pub async fn download(url: &str, dir: &Path) -> Result<File, String> {
 
 /// Downloads up to 1 GiB to `file`. Returns the modification time if the server sends one.
 pub(crate) async fn download_to(url: &str, file: File) -> Result<Option<SystemTime>, String> {
-    let http_error = |error: reqwest::Error| format!("{url}: {}", skep_api::with_causes(&error));
+    let http_error = |error: reqwest::Error| format!("{url}: {}", skep_model::with_causes(&error));
     let disk_error = |error: io::Error| format!("cannot save {url}: {error}");
     // The URL may contain a password.
     let client = redirects::client_builder().build().map_err(http_error)?;

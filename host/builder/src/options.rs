@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use skep_api::container::Ulimit;
 use skep_engine::{NetworkMode, ResourceLimits};
 use skep_images::Platform;
+use skep_model::container::Ulimit;
 
 use crate::cache::BuildRecord;
 use crate::session::BuildClient;

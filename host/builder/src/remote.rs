@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io::{self, Read as _, Seek as _};
 use std::path::{Path, PathBuf};
 
-use skep_api::with_causes;
+use skep_model::with_causes;
 
 use crate::git::{GitCredentials, GitSource};
 

@@ -2,11 +2,11 @@
 
 use std::path::Path;
 
-use skep_api::units::parse_size;
 use skep_engine::is_reserved_mount_target;
 use skep_host_files::root::clean;
 use skep_images::dockerfile::parse::Instruction;
 use skep_images::dockerfile::words;
+use skep_model::units::parse_size;
 
 use crate::stage_state::absolute;
 

@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
-use skep_api::SecretBytes;
 use skep_engine::{ContainerConfig, Engine, InMemoryFile, NetworkMode, RemoveOptions};
 use skep_images::digest::Digest;
 use skep_images::dockerfile::parse::Instruction;
 use skep_log_drivers::config::{LogConfig, LogDriver};
+use skep_model::SecretBytes;
 
 use crate::builder::StageBuilder;
 use crate::cache::cache_key;

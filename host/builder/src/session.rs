@@ -4,8 +4,8 @@ use std::fmt;
 use std::pin::Pin;
 use std::sync::Arc;
 
-use skep_api::SecretBytes;
 use skep_images::credentials::Credentials;
+use skep_model::SecretBytes;
 use tokio::net::UnixStream;
 
 /// The client of a build. By default, there is no connection to a client, so the build has no

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use skep_api::buildkit::{CacheOptionsEntry, SolveRequest};
-use skep_api::with_causes;
 use skep_builder::{BuildRecord, BuildSession as _, store_cache};
 use skep_engine::Engine;
+use skep_model::buildkit::{CacheOptionsEntry, SolveRequest};
+use skep_model::with_causes;
 use tokio::sync::mpsc;
 use tonic::Status;
 
@@ -94,7 +94,7 @@ pub(super) fn registry_of(name: &str) -> String {
 mod tests {
     use std::collections::HashMap;
 
-    use skep_api::buildkit::CacheOptions;
+    use skep_model::buildkit::CacheOptions;
 
     use super::*;
 

@@ -5,13 +5,13 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use futures::Stream;
-use skep_api::buildkit::control_server::Control;
-use skep_api::buildkit::{
+use skep_model::buildkit::control_server::Control;
+use skep_model::buildkit::{
     BuildkitVersion, DiskUsageRequest, DiskUsageResponse, InfoRequest, InfoResponse, ListWorkersRequest,
     ListWorkersResponse, Platform, PruneRequest, SolveRequest, SolveResponse, StatusRequest, StatusResponse,
     UsageRecord, WorkerRecord,
 };
-use skep_api::{Timestamp, VERSION};
+use skep_model::{Timestamp, VERSION};
 use tonic::{Request, Response, Status};
 
 use super::job::{BuildJob, BuildResult};

@@ -13,10 +13,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
-use skep_api::buildkit::session::file_sync_client::FileSyncClient;
-use skep_api::buildkit::session::packet::Type;
-use skep_api::buildkit::session::{Packet, Stat};
-use skep_api::with_causes;
+use skep_model::buildkit::session::file_sync_client::FileSyncClient;
+use skep_model::buildkit::session::packet::Type;
+use skep_model::buildkit::session::{Packet, Stat};
+use skep_model::with_causes;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
@@ -92,7 +92,7 @@ fn put(header: &mut MetadataMap, key: &'static str, values: &[String]) -> Result
     let is_plain = |value: &String| value.bytes().all(|byte| (b' '..=b'~').contains(&byte));
     let plain = values.iter().all(is_plain);
     for value in values {
-        let text = if plain { value.clone() } else { skep_api::escape(value) };
+        let text = if plain { value.clone() } else { skep_model::escape(value) };
         let value = AsciiMetadataValue::try_from(text).map_err(|error| Status::internal(error.to_string()))?;
         header.append(AsciiMetadataKey::from_static(key), value);
     }

@@ -6,12 +6,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use skep_api::buildkit::SolveRequest;
-use skep_api::buildkit::upload::BytesMessage;
-use skep_api::buildkit::upload::upload_client::UploadClient;
-use skep_api::with_causes;
 use skep_builder::{BuildClient, BuildError, BuildRecord, NamedContext, build_for, remote};
 use skep_images::store::Image;
+use skep_model::buildkit::SolveRequest;
+use skep_model::buildkit::upload::BytesMessage;
+use skep_model::buildkit::upload::upload_client::UploadClient;
+use skep_model::with_causes;
 use tokio::sync::{mpsc, watch};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;

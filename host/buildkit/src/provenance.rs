@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, HashMap};
 use std::time::SystemTime;
 
 use serde_json::{Value, json};
-use skep_api::Timestamp;
 use skep_builder::BuildRecord;
 use skep_images::Platform;
+use skep_model::Timestamp;
 use tonic::Status;
 
 pub(super) const PREDICATE_TYPE: &str = "https://slsa.dev/provenance/v0.2";

@@ -50,7 +50,6 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, RwLock};
 use std::time::{Duration, SystemTime};
 
-use skep_api::{Timestamp, with_causes};
 use skep_helper_process::HelperProgram;
 use skep_images::digest::Digest;
 use skep_images::keyed_mutex::KeyedMutex;
@@ -61,6 +60,7 @@ use skep_images::{builtin, familiar};
 use skep_local_net::Networks;
 use skep_log_drivers::config::{LogConfig, LogConfigError};
 use skep_log_drivers::reader::{self, LogReadOptions, LogStream};
+use skep_model::{Timestamp, with_causes};
 use tokio::sync::{broadcast, watch};
 use tokio_util::task::TaskTracker;
 

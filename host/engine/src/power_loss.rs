@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 
-use skep_api::Timestamp;
 use skep_images::Platform;
 use skep_images::store::{ConfigBlob, ImageStore, RootFs};
+use skep_model::Timestamp;
 use skep_power_loss::{Cuts, check_power_cuts};
 
 use crate::volume::{LocalVolume, VolumeStore};

@@ -8,13 +8,13 @@ use std::{fs, io};
 
 use nix::mount::{MsFlags, mount};
 use serde::{Deserialize, Serialize};
-use skep_api::Timestamp;
-use skep_api::units::parse_size;
 use skep_host_files::mounts::{is_mounted, unmount, unmount_below};
 use skep_host_files::tree::copy_attributes;
 use skep_host_files::{disk, quota};
 use skep_images::layer;
 use skep_images::unpack::{self, UnpackOptions};
+use skep_model::Timestamp;
+use skep_model::units::parse_size;
 
 /// The metadata of a local volume, as saved on disk.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

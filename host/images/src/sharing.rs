@@ -23,7 +23,7 @@ use std::time::Duration;
 use download::{LayerDownload, LayerError};
 use futures::future::BoxFuture;
 use futures::{StreamExt as _, TryStreamExt as _};
-use skep_api::with_causes;
+use skep_model::with_causes;
 
 use crate::digest::Digest;
 use crate::incoming::IncomingLayer;

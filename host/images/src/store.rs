@@ -16,9 +16,9 @@ use std::sync::{Mutex, Weak};
 use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
-use skep_api::Timestamp;
 use skep_host_files::disk;
 use skep_host_files::mounts::unmount_below;
+use skep_model::Timestamp;
 
 use crate::attestation::Attestation;
 use crate::digest::{Digest, DigestError};
@@ -92,7 +92,7 @@ pub struct ImageConfig {
     #[serde(skip_serializing_if = "String::is_empty")]
     pub stop_signal: String,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub healthcheck: Option<skep_api::container::HealthConfig>,
+    pub healthcheck: Option<skep_model::container::HealthConfig>,
     /// Instructions to run in builds that use this image as their base (`ONBUILD`).
     #[serde(deserialize_with = "or_default", skip_serializing_if = "Vec::is_empty")]
     pub on_build: Vec<String>,

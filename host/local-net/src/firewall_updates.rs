@@ -4,11 +4,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
-use skep_api::port::Protocol;
 use skep_host_net::conntrack::UdpForwards;
 use skep_host_net::nfnetlink::{Batch, commit};
 use skep_host_net::nftables::{Family, Table};
 use skep_host_net::{firewall, has_ipv6};
+use skep_model::port::Protocol;
 
 use crate::lease::AddressLease;
 use crate::ruleset::{published, ruleset};

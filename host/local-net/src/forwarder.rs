@@ -15,8 +15,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use skep_api::port::Protocol;
 use skep_helper_process::HelperProgram;
+use skep_model::port::Protocol;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufStream};
 use tokio::net::UnixStream;
 use tokio::sync::{mpsc, oneshot};

@@ -29,11 +29,11 @@ use std::sync::{Arc, Mutex};
 use std::{fs, io};
 
 use rtnetlink::LinkUnspec;
-use skep_api::{IpSubnet, Subnet, SubnetUsage};
 use skep_helper_process::{HelperProgram, pin_network};
 use skep_host_net::nfnetlink::Batch;
 use skep_host_net::nftables::{Family, delete_table};
 use skep_host_net::{LOOPBACK_INDEX, Netlink, Netns, has_ipv6, link_index};
+use skep_model::{IpSubnet, Subnet, SubnetUsage};
 use skep_name_server::NameServers;
 use tokio::sync::watch;
 

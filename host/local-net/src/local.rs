@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use serde::{Deserialize, Serialize};
-use skep_api::{Subnet, SubnetV6, Timestamp};
+use skep_model::{Subnet, SubnetV6, Timestamp};
 
 use super::Parent;
 

@@ -265,7 +265,7 @@ pub(super) fn accept_rules(address: IpAddr, ports: &[PublishedPort]) -> impl Ite
 mod tests {
     use std::net::Ipv4Addr;
 
-    use skep_api::port::Protocol;
+    use skep_model::port::Protocol;
 
     use super::*;
     use crate::Ipv4Subnet;

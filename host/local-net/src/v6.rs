@@ -64,7 +64,7 @@ pub(super) fn published(
 mod tests {
     use std::net::Ipv4Addr;
 
-    use skep_api::port::Protocol;
+    use skep_model::port::Protocol;
 
     use super::*;
     use crate::Ipv6Subnet;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use skep_api::units::parse_size;
+use skep_model::units::parse_size;
 
 use super::forward::cloud::aws::{self, CloudWatchConfig};
 use super::forward::cloud::google::{self, CloudLoggingConfig};

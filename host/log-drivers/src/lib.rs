@@ -11,7 +11,7 @@ use std::io;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
-use skep_api::Timestamp;
+use skep_model::Timestamp;
 
 use self::config::LogConfig;
 use self::file::LogFile;

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use flate2::read::GzDecoder;
-use skep_api::Timestamp;
+use skep_model::Timestamp;
 use tokio::sync::mpsc;
 
 use super::config::FileFormat;

@@ -19,7 +19,7 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use hickory_proto::op::{Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::rdata::{A, AAAA, PTR};
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
-use skep_api::encoding::{Decode, Encode};
+use skep_model::encoding::{Decode, Encode};
 
 /// Time to live of replies. It is short, because tasks are often replaced.
 const TTL_SECS: u32 = 5;

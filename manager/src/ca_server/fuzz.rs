@@ -3,8 +3,8 @@
 use std::sync::LazyLock;
 
 use prost::Message as _;
-use skep_api::node::testing;
-use skep_api::{SecretBytes, Timestamp};
+use skep_model::node::testing;
+use skep_model::{SecretBytes, Timestamp};
 use skep_raft_store::Transaction;
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;

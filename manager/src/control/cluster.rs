@@ -2,8 +2,8 @@
 
 use std::time::SystemTime;
 
-use skep_api::cluster::RootCa;
-use skep_api::{Cluster, ClusterSpec, SecretBytes, Timestamp};
+use skep_model::cluster::RootCa;
+use skep_model::{Cluster, ClusterSpec, SecretBytes, Timestamp};
 use skep_pki::{CaDigest, CaError, IssuerInfo, JoinToken, RootAuthority, UnlockKey};
 use skep_raft_store::{Tables, Transaction};
 
@@ -63,7 +63,7 @@ pub(super) fn update(
 fn next_root(cluster: &Cluster, spec: &ClusterSpec, rotate: &KeyRotation) -> Result<Option<RootCa>, ControlError> {
     let given = spec.ca.signing_ca_cert.trim();
     let now = SystemTime::UNIX_EPOCH + rotate.now.since(Timestamp::from_nanos(0));
-    let invalid = |error: CaError| ControlError::invalid(skep_api::with_causes(&error));
+    let invalid = |error: CaError| ControlError::invalid(skep_model::with_causes(&error));
     if given.is_empty() != rotate.root_key.is_empty() {
         let known = [&cluster.root_ca, cluster.signing_root()].map(|root| root.certificate_pem.trim());
         if given.is_empty() {

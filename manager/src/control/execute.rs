@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use skep_api::{ConfigId, NetworkId, NodeRole, SecretId, ServiceId, Timestamp, VolumeId};
+use skep_model::{ConfigId, NetworkId, NodeRole, SecretId, ServiceId, Timestamp, VolumeId};
 use skep_raft_store::{Store, Tables, Transaction};
 use tokio::time::Instant;
 

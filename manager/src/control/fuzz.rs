@@ -2,8 +2,8 @@
 
 use std::sync::{Arc, LazyLock};
 
-use skep_api::node::testing;
-use skep_api::{SecretBytes, ServiceMode, TaskId, Timestamp, encoding};
+use skep_model::node::testing;
+use skep_model::{SecretBytes, ServiceMode, TaskId, Timestamp, encoding};
 use skep_raft_store::{Tables, Transaction, TransactionError};
 
 use super::execute::change;
@@ -34,7 +34,7 @@ static SWARM: LazyLock<Tables> = LazyLock::new(|| {
     tables.apply_for_test(1, objects).unwrap();
     let network = |name: &str, ingress| NetworkSpec {
         name: name.into(),
-        driver: skep_api::container::Driver { name: "overlay".into(), ..Default::default() },
+        driver: skep_model::container::Driver { name: "overlay".into(), ..Default::default() },
         ingress,
         ..NetworkSpec::default()
     };
@@ -90,7 +90,7 @@ fn check(command: &Command) -> bool {
     }
     let known = existing_outcome(&tables, request(100), command);
     assert!(known.is_none() || known == Some(outcome), "{known:?}");
-    let is_small = |service: &Arc<skep_api::Service>| match service.spec.mode {
+    let is_small = |service: &Arc<skep_model::Service>| match service.spec.mode {
         ServiceMode::Replicated { replicas: tasks } | ServiceMode::ReplicatedJob { max_concurrent: tasks, .. } => {
             tasks <= REPLICAS_MAX
         }

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use skep_api::network::NetworkSpecError;
-use skep_api::task::NetworkAttachmentConfig;
-use skep_api::{Cluster, Meta, Network, NetworkId, NetworkSpec, ObjectKey, ServiceSpec};
+use skep_model::network::NetworkSpecError;
+use skep_model::task::NetworkAttachmentConfig;
+use skep_model::{Cluster, Meta, Network, NetworkId, NetworkSpec, ObjectKey, ServiceSpec};
 use skep_raft_store::{Tables, Transaction};
 
 use super::{ControlError, ControlErrorKind, Outcome};
@@ -70,7 +70,7 @@ pub(crate) fn build_network(
 pub(super) fn remove(tables: &Tables, tx: &mut Transaction, id: NetworkId) -> Result<Outcome, ControlError> {
     let network = tables.networks.get(id).ok_or_else(|| ControlError::not_found("network", id))?;
     let name = &network.spec.name;
-    let uses = |service: &&Arc<skep_api::Service>| {
+    let uses = |service: &&Arc<skep_model::Service>| {
         service.endpoint.virtual_ips.iter().any(|vip| vip.network == id)
             || networks_of_service(tables, &service.spec).any(|wanted| wanted.id == id)
     };
@@ -84,7 +84,7 @@ pub(super) fn remove(tables: &Tables, tx: &mut Transaction, id: NetworkId) -> Re
         };
         return Err(ControlError::new(ControlErrorKind::Conflict, message));
     }
-    let live = |task: &&Arc<skep_api::Task>| {
+    let live = |task: &&Arc<skep_model::Task>| {
         !task.status.state.is_terminal() && task.networks.iter().any(|attachment| attachment.network == id)
     };
     if let Some(task) = tables.tasks.iter().find(live) {

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use skep_api::cluster::{LostVolume, removal_refusal};
-use skep_api::node::{AUTO_PROMOTE_LABEL, NodeStatus};
-use skep_api::{
+use skep_model::cluster::{LostVolume, removal_refusal};
+use skep_model::node::{AUTO_PROMOTE_LABEL, NodeStatus};
+use skep_model::{
     Availability, Meta, Node, NodeDescription, NodeId, NodeRole, NodeSpec, NodeState, ObjectKey, Timestamp,
 };
 use skep_raft_store::{Tables, Transaction};
@@ -145,7 +145,7 @@ fn volumes_of_services(tables: &Tables, node: &Node, now: Timestamp) -> Vec<Lost
 
 #[cfg(test)]
 mod tests {
-    use skep_api::node::testing;
+    use skep_model::node::testing;
 
     use super::*;
     use crate::dispatcher::heartbeat_period;

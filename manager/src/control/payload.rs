@@ -1,8 +1,8 @@
 //! Creates, updates and removes secrets and configs.
 
-use skep_api::secret::PayloadError;
-use skep_api::service::UpdateState;
-use skep_api::{
+use skep_model::secret::PayloadError;
+use skep_model::service::UpdateState;
+use skep_model::{
     Config, ConfigId, ConfigSpec, Meta, ObjectKey, Secret, SecretId, SecretSpec, Service, ServiceSpec, TaskSpec,
 };
 use skep_raft_store::{Tables, Transaction};
@@ -167,8 +167,8 @@ fn missing_reference<'a>(tables: &Tables, spec: &'a ServiceSpec) -> Option<(&'st
 mod tests {
     use std::sync::Arc;
 
-    use skep_api::service::{Endpoint, UpdateStatus};
-    use skep_api::{Task, Timestamp};
+    use skep_model::service::{Endpoint, UpdateStatus};
+    use skep_model::{Task, Timestamp};
 
     use super::*;
 

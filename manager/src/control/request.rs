@@ -1,7 +1,7 @@
 //! Finds out whether a command was executed although its reply was lost.
 
-use skep_api::node::AUTO_PROMOTE_LABEL;
-use skep_api::{ConfigId, NetworkId, NodeRole, SecretId, ServiceId, VolumeId};
+use skep_model::node::AUTO_PROMOTE_LABEL;
+use skep_model::{ConfigId, NetworkId, NodeRole, SecretId, ServiceId, VolumeId};
 use skep_raft_store::Tables;
 
 use super::{Command, ControlError, ControlErrorKind, Outcome, ServiceChange, network};
@@ -95,7 +95,7 @@ pub(super) fn existing_outcome(tables: &Tables, request: RequestId, command: &Co
 
 #[cfg(test)]
 mod tests {
-    use skep_api::{ConfigSpec, SecretBytes, Timestamp};
+    use skep_model::{ConfigSpec, SecretBytes, Timestamp};
     use skep_raft_store::Transaction;
 
     use super::super::payload::create_config;

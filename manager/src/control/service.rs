@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use skep_api::constraint::Constraint;
-use skep_api::container::Privileges;
-use skep_api::service::{Endpoint, UpdateState};
-use skep_api::spec_error::ServiceSpecError;
-use skep_api::task::Slot;
-use skep_api::{
+use skep_model::constraint::Constraint;
+use skep_model::container::Privileges;
+use skep_model::service::{Endpoint, UpdateState};
+use skep_model::spec_error::ServiceSpecError;
+use skep_model::task::Slot;
+use skep_model::{
     JobStatus, Meta, Node, SecretBytes, Service, ServiceId, ServiceMode, ServiceSpec, TaskState, Timestamp,
 };
 use skep_raft_store::{Tables, Transaction};
@@ -372,7 +372,7 @@ mod tests {
 
     #[test]
     fn rollback_to_a_removed_secret_suggests_an_update() {
-        use skep_api::container::{FileTarget, SecretReference};
+        use skep_model::container::{FileTarget, SecretReference};
         let mut tables = Tables::default();
         let mut spec =
             ServiceSpec { name: "web".into(), mode: ServiceMode::Replicated { replicas: 1 }, ..ServiceSpec::default() };
@@ -380,7 +380,7 @@ mod tests {
         let service = execute(&mut tables, Command::CreateService { spec: spec.clone() });
         let secret = SecretReference {
             file: FileTarget::default(),
-            secret_id: skep_api::SecretId::from_u128(1),
+            secret_id: skep_model::SecretId::from_u128(1),
             secret_name: "key".into(),
         };
         Arc::make_mut(&mut spec.task_template).container.secrets.push(secret);
@@ -395,10 +395,10 @@ mod tests {
 
     #[test]
     fn concurrent_services_cannot_publish_the_same_port_in_different_modes() {
-        use skep_api::port::{PortConfig, PublishMode};
+        use skep_model::port::{PortConfig, PublishMode};
         let (mut tables, cluster) = (Tables::default(), crate::fixtures::cluster());
         let mut first = Transaction::new(Timestamp::from_nanos(1));
-        first.create(network::build_network(&[], &cluster, skep_api::NetworkSpec::ingress()).unwrap());
+        first.create(network::build_network(&[], &cluster, skep_model::NetworkSpec::ingress()).unwrap());
         tables.apply_for_test(1, first).unwrap();
         let [host, ingress] =
             [("host", PublishMode::Host), ("ingress", PublishMode::Ingress)].map(|(name, publish_mode)| {

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use skep_api::id::VolumeId;
-use skep_api::volume::VolumeSpecError;
-use skep_api::{Meta, NodeId, NodeState, ObjectKey, Volume, VolumeSpec};
+use skep_model::id::VolumeId;
+use skep_model::volume::VolumeSpecError;
+use skep_model::{Meta, NodeId, NodeState, ObjectKey, Volume, VolumeSpec};
 use skep_raft_store::{Tables, Transaction};
 
 use super::{ControlError, ControlErrorKind, Outcome};

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use skep_api::{NodeId, Task, TaskState, Timestamp};
+use skep_model::{NodeId, Task, TaskState, Timestamp};
 use tokio::sync::watch;
 
 /// Maximum time to delay stopping a task while other nodes still route connections to it.

@@ -5,9 +5,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use skep_api::grpc::Assignments;
-use skep_api::volume::{PublishState, PublishStatus, VolumeAssignment, VolumeInfo};
-use skep_api::{
+use skep_model::grpc::Assignments;
+use skep_model::volume::{PublishState, PublishStatus, VolumeAssignment, VolumeInfo};
+use skep_model::{
     ConfigId, NodeId, Object, ObjectKey, SecretId, Task, TaskId, TaskState, Timestamp, Volume, VolumeId, encoding,
 };
 use skep_raft_store::{Commit, Tables};

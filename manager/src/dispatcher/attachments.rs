@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::time::SystemTime;
 
-use skep_api::attachment::PER_NODE_MAX;
-use skep_api::grpc::{AttachmentReply, AttachmentRequests};
-use skep_api::{
+use skep_model::attachment::PER_NODE_MAX;
+use skep_model::grpc::{AttachmentReply, AttachmentRequests};
+use skep_model::{
     AttachmentGrant, AttachmentId, AttachmentRequest, Meta, Network, NetworkAttachment, NodeId, ObjectKey, Timestamp,
     encoding,
 };
@@ -157,7 +157,7 @@ fn grant(network: &Network, attachment: &NetworkAttachment) -> AttachmentGrant {
 mod tests {
     use std::net::Ipv4Addr;
 
-    use skep_api::{NetworkId, NetworkSpec, Subnet};
+    use skep_model::{NetworkId, NetworkSpec, Subnet};
 
     use super::*;
 

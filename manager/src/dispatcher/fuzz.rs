@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::sync::LazyLock;
 
 use prost::Message as _;
-use skep_api::attachment::PER_NODE_MAX;
-use skep_api::network::Ipam;
-use skep_api::overlay::Digests;
-use skep_api::{NetworkId, NetworkSpec, TaskState};
+use skep_model::attachment::PER_NODE_MAX;
+use skep_model::network::Ipam;
+use skep_model::overlay::Digests;
+use skep_model::{NetworkId, NetworkSpec, TaskState};
 
 use super::*;
 use crate::control::network;
@@ -23,8 +23,8 @@ static SWARM: LazyLock<Tables> = LazyLock::new(|| {
     let network = network::build_network(&[], &fixtures::cluster(), spec).unwrap();
     let mut objects = Transaction::new(NOW);
     objects.create(fixtures::cluster());
-    objects.create(skep_api::Network { id: NetworkId::from_u128(1), ..network });
-    [1, 2].into_iter().for_each(|number| objects.create(skep_api::node::testing::node(number)));
+    objects.create(skep_model::Network { id: NetworkId::from_u128(1), ..network });
+    [1, 2].into_iter().for_each(|number| objects.create(skep_model::node::testing::node(number)));
     [(7, 1), (8, 2)].into_iter().for_each(|(task, node)| objects.create(fixtures::task(task, node, 1)));
     let mut tables = Tables::default();
     tables.apply_for_test(1, objects).unwrap();
@@ -62,7 +62,7 @@ fn check_description(bytes: &[u8]) {
 
 /// Asserts that a report changes only the sender's own tasks, and that no task returns to an
 /// earlier state.
-fn check_statuses(batch: skep_api::grpc::StatusBatch) {
+fn check_statuses(batch: skep_model::grpc::StatusBatch) {
     let Ok(statuses) = statuses::read(batch) else { return };
     let mut tables = SWARM.clone();
     tables.apply_for_test(2, statuses::write(&tables, SENDER, statuses)).unwrap();
@@ -74,7 +74,7 @@ fn check_statuses(batch: skep_api::grpc::StatusBatch) {
 
 /// Asserts that no two containers get the same address, and that the sender gets at most
 /// [`PER_NODE_MAX`] attachments.
-fn check_attachments(requests: &skep_api::grpc::AttachmentRequests) {
+fn check_attachments(requests: &skep_model::grpc::AttachmentRequests) {
     let Ok((requests, released)) = attachments::read(requests) else { return };
     let mut tables = SWARM.clone();
     let (transaction, answers) = attachments::plan(&tables, SENDER, &requests, &released, true, NOW);

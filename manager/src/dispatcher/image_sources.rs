@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use skep_api::{Extensible, Node, NodeId, NodeState, ServiceId};
+use skep_model::{Extensible, Node, NodeId, NodeState, ServiceId};
 use skep_raft_store::Tables;
 
 use crate::authorization::is_manager;
@@ -88,8 +88,8 @@ impl ImageSource {
 mod tests {
     use std::sync::Arc;
 
-    use skep_api::node::{NodeStatus, testing};
-    use skep_api::{NodeRole, NodeSpec, Timestamp};
+    use skep_model::node::{NodeStatus, testing};
+    use skep_model::{NodeRole, NodeSpec, Timestamp};
     use skep_raft_store::Transaction;
 
     use super::*;

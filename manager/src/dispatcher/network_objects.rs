@@ -9,13 +9,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use skep_api::expansion::{TemplateContext, TemplateNode};
-use skep_api::overlay::{
+use skep_model::expansion::{TemplateContext, TemplateNode};
+use skep_model::overlay::{
     Digests, NetworkObject, NetworkObjectKey, OverlayAttachment, OverlayNetwork, OverlayService, OverlayTask, Peer,
     ServiceNetwork,
 };
-use skep_api::port::PortConfig;
-use skep_api::{
+use skep_model::port::PortConfig;
+use skep_model::{
     Network, NetworkAttachment, NetworkId, Node, NodeId, NodeState, Object, ObjectKey, Service, Task, TaskState,
     encoding, grpc,
 };
@@ -349,7 +349,7 @@ fn service_object(tables: &Tables, service: &Service, networks: &BTreeSet<Networ
 
 fn ingress_ports(service: &Service) -> Vec<PortConfig> {
     let ports = service.endpoint.ports.iter();
-    ports.filter(|port| port.publish_mode == skep_api::port::PublishMode::Ingress).cloned().collect()
+    ports.filter(|port| port.publish_mode == skep_model::port::PublishMode::Ingress).cloned().collect()
 }
 
 fn task_object(tables: &Tables, task: &Task, networks: &BTreeSet<NetworkId>) -> Option<OverlayTask> {
@@ -409,7 +409,7 @@ fn attachment_object(tables: &Tables, attachment: &NetworkAttachment) -> Overlay
 
 #[cfg(test)]
 mod tests {
-    use skep_api::{Meta, NetworkSpec, Subnet, TaskId, TaskStatus, Timestamp};
+    use skep_model::{Meta, NetworkSpec, Subnet, TaskId, TaskStatus, Timestamp};
     use skep_raft_store::Transaction;
 
     use super::*;
@@ -495,13 +495,13 @@ mod tests {
 
     #[test]
     fn node_without_networks_learns_all_addresses_of_its_peers() {
-        let mut node = skep_api::node::testing::node(2);
+        let mut node = skep_model::node::testing::node(2);
         let path =
-            skep_api::node::DataPath { keys: Vec::new(), addr: "10.0.0.2".into(), port: 4789, kernel_port: None };
+            skep_model::node::DataPath { keys: Vec::new(), addr: "10.0.0.2".into(), port: 4789, kernel_port: None };
         node.description.data_path = Some(path);
         node.description.addresses = vec!["fd00::2".parse().unwrap()];
         node.status.addr = "10.1.0.2".into();
-        node.raft = Some(skep_api::node::RaftMember { raft_id: 1, addr: "10.2.0.2:3377".into() });
+        node.raft = Some(skep_model::node::RaftMember { raft_id: 1, addr: "10.2.0.2:3377".into() });
         let mut comparison = Comparison::default();
         comparison.apply(|_, tx| tx.create(network(1)));
         assert_eq!(comparison.apply(|_, tx| tx.create(node)), (1, 0));

@@ -16,9 +16,9 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 
-use skep_api::generic_resource::validate_node_resources;
-use skep_api::node::DataPath;
-use skep_api::{Node, NodeDescription, encoding};
+use skep_model::generic_resource::validate_node_resources;
+use skep_model::node::DataPath;
+use skep_model::{Node, NodeDescription, encoding};
 use skep_raft_store::Tables;
 
 /// Maximum number of tunnel keys that a node may have at the same time.
@@ -123,8 +123,8 @@ pub(super) fn check_keys(tables: &Tables, node: &Node) -> Result<(), Description
 
 #[cfg(test)]
 mod tests {
-    use skep_api::Timestamp;
-    use skep_api::node::{NodeCsiInfo, NodeVolume, testing};
+    use skep_model::Timestamp;
+    use skep_model::node::{NodeCsiInfo, NodeVolume, testing};
     use skep_raft_store::Transaction;
 
     use super::*;

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use skep_api::grpc::{StatusBatch, TaskStatusUpdate};
-use skep_api::port::PortConfig;
-use skep_api::task::PortStatus;
-use skep_api::{NodeId, Task, TaskId, TaskState, TaskStatus, Timestamp, encoding};
+use skep_model::grpc::{StatusBatch, TaskStatusUpdate};
+use skep_model::port::PortConfig;
+use skep_model::task::PortStatus;
+use skep_model::{NodeId, Task, TaskId, TaskState, TaskStatus, Timestamp, encoding};
 use skep_raft_store::{Store, Tables, Transaction};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
@@ -198,7 +198,7 @@ pub(super) fn write(tables: &Tables, node: NodeId, statuses: Vec<(TaskId, TaskSt
 
 #[cfg(test)]
 mod tests {
-    use skep_api::task::ContainerStatus;
+    use skep_model::task::ContainerStatus;
 
     use super::*;
     use crate::fixtures;

@@ -1,8 +1,8 @@
 //! Allocates the network addresses that new tasks need before they can be assigned to a node. Also
 //! frees the addresses of standalone containers on removed nodes.
 
-use skep_api::task::{TaskAddress, TaskStatus};
-use skep_api::{ObjectKey, Task, TaskState};
+use skep_model::task::{TaskAddress, TaskStatus};
+use skep_model::{ObjectKey, Task, TaskState};
 use skep_raft_store::Transaction;
 
 use super::{ClusterSnapshot, StoreOperation, TaskChange};
@@ -69,7 +69,7 @@ fn attachments(
         networks
             .push(network.ok_or_else(|| format!("network {id} was removed: update the service to use another one"))?);
     }
-    let attach = |network: &std::sync::Arc<skep_api::Network>| {
+    let attach = |network: &std::sync::Arc<skep_model::Network>| {
         let address = addresses.allocate(network).ok_or_else(|| allocator::no_free_address_message(network))?;
         Ok(TaskAddress { network: network.id, address })
     };
@@ -78,7 +78,7 @@ fn attachments(
 
 #[cfg(test)]
 mod tests {
-    use skep_api::{AttachmentId, Meta, NetworkAttachment, NetworkId, NodeId};
+    use skep_model::{AttachmentId, Meta, NetworkAttachment, NetworkId, NodeId};
     use skep_raft_store::Action;
 
     use crate::orchestrator::tests::{World, replicated};

@@ -6,9 +6,9 @@
 
 use std::sync::Arc;
 
-use skep_api::service::{Dependency, DependencyCondition, UpdateState};
-use skep_api::task::RestartCondition;
-use skep_api::{Service, ServiceMode, Task, TaskState};
+use skep_model::service::{Dependency, DependencyCondition, UpdateState};
+use skep_model::task::RestartCondition;
+use skep_model::{Service, ServiceMode, Task, TaskState};
 use skep_raft_store::Tables;
 
 use super::service_plan::is_dirty;
@@ -113,8 +113,8 @@ fn has_given_up(service: &Service, tasks: &[&Arc<Task>]) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use skep_api::task::RestartPolicy;
-    use skep_api::{JobStatus, NodeState, ServiceId, ServiceSpec, TaskId, TaskStatus};
+    use skep_model::task::RestartPolicy;
+    use skep_model::{JobStatus, NodeState, ServiceId, ServiceSpec, TaskId, TaskStatus};
     use skep_raft_store::Action;
 
     use super::super::tests::{World, replicated};

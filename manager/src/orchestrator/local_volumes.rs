@@ -17,10 +17,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use skep_api::container::Mount;
-use skep_api::expansion::{TemplateContext, TemplateNode};
-use skep_api::task::Slot;
-use skep_api::{Availability, Node, NodeId, NodeState, ServiceId, ServiceMode, ServiceSpec, Task, Timestamp};
+use skep_model::container::Mount;
+use skep_model::expansion::{TemplateContext, TemplateNode};
+use skep_model::task::Slot;
+use skep_model::{Availability, Node, NodeId, NodeState, ServiceId, ServiceMode, ServiceSpec, Task, Timestamp};
 
 use super::volume_copies::{self, CopyChoice};
 use super::{ClusterSnapshot, NextWakeup, TaskChange};
@@ -353,9 +353,9 @@ mod tests {
     use super::super::tests::{World, replicated};
     use super::super::{Plan, plan};
     use super::*;
-    use skep_api::node::{NodeVolume, testing};
-    use skep_api::service::{UpdateConfig, UpdateOrder, UpdateState};
-    use skep_api::{ObjectKey, TaskId, TaskState};
+    use skep_model::node::{NodeVolume, testing};
+    use skep_model::service::{UpdateConfig, UpdateOrder, UpdateState};
+    use skep_model::{ObjectKey, TaskId, TaskState};
     use skep_raft_store::{Action, Transaction};
 
     /// Creates a simulated cluster with three nodes and a service whose tasks mount the volume

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use skep_api::generic_resource::{self, GenericResource};
-use skep_api::task::{Slot, TaskStatus, VolumeAttachment};
-use skep_api::{NodeId, ServiceId, Task, TaskId, TaskState};
+use skep_model::generic_resource::{self, GenericResource};
+use skep_model::task::{Slot, TaskStatus, VolumeAttachment};
+use skep_model::{NodeId, ServiceId, Task, TaskId, TaskState};
 use skep_scheduler::{ClusterView, Group, TaskRequirements, check_node, place as schedule};
 
 use super::local_volumes::{LostVolume, VolumeMap};

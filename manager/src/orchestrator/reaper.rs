@@ -3,8 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use skep_api::TaskState;
-use skep_api::task::Slot;
+use skep_model::TaskState;
+use skep_model::task::Slot;
 
 use super::local_volumes::uses_local_volumes;
 use super::service_plan::ServicePlan;

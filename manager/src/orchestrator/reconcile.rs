@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use skep_api::TaskState;
-use skep_api::task::Slot;
+use skep_model::TaskState;
+use skep_model::task::Slot;
 
 use super::room::Room;
 use super::service_plan::ServicePlan;

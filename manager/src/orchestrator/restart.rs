@@ -12,8 +12,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use skep_api::task::{RestartCondition, Slot};
-use skep_api::{Task, TaskState, Timestamp};
+use skep_model::task::{RestartCondition, Slot};
+use skep_model::{Task, TaskState, Timestamp};
 
 use super::local_volumes::uses_local_volumes;
 use super::service_plan::ServicePlan;
@@ -111,7 +111,7 @@ pub(super) fn may_restart<'a>(
         RestartCondition::OnFailure | RestartCondition::Any => {}
     }
     let Some(attempts) = policy.max_attempts.filter(|&attempts| attempts > 0) else { return true };
-    let window = policy.window.filter(|window| !window.is_zero()).map(skep_api::units::Nanos::duration);
+    let window = policy.window.filter(|window| !window.is_zero()).map(skep_model::units::Nanos::duration);
     let failures = history.filter(|task| !plan.is_dirty(task) && ended_without_stop(task));
     let recent = failures
         .map(|task| task.status.timestamp)
@@ -221,7 +221,7 @@ fn delay(plan: &ServicePlan, cluster: &ClusterSnapshot<'_>, history: &[&TaskChan
         return Duration::ZERO;
     }
     let policy = plan.service.spec.task_template.restart_policy.as_ref();
-    let base = policy.and_then(|policy| policy.delay).map_or(DELAY, skep_api::units::Nanos::duration);
+    let base = policy.and_then(|policy| policy.delay).map_or(DELAY, skep_model::units::Nanos::duration);
     let failed = failures_in_a_row(plan, cluster, history);
     let doublings = u32::try_from(failed.saturating_sub(FAILURES_WITHOUT_BACKOFF)).unwrap_or(0).min(8);
     (base * 2u32.pow(doublings)).min(DELAY_MAX.max(base))

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use skep_api::container::{Mount, MountKind};
-use skep_api::task::Slot;
-use skep_api::{NodeId, Service, Task, TaskState};
+use skep_model::container::{Mount, MountKind};
+use skep_model::task::Slot;
+use skep_model::{NodeId, Service, Task, TaskState};
 use skep_scheduler::{ClusterView, Group, TaskRequirements, check_node};
 
 use super::ClusterSnapshot;

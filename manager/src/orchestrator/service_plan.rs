@@ -4,9 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use skep_api::constraint::Constraint;
-use skep_api::task::{Slot, TaskStatus};
-use skep_api::{Node, NodeId, Service, ServiceMode, ServiceSpec, Task, TaskState};
+use skep_model::constraint::Constraint;
+use skep_model::task::{Slot, TaskStatus};
+use skep_model::{Node, NodeId, Service, ServiceMode, ServiceSpec, Task, TaskState};
 
 use super::{ClusterSnapshot, NextWakeup, StoreOperation, TaskChange, TaskIdGenerator, local_volumes};
 
@@ -99,13 +99,13 @@ impl ServicePlan {
         for change in self.changes.iter_mut().filter(|change| change.is_live()) {
             let Some(node_id) = change.task.node_id else { continue };
             let violates_constraints = cluster.nodes.get(&node_id).is_some_and(|node| {
-                node.spec.availability == skep_api::Availability::Active
+                node.spec.availability == skep_model::Availability::Active
                     && !newly_excluded.contains(&node_id)
                     && constraints.iter().any(|constraint| !constraint.is_satisfied_by(node))
             });
             let drained = change.task.volumes.iter().any(|attached| {
                 let volume = cluster.tables.volumes.get(attached.id);
-                volume.is_some_and(|volume| volume.spec.cluster.availability == skep_api::Availability::Drain)
+                volume.is_some_and(|volume| volume.spec.cluster.availability == skep_model::Availability::Drain)
             });
             let waits = match change.task.slot {
                 _ if !cluster.is_lost(node_id) => None,
@@ -251,7 +251,7 @@ impl ServicePlan {
             id: ids(),
             // The store sets `version` and `spec_version` when it writes the task. `created_at` is
             // needed before that, to tell which of a slot's tasks is the newest.
-            meta: skep_api::Meta { version: 0, spec_version: 0, created_at: cluster.now, updated_at: cluster.now },
+            meta: skep_model::Meta { version: 0, spec_version: 0, created_at: cluster.now, updated_at: cluster.now },
             // The labels are only needed to expand templates in the container spec.
             labels: if spec.task_template.container.may_need_expansion() {
                 spec.labels.clone()
@@ -304,7 +304,7 @@ impl ServicePlan {
 fn global_outage(cluster: &ClusterSnapshot<'_>, service: &Service, task: &Task) -> Option<String> {
     let node = cluster.nodes.get(&task.node_id?)?;
     let can_go_on = service.spec.mode == ServiceMode::Global
-        && node.spec.availability != skep_api::Availability::Drain
+        && node.spec.availability != skep_model::Availability::Drain
         && task.status.state == TaskState::Running
         && task.volumes.is_empty()
         && !is_dirty(service, task);

@@ -9,12 +9,12 @@ mod world;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use skep_api::node::testing;
-use skep_api::port::{PortConfig, PublishMode};
-use skep_api::service::{EndpointSpec, FailureAction, UpdateConfig, UpdateOrder, UpdateState};
-use skep_api::task::{RestartCondition, RestartPolicy};
-use skep_api::units::Nanos;
-use skep_api::{
+use skep_model::node::testing;
+use skep_model::port::{PortConfig, PublishMode};
+use skep_model::service::{EndpointSpec, FailureAction, UpdateConfig, UpdateOrder, UpdateState};
+use skep_model::task::{RestartCondition, RestartPolicy};
+use skep_model::units::Nanos;
+use skep_model::{
     Availability, NodeId, NodeState, ServiceId, ServiceMode, ServiceSpec, Task, TaskId, TaskState, Timestamp,
 };
 use skep_raft_store::Action;
@@ -440,7 +440,7 @@ fn job_without_restarts_stays_incomplete_after_a_failure() {
         Some(RestartPolicy { condition: RestartCondition::None, ..RestartPolicy::default() });
     let mut world = World::new(1, spec);
     world.outcome =
-        |task| if task.slot == skep_api::task::Slot::Replica(2) { TaskState::Failed } else { TaskState::Complete };
+        |task| if task.slot == skep_model::task::Slot::Replica(2) { TaskState::Failed } else { TaskState::Complete };
     world.pass(Duration::from_secs(60));
     assert_eq!(job_counts(&world), (0, 2, 1));
 }

@@ -8,11 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use skep_api::container::{Mount, MountKind};
-use skep_api::resources::Resources;
-use skep_api::service::{FailureAction, UpdateConfig, UpdateOrder, UpdateState, UpdateStatus};
-use skep_api::task::{RestartCondition, Slot};
-use skep_api::{Service, Task, TaskState, Timestamp};
+use skep_model::container::{Mount, MountKind};
+use skep_model::resources::Resources;
+use skep_model::service::{FailureAction, UpdateConfig, UpdateOrder, UpdateState, UpdateStatus};
+use skep_model::task::{RestartCondition, Slot};
+use skep_model::{Service, Task, TaskState, Timestamp};
 
 use super::local_volumes::{allows_fresh_volumes, uses_local_volumes};
 use super::restart::{assign_global_task, may_restart};

@@ -6,10 +6,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use skep_api::constraint::Constraint;
-use skep_api::node::VolumeUse;
-use skep_api::task::Slot;
-use skep_api::{Node, NodeId, ServiceMode, ServiceSpec, Task};
+use skep_model::constraint::Constraint;
+use skep_model::node::VolumeUse;
+use skep_model::task::Slot;
+use skep_model::{Node, NodeId, ServiceMode, ServiceSpec, Task};
 use skep_raft_store::{Tables, Transaction};
 
 use super::local_volumes::{FRESH_VOLUMES_LABEL, display_name, names, names_in_spec, writable_names};

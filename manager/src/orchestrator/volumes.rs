@@ -7,9 +7,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use skep_api::NodeId;
-use skep_api::id::VolumeId;
-use skep_api::volume::{PublishState, PublishStatus, Volume};
+use skep_model::NodeId;
+use skep_model::id::VolumeId;
+use skep_model::volume::{PublishState, PublishStatus, Volume};
 use skep_raft_store::Transaction;
 
 use super::placement::uses_node_resources;

@@ -19,9 +19,9 @@ use program::{
     BpfMapFds, FLOW_KEY_LEN, FLOW_LEN, LOCAL_KEY_LEN, LOCAL_LEN, REMOTE_KEY_LEN, REMOTE_LEN, RemoteRoute, local_key,
     local_value, remote_key,
 };
-use skep_api::NetworkId;
 use skep_bpf::{LinkDirection, Map, MapKind, Program, ProgramKind};
 use skep_host_net::Netns;
+use skep_model::NetworkId;
 
 use super::links::VethManager;
 use super::{next_hop, next_hop_v6, set_sysctls};

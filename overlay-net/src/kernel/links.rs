@@ -10,12 +10,12 @@ use rtnetlink::packet_route::address::{AddressAttribute, AddressFlags};
 use rtnetlink::packet_route::link::{InfoData, InfoVeth, LinkAttribute};
 use rtnetlink::packet_route::route::RouteScope;
 use rtnetlink::{Handle, LinkUnspec, LinkVeth, RouteMessageBuilder};
-use skep_api::network::IPV6_MTU_BYTES_MIN;
-use skep_api::overlay::{NetworkObject, NetworkObjectKey};
-use skep_api::{OverlayIpv6, Subnet};
 use skep_host_net::{
     Ipv6Prefix, LOOPBACK_INDEX, Netlink, Netns, add_ipv6_address, allow_ipv6_in, ignore_already_exists, link_index,
 };
+use skep_model::network::IPV6_MTU_BYTES_MIN;
+use skep_model::overlay::{NetworkObject, NetworkObjectKey};
+use skep_model::{OverlayIpv6, Subnet};
 
 use super::disable_ipv6_by_default;
 use crate::path::batches::{SEGMENTS_MAX, SEND_LEN_MAX};

@@ -9,8 +9,8 @@ use futures::TryStreamExt as _;
 use rtnetlink::packet_route::link::LinkAttribute;
 use rtnetlink::packet_route::route::{RouteAttribute, RouteFlags};
 use rtnetlink::{Handle, RouteMessageBuilder};
-use skep_api::network::IPV6_MTU_BYTES_MIN;
 use skep_host_net::LOOPBACK_INDEX;
+use skep_model::network::IPV6_MTU_BYTES_MIN;
 
 /// The most that a tunnel adds to a packet: IPv6, UDP and encryption. VXLAN adds less.
 pub(crate) const OVERHEAD_BYTES: u32 = 80;

@@ -9,8 +9,8 @@ use std::os::fd::AsRawFd as _;
 use rtnetlink::packet_route::neighbour::{NeighbourFlags, NeighbourState};
 use rtnetlink::packet_route::route::RouteMessage;
 use rtnetlink::{Handle, LinkUnspec, LinkVxlan, RouteMessageBuilder};
-use skep_api::NodeId;
 use skep_host_net::{Netlink, Netns, allow_ipv6_in, has_ipv6, ignore_already_exists, link_index};
+use skep_model::NodeId;
 
 use super::{NODE_ADDRESS, add_return_route, next_hop, next_hop_v6};
 use crate::fast_path_state::PeerTransport;

@@ -5,9 +5,9 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use skep_api::NetworkId;
-use skep_api::overlay::NetworkObjectKey;
 use skep_host_net::Netns;
+use skep_model::NetworkId;
+use skep_model::overlay::NetworkObjectKey;
 use skep_name_server::Zone;
 
 use super::{ContainerNetworkConfig, Overlay};

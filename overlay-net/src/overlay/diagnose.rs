@@ -1,6 +1,6 @@
 //! Checks the overlay networks of this node, for `network diagnose`.
 
-use skep_api::overlay::{Digests, NetworkObject, NetworkObjectKey, OverlayNetwork};
+use skep_model::overlay::{Digests, NetworkObject, NetworkObjectKey, OverlayNetwork};
 
 use super::Overlay;
 use crate::diagnosis::{DiagnosticResult, check_tunnels};

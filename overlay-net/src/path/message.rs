@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use skep_api::encoding::{Decode, Encode};
-use skep_api::{IpSubnet, NetworkId, NodeId, SecretBytes, encoding};
+use skep_model::encoding::{Decode, Encode};
+use skep_model::{IpSubnet, NetworkId, NodeId, SecretBytes, encoding};
 use skep_name_server::{NameServerConfig, Zone};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 

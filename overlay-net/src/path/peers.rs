@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use boringtun::noise::Tunn;
 use boringtun::noise::rate_limiter::RateLimiter;
 use boringtun::x25519::{PublicKey, StaticSecret};
-use skep_api::{IpSubnet, NodeId, SecretBytes};
+use skep_model::{IpSubnet, NodeId, SecretBytes};
 
 use super::frame;
 use super::message::{DataPathState, PeerConfig, PeerIndex, TunnelStatus};

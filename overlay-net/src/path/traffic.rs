@@ -11,7 +11,7 @@ use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
-use skep_api::SecretBytes;
+use skep_model::SecretBytes;
 
 /// Overhead of encryption: type, receiver id, counter and tag.
 pub(crate) const ENCRYPTION_OVERHEAD: usize = 32;

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use arc_swap::ArcSwap;
 use boringtun::noise::handshake::parse_handshake_anon;
 use boringtun::noise::{Packet, Tunn, TunnResult};
-use skep_api::SecretBytes;
+use skep_model::SecretBytes;
 
 use super::batch_socket::BatchSocket;
 use super::batches::SCRATCH_LEN;

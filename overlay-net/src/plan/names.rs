@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
-use skep_api::NetworkId;
-use skep_api::overlay::{OverlayNetwork, OverlayService, ServiceNetwork};
+use skep_model::NetworkId;
+use skep_model::overlay::{OverlayNetwork, OverlayService, ServiceNetwork};
 use skep_name_server::Zone;
 
 use super::{Backends, DataPlaneInputs};

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 
-use skep_api::overlay::{OverlayNetwork, OverlayService};
-use skep_api::port::{PortConfig, Protocol};
 use skep_host_net::nftables::{Chain, DnatTarget, Family, Table, Value};
+use skep_model::overlay::{OverlayNetwork, OverlayService};
+use skep_model::port::{PortConfig, Protocol};
 
 use super::{Backends, DataPlaneInputs, LocalContainer, address_in, subnet_in};
 use crate::rules::{distribute, host_table, protocol};

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use openraft::testing::log_id;
 use openraft::{EntryPayload, RaftLogReader as _};
-use skep_api::encoding;
+use skep_model::encoding;
 
 use super::{LOG, LogStore, META, OnCorruption, SNAPSHOT, part_key};
 use crate::disk::SledDisk;

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use openraft::errors::RaftError;
 use openraft::raft::{VoteRequest, VoteResponse};
-use skep_api::encoding;
+use skep_model::encoding;
 use tokio::time::Instant;
 
 use super::Store;

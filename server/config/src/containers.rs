@@ -3,9 +3,9 @@
 use std::path::{Path, PathBuf};
 
 use serde_json::Value;
-use skep_api::container::Ulimit;
-use skep_api::units::parse_size;
 use skep_engine::{CgroupDriver, ContainerDefaults};
+use skep_model::container::Ulimit;
+use skep_model::units::parse_size;
 
 use super::args::{ConfigFile, DaemonArgs, SizeJson};
 

@@ -12,11 +12,11 @@ use std::num::NonZeroU8;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use skep_api::IpSubnet;
-use skep_api::generic_resource::GenericResource;
 use skep_engine::{ExternalRuntime, IdMap, StorageDriver};
 use skep_images::pull::{Proxies, RegistryConfig};
 use skep_log_drivers::config::LogConfig;
+use skep_model::IpSubnet;
+use skep_model::generic_resource::GenericResource;
 
 pub use self::args::DaemonArgs;
 pub use self::containers::ContainerSettings;
@@ -308,7 +308,7 @@ fn registries(args: &DaemonArgs, file: &args::ConfigFile, problems: &mut Vec<Str
             .unwrap_or(defaults.max_concurrent_uploads),
         image_upload_rate: match args.image_upload_rate.as_ref().or(file.image_upload_rate.as_ref()) {
             None => defaults.image_upload_rate,
-            Some(text) => skep_api::units::parse_size(text).unwrap_or_else(|| {
+            Some(text) => skep_model::units::parse_size(text).unwrap_or_else(|| {
                 problems.push(format!("invalid image-upload-rate {text:?}: use a size such as 50m, or -1"));
                 defaults.image_upload_rate
             }),

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 
 use sha2::{Digest as _, Sha256};
-use skep_api::{Subnet, SubnetV6};
 use skep_engine::{AddressPool, BridgeConfig, HOST_BINDING, Ipv6Subnet, MTU};
+use skep_model::{Subnet, SubnetV6};
 
 use super::args::{ConfigFile, DaemonArgs};
 

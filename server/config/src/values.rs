@@ -6,11 +6,11 @@ use std::num::NonZeroU8;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use skep_api::generic_resource::{GenericResource, validate_node_resources};
-use skep_api::units::parse_duration;
-use skep_api::with_causes;
 use skep_engine::{ExternalRuntime, IdMap, StorageDriver};
 use skep_log_drivers::config::LogConfig;
+use skep_model::generic_resource::{GenericResource, validate_node_resources};
+use skep_model::units::parse_duration;
+use skep_model::with_causes;
 use skep_overlay_net::DATA_PATH_QUEUES_MAX;
 
 use super::args::{ConfigFile, RuntimeJson};

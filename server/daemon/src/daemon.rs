@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use sd_notify::NotifyState;
-use skep_api_server::DaemonState;
-use skep_cluster_node::{Swarm, SwarmConfig};
-use skep_daemon_config::DaemonConfig;
+use skep_config::DaemonConfig;
 use skep_engine::{Engine, EngineConfig, Uninstaller};
+use skep_http::DaemonState;
+use skep_membership::{Swarm, SwarmConfig};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -102,7 +102,7 @@ async fn run_until_stopped(config: DaemonConfig, set_log_level: &dyn Fn(&str)) -
     tokio::spawn(release_memory(daemon.stop.clone()));
     // Code pages that are only needed during startup can be unloaded. A failure is harmless.
     drop(skep_engine::release_code_pages());
-    tracing::info!(version = skep_api::VERSION, "the daemon is ready");
+    tracing::info!(version = skep_model::VERSION, "the daemon is ready");
     notify_service_manager(&NotifyState::Ready);
     loop {
         tokio::select! {

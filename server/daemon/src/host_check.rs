@@ -5,10 +5,10 @@ use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 use std::path::Path;
 
 use nix::sys::statvfs::statvfs;
-use skep_cluster_node::{BULK_PORT, CONTROL_PORT, DATA_PATH_PORT};
-use skep_daemon_config::Roots;
+use skep_config::Roots;
 use skep_host_net::nfnetlink::PacketFilter;
 use skep_host_net::port_use::{is_in_use, port_owner};
+use skep_membership::{BULK_PORT, CONTROL_PORT, DATA_PATH_PORT};
 
 use crate::uninstall::daemon_pid;
 

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 use listenfd::ListenFd;
-use skep_api_server::{self, DaemonState};
-use skep_daemon_config::{DaemonConfig, Listener};
+use skep_config::{DaemonConfig, Listener};
+use skep_http::{self, DaemonState};
 use tokio::net::{TcpListener, UnixListener};
 use tokio_util::task::TaskTracker;
 
@@ -113,7 +113,7 @@ impl Drop for SocketFiles {
 
 fn serve_socket(daemon: &Arc<DaemonState>, socket: Socket, servers: &TaskTracker) -> anyhow::Result<()> {
     let stop = daemon.stop.clone().cancelled_owned();
-    let service = skep_api_server::service(daemon.clone());
+    let service = skep_http::service(daemon.clone());
     match (socket, &daemon.config.tls) {
         (Socket::Unix(listener), _) => {
             let server = axum::serve(listener, service).with_graceful_shutdown(stop);

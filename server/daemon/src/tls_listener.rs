@@ -11,7 +11,7 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::WebPkiClientVerifier;
 use rustls::{RootCertStore, ServerConfig};
-use skep_daemon_config::ApiTls;
+use skep_config::ApiTls;
 use skep_manager::transport::AnonymousPeers;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use skep_daemon_config::Roots;
+use skep_config::Roots;
 use skep_engine::Uninstaller;
 
 use crate::daemon::LOCK_FILE;

@@ -20,8 +20,8 @@ use axum::extract::Path;
 use axum::response::Response;
 use axum::{Extension, Json};
 use serde::Deserialize;
+use skep_api_types::container::{Container, ContainerSummary};
 use skep_engine::{ContainerDetails, ContainerState, Engine, MountSource, NetworkMode};
-use skep_engine_api::container::{Container, ContainerSummary};
 use skep_images::familiar;
 
 pub(super) use summary::{add_size, summary};

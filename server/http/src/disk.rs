@@ -2,12 +2,12 @@
 
 use axum::Json;
 use axum::extract::Query;
+use skep_api_types::build::CacheRecord;
+use skep_api_types::container::ContainerSummary;
+use skep_api_types::image::ImageSummary;
+use skep_api_types::usage::{DiskUsage, DiskUsageLists, Usage};
+use skep_api_types::volume::{Volume, VolumeUsage};
 use skep_engine::BuildCache;
-use skep_engine_api::build::CacheRecord;
-use skep_engine_api::container::ContainerSummary;
-use skep_engine_api::image::ImageSummary;
-use skep_engine_api::usage::{DiskUsage, DiskUsageLists, Usage};
-use skep_engine_api::volume::{Volume, VolumeUsage};
 use skep_images::store::Image;
 
 use super::query::is_on;

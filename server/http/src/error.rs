@@ -3,12 +3,12 @@
 use axum::Json;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use skep_cluster_node::SwarmError;
+use skep_api_types::ErrorMessage;
 use skep_engine::{EngineError, VolumeError};
-use skep_engine_api::ErrorMessage;
 use skep_images::pull_error::PullError;
 use skep_manager::ReadError;
 use skep_manager::control::{ControlError, ControlErrorKind};
+use skep_membership::SwarmError;
 
 /// An error response for a client.
 #[derive(Debug)]
@@ -163,7 +163,7 @@ impl From<EngineError> for ApiError {
                 "Conflict. The container name \"/{name}\" is already in use by container \"{id}\". You have to remove \
                  (or rename) that container to be able to reuse that name."
             ),
-            error => skep_api::with_causes(error),
+            error => skep_model::with_causes(error),
         };
         Self::new(status, message)
     }

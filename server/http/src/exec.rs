@@ -7,9 +7,9 @@ use axum::body::Body;
 use axum::extract::{Path, Request};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
+use skep_api_types::Created;
+use skep_api_types::exec::{Exec, ExecConfig, ExecStart, ProcessConfig};
 use skep_engine::{EngineError, ExecSpec, ExecState};
-use skep_engine_api::Created;
-use skep_engine_api::exec::{Exec, ExecConfig, ExecStart, ProcessConfig};
 use skep_log_drivers::Stream as LogSource;
 
 use super::containers::attach::ResizeQuery;
@@ -88,7 +88,7 @@ pub(super) async fn start(state: State, Path(id): Path<String>, request: Request
             Err(error) => {
                 let reason = match error {
                     EngineError::ExecStart(reason) => reason,
-                    other => skep_api::with_causes(&other),
+                    other => skep_model::with_causes(&other),
                 };
                 let text = format!("OCI runtime exec failed: {reason}\r\n").into_bytes();
                 AttachResult::OutputOnly(if tty { text.into() } else { stream_frame(LogSource::Stderr, &text) })

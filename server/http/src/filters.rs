@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Deserialize;
 use serde::de::IgnoredAny;
-use skep_api::Timestamp;
-use skep_api::units::parse_duration;
+use skep_model::Timestamp;
+use skep_model::units::parse_duration;
 
 /// The filters of a list request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -5,10 +5,10 @@ use std::fmt::Debug;
 use axum::extract::Query;
 use axum::http::{HeaderMap, Uri};
 use serde::de::DeserializeOwned;
-use skep_api::volume::ClusterVolumeSpec;
-use skep_api::{ClusterSpec, ConfigSpec, NodeSpec, SecretSpec, encoding};
-use skep_engine_api::swarm::SwarmSpec;
+use skep_api_types::swarm::SwarmSpec;
 use skep_images::Platform;
+use skep_model::volume::ClusterVolumeSpec;
+use skep_model::{ClusterSpec, ConfigSpec, NodeSpec, SecretSpec, encoding};
 
 use super::{build, events, json, networks};
 use crate::filters::Filters;

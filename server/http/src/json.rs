@@ -8,11 +8,11 @@ use axum::http::{HeaderMap, header};
 use axum::response::{IntoResponse, Response};
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
-use skep_api::ServiceSpec;
-use skep_api::container::SeccompOptions;
-use skep_api::expansion::TemplateContext;
-use skep_api::task::NetworkAttachmentConfig;
-use skep_engine_api::json::{ReadError, read};
+use skep_api_types::json::{ReadError, read};
+use skep_model::ServiceSpec;
+use skep_model::container::SeccompOptions;
+use skep_model::expansion::TemplateContext;
+use skep_model::task::NetworkAttachmentConfig;
 
 use super::ApiError;
 use super::networks::predefined_name;
@@ -198,9 +198,9 @@ mod tests {
     #[test]
     fn service_mode_is_accepted_in_any_case() {
         let spec = parse_service(br#"{"Mode":{"replicated":{"Replicas":2}}}"#).unwrap();
-        assert_eq!(spec.mode, skep_api::ServiceMode::Replicated { replicas: 2 });
+        assert_eq!(spec.mode, skep_model::ServiceMode::Replicated { replicas: 2 });
         let job = parse_service(br#"{"Mode":{"globaljob":{}}}"#).unwrap();
-        assert_eq!(job.mode, skep_api::ServiceMode::GlobalJob);
+        assert_eq!(job.mode, skep_model::ServiceMode::GlobalJob);
     }
 
     #[test]

@@ -8,12 +8,12 @@ use axum::body::{Body, Bytes};
 use axum::http::header::CONTENT_TYPE;
 use axum::response::Response;
 use serde::Deserialize;
-use skep_api::{ServiceId, Task, TaskId, TaskState, Timestamp};
-use skep_cluster_node::{LogQuery, find_container};
 use skep_engine::log_attributes;
 use skep_log_drivers::reader::LogStream;
 use skep_log_drivers::{LogLine, Stream as LogSource};
 use skep_manager::Manager;
+use skep_membership::{LogQuery, find_container};
+use skep_model::{ServiceId, Task, TaskId, TaskState, Timestamp};
 use skep_raft_store::Tables;
 use tokio::sync::mpsc;
 use tokio_stream::StreamExt as _;
@@ -173,7 +173,7 @@ struct TaskLogRelay {
     daemon: Arc<DaemonState>,
     params: LogParams,
     query: LogQuery,
-    own: skep_api::NodeId,
+    own: skep_model::NodeId,
 }
 
 impl TaskLogRelay {
@@ -208,7 +208,7 @@ impl TaskLogRelay {
         }
     }
 
-    async fn open(&self, tables: &Tables, task: &Task, node_id: skep_api::NodeId) -> anyhow::Result<LogStream> {
+    async fn open(&self, tables: &Tables, task: &Task, node_id: skep_model::NodeId) -> anyhow::Result<LogStream> {
         if node_id == self.own {
             let container = find_container(&self.daemon.engine, task.id);
             let container = container.ok_or_else(|| anyhow::anyhow!("the container was removed"))?;

@@ -13,13 +13,13 @@ use axum::Json;
 use axum::extract::Path;
 use axum::http::StatusCode;
 use serde::Deserialize;
-use skep_api::overlay::OverlayNetwork;
-use skep_api::port::PortConfig;
-use skep_api::{IpSubnet, Network, NetworkId, SubnetUsage};
+use skep_api_types::network as api;
 use skep_engine::{ContainerDetails, ContainerState, DEFAULT_NETWORK, Endpoint, Engine, LocalNetwork, NetworkMode};
-use skep_engine_api::network as api;
 use skep_manager::address_usage;
 use skep_manager::control::{Command, ControlErrorKind};
+use skep_model::overlay::OverlayNetwork;
+use skep_model::port::PortConfig;
+use skep_model::{IpSubnet, Network, NetworkId, SubnetUsage};
 use skep_raft_store::Tables;
 
 use super::query::{Query, parse_flag};
@@ -160,7 +160,7 @@ pub(super) fn subnet(subnet: impl ToString, gateway: impl ToString) -> api::Ipam
 }
 
 /// Returns the IPv4 subnet of a network, followed by its IPv6 subnet if it has one.
-pub(super) fn with_ipv6(v4: api::IpamConfig, ipv6: Option<skep_api::OverlayIpv6>) -> Vec<api::IpamConfig> {
+pub(super) fn with_ipv6(v4: api::IpamConfig, ipv6: Option<skep_model::OverlayIpv6>) -> Vec<api::IpamConfig> {
     std::iter::once(v4).chain(ipv6.map(|ipv6| subnet(ipv6.subnet, ipv6.gateway))).collect()
 }
 
@@ -374,7 +374,7 @@ fn containers(state: &State, network: NetworkId) -> BTreeMap<String, api::Endpoi
 
 /// Returns the nodes with tasks or containers in the network.
 fn peers(tables: &Tables, network: NetworkId) -> Vec<api::PeerInfo> {
-    let joined = |task: &&Arc<skep_api::Task>| {
+    let joined = |task: &&Arc<skep_model::Task>| {
         !task.status.state.is_terminal() && task.networks.iter().any(|membership| membership.network == network)
     };
     let attached = tables.attachments.iter().filter(|active| active.network == network).map(|active| active.node);
@@ -386,7 +386,7 @@ fn peers(tables: &Tables, network: NetworkId) -> Vec<api::PeerInfo> {
 
 /// Returns the services in the network by name, with their tasks.
 fn services(tables: &Tables, network: NetworkId) -> BTreeMap<String, api::ServiceInfo> {
-    let task_info = |task: &skep_api::Task| {
+    let task_info = |task: &skep_model::Task| {
         let membership = task.networks.iter().find(|membership| membership.network == network)?;
         let ip = task.node_id.and_then(|id| tables.nodes.get(id)).map(|node| node.status.addr.clone());
         Some(api::TaskInfo {
@@ -451,7 +451,7 @@ pub(super) async fn prune(state: State, Query(query): Query<ListQuery>) -> Resul
     let filters =
         Filters::parse(query.filters.as_deref(), &["label", "label!", "until"]).map_err(ApiError::bad_request)?;
     let until = filters.until().map_err(ApiError::bad_request)?;
-    let is_selected = |labels: &BTreeMap<String, String>, created: skep_api::Timestamp| {
+    let is_selected = |labels: &BTreeMap<String, String>, created: skep_model::Timestamp| {
         filters.labels("label", labels)
             && !filters.any_label("label!", labels)
             && until.is_none_or(|until| created < until)

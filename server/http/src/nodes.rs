@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use axum::Json;
 use axum::extract::Path;
 use serde::Deserialize;
-use skep_api::{Node, NodeSpec, NodeState};
-use skep_engine_api::node as api;
+use skep_api_types::node as api;
 use skep_manager::control::Command;
+use skep_model::{Node, NodeSpec, NodeState};
 use skep_raft_store::Tables;
 
 use super::json::{JsonBody, parse};

@@ -4,11 +4,11 @@ use axum::Json;
 use axum::extract::Path;
 use axum::http::StatusCode;
 use serde::Deserialize;
-use skep_api::object::Record;
-use skep_api::{Config, ConfigSpec, Secret, SecretSpec};
-use skep_engine_api::CreatedObject;
-use skep_engine_api::payload::Payload;
+use skep_api_types::CreatedObject;
+use skep_api_types::payload::Payload;
 use skep_manager::control::{Command, ControlError, ControlErrorKind};
+use skep_model::object::Record;
+use skep_model::{Config, ConfigSpec, Secret, SecretSpec};
 use skep_raft_store::Table;
 
 use super::json::{JsonBody, parse};

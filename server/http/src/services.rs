@@ -11,14 +11,14 @@ use axum::extract::Path;
 use axum::http::HeaderMap;
 use axum::response::Response;
 use serde::Deserialize;
-use skep_api::port::{PortConfig, Protocol};
-use skep_api::service::UpdateConfig;
-use skep_api::task::RestartPolicy;
-use skep_api::units::Nanos;
-use skep_api::{SecretBytes, Service, ServiceMode, ServiceSpec, Task, TaskState};
-use skep_engine_api::service as api;
+use skep_api_types::service as api;
 use skep_host_net::port_use::{is_in_use, port_owner};
 use skep_manager::control::{Command, Outcome, ServiceChange};
+use skep_model::port::{PortConfig, Protocol};
+use skep_model::service::UpdateConfig;
+use skep_model::task::RestartPolicy;
+use skep_model::units::Nanos;
+use skep_model::{SecretBytes, Service, ServiceMode, ServiceSpec, Task, TaskState};
 use skep_raft_store::Tables;
 
 use super::images::{registry_auth, unpublished_warning};
@@ -74,8 +74,8 @@ fn status(service: &Service, tables: &Tables) -> api::ServiceStatus {
     let slots = |counts: &dyn Fn(&Task) -> bool| {
         tasks.iter().filter(|task| counts(task)).map(|task| task.slot).collect::<BTreeSet<_>>().len() as u64
     };
-    let live = |node: Option<skep_api::NodeId>| {
-        node.and_then(|id| tables.nodes.get(id)).is_some_and(|node| node.status.state != skep_api::NodeState::Down)
+    let live = |node: Option<skep_model::NodeId>| {
+        node.and_then(|id| tables.nodes.get(id)).is_some_and(|node| node.status.state != skep_model::NodeState::Down)
     };
     let runs =
         |task: &Task| task.status.state == TaskState::Running && task.desired_state.is_wanted() && live(task.node_id);
@@ -348,11 +348,11 @@ mod tests {
         for request in requests {
             let spec = parse_service(request.as_bytes()).unwrap();
             let service = Service {
-                id: skep_api::ServiceId::from_u128(1),
-                meta: skep_api::Meta::default(),
+                id: skep_model::ServiceId::from_u128(1),
+                meta: skep_model::Meta::default(),
                 spec: spec.clone(),
                 previous_spec: None,
-                endpoint: skep_api::service::Endpoint::default(),
+                endpoint: skep_model::service::Endpoint::default(),
                 update_status: None,
                 job_status: None,
                 removed: false,

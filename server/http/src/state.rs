@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use skep_buildkit::BuildKit;
-use skep_cluster_node::Swarm;
-use skep_daemon_config::DaemonConfig;
+use skep_config::DaemonConfig;
 use skep_engine::{Engine, host_name};
 use skep_images::pull::RegistryConfig;
+use skep_membership::Swarm;
 use tokio_util::sync::CancellationToken;
 
 use crate::services::warnings::PendingImageWarnings;

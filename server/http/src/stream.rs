@@ -12,7 +12,7 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
 use futures::{Stream, TryStreamExt as _};
 use serde::Serialize;
-use skep_engine_api::progress::Progress;
+use skep_api_types::progress::Progress;
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::ReceiverStream;

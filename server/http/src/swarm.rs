@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use axum::Json;
 use serde::Deserialize;
-use skep_api::node::TlsInfo;
-use skep_api::{Cluster, ClusterSpec, SecretBytes};
-use skep_cluster_node::{InitRequest, JoinRequest};
-use skep_engine_api::swarm::{JoinTokens, Swarm, SwarmSpec, UnlockKey};
-use skep_engine_api::{Version, swarm as api};
+use skep_api_types::swarm::{JoinTokens, Swarm, SwarmSpec, UnlockKey};
+use skep_api_types::{Version, swarm as api};
 use skep_manager::control::Command;
+use skep_membership::{InitRequest, JoinRequest};
+use skep_model::node::TlsInfo;
+use skep_model::{Cluster, ClusterSpec, SecretBytes};
 use skep_pki::IssuerInfo;
 
 use super::json::{JsonBody, parse};

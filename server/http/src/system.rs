@@ -6,17 +6,17 @@ use axum::Json;
 use axum::extract::Path;
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use axum::response::Response;
-use skep_api::{NodeRole, Timestamp, VERSION};
-use skep_cluster_node::Inactive;
-use skep_daemon_config::Listener;
-use skep_engine::{ContainerState, can_limit_swap, cdi_devices, has_apparmor, has_cgroups_v2, host_name, memory_total};
-use skep_engine_api::Empty;
-use skep_engine_api::node::Plugin;
-use skep_engine_api::system::{
+use skep_api_types::Empty;
+use skep_api_types::node::Plugin;
+use skep_api_types::system::{
     Component, DeviceInfo, IndexConfig, Info, PeerNode, PlatformName, Plugins, RegistryConfig, Runtime, SwarmInfo,
     UNENCRYPTED_API_WARNING, VersionInfo,
 };
+use skep_config::Listener;
+use skep_engine::{ContainerState, can_limit_swap, cdi_devices, has_apparmor, has_cgroups_v2, host_name, memory_total};
 use skep_log_drivers::config::LogDriver;
+use skep_membership::Inactive;
+use skep_model::{NodeRole, Timestamp, VERSION};
 use skep_raft_store::DataLoss;
 
 use super::query::Query;

@@ -4,9 +4,9 @@ use axum::Json;
 use axum::extract::Path;
 use axum::response::Response;
 use serde::Deserialize;
-use skep_api::task::TaskAddress;
-use skep_api::{Network, Task, TaskState};
-use skep_engine_api::{Version, task as api};
+use skep_api_types::{Version, task as api};
+use skep_model::task::TaskAddress;
+use skep_model::{Network, Task, TaskState};
 use skep_raft_store::Tables;
 
 use super::networks::{subnet, with_ipv6};

@@ -7,8 +7,8 @@ use axum::extract::Path;
 use axum::http::StatusCode;
 use axum::{Extension, Json};
 use serde::Deserialize;
+use skep_api_types::volume as api;
 use skep_engine::{Engine, EngineError, LocalVolume};
-use skep_engine_api::volume as api;
 
 use super::json::{JsonBody, parse};
 use super::nodes::VersionQuery;

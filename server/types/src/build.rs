@@ -1,7 +1,7 @@
 //! The build cache.
 
 use serde::{Deserialize, Serialize};
-use skep_api::Timestamp;
+use skep_model::Timestamp;
 
 use crate::null_if_empty;
 

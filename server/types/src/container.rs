@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Deserializer, Serialize};
-use skep_api::Timestamp;
-use skep_api::container::{HealthConfig, Mount, Ulimit};
+use skep_model::Timestamp;
+use skep_model::container::{HealthConfig, Mount, Ulimit};
 
 use crate::{Empty, is_default, null_if_empty};
 

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use skep_api::Timestamp;
-use skep_api::container::HealthConfig;
+use skep_model::Timestamp;
+use skep_model::container::HealthConfig;
 
 use crate::container::GraphDriver;
 use crate::{Empty, is_default, null_if_empty};

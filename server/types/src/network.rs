@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use skep_api::{SubnetUsage, TaskState, Timestamp};
+use skep_model::{SubnetUsage, TaskState, Timestamp};
 
 use crate::container::EndpointSettings;
 use crate::{is_default, null_if_empty};

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use skep_api::node::{NodeCsiInfo, NodeRole, TlsInfo};
-use skep_api::resources::{Platform, Resources};
-use skep_api::{NodeSpec, Timestamp};
+use skep_model::node::{NodeCsiInfo, NodeRole, TlsInfo};
+use skep_model::resources::{Platform, Resources};
+use skep_model::{NodeSpec, Timestamp};
 
 use crate::Version;
 
@@ -101,9 +101,9 @@ impl Node {
     }
 }
 
-impl From<&skep_api::Node> for Node {
+impl From<&skep_model::Node> for Node {
     /// Converts a node. Leaves `manager_status` and the list of drivers (`plugins`) empty.
-    fn from(node: &skep_api::Node) -> Self {
+    fn from(node: &skep_model::Node) -> Self {
         let (description, status) = (&node.description, &node.status);
         Self {
             id: node.id.to_string(),

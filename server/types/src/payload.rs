@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use skep_api::container::Driver;
-use skep_api::{Config, Secret, SecretBytes, Timestamp};
+use skep_model::container::Driver;
+use skep_model::{Config, Secret, SecretBytes, Timestamp};
 
 use crate::Version;
 

@@ -1,9 +1,9 @@
 //! Services.
 
 use serde::{Deserialize, Serialize};
-use skep_api::port::PortConfig;
-use skep_api::service::{EndpointSpec, UpdateState};
-use skep_api::{ServiceSpec, Timestamp};
+use skep_model::port::PortConfig;
+use skep_model::service::{EndpointSpec, UpdateState};
+use skep_model::{ServiceSpec, Timestamp};
 
 use crate::{Version, null_if_empty};
 
@@ -108,10 +108,10 @@ impl Service {
     }
 }
 
-impl From<&skep_api::Service> for Service {
-    fn from(service: &skep_api::Service) -> Self {
+impl From<&skep_model::Service> for Service {
+    fn from(service: &skep_model::Service) -> Self {
         let endpoint = &service.endpoint;
-        let virtual_ip = |vip: &skep_api::service::VirtualIp| VirtualIp {
+        let virtual_ip = |vip: &skep_model::service::VirtualIp| VirtualIp {
             network_id: vip.network.to_string(),
             addr: format!("{}/{}", vip.address, vip.prefix_len),
         };

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use skep_api::Timestamp;
+use skep_model::Timestamp;
 
 use crate::{Empty, null_if_empty};
 

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use skep_api::cluster::{LostVolume, TaskDefaults};
-use skep_api::node::TlsInfo;
-use skep_api::units::Nanos;
-use skep_api::{ClusterSpec, SecretBytes, Timestamp};
+use skep_model::cluster::{LostVolume, TaskDefaults};
+use skep_model::node::TlsInfo;
+use skep_model::units::Nanos;
+use skep_model::{ClusterSpec, SecretBytes, Timestamp};
 
 use crate::Version;
 

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use skep_api::Timestamp;
-use skep_api::generic_resource::GenericResource;
+use skep_model::Timestamp;
+use skep_model::generic_resource::GenericResource;
 
 use crate::swarm::Swarm;
 use crate::{is_default, null_if_empty};

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use skep_api::container::Driver;
-use skep_api::generic_resource::GenericResource;
-use skep_api::task::Slot;
-use skep_api::{TaskSpec, TaskState, TaskStatus, Timestamp};
+use skep_model::container::Driver;
+use skep_model::generic_resource::GenericResource;
+use skep_model::task::Slot;
+use skep_model::{TaskSpec, TaskState, TaskStatus, Timestamp};
 
 use crate::Version;
 use crate::network::IpamConfig;
@@ -117,11 +117,11 @@ impl From<&Driver> for DriverState {
     }
 }
 
-impl From<&skep_api::Task> for Task {
+impl From<&skep_model::Task> for Task {
     /// Converts a task. Leaves `networks_attachments` empty, because a task does not contain the
     /// details of its networks.
-    fn from(task: &skep_api::Task) -> Self {
-        let volume = |volume: &skep_api::task::VolumeAttachment| VolumeAttachment {
+    fn from(task: &skep_model::Task) -> Self {
+        let volume = |volume: &skep_model::task::VolumeAttachment| VolumeAttachment {
             id: volume.id.to_string(),
             source: volume.source.clone(),
             target: volume.target.clone(),

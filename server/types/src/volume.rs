@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use skep_api::Timestamp;
-use skep_api::volume::{ClusterVolumeSpec, PublishStatus, VolumeInfo};
+use skep_model::Timestamp;
+use skep_model::volume::{ClusterVolumeSpec, PublishStatus, VolumeInfo};
 
 use crate::{Version, null_if_empty};
 

@@ -4,11 +4,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use skep_api::grpc::node_ca_client::NodeCaClient;
-use skep_api::grpc::{CertificateRequest, Heartbeat, Hello, ManagerMessage, WorkerMessage, worker_message};
-use skep_api::{NodeDescription, encoding, session};
 use skep_chaos_tests::TestCluster;
 use skep_manager::transport::{Channels, channel};
+use skep_model::grpc::node_ca_client::NodeCaClient;
+use skep_model::grpc::{CertificateRequest, Heartbeat, Hello, ManagerMessage, WorkerMessage, worker_message};
+use skep_model::{NodeDescription, encoding, session};
 use skep_pki::{PendingIdentity, TlsIdentity, pinned_client_config};
 use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;

@@ -7,10 +7,10 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, ensure};
 use nix::sys::memfd::{MFdFlags, memfd_create};
-use skep_api::NodeRole;
-use skep_engine_api::node::Node;
-use skep_engine_api::swarm::Swarm;
-use skep_engine_api::system::Info;
+use skep_api_types::node::Node;
+use skep_api_types::swarm::Swarm;
+use skep_api_types::system::Info;
+use skep_model::NodeRole;
 
 use super::install::{SkepBinary, install};
 use super::roles;

@@ -3,12 +3,12 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{bail, ensure};
-use skep_api::cluster::removal_refusal;
-use skep_api::{Availability, NodeRole, TaskState};
-use skep_engine_api::node::Node;
-use skep_engine_api::system::Info;
-use skep_engine_api::task::Task;
-use skep_engine_api::volume::VolumeList;
+use skep_api_types::node::Node;
+use skep_api_types::system::Info;
+use skep_api_types::task::Task;
+use skep_api_types::volume::VolumeList;
+use skep_model::cluster::removal_refusal;
+use skep_model::{Availability, NodeRole, TaskState};
 
 use super::roles;
 use crate::client::{Client, escape};

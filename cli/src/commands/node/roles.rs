@@ -6,9 +6,9 @@
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
-use skep_api::node::AUTO_PROMOTE_LABEL;
-use skep_api::{Availability, NodeRole};
-use skep_engine_api::node::Node;
+use skep_api_types::node::Node;
+use skep_model::node::AUTO_PROMOTE_LABEL;
+use skep_model::{Availability, NodeRole};
 
 use crate::client::Client;
 use crate::output::print_line;

@@ -1,7 +1,7 @@
 //! The options that limit the memory, CPU and disk usage of a container.
 
 use anyhow::Context as _;
-use skep_engine_api::container::{HostConfig, ThrottleDevice, WeightDevice};
+use skep_api_types::container::{HostConfig, ThrottleDevice, WeightDevice};
 
 use crate::commands::values::{replace, size, size_or_unlimited};
 

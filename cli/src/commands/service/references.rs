@@ -1,10 +1,10 @@
 //! Parsers for the ports, networks, secrets and configs of `service create` and `service update`.
 
-use skep_api::container::FileTarget;
-use skep_api::port::PortConfig;
-use skep_api::task::{ADDRESS_OPTION, NetworkAttachmentConfig};
-use skep_engine_api::network::Network;
-use skep_engine_api::payload::Payload;
+use skep_api_types::network::Network;
+use skep_api_types::payload::Payload;
+use skep_model::container::FileTarget;
+use skep_model::port::PortConfig;
+use skep_model::task::{ADDRESS_OPTION, NetworkAttachmentConfig};
 
 use crate::client::{Client, escape};
 use crate::commands::values::{fields, parse_enum, replace, to_map};
@@ -98,7 +98,7 @@ pub(super) async fn reference(client: &Client, kind: &str, text: &str) -> anyhow
 mod tests {
     use std::net::Ipv4Addr;
 
-    use skep_api::port::{Protocol, PublishMode};
+    use skep_model::port::{Protocol, PublishMode};
 
     use super::*;
 

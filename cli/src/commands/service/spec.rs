@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use skep_api::container::{ConfigReference, ContainerSpec, SecretReference, Ulimit};
-use skep_api::generic_resource::GenericResource;
-use skep_api::service::UpdateConfig;
-use skep_api::task::{PlacementPreference, ResourceRequirements, RestartPolicy, SpreadOver};
-use skep_api::units::{ByteSize, NanoCpus};
-use skep_api::{ServiceMode, ServiceSpec, TaskSpec};
-use skep_engine_api::image::{Distribution, LocalImageUse};
+use skep_api_types::image::{Distribution, LocalImageUse};
+use skep_model::container::{ConfigReference, ContainerSpec, SecretReference, Ulimit};
+use skep_model::generic_resource::GenericResource;
+use skep_model::service::UpdateConfig;
+use skep_model::task::{PlacementPreference, ResourceRequirements, RestartPolicy, SpreadOver};
+use skep_model::units::{ByteSize, NanoCpus};
+use skep_model::{ServiceMode, ServiceSpec, TaskSpec};
 
 use super::references::{SecretOrConfigReference, attachment, publish, reference};
 use crate::client::{Client, read_json};
@@ -524,7 +524,7 @@ mod tests {
         // any change to the task template restarts all tasks.
         let sent = br#"{"ContainerSpec": {"Image": "a", "DNSConfig": {}, "Healthcheck": {}, "Privileges": {}},
             "Resources": {"Limits": {}, "Reservations": {}}, "RestartPolicy": {}, "LogDriver": {}}"#;
-        let before: TaskSpec = skep_engine_api::json::read(sent).unwrap();
+        let before: TaskSpec = skep_api_types::json::read(sent).unwrap();
         assert_eq!(updated(before.clone(), &[]), before);
         let changed = updated(before, &["--dns", "1.1.1.1", "--limit-memory", "64m", "--generic-resource", "gpu=2"]);
         assert_eq!(changed.container.dns.unwrap().nameservers, ["1.1.1.1"]);

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use skep_api::container::ContainerSpec;
-use skep_api::{ServiceSpec, TaskSpec};
-use skep_engine_api::service::Service;
+use skep_api_types::service::Service;
+use skep_model::container::ContainerSpec;
+use skep_model::{ServiceSpec, TaskSpec};
 
 use super::references::find_network;
 use super::spec::ServiceSpecArgs;

@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, bail, ensure};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, setsid};
+use skep_config::Roots;
 use skep_daemon::daemon_pid;
-use skep_daemon_config::Roots;
 
 use crate::output::print_line;
 

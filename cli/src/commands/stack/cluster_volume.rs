@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use skep_api::node::Topology;
-use skep_api::volume::{
+use skep_model::node::Topology;
+use skep_model::volume::{
     AccessMode, BlockAccess, CapacityRange, ClusterVolumeSpec, MountAccess, TopologyRequirement, VolumeSecret,
 };
 

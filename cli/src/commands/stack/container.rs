@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use serde_json::Value;
-use skep_api::container::{
+use skep_model::container::{
     AppArmorMode, AppArmorOptions, ContainerSpec, DeviceMapping, DnsConfig, HealthConfig, Mount, MountKind, Privileges,
     SeccompMode, SeccompOptions, SelinuxContext, TmpfsOptions, Ulimit,
 };

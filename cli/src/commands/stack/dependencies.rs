@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use skep_api::service::DependencyCondition;
+use skep_model::service::DependencyCondition;
 
 use super::document::{YamlField, YamlMapReader, YamlNode, YamlValue};
 

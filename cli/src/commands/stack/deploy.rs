@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use skep_api::ServiceSpec;
-use skep_api::container::{ConfigReference, MountKind, SecretReference};
-use skep_api::service::UpdateState;
-use skep_engine_api::network::{CreateResponse, Network, NetworkCreate};
-use skep_engine_api::service::{self, Service as StoredService};
-use skep_engine_api::volume::VolumeCreate;
+use skep_api_types::network::{CreateResponse, Network, NetworkCreate};
+use skep_api_types::service::{self, Service as StoredService};
+use skep_api_types::volume::VolumeCreate;
+use skep_model::ServiceSpec;
+use skep_model::container::{ConfigReference, MountKind, SecretReference};
+use skep_model::service::UpdateState;
 
 use super::payloads::{self, StoredSecretOrConfig};
 use super::preflight;

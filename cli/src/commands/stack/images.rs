@@ -4,10 +4,10 @@
 //! there, so they do not need the user's credentials.
 
 use anyhow::Context as _;
-use skep_api::container::Mount;
-use skep_api::service::DependencyCondition;
-use skep_engine_api::image::{Image, LocalImageUse};
-use skep_engine_api::service::Service as StoredService;
+use skep_api_types::image::{Image, LocalImageUse};
+use skep_api_types::service::Service as StoredService;
+use skep_model::container::Mount;
+use skep_model::service::DependencyCondition;
 
 use super::project::ComposeProject;
 use super::service::{ComposeService, IMAGE_LABEL, PullPolicy};

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use skep_api::container::{BindOptions, ImageOptions, Mount, MountKind, TmpfsOptions, VolumeOptions};
+use skep_model::container::{BindOptions, ImageOptions, Mount, MountKind, TmpfsOptions, VolumeOptions};
 
 use super::container::mode;
 use super::document::{YamlField, YamlMapReader};

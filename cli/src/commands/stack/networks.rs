@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use skep_api::task::{ADDRESS_OPTION, NetworkAttachmentConfig};
+use skep_model::task::{ADDRESS_OPTION, NetworkAttachmentConfig};
 
 use super::document::{YamlField, YamlMapReader, YamlValue};
 use super::scope::{ComposeContext, DEFAULT_NETWORK, PREDEFINED_NETWORKS};

@@ -5,8 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use skep_engine_api::CreatedObject;
-use skep_engine_api::payload::{Payload, PayloadSpec};
+use skep_api_types::CreatedObject;
+use skep_api_types::payload::{Payload, PayloadSpec};
 
 use super::project::StackObject;
 use super::small_files::FILE_LABEL;

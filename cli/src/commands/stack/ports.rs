@@ -3,7 +3,7 @@
 use std::net::Ipv4Addr;
 use std::ops::RangeInclusive;
 
-use skep_api::port::{PortConfig, Protocol, PublishMode};
+use skep_model::port::{PortConfig, Protocol, PublishMode};
 
 use super::document::{YamlField, YamlMapReader};
 use super::networks::NetworkMode;

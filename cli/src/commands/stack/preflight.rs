@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use skep_api::ServiceMode;
-use skep_engine_api::node::Node;
-use skep_engine_api::service::Service;
+use skep_api_types::node::Node;
+use skep_api_types::service::Service;
+use skep_model::ServiceMode;
 
 use super::project::ComposeProject;
 use super::scope::NAMESPACE_LABEL;

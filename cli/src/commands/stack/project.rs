@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use anyhow::Context as _;
-use skep_api::container::{Driver, MountKind, VolumeOptions};
-use skep_api::{SecretBytes, ServiceMode};
-use skep_engine_api::network::{Ipam, IpamConfig, NetworkCreate};
-use skep_engine_api::payload::PayloadSpec;
-use skep_engine_api::volume::VolumeCreate;
+use skep_api_types::network::{Ipam, IpamConfig, NetworkCreate};
+use skep_api_types::payload::PayloadSpec;
+use skep_api_types::volume::VolumeCreate;
+use skep_model::container::{Driver, MountKind, VolumeOptions};
+use skep_model::{SecretBytes, ServiceMode};
 
 use super::builds::BuildSection;
 use super::document::{YamlField, YamlMapReader};

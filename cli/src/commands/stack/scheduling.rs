@@ -2,14 +2,16 @@
 
 use std::collections::BTreeMap;
 
-use skep_api::container::DeviceMapping;
-use skep_api::generic_resource::GenericResource;
-use skep_api::mode::ServiceMode;
-use skep_api::resources::Resources;
-use skep_api::service::{EndpointMode, EndpointSpec, FailureAction, UpdateConfig, UpdateOrder};
-use skep_api::task::{Limits, PlacementPreference, ResourceRequirements, RestartCondition, RestartPolicy, SpreadOver};
-use skep_api::units::{ByteSize, NanoCpus};
-use skep_api::{ServiceSpec, TaskSpec};
+use skep_model::container::DeviceMapping;
+use skep_model::generic_resource::GenericResource;
+use skep_model::mode::ServiceMode;
+use skep_model::resources::Resources;
+use skep_model::service::{EndpointMode, EndpointSpec, FailureAction, UpdateConfig, UpdateOrder};
+use skep_model::task::{
+    Limits, PlacementPreference, ResourceRequirements, RestartCondition, RestartPolicy, SpreadOver,
+};
+use skep_model::units::{ByteSize, NanoCpus};
+use skep_model::{ServiceSpec, TaskSpec};
 
 use super::document::{YamlField, YamlMapReader};
 
@@ -85,7 +87,7 @@ pub(super) fn apply_service_keys(
     if let Some(field) = keys.take("platform") {
         let platforms = skep_images::Platform::parse_list(&field.text()?).map_err(|error| field.error_here(error))?;
         for skep_images::Platform { os, architecture, .. } in platforms {
-            task.placement.platforms.push(skep_api::resources::Platform { os, architecture });
+            task.placement.platforms.push(skep_model::resources::Platform { os, architecture });
         }
     }
     let resources = &mut task.resources;

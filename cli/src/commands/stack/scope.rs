@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use skep_api::container::VolumeOptions;
-use skep_engine_api::volume::VolumeCreate;
+use skep_api_types::volume::VolumeCreate;
+use skep_model::container::VolumeOptions;
 
-pub(in crate::commands) use skep_api::anonymous_volumes::NAMESPACE_LABEL;
+pub(in crate::commands) use skep_model::anonymous_volumes::NAMESPACE_LABEL;
 
 use super::document::YamlField;
 use super::environment::ComposeEnvironment;

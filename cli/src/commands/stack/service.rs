@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use skep_api::container::{Driver, FileTarget, Mount};
-use skep_api::mode::ServiceMode;
-use skep_api::service::EndpointSpec;
-use skep_api::task::{RestartCondition, RestartPolicy};
-use skep_api::{ServiceSpec, TaskSpec};
+use skep_model::container::{Driver, FileTarget, Mount};
+use skep_model::mode::ServiceMode;
+use skep_model::service::EndpointSpec;
+use skep_model::task::{RestartCondition, RestartPolicy};
+use skep_model::{ServiceSpec, TaskSpec};
 
 use super::builds::{self, BuildSection};
 use super::dependencies::{self, ServiceDependency};

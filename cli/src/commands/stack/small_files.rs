@@ -11,10 +11,10 @@ use std::path::Path;
 
 use anyhow::{Context as _, ensure};
 use sha2::{Digest as _, Sha256};
-use skep_api::SecretBytes;
-use skep_api::config::CONFIG_LEN_MAX;
-use skep_api::container::{FileTarget, Mount, MountKind, TmpfsOptions};
-use skep_engine_api::payload::PayloadSpec;
+use skep_api_types::payload::PayloadSpec;
+use skep_model::SecretBytes;
+use skep_model::config::CONFIG_LEN_MAX;
+use skep_model::container::{FileTarget, Mount, MountKind, TmpfsOptions};
 
 use super::mounts::LocalBindMount;
 use super::project::{ComposeProject, StackObject};

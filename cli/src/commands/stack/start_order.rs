@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use skep_api::service::Dependency;
+use skep_model::service::Dependency;
 
 use super::dependencies::ServiceDependency;
 use super::scope::ComposeContext;

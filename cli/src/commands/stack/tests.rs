@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use serde_json::{Value, json};
-use skep_engine_api::node::Node;
-use skep_engine_api::service::Service;
+use skep_api_types::node::Node;
+use skep_api_types::service::Service;
 
 use super::files::ComposeSources;
 use super::preflight;

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use indicatif::{ProgressBar, ProgressStyle};
-use skep_engine_api::node::Node;
-use skep_engine_api::swarm::Swarm;
+use skep_api_types::node::Node;
+use skep_api_types::swarm::Swarm;
 
 use crate::client::Client;
 use crate::commands::values::nanos;
@@ -129,7 +129,7 @@ impl CaRotationProgress {
 
 #[cfg(test)]
 mod tests {
-    use skep_api::node::TlsInfo;
+    use skep_model::node::TlsInfo;
 
     use super::*;
 

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use skep_api::TaskState;
-use skep_api::port::{PortConfig, Protocol, PublishMode};
-use skep_engine_api::node::Node;
-use skep_engine_api::system::Info;
-use skep_engine_api::task::Task;
+use skep_api_types::node::Node;
+use skep_api_types::system::Info;
+use skep_api_types::task::Task;
+use skep_model::TaskState;
+use skep_model::port::{PortConfig, Protocol, PublishMode};
 
 use crate::client::Client;
 use crate::commands::stack::services;

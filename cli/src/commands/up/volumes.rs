@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use skep_api::container::MountKind;
-use skep_engine_api::system::Info;
-use skep_engine_api::volume::{Volume, VolumeList};
+use skep_api_types::system::Info;
+use skep_api_types::volume::{Volume, VolumeList};
+use skep_model::container::MountKind;
 
 use crate::client::{Client, escape};
 use crate::commands::stack::project::ComposeProject;

@@ -6,7 +6,7 @@ use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use skep_api::container::MountKind;
+use skep_model::container::MountKind;
 
 use crate::commands::stack::files::MergedComposeFiles;
 use crate::commands::stack::project::ComposeProject;

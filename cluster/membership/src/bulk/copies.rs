@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use skep_api::with_causes;
 use skep_engine::Engine;
 use skep_images::digest::Digest;
 use skep_images::sharing::{DOCUMENTS_TIMEOUT, ImagePeer, PeerPull};
 use skep_manager::{service_images, sources_of_services};
+use skep_model::with_causes;
 use tokio::sync::watch;
 use tokio::time::Instant;
 

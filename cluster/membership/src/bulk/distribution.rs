@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use quinn::{RecvStream, SendStream};
-use skep_api::{Extensible, Node, encoding, with_causes};
 use skep_engine::{Engine, EngineError};
 use skep_images::sharing::{ImagePeer, PeerPull};
 use skep_manager::ImageSource;
+use skep_model::{Extensible, Node, encoding, with_causes};
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 

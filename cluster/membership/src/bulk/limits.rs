@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use skep_api::NodeId;
+use skep_model::NodeId;
 use tokio::time::Instant;
 
 /// A limit for the number of concurrent operations, such as connections or uploads: for each node,

@@ -5,8 +5,8 @@
 use std::time::{Duration, SystemTime};
 
 use anyhow::Context as _;
-use skep_api::{Extensible, NodeId, Timestamp, encoding};
 use skep_images::digest::Digest;
+use skep_model::{Extensible, NodeId, Timestamp, encoding};
 use skep_pki::{PeerIdentity, Signature, TlsIdentity};
 
 /// A ticket is valid for long enough to fetch a large image over a slow link.
@@ -55,7 +55,7 @@ fn message(node: NodeId, digest: &str, expires_at: Timestamp) -> Vec<u8> {
 mod tests {
     use std::sync::Arc;
 
-    use skep_api::{ClusterId, NodeRole};
+    use skep_model::{ClusterId, NodeRole};
     use skep_pki::{PendingIdentity, RootAuthority, Subject};
 
     use super::*;

@@ -7,14 +7,14 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
-use skep_api::node::{DataPath, TlsInfo};
-use skep_api::session::Connection;
-use skep_api::{NodeDescription, NodeId, NodeRole, SecretBytes};
 use skep_csi::Drivers;
 use skep_engine::Engine;
 use skep_manager::control::Command;
 use skep_manager::transport::Channels;
 use skep_manager::{Manager, ManagerConfig};
+use skep_model::node::{DataPath, TlsInfo};
+use skep_model::session::Connection;
+use skep_model::{NodeDescription, NodeId, NodeRole, SecretBytes};
 use skep_overlay_net::Overlay;
 use skep_pki::{CaDigest, NodeIdentity, TlsIdentity};
 use skep_worker::{
@@ -497,7 +497,7 @@ impl ActiveNode {
             loop {
                 let state =
                     manager.read().await.ok().and_then(|tables| Some(tables.nodes.get(self.id())?.status.state));
-                if state.is_some_and(|state| state == skep_api::NodeState::Ready) {
+                if state.is_some_and(|state| state == skep_model::NodeState::Ready) {
                     return;
                 }
                 tokio::time::sleep(READY_POLL_INTERVAL).await;
@@ -518,7 +518,7 @@ impl ActiveNode {
         let demoted = tokio::time::timeout(DEMOTE_TIMEOUT, async {
             let tables = manager.read().await.ok()?;
             let node = tables.nodes.get(self.id())?;
-            let spec = skep_api::NodeSpec { role: NodeRole::Worker, ..node.spec.clone() };
+            let spec = skep_model::NodeSpec { role: NodeRole::Worker, ..node.spec.clone() };
             manager.execute(Command::UpdateNode { id: node.id, version: node.meta.version, spec }).await.ok()?;
             while manager.store().members().iter().any(|(id, _)| *id == manager.raft_id()) {
                 tokio::time::sleep(Duration::from_millis(50)).await;

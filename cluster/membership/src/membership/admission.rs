@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rustls::pki_types::UnixTime;
-use skep_api::NodeRole;
-use skep_api::grpc::node_ca_client::NodeCaClient;
-use skep_api::grpc::{CertificateRequest, RootCertificateRequest};
 use skep_manager::transport::{Channels, channel};
+use skep_model::NodeRole;
+use skep_model::grpc::node_ca_client::NodeCaClient;
+use skep_model::grpc::{CertificateRequest, RootCertificateRequest};
 use skep_pki::{CaDigest, JoinToken, NodeIdentity, PendingIdentity, pinned_client_config};
 use tonic::Code;
 

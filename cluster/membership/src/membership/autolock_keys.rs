@@ -1,6 +1,6 @@
 //! The keys that a manager holds in memory while autolock is on.
 
-use skep_api::SecretBytes;
+use skep_model::SecretBytes;
 use skep_pki::KeyLock;
 
 /// The two keys of autolock: `lock` encrypts this manager's key files, and the user's unlock key

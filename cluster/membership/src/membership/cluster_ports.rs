@@ -4,8 +4,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use skep_api::overlay::Peer;
 use skep_engine::{ClusterPorts, Engine};
+use skep_model::overlay::Peer;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
 
-use skep_api::{Object, ServiceMode, Timestamp, VolumeSpec};
+use skep_model::{Object, ServiceMode, Timestamp, VolumeSpec};
 use skep_raft_store::{Change, Commit};
 use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::RecvError;

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::SystemTime;
 
-use skep_api::cluster::{JoinTokens, RootCa};
-use skep_api::node::NodeStatus;
-use skep_api::{Availability, Cluster, ClusterId, ClusterSpec, Meta, Node, NodeId, NodeRole, NodeSpec, SecretBytes};
+use skep_model::cluster::{JoinTokens, RootCa};
+use skep_model::node::NodeStatus;
+use skep_model::{Availability, Cluster, ClusterId, ClusterSpec, Meta, Node, NodeId, NodeRole, NodeSpec, SecretBytes};
 use skep_pki::{JoinToken, NodeIdentity, PendingIdentity, RootAuthority, Subject, UnlockKey};
 
 use super::active::{self, ActiveNode};

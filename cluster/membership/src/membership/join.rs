@@ -3,7 +3,7 @@
 use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;
 
-use skep_api::{Availability, NodeRole};
+use skep_model::{Availability, NodeRole};
 use skep_pki::{JoinToken, NodeIdentity};
 
 use super::active::ActiveNode;

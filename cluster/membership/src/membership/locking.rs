@@ -4,8 +4,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use skep_api::{ObjectKey, SecretBytes};
 use skep_manager::Manager;
+use skep_model::{ObjectKey, SecretBytes};
 use skep_pki::{KeyLock, NodeIdentity, UnlockKey};
 use skep_raft_store::Commit;
 use tokio::sync::broadcast::Receiver;

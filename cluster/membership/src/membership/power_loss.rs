@@ -4,8 +4,8 @@
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-use skep_api::{ClusterId, NodeId, NodeRole, SecretBytes};
 use skep_manager::Manager;
+use skep_model::{ClusterId, NodeId, NodeRole, SecretBytes};
 use skep_pki::{KeyLock, NodeIdentity, PendingIdentity, RootAuthority, Subject, TlsIdentity};
 use skep_power_loss::{Cuts, check_power_cuts};
 

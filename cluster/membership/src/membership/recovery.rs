@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use skep_api::{ClusterId, NodeId, NodeRole};
+use skep_model::{ClusterId, NodeId, NodeRole};
 use skep_pki::{NodeIdentity, PendingIdentity, RootAuthority, Subject};
 
 use super::active::ActiveNode;

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
-use skep_api::NodeId;
+use skep_model::NodeId;
 use skep_pki::NodeIdentity;
 
 const FILE: &str = "state.json";

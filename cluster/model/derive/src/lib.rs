@@ -1,4 +1,4 @@
-//! Derive macros for the binary encoding of `skep_api::encoding`: `Extensible` for types that can
+//! Derive macros for the binary encoding of `skep_model::encoding`: `Extensible` for types that can
 //! get new fields in later versions of Skep, and `Encode` and `Decode` for types that cannot.
 
 use proc_macro2::TokenStream;
@@ -67,14 +67,14 @@ fn implementations(input: &DeriveInput, framing: Framing) -> Result<(TokenStream
                 let (pattern, encode, decode) =
                     (layout.pattern(), layout.encode(), layout.decode(&quote!(Self::#variant)));
                 arms.push(quote! {
-                    Self::#variant #pattern => { ::skep_api::encoding::Encode::encode(&#index, encoder)?; #encode }
+                    Self::#variant #pattern => { ::skep_model::encoding::Encode::encode(&#index, encoder)?; #encode }
                 });
                 variants.push(quote!(#index => { #decode }));
             }
             let decode = quote! {
-                match <u32 as ::skep_api::encoding::Decode<()>>::decode(decoder)? {
+                match <u32 as ::skep_model::encoding::Decode<()>>::decode(decoder)? {
                     #(#variants)*
-                    found => Err(::skep_api::encoding::extensible::unknown_variant(::std::any::type_name::<Self>(), found)),
+                    found => Err(::skep_model::encoding::extensible::unknown_variant(::std::any::type_name::<Self>(), found)),
                 }
             };
             (quote!(match self { #(#arms)* }), decode)
@@ -83,22 +83,22 @@ fn implementations(input: &DeriveInput, framing: Framing) -> Result<(TokenStream
     };
     let parameters: Vec<_> = input.generics.type_params().map(|parameter| &parameter.ident).collect();
     let encode = quote! {
-        impl<#(#parameters: ::skep_api::encoding::Encode),*> ::skep_api::encoding::Encode for #name<#(#parameters),*> {
-            fn encode<E: ::skep_api::encoding::codec::Encoder>(
+        impl<#(#parameters: ::skep_model::encoding::Encode),*> ::skep_model::encoding::Encode for #name<#(#parameters),*> {
+            fn encode<E: ::skep_model::encoding::codec::Encoder>(
                 &self,
                 encoder: &mut E,
-            ) -> ::std::result::Result<(), ::skep_api::encoding::codec::EncodeError> {
+            ) -> ::std::result::Result<(), ::skep_model::encoding::codec::EncodeError> {
                 #encode
             }
         }
     };
     let decode = quote! {
-        impl<#(#parameters: ::skep_api::encoding::Decode<()>),*> ::skep_api::encoding::Decode<()>
+        impl<#(#parameters: ::skep_model::encoding::Decode<()>),*> ::skep_model::encoding::Decode<()>
             for #name<#(#parameters),*>
         {
-            fn decode<D: ::skep_api::encoding::codec::Decoder<Context = ()>>(
+            fn decode<D: ::skep_model::encoding::codec::Decoder<Context = ()>>(
                 decoder: &mut D,
-            ) -> ::std::result::Result<Self, ::skep_api::encoding::codec::DecodeError> {
+            ) -> ::std::result::Result<Self, ::skep_model::encoding::codec::DecodeError> {
                 #decode
             }
         }
@@ -172,17 +172,17 @@ impl<'a> Layout<'a> {
             Self::Unit => quote!(Ok(())),
             Self::Tuple(fields) => {
                 let names = fields.iter().map(|(name, _)| name);
-                quote!(#(::skep_api::encoding::Encode::encode(#names, encoder)?;)* Ok(()))
+                quote!(#(::skep_model::encoding::Encode::encode(#names, encoder)?;)* Ok(()))
             }
             Self::Fixed(fields) => {
                 let names = fields.iter().map(|field| field.name);
-                quote!(#(::skep_api::encoding::Encode::encode(#names, encoder)?;)* Ok(()))
+                quote!(#(::skep_model::encoding::Encode::encode(#names, encoder)?;)* Ok(()))
             }
             Self::Named(fields) => {
                 let names = fields.iter().map(|field| field.name);
                 quote! {
-                    ::skep_api::encoding::extensible::encode_frame(encoder, |encoder| {
-                        #(::skep_api::encoding::Encode::encode(#names, encoder)?;)*
+                    ::skep_model::encoding::extensible::encode_frame(encoder, |encoder| {
+                        #(::skep_model::encoding::Encode::encode(#names, encoder)?;)*
                         Ok(())
                     })
                 }
@@ -195,11 +195,11 @@ impl<'a> Layout<'a> {
             Self::Unit => quote!(Ok(#constructor)),
             Self::Tuple(fields) => {
                 let types = fields.iter().map(|(_, ty)| ty);
-                quote!(Ok(#constructor(#(<#types as ::skep_api::encoding::Decode<()>>::decode(decoder)?),*)))
+                quote!(Ok(#constructor(#(<#types as ::skep_model::encoding::Decode<()>>::decode(decoder)?),*)))
             }
             Self::Fixed(fields) => {
                 let names = fields.iter().map(|field| field.name);
-                quote!(Ok(#constructor { #(#names: ::skep_api::encoding::Decode::decode(decoder)?),* }))
+                quote!(Ok(#constructor { #(#names: ::skep_model::encoding::Decode::decode(decoder)?),* }))
             }
             Self::Named(fields) => {
                 let fields = fields.iter().map(|NamedField { name, ty, added }| {
@@ -207,7 +207,7 @@ impl<'a> Layout<'a> {
                     quote!(#name: frame.#read::<#ty>()?)
                 });
                 quote! {
-                    ::skep_api::encoding::extensible::decode_frame(decoder, |frame| {
+                    ::skep_model::encoding::extensible::decode_frame(decoder, |frame| {
                         Ok(#constructor { #(#fields),* })
                     })
                 }

@@ -1,8 +1,8 @@
 //! Fuzz target for encoded values in messages from other nodes.
 
-use skep_api::overlay::{Digests, NetworkObject, NetworkObjectKey};
-use skep_api::volume::VolumeAssignment;
-use skep_api::{AttachmentGrant, AttachmentRequest, Config, NodeDescription, Object, Secret, Task, TaskStatus};
+use skep_model::overlay::{Digests, NetworkObject, NetworkObjectKey};
+use skep_model::volume::VolumeAssignment;
+use skep_model::{AttachmentGrant, AttachmentRequest, Config, NodeDescription, Object, Secret, Task, TaskStatus};
 
 use super::{Decode, Encode, decode, encode};
 

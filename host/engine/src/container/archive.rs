@@ -66,7 +66,7 @@ fn finish(result: io::Result<()>) -> i32 {
     match result {
         Ok(()) => 0,
         Err(error) => {
-            eprintln!("{}", skep_api::with_causes(&error));
+            eprintln!("{}", skep_model::with_causes(&error));
             match error.kind() {
                 io::ErrorKind::NotFound => NOT_FOUND,
                 io::ErrorKind::NotADirectory => NOT_A_DIRECTORY,

@@ -356,7 +356,7 @@ devices:
     fn applied(names: &[&str], dirs: &[PathBuf]) -> Result<Value, String> {
         let mut spec = json!({"process": {"env": ["PATH=/bin"], "user": {}}, "linux": {}});
         let names: Vec<_> = names.iter().map(|&name| name.to_owned()).collect();
-        apply(&names, dirs, &mut spec).map(|()| spec).map_err(|error| skep_api::with_causes(&error))
+        apply(&names, dirs, &mut spec).map(|()| spec).map_err(|error| skep_model::with_causes(&error))
     }
 
     #[test]

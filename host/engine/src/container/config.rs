@@ -6,12 +6,12 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use serde::{Deserialize, Deserializer, Serialize};
-use skep_api::container::{HealthConfig, Ulimit};
-use skep_engine_api::container::HostConfig;
+use skep_api_types::container::HostConfig;
 use skep_images::digest::Digest;
 pub use skep_local_net::PublishedPort;
 use skep_local_net::{DEFAULT_NETWORK, EndpointSpec};
 use skep_log_drivers::config::LogConfig;
+use skep_model::container::{HealthConfig, Ulimit};
 
 use crate::container::id_map::IdMap;
 use crate::container::runtime::ExternalRuntime;
@@ -146,7 +146,7 @@ pub struct RequestedSettings {
 /// are invalid, so that the engine can still load the container.
 fn requested_settings<'de, D: Deserializer<'de>>(d: D) -> Result<Option<Box<RequestedSettings>>, D::Error> {
     let value = serde_json::Value::deserialize(d)?;
-    Ok(skep_engine_api::json::from_value(value).unwrap_or_default())
+    Ok(skep_api_types::json::from_value(value).unwrap_or_default())
 }
 
 /// Whether a container has its own namespace, or shares that of the host or another container.
@@ -462,7 +462,7 @@ impl ContainerConfig {
 pub struct InMemoryFile {
     /// The absolute path in the container.
     pub target: String,
-    pub bytes: skep_api::SecretBytes,
+    pub bytes: skep_model::SecretBytes,
     pub uid: u32,
     pub gid: u32,
     pub mode: u32,

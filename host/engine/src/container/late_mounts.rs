@@ -22,9 +22,9 @@ use std::path::{Path, PathBuf};
 use nix::mount::{MsFlags, mount};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use skep_api::with_causes;
 use skep_host_files::bind::{self, Bind, MountRecursion};
 use skep_host_files::root;
+use skep_model::with_causes;
 
 use crate::container::mount_setup::ensure_working_dir;
 use crate::container::targets;

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use skep_api::Timestamp;
+use skep_model::Timestamp;
 
 use crate::container::config::ContainerConfig;
 use crate::container::restart::RestartBackoff;

@@ -21,12 +21,12 @@ use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::{Pid, pipe2, setsid};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use skep_api::with_causes;
 use skep_host_files::bind::{self, Bind, MountRecursion};
 use skep_host_files::disk;
 use skep_log_drivers::LogWriter;
 use skep_log_drivers::config::LogConfig;
 use skep_log_drivers::forward::ContainerMetadata;
+use skep_model::with_causes;
 
 use crate::container::cgroup::Cgroup;
 use crate::container::devices;

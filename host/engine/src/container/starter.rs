@@ -14,7 +14,7 @@ use libcontainer::workload::{Executor, ExecutorError, ExecutorValidationError};
 use nix::unistd::{Gid, Uid};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use skep_api::with_causes;
+use skep_model::with_causes;
 
 use crate::container::program::ProgramError;
 use crate::container::{program, spec};

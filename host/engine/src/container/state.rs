@@ -1,7 +1,7 @@
 //! The state of a container, in memory and on disk.
 
 use serde::{Deserialize, Serialize};
-use skep_api::Timestamp;
+use skep_model::Timestamp;
 
 use crate::container::cgroup::Cgroup;
 use crate::container::health::HealthStatus;

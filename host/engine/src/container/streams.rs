@@ -14,8 +14,8 @@ use std::time::{Duration, Instant, SystemTime};
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::unistd::{read, write};
-use skep_api::Timestamp;
 use skep_log_drivers::{LogWriter, Stream};
+use skep_model::Timestamp;
 
 use crate::sys;
 

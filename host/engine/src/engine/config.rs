@@ -3,10 +3,10 @@
 use std::net::IpAddr;
 use std::path::PathBuf;
 
-use skep_api::container::Ulimit;
 use skep_images::pull::RegistryConfig;
 use skep_local_net::BridgeConfig;
 use skep_log_drivers::config::LogConfig;
+use skep_model::container::Ulimit;
 
 use super::mounts_dir;
 use super::pools::AddressPool;

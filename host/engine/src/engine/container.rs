@@ -7,10 +7,10 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
-use skep_api::Timestamp;
 use skep_host_files::disk;
 use skep_images::digest::Digest;
 use skep_log_drivers::config::FileFormat;
+use skep_model::Timestamp;
 use tokio::sync::{OwnedMutexGuard, oneshot, watch};
 
 use super::processes::is_running;

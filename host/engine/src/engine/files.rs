@@ -7,9 +7,9 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::{fs, io};
 
-use skep_api::Timestamp;
 use skep_host_files::root;
 use skep_images::mount_points::MountPoint;
+use skep_model::Timestamp;
 use tokio::io::AsyncReadExt as _;
 use tokio::process::{Child, Command};
 

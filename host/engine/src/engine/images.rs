@@ -5,7 +5,6 @@ use std::io::{self, Read, Write};
 use std::path::Path;
 use std::time::SystemTime;
 
-use skep_api::Timestamp;
 use skep_images::archive::{self, ImageToSave};
 use skep_images::attestation::{Attestation, encode_statement};
 use skep_images::builtin::{self, is_builtin};
@@ -18,6 +17,7 @@ use skep_images::pull::{PullProgress, RegistryConfig};
 use skep_images::push::{self, PushResult};
 use skep_images::store::{ConfigBlob, HistoryEntry, Image, ImageRemovalResult};
 use skep_images::{Platform, familiar, normalize, normalize_new_tag, package_url, platform, repository, short_id};
+use skep_model::Timestamp;
 use tokio::sync::mpsc;
 
 use super::{Container, Engine, EngineError, disk_error, now};
@@ -533,7 +533,7 @@ impl Engine {
         let _guard = self.unreferenced_layers.blocking_read();
         let before = self.images();
         let loaded = archive::load(&self.images, archive, platforms).map_err(|error| {
-            EngineError::Invalid(format!("cannot load the archive: {}", skep_api::with_causes(&error)))
+            EngineError::Invalid(format!("cannot load the archive: {}", skep_model::with_causes(&error)))
         })?;
         let mut messages = Vec::new();
         for (image, tags) in &loaded {
@@ -586,7 +586,7 @@ impl Engine {
             vec![HistoryEntry { created: Some(created), comment: message.to_owned(), ..Default::default() }];
         config.comment = message.to_owned();
         let image = archive::import(&self.images, archive, config, tags).map_err(|error| {
-            EngineError::Invalid(format!("cannot import the archive: {}", skep_api::with_causes(&error)))
+            EngineError::Invalid(format!("cannot import the archive: {}", skep_model::with_causes(&error)))
         })?;
         self.emit_event_for_image("import", &image.id, name);
         Ok(image)

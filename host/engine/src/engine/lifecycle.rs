@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
-use skep_api::{Timestamp, with_causes};
 use skep_images::signal::parse_signal;
+use skep_model::{Timestamp, with_causes};
 
 use super::launch::RuntimeFailure;
 use super::processes::{parent_pid, wait_process};

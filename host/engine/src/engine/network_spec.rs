@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, Ipv6Addr};
 
-use skep_api::Subnet;
 use skep_local_net::parent::{Mode, ModeError, is_interface};
 use skep_local_net::{
     GATEWAY_MODE, GATEWAY_MODE_V6, GatewayMode, HOST_BINDING, HOST_SOURCE, HOST_SOURCE_V6, Ipv4Subnet, Ipv6Subnet,
     LocalNetwork, MTU, Parent,
 };
+use skep_model::Subnet;
 
 use super::{EngineError, now};
 

@@ -5,8 +5,8 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use skep_api::{IpSubnet, Subnet, SubnetUsage, with_causes};
 use skep_local_net::{ContainerNetConfig, DEFAULT_NETWORK, Endpoint, EndpointSpec, LocalNetwork};
+use skep_model::{IpSubnet, Subnet, SubnetUsage, with_causes};
 
 use super::network_spec::{LocalNetworkSpec, build_network};
 use super::pools::free_subnet;

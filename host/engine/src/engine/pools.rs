@@ -2,8 +2,8 @@
 
 use std::net::Ipv4Addr;
 
-use skep_api::Subnet;
 use skep_local_net::LocalNetwork;
+use skep_model::Subnet;
 
 /// An address range that is divided into subnets of equal size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

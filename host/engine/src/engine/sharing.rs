@@ -5,7 +5,6 @@ use std::io;
 use std::time::Duration;
 
 use futures::{TryFutureExt as _, TryStreamExt as _};
-use skep_api::with_causes;
 use skep_images::builtin::is_builtin;
 use skep_images::credentials::Credentials;
 use skep_images::digest::Digest;
@@ -13,6 +12,7 @@ use skep_images::pull::ResolvedImage;
 use skep_images::sharing::{self, LayerPiece, PeerPull, SharedLayer};
 use skep_images::store::{Image, ManifestsAndConfigs};
 use skep_images::{familiar, normalize, push, repository};
+use skep_model::with_causes;
 use tokio::time::timeout;
 
 use super::{Engine, EngineError, disk_error};

@@ -2,8 +2,8 @@
 
 use std::net::IpAddr;
 
-use skep_api::container::HealthConfig;
-use skep_api::units::Nanos;
+use skep_model::container::HealthConfig;
+use skep_model::units::Nanos;
 
 use crate::dockerfile::parse::{self, Instruction};
 use crate::dockerfile::words;
@@ -208,8 +208,8 @@ fn health_check(instruction: &Instruction, shell: Vec<String>) -> Result<HealthC
     let mut check = HealthConfig { test, ..HealthConfig::default() };
     for (flag, value) in &instruction.flags {
         let duration = || {
-            let parsed =
-                skep_api::units::parse_duration(value).ok_or_else(|| format!("invalid duration --{flag}={value:?}"))?;
+            let parsed = skep_model::units::parse_duration(value)
+                .ok_or_else(|| format!("invalid duration --{flag}={value:?}"))?;
             Ok::<_, String>(Nanos(i64::try_from(parsed.as_nanos()).unwrap_or(i64::MAX)))
         };
         match flag.as_str() {

@@ -15,7 +15,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, channel, sync_chan
 use std::time::{Duration, Instant};
 
 use regex::Regex;
-use skep_api::{Timestamp, with_causes};
+use skep_model::{Timestamp, with_causes};
 use tokio::runtime::Runtime;
 
 use super::Line;

@@ -163,7 +163,7 @@ impl LogProtocol for Encoder {
 
 #[cfg(test)]
 mod tests {
-    use skep_api::Timestamp;
+    use skep_model::Timestamp;
 
     use super::*;
 

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use skep_api::generic_resource::GenericResource;
-use skep_api::service::{UpdateConfig, UpdateState};
-use skep_api::{Service, ServiceId, ServiceSpec, TaskState};
+use skep_model::generic_resource::GenericResource;
+use skep_model::service::{UpdateConfig, UpdateState};
+use skep_model::{Service, ServiceId, ServiceSpec, TaskState};
 use skep_raft_store::Action;
 
 use super::{World, with_update};

@@ -7,10 +7,10 @@ use std::time::Duration;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rand::{Rng as _, SeedableRng as _};
-use skep_api::service::{FailureAction, UpdateConfig, UpdateOrder, UpdateState};
-use skep_api::task::Slot;
-use skep_api::units::Nanos;
-use skep_api::{Availability, NodeId, NodeState, ServiceMode, Task, TaskId, TaskState};
+use skep_model::service::{FailureAction, UpdateConfig, UpdateOrder, UpdateState};
+use skep_model::task::Slot;
+use skep_model::units::Nanos;
+use skep_model::{Availability, NodeId, NodeState, ServiceMode, Task, TaskId, TaskState};
 use skep_raft_store::Action;
 
 use super::{World, with_update};
@@ -89,7 +89,7 @@ impl Run {
         }
     }
 
-    fn change_spec(&mut self, change: impl FnOnce(&mut skep_api::ServiceSpec)) {
+    fn change_spec(&mut self, change: impl FnOnce(&mut skep_model::ServiceSpec)) {
         let mut spec = self.world.service().spec.clone();
         change(&mut spec);
         self.command(ServiceChange::Spec(Box::new(spec)));

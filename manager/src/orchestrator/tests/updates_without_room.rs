@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use skep_api::container::{Mount, MountKind};
-use skep_api::node::testing;
-use skep_api::resources::Resources;
-use skep_api::service::{UpdateConfig, UpdateState};
-use skep_api::{NodeState, Service, ServiceId, ServiceMode, ServiceSpec, TaskSpec, TaskState};
+use skep_model::container::{Mount, MountKind};
+use skep_model::node::testing;
+use skep_model::resources::Resources;
+use skep_model::service::{UpdateConfig, UpdateState};
+use skep_model::{NodeState, Service, ServiceId, ServiceMode, ServiceSpec, TaskSpec, TaskState};
 use skep_raft_store::Action;
 
 use super::{World, with_update};

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use skep_api::node::testing;
-use skep_api::service::UpdateState;
-use skep_api::{
+use skep_model::node::testing;
+use skep_model::service::UpdateState;
+use skep_model::{
     JobStatus, NodeId, NodeState, Service, ServiceId, ServiceSpec, Task, TaskId, TaskSpec, TaskState, Timestamp,
 };
 use skep_raft_store::{Action, Tables};
@@ -41,11 +41,11 @@ impl World {
         world.write(vec![Action::Create(
             Service {
                 id: SERVICE,
-                meta: skep_api::Meta::default(),
+                meta: skep_model::Meta::default(),
                 awaits_dependencies: !spec.depends_on.is_empty(),
                 spec,
                 previous_spec: None,
-                endpoint: skep_api::service::Endpoint::default(),
+                endpoint: skep_model::service::Endpoint::default(),
                 update_status: None,
                 job_status,
                 removed: false,
@@ -146,7 +146,7 @@ impl World {
             change(std::sync::Arc::make_mut(&mut spec.task_template));
             service.awaits_dependencies = !spec.depends_on.is_empty();
             service.previous_spec = Some(std::mem::replace(&mut service.spec, spec));
-            service.update_status = Some(skep_api::service::UpdateStatus {
+            service.update_status = Some(skep_model::service::UpdateStatus {
                 state: UpdateState::Updating,
                 started_at: now,
                 completed_at: None,
@@ -155,7 +155,7 @@ impl World {
         });
     }
 
-    pub(crate) fn node(&mut self, number: u128, change: impl FnOnce(&mut skep_api::Node)) {
+    pub(crate) fn node(&mut self, number: u128, change: impl FnOnce(&mut skep_model::Node)) {
         let mut node = self.tables.nodes.get(NodeId::from_u128(number)).unwrap().as_ref().clone();
         change(&mut node);
         self.write(vec![Action::Update(node.into())]);

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use skep_api::container::Mount;
-use skep_api::node::NodeVolume;
-use skep_api::{Availability, NodeState, TaskState};
+use skep_model::container::Mount;
+use skep_model::node::NodeVolume;
+use skep_model::{Availability, NodeState, TaskState};
 use skep_raft_store::Action;
 
 use super::super::tests::{World, replicated};

@@ -15,8 +15,8 @@
 
 use std::net::IpAddr;
 
-use skep_api::NetworkId;
 use skep_bpf::{Assembler, FRAME, Helper, JumpCondition, R0, R1, R2, R3, R4, R5, R6, R7, R8, R9, Reg, Width};
+use skep_model::NetworkId;
 
 /// Offsets in `struct __sk_buff`, which represents a packet.
 mod packet {

@@ -9,7 +9,7 @@ use blake2::digest::consts::U16;
 use blake2::digest::{Digest as _, Mac};
 use blake2::{Blake2s256, Blake2sMac};
 use boringtun::x25519::{PublicKey, StaticSecret};
-use skep_api::{IpSubnet, NodeId, SecretBytes};
+use skep_model::{IpSubnet, NodeId, SecretBytes};
 
 use super::super::frame::{
     IPV6_LEN, PROTOCOL_TCP, PROTOCOL_UDP, PSH, TCP_CSUM_OFFSET, UDP_CSUM_OFFSET, finish_transport, ip_header_len,

@@ -10,9 +10,9 @@ use axum::response::{IntoResponse as _, Response};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use hyper::upgrade::OnUpgrade;
-use skep_api::buildkit::{Exporter, SolveRequest, SolveResponse, StatusResponse};
+use skep_api_types::progress::{Aux, Progress};
 use skep_buildkit::{HOST_NETWORK, Output};
-use skep_engine_api::progress::{Aux, Progress};
+use skep_model::buildkit::{Exporter, SolveRequest, SolveResponse, StatusResponse};
 use tokio::sync::mpsc;
 use tonic::Status;
 use tonic_prost::prost::Message as _;
@@ -125,7 +125,7 @@ fn solve_request(uri: &Uri, query: &BuildQuery) -> Result<SolveRequest, ApiError
         mode @ ("host" | "none") => set("force-network-mode", mode),
         other => return Err(ApiError::unsupported(format!("network mode {other:?} is not supported with BuildKit"))),
     }
-    let limits = map::<Vec<skep_api::container::Ulimit>>("ulimits", &query.ulimits)?;
+    let limits = map::<Vec<skep_model::container::Ulimit>>("ulimits", &query.ulimits)?;
     let limits = limits.iter().map(|limit| format!("{}={}:{}", limit.name, limit.soft, limit.hard));
     set("ulimit", &limits.collect::<Vec<_>>().join(","));
     let hosts = hosts.iter().filter_map(|line| line.split_once('\t')).map(|(ip, name)| format!("{name}={ip}"));

@@ -8,8 +8,8 @@ use axum::extract::{Path, Request};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use serde::Deserialize;
+use skep_api_types::container::{WaitError, WaitResponse};
 use skep_engine::{ContainerExit, ContainerState, Engine};
-use skep_engine_api::container::{WaitError, WaitResponse};
 use skep_log_drivers::reader::LogReadOptions;
 use tokio::sync::watch;
 

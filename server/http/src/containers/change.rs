@@ -6,8 +6,8 @@ use axum::extract::Path;
 use axum::http::StatusCode;
 use axum::{Extension, Json};
 use serde::Deserialize;
+use skep_api_types::container::{HostConfig, PruneResponse, UpdateResponse};
 use skep_engine::{ContainerState, RemoveOptions};
-use skep_engine_api::container::{HostConfig, PruneResponse, UpdateResponse};
 
 use super::create::{restart_policy, stop_timeout};
 use super::limits;

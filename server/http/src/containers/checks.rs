@@ -3,8 +3,8 @@
 
 use std::ops::RangeInclusive;
 
-use skep_api::container::HealthConfig;
-use skep_engine_api::container::{ContainerConfig, CreateRequest, HostConfig};
+use skep_api_types::container::{ContainerConfig, CreateRequest, HostConfig};
+use skep_model::container::HealthConfig;
 
 use crate::ApiError;
 

@@ -9,16 +9,16 @@ use std::time::Duration;
 use axum::http::StatusCode;
 use axum::{Extension, Json};
 use serde::Deserialize;
-use skep_api::container::HealthConfig;
-use skep_daemon_config::ContainerSettings;
+use skep_api_types::container as api;
+use skep_api_types::container::{CreateRequest, CreateResponse, HostConfig, HostSettings};
+use skep_config::ContainerSettings;
 use skep_engine::{
     ContainerConfig, HOST_GATEWAY, MountSource, NetworkMode, RemoveOptions, RequestedSettings, RestartPolicy,
     UNLIMITED_STOP_TIMEOUT, has_cgroups_v2,
 };
-use skep_engine_api::container as api;
-use skep_engine_api::container::{CreateRequest, CreateResponse, HostConfig, HostSettings};
 use skep_images::Platform;
 use skep_log_drivers::config::LogConfig;
+use skep_model::container::HealthConfig;
 use skep_worker::health_check;
 
 use super::modes::{NamespaceModes, cgroup_mode};

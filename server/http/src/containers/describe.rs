@@ -5,16 +5,16 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::Path;
 use std::time::Duration;
 
-use skep_api::container::{BindOptions, HealthConfig, Mount, MountKind, TmpfsOptions, VolumeOptions};
-use skep_api::units::{ByteSize, Nanos};
+use skep_api_types::container::{EndpointSettings, HostConfig};
+use skep_api_types::{Empty, container as api};
 use skep_engine::{
     ContainerConfig, ContainerDetails, ContainerLink, ContainerMount, ContainerState, DEFAULT_NETWORK, Endpoint,
     EndpointSpec, Engine, HealthCheckResult, HealthStatus, LocalNetwork, MountSource, NamespaceMode, NetworkMode,
     ProvidedNetwork, PublishedPort, StorageDriver, TaskNetwork, UNLIMITED_STOP_TIMEOUT,
 };
-use skep_engine_api::container::{EndpointSettings, HostConfig};
-use skep_engine_api::{Empty, container as api};
 use skep_images::familiar;
+use skep_model::container::{BindOptions, HealthConfig, Mount, MountKind, TmpfsOptions, VolumeOptions};
+use skep_model::units::{ByteSize, Nanos};
 
 use super::limits;
 use super::mounts::clean_target;

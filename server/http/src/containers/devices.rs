@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
+use skep_api_types::container::{DeviceMapping, DeviceRequest};
 use skep_engine::{HostDevice, contains_device, is_cdi_name, is_device_rule};
-use skep_engine_api::container::{DeviceMapping, DeviceRequest};
 
 use crate::ApiError;
 

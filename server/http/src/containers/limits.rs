@@ -2,8 +2,8 @@
 
 use std::ops::RangeInclusive;
 
+use skep_api_types::container::{HostConfig, ThrottleDevice, WeightDevice};
 use skep_engine::{BlockIoLimit, BlockIoLimitKind, ResourceLimits, block_device};
-use skep_engine_api::container::{HostConfig, ThrottleDevice, WeightDevice};
 
 use super::checks::reject;
 use crate::ApiError;

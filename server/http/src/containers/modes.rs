@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use skep_api_types::container::{CreateRequest, EndpointSettings};
 use skep_engine::{DEFAULT_NETWORK, NamespaceMode, NetworkMode, SharedMemoryMode};
-use skep_engine_api::container::{CreateRequest, EndpointSettings};
 
 use crate::networks::endpoints::{endpoint_spec, find_attachable, mac_address, reject_aliases};
 use crate::networks::predefined_name;

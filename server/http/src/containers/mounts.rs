@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use serde::Deserialize;
-use skep_api::container::{Mount, MountKind};
+use skep_api_types::Empty;
+use skep_api_types::container::HostConfig;
 use skep_engine::{ContainerMount, Engine, MountSource, is_docker_socket};
-use skep_engine_api::Empty;
-use skep_engine_api::container::HostConfig;
+use skep_model::container::{Mount, MountKind};
 use skep_worker::container_mount;
 
 use crate::ApiError;
@@ -228,7 +228,7 @@ fn tmpfs_mount(target: &str, options: &str) -> Result<ContainerMount, ApiError> 
     // Pass a percentage of the host's memory, and 0 for no limit, on to the kernel.
     let is_percentage = |size: &&str| size.strip_suffix('%').is_some_and(|number| number.parse::<u32>().is_ok());
     let size = option("size").filter(|size| !is_percentage(size) && *size != "0");
-    let size = size.map(|size| i64::try_from(skep_api::units::parse_size(size)?).ok());
+    let size = size.map(|size| i64::try_from(skep_model::units::parse_size(size)?).ok());
     let size_bytes = size.map(|size| size.ok_or_else(|| invalid("size", "64m or 10%"))).transpose()?;
     let mode = option("mode").map(|mode| u32::from_str_radix(mode, 8));
     let mode = mode.transpose().map_err(|_| invalid("mode", "1777"))?;

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use skep_api::port::Protocol;
+use skep_api_types::container::PortBinding;
 use skep_engine::PublishedPort;
-use skep_engine_api::container::PortBinding;
+use skep_model::port::Protocol;
 
 use crate::ApiError;
 

@@ -9,12 +9,12 @@ use axum::body::Body;
 use axum::extract::Path;
 use axum::response::{IntoResponse as _, Response};
 use serde::Deserialize;
-use skep_api::Timestamp;
-use skep_engine::{BlockIoCounter, ContainerState, Engine, ResourceUsage, memory_total};
-use skep_engine_api::container::Processes;
-use skep_engine_api::stats::{
+use skep_api_types::container::Processes;
+use skep_api_types::stats::{
     BlkioEntry, BlkioStats, CpuStats, CpuUsage, MemoryStats, NetworkStats, PidsStats, Stats, ThrottlingData,
 };
+use skep_engine::{BlockIoCounter, ContainerState, Engine, ResourceUsage, memory_total};
+use skep_model::Timestamp;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 

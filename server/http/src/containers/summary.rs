@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use skep_api::Timestamp;
+use skep_api_types::container::{ContainerSummary, HealthSummary, HostConfigSummary, NetworkSettingsSummary, Port};
 use skep_engine::{ContainerDetails, ContainerState, Engine, HealthStatus, PublishedPort};
-use skep_engine_api::container::{ContainerSummary, HealthSummary, HostConfigSummary, NetworkSettingsSummary, Port};
 use skep_images::familiar;
 use skep_images::store::Image;
+use skep_model::Timestamp;
 
 use super::super::State;
 use super::describe::{mounts, network_mode, networks, ports, published_addresses};

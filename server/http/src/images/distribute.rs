@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use axum::response::Response;
 use futures::StreamExt as _;
-use skep_api::{Node, NodeState};
-use skep_cluster_node::{ActiveNode, FetchImageRequest};
-use skep_engine_api::progress::{Progress, ProgressDetail};
+use skep_api_types::progress::{Progress, ProgressDetail};
 use skep_images::normalize;
 use skep_manager::choose_sources;
+use skep_membership::{ActiveNode, FetchImageRequest};
+use skep_model::{Node, NodeState};
 use tokio::sync::mpsc;
 
 use super::super::stream::progress_response;

@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use axum::Json;
 use globset::{GlobBuilder, GlobSet};
 use serde::Deserialize;
-use skep_engine_api::image::{
+use skep_api_types::image::{
     AttestationData, Descriptor, ImageData, ImageSummary, ManifestSize, ManifestSummary, UnpackedSize,
 };
-use skep_engine_api::json;
+use skep_api_types::json;
 use skep_images::manifest::OciDocument;
 use skep_images::store::Image;
 use skep_images::{Platform, name_with_digest, normalize};

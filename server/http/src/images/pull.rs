@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use axum::response::Response;
-use skep_api::with_causes;
+use skep_api_types::progress::Progress;
 use skep_engine::{Engine, EngineError};
-use skep_engine_api::progress::Progress;
 use skep_images::credentials::Credentials;
 use skep_images::pull::PullProgress;
 use skep_images::store::Image;
 use skep_images::{Platform, familiar};
+use skep_model::with_causes;
 use tokio::sync::{mpsc, oneshot};
 
 use super::super::stream::progress_response;

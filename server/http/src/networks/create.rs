@@ -6,12 +6,12 @@ use std::str::FromStr;
 
 use axum::Json;
 use axum::http::StatusCode;
-use skep_api::container::Driver;
-use skep_api::network::Ipam;
-use skep_api::{NetworkSpec, Subnet, SubnetV6};
+use skep_api_types::network::{CreateResponse, IpamConfig, NetworkCreate};
 use skep_engine::{Ipv6Subnet, LocalNetworkSpec};
-use skep_engine_api::network::{CreateResponse, IpamConfig, NetworkCreate};
 use skep_manager::control::Command;
+use skep_model::container::Driver;
+use skep_model::network::Ipam;
+use skep_model::{NetworkSpec, Subnet, SubnetV6};
 
 use crate::json::{JsonBody, parse};
 use crate::services::created;

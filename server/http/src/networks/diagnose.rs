@@ -2,7 +2,7 @@
 
 use axum::Json;
 use serde::Deserialize;
-use skep_engine_api::network::Finding;
+use skep_api_types::network::Finding;
 use skep_raft_store::Tables;
 
 use super::find;
@@ -42,16 +42,16 @@ pub(crate) async fn diagnose(state: State, Query(query): Query<DiagnoseQuery>) -
 
 /// Checks a service's tasks, addresses and ports. Returns one pair per check: what was checked, and
 /// the problem that was found, if any.
-fn service_findings(tables: &Tables, service: &skep_api::Service) -> Vec<(String, Option<String>)> {
+fn service_findings(tables: &Tables, service: &skep_model::Service) -> Vec<(String, Option<String>)> {
     let name = &service.spec.name;
     let mut findings = Vec::new();
     let tasks: Vec<_> = tables.tasks_of_service(service.id).filter(|task| task.is_runnable()).collect();
-    let serving = tasks.iter().filter(|task| task.status.state == skep_api::TaskState::Running).count();
+    let serving = tasks.iter().filter(|task| task.status.state == skep_model::TaskState::Running).count();
     let waiting: Vec<String> =
         tasks.iter().filter(|t| !t.status.error.is_empty()).map(|t| t.status.error.clone()).collect();
     let none = format!("no task is running: {}", waiting.first().map_or("see 'skep service ps'", String::as_str));
     findings.push((format!("{serving} tasks of {name} accept connections"), (serving == 0).then_some(none)));
-    for task in tasks.iter().filter(|task| task.status.state == skep_api::TaskState::Running) {
+    for task in tasks.iter().filter(|task| task.status.state == skep_model::TaskState::Running) {
         let joined = task.networks.len();
         let wanted = task.named_networks().count() + usize::from(!task.mesh_ports.is_empty());
         let problem = (joined < wanted).then(|| format!("only {joined} of {wanted} addresses are assigned"));
@@ -62,7 +62,7 @@ fn service_findings(tables: &Tables, service: &skep_api::Service) -> Vec<(String
         let network = tables.networks.get(vip.network).map_or("a removed network", |network| &network.spec.name);
         findings.push((format!("virtual address {} in {network}", vip.address), None));
     }
-    if mode == skep_api::service::EndpointMode::Vip && service.endpoint.virtual_ips.is_empty() {
+    if mode == skep_model::service::EndpointMode::Vip && service.endpoint.virtual_ips.is_empty() {
         findings.push((
             format!("networks of {name}"),
             Some("it is not connected to a network: add one with --network-add".into()),

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 use axum::extract::Path;
+use skep_api_types::container::EndpointSettings;
+use skep_api_types::network::{ConnectRequest, DisconnectRequest};
 use skep_engine::{DEFAULT_NETWORK, EndpointSpec, EngineError, LocalNetwork, MacAddress, NetworkRef};
-use skep_engine_api::container::EndpointSettings;
-use skep_engine_api::network::{ConnectRequest, DisconnectRequest};
 
 use super::{KnownNetwork, find};
 use crate::json::{JsonBody, parse};

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
-use skep_api::ServiceSpec;
+use skep_model::ServiceSpec;
 
 use crate::State;
 

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use skep_api::container::Driver;
-use skep_api::volume::ClusterVolumeSpec;
-use skep_api::{Volume, VolumeSpec};
+use skep_api_types::{Version, volume as api};
 use skep_engine::Engine;
-use skep_engine_api::{Version, volume as api};
 use skep_manager::control::{Command, Outcome};
+use skep_model::container::Driver;
+use skep_model::volume::ClusterVolumeSpec;
+use skep_model::{Volume, VolumeSpec};
 use skep_raft_store::Tables;
 
 use super::super::{ApiError, State};

@@ -1,8 +1,8 @@
 //! The volumes of all nodes, for `skep volume ls` on a manager. Docker's clients do not request
 //! this list.
 
+use skep_api_types::volume as api;
 use skep_engine::Engine;
-use skep_engine_api::volume as api;
 use skep_manager::services_of_volume;
 
 use super::super::State;

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use skep_api::NodeRole;
 use skep_manager::ManagerError;
+use skep_model::NodeRole;
 
 use super::ActiveNode;
 

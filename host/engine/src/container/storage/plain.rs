@@ -15,11 +15,11 @@ use std::path::{Path, PathBuf};
 use nix::sys::stat::{Mode, SFlag, makedev, mknod};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
-use skep_api::encoding;
 use skep_host_files::tree::{Copier, copy_attributes};
 use skep_host_files::{btrfs, disk};
 use skep_images::OPAQUE;
 use skep_images::unpack::is_opaque;
+use skep_model::encoding;
 
 use super::StorageBackend;
 use crate::container::rootfs::ContainerDirs;

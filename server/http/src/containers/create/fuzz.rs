@@ -1,6 +1,6 @@
 //! Fuzz target for requests that create a container.
 
-use skep_api::container::MountKind;
+use skep_model::container::MountKind;
 
 use super::*;
 
