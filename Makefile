@@ -7,7 +7,7 @@ TARGET = $$(rustc -vV | sed -n 's/^host: //p')
 STATIC := LIBSECCOMP_LINK_TYPE=static LIBSECCOMP_LIB_PATH="$$(scripts/libdir)" \
 	RUSTFLAGS="-C target-feature=+crt-static -C relocation-model=static"
 
-PROTO := $(wildcard cluster/model/proto/*.proto cluster/model/proto/buildkit/*.proto cluster/csi/proto/*.proto)
+PROTO := $(wildcard cluster/rpc/proto/*.proto host/buildkit-protocol/proto/*.proto cluster/csi/proto/*.proto)
 
 PROFILE = release
 SEED ?= 1

@@ -111,7 +111,7 @@ fn to_values(rows: &[impl Serialize]) -> anyhow::Result<Vec<Value>> {
 
 /// Renders a Go template. `\t` and `\n` in the template are replaced by a tab and a newline.
 fn render(template: &str, value: &Value) -> anyhow::Result<String> {
-    Ok(skep_model::template::render(&template.replace("\\t", "\t").replace("\\n", "\n"), value)?)
+    Ok(skep_go_template::render(&template.replace("\\t", "\t").replace("\\n", "\n"), value)?)
 }
 
 /// Returns the header line for a `table` template, with a title instead of each field.

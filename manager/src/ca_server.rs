@@ -5,10 +5,10 @@ mod fuzz;
 
 use std::time::SystemTime;
 
-use skep_model::grpc::{CertificateRequest, IssuedCertificate};
 use skep_model::{Availability, NodeId, NodeRole};
 use skep_pki::{JoinToken, PeerIdentity, RootAuthority, Subject};
 use skep_raft_store::Tables;
+use skep_rpc::grpc::{CertificateRequest, IssuedCertificate};
 use tonic::Status;
 
 use crate::authorization::{self, ManagerList, Permission};

@@ -6,12 +6,12 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, SystemTime};
 
 use skep_csi::Drivers;
-use skep_model::grpc::control_client::ControlClient;
-use skep_model::grpc::{ReadIndexReply, ReadIndexRequest};
 use skep_model::node::RaftMember;
 use skep_model::{Node, NodeId, NodeRole, Timestamp};
 use skep_pki::{PeerIdentity, TlsIdentity};
 use skep_raft_store::{AddMemberError, ProposeError, Store, Tables, Transaction, UpdateError};
+use skep_rpc::grpc::control_client::ControlClient;
+use skep_rpc::grpc::{ReadIndexReply, ReadIndexRequest};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-use skep_model::grpc::FreeSpaceRequest;
-use skep_model::grpc::control_client::ControlClient;
+use skep_rpc::grpc::FreeSpaceRequest;
+use skep_rpc::grpc::control_client::ControlClient;
 
 use crate::context::ManagerContext;
 use crate::control::{ControlError, ControlErrorKind};

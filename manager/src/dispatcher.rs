@@ -19,14 +19,15 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
 use skep_model::cluster::OrchestrationConfig;
-use skep_model::grpc::{
+use skep_model::node::NodeStatus;
+use skep_model::{Node, NodeId, NodeState, Timestamp, VolumeId, encoding};
+use skep_pki::IssuerInfo;
+use skep_raft_store::{Store, Tables, Transaction, UpdateError};
+use skep_rpc::grpc::{
     Heartbeat, HeartbeatPeriod, Hello, ManagerMessage, Managers, Ping, Pong, Trust, Welcome, WorkerMessage,
     manager_message, worker_message,
 };
-use skep_model::node::NodeStatus;
-use skep_model::{Node, NodeId, NodeState, Timestamp, VolumeId, encoding, session};
-use skep_pki::IssuerInfo;
-use skep_raft_store::{Store, Tables, Transaction, UpdateError};
+use skep_rpc::session;
 use tokio::sync::broadcast;
 use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};

@@ -8,8 +8,8 @@
 use std::time::Duration;
 
 use skep_model::encoding;
-use skep_model::grpc::ControlMessage;
-use skep_model::grpc::control_client::ControlClient;
+use skep_rpc::grpc::ControlMessage;
+use skep_rpc::grpc::control_client::ControlClient;
 use tonic::{Code, Status};
 
 use crate::context::{LEADER_POLL_INTERVAL, LEADER_TIMEOUT, ManagerContext};

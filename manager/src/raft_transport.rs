@@ -8,10 +8,10 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use skep_model::grpc::RaftMessage;
-use skep_model::grpc::raft_client::RaftClient;
 use skep_model::node::RaftMember;
 use skep_raft_store::{PeerError, Peers, RpcKind, Store};
+use skep_rpc::grpc::RaftMessage;
+use skep_rpc::grpc::raft_client::RaftClient;
 use tokio::sync::watch;
 use tonic::Code;
 

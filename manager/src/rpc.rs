@@ -6,14 +6,14 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use skep_model::encoding;
-use skep_model::grpc::control_server::Control;
-use skep_model::grpc::node_ca_server::NodeCa;
-use skep_model::grpc::raft_server::Raft;
-use skep_model::grpc::{
+use skep_raft_store::RpcKind;
+use skep_rpc::grpc::control_server::Control;
+use skep_rpc::grpc::node_ca_server::NodeCa;
+use skep_rpc::grpc::raft_server::Raft;
+use skep_rpc::grpc::{
     CertificateRequest, ControlMessage, FreeSpaceReply, FreeSpaceRequest, IssuedCertificate, JoinRaftReply,
     JoinRaftRequest, RaftMessage, ReadIndexReply, ReadIndexRequest, RootCertificate, RootCertificateRequest,
 };
-use skep_raft_store::RpcKind;
 use tonic::{Request, Response, Status};
 
 use crate::authorization::Permission;

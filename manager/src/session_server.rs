@@ -3,8 +3,8 @@
 
 use std::sync::Arc;
 
-use skep_model::grpc::{End, Redirect, manager_message};
-use skep_model::session;
+use skep_rpc::grpc::{End, Redirect, manager_message};
+use skep_rpc::session;
 use tonic::Status;
 
 use crate::authorization::Permission;

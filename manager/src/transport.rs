@@ -16,8 +16,8 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use hyper_util::rt::TokioIo;
 use nix::sys::socket::{setsockopt, sockopt};
-use skep_model::session;
 use skep_pki::{PeerIdentity, TlsError, TlsIdentity};
+use skep_rpc::session;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
@@ -350,10 +350,10 @@ pub fn channel(addr: &str, config: Arc<ClientConfig>) -> ManagerChannel {
 mod tests {
     use std::time::SystemTime;
 
-    use skep_model::grpc::ReadIndexRequest;
-    use skep_model::grpc::control_client::ControlClient;
     use skep_model::{ClusterId, NodeId, NodeRole};
     use skep_pki::{PendingIdentity, RootAuthority, Subject};
+    use skep_rpc::grpc::ReadIndexRequest;
+    use skep_rpc::grpc::control_client::ControlClient;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
     use super::*;

@@ -7,12 +7,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skep_engine::{Engine, LocalVolume, RemoveOptions};
-use skep_model::grpc::{
+use skep_model::node::{NodeCsiInfo, NodeVolume, TlsInfo};
+use skep_model::{NodeDescription, NodeId, NodeRole, Task, TaskId, TaskState, encoding};
+use skep_overlay_net::Overlay;
+use skep_rpc::grpc::{
     Heartbeat, Hello, ManagerMessage, NetworkObjectsApplied, Ping, Pong, WorkerMessage, manager_message, worker_message,
 };
-use skep_model::node::{NodeCsiInfo, NodeVolume, TlsInfo};
-use skep_model::{NodeDescription, NodeId, NodeRole, Task, TaskId, TaskState, encoding, session};
-use skep_overlay_net::Overlay;
+use skep_rpc::session;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};

@@ -8,12 +8,12 @@ use skep_engine::InMemoryFile;
 use skep_model::config::CONFIG_LEN_MAX;
 use skep_model::container::{ContainerSpec, FileTarget};
 use skep_model::expansion::{LookupResult, TemplateContext, TemplateNode};
-use skep_model::grpc::Assignments;
 use skep_model::secret::SECRET_LEN_MAX;
 use skep_model::volume::VolumeAssignment;
 use skep_model::{
     Config, ConfigId, ConfigSpec, Secret, SecretBytes, SecretId, SecretSpec, Task, TaskId, VolumeId, encoding,
 };
+use skep_rpc::grpc::Assignments;
 
 /// The secrets and configs assigned to this node, shared by all task runners.
 #[derive(Clone, Default)]

@@ -6,8 +6,8 @@ use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use skep_model::grpc::{AttachmentReply, AttachmentRequests};
 use skep_model::{AttachmentGrant, AttachmentId, AttachmentRequest, NetworkId, encoding};
+use skep_rpc::grpc::{AttachmentReply, AttachmentRequests};
 use tokio::sync::{Notify, oneshot};
 
 /// How long the start of a container waits for the managers' reply.

@@ -8,9 +8,10 @@ use skep_engine::{
     PublishedPort,
 };
 use skep_model::overlay::OverlayNetwork;
-use skep_model::{AttachmentId, AttachmentRequest, NetworkId, encoding, grpc};
+use skep_model::{AttachmentId, AttachmentRequest, NetworkId, encoding};
 use skep_name_server::Zone;
 use skep_overlay_net::{HostPublishedPort, NetworkAddress, NetworkObjectsUpdate, Overlay};
+use skep_rpc::grpc;
 
 use crate::attachments::NetworkAttachments;
 

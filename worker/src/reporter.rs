@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
-use skep_model::grpc::{StatusBatch, TaskStatusUpdate};
 use skep_model::{TaskId, TaskStatus, encoding};
+use skep_rpc::grpc::{StatusBatch, TaskStatusUpdate};
 use tokio::sync::Notify;
 
 /// Maximum number of task states in one batch, as limited by the protocol.

@@ -12,11 +12,11 @@ use std::time::Duration;
 
 use skep_csi::Drivers;
 use skep_engine::{ContainerState, Engine, MountSource};
-use skep_model::grpc::VolumesReleased;
 use skep_model::node::NodeCsiInfo;
 use skep_model::task::VolumeAttachment;
 use skep_model::volume::VolumeAssignment;
 use skep_model::{VolumeId, encoding};
+use skep_rpc::grpc::VolumesReleased;
 use tokio::sync::{Notify, watch};
 
 /// The initial and maximum delay between attempts to mount or unmount a volume.

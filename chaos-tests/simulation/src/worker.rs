@@ -4,16 +4,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::time::Duration;
 
-use skep_model::grpc::{
-    Assignments, Heartbeat, Hello, ManagerMessage, NetworkObjectsApplied, Ping, VolumesReleased, WorkerMessage,
-    manager_message, worker_message,
-};
 use skep_model::node::testing;
 use skep_model::task::ContainerStatus;
 use skep_model::{
     Config, ConfigId, NodeDescription, ObjectKey, Secret, SecretId, Task, TaskId, TaskState, TaskStatus, Timestamp,
-    encoding, session,
+    encoding,
 };
+use skep_rpc::grpc::{
+    Assignments, Heartbeat, Hello, ManagerMessage, NetworkObjectsApplied, Ping, VolumesReleased, WorkerMessage,
+    manager_message, worker_message,
+};
+use skep_rpc::session;
 use skep_worker::TaskStatusReporter;
 use skep_worker::step::{TaskStep, next_step};
 use tokio::sync::watch;

@@ -15,16 +15,17 @@ use prost::Message as _;
 use quinn::crypto::rustls::QuicClientConfig;
 use skep_chaos_tests::{Host, LIMIT, TestCluster, require_root, wait_until};
 use skep_manager::transport::{Channels, ManagerChannel, channel, session_connection};
-use skep_model::grpc::control_client::ControlClient;
-use skep_model::grpc::node_ca_client::NodeCaClient;
-use skep_model::grpc::raft_client::RaftClient;
-use skep_model::grpc::{
+use skep_model::node::DataPath;
+use skep_model::{ClusterId, Extensible, NodeDescription, NodeId, NodeRole, Timestamp, encoding};
+use skep_pki::{NodeIdentity, PendingIdentity, RootAuthority, Subject, TlsIdentity, pinned_client_config};
+use skep_rpc::grpc::control_client::ControlClient;
+use skep_rpc::grpc::node_ca_client::NodeCaClient;
+use skep_rpc::grpc::raft_client::RaftClient;
+use skep_rpc::grpc::{
     CertificateRequest, ControlMessage, Heartbeat, Hello, JoinRaftRequest, ManagerMessage, RaftMessage,
     ReadIndexRequest, RootCertificateRequest, WorkerMessage, manager_message, worker_message,
 };
-use skep_model::node::DataPath;
-use skep_model::{ClusterId, Extensible, NodeDescription, NodeId, NodeRole, Timestamp, encoding, session};
-use skep_pki::{NodeIdentity, PendingIdentity, RootAuthority, Subject, TlsIdentity, pinned_client_config};
+use skep_rpc::session;
 use tokio::io::AsyncWriteExt as _;
 use tonic::{Code, Status};
 

@@ -5,12 +5,12 @@ use std::time::Duration;
 use skep_chaos_tests::{LIMIT, TestCluster, require_root, wait_until};
 use skep_manager::transport::Channels;
 use skep_model::encoding;
-use skep_model::grpc::{
+use skep_model::overlay::{Digests, NetworkObject};
+use skep_pki::{NodeIdentity, TlsIdentity};
+use skep_rpc::grpc::{
     Heartbeat, Hello, ManagerMessage, NetworkObjectsApplied, WorkerMessage, manager_message, worker_message,
 };
-use skep_model::overlay::{Digests, NetworkObject};
-use skep_model::session::{self, Outgoing};
-use skep_pki::{NodeIdentity, TlsIdentity};
+use skep_rpc::session::{self, Outgoing};
 
 use crate::networks::three_services;
 

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use crate::NodeId;
 use crate::container::ContainerSpec;
 use crate::task::{Slot, Task};
-use crate::template::{TemplateError, render, render_with};
+use skep_go_template::{TemplateError, render, render_with};
 
 /// The only supported template driver for secrets and configs.
 pub const TEMPLATE_DRIVER: &str = "golang";

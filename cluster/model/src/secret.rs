@@ -11,7 +11,7 @@ use crate::id::SecretId;
 use crate::meta::Meta;
 use crate::name::{NameError, check_object_name};
 use crate::secret_bytes::SecretBytes;
-use crate::template;
+use skep_go_template as template;
 
 /// Maximum size of a secret in bytes. As in Swarm, it must be less than 500 KiB.
 pub const SECRET_LEN_MAX: usize = 500 * 1024 - 1;

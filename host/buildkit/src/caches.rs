@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use skep_builder::{BuildRecord, BuildSession as _, store_cache};
+use skep_buildkit_protocol::{CacheOptionsEntry, SolveRequest};
 use skep_engine::Engine;
-use skep_model::buildkit::{CacheOptionsEntry, SolveRequest};
 use skep_model::with_causes;
 use tokio::sync::mpsc;
 use tonic::Status;
@@ -94,7 +94,7 @@ pub(super) fn registry_of(name: &str) -> String {
 mod tests {
     use std::collections::HashMap;
 
-    use skep_model::buildkit::CacheOptions;
+    use skep_buildkit_protocol::CacheOptions;
 
     use super::*;
 

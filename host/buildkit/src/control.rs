@@ -5,8 +5,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use futures::Stream;
-use skep_model::buildkit::control_server::Control;
-use skep_model::buildkit::{
+use skep_buildkit_protocol::control_server::Control;
+use skep_buildkit_protocol::{
     BuildkitVersion, DiskUsageRequest, DiskUsageResponse, InfoRequest, InfoResponse, ListWorkersRequest,
     ListWorkersResponse, Platform, PruneRequest, SolveRequest, SolveResponse, StatusRequest, StatusResponse,
     UsageRecord, WorkerRecord,

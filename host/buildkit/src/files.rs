@@ -13,9 +13,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
-use skep_model::buildkit::session::file_sync_client::FileSyncClient;
-use skep_model::buildkit::session::packet::Type;
-use skep_model::buildkit::session::{Packet, Stat};
+use skep_buildkit_protocol::session::file_sync_client::FileSyncClient;
+use skep_buildkit_protocol::session::packet::Type;
+use skep_buildkit_protocol::session::{Packet, Stat};
 use skep_model::with_causes;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;

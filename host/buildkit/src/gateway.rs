@@ -3,9 +3,9 @@
 
 use std::sync::Arc;
 
-use skep_model::buildkit::frontend::llb_bridge_server::LlbBridge;
-use skep_model::buildkit::frontend::result::Result as Outcome;
-use skep_model::buildkit::frontend::{
+use skep_buildkit_protocol::frontend::llb_bridge_server::LlbBridge;
+use skep_buildkit_protocol::frontend::result::Result as Outcome;
+use skep_buildkit_protocol::frontend::{
     ApiCap, EvaluateRequest, EvaluateResponse, PingRequest, PongResponse, Ref, Result as BuildResult, ReturnRequest,
     ReturnResponse, SolveRequest, SolveResponse, StatFileRequest, StatFileResponse,
 };

@@ -7,10 +7,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use skep_builder::{BuildClient, BuildError, BuildRecord, NamedContext, build_for, remote};
+use skep_buildkit_protocol::SolveRequest;
+use skep_buildkit_protocol::upload::BytesMessage;
+use skep_buildkit_protocol::upload::upload_client::UploadClient;
 use skep_images::store::Image;
-use skep_model::buildkit::SolveRequest;
-use skep_model::buildkit::upload::BytesMessage;
-use skep_model::buildkit::upload::upload_client::UploadClient;
 use skep_model::with_causes;
 use tokio::sync::{mpsc, watch};
 use tokio_util::task::AbortOnDropHandle;

@@ -27,10 +27,10 @@ use hyper::HeaderMap;
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use hyper_util::service::TowerToHyperService;
+use skep_buildkit_protocol::control_server::ControlServer;
+use skep_buildkit_protocol::frontend::llb_bridge_server::LlbBridgeServer;
 use skep_engine::{BuildCache, Engine, EngineError};
 use skep_model::Timestamp;
-use skep_model::buildkit::control_server::ControlServer;
-use skep_model::buildkit::frontend::llb_bridge_server::LlbBridgeServer;
 use tonic::service::Routes;
 
 pub use context_dir::ContextDir;
@@ -41,7 +41,7 @@ pub use request::{HOST_NETWORK, allows_host_network, extra_hosts};
 use directories::ContextCache;
 use job::Jobs;
 use session::{KEEPALIVE_INTERVAL, Sessions, WINDOW_LEN};
-use skep_model::buildkit::SolveRequest;
+use skep_buildkit_protocol::SolveRequest;
 use tonic::Status;
 
 /// The maximum size of a gRPC message. All build arguments and labels must fit into one.

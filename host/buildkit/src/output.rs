@@ -8,12 +8,12 @@ use std::path::{Path, PathBuf};
 
 use hyper::http::uri::PathAndQuery;
 use skep_builder::{BuildSession as _, join_variants};
+use skep_buildkit_protocol::session::packet::Type;
+use skep_buildkit_protocol::session::{Packet, Stat};
+use skep_buildkit_protocol::upload::BytesMessage;
+use skep_buildkit_protocol::{Exporter, SolveRequest};
 use skep_images::archive::ImageToSave;
 use skep_images::store::Image;
-use skep_model::buildkit::session::packet::Type;
-use skep_model::buildkit::session::{Packet, Stat};
-use skep_model::buildkit::upload::BytesMessage;
-use skep_model::buildkit::{Exporter, SolveRequest};
 use skep_model::with_causes;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;

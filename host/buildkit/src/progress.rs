@@ -7,8 +7,8 @@ use std::time::SystemTime;
 
 use sha2::{Digest as _, Sha256};
 use skep_builder::{BuildEvent, BuildStep};
+use skep_buildkit_protocol::{StatusResponse, Timestamp, Vertex, VertexLog, VertexStatus};
 use skep_log_drivers::Stream as LogSource;
-use skep_model::buildkit::{StatusResponse, Timestamp, Vertex, VertexLog, VertexStatus};
 use tokio::sync::watch;
 
 /// The maximum output of one step in bytes. The rest is dropped.

@@ -5,12 +5,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use skep_model::grpc::Assignments;
 use skep_model::volume::{PublishState, PublishStatus, VolumeAssignment, VolumeInfo};
 use skep_model::{
     ConfigId, NodeId, Object, ObjectKey, SecretId, Task, TaskId, TaskState, Timestamp, Volume, VolumeId, encoding,
 };
 use skep_raft_store::{Commit, Tables};
+use skep_rpc::grpc::Assignments;
 
 /// Approximate maximum size of one message in bytes.
 const PART_LEN: usize = 512 << 10;

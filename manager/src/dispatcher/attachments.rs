@@ -5,12 +5,12 @@ use std::convert::Infallible;
 use std::time::SystemTime;
 
 use skep_model::attachment::PER_NODE_MAX;
-use skep_model::grpc::{AttachmentReply, AttachmentRequests};
 use skep_model::{
     AttachmentGrant, AttachmentId, AttachmentRequest, Meta, Network, NetworkAttachment, NodeId, ObjectKey, Timestamp,
     encoding,
 };
 use skep_raft_store::{Store, Tables, Transaction, UpdateError};
+use skep_rpc::grpc::{AttachmentReply, AttachmentRequests};
 use tonic::Status;
 
 use crate::allocator::{self, AddressAllocator};

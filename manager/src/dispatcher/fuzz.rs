@@ -62,7 +62,7 @@ fn check_description(bytes: &[u8]) {
 
 /// Asserts that a report changes only the sender's own tasks, and that no task returns to an
 /// earlier state.
-fn check_statuses(batch: skep_model::grpc::StatusBatch) {
+fn check_statuses(batch: skep_rpc::grpc::StatusBatch) {
     let Ok(statuses) = statuses::read(batch) else { return };
     let mut tables = SWARM.clone();
     tables.apply_for_test(2, statuses::write(&tables, SENDER, statuses)).unwrap();
@@ -74,7 +74,7 @@ fn check_statuses(batch: skep_model::grpc::StatusBatch) {
 
 /// Asserts that no two containers get the same address, and that the sender gets at most
 /// [`PER_NODE_MAX`] attachments.
-fn check_attachments(requests: &skep_model::grpc::AttachmentRequests) {
+fn check_attachments(requests: &skep_rpc::grpc::AttachmentRequests) {
     let Ok((requests, released)) = attachments::read(requests) else { return };
     let mut tables = SWARM.clone();
     let (transaction, answers) = attachments::plan(&tables, SENDER, &requests, &released, true, NOW);

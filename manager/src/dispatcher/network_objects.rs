@@ -17,9 +17,10 @@ use skep_model::overlay::{
 use skep_model::port::PortConfig;
 use skep_model::{
     Network, NetworkAttachment, NetworkId, Node, NodeId, NodeState, Object, ObjectKey, Service, Task, TaskState,
-    encoding, grpc,
+    encoding,
 };
 use skep_raft_store::{Change, Commit, Tables};
+use skep_rpc::grpc;
 
 use crate::allocator;
 

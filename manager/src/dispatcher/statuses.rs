@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use skep_model::grpc::{StatusBatch, TaskStatusUpdate};
 use skep_model::port::PortConfig;
 use skep_model::task::PortStatus;
 use skep_model::{NodeId, Task, TaskId, TaskState, TaskStatus, Timestamp, encoding};
 use skep_raft_store::{Store, Tables, Transaction};
+use skep_rpc::grpc::{StatusBatch, TaskStatusUpdate};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;

@@ -6,8 +6,8 @@ const BUILDKIT: [&str; 6] =
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     for (files, sources, output) in [
-        (&["swarm.proto"][..], "cluster/model/proto", "cluster/model/generated"),
-        (&BUILDKIT[..], "cluster/model/proto/buildkit", "cluster/model/generated"),
+        (&["swarm.proto"][..], "cluster/rpc/proto", "cluster/rpc/generated"),
+        (&BUILDKIT[..], "host/buildkit-protocol/proto", "host/buildkit-protocol/generated"),
         (&["csi.proto"][..], "cluster/csi/proto", "cluster/csi/generated"),
     ] {
         let descriptors = protox::compile(files, [sources])?;

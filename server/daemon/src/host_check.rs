@@ -8,7 +8,8 @@ use nix::sys::statvfs::statvfs;
 use skep_config::Roots;
 use skep_host_net::nfnetlink::PacketFilter;
 use skep_host_net::port_use::{is_in_use, port_owner};
-use skep_membership::{BULK_PORT, CONTROL_PORT, DATA_PATH_PORT};
+use skep_membership::{CONTROL_PORT, DATA_PATH_PORT};
+use skep_transport::BULK_PORT;
 
 use crate::uninstall::daemon_pid;
 

@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use skep_chaos_tests::TestCluster;
 use skep_manager::transport::{Channels, channel};
-use skep_model::grpc::node_ca_client::NodeCaClient;
-use skep_model::grpc::{CertificateRequest, Heartbeat, Hello, ManagerMessage, WorkerMessage, worker_message};
-use skep_model::{NodeDescription, encoding, session};
+use skep_model::{NodeDescription, encoding};
 use skep_pki::{PendingIdentity, TlsIdentity, pinned_client_config};
+use skep_rpc::grpc::node_ca_client::NodeCaClient;
+use skep_rpc::grpc::{CertificateRequest, Heartbeat, Hello, ManagerMessage, WorkerMessage, worker_message};
+use skep_rpc::session;
 use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
 

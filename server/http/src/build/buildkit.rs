@@ -12,7 +12,7 @@ use base64::prelude::BASE64_STANDARD;
 use hyper::upgrade::OnUpgrade;
 use skep_api_types::progress::{Aux, Progress};
 use skep_buildkit::{HOST_NETWORK, Output};
-use skep_model::buildkit::{Exporter, SolveRequest, SolveResponse, StatusResponse};
+use skep_buildkit_protocol::{Exporter, SolveRequest, SolveResponse, StatusResponse};
 use tokio::sync::mpsc;
 use tonic::Status;
 use tonic_prost::prost::Message as _;

@@ -7,8 +7,9 @@ use futures::StreamExt as _;
 use skep_api_types::progress::{Progress, ProgressDetail};
 use skep_images::normalize;
 use skep_manager::choose_sources;
-use skep_membership::{ActiveNode, FetchImageRequest};
+use skep_membership::ActiveNode;
 use skep_model::{Node, NodeState};
+use skep_transport::FetchImageRequest;
 use tokio::sync::mpsc;
 
 use super::super::stream::progress_response;

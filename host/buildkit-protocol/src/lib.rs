@@ -1,4 +1,4 @@
-//! The gRPC services of `BuildKit`, generated from `proto/buildkit`.
+//! The gRPC services of `BuildKit`, generated from the files in `proto`.
 //!
 //! The field numbers are those of `BuildKit`. Calls and fields that Skep does not support are
 //! omitted.

@@ -9,9 +9,9 @@ use std::time::Duration;
 use rustls::pki_types::UnixTime;
 use skep_manager::transport::{Channels, channel};
 use skep_model::NodeRole;
-use skep_model::grpc::node_ca_client::NodeCaClient;
-use skep_model::grpc::{CertificateRequest, RootCertificateRequest};
 use skep_pki::{CaDigest, JoinToken, NodeIdentity, PendingIdentity, pinned_client_config};
+use skep_rpc::grpc::node_ca_client::NodeCaClient;
+use skep_rpc::grpc::{CertificateRequest, RootCertificateRequest};
 use tonic::Code;
 
 use super::{CONTROL_PORT, SwarmError, failed};

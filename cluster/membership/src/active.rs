@@ -13,10 +13,10 @@ use skep_manager::control::Command;
 use skep_manager::transport::Channels;
 use skep_manager::{Manager, ManagerConfig};
 use skep_model::node::{DataPath, TlsInfo};
-use skep_model::session::Connection;
 use skep_model::{NodeDescription, NodeId, NodeRole, SecretBytes};
 use skep_overlay_net::Overlay;
 use skep_pki::{CaDigest, NodeIdentity, TlsIdentity};
+use skep_rpc::session::Connection;
 use skep_worker::{
     Agent, AgentConfig, AgentEvent, ClusterVolumeMounter, ConnectFuture, ManagerConnector, NetworkAttachments,
     SwarmNetworks,
@@ -30,7 +30,7 @@ use super::autolock_keys::AutolockKeys;
 use super::events::EventLog;
 use super::state::NodeStateFile;
 use super::{BULK_PORT, Swarm, admission, cluster_ports};
-use crate::bulk::BulkEndpoint;
+use skep_transport::BulkEndpoint;
 
 const EVENT_QUEUE_LEN: usize = 16;
 const DEMOTE_TIMEOUT: Duration = Duration::from_secs(5);

@@ -13,7 +13,7 @@ impl ActiveNode {
     /// Returns whether this node is a manager that is not in the Raft group yet, or has lost its
     /// Raft data. In both cases, this node can only work as a manager after the other managers have
     /// added it to the group.
-    pub(in crate::membership) fn must_join_raft(&self) -> bool {
+    pub(crate) fn must_join_raft(&self) -> bool {
         self.is_manager() && !(self.state().in_raft && self.raft_dir().exists())
     }
 
@@ -28,7 +28,7 @@ impl ActiveNode {
 
     /// Starts the manager if the certificate has the manager role. Joins the Raft group if
     /// necessary.
-    pub(in crate::membership) async fn ensure_manager(&self) -> anyhow::Result<()> {
+    pub(crate) async fn ensure_manager(&self) -> anyhow::Result<()> {
         if self.tls.peer().role() != NodeRole::Manager || self.manager().is_some() {
             return Ok(());
         }

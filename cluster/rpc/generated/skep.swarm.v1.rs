@@ -28,7 +28,7 @@ pub struct IssuedCertificate {
     pub data_path_port: u32,
 }
 /// Messages of a worker's session with the leader. Sessions do not use gRPC but a simpler protocol,
-/// `skep_model::session`, because a leader can have thousands of them.
+/// `skep_rpc::session`, because a leader can have thousands of them.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct WorkerMessage {
     #[prost(oneof = "worker_message::Kind", tags = "1, 2, 3, 4, 5, 6, 7, 8")]

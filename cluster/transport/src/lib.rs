@@ -9,6 +9,8 @@
 //! Only managers may make the requests in this file. Requests for images have their own protocol,
 //! see [`images`].
 
+#![warn(clippy::disallowed_methods)]
+
 mod copies;
 mod distribution;
 mod images;
@@ -148,7 +150,7 @@ impl std::fmt::Debug for BulkEndpoint {
 
 impl BulkEndpoint {
     /// Listens on `addr` and serves requests in the background.
-    pub(crate) fn listen(addr: SocketAddr, tls: Arc<TlsIdentity>, engine: Arc<Engine>) -> anyhow::Result<Self> {
+    pub fn listen(addr: SocketAddr, tls: Arc<TlsIdentity>, engine: Arc<Engine>) -> anyhow::Result<Self> {
         let config = QuicServerConfig::try_from(tls.members_server_config(&[ALPN, images::ALPN])?)?;
         let mut config = ServerConfig::with_crypto(Arc::new(config));
         config.transport_config(transport());
@@ -172,7 +174,7 @@ impl BulkEndpoint {
     /// received snapshots to the store, and looks up in the store which nodes are managers.
     ///
     /// Also starts or stops copying the images of services to this node.
-    pub(crate) fn set_store(&self, store: Option<Store>) {
+    pub fn set_store(&self, store: Option<Store>) {
         let applied = store.as_ref().map(Store::applied);
         *self.store.lock().expect("no thread panics while holding the lock") = store;
         let copying = applied.map(|applied| AbortOnDropHandle::new(tokio::spawn(self.clone().copy_images(applied))));
@@ -181,12 +183,12 @@ impl BulkEndpoint {
 
     /// Sets the IDs of the managers, so that the endpoint accepts their requests. Only a worker
     /// uses this list: a manager reads the IDs from its store.
-    pub(crate) fn set_managers(&self, managers: BTreeSet<NodeId>) {
+    pub fn set_managers(&self, managers: BTreeSet<NodeId>) {
         *self.managers.lock().expect("no thread panics while holding the lock") = managers;
     }
 
     /// Sets the control addresses of the managers. This node asks them which nodes have an image.
-    pub(crate) fn set_manager_addrs(&self, addrs: Vec<String>) {
+    pub fn set_manager_addrs(&self, addrs: Vec<String>) {
         *self.manager_addrs.lock().expect("no thread panics while holding the lock") = addrs;
     }
 
@@ -208,7 +210,7 @@ impl BulkEndpoint {
     }
 
     /// Closes all connections and releases the port, even if clones of the endpoint still exist.
-    pub(crate) async fn close(&self) {
+    pub async fn close(&self) {
         self.endpoint.close(0u32.into(), b"the node is shutting down");
         // Ignore a timeout: a peer that has not acknowledged the close drops the connection after
         // its own idle timeout.
