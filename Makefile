@@ -9,7 +9,9 @@ STATIC := LIBSECCOMP_LINK_TYPE=static LIBSECCOMP_LIB_PATH="$$(scripts/libdir)" \
 
 PROTO := $(wildcard cluster/rpc/proto/*.proto host/buildkit-protocol/proto/*.proto cluster/csi/proto/*.proto)
 
-PROFILE = release
+PROFILE = quick
+FEATURES = $(if $(filter release,$(PROFILE)),cloud-logs)
+BINARY = target/$(PROFILE)/skep
 SEED ?= 1
 SECONDS ?= 60
 
@@ -18,18 +20,18 @@ SECONDS ?= 60
 help: ## List the targets
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 14
 
-build: ## Build the static release binary: target/release/skep
+build: ## Build a static binary: target/quick/skep, or with PROFILE=release the one that is shipped
 	@scripts/bootstrap build
-	$(STATIC) cargo build --profile $(PROFILE) --locked --target $(TARGET) --package skep
-	@mkdir -p target/release && cp --force target/$(TARGET)/$(PROFILE)/skep target/release/skep
-	@ls -l target/release/skep
+	$(STATIC) cargo build --profile $(PROFILE) --locked --target $(TARGET) --package skep --features '$(FEATURES)'
+	@mkdir -p $(dir $(BINARY)) && cp --force target/$(TARGET)/$(PROFILE)/skep $(BINARY)
+	@ls -l $(BINARY)
 
 install: $(if $(SKEP_BIN),,build) ## Install Skep on this host, or update it, and start its daemon
-	scripts/as-root $(abspath $(or $(SKEP_BIN),target/release/skep)) setup
+	scripts/as-root $(abspath $(or $(SKEP_BIN),$(BINARY))) setup
 
-packages: ## Build an archive and packages with a fully optimized binary: target/dist
+packages: ## Build an archive and packages with the release binary: target/dist
 	@scripts/bootstrap dist
-	$(MAKE) build PROFILE=optimized
+	$(MAKE) build PROFILE=release
 	SKEP_BIN= scripts/dist pack
 
 dist: ## Build and sign a release: make dist SKEP_SIGNING_KEY=FILE RELEASE_URL=URL
@@ -40,7 +42,7 @@ dist: ## Build and sign a release: make dist SKEP_SIGNING_KEY=FILE RELEASE_URL=U
 
 try-readme: $(if $(SKEP_BIN),,build) ## Run the README's commands on fresh Debian hosts
 	@scripts/bootstrap try-readme
-	@scripts/as-root scripts/try-readme $(abspath $(or $(SKEP_BIN),target/release/skep))
+	@scripts/as-root scripts/try-readme $(abspath $(or $(SKEP_BIN),$(BINARY)))
 
 demo: ## Show three nodes, a service, an update and a lost leader on this machine
 ifndef SKEP_BIN
@@ -51,14 +53,13 @@ endif
 
 test: ## Run all tests (system tests require root)
 	@scripts/bootstrap test
-	cargo build --locked --workspace --all-targets
-	@# System tests mostly wait, so two of them run per processor.
-	@SKEP_BENCH_TINY=1 RUST_TEST_THREADS=$$((2 * $$(nproc))) BOLERO_RANDOM_SEED=1 scripts/as-root cargo test --locked --workspace --all-targets --no-fail-fast
+	cargo build --locked --workspace --all-targets --all-features
+	@scripts/test
 
 soak: ## Run randomized tests for several hours: make soak SEED=1000
 	@scripts/bootstrap test
-	SKEP_TEST_SEED=$(SEED) SKEP_TEST_RUNS=500 cargo test --locked --profile optimized --workspace --lib --test power_loss power_cut
-	cargo run --locked --profile optimized --package skep-simulation -- --seed $(SEED) --count 100000
+	SKEP_TEST_SEED=$(SEED) SKEP_TEST_RUNS=500 cargo test --locked --release --workspace --lib --test power_loss power_cut
+	cargo run --locked --release --package skep-simulation -- --seed $(SEED) --count 100000
 
 fuzz: ## Search for inputs that break parsers: make fuzz SECONDS=60 (per target)
 	@scripts/bootstrap fuzz
@@ -79,12 +80,12 @@ dependencies: ## Check licences, duplicate versions and security advisories of d
 	@scripts/check-dependencies
 
 lint: format dependencies ## Check format and lints, warnings as errors
-	cargo clippy --locked --workspace --all-targets -- -D warnings
+	cargo clippy --locked --workspace --all-targets --all-features -- -D warnings
 
 bench: ## Run the benchmarks (see docs/PERFORMANCE.md)
 	@scripts/bootstrap bench
-	cargo bench --locked --profile optimized --package skep-scheduler --package skep-overlay-net --bench place --bench many_services
-	$(MAKE) build PROFILE=optimized
+	cargo bench --locked --package skep-scheduler --package skep-overlay-net --bench place --bench many_services
+	$(MAKE) build PROFILE=release
 	cargo build --locked --release --package skep-chaos-tests
 	@SKEP_BIN=$(CURDIR)/target/release/skep scripts/as-root target/release/bench
 

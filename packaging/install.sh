@@ -63,16 +63,24 @@ main() {
         command -v sudo >/dev/null || fail "run this as root"
         sudo=sudo
     fi
-    case ${1:-} in
-        --uninstall)
-            uninstall
-            return
-            ;;
-        --from)
-            from=${2:?needs a directory or URL}
-            shift 2
-            ;;
-    esac
+    # Moves the options for "skep setup" to the end, one by one, and takes the others out.
+    left=$#
+    while [ "$left" -gt 0 ]; do
+        case $1 in
+            --uninstall)
+                uninstall
+                return
+                ;;
+            --from)
+                from=${2:?needs a directory or URL}
+                shift
+                left=$((left - 1))
+                ;;
+            *) set -- "$@" "$1" ;;
+        esac
+        shift
+        left=$((left - 1))
+    done
     [ "$(uname -s)" = Linux ] || fail "Skep needs Linux"
     case $from in
         http://* | https://*) ;;

@@ -27,10 +27,13 @@ pub fn has_aes_instructions() -> bool {
     has_flag("aes") && (has_flag("pclmulqdq") || has_flag("pmull"))
 }
 
-/// Prints that a test is skipped, with the reason. The test harness does not capture this output.
+/// Prints that a test is skipped, with the reason. The test harness does not capture this output,
+/// and `scripts/test` lists it at the end.
 pub fn skip(reason: &str) {
+    let thread = std::thread::current();
+    let line = format!("SKIPPED {}: {}\n", thread.name().unwrap_or("unknown"), reason.trim().replace('\n', " "));
     // Ignore errors: standard error may be closed.
-    let _ = writeln!(std::io::stderr(), "SKIPPED: {reason}");
+    let _ = std::io::stderr().write_all(line.as_bytes());
 }
 
 /// A lock that tests hold while they run: for writing if a test must run alone, otherwise for
@@ -68,7 +71,7 @@ macro_rules! require_root {
     };
     (@ $alone:expr) => {
         if !$crate::is_root() {
-            return $crate::skip("this test creates namespaces and containers and needs root");
+            return $crate::skip("namespaces and containers need root");
         }
         let _running = $crate::start_test($alone);
     };

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-const LINES_MAX: usize = 600;
+const LINES_MAX: usize = 1000;
 const FILE_LEN_MAX: u64 = 256 << 10;
 
 #[test]

@@ -37,6 +37,9 @@ pub(crate) struct ConnectionArgs {
     /// DOCKER_CONTEXT]
     #[arg(short, long, value_name = "NAME")]
     context: Option<String>,
+    /// Run the command on this node of the cluster, through the manager that the client connects to
+    #[arg(long, value_name = "NODE")]
+    pub(crate) node: Option<String>,
     /// Location of client config files [env: DOCKER_CONFIG] [default: ~/.docker]
     #[arg(long, value_name = "DIR")]
     pub(crate) config: Option<PathBuf>,
@@ -119,20 +122,23 @@ impl ConnectionArgs {
 /// A client that opens a new connection for each request.
 pub(crate) struct Client {
     endpoint: DaemonEndpoint,
+    /// The node to which the daemon forwards all requests.
+    node: Option<String>,
 }
 
 impl Client {
     pub(crate) fn new(target: &ConnectionArgs) -> anyhow::Result<Self> {
-        Ok(Self { endpoint: target.endpoint()? })
+        Ok(Self { endpoint: target.endpoint()?, node: target.node.clone() })
     }
 
-    /// Returns the path of the daemon's Unix socket, or `None` if it is reached over TCP or SSH.
+    /// Returns the path of the daemon's Unix socket, or `None` if it is reached in another way.
     pub(crate) fn socket(&self) -> Option<&Path> {
-        self.endpoint.socket()
+        self.endpoint.socket().filter(|_| self.node.is_none())
     }
 
     /// Opens a raw connection to the daemon.
     pub(crate) async fn dial(&self) -> anyhow::Result<Box<dyn DaemonStream>> {
+        anyhow::ensure!(self.node.is_none(), "this command cannot be used with --node");
         self.endpoint.connect().await
     }
 
@@ -182,7 +188,9 @@ impl Client {
     }
 
     async fn try_send(&self, request: Builder, path: &str, body: Body) -> anyhow::Result<Response<Incoming>> {
-        let request = request.uri(format!("{API_PREFIX}{path}")).header("host", "skep").body(body)?;
+        // Unlike a header, this path cannot be ignored by a daemon that does not know it.
+        let proxy = self.node.as_ref().map(|node| format!("/skep/v1/nodes/{}/proxy", escape(node))).unwrap_or_default();
+        let request = request.uri(format!("{proxy}{API_PREFIX}{path}")).header("host", "skep").body(body)?;
         let exchanged = async { exchange(TokioIo::new(self.endpoint.connect().await?), request).await };
         let exchanged = exchanged.await;
         if let Err(error) = &exchanged

@@ -223,7 +223,7 @@ fn contents(tls: &TlsFiles) -> anyhow::Result<Vec<(String, Vec<u8>)>> {
 
 /// Returns the name that Docker gives to the directory of a context.
 fn digest(name: &str) -> String {
-    format!("{:x}", Sha256::digest(name))
+    Sha256::digest(name).iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// Checks whether a context can be created with this name.

@@ -141,7 +141,7 @@ struct ObservedServiceState {
 }
 
 async fn observe(client: &Client, service: &str, options: &WaitArgs) -> anyhow::Result<ObservedServiceState> {
-    let found: Service = client.get(&format!("/services/{service}")).await?;
+    let found: Service = client.get(&format!("/services/{service}?status=true")).await?;
     let tasks: Vec<Task> = client.get(&format!("/tasks?{}", Filters::single("service", service).query())).await?;
     Ok(assess(service, &found, &tasks.iter().collect::<Vec<_>>(), options))
 }
@@ -164,9 +164,11 @@ fn assess(name: &str, service: &Service, tasks: &[&Task], options: &WaitArgs) ->
     let current: Vec<&Task> = live.iter().copied().filter(is_current).collect();
     let runs = |task: &&&Task| task.status.state == TaskState::Running && !is_lost(task);
     let running = current.iter().filter(runs).count() as u64;
-    let desired = match service.spec.mode {
-        ServiceMode::Replicated { replicas } => replicas,
-        ServiceMode::Global | ServiceMode::ReplicatedJob { .. } | ServiceMode::GlobalJob => live.len() as u64,
+    let all_current: Vec<&Task> = tasks.iter().copied().filter(is_current).collect();
+    let finished = finished(spec, &all_current);
+    let desired = match (&service.spec.mode, &service.service_status) {
+        (ServiceMode::Replicated { replicas }, _) => *replicas,
+        (_, status) => status.as_ref().map_or(0, |status| status.desired_tasks).max(live.len() as u64) + finished,
     };
     let update = service.update_status.clone().unwrap_or_default();
     let failure = match update.state {
@@ -177,9 +179,7 @@ fn assess(name: &str, service: &Service, tasks: &[&Task], options: &WaitArgs) ->
         _ => None,
     };
     let is_updating = update.state.is_some_and(UpdateState::is_in_progress);
-    let all_current: Vec<&Task> = tasks.iter().copied().filter(is_current).collect();
     let failed: Vec<&Task> = all_current.iter().copied().filter(has_failed).collect();
-    let finished = finished(spec, &all_current);
     let has_given_up = !is_updating && live.len() as u64 + finished < desired && !may_restart(spec, &failed);
     let incomplete_reason = match failed.last() {
         Some(task) if has_given_up => {
@@ -223,9 +223,10 @@ fn finished(spec: &TaskSpec, current: &[&Task]) -> u64 {
     if condition(spec) == RestartCondition::Any {
         return 0;
     }
-    let live: BTreeSet<u64> = current.iter().filter(|task| should_run(task)).map(|task| task.slot).collect();
-    let complete = current.iter().filter(|task| task.status.state == TaskState::Complete);
-    let slots: BTreeSet<u64> = complete.map(|task| task.slot).collect();
+    // The tasks of a global service have no slot number, and differ by their node.
+    let slot = |task: &&Task| (task.slot, Some(task.node_id.clone()).filter(|_| task.slot == 0));
+    let live: BTreeSet<_> = current.iter().filter(|task| should_run(task)).map(slot).collect();
+    let slots: BTreeSet<_> = current.iter().filter(|task| task.status.state == TaskState::Complete).map(slot).collect();
     slots.difference(&live).count() as u64
 }
 

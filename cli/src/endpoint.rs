@@ -145,6 +145,7 @@ impl TlsFiles {
     }
 
     fn config(&self) -> anyhow::Result<ClientConfig> {
+        #[allow(deprecated, reason = "the provider with post-quantum algorithms needs the C library AWS-LC")]
         let provider = Arc::new(ring::default_provider());
         let builder = ClientConfig::builder_with_provider(provider.clone()).with_safe_default_protocol_versions()?;
         let builder = if self.skip_verify {

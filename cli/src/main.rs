@@ -158,8 +158,22 @@ enum Command {
         /// Shell to generate the script for
         shell: clap_complete::Shell,
     },
+    /// Print the highest cluster version that this binary supports
+    #[command(hide = true)]
+    ClusterVersion,
     #[command(external_subcommand)]
     Plugin(Vec<OsString>),
+}
+
+impl Command {
+    /// Returns whether the command works on the client's host, and not only through the daemon.
+    fn uses_this_host(&self) -> bool {
+        use Command::*;
+        matches!(
+            self,
+            Audit(_) | Check | ClusterVersion | Daemon(_) | Demo | Plugin(_) | Setup(_) | Uninstall(_) | Upgrade(_)
+        )
+    }
 }
 
 fn main() -> ExitCode {
@@ -183,6 +197,12 @@ fn main() -> ExitCode {
         credentials::DockerCliConfig::set_dir(dir);
     }
     let result = match cli.command {
+        command if cli.target.node.is_some() && command.uses_this_host() => {
+            Err(anyhow::anyhow!("this command cannot be used with --node: run it on that host"))
+        }
+        Command::ClusterVersion => {
+            output::print_line(&skep_daemon::supported_version().to_string()).map(|()| ExitCode::SUCCESS)
+        }
         // With `daemon`, --host is the address to listen on.
         Command::Daemon(args) => run_daemon(*args, cli.target.host),
         Command::Context(command) => cli
@@ -299,6 +319,7 @@ async fn dispatch(client: &client::Client, command: Command) -> anyhow::Result<E
         Command::Container(command) => return container::run_group(client, command).await,
         Command::Daemon(_)
         | Command::Check
+        | Command::ClusterVersion
         | Command::Setup(_)
         | Command::Context(_)
         | Command::Demo
@@ -358,7 +379,7 @@ mod tests {
     #[test]
     fn all_commands_are_in_the_compatibility_table() {
         let page = include_str!("../../docs/COMPATIBILITY.md");
-        for group in Cli::command().get_subcommands() {
+        for group in Cli::command().get_subcommands().filter(|command| !command.is_hide_set()) {
             let subcommands = group.get_subcommands().filter(|command| !command.is_hide_set());
             let names = subcommands.map(|command| format!("{group} {command}"));
             for name in names.chain((!group.has_subcommands()).then(|| group.to_string())) {

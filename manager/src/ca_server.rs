@@ -5,7 +5,7 @@ mod fuzz;
 
 use std::time::SystemTime;
 
-use skep_model::{Availability, NodeId, NodeRole};
+use skep_model::{Availability, ClusterVersion, NodeId, NodeRole};
 use skep_pki::{JoinToken, PeerIdentity, RootAuthority, Subject};
 use skep_raft_store::Tables;
 use skep_rpc::grpc::{CertificateRequest, IssuedCertificate};
@@ -46,13 +46,18 @@ pub(crate) fn decide(
         .availability
         .parse()
         .map_err(|error: skep_model::node::ParseAvailabilityError| Status::invalid_argument(error.to_string()))?;
+    let supported = ClusterVersion(request.cluster_version);
+    cluster.version.admit(supported).map_err(|error| Status::invalid_argument(error.to_string()))?;
     let id = NodeId::random();
     let subject = Subject { node: id, role, cluster: cluster.id };
     // Sign a trial certificate to validate the signing request. Otherwise, an invalid request would
     // add a node that can never connect. The real certificate is signed later: it records the
     // current Raft log index, and the node must already be stored at that index.
     sign(request, subject, tables, now)?;
-    Ok(CertificateDecision::Admit { command: Box::new(Command::AdmitNode { id, role, availability }), subject })
+    Ok(CertificateDecision::Admit {
+        command: Box::new(Command::AdmitNode { id, role, availability, supported }),
+        subject,
+    })
 }
 
 fn role_of_token(text: &str, tables: &Tables) -> Result<NodeRole, Status> {

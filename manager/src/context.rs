@@ -145,7 +145,7 @@ impl ManagerContext {
     }
 
     /// Returns the Raft ids of the members that the leader can reach. Falls back to all members if
-    /// the leader is unknown, does not answer, or does not report this information.
+    /// the leader is unknown or does not answer.
     pub(crate) async fn reachable(&self) -> BTreeSet<u64> {
         let leadership = self.store.leadership().borrow().clone();
         let reachable = match &leadership.leader_addr {
@@ -154,8 +154,7 @@ impl ManagerContext {
             None => Vec::new(),
         };
         if reachable.is_empty() {
-            // The leader is unknown, did not answer, or runs an earlier version that does not
-            // report reachable members. Treat all members as reachable.
+            // The leader is unknown or did not answer. Treat all members as reachable.
             return self.store.members().into_iter().map(|(id, _)| id).collect();
         }
         reachable.into_iter().collect()

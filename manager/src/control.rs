@@ -1,25 +1,27 @@
 //! Executes the commands of clients: validates them and changes the cluster state on the leader.
 
 mod cluster;
-mod execute;
 #[cfg(test)]
 mod fuzz;
+pub(crate) mod managers;
 pub(crate) mod network;
-mod node;
+pub(crate) mod node;
 mod payload;
 mod request;
 mod service;
 mod volume;
 
+use skep_model::node::RemovalRequest;
+use skep_model::units::Nanos;
 use skep_model::{
-    Availability, ClusterSpec, ConfigId, ConfigSpec, Extensible, Meta, NetworkId, NetworkSpec, NodeId, NodeRole,
-    NodeSpec, SecretBytes, SecretId, SecretSpec, ServiceId, ServiceSpec, VolumeId, VolumeSpec,
+    Availability, ClusterSpec, ClusterVersion, ConfigId, ConfigSpec, Extensible, Meta, NetworkId, NetworkSpec, Node,
+    NodeId, NodeRole, NodeSpec, SecretBytes, SecretId, SecretSpec, ServiceId, ServiceSpec, Timestamp, VolumeId,
+    VolumeSpec,
 };
-use skep_raft_store::{ProposeError, TransactionError, UpdateError};
+use skep_raft_store::{ProposeError, Store, Tables, Transaction, TransactionError, UpdateError};
 
-#[cfg(test)]
-pub(crate) use execute::change;
-pub(crate) use execute::execute;
+use crate::quorum::{self, Quorum};
+
 pub use network::PREDEFINED as PREDEFINED_NETWORKS;
 pub(crate) use payload::check_rollback;
 pub(crate) use request::{RequestId, outcome_after_retry};
@@ -35,7 +37,6 @@ pub enum Command {
         rotate_unlock_key: bool,
         /// The private key of the root certificate in `spec.ca.signing_ca_cert`. Empty unless the
         /// update sets a new root certificate.
-        #[added]
         root_key: SecretBytes,
     },
     CreateService {
@@ -92,6 +93,8 @@ pub enum Command {
         id: NodeId,
         role: NodeRole,
         availability: Availability,
+        /// The highest cluster version that the node supports.
+        supported: ClusterVersion,
     },
     CreateVolume {
         spec: VolumeSpec,
@@ -104,6 +107,18 @@ pub enum Command {
     RemoveVolume {
         id: VolumeId,
         force: bool,
+    },
+    /// Drains a node, and lets the leader remove it. See [`RemovalRequest`] for the fields.
+    StartNodeRemoval {
+        id: NodeId,
+        force: bool,
+        timeout: Nanos,
+        requested_on: NodeId,
+    },
+    /// Promotes or demotes nodes, so that the cluster has one, three or five managers.
+    BalanceManagers {
+        /// The manager that the user works on, which is not demoted.
+        requested_on: NodeId,
     },
 }
 
@@ -125,6 +140,8 @@ impl Command {
             | Self::UpdateConfig { .. }
             | Self::RemoveService { .. }
             | Self::RemoveNode { .. }
+            | Self::StartNodeRemoval { .. }
+            | Self::BalanceManagers { .. }
             | Self::RemoveSecret { .. }
             | Self::RemoveConfig { .. }
             | Self::RemoveNetwork { .. }
@@ -132,6 +149,80 @@ impl Command {
             | Self::RemoveVolume { .. } => false,
         }
     }
+}
+
+/// Validates a command and writes its change. Returns once the change is applied on this manager.
+/// If the state changes in the meantime, the command is validated again.
+pub(crate) async fn execute(
+    store: &Store,
+    request: RequestId,
+    command: Command,
+    now: Timestamp,
+) -> Result<Outcome, ControlError> {
+    let outcome = quorum::update(store, |tables, quorum| change(tables, quorum, request, command.clone(), now)).await?;
+    if let Command::RemoveNode { id, force } = command {
+        tracing::info!(node = %id, force, "removed a node from the swarm");
+    }
+    Ok(outcome)
+}
+
+/// Returns the transaction for a command, and its outcome.
+pub(crate) fn change(
+    tables: &Tables,
+    quorum: &Quorum,
+    request: RequestId,
+    command: Command,
+    now: Timestamp,
+) -> Result<(Transaction, Outcome), ControlError> {
+    let new = request.object_id();
+    let mut transaction = Transaction::new(now);
+    let tx = &mut transaction;
+    let outcome = match command {
+        Command::UpdateCluster {
+            version,
+            spec,
+            rotate_worker_token,
+            rotate_manager_token,
+            rotate_unlock_key,
+            root_key,
+        } => {
+            let rotate = cluster::KeyRotation {
+                worker: rotate_worker_token,
+                manager: rotate_manager_token,
+                unlock_key: rotate_unlock_key,
+                root_key,
+                now,
+            };
+            cluster::update(tables, tx, version, spec, &rotate)
+        }
+        Command::CreateService { spec } => service::create(tables, tx, ServiceId::from_u128(new), spec),
+        Command::UpdateService { id, version, change } => service::update(tables, tx, id, version, change),
+        Command::RemoveService { id } => service::remove(tables, tx, id),
+        Command::UpdateNode { id, version, spec } => node::update(tables, quorum, tx, id, version, spec),
+        Command::RemoveNode { id, force } => node::remove(tables, tx, id, force),
+        Command::StartNodeRemoval { id, force, timeout, requested_on } => {
+            node::start_removal(tables, tx, id, RemovalRequest { force, started: now, timeout, requested_on })
+        }
+        Command::BalanceManagers { requested_on } => {
+            managers::balance(tables, quorum, tx, requested_on, true);
+            Ok(Outcome::Done)
+        }
+        Command::AdmitNode { id, role, availability, supported } => {
+            node::admit(tables, tx, Node::new(id, NodeSpec { role, availability, ..NodeSpec::default() }), supported)
+        }
+        Command::CreateSecret { spec } => payload::create_secret(tx, SecretId::from_u128(new), spec),
+        Command::UpdateSecret { id, version, spec } => payload::update_secret(tables, tx, id, version, spec),
+        Command::RemoveSecret { id } => payload::remove_secret(tables, tx, id),
+        Command::CreateConfig { spec } => payload::create_config(tx, ConfigId::from_u128(new), spec),
+        Command::UpdateConfig { id, version, spec } => payload::update_config(tables, tx, id, version, spec),
+        Command::RemoveConfig { id } => payload::remove_config(tables, tx, id),
+        Command::CreateNetwork { spec } => network::create(tables, tx, NetworkId::from_u128(new), spec),
+        Command::RemoveNetwork { id } => network::remove(tables, tx, id),
+        Command::CreateVolume { spec } => volume::create(tables, tx, VolumeId::from_u128(new), spec),
+        Command::UpdateVolume { id, version, spec } => volume::update(tables, tx, id, version, spec),
+        Command::RemoveVolume { id, force } => volume::remove(tables, tx, id, force),
+    }?;
+    Ok((transaction, outcome))
 }
 
 #[derive(Clone, Debug, PartialEq, Extensible)]
@@ -236,7 +327,7 @@ impl From<TransactionError> for ControlError {
         let reason = match rejection {
             TransactionError::Stale { .. } => ControlErrorKind::Stale,
             TransactionError::Missing(_) => ControlErrorKind::NotFound,
-            TransactionError::Exists(_) => ControlErrorKind::Conflict,
+            TransactionError::Exists(_) | TransactionError::UpgradeNeeded(_) => ControlErrorKind::Conflict,
             TransactionError::NameTaken { ref name, key } => {
                 let kind = key.kind().to_lowercase();
                 return Self::new(

@@ -36,7 +36,7 @@ use tonic::Status;
 use applied_revisions::AppliedRevisions;
 use assignments::SentAssignments;
 use network_objects::{NetworkObjectChanges, SentObjects};
-use node_description::{DescriptionError, check_keys, read_description};
+use node_description::{check_keys, read_description};
 pub(crate) use statuses::StatusWriter;
 
 use crate::authorization::is_manager;
@@ -365,6 +365,8 @@ impl Dispatcher {
                 .get(id)
                 .ok_or_else(|| Status::permission_denied(format!("node {id} was removed from the swarm")))?;
             let now = change(node);
+            let admitted = tables.cluster().map(|cluster| cluster.version.admit(now.description.cluster_version));
+            admitted.transpose().map_err(|error| reject(id, &error))?;
             if now != **node {
                 check_keys(tables, &now).map_err(|error| reject(id, &error))?;
                 transaction.update(now);
@@ -537,9 +539,9 @@ fn removed(node: NodeId) -> Status {
     Status::not_found(format!("node {node} was removed from the swarm"))
 }
 
-/// Returns the error for an invalid node description. Also logs a warning, because only a faulty or
-/// compromised node sends such a description.
-fn reject(node: NodeId, error: &DescriptionError) -> Status {
+/// Returns the error for an invalid node description. Also logs a warning, because only an outdated,
+/// faulty or compromised node sends such a description.
+fn reject(node: NodeId, error: &dyn std::fmt::Display) -> Status {
     tracing::warn!(%node, %error, "rejected a node's description");
     Status::invalid_argument(error.to_string())
 }

@@ -8,9 +8,10 @@ use skep_raft_store::{Store, Transaction};
 use tokio::sync::broadcast;
 use tokio_util::sync::CancellationToken;
 
+use crate::control::ControlError;
 use crate::dispatcher::Dispatcher;
 use crate::entry_limits::{ACTIONS_PER_ENTRY_MAX, ENTRY_LEN_MAX};
-use crate::{orchestrator, roles, trust, volumes};
+use crate::{cluster_version, node_removal, orchestrator, quorum, roles, trust, volumes};
 
 /// Delay before the orchestrator runs again after the store rejected its plan.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -19,6 +20,8 @@ const ROLE_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Delay between a change of the store and the next check of Raft membership and the root CA. One
 /// check then covers all changes made during the delay.
 const DEBOUNCE: Duration = Duration::from_millis(10);
+/// Interval between plans while nothing changes and nothing is due.
+const IDLE_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// Runs the leader's background work until the `stop` token is cancelled.
 pub(crate) async fn lead(store: Store, dispatcher: Dispatcher, drivers: Drivers, stop: CancellationToken) {
@@ -31,8 +34,8 @@ pub(crate) async fn lead(store: Store, dispatcher: Dispatcher, drivers: Drivers,
     }
 }
 
-/// Removes Raft members that are no longer managers, and completes a rotation of the root CA once
-/// every node has a new certificate.
+/// Removes Raft members that are no longer managers, completes a rotation of the root CA once every
+/// node has a new certificate, removes nodes, and raises the cluster version.
 ///
 /// Every change of the store wakes this loop, and there can be thousands per second. The loop
 /// therefore runs a single check for all changes within [`DEBOUNCE`].
@@ -40,18 +43,28 @@ async fn reconcile_nodes(store: &Store) {
     let mut applied = store.applied();
     loop {
         applied.mark_unchanged();
-        let delay = match (roles::remove_next_member(store).await, trust::complete_ca_rotation(store).await) {
-            (Ok(true), Ok(())) => continue,
-            (Ok(false), Ok(())) => {
-                if applied.changed().await.is_err() {
+        let members = roles::remove_next_member(store).await;
+        let delay = match (members, trust::complete_ca_rotation(store).await, update_nodes(store).await) {
+            (Ok(true), Ok(()), Ok(_)) => continue,
+            (Ok(false), Ok(()), Ok(next_run)) => {
+                if let Ok(Err(_)) = tokio::time::timeout(next_run, applied.changed()).await {
                     return;
                 }
                 DEBOUNCE
             }
-            (Err(_), _) | (_, Err(_)) => ROLE_RETRY_DELAY,
+            _ => ROLE_RETRY_DELAY,
         };
         tokio::time::sleep(delay).await;
     }
+}
+
+/// Takes the next step of a node's removal, and raises the cluster version. Returns the time after
+/// which to do so again even if the store does not change.
+async fn update_nodes(store: &Store) -> Result<Duration, ControlError> {
+    let now = Timestamp::from_system(SystemTime::now());
+    store.update(|tables| Ok::<_, ControlError>((cluster_version::plan(tables, now), ()))).await?;
+    let wakeup = quorum::update(store, |tables, quorum| Ok(node_removal::plan(tables, quorum, now))).await?;
+    Ok(wakeup.time().map_or(IDLE_INTERVAL, |at| at.since(now)))
 }
 
 /// Runs the orchestrator after each change of the store, and at the time that the orchestrator
@@ -76,7 +89,7 @@ async fn orchestrate(store: &Store) {
         if !is_empty {
             continue;
         }
-        let delay = plan.next_run.map_or(Duration::from_secs(3600), |at| at.since(now));
+        let delay = plan.next_run.map_or(IDLE_INTERVAL, |at| at.since(now));
         tokio::select! {
             commit = commits.recv() => {
                 if let Err(broadcast::error::RecvError::Closed) = commit {

@@ -11,6 +11,7 @@ pub mod control;
 
 mod allocator;
 mod ca_server;
+mod cluster_version;
 mod context;
 mod disk_space;
 mod dispatcher;
@@ -20,7 +21,9 @@ mod fixtures;
 mod forwarding;
 mod leader;
 mod no_leader;
+mod node_removal;
 mod orchestrator;
+mod quorum;
 mod raft_transport;
 mod roles;
 mod rpc;

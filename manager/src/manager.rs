@@ -8,7 +8,8 @@ use std::time::{Duration, SystemTime};
 
 use skep_csi::Drivers;
 use skep_model::node::RaftMember;
-use skep_model::{Cluster, Node, NodeId, NodeRole, Timestamp};
+use skep_model::version::NodeTooOld;
+use skep_model::{Cluster, ClusterVersion, Node, NodeId, NodeRole, Timestamp};
 use skep_pki::{KeyLock, Subject, TlsIdentity};
 use skep_raft_store::{DataKey, Disk, OpenError, ProposeError, Store, StoreConfig, Tables, Transaction};
 use skep_rpc::grpc::control_client::ControlClient;
@@ -76,6 +77,8 @@ pub struct ManagerConfig {
     /// Whether `raft_id` already belongs to the Raft group. An empty store then means that the
     /// manager has lost its data.
     pub is_member: bool,
+    /// The highest cluster version that this manager supports.
+    pub supported_version: ClusterVersion,
 }
 
 impl std::fmt::Debug for ManagerConfig {
@@ -120,6 +123,8 @@ pub enum ManagerError {
         cause: std::io::Error,
     },
     #[error(transparent)]
+    TooOld(#[from] NodeTooOld),
+    #[error(transparent)]
     Store(#[from] OpenError),
     #[error(transparent)]
     Key(#[from] skep_raft_store::DataKeyError),
@@ -158,12 +163,17 @@ fn recover(tables: &Tables, node: NodeId, own: &RaftMember) -> Transaction {
 pub struct Manager {
     context: Arc<ManagerContext>,
     raft_id: u64,
+    supported_version: ClusterVersion,
 }
 
 impl std::fmt::Debug for Manager {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Manager").field("raft_id", &self.raft_id).finish_non_exhaustive()
     }
+}
+
+fn check_version(tables: &Tables, supported: ClusterVersion) -> Result<(), NodeTooOld> {
+    tables.cluster().map_or(Ok(()), |cluster| cluster.version.admit(supported))
 }
 
 /// Reads the key of the store in `dir`. Only creates one if there is no database yet.
@@ -206,6 +216,10 @@ impl Manager {
             store.shutdown().await;
             return Err(ManagerError::MissingState);
         }
+        if let Err(error) = check_version(&store.view(), config.supported_version) {
+            store.shutdown().await;
+            return Err(error.into());
+        }
         let manager = Self::run(config, store, channels, raft_transport);
         manager.listen(listener)?;
         Ok(manager)
@@ -231,7 +245,7 @@ impl Manager {
         context.tasks.spawn(snapshots::write_backups(context.store.clone(), context.stop.clone()));
         context.tasks.spawn(context.clone().publish_incarnation());
         context.tasks.spawn(context.clone().step_down_after_recovery());
-        Self { context, raft_id: config.raft_id }
+        Self { context, raft_id: config.raft_id, supported_version: config.supported_version }
     }
 
     /// Serves the connections of other nodes until this manager stops.
@@ -361,7 +375,7 @@ impl Manager {
     }
 
     /// Returns the Raft ids of the managers that the leader can reach. Falls back to all managers
-    /// if the leader is unknown, does not answer, or does not report this information.
+    /// if the leader is unknown or does not answer.
     pub async fn reachable(&self) -> BTreeSet<u64> {
         self.context.reachable().await
     }
@@ -382,13 +396,28 @@ impl Manager {
     /// Waits until this manager has failed, and returns the reason. The caller should then stop the
     /// manager, and may start a new one.
     pub async fn failed(&self) -> String {
-        let mut leadership = self.context.store.leadership();
-        let failed = leadership.wait_for(|now| now.failure.is_some()).await;
-        match failed.map(|now| now.failure.clone()) {
-            Ok(Some(failure)) => failure,
-            // The store was closed without a failure, so there is nothing to report.
-            Ok(None) | Err(_) => std::future::pending().await,
+        let (mut leadership, mut applied) = (self.context.store.leadership(), self.context.store.applied());
+        loop {
+            if let Some(failure) = &leadership.borrow_and_update().failure {
+                return failure.clone();
+            }
+            // A binary that was downgraded may only learn the cluster's version from the log.
+            if let Err(error) = check_version(&self.stale_view(), self.supported_version) {
+                return error.to_string();
+            }
+            tokio::select! {
+                Ok(()) = leadership.changed() => {}
+                Ok(()) = applied.changed() => {}
+                // The store was closed without a failure, so there is nothing to report.
+                else => std::future::pending().await,
+            }
         }
+    }
+
+    /// Returns the id of the node on which this manager runs.
+    #[must_use]
+    pub fn node(&self) -> NodeId {
+        self.context.tls.peer().node()
     }
 
     #[must_use]

@@ -36,7 +36,7 @@ impl Contacts {
             None if has_majority => format!(
                 "This manager hears from no leader, although other managers answer it: {answering}. Run the command on \
                  one of them. If it works there, they cannot connect to {own_addr}: check the firewall, and that this \
-                 host still has that address. A manager with a new address must be removed, and join again."
+                 host still has that address. A manager with a new address must leave with --force and join again. Then remove its old entry."
             ),
             None => format!("{NO_LEADER} Answering: {answering}. Not answering: {silent}."),
         }

@@ -84,6 +84,10 @@ impl TaskChange {
 pub(crate) struct NextWakeup(Option<Timestamp>);
 
 impl NextWakeup {
+    pub(crate) fn time(&self) -> Option<Timestamp> {
+        self.0
+    }
+
     pub(crate) fn request(&mut self, time: Timestamp) {
         self.0 = Some(self.0.map_or(time, |earliest| earliest.min(time)));
     }

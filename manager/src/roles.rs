@@ -80,8 +80,8 @@ async fn release(store: &Store, id: NodeId, raft_id: u64) -> Result<(), ProposeE
 
 #[cfg(test)]
 mod tests {
-    use skep_model::node::{NodeStatus, RaftMember};
-    use skep_model::{Meta, Node, NodeDescription, NodeSpec};
+    use skep_model::Node;
+    use skep_model::node::{RaftMember, testing};
 
     use super::*;
 
@@ -89,16 +89,8 @@ mod tests {
     fn demoted_manager_that_is_down_is_removed_before_those_that_answer() {
         let (mut tables, mut transaction) = (Tables::default(), Transaction::new(Timestamp::NEVER));
         for raft_id in 1..=3 {
-            transaction.create(Node {
-                id: NodeId::from_u128(raft_id.into()),
-                meta: Meta::default(),
-                spec: NodeSpec { role: NodeRole::Worker, ..NodeSpec::default() },
-                description: NodeDescription::default(),
-                status: NodeStatus::default(),
-                raft: Some(RaftMember { raft_id, addr: String::new() }),
-                bulk_port: 0,
-                volume_uses: std::collections::BTreeSet::new(),
-            });
+            let raft = Some(RaftMember { raft_id, addr: String::new() });
+            transaction.create(Node { raft, ..testing::node(raft_id.into()) });
         }
         tables.apply_for_test(1, transaction).unwrap();
         for down in 1..=3 {

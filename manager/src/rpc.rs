@@ -129,8 +129,8 @@ impl Control for GrpcServices {
         let message = request.into_inner();
         let command: Command =
             encoding::decode(&message.body).map_err(|error| Status::invalid_argument(error.to_string()))?;
-        // Managers of earlier versions send no request id, so generate one.
-        let id = RequestId::from_bytes(&message.request_id).unwrap_or_else(RequestId::random);
+        let id =
+            RequestId::from_bytes(&message.request_id).ok_or_else(|| Status::invalid_argument("invalid request id"))?;
         if self.0.dispatcher().is_none() {
             return Err(Status::failed_precondition("this manager is not the leader"));
         }

@@ -57,9 +57,9 @@ impl BenchmarkCluster {
                 hostname: node.to_string(),
                 keys,
                 endpoint: "192.0.2.1:4789".into(),
-                kernel_port: None,
                 addresses: Vec::new(),
                 control_port: None,
+                encryption: skep_model::cluster::OverlayEncryption::WireGuard,
             }));
         }
         let mut addresses = (u32::from(gateway) + 1..).map(Ipv4Addr::from);

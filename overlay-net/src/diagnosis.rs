@@ -117,9 +117,9 @@ mod tests {
             hostname: "n2".into(),
             keys,
             endpoint,
-            kernel_port: None,
             addresses: Vec::new(),
             control_port: None,
+            encryption: skep_model::cluster::OverlayEncryption::WireGuard,
         };
         let objects = [(NetworkObjectKey::Peer(node), NetworkObject::Peer(peer))].into();
         let report = TunnelStatus {

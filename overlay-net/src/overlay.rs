@@ -5,6 +5,7 @@ mod containers;
 mod diagnose;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
 use std::net::IpAddr;
 use std::num::NonZeroU8;
 use std::path::{Path, PathBuf};
@@ -367,7 +368,15 @@ impl Overlay {
 
     async fn reconcile(&self) -> io::Result<()> {
         let mut data_plane = self.data_plane.lock().await;
-        let revision = self.apply(&mut data_plane).await?;
+        let was_set_up = data_plane.is_some();
+        let revision = match self.apply(&mut data_plane).await {
+            // An update can notice the end of the data path process before the audit does.
+            Err(error) if was_set_up && matches!(error.kind(), BrokenPipe | ConnectionReset | UnexpectedEof) => {
+                tracing::warn!(%error, "repairing the overlay networks");
+                self.apply(&mut data_plane).await?
+            }
+            applied => applied?,
+        };
         drop(data_plane);
         self.applied_revision.send_replace(revision);
         Ok(())

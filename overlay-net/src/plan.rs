@@ -255,7 +255,8 @@ pub(crate) fn plan(input: &DataPlaneInputs<'_>) -> DataPlaneConfig {
 fn data_path_state(input: &DataPlaneInputs<'_>, backends: &Backends) -> DataPathState {
     let path_mtu_bytes_max = u16::try_from(input.mtus.overlay_bytes + OVERHEAD_BYTES).unwrap_or(u16::MAX);
     let peers = input.peers().map(|(index, peer, endpoint)| {
-        (index, PeerConfig { node: peer.node, keys: peer.keys.clone(), endpoint, path_mtu_bytes_max })
+        let allows_aes_gcm = peer.encryption == skep_model::cluster::OverlayEncryption::AesGcm;
+        (index, PeerConfig { node: peer.node, keys: peer.keys.clone(), endpoint, path_mtu_bytes_max, allows_aes_gcm })
     });
     // Unencrypted networks also use the tunnel to a peer if the path is too small for VXLAN.
     let remote = input.container_addresses().filter(|(node, ..)| *node != input.own);

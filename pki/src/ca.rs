@@ -300,8 +300,7 @@ impl RootAuthority {
     }
 }
 
-/// First byte of serial numbers that contain a log index. Earlier versions used 16 random bytes as
-/// serial number.
+/// First byte of serial numbers that contain a log index.
 const SERIAL_VERSION: u8 = 1;
 const SERIAL_LEN: usize = 17;
 

@@ -14,7 +14,7 @@ use crate::ca::{Subject, log_index_of};
 pub struct PeerIdentity {
     pub subject: Subject,
     /// Index of the Raft log when the certificate was issued. Log entries with a higher index are
-    /// newer than the certificate. 0 for certificates that were issued by earlier versions of Skep.
+    /// newer than the certificate.
     pub log_index: u64,
     pub not_before: Timestamp,
     pub not_after: Timestamp,

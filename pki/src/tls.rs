@@ -65,6 +65,7 @@ const SIGNATURE_SCHEME: SignatureScheme = SignatureScheme::ECDSA_NISTP256_SHA256
 const NO_TLS12: rustls::Error = rustls::Error::PeerIncompatible(rustls::PeerIncompatible::Tls12NotOffered);
 
 fn provider() -> Arc<CryptoProvider> {
+    #[allow(deprecated, reason = "the provider with post-quantum algorithms needs the C library AWS-LC")]
     Arc::new(rustls::crypto::ring::default_provider())
 }
 

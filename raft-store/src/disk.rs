@@ -149,9 +149,7 @@ impl Disk for SledDisk {
         let db = &self.syncer.db;
         let records = db.open_tree(name).map_err(io_error)?;
         let parts = db.open_tree(format!("{name}-parts")).map_err(io_error)?;
-        let table = SledTable { records, parts, syncer: self.syncer.clone() };
-        table.split_long_records()?;
-        Ok(Arc::new(table))
+        Ok(Arc::new(SledTable { records, parts, syncer: self.syncer.clone() }))
     }
 
     fn sync(&self) -> Syncing {
@@ -306,17 +304,6 @@ impl SledTable {
     fn write(&self, tree: &sled::Tree, key: &[u8], value: &[u8]) -> io::Result<()> {
         tree.insert(key, value).map_err(io_error)?;
         self.syncer.count(value.len())
-    }
-
-    /// Splits each record longer than [`PART_LEN`] into parts. Skep 0.1 stored such records whole.
-    fn split_long_records(&self) -> io::Result<()> {
-        for record in &self.records {
-            let (key, record) = record.map_err(io_error)?;
-            if record.len() > PART_LEN {
-                self.insert(&key, &record)?;
-            }
-        }
-        Ok(())
     }
 }
 

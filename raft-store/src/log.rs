@@ -22,8 +22,6 @@ use crate::seal::{DataKey, RecordCipher};
 
 #[cfg(test)]
 mod power_loss;
-#[cfg(test)]
-mod version_0_1;
 
 const LOG: &str = "log";
 const META: &str = "meta";
@@ -198,7 +196,7 @@ impl LogStore {
     /// while this manager is still building an older one.
     pub(crate) async fn save_snapshot<M: SnapshotMetadata>(&self, meta: &M, parts: &[bytes::Bytes]) -> io::Result<()> {
         let _guard = self.snapshot_lock.lock().await;
-        let stored = self.snapshot_head::<M>()?;
+        let stored = self.read_meta::<SnapshotHead<M>>(HEAD)?;
         if stored.as_ref().is_some_and(|stored| stored.meta.last_index() > meta.last_index()) {
             return Ok(());
         }
@@ -226,7 +224,7 @@ impl LogStore {
 
     /// Returns the metadata and parts of the snapshot, if there is one.
     pub(crate) fn load_snapshot<M: DeserializeOwned>(&self) -> io::Result<Option<(M, Vec<bytes::Bytes>)>> {
-        let Some(head) = self.snapshot_head::<M>()? else { return Ok(None) };
+        let Some(head) = self.read_meta::<SnapshotHead<M>>(HEAD)? else { return Ok(None) };
         let part = |number| {
             let key = part_key(head.generation, number);
             let missing = || damaged(format!("part {number} of the snapshot is missing"));
@@ -236,17 +234,6 @@ impl LogStore {
         };
         let parts = (0..head.parts).map(part).collect::<io::Result<_>>()?;
         Ok(Some((head.meta, parts)))
-    }
-
-    fn snapshot_head<M: DeserializeOwned>(&self) -> io::Result<Option<SnapshotHead<M>>> {
-        if let Some(head) = self.read_meta(HEAD)? {
-            return Ok(Some(head));
-        }
-        // Version 0.1 stored the metadata and the location of the parts in two separate records.
-        let Some(meta) = self.read_meta("snapshot")? else { return Ok(None) };
-        let parts: Option<(u64, u32)> = self.read_meta("snapshot-parts")?;
-        let (generation, parts) = parts.ok_or_else(|| damaged("the snapshot has no list of parts".into()))?;
-        Ok(Some(SnapshotHead { meta, generation, parts }))
     }
 }
 

@@ -286,6 +286,7 @@ impl Store {
             if self.is_cut_off() {
                 return Err(ProposeError::NotLeader { leader_addr: None });
             }
+            self.view().check_kinds(transaction).map_err(|error| ProposeError::Refused(error.into()))?;
             let encoded = encoding::encode(transaction);
             if encoded.len() > PROPOSAL_LEN_MAX {
                 return Err(ProposeError::TooLarge(encoded.len()));

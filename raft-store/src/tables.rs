@@ -7,10 +7,8 @@ use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
 use skep_model::object::Record;
-use skep_model::{
-    Cluster, Config, Network, NetworkAttachment, Node, NodeId, Object, ObjectKey, Secret, Service, ServiceId, Task,
-    TaskId, Volume,
-};
+use skep_model::version::UpgradeNeeded;
+use skep_model::{Cluster, ClusterVersion, Meta, NodeId, Object, ObjectKey, ServiceId, Task, TaskId};
 
 use crate::transaction::{ACTIONS_MAX, Action, Change, Transaction, TransactionError};
 
@@ -54,7 +52,13 @@ impl<T: Record> Table<T> {
         self.rows.is_empty()
     }
 
-    fn put(&mut self, object: Arc<T>) {
+    /// Adds or replaces an object. Fails if another object has its name.
+    fn put(&mut self, object: Arc<T>) -> Result<(), TransactionError> {
+        if let Some(name) = object.unique_name()
+            && let Some(other) = self.by_name(name).filter(|other| other.id() != object.id())
+        {
+            return Err(TransactionError::NameTaken { name: name.to_owned(), key: other.key() });
+        }
         if let Some(old) = self.rows.get(&object.id())
             && let Some(name) = old.unique_name()
         {
@@ -64,6 +68,7 @@ impl<T: Record> Table<T> {
             self.names.insert(name.to_lowercase(), object.id());
         }
         self.rows.insert(object.id(), object);
+        Ok(())
     }
 
     fn take(&mut self, id: T::Id) -> Option<Arc<T>> {
@@ -75,68 +80,42 @@ impl<T: Record> Table<T> {
     }
 }
 
-/// The complete replicated state at one log index.
-#[derive(Clone, Debug, Default)]
-pub struct Tables {
-    /// Index of the last log entry included in this state.
-    pub index: u64,
-    pub clusters: Table<Cluster>,
-    pub nodes: Table<Node>,
-    pub services: Table<Service>,
-    pub tasks: Table<Task>,
-    pub secrets: Table<Secret>,
-    pub configs: Table<Config>,
-    pub networks: Table<Network>,
-    pub attachments: Table<NetworkAttachment>,
-    pub volumes: Table<Volume>,
-    tasks_by_service: OrdSet<(ServiceId, TaskId)>,
-    tasks_by_node: OrdSet<(NodeId, TaskId)>,
-}
+macro_rules! tables {
+    ($($kind:ident($type:ty, $id:ty) { table: $table:ident, $($rest:tt)* })*) => {
+        /// The complete replicated state at one log index, with a table for each kind in
+        /// [`skep_model::with_object_kinds`].
+        #[derive(Clone, Debug, Default)]
+        pub struct Tables {
+            /// Index of the last log entry included in this state.
+            pub index: u64,
+            $(pub $table: Table<$type>,)*
+            tasks_by_service: OrdSet<(ServiceId, TaskId)>,
+            tasks_by_node: OrdSet<(NodeId, TaskId)>,
+        }
 
-/// Selects the table for the kind of `$value` (node, service and so on), evaluates `$body` with
-/// that table, and wraps the result in the matching [`Object`] variant.
-macro_rules! by_kind {
-    ($tables:expr, $value:expr, $enum:ident, |$table:ident, $inner:ident| $body:expr) => {
-        match $value {
-            $enum::Cluster($inner) => {
-                let $table = &$tables.clusters;
-                $body.map(Object::Cluster)
+        impl Tables {
+            #[must_use]
+            pub fn get(&self, key: ObjectKey) -> Option<Object> {
+                match key { $(ObjectKey::$kind(id) => self.$table.get(id).cloned().map(Object::$kind)),* }
             }
-            $enum::Node($inner) => {
-                let $table = &$tables.nodes;
-                $body.map(Object::Node)
+
+            /// Returns all objects, kind by kind.
+            pub fn objects(&self) -> impl Iterator<Item = Object> + '_ {
+                std::iter::empty()$(.chain(self.$table.iter().cloned().map(Object::$kind)))*
             }
-            $enum::Service($inner) => {
-                let $table = &$tables.services;
-                $body.map(Object::Service)
+
+            fn put_in_table(&mut self, object: Object) -> Result<(), TransactionError> {
+                match object { $(Object::$kind(object) => self.$table.put(object)),* }
             }
-            $enum::Task($inner) => {
-                let $table = &$tables.tasks;
-                $body.map(Object::Task)
-            }
-            $enum::Secret($inner) => {
-                let $table = &$tables.secrets;
-                $body.map(Object::Secret)
-            }
-            $enum::Config($inner) => {
-                let $table = &$tables.configs;
-                $body.map(Object::Config)
-            }
-            $enum::Network($inner) => {
-                let $table = &$tables.networks;
-                $body.map(Object::Network)
-            }
-            $enum::NetworkAttachment($inner) => {
-                let $table = &$tables.attachments;
-                $body.map(Object::NetworkAttachment)
-            }
-            $enum::Volume($inner) => {
-                let $table = &$tables.volumes;
-                $body.map(Object::Volume)
+
+            fn take_from_table(&mut self, key: ObjectKey) -> Option<Object> {
+                match key { $(ObjectKey::$kind(id) => self.$table.take(id).map(Object::$kind)),* }
             }
         }
     };
 }
+
+skep_model::with_object_kinds!(tables);
 
 impl Tables {
     /// Returns the cluster object. It exists once the first transaction is applied.
@@ -145,9 +124,21 @@ impl Tables {
         self.clusters.iter().next()
     }
 
-    #[must_use]
-    pub fn get(&self, key: ObjectKey) -> Option<Object> {
-        by_kind!(self, key, ObjectKey, |table, id| table.get(id).cloned())
+    /// Returns an error that names the nodes to upgrade if the cluster's version is lower than
+    /// `needed`. `feature` is the subject of the message.
+    pub fn require_version(&self, needed: ClusterVersion, feature: &str) -> Result<(), UpgradeNeeded> {
+        let nodes = self.nodes.iter().map(AsRef::as_ref);
+        self.cluster().map_or(Ok(()), |cluster| cluster.version.require(needed, feature, nodes))
+    }
+
+    /// Returns an error if `transaction` creates a kind of object that some nodes cannot decode.
+    pub(crate) fn check_kinds(&self, transaction: &Transaction) -> Result<(), UpgradeNeeded> {
+        let created = transaction.actions.iter().filter_map(|action| match action {
+            Action::Create(object) => Some(object.key()),
+            Action::Update(_) | Action::Delete(..) => None,
+        });
+        let Some(newest) = created.max_by_key(ObjectKey::since) else { return Ok(()) };
+        self.require_version(newest.since(), &format!("a {}", newest.kind().to_lowercase()))
     }
 
     /// Returns the tasks of a service, in the order of their IDs.
@@ -200,26 +191,22 @@ impl Tables {
         action: Action,
     ) -> Result<Change, TransactionError> {
         match action {
-            Action::Create(object) => {
+            Action::Create(mut object) => {
                 let key = object.key();
                 if self.get(key).is_some() {
                     return Err(TransactionError::Exists(key));
                 }
-                let object = with_meta(object, |meta| {
-                    *meta = skep_model::Meta { version: index, spec_version: index, created_at: at, updated_at: at };
-                });
+                object.set_meta(Meta { version: index, spec_version: index, created_at: at, updated_at: at });
                 self.put(object.clone())?;
                 Ok(Change { key, before: None, after: Some(object) })
             }
-            Action::Update(object) => {
+            Action::Update(mut object) => {
                 let key = object.key();
                 let before = self.get(key).ok_or(TransactionError::Missing(key))?;
-                check_version(key, meta(&object).version, &before)?;
-                let skep_model::Meta { created_at, spec_version, .. } = meta(&before);
-                let spec_version = if has_same_spec(&before, &object) { spec_version } else { index };
-                let object = with_meta(object, |meta| {
-                    *meta = skep_model::Meta { version: index, spec_version, created_at, updated_at: at };
-                });
+                check_version(key, object.meta().version, &before)?;
+                let Meta { created_at, spec_version, .. } = before.meta();
+                let spec_version = if before.has_same_spec(&object) { spec_version } else { index };
+                object.set_meta(Meta { version: index, spec_version, created_at, updated_at: at });
                 self.put(object.clone())?;
                 Ok(Change { key, before: Some(before), after: Some(object) })
             }
@@ -237,39 +224,16 @@ impl Tables {
         self.put(object)
     }
 
-    fn put(&mut self, object: Object) -> Result<(), TransactionError> {
-        match object {
-            Object::Cluster(cluster) => self.clusters.put(cluster),
-            Object::Node(node) => self.nodes.put(node),
-            Object::Service(service) => {
-                check_name(&self.services, &service, ObjectKey::Service)?;
-                self.services.put(service);
-            }
-            Object::Task(task) => self.put_task(task),
-            Object::Secret(secret) => {
-                check_name(&self.secrets, &secret, ObjectKey::Secret)?;
-                self.secrets.put(secret);
-            }
-            Object::Config(config) => {
-                check_name(&self.configs, &config, ObjectKey::Config)?;
-                self.configs.put(config);
-            }
-            Object::Network(network) => {
-                check_name(&self.networks, &network, ObjectKey::Network)?;
-                self.networks.put(network);
-            }
-            Object::NetworkAttachment(attachment) => self.attachments.put(attachment),
-            Object::Volume(volume) => {
-                check_name(&self.volumes, &volume, ObjectKey::Volume)?;
-                self.volumes.put(volume);
-            }
+    fn put(&mut self, mut object: Object) -> Result<(), TransactionError> {
+        if let Object::Task(task) = &mut object {
+            self.index_task(task);
         }
-        Ok(())
+        self.put_in_table(object)
     }
 
-    /// Adds or replaces a task. If its spec equals the service's spec, both share one copy in
-    /// memory.
-    fn put_task(&mut self, mut task: Arc<Task>) {
+    /// Updates the indexes for a task that is about to be stored. If its spec equals the service's
+    /// spec, both share one copy in memory.
+    fn index_task(&mut self, task: &mut Arc<Task>) {
         let old = self.tasks.get(task.id).cloned();
         let shared = old.as_ref().map(|old| &old.spec).into_iter().chain(
             self.services.get(task.service_id).into_iter().flat_map(|service| {
@@ -278,7 +242,7 @@ impl Tables {
             }),
         );
         if let Some(spec) = shared.into_iter().find(|spec| **spec == task.spec).cloned() {
-            Arc::make_mut(&mut task).spec = spec;
+            Arc::make_mut(task).spec = spec;
         }
         self.tasks_by_service.insert((task.service_id, task.id));
         if let Some(node) = old.and_then(|old| old.node_id) {
@@ -287,115 +251,34 @@ impl Tables {
         if let Some(node) = task.node_id {
             self.tasks_by_node.insert((node, task.id));
         }
-        self.tasks.put(task);
     }
 
     fn take(&mut self, key: ObjectKey) {
-        match key {
-            ObjectKey::Cluster(id) => drop(self.clusters.take(id)),
-            ObjectKey::Node(id) => drop(self.nodes.take(id)),
-            ObjectKey::Service(id) => drop(self.services.take(id)),
-            ObjectKey::Secret(id) => drop(self.secrets.take(id)),
-            ObjectKey::Config(id) => drop(self.configs.take(id)),
-            ObjectKey::Network(id) => drop(self.networks.take(id)),
-            ObjectKey::NetworkAttachment(id) => drop(self.attachments.take(id)),
-            ObjectKey::Volume(id) => drop(self.volumes.take(id)),
-            ObjectKey::Task(id) => {
-                if let Some(task) = self.tasks.take(id) {
-                    self.tasks_by_service.remove(&(task.service_id, id));
-                    if let Some(node) = task.node_id {
-                        self.tasks_by_node.remove(&(node, id));
-                    }
-                }
+        if let Some(Object::Task(task)) = self.take_from_table(key) {
+            self.tasks_by_service.remove(&(task.service_id, task.id));
+            if let Some(node) = task.node_id {
+                self.tasks_by_node.remove(&(node, task.id));
             }
         }
-    }
-
-    /// Returns all objects. Services come before tasks, so that a task that is loaded from a
-    /// snapshot can share its service's copy of the spec in memory.
-    pub fn objects(&self) -> impl Iterator<Item = Object> + '_ {
-        self.clusters
-            .iter()
-            .cloned()
-            .map(Object::Cluster)
-            .chain(self.nodes.iter().cloned().map(Object::Node))
-            .chain(self.services.iter().cloned().map(Object::Service))
-            .chain(self.tasks.iter().cloned().map(Object::Task))
-            .chain(self.secrets.iter().cloned().map(Object::Secret))
-            .chain(self.configs.iter().cloned().map(Object::Config))
-            .chain(self.networks.iter().cloned().map(Object::Network))
-            .chain(self.attachments.iter().cloned().map(Object::NetworkAttachment))
-            .chain(self.volumes.iter().cloned().map(Object::Volume))
     }
 }
 
 fn check_version(key: ObjectKey, expected: u64, before: &Object) -> Result<(), TransactionError> {
-    let found = meta(before).version;
+    let found = before.meta().version;
     if expected == found { Ok(()) } else { Err(TransactionError::Stale { key, expected, found }) }
-}
-
-/// Returns whether two versions of an object have the same spec. Only compares clusters, nodes,
-/// services and volumes, and returns false for all other kinds.
-fn has_same_spec(before: &Object, after: &Object) -> bool {
-    match (before, after) {
-        (Object::Cluster(before), Object::Cluster(after)) => before.spec == after.spec,
-        (Object::Node(before), Object::Node(after)) => before.spec == after.spec,
-        (Object::Service(before), Object::Service(after)) => before.spec == after.spec,
-        (Object::Volume(before), Object::Volume(after)) => before.spec == after.spec,
-        _ => false,
-    }
-}
-
-fn check_name<T: Record>(table: &Table<T>, object: &T, key: fn(T::Id) -> ObjectKey) -> Result<(), TransactionError> {
-    let Some(name) = object.unique_name() else { return Ok(()) };
-    match table.by_name(name) {
-        Some(other) if other.id() != object.id() => {
-            Err(TransactionError::NameTaken { name: name.to_owned(), key: key(other.id()) })
-        }
-        _ => Ok(()),
-    }
-}
-
-fn meta(object: &Object) -> skep_model::Meta {
-    match object {
-        Object::Cluster(object) => object.meta,
-        Object::Node(object) => object.meta,
-        Object::Service(object) => object.meta,
-        Object::Task(object) => object.meta,
-        Object::Secret(object) => object.meta,
-        Object::Config(object) => object.meta,
-        Object::Network(object) => object.meta,
-        Object::NetworkAttachment(object) => object.meta,
-        Object::Volume(object) => object.meta,
-    }
-}
-
-fn with_meta(mut object: Object, set: impl FnOnce(&mut skep_model::Meta)) -> Object {
-    match &mut object {
-        Object::Cluster(object) => set(Arc::make_mut(object).meta_mut()),
-        Object::Node(object) => set(Arc::make_mut(object).meta_mut()),
-        Object::Service(object) => set(Arc::make_mut(object).meta_mut()),
-        Object::Task(object) => set(Arc::make_mut(object).meta_mut()),
-        Object::Secret(object) => set(Arc::make_mut(object).meta_mut()),
-        Object::Config(object) => set(Arc::make_mut(object).meta_mut()),
-        Object::Network(object) => set(Arc::make_mut(object).meta_mut()),
-        Object::NetworkAttachment(object) => set(Arc::make_mut(object).meta_mut()),
-        Object::Volume(object) => set(Arc::make_mut(object).meta_mut()),
-    }
-    object
 }
 
 #[cfg(test)]
 mod tests {
-    use skep_model::node::NodeStatus;
-    use skep_model::{Node, NodeDescription, NodeId, NodeSpec, SecretId, SecretSpec, Timestamp};
+    use skep_model::node::testing;
+    use skep_model::{Node, Secret, SecretId, SecretSpec, Timestamp};
 
     use super::*;
 
     fn secret(id: u128, name: &str) -> Secret {
         Secret {
             id: SecretId::from_u128(id),
-            meta: skep_model::Meta::default(),
+            meta: Meta::default(),
             spec: SecretSpec { name: name.into(), ..SecretSpec::default() },
         }
     }
@@ -420,16 +303,7 @@ mod tests {
     fn spec_version_only_changes_with_the_spec() {
         let mut tables = Tables::default();
         let id = NodeId::from_u128(1);
-        let node = Node {
-            id,
-            meta: skep_model::Meta::default(),
-            spec: NodeSpec::default(),
-            description: NodeDescription::default(),
-            status: NodeStatus::default(),
-            raft: None,
-            bulk_port: 0,
-            volume_uses: std::collections::BTreeSet::new(),
-        };
+        let node = testing::node(1);
         apply(&mut tables, Action::Create(node.into())).unwrap();
         let mut change = |change: fn(&mut Node)| {
             let mut node = (**tables.nodes.get(id).unwrap()).clone();
@@ -441,6 +315,26 @@ mod tests {
         assert_eq!(change(|node| node.bulk_port = 7), (1, 2));
         assert_eq!(change(|node| drop(node.spec.labels.insert("a".into(), "b".into()))), (3, 3));
         assert_eq!(change(|node| node.bulk_port = 8), (3, 4));
+    }
+
+    #[test]
+    fn kind_that_a_node_cannot_decode_is_refused_with_the_name_of_the_node() {
+        let mut tables = Tables::default();
+        apply(&mut tables, Action::Create(skep_model::cluster::testing::cluster().into())).unwrap();
+        let mut transaction = Transaction::new(Timestamp::NEVER);
+        transaction.create(secret(1, "a"));
+        assert_eq!(tables.check_kinds(&transaction), Ok(()));
+        for (number, supported) in [(1, 1), (2, 0)] {
+            let mut node = testing::node(number);
+            node.description.cluster_version = ClusterVersion(supported);
+            apply(&mut tables, Action::Create(node.into())).unwrap();
+        }
+        let older = Cluster { version: ClusterVersion(0), ..Cluster::clone(tables.cluster().unwrap()) };
+        apply(&mut tables, Action::Update(older.into())).unwrap();
+        assert_eq!(
+            tables.check_kinds(&transaction).unwrap_err().to_string(),
+            "a secret needs cluster version 1, but the cluster has version 0: upgrade or remove these nodes: n2"
+        );
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! Atomic transactions.
 
 use serde::{Deserialize, Serialize};
+use skep_model::version::UpgradeNeeded;
 use skep_model::{Extensible, Object, ObjectKey, Timestamp};
 
 /// A list of objects to create, update and delete atomically.
@@ -65,6 +66,8 @@ pub enum TransactionError {
     TooLarge(usize),
     #[error("cannot decode the transaction: {0}")]
     Unreadable(String),
+    #[error(transparent)]
+    UpgradeNeeded(#[from] UpgradeNeeded),
 }
 
 /// The state of an object before and after a transaction.

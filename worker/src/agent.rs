@@ -37,6 +37,8 @@ const BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from
 /// Interval at which the agent sends digests of this node's network state to the manager. The
 /// manager compares them with the digests of its own state to detect differences.
 const DIGEST_INTERVAL_MILLIS: u64 = 2000;
+/// Interval at which the agent looks for new addresses of the host, such as a floating IP.
+const ADDRESS_INTERVAL_MILLIS: u64 = 5000;
 const SEND_QUEUE_LEN: usize = 64;
 /// Space in the send queue that is reserved for heartbeats and pings, in messages.
 const SEND_QUEUE_RESERVE: usize = 16;
@@ -60,6 +62,8 @@ pub trait ManagerConnector: Send + Sync + 'static {
 pub struct AgentConfig {
     pub node: NodeId,
     pub description: NodeDescription,
+    /// Returns the current addresses of the host's interfaces.
+    pub host_addresses: fn() -> Vec<std::net::IpAddr>,
     /// The information about this node's TLS certificate that the agent reports to the managers.
     pub tls: watch::Receiver<TlsInfo>,
     pub bulk_port: u16,
@@ -386,6 +390,8 @@ struct NodeUpdates {
     firewall_problems: watch::Receiver<Vec<String>>,
     held: watch::Receiver<u64>,
     compare: tokio::time::Interval,
+    host_addresses: fn() -> Vec<std::net::IpAddr>,
+    address_checks: tokio::time::Interval,
     reporter: TaskStatusReporter,
     attachments: NetworkAttachments,
 }
@@ -412,6 +418,8 @@ impl NodeUpdates {
             firewall_problems,
             held,
             compare,
+            host_addresses: config.host_addresses,
+            address_checks: interval(ADDRESS_INTERVAL_MILLIS),
             reporter,
             attachments,
         }
@@ -424,6 +432,7 @@ impl NodeUpdates {
         self.description.csi.clone_from(&self.drivers.borrow_and_update());
         self.description.unreachable.clone_from(&self.unreachable.borrow_and_update());
         self.description.firewall_problems.clone_from(&self.firewall_problems.borrow_and_update());
+        self.description.addresses = (self.host_addresses)();
         self.local_volumes.mark_unchanged();
         self.description.volumes = reported_volumes(self.engine.volumes());
         if let Some(path) = &mut self.description.data_path {
@@ -450,6 +459,9 @@ impl NodeUpdates {
                 _ = self.compare.tick() => if let Some((revision, digests)) = self.overlay.digests() {
                     let digests = encoding::encode(&digests);
                     return worker_message::Kind::NetworkObjectsApplied(NetworkObjectsApplied { revision, digests });
+                },
+                _ = self.address_checks.tick() => if (self.host_addresses)() != self.description.addresses {
+                    return worker_message::Kind::Description(self.description());
                 },
                 changed = self.keys.changed() => if changed.is_ok() {
                     return worker_message::Kind::Description(self.description());

@@ -19,8 +19,8 @@ pub(crate) struct InvariantChecker(Arc<Mutex<Observations>>);
 #[derive(Default)]
 struct Observations {
     violation: Option<String>,
-    /// Raft log index of the newest cluster state that was checked.
-    index: u64,
+    /// The newest cluster state that was checked.
+    tables: Tables,
     states: BTreeMap<TaskId, TaskState>,
     /// `None` while faults may make services unavailable.
     availability: Option<AvailabilityChecker>,
@@ -51,7 +51,7 @@ impl InvariantChecker {
         let mut applied = store.applied();
         while applied.changed().await.is_ok() {
             let tables = store.view();
-            if tables.index > self.observed().index
+            if tables.index > self.observed().tables.index
                 && let Err(violation) = self.check(&tables)
             {
                 self.require(false, || format!("entry {}: {violation}", tables.index));
@@ -61,7 +61,10 @@ impl InvariantChecker {
 
     fn check(&self, tables: &Tables) -> Result<(), String> {
         let mut observed = self.observed();
-        observed.index = tables.index;
+        let before = std::mem::replace(&mut observed.tables, tables.clone());
+        if before.index + 1 == tables.index {
+            crate::removal::check_drained(&before, tables)?;
+        }
         for task in tables.tasks.iter() {
             let before = observed.states.insert(task.id, task.status.state).unwrap_or(TaskState::New);
             if task.status.state < before {

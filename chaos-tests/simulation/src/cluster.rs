@@ -7,11 +7,9 @@ use std::time::{Duration, SystemTime};
 
 use skep_manager::Manager;
 use skep_manager::control::Command;
-use skep_model::cluster::{JoinTokens, RootCa};
+use skep_model::cluster::RootCa;
 use skep_model::node::testing;
-use skep_model::{
-    Availability, Cluster as ClusterObject, ClusterId, ClusterSpec, Meta, Node, NodeId, NodeRole, NodeSpec, SecretBytes,
-};
+use skep_model::{Availability, Cluster as ClusterObject, ClusterId, Node, NodeId, NodeRole, NodeSpec, SecretBytes};
 use skep_pki::{PendingIdentity, RootAuthority, Subject, TlsIdentity};
 use tokio::time::Instant;
 
@@ -78,8 +76,12 @@ impl Cluster {
         first.bootstrap(&addr, object, node).await.map_err(|error| error.to_string())?;
         for (at, host) in self.hosts.iter().enumerate().skip(1) {
             let peer = host.tls.peer();
-            let admission =
-                Command::AdmitNode { id: peer.node(), role: peer.role(), availability: Availability::Active };
+            let admission = Command::AdmitNode {
+                id: peer.node(),
+                role: peer.role(),
+                availability: Availability::Active,
+                supported: skep_model::ClusterVersion::LATEST,
+            };
             first.execute(admission).await.map_err(|error| format!("cannot admit node {}: {error}", host.addr))?;
             if host.is_manager() {
                 let manager = self.started_manager(at).await?;
@@ -154,25 +156,9 @@ fn identity(root: &RootAuthority, subject: Subject, now: SystemTime) -> Arc<TlsI
 }
 
 fn cluster_object(id: ClusterId, root: &RootAuthority, key_pem: SecretBytes) -> ClusterObject {
-    ClusterObject {
-        id,
-        meta: Meta::default(),
-        spec: ClusterSpec::default(),
-        root_ca: RootCa {
-            certificate_pem: root.certificate_pem().to_owned(),
-            key_pem,
-            cross_signed_pem: String::new(),
-        },
-        join_tokens: JoinTokens { worker: SecretBytes::default(), manager: SecretBytes::default() },
-        removed_nodes: BTreeSet::new(),
-        unlock_key: SecretBytes::default(),
-        data_path_port: 4789,
-        default_addr_pool: vec!["10.0.0.0/8".into()],
-        subnet_size: 24,
-        incarnation: 0,
-        next_root: None,
-        lost_volumes: Vec::new(),
-    }
+    let certificate_pem = root.certificate_pem().to_owned();
+    let root_ca = RootCa { certificate_pem, key_pem, cross_signed_pem: String::new() };
+    ClusterObject { id, root_ca, ..skep_model::cluster::testing::cluster() }
 }
 
 #[cfg(test)]

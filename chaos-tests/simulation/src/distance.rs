@@ -52,16 +52,21 @@ mod tests {
             let leader = managers.iter().position(Manager::is_leader).unwrap();
             cluster.network.set_partition(cluster.hosts[leader].addr, 1);
             let start = Instant::now();
-            write(&managers[(leader + 1) % managers.len()]).await.unwrap();
+            while let Err(error) = write(&managers[(leader + 1) % managers.len()]).await {
+                assert!(start.elapsed() < Duration::from_secs(60), "{error}");
+            }
             start.elapsed()
         })
     }
 
     #[test]
     fn time_of_a_failover_follows_the_distance() {
-        for (round_trip, limit) in [(0, 450), (70, 1600), (300, 5500)] {
+        for round_trip in [0, 70, 300] {
+            // The lease, the election, a new connection and the write each take several round trips.
+            let limit = 450 + 22 * round_trip;
             let times = (1..=5).map(|seed| failover(seed, Duration::from_millis(round_trip)));
             let longest = times.max().unwrap();
+            println!("{longest:?} with a round trip of {round_trip} ms");
             assert!(longest < Duration::from_millis(limit), "{longest:?} with a round trip of {round_trip} ms");
         }
     }

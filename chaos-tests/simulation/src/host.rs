@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use skep_csi::Drivers;
 use skep_manager::{Manager, ManagerConfig, ManagerError};
+use skep_model::NodeRole;
 use skep_pki::TlsIdentity;
 use skep_raft_store::{DataKey, Leadership, OpenError};
 use tokio::sync::watch;
@@ -36,6 +37,8 @@ pub(crate) struct Host {
     pub(crate) containers: Containers,
     pub(crate) clock: WallClock,
     daemon: Mutex<Option<Daemon>>,
+    /// `None` once the node was removed from the cluster.
+    role: Mutex<Option<NodeRole>>,
 }
 
 /// A running daemon.
@@ -51,6 +54,7 @@ impl Host {
         Self {
             addr,
             raft_id,
+            role: Mutex::new(Some(tls.peer().role())),
             tls,
             key,
             disk: Disk::default(),
@@ -64,8 +68,25 @@ impl Host {
         self.daemon.lock().expect("no thread panics while holding the lock")
     }
 
+    fn role(&self) -> MutexGuard<'_, Option<NodeRole>> {
+        self.role.lock().expect("no thread panics while holding the lock")
+    }
+
     pub(crate) fn is_manager(&self) -> bool {
-        self.tls.peer().role() == skep_model::NodeRole::Manager
+        *self.role() == Some(NodeRole::Manager)
+    }
+
+    /// Kills the daemon. From its next start on, it runs no manager.
+    pub(crate) fn demote(&self) {
+        self.kill();
+        *self.role() = Some(NodeRole::Worker);
+    }
+
+    /// Turns the host off for good.
+    pub(crate) fn remove(&self) {
+        self.kill();
+        self.containers.cut_power();
+        *self.role() = None;
     }
 
     /// Returns the host's running manager, if any, and a token that is cancelled when the daemon is
@@ -79,7 +100,7 @@ impl Host {
     /// Starts the daemon unless it is already running.
     pub(crate) fn start(self: &Arc<Self>, network: &Network, checks: &InvariantChecker, managers: &[String]) {
         let mut daemon = self.daemon();
-        if daemon.is_some() {
+        if daemon.is_some() || self.role().is_none() {
             return;
         }
         let started = Daemon { killed: CancellationToken::new(), manager: Arc::default() };
@@ -148,6 +169,7 @@ impl Host {
             drivers: Drivers::new(&PathBuf::from("/nonexistent")),
             recovery_addr: None,
             is_member: false,
+            supported_version: skep_model::ClusterVersion::LATEST,
         }
     }
 }

@@ -19,6 +19,7 @@ mod faults;
 mod host;
 mod linearizability;
 mod network;
+mod removal;
 mod scenario;
 mod services;
 mod thread;

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use crate::clients::Clients;
 use crate::cluster::Cluster;
-use crate::{Summary, allocations, distance, faults, services};
+use crate::{Summary, allocations, distance, faults, removal, services};
 
 const CLIENTS: usize = 4;
 /// Duration of the phase with faults.
@@ -18,6 +18,8 @@ const FAULTS_DURATION: Duration = Duration::from_secs(15);
 const RESTARTS_DURATION: Duration = Duration::from_secs(6);
 /// One in this many runs has the phase with restarts. It makes a run much longer.
 const RUNS_PER_RESTART_PHASE: u32 = 4;
+/// One in this many runs removes a node.
+const RUNS_PER_REMOVAL: u32 = 6;
 /// One in this many runs has hosts that are far apart.
 const RUNS_PER_DISTANT_RUN: u32 = 8;
 const ROUND_TRIP_MILLIS: Range<u64> = 40..301;
@@ -37,10 +39,13 @@ pub(crate) async fn run() -> Result<Summary, String> {
     created.map_err(|error| format!("cannot create the services: {error}"))?;
     let restarts = if rand::random_ratio(1, RUNS_PER_RESTART_PHASE) { restart_phase(&cluster).await? } else { 0 };
     let clients = Clients::start(&cluster, CLIENTS).await?;
-    let faults = restarts + faults::inject(&cluster, FAULTS_DURATION).await;
+    let mut faults = restarts + faults::inject(&cluster, FAULTS_DURATION).await;
     let history = clients.stop().await;
     faults::end(&cluster);
     cluster.recover().await?;
+    if cluster.hosts.len() > 1 && rand::random_ratio(1, RUNS_PER_REMOVAL) {
+        faults += removal::run(&cluster).await?;
+    }
     let freed = allocations::check_freed(&cluster.first_manager().await?).await;
     cluster.checks.violation().map_or(freed, Err)?;
     history.check()?;

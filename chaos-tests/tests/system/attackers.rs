@@ -126,6 +126,7 @@ fn managers_only_accept_calls_from_nodes_with_the_required_role() {
     });
     assert!(root.is_ok(), "everyone can get the root certificate: {root:?}");
     let without_token = CertificateRequest {
+        cluster_version: skep_model::ClusterVersion::LATEST.0,
         csr_pem: PendingIdentity::generate().unwrap().request_pem().unwrap().into_bytes(),
         join_token: String::new(),
         availability: String::new(),
@@ -158,6 +159,7 @@ fn managers_only_accept_calls_from_nodes_with_the_required_role() {
         (refused.code() == Code::NotFound, refused.to_string())
     });
     let renewal = CertificateRequest {
+        cluster_version: skep_model::ClusterVersion::LATEST.0,
         csr_pem: PendingIdentity::generate().unwrap().request_pem().unwrap().into_bytes(),
         join_token: String::new(),
         availability: String::new(),
@@ -198,6 +200,14 @@ async fn is_accepted_for_bulk(identity: NodeIdentity, host: &str) -> bool {
     connection.close_reason().is_none()
 }
 
+/// Starts to follow the events of a node through its API. Returns the stream if the node responds.
+async fn follow_events(identity: NodeIdentity, host: &str) -> Option<(quinn::SendStream, quinn::RecvStream)> {
+    let connection = connect_for_bulk(identity, host, b"skep-api/1", quinn::TransportConfig::default()).await;
+    let (mut send, mut recv) = connection.open_bi().await.ok()?;
+    send.write_all(b"GET /events HTTP/1.1\r\nHost: skep\r\n\r\n").await.ok()?;
+    recv.read_exact(&mut [0; 12]).await.ok().map(|()| (send, recv))
+}
+
 #[test]
 fn demoted_manager_is_rejected_despite_its_valid_certificate() {
     require_root!();
@@ -209,7 +219,15 @@ fn demoted_manager_is_rejected_despite_its_valid_certificate() {
         (accepted == [true; 2], format!("{accepted:?}"))
     });
 
-    cluster.host(1).ok(&["node", "demote", "n2"]);
+    let (manager, worker) = (cluster.host(1), cluster.host(3));
+    run_on(attacker, async {
+        assert!(follow_events(identity(worker), manager.addr()).await.is_none(), "a worker cannot call nodes");
+        let (_send, mut events) = follow_events(former.clone(), worker.addr()).await.unwrap();
+        manager.ok(&["node", "demote", "n2"]);
+        let ended = events.read_to_end(1 << 20).await.unwrap_err();
+        assert!(format!("{ended:?}").contains("ApplicationClosed"), "{ended:?}");
+        assert!(follow_events(former.clone(), worker.addr()).await.is_none());
+    });
     wait_until("the manager rejects all calls of the demoted node", LIMIT, || {
         let calls = run_on(attacker, async { manager_calls(connect_as(former.clone())).await });
         let refused =
@@ -244,7 +262,7 @@ fn node_cannot_announce_the_tunnel_key_of_another_node() {
     cluster.host(2).stop_daemon();
     cluster.host(3).stop_daemon();
     let announce = |identity: &NodeIdentity| {
-        let data_path = DataPath { keys: vec![[7; 32]], addr: String::new(), port: 4789, kernel_port: None };
+        let data_path = DataPath { keys: vec![[7; 32]], addr: String::new(), port: 4789 };
         let description = NodeDescription { data_path: Some(data_path), ..NodeDescription::default() };
         let hello = Hello { description: encoding::encode(&description), bulk_port: 7946 };
         run_on(cluster.host(3), first_response(Some(identity.clone()), worker_message::Kind::Hello(hello)))

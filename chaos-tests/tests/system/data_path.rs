@@ -162,7 +162,7 @@ fn upgraded_daemon_replaces_the_data_path_and_keeps_connections() {
 }
 
 #[test]
-fn data_path_encrypts_connections_in_parallel_queues() {
+fn aes_gcm_is_used_on_request_and_encrypts_in_parallel_queues() {
     require_root!();
     if !has_aes_instructions() {
         return skip("this processor has no AES instructions");
@@ -191,6 +191,20 @@ fn data_path_encrypts_connections_in_parallel_queues() {
     };
     let sent_by =
         |host: &Host| senders().iter().filter(|sender| sender.starts_with(&format!("{}.", host.addr()))).count();
+    let only_wireguard_is_used = || {
+        let (before, start) = (captured(), Instant::now());
+        // With AES-GCM, a key would be in use after a fraction of this time.
+        while start.elapsed() < Duration::from_secs(2) {
+            assert_stream_arrives(pids[0], pids[1], addresses[1]);
+        }
+        (captured() == before, format!("{:?}", senders()))
+    };
+    assert!(only_wireguard_is_used().0);
+    first.ok(&["swarm", "update", "--overlay-encryption", "aes-gcm"]);
+    if skep_chaos_tests::has_docker() {
+        // Docker's client does not know the setting, and must not reset it.
+        first.docker(&["swarm", "update", "--task-history-limit", "3"]);
+    }
     wait_until("both hosts send from all of their queues", Duration::from_secs(60), || {
         // Do not send datagrams together with streams, which fill the queues until packets are dropped.
         let checks: [fn(u32, u32, IpAddr); 2] = [assert_datagram_arrives, assert_stream_arrives];
@@ -204,6 +218,8 @@ fn data_path_encrypts_connections_in_parallel_queues() {
         }
         ((sent_by(first), sent_by(second)) == (3, 2), format!("{:?}", senders()))
     });
+    first.ok(&["swarm", "update", "--overlay-encryption", "wireguard"]);
+    wait_until("AES-GCM is no longer used", LIMIT, only_wireguard_is_used);
 }
 
 /// Creates a network and a global service in it. Waits until each node runs a task.

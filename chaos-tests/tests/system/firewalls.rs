@@ -55,7 +55,7 @@ fn container_traffic_passes_other_firewalls() {
     works("traffic passes without a firewall");
     for (name, set_up, reload, take_down) in FIREWALLS {
         if name == "firewalld" && !host.exec("which", &["firewalld"]).success {
-            eprintln!("skipped firewalld, which is not installed");
+            skep_chaos_tests::skip("firewalld is not installed");
             continue;
         }
         run(host, set_up);

@@ -155,6 +155,10 @@ fn containers_cannot_reach_the_ports_of_any_node() {
         await_refusal(pid, "10.77.0.1");
     }
     await_refusal(on_worker, "10.78.0.1");
+    assert!(manager.exec("ip", &["addr", "add", "10.77.0.101/24", "dev", "eth0"]).success);
+    await_refusal(on_worker, "10.77.0.101");
+    let refused = manager.fails(&["service", "create", "-d", "-p", "5790:80/udp", "skep/whoami"]);
+    assert!(refused.contains("is used by the cluster"), "{refused}");
     for (pid, to) in [(overlay, "[fd77::1]:7946"), (on_worker, "[fd77::1]:5789"), (overlay, "10.78.0.2:7946")] {
         assert!(is_refused(pid, "udp", to.parse().unwrap()), "{to}");
     }

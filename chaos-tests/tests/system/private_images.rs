@@ -67,3 +67,36 @@ fn private_image_runs_on_all_nodes_and_a_local_tag_does_not_silently_replace_it(
     up(&["--pull", "always"]);
     assert_eq!(image(), published);
 }
+
+#[test]
+fn workers_get_a_private_image_that_the_manager_has_built_and_pushed() {
+    require_root!();
+    let cluster = TestCluster::swarm(2, 1);
+    let host = cluster.host(1);
+    host.start_registry_with_users(HTPASSWD);
+    let (config, file) = (host.dir().display().to_string(), host.dir().join("compose.yaml").display().to_string());
+    fs::write(host.dir().join("config.json"), CLIENT_CONFIG).unwrap();
+    let write = |keys: &str| {
+        let deploy = "{mode: global, placement: {constraints: [node.role==worker]}, restart_policy: {condition: none}}";
+        fs::write(
+            &file,
+            format!("services: {{web: {{image: '{IMAGE}', stop_grace_period: 0s, deploy: {deploy}, {keys}}}}}"),
+        )
+        .unwrap();
+    };
+    let up = || host.run(&["--config", &config, "up", "-p", "shop", "-f", &file]);
+    import(host, "the registry");
+    host.ok(&["--config", &config, "push", IMAGE]);
+
+    // A global service does not count as running on nodes where its task has failed.
+    write("command: /missing");
+    assert!(!up().success);
+    host.await_replicas("shop_web", "0/1");
+    host.ok(&["down", "-p", "shop"]);
+    write("");
+    let deployed = up();
+    assert!(deployed.success, "{deployed:?}");
+    host.await_replicas("shop_web", "1/1");
+    host.ok(&["image", "prune", "--all", "--force"]);
+    host.ok(&["image", "inspect", IMAGE]);
+}

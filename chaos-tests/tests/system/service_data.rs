@@ -127,3 +127,26 @@ fn database_stays_with_its_latest_data_until_its_node_is_removed_by_force() {
     let status = host.ok(&["status"]);
     assert!(status.contains("volume shop_data (of shop_db) was lost when node n3 was removed"), "{status}");
 }
+
+#[test]
+fn host_that_leaves_and_joins_again_keeps_its_database() {
+    require_root!();
+    let cluster = TestCluster::swarm(2, 1);
+    let (manager, worker) = (cluster.host(1), cluster.host(2));
+    manager.import_busybox();
+    manager.ok(&["swarm", "update", "--node-down-delay", "1s"]);
+    let deploy = "deploy: {placement: {constraints: [node.role==worker]}, update_config: {monitor: 100ms}}";
+    let file = write_shop(manager, &format!("image: busybox, volumes: ['data:/data'], {deploy}"));
+    manager.ok(&["up", "-p", "shop", "-f", &file]);
+    await_starts(manager, 1);
+    let old = worker.ok(&["info", "--format", "{{.Swarm.NodeID}}"]);
+    worker.ok(&["swarm", "leave"]);
+    worker.ok(&["join", manager.ok(&["swarm", "join-token", "-q", "worker"]).trim(), manager.addr()]);
+    wait_until("the task says what to do", LIMIT, || {
+        let tasks = manager.ok(&["service", "ps", "--no-trunc", "shop_db"]);
+        (tasks.contains(&format!("skep node remove {}", old.trim())), tasks)
+    });
+    manager.ok(&["node", "remove", old.trim()]);
+    await_starts(manager, 2);
+    assert!(!manager.ok(&["status"]).contains("was lost"));
+}

@@ -213,7 +213,7 @@ pub(crate) async fn run(client: &Client, command: NetworkCommand) -> anyhow::Res
 
 /// Prints the result of each check. Fails if there is a problem.
 async fn diagnose(client: &Client, name: &str) -> anyhow::Result<()> {
-    let findings: Vec<Finding> = client.get(&format!("/skep/diagnose?name={}", escape(name))).await?;
+    let findings: Vec<Finding> = client.get(&format!("/skep/v1/networks/diagnose?name={}", escape(name))).await?;
     for Finding { subject, problem } in &findings {
         match problem {
             None => print_line(&format!("ok       {subject}"))?,

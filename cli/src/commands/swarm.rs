@@ -7,6 +7,7 @@ use std::io::{BufRead as _, IsTerminal as _, Read as _};
 use skep_api_types::node::Node;
 use skep_api_types::swarm::{ExternalCa, InitRequest, JoinRequest, JoinTokens, Swarm, SwarmSpec, UnlockKey};
 use skep_api_types::system::Info;
+use skep_model::cluster::OverlayEncryption;
 
 use super::values::{fields, nanos};
 use crate::client::Client;
@@ -132,6 +133,9 @@ pub(crate) struct SwarmSettingsArgs {
     /// Enable manager autolocking (requiring an unlock key to start a stopped manager)
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL", hide_possible_values = true)]
     autolock: Option<bool>,
+    /// Encryption of overlay networks. aes-gcm is faster, but has not been reviewed [default: wireguard]
+    #[arg(long, value_name = "PROTOCOL", value_parser = ["wireguard", "aes-gcm"])]
+    overlay_encryption: Option<String>,
     /// Specification of an external certificate signing endpoint (not supported) (repeatable)
     #[arg(long = "external-ca", value_name = "protocol=cfssl,url=URL")]
     external_ca: Vec<String>,
@@ -150,6 +154,11 @@ impl SwarmSettingsArgs {
         set(&mut spec.orchestration.task_history_retention_limit, self.task_history_limit);
         set(&mut spec.raft.snapshot_interval, self.snapshot_interval);
         set(&mut spec.raft.keep_old_snapshots, self.max_snapshots);
+        let encryption = self.overlay_encryption.as_deref().map(|name| match name {
+            "aes-gcm" => OverlayEncryption::AesGcm,
+            _ => OverlayEncryption::WireGuard,
+        });
+        set(&mut spec.encryption_config.overlay_encryption, encryption);
         if let Some(locked) = self.autolock {
             spec.encryption_config.auto_lock_managers = locked;
         }

@@ -10,8 +10,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, ensure};
 use skep_api_types::node::Node;
 use skep_api_types::service::Service;
-use skep_api_types::swarm::UnlockKey;
+use skep_api_types::swarm::{Swarm, UnlockKey};
 use skep_api_types::system::Info;
+use skep_model::ClusterVersion;
 
 use super::node::install::{SkepBinary, install};
 use crate::client::Client;
@@ -27,6 +28,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// A shell command that prints the digests of the installed binary and of the previous one.
 const DIGESTS_SCRIPT: &str =
     "sha256sum </usr/local/bin/skep; sha256sum </usr/local/lib/skep/previous 2>/dev/null || true";
+/// A shell command that prints the highest cluster version that the previous binary supports.
+const PREVIOUS_VERSION_SCRIPT: &str = "/usr/local/lib/skep/previous cluster-version 2>/dev/null || true";
 /// A shell command that reinstalls the previous binary.
 const ROLLBACK_SCRIPT: &str = "/usr/local/lib/skep/previous setup";
 
@@ -61,10 +64,21 @@ pub(crate) async fn run(client: &Client, args: UpgradeArgs) -> anyhow::Result<()
         Ok((node, shell))
     };
     let mut targets = nodes.iter().map(connect).collect::<anyhow::Result<Vec<_>>>()?;
+    let Swarm { cluster_version, .. } = client.get("/swarm").await?;
     if args.rollback {
         targets = nodes_to_roll_back(targets)?;
+        for (node, shell) in &targets {
+            let binary = format!("the previous binary on {}", node.description.hostname);
+            let checked = check_version(&binary, &shell.run(PREVIOUS_VERSION_SCRIPT, None)?, cluster_version);
+            checked.context("it is too late for a rollback")?;
+        }
     }
     let program = if args.rollback { None } else { Some(SkepBinary::read(args.program)?) };
+    if let Some(program) = &program {
+        let answer = std::process::Command::new(program.path()).arg("cluster-version").output();
+        let answer = answer.with_context(|| format!("cannot run {}", program.path().display()))?;
+        check_version("the new binary", &String::from_utf8_lossy(&answer.stdout), cluster_version)?;
+    }
     let UnlockKey { unlock_key } = client.find("/swarm/unlockkey").await?.unwrap_or_default();
     let missing_before = missing_tasks(client).await?;
     let total = targets.len();
@@ -91,6 +105,18 @@ pub(crate) async fn run(client: &Client, args: UpgradeArgs) -> anyhow::Result<()
         let version = if args.rollback { "runs the previous version" } else { "runs the new version" };
         print_line(&format!("Node {name} {version} and is healthy."))?;
     }
+    Ok(())
+}
+
+/// Fails if a binary does not support the cluster's version. `answer` is its output for the command
+/// `cluster-version`.
+fn check_version(binary: &str, answer: &str, cluster: ClusterVersion) -> anyhow::Result<()> {
+    let supported = ClusterVersion(answer.trim().parse().unwrap_or(0));
+    ensure!(
+        supported >= cluster,
+        "{binary} supports cluster versions up to {supported}, but the cluster has risen to {cluster} and may have \
+         stored data that only newer binaries can read. No node was changed"
+    );
     Ok(())
 }
 
@@ -173,5 +199,16 @@ async fn wait_until_healthy(client: &Client, node: &Node, missing_before: u64) -
             );
         }
         tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn binary_must_support_the_version_of_the_cluster() {
+        let accepted = ["", "1\n", "2\n", "3\n"].map(|answer| check_version("it", answer, ClusterVersion(2)).is_ok());
+        assert_eq!(accepted, [false, false, true, true]);
     }
 }

@@ -67,7 +67,7 @@ impl StackConvergenceWaiter {
     }
 
     async fn list<T: DeserializeOwned>(&self, client: &Client, kind: &str) -> anyhow::Result<Vec<T>> {
-        client.get(&format!("/{kind}?{}", self.filters.query())).await
+        client.get(&format!("/{kind}?status=true&{}", self.filters.query())).await
     }
 
     /// Waits until all tasks of these services run and are healthy, or have completed. Prints why

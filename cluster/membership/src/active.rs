@@ -120,10 +120,10 @@ impl ActiveNode {
         let tls_info = tls_info(&identity)?;
         let mut description = swarm.description(tls_info.clone());
         let (addr, port) = (state.tunnel_addr(), overlay.port());
-        description.data_path = Some(DataPath { keys: Vec::new(), addr, port, kernel_port: None });
+        description.data_path = Some(DataPath { keys: Vec::new(), addr, port });
         let tls = TlsIdentity::new(identity)?;
         let bulk_addr = SocketAddr::new(state.listen.ip(), BULK_PORT);
-        let bulk = BulkEndpoint::listen(bulk_addr, tls.clone(), swarm.engine().clone())?;
+        let bulk = BulkEndpoint::listen(bulk_addr, tls.clone(), swarm.engine().clone(), swarm.config.calls.clone())?;
         Ok(Arc::new(Self {
             dir: swarm.config.dir.clone(),
             heartbeat: swarm.config.heartbeat,
@@ -228,6 +228,7 @@ impl ActiveNode {
             drivers: self.drivers.clone(),
             recovery_addr,
             is_member: state.in_raft,
+            supported_version: crate::supported_version(),
         })
         .await?;
         self.bulk.set_store(Some(manager.store().clone()));
@@ -252,6 +253,7 @@ impl ActiveNode {
         let config = AgentConfig {
             node: self.id(),
             description: self.description.clone(),
+            host_addresses: super::address::host_addrs,
             tls: self.tls_info.subscribe(),
             bulk_port: BULK_PORT,
             managers: self.known_managers(),

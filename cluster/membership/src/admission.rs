@@ -94,6 +94,7 @@ async fn try_join(
         csr_pem: pending.request_pem().map_err(|error| fatal(&error))?.into_bytes(),
         join_token: token_text.trim().to_owned(),
         availability: availability.to_owned(),
+        cluster_version: crate::supported_version().0,
     };
     let issued = call_with_timeout(client.issue_certificate(request)).await?;
     let certificate = String::from_utf8_lossy(&issued.certificate_pem).into_owned();
@@ -132,7 +133,7 @@ pub(super) async fn renew(
     for addr in managers {
         let pending = PendingIdentity::generate()?;
         let csr_pem = pending.request_pem()?.into_bytes();
-        let request = CertificateRequest { csr_pem, join_token: String::new(), availability: String::new() };
+        let request = CertificateRequest { csr_pem, ..CertificateRequest::default() };
         let mut client = NodeCaClient::new(channels.to(addr)?);
         match tokio::time::timeout(CALL_TIMEOUT, client.issue_certificate(request)).await {
             Ok(Ok(issued)) => {

@@ -60,7 +60,7 @@ fn event(change: &Change, at: Timestamp) -> Option<SwarmEvent> {
             }
             ("volume", volume.id.to_string(), volume.spec.name.clone())
         }
-        Object::Cluster(_) | Object::Task(_) | Object::NetworkAttachment(_) => return None,
+        _ => return None,
     };
     let mut attributes = BTreeMap::from([("name".to_owned(), name)]);
     if let (Some(before), Some(after), "update") = (&change.before, &change.after, action) {

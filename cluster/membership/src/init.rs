@@ -70,6 +70,7 @@ impl Swarm {
             incarnation: 0,
             next_root: None,
             lost_volumes: Vec::new(),
+            version: crate::supported_version(),
             spec,
         };
         let data_path = data_path(&request.data_path_addr, cluster.data_path_port)?;
@@ -83,6 +84,7 @@ impl Swarm {
             raft: None,
             bulk_port: BULK_PORT,
             volume_uses: BTreeSet::new(),
+            removal: None,
         };
         let started = self.create_first_node(identity, state, &advertise, cluster, first).await;
         if let Err(error) = started {

@@ -27,11 +27,11 @@ use anyhow::Context as _;
 use skep_csi::Drivers;
 use skep_engine::Engine;
 use skep_manager::Manager;
-use skep_model::NodeDescription;
 use skep_model::generic_resource::GenericResource;
 use skep_model::node::{EngineDescription, TlsInfo};
 use skep_model::resources::{Platform, Resources};
 use skep_model::units::{ByteSize, NanoCpus};
+use skep_model::{ClusterVersion, NodeDescription};
 use skep_overlay_net::{Overlay, OverlayConfig};
 use skep_pki::{KeyLock, LockError, NodeIdentity, UnlockKey};
 use skep_worker::{ClusterVolumeMounter, TASK_ID_LABEL, remove_task_container};
@@ -56,6 +56,14 @@ pub const DATA_PATH_PORT: u16 = 4789;
 const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Delay between attempts to start the manager and the agent after a failure.
 const RESUME_RETRY_DELAY: Duration = Duration::from_secs(5);
+
+/// Returns the highest cluster version that this binary supports. With the environment variable
+/// `SKEP_CLUSTER_VERSION`, tests let it pose as an older or newer one.
+#[must_use]
+pub fn supported_version() -> ClusterVersion {
+    let posed = std::env::var("SKEP_CLUSTER_VERSION").ok().and_then(|text| text.parse().ok());
+    posed.map_or(ClusterVersion::LATEST, ClusterVersion)
+}
 
 /// An error of an operation that needs or changes the swarm membership.
 #[derive(Debug, thiserror::Error)]
@@ -133,6 +141,8 @@ pub struct SwarmConfig {
     /// The number of threads for overlay traffic in each direction (sending and receiving). `None`
     /// selects the default.
     pub queues: Option<NonZeroU8>,
+    /// Receives the calls of managers to this node's API.
+    pub calls: skep_transport::CallSender,
 }
 
 impl std::fmt::Debug for SwarmConfig {
@@ -508,6 +518,7 @@ impl Swarm {
             data_path: None,
             addresses: address::host_addrs(),
             csi: Vec::new(),
+            cluster_version: supported_version(),
             // The agent fills in the remaining fields.
             volumes: Vec::new(),
             unreachable: BTreeSet::new(),

@@ -78,11 +78,9 @@ pub struct ContainerSpec {
     pub oom_score_adj: i64,
     /// Whether the containers have all capabilities and can use all devices of their node. Not part
     /// of Docker's API for services.
-    #[added]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub privileged: bool,
     /// Devices of the node that the containers can use. Not part of Docker's API for services.
-    #[added]
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub devices: Vec<DeviceMapping>,
 }
@@ -125,7 +123,6 @@ pub struct Privileges {
     pub seccomp: Option<SeccompOptions>,
     #[serde(rename = "AppArmor", skip_serializing_if = "Option::is_none")]
     pub apparmor: Option<AppArmorOptions>,
-    #[added]
     #[serde(rename = "SELinuxContext", skip_serializing_if = "Option::is_none")]
     pub selinux: Option<SelinuxContext>,
 }
@@ -295,7 +292,6 @@ pub struct BindOptions {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub create_mountpoint: bool,
     /// Whether mounts below a read-only mount stay writable.
-    #[added]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub read_only_non_recursive: bool,
 }

@@ -25,9 +25,9 @@ pub mod codec {
     pub use bincode::error::{DecodeError, EncodeError};
 }
 
-/// The format version that this build reads and writes. Version 1 was used before the first
-/// release, and did not store the length of named fields.
-pub const FORMAT_VERSION: u8 = 2;
+/// The format version that this build reads and writes. Lower ones were only used before the
+/// first release.
+pub const FORMAT_VERSION: u8 = 3;
 
 /// Maximum size of a decoded value in bytes. Limits the memory that a length in invalid data can
 /// allocate.

@@ -2,13 +2,6 @@
 //!
 //! Each kind of object has its own ID type, so that the compiler detects mix-ups.
 
-use std::fmt;
-use std::str::FromStr;
-
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
-
-use crate::encoding::{Decode, Encode};
-
 /// Length of an ID in text form.
 pub const ID_CHARS: usize = 25;
 
@@ -20,7 +13,7 @@ const DIGITS: &[u8; 36] = b"0123456789abcdefghijklmnopqrstuvwxyz";
 pub struct ParseIdError(pub String);
 
 /// Formats `value` in base 36, most significant digit first, padded to 25 characters.
-fn to_base36(mut value: u128) -> [u8; ID_CHARS] {
+pub(crate) fn to_base36(mut value: u128) -> [u8; ID_CHARS] {
     let mut text = [b'0'; ID_CHARS];
     for digit in text.iter_mut().rev() {
         *digit = DIGITS[(value % 36) as usize];
@@ -29,7 +22,7 @@ fn to_base36(mut value: u128) -> [u8; ID_CHARS] {
     text
 }
 
-fn from_base36(text: &str) -> Option<u128> {
+pub(crate) fn from_base36(text: &str) -> Option<u128> {
     if text.len() != ID_CHARS {
         return None;
     }
@@ -39,10 +32,11 @@ fn from_base36(text: &str) -> Option<u128> {
     })
 }
 
+/// Defines ID types.
 macro_rules! ids {
     ($($(#[$doc:meta])* $name:ident),* $(,)?) => {$(
         $(#[$doc])*
-        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
+        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, crate::encoding::Encode, crate::encoding::Decode)]
         pub struct $name(u128);
 
         impl $name {
@@ -71,39 +65,41 @@ macro_rules! ids {
             }
         }
 
-        impl fmt::Display for $name {
-            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str(std::str::from_utf8(&to_base36(self.0)).map_err(|_| fmt::Error)?)
+        impl std::fmt::Display for $name {
+            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                f.write_str(std::str::from_utf8(&crate::id::to_base36(self.0)).map_err(|_| std::fmt::Error)?)
             }
         }
 
-        impl fmt::Debug for $name {
-            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                fmt::Display::fmt(self, f)
+        impl std::fmt::Debug for $name {
+            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                std::fmt::Display::fmt(self, f)
             }
         }
 
-        impl FromStr for $name {
-            type Err = ParseIdError;
-            fn from_str(text: &str) -> Result<Self, ParseIdError> {
-                from_base36(text).map(Self).ok_or_else(|| ParseIdError(text.to_owned()))
+        impl std::str::FromStr for $name {
+            type Err = crate::id::ParseIdError;
+            fn from_str(text: &str) -> Result<Self, crate::id::ParseIdError> {
+                crate::id::from_base36(text).map(Self).ok_or_else(|| crate::id::ParseIdError(text.to_owned()))
             }
         }
 
-        impl Serialize for $name {
-            fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        impl serde::Serialize for $name {
+            fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
                 serializer.collect_str(self)
             }
         }
 
-        impl<'de> Deserialize<'de> for $name {
-            fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-                let text = String::deserialize(deserializer)?;
+        impl<'de> serde::Deserialize<'de> for $name {
+            fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+                let text = <String as serde::Deserialize>::deserialize(deserializer)?;
                 text.parse().map_err(serde::de::Error::custom)
             }
         }
     )*};
 }
+#[allow(unused_imports, reason = "a new kind of object defines its ID in its own module")]
+pub(crate) use ids;
 
 ids! {
     /// The ID of a cluster, used as organization (O) in its certificates.

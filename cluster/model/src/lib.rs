@@ -22,6 +22,7 @@ pub mod secret_bytes;
 pub mod subnet;
 pub mod timestamp;
 pub mod units;
+pub mod version;
 
 pub mod name;
 
@@ -58,6 +59,7 @@ pub use object::{Object, ObjectKey};
 pub use secret_bytes::SecretBytes;
 pub use subnet::Subnet;
 pub use timestamp::Timestamp;
+pub use version::ClusterVersion;
 
 pub use skep_model_derive::Extensible;
 

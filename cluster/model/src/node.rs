@@ -12,7 +12,8 @@ use crate::meta::Meta;
 use crate::resources::{Platform, Resources};
 use crate::task::Slot;
 use crate::timestamp::Timestamp;
-use crate::units::is_zero;
+use crate::units::{Nanos, is_zero};
+use crate::version::ClusterVersion;
 
 /// The node label that allows `skep node add` and `skep node remove` to promote a worker, if it is
 /// `true`. Only managers can set node labels, and a demotion removes this one.
@@ -27,6 +28,14 @@ pub struct NodeSpec {
     pub labels: BTreeMap<String, String>,
     pub role: NodeRole,
     pub availability: Availability,
+}
+
+impl NodeSpec {
+    /// Returns whether the node has [`AUTO_PROMOTE_LABEL`].
+    #[must_use]
+    pub fn allows_auto_promotion(&self) -> bool {
+        self.labels.get(AUTO_PROMOTE_LABEL).is_some_and(|value| value == "true")
+    }
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Extensible, Serialize, Deserialize)]
@@ -117,25 +126,23 @@ pub struct NodeDescription {
     #[serde(skip)]
     pub data_path: Option<DataPath>,
     /// The CSI drivers available on the node.
-    #[added]
     #[serde(rename = "CSIInfo", skip_serializing_if = "Vec::is_empty")]
     pub csi: Vec<NodeCsiInfo>,
     /// The named volumes on the node, oldest first.
-    #[added]
     #[serde(skip)]
     pub volumes: Vec<NodeVolume>,
     /// Nodes that are up, but do not reply to this one on the data plane.
-    #[added]
     #[serde(skip)]
     pub unreachable: BTreeSet<NodeId>,
     /// The reasons why firewalls on the node may drop the traffic of containers.
-    #[added]
     #[serde(skip)]
     pub firewall_problems: Vec<String>,
-    /// The addresses that the node's network interfaces had when it started.
-    #[added]
+    /// The addresses of the node's network interfaces.
     #[serde(skip)]
     pub addresses: Vec<IpAddr>,
+    /// The highest cluster version that the node supports.
+    #[serde(skip)]
+    pub cluster_version: ClusterVersion,
 }
 
 /// A local volume of a node.
@@ -170,8 +177,6 @@ pub struct DataPath {
     /// Empty: the source address of the node's session.
     pub addr: String,
     pub port: u16,
-    /// No longer used. Fields of stored types cannot be removed.
-    pub kernel_port: Option<u16>,
 }
 
 impl NodeDescription {
@@ -246,10 +251,8 @@ pub struct NodeStatus {
     /// The source address of the node's session.
     pub addr: String,
     /// Time of the last change of `state`.
-    #[added]
     pub since: Timestamp,
     /// Time until which the tasks of a node that is down are not replaced.
-    #[added]
     #[serde(skip)]
     pub keeps_tasks_until: Timestamp,
 }
@@ -272,6 +275,25 @@ pub struct RaftMember {
     pub addr: String,
 }
 
+/// The state of `skep node remove` for a node.
+#[derive(Clone, Debug, PartialEq, Eq, Extensible)]
+pub enum NodeRemoval {
+    InProgress(RemovalRequest),
+    /// The node stays drained, for this reason.
+    Failed(String),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Extensible)]
+pub struct RemovalRequest {
+    /// Whether to remove the node even if its volumes have data, or its tasks do not stop.
+    pub force: bool,
+    pub started: Timestamp,
+    /// How long to wait for the node's tasks to stop.
+    pub timeout: Nanos,
+    /// The manager that the user works on. The removal does not demote it.
+    pub requested_on: NodeId,
+}
+
 /// A stored node.
 #[derive(Clone, Debug, PartialEq, Extensible, Serialize)]
 #[serde(rename_all = "PascalCase")]
@@ -290,12 +312,36 @@ pub struct Node {
     #[serde(skip)]
     pub bulk_port: u16,
     /// The uses of the node's local volumes. Written by the orchestrator, not by the node.
-    #[added]
     #[serde(skip)]
     pub volume_uses: BTreeSet<VolumeUse>,
+    #[serde(skip)]
+    pub removal: Option<NodeRemoval>,
 }
 
 impl Node {
+    /// Returns a node that has just joined, and has not connected yet.
+    #[must_use]
+    pub fn new(id: NodeId, spec: NodeSpec) -> Self {
+        Self {
+            id,
+            meta: Meta::default(),
+            spec,
+            description: NodeDescription::default(),
+            status: NodeStatus::default(),
+            raft: None,
+            bulk_port: 0,
+            volume_uses: BTreeSet::new(),
+            removal: None,
+        }
+    }
+
+    /// Returns the host name of the node, or its id if it has none.
+    #[must_use]
+    pub fn display_name(&self) -> String {
+        let hostname = &self.description.hostname;
+        if hostname.is_empty() { self.id.to_string() } else { hostname.clone() }
+    }
+
     /// Returns the current role.
     ///
     /// A node is a manager as long as it is a member of the Raft group. The role in the spec can
@@ -322,17 +368,14 @@ impl Node {
 pub mod testing {
     use super::{Node, NodeDescription, NodeSpec, NodeState, NodeStatus};
     use crate::id::NodeId;
-    use crate::meta::Meta;
     use crate::resources::{Platform, Resources};
     use crate::units::{ByteSize, NanoCpus};
+    use crate::version::ClusterVersion;
 
     /// Returns a worker in state `Ready` with 4 CPUs and 8 GiB of memory on linux/x86_64.
     #[must_use]
     pub fn node(number: u128) -> Node {
         Node {
-            id: NodeId::from_u128(number),
-            meta: Meta::default(),
-            spec: NodeSpec::default(),
             description: NodeDescription {
                 hostname: format!("n{number}"),
                 platform: Platform { architecture: "x86_64".into(), os: "linux".into() },
@@ -341,12 +384,11 @@ pub mod testing {
                     memory_bytes: ByteSize(8 << 30),
                     ..Resources::default()
                 },
+                cluster_version: ClusterVersion::LATEST,
                 ..NodeDescription::default()
             },
             status: NodeStatus { state: NodeState::Ready, ..NodeStatus::default() },
-            raft: None,
-            bulk_port: 0,
-            volume_uses: std::collections::BTreeSet::new(),
+            ..Node::new(NodeId::from_u128(number), NodeSpec::default())
         }
     }
 }

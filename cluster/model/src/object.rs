@@ -5,33 +5,75 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use skep_model_derive::Extensible;
 
-use crate::attachment::NetworkAttachment;
-use crate::cluster::Cluster;
-use crate::config::Config;
-use crate::id::{AttachmentId, ClusterId, ConfigId, NetworkId, NodeId, SecretId, ServiceId, TaskId, VolumeId};
 use crate::meta::Meta;
-use crate::network::Network;
-use crate::node::Node;
-use crate::secret::Secret;
-use crate::service::Service;
-use crate::task::Task;
-use crate::volume::Volume;
+use crate::version::ClusterVersion;
+
+/// Calls a macro with the list of all kinds of objects. This is the only such list: [`Object`], the
+/// store's tables and its snapshots are generated from it.
+///
+/// Each kind has a type with the fields `id` and `meta`, and states:
+///
+/// - `table`: the name of its field in the store's tables.
+/// - `since`: the cluster version that introduced it. The store refuses it in an older cluster.
+/// - `name`: the name of an object, if it must be unique.
+/// - `spec`: the part of an object whose changes set [`Meta::spec_version`].
+///
+/// New kinds come last, because the position is stored. Snapshots have the same order. Services come
+/// before tasks, so that a task that is loaded can share its service's copy of the spec in memory.
+#[macro_export]
+macro_rules! with_object_kinds {
+    ($callback:ident) => {
+        $callback! {
+            Cluster($crate::Cluster, $crate::ClusterId) {
+                table: clusters, since: 1, name: |_cluster| None, spec: |cluster| &cluster.spec,
+            }
+            Node($crate::Node, $crate::NodeId) {
+                table: nodes, since: 1, name: |_node| None, spec: |node| &node.spec,
+            }
+            Service($crate::Service, $crate::ServiceId) {
+                table: services,
+                since: 1,
+                name: |service| (!service.removed).then_some(service.spec.name.as_str()),
+                spec: |service| &service.spec,
+            }
+            Task($crate::Task, $crate::TaskId) {
+                table: tasks, since: 1, name: |_task| None, spec: |task| &task.spec,
+            }
+            Secret($crate::Secret, $crate::SecretId) {
+                table: secrets, since: 1, name: |secret| Some(&secret.spec.name), spec: |secret| &secret.spec,
+            }
+            Config($crate::Config, $crate::ConfigId) {
+                table: configs, since: 1, name: |config| Some(&config.spec.name), spec: |config| &config.spec,
+            }
+            Network($crate::Network, $crate::NetworkId) {
+                table: networks, since: 1, name: |network| Some(&network.spec.name), spec: |network| &network.spec,
+            }
+            NetworkAttachment($crate::NetworkAttachment, $crate::AttachmentId) {
+                table: attachments, since: 1, name: |_attachment| None, spec: |attachment| attachment,
+            }
+            Volume($crate::Volume, $crate::VolumeId) {
+                table: volumes, since: 1, name: |volume| Some(&volume.spec.name), spec: |volume| &volume.spec,
+            }
+        }
+    };
+}
 
 /// The interface of the store to each kind of object.
 pub trait Record: Clone + Send + Sync + 'static {
     type Id: Copy + Ord + Send + Sync + 'static;
     fn id(&self) -> Self::Id;
-    fn meta(&self) -> &Meta;
-    fn meta_mut(&mut self) -> &mut Meta;
+    fn key(&self) -> ObjectKey;
     /// Returns the name if it must be unique among the objects of this kind.
     fn unique_name(&self) -> Option<&str>;
 }
 
 macro_rules! objects {
-    ($($kind:ident { id: $id:ty, name: |$object:ident| $name:expr }),* $(,)?) => {
+    ($($kind:ident($type:ty, $id:ty) {
+        table: $table:ident, since: $since:literal, name: |$named:ident| $name:expr, spec: |$object:ident| $spec:expr,
+    })*) => {
         /// A stored object of any kind.
         #[derive(Clone, Debug, PartialEq, Extensible)]
-        pub enum Object { $($kind(Arc<$kind>)),* }
+        pub enum Object { $($kind(Arc<$type>)),* }
 
         /// The kind and ID of a stored object.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Extensible, Serialize, Deserialize)]
@@ -40,7 +82,28 @@ macro_rules! objects {
         impl Object {
             #[must_use]
             pub fn key(&self) -> ObjectKey {
-                match self { $(Self::$kind(object) => ObjectKey::$kind(object.id)),* }
+                match self { $(Self::$kind(object) => object.key()),* }
+            }
+
+            #[must_use]
+            pub fn meta(&self) -> Meta {
+                match self { $(Self::$kind(object) => object.meta),* }
+            }
+
+            pub fn set_meta(&mut self, meta: Meta) {
+                match self { $(Self::$kind(object) => Arc::make_mut(object).meta = meta),* }
+            }
+
+            /// Returns whether two versions of an object have the same spec.
+            #[must_use]
+            pub fn has_same_spec(&self, other: &Self) -> bool {
+                match (self, other) {
+                    $((Self::$kind(one), Self::$kind(other)) => {
+                        let [one, other] = [one, other].map(|$object| $spec);
+                        one == other
+                    })*
+                    _ => false,
+                }
             }
         }
 
@@ -49,6 +112,12 @@ macro_rules! objects {
             #[must_use]
             pub fn kind(&self) -> &'static str {
                 match self { $(Self::$kind(_) => stringify!($kind)),* }
+            }
+
+            /// Returns the cluster version that introduced the kind.
+            #[must_use]
+            pub fn since(&self) -> ClusterVersion {
+                match self { $(Self::$kind(_) => ClusterVersion($since)),* }
             }
         }
 
@@ -59,28 +128,20 @@ macro_rules! objects {
         }
 
         $(
-            impl Record for $kind {
+            const _: () = assert!($since <= ClusterVersion::LATEST.0, "raise ClusterVersion::LATEST for the new kind");
+
+            impl Record for $type {
                 type Id = $id;
                 fn id(&self) -> $id { self.id }
-                fn meta(&self) -> &Meta { &self.meta }
-                fn meta_mut(&mut self) -> &mut Meta { &mut self.meta }
-                fn unique_name(&self) -> Option<&str> { let $object = self; $name }
+                fn key(&self) -> ObjectKey { ObjectKey::$kind(self.id) }
+                fn unique_name(&self) -> Option<&str> { let $named = self; $name }
             }
-            impl From<$kind> for Object {
-                fn from(object: $kind) -> Self { Self::$kind(Arc::new(object)) }
+
+            impl From<$type> for Object {
+                fn from(object: $type) -> Self { Self::$kind(Arc::new(object)) }
             }
         )*
     };
 }
 
-objects! {
-    Cluster { id: ClusterId, name: |_cluster| None },
-    Node { id: NodeId, name: |_node| None },
-    Service { id: ServiceId, name: |service| (!service.removed).then_some(service.spec.name.as_str()) },
-    Task { id: TaskId, name: |_task| None },
-    Secret { id: SecretId, name: |secret| Some(&secret.spec.name) },
-    Config { id: ConfigId, name: |config| Some(&config.spec.name) },
-    Network { id: NetworkId, name: |network| Some(&network.spec.name) },
-    NetworkAttachment { id: AttachmentId, name: |_attachment| None },
-    Volume { id: VolumeId, name: |volume| Some(&volume.spec.name) },
-}
+with_object_kinds!(objects);

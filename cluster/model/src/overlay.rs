@@ -134,15 +134,13 @@ pub struct Peer {
     pub keys: Vec<[u8; 32]>,
     /// The address and UDP port of the node's data plane.
     pub endpoint: String,
-    /// No longer used. Fields of encoded types cannot be removed.
-    pub kernel_port: Option<u16>,
     /// All addresses of the node that the managers know. Containers must not reach the cluster's
     /// ports there.
-    #[added]
     pub addresses: Vec<IpAddr>,
     /// The TCP port of the node's manager. `None` for a worker.
-    #[added]
     pub control_port: Option<u16>,
+    /// The protocol that encrypts the packets to and from the node.
+    pub encryption: crate::cluster::OverlayEncryption,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Extensible)]
@@ -196,7 +194,6 @@ pub struct OverlayTask {
     /// Whether the task gets new connections. Existing connections continue in any case.
     pub serving: bool,
     /// The container's host name and short ID, if known.
-    #[added]
     pub other_names: Vec<String>,
 }
 

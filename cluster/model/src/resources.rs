@@ -14,7 +14,6 @@ pub struct Resources {
     pub nano_cpus: NanoCpus,
     #[serde(rename = "MemoryBytes", skip_serializing_if = "ByteSize::is_zero")]
     pub memory_bytes: ByteSize,
-    #[added]
     #[serde(rename = "GenericResources", skip_serializing_if = "Vec::is_empty")]
     pub generic: Vec<GenericResource>,
 }

@@ -39,7 +39,6 @@ pub struct ServiceSpec {
     pub endpoint_spec: Option<EndpointSpec>,
     /// Services that must be ready before this service starts, and before its update begins. Not
     /// part of Docker's API.
-    #[added]
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub depends_on: Vec<Dependency>,
 }
@@ -226,7 +225,6 @@ pub struct Service {
     pub removed: bool,
     /// Whether the services in [`ServiceSpec::depends_on`] may not be ready yet. Set when the
     /// service is created or updated, until the conditions are met.
-    #[added]
     #[serde(skip)]
     pub awaits_dependencies: bool,
 }

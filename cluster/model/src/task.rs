@@ -174,12 +174,10 @@ pub struct ResourceRequirements {
     pub reservations: Option<Resources>,
     /// Amount of swap space in bytes, in addition to the memory limit. -1: unlimited. `None`: as
     /// much as the memory limit.
-    #[added]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub swap_bytes: Option<i64>,
     /// The kernel's tendency to swap out memory, from 0 to 100. -1 or `None`: the setting of the
     /// host.
-    #[added]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub memory_swappiness: Option<i64>,
 }
@@ -297,20 +295,16 @@ pub struct Task {
     #[serde(skip)]
     pub running_since: Option<Timestamp>,
     /// The swarm's default log driver when the task was created. Used if the spec contains none.
-    #[added]
     #[serde(skip)]
     pub default_log_driver: Option<Driver>,
     /// The generic resources of the node that were assigned to this task.
-    #[added]
     #[serde(rename = "AssignedGenericResources", skip_serializing_if = "Vec::is_empty")]
     pub assigned: Vec<GenericResource>,
     /// The cluster volumes that the scheduler assigned to this task.
-    #[added]
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub volumes: Vec<VolumeAttachment>,
     /// DNS names that resolve to the task's own address inside its container. Only set for services
     /// with one replica.
-    #[added]
     #[serde(skip)]
     pub own_names: Vec<String>,
 }

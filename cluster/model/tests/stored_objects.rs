@@ -64,6 +64,7 @@ fn cluster() -> Cluster {
         incarnation: 0,
         next_root: None,
         lost_volumes: Vec::new(),
+        version: skep_model::ClusterVersion(1),
     }
 }
 
@@ -76,6 +77,7 @@ fn node() -> Node {
         meta: meta(4),
         spec: NodeSpec { labels: labels(), ..NodeSpec::default() },
         description: NodeDescription {
+            cluster_version: skep_model::ClusterVersion(1),
             hostname: "n1".into(),
             platform,
             resources,
@@ -90,17 +92,13 @@ fn node() -> Node {
             unreachable: BTreeSet::new(),
             firewall_problems: Vec::new(),
             addresses: Vec::new(),
-            data_path: Some(DataPath {
-                keys: vec![[7; 32]],
-                addr: "10.99.0.1".into(),
-                port: 4789,
-                kernel_port: Some(4790),
-            }),
+            data_path: Some(DataPath { keys: vec![[7; 32]], addr: "10.99.0.1".into(), port: 4789 }),
         },
         status: NodeStatus { state: NodeState::Ready, addr: "10.99.0.1".into(), ..NodeStatus::default() },
         raft: Some(RaftMember { raft_id: 5, addr: "10.99.0.1:2377".into() }),
         bulk_port: 7946,
         volume_uses: BTreeSet::new(),
+        removal: None,
     }
 }
 

@@ -16,6 +16,9 @@ pub struct CertificateRequest {
     /// `active`, `pause` or `drain`. Only used when the node joins.
     #[prost(string, tag = "3")]
     pub availability: ::prost::alloc::string::String,
+    /// The highest cluster version that the node supports. Only used when the node joins.
+    #[prost(uint32, tag = "4")]
+    pub cluster_version: u32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct IssuedCertificate {

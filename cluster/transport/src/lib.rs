@@ -1,16 +1,15 @@
-//! Large transfers ("bulk traffic") between nodes over QUIC (7946/udp) with mutual TLS: Raft
-//! snapshots from manager to manager, task logs from workers to managers, and images between all
-//! nodes.
+//! The QUIC endpoint of a node (7946/udp), with mutual TLS. It has three protocols:
 //!
-//! Each request uses its own bidirectional stream, which carries frames with a length prefix. The
-//! first frame contains the request. The data follows in further frames. For a snapshot, the client
-//! sends the data. For all other requests, the server sends it.
+//! - Calls from a manager to the Engine API of any node: see [`BulkEndpoint::call`].
+//! - Raft snapshots from manager to manager, in this file.
+//! - Pieces of images between all nodes.
 //!
-//! Only managers may make the requests in this file. Requests for images have their own protocol,
-//! see [`images`].
+//! In the last two, each request uses its own bidirectional stream, which carries frames with a
+//! length prefix. The first frame contains the request. The data follows in further frames.
 
 #![warn(clippy::disallowed_methods)]
 
+mod channel;
 mod copies;
 mod distribution;
 mod images;
@@ -30,22 +29,19 @@ use skep_engine::Engine;
 use skep_manager::authorization::{ManagerList, Permission, check};
 use skep_manager::transport::AnonymousPeers;
 use skep_manager::{BulkReply, BulkTransport, Envelope};
-use skep_model::{Extensible, NodeId, TaskId, Timestamp, encoding};
+use skep_model::{Extensible, NodeId, encoding};
 use skep_pki::{PeerIdentity, TlsIdentity};
 use skep_raft_store::Store;
-use skep_worker::TASK_ID_LABEL;
-use tokio::sync::mpsc;
+use tokio::sync::Semaphore;
 use tokio_util::task::AbortOnDropHandle;
 
-pub use distribution::{FetchImageRequest, FetchProgress};
+pub use channel::{CallError, CallSender, CallStream};
+pub use distribution::FetchOrder;
 use images::ImageTraffic;
-use skep_log_drivers::reader::LogReadOptions;
-use skep_log_drivers::{LogLine, Stream as LogSource};
-use tickets::ImageTicket;
 
-/// UDP port for bulk traffic: Raft snapshots, task logs and images.
+/// UDP port for bulk traffic: calls to nodes, Raft snapshots and images.
 pub const BULK_PORT: u16 = 7946;
-/// The ALPN protocol for requests that only managers may make.
+/// The ALPN protocol for Raft snapshots.
 const ALPN: &[u8] = b"skep-bulk/1";
 const FRAME_LEN_MAX: usize = 16 << 20;
 const SOCKET_BUFFER_LEN: usize = 4 << 20;
@@ -58,70 +54,22 @@ const DRAIN_TIME: Duration = Duration::from_secs(3);
 const STREAMS_MAX: u32 = 256;
 /// Flow control limit: bytes that a peer may send before this node has read them.
 const RECEIVE_WINDOW: u32 = 8 << 20;
-const LOG_QUEUE_LEN: usize = 256;
-/// The largest frame with a log line, in bytes. Log drivers split longer lines.
-const LOG_FRAME_LEN_MAX: usize = 128 << 10;
 /// Maximum time to wait until the peers have acknowledged that the connections are closed.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// A request that a manager sends to another node.
+/// The first frame of a Raft snapshot, which follows in `parts` frames. The reply is one frame.
 #[derive(Debug, Extensible)]
-enum Request {
-    /// Asks for the logs of a task. The reply is one frame per line.
-    TaskLogs { task: TaskId, query: LogQuery },
-    /// Transfers a Raft snapshot, which follows in `parts` frames. The reply is one frame.
-    Snapshot {
-        header: Vec<u8>,
-        parts: u32,
-        /// The receiver's Raft id, as in [`Envelope`].
-        #[added]
-        to: u64,
-        #[added]
-        incarnation: u64,
-    },
-    /// Asks the node to fetch an image from other nodes. The reply is one frame per progress
-    /// message.
-    FetchImage {
-        request: FetchImageRequest,
-        #[added]
-        ticket: ImageTicket,
-    },
+struct SnapshotRequest {
+    header: Vec<u8>,
+    parts: u32,
+    /// The receiver's Raft id, as in [`Envelope`].
+    to: u64,
+    incarnation: u64,
 }
 
-/// Selects log lines of a task.
-#[derive(Clone, Debug, Extensible)]
-pub struct LogQuery {
-    pub stdout: bool,
-    pub stderr: bool,
-    pub since: Option<Timestamp>,
-    pub until: Option<Timestamp>,
-    pub tail: Option<u64>,
-    pub follow: bool,
-}
-
-impl LogQuery {
-    pub fn options(&self) -> LogReadOptions {
-        LogReadOptions {
-            stdout: self.stdout,
-            stderr: self.stderr,
-            since: self.since,
-            until: self.until,
-            tail: self.tail.and_then(|tail| usize::try_from(tail).ok()),
-            follow: self.follow,
-        }
-    }
-}
-
-#[derive(Extensible)]
-struct LogFrame {
-    text: String,
-    stderr: bool,
-    time: Timestamp,
-}
-
-/// A node's QUIC endpoint, which transfers Raft snapshots, task logs and images.
+/// A node's QUIC endpoint.
 #[derive(Clone)]
 pub struct BulkEndpoint {
     endpoint: Endpoint,
@@ -140,6 +88,8 @@ pub struct BulkEndpoint {
     copying: Arc<Mutex<Option<AbortOnDropHandle<()>>>>,
     /// Connections that have not finished their handshake.
     anonymous: AnonymousPeers,
+    calls: CallSender,
+    call_slots: Arc<Semaphore>,
 }
 
 impl std::fmt::Debug for BulkEndpoint {
@@ -150,8 +100,13 @@ impl std::fmt::Debug for BulkEndpoint {
 
 impl BulkEndpoint {
     /// Listens on `addr` and serves requests in the background.
-    pub fn listen(addr: SocketAddr, tls: Arc<TlsIdentity>, engine: Arc<Engine>) -> anyhow::Result<Self> {
-        let config = QuicServerConfig::try_from(tls.members_server_config(&[ALPN, images::ALPN])?)?;
+    pub fn listen(
+        addr: SocketAddr,
+        tls: Arc<TlsIdentity>,
+        engine: Arc<Engine>,
+        calls: CallSender,
+    ) -> anyhow::Result<Self> {
+        let config = QuicServerConfig::try_from(tls.members_server_config(&[ALPN, images::ALPN, channel::ALPN])?)?;
         let mut config = ServerConfig::with_crypto(Arc::new(config));
         config.transport_config(transport());
         let endpoint = bind(config, addr).map_err(|error| anyhow::anyhow!("cannot listen on {addr}/udp: {error}"))?;
@@ -165,6 +120,8 @@ impl BulkEndpoint {
             images: Arc::default(),
             copying: Arc::default(),
             anonymous: AnonymousPeers::default(),
+            calls,
+            call_slots: Arc::new(Semaphore::new(channel::CALLS_MAX)),
         };
         tokio::spawn(bulk.clone().accept());
         Ok(bulk)
@@ -265,9 +222,14 @@ impl BulkEndpoint {
     /// Serves the requests of one peer.
     async fn serve(&self, connection: &Connection) {
         let Some(peer) = peer_identity(connection) else { return };
-        if protocol(connection).as_deref() == Some(images::ALPN) {
-            return self.serve_images(peer, connection).await;
+        match protocol(connection).as_deref() {
+            Some(images::ALPN) => self.serve_images(peer, connection).await,
+            Some(channel::ALPN) => self.serve_call(peer, connection).await,
+            _ => self.serve_snapshots(peer, connection).await,
         }
+    }
+
+    async fn serve_snapshots(&self, peer: PeerIdentity, connection: &Connection) {
         loop {
             if let Err(status) = self.check(&peer, Permission::Manager) {
                 tracing::debug!(peer = %peer.node(), reason = status.message(), "rejected a bulk connection");
@@ -277,65 +239,35 @@ impl BulkEndpoint {
             let Ok((send, recv)) = connection.accept_bi().await else { return };
             let bulk = self.clone();
             tokio::spawn(async move {
-                if let Err(error) = bulk.handle_request(peer, send, recv).await {
-                    tracing::debug!(peer = %peer.node(), %error, "bulk request failed");
+                if let Err(error) = bulk.receive_snapshot(peer, send, recv).await {
+                    tracing::debug!(peer = %peer.node(), %error, "cannot receive a snapshot");
                 }
             });
         }
     }
 
-    async fn handle_request(
+    async fn receive_snapshot(
         &self,
         peer: PeerIdentity,
         mut send: SendStream,
         mut recv: RecvStream,
     ) -> anyhow::Result<()> {
         self.check(&peer, Permission::Manager)?;
-        let request: Request = encoding::decode(&read_frame(&mut recv, FRAME_LEN_MAX).await?)?;
-        match request {
-            Request::TaskLogs { task, query } => self.send_logs(&peer, task, &query, &mut send).await?,
-            Request::Snapshot { header, parts, to, incarnation } => {
-                let store = self.store().ok_or_else(|| anyhow::anyhow!("this node is not a manager"))?;
-                let envelope = Envelope { to, incarnation };
-                anyhow::ensure!(
-                    envelope.other_incarnation(&store).is_none(),
-                    "rejected a snapshot: the sender or this manager has missed a disaster recovery"
-                );
-                let mut received = Vec::new();
-                for _ in 0..parts {
-                    received.push(Bytes::from(read_frame(&mut recv, FRAME_LEN_MAX).await?));
-                }
-                let reply = store.handle_snapshot(envelope.recipient(&store), &header, received).await?;
-                write_frame(&mut send, &reply).await?;
-            }
-            Request::FetchImage { request, ticket } => self.fetch_image(request, &ticket, &mut send).await?,
+        let SnapshotRequest { header, parts, to, incarnation } =
+            encoding::decode(&read_frame(&mut recv, FRAME_LEN_MAX).await?)?;
+        let store = self.store().ok_or_else(|| anyhow::anyhow!("this node is not a manager"))?;
+        let envelope = Envelope { to, incarnation };
+        anyhow::ensure!(
+            envelope.other_incarnation(&store).is_none(),
+            "rejected a snapshot: the sender or this manager has missed a disaster recovery"
+        );
+        let mut received = Vec::new();
+        for _ in 0..parts {
+            received.push(Bytes::from(read_frame(&mut recv, FRAME_LEN_MAX).await?));
         }
-        send.finish()?;
-        Ok(())
-    }
-
-    async fn send_logs(
-        &self,
-        peer: &PeerIdentity,
-        task: TaskId,
-        query: &LogQuery,
-        send: &mut SendStream,
-    ) -> anyhow::Result<()> {
-        let Some(container) = find_container(&self.engine, task) else { return Ok(()) };
-        let mut lines = self.engine.logs(&container, query.options())?;
-        loop {
-            let line = tokio::select! {
-                line = lines.recv() => line,
-                // The client has closed the stream.
-                _ = send.stopped() => return Ok(()),
-            };
-            let Some(line) = line else { return Ok(()) };
-            // Check the permission for each line, because the peer may have been demoted to a
-            // worker since it started to follow the logs.
-            self.check(peer, Permission::Manager)?;
-            let line = LogFrame { text: line.text, stderr: line.stream == LogSource::Stderr, time: line.time };
-            write_frame(send, &encoding::encode(&line)).await?;
-        }
+        let reply = store.handle_snapshot(envelope.recipient(&store), &header, received).await?;
+        write_frame(&mut send, &reply).await?;
+        Ok(send.finish()?)
     }
 
     async fn connect(&self, addr: SocketAddr, name: &str, protocol: &[u8]) -> anyhow::Result<Connection> {
@@ -344,56 +276,6 @@ impl BulkEndpoint {
         config.transport_config(transport());
         Ok(self.endpoint.connect_with(config, addr, name)?.await?)
     }
-
-    /// Reads the logs of a task from the node that runs it.
-    pub async fn task_logs(
-        &self,
-        node: &skep_model::Node,
-        task: TaskId,
-        query: LogQuery,
-    ) -> anyhow::Result<mpsc::Receiver<LogLine>> {
-        let addr: SocketAddr = SocketAddr::new(node.status.addr.parse()?, node.bulk_port);
-        let connection = self.connect(addr, &skep_pki::ca::tls_name(node.id), ALPN).await?;
-        let (mut send, mut recv) = connection.open_bi().await?;
-        write_frame(&mut send, &encoding::encode(&Request::TaskLogs { task, query })).await?;
-        send.finish()?;
-        let (lines, stream) = mpsc::channel(LOG_QUEUE_LEN);
-        tokio::spawn(async move {
-            // Keep the connection alive in this task, because dropping it would close the stream.
-            let _connection = connection;
-            let received = tokio::select! {
-                received = receive_logs(&mut recv, &lines) => received,
-                () = lines.closed() => Ok(()),
-            };
-            if let Err(error) = received {
-                let text = format!("warning: incomplete log stream: task {task}: {error:#}\n");
-                drop(lines.send(LogLine { text, stream: LogSource::Stderr, time: Timestamp::NEVER }).await);
-            }
-        });
-        Ok(stream)
-    }
-}
-
-/// Passes the log lines that another node sends on to `lines`, until that node ends the stream.
-async fn receive_logs(recv: &mut RecvStream, lines: &mpsc::Sender<LogLine>) -> anyhow::Result<()> {
-    loop {
-        let frame = match read_frame(recv, LOG_FRAME_LEN_MAX).await {
-            Err(error) if matches!(error.downcast_ref(), Some(quinn::ReadExactError::FinishedEarly(0))) => {
-                return Ok(());
-            }
-            frame => frame?,
-        };
-        let line: LogFrame = encoding::decode(&frame)?;
-        let stream = if line.stderr { LogSource::Stderr } else { LogSource::Stdout };
-        lines.send(LogLine { text: line.text, stream, time: line.time }).await?;
-    }
-}
-
-/// Returns the id of a task's container on this node.
-pub fn find_container(engine: &Engine, task: TaskId) -> Option<String> {
-    let label = task.to_string();
-    let found = engine.list().into_iter().find(|container| container.config.labels.get(TASK_ID_LABEL) == Some(&label));
-    found.map(|container| container.id)
 }
 
 impl BulkTransport for BulkEndpoint {
@@ -427,7 +309,7 @@ impl BulkEndpoint {
     ) -> anyhow::Result<Vec<u8>> {
         let connection = self.connect_to_manager(addr, ALPN).await?;
         let (mut send, mut recv) = connection.open_bi().await?;
-        let request = Request::Snapshot { header, parts: u32::try_from(parts.len())?, to, incarnation };
+        let request = SnapshotRequest { header, parts: u32::try_from(parts.len())?, to, incarnation };
         write_frame(&mut send, &encoding::encode(&request)).await?;
         for part in parts {
             write_frame(&mut send, &part).await?;

@@ -189,7 +189,7 @@ impl SourceTree {
                 into.update(capabilities);
             }
             into.update(meta.len().to_le_bytes());
-            io::copy(&mut fs::File::open(full)?, into)?;
+            hash_content(fs::File::open(full)?, into)?;
         }
         Ok(())
     }
@@ -261,6 +261,17 @@ fn glob(pattern: &str) -> io::Result<GlobMatcher> {
 /// Unpacks the archive of a build context into `dir`. Never writes outside of `dir`.
 pub fn unpack_context(archive: impl io::Read, dir: &Path) -> io::Result<()> {
     skep_images::unpack::unpack_files(archive, dir)
+}
+
+/// Adds all data of a reader to a hash.
+pub(crate) fn hash_content(reader: impl io::Read, hash: &mut Sha256) -> io::Result<()> {
+    use io::BufRead as _;
+    let mut reader = io::BufReader::new(reader);
+    while let len @ 1.. = reader.fill_buf()?.len() {
+        hash.update(reader.buffer());
+        reader.consume(len);
+    }
+    Ok(())
 }
 
 #[cfg(test)]

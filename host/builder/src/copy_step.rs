@@ -259,7 +259,7 @@ impl CopyInputs {
         for file in &self.files {
             hash.update(&file.name);
             hash.update([u8::from(file.unpacks)]);
-            io::copy(&mut file.open()?, &mut hash)?;
+            crate::context::hash_content(file.open()?, &mut hash)?;
         }
         for (_, root) in &self.repositories {
             SourceTree::unfiltered(root).hash(Path::new(""), &mut hash)?;
@@ -305,7 +305,7 @@ async fn download(url: &str, dir: TempDir, checksum: Option<&str>) -> Result<Tem
     reader.set_modified(modified.unwrap_or(SystemTime::UNIX_EPOCH)).map_err(disk_error)?;
     if let Some(expected) = checksum {
         let mut hash = Sha256::new();
-        tokio::task::block_in_place(|| io::copy(&mut reader, &mut hash)).map_err(disk_error)?;
+        tokio::task::block_in_place(|| crate::context::hash_content(&mut reader, &mut hash)).map_err(disk_error)?;
         let digest = format!("sha256:{}", hex::encode(hash.finalize()));
         if digest != expected {
             return Err(format!("{url}: digest mismatch {digest}: {expected}"));

@@ -71,9 +71,11 @@ impl ImageTransfer {
         }
         push.manifest(push.reference.digest().unwrap_or(&tag), &root).await.map_err(failed)?;
         store.save_root_document(&root.bytes).map_err(disk)?;
-        for image in images {
+        for (image, variant) in images.iter().zip(&variants) {
             // Look up the image again: it may have been untagged or deleted during the upload.
             let Some(mut known) = store.find(&image.id) else { continue };
+            // Other nodes need the manifest to fetch the image from this host.
+            store.save_manifest(&image.id, &variant.manifest.bytes).map_err(disk)?;
             let published = format!("{}@{}", super::repository(name), root.digest);
             known.unpublished.remove(&published);
             known.digests.insert(published);

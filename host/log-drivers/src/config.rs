@@ -5,10 +5,13 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use skep_model::units::parse_size;
 
+#[cfg(feature = "cloud")]
 use super::forward::cloud::aws::{self, CloudWatchConfig};
+#[cfg(feature = "cloud")]
 use super::forward::cloud::google::{self, CloudLoggingConfig};
 use super::forward::fluentd::{self, FluentdConfig};
 use super::forward::gelf::{self, GelfConfig};
+#[cfg(feature = "cloud")]
 use super::forward::splunk::{self, SplunkConfig};
 use super::forward::syslog::{self, SyslogConfig};
 pub use crate::options::LogConfigError;
@@ -49,23 +52,33 @@ pub enum LogDriver {
     /// A server with Fluentd's forward protocol.
     Fluentd(FluentdConfig),
     /// Splunk's HTTP Event Collector.
+    #[cfg(feature = "cloud")]
     Splunk(SplunkConfig),
     /// Amazon `CloudWatch` Logs.
+    #[cfg(feature = "cloud")]
     #[serde(rename = "awslogs")]
     CloudWatch(Box<CloudWatchConfig>),
     /// Google Cloud Logging.
+    #[cfg(feature = "cloud")]
     #[serde(rename = "gcplogs")]
     CloudLogging(Box<CloudLoggingConfig>),
     None,
+    /// A driver that this build lacks, as another build has stored it.
+    #[cfg(not(feature = "cloud"))]
+    #[serde(untagged)]
+    NotBuilt(serde_json::Map<String, serde_json::Value>),
 }
 
 impl LogDriver {
-    /// The names of all drivers.
-    pub const NAMES: [&str; 10] =
-        ["awslogs", "fluentd", "gcplogs", "gelf", "journald", "json-file", "local", "none", "splunk", "syslog"];
+    /// Returns the names of the drivers that this build has, sorted.
+    pub fn names() -> Vec<&'static str> {
+        let all =
+            ["awslogs", "fluentd", "gcplogs", "gelf", "journald", "json-file", "local", "none", "splunk", "syslog"];
+        all.into_iter().filter(|name| cfg!(feature = "cloud") || !CLOUD_DRIVERS.contains(name)).collect()
+    }
 
     #[must_use]
-    pub const fn as_str(&self) -> &'static str {
+    pub fn as_str(&self) -> &'static str {
         match self {
             Self::JsonFile => "json-file",
             Self::Local => "local",
@@ -73,10 +86,17 @@ impl LogDriver {
             Self::Journald => "journald",
             Self::Gelf(_) => "gelf",
             Self::Fluentd(_) => "fluentd",
+            #[cfg(feature = "cloud")]
             Self::Splunk(_) => "splunk",
+            #[cfg(feature = "cloud")]
             Self::CloudWatch(_) => "awslogs",
+            #[cfg(feature = "cloud")]
             Self::CloudLogging(_) => "gcplogs",
             Self::None => "none",
+            #[cfg(not(feature = "cloud"))]
+            Self::NotBuilt(stored) => {
+                CLOUD_DRIVERS.into_iter().find(|name| stored.contains_key(*name)).unwrap_or("unknown")
+            }
         }
     }
 }
@@ -96,6 +116,8 @@ impl Default for LogConfig {
     }
 }
 
+/// The drivers that need the Cargo feature `cloud`.
+const CLOUD_DRIVERS: [&str; 3] = ["awslogs", "gcplogs", "splunk"];
 /// Options of all drivers: attributes of each line, the tag, and the delivery mode.
 const SHARED_OPTIONS: [&str; 7] = ["labels", "labels-regex", "env", "env-regex", "tag", "mode", "max-buffer-size"];
 const CACHE_OPTIONS: [&str; 4] = ["cache-disabled", "cache-max-size", "cache-max-file", "cache-compress"];
@@ -129,10 +151,14 @@ impl LogConfig {
             "journald" => LogDriver::Journald,
             "gelf" => LogDriver::Gelf(GelfConfig::parse(options)?),
             "fluentd" => LogDriver::Fluentd(FluentdConfig::parse(options)?),
+            #[cfg(feature = "cloud")]
             "splunk" => LogDriver::Splunk(SplunkConfig::parse(options)?),
+            #[cfg(feature = "cloud")]
             "awslogs" => LogDriver::CloudWatch(Box::new(CloudWatchConfig::parse(options)?)),
+            #[cfg(feature = "cloud")]
             "gcplogs" => LogDriver::CloudLogging(Box::new(CloudLoggingConfig::parse(options)?)),
             "none" => LogDriver::None,
+            other if CLOUD_DRIVERS.contains(&other) => return Err(LogConfigError::NotBuilt(other.to_owned())),
             other => return Err(LogConfigError::Driver(other.to_owned())),
         };
         let compress = !matches!(driver, LogDriver::JsonFile | LogDriver::None);
@@ -191,10 +217,15 @@ impl LogDriver {
             Self::Journald => (&[], &CACHE_OPTIONS),
             Self::Gelf(_) => (&gelf::OPTIONS, &CACHE_OPTIONS),
             Self::Fluentd(_) => (&fluentd::OPTIONS, &CACHE_OPTIONS),
+            #[cfg(feature = "cloud")]
             Self::Splunk(_) => (&splunk::OPTIONS, &CACHE_OPTIONS),
+            #[cfg(feature = "cloud")]
             Self::CloudWatch(_) => (&aws::OPTIONS, &CACHE_OPTIONS),
+            #[cfg(feature = "cloud")]
             Self::CloudLogging(_) => (&google::OPTIONS, &CACHE_OPTIONS),
             Self::None => return Ok(()),
+            #[cfg(not(feature = "cloud"))]
+            Self::NotBuilt(_) => return Ok(()),
         };
         let known = [own, &SHARED_OPTIONS, cache_options].concat();
         if known.contains(&key) {

@@ -4,12 +4,14 @@
 //! a second, the line is dropped, and so are all others during the next 30 seconds. The local log
 //! files still contain all of them.
 
+#[cfg(feature = "cloud")]
 pub(super) mod cloud;
 pub(super) mod connection;
 pub(super) mod fluentd;
 pub(super) mod gelf;
 mod journal;
 mod protocol;
+#[cfg(feature = "cloud")]
 pub(super) mod splunk;
 pub(super) mod syslog;
 mod tls;
@@ -17,6 +19,7 @@ mod tls;
 use std::io;
 use std::time::{Duration, Instant};
 
+#[cfg(feature = "cloud")]
 use self::cloud::BatchSender;
 use self::connection::LogConnection;
 pub use self::protocol::ContainerMetadata;
@@ -32,12 +35,9 @@ fn protocol(config: &LogConfig, container: &ContainerMetadata) -> Option<Box<dyn
         LogDriver::Journald => Box::new(journal::Encoder { container: container.clone(), tag }),
         LogDriver::Gelf(gelf) => Box::new(gelf::Encoder::new(gelf, container, &tag)),
         LogDriver::Fluentd(fluentd) => Box::new(fluentd::Encoder::new(fluentd, container, tag)),
+        #[cfg(feature = "cloud")]
         LogDriver::Splunk(splunk) => Box::new(splunk::Encoder::new(splunk, container, &config.options, tag)),
-        LogDriver::JsonFile
-        | LogDriver::Local
-        | LogDriver::CloudWatch(_)
-        | LogDriver::CloudLogging(_)
-        | LogDriver::None => return None,
+        _ => return None,
     })
 }
 
@@ -46,29 +46,38 @@ pub(super) enum LogForwarder {
     /// Sends lines immediately.
     Direct(BlockingSender),
     /// Sends lines in batches from a separate thread.
+    #[cfg(feature = "cloud")]
     Batched(BatchSender),
 }
 
 impl LogForwarder {
     /// Returns `None` if the driver does not forward lines.
     pub(super) fn new(config: &LogConfig, container: &ContainerMetadata) -> Option<Self> {
-        let direct = protocol(config, container).map(|protocol| Self::Direct(BlockingSender::new(protocol)));
-        direct.or_else(|| cloud::setup::sender(config, container).map(Self::Batched))
+        #[cfg(feature = "cloud")]
+        if let Some(sender) = cloud::setup::sender(config, container) {
+            return Some(Self::Batched(sender));
+        }
+        protocol(config, container).map(|protocol| Self::Direct(BlockingSender::new(protocol)))
     }
 
     /// Forwards a line. Drops it if the server does not accept it.
     pub(super) fn send(&mut self, line: &Line<'_>) {
         match self {
             Self::Direct(sender) => sender.attempt(|protocol, connection| protocol.send_line(connection, line)),
+            #[cfg(feature = "cloud")]
             Self::Batched(sender) => sender.send(line),
         }
     }
 
     /// Sends buffered lines. Drops them if the server does not accept them.
     pub(super) fn flush(&mut self) {
-        if let Self::Direct(sender) = self {
-            sender.attempt(|protocol, connection| protocol.flush(connection));
-            sender.protocol.discard();
+        match self {
+            Self::Direct(sender) => {
+                sender.attempt(|protocol, connection| protocol.flush(connection));
+                sender.protocol.discard();
+            }
+            #[cfg(feature = "cloud")]
+            Self::Batched(_) => {}
         }
     }
 }
@@ -132,14 +141,20 @@ fn is_timeout(error: &io::Error) -> bool {
 /// `fluentd-async=true`, with `splunk-verify-connection=false`, and for cloud services with
 /// `mode=non-blocking`.
 pub fn check_reachable(config: &LogConfig, container: &ContainerMetadata) -> io::Result<LogConfig> {
+    #[cfg(feature = "cloud")]
     if let Some(driver) = cloud::setup::check_reachable(config, container).transpose() {
         let failure = |error: io::Error| io::Error::other(format!("log driver {}: {error}", config.driver.as_str()));
         return Ok(LogConfig { driver: driver.map_err(failure)?, ..config.clone() });
+    }
+    #[cfg(not(feature = "cloud"))]
+    if let LogDriver::NotBuilt(_) = config.driver {
+        return Err(io::Error::other(crate::config::LogConfigError::NotBuilt(config.driver.as_str().to_owned())));
     }
     let Some(protocol) = protocol(config, container) else { return Ok(config.clone()) };
     let address = protocol.address();
     let is_async = match &config.driver {
         LogDriver::Fluentd(fluentd) => fluentd.is_async,
+        #[cfg(feature = "cloud")]
         LogDriver::Splunk(splunk) => splunk.is_unchecked,
         _ => false,
     };
@@ -160,13 +175,9 @@ pub fn check_reachable(config: &LogConfig, container: &ContainerMetadata) -> io:
         LogDriver::Syslog(syslog) => syslog.address = resolved,
         LogDriver::Gelf(gelf) => gelf.address = resolved,
         LogDriver::Fluentd(fluentd) => fluentd.address = resolved,
+        #[cfg(feature = "cloud")]
         LogDriver::Splunk(splunk) => splunk.address = resolved,
-        LogDriver::JsonFile
-        | LogDriver::Local
-        | LogDriver::Journald
-        | LogDriver::CloudWatch(_)
-        | LogDriver::CloudLogging(_)
-        | LogDriver::None => {}
+        _ => {}
     }
     Ok(config)
 }

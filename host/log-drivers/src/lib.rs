@@ -1,6 +1,8 @@
 //! The logs of containers: splits output into lines, writes them to rotated files, forwards them to
 //! the server of a log driver, and reads them again.
 
+#![cfg_attr(not(feature = "cloud"), allow(dead_code, reason = "some helpers only serve the cloud drivers"))]
+
 pub mod config;
 pub mod file;
 pub mod forward;

@@ -37,6 +37,8 @@ pub enum LogConfigError {
     /// An unknown driver. Clients match on the text of this error.
     #[error("logger: no log driver named '{0}' is registered")]
     Driver(String),
+    #[error("this build of Skep has no log driver {0}: install a package, or run 'make install PROFILE=release'")]
+    NotBuilt(String),
     #[error("unknown log opt '{key}' for {driver} log driver (value {value:?}): known options are {known}")]
     Unknown { driver: &'static str, key: String, value: String, known: String },
     #[error("invalid log option {key}={value:?}: {rule}")]

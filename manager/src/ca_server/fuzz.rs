@@ -69,8 +69,12 @@ fn fuzz_join_requests() {
 #[test]
 fn node_with_an_invalid_csr_is_not_admitted() {
     let join = |csr: &str| {
-        let request =
-            CertificateRequest { csr_pem: csr.into(), join_token: WORKER_TOKEN.into(), availability: "active".into() };
+        let request = CertificateRequest {
+            cluster_version: ClusterVersion::LATEST.0,
+            csr_pem: csr.into(),
+            join_token: WORKER_TOKEN.into(),
+            availability: "active".into(),
+        };
         decide(&request, None, &SWARM, SystemTime::now())
     };
     join(&skep_pki::PendingIdentity::generate().unwrap().request_pem().unwrap()).unwrap();

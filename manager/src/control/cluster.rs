@@ -34,10 +34,12 @@ pub(super) fn update(
     if spec.name.is_empty() {
         "default".clone_into(&mut spec.name);
     }
-    // Docker's clients drop `node_down_delay` because they do not know the field. If it is missing,
-    // keep the current value.
+    // Docker's clients drop the settings that only Skep has. If one is missing, keep the current
+    // value.
     let orchestration = &mut spec.orchestration;
     orchestration.node_down_delay = orchestration.node_down_delay.or(cluster.spec.orchestration.node_down_delay);
+    let encryption = &mut spec.encryption_config.overlay_encryption;
+    *encryption = encryption.or(cluster.spec.encryption_config.overlay_encryption);
     let mut cluster = (**cluster).clone();
     cluster.next_root = next_root(&cluster, &spec, rotate)?;
     cluster.spec = spec;

@@ -6,7 +6,6 @@ use skep_model::node::testing;
 use skep_model::{SecretBytes, ServiceMode, TaskId, Timestamp, encoding};
 use skep_raft_store::{Tables, Transaction, TransactionError};
 
-use super::execute::change;
 use super::request::existing_outcome;
 use super::*;
 use crate::{fixtures, orchestrator};
@@ -56,7 +55,7 @@ static SWARM: LazyLock<Tables> = LazyLock::new(|| {
         Command::CreateService { spec: service },
     ];
     for (number, command) in (3..).zip(commands) {
-        let (transaction, _) = change(&tables, request(number), command, NOW).unwrap();
+        let (transaction, _) = change(&tables, &Quorum::default(), request(number), command, NOW).unwrap();
         tables.apply_for_test(tables.index + 1, transaction).unwrap();
     }
     tables
@@ -79,7 +78,9 @@ fn orchestrate(mut tables: Tables) {
 /// Executes a command and orchestrates the result. Returns whether the command was accepted.
 fn check(command: &Command) -> bool {
     let mut tables = SWARM.clone();
-    let Ok((transaction, outcome)) = change(&tables, request(100), command.clone(), NOW) else { return false };
+    let Ok((transaction, outcome)) = change(&tables, &Quorum::default(), request(100), command.clone(), NOW) else {
+        return false;
+    };
     match tables.apply_for_test(tables.index + 1, transaction) {
         // Name, id and version conflicts are detected only when the store applies the transaction.
         // Treat them as a rejected command.
@@ -127,6 +128,6 @@ fn services_in_the_corpus_reach_the_orchestrator() {
     for name in ["service", "job"] {
         let text = std::fs::read_to_string(format!("{corpus}/{name}")).unwrap();
         let command = Command::CreateService { spec: serde_json::from_str(&text).unwrap() };
-        assert!(check(&command), "{:?}", change(&SWARM, request(100), command.clone(), NOW).err());
+        assert!(check(&command), "{:?}", change(&SWARM, &Quorum::default(), request(100), command.clone(), NOW).err());
     }
 }

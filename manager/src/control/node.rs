@@ -1,17 +1,13 @@
 //! Adds, updates and removes nodes.
 
-use std::collections::BTreeSet;
-
 use skep_model::cluster::{LostVolume, removal_refusal};
-use skep_model::node::{AUTO_PROMOTE_LABEL, NodeStatus};
-use skep_model::{
-    Availability, Meta, Node, NodeDescription, NodeId, NodeRole, NodeSpec, NodeState, ObjectKey, Timestamp,
-};
+use skep_model::node::{AUTO_PROMOTE_LABEL, NodeRemoval, RemovalRequest};
+use skep_model::{Availability, ClusterVersion, Node, NodeId, NodeRole, NodeSpec, NodeState, ObjectKey, Timestamp};
 use skep_raft_store::{Tables, Transaction};
 
 use super::{ControlError, ControlErrorKind, Outcome};
-use crate::orchestrator::local_volumes::display_name;
-use crate::orchestrator::volume_copies::services_of_volume;
+use crate::orchestrator::volume_copies::{rejoined_host, services_of_volume};
+use crate::quorum::Quorum;
 
 /// Maximum number of nodes that have joined but never connected. At this limit, the leader rejects
 /// further joins. Nodes that join at the same moment can exceed the limit slightly.
@@ -23,10 +19,10 @@ const LOST_VOLUMES_MAX: usize = 100;
 pub(super) fn admit(
     tables: &Tables,
     tx: &mut Transaction,
-    id: NodeId,
-    role: NodeRole,
-    availability: Availability,
+    mut node: Node,
+    supported: ClusterVersion,
 ) -> Result<Outcome, ControlError> {
+    tables.cluster().map_or(Ok(()), |cluster| cluster.version.admit(supported)).map_err(ControlError::invalid)?;
     let unconnected = tables.nodes.iter().filter(|node| !node.has_connected()).count();
     if unconnected >= UNCONNECTED_NODES_MAX {
         return Err(ControlError::new(
@@ -37,71 +33,61 @@ pub(super) fn admit(
             ),
         ));
     }
-    tx.create(Node {
-        id,
-        meta: Meta::default(),
-        spec: NodeSpec { role, availability, ..NodeSpec::default() },
-        description: NodeDescription::default(),
-        status: NodeStatus::default(),
-        raft: None,
-        bulk_port: 0,
-        volume_uses: BTreeSet::new(),
-    });
+    let id = node.id;
+    node.description.cluster_version = supported;
+    tx.create(node);
     Ok(Outcome::Created(id.to_string()))
 }
 
+/// Replaces the spec of a node. A change of its role or availability cancels its removal.
 pub(super) fn update(
     tables: &Tables,
+    quorum: &Quorum,
     tx: &mut Transaction,
     id: NodeId,
     version: u64,
-    mut spec: NodeSpec,
+    spec: NodeSpec,
 ) -> Result<Outcome, ControlError> {
-    let node = tables.nodes.get(id).ok_or_else(|| ControlError::not_found("node", id))?;
-    ControlError::check_version("node", version, &node.meta)?;
-    let mut node = (**node).clone();
-    if node.spec.role == NodeRole::Manager && spec.role == NodeRole::Worker {
-        spec.labels.remove(AUTO_PROMOTE_LABEL);
+    let before = tables.nodes.get(id).ok_or_else(|| ControlError::not_found("node", id))?;
+    ControlError::check_version("node", version, &before.meta)?;
+    let mut node = Node { spec, ..Node::clone(before) };
+    if before.spec.role == NodeRole::Manager && node.spec.role == NodeRole::Worker {
+        demote(tables, quorum, &mut node)?;
     }
-    node.spec = spec;
+    if (before.spec.role, before.spec.availability) != (node.spec.role, node.spec.availability) {
+        node.removal = None;
+    }
     tx.update(node);
     Ok(Outcome::Done)
 }
 
-/// Fails if demoting node `id` would leave the swarm without a manager or without a quorum. Only
-/// the Raft members in `voters` count, not managers that are still joining. `reachable` are the
-/// members that answer the leader.
-pub(super) fn check_demotion(
-    tables: &Tables,
-    id: NodeId,
-    voters: &BTreeSet<u64>,
-    reachable: &BTreeSet<u64>,
-) -> Result<(), ControlError> {
-    if tables.nodes.get(id).is_none_or(|node| node.spec.role != NodeRole::Manager) {
-        return Ok(());
-    }
-    let is_in =
-        |members: &BTreeSet<u64>, node: &Node| node.raft.as_ref().is_some_and(|raft| members.contains(&raft.raft_id));
-    let managers = tables.nodes.iter().filter(|node| is_in(voters, node) && node.spec.role == NodeRole::Manager);
-    let rest: Vec<_> = managers.filter(|node| node.id != id).collect();
-    if rest.is_empty() {
-        return Err(ControlError::new(
-            ControlErrorKind::Invalid,
-            format!("attempting to demote the last manager of the swarm (node {id}): promote another node first"),
-        ));
-    }
-    let ready = rest.iter().filter(|node| is_in(reachable, node)).count();
-    if ready < rest.len() / 2 + 1 {
-        return Err(ControlError::new(
-            ControlErrorKind::Invalid,
-            format!(
-                "without node {id} only {ready} of {} managers would be reachable, and the swarm would lose its \
-                 majority: restart the unreachable managers, or demote them first",
-                rest.len()
-            ),
-        ));
-    }
+/// Makes a manager a worker that is not promoted automatically. Fails if the quorum needs it.
+pub(crate) fn demote(tables: &Tables, quorum: &Quorum, node: &mut Node) -> Result<(), ControlError> {
+    quorum.check_demotion(tables, node.id)?;
+    node.spec.role = NodeRole::Worker;
+    node.spec.labels.remove(AUTO_PROMOTE_LABEL);
     Ok(())
+}
+
+/// Drains a node, and stores the request for [`crate::node_removal`].
+pub(super) fn start_removal(
+    tables: &Tables,
+    tx: &mut Transaction,
+    id: NodeId,
+    request: RemovalRequest,
+) -> Result<Outcome, ControlError> {
+    let mut node = Node::clone(tables.nodes.get(id).ok_or_else(|| ControlError::not_found("node", id))?);
+    if id == request.requested_on {
+        let name = node.display_name();
+        return Err(ControlError::invalid(format!(
+            "cannot remove the local node {name}: run the command on another manager"
+        )));
+    }
+    check_volumes(tables, &node, request.force)?;
+    node.spec.availability = Availability::Drain;
+    node.removal = Some(NodeRemoval::InProgress(request));
+    tx.update(node);
+    Ok(Outcome::Done)
 }
 
 pub(super) fn remove(tables: &Tables, tx: &mut Transaction, id: NodeId, force: bool) -> Result<Outcome, ControlError> {
@@ -115,13 +101,26 @@ pub(super) fn remove(tables: &Tables, tx: &mut Transaction, id: NodeId, force: b
     if node.status.state == NodeState::Ready && !force {
         return refuse(format!("node {id} is not down: make it leave the swarm first, or use --force"));
     }
-    let lost = volumes_of_services(tables, node, tx.at);
-    if !lost.is_empty() && !force {
-        let volumes = lost.iter().map(|lost| (lost.volume.as_str(), &lost.services));
-        return refuse(removal_refusal(&display_name(node), volumes));
+    check_volumes(tables, node, force)?;
+    delete(tables, tx, node)?;
+    Ok(Outcome::Done)
+}
+
+/// Fails if the node's volumes have the data of services, unless `force` is set.
+pub(crate) fn check_volumes(tables: &Tables, node: &Node, force: bool) -> Result<(), ControlError> {
+    let lost = if force { Vec::new() } else { volumes_of_services(tables, node, Timestamp::NEVER) };
+    if lost.is_empty() {
+        return Ok(());
     }
+    let volumes = lost.iter().map(|lost| (lost.volume.as_str(), &lost.services));
+    Err(ControlError::invalid(removal_refusal(&node.display_name(), volumes)))
+}
+
+/// Deletes a worker, and records the volumes that are lost with it.
+pub(crate) fn delete(tables: &Tables, tx: &mut Transaction, node: &Node) -> Result<(), ControlError> {
+    let id = node.id;
     let mut cluster = tables.cluster().ok_or_else(ControlError::no_leader)?.as_ref().clone();
-    cluster.lost_volumes.extend(lost);
+    cluster.lost_volumes.extend(volumes_of_services(tables, node, tx.at));
     cluster.lost_volumes.drain(..cluster.lost_volumes.len().saturating_sub(LOST_VOLUMES_MAX));
     cluster.removed_nodes.insert(id);
     tx.update(cluster);
@@ -129,17 +128,22 @@ pub(super) fn remove(tables: &Tables, tx: &mut Transaction, id: NodeId, force: b
         tx.delete(ObjectKey::NetworkAttachment(attachment.id), attachment.meta.version);
     }
     tx.delete(ObjectKey::Node(id), node.meta.version);
-    Ok(Outcome::Done)
+    Ok(())
 }
 
 /// Returns the volumes that services would lose with the node.
 fn volumes_of_services(tables: &Tables, node: &Node, now: Timestamp) -> Vec<LostVolume> {
-    let volumes = node.description.volumes.iter().filter(|volume| !volume.has_device).map(|volume| LostVolume {
-        volume: volume.name.clone(),
-        services: services_of_volume(tables, node, &volume.name),
-        node: display_name(node),
-        removed_at: now,
-    });
+    let volumes = node
+        .description
+        .volumes
+        .iter()
+        .filter(|volume| !volume.has_device && rejoined_host(tables, node, &volume.name).is_none())
+        .map(|volume| LostVolume {
+            volume: volume.name.clone(),
+            services: services_of_volume(tables, node, &volume.name),
+            node: node.display_name(),
+            removed_at: now,
+        });
     volumes.filter(|volume| !volume.services.is_empty()).collect()
 }
 
@@ -152,7 +156,7 @@ mod tests {
 
     fn join(tables: &mut Tables) -> Result<(), ControlError> {
         let mut tx = Transaction::new(Timestamp::NEVER);
-        admit(tables, &mut tx, NodeId::random(), NodeRole::Worker, Availability::Active)?;
+        admit(tables, &mut tx, Node::new(NodeId::random(), NodeSpec::default()), ClusterVersion::LATEST)?;
         tables.apply_for_test(tables.index + 1, tx).map_err(Into::into)
     }
 
@@ -185,12 +189,16 @@ mod tests {
         let mut tables = Tables::default();
         let mut tx = Transaction::new(Timestamp::NEVER);
         tx.create(testing::node(1));
+        let raft = Some(skep_model::node::RaftMember { raft_id: 2, addr: String::new() });
+        tx.create(Node { raft, spec: NodeSpec { role: NodeRole::Manager, ..NodeSpec::default() }, ..testing::node(2) });
+        let quorum = Quorum { voters: [2].into(), reachable: [2].into(), ..Quorum::default() };
         tables.apply_for_test(1, tx).unwrap();
         let id = NodeId::from_u128(1);
         for (role, is_kept) in [(NodeRole::Worker, true), (NodeRole::Manager, true), (NodeRole::Worker, false)] {
             let labels = [(AUTO_PROMOTE_LABEL.to_owned(), "true".to_owned())].into();
             let mut tx = Transaction::new(Timestamp::NEVER);
-            update(&tables, &mut tx, id, tables.index, NodeSpec { role, labels, ..NodeSpec::default() }).unwrap();
+            update(&tables, &quorum, &mut tx, id, tables.index, NodeSpec { role, labels, ..NodeSpec::default() })
+                .unwrap();
             tables.apply_for_test(tables.index + 1, tx).unwrap();
             assert_eq!(tables.nodes.get(id).unwrap().spec.labels.contains_key(AUTO_PROMOTE_LABEL), is_kept);
         }

@@ -74,7 +74,6 @@ pub(super) fn existing_outcome(tables: &Tables, request: RequestId, command: &Co
             network::resolve(tables, &mut wanted).ok()?;
             done(tables.services.get(*id)?.spec == wanted)
         }
-        Command::UpdateService { change: ServiceChange::RollBack, .. } => None,
         Command::UpdateNode { id, spec, .. } => {
             // A demotion removes this label.
             let mut demoted = spec.clone();
@@ -85,11 +84,12 @@ pub(super) fn existing_outcome(tables: &Tables, request: RequestId, command: &Co
         Command::UpdateConfig { id, spec, .. } => done(tables.configs.get(*id)?.spec.labels == spec.labels),
         Command::UpdateVolume { id, spec, .. } => done(tables.volumes.get(*id)?.spec == *spec),
         Command::RemoveService { id } => done(tables.services.get(*id).is_none_or(|service| service.removed)),
-        Command::RemoveNode { id, .. } => done(tables.nodes.get(*id).is_none()),
+        Command::RemoveNode { id, .. } | Command::StartNodeRemoval { id, .. } => done(tables.nodes.get(*id).is_none()),
         Command::RemoveSecret { id } => done(tables.secrets.get(*id).is_none()),
         Command::RemoveConfig { id } => done(tables.configs.get(*id).is_none()),
         Command::RemoveNetwork { id } => done(tables.networks.get(*id).is_none()),
         Command::RemoveVolume { id, .. } => done(tables.volumes.get(*id).is_none_or(|volume| volume.pending_delete)),
+        _ => None,
     }
 }
 

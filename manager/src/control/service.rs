@@ -123,7 +123,7 @@ fn check_volumes(tables: &Tables, service: Option<&Arc<Service>>, spec: &Service
             return Err(ControlError::invalid(format!(
                 "volume {volume:?} is on node {}, which the constraint {constraint:?} excludes: remove the constraint, or set \
                  the service's label {}=true to start with an empty volume",
-                local_volumes::display_name(node),
+                node.display_name(),
                 local_volumes::FRESH_VOLUMES_LABEL
             )));
         }
@@ -296,13 +296,14 @@ fn find(tables: &Tables, id: ServiceId) -> Result<&Arc<Service>, ControlError> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::execute::change;
-    use super::super::{Command, RequestId};
+    use super::super::{Command, RequestId, change};
     use super::*;
 
     /// Executes a command, and returns the only service.
     fn execute(tables: &mut Tables, command: Command) -> Service {
-        let (transaction, _) = change(tables, RequestId::random(), command, Timestamp::from_nanos(1)).unwrap();
+        let (transaction, _) =
+            change(tables, &crate::quorum::Quorum::default(), RequestId::random(), command, Timestamp::from_nanos(1))
+                .unwrap();
         tables.apply_for_test(tables.index + 1, transaction).unwrap();
         tables.services.iter().next().unwrap().as_ref().clone()
     }
@@ -406,9 +407,15 @@ mod tests {
                 Arc::make_mut(&mut spec.task_template).container.image = "web".into();
                 let port = PortConfig { target_port: 80, published_port: 80, publish_mode, ..PortConfig::default() };
                 spec.endpoint_spec.get_or_insert_default().ports.push(port);
-                change(&tables, RequestId::random(), Command::CreateService { spec }, Timestamp::from_nanos(1))
-                    .unwrap()
-                    .0
+                change(
+                    &tables,
+                    &crate::quorum::Quorum::default(),
+                    RequestId::random(),
+                    Command::CreateService { spec },
+                    Timestamp::from_nanos(1),
+                )
+                .unwrap()
+                .0
             });
         tables.apply_for_test(2, host).unwrap();
         assert!(tables.apply_for_test(3, ingress).is_err());

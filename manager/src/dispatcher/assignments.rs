@@ -33,11 +33,7 @@ pub(super) fn affects_node(commit: &Commit, node: NodeId) -> bool {
             is_on_node(&change.before) || is_on_node(&change.after)
         }
         ObjectKey::Node(_) | ObjectKey::Cluster(_) => true,
-        ObjectKey::Service(_)
-        | ObjectKey::Secret(_)
-        | ObjectKey::Config(_)
-        | ObjectKey::Network(_)
-        | ObjectKey::NetworkAttachment(_) => false,
+        _ => false,
     })
 }
 

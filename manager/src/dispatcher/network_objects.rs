@@ -90,7 +90,10 @@ impl NetworkObjectChanges {
             (ObjectKey::Network(_), Some(Object::Network(before)), Some(Object::Network(after)))
                 if network_object(before) == network_object(after) => {}
             (ObjectKey::Network(_), ..) => self.everything = true,
-            (ObjectKey::Cluster(_) | ObjectKey::Secret(_) | ObjectKey::Config(_) | ObjectKey::Volume(_), ..) => {}
+            (_, Some(Object::Cluster(before)), Some(Object::Cluster(after))) => {
+                self.everything |= before.spec.encryption_config != after.spec.encryption_config;
+            }
+            _ => {}
         }
     }
 
@@ -253,7 +256,7 @@ fn all_objects(
     networks: Vec<OverlayNetwork>,
     ids: &BTreeSet<NetworkId>,
 ) -> BTreeMap<NetworkObjectKey, NetworkObject> {
-    let peers = tables.nodes.iter().filter_map(|node| peer(node)).map(NetworkObject::Peer);
+    let peers = tables.nodes.iter().filter_map(|node| peer(tables, node)).map(NetworkObject::Peer);
     let mut objects: BTreeMap<_, _> = peers.map(|object| (object.key(), object)).collect();
     if networks.is_empty() {
         return objects;
@@ -270,7 +273,7 @@ fn all_objects(
 /// that takes part in `networks` does not need it.
 fn object(tables: &Tables, key: NetworkObjectKey, networks: &BTreeSet<NetworkId>) -> Option<NetworkObject> {
     match key {
-        NetworkObjectKey::Peer(id) => peer(tables.nodes.get(id)?).map(NetworkObject::Peer),
+        NetworkObjectKey::Peer(id) => peer(tables, tables.nodes.get(id)?).map(NetworkObject::Peer),
         NetworkObjectKey::Network(id) => {
             tables.networks.get(id).map(|network| NetworkObject::Network(network_object(network)))
         }
@@ -312,7 +315,7 @@ fn network_object(network: &Network) -> OverlayNetwork {
     }
 }
 
-fn peer(node: &Node) -> Option<Peer> {
+fn peer(tables: &Tables, node: &Node) -> Option<Peer> {
     let path = node.description.data_path.as_ref()?;
     let addr = if path.addr.is_empty() { &node.status.addr } else { &path.addr };
     let addr: IpAddr = addr.parse().ok()?;
@@ -324,9 +327,12 @@ fn peer(node: &Node) -> Option<Peer> {
         hostname: node.description.hostname.clone(),
         keys: path.keys.clone(),
         endpoint: SocketAddr::new(addr, path.port).to_string(),
-        kernel_port: None,
         addresses: addresses.into_iter().collect(),
         control_port: control.map(|control| control.port()),
+        encryption: tables
+            .cluster()
+            .and_then(|cluster| cluster.spec.encryption_config.overlay_encryption)
+            .unwrap_or_default(),
     })
 }
 
@@ -497,8 +503,7 @@ mod tests {
     #[test]
     fn node_without_networks_learns_all_addresses_of_its_peers() {
         let mut node = skep_model::node::testing::node(2);
-        let path =
-            skep_model::node::DataPath { keys: Vec::new(), addr: "10.0.0.2".into(), port: 4789, kernel_port: None };
+        let path = skep_model::node::DataPath { keys: Vec::new(), addr: "10.0.0.2".into(), port: 4789 };
         node.description.data_path = Some(path);
         node.description.addresses = vec!["fd00::2".parse().unwrap()];
         node.status.addr = "10.1.0.2".into();

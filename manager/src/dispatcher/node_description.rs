@@ -131,7 +131,7 @@ mod tests {
 
     fn description(keys: &[u8], addr: &str) -> NodeDescription {
         let keys = keys.iter().map(|&byte| [byte; 32]).collect();
-        let data_path = Some(DataPath { keys, addr: addr.to_owned(), port: 4789, kernel_port: None });
+        let data_path = Some(DataPath { keys, addr: addr.to_owned(), port: 4789 });
         NodeDescription { data_path, ..NodeDescription::default() }
     }
 

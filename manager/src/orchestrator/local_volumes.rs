@@ -238,9 +238,11 @@ impl VolumeAffinity {
         let describe = |(volume, nodes): &(String, Vec<NodeId>)| {
             let nodes = nodes.iter().filter_map(|id| cluster.nodes.get(id));
             let nodes = nodes.map(|node| {
-                let host = display_name(node);
+                let host = node.display_name();
                 match (unavailability_reason(node, cluster.now, wakeup), refusals.get(&node.id)) {
-                    (Some(unavailability_reason), _) => format!("on node {host}, which {unavailability_reason}"),
+                    (Some(reason), _) => {
+                        format!("on node {host}, which {reason}{}", rejoin_hint(cluster, node, volume))
+                    }
                     (None, Some(refusal)) => format!("on node {host}: {refusal}"),
                     (None, None) => format!("on node {host}"),
                 }
@@ -264,7 +266,13 @@ pub(super) fn outage(cluster: &ClusterSnapshot<'_>, task: &Task, wakeup: &mut Ne
     let node = cluster.nodes.get(&task.node_id?).filter(|node| node.spec.availability != Availability::Drain)?;
     let volume = names(task).into_iter().next()?;
     let outage = describe_outage(node.status.since, cluster.now, wakeup);
-    Some(format!("volume {volume:?} is on node {}, which {outage}", display_name(node)))
+    let hint = rejoin_hint(cluster, node, &volume);
+    Some(format!("volume {volume:?} is on node {}, which {outage}{hint}", node.display_name()))
+}
+
+fn rejoin_hint(cluster: &ClusterSnapshot<'_>, node: &Node, volume: &str) -> String {
+    let hint = |_| format!(". The host has joined again: remove its old entry with 'skep node remove {}'", node.id);
+    volume_copies::rejoined_host(cluster.tables, node, volume).map(hint).unwrap_or_default()
 }
 
 /// Returns why a node takes no new tasks, or `None` if it does take them.
@@ -283,8 +291,6 @@ fn unavailability_reason(node: &Node, now: Timestamp, wakeup: &mut NextWakeup) -
 fn describe_outage(since: Timestamp, now: Timestamp, wakeup: &mut NextWakeup) -> String {
     let outage = now.since(since);
     let (unit, name) = match outage {
-        // Earlier versions of Skep did not store when the node went down.
-        _ if since == Timestamp::default() => return "is down".to_owned(),
         outage if outage < 2 * HOUR => (MINUTE, "min"),
         outage if outage < 2 * DAY => (HOUR, "h"),
         _ => (DAY, "days"),
@@ -292,12 +298,6 @@ fn describe_outage(since: Timestamp, now: Timestamp, wakeup: &mut NextWakeup) ->
     let count = outage.as_secs() / unit.as_secs();
     wakeup.request(since.plus(Duration::from_secs((count + 1) * unit.as_secs())));
     if count == 0 { "is down".to_owned() } else { format!("has been down for {count} {name}") }
-}
-
-/// Returns the host name of a node, or its id if it has none.
-pub(crate) fn display_name(node: &Node) -> String {
-    let hostname = &node.description.hostname;
-    if hostname.is_empty() { node.id.to_string() } else { hostname.clone() }
 }
 
 pub(crate) fn allows_fresh_volumes(spec: &ServiceSpec) -> bool {
@@ -474,6 +474,22 @@ mod tests {
         assert_eq!(scale(&mut world, 5).len(), 5);
         assert_eq!(scale(&mut world, 0).len(), 0);
         assert_eq!(scale(&mut world, 3), [1, 2, 3]);
+    }
+
+    #[test]
+    fn scaling_down_keeps_the_first_replica_even_if_it_does_not_run() {
+        let mut world = world(1);
+        let home = world.report_volumes();
+        world.change(|service| service.spec.mode = ServiceMode::Replicated { replicas: 2 });
+        world.settle();
+        world.report_volumes();
+        world.node(home[0], |node| node.spec.availability = Availability::Drain);
+        world.settle();
+        world.change(|service| service.spec.mode = ServiceMode::Replicated { replicas: 1 });
+        world.settle();
+        world.node(home[0], |node| node.spec.availability = Availability::Active);
+        world.pass(Duration::from_secs(60));
+        assert_eq!(world.report_volumes(), home);
     }
 
     #[test]

@@ -172,6 +172,9 @@ impl ServicePlan {
             ServiceMode::Replicated { replicas } => {
                 let mut slots = self.live_slots();
                 let replicas = usize::try_from(replicas).unwrap_or(usize::MAX);
+                if let Some(kept) = self.slots_with_oldest_data(cluster, replicas) {
+                    return kept;
+                }
                 if slots.len() > replicas {
                     return self.slots_to_keep(replicas);
                 }
@@ -205,6 +208,26 @@ impl ServicePlan {
 
     fn live_slots(&self) -> BTreeSet<Slot> {
         self.changes.iter().filter(|change| change.is_live()).map(|change| change.task.slot).collect()
+    }
+
+    /// Chooses the slots that remain after scaling down a service with local volumes. Keeps the lowest
+    /// slots that have data, even if they do not run: a replica that was added later may have none.
+    /// Returns `None` if the service is not scaled down, or its data does not matter.
+    fn slots_with_oldest_data(&self, cluster: &ClusterSnapshot<'_>, replicas: usize) -> Option<BTreeSet<Slot>> {
+        let spec = &self.service.spec;
+        let tasks =
+            self.changes.iter().map(|change| &change.task).filter(|task| task.desired_state < TaskState::Remove);
+        let slots: BTreeSet<Slot> = tasks.map(|task| task.slot).collect();
+        if slots.len() <= replicas || local_volumes::allows_fresh_volumes(spec) {
+            return None;
+        }
+        let uses = cluster.nodes.values().flat_map(|node| &node.volume_uses);
+        let with_data: BTreeSet<Slot> =
+            uses.filter(|used| used.service == spec.name && !used.is_outdated).map(|used| used.slot).collect();
+        let has_volumes = !local_volumes::names_in_spec(spec).is_empty() && !with_data.is_empty();
+        has_volumes.then(|| {
+            slots.intersection(&with_data).chain(slots.difference(&with_data)).take(replicas).copied().collect()
+        })
     }
 
     /// Chooses the slots that remain after scaling down. Drops slots without a running task first,

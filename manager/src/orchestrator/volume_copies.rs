@@ -9,10 +9,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use skep_model::constraint::Constraint;
 use skep_model::node::VolumeUse;
 use skep_model::task::Slot;
-use skep_model::{Node, NodeId, ServiceMode, ServiceSpec, Task};
+use skep_model::{Node, NodeId, NodeState, ServiceMode, ServiceSpec, Task};
 use skep_raft_store::{Tables, Transaction};
 
-use super::local_volumes::{FRESH_VOLUMES_LABEL, display_name, names, names_in_spec, writable_names};
+use super::local_volumes::{FRESH_VOLUMES_LABEL, names, names_in_spec, writable_names};
 use super::{ClusterSnapshot, TaskChange};
 
 /// Updates the volume uses of all nodes to match the planned tasks.
@@ -90,6 +90,17 @@ pub(super) fn is_outdated(node: &Node, volume: &str) -> bool {
     uses_of(node, volume).next().is_some() && uses_of(node, volume).all(|used| used.is_outdated)
 }
 
+/// Returns the node that has the very same volume as `node`, because its host has left the cluster and
+/// joined again.
+pub(crate) fn rejoined_host<'a>(tables: &'a Tables, node: &Node, volume: &str) -> Option<&'a Node> {
+    let found = node.description.volume(volume).filter(|_| node.status.state == NodeState::Down)?;
+    tables.nodes.iter().map(AsRef::as_ref).find(|other| {
+        other.status.state == NodeState::Ready
+            && other.description.hostname == node.description.hostname
+            && other.description.volume(volume) == Some(found)
+    })
+}
+
 /// Returns the services whose data is in the node's copy of a volume, including services that are
 /// stopped or removed.
 #[must_use]
@@ -147,7 +158,7 @@ pub(crate) fn choose(
                 "volume {volume:?} is on nodes {}, and it is unknown which copy has the current data: remove the \
                  others, or choose one with a constraint such as node.hostname=={}",
                 list(&allowed),
-                display_name(allowed[0])
+                allowed[0].display_name()
             );
             CopyChoice::Unclear { nodes: ids(&allowed), reason }
         }
@@ -214,7 +225,7 @@ pub(super) fn replicas(spec: &ServiceSpec) -> usize {
 }
 
 fn list(nodes: &[&Node]) -> String {
-    nodes.iter().map(|node| display_name(node)).collect::<Vec<_>>().join(", ")
+    nodes.iter().map(|node| node.display_name()).collect::<Vec<_>>().join(", ")
 }
 
 #[cfg(test)]

@@ -65,6 +65,8 @@ pub(crate) struct TunnelPeer {
     /// active keys; more pairs exist only during a key rotation.
     pairs: Vec<Arc<TunnelPair>>,
     path_mtu_bytes_max: u16,
+    /// Whether this node offers, accepts and uses AES-GCM keys.
+    pub(crate) uses_aes_gcm: bool,
     state: Arc<PeerState>,
 }
 
@@ -187,7 +189,15 @@ impl TunnelPeer {
             },
             |before| before.state.clone(),
         );
-        let peer = Self { node: config.node, index, pairs, path_mtu_bytes_max: config.path_mtu_bytes_max, state };
+        let uses_aes_gcm = config.allows_aes_gcm && traffic::has_aes_instructions();
+        let peer = Self {
+            node: config.node,
+            index,
+            pairs,
+            path_mtu_bytes_max: config.path_mtu_bytes_max,
+            uses_aes_gcm,
+            state,
+        };
         // If the managers report a new address for the peer, send packets there from now on.
         if peer.announced() != config.endpoint {
             peer.announce(config.endpoint);

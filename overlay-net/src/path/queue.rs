@@ -94,7 +94,7 @@ impl TapQueue {
         let Some(pair) = peer.in_use() else { return };
         let (mut sent, len_max) = (0, peer.packet_len_max());
         let mut outgoing = pair.outgoing(self.number);
-        if let Some(sending_key) = outgoing.sending_key() {
+        if let Some(sending_key) = peer.uses_aes_gcm.then(|| outgoing.sending_key()).flatten() {
             batch.set_destination(peer.endpoint(), self.tunnels.send_socket(self.number));
             segment_to_fit(header, packet, scratch, len_max, |part| {
                 sent += part.len();

@@ -1,5 +1,6 @@
 //! Encrypts packets with AES-256-GCM keys, called *traffic keys*. With AES instructions, this is
-//! about three times as fast as WireGuard's ChaCha20-Poly1305.
+//! about three times as fast as WireGuard's ChaCha20-Poly1305. It is only used if the cluster's
+//! settings ask for it.
 //!
 //! The sender generates a key and offers it to the peer through their WireGuard tunnel. Packets use
 //! WireGuard encryption until the peer confirms the key, and again if the peer may have restarted.
@@ -7,7 +8,6 @@
 //!
 //! A key lives no longer than a WireGuard session (ADR 33). SECURITY.md describes the protocol.
 
-use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
@@ -50,16 +50,8 @@ pub(crate) fn receiver(queue: QueueNumber, key: KeyNumber) -> u32 {
     u32::from(queue) << KEY_BITS | u32::from(key)
 }
 
-/// Returns whether this node may encrypt packets with AES-GCM: the CPU has AES instructions, and
-/// the environment variable `SKEP_NO_AES` (for benchmarks and debugging) is not set.
-pub(crate) fn is_enabled() -> bool {
-    static ENABLED: LazyLock<bool> =
-        LazyLock::new(|| has_aes_instructions() && std::env::var_os("SKEP_NO_AES").is_none());
-    *ENABLED
-}
-
 /// Returns whether this processor has instructions for AES-GCM.
-fn has_aes_instructions() -> bool {
+pub(crate) fn has_aes_instructions() -> bool {
     #[cfg(target_arch = "x86_64")]
     return is_x86_feature_detected!("aes") && is_x86_feature_detected!("pclmulqdq");
     #[cfg(target_arch = "aarch64")]

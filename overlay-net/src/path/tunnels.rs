@@ -16,7 +16,7 @@ use super::batch_socket::BatchSocket;
 use super::batches::SCRATCH_LEN;
 use super::message::{DataPathState, PeerIndex};
 use super::peers::{KeyPair, PeerTable, TunnelDirection, TunnelPair, TunnelPeer, TunnelRef};
-use super::traffic::{self, ControlMessage, FIRST_QUEUE, QueueNumber};
+use super::traffic::{ControlMessage, FIRST_QUEUE, QueueNumber};
 use crate::keys::new_key;
 
 /// Length of the longest handshake message (WireGuard §5.4).
@@ -123,7 +123,7 @@ impl Tunnels {
         scratch: &mut [u8],
     ) {
         match message {
-            ControlMessage::Offer { queue, number, key } if traffic::is_enabled() => {
+            ControlMessage::Offer { queue, number, key } if peer.uses_aes_gcm => {
                 let Some(key_number) = pair.incoming(queue).accept(&key, Instant::now()) else { return };
                 let receiver = peer.receiver(pair, queue, key_number);
                 let answer = ControlMessage::Confirm { queue, number, receiver };
@@ -248,9 +248,8 @@ impl Tunnels {
     fn renew_traffic_keys(&self, peer: &TunnelPeer, scratch: &mut [u8]) {
         let now = Instant::now();
         peer.pairs().for_each(|pair| pair.expire(now));
-        let Some(pair) = peer.in_use().filter(|_| traffic::is_enabled()) else { return };
-        // Until the peer has accepted an AES-GCM key, offer keys only from the listening port.
-        // Older Skep versions reply to an offer's source port, and the other ports are send-only.
+        let Some(pair) = peer.in_use().filter(|_| peer.uses_aes_gcm) else { return };
+        // Until the peer has accepted an AES-GCM key, only the first queue offers one.
         let ready = if peer.supports_traffic_keys() { usize::MAX } else { 1 };
         if self.queues().any(|queue| pair.outgoing(queue).is_key_wanted()) {
             pair.outgoing(FIRST_QUEUE).request_key();

@@ -11,7 +11,7 @@ use openraft::testing::log_id;
 use openraft::type_config::TypeConfigExt as _;
 use openraft::{EntryPayload, RaftLogReader as _};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use skep_power_loss::{Cuts, check_power_cuts};
 
 use super::{LogStore, OnCorruption};

@@ -12,6 +12,7 @@ use skep_config::DaemonConfig;
 use skep_engine::{Engine, EngineConfig, Uninstaller};
 use skep_http::DaemonState;
 use skep_membership::{Swarm, SwarmConfig};
+use skep_transport::CallSender;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -48,7 +49,7 @@ fn engine_config(config: &DaemonConfig, api_sockets: Vec<PathBuf>) -> anyhow::Re
     Ok(engine)
 }
 
-fn swarm_config(config: &DaemonConfig, engine: &Engine) -> SwarmConfig {
+fn swarm_config(config: &DaemonConfig, engine: &Engine, calls: CallSender) -> SwarmConfig {
     SwarmConfig {
         dir: config.data_root.join("swarm"),
         run_dir: config.exec_root.clone(),
@@ -59,6 +60,7 @@ fn swarm_config(config: &DaemonConfig, engine: &Engine) -> SwarmConfig {
         key_period: config.overlay_key_period,
         heartbeat: config.raft_heartbeat,
         queues: config.data_path_queues,
+        calls,
     }
 }
 
@@ -76,6 +78,7 @@ pub fn run(
 
 async fn run_until_stopped(config: DaemonConfig, set_log_level: &dyn Fn(&str)) -> anyhow::Result<()> {
     // The default TLS provider. Installing it again fails, which is harmless.
+    #[allow(deprecated, reason = "the provider with post-quantum algorithms needs the C library AWS-LC")]
     drop(rustls::crypto::ring::default_provider().install_default());
     anyhow::ensure!(nix::unistd::geteuid().is_root(), "the daemon must run as root: start it with sudo");
     create_dirs(&config)?;
@@ -88,7 +91,8 @@ async fn run_until_stopped(config: DaemonConfig, set_log_level: &dyn Fn(&str)) -
         std::fs::write(pidfile, format!("{}\n", std::process::id()))?;
     }
     let engine = Engine::open(engine_config(&config, listeners::unix_paths(&sockets))?)?;
-    let swarm = Swarm::resume(swarm_config(&config, &engine), engine.clone()).await;
+    let (calls, accepted_calls) = listeners::ManagerCalls::new();
+    let swarm = Swarm::resume(swarm_config(&config, &engine, calls), engine.clone()).await;
     let daemon = Arc::new(DaemonState::new(daemon_id(&config.data_root)?, config, engine.clone(), swarm.clone()));
     // Handle signals before the first client can conclude that the daemon is ready.
     let mut hangup = signal(SignalKind::hangup())?;
@@ -96,6 +100,7 @@ async fn run_until_stopped(config: DaemonConfig, set_log_level: &dyn Fn(&str)) -
     let mut interrupt = signal(SignalKind::interrupt())?;
     let servers = TaskTracker::new();
     listeners::serve(&daemon, sockets, &servers)?;
+    accepted_calls.serve(&daemon, &servers);
     if let Some(addr) = &daemon.config.metrics_addr {
         servers.spawn(metrics::serve(listeners::bind_tcp(addr).await?, daemon.clone()));
     }
@@ -152,7 +157,7 @@ fn create_dirs(config: &DaemonConfig) -> anyhow::Result<()> {
         let created = std::fs::DirBuilder::new().recursive(true).mode(mode).create(dir);
         created.with_context(|| format!("cannot create {}", dir.display()))?;
     }
-    // Earlier versions created these directories with wider permissions.
+    // The user may have created these directories, with wider permissions.
     for dir in [data, &run.join("overlay")] {
         if dir.metadata()?.permissions().mode() & 0o777 != 0o700 {
             std::fs::set_permissions(dir, std::fs::Permissions::from_mode(0o700))?;

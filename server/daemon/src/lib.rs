@@ -11,4 +11,5 @@ mod uninstall;
 
 pub use daemon::run;
 pub use host_check::{Finding, Severity, check_host};
+pub use skep_membership::supported_version;
 pub use uninstall::{daemon_pid, uninstall};

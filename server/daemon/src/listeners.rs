@@ -8,7 +8,9 @@ use anyhow::Context as _;
 use listenfd::ListenFd;
 use skep_config::{DaemonConfig, Listener};
 use skep_http::{self, DaemonState};
+use skep_transport::{CallSender, CallStream};
 use tokio::net::{TcpListener, UnixListener};
+use tokio::sync::mpsc;
 use tokio_util::task::TaskTracker;
 
 use crate::tls_listener::TlsListener;
@@ -108,6 +110,38 @@ impl Drop for SocketFiles {
         for path in &self.0 {
             let _ = std::fs::remove_file(path);
         }
+    }
+}
+
+/// The calls that managers make to this node. The node's QUIC endpoint has checked the callers.
+pub(crate) struct ManagerCalls(mpsc::Receiver<Box<dyn CallStream>>);
+
+impl ManagerCalls {
+    pub(crate) fn new() -> (CallSender, Self) {
+        let (sender, calls) = mpsc::channel(1);
+        (sender, Self(calls))
+    }
+
+    pub(crate) fn serve(self, daemon: &Arc<DaemonState>, servers: &TaskTracker) {
+        let server = axum::serve(self, skep_http::service(daemon.clone()));
+        let server = server.with_graceful_shutdown(daemon.stop.clone().cancelled_owned());
+        servers.spawn(async move { drop(server.await) });
+    }
+}
+
+impl axum::serve::Listener for ManagerCalls {
+    type Io = Box<dyn CallStream>;
+    type Addr = ();
+
+    async fn accept(&mut self) -> (Self::Io, ()) {
+        match self.0.recv().await {
+            Some(call) => (call, ()),
+            None => std::future::pending().await,
+        }
+    }
+
+    fn local_addr(&self) -> std::io::Result<()> {
+        Ok(())
     }
 }
 

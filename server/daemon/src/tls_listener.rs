@@ -32,10 +32,12 @@ impl TlsListener {
         for certificate in CertificateDer::pem_file_iter(&files.ca)? {
             roots.add(certificate?)?;
         }
-        let clients = WebPkiClientVerifier::builder(Arc::new(roots)).build()?;
+        let provider = rustls::crypto::CryptoProvider::get_default().expect("the daemon has installed a provider");
+        let clients = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider.clone()).build()?;
         let chain = CertificateDer::pem_file_iter(&files.cert)?.collect::<Result<Vec<_>, _>>()?;
         let key = PrivateKeyDer::from_pem_file(&files.key)?;
-        let config = ServerConfig::builder().with_client_cert_verifier(clients).with_single_cert(chain, key)?;
+        let config = ServerConfig::builder_with_provider(provider.clone()).with_safe_default_protocol_versions()?;
+        let config = config.with_client_cert_verifier(clients).with_single_cert(chain, key)?;
         let acceptor = TlsAcceptor::from(Arc::new(config));
         let addr = listener.local_addr()?;
         let (sender, accepted) = mpsc::channel(ACCEPT_QUEUE_LEN);

@@ -234,12 +234,12 @@ pub(super) async fn logs(
     Path(id): Path<String>,
     Query(params): Query<LogParams>,
 ) -> Result<Response, ApiError> {
-    let query = params.query()?;
+    let options = params.options()?;
     let config = state.engine.inspect(&id)?.config;
     if !params.follows() {
         state.engine.wait_for_first_output(&id).await;
     }
     let details = config.log_attributes().iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>();
-    let lines = state.engine.logs(&id, query.options())?;
+    let lines = state.engine.logs(&id, options)?;
     Ok(logs::container_logs(lines, params.raw(config.tty), details.join(",")))
 }

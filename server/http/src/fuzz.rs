@@ -52,7 +52,7 @@ fn fuzz_queries() {
         let Ok(uri) = Uri::try_from([b"/?", query].concat()) else { return };
         if let Ok(Query(params)) = Query::<LogParams>::try_from_uri(&uri) {
             // Errors are fine: this only checks that parsing does not panic.
-            let _ = params.query();
+            let _ = params.options();
         }
         let _ = build::read_query::<build::BuildQuery>(&uri).and_then(|query| query.options(&HeaderMap::new()));
         let _ = build::lists(&uri);

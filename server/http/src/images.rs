@@ -1,6 +1,6 @@
 //! Images of this host, and queries to registries.
 
-mod distribute;
+pub(crate) mod distribute;
 mod list;
 mod pull;
 
@@ -458,14 +458,19 @@ pub(super) struct PruneQuery {
     filters: Option<String>,
 }
 
-/// Removes images without a tag, or with `dangling=false` all images that no container uses.
+/// Removes images without a tag, or with `dangling=false` all images that no container uses. A
+/// manager keeps the images of services.
 pub(super) async fn prune(state: State, Query(query): Query<PruneQuery>) -> Result<Json<api::PruneResponse>, ApiError> {
     let known = ["dangling", "label", "label!", "until"];
     let filters = Filters::parse(query.filters.as_deref(), &known).map_err(ApiError::bad_request)?;
     let dangling = filters.flag("dangling").map_err(ApiError::bad_request)?.unwrap_or(true);
     let until = filters.until().map_err(ApiError::bad_request)?;
+    // Workers may have no credentials for the registry, and then fetch images from the managers.
+    let tables = state.swarm.manager().await.ok().map(|manager| manager.stale_view()).unwrap_or_default();
+    let needed = skep_manager::service_images(&tables).into_keys().filter_map(skep_images::name_with_digest).collect();
     let is_selected = |image: &Image| {
         (!dangling || image.tags.is_empty())
+            && image.digests.is_disjoint(&needed)
             && filters.labels("label", &image.config.labels)
             && !filters.any_label("label!", &image.config.labels)
             && until.is_none_or(|at| image.created < at)

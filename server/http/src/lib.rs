@@ -16,6 +16,7 @@ mod images;
 mod json;
 mod logs;
 mod networks;
+mod node_calls;
 mod nodes;
 mod payloads;
 pub(crate) mod query;
@@ -24,6 +25,7 @@ mod state;
 mod stream;
 mod swarm;
 mod system;
+mod task_logs;
 mod tasks;
 mod volumes;
 
@@ -32,7 +34,7 @@ use std::sync::Arc;
 use axum::Router;
 use axum::extract::Request;
 use axum::http::{Method, StatusCode, Uri};
-use axum::middleware::{Next, from_fn, map_response};
+use axum::middleware::{Next, from_fn, from_fn_with_state, map_response};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{any, delete, get, head, post};
 use tower::Layer as _;
@@ -74,6 +76,7 @@ type UnversionedRouter = MapRequest<Router, fn(Request) -> Request>;
 pub fn service(daemon: Arc<DaemonState>) -> axum::routing::IntoMakeService<UnversionedRouter> {
     let router = router()
         .layer(axum::extract::DefaultBodyLimit::max(BODY_LEN_MAX))
+        .layer(from_fn_with_state(daemon.clone(), node_calls::forward_for_tasks))
         .layer(map_response(system::add_common_headers))
         .layer(from_fn(run_to_completion))
         .layer(map_response(error::as_json))
@@ -91,6 +94,7 @@ fn router() -> Router<Arc<DaemonState>> {
         .merge(containers_router())
         .merge(images_router())
         .merge(networks_router())
+        .merge(skep_router())
         .route("/unsupported-api-version/{version}", any(system::unsupported_version))
         .fallback(unknown)
         .method_not_allowed_fallback(unknown)
@@ -106,7 +110,17 @@ fn system_router() -> Router<Arc<DaemonState>> {
         .route("/auth", post(images::auth))
         .route("/events", get(events::events))
         .route("/plugins", get(system::plugins))
-        .route("/skep/diagnose", get(networks::diagnose::diagnose))
+}
+
+/// Returns the routes that Docker does not have.
+fn skep_router() -> Router<Arc<DaemonState>> {
+    Router::new()
+        .route("/skep/v1/images/fetch", post(images::distribute::fetch))
+        .route("/skep/v1/managers/balance", post(nodes::balance_managers))
+        .route("/skep/v1/networks/diagnose", get(networks::diagnose::diagnose))
+        .route("/skep/v1/nodes/{id}/proxy/{*path}", any(node_calls::proxy))
+        .route("/skep/v1/nodes/{id}/remove", post(nodes::start_removal))
+        .route("/skep/v1/tasks/{id}/container-log", get(task_logs::read_local))
 }
 
 fn swarm_router() -> Router<Arc<DaemonState>> {

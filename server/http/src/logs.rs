@@ -1,29 +1,20 @@
-//! Container and task logs in the format of the Engine API. Logs of a service are merged from all
-//! nodes with its tasks.
-
-use std::collections::BTreeSet;
-use std::sync::Arc;
+//! Logs in the format of the Engine API.
 
 use axum::body::{Body, Bytes};
 use axum::http::header::CONTENT_TYPE;
 use axum::response::Response;
 use serde::Deserialize;
-use skep_engine::log_attributes;
-use skep_log_drivers::reader::LogStream;
+use skep_log_drivers::reader::{LogReadOptions, LogStream};
 use skep_log_drivers::{LogLine, Stream as LogSource};
-use skep_manager::Manager;
-use skep_model::{ServiceId, Task, TaskId, TaskState, Timestamp};
-use skep_raft_store::Tables;
-use skep_transport::{LogQuery, find_container};
+use skep_model::Timestamp;
 use tokio::sync::mpsc;
 use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::ReceiverStream;
 
 use crate::ApiError;
 use crate::query::is_on;
-use crate::state::DaemonState;
 
-const QUEUED_FRAMES_MAX: usize = 256;
+pub(crate) const QUEUED_FRAMES_MAX: usize = 256;
 
 /// The query parameters of a request for logs.
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -47,7 +38,7 @@ impl LogParams {
         is_on(&self.follow)
     }
 
-    pub(crate) fn query(&self) -> Result<LogQuery, ApiError> {
+    pub(crate) fn options(&self) -> Result<LogReadOptions, ApiError> {
         if !is_on(&self.stdout) && !is_on(&self.stderr) {
             return Err(ApiError::bad_request("Bad parameters: you must choose at least one stream, stdout or stderr"));
         }
@@ -66,7 +57,7 @@ impl LogParams {
                     .map_err(|_| ApiError::bad_request(format!("invalid tail {text:?}: must be a number or all")))?,
             ),
         };
-        Ok(LogQuery {
+        Ok(LogReadOptions {
             stdout: is_on(&self.stdout),
             stderr: is_on(&self.stderr),
             since: time("since", &self.since)?,
@@ -127,7 +118,7 @@ pub(crate) fn container_logs(mut lines: LogStream, params: LogParams, details: S
     response(stream, raw)
 }
 
-fn response(frames: mpsc::Receiver<Bytes>, raw: bool) -> Response {
+pub(crate) fn response(frames: mpsc::Receiver<Bytes>, raw: bool) -> Response {
     let body = ReceiverStream::new(frames).map(Ok::<_, std::convert::Infallible>);
     let mut response = Response::new(Body::from_stream(body));
     let kind = axum::http::HeaderValue::from_static(if raw {
@@ -137,119 +128,4 @@ fn response(frames: mpsc::Receiver<Bytes>, raw: bool) -> Response {
     });
     response.headers_mut().insert(CONTENT_TYPE, kind);
     response
-}
-
-/// Streams the logs of tasks from all nodes. If a node is unreachable, a warning is written to
-/// standard error, and the logs of the other nodes are still complete. `more` selects a service
-/// whose future tasks are added.
-pub(crate) async fn task_logs(
-    daemon: &Arc<DaemonState>,
-    tables: &Tables,
-    tasks: Vec<Arc<Task>>,
-    params: &LogParams,
-    more: Option<(Manager, ServiceId)>,
-) -> Result<Response, ApiError> {
-    let query = params.query()?;
-    let node = daemon.swarm.node().await?;
-    // If all tasks have terminals, stdout and stderr are merged, so the output needs no frame
-    // headers.
-    let raw = !tasks.is_empty() && tasks.iter().all(|task| task.spec.container.tty);
-    let relay = TaskLogRelay { daemon: daemon.clone(), params: params.clone().raw(raw), query, own: node.id() };
-    let (frames, stream) = mpsc::channel(QUEUED_FRAMES_MAX);
-    let mut known = BTreeSet::new();
-    for task in tasks {
-        known.insert(task.id);
-        tokio::spawn(relay.clone().one(tables.clone(), task, frames.clone()));
-    }
-    if let Some((manager, service)) = more {
-        tokio::spawn(relay.follow_service(manager, service, known, frames));
-    }
-    Ok(response(stream, raw))
-}
-
-/// Forwards the logs of tasks to one client.
-#[derive(Clone)]
-struct TaskLogRelay {
-    daemon: Arc<DaemonState>,
-    params: LogParams,
-    query: LogQuery,
-    own: skep_model::NodeId,
-}
-
-impl TaskLogRelay {
-    async fn one(self, tables: Tables, task: Arc<Task>, frames: mpsc::Sender<Bytes>) {
-        let Some(node_id) = task.node_id.filter(|_| task.status.state >= TaskState::Preparing) else { return };
-        let options = task.log_driver().map(|driver| &driver.options).cloned().unwrap_or_default();
-        let mut details = log_attributes(&options, &task.spec.container.labels, &task.spec.container.env);
-        details.insert("com.docker.swarm.node.id".into(), node_id.to_string());
-        details.insert("com.docker.swarm.service.id".into(), task.service_id.to_string());
-        details.insert("com.docker.swarm.task.id".into(), task.id.to_string());
-        let details: Vec<_> = details.iter().map(|(name, value)| format!("{name}={value}")).collect();
-        let details = details.join(",");
-        let mut lines = match self.open(&tables, &task, node_id).await {
-            Ok(lines) => lines,
-            Err(error) => {
-                let text =
-                    format!("warning: incomplete log stream: task {} on node {node_id}: {error:#}\n", task.slot_name());
-                let line = LogLine { text, stream: LogSource::Stderr, time: Timestamp::NEVER };
-                drop(frames.send(self.params.frame(&line, &details)).await);
-                return;
-            }
-        };
-        let forward = async {
-            while let Some(line) = lines.recv().await
-                && frames.send(self.params.frame(&line, &details)).await.is_ok()
-            {}
-        };
-        tokio::select! {
-            () = forward => {}
-            // The client has disconnected while the task was quiet.
-            () = frames.closed() => {}
-        }
-    }
-
-    async fn open(&self, tables: &Tables, task: &Task, node_id: skep_model::NodeId) -> anyhow::Result<LogStream> {
-        if node_id == self.own {
-            let container = find_container(&self.daemon.engine, task.id);
-            let container = container.ok_or_else(|| anyhow::anyhow!("the container was removed"))?;
-            return Ok(self.daemon.engine.logs(&container, self.query.options())?);
-        }
-        let node = tables.nodes.get(node_id).ok_or_else(|| anyhow::anyhow!("the node left the swarm"))?;
-        let own = self.daemon.swarm.node().await?;
-        own.bulk().task_logs(node, task.id, self.query.clone()).await
-    }
-
-    /// Adds the logs of each new task of the service until the client disconnects.
-    async fn follow_service(
-        self,
-        manager: Manager,
-        service: ServiceId,
-        mut known: BTreeSet<TaskId>,
-        frames: mpsc::Sender<Bytes>,
-    ) {
-        let mut commits = manager.store().watch();
-        loop {
-            tokio::select! {
-                () = frames.closed() => return,
-                commit = commits.recv() => {
-                    if let Err(tokio::sync::broadcast::error::RecvError::Closed) = commit {
-                        return;
-                    }
-                }
-            }
-            let tables = manager.stale_view();
-            if tables.services.get(service).is_none_or(|service| service.removed) {
-                return;
-            }
-            let started: Vec<_> = tables
-                .tasks_of_service(service)
-                .filter(|task| task.status.state >= TaskState::Running && !known.contains(&task.id))
-                .cloned()
-                .collect();
-            for task in started {
-                known.insert(task.id);
-                tokio::spawn(self.clone().one((*tables).clone(), task, frames.clone()));
-            }
-        }
-    }
 }

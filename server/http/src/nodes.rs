@@ -110,6 +110,21 @@ pub(super) async fn remove(
     Ok(())
 }
 
+/// Drains a node and lets the leader remove it. The node's `Removal` shows the progress.
+pub(super) async fn start_removal(state: State, Path(id): Path<String>, body: JsonBody) -> Result<(), ApiError> {
+    let api::RemovalRequest { force, timeout } = parse(&body)?;
+    let manager = state.swarm.manager().await?;
+    let id = find(&*manager.read().await?, &id)?.id;
+    manager.execute(Command::StartNodeRemoval { id, force, timeout, requested_on: manager.node() }).await?;
+    Ok(())
+}
+
+pub(super) async fn balance_managers(state: State) -> Result<(), ApiError> {
+    let manager = state.swarm.manager().await?;
+    manager.execute(Command::BalanceManagers { requested_on: manager.node() }).await?;
+    Ok(())
+}
+
 #[derive(Deserialize)]
 pub(super) struct VersionQuery {
     pub(super) version: u64,

@@ -14,9 +14,11 @@ use serde::Deserialize;
 use skep_api_types::service as api;
 use skep_host_net::port_use::{is_in_use, port_owner};
 use skep_manager::control::{Command, Outcome, ServiceChange};
+use skep_model::constraint::Constraint;
 use skep_model::port::{PortConfig, Protocol};
 use skep_model::service::UpdateConfig;
 use skep_model::task::RestartPolicy;
+use skep_model::task::Slot;
 use skep_model::units::Nanos;
 use skep_model::{SecretBytes, Service, ServiceMode, ServiceSpec, Task, TaskState};
 use skep_raft_store::Tables;
@@ -27,7 +29,7 @@ use super::nodes::VersionQuery;
 use super::query::{Query, parse_flag};
 use super::{ApiError, State};
 use crate::filters::Filters;
-use crate::logs::{self, LogParams};
+use crate::logs::LogParams;
 
 #[derive(Deserialize)]
 pub(super) struct ListQuery {
@@ -82,14 +84,38 @@ fn status(service: &Service, tables: &Tables) -> api::ServiceStatus {
     let running = if service.spec.mode.is_job() { count(&runs) } else { slots(&runs) };
     let desired = match service.spec.mode {
         ServiceMode::Replicated { replicas } => replicas,
-        // A running task with an error is on a lost node, which is not expected to run it.
-        ServiceMode::Global => slots(&|task| {
-            task.desired_state.is_wanted() && (task.status.state != TaskState::Running || task.status.error.is_empty())
-        }),
+        ServiceMode::Global => expected_nodes(service, tables).len() as u64,
         ServiceMode::ReplicatedJob { max_concurrent, .. } => max_concurrent,
         ServiceMode::GlobalJob => slots(&|_| true) - slots(&Task::is_done),
     };
     api::ServiceStatus { running_tasks: running, desired_tasks: desired, completed_tasks: count(&Task::is_done) }
+}
+
+/// Returns the nodes that should run a task of a global service. A node also counts before it gets
+/// its first task, and after that has failed.
+fn expected_nodes(service: &Service, tables: &Tables) -> BTreeSet<skep_model::NodeId> {
+    let constraints = service.spec.task_template.placement.constraints.iter();
+    let constraints: Vec<Constraint> = constraints.filter_map(|text| text.parse().ok()).collect();
+    let suitable = tables
+        .nodes
+        .iter()
+        .filter(|node| node.accepts_tasks() && constraints.iter().all(|rule| rule.is_satisfied_by(node)));
+    let mut nodes: BTreeSet<_> = suitable.map(|node| node.id).collect();
+    let tasks = || tables.tasks_of_service(service.id);
+    let is_done =
+        |task: &&Arc<Task>| task.status.state == TaskState::Complete && task.spec == service.spec.task_template;
+    for node in tasks().filter(is_done).filter_map(|task| task.node_id) {
+        nodes.remove(&node);
+    }
+    // A running task with an error is on a lost node, which is not expected to run it.
+    let is_live = |task: &&Arc<Task>| {
+        task.desired_state.is_wanted() && (task.status.state != TaskState::Running || task.status.error.is_empty())
+    };
+    nodes.extend(tasks().filter(is_live).filter_map(|task| match task.slot {
+        Slot::Node(node) => Some(node),
+        Slot::Replica(_) => None,
+    }));
+    nodes
 }
 
 /// Stores the registry credentials from the request in the spec, so that workers can pull the
@@ -150,6 +176,13 @@ fn check_ports(state: &State, spec: &ServiceSpec, before: Option<&ServiceSpec>) 
                 return Err(ApiError::conflict(format!("port {number} is used by container {name} on this host")));
             }
         }
+        let is_reserved = state.engine.cluster_ports().is_some_and(|ports| ports.udp.contains(&port.published_port));
+        if port.protocol == Protocol::Udp && is_reserved {
+            let number = port.published_port;
+            return Err(ApiError::conflict(format!(
+                "port {number}/udp is used by the cluster: choose another published port"
+            )));
+        }
         check_published(port.protocol, port.published_port).map_err(ApiError::conflict)?;
     }
     Ok(())
@@ -198,6 +231,9 @@ pub(super) fn find<'a>(tables: &'a Tables, name: &str) -> Result<&'a Arc<Service
 pub(super) struct InspectQuery {
     #[serde(default)]
     insert_defaults: String,
+    /// Whether to add the numbers of tasks, as in a list. Not part of Docker's API.
+    #[serde(default)]
+    status: String,
 }
 
 pub(super) async fn inspect(
@@ -206,7 +242,9 @@ pub(super) async fn inspect(
     Query(query): Query<InspectQuery>,
 ) -> Result<Json<api::Service>, ApiError> {
     let tables = state.swarm.manager().await?.read().await?;
-    let mut service = describe(find(&tables, &id)?);
+    let found = find(&tables, &id)?;
+    let service_status = parse_flag("status", &query.status)?.then(|| status(found, &tables));
+    let mut service = api::Service { service_status, ..describe(found) };
     if parse_flag("insertDefaults", &query.insert_defaults)? {
         insert_defaults(&mut service);
     }
@@ -283,8 +321,7 @@ pub(super) async fn update(
             let auth = if provided.is_empty() { inherited } else { provided };
             set_registry_auth(&mut spec, auth);
             check_ports(&state, &spec, Some(&before.spec))?;
-            // Only add a digest if the update changes the image. An unchanged image name stays as
-            // it is, even if an earlier version of Skep stored it without a digest.
+            // Only add a digest if the update changes the image.
             if spec.task_template.container.image != before.spec.task_template.container.image {
                 warnings.extend(pin_image(&state, &mut spec).await?);
             }
@@ -307,8 +344,8 @@ pub(super) async fn logs(
     let tables = manager.read().await?;
     let service = find(&tables, &id)?.id;
     let tasks = tables.tasks_of_service(service).cloned().collect();
-    let more = params.follows().then_some((manager, service));
-    logs::task_logs(&state, &tables, tasks, &params, more).await
+    let more = params.follows().then_some(service);
+    crate::task_logs::collect(&state, manager, tasks, &params, more)
 }
 
 /// Returns an error if another program on this host listens on a port that a service is about to

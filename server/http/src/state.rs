@@ -10,6 +10,7 @@ use skep_images::pull::RegistryConfig;
 use skep_membership::Swarm;
 use tokio_util::sync::CancellationToken;
 
+use crate::node_calls::RemoteExecs;
 use crate::services::warnings::PendingImageWarnings;
 
 /// The state shared by all request handlers.
@@ -24,6 +25,7 @@ pub struct DaemonState {
     pub stop: CancellationToken,
     pub(crate) build_kit: Arc<BuildKit>,
     pub(crate) image_warnings: PendingImageWarnings,
+    pub(crate) remote_execs: RemoteExecs,
 }
 
 impl std::fmt::Debug for DaemonState {
@@ -58,6 +60,7 @@ impl DaemonState {
         Self {
             build_kit: Arc::new(BuildKit::new(id.clone(), engine.clone(), &config.data_root)),
             image_warnings: PendingImageWarnings::default(),
+            remote_execs: RemoteExecs::default(),
             id,
             engine,
             swarm,

@@ -40,6 +40,7 @@ pub(super) fn describe(cluster: &Cluster) -> Swarm {
         subnet_size: cluster.subnet_size,
         join_tokens: None,
         lost_volumes: cluster.lost_volumes.clone(),
+        cluster_version: cluster.version,
     }
 }
 

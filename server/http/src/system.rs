@@ -150,7 +150,7 @@ fn host_info() -> Info {
             volume: names(&VOLUME_DRIVERS),
             network: names(&NETWORK_DRIVERS),
             authorization: Vec::new(),
-            log: names(&LogDriver::NAMES),
+            log: names(&LogDriver::names()),
         },
         cgroup_version: if has_cgroups_v2() { "2" } else { "1" }.into(),
         ncpu: std::thread::available_parallelism().map_or(1, std::num::NonZero::get),
@@ -245,7 +245,7 @@ pub(super) async fn plugins(Query(query): Query<PluginsQuery>) -> Result<Json<Ve
 
 /// Returns the built-in drivers as plugins, for the description of a node.
 pub(super) fn node_plugins() -> Vec<Plugin> {
-    let kinds = [("Log", &LogDriver::NAMES[..]), ("Network", &NETWORK_DRIVERS[..]), ("Volume", &VOLUME_DRIVERS[..])];
+    let kinds = [("Log", &LogDriver::names()[..]), ("Network", &NETWORK_DRIVERS[..]), ("Volume", &VOLUME_DRIVERS[..])];
     let plugins = kinds.into_iter().flat_map(|(kind, names)| names.iter().map(move |name| (kind, *name)));
     plugins.map(|(kind, name)| Plugin { kind: kind.to_owned(), name: name.to_owned() }).collect()
 }

@@ -13,7 +13,7 @@ use super::networks::{subnet, with_ipv6};
 use super::query::Query;
 use super::{ApiError, State};
 use crate::filters::Filters;
-use crate::logs::{self, LogParams};
+use crate::logs::LogParams;
 
 #[derive(Deserialize)]
 pub(super) struct ListQuery {
@@ -127,7 +127,7 @@ pub(super) async fn logs(
     Path(id): Path<String>,
     Query(params): Query<LogParams>,
 ) -> Result<Response, ApiError> {
-    let tables = state.swarm.manager().await?.read().await?;
-    let task = find(&tables, &id)?.clone();
-    logs::task_logs(&state, &tables, vec![task], &params, None).await
+    let manager = state.swarm.manager().await?;
+    let task = find(&*manager.read().await?, &id)?.clone();
+    crate::task_logs::collect(&state, manager, vec![task], &params, None)
 }

@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use skep_model::node::{NodeCsiInfo, NodeRole, TlsInfo};
+use skep_model::node::{NodeCsiInfo, NodeRemoval, NodeRole, TlsInfo};
 use skep_model::resources::{Platform, Resources};
+use skep_model::units::Nanos;
 use skep_model::{NodeSpec, Timestamp};
 
 use crate::Version;
@@ -23,6 +24,27 @@ pub struct Node {
     /// Present for managers only.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub manager_status: Option<ManagerStatus>,
+    /// Present after `skep node remove`, until the node is gone. Not part of Docker's API.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub removal: Option<Removal>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "State", rename_all = "kebab-case", rename_all_fields = "PascalCase")]
+pub enum Removal {
+    InProgress,
+    Failed { reason: String },
+}
+
+/// The body of `POST /skep/v1/nodes/{id}/remove`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct RemovalRequest {
+    /// Whether to remove the node even if its volumes have data, or its tasks do not stop.
+    #[serde(default)]
+    pub force: bool,
+    /// How long to wait for the node's tasks to stop.
+    pub timeout: Nanos,
 }
 
 /// The properties that a node reports about itself.
@@ -130,6 +152,10 @@ impl From<&skep_model::Node> for Node {
                 since: status.since,
             },
             manager_status: None,
+            removal: node.removal.as_ref().map(|removal| match removal {
+                NodeRemoval::InProgress(_) => Removal::InProgress,
+                NodeRemoval::Failed(reason) => Removal::Failed { reason: reason.clone() },
+            }),
         }
     }
 }

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use skep_model::cluster::{LostVolume, TaskDefaults};
+use skep_model::cluster::{LostVolume, OverlayEncryption, TaskDefaults};
 use skep_model::node::TlsInfo;
 use skep_model::units::Nanos;
-use skep_model::{ClusterSpec, SecretBytes, Timestamp};
+use skep_model::{ClusterSpec, ClusterVersion, SecretBytes, Timestamp};
 
 use crate::Version;
 
@@ -90,6 +90,9 @@ pub struct ExternalCa {
 #[serde(rename_all = "PascalCase", default)]
 pub struct EncryptionConfig {
     pub auto_lock_managers: bool,
+    /// The encryption of traffic between containers on different nodes. Not part of Docker's API.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub overlay_encryption: Option<OverlayEncryption>,
 }
 
 impl From<&ClusterSpec> for SwarmSpec {
@@ -117,7 +120,10 @@ impl From<&ClusterSpec> for SwarmSpec {
                 signing_ca_key: String::new(),
                 external_cas: Vec::new(),
             },
-            encryption_config: EncryptionConfig { auto_lock_managers: spec.encryption_config.auto_lock_managers },
+            encryption_config: EncryptionConfig {
+                auto_lock_managers: spec.encryption_config.auto_lock_managers,
+                overlay_encryption: spec.encryption_config.overlay_encryption,
+            },
             task_defaults: spec.task_defaults.clone(),
         }
     }
@@ -150,6 +156,7 @@ impl SwarmSpec {
         set(&mut spec.ca.force_rotate, self.ca_config.force_rotate);
         spec.ca.signing_ca_cert = self.ca_config.signing_ca_cert;
         spec.encryption_config.auto_lock_managers = self.encryption_config.auto_lock_managers;
+        spec.encryption_config.overlay_encryption = self.encryption_config.overlay_encryption;
         spec
     }
 
@@ -186,6 +193,7 @@ impl SwarmSpec {
         complete_number(&mut own.force_rotate, other.force_rotate);
         complete(&mut own.signing_ca_cert, &other.signing_ca_cert);
         self.encryption_config.auto_lock_managers |= before.encryption_config.auto_lock_managers;
+        complete(&mut self.encryption_config.overlay_encryption, &before.encryption_config.overlay_encryption);
         self
     }
 }
@@ -212,6 +220,8 @@ pub struct Swarm {
     /// Volumes that were lost because their node was removed. Not part of Docker's API.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub lost_volumes: Vec<LostVolume>,
+    /// The version that all nodes support. Not part of Docker's API.
+    pub cluster_version: ClusterVersion,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -42,6 +42,7 @@ pub(crate) fn two_hosts(start_daemon: impl Fn(&Host)) -> TestCluster {
 /// disturbance on this machine affects them equally.
 pub(crate) fn overlay() {
     const ROUNDS: usize = 5;
+    const AES_GCM: &str = "AES-GCM network, container to container";
     let cluster = two_hosts(Host::start_daemon);
     let (first, second) = (cluster.host(1), cluster.host(2));
     for (network, option) in [("green", "encrypted=true"), ("plain", "encrypted=false")] {
@@ -65,15 +66,23 @@ pub(crate) fn overlay() {
         hosts("plain VXLAN of the kernel, host to host", "10.98.0.2"),
         hosts("wireguard-go from Debian, host to host", "10.99.0.2"),
         hosts("wireguard-go, newest, host to host", "10.96.0.2"),
-        containers("encrypted network, container to container", "green"),
+        containers("WireGuard network, container to container", "green"),
+        containers(AES_GCM, "green"),
         containers("unencrypted network, container to container", "plain"),
     ];
     let only = std::env::args().nth(2).unwrap_or_default();
     let paths: Vec<_> = paths.into_iter().filter(|(name, ..)| name.starts_with(&only)).collect();
-    for (_, _, server, _) in &paths {
+    for server in paths.iter().map(|(_, _, server, _)| server).collect::<std::collections::BTreeSet<_>>() {
         serve_iperf(second, server);
     }
+    let select_encryption = |name: &str, client: &str, server: &str, addr: &str| {
+        first.ok(&["swarm", "update", "--overlay-encryption", if name == AES_GCM { "aes-gcm" } else { "wireguard" }]);
+        // AES-GCM keys are only exchanged once there is traffic.
+        round_trip_times(client, server, addr);
+        std::thread::sleep(Duration::from_secs(1));
+    };
     for (name, client, server, addr) in &paths {
+        select_encryption(name, client, server, addr);
         let mut times = round_trip_times(client, server, addr);
         times.sort();
         let micros = |share: usize| times[times.len() * share / 100].as_secs_f64() * 1e6;
@@ -82,7 +91,8 @@ pub(crate) fn overlay() {
     for (kind, args) in [("TCP", [].as_slice()), ("UDP", UDP_FLAGS)] {
         let mut measured = vec![Vec::new(); paths.len()];
         for _ in 0..ROUNDS {
-            for ((_, client, _, addr), measured) in paths.iter().zip(&mut measured) {
+            for ((name, client, server, addr), measured) in paths.iter().zip(&mut measured) {
+                select_encryption(name, client, server, addr);
                 measured.push(run_iperf(client, addr, "3", args));
             }
         }

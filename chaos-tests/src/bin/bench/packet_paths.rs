@@ -103,6 +103,9 @@ impl PacketPath {
         }
         let cluster = two_hosts(|host| self.start_daemon(host));
         let (first, second) = (cluster.host(1), cluster.host(2));
+        if self.encapsulation == Encapsulation::AesGcm {
+            first.ok(&["swarm", "update", "--overlay-encryption", "aes-gcm"]);
+        }
         let encrypted = format!("encrypted={}", self.encapsulation != Encapsulation::Vxlan);
         first.ok(&["network", "create", "-d", "overlay", "--opt", &encrypted, "net"]);
         first.ok(&["service", "create", "-d", "--name", "web", "--mode", "global", "--network", "net", "skep/whoami"]);
@@ -130,9 +133,6 @@ impl PacketPath {
     }
 
     fn start_daemon(&self, host: &Host) {
-        if self.encapsulation == Encapsulation::Boringtun {
-            host.set_daemon_env("SKEP_NO_AES", "1");
-        }
         if !self.uses_ebpf {
             host.set_daemon_env("SKEP_NO_EBPF", "1");
         }

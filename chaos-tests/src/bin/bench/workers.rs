@@ -81,6 +81,7 @@ async fn join(token: &str) -> Arc<TlsIdentity> {
     let (config, _) = pinned_client_config(&[b"h2"]).expect("a configuration");
     let pending = PendingIdentity::generate().expect("a key");
     let request = CertificateRequest {
+        cluster_version: skep_model::ClusterVersion::LATEST.0,
         csr_pem: pending.request_pem().expect("a request").into_bytes(),
         join_token: token.to_owned(),
         availability: String::new(),

@@ -90,7 +90,9 @@ pub(super) async fn run(client: &Client, args: NodeAddArgs) -> anyhow::Result<()
         );
         roles::set(client, &node, NodeRole::Manager).await?;
     } else if !args.worker {
-        roles::balance(client, &local.swarm.node_id, true).await?;
+        roles::balance(client).await?;
+    } else if node.is_manager() {
+        eprintln!("warning: {name} is still a manager: 'skep node demote {name}' makes it a worker");
     }
     Ok(())
 }

@@ -26,7 +26,11 @@ impl SkepBinary {
             path.display()
         );
         let digest = Sha256::digest(&content).iter().map(|byte| format!("{byte:02x}")).collect();
-        Ok(Self { path, digest })
+        Ok(Self { path: std::path::absolute(path)?, digest })
+    }
+
+    pub(crate) fn path(&self) -> &std::path::Path {
+        &self.path
     }
 }
 

@@ -7,7 +7,6 @@ use std::sync::{Arc, LazyLock};
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
-use rustls::crypto::ring::default_provider;
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
@@ -69,7 +68,8 @@ impl RegistryCerts {
     /// Returns the TLS configuration for connections to the registry. The certificate of an
     /// insecure registry is not verified.
     pub(crate) fn into_tls_config(self, is_insecure: bool) -> Result<ClientConfig, rustls::Error> {
-        let provider = Arc::new(default_provider());
+        #[allow(deprecated, reason = "the provider with post-quantum algorithms needs the C library AWS-LC")]
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
         let algorithms = provider.signature_verification_algorithms;
         let config = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()?
@@ -196,7 +196,8 @@ MUQLHr/fRyxwFDGXsnduKerrh0k=
     #[test]
     fn self_signed_certificate_is_accepted_only_while_valid() {
         let cert = CertificateDer::from_pem_slice(SELF_SIGNED.as_bytes()).unwrap();
-        let algorithms = default_provider().signature_verification_algorithms;
+        #[allow(deprecated, reason = "the provider with post-quantum algorithms needs the C library AWS-LC")]
+        let algorithms = rustls::crypto::ring::default_provider().signature_verification_algorithms;
         let verifier = Verifier { algorithms, is_insecure: false, trusted: vec![cert.clone()] };
         for (year, seconds, is_valid) in
             [(2023, 1_700_000_000, false), (2027, 1_810_000_000, true), (2030, 1_900_000_000, false)]

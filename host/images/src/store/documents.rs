@@ -144,7 +144,7 @@ impl ImageStore {
         for digest in names.iter().filter_map(|name| name.split_once('@')?.1.parse::<Digest>().ok()) {
             let has_digest = |name: &String| name.ends_with(digest.as_str());
             if !images.values().flat_map(|image| &image.digests).any(has_digest) {
-                // Ignore errors: images stored by early Skep versions have no manifest file.
+                // Ignore errors: not every name has a stored document.
                 let _ = fs::remove_file(self.manifest_path(&digest));
             }
         }

@@ -87,6 +87,7 @@ pub(super) trait CloudLog: Send + 'static {
 fn client() -> reqwest::Result<reqwest::Client> {
     // A shim process may not have a rustls crypto provider yet. Ignore the error, which only means
     // that a provider is already installed.
+    #[allow(deprecated, reason = "the provider with post-quantum algorithms needs the C library AWS-LC")]
     drop(rustls::crypto::ring::default_provider().install_default());
     // A redirect could send credentials to another server, and these services have none.
     reqwest::Client::builder().timeout(REQUEST_TIMEOUT).redirect(reqwest::redirect::Policy::none()).build()

@@ -48,6 +48,7 @@ impl Tls {
     }
 
     fn config(&self) -> io::Result<ClientConfig> {
+        #[allow(deprecated, reason = "the provider with post-quantum algorithms needs the C library AWS-LC")]
         let provider = Arc::new(ring::default_provider());
         let builder = ClientConfig::builder_with_provider(provider.clone()).with_safe_default_protocol_versions();
         let builder = builder.map_err(io::Error::other)?;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use skep_model::service::{FailureAction, UpdateConfig, UpdateOrder, UpdateState};
 use skep_model::task::Slot;
 use skep_model::units::Nanos;
@@ -83,7 +83,13 @@ impl Run {
         let service = self.world.service();
         let is_possible = service.previous_spec.is_some() || !matches!(change_service, ServiceChange::RollBack);
         let command = Command::UpdateService { id: service.id, version: service.meta.version, change: change_service };
-        match change(&self.world.tables, RequestId::random(), command, self.world.now) {
+        match change(
+            &self.world.tables,
+            &crate::quorum::Quorum::default(),
+            RequestId::random(),
+            command,
+            self.world.now,
+        ) {
             Ok((transaction, _)) => self.world.write(transaction.actions),
             Err(error) => assert!(!is_possible, "{error:?}"),
         }

@@ -30,7 +30,7 @@ fn spec(name: &str, replicas: u64, node: Option<u128>) -> ServiceSpec {
 impl World {
     /// Executes a command, and lets the nodes create the volumes of their tasks.
     fn execute(&mut self, command: Command) -> Result<(), String> {
-        let changed = change(&self.tables, RequestId::random(), command, self.now);
+        let changed = change(&self.tables, &crate::quorum::Quorum::default(), RequestId::random(), command, self.now);
         self.write(changed.map_err(|error| error.message)?.0.actions);
         self.settle();
         self.slots().into_iter().for_each(|number| self.create_volume(number));

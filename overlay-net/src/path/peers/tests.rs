@@ -33,6 +33,7 @@ fn peer(number: u8) -> PeerConfig {
         keys: vec![[number; 32]],
         endpoint: SocketAddr::from(([127, 0, 0, 1], 1)),
         path_mtu_bytes_max: 1500,
+        allows_aes_gcm: true,
     }
 }
 
@@ -86,6 +87,7 @@ fn one_peer(own: &[u8], peer_key: &[u8]) -> DataPathState {
         keys: peer_key.iter().map(|&number| [number; 32]).collect(),
         endpoint: SocketAddr::from(([127, 0, 0, 1], 1)),
         path_mtu_bytes_max: 1500,
+        allows_aes_gcm: true,
     };
     let keys = own.iter().map(|&number| key(number)).collect();
     DataPathState { keys, peers: [(300, config)].into(), ..DataPathState::default() }

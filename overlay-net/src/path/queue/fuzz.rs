@@ -51,6 +51,7 @@ impl DataPathFixture {
             keys: vec![*PublicKey::from(&StaticSecret::from(PEER_KEY)).as_bytes()],
             endpoint: PEER_ENDPOINT,
             path_mtu_bytes_max: 1500,
+            allows_aes_gcm: true,
         };
         let state = DataPathState {
             keys: vec![SecretBytes::new(OWN_KEY.to_vec())],

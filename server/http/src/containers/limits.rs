@@ -83,11 +83,6 @@ pub(super) fn describe(limits: &ResourceLimits, host: &mut HostConfig) {
     host.oom_kill_disable = limits.oom_kill_disable;
     host.pids_limit = Some(limits.pids).filter(|&pids| pids != 0);
     host.blkio_weight = limits.blkio_weight;
-    // Earlier versions of Skep did not store device paths. For containers created by those
-    // versions, show the limits from the create request.
-    if limits.block.iter().any(|limit| limit.path.is_empty()) {
-        return;
-    }
     let of_kind = |kind: BlockIoLimitKind| limits.block.iter().filter(move |limit| limit.kind == kind);
     let weight = |limit: &BlockIoLimit| WeightDevice {
         path: limit.path.clone(),

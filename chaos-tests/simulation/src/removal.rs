@@ -1,0 +1,88 @@
+//! Removes a node while faults occur. The client only sends the request: the cluster has to finish.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use skep_manager::control::Command;
+use skep_model::node::NodeRemoval;
+use skep_model::units::Nanos;
+use skep_model::{NodeId, NodeRole, NodeState, TaskState};
+use skep_raft_store::Tables;
+use tokio::time::Instant;
+
+use crate::cluster::Cluster;
+use crate::faults;
+
+const FAULTS_DURATION: Duration = Duration::from_secs(4);
+/// Time in which a removal must end after the faults have ended.
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Removes any node but the first. Returns the number of faults.
+pub(crate) async fn run(cluster: &Cluster) -> Result<u64, String> {
+    let host = &cluster.hosts[rand::random_range(1..cluster.hosts.len())];
+    let (id, first) = (host.tls.peer().node(), cluster.hosts[0].tls.peer().node());
+    let before = managers(&cluster.first_manager().await?.stale_view());
+    request(cluster, id).await?;
+    let faults = faults::inject(cluster, FAULTS_DURATION).await;
+    faults::end(cluster);
+    let mut ended = wait_until_ended(cluster, id).await?;
+    if ended.is_err() {
+        // The faults may have left too few managers for a demotion.
+        cluster.recover().await?;
+        request(cluster, id).await?;
+        ended = wait_until_ended(cluster, id).await?;
+    }
+    let after = ended.map_err(|reason| format!("cannot remove node {id} from a healthy cluster: {reason}"))?;
+    // No simulated worker may be promoted, and one demotion makes an even number odd.
+    if !after.is_subset(&before) || !after.contains(&first) || after.len() + 2 < before.len() {
+        return Err(format!("the removal of node {id} changed the managers from {before:?} to {after:?}"));
+    }
+    host.remove();
+    for demoted in cluster.hosts.iter().filter(|host| host.is_manager() && !after.contains(&host.tls.peer().node())) {
+        demoted.demote();
+    }
+    cluster.start_daemons();
+    cluster.recover().await.map(|()| faults)
+}
+
+async fn request(cluster: &Cluster, id: NodeId) -> Result<(), String> {
+    let manager = cluster.first_manager().await?;
+    let timeout = Nanos::from_secs(24 * 3600);
+    let requested =
+        manager.execute(Command::StartNodeRemoval { id, force: false, timeout, requested_on: manager.node() });
+    requested.await.map(drop).map_err(|error| format!("cannot start the removal of node {id}: {error}"))
+}
+
+/// Returns the remaining managers, or the reason why the cluster has given up.
+async fn wait_until_ended(cluster: &Cluster, id: NodeId) -> Result<Result<BTreeSet<NodeId>, String>, String> {
+    let deadline = Instant::now() + REMOVAL_TIMEOUT;
+    while Instant::now() < deadline {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let Ok(tables) = cluster.first_manager().await?.read().await else { continue };
+        let has_roles = tables.nodes.iter().all(|node| node.role() == node.spec.role);
+        match tables.nodes.get(id).map(|node| &node.removal) {
+            None if has_roles => return Ok(Ok(managers(&tables))),
+            Some(Some(NodeRemoval::Failed(reason))) => return Ok(Err(reason.clone())),
+            Some(None) => return Err(format!("the request to remove node {id} was lost")),
+            _ => {}
+        }
+    }
+    Err(format!("the removal of node {id} did not end within {REMOVAL_TIMEOUT:?}"))
+}
+
+fn managers(tables: &Tables) -> BTreeSet<NodeId> {
+    tables.nodes.iter().filter(|node| node.spec.role == NodeRole::Manager).map(|node| node.id).collect()
+}
+
+/// Checks that no node was deleted while it was up and ran tasks. `before` and `after` must be one
+/// log entry apart.
+pub(crate) fn check_drained(before: &Tables, after: &Tables) -> Result<(), String> {
+    let deleted = before.nodes.iter().filter(|node| after.nodes.get(node.id).is_none());
+    let mut tasks =
+        deleted.filter(|node| node.status.state == NodeState::Ready).flat_map(|node| before.tasks_of_node(node.id));
+    match tasks.find(|task| task.status.state == TaskState::Running && task.is_runnable()) {
+        Some(task) => Err(format!("a node was removed before its task {} was stopped", task.id)),
+        None => Ok(()),
+    }
+}

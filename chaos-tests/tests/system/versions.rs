@@ -1,0 +1,66 @@
+//! Tests clusters whose nodes or data come from different versions of Skep.
+
+use skep_chaos_tests::{Host, LIMIT, TestCluster, require_root, wait_until};
+
+/// The state of a cluster with one node, as the first release stored it. Every later version must
+/// open it, so never replace it. `stored/README.md` says what it contains.
+const STORED_CLUSTER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/system/stored/cluster-1.tar.gz");
+
+#[test]
+fn cluster_of_the_first_release_starts_with_all_its_objects() {
+    require_root!();
+    let cluster = TestCluster::new(1);
+    let host = cluster.host(1);
+    std::fs::create_dir_all(host.data()).unwrap();
+    assert!(host.exec("tar", &["-xf", STORED_CLUSTER, "-C", host.data().to_str().unwrap()]).success);
+    host.start_daemon();
+    host.import_busybox();
+    host.await_replicas("shop", "1/1");
+    let task = host.ok(&["ps", "-q"]);
+    assert_eq!(host.ok(&["exec", task.trim(), "cat", "/run/secrets/password", "/settings"]), "honey\nbees=3\n");
+    assert_eq!(host.ok(&["node", "inspect", "-f", "{{.Spec.Labels.zone}}", "self"]), "garden\n");
+    assert!(host.ok(&["network", "ls"]).contains("backend"));
+    host.ok(&["service", "rollback", "-d", "shop"]);
+    assert_eq!(host.ok(&["service", "inspect", "-f", "{{.Spec.Labels.release}}", "shop"]), "1\n");
+}
+
+#[test]
+fn cluster_version_rises_with_the_last_node_and_then_excludes_older_binaries() {
+    require_root!();
+    let cluster = TestCluster::new(3);
+    let (manager, worker, late) = (cluster.host(1), cluster.host(2), cluster.host(3));
+    let start = |host: &Host, version: &str| {
+        host.set_daemon_env("SKEP_CLUSTER_VERSION", version);
+        host.start_daemon();
+    };
+    let restart = |host: &Host, version: &str| {
+        host.stop_daemon();
+        start(host, version);
+    };
+    let version = || manager.api().get("/swarm").unwrap().body["ClusterVersion"].as_u64();
+    cluster.hosts().for_each(|host| start(host, "100"));
+    manager.ok(&["swarm", "init", "--advertise-addr", manager.addr()]);
+    let token = manager.ok(&["swarm", "join-token", "-q", "worker"]);
+    let join = ["join", token.trim(), manager.addr()];
+    worker.ok(&join);
+
+    restart(manager, "101");
+    manager.ok(&["service", "create", "-d", "--name", "web", "--mode", "global", "skep/whoami"]);
+    manager.await_replicas("web", "2/2");
+    assert_eq!(version(), Some(100));
+    restart(worker, "101");
+    wait_until("the version rises", LIMIT, || (version() == Some(101), format!("{:?}", version())));
+
+    let too_old = "too old for the cluster: the cluster has version 101, and the node supports up to 100";
+    assert!(late.fails(&join).contains(too_old));
+    restart(worker, "100");
+    wait_until("the worker says why it cannot connect", LIMIT, || (worker.log().contains(too_old), worker.log()));
+    restart(manager, "100");
+    wait_until("the manager says why it does not run", LIMIT, || {
+        let nodes = manager.run(&["node", "ls"]);
+        (nodes.stderr.contains(too_old), format!("{nodes:?}"))
+    });
+    restart(manager, "101");
+    restart(worker, "101");
+    manager.await_replicas("web", "2/2");
+}

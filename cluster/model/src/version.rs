@@ -1,0 +1,87 @@
+//! The cluster version, which says what all nodes of a cluster understand.
+//!
+//! It rises once all nodes support a higher one, and never falls. A change that older nodes would
+//! misread, such as a new kind of object, needs a new version (ADR 44).
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::encoding::{Decode, Encode};
+use crate::node::Node;
+
+/// A cluster version. It is unrelated to the version of Skep, and changes less often.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode, Serialize, Deserialize)]
+pub struct ClusterVersion(pub u32);
+
+impl Default for ClusterVersion {
+    /// Returns the first version.
+    fn default() -> Self {
+        Self(1)
+    }
+}
+
+impl fmt::Display for ClusterVersion {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+/// The error for a binary that does not support the version of its cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "this node's Skep is too old for the cluster: the cluster has version {cluster}, and the node supports up to \
+     {supported}. Install the version of Skep that the other nodes run"
+)]
+pub struct NodeTooOld {
+    pub cluster: ClusterVersion,
+    pub supported: ClusterVersion,
+}
+
+/// The error for a feature that needs a higher version than the cluster has.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
+#[error("{feature} needs cluster version {needed}, but the cluster has version {current}: {}", advice(.nodes))]
+pub struct UpgradeNeeded {
+    feature: String,
+    needed: ClusterVersion,
+    current: ClusterVersion,
+    /// The names of the nodes that do not support the version.
+    nodes: Vec<String>,
+}
+
+fn advice(nodes: &[String]) -> String {
+    match nodes {
+        [] => "it is about to rise, so try again".to_owned(),
+        _ => format!("upgrade or remove these nodes: {}", nodes.join(", ")),
+    }
+}
+
+impl ClusterVersion {
+    /// The highest version that this build supports.
+    ///
+    /// 1. The first release.
+    pub const LATEST: Self = Self(1);
+
+    /// Returns an error if a binary that supports up to `supported` cannot be part of a cluster
+    /// with this version.
+    pub fn admit(self, supported: Self) -> Result<(), NodeTooOld> {
+        if supported < self { Err(NodeTooOld { cluster: self, supported }) } else { Ok(()) }
+    }
+
+    /// Returns an error that names the nodes to upgrade if this version is lower than `needed`.
+    /// `feature` is the subject of the message.
+    pub fn require<'a>(
+        self,
+        needed: Self,
+        feature: &str,
+        nodes: impl Iterator<Item = &'a Node>,
+    ) -> Result<(), UpgradeNeeded> {
+        if self >= needed {
+            return Ok(());
+        }
+        let mut nodes: Vec<_> =
+            nodes.filter(|node| node.description.cluster_version < needed).map(Node::display_name).collect();
+        nodes.sort();
+        Err(UpgradeNeeded { feature: feature.to_owned(), needed, current: self, nodes })
+    }
+}

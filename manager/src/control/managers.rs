@@ -1,0 +1,51 @@
+//! Chooses which nodes are managers after a node was added or removed.
+//!
+//! A manager gets the CA's key and all secrets, so only nodes that the user has marked are promoted
+//! (see [`NodeSpec::allows_auto_promotion`]).
+
+use skep_model::node::NodeRemoval;
+use skep_model::{Node, NodeId, NodeRole, NodeSpec, NodeState};
+use skep_raft_store::{Tables, Transaction};
+
+use crate::quorum::Quorum;
+
+/// The maximum number of managers that are promoted automatically. Each additional manager slows
+/// down writes.
+const MANAGERS_MAX: usize = 5;
+
+/// Returns the desired number of managers for a cluster of `nodes` nodes. The number is odd,
+/// because one more manager would not improve fault tolerance.
+fn wanted_managers(nodes: usize) -> usize {
+    (nodes.min(MANAGERS_MAX).div_ceil(2) * 2).saturating_sub(1)
+}
+
+/// Promotes nodes until the cluster has enough managers. If their number stays even and
+/// `may_demote` is set, demotes one, but never `keep`. Nodes that are being removed do not count.
+pub(crate) fn balance(tables: &Tables, quorum: &Quorum, tx: &mut Transaction, keep: NodeId, may_demote: bool) {
+    let staying = tables.nodes.iter().filter(|node| !matches!(node.removal, Some(NodeRemoval::InProgress(_))));
+    let (managers, mut candidates): (Vec<_>, Vec<_>) = staying.partition(|node| node.spec.role == NodeRole::Manager);
+    candidates.retain(|node| node.accepts_tasks() && node.spec.allows_auto_promotion());
+    let mut set = |node: &Node, role| tx.update(Node { spec: NodeSpec { role, ..node.spec.clone() }, ..node.clone() });
+    let missing = wanted_managers(managers.len() + candidates.len()).saturating_sub(managers.len());
+    candidates[..missing].iter().for_each(|node| set(node, NodeRole::Manager));
+    if !may_demote || !(managers.len() + missing).is_multiple_of(2) {
+        return;
+    }
+    // Prefer a manager that can be promoted again. It keeps that mark, because the user has not
+    // withdrawn any trust. Demoting the leader would interrupt the cluster for a moment.
+    let others = managers.iter().filter(|node| node.id != keep && node.status.state == NodeState::Ready);
+    let other = others.min_by_key(|node| (!node.spec.allows_auto_promotion(), quorum.is_leader(node)));
+    if let Some(node) = other.filter(|node| quorum.check_demotion(tables, node.id).is_ok()) {
+        set(node, NodeRole::Worker);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn number_of_managers_is_odd_and_limited() {
+        assert_eq!([1, 2, 3, 4, 5, 6, 100].map(wanted_managers), [1, 1, 3, 3, 5, 5, 5]);
+    }
+}

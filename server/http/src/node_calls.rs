@@ -1,0 +1,213 @@
+//! Calls from this manager to the API of other nodes, and the forwarding of clients' requests.
+
+use std::collections::VecDeque;
+use std::sync::Mutex;
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::extract::{Path, Request};
+use axum::http::{Method, StatusCode, header};
+use axum::middleware::Next;
+use axum::response::{IntoResponse as _, Response};
+use futures::{Stream, StreamExt as _, TryStreamExt as _};
+use hyper::upgrade::OnUpgrade;
+use hyper_util::rt::TokioIo;
+use serde::de::DeserializeOwned;
+use skep_api_types::{Created, ErrorMessage};
+use skep_engine::EngineError;
+use skep_model::{Node, NodeId, Task, with_causes};
+use skep_raft_store::Tables;
+use tokio::io::AsyncWriteExt as _;
+use tokio_util::codec::{FramedRead, LinesCodec};
+use tokio_util::io::StreamReader;
+
+use crate::state::DaemonState;
+use crate::{ApiError, RequestedVersion, State};
+
+/// Time in which a node must begin its response to a call of this daemon. Requests of clients, such
+/// as `stop`, may take longer.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The longest JSON value that this daemon reads from a node, in bytes.
+const JSON_LEN_MAX: usize = 256 << 10;
+/// Maximum number of execs whose node this manager remembers. It forgets the oldest first.
+const EXECS_MAX: usize = 16_384;
+const EXEC_ID_LEN: usize = 64;
+/// The shortest prefix of a container's id that finds it on another node. A shorter one, such as
+/// `db`, is more likely the name of something else.
+const ID_PREFIX_LEN_MIN: usize = 12;
+/// The operations that also work for the containers of tasks on other nodes.
+const FORWARDED_OPERATIONS: [&str; 6] = ["archive", "exec", "json", "logs", "stats", "top"];
+
+async fn send(state: &DaemonState, node: &Node, request: Request) -> Result<Response, ApiError> {
+    match state.swarm.node().await?.bulk().call(node, request).await {
+        Ok(response) => Ok(response.map(Body::new)),
+        Err(error) => {
+            Err(ApiError::unavailable(format!("cannot reach node {}: {}", node.display_name(), with_causes(&error))))
+        }
+    }
+}
+
+/// Calls a route of a node's API, and returns the body of the response. An error response of the
+/// node keeps its status and its message. If the node cannot be reached, the status is 503.
+pub(crate) async fn call(
+    state: &DaemonState,
+    node: &Node,
+    method: Method,
+    path: &str,
+    body: Body,
+) -> Result<Body, ApiError> {
+    let request = Request::builder().method(method).uri(path).header(header::HOST, "skep");
+    let request = request.body(body).map_err(ApiError::internal)?;
+    let calling = async {
+        let (head, body) = send(state, node, request).await?.into_parts();
+        if head.status.is_success() {
+            return Ok(body);
+        }
+        let text = axum::body::to_bytes(body, JSON_LEN_MAX).await.unwrap_or_default();
+        let message = serde_json::from_slice(&text).map(|ErrorMessage { message }| message);
+        Err(ApiError::new(head.status, message.unwrap_or_else(|_| head.status.to_string())))
+    };
+    let late = || format!("node {} did not respond within {RESPONSE_TIMEOUT:?}", node.display_name());
+    tokio::time::timeout(RESPONSE_TIMEOUT, calling).await.map_err(|_| ApiError::unavailable(late()))?
+}
+
+/// Reads a response that has one JSON value per line. A lost connection is an error with status 503.
+pub(crate) fn json_lines<T: DeserializeOwned>(body: Body) -> impl Stream<Item = Result<T, ApiError>> + Unpin {
+    let reader = StreamReader::new(body.into_data_stream().map_err(std::io::Error::other));
+    FramedRead::new(reader, LinesCodec::new_with_max_length(JSON_LEN_MAX)).map(|line| {
+        let line =
+            line.map_err(|error| ApiError::unavailable(format!("the connection was lost: {}", with_causes(&error))))?;
+        serde_json::from_str(&line).map_err(|error| ApiError::internal(format!("invalid response: {error}")))
+    })
+}
+
+/// Passes a client's request on to `path` on a node, and the node's response back.
+async fn forward(state: &DaemonState, node: &Node, path: &str, mut request: Request) -> Result<Response, ApiError> {
+    *request.uri_mut() = path.parse().map_err(ApiError::bad_request)?;
+    let client = hyper::upgrade::on(&mut request);
+    let mut response = send(state, node, request).await?;
+    if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+        let relaying = relay(client, hyper::upgrade::on(&mut response));
+        tokio::spawn(state.stop.clone().run_until_cancelled_owned(relaying));
+    }
+    Ok(response)
+}
+
+/// Copies data between two upgraded connections until the node's output ends.
+async fn relay(client: OnUpgrade, node: OnUpgrade) {
+    let (Ok(client), Ok(node)) = tokio::join!(client, node) else { return };
+    let (mut from_client, mut to_client) = tokio::io::split(TokioIo::new(client));
+    let (mut from_node, mut to_node) = tokio::io::split(TokioIo::new(node));
+    // Ignore errors: a process may stop reading, and still have output.
+    let input = async {
+        drop(tokio::io::copy(&mut from_client, &mut to_node).await);
+        drop(to_node.shutdown().await);
+        std::future::pending().await
+    };
+    tokio::select! {
+        _ = tokio::io::copy(&mut from_node, &mut to_client) => drop(to_client.shutdown().await),
+        () = input => {}
+    }
+}
+
+/// Handles `/skep/v1/nodes/{id}/proxy/PATH` by sending the request to `/PATH` on that node.
+pub(super) async fn proxy(
+    state: State,
+    Path((name, _)): Path<(String, String)>,
+    request: Request,
+) -> Result<Response, ApiError> {
+    // The state need not be current. This way, nodes can be examined while there is no leader.
+    let manager = state.swarm.manager().await?;
+    let node = match crate::nodes::find(&manager.stale_view(), &name).cloned() {
+        Ok(node) => node,
+        // With status 404, the client would take it that its container or image is missing.
+        Err(_) => crate::nodes::find(&*manager.read().await?, &name).map_err(ApiError::into_bad_request)?.clone(),
+    };
+    // Take the path from the URL, where it is still escaped.
+    let url = request.uri().path_and_query().map_or("", |url| url.as_str());
+    let path = format!("/{}", url.splitn(7, '/').nth(6).unwrap_or_default());
+    forward(&state, &node, &path, request).await
+}
+
+/// The execs that clients of this manager have created on other nodes, oldest first.
+#[derive(Default)]
+pub(crate) struct RemoteExecs(Mutex<VecDeque<(String, NodeId)>>);
+
+impl RemoteExecs {
+    fn add(&self, id: String, node: NodeId) {
+        let mut execs = self.0.lock().expect("no thread panics while holding the lock");
+        if execs.len() == EXECS_MAX {
+            execs.pop_front();
+        }
+        execs.push_back((id, node));
+    }
+
+    fn node_of(&self, id: &str) -> Option<NodeId> {
+        let execs = self.0.lock().expect("no thread panics while holding the lock");
+        execs.iter().rev().find(|(known, _)| known == id).map(|(_, node)| *node)
+    }
+}
+
+/// Forwards a request if it is about the container of a task on another node, or about an exec in
+/// such a container. Containers of this host take precedence.
+pub(super) async fn forward_for_tasks(state: State, request: Request, next: Next) -> Response {
+    let node = match find_node(&state, request.uri().path()).await {
+        Ok(Some(node)) => node,
+        Ok(None) => return next.run(request).await,
+        Err(error) => return error.into_response(),
+    };
+    let creates_exec = request.uri().path().ends_with("/exec");
+    let version = request.extensions().get().map(|RequestedVersion(minor)| format!("/v1.{minor}"));
+    let path = version.unwrap_or_default() + request.uri().path_and_query().map_or("", |url| url.as_str());
+    let forwarded = async {
+        let response = forward(&state, &node, &path, request).await?;
+        if !creates_exec || response.status() != StatusCode::CREATED {
+            return Ok(response);
+        }
+        let body = axum::body::to_bytes(response.into_body(), JSON_LEN_MAX).await.map_err(ApiError::unavailable)?;
+        let created = serde_json::from_slice(&body).ok().filter(|Created { id }| id.len() == EXEC_ID_LEN);
+        let created = created.ok_or_else(|| ApiError::internal("the node sent an invalid exec id"))?;
+        state.remote_execs.add(created.id.clone(), node.id);
+        Ok::<_, ApiError>((StatusCode::CREATED, axum::Json(created)).into_response())
+    };
+    forwarded.await.into_response()
+}
+
+/// Returns the other node that must handle a request for `path`, if any.
+async fn find_node(state: &DaemonState, path: &str) -> Result<Option<Node>, ApiError> {
+    let mut parts = path.split('/').skip(1);
+    let (container, exec_node) = match (parts.next(), parts.next(), parts.next()) {
+        (Some("containers"), Some(name), Some(operation))
+            if FORWARDED_OPERATIONS.contains(&operation)
+                && name.len() >= ID_PREFIX_LEN_MIN
+                && matches!(state.engine.inspect(name), Err(EngineError::NoContainer(_))) =>
+        {
+            (Some(name), None)
+        }
+        (Some("exec"), Some(id), _) if state.engine.exec(id).is_err() => (None, state.remote_execs.node_of(id)),
+        _ => return Ok(None),
+    };
+    let Ok(manager) = state.swarm.manager().await else { return Ok(None) };
+    let tables = manager.stale_view();
+    let id = container.map_or(Ok(exec_node), |name| node_of_container(&tables, name))?;
+    Ok(id.filter(|id| *id != manager.node()).and_then(|id| tables.nodes.get(id)).map(|node| Node::clone(node)))
+}
+
+/// Returns the node of the task whose container has this name, id or prefix of an id.
+fn node_of_container(tables: &Tables, name: &str) -> Result<Option<NodeId>, ApiError> {
+    let has_id =
+        |task: &Task| task.status.container_status.as_ref().is_some_and(|status| status.container_id.starts_with(name));
+    let named = name.rsplit_once('.').and_then(|(_, id)| tables.tasks.get(id.parse().ok()?));
+    if let Some(task) = named {
+        return Ok(task.node_id);
+    }
+    let mut nodes = tables.tasks.iter().filter(|task| has_id(task)).filter_map(|task| task.node_id);
+    let first = nodes.next();
+    // Nodes report these ids, so a compromised one could claim the container of another.
+    if nodes.any(|node| Some(node) != first) {
+        return Err(ApiError::conflict(format!(
+            "several nodes have a container {name}: use its name, or 'skep --node NODE'"
+        )));
+    }
+    Ok(first)
+}

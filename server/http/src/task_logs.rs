@@ -1,0 +1,233 @@
+//! The logs of tasks and services, which a manager collects from the nodes.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::{Body, Bytes};
+use axum::extract::Path;
+use axum::http::Method;
+use axum::response::{IntoResponse as _, Response};
+use futures::StreamExt as _;
+use skep_engine::log_attributes;
+use skep_log_drivers::reader::LogReadOptions;
+use skep_log_drivers::{LogLine, Stream as LogSource};
+use skep_manager::Manager;
+use skep_model::{NodeId, ServiceId, Task, TaskId, TaskState, Timestamp, escape};
+use skep_worker::TASK_ID_LABEL;
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+use tokio_stream::wrappers::ReceiverStream;
+
+use crate::logs::{LogParams, QUEUED_FRAMES_MAX, response};
+use crate::query::Query;
+use crate::state::DaemonState;
+use crate::{ApiError, State, node_calls, stream};
+
+/// The delay before a node is asked again doubles from the first value up to the second.
+const RETRY_DELAYS: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(5));
+/// How long a node may be unreachable before a client that follows its logs gets a warning.
+const WARNING_DELAY: Duration = Duration::from_secs(5);
+
+/// Streams the log of a task's container on this node, with one [`LogLine`] in JSON per line.
+pub(super) async fn read_local(
+    state: State,
+    Path(task): Path<String>,
+    Query(params): Query<LogParams>,
+) -> Result<Response, ApiError> {
+    let is_of_task = |labels: &std::collections::BTreeMap<_, _>| labels.get(TASK_ID_LABEL) == Some(&task);
+    let container = state.engine.list().into_iter().find(|container| is_of_task(&container.config.labels));
+    let container = container.ok_or_else(|| ApiError::not_found("the container was removed"))?;
+    let lines = ReceiverStream::new(state.engine.logs(&container.id, params.options()?)?);
+    Ok(Body::from_stream(lines.map(|line| stream::json_line(&line))).into_response())
+}
+
+/// Streams the logs of tasks from all nodes. If a node is unreachable, a warning is written to
+/// standard error, and the logs of the other nodes are still complete. `more` selects a service
+/// whose future tasks are added.
+pub(crate) fn collect(
+    daemon: &Arc<DaemonState>,
+    manager: Manager,
+    tasks: Vec<Arc<Task>>,
+    params: &LogParams,
+    more: Option<ServiceId>,
+) -> Result<Response, ApiError> {
+    // If all tasks have terminals, stdout and stderr are merged, so the output needs no frame
+    // headers.
+    let raw = !tasks.is_empty() && tasks.iter().all(|task| task.spec.container.tty);
+    let (frames, stream) = mpsc::channel(QUEUED_FRAMES_MAX);
+    let (daemon, options) = (daemon.clone(), params.options()?);
+    let relay = TaskLogRelay { daemon, manager, params: params.clone().raw(raw), options, frames };
+    let mut known = BTreeSet::new();
+    for task in tasks.into_iter().filter(|task| task.status.state >= TaskState::Preparing) {
+        known.insert(task.id);
+        relay.spawn(task);
+    }
+    if let Some(service) = more {
+        tokio::spawn(relay.follow_service(service, known));
+    }
+    Ok(response(stream, raw))
+}
+
+/// How far the log of a task has been read. Lines that a process writes at once have the same time,
+/// so a time alone is not enough.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct LogPosition {
+    time: Timestamp,
+    /// The number of lines with this time that were read.
+    count: usize,
+}
+
+impl LogPosition {
+    fn after(before: Option<Self>, time: Timestamp) -> Self {
+        Self { time, count: before.filter(|before| before.time == time).map_or(1, |before| before.count + 1) }
+    }
+}
+
+/// Forwards the logs of tasks to one client.
+#[derive(Clone)]
+struct TaskLogRelay {
+    daemon: Arc<DaemonState>,
+    manager: Manager,
+    params: LogParams,
+    options: LogReadOptions,
+    frames: mpsc::Sender<Bytes>,
+}
+
+impl TaskLogRelay {
+    /// Forwards the log of a task until it ends or the client disconnects.
+    fn spawn(&self, task: Arc<Task>) {
+        let Some(node) = task.node_id else { return };
+        let options = task.log_driver().map(|driver| &driver.options).cloned().unwrap_or_default();
+        let mut details = log_attributes(&options, &task.spec.container.labels, &task.spec.container.env);
+        details.insert("com.docker.swarm.node.id".into(), node.to_string());
+        details.insert("com.docker.swarm.service.id".into(), task.service_id.to_string());
+        details.insert("com.docker.swarm.task.id".into(), task.id.to_string());
+        let details = details.iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(",");
+        let (relay, tail, frames) = (self.clone(), self.options.tail, self.frames.clone());
+        let reader = TaskLogReader { relay, task, node, details, tail, position: None, failing_since: None };
+        tokio::spawn(async move {
+            tokio::select! {
+                () = reader.run() => {}
+                () = frames.closed() => {}
+            }
+        });
+    }
+
+    /// Adds the logs of each new task of the service until the client disconnects.
+    async fn follow_service(mut self, service: ServiceId, mut known: BTreeSet<TaskId>) {
+        // All lines of a new task are new.
+        self.options.tail = None;
+        let mut applied = self.manager.store().applied();
+        loop {
+            let tables = self.manager.stale_view();
+            if tables.services.get(service).is_none_or(|service| service.removed) {
+                return;
+            }
+            let started = tables.tasks_of_service(service).filter(|task| task.status.state >= TaskState::Running);
+            started.filter(|task| known.insert(task.id)).for_each(|task| self.spawn(task.clone()));
+            tokio::select! {
+                () = self.frames.closed() => return,
+                changed = applied.changed() => if changed.is_err() { return },
+            }
+        }
+    }
+}
+
+/// Reads the log of one task from its node.
+struct TaskLogReader {
+    relay: TaskLogRelay,
+    task: Arc<Task>,
+    node: NodeId,
+    details: String,
+    /// The number of past lines to read. `None` for all, and once they were read.
+    tail: Option<usize>,
+    position: Option<LogPosition>,
+    /// When the node stopped answering.
+    failing_since: Option<Instant>,
+}
+
+impl TaskLogReader {
+    /// Reads the log. If the client follows it, continues at the same line after an interruption.
+    async fn run(mut self) {
+        let (mut delay, mut warned_about, mut was_interrupted) = (RETRY_DELAYS.0, None, false);
+        loop {
+            let state = self.relay.manager.stale_view().tasks.get(self.task.id).map(|task| task.status.state);
+            let Err(error) = self.read_rest().await else { return };
+            let may_retry = self.relay.options.follow && state.is_some();
+            if error.is_unavailable() && may_retry {
+                was_interrupted = true;
+                if self.failing_since.is_none() {
+                    delay = RETRY_DELAYS.0;
+                }
+                let since = *self.failing_since.get_or_insert_with(Instant::now);
+                if since.elapsed() >= WARNING_DELAY && warned_about.replace(since) != Some(since) {
+                    self.warn("log stream interrupted", &format!("{error}; it continues when the node returns")).await;
+                }
+            } else if !error.is_not_found() || was_interrupted && self.position.is_some() {
+                return self.warn("incomplete log stream", &error.to_string()).await;
+            } else if !may_retry || state >= Some(TaskState::Running) {
+                // The task has no container, and will not get one.
+                return;
+            }
+            tokio::time::sleep(delay).await;
+            delay = (2 * delay).min(RETRY_DELAYS.1);
+        }
+    }
+
+    async fn read_rest(&mut self) -> Result<(), ApiError> {
+        let follow = self.relay.options.follow;
+        if follow && self.position.is_none() && self.tail.is_some() {
+            // The tail may begin among lines of the same time, which would make their count wrong.
+            // So read it separately, and go on after its time.
+            self.read(false).await?;
+            let end = |LogPosition { time, .. }| LogPosition { time: time.plus(Duration::from_nanos(1)), count: 0 };
+            (self.position, self.tail) = (self.position.map(end), None);
+        }
+        self.read(follow).await
+    }
+
+    /// Makes one call to the node, and forwards the lines after [`Self::position`].
+    async fn read(&mut self, follow: bool) -> Result<(), ApiError> {
+        let (options, start) = (&self.relay.options, self.position);
+        let tail = self.tail.filter(|_| start.is_none());
+        let time = |time: Option<Timestamp>| time.map(|time| escape(&time.to_string())).unwrap_or_default();
+        let path = format!(
+            "/skep/v1/tasks/{}/container-log?stdout={}&stderr={}&follow={follow}&since={}&until={}&tail={}",
+            self.task.id,
+            options.stdout,
+            options.stderr,
+            time(start.map(|start| start.time).or(options.since)),
+            time(options.until),
+            // Even without a tail, the last line tells where the log ends.
+            tail.map(|lines| lines.max(1).to_string()).unwrap_or_default(),
+        );
+        let node = self.relay.manager.stale_view().nodes.get(self.node).cloned();
+        let node = node.ok_or_else(|| ApiError::conflict("the node left the swarm"))?;
+        let body = node_calls::call(&self.relay.daemon, &node, Method::GET, &path, Body::empty()).await?;
+        self.failing_since = None;
+        let (mut lines, mut read) = (node_calls::json_lines::<LogLine>(body), None);
+        while let Some(line) = lines.next().await.transpose()? {
+            let position = LogPosition::after(read, line.time);
+            read = Some(position);
+            if start.is_some_and(|start| position.time == start.time && position.count <= start.count) {
+                continue;
+            }
+            self.position = Some(position);
+            if tail != Some(0) {
+                self.send(&line).await;
+            }
+        }
+        Ok(())
+    }
+
+    async fn send(&self, line: &LogLine) {
+        // If the client has disconnected, this reader is about to be stopped.
+        drop(self.relay.frames.send(self.relay.params.frame(line, &self.details)).await);
+    }
+
+    async fn warn(&self, problem: &str, reason: &str) {
+        let text = format!("warning: {problem}: task {} on node {}: {reason}\n", self.task.slot_name(), self.node);
+        self.send(&LogLine { text, stream: LogSource::Stderr, time: Timestamp::NEVER }).await;
+    }
+}
