@@ -15,6 +15,18 @@ fn source_files_are_not_too_long() {
     assert!(too_long.is_empty(), "split these files, which have more than {LINES_MAX} lines: {too_long:#?}");
 }
 
+/// `%error` only logs the outermost message. The crates in `lib` only log errors of system calls.
+#[test]
+fn warnings_and_errors_are_logged_with_their_causes() {
+    let omits_causes = |file: &PathBuf| {
+        let source = read(file);
+        let events = source.split("warn!(").skip(1).chain(source.split("error!(").skip(1));
+        events.filter_map(|event| event.split('"').next()).any(|fields| fields.contains("%error"))
+    };
+    let files: Vec<_> = source_files().filter(|file| !file.starts_with("lib")).filter(omits_causes).collect();
+    assert!(files.is_empty(), "log `error = with_causes(&error)` in {files:#?}");
+}
+
 /// Each version of a large file stays in the history for ever.
 #[test]
 fn files_are_small() {

@@ -20,7 +20,7 @@ use std::time::{Duration, SystemTime};
 
 use skep_model::cluster::OrchestrationConfig;
 use skep_model::node::NodeStatus;
-use skep_model::{Node, NodeId, NodeState, Timestamp, VolumeId, encoding};
+use skep_model::{Node, NodeId, NodeState, Timestamp, VolumeId, encoding, with_causes};
 use skep_pki::IssuerInfo;
 use skep_raft_store::{Store, Tables, Transaction, UpdateError};
 use skep_rpc::grpc::{
@@ -157,7 +157,7 @@ impl Dispatcher {
                 let grace = restarted_until.map_or(Duration::ZERO, |until| until.saturating_duration_since(now));
                 if let Err(error) = self.mark_down(node, grace).await {
                     if deadline.record_failure() {
-                        tracing::warn!(%node, %error, "cannot mark a node as down: retrying until the managers have a quorum");
+                        tracing::warn!(%node, error = with_causes(&error), "cannot mark a node as down: retrying until the managers have a quorum");
                     }
                     self.deadlines().entry(node).or_insert(deadline);
                 }
@@ -541,8 +541,8 @@ fn removed(node: NodeId) -> Status {
 
 /// Returns the error for an invalid node description. Also logs a warning, because only an outdated,
 /// faulty or compromised node sends such a description.
-fn reject(node: NodeId, error: &dyn std::fmt::Display) -> Status {
-    tracing::warn!(%node, %error, "rejected a node's description");
+fn reject(node: NodeId, error: &dyn std::error::Error) -> Status {
+    tracing::warn!(%node, error = with_causes(error), "rejected a node's description");
     Status::invalid_argument(error.to_string())
 }
 

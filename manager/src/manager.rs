@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 use skep_csi::Drivers;
 use skep_model::node::RaftMember;
 use skep_model::version::NodeTooOld;
-use skep_model::{Cluster, ClusterVersion, Node, NodeId, NodeRole, Timestamp};
+use skep_model::{Cluster, ClusterVersion, Node, NodeId, NodeRole, Timestamp, with_causes};
 use skep_pki::{KeyLock, Subject, TlsIdentity};
 use skep_raft_store::{DataKey, Disk, OpenError, ProposeError, Store, StoreConfig, Tables, Transaction};
 use skep_rpc::grpc::control_client::ControlClient;
@@ -263,7 +263,7 @@ impl Manager {
             context.tasks.spawn(async move {
                 if let Err(error) = server.serve_with_incoming_shutdown(ReceiverStream::new(connections), stopped).await
                 {
-                    tracing::error!(%error, "the server on the control port failed");
+                    tracing::error!(error = with_causes(&error), "the server on the control port failed");
                 }
             });
         }

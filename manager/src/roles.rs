@@ -5,7 +5,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use skep_model::{NodeId, NodeRole, Timestamp};
+use skep_model::{NodeId, NodeRole, Timestamp, with_causes};
 use skep_raft_store::{ProposeError, Store, Tables, Transaction, UpdateError};
 
 const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -28,7 +28,7 @@ pub(crate) async fn remove_next_member(store: &Store) -> Result<bool, ProposeErr
     let Some((node, raft_id)) = next_demoted(&tables, |id| store.time_since_answer(id)) else { return Ok(false) };
     let released = release(store, node, raft_id).await;
     released.inspect_err(
-        |error| tracing::warn!(%node, %error, "cannot remove a demoted manager from the Raft group yet"),
+        |error| tracing::warn!(%node, error = with_causes(&error), "cannot remove a demoted manager from the Raft group yet"),
     )?;
     Ok(true)
 }

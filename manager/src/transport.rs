@@ -16,6 +16,7 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use hyper_util::rt::TokioIo;
 use nix::sys::socket::{setsockopt, sockopt};
+use skep_model::with_causes;
 use skep_pki::{PeerIdentity, TlsError, TlsIdentity};
 use skep_rpc::session;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -171,7 +172,7 @@ pub(crate) fn accept(
             let (stream, addr) = match connection {
                 Ok(accepted) => accepted,
                 Err(error) => {
-                    tracing::warn!(%error, "cannot accept a connection to the control port");
+                    tracing::warn!(error = with_causes(&error), "cannot accept a connection to the control port");
                     tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                     continue;
                 }

@@ -4,7 +4,7 @@
 use std::convert::Infallible;
 use std::time::SystemTime;
 
-use skep_model::{Cluster, SecretBytes, Timestamp};
+use skep_model::{Cluster, SecretBytes, Timestamp, with_causes};
 use skep_pki::{CaDigest, IssuerInfo, JoinToken};
 use skep_raft_store::{Store, Tables, Transaction, UpdateError};
 
@@ -21,7 +21,9 @@ pub(crate) async fn complete_ca_rotation(store: &Store) -> Result<(), UpdateErro
         }
         Ok((transaction, ()))
     });
-    done.await.inspect_err(|error| tracing::warn!(%error, "cannot complete the rotation of the root CA yet"))
+    done.await.inspect_err(|error| {
+        tracing::warn!(error = with_causes(&error), "cannot complete the rotation of the root CA yet")
+    })
 }
 
 /// Returns the cluster object as it should be after the CA rotation: with the new root CA, and with

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use skep_host_net::Netns;
 use skep_host_net::conntrack::{Connection, UdpForwards, delete_connections};
+use skep_model::with_causes;
 use tokio::sync::Notify;
 
 use crate::kernel::uplink::{OVERLAY_ADDRESS, OVERLAY_ADDRESS_V6};
@@ -81,7 +82,10 @@ impl ConntrackCleaner {
                 let forwards = own.addresses().forwards.clone();
                 let delete = move || delete_connections(|connection| is_stale(connection, &in_progress, &forwards));
                 if let Err(error) = netns.run(delete).await {
-                    tracing::warn!(%error, "cannot remove stale conntrack entries: they remain until they time out");
+                    tracing::warn!(
+                        error = with_causes(&error),
+                        "cannot remove stale conntrack entries: they remain until they time out"
+                    );
                 }
                 own.addresses().in_progress.clear();
                 own.done.notify_waiters();

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use skep_host_net::RuleWatch;
 use skep_host_net::nfnetlink::{Batch, PacketFilter};
 use skep_model::overlay::{NetworkObject, NetworkObjectKey};
-use skep_model::{NodeId, SecretBytes};
+use skep_model::{NodeId, SecretBytes, with_causes};
 
 use crate::backend_update::BackendUpdate;
 use crate::conntrack::ConntrackCleaner;
@@ -136,7 +136,10 @@ impl DataPlane {
 /// Runs `delete`, which deletes conntrack entries of the host, on a blocking thread. Logs errors.
 pub(crate) async fn delete_host_connections(delete: impl FnOnce() -> io::Result<()> + Send + 'static) {
     if let Err(error) = tokio::task::spawn_blocking(delete).await.map_err(io::Error::other).flatten() {
-        tracing::warn!(%error, "cannot remove stale conntrack entries: UDP senders may not reach published ports");
+        tracing::warn!(
+            error = with_causes(&error),
+            "cannot remove stale conntrack entries: UDP senders may not reach published ports"
+        );
     }
 }
 

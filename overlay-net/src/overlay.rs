@@ -17,7 +17,7 @@ use skep_host_net::conntrack::{Connection, delete_connections};
 use skep_host_net::{has_ipv6, nfnetlink};
 use skep_model::overlay::{Digests, NetworkObject, NetworkObjectKey, OverlayNetwork, Peer};
 use skep_model::port::{PortConfig, Protocol};
-use skep_model::{NetworkId, NodeId, SecretBytes};
+use skep_model::{NetworkId, NodeId, SecretBytes, with_causes};
 use skep_name_server::Zone;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
@@ -181,7 +181,7 @@ impl Overlay {
                     self.wakeup.notify_one();
                 }
                 Err(error) => {
-                    tracing::error!(path = %self.config.keys.display(), %error, "cannot rotate the WireGuard keys");
+                    tracing::error!(path = %self.config.keys.display(), error = with_causes(&error), "cannot rotate the WireGuard keys");
                 }
             }
         }
@@ -306,7 +306,7 @@ impl Overlay {
                 }
             }
             while let Err(error) = self.reconcile().await {
-                tracing::error!(%error, "cannot configure the overlay networks");
+                tracing::error!(error = with_causes(&error), "cannot configure the overlay networks");
                 tokio::select! {
                     () = stop.cancelled() => return,
                     () = tokio::time::sleep(RETRY_DELAY) => {}
@@ -333,7 +333,7 @@ impl Overlay {
                 !self.update_silent_nodes(&reports) && !has_new_mtu
             }
             Err(error) => {
-                tracing::warn!(%error, "repairing the overlay networks");
+                tracing::warn!(error = with_causes(&error), "repairing the overlay networks");
                 *guard = None;
                 false
             }
@@ -372,7 +372,7 @@ impl Overlay {
         let revision = match self.apply(&mut data_plane).await {
             // An update can notice the end of the data path process before the audit does.
             Err(error) if was_set_up && matches!(error.kind(), BrokenPipe | ConnectionReset | UnexpectedEof) => {
-                tracing::warn!(%error, "repairing the overlay networks");
+                tracing::warn!(error = with_causes(&error), "repairing the overlay networks");
                 self.apply(&mut data_plane).await?
             }
             applied => applied?,

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use openraft::storage::RaftLogStorage as _;
+use skep_model::with_causes;
 
 use crate::backup::Backup;
 use crate::blocking;
@@ -121,7 +122,7 @@ pub(crate) async fn recover(config: &StoreConfig) -> Result<LoadedStore, OpenErr
     let written_at = backup.written_at().map_err(|cause| unusable(&config.dir, cause))?;
     let damaged = rename_damaged_database(&config.dir).map_err(|cause| unusable(&config.dir, cause))?;
     tracing::warn!(
-        error = %cause,
+        error = with_causes(&cause),
         damaged = %damaged.display(),
         "recovering the cluster's state from a backup that is {} s old: later changes are lost",
         written_at.elapsed().unwrap_or_default().as_secs()

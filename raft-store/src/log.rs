@@ -12,7 +12,7 @@ use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{EntryPayload, OptionalSend, RaftLogReader};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use skep_model::encoding;
+use skep_model::{encoding, with_causes};
 use tokio::sync::{Mutex, mpsc, oneshot};
 
 use crate::activity::Activity;
@@ -109,7 +109,7 @@ impl LogStore {
         store.finish_purge()?;
         match (store.verify(), damage) {
             (Err((next, cause)), OnCorruption::Truncate) => {
-                tracing::warn!(%cause, "the log is damaged: deleting all entries from {next} on");
+                tracing::warn!(cause = with_causes(&cause), "the log is damaged: deleting all entries from {next} on");
                 store.disk.lower_watermark(next)?;
                 store.log.remove(keys(next.to_be_bytes()..))?;
                 store.is_truncated = true;

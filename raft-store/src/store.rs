@@ -15,7 +15,7 @@ use futures::future::BoxFuture;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::{ClientWriteError, RaftError};
 use openraft::{BasicNode, Instant as _, ReadPolicy, SnapshotPolicy};
-use skep_model::encoding;
+use skep_model::{encoding, with_causes};
 use tokio::sync::{Mutex, RwLock, RwLockWriteGuard, broadcast, watch};
 
 pub use members::AddMemberError;
@@ -210,7 +210,7 @@ impl Store {
         Box::pin(async move {
             let (Some(backup), Some(disk)) = (&self.backup, self.disk.upgrade()) else { return };
             if let Err(error) = backup.write(&self.raft, &*disk).await {
-                tracing::warn!(%error, "cannot write the backup of the cluster's state");
+                tracing::warn!(error = with_causes(&error), "cannot write the backup of the cluster's state");
             }
         })
     }
@@ -446,7 +446,7 @@ impl Store {
     pub fn take_snapshot(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             if let Err(error) = self.raft.trigger().snapshot().await {
-                tracing::warn!(%error, "cannot take a snapshot");
+                tracing::warn!(error = with_causes(&error), "cannot take a snapshot");
             }
         })
     }
@@ -457,7 +457,7 @@ impl Store {
             self.write_backup().await;
             self.pacemaker.stop();
             if let Err(error) = self.raft.shutdown().await {
-                tracing::warn!(%error, "Raft did not stop cleanly");
+                tracing::warn!(error = with_causes(&error), "Raft did not stop cleanly");
             }
         })
     }

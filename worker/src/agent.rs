@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use skep_engine::{Engine, LocalVolume, RemoveOptions};
 use skep_model::node::{NodeCsiInfo, NodeVolume, TlsInfo};
-use skep_model::{NodeDescription, NodeId, NodeRole, Task, TaskId, TaskState, encoding};
+use skep_model::{NodeDescription, NodeId, NodeRole, Task, TaskId, TaskState, encoding, with_causes};
 use skep_overlay_net::Overlay;
 use skep_rpc::grpc::{
     Heartbeat, Hello, ManagerMessage, NetworkObjectsApplied, Ping, Pong, WorkerMessage, manager_message, worker_message,
@@ -365,7 +365,7 @@ pub async fn remove_task_container(engine: &Engine, container: String) {
     // If this fails, the removal tries SIGKILL and reports the error.
     drop(engine.retire(&container).await);
     if let Err(error) = engine.remove(&container, RemoveOptions { force: true, volumes: true }).await {
-        tracing::warn!(container, %error, "cannot remove the container of a task");
+        tracing::warn!(container, error = with_causes(&error), "cannot remove the container of a task");
     }
 }
 

@@ -97,7 +97,7 @@ impl TaskRunner {
                 if let Err(error) =
                     self.engine.remove(&self.name(), skep_engine::RemoveOptions { force: true, volumes: true }).await
                 {
-                    tracing::warn!(task = %self.task.id, %error, "cannot remove a task's container that was created but never started");
+                    tracing::warn!(task = %self.task.id, error = with_causes(&error), "cannot remove a task's container that was created but never started");
                 }
             }
             // Treat an exited container as running too: the runner's next iteration detects and

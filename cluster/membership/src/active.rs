@@ -13,7 +13,7 @@ use skep_manager::control::Command;
 use skep_manager::transport::Channels;
 use skep_manager::{Manager, ManagerConfig};
 use skep_model::node::{DataPath, TlsInfo};
-use skep_model::{NodeDescription, NodeId, NodeRole, SecretBytes};
+use skep_model::{NodeDescription, NodeId, NodeRole, SecretBytes, with_causes};
 use skep_overlay_net::Overlay;
 use skep_pki::{CaDigest, NodeIdentity, TlsIdentity};
 use skep_rpc::session::Connection;
@@ -193,7 +193,7 @@ impl ActiveNode {
         let mut state = self.state.lock().expect("no thread panics while holding the lock");
         change(&mut state);
         if let Err(error) = state.save(&self.dir) {
-            tracing::error!(dir = %self.dir.display(), %error, "cannot save the node's state");
+            tracing::error!(dir = %self.dir.display(), error = with_causes(&error), "cannot save the node's state");
         }
     }
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use skep_engine::{ClusterPorts, Engine};
 use skep_model::overlay::Peer;
+use skep_model::with_causes;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -25,7 +26,10 @@ pub(super) async fn protect(
         let ports = cluster_ports(&state, &peers.borrow_and_update(), engine.cluster_ports());
         let applied = engine.set_cluster_ports(Some(ports)).await;
         if let Err(error) = &applied {
-            tracing::error!(%error, "cannot keep containers away from the cluster's ports: trying again");
+            tracing::error!(
+                error = with_causes(&error),
+                "cannot keep containers away from the cluster's ports: trying again"
+            );
         }
         tokio::select! {
             () = stop.cancelled() => {}
@@ -38,7 +42,10 @@ pub(super) async fn protect(
 /// Lets containers reach all ports again, because this node is not in a cluster.
 pub(super) async fn release(engine: &Engine) {
     if let Err(error) = engine.set_cluster_ports(None).await {
-        tracing::warn!(%error, "cannot remove the firewall rules that protect the cluster's ports");
+        tracing::warn!(
+            error = with_causes(&error),
+            "cannot remove the firewall rules that protect the cluster's ports"
+        );
     }
 }
 

@@ -31,7 +31,7 @@ use skep_model::generic_resource::GenericResource;
 use skep_model::node::{EngineDescription, TlsInfo};
 use skep_model::resources::{Platform, Resources};
 use skep_model::units::{ByteSize, NanoCpus};
-use skep_model::{ClusterVersion, NodeDescription};
+use skep_model::{ClusterVersion, NodeDescription, with_causes};
 use skep_overlay_net::{Overlay, OverlayConfig};
 use skep_pki::{KeyLock, LockError, NodeIdentity, UnlockKey};
 use skep_worker::{ClusterVolumeMounter, TASK_ID_LABEL, remove_task_container};
@@ -209,7 +209,7 @@ impl Swarm {
             removed: removed.clone(),
         });
         if let Err(error) = NodeStateFile::finish_deletion(&swarm.config.dir) {
-            tracing::warn!(%error, "cannot delete the data of the swarm that this node has left");
+            tracing::warn!(error = with_causes(&error), "cannot delete the data of the swarm that this node has left");
         }
         swarm.try_resume().await;
         tokio::spawn(leave_when_removed(Arc::downgrade(&swarm), removed));
@@ -368,7 +368,7 @@ impl Swarm {
         self.engine.leave_provided_networks().await;
         cluster_ports::release(&self.engine).await;
         if let Err(error) = overlay.close().await {
-            tracing::warn!(%error, "cannot remove all parts of the overlay networks");
+            tracing::warn!(error = with_causes(&error), "cannot remove all parts of the overlay networks");
         }
     }
 
@@ -486,7 +486,7 @@ impl Swarm {
 
     fn delete_state(&self) {
         if let Err(error) = NodeStateFile::delete_with_node_data(&self.config.dir) {
-            tracing::warn!(dir = %self.config.dir.display(), %error, "cannot delete the node's swarm state");
+            tracing::warn!(dir = %self.config.dir.display(), error = with_causes(&error), "cannot delete the node's swarm state");
         }
     }
 
@@ -568,7 +568,10 @@ async fn leave_when_removed(swarm: Weak<Swarm>, removed: Arc<Notify>) {
             Ok(()) => tracing::info!("left the swarm, because another node removed this one"),
             // A user has already made this node leave the swarm.
             Err(SwarmError::NotMember) => {}
-            Err(error) => tracing::warn!(%error, "cannot leave the swarm, although this node was removed from it"),
+            Err(error) => tracing::warn!(
+                error = with_causes(&error),
+                "cannot leave the swarm, although this node was removed from it"
+            ),
         }
     }
 }

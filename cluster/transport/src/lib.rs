@@ -29,7 +29,7 @@ use skep_engine::Engine;
 use skep_manager::authorization::{ManagerList, Permission, check};
 use skep_manager::transport::AnonymousPeers;
 use skep_manager::{BulkReply, BulkTransport, Envelope};
-use skep_model::{Extensible, NodeId, encoding};
+use skep_model::{Extensible, NodeId, encoding, with_causes};
 use skep_pki::{PeerIdentity, TlsIdentity};
 use skep_raft_store::Store;
 use tokio::sync::Semaphore;
@@ -173,7 +173,7 @@ impl BulkEndpoint {
         // its own idle timeout.
         drop(tokio::time::timeout(CLOSE_TIMEOUT, self.endpoint.wait_idle()).await);
         if let Err(error) = self.release_port().await {
-            tracing::warn!(%error, "cannot release the port for bulk traffic");
+            tracing::warn!(error = with_causes(&error), "cannot release the port for bulk traffic");
         }
     }
 

@@ -16,6 +16,7 @@ use skep_host_files::root::{self, clean};
 use skep_images::dockerfile::parse::Instruction;
 use skep_images::dockerfile::words;
 use skep_images::keyed_mutex::KeyGuard;
+use skep_model::with_causes;
 use tokio::net::UnixListener;
 use tokio::task::JoinSet;
 use tokio_util::task::AbortOnDropHandle;
@@ -41,7 +42,7 @@ impl Drop for MountResources {
     fn drop(&mut self) {
         for copy in &self.copies {
             if let Err(error) = skep_host_files::removal::remove_tree(copy) {
-                tracing::warn!(%error, "cannot delete the temporary files of a build");
+                tracing::warn!(error = with_causes(&error), "cannot delete the temporary files of a build");
             }
         }
     }

@@ -9,7 +9,7 @@ use skep_engine::{ContainerConfig, Engine, InMemoryFile, NetworkMode, RemoveOpti
 use skep_images::digest::Digest;
 use skep_images::dockerfile::parse::Instruction;
 use skep_log_drivers::config::{LogConfig, LogDriver};
-use skep_model::SecretBytes;
+use skep_model::{SecretBytes, with_causes};
 
 use crate::builder::StageBuilder;
 use crate::cache::cache_key;
@@ -140,7 +140,7 @@ impl Drop for BuildContainer {
         let (engine, id) = (self.engine.clone(), std::mem::take(&mut self.id));
         tokio::spawn(async move {
             if let Err(error) = engine.remove(&id, RemoveOptions { force: true, volumes: true }).await {
-                tracing::warn!(container = %id, %error, "cannot delete the container of a build step");
+                tracing::warn!(container = %id, error = with_causes(&error), "cannot delete the container of a build step");
             }
         });
     }

@@ -4,6 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use skep_engine::Engine;
+use skep_model::with_causes;
 
 /// A directory for a build's context. It is deleted when this value is dropped.
 #[derive(Debug)]
@@ -26,7 +27,7 @@ impl ContextDir {
 impl Drop for ContextDir {
     fn drop(&mut self) {
         if let Err(error) = skep_host_files::removal::remove_tree(&self.0) {
-            tracing::warn!(%error, "cannot remove a build context");
+            tracing::warn!(error = with_causes(&error), "cannot remove a build context");
         }
     }
 }

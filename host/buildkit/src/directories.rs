@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use sha2::{Digest as _, Sha256};
 use skep_engine::BuildCache;
+use skep_model::with_causes;
 
 /// The maximum number of cached directories. The least recently used ones are deleted first.
 const DIRECTORIES_MAX: usize = 32;
@@ -56,7 +57,7 @@ impl ContextCache {
         let cached = CachedDirectory { path, in_use: self.in_use.clone() };
         let used = fs::create_dir_all(&cached.path)
             .and_then(|()| BuildCache::touch(&cached.path))
-            .inspect_err(|error| tracing::warn!(%error, "cannot cache a build context"));
+            .inspect_err(|error| tracing::warn!(error = with_causes(&error), "cannot cache a build context"));
         self.shrink(DIRECTORIES_MAX);
         used.is_ok().then_some(cached)
     }
@@ -87,7 +88,9 @@ impl ContextCache {
         }
         let guard = CachedDirectory { path: path.to_owned(), in_use: self.in_use.clone() };
         let removed = skep_host_files::removal::remove_tree(guard.path());
-        removed.inspect_err(|error| tracing::warn!(%error, "cannot remove a cached build context")).is_ok()
+        removed
+            .inspect_err(|error| tracing::warn!(error = with_causes(&error), "cannot remove a cached build context"))
+            .is_ok()
     }
 
     /// Removes a cached directory unless it is in use. Returns whether it was removed.

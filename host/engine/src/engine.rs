@@ -230,7 +230,10 @@ impl Engine {
             .map_err(disk_error("creating the engine's directories"))?;
         let images = Arc::new(ImageStore::open(&config.data_dir.join("image")));
         if let Err(error) = builtin::install(&config.data_dir.join("bin/skep-init")) {
-            tracing::error!(%error, "cannot store skep-init: containers with --init may fail to start");
+            tracing::error!(
+                error = with_causes(&error),
+                "cannot store skep-init: containers with --init may fail to start"
+            );
         }
         let helper = Arc::new(HelperProgram::new(&config.program));
         let engine = Arc::new(Self {

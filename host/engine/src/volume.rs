@@ -13,8 +13,8 @@ use skep_host_files::tree::copy_attributes;
 use skep_host_files::{disk, quota};
 use skep_images::layer;
 use skep_images::unpack::{self, UnpackOptions};
-use skep_model::Timestamp;
 use skep_model::units::parse_size;
+use skep_model::{Timestamp, with_causes};
 
 /// The metadata of a local volume, as saved on disk.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -105,13 +105,17 @@ impl VolumeStore {
             if entry.file_name().to_string_lossy().starts_with(REMOVED_PREFIX)
                 && let Err(error) = RemovedVolume(entry.path()).delete_files()
             {
-                tracing::warn!(dir = %entry.path().display(), %error, "cannot delete the files of a removed volume");
+                tracing::warn!(dir = %entry.path().display(), error = with_causes(&error), "cannot delete the files of a removed volume");
             }
         }
         let store = Self { dir: dir.to_owned(), mounts: mounts.to_owned(), quota_lock: Mutex::default() };
         for volume in store.list() {
             if let Err(error) = fs::create_dir_all(store.data_path(&volume)) {
-                tracing::error!(volume = volume.name, %error, "cannot create the directory of a volume");
+                tracing::error!(
+                    volume = volume.name,
+                    error = with_causes(&error),
+                    "cannot create the directory of a volume"
+                );
             }
         }
         store
@@ -138,7 +142,13 @@ impl VolumeStore {
 
     pub(crate) fn get(&self, name: &str) -> Option<LocalVolume> {
         let bytes = fs::read(self.dir_of(name)?.join("volume.json")).ok()?;
-        let damaged = |error: &_| tracing::error!(volume = name, %error, "ignored a volume: its record on disk is damaged, so create the volume again");
+        let damaged = |error: &_| {
+            tracing::error!(
+                volume = name,
+                error = with_causes(&error),
+                "ignored a volume: its record on disk is damaged, so create the volume again"
+            )
+        };
         let record = serde_json::from_slice(&bytes).inspect_err(damaged).ok()?;
         // If the directory is a copy, the record has the name of another volume.
         Some(LocalVolume { name: name.to_owned(), ..record })

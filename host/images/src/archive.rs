@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 use skep_host_files::root;
+use skep_model::with_causes;
 
 use crate::attestation::{self, Attestation, AttestationManifest};
 use crate::digest::Digest;
@@ -249,7 +250,9 @@ fn load_image(
         match read_file(dir, path) {
             Ok(statement) => statements.push((kind.clone(), statement)),
             // Only warn, because the image is usable without its attestations.
-            Err(error) => tracing::warn!(%error, "loading an image without one of its attestations"),
+            Err(error) => {
+                tracing::warn!(error = with_causes(&error), "loading an image without one of its attestations")
+            }
         }
     }
     if !statements.is_empty() {

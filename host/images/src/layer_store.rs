@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard};
 
 use skep_host_files::disk;
+use skep_model::with_causes;
 
 use crate::digest::Digest;
 use crate::layer::LayerBlob;
@@ -85,7 +86,8 @@ impl LayerStore {
             return false;
         }
         let checked = self.ensure_usable(diff_id);
-        let checked = checked.inspect_err(|error| tracing::warn!(%error, "cannot use a stored layer"));
+        let checked =
+            checked.inspect_err(|error| tracing::warn!(error = with_causes(&error), "cannot use a stored layer"));
         matches!(checked, Ok(LayerIntegrity::Verified)) && self.blob(diff_id).is_some()
     }
 

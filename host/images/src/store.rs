@@ -18,7 +18,7 @@ use std::{fs, io};
 use serde::{Deserialize, Serialize};
 use skep_host_files::disk;
 use skep_host_files::mounts::unmount_below;
-use skep_model::Timestamp;
+use skep_model::{Timestamp, with_causes};
 
 use crate::attestation::Attestation;
 use crate::digest::{Digest, DigestError};
@@ -246,10 +246,10 @@ impl ImageStore {
         let config = id.and_then(|id| self.config_blob(&id).ok());
         match config.map(|raw| self.insert_image(&raw, BTreeSet::new(), BTreeSet::new())) {
             Some(Ok(image)) => {
-                tracing::error!(image = %image.id, %error, "recovered an image without its names because its record was damaged: tag or pull it again");
+                tracing::error!(image = %image.id, error = with_causes(&error), "recovered an image without its names because its record was damaged: tag or pull it again");
             }
             Some(Err(_)) | None => {
-                tracing::error!(path = %path.display(), %error, "removed an image whose record was damaged: pull it again");
+                tracing::error!(path = %path.display(), error = with_causes(&error), "removed an image whose record was damaged: pull it again");
             }
         }
     }
@@ -549,7 +549,7 @@ fn remove_incoming(dir: &Path) {
         match if is_dir { unmount_below(&[&path]) } else { Ok(()) } {
             Ok(()) => disk::remove_any(&path),
             Err(error) => {
-                tracing::warn!(path = %path.display(), %error, "cannot unmount the file system of an interrupted build")
+                tracing::warn!(path = %path.display(), error = with_causes(&error), "cannot unmount the file system of an interrupted build")
             }
         }
     }

@@ -9,6 +9,7 @@ use skep_host_net::nfnetlink::{Batch, commit};
 use skep_host_net::nftables::{Family, Table};
 use skep_host_net::{firewall, has_ipv6};
 use skep_model::port::Protocol;
+use skep_model::with_causes;
 
 use crate::lease::AddressLease;
 use crate::ruleset::{published, ruleset};
@@ -45,7 +46,10 @@ impl Networks {
         let before = std::mem::replace(&mut written.udp_forwards, now.clone());
         let deleted = tokio::task::spawn_blocking(move || now.delete_stale_connections(&before)).await;
         if let Err(error) = deleted.map_err(io::Error::other).flatten() {
-            tracing::warn!(%error, "cannot remove stale conntrack entries: UDP senders may not reach published ports");
+            tracing::warn!(
+                error = with_causes(&error),
+                "cannot remove stale conntrack entries: UDP senders may not reach published ports"
+            );
         }
         let devices = devices(&networks);
         if *self.allowed_in_firewalls.lock().expect("no thread panics while holding the lock") != devices {

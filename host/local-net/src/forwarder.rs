@@ -17,6 +17,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use skep_helper_process::HelperProgram;
 use skep_model::port::Protocol;
+use skep_model::with_causes;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufStream};
 use tokio::net::UnixStream;
 use tokio::sync::{mpsc, oneshot};
@@ -119,7 +120,7 @@ impl ProxyTask {
             Ok(failed) => failed.iter().for_each(|reason| tracing::warn!(reason, "cannot listen on a published port")),
             Err(error) => {
                 self.stream = None;
-                tracing::warn!(%error, "cannot update the proxy process for published ports");
+                tracing::warn!(error = with_causes(&error), "cannot update the proxy process for published ports");
             }
         }
         if forwards.is_empty() {

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use skep_host_net::nfnetlink::PacketFilter;
 use skep_host_net::nftables::{Family, table_exists};
+use skep_model::with_causes;
 
 use super::Networks;
 use super::firewall_updates::WrittenRules;
@@ -25,7 +26,10 @@ pub async fn guard<T: Send + Sync + 'static>(owner: Weak<T>, networks: fn(&T) ->
     let changes = match watched {
         Ok(changes) => changes,
         Err(error) => {
-            tracing::warn!(%error, "cannot watch for firewall changes: rules that other programs delete will not be restored");
+            tracing::warn!(
+                error = with_causes(&error),
+                "cannot watch for firewall changes: rules that other programs delete will not be restored"
+            );
             return;
         }
     };
@@ -53,14 +57,19 @@ pub async fn guard<T: Send + Sync + 'static>(owner: Weak<T>, networks: fn(&T) ->
         let Some(owner) = owner.upgrade() else { return };
         networks(&owner).allow_in_other_firewalls().await;
         if let Err(error) = networks(&owner).restore_cluster_tables().await {
-            tracing::error!(%error, "cannot restore the firewall rules that protect the cluster's ports");
+            tracing::error!(
+                error = with_causes(&error),
+                "cannot restore the firewall rules that protect the cluster's ports"
+            );
         }
         match networks(&owner).restore_rules().await {
             Ok(true) => {
                 tracing::warn!("restored the firewall rules of local networks: another program had deleted them")
             }
             Ok(false) => {}
-            Err(error) => tracing::error!(%error, "cannot restore the firewall rules of local networks"),
+            Err(error) => {
+                tracing::error!(error = with_causes(&error), "cannot restore the firewall rules of local networks")
+            }
         }
     }
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use skep_model::with_causes;
 use skep_name_server::{NameServerConfig, Zone};
 
 use super::lease::AddressLease;
@@ -39,7 +40,7 @@ impl Networks {
             (zones, self.dns_configs(&all, &leases, &resolvers))
         };
         for (container, error) in self.names.lock().await.update(&zones, &configs).await {
-            tracing::warn!(container, %error, "cannot run the DNS server of a container");
+            tracing::warn!(container, error = with_causes(&error), "cannot run the DNS server of a container");
         }
         if let Some(provider) = self.provider() {
             for container in self.served_by_provider() {

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use skep_host_files::disk;
+use skep_model::with_causes;
 
 use crate::LocalNetwork;
 
@@ -13,7 +14,7 @@ pub(crate) fn load_all(dir: &Path) -> Vec<LocalNetwork> {
     let load = |path: PathBuf| {
         let loaded = fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
         loaded.inspect_err(|error| {
-            tracing::error!(path = %path.display(), %error, "ignored a network: its record on disk is damaged, so create the network again");
+            tracing::error!(path = %path.display(), error = with_causes(&error), "ignored a network: its record on disk is damaged, so create the network again");
         }).ok()
     };
     fs::read_dir(dir).into_iter().flatten().flatten().filter_map(|entry| load(entry.path())).collect()

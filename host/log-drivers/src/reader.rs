@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use flate2::read::GzDecoder;
-use skep_model::Timestamp;
+use skep_model::{Timestamp, with_causes};
 use tokio::sync::mpsc;
 
 use super::config::FileFormat;
@@ -52,7 +52,7 @@ pub fn read(
         .name("log-reader".into())
         .spawn(move || {
             if let Err(error) = reader.run(current) {
-                tracing::warn!(path = %reader.path.display(), %error, "cannot read a container's log");
+                tracing::warn!(path = %reader.path.display(), error = with_causes(&error), "cannot read a container's log");
             }
         })
         .expect("a thread can be started");
@@ -190,7 +190,7 @@ impl LogReader {
     /// Delivers the lines of a rotated file. If it is damaged, the later files can still be read.
     fn drain_rotated(&self, file: &RotatedFile, deliver: &mut dyn FnMut(LogLine) -> bool) {
         if let Err(error) = file.reader().and_then(|mut reader| self.drain(&mut reader, deliver)) {
-            tracing::warn!(path = %self.path.display(), %error, "skipped a damaged part of a container's log");
+            tracing::warn!(path = %self.path.display(), error = with_causes(&error), "skipped a damaged part of a container's log");
         }
     }
 

@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 
 use skep_model::port::PortConfig;
 use skep_model::task::PortStatus;
-use skep_model::{NodeId, Task, TaskId, TaskState, TaskStatus, Timestamp, encoding};
+use skep_model::{NodeId, Task, TaskId, TaskState, TaskStatus, Timestamp, encoding, with_causes};
 use skep_raft_store::{Store, Tables, Transaction};
 use skep_rpc::grpc::{StatusBatch, TaskStatusUpdate};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
@@ -144,7 +144,10 @@ async fn write_all(store: &Store, mut reports: mpsc::Receiver<QueuedReport>) {
             // the write succeeds or this manager loses leadership.
             Err(error) => {
                 if !is_logged {
-                    tracing::warn!(%error, "cannot write the task states that workers reported, retrying");
+                    tracing::warn!(
+                        error = with_causes(&error),
+                        "cannot write the task states that workers reported, retrying"
+                    );
                     is_logged = true;
                 }
                 tokio::time::sleep(RETRY_DELAY).await;

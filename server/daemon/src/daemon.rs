@@ -12,6 +12,7 @@ use skep_config::DaemonConfig;
 use skep_engine::{Engine, EngineConfig, Uninstaller};
 use skep_http::DaemonState;
 use skep_membership::{Swarm, SwarmConfig};
+use skep_model::with_causes;
 use skep_transport::CallSender;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
@@ -130,7 +131,7 @@ async fn run_until_stopped(config: DaemonConfig, set_log_level: &dyn Fn(&str)) -
         let cleanup = Uninstaller::new(&daemon.config.data_root, &daemon.config.exec_root);
         match tokio::task::spawn_blocking(move || cleanup.stop_containers()).await? {
             Ok(count) => tracing::info!(count, "stopped the containers"),
-            Err(error) => tracing::error!(%error, "cannot stop all containers"),
+            Err(error) => tracing::error!(error = with_causes(&error), "cannot stop all containers"),
         }
     }
     if let Some(pidfile) = &daemon.config.pidfile {
@@ -169,7 +170,7 @@ fn create_dirs(config: &DaemonConfig) -> anyhow::Result<()> {
 /// Notifies systemd of a state change, if systemd started the daemon.
 fn notify_service_manager(state: &NotifyState<'_>) {
     if let Err(error) = sd_notify::notify(std::slice::from_ref(state)) {
-        tracing::warn!(%error, "cannot notify the service manager");
+        tracing::warn!(error = with_causes(&error), "cannot notify the service manager");
     }
 }
 
@@ -189,7 +190,10 @@ fn reload(daemon: &DaemonState, set_log_level: &dyn Fn(&str)) {
                 );
             }
         }
-        Err(error) => tracing::error!(%error, "cannot reload the configuration: all settings stay as they are"),
+        Err(error) => tracing::error!(
+            error = with_causes(&error),
+            "cannot reload the configuration: all settings stay as they are"
+        ),
     }
 }
 

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::{fs, io};
 
 use skep_host_files::disk;
+use skep_model::with_causes;
 
 use self::overlay::Overlay2;
 use self::plain::{Btrfs, Vfs};
@@ -50,7 +51,7 @@ impl StorageDriver {
         {
             // A warning is enough: the daemon tries to save the driver's name again at its next
             // start.
-            tracing::warn!(path = %file.display(), %error, "cannot save the name of the storage driver");
+            tracing::warn!(path = %file.display(), error = with_causes(&error), "cannot save the name of the storage driver");
         }
         Ok(driver)
     }
@@ -63,14 +64,17 @@ impl StorageDriver {
             // Do not switch drivers: existing containers need the previously used driver.
             (Err(error), None) if before.is_some() => {
                 let driver_name = driver.as_str();
-                tracing::error!(%error, "the storage driver {driver_name} does not work: containers cannot start");
+                tracing::error!(
+                    error = with_causes(&error),
+                    "the storage driver {driver_name} does not work: containers cannot start"
+                );
                 Ok(driver)
             }
             // The test of the driver failed only because the disk is full: do not fall back to vfs.
             (Err(error), None) if error.kind() == io::ErrorKind::StorageFull => Ok(driver),
             (Err(error), None) => {
                 let (dir, driver) = (dir.display(), driver.as_str());
-                tracing::warn!(%dir, %error, "the storage driver {driver} does not work here: using vfs, which copies all files of containers");
+                tracing::warn!(%dir, error = with_causes(&error), "the storage driver {driver} does not work here: using vfs, which copies all files of containers");
                 Ok(Self::Vfs)
             }
         }

@@ -10,6 +10,7 @@ use nix::mount::{MntFlags, umount2};
 use nix::sched::{CloneFlags, setns, unshare};
 use skep_host_files::bind::{self, Bind, MountRecursion};
 use skep_host_files::root;
+use skep_model::with_causes;
 
 use super::{Container, Engine};
 use crate::container::config::{ContainerConfig, ContainerMount, MountSource};
@@ -58,7 +59,7 @@ impl Engine {
             self.tasks.spawn_blocking(move || {
                 if let Err(error) = replace_socket(pid, &mount, Path::new(&path)) {
                     let target = mount.target;
-                    tracing::warn!(container = %id, %target, %error, "cannot mount the new API socket in a running container: restart the container");
+                    tracing::warn!(container = %id, %target, error = with_causes(&error), "cannot mount the new API socket in a running container: restart the container");
                 }
             });
         }

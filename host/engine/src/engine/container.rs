@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use skep_host_files::disk;
 use skep_images::digest::Digest;
 use skep_log_drivers::config::FileFormat;
-use skep_model::Timestamp;
+use skep_model::{Timestamp, with_causes};
 use tokio::sync::{OwnedMutexGuard, oneshot, watch};
 
 use super::processes::is_running;
@@ -219,7 +219,7 @@ impl Container {
         }
         let saved = if self.config().restart == RestartPolicy::No { self.save_unsynced() } else { self.save() };
         saved.or_else(|error| {
-            tracing::warn!(container = %self.id, %error, "cannot write to the data directory; the state is kept in memory");
+            tracing::warn!(container = %self.id, error = with_causes(&error), "cannot write to the data directory; the state is kept in memory");
             disk::write_unsynced(&self.dirs.run.join(RECORD), &self.record()?)
         })
     }
@@ -240,7 +240,7 @@ impl Container {
     /// Like [`save_state`](Self::save_state), but only logs errors.
     pub(super) fn try_save_state(&self) {
         if let Err(error) = self.save_state() {
-            tracing::error!(container = %self.id, %error, "cannot save the state of a container");
+            tracing::error!(container = %self.id, error = with_causes(&error), "cannot save the state of a container");
         }
     }
 

@@ -8,6 +8,7 @@ use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 use skep_host_files::{disk, root};
+use skep_model::with_causes;
 use tokio::process::Child;
 use tokio::sync::watch;
 
@@ -246,7 +247,7 @@ impl Engine {
             let (engine, container) = (Arc::clone(self), container.clone());
             self.tasks.spawn(async move {
                 if let Err(error) = wait_for_exit(record.shim_pid, record.shim_start_ticks).await {
-                    tracing::warn!(exec = %exec.id, %error, "cannot wait for an exec to finish");
+                    tracing::warn!(exec = %exec.id, error = with_causes(&error), "cannot wait for an exec to finish");
                 }
                 let exit = read_json::<ExitRecord>(&exec.socket.with_file_name(EXIT));
                 engine.finish_exec(&container, &exec, exit.map_or(UNKNOWN_EXIT_CODE, |exit| exit.code));
@@ -374,7 +375,7 @@ fn save_record(exec: &Exec, pid: i32, child: &Child) {
     let result = serde_json::to_vec(&record).map_err(io::Error::other);
     let result = result.and_then(|bytes| disk::write_unsynced(&exec.socket.with_file_name(RECORD), &bytes));
     if let Err(error) = result {
-        tracing::warn!(exec = %exec.id, %error, "cannot save the record of an exec: it will be lost when the daemon restarts");
+        tracing::warn!(exec = %exec.id, error = with_causes(&error), "cannot save the record of an exec: it will be lost when the daemon restarts");
     }
 }
 

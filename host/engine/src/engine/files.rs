@@ -9,7 +9,7 @@ use std::{fs, io};
 
 use skep_host_files::root;
 use skep_images::mount_points::MountPoint;
-use skep_model::Timestamp;
+use skep_model::{Timestamp, with_causes};
 use tokio::io::AsyncReadExt as _;
 use tokio::process::{Child, Command};
 
@@ -66,7 +66,7 @@ impl Drop for RootfsGuard {
         if self.unmounts_on_drop
             && let Err(error) = self.container.dirs.unmount()
         {
-            tracing::warn!(container = %self.container.id, %error, "cannot unmount the file system of a container");
+            tracing::warn!(container = %self.container.id, error = with_causes(&error), "cannot unmount the file system of a container");
         }
     }
 }

@@ -17,7 +17,7 @@ use skep_images::pull::{PullProgress, RegistryConfig};
 use skep_images::push::{self, PushResult};
 use skep_images::store::{ConfigBlob, HistoryEntry, Image, ImageRemovalResult};
 use skep_images::{Platform, familiar, normalize, normalize_new_tag, package_url, platform, repository, short_id};
-use skep_model::Timestamp;
+use skep_model::{Timestamp, with_causes};
 use tokio::sync::mpsc;
 
 use super::{Container, Engine, EngineError, disk_error, now};
@@ -151,7 +151,7 @@ impl Engine {
         let checked = self.check_layers(image);
         checked
             .inspect_err(
-                |error| tracing::error!(image = %image.id, %error, "cannot use an image: it has to be pulled again"),
+                |error| tracing::error!(image = %image.id, error = with_causes(&error), "cannot use an image: it has to be pulled again"),
             )
             .is_ok()
     }
@@ -532,9 +532,8 @@ impl Engine {
     pub fn load_images(&self, archive: impl Read, platforms: &[Platform]) -> Result<Vec<String>, EngineError> {
         let _guard = self.unreferenced_layers.blocking_read();
         let before = self.images();
-        let loaded = archive::load(&self.images, archive, platforms).map_err(|error| {
-            EngineError::Invalid(format!("cannot load the archive: {}", skep_model::with_causes(&error)))
-        })?;
+        let loaded = archive::load(&self.images, archive, platforms)
+            .map_err(|error| EngineError::Invalid(format!("cannot load the archive: {}", with_causes(&error))))?;
         let mut messages = Vec::new();
         for (image, tags) in &loaded {
             self.emit_event_for_image("load", &image.id, &image.id);
@@ -585,9 +584,8 @@ impl Engine {
         config.history =
             vec![HistoryEntry { created: Some(created), comment: message.to_owned(), ..Default::default() }];
         config.comment = message.to_owned();
-        let image = archive::import(&self.images, archive, config, tags).map_err(|error| {
-            EngineError::Invalid(format!("cannot import the archive: {}", skep_model::with_causes(&error)))
-        })?;
+        let image = archive::import(&self.images, archive, config, tags)
+            .map_err(|error| EngineError::Invalid(format!("cannot import the archive: {}", with_causes(&error))))?;
         self.emit_event_for_image("import", &image.id, name);
         Ok(image)
     }

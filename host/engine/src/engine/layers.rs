@@ -6,6 +6,7 @@ use std::{fs, io};
 use skep_images::digest::Digest;
 use skep_images::layer;
 use skep_images::store::{Image, ImageStore};
+use skep_model::with_causes;
 
 use super::Engine;
 use crate::container::rootfs::ContainerDirs;
@@ -74,7 +75,7 @@ impl Engine {
 impl Drop for MountedLayers {
     fn drop(&mut self) {
         if let Err(error) = self.dirs.remove() {
-            tracing::warn!(%error, "cannot delete the temporary files of a build");
+            tracing::warn!(error = with_causes(&error), "cannot delete the temporary files of a build");
         }
     }
 }

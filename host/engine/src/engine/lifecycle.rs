@@ -197,7 +197,7 @@ impl Engine {
         if let Err(error) = Box::pin(self.ensure_started(container)).await
             && !matches!(error, EngineError::NoContainer(_))
         {
-            tracing::warn!(container = %container.id, %error, "cannot restart a container");
+            tracing::warn!(container = %container.id, error = with_causes(&error), "cannot restart a container");
             let ContainerState::Exited(exit) = container.state() else { return };
             Box::pin(self.handle_exit(container, exit)).await;
         }
@@ -212,7 +212,7 @@ impl Engine {
         }
         let options = RemoveOptions { force: false, volumes: true };
         if let Err(error) = self.remove(&container.id, options).await {
-            tracing::warn!(container = %container.id, %error, "cannot remove a container after its exit");
+            tracing::warn!(container = %container.id, error = with_causes(&error), "cannot remove a container after its exit");
         }
     }
 
@@ -275,16 +275,16 @@ impl Engine {
             deleted.and(unmounted)
         });
         if let Err(error) = result.await.map_err(io::Error::other).flatten() {
-            tracing::warn!(container = %container.id, %error, "cannot remove the runtime state or mounts of a container");
+            tracing::warn!(container = %container.id, error = with_causes(&error), "cannot remove the runtime state or mounts of a container");
         }
         self.unmount_volumes(&container.id, &container.config());
         if let Some(provider) = self.networks.provider()
             && let Err(error) = provider.leave(&container.id).await
         {
-            tracing::warn!(container = %container.id, %error, "cannot disconnect a container from the swarm's networks");
+            tracing::warn!(container = %container.id, error = with_causes(&error), "cannot disconnect a container from the swarm's networks");
         }
         if let Err(error) = self.networks.disconnect(&container.id).await {
-            tracing::warn!(container = %container.id, %error, "cannot disconnect a container from its local networks");
+            tracing::warn!(container = %container.id, error = with_causes(&error), "cannot disconnect a container from its local networks");
         }
     }
 
@@ -384,7 +384,7 @@ impl Engine {
             }
             let cgroup = self.cgroup(container);
             if let Err(error) = container.use_cgroup(|| cgroup.kill_all(&container.id)) {
-                tracing::warn!(container = %container.id, %error, "cannot kill the processes of a container");
+                tracing::warn!(container = %container.id, error = with_causes(&error), "cannot kill the processes of a container");
             }
         }
         Ok(())

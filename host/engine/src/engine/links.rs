@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::{fs, io};
 
 use skep_local_net::DEFAULT_NETWORK;
+use skep_model::with_causes;
 
 use super::{Container, Engine, EngineError, disk_error};
 use crate::container::config::{ContainerConfig, ContainerLink, NetworkMode};
@@ -183,7 +184,7 @@ impl Engine {
                 fs::write(other.dirs.data.join("hosts"), text.lines().map(renew).collect::<String>())
             });
             if let Err(error) = renewed {
-                tracing::warn!(container = %other.id, %error, "cannot update the address of a linked container");
+                tracing::warn!(container = %other.id, error = with_causes(&error), "cannot update the address of a linked container");
             }
         }
     }

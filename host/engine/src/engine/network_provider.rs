@@ -7,6 +7,7 @@ use std::sync::Arc;
 use skep_local_net::{
     ClusterPorts, ConnectParams, ContainerNetConfig, Endpoint, EndpointSpec, NetworkProvider, ProvidedNetwork,
 };
+use skep_model::with_causes;
 use tokio::sync::watch;
 
 use super::networks::{endpoint_specs, net_config};
@@ -85,7 +86,11 @@ impl Engine {
         let containers: Vec<_> = self.lock().values().cloned().collect();
         for container in containers {
             if let Err(error) = self.leave_provider(&container).await {
-                tracing::warn!(container = container.id, %error, "cannot disconnect a container from the swarm's networks");
+                tracing::warn!(
+                    container = container.id,
+                    error = with_causes(&error),
+                    "cannot disconnect a container from the swarm's networks"
+                );
             }
         }
     }

@@ -224,7 +224,7 @@ impl Engine {
     /// Removes an endpoint whose setup failed. Errors are logged.
     async fn remove_failed_endpoint(&self, container: &Container, network: &NetworkRef) {
         if let Err(error) = self.remove_endpoint(container, network).await {
-            tracing::warn!(container = %container.id, network = network.name, %error, "cannot remove an endpoint after a failed connect");
+            tracing::warn!(container = %container.id, network = network.name, error = with_causes(&error), "cannot remove an endpoint after a failed connect");
         }
     }
 
@@ -292,7 +292,7 @@ impl Engine {
             }
         });
         if let Err(error) = self.update_provider(container, &net_config(container, &config)).await {
-            tracing::warn!(container = %container.id, %error, "cannot rename a container in the swarm's networks: the old name stays in use there");
+            tracing::warn!(container = %container.id, error = with_causes(&error), "cannot rename a container in the swarm's networks: the old name stays in use there");
         }
     }
 

@@ -1,6 +1,7 @@
 //! Reads information about processes from `/proc`.
 
 use skep_host_files::disk;
+use skep_model::with_causes;
 
 use crate::sys;
 
@@ -16,7 +17,7 @@ pub(super) async fn wait_process(pid: i32) {
     let Ok(pidfd) = sys::pidfd_open(pid) else { return };
     match sys::watch_fd(pidfd) {
         Ok(ended) => drop(ended.readable().await),
-        Err(error) => tracing::error!(pid, %error, "cannot wait for a shim to exit"),
+        Err(error) => tracing::error!(pid, error = with_causes(&error), "cannot wait for a shim to exit"),
     }
 }
 

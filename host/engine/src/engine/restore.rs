@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skep_local_net::{DEFAULT_NETWORK, Endpoint};
+use skep_model::with_causes;
 
 use super::container::ContainerRecord;
 use super::processes::start_ticks;
@@ -31,7 +32,7 @@ impl Engine {
                 Ok(None) => drop(dirs.remove()),
                 Err(error) => {
                     let files = entry.path().display().to_string();
-                    tracing::error!(container = %id, files, %error, "ignored a container: its record on disk is damaged");
+                    tracing::error!(container = %id, files, error = with_causes(&error), "ignored a container: its record on disk is damaged");
                 }
             }
         }
@@ -59,7 +60,7 @@ impl Engine {
                     container.update_running(|running| running.shim_pid = 0);
                 }
                 if let Err(error) = container.dirs.create_run_dirs() {
-                    tracing::warn!(container = %id, %error, "cannot restrict access to a container's directories");
+                    tracing::warn!(container = %id, error = with_causes(&error), "cannot restrict access to a container's directories");
                 }
                 self.restore_execs(&container);
                 self.supervise(container);
@@ -87,7 +88,7 @@ impl Engine {
             self.tasks.spawn(async move {
                 let removed = engine.remove(&id, RemoveOptions { force: true, volumes: true }).await;
                 if let Err(error) = removed.and_then(|()| engine.prune_layers().map(drop)) {
-                    tracing::warn!(container = %id, %error, "cannot remove a container of an interrupted build");
+                    tracing::warn!(container = %id, error = with_causes(&error), "cannot remove a container of an interrupted build");
                 }
             });
         }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::{fs, io};
 
 use skep_host_files::disk;
+use skep_model::with_causes;
 use tokio::sync::watch;
 
 use super::{Container, Engine, EngineError, disk_error, now};
@@ -167,7 +168,11 @@ impl Engine {
                 && self.volume_users(name).is_empty()
                 && let Err(error) = self.remove_volume(name)
             {
-                tracing::warn!(volume = name, %error, "cannot remove an anonymous volume of a removed container");
+                tracing::warn!(
+                    volume = name,
+                    error = with_causes(&error),
+                    "cannot remove an anonymous volume of a removed container"
+                );
             }
         }
     }
@@ -189,7 +194,7 @@ impl Engine {
         for name in volume_names(config) {
             let used = others.iter().any(|config| volume_names(config).any(|used| used == name));
             if !used && let Err(error) = self.volumes.unmount(name) {
-                tracing::warn!(volume = name, %error, "cannot unmount a volume");
+                tracing::warn!(volume = name, error = with_causes(&error), "cannot unmount a volume");
             }
         }
     }

@@ -12,13 +12,16 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
+use skep_model::with_causes;
 
 const DIRS: [&str; 2] = ["/etc/skep/certs.d", "/etc/docker/certs.d"];
 
 /// The host's CA certificates. They are read only once, because there are hundreds of files.
 static HOST_ROOTS: LazyLock<RootCertStore> = LazyLock::new(|| {
     let loaded = rustls_native_certs::load_native_certs();
-    loaded.errors.iter().for_each(|error| tracing::warn!(%error, "cannot read some of the host's CA certificates"));
+    loaded.errors.iter().for_each(|error| {
+        tracing::warn!(error = with_causes(&error), "cannot read some of the host's CA certificates")
+    });
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(loaded.certs);
     roots
