@@ -38,13 +38,12 @@ fn step(
 ) -> Result<(), ControlError> {
     let is_ready = node.status.state == NodeState::Ready;
     let running = tables.tasks_of_node(node.id).filter(|task| task.status.state == TaskState::Running).count();
-    // A new leader does not know yet whether the node is up.
-    if node.status.state == NodeState::Unknown && node.has_connected() || is_ready && running > 0 {
+    if is_ready && running > 0 {
         if let Some(deadline) = tx.at.end_of_wait(request.started, request.timeout.duration()) {
             wakeup.request(deadline);
             return Ok(());
         }
-        if running > 0 && !request.force {
+        if !request.force {
             let name = node.display_name();
             return Err(ControlError::invalid(format!(
                 "{running} tasks still run on {name}. The node was not removed, but gets no new tasks. See 'skep node \

@@ -1,6 +1,6 @@
 //! Tests that this version can read objects stored by older versions.
 //!
-//! `stored/objects.bin` was written by the first build with encoding format 2 and must not change.
+//! `stored/objects.bin` was written by the first build with encoding format 3 and must not change.
 //! If this test fails, an upgrade would make the state of existing swarms unreadable.
 
 use std::collections::{BTreeMap, BTreeSet};
