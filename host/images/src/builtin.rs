@@ -7,14 +7,13 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use sha2::{Digest as _, Sha256};
+use skep_init::PROGRAM;
 
 use crate::platform::Platform;
 use crate::store::{ConfigBlob, HistoryEntry, ImageConfig, ImageStore, RootFs};
 
 /// The built-in image's name.
 const WHOAMI: &str = "skep/whoami:latest";
-
-pub(crate) const PROGRAM: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/tiny"));
 
 /// Returns whether `name` refers to the built-in image, which no registry has.
 #[must_use]
