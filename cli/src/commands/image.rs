@@ -136,7 +136,7 @@ impl PlatformArg {
     /// string if no platform is given.
     fn query(&self, separator: char) -> anyhow::Result<String> {
         let Some(name) = &self.name else { return Ok(String::new()) };
-        let platform: skep_images::Platform = name.parse()?;
+        let platform: skep_image_spec::platform::Platform = name.parse()?;
         Ok(format!("{separator}platform={}", escape(&serde_json::to_string(&platform)?)))
     }
 }

@@ -7,19 +7,13 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use sha2::{Digest as _, Sha256};
+use skep_image_spec::name::WHOAMI;
 use skep_init::PROGRAM;
 
 use crate::platform::Platform;
 use crate::store::{ConfigBlob, HistoryEntry, ImageConfig, ImageStore, RootFs};
 
-/// The built-in image's name.
-const WHOAMI: &str = "skep/whoami:latest";
-
-/// Returns whether `name` refers to the built-in image, which no registry has.
-#[must_use]
-pub fn is_builtin(name: &str) -> bool {
-    super::normalize(name).is_some_and(|name| Some(name) == super::normalize(WHOAMI))
-}
+pub use skep_image_spec::name::is_builtin;
 
 /// Returns whether `name` is in the repository of the built-in image. On Docker Hub, anybody could
 /// own this name, so nothing may be pulled from it.

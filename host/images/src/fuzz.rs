@@ -1,4 +1,4 @@
-//! Fuzz tests for untrusted images: manifests, configurations, names, layers and archives.
+//! Fuzz tests for untrusted images: manifests, configurations, layers and archives.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -14,7 +14,7 @@ use crate::manifest::OciDocument;
 use crate::oci::{ManifestContent, ManifestOrIndex};
 use crate::platform::Platform;
 use crate::store::{ConfigBlob, Image, ImageStore};
-use crate::{archive, familiar, manifest_fetch, normalize, unpack};
+use crate::{archive, manifest_fetch, unpack};
 
 /// The maximum length of a fuzzed archive, in bytes. The fuzzer's default of 4 KiB is too small for
 /// a complete image.
@@ -46,20 +46,6 @@ fn fuzz_image_documents() {
         }
         if let Some(document) = OciDocument::original_manifest(bytes.to_vec(), &Digest::of(b""), &[]) {
             assert_eq!(document.digest, Digest::of(bytes));
-        }
-    });
-}
-
-#[test]
-fn fuzz_image_names() {
-    bolero::check!().with_iterations(1_000).for_each(|bytes: &[u8]| {
-        let Ok(name) = std::str::from_utf8(bytes) else { return };
-        if let Some(full) = normalize(name) {
-            assert_eq!(normalize(&full).as_ref(), Some(&full));
-            assert_eq!(normalize(familiar(&full)).as_ref(), Some(&full));
-        }
-        if let Ok(platform) = name.parse::<Platform>() {
-            assert_eq!(platform.to_string().parse(), Ok(platform));
         }
     });
 }

@@ -1,4 +1,4 @@
-//! Images: names, local storage, and transfer from and to registries and other nodes.
+//! Images: local storage, and transfer from and to registries and other nodes.
 
 pub mod archive;
 pub mod attestation;
@@ -17,14 +17,12 @@ pub mod manifest;
 mod manifest_fetch;
 pub mod mount_points;
 pub mod oci;
-pub mod platform;
 pub mod pull;
 pub mod pull_error;
 pub mod push;
 pub mod redirects;
 mod registry;
 pub mod sharing;
-pub mod signal;
 pub mod store;
 pub mod unpack;
 pub mod variant;
@@ -32,111 +30,10 @@ pub mod variant;
 #[cfg(test)]
 mod fuzz;
 
-use oci_spec::distribution::Reference;
-
 pub use entries::OPAQUE;
-pub use platform::{Platform, architecture};
-
-/// Returns the full name with a tag: `app` becomes `docker.io/library/app:latest`. Returns `None`
-/// for an invalid name.
-#[must_use]
-pub fn normalize(name: &str) -> Option<String> {
-    let reference: Reference = name.parse().ok()?;
-    let tag = reference.tag().unwrap_or("latest");
-    let full = format!("{}/{}:{tag}", reference.registry(), reference.repository());
-    // Parse the full name again to reject names such as `A/app`. The first parse accepts `A` as a
-    // host name. In the full name, `A` is part of the repository, which must be lower case.
-    full.parse::<Reference>().is_ok().then_some(full)
-}
-
-/// The reason why a name cannot be given to an image.
-#[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub enum TagError {
-    #[error("invalid reference format: {0:?} is not an image name")]
-    Invalid(String),
-    #[error("refusing to create an ambiguous tag using digest algorithm as name: choose another")]
-    Ambiguous,
-}
-
-/// Like [`normalize`], for a name that is about to be given to an image. Rejects names that contain
-/// a digest or look like one.
-pub fn normalize_new_tag(name: &str) -> Result<String, TagError> {
-    let full = normalize(name).filter(|_| !name.contains('@')).ok_or_else(|| TagError::Invalid(name.to_owned()))?;
-    if familiar(&full).starts_with("sha256:") {
-        return Err(TagError::Ambiguous);
-    }
-    Ok(full)
-}
-
-/// Returns the short form of an image id or digest: 12 hex digits.
-pub fn short_id(id: &str) -> &str {
-    let hex = id.strip_prefix("sha256:").unwrap_or(id);
-    &hex[..hex.len().min(12)]
-}
-
-/// Returns the package URL (purl) of an image, for provenance attestations.
-pub fn package_url(name: &str, platform: &Platform) -> String {
-    let full = normalize(name).unwrap_or_else(|| name.to_owned());
-    let (repository, tag) = familiar(&full).rsplit_once(':').unwrap_or((name, "latest"));
-    let platform = platform.to_string().replace('/', "%2F");
-    format!("pkg:docker/{}@{tag}?platform={platform}", repository.replace(':', "%3A"))
-}
-
-/// Returns the short form of a name that users are familiar with: without `docker.io/library/`.
-/// Keeps `docker.io/` or `library/` if the shorter name would refer to a different image.
-#[must_use]
-pub fn familiar(name: &str) -> &str {
-    let path = name.strip_prefix("docker.io/").unwrap_or(name);
-    match path.split_once('/') {
-        Some(("library", rest)) if !rest.contains('/') => rest,
-        Some((first, _)) if first.contains('.') || first == "localhost" => name,
-        _ => path,
-    }
-}
-
-/// Returns the repository of an image within its registry, such as `library/app`: without registry,
-/// tag and digest.
-#[must_use]
-pub fn repository_path(name: &str) -> Option<String> {
-    Some(name.parse::<Reference>().ok()?.repository().to_owned())
-}
-
-/// Returns the full name without tag: `app:1` becomes `docker.io/library/app`.
-pub fn repository(name: &str) -> String {
-    match name.parse::<Reference>() {
-        Ok(reference) => format!("{}/{}", reference.registry(), reference.repository()),
-        Err(_) => name.to_owned(),
-    }
-}
-
-/// Returns the full name with its digest: `app:1@sha256:…` becomes
-/// `docker.io/library/app@sha256:…`. Returns `None` for a name without a digest.
-pub fn name_with_digest(name: &str) -> Option<String> {
-    let (bare, digest) = name.split_once('@')?;
-    Some(format!("{}@{digest}", repository(bare)))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn names_are_normalized_and_shortened_like_docker() {
-        assert_eq!(normalize("nginx").as_deref(), Some("docker.io/library/nginx:latest"));
-        assert_eq!(normalize("a/b:1").as_deref(), Some("docker.io/a/b:1"));
-        assert_eq!(normalize("localhost:5000/x:2").as_deref(), Some("localhost:5000/x:2"));
-        assert_eq!(normalize("UPPER CASE"), None);
-        assert_eq!(familiar("docker.io/library/nginx:1"), "nginx:1");
-        assert_eq!(familiar("reg:5000/x:1"), "reg:5000/x:1");
-        assert_eq!(familiar("docker.io/example.com/x:1"), "docker.io/example.com/x:1");
-        assert_eq!(familiar("docker.io/library/team/x:1"), "library/team/x:1");
-    }
-
-    #[test]
-    fn new_tags_cannot_be_digests() {
-        assert_eq!(normalize_new_tag("a:b").unwrap(), "docker.io/library/a:b");
-        assert_eq!(normalize_new_tag("sha256"), Err(TagError::Ambiguous));
-        let name = format!("a@sha256:{}", "0".repeat(64));
-        assert_eq!(normalize_new_tag(&name), Err(TagError::Invalid(name)));
-    }
-}
+pub use skep_image_spec::name::{
+    TagError, familiar, name_with_digest, normalize, normalize_new_tag, package_url, repository, repository_path,
+    short_id,
+};
+pub use skep_image_spec::platform::{self, Platform, architecture};
+pub use skep_image_spec::signal;

@@ -3,12 +3,14 @@
 //! Do not reorder fields: the digests of the documents that Skep writes depend on the order of the
 //! fields.
 
-use serde::de::{DeserializeOwned, IgnoredAny};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::{Map, Value};
 
 use crate::digest::Digest;
 use crate::platform::Platform;
+
+pub use skep_image_spec::config::EmptyObject;
 
 /// The document that a tag refers to.
 #[derive(Clone, Debug, Deserialize)]
@@ -172,18 +174,6 @@ fn or_empty<'de, D: Deserializer<'de>>(reader: D) -> Result<Vec<Digest>, D::Erro
     Ok(Option::deserialize(reader)?.unwrap_or_default())
 }
 
-/// The JSON value `{}`. Image configurations encode sets as maps with this value, such as
-/// `{"80/tcp": {}}`. Parsing accepts any JSON value in its place.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "IgnoredAny")]
-pub struct EmptyObject {}
-
-impl From<IgnoredAny> for EmptyObject {
-    fn from(_: IgnoredAny) -> Self {
-        Self {}
-    }
-}
-
 /// Encodes a document as compact JSON.
 pub(crate) fn encode(document: &impl Serialize) -> Vec<u8> {
     serde_json::to_vec(document).expect("the keys of all maps in a document are strings")
@@ -226,11 +216,5 @@ mod tests {
         assert_eq!((entries[0].digest.as_str(), entries[1].digest.as_str()), ("", "sha512:1"));
         assert!(entries[1].is_attestation());
         assert_eq!((entries[1].size, entries[1].annotation("b")), (None, Some("2")));
-    }
-
-    #[test]
-    fn any_value_is_accepted_as_an_empty_object() {
-        let values: Vec<EmptyObject> = serde_json::from_str(r#"[{}, null, "", {"a": 1}]"#).unwrap();
-        assert_eq!(serde_json::to_string(&values).unwrap(), "[{},{},{},{}]");
     }
 }

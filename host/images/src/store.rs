@@ -24,12 +24,12 @@ use crate::attestation::Attestation;
 use crate::digest::{Digest, DigestError};
 use crate::layer::LayerBlob;
 use crate::layer_store::LayerStore;
-use crate::oci::EmptyObject;
 use crate::platform::Platform;
 
 pub use crate::oci::RootFs;
 pub use documents::ManifestsAndConfigs;
 pub use leases::ImageLease;
+pub use skep_image_spec::config::ImageConfig;
 
 /// A stored image.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -69,41 +69,6 @@ impl Image {
     fn is_variant_of(&self, other: &Self) -> bool {
         !self.digests.is_disjoint(&other.digests)
     }
-}
-
-/// Defaults for containers of an image: the `config` object of the OCI image specification.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct ImageConfig {
-    pub user: String,
-    #[serde(deserialize_with = "or_default")]
-    pub env: Vec<String>,
-    #[serde(deserialize_with = "or_default")]
-    pub entrypoint: Vec<String>,
-    #[serde(deserialize_with = "or_default")]
-    pub cmd: Vec<String>,
-    pub working_dir: String,
-    #[serde(deserialize_with = "or_default")]
-    pub labels: BTreeMap<String, String>,
-    #[serde(deserialize_with = "or_default")]
-    pub volumes: BTreeMap<String, EmptyObject>,
-    #[serde(deserialize_with = "or_default")]
-    pub exposed_ports: BTreeMap<String, EmptyObject>,
-    #[serde(skip_serializing_if = "String::is_empty")]
-    pub stop_signal: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub healthcheck: Option<skep_model::container::HealthConfig>,
-    /// Instructions to run in builds that use this image as their base (`ONBUILD`).
-    #[serde(deserialize_with = "or_default", skip_serializing_if = "Vec::is_empty")]
-    pub on_build: Vec<String>,
-    /// The shell that runs commands written as a plain string instead of a JSON list (`SHELL`).
-    /// Empty means `/bin/sh -c`.
-    #[serde(deserialize_with = "or_default", skip_serializing_if = "Vec::is_empty")]
-    pub shell: Vec<String>,
-}
-
-fn or_default<'de, D: serde::Deserializer<'de>, T: Deserialize<'de> + Default>(d: D) -> Result<T, D::Error> {
-    Option::<T>::deserialize(d).map(Option::unwrap_or_default)
 }
 
 /// The configuration blob of an image.

@@ -488,7 +488,7 @@ pub(crate) async fn resolve_digest(
     image: &str,
     local: LocalImageUse,
 ) -> anyhow::Result<(String, Option<String>)> {
-    if image.contains('@') || skep_images::builtin::is_builtin(image) {
+    if image.contains('@') || skep_image_spec::name::is_builtin(image) {
         return Ok((image.to_owned(), None));
     }
     let auth = DockerCliConfig::header_for_image(image).unwrap_or_default().unwrap_or_default();

@@ -6,6 +6,7 @@
 use anyhow::Context as _;
 use skep_api_types::image::{Image, LocalImageUse};
 use skep_api_types::service::Service as StoredService;
+use skep_image_spec::name::{familiar, is_builtin, name_with_digest};
 use skep_model::container::Mount;
 use skep_model::service::DependencyCondition;
 
@@ -72,7 +73,7 @@ async fn choose(
     existing: Option<&StoredService>,
 ) -> anyhow::Result<(String, Option<Image>)> {
     let tag = with_default_tag(&service.image);
-    if skep_images::builtin::is_builtin(&tag) {
+    if is_builtin(&tag) {
         return Ok((tag, None));
     }
     let unchanged = existing.filter(|existing| existing.spec.labels.get(IMAGE_LABEL) == Some(&service.image));
@@ -93,7 +94,7 @@ async fn choose(
             let name = with_digest(client, &tag, LocalImageUse::Fallback).await;
             // Pull by digest, which leaves the local tags as they are.
             if name.contains('@') && find(client, &name).await?.is_none() {
-                pull_or_warn(client, &skep_images::name_with_digest(&name).unwrap_or_default()).await?;
+                pull_or_warn(client, &name_with_digest(&name).unwrap_or_default()).await?;
             }
             name
         }
@@ -132,7 +133,7 @@ async fn find(client: &Client, image: &str) -> anyhow::Result<Option<Image>> {
 }
 
 async fn pull(client: &Client, image: &str) -> anyhow::Result<()> {
-    print_line(&format!("Pulling image {}", skep_images::familiar(image)))?;
+    print_line(&format!("Pulling image {}", familiar(image)))?;
     pull_for_run(client, image, "", true).await
 }
 

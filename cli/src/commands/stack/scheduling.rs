@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use skep_image_spec::platform::Platform as ImagePlatform;
 use skep_model::container::DeviceMapping;
 use skep_model::generic_resource::GenericResource;
 use skep_model::mode::ServiceMode;
@@ -85,8 +86,8 @@ pub(super) fn apply_service_keys(
         }
     }
     if let Some(field) = keys.take("platform") {
-        let platforms = skep_images::Platform::parse_list(&field.text()?).map_err(|error| field.error_here(error))?;
-        for skep_images::Platform { os, architecture, .. } in platforms {
+        let platforms = ImagePlatform::parse_list(&field.text()?).map_err(|error| field.error_here(error))?;
+        for ImagePlatform { os, architecture, .. } in platforms {
             task.placement.platforms.push(skep_model::resources::Platform { os, architecture });
         }
     }
