@@ -20,6 +20,7 @@ pub mod id;
 pub mod ipv6;
 pub mod secret_bytes;
 pub mod subnet;
+pub mod suggestion;
 pub mod timestamp;
 pub mod units;
 pub mod version;

@@ -6,6 +6,7 @@ use skep_engine::is_reserved_mount_target;
 use skep_host_files::root::clean;
 use skep_images::dockerfile::parse::Instruction;
 use skep_images::dockerfile::words;
+use skep_model::suggestion::suggest;
 use skep_model::units::parse_size;
 
 use crate::stage_state::absolute;
@@ -212,7 +213,7 @@ fn known_keys(kind: &str) -> Result<&'static [&'static str], String> {
         "secret" => &["env", "required", "uid", "gid", "mode"],
         "ssh" => &["required", "uid", "gid", "mode"],
         other => {
-            let hint = words::suggest(other, KINDS.into_iter());
+            let hint = suggest(other, KINDS.into_iter());
             return Err(format!("unsupported mount type {other:?}{hint}: use bind, cache, tmpfs, secret or ssh"));
         }
     })
@@ -224,7 +225,7 @@ fn check_keys(kind: &str, pairs: &[(String, &str)]) -> Result<(), String> {
     let Some((name, _)) = pairs.iter().find(|(name, _)| !all.clone().any(|known| known == name)) else {
         return Ok(());
     };
-    Err(format!("unexpected key '{name}' for a mount of type {kind}{}", words::suggest(name, all)))
+    Err(format!("unexpected key '{name}' for a mount of type {kind}{}", suggest(name, all)))
 }
 
 /// Returns the target of a mount, or an error if it is the root directory.

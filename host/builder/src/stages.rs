@@ -1,7 +1,7 @@
 //! Groups the instructions of a Dockerfile into stages, and checks how stages refer to each other.
 
 use skep_images::dockerfile::parse::Instruction;
-use skep_images::dockerfile::words;
+use skep_model::suggestion;
 
 use crate::run_flags;
 
@@ -77,7 +77,7 @@ pub(super) fn find(stages: &[ParsedStage], name: &str) -> Option<usize> {
 
 /// Returns the hint " (did you mean NAME?)" if a stage has a similar name.
 pub(super) fn suggest(stages: &[ParsedStage], name: &str) -> String {
-    words::suggest(&name.to_lowercase(), stages.iter().filter_map(|stage| stage.name.as_deref()))
+    suggestion::suggest(&name.to_lowercase(), stages.iter().filter_map(|stage| stage.name.as_deref()))
 }
 
 /// Returns an error if a stage copies from itself, from a later stage, or from a name with

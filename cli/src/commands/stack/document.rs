@@ -10,7 +10,7 @@ use serde::de::{MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::Value;
 use serde_saphyr::Tagged;
-use skep_images::dockerfile::words::suggest;
+use skep_model::suggestion::suggest;
 use skep_model::units::{ByteSize, Nanos};
 
 use crate::commands::values::{duration, size};

@@ -1,5 +1,7 @@
 //! Splits a Dockerfile into instructions.
 
+use skep_model::suggestion::suggest;
+
 use crate::dockerfile::words;
 
 /// An instruction with unparsed arguments.
@@ -158,7 +160,7 @@ pub fn instruction(line: usize, text: &str) -> Result<Instruction, String> {
     let (name, rest) = text.split_once(char::is_whitespace).unwrap_or((text, ""));
     let name = name.to_ascii_uppercase();
     let Some((_, known_flags)) = INSTRUCTIONS.iter().find(|(known, _)| *known == name) else {
-        let hint = words::suggest(&name, INSTRUCTIONS.iter().map(|(known, _)| *known));
+        let hint = suggest(&name, INSTRUCTIONS.iter().map(|(known, _)| *known));
         return Err(format!("dockerfile parse error on line {line}: unknown instruction: {name}{hint}"));
     };
     let mut rest = rest.trim_start();
@@ -167,7 +169,7 @@ pub fn instruction(line: usize, text: &str) -> Result<Instruction, String> {
         let (word, after) = words::split_first(flag, '\\');
         let (key, value) = word.split_once('=').unwrap_or((word, ""));
         if !known_flags.contains(&key) {
-            let hint = words::suggest(key, known_flags.iter().copied());
+            let hint = suggest(key, known_flags.iter().copied());
             return Err(format!("dockerfile parse error on line {line}: {name}: unknown flag: --{key}{hint}"));
         }
         flags.push((key.to_owned(), value.to_owned()));

@@ -36,32 +36,6 @@ pub fn split_first(text: &str, escape: char) -> (&str, &str) {
     (text, "")
 }
 
-/// The maximum number of typos in a word for which a correction is suggested.
-const TYPOS_MAX: usize = 2;
-
-/// Returns the hint " (did you mean NAME?)" if one of the names is similar to a mistyped word.
-/// Otherwise, returns an empty string.
-pub fn suggest<'a>(word: &str, names: impl Iterator<Item = &'a str>) -> String {
-    let similar = names.map(|name| (edit_distance(word, name), name)).min();
-    let similar = similar.filter(|(typos, name)| *typos <= TYPOS_MAX && *typos < name.len());
-    similar.map_or_else(String::new, |(_, name)| format!(" (did you mean {name}?)"))
-}
-
-/// Returns the number of letters to add, remove or replace to get from one word to the other
-/// (Levenshtein distance).
-fn edit_distance(word: &str, name: &str) -> usize {
-    let mut row: Vec<usize> = (0..=name.len()).collect();
-    for (number, letter) in word.bytes().enumerate() {
-        let mut diagonal = std::mem::replace(&mut row[0], number + 1);
-        for (at, other) in name.bytes().enumerate() {
-            let replaced = diagonal + usize::from(letter != other);
-            diagonal = row[at + 1];
-            row[at + 1] = replaced.min(diagonal + 1).min(row[at] + 1);
-        }
-    }
-    row[name.len()]
-}
-
 /// The maximum length of an expanded word, in bytes. Matches the kernel's limit for a single
 /// argument or environment variable.
 const LEN_MAX: usize = 128 << 10;
@@ -304,13 +278,6 @@ mod tests {
         let expand = |text: &str| expand_text(text, '\\', &|name| (name == "a").then(|| "x".to_owned())).unwrap();
         assert_eq!(expand("\"$a\" '${a}'"), "\"x\" 'x'");
         assert_eq!(expand("\\$a \\\\ \\.\\\n"), "$a \\ .\n");
-    }
-
-    #[test]
-    fn similar_names_are_suggested() {
-        let suggest = |word| suggest(word, ["tmpfs", "bind", "ssh"].into_iter());
-        assert_eq!(suggest("tmp"), " (did you mean tmpfs?)");
-        assert_eq!((suggest("volume").as_str(), suggest("").as_str()), ("", ""));
     }
 
     #[test]
