@@ -9,13 +9,13 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
+use skep_dockerfile::instruction::{ImageConfigBuilder, arguments, set_env};
+use skep_dockerfile::parse::{self, Instruction};
+use skep_dockerfile::words;
 use skep_engine::{MountedLayers, resolve_user};
 use skep_host_files::root::{self, clean};
 use skep_images::builtin::is_builtin;
 use skep_images::digest::Digest;
-use skep_images::dockerfile::instruction::{ImageConfigBuilder, arguments, set_env};
-use skep_images::dockerfile::parse::{self, Instruction};
-use skep_images::dockerfile::words;
 use skep_images::store::{ConfigBlob, HistoryEntry, Image};
 use skep_images::{Platform, normalize};
 use tokio::sync::{mpsc, watch};

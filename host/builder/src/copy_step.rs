@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use sha2::{Digest as _, Sha256};
+use skep_dockerfile::parse::Instruction;
+use skep_dockerfile::words;
 use skep_engine::MountedLayers;
 use skep_images::digest::Digest;
-use skep_images::dockerfile::parse::Instruction;
-use skep_images::dockerfile::words;
 
 use crate::builder::StageBuilder;
 use crate::cache::cache_key;

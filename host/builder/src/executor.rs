@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 
+use skep_dockerfile::instruction;
+use skep_dockerfile::parse::{self, Dockerfile};
 use skep_engine::Engine;
 use skep_host_files::root::clean;
-use skep_images::dockerfile::instruction;
-use skep_images::dockerfile::parse::{self, Dockerfile};
 use skep_images::store::Image;
 use skep_images::{familiar, normalize, short_id};
 use tokio::sync::{mpsc, watch};

@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
+use skep_dockerfile::instruction::ImageConfigBuilder;
+use skep_dockerfile::{parse, words};
 use skep_host_files::chmod::Chmod;
-use skep_images::dockerfile::instruction::ImageConfigBuilder;
-use skep_images::dockerfile::{parse, words};
 
 use crate::context::{self, SourceTree};
 use crate::run_flags;

@@ -7,11 +7,11 @@ use std::sync::Arc;
 use std::time::SystemTime;
 use std::{fs, io};
 
+use skep_dockerfile::parse::{self, Dockerfile, Instruction};
+use skep_dockerfile::words;
 use skep_engine::Engine;
 use skep_images::Platform;
 use skep_images::digest::Digest;
-use skep_images::dockerfile::parse::{self, Dockerfile, Instruction};
-use skep_images::dockerfile::words;
 use skep_images::store::{ConfigBlob, Image, RootFs, StepLayer};
 use skep_model::Timestamp;
 

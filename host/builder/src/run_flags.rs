@@ -2,10 +2,10 @@
 
 use std::path::Path;
 
+use skep_dockerfile::parse::Instruction;
+use skep_dockerfile::words;
 use skep_engine::is_reserved_mount_target;
 use skep_host_files::root::clean;
-use skep_images::dockerfile::parse::Instruction;
-use skep_images::dockerfile::words;
 use skep_model::suggestion::suggest;
 use skep_model::units::parse_size;
 
@@ -260,7 +260,7 @@ pub(super) fn origins(instruction: &Instruction) -> impl Iterator<Item = String>
 #[cfg(test)]
 mod tests {
     use super::*;
-    use skep_images::dockerfile::parse;
+    use skep_dockerfile::parse;
 
     #[test]
     fn mounts_are_parsed_with_defaults() {

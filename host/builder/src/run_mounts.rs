@@ -11,10 +11,10 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use sha2::{Digest as _, Sha256};
+use skep_dockerfile::parse::Instruction;
+use skep_dockerfile::words;
 use skep_engine::{BuildCache, ContainerConfig, ContainerMount, InMemoryFile, MountSource};
 use skep_host_files::root::{self, clean};
-use skep_images::dockerfile::parse::Instruction;
-use skep_images::dockerfile::words;
 use skep_images::keyed_mutex::KeyGuard;
 use skep_model::with_causes;
 use tokio::net::UnixListener;

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
+use skep_dockerfile::parse::Instruction;
 use skep_engine::{ContainerConfig, Engine, InMemoryFile, NetworkMode, RemoveOptions};
 use skep_images::digest::Digest;
-use skep_images::dockerfile::parse::Instruction;
 use skep_log_drivers::config::{LogConfig, LogDriver};
 use skep_model::{SecretBytes, with_causes};
 

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use skep_dockerfile::instruction::ImageConfigBuilder;
 use skep_images::Platform;
 use skep_images::digest::Digest;
-use skep_images::dockerfile::instruction::ImageConfigBuilder;
 use skep_images::store::HistoryEntry;
 
 use crate::cache::cache_key;

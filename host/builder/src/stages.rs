@@ -1,6 +1,6 @@
 //! Groups the instructions of a Dockerfile into stages, and checks how stages refer to each other.
 
-use skep_images::dockerfile::parse::Instruction;
+use skep_dockerfile::parse::Instruction;
 use skep_model::suggestion;
 
 use crate::run_flags;
@@ -111,7 +111,7 @@ pub(super) fn check_origins(
 
 #[cfg(test)]
 mod tests {
-    use skep_images::dockerfile::parse::dockerfile;
+    use skep_dockerfile::parse::dockerfile;
 
     use super::*;
 

@@ -6,7 +6,6 @@ mod attributes;
 pub mod builtin;
 pub mod credentials;
 pub mod digest;
-pub mod dockerfile;
 mod download;
 mod entries;
 mod incoming;

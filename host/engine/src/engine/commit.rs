@@ -5,7 +5,7 @@ use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use skep_images::dockerfile::instruction;
+use skep_dockerfile::instruction;
 use skep_images::oci::EmptyObject;
 use skep_images::store::{ConfigBlob, HistoryEntry, Image, ImageConfig};
 use skep_images::{Platform, normalize_new_tag};

@@ -5,12 +5,12 @@ use std::io::{self, Read, Write};
 use std::path::Path;
 use std::time::SystemTime;
 
+use skep_dockerfile::instruction;
 use skep_images::archive::{self, ImageToSave};
 use skep_images::attestation::{Attestation, encode_statement};
 use skep_images::builtin::{self, is_builtin};
 use skep_images::credentials::Credentials;
 use skep_images::digest::Digest;
-use skep_images::dockerfile::instruction;
 use skep_images::keyed_mutex::KeyedMutex;
 use skep_images::manifest::OciDocument;
 use skep_images::pull::{PullProgress, RegistryConfig};

@@ -2,7 +2,7 @@
 
 use skep_model::suggestion::suggest;
 
-use crate::dockerfile::words;
+use crate::words;
 
 /// An instruction with unparsed arguments.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -2,14 +2,13 @@
 
 use std::net::IpAddr;
 
+use skep_image_spec::config::{EmptyObject, ImageConfig};
+use skep_image_spec::signal::parse_signal;
 use skep_model::container::HealthConfig;
 use skep_model::units::Nanos;
 
-use crate::dockerfile::parse::{self, Instruction};
-use crate::dockerfile::words;
-use crate::oci::EmptyObject;
-use crate::signal::parse_signal;
-use crate::store::ImageConfig;
+use crate::parse::{self, Instruction};
+use crate::words;
 
 /// The configuration of an image while it is being built.
 #[derive(Clone, Debug, Default, PartialEq)]
