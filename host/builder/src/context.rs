@@ -3,16 +3,15 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::io::{self, Read as _};
+use std::io;
 use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use globset::{GlobBuilder, GlobMatcher};
 use sha2::{Digest as _, Sha256};
+use skep_dockerfile::ignore::{pattern, read_patterns};
 use skep_host_files::root;
-
-const IGNORE_LEN_MAX: u64 = 1 << 20;
 
 /// A directory tree from which files can be copied.
 #[derive(Debug)]
@@ -193,28 +192,6 @@ impl SourceTree {
         }
         Ok(())
     }
-}
-
-/// Reads the patterns of a `.dockerignore`, and whether each is negated.
-fn read_patterns(file: fs::File) -> io::Result<Vec<(String, bool)>> {
-    let mut text = String::new();
-    file.take(IGNORE_LEN_MAX).read_to_string(&mut text)?;
-    Ok(patterns(&text))
-}
-
-/// Parses the patterns of a `.dockerignore`, and whether each is negated.
-pub(super) fn patterns(text: &str) -> Vec<(String, bool)> {
-    // Some editors begin a file with a byte-order mark.
-    let text = text.strip_prefix('\u{feff}').unwrap_or(text);
-    let lines = text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
-    lines.map(pattern).collect()
-}
-
-/// Parses one pattern. Also returns whether it starts with `!`. Such a pattern includes files that
-/// earlier patterns exclude.
-fn pattern(text: &str) -> (String, bool) {
-    let (pattern, is_negated) = text.strip_prefix('!').map_or((text, false), |pattern| (pattern.trim(), true));
-    (root::clean(pattern).to_string_lossy().into_owned(), is_negated)
 }
 
 /// Returns whether patterns exclude a path. The last pattern that matches the path or one of its

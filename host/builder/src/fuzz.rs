@@ -3,10 +3,10 @@
 use std::path::Path;
 
 use skep_dockerfile::instruction::ImageConfigBuilder;
-use skep_dockerfile::{parse, words};
+use skep_dockerfile::{ignore, parse, words};
 use skep_host_files::chmod::Chmod;
 
-use crate::context::{self, SourceTree};
+use crate::context::SourceTree;
 use crate::run_flags;
 
 #[test]
@@ -41,7 +41,7 @@ fn fuzz_dockerfiles() {
 fn fuzz_dockerignore() {
     bolero::check!().with_iterations(200).for_each(|bytes: &[u8]| {
         let Ok(text) = std::str::from_utf8(bytes) else { return };
-        let patterns = context::patterns(text);
+        let patterns = ignore::patterns(text);
         assert!(patterns.iter().all(|(pattern, _)| skep_host_files::root::clean(pattern) == Path::new(pattern)));
         let Ok(sources) = SourceTree::ignoring(Path::new("/nowhere"), &patterns) else { return };
         for path in ["a", "src/main.rs", "target/debug/deps/a.o"] {

@@ -6,6 +6,7 @@ use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use skep_dockerfile::ignore::read_patterns;
 use skep_model::container::MountKind;
 
 use crate::commands::stack::files::MergedComposeFiles;
@@ -38,8 +39,7 @@ impl WatchedFiles {
                 excluded.insert(context.join(".git"));
                 // Only literal paths in `.dockerignore` are excluded. Files that match wildcards
                 // cause an unnecessary but harmless build.
-                let ignored = skep_builder::ignored_patterns(context, ".dockerignore").unwrap_or_default();
-                excluded.extend(ignored.iter().map(|name| context.join(name)));
+                excluded.extend(ignored_paths(context).unwrap_or_default());
                 paths.insert(context.clone());
             }
         }
@@ -86,6 +86,16 @@ impl WatchedFiles {
     }
 }
 
+/// Returns the paths that the `.dockerignore` of a build context excludes. Like the builder, only
+/// reads a file that is inside the context.
+fn ignored_paths(context: &Path) -> Option<Vec<PathBuf>> {
+    let root = context.canonicalize().ok()?;
+    let file =
+        root.join(".dockerignore").canonicalize().ok().filter(|file| file.starts_with(&root) && file.is_file())?;
+    let patterns = read_patterns(fs::File::open(file).ok()?).ok()?;
+    Some(patterns.iter().filter(|(_, is_negated)| !is_negated).map(|(pattern, _)| context.join(pattern)).collect())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -107,5 +117,16 @@ mod tests {
         assert_ne!(after, before);
         write("src/b", "");
         assert_ne!(watched.fingerprint(), after);
+    }
+
+    #[test]
+    fn dockerignore_is_only_read_inside_the_context() {
+        let dir = tempfile::tempdir().unwrap();
+        let inner = dir.path().join("inner");
+        fs::create_dir(&inner).unwrap();
+        fs::write(dir.path().join(".dockerignore"), "/target\n!kept\n").unwrap();
+        std::os::unix::fs::symlink("../.dockerignore", inner.join(".dockerignore")).unwrap();
+        assert_eq!(ignored_paths(dir.path()), Some(vec![dir.path().join("target")]));
+        assert_eq!(ignored_paths(&inner), None);
     }
 }
