@@ -7,7 +7,6 @@
 //!
 //! This crate opens no connections and does not read the clock: callers pass the current time.
 
-mod any_server;
 pub mod ca;
 mod cipher;
 #[cfg(test)]
@@ -19,7 +18,6 @@ pub mod peer;
 pub mod tls;
 pub mod token;
 
-pub use any_server::AcceptAnyServerCert;
 pub use ca::{CaDigest, CaError, IssuerInfo, RootAuthority, Subject};
 pub use cipher::Cipher;
 pub use identity::{NodeIdentity, PendingIdentity};
