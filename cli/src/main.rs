@@ -6,8 +6,8 @@ mod content_trust;
 mod context;
 mod converge;
 mod credentials;
-mod daemon_log;
 mod endpoint;
+mod host;
 mod output;
 mod pipes;
 mod progress;
@@ -15,7 +15,7 @@ mod remote;
 mod streams;
 
 use std::any::TypeId;
-use std::ffi::{CString, OsString};
+use std::ffi::OsString;
 use std::path::Path;
 use std::process::ExitCode;
 
@@ -49,7 +49,7 @@ enum Command {
     /// Check whether this host can run Skep
     Check,
     /// Install Skep on this host and start the daemon
-    Setup(commands::setup::SetupArgs),
+    Setup(host::setup::SetupArgs),
     /// Create a cluster with this host as its first node ('swarm init' with fewer options)
     Init(commands::init::InitArgs),
     /// Add this host to a cluster ('swarm join' with fewer options)
@@ -148,7 +148,7 @@ enum Command {
     /// Check this host against the CIS Docker Benchmark
     Audit(commands::audit::AuditArgs),
     /// Remove Skep from this host, keeping its data
-    Uninstall(commands::uninstall::UninstallArgs),
+    Uninstall(host::uninstall::UninstallArgs),
     /// Display system-wide information
     Info(output::FormatArg),
     /// Show the version information
@@ -178,7 +178,7 @@ impl Command {
 
 fn main() -> ExitCode {
     let args: Vec<OsString> = std::env::args_os().collect();
-    if let Some(code) = run_helper(&args) {
+    if let Some(code) = host::run_helper(&args) {
         return code;
     }
     let invoked_as_daemon = Path::new(&args[0]).file_name().is_some_and(|name| name == "skepd");
@@ -204,18 +204,18 @@ fn main() -> ExitCode {
             output::print_line(&skep_daemon::supported_version().to_string()).map(|()| ExitCode::SUCCESS)
         }
         // With `daemon`, --host is the address to listen on.
-        Command::Daemon(args) => run_daemon(*args, cli.target.host),
+        Command::Daemon(args) => host::run_daemon(*args, cli.target.host),
         Command::Context(command) => cli
             .target
             .context()
             .and_then(|current| commands::context::run(command, &current))
             .map(|()| ExitCode::SUCCESS),
         Command::Check => {
-            commands::setup::check().map(|can_run| if can_run { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+            host::setup::check().map(|can_run| if can_run { ExitCode::SUCCESS } else { ExitCode::FAILURE })
         }
-        Command::Setup(args) => commands::setup::run(&args, Cli::command()).map(|()| ExitCode::SUCCESS),
-        Command::Demo => commands::demo::run().map(|()| ExitCode::SUCCESS),
-        Command::Uninstall(args) => commands::uninstall::run(args).map(|()| ExitCode::SUCCESS),
+        Command::Setup(args) => host::setup::run(&args, Cli::command()).map(|()| ExitCode::SUCCESS),
+        Command::Demo => host::demo::run().map(|()| ExitCode::SUCCESS),
+        Command::Uninstall(args) => host::uninstall::run(args).map(|()| ExitCode::SUCCESS),
         Command::Plugin(command) => commands::plugin::run(&cli.target, &command, &args),
         command => run_client(&cli.target, command),
     };
@@ -251,55 +251,6 @@ fn allow_flag_values(command: clap::Command) -> clap::Command {
         _ => arg,
     };
     command.mut_args(allow).mut_subcommands(allow_flag_values)
-}
-
-/// Runs an internal helper process of the daemon, such as a shim, if `args` name one. Called before
-/// clap parses the command line, to save memory in each helper.
-fn run_helper(args: &[OsString]) -> Option<ExitCode> {
-    let text = |index: usize| args.get(index).and_then(|arg| arg.to_str());
-    let path = |index: usize| args.get(index).map(Path::new);
-    let number = |index: usize| text(index).and_then(|text| text.parse::<i32>().ok());
-    // Helper processes and containers must not inherit the daemon's short scheduler time slice.
-    let is_helper = |name: &str| name.starts_with("shim") || name == "datapath" || name == "forward";
-    if text(1).is_some_and(is_helper) {
-        drop(skep_engine::reset_time_slice());
-        // Helpers are executed through a file descriptor, so their default process name is the
-        // descriptor's number.
-        let name = format!("skep-{}", text(1).unwrap_or_default());
-        drop(CString::new(name).map(|name| nix::sys::prctl::set_name(&name)));
-    }
-    let code = match text(1)? {
-        "shim" => skep_engine::shim_main(path(2)?),
-        "shim-exec" => skep_engine::exec_main(path(2)?),
-        "shim-mounts" => skep_engine::late_mounts_main(path(2)?, path(3)?, text(4)?, text(5)?),
-        "shim-watch" => skep_engine::watch_main(path(2)?, number(3)?, [number(4)?, number(5)?, number(6)?]),
-        "archive-in" => skep_engine::archive_in_main(path(2)?, path(3)?, path(4)?, text(5)?, text(6)?, text(7)?),
-        "archive-out" => skep_engine::archive_out_main(path(2)?, path(3)?, path(4)?, text(5)?),
-        "forward" => skep_local_net::forward_main(path(2)?),
-        "hold-namespace" => skep_helper_process::hold_namespace_main(path(2)),
-        "datapath" => skep_overlay_net::data_path_main(path(2)?),
-        _ => return None,
-    };
-    Some(ExitCode::from(u8::try_from(code).unwrap_or(1)))
-}
-
-fn run_daemon(mut args: skep_config::DaemonArgs, host: Option<String>) -> anyhow::Result<ExitCode> {
-    args.hosts.extend(host);
-    let only_validate = args.validate;
-    let config = skep_config::DaemonConfig::load(args)?;
-    if only_validate {
-        return output::print_line("configuration OK").map(|()| ExitCode::SUCCESS);
-    }
-    let set_log_level = daemon_log::init(&config.log_level, config.log_is_json)?;
-    // A short scheduler time slice keeps the daemon responsive while containers use all CPUs.
-    // Ignore errors, because this is only an optimization.
-    drop(skep_engine::set_short_time_slice());
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .enable_all()
-        .thread_stack_size(skep_host_files::tree::STACK_LEN)
-        .build()?;
-    skep_daemon::run(&runtime, config, &set_log_level)?;
-    Ok(ExitCode::SUCCESS)
 }
 
 fn run_client(target: &client::ConnectionArgs, command: Command) -> anyhow::Result<ExitCode> {

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use anyhow::Context as _;
 
-use super::prune::confirm;
+use crate::commands::prune::confirm;
 use crate::output::print_line;
 
 #[derive(clap::Args)]

@@ -1,0 +1,62 @@
+//! Everything that only works on a Linux host: the daemon, its helper processes, and the commands
+//! that install and remove it.
+
+mod daemon_log;
+pub(crate) mod demo;
+pub(crate) mod setup;
+pub(crate) mod uninstall;
+
+use std::ffi::{CString, OsString};
+use std::path::Path;
+use std::process::ExitCode;
+
+use crate::output;
+
+/// Runs an internal helper process of the daemon, such as a shim, if `args` name one. Called before
+/// clap parses the command line, to save memory in each helper.
+pub(crate) fn run_helper(args: &[OsString]) -> Option<ExitCode> {
+    let text = |index: usize| args.get(index).and_then(|arg| arg.to_str());
+    let path = |index: usize| args.get(index).map(Path::new);
+    let number = |index: usize| text(index).and_then(|text| text.parse::<i32>().ok());
+    // Helper processes and containers must not inherit the daemon's short scheduler time slice.
+    let is_helper = |name: &str| name.starts_with("shim") || name == "datapath" || name == "forward";
+    if text(1).is_some_and(is_helper) {
+        drop(skep_engine::reset_time_slice());
+        // Helpers are executed through a file descriptor, so their default process name is the
+        // descriptor's number.
+        let name = format!("skep-{}", text(1).unwrap_or_default());
+        drop(CString::new(name).map(|name| nix::sys::prctl::set_name(&name)));
+    }
+    let code = match text(1)? {
+        "shim" => skep_engine::shim_main(path(2)?),
+        "shim-exec" => skep_engine::exec_main(path(2)?),
+        "shim-mounts" => skep_engine::late_mounts_main(path(2)?, path(3)?, text(4)?, text(5)?),
+        "shim-watch" => skep_engine::watch_main(path(2)?, number(3)?, [number(4)?, number(5)?, number(6)?]),
+        "archive-in" => skep_engine::archive_in_main(path(2)?, path(3)?, path(4)?, text(5)?, text(6)?, text(7)?),
+        "archive-out" => skep_engine::archive_out_main(path(2)?, path(3)?, path(4)?, text(5)?),
+        "forward" => skep_local_net::forward_main(path(2)?),
+        "hold-namespace" => skep_helper_process::hold_namespace_main(path(2)),
+        "datapath" => skep_overlay_net::data_path_main(path(2)?),
+        _ => return None,
+    };
+    Some(ExitCode::from(u8::try_from(code).unwrap_or(1)))
+}
+
+pub(crate) fn run_daemon(mut args: skep_config::DaemonArgs, host: Option<String>) -> anyhow::Result<ExitCode> {
+    args.hosts.extend(host);
+    let only_validate = args.validate;
+    let config = skep_config::DaemonConfig::load(args)?;
+    if only_validate {
+        return output::print_line("configuration OK").map(|()| ExitCode::SUCCESS);
+    }
+    let set_log_level = daemon_log::init(&config.log_level, config.log_is_json)?;
+    // A short scheduler time slice keeps the daemon responsive while containers use all CPUs.
+    // Ignore errors, because this is only an optimization.
+    drop(skep_engine::set_short_time_slice());
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .enable_all()
+        .thread_stack_size(skep_host_files::tree::STACK_LEN)
+        .build()?;
+    skep_daemon::run(&runtime, config, &set_log_level)?;
+    Ok(ExitCode::SUCCESS)
+}
