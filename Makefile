@@ -81,6 +81,7 @@ dependencies: ## Check licences, duplicate versions and security advisories of d
 
 lint: format dependencies ## Check format and lints, warnings as errors
 	cargo clippy --locked --workspace --all-targets --all-features -- -D warnings
+	cargo clippy --locked --package skep --no-default-features -- -D warnings
 
 bench: ## Run the benchmarks (see docs/PERFORMANCE.md)
 	@scripts/bootstrap bench

@@ -2,7 +2,7 @@
 //! that install and remove it.
 
 mod daemon_log;
-pub(crate) mod demo;
+mod demo;
 pub(crate) mod setup;
 pub(crate) mod uninstall;
 
@@ -10,7 +10,39 @@ use std::ffi::{CString, OsString};
 use std::path::Path;
 use std::process::ExitCode;
 
-use crate::output;
+use clap::CommandFactory as _;
+
+use crate::{Cli, Command, output};
+
+/// Returns whether [`run`] implements a command.
+pub(crate) fn has_command(command: &Command) -> bool {
+    use Command::*;
+    matches!(command, Check | ClusterVersion | Daemon(_) | Demo | Setup(_) | Uninstall(_))
+}
+
+/// Runs a command for which [`has_command`] is true. `host` is the value of `--host`.
+pub(crate) fn run(command: Command, host: Option<String>) -> anyhow::Result<ExitCode> {
+    let done = match command {
+        Command::Check => return Ok(if setup::check()? { ExitCode::SUCCESS } else { ExitCode::FAILURE }),
+        Command::ClusterVersion => output::print_line(&skep_daemon::supported_version().to_string()),
+        // With `daemon`, --host is the address to listen on.
+        Command::Daemon(args) => return run_daemon(*args, host),
+        Command::Demo => demo::run(),
+        Command::Setup(args) => setup::run(&args, Cli::command()),
+        Command::Uninstall(args) => uninstall::run(args),
+        _ => unreachable!("main passes all other commands to the client"),
+    };
+    done.map(|()| ExitCode::SUCCESS)
+}
+
+/// Turns the command line `skepd …` into `skep daemon …`. Returns others unchanged.
+pub(crate) fn expand_daemon_alias(args: Vec<OsString>) -> Vec<OsString> {
+    if Path::new(&args[0]).file_name().is_some_and(|name| name == "skepd") {
+        ["skep".into(), "daemon".into()].into_iter().chain(args.into_iter().skip(1)).collect()
+    } else {
+        args
+    }
+}
 
 /// Runs an internal helper process of the daemon, such as a shim, if `args` name one. Called before
 /// clap parses the command line, to save memory in each helper.
@@ -42,7 +74,7 @@ pub(crate) fn run_helper(args: &[OsString]) -> Option<ExitCode> {
     Some(ExitCode::from(u8::try_from(code).unwrap_or(1)))
 }
 
-pub(crate) fn run_daemon(mut args: skep_config::DaemonArgs, host: Option<String>) -> anyhow::Result<ExitCode> {
+fn run_daemon(mut args: skep_config::DaemonArgs, host: Option<String>) -> anyhow::Result<ExitCode> {
     args.hosts.extend(host);
     let only_validate = args.validate;
     let config = skep_config::DaemonConfig::load(args)?;

@@ -1,4 +1,7 @@
 //! The `skep` binary: the command-line client, the daemon, and the daemon's helper processes.
+//!
+//! Without the feature `daemon`, it only contains the client, which must not use APIs that only Linux
+//! has.
 
 mod client;
 mod commands;
@@ -7,6 +10,7 @@ mod context;
 mod converge;
 mod credentials;
 mod endpoint;
+#[cfg(feature = "daemon")]
 mod host;
 mod output;
 mod pipes;
@@ -47,8 +51,10 @@ struct Cli {
 #[derive(clap::Subcommand)]
 enum Command {
     /// Check whether this host can run Skep
+    #[cfg(feature = "daemon")]
     Check,
     /// Install Skep on this host and start the daemon
+    #[cfg(feature = "daemon")]
     Setup(host::setup::SetupArgs),
     /// Create a cluster with this host as its first node ('swarm init' with fewer options)
     Init(commands::init::InitArgs),
@@ -59,9 +65,11 @@ enum Command {
     /// Upgrade all nodes to this version of Skep, one node at a time
     Upgrade(commands::upgrade::UpgradeArgs),
     /// Run a temporary demo cluster of three hosts on this machine
+    #[cfg(feature = "daemon")]
     Demo,
     /// Run the daemon
     // The last occurrence of an option wins, so that scripts can append their own options.
+    #[cfg(feature = "daemon")]
     Daemon(Box<skep_config::DaemonArgs>),
     /// Manage the swarm
     #[command(subcommand)]
@@ -148,6 +156,7 @@ enum Command {
     /// Check this host against the CIS Docker Benchmark
     Audit(commands::audit::AuditArgs),
     /// Remove Skep from this host, keeping its data
+    #[cfg(feature = "daemon")]
     Uninstall(host::uninstall::UninstallArgs),
     /// Display system-wide information
     Info(output::FormatArg),
@@ -160,6 +169,7 @@ enum Command {
     },
     /// Print the highest cluster version that this binary supports
     #[command(hide = true)]
+    #[cfg(feature = "daemon")]
     ClusterVersion,
     #[command(external_subcommand)]
     Plugin(Vec<OsString>),
@@ -168,24 +178,20 @@ enum Command {
 impl Command {
     /// Returns whether the command works on the client's host, and not only through the daemon.
     fn uses_this_host(&self) -> bool {
-        use Command::*;
-        matches!(
-            self,
-            Audit(_) | Check | ClusterVersion | Daemon(_) | Demo | Plugin(_) | Setup(_) | Uninstall(_) | Upgrade(_)
-        )
+        #[cfg(feature = "daemon")]
+        if host::has_command(self) {
+            return true;
+        }
+        matches!(self, Self::Audit(_) | Self::Plugin(_) | Self::Upgrade(_))
     }
 }
 
 fn main() -> ExitCode {
     let args: Vec<OsString> = std::env::args_os().collect();
-    if let Some(code) = host::run_helper(&args) {
-        return code;
-    }
-    let invoked_as_daemon = Path::new(&args[0]).file_name().is_some_and(|name| name == "skepd");
-    let args = if invoked_as_daemon {
-        ["skep".into(), "daemon".into()].into_iter().chain(args.into_iter().skip(1)).collect()
-    } else {
-        args
+    #[cfg(feature = "daemon")]
+    let args = match host::run_helper(&args) {
+        Some(code) => return code,
+        None => host::expand_daemon_alias(args),
     };
     let mut command = Cli::command();
     if Path::new(&args[0]).file_name().is_some_and(|name| name == "docker") {
@@ -200,22 +206,13 @@ fn main() -> ExitCode {
         command if cli.target.node.is_some() && command.uses_this_host() => {
             Err(anyhow::anyhow!("this command cannot be used with --node: run it on that host"))
         }
-        Command::ClusterVersion => {
-            output::print_line(&skep_daemon::supported_version().to_string()).map(|()| ExitCode::SUCCESS)
-        }
-        // With `daemon`, --host is the address to listen on.
-        Command::Daemon(args) => host::run_daemon(*args, cli.target.host),
+        #[cfg(feature = "daemon")]
+        command if host::has_command(&command) => host::run(command, cli.target.host),
         Command::Context(command) => cli
             .target
             .context()
             .and_then(|current| commands::context::run(command, &current))
             .map(|()| ExitCode::SUCCESS),
-        Command::Check => {
-            host::setup::check().map(|can_run| if can_run { ExitCode::SUCCESS } else { ExitCode::FAILURE })
-        }
-        Command::Setup(args) => host::setup::run(&args, Cli::command()).map(|()| ExitCode::SUCCESS),
-        Command::Demo => host::demo::run().map(|()| ExitCode::SUCCESS),
-        Command::Uninstall(args) => host::uninstall::run(args).map(|()| ExitCode::SUCCESS),
         Command::Plugin(command) => commands::plugin::run(&cli.target, &command, &args),
         command => run_client(&cli.target, command),
     };
@@ -268,16 +265,14 @@ async fn dispatch(client: &client::Client, command: Command) -> anyhow::Result<E
         // Container commands return early to pass on the container's exit code.
         Command::ContainerShorthand(command) => return container::run(client, command).await,
         Command::Container(command) => return container::run_group(client, command).await,
-        Command::Daemon(_)
-        | Command::Check
+        Command::Context(_) | Command::Plugin(_) => unreachable!("main runs these commands without a client"),
+        #[cfg(feature = "daemon")]
+        Command::Check
         | Command::ClusterVersion
-        | Command::Setup(_)
-        | Command::Context(_)
+        | Command::Daemon(_)
         | Command::Demo
-        | Command::Uninstall(_)
-        | Command::Plugin(_) => {
-            unreachable!("main runs these commands without a client")
-        }
+        | Command::Setup(_)
+        | Command::Uninstall(_) => unreachable!("main runs these commands without a client"),
         Command::Init(args) => commands::init::init(client, args).await,
         Command::Join(args) => commands::init::join(client, args).await,
         Command::Status => commands::status::run(client).await,

@@ -1,6 +1,8 @@
 //! Runs commands as root, either locally or on a remote host through the user's `ssh` client.
 
 use std::fs::{DirBuilder, File};
+use std::io::{self, Write as _};
+use std::os::fd::OwnedFd;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
@@ -118,6 +120,13 @@ impl RootShell {
         ensure!(output.status.success(), "{reason}");
         Ok(printable(&output.stdout))
     }
+}
+
+/// Returns standard input for [`RootShell::run`] that contains one short line, such as a token.
+pub(crate) fn line_as_input(line: &str) -> io::Result<File> {
+    let (input, mut sender) = io::pipe()?;
+    writeln!(sender, "{line}")?;
+    Ok(File::from(OwnedFd::from(input)))
 }
 
 /// Removes control characters from the output of a host, because they could control the user's

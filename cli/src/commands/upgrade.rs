@@ -1,9 +1,6 @@
 //! `skep upgrade`: replaces the `skep` binary on all nodes, one node at a time.
 
 use std::collections::BTreeSet;
-use std::fs::File;
-use std::io::Write as _;
-use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -17,7 +14,7 @@ use skep_model::ClusterVersion;
 use super::node::install::{SkepBinary, install};
 use crate::client::Client;
 use crate::output::print_line;
-use crate::remote::RootShell;
+use crate::remote::{RootShell, line_as_input};
 
 /// Time within which a node and its services must be healthy after an upgrade.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(120);
@@ -51,6 +48,8 @@ pub(crate) struct UpgradeArgs {
 
 /// Upgrades workers first, then managers, and the leader last. Stops at the first failure.
 pub(crate) async fn run(client: &Client, args: UpgradeArgs) -> anyhow::Result<()> {
+    // Even with --program, this host must be a node, and must be able to run the new binary.
+    ensure!(cfg!(feature = "daemon"), "this skep binary only contains the client: run 'skep upgrade' on a manager");
     let local_info: Info = client.get("/info").await?;
     ensure!(local_info.swarm.control_available, "this host is not a manager: run the command on a manager");
     let mut nodes: Vec<Node> = client.get("/nodes").await?;
@@ -154,10 +153,7 @@ fn nodes_to_roll_back(targets: Vec<(&Node, RootShell)>) -> anyhow::Result<Vec<(&
 /// Unlocks a manager after its restart, if autolock has locked it.
 fn unlock(shell: &RootShell, key: &str) -> anyhow::Result<()> {
     // Send the key through standard input, because other users can see command lines.
-    let (input, mut sender) = std::io::pipe()?;
-    writeln!(sender, "{key}")?;
-    drop(sender);
-    let input = File::from(OwnedFd::from(input));
+    let input = line_as_input(key)?;
     shell.run("skep info | grep -q 'Swarm: locked' || exit 0; skep swarm unlock", Some(input)).map(drop)
 }
 

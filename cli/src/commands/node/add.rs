@@ -1,12 +1,9 @@
 //! `skep node add`: installs Skep on another host and makes it a node of this cluster.
 
-use std::fs::File;
-use std::io::{Seek as _, Write as _};
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, ensure};
-use nix::sys::memfd::{MFdFlags, memfd_create};
 use skep_api_types::node::Node;
 use skep_api_types::swarm::Swarm;
 use skep_api_types::system::Info;
@@ -16,7 +13,7 @@ use super::install::{SkepBinary, install};
 use super::roles;
 use crate::client::Client;
 use crate::output::print_line;
-use crate::remote::RootShell;
+use crate::remote::{RootShell, line_as_input};
 
 /// Maximum difference between the clocks of two hosts. A host whose clock is behind would reject
 /// new certificates as not yet valid.
@@ -51,6 +48,10 @@ pub(crate) struct NodeAddArgs {
 /// Adds a host to the cluster. All steps are idempotent, so the command can be rerun after a
 /// failure.
 pub(super) async fn run(client: &Client, args: NodeAddArgs) -> anyhow::Result<()> {
+    ensure!(
+        cfg!(feature = "daemon") || args.program.is_some(),
+        "this skep binary only contains the client: specify a binary with the daemon with --program FILE"
+    );
     let local: Info = client.get("/info").await?;
     ensure!(local.swarm.control_available, "this host is not a manager of a cluster: run 'skep init' first");
     let host = &args.host;
@@ -151,9 +152,7 @@ async fn join(client: &Client, shell: &RootShell, local: &Info, advertise_addr: 
     let Swarm { join_tokens, .. } = client.get("/swarm").await?;
     let token = join_tokens.unwrap_or_default().worker;
     // Other users of the host can see command lines, so the token is sent as standard input.
-    let mut input = File::from(memfd_create(c"token", MFdFlags::MFD_CLOEXEC)?);
-    writeln!(input, "{token}")?;
-    input.rewind()?;
+    let input = line_as_input(&token)?;
     let mut script = format!("skep join - {}", shlex::try_quote(&manager)?);
     if let Some(addr) = advertise_addr {
         script = format!("{script} --advertise-addr {}", shlex::try_quote(addr)?);
