@@ -41,7 +41,7 @@ use skep_api_types::task::Task;
 use skep_api_types::volume::VolumeList;
 
 use self::deploy::DeployOptions;
-use self::files::ComposeSources;
+use self::files::{ComposeSources, MergedComposeFiles};
 use self::images::ResolveImagePolicy;
 use self::project::ComposeProject;
 use self::scope::{ComposeConversionSettings, DefaultRestartCondition, NAMESPACE_LABEL};
@@ -161,7 +161,7 @@ pub(crate) async fn run(client: &Client, command: StackCommand) -> anyhow::Resul
         }
         StackCommand::Config { files, skip_interpolation } => {
             let sources = ComposeSources::open(&files.compose_file, &files.project.env_file)?;
-            print_line(&sources.load(!skip_interpolation)?.to_yaml()?)
+            print_line(&load_files(&sources, !skip_interpolation)?.to_yaml()?)
         }
     }
 }
@@ -174,6 +174,15 @@ impl ComposeProjectArgs {
             _ => self.profile.clone(),
         }
     }
+}
+
+/// Reads and merges Compose files, and warns about variables that are not set.
+pub(super) fn load_files(sources: &ComposeSources, interpolates: bool) -> anyhow::Result<MergedComposeFiles> {
+    let loaded = sources.load(interpolates)?;
+    for name in &loaded.unset_variables {
+        eprintln!("variable {name} is not set: using an empty string");
+    }
+    Ok(loaded)
 }
 
 /// Returns the number of nodes in the cluster.
@@ -189,7 +198,7 @@ async fn deploy_stack(client: &Client, args: DeployArgs) -> anyhow::Result<()> {
         default_restart: DefaultRestartCondition::Always,
         profiles: args.files.project.profiles(&sources),
     };
-    let mut project = ComposeProject::read(stack, &sources, &settings, &sources.load(true)?)?;
+    let mut project = ComposeProject::read(stack, &sources, &settings, &load_files(&sources, true)?)?;
     project.use_existing_images()?;
     let is_only_node = client.socket().is_some() && count_nodes(client).await? == 1;
     project.distribute_files(&BindMountContext { is_only_node, ..BindMountContext::default() })?;

@@ -16,6 +16,7 @@ use tokio::io::AsyncWriteExt as _;
 use super::prune::PruneSystemArgs;
 use super::service::{LogPrefixArgs, without_digest};
 use super::stack::files::ComposeSources;
+use super::stack::load_files;
 use super::stats::bytes;
 use crate::client::{Client, escape, is_not_found};
 use crate::commands::logs::{LogOptions, print_frames, to_timestamp};
@@ -113,7 +114,7 @@ pub(super) async fn find_service(client: &Client, name: &str) -> Result<Option<S
     let names: Vec<&str> = services.iter().map(|service| service.spec.name.as_str()).collect();
     select_service(&names, name, || {
         let sources = ComposeSources::open(&[], &[]).ok()?;
-        sources.project_name(None, sources.load(true).ok().as_ref()).ok()
+        sources.project_name(None, load_files(&sources, true).ok().as_ref()).ok()
     })
 }
 

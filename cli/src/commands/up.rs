@@ -24,7 +24,7 @@ use super::stack::project::ComposeProject;
 use super::stack::scope::{ComposeConversionSettings, DefaultRestartCondition};
 use super::stack::service::PullPolicy;
 use super::stack::small_files::BindMountContext;
-use super::stack::{ComposeProjectArgs, check_name, label, preflight, remove};
+use super::stack::{ComposeProjectArgs, check_name, label, load_files, preflight, remove};
 use crate::client::Client;
 use crate::commands::stack::services;
 use crate::converge::WaitArgs;
@@ -48,7 +48,7 @@ pub(crate) struct UpArgs {
     build: bool,
     /// When to pull images [default: each service's pull_policy, or missing]
     #[arg(long, value_name = "WHEN")]
-    pull: Option<PullPolicy>,
+    pull: Option<PullArg>,
     /// Send your registry credentials to the nodes that run the services. Only nodes with another
     /// CPU architecture need them: the others fetch the images from this node
     #[arg(long)]
@@ -61,6 +61,24 @@ pub(crate) struct UpArgs {
     watch: bool,
     #[command(flatten)]
     wait: WaitArgs,
+}
+
+/// The pull policies that `--pull` accepts.
+#[derive(Clone, Copy, clap::ValueEnum)]
+enum PullArg {
+    Always,
+    Missing,
+    Never,
+}
+
+impl From<PullArg> for PullPolicy {
+    fn from(arg: PullArg) -> Self {
+        match arg {
+            PullArg::Always => Self::Always,
+            PullArg::Missing => Self::Missing,
+            PullArg::Never => Self::Never,
+        }
+    }
 }
 
 #[derive(clap::Args)]
@@ -97,7 +115,7 @@ struct WatchedProject {
 impl ProjectSelectionArgs {
     fn read(&self) -> anyhow::Result<WatchedProject> {
         let sources = ComposeSources::open(&self.file, &self.project.env_file)?;
-        let loaded = sources.load(true)?;
+        let loaded = load_files(&sources, true)?;
         let name = sources.project_name(self.project_name.clone(), Some(&loaded))?;
         check_name(&name)?;
         let settings = ComposeConversionSettings {
@@ -211,7 +229,8 @@ async fn run(
 fn apply_pull_policy(project: &mut ComposeProject, args: &UpArgs) {
     for service in &mut project.services {
         let is_built = service.build.is_some() && (args.build || service.pull_policy == PullPolicy::Build);
-        service.pull_policy = if is_built { PullPolicy::Build } else { args.pull.unwrap_or(service.pull_policy) };
+        service.pull_policy =
+            if is_built { PullPolicy::Build } else { args.pull.map_or(service.pull_policy, Into::into) };
     }
 }
 

@@ -31,6 +31,8 @@ pub(in crate::commands) struct MergedComposeFiles {
     pub(super) content: YamlNode,
     /// All files that were read.
     pub(in crate::commands) files: Vec<PathBuf>,
+    /// The variables that were replaced with an empty string, because they are not set.
+    pub(in crate::commands) unset_variables: Vec<String>,
 }
 
 impl MergedComposeFiles {
@@ -119,10 +121,7 @@ impl ComposeSources {
         let mut reader =
             ComposeReader { environment, interpolates, unset: Vec::new(), files: Vec::new(), including: Vec::new() };
         let content = reader.read_all(&self.files, &self.dir)?;
-        for name in reader.unset {
-            eprintln!("variable {name} is not set: using an empty string");
-        }
-        Ok(MergedComposeFiles { content, files: reader.files })
+        Ok(MergedComposeFiles { content, files: reader.files, unset_variables: reader.unset })
     }
 }
 

@@ -45,9 +45,12 @@ fn check_networks(content: YamlNode) {
         default_restart: DefaultRestartCondition::OnFailure,
         profiles: vec!["*".to_owned()],
     };
-    let Ok(project) =
-        ComposeProject::read("stack", &sources, &settings, &MergedComposeFiles { content, files: Vec::new() })
-    else {
+    let Ok(project) = ComposeProject::read(
+        "stack",
+        &sources,
+        &settings,
+        &MergedComposeFiles { content, files: Vec::new(), unset_variables: Vec::new() },
+    ) else {
         return;
     };
     for name in project.services.iter().flat_map(super::service::ComposeService::networks) {

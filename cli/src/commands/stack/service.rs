@@ -75,16 +75,14 @@ pub(in crate::commands) struct ComposeService {
 }
 
 /// The Compose `pull_policy`, which decides when an image is pulled or built.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(in crate::commands) enum PullPolicy {
     /// The service has no `pull_policy`, so the command's default applies.
     #[default]
-    #[value(skip)]
     Unset,
     Always,
     Missing,
     Never,
-    #[value(skip)]
     Build,
 }
 
