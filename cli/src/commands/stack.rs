@@ -1,31 +1,8 @@
 //! `skep stack …`: manages the services, networks, secrets and configs of a Compose file as a unit.
 
-pub(super) mod builds;
-mod cluster_volume;
-mod container;
-mod dependencies;
 pub(super) mod deploy;
-mod document;
-mod environment;
-pub(super) mod files;
-#[cfg(test)]
-mod fuzz;
 pub(super) mod images;
-mod interpolation;
-mod merge;
-mod mounts;
-mod networks;
 pub(super) mod payloads;
-mod ports;
-pub(super) mod preflight;
-pub(super) mod project;
-mod scheduling;
-pub(super) mod scope;
-pub(super) mod service;
-pub(super) mod small_files;
-mod start_order;
-#[cfg(test)]
-mod tests;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -39,13 +16,13 @@ use skep_api_types::payload::Payload;
 use skep_api_types::service::Service;
 use skep_api_types::task::Task;
 use skep_api_types::volume::VolumeList;
+use skep_compose::files::{ComposeSources, MergedComposeFiles};
+use skep_compose::project::ComposeProject;
+use skep_compose::scope::{ComposeConversionSettings, DefaultRestartCondition, NAMESPACE_LABEL};
+use skep_compose::small_files::BindMountContext;
 
 use self::deploy::DeployOptions;
-use self::files::{ComposeSources, MergedComposeFiles};
 use self::images::ResolveImagePolicy;
-use self::project::ComposeProject;
-use self::scope::{ComposeConversionSettings, DefaultRestartCondition, NAMESPACE_LABEL};
-use self::small_files::BindMountContext;
 use super::service as services;
 use super::service::{TaskListArgs, print_tasks};
 use crate::client::{Client, is_not_found};
@@ -348,4 +325,18 @@ async fn wait_until_removed(client: &Client, stack: &str, tasks: &[Task]) -> any
 /// Returns the services of a stack.
 pub(in crate::commands) async fn services(client: &Client, stack: &str) -> anyhow::Result<Vec<Service>> {
     list_stack_objects(client, "services", stack).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn label_filter_is_combined_with_the_stack_label() {
+        use clap::{Args as _, FromArgMatches as _};
+        let matches =
+            ListArgs::augment_args(clap::Command::new("ps")).get_matches_from(["ps", "--filter", "label=tier"]);
+        let query = stack_filters(&ListArgs::from_arg_matches(&matches).unwrap(), "shop").unwrap().query();
+        assert!(query.contains("tier") && query.contains("shop"), "{query}");
+    }
 }

@@ -11,11 +11,11 @@ use skep_api_types::service::Service;
 use skep_api_types::system::{AuthConfig, AuthResponse};
 use skep_api_types::usage::DiskUsageLists;
 use skep_api_types::volume::Volume;
+use skep_compose::files::ComposeSources;
 use tokio::io::AsyncWriteExt as _;
 
 use super::prune::PruneSystemArgs;
 use super::service::{LogPrefixArgs, without_digest};
-use super::stack::files::ComposeSources;
 use super::stack::load_files;
 use super::stats::bytes;
 use crate::client::{Client, escape, is_not_found};

@@ -1,14 +1,13 @@
 //! Parsers for option values that several commands share.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 
 use anyhow::Context as _;
-use serde::de::value::{Error, StrDeserializer};
-use serde::de::{DeserializeOwned, IntoDeserializer as _};
 use skep_api_types::container::{EndpointIpamConfig, EndpointSettings};
 use skep_model::container::{BindOptions, HealthConfig, ImageOptions, Mount, TmpfsOptions, VolumeOptions};
 use skep_model::units::{ByteSize, Nanos};
+
+pub(crate) use skep_compose::values::{duration, file_lines, parse_enum, size, words};
 
 /// Converts KEY=VALUE pairs to a map. A key without a value maps to an empty string.
 pub(crate) fn to_map(pairs: &[String]) -> BTreeMap<String, String> {
@@ -20,13 +19,6 @@ fn key_and_value(pair: &str) -> (String, String) {
     (key.to_owned(), value.to_owned())
 }
 
-/// Parses an enum value by its Engine API name, such as `start-first`. `setting` is used in the
-/// error message.
-pub(crate) fn parse_enum<T: DeserializeOwned>(setting: &str, name: &str) -> anyhow::Result<T> {
-    let deserializer: StrDeserializer<'_, Error> = name.into_deserializer();
-    T::deserialize(deserializer).map_err(|error| anyhow::anyhow!("invalid {setting} {name:?}: {error}"))
-}
-
 /// Replaces a setting if a value for it is given.
 pub(crate) fn replace<T>(setting: &mut T, given: Option<T>) {
     if let Some(given) = given {
@@ -34,47 +26,9 @@ pub(crate) fn replace<T>(setting: &mut T, given: Option<T>) {
     }
 }
 
-/// Parses a duration such as `1h30m`, `500ms` or `10s`, and returns it in nanoseconds.
-pub(crate) fn duration(text: &str) -> anyhow::Result<i64> {
-    let invalid = || anyhow::anyhow!("invalid duration {text:?}: use a value such as 500ms, 10s, 5m or 1h30m");
-    if text == "0" {
-        return Ok(0);
-    }
-    let mut total = 0f64;
-    let mut rest = text;
-    while !rest.is_empty() {
-        let digits = rest.find(|c: char| !c.is_ascii_digit() && c != '.').ok_or_else(invalid)?;
-        let number: f64 = rest[..digits].parse().map_err(|_| invalid())?;
-        let unit_len = rest[digits..].find(|c: char| c.is_ascii_digit()).unwrap_or(rest.len() - digits);
-        let unit = match &rest[digits..digits + unit_len] {
-            "ns" => 1.0,
-            "us" => 1e3,
-            "ms" => 1e6,
-            "s" => 1e9,
-            "m" => 60e9,
-            "h" => 3600e9,
-            _ => return Err(invalid()),
-        };
-        total += number * unit;
-        rest = &rest[digits + unit_len..];
-    }
-    if text.is_empty() {
-        return Err(invalid());
-    }
-    #[expect(clippy::cast_possible_truncation, reason = "i64 nanoseconds are enough for 292 years")]
-    Ok(total.round() as i64)
-}
-
 /// Parses an optional duration.
 pub(crate) fn nanos(text: Option<&String>) -> anyhow::Result<Option<Nanos>> {
     text.map(|text| duration(text).map(Nanos)).transpose()
-}
-
-/// Parses a size such as `512m`, and returns it in bytes.
-pub(crate) fn size(text: &str) -> anyhow::Result<i64> {
-    skep_model::units::parse_limit(text)
-        .and_then(|bytes| i64::try_from(bytes).ok())
-        .with_context(|| format!("invalid size {text:?}: use a value such as 512m or 2g, or a number of bytes"))
 }
 
 /// Parses an optional size in bytes. `-1` means unlimited.
@@ -85,11 +39,6 @@ pub(crate) fn size_or_unlimited(text: Option<&String>) -> anyhow::Result<Option<
 /// Parses a size, or returns 0 if there is none.
 pub(crate) fn optional_size(text: Option<&str>) -> anyhow::Result<i64> {
     text.map_or(Ok(0), size)
-}
-
-/// Splits a command line as a shell does.
-pub(crate) fn words(text: &str) -> anyhow::Result<Vec<String>> {
-    shlex::split(text).with_context(|| format!("missing closing quote in {text:?}"))
 }
 
 /// Returns environment variables as `NAME=VALUE`. A bare `NAME` takes its value from the client's
@@ -107,17 +56,6 @@ pub(crate) fn environment(given: &[String]) -> Vec<String> {
 /// Returns the name of an environment variable in the form `NAME=VALUE`.
 pub(crate) fn name_of(variable: &str) -> &str {
     variable.split('=').next().unwrap_or(variable)
-}
-
-/// Reads files with one variable or label per line, without comments and empty lines.
-pub(crate) fn file_lines(files: &[PathBuf]) -> anyhow::Result<Vec<String>> {
-    let mut all = Vec::new();
-    for file in files {
-        let text = std::fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?;
-        let lines = text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
-        all.extend(lines.map(str::to_owned));
-    }
-    Ok(all)
 }
 
 /// Parses `key=value,key=value`. A key without a value is set to "true".
@@ -293,16 +231,6 @@ pub(crate) fn parse_network(text: &str) -> anyhow::Result<(String, EndpointSetti
 mod tests {
     use super::*;
 
-    #[test]
-    fn durations_are_parsed_as_in_go() {
-        for (text, want) in [("0", 0), ("500ms", 500_000_000), ("1h30m", 5_400_000_000_000), ("1.5s", 1_500_000_000)] {
-            assert_eq!(duration(text).unwrap(), want, "{text}");
-        }
-        for text in ["", "5", "x", "5 s", "-1s"] {
-            assert!(duration(text).is_err(), "{text}");
-        }
-    }
-
     #[track_caller]
     fn check_mount(text: &str, want: &str) {
         let got = mount(text).map_or_else(|error| format!("{error:#}"), |mount| serde_json::to_string(&mount).unwrap());
@@ -318,14 +246,6 @@ mod tests {
         check_mount("type=volume", "target is missing");
         check_mount("dst=/b,colour=red", "unknown option");
         check_mount("type=disk,dst=/b", "unknown variant `disk`, expected one of `bind`, `volume`");
-    }
-
-    #[test]
-    fn sizes_and_command_lines_are_parsed_or_rejected() {
-        assert_eq!(size("64m").unwrap(), 64 << 20);
-        assert!(size("much").is_err());
-        assert_eq!(words("sh -c 'a b'").unwrap(), ["sh", "-c", "a b"]);
-        assert!(words("sh -c 'a").is_err());
     }
 
     #[test]

@@ -6,12 +6,12 @@
 use anyhow::Context as _;
 use skep_api_types::image::{Image, LocalImageUse};
 use skep_api_types::service::Service as StoredService;
+use skep_compose::project::ComposeProject;
+use skep_compose::service::{ComposeService, IMAGE_LABEL, PullPolicy};
 use skep_image_spec::name::{familiar, is_builtin, name_with_digest};
 use skep_model::container::Mount;
 use skep_model::service::DependencyCondition;
 
-use super::project::ComposeProject;
-use super::service::{ComposeService, IMAGE_LABEL, PullPolicy};
 use super::services;
 use crate::client::Client;
 use crate::commands::image::{pull_for_run, with_default_tag};

@@ -7,9 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use skep_api_types::CreatedObject;
 use skep_api_types::payload::{Payload, PayloadSpec};
+use skep_compose::project::StackObject;
+use skep_compose::small_files::FILE_LABEL;
 
-use super::project::StackObject;
-use super::small_files::FILE_LABEL;
 use super::{list_stack_objects, services};
 use crate::client::{Client, escape, is_bad_request};
 use crate::output::print_line;

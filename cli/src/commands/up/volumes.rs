@@ -5,12 +5,12 @@ use std::time::{Duration, Instant};
 
 use skep_api_types::system::Info;
 use skep_api_types::volume::{Volume, VolumeList};
+use skep_compose::project::ComposeProject;
+use skep_compose::scope::NAMESPACE_LABEL;
+use skep_compose::service::ComposeService;
 use skep_model::container::MountKind;
 
 use crate::client::{Client, escape};
-use crate::commands::stack::project::ComposeProject;
-use crate::commands::stack::scope::NAMESPACE_LABEL;
-use crate::commands::stack::service::ComposeService;
 use crate::commands::stack::services;
 use crate::output::print_line;
 

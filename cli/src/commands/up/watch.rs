@@ -6,11 +6,10 @@ use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use skep_compose::files::MergedComposeFiles;
+use skep_compose::project::ComposeProject;
 use skep_dockerfile::ignore::read_patterns;
 use skep_model::container::MountKind;
-
-use crate::commands::stack::files::MergedComposeFiles;
-use crate::commands::stack::project::ComposeProject;
 
 /// Interval for polling the files. A change is reported once the files have been stable for one
 /// interval.

@@ -5,22 +5,22 @@ use std::path::Path;
 
 use anyhow::Context as _;
 
-use super::interpolation::{VariableLookup, expand};
+use crate::interpolation::{VariableLookup, expand};
 
 /// The variables for interpolating Compose files. The client's environment overrides `.env` files.
 #[derive(Clone, Debug, Default)]
-pub(in crate::commands) struct ComposeEnvironment {
+pub struct ComposeEnvironment {
     from_files: BTreeMap<String, String>,
 }
 
 impl ComposeEnvironment {
     /// Returns the value of a variable, if it is set.
-    pub(in crate::commands) fn get(&self, name: &str) -> Option<String> {
+    pub fn get(&self, name: &str) -> Option<String> {
         std::env::var(name).ok().or_else(|| self.from_files.get(name).cloned())
     }
 
     /// Adds the variables of an env file, without overwriting variables that are already set.
-    pub(super) fn add_file(&mut self, path: &Path) -> anyhow::Result<()> {
+    pub(crate) fn add_file(&mut self, path: &Path) -> anyhow::Result<()> {
         for (name, value) in read_file(path, &|name| self.get(name))? {
             if let Some(value) = value {
                 self.from_files.entry(name).or_insert(value);
@@ -31,10 +31,10 @@ impl ComposeEnvironment {
 }
 
 /// A variable's name and value. The value is `None` if the env file contains only the name.
-pub(super) type EnvFileEntry = (String, Option<String>);
+pub(crate) type EnvFileEntry = (String, Option<String>);
 
 /// Reads a file with one variable per line.
-pub(super) fn read_file(path: &Path, lookup: VariableLookup<'_>) -> anyhow::Result<Vec<EnvFileEntry>> {
+pub(crate) fn read_file(path: &Path, lookup: VariableLookup<'_>) -> anyhow::Result<Vec<EnvFileEntry>> {
     let text = std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
     parse(&text, lookup).map_err(|reason| anyhow::anyhow!("cannot parse {}: {reason}", path.display()))
 }

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 
 use skep_model::task::{ADDRESS_OPTION, NetworkAttachmentConfig};
 
-use super::document::{YamlField, YamlMapReader, YamlValue};
-use super::scope::{ComposeContext, DEFAULT_NETWORK, PREDEFINED_NETWORKS};
+use crate::document::{YamlField, YamlMapReader, YamlValue};
+use crate::scope::{ComposeContext, DEFAULT_NETWORK, PREDEFINED_NETWORKS};
 
 /// A `network_mode` that a service uses instead of overlay networks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum NetworkMode {
+pub(crate) enum NetworkMode {
     /// The network stack of the node.
     Host,
     /// A network stack that only has the loopback interface.
@@ -17,7 +17,7 @@ pub(super) enum NetworkMode {
 }
 
 /// Reads `network_mode`. Returns `None` if the service uses the networks of the cluster.
-pub(super) fn mode(keys: &mut YamlMapReader<'_>) -> anyhow::Result<Option<NetworkMode>> {
+pub(crate) fn mode(keys: &mut YamlMapReader<'_>) -> anyhow::Result<Option<NetworkMode>> {
     let Some(field) = keys.take("network_mode") else { return Ok(None) };
     match field.text()?.as_str() {
         "host" => Ok(Some(NetworkMode::Host)),
@@ -31,7 +31,7 @@ pub(super) fn mode(keys: &mut YamlMapReader<'_>) -> anyhow::Result<Option<Networ
 }
 
 /// Returns the networks of a service, sorted by name.
-pub(super) fn attachments(
+pub(crate) fn attachments(
     scope: &ComposeContext<'_>,
     service: &str,
     keys: &mut YamlMapReader<'_>,

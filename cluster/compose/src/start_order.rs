@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use skep_model::service::Dependency;
 
-use super::dependencies::ServiceDependency;
-use super::scope::ComposeContext;
-use super::service::ComposeService;
+use crate::dependencies::ServiceDependency;
+use crate::scope::ComposeContext;
+use crate::service::ComposeService;
 
 /// Validates the dependencies of all services, adds them to the service specs, and sorts the
 /// services so that each comes after its dependencies.
-pub(super) fn resolve(
+pub(crate) fn resolve(
     scope: &ComposeContext<'_>,
     services: &mut Vec<ComposeService>,
     disabled: &BTreeMap<String, Vec<String>>,

@@ -2,14 +2,14 @@
 
 use serde_json::Value;
 
-use super::document::{YamlNode, YamlValue};
+use crate::document::{YamlNode, YamlValue};
 
 /// Returns the value of a variable, if it is set.
-pub(super) type VariableLookup<'a> = &'a dyn Fn(&str) -> Option<String>;
+pub(crate) type VariableLookup<'a> = &'a dyn Fn(&str) -> Option<String>;
 
 /// Replaces all variables in the values below `node`. Unset variables become empty strings, and
 /// their names are added to `unset`.
-pub(super) fn interpolate(
+pub(crate) fn interpolate(
     node: &mut YamlNode,
     path: &str,
     lookup: VariableLookup<'_>,
@@ -32,7 +32,7 @@ pub(super) fn interpolate(
     Ok(())
 }
 
-pub(super) fn expand(text: &str, lookup: VariableLookup<'_>, unset: &mut Vec<String>) -> Result<String, String> {
+pub(crate) fn expand(text: &str, lookup: VariableLookup<'_>, unset: &mut Vec<String>) -> Result<String, String> {
     let mut expanded = String::new();
     let mut rest = text;
     while let Some((before, after)) = rest.split_once('$') {

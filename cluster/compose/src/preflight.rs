@@ -6,12 +6,12 @@ use skep_api_types::node::Node;
 use skep_api_types::service::Service;
 use skep_model::ServiceMode;
 
-use super::project::ComposeProject;
-use super::scope::NAMESPACE_LABEL;
+use crate::project::ComposeProject;
+use crate::scope::NAMESPACE_LABEL;
 
 /// Returns an error if a service publishes a port that another service still uses at that point of
 /// the deployment. If `prune` is set, ignores the services that the deployment removes.
-pub(super) fn check_ports(project: &ComposeProject, existing: &[Service], prune: bool) -> anyhow::Result<()> {
+pub fn check_ports(project: &ComposeProject, existing: &[Service], prune: bool) -> anyhow::Result<()> {
     for other in existing {
         let owner = &other.spec.name;
         let is_in_stack = other.spec.labels.get(NAMESPACE_LABEL) == Some(&project.name);
@@ -44,7 +44,7 @@ pub(super) fn check_ports(project: &ComposeProject, existing: &[Service], prune:
 
 /// Returns an error if a service requires a platform that no node has, because its tasks would stay
 /// pending forever.
-pub(in crate::commands) fn check_platforms(project: &ComposeProject, nodes: &[Node]) -> anyhow::Result<()> {
+pub fn check_platforms(project: &ComposeProject, nodes: &[Node]) -> anyhow::Result<()> {
     for service in &project.services {
         // These services converge even if no task runs.
         if matches!(service.spec.mode, ServiceMode::Global | ServiceMode::Replicated { replicas: 0 }) {

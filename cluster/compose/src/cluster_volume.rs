@@ -7,11 +7,11 @@ use skep_model::volume::{
     AccessMode, BlockAccess, CapacityRange, ClusterVolumeSpec, MountAccess, TopologyRequirement, VolumeSecret,
 };
 
-use super::document::{YamlField, YamlMapReader};
-use crate::commands::values::{parse_enum, size};
+use crate::document::{YamlField, YamlMapReader};
+use crate::values::{parse_enum, size};
 
 /// Converts `x-cluster-spec`. `secrets` maps the secrets of the file to their names in the swarm.
-pub(super) fn read(field: &YamlField<'_>, secrets: &BTreeMap<String, String>) -> anyhow::Result<ClusterVolumeSpec> {
+pub(crate) fn read(field: &YamlField<'_>, secrets: &BTreeMap<String, String>) -> anyhow::Result<ClusterVolumeSpec> {
     let mut keys = field.keys()?;
     let mode = keys.take("access_mode");
     let mode = mode

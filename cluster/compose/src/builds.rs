@@ -2,23 +2,23 @@
 
 use std::path::PathBuf;
 
-use super::document::{YamlField, YamlValue};
-use super::scope::ComposeContext;
+use crate::document::{YamlField, YamlValue};
+use crate::scope::ComposeContext;
 
 /// The parsed `build` section of a Compose service.
 #[derive(Clone, Debug)]
-pub(in crate::commands) struct BuildSection {
+pub struct BuildSection {
     /// The options of `skep build` for this image, without its name and context.
-    pub(in crate::commands) options: Vec<String>,
+    pub options: Vec<String>,
     /// A directory, or a URL that the daemon downloads.
-    pub(in crate::commands) context: PathBuf,
+    pub context: PathBuf,
     /// Whether the service has an `image` key that names the built image.
-    pub(super) is_image_named: bool,
+    pub(crate) is_image_named: bool,
     /// The file name, line and YAML path, for error messages.
-    pub(super) location: String,
+    pub(crate) location: String,
 }
 
-pub(super) fn read(
+pub(crate) fn read(
     scope: &ComposeContext<'_>,
     field: &YamlField<'_>,
     is_image_named: bool,
@@ -85,7 +85,7 @@ pub(super) fn read(
 
 impl BuildSection {
     /// Returns an error if the context is a directory that does not exist.
-    pub(in crate::commands) fn check_context(&self) -> anyhow::Result<()> {
+    pub fn check_context(&self) -> anyhow::Result<()> {
         let is_missing = self.context.is_absolute() && !self.context.is_dir();
         anyhow::ensure!(!is_missing, "{}: there is no directory {}", self.location, self.context.display());
         Ok(())

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-use super::document::{YamlMergeMode, YamlNode, YamlValue};
+use crate::document::{YamlMergeMode, YamlNode, YamlValue};
 
 /// Keys whose values are maps, even if they are written as lists of `KEY=VALUE`.
 const MAP_KEYS: [&str; 8] =
@@ -15,7 +15,7 @@ const LIST_KEYS: [&str; 6] = ["env_file", "label_file", "dns", "dns_search", "dn
 const REPLACED_KEYS: [&str; 3] = ["command", "entrypoint", "test"];
 
 /// Merges two values of `key`. `over` takes precedence.
-pub(super) fn merge(key: &str, base: YamlNode, over: YamlNode) -> YamlNode {
+pub(crate) fn merge(key: &str, base: YamlNode, over: YamlNode) -> YamlNode {
     if over.merging == YamlMergeMode::Replace {
         return over;
     }

@@ -10,17 +10,17 @@ use skep_model::container::{
     SeccompMode, SeccompOptions, SelinuxContext, TmpfsOptions, Ulimit,
 };
 
-use super::document::{YamlField, YamlMapReader, YamlValue};
-use super::environment;
-use super::scheduling::{gpus, reserved_devices};
-use super::scope::ComposeContext;
-use crate::commands::values::{file_lines, words};
+use crate::document::{YamlField, YamlMapReader, YamlValue};
+use crate::environment;
+use crate::scheduling::{gpus, reserved_devices};
+use crate::scope::ComposeContext;
+use crate::values::{file_lines, words};
 
 /// Permissions of a directory in which all users can create files, but only delete their own.
 const SHARED_DIR_MODE: u32 = 0o1777;
 
 /// Converts the container settings of a Compose service, except for `image` and `volumes`.
-pub(super) fn read(scope: &ComposeContext<'_>, keys: &mut YamlMapReader<'_>) -> anyhow::Result<ContainerSpec> {
+pub(crate) fn read(scope: &ComposeContext<'_>, keys: &mut YamlMapReader<'_>) -> anyhow::Result<ContainerSpec> {
     let mut container = ContainerSpec {
         hostname: keys.text("hostname")?.unwrap_or_default(),
         user: keys.text("user")?.unwrap_or_default(),
@@ -210,7 +210,7 @@ fn health(field: &YamlField<'_>) -> anyhow::Result<HealthConfig> {
 }
 
 /// Parses file permissions: a number, or a string with octal digits.
-pub(super) fn mode(field: &YamlField<'_>) -> anyhow::Result<u32> {
+pub(crate) fn mode(field: &YamlField<'_>) -> anyhow::Result<u32> {
     match &field.node.kind {
         YamlValue::Scalar(Value::String(text)) => u32::from_str_radix(text.trim_start_matches("0o"), 8)
             .map_err(|_| field.error_here(format_args!("invalid mode {text:?}: use octal digits such as 0440"))),

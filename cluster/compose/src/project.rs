@@ -11,44 +11,44 @@ use skep_api_types::volume::VolumeCreate;
 use skep_model::container::{Driver, MountKind, VolumeOptions};
 use skep_model::{SecretBytes, ServiceMode};
 
-use super::builds::BuildSection;
-use super::document::{YamlField, YamlMapReader};
-use super::files::{ComposeSources, MergedComposeFiles};
-use super::scope::{ComposeContext, ComposeConversionSettings, DEFAULT_NETWORK, DeclaredVolume};
-use super::service::{self, ComposeService};
-use super::{cluster_volume, dependencies, start_order};
+use crate::builds::BuildSection;
+use crate::document::{YamlField, YamlMapReader};
+use crate::files::{ComposeSources, MergedComposeFiles};
+use crate::scope::{ComposeContext, ComposeConversionSettings, DEFAULT_NETWORK, DeclaredVolume};
+use crate::service::{self, ComposeService};
+use crate::{cluster_volume, dependencies, start_order};
 
 /// The name of the overlay network driver.
 const OVERLAY: &str = "overlay";
 /// The definition of a stack.
 #[derive(Debug, Default)]
-pub(in crate::commands) struct ComposeProject {
+pub struct ComposeProject {
     /// The name of the stack.
-    pub(in crate::commands) name: String,
-    pub(super) networks: Vec<StackObject<NetworkCreate>>,
-    pub(super) secrets: Vec<StackObject<PayloadSpec>>,
-    pub(super) configs: Vec<StackObject<PayloadSpec>>,
+    pub name: String,
+    pub networks: Vec<StackObject<NetworkCreate>>,
+    pub secrets: Vec<StackObject<PayloadSpec>>,
+    pub configs: Vec<StackObject<PayloadSpec>>,
     /// Cluster volumes. Local volumes are created by each node when a task needs them.
-    pub(super) volumes: Vec<StackObject<VolumeCreate>>,
+    pub volumes: Vec<StackObject<VolumeCreate>>,
     /// Names of volumes that services use and that are not part of the stack.
-    pub(in crate::commands) external_volumes: BTreeSet<String>,
+    pub external_volumes: BTreeSet<String>,
     /// The services to deploy. Each comes after its dependencies.
-    pub(in crate::commands) services: Vec<ComposeService>,
+    pub services: Vec<ComposeService>,
     /// The profiles of each service that is skipped because none of its profiles is enabled.
-    pub(super) disabled: BTreeMap<String, Vec<String>>,
+    pub(crate) disabled: BTreeMap<String, Vec<String>>,
     /// Warnings about Compose settings that have no effect in a cluster.
-    pub(in crate::commands) warnings: Vec<String>,
+    pub warnings: Vec<String>,
     /// Files that were read for services, secrets and configs.
-    pub(in crate::commands) files: Vec<PathBuf>,
+    pub files: Vec<PathBuf>,
 }
 
 /// A network, secret, config or cluster volume.
 #[derive(Debug)]
-pub(super) struct StackObject<T> {
+pub struct StackObject<T> {
     /// The object's name in the cluster, such as `shop_default`.
-    pub(super) name: String,
+    pub name: String,
     /// The request that creates the object; `None` for an external one.
-    pub(super) request: Option<T>,
+    pub request: Option<T>,
 }
 
 /// The parsed top-level `secrets` or `configs` section. The map translates each Compose key
@@ -57,7 +57,7 @@ type SecretOrConfigSection = (BTreeMap<String, String>, Vec<StackObject<PayloadS
 
 impl ComposeProject {
     /// Converts the merged and interpolated Compose files to a project.
-    pub(in crate::commands) fn read(
+    pub fn read(
         stack: &str,
         ComposeSources { dir, environment, .. }: &ComposeSources,
         settings: &ComposeConversionSettings,
@@ -148,13 +148,13 @@ impl ComposeProject {
     }
 
     /// Returns the names of the services in the cluster.
-    pub(in crate::commands) fn service_names(&self) -> Vec<String> {
+    pub fn service_names(&self) -> Vec<String> {
         self.services.iter().map(|service| service.name().to_owned()).collect()
     }
 
     /// Keeps only the named services and their dependencies. Keeps all services if `names` is
     /// empty.
-    pub(in crate::commands) fn select(&mut self, names: &[String]) -> anyhow::Result<()> {
+    pub fn select(&mut self, names: &[String]) -> anyhow::Result<()> {
         if names.is_empty() {
             return Ok(());
         }
@@ -179,7 +179,7 @@ impl ComposeProject {
     }
 
     /// Applies `--scale` values such as `web=3`.
-    pub(in crate::commands) fn scale(&mut self, scales: &[String]) -> anyhow::Result<()> {
+    pub fn scale(&mut self, scales: &[String]) -> anyhow::Result<()> {
         for text in scales {
             let parsed = text.split_once('=').and_then(|(name, count)| Some((name, count.parse().ok()?)));
             let (name, replicas) =
@@ -196,7 +196,7 @@ impl ComposeProject {
     }
 
     /// Discards all `build` sections. Returns an error if a service has `build` but no `image`.
-    pub(super) fn use_existing_images(&mut self) -> anyhow::Result<()> {
+    pub fn use_existing_images(&mut self) -> anyhow::Result<()> {
         for service in &mut self.services {
             let Some(build) = service.build.take() else { continue };
             let BuildSection { location, is_image_named, .. } = build;
@@ -213,7 +213,7 @@ impl ComposeProject {
     }
 
     /// Returns whether the Compose files define a service. `name` includes the prefix of the stack.
-    pub(super) fn contains(&self, name: &str) -> bool {
+    pub fn contains(&self, name: &str) -> bool {
         let key = name.strip_prefix(&format!("{}_", self.name));
         key.is_some_and(|key| self.disabled.contains_key(key) || self.services.iter().any(|own| own.key == key))
     }

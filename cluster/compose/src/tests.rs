@@ -6,12 +6,11 @@ use serde_json::{Value, json};
 use skep_api_types::node::Node;
 use skep_api_types::service::Service;
 
-use super::files::ComposeSources;
-use super::preflight;
-use super::project::ComposeProject;
-use super::scope::{ComposeConversionSettings, DefaultRestartCondition, NAMESPACE_LABEL};
-use super::small_files::BindMountContext;
-use crate::output::ListArgs;
+use crate::files::ComposeSources;
+use crate::preflight;
+use crate::project::ComposeProject;
+use crate::scope::{ComposeConversionSettings, DefaultRestartCondition, NAMESPACE_LABEL};
+use crate::small_files::BindMountContext;
 
 /// Reads a project from the files in a directory.
 fn read_in(dir: &Path, profiles: &[&str]) -> Result<ComposeProject, String> {
@@ -282,14 +281,6 @@ fn merged_ports_with_different_protocols_are_both_published() {
   base: {image: a, profiles: [never], ports: [{published: 53, target: 53}]}
   dns: {extends: {service: base}, profiles: [dns], ports: [{published: 53, target: 53, protocol: udp}]}";
     assert_eq!(spec(&read(text, &["dns"]).unwrap(), "dns")["EndpointSpec"]["Ports"].as_array().unwrap().len(), 2);
-}
-
-#[test]
-fn label_filter_is_combined_with_the_stack_label() {
-    use clap::{Args as _, FromArgMatches as _};
-    let matches = ListArgs::augment_args(clap::Command::new("ps")).get_matches_from(["ps", "--filter", "label=tier"]);
-    let query = super::stack_filters(&ListArgs::from_arg_matches(&matches).unwrap(), "shop").unwrap().query();
-    assert!(query.contains("tier") && query.contains("shop"), "{query}");
 }
 
 #[test]

@@ -8,27 +8,27 @@ use std::path::{Path, PathBuf};
 use skep_api_types::volume::VolumeCreate;
 use skep_model::container::VolumeOptions;
 
-pub(in crate::commands) use skep_model::anonymous_volumes::NAMESPACE_LABEL;
+pub use skep_model::anonymous_volumes::NAMESPACE_LABEL;
 
-use super::document::YamlField;
-use super::environment::ComposeEnvironment;
+use crate::document::YamlField;
+use crate::environment::ComposeEnvironment;
 
 /// The network for services without a `networks` key.
-pub(super) const DEFAULT_NETWORK: &str = "default";
+pub(crate) const DEFAULT_NETWORK: &str = "default";
 /// Networks that exist on every node and are not created.
-pub(super) const PREDEFINED_NETWORKS: [&str; 3] = ["host", "bridge", "none"];
+pub const PREDEFINED_NETWORKS: [&str; 3] = ["host", "bridge", "none"];
 
 /// The Compose conversion settings that differ between `skep up` and `skep stack deploy`.
 #[derive(Clone, Debug)]
-pub(in crate::commands) struct ComposeConversionSettings {
-    pub(in crate::commands) default_restart: DefaultRestartCondition,
+pub struct ComposeConversionSettings {
+    pub default_restart: DefaultRestartCondition,
     /// The enabled profiles. `*` stands for all.
-    pub(in crate::commands) profiles: Vec<String>,
+    pub profiles: Vec<String>,
 }
 
 /// The restart condition for services without a restart policy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::commands) enum DefaultRestartCondition {
+pub enum DefaultRestartCondition {
     /// Restart after every exit, as in `docker stack deploy`.
     Always,
     /// Restart only after failures. As in `docker compose`, containers that exit with 0 stay
@@ -38,54 +38,54 @@ pub(in crate::commands) enum DefaultRestartCondition {
 
 /// The top-level Compose objects that services can refer to. The maps translate Compose keys to
 /// swarm object names.
-pub(super) struct ComposeContext<'a> {
-    pub(super) stack: &'a str,
+pub(crate) struct ComposeContext<'a> {
+    pub(crate) stack: &'a str,
     /// The directory of the project.
-    pub(super) dir: &'a Path,
-    pub(super) environment: &'a ComposeEnvironment,
-    pub(super) settings: &'a ComposeConversionSettings,
-    pub(super) networks: BTreeMap<String, String>,
-    pub(super) secrets: BTreeMap<String, String>,
-    pub(super) configs: BTreeMap<String, String>,
-    pub(super) volumes: BTreeMap<String, DeclaredVolume>,
+    pub(crate) dir: &'a Path,
+    pub(crate) environment: &'a ComposeEnvironment,
+    pub(crate) settings: &'a ComposeConversionSettings,
+    pub(crate) networks: BTreeMap<String, String>,
+    pub(crate) secrets: BTreeMap<String, String>,
+    pub(crate) configs: BTreeMap<String, String>,
+    pub(crate) volumes: BTreeMap<String, DeclaredVolume>,
     /// Services that another service depends on with the condition
     /// `service_completed_successfully`.
-    pub(super) awaited_jobs: BTreeSet<String>,
+    pub(crate) awaited_jobs: BTreeSet<String>,
     /// The aliases that `links` entries define, by the key of the linked service.
-    pub(super) links: BTreeMap<String, Vec<String>>,
-    pub(super) warnings: RefCell<Vec<String>>,
-    pub(super) files: RefCell<Vec<PathBuf>>,
+    pub(crate) links: BTreeMap<String, Vec<String>>,
+    pub(crate) warnings: RefCell<Vec<String>>,
+    pub(crate) files: RefCell<Vec<PathBuf>>,
 }
 
 /// A volume in the top-level `volumes` section of a Compose file.
 #[derive(Debug)]
-pub(super) struct DeclaredVolume {
-    pub(super) name: String,
+pub(crate) struct DeclaredVolume {
+    pub(crate) name: String,
     /// The labels and driver; `None` for an external volume.
-    pub(super) options: Option<VolumeOptions>,
+    pub(crate) options: Option<VolumeOptions>,
     /// The request that creates the volume, if it is a cluster volume.
-    pub(super) cluster: Option<VolumeCreate>,
+    pub(crate) cluster: Option<VolumeCreate>,
 }
 
 impl ComposeContext<'_> {
     /// Adds the label of the stack.
-    pub(super) fn with_stack_label(&self, mut labels: BTreeMap<String, String>) -> BTreeMap<String, String> {
+    pub(crate) fn with_stack_label(&self, mut labels: BTreeMap<String, String>) -> BTreeMap<String, String> {
         labels.insert(NAMESPACE_LABEL.to_owned(), self.stack.to_owned());
         labels
     }
 
     /// Prefixes an object's name with the name of the stack.
-    pub(super) fn scoped_name(&self, name: &str) -> String {
+    pub(crate) fn scoped_name(&self, name: &str) -> String {
         format!("{}_{name}", self.stack)
     }
 
     /// Records a file that the project reads, so that `skep up --watch` monitors it.
-    pub(super) fn track_file(&self, path: &Path) {
+    pub(crate) fn track_file(&self, path: &Path) {
         self.files.borrow_mut().push(path.to_owned());
     }
 
     /// Adds a warning, prefixed with the file name and line of `field`.
-    pub(super) fn warn(&self, field: &YamlField<'_>, reason: impl fmt::Display) {
+    pub(crate) fn warn(&self, field: &YamlField<'_>, reason: impl fmt::Display) {
         self.warnings.borrow_mut().push(format!("{}: {reason}", field.location()));
     }
 }

@@ -4,21 +4,21 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use skep_model::service::DependencyCondition;
 
-use super::document::{YamlField, YamlMapReader, YamlNode, YamlValue};
+use crate::document::{YamlField, YamlMapReader, YamlNode, YamlValue};
 
 /// An entry of `depends_on` or `links`: a service that must start first.
 #[derive(Clone, Debug)]
-pub(super) struct ServiceDependency {
+pub(crate) struct ServiceDependency {
     /// The key of the required service in the Compose file.
-    pub(super) service: String,
-    pub(super) condition: DependencyCondition,
-    pub(super) is_required: bool,
+    pub(crate) service: String,
+    pub(crate) condition: DependencyCondition,
+    pub(crate) is_required: bool,
     /// The file name, line and YAML path, for error messages.
-    pub(super) location: String,
+    pub(crate) location: String,
 }
 
 /// Reads `depends_on` and `links`.
-pub(super) fn read(keys: &mut YamlMapReader<'_>) -> anyhow::Result<Vec<ServiceDependency>> {
+pub(crate) fn read(keys: &mut YamlMapReader<'_>) -> anyhow::Result<Vec<ServiceDependency>> {
     let started = |service: &str, field: &YamlField<'_>| ServiceDependency {
         service: service.to_owned(),
         condition: DependencyCondition::ServiceStarted,
@@ -68,7 +68,7 @@ fn long_form(service: &str, field: &YamlField<'_>) -> anyhow::Result<ServiceDepe
 
 /// Returns the services that another service depends on with the condition
 /// `service_completed_successfully`.
-pub(super) fn awaited_jobs(services: &[(&str, YamlField<'_>)]) -> BTreeSet<String> {
+pub(crate) fn awaited_jobs(services: &[(&str, YamlField<'_>)]) -> BTreeSet<String> {
     let depends_on = services.iter().filter_map(|(_, field)| field.node.map()?.get("depends_on")?.map());
     let completes = |node: &YamlNode| {
         let condition = node.map().and_then(|map| map.get("condition"));
@@ -80,7 +80,7 @@ pub(super) fn awaited_jobs(services: &[(&str, YamlField<'_>)]) -> BTreeSet<Strin
 }
 
 /// Returns the aliases that `links` entries define, by the key of the linked service.
-pub(super) fn links(services: &[(&str, YamlField<'_>)]) -> anyhow::Result<BTreeMap<String, Vec<String>>> {
+pub(crate) fn links(services: &[(&str, YamlField<'_>)]) -> anyhow::Result<BTreeMap<String, Vec<String>>> {
     let mut names: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for (_, field) in services {
         for link in field.keys()?.texts("links")? {

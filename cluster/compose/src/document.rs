@@ -13,7 +13,7 @@ use serde_saphyr::Tagged;
 use skep_model::suggestion::suggest;
 use skep_model::units::{ByteSize, Nanos};
 
-use crate::commands::values::{duration, size};
+use crate::values::{duration, size};
 
 /// Keys of the `deploy` section that are easily put directly into a service by mistake.
 const DEPLOY_KEYS: [&str; 8] = [
@@ -29,15 +29,15 @@ const DEPLOY_KEYS: [&str; 8] = [
 
 /// A YAML value with its position in a Compose file.
 #[derive(Clone, Debug)]
-pub(super) struct YamlNode {
-    pub(super) kind: YamlValue,
-    pub(super) merging: YamlMergeMode,
+pub(crate) struct YamlNode {
+    pub(crate) kind: YamlValue,
+    pub(crate) merging: YamlMergeMode,
     position: SourcePosition,
 }
 
 /// The rule for merging a value with the value of the same key in an earlier Compose file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum YamlMergeMode {
+pub(crate) enum YamlMergeMode {
     #[default]
     Merge,
     /// The YAML tag `!override`: replaces the earlier value.
@@ -47,7 +47,7 @@ pub(super) enum YamlMergeMode {
 }
 
 #[derive(Clone, Debug)]
-pub(super) enum YamlValue {
+pub(crate) enum YamlValue {
     /// A string, number, boolean or null.
     Scalar(Value),
     List(Vec<YamlNode>),
@@ -69,7 +69,7 @@ struct SourceFile {
 
 impl YamlNode {
     /// Parses the content of a file. Relative paths in it refer to `dir`.
-    pub(super) fn parse(file: &str, dir: &Path, text: &str) -> anyhow::Result<Self> {
+    pub(crate) fn parse(file: &str, dir: &Path, text: &str) -> anyhow::Result<Self> {
         // For compatibility with Compose, parse numbers with a leading zero as octal and `yes` as a
         // string.
         let options = serde_saphyr::options! { legacy_octal_numbers: true, strict_booleans: true };
@@ -89,16 +89,16 @@ impl YamlNode {
     }
 
     /// Returns a node with the value `kind` and this node's source position.
-    pub(super) fn with_kind(&self, kind: YamlValue) -> Self {
+    pub(crate) fn with_kind(&self, kind: YamlValue) -> Self {
         Self { kind, merging: self.merging, position: self.position.clone() }
     }
 
-    pub(super) fn is_null(&self) -> bool {
+    pub(crate) fn is_null(&self) -> bool {
         matches!(&self.kind, YamlValue::Scalar(Value::Null))
     }
 
     /// Returns an error that starts with the position of the value.
-    pub(super) fn error_here(&self, path: &str, reason: impl fmt::Display) -> anyhow::Error {
+    pub(crate) fn error_here(&self, path: &str, reason: impl fmt::Display) -> anyhow::Error {
         anyhow::anyhow!("{}: {reason}", self.location(path))
     }
 
@@ -108,19 +108,19 @@ impl YamlNode {
     }
 
     /// Returns the name of the file that contains the value.
-    pub(super) fn file(&self) -> &str {
+    pub(crate) fn file(&self) -> &str {
         &self.position.file.name
     }
 
     /// Returns the entries of a map, or `None` for other values.
-    pub(super) fn map(&self) -> Option<&BTreeMap<String, Self>> {
+    pub(crate) fn map(&self) -> Option<&BTreeMap<String, Self>> {
         match &self.kind {
             YamlValue::Map(map) => Some(map),
             YamlValue::Scalar(_) | YamlValue::List(_) => None,
         }
     }
 
-    pub(super) fn map_mut(&mut self) -> Option<&mut BTreeMap<String, Self>> {
+    pub(crate) fn map_mut(&mut self) -> Option<&mut BTreeMap<String, Self>> {
         match &mut self.kind {
             YamlValue::Map(map) => Some(map),
             YamlValue::Scalar(_) | YamlValue::List(_) => None,
@@ -205,23 +205,23 @@ impl Serialize for YamlNode {
 
 /// A value with its path from the top of the file, such as `services.web.ports[0]`.
 #[derive(Clone, Debug)]
-pub(super) struct YamlField<'a> {
-    pub(super) path: String,
-    pub(super) node: &'a YamlNode,
+pub(crate) struct YamlField<'a> {
+    pub(crate) path: String,
+    pub(crate) node: &'a YamlNode,
 }
 
 impl<'a> YamlField<'a> {
-    pub(super) fn error_here(&self, reason: impl fmt::Display) -> anyhow::Error {
+    pub(crate) fn error_here(&self, reason: impl fmt::Display) -> anyhow::Error {
         self.node.error_here(&self.path, reason)
     }
 
     /// Returns the file name, line and YAML path of the value, for error messages.
-    pub(super) fn location(&self) -> String {
+    pub(crate) fn location(&self) -> String {
         self.node.location(&self.path)
     }
 
     /// Adds the position of the value to an error.
-    pub(super) fn with_location<T>(&self, result: anyhow::Result<T>) -> anyhow::Result<T> {
+    pub(crate) fn with_location<T>(&self, result: anyhow::Result<T>) -> anyhow::Result<T> {
         result.map_err(|error| self.error_here(format_args!("{error:#}")))
     }
 
@@ -231,7 +231,7 @@ impl<'a> YamlField<'a> {
     }
 
     /// Returns a scalar as a string.
-    pub(super) fn text(&self) -> anyhow::Result<String> {
+    pub(crate) fn text(&self) -> anyhow::Result<String> {
         match &self.node.kind {
             YamlValue::Scalar(Value::String(text)) => Ok(text.clone()),
             YamlValue::Scalar(Value::Null) => Ok(String::new()),
@@ -241,12 +241,12 @@ impl<'a> YamlField<'a> {
     }
 
     /// Returns the absolute form of a path. Relative paths refer to the directory of the file.
-    pub(super) fn file_path(&self) -> anyhow::Result<PathBuf> {
+    pub(crate) fn file_path(&self) -> anyhow::Result<PathBuf> {
         Ok(self.resolve(&self.text()?))
     }
 
     /// Makes the path `text` absolute, relative to the directory of this field's Compose file.
-    pub(super) fn resolve(&self, text: &str) -> PathBuf {
+    pub(crate) fn resolve(&self, text: &str) -> PathBuf {
         let home = || Some(Path::new(&std::env::var_os("HOME")?).join(text.strip_prefix("~/")?));
         let path = home().unwrap_or_else(|| PathBuf::from(text));
         // Remove `.` and `..` here, because the path may be used on another node.
@@ -262,21 +262,21 @@ impl<'a> YamlField<'a> {
     }
 
     /// Parses a size such as `512m`.
-    pub(super) fn bytes(&self) -> anyhow::Result<ByteSize> {
+    pub(crate) fn bytes(&self) -> anyhow::Result<ByteSize> {
         self.with_location(size(&self.text()?)).map(ByteSize)
     }
 
     /// Parses a duration such as `1m30s`.
-    pub(super) fn duration(&self) -> anyhow::Result<Nanos> {
+    pub(crate) fn duration(&self) -> anyhow::Result<Nanos> {
         self.with_location(duration(&self.text()?)).map(Nanos)
     }
 
-    pub(super) fn number<T: FromStr>(&self) -> anyhow::Result<T> {
+    pub(crate) fn number<T: FromStr>(&self) -> anyhow::Result<T> {
         let text = self.text()?;
         text.parse().map_err(|_| self.error_here(format_args!("invalid number {text:?}")))
     }
 
-    pub(super) fn flag(&self) -> anyhow::Result<bool> {
+    pub(crate) fn flag(&self) -> anyhow::Result<bool> {
         match self.text()?.to_lowercase().as_str() {
             "true" | "yes" | "on" | "y" => Ok(true),
             "false" | "no" | "off" | "n" => Ok(false),
@@ -285,7 +285,7 @@ impl<'a> YamlField<'a> {
     }
 
     /// Returns the elements of a list.
-    pub(super) fn items(&self) -> anyhow::Result<Vec<Self>> {
+    pub(crate) fn items(&self) -> anyhow::Result<Vec<Self>> {
         match &self.node.kind {
             YamlValue::List(list) => {
                 let items = list.iter().enumerate();
@@ -297,7 +297,7 @@ impl<'a> YamlField<'a> {
     }
 
     /// Returns the strings of a list, or a single string as a list.
-    pub(super) fn texts(&self) -> anyhow::Result<Vec<String>> {
+    pub(crate) fn texts(&self) -> anyhow::Result<Vec<String>> {
         match &self.node.kind {
             YamlValue::Scalar(Value::Null) => Ok(Vec::new()),
             YamlValue::Scalar(_) => Ok(vec![self.text()?]),
@@ -306,7 +306,7 @@ impl<'a> YamlField<'a> {
     }
 
     /// Returns the entries of a map.
-    pub(super) fn entries(&self) -> anyhow::Result<Vec<(&'a str, Self)>> {
+    pub(crate) fn entries(&self) -> anyhow::Result<Vec<(&'a str, Self)>> {
         match &self.node.kind {
             YamlValue::Map(map) => Ok(map.iter().map(|(key, node)| (key.as_str(), self.child(key, node))).collect()),
             YamlValue::Scalar(Value::Null) => Ok(Vec::new()),
@@ -316,7 +316,7 @@ impl<'a> YamlField<'a> {
 
     /// Returns a map of strings, which can also be written as a list of `KEY=VALUE`. Keys without a
     /// value map to `None`.
-    pub(super) fn pairs(&self) -> anyhow::Result<BTreeMap<String, Option<String>>> {
+    pub(crate) fn pairs(&self) -> anyhow::Result<BTreeMap<String, Option<String>>> {
         if let YamlValue::List(_) = &self.node.kind {
             let texts = self.texts()?.into_iter();
             return Ok(texts
@@ -336,72 +336,72 @@ impl<'a> YamlField<'a> {
     }
 
     /// Like [`pairs`](Self::pairs), but keys without a value map to an empty string.
-    pub(super) fn labels(&self) -> anyhow::Result<BTreeMap<String, String>> {
+    pub(crate) fn labels(&self) -> anyhow::Result<BTreeMap<String, String>> {
         Ok(self.pairs()?.into_iter().map(|(key, value)| (key, value.unwrap_or_default())).collect())
     }
 
-    pub(super) fn keys(&self) -> anyhow::Result<YamlMapReader<'a>> {
+    pub(crate) fn keys(&self) -> anyhow::Result<YamlMapReader<'a>> {
         Ok(YamlMapReader { known: Vec::new(), remaining: self.entries()?.into_iter().collect() })
     }
 }
 
 /// A reader that consumes the keys of a YAML map. [`finish`](Self::finish) rejects any keys left
 /// unread.
-pub(super) struct YamlMapReader<'a> {
+pub(crate) struct YamlMapReader<'a> {
     /// The valid keys, used to suggest a correction for a mistyped key.
     known: Vec<String>,
     remaining: BTreeMap<&'a str, YamlField<'a>>,
 }
 
 impl<'a> YamlMapReader<'a> {
-    pub(super) fn take(&mut self, key: &str) -> Option<YamlField<'a>> {
+    pub(crate) fn take(&mut self, key: &str) -> Option<YamlField<'a>> {
         self.known.push(key.to_owned());
         self.remaining.remove(key).filter(|field| !field.node.is_null())
     }
 
-    pub(super) fn text(&mut self, key: &str) -> anyhow::Result<Option<String>> {
+    pub(crate) fn text(&mut self, key: &str) -> anyhow::Result<Option<String>> {
         // Treat an empty string as missing, because unset variables expand to it.
         Ok(self.take(key).map(|field| field.text()).transpose()?.filter(|text| !text.is_empty()))
     }
 
-    pub(super) fn flag(&mut self, key: &str) -> anyhow::Result<bool> {
+    pub(crate) fn flag(&mut self, key: &str) -> anyhow::Result<bool> {
         self.take(key).map_or(Ok(false), |field| field.flag())
     }
 
-    pub(super) fn number<T: FromStr>(&mut self, key: &str) -> anyhow::Result<Option<T>> {
+    pub(crate) fn number<T: FromStr>(&mut self, key: &str) -> anyhow::Result<Option<T>> {
         self.take(key).map(|field| field.number()).transpose()
     }
 
-    pub(super) fn duration(&mut self, key: &str) -> anyhow::Result<Option<Nanos>> {
+    pub(crate) fn duration(&mut self, key: &str) -> anyhow::Result<Option<Nanos>> {
         self.take(key).map(|field| field.duration()).transpose()
     }
 
-    pub(super) fn bytes(&mut self, key: &str) -> anyhow::Result<Option<ByteSize>> {
+    pub(crate) fn bytes(&mut self, key: &str) -> anyhow::Result<Option<ByteSize>> {
         self.take(key).map(|field| field.bytes()).transpose()
     }
 
     /// Returns the strings of a list. A missing list is empty.
-    pub(super) fn texts(&mut self, key: &str) -> anyhow::Result<Vec<String>> {
+    pub(crate) fn texts(&mut self, key: &str) -> anyhow::Result<Vec<String>> {
         self.take(key).map_or(Ok(Vec::new()), |field| field.texts())
     }
 
     /// Returns the elements of a list. A missing list is empty.
-    pub(super) fn items(&mut self, key: &str) -> anyhow::Result<Vec<YamlField<'a>>> {
+    pub(crate) fn items(&mut self, key: &str) -> anyhow::Result<Vec<YamlField<'a>>> {
         self.take(key).map_or(Ok(Vec::new()), |field| field.items())
     }
 
-    pub(super) fn labels(&mut self, key: &str) -> anyhow::Result<BTreeMap<String, String>> {
+    pub(crate) fn labels(&mut self, key: &str) -> anyhow::Result<BTreeMap<String, String>> {
         self.take(key).map_or(Ok(BTreeMap::new()), |field| field.labels())
     }
 
     /// Skips a key. Returns whether it was present.
-    pub(super) fn ignore(&mut self, key: &str) -> bool {
+    pub(crate) fn ignore(&mut self, key: &str) -> bool {
         self.known.push(key.to_owned());
         self.remaining.remove(key).is_some()
     }
 
     /// Returns an error if there are unprocessed keys other than extensions (`x-…`).
-    pub(super) fn finish(self) -> anyhow::Result<()> {
+    pub(crate) fn finish(self) -> anyhow::Result<()> {
         match self.remaining.into_iter().find(|(key, _)| !key.starts_with("x-")) {
             Some((key, field)) => {
                 let hint = if DEPLOY_KEYS.contains(&key) && self.known.iter().any(|known| known == "deploy") {

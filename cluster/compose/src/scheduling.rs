@@ -14,13 +14,13 @@ use skep_model::task::{
 use skep_model::units::{ByteSize, NanoCpus};
 use skep_model::{ServiceSpec, TaskSpec};
 
-use super::document::{YamlField, YamlMapReader};
+use crate::document::{YamlField, YamlMapReader};
 
 /// The names of the service modes.
 const MODES: &str = "replicated, global, replicated-job, global-job";
 
 /// Applies the `deploy` section. Returns the labels of the service.
-pub(super) fn apply_deploy(
+pub(crate) fn apply_deploy(
     spec: &mut ServiceSpec,
     task: &mut TaskSpec,
     mut keys: YamlMapReader<'_>,
@@ -72,7 +72,7 @@ pub(super) fn apply_deploy(
 }
 
 /// Applies `scale`, `platform` and the resource limits outside of the `deploy` section.
-pub(super) fn apply_service_keys(
+pub(crate) fn apply_service_keys(
     spec: &mut ServiceSpec,
     task: &mut TaskSpec,
     keys: &mut YamlMapReader<'_>,
@@ -183,7 +183,7 @@ fn generic_resource(field: &YamlField<'_>) -> anyhow::Result<GenericResource> {
 }
 
 /// Converts an entry of `resources.reservations.devices`. Only NVIDIA GPUs are supported.
-pub(super) fn reserved_devices(field: &YamlField<'_>) -> anyhow::Result<Vec<DeviceMapping>> {
+pub(crate) fn reserved_devices(field: &YamlField<'_>) -> anyhow::Result<Vec<DeviceMapping>> {
     let mut keys = field.keys()?;
     let driver = keys.text("driver")?;
     let (count, ids) = (keys.text("count")?, keys.texts("device_ids")?);
@@ -198,7 +198,7 @@ pub(super) fn reserved_devices(field: &YamlField<'_>) -> anyhow::Result<Vec<Devi
 
 /// Returns the CDI devices for the GPUs with these `ids`, or else for the first `count` GPUs.
 /// `count` may be `all`.
-pub(super) fn gpus(field: &YamlField<'_>, count: &str, ids: Vec<String>) -> anyhow::Result<Vec<DeviceMapping>> {
+pub(crate) fn gpus(field: &YamlField<'_>, count: &str, ids: Vec<String>) -> anyhow::Result<Vec<DeviceMapping>> {
     let names = match (ids.is_empty(), count) {
         (false, _) => ids,
         (true, "all" | "-1") => vec!["all".to_owned()],

@@ -4,26 +4,26 @@ use std::path::{Path, PathBuf};
 
 use skep_model::container::{BindOptions, ImageOptions, Mount, MountKind, TmpfsOptions, VolumeOptions};
 
-use super::container::mode;
-use super::document::{YamlField, YamlMapReader};
-use super::scope::{ComposeContext, DeclaredVolume};
+use crate::container::mode;
+use crate::document::{YamlField, YamlMapReader};
+use crate::scope::{ComposeContext, DeclaredVolume};
 
 /// System directories that are assumed to exist on every node.
 const SYSTEM_DIRS: [&str; 7] = ["/dev", "/etc", "/lib", "/proc", "/run", "/sys", "/var/run"];
 
 /// A bind mount whose source may exist only on the client's host.
 #[derive(Clone, Debug)]
-pub(super) struct LocalBindMount {
-    pub(super) source: PathBuf,
+pub(crate) struct LocalBindMount {
+    pub(crate) source: PathBuf,
     /// The mount's path in the container, which is unique within the service.
-    pub(super) target: String,
+    pub(crate) target: String,
     /// Whether the files are in the directory of the project.
-    pub(super) is_in_project: bool,
+    pub(crate) is_in_project: bool,
     /// The file name, line and YAML path, for error messages.
-    pub(super) location: String,
+    pub(crate) location: String,
 }
 
-pub(super) fn read(
+pub(crate) fn read(
     scope: &ComposeContext<'_>,
     keys: &mut YamlMapReader<'_>,
 ) -> anyhow::Result<(Vec<LocalBindMount>, Vec<Mount>)> {
@@ -48,7 +48,7 @@ pub(super) fn read(
             let values = mount.tmpfs_options.get_or_insert_with(TmpfsOptions::default);
             match option.split_once('=') {
                 Some(("size", size)) => {
-                    values.size_bytes.0 = crate::commands::values::size(size)?;
+                    values.size_bytes.0 = crate::values::size(size)?;
                 }
                 Some(("mode", mode)) => values.mode = u32::from_str_radix(mode, 8).ok(),
                 _ => {}

@@ -5,11 +5,11 @@ use std::ops::RangeInclusive;
 
 use skep_model::port::{PortConfig, Protocol, PublishMode};
 
-use super::document::{YamlField, YamlMapReader};
-use super::networks::NetworkMode;
-use super::scope::ComposeContext;
+use crate::document::{YamlField, YamlMapReader};
+use crate::networks::NetworkMode;
+use crate::scope::ComposeContext;
 
-pub(super) fn read(
+pub(crate) fn read(
     scope: &ComposeContext<'_>,
     keys: &mut YamlMapReader<'_>,
     mode: Option<NetworkMode>,

@@ -9,12 +9,12 @@ use skep_model::service::EndpointSpec;
 use skep_model::task::{RestartCondition, RestartPolicy};
 use skep_model::{ServiceSpec, TaskSpec};
 
-use super::builds::{self, BuildSection};
-use super::dependencies::{self, ServiceDependency};
-use super::document::{YamlField, YamlMapReader};
-use super::mounts::LocalBindMount;
-use super::scope::{ComposeContext, DefaultRestartCondition};
-use super::{container, networks, ports, scheduling};
+use crate::builds::{self, BuildSection};
+use crate::dependencies::{self, ServiceDependency};
+use crate::document::{YamlField, YamlMapReader};
+use crate::mounts::LocalBindMount;
+use crate::scope::{ComposeContext, DefaultRestartCondition};
+use crate::{container, networks, ports, scheduling};
 
 /// Keys that have no effect in a cluster, each with the reason.
 const UNSUPPORTED_KEYS: [(&str, &str); 29] = [
@@ -53,30 +53,30 @@ const UNSUPPORTED_KEYS: [(&str, &str); 29] = [
 const IGNORED_KEYS: [&str; 4] = ["attach", "develop", "expose", "profiles"];
 /// Label with the image name as written in the file. The image in the service spec can also contain
 /// a digest.
-pub(super) const IMAGE_LABEL: &str = "com.docker.stack.image";
+pub const IMAGE_LABEL: &str = "com.docker.stack.image";
 
 /// A service defined in a Compose file.
 #[derive(Debug)]
-pub(in crate::commands) struct ComposeService {
+pub struct ComposeService {
     /// The key of the service in the Compose file, without the prefix of the stack.
-    pub(in crate::commands) key: String,
+    pub key: String,
     /// The image as written in the file, or the name for the image to build.
-    pub(in crate::commands) image: String,
-    pub(in crate::commands) pull_policy: PullPolicy,
-    pub(in crate::commands) build: Option<BuildSection>,
+    pub image: String,
+    pub pull_policy: PullPolicy,
+    pub build: Option<BuildSection>,
     /// The service spec without secrets, configs and dependencies. Networks have names instead of
     /// IDs.
-    pub(in crate::commands) spec: ServiceSpec,
-    pub(super) secrets: Vec<SecretOrConfigMount>,
-    pub(super) configs: Vec<SecretOrConfigMount>,
-    pub(super) depends_on: Vec<ServiceDependency>,
+    pub spec: ServiceSpec,
+    pub secrets: Vec<SecretOrConfigMount>,
+    pub configs: Vec<SecretOrConfigMount>,
+    pub(crate) depends_on: Vec<ServiceDependency>,
     /// The bind mounts whose sources may exist only on the client's host.
-    pub(super) local_binds: Vec<LocalBindMount>,
+    pub(crate) local_binds: Vec<LocalBindMount>,
 }
 
 /// The Compose `pull_policy`, which decides when an image is pulled or built.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(in crate::commands) enum PullPolicy {
+pub enum PullPolicy {
     /// The service has no `pull_policy`, so the command's default applies.
     #[default]
     Unset,
@@ -88,39 +88,39 @@ pub(in crate::commands) enum PullPolicy {
 
 /// A reference to a secret or config, and the file as which containers see it.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct SecretOrConfigMount {
+pub struct SecretOrConfigMount {
     /// Name of the secret or config in the cluster.
-    pub(super) name: String,
-    pub(super) target: FileTarget,
+    pub name: String,
+    pub target: FileTarget,
 }
 
 impl ComposeService {
     /// Returns the name of the swarm service, including the stack prefix.
-    pub(in crate::commands) fn name(&self) -> &str {
+    pub fn name(&self) -> &str {
         &self.spec.name
     }
 
     /// Returns the names of the service's networks.
-    pub(super) fn networks(&self) -> impl Iterator<Item = &str> {
+    pub(crate) fn networks(&self) -> impl Iterator<Item = &str> {
         self.spec.task_template.networks.iter().map(|network| network.target.as_str())
     }
 
-    pub(in crate::commands) fn mounts(&self) -> &[Mount] {
+    pub fn mounts(&self) -> &[Mount] {
         &self.spec.task_template.container.mounts
     }
 
     /// Returns whether the service is global or has placement constraints.
-    pub(super) fn has_placement(&self) -> bool {
+    pub(crate) fn has_placement(&self) -> bool {
         let is_global = matches!(self.spec.mode, ServiceMode::Global | ServiceMode::GlobalJob);
         is_global || !self.spec.task_template.placement.constraints.is_empty()
     }
 
-    pub(in crate::commands) fn task_mut(&mut self) -> &mut TaskSpec {
+    pub fn task_mut(&mut self) -> &mut TaskSpec {
         Arc::make_mut(&mut self.spec.task_template)
     }
 }
 
-pub(super) fn read(scope: &ComposeContext<'_>, key: &str, field: &YamlField<'_>) -> anyhow::Result<ComposeService> {
+pub(crate) fn read(scope: &ComposeContext<'_>, key: &str, field: &YamlField<'_>) -> anyhow::Result<ComposeService> {
     let mut keys = field.keys()?;
     for (key, reason) in UNSUPPORTED_KEYS {
         if let Some(field) = keys.take(key) {
@@ -160,7 +160,7 @@ pub(super) fn read(scope: &ComposeContext<'_>, key: &str, field: &YamlField<'_>)
     endpoint.ports = ports::read(scope, &mut keys, mode)?;
     task.networks = networks::attachments(scope, key, &mut keys, mode)?;
     task.log_driver = keys.take("logging").map(|field| log_driver(&field)).transpose()?;
-    let (local_binds, mounts) = super::mounts::read(scope, &mut keys)?;
+    let (local_binds, mounts) = crate::mounts::read(scope, &mut keys)?;
     task.container.mounts.extend(mounts);
     let secrets = references(&mut keys, "secrets", &scope.secrets)?;
     let configs = references(&mut keys, "configs", &scope.configs)?;

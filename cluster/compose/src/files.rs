@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 
-use super::document::{YamlField, YamlNode, YamlValue};
-use super::environment::ComposeEnvironment;
-use super::interpolation::interpolate;
-use super::merge::merge;
+use crate::document::{YamlField, YamlNode, YamlValue};
+use crate::environment::ComposeEnvironment;
+use crate::interpolation::interpolate;
+use crate::merge::merge;
 
 /// The default names of a Compose file, in order of preference.
 const FILE_NAMES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml"];
@@ -17,31 +17,31 @@ const SECTIONS: [&str; 5] = ["services", "networks", "volumes", "configs", "secr
 
 /// The Compose files of a project and the variables that they can use.
 #[derive(Debug)]
-pub(in crate::commands) struct ComposeSources {
+pub struct ComposeSources {
     /// The paths of the Compose files. Later files override earlier files.
-    pub(super) files: Vec<PathBuf>,
+    pub(crate) files: Vec<PathBuf>,
     /// The directory that relative paths refer to.
-    pub(in crate::commands) dir: PathBuf,
-    pub(in crate::commands) environment: ComposeEnvironment,
+    pub dir: PathBuf,
+    pub environment: ComposeEnvironment,
 }
 
 /// The merged content of all files.
 #[derive(Debug)]
-pub(in crate::commands) struct MergedComposeFiles {
-    pub(super) content: YamlNode,
+pub struct MergedComposeFiles {
+    pub(crate) content: YamlNode,
     /// All files that were read.
-    pub(in crate::commands) files: Vec<PathBuf>,
+    pub files: Vec<PathBuf>,
     /// The variables that were replaced with an empty string, because they are not set.
-    pub(in crate::commands) unset_variables: Vec<String>,
+    pub unset_variables: Vec<String>,
 }
 
 impl MergedComposeFiles {
-    pub(super) fn to_yaml(&self) -> anyhow::Result<String> {
+    pub fn to_yaml(&self) -> anyhow::Result<String> {
         Ok(serde_saphyr::to_string(&self.content)?.trim_end().to_owned())
     }
 
     /// Returns the project name from the top-level `name` key.
-    pub(in crate::commands) fn name(&self) -> Option<String> {
+    pub fn name(&self) -> Option<String> {
         let field = |node| YamlField { path: "name".to_owned(), node };
         self.content.map()?.get("name").map(field)?.text().ok().filter(|name| !name.is_empty())
     }
@@ -50,7 +50,7 @@ impl MergedComposeFiles {
 impl ComposeSources {
     /// Selects `files`, or the Compose files of the current directory if `files` is empty. Reads
     /// variables from `env_files`, by default from `.env`.
-    pub(in crate::commands) fn open(files: &[PathBuf], env_files: &[PathBuf]) -> anyhow::Result<Self> {
+    pub fn open(files: &[PathBuf], env_files: &[PathBuf]) -> anyhow::Result<Self> {
         Self::open_in(&std::env::current_dir()?, files, env_files)
     }
 
@@ -95,11 +95,7 @@ impl ComposeSources {
     }
 
     /// Returns the name of the application. Its stack has the same name.
-    pub(in crate::commands) fn project_name(
-        &self,
-        given: Option<String>,
-        loaded: Option<&MergedComposeFiles>,
-    ) -> anyhow::Result<String> {
+    pub fn project_name(&self, given: Option<String>, loaded: Option<&MergedComposeFiles>) -> anyhow::Result<String> {
         let configured = || self.environment.get("COMPOSE_PROJECT_NAME").filter(|name| !name.is_empty());
         let given = given.or_else(configured).or_else(|| loaded?.name());
         let name = given.unwrap_or_else(|| {
@@ -116,7 +112,7 @@ impl ComposeSources {
     }
 
     /// Reads and merges the files.
-    pub(in crate::commands) fn load(&self, interpolates: bool) -> anyhow::Result<MergedComposeFiles> {
+    pub fn load(&self, interpolates: bool) -> anyhow::Result<MergedComposeFiles> {
         let environment = self.environment.clone();
         let mut reader =
             ComposeReader { environment, interpolates, unset: Vec::new(), files: Vec::new(), including: Vec::new() };

@@ -16,31 +16,31 @@ use skep_model::SecretBytes;
 use skep_model::config::CONFIG_LEN_MAX;
 use skep_model::container::{FileTarget, Mount, MountKind, TmpfsOptions};
 
-use super::mounts::LocalBindMount;
-use super::project::{ComposeProject, StackObject};
-use super::scope::NAMESPACE_LABEL;
-use super::service::{ComposeService, SecretOrConfigMount};
+use crate::mounts::LocalBindMount;
+use crate::project::{ComposeProject, StackObject};
+use crate::scope::NAMESPACE_LABEL;
+use crate::service::{ComposeService, SecretOrConfigMount};
 
 /// The maximum number of files in a bind-mounted directory that can be distributed as swarm
 /// configs.
 const FILES_PER_MOUNT_MAX: usize = 100;
 /// The label that marks a config created from a bind-mounted file. Its value is the file's path.
-pub(super) const FILE_LABEL: &str = "skep.file";
+pub const FILE_LABEL: &str = "skep.file";
 /// The number of characters of the content's hash in the name of a config.
 const HASH_LEN: usize = 16;
 
 /// The inputs for deciding whether a bind mount is kept, or its files are sent to other nodes as
 /// swarm configs.
 #[derive(Clone, Debug, Default)]
-pub(in crate::commands) struct BindMountContext {
+pub struct BindMountContext {
     /// Whether this host is the only node.
-    pub(in crate::commands) is_only_node: bool,
+    pub is_only_node: bool,
     /// The ID of this host's node, to which services are constrained if they need local files.
     /// `None` adds no constraints.
-    pub(in crate::commands) local_node: Option<String>,
+    pub local_node: Option<String>,
     /// The writable bind mounts of the previous deployment, as service name and target path. Their
     /// files stay on this host, because they may contain data.
-    pub(in crate::commands) previous_writable_binds: BTreeSet<(String, String)>,
+    pub previous_writable_binds: BTreeSet<(String, String)>,
 }
 
 /// A bind-mounted file that is small enough to be distributed as a swarm config.
@@ -51,7 +51,7 @@ struct BindMountedFile {
 
 impl ComposeProject {
     /// Replaces bind mounts of small files with swarm configs, unless this host is the only node.
-    pub(in crate::commands) fn distribute_files(&mut self, to: &BindMountContext) -> anyhow::Result<()> {
+    pub fn distribute_files(&mut self, to: &BindMountContext) -> anyhow::Result<()> {
         let mut services = std::mem::take(&mut self.services);
         for service in &mut services {
             let has_placement = service.has_placement();

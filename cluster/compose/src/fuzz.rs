@@ -4,13 +4,13 @@ use std::path::Path;
 
 use serde_json::Value;
 
-use super::document::YamlNode;
-use super::environment::ComposeEnvironment;
-use super::files::{ComposeSources, MergedComposeFiles};
-use super::interpolation::interpolate;
-use super::merge::merge;
-use super::project::ComposeProject;
-use super::scope::{ComposeConversionSettings, DefaultRestartCondition, PREDEFINED_NETWORKS};
+use crate::document::YamlNode;
+use crate::environment::ComposeEnvironment;
+use crate::files::{ComposeSources, MergedComposeFiles};
+use crate::interpolation::interpolate;
+use crate::merge::merge;
+use crate::project::ComposeProject;
+use crate::scope::{ComposeConversionSettings, DefaultRestartCondition, PREDEFINED_NETWORKS};
 
 fn json(file: &YamlNode) -> Value {
     serde_json::to_value(file).unwrap()
@@ -53,7 +53,7 @@ fn check_networks(content: YamlNode) {
     ) else {
         return;
     };
-    for name in project.services.iter().flat_map(super::service::ComposeService::networks) {
+    for name in project.services.iter().flat_map(crate::service::ComposeService::networks) {
         let is_known = PREDEFINED_NETWORKS.contains(&name) || project.networks.iter().any(|known| known.name == name);
         assert!(is_known, "{name}");
     }

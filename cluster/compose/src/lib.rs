@@ -1,0 +1,43 @@
+//! Converts Compose files to the specifications of services, networks, volumes, secrets and configs.
+//!
+//! 1. [`files::ComposeSources`] finds, interpolates and merges the files.
+//! 2. [`project::ComposeProject`] converts the result, with a [`service::ComposeService`] for each
+//!    service.
+//! 3. [`small_files`] turns bind-mounted files into configs, and [`preflight`] compares the project
+//!    with the services and nodes that the caller has listed.
+//!
+//! This crate never talks to a daemon and prints nothing. It does read environment variables and
+//! the files of the project, and it creates the missing sources of bind mounts.
+
+// Reading the files.
+mod document;
+pub mod environment;
+pub mod files;
+mod interpolation;
+mod merge;
+pub mod values;
+
+// The project and its top-level sections.
+mod cluster_volume;
+pub mod project;
+pub mod scope;
+mod start_order;
+
+// The keys of a service.
+pub mod builds;
+mod container;
+mod dependencies;
+mod mounts;
+mod networks;
+mod ports;
+mod scheduling;
+pub mod service;
+
+// Fitting the project to a cluster.
+pub mod preflight;
+pub mod small_files;
+
+#[cfg(test)]
+mod fuzz;
+#[cfg(test)]
+mod tests;
