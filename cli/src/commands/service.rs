@@ -1,6 +1,5 @@
 //! `skep service …`
 
-mod references;
 mod spec;
 mod update;
 

@@ -6,8 +6,7 @@ use skep_api_types::service::Service;
 use skep_model::container::ContainerSpec;
 use skep_model::{ServiceSpec, TaskSpec};
 
-use super::references::find_network;
-use super::spec::ServiceSpecArgs;
+use super::spec::{ServiceSpecArgs, find_network};
 use super::{RegistryAuthUpdate, post_update, roll_back};
 use crate::client::Client;
 use crate::commands::values::{name_of, words};
