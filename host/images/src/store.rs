@@ -6,7 +6,6 @@
 //!
 //! An image's record is written last, after its layers and configuration were written to disk.
 
-mod commit;
 mod documents;
 mod leases;
 
@@ -22,9 +21,10 @@ use skep_model::{Timestamp, with_causes};
 
 use crate::attestation::Attestation;
 use crate::digest::{Digest, DigestError};
-use crate::layer::LayerBlob;
+use crate::layer::{LayerBlob, pack_into};
 use crate::layer_store::LayerStore;
 use crate::platform::Platform;
+use crate::unpack;
 
 pub use crate::oci::RootFs;
 pub use documents::ManifestsAndConfigs;
@@ -468,6 +468,39 @@ impl ImageStore {
 
     pub fn dir(&self) -> &Path {
         &self.dir
+    }
+
+    /// Moves the directory `dir` into the store as a new layer. Returns the digest and size of the
+    /// layer's uncompressed archive.
+    pub fn commit_layer(&self, dir: &Path) -> io::Result<(Digest, u64)> {
+        let archive = dir.with_extension("archive");
+        let result = pack_into(&archive, dir).and_then(|blob| {
+            self.insert_layer(dir, &archive, &blob, &blob.digest)?;
+            Ok((blob.digest, blob.size_bytes))
+        });
+        if result.is_err() {
+            // Ignore cleanup errors, so that the caller sees the original error.
+            let _ = fs::remove_file(&archive);
+        }
+        result
+    }
+
+    /// Stores a copy of the overlayfs directory `upper` as a new layer.
+    pub fn commit_layer_copy(&self, upper: &Path) -> io::Result<Digest> {
+        let dir = self.create_staging_dir()?;
+        let archive = dir.with_extension("archive");
+        // A container that was never started has no upper directory: create an empty layer.
+        let result = pack_into(&archive, if upper.exists() { upper } else { &dir }).and_then(|blob| {
+            unpack::unpack(fs::File::open(&archive)?, &dir, &blob.digest).map_err(io::Error::other)?;
+            self.insert_layer(&dir, &archive, &blob, &blob.digest)?;
+            Ok(blob.digest)
+        });
+        if result.is_err() {
+            // Ignore cleanup errors, so that the caller sees the original error.
+            let _ = fs::remove_file(&archive);
+            let _ = skep_host_files::removal::remove_tree(&dir);
+        }
+        result
     }
 }
 
