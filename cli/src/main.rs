@@ -1,4 +1,7 @@
 //! The `skep` binary: the command-line client, the daemon, and the daemon's helper processes.
+//!
+//! Without the feature `daemon`, it only contains the client, which must not use APIs that only Linux
+//! has.
 
 mod client;
 mod commands;
@@ -6,8 +9,9 @@ mod content_trust;
 mod context;
 mod converge;
 mod credentials;
-mod daemon_log;
 mod endpoint;
+#[cfg(feature = "daemon")]
+mod host;
 mod output;
 mod pipes;
 mod progress;
@@ -15,7 +19,7 @@ mod remote;
 mod streams;
 
 use std::any::TypeId;
-use std::ffi::{CString, OsString};
+use std::ffi::OsString;
 use std::path::Path;
 use std::process::ExitCode;
 
@@ -47,9 +51,11 @@ struct Cli {
 #[derive(clap::Subcommand)]
 enum Command {
     /// Check whether this host can run Skep
+    #[cfg(feature = "daemon")]
     Check,
     /// Install Skep on this host and start the daemon
-    Setup(commands::setup::SetupArgs),
+    #[cfg(feature = "daemon")]
+    Setup(host::setup::SetupArgs),
     /// Create a cluster with this host as its first node ('swarm init' with fewer options)
     Init(commands::init::InitArgs),
     /// Add this host to a cluster ('swarm join' with fewer options)
@@ -59,9 +65,11 @@ enum Command {
     /// Upgrade all nodes to this version of Skep, one node at a time
     Upgrade(commands::upgrade::UpgradeArgs),
     /// Run a temporary demo cluster of three hosts on this machine
+    #[cfg(feature = "daemon")]
     Demo,
     /// Run the daemon
     // The last occurrence of an option wins, so that scripts can append their own options.
+    #[cfg(feature = "daemon")]
     Daemon(Box<skep_config::DaemonArgs>),
     /// Manage the swarm
     #[command(subcommand)]
@@ -148,7 +156,8 @@ enum Command {
     /// Check this host against the CIS Docker Benchmark
     Audit(commands::audit::AuditArgs),
     /// Remove Skep from this host, keeping its data
-    Uninstall(commands::uninstall::UninstallArgs),
+    #[cfg(feature = "daemon")]
+    Uninstall(host::uninstall::UninstallArgs),
     /// Display system-wide information
     Info(output::FormatArg),
     /// Show the version information
@@ -160,6 +169,7 @@ enum Command {
     },
     /// Print the highest cluster version that this binary supports
     #[command(hide = true)]
+    #[cfg(feature = "daemon")]
     ClusterVersion,
     #[command(external_subcommand)]
     Plugin(Vec<OsString>),
@@ -168,24 +178,20 @@ enum Command {
 impl Command {
     /// Returns whether the command works on the client's host, and not only through the daemon.
     fn uses_this_host(&self) -> bool {
-        use Command::*;
-        matches!(
-            self,
-            Audit(_) | Check | ClusterVersion | Daemon(_) | Demo | Plugin(_) | Setup(_) | Uninstall(_) | Upgrade(_)
-        )
+        #[cfg(feature = "daemon")]
+        if host::has_command(self) {
+            return true;
+        }
+        matches!(self, Self::Audit(_) | Self::Plugin(_) | Self::Upgrade(_))
     }
 }
 
 fn main() -> ExitCode {
     let args: Vec<OsString> = std::env::args_os().collect();
-    if let Some(code) = run_helper(&args) {
-        return code;
-    }
-    let invoked_as_daemon = Path::new(&args[0]).file_name().is_some_and(|name| name == "skepd");
-    let args = if invoked_as_daemon {
-        ["skep".into(), "daemon".into()].into_iter().chain(args.into_iter().skip(1)).collect()
-    } else {
-        args
+    #[cfg(feature = "daemon")]
+    let args = match host::run_helper(&args) {
+        Some(code) => return code,
+        None => host::expand_daemon_alias(args),
     };
     let mut command = Cli::command();
     if Path::new(&args[0]).file_name().is_some_and(|name| name == "docker") {
@@ -200,22 +206,13 @@ fn main() -> ExitCode {
         command if cli.target.node.is_some() && command.uses_this_host() => {
             Err(anyhow::anyhow!("this command cannot be used with --node: run it on that host"))
         }
-        Command::ClusterVersion => {
-            output::print_line(&skep_daemon::supported_version().to_string()).map(|()| ExitCode::SUCCESS)
-        }
-        // With `daemon`, --host is the address to listen on.
-        Command::Daemon(args) => run_daemon(*args, cli.target.host),
+        #[cfg(feature = "daemon")]
+        command if host::has_command(&command) => host::run(command, cli.target.host),
         Command::Context(command) => cli
             .target
             .context()
             .and_then(|current| commands::context::run(command, &current))
             .map(|()| ExitCode::SUCCESS),
-        Command::Check => {
-            commands::setup::check().map(|can_run| if can_run { ExitCode::SUCCESS } else { ExitCode::FAILURE })
-        }
-        Command::Setup(args) => commands::setup::run(&args, Cli::command()).map(|()| ExitCode::SUCCESS),
-        Command::Demo => commands::demo::run().map(|()| ExitCode::SUCCESS),
-        Command::Uninstall(args) => commands::uninstall::run(args).map(|()| ExitCode::SUCCESS),
         Command::Plugin(command) => commands::plugin::run(&cli.target, &command, &args),
         command => run_client(&cli.target, command),
     };
@@ -253,55 +250,6 @@ fn allow_flag_values(command: clap::Command) -> clap::Command {
     command.mut_args(allow).mut_subcommands(allow_flag_values)
 }
 
-/// Runs an internal helper process of the daemon, such as a shim, if `args` name one. Called before
-/// clap parses the command line, to save memory in each helper.
-fn run_helper(args: &[OsString]) -> Option<ExitCode> {
-    let text = |index: usize| args.get(index).and_then(|arg| arg.to_str());
-    let path = |index: usize| args.get(index).map(Path::new);
-    let number = |index: usize| text(index).and_then(|text| text.parse::<i32>().ok());
-    // Helper processes and containers must not inherit the daemon's short scheduler time slice.
-    let is_helper = |name: &str| name.starts_with("shim") || name == "datapath" || name == "forward";
-    if text(1).is_some_and(is_helper) {
-        drop(skep_engine::reset_time_slice());
-        // Helpers are executed through a file descriptor, so their default process name is the
-        // descriptor's number.
-        let name = format!("skep-{}", text(1).unwrap_or_default());
-        drop(CString::new(name).map(|name| nix::sys::prctl::set_name(&name)));
-    }
-    let code = match text(1)? {
-        "shim" => skep_engine::shim_main(path(2)?),
-        "shim-exec" => skep_engine::exec_main(path(2)?),
-        "shim-mounts" => skep_engine::late_mounts_main(path(2)?, path(3)?, text(4)?, text(5)?),
-        "shim-watch" => skep_engine::watch_main(path(2)?, number(3)?, [number(4)?, number(5)?, number(6)?]),
-        "archive-in" => skep_engine::archive_in_main(path(2)?, path(3)?, path(4)?, text(5)?, text(6)?, text(7)?),
-        "archive-out" => skep_engine::archive_out_main(path(2)?, path(3)?, path(4)?, text(5)?),
-        "forward" => skep_local_net::forward_main(path(2)?),
-        "hold-namespace" => skep_helper_process::hold_namespace_main(path(2)),
-        "datapath" => skep_overlay_net::data_path_main(path(2)?),
-        _ => return None,
-    };
-    Some(ExitCode::from(u8::try_from(code).unwrap_or(1)))
-}
-
-fn run_daemon(mut args: skep_config::DaemonArgs, host: Option<String>) -> anyhow::Result<ExitCode> {
-    args.hosts.extend(host);
-    let only_validate = args.validate;
-    let config = skep_config::DaemonConfig::load(args)?;
-    if only_validate {
-        return output::print_line("configuration OK").map(|()| ExitCode::SUCCESS);
-    }
-    let set_log_level = daemon_log::init(&config.log_level, config.log_is_json)?;
-    // A short scheduler time slice keeps the daemon responsive while containers use all CPUs.
-    // Ignore errors, because this is only an optimization.
-    drop(skep_engine::set_short_time_slice());
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .enable_all()
-        .thread_stack_size(skep_host_files::tree::STACK_LEN)
-        .build()?;
-    skep_daemon::run(&runtime, config, &set_log_level)?;
-    Ok(ExitCode::SUCCESS)
-}
-
 fn run_client(target: &client::ConnectionArgs, command: Command) -> anyhow::Result<ExitCode> {
     let client = client::Client::new(target)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -317,16 +265,14 @@ async fn dispatch(client: &client::Client, command: Command) -> anyhow::Result<E
         // Container commands return early to pass on the container's exit code.
         Command::ContainerShorthand(command) => return container::run(client, command).await,
         Command::Container(command) => return container::run_group(client, command).await,
-        Command::Daemon(_)
-        | Command::Check
+        Command::Context(_) | Command::Plugin(_) => unreachable!("main runs these commands without a client"),
+        #[cfg(feature = "daemon")]
+        Command::Check
         | Command::ClusterVersion
-        | Command::Setup(_)
-        | Command::Context(_)
+        | Command::Daemon(_)
         | Command::Demo
-        | Command::Uninstall(_)
-        | Command::Plugin(_) => {
-            unreachable!("main runs these commands without a client")
-        }
+        | Command::Setup(_)
+        | Command::Uninstall(_) => unreachable!("main runs these commands without a client"),
         Command::Init(args) => commands::init::init(client, args).await,
         Command::Join(args) => commands::init::join(client, args).await,
         Command::Status => commands::status::run(client).await,

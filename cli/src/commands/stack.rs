@@ -1,31 +1,8 @@
 //! `skep stack …`: manages the services, networks, secrets and configs of a Compose file as a unit.
 
-pub(super) mod builds;
-mod cluster_volume;
-mod container;
-mod dependencies;
 pub(super) mod deploy;
-mod document;
-mod environment;
-pub(super) mod files;
-#[cfg(test)]
-mod fuzz;
 pub(super) mod images;
-mod interpolation;
-mod merge;
-mod mounts;
-mod networks;
 pub(super) mod payloads;
-mod ports;
-pub(super) mod preflight;
-pub(super) mod project;
-mod scheduling;
-pub(super) mod scope;
-pub(super) mod service;
-pub(super) mod small_files;
-mod start_order;
-#[cfg(test)]
-mod tests;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -39,13 +16,13 @@ use skep_api_types::payload::Payload;
 use skep_api_types::service::Service;
 use skep_api_types::task::Task;
 use skep_api_types::volume::VolumeList;
+use skep_compose::files::{ComposeSources, MergedComposeFiles};
+use skep_compose::project::ComposeProject;
+use skep_compose::scope::{ComposeConversionSettings, DefaultRestartCondition, NAMESPACE_LABEL};
+use skep_compose::small_files::BindMountContext;
 
 use self::deploy::DeployOptions;
-use self::files::ComposeSources;
 use self::images::ResolveImagePolicy;
-use self::project::ComposeProject;
-use self::scope::{ComposeConversionSettings, DefaultRestartCondition, NAMESPACE_LABEL};
-use self::small_files::BindMountContext;
 use super::service as services;
 use super::service::{TaskListArgs, print_tasks};
 use crate::client::{Client, is_not_found};
@@ -161,7 +138,7 @@ pub(crate) async fn run(client: &Client, command: StackCommand) -> anyhow::Resul
         }
         StackCommand::Config { files, skip_interpolation } => {
             let sources = ComposeSources::open(&files.compose_file, &files.project.env_file)?;
-            print_line(&sources.load(!skip_interpolation)?.to_yaml()?)
+            print_line(&load_files(&sources, !skip_interpolation)?.to_yaml()?)
         }
     }
 }
@@ -174,6 +151,15 @@ impl ComposeProjectArgs {
             _ => self.profile.clone(),
         }
     }
+}
+
+/// Reads and merges Compose files, and warns about variables that are not set.
+pub(super) fn load_files(sources: &ComposeSources, interpolates: bool) -> anyhow::Result<MergedComposeFiles> {
+    let loaded = sources.load(interpolates)?;
+    for name in &loaded.unset_variables {
+        eprintln!("variable {name} is not set: using an empty string");
+    }
+    Ok(loaded)
 }
 
 /// Returns the number of nodes in the cluster.
@@ -189,7 +175,7 @@ async fn deploy_stack(client: &Client, args: DeployArgs) -> anyhow::Result<()> {
         default_restart: DefaultRestartCondition::Always,
         profiles: args.files.project.profiles(&sources),
     };
-    let mut project = ComposeProject::read(stack, &sources, &settings, &sources.load(true)?)?;
+    let mut project = ComposeProject::read(stack, &sources, &settings, &load_files(&sources, true)?)?;
     project.use_existing_images()?;
     let is_only_node = client.socket().is_some() && count_nodes(client).await? == 1;
     project.distribute_files(&BindMountContext { is_only_node, ..BindMountContext::default() })?;
@@ -339,4 +325,18 @@ async fn wait_until_removed(client: &Client, stack: &str, tasks: &[Task]) -> any
 /// Returns the services of a stack.
 pub(in crate::commands) async fn services(client: &Client, stack: &str) -> anyhow::Result<Vec<Service>> {
     list_stack_objects(client, "services", stack).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn label_filter_is_combined_with_the_stack_label() {
+        use clap::{Args as _, FromArgMatches as _};
+        let matches =
+            ListArgs::augment_args(clap::Command::new("ps")).get_matches_from(["ps", "--filter", "label=tier"]);
+        let query = stack_filters(&ListArgs::from_arg_matches(&matches).unwrap(), "shop").unwrap().query();
+        assert!(query.contains("tier") && query.contains("shop"), "{query}");
+    }
 }

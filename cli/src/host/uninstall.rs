@@ -1,0 +1,63 @@
+//! `skep uninstall`
+
+use std::path::PathBuf;
+
+use anyhow::Context as _;
+
+use crate::commands::prune::confirm;
+use crate::output::print_line;
+
+#[derive(clap::Args)]
+pub(crate) struct UninstallArgs {
+    /// Also delete all data: images, volumes, containers and the node's keys
+    #[arg(long)]
+    delete_data: bool,
+    /// Also delete the binary, its systemd unit, shell completions and manual pages
+    #[arg(long)]
+    delete_program: bool,
+    /// Do not prompt for confirmation
+    #[arg(short, long)]
+    force: bool,
+    /// Data root of the daemon [default: data-root of the configuration file, or /var/lib/skep]
+    #[arg(long, value_name = "DIR")]
+    data_root: Option<PathBuf>,
+    /// Exec root of the daemon [default: exec-root of the configuration file, or /run/skep]
+    #[arg(long, value_name = "DIR")]
+    exec_root: Option<PathBuf>,
+    /// Configuration file of the daemon [default: /etc/skep/daemon.json, if it exists]
+    #[arg(long, value_name = "FILE")]
+    config_file: Option<PathBuf>,
+}
+
+pub(crate) fn run(args: UninstallArgs) -> anyhow::Result<()> {
+    let roots = skep_config::Roots::find(args.data_root, args.exec_root, args.config_file)?;
+    if roots.has_cluster_data() {
+        print_line(
+            "This host is a node of a cluster. If the cluster has other managers, remove the node there with 'skep node \
+             remove'. If this is the only manager, the workers keep running but can no longer be managed.",
+        )?;
+    }
+    let what = "the daemon and all containers and networks of this host";
+    let data = format!("all data in {}", roots.data.display());
+    let mut what = vec![what];
+    what.extend(args.delete_data.then_some(data.as_str()));
+    what.extend(args.delete_program.then_some("the program"));
+    if !confirm(args.force, &what)? {
+        return Ok(());
+    }
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    // Uninstalling continues even if standard output is closed.
+    let report = |text: &str| drop(print_line(text));
+    runtime.block_on(skep_daemon::uninstall(&roots, args.delete_data, &report)).context("uninstall is incomplete")?;
+    if args.delete_program {
+        super::setup::remove_files()?;
+        let has_config = std::path::Path::new("/etc/skep").exists();
+        print_line(if has_config {
+            "Deleted the program. Its configuration remains in /etc/skep."
+        } else {
+            "Deleted the program."
+        })
+    } else {
+        print_line("Kept the program itself, its configuration in /etc/skep, and its service file.")
+    }
+}

@@ -1,0 +1,417 @@
+//! A YAML tree that records the file and line of each value, for error messages.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::path::{Component, Path, PathBuf};
+use std::rc::Rc;
+use std::str::FromStr;
+
+use serde::de::{MapAccess, SeqAccess, Visitor};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde_json::Value;
+use serde_saphyr::Tagged;
+use skep_model::suggestion::suggest;
+use skep_model::units::{ByteSize, Nanos};
+
+use crate::values::{duration, size};
+
+/// Keys of the `deploy` section that are easily put directly into a service by mistake.
+const DEPLOY_KEYS: [&str; 8] = [
+    "endpoint_mode",
+    "mode",
+    "placement",
+    "replicas",
+    "resources",
+    "restart_policy",
+    "rollback_config",
+    "update_config",
+];
+
+/// A YAML value with its position in a Compose file.
+#[derive(Clone, Debug)]
+pub(crate) struct YamlNode {
+    pub(crate) kind: YamlValue,
+    pub(crate) merging: YamlMergeMode,
+    position: SourcePosition,
+}
+
+/// The rule for merging a value with the value of the same key in an earlier Compose file.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum YamlMergeMode {
+    #[default]
+    Merge,
+    /// The YAML tag `!override`: replaces the earlier value.
+    Replace,
+    /// The YAML tag `!reset`: removes the earlier value.
+    Remove,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) enum YamlValue {
+    /// A string, number, boolean or null.
+    Scalar(Value),
+    List(Vec<YamlNode>),
+    Map(BTreeMap<String, YamlNode>),
+}
+
+#[derive(Clone, Debug, Default)]
+struct SourcePosition {
+    file: Rc<SourceFile>,
+    line: u64,
+}
+
+#[derive(Debug, Default)]
+struct SourceFile {
+    name: String,
+    /// The directory that relative paths in the file refer to.
+    dir: PathBuf,
+}
+
+impl YamlNode {
+    /// Parses the content of a file. Relative paths in it refer to `dir`.
+    pub(crate) fn parse(file: &str, dir: &Path, text: &str) -> anyhow::Result<Self> {
+        // For compatibility with Compose, parse numbers with a leading zero as octal and `yes` as a
+        // string.
+        let options = serde_saphyr::options! { legacy_octal_numbers: true, strict_booleans: true };
+        let parsed = serde_saphyr::from_str_with_options::<Self>(text, options);
+        let mut node = parsed.map_err(|error| anyhow::anyhow!("cannot parse {file}: {error}"))?;
+        node.set_file(&Rc::new(SourceFile { name: file.to_owned(), dir: dir.to_owned() }));
+        Ok(node)
+    }
+
+    fn set_file(&mut self, file: &Rc<SourceFile>) {
+        self.position.file = file.clone();
+        match &mut self.kind {
+            YamlValue::Scalar(_) => {}
+            YamlValue::List(list) => list.iter_mut().for_each(|node| node.set_file(file)),
+            YamlValue::Map(map) => map.values_mut().for_each(|node| node.set_file(file)),
+        }
+    }
+
+    /// Returns a node with the value `kind` and this node's source position.
+    pub(crate) fn with_kind(&self, kind: YamlValue) -> Self {
+        Self { kind, merging: self.merging, position: self.position.clone() }
+    }
+
+    pub(crate) fn is_null(&self) -> bool {
+        matches!(&self.kind, YamlValue::Scalar(Value::Null))
+    }
+
+    /// Returns an error that starts with the position of the value.
+    pub(crate) fn error_here(&self, path: &str, reason: impl fmt::Display) -> anyhow::Error {
+        anyhow::anyhow!("{}: {reason}", self.location(path))
+    }
+
+    /// Returns the file name, line and YAML path of the value, for error messages.
+    fn location(&self, path: &str) -> String {
+        format!("{}:{}: {path}", self.position.file.name, self.position.line)
+    }
+
+    /// Returns the name of the file that contains the value.
+    pub(crate) fn file(&self) -> &str {
+        &self.position.file.name
+    }
+
+    /// Returns the entries of a map, or `None` for other values.
+    pub(crate) fn map(&self) -> Option<&BTreeMap<String, Self>> {
+        match &self.kind {
+            YamlValue::Map(map) => Some(map),
+            YamlValue::Scalar(_) | YamlValue::List(_) => None,
+        }
+    }
+
+    pub(crate) fn map_mut(&mut self) -> Option<&mut BTreeMap<String, Self>> {
+        match &mut self.kind {
+            YamlValue::Map(map) => Some(map),
+            YamlValue::Scalar(_) | YamlValue::List(_) => None,
+        }
+    }
+}
+
+impl<'de> Deserialize<'de> for YamlNode {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let spanned = serde_saphyr::Spanned::<Tagged<YamlValue>>::deserialize(deserializer)?;
+        let position = SourcePosition { line: spanned.referenced.line(), ..SourcePosition::default() };
+        let Tagged(kind, tag) = spanned.value;
+        let merging = match tag.as_deref() {
+            Some("!override") => YamlMergeMode::Replace,
+            Some("!reset") => YamlMergeMode::Remove,
+            _ => YamlMergeMode::Merge,
+        };
+        Ok(Self { kind, merging, position })
+    }
+}
+
+impl<'de> Deserialize<'de> for YamlValue {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        struct YamlValueVisitor;
+        impl<'de> Visitor<'de> for YamlValueVisitor {
+            type Value = YamlValue;
+            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.write_str("a value")
+            }
+            fn visit_unit<E>(self) -> Result<YamlValue, E> {
+                Ok(YamlValue::Scalar(Value::Null))
+            }
+            fn visit_none<E>(self) -> Result<YamlValue, E> {
+                Ok(YamlValue::Scalar(Value::Null))
+            }
+            fn visit_some<D: Deserializer<'de>>(self, deserializer: D) -> Result<YamlValue, D::Error> {
+                YamlValue::deserialize(deserializer)
+            }
+            fn visit_bool<E>(self, value: bool) -> Result<YamlValue, E> {
+                Ok(YamlValue::Scalar(value.into()))
+            }
+            fn visit_i64<E>(self, value: i64) -> Result<YamlValue, E> {
+                Ok(YamlValue::Scalar(value.into()))
+            }
+            fn visit_u64<E>(self, value: u64) -> Result<YamlValue, E> {
+                Ok(YamlValue::Scalar(value.into()))
+            }
+            fn visit_f64<E>(self, value: f64) -> Result<YamlValue, E> {
+                Ok(YamlValue::Scalar(value.into()))
+            }
+            fn visit_str<E>(self, value: &str) -> Result<YamlValue, E> {
+                Ok(YamlValue::Scalar(value.into()))
+            }
+            fn visit_seq<A: SeqAccess<'de>>(self, mut access: A) -> Result<YamlValue, A::Error> {
+                let mut list = Vec::new();
+                while let Some(node) = access.next_element()? {
+                    list.push(node);
+                }
+                Ok(YamlValue::List(list))
+            }
+            fn visit_map<A: MapAccess<'de>>(self, mut access: A) -> Result<YamlValue, A::Error> {
+                let mut map = BTreeMap::new();
+                while let Some((key, node)) = access.next_entry::<String, YamlNode>()? {
+                    map.insert(key, node);
+                }
+                Ok(YamlValue::Map(map))
+            }
+        }
+        deserializer.deserialize_any(YamlValueVisitor)
+    }
+}
+
+impl Serialize for YamlNode {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        match &self.kind {
+            YamlValue::Scalar(value) => value.serialize(serializer),
+            YamlValue::List(list) => list.serialize(serializer),
+            YamlValue::Map(map) => map.serialize(serializer),
+        }
+    }
+}
+
+/// A value with its path from the top of the file, such as `services.web.ports[0]`.
+#[derive(Clone, Debug)]
+pub(crate) struct YamlField<'a> {
+    pub(crate) path: String,
+    pub(crate) node: &'a YamlNode,
+}
+
+impl<'a> YamlField<'a> {
+    pub(crate) fn error_here(&self, reason: impl fmt::Display) -> anyhow::Error {
+        self.node.error_here(&self.path, reason)
+    }
+
+    /// Returns the file name, line and YAML path of the value, for error messages.
+    pub(crate) fn location(&self) -> String {
+        self.node.location(&self.path)
+    }
+
+    /// Adds the position of the value to an error.
+    pub(crate) fn with_location<T>(&self, result: anyhow::Result<T>) -> anyhow::Result<T> {
+        result.map_err(|error| self.error_here(format_args!("{error:#}")))
+    }
+
+    fn child(&self, key: impl fmt::Display, node: &'a YamlNode) -> Self {
+        let path = if self.path.is_empty() { key.to_string() } else { format!("{}.{key}", self.path) };
+        Self { path, node }
+    }
+
+    /// Returns a scalar as a string.
+    pub(crate) fn text(&self) -> anyhow::Result<String> {
+        match &self.node.kind {
+            YamlValue::Scalar(Value::String(text)) => Ok(text.clone()),
+            YamlValue::Scalar(Value::Null) => Ok(String::new()),
+            YamlValue::Scalar(other) => Ok(other.to_string()),
+            YamlValue::List(_) | YamlValue::Map(_) => Err(self.error_here("must be a string")),
+        }
+    }
+
+    /// Returns the absolute form of a path. Relative paths refer to the directory of the file.
+    pub(crate) fn file_path(&self) -> anyhow::Result<PathBuf> {
+        Ok(self.resolve(&self.text()?))
+    }
+
+    /// Makes the path `text` absolute, relative to the directory of this field's Compose file.
+    pub(crate) fn resolve(&self, text: &str) -> PathBuf {
+        let home = || Some(Path::new(&std::env::var_os("HOME")?).join(text.strip_prefix("~/")?));
+        let path = home().unwrap_or_else(|| PathBuf::from(text));
+        // Remove `.` and `..` here, because the path may be used on another node.
+        let mut clean = PathBuf::new();
+        for part in self.node.position.file.dir.join(path).components() {
+            match part {
+                Component::CurDir => {}
+                Component::ParentDir => drop(clean.pop()),
+                other => clean.push(other),
+            }
+        }
+        clean
+    }
+
+    /// Parses a size such as `512m`.
+    pub(crate) fn bytes(&self) -> anyhow::Result<ByteSize> {
+        self.with_location(size(&self.text()?)).map(ByteSize)
+    }
+
+    /// Parses a duration such as `1m30s`.
+    pub(crate) fn duration(&self) -> anyhow::Result<Nanos> {
+        self.with_location(duration(&self.text()?)).map(Nanos)
+    }
+
+    pub(crate) fn number<T: FromStr>(&self) -> anyhow::Result<T> {
+        let text = self.text()?;
+        text.parse().map_err(|_| self.error_here(format_args!("invalid number {text:?}")))
+    }
+
+    pub(crate) fn flag(&self) -> anyhow::Result<bool> {
+        match self.text()?.to_lowercase().as_str() {
+            "true" | "yes" | "on" | "y" => Ok(true),
+            "false" | "no" | "off" | "n" => Ok(false),
+            text => Err(self.error_here(format_args!("invalid value {text:?}: must be true or false"))),
+        }
+    }
+
+    /// Returns the elements of a list.
+    pub(crate) fn items(&self) -> anyhow::Result<Vec<Self>> {
+        match &self.node.kind {
+            YamlValue::List(list) => {
+                let items = list.iter().enumerate();
+                Ok(items.map(|(index, node)| Self { path: format!("{}[{index}]", self.path), node }).collect())
+            }
+            YamlValue::Scalar(Value::Null) => Ok(Vec::new()),
+            YamlValue::Scalar(_) | YamlValue::Map(_) => Err(self.error_here("must be a list")),
+        }
+    }
+
+    /// Returns the strings of a list, or a single string as a list.
+    pub(crate) fn texts(&self) -> anyhow::Result<Vec<String>> {
+        match &self.node.kind {
+            YamlValue::Scalar(Value::Null) => Ok(Vec::new()),
+            YamlValue::Scalar(_) => Ok(vec![self.text()?]),
+            YamlValue::List(_) | YamlValue::Map(_) => self.items()?.iter().map(Self::text).collect(),
+        }
+    }
+
+    /// Returns the entries of a map.
+    pub(crate) fn entries(&self) -> anyhow::Result<Vec<(&'a str, Self)>> {
+        match &self.node.kind {
+            YamlValue::Map(map) => Ok(map.iter().map(|(key, node)| (key.as_str(), self.child(key, node))).collect()),
+            YamlValue::Scalar(Value::Null) => Ok(Vec::new()),
+            YamlValue::Scalar(_) | YamlValue::List(_) => Err(self.error_here("must be a mapping")),
+        }
+    }
+
+    /// Returns a map of strings, which can also be written as a list of `KEY=VALUE`. Keys without a
+    /// value map to `None`.
+    pub(crate) fn pairs(&self) -> anyhow::Result<BTreeMap<String, Option<String>>> {
+        if let YamlValue::List(_) = &self.node.kind {
+            let texts = self.texts()?.into_iter();
+            return Ok(texts
+                .map(|text| match text.split_once('=') {
+                    Some((key, value)) => (key.to_owned(), Some(value.to_owned())),
+                    None => (text, None),
+                })
+                .collect());
+        }
+        let entries = self.entries()?.into_iter();
+        entries
+            .map(|(key, field)| {
+                let value = if field.node.is_null() { None } else { Some(field.text()?) };
+                Ok((key.to_owned(), value))
+            })
+            .collect()
+    }
+
+    /// Like [`pairs`](Self::pairs), but keys without a value map to an empty string.
+    pub(crate) fn labels(&self) -> anyhow::Result<BTreeMap<String, String>> {
+        Ok(self.pairs()?.into_iter().map(|(key, value)| (key, value.unwrap_or_default())).collect())
+    }
+
+    pub(crate) fn keys(&self) -> anyhow::Result<YamlMapReader<'a>> {
+        Ok(YamlMapReader { known: Vec::new(), remaining: self.entries()?.into_iter().collect() })
+    }
+}
+
+/// A reader that consumes the keys of a YAML map. [`finish`](Self::finish) rejects any keys left
+/// unread.
+pub(crate) struct YamlMapReader<'a> {
+    /// The valid keys, used to suggest a correction for a mistyped key.
+    known: Vec<String>,
+    remaining: BTreeMap<&'a str, YamlField<'a>>,
+}
+
+impl<'a> YamlMapReader<'a> {
+    pub(crate) fn take(&mut self, key: &str) -> Option<YamlField<'a>> {
+        self.known.push(key.to_owned());
+        self.remaining.remove(key).filter(|field| !field.node.is_null())
+    }
+
+    pub(crate) fn text(&mut self, key: &str) -> anyhow::Result<Option<String>> {
+        // Treat an empty string as missing, because unset variables expand to it.
+        Ok(self.take(key).map(|field| field.text()).transpose()?.filter(|text| !text.is_empty()))
+    }
+
+    pub(crate) fn flag(&mut self, key: &str) -> anyhow::Result<bool> {
+        self.take(key).map_or(Ok(false), |field| field.flag())
+    }
+
+    pub(crate) fn number<T: FromStr>(&mut self, key: &str) -> anyhow::Result<Option<T>> {
+        self.take(key).map(|field| field.number()).transpose()
+    }
+
+    pub(crate) fn duration(&mut self, key: &str) -> anyhow::Result<Option<Nanos>> {
+        self.take(key).map(|field| field.duration()).transpose()
+    }
+
+    pub(crate) fn bytes(&mut self, key: &str) -> anyhow::Result<Option<ByteSize>> {
+        self.take(key).map(|field| field.bytes()).transpose()
+    }
+
+    /// Returns the strings of a list. A missing list is empty.
+    pub(crate) fn texts(&mut self, key: &str) -> anyhow::Result<Vec<String>> {
+        self.take(key).map_or(Ok(Vec::new()), |field| field.texts())
+    }
+
+    /// Returns the elements of a list. A missing list is empty.
+    pub(crate) fn items(&mut self, key: &str) -> anyhow::Result<Vec<YamlField<'a>>> {
+        self.take(key).map_or(Ok(Vec::new()), |field| field.items())
+    }
+
+    pub(crate) fn labels(&mut self, key: &str) -> anyhow::Result<BTreeMap<String, String>> {
+        self.take(key).map_or(Ok(BTreeMap::new()), |field| field.labels())
+    }
+
+    /// Skips a key. Returns whether it was present.
+    pub(crate) fn ignore(&mut self, key: &str) -> bool {
+        self.known.push(key.to_owned());
+        self.remaining.remove(key).is_some()
+    }
+
+    /// Returns an error if there are unprocessed keys other than extensions (`x-…`).
+    pub(crate) fn finish(self) -> anyhow::Result<()> {
+        match self.remaining.into_iter().find(|(key, _)| !key.starts_with("x-")) {
+            Some((key, field)) => {
+                let hint = if DEPLOY_KEYS.contains(&key) && self.known.iter().any(|known| known == "deploy") {
+                    format!(" (did you mean deploy.{key}?)")
+                } else {
+                    suggest(key, self.known.iter().map(String::as_str))
+                };
+                Err(field.error_here(format_args!("unknown key {key:?}{hint}: correct or remove it")))
+            }
+            None => Ok(()),
+        }
+    }
+}

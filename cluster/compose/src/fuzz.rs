@@ -1,0 +1,60 @@
+//! Fuzz target for Compose files.
+
+use std::path::Path;
+
+use serde_json::Value;
+
+use crate::document::YamlNode;
+use crate::environment::ComposeEnvironment;
+use crate::files::{ComposeSources, MergedComposeFiles};
+use crate::interpolation::interpolate;
+use crate::merge::merge;
+use crate::project::ComposeProject;
+use crate::scope::{ComposeConversionSettings, DefaultRestartCondition, PREDEFINED_NETWORKS};
+
+fn json(file: &YamlNode) -> Value {
+    serde_json::to_value(file).unwrap()
+}
+
+#[test]
+fn fuzz_compose_files() {
+    bolero::check!().with_iterations(500).for_each(|bytes: &[u8]| {
+        let Ok(text) = std::str::from_utf8(bytes) else { return };
+        let dir = Path::new("/nowhere");
+        let Ok(mut file) = YamlNode::parse("compose.yaml", dir, text) else { return };
+        let lookup = |name: &str| (name == "TAG").then(|| "1.27".to_owned());
+        if interpolate(&mut file, "", &lookup, &mut Vec::new()).is_err() {
+            return;
+        }
+        // The output of `stack config` must be equivalent to the file.
+        let printed = serde_saphyr::to_string(&file).unwrap();
+        let again = YamlNode::parse("printed.yaml", dir, &printed).unwrap_or_else(|error| panic!("{error}\n{printed}"));
+        assert_eq!(json(&again), json(&file), "{printed}");
+        // Merging the same file again must not change the result.
+        let twice = merge("", file.clone(), file.clone());
+        assert_eq!(json(&merge("", twice.clone(), file.clone())), json(&twice));
+        check_networks(file);
+    });
+}
+
+/// Asserts that every network of a service is either predefined or created with the stack.
+fn check_networks(content: YamlNode) {
+    let sources =
+        ComposeSources { files: Vec::new(), dir: "/nowhere".into(), environment: ComposeEnvironment::default() };
+    let settings = ComposeConversionSettings {
+        default_restart: DefaultRestartCondition::OnFailure,
+        profiles: vec!["*".to_owned()],
+    };
+    let Ok(project) = ComposeProject::read(
+        "stack",
+        &sources,
+        &settings,
+        &MergedComposeFiles { content, files: Vec::new(), unset_variables: Vec::new() },
+    ) else {
+        return;
+    };
+    for name in project.services.iter().flat_map(crate::service::ComposeService::networks) {
+        let is_known = PREDEFINED_NETWORKS.contains(&name) || project.networks.iter().any(|known| known.name == name);
+        assert!(is_known, "{name}");
+    }
+}

@@ -1,0 +1,158 @@
+//! Interpolation of variables in Compose files: `$NAME`, `${NAME:-default}` and so on.
+
+use serde_json::Value;
+
+use crate::document::{YamlNode, YamlValue};
+
+/// Returns the value of a variable, if it is set.
+pub(crate) type VariableLookup<'a> = &'a dyn Fn(&str) -> Option<String>;
+
+/// Replaces all variables in the values below `node`. Unset variables become empty strings, and
+/// their names are added to `unset`.
+pub(crate) fn interpolate(
+    node: &mut YamlNode,
+    path: &str,
+    lookup: VariableLookup<'_>,
+    unset: &mut Vec<String>,
+) -> anyhow::Result<()> {
+    let child = |key: &str| if path.is_empty() { key.to_owned() } else { format!("{path}.{key}") };
+    let expanded = match &mut node.kind {
+        YamlValue::Scalar(Value::String(text)) if text.contains('$') => expand(text, lookup, unset),
+        YamlValue::Scalar(_) => return Ok(()),
+        YamlValue::List(list) => {
+            let mut list = list.iter_mut().enumerate();
+            return list.try_for_each(|(index, node)| interpolate(node, &format!("{path}[{index}]"), lookup, unset));
+        }
+        YamlValue::Map(map) => {
+            return map.iter_mut().try_for_each(|(key, node)| interpolate(node, &child(key), lookup, unset));
+        }
+    };
+    let text = expanded.map_err(|reason| node.error_here(path, reason))?;
+    node.kind = YamlValue::Scalar(text.into());
+    Ok(())
+}
+
+pub(crate) fn expand(text: &str, lookup: VariableLookup<'_>, unset: &mut Vec<String>) -> Result<String, String> {
+    let mut expanded = String::new();
+    let mut rest = text;
+    while let Some((before, after)) = rest.split_once('$') {
+        expanded.push_str(before);
+        if let Some(after) = after.strip_prefix('$') {
+            expanded.push('$');
+            rest = after;
+        } else if let Some(after) = after.strip_prefix('{') {
+            let end = closing_brace(after).ok_or_else(|| format!("\"${{{after}\" has no closing brace"))?;
+            expanded.push_str(&substitute(&after[..end], lookup, unset)?);
+            rest = &after[end + 1..];
+        } else {
+            let len = name_len(after);
+            if len == 0 {
+                return Err(format!("invalid interpolation format in {text:?}: use $$ for a literal $"));
+            }
+            expanded.push_str(&value_or_empty(&after[..len], lookup, unset));
+            rest = &after[len..];
+        }
+    }
+    expanded.push_str(rest);
+    Ok(expanded)
+}
+
+/// Returns the length of the variable name at the start of `text`, or 0 if there is none.
+fn name_len(text: &str) -> usize {
+    let starts = text.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_');
+    let end = text.find(|c: char| !c.is_ascii_alphanumeric() && c != '_').unwrap_or(text.len());
+    if starts { end } else { 0 }
+}
+
+/// Returns the index of the closing brace for a brace that was opened before `text`.
+fn closing_brace(text: &str) -> Option<usize> {
+    let mut depth = 1;
+    for (index, c) in text.char_indices() {
+        match c {
+            '{' => depth += 1,
+            '}' => depth -= 1,
+            _ => {}
+        }
+        if depth == 0 {
+            return Some(index);
+        }
+    }
+    None
+}
+
+fn value_or_empty(name: &str, lookup: VariableLookup<'_>, unset: &mut Vec<String>) -> String {
+    lookup(name).unwrap_or_else(|| {
+        if !unset.iter().any(|known| known == name) {
+            unset.push(name.to_owned());
+        }
+        String::new()
+    })
+}
+
+/// Returns the value of an expression between braces, such as `NAME` or `NAME:-default`.
+fn substitute(inner: &str, lookup: VariableLookup<'_>, unset: &mut Vec<String>) -> Result<String, String> {
+    let (name, rule) = inner.split_at(name_len(inner));
+    if name.is_empty() {
+        return Err(format!("\"${{{inner}}}\" has no valid variable name"));
+    }
+    // With a colon, an empty variable is treated as unset.
+    let (rule, empty_is_set) = rule.strip_prefix(':').map_or((rule, true), |rule| (rule, false));
+    let value = lookup(name).filter(|value| empty_is_set || !value.is_empty());
+    match (rule.chars().next(), value) {
+        (None, _) if empty_is_set => Ok(value_or_empty(name, lookup, unset)),
+        (Some('-' | '?'), Some(value)) => Ok(value),
+        (Some('-'), None) => expand(&rule[1..], lookup, unset),
+        (Some('+'), Some(_)) => expand(&rule[1..], lookup, unset),
+        (Some('+'), None) => Ok(String::new()),
+        (Some('?'), None) => {
+            let reason = expand(&rule[1..], lookup, unset)?;
+            Err(format!(
+                "required variable {name} is missing a value: {}",
+                if reason.is_empty() { "set it" } else { &reason }
+            ))
+        }
+        _ => Err(format!(
+            "invalid interpolation format \"${{{inner}}}\": use ${{{name}}}, or add :-, :? or :+ and a text to the name"
+        )),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[track_caller]
+    fn check(text: &str, want: &str) {
+        let lookup = |name: &str| match name {
+            "TAG" => Some("1.27".to_owned()),
+            "EMPTY" => Some(String::new()),
+            _ => None,
+        };
+        assert_eq!(expand(text, &lookup, &mut Vec::new()).unwrap_or_else(|error| error), want, "{text}");
+    }
+
+    #[test]
+    fn variables_are_replaced() {
+        check("nginx:$TAG", "nginx:1.27");
+        check("nginx:${TAG}-x", "nginx:1.27-x");
+        check("$$TAG a$$", "$TAG a$");
+        check("[$NONE]", "[]");
+        check("${NONE:-a}${NONE-b}${EMPTY:-c}${EMPTY-d}${TAG:-e}", "abc1.27");
+        check("${NONE:+a}${TAG:+b}${EMPTY:+c}${EMPTY+d}", "bd");
+        check("${NONE:-${TAG}}", "1.27");
+    }
+
+    #[test]
+    fn missing_variables_and_invalid_formats_are_reported() {
+        check("${NONE:?give a tag}", "required variable NONE is missing a value: give a tag");
+        check("${EMPTY:?}", "required variable EMPTY is missing a value: set it");
+        check("${EMPTY?}", "");
+        check("${TAG", "\"${TAG\" has no closing brace");
+        check("5$", "invalid interpolation format in \"5$\": use $$ for a literal $");
+        check("${1x}", "\"${1x}\" has no valid variable name");
+        check(
+            "${TAG!x}",
+            "invalid interpolation format \"${TAG!x}\": use ${TAG}, or add :-, :? or :+ and a text to the name",
+        );
+    }
+}

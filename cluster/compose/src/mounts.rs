@@ -1,0 +1,182 @@
+//! The volumes and other mounts of a service.
+
+use std::path::{Path, PathBuf};
+
+use skep_model::container::{BindOptions, ImageOptions, Mount, MountKind, TmpfsOptions, VolumeOptions};
+
+use crate::container::mode;
+use crate::document::{YamlField, YamlMapReader};
+use crate::scope::{ComposeContext, DeclaredVolume};
+
+/// System directories that are assumed to exist on every node.
+const SYSTEM_DIRS: [&str; 7] = ["/dev", "/etc", "/lib", "/proc", "/run", "/sys", "/var/run"];
+
+/// A bind mount whose source may exist only on the client's host.
+#[derive(Clone, Debug)]
+pub(crate) struct LocalBindMount {
+    pub(crate) source: PathBuf,
+    /// The mount's path in the container, which is unique within the service.
+    pub(crate) target: String,
+    /// Whether the files are in the directory of the project.
+    pub(crate) is_in_project: bool,
+    /// The file name, line and YAML path, for error messages.
+    pub(crate) location: String,
+}
+
+pub(crate) fn read(
+    scope: &ComposeContext<'_>,
+    keys: &mut YamlMapReader<'_>,
+) -> anyhow::Result<(Vec<LocalBindMount>, Vec<Mount>)> {
+    let (mut files, mut mounts) = (Vec::new(), Vec::new());
+    for field in keys.items("volumes")? {
+        let mut mount = if field.node.map().is_some() { long_form(scope, &field)? } else { short_form(&field)? };
+        match mount.kind {
+            MountKind::Bind => files.extend(locate(scope, &field, &mut mount)),
+            MountKind::Volume if !mount.source.is_empty() => use_volume(scope, &field, &mut mount)?,
+            // `group:GROUP` stands for any volume of the group and is not declared in the file.
+            MountKind::Cluster if !mount.source.starts_with("group:") => {
+                mount.source.clone_from(&volume(scope, &field, &mount.source)?.name);
+            }
+            MountKind::Volume | MountKind::Cluster | MountKind::Tmpfs | MountKind::Image => {}
+        }
+        mounts.push(mount);
+    }
+    for text in keys.texts("tmpfs")? {
+        let (target, options) = text.split_once(':').unwrap_or((&text, ""));
+        let mut mount = Mount { kind: MountKind::Tmpfs, target: target.to_owned(), ..Mount::default() };
+        for option in options.split(',') {
+            let values = mount.tmpfs_options.get_or_insert_with(TmpfsOptions::default);
+            match option.split_once('=') {
+                Some(("size", size)) => {
+                    values.size_bytes.0 = crate::values::size(size)?;
+                }
+                Some(("mode", mode)) => values.mode = u32::from_str_radix(mode, 8).ok(),
+                _ => {}
+            }
+        }
+        mount.tmpfs_options = mount.tmpfs_options.filter(|options| *options != TmpfsOptions::default());
+        mounts.push(mount);
+    }
+    Ok((files, mounts))
+}
+
+/// Makes the source of a bind mount absolute. Returns a `LocalBindMount` if the source may be missing
+/// on other nodes.
+fn locate(scope: &ComposeContext<'_>, field: &YamlField<'_>, mount: &mut Mount) -> Option<LocalBindMount> {
+    let source = field.resolve(&mount.source);
+    mount.source = source.display().to_string();
+    let is_in_project = source.starts_with(scope.dir);
+    if is_in_project && (mount.read_only || source.is_file()) {
+        scope.track_file(&source);
+    }
+    let is_on_every_host = source == Path::new("/") || SYSTEM_DIRS.iter().any(|dir| source.starts_with(dir));
+    let (target, location) = (mount.target.clone(), field.location());
+    (is_in_project || !is_on_every_host).then_some(LocalBindMount { source, target, is_in_project, location })
+}
+
+/// Copies the name, labels and driver of a top-level volume definition into `mount`.
+fn use_volume(scope: &ComposeContext<'_>, field: &YamlField<'_>, mount: &mut Mount) -> anyhow::Result<()> {
+    let volume = volume(scope, field, &mount.source)?;
+    mount.source.clone_from(&volume.name);
+    if let Some(defaults) = &volume.options {
+        let options = mount.volume_options.get_or_insert_with(VolumeOptions::default);
+        options.labels.clone_from(&defaults.labels);
+        options.driver_config.clone_from(&defaults.driver_config);
+    }
+    Ok(())
+}
+
+fn volume<'a>(scope: &'a ComposeContext<'_>, field: &YamlField<'_>, key: &str) -> anyhow::Result<&'a DeclaredVolume> {
+    let volume = scope.volumes.get(key);
+    volume.ok_or_else(|| field.error_here(format_args!("undefined volume {key:?}: add it to the top-level volumes")))
+}
+
+/// Parses the short syntax: `[SOURCE:]TARGET[:OPTIONS]`.
+fn short_form(field: &YamlField<'_>) -> anyhow::Result<Mount> {
+    let text = field.text()?;
+    let parts: Vec<&str> = text.split(':').collect();
+    let (source, target, options) = match parts[..] {
+        [target] => ("", target, ""),
+        [source, target] => (source, target, ""),
+        [source, target, options] => (source, target, options),
+        _ => return Err(field.error_here(format_args!("invalid volume {text:?}: expected [SOURCE:]TARGET[:OPTIONS]"))),
+    };
+    let is_bind = source.starts_with(['/', '.', '~']);
+    let kind = if is_bind { MountKind::Bind } else { MountKind::Volume };
+    let mut mount = Mount { kind, source: source.to_owned(), target: target.to_owned(), ..Mount::default() };
+    for option in options.split(',').filter(|option| !option.is_empty()) {
+        match option {
+            "ro" => mount.read_only = true,
+            // Ignore options without effect, and SELinux labels, which services do not support.
+            "rw" | "z" | "Z" | "consistent" | "cached" | "delegated" => {}
+            "nocopy" if !is_bind => {
+                mount.volume_options = Some(VolumeOptions { no_copy: true, ..VolumeOptions::default() });
+            }
+            "private" | "rprivate" | "shared" | "rshared" | "slave" | "rslave" if is_bind => {
+                let propagation = option.to_owned();
+                mount.bind_options = Some(BindOptions { propagation, ..BindOptions::default() });
+            }
+            _ => {
+                return Err(field.error_here(format_args!(
+                    "invalid volume {text:?}: unknown option {option:?} for this type of mount"
+                )));
+            }
+        }
+    }
+    Ok(mount)
+}
+
+/// Parses the long syntax, which is a map.
+fn long_form(scope: &ComposeContext<'_>, field: &YamlField<'_>) -> anyhow::Result<Mount> {
+    let mut keys = field.keys()?;
+    let type_name = keys.text("type")?.unwrap_or_else(|| "volume".to_owned());
+    let kind = match type_name.as_str() {
+        "bind" => MountKind::Bind,
+        "volume" => MountKind::Volume,
+        "tmpfs" => MountKind::Tmpfs,
+        "image" => MountKind::Image,
+        "cluster" => MountKind::Cluster,
+        other => return Err(field.error_here(format_args!("unknown type {other:?}: use bind, volume or tmpfs"))),
+    };
+    let mut mount = Mount {
+        kind,
+        source: keys.text("source")?.unwrap_or_default(),
+        target: keys.text("target")?.ok_or_else(|| field.error_here("target is missing"))?,
+        read_only: keys.flag("read_only")?,
+        consistency: keys.text("consistency")?.unwrap_or_default(),
+        ..Mount::default()
+    };
+    let options = ["bind", "volume", "tmpfs", "image"].map(|name| (name, keys.take(name)));
+    keys.finish()?;
+    for (name, options) in options {
+        let Some(field) = options else { continue };
+        if name != type_name {
+            return Err(field.error_here(format_args!("a mount of type {type_name} cannot have {name} options")));
+        }
+        let mut keys = field.keys()?;
+        match name {
+            "bind" => {
+                mount.bind_options = Some(BindOptions {
+                    propagation: keys.text("propagation")?.unwrap_or_default(),
+                    create_mountpoint: keys.flag("create_host_path")?,
+                    ..BindOptions::default()
+                });
+                keys.ignore("selinux");
+                if let Some(field) = keys.take("recursive") {
+                    scope.warn(&field, "has no effect: mounts below the source are always included");
+                }
+            }
+            "volume" => {
+                let (no_copy, subpath) = (keys.flag("nocopy")?, keys.text("subpath")?.unwrap_or_default());
+                mount.volume_options = Some(VolumeOptions { no_copy, subpath, ..VolumeOptions::default() });
+            }
+            "tmpfs" => {
+                let mode = keys.take("mode").map(|field| mode(&field)).transpose()?;
+                mount.tmpfs_options = Some(TmpfsOptions { size_bytes: keys.bytes("size")?.unwrap_or_default(), mode });
+            }
+            _ => mount.image_options = Some(ImageOptions { subpath: keys.text("subpath")?.unwrap_or_default() }),
+        }
+        keys.finish()?;
+    }
+    Ok(mount)
+}

@@ -1,0 +1,403 @@
+//! Converts Compose files to the objects of a stack.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+
+use anyhow::Context as _;
+use skep_api_types::network::{Ipam, IpamConfig, NetworkCreate};
+use skep_api_types::payload::PayloadSpec;
+use skep_api_types::volume::VolumeCreate;
+use skep_model::container::{Driver, MountKind, VolumeOptions};
+use skep_model::{SecretBytes, ServiceMode};
+
+use crate::builds::BuildSection;
+use crate::document::{YamlField, YamlMapReader};
+use crate::files::{ComposeSources, MergedComposeFiles};
+use crate::scope::{ComposeContext, ComposeConversionSettings, DEFAULT_NETWORK, DeclaredVolume};
+use crate::service::{self, ComposeService};
+use crate::{cluster_volume, dependencies, start_order};
+
+/// The name of the overlay network driver.
+const OVERLAY: &str = "overlay";
+/// The definition of a stack.
+#[derive(Debug, Default)]
+pub struct ComposeProject {
+    /// The name of the stack.
+    pub name: String,
+    pub networks: Vec<StackObject<NetworkCreate>>,
+    pub secrets: Vec<StackObject<PayloadSpec>>,
+    pub configs: Vec<StackObject<PayloadSpec>>,
+    /// Cluster volumes. Local volumes are created by each node when a task needs them.
+    pub volumes: Vec<StackObject<VolumeCreate>>,
+    /// Names of volumes that services use and that are not part of the stack.
+    pub external_volumes: BTreeSet<String>,
+    /// The services to deploy. Each comes after its dependencies.
+    pub services: Vec<ComposeService>,
+    /// The profiles of each service that is skipped because none of its profiles is enabled.
+    pub(crate) disabled: BTreeMap<String, Vec<String>>,
+    /// Warnings about Compose settings that have no effect in a cluster.
+    pub warnings: Vec<String>,
+    /// Files that were read for services, secrets and configs.
+    pub files: Vec<PathBuf>,
+}
+
+/// A network, secret, config or cluster volume.
+#[derive(Debug)]
+pub struct StackObject<T> {
+    /// The object's name in the cluster, such as `shop_default`.
+    pub name: String,
+    /// The request that creates the object; `None` for an external one.
+    pub request: Option<T>,
+}
+
+/// The parsed top-level `secrets` or `configs` section. The map translates each Compose key
+/// (`db_key`) to its name in the cluster (`shop_db_key`); the list contains the definitions.
+type SecretOrConfigSection = (BTreeMap<String, String>, Vec<StackObject<PayloadSpec>>);
+
+impl ComposeProject {
+    /// Converts the merged and interpolated Compose files to a project.
+    pub fn read(
+        stack: &str,
+        ComposeSources { dir, environment, .. }: &ComposeSources,
+        settings: &ComposeConversionSettings,
+        loaded: &MergedComposeFiles,
+    ) -> anyhow::Result<Self> {
+        let mut keys = YamlField { path: String::new(), node: &loaded.content }.keys()?;
+        // `version` is obsolete, and the name of the stack takes precedence over `name`.
+        keys.ignore("version");
+        keys.ignore("name");
+        let mut project = Self { name: stack.to_owned(), ..Self::default() };
+        let mut scope = ComposeContext {
+            stack,
+            dir,
+            environment,
+            settings,
+            networks: BTreeMap::new(),
+            secrets: BTreeMap::new(),
+            configs: BTreeMap::new(),
+            volumes: BTreeMap::new(),
+            awaited_jobs: BTreeSet::new(),
+            links: BTreeMap::new(),
+            warnings: RefCell::default(),
+            files: RefCell::default(),
+        };
+        for (key, field) in entries(&mut keys, "networks")? {
+            let network = scope.network(key, &field)?;
+            scope.networks.insert(key.to_owned(), network.name.clone());
+            project.networks.push(network);
+        }
+        (scope.secrets, project.secrets) = scope.payloads(&entries(&mut keys, "secrets")?)?;
+        (scope.configs, project.configs) = scope.payloads(&entries(&mut keys, "configs")?)?;
+        for (key, field) in entries(&mut keys, "volumes")? {
+            let volume = scope.volume(key, &field)?;
+            scope.volumes.insert(key.to_owned(), volume);
+        }
+        if let Some(field) = keys.take("models") {
+            scope.warn(&field, "has no effect: the cluster does not run language models");
+        }
+        let is_named = scope.networks.contains_key(DEFAULT_NETWORK);
+        scope.networks.entry(DEFAULT_NETWORK.to_owned()).or_insert_with(|| format!("{stack}_{DEFAULT_NETWORK}"));
+        let services = project.enabled(settings, entries(&mut keys, "services")?)?;
+        keys.finish()?;
+        scope.awaited_jobs = dependencies::awaited_jobs(&services);
+        scope.links = dependencies::links(&services)?;
+        for (key, field) in &services {
+            project.services.push(service::read(&scope, key, field)?);
+        }
+        start_order::resolve(&scope, &mut project.services, &project.disabled)?;
+        project.volumes = scope.cluster_volumes(&project.services);
+        project.external_volumes = scope.external_volumes(&project.services);
+        check_ports(&services, &project.services)?;
+        let used: BTreeSet<_> = project.services.iter().flat_map(ComposeService::networks).collect();
+        let default = &scope.networks[DEFAULT_NETWORK];
+        if !is_named && used.contains(default.as_str()) {
+            let request = NetworkCreate {
+                name: default.clone(),
+                driver: OVERLAY.to_owned(),
+                labels: scope.with_stack_label(BTreeMap::new()),
+                ..NetworkCreate::default()
+            };
+            project.networks.push(StackObject { name: default.clone(), request: Some(request) });
+        }
+        // As in Docker, networks that no service uses are not created.
+        let networks = std::mem::take(&mut project.networks).into_iter();
+        project.networks = networks.filter(|network| used.contains(network.name.as_str())).collect();
+        (project.warnings, project.files) = (scope.warnings.into_inner(), scope.files.into_inner());
+        Ok(project)
+    }
+
+    /// Returns the services whose profiles are enabled, and records the other services in
+    /// `disabled`.
+    fn enabled<'a>(
+        &mut self,
+        settings: &ComposeConversionSettings,
+        services: Vec<(&'a str, YamlField<'a>)>,
+    ) -> anyhow::Result<Vec<(&'a str, YamlField<'a>)>> {
+        let mut enabled = Vec::new();
+        for (key, field) in services {
+            let profiles = field.keys()?.texts("profiles")?;
+            let is_enabled = |profile: &String| settings.profiles.iter().any(|name| name == "*" || name == profile);
+            if profiles.is_empty() || profiles.iter().any(is_enabled) {
+                enabled.push((key, field));
+            } else {
+                self.disabled.insert(key.to_owned(), profiles);
+            }
+        }
+        Ok(enabled)
+    }
+
+    /// Returns the names of the services in the cluster.
+    pub fn service_names(&self) -> Vec<String> {
+        self.services.iter().map(|service| service.name().to_owned()).collect()
+    }
+
+    /// Keeps only the named services and their dependencies. Keeps all services if `names` is
+    /// empty.
+    pub fn select(&mut self, names: &[String]) -> anyhow::Result<()> {
+        if names.is_empty() {
+            return Ok(());
+        }
+        let mut selected: BTreeSet<String> = BTreeSet::new();
+        for name in names {
+            let is_known = self.services.iter().any(|service| service.key == *name);
+            anyhow::ensure!(is_known, "no such service: {name}");
+            selected.insert(name.clone());
+        }
+        // Services come after their dependencies, so one pass in reverse order also finds indirect
+        // ones.
+        for service in self.services.iter().rev() {
+            if selected.contains(&service.key) {
+                selected.extend(service.depends_on.iter().map(|dependency| dependency.service.clone()));
+            }
+        }
+        let (retained, others) =
+            std::mem::take(&mut self.services).into_iter().partition(|own| selected.contains(&own.key));
+        self.services = retained;
+        self.disabled.extend(others.into_iter().map(|service: ComposeService| (service.key, Vec::new())));
+        Ok(())
+    }
+
+    /// Applies `--scale` values such as `web=3`.
+    pub fn scale(&mut self, scales: &[String]) -> anyhow::Result<()> {
+        for text in scales {
+            let parsed = text.split_once('=').and_then(|(name, count)| Some((name, count.parse().ok()?)));
+            let (name, replicas) =
+                parsed.with_context(|| format!("invalid scale {text:?}: expected SERVICE=NUMBER"))?;
+            let service = self.services.iter_mut().find(|service| service.key == name);
+            let service = service.with_context(|| format!("no such service: {name}"))?;
+            anyhow::ensure!(
+                matches!(service.spec.mode, ServiceMode::Replicated { .. }),
+                "service {name} cannot be scaled: its mode is not replicated"
+            );
+            service.spec.mode = ServiceMode::Replicated { replicas };
+        }
+        Ok(())
+    }
+
+    /// Discards all `build` sections. Returns an error if a service has `build` but no `image`.
+    pub fn use_existing_images(&mut self) -> anyhow::Result<()> {
+        for service in &mut self.services {
+            let Some(build) = service.build.take() else { continue };
+            let BuildSection { location, is_image_named, .. } = build;
+            anyhow::ensure!(
+                is_image_named,
+                "{location}: image is missing: 'skep stack deploy' does not build images, use 'skep up'"
+            );
+            self.warnings.push(format!(
+                "{location}: not built: 'skep stack deploy' ignores the build section and uses image {}",
+                service.image
+            ));
+        }
+        Ok(())
+    }
+
+    /// Returns whether the Compose files define a service. `name` includes the prefix of the stack.
+    pub fn contains(&self, name: &str) -> bool {
+        let key = name.strip_prefix(&format!("{}_", self.name));
+        key.is_some_and(|key| self.disabled.contains_key(key) || self.services.iter().any(|own| own.key == key))
+    }
+}
+
+/// Returns an error if two services publish the same port in the routing mesh.
+fn check_ports(fields: &[(&str, YamlField<'_>)], services: &[ComposeService]) -> anyhow::Result<()> {
+    let mut users = BTreeMap::new();
+    for service in services {
+        for port in service.spec.ingress_ports().filter(|port| port.published_port != 0) {
+            let published = (port.protocol, port.published_port, port.host_ip);
+            let Some(other) = users.insert(published, &service.key).filter(|other| **other != service.key) else {
+                continue;
+            };
+            let reason = format!("port {} is also published by service {other}", port.published_port);
+            if let Some((_, field)) = fields.iter().find(|(key, _)| *key == service.key) {
+                return Err(field.error_here(reason));
+            }
+        }
+    }
+    Ok(())
+}
+
+fn entries<'a>(keys: &mut YamlMapReader<'a>, key: &str) -> anyhow::Result<Vec<(&'a str, YamlField<'a>)>> {
+    keys.take(key).map_or(Ok(Vec::new()), |field| field.entries())
+}
+
+impl ComposeContext<'_> {
+    /// Returns the name of an object in the swarm, and whether the object is external.
+    fn name_of(&self, key: &str, keys: &mut YamlMapReader<'_>) -> anyhow::Result<(String, bool)> {
+        let name = keys.text("name")?;
+        let Some(external) = keys.take("external") else {
+            return Ok((name.unwrap_or_else(|| self.scoped_name(key)), false));
+        };
+        if let Ok(mut within) = external.keys() {
+            // Old syntax: `external: {name: NAME}`.
+            let older = within.text("name")?;
+            within.finish()?;
+            return Ok((older.or(name).unwrap_or_else(|| key.to_owned()), true));
+        }
+        let is_external = external.flag()?;
+        Ok((name.unwrap_or_else(|| if is_external { key.to_owned() } else { self.scoped_name(key) }), is_external))
+    }
+
+    fn network(&self, key: &str, field: &YamlField<'_>) -> anyhow::Result<StackObject<NetworkCreate>> {
+        let mut keys = field.keys()?;
+        let (name, is_external) = self.name_of(key, &mut keys)?;
+        if is_external {
+            keys.finish()?;
+            return Ok(StackObject { name, request: None });
+        }
+        // Files written for a single host use `bridge`. Its equivalent in a cluster is `overlay`.
+        let driver = keys.text("driver")?.filter(|driver| driver != "bridge");
+        let mut request = NetworkCreate {
+            name: name.clone(),
+            driver: driver.unwrap_or_else(|| OVERLAY.to_owned()),
+            labels: self.with_stack_label(keys.labels("labels")?),
+            options: keys.labels("driver_opts")?,
+            internal: keys.flag("internal")?,
+            attachable: keys.flag("attachable")?,
+            enable_ipv4: keys.take("enable_ipv4").map(|field| field.flag()).transpose()?,
+            enable_ipv6: keys.take("enable_ipv6").map(|field| field.flag()).transpose()?,
+            ..NetworkCreate::default()
+        };
+        if let Some(ipam) = keys.take("ipam") {
+            let mut keys = ipam.keys()?;
+            request.ipam = Ipam {
+                driver: keys.text("driver")?.unwrap_or_default(),
+                options: keys.labels("options")?,
+                config: keys.items("config")?.iter().map(pool).collect::<anyhow::Result<_>>()?,
+            };
+            keys.finish()?;
+        }
+        keys.finish()?;
+        Ok(StackObject { name, request: Some(request) })
+    }
+
+    fn volume(&self, key: &str, field: &YamlField<'_>) -> anyhow::Result<DeclaredVolume> {
+        let mut keys = field.keys()?;
+        let (name, is_external) = self.name_of(key, &mut keys)?;
+        let mut options = None;
+        if !is_external {
+            let labels = self.with_stack_label(keys.labels("labels")?);
+            let driver =
+                Driver { name: keys.text("driver")?.unwrap_or_default(), options: keys.labels("driver_opts")? };
+            let driver_config = Some(driver).filter(|driver| *driver != Driver::default());
+            options = Some(VolumeOptions { labels, driver_config, ..VolumeOptions::default() });
+        }
+        let cluster =
+            keys.take("x-cluster-spec").map(|field| cluster_volume::read(&field, &self.secrets)).transpose()?;
+        keys.finish()?;
+        let cluster = cluster.zip(options.clone()).map(|(spec, options)| {
+            let driver = options.driver_config.unwrap_or_default();
+            VolumeCreate {
+                name: name.clone(),
+                driver: driver.name,
+                driver_opts: driver.options,
+                labels: options.labels,
+                cluster_volume_spec: Some(spec),
+            }
+        });
+        Ok(DeclaredVolume { name, options, cluster })
+    }
+
+    /// Returns the names of external volumes that services mount.
+    fn external_volumes(&self, services: &[ComposeService]) -> BTreeSet<String> {
+        let external = self.volumes.values().filter(|volume| volume.options.is_none()).map(|volume| &volume.name);
+        let is_used =
+            |name: &&String| services.iter().flat_map(ComposeService::mounts).any(|mount| mount.source == **name);
+        external.filter(is_used).cloned().collect()
+    }
+
+    /// Returns the cluster volumes that services mount.
+    fn cluster_volumes(&self, services: &[ComposeService]) -> Vec<StackObject<VolumeCreate>> {
+        let mounts = services.iter().flat_map(ComposeService::mounts).filter(|mount| mount.kind == MountKind::Cluster);
+        let sources: BTreeSet<&str> = mounts.map(|mount| mount.source.as_str()).collect();
+        let is_used = |volume: &&DeclaredVolume| {
+            let spec = volume.cluster.as_ref().and_then(|request| request.cluster_volume_spec.as_ref());
+            spec.is_some_and(|spec| {
+                sources.contains(volume.name.as_str()) || sources.contains(&*format!("group:{}", spec.group))
+            })
+        };
+        let used = self.volumes.values().filter(is_used);
+        used.map(|volume| StackObject { name: volume.name.clone(), request: volume.cluster.clone() }).collect()
+    }
+
+    /// Converts the entries of the top-level `secrets` or `configs` section to stack objects.
+    fn payloads(&self, entries: &[(&str, YamlField<'_>)]) -> anyhow::Result<SecretOrConfigSection> {
+        let (mut names, mut objects) = (BTreeMap::new(), Vec::new());
+        for (key, field) in entries {
+            let object = self.payload(key, field)?;
+            names.insert((*key).to_owned(), object.name.clone());
+            objects.push(object);
+        }
+        Ok((names, objects))
+    }
+
+    /// Converts one top-level secret or config definition to a stack object.
+    fn payload(&self, key: &str, field: &YamlField<'_>) -> anyhow::Result<StackObject<PayloadSpec>> {
+        let mut keys = field.keys()?;
+        let (name, is_external) = self.name_of(key, &mut keys)?;
+        if is_external {
+            keys.finish()?;
+            return Ok(StackObject { name, request: None });
+        }
+        let (file, variable, content) = (keys.take("file"), keys.take("environment"), keys.text("content")?);
+        let data = match (file, variable, content) {
+            (Some(file), None, None) => {
+                let path = file.file_path()?;
+                self.track_file(&path);
+                file.with_location(std::fs::read(&path).with_context(|| format!("cannot read {}", path.display())))?
+            }
+            (None, Some(variable), None) => {
+                let name = variable.text()?;
+                let value = self.environment.get(&name);
+                let not_set = || variable.error_here(format_args!("environment variable {name} is not set"));
+                value.ok_or_else(not_set)?.into_bytes()
+            }
+            (None, None, Some(content)) => content.into_bytes(),
+            _ => {
+                return Err(field.error_here("specify exactly one of file, environment, content and external"));
+            }
+        };
+        let request = PayloadSpec {
+            name: name.clone(),
+            labels: self.with_stack_label(keys.labels("labels")?),
+            data: SecretBytes::new(data),
+            templating: keys.text("template_driver")?.as_deref().map(Driver::named),
+        };
+        keys.finish()?;
+        Ok(StackObject { name, request: Some(request) })
+    }
+}
+
+/// Converts an entry of `ipam.config`.
+fn pool(field: &YamlField<'_>) -> anyhow::Result<IpamConfig> {
+    let mut keys = field.keys()?;
+    let pool = IpamConfig {
+        subnet: keys.text("subnet")?.unwrap_or_default(),
+        gateway: keys.text("gateway")?.unwrap_or_default(),
+        ip_range: keys.text("ip_range")?.unwrap_or_default(),
+        auxiliary_addresses: keys.labels("aux_addresses")?,
+        ..IpamConfig::default()
+    };
+    keys.finish()?;
+    Ok(pool)
+}

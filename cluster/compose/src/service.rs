@@ -1,0 +1,289 @@
+//! Converts a service of a Compose file to a service spec.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use skep_model::container::{Driver, FileTarget, Mount};
+use skep_model::mode::ServiceMode;
+use skep_model::service::EndpointSpec;
+use skep_model::task::{RestartCondition, RestartPolicy};
+use skep_model::{ServiceSpec, TaskSpec};
+
+use crate::builds::{self, BuildSection};
+use crate::dependencies::{self, ServiceDependency};
+use crate::document::{YamlField, YamlMapReader};
+use crate::mounts::LocalBindMount;
+use crate::scope::{ComposeContext, DefaultRestartCondition};
+use crate::{container, networks, ports, scheduling};
+
+/// Keys that have no effect in a cluster, each with the reason.
+const UNSUPPORTED_KEYS: [(&str, &str); 29] = [
+    ("annotations", "tasks have labels, but no annotations"),
+    ("blkio_config", "the disk bandwidth of tasks cannot be limited"),
+    ("cgroup", "each task has its own cgroup namespace"),
+    ("cgroup_parent", "the daemon chooses the cgroups of tasks"),
+    ("cpu_count", "use cpus"),
+    ("cpu_percent", "use cpus"),
+    ("cpu_period", "use cpus"),
+    ("cpu_quota", "use cpus"),
+    ("cpu_rt_period", "tasks cannot have real-time priority"),
+    ("cpu_rt_runtime", "tasks cannot have real-time priority"),
+    ("cpu_shares", "use deploy.resources.reservations.cpus"),
+    ("cpuset", "tasks can use all CPUs of their node"),
+    ("cgroupns_mode", "each task has its own cgroup namespace"),
+    ("device_cgroup_rules", "use devices"),
+    ("domainname", "put the domain into hostname"),
+    ("external_links", "use a common network"),
+    ("ipc", "each task has its own IPC namespace"),
+    ("mac_address", "the cluster chooses the addresses of tasks"),
+    ("models", "the cluster does not run language models"),
+    ("oom_kill_disable", "use oom_score_adj"),
+    ("pid", "each task has its own PID namespace"),
+    ("post_start", "use an entrypoint script"),
+    ("pre_stop", "let the program handle stop_signal"),
+    ("runtime", "each node uses its default runtime"),
+    ("storage_opt", "the size of a task's file system cannot be limited"),
+    ("use_api_socket", "mount the socket of the daemon"),
+    ("userns_mode", "the daemon chooses the user namespace of tasks"),
+    ("uts", "each task has its own host name"),
+    ("credential_spec", "credential specs only exist on Windows"),
+];
+/// Compose service keys that are skipped without a warning, because they are irrelevant in a swarm
+/// or are read elsewhere.
+const IGNORED_KEYS: [&str; 4] = ["attach", "develop", "expose", "profiles"];
+/// Label with the image name as written in the file. The image in the service spec can also contain
+/// a digest.
+pub const IMAGE_LABEL: &str = "com.docker.stack.image";
+
+/// A service defined in a Compose file.
+#[derive(Debug)]
+pub struct ComposeService {
+    /// The key of the service in the Compose file, without the prefix of the stack.
+    pub key: String,
+    /// The image as written in the file, or the name for the image to build.
+    pub image: String,
+    pub pull_policy: PullPolicy,
+    pub build: Option<BuildSection>,
+    /// The service spec without secrets, configs and dependencies. Networks have names instead of
+    /// IDs.
+    pub spec: ServiceSpec,
+    pub secrets: Vec<SecretOrConfigMount>,
+    pub configs: Vec<SecretOrConfigMount>,
+    pub(crate) depends_on: Vec<ServiceDependency>,
+    /// The bind mounts whose sources may exist only on the client's host.
+    pub(crate) local_binds: Vec<LocalBindMount>,
+}
+
+/// The Compose `pull_policy`, which decides when an image is pulled or built.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum PullPolicy {
+    /// The service has no `pull_policy`, so the command's default applies.
+    #[default]
+    Unset,
+    Always,
+    Missing,
+    Never,
+    Build,
+}
+
+/// A reference to a secret or config, and the file as which containers see it.
+#[derive(Clone, Debug, PartialEq)]
+pub struct SecretOrConfigMount {
+    /// Name of the secret or config in the cluster.
+    pub name: String,
+    pub target: FileTarget,
+}
+
+impl ComposeService {
+    /// Returns the name of the swarm service, including the stack prefix.
+    pub fn name(&self) -> &str {
+        &self.spec.name
+    }
+
+    /// Returns the names of the service's networks.
+    pub(crate) fn networks(&self) -> impl Iterator<Item = &str> {
+        self.spec.task_template.networks.iter().map(|network| network.target.as_str())
+    }
+
+    pub fn mounts(&self) -> &[Mount] {
+        &self.spec.task_template.container.mounts
+    }
+
+    /// Returns whether the service is global or has placement constraints.
+    pub(crate) fn has_placement(&self) -> bool {
+        let is_global = matches!(self.spec.mode, ServiceMode::Global | ServiceMode::GlobalJob);
+        is_global || !self.spec.task_template.placement.constraints.is_empty()
+    }
+
+    pub fn task_mut(&mut self) -> &mut TaskSpec {
+        Arc::make_mut(&mut self.spec.task_template)
+    }
+}
+
+pub(crate) fn read(scope: &ComposeContext<'_>, key: &str, field: &YamlField<'_>) -> anyhow::Result<ComposeService> {
+    let mut keys = field.keys()?;
+    for (key, reason) in UNSUPPORTED_KEYS {
+        if let Some(field) = keys.take(key) {
+            scope.warn(&field, format_args!("has no effect: {reason}"));
+        }
+    }
+    for key in IGNORED_KEYS {
+        keys.ignore(key);
+    }
+    for (key, reason) in
+        [("provider", "the cluster only runs containers"), ("volumes_from", "list the same volumes in both services")]
+    {
+        if let Some(field) = keys.take(key) {
+            return Err(field.error_here(format_args!("not supported: {reason}")));
+        }
+    }
+    let image = keys.text("image")?.filter(|image| !image.is_empty());
+    let build = keys.take("build").map(|field| builds::read(scope, &field, image.is_some())).transpose()?;
+    let image = match (image, &build) {
+        (Some(image), _) => image,
+        (None, Some(_)) => format!("{}-{key}", scope.stack),
+        (None, None) => return Err(field.error_here("image is missing: set 'image' or 'build'")),
+    };
+    let mode = networks::mode(&mut keys)?;
+    let mut spec = ServiceSpec { name: scope.scoped_name(key), ..ServiceSpec::default() };
+    let mut task = TaskSpec { container: container::read(scope, &mut keys)?, ..TaskSpec::default() };
+    let mut labels = BTreeMap::new();
+    let deploy = keys.take("deploy");
+    if let Some(deploy) = &deploy {
+        labels = scheduling::apply_deploy(&mut spec, &mut task, deploy.keys()?)?;
+    }
+    scheduling::apply_service_keys(&mut spec, &mut task, &mut keys)?;
+    set_restart_policy(scope, key, &mut spec.mode, &mut task, &mut keys)?;
+    labels.insert(IMAGE_LABEL.to_owned(), image.clone());
+    spec.labels = scope.with_stack_label(labels);
+    let endpoint = spec.endpoint_spec.get_or_insert_with(EndpointSpec::default);
+    endpoint.ports = ports::read(scope, &mut keys, mode)?;
+    task.networks = networks::attachments(scope, key, &mut keys, mode)?;
+    task.log_driver = keys.take("logging").map(|field| log_driver(&field)).transpose()?;
+    let (local_binds, mounts) = crate::mounts::read(scope, &mut keys)?;
+    task.container.mounts.extend(mounts);
+    let secrets = references(&mut keys, "secrets", &scope.secrets)?;
+    let configs = references(&mut keys, "configs", &scope.configs)?;
+    let depends_on = dependencies::read(&mut keys)?;
+    let pull_policy = keys.take("pull_policy").map(|field| pull_policy(&field)).transpose()?.unwrap_or_default();
+    keys.finish()?;
+    task.container.image.clone_from(&image);
+    spec.task_template = Arc::new(task);
+    field.with_location(spec.validate().map_err(Into::into))?;
+    Ok(ComposeService {
+        key: key.to_owned(),
+        image,
+        pull_policy,
+        build,
+        spec,
+        secrets,
+        configs,
+        depends_on,
+        local_binds,
+    })
+}
+
+/// Sets the restart policy from `restart`, unless `deploy` contains one. A service becomes a job if
+/// another service depends on its completion.
+fn set_restart_policy(
+    scope: &ComposeContext<'_>,
+    key: &str,
+    mode: &mut ServiceMode,
+    task: &mut TaskSpec,
+    keys: &mut YamlMapReader<'_>,
+) -> anyhow::Result<()> {
+    let restart = keys.take("restart").map(|field| restart_policy(&field)).transpose()?;
+    let is_job = scope.awaited_jobs.contains(key) && *mode == ServiceMode::default();
+    if is_job {
+        *mode = ServiceMode::ReplicatedJob { max_concurrent: 1, total_completions: 1 };
+    }
+    if task.restart_policy.is_some() {
+        return Ok(());
+    }
+    let with = |condition| RestartPolicy { condition, ..RestartPolicy::default() };
+    task.restart_policy = match (restart, scope.settings.default_restart) {
+        (Some(restart), _) => Some(restart),
+        (None, _) if is_job => Some(with(RestartCondition::None)),
+        (None, DefaultRestartCondition::Always) => None,
+        (None, DefaultRestartCondition::OnFailure) => Some(with(RestartCondition::OnFailure)),
+    };
+    Ok(())
+}
+
+/// Converts the `restart` key of a service to a restart policy for tasks.
+fn restart_policy(field: &YamlField<'_>) -> anyhow::Result<RestartPolicy> {
+    let text = field.text()?;
+    let (policy, attempts) =
+        text.split_once(':').map_or((text.as_str(), None), |(policy, attempts)| (policy, Some(attempts)));
+    let condition = match policy {
+        "no" | "false" | "none" => RestartCondition::None,
+        "always" | "unless-stopped" => RestartCondition::Any,
+        "on-failure" => RestartCondition::OnFailure,
+        _ => {
+            return Err(field.error_here(format_args!(
+                "invalid restart policy {text:?}: use no, always, on-failure or unless-stopped"
+            )));
+        }
+    };
+    let invalid = |attempts| field.error_here(format_args!("invalid number of restart attempts {attempts:?}"));
+    let max_attempts = attempts.map(|attempts| attempts.parse().map_err(|_| invalid(attempts))).transpose()?;
+    Ok(RestartPolicy { condition, max_attempts, ..RestartPolicy::default() })
+}
+
+fn pull_policy(field: &YamlField<'_>) -> anyhow::Result<PullPolicy> {
+    let text = field.text()?;
+    match text.as_str() {
+        "always" | "daily" | "weekly" => Ok(PullPolicy::Always),
+        "missing" | "if_not_present" => Ok(PullPolicy::Missing),
+        "never" => Ok(PullPolicy::Never),
+        "build" => Ok(PullPolicy::Build),
+        text if text.starts_with("every_") => Ok(PullPolicy::Always),
+        _ => Err(field.error_here(format_args!("invalid policy {text:?}: use always, missing, never or build"))),
+    }
+}
+
+fn log_driver(field: &YamlField<'_>) -> anyhow::Result<Driver> {
+    let mut keys = field.keys()?;
+    let driver = Driver { name: keys.text("driver")?.unwrap_or_default(), options: keys.labels("options")? };
+    keys.finish()?;
+    Ok(driver)
+}
+
+/// Reads the `secrets` or `configs` of a service. `known` maps the top-level Compose keys to object
+/// names in the cluster.
+fn references(
+    keys: &mut YamlMapReader<'_>,
+    kind: &str,
+    known: &BTreeMap<String, String>,
+) -> anyhow::Result<Vec<SecretOrConfigMount>> {
+    let items = keys.items(kind)?;
+    let mut references = items.iter().map(|field| reference(field, kind, known)).collect::<anyhow::Result<Vec<_>>>()?;
+    references.sort_by(|a, b| a.name.cmp(&b.name));
+    Ok(references)
+}
+
+fn reference(
+    field: &YamlField<'_>,
+    kind: &str,
+    known: &BTreeMap<String, String>,
+) -> anyhow::Result<SecretOrConfigMount> {
+    let mut target = FileTarget::default();
+    let source = if field.node.map().is_some() {
+        let mut keys = field.keys()?;
+        let source = keys.text("source")?.ok_or_else(|| field.error_here("source is missing"))?;
+        target.name = keys.text("target")?.unwrap_or_else(|| source.clone());
+        target.uid = keys.text("uid")?.unwrap_or(target.uid);
+        target.gid = keys.text("gid")?.unwrap_or(target.gid);
+        target.mode = keys.take("mode").map(|field| container::mode(&field)).transpose()?.unwrap_or(target.mode);
+        keys.finish()?;
+        source
+    } else {
+        target.name = field.text()?;
+        target.name.clone()
+    };
+    let undefined = || {
+        let kind = kind.trim_end_matches('s');
+        field.error_here(format_args!("undefined {kind} {source:?}: add it to the top level of the file"))
+    };
+    Ok(SecretOrConfigMount { name: known.get(&source).ok_or_else(undefined)?.clone(), target })
+}

@@ -1,0 +1,245 @@
+//! Distributes the bind-mounted files of a Compose project to other nodes.
+//!
+//! A bind mount such as `./nginx.conf:/etc/nginx/nginx.conf` refers to a file of this host. If the
+//! cluster has other nodes, small files become configs, which the managers send to every node that
+//! needs them. Services that need other files run on this host.
+
+use std::collections::BTreeSet;
+use std::fs::{self, Metadata};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+
+use anyhow::{Context as _, ensure};
+use sha2::{Digest as _, Sha256};
+use skep_api_types::payload::PayloadSpec;
+use skep_model::SecretBytes;
+use skep_model::config::CONFIG_LEN_MAX;
+use skep_model::container::{FileTarget, Mount, MountKind, TmpfsOptions};
+
+use crate::mounts::LocalBindMount;
+use crate::project::{ComposeProject, StackObject};
+use crate::scope::NAMESPACE_LABEL;
+use crate::service::{ComposeService, SecretOrConfigMount};
+
+/// The maximum number of files in a bind-mounted directory that can be distributed as swarm
+/// configs.
+const FILES_PER_MOUNT_MAX: usize = 100;
+/// The label that marks a config created from a bind-mounted file. Its value is the file's path.
+pub const FILE_LABEL: &str = "skep.file";
+/// The number of characters of the content's hash in the name of a config.
+const HASH_LEN: usize = 16;
+
+/// The inputs for deciding whether a bind mount is kept, or its files are sent to other nodes as
+/// swarm configs.
+#[derive(Clone, Debug, Default)]
+pub struct BindMountContext {
+    /// Whether this host is the only node.
+    pub is_only_node: bool,
+    /// The ID of this host's node, to which services are constrained if they need local files.
+    /// `None` adds no constraints.
+    pub local_node: Option<String>,
+    /// The writable bind mounts of the previous deployment, as service name and target path. Their
+    /// files stay on this host, because they may contain data.
+    pub previous_writable_binds: BTreeSet<(String, String)>,
+}
+
+/// A bind-mounted file that is small enough to be distributed as a swarm config.
+struct BindMountedFile {
+    content: Vec<u8>,
+    target: FileTarget,
+}
+
+impl ComposeProject {
+    /// Replaces bind mounts of small files with swarm configs, unless this host is the only node.
+    pub fn distribute_files(&mut self, to: &BindMountContext) -> anyhow::Result<()> {
+        let mut services = std::mem::take(&mut self.services);
+        for service in &mut services {
+            let has_placement = service.has_placement();
+            let mut remaining_bytes = CONFIG_LEN_MAX;
+            for file in std::mem::take(&mut service.local_binds) {
+                file.check()?;
+                match read(service, &file, &mut remaining_bytes, to) {
+                    Ok(small) if !to.is_only_node => self.replace_mount(service, &file, small)?,
+                    Err(reason) if !to.is_only_node => self.keep_mount(service, &file, &reason, has_placement, to),
+                    small => {
+                        pin_to_local_node(service, &file, has_placement, to);
+                        small.into_iter().flatten().for_each(|small| add_hash_label(service, &file, &small));
+                    }
+                }
+            }
+        }
+        self.services = services;
+        Ok(())
+    }
+
+    /// Replaces a bind mount with swarm configs that contain the mounted files.
+    fn replace_mount(
+        &mut self,
+        service: &mut ComposeService,
+        file: &LocalBindMount,
+        small: Vec<BindMountedFile>,
+    ) -> anyhow::Result<()> {
+        let mounts = &mut service.task_mut().container.mounts;
+        mounts.retain(|mount| mount.target != file.target);
+        if file.source.is_dir() {
+            // Mount a tmpfs to hide the image's files in the directory, as a bind mount would.
+            let mode = Some(fs::metadata(&file.source)?.mode() & 0o7777);
+            let tmpfs_options = Some(TmpfsOptions { mode, ..TmpfsOptions::default() });
+            let (kind, target) = (MountKind::Tmpfs, file.target.clone());
+            mounts.push(Mount { kind, target, tmpfs_options, ..Mount::default() });
+        }
+        for small in small {
+            let name = format!("{}_{}", self.name, small.hash());
+            if !self.configs.iter().any(|config| config.name == name) {
+                let labels = [(NAMESPACE_LABEL, self.name.clone()), (FILE_LABEL, file.source.display().to_string())];
+                let labels = labels.map(|(key, value)| (key.to_owned(), value)).into();
+                let data = SecretBytes::new(small.content);
+                let spec = PayloadSpec { name: name.clone(), labels, data, templating: None };
+                self.configs.push(StackObject { name: name.clone(), request: Some(spec) });
+            }
+            service.configs.push(SecretOrConfigMount { name, target: small.target });
+        }
+        Ok(())
+    }
+
+    /// Handles a bind mount that cannot be replaced with swarm configs: warns that the service
+    /// depends on local files.
+    fn keep_mount(
+        &mut self,
+        service: &mut ComposeService,
+        file: &LocalBindMount,
+        reason: &anyhow::Error,
+        has_placement: bool,
+        to: &BindMountContext,
+    ) {
+        let (location, source, key) = (&file.location, file.source.display(), &service.key);
+        let warning = match (&to.local_node, file.is_in_project) {
+            (Some(_), true) => format!("{location}: service {key} can only run on this node, as {source} {reason:#}"),
+            (Some(_), false) if !has_placement => format!(
+                "{location}: service {key} can only run on this node, as other nodes may not have {source}: if they \
+                 have it, choose nodes with deploy.placement"
+            ),
+            _ => format!("{location}: every node that runs service {key} must have {source}"),
+        };
+        self.warnings.push(warning);
+        if file.is_in_project || !has_placement {
+            pin_to_local_node(service, file, has_placement, to);
+        }
+    }
+}
+
+impl LocalBindMount {
+    /// Returns an error if a bind-mounted project file is missing. Missing directories are allowed.
+    fn check(&self) -> anyhow::Result<()> {
+        // Assume that a name with an extension is a file, except for names such as `conf.d`.
+        let is_file_name = |path: &Path| path.extension().is_some_and(|extension| extension != "d");
+        let is_file = is_file_name(&self.source) && is_file_name(Path::new(&self.target));
+        ensure!(
+            !self.is_in_project || !is_file || self.source.exists(),
+            "{}: {} does not exist: create it first",
+            self.location,
+            self.source.display()
+        );
+        Ok(())
+    }
+}
+
+impl BindMountedFile {
+    /// Returns the first [`HASH_LEN`] characters of the hash of the file's content.
+    fn hash(&self) -> String {
+        let hash: String = Sha256::digest(&self.content).iter().map(|byte| format!("{byte:02x}")).collect();
+        hash[..HASH_LEN].to_owned()
+    }
+}
+
+/// Constrains a service to this host, so that it stays here when nodes are added. Creates the
+/// source of the mount if it does not exist.
+fn pin_to_local_node(service: &mut ComposeService, file: &LocalBindMount, has_placement: bool, to: &BindMountContext) {
+    let Some(node) = &to.local_node else { return };
+    let constraint = format!("node.id=={node}");
+    let constraints = &mut service.task_mut().placement.constraints;
+    if (file.is_in_project || !has_placement) && !constraints.contains(&constraint) {
+        constraints.push(constraint);
+    }
+    if !file.source.exists() {
+        // Ignore errors: the task will report the missing directory.
+        drop(fs::create_dir_all(&file.source));
+    }
+}
+
+/// Adds a label with the hash of a mounted file, so that a deployment restarts the service if the
+/// file has changed. Does nothing for mounted directories.
+fn add_hash_label(service: &mut ComposeService, file: &LocalBindMount, small: &BindMountedFile) {
+    if file.target == small.target.name {
+        let label = format!("{FILE_LABEL}:{}", file.target);
+        service.task_mut().container.labels.insert(label, small.hash());
+    }
+}
+
+/// Reads the files of a bind mount and subtracts their sizes from `remaining_bytes`.
+///
+/// Fails if the files cannot become configs. The error messages have no subject ("is empty"),
+/// because the caller puts them in a sentence about the mount's source path.
+fn read(
+    service: &ComposeService,
+    file: &LocalBindMount,
+    remaining_bytes: &mut usize,
+    to: &BindMountContext,
+) -> anyhow::Result<Vec<BindMountedFile>> {
+    ensure!(file.is_in_project, "is not in the directory of the project");
+    ensure!(file.source.exists(), "does not exist yet");
+    let metadata = fs::metadata(&file.source).context("cannot be read")?;
+    let is_read_only = service.mounts().iter().any(|mount| mount.target == file.target && mount.read_only);
+    // Distributed directories are mounted as tmpfs, so reject writable ones: the service's writes
+    // would be lost.
+    ensure!(
+        !metadata.is_dir() || is_read_only,
+        "is a directory that the service can write to (add :ro if it only reads, or use a volume)"
+    );
+    ensure!(
+        is_read_only || !to.previous_writable_binds.contains(&(service.name().to_owned(), file.target.clone())),
+        "may contain data of the service (add :ro if it only reads the file)"
+    );
+    let (mut found, mut left) = (Vec::new(), *remaining_bytes);
+    collect(&file.source, &metadata, &file.target, &mut found, &mut left)?;
+    ensure!(!found.is_empty() && (metadata.is_dir() || metadata.len() > 0), "is empty");
+    ensure!(
+        is_read_only || !found.iter().any(|file| file.content.contains(&0)),
+        "is a binary file that the service can write to (add :ro if it only reads)"
+    );
+    *remaining_bytes = left;
+    Ok(found)
+}
+
+/// Adds a file, or all files of a directory, to `found`, and subtracts their sizes from
+/// `remaining_bytes`.
+fn collect(
+    path: &Path,
+    metadata: &Metadata,
+    target: &str,
+    found: &mut Vec<BindMountedFile>,
+    remaining_bytes: &mut usize,
+) -> anyhow::Result<()> {
+    if metadata.is_dir() {
+        for entry in fs::read_dir(path).context("cannot be read")? {
+            let entry = entry?;
+            let child = format!("{}/{}", target.trim_end_matches('/'), entry.file_name().to_string_lossy());
+            collect(&entry.path(), &entry.metadata()?, &child, found, remaining_bytes)?;
+        }
+        return Ok(());
+    }
+    ensure!(metadata.is_file(), "contains links or other special files");
+    let left = usize::try_from(metadata.len()).ok().and_then(|len| remaining_bytes.checked_sub(len));
+    *remaining_bytes = left.with_context(|| format!("is larger than {} KiB", CONFIG_LEN_MAX.div_ceil(1024)))?;
+    ensure!(found.len() < FILES_PER_MOUNT_MAX, "contains more than {FILES_PER_MOUNT_MAX} files");
+    let mut content = fs::read(path).context("cannot be read")?;
+    if content.is_empty() {
+        // A config cannot be empty, so an empty file becomes a single newline.
+        content.push(b'\n');
+    }
+    // Give the config the file's owner and permissions, as a bind mount would.
+    let (uid, gid) = (metadata.uid().to_string(), metadata.gid().to_string());
+    let target = FileTarget { name: target.to_owned(), uid, gid, mode: metadata.mode() & 0o7777 };
+    found.push(BindMountedFile { content, target });
+    Ok(())
+}

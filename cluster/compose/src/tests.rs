@@ -1,0 +1,338 @@
+//! Tests the conversion of whole Compose files.
+
+use std::path::Path;
+
+use serde_json::{Value, json};
+use skep_api_types::node::Node;
+use skep_api_types::service::Service;
+
+use crate::files::ComposeSources;
+use crate::preflight;
+use crate::project::ComposeProject;
+use crate::scope::{ComposeConversionSettings, DefaultRestartCondition, NAMESPACE_LABEL};
+use crate::small_files::BindMountContext;
+
+/// Reads a project from the files in a directory.
+fn read_in(dir: &Path, profiles: &[&str]) -> Result<ComposeProject, String> {
+    let settings = ComposeConversionSettings {
+        default_restart: DefaultRestartCondition::OnFailure,
+        profiles: profiles.iter().map(|&name| name.to_owned()).collect(),
+    };
+    let read = || {
+        let sources = ComposeSources::open(&[dir.join("compose.yaml")], &[])?;
+        ComposeProject::read("shop", &sources, &settings, &sources.load(true)?)
+    };
+    read().map_err(|error: anyhow::Error| format!("{error:#}"))
+}
+
+fn read(text: &str, profiles: &[&str]) -> Result<ComposeProject, String> {
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("compose.yaml"), text).unwrap();
+    read_in(dir.path(), profiles)
+}
+
+/// Returns the spec of a service as JSON.
+fn spec(project: &ComposeProject, key: &str) -> Value {
+    let service = project.services.iter().find(|service| service.key == key).unwrap();
+    serde_json::to_value(&service.spec).unwrap()
+}
+
+/// Adds a Compose key to a minimal service, and checks a part of the resulting task template.
+#[track_caller]
+fn check(key: &str, pointer: &str, want: &Value) {
+    let project = read(&format!("services: {{web: {{image: a, {key}}}}}"), &[]).unwrap();
+    let spec = spec(&project, "web");
+    assert_eq!(spec["TaskTemplate"].pointer(pointer), Some(want), "{key}: {spec:#}");
+    assert!(project.warnings.is_empty(), "{:?}", project.warnings);
+}
+
+#[test]
+fn invalid_names_and_port_conflicts_are_rejected_before_deployment() {
+    for (services, want) in [
+        ("{web.api: {image: a}}", "compose.yaml:1: services.web.api: "),
+        ("{a: {image: a, ports: ['80:80']}, b: {image: a, ports: ['80:81']}}", "port 80 is also published by service"),
+    ] {
+        let refused = read(&format!("services: {services}"), &[]).unwrap_err();
+        assert!(refused.contains(want), "{refused}");
+    }
+}
+
+#[test]
+fn single_host_compose_keys_are_converted() {
+    check("platform: linux/arm64/v8", "/Placement/Platforms", &json!([{"OS": "linux", "Architecture": "arm64"}]));
+    check(
+        "mem_limit: 64m, cpus: 0.5, pids_limit: 9",
+        "/Resources/Limits",
+        &json!({"NanoCPUs": 500_000_000, "MemoryBytes": 64 << 20, "Pids": 9}),
+    );
+    check("mem_limit: 64m, memswap_limit: 96m", "/Resources/SwapBytes", &json!(32 << 20));
+    check("mem_reservation: 8m", "/Resources/Reservations/MemoryBytes", &json!(8 << 20));
+    check(
+        "shm_size: 128m",
+        "/ContainerSpec/Mounts/0",
+        &json!({"Type": "tmpfs", "Target": "/dev/shm", "TmpfsOptions": {"SizeBytes": 128 << 20, "Mode": 0o1777}}),
+    );
+    check("privileged: true", "/ContainerSpec/Privileged", &json!(true));
+    check(
+        "devices: ['/dev/a:/dev/b:r', /dev/c]",
+        "/ContainerSpec/Devices",
+        &json!([
+        {"PathOnHost": "/dev/a", "PathInContainer": "/dev/b", "CgroupPermissions": "r"}, {"PathOnHost": "/dev/c"}]),
+    );
+    check("gpus: all", "/ContainerSpec/Devices", &json!([{"PathOnHost": "nvidia.com/gpu=all"}]));
+    check("gpus: [{driver: nvidia, count: 1}]", "/ContainerSpec/Devices", &json!([{"PathOnHost": "nvidia.com/gpu=0"}]));
+    let devices = "deploy: {resources: {reservations: {devices: [{driver: nvidia, count: 2, capabilities: [gpu]}]}}}";
+    check(devices, "/ContainerSpec/Devices/1/PathOnHost", &json!("nvidia.com/gpu=1"));
+    check(
+        "security_opt: ['no-new-privileges:true', seccomp=unconfined]",
+        "/ContainerSpec/Privileges",
+        &json!({"NoNewPrivileges": true, "Seccomp": {"Mode": "unconfined"}}),
+    );
+    check("network_mode: host", "/Networks", &json!([{"Target": "host"}]));
+    check("group_add: [7], dns: 1.1.1.1", "/ContainerSpec/DNSConfig/Nameservers", &json!(["1.1.1.1"]));
+    check("group_add: [7]", "/ContainerSpec/Groups", &json!(["7"]));
+    check("expose: [80], attach: false", "/RestartPolicy/Condition", &json!("on-failure"));
+    check("label_file: compose.yaml, command: serve", "/ContainerSpec/Args", &json!(["serve"]));
+    assert_eq!(
+        spec(&read("services: {web: {image: a, scale: 3}}", &[]).unwrap(), "web")["Mode"]["Replicated"]["Replicas"],
+        3
+    );
+}
+
+#[test]
+fn keys_without_effect_are_reported_with_the_reason() {
+    for (key, want) in [
+        ("pid: host", "compose.yaml:1: services.web.pid: has no effect: each task has its own PID namespace"),
+        ("container_name: shop-web", "services.web.container_name: only used as a DNS alias"),
+        ("network_mode: host, ports: [80]", "services.web.ports: has no effect: with network_mode"),
+        ("security_opt: [apparmor=mine]", "services.web.security_opt[0]: has no effect"),
+    ] {
+        let project = read(&format!("services: {{web: {{image: a, {key}}}}}"), &[]).unwrap();
+        assert!(project.warnings.iter().any(|warning| warning.contains(want)), "{key}: {:?}", project.warnings);
+    }
+    for (key, want) in [
+        ("network_mode: 'service:vpn'", "tasks cannot share the network of another container"),
+        ("volumes_from: [db]", "list the same volumes in both services"),
+        ("platform: amd46", "unknown operating system or architecture"),
+        ("colour: red", "unknown key \"colour\": correct or remove it"),
+        ("replicas: 2", "(did you mean deploy.replicas?)"),
+        ("port: [80]", "(did you mean ports?)"),
+        ("pull_policy: often", "invalid policy \"often\""),
+        ("build: {context: ., ssh: [default]}", "services.web.build.ssh: not supported"),
+    ] {
+        let error = read(&format!("services: {{web: {{image: a, {key}}}}}"), &[]).unwrap_err();
+        assert!(error.contains(want), "{key}: {error}");
+    }
+}
+
+#[test]
+fn links_and_container_names_become_aliases() {
+    let text = "services:
+  web: {image: a, links: ['db:database', cache]}
+  db: {image: a, container_name: shop-db}
+  cache: {image: a}";
+    let project = read(text, &[]).unwrap();
+    assert_eq!(spec(&project, "db")["TaskTemplate"]["Networks"][0]["Aliases"], json!(["shop-db", "database", "db"]));
+    assert_eq!(spec(&project, "web")["DependsOn"].as_array().unwrap().len(), 2);
+}
+
+#[test]
+fn services_wait_for_their_dependencies() {
+    let text = "services:
+  api:
+    image: a
+    depends_on:
+      db: {condition: service_healthy}
+      migrate: {condition: service_completed_successfully}
+      debug: {condition: service_started, required: false}
+  migrate: {image: a, depends_on: [db]}
+  db: {image: a}
+  debug: {image: a, profiles: [debug]}";
+    let project = read(text, &[]).unwrap();
+    let keys: Vec<&str> = project.services.iter().map(|service| service.key.as_str()).collect();
+    assert_eq!(keys, ["db", "migrate", "api"]);
+    let (api, migrate) = (spec(&project, "api"), spec(&project, "migrate"));
+    let want = json!([{"Service": "shop_db", "Condition": "service_healthy"},
+        {"Service": "shop_migrate", "Condition": "service_completed_successfully"}]);
+    assert_eq!(api["DependsOn"], want);
+    assert_eq!(migrate["DependsOn"], json!([{"Service": "shop_db", "Condition": "service_started"}]));
+    assert_eq!(migrate["Mode"]["ReplicatedJob"]["TotalCompletions"], 1, "a job completes");
+    assert_eq!(migrate["TaskTemplate"]["RestartPolicy"]["Condition"], "none");
+    assert_eq!(spec(&read(text, &["debug"]).unwrap(), "api")["DependsOn"][1]["Optional"], true);
+}
+
+#[test]
+fn impossible_dependencies_are_rejected_with_the_line() {
+    let check = |text: &str, want: &str| {
+        let error = read(text, &[]).unwrap_err();
+        assert!(error.contains(want), "{error}");
+    };
+    check(
+        "services:\n  a: {image: x, depends_on: [b]}",
+        "compose.yaml:2: services.a.depends_on[0]: there is no service \"b\"",
+    );
+    let cycle = "services:
+  a: {image: x, depends_on: [b]}
+  b: {image: x, depends_on: {c: {condition: service_healthy}}}
+  c: {image: x, depends_on: [b]}";
+    check(cycle, "compose.yaml:4: services.c.depends_on[0]: services wait for each other: b -> c -> b");
+    let disabled = "services: {a: {image: x, depends_on: [b]}, b: {image: x, profiles: [dev]}}";
+    check(disabled, "service \"b\" belongs to the profile dev, which is not enabled: add --profile dev");
+    check("services: {a: {image: x, depends_on: {a: {condition: ready}}}}", "invalid condition \"ready\"");
+}
+
+const SITE: &str = "services:
+  web:
+    image: a
+    volumes: ['./site.conf:/etc/site.conf', './conf.d:/etc/conf.d:ro', './data:/data', './empty:/e', '/srv/x:/x']";
+
+#[test]
+fn small_files_become_configs_if_other_nodes_need_them() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = |name: &str| dir.path().join(name);
+    for name in ["conf.d/more", "data"] {
+        std::fs::create_dir_all(path(name)).unwrap();
+    }
+    for (name, text) in [
+        ("compose.yaml", SITE),
+        ("site.conf", "a"),
+        ("conf.d/b", "b"),
+        ("conf.d/more/c", ""),
+        ("data/d", "d"),
+        ("empty", ""),
+    ] {
+        std::fs::write(path(name), text).unwrap();
+    }
+    let mut project = read_in(dir.path(), &[]).unwrap();
+    let local_node = Some("n1".to_owned());
+    project
+        .distribute_files(&BindMountContext {
+            is_only_node: false,
+            local_node: local_node.clone(),
+            ..BindMountContext::default()
+        })
+        .unwrap();
+    let web = &project.services[0];
+    let files: Vec<&str> = web.configs.iter().map(|config| config.target.name.as_str()).collect();
+    assert_eq!((files[0], files.len()), ("/etc/site.conf", 3), "{files:?}");
+    assert!(files.contains(&"/etc/conf.d/b") && files.contains(&"/etc/conf.d/more/c"), "{files:?}");
+    assert_eq!((project.configs.len(), web.configs[0].name.len()), (3, "shop_".len() + 16));
+    let mounts: Vec<_> =
+        web.mounts().iter().map(|mount| (mount.target.as_str(), format!("{:?}", mount.kind))).collect();
+    let mounts: Vec<_> = mounts.iter().map(|(target, kind)| (*target, kind.as_str())).collect();
+    assert_eq!(mounts, [("/data", "Bind"), ("/e", "Bind"), ("/x", "Bind"), ("/etc/conf.d", "Tmpfs")]);
+    assert_eq!(spec(&project, "web")["TaskTemplate"]["Placement"]["Constraints"], json!(["node.id==n1"]));
+    let warnings = project.warnings.join("\n");
+    assert!(warnings.contains("volumes[2]: service web can only run on this node, as "), "{warnings}");
+    assert!(warnings.contains("as other nodes may not have /srv/x"), "{warnings}");
+
+    let mut project = read_in(dir.path(), &[]).unwrap();
+    project
+        .distribute_files(&BindMountContext { is_only_node: true, local_node, ..BindMountContext::default() })
+        .unwrap();
+    assert_eq!((project.services[0].mounts().len(), project.configs.len()), (5, 0), "one node has all files");
+    let labels = spec(&project, "web")["TaskTemplate"]["ContainerSpec"]["Labels"].clone();
+    assert!(labels.get("skep.file:/etc/site.conf").is_some(), "a change of the file restarts the service: {labels}");
+    std::fs::remove_file(path("site.conf")).unwrap();
+    let mut project = read_in(dir.path(), &[]).unwrap();
+    let missing = project.distribute_files(&BindMountContext::default()).unwrap_err().to_string();
+    assert!(missing.contains("compose.yaml:4: services.web.volumes[0]: ") && missing.contains("does not exist"));
+}
+
+#[test]
+fn bind_mounts_pin_only_services_without_placement() {
+    let destination =
+        BindMountContext { is_only_node: false, local_node: Some("n1".to_owned()), ..BindMountContext::default() };
+    let check = |keys: &str, want: &Value, warning: &str| {
+        let mut project =
+            read(&format!("services: {{web: {{image: a, volumes: ['/srv/x:/x'], {keys}}}}}"), &[]).unwrap();
+        project.distribute_files(&destination).unwrap();
+        assert_eq!(&spec(&project, "web")["TaskTemplate"]["Placement"]["Constraints"], want, "{keys}");
+        assert!(project.warnings[0].contains(warning), "{:?}", project.warnings);
+    };
+    check("init: true", &json!(["node.id==n1"]), "can only run on this node");
+    let placed = "deploy: {placement: {constraints: [node.labels.nfs==1]}}";
+    check(placed, &json!(["node.labels.nfs==1"]), "every node that runs service web must have /srv/x");
+    check("deploy: {mode: global}", &Value::Null, "every node that runs service web must have /srv/x");
+}
+
+#[test]
+fn images_are_built_with_the_options_in_the_file() {
+    let text = "services:
+  web: {build: .}
+  api: {image: 'api:2', build: {context: api, dockerfile: D, args: {A: 1}, target: t, no_cache: true}}";
+    let mut project = read(text, &[]).unwrap();
+    let find = |key: &str| project.services.iter().find(|service| service.key == key).unwrap();
+    let (web, api) = (find("web"), find("api"));
+    assert_eq!((web.image.as_str(), api.image.as_str()), ("shop-web", "api:2"));
+    let build = api.build.as_ref().unwrap();
+    assert!(build.context.ends_with("api") && build.context.is_absolute());
+    assert_eq!(build.options, ["--file", "D", "--target", "t", "--build-arg", "A=1", "--no-cache"]);
+    let error = project.use_existing_images().unwrap_err().to_string();
+    assert!(
+        error.contains("services.web.build: image is missing: 'skep stack deploy' does not build images"),
+        "{error}"
+    );
+}
+
+#[test]
+fn merged_ports_with_different_protocols_are_both_published() {
+    let text = "services:
+  base: {image: a, profiles: [never], ports: [{published: 53, target: 53}]}
+  dns: {extends: {service: base}, profiles: [dns], ports: [{published: 53, target: 53, protocol: udp}]}";
+    assert_eq!(spec(&read(text, &["dns"]).unwrap(), "dns")["EndpointSpec"]["Ports"].as_array().unwrap().len(), 2);
+}
+
+#[test]
+fn port_of_another_service_is_rejected_before_deployment() {
+    let project = read("services: {web: {image: a, ports: ['80:80']}}", &[]).unwrap();
+    for (stack, key, prune, is_allowed) in [
+        ("blog", "web", true, false),
+        ("shop", "web", false, true),
+        ("shop", "old", false, false),
+        ("shop", "old", true, true),
+    ] {
+        let mut other = Service::default();
+        other.spec.name = format!("{stack}_{key}");
+        other.spec.labels.insert(NAMESPACE_LABEL.into(), stack.into());
+        other.endpoint.ports = project.services[0].spec.ingress_ports().cloned().collect();
+        assert_eq!(preflight::check_ports(&project, &[other], prune).is_ok(), is_allowed, "{stack}_{key} {prune}");
+    }
+}
+
+#[test]
+fn platform_that_no_node_has_is_rejected_before_deployment() {
+    let project = read("services: {web: {image: a, platform: linux/arm64}}", &[]).unwrap();
+    for (os, architecture, is_allowed) in [("linux", "x86_64", false), ("linux", "aarch64", true), ("", "", true)] {
+        let mut node = Node::default();
+        node.description.platform.os = os.into();
+        node.description.platform.architecture = architecture.into();
+        assert_eq!(preflight::check_platforms(&project, &[node]).is_ok(), is_allowed, "{architecture}");
+    }
+}
+
+#[test]
+fn platform_error_lists_the_available_platforms() {
+    let project = read("services: {web: {image: a, platform: linux/arm64}}", &[]).unwrap();
+    let mut node = Node::default();
+    node.description.platform.os = "linux".into();
+    node.description.platform.architecture = "x86_64".into();
+    let error = preflight::check_platforms(&project, &[node.clone(), node]).unwrap_err().to_string();
+    assert!(error.contains("(available: linux/amd64)"), "{error}");
+}
+
+#[test]
+fn port_conflict_within_an_application_has_a_hint() {
+    let text = "services: {a: {image: a, ports: ['80:80']}, b: {image: a, ports: ['81:80'], depends_on: [a]}}";
+    let project = read(text, &[]).unwrap();
+    let move_port = |from: &str, to: usize| {
+        let mut other = Service::default();
+        other.spec.name = from.into();
+        other.spec.labels.insert(NAMESPACE_LABEL.into(), "shop".into());
+        other.endpoint.ports = project.services[to].spec.ingress_ports().cloned().collect();
+        preflight::check_ports(&project, &[other], false).map_err(|error| error.to_string())
+    };
+    assert_eq!(move_port("shop_a", 1), Ok(()));
+    assert!(move_port("shop_b", 0).unwrap_err().contains("skep service rm shop_b"));
+    assert!(move_port("shop_old", 0).unwrap_err().contains("--remove-orphans"));
+}
