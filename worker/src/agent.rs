@@ -355,7 +355,7 @@ impl Agent {
     /// Returns the id of each task's container on this node, including containers created before
     /// the daemon restarted.
     fn containers(&self) -> BTreeMap<TaskId, String> {
-        let containers = self.config.engine.list().into_iter();
+        let containers = self.config.engine.containers().list().into_iter();
         containers.filter_map(|found| Some((found.config.labels.get(TASK_ID_LABEL)?.parse().ok()?, found.id))).collect()
     }
 }
@@ -363,8 +363,8 @@ impl Agent {
 /// Stops the container of a task within its grace period, and removes it. Logs errors.
 pub async fn remove_task_container(engine: &Engine, container: String) {
     // If this fails, the removal tries SIGKILL and reports the error.
-    drop(engine.retire(&container).await);
-    if let Err(error) = engine.remove(&container, RemoveOptions { force: true, volumes: true }).await {
+    drop(engine.containers().retire(&container).await);
+    if let Err(error) = engine.containers().remove(&container, RemoveOptions { force: true, volumes: true }).await {
         tracing::warn!(container, error = with_causes(&error), "cannot remove the container of a task");
     }
 }
@@ -403,8 +403,8 @@ impl NodeUpdates {
             (overlay.public_keys(), overlay.applied_revision(), interval(DIGEST_INTERVAL_MILLIS));
         let (description, tls) = (config.description.clone(), config.tls.clone());
         let (volumes, drivers) = (config.volumes.clone(), config.volumes.drivers());
-        let (engine, local_volumes) = (config.engine.clone(), config.engine.volume_changes());
-        let (unreachable, firewall_problems) = (overlay.unreachable(), config.engine.firewall_problems());
+        let (engine, local_volumes) = (config.engine.clone(), config.engine.volumes().changes());
+        let (unreachable, firewall_problems) = (overlay.unreachable(), config.engine.networks().firewall_problems());
         Self {
             description,
             tls,
@@ -434,7 +434,7 @@ impl NodeUpdates {
         self.description.firewall_problems.clone_from(&self.firewall_problems.borrow_and_update());
         self.description.addresses = (self.host_addresses)();
         self.local_volumes.mark_unchanged();
-        self.description.volumes = reported_volumes(self.engine.volumes());
+        self.description.volumes = reported_volumes(self.engine.volumes().list());
         if let Some(path) = &mut self.description.data_path {
             path.keys.clone_from(&self.keys.borrow_and_update());
         }

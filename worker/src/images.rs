@@ -59,8 +59,8 @@ impl ImagePuller {
         name: &str,
         registry_auth: &SecretBytes,
     ) -> Result<Arc<ImageConfig>, String> {
-        if let Ok(image) = engine.image_for(name, Some(&Platform::host()))
-            && engine.is_usable(&image)
+        if let Ok(image) = engine.images().get_for(name, Some(&Platform::host()))
+            && engine.images().is_usable(&image)
         {
             return Ok(Arc::new(image.config));
         }
@@ -99,10 +99,10 @@ async fn pull(
         let on_progress = |received, total| progress.send_modify(|now| *now = (received, total));
         let has_better_source = async {
             wait_until_slow(watched).await;
-            engine.is_in_registry(&name, &credentials).await
+            engine.images().is_in_registry(&name, &credentials).await
         };
         reason = tokio::select! {
-            pulled = engine.pull_from_peers(PeerPull { image: &name, peers: &peers, on_progress: &on_progress }) => {
+            pulled = engine.images().pull_from_peers(PeerPull { image: &name, peers: &peers, on_progress: &on_progress }) => {
                 match pulled {
                     Ok(image) => return Ok(Arc::new(image.config)),
                     Err(error) => with_causes(&error),
@@ -114,7 +114,7 @@ async fn pull(
     }
     // Nothing reads the progress of this pull, so its progress messages are discarded.
     let (progress, _) = mpsc::channel(1);
-    match engine.pull(&name, None, &credentials, &progress).await {
+    match engine.images().pull(&name, None, &credentials, &progress).await {
         Ok(image) => Ok(Arc::new(image.config)),
         Err(error) if reason.is_empty() => Err(with_causes(&error)),
         Err(error) => Err(format!("{}; {reason}", with_causes(&error))),

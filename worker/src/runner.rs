@@ -62,7 +62,7 @@ impl TaskRunner {
             let Some(step) = next_step(observed, desired) else {
                 // Keep users from starting the container next to the task's replacement. A task
                 // that was rejected has no container.
-                return drop(self.engine.retire(&self.name()).await);
+                return drop(self.engine.containers().retire(&self.name()).await);
             };
             tracing::debug!(task = %self.task.id, ?observed, ?desired, ?step, "running the next step of a task");
             match step {
@@ -89,13 +89,16 @@ impl TaskRunner {
         if self.task.status.state.is_terminal() {
             return;
         }
-        let Ok(inspection) = self.engine.inspect(&self.name()) else { return };
+        let Ok(inspection) = self.engine.containers().inspect(&self.name()) else { return };
         match inspection.state {
             // Remove the container so that a later step recreates it: its secrets and configs were
             // only in memory and were lost in the restart.
             ContainerState::Created => {
-                if let Err(error) =
-                    self.engine.remove(&self.name(), skep_engine::RemoveOptions { force: true, volumes: true }).await
+                if let Err(error) = self
+                    .engine
+                    .containers()
+                    .remove(&self.name(), skep_engine::RemoveOptions { force: true, volumes: true })
+                    .await
                 {
                     tracing::warn!(task = %self.task.id, error = with_causes(&error), "cannot remove a task's container that was created but never started");
                 }
@@ -105,7 +108,7 @@ impl TaskRunner {
             ContainerState::Running(_) | ContainerState::Restarting(_) | ContainerState::Exited(_) => {
                 // A user may restart the container, which then needs its secrets and configs again.
                 if let Ok(payloads) = self.payloads.for_task(&self.task, &self.template_node()) {
-                    drop(self.engine.restore_payloads(&self.name(), payloads));
+                    drop(self.engine.containers().restore_payloads(&self.name(), payloads));
                 }
                 self.move_to(TaskState::Running, "started");
             }
@@ -140,7 +143,7 @@ impl TaskRunner {
     }
 
     fn container_status(&self) -> Option<ContainerStatus> {
-        let inspection = self.engine.inspect(&self.name()).ok()?;
+        let inspection = self.engine.containers().inspect(&self.name()).ok()?;
         let (pid, exit_code) = match inspection.state {
             ContainerState::Created => (0, 0),
             ContainerState::Running(running) => (running.pid, 0),
@@ -151,7 +154,7 @@ impl TaskRunner {
 
     /// Returns the published ports, including ports that the node chose itself.
     fn port_status(&self) -> PortStatus {
-        let Ok(inspection) = self.engine.inspect(&self.name()) else { return PortStatus::default() };
+        let Ok(inspection) = self.engine.containers().inspect(&self.name()) else { return PortStatus::default() };
         let ContainerState::Running(running) = inspection.state else { return PortStatus::default() };
         let ports = self.task.ports.iter().zip(running.ports);
         let ports = ports.map(|(wanted, got)| PortConfig { published_port: got.host_port, ..wanted.clone() });
@@ -183,10 +186,10 @@ impl TaskRunner {
         let none = BTreeMap::new();
         let (driver, options) =
             self.task.log_driver().map_or(("", &none), |driver| (driver.name.as_str(), &driver.options));
-        let log = self.engine.log_config(driver, options).map_err(|error| error.to_string())?;
+        let log = self.engine.containers().log_config(driver, options).map_err(|error| error.to_string())?;
         let mut config = container_config(&self.task, &self.template_node(), payloads, &volumes, &image, log)?;
-        config.runtime = self.engine.default_runtime();
-        self.engine.create(config).map(drop).map_err(|error| with_causes(&error))
+        config.runtime = self.engine.containers().default_runtime();
+        self.engine.containers().create(config).map(drop).map_err(|error| with_causes(&error))
     }
 
     /// Returns the properties of this node that templates can use.
@@ -205,7 +208,7 @@ impl TaskRunner {
             self.report_error(TaskState::Failed, "starting", error);
             return;
         }
-        if self.engine.inspect(&self.name()).is_ok_and(|inspection| is_starting(&inspection.state)) {
+        if self.engine.containers().inspect(&self.name()).is_ok_and(|inspection| is_starting(&inspection.state)) {
             // Other services may depend on this one with the condition `service_started`. This
             // report allows them to start.
             self.report(TaskState::Starting, "waiting until the container is healthy");
@@ -255,7 +258,7 @@ impl TaskRunner {
     }
 
     async fn start_container(&self) -> Result<(), String> {
-        if self.engine.inspect(&self.name()).is_err() {
+        if self.engine.containers().inspect(&self.name()).is_err() {
             self.create_container().await?;
         }
         let (name, mut desired) = (self.name(), self.desired.clone());
@@ -263,7 +266,7 @@ impl TaskRunner {
             () = self.stopping.wait_for_room(&self.engine, &name) => {}
             _ = desired.wait_for(|&desired| !desired.is_wanted()) => return Ok(()),
         }
-        self.engine.start(&name).await.map_err(|error| match error {
+        self.engine.containers().start(&name).await.map_err(|error| match error {
             // Report only the reason, without the container's name: the error column of a task
             // listing is narrow.
             EngineError::Start { reason, .. } => reason,
@@ -283,13 +286,15 @@ impl TaskRunner {
     /// Waits until the container is in a state that `wanted` accepts, or until the task should
     /// stop.
     async fn await_state(&self, wanted: fn(&ContainerState) -> bool) -> ContainerWaitOutcome {
-        let Ok(mut state) = self.engine.watch(&self.name()) else { return ContainerWaitOutcome::Removed };
+        let Ok(mut state) = self.engine.containers().watch(&self.name()) else { return ContainerWaitOutcome::Removed };
         let mut desired = self.desired.clone();
         let outcome = async {
             let Ok(found) = state.wait_for(wanted).await.map(|state| state.clone()) else {
                 return ContainerWaitOutcome::Removed;
             };
-            if matches!(found, ContainerState::Exited(_)) && self.engine.is_running_after_restart(&self.name()).await {
+            if matches!(found, ContainerState::Exited(_))
+                && self.engine.containers().is_running_after_restart(&self.name()).await
+            {
                 return ContainerWaitOutcome::Restarted;
             }
             ContainerWaitOutcome::State(found)
@@ -315,7 +320,7 @@ impl TaskRunner {
                 self.report_error(TaskState::Failed, "started", error);
             }
             ContainerState::Running(_) => {
-                let stopped = self.engine.stop(&self.name(), None).await;
+                let stopped = self.engine.containers().stop(&self.name(), None).await;
                 let code = stopped.map_or_else(|error| with_causes(&error), |exit| exit.code.to_string());
                 let error = format!("task: non-zero exit ({code}): unhealthy container{}", self.last_probe());
                 self.report_error(TaskState::Failed, "started", error);
@@ -327,13 +332,14 @@ impl TaskRunner {
     /// Returns the output of the last health check as a suffix for an error message (`: OUTPUT`),
     /// or an empty string if there is no output.
     fn last_probe(&self) -> String {
-        let probes = self.engine.inspect(&self.name()).map(|inspection| inspection.probes).unwrap_or_default();
+        let probes =
+            self.engine.containers().inspect(&self.name()).map(|inspection| inspection.probes).unwrap_or_default();
         let output = probes.last().map(|probe| probe.output.trim().to_owned()).unwrap_or_default();
         if output.is_empty() { output } else { format!(": {output}") }
     }
 
     async fn stop(&mut self) {
-        match self.engine.retire(&self.name()).await {
+        match self.engine.containers().retire(&self.name()).await {
             Ok(()) | Err(EngineError::NoContainer(_)) => self.report(TaskState::Shutdown, "shutdown"),
             Err(error) => self.report_error(TaskState::Failed, "shutting down", with_causes(&error)),
         }

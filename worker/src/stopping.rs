@@ -19,17 +19,17 @@ impl StoppingContainers {
     pub(crate) fn add(&self, engine: &Engine, containers: impl Iterator<Item = String>) {
         let mut names = self.0.lock().expect("no thread panics while holding the lock");
         names.extend(containers);
-        names.retain(|name| engine.inspect(name).is_ok_and(|container| is_running(&container.state)));
+        names.retain(|name| engine.containers().inspect(name).is_ok_and(|container| is_running(&container.state)));
     }
 
     /// Waits until all stopping containers that are in the way of the container `name` have ended.
     pub(crate) async fn wait_for_room(&self, engine: &Engine, name: &str) {
-        let Ok(new) = engine.inspect(name) else { return };
+        let Ok(new) = engine.containers().inspect(name) else { return };
         let names = self.0.lock().expect("no thread panics while holding the lock").clone();
-        for old in names.iter().filter_map(|name| engine.inspect(name).ok()) {
+        for old in names.iter().filter_map(|name| engine.containers().inspect(name).ok()) {
             if old.id != new.id
                 && is_in_the_way(&old.config, &new.config)
-                && let Ok(mut state) = engine.watch(&old.id)
+                && let Ok(mut state) = engine.containers().watch(&old.id)
             {
                 // An error means that the container was removed.
                 drop(state.wait_for(|state| !is_running(state)).await);

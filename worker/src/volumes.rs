@@ -250,7 +250,7 @@ impl ClusterVolumeMounter {
 
     /// Returns whether a running container has mounted `path` or something below it.
     fn is_used(&self, path: &Path) -> bool {
-        self.0.engine.list().iter().any(|container| {
+        self.0.engine.containers().list().iter().any(|container| {
             let uses_path = |source: &MountSource| match source {
                 MountSource::Bind { path: source_path, .. } => Path::new(source_path).starts_with(path),
                 MountSource::Volume { .. } | MountSource::Tmpfs { .. } | MountSource::Image { .. } => false,

@@ -265,7 +265,7 @@ impl ActiveNode {
             image_peers: Arc::new(self.bulk.clone()),
         };
         let networks = SwarmNetworks { overlay: self.overlay.clone(), attachments };
-        self.engine.set_network_provider(Some(Arc::new(networks)));
+        self.engine.networks().set_provider(Some(Arc::new(networks)));
         self.tasks.spawn(self.overlay.clone().run(self.stop.clone()));
         let peers = self.overlay.peers();
         self.tasks.spawn(cluster_ports::protect(self.engine.clone(), self.state(), peers, self.stop.clone()));

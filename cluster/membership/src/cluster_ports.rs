@@ -23,8 +23,8 @@ pub(super) async fn protect(
     stop: CancellationToken,
 ) {
     while !stop.is_cancelled() {
-        let ports = cluster_ports(&state, &peers.borrow_and_update(), engine.cluster_ports());
-        let applied = engine.set_cluster_ports(Some(ports)).await;
+        let ports = cluster_ports(&state, &peers.borrow_and_update(), engine.networks().cluster_ports());
+        let applied = engine.networks().set_cluster_ports(Some(ports)).await;
         if let Err(error) = &applied {
             tracing::error!(
                 error = with_causes(&error),
@@ -41,7 +41,7 @@ pub(super) async fn protect(
 
 /// Lets containers reach all ports again, because this node is not in a cluster.
 pub(super) async fn release(engine: &Engine) {
-    if let Err(error) = engine.set_cluster_ports(None).await {
+    if let Err(error) = engine.networks().set_cluster_ports(None).await {
         tracing::warn!(
             error = with_causes(&error),
             "cannot remove the firewall rules that protect the cluster's ports"

@@ -362,10 +362,11 @@ impl Swarm {
 
     /// Stops and removes the containers of tasks, and removes the overlay networks from this node.
     async fn remove_containers(&self, overlay: &Overlay) {
-        let tasks = self.engine.list().into_iter().filter(|found| found.config.labels.contains_key(TASK_ID_LABEL));
+        let tasks =
+            self.engine.containers().list().into_iter().filter(|found| found.config.labels.contains_key(TASK_ID_LABEL));
         futures::future::join_all(tasks.map(|container| remove_task_container(&self.engine, container.id))).await;
-        self.engine.set_network_provider(None);
-        self.engine.leave_provided_networks().await;
+        self.engine.networks().set_provider(None);
+        self.engine.networks().leave_provided_networks().await;
         cluster_ports::release(&self.engine).await;
         if let Err(error) = overlay.close().await {
             tracing::warn!(error = with_causes(&error), "cannot remove all parts of the overlay networks");

@@ -70,13 +70,13 @@ impl BulkEndpoint {
             drop(tokio::task::spawn_blocking(move || delete_copy(&engine, &image)).await);
         }
         for (image, services) in needed {
-            if !copies.is_due(image, Instant::now()) || self.engine.image(image).is_ok() {
+            if !copies.is_due(image, Instant::now()) || self.engine.images().get(image).is_ok() {
                 continue;
             }
             let sources = sources_of_services(&tables, self.tls.peer().node(), image, services);
             let peers = self.own_image_peers(sources, image);
             let next_attempt = match is_unpublished(&peers, image).await {
-                Some(false) if self.engine.is_public(image).await => None,
+                Some(false) if self.engine.images().is_public(image).await => None,
                 Some(_) if self.copy_image(image, &peers).await => {
                     copies.copied.insert(image.to_owned());
                     continue;
@@ -89,7 +89,7 @@ impl BulkEndpoint {
 
     /// Fetches an image from `peers`. Returns whether this succeeded.
     async fn copy_image(&self, image: &str, peers: &[Arc<dyn ImagePeer>]) -> bool {
-        match self.engine.pull_from_peers(PeerPull { image, peers, on_progress: &|_, _| () }).await {
+        match self.engine.images().pull_from_peers(PeerPull { image, peers, on_progress: &|_, _| () }).await {
             Ok(_) => {
                 tracing::info!(image, "copied the image of a service to this manager");
                 true
@@ -119,8 +119,8 @@ async fn is_unpublished(peers: &[Arc<dyn ImagePeer>], image: &str) -> Option<boo
 
 /// Deletes a copied image, unless a user has given it a name or a container uses it.
 fn delete_copy(engine: &Engine, image: &str) {
-    if engine.image(image).is_ok_and(|copy| copy.tags.is_empty())
-        && let Err(error) = engine.remove_image(image, &[], false)
+    if engine.images().get(image).is_ok_and(|copy| copy.tags.is_empty())
+        && let Err(error) = engine.images().remove(image, &[], false)
     {
         tracing::debug!(image, %error, "cannot delete an unused copy of a service image");
     }

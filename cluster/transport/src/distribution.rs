@@ -42,7 +42,7 @@ impl BulkEndpoint {
         on_progress: &(dyn Fn(u64, u64) + Send + Sync),
     ) -> Result<(), EngineError> {
         let peers = self.image_peers(order.sources, &order.ticket);
-        self.engine.pull_from_peers(PeerPull { image: &order.image, peers: &peers, on_progress }).await?;
-        self.engine.tag(&order.image, &order.tag)
+        self.engine.images().pull_from_peers(PeerPull { image: &order.image, peers: &peers, on_progress }).await?;
+        self.engine.images().tag(&order.image, &order.tag)
     }
 }

@@ -149,7 +149,7 @@ impl BulkEndpoint {
             ImageRequest::Documents { ticket } => {
                 let (engine, digest) = (self.engine.clone(), self.allowed_image(&peer, ticket)?);
                 let _permits = (one_reply.acquire().await?, self.images.documents.acquire().await?);
-                let found = tokio::task::spawn_blocking(move || engine.shared_documents(&digest)).await?;
+                let found = tokio::task::spawn_blocking(move || engine.images().shared_documents(&digest)).await?;
                 let ManifestsAndConfigs { mut documents, is_unpublished } = found;
                 if documents.iter().map(Vec::len).sum::<usize>() > DOCUMENTS_LEN_MAX {
                     documents.clear();
@@ -163,11 +163,11 @@ impl BulkEndpoint {
                 let permit = self.images.pieces.acquire(peer.node());
                 let (engine, number) = (self.engine.clone(), number.filter(|_| permit.is_some()));
                 let LayerPiece { available, data } =
-                    tokio::task::spawn_blocking(move || engine.shared_piece(&image, &layer, number)).await??;
+                    tokio::task::spawn_blocking(move || engine.images().shared_piece(&image, &layer, number)).await??;
                 let reply = PieceReply { available: available.as_bytes().to_vec(), has_data: data.is_some() };
                 write_frame(send, &encoding::encode(&reply)).await?;
                 if let Some(data) = data {
-                    self.images.rate_limiter.wait(data.len(), self.engine.image_upload_rate()).await;
+                    self.images.rate_limiter.wait(data.len(), self.engine.images().upload_rate()).await;
                     write_frame(send, &data).await?;
                     // So far, the piece is only in the send buffer. Keep the permit until the peer
                     // has received the piece, so that `PIECES_MAX` limits the buffered pieces too.

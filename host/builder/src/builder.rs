@@ -126,7 +126,7 @@ impl StageBuilder {
             return Ok(stage);
         }
         let image = self.image(name, platform).await?;
-        let store = self.plan.engine.image_store();
+        let store = self.plan.engine.images().store();
         let blob: Option<ConfigBlob> =
             store.config_blob(&image.id).ok().and_then(|raw| serde_json::from_slice(&raw).ok());
         let mut config_builder = ImageConfigBuilder { config: image.config.clone(), ..ImageConfigBuilder::default() };
@@ -153,7 +153,7 @@ impl StageBuilder {
             }
             None => name,
         };
-        let image = match self.plan.engine.image_for(name, platform) {
+        let image = match self.plan.engine.images().get_for(name, platform) {
             Ok(image) if !self.plan.options.pull || is_builtin(name) => image,
             _ => {
                 let full = normalize(name).unwrap_or_default();
@@ -162,7 +162,7 @@ impl StageBuilder {
                 let (progress, mut messages) = mpsc::channel(64);
                 let drain = async { while messages.recv().await.is_some() {} };
                 let pulled = async {
-                    let pulled = self.plan.engine.pull(name, platform, &credentials, &progress).await;
+                    let pulled = self.plan.engine.images().pull(name, platform, &credentials, &progress).await;
                     drop(progress);
                     pulled
                 };
@@ -260,14 +260,14 @@ impl StageBuilder {
         let user = stage.config_builder.config.user.clone();
         stage.key = cache_key(&[&stage.key, "WORKDIR", &dir, &user]);
         let failed = |error: io::Error| BuildError::Step { step: format!("WORKDIR {dir}"), reason: error.to_string() };
-        let store = self.plan.engine.image_store();
+        let store = self.plan.engine.images().store();
         if let Some(layer) = self.cached(&stage.key) {
             self.send(BuildEvent::Cached(self.step)).await?;
             self.add_history(stage, instruction, layer.is_none());
             layer.into_iter().for_each(|layer| stage.add_layer(layer));
             return Ok(());
         }
-        let mounted = MountedLayers::new(&self.plan.engine, &stage.layers).map_err(failed)?;
+        let mounted = MountedLayers::new(self.plan.engine.images(), &stage.layers).map_err(failed)?;
         let exists = root::open_in_root(&mounted.root(), &clean(&dir)).is_ok();
         if exists {
             self.add_history(stage, instruction, true);

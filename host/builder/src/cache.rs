@@ -38,7 +38,7 @@ impl BuildRecord {
 
     /// Keeps an image from being pruned until all clones of this record are dropped.
     pub(super) fn lease(&self, engine: &Engine, id: &Digest) {
-        let lease = engine.image_store().lease(id);
+        let lease = engine.images().store().lease(id);
         self.lock().leases.push(lease);
     }
 
@@ -67,8 +67,8 @@ impl BuildRecord {
 
 /// Returns the build cache stored in the given images.
 pub(super) fn imported_steps(engine: &Engine, images: &[String]) -> BTreeMap<String, StepLayer> {
-    let images = images.iter().filter_map(|name| engine.image(name).ok());
-    let blobs = images.filter_map(|image| engine.image_store().config_blob(&image.id).ok());
+    let images = images.iter().filter_map(|name| engine.images().get(name).ok());
+    let blobs = images.filter_map(|image| engine.images().store().config_blob(&image.id).ok());
     blobs.filter_map(|raw| serde_json::from_slice::<ConfigBlob>(&raw).ok()).flat_map(|blob| blob.build_cache).collect()
 }
 
@@ -87,7 +87,7 @@ pub fn store_cache(engine: &Engine, steps: &BuildRecord, name: &str) -> Result<I
     };
     let raw = serde_json::to_vec(&blob).map_err(|error| failed(error.into()))?;
     steps.lease(engine, &Digest::of(&raw));
-    engine.image_store().insert_image(&raw, BTreeSet::from([tag]), BTreeSet::new()).map_err(failed)
+    engine.images().store().insert_image(&raw, BTreeSet::from([tag]), BTreeSet::new()).map_err(failed)
 }
 
 /// Returns a cache key for the combination of `parts`.

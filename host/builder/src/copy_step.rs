@@ -43,7 +43,7 @@ impl StageBuilder {
         let target = absolute(working_dir, target);
         let step = format!("{} {}", instruction.name, instruction.rest);
         let failed = |error: io::Error| BuildError::Step { step: step.clone(), reason: error.to_string() };
-        let store = self.plan.engine.image_store().clone();
+        let store = self.plan.engine.images().store().clone();
         let opened = self.open(flags.from.as_deref().unwrap_or_default()).await?;
         let source_tree = &opened.sources(&self.plan.context).excluding(&flags.options.exclude).map_err(failed)?;
         let inputs = self.inputs(stage, instruction, sources, &flags, source_tree).await?;
@@ -57,7 +57,7 @@ impl StageBuilder {
             self.add_history(stage, instruction, false);
             return Ok(());
         }
-        let mounted = MountedLayers::new(&self.plan.engine, &stage.layers).map_err(failed)?;
+        let mounted = MountedLayers::new(self.plan.engine.images(), &stage.layers).map_err(failed)?;
         inputs.copy(source_tree, &mounted.root(), &target, &options).map_err(failed)?;
         let layer = tokio::task::block_in_place(|| mounted.commit(&store)).map_err(failed)?;
         self.plan.store_result(&stage.key, Some(&layer))?;
@@ -131,7 +131,7 @@ impl StageBuilder {
     }
 
     fn temp_dir(&self) -> io::Result<TempDir> {
-        self.plan.engine.image_store().create_staging_dir().map(TempDir)
+        self.plan.engine.images().store().create_staging_dir().map(TempDir)
     }
 
     fn copy_flags(&self, stage: &StageState, instruction: &Instruction) -> Result<CopyFlags, BuildError> {
@@ -199,7 +199,7 @@ impl StageBuilder {
         let (sources, mounted) = match origin {
             CopyFromLocation::Files(dir) => (SourceTree::context(&dir, &dir, "").map_err(failed)?, None),
             CopyFromLocation::Layers(layers) => {
-                let mounted = MountedLayers::new(&self.plan.engine, &layers).map_err(failed)?;
+                let mounted = MountedLayers::new(self.plan.engine.images(), &layers).map_err(failed)?;
                 (SourceTree::unfiltered(&mounted.root()), Some(mounted))
             }
         };

@@ -37,7 +37,7 @@ pub async fn build(
     options: &BuildOptions,
     output: &mpsc::Sender<BuildEvent>,
 ) -> Result<Image, BuildError> {
-    let _layers_in_use = engine.protect_new_layers().await;
+    let _layers_in_use = engine.images().protect_new_layers().await;
     let name = if options.dockerfile.is_empty() { "Dockerfile" } else { &options.dockerfile };
     let dockerfile_dir = options.dockerfile_dir.as_deref().unwrap_or(context);
     let file = read_dockerfile(dockerfile_dir, name)?;
@@ -62,7 +62,7 @@ pub async fn build(
     for tag in &tags {
         send(BuildEvent::Text(format!("Successfully tagged {}\n", familiar(tag)))).await?;
     }
-    tags.iter().for_each(|tag| engine.emit_event_for_image("tag", &image.id, tag));
+    tags.iter().for_each(|tag| engine.images().emit_event("tag", &image.id, tag));
     Ok(image)
 }
 

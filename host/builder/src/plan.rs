@@ -66,7 +66,7 @@ fn is_predefined(name: &str) -> bool {
 }
 
 fn layers_of(engine: &Engine, images: &[String]) -> BTreeSet<Digest> {
-    images.iter().filter_map(|name| engine.image(name).ok()).flat_map(|image| image.layers).collect()
+    images.iter().filter_map(|name| engine.images().get(name).ok()).flat_map(|image| image.layers).collect()
 }
 
 impl BuildPlan {
@@ -170,7 +170,7 @@ impl BuildPlan {
                 (context, _) => {
                     let name = if let Some(NamedContext::Image(image)) = context { image } else { &base };
                     let platform = self.platform(stage).ok().flatten();
-                    let image = self.engine.image_for(name, platform.as_ref());
+                    let image = self.engine.images().get_for(name, platform.as_ref());
                     let image = image.inspect(|image| self.options.steps.lease(&self.engine, &image.id));
                     image.map(|image| image.config.on_build).unwrap_or_default()
                 }
@@ -288,11 +288,11 @@ impl BuildPlan {
         let existing = fs::read_to_string(self.cache_path(&image_key)).ok().filter(|_| !self.options.no_cache);
         let existing = existing.and_then(|id| id.parse::<Digest>().ok());
         let existing = existing.inspect(|id| self.options.steps.lease(&self.engine, id));
-        if let Some(image) = existing.and_then(|id| self.engine.image(&id).ok()) {
+        if let Some(image) = existing.and_then(|id| self.engine.images().get(&id).ok()) {
             for tag in tags {
-                self.engine.image_store().tag(&image.id, tag).map_err(failed)?;
+                self.engine.images().store().tag(&image.id, tag).map_err(failed)?;
             }
-            return Ok(self.engine.image(&image.id)?);
+            return Ok(self.engine.images().get(&image.id)?);
         }
         let blob = ConfigBlob {
             created: Some(self.created(&stage)),
@@ -305,7 +305,7 @@ impl BuildPlan {
         };
         let raw = serde_json::to_vec(&blob).map_err(|error| failed(error.into()))?;
         self.options.steps.lease(&self.engine, &Digest::of(&raw));
-        let image = self.engine.image_store().insert_image(&raw, tags, BTreeSet::new()).map_err(failed)?;
+        let image = self.engine.images().store().insert_image(&raw, tags, BTreeSet::new()).map_err(failed)?;
         self.write_entry(&image_key, &image.id)?;
         Ok(image)
     }
@@ -322,7 +322,7 @@ const NO_LAYER: &str = "none";
 
 impl BuildPlan {
     pub(super) fn cache_path(&self, key: &str) -> PathBuf {
-        self.engine.image_store().dir().join("cache").join(key)
+        self.engine.images().store().dir().join("cache").join(key)
     }
 
     /// Returns the cached result of a step: `Some(None)` if the step changed no files, `None` if
@@ -340,7 +340,7 @@ impl BuildPlan {
             None => !allowed_layers.is_empty(),
             Some(layer) => allowed_layers.contains(layer),
         });
-        let is_stored = layer.as_ref().is_none_or(|layer| self.engine.image_store().has_layer(layer));
+        let is_stored = layer.as_ref().is_none_or(|layer| self.engine.images().store().has_layer(layer));
         (is_allowed && is_stored).then(|| {
             self.options.steps.record(key, layer.as_ref());
             layer

@@ -67,10 +67,10 @@ pub fn join_variants(engine: &Engine, images: &[Image], names: &[String]) -> Res
         normalize(name).ok_or_else(|| BuildError::Dockerfile(format!("invalid reference format: {name:?}")))
     };
     let full = names.iter().map(full).collect::<Result<BTreeSet<_>, _>>()?;
-    let joined = engine.image_store().combine_variants(images, &full);
+    let joined = engine.images().store().combine_variants(images, &full);
     joined.map_err(|error| BuildError::Step { step: "tagging the images".into(), reason: error.to_string() })?;
     for name in full.iter().filter(|_| !images.is_empty()) {
-        engine.emit_event_for_image("tag", &images[0].id, name);
+        engine.images().emit_event("tag", &images[0].id, name);
     }
     Ok(())
 }

@@ -139,7 +139,7 @@ impl StageBuilder {
                     None => continue,
                 },
             };
-            let path = self.plan.engine.id_mapped_path(config, &source)?.display().to_string();
+            let path = self.plan.engine.containers().id_mapped_path(config, &source)?.display().to_string();
             let source =
                 MountSource::Bind { path, propagation: String::new(), non_recursive: true, writable_submounts: false };
             config.mounts.push(ContainerMount { source, target, read_only });
@@ -150,7 +150,7 @@ impl StageBuilder {
     /// Copies the source of a bind mount, because the command must not change the original files.
     async fn copy_mount_source(&self, from: &str, source: &str, resources: &mut MountResources) -> io::Result<PathBuf> {
         let engine = &self.plan.engine;
-        let dir = engine.image_store().create_staging_dir()?;
+        let dir = engine.images().store().create_staging_dir()?;
         resources.copies.push(dir.clone());
         let opened = self.open(from).await.map_err(io::Error::other)?;
         let sources = opened.sources(&self.plan.context);
@@ -224,7 +224,7 @@ impl StageBuilder {
             // its full output queue while holding a cache that an earlier stage needs. The wait
             // only fails if the client has disconnected.
             drop(self.shown_stage.clone().wait_for(|&shown| shown >= self.number).await);
-            resources.cache_guards.push(self.plan.engine.caches().lock(&name).await);
+            resources.cache_guards.push(self.plan.engine.images().caches().lock(&name).await);
         }
     }
 
@@ -235,14 +235,14 @@ impl StageBuilder {
         let name = match sharing {
             CacheSharing::Shared | CacheSharing::Locked => cache_name(id, 0),
             CacheSharing::Private => {
-                let free = |name: String| engine.caches().try_lock(&name).map(|guard| (name, guard));
+                let free = |name: String| engine.images().caches().try_lock(&name).map(|guard| (name, guard));
                 let found = (0..).find_map(|number| free(cache_name(id, number)));
                 let (name, guard) = found.expect("the numbers do not run out");
                 resources.cache_guards.push(guard);
                 name
             }
         };
-        engine.image_store().cache_mounts().join(name)
+        engine.images().store().cache_mounts().join(name)
     }
 
     /// Creates a socket that forwards connections to the client's SSH agent. Returns `None` if the
@@ -262,7 +262,7 @@ impl StageBuilder {
             };
         }
         let mut opened = || {
-            let dir = self.plan.engine.image_store().create_staging_dir()?;
+            let dir = self.plan.engine.images().store().create_staging_dir()?;
             resources.copies.push(dir.clone());
             // Use a short path to the directory, because socket paths are limited to 107 bytes.
             let short = fs::File::open(&dir)?;

@@ -101,24 +101,25 @@ impl StageBuilder {
         command: &[String],
         mounts: Vec<RunMount>,
     ) -> Result<Digest, BuildError> {
-        let layer_dirs: Vec<_> = layers.iter().map(|layer| self.plan.engine.image_store().layer_dir(layer)).collect();
-        let id = self.plan.engine.create_from_layers(config, layers)?;
+        let layer_dirs: Vec<_> =
+            layers.iter().map(|layer| self.plan.engine.images().store().layer_dir(layer)).collect();
+        let id = self.plan.engine.containers().create_from_layers(config, layers)?;
         let container = BuildContainer { engine: self.plan.engine.clone(), id: id.clone() };
         self.send(BuildEvent::Running(self.step, id.clone())).await?;
-        let attachment = self.plan.engine.attach(&id)?;
-        self.plan.engine.start(&id).await?;
+        let attachment = self.plan.engine.containers().attach(&id)?;
+        self.plan.engine.containers().start(&id).await?;
         if let Ok(mut attachment) = attachment.await {
             while let Some((stream, bytes)) = attachment.output.next().await {
                 self.send(BuildEvent::Written(self.step, stream, bytes)).await?;
             }
         }
-        let exit = self.plan.engine.wait(&id).await?;
+        let exit = self.plan.engine.containers().wait(&id).await?;
         if exit.code != 0 {
             return Err(BuildError::Command { command: command.join(" "), code: exit.code });
         }
         let engine = self.plan.engine.clone();
         let sealed = tokio::task::spawn_blocking(move || {
-            engine.commit_container_layer(&id, |changed| run_mounts::remove_mount_points(changed, &layer_dirs, &mounts))
+            engine.files().commit_layer(&id, |changed| run_mounts::remove_mount_points(changed, &layer_dirs, &mounts))
         });
         let layer = sealed.await.map_err(io::Error::other).flatten().map_err(|error| BuildError::Step {
             step: format!("storing the files written by '{}'", command.join(" ")),
@@ -139,7 +140,7 @@ impl Drop for BuildContainer {
     fn drop(&mut self) {
         let (engine, id) = (self.engine.clone(), std::mem::take(&mut self.id));
         tokio::spawn(async move {
-            if let Err(error) = engine.remove(&id, RemoveOptions { force: true, volumes: true }).await {
+            if let Err(error) = engine.containers().remove(&id, RemoveOptions { force: true, volumes: true }).await {
                 tracing::warn!(container = %id, error = with_causes(&error), "cannot delete the container of a build step");
             }
         });

@@ -54,7 +54,7 @@ impl CacheSettings {
             let credentials = session.credentials(&registry_of(name)).await;
             // Discard per-layer pull progress, which is not shown to clients.
             let (layer_progress, _) = mpsc::channel(1);
-            let pulled = engine.pull(name, None, &credentials, &layer_progress).await;
+            let pulled = engine.images().pull(name, None, &credentials, &layer_progress).await;
             progress.finish(step, pulled.as_ref().err().map(|error| with_causes(error)).as_deref());
             found.extend(pulled.ok().map(|_| name.clone()));
         }
@@ -74,7 +74,11 @@ impl CacheSettings {
                 store_cache(engine, steps, name).map_err(|error| with_causes(&error))?;
                 let credentials = session.credentials(&registry_of(name)).await;
                 let (layer_progress, _) = mpsc::channel(1);
-                engine.push(name, None, &credentials, &layer_progress).await.map_err(|error| with_causes(&error))
+                engine
+                    .images()
+                    .push(name, None, &credentials, &layer_progress)
+                    .await
+                    .map_err(|error| with_causes(&error))
             };
             let pushed = pushed.await;
             progress.finish(step, pushed.as_ref().err().map(String::as_str));

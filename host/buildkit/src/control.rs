@@ -63,7 +63,7 @@ impl BuildKit {
     pub(super) fn workers(&self) -> Vec<WorkerRecord> {
         let own = skep_images::Platform::host();
         let platform = Platform { architecture: own.architecture, os: own.os, variant: own.variant };
-        let gateway = self.engine.bridge_gateway().to_string();
+        let gateway = self.engine.networks().bridge_gateway().to_string();
         vec![WorkerRecord {
             id: self.id.clone(),
             labels: HashMap::from([
@@ -112,8 +112,12 @@ impl Control for BuildKit {
     }
 
     async fn disk_usage(&self, _: Request<DiskUsageRequest>) -> Result<Response<DiskUsageResponse>, Status> {
-        let caches =
-            self.engine.build_caches().into_iter().map(|cache| usage(cache.id, cache.bytes, "exec.cachemount"));
+        let caches = self
+            .engine
+            .images()
+            .build_caches()
+            .into_iter()
+            .map(|cache| usage(cache.id, cache.bytes, "exec.cachemount"));
         let directories =
             self.directories.usage().into_iter().map(|cache| usage(cache.id, cache.bytes, "source.local"));
         let record = caches.chain(directories).collect();

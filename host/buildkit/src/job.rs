@@ -198,7 +198,7 @@ impl BuildJob {
         options.caches = self.caches.fetch(engine, &session, &self.progress).await;
         let steps = options.steps.clone();
         // The export of the cache also needs the layers of earlier stages, which are in no image.
-        let _layers_in_use = engine.protect_new_layers().await;
+        let _layers_in_use = engine.images().protect_new_layers().await;
         let (output, mut events) = mpsc::channel(QUEUED_EVENTS_MAX);
         let building_engine = engine.clone();
         // The build is cancelled and its containers are removed when nobody waits for the result.

@@ -90,13 +90,13 @@ impl BuildKit {
 
     /// Removes unused build cache, least recently used entries first.
     pub fn prune(&self, retention: CacheRetention) -> Result<PrunedCache, EngineError> {
-        let mounts = self.engine.build_caches().into_iter().map(|cache| (cache, true));
+        let mounts = self.engine.images().build_caches().into_iter().map(|cache| (cache, true));
         let mut all: Vec<_> = mounts.chain(self.usage().into_iter().map(|cache| (cache, false))).collect();
         all.sort_by_key(|(cache, _)| cache.used);
         let mut left: u64 = all.iter().map(|(cache, _)| cache.bytes).sum();
         let mut pruned = PrunedCache::default();
         if retention == CacheRetention::default() {
-            pruned.bytes = self.engine.prune_layers()?;
+            pruned.bytes = self.engine.images().prune_layers()?;
         }
         for (cache, is_mount) in all {
             if (retention.bytes > 0 && left <= retention.bytes)
@@ -104,7 +104,8 @@ impl BuildKit {
             {
                 break;
             }
-            if if is_mount { self.engine.remove_build_cache(&cache)? } else { self.directories.remove(&cache) } {
+            if if is_mount { self.engine.images().remove_build_cache(&cache)? } else { self.directories.remove(&cache) }
+            {
                 left -= cache.bytes;
                 pruned.bytes += cache.bytes;
                 pruned.ids.push(cache.id);

@@ -146,7 +146,7 @@ impl BuildKit {
         };
         for image in &mut images {
             let statement = provenance.predicate(&image.platform());
-            let attested = self.engine.attest(image, names, PREDICATE_TYPE, statement).await;
+            let attested = self.engine.images().attest(image, names, PREDICATE_TYPE, statement).await;
             *image = attested.map_err(|error| Status::internal(with_causes(&error)))?;
         }
         Ok(images)
@@ -179,14 +179,14 @@ impl BuildKit {
                 let tags = names.iter().filter_map(|name| skep_images::normalize(name)).collect();
                 let saved = vec![ImageToSave { variants: images.to_vec(), tags }];
                 let engine = engine.clone();
-                send_archive(&session().await?, move |to| engine.save_images(&saved, to)).await?;
+                send_archive(&session().await?, move |to| engine.images().save(&saved, to)).await?;
             }
             (Output::Directory, [image]) => {
-                let files = engine.image_files(image).map_err(|error| internal(&error))?;
+                let files = engine.images().files(image).map_err(|error| internal(&error))?;
                 send_files(&session().await?, files.root()).await?;
             }
             (Output::Archive, [image]) => {
-                let files = engine.image_files(image).map_err(|error| internal(&error))?;
+                let files = engine.images().files(image).map_err(|error| internal(&error))?;
                 send_archive(&session().await?, move |to| files.archive(to)).await?;
             }
             (Output::Directory | Output::Archive, _) => {
@@ -205,7 +205,7 @@ impl BuildKit {
         let engine = &self.engine;
         if let [image] = images {
             for name in names {
-                engine.tag(&image.id, name).map_err(|error| Status::invalid_argument(error.to_string()))?;
+                engine.images().tag(&image.id, name).map_err(|error| Status::invalid_argument(error.to_string()))?;
             }
         } else {
             join_variants(engine, images, names).map_err(|error| Status::invalid_argument(error.to_string()))?;
@@ -231,7 +231,7 @@ impl BuildKit {
             job.progress.update(step, &line, 0, false);
             // Discard per-layer push progress, which is not shown to clients.
             let (progress, _) = mpsc::channel(1);
-            let pushed = self.engine.push(name, None, &credentials, &progress).await;
+            let pushed = self.engine.images().push(name, None, &credentials, &progress).await;
             digest = Some(pushed.map_err(|error| Status::unknown(with_causes(&error)))?.digest);
             job.progress.update(step, &line, 0, true);
         }

@@ -41,9 +41,10 @@ pub use container::usage::{BlockIoCounter, ResourceUsage};
 pub use container::user::{UserError, resolve as resolve_user};
 pub use engine::{
     AddressPool, ArchiveProcess, AttachedStreams, BUILD_IMAGE, BuildCache, CommitOptions, ContainerDefaults,
-    ContainerDetails, Engine, EngineConfig, EngineError, EngineEvent, Exec, ExecSpec, ExecState, ExtractOptions,
-    FileChange, HealthCheckResult, ImageFiles, ImageHistoryEntry, InputWriter, LocalNetworkSpec, MountedLayers,
-    NetworkRef, OutputReader, PathStat, RemoveOptions, is_docker_socket, parse_link,
+    ContainerDetails, Containers, Engine, EngineConfig, EngineError, EngineEvent, Events, Exec, ExecSpec, ExecState,
+    Execs, ExtractOptions, FileChange, Files, HealthCheckResult, ImageFiles, ImageHistoryEntry, Images, InputWriter,
+    LocalNetworkSpec, MountedLayers, NetworkRef, Networks, OutputReader, PathStat, RemoveOptions, Volumes,
+    is_docker_socket, parse_link,
 };
 pub use skep_local_net::{
     BridgeConfig, ClusterPorts, ConnectParams, DEFAULT_NETWORK, Endpoint, EndpointSpec, HOST_BINDING, Ipv4Subnet,

@@ -18,7 +18,7 @@ use skep_host_net::nftables::{
 };
 
 use crate::firewall_updates::{CLUSTER_DEVICE, WrittenRules};
-use crate::{LocalNetwork, Networks};
+use crate::{LocalNetwork, LocalNetworks};
 
 /// The name of the tables.
 pub(super) const TABLE: &str = "skep_cluster";
@@ -38,7 +38,7 @@ pub struct ClusterPorts {
     pub managers: BTreeSet<(IpAddr, u16)>,
 }
 
-impl Networks {
+impl LocalNetworks {
     /// Returns the ports that containers cannot reach, or `None` outside of a cluster.
     pub fn cluster_ports(&self) -> Option<ClusterPorts> {
         self.cluster_ports.lock().expect("no thread panics while holding the lock").clone()

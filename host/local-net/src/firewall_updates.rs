@@ -13,7 +13,7 @@ use skep_model::with_causes;
 
 use crate::lease::AddressLease;
 use crate::ruleset::{published, ruleset};
-use crate::{LocalNetwork, Networks, forwarder, v6};
+use crate::{LocalNetwork, LocalNetworks, forwarder, v6};
 
 /// The host's network interface that connects it to the overlay networks of the swarm.
 pub(super) const CLUSTER_DEVICE: &str = "skep-mesh";
@@ -26,7 +26,7 @@ pub(super) struct WrittenRules {
     pub(super) cluster_tables: Option<Vec<Table>>,
 }
 
-impl Networks {
+impl LocalNetworks {
     pub(super) async fn write_rules(&self) -> io::Result<()> {
         self.write_rules_after(Batch::default()).await
     }

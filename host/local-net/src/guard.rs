@@ -9,7 +9,7 @@ use skep_host_net::nfnetlink::PacketFilter;
 use skep_host_net::nftables::{Family, table_exists};
 use skep_model::with_causes;
 
-use super::Networks;
+use super::LocalNetworks;
 use super::firewall_updates::WrittenRules;
 use super::lease::AddressLease;
 use super::ruleset::TABLE;
@@ -21,7 +21,7 @@ const FIRST_RETRY_DELAY: Duration = Duration::from_secs(1);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(60);
 
 /// Watches the firewall rules until `owner` is dropped, and restores missing ones.
-pub async fn guard<T: Send + Sync + 'static>(owner: Weak<T>, networks: fn(&T) -> &Networks) {
+pub async fn guard<T: Send + Sync + 'static>(owner: Weak<T>, networks: fn(&T) -> &LocalNetworks) {
     let watched = skep_host_net::watch_changes();
     let changes = match watched {
         Ok(changes) => changes,
@@ -74,7 +74,7 @@ pub async fn guard<T: Send + Sync + 'static>(owner: Weak<T>, networks: fn(&T) ->
     }
 }
 
-impl Networks {
+impl LocalNetworks {
     /// Writes the firewall rules if they are missing. Returns true if it had to write them.
     async fn restore_rules(&self) -> io::Result<bool> {
         // Rules are needed if a bridge was set up or a container has a local endpoint or a

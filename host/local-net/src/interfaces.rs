@@ -11,12 +11,12 @@ use skep_host_net::{
 use crate::endpoint::interface_name;
 use crate::lease::{AddressLease, LeasedEndpoint, pick_address, pick_address_v6, taken_addresses};
 use crate::links::{create_bridge, create_veth};
-use crate::{ContainerNetConfig, Endpoint, EndpointSpec, MacAddress, Networks};
+use crate::{ContainerNetConfig, Endpoint, EndpointSpec, LocalNetworks, MacAddress};
 
 /// The prefix length of link-local addresses (RFC 3927).
 const LINK_LOCAL_PREFIX_LEN: u8 = 16;
 
-impl Networks {
+impl LocalNetworks {
     /// Creates a container's interface in a network, with its addresses and routes.
     pub(super) async fn attach(
         &self,

@@ -71,7 +71,7 @@ pub struct ContainerNetConfig<'a> {
 
 /// The local networks and the containers connected to them.
 #[derive(Debug)]
-pub struct Networks {
+pub struct LocalNetworks {
     /// The directory with the records of user-defined networks.
     dir: PathBuf,
     netns_dir: PathBuf,
@@ -102,7 +102,7 @@ pub struct Networks {
     has_port_proxy: bool,
 }
 
-impl Networks {
+impl LocalNetworks {
     pub fn open(
         config: &BridgeConfig,
         dir: PathBuf,

@@ -6,9 +6,9 @@ use skep_model::with_causes;
 use skep_name_server::{NameServerConfig, Zone};
 
 use super::lease::AddressLease;
-use super::{LocalNetwork, Networks};
+use super::{LocalNetwork, LocalNetworks};
 
-impl Networks {
+impl LocalNetworks {
     /// Returns the DNS names that a container can resolve through its local networks and links.
     pub fn neighbours(&self, container: &str) -> Zone {
         let (all, leases) = (self.all(), self.leases());

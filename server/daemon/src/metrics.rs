@@ -102,14 +102,14 @@ fn by_state(registry: &mut Registry, name: &str, help: &str, states: impl Iterat
 }
 
 fn engine(daemon: &DaemonState, registry: &mut Registry) {
-    let containers = daemon.engine.list();
+    let containers = daemon.engine.containers().list();
     let states = containers.iter().map(|container| match &container.state {
         ContainerState::Running(running) if running.paused => "paused",
         ContainerState::Running(_) => "running",
         ContainerState::Restarting(_) | ContainerState::Created | ContainerState::Exited(_) => "stopped",
     });
     by_state(registry, "engine_daemon_container_states_containers", "Containers of this host", states);
-    gauge(registry, "engine_images", "Images of this host", daemon.engine.images().len() as u64);
+    gauge(registry, "engine_images", "Images of this host", daemon.engine.images().list().len() as u64);
 }
 
 fn swarm(manager: &Manager, registry: &mut Registry) {

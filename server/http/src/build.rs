@@ -155,7 +155,7 @@ async fn network(state: &State, mode: &str) -> Result<NetworkMode, ApiError> {
         "host" => Ok(NetworkMode::Host),
         "none" => Ok(NetworkMode::None),
         named => match named.strip_prefix("container:") {
-            Some(name) => Ok(NetworkMode::Container(state.engine.inspect(name)?.id)),
+            Some(name) => Ok(NetworkMode::Container(state.engine.containers().inspect(name)?.id)),
             None => Ok(NetworkMode::Local(vec![find_attachable(state, named).await?.default_endpoint()])),
         },
     }

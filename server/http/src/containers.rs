@@ -97,7 +97,7 @@ pub(super) async fn list(
     let filters = Filters::parse(query.filters.as_deref(), &FILTERS).map_err(ApiError::bad_request)?;
     check_filters(&filters)?;
     let created_of = |filter: &str| -> Result<_, ApiError> {
-        let named = filters.values(filter).next().map(|name| state.engine.inspect(name)).transpose()?;
+        let named = filters.values(filter).next().map(|name| state.engine.containers().inspect(name)).transpose()?;
         Ok(named.map(|container| container.created))
     };
     let (before, since) = (created_of("before")?, created_of("since")?);
@@ -105,6 +105,7 @@ pub(super) async fn list(
     let all = is_on(&query.all) || limit.is_some() || ["status", "exited"].iter().any(|name| filters.is_set(name));
     let mut containers: Vec<_> = state
         .engine
+        .containers()
         .list()
         .into_iter()
         .filter(|c| all || matches!(c.state, ContainerState::Running(_) | ContainerState::Restarting(_)))
@@ -113,7 +114,7 @@ pub(super) async fn list(
         .collect();
     containers.sort_by_key(|container| std::cmp::Reverse(container.created));
     containers.truncate(limit.unwrap_or(usize::MAX));
-    let linked = state.engine.link_names();
+    let linked = state.engine.containers().link_names();
     let mut rows: Vec<_> = containers.iter().map(|container| summary(&state.engine, container, &linked)).collect();
     if is_on(&query.size) {
         rows.iter_mut().zip(&containers).for_each(|(row, container)| add_size(&state, container, row));
@@ -122,7 +123,7 @@ pub(super) async fn list(
 }
 
 fn image_size(state: &State, container: &ContainerDetails) -> u64 {
-    state.engine.image(&container.config.image_id).map_or(0, |image| image.size_bytes)
+    state.engine.images().get(&container.config.image_id).map_or(0, |image| image.size_bytes)
 }
 
 fn matches_filters(engine: &Engine, c: &ContainerDetails, filters: &Filters) -> bool {
@@ -174,8 +175,8 @@ fn matches_filters(engine: &Engine, c: &ContainerDetails, filters: &Filters) -> 
 
 /// Returns whether a container's image is based on `ancestor`.
 fn is_descendant(engine: &Engine, c: &ContainerDetails, ancestor: &str) -> bool {
-    match (engine.image(&c.config.image_id), engine.image(ancestor)) {
-        (Ok(own), Ok(below)) => engine.is_based_on(&own, &below),
+    match (engine.images().get(&c.config.image_id), engine.images().get(ancestor)) {
+        (Ok(own), Ok(below)) => engine.images().is_based_on(&own, &below),
         _ => false,
     }
 }
@@ -187,7 +188,7 @@ const ID_LEN_MIN: usize = 4;
 fn in_network(engine: &Engine, c: &ContainerDetails, wanted: &str) -> bool {
     match &c.config.network {
         NetworkMode::Local(specs) => {
-            let own = engine.network(wanted).ok();
+            let own = engine.networks().get(wanted).ok();
             let mut granted =
                 c.state.endpoints().iter().filter_map(|active| Some((&active.network, active.grant.as_ref()?)));
             specs.iter().any(|spec| own.as_ref().map_or(wanted, |own| &own.id) == spec.network)
@@ -216,13 +217,13 @@ pub(super) async fn inspect(
     Query(query): Query<InspectQuery>,
     version: Option<Extension<RequestedVersion>>,
 ) -> Result<Json<Container>, ApiError> {
-    let container = state.engine.inspect(&id)?;
+    let container = state.engine.containers().inspect(&id)?;
     let mut described = describe::describe(&state.engine, &container);
     if version.is_some_and(|Extension(RequestedVersion(minor))| minor < SHORT_IDS_NO_ALIASES_SINCE) {
         describe::add_short_id_to_aliases(&mut described);
     }
     if is_on(&query.size) {
-        let own = state.engine.container_size(&container.id);
+        let own = state.engine.files().size(&container.id);
         described.size_rw = Some(own);
         described.size_root_fs = Some(own + image_size(&state, &container));
     }
@@ -235,11 +236,11 @@ pub(super) async fn logs(
     Query(params): Query<LogParams>,
 ) -> Result<Response, ApiError> {
     let options = params.options()?;
-    let config = state.engine.inspect(&id)?.config;
+    let config = state.engine.containers().inspect(&id)?.config;
     if !params.follows() {
-        state.engine.wait_for_first_output(&id).await;
+        state.engine.containers().wait_for_first_output(&id).await;
     }
     let details = config.log_attributes().iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>();
-    let lines = state.engine.logs(&id, options)?;
+    let lines = state.engine.containers().logs(&id, options)?;
     Ok(logs::container_logs(lines, params.raw(config.tty), details.join(",")))
 }

@@ -39,7 +39,7 @@ fn measure(state: &State, types: &[String], verbose: Option<bool>) -> DiskUsage 
     let volumes = is_wanted("volume").then(|| volumes(state));
     let build_cache = is_wanted("build-cache").then(|| build_cache(state));
     // Images may share layers, so the sum of their sizes would be too high.
-    let layers_size = images.as_ref().map_or(0, |_| state.engine.layers_size());
+    let layers_size = images.as_ref().map_or(0, |_| state.engine.images().layers_size());
     let shows_items = verbose == Some(true);
     let mut usage = DiskUsage {
         lists: None,
@@ -78,18 +78,18 @@ fn sum<T: Clone>(rows: &[T], is_used: impl Fn(&T) -> bool, size: impl Fn(&T) -> 
 }
 
 fn images(state: &State) -> Vec<ImageSummary> {
-    let shared = state.engine.shared_sizes();
+    let shared = state.engine.images().shared_sizes();
     let row = |image: &Image| ImageSummary {
         shared_size: shared.get(&image.id).map_or(0, |bytes| bytes.cast_signed()),
-        containers: state.engine.image_users(&image.id).len() as u64,
+        containers: state.engine.images().users(&image.id).len() as u64,
         ..super::images::summary(image)
     };
-    state.engine.images().iter().map(row).collect()
+    state.engine.images().list().iter().map(row).collect()
 }
 
 fn containers(state: &State) -> Vec<ContainerSummary> {
-    let linked = state.engine.link_names();
-    let all = state.engine.list();
+    let linked = state.engine.containers().link_names();
+    let all = state.engine.containers().list();
     let rows = all.iter().map(|container| {
         let mut row = super::containers::summary(&state.engine, container, &linked);
         super::containers::add_size(state, container, &mut row);
@@ -100,15 +100,15 @@ fn containers(state: &State) -> Vec<ContainerSummary> {
 
 fn volumes(state: &State) -> Vec<Volume> {
     let row = |volume: &skep_engine::LocalVolume| {
-        let size = state.engine.volume_size(&volume.name).cast_signed();
-        let ref_count = state.engine.volume_users(&volume.name).len() as i64;
+        let size = state.engine.volumes().size(&volume.name).cast_signed();
+        let ref_count = state.engine.volumes().users(&volume.name).len() as i64;
         Volume { usage_data: Some(VolumeUsage { size, ref_count }), ..super::volumes::describe(state, volume) }
     };
-    state.engine.volumes().iter().map(row).collect()
+    state.engine.volumes().list().iter().map(row).collect()
 }
 
 fn build_cache(state: &State) -> Vec<CacheRecord> {
-    let mounts = state.engine.build_caches().into_iter();
+    let mounts = state.engine.images().build_caches().into_iter();
     let mounts = mounts.map(|cache| record("exec.cachemount", "cache mount of RUN --mount=type=cache", cache));
     let contexts = state.build_kit.usage().into_iter();
     let contexts = contexts.map(|cache| record("source.local", "cached build context", cache));

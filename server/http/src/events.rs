@@ -97,7 +97,7 @@ pub(super) async fn events(
     }
     // With `until` alone, all past events are requested.
     let since = since.or_else(|| until.map(|_| Timestamp::from_nanos(0)));
-    let (past, local) = state.engine.events(since);
+    let (past, local) = state.engine.events().subscribe(since);
     let mut past: Vec<_> = past.iter().map(|event| (event.at, local_event(event))).collect();
     let mut commits = None;
     let mut last_swarm_event = Timestamp::from_nanos(0);

@@ -48,7 +48,7 @@ pub(super) async fn create(
         privileged: body.privileged,
         terminal_size: body.console_size.filter(|_| body.tty),
     };
-    let id = state.engine.create_exec(&id, spec)?;
+    let id = state.engine.execs().create(&id, spec)?;
     Ok((StatusCode::CREATED, Json(Created { id })))
 }
 
@@ -59,14 +59,14 @@ pub(super) async fn start(state: State, Path(id): Path<String>, request: Request
         require_json(&parts.headers)?;
     }
     let body: ExecStart = parse(&bytes)?;
-    let exec = state.engine.exec(&id)?;
+    let exec = state.engine.execs().get(&id)?;
     if body.detach {
-        state.engine.start_exec(&id, body.console_size).await?;
+        state.engine.execs().start(&id, body.console_size).await?;
         return Ok(StatusCode::OK.into_response());
     }
     // Return invalid requests as HTTP errors. If the program itself cannot start, the reason is
     // sent in place of its output.
-    state.engine.require_startable(&exec)?;
+    state.engine.execs().require_startable(&exec)?;
     // The `Tty` field of the start request selects the output format. If the field is false, output
     // is multiplexed even if the process has a terminal.
     let tty = body.tty;
@@ -83,7 +83,7 @@ pub(super) async fn start(state: State, Path(id): Path<String>, request: Request
     // Start the process after the response headers were sent. Some clients lose output that arrives
     // together with the headers.
     let attaching = Box::pin(async move {
-        match engine.start_exec(&exec_id, body.console_size).await {
+        match engine.execs().start(&exec_id, body.console_size).await {
             Ok(attachment) => AttachResult::Attached(attachment),
             Err(error) => {
                 let reason = match error {
@@ -100,14 +100,14 @@ pub(super) async fn start(state: State, Path(id): Path<String>, request: Request
         if end == CloseReason::Output {
             // Clients request the exit code as soon as the stream has ended. The timeout is for
             // processes that close their output and continue.
-            drop(tokio::time::timeout(EXIT_TIMEOUT, engine.wait_exec(&exec_id)).await);
+            drop(tokio::time::timeout(EXIT_TIMEOUT, engine.execs().wait(&exec_id)).await);
         }
     };
     Ok(streams.serve(state.0, Request::from_parts(parts, Body::empty()), attaching, on_close))
 }
 
 pub(super) async fn inspect(state: State, Path(id): Path<String>) -> Result<Json<Exec>, ApiError> {
-    let exec = state.engine.exec(&id)?;
+    let exec = state.engine.execs().get(&id)?;
     let (running, pid, exit_code) = match exec.state() {
         ExecState::Created => (false, 0, None),
         ExecState::Running { pid } => (true, pid, None),
@@ -141,6 +141,6 @@ pub(super) async fn resize(
     Query(query): Query<ResizeQuery>,
 ) -> Result<StatusCode, ApiError> {
     let (rows, columns) = query.size();
-    state.engine.resize_exec(&id, rows, columns).await?;
+    state.engine.execs().resize(&id, rows, columns).await?;
     Ok(StatusCode::OK)
 }

@@ -70,19 +70,19 @@ pub(super) async fn get(state: State, Path(rest): Path<String>, query: ImageQuer
                     "conflicting options: manifests and platform options cannot both be set",
                 ));
             }
-            let mut image = describe(&state, &state.engine.image_for(name, platform.as_ref())?);
+            let mut image = describe(&state, &state.engine.images().get_for(name, platform.as_ref())?);
             if shows_variants {
-                image.manifests = Some(list::manifests(&state, &state.engine.variants(name)?));
+                image.manifests = Some(list::manifests(&state, &state.engine.images().variants(name)?));
             }
             Ok(Json(image).into_response())
         }
         "history" => {
-            let image = state.engine.image_for(name, one_platform(&query)?.as_ref())?;
+            let image = state.engine.images().get_for(name, one_platform(&query)?.as_ref())?;
             Ok(Json(history(&state, &image.id)?).into_response())
         }
         "get" => save(&state, &[name.to_owned()], &query),
         "attestations" => {
-            let image = state.engine.image_for(name, one_platform(&query)?.as_ref())?;
+            let image = state.engine.images().get_for(name, one_platform(&query)?.as_ref())?;
             Ok(Json(attestations(&state, &image, &query)?).into_response())
         }
         other => Err(ApiError::not_found(format!("page not found: /images/{name}/{other}"))),
@@ -91,12 +91,12 @@ pub(super) async fn get(state: State, Path(rest): Path<String>, query: ImageQuer
 
 /// Returns all details of an image.
 fn describe(state: &State, image: &Image) -> api::Image {
-    let (author, comment) = state.engine.author_and_comment(image);
+    let (author, comment) = state.engine.images().author_and_comment(image);
     api::Image {
         id: image.id.to_string(),
         repo_tags: tags(image),
         repo_digests: digests(image),
-        parent: state.engine.parent_image(image).map(|id| id.to_string()).unwrap_or_default(),
+        parent: state.engine.images().parent(image).map(|id| id.to_string()).unwrap_or_default(),
         comment,
         created: image.created,
         author,
@@ -107,7 +107,10 @@ fn describe(state: &State, image: &Image) -> api::Image {
         virtual_size: image.size_bytes,
         config: describe_config(&image.config),
         root_fs: api::RootFs { kind: "layers".into(), layers: image.layers.iter().map(ToString::to_string).collect() },
-        graph_driver: GraphDriver { name: state.engine.storage_driver().as_str().to_owned(), ..GraphDriver::default() },
+        graph_driver: GraphDriver {
+            name: state.engine.images().storage_driver().as_str().to_owned(),
+            ..GraphDriver::default()
+        },
         ..api::Image::default()
     }
 }
@@ -153,7 +156,7 @@ fn attestations(state: &State, image: &Image, query: &ImageQuery) -> Result<Vec<
     let shows_text = values(query, "statement").any(|text| is_on(text));
     let described = image.attestations.iter().filter(is_wanted).map(|one| {
         let statement = if shows_text {
-            let text = state.engine.statement(one)?;
+            let text = state.engine.images().statement(one)?;
             Some(serde_json::from_slice(&text).map_err(ApiError::internal)?)
         } else {
             None
@@ -173,7 +176,7 @@ fn history(state: &State, name: &str) -> Result<Vec<api::HistoryItem>, ApiError>
         size: line.size_bytes,
         comment: line.comment,
     };
-    Ok(state.engine.history(name)?.into_iter().map(item).collect())
+    Ok(state.engine.images().history(name)?.into_iter().map(item).collect())
 }
 
 /// The query parameters of image requests. Some may be repeated.
@@ -211,14 +214,14 @@ fn save(state: &State, names: &[String], query: &ImageQuery) -> Result<Response,
     if names.is_empty() {
         return Err(ApiError::bad_request("no image specified: set names"));
     }
-    let images = state.engine.images_to_save(names, &platforms(query)?)?;
+    let images = state.engine.images().images_to_save(names, &platforms(query)?)?;
     let engine = state.engine.clone();
-    Ok(stream_response("application/x-tar", move |to| engine.save_images(&images, to)))
+    Ok(stream_response("application/x-tar", move |to| engine.images().save(&images, to)))
 }
 
 pub(super) async fn load(state: State, query: ImageQuery, request: Request) -> Result<Response, ApiError> {
     let (engine, platforms) = (state.engine.clone(), platforms(&query)?);
-    let load = move |archive: &mut dyn std::io::Read| engine.load_images(archive, &platforms);
+    let load = move |archive: &mut dyn std::io::Read| engine.images().load(archive, &platforms);
     let loaded = read_body(request.into_body(), load).await;
     let messages: Vec<_> = match loaded.map_err(ApiError::internal)? {
         Ok(messages) => messages.iter().map(|text| Progress::output(format!("{text}\n"))).collect(),
@@ -268,7 +271,7 @@ pub(super) async fn post(
     let (name, what) = rest.rsplit_once('/').unwrap_or(("", &rest));
     match what {
         "tag" => {
-            state.engine.tag(name, &tagged(&query.repo, &query.tag))?;
+            state.engine.images().tag(name, &tagged(&query.repo, &query.tag))?;
             Ok(StatusCode::CREATED.into_response())
         }
         "distribute" => distribute::run(&state, name).await,
@@ -286,13 +289,13 @@ fn push(
 ) -> Result<Response, ApiError> {
     let credentials = credentials(headers);
     let engine = state.engine.clone();
-    let names = if tag.is_empty() { engine.names_in(name) } else { vec![tagged(name, tag)] };
+    let names = if tag.is_empty() { engine.images().names_in(name) } else { vec![tagged(name, tag)] };
     // Return an error status for missing images before the response starts.
-    if names.is_empty() || names.iter().any(|name| engine.image(name).is_err()) {
+    if names.is_empty() || names.iter().any(|name| engine.images().get(name).is_err()) {
         return Err(ApiError::not_found(format!("An image does not exist locally with the tag: {name}")));
     }
     for name in &names {
-        engine.image_for(name, platform.as_ref())?;
+        engine.images().get_for(name, platform.as_ref())?;
     }
     let repository = name.to_owned();
     let (lines, stream) = mpsc::channel(QUEUED_PROGRESS_MAX);
@@ -302,7 +305,7 @@ fn push(
         for name in names {
             let (progress, steps) = mpsc::channel::<PullProgress>(QUEUED_PROGRESS_MAX);
             let pushed = async {
-                let pushed = engine.push(&name, platform.as_ref(), &credentials, &progress).await;
+                let pushed = engine.images().push(&name, platform.as_ref(), &credentials, &progress).await;
                 drop(progress);
                 pushed
             };
@@ -428,7 +431,7 @@ async fn import(
     }
     let engine = state.engine.clone();
     let import =
-        move |archive: &mut dyn std::io::Read| engine.import_image(archive, &name, &message, &changes, platform);
+        move |archive: &mut dyn std::io::Read| engine.images().import(archive, &name, &message, &changes, platform);
     let imported = match fetched {
         Some(file) => tokio::task::spawn_blocking(move || import(&mut std::io::BufReader::new(file))).await,
         None => read_body(body, import).await,
@@ -444,7 +447,7 @@ pub(super) async fn remove(
     params: ImageQuery,
 ) -> Result<Json<Vec<DeletedItem>>, ApiError> {
     let platforms = platforms_in(&params, "platforms")?;
-    let removal = state.engine.remove_image(&name, &platforms, query.is_on())?;
+    let removal = state.engine.images().remove(&name, &platforms, query.is_on())?;
     Ok(Json(deleted_items(&removal)))
 }
 
@@ -475,7 +478,7 @@ pub(super) async fn prune(state: State, Query(query): Query<PruneQuery>) -> Resu
             && !filters.any_label("label!", &image.config.labels)
             && until.is_none_or(|at| image.created < at)
     };
-    let removal = state.engine.prune_images(is_selected);
+    let removal = state.engine.images().prune(is_selected);
     Ok(Json(api::PruneResponse { images_deleted: deleted_items(&removal), space_reclaimed: removal.bytes }))
 }
 
@@ -487,7 +490,8 @@ pub(super) async fn auth(state: State, body: axum::body::Bytes) -> Result<Json<A
     } else {
         Credentials::Token(SecretBytes::new(body.identitytoken.into_bytes()))
     };
-    let requested = tokio::time::timeout(LOGIN_TIMEOUT, state.engine.login(&body.serveraddress, &credentials)).await;
+    let requested =
+        tokio::time::timeout(LOGIN_TIMEOUT, state.engine.images().login(&body.serveraddress, &credentials)).await;
     match requested {
         Ok(Ok(())) => Ok(Json(AuthResponse { status: "Login Succeeded".into(), identity_token: String::new() })),
         Ok(Err(error @ EngineError::Pull(_))) => Err(ApiError::unauthorized(with_causes(&error))),
@@ -500,7 +504,7 @@ pub(super) async fn auth(state: State, body: axum::body::Bytes) -> Result<Json<A
 }
 
 /// Serves `/distribution/NAME/json`: returns an image's descriptor and platforms. See
-/// [`Engine::resolve`](skep_engine::Engine::resolve) for images that are in no registry.
+/// [`Images::resolve`](skep_engine::Images::resolve) for images that are in no registry.
 pub(super) async fn distribution(
     state: State,
     Path(rest): Path<String>,
@@ -511,16 +515,16 @@ pub(super) async fn distribution(
     if skep_images::builtin::is_builtin(name) {
         return Err(ApiError::not_found(format!("{name} is a built-in image and not in a registry")));
     }
-    let is_unpublished = state.engine.is_unpublished(name);
+    let is_unpublished = state.engine.images().is_unpublished(name);
     let prefers_local = match query.local {
         None | Some(LocalImageUse::Fallback) => false,
         Some(LocalImageUse::Unpublished) => is_unpublished,
-        Some(LocalImageUse::Any) => state.engine.image(name).is_ok(),
+        Some(LocalImageUse::Any) => state.engine.images().get(name).is_ok(),
     };
     let (resolved, mut warning) = if prefers_local {
-        (state.engine.resolve_locally(name).await?, is_unpublished.then(|| unpublished_warning(name)))
+        (state.engine.images().resolve_locally(name).await?, is_unpublished.then(|| unpublished_warning(name)))
     } else {
-        let (resolved, failure) = state.engine.resolve(name, &credentials(&headers)).await?;
+        let (resolved, failure) = state.engine.images().resolve(name, &credentials(&headers)).await?;
         (resolved, failure.map(|reason| format!("using the local image {name}: {reason}")))
     };
     if query.local.is_none() {

@@ -189,7 +189,7 @@ fn add_local_details(described: &mut api::Network, network: &LocalNetwork) {
 /// linearizable read.
 async fn known(state: &State) -> Result<Vec<KnownNetwork>, ApiError> {
     let mut known: Vec<KnownNetwork> = (0..PREDEFINED.len()).map(KnownNetwork::Predefined).collect();
-    let user_defined = state.engine.networks().into_iter().filter(|network| network.id != DEFAULT_NETWORK);
+    let user_defined = state.engine.networks().list().into_iter().filter(|network| network.id != DEFAULT_NETWORK);
     known.extend(user_defined.map(|network| KnownNetwork::Local(Box::new(network))));
     match state.swarm.manager().await {
         Ok(manager) => known.extend(manager.read().await?.networks.iter().cloned().map(KnownNetwork::Stored)),
@@ -215,7 +215,7 @@ pub(super) async fn list(state: State, Query(query): Query<ListQuery>) -> Result
         return Err(ApiError::bad_request(format!("invalid filter 'type={unknown}': use builtin or custom")));
     }
     let unused = |network: &KnownNetwork| match network {
-        KnownNetwork::Local(network) => state.engine.network_members(&network.id).is_empty(),
+        KnownNetwork::Local(network) => state.engine.networks().members(&network.id).is_empty(),
         KnownNetwork::Predefined(_) | KnownNetwork::Stored(_) | KnownNetwork::Assigned(_) => false,
     };
     let matching = |network: &&KnownNetwork| {
@@ -274,17 +274,17 @@ pub(super) async fn inspect(
     let mut described = network.describe();
     let id = match &network {
         KnownNetwork::Predefined(0) => {
-            let bridge = state.engine.network(DEFAULT_NETWORK)?;
+            let bridge = state.engine.networks().get(DEFAULT_NETWORK)?;
             add_local_details(&mut described, &bridge);
             described.options = bridge_options(&state, &bridge);
             described.containers = members(&state, DEFAULT_NETWORK);
-            described.status = Some(status(state.engine.address_usage(DEFAULT_NETWORK)));
+            described.status = Some(status(state.engine.networks().address_usage(DEFAULT_NETWORK)));
             return Ok(Json(described));
         }
         KnownNetwork::Predefined(_) => return Ok(Json(described)),
         KnownNetwork::Local(network) => {
             described.containers = members(&state, &network.id);
-            described.status = Some(status(state.engine.address_usage(&network.id)));
+            described.status = Some(status(state.engine.networks().address_usage(&network.id)));
             return Ok(Json(described));
         }
         KnownNetwork::Stored(network) => network.id,
@@ -324,7 +324,7 @@ fn status(subnets: Vec<(IpSubnet, SubnetUsage)>) -> api::NetworkStatus {
 
 /// Returns the containers in a local network.
 fn members(state: &State, id: &str) -> BTreeMap<String, api::EndpointResource> {
-    let network = state.engine.network(id).ok();
+    let network = state.engine.networks().get(id).ok();
     let v4 = network.as_ref().and_then(|network| network.v4.as_ref()).map_or(32, |v4| v4.subnet.prefix_len());
     let v6 = network.and_then(|network| network.v6).map_or(128, |v6| v6.subnet.prefix_len());
     let member = |(id, name, endpoint): (String, String, Endpoint)| {
@@ -337,13 +337,13 @@ fn members(state: &State, id: &str) -> BTreeMap<String, api::EndpointResource> {
         };
         (id, resource)
     };
-    state.engine.network_members(id).into_iter().map(member).collect()
+    state.engine.networks().members(id).into_iter().map(member).collect()
 }
 
 /// Returns the containers on this host in a swarm network.
 fn containers(state: &State, network: NetworkId) -> BTreeMap<String, api::EndpointResource> {
     let id = network.to_string();
-    let provided = state.engine.provided_network(&id);
+    let provided = state.engine.networks().provided_network(&id);
     let resource = |container: &ContainerDetails, address: Ipv4Addr| {
         let prefix_len = provided.as_ref().map_or(32, |provided| provided.subnet.prefix_len());
         let v6 = provided.as_ref().and_then(|provided| Some((provided.v6?, provided.subnet)));
@@ -357,7 +357,7 @@ fn containers(state: &State, network: NetworkId) -> BTreeMap<String, api::Endpoi
         }
     };
     let mut found = BTreeMap::new();
-    for container in state.engine.list() {
+    for container in state.engine.containers().list() {
         let running = matches!(container.state, ContainerState::Running(_));
         let planned = match &container.config.network {
             NetworkMode::Joined(joined) if running => joined.iter().find(|membership| membership.id == id),
@@ -418,7 +418,7 @@ pub(super) async fn remove(state: State, Path(name): Path<String>) -> Result<Sta
             return Err(ApiError::forbidden(format!("{name} is a pre-defined network and cannot be removed")));
         }
         KnownNetwork::Local(network) => {
-            state.engine.remove_network(&network.id).await?;
+            state.engine.networks().remove(&network.id).await?;
             return Ok(StatusCode::NO_CONTENT);
         }
         KnownNetwork::Stored(network) => network.id,
@@ -457,10 +457,10 @@ pub(super) async fn prune(state: State, Query(query): Query<ListQuery>) -> Resul
             && until.is_none_or(|until| created < until)
     };
     let mut deleted = Vec::new();
-    for network in state.engine.networks() {
+    for network in state.engine.networks().list() {
         let is_candidate = network.id != DEFAULT_NETWORK && is_selected(&network.labels, network.created);
         // The engine refuses to remove networks in use, so they are skipped.
-        if is_candidate && state.engine.remove_network(&network.id).await.is_ok() {
+        if is_candidate && state.engine.networks().remove(&network.id).await.is_ok() {
             deleted.push(network.name);
         }
     }

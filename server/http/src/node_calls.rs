@@ -180,11 +180,11 @@ async fn find_node(state: &DaemonState, path: &str) -> Result<Option<Node>, ApiE
         (Some("containers"), Some(name), Some(operation))
             if FORWARDED_OPERATIONS.contains(&operation)
                 && name.len() >= ID_PREFIX_LEN_MIN
-                && matches!(state.engine.inspect(name), Err(EngineError::NoContainer(_))) =>
+                && matches!(state.engine.containers().inspect(name), Err(EngineError::NoContainer(_))) =>
         {
             (Some(name), None)
         }
-        (Some("exec"), Some(id), _) if state.engine.exec(id).is_err() => (None, state.remote_execs.node_of(id)),
+        (Some("exec"), Some(id), _) if state.engine.execs().get(id).is_err() => (None, state.remote_execs.node_of(id)),
         _ => return Ok(None),
     };
     let Ok(manager) = state.swarm.manager().await else { return Ok(None) };

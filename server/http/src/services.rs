@@ -141,10 +141,10 @@ fn inherited_auth(old: &ServiceSpec, new: &ServiceSpec) -> SecretBytes {
 /// image, and fetch it from each other. Returns a warning that says so.
 async fn pin_image(state: &State, spec: &mut ServiceSpec) -> Result<Option<String>, ApiError> {
     let image = spec.task_template.container.image.clone();
-    if !state.engine.is_unpublished(&image) {
+    if !state.engine.images().is_unpublished(&image) {
         return Ok(None);
     }
-    Arc::make_mut(&mut spec.task_template).container.image = state.engine.pinned(&image).await?;
+    Arc::make_mut(&mut spec.task_template).container.image = state.engine.images().pinned(&image).await?;
     Ok(Some(unpublished_warning(&image)))
 }
 
@@ -162,7 +162,7 @@ fn check_ports(state: &State, spec: &ServiceSpec, before: Option<&ServiceSpec>) 
         port.published_port != 0 && !existing.any(|old| old.published_port == port.published_port)
     };
     for port in spec.ingress_ports().filter(is_new) {
-        for container in state.engine.list() {
+        for container in state.engine.containers().list() {
             let skep_engine::ContainerState::Running(running) = &container.state else { continue };
             // A task may still hold the port while its service changes from host mode to ingress.
             let is_task = container.config.labels.contains_key(skep_worker::TASK_ID_LABEL);
@@ -176,7 +176,8 @@ fn check_ports(state: &State, spec: &ServiceSpec, before: Option<&ServiceSpec>) 
                 return Err(ApiError::conflict(format!("port {number} is used by container {name} on this host")));
             }
         }
-        let is_reserved = state.engine.cluster_ports().is_some_and(|ports| ports.udp.contains(&port.published_port));
+        let is_reserved =
+            state.engine.networks().cluster_ports().is_some_and(|ports| ports.udp.contains(&port.published_port));
         if port.protocol == Protocol::Udp && is_reserved {
             let number = port.published_port;
             return Err(ApiError::conflict(format!(

@@ -72,10 +72,10 @@ impl DaemonState {
 
     /// Applies the settings of `config` that need no restart.
     pub fn reload(&self, config: &DaemonConfig) {
-        self.engine.set_registries(config.registries.clone());
+        self.engine.images().set_registries(config.registries.clone());
         *self.reloadable.lock().expect("no thread panics while holding the lock") =
             ReloadableSettings::from_config(config);
-        self.engine.emit_event_for_daemon("reload", &self.id, self.attributes());
+        self.engine.events().emit_for_daemon("reload", &self.id, self.attributes());
     }
 
     pub fn reloadable(&self) -> ReloadableSettings {

@@ -103,7 +103,7 @@ fn masked(url: Option<&String>) -> String {
 }
 
 pub(super) async fn info(state: State) -> Json<Info> {
-    let containers = state.engine.list();
+    let containers = state.engine.containers().list();
     let running = containers.iter().filter(|c| matches!(c.state, ContainerState::Running(_))).count();
     let paused =
         containers.iter().filter(|c| matches!(&c.state, ContainerState::Running(running) if running.paused)).count();
@@ -116,8 +116,8 @@ pub(super) async fn info(state: State) -> Json<Info> {
         containers_running: running - paused,
         containers_paused: paused,
         containers_stopped: containers.len() - running,
-        images: state.engine.images().len(),
-        driver: state.engine.storage_driver().as_str().to_owned(),
+        images: state.engine.images().list().len(),
+        driver: state.engine.images().storage_driver().as_str().to_owned(),
         cdi_spec_dirs: settings.cdi_dirs.iter().map(|dir| dir.display().to_string()).collect(),
         discovered_devices: devices(&settings.cdi_dirs),
         logging_driver: state.config.log.driver.as_str().to_owned(),

@@ -36,9 +36,9 @@ pub(super) async fn read_local(
     Query(params): Query<LogParams>,
 ) -> Result<Response, ApiError> {
     let is_of_task = |labels: &std::collections::BTreeMap<_, _>| labels.get(TASK_ID_LABEL) == Some(&task);
-    let container = state.engine.list().into_iter().find(|container| is_of_task(&container.config.labels));
+    let container = state.engine.containers().list().into_iter().find(|container| is_of_task(&container.config.labels));
     let container = container.ok_or_else(|| ApiError::not_found("the container was removed"))?;
-    let lines = ReceiverStream::new(state.engine.logs(&container.id, params.options()?)?);
+    let lines = ReceiverStream::new(state.engine.containers().logs(&container.id, params.options()?)?);
     Ok(Body::from_stream(lines.map(|line| stream::json_line(&line))).into_response())
 }
 

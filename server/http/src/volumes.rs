@@ -25,7 +25,7 @@ pub(super) fn describe(state: &State, volume: &LocalVolume) -> api::Volume {
     api::Volume {
         name: volume.name.clone(),
         driver: "local".into(),
-        mountpoint: state.engine.volume_dir(&volume.name).display().to_string(),
+        mountpoint: state.engine.volumes().dir(&volume.name).display().to_string(),
         created_at: volume.created,
         labels,
         scope: "local".into(),
@@ -53,11 +53,12 @@ pub(super) async fn list(
         filters.any("name", |pattern| Engine::name_matches(pattern, &volume.name))
             && filters.labels("label", &volume.labels)
             && filters.any("driver", |driver| driver == "local")
-            && dangling.is_none_or(|dangling| state.engine.volume_users(&volume.name).is_empty() == dangling)
+            && dangling.is_none_or(|dangling| state.engine.volumes().users(&volume.name).is_empty() == dangling)
     };
     let mut volumes: Vec<_> = state
         .engine
         .volumes()
+        .list()
         .iter()
         .filter(|volume| is_selected(volume))
         .map(|volume| describe(&state, volume))
@@ -85,12 +86,12 @@ pub(super) async fn create(state: State, body: JsonBody) -> Result<(StatusCode, 
     }
     let volume =
         LocalVolume { name: body.name, labels: body.labels, options: body.driver_opts, ..LocalVolume::default() };
-    let volume = state.engine.create_volume(volume)?;
+    let volume = state.engine.volumes().create(volume)?;
     Ok((StatusCode::CREATED, Json(describe(&state, &volume))))
 }
 
 pub(super) async fn inspect(state: State, Path(name): Path<String>) -> Result<Json<api::Volume>, ApiError> {
-    match state.engine.volume(&name) {
+    match state.engine.volumes().get(&name) {
         Ok(volume) => Ok(Json(describe(&state, &volume))),
         Err(error) => cluster::inspect(&state, &name).await.map(Json).ok_or_else(|| error.into()),
     }
@@ -101,7 +102,7 @@ pub(super) async fn remove(
     Path(name): Path<String>,
     Query(query): Query<ForceQuery>,
 ) -> Result<StatusCode, ApiError> {
-    match state.engine.remove_volume(&name) {
+    match state.engine.volumes().remove(&name) {
         Err(EngineError::NoVolume(_)) if cluster::remove(&state, &name, query.is_on()).await? => {}
         Err(EngineError::NoVolume(_)) if query.is_on() => {}
         other => other?,
@@ -117,7 +118,7 @@ pub(super) async fn update(
 ) -> Result<(), ApiError> {
     let api::VolumeUpdate { spec } = parse(&body)?;
     let spec = spec.ok_or_else(|| ApiError::bad_request("the volume's new settings are missing: set Spec"))?;
-    if state.engine.volume(&name).is_ok() {
+    if state.engine.volumes().get(&name).is_ok() {
         return Err(ApiError::bad_request(format!(
             "volume {name} is a local volume: only cluster volumes can be updated"
         )));
@@ -144,6 +145,6 @@ pub(super) async fn prune(
             && filters.labels("label", &volume.labels)
             && !filters.any_label("label!", &volume.labels)
     };
-    let (volumes_deleted, space_reclaimed) = state.engine.prune_volumes(is_selected);
+    let (volumes_deleted, space_reclaimed) = state.engine.volumes().prune(is_selected);
     Ok(Json(api::PruneResponse { volumes_deleted, space_reclaimed }))
 }

@@ -92,6 +92,10 @@ impl EngineConfig {
             registries: RegistryConfig::default(),
         }
     }
+
+    pub(super) fn cluster_volumes_dir(&self) -> PathBuf {
+        self.mounts_dir.join("csi")
+    }
 }
 
 /// The daemon's defaults for settings that a container's configuration leaves unset.

@@ -1,6 +1,8 @@
 //! The engine's state of one container, and its record on disk.
 
 use std::collections::VecDeque;
+use std::net::Ipv4Addr;
+use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -9,16 +11,20 @@ use std::{fs, io};
 use serde::{Deserialize, Serialize};
 use skep_host_files::disk;
 use skep_images::digest::Digest;
+use skep_images::signal::parse_signal;
+use skep_local_net::Endpoint;
 use skep_log_drivers::config::FileFormat;
 use skep_model::{Timestamp, with_causes};
 use tokio::sync::{OwnedMutexGuard, oneshot, watch};
 
+use super::error::{EngineError, disk_error};
 use super::processes::is_running;
-use super::{AttachedStreams, ContainerDetails, EngineError};
+use crate::container::attached_streams::{AttachedStreams, attach_at};
 use crate::container::config::{ContainerConfig, MountSource, RestartPolicy};
 use crate::container::lifecycle::{ContainerLifecycle, DesiredState, LifecycleAction, LifecycleEvent};
 use crate::container::rootfs::ContainerDirs;
 use crate::container::state::{ContainerState, RunningState};
+use crate::sys;
 
 /// The result of one run of a health check.
 #[derive(Clone, Debug)]
@@ -30,11 +36,35 @@ pub struct HealthCheckResult {
     pub output: String,
 }
 
+/// The configuration and state of one container, for `docker inspect`.
+#[derive(Clone, Debug)]
+pub struct ContainerDetails {
+    pub id: String,
+    pub config: Arc<ContainerConfig>,
+    pub created: Timestamp,
+    pub state: ContainerState,
+    /// The path of the log file. `None` unless the log driver is `json-file`.
+    pub log_path: Option<PathBuf>,
+    /// The container's own directory.
+    pub data_dir: PathBuf,
+    /// The directories of the image's layers, the lowest layer first.
+    pub layer_dirs: Vec<String>,
+    pub netns: Option<PathBuf>,
+    /// The number of restarts by the restart policy.
+    pub restarts: u32,
+    /// The latest results of the health check, the oldest first.
+    pub probes: Vec<HealthCheckResult>,
+    /// The number of consecutive failures of the health check.
+    pub failing_streak: u32,
+    /// The ids of running execs.
+    pub execs: Vec<String>,
+}
+
 /// The number of health check results that are kept per container.
 const PROBES_MAX: usize = 5;
 
 /// The state of one container.
-pub(crate) struct Container {
+pub(super) struct Container {
     pub(super) id: String,
     /// The container's configuration. A rename or update replaces the whole `Arc`.
     pub(super) config: Mutex<Arc<ContainerConfig>>,
@@ -309,6 +339,86 @@ impl Container {
             failing_streak,
             execs,
         }
+    }
+
+    pub(super) fn socket(&self) -> PathBuf {
+        self.dirs.run.join("io.sock")
+    }
+
+    /// Creates the socket through which clients attach to a process that is about to start, and
+    /// connects the clients that are already waiting.
+    pub(super) fn listen_for_clients(&self) -> io::Result<OwnedFd> {
+        let (listener, path) = (sys::listen(&self.socket())?, self.socket());
+        for waiting in self.waiting.lock().expect("no thread panics while holding the lock").drain(..) {
+            // Sending fails if the client has disconnected in the meantime.
+            drop(waiting.send(attach_at(&path)?));
+        }
+        Ok(listener.into())
+    }
+
+    /// Applies `change` to the container's configuration and saves the result to disk. If that
+    /// fails, the container keeps its old configuration.
+    pub(super) fn change(&self, change: impl FnOnce(&mut ContainerConfig)) -> Result<(), EngineError> {
+        let config = || self.config.lock().expect("no thread panics while holding the lock");
+        let before = self.config();
+        change(Arc::make_mut(&mut config()));
+        self.save().inspect_err(|_| *config() = before).map_err(disk_error(format!("saving container {}", self.id)))
+    }
+
+    /// Saves the container to find out whether its disk has space. Call this before changing a
+    /// running container, so that a full disk does not leave the change half done.
+    pub(super) fn require_writable(&self) -> Result<(), EngineError> {
+        self.change(|_| ())
+    }
+
+    pub(super) fn require_running(&self) -> Result<(), EngineError> {
+        match self.state() {
+            ContainerState::Running(_) => Ok(()),
+            other @ (ContainerState::Created | ContainerState::Restarting(_) | ContainerState::Exited(_)) => {
+                Err(EngineError::WrongState { id: self.id.clone(), found: other.as_str(), wanted: "running" })
+            }
+        }
+    }
+
+    /// Returns an error if the container is paused or not running. `named` is the name or id that
+    /// the client used, and appears in the error message.
+    pub(super) fn require_unpaused(&self, named: &str) -> Result<(), EngineError> {
+        self.require_running()?;
+        match self.state() {
+            ContainerState::Running(running) if running.paused => {
+                Err(EngineError::Conflict(format!("Container {named} is paused, unpause the container before exec")))
+            }
+            ContainerState::Running(_)
+            | ContainerState::Created
+            | ContainerState::Restarting(_)
+            | ContainerState::Exited(_) => Ok(()),
+        }
+    }
+
+    /// Returns whether `signal` is SIGKILL or the container's stop signal.
+    pub(super) fn is_stopped_by(&self, signal: i32) -> bool {
+        signal == libc::SIGKILL || signal == parse_signal(&self.config().stop_signal).unwrap_or(libc::SIGTERM)
+    }
+
+    /// Cancels a pending restart, and marks the container as stopped by the user.
+    pub(super) fn cancel_restart(&self) {
+        self.handle(LifecycleEvent::StopRequested);
+        self.try_save_state();
+    }
+
+    /// Returns the container's network endpoints. The list is empty if the container is not
+    /// running.
+    pub(super) fn endpoints(&self) -> Vec<Endpoint> {
+        self.state().endpoints().to_vec()
+    }
+
+    /// Returns the IPv4 address of a running container in a network.
+    pub(super) fn address_in(&self, network: &str) -> Option<Ipv4Addr> {
+        self.endpoints().iter().find(|endpoint| endpoint.network == network).and_then(|endpoint| endpoint.address)
+    }
+
+    pub(super) fn change_endpoints(&self, change: impl FnOnce(&mut Vec<Endpoint>)) {
+        self.update_running(|running| change(&mut running.endpoints));
     }
 }
 

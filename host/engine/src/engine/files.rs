@@ -1,26 +1,39 @@
 //! Accesses the files of containers: copies them in and out, and exports them.
 
+mod commit;
+
+pub use commit::{CommitOptions, FileChange};
+
 use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::Arc;
-use std::{fs, io};
+use std::{fmt, fs, io};
 
-use skep_host_files::root;
+use skep_helper_process::HelperProgram;
+use skep_host_files::{disk, root};
 use skep_images::mount_points::MountPoint;
-use skep_model::{Timestamp, with_causes};
+use skep_model::Timestamp;
 use tokio::io::AsyncReadExt as _;
 use tokio::process::{Child, Command};
 
+use super::container::Container;
+use super::containers::Containers;
+use super::error::{EngineError, disk_error};
+use super::events::Events;
+use super::images::Images;
 use super::launch::INIT;
-use super::{Container, Engine, EngineError, disk_error};
+use super::mounter::{RootfsGuard, RootfsMounter};
+use super::table::ContainerTable;
+use super::volumes::{Volumes, volume_names};
 use crate::container::archive::{KEEP_KINDS, NOT_A_DIRECTORY, NOT_FOUND};
 use crate::container::config::MountSource;
 use crate::container::id_map::UserRemap;
-use crate::container::mount_setup::create_working_dir;
+use crate::container::mount_setup::populate_volumes;
 use crate::container::state::ContainerState;
 use crate::container::user;
+use crate::volume;
 
 /// The metadata of a file.
 #[derive(Clone, Debug)]
@@ -52,24 +65,6 @@ pub struct ExtractOptions {
 }
 
 const ERROR_LEN_MAX: u64 = 4096;
-
-/// A guard that keeps a container's file system mounted until the guard is dropped.
-pub(super) struct RootfsGuard {
-    container: Arc<Container>,
-    /// Whether to unmount the file system on drop. False for a running container, which still needs
-    /// its file system.
-    unmounts_on_drop: bool,
-}
-
-impl Drop for RootfsGuard {
-    fn drop(&mut self) {
-        if self.unmounts_on_drop
-            && let Err(error) = self.container.dirs.unmount()
-        {
-            tracing::warn!(container = %self.container.id, error = with_causes(&error), "cannot unmount the file system of a container");
-        }
-    }
-}
 
 /// A guard that keeps a container's files accessible until the guard is dropped.
 struct ContainerFiles {
@@ -117,8 +112,8 @@ pub struct ArchiveProcess {
     path: String,
 }
 
-impl std::fmt::Debug for ArchiveProcess {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+impl fmt::Debug for ArchiveProcess {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Archiving").field("path", &self.path).finish_non_exhaustive()
     }
 }
@@ -146,29 +141,35 @@ impl ArchiveProcess {
     }
 }
 
-impl Engine {
-    /// Mounts a container's file system unless the container is running. The caller must hold the
-    /// container's `operation` lock.
-    pub(super) fn mount_rootfs(&self, container: &Arc<Container>) -> Result<RootfsGuard, EngineError> {
-        let unmounts_on_drop = container.require_running().is_err();
-        if unmounts_on_drop {
-            self.ensure_id_map_mounts(container).map_err(disk_error("creating id-mapped mounts"))?;
-            let operation = format!("mounting the files of container {}", container.id);
-            let mounted = self.layer_dirs(&container.layers).and_then(|layers| container.dirs.mount_root(&layers));
-            let mounted = mounted.and_then(|()| self.mount_images(container));
-            let config = container.config();
-            let result = mounted.and_then(|()| match container.state() {
-                // The container has never started, so its working directory may still have to be
-                // created.
-                ContainerState::Created => {
-                    let root = container.dirs.rootfs();
-                    container.dirs.as_root(|| create_working_dir(&config, &root))
-                }
-                _ => Ok(()),
-            });
-            result.map_err(disk_error(operation))?;
-        }
-        Ok(RootfsGuard { container: container.clone(), unmounts_on_drop })
+/// The access to the files of containers.
+pub struct Files {
+    containers: Arc<Containers>,
+    mounter: Arc<RootfsMounter>,
+    images: Arc<Images>,
+    volumes: Arc<Volumes>,
+    helper: Arc<HelperProgram>,
+    table: Arc<ContainerTable>,
+    events: Arc<Events>,
+}
+
+impl fmt::Debug for Files {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Files").finish_non_exhaustive()
+    }
+}
+
+impl Files {
+    #[expect(clippy::too_many_arguments, reason = "one for each part that this one uses")]
+    pub(super) fn new(
+        containers: Arc<Containers>,
+        mounter: Arc<RootfsMounter>,
+        images: Arc<Images>,
+        volumes: Arc<Volumes>,
+        helper: Arc<HelperProgram>,
+        table: Arc<ContainerTable>,
+        events: Arc<Events>,
+    ) -> Self {
+        Self { containers, mounter, images, volumes, helper, table, events }
     }
 
     /// Returns where a path of the container is on the host: in the root file system, or in the
@@ -205,7 +206,7 @@ impl Engine {
         for (number, mount) in config.mounts.iter().enumerate() {
             let (source, subpath) = match &mount.source {
                 MountSource::Volume { name, subpath, .. } => {
-                    (container.dirs.mapped_path(&self.volumes.data_dir(name)), root::clean(subpath))
+                    (container.dirs.mapped_path(&self.volumes.dir(name)), root::clean(subpath))
                 }
                 MountSource::Bind { path, .. } => (path.into(), PathBuf::new()),
                 MountSource::Image { subpath, .. } => {
@@ -273,7 +274,7 @@ impl Engine {
     /// Opens the files of a running or stopped container for reading and writing. The files stay
     /// accessible until the result is dropped, even if the container exits.
     async fn open_files(&self, name: &str, path: &str) -> Result<ContainerFiles, EngineError> {
-        let container = self.find(name)?;
+        let container = self.table.find(name)?;
         if path.is_empty() {
             return Err(EngineError::Invalid("no path specified".into()));
         }
@@ -286,7 +287,7 @@ impl Engine {
             // Check for an exit only after opening `root`. If the container still runs now, `root`
             // refers to its mounted file system, and stays valid even after an unmount.
             if !container.has_exited() {
-                let mounted = RootfsGuard { container: container.clone(), unmounts_on_drop: false };
+                let mounted = RootfsGuard::of_running(container.clone());
                 return Ok(ContainerFiles {
                     container,
                     root: root?,
@@ -305,7 +306,7 @@ impl Engine {
         // Hold the lock so that the container cannot start while its file system is mounted for
         // this access.
         let guard = container.begin_operation().await?;
-        let mounted = self.mount_rootfs(&container)?;
+        let mounted = self.mounter.mount_rootfs(&container)?;
         let root = open_root()?;
         Ok(ContainerFiles { container, root, mounted_directories: Vec::new(), _mounted: mounted, _guard: Some(guard) })
     }
@@ -340,7 +341,7 @@ impl Engine {
             .stdin(Stdio::null())
             .spawn();
         let child = child.map_err(disk_error("starting the archiver"))?;
-        self.emit_event_for_container(&files.container, "archive-path", &[("path", path.to_owned())]);
+        self.events.emit_for_container(&files.container, "archive-path", &[("path", path.to_owned())]);
         Ok(ArchiveProcess { child, files, path: path.to_owned() })
     }
 
@@ -381,7 +382,7 @@ impl Engine {
             .stdout(Stdio::null())
             .spawn();
         let child = child.map_err(disk_error("starting the archiver"))?;
-        self.emit_event_for_container(&files.container, "extract-to-dir", &[("path", path.to_owned())]);
+        self.events.emit_for_container(&files.container, "extract-to-dir", &[("path", path.to_owned())]);
         Ok(ArchiveProcess { child, files, path: path.to_owned() })
     }
 
@@ -397,7 +398,7 @@ impl Engine {
             .stdin(Stdio::null())
             .spawn();
         let child = child.map_err(disk_error("starting the archiver"))?;
-        self.emit_event_for_container(&files.container, "export", &[]);
+        self.events.emit_for_container(&files.container, "export", &[]);
         Ok(ArchiveProcess { child, files, path: "/".into() })
     }
 
@@ -414,6 +415,66 @@ impl Engine {
             .current_dir("/");
         archiver
     }
+
+    /// Returns the size of a container's writable layer in bytes.
+    #[must_use]
+    pub fn size(&self, name: &str) -> u64 {
+        let changed = self.table.find(name).map(|container| container.dirs.changed());
+        changed.map_or(0, |changed| changed.map_or(0, |changed| disk::total_len(&changed)))
+    }
+
+    /// Copies the image's files into the empty volumes of a new container. The copy does not wait
+    /// for the first start, because some containers are only created for their volumes and never
+    /// start.
+    pub async fn fill_volumes(self: &Arc<Self>, id: &str) -> Result<(), EngineError> {
+        let container = self.table.find(id)?;
+        let config = container.config();
+        let mut empty = config.mounts.iter().filter(|mount| match &mount.source {
+            MountSource::Volume { name, no_copy: false, .. } => {
+                // Skip volumes with a `device` option. They are only mounted, and filled, when the
+                // container starts.
+                let plain = self.volumes.get(name).is_ok_and(|volume| !volume.has_device());
+                // Skip a volume that cannot be read: the container's start will report the error.
+                plain && volume::is_empty(&self.volumes.dir(name)).unwrap_or(false)
+            }
+            MountSource::Volume { .. }
+            | MountSource::Bind { .. }
+            | MountSource::Tmpfs { .. }
+            | MountSource::Image { .. } => false,
+        });
+        let Some(first) = empty.next() else { return Ok(()) };
+        let layers = self.images.layer_dirs(&container.layers).map_err(disk_error("finding an image's layers"))?;
+        if !std::iter::once(first).chain(empty).any(|mount| may_contain_files(&layers, &mount.target)) {
+            return Ok(());
+        }
+        let _guard = container.begin_operation().await?;
+        if container.require_running().is_ok() {
+            // Nothing to do: another client has started the container, and the start has filled the
+            // volumes.
+            return Ok(());
+        }
+        let files = self.clone();
+        let filled = tokio::task::spawn_blocking(move || {
+            let _mounted = files.mounter.mount_rootfs(&container)?;
+            let names = volume_names(&config);
+            let dirs = names.map(|name| (name.to_owned(), container.dirs.mapped_path(&files.volumes.dir(name))));
+            let dirs = dirs.collect();
+            let root = container.dirs.rootfs();
+            let filled = container.dirs.as_root(|| populate_volumes(&config, &root, &dirs));
+            filled.map_err(disk_error(format!("copying image files into the volumes of container {}", container.id)))
+        });
+        filled.await.map_err(io::Error::other).map_err(disk_error("filling volumes"))?
+    }
+}
+
+/// Returns whether the image's `layers` may contain files in the directory `target`. If the path
+/// contains a symlink, returns true without following the symlink.
+fn may_contain_files(layers: &[PathBuf], target: &str) -> bool {
+    let inside = Path::new(target.trim_start_matches('/'));
+    layers.iter().any(|layer| {
+        let has_symlink = inside.ancestors().any(|part| layer.join(part).is_symlink());
+        has_symlink || fs::read_dir(layer.join(inside)).is_ok_and(|mut entries| entries.next().is_some())
+    })
 }
 
 /// Returns the name of the first entry in the archive of `path`. Clients replace this name with that

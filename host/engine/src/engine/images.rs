@@ -1,10 +1,13 @@
-//! The engine's interface for images.
+//! The images of this host: pulls, pushes and removes them, and shares them with other nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::io::{self, Read, Write};
-use std::path::Path;
-use std::time::SystemTime;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, SystemTime};
 
+use futures::{TryFutureExt as _, TryStreamExt as _};
 use skep_images::archive::{self, ImageToSave};
 use skep_images::attestation::{Attestation, encode_statement};
 use skep_images::builtin::{self, is_builtin};
@@ -13,14 +16,54 @@ use skep_images::digest::Digest;
 use skep_images::dockerfile::instruction;
 use skep_images::keyed_mutex::KeyedMutex;
 use skep_images::manifest::OciDocument;
-use skep_images::pull::{PullProgress, RegistryConfig};
+use skep_images::pull::{ImageTransfer, PullProgress, RegistryConfig, ResolvedImage};
 use skep_images::push::{self, PushResult};
-use skep_images::store::{ConfigBlob, HistoryEntry, Image, ImageRemovalResult};
+use skep_images::sharing::{self, LayerPiece, PeerPull, SharedLayer};
+use skep_images::store::{ConfigBlob, HistoryEntry, Image, ImageRemovalResult, ImageStore, ManifestsAndConfigs};
 use skep_images::{Platform, familiar, normalize, normalize_new_tag, package_url, platform, repository, short_id};
 use skep_model::{Timestamp, with_causes};
 use tokio::sync::mpsc;
+use tokio::time::timeout;
 
-use super::{Container, Engine, EngineError, disk_error, now};
+use super::config::EngineConfig;
+use super::container::Container;
+use super::dirs::init_layer;
+use super::error::{EngineError, disk_error};
+use super::events::Events;
+use super::now;
+use super::table::ContainerTable;
+use crate::container::config::StorageDriver;
+use crate::container::rootfs::StorageBackend;
+
+/// The maximum time to wait for a registry before falling back to the local copy of an image.
+const REGISTRY_TIMEOUT: Duration = Duration::from_secs(5);
+/// The number of layers that are compressed at the same time.
+const COMPRESSIONS_MAX: usize = 4;
+
+/// The images of this host, their layers, and the caches of builds.
+pub struct Images {
+    store: Arc<ImageStore>,
+    transfer: ImageTransfer,
+    data_dir: PathBuf,
+    storage: StorageDriver,
+    /// Held while the built-in image is added to the image store.
+    builtin_image_lock: Mutex<()>,
+    /// A lock that keeps pruning from removing new layers that no image refers to yet. Code that
+    /// adds layers holds the read lock, and pruning takes the write lock. Read locks are nested, so
+    /// only use `try_write`: a waiting writer would deadlock.
+    unreferenced_layers: tokio::sync::RwLock<()>,
+    /// Locks for the cache mounts of builds (`RUN --mount=type=cache`) that only one step may use
+    /// at a time.
+    build_caches: KeyedMutex,
+    table: Arc<ContainerTable>,
+    events: Arc<Events>,
+}
+
+impl fmt::Debug for Images {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Images").finish_non_exhaustive()
+    }
+}
 
 /// One entry of an image's history.
 #[derive(Clone, Debug)]
@@ -108,21 +151,67 @@ fn require_removable(
     }
 }
 
-impl Engine {
+impl Images {
+    pub(super) fn new(
+        config: &EngineConfig,
+        store: Arc<ImageStore>,
+        storage: StorageDriver,
+        table: Arc<ContainerTable>,
+        events: Arc<Events>,
+    ) -> Self {
+        Self {
+            transfer: ImageTransfer::new(config.registries.clone(), store.clone()),
+            store,
+            data_dir: config.data_dir.clone(),
+            storage,
+            builtin_image_lock: Mutex::default(),
+            unreferenced_layers: tokio::sync::RwLock::default(),
+            build_caches: KeyedMutex::default(),
+            table,
+            events,
+        }
+    }
+
+    #[must_use]
+    pub fn store(&self) -> &Arc<ImageStore> {
+        &self.store
+    }
+
+    /// Returns the storage driver of new containers.
+    #[must_use]
+    pub const fn storage_driver(&self) -> StorageDriver {
+        self.storage
+    }
+
+    pub(super) fn storage(&self) -> Arc<dyn StorageBackend> {
+        self.storage.open(&self.data_dir)
+    }
+
+    /// Returns the directories that make up a container's file system, the lowest layer first: the
+    /// image's `layers`, then the layer with the mount points.
+    pub(super) fn layer_dirs(&self, layers: &[Digest]) -> io::Result<Vec<PathBuf>> {
+        // `require_usable` may block: it reads whole layers if a power failure may have damaged
+        // them.
+        tokio::task::block_in_place(|| self.store.require_usable(layers))?;
+        let mut dirs: Vec<_> = layers.iter().map(|layer| self.store.layer_dir(layer)).collect();
+        dirs.push(init_layer(&self.data_dir.join("image/init"), &dirs)?);
+        Ok(dirs)
+    }
+
     /// Replaces the registry configuration.
     pub fn set_registries(&self, registries: RegistryConfig) {
         self.transfer.set_config(registries);
     }
 
     #[must_use]
-    pub fn images(&self) -> Vec<Image> {
-        self.images.list()
+    pub fn list(&self) -> Vec<Image> {
+        self.store.list()
     }
 
     /// Returns the image with this name. If there are variants for several platforms, returns the
     /// best one for this host.
-    pub fn image(&self, name: &str) -> Result<Image, EngineError> {
-        self.image_for(name, None)
+    pub fn get(&self, name: &str) -> Result<Image, EngineError> {
+        self.get_for(name, None)
     }
 
     /// Returns all platform variants of an image, the best one for this host first. The list is
@@ -134,9 +223,9 @@ impl Engine {
         };
         if is_builtin(name) {
             let _guard = self.builtin_image_lock.lock().expect("no thread panics while holding the lock");
-            builtin::ensure(&self.images).map_err(disk_error("storing the built-in image"))?;
+            builtin::ensure(&self.store).map_err(disk_error("storing the built-in image"))?;
         }
-        let variants = self.images.variants(name);
+        let variants = self.store.variants(name);
         if variants.is_empty() {
             let full = full().map_or_else(|| name.to_owned(), |full| familiar(&full).to_owned());
             return Err(EngineError::NoImage(full));
@@ -160,7 +249,7 @@ impl Engine {
     pub(super) fn check_layers(&self, image: &Image) -> io::Result<()> {
         // `require_usable` may block: it reads whole layers if a power failure may have damaged
         // them.
-        tokio::task::block_in_place(|| self.images.require_usable(&image.layers))
+        tokio::task::block_in_place(|| self.store.require_usable(&image.layers))
     }
 
     /// Returns an image's variants for the given platforms, or all variants if `platforms` is
@@ -171,7 +260,7 @@ impl Engine {
         }
         let mut found: Vec<Image> = Vec::new();
         for platform in platforms {
-            let image = self.image_for(name, Some(platform))?;
+            let image = self.get_for(name, Some(platform))?;
             if !found.contains(&image) {
                 found.push(image);
             }
@@ -183,20 +272,20 @@ impl Engine {
     /// `None` if the image's compressed layers are not stored.
     #[must_use]
     pub fn manifests(&self, image: &Image) -> Option<(OciDocument, Option<OciDocument>)> {
-        let variant = self.images.variant(image).ok()?;
+        let variant = self.store.variant(image).ok()?;
         Some((variant.manifest, variant.attestation_manifest.map(|attestation_manifest| attestation_manifest.manifest)))
     }
 
-    pub fn emit_event_for_image(&self, action: &str, id: &str, name: &str) {
-        let image = self.images.find(id).or_else(|| self.images.find(name));
+    pub fn emit_event(&self, action: &str, id: &str, name: &str) {
+        let image = self.store.find(id).or_else(|| self.store.find(name));
         let mut attributes = image.map(|image| image.config.labels).unwrap_or_default();
         attributes.insert("name".to_owned(), familiar(name).to_owned());
-        self.emit_event("image", action, id, attributes);
+        self.events.emit("image", action, id, attributes);
     }
 
     /// Returns the variant of an image for a platform. Without a platform, returns the best one for
     /// this host.
-    pub fn image_for(&self, name: &str, platform: Option<&Platform>) -> Result<Image, EngineError> {
+    pub fn get_for(&self, name: &str, platform: Option<&Platform>) -> Result<Image, EngineError> {
         let mut variants = self.variants(name)?;
         let Some(wanted) = platform else { return Ok(variants.swap_remove(0)) };
         platform::best(wanted, &variants, |image| Some(image.platform())).cloned().ok_or_else(|| {
@@ -215,11 +304,11 @@ impl Engine {
         progress: &mpsc::Sender<PullProgress>,
     ) -> Result<Image, EngineError> {
         if is_builtin(name) {
-            return self.image_for(name, platform);
+            return self.get_for(name, platform);
         }
         let _guard = self.unreferenced_layers.read().await;
         let image = self.transfer.pull(name, platform, credentials, progress).await?;
-        self.emit_event_for_image("pull", familiar(name), name);
+        self.emit_event("pull", familiar(name), name);
         Ok(image)
     }
 
@@ -244,8 +333,8 @@ impl Engine {
         progress: &mpsc::Sender<PullProgress>,
     ) -> Result<PushResult, EngineError> {
         let images = self.variants_for(name, platform.map_or(&[], std::slice::from_ref))?;
-        let pushed = self.transfer.push(&self.images, &images, name, credentials, progress).await?;
-        self.emit_event_for_image("push", familiar(name), name);
+        let pushed = self.transfer.push(&self.store, &images, name, credentials, progress).await?;
+        self.emit_event("push", familiar(name), name);
         Ok(pushed)
     }
 
@@ -259,7 +348,7 @@ impl Engine {
         }
         let wanted = repository(name);
         // Variants of an image have the same tags. The set removes duplicates.
-        let names: BTreeSet<String> = self.images().into_iter().flat_map(|image| image.tags).collect();
+        let names: BTreeSet<String> = self.list().into_iter().flat_map(|image| image.tags).collect();
         names.iter().filter(|name| repository(name) == wanted).map(|name| familiar(name).to_owned()).collect()
     }
 
@@ -274,19 +363,19 @@ impl Engine {
     ) -> Result<Image, EngineError> {
         let operation = || disk_error(format!("adding an attestation to image {}", image.id));
         for layer in &image.layers {
-            push::compressed(&self.images, layer).await.map_err(operation())?;
+            push::compressed(&self.store, layer).await.map_err(operation())?;
         }
-        let digest = self.images.manifest(image).map_err(operation())?.digest;
+        let digest = self.store.manifest(image).map_err(operation())?.digest;
         let urls: Vec<_> = names.iter().map(|name| package_url(name, &image.platform())).collect();
         let statement = encode_statement(&digest, &urls, predicate_type, &predicate);
         let statements = vec![(predicate_type.to_owned(), statement)];
-        self.images.set_attestations(&image.id, statements).map_err(operation())?;
-        self.image(&image.id)
+        self.store.set_attestations(&image.id, statements).map_err(operation())?;
+        self.get(&image.id)
     }
 
     /// Returns the content of an attestation.
     pub fn statement(&self, attestation: &Attestation) -> Result<Vec<u8>, EngineError> {
-        self.images.statement(attestation).map_err(disk_error("reading an attestation"))
+        self.store.statement(attestation).map_err(disk_error("reading an attestation"))
     }
 
     /// Checks credentials with a registry.
@@ -299,16 +388,16 @@ impl Engine {
         let images = self.variants(name)?;
         let full = normalize_new_tag(new).map_err(|error| EngineError::Invalid(error.to_string()))?;
         for image in &images {
-            self.images.tag(&image.id, full.clone()).map_err(disk_error(format!("tagging image {new}")))?;
+            self.store.tag(&image.id, full.clone()).map_err(disk_error(format!("tagging image {new}")))?;
         }
-        self.emit_event_for_image("tag", &images[0].id, new);
+        self.emit_event("tag", &images[0].id, new);
         Ok(())
     }
 
     /// Returns the ids of the containers that use an image.
     #[must_use]
-    pub fn image_users(&self, id: &str) -> Vec<String> {
-        let containers = self.lock();
+    pub fn users(&self, id: &str) -> Vec<String> {
+        let containers = self.table.lock();
         let users = containers.values().filter(|container| container.config().uses_image(id));
         users.map(|container| container.id.clone()).collect()
     }
@@ -316,14 +405,9 @@ impl Engine {
     /// Removes `name` from an image's variants for the given platforms, or from all variants if
     /// `platforms` is empty. Deletes variants that have no names left. If `name` is an id, removes
     /// all names of the image, which requires `force` if there are several.
-    pub fn remove_image(
-        &self,
-        name: &str,
-        platforms: &[Platform],
-        force: bool,
-    ) -> Result<ImageRemovalResult, EngineError> {
+    pub fn remove(&self, name: &str, platforms: &[Platform], force: bool) -> Result<ImageRemovalResult, EngineError> {
         let images = self.variants_for(name, platforms)?;
-        let containers = self.lock();
+        let containers = self.table.lock();
         let extent = |image: &Image| {
             let by_tag = normalize(name).is_some_and(|tag| image.tags.contains(&tag));
             if image.tags.len() > 1 && by_tag {
@@ -345,13 +429,13 @@ impl Engine {
         }
         let mut all = ImageRemovalResult::default();
         for (image, extent) in removals {
-            let removal = self.images.remove(name, image, &in_use, extent == ImageRemovalScope::NameOnly);
+            let removal = self.store.remove(name, image, &in_use, extent == ImageRemovalScope::NameOnly);
             let removal = removal.map_err(disk_error(format!("removing image {name}")))?;
             for tag in &removal.untagged {
-                self.emit_event_for_image("untag", &image.id, tag);
+                self.emit_event("untag", &image.id, tag);
             }
             if !removal.deleted.is_empty() {
-                self.emit_event_for_image("delete", &image.id, &image.id);
+                self.emit_event("delete", &image.id, &image.id);
             }
             all.add(removal);
         }
@@ -361,15 +445,15 @@ impl Engine {
     }
 
     /// Removes unused images for which `is_selected` returns true. Returns what was removed.
-    pub fn prune_images(&self, is_selected: impl Fn(&Image) -> bool) -> ImageRemovalResult {
+    pub fn prune(&self, is_selected: impl Fn(&Image) -> bool) -> ImageRemovalResult {
         let mut all = ImageRemovalResult::default();
-        for id in self.images().into_iter().map(|image| image.id) {
+        for id in self.list().into_iter().map(|image| image.id) {
             // Look at each image just before its removal, because it may have got a name by then.
             let prune = || {
-                let is_unused = is_selected(&self.images.find(&id)?) && self.image_users(&id).is_empty();
-                is_unused.then(|| self.remove_image(&id, &[], true).ok())?
+                let is_unused = is_selected(&self.store.find(&id)?) && self.users(&id).is_empty();
+                is_unused.then(|| self.remove(&id, &[], true).ok())?
             };
-            all.add(self.images.unless_leased(&id, prune).unwrap_or_default());
+            all.add(self.store.unless_leased(&id, prune).unwrap_or_default());
         }
         all.bytes += self.prune_layers().unwrap_or(0);
         all
@@ -379,8 +463,9 @@ impl Engine {
     /// loaded or built. Returns the freed space in bytes.
     pub fn prune_layers(&self) -> Result<u64, EngineError> {
         let Ok(_guard) = self.unreferenced_layers.try_write() else { return Ok(0) };
-        let in_use: BTreeSet<Digest> = self.lock().values().flat_map(|container| container.used_layers()).collect();
-        let bytes = self.images.remove_orphans(&in_use);
+        let in_use: BTreeSet<Digest> =
+            self.table.lock().values().flat_map(|container| container.used_layers()).collect();
+        let bytes = self.store.remove_orphans(&in_use);
         self.prune_storage()?;
         Ok(bytes)
     }
@@ -388,7 +473,7 @@ impl Engine {
     /// Returns the cache directories of builds.
     #[must_use]
     pub fn build_caches(&self) -> Vec<BuildCache> {
-        let dirs = std::fs::read_dir(self.images.cache_mounts()).into_iter().flatten().flatten();
+        let dirs = std::fs::read_dir(self.store.cache_mounts()).into_iter().flatten().flatten();
         dirs.filter_map(|dir| BuildCache::at(&dir.path()).ok()).collect()
     }
 
@@ -396,7 +481,7 @@ impl Engine {
     /// pulled, loaded or built.
     pub fn remove_build_cache(&self, cache: &BuildCache) -> Result<bool, EngineError> {
         let Ok(_guard) = self.unreferenced_layers.try_write() else { return Ok(false) };
-        skep_host_files::removal::remove_tree(self.images.cache_mounts().join(&cache.id))
+        skep_host_files::removal::remove_tree(self.store.cache_mounts().join(&cache.id))
             .map(|()| true)
             .map_err(disk_error("removing a build cache"))
     }
@@ -407,7 +492,7 @@ impl Engine {
     }
 
     fn prune_storage(&self) -> Result<(), EngineError> {
-        let layer_exists = |layer: &str| self.images.has_directory(layer) || self.config.data_dir.join(layer).is_dir();
+        let layer_exists = |layer: &str| self.store.has_directory(layer) || self.data_dir.join(layer).is_dir();
         self.storage().prune(&layer_exists).map_err(disk_error("removing storage for deleted layers"))
     }
 
@@ -420,21 +505,21 @@ impl Engine {
     /// Returns the disk usage of all image layers in bytes. Shared layers count once.
     #[must_use]
     pub fn layers_size(&self) -> u64 {
-        let layers: BTreeSet<Digest> = self.images().into_iter().flat_map(|image| image.layers).collect();
-        layers.iter().map(|layer| skep_host_files::disk::usage(&self.images.layer_dir(layer))).sum()
+        let layers: BTreeSet<Digest> = self.list().into_iter().flat_map(|image| image.layers).collect();
+        layers.iter().map(|layer| skep_host_files::disk::usage(&self.store.layer_dir(layer))).sum()
     }
 
     /// Returns the size in bytes that each image shares with other images, by image id.
     #[must_use]
     pub fn shared_sizes(&self) -> BTreeMap<Digest, u64> {
-        let images = self.images();
+        let images = self.list();
         let mut users: BTreeMap<&Digest, u32> = BTreeMap::new();
         for layer in images.iter().flat_map(|image| image.layers.iter().collect::<BTreeSet<_>>()) {
             *users.entry(layer).or_default() += 1;
         }
         let shared = users.into_iter().filter(|(_, users)| *users > 1);
         let shared: BTreeMap<_, _> =
-            shared.map(|(layer, _)| (layer, skep_host_files::disk::usage(&self.images.layer_dir(layer)))).collect();
+            shared.map(|(layer, _)| (layer, skep_host_files::disk::usage(&self.store.layer_dir(layer)))).collect();
         let shared_size = |image: &Image| {
             let layers: BTreeSet<_> = image.layers.iter().collect();
             (image.id.clone(), layers.into_iter().filter_map(|layer| shared.get(layer)).sum())
@@ -444,9 +529,9 @@ impl Engine {
 
     /// Returns the history of an image, the latest step first.
     pub fn history(&self, name: &str) -> Result<Vec<ImageHistoryEntry>, EngineError> {
-        let image = self.image(name)?;
+        let image = self.get(name)?;
         let blob =
-            self.images.config_blob(&image.id).ok().and_then(|raw| serde_json::from_slice::<ConfigBlob>(&raw).ok());
+            self.store.config_blob(&image.id).ok().and_then(|raw| serde_json::from_slice::<ConfigBlob>(&raw).ok());
         let mut layers = image.layers.iter();
         let mut lines = Vec::new();
         for entry in blob.map(|blob| blob.history).unwrap_or_default() {
@@ -456,7 +541,7 @@ impl Engine {
                 created: entry.created.and_then(|text| Timestamp::parse(&text)).unwrap_or_default(),
                 created_by: entry.created_by,
                 comment: entry.comment,
-                size_bytes: layer.map_or(0, |layer| skep_host_files::disk::usage(&self.images.layer_dir(layer))),
+                size_bytes: layer.map_or(0, |layer| skep_host_files::disk::usage(&self.store.layer_dir(layer))),
                 tags: Vec::new(),
             });
         }
@@ -473,7 +558,7 @@ impl Engine {
     #[must_use]
     pub fn is_based_on(&self, image: &Image, base: &Image) -> bool {
         let steps = |image: &Image| {
-            let raw = self.images.config_blob(&image.id).ok();
+            let raw = self.store.config_blob(&image.id).ok();
             let blob: Option<ConfigBlob> = raw.and_then(|raw| serde_json::from_slice(&raw).ok());
             let history = blob.map(|blob| blob.history).unwrap_or_default().into_iter();
             history.map(|entry| (entry.created, entry.created_by)).collect::<Vec<_>>()
@@ -483,9 +568,9 @@ impl Engine {
 
     /// Returns the id of the image's parent, if it exists locally.
     #[must_use]
-    pub fn parent_image(&self, image: &Image) -> Option<String> {
+    pub fn parent(&self, image: &Image) -> Option<String> {
         let others =
-            self.images.list().into_iter().filter(|other| other.id != image.id && self.is_based_on(image, other));
+            self.store.list().into_iter().filter(|other| other.id != image.id && self.is_based_on(image, other));
         others.max_by_key(|other| (other.layers.len(), other.created)).map(|other| other.id.into())
     }
 
@@ -493,7 +578,7 @@ impl Engine {
     #[must_use]
     pub fn author_and_comment(&self, image: &Image) -> (String, String) {
         let blob =
-            self.images.config_blob(&image.id).ok().and_then(|raw| serde_json::from_slice::<ConfigBlob>(&raw).ok());
+            self.store.config_blob(&image.id).ok().and_then(|raw| serde_json::from_slice::<ConfigBlob>(&raw).ok());
         blob.map(|blob| (blob.author, blob.comment)).unwrap_or_default()
     }
 
@@ -519,24 +604,24 @@ impl Engine {
     }
 
     /// Writes images to a tar archive. Performs blocking I/O.
-    pub fn save_images(&self, images: &[ImageToSave], to: impl Write) -> io::Result<()> {
-        archive::save(&self.images, images, to)?;
+    pub fn save(&self, images: &[ImageToSave], to: impl Write) -> io::Result<()> {
+        archive::save(&self.store, images, to)?;
         for image in images.iter().filter_map(|saved| saved.variants.first()) {
-            self.emit_event_for_image("save", &image.id, &image.id);
+            self.emit_event("save", &image.id, &image.id);
         }
         Ok(())
     }
 
     /// Loads images from a tar archive: those for the given platforms, or all if `platforms` is
     /// empty. Returns messages for the user. Performs blocking I/O.
-    pub fn load_images(&self, archive: impl Read, platforms: &[Platform]) -> Result<Vec<String>, EngineError> {
+    pub fn load(&self, archive: impl Read, platforms: &[Platform]) -> Result<Vec<String>, EngineError> {
         let _guard = self.unreferenced_layers.blocking_read();
-        let before = self.images();
-        let loaded = archive::load(&self.images, archive, platforms)
+        let before = self.list();
+        let loaded = archive::load(&self.store, archive, platforms)
             .map_err(|error| EngineError::Invalid(format!("cannot load the archive: {}", with_causes(&error))))?;
         let mut messages = Vec::new();
         for (image, tags) in &loaded {
-            self.emit_event_for_image("load", &image.id, &image.id);
+            self.emit_event("load", &image.id, &image.id);
             if tags.is_empty() {
                 messages.push(format!("Loaded image ID: {}", image.id));
             }
@@ -561,7 +646,7 @@ impl Engine {
 
     /// Creates an image from a tar archive of a file system. `changes` are Dockerfile instructions
     /// to apply to the image's configuration. Performs blocking I/O.
-    pub fn import_image(
+    pub fn import(
         &self,
         archive: impl Read,
         name: &str,
@@ -584,9 +669,131 @@ impl Engine {
         config.history =
             vec![HistoryEntry { created: Some(created), comment: message.to_owned(), ..Default::default() }];
         config.comment = message.to_owned();
-        let image = archive::import(&self.images, archive, config, tags)
+        let image = archive::import(&self.store, archive, config, tags)
             .map_err(|error| EngineError::Invalid(format!("cannot import the archive: {}", with_causes(&error))))?;
-        self.emit_event_for_image("import", &image.id, name);
+        self.emit_event("import", &image.id, name);
         Ok(image)
+    }
+
+    /// Fetches an image from other nodes. Verifies all content against the digest in the image's
+    /// name.
+    pub async fn pull_from_peers(&self, pull: PeerPull<'_>) -> Result<Image, EngineError> {
+        let _guard = self.protect_new_layers().await;
+        let image = self.transfer.pull_from_peers(pull).await?;
+        self.emit_event("pull", familiar(pull.image), pull.image);
+        Ok(image)
+    }
+
+    /// Returns the index, manifests and configurations of the image with this digest, so that they
+    /// can be sent to another node.
+    #[must_use]
+    pub fn shared_documents(&self, image: &Digest) -> ManifestsAndConfigs {
+        self.store.documents(image)
+    }
+
+    /// Answers another node's request for a piece of a layer. The result lists the pieces that this
+    /// host has, and contains the data of piece `number` if it is among them. If `number` is
+    /// `None`, only the list is returned. Layers that do not belong to `image` count as missing.
+    /// Performs blocking I/O.
+    pub fn shared_piece(&self, image: &Digest, layer: &SharedLayer, number: Option<u32>) -> io::Result<LayerPiece> {
+        sharing::shared_piece(&self.store, &self.transfer.partial_layers, image, layer, number)
+    }
+
+    /// Returns whether the registry in an image's name offers the image.
+    pub async fn is_in_registry(&self, name: &str, credentials: &Credentials) -> bool {
+        self.transfer.resolve(name, credentials).await.is_ok()
+    }
+
+    /// Returns the maximum rate at which this host sends images to other nodes, in bytes per
+    /// second.
+    #[must_use]
+    pub fn upload_rate(&self) -> u64 {
+        self.transfer.image_upload_rate()
+    }
+
+    /// Resolves an image name to a digest.
+    ///
+    /// Asks the registry, unless `name` has a digest that is stored here. If the request for a tag
+    /// fails, uses the image on this host, and also returns the reason for the failure. Other nodes
+    /// can then fetch the image from this host.
+    pub async fn resolve(
+        &self,
+        name: &str,
+        credentials: &Credentials,
+    ) -> Result<(ResolvedImage, Option<String>), EngineError> {
+        let digest = name.split_once('@').and_then(|(_, digest)| digest.parse::<Digest>().ok());
+        if let Some(resolved) = digest.and_then(|digest| self.describe(&digest, &self.store.variants(name))) {
+            return Ok((resolved, None));
+        }
+        let resolving = self.transfer.resolve(name, credentials);
+        if name.contains('@') || self.store.find(name).is_none() {
+            return Ok((resolving.await?, None));
+        }
+        let reason = match timeout(REGISTRY_TIMEOUT, resolving).await {
+            Ok(Ok(resolved)) => return Ok((resolved, None)),
+            Ok(Err(error)) => with_causes(&error),
+            Err(_) => format!("the registry did not respond within {REGISTRY_TIMEOUT:?}"),
+        };
+        tracing::warn!(image = name, reason, "cannot resolve an image in its registry: using the local image");
+        Ok((self.resolve_locally(name).await?, Some(reason)))
+    }
+
+    /// Returns whether the image's registry provides it without a login.
+    pub async fn is_public(&self, name: &str) -> bool {
+        matches!(timeout(REGISTRY_TIMEOUT, self.transfer.resolve(name, &Credentials::default())).await, Ok(Ok(_)))
+    }
+
+    /// Returns whether `name` is the tag of a local image that no registry is known to have. Such
+    /// an image was built, loaded or imported on this host.
+    #[must_use]
+    pub fn is_unpublished(&self, name: &str) -> bool {
+        let Some(tag) = normalize(name).filter(|_| !name.contains('@') && !is_builtin(name)) else { return false };
+        let prefix = format!("{}@", repository(name));
+        self.store.find(name).is_some_and(|image| {
+            let mut published = image.digests.difference(&image.unpublished);
+            image.tags.contains(&tag) && !published.any(|digest| digest.starts_with(&prefix))
+        })
+    }
+
+    /// Returns a local image's reference with its digest, such as `shop:latest@sha256:…`. Other
+    /// nodes use this reference to fetch the image.
+    pub async fn pinned(&self, name: &str) -> Result<String, EngineError> {
+        let full = normalize(name).ok_or_else(|| EngineError::NoImage(name.to_owned()))?;
+        Ok(format!("{}@{}", familiar(&full), self.resolve_locally(name).await?.digest))
+    }
+
+    /// Resolves an image's tag to the digest by which other nodes can fetch the image from this
+    /// host.
+    pub async fn resolve_locally(&self, name: &str) -> Result<ResolvedImage, EngineError> {
+        let images = self.variants(name)?;
+        // Keep the digest from the registry, if there is one: services may already use it.
+        let prefix = format!("{}@", repository(name));
+        let known = images[0].digests.iter().filter_map(|known| known.strip_prefix(&prefix)?.parse().ok());
+        if let Some(resolved) = known.into_iter().find_map(|digest| self.describe(&digest, &images)) {
+            return Ok(resolved);
+        }
+        let identify = async || {
+            // Compress the layers before computing the image's digest. Otherwise, the first push
+            // would compress them, which would change the digest.
+            let layers: BTreeSet<&Digest> = images.iter().flat_map(|image| &image.layers).collect();
+            futures::stream::iter(layers.into_iter().map(Ok))
+                .try_for_each_concurrent(COMPRESSIONS_MAX, |layer| push::compressed(&self.store, layer).map_ok(drop))
+                .await?;
+            self.store.assign_digest(&images, &repository(name))
+        };
+        let digest = identify().await.map_err(disk_error(format!("reading image {name}")))?;
+        self.describe(&digest, &images).ok_or_else(|| EngineError::NoImage(name.to_owned()))
+    }
+
+    /// Describes the stored manifest or index with this digest. `images` are the platform variants
+    /// that it refers to. Returns `None` if it is not stored or `images` is empty.
+    fn describe(&self, digest: &Digest, images: &[Image]) -> Option<ResolvedImage> {
+        let (first, root) = (images.first()?, self.store.root(digest)?);
+        Some(ResolvedImage::new(
+            digest.to_string(),
+            root.len(),
+            &serde_json::from_slice(&root).ok()?,
+            Some(first.platform()),
+        ))
     }
 }

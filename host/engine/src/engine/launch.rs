@@ -1,58 +1,88 @@
 //! Starts a container: sets up its networks and file system, writes its OCI spec, and runs its
-//! shim.
+//! shim. Releases these resources again after the container has exited.
+
+mod api_socket;
+
+pub use api_socket::is_docker_socket;
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
 use std::sync::Arc;
-use std::time::Duration;
 use std::{fs, io};
 
 use skep_host_files::disk;
 use skep_local_net::Endpoint;
 use skep_log_drivers::file;
 use skep_log_drivers::forward::{self, ContainerMetadata};
-use tokio::io::{AsyncBufReadExt as _, BufReader};
-use tokio::process::Child;
+use skep_model::with_causes;
+use tokio_util::task::TaskTracker;
 
-use super::network_provider::planned_endpoints;
-use super::networks::{endpoint_specs, net_config};
+use super::config::EngineConfig;
+use super::container::Container;
+use super::images::Images;
+use super::links::with_links;
+use super::mounter::RootfsMounter;
+use super::networks::{NetworkSetup, Networks};
+use super::now;
 use super::processes::start_ticks;
-use super::{Container, Engine, EngineConfig, now};
+use super::runtimes::{Runtimes, read_response};
+use super::table::ContainerTable;
+use super::volumes::Volumes;
 use crate::container::cgroup::Cgroup;
-use crate::container::config::{
-    ContainerConfig, FileMount, MountSource, NamespaceMode, NetworkMode, PublishedPort, SharedMemoryMode,
-};
+use crate::container::config::{ContainerConfig, FileMount, MountSource, NamespaceMode, NetworkMode, SharedMemoryMode};
 use crate::container::health::HealthStatus;
 use crate::container::limits::updatable_limits;
 use crate::container::mount_setup::{
     create_linked_targets, create_working_dir, expose_subpaths, populate_volumes, require_bind_sources,
 };
 use crate::container::rootfs::ContainerDirs;
-use crate::container::runtime::ExternalRuntime;
-use crate::container::seccomp::SeccompProfile;
-use crate::container::shim::{self, ShimConfig, ShimResponse};
+use crate::container::runtime::RuntimeCli;
+use crate::container::shim::{self, ShimConfig};
 use crate::container::spec::{self, OciSpecInputs};
 use crate::container::starter::ProcessPrivileges;
 use crate::container::state::{ContainerState, RunningState};
 use crate::container::{apparmor, user};
 
-/// The maximum time that the shim may take to start a container.
-const START_TIMEOUT: Duration = Duration::from_secs(30);
+/// The steps that turn a container into a running process, and that clean up after it.
+pub(super) struct Launcher {
+    config: Arc<EngineConfig>,
+    runtimes: Arc<Runtimes>,
+    mounter: Arc<RootfsMounter>,
+    images: Arc<Images>,
+    volumes: Arc<Volumes>,
+    networks: Arc<Networks>,
+    table: Arc<ContainerTable>,
+    tasks: TaskTracker,
+}
 
-impl Engine {
+impl Launcher {
+    #[expect(clippy::too_many_arguments, reason = "one for each part that this one uses")]
+    pub(super) fn new(
+        config: Arc<EngineConfig>,
+        runtimes: Arc<Runtimes>,
+        mounter: Arc<RootfsMounter>,
+        images: Arc<Images>,
+        volumes: Arc<Volumes>,
+        networks: Arc<Networks>,
+        table: Arc<ContainerTable>,
+        tasks: TaskTracker,
+    ) -> Self {
+        Self { config, runtimes, mounter, images, volumes, networks, table, tasks }
+    }
+
     /// Starts a container and returns its running state.
     pub(super) async fn launch(&self, container: &Arc<Container>) -> io::Result<RunningState> {
-        let config = self.with_links(container.config())?;
+        let config = with_links(&self.table, container.config())?;
         container.dirs.create_run_dirs()?;
-        self.ensure_id_map_mounts(container)?;
-        let NetworkSetup { address, forward_address, ports, endpoints } = self.connect(container, &config).await?;
-        let host = self.host_gateway(&config, forward_address);
-        let layers = self.layer_dirs(&container.layers)?;
-        self.mount_images(container)?;
+        self.mounter.ensure_id_map_mounts(container)?;
+        let NetworkSetup { address, forward_address, ports, endpoints } =
+            self.networks.set_up(container, &config).await?;
+        let host = self.networks.host_gateway(&config, forward_address);
+        let layers = self.images.layer_dirs(&container.layers)?;
+        self.mounter.mount_images(container)?;
         let shim = self.shim_config(container)?;
         let prepared = {
             let container = container.clone();
@@ -64,13 +94,13 @@ impl Engine {
                     Some(container.dirs.expose_netns(self.networks.netns_path(&container.id))?)
                 }
             };
-            let cgroup = self.cgroup(&container);
+            let cgroup = self.runtimes.cgroup(&container);
             let init = config.init.unwrap_or(self.config.defaults.init).then(|| InitProgram::new(&self.config));
-            let volumes = self.visible_volumes(&container, &config)?;
+            let volumes = self.volumes.mount_for(&container, &config)?;
             let is_first_start = matches!(container.state(), ContainerState::Created);
             let shared_memory = self.shared_memory(&container, &config)?;
             let network_owner = match &config.network {
-                NetworkMode::Container(id) => Some(self.owner_of_network(id).map_err(io::Error::other)?),
+                NetworkMode::Container(id) => Some(self.table.owner_of_network(id).map_err(io::Error::other)?),
                 _ => None,
             };
             let external = BundleInputs {
@@ -96,7 +126,7 @@ impl Engine {
         tokio::task::spawn_blocking(prepared).await.map_err(io::Error::other)??;
         let started_at = now();
         let listener = container.listen_for_clients()?;
-        let (shim_pid, pid) = self.spawn_shim(&container.dirs.data, listener).await?;
+        let (shim_pid, pid) = self.run_shim(&container.dirs.data, listener).await?;
         let health = if config.health.is_some() { HealthStatus::Starting } else { HealthStatus::None };
         Ok(RunningState {
             pid,
@@ -110,87 +140,19 @@ impl Engine {
             health,
             paused: false,
             has_exited: false,
-            cgroup: self.cgroup(container),
+            cgroup: self.runtimes.cgroup(container),
         })
     }
 
-    /// Mounts the container's volumes that have a `device` option. Returns the host directory to
-    /// mount for each of its volumes, by name. The directories are accessible even with a user
-    /// namespace mapping.
-    fn visible_volumes(
-        &self,
-        container: &Container,
-        config: &ContainerConfig,
-    ) -> io::Result<BTreeMap<String, PathBuf>> {
-        self.started.lock().expect("no thread panics while holding the lock").insert(container.id.clone());
-        let mut volumes = self.volume_dirs(config);
-        for (name, dir) in &mut volumes {
-            // A volume with a `device` option is mounted outside of the data directory, so it has
-            // no id-mapped path. `expose_dir` makes such a volume reachable with a bind mount
-            // instead.
-            let own = self.volumes.mount(name)?;
-            *dir = if own { container.dirs.expose_dir(name, dir)? } else { container.dirs.mapped_path(dir) };
-        }
-        Ok(volumes)
-    }
-
-    /// Sets up the mounts for a container's user namespace mapping, if it has one.
-    pub(super) fn ensure_id_map_mounts(&self, container: &Container) -> io::Result<()> {
-        let Some(remap) = &container.dirs.remap else { return Ok(()) };
-        let _guard = self.id_map_lock.lock().expect("no thread panics while holding the lock");
-        tokio::task::block_in_place(|| remap.ensure(&self.helper))
-    }
-
-    /// Creates a container's network namespace and connects the container to its networks.
-    async fn connect(&self, container: &Container, config: &ContainerConfig) -> io::Result<NetworkSetup> {
-        let unconnected = || NetworkSetup {
-            address: Ipv4Addr::LOCALHOST,
-            forward_address: None,
-            ports: Vec::new(),
-            endpoints: Vec::new(),
-        };
-        match &config.network {
-            NetworkMode::Bridge | NetworkMode::Local(_) => {
-                let specs = endpoint_specs(&config.network).unwrap_or_default();
-                let net_config = net_config(container, config);
-                self.networks.set_links(&container.id, &specs);
-                let granted = self.request_endpoints(&net_config, &specs).await?;
-                let (endpoints, ports) = self.networks.connect(&net_config, &specs, granted).await?;
-                let forward_address = self.connect_to_provider(&net_config, &endpoints, &ports).await?;
-                let address = endpoints.first().and_then(|endpoint| endpoint.address).unwrap_or(Ipv4Addr::LOCALHOST);
-                Ok(NetworkSetup { address, forward_address, ports, endpoints })
-            }
-            NetworkMode::Host | NetworkMode::Container(_) => Ok(unconnected()),
-            NetworkMode::None => self.networks.isolate(&net_config(container, config)).await.map(|()| unconnected()),
-            NetworkMode::Joined(networks) => {
-                let net_config = net_config(container, config);
-                let ports = self.networks.prepare(&net_config).await?;
-                let forward_address =
-                    self.connect_to_provider(&net_config, &planned_endpoints(networks), &ports).await?;
-                let own = networks.iter().find(|network| !network.is_ingress).or_else(|| networks.first());
-                let address = own.map_or(Ipv4Addr::LOCALHOST, |network| network.address);
-                Ok(NetworkSetup { address, forward_address, ports, endpoints: Vec::new() })
-            }
-        }
-    }
-
-    /// Returns the path of the precompiled default seccomp filter, and compiles the filter if
-    /// necessary. Returns `None` if the container does not use that filter.
-    pub(super) fn filter(&self, config: &ContainerConfig) -> io::Result<Option<PathBuf>> {
-        let compile =
-            || SeccompProfile::new(&spec::capabilities(config)).ensure_compiled(&self.config.run_dir.join("seccomp"));
-        config.uses_precompiled_seccomp().then(compile).transpose()
-    }
-
     fn shim_config(&self, container: &Container) -> io::Result<ShimConfig> {
-        let cgroup = self.cgroup(container);
+        let cgroup = self.runtimes.cgroup(container);
         let mut runtime = container.config().runtime.clone();
         if let Some(runtime) = runtime.as_mut().filter(|_| cgroup.is_managed_by_systemd()) {
             runtime.args.push("--systemd-cgroup".into());
         }
         Ok(ShimConfig {
             id: container.id.clone(),
-            root: self.runtime_root(container.config().runtime.as_ref()),
+            root: self.runtimes.state_dir(container.config().runtime.as_ref()),
             runtime,
             bundle: container.dirs.data.clone(),
             log: container.config().log.clone(),
@@ -198,7 +160,7 @@ impl Engine {
             log_subject: log_subject(container),
             run_dir: container.dirs.run.clone(),
             stdio: stdio(&container.config()),
-            filter: self.filter(&container.config())?,
+            filter: self.runtimes.filter(&container.config())?,
             privileges: None,
             systemd_cgroup: cgroup
                 .is_managed_by_systemd()
@@ -206,23 +168,6 @@ impl Engine {
             oom_file: cgroup.oom_counter_file(),
             owner: None,
         })
-    }
-
-    /// Returns the directory where a runtime stores the state of its containers.
-    pub(super) fn runtime_root(&self, runtime: Option<&ExternalRuntime>) -> PathBuf {
-        self.config.run_dir.join(if runtime.is_some() { "external" } else { "state" })
-    }
-
-    /// Returns a container's cgroup. If the container is not running, this is the cgroup for its
-    /// next start.
-    pub(super) fn cgroup(&self, container: &Container) -> Cgroup {
-        match container.state() {
-            ContainerState::Running(running) if !running.cgroup.is_unknown() => return running.cgroup,
-            _ => {}
-        }
-        let own = &container.config().cgroup_parent;
-        let parent = if own.is_empty() { &self.config.cgroup_parent } else { own };
-        Cgroup::new(self.config.cgroup_driver, parent, &container.id)
     }
 
     /// Returns the process ids of the containers whose namespaces this container joins, by
@@ -243,7 +188,7 @@ impl Engine {
             | NetworkMode::Joined(_) => None,
         };
         for (what, id) in shared.chain(network) {
-            let peer = self.find(id).map_err(io::Error::other)?;
+            let peer = self.table.find(id).map_err(io::Error::other)?;
             if peer.id == container.id {
                 return Err(io::Error::other(format!("cannot join own {what}: choose another container")));
             }
@@ -272,7 +217,7 @@ impl Engine {
             }
             NamespaceMode::Private | NamespaceMode::Host => Ok(None),
             NamespaceMode::Container(id) => {
-                let owner = self.find(id).map_err(io::Error::other)?;
+                let owner = self.table.find(id).map_err(io::Error::other)?;
                 if owner.config().shared_memory == SharedMemoryMode::Shareable {
                     return Ok(Some(owner.dirs.shared_memory()));
                 }
@@ -283,19 +228,11 @@ impl Engine {
         }
     }
 
-    pub(super) fn volume_dirs(&self, config: &ContainerConfig) -> BTreeMap<String, PathBuf> {
-        let names = config.mounts.iter().filter_map(|mount| match &mount.source {
-            MountSource::Volume { name, .. } => Some(name),
-            MountSource::Bind { .. } | MountSource::Tmpfs { .. } | MountSource::Image { .. } => None,
-        });
-        names.map(|name| (name.clone(), self.volumes.data_dir(name))).collect()
-    }
-
     /// Makes cluster volumes accessible to a container with a user namespace mapping. Their
     /// original mount points are in a directory that only the host's root can enter, so this
     /// bind-mounts them elsewhere and updates the paths in `config`.
     fn expose_cluster_volumes(&self, dirs: &ContainerDirs, config: &mut ContainerConfig) -> io::Result<()> {
-        let volumes = self.cluster_volumes_dir();
+        let volumes = self.config.cluster_volumes_dir();
         for (number, mount) in config.mounts.iter_mut().enumerate() {
             if let MountSource::Bind { path, .. } = &mut mount.source
                 && Path::new(path).starts_with(&volumes)
@@ -306,23 +243,10 @@ impl Engine {
         Ok(())
     }
 
-    /// Mounts the images of `--mount type=image`, each with a writable layer of this container on
-    /// top.
-    pub(super) fn mount_images(&self, container: &Container) -> io::Result<()> {
-        for (number, mount) in container.config().mounts.iter().enumerate() {
-            if let MountSource::Image { layers, .. } = &mount.source {
-                let dirs = container.dirs.for_image_mount(number);
-                fs::create_dir_all(&dirs.data)?;
-                dirs.mount_root(&self.layer_dirs(layers)?)?;
-            }
-        }
-        Ok(())
-    }
-
     /// Starts the shim and waits until the container runs. Returns the process ids of the shim and
     /// the container.
-    async fn spawn_shim(&self, dir: &Path, listener: OwnedFd) -> io::Result<(i32, i32)> {
-        let mut shim = self.shim("shim", dir, listener)?;
+    async fn run_shim(&self, dir: &Path, listener: OwnedFd) -> io::Result<(i32, i32)> {
+        let mut shim = self.runtimes.spawn_shim("shim", dir, listener)?;
         let shim_pid = shim.id().and_then(|pid| i32::try_from(pid).ok()).unwrap_or(0);
         let pid = read_response(&mut shim).await;
         // Reap the shim when it exits, so that it does not become a zombie.
@@ -330,48 +254,33 @@ impl Engine {
         Ok((shim_pid, pid?))
     }
 
-    /// Starts a shim subcommand of this program, with `listener` as its standard input.
-    pub(super) fn shim(&self, command: &str, dir: &Path, listener: OwnedFd) -> io::Result<Child> {
-        self.helper
-            .command()
-            .arg(command)
-            .arg(dir)
-            .stdin(Stdio::from(listener))
-            .stdout(Stdio::piped())
-            .stderr(Stdio::null())
-            .current_dir("/")
-            .spawn()
-    }
-}
-
-/// The reason why a runtime could not start a program.
-#[derive(Debug, thiserror::Error)]
-#[error("{reason}")]
-pub(super) struct RuntimeFailure {
-    pub(super) reason: String,
-    /// The exit code to report, such as 127, if the program itself could not be executed. `None` if
-    /// the start failed for another reason.
-    pub(super) code: Option<i32>,
-}
-
-/// Waits until a shim has started its process. Returns the process id.
-pub(super) async fn read_response(shim: &mut Child) -> io::Result<i32> {
-    let stdout = shim.stdout.take().ok_or_else(|| io::Error::other("the shim has no standard output"))?;
-    let mut line = String::new();
-    let mut reader = BufReader::new(stdout);
-    let Ok(read) = tokio::time::timeout(START_TIMEOUT, reader.read_line(&mut line)).await else {
-        // The shim could otherwise start the process after the failure was reported.
-        shim.start_kill()?;
-        return Err(io::Error::new(
-            io::ErrorKind::TimedOut,
-            format!("the shim did not respond within {START_TIMEOUT:?}"),
-        ));
-    };
-    read?;
-    match serde_json::from_str(&line) {
-        Ok(ShimResponse::Started { pid }) => Ok(pid),
-        Ok(ShimResponse::Failed { reason, code }) => Err(io::Error::other(RuntimeFailure { reason, code })),
-        Err(_) => Err(io::Error::other("the shim exited without a response")),
+    /// Releases the resources of a container that has exited: runtime state, mounts and networks.
+    /// Errors are logged.
+    pub(super) async fn release_resources(&self, container: &Arc<Container>) {
+        let config = container.config();
+        let root = self.runtimes.state_dir(config.runtime.as_ref());
+        let released = container.clone();
+        let result = tokio::task::spawn_blocking(move || {
+            let _guard = released.lock_cgroup();
+            let (id, dirs) = (&released.id, &released.dirs);
+            let state = root.join(id);
+            let deleted = if let Some(runtime) = &config.runtime {
+                RuntimeCli { runtime, root: &root }.delete(id, &dirs.data)
+            } else if state.exists() {
+                libcontainer::container::Container::load(state)
+                    .and_then(|mut container| container.delete(true))
+                    .map_err(io::Error::other)
+            } else {
+                Ok(())
+            };
+            let unmounted = dirs.unmount();
+            deleted.and(unmounted)
+        });
+        if let Err(error) = result.await.map_err(io::Error::other).flatten() {
+            tracing::warn!(container = %container.id, error = with_causes(&error), "cannot remove the runtime state or mounts of a container");
+        }
+        self.volumes.unmount_for(&container.id, &container.config());
+        self.networks.tear_down(container).await;
     }
 }
 
@@ -390,14 +299,6 @@ fn log_subject(container: &Container) -> ContainerMetadata {
 
 fn stdio(config: &ContainerConfig) -> shim::Stdio {
     if config.tty { shim::Stdio::Terminal } else { shim::Stdio::Pipes { open_stdin: config.open_stdin } }
-}
-
-/// The result of connecting a container to its networks.
-struct NetworkSetup {
-    address: Ipv4Addr,
-    forward_address: Option<Ipv4Addr>,
-    ports: Vec<PublishedPort>,
-    endpoints: Vec<Endpoint>,
 }
 
 /// The path in the container where the init program is mounted.

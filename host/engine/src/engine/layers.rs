@@ -8,7 +8,7 @@ use skep_images::layer;
 use skep_images::store::{Image, ImageStore};
 use skep_model::with_causes;
 
-use super::Engine;
+use super::images::Images;
 use crate::container::rootfs::ContainerDirs;
 
 /// Mounted layers with a new, writable layer on top. Unmounted and deleted on drop.
@@ -18,8 +18,8 @@ pub struct MountedLayers {
 }
 
 impl MountedLayers {
-    pub fn new(engine: &Engine, layers: &[Digest]) -> io::Result<Self> {
-        let (store, storage) = (engine.image_store(), engine.storage());
+    pub fn new(images: &Images, layers: &[Digest]) -> io::Result<Self> {
+        let (store, storage) = (images.store(), images.storage());
         let data = store.create_staging_dir()?;
         let (run, mount_dir) = (data.join("run"), data.join("shown"));
         let mounted = Self { dirs: ContainerDirs { data, run, mount_dir, remap: None, storage } };
@@ -58,17 +58,10 @@ impl ImageFiles {
     }
 }
 
-impl Engine {
+impl Images {
     /// Mounts an image's files.
-    pub fn image_files(&self, image: &Image) -> io::Result<ImageFiles> {
+    pub fn files(&self, image: &Image) -> io::Result<ImageFiles> {
         MountedLayers::new(self, &image.layers).map(ImageFiles)
-    }
-
-    /// Stores the files that a container has changed as a new layer. Before that, calls `clean_up`
-    /// with the directory of changed files, so that the caller can remove unwanted ones.
-    pub fn commit_container_layer(&self, id: &str, clean_up: impl FnOnce(&Path)) -> io::Result<Digest> {
-        let dirs = self.container_dirs(id).map_err(io::Error::other)?;
-        commit_changes(self.image_store(), &dirs, clean_up)
     }
 }
 
@@ -82,7 +75,11 @@ impl Drop for MountedLayers {
 
 /// Moves the changed files of a root file system into the store as a new layer. Before that, calls
 /// `clean_up` with the directory of changed files.
-fn commit_changes(store: &ImageStore, dirs: &ContainerDirs, clean_up: impl FnOnce(&Path)) -> io::Result<Digest> {
+pub(super) fn commit_changes(
+    store: &ImageStore,
+    dirs: &ContainerDirs,
+    clean_up: impl FnOnce(&Path),
+) -> io::Result<Digest> {
     let dir = store.create_staging_dir()?;
     fs::remove_dir(&dir)?;
     fs::rename(dirs.changed()?, &dir)?;

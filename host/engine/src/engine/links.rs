@@ -1,17 +1,18 @@
 //! Links between containers on the default network (`--link`). As that network has no DNS server,
 //! linked containers are added to `/etc/hosts` and described in environment variables.
 
-use std::collections::BTreeMap;
-use std::io::Read as _;
+use std::fs;
+use std::io::{self, Read as _};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
-use std::{fs, io};
 
 use skep_local_net::DEFAULT_NETWORK;
 use skep_model::with_causes;
 
-use super::{Container, Engine, EngineError, disk_error};
-use crate::container::config::{ContainerConfig, ContainerLink, NetworkMode};
+use super::container::Container;
+use super::error::EngineError;
+use super::table::ContainerTable;
+use crate::container::config::{ContainerConfig, ContainerLink};
 
 /// The maximum size in bytes of an `/etc/hosts` that the engine reads. The container can make the
 /// file as large as it likes.
@@ -87,134 +88,61 @@ pub fn parse_link(text: &str) -> Result<(&str, &str), EngineError> {
     Ok((name, alias))
 }
 
-/// The maximum length of a chain of containers with `--network=container:…`.
-const NETWORK_CHAIN_MAX: usize = 16;
+/// Returns the targets of a container's links. Fails if one of them is not running.
+fn linked(table: &ContainerTable, config: &ContainerConfig) -> io::Result<Vec<LinkTarget>> {
+    let linked = |link: &ContainerLink| {
+        let target = table.find(&link.container).map_err(io::Error::other)?;
+        let address = target.address_in(DEFAULT_NETWORK).ok_or_else(|| {
+            io::Error::other(format!(
+                "Cannot link to a non running container: /{} AS /{}/{}; start that container first",
+                target.name(),
+                config.name,
+                link.alias
+            ))
+        })?;
+        Ok(LinkTarget { alias: link.alias.clone(), address, config: target.config() })
+    };
+    config.links.iter().map(linked).collect()
+}
 
-impl Engine {
-    /// Returns whether the name of a container, network or volume matches a regular expression. An
-    /// invalid expression is treated as plain text.
-    #[must_use]
-    pub fn name_matches(pattern: &str, name: &str) -> bool {
-        // Most patterns are plain text, for which a substring search is faster than a regular
-        // expression.
-        let is_plain = pattern.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '_' | '-' | '/'));
-        if is_plain {
-            return name.contains(pattern);
-        }
-        name == pattern || regex::Regex::new(pattern).is_ok_and(|pattern| pattern.is_match(name))
+/// Returns the configuration with additional hosts and environment variables that describe the
+/// linked containers. Do not save the result: their addresses may differ at the next start.
+pub(super) fn with_links(table: &ContainerTable, config: Arc<ContainerConfig>) -> io::Result<Arc<ContainerConfig>> {
+    if config.links.is_empty() {
+        return Ok(config);
     }
+    let linked = linked(table, &config)?;
+    let mut extended = (*config).clone();
+    extended.hosts.extend(linked.iter().map(LinkTarget::host));
+    // The container's own variables come last, so that they take precedence.
+    let variables = linked.iter().flat_map(|linked| linked.environment(&config.name));
+    extended.env = variables.chain(extended.env).collect();
+    Ok(Arc::new(extended))
+}
 
-    /// Parses `NAME[:ALIAS]` and finds the container.
-    pub fn link(&self, text: &str) -> Result<ContainerLink, EngineError> {
-        let (name, alias) = parse_link(text)?;
-        let target = self
-            .owner_of_network(name)
-            .map_err(|error| EngineError::Invalid(format!("could not get container for {name}: {error}")))?;
-        if target.config().network == NetworkMode::Host {
-            return Err(EngineError::Invalid(
-                "conflicting options: host type networking can't be used with links. This would result in undefined \
-                 behavior: reach the container at the host's own addresses"
-                    .into(),
-            ));
+/// Writes the address of the newly started container `target` to the `/etc/hosts` of running
+/// containers that link to `target`.
+pub(super) fn refresh_links(table: &ContainerTable, target: &Container) {
+    let Some(address) = target.address_in(DEFAULT_NETWORK) else { return };
+    let others: Vec<_> = table.lock().values().cloned().collect();
+    for other in others.iter().filter(|other| other.require_running().is_ok()) {
+        let config = other.config();
+        let aliases: Vec<_> = config.links.iter().filter(|link| link.container == target.id).collect();
+        if aliases.is_empty() {
+            continue;
         }
-        Ok(ContainerLink { container: target.id.clone(), alias: alias.to_owned() })
-    }
-
-    /// Returns the container whose network namespace the container `name` uses. Follows
-    /// `--network=container:…`, and returns the container itself if it has no such setting.
-    pub(super) fn owner_of_network(&self, name: &str) -> Result<Arc<Container>, EngineError> {
-        let mut owner = self.find(name)?;
-        for _ in 0..NETWORK_CHAIN_MAX {
-            let NetworkMode::Container(id) = owner.config().network.clone() else { break };
-            owner = self.find(&id)?;
+        let renewed = other.read_hosts().and_then(|text| {
+            let renew = |line: &str| match line.split_once('\t') {
+                Some((_, names)) if aliases.iter().any(|link| is_hosts_entry(line, link)) => {
+                    format!("{address}\t{names}\n")
+                }
+                _ => format!("{line}\n"),
+            };
+            fs::write(other.dirs.data.join("hosts"), text.lines().map(renew).collect::<String>())
+        });
+        if let Err(error) = renewed {
+            tracing::warn!(container = %other.id, error = with_causes(&error), "cannot update the address of a linked container");
         }
-        Ok(owner)
-    }
-
-    /// Returns the targets of a container's links. Fails if one of them is not running.
-    fn linked(&self, config: &ContainerConfig) -> io::Result<Vec<LinkTarget>> {
-        let linked = |link: &ContainerLink| {
-            let target = self.find(&link.container).map_err(io::Error::other)?;
-            let address = target.address_in(DEFAULT_NETWORK).ok_or_else(|| {
-                io::Error::other(format!(
-                    "Cannot link to a non running container: /{} AS /{}/{}; start that container first",
-                    target.name(),
-                    config.name,
-                    link.alias
-                ))
-            })?;
-            Ok(LinkTarget { alias: link.alias.clone(), address, config: target.config() })
-        };
-        config.links.iter().map(linked).collect()
-    }
-
-    /// Returns the configuration with additional hosts and environment variables that describe the
-    /// linked containers. Do not save the result: their addresses may differ at the next start.
-    pub(super) fn with_links(&self, config: Arc<ContainerConfig>) -> io::Result<Arc<ContainerConfig>> {
-        if config.links.is_empty() {
-            return Ok(config);
-        }
-        let linked = self.linked(&config)?;
-        let mut extended = (*config).clone();
-        extended.hosts.extend(linked.iter().map(LinkTarget::host));
-        // The container's own variables come last, so that they take precedence.
-        let variables = linked.iter().flat_map(|linked| linked.environment(&config.name));
-        extended.env = variables.chain(extended.env).collect();
-        Ok(Arc::new(extended))
-    }
-
-    /// Writes the address of the newly started container `target` to the `/etc/hosts` of running
-    /// containers that link to `target`.
-    pub(super) fn refresh_links(&self, target: &Container) {
-        let Some(address) = target.address_in(DEFAULT_NETWORK) else { return };
-        let others: Vec<_> = self.lock().values().cloned().collect();
-        for other in others.iter().filter(|other| other.require_running().is_ok()) {
-            let config = other.config();
-            let aliases: Vec<_> = config.links.iter().filter(|link| link.container == target.id).collect();
-            if aliases.is_empty() {
-                continue;
-            }
-            let renewed = other.read_hosts().and_then(|text| {
-                let renew = |line: &str| match line.split_once('\t') {
-                    Some((_, names)) if aliases.iter().any(|link| is_hosts_entry(line, link)) => {
-                        format!("{address}\t{names}\n")
-                    }
-                    _ => format!("{line}\n"),
-                };
-                fs::write(other.dirs.data.join("hosts"), text.lines().map(renew).collect::<String>())
-            });
-            if let Err(error) = renewed {
-                tracing::warn!(container = %other.id, error = with_causes(&error), "cannot update the address of a linked container");
-            }
-        }
-    }
-
-    /// Returns the names under which containers are linked, by the id of the link's target. A name
-    /// has the form `OWNER/ALIAS`, where OWNER is the container that was created with `--link`.
-    #[must_use]
-    pub fn link_names(&self) -> BTreeMap<String, Vec<String>> {
-        let mut names = BTreeMap::<_, Vec<_>>::new();
-        for owner in self.lock().values() {
-            let config = owner.config();
-            for link in &config.links {
-                names.entry(link.container.clone()).or_default().push(format!("{}/{}", config.name, link.alias));
-            }
-        }
-        names
-    }
-
-    /// Removes a link given as `OWNER/ALIAS`. If the container `OWNER` is running, the change
-    /// applies at its next start.
-    pub fn remove_link(&self, name: &str) -> Result<(), EngineError> {
-        let not_found = || EngineError::NoContainer(format!("{name}: a link must be given as OWNER/ALIAS"));
-        let (owner, alias) = name.trim_start_matches('/').split_once('/').ok_or_else(not_found)?;
-        let owner = self.find(owner)?;
-        if !owner.config().links.iter().any(|link| link.alias == alias) {
-            return Err(not_found());
-        }
-        owner
-            .change(|config| config.links.retain(|link| link.alias != alias))
-            .map_err(|error| disk_error(format!("saving container {}", owner.id))(io::Error::other(error)))
     }
 }
 
@@ -249,16 +177,6 @@ fn is_hosts_entry(line: &str, link: &ContainerLink) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn names_match_regular_expressions() {
-        for pattern in ["web", "^web-1$", "web.*", "db|web", "^web-[12]$", ""] {
-            assert!(Engine::name_matches(pattern, "web-1"), "{pattern}");
-        }
-        for pattern in ["^web$", "db", "web-1[", "WEB"] {
-            assert!(!Engine::name_matches(pattern, "web-1"), "{pattern}");
-        }
-    }
 
     #[test]
     fn links_are_parsed_in_both_formats() {

@@ -1,33 +1,88 @@
-//! The engine's interface for local networks: creates and removes them, and connects and
-//! disconnects containers, including running ones.
+//! The networks of this host: creates and removes local ones, and connects and disconnects
+//! containers, including running ones. A [`NetworkProvider`] connects them to the swarm's networks.
 
 use std::net::{IpAddr, Ipv4Addr};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fmt, io};
 
-use skep_local_net::{ContainerNetConfig, DEFAULT_NETWORK, Endpoint, EndpointSpec, LocalNetwork};
+use skep_helper_process::HelperProgram;
+use skep_local_net::{
+    ClusterPorts, ConnectParams, ContainerNetConfig, DEFAULT_NETWORK, Endpoint, EndpointSpec, LocalNetwork,
+    LocalNetworks, NetworkProvider, ProvidedNetwork,
+};
 use skep_model::{IpSubnet, Subnet, SubnetUsage, with_causes};
+use tokio::sync::watch;
+use tokio_util::task::TaskTracker;
 
+use super::config::EngineConfig;
+use super::container::Container;
+use super::error::{EngineError, disk_error};
+use super::events::Events;
 use super::network_spec::{LocalNetworkSpec, build_network};
 use super::pools::free_subnet;
-use super::{Container, Engine, EngineError, disk_error};
-use crate::container::config::{ContainerConfig, NetworkMode};
+use super::table::ContainerTable;
+use crate::container::config::{ContainerConfig, NetworkMode, PublishedPort, TaskNetwork};
 use crate::container::id_map::UserRemap;
-use crate::container::state::ContainerState;
+use crate::container::state::{ContainerState, RunningState};
 
 /// The maximum time that the removal of a network waits for containers that are just exiting.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
-impl Engine {
+/// The local networks of this host, and the connections of containers to all networks.
+pub struct Networks {
+    local: LocalNetworks,
+    config: Arc<EngineConfig>,
+    table: Arc<ContainerTable>,
+    events: Arc<Events>,
+}
+
+impl fmt::Debug for Networks {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Networks").finish_non_exhaustive()
+    }
+}
+
+impl Networks {
+    pub(super) fn open(
+        config: Arc<EngineConfig>,
+        helper: Arc<HelperProgram>,
+        table: Arc<ContainerTable>,
+        events: Arc<Events>,
+    ) -> io::Result<Self> {
+        let records = config.data_dir.join("networks");
+        let local = LocalNetworks::open(&config.bridge, records, &config.run_dir, helper, config.userland_proxy)?;
+        Ok(Self { local, config, table, events })
+    }
+
+    /// Registers the endpoints and ports of a container that an earlier daemon has started.
+    pub(super) fn adopt(&self, container: &Container, running: &RunningState) {
+        let (id, config, ports) = (&container.id, container.config(), running.ports.clone());
+        self.local.set_links(id, &endpoint_specs(&config.network).unwrap_or_default());
+        self.local.adopt(id, &endpoints_of(running, &config), running.forward_address, ports, &config.dns);
+    }
+
+    /// Starts to serve the names and ports of the adopted containers, and to guard the firewall
+    /// rules.
+    pub(super) fn resume(self: &Arc<Self>, tasks: &TaskTracker) {
+        let networks = self.clone();
+        tasks.spawn(async move {
+            networks.local.update_dns().await;
+            networks.local.update_port_proxy().await;
+        });
+        tokio::spawn(skep_local_net::guard(Arc::downgrade(self), |networks| &networks.local));
+    }
+
     /// Returns all local networks, sorted by id. The id of the default network is `bridge`.
     #[must_use]
-    pub fn networks(&self) -> Vec<LocalNetwork> {
-        self.networks.list()
+    pub fn list(&self) -> Vec<LocalNetwork> {
+        self.local.list()
     }
 
     /// Finds a local network by its id, its name, or a unique prefix of its id.
-    pub fn network(&self, name: &str) -> Result<LocalNetwork, EngineError> {
-        let all = self.networks.list();
+    pub fn get(&self, name: &str) -> Result<LocalNetwork, EngineError> {
+        let all = self.local.list();
         let exact = all.iter().find(|network| network.id == name || network.name == name);
         let found = exact.cloned().or_else(|| {
             let mut matching = all.iter().filter(|network| !name.is_empty() && network.id.starts_with(name));
@@ -37,8 +92,8 @@ impl Engine {
     }
 
     /// Creates a local network and returns its id.
-    pub fn create_network(&self, spec: LocalNetworkSpec) -> Result<String, EngineError> {
-        let all = self.networks.list();
+    pub fn create(&self, spec: LocalNetworkSpec) -> Result<String, EngineError> {
+        let all = self.local.list();
         if all.iter().any(|network| network.name == spec.name)
             || matches!(spec.name.as_str(), "host" | "none" | "default")
         {
@@ -82,21 +137,21 @@ impl Engine {
             )));
         }
         let id = network.id.clone();
-        self.networks.add(network.clone()).map_err(disk_error("saving the network"))?;
-        self.emit_event_for_network("create", &network);
+        self.local.add(network.clone()).map_err(disk_error("saving the network"))?;
+        self.emit_event("create", &network);
         Ok(id)
     }
 
-    fn emit_event_for_network(&self, action: &str, network: &LocalNetwork) {
+    fn emit_event(&self, action: &str, network: &LocalNetwork) {
         let attributes = [("name", network.name.as_str()), ("type", network.driver())];
         let attributes = attributes.map(|(key, value)| (key.to_owned(), value.to_owned())).into();
-        self.emit_event("network", action, &network.id, attributes);
+        self.events.emit("network", action, &network.id, attributes);
     }
 
     /// Returns the running containers in a network: their ids, names and endpoints.
     #[must_use]
-    pub fn network_members(&self, id: &str) -> Vec<(String, String, Endpoint)> {
-        let containers = self.lock();
+    pub fn members(&self, id: &str) -> Vec<(String, String, Endpoint)> {
+        let containers = self.table.lock();
         let mut members = Vec::new();
         for container in containers.values() {
             if let ContainerState::Running(running) = container.state() {
@@ -110,15 +165,15 @@ impl Engine {
     /// Returns the numbers of used and available addresses in each subnet of a network.
     #[must_use]
     pub fn address_usage(&self, id: &str) -> Vec<(IpSubnet, SubnetUsage)> {
-        self.networks.usage(id)
+        self.local.usage(id)
     }
 
     /// Waits until containers that have just exited are disconnected from the network. Without this
     /// wait, a client that removes the network as soon as a container's output ends would get an
     /// error.
     async fn await_exiting_members(&self, network: &str) {
-        for (id, ..) in self.network_members(network) {
-            let Ok(container) = self.find(&id) else { continue };
+        for (id, ..) in self.members(network) {
+            let Ok(container) = self.table.find(&id) else { continue };
             if container.is_alive() {
                 continue;
             }
@@ -130,32 +185,27 @@ impl Engine {
     }
 
     /// Removes a network. Fails if running containers are connected to it.
-    pub async fn remove_network(&self, name: &str) -> Result<(), EngineError> {
-        let network = self.network(name)?;
+    pub async fn remove(&self, name: &str) -> Result<(), EngineError> {
+        let network = self.get(name)?;
         if network.id == DEFAULT_NETWORK {
             return Err(EngineError::Forbidden(format!("{name} is a pre-defined network and cannot be removed")));
         }
         self.await_exiting_members(&network.id).await;
-        if let Some((_, container, _)) = self.network_members(&network.id).first() {
+        if let Some((_, container, _)) = self.members(&network.id).first() {
             return Err(EngineError::Forbidden(format!(
                 "error while removing network: network {} has active endpoints: disconnect {container} first",
                 network.name
             )));
         }
-        self.networks.remove(&network).await.map_err(disk_error(format!("removing network {name}")))?;
-        self.emit_event_for_network("destroy", &network);
+        self.local.remove(&network).await.map_err(disk_error(format!("removing network {name}")))?;
+        self.emit_event("destroy", &network);
         Ok(())
     }
 
     /// Connects a container to a network, immediately if the container is running and otherwise at
     /// its next start.
-    pub async fn connect_network(
-        &self,
-        network: &NetworkRef,
-        container: &str,
-        spec: EndpointSpec,
-    ) -> Result<(), EngineError> {
-        let container = self.find(container)?;
+    pub async fn connect(&self, network: &NetworkRef, container: &str, spec: EndpointSpec) -> Result<(), EngineError> {
+        let container = self.table.find(container)?;
         let _guard = container.begin_operation().await?;
         let config = container.config();
         let mut specs = endpoint_specs(&config.network).ok_or_else(|| {
@@ -180,7 +230,7 @@ impl Engine {
         if container.require_running().is_ok() {
             container.require_writable()?;
             let net_config = net_config(&container, &config);
-            let operation = |error: std::io::Error| {
+            let operation = |error: io::Error| {
                 EngineError::Conflict(format!(
                     "cannot connect container {} to network {}: {}",
                     config.name,
@@ -188,7 +238,7 @@ impl Engine {
                     with_causes(&error)
                 ))
             };
-            self.networks.set_links(&container.id, &[&specs[..], std::slice::from_ref(&spec)].concat());
+            self.local.set_links(&container.id, &[&specs[..], std::slice::from_ref(&spec)].concat());
             let endpoint = self.create_endpoint(&net_config, &spec).await.map_err(operation)?;
             container.change_endpoints(|endpoints| endpoints.push(endpoint));
             if let Err(error) = self.update_provider(&container, &net_config).await {
@@ -205,20 +255,14 @@ impl Engine {
         Ok(())
     }
 
-    async fn create_endpoint(
-        &self,
-        net_config: &ContainerNetConfig<'_>,
-        spec: &EndpointSpec,
-    ) -> std::io::Result<Endpoint> {
+    async fn create_endpoint(&self, net_config: &ContainerNetConfig<'_>, spec: &EndpointSpec) -> io::Result<Endpoint> {
         if !spec.in_swarm {
-            return self.networks.join(net_config, spec).await;
+            return self.local.join(net_config, spec).await;
         }
         let granted = self.request_endpoints(net_config, std::slice::from_ref(spec)).await?;
-        let endpoint = granted
-            .into_iter()
-            .next()
-            .ok_or_else(|| std::io::Error::other("the network provider returned no endpoint"))?;
-        Ok(self.networks.reserve_interface(net_config.id, endpoint))
+        let endpoint =
+            granted.into_iter().next().ok_or_else(|| io::Error::other("the network provider returned no endpoint"))?;
+        Ok(self.local.reserve_interface(net_config.id, endpoint))
     }
 
     /// Removes an endpoint whose setup failed. Errors are logged.
@@ -230,8 +274,8 @@ impl Engine {
 
     /// Disconnects a container from a network. If the container is running, also removes its
     /// endpoint immediately.
-    pub async fn disconnect_network(&self, network: &NetworkRef, container: &str) -> Result<(), EngineError> {
-        let container = self.find(container)?;
+    pub async fn disconnect(&self, network: &NetworkRef, container: &str) -> Result<(), EngineError> {
+        let container = self.table.find(container)?;
         let _guard = container.begin_operation().await?;
         let config = container.config();
         let not_in = || {
@@ -252,28 +296,22 @@ impl Engine {
         Ok(())
     }
 
-    async fn remove_endpoint(&self, container: &Container, network: &NetworkRef) -> std::io::Result<()> {
+    async fn remove_endpoint(&self, container: &Container, network: &NetworkRef) -> io::Result<()> {
         let endpoints = container.endpoints();
         let endpoint = endpoints.iter().find(|endpoint| network.is(&endpoint.network));
         // If this host has left its swarm, there is no network provider, and nothing to release.
         if let (Some(endpoint), Some(provider)) =
-            (endpoint.filter(|endpoint| endpoint.grant.is_some()), self.networks.provider())
+            (endpoint.filter(|endpoint| endpoint.grant.is_some()), self.local.provider())
         {
             provider.disconnect(&container.id, &endpoint.network).await?;
         }
-        self.networks
-            .disconnect_from(&container.id, endpoint.map_or(&network.id, |endpoint| &endpoint.network))
-            .await?;
+        self.local.disconnect_from(&container.id, endpoint.map_or(&network.id, |endpoint| &endpoint.network)).await?;
         container.change_endpoints(|endpoints| endpoints.retain(|endpoint| !network.is(&endpoint.network)));
         Ok(())
     }
 
     /// Sends a running container's current endpoints to the provider of the swarm's networks.
-    pub(super) async fn update_provider(
-        &self,
-        container: &Container,
-        net_config: &ContainerNetConfig<'_>,
-    ) -> std::io::Result<()> {
+    async fn update_provider(&self, container: &Container, net_config: &ContainerNetConfig<'_>) -> io::Result<()> {
         let ContainerState::Running(running) = container.state() else { return Ok(()) };
         let forward_address = self.connect_to_provider(net_config, &running.endpoints, &running.ports).await?;
         container.update_running(|running| running.forward_address = forward_address);
@@ -281,7 +319,7 @@ impl Engine {
     }
 
     /// Updates the name of a running container in the swarm's networks.
-    pub(super) async fn rename_in_provider(&self, container: &Container, old: &str) {
+    async fn rename_in_provider(&self, container: &Container, old: &str) {
         if container.endpoints().iter().all(|endpoint| endpoint.grant.is_none()) {
             return;
         }
@@ -299,7 +337,7 @@ impl Engine {
     /// Emits a `connect` or `disconnect` event for each local network of a container.
     pub(super) fn emit_event_per_network(&self, action: &str, container: &Container) {
         for spec in endpoint_specs(&container.config().network).unwrap_or_default() {
-            if let Some(network) = self.networks.get(&spec.network) {
+            if let Some(network) = self.local.get(&spec.network) {
                 let (id, kind) = (network.id.clone(), network.driver());
                 self.emit_event_for_endpoint(
                     action,
@@ -313,7 +351,7 @@ impl Engine {
     fn emit_event_for_endpoint(&self, action: &str, network: &NetworkRef, container: &str) {
         let attributes = [("name", network.name.as_str()), ("type", network.kind), ("container", container)];
         let attributes = attributes.map(|(key, value)| (key.to_owned(), value.to_owned())).into();
-        self.emit_event("network", action, &network.id, attributes);
+        self.events.emit("network", action, &network.id, attributes);
     }
 
     /// Returns the addresses that replace `host-gateway` in `--add-host`: the configured ones, or
@@ -329,7 +367,7 @@ impl Engine {
             return vec![Ipv4Addr::LOCALHOST.into()];
         }
         let specs = endpoint_specs(&config.network).unwrap_or_default();
-        let first = specs.first().and_then(|spec| self.networks.get(&spec.network));
+        let first = specs.first().and_then(|spec| self.local.get(&spec.network));
         let bridge = first.filter(|network| !network.internal && network.parent.is_none());
         let bridge = bridge.and_then(|network| network.host_address());
         // `forward_address` is one end of the link between the host and the swarm's networks. The
@@ -348,7 +386,7 @@ impl Engine {
     /// true for swarm networks.
     #[must_use]
     pub fn publishes_ports(&self, id: &str, v6: bool) -> bool {
-        self.networks.get(id).is_none_or(|network| network.publishes_ports(v6))
+        self.local.get(id).is_none_or(|network| network.publishes_ports(v6))
     }
 
     /// Returns whether connections over IPv6 are forwarded to containers that only have IPv4.
@@ -362,16 +400,12 @@ impl Engine {
     #[must_use]
     pub fn host_binding(&self, mode: &NetworkMode) -> Option<IpAddr> {
         let specs = endpoint_specs(mode).unwrap_or_default();
-        let network = specs.first().and_then(|spec| self.networks.get(&spec.network));
+        let network = specs.first().and_then(|spec| self.local.get(&spec.network));
         let address = network.and_then(|network| network.host_binding());
         address.filter(|address| !address.is_unspecified()).map(IpAddr::from)
     }
 
-    pub(super) fn save_endpoint_specs(
-        &self,
-        container: &Arc<Container>,
-        specs: Vec<EndpointSpec>,
-    ) -> Result<(), EngineError> {
+    fn save_endpoint_specs(&self, container: &Arc<Container>, specs: Vec<EndpointSpec>) -> Result<(), EngineError> {
         container.change(|config| config.network = NetworkMode::Local(specs))?;
         if let Some(endpoint) = container.endpoints().first() {
             let operation = disk_error(format!("writing /etc/hosts of container {}", container.id));
@@ -382,6 +416,211 @@ impl Engine {
         }
         Ok(())
     }
+
+    /// Creates a container's network namespace and connects the container to its networks.
+    pub(super) async fn set_up(&self, container: &Container, config: &ContainerConfig) -> io::Result<NetworkSetup> {
+        let unconnected = || NetworkSetup {
+            address: Ipv4Addr::LOCALHOST,
+            forward_address: None,
+            ports: Vec::new(),
+            endpoints: Vec::new(),
+        };
+        match &config.network {
+            NetworkMode::Bridge | NetworkMode::Local(_) => {
+                let specs = endpoint_specs(&config.network).unwrap_or_default();
+                let net_config = net_config(container, config);
+                self.local.set_links(&container.id, &specs);
+                let granted = self.request_endpoints(&net_config, &specs).await?;
+                let (endpoints, ports) = self.local.connect(&net_config, &specs, granted).await?;
+                let forward_address = self.connect_to_provider(&net_config, &endpoints, &ports).await?;
+                let address = endpoints.first().and_then(|endpoint| endpoint.address).unwrap_or(Ipv4Addr::LOCALHOST);
+                Ok(NetworkSetup { address, forward_address, ports, endpoints })
+            }
+            NetworkMode::Host | NetworkMode::Container(_) => Ok(unconnected()),
+            NetworkMode::None => self.local.isolate(&net_config(container, config)).await.map(|()| unconnected()),
+            NetworkMode::Joined(networks) => {
+                let net_config = net_config(container, config);
+                let ports = self.local.prepare(&net_config).await?;
+                let forward_address =
+                    self.connect_to_provider(&net_config, &planned_endpoints(networks), &ports).await?;
+                let own = networks.iter().find(|network| !network.is_ingress).or_else(|| networks.first());
+                let address = own.map_or(Ipv4Addr::LOCALHOST, |network| network.address);
+                Ok(NetworkSetup { address, forward_address, ports, endpoints: Vec::new() })
+            }
+        }
+    }
+
+    /// Disconnects a container that has exited from all of its networks. Errors are logged.
+    pub(super) async fn tear_down(&self, container: &Container) {
+        if let Some(provider) = self.local.provider()
+            && let Err(error) = provider.leave(&container.id).await
+        {
+            tracing::warn!(container = %container.id, error = with_causes(&error), "cannot disconnect a container from the swarm's networks");
+        }
+        if let Err(error) = self.local.disconnect(&container.id).await {
+            tracing::warn!(container = %container.id, error = with_causes(&error), "cannot disconnect a container from its local networks");
+        }
+    }
+
+    /// Updates the name of a container in all of its networks.
+    pub(super) async fn rename_container(&self, container: &Container, old: &str, new: &str) {
+        self.local.rename(&container.id, old, new).await;
+        self.rename_in_provider(container, old).await;
+    }
+
+    /// Returns the path of a container's network namespace, which may not exist.
+    pub(super) fn netns_path(&self, id: &str) -> PathBuf {
+        self.local.netns_path(id)
+    }
+
+    /// Sets the provider of the swarm's networks, or removes it if `provider` is `None`. Tells a
+    /// new provider about the running containers that are already connected to those networks.
+    pub fn set_provider(&self, provider: Option<Arc<dyn NetworkProvider>>) {
+        if let Some(provider) = &provider {
+            for container in self.table.lock().values() {
+                let ContainerState::Running(running) = container.state() else { continue };
+                let config = container.config();
+                let endpoints = match &config.network {
+                    NetworkMode::Joined(networks) => planned_endpoints(networks),
+                    _ => running.endpoints.iter().filter(|endpoint| endpoint.grant.is_some()).cloned().collect(),
+                };
+                if !endpoints.is_empty() {
+                    let net_config = net_config(container, &config);
+                    provider.adopt(&container.id, self.connect_params(&net_config, endpoints, running.ports.clone()));
+                }
+            }
+        }
+        self.local.set_provider(provider);
+    }
+
+    /// Returns the reasons why other firewalls on the host may drop the traffic of containers.
+    #[must_use]
+    pub fn firewall_problems(&self) -> watch::Receiver<Vec<String>> {
+        self.local.firewall_problems()
+    }
+
+    /// Returns the ports of the cluster that containers cannot reach.
+    pub fn cluster_ports(&self) -> Option<ClusterPorts> {
+        self.local.cluster_ports()
+    }
+
+    /// Keeps containers away from the ports of a cluster. `None` lifts the restriction.
+    pub async fn set_cluster_ports(&self, ports: Option<ClusterPorts>) -> io::Result<()> {
+        self.local.set_cluster_ports(ports).await
+    }
+
+    /// Returns the properties of a network of the swarm, or `None` if the network is unknown.
+    #[must_use]
+    pub fn provided_network(&self, id: &str) -> Option<ProvidedNetwork> {
+        self.local.provider()?.network(id)
+    }
+
+    /// Returns the network provider, or an error if this host is not part of a swarm.
+    fn provider(&self) -> io::Result<Arc<dyn NetworkProvider>> {
+        self.local.provider().ok_or_else(|| {
+            io::Error::other("this host is not part of a swarm: join the swarm again, or disconnect the container from the swarm's networks")
+        })
+    }
+
+    /// Disconnects all containers from the swarm's networks after this host has left the swarm.
+    pub async fn leave_provided_networks(&self) {
+        let containers: Vec<_> = self.table.lock().values().cloned().collect();
+        for container in containers {
+            if let Err(error) = self.leave_provider(&container).await {
+                tracing::warn!(
+                    container = container.id,
+                    error = with_causes(&error),
+                    "cannot disconnect a container from the swarm's networks"
+                );
+            }
+        }
+    }
+
+    async fn leave_provider(&self, container: &Arc<Container>) -> Result<(), EngineError> {
+        let Ok(_guard) = container.begin_operation().await else { return Ok(()) };
+        let config = container.config();
+        let all = endpoint_specs(&config.network).unwrap_or_default().into_iter();
+        let (in_swarm, local): (Vec<_>, Vec<_>) = all.partition(|spec| spec.in_swarm);
+        if in_swarm.is_empty() {
+            return Ok(());
+        }
+        let operation = || disk_error(format!("disconnecting container {} from the swarm's networks", config.name));
+        for spec in &in_swarm {
+            self.local.disconnect_from(&container.id, &spec.network).await.map_err(operation())?;
+        }
+        container.change_endpoints(|endpoints| endpoints.retain(|endpoint| endpoint.grant.is_none()));
+        self.update_provider(container, &net_config(container, &config)).await.map_err(operation())?;
+        self.save_endpoint_specs(container, local)
+    }
+
+    /// Allocates a container's endpoints in networks of the swarm.
+    async fn request_endpoints(
+        &self,
+        net_config: &ContainerNetConfig<'_>,
+        specs: &[EndpointSpec],
+    ) -> io::Result<Vec<Endpoint>> {
+        let mut granted = Vec::new();
+        for spec in specs.iter().filter(|spec| spec.in_swarm) {
+            let names = net_config.names.iter().chain(&spec.aliases).cloned().collect();
+            granted.push(self.provider()?.allocate_endpoint(net_config.id, spec, names).await?);
+        }
+        Ok(granted)
+    }
+
+    /// Connects a container to those of its networks that belong to the swarm, and publishes its
+    /// ports.
+    ///
+    /// If no local network routes the container's external traffic, the published ports go through
+    /// the swarm's networks, and the result is the address to which the host forwards them.
+    /// Otherwise, the result is `None`.
+    async fn connect_to_provider(
+        &self,
+        net_config: &ContainerNetConfig<'_>,
+        endpoints: &[Endpoint],
+        ports: &[PublishedPort],
+    ) -> io::Result<Option<Ipv4Addr>> {
+        let is_local = |endpoint: &Endpoint| self.local.get(&endpoint.network).is_some();
+        let in_swarm: Vec<Endpoint> = endpoints.iter().filter(|endpoint| !is_local(endpoint)).cloned().collect();
+        let forward_address = if in_swarm.is_empty() {
+            None
+        } else {
+            // The swarm's network provider runs the container's DNS server from now on. Stop the
+            // engine's own server.
+            self.local.update_dns().await;
+            let connect_params = self.connect_params(net_config, in_swarm, ports.to_vec());
+            let is_default_route = connect_params.is_default_route;
+            Some(self.provider()?.join(net_config.id, connect_params).await?).filter(|_| is_default_route)
+        };
+        self.local.publish_ports(net_config.id, forward_address).await?;
+        Ok(forward_address)
+    }
+
+    fn connect_params(
+        &self,
+        net_config: &ContainerNetConfig<'_>,
+        endpoints: Vec<Endpoint>,
+        ports: Vec<PublishedPort>,
+    ) -> ConnectParams {
+        let is_default_route = !self.local.has_external_route(net_config.id);
+        ConnectParams {
+            netns: self.local.netns_path(net_config.id),
+            endpoints,
+            // The swarm's networks publish the ports only if they provide the container's external
+            // route (`is_default_route`). Otherwise, a local network publishes them.
+            ports: if is_default_route { ports } else { Vec::new() },
+            resolvers: net_config.resolvers.to_vec(),
+            is_default_route,
+            neighbours: self.local.neighbours(net_config.id),
+        }
+    }
+}
+
+/// The result of connecting a container to its networks.
+pub(super) struct NetworkSetup {
+    pub(super) address: Ipv4Addr,
+    pub(super) forward_address: Option<Ipv4Addr>,
+    pub(super) ports: Vec<PublishedPort>,
+    pub(super) endpoints: Vec<Endpoint>,
 }
 
 /// A reference to a local network or a network of the swarm.
@@ -400,26 +639,9 @@ impl NetworkRef {
     }
 }
 
-impl Container {
-    /// Returns the container's network endpoints. The list is empty if the container is not
-    /// running.
-    fn endpoints(&self) -> Vec<Endpoint> {
-        self.state().endpoints().to_vec()
-    }
-
-    /// Returns the IPv4 address of a running container in a network.
-    pub(super) fn address_in(&self, network: &str) -> Option<Ipv4Addr> {
-        self.endpoints().iter().find(|endpoint| endpoint.network == network).and_then(|endpoint| endpoint.address)
-    }
-
-    pub(super) fn change_endpoints(&self, change: impl FnOnce(&mut Vec<Endpoint>)) {
-        self.update_running(|running| change(&mut running.endpoints));
-    }
-}
-
 /// Returns the networks that a container is connected to. Returns `None` for network modes in which
 /// users cannot connect or disconnect networks, such as `host`.
-pub(super) fn endpoint_specs(mode: &NetworkMode) -> Option<Vec<EndpointSpec>> {
+fn endpoint_specs(mode: &NetworkMode) -> Option<Vec<EndpointSpec>> {
     match mode {
         NetworkMode::Bridge => Some(vec![EndpointSpec { network: DEFAULT_NETWORK.into(), ..EndpointSpec::default() }]),
         NetworkMode::Local(specs) => Some(specs.clone()),
@@ -428,7 +650,7 @@ pub(super) fn endpoint_specs(mode: &NetworkMode) -> Option<Vec<EndpointSpec>> {
 }
 
 /// Returns the container settings that are needed to connect the container to networks.
-pub(super) fn net_config<'a>(container: &'a Container, config: &'a ContainerConfig) -> ContainerNetConfig<'a> {
+fn net_config<'a>(container: &'a Container, config: &'a ContainerConfig) -> ContainerNetConfig<'a> {
     let mut names = vec![config.name.clone(), container.id[..12].to_owned()];
     if !names.contains(&config.hostname) {
         names.push(config.hostname.clone());
@@ -440,4 +662,39 @@ pub(super) fn net_config<'a>(container: &'a Container, config: &'a ContainerConf
         resolvers: &config.dns,
         user_namespace: container.dirs.remap.as_ref().map(UserRemap::user_namespace),
     }
+}
+
+/// Returns the endpoints of a task's container. The scheduler has already allocated their
+/// addresses.
+fn planned_endpoints(networks: &[TaskNetwork]) -> Vec<Endpoint> {
+    let endpoint = |(link, joined): (u32, &TaskNetwork)| Endpoint {
+        network: joined.id.clone(),
+        address: Some(joined.address),
+        address_v6: None,
+        link,
+        gateway_priority: 0,
+        names: Vec::new(),
+        mac: None,
+        grant: None,
+    };
+    (0..).zip(networks).map(endpoint).collect()
+}
+
+/// Returns a running container's network endpoints. Records from early versions of Skep have no
+/// endpoints, so this reconstructs the one on the default bridge.
+fn endpoints_of(running: &RunningState, config: &ContainerConfig) -> Vec<Endpoint> {
+    if running.endpoints.is_empty() && config.network == NetworkMode::Bridge {
+        let network = DEFAULT_NETWORK.to_owned();
+        return vec![Endpoint {
+            network,
+            address: Some(running.address),
+            address_v6: None,
+            link: 0,
+            gateway_priority: 0,
+            names: Vec::new(),
+            mac: None,
+            grant: None,
+        }];
+    }
+    running.endpoints.clone()
 }

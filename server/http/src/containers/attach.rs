@@ -43,7 +43,7 @@ pub(crate) async fn attach(
     Query(query): Query<AttachQuery>,
     request: Request,
 ) -> Result<Response, ApiError> {
-    let container = state.engine.inspect(&id)?;
+    let container = state.engine.containers().inspect(&id)?;
     if let ContainerState::Running(running) = &container.state
         && running.paused
     {
@@ -67,7 +67,7 @@ pub(crate) async fn attach(
         Box::pin(async move { AttachResult::OutputOnly(output) })
     } else {
         past = past_output;
-        let attachment = state.engine.attach(&id)?;
+        let attachment = state.engine.containers().attach(&id)?;
         Box::pin(async move {
             // If the start fails, the client learns the reason from its start request.
             attachment.await.map_or_else(|_| AttachResult::OutputOnly(Bytes::new()), AttachResult::Attached)
@@ -85,11 +85,11 @@ pub(crate) async fn attach(
     let (engine, id) = (state.engine.clone(), container.id);
     let detached = move |end| async move {
         match end {
-            CloseReason::Detached => engine.emit_event_for_detach(&id),
+            CloseReason::Detached => engine.containers().emit_event_for_detach(&id),
             // Wait for the container's exit before closing: clients request the exit code as soon
             // as the stream ends.
             CloseReason::Output => {
-                if let Ok(mut state) = engine.watch(&id) {
+                if let Ok(mut state) = engine.containers().watch(&id) {
                     let ended = state.wait_for(|state| !matches!(state, ContainerState::Running(_)));
                     drop(tokio::time::timeout(EXIT_TIMEOUT, ended).await);
                 }
@@ -110,7 +110,7 @@ async fn read_logs(engine: &Engine, id: &str, query: &AttachQuery, tty: bool) ->
         tail: None,
         follow: false,
     };
-    let mut lines = engine.logs(id, options)?;
+    let mut lines = engine.containers().logs(id, options)?;
     let mut before = Vec::new();
     while let Some(line) = lines.recv().await {
         let text = line.text.into_bytes();
@@ -137,7 +137,7 @@ pub(crate) async fn resize(
     Query(query): Query<ResizeQuery>,
 ) -> Result<StatusCode, ApiError> {
     let (rows, columns) = query.size();
-    state.engine.resize(&id, rows, columns).await?;
+    state.engine.containers().resize(&id, rows, columns).await?;
     Ok(StatusCode::OK)
 }
 
@@ -164,8 +164,8 @@ pub(crate) async fn wait(
             )));
         }
     };
-    let id = state.engine.inspect(&id)?.id;
-    let watched = state.engine.watch(&id)?;
+    let id = state.engine.containers().inspect(&id)?.id;
+    let watched = state.engine.containers().watch(&id)?;
     let engine = state.engine.clone();
     let end = async move {
         let exit = wait_for_exit(&engine, &id, watched, condition).await;
@@ -224,7 +224,7 @@ async fn wait_for_exit(
     // Remember the latest exit status, because it is unavailable after the removal.
     let mut exit = exit_of(&state.borrow_and_update());
     // The engine drops the sender when the container is removed.
-    while engine.inspect(id).is_ok() && state.changed().await.is_ok() {
+    while engine.containers().inspect(id).is_ok() && state.changed().await.is_ok() {
         exit = exit_of(&state.borrow_and_update()).or(exit);
     }
     exit

@@ -17,13 +17,13 @@ use crate::query::{Query, is_on};
 use crate::{ApiError, RequestedVersion, State};
 
 pub(crate) async fn start(state: State, Path(id): Path<String>) -> Result<StatusCode, ApiError> {
-    if let ContainerState::Running(running) = state.engine.inspect(&id)?.state {
+    if let ContainerState::Running(running) = state.engine.containers().inspect(&id)?.state {
         if running.paused {
             return Err(ApiError::conflict("cannot start a paused container, try unpause instead"));
         }
         return Ok(StatusCode::NOT_MODIFIED);
     }
-    state.engine.start(&id).await?;
+    state.engine.containers().start(&id).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -45,10 +45,10 @@ pub(crate) async fn stop(
     Path(id): Path<String>,
     Query(query): Query<StopQuery>,
 ) -> Result<StatusCode, ApiError> {
-    if matches!(state.engine.inspect(&id)?.state, ContainerState::Exited(_) | ContainerState::Created) {
+    if matches!(state.engine.containers().inspect(&id)?.state, ContainerState::Exited(_) | ContainerState::Created) {
         return Ok(StatusCode::NOT_MODIFIED);
     }
-    state.engine.stop_with(&id, query.signal.as_deref(), query.grace()).await?;
+    state.engine.containers().stop_with(&id, query.signal.as_deref(), query.grace()).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -57,7 +57,7 @@ pub(crate) async fn restart(
     Path(id): Path<String>,
     Query(query): Query<StopQuery>,
 ) -> Result<StatusCode, ApiError> {
-    state.engine.restart(&id, query.signal.as_deref(), query.grace()).await?;
+    state.engine.containers().restart(&id, query.signal.as_deref(), query.grace()).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -72,21 +72,21 @@ pub(crate) async fn kill(
     Query(query): Query<KillQuery>,
 ) -> Result<StatusCode, ApiError> {
     let signal = query.signal.as_deref().filter(|signal| !signal.is_empty()).unwrap_or("SIGKILL");
-    state.engine.kill(&id, signal).await?;
+    state.engine.containers().kill(&id, signal).await?;
     if matches!(signal, "SIGKILL" | "KILL" | "9") {
         // Wait for the exit, as clients expect the container to be stopped after this request.
-        drop(tokio::time::timeout(Duration::from_secs(10), state.engine.wait(&id)).await);
+        drop(tokio::time::timeout(Duration::from_secs(10), state.engine.containers().wait(&id)).await);
     }
     Ok(StatusCode::NO_CONTENT)
 }
 
 pub(crate) async fn pause(state: State, Path(id): Path<String>) -> Result<StatusCode, ApiError> {
-    state.engine.pause(&id, true)?;
+    state.engine.containers().pause(&id, true)?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 pub(crate) async fn unpause(state: State, Path(id): Path<String>) -> Result<StatusCode, ApiError> {
-    state.engine.pause(&id, false)?;
+    state.engine.containers().pause(&id, false)?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -106,7 +106,7 @@ pub(crate) async fn rename(
         return Err(ApiError::bad_request("the new container name must not be empty"));
     }
     super::require_name(name)?;
-    state.engine.rename(&id, name).await?;
+    state.engine.containers().rename(&id, name).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -125,7 +125,7 @@ pub(crate) async fn update(
     let request: HostConfig = parse(&body)?;
     let policy = Some(&request.restart_policy).filter(|policy| !policy.name.is_empty());
     let restart = policy.map(restart_policy).transpose()?;
-    let container = state.engine.inspect(&id)?;
+    let container = state.engine.containers().inspect(&id)?;
     if container.config.auto_remove && restart.is_some_and(|policy| policy != skep_engine::RestartPolicy::No) {
         return Err(ApiError::bad_request(
             "Restart policy cannot be updated because AutoRemove is enabled for the container",
@@ -135,7 +135,7 @@ pub(crate) async fn update(
     if version.is_none_or(|Extension(RequestedVersion(minor))| minor >= CHANGES_DEVICES_SINCE) {
         limits.block = limits::block_limits(&request, &limits.block)?;
     }
-    state.engine.update(&container.id, limits, restart).await?;
+    state.engine.containers().update(&container.id, limits, restart).await?;
     Ok(Json(UpdateResponse::default()))
 }
 
@@ -152,7 +152,7 @@ pub(crate) async fn remove_link(
     state: State,
     Path((owner, alias)): Path<(String, String)>,
 ) -> Result<StatusCode, ApiError> {
-    state.engine.remove_link(&format!("{owner}/{alias}"))?;
+    state.engine.containers().remove_link(&format!("{owner}/{alias}"))?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -162,7 +162,7 @@ pub(crate) async fn remove(
     Query(query): Query<RemoveQuery>,
 ) -> Result<StatusCode, ApiError> {
     let options = RemoveOptions { force: is_on(&query.force), volumes: is_on(&query.v) };
-    state.engine.remove(&id, options).await?;
+    state.engine.containers().remove(&id, options).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -177,7 +177,7 @@ pub(crate) async fn prune(state: State, Query(query): Query<PruneQuery>) -> Resu
     let filters = Filters::parse(query.filters.as_deref(), &known).map_err(ApiError::bad_request)?;
     let until = filters.until().map_err(ApiError::bad_request)?;
     let (mut deleted, mut bytes) = (Vec::new(), 0);
-    for container in state.engine.list() {
+    for container in state.engine.containers().list() {
         let is_stopped = matches!(container.state, ContainerState::Created | ContainerState::Exited(_));
         let wanted = is_stopped
             && filters.labels("label", &container.config.labels)
@@ -187,8 +187,8 @@ pub(crate) async fn prune(state: State, Query(query): Query<PruneQuery>) -> Resu
         if !wanted || container.config.labels.contains_key(skep_worker::TASK_ID_LABEL) {
             continue;
         }
-        let size = state.engine.container_size(&container.id);
-        if state.engine.remove(&container.id, RemoveOptions::default()).await.is_ok() {
+        let size = state.engine.files().size(&container.id);
+        if state.engine.containers().remove(&container.id, RemoveOptions::default()).await.is_ok() {
             deleted.push(container.id);
             bytes += size;
         }

@@ -101,7 +101,7 @@ pub(crate) async fn create(
     }
     let platform = platform(&query.platform)?;
     let config = container_config(&state, &query.name, platform.as_ref(), request).await?;
-    let actual = state.engine.image(&config.image_id)?.platform();
+    let actual = state.engine.images().get(&config.image_id)?.platform();
     let own = Platform::host();
     let mut warnings = Vec::new();
     if platform.is_none() && !own.accepts(&actual) {
@@ -110,10 +110,10 @@ pub(crate) async fn create(
              specific platform was requested"
         ));
     }
-    let id = state.engine.create(config)?;
-    if let Err(error) = state.engine.fill_volumes(&id).await {
+    let id = state.engine.containers().create(config)?;
+    if let Err(error) = state.engine.files().fill_volumes(&id).await {
         let options = RemoveOptions { force: true, volumes: true };
-        state.engine.remove(&id, options).await?;
+        state.engine.containers().remove(&id, options).await?;
         return Err(error.into());
     }
     Ok((StatusCode::CREATED, Json(CreateResponse { id, warnings })))
@@ -134,11 +134,14 @@ async fn container_config(
     if !name.is_empty() {
         super::require_name(name)?;
     }
-    let image = engine.image_for(&request.config.image, platform)?;
+    let image = engine.images().get_for(&request.config.image, platform)?;
     let from = volumes_from(engine, &host.volumes_from).map_err(ApiError::into_bad_request)?;
     let modes = NamespaceModes::read(state, &request).await.map_err(ApiError::into_bad_request)?;
-    let log = engine.log_config(&host.log_config.driver, &host.log_config.config).map_err(ApiError::bad_request)?;
-    let host_ip = engine.host_binding(&modes.network);
+    let log = engine
+        .containers()
+        .log_config(&host.log_config.driver, &host.log_config.config)
+        .map_err(ApiError::bad_request)?;
+    let host_ip = engine.networks().host_binding(&modes.network);
     let default = Defaults { containers: &state.config.containers, log, host_ip };
     let mut config = convert(&request, name, image.config.healthcheck.as_ref(), default)?;
     add_inherited(&mut config.mounts, from);
@@ -161,7 +164,7 @@ async fn container_config(
     } = modes;
     config.runtime = state.config.runtime(&host.runtime).map_err(ApiError::bad_request)?;
     if config.network == NetworkMode::Bridge {
-        let links = host.links.iter().map(|text| engine.link(text));
+        let links = host.links.iter().map(|text| engine.containers().link(text));
         config.links = links.collect::<Result<_, _>>().map_err(ApiError::from)?;
     }
     config.image_id = image.id.into();

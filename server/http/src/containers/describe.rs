@@ -44,11 +44,13 @@ pub(super) fn ports(state: &ContainerState) -> &[PublishedPort] {
 pub(super) fn published_addresses(engine: &Engine, container: &ContainerDetails, port: &PublishedPort) -> Vec<IpAddr> {
     let specs = container.state.endpoints();
     // Ports of containers in swarm networks are published through IPv4.
-    let by_v4 = |active: &Endpoint| active.address.is_some() && engine.publishes_ports(&active.network, false);
-    let by_v6 = |active: &Endpoint| active.address_v6.is_some() && engine.publishes_ports(&active.network, true);
+    let by_v4 =
+        |active: &Endpoint| active.address.is_some() && engine.networks().publishes_ports(&active.network, false);
+    let by_v6 =
+        |active: &Endpoint| active.address_v6.is_some() && engine.networks().publishes_ports(&active.network, true);
     let has_v6 = specs.iter().any(|active| active.address_v6.is_some());
     let v4 = specs.is_empty() || specs.iter().any(by_v4);
-    let is_proxied = !has_v6 && engine.proxies_ipv6() && specs.iter().any(by_v4);
+    let is_proxied = !has_v6 && engine.networks().proxies_ipv6() && specs.iter().any(by_v4);
     let v6 = is_proxied || specs.iter().any(by_v6);
     let requested = port.host_ip.map_or_else(|| vec![UNSPECIFIED_V4, UNSPECIFIED_V6], |address| vec![address]);
     requested.into_iter().filter(|address| if address.is_ipv6() { v6 } else { v4 }).collect()
@@ -94,8 +96,10 @@ fn path_text(path: &Path) -> String {
 /// Returns each link as `/NAME:/OWNER/ALIAS`.
 fn links(engine: &Engine, config: &ContainerConfig) -> Vec<String> {
     let link = |link: &ContainerLink| {
-        let name =
-            engine.inspect(&link.container).map_or_else(|_| link.container.clone(), |other| other.config.name.clone());
+        let name = engine
+            .containers()
+            .inspect(&link.container)
+            .map_or_else(|_| link.container.clone(), |other| other.config.name.clone());
         format!("/{name}:/{}/{}", config.name, link.alias)
     };
     config.links.iter().map(link).collect()
@@ -156,7 +160,7 @@ fn container_config(engine: &Engine, container: &ContainerDetails) -> api::Conta
 /// Returns the health check from the create request, with missing values taken from the image.
 fn health_check(engine: &Engine, container: &ContainerDetails) -> HealthConfig {
     let own = container.config.requested.as_ref().and_then(|requested| requested.healthcheck.clone());
-    let image = engine.image(&container.config.image_id).ok().and_then(|image| image.config.healthcheck);
+    let image = engine.images().get(&container.config.image_id).ok().and_then(|image| image.config.healthcheck);
     match (own, image, &container.config.health) {
         (None, None, Some(check)) => {
             let nanos = |duration: Duration| Nanos(i64::try_from(duration.as_nanos()).unwrap_or(i64::MAX));
@@ -326,7 +330,7 @@ pub(super) fn networks(engine: &Engine, container: &ContainerDetails) -> Vec<(St
                 || active.grant.as_ref().is_some_and(|grant| grant.network_name == spec.network)
         };
         let active = container.state.endpoints().iter().find(is_same_network);
-        let network = engine.network(&spec.network).ok();
+        let network = engine.networks().get(&spec.network).ok();
         let granted = active.and_then(|active| active.grant.as_ref());
         let name = network.as_ref().map(|network| &network.name).or_else(|| granted.map(|grant| &grant.network_name));
         let has_addresses = spec.address.is_some() || spec.address_v6.is_some() || !spec.link_local.is_empty();
@@ -379,7 +383,7 @@ fn add_endpoint_addresses(
     }
     let v4 = network.and_then(|network| network.v4.as_ref()).map(|v4| v4.subnet.prefix_len());
     endpoint.ip_prefix_len = v4.or_else(|| granted.map(|grant| grant.prefix_len)).unwrap_or(0);
-    let provided = engine.provided_network(&active.network).filter(|_| granted.is_some());
+    let provided = engine.networks().provided_network(&active.network).filter(|_| granted.is_some());
     if let (Some(provided), Some(address)) = (provided, active.address) {
         add_swarm_network(endpoint, &provided, address);
     }
@@ -387,7 +391,7 @@ fn add_endpoint_addresses(
 
 /// Returns the name of a swarm network and the endpoint that a task's container has in it.
 fn task_endpoint(engine: &Engine, spec: &TaskNetwork) -> (String, EndpointSettings) {
-    let provided = engine.provided_network(&spec.id);
+    let provided = engine.networks().provided_network(&spec.id);
     let mut endpoint = EndpointSettings {
         network_id: spec.id.clone(),
         ip_address: spec.address.to_string(),
@@ -451,7 +455,7 @@ pub(super) fn mounts(engine: &Engine, container: &ContainerDetails) -> Vec<api::
             MountSource::Volume { name, .. } => api::MountPoint {
                 kind: "volume".into(),
                 name: name.clone(),
-                source: path_text(&engine.volume_dir(name)),
+                source: path_text(&engine.volumes().dir(name)),
                 driver: "local".into(),
                 mode: mode(&mount.target).unwrap_or("z").to_owned(),
                 ..described

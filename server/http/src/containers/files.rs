@@ -62,7 +62,7 @@ pub(crate) async fn stat(
     Path(id): Path<String>,
     Query(query): Query<PathQuery>,
 ) -> Result<Response, ApiError> {
-    let stat = state.engine.stat_path(&id, &query.path).await?;
+    let stat = state.engine.files().stat_path(&id, &query.path).await?;
     let mut headers = HeaderMap::new();
     headers.insert(STAT, stat_header(&stat)?);
     Ok((headers, ()).into_response())
@@ -73,15 +73,15 @@ pub(crate) async fn get(
     Path(id): Path<String>,
     Query(query): Query<PathQuery>,
 ) -> Result<Response, ApiError> {
-    let stat = state.engine.stat_path(&id, &query.path).await?;
-    let archiver = state.engine.read_archive(&id, &query.path).await?;
+    let stat = state.engine.files().stat_path(&id, &query.path).await?;
+    let archiver = state.engine.files().read_archive(&id, &query.path).await?;
     let mut response = outgoing(archiver)?;
     response.headers_mut().insert(STAT, stat_header(&stat)?);
     Ok(response)
 }
 
 pub(crate) async fn export(state: State, Path(id): Path<String>) -> Result<Response, ApiError> {
-    outgoing(state.engine.export(&id).await?)
+    outgoing(state.engine.files().export(&id).await?)
 }
 
 /// Streams the archive that a helper process writes as the response's body.
@@ -117,7 +117,7 @@ pub(crate) async fn put(
         no_overwrite_dir_non_dir: is_on(&query.no_overwrite_dir_non_dir),
         as_user: is_on(&query.as_user),
     };
-    let mut archiver = state.engine.write_archive(&id, &query.path, how).await?;
+    let mut archiver = state.engine.files().write_archive(&id, &query.path, how).await?;
     let mut stdin =
         archiver.child.stdin.take().ok_or_else(|| ApiError::internal("the archive helper has no standard input"))?;
     let stream = request.into_body().into_data_stream().map_err(std::io::Error::other);
@@ -142,7 +142,7 @@ pub(crate) async fn changes(
         };
         FilesystemChange { path, kind }
     };
-    let changes: Vec<_> = state.engine.changes(&id).await?.into_iter().map(change).collect();
+    let changes: Vec<_> = state.engine.files().changes(&id).await?.into_iter().map(change).collect();
     // Clients expect `null` for an empty list.
     Ok(Json(Some(changes).filter(|changes| !changes.is_empty())))
 }
@@ -172,7 +172,8 @@ pub(crate) async fn commit(state: State, request: Request) -> Result<(StatusCode
     let config: ImageConfig = parse(&body)?;
     let config = Some(config).filter(|config| *config != ImageConfig::default());
     let name = tagged(&repo, &tag);
-    let image = state.engine.commit(&container, CommitOptions { name, comment, author, changes, config }).await?;
+    let image =
+        state.engine.files().commit(&container, CommitOptions { name, comment, author, changes, config }).await?;
     Ok((StatusCode::CREATED, Json(Created { id: image.id.into() })))
 }
 

@@ -25,7 +25,7 @@ impl NamespaceModes {
         let (engine, endpoints, host) = (&state.engine, &host.networking_config.endpoints_config, &host.host_config);
         // Keep an unknown name: the container whose namespace is joined only has to exist at the
         // start.
-        let peer = |name: &str| engine.inspect(name).map_or_else(|_| name.to_owned(), |peer| peer.id);
+        let peer = |name: &str| engine.containers().inspect(name).map_or_else(|_| name.to_owned(), |peer| peer.id);
         let mode = |flag: &str, text: &str| match text {
             "" | "private" | "shareable" | "none" => Ok(NamespaceMode::Private),
             "host" => Ok(NamespaceMode::Host),

@@ -21,7 +21,7 @@ pub(super) fn volumes_from(engine: &Engine, others: &[String]) -> Result<Vec<Con
         if let Some(unknown) = mode.split(',').find(|option| !matches!(*option, "ro" | "rw" | "z" | "Z")) {
             return Err(ApiError::bad_request(format!("invalid mode: {unknown} in {text:?}: use ro or rw")));
         }
-        let other = engine.inspect(name)?;
+        let other = engine.containers().inspect(name)?;
         let mounts = other.config.mounts.iter().filter(|mount| !matches!(mount.source, MountSource::Tmpfs { .. }));
         // If several containers have a mount at the same path, the last one wins.
         all.retain(|mount| !other.config.mounts.iter().any(|later| later.target == mount.target));

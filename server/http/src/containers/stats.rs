@@ -39,7 +39,7 @@ pub(crate) async fn top(
     if args.iter().any(|arg| arg.contains('h') && !arg.starts_with('-')) {
         return Err(ApiError::bad_request("cannot parse the output of ps without a header: remove the option h"));
     }
-    let pids = state.engine.processes(&id)?;
+    let pids = state.engine.containers().processes(&id)?;
     let output = tokio::process::Command::new("ps").args(&args).output().await;
     let table = match output {
         Ok(output) if output.status.success() => String::from_utf8_lossy(&output.stdout).into_owned(),
@@ -97,7 +97,7 @@ pub(crate) async fn stats(
     Path(id): Path<String>,
     Query(query): Query<StatsQuery>,
 ) -> Result<Response, ApiError> {
-    let id = state.engine.inspect(&id)?.id;
+    let id = state.engine.containers().inspect(&id)?.id;
     if !query.stream.is_empty() && !is_on(&query.stream) {
         let mut sample = UsageSample::take(&state.engine, &id)?;
         let mut before = None;
@@ -139,7 +139,7 @@ struct UsageSample {
 
 impl UsageSample {
     fn take(engine: &Engine, id: &str) -> Result<Self, ApiError> {
-        let container = engine.inspect(id)?;
+        let container = engine.containers().inspect(id)?;
         let pid = match &container.state {
             ContainerState::Running(running) => Some(running.pid),
             ContainerState::Created | ContainerState::Restarting(_) | ContainerState::Exited(_) => None,
@@ -148,7 +148,7 @@ impl UsageSample {
         Ok(Self {
             at: Timestamp::from_system(std::time::SystemTime::now()),
             // Ignore errors: the container may have exited since its process id was read.
-            usage: pid.and_then(|_| engine.usage(id).ok()),
+            usage: pid.and_then(|_| engine.containers().usage(id).ok()),
             memory_limit: limit.unwrap_or_else(|| u64::try_from(memory_total()).unwrap_or(0)),
             networks: pid.and_then(networks),
             host_cpu_nanos: host_cpu_nanos(),

@@ -44,7 +44,7 @@ pub(crate) fn summary(
     }
     // If the image's name now refers to another image, show the image id instead.
     let is_named = |variants: Vec<Image>| variants.iter().any(|image| *image.id == *config.image_id);
-    let named = engine.variants(&config.image).is_ok_and(is_named);
+    let named = engine.images().variants(&config.image).is_ok_and(is_named);
     let image = if named { familiar(&config.image) } else { &config.image_id };
     let linked = linked.get(&container.id).into_iter().flatten();
     let health = match &container.state {
@@ -74,7 +74,7 @@ pub(crate) fn summary(
 
 /// Adds the sizes of the container's own files and of its whole file system.
 pub(crate) fn add_size(state: &State, container: &ContainerDetails, summary: &mut ContainerSummary) {
-    let own = state.engine.container_size(&container.id);
+    let own = state.engine.files().size(&container.id);
     summary.size_rw = Some(own);
     summary.size_root_fs = Some(own + image_size(state, container));
 }

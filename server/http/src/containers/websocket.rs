@@ -19,9 +19,9 @@ pub(crate) async fn attach(
     Query(query): Query<AttachQuery>,
     upgrade: Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
 ) -> Result<Response, ApiError> {
-    let container = state.engine.inspect(&id)?;
+    let container = state.engine.containers().inspect(&id)?;
     let upgrade = upgrade.map_err(ApiError::bad_request)?;
-    let attachment = state.engine.attach(&id)?;
+    let attachment = state.engine.containers().attach(&id)?;
     let takes_input = is_on(&query.stdin) && container.config.open_stdin;
     let stop = state.stop.clone();
     Ok(upgrade.on_upgrade(move |socket| async move {

@@ -35,7 +35,7 @@ pub(crate) async fn list(state: State, Query(query): Query<ListQuery>) -> Result
     let dangling = filters.flag("dangling").map_err(ApiError::bad_request)?;
     let until = filters.until().map_err(ApiError::bad_request)?;
     let created_of = |filter: &str| -> Result<_, ApiError> {
-        let named = filters.values(filter).next().map(|name| state.engine.image(name)).transpose()?;
+        let named = filters.values(filter).next().map(|name| state.engine.images().get(name)).transpose()?;
         Ok(named.map(|image| image.created))
     };
     let (before, since) = (created_of("before")?, created_of("since")?);
@@ -51,7 +51,7 @@ pub(crate) async fn list(state: State, Query(query): Query<ListQuery>) -> Result
             && since.is_none_or(|at| image.created > at)
             && until.is_none_or(|at| image.created < at)
     };
-    let shared = is_on(&query.shared_size).then(|| state.engine.shared_sizes());
+    let shared = is_on(&query.shared_size).then(|| state.engine.images().shared_sizes());
     let described = |(image, variants): &(Image, Vec<Image>)| {
         let mut row = summary(image);
         row.size = variants.iter().map(|image| image.size_bytes).sum();
@@ -59,14 +59,14 @@ pub(crate) async fn list(state: State, Query(query): Query<ListQuery>) -> Result
         // If there is a filter by reference, only show matching names.
         row.repo_tags.retain(is_named);
         row.repo_digests.retain(is_named);
-        row.containers = variants.iter().map(|image| state.engine.image_users(&image.id).len() as u64).sum();
+        row.containers = variants.iter().map(|image| state.engine.images().users(&image.id).len() as u64).sum();
         if let Some(shared) = &shared {
             row.shared_size = shared.get(&image.id).map_or(0, |bytes| bytes.cast_signed());
         }
         row.manifests = is_on(&query.manifests).then(|| manifests(&state, variants));
         row
     };
-    let mut images = group_variants(state.engine.images());
+    let mut images = group_variants(state.engine.images().list());
     images.sort_by_key(|(image, _)| std::cmp::Reverse(image.created));
     Ok(Json(images.iter().filter(|(image, _)| is_selected(&image)).map(described).collect()))
 }
@@ -121,13 +121,13 @@ fn group_variants(mut images: Vec<Image>) -> Vec<(Image, Vec<Image>)> {
 /// Returns the manifests of an image's variants and of their attestations.
 pub(super) fn manifests(state: &State, variants: &[Image]) -> Vec<ManifestSummary> {
     let described = |image: &Image| {
-        let Some((manifest, attestation)) = state.engine.manifests(image) else { return Vec::new() };
+        let Some((manifest, attestation)) = state.engine.images().manifests(image) else { return Vec::new() };
         let platform = describe_platform(&image.platform());
         let mut described = describe_manifest(&manifest, "image", image.size_bytes);
         described.descriptor.platform = Some(platform.clone());
         described.image_data = Some(ImageData {
             platform,
-            containers: state.engine.image_users(&image.id),
+            containers: state.engine.images().users(&image.id),
             size: UnpackedSize { unpacked: image.size_bytes },
             unpacked_size: image.size_bytes,
         });

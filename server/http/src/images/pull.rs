@@ -29,7 +29,7 @@ pub(super) async fn run(
     let engine = state.engine.clone();
     tokio::spawn(async move {
         let mut pull = PullJob { engine, platform, credentials, lines, first_result: Some(first_result) };
-        let failed = match pull.engine.names_in_registry(&name, &pull.credentials).await {
+        let failed = match pull.engine.images().names_in_registry(&name, &pull.credentials).await {
             Ok(names) => pull.all(&names).await.err(),
             Err(error) => Some(error),
         };
@@ -69,10 +69,10 @@ impl PullJob {
         let tag = last.split_once(':').map_or("latest", |(_, tag)| tag);
         let repository = skep_images::repository_path(name).unwrap_or_default();
         let begin = Progress { id: tag.to_owned(), ..Progress::status(format!("Pulling from {repository}")) };
-        let before = self.engine.image(name).ok().map(|image| image.id);
+        let before = self.engine.images().get(name).ok().map(|image| image.id);
         let (progress, mut steps) = mpsc::channel::<PullProgress>(QUEUED_PROGRESS_MAX);
         let pulled = async {
-            let pulled = self.engine.pull(name, self.platform.as_ref(), &self.credentials, &progress).await;
+            let pulled = self.engine.images().pull(name, self.platform.as_ref(), &self.credentials, &progress).await;
             drop(progress);
             pulled
         };

@@ -177,7 +177,7 @@ async fn require_free_name(state: &State, name: &str) -> Result<(), ApiError> {
         Ok(manager) => manager.stale_view().networks.by_name(name).is_some(),
         Err(_) => false,
     };
-    if of_swarm || state.engine.networks().iter().any(|network| network.name == name) {
+    if of_swarm || state.engine.networks().list().iter().any(|network| network.name == name) {
         return Err(ApiError::conflict(format!("network with name {name} already exists")));
     }
     Ok(())
@@ -210,7 +210,7 @@ pub(crate) async fn create(state: State, body: JsonBody) -> Result<(StatusCode, 
         let mut spec = local_spec(body)?;
         let driver = if spec.on_parent { MACVLAN } else { "bridge" };
         state.config.networks.add_default_options(driver, &mut spec.options);
-        let id = state.engine.create_network(spec)?;
+        let id = state.engine.networks().create(spec)?;
         return Ok((StatusCode::CREATED, Json(CreateResponse { id, warning: String::new() })));
     }
     if body.enable_ipv4 == Some(false) {

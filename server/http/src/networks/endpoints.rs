@@ -143,7 +143,9 @@ pub(crate) async fn find_attachable(state: &State, name: &str) -> Result<Attacha
         |id: String, name: &str| AttachableNetwork::Swarm(NetworkRef { id, name: name.to_owned(), kind: "overlay" });
     match find(state, name).await {
         Ok(KnownNetwork::Local(network)) => Ok(AttachableNetwork::Local(network)),
-        Ok(KnownNetwork::Predefined(0)) => Ok(AttachableNetwork::Local(state.engine.network(DEFAULT_NETWORK)?.into())),
+        Ok(KnownNetwork::Predefined(0)) => {
+            Ok(AttachableNetwork::Local(state.engine.networks().get(DEFAULT_NETWORK)?.into()))
+        }
         Ok(KnownNetwork::Predefined(1)) => Err(ApiError::bad_request(
             "container cannot be disconnected from host network or connected to host network: run it with \
              --network=host, or another",
@@ -173,7 +175,7 @@ pub(crate) async fn connect(state: State, Path(name): Path<String>, body: JsonBo
     }
     let network = find_attachable(&state, &name).await?;
     let spec = endpoint_spec(&body.endpoint_config, &network)?;
-    state.engine.connect_network(&network.reference(), &body.container, spec).await?;
+    state.engine.networks().connect(&network.reference(), &body.container, spec).await?;
     Ok(())
 }
 
@@ -186,7 +188,7 @@ pub(crate) async fn disconnect(state: State, Path(name): Path<String>, body: Jso
         Err(error) if error.is_not_found() => (NetworkRef { id: name.clone(), name, kind: "overlay" }, Some(error)),
         Err(error) => return Err(error),
     };
-    match (state.engine.disconnect_network(&network, &body.container).await, unknown) {
+    match (state.engine.networks().disconnect(&network, &body.container).await, unknown) {
         (Err(EngineError::NoContainer(_)), _) if body.force => Ok(()),
         (Err(EngineError::Forbidden(_)), Some(unknown)) => Err(unknown),
         (other, _) => Ok(other?),

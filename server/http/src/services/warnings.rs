@@ -37,7 +37,8 @@ pub(super) fn for_spec(state: &State, spec: &ServiceSpec, before: Option<&Servic
     if spec.mode.is_job() || before.is_some_and(|before| before.task_template == spec.task_template) {
         return warnings;
     }
-    let declared = state.engine.image(&container.image).into_iter().flat_map(|image| image.config.volumes.into_keys());
+    let declared =
+        state.engine.images().get(&container.image).into_iter().flat_map(|image| image.config.volumes.into_keys());
     let anonymous = container.mounts.iter().filter(|mount| mount.is_anonymous_volume());
     let targets = anonymous.map(|mount| mount.target.clone()).chain(declared.filter(|path| !spec.has_mount_at(path)));
     warnings.extend(targets.map(|target| {

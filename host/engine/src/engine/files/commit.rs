@@ -5,12 +5,17 @@ use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use skep_images::digest::Digest;
 use skep_images::dockerfile::instruction;
 use skep_images::oci::EmptyObject;
 use skep_images::store::{ConfigBlob, HistoryEntry, Image, ImageConfig};
 use skep_images::{Platform, normalize_new_tag};
 
-use super::{Container, Engine, EngineError, disk_error, now};
+use super::Files;
+use crate::engine::container::Container;
+use crate::engine::error::{EngineError, disk_error};
+use crate::engine::layers::commit_changes;
+use crate::engine::now;
 
 /// The kind of a change compared with the image.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,12 +38,12 @@ pub struct CommitOptions {
     pub config: Option<ImageConfig>,
 }
 
-impl Engine {
+impl Files {
     /// Returns the changes to a container's files compared with its image, sorted by path.
     pub async fn changes(&self, name: &str) -> Result<Vec<(String, FileChange)>, EngineError> {
-        let container = self.find(name)?;
+        let container = self.table.find(name)?;
         let operation = || disk_error(format!("comparing the files of container {}", container.id));
-        let (layers, dirs) = (self.layer_dirs(&container.layers).map_err(operation())?, container.dirs.clone());
+        let (layers, dirs) = (self.images.layer_dirs(&container.layers).map_err(operation())?, container.dirs.clone());
         let compare = move || {
             let mut changes = Vec::new();
             changes_below(&dirs.changed()?, &layers, Path::new(""), &mut changes)?;
@@ -71,26 +76,26 @@ impl Engine {
 
     /// Pauses a container. Returns false instead of an error if the container has just exited.
     fn try_pause(&self, container: &Container) -> Result<bool, EngineError> {
-        let paused = self.pause(&container.id, true);
+        let paused = self.containers.pause(&container.id, true);
         // A failed pause is not an error if the container has exited in the meantime.
         if paused.is_err() && !container.is_alive() { Ok(false) } else { paused.map(|()| true) }
     }
 
     fn resume(&self, container: &Container) -> Result<(), EngineError> {
-        let resumed = self.pause(&container.id, false);
+        let resumed = self.containers.pause(&container.id, false);
         // If the container has exited in the meantime, there is nothing to resume.
         if container.is_alive() { resumed } else { Ok(()) }
     }
 
     /// Creates an image from a container. A running container is paused while its files are read.
     pub async fn commit(&self, name: &str, options: CommitOptions) -> Result<Image, EngineError> {
-        let container = self.find(name)?;
+        let container = self.table.find(name)?;
         let config = container.config();
         let full = match options.name.as_str() {
             "" => None,
             name => Some(normalize_new_tag(name).map_err(|error| EngineError::Invalid(error.to_string()))?),
         };
-        let base = self.images.find(&config.image_id);
+        let base = self.images.store().find(&config.image_id);
         let mut image_config = ImageConfig {
             user: config.user.clone(),
             env: config.env.iter().filter(|var| var.contains('=')).cloned().collect(),
@@ -108,12 +113,12 @@ impl Engine {
         let image_config = instruction::apply_changes(image_config, &options.changes).map_err(EngineError::Invalid)?;
         // Hold the lock, so that the container cannot start while its files are read.
         let _operation = container.begin_operation().await?;
-        let _guard = self.unreferenced_layers.read().await;
-        let (store, dirs) = (self.images.clone(), container.dirs.clone());
+        let _guard = self.images.protect_new_layers().await;
+        let (store, dirs) = (self.images.store().clone(), container.dirs.clone());
         let committed = self.run_paused(&container, move || store.commit_layer_copy(&dirs.changed()?)).await?;
         let operation = || disk_error(format!("committing container {}", container.id));
         let diff_id = committed.map_err(operation())?;
-        let before = base.as_ref().and_then(|image| self.images.config_blob(&image.id).ok());
+        let before = base.as_ref().and_then(|image| self.images.store().config_blob(&image.id).ok());
         let mut blob = before.and_then(|raw| serde_json::from_slice::<ConfigBlob>(&raw).ok()).unwrap_or_default();
         let created = now().to_string();
         blob.history.push(HistoryEntry {
@@ -136,9 +141,17 @@ impl Engine {
             ..ConfigBlob::for_platform(base.map_or_else(Platform::host, |image| image.platform()))
         };
         let raw = serde_json::to_vec(&blob).map_err(|error| operation()(error.into()))?;
-        let image = self.images.insert_image(&raw, full.into_iter().collect(), BTreeSet::new()).map_err(operation())?;
-        self.emit_event_for_container(&container, "commit", &[("imageID", image.id.to_string())]);
+        let image =
+            self.images.store().insert_image(&raw, full.into_iter().collect(), BTreeSet::new()).map_err(operation())?;
+        self.events.emit_for_container(&container, "commit", &[("imageID", image.id.to_string())]);
         Ok(image)
+    }
+
+    /// Stores the files that a container has changed as a new layer. Before that, calls `clean_up`
+    /// with the directory of changed files, so that the caller can remove unwanted ones.
+    pub fn commit_layer(&self, id: &str, clean_up: impl FnOnce(&Path)) -> io::Result<Digest> {
+        let dirs = self.table.find(id).map_err(io::Error::other)?.dirs.clone();
+        commit_changes(self.images.store(), &dirs, clean_up)
     }
 }
 

@@ -12,8 +12,9 @@ use skep_host_files::bind::{self, Bind, MountRecursion};
 use skep_host_files::root;
 use skep_model::with_causes;
 
-use super::{Container, Engine};
+use super::Launcher;
 use crate::container::config::{ContainerConfig, ContainerMount, MountSource};
+use crate::engine::container::Container;
 
 /// The paths at which Docker's clients expect the daemon's socket.
 const DOCKER_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
@@ -25,7 +26,7 @@ pub fn is_docker_socket(path: &str) -> bool {
     DOCKER_SOCKETS.iter().any(|socket| Path::new(socket) == Path::new(path))
 }
 
-impl Engine {
+impl Launcher {
     /// Redirects bind mounts of Docker's socket to this daemon's API socket. Leaves a mount
     /// unchanged if Docker's socket really exists.
     pub(super) fn replace_docker_socket(&self, config: &mut ContainerConfig) {
@@ -46,7 +47,7 @@ impl Engine {
     /// Mounts this daemon's API sockets in a container that kept running during a restart of the
     /// daemon. The sockets that the container got from the previous daemon no longer accept
     /// connections.
-    pub(super) fn renew_api_sockets(&self, container: &Container, pid: i32) {
+    pub(in crate::engine) fn renew_api_sockets(&self, container: &Container, pid: i32) {
         let mut config = ContainerConfig::clone(&container.config());
         self.replace_docker_socket(&mut config);
         let id = container.id.clone();

@@ -4,18 +4,21 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use std::{fs, io};
+use std::{fmt, fs, io};
 
 use serde::{Deserialize, Serialize};
 use skep_host_files::{disk, root};
 use skep_model::with_causes;
 use tokio::process::Child;
 use tokio::sync::watch;
+use tokio_util::task::TaskTracker;
 
-use super::launch::read_response;
-use super::lifecycle::start_failure;
+use super::container::Container;
+use super::error::{EngineError, disk_error};
+use super::events::Events;
 use super::processes::start_ticks;
-use super::{Container, Engine, EngineError, disk_error};
+use super::runtimes::{Runtimes, read_response, start_failure};
+use super::table::ContainerTable;
 use crate::container::attached_streams::{AttachedStreams, attach_at};
 use crate::container::program::CODE_NOT_FOUND;
 use crate::container::shim::{EXIT, ExecConfig, ShimConfig, Stdio};
@@ -100,63 +103,43 @@ struct ExecRecord {
     shim_start_ticks: u64,
 }
 
-/// All execs of an engine, in the order of their creation.
-#[derive(Debug, Default)]
-pub(crate) struct ExecStore {
+/// The execs of all containers.
+pub struct Execs {
+    /// The number of the next exec, and all execs in the order of their creation.
     execs: Mutex<(u64, BTreeMap<u64, Arc<Exec>>)>,
+    runtimes: Arc<Runtimes>,
+    table: Arc<ContainerTable>,
+    events: Arc<Events>,
+    tasks: TaskTracker,
 }
 
-impl ExecStore {
-    fn insert(&self, exec: Arc<Exec>) {
-        let mut execs = self.execs.lock().expect("no thread panics while holding the lock");
-        let (next, all) = &mut *execs;
-        if all.len() >= EXECS_MAX {
-            let finished = all.iter().find(|(_, exec)| matches!(exec.state(), ExecState::Exited { .. }));
-            let oldest = finished.or_else(|| all.iter().next()).map(|(&number, _)| number);
-            all.retain(|&number, _| Some(number) != oldest);
-        }
-        all.insert(*next, exec);
-        *next += 1;
-    }
-
-    fn find(&self, id: &str) -> Option<Arc<Exec>> {
-        let execs = self.execs.lock().expect("no thread panics while holding the lock");
-        let mut matching = execs.1.values().filter(|exec| id.len() >= 4 && exec.id.starts_with(id));
-        matching.next().filter(|_| matching.next().is_none()).cloned()
-    }
-
-    /// Returns the ids of a container's running execs.
-    pub(super) fn running_ids(&self, container: &str) -> Vec<String> {
-        let execs = self.execs.lock().expect("no thread panics while holding the lock");
-        let running =
-            |exec: &&Arc<Exec>| exec.container == container && matches!(exec.state(), ExecState::Running { .. });
-        execs.1.values().filter(running).map(|exec| exec.id.clone()).collect()
-    }
-
-    pub(super) fn remove_all_of(&self, container: &str) {
-        let mut execs = self.execs.lock().expect("no thread panics while holding the lock");
-        execs.1.retain(|_, exec| exec.container != container);
-    }
-
-    /// Removes the execs of an exited container that were created but never started.
-    pub(super) fn remove_unstarted(&self, container: &str) {
-        let mut execs = self.execs.lock().expect("no thread panics while holding the lock");
-        execs.1.retain(|_, exec| exec.container != container || exec.state() != ExecState::Created);
+impl fmt::Debug for Execs {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Execs").finish_non_exhaustive()
     }
 }
 
-impl Engine {
-    /// Creates an exec and returns its id. [`start_exec`](Self::start_exec) starts the process.
-    pub fn create_exec(&self, name: &str, spec: ExecSpec) -> Result<String, EngineError> {
-        let container = self.find(name)?;
+impl Execs {
+    pub(super) fn new(
+        runtimes: Arc<Runtimes>,
+        table: Arc<ContainerTable>,
+        events: Arc<Events>,
+        tasks: TaskTracker,
+    ) -> Self {
+        Self { execs: Mutex::default(), runtimes, table, events, tasks }
+    }
+
+    /// Creates an exec and returns its id. [`start`](Self::start) starts the process.
+    pub fn create(&self, name: &str, spec: ExecSpec) -> Result<String, EngineError> {
+        let container = self.table.find(name)?;
         container.require_unpaused(name)?;
         if spec.command.is_empty() {
             return Err(EngineError::Invalid("No exec command specified: name the program to run".into()));
         }
         let id = hex::encode(rand::random::<[u8; 32]>());
         let action = format!("exec_create: {}", spec.command.join(" "));
-        self.emit_event_for_container(&container, &action, &[("execID", id.clone())]);
-        self.execs.insert(Arc::new(Exec {
+        self.events.emit_for_container(&container, &action, &[("execID", id.clone())]);
+        self.insert(Arc::new(Exec {
             // Shorten the exec id because the length of a socket's path is limited.
             socket: container.dirs.run.join(format!("exec-{}", &id[..16])).join(SOCKET),
             id: id.clone(),
@@ -167,14 +150,14 @@ impl Engine {
         Ok(id)
     }
 
-    pub fn exec(&self, id: &str) -> Result<Arc<Exec>, EngineError> {
-        self.execs.find(id).ok_or_else(|| EngineError::NoExec(id.to_owned()))
+    pub fn get(&self, id: &str) -> Result<Arc<Exec>, EngineError> {
+        self.find(id).ok_or_else(|| EngineError::NoExec(id.to_owned()))
     }
 
     /// Returns an error if the exec cannot be started: it has run already, or its container is
     /// paused or not running.
     pub fn require_startable(&self, exec: &Exec) -> Result<(), EngineError> {
-        self.find(&exec.container)?.require_unpaused(&exec.container)?;
+        self.table.find(&exec.container)?.require_unpaused(&exec.container)?;
         if exec.state() == ExecState::Created {
             return Ok(());
         }
@@ -184,16 +167,12 @@ impl Engine {
     /// Starts an exec and returns a connection that receives all of its output. `size` is the
     /// initial terminal size (rows and columns). `None` uses the size given when the exec was
     /// created.
-    pub async fn start_exec(
-        self: &Arc<Self>,
-        id: &str,
-        size: Option<[u16; 2]>,
-    ) -> Result<AttachedStreams, EngineError> {
-        let exec = self.exec(id)?;
+    pub async fn start(self: &Arc<Self>, id: &str, size: Option<[u16; 2]>) -> Result<AttachedStreams, EngineError> {
+        let exec = self.get(id)?;
         self.require_startable(&exec)?;
-        let container = self.find(&exec.container)?;
+        let container = self.table.find(&exec.container)?;
         let action = format!("exec_start: {}", exec.spec.command.join(" "));
-        self.emit_event_for_container(&container, &action, &[("execID", exec.id.clone())]);
+        self.events.emit_for_container(&container, &action, &[("execID", exec.id.clone())]);
         let spec = ExecSpec { terminal_size: size.or(exec.spec.terminal_size), ..exec.spec.clone() };
         let started = self.run_exec(&container, &spec, &exec.socket, None).await;
         let (attachment, pid, mut child) = match started {
@@ -213,26 +192,26 @@ impl Engine {
         };
         exec.state.send_replace(ExecState::Running { pid });
         save_record(&exec, pid, &child);
-        let engine = Arc::clone(self);
+        let execs = Arc::clone(self);
         self.tasks.spawn(async move {
             let code = child.wait().await.ok().and_then(|status| status.code()).unwrap_or(UNKNOWN_EXIT_CODE);
-            engine.finish_exec(&container, &exec, code);
+            execs.finish(&container, &exec, code);
         });
         Ok(attachment)
     }
 
-    fn finish_exec(&self, container: &Container, exec: &Exec, code: i32) {
+    fn finish(&self, container: &Container, exec: &Exec, code: i32) {
         exec.state.send_modify(|state| {
             let pid = if let ExecState::Running { pid } = *state { pid } else { 0 };
             *state = ExecState::Exited { code, pid };
         });
         remove_dir(&exec.socket);
         let attributes = [("execID", exec.id.clone()), ("exitCode", code.to_string())];
-        self.emit_event_for_container(container, "exec_die", &attributes);
+        self.events.emit_for_container(container, "exec_die", &attributes);
     }
 
     /// Restores the execs of a container that were running when the daemon stopped.
-    pub(super) fn restore_execs(self: &Arc<Self>, container: &Arc<Container>) {
+    pub(super) fn restore(self: &Arc<Self>, container: &Arc<Container>) {
         for entry in fs::read_dir(&container.dirs.run).into_iter().flatten().flatten() {
             // Skip execs without a saved record, such as health checks.
             let Ok(record) = read_json::<ExecRecord>(&entry.path().join(RECORD)) else { continue };
@@ -243,21 +222,21 @@ impl Engine {
                 state: watch::channel(ExecState::Running { pid: record.pid }).0,
                 socket: entry.path().join(SOCKET),
             });
-            self.execs.insert(exec.clone());
-            let (engine, container) = (Arc::clone(self), container.clone());
+            self.insert(exec.clone());
+            let (execs, container) = (Arc::clone(self), container.clone());
             self.tasks.spawn(async move {
                 if let Err(error) = wait_for_exit(record.shim_pid, record.shim_start_ticks).await {
                     tracing::warn!(exec = %exec.id, error = with_causes(&error), "cannot wait for an exec to finish");
                 }
                 let exit = read_json::<ExitRecord>(&exec.socket.with_file_name(EXIT));
-                engine.finish_exec(&container, &exec, exit.map_or(UNKNOWN_EXIT_CODE, |exit| exit.code));
+                execs.finish(&container, &exec, exit.map_or(UNKNOWN_EXIT_CODE, |exit| exit.code));
             });
         }
     }
 
     /// Waits until an exec has finished and returns its exit code.
-    pub async fn wait_exec(&self, id: &str) -> Result<i32, EngineError> {
-        let mut state = self.exec(id)?.state.subscribe();
+    pub async fn wait(&self, id: &str) -> Result<i32, EngineError> {
+        let mut state = self.get(id)?.state.subscribe();
         let finished = state.wait_for(|state| matches!(state, ExecState::Exited { .. })).await;
         Ok(match finished.as_deref() {
             Ok(ExecState::Exited { code, .. }) => *code,
@@ -266,8 +245,8 @@ impl Engine {
     }
 
     /// Changes the terminal size of an exec.
-    pub async fn resize_exec(&self, id: &str, rows: u16, columns: u16) -> Result<(), EngineError> {
-        let exec = self.exec(id)?;
+    pub async fn resize(&self, id: &str, rows: u16, columns: u16) -> Result<(), EngineError> {
+        let exec = self.get(id)?;
         let operation = format!("resizing the terminal of exec {id}");
         match attach_at(&exec.socket) {
             Ok(mut attachment) => attachment.input.resize(rows, columns).await.map_err(disk_error(operation)),
@@ -329,10 +308,10 @@ impl Engine {
         disk::write_unsynced(&process_path, process.to_string().as_bytes())?;
         let config = ExecConfig {
             id: container.id.clone(),
-            root: self.runtime_root(container.config().runtime.as_ref()),
+            root: self.runtimes.state_dir(container.config().runtime.as_ref()),
             runtime: container.config().runtime.clone(),
             process_path,
-            filter: self.filter(&container.config())?,
+            filter: self.runtimes.filter(&container.config())?,
             privileges,
             owner,
             stdio: if spec.tty { Stdio::Terminal } else { Stdio::Pipes { open_stdin: spec.open_stdin } },
@@ -341,7 +320,7 @@ impl Engine {
         disk::write_unsynced(&dir.join("exec.json"), &serde_json::to_vec(&config)?)?;
         let listener = sys::listen(socket)?;
         let attachment = attach_at(socket)?;
-        let mut child = self.shim("shim-exec", dir, listener.into())?;
+        let mut child = self.runtimes.spawn_shim("shim-exec", dir, listener.into())?;
         match read_response(&mut child).await {
             Ok(pid) => Ok((attachment, pid, child)),
             Err(error) => {
@@ -350,6 +329,43 @@ impl Engine {
                 Err(error)
             }
         }
+    }
+
+    fn insert(&self, exec: Arc<Exec>) {
+        let mut execs = self.execs.lock().expect("no thread panics while holding the lock");
+        let (next, all) = &mut *execs;
+        if all.len() >= EXECS_MAX {
+            let finished = all.iter().find(|(_, exec)| matches!(exec.state(), ExecState::Exited { .. }));
+            let oldest = finished.or_else(|| all.iter().next()).map(|(&number, _)| number);
+            all.retain(|&number, _| Some(number) != oldest);
+        }
+        all.insert(*next, exec);
+        *next += 1;
+    }
+
+    fn find(&self, id: &str) -> Option<Arc<Exec>> {
+        let execs = self.execs.lock().expect("no thread panics while holding the lock");
+        let mut matching = execs.1.values().filter(|exec| id.len() >= 4 && exec.id.starts_with(id));
+        matching.next().filter(|_| matching.next().is_none()).cloned()
+    }
+
+    /// Returns the ids of a container's running execs.
+    pub(super) fn running_ids(&self, container: &str) -> Vec<String> {
+        let execs = self.execs.lock().expect("no thread panics while holding the lock");
+        let running =
+            |exec: &&Arc<Exec>| exec.container == container && matches!(exec.state(), ExecState::Running { .. });
+        execs.1.values().filter(running).map(|exec| exec.id.clone()).collect()
+    }
+
+    pub(super) fn remove_all_of(&self, container: &str) {
+        let mut execs = self.execs.lock().expect("no thread panics while holding the lock");
+        execs.1.retain(|_, exec| exec.container != container);
+    }
+
+    /// Removes the execs of an exited container that were created but never started.
+    pub(super) fn remove_unstarted(&self, container: &str) {
+        let mut execs = self.execs.lock().expect("no thread panics while holding the lock");
+        execs.1.retain(|_, exec| exec.container != container || exec.state() != ExecState::Created);
     }
 }
 
@@ -477,30 +493,4 @@ fn process(container: &Container, spec: &ExecSpec) -> io::Result<(serde_json::Va
     };
     let privileges = ProcessPrivileges::for_exec(&mut process, seccomp, user_namespace.transpose()?);
     Ok((process, Some(privileges)))
-}
-
-impl Container {
-    pub(super) fn require_running(&self) -> Result<(), EngineError> {
-        match self.state() {
-            ContainerState::Running(_) => Ok(()),
-            other @ (ContainerState::Created | ContainerState::Restarting(_) | ContainerState::Exited(_)) => {
-                Err(EngineError::WrongState { id: self.id.clone(), found: other.as_str(), wanted: "running" })
-            }
-        }
-    }
-
-    /// Returns an error if the container is paused or not running. `named` is the name or id that
-    /// the client used, and appears in the error message.
-    fn require_unpaused(&self, named: &str) -> Result<(), EngineError> {
-        self.require_running()?;
-        match self.state() {
-            ContainerState::Running(running) if running.paused => {
-                Err(EngineError::Conflict(format!("Container {named} is paused, unpause the container before exec")))
-            }
-            ContainerState::Running(_)
-            | ContainerState::Created
-            | ContainerState::Restarting(_)
-            | ContainerState::Exited(_) => Ok(()),
-        }
-    }
 }

@@ -7,26 +7,27 @@ use std::sync::Arc;
 use skep_images::digest::Digest;
 use skep_images::store::Image;
 
-use super::container::ContainerRecord;
-use super::{Container, Engine, EngineError, disk_error, now};
+use super::Containers;
 use crate::container::config::{ContainerConfig, ContainerMount, MountSource, NamespaceMode, NetworkMode};
 use crate::container::id_map::IdMap;
 use crate::container::state::ContainerState;
 use crate::container::{names, targets};
+use crate::engine::container::{Container, ContainerRecord};
+use crate::engine::error::{EngineError, disk_error};
+use crate::engine::now;
 use crate::sys;
-use crate::volume::LocalVolume;
 
-impl Engine {
+impl Containers {
     /// Creates a container and returns its id. The image must exist locally. `config.image_id`
     /// selects a platform variant of the image. If it is empty, the best variant for this host is
     /// used.
     pub fn create(&self, mut config: ContainerConfig) -> Result<String, EngineError> {
         let name = if config.image_id.is_empty() { &config.image } else { &config.image_id };
-        let image = self.images.find(name).ok_or_else(|| EngineError::NoImage(config.image.clone()))?;
-        let _lease = self.images.lease(&image.id);
+        let image = self.images.store().find(name).ok_or_else(|| EngineError::NoImage(config.image.clone()))?;
+        let _lease = self.images.store().lease(&image.id);
         // Report damaged layers as `NoImage`: clients then pull the image, which repairs the
         // layers.
-        self.check_layers(&image).map_err(|error| EngineError::NoImage(format!("{}: {error}", config.image)))?;
+        self.images.check_layers(&image).map_err(|error| EngineError::NoImage(format!("{}: {error}", config.image)))?;
         config.image_id = image.id.to_string();
         merge_image(&mut config, &image);
         config.no_new_privileges.get_or_insert(self.config.no_new_privileges);
@@ -48,7 +49,7 @@ impl Engine {
         self.check(&config).map_err(EngineError::Invalid)?;
         self.config.defaults.apply(&mut config);
         config.id_map = self.choose_id_map(&config)?;
-        config.storage = self.storage;
+        config.storage = self.images.storage_driver();
         if config.command().is_empty() {
             return Err(EngineError::Invalid("no command specified, and the image has no default command".into()));
         }
@@ -61,7 +62,7 @@ impl Engine {
                 // container's own image.
                 let missing =
                     || format!("invalid mount config for type \"image\": No such image: {image}: pull it first");
-                let found = self.images.find(image).ok_or_else(|| EngineError::Invalid(missing()))?;
+                let found = self.images.store().find(image).ok_or_else(|| EngineError::Invalid(missing()))?;
                 (*image_id, *layers) = (found.id.into(), found.layers);
             }
         }
@@ -70,14 +71,14 @@ impl Engine {
             id[..12].clone_into(&mut config.hostname);
         }
         // Fail early if the name is taken. The check is repeated below, where the name is reserved.
-        let other = self.lock().values().find(|other| other.name() == config.name).map(|other| other.id.clone());
+        let other = self.table.lock().values().find(|other| other.name() == config.name).map(|other| other.id.clone());
         if let Some(id) = other.filter(|_| !config.name.is_empty()) {
             return Err(EngineError::NameTaken { name: config.name, id });
         }
         let dirs = self.dirs(&id, &config);
         dirs.create_data_dir().map_err(disk_error(format!("creating {}", dirs.data.display())))?;
-        let volume_guard = self.volume_lock.read().expect("no thread panics while holding the lock");
-        self.create_volumes_of(&mut config)?;
+        let volume_guard = self.volumes.prevent_removal();
+        self.volumes.create_for(&mut config)?;
         let record = ContainerRecord {
             config,
             layers,
@@ -88,7 +89,7 @@ impl Engine {
         };
         let container = Arc::new(Container::from_record(id.clone(), dirs, record));
         {
-            let mut containers = self.lock();
+            let mut containers = self.table.lock_mut();
             if container.name().is_empty() {
                 let is_taken = |name: &str| containers.values().any(|other| other.name() == name);
                 let mut config = container.config.lock().expect("no thread panics while holding the lock");
@@ -104,31 +105,13 @@ impl Engine {
         }
         drop(volume_guard);
         if let Err(error) = container.save() {
-            self.lock().remove(&id);
+            self.table.lock_mut().remove(&id);
             // Ignore cleanup errors, and return the error that caused the cleanup.
             let _ = container.dirs.remove();
             return Err(disk_error(format!("saving container {id}"))(error));
         }
-        self.emit_event_for_container(&container, "create", &[]);
+        self.events.emit_for_container(&container, "create", &[]);
         Ok(id)
-    }
-
-    /// Creates the missing volumes of a new container, and stores the names of the anonymous ones in
-    /// `config`.
-    fn create_volumes_of(&self, config: &mut ContainerConfig) -> Result<(), EngineError> {
-        for mount in &mut config.mounts {
-            if let MountSource::Volume { name, labels, options, is_anonymous, .. } = &mut mount.source {
-                *is_anonymous |= name.is_empty();
-                let volume = LocalVolume {
-                    name: name.clone(),
-                    labels: labels.clone(),
-                    options: options.clone(),
-                    ..LocalVolume::default()
-                };
-                *name = self.create_volume(volume)?.name;
-            }
-        }
-        Ok(())
     }
 
     /// Returns the host name that a new container inherits: the name of the container whose network
@@ -137,7 +120,7 @@ impl Engine {
     fn shared_hostname(&self, config: &ContainerConfig) -> String {
         match &config.network {
             NetworkMode::Container(id) => {
-                self.find(id).map_or_else(|_| String::new(), |peer| peer.config().hostname.clone())
+                self.table.find(id).map_or_else(|_| String::new(), |peer| peer.config().hostname.clone())
             }
             NetworkMode::Host => sys::host_name(),
             _ if config.uts_mode == NamespaceMode::Host => sys::host_name(),

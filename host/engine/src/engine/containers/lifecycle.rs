@@ -1,4 +1,5 @@
-//! Starts, supervises, stops and removes containers.
+//! Starts, supervises, stops and removes containers, and restores them from their records after a
+//! restart of the daemon.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -7,14 +8,20 @@ use std::{fs, io};
 use skep_images::signal::parse_signal;
 use skep_model::{Timestamp, with_causes};
 
-use super::launch::RuntimeFailure;
-use super::processes::{parent_pid, wait_process};
-use super::{Container, Engine, EngineError, disk_error, now};
+use super::Containers;
+use crate::container::config::{ContainerConfig, InMemoryFile};
 use crate::container::health::{HealthMonitor, HealthStatus};
 use crate::container::lifecycle::{LifecycleAction, LifecycleEvent};
+use crate::container::restart;
 use crate::container::rootfs::ContainerDirs;
 use crate::container::runtime::RuntimeCli;
 use crate::container::state::{ContainerExit, ContainerState, ExitRecord};
+use crate::engine::container::{Container, ContainerRecord, HealthCheckResult};
+use crate::engine::error::{EngineError, disk_error};
+use crate::engine::links::refresh_links;
+use crate::engine::processes::{parent_pid, start_ticks, wait_process};
+use crate::engine::runtimes::start_failure;
+use crate::engine::{BUILD_IMAGE, now};
 use crate::sys;
 
 /// The maximum time to wait for a container to exit after SIGKILL.
@@ -31,8 +38,6 @@ const LOG_READERS_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const PROBE_OUTPUT_MAX: usize = 4096;
 /// The exit code to report if the real one is unknown because the host or the shim was killed.
 const UNKNOWN_EXIT_CODE: i32 = 255;
-/// The exit code if a start failed before the program was executed. Docker uses the same.
-const NOT_EXECUTED_EXIT_CODE: i32 = 128;
 /// The maximum number of times that a forced removal kills a container. The restart policy may
 /// start the container again after each kill.
 const REMOVE_ATTEMPTS: u32 = 5;
@@ -48,10 +53,10 @@ pub struct RemoveOptions {
     pub volumes: bool,
 }
 
-impl Engine {
+impl Containers {
     /// Starts a container. Returns once its first process is running.
     pub async fn start(self: &Arc<Self>, name: &str) -> Result<(), EngineError> {
-        let container = self.find(name)?;
+        let container = self.table.find(name)?;
         if container.is_retired() {
             return Err(EngineError::Conflict(format!(
                 "cannot start container {}: its task has ended. To get new tasks, use 'service update --force'",
@@ -70,7 +75,7 @@ impl Engine {
         signal: Option<&str>,
         grace: Option<Duration>,
     ) -> Result<(), EngineError> {
-        let container = self.find(name)?;
+        let container = self.table.find(name)?;
         let _restarting = container.restarts.read().await;
         container.handle(LifecycleEvent::RestartRequested);
         let is_stopped = matches!(container.state(), ContainerState::Exited(_) | ContainerState::Created);
@@ -80,7 +85,7 @@ impl Engine {
             return Err(error);
         }
         self.start(&container.id).await?;
-        self.emit_event_for_container(&container, "restart", &[]);
+        self.events.emit_for_container(&container, "restart", &[]);
         Ok(())
     }
 
@@ -91,15 +96,15 @@ impl Engine {
         if matches!(container.state(), ContainerState::Running(_)) || !container.should_run() {
             return Ok(());
         }
-        match self.launch(container).await {
+        match self.launcher.launch(container).await {
             Ok(running) => {
                 container.handle(LifecycleEvent::Started(running));
                 let saved = container.save_state();
                 self.supervise(container.clone());
-                self.refresh_links(container);
-                self.emit_event_per_network("connect", container);
-                self.emit_event_per_volume("mount", container);
-                self.emit_event_for_container(container, "start", &[]);
+                refresh_links(&self.table, container);
+                self.networks.emit_event_per_network("connect", container);
+                self.volumes.emit_event_per_volume("mount", container);
+                self.events.emit_for_container(container, "start", &[]);
                 if let Err(error) = saved {
                     // Kill the container: without a saved state, a restarted daemon would not know
                     // that it is running.
@@ -109,7 +114,7 @@ impl Engine {
                 Ok(())
             }
             Err(error) => {
-                self.release_resources(container).await;
+                self.launcher.release_resources(container).await;
                 container.waiting.lock().expect("no thread panics while holding the lock").clear();
                 let (code, reason) = start_failure(&error);
                 let action = container.handle(LifecycleEvent::StartFailed(ContainerExit {
@@ -131,23 +136,23 @@ impl Engine {
 
     /// Spawns a task that supervises a running container. The task runs the health checks until the
     /// container exits, then releases the container's resources and applies the restart policy.
-    pub(super) fn supervise(self: &Arc<Self>, container: Arc<Container>) {
-        let engine = Arc::clone(self);
+    fn supervise(self: &Arc<Self>, container: Arc<Container>) {
+        let containers = Arc::clone(self);
         self.tasks.spawn(async move {
             let ContainerState::Running(running) = container.state() else { return };
             let ended = wait_process(running.shim_pid);
-            let health_checks = engine.clone().run_health_checks(container.clone(), running.health);
+            let health_checks = containers.clone().run_health_checks(container.clone(), running.health);
             tokio::select! {
                 () = ended => {}
                 () = health_checks => unreachable!("health checks never finish"),
             }
             let exit = read_exit_record(&container.dirs, running.started_at);
             container.handle(LifecycleEvent::ProcessExited);
-            engine.execs.remove_unstarted(&container.id);
-            engine.release_resources(&container).await;
-            engine.emit_event_per_network("disconnect", &container);
-            engine.emit_event_per_volume("unmount", &container);
-            engine.handle_exit(&container, exit).await;
+            containers.execs.remove_unstarted(&container.id);
+            containers.launcher.release_resources(&container).await;
+            containers.networks.emit_event_per_network("disconnect", &container);
+            containers.volumes.emit_event_per_volume("unmount", &container);
+            containers.handle_exit(&container, exit).await;
         });
     }
 
@@ -160,10 +165,10 @@ impl Engine {
         let is_out_of_memory = code == SIGKILL_EXIT_CODE && exit.oom_killed;
         let action = container.handle(LifecycleEvent::Released(exit));
         if is_out_of_memory {
-            self.emit_event_for_container(container, "oom", &[]);
+            self.events.emit_for_container(container, "oom", &[]);
         }
         let attributes = [("exitCode", code.to_string()), ("execDuration", ran.as_secs().to_string())];
-        self.emit_event_for_container(container, "die", &attributes);
+        self.events.emit_for_container(container, "die", &attributes);
         container.try_save_state();
         self.perform_action(action, container).await;
     }
@@ -177,8 +182,8 @@ impl Engine {
     }
 
     /// Restarts a container after `delay`, unless its state changes in the meantime.
-    pub(super) fn start_after(self: &Arc<Self>, container: &Arc<Container>, delay: Duration) {
-        let (engine, container) = (Arc::clone(self), container.clone());
+    fn start_after(self: &Arc<Self>, container: &Arc<Container>, delay: Duration) {
+        let (containers, container) = (Arc::clone(self), container.clone());
         self.tasks.spawn(async move {
             let mut state = container.watch_state();
             let other = state.wait_for(|state| !matches!(state, ContainerState::Restarting(_)));
@@ -187,13 +192,13 @@ impl Engine {
                 () = tokio::time::sleep(delay) => {}
             }
             container.handle(LifecycleEvent::DelayEnded);
-            engine.start_by_policy(&container).await;
+            containers.start_by_policy(&container).await;
         });
     }
 
     /// Starts a container because of its restart policy. If the start fails, the policy decides
     /// whether to try again.
-    pub(super) async fn start_by_policy(self: &Arc<Self>, container: &Arc<Container>) {
+    async fn start_by_policy(self: &Arc<Self>, container: &Arc<Container>) {
         if let Err(error) = Box::pin(self.ensure_started(container)).await
             && !matches!(error, EngineError::NoContainer(_))
         {
@@ -205,7 +210,7 @@ impl Engine {
 
     /// Removes a container that has exited and was created with `--rm`. First gives clients up to
     /// `LOG_READERS_TIMEOUT` to finish reading the container's log.
-    pub(super) async fn auto_remove(&self, container: &Container) {
+    async fn auto_remove(&self, container: &Container) {
         let deadline = Instant::now() + LOG_READERS_TIMEOUT;
         while Arc::strong_count(&container.readers) > 1 && Instant::now() < deadline {
             tokio::time::sleep(LOG_READERS_POLL_INTERVAL).await;
@@ -227,7 +232,7 @@ impl Engine {
             }
             let (started_at, start_time) = (now(), Instant::now());
             let (code, output) =
-                match self.run_command(&container, &check.command, check.timeout, PROBE_OUTPUT_MAX).await {
+                match self.execs.run_command(&container, &check.command, check.timeout, PROBE_OUTPUT_MAX).await {
                     Ok((SIGKILL_EXIT_CODE, output)) if start_time.elapsed() >= check.timeout => {
                         let details = if output.is_empty() { output } else { format!(": {output}") };
                         (-1, format!("Health check exceeded timeout ({:?}){details}", check.timeout))
@@ -237,54 +242,17 @@ impl Engine {
                 };
             let before = monitor.status();
             monitor.handle_result(code == 0, Instant::now());
-            container
-                .add_probe(super::HealthCheckResult { started_at, ended_at: now(), code, output }, monitor.failures());
+            container.add_probe(HealthCheckResult { started_at, ended_at: now(), code, output }, monitor.failures());
             if monitor.status() != before {
                 container.update_running(|running| running.health = monitor.status());
                 // Ignore errors: the next state change saves the health status again.
                 let _ = container.save_state();
-                self.emit_event_for_container(
+                self.events.emit_for_container(
                     &container,
                     &format!("health_status: {}", monitor.status().as_str()),
                     &[],
                 );
             }
-        }
-    }
-
-    /// Releases the resources of a container that has exited: runtime state, mounts and networks.
-    /// Errors are logged.
-    async fn release_resources(&self, container: &Arc<Container>) {
-        let config = container.config();
-        let root = self.runtime_root(config.runtime.as_ref());
-        let released = container.clone();
-        let result = tokio::task::spawn_blocking(move || {
-            let _guard = released.lock_cgroup();
-            let (id, dirs) = (&released.id, &released.dirs);
-            let state = root.join(id);
-            let deleted = if let Some(runtime) = &config.runtime {
-                RuntimeCli { runtime, root: &root }.delete(id, &dirs.data)
-            } else if state.exists() {
-                libcontainer::container::Container::load(state)
-                    .and_then(|mut container| container.delete(true))
-                    .map_err(io::Error::other)
-            } else {
-                Ok(())
-            };
-            let unmounted = dirs.unmount();
-            deleted.and(unmounted)
-        });
-        if let Err(error) = result.await.map_err(io::Error::other).flatten() {
-            tracing::warn!(container = %container.id, error = with_causes(&error), "cannot remove the runtime state or mounts of a container");
-        }
-        self.unmount_volumes(&container.id, &container.config());
-        if let Some(provider) = self.networks.provider()
-            && let Err(error) = provider.leave(&container.id).await
-        {
-            tracing::warn!(container = %container.id, error = with_causes(&error), "cannot disconnect a container from the swarm's networks");
-        }
-        if let Err(error) = self.networks.disconnect(&container.id).await {
-            tracing::warn!(container = %container.id, error = with_causes(&error), "cannot disconnect a container from its local networks");
         }
     }
 
@@ -302,7 +270,7 @@ impl Engine {
         signal: Option<&str>,
         grace: Option<Duration>,
     ) -> Result<ContainerExit, EngineError> {
-        let container = self.find(name)?;
+        let container = self.table.find(name)?;
         let may_be_starting = matches!(container.state(), ContainerState::Created | ContainerState::Restarting(_));
         container.cancel_restart();
         if may_be_starting {
@@ -314,7 +282,7 @@ impl Engine {
             return Ok(exit);
         }
         let exit = self.stop_or_kill(&container, signal, grace).await?;
-        self.emit_event_for_container(&container, "stop", &[]);
+        self.events.emit_for_container(&container, "stop", &[]);
         Ok(exit)
     }
 
@@ -347,14 +315,14 @@ impl Engine {
     /// SIGKILL and the stop signal also cancel an automatic restart. After SIGKILL, waits until the
     /// process has exited.
     pub async fn kill(&self, name: &str, signal: &str) -> Result<(), EngineError> {
-        let container = self.find(name)?;
+        let container = self.table.find(name)?;
         let number = parse_signal(signal).ok_or_else(|| EngineError::Signal(signal.to_owned()))?;
         if container.is_stopped_by(number) && matches!(container.state(), ContainerState::Restarting(_)) {
             container.cancel_restart();
             // If the restart is already in progress, wait for it and signal the new process.
             drop(container.operation.lock().await);
             if container.has_exited() {
-                self.emit_event_for_container(&container, "kill", &[("signal", number.to_string())]);
+                self.events.emit_for_container(&container, "kill", &[("signal", number.to_string())]);
                 return Ok(());
             }
         }
@@ -382,7 +350,7 @@ impl Engine {
             if Instant::now() >= deadline {
                 return Err(not_killed(container));
             }
-            let cgroup = self.cgroup(container);
+            let cgroup = self.runtimes.cgroup(container);
             if let Err(error) = container.use_cgroup(|| cgroup.kill_all(&container.id)) {
                 tracing::warn!(container = %container.id, error = with_causes(&error), "cannot kill the processes of a container");
             }
@@ -407,7 +375,7 @@ impl Engine {
             Err(error) if error.raw_os_error() == Some(libc::ESRCH) => return Ok(()),
             Err(error) => return Err(disk_error(format!("sending a signal to container {}", container.id))(error)),
         }
-        self.emit_event_for_container(container, "kill", &[("signal", number.to_string())]);
+        self.events.emit_for_container(container, "kill", &[("signal", number.to_string())]);
         // Resume a paused container, because frozen processes cannot handle the stop signal.
         let resumed = if is_stop && running.paused { self.set_paused(container, false) } else { Ok(()) };
         if container.is_alive() { resumed } else { Ok(()) }
@@ -415,7 +383,7 @@ impl Engine {
 
     /// Pauses or resumes all processes of a container.
     pub fn pause(&self, name: &str, paused: bool) -> Result<(), EngineError> {
-        let container = self.find(name)?;
+        let container = self.table.find(name)?;
         container.require_running()?;
         if container.is_paused() == paused {
             let found = if paused { "already paused" } else { "not paused" };
@@ -427,7 +395,7 @@ impl Engine {
     fn set_paused(&self, container: &Container, paused: bool) -> Result<(), EngineError> {
         let operation = if paused { "pausing" } else { "unpausing" };
         let config = container.config();
-        let root = self.runtime_root(config.runtime.as_ref());
+        let root = self.runtimes.state_dir(config.runtime.as_ref());
         let apply = || match &config.runtime {
             Some(runtime) => {
                 RuntimeCli { runtime, root: &root }.set_paused(&container.id, paused, &container.dirs.data)
@@ -441,13 +409,13 @@ impl Engine {
             .map_err(disk_error(format!("{operation} container {}", container.id)))?
             .ok_or_else(|| container.exited_error())?;
         container.try_save_state();
-        self.emit_event_for_container(container, if paused { "pause" } else { "unpause" }, &[]);
+        self.events.emit_for_container(container, if paused { "pause" } else { "unpause" }, &[]);
         Ok(())
     }
 
     /// Removes a container. Fails if the container is running, unless `options.force` is set.
     pub async fn remove(&self, name: &str, options: RemoveOptions) -> Result<(), EngineError> {
-        let container = self.find(name)?;
+        let container = self.table.find(name)?;
         let is_stopped = || matches!(container.state(), ContainerState::Created | ContainerState::Exited(_));
         let mut attempts = 0..REMOVE_ATTEMPTS;
         let _guard = loop {
@@ -476,46 +444,131 @@ impl Engine {
                 break guard;
             }
         };
-        self.release_resources(&container).await;
+        self.launcher.release_resources(&container).await;
         let removed = container.clone();
         tokio::task::spawn_blocking(move || removed.remove_dirs())
             .await
             .map_err(io::Error::other)
             .flatten()
             .map_err(disk_error(format!("removing container {}", container.id)))?;
-        if self.lock().remove(&container.id).is_none() {
+        if self.table.lock_mut().remove(&container.id).is_none() {
             return Ok(());
         }
         self.execs.remove_all_of(&container.id);
-        self.emit_event_for_container(&container, "destroy", &[]);
+        self.events.emit_for_container(&container, "destroy", &[]);
         if options.volumes {
-            self.remove_anonymous_volumes(&container.config());
+            self.volumes.remove_anonymous(&container.config());
         }
         Ok(())
     }
-}
 
-impl Container {
-    /// Returns whether `signal` is SIGKILL or the container's stop signal.
-    fn is_stopped_by(&self, signal: i32) -> bool {
-        signal == libc::SIGKILL || signal == parse_signal(&self.config().stop_signal).unwrap_or(libc::SIGTERM)
+    /// Stops a container for good: until the daemon restarts, nobody can start it again.
+    pub async fn retire(&self, name: &str) -> Result<(), EngineError> {
+        let container = self.table.find(name)?;
+        container.handle(LifecycleEvent::Retired);
+        // Wait for a start that is in progress.
+        drop(container.operation.lock().await);
+        match container.state() {
+            ContainerState::Running(_) | ContainerState::Restarting(_) => self.stop(name, None).await.map(drop),
+            ContainerState::Created | ContainerState::Exited(_) => Ok(()),
+        }
     }
 
-    /// Cancels a pending restart, and marks the container as stopped by the user.
-    fn cancel_restart(&self) {
-        self.handle(LifecycleEvent::StopRequested);
-        self.try_save_state();
+    /// Waits for the end of a [`restart`](Self::restart), if one is in progress. Returns whether the
+    /// container is running.
+    pub async fn is_running_after_restart(&self, name: &str) -> bool {
+        let Ok(container) = self.table.find(name) else { return false };
+        drop(container.restarts.write().await);
+        matches!(container.state(), ContainerState::Running(_))
+    }
+
+    /// Sets the in-memory files for the next start of a container. They are not saved, so a
+    /// container has none after a restart of the daemon.
+    pub fn restore_payloads(&self, name: &str, payloads: Vec<InMemoryFile>) -> Result<(), EngineError> {
+        let container = self.table.find(name)?;
+        let mut config = container.config.lock().expect("no thread panics while holding the lock");
+        *config = Arc::new(ContainerConfig { payloads, ..(**config).clone() });
+        Ok(())
+    }
+
+    /// Loads the containers from disk after a restart of the daemon. Containers that are still
+    /// running are supervised again. Stopped containers are started if their restart policy
+    /// requires it.
+    pub(in crate::engine) fn restore_all(self: &Arc<Self>) -> Result<(), EngineError> {
+        let dir = self.config.data_dir.join("containers");
+        for entry in fs::read_dir(&dir).map_err(disk_error(format!("reading {}", dir.display())))?.flatten() {
+            let id = entry.file_name().to_string_lossy().into_owned();
+            let dirs = self.dirs(&id, &ContainerConfig::default());
+            match ContainerRecord::read(&dirs.data, &dirs.run) {
+                Ok(Some(record)) => self.adopt(id, record),
+                // Remove a directory without a record: the previous daemon stopped while creating
+                // this container, so no client knows its id.
+                Ok(None) => drop(dirs.remove()),
+                Err(error) => {
+                    let files = entry.path().display().to_string();
+                    tracing::error!(container = %id, files, error = with_causes(&error), "ignored a container: its record on disk is damaged");
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn adopt(self: &Arc<Self>, id: String, record: ContainerRecord) {
+        let (state, restart) = (record.state.clone(), record.config.restart);
+        let by_user = record.stopped_by_user;
+        let dirs = self.dirs(&id, &record.config);
+        let container = Arc::new(Container::from_record(id.clone(), dirs, record));
+        self.table.lock_mut().insert(id.clone(), container.clone());
+        let belongs_to_build = container.config().image == BUILD_IMAGE;
+        match state {
+            ContainerState::Running(running) => {
+                self.networks.adopt(&container, &running);
+                let alive = start_ticks(running.shim_pid) == Some(running.shim_start_ticks);
+                if alive {
+                    self.launcher.renew_api_sockets(&container, running.pid);
+                } else {
+                    // The shim has exited. Process id 0 makes `supervise` skip waiting and read the
+                    // saved exit code.
+                    container.update_running(|running| running.shim_pid = 0);
+                }
+                if let Err(error) = container.dirs.create_run_dirs() {
+                    tracing::warn!(container = %id, error = with_causes(&error), "cannot restrict access to a container's directories");
+                }
+                self.execs.restore(&container);
+                self.supervise(container);
+            }
+            ContainerState::Restarting(_) => self.start_after(&container, Duration::ZERO),
+            ContainerState::Exited(_) if restart::starts_with_daemon(restart, by_user) => {
+                let containers = Arc::clone(self);
+                // Use `start_by_policy`, which retries. The first attempt may fail, for example
+                // while the swarm's networks are not available yet.
+                container.handle(LifecycleEvent::StartRequested);
+                self.tasks.spawn(async move { containers.start_by_policy(&container).await });
+            }
+            ContainerState::Exited(_) if container.config().auto_remove => {
+                // Complete the removal for `--rm`: the previous daemon stopped after the
+                // container's exit, but before removing it.
+                let containers = Arc::clone(self);
+                self.tasks.spawn(async move { containers.auto_remove(&container).await });
+            }
+            ContainerState::Created | ContainerState::Exited(_) => {}
+        }
+        if belongs_to_build {
+            // Builds do not survive a restart of the daemon. Remove the container and its unused
+            // layers.
+            let containers = Arc::clone(self);
+            self.tasks.spawn(async move {
+                let removed = containers.remove(&id, RemoveOptions { force: true, volumes: true }).await;
+                if let Err(error) = removed.and_then(|()| containers.images.prune_layers().map(drop)) {
+                    tracing::warn!(container = %id, error = with_causes(&error), "cannot remove a container of an interrupted build");
+                }
+            });
+        }
     }
 }
 
 fn not_killed(container: &Container) -> EngineError {
     EngineError::Conflict(format!("container {} did not exit within {KILL_TIMEOUT:?} after SIGKILL", container.id))
-}
-
-/// Returns the exit code and the message to report for a failed start.
-pub(super) fn start_failure(error: &io::Error) -> (i32, String) {
-    let code = error.get_ref().and_then(|cause| cause.downcast_ref::<RuntimeFailure>()?.code);
-    (code.unwrap_or(NOT_EXECUTED_EXIT_CODE), with_causes(error))
 }
 
 fn read_exit_record(dirs: &ContainerDirs, started_at: Timestamp) -> ContainerExit {
@@ -536,17 +589,5 @@ fn read_exit_record(dirs: &ContainerDirs, started_at: Timestamp) -> ContainerExi
             oom_killed: false,
             error: "the exit code is unknown: the host or the shim was killed".into(),
         },
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn missing_mount_source_is_not_reported_as_a_missing_executable() {
-        let reason = "cannot mount /data: No such file or directory".to_owned();
-        let error = io::Error::other(RuntimeFailure { reason: reason.clone(), code: None });
-        assert_eq!(start_failure(&error), (128, reason));
     }
 }
