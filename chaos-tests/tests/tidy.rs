@@ -1,11 +1,12 @@
 //! Checks rules for the repository's layout that clippy cannot check.
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
 const LINES_MAX: usize = 1000;
+const METHODS_MAX: usize = 60;
 const FILE_LEN_MAX: u64 = 256 << 10;
 
 #[test]
@@ -13,6 +14,39 @@ fn source_files_are_not_too_long() {
     let lengths = source_files().map(|file| (read(&file).lines().count(), file));
     let too_long: Vec<_> = lengths.filter(|(lines, _)| *lines > LINES_MAX).collect();
     assert!(too_long.is_empty(), "split these files, which have more than {LINES_MAX} lines: {too_long:#?}");
+}
+
+/// Counts the functions in all inherent `impl` blocks of a type, in whichever file they are. Types of
+/// the same name in one crate count as one.
+#[test]
+fn types_do_not_have_too_many_methods() {
+    let mut counts = BTreeMap::new();
+    for file in source_files() {
+        let package = file.ancestors().find(|dir| root().join(dir).join("Cargo.toml").exists()).unwrap();
+        let syntax = syn::parse_file(&read(&file)).unwrap_or_else(|error| panic!("cannot parse {file:?}: {error}"));
+        for (name, methods) in inherent_impls(&syntax.items) {
+            *counts.entry(format!("{}: {name}", package.display())).or_insert(0) += methods;
+        }
+    }
+    counts.retain(|_, methods| *methods > METHODS_MAX);
+    assert!(counts.is_empty(), "split these types, which have more than {METHODS_MAX} methods: {counts:#?}");
+}
+
+/// Returns the name of the type and the number of functions for each inherent `impl` block.
+fn inherent_impls(items: &[syn::Item]) -> Vec<(String, usize)> {
+    let mut impls = Vec::new();
+    for item in items {
+        match item {
+            syn::Item::Mod(syn::ItemMod { content: Some((_, items)), .. }) => impls.extend(inherent_impls(items)),
+            syn::Item::Impl(block) if block.trait_.is_none() => {
+                let syn::Type::Path(own) = &*block.self_ty else { continue };
+                let methods = block.items.iter().filter(|item| matches!(item, syn::ImplItem::Fn(_)));
+                impls.push((own.path.segments.last().unwrap().ident.to_string(), methods.count()));
+            }
+            _ => {}
+        }
+    }
+    impls
 }
 
 /// `%error` only logs the outermost message. The crates in `lib` only log errors of system calls.
