@@ -1,12 +1,9 @@
 //! The overlay networks of one node. [`Overlay`] receives network state from the managers and
 //! containers from the worker, and keeps the kernel and the data path process up to date.
 
-mod containers;
-mod diagnose;
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::num::NonZeroU8;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -14,7 +11,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use skep_host_net::conntrack::{Connection, delete_connections};
-use skep_host_net::{has_ipv6, nfnetlink};
+use skep_host_net::{Netns, has_ipv6, nfnetlink};
 use skep_model::overlay::{Digests, NetworkObject, NetworkObjectKey, OverlayNetwork, Peer};
 use skep_model::port::{PortConfig, Protocol};
 use skep_model::{NetworkId, NodeId, SecretBytes, with_causes};
@@ -25,7 +22,10 @@ use tokio_util::sync::CancellationToken;
 use crate::backend_update::{PendingChanges, plan_update};
 use crate::conntrack::UNASSIGNED;
 use crate::data_plane::{DataPlane, assign_peer_indexes, delete_host_connections, load_indexes, save_indexes};
+use crate::diagnosis::{DiagnosticResult, check_tunnels};
 use crate::kernel::KernelNetwork;
+use crate::kernel::links::{ContainerInterfaceConfig, VethManager, add_default_routes, endpoints};
+use crate::kernel::uplink::OVERLAY_ADDRESS;
 use crate::keys::KeyRing;
 use crate::path::client::{DataPathClient, terminate_process};
 use crate::path::{DataPathConfig, TunnelStatus};
@@ -39,6 +39,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 const AUDIT_INTERVAL: Duration = Duration::from_secs(2);
 
 static NO_NODES: BTreeSet<NodeId> = BTreeSet::new();
+/// How long a starting container waits for the managers to send the configuration of its networks.
+const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Configuration of [`Overlay`].
 #[derive(Clone, Debug)]
@@ -522,6 +524,158 @@ impl Overlay {
         }
         self.tear_down(&mut data_plane).await
     }
+
+    /// Attaches a container to its networks. Skips networks that the container has already joined.
+    /// Returns the address to which the host has to forward the container's published ports.
+    pub async fn attach(&self, container: &str, settings: &ContainerNetworkConfig) -> io::Result<Ipv4Addr> {
+        tokio::time::timeout(ANNOUNCEMENT_TIMEOUT, self.wait_for_networks(settings)).await.map_err(|_| {
+            io::Error::new(
+                io::ErrorKind::TimedOut,
+                format!("no manager sent the container's network configuration within {ANNOUNCEMENT_TIMEOUT:?}"),
+            )
+        })?;
+        let _guard = AttachGuard::new(self);
+        let (links, mtu_bytes) = self.links().await?;
+        let netns = Netns::open(&settings.netns)?;
+        let endpoints = endpoints(&self.inputs().objects, &settings.addresses, mtu_bytes)
+            .ok_or_else(|| io::Error::other("one of the container's networks has just been removed"))?;
+        let attached = self.inputs().locals.get(container).map(|local| local.addresses.clone()).unwrap_or_default();
+        let is_new =
+            |endpoint: &&ContainerInterfaceConfig| !attached.iter().any(|interface| interface.link == endpoint.link);
+        let new: Vec<ContainerInterfaceConfig> = endpoints.iter().filter(is_new).copied().collect();
+        let connected = async {
+            links.attach(container, &netns, &new).await?;
+            if settings.is_default_route { add_default_routes(&netns, &endpoints).await } else { Ok(()) }
+        };
+        if let Err(error) = connected.await {
+            self.delete_links(container, new.iter().map(|endpoint| endpoint.link)).await?;
+            return Err(error);
+        }
+        self.inputs().locals.insert(container.to_owned(), settings.local());
+        self.apply(&mut *self.data_plane.lock().await).await?;
+        Ok(OVERLAY_ADDRESS)
+    }
+
+    /// Applies pending network changes, and returns the [`VethManager`] and the MTU. The caller can
+    /// then create veth pairs, which is slow, without holding the data plane lock.
+    async fn links(&self) -> io::Result<(Arc<VethManager>, u32)> {
+        let mut data_plane = self.data_plane.lock().await;
+        self.apply(&mut data_plane).await?;
+        let data_plane = data_plane
+            .as_ref()
+            .ok_or_else(|| io::Error::other("the overlay networks of this node have just been deleted"))?;
+        Ok((data_plane.kernel.links(), data_plane.kernel.mtu_bytes()))
+    }
+
+    /// Updates the DNS names that a container can resolve through its non-overlay networks.
+    pub fn update_names(&self, container: &str, local_names: Zone) {
+        if let Some(local) = self.inputs().locals.get_mut(container) {
+            local.local_names = local_names;
+            self.wakeup.notify_one();
+        }
+    }
+
+    /// Waits until the managers have announced all networks in `settings`.
+    async fn wait_for_networks(&self, settings: &ContainerNetworkConfig) {
+        let mut revision = self.announced_revision.subscribe();
+        loop {
+            let is_known = |interface: &NetworkAddress| {
+                self.inputs().objects.contains_key(&NetworkObjectKey::Network(interface.network))
+            };
+            if settings.addresses.iter().all(is_known) {
+                return;
+            }
+            if revision.changed().await.is_err() {
+                std::future::pending::<()>().await;
+            }
+        }
+    }
+
+    /// Registers a container that was attached before the daemon restarted.
+    pub fn adopt(&self, container: &str, settings: &ContainerNetworkConfig) {
+        self.inputs().locals.insert(container.to_owned(), settings.local());
+        self.wakeup.notify_one();
+    }
+
+    /// Detaches a container from all its networks. Does nothing if it is not attached.
+    pub async fn detach(&self, container: &str) -> io::Result<()> {
+        let Some(local) = self.inputs().locals.remove(container) else { return Ok(()) };
+        self.delete_links(container, local.addresses.iter().map(|interface| interface.link)).await
+    }
+
+    /// Detaches a running container from one network, and stops resolving the names of this network
+    /// for it.
+    pub async fn disconnect(&self, container: &str, network: NetworkId) -> io::Result<()> {
+        let links: Vec<u32> = {
+            let mut inputs = self.inputs();
+            let Some(local) = inputs.locals.get_mut(container) else { return Ok(()) };
+            let (removed, left) = local.addresses.iter().partition(|interface| interface.network == network);
+            local.addresses = left;
+            if local.addresses.is_empty() {
+                inputs.locals.remove(container);
+            }
+            let removed: Vec<NetworkAddress> = removed;
+            removed.iter().map(|interface| interface.link).collect()
+        };
+        self.delete_links(container, links.into_iter()).await?;
+        self.reconcile().await
+    }
+
+    async fn delete_links(&self, container: &str, links: impl Iterator<Item = u32>) -> io::Result<()> {
+        let interfaces = self.data_plane.lock().await.as_ref().map(|data_plane| data_plane.kernel.links());
+        if let Some(interfaces) = interfaces {
+            for link in links {
+                interfaces.detach(container, link).await?;
+            }
+        }
+        self.wakeup.notify_one();
+        Ok(())
+    }
+
+    /// Checks the overlay networks of this node, and returns the result of each check.
+    pub async fn diagnose(&self) -> Vec<DiagnosticResult> {
+        let (objects, revision) = {
+            let inputs = self.inputs();
+            (inputs.objects.clone(), inputs.revision)
+        };
+        let applied = *self.applied_revision.borrow();
+        let problem = (applied < revision).then(|| {
+            format!("this node still uses outdated network configuration (revision {applied}): see the daemon's log")
+        });
+        let mut findings = vec![DiagnosticResult::new(
+            format!("network configuration received from the managers (revision {revision})"),
+            problem,
+        )];
+        let digests: Digests = objects.values().collect();
+        findings.extend(objects.values().filter_map(|object| match object {
+            NetworkObject::Network(OverlayNetwork { id, name, .. }) => {
+                Some(DiagnosticResult::new(format!("network {name}, digest {:016x}", digests.of(Some(*id))), None))
+            }
+            _ => None,
+        }));
+        let mut data_plane = self.data_plane.lock().await;
+        let Some(data_plane) = data_plane.as_mut() else {
+            let needed = objects.keys().any(|key| matches!(key, NetworkObjectKey::Network(_)));
+            let problem =
+                needed.then(|| "the networks are not set up yet: see the daemon's log if this persists".to_owned());
+            findings.push(DiagnosticResult::new("networks of this node", problem));
+            return findings;
+        };
+        let audited = data_plane
+            .audit()
+            .await
+            .err()
+            .map(|error| format!("{error}: the daemon will try to repair the overlay networks in a few seconds"));
+        findings.push(DiagnosticResult::new("nftables rules, tunnel device and data path process", audited));
+        match data_plane.path.report().await {
+            Ok(reports) => {
+                findings.extend(check_tunnels(self.config.node, &objects, &reports, data_plane.mtus.overlay_bytes))
+            }
+            Err(error) => findings.push(DiagnosticResult::new("tunnels", Some(error.to_string()))),
+        }
+        findings.extend(data_plane.kernel.describe_fast_path().map(|path| DiagnosticResult::new(path, None)));
+        findings
+    }
 }
 
 /// Removes the IPv6 configuration of a network if this host does not support IPv6.
@@ -557,4 +711,26 @@ fn is_same_port(other: &PortConfig, protocol: Protocol, port: u16, address: Opti
         _ => true,
     };
     port != 0 && other.published_port == port && other.protocol == protocol && is_same_address
+}
+
+/// Prevents the deletion of the overlay namespace while a container is being attached.
+struct AttachGuard<'a>(&'a Overlay);
+
+impl<'a> AttachGuard<'a> {
+    fn new(overlay: &'a Overlay) -> Self {
+        overlay.inputs().attaching += 1;
+        Self(overlay)
+    }
+}
+
+impl Drop for AttachGuard<'_> {
+    fn drop(&mut self) {
+        let mut inputs = self.0.inputs();
+        inputs.attaching -= 1;
+        // This node has no attached or attaching containers left. Wake the reconcile loop so that
+        // it can delete unused networks.
+        if inputs.attaching == 0 && inputs.locals.is_empty() {
+            self.0.wakeup.notify_one();
+        }
+    }
 }

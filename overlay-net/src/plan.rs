@@ -1,35 +1,25 @@
 //! Computes this node's desired tunnels, nftables rules and DNS records from the cluster's network
 //! state and the local containers. This module performs no I/O.
 
-mod devices;
-mod names;
-mod published_ports;
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
-use devices::{fast_path_state, vxlan_state};
 use skep_host_net::nftables::{Chain, DnatTarget, Family, Table, Value};
 use skep_model::overlay::{
     NetworkObject, NetworkObjectKey, OverlayAttachment, OverlayNetwork, OverlayService, OverlayTask, Peer,
     ServiceNetwork,
 };
+use skep_model::port::{PortConfig, Protocol};
 use skep_model::{AttachmentId, IpSubnet, NetworkId, NodeId, SecretBytes, ServiceId, TaskId};
 use skep_name_server::Zone;
 
+use crate::fast_path_state::{FastPathState, PeerTransport};
 use crate::kernel::mtu::OVERHEAD_BYTES;
-use crate::kernel::vxlan::{self, VxlanState};
+use crate::kernel::vxlan::{self, VxlanPeer, VxlanState};
 use crate::path::message::{ContainerDns, DataPathState, DnsZoneKey, PeerConfig, PeerIndex};
 use crate::path::peers::mac;
-use crate::rules::{DualStackTables, distribute, overlay_table, subnet};
-pub(crate) use names::service_names;
-use names::zone;
-pub use published_ports::HostPublishedPort;
-pub(crate) use published_ports::port_chain;
-use published_ports::{add_container_ports, add_service_ports, host_rules};
-
-use crate::fast_path_state::FastPathState;
+use crate::rules::{DualStackTables, distribute, host_table, overlay_table, protocol, subnet};
 
 /// A container on this node that is attached to overlay networks.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -411,4 +401,225 @@ pub(crate) fn vip_chain(
 /// Returns the name of a container's interface in the overlay namespace.
 pub(crate) fn link_name(container: &str, link: u32) -> String {
     format!("skv{}{link}", &container[..container.len().min(9)])
+}
+
+fn vxlan_state(input: &DataPlaneInputs<'_>) -> VxlanState {
+    if input.networks().all(|network| network.encrypted) {
+        return VxlanState::default();
+    }
+    let over_ipv6 = own_address(input.objects, input.own).is_some_and(|own| own.is_ipv6());
+    let mtu_bytes = input.mtus.overlay_bytes;
+    // The kernel cannot split packets for VXLAN without ICMP, so larger ones take the tunnel.
+    let fits = |node, host, bytes| {
+        input.mtus.path_bytes.get(&node).is_none_or(|&path_bytes| bytes <= vxlan::packet_bytes_max(host, path_bytes))
+    };
+    // A VXLAN device only supports peers of one address family.
+    let peers =
+        input.peers().filter(|(_, _, endpoint)| endpoint.is_ipv6() == over_ipv6).map(|(index, peer, endpoint)| {
+            let host = endpoint.ip();
+            (index, VxlanPeer { mac: vxlan::mac(peer.node), host, fits: fits(peer.node, host, mtu_bytes) })
+        });
+    let peers: BTreeMap<PeerIndex, VxlanPeer> = peers.collect();
+    let remote = input.container_addresses().filter(|(node, network, _)| *node != input.own && !network.encrypted);
+    let addresses = remote.filter_map(|(node, network, address)| {
+        let index = *input.indexes.get(&node)?;
+        // The packets of outside clients are not limited by the MTU option of the ingress network.
+        let bytes = network.mtu_bytes.filter(|_| !network.ingress).map_or(mtu_bytes, |bytes| bytes.min(mtu_bytes));
+        let is_direct = peers.get(&index).is_some_and(|peer| fits(node, peer.host, bytes));
+        Some((address, if is_direct { PeerTransport::Vxlan(index) } else { PeerTransport::Tunnel }))
+    });
+    VxlanState {
+        needed: true,
+        over_ipv6,
+        port: input.port + 1,
+        mtu_bytes,
+        own_mac: vxlan::mac(input.own),
+        addresses: addresses.collect(),
+        peers,
+    }
+}
+
+/// Returns the local and remote container addresses whose traffic eBPF may forward directly.
+///
+/// Excludes the ingress network, whose replies need nftables to find their return route.
+fn fast_path_state(input: &DataPlaneInputs<'_>, vxlan: &VxlanState) -> FastPathState {
+    let mut state = FastPathState::default();
+    for (id, interface) in
+        input.locals.iter().flat_map(|(id, local)| local.addresses.iter().map(move |interface| (id, interface)))
+    {
+        let Some(network) = input.network(interface.network).filter(|network| !network.ingress) else { continue };
+        for address in
+            [Family::V4, Family::V6].into_iter().filter_map(|family| address_in(family, network, interface.address))
+        {
+            state.locals.insert((link_name(id, interface.link), address), network.id);
+        }
+    }
+    for (node, network, address) in input.container_addresses().filter(|(_, network, _)| !network.ingress) {
+        let via = match network.encrypted {
+            _ if node == input.own => None,
+            true => Some(PeerTransport::Tunnel),
+            false => vxlan.addresses.get(&address).copied(),
+        };
+        state.remotes.extend(via.map(|via| (address, (network.id, via))));
+    }
+    state
+}
+
+/// Returns the DNS zone of a network.
+fn zone(input: &DataPlaneInputs<'_>, network: &OverlayNetwork, backends: &Backends) -> Zone {
+    let mut zone = Zone { network: network.name.to_lowercase(), ..Zone::default() };
+    let mut add = |name: &str, addresses: &[Ipv4Addr]| {
+        let entry = zone.names.entry(name.to_lowercase()).or_default();
+        entry.extend(addresses);
+        entry.sort_unstable();
+        entry.dedup();
+    };
+    for service in input.services() {
+        let Some(joined) = service.networks.iter().find(|joined| joined.network == network.id) else { continue };
+        let tasks: Vec<Ipv4Addr> = backends.get(&(service.id, network.id)).into_iter().flatten().copied().collect();
+        for (name, addresses) in service_names(service, joined, &tasks) {
+            add(&name, &addresses);
+        }
+    }
+    for task in input.tasks() {
+        for &(_, address) in task.addresses.iter().filter(|(id, _)| *id == network.id) {
+            add(&task.name, &[address]);
+        }
+    }
+    // Aliases of tasks and containers must not override the DNS names of services and tasks.
+    let reserved: BTreeSet<String> = zone.names.keys().cloned().collect();
+    for task in input.tasks() {
+        for &(_, address) in task.addresses.iter().filter(|(id, _)| *id == network.id) {
+            for name in task.other_names.iter().map(|name| name.to_lowercase()).filter(|name| !reserved.contains(name))
+            {
+                zone.names.entry(name).or_default().push(address);
+            }
+        }
+    }
+    for attachment in input.attachments().filter(|attachment| attachment.network == network.id) {
+        for name in attachment.names.iter().map(|name| name.to_lowercase()).filter(|name| !reserved.contains(name)) {
+            zone.names.entry(name).or_default().push(attachment.address);
+        }
+    }
+    zone.reverse =
+        reverse_names(input, network.id).map(|(at, name)| (at, format!("{name}.{}", network.name))).collect();
+    if let Some(ipv6) = network.v6 {
+        let to_v6 = |&at: &Ipv4Addr| ipv6.address(network.subnet, at);
+        let record_v6 = |(name, at): (&String, &Vec<Ipv4Addr>)| (name.clone(), at.iter().map(to_v6).collect());
+        zone.names_v6 = zone.names.iter().map(record_v6).collect();
+        zone.reverse_v6 = zone.reverse.iter().map(|(at, name)| (to_v6(at), name.clone())).collect();
+    }
+    zone
+}
+
+/// Returns a service's DNS records in one network. Its name and aliases resolve to its VIP, or to
+/// all task addresses if it has no VIP. `tasks.NAME` always resolves to all task addresses.
+pub(crate) fn service_names(
+    service: &OverlayService,
+    joined: &ServiceNetwork,
+    tasks: &[Ipv4Addr],
+) -> Vec<(String, Vec<Ipv4Addr>)> {
+    let own = joined.vip.map_or_else(|| tasks.to_vec(), |vip| vec![vip]);
+    let both = |name: &String| [(name.clone(), own.clone()), (format!("tasks.{name}"), tasks.to_vec())];
+    std::iter::once(&service.name).chain(&joined.aliases).flat_map(both).collect()
+}
+
+/// Returns the name of each address in a network, for reverse lookups.
+fn reverse_names<'a>(
+    input: &'a DataPlaneInputs<'_>,
+    network: NetworkId,
+) -> impl Iterator<Item = (Ipv4Addr, &'a String)> {
+    let tasks = input.tasks().flat_map(move |task| {
+        let own = task.addresses.iter().filter(move |(id, _)| *id == network);
+        own.map(|&(_, address)| (address, &task.name))
+    });
+    let containers = input.attachments().filter(move |attachment| attachment.network == network);
+    let services = input.services().filter_map(move |service| {
+        let vip = service.networks.iter().find(|joined| joined.network == network)?.vip?;
+        Some((vip, &service.name))
+    });
+    tasks
+        .chain(containers.filter_map(|attachment| Some((attachment.address, attachment.names.first()?))))
+        .chain(services)
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HostPublishedPort {
+    pub protocol: Protocol,
+    pub host_port: u16,
+    pub container_port: u16,
+    /// Whether the port is published on all addresses of the host, not on a specific one.
+    pub on_all_addresses: bool,
+}
+
+/// Returns the table of the host's namespace for one address family. It forwards published ports to
+/// the overlay namespace.
+fn host_rules(input: &DataPlaneInputs<'_>, family: Family) -> Table {
+    let mut rules = host_table(family);
+    let has_ingress = input.networks().any(|network| network.ingress && subnet_in(family, network).is_some());
+    let ports = input.services().filter(|_| has_ingress).flat_map(|service| &service.ports);
+    for PortConfig { protocol: kind, published_port, host_ip, .. } in ports {
+        let [protocol, port] = [protocol(*kind), Value::Port(*published_port)];
+        match host_ip {
+            Some(address) if family == Family::V4 => {
+                rules.insert("published_at", [IpAddr::V4(*address).into(), protocol, port]);
+            }
+            // A port that is published on an IPv4 address is not reachable over IPv6.
+            Some(_) => {}
+            None => rules.insert("published", [protocol, port]),
+        }
+    }
+    // Add IPv6 forwarding for the ports that local containers publish. The caller of
+    // `Overlay::attach` sets up IPv4 forwarding.
+    let has_v6 = |local: &&LocalContainer| {
+        local
+            .addresses
+            .iter()
+            .any(|interface| input.network(interface.network).is_some_and(|network| network.v6.is_some()))
+    };
+    let locals = input.locals.values().filter(has_v6).filter(|_| family == Family::V6);
+    for port in locals.flat_map(|local| &local.ports).filter(|port| port.on_all_addresses) {
+        rules.insert("published", [protocol(port.protocol), Value::Port(port.host_port)]);
+    }
+    rules
+}
+
+/// Adds the rules that forward a service's published ports to its tasks on any node.
+fn add_service_ports(rules: &mut Table, ingress: &OverlayNetwork, service: &OverlayService, backends: &Backends) {
+    let Some(backend_ips) = backends.get(&(service.id, ingress.id)) else { return };
+    for port in service.ports.iter().filter(|port| port.published_port != 0) {
+        let (name, chain) = port_chain(rules.family, ingress, port, backend_ips);
+        publish(rules, (port.protocol, port.published_port), name, chain);
+    }
+}
+
+/// Adds the rules that forward `ports` of this host to the local container at `address`.
+fn add_container_ports(rules: &mut Table, address: IpAddr, ports: &[HostPublishedPort]) {
+    for port in ports {
+        let name = format!("local-{}-{}", port.protocol.as_str(), port.host_port);
+        let targets = vec![DnatTarget { address, port: Some(port.container_port) }];
+        publish(rules, (port.protocol, port.host_port), name, Some(distribute(Some(port.protocol), targets)));
+    }
+}
+
+/// Returns the name and content of the chain that distributes connections to a published port. The
+/// content is `None` if no task receives connections. `backend_ips` are the IPv4 addresses of the
+/// tasks in the ingress network.
+pub(crate) fn port_chain(
+    family: Family,
+    ingress: &OverlayNetwork,
+    port: &PortConfig,
+    backend_ips: &BTreeSet<Ipv4Addr>,
+) -> (String, Option<Chain>) {
+    let targets = backend_ips.iter().filter_map(|&host| address_in(family, ingress, host));
+    let targets: Vec<_> = targets.map(|address| DnatTarget { address, port: Some(port.target_port) }).collect();
+    let name = format!("port-{}-{}", port.protocol.as_str(), port.published_port);
+    (name, (!targets.is_empty()).then(|| distribute(Some(port.protocol), targets)))
+}
+
+fn publish(rules: &mut Table, (kind, port): (Protocol, u16), name: String, chain: Option<Chain>) {
+    if let Some(chain) = chain {
+        rules.map("published", [protocol(kind), Value::Port(port)], Value::Goto(name.clone()));
+        rules.chains.insert(name, chain);
+    }
 }

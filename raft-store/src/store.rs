@@ -4,34 +4,33 @@
 //! Functions that wait for openraft return boxed futures. Otherwise, every crate that calls them
 //! would compile openraft's generic code again, which takes a minute per crate.
 
-mod members;
-mod messages;
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::future::BoxFuture;
 use openraft::async_runtime::WatchReceiver as _;
-use openraft::errors::{ClientWriteError, RaftError};
-use openraft::{BasicNode, Instant as _, ReadPolicy, SnapshotPolicy};
+use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
+use openraft::raft::{VoteRequest, VoteResponse};
+use openraft::{BasicNode, ChangeMembers, Instant as _, ReadPolicy, SnapshotPolicy};
 use skep_model::{encoding, with_causes};
 use tokio::sync::{Mutex, RwLock, RwLockWriteGuard, broadcast, watch};
-
-pub use members::AddMemberError;
+use tokio::time::Instant;
 
 use crate::activity::{Activity, ActivityCounts};
 use crate::backup::Backup;
 use crate::config::{OpenError, StoreConfig};
 use crate::disk::Disk;
 use crate::leadership::{Leadership, follow_leadership};
-use crate::loading::{self, DataLoss, LoadedStore, unusable};
+use crate::loading;
+use crate::loading::{DataLoss, LoadedStore, unusable};
 use crate::log::OnCorruption;
 use crate::machine::{PublishedState, Raft};
-use crate::pacemaker::{Pacemaker, SharedTimers};
-use crate::peers::Peers;
-use crate::raft_types::{Proposal, RaftId};
-use crate::rpc::PeerFactory;
+use crate::pacemaker::{Pacemaker, SharedTimers, end_lease};
+use crate::peers::{Peers, RpcKind, WrongRecipient};
+use crate::raft_types::{Proposal, RaftId, Snapshot, TypeConfig};
+use crate::rpc::{PeerFactory, SnapshotHeader};
 use crate::tables::Tables;
 use crate::timers::Timers;
 use crate::transaction::{Commit, Transaction, TransactionError};
@@ -39,6 +38,10 @@ use crate::transaction::{Commit, Transaction, TransactionError};
 /// Maximum length of an encoded transaction in bytes. It is half of what the decoder accepts, so
 /// that all managers can decode the log entry.
 const PROPOSAL_LEN_MAX: usize = encoding::DECODED_LEN_MAX / 2;
+/// Delay before a membership change is retried while another one is in progress.
+const MEMBERSHIP_RETRY_DELAY: Duration = Duration::from_millis(20);
+/// How long [`Store::add_member`] waits for a new member to receive the log.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The reason why a proposal failed.
 #[derive(Debug, thiserror::Error)]
@@ -461,6 +464,174 @@ impl Store {
             }
         })
     }
+
+    /// Adds a manager to the Raft group. It joins as a learner, which receives the log but does not
+    /// vote, and becomes a voter once it has caught up. Can be called again for the same manager.
+    pub fn add_member<'a>(&'a self, id: RaftId, addr: &'a str) -> BoxFuture<'a, Result<(), AddMemberError>> {
+        Box::pin(async move {
+            // Wait for the new member to catch up here, instead of letting openraft wait. Openraft
+            // treats it as caught up even if it is thousands of entries behind or has never
+            // replied. Giving such a member a vote can make the group lose its quorum.
+            let node = BasicNode::new(addr);
+            let added = self.change_members(|| self.raft.add_learner(id, node.clone(), false)).await?;
+            let wait = self.raft.wait(Some(CATCH_UP_TIMEOUT));
+            let caught_up = wait.metrics(
+                |metrics| {
+                    let received = metrics.replication.as_ref().and_then(|members| members.get(&id));
+                    received.is_some_and(|received| received.as_ref() >= Some(&added.log_id))
+                },
+                "catch up",
+            );
+            caught_up.await.map_err(|_| AddMemberError::NotCaughtUp { addr: addr.to_owned() })?;
+            let voter = || ChangeMembers::AddVoterIds(BTreeSet::from([id]));
+            self.change_members(|| self.raft.change_membership(voter(), false)).await?;
+            Ok(())
+        })
+    }
+
+    /// Removes a member from the Raft group, whether or not it has a vote.
+    pub fn remove_member(&self, id: RaftId) -> BoxFuture<'_, Result<(), ProposeError>> {
+        Box::pin(async move {
+            let removal = || match self.voters().contains(&id) {
+                true => ChangeMembers::RemoveVoters(BTreeSet::from([id])),
+                false => ChangeMembers::RemoveNodes(BTreeSet::from([id])),
+            };
+            self.change_members(|| self.raft.change_membership(removal(), false)).await.map(drop)
+        })
+    }
+
+    /// Completes a membership change that was interrupted by a timeout or an election. Does nothing
+    /// if there is none.
+    ///
+    /// A change takes two log entries. After the first one, the group has a joint configuration: it
+    /// needs a majority of both the old and the new voters. Openraft does not write the second entry
+    /// once the call that started the change has ended.
+    pub fn complete_membership_change(&self) -> BoxFuture<'_, Result<(), ProposeError>> {
+        Box::pin(self.change_members(move || async move {
+            if !self.has_joint_configuration() {
+                return Ok(());
+            }
+            // An empty change keeps only the new voters.
+            self.raft.change_membership(ChangeMembers::AddVoterIds(BTreeSet::new()), false).await.map(drop)
+        }))
+    }
+
+    fn has_joint_configuration(&self) -> bool {
+        self.raft.metrics().borrow_watched().membership_config.membership().get_joint_config().len() > 1
+    }
+
+    /// Returns the members that count towards the quorum.
+    #[must_use]
+    pub fn voters(&self) -> BTreeSet<RaftId> {
+        self.raft.metrics().borrow_watched().membership_config.membership().voter_ids().collect()
+    }
+
+    /// Returns the time since a member has last answered this leader: zero for the leader itself,
+    /// and [`Duration::MAX`] if it never has.
+    #[must_use]
+    pub fn time_since_answer(&self, id: RaftId) -> Duration {
+        if id == self.raft_id() {
+            return Duration::ZERO;
+        }
+        let answered_at = self.raft.metrics().borrow_watched().heartbeat.as_ref().and_then(|all| *all.get(&id)?);
+        answered_at.map_or(Duration::MAX, |at| at.elapsed())
+    }
+
+    /// Changes the membership, one change at a time. Retries while an earlier change, such as one
+    /// of the previous leader, is not committed yet.
+    async fn change_members<F, T>(&self, mut change: impl FnMut() -> F) -> Result<T, ProposeError>
+    where
+        F: Future<Output = Result<T, RaftError<TypeConfig, ClientWriteError<TypeConfig>>>>,
+    {
+        let changed = async {
+            let _guard = self.membership_lock.lock().await;
+            loop {
+                match change().await {
+                    Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(
+                        ChangeMembershipError::InProgress(_),
+                    ))) => {}
+                    result => return result.map_err(change_error),
+                }
+                tokio::time::sleep(MEMBERSHIP_RETRY_DELAY).await;
+            }
+        };
+        tokio::time::timeout(PROPOSE_TIMEOUT, changed).await.unwrap_or(Err(ProposeError::TimedOut(PROPOSE_TIMEOUT)))
+    }
+
+    /// Handles a Raft message from another manager and returns the reply. `to` is the addressed
+    /// member, which must be this one.
+    pub fn handle_rpc<'a>(
+        &'a self,
+        to: RaftId,
+        kind: RpcKind,
+        body: &'a [u8],
+    ) -> BoxFuture<'a, Result<Vec<u8>, WrongRecipient>> {
+        Box::pin(async move {
+            self.check_recipient(to)?;
+            Ok(match kind {
+                RpcKind::AppendEntries => match encoding::decode_serde(body) {
+                    Ok(request) => {
+                        let _answering = LeaderMessage::new(&self.timers);
+                        reply(self.raft.append_entries(request).await)
+                    }
+                    Err(error) => reply::<(), _>(Err(error)),
+                },
+                RpcKind::Vote | RpcKind::PreVote => match encoding::decode_serde(body) {
+                    Ok(request) => reply(self.vote(kind, request).await),
+                    Err(error) => reply::<(), _>(Err(error)),
+                },
+                RpcKind::TransferLeader => match encoding::decode_serde(body) {
+                    Ok(request) => reply(self.raft.handle_transfer_leader(request).await),
+                    Err(error) => reply::<(), _>(Err(error)),
+                },
+            })
+        })
+    }
+
+    /// Answers a request for a vote or a pre-vote. Refuses it while this manager hears from a
+    /// leader, unless that leader has asked for the election (Raft dissertation, section 4.2.3).
+    async fn vote(
+        &self,
+        kind: RpcKind,
+        request: VoteRequest<TypeConfig>,
+    ) -> Result<VoteResponse<TypeConfig>, RaftError<TypeConfig>> {
+        let own = self.raft.with_raft_state(|state| *state.vote_ref()).await?;
+        let now = Instant::now();
+        if self.timers.lock().lease_end(now).is_some_and(|end| now < end) && !request.leadership_transfer {
+            return Ok(VoteResponse::new(own, None, false));
+        }
+        end_lease(&self.raft, own).await?;
+        if kind == RpcKind::PreVote { self.raft.pre_vote(request).await } else { self.raft.vote(request).await }
+    }
+
+    /// Handles a snapshot from another manager and returns the reply. `to` is the addressed member,
+    /// which must be this one.
+    pub fn handle_snapshot<'a>(
+        &'a self,
+        to: RaftId,
+        header: &'a [u8],
+        parts: Vec<Bytes>,
+    ) -> BoxFuture<'a, Result<Vec<u8>, WrongRecipient>> {
+        Box::pin(async move {
+            self.check_recipient(to)?;
+            Ok(match encoding::decode_serde::<SnapshotHeader>(header) {
+                Ok(SnapshotHeader { vote, meta }) => {
+                    reply(self.raft.install_full_snapshot(vote, Snapshot { meta, snapshot: parts }).await)
+                }
+                Err(error) => reply::<(), _>(Err(error)),
+            })
+        })
+    }
+
+    /// Checks that a message is addressed to this member.
+    ///
+    /// Invariant: a member only replies to messages addressed to its own Raft id. Otherwise, a new
+    /// member at a former member's address would answer for both. It could then vote twice, and the
+    /// leader would assume that it has the former member's log entries.
+    fn check_recipient(&self, to: RaftId) -> Result<(), WrongRecipient> {
+        let own = self.raft_id();
+        if to == own { Ok(()) } else { Err(WrongRecipient { to, own }) }
+    }
 }
 
 /// Returns the best next leader other than `own`. Prefers reachable members, and among these the
@@ -492,6 +663,49 @@ fn raft_config(config: &StoreConfig, longest_lease: Duration) -> Result<openraft
         ..openraft::Config::default()
     }
     .validate()
+}
+
+/// The reason why a manager could not be added to the Raft group as a voting member.
+#[derive(Debug, thiserror::Error)]
+pub enum AddMemberError {
+    #[error(transparent)]
+    Propose(#[from] ProposeError),
+    /// The new manager did not receive the log in time. It stays a learner, which does not count
+    /// towards the quorum.
+    #[error(
+        "the leader could not send the cluster state to {addr} within {CATCH_UP_TIMEOUT:?}: check the advertised \
+         address, and that firewalls allow this port and 7946/udp"
+    )]
+    NotCaughtUp { addr: String },
+}
+
+fn change_error(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> ProposeError {
+    match error {
+        RaftError::APIError(ClientWriteError::ForwardToLeader(forward)) => {
+            ProposeError::NotLeader { leader_addr: forward.leader_node.map(|node| node.addr) }
+        }
+        other => ProposeError::Stopped(other.to_string()),
+    }
+}
+
+/// A message of a leader that is being handled. It counts as answered when this value is dropped.
+struct LeaderMessage<'a>(&'a SharedTimers);
+
+impl<'a> LeaderMessage<'a> {
+    fn new(timers: &'a SharedTimers) -> Self {
+        timers.lock().record_leader_message(Instant::now());
+        Self(timers)
+    }
+}
+
+impl Drop for LeaderMessage<'_> {
+    fn drop(&mut self) {
+        self.0.lock().record_answer(Instant::now());
+    }
+}
+
+fn reply<T: serde::Serialize, E: std::fmt::Display>(result: Result<T, E>) -> Vec<u8> {
+    encoding::encode_serde(&result.map_err(|error| error.to_string()))
 }
 
 #[cfg(test)]

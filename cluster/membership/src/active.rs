@@ -1,7 +1,5 @@
 //! A running member of a swarm: its identity, its agent and, on managers, the manager.
 
-mod raft_membership;
-
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -11,12 +9,13 @@ use skep_csi::Drivers;
 use skep_engine::Engine;
 use skep_manager::control::Command;
 use skep_manager::transport::Channels;
-use skep_manager::{Manager, ManagerConfig};
+use skep_manager::{Manager, ManagerConfig, ManagerError};
 use skep_model::node::{DataPath, TlsInfo};
 use skep_model::{NodeDescription, NodeId, NodeRole, SecretBytes, with_causes};
 use skep_overlay_net::Overlay;
-use skep_pki::{CaDigest, NodeIdentity, TlsIdentity};
+use skep_pki::{CaDigest, KeyLock, NodeIdentity, TlsIdentity};
 use skep_rpc::session::Connection;
+use skep_transport::BulkEndpoint;
 use skep_worker::{
     Agent, AgentConfig, AgentEvent, ClusterVolumeMounter, ConnectFuture, ManagerConnector, NetworkAttachments,
     SwarmNetworks,
@@ -26,11 +25,9 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::address::{local_addr_towards, local_manager_addr};
-use super::autolock_keys::AutolockKeys;
 use super::events::EventLog;
 use super::state::NodeStateFile;
 use super::{BULK_PORT, Swarm, admission, cluster_ports};
-use skep_transport::BulkEndpoint;
 
 const EVENT_QUEUE_LEN: usize = 16;
 const DEMOTE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -49,6 +46,7 @@ const REISSUE_JITTER: Duration = Duration::from_millis(500);
 const REISSUE_RETRY: Duration = Duration::from_secs(2);
 const SNAPSHOT_INTERVAL: u64 = 10_000;
 const LOG_ENTRIES_KEPT: u64 = 500;
+const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The state of a running member of a swarm.
 pub struct ActiveNode {
@@ -541,6 +539,66 @@ impl ActiveNode {
         self.stop_manager().await;
         self.bulk.close().await;
     }
+
+    /// Returns whether this node is a manager that is not in the Raft group yet, or has lost its
+    /// Raft data. In both cases, this node can only work as a manager after the other managers have
+    /// added it to the group.
+    pub(crate) fn must_join_raft(&self) -> bool {
+        self.is_manager() && !(self.state().in_raft && self.raft_dir().exists())
+    }
+
+    /// Returns whether the manager runs, but is missing from the leader's list of managers. This
+    /// happens if the node was demoted and promoted again while it was down.
+    fn has_left_raft(&self) -> bool {
+        let listed = self.state().managers;
+        self.manager().is_some_and(|manager| {
+            !manager.store().members().iter().any(|(id, addr)| *id == manager.raft_id() && listed.contains(addr))
+        })
+    }
+
+    /// Starts the manager if the certificate has the manager role. Joins the Raft group if
+    /// necessary.
+    pub(crate) async fn ensure_manager(&self) -> anyhow::Result<()> {
+        if self.tls.peer().role() != NodeRole::Manager || self.manager().is_some() {
+            return Ok(());
+        }
+        if !self.raft_dir().exists() {
+            self.forget_raft_membership();
+        }
+        let before = self.state();
+        let manager = self.start_manager(None).await.inspect_err(|error| {
+            if matches!(error.downcast_ref(), Some(ManagerError::MissingState)) {
+                self.forget_raft_membership();
+            }
+        })?;
+        if before.in_raft {
+            self.set_failure(None);
+            return Ok(());
+        }
+        let joined = tokio::select! {
+            joined = manager.join(&before.managers, &before.advertise, JOIN_TIMEOUT) => joined.map_err(Into::into),
+            () = self.stop.cancelled() => Err(anyhow::anyhow!("the node is stopping")),
+        };
+        match joined {
+            Ok(()) => self.record_raft_membership(),
+            Err(_) => self.stop_manager().await,
+        }
+        joined
+    }
+
+    fn record_raft_membership(&self) {
+        self.change_state(|state| state.in_raft = true);
+        self.set_failure(None);
+    }
+
+    /// Gives the manager a new Raft id, so that it joins as a new member at its next start. A manager
+    /// that has lost its data could otherwise vote twice in the same term.
+    fn forget_raft_membership(&self) {
+        self.change_state(|state| {
+            state.raft_id = rand::random();
+            state.in_raft = false;
+        });
+    }
 }
 
 /// Returns the certificate details that a node reports to the managers.
@@ -551,4 +609,24 @@ pub(super) fn tls_info(identity: &NodeIdentity) -> anyhow::Result<TlsInfo> {
         cert_issuer_subject: issuer.subject,
         cert_issuer_public_key: issuer.public_key,
     })
+}
+
+/// The two keys of autolock: `lock` encrypts this manager's key files, and the user's unlock key
+/// encrypts `lock`.
+pub(super) struct AutolockKeys {
+    pub(super) lock: KeyLock,
+    /// The unlock key as text, in the form that users enter.
+    pub(super) key: SecretBytes,
+    /// Whether all keys on disk are encrypted.
+    pub(super) complete: bool,
+}
+
+impl AutolockKeys {
+    pub(super) const fn new(lock: KeyLock, key: SecretBytes) -> Self {
+        Self { lock, key, complete: false }
+    }
+
+    pub(super) const fn lock(&self) -> &KeyLock {
+        &self.lock
+    }
 }

@@ -6,7 +6,6 @@
 mod active;
 mod address;
 mod admission;
-mod autolock_keys;
 mod cluster_ports;
 mod events;
 mod init;
@@ -38,7 +37,7 @@ use skep_worker::{ClusterVolumeMounter, TASK_ID_LABEL, remove_task_container};
 use tokio::sync::{Notify, RwLock};
 
 pub use active::ActiveNode;
-use autolock_keys::AutolockKeys;
+use active::AutolockKeys;
 use events::EventLog;
 pub use events::SwarmEvent;
 pub use init::InitRequest;

@@ -11,8 +11,7 @@ use skep_raft_store::Commit;
 use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::RecvError;
 
-use super::active::ActiveNode;
-use super::autolock_keys::AutolockKeys;
+use super::active::{ActiveNode, AutolockKeys};
 
 /// The name of the file with the encrypted [`KeyLock`], in the directory for certificates. The file
 /// exists while the keys are encrypted.

@@ -4,7 +4,6 @@
 pub(crate) mod apparmor;
 pub(crate) mod archive;
 pub(crate) mod attached_streams;
-pub(crate) mod capabilities;
 pub(crate) mod cdi;
 pub(crate) mod cgroup;
 pub(crate) mod config;

@@ -12,8 +12,8 @@ use skep_model::port::Protocol;
 use skep_model::with_causes;
 
 use crate::lease::AddressLease;
-use crate::ruleset::{published, ruleset};
-use crate::{LocalNetwork, LocalNetworks, forwarder, v6};
+use crate::ruleset::{published, published_v6, ruleset, ruleset_v6};
+use crate::{LocalNetwork, LocalNetworks, forwarder};
 
 /// The host's network interface that connects it to the overlay networks of the swarm.
 pub(super) const CLUSTER_DEVICE: &str = "skep-mesh";
@@ -38,7 +38,7 @@ impl LocalNetworks {
         let (mut networks, leases) = (self.all().clone(), self.leases().clone());
         // Traffic of `macvlan` networks does not pass the host's firewall.
         networks.retain(|_, network| network.parent.is_none());
-        for table in [Some(ruleset(&networks, &leases)), v6::ruleset(&networks, &leases)].into_iter().flatten() {
+        for table in [Some(ruleset(&networks, &leases)), ruleset_v6(&networks, &leases)].into_iter().flatten() {
             table.replace(&mut batch);
         }
         tokio::task::spawn_blocking(|| commit(batch)).await.map_err(io::Error::other)??;
@@ -103,7 +103,7 @@ impl LocalNetworks {
 /// Returns where the rules send the packets to published UDP ports.
 fn udp_forwards(networks: &BTreeMap<String, LocalNetwork>, leases: &BTreeMap<String, AddressLease>) -> UdpForwards {
     let mut forwards = UdpForwards::default();
-    for (family, rules) in [(Family::V4, published(networks, leases)), (Family::V6, v6::published(networks, leases))] {
+    for (family, rules) in [(Family::V4, published(networks, leases)), (Family::V6, published_v6(networks, leases))] {
         for (port, target) in rules.forwarded.into_iter().filter(|(port, _)| port.protocol == Protocol::Udp) {
             forwards.insert(family, port.single_address(), Some(port.host_port), vec![target]);
         }

@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 use nix::sys::resource::{Resource, getrlimit};
 use serde_json::{Value, json};
 
-use crate::container::capabilities::DEFAULT_CAPABILITIES;
 use crate::container::cgroup::{Cgroup, has_cgroups_v2, remove_cpusets};
 use crate::container::config::{ContainerConfig, FileMount, MountSource, NamespaceMode, NetworkMode, SharedMemoryMode};
 use crate::container::id_map::UserRemap;
@@ -88,6 +87,23 @@ const RESOURCES: [Resource; 16] = [
 
 /// The group that owns terminals by convention (`tty`).
 pub(crate) const TTY_GROUP: u32 = 5;
+/// The default capabilities of containers, the same as in Docker.
+const DEFAULT_CAPABILITIES: [&str; 14] = [
+    "CAP_CHOWN",
+    "CAP_DAC_OVERRIDE",
+    "CAP_FSETID",
+    "CAP_FOWNER",
+    "CAP_MKNOD",
+    "CAP_NET_RAW",
+    "CAP_SETGID",
+    "CAP_SETUID",
+    "CAP_SETFCAP",
+    "CAP_SETPCAP",
+    "CAP_NET_BIND_SERVICE",
+    "CAP_SYS_CHROOT",
+    "CAP_KILL",
+    "CAP_AUDIT_WRITE",
+];
 
 /// The inputs of an OCI runtime spec that do not come from the container's configuration.
 pub(crate) struct OciSpecInputs<'a> {
