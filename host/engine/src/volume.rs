@@ -27,7 +27,6 @@ pub struct LocalVolume {
     /// Options of the `local` driver: `type`, `device` and `o` describe a file system in the format
     /// of mount(8), which is mounted while containers use the volume. Alternatively, `size` limits
     /// the volume's size.
-    #[serde(default)]
     pub options: BTreeMap<String, String>,
 }
 

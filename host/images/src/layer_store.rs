@@ -2,9 +2,8 @@
 //!
 //! A layer consists of a directory with its files, the archive it was unpacked from, and a marker
 //! file. The marker is written last, after the directory and the archive were synced to disk. A
-//! layer without a marker may have been damaged by a power cut, or was stored by an old version
-//! that wrote no markers. Before such a layer is used, its files are compared with its archive. If
-//! they differ, the archive is unpacked again.
+//! layer without a marker may have been damaged by a power cut. Before such a layer is used, its
+//! files are compared with its archive. If they differ, the archive is unpacked again.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -32,7 +31,7 @@ pub const LAYER_NAME_LEN: usize = 20;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LayerIntegrity {
     Verified,
-    /// The layer could not be verified, because its archive is missing or damaged.
+    /// The layer could not be verified, because its archive is damaged.
     Unverified,
 }
 
@@ -113,13 +112,7 @@ impl LayerStore {
     fn verify_or_repair(&self, diff_id: &Digest) -> io::Result<LayerIntegrity> {
         let (dir, archive) = (self.path(diff_id), self.archive(diff_id));
         if !archive.exists() {
-            // Early Skep versions did not keep layer archives. Without the archive, the unpacked
-            // files cannot be verified.
-            return if dir.is_dir() {
-                Ok(LayerIntegrity::Unverified)
-            } else {
-                Err(unusable_layer_error(diff_id, "is missing"))
-            };
+            return Err(unusable_layer_error(diff_id, "is missing"));
         }
         tracing::info!(layer = %diff_id, "verifying a layer against its archive");
         let difference = match unpack::compare(File::open(&archive)?, &dir) {

@@ -469,7 +469,7 @@ impl ImageStore {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => disk::sync_directory_of(&self.record_path(&image.id))?,
         }
-        // Ignore errors: images stored by old Skep versions have no configuration file.
+        // Ignore errors: without its record, the image is already gone.
         let _ = fs::remove_file(self.config_path(&image.id));
         images.remove(&image.id);
         let is_used =

@@ -14,28 +14,20 @@ pub struct EndpointSpec {
     /// Additional DNS names of the container in this network.
     pub aliases: Vec<String>,
     /// Links to other containers, from alias to name. Only this container can resolve the aliases.
-    #[serde(default)]
     pub links: BTreeMap<String, String>,
     pub address: Option<Ipv4Addr>,
-    #[serde(default)]
     pub address_v6: Option<Ipv6Addr>,
     /// The MAC address. `None` derives it from the IP address.
-    #[serde(default)]
     pub mac: Option<MacAddress>,
     /// Additional link-local addresses, from 169.254.0.0/16.
-    #[serde(default)]
     pub link_local: Vec<Ipv4Addr>,
     /// The priority for the default route. The container uses the network with the highest
     /// priority, or the first one if they are equal.
-    #[serde(default)]
     pub gateway_priority: i64,
     /// Driver options. They have no effect, and are only stored for `docker inspect`.
-    #[serde(default)]
     pub driver_options: BTreeMap<String, String>,
     /// Whether the network belongs to the swarm and is managed by a
     /// [`NetworkProvider`](super::NetworkProvider).
-    #[serde(default)]
-    #[serde(rename = "kept")]
     pub in_swarm: bool,
 }
 
@@ -45,19 +37,15 @@ pub struct Endpoint {
     pub network: String,
     /// The IPv4 address. `None` if the network only has IPv6.
     pub address: Option<Ipv4Addr>,
-    #[serde(default)]
     pub address_v6: Option<Ipv6Addr>,
     /// The number of the interface in the container: 0 is `eth0`.
     pub link: u32,
-    #[serde(default)]
     pub gateway_priority: i64,
     pub names: Vec<String>,
     /// The MAC address. `None` if the network provider created the interface.
-    #[serde(default)]
     pub mac: Option<MacAddress>,
     /// The description from the [`NetworkProvider`](super::NetworkProvider) that allocated this
     /// endpoint. `None` for local networks.
-    #[serde(default)]
     pub grant: Option<ProviderEndpoint>,
 }
 

@@ -94,10 +94,8 @@ pub struct LocalNetwork {
     pub labels: BTreeMap<String, String>,
     pub options: BTreeMap<String, String>,
     /// IPAM options. They have no effect, and are only stored for `docker network inspect`.
-    #[serde(default)]
     pub ipam_options: BTreeMap<String, String>,
     /// The `--attachable` flag. It has no effect, and is only stored for `docker network inspect`.
-    #[serde(default)]
     pub attachable: bool,
     /// The IPv4 configuration. `None` if the network only has IPv6.
     #[serde(flatten)]
@@ -107,17 +105,13 @@ pub struct LocalNetwork {
     /// Whether outgoing traffic gets the host's address as its source (masquerading).
     pub masquerade: bool,
     /// Whether containers in this network cannot reach each other.
-    #[serde(default)]
-    #[serde(rename = "apart")]
     pub icc_disabled: bool,
     /// The name of the network's bridge. Empty if the network uses an existing interface of the
     /// host.
     pub device: String,
     /// The parent interface of a `macvlan` network. `None` for `bridge` networks.
-    #[serde(default)]
     pub parent: Option<Parent>,
     /// The IPv6 configuration. `None` if the network only has IPv4.
-    #[serde(default)]
     pub v6: Option<Ipv6Subnet>,
 }
 
@@ -226,14 +220,11 @@ impl LocalNetwork {
 pub struct Ipv6Subnet {
     pub subnet: SubnetV6,
     /// The subnet as given by the user. Some clients compare the text.
-    #[serde(default)]
     pub subnet_as_written: Option<String>,
     pub gateway: Ipv6Addr,
     /// The range from which containers get addresses. `None` is the whole subnet.
-    #[serde(default)]
     pub range: Option<SubnetV6>,
     /// Addresses that containers do not get (`--aux-address`), by name.
-    #[serde(default)]
     pub reserved: BTreeMap<String, Ipv6Addr>,
 }
 

@@ -12,13 +12,11 @@ pub struct PublishedPort {
     pub container_port: u16,
     /// The host address on which the port is published. An unspecified address, such as `0.0.0.0`,
     /// means all addresses of its family. `None` means all addresses of both families.
-    #[serde(default)]
     pub host_ip: Option<IpAddr>,
     /// The port on the host. 0 means that a free port is chosen at each start.
     pub host_port: u16,
     /// The last port of the range from which the host's port is chosen. 0 means that there is no
     /// range, and only `host_port` is possible.
-    #[serde(default)]
     pub host_port_last: u16,
 }
 

@@ -84,12 +84,6 @@ impl Cgroup {
         Self(Path::new("/").join(parts.collect::<PathBuf>()).join(id))
     }
 
-    /// Returns whether the cgroup's path is unknown. This is the case for containers started by
-    /// earlier versions of Skep, which did not record the path.
-    pub(crate) fn is_unknown(&self) -> bool {
-        self.0.as_os_str().is_empty()
-    }
-
     pub(crate) fn is_managed_by_systemd(&self) -> bool {
         self.0.is_relative()
     }

@@ -91,7 +91,6 @@ pub struct ContainerConfig {
     pub privileged: bool,
     pub devices: Vec<HostDevice>,
     /// Fully qualified names of CDI devices, such as `nvidia.com/gpu=0`.
-    #[serde(default)]
     pub cdi_devices: Vec<String>,
     /// Device cgroup rules such as `c 10:200 rwm`.
     pub device_rules: Vec<String>,
@@ -123,9 +122,8 @@ pub struct ContainerConfig {
     /// means 10 s.
     pub stop_timeout: Option<Duration>,
     /// The original settings from the client's create request, for `docker inspect`. `None` for
-    /// containers of services. Earlier versions stored the whole request under the JSON key
-    /// `request`.
-    #[serde(rename = "request", deserialize_with = "requested_settings")]
+    /// containers of services.
+    #[serde(deserialize_with = "requested_settings")]
     pub requested: Option<Box<RequestedSettings>>,
 }
 
@@ -273,7 +271,6 @@ pub struct TaskNetwork {
     pub address: Ipv4Addr,
     /// Whether this is the ingress network, which only carries traffic to published ports. The
     /// container's name does not resolve to its ingress address.
-    #[serde(default)]
     pub is_ingress: bool,
 }
 
@@ -405,13 +402,9 @@ pub enum MountSource {
         path: String,
         propagation: String,
         /// Whether to leave out other mounts below the path (`bind-nonrecursive`).
-        #[serde(default)]
-        #[serde(rename = "alone")]
         non_recursive: bool,
         /// Whether mounts below the path stay writable if the mount is read-only
         /// (`bind-recursive=writable`).
-        #[serde(default)]
-        #[serde(rename = "writable_below")]
         writable_submounts: bool,
     },
     /// A volume. The name of an anonymous volume is empty until the container is created.
@@ -419,21 +412,17 @@ pub enum MountSource {
         name: String,
         labels: BTreeMap<String, String>,
         /// Options for the `local` driver, used if the volume does not exist yet.
-        #[serde(default)]
         options: BTreeMap<String, String>,
         no_copy: bool,
         /// The subdirectory to mount. Empty means the whole volume.
-        #[serde(default)]
         subpath: String,
         /// Whether the user gave no name for the volume. Only then is it removed with the container.
-        #[serde(default)]
         is_anonymous: bool,
     },
     Tmpfs {
         size_bytes: Option<i64>,
         mode: Option<u32>,
         /// Further mount options, such as `exec`. They take precedence over the defaults.
-        #[serde(default)]
         options: Vec<String>,
     },
     /// The files of an image, with a writable layer that belongs to the container.
@@ -519,7 +508,6 @@ impl ResourceLimits {
 pub struct BlockIoLimit {
     pub kind: BlockIoLimitKind,
     /// The device's path given by the user.
-    #[serde(default)]
     pub path: String,
     pub major: u64,
     pub minor: u64,

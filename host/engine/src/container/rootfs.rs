@@ -162,13 +162,9 @@ impl ContainerDirs {
     /// Returns the path of the log file. JSON logs use Docker's file name, which log collectors
     /// expect.
     pub(crate) fn log(&self, format: FileFormat) -> PathBuf {
-        let plain = self.data.join("output.log");
         match (format, self.data.file_name()) {
-            // Containers created by earlier versions of Skep keep using `output.log`.
-            (FileFormat::Json, Some(id)) if !plain.exists() => {
-                self.data.join(format!("{}-json.log", id.to_string_lossy()))
-            }
-            (FileFormat::Json | FileFormat::Binary, _) => plain,
+            (FileFormat::Json, Some(id)) => self.data.join(format!("{}-json.log", id.to_string_lossy())),
+            (FileFormat::Json | FileFormat::Binary, _) => self.data.join("output.log"),
         }
     }
 

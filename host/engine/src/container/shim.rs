@@ -51,38 +51,26 @@ pub(crate) struct ShimConfig {
     /// The directory that contains `config.json`.
     pub(crate) bundle: PathBuf,
     /// The external OCI runtime that runs the container. `None` selects libcontainer.
-    #[serde(default)]
     pub(crate) runtime: Option<ExternalRuntime>,
     pub(crate) log: LogConfig,
     pub(crate) log_path: PathBuf,
-    #[serde(default)]
     pub(crate) log_subject: ContainerMetadata,
     /// The container's directory for state that is not needed after a restart of the host.
-    #[serde(default)]
     pub(crate) run_dir: PathBuf,
-    #[serde(default = "without_input")]
     pub(crate) stdio: Stdio,
     /// The file with the precompiled seccomp filter. `None` if the container has no filter, or if
     /// its filter is only compiled when the container starts.
     pub(crate) filter: Option<PathBuf>,
-    #[serde(default, rename = "descent")]
     pub(crate) privileges: Option<ProcessPrivileges>,
     /// The container's cgroup and its resource limits. `None` unless systemd manages the cgroup.
     /// The shim writes these limits to the cgroup itself, because systemd might apply them only
     /// after the container's program has started.
-    #[serde(default, rename = "systemd_s")]
     pub(crate) systemd_cgroup: Option<(Cgroup, Value)>,
     /// The cgroup file with the number of out-of-memory kills.
     pub(crate) oom_file: PathBuf,
     /// The host user id that owns the pipes of the standard streams. It is the id of the program's
     /// user, so that the program can open `/dev/stdout`. `None` leaves the owner unchanged.
-    #[serde(default)]
     pub(crate) owner: Option<u32>,
-}
-
-/// Returns the default for configurations that earlier versions of Skep wrote without `stdio`.
-fn without_input() -> Stdio {
-    Stdio::Pipes { open_stdin: false }
 }
 
 /// The shim's response to the daemon.
@@ -95,7 +83,6 @@ pub(crate) enum ShimResponse {
         reason: String,
         /// The exit code to report, such as 127, if the program itself could not be executed.
         /// `None` if the start failed for another reason.
-        #[serde(default)]
         code: Option<i32>,
     },
 }
@@ -429,17 +416,14 @@ fn read_json<T: serde::de::DeserializeOwned>(path: &Path) -> Result<T, String> {
 pub(crate) struct ExecConfig {
     pub(crate) id: String,
     pub(crate) root: PathBuf,
-    #[serde(default)]
     pub(crate) runtime: Option<ExternalRuntime>,
     /// The file with the `process` part of an OCI runtime spec.
     pub(crate) process_path: PathBuf,
     /// The file with the compiled seccomp filter. See [`ShimConfig::filter`].
     pub(crate) filter: Option<PathBuf>,
-    #[serde(default, rename = "descent")]
     pub(crate) privileges: Option<ProcessPrivileges>,
     pub(crate) stdio: Stdio,
     /// The host user id that owns the process's pipes. See [`ShimConfig::owner`].
-    #[serde(default)]
     pub(crate) owner: Option<u32>,
     /// The maximum running time, after which the process is killed. `None` means no limit.
     pub(crate) limit: Option<Duration>,

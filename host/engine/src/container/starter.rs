@@ -129,7 +129,6 @@ pub(crate) struct ProcessPrivileges {
     capabilities: Value,
     seccomp: Value,
     /// The user namespace that the process still has to enter, if any.
-    #[serde(rename = "way_in")]
     user_namespace: Option<ExecUserNamespace>,
 }
 

@@ -28,19 +28,14 @@ pub struct RunningState {
     /// The container's first IPv4 address, or the loopback address if it has none.
     pub address: std::net::Ipv4Addr,
     /// The container's endpoints in user-defined networks.
-    #[serde(default)]
     pub endpoints: Vec<skep_local_net::Endpoint>,
     /// The address to which the host forwards published ports if they go through the swarm's
     /// networks. `None` means that the host forwards them directly to the container.
-    #[serde(default)]
-    #[serde(rename = "through")]
     pub forward_address: Option<std::net::Ipv4Addr>,
     /// The published ports, including automatically chosen host ports.
     pub ports: Vec<crate::container::config::PublishedPort>,
     pub health: HealthStatus,
-    #[serde(default)]
     pub paused: bool,
-    #[serde(default)]
     pub(crate) cgroup: Cgroup,
     /// Whether the first process has exited. The state stays `Running` until the engine has
     /// released the container's resources.

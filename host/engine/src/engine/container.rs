@@ -103,10 +103,7 @@ pub(super) struct ContainerRecord {
     pub(super) layers: Vec<Digest>,
     pub(super) created: Timestamp,
     pub(super) state: ContainerState,
-    #[serde(default)]
-    #[serde(rename = "stopped_by_hand")]
     pub(super) stopped_by_user: bool,
-    #[serde(default)]
     pub(super) restarts: u32,
 }
 

@@ -95,11 +95,9 @@ struct ExecRecord {
     spec: ExecSpec,
     pid: i32,
     /// The process id of the exec's shim.
-    #[serde(rename = "watcher")]
     shim_pid: i32,
     /// The start time of the shim in clock ticks. Used to detect that another process has reused
     /// the shim's process id.
-    #[serde(rename = "watcher_ticks")]
     shim_start_ticks: u64,
 }
 

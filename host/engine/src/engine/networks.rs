@@ -60,7 +60,7 @@ impl Networks {
     pub(super) fn adopt(&self, container: &Container, running: &RunningState) {
         let (id, config, ports) = (&container.id, container.config(), running.ports.clone());
         self.local.set_links(id, &endpoint_specs(&config.network).unwrap_or_default());
-        self.local.adopt(id, &endpoints_of(running, &config), running.forward_address, ports, &config.dns);
+        self.local.adopt(id, &running.endpoints, running.forward_address, ports, &config.dns);
     }
 
     /// Starts to serve the names and ports of the adopted containers, and to guard the firewall
@@ -678,23 +678,4 @@ fn planned_endpoints(networks: &[TaskNetwork]) -> Vec<Endpoint> {
         grant: None,
     };
     (0..).zip(networks).map(endpoint).collect()
-}
-
-/// Returns a running container's network endpoints. Records from early versions of Skep have no
-/// endpoints, so this reconstructs the one on the default bridge.
-fn endpoints_of(running: &RunningState, config: &ContainerConfig) -> Vec<Endpoint> {
-    if running.endpoints.is_empty() && config.network == NetworkMode::Bridge {
-        let network = DEFAULT_NETWORK.to_owned();
-        return vec![Endpoint {
-            network,
-            address: Some(running.address),
-            address_v6: None,
-            link: 0,
-            gateway_priority: 0,
-            names: Vec::new(),
-            mac: None,
-            grant: None,
-        }];
-    }
-    running.endpoints.clone()
 }

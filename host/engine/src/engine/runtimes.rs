@@ -55,9 +55,8 @@ impl Runtimes {
     /// Returns a container's cgroup. If the container is not running, this is the cgroup for its
     /// next start.
     pub(super) fn cgroup(&self, container: &Container) -> Cgroup {
-        match container.state() {
-            ContainerState::Running(running) if !running.cgroup.is_unknown() => return running.cgroup,
-            _ => {}
+        if let ContainerState::Running(running) = container.state() {
+            return running.cgroup;
         }
         let own = &container.config().cgroup_parent;
         let parent = if own.is_empty() { &self.config.cgroup_parent } else { own };

@@ -88,11 +88,10 @@ fn undamaged_layer_without_marker_is_kept() {
     let store = LayerStore::open(top.path());
     assert!(store.has(&digest));
     assert_eq!(inode(store.path(&digest)), before);
-    // A layer without an archive cannot be verified. Containers can use it, but the next pull
-    // downloads it again.
+    // A layer without an archive cannot be verified. It has to be pulled again.
     fs::remove_file(store.archive(&digest).with_extension(MARKER_EXTENSION)).unwrap();
     fs::remove_file(store.archive(&digest)).unwrap();
-    assert_eq!(store.ensure_usable(&digest).unwrap(), LayerIntegrity::Unverified);
+    assert!(store.ensure_usable(&digest).unwrap_err().to_string().contains("is missing"));
     assert!(!store.has(&digest));
 }
 

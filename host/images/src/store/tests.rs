@@ -55,8 +55,6 @@ fn stored_image_with_invalid_layer_digest_is_ignored() {
     let image = insert_test_image(&store);
     let hostile =
         |path: &Path| fs::read_to_string(path).unwrap().replace(image.layers[0].as_str(), "sha256:../../outside");
-    // Earlier Skep versions did not validate digests, so stored files may contain malicious
-    // digests.
     let (config, record) = (hostile(&store.config_path(&image.id)), hostile(&store.record_path(&image.id)));
     let id = Digest::of(config.as_bytes());
     fs::write(store.config_path(&id), config).unwrap();
