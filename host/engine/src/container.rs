@@ -15,6 +15,7 @@ pub(crate) mod lifecycle;
 pub(crate) mod limits;
 pub(crate) mod mount_setup;
 pub(crate) mod names;
+pub(crate) mod oci;
 pub(crate) mod oom;
 pub(crate) mod program;
 pub(crate) mod restart;

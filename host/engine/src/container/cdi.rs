@@ -8,10 +8,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use libcontainer::oci_spec::runtime::{Hook, Hooks, Mount, Spec};
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::container::devices;
+use crate::container::oci::{self, list};
 
 /// The maximum size of a CDI spec file in bytes. The spec of a host with many graphics cards has
 /// about 100 KB.
@@ -118,7 +120,7 @@ pub fn cdi_devices(dirs: &[PathBuf]) -> Vec<String> {
 }
 
 /// Applies the changes of the named devices to a container's spec.
-pub(crate) fn apply(names: &[String], dirs: &[PathBuf], spec: &mut Value) -> Result<(), CdiError> {
+pub(crate) fn apply(names: &[String], dirs: &[PathBuf], spec: &mut Spec) -> Result<(), CdiError> {
     if names.is_empty() {
         return Ok(());
     }
@@ -229,7 +231,7 @@ fn read_file(path: &Path) -> Option<Result<CdiFile, String>> {
 }
 
 impl ContainerEdits {
-    fn apply(&self, name: &str, spec: &mut Value) -> Result<(), CdiError> {
+    fn apply(&self, name: &str, spec: &mut Spec) -> Result<(), CdiError> {
         let unsupported = [
             (!self.net_devices.is_empty(), "network devices (netDevices)"),
             (!self.intel_rdt.is_null(), "CPU cache and memory bandwidth allocations (intelRdt)"),
@@ -237,23 +239,23 @@ impl ContainerEdits {
         if let Some((_, what)) = unsupported.into_iter().find(|(requested, _)| *requested) {
             return Err(CdiError::Unsupported { name: name.to_owned(), what });
         }
-        let env = list(&mut spec["process"]["env"]);
+        let env = list(oci::process_mut(spec).env_mut());
         for variable in &self.env {
             let own = variable.split('=').next();
-            env.retain(|other| other.as_str().and_then(|other| other.split('=').next()) != own);
-            env.push(json!(variable));
+            env.retain(|other| other.split('=').next() != own);
+            env.push(variable.clone());
         }
         for node in &self.device_nodes {
             node.apply(name, spec)?;
         }
-        list(&mut spec["mounts"]).extend(self.mounts.iter().map(CdiMount::to_spec));
+        list(spec.mounts_mut()).extend(self.mounts.iter().map(CdiMount::to_spec));
         for hook in &self.hooks {
-            list(&mut spec["hooks"][&hook.hook_name]).push(hook.to_spec());
+            hook.add_to(spec.hooks_mut().get_or_insert_default());
         }
-        let groups = list(&mut spec["process"]["user"]["additionalGids"]);
+        let groups = list(oci::process_mut(spec).user_mut().additional_gids_mut());
         for group in self.additional_groups.iter().filter(|&&group| group != 0) {
-            if !groups.contains(&json!(group)) {
-                groups.push(json!(group));
+            if !groups.contains(group) {
+                groups.push(*group);
             }
         }
         Ok(())
@@ -261,56 +263,67 @@ impl ContainerEdits {
 }
 
 impl DeviceNode {
-    fn apply(&self, name: &str, spec: &mut Value) -> Result<(), CdiError> {
+    fn apply(&self, name: &str, spec: &mut Spec) -> Result<(), CdiError> {
         let from = if self.host_path.is_empty() { &self.path } else { &self.host_path };
-        let node = devices::node_at(from, &self.path).map_err(|cause| CdiError::NoNode {
+        let mut node = devices::node_at(from, &self.path).map_err(|cause| CdiError::NoNode {
             name: name.to_owned(),
             path: from.clone(),
             cause,
         })?;
         let access = if self.permissions.is_empty() { "rwm" } else { &self.permissions };
-        let rule = json!({"allow": true, "type": node["type"], "major": node["major"], "minor": node["minor"], "access": access});
-        let mut node = node;
-        for (key, value) in [("fileMode", self.file_mode), ("uid", self.uid), ("gid", self.gid)] {
-            if let Some(value) = value {
-                node[key] = json!(value);
-            }
-        }
-        let nodes = list(&mut spec["linux"]["devices"]);
-        nodes.retain(|other| other["path"] != node["path"]);
+        let rule = devices::allow_node(&node, access);
+        let (mode, uid, gid) = (
+            self.file_mode.or_else(|| node.file_mode()),
+            self.uid.or_else(|| node.uid()),
+            self.gid.or_else(|| node.gid()),
+        );
+        node.set_file_mode(mode).set_uid(uid).set_gid(gid);
+        let linux = oci::linux_mut(spec);
+        let nodes = list(linux.devices_mut());
+        nodes.retain(|other| other.path().as_os_str() != node.path().as_os_str());
         nodes.push(node);
-        list(&mut spec["linux"]["resources"]["devices"]).push(rule);
+        list(linux.resources_mut().get_or_insert_default().devices_mut()).push(rule);
         Ok(())
     }
 }
 
 impl CdiMount {
-    fn to_spec(&self) -> Value {
+    fn to_spec(&self) -> Mount {
         let mut options = self.options.clone();
         let kind = if self.kind.is_empty() { "bind" } else { &self.kind };
         if kind == "bind" && !options.iter().any(|option| matches!(option.as_str(), "bind" | "rbind")) {
             options.push("bind".into());
         }
-        json!({"source": self.host_path, "destination": self.container_path, "type": kind, "options": options})
+        oci::mount(&self.container_path, kind, &self.host_path, &options)
     }
 }
 
 impl CdiHook {
-    fn to_spec(&self) -> Value {
-        json!({"path": self.path, "args": self.args, "env": self.env, "timeout": self.timeout})
+    /// Adds this hook to the list that it names. Like the runtimes, ignores an unknown name.
+    fn add_to(&self, hooks: &mut Hooks) {
+        let named = match self.hook_name.as_str() {
+            #[allow(deprecated, reason = "CDI files may still use it")]
+            "prestart" => hooks.prestart_mut(),
+            "createRuntime" => hooks.create_runtime_mut(),
+            "createContainer" => hooks.create_container_mut(),
+            "startContainer" => hooks.start_container_mut(),
+            "poststart" => hooks.poststart_mut(),
+            "poststop" => hooks.poststop_mut(),
+            _ => return,
+        };
+        let mut hook = Hook::default();
+        hook.set_path(self.path.clone().into())
+            .set_args(Some(self.args.clone()))
+            .set_env(Some(self.env.clone()))
+            .set_timeout(self.timeout);
+        list(named).push(hook);
     }
-}
-
-/// Returns `value` as a mutable JSON array, first replacing any other value with an empty array.
-pub(super) fn list(value: &mut Value) -> &mut Vec<Value> {
-    if !value.is_array() {
-        *value = json!([]);
-    }
-    value.as_array_mut().expect("it is an array at this point")
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     const VENDOR: &str = r"
@@ -354,9 +367,10 @@ devices:
     }
 
     fn applied(names: &[&str], dirs: &[PathBuf]) -> Result<Value, String> {
-        let mut spec = json!({"process": {"env": ["PATH=/bin"], "user": {}}, "linux": {}});
+        let spec = json!({"process": {"env": ["PATH=/bin"], "user": {}, "cwd": "/"}, "linux": {}});
+        let mut spec: Spec = serde_json::from_value(spec).unwrap();
         let names: Vec<_> = names.iter().map(|&name| name.to_owned()).collect();
-        apply(&names, dirs, &mut spec).map(|()| spec).map_err(|error| skep_model::with_causes(&error))
+        apply(&names, dirs, &mut spec).map(|()| json!(spec)).map_err(|error| skep_model::with_causes(&error))
     }
 
     #[test]

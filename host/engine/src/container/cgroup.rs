@@ -6,7 +6,6 @@ use std::path::{Component, Path, PathBuf};
 use libcgroups::common::{AnyCgroupManager, CgroupConfig, CgroupManager as _, ControllerOpt, create_cgroup_manager};
 use libcontainer::oci_spec::runtime::LinuxResources;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 use skep_host_files::disk;
 
 use crate::container::usage::ResourceUsage;
@@ -122,18 +121,18 @@ impl Cgroup {
 
     /// Changes the cgroup's limits. `limits` is in the format of the OCI runtime spec. If systemd
     /// manages the cgroup, also tells systemd, which would otherwise restore the old limits.
-    pub(crate) fn limit(&self, id: &str, limits: Value) -> io::Result<()> {
+    pub(crate) fn limit(&self, id: &str, limits: &LinuxResources) -> io::Result<()> {
         if self.is_managed_by_systemd() {
             let mut for_systemd = limits.clone();
             remove_cpusets(&mut for_systemd);
-            apply(&manager(self.0.clone(), id)?, for_systemd)?;
+            apply(&manager(self.0.clone(), id)?, &for_systemd)?;
         }
         self.set_limits_directly(id, limits)
     }
 
     /// Like [`limit`](Self::limit), but only writes the cgroup's files, which is faster than going
     /// through systemd.
-    pub(crate) fn set_limits_directly(&self, id: &str, limits: Value) -> io::Result<()> {
+    pub(crate) fn set_limits_directly(&self, id: &str, limits: &LinuxResources) -> io::Result<()> {
         apply(&self.reader(id)?, limits)
     }
 
@@ -170,10 +169,9 @@ fn manager(cgroup_path: PathBuf, id: &str) -> io::Result<AnyCgroupManager> {
     create_cgroup_manager(config).map_err(io::Error::other)
 }
 
-fn apply(manager: &AnyCgroupManager, limits: Value) -> io::Result<()> {
-    let resources: LinuxResources = serde_json::from_value(limits)?;
+fn apply(manager: &AnyCgroupManager, limits: &LinuxResources) -> io::Result<()> {
     let options =
-        ControllerOpt { resources: &resources, disable_oom_killer: false, oom_score_adj: None, freezer_state: None };
+        ControllerOpt { resources: limits, disable_oom_killer: false, oom_score_adj: None, freezer_state: None };
     manager.apply(&options).map_err(io::Error::other)
 }
 
@@ -198,9 +196,9 @@ fn slice_dir(slice: &str) -> Option<PathBuf> {
 
 /// Removes the cpuset settings (`cpus` and `mems`) from `resources`, because libcontainer would
 /// pass them to systemd in a format that systemd does not understand.
-pub(crate) fn remove_cpusets(resources: &mut Value) {
-    if let Some(cpu) = resources["cpu"].as_object_mut() {
-        cpu.retain(|name, _| !matches!(name.as_str(), "cpus" | "mems"));
+pub(crate) fn remove_cpusets(resources: &mut LinuxResources) {
+    if let Some(cpu) = resources.cpu_mut() {
+        cpu.set_cpus(None).set_mems(None);
     }
 }
 

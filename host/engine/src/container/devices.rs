@@ -6,9 +6,9 @@ use std::io;
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::Path;
 
+use libcontainer::oci_spec::runtime::{LinuxDevice, LinuxDeviceCgroup, LinuxDeviceType};
 use nix::sys::stat::{major, minor};
 use serde::Deserialize;
-use serde_json::{Value, json};
 use skep_bpf::{Assembler, JumpCondition, Program, ProgramKind, R0, R1, R2, R3, R4, R5, Width};
 
 use crate::container::cgroup::{self, has_cgroups_v2};
@@ -21,32 +21,43 @@ const DEPTH_MAX: usize = 8;
 /// Returns the rules of the device cgroup, which allow standard devices such as `/dev/null` and the
 /// configured devices. The container may create a node for any device (`mknod`), but can only open
 /// the allowed devices.
-pub(crate) fn rules(config: &ContainerConfig) -> Value {
+pub(crate) fn rules(config: &ContainerConfig) -> Vec<LinuxDeviceCgroup> {
+    let mut everything = allow(None, None, None, "rwm");
     if config.privileged {
-        return json!([{"allow": true, "access": "rwm"}]);
+        return vec![everything];
     }
-    let mut rules = vec![json!({"allow": false, "access": "rwm"})];
-    for kind in ["c", "b"] {
-        rules.push(json!({"allow": true, "type": kind, "access": "m"}));
+    everything.set_allow(false);
+    let mut rules = vec![everything];
+    for kind in [LinuxDeviceType::C, LinuxDeviceType::B] {
+        rules.push(allow(Some(kind), None, None, "m"));
     }
     for (major, minor) in [(1, 3), (1, 5), (1, 7), (1, 8), (1, 9), (5, 0), (5, 1), (5, 2)] {
-        rules.push(json!({"allow": true, "type": "c", "major": major, "minor": minor, "access": "rwm"}));
+        rules.push(allow(Some(LinuxDeviceType::C), Some(major), Some(minor), "rwm"));
     }
-    rules.push(json!({"allow": true, "type": "c", "major": 136, "access": "rwm"}));
+    rules.push(allow(Some(LinuxDeviceType::C), Some(136), None, "rwm"));
     for device in &config.devices {
         for node in find_nodes(&device.host_path, &device.path) {
-            rules.push(json!({
-                "allow": true, "type": node.kind, "major": node.major, "minor": node.minor, "access": device.access,
-            }));
+            rules.push(allow_node(&node.to_spec(), &device.access));
         }
     }
     rules.extend(config.device_rules.iter().filter_map(|text| rule(text)));
-    json!(rules)
+    rules
+}
+
+/// Returns a rule that allows `access` to devices. Missing values match any device.
+fn allow(kind: Option<LinuxDeviceType>, major: Option<i64>, minor: Option<i64>, access: &str) -> LinuxDeviceCgroup {
+    let mut rule = LinuxDeviceCgroup::default();
+    rule.set_allow(true).set_typ(kind).set_major(major).set_minor(minor).set_access(Some(access.to_owned()));
+    rule
+}
+
+pub(crate) fn allow_node(node: &LinuxDevice, access: &str) -> LinuxDeviceCgroup {
+    allow(Some(node.typ()), Some(node.major()), Some(node.minor()), access)
 }
 
 /// Returns the device nodes to create in `/dev` in addition to the standard devices: the configured
 /// devices, and all host devices if the container is privileged.
-pub(crate) fn nodes(config: &ContainerConfig) -> Value {
+pub(crate) fn nodes(config: &ContainerConfig) -> Vec<LinuxDevice> {
     // A privileged container already has all devices of the host. Only add devices that have a
     // different path in the container.
     let configured = config.devices.iter().filter(|device| !config.privileged || device.path != device.host_path);
@@ -57,12 +68,12 @@ pub(crate) fn nodes(config: &ContainerConfig) -> Value {
         let host = find_nodes("/dev", "/dev").into_iter();
         nodes.extend(host.filter(|node| !is_standard(&node.path) && !taken.contains(&node.path)));
     }
-    Value::Array(nodes.iter().map(DeviceFile::to_spec).collect())
+    nodes.iter().map(DeviceFile::to_spec).collect()
 }
 
 /// Returns the device node at `host_path`, to be created at `path`, in the format of the OCI
 /// runtime spec.
-pub(crate) fn node_at(host_path: &str, path: &str) -> io::Result<Value> {
+pub(crate) fn node_at(host_path: &str, path: &str) -> io::Result<LinuxDevice> {
     match find_nodes(host_path, path).as_slice() {
         [node] if fs::metadata(host_path)?.file_type().is_dir() || node.path != path => Err(not_a_device()),
         [node] => Ok(node.to_spec()),
@@ -98,18 +109,13 @@ pub fn block_device(path: &str) -> io::Result<(u64, u64)> {
     }
 }
 
-fn rule(text: &str) -> Option<Value> {
+fn rule(text: &str) -> Option<LinuxDeviceCgroup> {
     let parts: Vec<&str> = text.split(' ').collect();
     let &[kind, numbers, access] = parts.as_slice() else { return None };
     let known = matches!(kind, "a" | "b" | "c") && !access.is_empty() && access.chars().all(|c| "rwm".contains(c));
     let (major, minor) = numbers.split_once(':').filter(|_| known)?;
-    let mut value = json!({"allow": true, "type": kind, "access": access});
-    for (key, number) in [("major", major), ("minor", minor)] {
-        if number != "*" {
-            value[key] = json!(number.parse::<i64>().ok()?);
-        }
-    }
-    Some(value)
+    let number = |text: &str| if text == "*" { Some(None) } else { text.parse().ok().map(Some) };
+    Some(allow(Some(kind.parse().ok()?), number(major)?, number(minor)?, access))
 }
 
 /// Restricts a container to the devices allowed in its OCI spec. `pid` is a process of the
@@ -209,7 +215,7 @@ fn program(rules: &[DeviceRule]) -> Option<Vec<u64>> {
 
 struct DeviceFile {
     path: String,
-    kind: &'static str,
+    kind: LinuxDeviceType,
     major: u64,
     minor: u64,
     mode: u32,
@@ -218,9 +224,17 @@ struct DeviceFile {
 }
 
 impl DeviceFile {
-    fn to_spec(&self) -> Value {
-        json!({"path": self.path, "type": self.kind, "major": self.major, "minor": self.minor,
-            "fileMode": self.mode & 0o777, "uid": self.uid, "gid": self.gid})
+    fn to_spec(&self) -> LinuxDevice {
+        let mut device = LinuxDevice::default();
+        device
+            .set_path(self.path.clone().into())
+            .set_typ(self.kind)
+            .set_major(self.major.cast_signed())
+            .set_minor(self.minor.cast_signed())
+            .set_file_mode(Some(self.mode & 0o777))
+            .set_uid(Some(self.uid))
+            .set_gid(Some(self.gid));
+        device
     }
 }
 
@@ -237,7 +251,7 @@ fn find_nodes_within(depth: usize, host_path: &str, path: &str) -> Vec<DeviceFil
     if kind.is_char_device() || kind.is_block_device() {
         return vec![DeviceFile {
             path: path.to_owned(),
-            kind: if kind.is_block_device() { "b" } else { "c" },
+            kind: if kind.is_block_device() { LinuxDeviceType::B } else { LinuxDeviceType::C },
             major: major(meta.rdev()),
             minor: minor(meta.rdev()),
             mode: meta.mode(),
@@ -267,6 +281,8 @@ fn is_standard(path: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
     use crate::container::config::HostDevice;
 
@@ -278,10 +294,10 @@ mod tests {
             device_rules: vec!["c 10:200 rw".into()],
             ..ContainerConfig::default()
         };
-        assert_eq!(nodes(&config)[0]["path"], "/dev/nothing");
-        let rules = rules(&config).to_string();
-        assert!(rules.contains(r#""access":"rw","major":10,"minor":200"#), "{rules}");
-        assert!(nodes(&ContainerConfig::default()).as_array().unwrap().is_empty());
+        assert_eq!(nodes(&config)[0].path(), Path::new("/dev/nothing"));
+        let last = json!({"allow": true, "type": "c", "major": 10, "minor": 200, "access": "rw"});
+        assert_eq!(json!(rules(&config).last()), last);
+        assert!(nodes(&ContainerConfig::default()).is_empty());
         assert!(!is_device_rule("x 1:2 r") && !is_device_rule("c 1 r") && is_device_rule("b *:* m"));
     }
 
@@ -290,7 +306,7 @@ mod tests {
         let device = |path: &str| HostDevice { host_path: "/dev/null".into(), path: path.into(), access: "rwm".into() };
         let devices = vec![device("/dev/null"), device("/dev/nothing")];
         let nodes = nodes(&ContainerConfig { privileged: true, devices, ..ContainerConfig::default() });
-        let paths: Vec<_> = nodes.as_array().unwrap().iter().map(|node| node["path"].as_str().unwrap()).collect();
+        let paths: Vec<_> = nodes.iter().map(|node| node.path().to_str().unwrap()).collect();
         assert_eq!(paths.iter().filter(|path| **path == "/dev/nothing").count(), 1, "{paths:?}");
         let others = find_nodes("/dev", "/dev").into_iter().filter(|node| !is_standard(&node.path));
         assert_eq!(paths.len(), others.count() + 1, "{paths:?}");
@@ -298,7 +314,8 @@ mod tests {
 
     #[test]
     fn bpf_program_enforces_the_rules() {
-        let rules_of = |config: &ContainerConfig| serde_json::from_value::<Vec<DeviceRule>>(rules(config)).unwrap();
+        let rules_of =
+            |config: &ContainerConfig| serde_json::from_value::<Vec<DeviceRule>>(json!(rules(config))).unwrap();
         let config = ContainerConfig {
             device_rules: ["c 10:200 r", "c 10:200 w", "b 8:* r", "a 77:1 w"].map(str::to_owned).into(),
             ..ContainerConfig::default()

@@ -11,9 +11,9 @@ use std::os::fd::AsFd as _;
 use std::os::unix::fs::{PermissionsExt as _, chown};
 use std::path::{Path, PathBuf};
 
+use libcontainer::oci_spec::runtime::{LinuxIdMapping, LinuxIdMappingBuilder};
 use nix::unistd::{Gid, Group, Uid, User};
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
 use skep_helper_process::HelperProgram;
 use skep_helper_process::NamespaceKind;
 use skep_helper_process::pin_namespace;
@@ -163,9 +163,12 @@ impl UserRemap {
         path.strip_prefix(&self.data_dir).map_or_else(|_| path.to_owned(), |rest| self.mapped_data_dir().join(rest))
     }
 
-    /// Returns `uidMappings` and `gidMappings` for an OCI runtime spec.
-    pub(crate) fn mappings(&self) -> [Value; 2] {
-        [self.map.uid, self.map.gid].map(|start| json!([{"containerID": 0, "hostID": start, "size": self.map.len}]))
+    /// Returns the only entries of `uidMappings` and `gidMappings` for an OCI runtime spec.
+    pub(crate) fn mappings(&self) -> [LinuxIdMapping; 2] {
+        [self.map.uid, self.map.gid].map(|start| {
+            let mapping = LinuxIdMappingBuilder::default().container_id(0_u32).host_id(start).size(self.map.len);
+            mapping.build().expect(crate::container::oci::COMPLETE)
+        })
     }
 
     /// Returns the host ids for a user and group of a container.

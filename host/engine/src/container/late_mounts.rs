@@ -19,15 +19,15 @@ use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
+use libcontainer::oci_spec::runtime::{Hook, Mount};
 use nix::mount::{MsFlags, mount};
-use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde::Deserialize;
 use skep_host_files::bind::{self, Bind, MountRecursion};
 use skep_host_files::root;
 use skep_model::with_causes;
 
 use crate::container::mount_setup::ensure_working_dir;
-use crate::container::targets;
+use crate::container::{oci, targets};
 
 /// The devices that libcontainer creates. libcontainer fails if something is mounted at their
 /// paths.
@@ -55,7 +55,7 @@ const IGNORED_OPTIONS: [&str; 9] =
     ["defaults", "private", "rprivate", "shared", "rshared", "slave", "rslave", "unbindable", "runbindable"];
 
 /// An entry of `mounts` in the OCI runtime spec that the hook mounts.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Deserialize)]
 struct DeferredMount {
     destination: String,
     #[serde(rename = "type")]
@@ -68,27 +68,32 @@ struct DeferredMount {
 /// target in `deferred`. Returns an OCI hook that mounts them later and then creates `working_dir`,
 /// or `None` if there is nothing to do. The hook writes errors to the file `errors`.
 pub(crate) fn take_hook(
-    mounts: &mut Vec<Value>,
+    mounts: &mut Vec<Mount>,
     deferred: &BTreeSet<String>,
     working_dir: Option<&str>,
     rootfs: &Path,
     errors: &Path,
-) -> Option<Value> {
+) -> Option<Hook> {
     let mut late = take_device_mounts(mounts);
     // The mount that is left at `/dev` is libcontainer's own tmpfs.
     let is_deferred = |target: &str| target != "/dev" && deferred.contains(target);
-    late.extend(mounts.extract_if(.., |mount| mount["destination"].as_str().is_some_and(is_deferred)));
-    let args =
-        || json!(["skep-shim", "shim-mounts", rootfs, errors, json!(late).to_string(), working_dir.unwrap_or("/")]);
-    (!late.is_empty() || working_dir.is_some()).then(|| json!({"path": "/proc/self/exe", "args": args()}))
+    late.extend(mounts.extract_if(.., |mount| is_deferred(oci::mount_target(mount))));
+    if late.is_empty() && working_dir.is_none() {
+        return None;
+    }
+    let late = serde_json::to_string(&late).expect("the paths of mounts are valid UTF-8");
+    let (rootfs, errors) = (rootfs.to_string_lossy(), errors.to_string_lossy());
+    let args = ["skep-shim", "shim-mounts", &rootfs, &errors, &late, working_dir.unwrap_or("/")];
+    let mut hook = Hook::default();
+    hook.set_path("/proc/self/exe".into()).set_args(Some(args.map(str::to_owned).into()));
+    Some(hook)
 }
 
 /// Returns the targets of the bind mounts that do not ask for `propagation`, such as `shared`.
-pub(crate) fn binds_without_propagation(mounts: &[Value], propagation: &str) -> Vec<String> {
+pub(crate) fn binds_without_propagation(mounts: &[Mount], propagation: &str) -> Vec<String> {
     let asks_for_it = |option: &String| option.strip_prefix('r').unwrap_or(option) == propagation;
-    let mounts = mounts.iter().filter_map(|mount| DeferredMount::deserialize(mount).ok());
-    let binds = mounts.filter(|mount| mount.kind == "bind" && !mount.options.iter().any(asks_for_it));
-    binds.map(|mount| mount.destination).collect()
+    let binds = mounts.iter().filter(|mount| oci::is_bind(mount) && !mount.options().iter().flatten().any(asks_for_it));
+    binds.map(|mount| oci::mount_target(mount).to_owned()).collect()
 }
 
 /// Removes and returns the mounts that must wait until libcontainer has created the devices.
@@ -98,11 +103,12 @@ pub(crate) fn binds_without_propagation(mounts: &[Value], propagation: &str) -> 
 ///
 /// The container keeps its own `/dev/pts`, because on many hosts only root can use the host's
 /// `/dev/pts`.
-fn take_device_mounts(mounts: &mut Vec<Value>) -> Vec<Value> {
-    let target = |mount: &Value| PathBuf::from(mount["destination"].as_str().unwrap_or_default());
+fn take_device_mounts(mounts: &mut Vec<Mount>) -> Vec<Mount> {
+    let target = |mount: &Mount| mount.destination().clone();
     let Some(first) = mounts.iter().rposition(|mount| target(mount) == Path::new("/dev")) else { return Vec::new() };
-    if mounts[first]["type"] == "tmpfs" && mounts[first]["source"] == "tmpfs" {
-        let is_device = |mount: &Value| DEVICES.iter().any(|device| target(mount) == Path::new(device));
+    let source = mounts[first].source().as_deref().and_then(Path::to_str);
+    if mounts[first].typ().as_deref() == Some("tmpfs") && source == Some("tmpfs") {
+        let is_device = |mount: &Mount| DEVICES.iter().any(|device| target(mount) == Path::new(device));
         return mounts.extract_if(.., |mount| is_device(mount)).collect();
     }
     let mut late = mounts.split_off(first);
@@ -246,23 +252,22 @@ impl DeferredMount {
 mod tests {
     use super::*;
 
-    fn mounts(own: &[(&str, &str)]) -> Vec<Value> {
+    fn mounts(own: &[(&str, &str)]) -> Vec<Mount> {
         let system = [("/proc", "proc"), ("/dev", "tmpfs"), ("/dev/pts", "devpts")];
         let all = system
             .iter()
             .map(|(target, kind)| (target, kind, kind))
             .chain(own.iter().map(|(target, kind)| (target, kind, &"/host")));
-        all.map(|(target, kind, source)| json!({"destination": target, "type": kind, "source": source, "options": []}))
-            .collect()
+        all.map(|(target, kind, source)| oci::mount(target, kind, *source, &[""; 0])).collect()
     }
 
     #[test]
     fn mounts_at_dev_and_below_are_made_late() {
         let mut all = mounts(&[("/data", "bind"), ("/dev", "bind"), ("/dev/own", "bind"), ("/srv/dev", "bind")]);
         let hook = take_hook(&mut all, &BTreeSet::new(), None, Path::new("/root"), Path::new("/errors")).unwrap();
-        let targets: Vec<_> = all.iter().map(|mount| mount["destination"].as_str().unwrap()).collect();
+        let targets: Vec<_> = all.iter().map(oci::mount_target).collect();
         assert_eq!(targets, ["/proc", "/dev", "/data", "/srv/dev"]);
-        let late: Vec<DeferredMount> = serde_json::from_str(hook["args"][4].as_str().unwrap()).unwrap();
+        let late: Vec<DeferredMount> = serde_json::from_str(&hook.args().as_ref().unwrap()[4]).unwrap();
         let targets: Vec<_> = late.iter().map(|mount| mount.destination.as_str()).collect();
         assert_eq!(targets, ["/dev", "/dev/pts", "/dev/own"]);
     }
@@ -272,7 +277,7 @@ mod tests {
         let mut all = mounts(&[("/dev/own", "bind"), ("/dev/random", "bind")]);
         let hook = take_hook(&mut all, &BTreeSet::new(), None, Path::new("/root"), Path::new("/errors")).unwrap();
         assert_eq!(all, mounts(&[("/dev/own", "bind")]));
-        let late: Vec<DeferredMount> = serde_json::from_str(hook["args"][4].as_str().unwrap()).unwrap();
+        let late: Vec<DeferredMount> = serde_json::from_str(&hook.args().as_ref().unwrap()[4]).unwrap();
         assert_eq!(late[0].destination, "/dev/random");
     }
 
@@ -291,7 +296,7 @@ mod tests {
         let nested = ["/data/cache".to_owned()].into();
         let hook = take_hook(&mut all, &nested, None, Path::new("/root"), Path::new("/errors")).unwrap();
         assert_eq!(all, mounts(&[("/data", "bind"), ("/logs", "bind")]));
-        assert!(hook["args"][4].as_str().unwrap().contains("/data/cache"));
+        assert!(hook.args().as_ref().unwrap()[4].contains("/data/cache"));
     }
 
     #[test]

@@ -5,11 +5,14 @@ use std::fs;
 use std::path::Path;
 use std::sync::OnceLock;
 
-use serde_json::{Value, json};
+use libcontainer::oci_spec::runtime::{
+    LinuxBlockIo, LinuxCpu, LinuxMemory, LinuxPids, LinuxResources, LinuxThrottleDeviceBuilder,
+    LinuxWeightDeviceBuilder,
+};
 
 use crate::container::cgroup::{self, has_cgroups_v2};
-use crate::container::config::{BlockIoLimitKind, ContainerConfig, ResourceLimits};
-use crate::container::devices;
+use crate::container::config::{BlockIoLimit, BlockIoLimitKind, ContainerConfig, ResourceLimits};
+use crate::container::{devices, oci};
 
 const CPU_PERIOD_MICROS: i64 = 100_000;
 
@@ -28,81 +31,92 @@ pub fn can_limit_swap() -> bool {
     })
 }
 
-pub(crate) fn resources(config: &ContainerConfig) -> Value {
+pub(crate) fn resources(config: &ContainerConfig) -> LinuxResources {
     let mut resources = updatable_limits(config);
-    resources["devices"] = devices::rules(config);
+    resources.set_devices(Some(devices::rules(config)));
     resources
-}
-
-fn block_limits(limits: &ResourceLimits) -> Value {
-    let mut block = json!({});
-    if limits.blkio_weight > 0 {
-        block["weight"] = json!(limits.blkio_weight);
-    }
-    for (kind, list, amount) in [
-        (BlockIoLimitKind::Weight, "weightDevice", "weight"),
-        (BlockIoLimitKind::ReadBytes, "throttleReadBpsDevice", "rate"),
-        (BlockIoLimitKind::WriteBytes, "throttleWriteBpsDevice", "rate"),
-        (BlockIoLimitKind::ReadOperations, "throttleReadIOPSDevice", "rate"),
-        (BlockIoLimitKind::WriteOperations, "throttleWriteIOPSDevice", "rate"),
-    ] {
-        let of_kind = limits.block.iter().filter(|limit| limit.kind == kind);
-        let devices: Vec<_> =
-            of_kind.map(|limit| json!({"major": limit.major, "minor": limit.minor, amount: limit.amount})).collect();
-        if !devices.is_empty() {
-            block[list] = json!(devices);
-        }
-    }
-    block
 }
 
 /// Returns the limits that can be changed while the container is running.
-pub(crate) fn updatable_limits(config: &ContainerConfig) -> Value {
+pub(crate) fn updatable_limits(config: &ContainerConfig) -> LinuxResources {
     let limits = &config.limits;
-    let mut cpu = json!({});
-    if limits.nano_cpus > 0 {
-        cpu = json!({"period": CPU_PERIOD_MICROS, "quota": limits.nano_cpus / (1_000_000_000 / CPU_PERIOD_MICROS)});
-    }
-    if limits.cpu_shares > 0 {
-        cpu["shares"] = json!(limits.cpu_shares);
-    }
-    if limits.cpu_period_micros > 0 {
-        cpu["period"] = json!(limits.cpu_period_micros);
-    }
-    if limits.cpu_quota_micros != 0 {
-        cpu["quota"] = json!(limits.cpu_quota_micros);
-    }
-    for (key, set) in [("cpus", &limits.cpuset_cpus), ("mems", &limits.cpuset_mems)] {
-        if !set.is_empty() {
-            cpu[key] = json!(set);
-        }
-    }
-    let mut memory = json!({});
-    for (key, bytes) in [
-        ("limit", limits.memory_bytes),
-        ("reservation", limits.memory_reservation_bytes),
-        ("swap", if can_limit_swap() { limits.memory_and_swap_bytes() } else { 0 }),
-    ] {
-        if bytes != 0 {
-            memory[key] = json!(bytes);
-        }
-    }
-    if let Some(swappiness) = limits.memory_swappiness {
-        memory["swappiness"] = json!(swappiness);
-    }
-    if limits.oom_kill_disable {
-        memory["disableOOMKiller"] = json!(true);
-    }
-    let mut resources = json!({"cpu": cpu, "memory": memory});
+    let mut resources = LinuxResources::default();
+    resources.set_cpu(Some(cpu_limits(limits))).set_memory(Some(memory_limits(limits)));
     if limits.memory_bytes > 0 && limits.memory_swap_bytes == limits.memory_bytes && has_cgroups_v2() {
         // libcgroups ignores a swap limit of 0, so set the cgroup file explicitly.
-        resources["unified"] = json!({"memory.swap.max": "0"});
+        resources.set_unified(Some([("memory.swap.max".to_owned(), "0".to_owned())].into()));
     }
     if limits.pids > 0 {
-        resources["pids"] = json!({"limit": limits.pids});
+        let mut pids = LinuxPids::default();
+        pids.set_limit(limits.pids);
+        resources.set_pids(Some(pids));
     }
     if limits.blkio_weight > 0 || !limits.block.is_empty() {
-        resources["blockIO"] = block_limits(limits);
+        resources.set_block_io(Some(block_limits(limits)));
     }
     resources
+}
+
+fn cpu_limits(limits: &ResourceLimits) -> LinuxCpu {
+    let mut cpu = LinuxCpu::default();
+    if limits.nano_cpus > 0 {
+        cpu.set_period(Some(CPU_PERIOD_MICROS.cast_unsigned()));
+        cpu.set_quota(Some(limits.nano_cpus / (1_000_000_000 / CPU_PERIOD_MICROS)));
+    }
+    if limits.cpu_shares > 0 {
+        cpu.set_shares(Some(limits.cpu_shares));
+    }
+    if limits.cpu_period_micros > 0 {
+        cpu.set_period(Some(limits.cpu_period_micros));
+    }
+    if limits.cpu_quota_micros != 0 {
+        cpu.set_quota(Some(limits.cpu_quota_micros));
+    }
+    let cpuset = |set: &String| (!set.is_empty()).then(|| set.clone());
+    cpu.set_cpus(cpuset(&limits.cpuset_cpus)).set_mems(cpuset(&limits.cpuset_mems));
+    cpu
+}
+
+fn memory_limits(limits: &ResourceLimits) -> LinuxMemory {
+    let unless_zero = |bytes: i64| (bytes != 0).then_some(bytes);
+    let mut memory = LinuxMemory::default();
+    memory
+        .set_limit(unless_zero(limits.memory_bytes))
+        .set_reservation(unless_zero(limits.memory_reservation_bytes))
+        .set_swap(unless_zero(limits.memory_and_swap_bytes()).filter(|_| can_limit_swap()))
+        .set_swappiness(limits.memory_swappiness)
+        .set_disable_oom_killer(limits.oom_kill_disable.then_some(true));
+    memory
+}
+
+fn block_limits(limits: &ResourceLimits) -> LinuxBlockIo {
+    let weight = |limit: &BlockIoLimit| {
+        let device =
+            LinuxWeightDeviceBuilder::default().major(limit.major.cast_signed()).minor(limit.minor.cast_signed());
+        device.weight(u16::try_from(limit.amount).unwrap_or(u16::MAX)).build().expect(oci::COMPLETE)
+    };
+    let rate = |limit: &BlockIoLimit| {
+        let device =
+            LinuxThrottleDeviceBuilder::default().major(limit.major.cast_signed()).minor(limit.minor.cast_signed());
+        device.rate(limit.amount).build().expect(oci::COMPLETE)
+    };
+    let mut block = LinuxBlockIo::default();
+    block
+        .set_weight((limits.blkio_weight > 0).then_some(limits.blkio_weight))
+        .set_weight_device(device_limits(limits, BlockIoLimitKind::Weight, weight))
+        .set_throttle_read_bps_device(device_limits(limits, BlockIoLimitKind::ReadBytes, rate))
+        .set_throttle_write_bps_device(device_limits(limits, BlockIoLimitKind::WriteBytes, rate))
+        .set_throttle_read_iops_device(device_limits(limits, BlockIoLimitKind::ReadOperations, rate))
+        .set_throttle_write_iops_device(device_limits(limits, BlockIoLimitKind::WriteOperations, rate));
+    block
+}
+
+/// Converts the block I/O limits of one kind. Returns `None` if there are none.
+fn device_limits<T>(
+    limits: &ResourceLimits,
+    kind: BlockIoLimitKind,
+    convert: impl Fn(&BlockIoLimit) -> T,
+) -> Option<Vec<T>> {
+    let devices: Vec<_> = limits.block.iter().filter(|limit| limit.kind == kind).map(convert).collect();
+    (!devices.is_empty()).then_some(devices)
 }

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::{fs, io};
 
+use libcontainer::oci_spec::runtime::LinuxResources;
 use serde::{Deserialize, Serialize};
 
 use crate::container::program::ProgramError;
@@ -59,9 +60,9 @@ impl RuntimeCli<'_> {
     }
 
     /// Changes a container's resource limits, which are in the format of the OCI runtime spec.
-    pub(crate) fn limit(&self, id: &str, limits: &serde_json::Value, dir: &Path) -> io::Result<()> {
+    pub(crate) fn limit(&self, id: &str, limits: &LinuxResources, dir: &Path) -> io::Result<()> {
         let file = dir.join("limits.json");
-        fs::write(&file, limits.to_string())?;
+        fs::write(&file, serde_json::to_vec(limits)?)?;
         self.run_command(&["update", "--resources", &file.display().to_string(), id], dir).map_err(io::Error::other)
     }
 

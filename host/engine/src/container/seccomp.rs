@@ -15,10 +15,15 @@ use std::fs::{self, File};
 use std::io::{self, Read as _, Seek as _};
 use std::path::{Path, PathBuf};
 
+use libcontainer::oci_spec::runtime::{
+    Arch, LinuxSeccomp, LinuxSeccompAction, LinuxSeccompArg, LinuxSeccompArgBuilder, LinuxSeccompOperator, LinuxSyscall,
+};
 use libseccomp::{ScmpAction, ScmpArch, ScmpArgCompare, ScmpCompareOp, ScmpFilterContext, ScmpSyscall};
-use serde_json::{Value, json};
+use serde_json::{Map, Value};
 use sha2::{Digest as _, Sha256};
 use skep_host_files::disk;
+
+use crate::container::oci;
 
 const TABLE: &str = include_str!("syscalls.txt");
 
@@ -43,6 +48,19 @@ enum ArgumentCondition {
     Without(u64),
 }
 
+impl ArgumentCondition {
+    fn to_oci(self) -> LinuxSeccompArg {
+        let first = LinuxSeccompArgBuilder::default().index(0_usize);
+        let compared = match self {
+            Self::Below(limit) => first.op(LinuxSeccompOperator::ScmpCmpLt).value(limit),
+            Self::Is(number) => first.op(LinuxSeccompOperator::ScmpCmpEq).value(number),
+            Self::Above(limit) => first.op(LinuxSeccompOperator::ScmpCmpGt).value(limit),
+            Self::Without(bits) => first.op(LinuxSeccompOperator::ScmpCmpMaskedEq).value(bits).value_two(0_u64),
+        };
+        compared.build().expect(oci::COMPLETE)
+    }
+}
+
 /// A seccomp rule that allows or denies a set of system calls.
 #[derive(Clone, Debug)]
 struct SyscallRule {
@@ -50,6 +68,19 @@ struct SyscallRule {
     /// The error number to return. `None` allows the call.
     errno: Option<i32>,
     first: Option<ArgumentCondition>,
+}
+
+impl SyscallRule {
+    fn to_oci(&self) -> LinuxSyscall {
+        let action =
+            if self.errno.is_some() { LinuxSeccompAction::ScmpActErrno } else { LinuxSeccompAction::ScmpActAllow };
+        let mut rule = LinuxSyscall::default();
+        rule.set_names(self.calls.iter().map(|&call| call.to_owned()).collect())
+            .set_action(action)
+            .set_errno_ret(self.errno.map(i32::cast_unsigned))
+            .set_args(self.first.map(|first| vec![first.to_oci()]));
+        rule
+    }
 }
 
 /// A seccomp profile that has not been compiled yet.
@@ -92,29 +123,14 @@ impl SeccompProfile {
     }
 
     /// Returns the profile in the format of `linux.seccomp` in the OCI runtime spec.
-    pub(crate) fn to_oci(&self) -> Value {
-        let rule = |rule: &SyscallRule| {
-            let mut value = match rule.errno {
-                None => json!({"names": rule.calls, "action": "SCMP_ACT_ALLOW"}),
-                Some(number) => json!({"names": rule.calls, "action": "SCMP_ACT_ERRNO", "errnoRet": number}),
-            };
-            if let Some(first) = rule.first {
-                let (op, number, second) = match first {
-                    ArgumentCondition::Below(limit) => ("SCMP_CMP_LT", limit, None),
-                    ArgumentCondition::Is(number) => ("SCMP_CMP_EQ", number, None),
-                    ArgumentCondition::Above(limit) => ("SCMP_CMP_GT", limit, None),
-                    ArgumentCondition::Without(bits) => ("SCMP_CMP_MASKED_EQ", bits, Some(0)),
-                };
-                value["args"] = json!([{"index": 0, "value": number, "valueTwo": second, "op": op}]);
-            }
-            value
-        };
-        json!({
-            "defaultAction": "SCMP_ACT_ERRNO",
-            "defaultErrnoRet": EPERM,
-            "architectures": architectures().iter().map(|(name, _)| name).collect::<Vec<_>>(),
-            "syscalls": self.0.iter().map(rule).collect::<Vec<_>>(),
-        })
+    pub(crate) fn to_oci(&self) -> LinuxSeccomp {
+        let mut profile = LinuxSeccomp::default();
+        profile
+            .set_default_action(LinuxSeccompAction::ScmpActErrno)
+            .set_default_errno_ret(Some(EPERM.cast_unsigned()))
+            .set_architectures(Some(oci_architectures()))
+            .set_syscalls(Some(self.0.iter().map(SyscallRule::to_oci).collect()));
+        profile
     }
 
     /// Compiles the profile to a BPF program.
@@ -148,7 +164,7 @@ impl SeccompProfile {
     /// exist.
     pub(crate) fn ensure_compiled(&self, dir: &Path) -> io::Result<PathBuf> {
         let version = libseccomp::ScmpVersion::current().map_err(io::Error::other)?;
-        let name = Sha256::digest(format!("{version:?} {}", self.to_oci()));
+        let name = Sha256::digest(format!("{version:?} {}", serde_json::to_string(&self.to_oci())?));
         let path = dir.join(format!("{}.bpf", hex::encode(name)));
         if !path.exists() {
             fs::create_dir_all(dir)?;
@@ -189,33 +205,29 @@ pub fn seccomp_profile(docker: &Value) -> Result<Value, String> {
                     "'name' and 'names' were specified in the seccomp profile, use either 'name' or 'names'".into()
                 );
             }
-            (Some(names), _) if !names.is_empty() => json!(names),
-            (_, Some(name)) if !name.is_empty() => json!([name]),
+            (Some(names), _) if !names.is_empty() => names.clone(),
+            (_, Some(name)) if !name.is_empty() => vec![name.into()],
             _ => return Err("a rule has no system calls".into()),
         };
-        let mut converted = json!({"names": names, "action": action});
+        let mut converted = Map::from_iter([("names".into(), names.into()), ("action".into(), action.into())]);
         for key in ["args", "errnoRet", "includes", "excludes"] {
             if !rule[key].is_null() {
-                converted[key] = rule[key].clone();
+                converted.insert(key.into(), rule[key].clone());
             }
         }
-        rules.push(converted);
+        rules.push(Value::Object(converted));
     }
-    let mut profile = json!({
-        "defaultAction": default,
-        "architectures": architectures().iter().map(|(name, _)| name).collect::<Vec<_>>(),
-        "syscalls": rules,
-    });
+    let mut profile = Map::from_iter([("defaultAction".into(), default.into()), ("syscalls".into(), rules.into())]);
     if let Some(number) = docker["defaultErrnoRet"].as_u64() {
-        profile["defaultErrnoRet"] = json!(number);
+        profile.insert("defaultErrnoRet".into(), number.into());
     }
-    Ok(profile)
+    Ok(profile.into())
 }
 
 /// Takes the result of [`seccomp_profile`], and keeps the rules that apply to a container with these
 /// capabilities. As in Docker, the container must have all capabilities in a rule's `includes`, and
 /// none of those in its `excludes`.
-pub(crate) fn for_capabilities(profile: &Value, capabilities: &BTreeSet<String>) -> Value {
+pub(crate) fn for_capabilities(profile: &Value, capabilities: &BTreeSet<String>) -> io::Result<LinuxSeccomp> {
     let mut profile = profile.clone();
     let has = |name: &Value| name.as_str().is_some_and(|name| capabilities.contains(name));
     if let Some(rules) = profile.get_mut("syscalls").and_then(Value::as_array_mut) {
@@ -224,27 +236,46 @@ pub(crate) fn for_capabilities(profile: &Value, capabilities: &BTreeSet<String>)
                 ["includes", "excludes"].map(|key| rule.as_object_mut()?.remove(key)?["caps"].as_array().cloned());
             includes.iter().flatten().all(has) && !excludes.iter().flatten().any(has)
         });
+        // Profiles may omit numbers that are 0, but `LinuxSeccompArg` requires them.
+        let conditions = rules.iter_mut().filter_map(|rule| rule.get_mut("args")?.as_array_mut()).flatten();
+        for condition in conditions.filter_map(Value::as_object_mut) {
+            for key in ["index", "value"] {
+                condition.entry(key).or_insert_with(|| 0.into());
+            }
+        }
     }
-    profile
+    let mut profile: LinuxSeccomp = serde_json::from_value(profile)
+        .map_err(|error| io::Error::other(format!("cannot use the seccomp profile: {error}")))?;
+    profile.set_architectures(Some(oci_architectures()));
+    Ok(profile)
 }
 
-fn architectures() -> &'static [(&'static str, ScmpArch)] {
+fn oci_architectures() -> Vec<Arch> {
+    architectures().iter().map(|&(architecture, _)| architecture).collect()
+}
+
+fn architectures() -> &'static [(Arch, ScmpArch)] {
     match std::env::consts::ARCH {
-        "x86_64" => {
-            &[("SCMP_ARCH_X86_64", ScmpArch::X8664), ("SCMP_ARCH_X86", ScmpArch::X86), ("SCMP_ARCH_X32", ScmpArch::X32)]
-        }
-        "aarch64" => &[("SCMP_ARCH_AARCH64", ScmpArch::Aarch64), ("SCMP_ARCH_ARM", ScmpArch::Arm)],
+        "x86_64" => &[
+            (Arch::ScmpArchX86_64, ScmpArch::X8664),
+            (Arch::ScmpArchX86, ScmpArch::X86),
+            (Arch::ScmpArchX32, ScmpArch::X32),
+        ],
+        "aarch64" => &[(Arch::ScmpArchAarch64, ScmpArch::Aarch64), (Arch::ScmpArchArm, ScmpArch::Arm)],
         _ => &[],
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
     use crate::sys;
 
     fn names(capabilities: &[&str]) -> String {
-        SeccompProfile::new(&capabilities.iter().map(|&c| c.to_owned()).collect()).to_oci().to_string()
+        serde_json::to_string(&SeccompProfile::new(&capabilities.iter().map(|&c| c.to_owned()).collect()).to_oci())
+            .unwrap()
     }
 
     #[test]
@@ -286,6 +317,7 @@ mod tests {
             (&["CAP_CHOWN", "CAP_SYS_ADMIN"], &["read", "chown", "mount"]),
         ] {
             let oci = for_capabilities(&profile, &capabilities.iter().map(|&name| name.to_owned()).collect());
+            let oci = json!(oci.unwrap());
             let rules = oci["syscalls"].as_array().unwrap();
             let calls: Vec<_> = rules.iter().map(|rule| rule["names"][0].as_str().unwrap()).collect();
             assert_eq!(calls, expected);

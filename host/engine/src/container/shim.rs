@@ -15,6 +15,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use libcontainer::container::builder::ContainerBuilder;
+use libcontainer::oci_spec::runtime::LinuxResources;
 use libcontainer::syscall::syscall::SyscallType;
 use nix::fcntl::{FcntlArg, FdFlag, OFlag, fcntl};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
@@ -65,7 +66,7 @@ pub(crate) struct ShimConfig {
     /// The container's cgroup and its resource limits. `None` unless systemd manages the cgroup.
     /// The shim writes these limits to the cgroup itself, because systemd might apply them only
     /// after the container's program has started.
-    pub(crate) systemd_cgroup: Option<(Cgroup, Value)>,
+    pub(crate) systemd_cgroup: Option<(Cgroup, LinuxResources)>,
     /// The cgroup file with the number of out-of-memory kills.
     pub(crate) oom_file: PathBuf,
     /// The host user id that owns the pipes of the standard streams. It is the id of the program's
@@ -329,7 +330,7 @@ fn create_container(config: &ShimConfig, stdio: &ContainerStdio) -> Result<Pid, 
         devices::confine(&config.bundle.join("config.json"), pid.as_raw())
             .map_err(|error| format!("cannot restrict access to the host's devices: {error}"))?;
         if let Some((cgroup, limits)) = &config.systemd_cgroup {
-            let limited = cgroup.set_limits_directly(&config.id, limits.clone());
+            let limited = cgroup.set_limits_directly(&config.id, limits);
             limited.map_err(|error| format!("cannot set the resource limits: {}", with_causes(&error)))?;
         }
         container.start().map_err(fail)?;

@@ -1,17 +1,26 @@
 //! Builds the OCI runtime spec of a container from its configuration.
+//!
+//! The defaults of `Spec`, `Root`, `Process`, `Linux` and `LinuxCapabilities` are not empty: they
+//! describe an example container. This module overwrites every field that they fill in.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 
+use libcontainer::oci_spec::runtime::{
+    Box as ConsoleSize, BoxBuilder, Capabilities, Capability, Hook, Linux, LinuxCapabilities, LinuxNamespace,
+    LinuxNamespaceType, Mount, PosixRlimit, PosixRlimitBuilder, PosixRlimitType, Process, Root, Spec, User,
+};
 use nix::sys::resource::{Resource, getrlimit};
-use serde_json::{Value, json};
+use serde::Deserialize as _;
+use serde::de::value::{Error as NameError, StrDeserializer};
 
 use crate::container::cgroup::{Cgroup, has_cgroups_v2, remove_cpusets};
 use crate::container::config::{ContainerConfig, FileMount, MountSource, NamespaceMode, NetworkMode, SharedMemoryMode};
 use crate::container::id_map::UserRemap;
 use crate::container::limits::resources;
 use crate::container::mount_setup::covers_working_dir;
+use crate::container::oci::{self, list};
 use crate::container::seccomp::{self, SeccompProfile};
 use crate::container::targets::{self, PlannedMount};
 use crate::container::user::ResolvedUser;
@@ -171,60 +180,94 @@ pub(crate) fn all_capabilities() -> BTreeSet<String> {
     given.map(|(_, name)| format!("CAP_{name}")).collect()
 }
 
+/// Converts the names of capabilities to the type of the OCI runtime spec. Fails if a name is
+/// unknown.
+pub(crate) fn parse_capabilities(names: &BTreeSet<String>) -> io::Result<Capabilities> {
+    let parse = |name: &String| {
+        Capability::deserialize(StrDeserializer::<NameError>::new(name))
+            .map_err(|_| io::Error::other(format!("unknown capability {name:?}")))
+    };
+    names.iter().map(parse).collect()
+}
+
+/// Returns the capability sets of a process. Only root starts with the capabilities in `bounding`.
+pub(crate) fn capability_sets(bounding: Capabilities, is_root: bool) -> LinuxCapabilities {
+    let active = if is_root { bounding.clone() } else { Capabilities::new() };
+    let mut sets = LinuxCapabilities::default();
+    sets.set_bounding(Some(bounding))
+        .set_effective(Some(active.clone()))
+        .set_permitted(Some(active))
+        .set_inheritable(Some(Capabilities::new()))
+        .set_ambient(Some(Capabilities::new()));
+    sets
+}
+
 /// Builds the content of `config.json`, with the CDI devices that are defined in `cdi_dirs`. Fails
 /// if a symlink redirects a mount target to a forbidden path, such as one in `/proc`.
-pub(crate) fn build(config: &ContainerConfig, inputs: &OciSpecInputs<'_>, cdi_dirs: &[PathBuf]) -> io::Result<Value> {
-    let mut spec = base_spec(config, inputs);
+pub(crate) fn build(config: &ContainerConfig, inputs: &OciSpecInputs<'_>, cdi_dirs: &[PathBuf]) -> io::Result<Spec> {
+    let mut spec = base_spec(config, inputs)?;
     cdi::apply(&config.cdi_devices, cdi_dirs, &mut spec).map_err(io::Error::other)?;
-    let mounts = cdi::list(&mut spec["mounts"]);
+    let mounts = list(spec.mounts_mut());
     let planned = mounts.iter().map(|mount| PlannedMount {
-        target: mount["destination"].as_str().unwrap_or_default(),
-        source: mount["source"].as_str().filter(|_| mount["type"] == "bind").map(Path::new),
+        target: oci::mount_target(mount),
+        source: mount.source().as_deref().filter(|_| oci::is_bind(mount)),
     });
     let nested = targets::check_in_root(&planned.collect::<Vec<_>>(), inputs.rootfs)?;
     if let Some(hook) = mount_hook(config, inputs, mounts, nested) {
         // The hooks of CDI devices expect that everything is mounted.
-        cdi::list(&mut spec["hooks"]["createContainer"]).insert(0, hook);
+        list(spec.hooks_mut().get_or_insert_default().create_container_mut()).insert(0, hook);
     }
     Ok(spec)
 }
 
 /// Builds the spec without CDI devices and hooks.
-fn base_spec(config: &ContainerConfig, inputs: &OciSpecInputs<'_>) -> Value {
+fn base_spec(config: &ContainerConfig, inputs: &OciSpecInputs<'_>) -> io::Result<Spec> {
     let capabilities = capabilities(config);
+    let mut root = Root::default();
+    root.set_path(inputs.rootfs.to_owned()).set_readonly(Some(config.read_only));
+    let mut spec = Spec::default();
+    spec.set_version("1.0.2".into())
+        .set_hostname((config.uts_mode != NamespaceMode::Host).then(|| config.hostname.clone()))
+        .set_domainname((!config.domainname.is_empty()).then(|| config.domainname.clone()))
+        .set_annotations(Some(config.annotations.clone().into_iter().collect()))
+        .set_root(Some(root))
+        .set_process(Some(process(config, inputs, &capabilities)?))
+        .set_mounts(Some(mounts(config, inputs)))
+        .set_linux(Some(linux(config, inputs, &capabilities)?));
+    Ok(spec)
+}
+
+fn process(
+    config: &ContainerConfig,
+    inputs: &OciSpecInputs<'_>,
+    capabilities: &BTreeSet<String>,
+) -> io::Result<Process> {
     let mut args = config.command();
     args.splice(0..0, inputs.init_args.iter().map(|&word| word.to_owned()));
     let cwd = if config.working_dir.is_empty() { "/" } else { &config.working_dir };
-    json!({
-        "ociVersion": "1.0.2",
-        "hostname": (config.uts_mode != NamespaceMode::Host).then_some(&config.hostname),
-        "domainname": (!config.domainname.is_empty()).then_some(&config.domainname),
-        "annotations": config.annotations,
-        "root": {"path": inputs.rootfs, "readonly": config.read_only},
-        "process": {
-            "terminal": config.tty,
-            "consoleSize": config.terminal_size().map(console_size),
-            "user": {"uid": inputs.user.uid, "gid": inputs.user.gid, "additionalGids": inputs.user.groups, "umask": 0o022},
-            "args": args,
-            "env": environment(config, inputs.user),
-            "cwd": cwd,
-            "capabilities": {
-                "bounding": capabilities,
-                "effective": if inputs.user.uid == 0 { json!(capabilities) } else { json!([]) },
-                "permitted": if inputs.user.uid == 0 { json!(capabilities) } else { json!([]) },
-                "inheritable": [],
-                "ambient": [],
-            },
-            "rlimits": resource_limits(config),
-            // Omit this field unless it is true. Even `false` makes libcontainer load the seccomp
-            // filter after dropping the capabilities, which fails.
-            "noNewPrivileges": config.has_no_new_privileges().then_some(true),
-            "oomScoreAdj": config.oom_score_adj,
-            "apparmorProfile": inputs.apparmor,
-        },
-        "mounts": mounts(config, inputs),
-        "linux": linux(config, inputs, &capabilities),
-    })
+    let oom_score_adj = i32::try_from(config.oom_score_adj)
+        .map_err(|_| io::Error::other(format!("invalid OOM score adjustment {}", config.oom_score_adj)))?;
+    let mut user = User::default();
+    user.set_uid(inputs.user.uid)
+        .set_gid(inputs.user.gid)
+        .set_additional_gids(Some(inputs.user.groups.clone()))
+        .set_umask(Some(0o022));
+    let mut process = Process::default();
+    process
+        .set_terminal(Some(config.tty))
+        .set_console_size(config.terminal_size().map(console_size))
+        .set_user(user)
+        .set_args(Some(args))
+        .set_env(Some(environment(config, inputs.user)))
+        .set_cwd(cwd.into())
+        .set_capabilities(Some(capability_sets(parse_capabilities(capabilities)?, inputs.user.uid == 0)))
+        .set_rlimits(Some(resource_limits(config)?))
+        // Omit this field unless it is true. Even `false` makes libcontainer load the seccomp
+        // filter after dropping the capabilities, which fails.
+        .set_no_new_privileges(config.has_no_new_privileges().then_some(true))
+        .set_oom_score_adj(Some(oom_score_adj))
+        .set_apparmor_profile(inputs.apparmor.map(str::to_owned));
+    Ok(process)
 }
 
 /// Moves the mounts that the built-in runtime (libcontainer) cannot make correctly from `mounts` to
@@ -232,9 +275,9 @@ fn base_spec(config: &ContainerConfig, inputs: &OciSpecInputs<'_>) -> Value {
 fn mount_hook(
     config: &ContainerConfig,
     inputs: &OciSpecInputs<'_>,
-    mounts: &mut Vec<Value>,
+    mounts: &mut Vec<Mount>,
     mut deferred: BTreeSet<String>,
-) -> Option<Value> {
+) -> Option<Hook> {
     if config.runtime.is_some() {
         return None;
     }
@@ -249,30 +292,29 @@ fn mount_hook(
 /// Returns the resource limits (rlimits) of the container's processes. Limits that the
 /// configuration does not set are copied from the daemon. The result lists every limit, so that
 /// later execs get the same values even if the daemon's limits have changed.
-fn resource_limits(config: &ContainerConfig) -> Vec<Value> {
-    let limit = |name: &str, soft: u64, hard: u64| json!({"type": name, "soft": soft, "hard": hard});
-    let configured: BTreeMap<String, Value> = config
+fn resource_limits(config: &ContainerConfig) -> io::Result<Vec<PosixRlimit>> {
+    let configured: BTreeMap<String, (u64, u64)> = config
         .ulimits
         .iter()
         .map(|configured| {
             let name = format!("RLIMIT_{}", configured.name.to_ascii_uppercase());
             let [soft, hard] =
                 [configured.soft, configured.hard].map(|amount| u64::try_from(amount).unwrap_or(u64::MAX));
-            (name.clone(), limit(&name, soft, hard))
+            (name, (soft, hard))
         })
         .collect();
-    let own = RESOURCES.iter().filter_map(|&resource| {
-        let name = format!("{resource:?}");
-        let (soft, hard) = getrlimit(resource).ok()?;
-        (!configured.contains_key(&name)).then(|| limit(&name, soft, hard))
-    });
-    let own: Vec<Value> = own.collect();
-    configured.into_values().chain(own).collect()
+    let own = RESOURCES.iter().filter_map(|&resource| Some((format!("{resource:?}"), getrlimit(resource).ok()?)));
+    let own: Vec<_> = own.filter(|(name, _)| !configured.contains_key(name)).collect();
+    let limit = |(name, (soft, hard)): (String, (u64, u64))| {
+        let kind: PosixRlimitType = name.parse().map_err(|_| io::Error::other(format!("unknown ulimit {name}")))?;
+        Ok(PosixRlimitBuilder::default().typ(kind).soft(soft).hard(hard).build().expect(oci::COMPLETE))
+    };
+    configured.into_iter().chain(own).map(limit).collect()
 }
 
 /// Returns a terminal size in the format of the OCI runtime spec.
-pub(crate) fn console_size([rows, columns]: [u16; 2]) -> Value {
-    json!({"height": rows, "width": columns})
+pub(crate) fn console_size([rows, columns]: [u16; 2]) -> ConsoleSize {
+    BoxBuilder::default().height(rows).width(columns).build().expect(oci::COMPLETE)
 }
 
 fn environment(config: &ContainerConfig, user: &ResolvedUser) -> Vec<String> {
@@ -307,7 +349,7 @@ pub(crate) fn ensure_home(env: &mut Vec<String>, home: &str) {
     }
 }
 
-fn mounts(config: &ContainerConfig, inputs: &OciSpecInputs<'_>) -> Vec<Value> {
+fn mounts(config: &ContainerConfig, inputs: &OciSpecInputs<'_>) -> Vec<Mount> {
     let mut mounts = system_mounts(config, inputs);
     let mut own = config.mounts.clone();
     // Mount outer directories first, so that they do not hide inner ones.
@@ -347,15 +389,12 @@ fn mounts(config: &ContainerConfig, inputs: &OciSpecInputs<'_>) -> Vec<Value> {
                 ("tmpfs", "tmpfs".to_owned())
             }
         };
-        mounts.push(json!({"destination": own.target, "type": kind, "source": source, "options": options}));
+        mounts.push(oci::mount(&own.target, kind, source, &options));
     }
     let is_own = |target: &str| own.iter().any(|mount| mount.target == target);
     for file in inputs.files.iter().filter(|file| !is_own(&file.target)) {
         let access = if file.read_only { "ro" } else { "rw" };
-        mounts.push(json!({
-            "destination": file.target, "type": "bind", "source": file.source,
-            "options": ["bind", access, "rprivate", "nosuid", "nodev"],
-        }));
+        mounts.push(oci::mount(&file.target, "bind", &file.source, &["bind", access, "rprivate", "nosuid", "nodev"]));
     }
     mounts
 }
@@ -388,8 +427,9 @@ fn protected_paths(config: &ContainerConfig) -> [Vec<String>; 2] {
 }
 
 /// Returns the default mounts, except those that the container's own mounts replace.
-fn system_mounts(config: &ContainerConfig, inputs: &OciSpecInputs<'_>) -> Vec<Value> {
-    let mount = |destination: &str, kind: &str, source: &str, options: &[&str]| json!({"destination": destination, "type": kind, "source": source, "options": options});
+fn system_mounts(config: &ContainerConfig, inputs: &OciSpecInputs<'_>) -> Vec<Mount> {
+    let mount =
+        |destination: &str, kind: &str, source: &str, options: &[&str]| oci::mount(destination, kind, source, options);
     let access = if config.privileged { "rw" } else { "ro" };
     let terminal_group = format!("gid={TTY_GROUP}");
     let mut mounts = vec![
@@ -430,7 +470,7 @@ fn system_mounts(config: &ContainerConfig, inputs: &OciSpecInputs<'_>) -> Vec<Va
         }
     }
     mounts.retain(|mount| {
-        let target = mount["destination"].as_str().unwrap_or_default();
+        let target = oci::mount_target(mount);
         match own_mount("/dev") {
             // The user mounts over `/dev`. Keep the default `/dev` and `/dev/pts` only for the
             // built-in runtime, which creates device nodes there before the user's mount is made.
@@ -442,7 +482,7 @@ fn system_mounts(config: &ContainerConfig, inputs: &OciSpecInputs<'_>) -> Vec<Va
     mounts
 }
 
-fn linux(config: &ContainerConfig, inputs: &OciSpecInputs<'_>, capabilities: &BTreeSet<String>) -> Value {
+fn linux(config: &ContainerConfig, inputs: &OciSpecInputs<'_>, capabilities: &BTreeSet<String>) -> io::Result<Linux> {
     let [masked, read_only] = protected_paths(config);
     let mut resources = resources(config);
     if inputs.cgroup.is_managed_by_systemd() && config.runtime.is_none() {
@@ -450,29 +490,28 @@ fn linux(config: &ContainerConfig, inputs: &OciSpecInputs<'_>, capabilities: &BT
         // wrong format.
         remove_cpusets(&mut resources);
     }
-    let mut linux = json!({
-        "cgroupsPath": inputs.cgroup.spec_path(),
-        "namespaces": namespaces(config, inputs),
-        "maskedPaths": masked,
-        "readonlyPaths": read_only,
-        "sysctl": sysctls(config, inputs),
-        "devices": devices::nodes(config),
-        "resources": resources,
-    });
-    if let Some(propagation) = root_propagation(config) {
-        linux["rootfsPropagation"] = json!(propagation);
-    }
-    if let Some(remap) = inputs.remap {
-        [linux["uidMappings"], linux["gidMappings"]] = remap.mappings();
-    }
-    if !config.seccomp_profile.is_null() && !config.privileged {
-        linux["seccomp"] = seccomp::for_capabilities(&config.seccomp_profile, capabilities);
-        return linux;
-    }
-    if config.uses_default_seccomp() && !config.uses_precompiled_seccomp() {
-        linux["seccomp"] = SeccompProfile::new(capabilities).to_oci();
-    }
+    let seccomp = if !config.seccomp_profile.is_null() && !config.privileged {
+        Some(seccomp::for_capabilities(&config.seccomp_profile, capabilities)?)
+    } else if config.uses_default_seccomp() && !config.uses_precompiled_seccomp() {
+        Some(SeccompProfile::new(capabilities).to_oci())
+    } else {
+        None
+    };
+    let mut linux = Linux::default();
     linux
+        .set_cgroups_path(Some(inputs.cgroup.spec_path().to_owned()))
+        .set_namespaces(Some(namespaces(config, inputs)))
+        .set_masked_paths(Some(masked))
+        .set_readonly_paths(Some(read_only))
+        .set_sysctl(Some(sysctls(config, inputs).into_iter().collect()))
+        .set_devices(Some(devices::nodes(config)))
+        .set_resources(Some(resources))
+        .set_rootfs_propagation(root_propagation(config).map(str::to_owned))
+        .set_seccomp(seccomp);
+    if let Some([users, groups]) = inputs.remap.map(UserRemap::mappings) {
+        linux.set_uid_mappings(Some(vec![users])).set_gid_mappings(Some(vec![groups]));
+    }
+    Ok(linux)
 }
 
 /// Returns the container's sysctls: the configured ones plus defaults. The defaults let all users
@@ -514,28 +553,33 @@ fn root_propagation(config: &ContainerConfig) -> Option<&'static str> {
     }
 }
 
-fn namespaces(config: &ContainerConfig, inputs: &OciSpecInputs<'_>) -> Vec<Value> {
-    let mut namespaces = vec![json!({"type": "mount"})];
+fn namespaces(config: &ContainerConfig, inputs: &OciSpecInputs<'_>) -> Vec<LinuxNamespace> {
+    let namespace = |kind: LinuxNamespaceType, path: Option<PathBuf>| {
+        let mut namespace = LinuxNamespace::default();
+        namespace.set_typ(kind).set_path(path);
+        namespace
+    };
+    let mut namespaces = vec![namespace(LinuxNamespaceType::Mount, None)];
     for (kind, file, mode) in [
-        ("pid", "pid", &config.pid_mode),
-        ("ipc", "ipc", &config.ipc_mode),
-        ("uts", "uts", &config.uts_mode),
-        ("cgroup", "cgroup", &config.cgroup_mode),
+        (LinuxNamespaceType::Pid, "pid", &config.pid_mode),
+        (LinuxNamespaceType::Ipc, "ipc", &config.ipc_mode),
+        (LinuxNamespaceType::Uts, "uts", &config.uts_mode),
+        (LinuxNamespaceType::Cgroup, "cgroup", &config.cgroup_mode),
     ] {
         match mode {
-            NamespaceMode::Private => namespaces.push(json!({"type": kind})),
+            NamespaceMode::Private => namespaces.push(namespace(kind, None)),
             NamespaceMode::Host => {}
             NamespaceMode::Container(id) => {
                 let pid = inputs.peers.get(id).copied().unwrap_or_default();
-                namespaces.push(json!({"type": kind, "path": format!("/proc/{pid}/ns/{file}")}));
+                namespaces.push(namespace(kind, Some(format!("/proc/{pid}/ns/{file}").into())));
             }
         }
     }
     if let Some(remap) = inputs.remap {
-        namespaces.push(json!({"type": "user", "path": remap.user_namespace()}));
+        namespaces.push(namespace(LinuxNamespaceType::User, Some(remap.user_namespace())));
     }
     if let Some(netns) = inputs.netns {
-        namespaces.push(json!({"type": "network", "path": netns}));
+        namespaces.push(namespace(LinuxNamespaceType::Network, Some(netns.to_owned())));
     }
     namespaces
 }
@@ -556,7 +600,60 @@ fn cgroup_mounts() -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
+
+    #[test]
+    fn spec_contains_none_of_the_defaults_of_the_library() {
+        let config = ContainerConfig {
+            args: vec!["true".into()],
+            cap_drop: vec!["ALL".into()],
+            uts_mode: NamespaceMode::Host,
+            masked_paths: Some(Vec::new()),
+            ..ContainerConfig::default()
+        };
+        let inputs = OciSpecInputs {
+            rootfs: Path::new("/rootfs"),
+            bundle: Path::new("/bundle"),
+            netns: None,
+            cgroup: &Cgroup::default(),
+            files: &[],
+            volumes: &BTreeMap::new(),
+            subpath_sources: &BTreeMap::new(),
+            user: &ResolvedUser { uid: 7, gid: 8, groups: vec![9], home: "/home".into() },
+            apparmor: None,
+            shared_memory: None,
+            peers: &BTreeMap::new(),
+            remap: None,
+            init_args: &[],
+        };
+        let spec = serde_json::to_value(base_spec(&config, &inputs).unwrap()).unwrap();
+        let keys = |part: &serde_json::Value| {
+            let keys: BTreeSet<_> = part.as_object().unwrap().keys().map(String::as_str).collect();
+            Vec::from_iter(keys).join(" ")
+        };
+        assert_eq!(keys(&spec), "annotations linux mounts ociVersion process root");
+        assert_eq!(spec["root"], json!({"path": "/rootfs", "readonly": false}));
+        let (process, linux) = (&spec["process"], &spec["linux"]);
+        assert_eq!(keys(process), "args capabilities cwd env oomScoreAdj rlimits terminal user");
+        assert_eq!(process["user"], json!({"uid": 7, "gid": 8, "additionalGids": [9], "umask": 0o022}));
+        let none = json!({"bounding": [], "effective": [], "permitted": [], "inheritable": [], "ambient": []});
+        assert_eq!(process["capabilities"], none);
+        assert_eq!(process["rlimits"].as_array().unwrap().len(), RESOURCES.len());
+        assert_eq!(
+            linux["namespaces"],
+            json!([{"type": "mount"}, {"type": "pid"}, {"type": "ipc"}, {"type": "cgroup"}])
+        );
+        assert_eq!(linux["maskedPaths"], json!([]));
+    }
+
+    #[test]
+    fn all_capabilities_keep_their_names_in_the_spec() {
+        for name in ALL_CAPABILITIES.map(|name| format!("CAP_{name}")) {
+            assert_eq!(json!(parse_capabilities(&[name.clone()].into()).unwrap()), json!([name]));
+        }
+    }
 
     #[test]
     fn capabilities_can_be_named_with_and_without_prefix() {

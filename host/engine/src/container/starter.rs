@@ -8,16 +8,15 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use libcontainer::capabilities;
-use libcontainer::oci_spec::runtime::{LinuxCapabilities, LinuxSeccomp, Spec};
+use libcontainer::oci_spec::runtime::{LinuxCapabilities, LinuxSeccomp, Process, Spec, User};
 use libcontainer::syscall::syscall::create_syscall;
 use libcontainer::workload::{Executor, ExecutorError, ExecutorValidationError};
 use nix::unistd::{Gid, Uid};
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
 use skep_model::with_causes;
 
 use crate::container::program::ProgramError;
-use crate::container::{program, spec};
+use crate::container::{oci, program, spec};
 use crate::sys;
 
 /// The last step of a process's start in libcontainer: drops the remaining privileges, installs a
@@ -125,9 +124,9 @@ impl Executor for ProgramExecutor {
 pub(crate) struct ProcessPrivileges {
     /// The values of `process.user`, `process.capabilities` and `linux.seccomp` in the OCI runtime
     /// spec.
-    user: Value,
-    capabilities: Value,
-    seccomp: Value,
+    user: User,
+    capabilities: Option<LinuxCapabilities>,
+    seccomp: Option<LinuxSeccomp>,
     /// The user namespace that the process still has to enter, if any.
     user_namespace: Option<ExecUserNamespace>,
 }
@@ -143,45 +142,44 @@ pub(crate) struct ExecUserNamespace {
 impl ProcessPrivileges {
     /// Moves the user, capabilities and seccomp profile out of a container's OCI spec, so that
     /// libcontainer starts the process as root.
-    pub(crate) fn take_from(spec: &mut Value) -> Self {
-        let seccomp = spec["linux"].as_object_mut().and_then(|linux| linux.remove("seccomp")).unwrap_or_default();
-        Self { seccomp, ..Self::take_from_process(&mut spec["process"], None) }
+    pub(crate) fn take_from(spec: &mut Spec) -> Self {
+        let seccomp = oci::linux_mut(spec).seccomp_mut().take();
+        Self { seccomp, ..Self::take_from_process(oci::process_mut(spec), None) }
     }
 
     /// Like [`take_from`](Self::take_from), but for an exec. `process` is only the `process` part
     /// of a spec, so the seccomp profile is passed separately.
-    pub(crate) fn for_exec(process: &mut Value, seccomp: Value, user_namespace: Option<ExecUserNamespace>) -> Self {
+    pub(crate) fn for_exec(
+        process: &mut Process,
+        seccomp: Option<LinuxSeccomp>,
+        user_namespace: Option<ExecUserNamespace>,
+    ) -> Self {
         Self { seccomp, ..Self::take_from_process(process, user_namespace) }
     }
 
     /// Returns the user id of the program in the container.
     pub(crate) fn uid(&self) -> u32 {
-        self.user["uid"].as_u64().and_then(|id| u32::try_from(id).ok()).unwrap_or(0)
+        self.user.uid()
     }
 
     /// Returns the seccomp profile that was removed from a container's spec.
-    pub(crate) const fn seccomp(&self) -> &Value {
-        &self.seccomp
+    pub(crate) const fn seccomp(&self) -> Option<&LinuxSeccomp> {
+        self.seccomp.as_ref()
     }
 
-    fn take_from_process(process: &mut Value, user_namespace: Option<ExecUserNamespace>) -> Self {
-        let all = spec::all_capabilities();
-        let root = json!({"uid": 0, "gid": 0, "additionalGids": [], "umask": process["user"]["umask"]});
-        let capabilities =
-            json!({"bounding": all, "effective": all, "permitted": all, "inheritable": [], "ambient": []});
-        Self {
-            user: std::mem::replace(&mut process["user"], root),
-            capabilities: std::mem::replace(&mut process["capabilities"], capabilities),
-            seccomp: Value::Null,
-            user_namespace,
-        }
+    fn take_from_process(process: &mut Process, user_namespace: Option<ExecUserNamespace>) -> Self {
+        let (user, capabilities) = (process.user().clone(), process.capabilities().clone());
+        let mut root = User::default();
+        root.set_additional_gids(Some(Vec::new())).set_umask(user.umask());
+        let all = spec::parse_capabilities(&spec::all_capabilities()).expect("oci-spec knows all capabilities");
+        process.set_user(root).set_capabilities(Some(spec::capability_sets(all, true)));
+        Self { user, capabilities, seccomp: None, user_namespace }
     }
 
     /// Writes the user and capabilities that `take_from` removed back into the `process` part of a
     /// spec.
-    pub(crate) fn restore(&self, process: &mut Value) {
-        process["user"].clone_from(&self.user);
-        process["capabilities"].clone_from(&self.capabilities);
+    pub(crate) fn restore(&self, process: &mut Process) {
+        process.set_user(self.user.clone()).set_capabilities(self.capabilities.clone());
     }
 
     fn enter(&self, users: &File) -> io::Result<()> {
@@ -199,34 +197,28 @@ impl ProcessPrivileges {
     /// no-new-privileges, it is the last step. Otherwise, it comes just before the capabilities are
     /// dropped, because installing it needs them.
     fn switch_user(&self, no_new_privileges: bool) -> Result<(), String> {
-        let id = |field: &str| self.user[field].as_u64().and_then(|id| u32::try_from(id).ok()).unwrap_or(0);
-        let groups = self.user["additionalGids"].as_array().map_or(&[][..], Vec::as_slice).iter();
-        let groups: Vec<Gid> =
-            groups.filter_map(|id| id.as_u64().and_then(|id| u32::try_from(id).ok())).map(Gid::from_raw).collect();
-        let capabilities: LinuxCapabilities =
-            serde_json::from_value(self.capabilities.clone()).map_err(|error| error.to_string())?;
+        let (uid, gid) = (self.user.uid(), self.user.gid());
+        let groups: Vec<Gid> = self.user.additional_gids().iter().flatten().copied().map(Gid::from_raw).collect();
+        let capabilities = self.capabilities.as_ref().ok_or("the process has no capability sets")?;
         if io::stdin().is_terminal() {
             // Make the container's user own the terminal, so that the program can open
             // `/dev/stdout`. Ignore errors: the terminal may belong to another user of the host.
-            let _ = std::os::unix::fs::fchown(io::stdin(), Some(id("uid")), None);
+            let _ = std::os::unix::fs::fchown(io::stdin(), Some(uid), None);
         }
-        set_ids(Uid::from_raw(id("uid")), Gid::from_raw(id("gid")), &groups).map_err(|error| error.to_string())?;
+        set_ids(Uid::from_raw(uid), Gid::from_raw(gid), &groups).map_err(|error| error.to_string())?;
         let syscall = create_syscall();
         let text = |error: libcontainer::syscall::SyscallError| with_causes(&error);
         capabilities::reset_effective(syscall.as_ref()).map_err(text)?;
         if !no_new_privileges {
             self.install_seccomp()?;
         }
-        capabilities::drop_privileges(&capabilities, syscall.as_ref()).map_err(text)?;
+        capabilities::drop_privileges(capabilities, syscall.as_ref()).map_err(text)?;
         if no_new_privileges { self.install_seccomp() } else { Ok(()) }
     }
 
     fn install_seccomp(&self) -> Result<(), String> {
-        if self.seccomp.is_null() {
-            return Ok(());
-        }
-        let seccomp: LinuxSeccomp = serde_json::from_value(self.seccomp.clone()).map_err(|error| error.to_string())?;
-        libcontainer::seccomp::initialize_seccomp(&seccomp).map(drop).map_err(|error| with_causes(&error))
+        let Some(seccomp) = &self.seccomp else { return Ok(()) };
+        libcontainer::seccomp::initialize_seccomp(seccomp).map(drop).map_err(|error| with_causes(&error))
     }
 }
 

@@ -256,7 +256,7 @@ impl Containers {
                 Some(runtime) if cgroup.is_managed_by_systemd() => {
                     RuntimeCli { runtime, root: &root }.limit(&id, &resources, &dir)
                 }
-                _ => cgroup.limit(&id, resources),
+                _ => cgroup.limit(&id, &resources),
             };
             // If the container has just exited, its next start applies the limits.
             let running = container.clone();

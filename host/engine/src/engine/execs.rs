@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use std::{fmt, fs, io};
 
+use libcontainer::oci_spec::runtime::{Process, Spec};
 use serde::{Deserialize, Serialize};
 use skep_host_files::{disk, root};
 use skep_model::with_causes;
@@ -22,7 +23,9 @@ use super::table::ContainerTable;
 use crate::container::attached_streams::{AttachedStreams, attach_at};
 use crate::container::program::CODE_NOT_FOUND;
 use crate::container::shim::{EXIT, ExecConfig, ShimConfig, Stdio};
-use crate::container::spec::{TTY_GROUP, console_size};
+use crate::container::spec::{
+    TTY_GROUP, all_capabilities, capability_sets, console_size, ensure_home, parse_capabilities,
+};
 use crate::container::starter::{ExecUserNamespace, ProcessPrivileges};
 use crate::container::state::{ContainerState, ExitRecord, RunningState};
 use crate::container::user;
@@ -303,7 +306,7 @@ impl Execs {
         let (process, privileges) = process(container, spec)?;
         let uid = privileges.as_ref().map(ProcessPrivileges::uid);
         let owner = uid.map(|uid| container.dirs.host_user(uid)).transpose()?;
-        disk::write_unsynced(&process_path, process.to_string().as_bytes())?;
+        disk::write_unsynced(&process_path, &serde_json::to_vec(&process)?)?;
         let config = ExecConfig {
             id: container.id.clone(),
             root: self.runtimes.state_dir(container.config().runtime.as_ref()),
@@ -421,18 +424,19 @@ fn remove_dir(socket: &Path) {
 ///
 /// An exec has the same restrictions as the container's first process. A privileged exec has all
 /// capabilities, but keeps the other restrictions.
-fn process(container: &Container, spec: &ExecSpec) -> io::Result<(serde_json::Value, Option<ProcessPrivileges>)> {
-    let container_spec: serde_json::Value =
-        serde_json::from_slice(&fs::read(container.dirs.data.join("config.json"))?)?;
-    let mut process = container_spec["process"].clone();
+fn process(container: &Container, spec: &ExecSpec) -> io::Result<(Process, Option<ProcessPrivileges>)> {
+    let container_spec: Spec = serde_json::from_slice(&fs::read(container.dirs.data.join("config.json"))?)?;
+    let mut process =
+        container_spec.process().clone().ok_or_else(|| io::Error::other("the container's spec has no process"))?;
     let shim: ShimConfig = serde_json::from_slice(&fs::read(container.dirs.data.join("shim.json"))?)?;
     if let Some(privileges) = &shim.privileges {
         privileges.restore(&mut process);
     }
-    process["args"] = spec.command.clone().into();
-    process["terminal"] = spec.tty.into();
-    process["consoleSize"] = spec.terminal_size.filter(|_| spec.tty).map(console_size).into();
-    let mut env: Vec<String> = serde_json::from_value(process["env"].take())?;
+    process
+        .set_args(Some(spec.command.clone()))
+        .set_terminal(Some(spec.tty))
+        .set_console_size(spec.terminal_size.filter(|_| spec.tty).map(console_size));
+    let mut env = process.env_mut().take().unwrap_or_default();
     let name_of = |text: &str| text.split('=').next().unwrap_or_default().to_owned();
     let mut added = spec.env.clone();
     if spec.tty && !added.iter().any(|var| name_of(var) == "TERM") {
@@ -447,31 +451,24 @@ fn process(container: &Container, spec: &ExecSpec) -> io::Result<(serde_json::Va
     env.retain(|var| !added.iter().any(|added| name_of(var) == name_of(added)));
     env.extend(added);
     if !spec.working_dir.is_empty() {
-        process["cwd"] = spec.working_dir.clone().into();
+        process.set_cwd(spec.working_dir.clone().into());
     }
     if !spec.user.is_empty() {
         let config = container.config();
         let user = user::resolve(&container.dirs.rootfs(), &spec.user, &config.groups).map_err(io::Error::other)?;
-        process["user"]["uid"] = user.uid.into();
-        process["user"]["gid"] = user.gid.into();
-        process["user"]["additionalGids"] = user.groups.into();
-        let bounding = process["capabilities"]["bounding"].clone();
-        for set in ["effective", "permitted"] {
-            process["capabilities"][set] = if user.uid == 0 { bounding.clone() } else { serde_json::json!([]) };
-        }
+        process.user_mut().set_uid(user.uid).set_gid(user.gid).set_additional_gids(Some(user.groups));
+        let bounding = process.capabilities().as_ref().and_then(|sets| sets.bounding().clone()).unwrap_or_default();
+        process.set_capabilities(Some(capability_sets(bounding, user.uid == 0)));
         // Replace the default home directory, which belongs to the container's user.
         if !is_own("HOME") && !spec.env.iter().any(|var| name_of(var) == "HOME") {
             env.retain(|var| name_of(var) != "HOME");
         }
-        crate::container::spec::ensure_home(&mut env, &user.home);
+        ensure_home(&mut env, &user.home);
     }
-    crate::container::spec::ensure_home(&mut env, "/");
-    process["env"] = env.into();
+    ensure_home(&mut env, "/");
+    process.set_env(Some(env));
     if spec.privileged {
-        let all = crate::container::spec::all_capabilities();
-        for set in ["bounding", "effective", "permitted"] {
-            process["capabilities"][set] = serde_json::json!(all);
-        }
+        process.set_capabilities(Some(capability_sets(parse_capabilities(&all_capabilities())?, true)));
     }
     if container.config().runtime.is_some() {
         // External runtimes set the user and the seccomp filter themselves.
@@ -485,9 +482,9 @@ fn process(container: &Container, spec: &ExecSpec) -> io::Result<(serde_json::Va
     });
     let seccomp = match &shim.privileges {
         // The exec needs no seccomp profile, because the shim loads the precompiled default filter.
-        _ if container.config().uses_default_seccomp() => serde_json::Value::Null,
-        Some(privileges) => privileges.seccomp().clone(),
-        None => container_spec["linux"]["seccomp"].clone(),
+        _ if container.config().uses_default_seccomp() => None,
+        Some(privileges) => privileges.seccomp().cloned(),
+        None => container_spec.linux().as_ref().and_then(|linux| linux.seccomp().clone()),
     };
     let privileges = ProcessPrivileges::for_exec(&mut process, seccomp, user_namespace.transpose()?);
     Ok((process, Some(privileges)))

@@ -395,7 +395,7 @@ fn prepare(
     let owner = config.runtime.is_none().then(|| dirs.host_user(user.uid)).transpose()?;
     let log = forward::check_reachable(&config.log, &external.shim.log_subject)?;
     let shim = ShimConfig { log, privileges, owner, ..external.shim };
-    disk::write_unsynced(&dirs.data.join("config.json"), spec.to_string().as_bytes())?;
+    disk::write_unsynced(&dirs.data.join("config.json"), &serde_json::to_vec(&spec)?)?;
     disk::write_unsynced(&dirs.data.join("shim.json"), &serde_json::to_vec(&shim)?)?;
     for path in dirs.exit_files() {
         match fs::remove_file(path) {
