@@ -6,7 +6,6 @@
 mod active;
 mod address;
 mod admission;
-mod autolock_keys;
 mod cluster_ports;
 mod events;
 mod init;
@@ -38,7 +37,7 @@ use skep_worker::{ClusterVolumeMounter, TASK_ID_LABEL, remove_task_container};
 use tokio::sync::{Notify, RwLock};
 
 pub use active::ActiveNode;
-use autolock_keys::AutolockKeys;
+use active::AutolockKeys;
 use events::EventLog;
 pub use events::SwarmEvent;
 pub use init::InitRequest;
@@ -362,10 +361,11 @@ impl Swarm {
 
     /// Stops and removes the containers of tasks, and removes the overlay networks from this node.
     async fn remove_containers(&self, overlay: &Overlay) {
-        let tasks = self.engine.list().into_iter().filter(|found| found.config.labels.contains_key(TASK_ID_LABEL));
+        let tasks =
+            self.engine.containers().list().into_iter().filter(|found| found.config.labels.contains_key(TASK_ID_LABEL));
         futures::future::join_all(tasks.map(|container| remove_task_container(&self.engine, container.id))).await;
-        self.engine.set_network_provider(None);
-        self.engine.leave_provided_networks().await;
+        self.engine.networks().set_provider(None);
+        self.engine.networks().leave_provided_networks().await;
         cluster_ports::release(&self.engine).await;
         if let Err(error) = overlay.close().await {
             tracing::warn!(error = with_causes(&error), "cannot remove all parts of the overlay networks");

@@ -4,7 +4,6 @@
 pub(crate) mod apparmor;
 pub(crate) mod archive;
 pub(crate) mod attached_streams;
-pub(crate) mod capabilities;
 pub(crate) mod cdi;
 pub(crate) mod cgroup;
 pub(crate) mod config;
@@ -16,6 +15,7 @@ pub(crate) mod lifecycle;
 pub(crate) mod limits;
 pub(crate) mod mount_setup;
 pub(crate) mod names;
+pub(crate) mod oci;
 pub(crate) mod oom;
 pub(crate) mod program;
 pub(crate) mod restart;

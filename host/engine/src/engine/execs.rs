@@ -4,22 +4,28 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use std::{fs, io};
+use std::{fmt, fs, io};
 
+use libcontainer::oci_spec::runtime::{Process, Spec};
 use serde::{Deserialize, Serialize};
 use skep_host_files::{disk, root};
 use skep_model::with_causes;
 use tokio::process::Child;
 use tokio::sync::watch;
+use tokio_util::task::TaskTracker;
 
-use super::launch::read_response;
-use super::lifecycle::start_failure;
+use super::container::Container;
+use super::error::{EngineError, disk_error};
+use super::events::Events;
 use super::processes::start_ticks;
-use super::{Container, Engine, EngineError, disk_error};
+use super::runtimes::{Runtimes, read_response, start_failure};
+use super::table::ContainerTable;
 use crate::container::attached_streams::{AttachedStreams, attach_at};
 use crate::container::program::CODE_NOT_FOUND;
 use crate::container::shim::{EXIT, ExecConfig, ShimConfig, Stdio};
-use crate::container::spec::{TTY_GROUP, console_size};
+use crate::container::spec::{
+    TTY_GROUP, all_capabilities, capability_sets, console_size, ensure_home, parse_capabilities,
+};
 use crate::container::starter::{ExecUserNamespace, ProcessPrivileges};
 use crate::container::state::{ContainerState, ExitRecord, RunningState};
 use crate::container::user;
@@ -92,71 +98,49 @@ struct ExecRecord {
     spec: ExecSpec,
     pid: i32,
     /// The process id of the exec's shim.
-    #[serde(rename = "watcher")]
     shim_pid: i32,
     /// The start time of the shim in clock ticks. Used to detect that another process has reused
     /// the shim's process id.
-    #[serde(rename = "watcher_ticks")]
     shim_start_ticks: u64,
 }
 
-/// All execs of an engine, in the order of their creation.
-#[derive(Debug, Default)]
-pub(crate) struct ExecStore {
+/// The execs of all containers.
+pub struct Execs {
+    /// The number of the next exec, and all execs in the order of their creation.
     execs: Mutex<(u64, BTreeMap<u64, Arc<Exec>>)>,
+    runtimes: Arc<Runtimes>,
+    table: Arc<ContainerTable>,
+    events: Arc<Events>,
+    tasks: TaskTracker,
 }
 
-impl ExecStore {
-    fn insert(&self, exec: Arc<Exec>) {
-        let mut execs = self.execs.lock().expect("no thread panics while holding the lock");
-        let (next, all) = &mut *execs;
-        if all.len() >= EXECS_MAX {
-            let finished = all.iter().find(|(_, exec)| matches!(exec.state(), ExecState::Exited { .. }));
-            let oldest = finished.or_else(|| all.iter().next()).map(|(&number, _)| number);
-            all.retain(|&number, _| Some(number) != oldest);
-        }
-        all.insert(*next, exec);
-        *next += 1;
-    }
-
-    fn find(&self, id: &str) -> Option<Arc<Exec>> {
-        let execs = self.execs.lock().expect("no thread panics while holding the lock");
-        let mut matching = execs.1.values().filter(|exec| id.len() >= 4 && exec.id.starts_with(id));
-        matching.next().filter(|_| matching.next().is_none()).cloned()
-    }
-
-    /// Returns the ids of a container's running execs.
-    pub(super) fn running_ids(&self, container: &str) -> Vec<String> {
-        let execs = self.execs.lock().expect("no thread panics while holding the lock");
-        let running =
-            |exec: &&Arc<Exec>| exec.container == container && matches!(exec.state(), ExecState::Running { .. });
-        execs.1.values().filter(running).map(|exec| exec.id.clone()).collect()
-    }
-
-    pub(super) fn remove_all_of(&self, container: &str) {
-        let mut execs = self.execs.lock().expect("no thread panics while holding the lock");
-        execs.1.retain(|_, exec| exec.container != container);
-    }
-
-    /// Removes the execs of an exited container that were created but never started.
-    pub(super) fn remove_unstarted(&self, container: &str) {
-        let mut execs = self.execs.lock().expect("no thread panics while holding the lock");
-        execs.1.retain(|_, exec| exec.container != container || exec.state() != ExecState::Created);
+impl fmt::Debug for Execs {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Execs").finish_non_exhaustive()
     }
 }
 
-impl Engine {
-    /// Creates an exec and returns its id. [`start_exec`](Self::start_exec) starts the process.
-    pub fn create_exec(&self, name: &str, spec: ExecSpec) -> Result<String, EngineError> {
-        let container = self.find(name)?;
+impl Execs {
+    pub(super) fn new(
+        runtimes: Arc<Runtimes>,
+        table: Arc<ContainerTable>,
+        events: Arc<Events>,
+        tasks: TaskTracker,
+    ) -> Self {
+        Self { execs: Mutex::default(), runtimes, table, events, tasks }
+    }
+
+    /// Creates an exec and returns its id. [`start`](Self::start) starts the process.
+    pub fn create(&self, name: &str, spec: ExecSpec) -> Result<String, EngineError> {
+        let container = self.table.find(name)?;
         container.require_unpaused(name)?;
         if spec.command.is_empty() {
             return Err(EngineError::Invalid("No exec command specified: name the program to run".into()));
         }
         let id = hex::encode(rand::random::<[u8; 32]>());
         let action = format!("exec_create: {}", spec.command.join(" "));
-        self.emit_event_for_container(&container, &action, &[("execID", id.clone())]);
-        self.execs.insert(Arc::new(Exec {
+        self.events.emit_for_container(&container, &action, &[("execID", id.clone())]);
+        self.insert(Arc::new(Exec {
             // Shorten the exec id because the length of a socket's path is limited.
             socket: container.dirs.run.join(format!("exec-{}", &id[..16])).join(SOCKET),
             id: id.clone(),
@@ -167,14 +151,14 @@ impl Engine {
         Ok(id)
     }
 
-    pub fn exec(&self, id: &str) -> Result<Arc<Exec>, EngineError> {
-        self.execs.find(id).ok_or_else(|| EngineError::NoExec(id.to_owned()))
+    pub fn get(&self, id: &str) -> Result<Arc<Exec>, EngineError> {
+        self.find(id).ok_or_else(|| EngineError::NoExec(id.to_owned()))
     }
 
     /// Returns an error if the exec cannot be started: it has run already, or its container is
     /// paused or not running.
     pub fn require_startable(&self, exec: &Exec) -> Result<(), EngineError> {
-        self.find(&exec.container)?.require_unpaused(&exec.container)?;
+        self.table.find(&exec.container)?.require_unpaused(&exec.container)?;
         if exec.state() == ExecState::Created {
             return Ok(());
         }
@@ -184,16 +168,12 @@ impl Engine {
     /// Starts an exec and returns a connection that receives all of its output. `size` is the
     /// initial terminal size (rows and columns). `None` uses the size given when the exec was
     /// created.
-    pub async fn start_exec(
-        self: &Arc<Self>,
-        id: &str,
-        size: Option<[u16; 2]>,
-    ) -> Result<AttachedStreams, EngineError> {
-        let exec = self.exec(id)?;
+    pub async fn start(self: &Arc<Self>, id: &str, size: Option<[u16; 2]>) -> Result<AttachedStreams, EngineError> {
+        let exec = self.get(id)?;
         self.require_startable(&exec)?;
-        let container = self.find(&exec.container)?;
+        let container = self.table.find(&exec.container)?;
         let action = format!("exec_start: {}", exec.spec.command.join(" "));
-        self.emit_event_for_container(&container, &action, &[("execID", exec.id.clone())]);
+        self.events.emit_for_container(&container, &action, &[("execID", exec.id.clone())]);
         let spec = ExecSpec { terminal_size: size.or(exec.spec.terminal_size), ..exec.spec.clone() };
         let started = self.run_exec(&container, &spec, &exec.socket, None).await;
         let (attachment, pid, mut child) = match started {
@@ -213,26 +193,26 @@ impl Engine {
         };
         exec.state.send_replace(ExecState::Running { pid });
         save_record(&exec, pid, &child);
-        let engine = Arc::clone(self);
+        let execs = Arc::clone(self);
         self.tasks.spawn(async move {
             let code = child.wait().await.ok().and_then(|status| status.code()).unwrap_or(UNKNOWN_EXIT_CODE);
-            engine.finish_exec(&container, &exec, code);
+            execs.finish(&container, &exec, code);
         });
         Ok(attachment)
     }
 
-    fn finish_exec(&self, container: &Container, exec: &Exec, code: i32) {
+    fn finish(&self, container: &Container, exec: &Exec, code: i32) {
         exec.state.send_modify(|state| {
             let pid = if let ExecState::Running { pid } = *state { pid } else { 0 };
             *state = ExecState::Exited { code, pid };
         });
         remove_dir(&exec.socket);
         let attributes = [("execID", exec.id.clone()), ("exitCode", code.to_string())];
-        self.emit_event_for_container(container, "exec_die", &attributes);
+        self.events.emit_for_container(container, "exec_die", &attributes);
     }
 
     /// Restores the execs of a container that were running when the daemon stopped.
-    pub(super) fn restore_execs(self: &Arc<Self>, container: &Arc<Container>) {
+    pub(super) fn restore(self: &Arc<Self>, container: &Arc<Container>) {
         for entry in fs::read_dir(&container.dirs.run).into_iter().flatten().flatten() {
             // Skip execs without a saved record, such as health checks.
             let Ok(record) = read_json::<ExecRecord>(&entry.path().join(RECORD)) else { continue };
@@ -243,21 +223,21 @@ impl Engine {
                 state: watch::channel(ExecState::Running { pid: record.pid }).0,
                 socket: entry.path().join(SOCKET),
             });
-            self.execs.insert(exec.clone());
-            let (engine, container) = (Arc::clone(self), container.clone());
+            self.insert(exec.clone());
+            let (execs, container) = (Arc::clone(self), container.clone());
             self.tasks.spawn(async move {
                 if let Err(error) = wait_for_exit(record.shim_pid, record.shim_start_ticks).await {
                     tracing::warn!(exec = %exec.id, error = with_causes(&error), "cannot wait for an exec to finish");
                 }
                 let exit = read_json::<ExitRecord>(&exec.socket.with_file_name(EXIT));
-                engine.finish_exec(&container, &exec, exit.map_or(UNKNOWN_EXIT_CODE, |exit| exit.code));
+                execs.finish(&container, &exec, exit.map_or(UNKNOWN_EXIT_CODE, |exit| exit.code));
             });
         }
     }
 
     /// Waits until an exec has finished and returns its exit code.
-    pub async fn wait_exec(&self, id: &str) -> Result<i32, EngineError> {
-        let mut state = self.exec(id)?.state.subscribe();
+    pub async fn wait(&self, id: &str) -> Result<i32, EngineError> {
+        let mut state = self.get(id)?.state.subscribe();
         let finished = state.wait_for(|state| matches!(state, ExecState::Exited { .. })).await;
         Ok(match finished.as_deref() {
             Ok(ExecState::Exited { code, .. }) => *code,
@@ -266,8 +246,8 @@ impl Engine {
     }
 
     /// Changes the terminal size of an exec.
-    pub async fn resize_exec(&self, id: &str, rows: u16, columns: u16) -> Result<(), EngineError> {
-        let exec = self.exec(id)?;
+    pub async fn resize(&self, id: &str, rows: u16, columns: u16) -> Result<(), EngineError> {
+        let exec = self.get(id)?;
         let operation = format!("resizing the terminal of exec {id}");
         match attach_at(&exec.socket) {
             Ok(mut attachment) => attachment.input.resize(rows, columns).await.map_err(disk_error(operation)),
@@ -326,13 +306,13 @@ impl Engine {
         let (process, privileges) = process(container, spec)?;
         let uid = privileges.as_ref().map(ProcessPrivileges::uid);
         let owner = uid.map(|uid| container.dirs.host_user(uid)).transpose()?;
-        disk::write_unsynced(&process_path, process.to_string().as_bytes())?;
+        disk::write_unsynced(&process_path, &serde_json::to_vec(&process)?)?;
         let config = ExecConfig {
             id: container.id.clone(),
-            root: self.runtime_root(container.config().runtime.as_ref()),
+            root: self.runtimes.state_dir(container.config().runtime.as_ref()),
             runtime: container.config().runtime.clone(),
             process_path,
-            filter: self.filter(&container.config())?,
+            filter: self.runtimes.filter(&container.config())?,
             privileges,
             owner,
             stdio: if spec.tty { Stdio::Terminal } else { Stdio::Pipes { open_stdin: spec.open_stdin } },
@@ -341,7 +321,7 @@ impl Engine {
         disk::write_unsynced(&dir.join("exec.json"), &serde_json::to_vec(&config)?)?;
         let listener = sys::listen(socket)?;
         let attachment = attach_at(socket)?;
-        let mut child = self.shim("shim-exec", dir, listener.into())?;
+        let mut child = self.runtimes.spawn_shim("shim-exec", dir, listener.into())?;
         match read_response(&mut child).await {
             Ok(pid) => Ok((attachment, pid, child)),
             Err(error) => {
@@ -350,6 +330,43 @@ impl Engine {
                 Err(error)
             }
         }
+    }
+
+    fn insert(&self, exec: Arc<Exec>) {
+        let mut execs = self.execs.lock().expect("no thread panics while holding the lock");
+        let (next, all) = &mut *execs;
+        if all.len() >= EXECS_MAX {
+            let finished = all.iter().find(|(_, exec)| matches!(exec.state(), ExecState::Exited { .. }));
+            let oldest = finished.or_else(|| all.iter().next()).map(|(&number, _)| number);
+            all.retain(|&number, _| Some(number) != oldest);
+        }
+        all.insert(*next, exec);
+        *next += 1;
+    }
+
+    fn find(&self, id: &str) -> Option<Arc<Exec>> {
+        let execs = self.execs.lock().expect("no thread panics while holding the lock");
+        let mut matching = execs.1.values().filter(|exec| id.len() >= 4 && exec.id.starts_with(id));
+        matching.next().filter(|_| matching.next().is_none()).cloned()
+    }
+
+    /// Returns the ids of a container's running execs.
+    pub(super) fn running_ids(&self, container: &str) -> Vec<String> {
+        let execs = self.execs.lock().expect("no thread panics while holding the lock");
+        let running =
+            |exec: &&Arc<Exec>| exec.container == container && matches!(exec.state(), ExecState::Running { .. });
+        execs.1.values().filter(running).map(|exec| exec.id.clone()).collect()
+    }
+
+    pub(super) fn remove_all_of(&self, container: &str) {
+        let mut execs = self.execs.lock().expect("no thread panics while holding the lock");
+        execs.1.retain(|_, exec| exec.container != container);
+    }
+
+    /// Removes the execs of an exited container that were created but never started.
+    pub(super) fn remove_unstarted(&self, container: &str) {
+        let mut execs = self.execs.lock().expect("no thread panics while holding the lock");
+        execs.1.retain(|_, exec| exec.container != container || exec.state() != ExecState::Created);
     }
 }
 
@@ -407,18 +424,19 @@ fn remove_dir(socket: &Path) {
 ///
 /// An exec has the same restrictions as the container's first process. A privileged exec has all
 /// capabilities, but keeps the other restrictions.
-fn process(container: &Container, spec: &ExecSpec) -> io::Result<(serde_json::Value, Option<ProcessPrivileges>)> {
-    let container_spec: serde_json::Value =
-        serde_json::from_slice(&fs::read(container.dirs.data.join("config.json"))?)?;
-    let mut process = container_spec["process"].clone();
+fn process(container: &Container, spec: &ExecSpec) -> io::Result<(Process, Option<ProcessPrivileges>)> {
+    let container_spec: Spec = serde_json::from_slice(&fs::read(container.dirs.data.join("config.json"))?)?;
+    let mut process =
+        container_spec.process().clone().ok_or_else(|| io::Error::other("the container's spec has no process"))?;
     let shim: ShimConfig = serde_json::from_slice(&fs::read(container.dirs.data.join("shim.json"))?)?;
     if let Some(privileges) = &shim.privileges {
         privileges.restore(&mut process);
     }
-    process["args"] = spec.command.clone().into();
-    process["terminal"] = spec.tty.into();
-    process["consoleSize"] = spec.terminal_size.filter(|_| spec.tty).map(console_size).into();
-    let mut env: Vec<String> = serde_json::from_value(process["env"].take())?;
+    process
+        .set_args(Some(spec.command.clone()))
+        .set_terminal(Some(spec.tty))
+        .set_console_size(spec.terminal_size.filter(|_| spec.tty).map(console_size));
+    let mut env = process.env_mut().take().unwrap_or_default();
     let name_of = |text: &str| text.split('=').next().unwrap_or_default().to_owned();
     let mut added = spec.env.clone();
     if spec.tty && !added.iter().any(|var| name_of(var) == "TERM") {
@@ -433,31 +451,24 @@ fn process(container: &Container, spec: &ExecSpec) -> io::Result<(serde_json::Va
     env.retain(|var| !added.iter().any(|added| name_of(var) == name_of(added)));
     env.extend(added);
     if !spec.working_dir.is_empty() {
-        process["cwd"] = spec.working_dir.clone().into();
+        process.set_cwd(spec.working_dir.clone().into());
     }
     if !spec.user.is_empty() {
         let config = container.config();
         let user = user::resolve(&container.dirs.rootfs(), &spec.user, &config.groups).map_err(io::Error::other)?;
-        process["user"]["uid"] = user.uid.into();
-        process["user"]["gid"] = user.gid.into();
-        process["user"]["additionalGids"] = user.groups.into();
-        let bounding = process["capabilities"]["bounding"].clone();
-        for set in ["effective", "permitted"] {
-            process["capabilities"][set] = if user.uid == 0 { bounding.clone() } else { serde_json::json!([]) };
-        }
+        process.user_mut().set_uid(user.uid).set_gid(user.gid).set_additional_gids(Some(user.groups));
+        let bounding = process.capabilities().as_ref().and_then(|sets| sets.bounding().clone()).unwrap_or_default();
+        process.set_capabilities(Some(capability_sets(bounding, user.uid == 0)));
         // Replace the default home directory, which belongs to the container's user.
         if !is_own("HOME") && !spec.env.iter().any(|var| name_of(var) == "HOME") {
             env.retain(|var| name_of(var) != "HOME");
         }
-        crate::container::spec::ensure_home(&mut env, &user.home);
+        ensure_home(&mut env, &user.home);
     }
-    crate::container::spec::ensure_home(&mut env, "/");
-    process["env"] = env.into();
+    ensure_home(&mut env, "/");
+    process.set_env(Some(env));
     if spec.privileged {
-        let all = crate::container::spec::all_capabilities();
-        for set in ["bounding", "effective", "permitted"] {
-            process["capabilities"][set] = serde_json::json!(all);
-        }
+        process.set_capabilities(Some(capability_sets(parse_capabilities(&all_capabilities())?, true)));
     }
     if container.config().runtime.is_some() {
         // External runtimes set the user and the seccomp filter themselves.
@@ -471,36 +482,10 @@ fn process(container: &Container, spec: &ExecSpec) -> io::Result<(serde_json::Va
     });
     let seccomp = match &shim.privileges {
         // The exec needs no seccomp profile, because the shim loads the precompiled default filter.
-        _ if container.config().uses_default_seccomp() => serde_json::Value::Null,
-        Some(privileges) => privileges.seccomp().clone(),
-        None => container_spec["linux"]["seccomp"].clone(),
+        _ if container.config().uses_default_seccomp() => None,
+        Some(privileges) => privileges.seccomp().cloned(),
+        None => container_spec.linux().as_ref().and_then(|linux| linux.seccomp().clone()),
     };
     let privileges = ProcessPrivileges::for_exec(&mut process, seccomp, user_namespace.transpose()?);
     Ok((process, Some(privileges)))
-}
-
-impl Container {
-    pub(super) fn require_running(&self) -> Result<(), EngineError> {
-        match self.state() {
-            ContainerState::Running(_) => Ok(()),
-            other @ (ContainerState::Created | ContainerState::Restarting(_) | ContainerState::Exited(_)) => {
-                Err(EngineError::WrongState { id: self.id.clone(), found: other.as_str(), wanted: "running" })
-            }
-        }
-    }
-
-    /// Returns an error if the container is paused or not running. `named` is the name or id that
-    /// the client used, and appears in the error message.
-    fn require_unpaused(&self, named: &str) -> Result<(), EngineError> {
-        self.require_running()?;
-        match self.state() {
-            ContainerState::Running(running) if running.paused => {
-                Err(EngineError::Conflict(format!("Container {named} is paused, unpause the container before exec")))
-            }
-            ContainerState::Running(_)
-            | ContainerState::Created
-            | ContainerState::Restarting(_)
-            | ContainerState::Exited(_) => Ok(()),
-        }
-    }
 }
