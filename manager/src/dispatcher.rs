@@ -366,7 +366,7 @@ impl Dispatcher {
                 .ok_or_else(|| Status::permission_denied(format!("node {id} was removed from the swarm")))?;
             let now = change(node);
             let admitted = tables.cluster().map(|cluster| cluster.version.admit(now.description.cluster_version));
-            admitted.transpose().map_err(|error| reject(id, &error))?;
+            admitted.transpose().map_err(|error| Status::permission_denied(error.to_string()))?;
             if now != **node {
                 check_keys(tables, &now).map_err(|error| reject(id, &error))?;
                 transaction.update(now);
@@ -539,8 +539,8 @@ fn removed(node: NodeId) -> Status {
     Status::not_found(format!("node {node} was removed from the swarm"))
 }
 
-/// Returns the error for an invalid node description. Also logs a warning, because only an outdated,
-/// faulty or compromised node sends such a description.
+/// Returns the error for an invalid node description. Also logs a warning, because only a faulty or
+/// compromised node sends such a description.
 fn reject(node: NodeId, error: &dyn std::error::Error) -> Status {
     tracing::warn!(%node, error = with_causes(error), "rejected a node's description");
     Status::invalid_argument(error.to_string())
