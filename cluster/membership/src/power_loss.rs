@@ -86,5 +86,5 @@ fn check(directory: &Path, output: &[String]) {
 
 #[test]
 fn power_cut_leaves_a_complete_membership_or_none() {
-    check_power_cuts("membership::power_loss::writer", Cuts { runs: 1, states: 5, at_least: 500 }, check);
+    check_power_cuts("power_loss::writer", Cuts { runs: 1, states: 5, at_least: 500 }, check);
 }
