@@ -1,5 +1,5 @@
-//! Tests that `scripts/dist` only signs with the right key, and that `install.sh` only runs what it
-//! has verified. A shell script stands in for the binary.
+//! Tests that `scripts/dist` only signs with the right key, and that `install.sh` only runs a verified
+//! archive. The tests use a shell script instead of the binary.
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 use std::fs;

@@ -2,7 +2,7 @@
 
 use crate::control::NO_LEADER;
 
-/// What a manager without a leader knows about the other managers.
+/// The state of the other managers, as seen by a manager that has no leader.
 #[derive(Debug, Default)]
 pub(crate) struct Contacts {
     /// The address under which the others know this manager.

@@ -14,7 +14,7 @@ use crate::control::ControlError;
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 const ANSWER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// What the leader knows of the Raft group, by Raft ids.
+/// The leader's view of the Raft group. Members are identified by their Raft ids.
 #[derive(Debug, Default)]
 pub(crate) struct Quorum {
     pub(crate) leader: u64,

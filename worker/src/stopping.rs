@@ -15,7 +15,7 @@ use crate::conversion::SERVICE_ID_LABEL;
 pub(crate) struct StoppingContainers(Arc<Mutex<BTreeSet<String>>>);
 
 impl StoppingContainers {
-    /// Adds containers, and forgets those that have ended.
+    /// Adds containers to the set, and removes the containers that have exited.
     pub(crate) fn add(&self, engine: &Engine, containers: impl Iterator<Item = String>) {
         let mut names = self.0.lock().expect("no thread panics while holding the lock");
         names.extend(containers);

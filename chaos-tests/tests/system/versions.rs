@@ -2,8 +2,8 @@
 
 use skep_chaos_tests::{Host, LIMIT, TestCluster, require_root, wait_until};
 
-/// The state of a cluster with one node, as the first release stored it. Every later version must
-/// open it, so never replace it. `stored/README.md` says what it contains.
+/// The stored state of a single-node cluster at cluster version 1. Every later build must open it,
+/// so never replace it. `stored/README.md` lists its objects.
 const STORED_CLUSTER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/system/stored/cluster-1.tar.gz");
 
 #[test]

@@ -1,4 +1,4 @@
-//! Keeps containers away from the ports on which the nodes of a cluster talk to each other.
+//! Blocks packets from containers to the ports that nodes use for cluster traffic.
 //!
 //! Packets of containers leave a host with the host's address, so the receiving node cannot tell
 //! them from the node's own. Each node therefore filters the packets of its own containers. It

@@ -18,7 +18,7 @@ use crate::{LocalNetwork, LocalNetworks, forwarder};
 /// The host's network interface that connects it to the overlay networks of the swarm.
 pub(super) const CLUSTER_DEVICE: &str = "skep-mesh";
 
-/// What the daemon has last written to the kernel. The default value means that it is unknown.
+/// The rules that the daemon last wrote to the kernel. The default value means that they are unknown.
 #[derive(Debug, Default)]
 pub(super) struct WrittenRules {
     udp_forwards: UdpForwards,

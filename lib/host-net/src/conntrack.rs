@@ -44,7 +44,7 @@ pub struct Connection {
     /// The IP protocol number.
     pub protocol: u8,
     pub source: SocketAddr,
-    /// The address to which the client sends.
+    /// The destination before NAT.
     pub destination: SocketAddr,
     /// The source after NAT.
     pub translated_source: SocketAddr,
@@ -57,7 +57,7 @@ pub struct Connection {
 pub struct UdpForwards(BTreeMap<(IpAddr, Option<u16>), Vec<DnatTarget>>);
 
 impl UdpForwards {
-    /// Records that a port leads to `targets`. `None` stands for all addresses of this host in
+    /// Records that a port is forwarded to `targets`. `None` means all addresses of this host in
     /// `family`, or for all ports.
     pub fn insert(&mut self, family: Family, address: Option<IpAddr>, port: Option<u16>, targets: Vec<DnatTarget>) {
         self.0.insert((address.unwrap_or_else(|| unspecified(family)), port), targets);
@@ -79,10 +79,10 @@ impl UdpForwards {
         Some(targets.iter().any(|target| to(target) == connection.translated_destination))
     }
 
-    /// Deletes the connections that do not follow these forwards, and those that follow a forward
-    /// that only exists in `before`. Does nothing if the forwards have not changed.
+    /// Deletes outdated conntrack entries: an entry is outdated if its port is now forwarded to another
+    /// target, or was only forwarded in `before`. Does nothing if the forwards have not changed.
     ///
-    /// Connections that lead to the right target stay, so `before` may be empty if it is unknown.
+    /// Entries with the right target stay, so `before` may be empty if it is unknown.
     pub fn delete_stale_connections(&self, before: &Self) -> io::Result<()> {
         if self == before {
             return Ok(());

@@ -61,7 +61,7 @@ fn fragment_v4(packet: &[u8], len_max: usize, emit: &mut impl FnMut(&[u8])) {
     let Some(ip_len) = ip_header_len(packet) else { return };
     let (mut head, field) = (packet[..ip_len].to_vec(), u16_at(packet, 6));
     if field & (DONT_FRAGMENT | MORE_FRAGMENTS | OFFSET_MASK) == DONT_FRAGMENT {
-        // Such packets need not have an id of their own (RFC 6864).
+        // Fragments need a unique IP id, which a packet with "Don't Fragment" may lack (RFC 6864).
         head[4..6].copy_from_slice(&next_id().to_be_bytes()[2..]);
     }
     let position = ((field & OFFSET_MASK) * 8, field & MORE_FRAGMENTS != 0);

@@ -64,7 +64,7 @@ impl PathMtu {
                 let bytes = self.bytes.unwrap_or(PROBE_BYTES_MIN).min(bytes_max);
                 vec![bytes, bytes.saturating_add(1)]
             }
-            // Most paths carry the largest packets, so try them alone first.
+            // Most paths carry the largest packets, so the first round only probes that size.
             State::Searching { answered: None } if self.ticks == 0 => vec![bytes_max],
             // Each round finds the highest bit of the distance to the path MTU.
             State::Searching { answered } => {

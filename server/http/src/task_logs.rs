@@ -69,8 +69,8 @@ pub(crate) fn collect(
     Ok(response(stream, raw))
 }
 
-/// How far the log of a task has been read. Lines that a process writes at once have the same time,
-/// so a time alone is not enough.
+/// The position of the last line that was read from a task's log. It includes a count, because lines
+/// that a process writes at once have the same timestamp.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct LogPosition {
     time: Timestamp,

@@ -477,8 +477,8 @@ fn may_contain_files(layers: &[PathBuf], target: &str) -> bool {
     })
 }
 
-/// Returns the name of the first entry in the archive of `path`. Clients replace this name with that
-/// of their target, so it must be the same as in Docker.
+/// Returns the name of the first entry in the archive of `path`. Clients replace it with the name of
+/// the destination, so it must be the same as in Docker.
 fn name_in_archive(path: &str) -> std::ffi::OsString {
     if path.trim_end_matches('/').rsplit('/').next() == Some(".") {
         return ".".into();

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 /// Maximum number of concurrent requests to one peer for one layer.
 const REQUESTS_PER_PEER: usize = 2;
 /// Maximum number of concurrent requests for one layer. Requests to slow peers do not count, so that
-/// they cannot keep the others from being asked.
+/// slow peers cannot block requests to faster ones.
 const REQUESTS_MAX: usize = 8;
 /// The number of consecutive failures after which no more requests are sent to a peer.
 const FAILURES_MAX: u32 = 5;
