@@ -227,6 +227,10 @@ pub struct Service {
     /// service is created or updated, until the conditions are met.
     #[serde(skip)]
     pub awaits_dependencies: bool,
+    /// Whether the service is stopped. It keeps its spec, addresses and logs, but runs no tasks.
+    #[serde(skip)]
+    #[added]
+    pub stopped: bool,
 }
 
 /// The ports and virtual IPs of a service.

@@ -60,7 +60,8 @@ impl ClusterVersion {
     /// The highest version that this build supports.
     ///
     /// 1. The first release.
-    pub const LATEST: Self = Self(1);
+    /// 2. Applications and their releases.
+    pub const LATEST: Self = Self(2);
 
     /// Returns an error if a binary that supports up to `supported` cannot be part of a cluster
     /// with this version.

@@ -124,6 +124,7 @@ fn service() -> Service {
         job_status: Some(JobStatus { iteration: 2, last_execution: Timestamp::from_nanos(5) }),
         removed: true,
         awaits_dependencies: false,
+        stopped: false,
     }
 }
 

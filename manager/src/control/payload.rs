@@ -201,6 +201,7 @@ mod tests {
                 job_status: None,
                 removed: false,
                 awaits_dependencies: false,
+                stopped: false,
             });
             if has_old_task {
                 tx.create(task);

@@ -65,6 +65,7 @@ pub(super) fn create(
         id,
         meta: Meta::default(),
         awaits_dependencies: !spec.depends_on.is_empty(),
+        stopped: false,
         endpoint,
         spec,
         previous_spec: None,

@@ -21,6 +21,9 @@ pub(super) fn reconcile_service(
     plan.mark_orphans(cluster);
     if plan.service.removed {
         plan.changes.iter_mut().for_each(|change| change.advance_desired_state(TaskState::Remove));
+    } else if plan.service.stopped {
+        let live = plan.changes.iter_mut().filter(|change| change.is_live());
+        live.for_each(|change| change.advance_desired_state(TaskState::Shutdown));
     } else {
         let dependency = dependencies::waiting_reason(cluster.tables, &plan.service);
         if plan.service.awaits_dependencies && dependency.is_none() {

@@ -349,8 +349,9 @@ fn own_names(spec: &ServiceSpec) -> Vec<String> {
 /// Returns whether a task must be replaced because it differs from the service's current spec.
 /// Unlike [`ServicePlan::is_dirty`], ignores changes of the placement settings.
 pub(super) fn is_dirty(service: &Service, task: &Task) -> bool {
-    if task.job_iteration != service.job_status.map(|status| status.iteration) {
-        return true;
+    // A job's new spec only applies to its next run.
+    if let Some(job) = service.job_status {
+        return task.job_iteration != Some(job.iteration);
     }
     // When a service publishes its first ingress port, its tasks must be replaced to get an address
     // in the ingress network. Later changes of ingress ports do not affect tasks.

@@ -395,6 +395,7 @@ mod tests {
                 job_status: None,
                 removed: false,
                 awaits_dependencies: false,
+                stopped: false,
             };
             let mut described = describe(&service);
             let returned = |described: &api::Service| parse_service(&serde_json::to_vec(&described.spec).unwrap());

@@ -43,6 +43,7 @@ impl World {
                 id: SERVICE,
                 meta: skep_model::Meta::default(),
                 awaits_dependencies: !spec.depends_on.is_empty(),
+                stopped: false,
                 spec,
                 previous_spec: None,
                 endpoint: skep_model::service::Endpoint::default(),
