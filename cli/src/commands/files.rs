@@ -111,7 +111,10 @@ async fn copy_out(client: &Client, args: &CopyArgs, name: &str, path: &str, targ
     }
     let into_dir = target.ends_with('/') || Path::new(target).is_dir();
     anyhow::ensure!(!into_dir || Path::new(target).is_dir(), "directory {target} does not exist: create it first");
-    let (keep_owners, to) = (args.archive, PathBuf::from(target));
+    // Do not take the name from the archive: a compromised node could overwrite other files with it.
+    let file_name = Path::new(&path).file_name().filter(|_| into_dir && !path.trim_end_matches('/').ends_with("/."));
+    let to = file_name.map_or_else(|| PathBuf::from(target), |name| Path::new(target).join(name));
+    let (keep_owners, into_dir) = (args.archive, into_dir && file_name.is_none());
     read_body_with(response, move |archive| {
         let mut tar = tar::Archive::new(archive);
         tar.set_preserve_permissions(true);

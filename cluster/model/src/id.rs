@@ -32,6 +32,12 @@ pub(crate) fn from_base36(text: &str) -> Option<u128> {
     })
 }
 
+/// Returns whether `text` has the form of the ID of a container or an exec: 64 hexadecimal digits.
+#[must_use]
+pub fn is_container_id(text: &str) -> bool {
+    text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
 /// Defines ID types.
 macro_rules! ids {
     ($($(#[$doc:meta])* $name:ident),* $(,)?) => {$(

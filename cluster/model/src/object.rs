@@ -108,6 +108,11 @@ macro_rules! objects {
         }
 
         impl ObjectKey {
+            /// Returns the key with this ID for each kind.
+            pub fn of_all_kinds(id: u128) -> impl Iterator<Item = Self> {
+                [$(Self::$kind(<$id>::from_u128(id))),*].into_iter()
+            }
+
             /// Returns the name of the kind, for messages.
             #[must_use]
             pub fn kind(&self) -> &'static str {

@@ -1,7 +1,7 @@
 //! Finds out whether a command was executed although its reply was lost.
 
 use skep_model::node::AUTO_PROMOTE_LABEL;
-use skep_model::{ConfigId, NetworkId, NodeRole, SecretId, ServiceId, VolumeId};
+use skep_model::{NodeRole, ObjectKey, ServiceId};
 use skep_raft_store::Tables;
 
 use super::{Command, ControlError, ControlErrorKind, Outcome, ServiceChange, network};
@@ -56,14 +56,11 @@ pub(crate) fn outcome_after_retry(
 /// do not, or if the effect cannot be recognized, as for a rotation of join tokens.
 pub(super) fn existing_outcome(tables: &Tables, request: RequestId, command: &Command) -> Option<Outcome> {
     let new = request.object_id();
-    let created = |exists: bool| exists.then(|| Outcome::Created(ServiceId::from_u128(new).to_string()));
+    if ObjectKey::of_all_kinds(new).any(|key| tables.get(key).is_some()) {
+        return Some(Outcome::Created(ServiceId::from_u128(new).to_string()));
+    }
     let done = |is_done: bool| is_done.then_some(Outcome::Done);
     match command {
-        Command::CreateService { .. } => created(tables.services.get(ServiceId::from_u128(new)).is_some()),
-        Command::CreateSecret { .. } => created(tables.secrets.get(SecretId::from_u128(new)).is_some()),
-        Command::CreateConfig { .. } => created(tables.configs.get(ConfigId::from_u128(new)).is_some()),
-        Command::CreateNetwork { .. } => created(tables.networks.get(NetworkId::from_u128(new)).is_some()),
-        Command::CreateVolume { .. } => created(tables.volumes.get(VolumeId::from_u128(new)).is_some()),
         Command::AdmitNode { id, .. } => tables.nodes.get(*id).map(|node| Outcome::Created(node.id.to_string())),
         Command::UpdateCluster { spec, rotate_worker_token, rotate_manager_token, rotate_unlock_key, .. } => {
             let rotates = *rotate_worker_token || *rotate_manager_token || *rotate_unlock_key;
@@ -95,7 +92,7 @@ pub(super) fn existing_outcome(tables: &Tables, request: RequestId, command: &Co
 
 #[cfg(test)]
 mod tests {
-    use skep_model::{ConfigSpec, SecretBytes, Timestamp};
+    use skep_model::{ConfigId, ConfigSpec, SecretBytes, Timestamp};
     use skep_raft_store::Transaction;
 
     use super::super::payload::create_config;

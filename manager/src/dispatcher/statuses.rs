@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use skep_model::id::is_container_id;
 use skep_model::port::PortConfig;
 use skep_model::task::PortStatus;
 use skep_model::{NodeId, Task, TaskId, TaskState, TaskStatus, Timestamp, encoding, with_causes};
@@ -96,9 +97,10 @@ pub(super) fn read(batch: StatusBatch) -> Result<Vec<(TaskId, TaskStatus)>, Stat
 
 fn truncate_texts(mut status: TaskStatus) -> TaskStatus {
     status.error.truncate(status.error.floor_char_boundary(ERROR_LEN_MAX));
-    let container_id = status.container_status.as_mut().map(|container| &mut container.container_id);
-    for text in container_id.into_iter().chain([&mut status.message]) {
-        text.truncate(text.floor_char_boundary(TEXT_LEN_MAX));
+    status.message.truncate(status.message.floor_char_boundary(TEXT_LEN_MAX));
+    // Clients put this id into URLs, and managers forward requests for it to the node.
+    if let Some(container) = status.container_status.as_mut().filter(|status| !is_container_id(&status.container_id)) {
+        container.container_id.clear();
     }
     status
 }
@@ -286,7 +288,7 @@ mod tests {
 
         let stored = &tables.tasks.get(task.id).unwrap().status;
         let container_id = &stored.container_status.as_ref().unwrap().container_id;
-        assert_eq!([stored.error.len(), stored.message.len(), container_id.len()], [4095, 255, 255]);
+        assert_eq!([stored.error.len(), stored.message.len(), container_id.len()], [4095, 255, 0]);
         assert_eq!(stored.port_status.ports, [PortConfig { published_port: 8080, ..wanted }]);
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::{Path, Request};
-use axum::http::{Method, StatusCode, header};
+use axum::http::{HeaderValue, Method, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
 use futures::{Stream, StreamExt as _, TryStreamExt as _};
@@ -15,6 +15,7 @@ use hyper_util::rt::TokioIo;
 use serde::de::DeserializeOwned;
 use skep_api_types::{Created, ErrorMessage};
 use skep_engine::EngineError;
+use skep_model::id::is_container_id;
 use skep_model::{Node, NodeId, Task, with_causes};
 use skep_raft_store::Tables;
 use tokio::io::AsyncWriteExt as _;
@@ -31,12 +32,33 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 const JSON_LEN_MAX: usize = 256 << 10;
 /// Maximum number of execs whose node this manager remembers. It forgets the oldest first.
 const EXECS_MAX: usize = 16_384;
-const EXEC_ID_LEN: usize = 64;
 /// The shortest prefix of a container's id that finds it on another node. A shorter one, such as
 /// `db`, is more likely the name of something else.
 const ID_PREFIX_LEN_MIN: usize = 12;
 /// The operations that also work for the containers of tasks on other nodes.
 const FORWARDED_OPERATIONS: [&str; 6] = ["archive", "exec", "json", "logs", "stats", "top"];
+/// The headers of a node's response that reach the client.
+const RESPONSE_HEADERS: [&str; 8] = [
+    "builder-version",
+    "cache-control",
+    "connection",
+    "content-length",
+    "sec-websocket-accept",
+    "swarm",
+    "upgrade",
+    "x-docker-container-path-stat",
+];
+/// The content types of a node's response that reach the client.
+const CONTENT_TYPES: [&str; 8] = [
+    "application/json",
+    "application/json-seq",
+    "application/jsonl",
+    "application/vnd.docker.multiplexed-stream",
+    "application/vnd.docker.raw-stream",
+    "application/x-ndjson",
+    "application/x-tar",
+    "text/plain",
+];
 
 async fn send(state: &DaemonState, node: &Node, request: Request) -> Result<Response, ApiError> {
     match state.swarm.node().await?.bulk().call(node, request).await {
@@ -84,12 +106,38 @@ pub(crate) fn json_lines<T: DeserializeOwned>(body: Body) -> impl Stream<Item = 
 /// Passes a client's request on to `path` on a node, and the node's response back.
 async fn forward(state: &DaemonState, node: &Node, path: &str, mut request: Request) -> Result<Response, ApiError> {
     *request.uri_mut() = path.parse().map_err(ApiError::bad_request)?;
+    // These are meant for a proxy in front of this manager.
+    for name in [header::AUTHORIZATION, header::PROXY_AUTHORIZATION, header::COOKIE] {
+        request.headers_mut().remove(name);
+    }
     let client = hyper::upgrade::on(&mut request);
-    let mut response = send(state, node, request).await?;
+    let mut response = restrict(send(state, node, request).await?)?;
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
         let relaying = relay(client, hyper::upgrade::on(&mut response));
         tokio::spawn(state.stop.clone().run_until_cancelled_owned(relaying));
     }
+    Ok(response)
+}
+
+/// Removes everything from a node's response that could make the client act on the manager. A client
+/// that follows a redirect would send a request of the node's choice, and a browser would run its HTML.
+fn restrict(mut response: Response) -> Result<Response, ApiError> {
+    if response.status().is_redirection() && response.status() != StatusCode::NOT_MODIFIED {
+        return Err(ApiError::internal("the node responded with a redirect, which is not allowed"));
+    }
+    let received = std::mem::take(response.headers_mut());
+    let headers = response.headers_mut();
+    for name in RESPONSE_HEADERS {
+        if let Some(value) = received.get(name) {
+            headers.insert(name, value.clone());
+        }
+    }
+    let is_known = |kind: &&HeaderValue| {
+        kind.to_str().is_ok_and(|kind| CONTENT_TYPES.contains(&kind.trim_end_matches("; charset=utf-8")))
+    };
+    let kind = received.get(header::CONTENT_TYPE).filter(is_known).cloned();
+    headers.insert(header::CONTENT_TYPE, kind.unwrap_or(HeaderValue::from_static("application/octet-stream")));
+    headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     Ok(response)
 }
 
@@ -165,7 +213,7 @@ pub(super) async fn forward_for_tasks(state: State, request: Request, next: Next
             return Ok(response);
         }
         let body = axum::body::to_bytes(response.into_body(), JSON_LEN_MAX).await.map_err(ApiError::unavailable)?;
-        let created = serde_json::from_slice(&body).ok().filter(|Created { id }| id.len() == EXEC_ID_LEN);
+        let created = serde_json::from_slice(&body).ok().filter(|Created { id }| is_container_id(id));
         let created = created.ok_or_else(|| ApiError::internal("the node sent an invalid exec id"))?;
         state.remote_execs.add(created.id.clone(), node.id);
         Ok::<_, ApiError>((StatusCode::CREATED, axum::Json(created)).into_response())
@@ -210,4 +258,24 @@ fn node_of_container(tables: &Tables, name: &str) -> Result<Option<NodeId>, ApiE
         )));
     }
     Ok(first)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn node_cannot_redirect_the_client_or_send_it_a_page() {
+        let respond = |status: u16, headers: &[(&str, &str)]| {
+            let response = headers.iter().fold(Response::builder(), |all, &(name, value)| all.header(name, value));
+            restrict(response.status(status).body(Body::empty()).unwrap())
+        };
+        assert!(respond(307, &[("location", "/build")]).is_err());
+        assert!(respond(304, &[]).is_ok());
+        let page = respond(200, &[("content-type", "text/html"), ("set-cookie", "a=b"), ("upgrade", "tcp")]).unwrap();
+        assert_eq!(page.headers()["content-type"], "application/octet-stream");
+        assert!(!page.headers().contains_key("set-cookie") && page.headers().contains_key("upgrade"));
+        let json = respond(200, &[("content-type", "application/json")]).unwrap();
+        assert_eq!(json.headers()["content-type"], "application/json");
+    }
 }

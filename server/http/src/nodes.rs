@@ -71,17 +71,19 @@ pub(super) async fn list(state: State, Query(query): Query<ListQuery>) -> Result
     Ok(Json(matching.map(|node| describe(&tables, node, leader, &reachable)).collect()))
 }
 
+/// The length of an id in tables.
+const SHORT_ID_LEN: usize = 12;
+
 /// Finds a node by id, unique id prefix, or unique hostname.
 pub(super) fn find<'a>(tables: &'a Tables, name: &str) -> Result<&'a std::sync::Arc<Node>, ApiError> {
     if let Some(node) = name.parse().ok().and_then(|id| tables.nodes.get(id)) {
         return Ok(node);
     }
-    let named: Vec<_> = tables.nodes.iter().filter(|node| node.description.hostname == name).collect();
-    let found = if named.is_empty() {
-        tables.nodes.iter().filter(|node| node.id.to_string().starts_with(name)).collect()
-    } else {
-        named
-    };
+    let named = || tables.nodes.iter().filter(|node| node.description.hostname == name);
+    // A node chooses its own host name, which must not hide the short id of another node.
+    let may_be_id = name.len() >= SHORT_ID_LEN || named().next().is_none();
+    let has_id = |node: &Node| may_be_id && node.id.to_string().starts_with(name);
+    let found: Vec<_> = tables.nodes.iter().filter(|node| node.description.hostname == name || has_id(node)).collect();
     match found.as_slice() {
         [node] => Ok(node),
         [] => Err(ApiError::not_found(format!("node {name} not found"))),
@@ -141,4 +143,25 @@ pub(super) async fn update(
     let id = find(&*manager.read().await?, &id)?.id;
     manager.execute(Command::UpdateNode { id, version: query.version, spec }).await?;
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use skep_model::Timestamp;
+    use skep_model::node::testing;
+    use skep_raft_store::Transaction;
+
+    use super::*;
+
+    #[test]
+    fn host_name_does_not_hide_the_short_id_of_another_node() {
+        let (victim, mut impostor) = (testing::node(u128::MAX), testing::node(1));
+        let short_id = victim.id.to_string()[..SHORT_ID_LEN].to_owned();
+        impostor.description.hostname.clone_from(&short_id);
+        let (mut tables, mut transaction) = (Tables::default(), Transaction::new(Timestamp::NEVER));
+        transaction.create(victim);
+        transaction.create(impostor);
+        tables.apply_for_test(1, transaction).unwrap();
+        assert!(find(&tables, &short_id).is_err());
+    }
 }
