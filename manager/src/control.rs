@@ -6,20 +6,22 @@ mod fuzz;
 pub(crate) mod managers;
 pub(crate) mod network;
 pub(crate) mod node;
-mod payload;
+pub(crate) mod payload;
 mod request;
-mod service;
-mod volume;
+pub(crate) mod service;
+pub(crate) mod volume;
 
+use skep_model::application::Origin;
 use skep_model::node::RemovalRequest;
 use skep_model::units::Nanos;
 use skep_model::{
     Availability, ClusterSpec, ClusterVersion, ConfigId, ConfigSpec, Extensible, Meta, NetworkId, NetworkSpec, Node,
-    NodeId, NodeRole, NodeSpec, SecretBytes, SecretId, SecretSpec, ServiceId, ServiceSpec, Timestamp, VolumeId,
+    NodeId, NodeRole, NodeSpec, ReleaseId, SecretBytes, SecretId, SecretSpec, ServiceId, ServiceSpec, Timestamp, VolumeId,
     VolumeSpec,
 };
 use skep_raft_store::{ProposeError, Store, Tables, Transaction, TransactionError, UpdateError};
 
+use crate::applications::{Deployment, RolloutOptions, deployment, secrets};
 use crate::quorum::{self, Quorum};
 
 pub use network::PREDEFINED as PREDEFINED_NETWORKS;
@@ -69,6 +71,9 @@ pub enum Command {
     },
     RemoveSecret {
         id: SecretId,
+        /// Whether to remove the secret even if an earlier release of an application needs it.
+        #[added]
+        force: bool,
     },
     CreateConfig {
         spec: ConfigSpec,
@@ -80,6 +85,8 @@ pub enum Command {
     },
     RemoveConfig {
         id: ConfigId,
+        #[added]
+        force: bool,
     },
     CreateNetwork {
         spec: NetworkSpec,
@@ -120,6 +127,26 @@ pub enum Command {
         /// The manager that the user works on, which is not demoted.
         requested_on: NodeId,
     },
+    /// Creates a release. The outcome is `Done` if the application needs none.
+    Deploy {
+        deployment: Box<Deployment>,
+    },
+    /// Creates a release that repeats release `to`, or else the last successful one before the
+    /// current one.
+    RollBackApplication {
+        name: String,
+        to: Option<u64>,
+        options: RolloutOptions,
+    },
+    RemoveApplication {
+        name: String,
+    },
+    /// Creates the next version of a secret, and updates the services that use it.
+    RotateSecret {
+        id: SecretId,
+        data: SecretBytes,
+        origin: Origin,
+    },
 }
 
 impl Command {
@@ -132,12 +159,16 @@ impl Command {
             | Self::CreateConfig { .. }
             | Self::CreateNetwork { .. }
             | Self::CreateVolume { .. }
+            | Self::Deploy { .. }
+            | Self::RollBackApplication { .. }
+            | Self::RotateSecret { .. }
             | Self::AdmitNode { .. } => true,
             // These commands add little data, or delete data.
             Self::UpdateCluster { .. }
             | Self::UpdateNode { .. }
             | Self::UpdateSecret { .. }
             | Self::UpdateConfig { .. }
+            | Self::RemoveApplication { .. }
             | Self::RemoveService { .. }
             | Self::RemoveNode { .. }
             | Self::StartNodeRemoval { .. }
@@ -167,6 +198,7 @@ pub(crate) async fn execute(
 }
 
 /// Returns the transaction for a command, and its outcome.
+#[expect(clippy::too_many_lines, reason = "a flat table of all commands")]
 pub(crate) fn change(
     tables: &Tables,
     quorum: &Quorum,
@@ -176,24 +208,15 @@ pub(crate) fn change(
 ) -> Result<(Transaction, Outcome), ControlError> {
     let new = request.object_id();
     let mut transaction = Transaction::new(now);
-    let tx = &mut transaction;
+    let (tx, release) = (&mut transaction, ReleaseId::from_u128(new));
+    let created = |tx: &mut Transaction, all: Transaction| {
+        *tx = all;
+        if tx.is_empty() { Outcome::Done } else { Outcome::Created(release.to_string()) }
+    };
     let outcome = match command {
-        Command::UpdateCluster {
-            version,
-            spec,
-            rotate_worker_token,
-            rotate_manager_token,
-            rotate_unlock_key,
-            root_key,
-        } => {
-            let rotate = cluster::KeyRotation {
-                worker: rotate_worker_token,
-                manager: rotate_manager_token,
-                unlock_key: rotate_unlock_key,
-                root_key,
-                now,
-            };
-            cluster::update(tables, tx, version, spec, &rotate)
+        Command::UpdateCluster { version, spec, rotate_worker_token, rotate_manager_token, rotate_unlock_key, root_key } => {
+            let (worker, manager, unlock_key) = (rotate_worker_token, rotate_manager_token, rotate_unlock_key);
+            cluster::update(tables, tx, version, spec, &cluster::KeyRotation { worker, manager, unlock_key, root_key, now })
         }
         Command::CreateService { spec } => service::create(tables, tx, ServiceId::from_u128(new), spec),
         Command::UpdateService { id, version, change } => service::update(tables, tx, id, version, change),
@@ -212,15 +235,23 @@ pub(crate) fn change(
         }
         Command::CreateSecret { spec } => payload::create_secret(tx, SecretId::from_u128(new), spec),
         Command::UpdateSecret { id, version, spec } => payload::update_secret(tables, tx, id, version, spec),
-        Command::RemoveSecret { id } => payload::remove_secret(tables, tx, id),
+        Command::RemoveSecret { id, force } => payload::remove_secret(tables, tx, id, force),
         Command::CreateConfig { spec } => payload::create_config(tx, ConfigId::from_u128(new), spec),
         Command::UpdateConfig { id, version, spec } => payload::update_config(tables, tx, id, version, spec),
-        Command::RemoveConfig { id } => payload::remove_config(tables, tx, id),
+        Command::RemoveConfig { id, force } => payload::remove_config(tables, tx, id, force),
         Command::CreateNetwork { spec } => network::create(tables, tx, NetworkId::from_u128(new), spec),
         Command::RemoveNetwork { id } => network::remove(tables, tx, id),
         Command::CreateVolume { spec } => volume::create(tables, tx, VolumeId::from_u128(new), spec),
         Command::UpdateVolume { id, version, spec } => volume::update(tables, tx, id, version, spec),
         Command::RemoveVolume { id, force } => volume::remove(tables, tx, id, force),
+        Command::Deploy { deployment } => deployment::deploy(tables, release, *deployment, now).map(|all| created(tx, all)),
+        Command::RollBackApplication { name, to, options } => {
+            deployment::roll_back(tables, release, &name, to, &options, now).map(|all| created(tx, all))
+        }
+        Command::RemoveApplication { name } => deployment::remove(tables, tx, &name),
+        Command::RotateSecret { id, data, origin } => {
+            secrets::rotate(tables, (id, SecretId::from_u128(new)), data, &origin, now).map(|all| created(tx, all))
+        }
     }?;
     Ok((transaction, outcome))
 }

@@ -128,6 +128,12 @@ impl Dispatcher {
         Self { store, statuses, applied_revisions, deadlines, sessions, restarted_until, stop }
     }
 
+    /// Returns the log index up to which all connected nodes have applied the state of the overlay
+    /// networks.
+    pub(crate) fn routed(&self) -> u64 {
+        *self.applied_revisions.lowest().borrow()
+    }
+
     fn deadlines(&self) -> std::sync::MutexGuard<'_, BTreeMap<NodeId, Deadline>> {
         self.deadlines.lock().expect("no thread panics while holding the lock")
     }

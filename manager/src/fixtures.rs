@@ -30,5 +30,6 @@ pub(crate) fn task(id: u8, node: u128, network: u128) -> Task {
         assigned: Vec::new(),
         volumes: Vec::new(),
         own_names: Vec::new(),
+        awaited_ports: Vec::new(),
     }
 }

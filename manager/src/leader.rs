@@ -8,6 +8,7 @@ use skep_raft_store::{Store, Transaction};
 use tokio::sync::broadcast;
 use tokio_util::sync::CancellationToken;
 
+use crate::applications::rollout;
 use crate::control::ControlError;
 use crate::dispatcher::Dispatcher;
 use crate::entry_limits::{ACTIONS_PER_ENTRY_MAX, ENTRY_LEN_MAX};
@@ -30,6 +31,7 @@ pub(crate) async fn lead(store: Store, dispatcher: Dispatcher, drivers: Drivers,
         () = orchestrate(&store) => {}
         () = dispatcher.watch_deadlines() => {}
         () = reconcile_nodes(&store) => {}
+        () = watch_rollouts(&store, &dispatcher) => {}
         () = volumes::reconcile(&store, &drivers) => {}
     }
 }
@@ -65,6 +67,23 @@ async fn update_nodes(store: &Store) -> Result<Duration, ControlError> {
     store.update(|tables| Ok::<_, ControlError>((cluster_version::plan(tables, now), ()))).await?;
     let wakeup = quorum::update(store, |tables, quorum| Ok(node_removal::plan(tables, quorum, now))).await?;
     Ok(wakeup.time().map_or(IDLE_INTERVAL, |at| at.since(now)))
+}
+
+/// Ends the rollouts of applications once they have succeeded or failed.
+async fn watch_rollouts(store: &Store, dispatcher: &Dispatcher) {
+    let mut applied = store.applied();
+    loop {
+        applied.mark_unchanged();
+        let now = Timestamp::from_system(SystemTime::now());
+        let written = store.update(|tables| Ok::<_, ControlError>(rollout::plan(tables, dispatcher.routed(), now)));
+        let next_run = written.await.map_or(RETRY_DELAY, |next| next.time().map_or(IDLE_INTERVAL, |at| at.since(now)));
+        if let Ok(Err(_)) = tokio::time::timeout(next_run, applied.changed()).await {
+            return;
+        }
+        if store.view().applications.iter().any(|application| application.rollout.is_some()) {
+            tokio::time::sleep(DEBOUNCE).await;
+        }
+    }
 }
 
 /// Runs the orchestrator after each change of the store, and at the time that the orchestrator

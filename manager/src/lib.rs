@@ -6,6 +6,7 @@
 //!
 //! Managers only handle tasks. Workers turn tasks into containers.
 
+pub mod applications;
 pub mod authorization;
 pub mod control;
 

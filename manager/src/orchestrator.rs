@@ -7,8 +7,10 @@
 
 mod addressing;
 mod dependencies;
+pub(crate) mod forecast;
 pub(crate) mod local_volumes;
 mod placement;
+pub(crate) mod readiness;
 mod reaper;
 mod reconcile;
 mod restart;
@@ -103,7 +105,23 @@ pub(crate) struct ClusterSnapshot<'a> {
     pub(crate) now: Timestamp,
 }
 
-impl ClusterSnapshot<'_> {
+impl<'a> ClusterSnapshot<'a> {
+    /// Requests a wakeup for the time at which the next node counts as lost.
+    fn new(tables: &'a Tables, now: Timestamp, wakeup: &mut NextWakeup) -> Self {
+    let history_limit = tables.cluster().map_or(5, |c| c.spec.orchestration.task_history_retention_limit);
+    let down = tables.nodes.iter().filter(|node| node.status.state == skep_model::NodeState::Down);
+    let lost = down.filter(|node| match node.status.end_of_grace(now) {
+        Some(end) => {
+            wakeup.request(end);
+            false
+        }
+        None => true,
+    });
+    let lost = lost.map(|node| node.id).collect();
+    let nodes = tables.nodes.iter().map(|node| (node.id, node)).collect();
+    Self { tables, nodes, lost, history_limit, now }
+    }
+
     /// Returns whether the node's tasks must be replaced: the node is lost, drained or removed.
     pub(crate) fn must_evict_tasks(&self, node: NodeId) -> bool {
         self.is_lost(node)
@@ -125,19 +143,8 @@ impl ClusterSnapshot<'_> {
 
 /// Compares all services with their tasks and returns the necessary changes.
 pub(crate) fn plan(tables: &Tables, now: Timestamp, ids: TaskIdGenerator<'_>) -> Plan {
-    let history_limit = tables.cluster().map_or(5, |c| c.spec.orchestration.task_history_retention_limit);
     let mut wakeup = NextWakeup::default();
-    let down = tables.nodes.iter().filter(|node| node.status.state == skep_model::NodeState::Down);
-    let lost = down.filter(|node| match node.status.end_of_grace(now) {
-        Some(end) => {
-            wakeup.request(end);
-            false
-        }
-        None => true,
-    });
-    let lost = lost.map(|node| node.id).collect();
-    let nodes = tables.nodes.iter().map(|node| (node.id, node)).collect();
-    let cluster = ClusterSnapshot { tables, nodes, lost, history_limit, now };
+    let cluster = ClusterSnapshot::new(tables, now, &mut wakeup);
     let mut transaction = Transaction::new(now);
     let mut changes = Vec::new();
     let mut room = room::Room::new(&cluster);
@@ -202,4 +209,4 @@ fn write_service(transaction: &mut Transaction, before: &Arc<Service>, after: Ar
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

@@ -178,6 +178,12 @@ impl Tables {
         }
     }
 
+    /// Applies a transaction to this copy of the state, to find out its effect. The store does not
+    /// change.
+    pub fn apply_to_copy(&mut self, transaction: Transaction) -> Result<(), TransactionError> {
+        self.apply(self.index + 1, transaction).map(drop)
+    }
+
     /// Applies a transaction without Raft, for tests in other crates.
     #[doc(hidden)]
     pub fn apply_for_test(&mut self, index: u64, transaction: Transaction) -> Result<(), TransactionError> {

@@ -5,21 +5,37 @@ use std::collections::BTreeSet;
 /// The state of a listening socket in `/proc/PID/net/tcp` (proc(5)).
 const LISTEN: &str = "0A";
 
+/// The first port that the kernel chooses for a socket, by default. Such ports change with each start.
+const EPHEMERAL_PORT_MIN: u16 = 32768;
+
 /// Returns how many of `ports` have a TCP listener in the network namespace of process `pid`.
 pub(crate) fn count(pid: i32, ports: &[u16]) -> usize {
-    let read = |file: &str| std::fs::read_to_string(format!("/proc/{pid}/net/{file}")).unwrap_or_default();
-    let listening: BTreeSet<u16> = ["tcp", "tcp6"].iter().flat_map(|file| ports_in(&read(file))).collect();
+    let listening: BTreeSet<u16> = listeners(pid).into_iter().map(|(port, _)| port).collect();
     ports.iter().filter(|port| listening.contains(port)).count()
 }
 
-fn ports_in(table: &str) -> Vec<u16> {
-    let port = |line: &str| {
+/// Returns the fixed TCP ports on which other containers can connect to that of process `pid`.
+pub(crate) fn reachable_ports(pid: i32) -> Vec<u16> {
+    let reachable = listeners(pid).into_iter().filter(|&(port, is_loopback)| !is_loopback && port < EPHEMERAL_PORT_MIN);
+    Vec::from_iter(reachable.map(|(port, _)| port).collect::<BTreeSet<_>>())
+}
+
+fn listeners(pid: i32) -> Vec<(u16, bool)> {
+    let read = |file: &str| std::fs::read_to_string(format!("/proc/{pid}/net/{file}")).unwrap_or_default();
+    ["tcp", "tcp6"].iter().flat_map(|file| listeners_in(&read(file))).collect()
+}
+
+/// Returns the port of each listening socket, and whether it is bound to a loopback address.
+fn listeners_in(table: &str) -> Vec<(u16, bool)> {
+    let listener = |line: &str| {
         let mut fields = line.split_whitespace().skip(1);
         let (local, state) = (fields.next()?, fields.nth(1)?);
-        let (_, port) = local.rsplit_once(':')?;
-        (state == LISTEN).then(|| u16::from_str_radix(port, 16).ok()).flatten()
+        let (address, port) = local.rsplit_once(':')?;
+        // Addresses are words in little-endian order: these are 127.0.0.0/8 and ::1.
+        let is_loopback = (address.len() == 8 && address.ends_with("7F")) || address.trim_start_matches('0') == "1000000";
+        Some((u16::from_str_radix(port, 16).ok().filter(|_| state == LISTEN)?, is_loopback))
     };
-    table.lines().skip(1).filter_map(port).collect()
+    table.lines().skip(1).filter_map(listener).collect()
 }
 
 #[cfg(test)]
@@ -28,7 +44,8 @@ mod tests {
     fn listeners_are_distinguished_from_connections() {
         let table = "  sl  local_address rem_address   st tx_queue rx_queue\n\
                      \x20  0: 00000000:1F40 00000000:0000 0A 00000000:00000000\n\
+                     \x20  2: 0B00007F:0035 00000000:0000 0A 00000000:00000000\n\
                      \x20  1: 0100007F:0050 0200007F:9C40 01 00000000:00000000\n";
-        assert_eq!(super::ports_in(table), [8000]);
+        assert_eq!(super::listeners_in(table), [(8000, false), (53, true)]);
     }
 }

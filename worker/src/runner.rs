@@ -1,6 +1,6 @@
 //! Runs one task: performs a step, reports the new state, and continues with the next step.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -26,6 +26,9 @@ use crate::volumes::ClusterVolumeMounter;
 const ERROR_LEN_MAX: usize = 4096;
 /// How long a task may take to listen on its ports before it counts as running anyway.
 const LISTEN_TIMEOUT: Duration = Duration::from_secs(10);
+const REPLACEMENT_LISTEN_TIMEOUT: Duration = Duration::from_secs(60);
+/// Delays between the checks for the ports on which a running task listens.
+const PORT_CHECK_DELAYS_MILLIS: [u64; 7] = [50, 450, 1000, 2000, 4000, 12_000, 40_000];
 /// How long to wait for the remaining ports of a starting task once the task listens on one port.
 const OTHER_PORTS_TIMEOUT: Duration = Duration::from_secs(1);
 const LISTEN_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -131,6 +134,7 @@ impl TaskRunner {
             error: String::new(),
             container_status: self.container_status(),
             port_status: self.port_status(),
+            listening_ports: Vec::new(),
         };
         self.reporter.report(self.task.id, self.task.status.clone());
     }
@@ -227,12 +231,15 @@ impl TaskRunner {
         }
     }
 
-    /// Waits until the task listens on its published TCP ports. The routing mesh sends connections
-    /// to a task as soon as the task is reported as running. Gives up after [`LISTEN_TIMEOUT`],
-    /// because some tasks open their ports late on purpose.
+    /// Waits until the task listens on its published TCP ports, and on those of the task that it
+    /// replaces. A task gets connections as soon as it is reported as running. Gives up after
+    /// [`LISTEN_TIMEOUT`], because some tasks open their ports late on purpose.
     async fn await_listening(&self, pid: i32) {
         let ports = self.task.mesh_ports.iter().filter(|(protocol, _)| *protocol == Protocol::Tcp);
-        let ports: Vec<u16> = ports.map(|&(_, port)| port).collect();
+        let ports = ports.map(|&(_, port)| port).chain(self.task.awaited_ports.iter().copied());
+        let ports = Vec::from_iter(ports.collect::<BTreeSet<_>>());
+        // A port that the previous task has opened is worth waiting for.
+        let timeout = if self.task.awaited_ports.is_empty() { LISTEN_TIMEOUT } else { REPLACEMENT_LISTEN_TIMEOUT };
         let listens = async {
             let mut first_seen = None;
             while !ports.is_empty() {
@@ -253,7 +260,7 @@ impl TaskRunner {
             // The container has ended.
             _ = self.await_state(has_ended) => {}
             _ = desired.wait_for(|&desired| !desired.is_wanted()) => {}
-            () = tokio::time::sleep(LISTEN_TIMEOUT) => {}
+            () = tokio::time::sleep(timeout) => {}
         }
     }
 
@@ -274,8 +281,28 @@ impl TaskRunner {
         })
     }
 
+    /// Reports the ports on which the task listens during its first minute. Never returns.
+    async fn report_listening_ports(&self) -> ContainerWaitOutcome {
+        let mut status = self.task.status.clone();
+        let pid = status.container_status.as_ref().map(|container| container.pid);
+        for delay in PORT_CHECK_DELAYS_MILLIS {
+            let Some(pid) = pid.filter(|_| !self.task.networks.is_empty()) else { break };
+            tokio::time::sleep(Duration::from_millis(delay)).await;
+            let ports = listening::reachable_ports(pid);
+            if !ports.is_empty() && ports != status.listening_ports {
+                status.listening_ports = ports;
+                self.reporter.report(self.task.id, status.clone());
+            }
+        }
+        std::future::pending().await
+    }
+
     async fn watch(&mut self) {
-        match self.await_state(has_ended).await {
+        let outcome = tokio::select! {
+            outcome = self.await_state(has_ended) => outcome,
+            never = self.report_listening_ports() => never,
+        };
+        match outcome {
             ContainerWaitOutcome::State(state) => self.report_end(&state).await,
             ContainerWaitOutcome::Restarted => self.report(TaskState::Running, "restarted"),
             ContainerWaitOutcome::Removed => self.report_gone("started"),

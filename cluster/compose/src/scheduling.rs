@@ -252,6 +252,7 @@ fn update_config(field: &YamlField<'_>) -> anyhow::Result<UpdateConfig> {
         monitor: keys.duration("monitor")?,
         max_failure_ratio: keys.number("max_failure_ratio")?.unwrap_or_default(),
         order: order.transpose()?.unwrap_or_default(),
+        ..UpdateConfig::ABSENT
     };
     keys.finish()?;
     Ok(config)

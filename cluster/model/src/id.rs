@@ -104,7 +104,6 @@ macro_rules! ids {
         }
     )*};
 }
-#[allow(unused_imports, reason = "a new kind of object defines its ID in its own module")]
 pub(crate) use ids;
 
 ids! {

@@ -28,6 +28,7 @@ pub mod version;
 pub mod name;
 
 pub mod anonymous_volumes;
+pub mod application;
 pub mod attachment;
 pub mod cluster;
 pub mod config;
@@ -64,6 +65,7 @@ pub use version::ClusterVersion;
 
 pub use skep_model_derive::Extensible;
 
+pub use application::{Application, ApplicationId, Release, ReleaseId};
 pub use attachment::{AttachmentGrant, AttachmentRequest, NetworkAttachment};
 pub use cluster::{Cluster, ClusterSpec};
 pub use config::{Config, ConfigSpec};

@@ -54,6 +54,15 @@ macro_rules! with_object_kinds {
             Volume($crate::Volume, $crate::VolumeId) {
                 table: volumes, since: 1, name: |volume| Some(&volume.spec.name), spec: |volume| &volume.spec,
             }
+            Application($crate::Application, $crate::ApplicationId) {
+                table: applications,
+                since: 2,
+                name: |application| Some(&application.name),
+                spec: |application| &application.rollout,
+            }
+            Release($crate::Release, $crate::ReleaseId) {
+                table: releases, since: 2, name: |_release| None, spec: |release| &release.spec,
+            }
         }
     };
 }

@@ -84,6 +84,11 @@ pub struct UpdateConfig {
     #[serde(serialize_with = "serialize_shortest")]
     pub max_failure_ratio: f32,
     pub order: UpdateOrder,
+    /// Whether a start-first update stops the old task first if no node has room for both. Not part
+    /// of Docker's API.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[added]
+    pub stop_first_if_full: bool,
 }
 
 /// Serializes a number with as few digits as possible. A direct conversion to `f64` would add
@@ -111,6 +116,7 @@ impl UpdateConfig {
         monitor: None,
         max_failure_ratio: 0.0,
         order: UpdateOrder::StopFirst,
+        stop_first_if_full: false,
     };
 }
 

@@ -90,6 +90,10 @@ pub struct TaskStatus {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub container_status: Option<ContainerStatus>,
     pub port_status: PortStatus,
+    /// TCP ports on which the running task accepts connections from other tasks.
+    #[serde(skip)]
+    #[added]
+    pub listening_ports: Vec<u16>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Extensible, Serialize, Deserialize)]
@@ -307,6 +311,11 @@ pub struct Task {
     /// with one replica.
     #[serde(skip)]
     pub own_names: Vec<String>,
+    /// The TCP ports of the task that this one replaces in a start-first update. It only counts as
+    /// running once it listens on them, so that no request is refused.
+    #[serde(skip)]
+    #[added]
+    pub awaited_ports: Vec<u16>,
 }
 
 impl Task {

@@ -150,6 +150,7 @@ fn task() -> Task {
             error: "exit 1".into(),
             container_status: Some(ContainerStatus { container_id: "c".into(), pid: 7, exit_code: 1 }),
             port_status: PortStatus { ports },
+            listening_ports: Vec::new(),
         },
         desired_state: TaskState::Shutdown,
         job_iteration: Some(2),
@@ -158,6 +159,7 @@ fn task() -> Task {
         assigned: Vec::new(),
         volumes: Vec::new(),
         own_names: Vec::new(),
+        awaited_ports: Vec::new(),
     }
 }
 

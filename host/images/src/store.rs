@@ -12,6 +12,7 @@ mod leases;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, Weak};
+use std::time::SystemTime;
 use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
@@ -56,6 +57,9 @@ pub struct Image {
     /// Statements about how the image was built, such as provenance.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub attestations: Vec<Attestation>,
+    /// The time at which the image last got a tag on this host, by a pull, a build or `tag`.
+    #[serde(default)]
+    pub tagged_at: Timestamp,
 }
 
 impl Image {
@@ -316,6 +320,7 @@ impl ImageStore {
         let size_bytes = config.rootfs.diff_ids.iter().map(|layer| disk::usage(&self.layer_dir(layer))).sum();
         let image = Image {
             id,
+            tagged_at: if tags.is_empty() { Timestamp::NEVER } else { Timestamp::from_system(SystemTime::now()) },
             tags,
             digests,
             size_bytes,
@@ -365,6 +370,7 @@ impl ImageStore {
             // Merge the old record into the new one. A name stays in `unpublished` unless the new
             // record lists it in `digests`: then the new record decides whether it is unpublished.
             image.unpublished.extend(before.unpublished.difference(&image.digests).cloned().collect::<Vec<_>>());
+            image.tagged_at = image.tagged_at.max(before.tagged_at);
             image.tags.extend(before.tags.iter().cloned());
             image.digests.extend(before.digests.iter().cloned());
             if image.attestations.is_empty() {
@@ -382,6 +388,7 @@ impl ImageStore {
         let image = self.lock().get(id).cloned();
         let mut image = image.ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "the image was deleted"))?;
         image.tags.insert(tag);
+        image.tagged_at = Timestamp::from_system(SystemTime::now());
         self.save_record(image)
     }
 

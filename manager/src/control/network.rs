@@ -23,7 +23,7 @@ impl From<NetworkSpecError> for ControlError {
     }
 }
 
-pub(super) fn create(
+pub(crate) fn create(
     tables: &Tables,
     tx: &mut Transaction,
     id: NetworkId,
@@ -115,7 +115,7 @@ pub(super) fn remove(tables: &Tables, tx: &mut Transaction, id: NetworkId) -> Re
 
 /// Replaces the network names in a service spec with network ids, and checks that the service may
 /// join these networks.
-pub(super) fn resolve(tables: &Tables, spec: &mut ServiceSpec) -> Result<(), ControlError> {
+pub(crate) fn resolve(tables: &Tables, spec: &mut ServiceSpec) -> Result<(), ControlError> {
     if spec.ingress_ports().next().is_some() && allocator::ingress(tables).is_none() {
         return Err(ControlError::invalid(
             "cannot publish ports without an ingress network: create one with 'network create --ingress'",

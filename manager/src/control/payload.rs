@@ -3,11 +3,12 @@
 use skep_model::secret::PayloadError;
 use skep_model::service::UpdateState;
 use skep_model::{
-    Config, ConfigId, ConfigSpec, Meta, ObjectKey, Secret, SecretId, SecretSpec, Service, ServiceSpec, TaskSpec,
+    Config, ConfigId, ConfigSpec, Meta, ObjectKey, Release, Secret, SecretId, SecretSpec, Service, ServiceSpec, TaskSpec,
 };
 use skep_raft_store::{Tables, Transaction};
 
 use super::{ControlError, ControlErrorKind, Outcome};
+use crate::applications::protected_releases;
 
 impl From<PayloadError> for ControlError {
     fn from(error: PayloadError) -> Self {
@@ -49,11 +50,11 @@ pub(super) fn update_secret(
     Ok(Outcome::Done)
 }
 
-pub(super) fn remove_secret(tables: &Tables, tx: &mut Transaction, id: SecretId) -> Result<Outcome, ControlError> {
+pub(crate) fn remove_secret(tables: &Tables, tx: &mut Transaction, id: SecretId, force: bool) -> Result<Outcome, ControlError> {
     let secret = tables.secrets.get(id).ok_or_else(|| ControlError::not_found("secret", id))?;
-    check_unused(tables, "secret", &secret.spec.name, |spec| {
-        spec.container.secrets.iter().any(|reference| reference.secret_id == id)
-    })?;
+    let uses = |spec: &TaskSpec| spec.container.secrets.iter().any(|reference| reference.secret_id == id);
+    check_unused(tables, "secret", &secret.spec.name, uses)?;
+    check_releases(tables, "secret", &secret.spec.name, |spec| !force && uses(spec))?;
     if let Some(volume) = tables.volumes.iter().find(|volume| volume.secrets().any(|(_, secret)| secret == id)) {
         let (secret, volume) = (&secret.spec.name, &volume.spec.name);
         return Err(ControlError::invalid(format!(
@@ -88,11 +89,11 @@ pub(super) fn update_config(
     Ok(Outcome::Done)
 }
 
-pub(super) fn remove_config(tables: &Tables, tx: &mut Transaction, id: ConfigId) -> Result<Outcome, ControlError> {
+pub(crate) fn remove_config(tables: &Tables, tx: &mut Transaction, id: ConfigId, force: bool) -> Result<Outcome, ControlError> {
     let config = tables.configs.get(id).ok_or_else(|| ControlError::not_found("config", id))?;
-    check_unused(tables, "config", &config.spec.name, |spec| {
-        spec.container.configs.iter().any(|reference| reference.config_id == id)
-    })?;
+    let uses = |spec: &TaskSpec| spec.container.configs.iter().any(|reference| reference.config_id == id);
+    check_unused(tables, "config", &config.spec.name, uses)?;
+    check_releases(tables, "config", &config.spec.name, |spec| !force && uses(spec))?;
     tx.delete(ObjectKey::Config(id), config.meta.version);
     Ok(Outcome::Done)
 }
@@ -134,6 +135,19 @@ fn check_unused(tables: &Tables, kind: &str, name: &str, uses: impl Fn(&TaskSpec
     Err(ControlError::invalid(format!(
         "{kind} '{name}' is in use by the following {noun}: {}; {advice}",
         names.join(", ")
+    )))
+}
+
+/// Fails if `uses` is true for a service in any release of an application.
+fn check_releases(tables: &Tables, kind: &str, name: &str, uses: impl Fn(&TaskSpec) -> bool) -> Result<(), ControlError> {
+    let needs = |release: &Release| release.spec.services.iter().any(|service| uses(&service.spec.task_template));
+    let Some((application, release)) = protected_releases(tables).filter(|(_, release)| needs(release)).last() else {
+        return Ok(());
+    };
+    Err(ControlError::invalid(format!(
+        "{kind} '{name}' is needed for a rollback to release {} of application {}: 'skep {kind} rm --force' removes \
+         it anyway",
+        release.number, application.name
     )))
 }
 

@@ -82,10 +82,11 @@ pub(super) fn existing_outcome(tables: &Tables, request: RequestId, command: &Co
         Command::UpdateVolume { id, spec, .. } => done(tables.volumes.get(*id)?.spec == *spec),
         Command::RemoveService { id } => done(tables.services.get(*id).is_none_or(|service| service.removed)),
         Command::RemoveNode { id, .. } | Command::StartNodeRemoval { id, .. } => done(tables.nodes.get(*id).is_none()),
-        Command::RemoveSecret { id } => done(tables.secrets.get(*id).is_none()),
-        Command::RemoveConfig { id } => done(tables.configs.get(*id).is_none()),
+        Command::RemoveSecret { id, .. } => done(tables.secrets.get(*id).is_none()),
+        Command::RemoveConfig { id, .. } => done(tables.configs.get(*id).is_none()),
         Command::RemoveNetwork { id } => done(tables.networks.get(*id).is_none()),
         Command::RemoveVolume { id, .. } => done(tables.volumes.get(*id).is_none_or(|volume| volume.pending_delete)),
+        Command::RemoveApplication { name } => done(tables.applications.by_name(name).is_none()),
         _ => None,
     }
 }
@@ -122,9 +123,9 @@ mod tests {
             "another request created a config of the same name"
         );
 
-        let removal = Command::RemoveConfig { id: ConfigId::from_u128(first.object_id()) };
+        let removal = Command::RemoveConfig { id: ConfigId::from_u128(first.object_id()), force: false };
         assert_eq!(existing_outcome(&tables, other, &removal), None);
-        let never_existed = Command::RemoveConfig { id: ConfigId::from_u128(other.object_id()) };
+        let never_existed = Command::RemoveConfig { id: ConfigId::from_u128(other.object_id()), force: false };
         assert_eq!(existing_outcome(&tables, other, &never_existed), Some(Outcome::Done));
     }
 

@@ -37,7 +37,7 @@ impl From<ServiceSpecError> for ControlError {
     }
 }
 
-pub(super) fn create(
+pub(crate) fn create(
     tables: &Tables,
     tx: &mut Transaction,
     id: ServiceId,
@@ -133,7 +133,7 @@ fn check_volumes(tables: &Tables, service: Option<&Arc<Service>>, spec: &Service
     unclear.filter(|_| service.is_none() && !has_known_copy).map_or(Ok(()), |reason| Err(ControlError::invalid(reason)))
 }
 
-pub(super) fn update(
+pub(crate) fn update(
     tables: &Tables,
     tx: &mut Transaction,
     id: ServiceId,
@@ -283,7 +283,7 @@ fn check_unchangeable(before: &ServiceSpec, after: &ServiceSpec) -> Result<(), C
 
 /// Marks the service as removed, which hides it from all lists. The orchestrator deletes the
 /// service once its last task is deleted.
-pub(super) fn remove(tables: &Tables, tx: &mut Transaction, id: ServiceId) -> Result<Outcome, ControlError> {
+pub(crate) fn remove(tables: &Tables, tx: &mut Transaction, id: ServiceId) -> Result<Outcome, ControlError> {
     let mut service = (**find(tables, id)?).clone();
     service.removed = true;
     tx.update(service);

@@ -15,7 +15,7 @@ impl From<VolumeSpecError> for ControlError {
     }
 }
 
-pub(super) fn create(
+pub(crate) fn create(
     tables: &Tables,
     tx: &mut Transaction,
     id: VolumeId,

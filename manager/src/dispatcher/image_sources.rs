@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use skep_model::{Extensible, Node, NodeId, NodeState, ServiceId};
 use skep_raft_store::Tables;
 
+use crate::applications::protected_releases;
 use crate::authorization::is_manager;
 
 /// Maximum number of nodes that are offered to a node as sources for one image.
@@ -29,8 +30,8 @@ pub fn image_sources(tables: &Tables, node: NodeId, image: &str) -> Vec<ImageSou
     if services.is_empty() { Vec::new() } else { sources_of_services(tables, node, image, services) }
 }
 
-/// Maps each image to the services that use it, or that used it before their last update. Omits
-/// image names without a digest.
+/// Maps each image to the services that use it, or that used it before their last update. Includes
+/// the images of releases. Omits image names without a digest.
 #[must_use]
 pub fn service_images(tables: &Tables) -> BTreeMap<&str, BTreeSet<ServiceId>> {
     let mut images: BTreeMap<&str, BTreeSet<ServiceId>> = BTreeMap::new();
@@ -38,6 +39,9 @@ pub fn service_images(tables: &Tables) -> BTreeMap<&str, BTreeSet<ServiceId>> {
         for spec in std::iter::once(&service.spec).chain(&service.previous_spec) {
             images.entry(&spec.task_template.container.image).or_default().insert(service.id);
         }
+    }
+    for service in protected_releases(tables).flat_map(|(_, release)| &release.spec.services) {
+        images.entry(&service.spec.task_template.container.image).or_default();
     }
     images.retain(|image, _| image.contains('@'));
     images

@@ -305,6 +305,7 @@ impl ServicePlan {
             assigned: Vec::new(),
             volumes: Vec::new(),
             own_names: own_names(spec),
+            awaited_ports: Vec::new(),
         };
         TaskChange { task: Arc::new(task), operation: StoreOperation::Create }
     }

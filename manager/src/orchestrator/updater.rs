@@ -74,6 +74,9 @@ pub(super) fn advance(
     }
     stop_live(plan, &progress.to_stop.iter().copied().collect());
     replace_by_prepared_tasks(plan, room, config.order);
+    if config.stop_first_if_full && config.order == UpdateOrder::StartFirst {
+        make_room(plan, room);
+    }
     if progress.dirty.is_empty() && progress.in_flight == 0 {
         finish(plan, cluster, &progress, rolling_back, wakeup);
         return;
@@ -431,6 +434,9 @@ fn replace_tasks(
     order: UpdateOrder,
     ids: TaskIdGenerator<'_>,
 ) {
+    let live = plan.changes.iter().filter(|change| change.is_live() && order == UpdateOrder::StartFirst);
+    let mut listening: BTreeMap<Slot, Vec<u16>> =
+        live.map(|change| (change.task.slot, change.task.status.listening_ports.clone())).collect();
     let mut to_stop: BTreeSet<Slot> = batch.ready.iter().copied().collect();
     let desired = match order {
         // The new task is prepared while the old one stops, and runs after that.
@@ -447,6 +453,9 @@ fn replace_tasks(
     for slot in batch.ready.into_iter().chain(batch.without_room) {
         let mut change = plan.new_task(cluster, slot, desired, ids);
         assign_global_task(&mut change.task, slot);
+        if let Some(ports) = listening.remove(&slot) {
+            Arc::make_mut(&mut change.task).awaited_ports = ports;
+        }
         plan.changes.push(change);
     }
 }
@@ -489,6 +498,18 @@ fn replace_by_prepared_tasks(plan: &mut ServicePlan, room: &mut Room<'_>, order:
                 UpdateOrder::StopFirst => plan.changes[at].advance_desired_state(TaskState::Shutdown),
             }
         }
+    }
+}
+
+/// Stops the old task of each slot whose new task has no node, if that makes room for it.
+fn make_room(plan: &mut ServicePlan, room: &mut Room<'_>) {
+    let live = || plan.changes.iter().filter(|change| change.is_live()).map(|change| &*change.task);
+    let blocked: BTreeSet<Slot> =
+        live().filter(|task| !plan.is_dirty(task) && waits_for_node(task)).map(|task| task.slot).collect();
+    let old = live().filter(|task| blocked.contains(&task.slot) && plan.is_dirty(task));
+    let stopped: BTreeSet<_> = old.filter(|old| room.claim_in_place_of(&plan.service, old)).map(|old| old.id).collect();
+    for change in plan.changes.iter_mut().filter(|change| stopped.contains(&change.task.id)) {
+        change.advance_desired_state(TaskState::Shutdown);
     }
 }
 

@@ -111,6 +111,7 @@ fn describe(state: &State, image: &Image) -> api::Image {
             name: state.engine.images().storage_driver().as_str().to_owned(),
             ..GraphDriver::default()
         },
+        metadata: api::ImageMetadata { last_tag_time: image.tagged_at },
         ..api::Image::default()
     }
 }

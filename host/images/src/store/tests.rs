@@ -42,7 +42,7 @@ fn image_with_damaged_record_loses_only_its_names() {
     let image = insert_test_image(&store);
     fs::write(store.record_path(&image.id), "").unwrap();
     let store = ImageStore::open(dir.path());
-    assert_eq!(store.list(), [Image { tags: BTreeSet::new(), ..image.clone() }]);
+    assert_eq!(store.list(), [Image { tags: BTreeSet::new(), tagged_at: Timestamp::NEVER, ..image.clone() }]);
     fs::write(store.record_path(&image.id), "").unwrap();
     fs::write(store.config_path(&image.id), "").unwrap();
     assert!(ImageStore::open(dir.path()).list().is_empty());

@@ -1,0 +1,60 @@
+//! Deploys applications, watches their rollouts, and rolls them back (ADR 47).
+//!
+//! - [`deployment`] turns the commands of clients into releases.
+//! - [`services`] changes the services of an application to match a spec.
+//! - [`rollout`] decides when a release has succeeded or failed.
+//! - [`preview`] predicts the effect of a deployment.
+//!
+//! All of them are pure functions of the cluster state.
+
+pub(crate) mod deployment;
+mod draft;
+mod preview;
+pub(crate) mod rollout;
+pub(crate) mod secrets;
+mod services;
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+
+use skep_model::anonymous_volumes::NAMESPACE_LABEL;
+use skep_model::{Application, Release, Service};
+use skep_raft_store::Tables;
+
+pub use crate::orchestrator::forecast::ServiceForecast;
+pub use crate::orchestrator::readiness::{Readiness, ServiceProgress};
+pub use deployment::{Deployment, RolloutOptions};
+pub use preview::{Preview, preview};
+pub use rollout::progress;
+
+/// Returns the releases of an application, oldest first.
+#[must_use]
+pub fn releases<'a>(tables: &'a Tables, application: &Application) -> Vec<&'a Arc<Release>> {
+    let mut found: Vec<_> = tables.releases.iter().filter(|release| release.application == application.id).collect();
+    found.sort_by_key(|release| release.number);
+    found
+}
+
+/// Returns the release of an application with this number, if it is still kept.
+#[must_use]
+pub fn release<'a>(tables: &'a Tables, application: &Application, number: u64) -> Option<&'a Arc<Release>> {
+    tables.releases.iter().find(|release| release.application == application.id && release.number == number)
+}
+
+/// Returns the services that belong to the application or stack `name`.
+pub fn services_of<'a>(tables: &'a Tables, name: &'a str) -> impl Iterator<Item = &'a Arc<Service>> {
+    tables.services.iter().filter(move |service| !service.removed && application_name(service) == Some(name))
+}
+
+fn application_name(service: &Service) -> Option<&str> {
+    service.spec.labels.get(NAMESPACE_LABEL).map(String::as_str)
+}
+
+/// Returns the releases whose secrets, configs and images must be kept, each with its application.
+/// An application that has no services, for example after `docker stack rm`, keeps nothing.
+pub(crate) fn protected_releases(tables: &Tables) -> impl Iterator<Item = (&Arc<Application>, &Arc<Release>)> {
+    let is_deployed = |application: &&Arc<Application>| services_of(tables, &application.name).next().is_some();
+    let deployed = tables.applications.iter().filter(is_deployed);
+    deployed.flat_map(|application| releases(tables, application).into_iter().map(move |found| (application, found)))
+}
