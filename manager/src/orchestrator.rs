@@ -6,6 +6,7 @@
 //! and assigns them to nodes.
 
 mod addressing;
+mod colocation;
 mod dependencies;
 pub(crate) mod local_volumes;
 mod placement;

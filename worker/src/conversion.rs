@@ -20,6 +20,7 @@ use skep_model::{NodeId, Task};
 /// The container label with the id of the task.
 pub const TASK_ID_LABEL: &str = "com.docker.swarm.task.id";
 pub(crate) const SERVICE_ID_LABEL: &str = "com.docker.swarm.service.id";
+pub(crate) const SERVICE_NAME_LABEL: &str = "com.docker.swarm.service.name";
 
 /// Returns the configuration of the container of `task` on `node`.
 pub(crate) fn container_config(
@@ -53,7 +54,8 @@ pub(crate) fn container_config(
         image: spec.image.clone(),
         image_id: String::new(),
         entrypoint: spec.command.clone(),
-        args: spec.args.clone(),
+        // `[""]` only removes the image's entrypoint, like `entrypoint: []` in a Compose file.
+        args: if spec.command == [""] && spec.args.is_empty() { image.cmd.clone() } else { spec.args.clone() },
         env: [spec.env.clone(), skep_model::generic_resource::variables(&task.assigned)].concat(),
         working_dir: spec.dir.clone(),
         user: spec.user.clone(),
@@ -138,7 +140,7 @@ fn labels(task: &Task, node: NodeId) -> BTreeMap<String, String> {
         ("com.docker.swarm.task.name", task.name()),
         ("com.docker.swarm.node.id", node.to_string()),
         (SERVICE_ID_LABEL, task.service_id.to_string()),
-        ("com.docker.swarm.service.name", task.service_name.clone()),
+        (SERVICE_NAME_LABEL, task.service_name.clone()),
     ] {
         labels.insert(key.to_owned(), value);
     }

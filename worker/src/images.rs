@@ -12,7 +12,7 @@ use skep_images::Platform;
 use skep_images::credentials::Credentials;
 use skep_images::sharing::{ImagePeer, PeerPull};
 use skep_images::store::ImageConfig;
-use skep_model::{SecretBytes, with_causes};
+use skep_model::{SecretBytes, TaskSpec, with_causes};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
@@ -65,6 +65,21 @@ impl ImagePuller {
             return Ok(Arc::new(image.config));
         }
         self.join(engine, name, registry_auth).await
+    }
+
+    /// Pulls the images that a task mounts, unless they are stored for any platform.
+    pub(crate) async fn get_mounted(&self, engine: &Arc<Engine>, spec: &TaskSpec) -> Result<(), String> {
+        let registry = |name: &str| skep_images::repository(name).split('/').next().map(str::to_owned);
+        for name in spec.images().skip(1) {
+            if engine.images().get(name).is_ok_and(|image| engine.images().is_usable(&image)) {
+                continue;
+            }
+            // Other registries must not see the credentials for the container's image.
+            let is_same_registry = registry(name) == registry(&spec.container.image);
+            let auth = if is_same_registry { spec.container.registry_auth.clone() } else { SecretBytes::default() };
+            self.join(engine, name, &auth).await?;
+        }
+        Ok(())
     }
 
     fn join(&self, engine: &Arc<Engine>, name: &str, registry_auth: &SecretBytes) -> Shared<PullFuture> {

@@ -10,6 +10,7 @@ mod attachments;
 mod conversion;
 mod images;
 mod listening;
+mod network_owner;
 mod networks;
 mod reporter;
 mod runner;

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use skep_engine::{ContainerState, Engine, EngineError, HealthStatus};
+use skep_engine::{ContainerState, Engine, EngineError, HealthStatus, NetworkMode};
+use skep_images::store::ImageConfig;
 use skep_model::container::ContainerSpec;
 use skep_model::expansion::TemplateNode;
 use skep_model::port::{PortConfig, Protocol};
@@ -15,11 +16,11 @@ use tokio::sync::watch;
 use crate::assignments::SecretAndConfigStore;
 use crate::conversion::container_config;
 use crate::images::ImagePuller;
-use crate::listening;
 use crate::reporter::TaskStatusReporter;
 use crate::step::{TaskStep, next_step};
 use crate::stopping::StoppingContainers;
 use crate::volumes::ClusterVolumeMounter;
+use crate::{listening, network_owner};
 
 /// Maximum length of a task's error message in bytes. The limit is needed because the message may
 /// include text of any length from an image or a container.
@@ -28,7 +29,12 @@ const ERROR_LEN_MAX: usize = 4096;
 const LISTEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait for the remaining ports of a starting task once the task listens on one port.
 const OTHER_PORTS_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time after which a task that does not listen on its ports yet is reported as started.
+const LISTEN_REPORT_DELAY: Duration = Duration::from_secs(2);
 const LISTEN_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// The message of a task that stopped itself. Such a task is replaced regardless of its restart
+/// policy, and does not count as a failure.
+const NETWORK_LOST: &str = "shutdown, because the task whose network it used has stopped";
 
 /// The driver of one swarm task: prepares, starts, watches and stops the task's container.
 pub(crate) struct TaskRunner {
@@ -75,7 +81,7 @@ impl TaskRunner {
                 }
                 TaskStep::Start => self.start().await,
                 TaskStep::Watch => self.watch().await,
-                TaskStep::Stop => self.stop().await,
+                TaskStep::Stop => self.stop("shutdown").await,
             }
         }
     }
@@ -164,8 +170,15 @@ impl TaskRunner {
     async fn prepare(&mut self) {
         self.report(TaskState::Preparing, "preparing");
         let mut desired = self.desired.clone();
+        let preparing = async {
+            match self.task.spec.network_owner() {
+                // The owner may be replaced before this task starts, so create the container later.
+                Some(_) => self.get_images().await.map(drop),
+                None => self.create_container(None).await,
+            }
+        };
         let prepared = tokio::select! {
-            prepared = self.create_container() => Some(prepared),
+            prepared = preparing => Some(prepared),
             // The task should stop: cancel a pull that takes long.
             _ = desired.wait_for(|&desired| !desired.is_wanted()) => None,
         };
@@ -176,12 +189,20 @@ impl TaskRunner {
         }
     }
 
-    async fn create_container(&self) -> Result<(), String> {
+    /// Pulls the missing images of the task. Returns the configuration of the container's image.
+    async fn get_images(&self) -> Result<Arc<ImageConfig>, String> {
         let spec: &ContainerSpec = &self.task.spec.container;
-        let (image, volumes) = tokio::try_join!(
+        let (image, ()) = tokio::try_join!(
             self.images.get(&self.engine, &spec.image, &spec.registry_auth),
-            self.volumes.ready(&self.task.volumes),
+            self.images.get_mounted(&self.engine, &self.task.spec),
         )?;
+        Ok(image)
+    }
+
+    /// Creates the task's container. `network_owner` is the id of the container whose network
+    /// namespace it joins.
+    async fn create_container(&self, network_owner: Option<String>) -> Result<(), String> {
+        let (image, volumes) = tokio::try_join!(self.get_images(), self.volumes.ready(&self.task.volumes))?;
         let payloads = self.payloads.for_task(&self.task, &self.template_node())?;
         let none = BTreeMap::new();
         let (driver, options) =
@@ -189,6 +210,9 @@ impl TaskRunner {
         let log = self.engine.containers().log_config(driver, options).map_err(|error| error.to_string())?;
         let mut config = container_config(&self.task, &self.template_node(), payloads, &volumes, &image, log)?;
         config.runtime = self.engine.containers().default_runtime();
+        if let Some(id) = network_owner {
+            config.network = NetworkMode::Container(id);
+        }
         self.engine.containers().create(config).map(drop).map_err(|error| with_causes(&error))
     }
 
@@ -204,7 +228,16 @@ impl TaskRunner {
 
     async fn start(&mut self) {
         self.report(TaskState::Starting, "starting");
-        if let Err(error) = self.start_container().await {
+        let mut owner = None;
+        if let Some(service) = self.task.spec.network_owner().map(str::to_owned) {
+            self.report(TaskState::Starting, &format!("waiting until service {service} runs on this node"));
+            let mut desired = self.desired.clone();
+            tokio::select! {
+                id = network_owner::wait_until_running(&self.engine, &service, self.task.slot) => owner = Some(id),
+                _ = desired.wait_for(|&desired| !desired.is_wanted()) => return,
+            }
+        }
+        if let Err(error) = self.start_container(owner).await {
             self.report_error(TaskState::Failed, "starting", error);
             return;
         }
@@ -218,18 +251,25 @@ impl TaskRunner {
             ContainerWaitOutcome::State(ContainerState::Running(running))
                 if running.health != HealthStatus::Unhealthy =>
             {
-                self.await_listening(running.pid).await;
+                let deadline = tokio::time::Instant::now() + LISTEN_TIMEOUT;
+                if tokio::time::timeout(LISTEN_REPORT_DELAY, self.await_listening(running.pid)).await.is_err() {
+                    // The ports may belong to a service that joins this task's network namespace,
+                    // and that waits for this task to start.
+                    self.report(TaskState::Starting, "waiting until the container listens on its ports");
+                    let _ = tokio::time::timeout_at(deadline, self.await_listening(running.pid)).await;
+                }
                 self.report(TaskState::Running, "started");
             }
             ContainerWaitOutcome::State(state) => self.report_end(&state).await,
             ContainerWaitOutcome::Removed => self.report_gone("starting"),
+            ContainerWaitOutcome::NetworkLost => self.stop(NETWORK_LOST).await,
             ContainerWaitOutcome::Restarted | ContainerWaitOutcome::ShouldStop => {}
         }
     }
 
     /// Waits until the task listens on its published TCP ports. The routing mesh sends connections
-    /// to a task as soon as the task is reported as running. Gives up after [`LISTEN_TIMEOUT`],
-    /// because some tasks open their ports late on purpose.
+    /// to a task as soon as the task is reported as running. The caller gives up after
+    /// [`LISTEN_TIMEOUT`], because some tasks open their ports late on purpose.
     async fn await_listening(&self, pid: i32) {
         let ports = self.task.mesh_ports.iter().filter(|(protocol, _)| *protocol == Protocol::Tcp);
         let ports: Vec<u16> = ports.map(|&(_, port)| port).collect();
@@ -253,13 +293,12 @@ impl TaskRunner {
             // The container has ended.
             _ = self.await_state(has_ended) => {}
             _ = desired.wait_for(|&desired| !desired.is_wanted()) => {}
-            () = tokio::time::sleep(LISTEN_TIMEOUT) => {}
         }
     }
 
-    async fn start_container(&self) -> Result<(), String> {
+    async fn start_container(&self, network_owner: Option<String>) -> Result<(), String> {
         if self.engine.containers().inspect(&self.name()).is_err() {
-            self.create_container().await?;
+            self.create_container(network_owner).await?;
         }
         let (name, mut desired) = (self.name(), self.desired.clone());
         tokio::select! {
@@ -279,6 +318,7 @@ impl TaskRunner {
             ContainerWaitOutcome::State(state) => self.report_end(&state).await,
             ContainerWaitOutcome::Restarted => self.report(TaskState::Running, "restarted"),
             ContainerWaitOutcome::Removed => self.report_gone("started"),
+            ContainerWaitOutcome::NetworkLost => self.stop(NETWORK_LOST).await,
             ContainerWaitOutcome::ShouldStop => {}
         }
     }
@@ -299,8 +339,10 @@ impl TaskRunner {
             }
             ContainerWaitOutcome::State(found)
         };
+        let name = self.name();
         tokio::select! {
             outcome = outcome => outcome,
+            () = network_owner::wait_until_gone(&self.engine, &name) => ContainerWaitOutcome::NetworkLost,
             _ = desired.wait_for(|&desired| !desired.is_wanted()) => ContainerWaitOutcome::ShouldStop,
         }
     }
@@ -338,9 +380,9 @@ impl TaskRunner {
         if output.is_empty() { output } else { format!(": {output}") }
     }
 
-    async fn stop(&mut self) {
+    async fn stop(&mut self, message: &str) {
         match self.engine.containers().retire(&self.name()).await {
-            Ok(()) | Err(EngineError::NoContainer(_)) => self.report(TaskState::Shutdown, "shutdown"),
+            Ok(()) | Err(EngineError::NoContainer(_)) => self.report(TaskState::Shutdown, message),
             Err(error) => self.report_error(TaskState::Failed, "shutting down", with_causes(&error)),
         }
     }
@@ -353,6 +395,8 @@ enum ContainerWaitOutcome {
     Restarted,
     /// The task should stop, or the agent has stopped.
     ShouldStop,
+    /// The container whose network namespace the task has joined has stopped.
+    NetworkLost,
     /// The container does not exist.
     Removed,
 }

@@ -30,6 +30,12 @@ impl Mount {
         let has_device = driver.is_some_and(|driver| driver.options.contains_key("device"));
         self.kind == MountKind::Volume && self.source.is_empty() && !has_device
     }
+
+    /// Returns the mount of a service's first replica, for another service that shares the volume.
+    #[must_use]
+    pub fn of_first_replica(&self) -> Self {
+        Self { source: self.source.trim_end_matches(REPLICA_SUFFIX).to_owned(), ..self.clone() }
+    }
 }
 
 impl ServiceSpec {

@@ -268,7 +268,7 @@ pub enum MountKind {
     #[default]
     Volume,
     Tmpfs,
-    /// The files of an image. Not supported for services.
+    /// The files of an image.
     Image,
     /// A cluster volume, selected by name or group. Only supported for services.
     Cluster,

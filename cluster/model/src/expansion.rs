@@ -106,22 +106,49 @@ impl ContainerSpec {
     /// Returns a copy with all templates evaluated.
     pub fn expanded(&self, context: &TemplateContext) -> Result<Self, TemplateError> {
         let mut spec = self.clone();
-        let fill = |text: &mut String| {
-            if is_template(text) {
-                *text = render(text, &context.0)?;
-            }
-            Ok(())
-        };
-        spec.env.iter_mut().chain([&mut spec.hostname]).try_for_each(fill)?;
-        for mount in &mut spec.mounts {
-            [&mut mount.source, &mut mount.target].into_iter().try_for_each(fill)?;
-            if let Some(options) = &mut mount.volume_options {
-                options.labels.values_mut().try_for_each(fill)?;
-                options.driver_config.iter_mut().flat_map(|driver| driver.options.values_mut()).try_for_each(fill)?;
-            }
+        for text in spec.templates_mut() {
+            *text = render(text, &context.0)?;
         }
         Ok(spec)
     }
+
+    /// Escapes every `{{…}}` that does not refer to `.Service`, `.Node` or `.Task`, so that the
+    /// container gets it unchanged. For example, `{{ .Title }}` may be a template of the program in
+    /// the container.
+    pub fn escape_foreign_templates(&mut self, context: &TemplateContext) {
+        for text in self.templates_mut() {
+            // A valid template may have actions without a field, such as `{{end}}`.
+            if !actions(text).any(names_context) || render(text, &context.0).is_err() {
+                let escape = |action| if names_context(action) { "{{" } else { r#"{{"{{"}}"# };
+                let before = text.split("{{").take(1);
+                *text = before.chain(actions(text).flat_map(|action| [escape(action), action])).collect();
+            }
+        }
+    }
+
+    /// Returns the values that contain a template.
+    fn templates_mut(&mut self) -> impl Iterator<Item = &mut String> {
+        let mounts = self.mounts.iter_mut().flat_map(|mount| {
+            let values = mount.volume_options.iter_mut().flat_map(|options| {
+                let driver = options.driver_config.iter_mut().flat_map(|driver| driver.options.values_mut());
+                options.labels.values_mut().chain(driver)
+            });
+            [&mut mount.source, &mut mount.target].into_iter().chain(values)
+        });
+        self.env.iter_mut().chain([&mut self.hostname]).chain(mounts).filter(|text| is_template(text))
+    }
+}
+
+/// Returns the text after each `{{`, up to the next one.
+fn actions(text: &str) -> impl Iterator<Item = &str> {
+    text.split("{{").skip(1)
+}
+
+/// Returns whether the action at the start of `text` refers to a value of [`TemplateContext`].
+fn names_context(text: &str) -> bool {
+    let Some((action, _)) = text.split_once("}}") else { return false };
+    let mut words = action.split(|c: char| !c.is_alphanumeric() && !matches!(c, '.' | '_'));
+    words.any(|word| [".Service.", ".Node.", ".Task."].iter().any(|field| word.starts_with(field)))
 }
 
 fn is_template(text: &str) -> bool {
@@ -132,6 +159,24 @@ fn is_template(text: &str) -> bool {
 mod tests {
     use super::*;
     use crate::container::{Mount, VolumeOptions};
+
+    #[test]
+    fn templates_of_other_programs_reach_the_container_unchanged() {
+        let context = TemplateContext::sample("web", &BTreeMap::new());
+        for (text, want) in [
+            ("{{ .Title }}", None),
+            (r#"{{ "quoted" }} {{json .}} {{- end -}}"#, None),
+            ("{{{raw}}} {{{{ {{ open", None),
+            ("{{ .Alert.Service.Name }} {{ .ServiceName }} {{ .Service }} .Task.ID", None),
+            ("{{.Task.Slot}}", Some("1")),
+            (r#"{{if eq .Task.Slot "1"}}first{{end}}"#, Some("first")),
+            ("{{ .Service.Name }}: {{ .Title }}", Some("web: {{ .Title }}")),
+        ] {
+            let mut spec = ContainerSpec { env: vec![format!("F={text}")], ..ContainerSpec::default() };
+            spec.escape_foreign_templates(&context);
+            assert_eq!(spec.expanded(&context).unwrap().env, [format!("F={}", want.unwrap_or(text))]);
+        }
+    }
 
     #[test]
     fn templates_are_expanded_only_in_supported_fields() {

@@ -311,7 +311,25 @@ impl ServiceSpec {
         check_mounts(container)?;
         check_devices(container)?;
         self.validate_addresses()?;
+        self.validate_owners()?;
         self.validate_ports()
+    }
+
+    fn validate_owners(&self) -> Result<(), ServiceSpecError> {
+        let task = &self.task_template;
+        if task.owners().any(|owner| owner == self.name) {
+            return Err(ServiceSpecError::Invalid("a service cannot share its own network or volumes".into()));
+        }
+        task.owners().try_for_each(check_service_name)?;
+        match task.network_owner() {
+            Some(owner) if task.networks.len() > 1 || self.ports().next().is_some() => {
+                Err(ServiceSpecError::Invalid(format!(
+                    "a service that uses the network of service {owner} cannot have other networks or ports: add them \
+                     to {owner}"
+                )))
+            }
+            Some(_) | None => Ok(()),
+        }
     }
 
     fn validate_addresses(&self) -> Result<(), ServiceSpecError> {
@@ -508,8 +526,11 @@ fn check_mounts(container: &crate::container::ContainerSpec) -> Result<(), Servi
             MountKind::Tmpfs if !mount.source.is_empty() => {
                 return Err(ServiceSpecError::Invalid(format!("the tmpfs at {} takes no source", mount.target)));
             }
-            MountKind::Image => {
-                return Err(ServiceSpecError::Unsupported("a mount of type image in a service"));
+            MountKind::Image if mount.source.is_empty() => {
+                return Err(ServiceSpecError::Invalid(format!(
+                    "the image mount at {} has no source: name an image",
+                    mount.target
+                )));
             }
             MountKind::Cluster if mount.source.is_empty() => {
                 return Err(ServiceSpecError::Invalid(format!(
@@ -517,7 +538,7 @@ fn check_mounts(container: &crate::container::ContainerSpec) -> Result<(), Servi
                     mount.target
                 )));
             }
-            MountKind::Bind | MountKind::Volume | MountKind::Tmpfs | MountKind::Cluster => {}
+            MountKind::Bind | MountKind::Volume | MountKind::Tmpfs | MountKind::Image | MountKind::Cluster => {}
         }
     }
     Ok(())
@@ -572,6 +593,9 @@ mod tests {
         check(&mount("local"), "ok");
         check(&mount("rexray/ebs"), "volume driver \"rexray/ebs\" of the mount at /d is not available");
         check(&with(r#","Resources":{"MemorySwappiness":101}"#), "0 to 100");
+        check(&with(r#","Networks":[{"Target":"service:vpn"}]"#), "ok");
+        check(&with(r#","Networks":[{"Target":"service:vpn"},{"Target":"front"}]"#), "add them to vpn");
+        check(&with(r#","ColocatedWith":["web"]"#), "its own network or volumes");
         check(&with(r#","RestartPolicy":{"Delay":-1}"#), "not be negative");
         let device = |fields: &str| {
             format!(r#"{{"Name":"w","TaskTemplate":{{"ContainerSpec":{{"Image":"a","Devices":[{{{fields}}}]}}}}}}"#)

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use skep_model_derive::Extensible;
 
-use crate::container::{ContainerSpec, Driver};
+use crate::container::{ContainerSpec, Driver, MountKind};
 use crate::generic_resource::GenericResource;
 use crate::id::{NetworkId, NodeId, ServiceId, TaskId, VolumeId};
 use crate::meta::Meta;
@@ -132,6 +132,30 @@ pub struct TaskSpec {
     /// The networks that the task joins.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub networks: Vec<NetworkAttachmentConfig>,
+    /// Names of services whose volumes the task shares. The task runs on the node of their first
+    /// replica. Not part of Docker's API.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[added]
+    pub colocated_with: Vec<String>,
+}
+
+impl TaskSpec {
+    /// Returns all images that a task needs: that of its container, then those that it mounts.
+    pub fn images(&self) -> impl Iterator<Item = &str> {
+        let mounts = self.container.mounts.iter().filter(|mount| mount.kind == MountKind::Image);
+        std::iter::once(self.container.image.as_str()).chain(mounts.map(|mount| mount.source.as_str()))
+    }
+
+    /// Returns the name of the service whose network namespace the task joins, if any.
+    #[must_use]
+    pub fn network_owner(&self) -> Option<&str> {
+        self.networks.iter().find_map(NetworkAttachmentConfig::owner)
+    }
+
+    /// Returns the names of the services with which the task must share a node.
+    pub fn owners(&self) -> impl Iterator<Item = &str> {
+        self.colocated_with.iter().map(String::as_str).chain(self.network_owner())
+    }
 }
 
 /// A network that the tasks of a service join.
@@ -139,6 +163,7 @@ pub struct TaskSpec {
 #[serde(rename_all = "PascalCase", default)]
 pub struct NetworkAttachmentConfig {
     /// The network ID. In requests, it can also be the name, which the manager replaces by the ID.
+    /// `service:NAME` means the network namespace of a task of that service.
     pub target: String,
     /// Further DNS names of the service in this network.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -151,7 +176,22 @@ pub struct NetworkAttachmentConfig {
 /// for it.
 pub const ADDRESS_OPTION: &str = "ip";
 
+/// The prefix of a network target that names a service.
+const OWNER_PREFIX: &str = "service:";
+
 impl NetworkAttachmentConfig {
+    /// Returns the setting for joining the network namespace of a task of `service`.
+    #[must_use]
+    pub fn of_service(service: &str) -> Self {
+        Self { target: format!("{OWNER_PREFIX}{service}"), ..Self::default() }
+    }
+
+    /// Returns the name of the service if the target is `service:NAME`.
+    #[must_use]
+    pub fn owner(&self) -> Option<&str> {
+        self.target.strip_prefix(OWNER_PREFIX)
+    }
+
     /// Returns the virtual IP that the user requested for the service in this network.
     pub fn address(&self) -> Result<Option<std::net::Ipv4Addr>, std::net::AddrParseError> {
         self.driver_opts.get(ADDRESS_OPTION).map(|text| text.parse()).transpose()

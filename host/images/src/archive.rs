@@ -207,7 +207,13 @@ fn load_from(store: &ImageStore, dir: &Path, platforms: &[Platform]) -> io::Resu
         let images = variants.iter().filter(|(_, raw, _)| is_wanted(raw));
         let images = images.map(|(config, raw, files)| load_image(store, dir, config, raw, files));
         let images = images.collect::<io::Result<Vec<_>>>()?;
-        let full_names: BTreeSet<String> = names.iter().filter_map(|tag| super::normalize(tag)).collect();
+        let (pinned, tags): (Vec<&String>, Vec<&String>) = names.iter().partition(|name| name.contains('@'));
+        let full_names: BTreeSet<String> = tags.iter().filter_map(|tag| super::normalize(tag)).collect();
+        // A name with a digest is no tag. The store computes the digest itself, so an archive cannot
+        // claim that of another image.
+        for name in pinned.iter().filter(|_| !images.is_empty()) {
+            store.assign_digest(&images, &super::repository(name))?;
+        }
         match images.as_slice() {
             [one] => full_names.into_iter().try_for_each(|tag| store.tag(&one.id, tag))?,
             several => store.combine_variants(several, &full_names)?,

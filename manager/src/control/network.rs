@@ -149,7 +149,7 @@ pub(super) fn resolve(tables: &Tables, spec: &mut ServiceSpec) -> Result<(), Con
 }
 
 fn resolve_one(tables: &Tables, wanted: &mut NetworkAttachmentConfig) -> Result<(), ControlError> {
-    if PREDEFINED.contains(&wanted.target.as_str()) {
+    if PREDEFINED.contains(&wanted.target.as_str()) || wanted.owner().is_some() {
         return Ok(());
     }
     let by_id = wanted.target.parse().ok().and_then(|id| tables.networks.get(id));

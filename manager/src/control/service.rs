@@ -50,6 +50,7 @@ pub(super) fn create(
     check_references(tables, &spec)?;
     network::resolve(tables, &mut spec)?;
     check_volumes(tables, None, &spec)?;
+    check_cluster_version(tables, &spec)?;
     if let Some(other) = tables.services.by_name(&spec.name) {
         return Err(ControlError::new(
             ControlErrorKind::Conflict,
@@ -74,6 +75,19 @@ pub(super) fn create(
         removed: false,
     });
     Ok(Outcome::Created(id.to_string()))
+}
+
+/// Fails if the spec has a setting that some nodes are too old to understand.
+fn check_cluster_version(tables: &Tables, spec: &ServiceSpec) -> Result<(), ControlError> {
+    let feature = if spec.task_template.owners().next().is_some() {
+        "sharing the network or the volumes of another service"
+    } else if spec.task_template.images().count() > 1 {
+        "mounting an image or an uploaded directory in a service"
+    } else {
+        return Ok(());
+    };
+    let required = tables.require_version(skep_model::ClusterVersion(2), feature);
+    required.map_err(|error| ControlError::new(ControlErrorKind::Conflict, error))
 }
 
 /// Fails if the placement constraints of a replicated service exclude the nodes that have its local
@@ -161,6 +175,7 @@ pub(super) fn update(
             check_unchangeable(&service.spec, &spec)?;
             network::resolve(tables, &mut spec)?;
             check_volumes(tables, Some(before), &spec)?;
+            check_cluster_version(tables, &spec)?;
             service.awaits_dependencies = !spec.depends_on.is_empty();
             keep_default_privileges(&service.spec, &mut spec);
             replace_spec(&mut service, *spec, only_lacks_nodes(tables, before), tx.at);

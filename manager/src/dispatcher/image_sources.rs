@@ -24,7 +24,7 @@ pub struct ImageSource {
 /// of `node` uses this image.
 #[must_use]
 pub fn image_sources(tables: &Tables, node: NodeId, image: &str) -> Vec<ImageSource> {
-    let tasks = tables.tasks_of_node(node).filter(|task| task.spec.container.image == image);
+    let tasks = tables.tasks_of_node(node).filter(|task| task.spec.images().any(|used| used == image));
     let services: BTreeSet<ServiceId> = tasks.map(|task| task.service_id).collect();
     if services.is_empty() { Vec::new() } else { sources_of_services(tables, node, image, services) }
 }
@@ -36,7 +36,9 @@ pub fn service_images(tables: &Tables) -> BTreeMap<&str, BTreeSet<ServiceId>> {
     let mut images: BTreeMap<&str, BTreeSet<ServiceId>> = BTreeMap::new();
     for service in tables.services.iter().filter(|service| !service.removed) {
         for spec in std::iter::once(&service.spec).chain(&service.previous_spec) {
-            images.entry(&spec.task_template.container.image).or_default().insert(service.id);
+            for image in spec.task_template.images() {
+                images.entry(image).or_default().insert(service.id);
+            }
         }
     }
     images.retain(|image, _| image.contains('@'));
@@ -56,7 +58,7 @@ pub fn sources_of_services(
     services: BTreeSet<ServiceId>,
 ) -> Vec<ImageSource> {
     let tasks = services.into_iter().flat_map(|service| tables.tasks_of_service(service));
-    let users = tasks.filter(|task| task.spec.container.image == image).filter_map(|task| task.node_id);
+    let users = tasks.filter(|task| task.spec.images().any(|used| used == image)).filter_map(|task| task.node_id);
     let users: BTreeSet<NodeId> = users.collect();
     choose_sources(tables, node, |other| (!is_manager(other), !users.contains(&other.id)))
 }

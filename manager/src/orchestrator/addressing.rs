@@ -1,6 +1,8 @@
 //! Allocates the network addresses that new tasks need before they can be assigned to a node. Also
 //! frees the addresses of standalone containers on removed nodes.
 
+use skep_model::anonymous_volumes::NAMESPACE_LABEL;
+use skep_model::network::NetworkSpec;
 use skep_model::task::{TaskAddress, TaskStatus};
 use skep_model::{ObjectKey, Task, TaskState};
 use skep_raft_store::Transaction;
@@ -51,7 +53,7 @@ pub(super) fn delete_orphaned_attachments(cluster: &ClusterSnapshot<'_>, tx: &mu
     }
 }
 
-/// Allocates an address in each network that the task joins. The ingress network comes first.
+/// Allocates an address in each network that the task joins. The result is sorted by [`NetworkRank`].
 fn attachments(
     cluster: &ClusterSnapshot<'_>,
     task: &Task,
@@ -69,6 +71,8 @@ fn attachments(
         networks
             .push(network.ok_or_else(|| format!("network {id} was removed: update the service to use another one"))?);
     }
+    let stack = task.spec.container.labels.get(NAMESPACE_LABEL);
+    networks.sort_by_key(|network| NetworkRank::of(&network.spec, stack));
     let attach = |network: &std::sync::Arc<skep_model::Network>| {
         let address = addresses.allocate(network).ok_or_else(|| allocator::no_free_address_message(network))?;
         Ok(TaskAddress { network: network.id, address })
@@ -76,12 +80,46 @@ fn attachments(
     networks.into_iter().map(attach).collect()
 }
 
+/// The position of a network among those of a task. DNS answers from the first network that has a
+/// name, so an application finds its own `db` before that of another application.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum NetworkRank {
+    Ingress,
+    /// A network of the task's application with a generated name, such as `shop_default`.
+    Private,
+    /// A network of the task's application with a chosen name, which others are likely to join.
+    Named,
+    External,
+}
+
+impl NetworkRank {
+    fn of(network: &NetworkSpec, stack: Option<&String>) -> Self {
+        match stack.filter(|&stack| network.labels.get(NAMESPACE_LABEL) == Some(stack)) {
+            _ if network.ingress => Self::Ingress,
+            Some(stack) if network.name.starts_with(&format!("{stack}_")) => Self::Private,
+            Some(_) => Self::Named,
+            None => Self::External,
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use skep_model::{AttachmentId, Meta, NetworkAttachment, NetworkId, NodeId};
     use skep_raft_store::Action;
 
+    use super::{NAMESPACE_LABEL, NetworkRank, NetworkSpec};
     use crate::orchestrator::tests::{World, replicated};
+
+    #[test]
+    fn networks_of_the_own_application_are_searched_first() {
+        let mut networks = [("blog_default", "blog"), ("proxy", "shop"), ("shop_default", "shop")];
+        networks.sort_by_key(|&(name, stack)| {
+            let labels = [(NAMESPACE_LABEL.to_owned(), stack.to_owned())].into();
+            NetworkRank::of(&NetworkSpec { name: name.into(), labels, ..NetworkSpec::default() }, Some(&"shop".into()))
+        });
+        assert_eq!(networks.map(|(name, _)| name), ["shop_default", "proxy", "blog_default"]);
+    }
 
     #[test]
     fn attachments_of_removed_nodes_are_deleted() {

@@ -8,7 +8,8 @@ use skep_model::task::{Slot, TaskStatus, VolumeAttachment};
 use skep_model::{NodeId, ServiceId, Task, TaskId, TaskState};
 use skep_scheduler::{ClusterView, Group, TaskRequirements, check_node, place as schedule};
 
-use super::local_volumes::{LostVolume, VolumeMap};
+use super::colocation::{Colocation, RequiredNodes};
+use super::local_volumes::{LostVolume, VolumeAffinity, VolumeMap};
 use super::{ClusterSnapshot, NextWakeup, StoreOperation, TaskChange, dependencies};
 
 /// Number of task failures after which the scheduler avoids a node for a service. Only failures of
@@ -55,6 +56,7 @@ pub(super) fn place(cluster: &ClusterSnapshot<'_>, changes: &mut [TaskChange], w
     tasks.sort_by_cached_key(|task| priority(task));
     // Cache the result per service, because checking dependencies reads all of the service's tasks.
     let mut unmet_dependencies = BTreeMap::new();
+    let colocation = Colocation::new(cluster);
     for task in tasks {
         let service = cluster.tables.services.get(task.service_id);
         let unmet_dependency = unmet_dependencies.entry(task.service_id).or_insert_with(|| {
@@ -65,11 +67,17 @@ pub(super) fn place(cluster: &ClusterSnapshot<'_>, changes: &mut [TaskChange], w
             decisions.insert(task.id, Err(reason.clone()));
             continue;
         }
+        let unplaced = service.filter(|_| task.node_id.is_none());
+        let affinity = unplaced.map(|service| volumes.locate(cluster, &service.spec, task)).unwrap_or_default();
+        if let Some(required) = colocation.required_nodes(task, affinity.is_required()) {
+            let decision = place_on_one_of(&mut view, task, required, &affinity);
+            decisions.insert(task.id, decision.inspect(|place| volumes.record_placement(task, place.node)));
+            continue;
+        }
         if let Some(node) = task.node_id {
             decisions.insert(task.id, place_on(&mut view, node, task));
             continue;
         }
-        let affinity = service.map(|service| volumes.locate(cluster, &service.spec, task)).unwrap_or_default();
         let mut refusals = BTreeMap::new();
         let found = affinity
             .nodes
@@ -90,20 +98,47 @@ pub(super) fn place(cluster: &ClusterSnapshot<'_>, changes: &mut [TaskChange], w
             group.avoided.extend(affinity.avoided);
         }
     }
-    let groups: Vec<Group> = groups.into_values().collect();
-    let mut plan = schedule(&mut view, &groups);
-    for (task, node) in plan.placements {
-        decisions.insert(task, Ok(NodeAssignment { node, volumes: plan.volumes.remove(&task).unwrap_or_default() }));
-    }
-    for refusal in plan.unplaced {
-        decisions.extend(refusal.tasks.into_iter().map(|task| (task, Err(refusal.reason.clone()))));
-    }
+    decisions.extend(place_groups(&mut view, &Vec::from_iter(groups.into_values())));
     for change in changes.iter_mut() {
         if let Some(decision) = decisions.remove(&change.task.id) {
             write_decision(cluster, change, decision);
         }
     }
     assign_resources(cluster, changes);
+}
+
+/// Lets the scheduler choose the nodes for tasks that are not tied to particular ones.
+fn place_groups(view: &mut ClusterView, groups: &[Group]) -> BTreeMap<TaskId, Result<NodeAssignment, String>> {
+    let mut plan = schedule(view, groups);
+    let mut decisions = BTreeMap::new();
+    for (task, node) in plan.placements {
+        decisions.insert(task, Ok(NodeAssignment { node, volumes: plan.volumes.remove(&task).unwrap_or_default() }));
+    }
+    for refusal in plan.unplaced {
+        decisions.extend(refusal.tasks.into_iter().map(|task| (task, Err(refusal.reason.clone()))));
+    }
+    decisions
+}
+
+/// Places a task on the first of the `required` nodes that can run it and has its local volumes.
+fn place_on_one_of(
+    view: &mut ClusterView,
+    task: &Task,
+    required: RequiredNodes,
+    affinity: &VolumeAffinity,
+) -> Result<NodeAssignment, String> {
+    let mut refusal = "waits until there is such a node".to_owned();
+    for node in required.nodes.into_iter().filter(|&node| task.node_id.is_none_or(|own| own == node)) {
+        if affinity.is_required() && !affinity.nodes.contains(&node) {
+            "its own volumes are on another node".clone_into(&mut refusal);
+            continue;
+        }
+        match place_on(view, node, task) {
+            Ok(place) => return Ok(place),
+            Err(reason) => refusal = reason,
+        }
+    }
+    Err(format!("{}: {refusal}", required.reason))
 }
 
 /// Returns the priority of each slot that has or had a task on an available node.

@@ -8,7 +8,9 @@ use skep_model::task::Slot;
 
 use super::room::Room;
 use super::service_plan::ServicePlan;
-use super::{ClusterSnapshot, NextWakeup, StoreOperation, TaskIdGenerator, dependencies, reaper, restart, updater};
+use super::{
+    ClusterSnapshot, NextWakeup, StoreOperation, TaskIdGenerator, colocation, dependencies, reaper, restart, updater,
+};
 
 /// Adds all changes that the service and its tasks need to `plan`.
 pub(super) fn reconcile_service(
@@ -31,6 +33,7 @@ pub(super) fn reconcile_service(
         }
         plan.remove_previous_job_runs();
         plan.stop_misplaced_tasks(cluster, wakeup);
+        colocation::stop_separated_tasks(plan, cluster);
         plan.stop_duplicates();
         let wanted = plan.desired_slots(cluster);
         plan.remove_surplus_slots(&wanted);

@@ -18,7 +18,7 @@ use super::local_volumes::{allows_fresh_volumes, uses_local_volumes};
 use super::restart::{assign_global_task, may_restart};
 use super::room::Room;
 use super::service_plan::ServicePlan;
-use super::{ClusterSnapshot, NextWakeup, TaskChange, TaskIdGenerator};
+use super::{ClusterSnapshot, NextWakeup, TaskChange, TaskIdGenerator, colocation};
 use crate::control::check_rollback;
 
 /// The progress of an update.
@@ -67,7 +67,7 @@ pub(super) fn advance(
     }
     let started_at = plan.service.update_status.as_ref().map_or(cluster.now, |status| status.started_at);
     let rolling_back = state == Some(UpdateState::RollbackStarted);
-    let config = config(&plan.service, rolling_back);
+    let config = config(cluster, &plan.service, rolling_back);
     let progress = measure_progress(plan, cluster, &config, started_at, wakeup);
     if too_many_failures(&progress, &config) && handle_failure(plan, cluster, &config, rolling_back) {
         return;
@@ -128,12 +128,18 @@ fn start(service: &mut Service, now: Timestamp, state: UpdateState, message: &st
 /// Forces the order stop-first if the tasks write to a local volume, unless the service allows
 /// fresh volumes. With start-first, the old and the new task would write to the same files, which
 /// corrupts a database.
-fn config(service: &Service, rolling_back: bool) -> UpdateConfig {
+///
+/// Services that share a network namespace are also updated stop-first. Two tasks in one namespace
+/// cannot listen on the same port, and a new namespace is empty until the other tasks have moved.
+fn config(cluster: &ClusterSnapshot<'_>, service: &Service, rolling_back: bool) -> UpdateConfig {
     let config = if rolling_back { &service.spec.rollback_config } else { &service.spec.update_config };
     let mut config = config.clone().unwrap_or(UpdateConfig::ABSENT);
     let writes_to_volume = |mount: &Mount| !mount.read_only && mount.local_volume().is_some();
     if service.spec.task_template.container.mounts.iter().any(writes_to_volume) && !allows_fresh_volumes(&service.spec)
     {
+        config.order = UpdateOrder::StopFirst;
+    }
+    if colocation::shares_network(cluster, service) {
         config.order = UpdateOrder::StopFirst;
     }
     config

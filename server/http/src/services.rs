@@ -15,6 +15,7 @@ use skep_api_types::service as api;
 use skep_host_net::port_use::{is_in_use, port_owner};
 use skep_manager::control::{Command, Outcome, ServiceChange};
 use skep_model::constraint::Constraint;
+use skep_model::container::MountKind;
 use skep_model::port::{PortConfig, Protocol};
 use skep_model::service::UpdateConfig;
 use skep_model::task::RestartPolicy;
@@ -137,9 +138,16 @@ fn inherited_auth(old: &ServiceSpec, new: &ServiceSpec) -> SecretBytes {
     }
 }
 
-/// Adds the digest to the name of an image that only this host has. All nodes then run exactly this
-/// image, and fetch it from each other. Returns a warning that says so.
+/// Adds the digest to the names of images that only this host has. All nodes then use exactly these
+/// images, and fetch them from each other. Returns a warning that says so for the container's image.
 async fn pin_image(state: &State, spec: &mut ServiceSpec) -> Result<Option<String>, ApiError> {
+    for index in 0..spec.task_template.container.mounts.len() {
+        let mount = &spec.task_template.container.mounts[index];
+        if mount.kind == MountKind::Image && state.engine.images().is_unpublished(&mount.source) {
+            let pinned = state.engine.images().pinned(&mount.source).await?;
+            Arc::make_mut(&mut spec.task_template).container.mounts[index].source = pinned;
+        }
+    }
     let image = spec.task_template.container.image.clone();
     if !state.engine.images().is_unpublished(&image) {
         return Ok(None);

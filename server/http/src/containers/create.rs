@@ -66,6 +66,17 @@ pub(super) fn parse_request(body: &[u8]) -> Result<CreateRequest, ApiError> {
     Ok(CreateRequest { config: parse(body)?, host: parse(body)? })
 }
 
+/// Returns whether a request has the entrypoint `[]`. Like `[""]`, it removes the image's
+/// entrypoint. Unlike `[""]`, it keeps the image's command as the default, as in Docker.
+fn has_empty_entrypoint(body: &[u8]) -> bool {
+    #[derive(Deserialize)]
+    #[serde(rename_all = "PascalCase")]
+    struct Request {
+        entrypoint: Vec<String>,
+    }
+    parse(body).is_ok_and(|request: Request| request.entrypoint.is_empty())
+}
+
 /// Adds the defaults for clients with API version 1.`minor`, and normalizes paths.
 fn add_defaults(request: &mut CreateRequest, minor: u32, settings: &ContainerSettings) {
     let CreateRequest { config, host: HostSettings { host_config: host, .. } } = request;
@@ -100,6 +111,14 @@ pub(crate) async fn create(
         )));
     }
     let platform = platform(&query.platform)?;
+    if has_empty_entrypoint(&body) {
+        let config = &mut request.config;
+        let image = state.engine.images().get_for(&config.image, platform.as_ref());
+        config.entrypoint = vec![String::new()];
+        if config.cmd.is_empty() {
+            config.cmd = image.map(|image| image.config.cmd).unwrap_or_default();
+        }
+    }
     let config = container_config(&state, &query.name, platform.as_ref(), request).await?;
     let actual = state.engine.images().get(&config.image_id)?.platform();
     let own = Platform::host();
