@@ -10,6 +10,7 @@ mod context;
 mod converge;
 mod credentials;
 mod endpoint;
+mod file_tree;
 #[cfg(feature = "daemon")]
 mod host;
 mod output;

@@ -1,5 +1,9 @@
 //! `skep build`
 
+mod agents;
+pub(super) mod compact_progress;
+pub(super) mod inputs;
+
 use std::collections::BTreeMap;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
@@ -8,13 +12,17 @@ use anyhow::Context as _;
 use base64::Engine as _;
 use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE};
 use hyper::{Method, Request};
-use skep_api_types::progress::Aux;
+use skep_api_types::build::BuildInputs;
+use skep_api_types::progress::{Aux, Progress};
 use skep_model::container::Ulimit;
 
+use self::agents::ForwardedAgents;
+use self::inputs::LocalInputs;
 use super::prune::{self, PruneArgs};
 use super::values::{size, size_or_unlimited};
 use crate::client::{Client, escape};
 use crate::credentials::DockerCliConfig;
+use crate::file_tree::plain_header;
 use crate::pipes::{Body, full_body, streamed_body};
 use crate::progress::{for_each_message, print_message};
 
@@ -23,9 +31,17 @@ pub(crate) struct BuildArgs {
     /// Name and optionally a tag in the name:tag format (repeatable)
     #[arg(short, long = "tag", value_name = "NAME[:TAG]")]
     tags: Vec<String>,
-    /// Path of the Dockerfile within the build context
+    /// Path of the Dockerfile, relative to the build context; it may be outside of the context
     #[arg(short, long, default_value = "Dockerfile")]
     file: String,
+    /// Additional build context for FROM and COPY --from: a directory, docker-image://IMAGE or a URL
+    /// (repeatable)
+    #[arg(long = "build-context", value_name = "NAME=SOURCE")]
+    build_contexts: Vec<String>,
+    /// SSH agent or keys to expose to RUN --mount=type=ssh, as default or ID[=SOCKET|KEY[,KEY]]
+    /// (repeatable)
+    #[arg(long, value_name = "SSH")]
+    ssh: Vec<String>,
     /// Set a build-time variable; without a value, the client's value is used (repeatable)
     #[arg(long = "build-arg", value_name = "NAME[=VALUE]")]
     build_args: Vec<String>,
@@ -119,6 +135,13 @@ pub(crate) struct BuildArgs {
     context: PathBuf,
 }
 
+impl BuildArgs {
+    /// Returns the URL of the context if the daemon downloads it.
+    fn remote(&self) -> Option<&str> {
+        self.context.to_str().filter(|context| is_remote(context))
+    }
+}
+
 /// Converts KEY=VALUE pairs to a map. A key without a value takes its value from the client's
 /// environment, if set.
 fn arguments(pairs: &[String]) -> BTreeMap<&str, Option<String>> {
@@ -180,12 +203,34 @@ fn query(args: &BuildArgs) -> anyhow::Result<String> {
 }
 
 pub(crate) async fn build(client: &Client, args: &BuildArgs) -> anyhow::Result<()> {
-    let remote = args.context.to_str().filter(|context| is_remote(context));
-    let context = if remote.is_some() { full_body("") } else { pack(&args.context)? };
-    let mut query = query(args)?;
-    if let Some(remote) = remote {
-        query += &format!("&remote={}", escape(remote));
+    if inputs::needs_skep_route(args) {
+        return build_with_inputs(client, args, LocalInputs::read(args, None)?, print_message).await;
     }
+    let context = if args.remote().is_some() { full_body("") } else { pack(&args.context)? };
+    send(client, args, &format!("/build?{}", query(args)?), context, print_message).await
+}
+
+/// Builds through Skep's own route, and passes each progress message to `show`.
+pub(super) async fn build_with_inputs(
+    client: &Client,
+    args: &BuildArgs,
+    inputs: LocalInputs,
+    show: impl FnMut(&Progress) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    let agents = ForwardedAgents::start(client, &args.ssh).await?;
+    let (contexts, archive) = inputs.pack();
+    let inputs = serde_json::to_string(&BuildInputs { contexts, agents: agents.keys.clone() })?;
+    send(client, args, &format!("/skep/v1/build?{}&inputs={}", query(args)?, escape(&inputs)), archive, show).await
+}
+
+async fn send(
+    client: &Client,
+    args: &BuildArgs,
+    path: &str,
+    context: Body,
+    mut show: impl FnMut(&Progress) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    let remote = args.remote().map(|url| format!("&remote={}", escape(url))).unwrap_or_default();
     let mut request = Request::builder()
         .method(Method::POST)
         .header("content-type", "application/x-tar")
@@ -194,12 +239,12 @@ pub(crate) async fn build(client: &Client, args: &BuildArgs) -> anyhow::Result<(
         request = request.header("x-skep-build-secrets", secrets(&args.secrets)?);
     }
     let mut id = None;
-    let response = client.send_request(request, &format!("/build?{query}"), context).await?;
+    let response = client.send_request(request, &format!("{path}{remote}"), context).await?;
     for_each_message(response, |step| {
         if let Some(Aux::Image { id: built }) = &step.aux {
             id = Some(built.clone());
         }
-        print_message(step)
+        show(step)
     })
     .await?;
     match (&args.iidfile, id) {
@@ -260,12 +305,7 @@ fn pack(dir: &Path) -> anyhow::Result<Body> {
         if is_archive {
             return Ok(full_body(input));
         }
-        let mut header = tar::Header::new_gnu();
-        header.set_size(input.len() as u64);
-        header.set_mode(0o644);
-        header.set_uid(0);
-        header.set_gid(0);
-        header.set_mtime(0);
+        let mut header = plain_header(input.len() as u64);
         let mut tar = tar::Builder::new(Vec::new());
         tar.append_data(&mut header, "Dockerfile", input.as_slice())?;
         return Ok(full_body(tar.into_inner()?));

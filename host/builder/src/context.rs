@@ -8,9 +8,8 @@ use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use globset::{GlobBuilder, GlobMatcher};
 use sha2::{Digest as _, Sha256};
-use skep_dockerfile::ignore::{pattern, read_patterns};
+use skep_dockerfile::ignore::{IgnoreRules, glob, has_wildcard, pattern, read_patterns};
 use skep_host_files::root;
 
 /// A directory tree from which files can be copied.
@@ -19,11 +18,10 @@ pub(crate) struct SourceTree {
     root: PathBuf,
     /// Whether copies keep the owners of the files.
     has_owners: bool,
-    /// The patterns of `.dockerignore`, and whether each is negated (`!`).
-    ignored: Vec<(GlobMatcher, bool)>,
-    /// The `--exclude` patterns of an instruction, relative to each of its sources, and whether
-    /// each is negated.
-    excluded: Vec<(GlobMatcher, bool)>,
+    /// The patterns of `.dockerignore`.
+    ignored: IgnoreRules,
+    /// The `--exclude` patterns of an instruction, relative to each of its sources.
+    excluded: IgnoreRules,
 }
 
 /// A file or directory that matches a source of an instruction.
@@ -54,12 +52,22 @@ impl SourceTree {
     /// Returns the tree at `root` without files that match `patterns`. The `bool` of a pattern is
     /// true if the pattern is negated (`!`).
     pub(super) fn ignoring(root: &Path, patterns: &[(String, bool)]) -> io::Result<Self> {
-        Ok(Self { root: root.to_owned(), has_owners: false, ignored: globs(patterns)?, excluded: Vec::new() })
+        Ok(Self {
+            root: root.to_owned(),
+            has_owners: false,
+            ignored: IgnoreRules::new(patterns)?,
+            excluded: IgnoreRules::default(),
+        })
     }
 
     /// Returns the complete tree at `root`. Copies of its files keep their owners.
     pub(crate) fn unfiltered(root: &Path) -> Self {
-        Self { root: root.to_owned(), has_owners: true, ignored: Vec::new(), excluded: Vec::new() }
+        Self {
+            root: root.to_owned(),
+            has_owners: true,
+            ignored: IgnoreRules::default(),
+            excluded: IgnoreRules::default(),
+        }
     }
 
     /// Returns the same tree without files that match the `--exclude` patterns. The patterns are
@@ -70,7 +78,7 @@ impl SourceTree {
             root: self.root.clone(),
             has_owners: self.has_owners,
             ignored: self.ignored.clone(),
-            excluded: globs(&excluded)?,
+            excluded: IgnoreRules::new(&excluded)?,
         })
     }
 
@@ -81,7 +89,7 @@ impl SourceTree {
             Ok(below) => below,
             Err(_) => path,
         };
-        self.is_ignored(path) || is_matched(&self.excluded, relative)
+        self.is_ignored(path) || self.excluded.excludes(relative)
     }
 
     /// Returns the paths that match `pattern`, for a copy that also creates their parent
@@ -105,7 +113,7 @@ impl SourceTree {
 
     /// Returns whether `.dockerignore` excludes a path.
     pub(crate) fn is_ignored(&self, path: &Path) -> bool {
-        is_matched(&self.ignored, path)
+        self.ignored.excludes(path)
     }
 
     /// Returns the paths that match `pattern`, relative to the root.
@@ -122,14 +130,14 @@ impl SourceTree {
         let path = root::clean(pattern);
         let text = path.to_string_lossy();
         if !has_wildcard(&text) {
-            // A path that .dockerignore excludes counts as missing, unless there is any `!`
-            // pattern, which might re-include files below the path.
+            // A path that .dockerignore excludes counts as missing, unless a `!` pattern might
+            // re-include files below the path.
             let exists = path.as_os_str().is_empty() || root::open_in_root(&self.root, &path).is_ok();
-            let is_excluded = self.is_ignored(&path) && !self.ignored.iter().any(|(_, is_negated)| *is_negated);
+            let is_excluded = self.is_ignored(&path) && !self.ignored.may_include_below(&path);
             return if exists && !is_excluded { Ok(vec![path]) } else { Err(missing(pattern)) };
         }
         let depth = path.components().count().max(depth);
-        let matcher = glob(&text)?;
+        let matcher = glob(&text)?.compile_matcher();
         let mut found = BTreeSet::new();
         // Start the search at the directory before the first wildcard, not at the root, so that
         // symbolic links in that part of the pattern are followed.
@@ -194,23 +202,6 @@ impl SourceTree {
     }
 }
 
-/// Returns whether patterns exclude a path. The last pattern that matches the path or one of its
-/// parent directories decides.
-fn is_matched(patterns: &[(GlobMatcher, bool)], path: &Path) -> bool {
-    let is_match = |pattern: &GlobMatcher| {
-        path.ancestors().filter(|part| !part.as_os_str().is_empty()).any(|part| pattern.is_match(part))
-    };
-    patterns.iter().rev().find(|(pattern, _)| is_match(pattern)).is_some_and(|(_, is_negated)| !is_negated)
-}
-
-fn has_wildcard(text: &str) -> bool {
-    text.contains(['*', '?', '['])
-}
-
-fn globs(patterns: &[(String, bool)]) -> io::Result<Vec<(GlobMatcher, bool)>> {
-    patterns.iter().map(|(pattern, is_negated)| Ok((glob(pattern)?, *is_negated))).collect()
-}
-
 /// Returns the patterns of a `.dockerignore` in the form that BuildKit clients expect for file
 /// transfers.
 pub fn ignored_patterns(dir: &Path, name: &str) -> io::Result<Vec<String>> {
@@ -226,13 +217,6 @@ fn missing(pattern: &str) -> io::Error {
         io::ErrorKind::NotFound,
         format!("file not found in build context or excluded by .dockerignore: stat {pattern}: file does not exist"),
     )
-}
-
-fn glob(pattern: &str) -> io::Result<GlobMatcher> {
-    // Escape braces, because Docker's patterns do not support alternatives such as `{a,b}`.
-    let pattern = pattern.replace('{', "[{]").replace('}', "[}]");
-    let glob = GlobBuilder::new(&pattern).literal_separator(true).backslash_escape(true).build();
-    glob.map(|glob| glob.compile_matcher()).map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))
 }
 
 /// Unpacks the archive of a build context into `dir`. Never writes outside of `dir`.
@@ -279,7 +263,8 @@ mod tests {
         std::os::unix::fs::symlink("src", dir.path().join("linked")).unwrap();
         assert_eq!(find("linked/*.txt"), [Path::new("linked/c.txt")]);
         fs::remove_file(dir.path().join("linked")).unwrap();
-        assert!(!glob("{a,b}").unwrap().is_match("a") && glob("{a,b}").unwrap().is_match("{a,b}"));
+        let braces = glob("{a,b}").unwrap().compile_matcher();
+        assert!(!braces.is_match("a") && braces.is_match("{a,b}"));
         let excluding = sources.excluding(&["*.txt".into(), "!c.txt".into()]).unwrap();
         let excluded = |path: &str| excluding.is_excluded(Path::new("src"), Path::new(path));
         assert!(excluded("src/d.txt") && !excluded("src/c.txt"));

@@ -6,4 +6,5 @@
 pub mod ignore;
 pub mod instruction;
 pub mod parse;
+pub mod sources;
 pub mod words;

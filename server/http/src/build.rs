@@ -1,9 +1,12 @@
 //! Building images with the classic builder API: the build context is the request's body, and the
 //! response streams the progress as JSON lines.
 
+pub(crate) mod agents;
 pub(crate) mod buildkit;
+pub(crate) mod inputs;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 
 use axum::Json;
 use axum::extract::{Query, Request};
@@ -21,8 +24,10 @@ use skep_engine::{Engine, NetworkMode, ResourceLimits};
 use skep_images::Platform;
 use skep_images::credentials::Credentials;
 use skep_model::{SecretBytes, with_causes};
+use tokio::net::UnixStream;
 use tokio::sync::mpsc;
 
+use self::agents::ClientAgent;
 use super::networks::endpoints::find_attachable;
 use super::stream::{progress_response, read_body};
 use super::swarm::is_on;
@@ -62,6 +67,8 @@ pub(super) struct BuildQuery {
     squash: String,
     outputs: String,
     allow: String,
+    /// Only for `POST /skep/v1/build`.
+    inputs: String,
 }
 
 impl BuildQuery {
@@ -106,10 +113,7 @@ impl BuildQuery {
             shm_size_bytes: self.shmsize,
             cgroup_parent: self.cgroupparent.clone(),
             ulimits: map("ulimits", &self.ulimits)?,
-            client: BuildClient::new(RequestSecrets {
-                secrets: secrets(headers)?,
-                credentials: registry_config(headers)?,
-            }),
+            client: BuildClient::new(RequestSecrets::read(headers)?),
             ..BuildOptions::default()
         })
     }
@@ -208,6 +212,14 @@ struct RequestSecrets {
     secrets: BTreeMap<String, SecretBytes>,
     /// Credentials by registry host.
     credentials: BTreeMap<String, Credentials>,
+    /// The SSH agents by ID.
+    agents: BTreeMap<String, ClientAgent>,
+}
+
+impl RequestSecrets {
+    fn read(headers: &HeaderMap) -> Result<Self, ApiError> {
+        Ok(Self { secrets: secrets(headers)?, credentials: registry_config(headers)?, agents: BTreeMap::new() })
+    }
 }
 
 impl BuildSession for RequestSecrets {
@@ -219,6 +231,19 @@ impl BuildSession for RequestSecrets {
         // Docker clients store the credentials for Docker Hub under this key.
         let name = if registry == "docker.io" { "https://index.docker.io/v1/" } else { registry };
         Box::pin(async move { self.credentials.get(name).cloned().unwrap_or_default() })
+    }
+
+    fn has_agent<'a>(&'a self, id: &'a str) -> SessionFuture<'a, bool> {
+        Box::pin(async { self.agents.contains_key(id) })
+    }
+
+    fn connect_agent<'a>(&'a self, id: &'a str, connection: UnixStream) -> SessionFuture<'a, ()> {
+        Box::pin(async {
+            if let Some(agent) = self.agents.get(id) {
+                // An error means that the step or the client has closed its connection.
+                drop(agent.serve(connection).await);
+            }
+        })
     }
 }
 
@@ -238,27 +263,63 @@ pub(super) async fn build(state: State, request: Request) -> Result<Response, Ap
     if query.version == "2" {
         return buildkit::build(&state, request, &query).await;
     }
-    let mut options = query.options(request.headers())?;
-    options.network = network(&state, &query.networkmode).await?;
-    (options.tags, options.hosts) = lists(request.uri())?;
-    for tag in &options.tags {
-        skep_images::normalize_new_tag(tag).map_err(ApiError::bad_request)?;
-    }
+    let mut options = read_options(&state, &query, request.uri(), request.headers()).await?;
     let (context, root) = if query.remote.is_empty() {
         let context = unpack_body(&state.engine, request).await?;
         let root = context.path().to_owned();
         (context, root)
     } else {
-        let context = ContextDir::new(&state.engine).map_err(ApiError::internal)?;
-        let keep_git_dir = remote::keep_git_dir(&options.build_args);
-        let fetched = remote::fetch(&query.remote, keep_git_dir, context.path()).await;
-        let fetched = fetched.map_err(ApiError::bad_request)?;
-        if fetched.is_dockerfile {
-            options.dockerfile = "Dockerfile".into();
-        }
-        (context, fetched.root)
+        fetch_context(&state, &query.remote, &mut options).await?
     };
-    skep_builder::check_dockerfile(&root, &options.dockerfile).map_err(ApiError::bad_request)?;
+    start(&state, &query, PreparedBuild { options, root, dirs: vec![context], reports_steps: false })
+}
+
+async fn read_options(
+    state: &State,
+    query: &BuildQuery,
+    uri: &Uri,
+    headers: &HeaderMap,
+) -> Result<BuildOptions, ApiError> {
+    let mut options = query.options(headers)?;
+    options.network = network(state, &query.networkmode).await?;
+    (options.tags, options.hosts) = lists(uri)?;
+    for tag in &options.tags {
+        skep_images::normalize_new_tag(tag).map_err(ApiError::bad_request)?;
+    }
+    Ok(options)
+}
+
+/// Downloads a build context. Returns its temporary directory, and the root of the context in it.
+async fn fetch_context(
+    state: &State,
+    url: &str,
+    options: &mut BuildOptions,
+) -> Result<(ContextDir, PathBuf), ApiError> {
+    let context = ContextDir::new(&state.engine).map_err(ApiError::internal)?;
+    let keep_git_dir = remote::keep_git_dir(&options.build_args);
+    let fetched = remote::fetch(url, keep_git_dir, context.path()).await.map_err(ApiError::bad_request)?;
+    if fetched.is_dockerfile {
+        options.dockerfile = "Dockerfile".into();
+    }
+    Ok((context, fetched.root))
+}
+
+/// A build whose files have arrived.
+struct PreparedBuild {
+    options: BuildOptions,
+    /// The root of the build context.
+    root: PathBuf,
+    /// The temporary directories, which are deleted after the build.
+    dirs: Vec<ContextDir>,
+    /// Whether the messages have the field `step`.
+    reports_steps: bool,
+}
+
+/// Starts a build, and returns the response that streams its progress.
+fn start(state: &State, query: &BuildQuery, build: PreparedBuild) -> Result<Response, ApiError> {
+    let PreparedBuild { options, root, dirs, reports_steps } = build;
+    let dockerfile_dir = options.dockerfile_dir.as_deref().unwrap_or(&root);
+    skep_builder::check_dockerfile(dockerfile_dir, &options.dockerfile).map_err(ApiError::bad_request)?;
     let platforms = Platform::parse_list(&query.platform).map_err(ApiError::bad_request)?;
     let quiet = is_on(&query.q);
     let (lines, stream) = mpsc::channel(QUEUED_LINES_MAX);
@@ -269,9 +330,10 @@ pub(super) async fn build(state: State, request: Request) -> Result<Response, Ap
             while let Some(output) = events.recv().await {
                 let value = match output {
                     BuildEvent::Image(id) => Progress { aux: Some(Aux::Image { id }), ..Progress::default() },
-                    other => match other.text().filter(|_| !quiet) {
-                        Some(text) => Progress::output(text),
-                        None => continue,
+                    _ if quiet => continue,
+                    other => match (other.text(), inputs::step_event(&other).filter(|_| reports_steps)) {
+                        (None, None) => continue,
+                        (text, step) => Progress { step, ..Progress::output(text.unwrap_or_default()) },
                     },
                 };
                 if lines.send(value).await.is_err() {
@@ -297,7 +359,7 @@ pub(super) async fn build(state: State, request: Request) -> Result<Response, Ap
             Ok(_) => {}
             Err(error) => drop(lines.send(failure(&error)).await),
         }
-        drop(context);
+        drop(dirs);
     });
     Ok(progress_response(stream))
 }

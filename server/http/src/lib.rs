@@ -115,6 +115,8 @@ fn system_router() -> Router<Arc<DaemonState>> {
 /// Returns the routes that Docker does not have.
 fn skep_router() -> Router<Arc<DaemonState>> {
     Router::new()
+        .route("/skep/v1/build", post(build::inputs::build))
+        .route("/skep/v1/build/agents", post(build::agents::offer))
         .route("/skep/v1/images/fetch", post(images::distribute::fetch))
         .route("/skep/v1/managers/balance", post(nodes::balance_managers))
         .route("/skep/v1/networks/diagnose", get(networks::diagnose::diagnose))

@@ -10,6 +10,7 @@ use skep_images::pull::RegistryConfig;
 use skep_membership::Swarm;
 use tokio_util::sync::CancellationToken;
 
+use crate::build::agents::OfferedAgents;
 use crate::node_calls::RemoteExecs;
 use crate::services::warnings::PendingImageWarnings;
 
@@ -24,6 +25,7 @@ pub struct DaemonState {
     pub id: String,
     pub stop: CancellationToken,
     pub(crate) build_kit: Arc<BuildKit>,
+    pub(crate) build_agents: OfferedAgents,
     pub(crate) image_warnings: PendingImageWarnings,
     pub(crate) remote_execs: RemoteExecs,
 }
@@ -59,6 +61,7 @@ impl DaemonState {
     pub fn new(id: String, config: DaemonConfig, engine: Arc<Engine>, swarm: Arc<Swarm>) -> Self {
         Self {
             build_kit: Arc::new(BuildKit::new(id.clone(), engine.clone(), &config.data_root)),
+            build_agents: OfferedAgents::default(),
             image_warnings: PendingImageWarnings::default(),
             remote_execs: RemoteExecs::default(),
             id,

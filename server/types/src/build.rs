@@ -1,9 +1,80 @@
-//! The build cache.
+//! The build cache, and the inputs of builds through `POST /skep/v1/build`.
+
+use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use skep_model::Timestamp;
 
 use crate::null_if_empty;
+
+/// The directory of the archive that has the build context.
+pub const CONTEXT_DIR: &str = "context";
+/// The directory of the archive that has the file `Dockerfile`.
+pub const DOCKERFILE_DIR: &str = "dockerfile";
+
+/// The inputs of a build that Docker's `POST /build` has no place for.
+///
+/// `POST /skep/v1/build` takes them as JSON in the query parameter `inputs`, next to Docker's
+/// parameters. Its body is a tar archive with [`CONTEXT_DIR`], [`DOCKERFILE_DIR`], and the
+/// directories of additional contexts. The first two may be missing if the context is remote.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct BuildInputs {
+    /// The additional contexts, by the names that the Dockerfile uses.
+    pub contexts: BTreeMap<String, AdditionalContext>,
+    /// The keys of [`AgentConnection`]s, by the IDs that `RUN --mount=type=ssh` uses.
+    pub agents: BTreeMap<String, String>,
+}
+
+/// The source of an additional build context.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum AdditionalContext {
+    /// The name of a directory at the top of the archive.
+    Directory(String),
+    Image(String),
+    /// The URL of an archive or a Git repository.
+    Url(String),
+}
+
+/// The request of `POST /skep/v1/build/agents`, which offers an SSH agent to a build.
+///
+/// The connection is upgraded. The daemon then sends requests of the SSH agent protocol, one at a
+/// time, and the client answers them.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct AgentConnection {
+    /// A unique text that the client chooses, and repeats in [`BuildInputs::agents`].
+    pub key: String,
+}
+
+/// Maximum length of a message of the SSH agent protocol in bytes, as in OpenSSH.
+pub const AGENT_MESSAGE_LEN_MAX: u32 = 256 << 10;
+
+/// An event of a build step, in the response of `POST /skep/v1/build`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StepEvent {
+    /// The number of the step, starting at 1.
+    pub number: usize,
+    pub state: StepState,
+}
+
+/// The state of a build step.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum StepState {
+    /// The step has begun. `total` is the number of steps in the build.
+    Started {
+        instruction: String,
+        total: usize,
+    },
+    /// The result of the step was found in the cache.
+    Cached,
+    /// The step's command has started.
+    Running,
+    /// The step's command has written the text in the message's field `stream`.
+    Output,
+    Failed,
+}
 
 /// An entry of the build cache.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -3,6 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::build::StepEvent;
 use crate::is_default;
 
 /// A message about the progress of an operation. Only some of the fields are set.
@@ -26,6 +27,9 @@ pub struct Progress {
     pub error_detail: Option<ErrorDetail>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub aux: Option<Aux>,
+    /// The build step that the message is about. Not part of Docker's API.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub step: Option<StepEvent>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

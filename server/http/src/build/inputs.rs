@@ -1,0 +1,77 @@
+//! Builds with inputs that Docker's `POST /build` has no place for: additional contexts, a
+//! Dockerfile outside of the context, and SSH agents.
+
+use std::path::{Path, PathBuf};
+
+use axum::extract::Request;
+use axum::response::Response;
+use skep_api_types::build::{AdditionalContext, BuildInputs, CONTEXT_DIR, DOCKERFILE_DIR, StepEvent, StepState};
+use skep_builder::{BuildClient, BuildEvent, BuildOptions, NamedContext};
+
+use super::{
+    BuildQuery, PreparedBuild, RequestSecrets, fetch_context, map, read_options, read_query, start, unpack_body,
+};
+use crate::{ApiError, State};
+
+/// Handles `POST /skep/v1/build`. [`BuildInputs`] describes the request.
+pub(crate) async fn build(state: State, request: Request) -> Result<Response, ApiError> {
+    let query: BuildQuery = read_query(request.uri())?;
+    let inputs: BuildInputs = map("inputs", &query.inputs)?;
+    let mut options = read_options(&state, &query, request.uri(), request.headers()).await?;
+    let mut secrets = RequestSecrets::read(request.headers())?;
+    for (id, key) in inputs.agents {
+        secrets.agents.insert(id, state.build_agents.take(&key)?);
+    }
+    options.client = BuildClient::new(secrets);
+    let archive = unpack_body(&state.engine, request).await?;
+    let (top, mut dirs) = (archive.path().to_owned(), vec![archive]);
+    let root = if query.remote.is_empty() {
+        directory(&top, CONTEXT_DIR)?
+    } else {
+        let (dir, root) = fetch_context(&state, &query.remote, &mut options).await?;
+        dirs.push(dir);
+        root
+    };
+    if let Ok(dir) = directory(&top, DOCKERFILE_DIR) {
+        (options.dockerfile_dir, options.dockerfile) = (Some(dir), "Dockerfile".to_owned());
+    }
+    for (name, source) in inputs.contexts {
+        let context = match source {
+            AdditionalContext::Directory(dir) => NamedContext::Files(directory(&top, &dir)?),
+            AdditionalContext::Image(image) => NamedContext::Image(image),
+            AdditionalContext::Url(url) => {
+                let (dir, root) = fetch_context(&state, &url, &mut BuildOptions::default()).await?;
+                dirs.push(dir);
+                NamedContext::Files(root)
+            }
+        };
+        options.contexts.insert(name, context);
+    }
+    start(&state, &query, PreparedBuild { options, root, dirs, reports_steps: true })
+}
+
+/// Returns the path of a directory at the top of the unpacked archive. Refuses symbolic links,
+/// which could lead to files of the host.
+fn directory(top: &Path, name: &str) -> Result<PathBuf, ApiError> {
+    let path = top.join(name);
+    let is_plain_name = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
+    if !is_plain_name || !path.symlink_metadata().is_ok_and(|metadata| metadata.is_dir()) {
+        return Err(ApiError::bad_request(format!("the archive of the build has no directory {name:?}")));
+    }
+    Ok(path)
+}
+
+/// Converts an event of the builder. Returns `None` if clients do not need it to follow the steps.
+pub(super) fn step_event(event: &BuildEvent) -> Option<StepEvent> {
+    let (number, state) = match event {
+        BuildEvent::Started(step) => {
+            (step.number, StepState::Started { instruction: step.text.clone(), total: step.total })
+        }
+        BuildEvent::Cached(number) => (*number, StepState::Cached),
+        BuildEvent::Running(number, _) => (*number, StepState::Running),
+        BuildEvent::Written(number, ..) => (*number, StepState::Output),
+        BuildEvent::Failed(number, _) => (*number, StepState::Failed),
+        BuildEvent::Ended(..) | BuildEvent::Text(_) | BuildEvent::Image(_) => return None,
+    };
+    Some(StepEvent { number, state })
+}
