@@ -15,10 +15,10 @@ BINARY = target/$(PROFILE)/skep
 SEED ?= 1
 SECONDS ?= 60
 
-.PHONY: help build install packages dist try-readme demo test soak fuzz grpc format dependencies lint bench clean
+.PHONY: help build install packages dist try-readme demo test soak fuzz compare-compose grpc format dependencies lint bench clean
 
 help: ## List the targets
-	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 14
+	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 18
 
 build: ## Build a static binary: target/quick/skep, or with PROFILE=release the one that is shipped
 	@scripts/bootstrap build
@@ -64,6 +64,14 @@ soak: ## Run randomized tests for several hours: make soak SEED=1000
 fuzz: ## Search for inputs that break parsers: make fuzz SECONDS=60 (per target)
 	@scripts/bootstrap fuzz
 	scripts/fuzz $(SECONDS)
+
+compare-compose: ## Record the answers of docker compose 5 again, and compare on random files
+	@scripts/bootstrap build
+	@mkdir -p target
+	scripts/record-compose cluster/compose/tests/cases/*.txt
+	scripts/record-compose --generate $(SEED) 500 target/generated-compose.txt
+	SKEP_UPDATE_DOCS=1 SKEP_GENERATED_CASES=$(CURDIR)/target/generated-compose.txt \
+		cargo test --locked --package skep-compose comparison
 
 grpc: ## Regenerate the gRPC code after a change to a .proto file
 	@scripts/bootstrap build

@@ -12,6 +12,7 @@ mod credentials;
 mod endpoint;
 #[cfg(feature = "daemon")]
 mod host;
+mod local_files;
 mod output;
 mod pipes;
 mod progress;

@@ -28,6 +28,7 @@ use super::service::{TaskListArgs, print_tasks};
 use crate::client::{Client, is_not_found};
 use crate::converge::WaitArgs;
 use crate::converge::stack::StackConvergenceWaiter;
+use crate::local_files::{distribute_files, open_sources};
 use crate::output::{Filters, ListArgs, print_line};
 
 /// Interval for checking whether the tasks of a removed stack still exist.
@@ -137,7 +138,7 @@ pub(crate) async fn run(client: &Client, command: StackCommand) -> anyhow::Resul
             Ok(())
         }
         StackCommand::Config { files, skip_interpolation } => {
-            let sources = ComposeSources::open(&files.compose_file, &files.project.env_file)?;
+            let sources = open_sources(&files.compose_file, &files.project.env_file)?;
             print_line(&load_files(&sources, !skip_interpolation)?.to_yaml()?)
         }
     }
@@ -146,10 +147,7 @@ pub(crate) async fn run(client: &Client, command: StackCommand) -> anyhow::Resul
 impl ComposeProjectArgs {
     /// Returns the names of the enabled profiles.
     pub(super) fn profiles(&self, sources: &ComposeSources) -> Vec<String> {
-        match sources.environment.get("COMPOSE_PROFILES") {
-            Some(list) if self.profile.is_empty() => list.split(',').map(|name| name.trim().to_owned()).collect(),
-            _ => self.profile.clone(),
-        }
+        sources.profiles(&self.profile)
     }
 }
 
@@ -170,7 +168,8 @@ async fn count_nodes(client: &Client) -> anyhow::Result<usize> {
 async fn deploy_stack(client: &Client, args: DeployArgs) -> anyhow::Result<()> {
     let stack = &args.stack;
     check_name(stack)?;
-    let sources = ComposeSources::open(&args.files.compose_file, &args.files.project.env_file)?;
+    let sources =
+        open_sources(&args.files.compose_file, &args.files.project.env_file)?.with_project_name(Some(stack.clone()));
     let settings = ComposeConversionSettings {
         default_restart: DefaultRestartCondition::Always,
         profiles: args.files.project.profiles(&sources),
@@ -178,7 +177,7 @@ async fn deploy_stack(client: &Client, args: DeployArgs) -> anyhow::Result<()> {
     let mut project = ComposeProject::read(stack, &sources, &settings, &load_files(&sources, true)?)?;
     project.use_existing_images()?;
     let is_only_node = client.socket().is_some() && count_nodes(client).await? == 1;
-    project.distribute_files(&BindMountContext { is_only_node, ..BindMountContext::default() })?;
+    distribute_files(&mut project, &BindMountContext { is_only_node, ..BindMountContext::default() })?;
     let waiter = StackConvergenceWaiter::open(client, &label(stack), &format!("{stack}_")).await?;
     let (prune, with_registry_auth) = (args.prune, args.with_registry_auth);
     let options = DeployOptions { prune, with_registry_auth, removes_registry_auth: false };

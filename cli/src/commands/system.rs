@@ -11,7 +11,6 @@ use skep_api_types::service::Service;
 use skep_api_types::system::{AuthConfig, AuthResponse};
 use skep_api_types::usage::DiskUsageLists;
 use skep_api_types::volume::Volume;
-use skep_compose::files::ComposeSources;
 use tokio::io::AsyncWriteExt as _;
 
 use super::prune::PruneSystemArgs;
@@ -113,7 +112,7 @@ pub(super) async fn find_service(client: &Client, name: &str) -> Result<Option<S
     let services: Vec<Service> = client.get("/services").await.unwrap_or_default();
     let names: Vec<&str> = services.iter().map(|service| service.spec.name.as_str()).collect();
     select_service(&names, name, || {
-        let sources = ComposeSources::open(&[], &[]).ok()?;
+        let sources = crate::local_files::open_sources(&[], &[]).ok()?;
         sources.project_name(None, load_files(&sources, true).ok().as_ref()).ok()
     })
 }

@@ -10,8 +10,6 @@ use std::path::PathBuf;
 use clap::Parser as _;
 use skep_api_types::node::Node;
 use skep_api_types::system::Info;
-use skep_compose::builds::BuildSection;
-use skep_compose::files::ComposeSources;
 use skep_compose::preflight;
 use skep_compose::project::ComposeProject;
 use skep_compose::scope::{ComposeConversionSettings, DefaultRestartCondition};
@@ -30,6 +28,7 @@ use crate::client::Client;
 use crate::commands::stack::services;
 use crate::converge::WaitArgs;
 use crate::converge::stack::StackConvergenceWaiter;
+use crate::local_files::{LocalFiles, distribute_files, open_sources};
 use crate::output::{print_error, print_line};
 
 const DOWN_BY_NAME_HINT: &str = "hint: 'skep down -p NAME' needs no Compose file. 'skep stack ls' lists the names.";
@@ -115,7 +114,7 @@ struct WatchedProject {
 
 impl ProjectSelectionArgs {
     fn read(&self) -> anyhow::Result<WatchedProject> {
-        let sources = ComposeSources::open(&self.file, &self.project.env_file)?;
+        let sources = open_sources(&self.file, &self.project.env_file)?.with_project_name(self.project_name.clone());
         let loaded = load_files(&sources, true)?;
         let name = sources.project_name(self.project_name.clone(), Some(&loaded))?;
         check_name(&name)?;
@@ -174,7 +173,11 @@ async fn run(
     project.select(&args.services)?;
     project.scale(&args.scale)?;
     apply_pull_policy(&mut project, args);
-    project.services.iter().filter_map(|service| service.build.as_ref()).try_for_each(BuildSection::check_context)?;
+    project
+        .services
+        .iter()
+        .filter_map(|service| service.build.as_ref())
+        .try_for_each(|build| build.check_context(&LocalFiles))?;
     let name = project.name.clone();
     let local_node = ensure_cluster(client).await?;
     let nodes: Vec<Node> = client.get("/nodes").await?;
@@ -182,11 +185,10 @@ async fn run(
     let is_local = client.socket().is_some();
     let is_only_node = is_local && nodes.len() == 1;
     let previous_writable_binds = services(client, &name).await?.iter().flat_map(writable_binds).collect();
-    project.distribute_files(&BindMountContext {
-        is_only_node,
-        local_node: is_local.then_some(local_node),
-        previous_writable_binds,
-    })?;
+    distribute_files(
+        &mut project,
+        &BindMountContext { is_only_node, local_node: is_local.then_some(local_node), previous_writable_binds },
+    )?;
     let waiter = StackConvergenceWaiter::open(client, &label(&name), &format!("{name}_")).await?;
     let prepare_images = async {
         volumes::check_external(client, &project).await?;

@@ -1,13 +1,25 @@
 //! Parsers for option values that several commands share.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 
 use anyhow::Context as _;
 use skep_api_types::container::{EndpointIpamConfig, EndpointSettings};
 use skep_model::container::{BindOptions, HealthConfig, ImageOptions, Mount, TmpfsOptions, VolumeOptions};
 use skep_model::units::{ByteSize, Nanos};
 
-pub(crate) use skep_compose::values::{duration, file_lines, parse_enum, size, words};
+pub(crate) use skep_compose::values::{duration, parse_enum, size, words};
+
+/// Reads files with one variable or label per line, without comments and empty lines.
+pub(crate) fn file_lines(files: &[PathBuf]) -> anyhow::Result<Vec<String>> {
+    let mut all = Vec::new();
+    for file in files {
+        let text = std::fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?;
+        let lines = text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
+        all.extend(lines.map(str::to_owned));
+    }
+    Ok(all)
+}
 
 /// Converts KEY=VALUE pairs to a map. A key without a value maps to an empty string.
 pub(crate) fn to_map(pairs: &[String]) -> BTreeMap<String, String> {

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use crate::document::{YamlField, YamlValue};
+use crate::host::FileReader;
 use crate::scope::ComposeContext;
 
 /// The parsed `build` section of a Compose service.
@@ -35,15 +36,14 @@ pub(crate) fn read(
     let context = keys.take("context").map_or_else(|| Ok(field.resolve(".")), |field| context(&field))?;
     let mut options = Vec::new();
     let mut add = |name: &str, value: String| options.extend([format!("--{name}"), value]);
-    for (key, name) in [("dockerfile", "file"), ("target", "target"), ("network", "network"), ("shm_size", "shm-size")]
-    {
+    for (key, name) in [("dockerfile", "file"), ("target", "target"), ("network", "network")] {
         keys.text(key)?.into_iter().for_each(|value| add(name, value));
     }
+    keys.bytes("shm_size")?.into_iter().for_each(|size| add("shm-size", size.0.to_string()));
     if let Some(field) = keys.take("args") {
         for (name, value) in field.pairs()? {
-            match value.or_else(|| scope.environment.get(&name)) {
-                Some(value) => add("build-arg", format!("{name}={value}")),
-                None => add("build-arg", name),
+            if let Some(value) = value.or_else(|| scope.environment.get(&name)) {
+                add("build-arg", format!("{name}={value}"));
             }
         }
     }
@@ -56,8 +56,7 @@ pub(crate) fn read(
         add("platform", platforms);
     }
     if let Some(field) = keys.take("extra_hosts") {
-        let hosts = field.pairs()?.into_iter();
-        hosts.for_each(|(name, ip)| add("add-host", ip.map_or_else(|| name.clone(), |ip| format!("{name}:{ip}"))));
+        crate::container::hosts(&field)?.into_iter().for_each(|(name, ip)| add("add-host", format!("{name}:{ip}")));
     }
     for (key, name) in [("no_cache", "no-cache"), ("pull", "pull")] {
         if keys.flag(key)? {
@@ -74,7 +73,7 @@ pub(crate) fn read(
             return Err(field.error_here(format_args!("not supported: {reason}")));
         }
     }
-    for key in ["cache_to", "isolation", "privileged", "provenance", "sbom", "ulimits"] {
+    for key in ["cache_to", "isolation", "no_cache_filter", "privileged", "provenance", "sbom", "ulimits"] {
         if let Some(field) = keys.take(key) {
             scope.warn(&field, "has no effect on the build");
         }
@@ -85,8 +84,8 @@ pub(crate) fn read(
 
 impl BuildSection {
     /// Returns an error if the context is a directory that does not exist.
-    pub fn check_context(&self) -> anyhow::Result<()> {
-        let is_missing = self.context.is_absolute() && !self.context.is_dir();
+    pub fn check_context(&self, files: &dyn FileReader) -> anyhow::Result<()> {
+        let is_missing = self.context.is_absolute() && !files.is_dir(&self.context);
         anyhow::ensure!(!is_missing, "{}: there is no directory {}", self.location, self.context.display());
         Ok(())
     }

@@ -14,7 +14,7 @@ use crate::document::{YamlField, YamlMapReader, YamlValue};
 use crate::environment;
 use crate::scheduling::{gpus, reserved_devices};
 use crate::scope::ComposeContext;
-use crate::values::{file_lines, words};
+use crate::values::command_words;
 
 /// Permissions of a directory in which all users can create files, but only delete their own.
 const SHARED_DIR_MODE: u32 = 0o1777;
@@ -32,24 +32,29 @@ pub(crate) fn read(scope: &ComposeContext<'_>, keys: &mut YamlMapReader<'_>) -> 
         open_stdin: keys.flag("stdin_open")?,
         tty: keys.flag("tty")?,
         privileged: keys.flag("privileged")?,
-        command: command(keys, "entrypoint")?,
-        args: command(keys, "command")?,
+        command: command(scope, keys, "entrypoint")?,
+        args: command(scope, keys, "command")?,
         stop_grace_period: keys.duration("stop_grace_period")?,
         oom_score_adj: keys.number("oom_score_adj")?.unwrap_or_default(),
         healthcheck: keys.take("healthcheck").map(|field| health(&field)).transpose()?,
-        labels: scope.with_stack_label(labels(keys)?),
+        labels: scope.with_stack_label(labels(scope, keys)?),
         env: environment(scope, keys)?,
         sysctls: keys.labels("sysctls")?,
         capability_add: capabilities(keys, "cap_add")?,
         capability_drop: capabilities(keys, "cap_drop")?,
         groups: keys.texts("group_add")?,
-        hosts: keys.take("extra_hosts").map_or(Ok(Vec::new()), |field| hosts(&field))?,
+        hosts: keys
+            .take("extra_hosts")
+            .map_or(Ok(Vec::new()), |field| hosts(&field))?
+            .iter()
+            .map(|(name, ip)| format!("{ip} {name}"))
+            .collect(),
         ulimits: keys.take("ulimits").map_or(Ok(Vec::new()), |field| ulimits(&field))?,
         privileges: keys.take("security_opt").map(|field| privileges(scope, &field)).transpose()?,
         ..ContainerSpec::default()
     };
     let dns = DnsConfig {
-        nameservers: keys.texts("dns")?,
+        nameservers: keys.texts("dns")?.into_iter().filter(|address| !address.is_empty()).collect(),
         search: keys.texts("dns_search")?,
         options: keys.texts("dns_opt")?,
     };
@@ -66,7 +71,7 @@ pub(crate) fn read(scope: &ComposeContext<'_>, keys: &mut YamlMapReader<'_>) -> 
             container.devices.extend(gpus(&field, &field.text()?, Vec::new())?);
         }
     }
-    if let Some(size_bytes) = keys.bytes("shm_size")? {
+    if let Some(size_bytes) = keys.bytes("shm_size")?.filter(|size| !size.is_zero()) {
         let options = TmpfsOptions { size_bytes, mode: Some(SHARED_DIR_MODE) };
         let (target, tmpfs_options) = ("/dev/shm".to_owned(), Some(options));
         container.mounts.push(Mount { kind: MountKind::Tmpfs, target, tmpfs_options, ..Mount::default() });
@@ -75,22 +80,29 @@ pub(crate) fn read(scope: &ComposeContext<'_>, keys: &mut YamlMapReader<'_>) -> 
 }
 
 /// Parses a command line: a list, or a string that is split as in a shell.
-fn command(keys: &mut YamlMapReader<'_>, key: &str) -> anyhow::Result<Vec<String>> {
+fn command(scope: &ComposeContext<'_>, keys: &mut YamlMapReader<'_>, key: &str) -> anyhow::Result<Vec<String>> {
     let Some(field) = keys.take(key) else { return Ok(Vec::new()) };
     match &field.node.kind {
-        YamlValue::Scalar(_) => field.with_location(words(&field.text()?)),
+        YamlValue::Scalar(_) => {
+            let text = field.text()?;
+            let (words, rest) = field.with_location(command_words(&text))?;
+            if !rest.is_empty() {
+                scope.warn(&field, "ends at the first shell operator, as in docker compose: use sh -c");
+            }
+            Ok(words)
+        }
         YamlValue::List(_) | YamlValue::Map(_) => field.texts(),
     }
 }
 
 /// Returns the labels of `label_file` and `labels`.
-fn labels(keys: &mut YamlMapReader<'_>) -> anyhow::Result<BTreeMap<String, String>> {
+fn labels(scope: &ComposeContext<'_>, keys: &mut YamlMapReader<'_>) -> anyhow::Result<BTreeMap<String, String>> {
     let mut labels = BTreeMap::new();
     if let Some(field) = keys.take("label_file") {
-        let files: Vec<_> = field.texts()?.iter().map(|file| field.resolve(file)).collect();
-        for line in field.with_location(file_lines(&files))? {
-            let (name, value) = line.split_once('=').unwrap_or((&line, ""));
-            labels.insert(name.to_owned(), value.to_owned());
+        for file in field.texts()? {
+            let entries =
+                environment::read_file(scope.reader, &field.resolve(&file), &|name| labels.get(name).cloned());
+            labels.extend(field.with_location(entries)?.into_iter().filter_map(|(name, value)| Some((name, value?))));
         }
     }
     labels.extend(keys.labels("labels")?);
@@ -100,7 +112,14 @@ fn labels(keys: &mut YamlMapReader<'_>) -> anyhow::Result<BTreeMap<String, Strin
 /// Returns the environment variables of `env_file` and `environment`. A variable without a value is
 /// looked up in the project's environment.
 fn environment(scope: &ComposeContext<'_>, keys: &mut YamlMapReader<'_>) -> anyhow::Result<Vec<String>> {
-    let mut all = BTreeMap::new();
+    let mut own = BTreeMap::new();
+    if let Some(field) = keys.take("environment") {
+        for (name, value) in field.pairs()? {
+            let value = value.or_else(|| field.node.environment().get(&name));
+            own.insert(name, value);
+        }
+    }
+    let mut all: BTreeMap<String, Option<String>> = BTreeMap::new();
     let files = keys.take("env_file");
     let one_or_many = files.iter().map(|field| match &field.node.kind {
         YamlValue::List(_) => field.items(),
@@ -112,32 +131,36 @@ fn environment(scope: &ComposeContext<'_>, keys: &mut YamlMapReader<'_>) -> anyh
             let mut keys = field.keys()?;
             path = keys.take("path").map(|field| field.file_path()).transpose()?;
             is_required = keys.take("required").map_or(Ok(true), |field| field.flag())?;
-            is_raw = keys.text("format")?.is_some_and(|format| format == "raw");
+            is_raw = match keys.text("format")?.as_deref() {
+                None => false,
+                Some("raw") => true,
+                Some(other) => return Err(field.error_here(format_args!("unknown format {other:?}: use raw"))),
+            };
             keys.finish()?;
         } else if !field.node.is_null() {
             path = Some(field.file_path()?);
         }
         let path = path.ok_or_else(|| field.error_here("path is missing"))?;
         scope.track_file(&path);
-        if !is_required && !path.exists() {
+        if !is_required && !scope.reader.exists(&path) {
             continue;
         }
-        if is_raw {
-            let pair = |line: String| match line.split_once('=') {
-                Some((name, value)) => (name.to_owned(), Some(value.to_owned())),
-                None => (line, None),
-            };
-            all.extend(field.with_location(file_lines(&[path]))?.into_iter().map(pair));
+        let lookup = |name: &str| {
+            field.node.environment().get(name).or_else(|| own.get(name).or_else(|| all.get(name))?.clone())
+        };
+        let entries = if is_raw {
+            environment::read_raw_file(scope.reader, &path)
         } else {
-            all.extend(field.with_location(environment::read_file(&path, &|name| scope.environment.get(name)))?);
-        }
+            environment::read_file(scope.reader, &path, &lookup)
+        };
+        let complete =
+            |(name, value): (String, Option<String>)| value.or_else(|| lookup(&name)).map(|value| (name, Some(value)));
+        let entries: Vec<_> = field.with_location(entries)?.into_iter().filter_map(complete).collect();
+        all.extend(entries);
     }
-    all.extend(keys.take("environment").map_or(Ok(BTreeMap::new()), |field| field.pairs())?);
-    let line = |(name, value): (String, Option<String>)| match value.or_else(|| scope.environment.get(&name)) {
-        Some(value) => format!("{name}={value}"),
-        None => name,
-    };
-    Ok(all.into_iter().map(line).collect())
+    all.extend(own);
+    all.remove("");
+    Ok(all.into_iter().map(|(name, value)| value.map(|value| format!("{name}={value}")).unwrap_or(name)).collect())
 }
 
 /// Returns the full names of capabilities, with the prefix `CAP_`.
@@ -150,22 +173,31 @@ fn capabilities(keys: &mut YamlMapReader<'_>, key: &str) -> anyhow::Result<Vec<S
     Ok(names.into_iter().collect())
 }
 
-fn hosts(field: &YamlField<'_>) -> anyhow::Result<Vec<String>> {
+/// Returns the names and addresses of `extra_hosts`.
+pub(crate) fn hosts(field: &YamlField<'_>) -> anyhow::Result<Vec<(String, String)>> {
+    let mut all = Vec::new();
+    let mut add = |name: &str, addresses: &str| {
+        for ip in addresses.split(',') {
+            let host = (name.to_owned(), ip.trim_matches(['[', ']']).to_owned());
+            if !all.contains(&host) {
+                all.push(host);
+            }
+        }
+    };
     if field.node.map().is_some() {
-        let mut all = Vec::new();
         for (name, field) in field.entries()? {
-            all.extend(field.texts()?.into_iter().map(|ip| format!("{ip} {name}")));
+            add(name, &field.texts()?.join(","));
         }
         return Ok(all);
     }
-    let host = |field: &YamlField<'_>| {
+    for field in field.items()? {
         let text = field.text()?;
         let parts = text.split_once('=').or_else(|| text.split_once(':'));
         let (name, ip) =
             parts.ok_or_else(|| field.error_here(format_args!("invalid host {text:?}: expected NAME:IP")))?;
-        Ok(format!("{} {name}", ip.trim_matches(['[', ']'])))
-    };
-    field.items()?.iter().map(host).collect()
+        add(name, ip);
+    }
+    Ok(all)
 }
 
 fn ulimits(field: &YamlField<'_>) -> anyhow::Result<Vec<Ulimit>> {
@@ -187,10 +219,7 @@ fn health(field: &YamlField<'_>) -> anyhow::Result<HealthConfig> {
     let mut keys = field.keys()?;
     let test = keys.take("test");
     let test = match (keys.flag("disable")?, test) {
-        (true, Some(test)) => {
-            return Err(test.error_here("a disabled health check cannot have a test: remove test or disable"));
-        }
-        (true, None) => vec!["NONE".to_owned()],
+        (true, _) => vec!["NONE".to_owned()],
         (false, None) => Vec::new(),
         (false, Some(test)) => match &test.node.kind {
             YamlValue::Scalar(_) => vec!["CMD-SHELL".to_owned(), test.text()?],
@@ -249,7 +278,7 @@ fn privileges(scope: &ComposeContext<'_>, field: &YamlField<'_>) -> anyhow::Resu
                 let (mode, profile) = match mode {
                     "unconfined" => (SeccompMode::Unconfined, String::new()),
                     "builtin" => (SeccompMode::Default, String::new()),
-                    file => (SeccompMode::Custom, BASE64_STANDARD.encode(read_file(&field, file)?)),
+                    file => (SeccompMode::Custom, BASE64_STANDARD.encode(read_file(scope, &field, file)?)),
                 };
                 privileges.seccomp = Some(SeccompOptions { mode, profile });
             }
@@ -258,6 +287,10 @@ fn privileges(scope: &ComposeContext<'_>, field: &YamlField<'_>) -> anyhow::Resu
             }
             ("apparmor", _) => {
                 scope.warn(&field, "has no effect: tasks use the default AppArmor profile, or unconfined");
+            }
+            ("systempaths" | "writable-cgroups", _) => scope.warn(&field, "has no effect: use privileged"),
+            ("label", label) if label.starts_with("filetype:") => {
+                scope.warn(&field, "has no effect: tasks have no SELinux file type")
             }
             ("label", label) => {
                 let context = privileges.selinux.get_or_insert_with(SelinuxContext::default);
@@ -269,9 +302,9 @@ fn privileges(scope: &ComposeContext<'_>, field: &YamlField<'_>) -> anyhow::Resu
     Ok(privileges)
 }
 
-fn read_file(field: &YamlField<'_>, file: &str) -> anyhow::Result<Vec<u8>> {
+fn read_file(scope: &ComposeContext<'_>, field: &YamlField<'_>, file: &str) -> anyhow::Result<Vec<u8>> {
     let path = field.resolve(file);
-    std::fs::read(&path).map_err(|error| field.error_here(format_args!("cannot read {}: {error}", path.display())))
+    scope.reader.read(&path).map_err(|error| field.error_here(format_args!("cannot read {}: {error}", path.display())))
 }
 
 fn set_label(field: &YamlField<'_>, context: &mut SelinuxContext, label: &str) -> anyhow::Result<()> {

@@ -13,6 +13,7 @@ use serde_saphyr::Tagged;
 use skep_model::suggestion::suggest;
 use skep_model::units::{ByteSize, Nanos};
 
+use crate::environment::ComposeEnvironment;
 use crate::values::{duration, size};
 
 /// Keys of the `deploy` section that are easily put directly into a service by mistake.
@@ -65,18 +66,36 @@ struct SourceFile {
     name: String,
     /// The directory that relative paths in the file refer to.
     dir: PathBuf,
+    /// The variables for the file. An included file has its own.
+    environment: ComposeEnvironment,
 }
 
 impl YamlNode {
-    /// Parses the content of a file. Relative paths in it refer to `dir`.
-    pub(crate) fn parse(file: &str, dir: &Path, text: &str) -> anyhow::Result<Self> {
+    /// Parses the documents of a file. Relative paths in it refer to `dir`.
+    pub(crate) fn parse(
+        file: &str,
+        dir: &Path,
+        text: &str,
+        environment: &ComposeEnvironment,
+    ) -> anyhow::Result<Vec<Self>> {
         // For compatibility with Compose, parse numbers with a leading zero as octal and `yes` as a
         // string.
         let options = serde_saphyr::options! { legacy_octal_numbers: true, strict_booleans: true };
-        let parsed = serde_saphyr::from_str_with_options::<Self>(text, options);
-        let mut node = parsed.map_err(|error| anyhow::anyhow!("cannot parse {file}: {error}"))?;
-        node.set_file(&Rc::new(SourceFile { name: file.to_owned(), dir: dir.to_owned() }));
-        Ok(node)
+        let parsed = serde_saphyr::from_multiple_with_options::<Self>(text, options);
+        let mut documents = parsed.map_err(|error| anyhow::anyhow!("cannot parse {file}: {error}"))?;
+        let file = Rc::new(SourceFile { name: file.to_owned(), dir: dir.to_owned(), environment: environment.clone() });
+        documents.iter_mut().for_each(|node| node.set_file(&file));
+        Ok(documents)
+    }
+
+    /// Returns the directory that relative paths in the value refer to.
+    pub(crate) fn dir(&self) -> &Path {
+        &self.position.file.dir
+    }
+
+    /// Returns the variables for the file that contains the value.
+    pub(crate) fn environment(&self) -> &ComposeEnvironment {
+        &self.position.file.environment
     }
 
     fn set_file(&mut self, file: &Rc<SourceFile>) {
@@ -168,6 +187,9 @@ impl<'de> Deserialize<'de> for YamlValue {
             fn visit_u64<E>(self, value: u64) -> Result<YamlValue, E> {
                 Ok(YamlValue::Scalar(value.into()))
             }
+            fn visit_u128<E>(self, value: u128) -> Result<YamlValue, E> {
+                Ok(YamlValue::Scalar((value as f64).into()))
+            }
             fn visit_f64<E>(self, value: f64) -> Result<YamlValue, E> {
                 Ok(YamlValue::Scalar(value.into()))
             }
@@ -235,6 +257,9 @@ impl<'a> YamlField<'a> {
         match &self.node.kind {
             YamlValue::Scalar(Value::String(text)) => Ok(text.clone()),
             YamlValue::Scalar(Value::Null) => Ok(String::new()),
+            YamlValue::Scalar(Value::Number(number)) if number.is_f64() => {
+                Ok(float_text(number.as_f64().unwrap_or_default()))
+            }
             YamlValue::Scalar(other) => Ok(other.to_string()),
             YamlValue::List(_) | YamlValue::Map(_) => Err(self.error_here("must be a string")),
         }
@@ -247,23 +272,16 @@ impl<'a> YamlField<'a> {
 
     /// Makes the path `text` absolute, relative to the directory of this field's Compose file.
     pub(crate) fn resolve(&self, text: &str) -> PathBuf {
-        let home = || Some(Path::new(&std::env::var_os("HOME")?).join(text.strip_prefix("~/")?));
-        let path = home().unwrap_or_else(|| PathBuf::from(text));
-        // Remove `.` and `..` here, because the path may be used on another node.
-        let mut clean = PathBuf::new();
-        for part in self.node.position.file.dir.join(path).components() {
-            match part {
-                Component::CurDir => {}
-                Component::ParentDir => drop(clean.pop()),
-                other => clean.push(other),
-            }
-        }
-        clean
+        let home =
+            || Some(Path::new(&self.node.environment().get("HOME")?).join(Path::new(text).strip_prefix("~").ok()?));
+        clean(&self.node.dir().join(home().unwrap_or_else(|| PathBuf::from(text))))
     }
 
     /// Parses a size such as `512m`.
     pub(crate) fn bytes(&self) -> anyhow::Result<ByteSize> {
-        self.with_location(size(&self.text()?)).map(ByteSize)
+        // -1 means no limit.
+        let text = self.text()?;
+        if text == "-1" { Ok(ByteSize(0)) } else { self.with_location(size(&text)).map(ByteSize) }
     }
 
     /// Parses a duration such as `1m30s`.
@@ -342,6 +360,28 @@ impl<'a> YamlField<'a> {
 
     pub(crate) fn keys(&self) -> anyhow::Result<YamlMapReader<'a>> {
         Ok(YamlMapReader { known: Vec::new(), remaining: self.entries()?.into_iter().collect() })
+    }
+}
+
+/// Removes `.` and `..` without looking at the file system: the path may be used on another node.
+pub(crate) fn clean(path: &Path) -> PathBuf {
+    let mut clean = PathBuf::new();
+    for part in path.components() {
+        match part {
+            Component::CurDir => {}
+            Component::ParentDir => _ = clean.pop(),
+            other => clean.push(other),
+        }
+    }
+    clean
+}
+
+/// Formats a number as Compose does: `1.0` becomes `1`, and `1000000.0` becomes `1e+06`.
+fn float_text(number: f64) -> String {
+    let text = format!("{number:e}");
+    match text.split_once('e').and_then(|(digits, exponent)| Some((digits, exponent.parse::<i32>().ok()?))) {
+        Some((digits, exponent)) if !(-4..6).contains(&exponent) => format!("{digits}e{exponent:+03}"),
+        _ => number.to_string(),
     }
 }
 

@@ -1,31 +1,33 @@
 //! The variables for Compose files: those of the client's environment, and those in `.env` files.
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use anyhow::Context as _;
-
+use crate::host::FileReader;
 use crate::interpolation::{VariableLookup, expand};
 
 /// The variables for interpolating Compose files. The client's environment overrides `.env` files.
 #[derive(Clone, Debug, Default)]
 pub struct ComposeEnvironment {
-    from_files: BTreeMap<String, String>,
+    pub(crate) variables: BTreeMap<String, String>,
 }
 
 impl ComposeEnvironment {
     /// Returns the value of a variable, if it is set.
     pub fn get(&self, name: &str) -> Option<String> {
-        std::env::var(name).ok().or_else(|| self.from_files.get(name).cloned())
+        self.variables.get(name).cloned()
     }
 
-    /// Adds the variables of an env file, without overwriting variables that are already set.
-    pub(crate) fn add_file(&mut self, path: &Path) -> anyhow::Result<()> {
-        for (name, value) in read_file(path, &|name| self.get(name))? {
-            if let Some(value) = value {
-                self.from_files.entry(name).or_insert(value);
-            }
+    /// Adds the variables of env files, without overwriting variables that are already set. Later
+    /// files take precedence over earlier ones.
+    pub(crate) fn add_files(&mut self, files: &dyn FileReader, paths: &[PathBuf]) -> anyhow::Result<()> {
+        let mut added: BTreeMap<String, String> = BTreeMap::new();
+        for path in paths {
+            let entries = read_file(files, path, &|name| self.get(name).or_else(|| added.get(name).cloned()))?;
+            added.extend(entries.into_iter().filter_map(|(name, value)| Some((name, value?))));
         }
+        added.append(&mut self.variables);
+        self.variables = added;
         Ok(())
     }
 }
@@ -34,9 +36,23 @@ impl ComposeEnvironment {
 pub(crate) type EnvFileEntry = (String, Option<String>);
 
 /// Reads a file with one variable per line.
-pub(crate) fn read_file(path: &Path, lookup: VariableLookup<'_>) -> anyhow::Result<Vec<EnvFileEntry>> {
-    let text = std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
+pub(crate) fn read_file(
+    files: &dyn FileReader,
+    path: &Path,
+    lookup: VariableLookup<'_>,
+) -> anyhow::Result<Vec<EnvFileEntry>> {
+    let text = files.read_text(path)?;
     parse(&text, lookup).map_err(|reason| anyhow::anyhow!("cannot parse {}: {reason}", path.display()))
+}
+
+/// Reads an env file with `format: raw`, whose values have no quotes, comments or variables.
+pub(crate) fn read_raw_file(files: &dyn FileReader, path: &Path) -> anyhow::Result<Vec<EnvFileEntry>> {
+    let entry = |line: &str| match line.split_once('=') {
+        Some((name, value)) => (name.to_owned(), Some(value.to_owned())),
+        None => (line.to_owned(), None),
+    };
+    let text = files.read_text(path)?;
+    Ok(text.lines().map(str::trim_start).filter(|line| !line.is_empty() && !line.starts_with('#')).map(entry).collect())
 }
 
 /// Parses an env file in Compose format. Values may be quoted, and variables are expanded except
@@ -54,7 +70,7 @@ fn parse(text: &str, lookup: VariableLookup<'_>) -> Result<Vec<EnvFileEntry>, St
         let name_len = line.find(['=', ':']).unwrap_or(line.len());
         let name = line[..name_len].trim();
         let name = name.strip_prefix("export ").unwrap_or(name).trim();
-        if name.is_empty() || name.contains(char::is_whitespace) {
+        if name.is_empty() || !name.chars().all(|c| c.is_alphanumeric() || "_.-[]".contains(c)) {
             return Err(format!("invalid line {line:?}: expected NAME=VALUE"));
         }
         if name_len == line.len() {
@@ -69,8 +85,7 @@ fn parse(text: &str, lookup: VariableLookup<'_>) -> Result<Vec<EnvFileEntry>, St
         };
         let value = match value {
             EnvFileValue::Literal(text) => text,
-            // Keep a value such as `pa$1` literally if it is not valid interpolation syntax.
-            EnvFileValue::WithVariables(text) => expand(&text, &earlier, &mut Vec::new()).unwrap_or(text),
+            EnvFileValue::WithVariables(text) => expand(&text, &earlier, &mut Vec::new())?,
         };
         variables.push((name.to_owned(), Some(value)));
         rest = after.trim_start();
@@ -87,38 +102,36 @@ enum EnvFileValue {
 fn value(text: &str) -> Result<(EnvFileValue, &str), String> {
     let text = text.trim_start_matches([' ', '\t']);
     let missing = || format!("missing closing quote: {}", text.lines().next().unwrap_or_default());
-    if let Some(quoted) = text.strip_prefix('\'') {
-        let (value, rest) = quoted.split_once('\'').ok_or_else(missing)?;
-        return Ok((EnvFileValue::Literal(value.to_owned()), after_line(rest)));
-    }
-    let Some(quoted) = text.strip_prefix('"') else {
+    let Some(quote) = text.chars().next().filter(|c| matches!(c, '"' | '\'')) else {
         let line = text.lines().next().unwrap_or_default();
-        let comment = [" #", "\t#"].iter().filter_map(|start| line.find(start)).min();
-        let value = if line.starts_with('#') { "" } else { line[..comment.unwrap_or(line.len())].trim_end() };
+        let value = line.split(" #").next().unwrap_or_default().trim_end();
         return Ok((EnvFileValue::WithVariables(value.to_owned()), &text[line.len()..]));
     };
     let mut value = String::new();
-    let mut chars = quoted.char_indices();
-    while let Some((index, letter)) = chars.next() {
-        match letter {
-            '"' => return Ok((EnvFileValue::WithVariables(value), after_line(&quoted[index + 1..]))),
-            '\\' => match chars.next().ok_or_else(missing)?.1 {
-                'n' => value.push('\n'),
-                'r' => value.push('\r'),
-                't' => value.push('\t'),
+    let mut chars = text[1..].chars();
+    loop {
+        match chars.next().ok_or_else(missing)? {
+            '"' if quote == '"' => return Ok((EnvFileValue::WithVariables(value), chars.as_str())),
+            '\'' if quote == '\'' => return Ok((EnvFileValue::Literal(value), chars.as_str())),
+            '\\' => match chars.next().ok_or_else(missing)? {
+                escaped if escaped == quote => value.push(quote),
+                other if quote == '\'' => value.extend(['\\', other]),
                 '$' => value.push_str("$$"),
-                escaped @ ('"' | '\\') => value.push(escaped),
-                other => value.extend(['\\', other]),
+                '0' => match chars.as_str().get(..3).and_then(|code| u8::from_str_radix(code, 8).ok()) {
+                    Some(code) => {
+                        value.push(code.into());
+                        chars.nth(2);
+                    }
+                    None => value.push_str("\\0"),
+                },
+                other => match "abfnrtv\\".find(other) {
+                    Some(index) => value.push(b"\x07\x08\x0c\n\r\t\x0b\\"[index].into()),
+                    None => value.extend(['\\', other]),
+                },
             },
             other => value.push(other),
         }
     }
-    Err(missing())
-}
-
-/// Returns the text after the current line, skipping any trailing comment.
-fn after_line(text: &str) -> &str {
-    text.find('\n').map_or("", |end| &text[end..])
 }
 
 #[cfg(test)]

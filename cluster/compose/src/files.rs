@@ -5,15 +5,19 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 
-use crate::document::{YamlField, YamlNode, YamlValue};
+use crate::document::{YamlField, YamlNode, YamlValue, clean};
 use crate::environment::ComposeEnvironment;
+use crate::host::{ComposeHost, FileReader};
 use crate::interpolation::interpolate;
-use crate::merge::merge;
+use crate::merge::{merge, settle};
 
 /// The default names of a Compose file, in order of preference.
-const FILE_NAMES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml"];
-/// The top-level Compose sections that are imported from the files listed in `include`.
-const SECTIONS: [&str; 5] = ["services", "networks", "volumes", "configs", "secrets"];
+const FILE_NAMES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
+/// The default names of the file that overrides it, in order of preference.
+const OVERRIDE_NAMES: [&str; 4] =
+    ["compose.override.yml", "compose.override.yaml", "docker-compose.override.yml", "docker-compose.override.yaml"];
+/// The variable that contains the name of the project.
+const NAME_VARIABLE: &str = "COMPOSE_PROJECT_NAME";
 
 /// The Compose files of a project and the variables that they can use.
 #[derive(Debug)]
@@ -23,6 +27,7 @@ pub struct ComposeSources {
     /// The directory that relative paths refer to.
     pub dir: PathBuf,
     pub environment: ComposeEnvironment,
+    pub(crate) host: ComposeHost,
 }
 
 /// The merged content of all files.
@@ -50,60 +55,62 @@ impl MergedComposeFiles {
 impl ComposeSources {
     /// Selects `files`, or the Compose files of the current directory if `files` is empty. Reads
     /// variables from `env_files`, by default from `.env`.
-    pub fn open(files: &[PathBuf], env_files: &[PathBuf]) -> anyhow::Result<Self> {
-        Self::open_in(&std::env::current_dir()?, files, env_files)
-    }
-
-    fn open_in(current: &Path, files: &[PathBuf], env_files: &[PathBuf]) -> anyhow::Result<Self> {
-        let absolute = |path: &PathBuf| if path == Path::new("-") { path.clone() } else { current.join(path) };
-        let mut files: Vec<PathBuf> = files.iter().map(absolute).collect();
-        let mut dir = match files.first().map(|first| first.parent()) {
-            Some(Some(parent)) if parent.is_absolute() => parent.to_owned(),
-            Some(_) => current.to_owned(),
-            None => find_dir(current).unwrap_or_else(|| current.to_owned()),
+    pub fn open(host: ComposeHost, files: &[PathBuf], env_files: &[PathBuf]) -> anyhow::Result<Self> {
+        let (reader, current) = (&*host.files, &host.current_dir);
+        let absolute = |path: &Path| if path == Path::new("-") { path.to_owned() } else { clean(&current.join(path)) };
+        let dir_of = |files: &[PathBuf]| {
+            files.first().and_then(|first| first.parent()).filter(|dir| dir.is_absolute()).unwrap_or(current).to_owned()
         };
-        let mut environment = ComposeEnvironment::default();
-        let default = dir.join(".env");
-        if env_files.is_empty() && default.is_file() {
-            environment.add_file(&default)?;
+        let mut files: Vec<PathBuf> = files.iter().map(|path| absolute(path)).collect();
+        let mut env_files: Vec<PathBuf> = env_files.iter().map(|path| absolute(path)).collect();
+        let mut environment = ComposeEnvironment { variables: host.variables.clone() };
+        if let Some(list) = environment.get("COMPOSE_ENV_FILES").filter(|list| !list.is_empty() && env_files.is_empty())
+        {
+            env_files = list.split(',').map(|path| absolute(Path::new(path))).collect();
         }
-        // Read in reverse order: later files take precedence, and `add_file` never overwrites.
-        env_files.iter().rev().try_for_each(|path| environment.add_file(path))?;
+        environment.add_files(reader, &env_files)?;
+        let is_disabled = |value: String| matches!(value.to_lowercase().as_str(), "1" | "t" | "true");
+        let reads_default =
+            env_files.is_empty() && !environment.get("COMPOSE_DISABLE_ENV_FILE").is_some_and(is_disabled);
+        let default_in =
+            |dir: &Path| Vec::from_iter(Some(dir.join(".env")).filter(|path| reads_default && reader.is_file(path)));
+        environment.add_files(reader, &default_in(&dir_of(&files)))?;
         if files.is_empty() {
+            let separator = environment.get("COMPOSE_PATH_SEPARATOR").filter(|text| !text.is_empty());
             files = match environment.get("COMPOSE_FILE").filter(|list| !list.is_empty()) {
-                Some(list) => list.split(':').map(|file| dir.join(file)).collect(),
-                None => files_in(&dir),
-            };
-            // If COMPOSE_FILE names files in another directory, that directory becomes the project
-            // directory.
-            let file_dir =
-                files.first().and_then(|first| first.parent()).filter(|own| **own != dir).map(Path::to_owned);
-            if let Some(own) = file_dir {
-                dir = own;
-                let default = dir.join(".env");
-                if env_files.is_empty() && default.is_file() {
-                    environment.add_file(&default)?;
+                Some(list) => {
+                    list.split(separator.as_deref().unwrap_or(":")).map(|path| absolute(Path::new(path))).collect()
                 }
-            }
+                None => current.ancestors().find_map(|dir| files_in(reader, dir)).unwrap_or_default(),
+            };
+            // The files may be in another directory, which has its own `.env`.
+            environment.add_files(reader, &default_in(&dir_of(&files)))?;
         }
+        let dir = dir_of(&files);
         anyhow::ensure!(
             !files.is_empty(),
             "there is no Compose file in {}: create a compose.yaml, or name a file with --file",
             dir.display()
         );
-        Ok(Self { files, dir, environment })
+        Ok(Self { files, dir, environment, host })
+    }
+
+    /// Sets the name from the command line, which the files see as `COMPOSE_PROJECT_NAME`.
+    #[must_use]
+    pub fn with_project_name(mut self, name: Option<String>) -> Self {
+        self.environment.variables.extend(name.map(|name| (NAME_VARIABLE.to_owned(), name)));
+        self
+    }
+
+    /// Returns the enabled profiles: `given`, or else the list in `COMPOSE_PROFILES`.
+    pub fn profiles(&self, given: &[String]) -> Vec<String> {
+        let list = self.environment.get("COMPOSE_PROFILES").unwrap_or_default();
+        if given.is_empty() { list.split(',').map(|name| name.trim().to_owned()).collect() } else { given.to_vec() }
     }
 
     /// Returns the name of the application. Its stack has the same name.
     pub fn project_name(&self, given: Option<String>, loaded: Option<&MergedComposeFiles>) -> anyhow::Result<String> {
-        let configured = || self.environment.get("COMPOSE_PROJECT_NAME").filter(|name| !name.is_empty());
-        let given = given.or_else(configured).or_else(|| loaded?.name());
-        let name = given.unwrap_or_else(|| {
-            let dir = self.dir.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
-            let is_allowed = |c: &char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
-            let name: String = dir.chars().filter(is_allowed).collect();
-            name.trim_start_matches(['-', '_']).to_owned()
-        });
+        let name = given.unwrap_or_else(|| self.name_with(loaded.and_then(MergedComposeFiles::name)));
         anyhow::ensure!(
             !name.is_empty(),
             "cannot derive a project name from the directory name: set one with --project-name"
@@ -111,74 +118,109 @@ impl ComposeSources {
         Ok(name)
     }
 
+    /// Returns `COMPOSE_PROJECT_NAME`, or else the normalized name of the files or their directory.
+    fn name_with(&self, in_files: Option<String>) -> String {
+        self.environment.get(NAME_VARIABLE).filter(|name| !name.is_empty()).unwrap_or_else(|| {
+            let name =
+                in_files.unwrap_or_else(|| self.dir.file_name().unwrap_or_default().to_string_lossy().into_owned());
+            let name = name.to_lowercase().replace(|c: char| !c.is_ascii_alphanumeric() && !matches!(c, '-' | '_'), "");
+            name.trim_start_matches(['-', '_']).to_owned()
+        })
+    }
+
     /// Reads and merges the files.
     pub fn load(&self, interpolates: bool) -> anyhow::Result<MergedComposeFiles> {
-        let environment = self.environment.clone();
-        let mut reader =
-            ComposeReader { environment, interpolates, unset: Vec::new(), files: Vec::new(), including: Vec::new() };
+        let mut reader = ComposeReader {
+            host: &self.host,
+            environment: self.environment.clone(),
+            interpolates,
+            unset: Vec::new(),
+            texts: BTreeMap::new(),
+            including: Vec::new(),
+        };
+        // The name comes first, because all other values can refer to it.
+        let mut name = None;
+        for path in &self.files {
+            let documents = reader.documents(path, &self.dir)?;
+            name = documents.iter().rev().find_map(|document| document.map()?.get("name")).cloned().or(name);
+        }
+        if let Some(name) = name.as_mut().filter(|_| interpolates) {
+            interpolate(name, "name", &|name| self.environment.get(name), &mut Vec::new())?;
+        }
+        let name = name.as_ref().map(|node| YamlField { path: "name".to_owned(), node }.text()).transpose()?;
+        reader
+            .environment
+            .variables
+            .insert(NAME_VARIABLE.to_owned(), self.name_with(name.filter(|name| !name.is_empty())));
         let content = reader.read_all(&self.files, &self.dir)?;
-        Ok(MergedComposeFiles { content, files: reader.files, unset_variables: reader.unset })
+        let files = reader.texts.into_keys().filter(|path| path.is_absolute()).collect();
+        Ok(MergedComposeFiles { content, files, unset_variables: reader.unset })
     }
 }
 
-/// Returns the closest directory with a Compose file: `dir` or one of its parents.
-fn find_dir(dir: &Path) -> Option<PathBuf> {
-    dir.ancestors().find(|dir| !files_in(dir).is_empty()).map(Path::to_owned)
+/// Returns the paths of a directory's Compose file and its optional override file.
+fn files_in(reader: &dyn FileReader, dir: &Path) -> Option<Vec<PathBuf>> {
+    let find = |names: [&str; 4]| names.into_iter().map(|name| dir.join(name)).find(|path| reader.is_file(path));
+    Some(std::iter::once(find(FILE_NAMES)?).chain(find(OVERRIDE_NAMES)).collect())
 }
 
-/// Returns the paths of a directory's Compose file and its optional override file, such as
-/// `compose.override.yaml`.
-fn files_in(dir: &Path) -> Vec<PathBuf> {
-    let Some(name) = FILE_NAMES.into_iter().find(|name| dir.join(name).is_file()) else { return Vec::new() };
-    let stem = name.split('.').next().unwrap_or(name);
-    let overrides = ["yaml", "yml"].map(|extension| dir.join(format!("{stem}.override.{extension}")));
-    std::iter::once(dir.join(name)).chain(overrides.into_iter().find(|path| path.is_file())).collect()
-}
-
-struct ComposeReader {
+struct ComposeReader<'a> {
+    host: &'a ComposeHost,
     environment: ComposeEnvironment,
     interpolates: bool,
     /// Variables that are used, but not set.
     unset: Vec<String>,
-    files: Vec<PathBuf>,
+    /// The content of each file. The standard input can only be read once.
+    texts: BTreeMap<PathBuf, String>,
     /// The stack of files whose `include` section is being read, used to detect cycles.
     including: Vec<PathBuf>,
 }
 
-impl ComposeReader {
+impl ComposeReader<'_> {
     fn read_all(&mut self, paths: &[PathBuf], dir: &Path) -> anyhow::Result<YamlNode> {
         let mut merged: Option<YamlNode> = None;
         for path in paths {
-            let mut file = self.parse(path, dir)?;
-            let services = file.map().and_then(|map| map.get("services")).and_then(YamlNode::map).cloned();
-            for name in services.iter().flat_map(BTreeMap::keys) {
-                let service = self.extended(services.as_ref().unwrap_or(&BTreeMap::new()), name, &mut Vec::new())?;
-                let services = file.map_mut().and_then(|map| map.get_mut("services")).and_then(YamlNode::map_mut);
-                services.and_then(|services| services.insert(name.clone(), service));
+            for file in self.parse(path, dir)? {
+                let mut file = self.include(file, path)?;
+                if let Some(services) =
+                    file.map_mut().and_then(|map| map.get_mut("services")).and_then(YamlNode::map_mut)
+                {
+                    let written = services.clone();
+                    for (name, service) in services {
+                        *service = self.extended(&written, name, &mut Vec::new())?;
+                    }
+                }
+                let mut all = match merged {
+                    Some(before) => merge(&[], before, file),
+                    None => file,
+                };
+                settle(&[], &mut all);
+                merged = Some(all);
             }
-            self.include(&mut file, path)?;
-            merged = Some(match merged {
-                Some(before) => merge("", before, file),
-                None => file,
-            });
         }
-        merged.context("no Compose file is given")
+        merged.context("the Compose file is empty")
     }
 
-    fn parse(&mut self, path: &Path, dir: &Path) -> anyhow::Result<YamlNode> {
-        let is_input = path == Path::new("-");
-        let text = if is_input { std::io::read_to_string(std::io::stdin()) } else { std::fs::read_to_string(path) };
-        let current = std::env::current_dir()?;
-        let relative = path.strip_prefix(&current).ok().filter(|_| current != Path::new("/"));
+    /// Returns the YAML documents of a file as they are written.
+    fn documents(&mut self, path: &Path, dir: &Path) -> anyhow::Result<Vec<YamlNode>> {
+        let current = &self.host.current_dir;
+        let relative = path.strip_prefix(current).ok().filter(|_| current != Path::new("/"));
         let name = relative.unwrap_or(path).display().to_string();
-        let mut file = YamlNode::parse(&name, dir, &text.with_context(|| format!("cannot read {name}"))?)?;
-        if !is_input {
-            self.files.push(path.to_owned());
+        if !self.texts.contains_key(path) {
+            let bytes = self.host.files.read(path).with_context(|| format!("cannot read {name}"))?;
+            self.texts
+                .insert(path.to_owned(), String::from_utf8(bytes).with_context(|| format!("cannot read {name}"))?);
         }
-        if self.interpolates {
-            interpolate(&mut file, "", &|name| self.environment.get(name), &mut self.unset)?;
+        YamlNode::parse(&name, dir, &self.texts[path], &self.environment)
+    }
+
+    /// Returns the YAML documents of a file, with the values of variables.
+    fn parse(&mut self, path: &Path, dir: &Path) -> anyhow::Result<Vec<YamlNode>> {
+        let mut documents = self.documents(path, dir)?;
+        for document in documents.iter_mut().filter(|_| self.interpolates) {
+            interpolate(document, "", &|name| self.environment.get(name), &mut self.unset)?;
         }
-        Ok(file)
+        Ok(documents)
     }
 
     /// Returns a service merged with the base service named in `extends`. `chain` lists the
@@ -207,31 +249,29 @@ impl ComposeReader {
             Some(path) => Some(self.parse(path, path.parent().unwrap_or_else(|| Path::new("/")))?),
             None => None,
         };
-        let others = other.as_ref().map(|file| file.map().and_then(|map| map.get("services")).and_then(YamlNode::map));
+        let others = other.as_ref().map(|documents| documents.first()?.map()?.get("services")?.map());
         let others = others.map_or(Some(services), |others| others);
         let found = others.filter(|services| services.contains_key(&base));
         let found = found.ok_or_else(|| field.error_here(format_args!("there is no service {base:?} to extend")))?;
         if chain.contains(&(found[&base].file().to_owned(), base.clone())) {
             return Err(field.error_here(format_args!("service {base:?} extends itself")));
         }
-        Ok(merge("", self.extended(found, &base, chain)?, service))
+        let mut base = self.extended(found, &base, chain)?;
+        settle(&["services", name], &mut base);
+        Ok(merge(&["services", name], base, service))
     }
 
-    /// Adds the content of the files in `include`.
-    fn include(&mut self, file: &mut YamlNode, path: &Path) -> anyhow::Result<()> {
-        let Some(list) = file.map_mut().and_then(|map| map.remove("include")) else { return Ok(()) };
+    /// Adds the content of the files in `include`. The including file takes precedence.
+    fn include(&mut self, mut file: YamlNode, path: &Path) -> anyhow::Result<YamlNode> {
+        let Some(list) = file.map_mut().and_then(|map| map.remove("include")) else { return Ok(file) };
         self.including.push(path.to_owned());
         for field in (YamlField { path: "include".to_owned(), node: &list }).items()? {
-            let included = self.included(&field)?;
-            for section in SECTIONS {
-                let entries = included.map().and_then(|map| map.get(section)).and_then(YamlNode::map);
-                for (name, node) in entries.into_iter().flatten() {
-                    add(file, section, name, node, &field)?;
-                }
-            }
+            let mut included = self.included(&field)?;
+            included.map_mut().and_then(|map| map.remove("name"));
+            file = merge(&[], included, file);
         }
         self.including.pop();
-        Ok(())
+        Ok(file)
     }
 
     /// Reads the files of one entry of `include`.
@@ -252,11 +292,11 @@ impl ComposeReader {
         }
         let dir = dir.unwrap_or_else(|| first.parent().unwrap_or_else(|| Path::new("/")).to_owned());
         let default = dir.join(".env");
-        if env_files.is_empty() && default.is_file() {
+        if env_files.is_empty() && self.host.files.is_file(&default) {
             env_files.push(default);
         }
         let mut environment = self.environment.clone();
-        field.with_location(env_files.iter().rev().try_for_each(|path| environment.add_file(path)))?;
+        field.with_location(environment.add_files(&*self.host.files, &env_files))?;
         let outer = std::mem::replace(&mut self.environment, environment);
         let content = self.read_all(&paths, &dir)?;
         self.environment = outer;
@@ -264,45 +304,13 @@ impl ComposeReader {
     }
 }
 
-/// Adds an included service, network or other object to a file. Returns an error if the file has a
-/// different definition with the same name.
-fn add(file: &mut YamlNode, section: &str, name: &str, node: &YamlNode, include: &YamlField<'_>) -> anyhow::Result<()> {
-    let empty = file.with_kind(YamlValue::Map(BTreeMap::new()));
-    let Some(map) = file.map_mut() else { return Ok(()) };
-    let section_node = map.entry(section.to_owned()).or_insert(empty);
-    if section_node.is_null() {
-        section_node.kind = YamlValue::Map(BTreeMap::new());
-    }
-    let Some(entries) = section_node.map_mut() else { return Ok(()) };
-    match entries.get(name) {
-        Some(own) if serde_json::to_value(own)? != serde_json::to_value(node)? => Err(own.error_here(
-            &format!("{section}.{name}"),
-            format_args!(
-                "included file {} defines it differently: rename one of them",
-                include.text().unwrap_or_default()
-            ),
-        )),
-        Some(_) => Ok(()),
-        None => {
-            entries.insert(name.to_owned(), node.clone());
-            Ok(())
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Writes files to a new directory and loads the project in it.
+    /// Loads the project in a directory with these files.
     fn load(files: &[(&str, &str)]) -> Result<serde_json::Value, String> {
-        let dir = tempfile::tempdir().unwrap();
-        for (name, text) in files {
-            let path = dir.path().join(name);
-            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
-            std::fs::write(path, text).unwrap();
-        }
-        let sources = ComposeSources::open(&[dir.path().join("compose.yaml")], &[]).unwrap();
+        let sources = ComposeSources::open(ComposeHost::with_files(files), &[], &[]).unwrap();
         let loaded = sources.load(true).map_err(|error| format!("{error:#}"));
         loaded.map(|loaded| serde_json::to_value(loaded.content).unwrap())
     }
@@ -335,18 +343,6 @@ mod tests {
             "tmpfs": "/run",
         });
         assert_eq!(web, want);
-    }
-
-    #[test]
-    fn project_is_in_the_directory_of_the_first_compose_file() {
-        let dir = tempfile::tempdir().unwrap();
-        let project = dir.path().join("deploy");
-        std::fs::create_dir(&project).unwrap();
-        std::fs::write(dir.path().join(".env"), "COMPOSE_FILE=deploy/compose.yaml").unwrap();
-        std::fs::write(project.join(".env"), "TAG=7").unwrap();
-        std::fs::write(project.join("compose.yaml"), "services: {}").unwrap();
-        let sources = ComposeSources::open_in(dir.path(), &[], &[]).unwrap();
-        assert_eq!((sources.dir, sources.environment.get("TAG")), (project, Some("7".to_owned())));
     }
 
     #[test]
@@ -386,8 +382,5 @@ mod tests {
         check("services:\n  a: {extends: c}", "compose.yaml:2: services.a.extends: there is no service \"c\"");
         check("services:\n  a: {extends: {service: c, file: none.yaml}}", "cannot read");
         check("include: [compose.yaml]", "compose.yaml:1: include[0]: ");
-        let (main, other) = ("include: [b.yaml]\nservices: {a: {image: x}}", "services: {a: {image: y}}");
-        let error = load(&[("compose.yaml", main), ("b.yaml", other)]).unwrap_err();
-        assert!(error.contains("compose.yaml:2: services.a: included file b.yaml defines it differently"), "{error}");
     }
 }

@@ -7,8 +7,9 @@ use serde_json::Value;
 use crate::document::YamlNode;
 use crate::environment::ComposeEnvironment;
 use crate::files::{ComposeSources, MergedComposeFiles};
+use crate::host::ComposeHost;
 use crate::interpolation::interpolate;
-use crate::merge::merge;
+use crate::merge::{merge, settle};
 use crate::project::ComposeProject;
 use crate::scope::{ComposeConversionSettings, DefaultRestartCondition, PREDEFINED_NETWORKS};
 
@@ -21,26 +22,31 @@ fn fuzz_compose_files() {
     bolero::check!().with_iterations(500).for_each(|bytes: &[u8]| {
         let Ok(text) = std::str::from_utf8(bytes) else { return };
         let dir = Path::new("/nowhere");
-        let Ok(mut file) = YamlNode::parse("compose.yaml", dir, text) else { return };
+        let parse = |text| YamlNode::parse("compose.yaml", dir, text, &ComposeEnvironment::default());
+        let Some(mut file) = parse(text).ok().and_then(|mut documents| documents.pop()) else { return };
         let lookup = |name: &str| (name == "TAG").then(|| "1.27".to_owned());
         if interpolate(&mut file, "", &lookup, &mut Vec::new()).is_err() {
             return;
         }
         // The output of `stack config` must be equivalent to the file.
         let printed = serde_saphyr::to_string(&file).unwrap();
-        let again = YamlNode::parse("printed.yaml", dir, &printed).unwrap_or_else(|error| panic!("{error}\n{printed}"));
-        assert_eq!(json(&again), json(&file), "{printed}");
+        let again = parse(&printed).unwrap_or_else(|error| panic!("{error}\n{printed}"));
+        assert_eq!(again.first().map(json).unwrap_or_default(), json(&file), "{printed}");
         // Merging the same file again must not change the result.
-        let twice = merge("", file.clone(), file.clone());
-        assert_eq!(json(&merge("", twice.clone(), file.clone())), json(&twice));
+        let merged = |base: &YamlNode| {
+            let mut all = merge(&[], base.clone(), file.clone());
+            settle(&[], &mut all);
+            all
+        };
+        let twice = merged(&merged(&file));
+        assert_eq!(json(&merged(&twice)), json(&twice));
         check_networks(file);
     });
 }
 
 /// Asserts that every network of a service is either predefined or created with the stack.
 fn check_networks(content: YamlNode) {
-    let sources =
-        ComposeSources { files: Vec::new(), dir: "/nowhere".into(), environment: ComposeEnvironment::default() };
+    let sources = ComposeSources::open(ComposeHost::with_files(&[("compose.yaml", "")]), &[], &[]).unwrap();
     let settings = ComposeConversionSettings {
         default_restart: DefaultRestartCondition::OnFailure,
         profiles: vec!["*".to_owned()],

@@ -46,10 +46,8 @@ pub(crate) fn expand(text: &str, lookup: VariableLookup<'_>, unset: &mut Vec<Str
             rest = &after[end + 1..];
         } else {
             let len = name_len(after);
-            if len == 0 {
-                return Err(format!("invalid interpolation format in {text:?}: use $$ for a literal $"));
-            }
-            expanded.push_str(&value_or_empty(&after[..len], lookup, unset));
+            // A `$` without a name is an ordinary character, as in `^a$` or `$1`.
+            expanded += &if len == 0 { "$".to_owned() } else { value_or_empty(&after[..len], lookup, unset) };
             rest = &after[len..];
         }
     }
@@ -65,19 +63,23 @@ fn name_len(text: &str) -> usize {
 }
 
 /// Returns the index of the closing brace for a brace that was opened before `text`.
+/// Like Compose, this skips the character after a `{`, and falls back to the last `}` of the line.
 fn closing_brace(text: &str) -> Option<usize> {
+    let line = text.lines().next()?;
     let mut depth = 1;
-    for (index, c) in text.char_indices() {
+    let mut chars = line.char_indices();
+    while let Some((index, c)) = chars.next() {
         match c {
-            '{' => depth += 1,
+            '{' => {
+                depth += 1;
+                chars.next();
+            }
+            '}' if depth == 1 => return Some(index),
             '}' => depth -= 1,
             _ => {}
         }
-        if depth == 0 {
-            return Some(index);
-        }
     }
-    None
+    line.rfind('}')
 }
 
 fn value_or_empty(name: &str, lookup: VariableLookup<'_>, unset: &mut Vec<String>) -> String {
@@ -148,7 +150,7 @@ mod tests {
         check("${EMPTY:?}", "required variable EMPTY is missing a value: set it");
         check("${EMPTY?}", "");
         check("${TAG", "\"${TAG\" has no closing brace");
-        check("5$", "invalid interpolation format in \"5$\": use $$ for a literal $");
+        check("$1 5$", "$1 5$");
         check("${1x}", "\"${1x}\" has no valid variable name");
         check(
             "${TAG!x}",

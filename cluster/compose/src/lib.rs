@@ -6,13 +6,13 @@
 //! 3. [`small_files`] turns bind-mounted files into configs, and [`preflight`] compares the project
 //!    with the services and nodes that the caller has listed.
 //!
-//! This crate never talks to a daemon and prints nothing. It does read environment variables and
-//! the files of the project, and it creates the missing sources of bind mounts.
+//! This crate does no I/O. The caller provides files and variables as a [`host::ComposeHost`].
 
 // Reading the files.
 mod document;
 pub mod environment;
 pub mod files;
+pub mod host;
 mod interpolation;
 mod merge;
 pub mod values;
@@ -37,6 +37,8 @@ pub mod service;
 pub mod preflight;
 pub mod small_files;
 
+#[cfg(test)]
+mod comparison;
 #[cfg(test)]
 mod fuzz;
 #[cfg(test)]

@@ -1,62 +1,132 @@
 //! Merging of several Compose files. Later files override earlier ones.
+//!
+//! The rules depend on the path of a value, such as `services.web.ports`.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
 use serde_json::Value;
 
-use crate::document::{YamlMergeMode, YamlNode, YamlValue};
+use crate::document::{YamlMergeMode, YamlNode, YamlValue, clean};
 
-/// Keys whose values are maps, even if they are written as lists of `KEY=VALUE`.
-const MAP_KEYS: [&str; 8] =
-    ["environment", "labels", "sysctls", "networks", "options", "driver_opts", "depends_on", "args"];
-/// Keys whose values are lists, even if they are written as a single value.
-const LIST_KEYS: [&str; 6] = ["env_file", "label_file", "dns", "dns_search", "dns_opt", "tmpfs"];
-/// Keys whose lists are replaced instead of merged.
-const REPLACED_KEYS: [&str; 3] = ["command", "entrypoint", "test"];
-
-/// Merges two values of `key`. `over` takes precedence.
-pub(crate) fn merge(key: &str, base: YamlNode, over: YamlNode) -> YamlNode {
-    if over.merging == YamlMergeMode::Replace {
-        return over;
-    }
-    if over.is_null() {
-        return base;
-    }
-    if base.is_null() {
-        return over;
-    }
-    let (base, over) = match key {
-        _ if MAP_KEYS.contains(&key) => (as_map(base), as_map(over)),
-        _ if LIST_KEYS.contains(&key) => (as_list(base), as_list(over)),
-        "build" => (as_build(base), as_build(over)),
+/// Merges two values at `path`. `over` takes precedence. Its tags stay in the result, because they
+/// also apply to earlier files: call [`settle`] after the last merge.
+pub(crate) fn merge(path: &[&str], base: YamlNode, over: YamlNode) -> YamlNode {
+    let (base, over) = match path {
+        _ if over.merging != YamlMergeMode::Merge => return over,
+        ["services", _, "command" | "entrypoint"]
+        | ["services", _, "healthcheck", "test"]
+        | ["services", _, "environment" | "labels" | "ulimits", _]
+        | ["services", _, "build", "args", _] => return over,
+        _ if over.is_null() => return base,
+        _ if base.is_null() => return over,
+        ["services", _, "environment" | "labels" | "sysctls" | "networks" | "annotations" | "models"]
+        | ["services", _, "build" | "deploy", "labels" | "args" | "additional_contexts" | "ssh"]
+        | [_, _, "labels"] => (as_map(base), as_map(over)),
+        ["services", _, "depends_on"] => (as_dependencies(base), as_dependencies(over)),
+        ["services", _, "extra_hosts"] | ["services", _, "build", "extra_hosts"] => merge_hosts(base, over),
+        ["services", _, "env_file" | "label_file" | "dns" | "dns_search" | "dns_opt" | "tmpfs"] => {
+            (as_list(base), as_list(over))
+        }
+        ["services", _, "build"] => (as_build(base), as_build(over)),
+        ["services", _, "logging"] if is_other_driver(&base, &over) => return over,
+        ["networks", _, "ipam", "config"] => return merge_pools(&base, over),
         _ => (base, over),
     };
     match (base.kind, &over.kind) {
-        (YamlValue::Map(earlier), YamlValue::Map(map)) if key == "logging" && is_other_driver(&earlier, map) => over,
         (YamlValue::Map(mut earlier), YamlValue::Map(map)) => {
             for (key, node) in map.clone() {
                 let merged = match earlier.remove(&key) {
-                    _ if node.merging == YamlMergeMode::Remove => continue,
-                    Some(before) => merge(&key, before, node),
+                    Some(before) => merge(&[path, &[key.as_str()]].concat(), before, node),
                     None => node,
                 };
                 earlier.insert(key, merged);
             }
             over.with_kind(YamlValue::Map(earlier))
         }
-        (YamlValue::List(earlier), YamlValue::List(list)) if !REPLACED_KEYS.contains(&key) => {
-            let identities: Vec<String> = list.iter().map(|node| identity(key, node)).collect();
-            let retained = earlier.into_iter().filter(|node| !identities.contains(&identity(key, node)));
-            let all = retained.chain(list.clone()).collect();
-            over.with_kind(YamlValue::List(all))
+        (YamlValue::List(earlier), YamlValue::List(list)) => {
+            let is_new = |node: &&YamlNode| {
+                identity(path, node).is_some() || !earlier.iter().any(|known| as_text(known) == as_text(node))
+            };
+            over.with_kind(YamlValue::List(earlier.iter().chain(list.iter().filter(is_new)).cloned().collect()))
         }
         _ => over,
     }
 }
 
-fn is_other_driver(base: &BTreeMap<String, YamlNode>, over: &BTreeMap<String, YamlNode>) -> bool {
-    let driver = |map: &BTreeMap<String, YamlNode>| map.get("driver").map(as_text);
-    driver(over).is_some() && driver(base).is_some() && driver(over) != driver(base)
+/// Removes the values with the tag `!reset`, and list entries that a later entry replaces.
+pub(crate) fn settle(path: &[&str], node: &mut YamlNode) {
+    node.merging = YamlMergeMode::Merge;
+    match &mut node.kind {
+        YamlValue::Scalar(_) => {}
+        YamlValue::Map(map) => {
+            map.retain(|_, node| node.merging != YamlMergeMode::Remove);
+            map.iter_mut().for_each(|(key, node)| settle(&[path, &[key.as_str()]].concat(), node));
+        }
+        YamlValue::List(list) => {
+            for node in std::mem::take(list).into_iter().filter(|node| node.merging != YamlMergeMode::Remove) {
+                let own = identity(path, &node);
+                match list.iter_mut().find(|known| own.is_some() && identity(path, known) == own) {
+                    Some(known) => *known = node,
+                    None => list.push(node),
+                }
+            }
+        }
+    }
+}
+
+/// Returns the key by which a list entry replaces an earlier one, if the list has such keys.
+fn identity(path: &[&str], node: &YamlNode) -> Option<String> {
+    let ["services", _, key] = path else { return None };
+    let text = as_text(node);
+    let part = |index| text.split(':').nth(index).map(str::to_owned);
+    let target = match *key {
+        "volumes" | "devices" if node.map().is_some() => member(node, "target")?,
+        "volumes" | "devices" => part(1).or_else(|| part(0))?,
+        "tmpfs" => part(0)?,
+        "env_file" => member(node, "path").unwrap_or(text),
+        "secrets" | "configs" => member(node, "target").or_else(|| member(node, "source")).unwrap_or(text),
+        "dns" | "dns_search" | "dns_opt" | "links" => return Some(text),
+        _ => return None,
+    };
+    let dir = Path::new(if *key == "secrets" { "/run/secrets" } else { "/" });
+    let dir = if *key == "env_file" { node.dir() } else { dir };
+    Some(clean(&dir.join(target)).display().to_string())
+}
+
+fn is_other_driver(base: &YamlNode, over: &YamlNode) -> bool {
+    member(base, "driver").zip(member(over, "driver")).is_some_and(|(base, over)| base != over)
+}
+
+/// Keeps the address pools of `over`, and completes each from the pool with the same subnet.
+fn merge_pools(base: &YamlNode, mut over: YamlNode) -> YamlNode {
+    if let (YamlValue::List(earlier), YamlValue::List(pools)) = (&base.kind, &mut over.kind) {
+        for pool in pools {
+            if let Some(same) = earlier.iter().find(|known| member(known, "subnet") == member(pool, "subnet")) {
+                *pool = merge(&[], same.clone(), pool.clone());
+            }
+        }
+    }
+    over
+}
+
+/// Applies the tags within `extra_hosts`, and converts both values to lists: a name can have
+/// several addresses.
+fn merge_hosts(mut base: YamlNode, over: YamlNode) -> (YamlNode, YamlNode) {
+    if let (Some(earlier), Some(map)) = (base.map_mut(), over.map()) {
+        earlier.retain(|name, _| map.get(name).is_none_or(|node| node.merging == YamlMergeMode::Merge));
+    }
+    let as_hosts = |node: YamlNode| {
+        let Some(map) = node.map() else { return node };
+        let mut hosts = Vec::new();
+        for (name, addresses) in map {
+            let YamlValue::List(addresses) = as_list(addresses.clone()).kind else { continue };
+            let host = |ip: &YamlNode| ip.with_kind(YamlValue::Scalar(format!("{name}={}", as_text(ip)).into()));
+            hosts.extend(addresses.iter().map(host));
+        }
+        node.with_kind(YamlValue::List(hosts))
+    };
+    (as_hosts(base), as_hosts(over))
 }
 
 /// Converts a list of `KEY=VALUE` to a map. Other values are returned unchanged.
@@ -73,6 +143,17 @@ fn as_map(node: YamlNode) -> YamlNode {
     node.with_kind(YamlValue::Map(map))
 }
 
+/// Converts `depends_on` to the long syntax.
+fn as_dependencies(node: YamlNode) -> YamlNode {
+    let YamlValue::List(list) = &node.kind else { return node };
+    let entries = list.iter().map(|node| {
+        let defaults = [("condition", Value::from("service_started")), ("required", true.into())];
+        let defaults = defaults.map(|(key, value)| (key.to_owned(), node.with_kind(YamlValue::Scalar(value))));
+        (as_text(node), node.with_kind(YamlValue::Map(defaults.into())))
+    });
+    node.with_kind(YamlValue::Map(entries.collect()))
+}
+
 /// Converts a single value to a list. Other values are returned unchanged.
 fn as_list(node: YamlNode) -> YamlNode {
     let YamlValue::Scalar(_) = &node.kind else { return node };
@@ -85,24 +166,8 @@ fn as_build(node: YamlNode) -> YamlNode {
     node.with_kind(YamlValue::Map(BTreeMap::from([("context".to_owned(), node.clone())])))
 }
 
-/// Returns the key by which a list entry is merged: a later entry replaces one with the same key.
-fn identity(key: &str, node: &YamlNode) -> String {
-    let member = |map: &BTreeMap<String, YamlNode>, key: &str| map.get(key).map(as_text).unwrap_or_default();
-    match (key, &node.kind) {
-        ("volumes", YamlValue::Map(map)) => member(map, "target"),
-        ("volumes", _) => {
-            let text = as_text(node);
-            let mut parts = text.split(':');
-            let first = parts.next().unwrap_or_default();
-            parts.next().unwrap_or(first).to_owned()
-        }
-        ("secrets" | "configs", YamlValue::Map(map)) => member(map, "source"),
-        ("ports", YamlValue::Map(map)) => {
-            let protocol = map.get("protocol").map_or_else(|| "tcp".to_owned(), as_text);
-            format!("{}:{}:{}/{protocol}", member(map, "host_ip"), member(map, "published"), member(map, "target"))
-        }
-        _ => as_text(node),
-    }
+fn member(node: &YamlNode, key: &str) -> Option<String> {
+    node.map()?.get(key).map(as_text)
 }
 
 fn as_text(node: &YamlNode) -> String {

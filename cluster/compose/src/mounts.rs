@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use skep_model::container::{BindOptions, ImageOptions, Mount, MountKind, TmpfsOptions, VolumeOptions};
 
 use crate::container::mode;
-use crate::document::{YamlField, YamlMapReader};
+use crate::document::{YamlField, YamlMapReader, clean};
 use crate::scope::{ComposeContext, DeclaredVolume};
 
 /// System directories that are assumed to exist on every node.
@@ -19,6 +19,8 @@ pub(crate) struct LocalBindMount {
     pub(crate) target: String,
     /// Whether the files are in the directory of the project.
     pub(crate) is_in_project: bool,
+    /// Whether a missing source is created as a directory. Otherwise, it is an error.
+    pub(crate) creates_source: bool,
     /// The file name, line and YAML path, for error messages.
     pub(crate) location: String,
 }
@@ -30,7 +32,12 @@ pub(crate) fn read(
     let (mut files, mut mounts) = (Vec::new(), Vec::new());
     for field in keys.items("volumes")? {
         let mut mount = if field.node.map().is_some() { long_form(scope, &field)? } else { short_form(&field)? };
+        mount.target = clean(Path::new(&mount.target)).display().to_string();
         match mount.kind {
+            MountKind::Bind if mount.source.contains(":\\") => {
+                return Err(field.error_here("Windows paths are not supported"));
+            }
+            MountKind::Bind if mount.source.is_empty() => return Err(field.error_here("source is missing")),
             MountKind::Bind => files.extend(locate(scope, &field, &mut mount)),
             MountKind::Volume if !mount.source.is_empty() => use_volume(scope, &field, &mut mount)?,
             // `group:GROUP` stands for any volume of the group and is not declared in the file.
@@ -39,19 +46,23 @@ pub(crate) fn read(
             }
             MountKind::Volume | MountKind::Cluster | MountKind::Tmpfs | MountKind::Image => {}
         }
+        mount.volume_options.take_if(|options| *options == VolumeOptions::default());
         mounts.push(mount);
     }
-    for text in keys.texts("tmpfs")? {
+    let Some(field) = keys.take("tmpfs") else { return Ok((files, mounts)) };
+    for text in field.texts()? {
         let (target, options) = text.split_once(':').unwrap_or((&text, ""));
         let mut mount = Mount { kind: MountKind::Tmpfs, target: target.to_owned(), ..Mount::default() };
         for option in options.split(',') {
             let values = mount.tmpfs_options.get_or_insert_with(TmpfsOptions::default);
             match option.split_once('=') {
-                Some(("size", size)) => {
-                    values.size_bytes.0 = crate::values::size(size)?;
+                Some(("size", size)) if !size.ends_with('%') => {
+                    values.size_bytes.0 = field.with_location(crate::values::size(size))?;
                 }
                 Some(("mode", mode)) => values.mode = u32::from_str_radix(mode, 8).ok(),
-                _ => {}
+                None if option == "ro" => mount.read_only = true,
+                None if ["", "rw", "noexec", "nosuid", "nodev"].contains(&option) => {}
+                _ => scope.warn(&field, format_args!("option {option} has no effect: use size, mode or ro")),
             }
         }
         mount.tmpfs_options = mount.tmpfs_options.filter(|options| *options != TmpfsOptions::default());
@@ -66,12 +77,25 @@ fn locate(scope: &ComposeContext<'_>, field: &YamlField<'_>, mount: &mut Mount) 
     let source = field.resolve(&mount.source);
     mount.source = source.display().to_string();
     let is_in_project = source.starts_with(scope.dir);
-    if is_in_project && (mount.read_only || source.is_file()) {
+    if is_in_project && (mount.read_only || scope.reader.is_file(&source)) {
         scope.track_file(&source);
     }
     let is_on_every_host = source == Path::new("/") || SYSTEM_DIRS.iter().any(|dir| source.starts_with(dir));
+    // The short syntax always creates the source. In the long syntax, that takes a `bind` section.
+    let creates_source =
+        field.node.map().is_none() || mount.bind_options.as_ref().is_some_and(|options| options.create_mountpoint);
+    if let Some(options) = &mut mount.bind_options {
+        options.create_mountpoint = false;
+    }
+    mount.bind_options.take_if(|options| *options == BindOptions::default());
     let (target, location) = (mount.target.clone(), field.location());
-    (is_in_project || !is_on_every_host).then_some(LocalBindMount { source, target, is_in_project, location })
+    (is_in_project || !is_on_every_host).then_some(LocalBindMount {
+        source,
+        target,
+        is_in_project,
+        creates_source,
+        location,
+    })
 }
 
 /// Copies the name, labels and driver of a top-level volume definition into `mount`.
@@ -96,6 +120,12 @@ fn short_form(field: &YamlField<'_>) -> anyhow::Result<Mount> {
     let text = field.text()?;
     let parts: Vec<&str> = text.split(':').collect();
     let (source, target, options) = match parts[..] {
+        [drive, path, ..] if drive.len() == 1 && path.starts_with('\\') => {
+            return Err(field.error_here("Windows paths are not supported"));
+        }
+        _ if parts.contains(&"") => {
+            return Err(field.error_here(format_args!("invalid volume {text:?}: empty section between colons")));
+        }
         [target] => ("", target, ""),
         [source, target] => (source, target, ""),
         [source, target, options] => (source, target, options),
@@ -107,8 +137,7 @@ fn short_form(field: &YamlField<'_>) -> anyhow::Result<Mount> {
     for option in options.split(',').filter(|option| !option.is_empty()) {
         match option {
             "ro" => mount.read_only = true,
-            // Ignore options without effect, and SELinux labels, which services do not support.
-            "rw" | "z" | "Z" | "consistent" | "cached" | "delegated" => {}
+            "rw" => mount.read_only = false,
             "nocopy" if !is_bind => {
                 mount.volume_options = Some(VolumeOptions { no_copy: true, ..VolumeOptions::default() });
             }
@@ -116,11 +145,8 @@ fn short_form(field: &YamlField<'_>) -> anyhow::Result<Mount> {
                 let propagation = option.to_owned();
                 mount.bind_options = Some(BindOptions { propagation, ..BindOptions::default() });
             }
-            _ => {
-                return Err(field.error_here(format_args!(
-                    "invalid volume {text:?}: unknown option {option:?} for this type of mount"
-                )));
-            }
+            // Services have no SELinux labels, and Compose ignores unknown options.
+            _ => {}
         }
     }
     Ok(mount)
@@ -151,14 +177,14 @@ fn long_form(scope: &ComposeContext<'_>, field: &YamlField<'_>) -> anyhow::Resul
     for (name, options) in options {
         let Some(field) = options else { continue };
         if name != type_name {
-            return Err(field.error_here(format_args!("a mount of type {type_name} cannot have {name} options")));
+            continue;
         }
         let mut keys = field.keys()?;
         match name {
             "bind" => {
                 mount.bind_options = Some(BindOptions {
                     propagation: keys.text("propagation")?.unwrap_or_default(),
-                    create_mountpoint: keys.flag("create_host_path")?,
+                    create_mountpoint: keys.take("create_host_path").map_or(Ok(true), |field| field.flag())?,
                     ..BindOptions::default()
                 });
                 keys.ignore("selinux");
@@ -168,7 +194,8 @@ fn long_form(scope: &ComposeContext<'_>, field: &YamlField<'_>) -> anyhow::Resul
             }
             "volume" => {
                 let (no_copy, subpath) = (keys.flag("nocopy")?, keys.text("subpath")?.unwrap_or_default());
-                mount.volume_options = Some(VolumeOptions { no_copy, subpath, ..VolumeOptions::default() });
+                let labels = keys.labels("labels")?;
+                mount.volume_options = Some(VolumeOptions { no_copy, subpath, labels, ..VolumeOptions::default() });
             }
             "tmpfs" => {
                 let mode = keys.take("mode").map(|field| mode(&field)).transpose()?;

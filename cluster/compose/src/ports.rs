@@ -9,6 +9,8 @@ use crate::document::{YamlField, YamlMapReader};
 use crate::networks::NetworkMode;
 use crate::scope::ComposeContext;
 
+const ONE_PUBLISHED_PORT: &str = "the published port must be one number, which all replicas share";
+
 pub(crate) fn read(
     scope: &ComposeContext<'_>,
     keys: &mut YamlMapReader<'_>,
@@ -19,12 +21,17 @@ pub(crate) fn read(
         scope.warn(&field, "has no effect: with network_mode, ports cannot be published");
         return Ok(Vec::new());
     }
-    let mut ports = Vec::new();
+    let mut ports: Vec<PortConfig> = Vec::new();
+    let identity = |port: &PortConfig| {
+        (port.host_ip.filter(|ip| !ip.is_unspecified()), port.published_port, port.target_port, port.protocol)
+    };
     for field in field.items()? {
-        if field.node.map().is_some() {
-            ports.push(long_form(&field)?);
-        } else {
-            ports.extend(short_form(&field)?);
+        for port in if field.node.map().is_some() { vec![long_form(&field)?] } else { short_form(&field)? } {
+            // A later entry replaces an earlier one for the same port.
+            match ports.iter_mut().find(|known| identity(known) == identity(&port)) {
+                Some(known) => *known = port,
+                None => ports.push(port),
+            }
         }
     }
     ports.sort_by_key(|port| port.published_port);
@@ -45,7 +52,9 @@ fn long_form(field: &YamlField<'_>) -> anyhow::Result<PortConfig> {
         target_port,
         protocol: protocol.unwrap_or_default(),
         publish_mode: publish_mode.transpose()?.unwrap_or_default(),
-        published_port: keys.number("published")?.unwrap_or_default(),
+        published_port: keys
+            .text("published")?
+            .map_or(Ok(0), |text| text.parse().map_err(|_| field.error_here(ONE_PUBLISHED_PORT)))?,
         host_ip: keys.take("host_ip").map(|field| host_ip(&field, &field.text()?)).transpose()?,
         ..PortConfig::default()
     };
@@ -68,6 +77,9 @@ fn short_form(field: &YamlField<'_>) -> anyhow::Result<Vec<PortConfig>> {
     let targets = range(parts.next().unwrap_or_default()).ok_or_else(invalid)?;
     let published = parts.next().filter(|published| !published.is_empty());
     let published = published.map(|text| range(text).ok_or_else(invalid)).transpose()?;
+    if targets.len() == 1 && published.as_ref().is_some_and(|published| published.len() > 1) {
+        return Err(field.error_here(ONE_PUBLISHED_PORT));
+    }
     if published.as_ref().is_some_and(|published| published.len() != targets.len()) {
         return Err(field.error_here(format_args!("invalid port {text:?}: both ranges must have the same length")));
     }

@@ -59,7 +59,7 @@ impl ComposeProject {
     /// Converts the merged and interpolated Compose files to a project.
     pub fn read(
         stack: &str,
-        ComposeSources { dir, environment, .. }: &ComposeSources,
+        ComposeSources { dir, environment, host, .. }: &ComposeSources,
         settings: &ComposeConversionSettings,
         loaded: &MergedComposeFiles,
     ) -> anyhow::Result<Self> {
@@ -72,6 +72,7 @@ impl ComposeProject {
             stack,
             dir,
             environment,
+            reader: &*host.files,
             settings,
             networks: BTreeMap::new(),
             secrets: BTreeMap::new(),
@@ -87,8 +88,11 @@ impl ComposeProject {
             scope.networks.insert(key.to_owned(), network.name.clone());
             project.networks.push(network);
         }
-        (scope.secrets, project.secrets) = scope.payloads(&entries(&mut keys, "secrets")?)?;
-        (scope.configs, project.configs) = scope.payloads(&entries(&mut keys, "configs")?)?;
+        let services = project.enabled(settings, entries(&mut keys, "services")?)?;
+        (scope.secrets, project.secrets) =
+            scope.payloads(&entries(&mut keys, "secrets")?, &referenced(&services, "secrets"))?;
+        (scope.configs, project.configs) =
+            scope.payloads(&entries(&mut keys, "configs")?, &referenced(&services, "configs"))?;
         for (key, field) in entries(&mut keys, "volumes")? {
             let volume = scope.volume(key, &field)?;
             scope.volumes.insert(key.to_owned(), volume);
@@ -98,7 +102,6 @@ impl ComposeProject {
         }
         let is_named = scope.networks.contains_key(DEFAULT_NETWORK);
         scope.networks.entry(DEFAULT_NETWORK.to_owned()).or_insert_with(|| format!("{stack}_{DEFAULT_NETWORK}"));
-        let services = project.enabled(settings, entries(&mut keys, "services")?)?;
         keys.finish()?;
         scope.awaited_jobs = dependencies::awaited_jobs(&services);
         scope.links = dependencies::links(&services)?;
@@ -237,6 +240,16 @@ fn check_ports(fields: &[(&str, YamlField<'_>)], services: &[ComposeService]) ->
     Ok(())
 }
 
+/// Returns the keys of the `secrets` or `configs` that services or their builds refer to.
+fn referenced(services: &[(&str, YamlField<'_>)], kind: &str) -> BTreeSet<String> {
+    fn member<'a>(field: &YamlField<'a>, key: &str) -> Option<YamlField<'a>> {
+        field.keys().ok()?.take(key)
+    }
+    let owners = services.iter().flat_map(|(_, field)| [Some(field.clone()), member(field, "build")]).flatten();
+    let references = owners.filter_map(|field| member(&field, kind)?.items().ok()).flatten();
+    references.filter_map(|field| member(&field, "source").unwrap_or(field).text().ok()).collect()
+}
+
 fn entries<'a>(keys: &mut YamlMapReader<'a>, key: &str) -> anyhow::Result<Vec<(&'a str, YamlField<'a>)>> {
     keys.take(key).map_or(Ok(Vec::new()), |field| field.entries())
 }
@@ -262,6 +275,11 @@ impl ComposeContext<'_> {
         let mut keys = field.keys()?;
         let (name, is_external) = self.name_of(key, &mut keys)?;
         if is_external {
+            for key in
+                ["driver", "driver_opts", "labels", "internal", "attachable", "enable_ipv4", "enable_ipv6", "ipam"]
+            {
+                keys.ignore(key);
+            }
             keys.finish()?;
             return Ok(StackObject { name, request: None });
         }
@@ -297,8 +315,14 @@ impl ComposeContext<'_> {
         let mut options = None;
         if !is_external {
             let labels = self.with_stack_label(keys.labels("labels")?);
-            let driver =
+            let mut driver =
                 Driver { name: keys.text("driver")?.unwrap_or_default(), options: keys.labels("driver_opts")? };
+            if driver.name == "local" && driver.options.get("o").is_some_and(|options| options == "bind") {
+                driver
+                    .options
+                    .entry("device".to_owned())
+                    .and_modify(|path| *path = field.resolve(path).display().to_string());
+            }
             let driver_config = Some(driver).filter(|driver| *driver != Driver::default());
             options = Some(VolumeOptions { labels, driver_config, ..VolumeOptions::default() });
         }
@@ -341,10 +365,21 @@ impl ComposeContext<'_> {
     }
 
     /// Converts the entries of the top-level `secrets` or `configs` section to stack objects.
-    fn payloads(&self, entries: &[(&str, YamlField<'_>)]) -> anyhow::Result<SecretOrConfigSection> {
+    fn payloads(
+        &self,
+        entries: &[(&str, YamlField<'_>)],
+        used: &BTreeSet<String>,
+    ) -> anyhow::Result<SecretOrConfigSection> {
         let (mut names, mut objects) = (BTreeMap::new(), Vec::new());
         for (key, field) in entries {
-            let object = self.payload(key, field)?;
+            let object = match self.payload(key, field) {
+                // As in Compose, the file or variable may be missing if no enabled service uses it.
+                Err(error) if !used.contains(*key) => {
+                    self.warnings.borrow_mut().push(format!("{error:#} (no service uses it)"));
+                    continue;
+                }
+                object => object?,
+            };
             names.insert((*key).to_owned(), object.name.clone());
             objects.push(object);
         }
@@ -364,7 +399,7 @@ impl ComposeContext<'_> {
             (Some(file), None, None) => {
                 let path = file.file_path()?;
                 self.track_file(&path);
-                file.with_location(std::fs::read(&path).with_context(|| format!("cannot read {}", path.display())))?
+                file.with_location(self.reader.read(&path).with_context(|| format!("cannot read {}", path.display())))?
             }
             (None, Some(variable), None) => {
                 let name = variable.text()?;

@@ -50,7 +50,7 @@ pub(crate) fn apply_deploy(
         if let Some(field) = keys.take("limits") {
             let mut keys = field.keys()?;
             let (nano_cpus, memory_bytes) = cpu_and_memory(&mut keys)?;
-            let pids = keys.number("pids")?.unwrap_or_default();
+            let pids = keys.number::<i64>("pids")?.unwrap_or_default().max(0);
             keys.finish()?;
             task.resources.limits = Some(Limits { nano_cpus, memory_bytes, pids });
         }
@@ -85,7 +85,7 @@ pub(crate) fn apply_service_keys(
             }
         }
     }
-    if let Some(field) = keys.take("platform") {
+    if let Some(field) = keys.take("platform").filter(|field| !field.text().is_ok_and(|text| text.is_empty())) {
         let platforms = ImagePlatform::parse_list(&field.text()?).map_err(|error| field.error_here(error))?;
         for ImagePlatform { os, architecture, .. } in platforms {
             task.placement.platforms.push(skep_model::resources::Platform { os, architecture });
@@ -103,6 +103,7 @@ pub(crate) fn apply_service_keys(
     if let Some(bytes) = keys.bytes("mem_reservation")? {
         resources.reservations.get_or_insert_with(Resources::default).memory_bytes = bytes;
     }
+    resources.limits.take_if(|limits| *limits == Limits::default());
     apply_swap(resources, keys)
 }
 
@@ -111,11 +112,11 @@ pub(crate) fn apply_service_keys(
 fn apply_swap(resources: &mut ResourceRequirements, keys: &mut YamlMapReader<'_>) -> anyhow::Result<()> {
     resources.memory_swappiness = keys.number("mem_swappiness")?;
     let Some(field) = keys.take("memswap_limit") else { return Ok(()) };
-    if field.text()? == "-1" {
-        resources.swap_bytes = Some(-1);
+    let memory = resources.limits.as_ref().map(|limits| limits.memory_bytes.0).filter(|&bytes| bytes > 0);
+    if field.bytes()?.is_zero() {
+        resources.swap_bytes = (field.text()? == "-1" && memory.is_some()).then_some(-1);
         return Ok(());
     }
-    let memory = resources.limits.as_ref().map(|limits| limits.memory_bytes.0).filter(|&bytes| bytes > 0);
     let memory = memory.ok_or_else(|| field.error_here("requires mem_limit or deploy.resources.limits.memory"))?;
     let swap_bytes = field.bytes()?.0 - memory;
     if swap_bytes < 0 {
@@ -190,6 +191,12 @@ pub(crate) fn reserved_devices(field: &YamlField<'_>) -> anyhow::Result<Vec<Devi
     keys.ignore("capabilities");
     keys.ignore("options");
     keys.finish()?;
+    if driver.as_deref() == Some("cdi") {
+        return Ok(ids
+            .into_iter()
+            .map(|path_on_host| DeviceMapping { path_on_host, ..DeviceMapping::default() })
+            .collect());
+    }
     if driver.as_deref().is_some_and(|driver| driver != "nvidia") {
         return Err(field.error_here("only the driver nvidia is supported: use devices for other hardware"));
     }
@@ -216,9 +223,9 @@ pub(crate) fn gpus(field: &YamlField<'_>, count: &str, ids: Vec<String>) -> anyh
 fn restart_policy(field: &YamlField<'_>) -> anyhow::Result<RestartPolicy> {
     let mut keys = field.keys()?;
     let condition = keys.take("condition").map(|field| match field.text()?.as_str() {
-        "none" => Ok(RestartCondition::None),
+        "none" | "no" => Ok(RestartCondition::None),
         "on-failure" => Ok(RestartCondition::OnFailure),
-        "" | "any" => Ok(RestartCondition::Any),
+        "" | "any" | "always" | "unless-stopped" => Ok(RestartCondition::Any),
         other => Err(field.error_here(format_args!("invalid condition {other:?}: use none, on-failure or any"))),
     });
     let policy = RestartPolicy {

@@ -12,6 +12,7 @@ pub use skep_model::anonymous_volumes::NAMESPACE_LABEL;
 
 use crate::document::YamlField;
 use crate::environment::ComposeEnvironment;
+use crate::host::FileReader;
 
 /// The network for services without a `networks` key.
 pub(crate) const DEFAULT_NETWORK: &str = "default";
@@ -43,6 +44,7 @@ pub(crate) struct ComposeContext<'a> {
     /// The directory of the project.
     pub(crate) dir: &'a Path,
     pub(crate) environment: &'a ComposeEnvironment,
+    pub(crate) reader: &'a dyn FileReader,
     pub(crate) settings: &'a ComposeConversionSettings,
     pub(crate) networks: BTreeMap<String, String>,
     pub(crate) secrets: BTreeMap<String, String>,

@@ -17,7 +17,7 @@ use crate::scope::{ComposeContext, DefaultRestartCondition};
 use crate::{container, networks, ports, scheduling};
 
 /// Keys that have no effect in a cluster, each with the reason.
-const UNSUPPORTED_KEYS: [(&str, &str); 29] = [
+const UNSUPPORTED_KEYS: [(&str, &str); 30] = [
     ("annotations", "tasks have labels, but no annotations"),
     ("blkio_config", "the disk bandwidth of tasks cannot be limited"),
     ("cgroup", "each task has its own cgroup namespace"),
@@ -41,6 +41,7 @@ const UNSUPPORTED_KEYS: [(&str, &str); 29] = [
     ("pid", "each task has its own PID namespace"),
     ("post_start", "use an entrypoint script"),
     ("pre_stop", "let the program handle stop_signal"),
+    ("pull_refresh_after", "images are only pulled during a deployment"),
     ("runtime", "each node uses its default runtime"),
     ("storage_opt", "the size of a task's file system cannot be limited"),
     ("use_api_socket", "mount the socket of the daemon"),
@@ -137,11 +138,14 @@ pub(crate) fn read(scope: &ComposeContext<'_>, key: &str, field: &YamlField<'_>)
             return Err(field.error_here(format_args!("not supported: {reason}")));
         }
     }
+    if let Some(field) = keys.take("pre_start") {
+        return Err(field.error_here("not supported: use a job, and depend on it with service_completed_successfully"));
+    }
     let image = keys.text("image")?.filter(|image| !image.is_empty());
     let build = keys.take("build").map(|field| builds::read(scope, &field, image.is_some())).transpose()?;
     let image = match (image, &build) {
         (Some(image), _) => image,
-        (None, Some(_)) => format!("{}-{key}", scope.stack),
+        (None, Some(_)) => format!("{}-{key}", scope.stack).to_lowercase(),
         (None, None) => return Err(field.error_here("image is missing: set 'image' or 'build'")),
     };
     let mode = networks::mode(&mut keys)?;
@@ -161,6 +165,8 @@ pub(crate) fn read(scope: &ComposeContext<'_>, key: &str, field: &YamlField<'_>)
     task.networks = networks::attachments(scope, key, &mut keys, mode)?;
     task.log_driver = keys.take("logging").map(|field| log_driver(&field)).transpose()?;
     let (local_binds, mounts) = crate::mounts::read(scope, &mut keys)?;
+    // A mount at `/dev/shm` takes precedence over `shm_size`.
+    task.container.mounts.retain(|own| mounts.iter().all(|mount| mount.target != own.target));
     task.container.mounts.extend(mounts);
     let secrets = references(&mut keys, "secrets", &scope.secrets)?;
     let configs = references(&mut keys, "configs", &scope.configs)?;
@@ -192,7 +198,11 @@ fn set_restart_policy(
     task: &mut TaskSpec,
     keys: &mut YamlMapReader<'_>,
 ) -> anyhow::Result<()> {
-    let restart = keys.take("restart").map(|field| restart_policy(&field)).transpose()?;
+    let restart = keys
+        .take("restart")
+        .filter(|field| !field.text().is_ok_and(|text| text.is_empty()))
+        .map(|field| restart_policy(&field))
+        .transpose()?;
     let is_job = scope.awaited_jobs.contains(key) && *mode == ServiceMode::default();
     if is_job {
         *mode = ServiceMode::ReplicatedJob { max_concurrent: 1, total_completions: 1 };
@@ -233,7 +243,7 @@ fn restart_policy(field: &YamlField<'_>) -> anyhow::Result<RestartPolicy> {
 fn pull_policy(field: &YamlField<'_>) -> anyhow::Result<PullPolicy> {
     let text = field.text()?;
     match text.as_str() {
-        "always" | "daily" | "weekly" => Ok(PullPolicy::Always),
+        "always" | "refresh" | "daily" | "weekly" => Ok(PullPolicy::Always),
         "missing" | "if_not_present" => Ok(PullPolicy::Missing),
         "never" => Ok(PullPolicy::Never),
         "build" => Ok(PullPolicy::Build),

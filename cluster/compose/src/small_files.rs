@@ -5,9 +5,7 @@
 //! needs them. Services that need other files run on this host.
 
 use std::collections::BTreeSet;
-use std::fs::{self, Metadata};
-use std::os::unix::fs::MetadataExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, ensure};
 use sha2::{Digest as _, Sha256};
@@ -16,6 +14,7 @@ use skep_model::SecretBytes;
 use skep_model::config::CONFIG_LEN_MAX;
 use skep_model::container::{FileTarget, Mount, MountKind, TmpfsOptions};
 
+use crate::host::{FileKind, FileMetadata, FileReader};
 use crate::mounts::LocalBindMount;
 use crate::project::{ComposeProject, StackObject};
 use crate::scope::NAMESPACE_LABEL;
@@ -51,15 +50,27 @@ struct BindMountedFile {
 
 impl ComposeProject {
     /// Replaces bind mounts of small files with swarm configs, unless this host is the only node.
-    pub fn distribute_files(&mut self, to: &BindMountContext) -> anyhow::Result<()> {
+    /// Returns the missing sources of bind mounts, which the caller must create as directories.
+    pub fn distribute_files(&mut self, reader: &dyn FileReader, to: &BindMountContext) -> anyhow::Result<Vec<PathBuf>> {
+        let mut missing = Vec::new();
         let mut services = std::mem::take(&mut self.services);
         for service in &mut services {
             let has_placement = service.has_placement();
             let mut remaining_bytes = CONFIG_LEN_MAX;
             for file in std::mem::take(&mut service.local_binds) {
-                file.check()?;
-                match read(service, &file, &mut remaining_bytes, to) {
-                    Ok(small) if !to.is_only_node => self.replace_mount(service, &file, small)?,
+                file.check(reader)?;
+                let is_pinned = to.local_node.is_some() && (to.is_only_node || file.is_in_project || !has_placement);
+                if !reader.exists(&file.source) {
+                    ensure!(
+                        file.creates_source || !(is_pinned || file.is_in_project),
+                        "{}: {} does not exist: create it first, or set bind.create_host_path",
+                        file.location,
+                        file.source.display()
+                    );
+                    missing.extend(is_pinned.then(|| file.source.clone()));
+                }
+                match read(reader, service, &file, &mut remaining_bytes, to) {
+                    Ok(small) if !to.is_only_node => self.replace_mount(reader, service, &file, small)?,
                     Err(reason) if !to.is_only_node => self.keep_mount(service, &file, &reason, has_placement, to),
                     small => {
                         pin_to_local_node(service, &file, has_placement, to);
@@ -69,21 +80,22 @@ impl ComposeProject {
             }
         }
         self.services = services;
-        Ok(())
+        Ok(missing)
     }
 
     /// Replaces a bind mount with swarm configs that contain the mounted files.
     fn replace_mount(
         &mut self,
+        reader: &dyn FileReader,
         service: &mut ComposeService,
         file: &LocalBindMount,
         small: Vec<BindMountedFile>,
     ) -> anyhow::Result<()> {
         let mounts = &mut service.task_mut().container.mounts;
         mounts.retain(|mount| mount.target != file.target);
-        if file.source.is_dir() {
+        if reader.is_dir(&file.source) {
             // Mount a tmpfs to hide the image's files in the directory, as a bind mount would.
-            let mode = Some(fs::metadata(&file.source)?.mode() & 0o7777);
+            let mode = Some(reader.metadata(&file.source)?.mode);
             let tmpfs_options = Some(TmpfsOptions { mode, ..TmpfsOptions::default() });
             let (kind, target) = (MountKind::Tmpfs, file.target.clone());
             mounts.push(Mount { kind, target, tmpfs_options, ..Mount::default() });
@@ -130,12 +142,12 @@ impl ComposeProject {
 
 impl LocalBindMount {
     /// Returns an error if a bind-mounted project file is missing. Missing directories are allowed.
-    fn check(&self) -> anyhow::Result<()> {
+    fn check(&self, reader: &dyn FileReader) -> anyhow::Result<()> {
         // Assume that a name with an extension is a file, except for names such as `conf.d`.
         let is_file_name = |path: &Path| path.extension().is_some_and(|extension| extension != "d");
         let is_file = is_file_name(&self.source) && is_file_name(Path::new(&self.target));
         ensure!(
-            !self.is_in_project || !is_file || self.source.exists(),
+            !self.is_in_project || !is_file || reader.exists(&self.source),
             "{}: {} does not exist: create it first",
             self.location,
             self.source.display()
@@ -152,18 +164,13 @@ impl BindMountedFile {
     }
 }
 
-/// Constrains a service to this host, so that it stays here when nodes are added. Creates the
-/// source of the mount if it does not exist.
+/// Constrains a service to this host, so that it stays here when nodes are added.
 fn pin_to_local_node(service: &mut ComposeService, file: &LocalBindMount, has_placement: bool, to: &BindMountContext) {
     let Some(node) = &to.local_node else { return };
     let constraint = format!("node.id=={node}");
     let constraints = &mut service.task_mut().placement.constraints;
     if (file.is_in_project || !has_placement) && !constraints.contains(&constraint) {
         constraints.push(constraint);
-    }
-    if !file.source.exists() {
-        // Ignore errors: the task will report the missing directory.
-        drop(fs::create_dir_all(&file.source));
     }
 }
 
@@ -181,19 +188,20 @@ fn add_hash_label(service: &mut ComposeService, file: &LocalBindMount, small: &B
 /// Fails if the files cannot become configs. The error messages have no subject ("is empty"),
 /// because the caller puts them in a sentence about the mount's source path.
 fn read(
+    reader: &dyn FileReader,
     service: &ComposeService,
     file: &LocalBindMount,
     remaining_bytes: &mut usize,
     to: &BindMountContext,
 ) -> anyhow::Result<Vec<BindMountedFile>> {
     ensure!(file.is_in_project, "is not in the directory of the project");
-    ensure!(file.source.exists(), "does not exist yet");
-    let metadata = fs::metadata(&file.source).context("cannot be read")?;
+    ensure!(reader.exists(&file.source), "does not exist yet");
+    let metadata = reader.metadata(&file.source).context("cannot be read")?;
     let is_read_only = service.mounts().iter().any(|mount| mount.target == file.target && mount.read_only);
     // Distributed directories are mounted as tmpfs, so reject writable ones: the service's writes
     // would be lost.
     ensure!(
-        !metadata.is_dir() || is_read_only,
+        metadata.kind != FileKind::Directory || is_read_only,
         "is a directory that the service can write to (add :ro if it only reads, or use a volume)"
     );
     ensure!(
@@ -201,8 +209,8 @@ fn read(
         "may contain data of the service (add :ro if it only reads the file)"
     );
     let (mut found, mut left) = (Vec::new(), *remaining_bytes);
-    collect(&file.source, &metadata, &file.target, &mut found, &mut left)?;
-    ensure!(!found.is_empty() && (metadata.is_dir() || metadata.len() > 0), "is empty");
+    collect(reader, &file.source, &metadata, &file.target, &mut found, &mut left)?;
+    ensure!(!found.is_empty() && (metadata.kind == FileKind::Directory || metadata.len_bytes > 0), "is empty");
     ensure!(
         is_read_only || !found.iter().any(|file| file.content.contains(&0)),
         "is a binary file that the service can write to (add :ro if it only reads)"
@@ -214,32 +222,33 @@ fn read(
 /// Adds a file, or all files of a directory, to `found`, and subtracts their sizes from
 /// `remaining_bytes`.
 fn collect(
+    reader: &dyn FileReader,
     path: &Path,
-    metadata: &Metadata,
+    metadata: &FileMetadata,
     target: &str,
     found: &mut Vec<BindMountedFile>,
     remaining_bytes: &mut usize,
 ) -> anyhow::Result<()> {
-    if metadata.is_dir() {
-        for entry in fs::read_dir(path).context("cannot be read")? {
-            let entry = entry?;
-            let child = format!("{}/{}", target.trim_end_matches('/'), entry.file_name().to_string_lossy());
-            collect(&entry.path(), &entry.metadata()?, &child, found, remaining_bytes)?;
+    if metadata.kind == FileKind::Directory {
+        for (path, metadata) in reader.list(path).context("cannot be read")? {
+            let child =
+                format!("{}/{}", target.trim_end_matches('/'), path.file_name().unwrap_or_default().to_string_lossy());
+            collect(reader, &path, &metadata, &child, found, remaining_bytes)?;
         }
         return Ok(());
     }
-    ensure!(metadata.is_file(), "contains links or other special files");
-    let left = usize::try_from(metadata.len()).ok().and_then(|len| remaining_bytes.checked_sub(len));
+    ensure!(metadata.kind == FileKind::File, "contains links or other special files");
+    let left = usize::try_from(metadata.len_bytes).ok().and_then(|len| remaining_bytes.checked_sub(len));
     *remaining_bytes = left.with_context(|| format!("is larger than {} KiB", CONFIG_LEN_MAX.div_ceil(1024)))?;
     ensure!(found.len() < FILES_PER_MOUNT_MAX, "contains more than {FILES_PER_MOUNT_MAX} files");
-    let mut content = fs::read(path).context("cannot be read")?;
+    let mut content = reader.read(path).context("cannot be read")?;
     if content.is_empty() {
         // A config cannot be empty, so an empty file becomes a single newline.
         content.push(b'\n');
     }
     // Give the config the file's owner and permissions, as a bind mount would.
-    let (uid, gid) = (metadata.uid().to_string(), metadata.gid().to_string());
-    let target = FileTarget { name: target.to_owned(), uid, gid, mode: metadata.mode() & 0o7777 };
+    let (uid, gid) = (metadata.uid.to_string(), metadata.gid.to_string());
+    let target = FileTarget { name: target.to_owned(), uid, gid, mode: metadata.mode };
     found.push(BindMountedFile { content, target });
     Ok(())
 }

@@ -1,34 +1,31 @@
 //! Tests the conversion of whole Compose files.
 
-use std::path::Path;
-
 use serde_json::{Value, json};
 use skep_api_types::node::Node;
 use skep_api_types::service::Service;
 
 use crate::files::ComposeSources;
+use crate::host::{ComposeHost, MemoryFiles};
 use crate::preflight;
 use crate::project::ComposeProject;
 use crate::scope::{ComposeConversionSettings, DefaultRestartCondition, NAMESPACE_LABEL};
 use crate::small_files::BindMountContext;
 
 /// Reads a project from the files in a directory.
-fn read_in(dir: &Path, profiles: &[&str]) -> Result<ComposeProject, String> {
+fn read_in(host: &ComposeHost, profiles: &[&str]) -> Result<ComposeProject, String> {
     let settings = ComposeConversionSettings {
         default_restart: DefaultRestartCondition::OnFailure,
         profiles: profiles.iter().map(|&name| name.to_owned()).collect(),
     };
     let read = || {
-        let sources = ComposeSources::open(&[dir.join("compose.yaml")], &[])?;
+        let sources = ComposeSources::open(host.clone(), &[], &[])?;
         ComposeProject::read("shop", &sources, &settings, &sources.load(true)?)
     };
     read().map_err(|error: anyhow::Error| format!("{error:#}"))
 }
 
 fn read(text: &str, profiles: &[&str]) -> Result<ComposeProject, String> {
-    let dir = tempfile::tempdir().unwrap();
-    std::fs::write(dir.path().join("compose.yaml"), text).unwrap();
-    read_in(dir.path(), profiles)
+    read_in(&ComposeHost::with_files(&[("compose.yaml", text)]), profiles)
 }
 
 /// Returns the spec of a service as JSON.
@@ -92,7 +89,7 @@ fn single_host_compose_keys_are_converted() {
     check("group_add: [7], dns: 1.1.1.1", "/ContainerSpec/DNSConfig/Nameservers", &json!(["1.1.1.1"]));
     check("group_add: [7]", "/ContainerSpec/Groups", &json!(["7"]));
     check("expose: [80], attach: false", "/RestartPolicy/Condition", &json!("on-failure"));
-    check("label_file: compose.yaml, command: serve", "/ContainerSpec/Args", &json!(["serve"]));
+    check("command: serve", "/ContainerSpec/Args", &json!(["serve"]));
     assert_eq!(
         spec(&read("services: {web: {image: a, scale: 3}}", &[]).unwrap(), "web")["Mode"]["Replicated"]["Replicas"],
         3
@@ -188,29 +185,22 @@ const SITE: &str = "services:
 
 #[test]
 fn small_files_become_configs_if_other_nodes_need_them() {
-    let dir = tempfile::tempdir().unwrap();
-    let path = |name: &str| dir.path().join(name);
-    for name in ["conf.d/more", "data"] {
-        std::fs::create_dir_all(path(name)).unwrap();
-    }
-    for (name, text) in [
-        ("compose.yaml", SITE),
+    let site = [
         ("site.conf", "a"),
+        ("compose.yaml", SITE),
         ("conf.d/b", "b"),
         ("conf.d/more/c", ""),
         ("data/d", "d"),
         ("empty", ""),
-    ] {
-        std::fs::write(path(name), text).unwrap();
-    }
-    let mut project = read_in(dir.path(), &[]).unwrap();
+    ];
+    let host = ComposeHost::with_files(&site);
+    let mut project = read_in(&host, &[]).unwrap();
     let local_node = Some("n1".to_owned());
     project
-        .distribute_files(&BindMountContext {
-            is_only_node: false,
-            local_node: local_node.clone(),
-            ..BindMountContext::default()
-        })
+        .distribute_files(
+            &*host.files,
+            &BindMountContext { is_only_node: false, local_node: local_node.clone(), ..BindMountContext::default() },
+        )
         .unwrap();
     let web = &project.services[0];
     let files: Vec<&str> = web.configs.iter().map(|config| config.target.name.as_str()).collect();
@@ -226,16 +216,19 @@ fn small_files_become_configs_if_other_nodes_need_them() {
     assert!(warnings.contains("volumes[2]: service web can only run on this node, as "), "{warnings}");
     assert!(warnings.contains("as other nodes may not have /srv/x"), "{warnings}");
 
-    let mut project = read_in(dir.path(), &[]).unwrap();
+    let mut project = read_in(&host, &[]).unwrap();
     project
-        .distribute_files(&BindMountContext { is_only_node: true, local_node, ..BindMountContext::default() })
+        .distribute_files(
+            &*host.files,
+            &BindMountContext { is_only_node: true, local_node, ..BindMountContext::default() },
+        )
         .unwrap();
     assert_eq!((project.services[0].mounts().len(), project.configs.len()), (5, 0), "one node has all files");
     let labels = spec(&project, "web")["TaskTemplate"]["ContainerSpec"]["Labels"].clone();
     assert!(labels.get("skep.file:/etc/site.conf").is_some(), "a change of the file restarts the service: {labels}");
-    std::fs::remove_file(path("site.conf")).unwrap();
-    let mut project = read_in(dir.path(), &[]).unwrap();
-    let missing = project.distribute_files(&BindMountContext::default()).unwrap_err().to_string();
+    let host = ComposeHost::with_files(&site[1..]);
+    let mut project = read_in(&host, &[]).unwrap();
+    let missing = project.distribute_files(&*host.files, &BindMountContext::default()).unwrap_err().to_string();
     assert!(missing.contains("compose.yaml:4: services.web.volumes[0]: ") && missing.contains("does not exist"));
 }
 
@@ -246,7 +239,7 @@ fn bind_mounts_pin_only_services_without_placement() {
     let check = |keys: &str, want: &Value, warning: &str| {
         let mut project =
             read(&format!("services: {{web: {{image: a, volumes: ['/srv/x:/x'], {keys}}}}}"), &[]).unwrap();
-        project.distribute_files(&destination).unwrap();
+        project.distribute_files(&MemoryFiles::default(), &destination).unwrap();
         assert_eq!(&spec(&project, "web")["TaskTemplate"]["Placement"]["Constraints"], want, "{keys}");
         assert!(project.warnings[0].contains(warning), "{:?}", project.warnings);
     };
@@ -254,6 +247,21 @@ fn bind_mounts_pin_only_services_without_placement() {
     let placed = "deploy: {placement: {constraints: [node.labels.nfs==1]}}";
     check(placed, &json!(["node.labels.nfs==1"]), "every node that runs service web must have /srv/x");
     check("deploy: {mode: global}", &Value::Null, "every node that runs service web must have /srv/x");
+}
+
+#[test]
+fn missing_source_of_a_bind_mount_is_only_created_on_request() {
+    let to = BindMountContext { is_only_node: true, local_node: Some("n1".to_owned()), ..BindMountContext::default() };
+    for (mount, is_created) in [
+        ("'/missing:/x'", true),
+        ("{type: bind, source: /missing, target: /x}", false),
+        ("{type: bind, source: /missing, target: /x, bind: {create_host_path: true}}", true),
+        ("{type: bind, source: /missing, target: /x, bind: {create_host_path: false}}", false),
+    ] {
+        let mut project = read(&format!("services: {{web: {{image: a, volumes: [{mount}]}}}}"), &[]).unwrap();
+        let created = project.distribute_files(&MemoryFiles::default(), &to).ok();
+        assert_eq!(created, is_created.then(|| vec!["/missing".into()]), "{mount}");
+    }
 }
 
 #[test]

@@ -1,7 +1,5 @@
 //! Parsers for values that are written the same way in Compose files and on the command line.
 
-use std::path::PathBuf;
-
 use anyhow::Context as _;
 use serde::de::value::{Error, StrDeserializer};
 use serde::de::{DeserializeOwned, IntoDeserializer as _};
@@ -20,18 +18,20 @@ pub fn duration(text: &str) -> anyhow::Result<i64> {
         return Ok(0);
     }
     let mut total = 0f64;
-    let mut rest = text;
+    let mut rest = text.strip_prefix('+').unwrap_or(text);
     while !rest.is_empty() {
         let digits = rest.find(|c: char| !c.is_ascii_digit() && c != '.').ok_or_else(invalid)?;
         let number: f64 = rest[..digits].parse().map_err(|_| invalid())?;
-        let unit_len = rest[digits..].find(|c: char| c.is_ascii_digit()).unwrap_or(rest.len() - digits);
+        let unit_len = rest[digits..].find(|c: char| c.is_ascii_digit() || c == '.').unwrap_or(rest.len() - digits);
         let unit = match &rest[digits..digits + unit_len] {
             "ns" => 1.0,
-            "us" => 1e3,
+            "us" | "µs" | "μs" => 1e3,
             "ms" => 1e6,
             "s" => 1e9,
             "m" => 60e9,
             "h" => 3600e9,
+            "d" => 86_400e9,
+            "w" => 604_800e9,
             _ => return Err(invalid()),
         };
         total += number * unit;
@@ -46,7 +46,7 @@ pub fn duration(text: &str) -> anyhow::Result<i64> {
 
 /// Parses a size such as `512m`, and returns it in bytes.
 pub fn size(text: &str) -> anyhow::Result<i64> {
-    skep_model::units::parse_limit(text)
+    skep_model::units::parse_limit(&if text.starts_with('.') { format!("0{text}") } else { text.to_owned() })
         .and_then(|bytes| i64::try_from(bytes).ok())
         .with_context(|| format!("invalid size {text:?}: use a value such as 512m or 2g, or a number of bytes"))
 }
@@ -56,15 +56,42 @@ pub fn words(text: &str) -> anyhow::Result<Vec<String>> {
     shlex::split(text).with_context(|| format!("missing closing quote in {text:?}"))
 }
 
-/// Reads files with one variable or label per line, without comments and empty lines.
-pub fn file_lines(files: &[PathBuf]) -> anyhow::Result<Vec<String>> {
-    let mut all = Vec::new();
-    for file in files {
-        let text = std::fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?;
-        let lines = text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
-        all.extend(lines.map(str::to_owned));
+/// Splits the `command` or `entrypoint` of a service as Compose does, which ends it at the first
+/// unquoted operator such as `&&` or `>`. Returns the words and the ignored rest.
+pub(crate) fn command_words(text: &str) -> anyhow::Result<(Vec<String>, &str)> {
+    let (mut words, mut word, mut closing) = (Vec::new(), None::<String>, None);
+    let mut chars = text.char_indices();
+    while let Some((index, letter)) = chars.next() {
+        match (closing, letter) {
+            (None | Some('"'), '\\') => word.get_or_insert_default().push(
+                match chars.next().with_context(|| format!("{text:?} ends with a backslash"))?.1 {
+                    'n' => '\n',
+                    't' => '\t',
+                    other => other,
+                },
+            ),
+            (Some('"' | '\''), _) if closing == Some(letter) => closing = None,
+            (None, '"' | '\'') => (closing, word) = (Some(letter), Some(word.unwrap_or_default())),
+            (None, ' ' | '\t' | '\r' | '\n') => words.extend(word.take()),
+            (None, ';' | '&' | '|' | '<' | '>') => {
+                // The number in `2>` belongs to the operator.
+                words.extend(word.filter(|word| letter != '>' || word.parse::<u32>().is_err()));
+                return Ok((words, &text[index..]));
+            }
+            _ => {
+                let word = word.get_or_insert_default();
+                closing = match (closing, letter) {
+                    (None, '`') => Some('`'),
+                    (None, '(') if word.ends_with('$') => Some(')'),
+                    _ => closing.filter(|closing| *closing != letter),
+                };
+                word.push(letter);
+            }
+        }
     }
-    Ok(all)
+    anyhow::ensure!(closing.is_none(), "missing closing quote in {text:?}");
+    words.extend(word);
+    Ok((words, ""))
 }
 
 #[cfg(test)]

@@ -1,0 +1,68 @@
+//! Gives the reader of Compose files access to the files and variables of this host.
+
+use std::fs::{self, Metadata};
+use std::io::{self, Read as _};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use skep_compose::files::ComposeSources;
+use skep_compose::host::{ComposeHost, FileKind, FileMetadata, FileReader};
+use skep_compose::project::ComposeProject;
+use skep_compose::small_files::BindMountContext;
+
+/// The file system of this host.
+#[derive(Debug)]
+pub(crate) struct LocalFiles;
+
+impl FileReader for LocalFiles {
+    fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
+        if path != Path::new("-") {
+            return fs::read(path);
+        }
+        let mut bytes = Vec::new();
+        io::stdin().read_to_end(&mut bytes)?;
+        Ok(bytes)
+    }
+
+    fn metadata(&self, path: &Path) -> io::Result<FileMetadata> {
+        Ok(convert(&fs::metadata(path)?))
+    }
+
+    fn list(&self, dir: &Path) -> io::Result<Vec<(PathBuf, FileMetadata)>> {
+        fs::read_dir(dir)?
+            .map(|entry| entry.and_then(|entry| Ok((entry.path(), convert(&entry.metadata()?)))))
+            .collect()
+    }
+}
+
+fn convert(metadata: &Metadata) -> FileMetadata {
+    let kind = match metadata.file_type() {
+        kind if kind.is_file() => FileKind::File,
+        kind if kind.is_dir() => FileKind::Directory,
+        _ => FileKind::Special,
+    };
+    let mode = metadata.mode() & 0o7777;
+    FileMetadata { kind, len_bytes: metadata.len(), uid: metadata.uid(), gid: metadata.gid(), mode }
+}
+
+/// Selects Compose files and env files of this host. Empty lists select the default files.
+pub(crate) fn open_sources(files: &[PathBuf], env_files: &[PathBuf]) -> anyhow::Result<ComposeSources> {
+    let variables = std::env::vars_os();
+    let variables = variables.filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
+    let host = ComposeHost {
+        files: Arc::new(LocalFiles),
+        variables: variables.collect(),
+        current_dir: std::env::current_dir()?,
+    };
+    ComposeSources::open(host, files, env_files)
+}
+
+/// Distributes the bind-mounted files of a project, and creates missing sources of bind mounts.
+pub(crate) fn distribute_files(project: &mut ComposeProject, to: &BindMountContext) -> anyhow::Result<()> {
+    for dir in project.distribute_files(&LocalFiles, to)? {
+        // Ignore errors: the task will report the missing directory.
+        drop(fs::create_dir_all(dir));
+    }
+    Ok(())
+}
