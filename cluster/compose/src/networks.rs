@@ -48,7 +48,8 @@ pub(crate) fn attachments(
     let names = container_alias.into_iter().chain(scope.links.get(service).into_iter().flatten().cloned());
     let names: Vec<String> = names.filter(|name| name != service).collect();
     if let Some(mode) = mode {
-        if let Some(field) = field.filter(|field| !field.items().is_ok_and(|names| names.is_empty())) {
+        let is_empty = |field: &YamlField<'_>| field.pairs().is_ok_and(|names| names.is_empty());
+        if let Some(field) = field.filter(|field| !is_empty(field)) {
             return Err(field.error_here("a service with network_mode cannot have networks: remove one of them"));
         }
         let target = if mode == NetworkMode::Host { "host" } else { "none" };
