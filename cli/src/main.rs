@@ -13,6 +13,7 @@ mod endpoint;
 mod file_tree;
 #[cfg(feature = "daemon")]
 mod host;
+mod local_files;
 mod output;
 mod pipes;
 mod progress;
