@@ -28,12 +28,6 @@ impl FileReader for LocalFiles {
     fn metadata(&self, path: &Path) -> io::Result<FileMetadata> {
         Ok(convert(&fs::metadata(path)?))
     }
-
-    fn list(&self, dir: &Path) -> io::Result<Vec<(PathBuf, FileMetadata)>> {
-        fs::read_dir(dir)?
-            .map(|entry| entry.and_then(|entry| Ok((entry.path(), convert(&entry.metadata()?)))))
-            .collect()
-    }
 }
 
 fn convert(metadata: &Metadata) -> FileMetadata {

@@ -175,3 +175,76 @@ fn interrupt_up(host: &Host, file: &Path) -> String {
     client.wait().unwrap();
     std::fs::read_to_string(&output).unwrap()
 }
+
+/// A Compose file whose web server lives in the network namespace of `vpn`, and serves files from
+/// its build, from a directory of the project, and from a volume of `vpn`.
+const SIDECAR: &str = r#"
+services:
+  base:
+    profiles: [never]
+    build: {dockerfile_inline: "FROM busybox\nRUN mkdir /www\nENTRYPOINT [\"false\"]"}
+  vpn:
+    image: busybox
+    command: sh -c 'echo "$$TITLE {{x}}" > /state/title; exec sleep 1000'
+    environment: {TITLE: "{{ .Title }} {{.Task.Slot}}"}
+    volumes: [/state]
+    ports: ["8080:80"]
+    stop_grace_period: 0s
+    deploy: {update_config: {monitor: 100ms}}
+  web:
+    build:
+      context: empty
+      dockerfile: ../Dockerfile
+      additional_contexts: {base: "service:base", extra: extra}
+      secrets: [token]
+    entrypoint: []
+    command: httpd -f -p 80 -h /www
+    network_mode: service:vpn
+    volumes_from: ["vpn:ro"]
+    volumes: ["./static:/www/static:ro"]
+    stop_grace_period: 0s
+    deploy: {placement: {constraints: [node.role==worker]}, update_config: {monitor: 100ms}}
+secrets: {token: {file: token}}
+"#;
+
+const SIDECAR_IMAGE: &str = "FROM base
+COPY --from=extra page /www/page
+RUN --mount=type=secret,id=token cp /run/secrets/token /www/token && ln -s /state/title /www/title";
+
+#[test]
+fn sidecar_shares_a_node_and_gets_the_files_of_the_project() {
+    require_root!();
+    let cluster = TestCluster::swarm(3, 1);
+    let host = cluster.host(1);
+    host.import_busybox();
+    let file = write(host, SIDECAR);
+    for dir in ["empty", "extra", "static"] {
+        std::fs::create_dir(file.with_file_name(dir)).unwrap();
+    }
+    let change = |name: &str, text: &str| std::fs::write(file.with_file_name(name), text).unwrap();
+    change("Dockerfile", "FROM base\nRUN echo no compiler; false");
+    let failed = host.run(&["up", "-f", file.to_str().unwrap()]);
+    assert!(!failed.success && failed.stdout.contains("\n    no compiler"), "{}{}", failed.stdout, failed.stderr);
+
+    let large = "x".repeat(1_500_000);
+    for (name, text) in [("Dockerfile", SIDECAR_IMAGE), ("token", "t"), ("extra/page", "p"), ("static/large", &large)] {
+        change(name, text);
+    }
+    let output = up(host, &file);
+    assert!(output.contains("Uploading") && !output.contains("Step 1/"), "{output}");
+    let await_page = |path: &str, want: &str| {
+        wait_until(path, LIMIT, || {
+            let text = host.curl(&format!("http://127.0.0.1:8080/{path}"));
+            (text.trim() == want, text.chars().take(100).collect())
+        });
+    };
+    for (path, want) in [("page", "p"), ("token", "t"), ("title", "{{ .Title }} 1 {{x}}"), ("static/large", &large)] {
+        await_page(path, want);
+    }
+    assert_eq!(host.ok(&["secret", "ls", "-q"]), "");
+    assert!(!up(host, &file).contains("Uploading"));
+
+    // The web server moves into the network namespace of the new task.
+    host.ok(&["service", "update", "--force", "shop_vpn"]);
+    await_page("page", "p");
+}

@@ -14,6 +14,7 @@ use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE};
 use hyper::{Method, Request};
 use skep_api_types::build::BuildInputs;
 use skep_api_types::progress::{Aux, Progress};
+use skep_compose::builds::BuildSecret;
 use skep_model::container::Ulimit;
 
 use self::agents::ForwardedAgents;
@@ -80,6 +81,9 @@ pub(crate) struct BuildArgs {
     /// (repeatable)
     #[arg(long = "secret", value_name = "SECRET")]
     secrets: Vec<String>,
+    /// Further secrets, from a Compose file.
+    #[arg(skip)]
+    pub(super) secret_values: Vec<BuildSecret>,
     /// Only use the layers of this image as build cache (repeatable)
     #[arg(long, value_name = "IMAGE")]
     cache_from: Vec<String>,
@@ -235,8 +239,8 @@ async fn send(
         .method(Method::POST)
         .header("content-type", "application/x-tar")
         .header("x-registry-config", DockerCliConfig::header_for_build()?);
-    if !args.secrets.is_empty() {
-        request = request.header("x-skep-build-secrets", secrets(&args.secrets)?);
+    if !args.secrets.is_empty() || !args.secret_values.is_empty() {
+        request = request.header("x-skep-build-secrets", secrets(args)?);
     }
     let mut id = None;
     let response = client.send_request(request, &format!("{path}{remote}"), context).await?;
@@ -254,11 +258,13 @@ async fn send(
 }
 
 /// Returns the `X-Skep-Build-Secrets` header, which contains the secrets by ID.
-fn secrets(given: &[String]) -> anyhow::Result<String> {
+fn secrets(args: &BuildArgs) -> anyhow::Result<String> {
     /// Maximum size of the secrets header. It must fit the daemon's limit for all request headers.
     const LEN_MAX: usize = 200 << 10;
-    let mut secrets = BTreeMap::new();
-    for text in given {
+    let values = args.secret_values.iter();
+    let mut secrets: BTreeMap<_, _> =
+        values.map(|secret| (secret.id.as_str(), BASE64_STANDARD.encode(secret.value.expose()))).collect();
+    for text in &args.secrets {
         let read = |names: &[&str]| {
             let mut pairs = text.split(',').filter_map(|part| part.split_once('='));
             pairs.find(|(name, _)| names.contains(name)).map(|(_, value)| value)

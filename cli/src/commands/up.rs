@@ -1,13 +1,14 @@
 //! `skep up` and `skep down`: an application from a Compose file, as with `docker compose`.
 
 mod addresses;
+mod builds;
+mod directories;
 mod volumes;
 mod watch;
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use clap::Parser as _;
 use skep_api_types::node::Node;
 use skep_api_types::system::Info;
 use skep_compose::preflight;
@@ -18,7 +19,6 @@ use skep_compose::small_files::BindMountContext;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use watch::WatchedFiles;
 
-use super::build::{BuildArgs, build};
 use super::init::create_cluster;
 use super::stack::deploy::{DeployOptions, deploy, writable_binds};
 use super::stack::images::{self, ResolveImagePolicy};
@@ -185,6 +185,7 @@ async fn run(
     let is_local = client.socket().is_some();
     let is_only_node = is_local && nodes.len() == 1;
     let previous_writable_binds = services(client, &name).await?.iter().flat_map(writable_binds).collect();
+    directories::upload(client, &mut project, false).await?;
     distribute_files(
         &mut project,
         &BindMountContext { is_only_node, local_node: is_local.then_some(local_node), previous_writable_binds },
@@ -250,27 +251,17 @@ async fn ensure_cluster(client: &Client) -> anyhow::Result<String> {
 
 /// Builds the project's missing images, and those with the pull policy `build`.
 async fn build_images(client: &Client, project: &ComposeProject) -> anyhow::Result<()> {
-    /// The command line of `skep build`.
-    #[derive(clap::Parser)]
-    struct BuildCommandLine {
-        #[command(flatten)]
-        args: BuildArgs,
-    }
     let mut seen = BTreeSet::new();
     for service in &project.services {
-        let (Some(build_section), image) = (&service.build, &service.image) else { continue };
-        if !seen.insert(image) {
+        let image = &service.image;
+        if service.build.is_none() || !seen.insert(image) {
             continue;
         }
         if service.pull_policy != PullPolicy::Build && client.exists(&format!("/images/{image}/json")).await? {
             print_line(&format!("Using the existing image {image}. To build it again, add --build."))?;
             continue;
         }
-        print_line(&format!("Building image {image}"))?;
-        let context = build_section.context.display().to_string();
-        let words = ["build".to_owned(), "--tag".to_owned(), image.clone()].into_iter();
-        let words = words.chain(build_section.options.iter().cloned()).chain(["--".to_owned(), context]);
-        build(client, &BuildCommandLine::try_parse_from(words)?.args).await?;
+        builds::build(client, project, service).await?;
     }
     Ok(())
 }

@@ -32,8 +32,8 @@ pub(crate) fn read(scope: &ComposeContext<'_>, keys: &mut YamlMapReader<'_>) -> 
         open_stdin: keys.flag("stdin_open")?,
         tty: keys.flag("tty")?,
         privileged: keys.flag("privileged")?,
-        command: command(scope, keys, "entrypoint")?,
-        args: command(scope, keys, "command")?,
+        command: entrypoint(scope, keys)?,
+        args: keys.take("command").map_or(Ok(Vec::new()), |field| command(scope, &field))?,
         stop_grace_period: keys.duration("stop_grace_period")?,
         oom_score_adj: keys.number("oom_score_adj")?.unwrap_or_default(),
         healthcheck: keys.take("healthcheck").map(|field| health(&field)).transpose()?,
@@ -80,19 +80,25 @@ pub(crate) fn read(scope: &ComposeContext<'_>, keys: &mut YamlMapReader<'_>) -> 
 }
 
 /// Parses a command line: a list, or a string that is split as in a shell.
-fn command(scope: &ComposeContext<'_>, keys: &mut YamlMapReader<'_>, key: &str) -> anyhow::Result<Vec<String>> {
-    let Some(field) = keys.take(key) else { return Ok(Vec::new()) };
+fn command(scope: &ComposeContext<'_>, field: &YamlField<'_>) -> anyhow::Result<Vec<String>> {
     match &field.node.kind {
         YamlValue::Scalar(_) => {
             let text = field.text()?;
             let (words, rest) = field.with_location(command_words(&text))?;
             if !rest.is_empty() {
-                scope.warn(&field, "ends at the first shell operator, as in docker compose: use sh -c");
+                scope.warn(field, "ends at the first shell operator, as in docker compose: use sh -c");
             }
             Ok(words)
         }
         YamlValue::List(_) | YamlValue::Map(_) => field.texts(),
     }
+}
+
+/// Reads `entrypoint`. An empty one becomes `[""]`, which removes the image's entrypoint.
+fn entrypoint(scope: &ComposeContext<'_>, keys: &mut YamlMapReader<'_>) -> anyhow::Result<Vec<String>> {
+    let Some(field) = keys.take("entrypoint") else { return Ok(Vec::new()) };
+    let words = command(scope, &field)?;
+    Ok(if words.is_empty() { vec![String::new()] } else { words })
 }
 
 /// Returns the labels of `label_file` and `labels`.

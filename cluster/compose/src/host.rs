@@ -23,9 +23,6 @@ pub trait FileReader: fmt::Debug + Send + Sync {
     /// Returns the metadata of a file, following symbolic links.
     fn metadata(&self, path: &Path) -> io::Result<FileMetadata>;
 
-    /// Returns the entries of a directory, without following symbolic links.
-    fn list(&self, dir: &Path) -> io::Result<Vec<(PathBuf, FileMetadata)>>;
-
     fn read_text(&self, path: &Path) -> anyhow::Result<String> {
         let bytes = self.read(path).with_context(|| format!("cannot read {}", path.display()))?;
         String::from_utf8(bytes).with_context(|| format!("cannot read {}", path.display()))
@@ -88,11 +85,5 @@ impl FileReader for MemoryFiles {
         let (found, text) = self.0.iter().find(|(file, _)| file.starts_with(path)).ok_or(io::ErrorKind::NotFound)?;
         let kind = if found == path { FileKind::File } else { FileKind::Directory };
         Ok(FileMetadata { kind, len_bytes: text.len() as u64, uid: 0, gid: 0, mode: 0o755 })
-    }
-
-    fn list(&self, dir: &Path) -> io::Result<Vec<(PathBuf, FileMetadata)>> {
-        let children = self.0.keys().filter_map(|file| file.ancestors().find(|path| path.parent() == Some(dir)));
-        let children: std::collections::BTreeSet<_> = children.collect();
-        children.into_iter().map(|path| Ok((path.to_owned(), self.metadata(path)?))).collect()
     }
 }

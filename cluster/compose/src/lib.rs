@@ -32,6 +32,7 @@ mod networks;
 mod ports;
 mod scheduling;
 pub mod service;
+mod sharing;
 
 // Fitting the project to a cluster.
 pub mod preflight;

@@ -8,25 +8,26 @@ use crate::document::{YamlField, YamlMapReader, YamlValue};
 use crate::scope::{ComposeContext, DEFAULT_NETWORK, PREDEFINED_NETWORKS};
 
 /// A `network_mode` that a service uses instead of overlay networks.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum NetworkMode {
     /// The network stack of the node.
     Host,
     /// A network stack that only has the loopback interface.
     None,
+    /// The network stack of a task of the service with this key.
+    Service(String),
 }
 
 /// Reads `network_mode`. Returns `None` if the service uses the networks of the cluster.
 pub(crate) fn mode(keys: &mut YamlMapReader<'_>) -> anyhow::Result<Option<NetworkMode>> {
     let Some(field) = keys.take("network_mode") else { return Ok(None) };
-    match field.text()?.as_str() {
-        "host" => Ok(Some(NetworkMode::Host)),
-        "none" => Ok(Some(NetworkMode::None)),
-        "" | "bridge" | "default" => Ok(None),
-        other => Err(field.error_here(format_args!(
-            "{other:?} is not supported: tasks cannot share the network of another container, as they may run on \
-             different nodes"
-        ))),
+    let text = field.text()?;
+    match (text.as_str(), text.strip_prefix("service:")) {
+        (_, Some(service)) => Ok(Some(NetworkMode::Service(service.to_owned()))),
+        ("host", _) => Ok(Some(NetworkMode::Host)),
+        ("none", _) => Ok(Some(NetworkMode::None)),
+        ("" | "bridge" | "default", _) => Ok(None),
+        _ => Err(field.error_here(format_args!("{text:?} is not supported: use service:NAME, host, none or networks"))),
     }
 }
 
@@ -35,7 +36,7 @@ pub(crate) fn attachments(
     scope: &ComposeContext<'_>,
     service: &str,
     keys: &mut YamlMapReader<'_>,
-    mode: Option<NetworkMode>,
+    mode: Option<&NetworkMode>,
 ) -> anyhow::Result<Vec<NetworkAttachmentConfig>> {
     let field = keys.take("networks");
     let container_name = keys.take("container_name");
@@ -52,7 +53,11 @@ pub(crate) fn attachments(
         if let Some(field) = field.filter(|field| !is_empty(field)) {
             return Err(field.error_here("a service with network_mode cannot have networks: remove one of them"));
         }
-        let target = if mode == NetworkMode::Host { "host" } else { "none" };
+        let target = match mode {
+            NetworkMode::Host => "host",
+            NetworkMode::None => "none",
+            NetworkMode::Service(key) => return Ok(vec![NetworkAttachmentConfig::of_service(&scope.scoped_name(key))]),
+        };
         return Ok(vec![NetworkAttachmentConfig { target: target.to_owned(), ..NetworkAttachmentConfig::default() }]);
     }
     let named: Vec<(String, YamlField<'_>)> = match field.as_ref().map(|field| (&field.node.kind, field)) {

@@ -14,7 +14,7 @@ const ONE_PUBLISHED_PORT: &str = "the published port must be one number, which a
 pub(crate) fn read(
     scope: &ComposeContext<'_>,
     keys: &mut YamlMapReader<'_>,
-    mode: Option<NetworkMode>,
+    mode: Option<&NetworkMode>,
 ) -> anyhow::Result<Vec<PortConfig>> {
     let Some(field) = keys.take("ports") else { return Ok(Vec::new()) };
     if mode.is_some() {

@@ -68,6 +68,7 @@ impl ComposeProject {
         keys.ignore("version");
         keys.ignore("name");
         let mut project = Self { name: stack.to_owned(), ..Self::default() };
+        let services = entries(&mut keys, "services")?;
         let mut scope = ComposeContext {
             stack,
             dir,
@@ -76,6 +77,8 @@ impl ComposeProject {
             settings,
             networks: BTreeMap::new(),
             secrets: BTreeMap::new(),
+            secret_values: BTreeMap::new(),
+            services: services.iter().cloned().collect(),
             configs: BTreeMap::new(),
             volumes: BTreeMap::new(),
             awaited_jobs: BTreeSet::new(),
@@ -88,9 +91,11 @@ impl ComposeProject {
             scope.networks.insert(key.to_owned(), network.name.clone());
             project.networks.push(network);
         }
-        let services = project.enabled(settings, entries(&mut keys, "services")?)?;
+        let services = project.enabled(settings, services)?;
         (scope.secrets, project.secrets) =
             scope.payloads(&entries(&mut keys, "secrets")?, &referenced(&services, "secrets"))?;
+        let value = |secret: &StackObject<PayloadSpec>| Some((secret.name.clone(), secret.request.clone()?.data));
+        scope.secret_values = project.secrets.iter().filter_map(value).collect();
         (scope.configs, project.configs) =
             scope.payloads(&entries(&mut keys, "configs")?, &referenced(&services, "configs"))?;
         for (key, field) in entries(&mut keys, "volumes")? {
@@ -112,22 +117,37 @@ impl ComposeProject {
         project.volumes = scope.cluster_volumes(&project.services);
         project.external_volumes = scope.external_volumes(&project.services);
         check_ports(&services, &project.services)?;
-        let used: BTreeSet<_> = project.services.iter().flat_map(ComposeService::networks).collect();
+        project.share_between_services();
+        project.remove_build_secrets();
+        project.select_networks(&scope, is_named);
+        (project.warnings, project.files) = (scope.warnings.into_inner(), scope.files.into_inner());
+        Ok(project)
+    }
+
+    /// Keeps only the networks that services use, as in Docker. Adds the default network, unless the
+    /// file declares it.
+    fn select_networks(&mut self, scope: &ComposeContext<'_>, is_default_declared: bool) {
+        let used: BTreeSet<_> = self.services.iter().flat_map(ComposeService::networks).collect();
         let default = &scope.networks[DEFAULT_NETWORK];
-        if !is_named && used.contains(default.as_str()) {
+        if !is_default_declared && used.contains(default.as_str()) {
             let request = NetworkCreate {
                 name: default.clone(),
                 driver: OVERLAY.to_owned(),
                 labels: scope.with_stack_label(BTreeMap::new()),
                 ..NetworkCreate::default()
             };
-            project.networks.push(StackObject { name: default.clone(), request: Some(request) });
+            self.networks.push(StackObject { name: default.clone(), request: Some(request) });
         }
-        // As in Docker, networks that no service uses are not created.
-        let networks = std::mem::take(&mut project.networks).into_iter();
-        project.networks = networks.filter(|network| used.contains(network.name.as_str())).collect();
-        (project.warnings, project.files) = (scope.warnings.into_inner(), scope.files.into_inner());
-        Ok(project)
+        self.networks.retain(|network| used.contains(network.name.as_str()));
+    }
+
+    /// Removes the secrets that only builds use, so that the cluster does not store them.
+    fn remove_build_secrets(&mut self) {
+        self.secrets.retain(|StackObject { name, .. }| {
+            let mut builds = self.services.iter().filter_map(|service| service.build.as_ref());
+            let mut mounts = self.services.iter().flat_map(|service| &service.secrets);
+            !builds.any(|build| build.uses_secret(name)) || mounts.any(|mount| mount.name == *name)
+        });
     }
 
     /// Returns the services whose profiles are enabled, and records the other services in

@@ -6,6 +6,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 use skep_api_types::volume::VolumeCreate;
+use skep_model::SecretBytes;
 use skep_model::container::VolumeOptions;
 
 pub use skep_model::anonymous_volumes::NAMESPACE_LABEL;
@@ -25,6 +26,13 @@ pub struct ComposeConversionSettings {
     pub default_restart: DefaultRestartCondition,
     /// The enabled profiles. `*` stands for all.
     pub profiles: Vec<String>,
+}
+
+impl ComposeConversionSettings {
+    /// Returns whether the file means what it means to `docker compose`, not to `docker stack deploy`.
+    pub(crate) fn follows_compose(&self) -> bool {
+        self.default_restart == DefaultRestartCondition::OnFailure
+    }
 }
 
 /// The restart condition for services without a restart policy.
@@ -48,6 +56,10 @@ pub(crate) struct ComposeContext<'a> {
     pub(crate) settings: &'a ComposeConversionSettings,
     pub(crate) networks: BTreeMap<String, String>,
     pub(crate) secrets: BTreeMap<String, String>,
+    /// The values of the secrets that are not external, by their names in the cluster.
+    pub(crate) secret_values: BTreeMap<String, SecretBytes>,
+    /// All services by key, also those of disabled profiles.
+    pub(crate) services: BTreeMap<&'a str, YamlField<'a>>,
     pub(crate) configs: BTreeMap<String, String>,
     pub(crate) volumes: BTreeMap<String, DeclaredVolume>,
     /// Services that another service depends on with the condition
@@ -79,6 +91,11 @@ impl ComposeContext<'_> {
     /// Prefixes an object's name with the name of the stack.
     pub(crate) fn scoped_name(&self, name: &str) -> String {
         format!("{}_{name}", self.stack)
+    }
+
+    /// Returns the name of a service's built image if the file does not name it.
+    pub(crate) fn default_image(&self, service: &str) -> String {
+        format!("{}-{service}", self.stack).to_lowercase()
     }
 
     /// Records a file that the project reads, so that `skep up --watch` monitors it.

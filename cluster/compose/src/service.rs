@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use skep_model::container::{Driver, FileTarget, Mount};
+use skep_model::expansion::TemplateContext;
 use skep_model::mode::ServiceMode;
 use skep_model::service::EndpointSpec;
 use skep_model::task::{RestartCondition, RestartPolicy};
@@ -14,6 +15,7 @@ use crate::dependencies::{self, ServiceDependency};
 use crate::document::{YamlField, YamlMapReader};
 use crate::mounts::LocalBindMount;
 use crate::scope::{ComposeContext, DefaultRestartCondition};
+use crate::sharing::{self, VolumesFrom};
 use crate::{container, networks, ports, scheduling};
 
 /// Keys that have no effect in a cluster, each with the reason.
@@ -73,6 +75,7 @@ pub struct ComposeService {
     pub(crate) depends_on: Vec<ServiceDependency>,
     /// The bind mounts whose sources may exist only on the client's host.
     pub(crate) local_binds: Vec<LocalBindMount>,
+    pub(crate) volumes_from: Vec<VolumesFrom>,
 }
 
 /// The Compose `pull_policy`, which decides when an image is pulled or built.
@@ -123,29 +126,12 @@ impl ComposeService {
 
 pub(crate) fn read(scope: &ComposeContext<'_>, key: &str, field: &YamlField<'_>) -> anyhow::Result<ComposeService> {
     let mut keys = field.keys()?;
-    for (key, reason) in UNSUPPORTED_KEYS {
-        if let Some(field) = keys.take(key) {
-            scope.warn(&field, format_args!("has no effect: {reason}"));
-        }
-    }
-    for key in IGNORED_KEYS {
-        keys.ignore(key);
-    }
-    for (key, reason) in
-        [("provider", "the cluster only runs containers"), ("volumes_from", "list the same volumes in both services")]
-    {
-        if let Some(field) = keys.take(key) {
-            return Err(field.error_here(format_args!("not supported: {reason}")));
-        }
-    }
-    if let Some(field) = keys.take("pre_start") {
-        return Err(field.error_here("not supported: use a job, and depend on it with service_completed_successfully"));
-    }
+    skip_unsupported(scope, &mut keys)?;
     let image = keys.text("image")?.filter(|image| !image.is_empty());
-    let build = keys.take("build").map(|field| builds::read(scope, &field, image.is_some())).transpose()?;
+    let build = keys.take("build").map(|field| builds::read(scope, &field, image.is_some(), &[key])).transpose()?;
     let image = match (image, &build) {
         (Some(image), _) => image,
-        (None, Some(_)) => format!("{}-{key}", scope.stack).to_lowercase(),
+        (None, Some(_)) => scope.default_image(key),
         (None, None) => return Err(field.error_here("image is missing: set 'image' or 'build'")),
     };
     let mode = networks::mode(&mut keys)?;
@@ -161,8 +147,8 @@ pub(crate) fn read(scope: &ComposeContext<'_>, key: &str, field: &YamlField<'_>)
     labels.insert(IMAGE_LABEL.to_owned(), image.clone());
     spec.labels = scope.with_stack_label(labels);
     let endpoint = spec.endpoint_spec.get_or_insert_with(EndpointSpec::default);
-    endpoint.ports = ports::read(scope, &mut keys, mode)?;
-    task.networks = networks::attachments(scope, key, &mut keys, mode)?;
+    endpoint.ports = ports::read(scope, &mut keys, mode.as_ref())?;
+    task.networks = networks::attachments(scope, key, &mut keys, mode.as_ref())?;
     task.log_driver = keys.take("logging").map(|field| log_driver(&field)).transpose()?;
     let (local_binds, mounts) = crate::mounts::read(scope, &mut keys)?;
     // A mount at `/dev/shm` takes precedence over `shm_size`.
@@ -170,10 +156,15 @@ pub(crate) fn read(scope: &ComposeContext<'_>, key: &str, field: &YamlField<'_>)
     task.container.mounts.extend(mounts);
     let secrets = references(&mut keys, "secrets", &scope.secrets)?;
     let configs = references(&mut keys, "configs", &scope.configs)?;
-    let depends_on = dependencies::read(&mut keys)?;
+    let volumes_from = sharing::volumes_from(scope, &mut keys, &mut task)?;
+    let mut depends_on = dependencies::read(&mut keys)?;
+    sharing::add_dependencies(&mut depends_on, &volumes_from, mode.as_ref(), field);
     let pull_policy = keys.take("pull_policy").map(|field| pull_policy(&field)).transpose()?.unwrap_or_default();
     keys.finish()?;
     task.container.image.clone_from(&image);
+    if scope.settings.follows_compose() {
+        task.container.escape_foreign_templates(&TemplateContext::sample(&spec.name, &spec.labels));
+    }
     spec.task_template = Arc::new(task);
     field.with_location(spec.validate().map_err(Into::into))?;
     Ok(ComposeService {
@@ -186,7 +177,27 @@ pub(crate) fn read(scope: &ComposeContext<'_>, key: &str, field: &YamlField<'_>)
         configs,
         depends_on,
         local_binds,
+        volumes_from,
     })
+}
+
+/// Warns about the keys that have no effect, and fails for those that cannot be ignored.
+fn skip_unsupported(scope: &ComposeContext<'_>, keys: &mut YamlMapReader<'_>) -> anyhow::Result<()> {
+    for (key, reason) in UNSUPPORTED_KEYS {
+        if let Some(field) = keys.take(key) {
+            scope.warn(&field, format_args!("has no effect: {reason}"));
+        }
+    }
+    for key in IGNORED_KEYS {
+        keys.ignore(key);
+    }
+    if let Some(field) = keys.take("provider") {
+        return Err(field.error_here("not supported: the cluster only runs containers"));
+    }
+    if let Some(field) = keys.take("pre_start") {
+        return Err(field.error_here("not supported: use a job, and depend on it with service_completed_successfully"));
+    }
+    Ok(())
 }
 
 /// Sets the restart policy from `restart`, unless `deploy` contains one. A service becomes a job if
@@ -272,7 +283,7 @@ fn references(
     Ok(references)
 }
 
-fn reference(
+pub(crate) fn reference(
     field: &YamlField<'_>,
     kind: &str,
     known: &BTreeMap<String, String>,

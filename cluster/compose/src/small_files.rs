@@ -2,7 +2,8 @@
 //!
 //! A bind mount such as `./nginx.conf:/etc/nginx/nginx.conf` refers to a file of this host. If the
 //! cluster has other nodes, small files become configs, which the managers send to every node that
-//! needs them. Services that need other files run on this host.
+//! needs them. The client uploads read-only directories and large files as images. Services that need
+//! other files run on this host.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -12,17 +13,17 @@ use sha2::{Digest as _, Sha256};
 use skep_api_types::payload::PayloadSpec;
 use skep_model::SecretBytes;
 use skep_model::config::CONFIG_LEN_MAX;
-use skep_model::container::{FileTarget, Mount, MountKind, TmpfsOptions};
+use skep_model::container::{FileTarget, ImageOptions, Mount, MountKind};
 
-use crate::host::{FileKind, FileMetadata, FileReader};
+use crate::host::{FileKind, FileReader};
 use crate::mounts::LocalBindMount;
 use crate::project::{ComposeProject, StackObject};
 use crate::scope::NAMESPACE_LABEL;
 use crate::service::{ComposeService, SecretOrConfigMount};
 
-/// The maximum number of files in a bind-mounted directory that can be distributed as swarm
-/// configs.
-const FILES_PER_MOUNT_MAX: usize = 100;
+/// Read-only files with more bytes than this are uploaded as images, to keep the cluster's store
+/// small.
+const READ_ONLY_CONFIG_LEN_MAX: u64 = 100 << 10;
 /// The label that marks a config created from a bind-mounted file. Its value is the file's path.
 pub const FILE_LABEL: &str = "skep.file";
 /// The number of characters of the content's hash in the name of a config.
@@ -49,6 +50,46 @@ struct BindMountedFile {
 }
 
 impl ComposeProject {
+    /// Returns the directories and large files of the project that services only read. The caller
+    /// may replace them with [`Self::mount_image`] before it calls [`Self::distribute_files`].
+    pub fn read_only_sources(&self, reader: &dyn FileReader) -> BTreeSet<PathBuf> {
+        let binds =
+            self.services.iter().flat_map(|service| service.local_binds.iter().map(move |bind| (service, bind)));
+        let (read_only, writable): (Vec<_>, Vec<_>) = binds.partition(|(service, bind)| is_read_only(service, bind));
+        // A copy would miss what another service writes.
+        let is_written = |source: &Path| {
+            let mut dirs = writable.iter().map(|(_, bind)| &bind.source).filter(|dir| !reader.is_file(dir));
+            dirs.any(|dir| dir.starts_with(source) || source.starts_with(dir))
+        };
+        let is_too_large_for_config = |source: &Path| {
+            let metadata = reader.metadata(source);
+            metadata.is_ok_and(|file| file.kind == FileKind::Directory || file.len_bytes > READ_ONLY_CONFIG_LEN_MAX)
+        };
+        let sources = read_only.iter().filter(|(_, bind)| bind.is_in_project).map(|(_, bind)| &bind.source);
+        sources.filter(|source| is_too_large_for_config(source) && !is_written(source)).cloned().collect()
+    }
+
+    /// Replaces the read-only bind mounts of `source` with mounts of the path `subpath` in an image.
+    pub fn mount_image(&mut self, source: &Path, image: &str, subpath: &str) {
+        for service in &mut self.services {
+            let binds = std::mem::take(&mut service.local_binds).into_iter();
+            let replaced: Vec<_>;
+            (replaced, service.local_binds) =
+                binds.partition(|bind| bind.source == source && is_read_only(service, bind));
+            let mounts = service.task_mut().container.mounts.iter_mut();
+            for mount in mounts.filter(|mount| replaced.iter().any(|bind| bind.target == mount.target)) {
+                *mount = Mount {
+                    kind: MountKind::Image,
+                    source: image.to_owned(),
+                    target: mount.target.clone(),
+                    read_only: true,
+                    image_options: Some(ImageOptions { subpath: subpath.to_owned() }),
+                    ..Mount::default()
+                };
+            }
+        }
+    }
+
     /// Replaces bind mounts of small files with swarm configs, unless this host is the only node.
     /// Returns the missing sources of bind mounts, which the caller must create as directories.
     pub fn distribute_files(&mut self, reader: &dyn FileReader, to: &BindMountContext) -> anyhow::Result<Vec<PathBuf>> {
@@ -70,48 +111,32 @@ impl ComposeProject {
                     missing.extend(is_pinned.then(|| file.source.clone()));
                 }
                 match read(reader, service, &file, &mut remaining_bytes, to) {
-                    Ok(small) if !to.is_only_node => self.replace_mount(reader, service, &file, small)?,
+                    Ok(small) if !to.is_only_node => self.replace_mount(service, &file, small),
                     Err(reason) if !to.is_only_node => self.keep_mount(service, &file, &reason, has_placement, to),
                     small => {
                         pin_to_local_node(service, &file, has_placement, to);
-                        small.into_iter().flatten().for_each(|small| add_hash_label(service, &file, &small));
+                        small.into_iter().for_each(|small| add_hash_label(service, &file, &small));
                     }
                 }
             }
         }
         self.services = services;
+        self.share_constraints();
         Ok(missing)
     }
 
-    /// Replaces a bind mount with swarm configs that contain the mounted files.
-    fn replace_mount(
-        &mut self,
-        reader: &dyn FileReader,
-        service: &mut ComposeService,
-        file: &LocalBindMount,
-        small: Vec<BindMountedFile>,
-    ) -> anyhow::Result<()> {
-        let mounts = &mut service.task_mut().container.mounts;
-        mounts.retain(|mount| mount.target != file.target);
-        if reader.is_dir(&file.source) {
-            // Mount a tmpfs to hide the image's files in the directory, as a bind mount would.
-            let mode = Some(reader.metadata(&file.source)?.mode);
-            let tmpfs_options = Some(TmpfsOptions { mode, ..TmpfsOptions::default() });
-            let (kind, target) = (MountKind::Tmpfs, file.target.clone());
-            mounts.push(Mount { kind, target, tmpfs_options, ..Mount::default() });
+    /// Replaces a bind mount with a swarm config that contains the mounted file.
+    fn replace_mount(&mut self, service: &mut ComposeService, file: &LocalBindMount, small: BindMountedFile) {
+        service.task_mut().container.mounts.retain(|mount| mount.target != file.target);
+        let name = format!("{}_{}", self.name, small.hash());
+        if !self.configs.iter().any(|config| config.name == name) {
+            let labels = [(NAMESPACE_LABEL, self.name.clone()), (FILE_LABEL, file.source.display().to_string())];
+            let labels = labels.map(|(key, value)| (key.to_owned(), value)).into();
+            let data = SecretBytes::new(small.content);
+            let spec = PayloadSpec { name: name.clone(), labels, data, templating: None };
+            self.configs.push(StackObject { name: name.clone(), request: Some(spec) });
         }
-        for small in small {
-            let name = format!("{}_{}", self.name, small.hash());
-            if !self.configs.iter().any(|config| config.name == name) {
-                let labels = [(NAMESPACE_LABEL, self.name.clone()), (FILE_LABEL, file.source.display().to_string())];
-                let labels = labels.map(|(key, value)| (key.to_owned(), value)).into();
-                let data = SecretBytes::new(small.content);
-                let spec = PayloadSpec { name: name.clone(), labels, data, templating: None };
-                self.configs.push(StackObject { name: name.clone(), request: Some(spec) });
-            }
-            service.configs.push(SecretOrConfigMount { name, target: small.target });
-        }
-        Ok(())
+        service.configs.push(SecretOrConfigMount { name, target: small.target });
     }
 
     /// Handles a bind mount that cannot be replaced with swarm configs: warns that the service
@@ -175,17 +200,18 @@ fn pin_to_local_node(service: &mut ComposeService, file: &LocalBindMount, has_pl
 }
 
 /// Adds a label with the hash of a mounted file, so that a deployment restarts the service if the
-/// file has changed. Does nothing for mounted directories.
+/// file has changed.
 fn add_hash_label(service: &mut ComposeService, file: &LocalBindMount, small: &BindMountedFile) {
-    if file.target == small.target.name {
-        let label = format!("{FILE_LABEL}:{}", file.target);
-        service.task_mut().container.labels.insert(label, small.hash());
-    }
+    service.task_mut().container.labels.insert(format!("{FILE_LABEL}:{}", file.target), small.hash());
 }
 
-/// Reads the files of a bind mount and subtracts their sizes from `remaining_bytes`.
+fn is_read_only(service: &ComposeService, file: &LocalBindMount) -> bool {
+    service.mounts().iter().any(|mount| mount.target == file.target && mount.read_only)
+}
+
+/// Reads the file of a bind mount and subtracts its size from `remaining_bytes`.
 ///
-/// Fails if the files cannot become configs. The error messages have no subject ("is empty"),
+/// Fails if the file cannot become a config. The error messages have no subject ("is empty"),
 /// because the caller puts them in a sentence about the mount's source path.
 fn read(
     reader: &dyn FileReader,
@@ -193,62 +219,34 @@ fn read(
     file: &LocalBindMount,
     remaining_bytes: &mut usize,
     to: &BindMountContext,
-) -> anyhow::Result<Vec<BindMountedFile>> {
+) -> anyhow::Result<BindMountedFile> {
     ensure!(file.is_in_project, "is not in the directory of the project");
     ensure!(reader.exists(&file.source), "does not exist yet");
     let metadata = reader.metadata(&file.source).context("cannot be read")?;
-    let is_read_only = service.mounts().iter().any(|mount| mount.target == file.target && mount.read_only);
-    // Distributed directories are mounted as tmpfs, so reject writable ones: the service's writes
-    // would be lost.
+    let is_read_only = is_read_only(service, file);
     ensure!(
         metadata.kind != FileKind::Directory || is_read_only,
         "is a directory that the service can write to (add :ro if it only reads, or use a volume)"
     );
     ensure!(
+        metadata.kind != FileKind::Directory,
+        "is empty, has unreadable or special files, or is written to by another service"
+    );
+    ensure!(metadata.kind == FileKind::File, "is not a regular file");
+    ensure!(
         is_read_only || !to.previous_writable_binds.contains(&(service.name().to_owned(), file.target.clone())),
         "may contain data of the service (add :ro if it only reads the file)"
     );
-    let (mut found, mut left) = (Vec::new(), *remaining_bytes);
-    collect(reader, &file.source, &metadata, &file.target, &mut found, &mut left)?;
-    ensure!(!found.is_empty() && (metadata.kind == FileKind::Directory || metadata.len_bytes > 0), "is empty");
+    ensure!(metadata.len_bytes > 0, "is empty");
+    let left = usize::try_from(metadata.len_bytes).ok().and_then(|len| remaining_bytes.checked_sub(len));
+    let left = left.with_context(|| format!("is larger than {} KiB", CONFIG_LEN_MAX.div_ceil(1024)))?;
+    let content = reader.read(&file.source).context("cannot be read")?;
     ensure!(
-        is_read_only || !found.iter().any(|file| file.content.contains(&0)),
+        is_read_only || !content.contains(&0),
         "is a binary file that the service can write to (add :ro if it only reads)"
     );
     *remaining_bytes = left;
-    Ok(found)
-}
-
-/// Adds a file, or all files of a directory, to `found`, and subtracts their sizes from
-/// `remaining_bytes`.
-fn collect(
-    reader: &dyn FileReader,
-    path: &Path,
-    metadata: &FileMetadata,
-    target: &str,
-    found: &mut Vec<BindMountedFile>,
-    remaining_bytes: &mut usize,
-) -> anyhow::Result<()> {
-    if metadata.kind == FileKind::Directory {
-        for (path, metadata) in reader.list(path).context("cannot be read")? {
-            let child =
-                format!("{}/{}", target.trim_end_matches('/'), path.file_name().unwrap_or_default().to_string_lossy());
-            collect(reader, &path, &metadata, &child, found, remaining_bytes)?;
-        }
-        return Ok(());
-    }
-    ensure!(metadata.kind == FileKind::File, "contains links or other special files");
-    let left = usize::try_from(metadata.len_bytes).ok().and_then(|len| remaining_bytes.checked_sub(len));
-    *remaining_bytes = left.with_context(|| format!("is larger than {} KiB", CONFIG_LEN_MAX.div_ceil(1024)))?;
-    ensure!(found.len() < FILES_PER_MOUNT_MAX, "contains more than {FILES_PER_MOUNT_MAX} files");
-    let mut content = reader.read(path).context("cannot be read")?;
-    if content.is_empty() {
-        // A config cannot be empty, so an empty file becomes a single newline.
-        content.push(b'\n');
-    }
     // Give the config the file's owner and permissions, as a bind mount would.
     let (uid, gid) = (metadata.uid.to_string(), metadata.gid.to_string());
-    let target = FileTarget { name: target.to_owned(), uid, gid, mode: metadata.mode };
-    found.push(BindMountedFile { content, target });
-    Ok(())
+    Ok(BindMountedFile { content, target: FileTarget { name: file.target.clone(), uid, gid, mode: metadata.mode } })
 }

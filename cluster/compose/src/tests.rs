@@ -108,14 +108,14 @@ fn keys_without_effect_are_reported_with_the_reason() {
         assert!(project.warnings.iter().any(|warning| warning.contains(want)), "{key}: {:?}", project.warnings);
     }
     for (key, want) in [
-        ("network_mode: 'service:vpn'", "tasks cannot share the network of another container"),
-        ("volumes_from: [db]", "list the same volumes in both services"),
+        ("network_mode: 'service:vpn'", "there is no service \"vpn\""),
+        ("volumes_from: ['container:db']", "name a service"),
         ("platform: amd46", "unknown operating system or architecture"),
         ("colour: red", "unknown key \"colour\": correct or remove it"),
         ("replicas: 2", "(did you mean deploy.replicas?)"),
         ("port: [80]", "(did you mean ports?)"),
         ("pull_policy: often", "invalid policy \"often\""),
-        ("build: {context: ., ssh: [default]}", "services.web.build.ssh: not supported"),
+        ("build: {additional_contexts: {a: 'service:web'}}", "builds wait for each other: web -> web"),
     ] {
         let error = read(&format!("services: {{web: {{image: a, {key}}}}}"), &[]).unwrap_err();
         assert!(error.contains(want), "{key}: {error}");
@@ -178,6 +178,48 @@ fn impossible_dependencies_are_rejected_with_the_line() {
     check("services: {a: {image: x, depends_on: {a: {condition: ready}}}}", "invalid condition \"ready\"");
 }
 
+#[test]
+fn empty_entrypoint_and_foreign_templates_keep_their_meaning() {
+    check("entrypoint: []", "/ContainerSpec/Command", &json!([""]));
+    check("entrypoint: ''", "/ContainerSpec/Command", &json!([""]));
+    check("hostname: '{{.Task.Slot}}'", "/ContainerSpec/Hostname", &json!("{{.Task.Slot}}"));
+    check("environment: {F: '{{ .Title }}'}", "/ContainerSpec/Env", &json!([r#"F={{"{{"}} .Title }}"#]));
+}
+
+#[test]
+fn services_share_volumes_networks_and_constraints() {
+    let text = "services:
+  app:
+    image: a
+    network_mode: service:vpn
+    volumes_from: ['vpn:ro']
+    deploy: {placement: {constraints: [node.role==worker]}}
+  vpn: {image: a, volumes: ['keys:/keys', /state], tmpfs: /tmp}
+volumes: {keys: {}}";
+    let mut project = read(text, &[]).unwrap();
+    project.services[0].spec.name_anonymous_volumes(&[]).unwrap();
+    project.inherit_volumes(1);
+    let [vpn, app] = [0, 1].map(|index| &project.services[index].spec.task_template);
+    let mounts = app.container.mounts.iter().map(|mount| (mount.source.as_str(), mount.read_only));
+    assert_eq!(Vec::from_iter(mounts), [("shop_keys", true), ("shop_vpn_state", true)]);
+    assert_eq!(Vec::from_iter(app.owners()), ["shop_vpn", "shop_vpn"]);
+    assert_eq!(vpn.placement.constraints, ["node.role==worker"]);
+}
+
+#[test]
+fn builds_use_other_services_and_secrets_that_the_cluster_never_gets() {
+    let text = "services:
+  base: {build: {dockerfile_inline: FROM a, secrets: [{source: key, target: id}]}, profiles: [never]}
+  web: {build: {additional_contexts: [base=service:base], ssh: [default]}}
+secrets: {key: {file: key}}";
+    let project = read_in(&ComposeHost::with_files(&[("compose.yaml", text), ("key", "x")]), &[]).unwrap();
+    let build = project.services[0].build.as_ref().unwrap();
+    assert_eq!(build.options, ["--build-context", "base=docker-image://shop-base", "--ssh", "default"]);
+    let (image, base) = &build.bases[0];
+    assert_eq!((image.as_str(), base.dockerfile_inline.as_deref()), ("shop-base", Some("FROM a")));
+    assert_eq!((base.secrets[0].id.as_str(), project.secrets.len()), ("id", 0));
+}
+
 const SITE: &str = "services:
   web:
     image: a
@@ -196,6 +238,9 @@ fn small_files_become_configs_if_other_nodes_need_them() {
     let host = ComposeHost::with_files(&site);
     let mut project = read_in(&host, &[]).unwrap();
     let local_node = Some("n1".to_owned());
+    let sources = Vec::from_iter(project.read_only_sources(&*host.files));
+    assert!(sources.len() == 1 && sources[0].ends_with("conf.d"), "{sources:?}");
+    project.mount_image(&sources[0], "uploaded", "files");
     project
         .distribute_files(
             &*host.files,
@@ -204,13 +249,12 @@ fn small_files_become_configs_if_other_nodes_need_them() {
         .unwrap();
     let web = &project.services[0];
     let files: Vec<&str> = web.configs.iter().map(|config| config.target.name.as_str()).collect();
-    assert_eq!((files[0], files.len()), ("/etc/site.conf", 3), "{files:?}");
-    assert!(files.contains(&"/etc/conf.d/b") && files.contains(&"/etc/conf.d/more/c"), "{files:?}");
-    assert_eq!((project.configs.len(), web.configs[0].name.len()), (3, "shop_".len() + 16));
+    assert_eq!(files, ["/etc/site.conf"]);
+    assert_eq!((project.configs.len(), web.configs[0].name.len()), (1, "shop_".len() + 16));
     let mounts: Vec<_> =
         web.mounts().iter().map(|mount| (mount.target.as_str(), format!("{:?}", mount.kind))).collect();
     let mounts: Vec<_> = mounts.iter().map(|(target, kind)| (*target, kind.as_str())).collect();
-    assert_eq!(mounts, [("/data", "Bind"), ("/e", "Bind"), ("/x", "Bind"), ("/etc/conf.d", "Tmpfs")]);
+    assert_eq!(mounts, [("/etc/conf.d", "Image"), ("/data", "Bind"), ("/e", "Bind"), ("/x", "Bind")]);
     assert_eq!(spec(&project, "web")["TaskTemplate"]["Placement"]["Constraints"], json!(["node.id==n1"]));
     let warnings = project.warnings.join("\n");
     assert!(warnings.contains("volumes[2]: service web can only run on this node, as "), "{warnings}");

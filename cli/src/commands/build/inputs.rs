@@ -123,6 +123,7 @@ impl LocalInputs {
         let options = query.split_once('&').unwrap_or_default().1;
         writeln!(hash, "{options}\0{dockerfile}\0")?;
         let secrets = args.secrets.iter().filter_map(|text| text.split(',').find(|part| part.starts_with("id=")));
+        let secrets = secrets.chain(args.secret_values.iter().map(|secret| secret.id.as_str()));
         for id in secrets.chain(args.ssh.iter().filter_map(|text| text.split('=').next())) {
             writeln!(hash, "{id}")?;
         }

@@ -44,6 +44,8 @@ pub(in crate::commands) async fn prepare(
         .map(|dependency| dependency.service.clone())
         .collect();
     for index in 0..project.services.len() {
+        project.inherit_volumes(index);
+        let provides_volumes = project.provides_volumes(index);
         let mounts = project.services.iter().flat_map(ComposeService::mounts);
         let taken: Vec<String> = mounts.map(|mount| mount.source.clone()).collect();
         let service = &mut project.services[index];
@@ -58,7 +60,10 @@ pub(in crate::commands) async fn prepare(
                 service.name()
             );
         }
-        add_volumes_of_image(service, image, existing);
+        // A job that only uses the tools of a database image must not be tied to a node.
+        if !service.spec.mode.is_job() || provides_volumes {
+            add_volumes_of_image(service, image, existing);
+        }
         let named = service.spec.name_anonymous_volumes(&taken.iter().map(String::as_str).collect::<Vec<_>>());
         named.with_context(|| format!("cannot deploy service {}", service.name()))?;
     }
@@ -153,10 +158,6 @@ fn has_health_check(service: &ComposeService, image: &Image) -> bool {
 /// Adds a mount for each `VOLUME` instruction of the image. If this node does not have the image,
 /// keeps the volumes of the deployed service.
 fn add_volumes_of_image(service: &mut ComposeService, image: Option<Image>, existing: Option<&StoredService>) {
-    // A job that only uses the tools of a database image must not be tied to a node.
-    if service.spec.mode.is_job() {
-        return;
-    }
     let targets: Vec<String> = match (image, existing) {
         (Some(image), _) => image.config.volumes.into_keys().collect(),
         (None, Some(existing)) => existing.spec.named_anonymous_volumes().map(str::to_owned).collect(),

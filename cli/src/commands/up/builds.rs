@@ -1,0 +1,91 @@
+//! Builds the images of an application's services.
+
+use std::io::Write as _;
+
+use anyhow::Context as _;
+use clap::Parser as _;
+use skep_compose::builds::BuildSection;
+use skep_compose::project::ComposeProject;
+use skep_compose::service::ComposeService;
+
+use crate::client::Client;
+use crate::commands::build::compact_progress::CompactProgress;
+use crate::commands::build::inputs::LocalInputs;
+use crate::commands::build::{BuildArgs, build_with_inputs};
+use crate::file_tree::HashWriter;
+use crate::output::print_line;
+
+/// The command line of `skep build`.
+#[derive(clap::Parser)]
+struct BuildCommandLine {
+    #[command(flatten)]
+    args: BuildArgs,
+}
+
+/// Returns the SHA-256 of everything in the project that decides a service's image, in hexadecimal
+/// digits. It is the same for two checkouts on different machines.
+///
+/// Returns `None` if the service has no `build`, or if a context is remote.
+#[allow(dead_code, reason = "used once releases record the inputs of their images")]
+pub(super) fn input_digest(service: &ComposeService) -> anyhow::Result<Option<String>> {
+    let Some(section) = &service.build else { return Ok(None) };
+    let digest = digest(&service.image, section).with_context(|| format!("cannot build service {}", service.key))?;
+    Ok(digest.map(|digest| digest.hex))
+}
+
+/// The digest of one build's inputs, including those of its bases.
+struct InputDigest {
+    hex: String,
+    /// Whether the image may have ONBUILD instructions.
+    has_triggers: bool,
+}
+
+fn digest(image: &str, section: &BuildSection) -> anyhow::Result<Option<InputDigest>> {
+    let (args, inputs) = read(image, section)?;
+    let (mut hash, mut has_triggers) = (HashWriter::default(), inputs.mentions_onbuild());
+    for (image, section) in &section.bases {
+        let Some(base) = digest(image, section)? else { return Ok(None) };
+        writeln!(hash, "{}", base.hex)?;
+        has_triggers |= base.has_triggers;
+    }
+    let is_complete = inputs.hash(&args, has_triggers, &mut hash)?;
+    Ok(is_complete.then(|| InputDigest { hex: hash.finish(), has_triggers }))
+}
+
+/// Builds and tags the image of a service, after the images of other services that it needs. Does
+/// nothing if the service has no `build`.
+pub(super) async fn build(client: &Client, project: &ComposeProject, service: &ComposeService) -> anyhow::Result<()> {
+    let Some(section) = &service.build else { return Ok(()) };
+    let mut order = Vec::new();
+    add_in_order(&service.image, section, &mut order);
+    for (image, section) in order {
+        print_line(&format!("Building image {image}"))?;
+        let built = build_image(client, image, section).await;
+        built.with_context(|| format!("cannot build image {image} of application {}", project.name))?;
+    }
+    Ok(())
+}
+
+/// Adds a build to `order` after its bases, unless it is already there.
+fn add_in_order<'a>(image: &'a str, section: &'a BuildSection, order: &mut Vec<(&'a str, &'a BuildSection)>) {
+    if order.iter().all(|(other, _)| *other != image) {
+        section.bases.iter().for_each(|(image, section)| add_in_order(image, section, order));
+        order.push((image, section));
+    }
+}
+
+async fn build_image(client: &Client, image: &str, section: &BuildSection) -> anyhow::Result<()> {
+    let (args, inputs) = read(image, section)?;
+    let mut progress = CompactProgress::new()?;
+    build_with_inputs(client, &args, inputs, |message| progress.show(message)).await?;
+    progress.finish()
+}
+
+fn read(image: &str, section: &BuildSection) -> anyhow::Result<(BuildArgs, LocalInputs)> {
+    let context = section.context.to_string_lossy();
+    let words = ["build", "--tag", image].into_iter().chain(section.options.iter().map(String::as_str));
+    let mut args = BuildCommandLine::try_parse_from(words.chain(["--", &context]))?.args;
+    args.secret_values.clone_from(&section.secrets);
+    let inputs = LocalInputs::read(&args, section.dockerfile_inline.as_deref())?;
+    Ok((args, inputs))
+}
