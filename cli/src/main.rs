@@ -10,8 +10,10 @@ mod context;
 mod converge;
 mod credentials;
 mod endpoint;
+mod file_tree;
 #[cfg(feature = "daemon")]
 mod host;
+mod local_files;
 mod output;
 mod pipes;
 mod progress;

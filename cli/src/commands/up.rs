@@ -1,17 +1,16 @@
 //! `skep up` and `skep down`: an application from a Compose file, as with `docker compose`.
 
 mod addresses;
+mod builds;
+mod directories;
 mod volumes;
 mod watch;
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use clap::Parser as _;
 use skep_api_types::node::Node;
 use skep_api_types::system::Info;
-use skep_compose::builds::BuildSection;
-use skep_compose::files::ComposeSources;
 use skep_compose::preflight;
 use skep_compose::project::ComposeProject;
 use skep_compose::scope::{ComposeConversionSettings, DefaultRestartCondition};
@@ -20,7 +19,6 @@ use skep_compose::small_files::BindMountContext;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use watch::WatchedFiles;
 
-use super::build::{BuildArgs, build};
 use super::init::create_cluster;
 use super::stack::deploy::{DeployOptions, deploy, writable_binds};
 use super::stack::images::{self, ResolveImagePolicy};
@@ -30,6 +28,7 @@ use crate::client::Client;
 use crate::commands::stack::services;
 use crate::converge::WaitArgs;
 use crate::converge::stack::StackConvergenceWaiter;
+use crate::local_files::{LocalFiles, distribute_files, open_sources};
 use crate::output::{print_error, print_line};
 
 const DOWN_BY_NAME_HINT: &str = "hint: 'skep down -p NAME' needs no Compose file. 'skep stack ls' lists the names.";
@@ -115,7 +114,7 @@ struct WatchedProject {
 
 impl ProjectSelectionArgs {
     fn read(&self) -> anyhow::Result<WatchedProject> {
-        let sources = ComposeSources::open(&self.file, &self.project.env_file)?;
+        let sources = open_sources(&self.file, &self.project.env_file)?.with_project_name(self.project_name.clone());
         let loaded = load_files(&sources, true)?;
         let name = sources.project_name(self.project_name.clone(), Some(&loaded))?;
         check_name(&name)?;
@@ -174,7 +173,11 @@ async fn run(
     project.select(&args.services)?;
     project.scale(&args.scale)?;
     apply_pull_policy(&mut project, args);
-    project.services.iter().filter_map(|service| service.build.as_ref()).try_for_each(BuildSection::check_context)?;
+    project
+        .services
+        .iter()
+        .filter_map(|service| service.build.as_ref())
+        .try_for_each(|build| build.check_context(&LocalFiles))?;
     let name = project.name.clone();
     let local_node = ensure_cluster(client).await?;
     let nodes: Vec<Node> = client.get("/nodes").await?;
@@ -182,11 +185,11 @@ async fn run(
     let is_local = client.socket().is_some();
     let is_only_node = is_local && nodes.len() == 1;
     let previous_writable_binds = services(client, &name).await?.iter().flat_map(writable_binds).collect();
-    project.distribute_files(&BindMountContext {
-        is_only_node,
-        local_node: is_local.then_some(local_node),
-        previous_writable_binds,
-    })?;
+    directories::upload(client, &mut project, false).await?;
+    distribute_files(
+        &mut project,
+        &BindMountContext { is_only_node, local_node: is_local.then_some(local_node), previous_writable_binds },
+    )?;
     let waiter = StackConvergenceWaiter::open(client, &label(&name), &format!("{name}_")).await?;
     let prepare_images = async {
         volumes::check_external(client, &project).await?;
@@ -248,27 +251,17 @@ async fn ensure_cluster(client: &Client) -> anyhow::Result<String> {
 
 /// Builds the project's missing images, and those with the pull policy `build`.
 async fn build_images(client: &Client, project: &ComposeProject) -> anyhow::Result<()> {
-    /// The command line of `skep build`.
-    #[derive(clap::Parser)]
-    struct BuildCommandLine {
-        #[command(flatten)]
-        args: BuildArgs,
-    }
     let mut seen = BTreeSet::new();
     for service in &project.services {
-        let (Some(build_section), image) = (&service.build, &service.image) else { continue };
-        if !seen.insert(image) {
+        let image = &service.image;
+        if service.build.is_none() || !seen.insert(image) {
             continue;
         }
         if service.pull_policy != PullPolicy::Build && client.exists(&format!("/images/{image}/json")).await? {
             print_line(&format!("Using the existing image {image}. To build it again, add --build."))?;
             continue;
         }
-        print_line(&format!("Building image {image}"))?;
-        let context = build_section.context.display().to_string();
-        let words = ["build".to_owned(), "--tag".to_owned(), image.clone()].into_iter();
-        let words = words.chain(build_section.options.iter().cloned()).chain(["--".to_owned(), context]);
-        build(client, &BuildCommandLine::try_parse_from(words)?.args).await?;
+        builds::build(client, project, service).await?;
     }
     Ok(())
 }

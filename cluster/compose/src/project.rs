@@ -59,7 +59,7 @@ impl ComposeProject {
     /// Converts the merged and interpolated Compose files to a project.
     pub fn read(
         stack: &str,
-        ComposeSources { dir, environment, .. }: &ComposeSources,
+        ComposeSources { dir, environment, host, .. }: &ComposeSources,
         settings: &ComposeConversionSettings,
         loaded: &MergedComposeFiles,
     ) -> anyhow::Result<Self> {
@@ -68,13 +68,17 @@ impl ComposeProject {
         keys.ignore("version");
         keys.ignore("name");
         let mut project = Self { name: stack.to_owned(), ..Self::default() };
+        let services = entries(&mut keys, "services")?;
         let mut scope = ComposeContext {
             stack,
             dir,
             environment,
+            reader: &*host.files,
             settings,
             networks: BTreeMap::new(),
             secrets: BTreeMap::new(),
+            secret_values: BTreeMap::new(),
+            services: services.iter().cloned().collect(),
             configs: BTreeMap::new(),
             volumes: BTreeMap::new(),
             awaited_jobs: BTreeSet::new(),
@@ -87,8 +91,13 @@ impl ComposeProject {
             scope.networks.insert(key.to_owned(), network.name.clone());
             project.networks.push(network);
         }
-        (scope.secrets, project.secrets) = scope.payloads(&entries(&mut keys, "secrets")?)?;
-        (scope.configs, project.configs) = scope.payloads(&entries(&mut keys, "configs")?)?;
+        let services = project.enabled(settings, services)?;
+        (scope.secrets, project.secrets) =
+            scope.payloads(&entries(&mut keys, "secrets")?, &referenced(&services, "secrets"))?;
+        let value = |secret: &StackObject<PayloadSpec>| Some((secret.name.clone(), secret.request.clone()?.data));
+        scope.secret_values = project.secrets.iter().filter_map(value).collect();
+        (scope.configs, project.configs) =
+            scope.payloads(&entries(&mut keys, "configs")?, &referenced(&services, "configs"))?;
         for (key, field) in entries(&mut keys, "volumes")? {
             let volume = scope.volume(key, &field)?;
             scope.volumes.insert(key.to_owned(), volume);
@@ -98,7 +107,6 @@ impl ComposeProject {
         }
         let is_named = scope.networks.contains_key(DEFAULT_NETWORK);
         scope.networks.entry(DEFAULT_NETWORK.to_owned()).or_insert_with(|| format!("{stack}_{DEFAULT_NETWORK}"));
-        let services = project.enabled(settings, entries(&mut keys, "services")?)?;
         keys.finish()?;
         scope.awaited_jobs = dependencies::awaited_jobs(&services);
         scope.links = dependencies::links(&services)?;
@@ -109,22 +117,37 @@ impl ComposeProject {
         project.volumes = scope.cluster_volumes(&project.services);
         project.external_volumes = scope.external_volumes(&project.services);
         check_ports(&services, &project.services)?;
-        let used: BTreeSet<_> = project.services.iter().flat_map(ComposeService::networks).collect();
+        project.share_between_services();
+        project.remove_build_secrets();
+        project.select_networks(&scope, is_named);
+        (project.warnings, project.files) = (scope.warnings.into_inner(), scope.files.into_inner());
+        Ok(project)
+    }
+
+    /// Keeps only the networks that services use, as in Docker. Adds the default network, unless the
+    /// file declares it.
+    fn select_networks(&mut self, scope: &ComposeContext<'_>, is_default_declared: bool) {
+        let used: BTreeSet<_> = self.services.iter().flat_map(ComposeService::networks).collect();
         let default = &scope.networks[DEFAULT_NETWORK];
-        if !is_named && used.contains(default.as_str()) {
+        if !is_default_declared && used.contains(default.as_str()) {
             let request = NetworkCreate {
                 name: default.clone(),
                 driver: OVERLAY.to_owned(),
                 labels: scope.with_stack_label(BTreeMap::new()),
                 ..NetworkCreate::default()
             };
-            project.networks.push(StackObject { name: default.clone(), request: Some(request) });
+            self.networks.push(StackObject { name: default.clone(), request: Some(request) });
         }
-        // As in Docker, networks that no service uses are not created.
-        let networks = std::mem::take(&mut project.networks).into_iter();
-        project.networks = networks.filter(|network| used.contains(network.name.as_str())).collect();
-        (project.warnings, project.files) = (scope.warnings.into_inner(), scope.files.into_inner());
-        Ok(project)
+        self.networks.retain(|network| used.contains(network.name.as_str()));
+    }
+
+    /// Removes the secrets that only builds use, so that the cluster does not store them.
+    fn remove_build_secrets(&mut self) {
+        self.secrets.retain(|StackObject { name, .. }| {
+            let mut builds = self.services.iter().filter_map(|service| service.build.as_ref());
+            let mut mounts = self.services.iter().flat_map(|service| &service.secrets);
+            !builds.any(|build| build.uses_secret(name)) || mounts.any(|mount| mount.name == *name)
+        });
     }
 
     /// Returns the services whose profiles are enabled, and records the other services in
@@ -237,6 +260,16 @@ fn check_ports(fields: &[(&str, YamlField<'_>)], services: &[ComposeService]) ->
     Ok(())
 }
 
+/// Returns the keys of the `secrets` or `configs` that services or their builds refer to.
+fn referenced(services: &[(&str, YamlField<'_>)], kind: &str) -> BTreeSet<String> {
+    fn member<'a>(field: &YamlField<'a>, key: &str) -> Option<YamlField<'a>> {
+        field.keys().ok()?.take(key)
+    }
+    let owners = services.iter().flat_map(|(_, field)| [Some(field.clone()), member(field, "build")]).flatten();
+    let references = owners.filter_map(|field| member(&field, kind)?.items().ok()).flatten();
+    references.filter_map(|field| member(&field, "source").unwrap_or(field).text().ok()).collect()
+}
+
 fn entries<'a>(keys: &mut YamlMapReader<'a>, key: &str) -> anyhow::Result<Vec<(&'a str, YamlField<'a>)>> {
     keys.take(key).map_or(Ok(Vec::new()), |field| field.entries())
 }
@@ -262,6 +295,11 @@ impl ComposeContext<'_> {
         let mut keys = field.keys()?;
         let (name, is_external) = self.name_of(key, &mut keys)?;
         if is_external {
+            for key in
+                ["driver", "driver_opts", "labels", "internal", "attachable", "enable_ipv4", "enable_ipv6", "ipam"]
+            {
+                keys.ignore(key);
+            }
             keys.finish()?;
             return Ok(StackObject { name, request: None });
         }
@@ -297,8 +335,14 @@ impl ComposeContext<'_> {
         let mut options = None;
         if !is_external {
             let labels = self.with_stack_label(keys.labels("labels")?);
-            let driver =
+            let mut driver =
                 Driver { name: keys.text("driver")?.unwrap_or_default(), options: keys.labels("driver_opts")? };
+            if driver.name == "local" && driver.options.get("o").is_some_and(|options| options == "bind") {
+                driver
+                    .options
+                    .entry("device".to_owned())
+                    .and_modify(|path| *path = field.resolve(path).display().to_string());
+            }
             let driver_config = Some(driver).filter(|driver| *driver != Driver::default());
             options = Some(VolumeOptions { labels, driver_config, ..VolumeOptions::default() });
         }
@@ -341,10 +385,21 @@ impl ComposeContext<'_> {
     }
 
     /// Converts the entries of the top-level `secrets` or `configs` section to stack objects.
-    fn payloads(&self, entries: &[(&str, YamlField<'_>)]) -> anyhow::Result<SecretOrConfigSection> {
+    fn payloads(
+        &self,
+        entries: &[(&str, YamlField<'_>)],
+        used: &BTreeSet<String>,
+    ) -> anyhow::Result<SecretOrConfigSection> {
         let (mut names, mut objects) = (BTreeMap::new(), Vec::new());
         for (key, field) in entries {
-            let object = self.payload(key, field)?;
+            let object = match self.payload(key, field) {
+                // As in Compose, the file or variable may be missing if no enabled service uses it.
+                Err(error) if !used.contains(*key) => {
+                    self.warnings.borrow_mut().push(format!("{error:#} (no service uses it)"));
+                    continue;
+                }
+                object => object?,
+            };
             names.insert((*key).to_owned(), object.name.clone());
             objects.push(object);
         }
@@ -364,7 +419,7 @@ impl ComposeContext<'_> {
             (Some(file), None, None) => {
                 let path = file.file_path()?;
                 self.track_file(&path);
-                file.with_location(std::fs::read(&path).with_context(|| format!("cannot read {}", path.display())))?
+                file.with_location(self.reader.read(&path).with_context(|| format!("cannot read {}", path.display())))?
             }
             (None, Some(variable), None) => {
                 let name = variable.text()?;

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use skep_model::container::{Driver, FileTarget, Mount};
+use skep_model::expansion::TemplateContext;
 use skep_model::mode::ServiceMode;
 use skep_model::service::EndpointSpec;
 use skep_model::task::{RestartCondition, RestartPolicy};
@@ -14,10 +15,11 @@ use crate::dependencies::{self, ServiceDependency};
 use crate::document::{YamlField, YamlMapReader};
 use crate::mounts::LocalBindMount;
 use crate::scope::{ComposeContext, DefaultRestartCondition};
+use crate::sharing::{self, VolumesFrom};
 use crate::{container, networks, ports, scheduling};
 
 /// Keys that have no effect in a cluster, each with the reason.
-const UNSUPPORTED_KEYS: [(&str, &str); 29] = [
+const UNSUPPORTED_KEYS: [(&str, &str); 30] = [
     ("annotations", "tasks have labels, but no annotations"),
     ("blkio_config", "the disk bandwidth of tasks cannot be limited"),
     ("cgroup", "each task has its own cgroup namespace"),
@@ -41,6 +43,7 @@ const UNSUPPORTED_KEYS: [(&str, &str); 29] = [
     ("pid", "each task has its own PID namespace"),
     ("post_start", "use an entrypoint script"),
     ("pre_stop", "let the program handle stop_signal"),
+    ("pull_refresh_after", "images are only pulled during a deployment"),
     ("runtime", "each node uses its default runtime"),
     ("storage_opt", "the size of a task's file system cannot be limited"),
     ("use_api_socket", "mount the socket of the daemon"),
@@ -72,6 +75,7 @@ pub struct ComposeService {
     pub(crate) depends_on: Vec<ServiceDependency>,
     /// The bind mounts whose sources may exist only on the client's host.
     pub(crate) local_binds: Vec<LocalBindMount>,
+    pub(crate) volumes_from: Vec<VolumesFrom>,
 }
 
 /// The Compose `pull_policy`, which decides when an image is pulled or built.
@@ -122,26 +126,12 @@ impl ComposeService {
 
 pub(crate) fn read(scope: &ComposeContext<'_>, key: &str, field: &YamlField<'_>) -> anyhow::Result<ComposeService> {
     let mut keys = field.keys()?;
-    for (key, reason) in UNSUPPORTED_KEYS {
-        if let Some(field) = keys.take(key) {
-            scope.warn(&field, format_args!("has no effect: {reason}"));
-        }
-    }
-    for key in IGNORED_KEYS {
-        keys.ignore(key);
-    }
-    for (key, reason) in
-        [("provider", "the cluster only runs containers"), ("volumes_from", "list the same volumes in both services")]
-    {
-        if let Some(field) = keys.take(key) {
-            return Err(field.error_here(format_args!("not supported: {reason}")));
-        }
-    }
+    skip_unsupported(scope, &mut keys)?;
     let image = keys.text("image")?.filter(|image| !image.is_empty());
-    let build = keys.take("build").map(|field| builds::read(scope, &field, image.is_some())).transpose()?;
+    let build = keys.take("build").map(|field| builds::read(scope, &field, image.is_some(), &[key])).transpose()?;
     let image = match (image, &build) {
         (Some(image), _) => image,
-        (None, Some(_)) => format!("{}-{key}", scope.stack),
+        (None, Some(_)) => scope.default_image(key),
         (None, None) => return Err(field.error_here("image is missing: set 'image' or 'build'")),
     };
     let mode = networks::mode(&mut keys)?;
@@ -157,17 +147,24 @@ pub(crate) fn read(scope: &ComposeContext<'_>, key: &str, field: &YamlField<'_>)
     labels.insert(IMAGE_LABEL.to_owned(), image.clone());
     spec.labels = scope.with_stack_label(labels);
     let endpoint = spec.endpoint_spec.get_or_insert_with(EndpointSpec::default);
-    endpoint.ports = ports::read(scope, &mut keys, mode)?;
-    task.networks = networks::attachments(scope, key, &mut keys, mode)?;
+    endpoint.ports = ports::read(scope, &mut keys, mode.as_ref())?;
+    task.networks = networks::attachments(scope, key, &mut keys, mode.as_ref())?;
     task.log_driver = keys.take("logging").map(|field| log_driver(&field)).transpose()?;
     let (local_binds, mounts) = crate::mounts::read(scope, &mut keys)?;
+    // A mount at `/dev/shm` takes precedence over `shm_size`.
+    task.container.mounts.retain(|own| mounts.iter().all(|mount| mount.target != own.target));
     task.container.mounts.extend(mounts);
     let secrets = references(&mut keys, "secrets", &scope.secrets)?;
     let configs = references(&mut keys, "configs", &scope.configs)?;
-    let depends_on = dependencies::read(&mut keys)?;
+    let volumes_from = sharing::volumes_from(scope, &mut keys, &mut task)?;
+    let mut depends_on = dependencies::read(&mut keys)?;
+    sharing::add_dependencies(&mut depends_on, &volumes_from, mode.as_ref(), field);
     let pull_policy = keys.take("pull_policy").map(|field| pull_policy(&field)).transpose()?.unwrap_or_default();
     keys.finish()?;
     task.container.image.clone_from(&image);
+    if scope.settings.follows_compose() {
+        task.container.escape_foreign_templates(&TemplateContext::sample(&spec.name, &spec.labels));
+    }
     spec.task_template = Arc::new(task);
     field.with_location(spec.validate().map_err(Into::into))?;
     Ok(ComposeService {
@@ -180,7 +177,27 @@ pub(crate) fn read(scope: &ComposeContext<'_>, key: &str, field: &YamlField<'_>)
         configs,
         depends_on,
         local_binds,
+        volumes_from,
     })
+}
+
+/// Warns about the keys that have no effect, and fails for those that cannot be ignored.
+fn skip_unsupported(scope: &ComposeContext<'_>, keys: &mut YamlMapReader<'_>) -> anyhow::Result<()> {
+    for (key, reason) in UNSUPPORTED_KEYS {
+        if let Some(field) = keys.take(key) {
+            scope.warn(&field, format_args!("has no effect: {reason}"));
+        }
+    }
+    for key in IGNORED_KEYS {
+        keys.ignore(key);
+    }
+    if let Some(field) = keys.take("provider") {
+        return Err(field.error_here("not supported: the cluster only runs containers"));
+    }
+    if let Some(field) = keys.take("pre_start") {
+        return Err(field.error_here("not supported: use a job, and depend on it with service_completed_successfully"));
+    }
+    Ok(())
 }
 
 /// Sets the restart policy from `restart`, unless `deploy` contains one. A service becomes a job if
@@ -192,7 +209,11 @@ fn set_restart_policy(
     task: &mut TaskSpec,
     keys: &mut YamlMapReader<'_>,
 ) -> anyhow::Result<()> {
-    let restart = keys.take("restart").map(|field| restart_policy(&field)).transpose()?;
+    let restart = keys
+        .take("restart")
+        .filter(|field| !field.text().is_ok_and(|text| text.is_empty()))
+        .map(|field| restart_policy(&field))
+        .transpose()?;
     let is_job = scope.awaited_jobs.contains(key) && *mode == ServiceMode::default();
     if is_job {
         *mode = ServiceMode::ReplicatedJob { max_concurrent: 1, total_completions: 1 };
@@ -233,7 +254,7 @@ fn restart_policy(field: &YamlField<'_>) -> anyhow::Result<RestartPolicy> {
 fn pull_policy(field: &YamlField<'_>) -> anyhow::Result<PullPolicy> {
     let text = field.text()?;
     match text.as_str() {
-        "always" | "daily" | "weekly" => Ok(PullPolicy::Always),
+        "always" | "refresh" | "daily" | "weekly" => Ok(PullPolicy::Always),
         "missing" | "if_not_present" => Ok(PullPolicy::Missing),
         "never" => Ok(PullPolicy::Never),
         "build" => Ok(PullPolicy::Build),
@@ -262,7 +283,7 @@ fn references(
     Ok(references)
 }
 
-fn reference(
+pub(crate) fn reference(
     field: &YamlField<'_>,
     kind: &str,
     known: &BTreeMap<String, String>,
