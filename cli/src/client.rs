@@ -136,6 +136,11 @@ impl Client {
         self.endpoint.socket().filter(|_| self.node.is_none())
     }
 
+    /// Returns whether the user has selected a node with `--node`.
+    pub(crate) const fn has_node(&self) -> bool {
+        self.node.is_some()
+    }
+
     /// Opens a raw connection to the daemon.
     pub(crate) async fn dial(&self) -> anyhow::Result<Box<dyn DaemonStream>> {
         anyhow::ensure!(self.node.is_none(), "this command cannot be used with --node");

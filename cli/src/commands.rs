@@ -16,6 +16,7 @@ pub(crate) mod network;
 pub(crate) mod node;
 pub(crate) mod payload;
 pub(crate) mod plugin;
+pub(crate) mod port_forward;
 pub(crate) mod prune;
 pub(crate) mod run;
 pub(crate) mod service;

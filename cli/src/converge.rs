@@ -41,6 +41,9 @@ pub(crate) struct WaitArgs {
     /// Whether the service has just been created.
     #[arg(skip)]
     pub(crate) is_new: bool,
+    /// Whether to return as soon as the tasks run, and only to print problems.
+    #[arg(skip)]
+    pub(crate) is_brief: bool,
 }
 
 /// Waits until all tasks of the service have been running for the monitor period, or until the job
@@ -87,7 +90,7 @@ pub(crate) async fn wait(client: &Client, service: &str, options: &WaitArgs) -> 
         }
         if observed.settled {
             let since = *stable_since.get_or_insert_with(Instant::now);
-            if since.elapsed() >= observed.monitor {
+            if since.elapsed() >= observed.monitor || (options.is_brief && observed.incomplete_reason.is_empty()) {
                 bar.finish_and_clear();
                 anyhow::ensure!(observed.incomplete_reason.is_empty(), "{}", observed.incomplete_reason);
                 let done = if observed.is_job {
@@ -95,7 +98,7 @@ pub(crate) async fn wait(client: &Client, service: &str, options: &WaitArgs) -> 
                 } else {
                     format!("verify: Service {service} converged")
                 };
-                return if options.quiet { Ok(()) } else { print_line(&done) };
+                return if options.quiet || options.is_brief { Ok(()) } else { print_line(&done) };
             }
         } else {
             stable_since = None;
@@ -148,6 +151,9 @@ async fn observe(client: &Client, service: &str, options: &WaitArgs) -> anyhow::
 
 /// Computes how far a service has converged, from its spec and its tasks.
 fn assess(name: &str, service: &Service, tasks: &[&Task], options: &WaitArgs) -> ObservedServiceState {
+    if service.stopped || service.spec.schedule.is_some() {
+        return ObservedServiceState { settled: true, ..ObservedServiceState::default() };
+    }
     if service.job_status.is_some() {
         return observe_job(name, service, tasks);
     }

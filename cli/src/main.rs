@@ -12,6 +12,7 @@ mod credentials;
 mod endpoint;
 #[cfg(feature = "daemon")]
 mod host;
+mod names;
 mod output;
 mod pipes;
 mod progress;
@@ -84,6 +85,8 @@ enum Command {
     Up(commands::up::UpArgs),
     /// Remove the application of a Compose file
     Down(commands::up::DownArgs),
+    /// Make a port of a service or container reachable on this machine
+    PortForward(commands::port_forward::PortForwardArgs),
     /// Manage swarm stacks
     #[command(subcommand)]
     Stack(commands::stack::StackCommand),
@@ -265,6 +268,7 @@ async fn dispatch(client: &client::Client, command: Command) -> anyhow::Result<E
         // Container commands return early to pass on the container's exit code.
         Command::ContainerShorthand(command) => return container::run(client, command).await,
         Command::Container(command) => return container::run_group(client, command).await,
+        Command::Service(command) => return commands::service::run(client, command).await,
         Command::Context(_) | Command::Plugin(_) => unreachable!("main runs these commands without a client"),
         #[cfg(feature = "daemon")]
         Command::Check
@@ -283,7 +287,7 @@ async fn dispatch(client: &client::Client, command: Command) -> anyhow::Result<E
         }
         Command::Swarm(command) => commands::swarm::run(client, command).await,
         Command::Node(command) => commands::node::run(client, command).await,
-        Command::Service(command) => commands::service::run(client, command).await,
+        Command::PortForward(args) => commands::port_forward::run(client, args).await,
         Command::Up(args) => commands::up::up(client, args).await,
         Command::Down(args) => commands::up::down(client, args).await,
         Command::Stack(command) => commands::stack::run(client, command).await,

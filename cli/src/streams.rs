@@ -39,6 +39,11 @@ impl Drop for RawModeGuard {
     }
 }
 
+/// Returns whether standard input and standard output are both a terminal.
+pub(crate) fn has_terminal() -> bool {
+    std::io::stdin().is_terminal() && std::io::stdout().is_terminal()
+}
+
 /// Returns the rows and columns of the client's terminal, or `None` if `tty` is false.
 pub(crate) fn terminal_size(tty: bool) -> Option<[u16; 2]> {
     if tty { console::Term::stdout().size_checked().map(Into::into) } else { None }

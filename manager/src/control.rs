@@ -6,12 +6,15 @@ mod fuzz;
 pub(crate) mod managers;
 pub(crate) mod network;
 pub(crate) mod node;
+mod one_off;
 mod payload;
 mod request;
 mod service;
+mod service_state;
 mod volume;
 
 use skep_model::node::RemovalRequest;
+use skep_model::one_off::OneOffSpec;
 use skep_model::units::Nanos;
 use skep_model::{
     Availability, ClusterSpec, ClusterVersion, ConfigId, ConfigSpec, Extensible, Meta, NetworkId, NetworkSpec, Node,
@@ -120,6 +123,29 @@ pub enum Command {
         /// The manager that the user works on, which is not demoted.
         requested_on: NodeId,
     },
+    /// Stops the tasks of a service, and keeps the service.
+    StopService {
+        id: ServiceId,
+    },
+    StartService {
+        id: ServiceId,
+        version: u64,
+    },
+    /// Starts a run of a scheduled job now. `number` must be that of its next run.
+    TriggerJob {
+        id: ServiceId,
+        number: u64,
+    },
+    /// Creates a temporary job that runs one container with the settings of `service`.
+    CreateOneOff {
+        service: ServiceId,
+        spec: OneOffSpec,
+    },
+    /// Renews the lease of such a job. Its container starts once a client is attached.
+    RenewOneOff {
+        id: ServiceId,
+        is_attached: bool,
+    },
 }
 
 impl Command {
@@ -128,6 +154,7 @@ impl Command {
         match self {
             Self::CreateService { .. }
             | Self::UpdateService { .. }
+            | Self::CreateOneOff { .. }
             | Self::CreateSecret { .. }
             | Self::CreateConfig { .. }
             | Self::CreateNetwork { .. }
@@ -139,6 +166,10 @@ impl Command {
             | Self::UpdateSecret { .. }
             | Self::UpdateConfig { .. }
             | Self::RemoveService { .. }
+            | Self::StopService { .. }
+            | Self::StartService { .. }
+            | Self::TriggerJob { .. }
+            | Self::RenewOneOff { .. }
             | Self::RemoveNode { .. }
             | Self::StartNodeRemoval { .. }
             | Self::BalanceManagers { .. }
@@ -198,6 +229,13 @@ pub(crate) fn change(
         Command::CreateService { spec } => service::create(tables, tx, ServiceId::from_u128(new), spec),
         Command::UpdateService { id, version, change } => service::update(tables, tx, id, version, change),
         Command::RemoveService { id } => service::remove(tables, tx, id),
+        Command::StopService { id } => service_state::stop(tables, tx, id),
+        Command::StartService { id, version } => service_state::start(tables, tx, id, version),
+        Command::TriggerJob { id, number } => service_state::trigger(tables, tx, id, number),
+        Command::CreateOneOff { service, spec } => {
+            one_off::create(tables, tx, ServiceId::from_u128(new), service, spec)
+        }
+        Command::RenewOneOff { id, is_attached } => one_off::renew(tables, tx, id, is_attached),
         Command::UpdateNode { id, version, spec } => node::update(tables, quorum, tx, id, version, spec),
         Command::RemoveNode { id, force } => node::remove(tables, tx, id, force),
         Command::StartNodeRemoval { id, force, timeout, requested_on } => {

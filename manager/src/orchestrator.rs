@@ -8,11 +8,13 @@
 mod addressing;
 mod dependencies;
 pub(crate) mod local_volumes;
+mod one_off;
 mod placement;
 mod reaper;
 mod reconcile;
 mod restart;
 mod room;
+mod schedule;
 mod service_plan;
 mod updater;
 pub(crate) mod volume_copies;

@@ -11,6 +11,7 @@ use skep_raft_store::{Store, Tables};
 use crate::allocations::{self, require_unique};
 use crate::availability::AvailabilityChecker;
 use crate::containers::Containers;
+use crate::schedule::ScheduleChecker;
 
 /// Collects the states of managers and workers, and keeps the first violation of an invariant.
 #[derive(Clone, Default)]
@@ -24,6 +25,7 @@ struct Observations {
     states: BTreeMap<TaskId, TaskState>,
     /// `None` while faults may make services unavailable.
     availability: Option<AvailabilityChecker>,
+    schedule: ScheduleChecker,
 }
 
 impl InvariantChecker {
@@ -77,6 +79,7 @@ impl InvariantChecker {
         if let Some(availability) = &mut observed.availability {
             availability.check(tables)?;
         }
+        observed.schedule.check(tables)?;
         allocations::check_unique(tables)?;
         let is_reachable = |node| tables.nodes.get(node).is_some_and(|node| node.status.state == NodeState::Ready);
         let running = tables.tasks.iter().filter(|task| {

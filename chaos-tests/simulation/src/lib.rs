@@ -21,6 +21,7 @@ mod linearizability;
 mod network;
 mod removal;
 mod scenario;
+mod schedule;
 mod services;
 mod thread;
 mod worker;

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use crate::clients::Clients;
 use crate::cluster::Cluster;
-use crate::{Summary, allocations, distance, faults, removal, services};
+use crate::{Summary, allocations, distance, faults, removal, schedule, services};
 
 const CLIENTS: usize = 4;
 /// Duration of the phase with faults.
@@ -22,6 +22,8 @@ const RUNS_PER_RESTART_PHASE: u32 = 4;
 const RUNS_PER_REMOVAL: u32 = 6;
 /// One in this many runs has hosts that are far apart.
 const RUNS_PER_DISTANT_RUN: u32 = 8;
+/// One in this many runs has a scheduled job.
+const RUNS_PER_SCHEDULED_JOB: u32 = 4;
 const ROUND_TRIP_MILLIS: Range<u64> = 40..301;
 /// Duration of the phase in which distant managers must work without any error.
 const DISTANCE_DURATION: Duration = Duration::from_secs(8);
@@ -37,6 +39,10 @@ pub(crate) async fn run() -> Result<Summary, String> {
     }
     let created = services::create(&cluster.first_manager().await?).await;
     created.map_err(|error| format!("cannot create the services: {error}"))?;
+    if rand::random_ratio(1, RUNS_PER_SCHEDULED_JOB) {
+        let created = schedule::create(&cluster.first_manager().await?).await;
+        created.map_err(|error| format!("cannot create the scheduled job: {error}"))?;
+    }
     let restarts = if rand::random_ratio(1, RUNS_PER_RESTART_PHASE) { restart_phase(&cluster).await? } else { 0 };
     let clients = Clients::start(&cluster, CLIENTS).await?;
     let mut faults = restarts + faults::inject(&cluster, FAULTS_DURATION).await;

@@ -22,6 +22,7 @@ mod data_path;
 mod demo;
 mod docker_behaviour;
 mod engine_edge_cases;
+mod everyday;
 mod execs;
 mod faults;
 mod firewalls;

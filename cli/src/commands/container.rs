@@ -13,11 +13,14 @@ use super::exec::{ExecArgs, exec};
 use super::files::{self, CommitArgs, CopyArgs};
 use super::image::pull_for_run;
 use super::inspect::{InspectArgs, inspect};
+use super::logs::LogsArgs;
 use super::prune::{self, PruneArgs};
 use super::run::{ContainerCreateArgs, ResourceLimitArgs, create_request, restart_policy};
+use super::service::state;
 use super::stats::StatsArgs;
-use super::system::{LogsArgs, PsArgs};
+use super::system::PsArgs;
 use crate::client::{Client, escape, is_not_found, read_json};
+use crate::names::{Names, Target};
 use crate::output::{CollectedErrors, print_error, print_line, socket};
 use crate::streams::{AttachedStreams, exit_code, forward_signals};
 
@@ -35,15 +38,15 @@ pub(crate) enum ContainerCommand {
     /// Create a new container
     #[command(disable_help_flag = true)]
     Create(Box<ContainerCreateArgs>),
-    /// Execute a command in a running container
+    /// Execute a command in a running container or service
     Exec(ExecArgs),
     /// Attach local standard input, output, and error streams to a running container
     Attach(AttachArgs),
-    /// Start one or more stopped containers
+    /// Start stopped containers or services
     Start(StartArgs),
-    /// Stop one or more running containers
+    /// Stop running containers or services
     Stop(StopArgs),
-    /// Restart one or more containers
+    /// Restart containers or services
     Restart(StopArgs),
     /// Kill one or more running containers
     Kill(KillArgs),
@@ -64,9 +67,9 @@ pub(crate) enum ContainerCommand {
     },
     /// Block until one or more containers stop, then print their exit codes
     Wait(ContainerNameArgs),
-    /// Display the running processes of a container
+    /// Display the running processes of a container or service
     Top {
-        /// Name or ID of the container
+        /// Name or ID of a container, or name of a service or a replica such as web.2
         container: String,
         /// Options passed to ps
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
@@ -79,11 +82,11 @@ pub(crate) enum ContainerCommand {
         /// Only show the mappings of this container port, as PORT[/PROTOCOL]
         port: Option<String>,
     },
-    /// Fetch the logs of a container
+    /// Fetch the logs of a container, of services, or of the whole application
     Logs(LogsArgs),
-    /// Display a live stream of container resource usage statistics
+    /// Display a live stream of the resource usage of containers, and of tasks on all nodes
     Stats(StatsArgs),
-    /// Copy files/folders between a container and the local filesystem
+    /// Copy files/folders between a container or service and the local filesystem
     Cp(CopyArgs),
     /// Inspect changes to files or directories on a container's filesystem
     Diff {
@@ -139,6 +142,7 @@ pub(crate) struct AttachOptions {
 }
 
 #[derive(clap::Args)]
+#[command(mut_arg("containers", |arg| arg.help("Names or IDs of containers, or names of services")))]
 pub(crate) struct StartArgs {
     /// Attach STDOUT/STDERR and forward signals
     #[arg(short, long)]
@@ -184,6 +188,7 @@ pub(crate) struct ContainerNameArgs {
 }
 
 #[derive(clap::Args)]
+#[command(mut_arg("containers", |arg| arg.help("Names or IDs of containers, or names of services")))]
 pub(crate) struct StopArgs {
     /// Seconds to wait before killing the container [default: 10]
     #[arg(short, long, alias = "time", allow_hyphen_values = true)]
@@ -242,7 +247,7 @@ pub(crate) async fn run(client: &Client, command: ContainerCommand) -> anyhow::R
         ContainerCommand::Wait(names) => wait(client, &names).await,
         ContainerCommand::Top { container, options } => top(client, &container, &options.join(" ")).await,
         ContainerCommand::Port { container, port: only } => port(client, &container, only.as_deref()).await,
-        ContainerCommand::Logs(args) => super::system::logs(client, args).await,
+        ContainerCommand::Logs(args) => super::logs::logs(client, args).await,
         ContainerCommand::Stats(args) => super::stats::stats(client, &args).await,
         ContainerCommand::Cp(args) => files::copy(client, &args).await,
         ContainerCommand::Diff { container } => files::diff(client, &container).await,
@@ -409,10 +414,19 @@ async fn send_to_each(
     method: Method,
     path: impl Fn(&str) -> String,
 ) -> anyhow::Result<ExitCode> {
+    for_each_name(names, async |name| client.send(method.clone(), &path(&escape(name))).await.map(drop)).await
+}
+
+/// Runs `action` for each name, and prints the name. Continues after an error, but then returns a
+/// failure code.
+async fn for_each_name(
+    names: &ContainerNameArgs,
+    action: impl AsyncFn(&str) -> anyhow::Result<()>,
+) -> anyhow::Result<ExitCode> {
     let mut code = ExitCode::SUCCESS;
     for name in &names.containers {
-        match client.send(method.clone(), &path(&escape(name))).await {
-            Ok(_) => print_line(name)?,
+        match action(name).await {
+            Ok(()) => print_line(name)?,
             Err(error) => {
                 print_error(&error);
                 code = ExitCode::FAILURE;
@@ -424,7 +438,12 @@ async fn send_to_each(
 
 async fn start(client: &Client, args: &StartArgs) -> anyhow::Result<ExitCode> {
     if !args.attach && !args.interactive {
-        return send_to_each(client, &args.names, Method::POST, |name| format!("/containers/{name}/start")).await;
+        let names = Names::new(client);
+        return for_each_name(&args.names, async |name| match names.resolve(name).await? {
+            Target::Container(name) => client.post(&format!("/containers/{}/start", escape(&name))).await,
+            Target::Service(service) => state::start(client, &service).await,
+        })
+        .await;
     }
     let [name] = args.names.containers.as_slice() else {
         anyhow::bail!("cannot attach to several containers: specify only one, or remove --attach and --interactive")
@@ -462,7 +481,24 @@ async fn update(client: &Client, args: &ContainerUpdateArgs) -> anyhow::Result<E
 async fn stop(client: &Client, args: &StopArgs, verb: &str) -> anyhow::Result<ExitCode> {
     let time = args.timeout.map(|time| format!("t={time}&")).unwrap_or_default();
     let signal = args.signal.as_ref().map(|signal| format!("signal={}", escape(signal))).unwrap_or_default();
-    send_to_each(client, &args.names, Method::POST, |name| format!("/containers/{name}/{verb}?{time}{signal}")).await
+    let names = Names::new(client);
+    let stop_one = async |name: &str| match names.resolve(name).await? {
+        // A single replica restarts in its container.
+        Target::Service(service) if verb == "stop" || service.replica.is_none() => {
+            anyhow::ensure!(
+                time.is_empty() && signal.is_empty(),
+                "--timeout and --signal do not apply to service {}: it uses its own stop grace period and stop signal",
+                service.name
+            );
+            if verb == "stop" {
+                state::stop(client, &names, &service).await
+            } else {
+                state::restart(client, &service).await
+            }
+        }
+        target => client.post(&format!("/containers/{}/{verb}?{time}{signal}", escape(&target.container()?))).await,
+    };
+    for_each_name(&args.names, stop_one).await
 }
 
 async fn kill(client: &Client, args: &KillArgs) -> anyhow::Result<ExitCode> {
@@ -508,7 +544,8 @@ async fn wait(client: &Client, names: &ContainerNameArgs) -> anyhow::Result<()> 
 
 async fn top(client: &Client, container: &str, options: &str) -> anyhow::Result<()> {
     let query = if options.is_empty() { String::new() } else { format!("?ps_args={}", escape(options)) };
-    let table: Processes = client.get(&format!("/containers/{}/top{query}", escape(container))).await?;
+    let container = Names::new(client).container(container).await?;
+    let table: Processes = client.get(&format!("/containers/{}/top{query}", escape(&container))).await?;
     std::iter::once(&table.titles).chain(&table.processes).try_for_each(|row| print_line(&row.join("\t")))
 }
 

@@ -6,22 +6,27 @@ use skep_api_types::Created;
 use skep_api_types::exec::{Exec, ExecConfig, ExecStart};
 
 use super::command_line::CommandLine;
-use super::system::find_service;
 use super::values::{environment, file_lines};
-use crate::client::{Client, escape, is_not_found};
-use crate::streams::{AttachedStreams, exit_code};
+use crate::client::{Client, escape};
+use crate::names::{Names, Target};
+use crate::streams::{AttachedStreams, exit_code, has_terminal};
 
 #[derive(clap::Args)]
+#[command(mut_arg("command_line", |arg| arg
+    .help("Name of a container, a service or a replica such as web.2, followed by the command and its arguments")))]
 pub(crate) struct ExecArgs {
     /// Detached mode: run command in the background
     #[arg(short, long)]
     detach: bool,
-    /// Keep STDIN open even if not attached
+    /// Keep STDIN open even if not attached [default for a service]
     #[arg(short, long)]
     interactive: bool,
-    /// Allocate a pseudo-TTY
+    /// Allocate a pseudo-TTY [default for a service, in a terminal]
     #[arg(short, long)]
     tty: bool,
+    /// Do not allocate a pseudo-TTY for a service
+    #[arg(short = 'T', long, conflicts_with = "tty")]
+    no_tty: bool,
     /// Set an environment variable; without a value, the client's value is used (repeatable)
     #[arg(short, long = "env", value_name = "NAME[=VALUE]")]
     env: Vec<String>,
@@ -44,8 +49,13 @@ pub(crate) struct ExecArgs {
     line: CommandLine,
 }
 
-pub(super) async fn exec(client: &Client, args: ExecArgs) -> anyhow::Result<ExitCode> {
+pub(super) async fn exec(client: &Client, mut args: ExecArgs) -> anyhow::Result<ExitCode> {
     anyhow::ensure!(!args.line.command.is_empty(), "specify the command to run in container {}", args.line.name);
+    let target = Names::new(client).resolve(&args.line.name).await?;
+    if matches!(target, Target::Service(_)) && !(args.interactive || args.tty || args.detach) {
+        // These are the defaults of `docker compose exec`.
+        (args.interactive, args.tty) = (true, !args.no_tty && has_terminal());
+    }
     let streams = AttachedStreams::new(args.tty, args.interactive && !args.detach);
     streams.check()?;
     let env = environment(&[file_lines(&args.env_files)?, args.env].concat());
@@ -62,11 +72,8 @@ pub(super) async fn exec(client: &Client, args: ExecArgs) -> anyhow::Result<Exit
         detach_keys: args.detach_keys,
         console_size: crate::streams::terminal_size(args.tty),
     };
-    let path = format!("/containers/{}/exec", escape(&args.line.name));
-    let created: Created = match client.post_json(&path, &config).await {
-        Err(error) if is_not_found(&error) => return Err(add_service_hint(client, &args.line.name, error).await),
-        result => result?,
-    };
+    let path = format!("/containers/{}/exec", escape(&target.container()?));
+    let created: Created = client.post_json(&path, &config).await?;
     let exec = format!("/exec/{}", created.id);
     let start = ExecStart { detach: args.detach, tty: args.tty, console_size: None };
     if args.detach {
@@ -77,34 +84,4 @@ pub(super) async fn exec(client: &Client, args: ExecArgs) -> anyhow::Result<Exit
     streams.copy_streams(client, connection, &exec).await?;
     let ended: Exec = client.get(&format!("{exec}/json")).await?;
     Ok(exit_code(ended.exit_code.unwrap_or(0).into()))
-}
-
-/// Adds a hint to the error for a missing container if `name` is the name of a service.
-async fn add_service_hint(client: &Client, name: &str, error: anyhow::Error) -> anyhow::Error {
-    let service = match find_service(client, name).await {
-        Ok(Some(service)) => service,
-        Ok(None) => return error,
-        Err(hint) => return anyhow::anyhow!("{error:#}\nhint: {hint}"),
-    };
-    anyhow::anyhow!(
-        "{error:#}\nhint: {service} is a service. Find a node that runs it with 'skep service ps {service}', and the \
-         container on that node with 'skep ps --filter label=com.docker.swarm.service.name={service}'."
-    )
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::client::fake::{connect, parse_args};
-
-    #[tokio::test]
-    async fn exec_in_a_service_explains_how_to_find_its_container() {
-        let dir = tempfile::tempdir().unwrap();
-        let client = connect(dir.path(), r#"[{"Spec": {"Name": "shop_web"}}]"#, "no such container");
-        for (name, has_hint) in [("shop_web", true), ("web", true), ("other", false)] {
-            let error = exec(&client, parse_args(&["exec", name, "sh"])).await.unwrap_err().to_string();
-            assert!(error.starts_with("no such container"), "{error}");
-            assert_eq!(error.contains("skep service ps shop_web"), has_hint, "{error}");
-        }
-    }
 }

@@ -14,6 +14,7 @@ use skep_api_types::Created;
 use skep_api_types::container::{FilesystemChange, PathStat};
 
 use crate::client::{Client, escape, read_json};
+use crate::names::Names;
 use crate::output::print_line;
 use crate::pipes::{Body, read_body_with, streamed_body};
 
@@ -31,9 +32,9 @@ pub(crate) struct CopyArgs {
     /// Suppress progress output
     #[arg(short, long)]
     quiet: bool,
-    /// CONTAINER:PATH, a local path, or - to read a tar archive from standard input
+    /// CONTAINER:PATH, SERVICE:PATH, a local path, or - to read a tar archive from standard input
     source: String,
-    /// CONTAINER:PATH, a local path, or - to write a tar archive to standard output
+    /// CONTAINER:PATH, SERVICE:PATH, a local path, or - to write a tar archive to standard output
     target: String,
 }
 
@@ -77,10 +78,10 @@ impl<'a> CopyLocation<'a> {
 pub(crate) async fn copy(client: &Client, args: &CopyArgs) -> anyhow::Result<()> {
     match (CopyLocation::parse(&args.source), CopyLocation::parse(&args.target)) {
         (CopyLocation::Container { name, path }, CopyLocation::Local(target)) => {
-            copy_out(client, args, name, path, target).await
+            copy_out(client, args, &Names::new(client).container(name).await?, path, target).await
         }
         (CopyLocation::Local(source), CopyLocation::Container { name, path }) => {
-            copy_in(client, args, source, name, path).await
+            copy_in(client, args, source, &Names::new(client).container(name).await?, path).await
         }
         (CopyLocation::Container { .. }, CopyLocation::Container { .. }) => {
             anyhow::bail!("copying between containers is not supported")

@@ -1,12 +1,33 @@
-//! Options and output of the commands that show logs.
+//! `skep logs`, and the options and output of all commands that show logs.
 
-use std::io::Write as _;
+use std::io::{IsTerminal as _, Write as _};
 
+use anyhow::Context as _;
 use http_body_util::BodyExt as _;
 use hyper::Method;
+use skep_api_types::commands::TaskLogLine;
+use skep_api_types::container::Container;
 
 use crate::client::{Client, escape};
 use crate::commands::values::duration;
+use crate::names::{Names, Target, full_name};
+use crate::progress::for_each_object;
+
+/// The ANSI codes of the colours of services. Red is left out, because it looks like an error.
+const COLOURS: [u8; 10] = [36, 33, 32, 35, 34, 96, 93, 92, 95, 94];
+
+#[derive(clap::Args)]
+pub(crate) struct LogsArgs {
+    #[command(flatten)]
+    options: LogOptions,
+    /// Name of the application [default: that of the Compose file in this directory or a parent]
+    #[arg(short, long, value_name = "NAME")]
+    project_name: Option<String>,
+    /// Name or ID of a container, or names of services or replicas such as web.2 [default: all
+    /// services of the application]
+    #[arg(value_name = "NAME")]
+    names: Vec<String>,
+}
 
 /// Options of `skep logs` and `skep service logs`.
 #[derive(Clone, Debug, clap::Args)]
@@ -41,6 +62,83 @@ impl LogOptions {
             escape(&to_timestamp(&self.since)),
             escape(&to_timestamp(&self.until))
         )
+    }
+}
+
+/// Prints the logs of a container, or the merged logs of services.
+pub(crate) async fn logs(client: &Client, args: LogsArgs) -> anyhow::Result<()> {
+    let mut names = Names::new(client);
+    names.application = args.project_name.or(names.application);
+    names.guesses = true;
+    let query = format!("details={}&{}", args.options.details, args.options.query());
+    let mut services = Vec::new();
+    for name in &args.names {
+        match names.resolve(name).await? {
+            Target::Service(service) => services.push(full_name(&service)),
+            Target::Container(name) if args.names.len() == 1 => return container_logs(client, &name, &query).await,
+            Target::Container(name) => anyhow::bail!("{name} is not a service: the logs of containers are not merged"),
+        }
+    }
+    let selection = if services.is_empty() {
+        let application = names.application.context(
+            "there is no Compose file here: name a container or a service, or an application with --project-name",
+        )?;
+        format!("application={}", escape(&application))
+    } else {
+        format!("services={}", escape(&services.join(",")))
+    };
+    let response = client.send(Method::GET, &format!("/skep/v1/logs?{selection}&{query}")).await?;
+    let is_set = |name| std::env::var_os(name).is_some_and(|value| !value.is_empty());
+    let has_colours = std::io::stdout().is_terminal() && !is_set("NO_COLOR");
+    let mut format = LineFormat { has_colours, has_times: args.options.timestamps, ..LineFormat::default() };
+    let printed = for_each_object(response, |line: TaskLogLine| {
+        if line.is_warning {
+            eprint!("{}", line.text);
+            return Ok(());
+        }
+        Ok(std::io::stdout().write_all(format.apply(&line).as_bytes())?)
+    });
+    let is_closed_pipe = |error: &std::io::Error| error.kind() == std::io::ErrorKind::BrokenPipe;
+    printed.await.or_else(|error| if error.downcast_ref().is_some_and(is_closed_pipe) { Ok(()) } else { Err(error) })
+}
+
+async fn container_logs(client: &Client, name: &str, query: &str) -> anyhow::Result<()> {
+    let container: Container = client.get(&format!("/containers/{}/json", escape(name))).await?;
+    let path = format!("/containers/{}/logs?{query}", escape(name));
+    if container.config.tty {
+        // The output of a terminal is a raw stream without frames.
+        return super::files::write_body(client.send(Method::GET, &path).await?, &mut std::io::stdout()).await;
+    }
+    print_frames(client, &path, |_| None).await
+}
+
+/// Formats the lines of merged logs: `shop_web.1@node2 | text`.
+#[derive(Default)]
+struct LineFormat {
+    has_colours: bool,
+    has_times: bool,
+    /// The services in the order of their first lines, which determines their colours.
+    services: Vec<String>,
+    /// The length of the longest prefix so far.
+    width: usize,
+}
+
+impl LineFormat {
+    fn apply(&mut self, line: &TaskLogLine) -> String {
+        let replica = line.replica.map(|number| format!(".{number}")).unwrap_or_default();
+        let source = format!("{}{replica}@{}", line.service, line.node);
+        self.width = self.width.max(source.len());
+        let mut prefix = format!("{source:0$} |", self.width);
+        if self.has_colours {
+            let index = self.services.iter().position(|known| *known == line.service).unwrap_or_else(|| {
+                self.services.push(line.service.clone());
+                self.services.len() - 1
+            });
+            prefix = format!("\x1b[{}m{prefix}\x1b[0m", COLOURS[index % COLOURS.len()]);
+        }
+        let time = if self.has_times { format!("{} ", line.time) } else { String::new() };
+        let details = if line.details.is_empty() { String::new() } else { format!("{} ", line.details) };
+        format!("{prefix} {time}{details}{}\n", line.text.strip_suffix('\n').unwrap_or(&line.text))
     }
 }
 
@@ -106,4 +204,22 @@ fn first_frame(buffer: &[u8]) -> Option<std::ops::Range<usize>> {
 /// Returns the range of the first complete line.
 fn first_line(buffer: &[u8]) -> Option<std::ops::Range<usize>> {
     Some(0..buffer.iter().position(|&byte| byte == b'\n')? + 1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_service_keeps_its_colour() {
+        let mut format = LineFormat { has_colours: true, ..LineFormat::default() };
+        for (service, replica, text, want) in [
+            ("web", Some(1), "a\n", "\x1b[36mweb.1@n1 |\x1b[0m a\n"),
+            ("db", None, "b", "\x1b[33mdb@n1    |\x1b[0m b\n"),
+            ("web", Some(2), "\n", "\x1b[36mweb.2@n1 |\x1b[0m \n"),
+        ] {
+            let (service, node, text) = (service.into(), "n1".into(), text.into());
+            assert_eq!(format.apply(&TaskLogLine { service, replica, node, text, ..TaskLogLine::default() }), want);
+        }
+    }
 }

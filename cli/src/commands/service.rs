@@ -1,10 +1,14 @@
 //! `skep service …`
 
+mod one_off;
+pub(super) mod schedule;
 mod spec;
+pub(super) mod state;
 mod update;
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::process::ExitCode;
 use std::sync::Arc;
 
 use serde::Serialize;
@@ -12,6 +16,7 @@ use skep_api_types::node::Node;
 use skep_api_types::service::{CreateResponse, Service, UpdateResponse};
 use skep_api_types::task::Task;
 use skep_model::port::PortConfig;
+use skep_model::task::{RestartCondition, RestartPolicy};
 use skep_model::{ServiceMode, ServiceSpec};
 use spec::ServiceCreateArgs;
 
@@ -58,6 +63,13 @@ pub(crate) enum ServiceCommand {
         /// Name or ID of the service, or ID of a task
         service: String,
     },
+    /// Run a command in a one-off container with the image, variables, secrets, networks and volumes
+    /// of a service
+    Run(one_off::ServiceRunArgs),
+    /// Run a scheduled job now
+    Trigger(schedule::TriggerArgs),
+    /// List the latest runs of a scheduled job, or show the output of one
+    History(schedule::HistoryArgs),
     /// Update a service
     Update(Box<ServiceUpdateArgs>),
     /// Scale one or multiple replicated services
@@ -100,8 +112,11 @@ pub(crate) struct LogPrefixArgs {
     no_trunc: bool,
 }
 
-pub(crate) async fn run(client: &Client, command: ServiceCommand) -> anyhow::Result<()> {
-    match command {
+pub(crate) async fn run(client: &Client, command: ServiceCommand) -> anyhow::Result<ExitCode> {
+    let done = match command {
+        ServiceCommand::Run(args) => return one_off::run(client, args).await,
+        ServiceCommand::Trigger(args) => return schedule::trigger(client, args).await,
+        ServiceCommand::History(args) => schedule::history(client, args).await,
         ServiceCommand::Create(args) => create(client, *args).await,
         ServiceCommand::Ls(args) => list(client, &args.filters()?, &args).await,
         ServiceCommand::Ps { services, tasks } => {
@@ -136,15 +151,22 @@ pub(crate) async fn run(client: &Client, command: ServiceCommand) -> anyhow::Res
             }
             failures.finish()
         }
-    }
+    };
+    done.map(|()| ExitCode::SUCCESS)
 }
 
-async fn create(client: &Client, args: ServiceCreateArgs) -> anyhow::Result<()> {
+async fn create(client: &Client, mut args: ServiceCreateArgs) -> anyhow::Result<()> {
     let mut spec = ServiceSpec { name: args.name, ..ServiceSpec::default() };
     let container = &mut Arc::make_mut(&mut spec.task_template).container;
     container.image = args.spec.image(client, &args.line.name).await;
     container.args = args.line.command;
+    args.spec.default_to_job();
     args.spec.apply(client, &mut spec).await?;
+    if spec.schedule.is_some() {
+        // By default, a failed run is not repeated, because its retries would delay all later runs.
+        let never = RestartPolicy { condition: RestartCondition::None, ..RestartPolicy::default() };
+        Arc::make_mut(&mut spec.task_template).restart_policy.get_or_insert(never);
+    }
     let auth = args.spec.registry_auth(&args.line.name)?;
     let created: CreateResponse = read_json(client.post_with_auth("/services/create", auth, &spec).await?).await?;
     created.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
@@ -173,6 +195,8 @@ impl<'a> From<&'a Service> for ServiceRow<'a> {
         let (spec, status) = (&service.spec, service.service_status.unwrap_or_default());
         let completed = status.completed_tasks;
         let done = match spec.mode {
+            _ if service.stopped => " (stopped)".to_owned(),
+            _ if spec.schedule.is_some() => " (scheduled)".to_owned(),
             ServiceMode::Replicated { .. } | ServiceMode::Global => String::new(),
             ServiceMode::ReplicatedJob { total_completions, .. } => {
                 format!(" ({completed}/{total_completions} completed)")
@@ -362,7 +386,8 @@ pub(super) async fn post_update(
         RegistryAuthUpdate::Set(header) => (Some(header), ""),
         RegistryAuthUpdate::Remove => (None, "&registryAuthFrom=none"),
     };
-    let path = format!("/services/{}/update?version={}{query}", found.id, found.version.index);
+    let schedule = if found.spec.schedule.is_some() && spec.schedule.is_none() { "&removeSchedule=1" } else { "" };
+    let path = format!("/services/{}/update?version={}{query}{schedule}", found.id, found.version.index);
     let updated: UpdateResponse = read_json(client.post_with_auth(&path, auth, spec).await?).await?;
     updated.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
     Ok(())

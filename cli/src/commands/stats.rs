@@ -1,19 +1,21 @@
 //! `skep stats`
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::IsTerminal as _;
 
 use futures::future::join_all;
 use serde::Serialize;
+use skep_api_types::commands::TaskContainer;
 use skep_api_types::container::ContainerSummary;
 use skep_api_types::stats::Stats;
 
-use crate::client::{Client, escape};
+use crate::client::{Client, escape, is_not_found};
+use crate::names::{Names, Target};
 use crate::output::{ListArgs, short_id};
 
 #[derive(clap::Args)]
 pub(crate) struct StatsArgs {
-    /// Show all containers [default: only running ones]
+    /// Show all containers of this host [default: only running ones]
     #[arg(short, long)]
     all: bool,
     /// Disable streaming stats and only pull the first result
@@ -24,25 +26,35 @@ pub(crate) struct StatsArgs {
     no_trunc: bool,
     #[command(flatten)]
     list: ListArgs,
-    /// Containers to show [default: all running ones]
+    /// Containers, services or replicas to show [default: the running containers of this host, and the
+    /// tasks of all nodes]
     containers: Vec<String>,
 }
 
 pub(crate) async fn stats(client: &Client, args: &StatsArgs) -> anyhow::Result<()> {
+    let names = Names::new(client);
     loop {
-        let names = if args.containers.is_empty() { all(client, args.all).await? } else { args.containers.clone() };
-        // Each request takes a second: the daemon takes two samples to calculate the CPU usage.
-        let requests = names.iter().map(|name| fetch_row(client, name, args.no_trunc));
-        let rows: anyhow::Result<Vec<ContainerStatsRow>> = join_all(requests).await.into_iter().collect();
-        let rows = match rows {
-            // A container may have been removed since the list was requested: try again.
-            Err(_) if args.containers.is_empty() && !args.no_stream => continue,
-            other => other?,
+        let containers = if args.containers.is_empty() {
+            all(client, args.all).await?
+        } else {
+            named(&names, &args.containers).await?
         };
+        // Each request takes a second: the daemon takes two samples to calculate the CPU usage.
+        let results = join_all(containers.iter().map(|container| fetch_row(client, container, args.no_trunc))).await;
+        let (mut rows, mut warnings) = (Vec::new(), BTreeSet::new());
+        for (container, result) in containers.iter().zip(results) {
+            match result {
+                Ok(row) => rows.push(row),
+                Err(error) if args.containers.contains(&container.name) => return Err(error),
+                // The container was removed after the list was requested.
+                Err(error) if is_not_found(&error) => {}
+                Err(error) => drop(warnings.insert(format!("warning: {error:#}"))),
+            }
+        }
         if !args.no_stream && std::io::stdout().is_terminal() {
             console::Term::stdout().clear_screen()?;
         }
-        let columns = [
+        let mut columns = vec![
             ("ID", "CONTAINER ID"),
             ("Name", "NAME"),
             ("CPUPerc", "CPU %"),
@@ -52,24 +64,48 @@ pub(crate) async fn stats(client: &Client, args: &StatsArgs) -> anyhow::Result<(
             ("BlockIO", "BLOCK I/O"),
             ("PIDs", "PIDS"),
         ];
+        if rows.iter().any(|row| !row.node.is_empty()) {
+            columns.push(("Node", "NODE"));
+        }
         args.list.print(&columns, &rows)?;
+        warnings.iter().for_each(|warning| eprintln!("{warning}"));
         if args.no_stream {
             return Ok(());
         }
-        if names.is_empty() {
+        if rows.is_empty() {
             tokio::time::sleep(std::time::Duration::from_secs(1)).await;
         }
     }
 }
 
-async fn all(client: &Client, all: bool) -> anyhow::Result<Vec<String>> {
-    let found: Vec<ContainerSummary> = client.get(&format!("/containers/json?all={all}")).await?;
-    Ok(found.into_iter().map(|container| container.id).collect())
+/// Returns the containers of the daemon's host. On a manager, adds those of the tasks on all nodes.
+async fn all(client: &Client, all: bool) -> anyhow::Result<Vec<TaskContainer>> {
+    let local: Vec<ContainerSummary> = client.get(&format!("/containers/json?all={all}")).await?;
+    let tasks = if client.has_node() { None } else { client.find("/skep/v1/task-containers").await? };
+    let tasks: Vec<TaskContainer> = tasks.unwrap_or_default();
+    let others = local.into_iter().filter(|container| tasks.iter().all(|task| task.id != container.id));
+    let others: Vec<_> = others.map(|container| plain_container(container.id)).collect();
+    Ok([others, tasks].concat())
 }
 
-async fn fetch_row(client: &Client, name: &str, no_trunc: bool) -> anyhow::Result<ContainerStatsRow> {
-    let stats: Stats = client.get(&format!("/containers/{}/stats?stream=false", escape(name))).await?;
-    Ok(ContainerStatsRow::new(&stats, no_trunc))
+async fn named(names: &Names<'_>, given: &[String]) -> anyhow::Result<Vec<TaskContainer>> {
+    let mut containers = Vec::new();
+    for name in given {
+        match names.resolve(name).await? {
+            Target::Container(name) => containers.push(plain_container(name)),
+            Target::Service(service) => containers.extend(service.containers),
+        }
+    }
+    Ok(containers)
+}
+
+fn plain_container(name: String) -> TaskContainer {
+    TaskContainer { name, ..TaskContainer::default() }
+}
+
+async fn fetch_row(client: &Client, container: &TaskContainer, no_trunc: bool) -> anyhow::Result<ContainerStatsRow> {
+    let stats: Stats = client.get(&format!("/containers/{}/stats?stream=false", escape(&container.name))).await?;
+    Ok(ContainerStatsRow { node: container.node.clone(), ..ContainerStatsRow::new(&stats, no_trunc) })
 }
 
 /// A table row of `skep stats`.
@@ -93,6 +129,9 @@ struct ContainerStatsRow {
     block_devices: String,
     #[serde(rename = "PIDs")]
     pids: u64,
+    /// Empty unless the container belongs to a task.
+    #[serde(rename = "Node")]
+    node: String,
 }
 
 impl ContainerStatsRow {
@@ -126,6 +165,7 @@ impl ContainerStatsRow {
             ),
             block_devices: pair(transferred("read"), transferred("write")),
             pids: stats.pids_stats.current.unwrap_or(0),
+            node: String::new(),
         }
     }
 }

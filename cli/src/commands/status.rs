@@ -12,6 +12,7 @@ use skep_model::cluster::LostVolume;
 use skep_model::service::UpdateState;
 use skep_model::{Availability, TaskState, Timestamp};
 
+use super::service::schedule::format_time;
 use super::swarm::ca::blocked_rotation;
 use crate::client::Client;
 use crate::output::{ago, print_aligned, print_line};
@@ -116,7 +117,13 @@ fn print_services(services: &[Service]) -> anyhow::Result<()> {
             let host = port.host_ip.map(|ip| format!("{ip}:")).unwrap_or_default();
             format!("{host}{} → {}/{}", port.published_port, port.target_port, port.protocol.as_str())
         });
-        let running = if service.job_status.is_some() {
+        let running = if service.stopped {
+            "stopped".to_owned()
+        } else if let Some(time) = service.next_run.filter(|_| status.running_tasks == 0) {
+            format!("next run {}", format_time(time))
+        } else if service.spec.schedule.is_some() {
+            format!("{} running", status.running_tasks)
+        } else if service.job_status.is_some() {
             format!("{} completed", status.completed_tasks)
         } else {
             format!("{}/{}", status.running_tasks, status.desired_tasks)
@@ -142,12 +149,14 @@ fn problems(nodes: &[Node], services: &[Service], tasks: &[Task]) -> Vec<String>
             problems.push(format!("node {} is {}{message}", description.hostname, status.state));
         }
     }
-    for service in services {
+    for service in services.iter().filter(|service| !service.stopped) {
         let counts = service.service_status.unwrap_or_default();
-        let service_tasks = || tasks.iter().filter(|task| task.service_id == service.id);
+        let iteration = service.job_status.as_ref().map(|job| job.job_iteration);
+        let service_tasks =
+            || tasks.iter().filter(|task| task.service_id == service.id && task.job_iteration == iteration);
         if service.job_status.is_some() && counts.completed_tasks == 0 {
             let failed = service_tasks()
-                .filter(|task| task.status.state == TaskState::Failed)
+                .filter(|task| matches!(task.status.state, TaskState::Failed | TaskState::Rejected))
                 .max_by_key(|task| task.status.timestamp);
             problems.extend(failed.map(|task| format!("job {} has failed: {}", service.spec.name, task.status.error)));
         }

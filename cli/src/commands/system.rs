@@ -1,25 +1,22 @@
-//! `skep system …`, `ps`, `logs`, `events` and `login`.
+//! `skep system …`, `ps`, `events` and `login`.
 
 use std::collections::BTreeMap;
 use std::io::{IsTerminal as _, Read as _};
 
 use hyper::Method;
 use serde::Serialize;
-use skep_api_types::container::{Container, ContainerSummary, Port};
+use skep_api_types::container::{ContainerSummary, Port};
 use skep_api_types::event::Event;
-use skep_api_types::service::Service;
 use skep_api_types::system::{AuthConfig, AuthResponse};
 use skep_api_types::usage::DiskUsageLists;
 use skep_api_types::volume::Volume;
-use skep_compose::files::ComposeSources;
 use tokio::io::AsyncWriteExt as _;
 
 use super::prune::PruneSystemArgs;
-use super::service::{LogPrefixArgs, without_digest};
-use super::stack::load_files;
+use super::service::without_digest;
 use super::stats::bytes;
-use crate::client::{Client, escape, is_not_found};
-use crate::commands::logs::{LogOptions, print_frames, to_timestamp};
+use crate::client::{Client, escape};
+use crate::commands::logs::to_timestamp;
 use crate::credentials::{DockerCliConfig, registry_key};
 use crate::output::{Filters, FormatArg, ListArgs, age, print_aligned, print_line, short_id, socket};
 use crate::progress::for_each_object;
@@ -97,68 +94,6 @@ pub(crate) struct PsArgs {
     size: bool,
     #[command(flatten)]
     list: ListArgs,
-}
-
-#[derive(clap::Args)]
-pub(crate) struct LogsArgs {
-    #[command(flatten)]
-    options: LogOptions,
-    /// Name or ID of the container, or name of a service
-    container: String,
-}
-
-/// Finds a service by its full name or its name in a Compose file. Returns `None` if no service
-/// matches or this node is not a manager, and a hint as the error if the full name is needed.
-pub(super) async fn find_service(client: &Client, name: &str) -> Result<Option<String>, String> {
-    let services: Vec<Service> = client.get("/services").await.unwrap_or_default();
-    let names: Vec<&str> = services.iter().map(|service| service.spec.name.as_str()).collect();
-    select_service(&names, name, || {
-        let sources = ComposeSources::open(&[], &[]).ok()?;
-        sources.project_name(None, load_files(&sources, true).ok().as_ref()).ok()
-    })
-}
-
-/// Selects one of `services`. In the directory of an application, a short name only refers to the
-/// services of that application.
-fn select_service(
-    services: &[&str],
-    name: &str,
-    current_application: impl FnOnce() -> Option<String>,
-) -> Result<Option<String>, String> {
-    if services.contains(&name) {
-        return Ok(Some(name.to_owned()));
-    }
-    let suffix = format!("_{name}");
-    let found: Vec<&str> = services.iter().copied().filter(|full| full.ends_with(&suffix)).collect();
-    let Some(&first) = found.first() else { return Ok(None) };
-    let list = found.join(", ");
-    match current_application().map(|application| application + &suffix) {
-        Some(full) if found.contains(&full.as_str()) => Ok(Some(full)),
-        Some(full) => Err(format!("service {full} is not deployed. Other services need their full name: {list}")),
-        None if found.len() == 1 => Ok(Some(first.to_owned())),
-        None => Err(format!("use the full name of a service: {list}")),
-    }
-}
-
-/// Prints the logs of a container or, if there is none with this name, of a service.
-pub(crate) async fn logs(client: &Client, args: LogsArgs) -> anyhow::Result<()> {
-    let path = format!("/containers/{}", escape(&args.container));
-    let query = format!("{path}/logs?details={}&{}", args.options.details, args.options.query());
-    let container: Container = match client.get(&format!("{path}/json")).await {
-        Err(error) if is_not_found(&error) => {
-            let service = match find_service(client, &args.container).await {
-                Ok(service) => service.ok_or(error)?,
-                Err(hint) => anyhow::bail!("{error:#}\nhint: {hint}"),
-            };
-            return super::service::logs(client, &args.options, &LogPrefixArgs::default(), &service).await;
-        }
-        container => container?,
-    };
-    if container.config.tty {
-        // The output of a terminal is a raw stream without frames.
-        return super::files::write_body(client.send(Method::GET, &query).await?, &mut std::io::stdout()).await;
-    }
-    print_frames(client, &query, |_| None).await
 }
 
 /// A table row of `skep ps`.
@@ -425,19 +360,4 @@ pub(crate) fn logout(server: &str) -> anyhow::Result<()> {
     } else {
         format!("Not logged in to {registry}")
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn short_service_name_refers_to_the_current_application() {
-        let in_b = || Some("b".to_owned());
-        assert!(select_service(&["a_web"], "web", in_b).unwrap_err().contains("b_web is not deployed"));
-        assert_eq!(select_service(&["a_web", "b_web"], "web", in_b), Ok(Some("b_web".into())));
-        assert_eq!(select_service(&["a_web"], "a_web", in_b), Ok(Some("a_web".into())));
-        assert_eq!(select_service(&["a_web"], "web", || None), Ok(Some("a_web".into())));
-        assert!(select_service(&["a_web", "b_web"], "web", || None).unwrap_err().contains("a_web, b_web"));
-    }
 }

@@ -30,6 +30,7 @@ mod dependencies;
 mod mounts;
 mod networks;
 mod ports;
+mod schedule;
 mod scheduling;
 pub mod service;
 

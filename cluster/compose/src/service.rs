@@ -14,7 +14,7 @@ use crate::dependencies::{self, ServiceDependency};
 use crate::document::{YamlField, YamlMapReader};
 use crate::mounts::LocalBindMount;
 use crate::scope::{ComposeContext, DefaultRestartCondition};
-use crate::{container, networks, ports, scheduling};
+use crate::{container, networks, ports, schedule, scheduling};
 
 /// Keys that have no effect in a cluster, each with the reason.
 const UNSUPPORTED_KEYS: [(&str, &str); 29] = [
@@ -153,7 +153,8 @@ pub(crate) fn read(scope: &ComposeContext<'_>, key: &str, field: &YamlField<'_>)
         labels = scheduling::apply_deploy(&mut spec, &mut task, deploy.keys()?)?;
     }
     scheduling::apply_service_keys(&mut spec, &mut task, &mut keys)?;
-    set_restart_policy(scope, key, &mut spec.mode, &mut task, &mut keys)?;
+    schedule::apply(&mut spec, &mut keys)?;
+    set_restart_policy(scope, key, &mut spec, &mut task, &mut keys)?;
     labels.insert(IMAGE_LABEL.to_owned(), image.clone());
     spec.labels = scope.with_stack_label(labels);
     let endpoint = spec.endpoint_spec.get_or_insert_with(EndpointSpec::default);
@@ -188,14 +189,14 @@ pub(crate) fn read(scope: &ComposeContext<'_>, key: &str, field: &YamlField<'_>)
 fn set_restart_policy(
     scope: &ComposeContext<'_>,
     key: &str,
-    mode: &mut ServiceMode,
+    spec: &mut ServiceSpec,
     task: &mut TaskSpec,
     keys: &mut YamlMapReader<'_>,
 ) -> anyhow::Result<()> {
     let restart = keys.take("restart").map(|field| restart_policy(&field)).transpose()?;
-    let is_job = scope.awaited_jobs.contains(key) && *mode == ServiceMode::default();
+    let is_job = scope.awaited_jobs.contains(key) && spec.mode == ServiceMode::default();
     if is_job {
-        *mode = ServiceMode::ReplicatedJob { max_concurrent: 1, total_completions: 1 };
+        spec.mode = ServiceMode::ReplicatedJob { max_concurrent: 1, total_completions: 1 };
     }
     if task.restart_policy.is_some() {
         return Ok(());
@@ -203,7 +204,7 @@ fn set_restart_policy(
     let with = |condition| RestartPolicy { condition, ..RestartPolicy::default() };
     task.restart_policy = match (restart, scope.settings.default_restart) {
         (Some(restart), _) => Some(restart),
-        (None, _) if is_job => Some(with(RestartCondition::None)),
+        (None, _) if is_job || spec.schedule.is_some() => Some(with(RestartCondition::None)),
         (None, DefaultRestartCondition::Always) => None,
         (None, DefaultRestartCondition::OnFailure) => Some(with(RestartCondition::OnFailure)),
     };

@@ -58,6 +58,16 @@ fn invalid_names_and_port_conflicts_are_rejected_before_deployment() {
 }
 
 #[test]
+fn schedule_turns_a_service_into_a_job_that_is_not_restarted() {
+    let with = |schedule: &str| read(&format!("services: {{web: {{image: a, x-schedule: {schedule}}}}}"), &[]);
+    let spec = spec(&with("{cron: '0 3 * * *', timezone: Asia/Tokyo, overlap: true}").unwrap(), "web");
+    assert_eq!(spec["Schedule"], json!({"Cron": "0 3 * * *", "TimeZone": "Asia/Tokyo", "Overlap": true}));
+    assert!(spec["Mode"]["ReplicatedJob"].is_object());
+    check("x-schedule: '@daily'", "/RestartPolicy/Condition", &json!("none"));
+    assert!(with("nightly").unwrap_err().contains("x-schedule: invalid schedule"));
+}
+
+#[test]
 fn single_host_compose_keys_are_converted() {
     check("platform: linux/arm64/v8", "/Placement/Platforms", &json!([{"OS": "linux", "Architecture": "arm64"}]));
     check(

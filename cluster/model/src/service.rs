@@ -12,8 +12,10 @@ use crate::id::{NetworkId, ServiceId};
 use crate::meta::Meta;
 use crate::mode::{JobStatus, ServiceMode};
 use crate::name::check_service_name;
+use crate::one_off::OneOff;
 use crate::port::{PortConfig, PublishMode};
 use crate::resources::Resources;
+use crate::schedule::{Schedule, ScheduleStatus};
 use crate::spec_error::ServiceSpecError;
 use crate::spec_limits::check_size;
 use crate::task::{ADDRESS_OPTION, TaskSpec};
@@ -41,6 +43,11 @@ pub struct ServiceSpec {
     /// part of Docker's API.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub depends_on: Vec<Dependency>,
+    /// The times at which a job runs. Without a schedule, it runs when it is created or updated. Not
+    /// part of Docker's API.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[added]
+    pub schedule: Option<Schedule>,
 }
 
 /// A service that another one waits for when it is created or updated.
@@ -231,6 +238,13 @@ pub struct Service {
     #[serde(skip)]
     #[added]
     pub stopped: bool,
+    #[serde(skip)]
+    #[added]
+    pub schedule_status: ScheduleStatus,
+    /// Present if this is the temporary job of a one-off container.
+    #[serde(skip)]
+    #[added]
+    pub one_off: Option<OneOff>,
 }
 
 /// The ports and virtual IPs of a service.
@@ -304,6 +318,7 @@ impl ServiceSpec {
         }
         self.validate_resources()?;
         self.validate_restart()?;
+        self.validate_schedule()?;
         for config in [&self.update_config, &self.rollback_config].into_iter().flatten() {
             check_update_config(config)?;
         }

@@ -125,6 +125,8 @@ fn service() -> Service {
         removed: true,
         awaits_dependencies: false,
         stopped: false,
+        schedule_status: skep_model::schedule::ScheduleStatus::default(),
+        one_off: None,
     }
 }
 

@@ -202,6 +202,8 @@ mod tests {
                 removed: false,
                 awaits_dependencies: false,
                 stopped: false,
+                schedule_status: skep_model::schedule::ScheduleStatus::default(),
+                one_off: None,
             });
             if has_old_task {
                 tx.create(task);

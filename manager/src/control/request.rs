@@ -59,7 +59,9 @@ pub(super) fn existing_outcome(tables: &Tables, request: RequestId, command: &Co
     let created = |exists: bool| exists.then(|| Outcome::Created(ServiceId::from_u128(new).to_string()));
     let done = |is_done: bool| is_done.then_some(Outcome::Done);
     match command {
-        Command::CreateService { .. } => created(tables.services.get(ServiceId::from_u128(new)).is_some()),
+        Command::CreateService { .. } | Command::CreateOneOff { .. } => {
+            created(tables.services.get(ServiceId::from_u128(new)).is_some())
+        }
         Command::CreateSecret { .. } => created(tables.secrets.get(SecretId::from_u128(new)).is_some()),
         Command::CreateConfig { .. } => created(tables.configs.get(ConfigId::from_u128(new)).is_some()),
         Command::CreateNetwork { .. } => created(tables.networks.get(NetworkId::from_u128(new)).is_some()),
@@ -73,6 +75,11 @@ pub(super) fn existing_outcome(tables: &Tables, request: RequestId, command: &Co
             let mut wanted = (**spec).clone();
             network::resolve(tables, &mut wanted).ok()?;
             done(tables.services.get(*id)?.spec == wanted)
+        }
+        Command::StartService { id, .. } => done(!tables.services.get(*id)?.stopped),
+        Command::TriggerJob { id, number } => {
+            let runs = &tables.services.get(*id)?.schedule_status.runs;
+            done(runs.iter().any(|run| run.number == *number && run.due.is_none()))
         }
         Command::UpdateNode { id, spec, .. } => {
             // A demotion removes this label.

@@ -14,7 +14,7 @@ use skep_model::{
 use skep_raft_store::{Tables, Transaction};
 
 use super::payload::{check_references, check_rollback};
-use super::{ControlError, ControlErrorKind, Outcome, ServiceChange, network};
+use super::{ControlError, ControlErrorKind, Outcome, ServiceChange, network, service_state};
 use crate::allocator::endpoint;
 use crate::orchestrator::volume_copies::{self, CopyChoice};
 use crate::orchestrator::{local_volumes, roll_back, start_rollback, start_update};
@@ -47,6 +47,7 @@ pub(super) fn create(
         spec.name = id.to_string().chars().take(GENERATED_NAME_LEN).collect();
     }
     spec.validate()?;
+    service_state::check_schedule(tables, &spec)?;
     check_references(tables, &spec)?;
     network::resolve(tables, &mut spec)?;
     check_volumes(tables, None, &spec)?;
@@ -66,6 +67,8 @@ pub(super) fn create(
         meta: Meta::default(),
         awaits_dependencies: !spec.depends_on.is_empty(),
         stopped: false,
+        schedule_status: skep_model::schedule::ScheduleStatus::default(),
+        one_off: None,
         endpoint,
         spec,
         previous_spec: None,
@@ -157,6 +160,7 @@ pub(super) fn update(
         }
         ServiceChange::Spec(mut spec) => {
             spec.validate()?;
+            service_state::check_schedule(tables, &spec)?;
             check_references(tables, &spec)?;
             check_unchangeable(&service.spec, &spec)?;
             network::resolve(tables, &mut spec)?;
@@ -167,10 +171,7 @@ pub(super) fn update(
             forget_removed_credentials(&mut service);
         }
     }
-    if let Some(job) = service.job_status {
-        service.job_status = Some(job.next(tx.at));
-        service.update_status = None;
-    }
+    service_state::after_update(before, &mut service, tx.at);
     service.endpoint = endpoint(tables, tx, id, &before.endpoint, &service.spec)?;
     tx.update(service);
     Ok(Outcome::Done)

@@ -63,6 +63,9 @@ fn unmet(tables: &Tables, dependency: &Dependency) -> Option<String> {
     if is_met(dependency.condition, service, &tasks) || (dependency.optional && has_given_up(service, &tasks)) {
         return None;
     }
+    if service.stopped {
+        return (!dependency.optional).then(|| format!("waits for service {name}, which is stopped"));
+    }
     let condition = match dependency.condition {
         DependencyCondition::ServiceStarted => "has started",
         DependencyCondition::ServiceHealthy => "is healthy",
@@ -74,7 +77,7 @@ fn unmet(tables: &Tables, dependency: &Dependency) -> Option<String> {
 }
 
 fn is_met(condition: DependencyCondition, service: &Service, tasks: &[&Arc<Task>]) -> bool {
-    if matches!(service.spec.mode, ServiceMode::Replicated { replicas: 0 }) {
+    if matches!(service.spec.mode, ServiceMode::Replicated { replicas: 0 }) || service.spec.schedule.is_some() {
         return true;
     }
     match condition {

@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use skep_model::generic_resource::{self, GenericResource};
 use skep_model::task::{Slot, TaskStatus, VolumeAttachment};
-use skep_model::{NodeId, ServiceId, Task, TaskId, TaskState};
+use skep_model::{NodeId, Service, ServiceId, Task, TaskId, TaskState};
 use skep_scheduler::{ClusterView, Group, TaskRequirements, check_node, place as schedule};
 
-use super::local_volumes::{LostVolume, VolumeMap};
-use super::{ClusterSnapshot, NextWakeup, StoreOperation, TaskChange, dependencies};
+use super::local_volumes::{LostVolume, VolumeAffinity, VolumeMap};
+use super::{ClusterSnapshot, NextWakeup, StoreOperation, TaskChange, dependencies, one_off};
 
 /// Number of task failures after which the scheduler avoids a node for a service. Only failures of
 /// that service on that node within [`FAILING_WINDOW`] count.
@@ -69,7 +69,7 @@ pub(super) fn place(cluster: &ClusterSnapshot<'_>, changes: &mut [TaskChange], w
             decisions.insert(task.id, place_on(&mut view, node, task));
             continue;
         }
-        let affinity = service.map(|service| volumes.locate(cluster, &service.spec, task)).unwrap_or_default();
+        let affinity = service.map(|service| locate_volumes(cluster, &volumes, service, task)).unwrap_or_default();
         let mut refusals = BTreeMap::new();
         let found = affinity
             .nodes
@@ -104,6 +104,19 @@ pub(super) fn place(cluster: &ClusterSnapshot<'_>, changes: &mut [TaskChange], w
         }
     }
     assign_resources(cluster, changes);
+}
+
+/// Returns the nodes with a task's local volumes. A one-off container uses those of its service.
+fn locate_volumes(
+    cluster: &ClusterSnapshot<'_>,
+    volumes: &VolumeMap,
+    service: &Service,
+    task: &Task,
+) -> VolumeAffinity {
+    match one_off::origin(cluster.tables, service) {
+        Some(origin) => volumes.locate(cluster, &origin.spec, &Task { service_id: origin.id, ..task.clone() }),
+        None => volumes.locate(cluster, &service.spec, task),
+    }
 }
 
 /// Returns the priority of each slot that has or had a task on an available node.

@@ -8,7 +8,10 @@ use skep_model::task::Slot;
 
 use super::room::Room;
 use super::service_plan::ServicePlan;
-use super::{ClusterSnapshot, NextWakeup, StoreOperation, TaskIdGenerator, dependencies, reaper, restart, updater};
+use super::{
+    ClusterSnapshot, NextWakeup, StoreOperation, TaskIdGenerator, dependencies, one_off, reaper, restart, schedule,
+    updater,
+};
 
 /// Adds all changes that the service and its tasks need to `plan`.
 pub(super) fn reconcile_service(
@@ -21,14 +24,15 @@ pub(super) fn reconcile_service(
     plan.mark_orphans(cluster);
     if plan.service.removed {
         plan.changes.iter_mut().for_each(|change| change.advance_desired_state(TaskState::Remove));
+    } else if let Some(schedule) = plan.service.spec.schedule.clone() {
+        check_dependencies(plan, cluster);
+        schedule::reconcile(plan, &schedule, cluster, ids, wakeup);
     } else if plan.service.stopped {
-        let live = plan.changes.iter_mut().filter(|change| change.is_live());
-        live.for_each(|change| change.advance_desired_state(TaskState::Shutdown));
+        plan.stop_all_tasks();
+    } else if let Some(one_off) = plan.service.one_off.clone() {
+        one_off::reconcile(plan, one_off, cluster, ids, wakeup);
     } else {
-        let dependency = dependencies::waiting_reason(cluster.tables, &plan.service);
-        if plan.service.awaits_dependencies && dependency.is_none() {
-            updater::stop_waiting(Arc::make_mut(&mut plan.service), cluster.now);
-        }
+        let dependency = check_dependencies(plan, cluster);
         plan.remove_previous_job_runs();
         plan.stop_misplaced_tasks(cluster, wakeup);
         plan.stop_duplicates();
@@ -45,8 +49,20 @@ pub(super) fn reconcile_service(
             restart::start_replacements(plan, cluster, wakeup);
         }
     }
-    reaper::reap(plan, cluster);
+    // A scheduled job has a history of its own.
+    if plan.service.removed || plan.service.spec.schedule.is_none() {
+        reaper::reap(plan, cluster);
+    }
     plan.changes.retain(|change| change.operation != StoreOperation::Delete || change.task.meta.version != 0);
+}
+
+/// Returns why the service waits for a dependency. If it no longer does, records that.
+fn check_dependencies(plan: &mut ServicePlan, cluster: &ClusterSnapshot<'_>) -> Option<String> {
+    let reason = dependencies::waiting_reason(cluster.tables, &plan.service);
+    if plan.service.awaits_dependencies && reason.is_none() {
+        updater::stop_waiting(Arc::make_mut(&mut plan.service), cluster.now);
+    }
+    reason
 }
 
 /// Fills the empty slots of a service whose update waits for a dependency.

@@ -84,7 +84,7 @@ pub(super) fn assign_global_task(task: &mut std::sync::Arc<Task>, slot: Slot) {
 
 /// Returns whether a task may still be running on its node. While it may, its replacement must not
 /// start.
-fn blocks_slot(cluster: &ClusterSnapshot<'_>, task: &Task) -> bool {
+pub(super) fn blocks_slot(cluster: &ClusterSnapshot<'_>, task: &Task) -> bool {
     !task.status.state.is_terminal()
         && task.status.state >= TaskState::Assigned
         && task.node_id.is_some_and(|node| !cluster.is_lost(node))

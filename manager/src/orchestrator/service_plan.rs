@@ -35,6 +35,19 @@ impl ServicePlan {
         plan
     }
 
+    /// Returns a plan for some of the service's tasks.
+    pub(super) fn with_changes(&self, changes: Vec<TaskChange>) -> Self {
+        Self { service: self.service.clone(), changes, newly_excluded: self.newly_excluded.clone() }
+    }
+
+    /// Stops all tasks. Removes a task that has not reached a node, as it would keep its addresses.
+    pub(super) fn stop_all_tasks(&mut self) {
+        for change in self.changes.iter_mut().filter(|change| change.is_live()) {
+            let is_assigned = change.task.status.state >= TaskState::Assigned;
+            change.advance_desired_state(if is_assigned { TaskState::Shutdown } else { TaskState::Remove });
+        }
+    }
+
     /// Marks tasks as ORPHANED if their node was removed from the swarm, as nothing will report
     /// their state any more.
     pub(super) fn mark_orphans(&mut self, cluster: &ClusterSnapshot<'_>) {

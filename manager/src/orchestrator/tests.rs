@@ -3,6 +3,7 @@
 
 mod generic_resources;
 mod random_updates;
+mod service_commands;
 mod updates_without_room;
 mod world;
 

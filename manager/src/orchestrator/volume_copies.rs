@@ -13,14 +13,15 @@ use skep_model::{Node, NodeId, NodeState, ServiceMode, ServiceSpec, Task};
 use skep_raft_store::{Tables, Transaction};
 
 use super::local_volumes::{FRESH_VOLUMES_LABEL, names, names_in_spec, writable_names};
-use super::{ClusterSnapshot, TaskChange};
+use super::{ClusterSnapshot, TaskChange, one_off};
 
 /// Updates the volume uses of all nodes to match the planned tasks.
 pub(super) fn record_uses(cluster: &ClusterSnapshot<'_>, changes: &[TaskChange], transaction: &mut Transaction) {
     let mut live: BTreeMap<NodeId, BTreeMap<VolumeUse, &Task>> = BTreeMap::new();
     for task in changes.iter().filter(|change| change.is_live()).map(|change| &*change.task) {
         let Some(node) = task.node_id.and_then(|id| cluster.nodes.get(&id)) else { continue };
-        for volume in names(task) {
+        // A one-off container only visits the data of its service.
+        for volume in names(task).into_iter().filter(|_| !one_off::is_one_off(cluster.tables, task)) {
             if node.description.volume(&volume).is_none_or(|found| !found.has_device) {
                 let (service, slot) = (task.service_name.clone(), recorded_slot(task.slot));
                 let used = VolumeUse { volume, service, slot, ended: None, is_outdated: false };

@@ -3,6 +3,7 @@
 pub(super) mod attach;
 pub(super) mod change;
 mod checks;
+pub(super) mod connect;
 pub(super) mod create;
 mod describe;
 mod devices;

@@ -15,6 +15,7 @@ mod hijack;
 mod images;
 mod json;
 mod logs;
+mod names;
 mod networks;
 mod node_calls;
 mod nodes;
@@ -115,11 +116,20 @@ fn system_router() -> Router<Arc<DaemonState>> {
 /// Returns the routes that Docker does not have.
 fn skep_router() -> Router<Arc<DaemonState>> {
     Router::new()
+        .route("/skep/v1/containers/{id}/connect", post(containers::connect::connect))
         .route("/skep/v1/images/fetch", post(images::distribute::fetch))
+        .route("/skep/v1/logs", get(task_logs::merged::logs))
         .route("/skep/v1/managers/balance", post(nodes::balance_managers))
         .route("/skep/v1/networks/diagnose", get(networks::diagnose::diagnose))
         .route("/skep/v1/nodes/{id}/proxy/{*path}", any(node_calls::proxy))
         .route("/skep/v1/nodes/{id}/remove", post(nodes::start_removal))
+        .route("/skep/v1/one-offs/{id}/start", post(services::one_off::start))
+        .route("/skep/v1/resolve", get(names::resolve))
+        .route("/skep/v1/services/{id}/run", post(services::one_off::create))
+        .route("/skep/v1/services/{id}/runs", get(services::state::runs).post(services::state::trigger))
+        .route("/skep/v1/services/{id}/start", post(services::state::start))
+        .route("/skep/v1/services/{id}/stop", post(services::state::stop))
+        .route("/skep/v1/task-containers", get(names::task_containers))
         .route("/skep/v1/tasks/{id}/container-log", get(task_logs::read_local))
 }
 

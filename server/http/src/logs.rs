@@ -115,11 +115,11 @@ pub(crate) fn container_logs(mut lines: LogStream, params: LogParams, details: S
             }
         }
     });
-    response(stream, raw)
+    response(ReceiverStream::new(stream), raw)
 }
 
-pub(crate) fn response(frames: mpsc::Receiver<Bytes>, raw: bool) -> Response {
-    let body = ReceiverStream::new(frames).map(Ok::<_, std::convert::Infallible>);
+pub(crate) fn response(frames: impl futures::Stream<Item = Bytes> + Send + 'static, raw: bool) -> Response {
+    let body = frames.map(Ok::<_, std::convert::Infallible>);
     let mut response = Response::new(Body::from_stream(body));
     let kind = axum::http::HeaderValue::from_static(if raw {
         "application/vnd.docker.raw-stream"

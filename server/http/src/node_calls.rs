@@ -36,7 +36,8 @@ const EXEC_ID_LEN: usize = 64;
 /// `db`, is more likely the name of something else.
 const ID_PREFIX_LEN_MIN: usize = 12;
 /// The operations that also work for the containers of tasks on other nodes.
-const FORWARDED_OPERATIONS: [&str; 6] = ["archive", "exec", "json", "logs", "stats", "top"];
+const FORWARDED_OPERATIONS: [&str; 12] =
+    ["archive", "attach", "connect", "exec", "json", "kill", "logs", "resize", "restart", "stats", "top", "wait"];
 
 async fn send(state: &DaemonState, node: &Node, request: Request) -> Result<Response, ApiError> {
     match state.swarm.node().await?.bulk().call(node, request).await {
@@ -175,7 +176,7 @@ pub(super) async fn forward_for_tasks(state: State, request: Request, next: Next
 
 /// Returns the other node that must handle a request for `path`, if any.
 async fn find_node(state: &DaemonState, path: &str) -> Result<Option<Node>, ApiError> {
-    let mut parts = path.split('/').skip(1);
+    let mut parts = path.strip_prefix("/skep/v1").unwrap_or(path).split('/').skip(1);
     let (container, exec_node) = match (parts.next(), parts.next(), parts.next()) {
         (Some("containers"), Some(name), Some(operation))
             if FORWARDED_OPERATIONS.contains(&operation)

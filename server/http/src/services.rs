@@ -1,5 +1,7 @@
 //! Endpoints for services.
 
+pub(crate) mod one_off;
+pub(crate) mod state;
 pub(crate) mod warnings;
 
 use std::collections::BTreeSet;
@@ -83,6 +85,7 @@ fn status(service: &Service, tables: &Tables) -> api::ServiceStatus {
         |task: &Task| task.status.state == TaskState::Running && task.desired_state.is_wanted() && live(task.node_id);
     let running = if service.spec.mode.is_job() { count(&runs) } else { slots(&runs) };
     let desired = match service.spec.mode {
+        _ if service.stopped => 0,
         ServiceMode::Replicated { replicas } => replicas,
         ServiceMode::Global => expected_nodes(service, tables).len() as u64,
         ServiceMode::ReplicatedJob { max_concurrent, .. } => max_concurrent,
@@ -286,6 +289,9 @@ pub(super) struct UpdateQuery {
     /// Which spec to take the credentials from if the request has none: `spec` or `previous-spec`.
     /// Skep also accepts `none`, which removes the credentials.
     registry_auth_from: String,
+    /// Whether a spec without a schedule removes that of the job. By default, it is kept, because
+    /// Docker's clients leave out the fields that they do not know.
+    remove_schedule: String,
 }
 
 pub(super) async fn update(
@@ -304,6 +310,9 @@ pub(super) async fn update(
     let change = match query.rollback.as_str() {
         "" => {
             let mut spec = read_spec(&body)?;
+            if spec.schedule.is_none() && !parse_flag("removeSchedule", &query.remove_schedule)? {
+                spec.schedule.clone_from(&before.spec.schedule);
+            }
             let provided = registry_auth(&headers)?;
             let auth_source = match (query.registry_auth_from.as_str(), &before.previous_spec) {
                 ("" | "spec", _) => Some(&before.spec),
@@ -396,6 +405,8 @@ mod tests {
                 removed: false,
                 awaits_dependencies: false,
                 stopped: false,
+                schedule_status: skep_model::schedule::ScheduleStatus::default(),
+                one_off: None,
             };
             let mut described = describe(&service);
             let returned = |described: &api::Service| parse_service(&serde_json::to_vec(&described.spec).unwrap());

@@ -1,10 +1,12 @@
 //! The logs of tasks and services, which a manager collects from the nodes.
 
+pub(crate) mod merged;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::body::{Body, Bytes};
+use axum::body::Body;
 use axum::extract::Path;
 use axum::http::Method;
 use axum::response::{IntoResponse as _, Response};
@@ -14,6 +16,7 @@ use skep_log_drivers::reader::LogReadOptions;
 use skep_log_drivers::{LogLine, Stream as LogSource};
 use skep_manager::Manager;
 use skep_model::{NodeId, ServiceId, Task, TaskId, TaskState, Timestamp, escape};
+use skep_raft_store::Tables;
 use skep_worker::TASK_ID_LABEL;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -55,18 +58,35 @@ pub(crate) fn collect(
     // If all tasks have terminals, stdout and stderr are merged, so the output needs no frame
     // headers.
     let raw = !tasks.is_empty() && tasks.iter().all(|task| task.spec.container.tty);
-    let (frames, stream) = mpsc::channel(QUEUED_FRAMES_MAX);
-    let (daemon, options) = (daemon.clone(), params.options()?);
-    let relay = TaskLogRelay { daemon, manager, params: params.clone().raw(raw), options, frames };
+    let (lines, stream) = mpsc::channel(QUEUED_FRAMES_MAX);
+    let relay = TaskLogRelay { daemon: daemon.clone(), manager, options: params.options()?, lines };
     let mut known = BTreeSet::new();
     for task in tasks.into_iter().filter(|task| task.status.state >= TaskState::Preparing) {
         known.insert(task.id);
         relay.spawn(task);
     }
-    if let Some(service) = more {
-        tokio::spawn(relay.follow_service(service, known));
+    if let Some(id) = more {
+        tokio::spawn(relay.follow(known, move |tables| {
+            let exists = tables.services.get(id).is_some_and(|service| !service.removed);
+            exists.then(|| tables.tasks_of_service(id).cloned().collect())
+        }));
     }
-    Ok(response(stream, raw))
+    let params = params.clone().raw(raw);
+    Ok(response(ReceiverStream::new(stream).map(move |relayed| params.frame(&relayed.line, &relayed.details)), raw))
+}
+
+/// A line on its way to the client, with the task that has written it.
+struct RelayedLine {
+    task: Arc<Task>,
+    details: Arc<str>,
+    line: LogLine,
+}
+
+impl RelayedLine {
+    /// Returns whether the line is not from the task, but says that its log is incomplete.
+    fn is_warning(&self) -> bool {
+        self.line.time == Timestamp::NEVER
+    }
 }
 
 /// The position of the last line that was read from a task's log. It includes a count, because lines
@@ -82,6 +102,11 @@ impl LogPosition {
     fn after(before: Option<Self>, time: Timestamp) -> Self {
         Self { time, count: before.filter(|before| before.time == time).map_or(1, |before| before.count + 1) }
     }
+
+    /// Returns the position after all lines with this time.
+    fn after_time(time: Timestamp) -> Self {
+        Self { time: time.plus(Duration::from_nanos(1)), count: 0 }
+    }
 }
 
 /// Forwards the logs of tasks to one client.
@@ -89,45 +114,48 @@ impl LogPosition {
 struct TaskLogRelay {
     daemon: Arc<DaemonState>,
     manager: Manager,
-    params: LogParams,
     options: LogReadOptions,
-    frames: mpsc::Sender<Bytes>,
+    lines: mpsc::Sender<RelayedLine>,
 }
 
 impl TaskLogRelay {
     /// Forwards the log of a task until it ends or the client disconnects.
     fn spawn(&self, task: Arc<Task>) {
-        let Some(node) = task.node_id else { return };
+        if let Some(reader) = self.reader(task) {
+            reader.spawn();
+        }
+    }
+
+    /// Returns a reader for the log of a task, or `None` if the task has no node.
+    fn reader(&self, task: Arc<Task>) -> Option<TaskLogReader> {
+        let node = task.node_id?;
         let options = task.log_driver().map(|driver| &driver.options).cloned().unwrap_or_default();
         let mut details = log_attributes(&options, &task.spec.container.labels, &task.spec.container.env);
         details.insert("com.docker.swarm.node.id".into(), node.to_string());
         details.insert("com.docker.swarm.service.id".into(), task.service_id.to_string());
         details.insert("com.docker.swarm.task.id".into(), task.id.to_string());
         let details = details.iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(",");
-        let (relay, tail, frames) = (self.clone(), self.options.tail, self.frames.clone());
-        let reader = TaskLogReader { relay, task, node, details, tail, position: None, failing_since: None };
-        tokio::spawn(async move {
-            tokio::select! {
-                () = reader.run() => {}
-                () = frames.closed() => {}
-            }
-        });
+        let (relay, tail) = (self.clone(), self.options.tail);
+        Some(TaskLogReader { relay, task, node, details: details.into(), tail, position: None, failing_since: None })
     }
 
-    /// Adds the logs of each new task of the service until the client disconnects.
-    async fn follow_service(mut self, service: ServiceId, mut known: BTreeSet<TaskId>) {
+    async fn send(&self, line: RelayedLine) {
+        // If the client has disconnected, the caller is about to be stopped.
+        drop(self.lines.send(line).await);
+    }
+
+    /// Adds the logs of each new task that `select` returns, until it returns `None` or the client
+    /// disconnects.
+    async fn follow(mut self, mut known: BTreeSet<TaskId>, select: impl Fn(&Tables) -> Option<Vec<Arc<Task>>>) {
         // All lines of a new task are new.
         self.options.tail = None;
         let mut applied = self.manager.store().applied();
         loop {
-            let tables = self.manager.stale_view();
-            if tables.services.get(service).is_none_or(|service| service.removed) {
-                return;
-            }
-            let started = tables.tasks_of_service(service).filter(|task| task.status.state >= TaskState::Running);
-            started.filter(|task| known.insert(task.id)).for_each(|task| self.spawn(task.clone()));
+            let Some(tasks) = select(&self.manager.stale_view()) else { return };
+            let started = tasks.into_iter().filter(|task| task.status.state >= TaskState::Running);
+            started.filter(|task| known.insert(task.id)).for_each(|task| self.spawn(task));
             tokio::select! {
-                () = self.frames.closed() => return,
+                () = self.lines.closed() => return,
                 changed = applied.changed() => if changed.is_err() { return },
             }
         }
@@ -139,7 +167,7 @@ struct TaskLogReader {
     relay: TaskLogRelay,
     task: Arc<Task>,
     node: NodeId,
-    details: String,
+    details: Arc<str>,
     /// The number of past lines to read. `None` for all, and once they were read.
     tail: Option<usize>,
     position: Option<LogPosition>,
@@ -148,6 +176,16 @@ struct TaskLogReader {
 }
 
 impl TaskLogReader {
+    fn spawn(self) {
+        let lines = self.relay.lines.clone();
+        tokio::spawn(async move {
+            tokio::select! {
+                () = self.run() => {}
+                () = lines.closed() => {}
+            }
+        });
+    }
+
     /// Reads the log. If the client follows it, continues at the same line after an interruption.
     async fn run(mut self) {
         let (mut delay, mut warned_about, mut was_interrupted) = (RETRY_DELAYS.0, None, false);
@@ -181,8 +219,7 @@ impl TaskLogReader {
             // The tail may begin among lines of the same time, which would make their count wrong.
             // So read it separately, and go on after its time.
             self.read(false).await?;
-            let end = |LogPosition { time, .. }| LogPosition { time: time.plus(Duration::from_nanos(1)), count: 0 };
-            (self.position, self.tail) = (self.position.map(end), None);
+            (self.position, self.tail) = (self.position.map(|last| LogPosition::after_time(last.time)), None);
         }
         self.read(follow).await
     }
@@ -215,19 +252,18 @@ impl TaskLogReader {
             }
             self.position = Some(position);
             if tail != Some(0) {
-                self.send(&line).await;
+                self.send(line).await;
             }
         }
         Ok(())
     }
 
-    async fn send(&self, line: &LogLine) {
-        // If the client has disconnected, this reader is about to be stopped.
-        drop(self.relay.frames.send(self.relay.params.frame(line, &self.details)).await);
+    async fn send(&self, line: LogLine) {
+        self.relay.send(RelayedLine { task: self.task.clone(), details: self.details.clone(), line }).await;
     }
 
     async fn warn(&self, problem: &str, reason: &str) {
         let text = format!("warning: {problem}: task {} on node {}: {reason}\n", self.task.slot_name(), self.node);
-        self.send(&LogLine { text, stream: LogSource::Stderr, time: Timestamp::NEVER }).await;
+        self.send(LogLine { text, stream: LogSource::Stderr, time: Timestamp::NEVER }).await;
     }
 }

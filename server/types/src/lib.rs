@@ -5,6 +5,7 @@
 //! of omitting a field.
 
 pub mod build;
+pub mod commands;
 pub mod container;
 pub mod event;
 pub mod exec;

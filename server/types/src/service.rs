@@ -30,6 +30,12 @@ pub struct Service {
     /// Whether nodes get registry credentials with the service's tasks. Not part of Docker's API.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_registry_auth: bool,
+    /// Whether the service was stopped, and runs no tasks. Not part of Docker's API.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub stopped: bool,
+    /// The next scheduled time of a job. Not part of Docker's API.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub next_run: Option<Timestamp>,
 }
 
 /// The ports and virtual IPs of a service.
@@ -139,6 +145,8 @@ impl From<&skep_model::Service> for Service {
                 last_execution: status.last_execution,
             }),
             service_status: None,
+            stopped: service.stopped,
+            next_run: service.schedule_status.next_run,
         }
     }
 }

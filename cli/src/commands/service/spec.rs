@@ -15,6 +15,7 @@ use skep_model::task::{
 use skep_model::units::{ByteSize, NanoCpus};
 use skep_model::{ServiceMode, ServiceSpec, TaskSpec};
 
+use super::schedule::ScheduleArgs;
 use crate::client::{Client, escape, read_json};
 use crate::commands::command_line::CommandLine;
 use crate::commands::image::with_default_tag;
@@ -51,6 +52,8 @@ pub(crate) struct ServiceSpecArgs {
     /// Number of job tasks to run concurrently [default: equal to --replicas]
     #[arg(long, value_name = "N")]
     max_concurrent: Option<u64>,
+    #[command(flatten)]
+    schedule: ScheduleArgs,
     /// Set an environment variable; without a value, the client's value is used (repeatable)
     #[arg(short, long = "env", visible_alias = "env-add", value_name = "NAME=VALUE")]
     env: Vec<String>,
@@ -295,9 +298,17 @@ impl ServiceSpecArgs {
         if self.with_registry_auth { DockerCliConfig::header_for_image(image) } else { Ok(None) }
     }
 
+    /// Makes a new service a job if it has a schedule, but no `--mode`.
+    pub(super) fn default_to_job(&mut self) {
+        if self.schedule.schedule.is_some() {
+            self.mode.get_or_insert_with(|| "replicated-job".into());
+        }
+    }
+
     /// Applies all options to a service spec.
     pub(super) async fn apply(&self, client: &Client, spec: &mut ServiceSpec) -> anyhow::Result<()> {
         self.apply_mode(&mut spec.mode)?;
+        self.schedule.apply(spec)?;
         spec.labels.extend(to_map(&self.label));
         self.apply_update_options(spec)?;
         // Always send an endpoint spec: Traefik ignores the VIPs of services without an endpoint

@@ -198,7 +198,7 @@ async fn deploy_service(
         // An unchanged spec is still sent to run a job again, to change credentials, or to resume
         // a paused update.
         let update = existing.update_status.as_ref().and_then(|status| status.state);
-        let is_needed = spec.mode.is_job()
+        let is_needed = (spec.mode.is_job() && spec.schedule.is_none())
             || !matches!(auth, RegistryAuthUpdate::Keep)
             || update.is_some_and(UpdateState::is_paused);
         if existing.spec == spec && !is_needed {

@@ -44,6 +44,8 @@ impl World {
                 meta: skep_model::Meta::default(),
                 awaits_dependencies: !spec.depends_on.is_empty(),
                 stopped: false,
+                schedule_status: skep_model::schedule::ScheduleStatus::default(),
+                one_off: None,
                 spec,
                 previous_spec: None,
                 endpoint: skep_model::service::Endpoint::default(),

@@ -33,6 +33,9 @@ pub(crate) struct AttachQuery {
     pub(super) stdout: String,
     pub(super) stderr: String,
     detach_keys: String,
+    /// Whether the container only exists for this client. The end of the client's input then closes
+    /// that of the container, and no keys detach the client. Not part of Docker's API.
+    one_off: String,
 }
 
 /// Attaches a client to the container's streams. If the container is not running, the attachment
@@ -78,8 +81,8 @@ pub(crate) async fn attach(
         stdin: is_on(&query.stdin) && config.open_stdin,
         stdout: is_on(&query.stdout),
         stderr: is_on(&query.stderr),
-        closes_stdin: config.stdin_once,
-        detach_keys: if config.tty { detach_keys } else { Vec::new() },
+        closes_stdin: config.stdin_once || is_on(&query.one_off),
+        detach_keys: if config.tty && !is_on(&query.one_off) { detach_keys } else { Vec::new() },
         before: past,
     };
     let (engine, id) = (state.engine.clone(), container.id);

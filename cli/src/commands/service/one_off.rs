@@ -1,0 +1,133 @@
+//! `skep service run`
+
+use std::process::ExitCode;
+
+use futures::{Stream, StreamExt as _};
+use hyper::Method;
+use skep_api_types::Empty;
+use skep_api_types::commands::OneOffStatus;
+use skep_api_types::container::WaitResponse;
+use skep_model::TaskState;
+use skep_model::one_off::OneOffSpec;
+
+use crate::client::{Client, escape, read_json};
+use crate::commands::command_line::CommandLine;
+use crate::commands::values::{environment, words};
+use crate::names::Names;
+use crate::output::print_error;
+use crate::progress::for_each_object;
+use crate::streams::{AttachedStreams, exit_code, forward_signals, has_terminal};
+
+/// The exit code if the container was not started, as in `skep run`.
+const NOT_STARTED_EXIT_CODE: u8 = 125;
+
+#[derive(clap::Args)]
+#[command(mut_arg("command_line", |arg| arg
+    .value_name("SERVICE [COMMAND] [ARG]")
+    .help("Name of a service or a replica such as db.2, followed by the command [default: that of the service]")))]
+pub(crate) struct ServiceRunArgs {
+    /// Set an environment variable; without a value, the client's value is used (repeatable)
+    #[arg(short, long = "env", value_name = "NAME[=VALUE]")]
+    env: Vec<String>,
+    /// Overwrite the entrypoint of the service
+    #[arg(long, value_name = "COMMAND")]
+    entrypoint: Option<String>,
+    /// Username or UID, with an optional group name or GID
+    #[arg(short, long, value_name = "USER[:GROUP]")]
+    user: Option<String>,
+    /// Working directory inside the container
+    #[arg(short, long, value_name = "DIR")]
+    workdir: Option<String>,
+    /// Allocate a pseudo-TTY [default: if standard input and output are a terminal]
+    #[arg(short, long)]
+    tty: bool,
+    /// Do not allocate a pseudo-TTY
+    #[arg(short = 'T', long, conflicts_with = "tty")]
+    no_tty: bool,
+    /// Accepted for compatibility with docker; standard input is always attached
+    #[arg(short, long, hide = true)]
+    interactive: bool,
+    /// Accepted for compatibility with docker; the container is always removed
+    #[arg(long, hide = true)]
+    rm: bool,
+    #[command(flatten)]
+    line: CommandLine,
+}
+
+pub(super) async fn run(client: &Client, args: ServiceRunArgs) -> anyhow::Result<ExitCode> {
+    let streams = AttachedStreams::new(args.tty || (!args.no_tty && has_terminal()), true);
+    streams.check()?;
+    let service = Names::new(client).service(&args.line.name).await?;
+    let spec = OneOffSpec {
+        args: args.line.command,
+        entrypoint: args.entrypoint.as_deref().map(words).transpose()?.unwrap_or_default(),
+        env: environment(&args.env),
+        user: args.user,
+        working_dir: args.workdir,
+        tty: streams.tty,
+        replica: service.replica,
+    };
+    // The cluster removes the container when the connection of this response is closed.
+    let response = client.post_with_auth(&format!("/skep/v1/services/{}/run", service.id), None, &spec).await?;
+    let (sender, mut statuses) = futures::channel::mpsc::unbounded();
+    tokio::spawn(for_each_object(response, move |status: OneOffStatus| Ok(sender.unbounded_send(status)?)));
+    let status = reach(&mut statuses, TaskState::Ready).await?;
+    let code = if status.state == TaskState::Ready {
+        run_attached(client, &status, &streams, &mut statuses).await
+    } else {
+        Ok(not_started(&status))
+    };
+    // Ignore errors: this request only makes the job disappear before the command returns.
+    drop(client.delete(&format!("/services/{}", status.id)).await);
+    code
+}
+
+/// Waits until the task has reached `state`, or has a problem.
+async fn reach(
+    statuses: &mut (impl Stream<Item = OneOffStatus> + Unpin),
+    state: TaskState,
+) -> anyhow::Result<OneOffStatus> {
+    while let Some(status) = statuses.next().await {
+        if status.state >= state || !status.error.is_empty() {
+            return Ok(status);
+        }
+    }
+    anyhow::bail!("cannot start the container: its job was removed, or the connection to the manager was lost")
+}
+
+/// Attaches to the container before it starts, so that no output is lost. Returns its exit code.
+async fn run_attached(
+    client: &Client,
+    ready: &OneOffStatus,
+    streams: &AttachedStreams,
+    statuses: &mut (impl Stream<Item = OneOffStatus> + Unpin),
+) -> anyhow::Result<ExitCode> {
+    let container = format!("/containers/{}", escape(&ready.container));
+    let attach = format!("{container}/attach?stream=1&stdout=1&stderr=1&stdin=1&oneOff=1");
+    let connection = client.upgrade(&attach, &Empty {}).await?;
+    let exit = client.send(Method::POST, &format!("{container}/wait?condition=next-exit")).await?;
+    client.post(&format!("/skep/v1/one-offs/{}/start", ready.id)).await?;
+    let started = reach(statuses, TaskState::Running).await?;
+    if !started.has_started {
+        return Ok(not_started(&started));
+    }
+    tokio::select! {
+        copied = streams.copy_streams(client, connection, &container) => copied?,
+        failed = forward_signals(client, &container) => failed?,
+    }
+    let exit: WaitResponse = read_json(exit)
+        .await
+        .map_err(|error| error.context("lost the connection to the container, which will be removed"))?;
+    Ok(exit_code(exit.status_code))
+}
+
+/// Prints why the container did not start. As in `skep run`, the exit code is 127 if its program was
+/// not found, 126 if that could not be executed, and 125 otherwise.
+fn not_started(status: &OneOffStatus) -> ExitCode {
+    let reason = if status.error.is_empty() { "its task was stopped" } else { &status.error };
+    print_error(&anyhow::anyhow!("cannot start the container: {reason}"));
+    match status.exit_code {
+        126 | 127 => exit_code(status.exit_code.into()),
+        _ => ExitCode::from(NOT_STARTED_EXIT_CODE),
+    }
+}

@@ -1,0 +1,128 @@
+//! Starts the runs of scheduled jobs, and keeps their history.
+//!
+//! One write to the service adds a run and moves the time of the next one. A new leader therefore
+//! neither repeats nor skips a run: it finds the time in the past, and starts the run late.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use skep_model::schedule::{JobRun, RunState, Schedule};
+use skep_model::{JobStatus, TaskState};
+
+use super::service_plan::ServicePlan;
+use super::{ClusterSnapshot, NextWakeup, TaskChange, TaskIdGenerator, reaper, restart};
+
+/// Number of ended runs that are kept. Older ones are deleted with their tasks and logs.
+const HISTORY_LEN: usize = 10;
+/// A run that starts later than this also replaces all further runs that were missed.
+const CATCH_UP_MAX: Duration = Duration::from_secs(60);
+/// If the clock is set back by more than this, the schedule continues at the new time, as in cron.
+/// After a smaller correction, the job waits, so that it does not run twice for the same time.
+const CLOCK_CORRECTION_MAX: Duration = Duration::from_secs(3 * 60 * 60);
+/// Longest time between two looks at the clock, which may be set while the leader waits.
+const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+
+pub(super) fn reconcile(
+    plan: &mut ServicePlan,
+    schedule: &Schedule,
+    cluster: &ClusterSnapshot<'_>,
+    ids: TaskIdGenerator<'_>,
+    wakeup: &mut NextWakeup,
+) {
+    start_due_run(plan, schedule, cluster, wakeup);
+    let mut by_run: BTreeMap<Option<u64>, Vec<TaskChange>> = BTreeMap::new();
+    for change in std::mem::take(&mut plan.changes) {
+        by_run.entry(change.task.job_iteration).or_default().push(change);
+    }
+    let mut runs = plan.service.schedule_status.runs.clone();
+    let mut surplus = runs.iter().filter(|run| run.state != RunState::Active).count().saturating_sub(HISTORY_LEN);
+    runs.retain(|run| {
+        let is_dropped = surplus > 0 && run.state != RunState::Active;
+        surplus -= usize::from(is_dropped);
+        !is_dropped
+    });
+    let mut kept = Vec::new();
+    for run in &mut runs {
+        let mut changes = by_run.remove(&Some(run.number)).unwrap_or_default();
+        if run.state == RunState::Active {
+            let mut part = plan.with_changes(changes);
+            advance_run(&mut part, run, cluster, ids, wakeup);
+            changes = part.changes;
+        }
+        kept.extend(changes);
+    }
+    plan.changes = by_run.into_values().flatten().collect();
+    plan.changes.iter_mut().for_each(|change| change.advance_desired_state(TaskState::Remove));
+    reaper::reap(plan, cluster);
+    plan.changes.extend(kept);
+    if runs != plan.service.schedule_status.runs {
+        Arc::make_mut(&mut plan.service).schedule_status.runs = runs;
+    }
+}
+
+/// Adds a run if one is due and may start, and computes the time of the next one.
+fn start_due_run(plan: &mut ServicePlan, schedule: &Schedule, cluster: &ClusterSnapshot<'_>, wakeup: &mut NextWakeup) {
+    let (service, now) = (plan.service.clone(), cluster.now);
+    let status = &service.schedule_status;
+    if service.stopped {
+        if status.next_run.is_some() {
+            Arc::make_mut(&mut plan.service).schedule_status.next_run = None;
+        }
+        return;
+    }
+    let done_until = match status.next_run {
+        _ if status.done_until.since(now) > CLOCK_CORRECTION_MAX => now,
+        // The job was just created, started, or given another schedule.
+        None => status.done_until.max(service.meta.updated_at),
+        Some(due) if now < due => return wakeup.request(due.min(now.plus(CLOCK_CHECK_INTERVAL))),
+        Some(due) => {
+            // The tasks of a stopped run may take a while to end.
+            let is_busy = plan.changes.iter().any(|change| restart::blocks_slot(cluster, &change.task));
+            if !status.has_room(schedule) || (is_busy && !schedule.overlap) {
+                return;
+            }
+            Arc::make_mut(&mut plan.service).begin_run(Some(due), now);
+            if now.since(due) > CATCH_UP_MAX { now } else { due }
+        }
+    };
+    let next_run = schedule.next_after(done_until).ok();
+    // Writing the service changes `updated_at`, so without a next run this would never end.
+    if next_run.is_some() || status.next_run.is_some() {
+        let status = &mut Arc::make_mut(&mut plan.service).schedule_status;
+        (status.done_until, status.next_run) = (done_until, next_run);
+    }
+}
+
+/// Reconciles the tasks of one run like those of an ordinary job, and records when it has ended.
+fn advance_run(
+    plan: &mut ServicePlan,
+    run: &mut JobRun,
+    cluster: &ClusterSnapshot<'_>,
+    ids: TaskIdGenerator<'_>,
+    wakeup: &mut NextWakeup,
+) {
+    if plan.service.stopped {
+        plan.stop_all_tasks();
+        reaper::reap(plan, cluster);
+        (run.state, run.ended_at) = (RunState::Stopped, Some(cluster.now));
+        return;
+    }
+    Arc::make_mut(&mut plan.service).job_status =
+        Some(JobStatus { iteration: run.number, last_execution: run.started_at });
+    plan.stop_misplaced_tasks(cluster, wakeup);
+    plan.stop_duplicates();
+    let wanted = plan.desired_slots(cluster);
+    plan.remove_surplus_slots(&wanted);
+    let mut retry = NextWakeup::default();
+    restart::fill_empty_slots(plan, cluster, &wanted, ids, &mut retry);
+    restart::start_replacements(plan, cluster, wakeup);
+    if let Some(time) = retry.time() {
+        wakeup.request(time);
+    } else if !plan.changes.iter().any(TaskChange::is_live) {
+        let done = plan.changes.iter().filter(|change| change.task.is_done()).count();
+        run.state = if done >= wanted.len() { RunState::Succeeded } else { RunState::Failed };
+        run.ended_at = Some(cluster.now);
+    }
+    reaper::reap(plan, cluster);
+}

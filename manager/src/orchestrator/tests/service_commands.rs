@@ -1,0 +1,154 @@
+//! Tests stopped services, scheduled jobs and one-off containers, with the commands of clients.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use skep_model::container::Mount;
+use skep_model::node::NodeVolume;
+use skep_model::one_off::{OneOff, OneOffSpec};
+use skep_model::schedule::{RunState, Schedule};
+use skep_model::task::{RestartCondition, RestartPolicy};
+use skep_model::{ServiceId, ServiceMode, ServiceSpec, Task, TaskState};
+
+use super::World;
+use crate::control::{Command, ControlError, Outcome, RequestId, ServiceChange, change};
+use crate::quorum::Quorum;
+
+const MINUTE: Duration = Duration::from_secs(60);
+
+fn execute(world: &mut World, command: Command) -> Result<Outcome, ControlError> {
+    let (transaction, outcome) = change(&world.tables, &Quorum::default(), RequestId::random(), command, world.now)?;
+    world.write(transaction.actions);
+    world.settle();
+    Ok(outcome)
+}
+
+fn stop(world: &mut World) {
+    let id = world.service().id;
+    execute(world, Command::StopService { id }).unwrap();
+}
+
+fn start(world: &mut World) {
+    let (id, version) = (world.service().id, world.service().meta.version);
+    execute(world, Command::StartService { id, version }).unwrap();
+}
+
+fn update_image(world: &mut World) {
+    let (id, version, mut spec) = (world.service().id, world.service().meta.version, world.service().spec.clone());
+    Arc::make_mut(&mut spec.task_template).container.image = "app:2".into();
+    execute(world, Command::UpdateService { id, version, change: ServiceChange::Spec(Box::new(spec)) }).unwrap();
+}
+
+/// Returns a service whose tasks are not restarted.
+fn spec() -> ServiceSpec {
+    let mut spec = ServiceSpec { name: "app".into(), ..ServiceSpec::default() };
+    let task = Arc::make_mut(&mut spec.task_template);
+    task.container.image = "app:1".into();
+    task.restart_policy = Some(RestartPolicy { condition: RestartCondition::None, ..RestartPolicy::default() });
+    spec
+}
+
+/// Returns a cluster with a service whose volume is on node 2.
+fn with_volume() -> World {
+    let mut spec = spec();
+    let mount = Mount { source: "{{.Service.Name}}-data".into(), target: "/data".into(), ..Mount::default() };
+    Arc::make_mut(&mut spec.task_template).container.mounts.push(mount);
+    let mut world = World::new(3, spec);
+    let volume = NodeVolume { name: "app-data".into(), created: world.now, has_device: false };
+    world.node(2, |node| node.description.volumes = vec![volume]);
+    world.settle();
+    world
+}
+
+/// Returns a cluster with a job that runs every ten minutes. Its first run is due in 200 s.
+fn scheduled(overlap: bool) -> World {
+    let schedule = Some(Schedule { cron: "*/10 * * * *".into(), time_zone: String::new(), overlap });
+    let mode = ServiceMode::ReplicatedJob { max_concurrent: 1, total_completions: 1 };
+    let mut world = World::new(1, ServiceSpec { schedule, mode, ..spec() });
+    world.settle();
+    world
+}
+
+fn states(world: &World) -> Vec<RunState> {
+    world.service().schedule_status.runs.iter().map(|run| run.state).collect()
+}
+
+#[test]
+fn stopped_service_stays_stopped_during_an_update_and_returns_to_its_volume() {
+    let mut world = with_volume();
+    stop(&mut world);
+    update_image(&mut world);
+    assert_eq!((world.running().as_str(), world.update_state()), ("", None));
+    start(&mut world);
+    assert_eq!(world.running(), "n2:1");
+    assert!(world.tables.tasks.iter().all(|task| task.is_runnable() == (task.spec.container.image == "app:2")));
+
+    world.outcome = |_| TaskState::Failed;
+    world.pass(MINUTE);
+    world.outcome = |_| TaskState::Running;
+    assert_eq!(world.running(), "");
+    start(&mut world);
+    assert_eq!(world.running(), "n2:1", "the restart policy does not apply to a user's start");
+}
+
+#[test]
+fn scheduled_job_only_runs_at_its_times_and_keeps_ten_runs() {
+    let mut world = scheduled(false);
+    world.outcome = |task| if task.job_iteration == Some(2) { TaskState::Failed } else { TaskState::Complete };
+    update_image(&mut world);
+    assert_eq!(world.tables.tasks.iter().count(), 0);
+    world.pass(30 * MINUTE);
+    assert_eq!(states(&world), [RunState::Succeeded, RunState::Failed, RunState::Succeeded]);
+    world.pass(120 * MINUTE);
+    let numbers: Vec<u64> = world.service().schedule_status.runs.iter().map(|run| run.number).collect();
+    assert_eq!((numbers, world.tables.tasks.iter().count()), ((6..=15).collect(), 10));
+}
+
+#[test]
+fn missed_runs_are_made_up_once_unless_the_job_was_stopped() {
+    let mut world = scheduled(false);
+    world.outcome = |_| TaskState::Complete;
+    world.now = world.now.plus(60 * MINUTE);
+    world.settle();
+    assert_eq!(states(&world), [RunState::Succeeded]);
+    stop(&mut world);
+    world.pass(60 * MINUTE);
+    start(&mut world);
+    assert_eq!(states(&world).len(), 1);
+    world.pass(10 * MINUTE);
+    assert_eq!(states(&world).len(), 2);
+}
+
+#[test]
+fn runs_only_overlap_if_the_schedule_allows_it() {
+    for (overlap, running) in [(false, "n1:1"), (true, "n1:3")] {
+        let mut world = scheduled(overlap);
+        world.pass(30 * MINUTE);
+        assert_eq!(world.running(), running);
+        let (id, number) = (world.service().id, world.service().job_status.unwrap().iteration + 1);
+        assert_eq!(execute(&mut world, Command::TriggerJob { id, number }).is_ok(), overlap);
+        assert!(execute(&mut world, Command::TriggerJob { id, number }).is_err(), "a command only counts once");
+        stop(&mut world);
+        assert!(world.running().is_empty() && states(&world).iter().all(|state| *state == RunState::Stopped));
+    }
+}
+
+#[test]
+fn one_off_container_runs_next_to_the_volume_until_its_lease_ends() {
+    let mut world = with_volume();
+    let uses = |world: &World| world.tables.nodes.iter().map(|node| node.volume_uses.clone()).collect::<Vec<_>>();
+    stop(&mut world);
+    let (before, service) = (uses(&world), world.service().id);
+    let created = execute(&mut world, Command::CreateOneOff { service, spec: OneOffSpec::default() });
+    let Ok(Outcome::Created(id)) = created else { panic!("{created:?}") };
+    let id: ServiceId = id.parse().unwrap();
+    let task = |world: &World| world.tables.tasks_of_service(id).next().map(|task| Task::clone(task));
+    assert_eq!(task(&world).unwrap().status.state, TaskState::Ready, "it waits for its client");
+    execute(&mut world, Command::RenewOneOff { id, is_attached: true }).unwrap();
+    // A long time without a leader does not end the lease.
+    world.now = world.now.plus(60 * MINUTE);
+    world.settle();
+    assert_eq!((world.running().as_str(), uses(&world)), ("n2:1", before));
+    world.pass(OneOff::LEASE_PERIOD);
+    assert!(task(&world).is_none() && world.tables.services.get(id).is_none());
+}

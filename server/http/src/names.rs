@@ -1,0 +1,121 @@
+//! Finds the service or replica that a user means by a name such as `web`, `shop_web` or `web.2`.
+//!
+//! These routes use the manager's own copy of the state, so they also work without a leader.
+
+use std::sync::Arc;
+
+use axum::Json;
+use serde::Deserialize;
+use skep_api_types::commands::{Resolution, ResolvedService, TaskContainer};
+use skep_model::anonymous_volumes::NAMESPACE_LABEL;
+use skep_model::task::Slot;
+use skep_model::{NodeState, Service, Task, TaskState};
+use skep_raft_store::Tables;
+
+use crate::query::{Query, is_on};
+use crate::{ApiError, State};
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(super) struct ResolveQuery {
+    name: String,
+    /// The application in whose directory the client runs, if any.
+    application: String,
+    /// Whether to ignore containers, and to fail if no service has the name.
+    services_only: String,
+}
+
+pub(super) async fn resolve(state: State, Query(query): Query<ResolveQuery>) -> Result<Json<Resolution>, ApiError> {
+    let ResolveQuery { name, application, services_only } = &query;
+    if is_on(services_only) {
+        let tables = state.swarm.manager().await?.read().await?;
+        let (name, replica) = split_replica(name);
+        let service = find(&tables, application, name).map_or_else(|| crate::services::find(&tables, name), Ok)?;
+        return Ok(Json(Resolution { service: Some(describe(&tables, service, replica)), similar: Vec::new() }));
+    }
+    // The beginning of a container's id does not win: `db` is one for every 256th container.
+    let container = state.engine.containers().inspect(name).ok();
+    let is_container = container.as_ref().is_some_and(|found| found.config.name == *name || found.id == *name);
+    let Some(manager) = state.swarm.manager().await.ok().filter(|_| !is_container) else {
+        return Ok(Json(Resolution::default()));
+    };
+    let tables = manager.stale_view();
+    let (short, replica) = split_replica(name);
+    let service = find(&tables, application, short).map(|service| describe(&tables, service, replica));
+    let is_unknown = service.is_none() && container.is_none();
+    let similar = tables.services.iter().filter(|service| is_unknown && short_name(service) == Some(short));
+    let similar = similar.map(|service| format!("{}{}", service.spec.name, &name[short.len()..])).collect();
+    Ok(Json(Resolution { service, similar }))
+}
+
+/// Lists the running containers of all tasks. The list is empty if this node is not a manager.
+pub(super) async fn task_containers(state: State) -> Json<Vec<TaskContainer>> {
+    let Ok(manager) = state.swarm.manager().await else { return Json(Vec::new()) };
+    let tables = manager.stale_view();
+    let mut containers: Vec<_> = tables.tasks.iter().filter_map(|task| running_container(&tables, task)).collect();
+    containers.sort_by(|a, b| a.name.cmp(&b.name));
+    Json(containers)
+}
+
+/// Splits `web.2` into the name of a service and the number of a replica.
+pub(crate) fn split_replica(name: &str) -> (&str, Option<u64>) {
+    let split = name.split_once('.').and_then(|(service, number)| Some((service, Some(number.parse().ok()?))));
+    split.unwrap_or((name, None))
+}
+
+/// Returns the application of a service, unless the service was removed.
+pub(crate) fn application_of(service: &Service) -> Option<&str> {
+    service.spec.labels.get(NAMESPACE_LABEL).filter(|_| !service.removed).map(String::as_str)
+}
+
+/// Returns the name that a service has in its Compose file.
+fn short_name(service: &Service) -> Option<&str> {
+    service.spec.name.strip_prefix(application_of(service)?)?.strip_prefix('_')
+}
+
+/// Finds a service of `application` by its short name, or else any service by its full name.
+fn find<'a>(tables: &'a Tables, application: &str, name: &str) -> Option<&'a Arc<Service>> {
+    let own = tables.services.by_name(&format!("{application}_{name}"));
+    own.filter(|service| application_of(service) == Some(application)).or_else(|| tables.services.by_name(name))
+}
+
+fn describe(tables: &Tables, service: &Service, replica: Option<u64>) -> ResolvedService {
+    let is_selected = |task: &&Arc<Task>| replica.is_none_or(|number| task.slot == Slot::Replica(number));
+    let mut tasks: Vec<_> = tables.tasks_of_service(service.id).filter(is_selected).collect();
+    tasks.sort_by_key(|task| (!task.is_runnable(), task.status.state != TaskState::Running, task.slot));
+    ResolvedService {
+        id: service.id.to_string(),
+        name: service.spec.name.clone(),
+        replica,
+        stopped: service.stopped,
+        containers: tasks.into_iter().filter_map(|task| running_container(tables, task)).collect(),
+    }
+}
+
+/// Returns the container of a task if it has a process, even if it is not healthy yet.
+fn running_container(tables: &Tables, task: &Task) -> Option<TaskContainer> {
+    let container = task.status.container_status.as_ref().filter(|container| container.pid != 0)?;
+    let node = tables.nodes.get(task.node_id?).filter(|node| node.status.state != NodeState::Down)?;
+    (!task.status.state.is_terminal()).then(|| TaskContainer {
+        id: container.container_id.clone(),
+        name: task.name(),
+        node: node.description.hostname.clone(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_number_after_the_name_selects_a_replica() {
+        for (name, want) in [
+            ("web", ("web", None)),
+            ("shop_web.2", ("shop_web", Some(2))),
+            ("web.2.abc", ("web.2.abc", None)),
+            ("example.com", ("example.com", None)),
+        ] {
+            assert_eq!(split_replica(name), want);
+        }
+    }
+}
