@@ -14,6 +14,7 @@ mod file_tree;
 #[cfg(feature = "daemon")]
 mod host;
 mod local_files;
+mod names;
 mod output;
 mod pipes;
 mod progress;
@@ -86,6 +87,8 @@ enum Command {
     Up(commands::up::UpArgs),
     /// Remove the application of a Compose file
     Down(commands::up::DownArgs),
+    /// Make a port of a service or container reachable on this machine
+    PortForward(commands::port_forward::PortForwardArgs),
     /// Manage swarm stacks
     #[command(subcommand)]
     Stack(commands::stack::StackCommand),
@@ -267,6 +270,7 @@ async fn dispatch(client: &client::Client, command: Command) -> anyhow::Result<E
         // Container commands return early to pass on the container's exit code.
         Command::ContainerShorthand(command) => return container::run(client, command).await,
         Command::Container(command) => return container::run_group(client, command).await,
+        Command::Service(command) => return commands::service::run(client, command).await,
         Command::Context(_) | Command::Plugin(_) => unreachable!("main runs these commands without a client"),
         #[cfg(feature = "daemon")]
         Command::Check
@@ -285,7 +289,7 @@ async fn dispatch(client: &client::Client, command: Command) -> anyhow::Result<E
         }
         Command::Swarm(command) => commands::swarm::run(client, command).await,
         Command::Node(command) => commands::node::run(client, command).await,
-        Command::Service(command) => commands::service::run(client, command).await,
+        Command::PortForward(args) => commands::port_forward::run(client, args).await,
         Command::Up(args) => commands::up::up(client, args).await,
         Command::Down(args) => commands::up::down(client, args).await,
         Command::Stack(command) => commands::stack::run(client, command).await,

@@ -121,7 +121,7 @@ pub(super) fn update(draft: &mut Draft<'_>, before: &Service, spec: ServiceSpec)
 
 /// Returns whether a service is a job that runs when it is deployed.
 pub(super) fn runs_once(spec: &ServiceSpec) -> bool {
-    spec.mode.is_job()
+    spec.mode.is_job() && spec.schedule.is_none()
 }
 
 /// Copies the settings that are not part of a release.

@@ -71,6 +71,11 @@ pub(super) fn existing_outcome(tables: &Tables, request: RequestId, command: &Co
             network::resolve(tables, &mut wanted).ok()?;
             done(tables.services.get(*id)?.spec == wanted)
         }
+        Command::StartService { id, .. } => done(!tables.services.get(*id)?.stopped),
+        Command::TriggerJob { id, number } => {
+            let runs = &tables.services.get(*id)?.schedule_status.runs;
+            done(runs.iter().any(|run| run.number == *number && run.due.is_none()))
+        }
         Command::UpdateNode { id, spec, .. } => {
             // A demotion removes this label.
             let mut demoted = spec.clone();

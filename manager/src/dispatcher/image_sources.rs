@@ -43,7 +43,9 @@ pub fn service_images(tables: &Tables) -> BTreeMap<&str, BTreeSet<ServiceId>> {
         }
     }
     for service in protected_releases(tables).flat_map(|(_, release)| &release.spec.services) {
-        images.entry(&service.spec.task_template.container.image).or_default();
+        for image in service.spec.task_template.images() {
+            images.entry(image).or_default();
+        }
     }
     images.retain(|image, _| image.contains('@'));
     images

@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use skep_model::generic_resource::{self, GenericResource};
 use skep_model::task::{Slot, TaskStatus, VolumeAttachment};
-use skep_model::{NodeId, ServiceId, Task, TaskId, TaskState};
+use skep_model::{NodeId, Service, ServiceId, Task, TaskId, TaskState};
 use skep_scheduler::{ClusterView, Group, TaskRequirements, check_node, place as schedule};
 
 use super::colocation::{Colocation, RequiredNodes};
 use super::local_volumes::{LostVolume, VolumeAffinity, VolumeMap};
-use super::{ClusterSnapshot, NextWakeup, StoreOperation, TaskChange, dependencies};
+use super::{ClusterSnapshot, NextWakeup, StoreOperation, TaskChange, dependencies, one_off};
 
 /// Number of task failures after which the scheduler avoids a node for a service. Only failures of
 /// that service on that node within [`FAILING_WINDOW`] count.
@@ -68,7 +68,7 @@ pub(super) fn place(cluster: &ClusterSnapshot<'_>, changes: &mut [TaskChange], w
             continue;
         }
         let unplaced = service.filter(|_| task.node_id.is_none());
-        let affinity = unplaced.map(|service| volumes.locate(cluster, &service.spec, task)).unwrap_or_default();
+        let affinity = unplaced.map(|service| locate_volumes(cluster, &volumes, service, task)).unwrap_or_default();
         if let Some(required) = colocation.required_nodes(task, affinity.is_required()) {
             let decision = place_on_one_of(&mut view, task, required, &affinity);
             decisions.insert(task.id, decision.inspect(|place| volumes.record_placement(task, place.node)));
@@ -139,6 +139,19 @@ fn place_on_one_of(
         }
     }
     Err(format!("{}: {refusal}", required.reason))
+}
+
+/// Returns the nodes with a task's local volumes. A one-off container uses those of its service.
+fn locate_volumes(
+    cluster: &ClusterSnapshot<'_>,
+    volumes: &VolumeMap,
+    service: &Service,
+    task: &Task,
+) -> VolumeAffinity {
+    match one_off::origin(cluster.tables, service) {
+        Some(origin) => volumes.locate(cluster, &origin.spec, &Task { service_id: origin.id, ..task.clone() }),
+        None => volumes.locate(cluster, &service.spec, task),
+    }
 }
 
 /// Returns the priority of each slot that has or had a task on an available node.

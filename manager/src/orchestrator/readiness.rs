@@ -29,6 +29,8 @@ pub enum Readiness {
     Running,
     /// All tasks have exited with code 0, and are not restarted.
     Finished,
+    /// The service is a job that runs on a schedule.
+    Scheduled,
     Stopped,
     /// The service will not become ready without a change.
     Failed,
@@ -39,7 +41,7 @@ impl Readiness {
     #[must_use]
     pub const fn is_up(self) -> bool {
         match self {
-            Self::Running | Self::Finished | Self::Stopped => true,
+            Self::Running | Self::Finished | Self::Scheduled | Self::Stopped => true,
             Self::Starting | Self::Failed => false,
         }
     }
@@ -96,7 +98,7 @@ pub(crate) fn assess(tables: &Tables, service: &Arc<Service>, now: Timestamp, si
         }
     }
     let started = current().filter(is_recent).filter(|task| task.is_runnable()).filter_map(|task| task.running_since);
-    let stable_at = started.max().and_then(|at| now.end_of_wait(at, monitor_period(service)));
+    let stable_at = started.max().filter(|_| !plan.is_job()).and_then(|at| now.end_of_wait(at, monitor_period(service)));
     ServiceProgress { readiness, detail, failed, stable_at, last_progress: first_runs.into_values().max().unwrap_or_default() }
 }
 
@@ -144,6 +146,9 @@ fn summarize(service: &Service, counts: &SlotCounts, failed: &[Arc<Task>]) -> (R
     let is_updating = update.is_some_and(|update| update.state.is_in_progress());
     if service.stopped {
         return (Readiness::Stopped, String::new());
+    }
+    if service.spec.schedule.is_some() {
+        return (Readiness::Scheduled, String::new());
     }
     // The update of a global service waits for paused nodes, which do not count here.
     let waits_for_paused = update.is_some_and(|update| update.message.ends_with("is paused"));

@@ -36,7 +36,8 @@ const EXECS_MAX: usize = 16_384;
 /// `db`, is more likely the name of something else.
 const ID_PREFIX_LEN_MIN: usize = 12;
 /// The operations that also work for the containers of tasks on other nodes.
-const FORWARDED_OPERATIONS: [&str; 6] = ["archive", "exec", "json", "logs", "stats", "top"];
+const FORWARDED_OPERATIONS: [&str; 12] =
+    ["archive", "attach", "connect", "exec", "json", "kill", "logs", "resize", "restart", "stats", "top", "wait"];
 /// The headers of a node's response that reach the client.
 const RESPONSE_HEADERS: [&str; 8] = [
     "builder-version",
@@ -223,7 +224,7 @@ pub(super) async fn forward_for_tasks(state: State, request: Request, next: Next
 
 /// Returns the other node that must handle a request for `path`, if any.
 async fn find_node(state: &DaemonState, path: &str) -> Result<Option<Node>, ApiError> {
-    let mut parts = path.split('/').skip(1);
+    let mut parts = path.strip_prefix("/skep/v1").unwrap_or(path).split('/').skip(1);
     let (container, exec_node) = match (parts.next(), parts.next(), parts.next()) {
         (Some("containers"), Some(name), Some(operation))
             if FORWARDED_OPERATIONS.contains(&operation)
