@@ -18,6 +18,7 @@ pub(crate) mod payload;
 pub(crate) mod plugin;
 pub(crate) mod port_forward;
 pub(crate) mod prune;
+pub(crate) mod releases;
 pub(crate) mod run;
 pub(crate) mod service;
 pub(crate) mod stack;

@@ -1,5 +1,6 @@
 //! Waits until services have converged to their specs, and reports the progress.
 
+pub(crate) mod release;
 pub(crate) mod stack;
 
 use std::collections::BTreeSet;

@@ -85,6 +85,12 @@ enum Command {
     Service(commands::service::ServiceCommand),
     /// Build and deploy the application of a Compose file; creates a cluster if this host is in none
     Up(commands::up::UpArgs),
+    /// Show what 'skep up' would change, and whether the tasks fit
+    Plan(commands::up::DeployArgs),
+    /// List the releases of an application, or compare two
+    Releases(commands::releases::ReleasesArgs),
+    /// Return an application to an earlier release
+    Rollback(commands::releases::RollbackArgs),
     /// Remove the application of a Compose file
     Down(commands::up::DownArgs),
     /// Make a port of a service or container reachable on this machine
@@ -291,6 +297,9 @@ async fn dispatch(client: &client::Client, command: Command) -> anyhow::Result<E
         Command::Node(command) => commands::node::run(client, command).await,
         Command::PortForward(args) => commands::port_forward::run(client, args).await,
         Command::Up(args) => commands::up::up(client, args).await,
+        Command::Plan(args) => commands::up::plan(client, args).await,
+        Command::Releases(args) => commands::releases::list(client, args).await,
+        Command::Rollback(args) => commands::releases::roll_back(client, args).await,
         Command::Down(args) => commands::up::down(client, args).await,
         Command::Stack(command) => commands::stack::run(client, command).await,
         Command::Network(command) => commands::network::run(client, command).await,

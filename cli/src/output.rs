@@ -307,7 +307,11 @@ pub(crate) fn age(then: u64) -> String {
 
 /// Prints an error and its causes to standard error.
 pub(crate) fn print_error(error: &anyhow::Error) {
-    eprintln!("skep: {}", format_error(error));
+    eprintln!("{} {}", console::style("skep:").red().bold().for_stderr(), format_error(error));
+}
+
+pub(crate) fn print_warning(text: impl std::fmt::Display) {
+    eprintln!("{} {text}", console::style("warning:").yellow().bold().for_stderr());
 }
 
 /// Joins an error and its causes with colons. Omits a cause that the preceding message already ends

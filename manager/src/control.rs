@@ -10,8 +10,8 @@ mod one_off;
 pub(crate) mod payload;
 mod request;
 pub(crate) mod service;
-pub(crate) mod volume;
 mod service_state;
+pub(crate) mod volume;
 
 use skep_model::application::Origin;
 use skep_model::node::RemovalRequest;
@@ -19,8 +19,8 @@ use skep_model::one_off::OneOffSpec;
 use skep_model::units::Nanos;
 use skep_model::{
     Availability, ClusterSpec, ClusterVersion, ConfigId, ConfigSpec, Extensible, Meta, NetworkId, NetworkSpec, Node,
-    NodeId, NodeRole, NodeSpec, ReleaseId, SecretBytes, SecretId, SecretSpec, ServiceId, ServiceSpec, Timestamp, VolumeId,
-    VolumeSpec,
+    NodeId, NodeRole, NodeSpec, ReleaseId, SecretBytes, SecretId, SecretSpec, ServiceId, ServiceSpec, Timestamp,
+    VolumeId, VolumeSpec,
 };
 use skep_raft_store::{ProposeError, Store, Tables, Transaction, TransactionError, UpdateError};
 
@@ -245,9 +245,22 @@ pub(crate) fn change(
         if tx.is_empty() { Outcome::Done } else { Outcome::Created(release.to_string()) }
     };
     let outcome = match command {
-        Command::UpdateCluster { version, spec, rotate_worker_token, rotate_manager_token, rotate_unlock_key, root_key } => {
+        Command::UpdateCluster {
+            version,
+            spec,
+            rotate_worker_token,
+            rotate_manager_token,
+            rotate_unlock_key,
+            root_key,
+        } => {
             let (worker, manager, unlock_key) = (rotate_worker_token, rotate_manager_token, rotate_unlock_key);
-            cluster::update(tables, tx, version, spec, &cluster::KeyRotation { worker, manager, unlock_key, root_key, now })
+            cluster::update(
+                tables,
+                tx,
+                version,
+                spec,
+                &cluster::KeyRotation { worker, manager, unlock_key, root_key, now },
+            )
         }
         Command::CreateService { spec } => service::create(tables, tx, ServiceId::from_u128(new), spec),
         Command::UpdateService { id, version, change } => service::update(tables, tx, id, version, change),
@@ -282,7 +295,9 @@ pub(crate) fn change(
         Command::CreateVolume { spec } => volume::create(tables, tx, VolumeId::from_u128(new), spec),
         Command::UpdateVolume { id, version, spec } => volume::update(tables, tx, id, version, spec),
         Command::RemoveVolume { id, force } => volume::remove(tables, tx, id, force),
-        Command::Deploy { deployment } => deployment::deploy(tables, release, *deployment, now).map(|all| created(tx, all)),
+        Command::Deploy { deployment } => {
+            deployment::deploy(tables, release, *deployment, now).map(|all| created(tx, all))
+        }
         Command::RollBackApplication { name, to, options } => {
             deployment::roll_back(tables, release, &name, to, &options, now).map(|all| created(tx, all))
         }

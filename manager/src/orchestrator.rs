@@ -111,18 +111,18 @@ pub(crate) struct ClusterSnapshot<'a> {
 impl<'a> ClusterSnapshot<'a> {
     /// Requests a wakeup for the time at which the next node counts as lost.
     fn new(tables: &'a Tables, now: Timestamp, wakeup: &mut NextWakeup) -> Self {
-    let history_limit = tables.cluster().map_or(5, |c| c.spec.orchestration.task_history_retention_limit);
-    let down = tables.nodes.iter().filter(|node| node.status.state == skep_model::NodeState::Down);
-    let lost = down.filter(|node| match node.status.end_of_grace(now) {
-        Some(end) => {
-            wakeup.request(end);
-            false
-        }
-        None => true,
-    });
-    let lost = lost.map(|node| node.id).collect();
-    let nodes = tables.nodes.iter().map(|node| (node.id, node)).collect();
-    Self { tables, nodes, lost, history_limit, now }
+        let history_limit = tables.cluster().map_or(5, |c| c.spec.orchestration.task_history_retention_limit);
+        let down = tables.nodes.iter().filter(|node| node.status.state == skep_model::NodeState::Down);
+        let lost = down.filter(|node| match node.status.end_of_grace(now) {
+            Some(end) => {
+                wakeup.request(end);
+                false
+            }
+            None => true,
+        });
+        let lost = lost.map(|node| node.id).collect();
+        let nodes = tables.nodes.iter().map(|node| (node.id, node)).collect();
+        Self { tables, nodes, lost, history_limit, now }
     }
 
     /// Returns whether the node's tasks must be replaced: the node is lost, drained or removed.

@@ -32,7 +32,8 @@ fn listeners_in(table: &str) -> Vec<(u16, bool)> {
         let (local, state) = (fields.next()?, fields.nth(1)?);
         let (address, port) = local.rsplit_once(':')?;
         // Addresses are words in little-endian order: these are 127.0.0.0/8 and ::1.
-        let is_loopback = (address.len() == 8 && address.ends_with("7F")) || address.trim_start_matches('0') == "1000000";
+        let is_loopback =
+            (address.len() == 8 && address.ends_with("7F")) || address.trim_start_matches('0') == "1000000";
         Some((u16::from_str_radix(port, 16).ok().filter(|_| state == LISTEN)?, is_loopback))
     };
     table.lines().skip(1).filter_map(listener).collect()

@@ -81,6 +81,7 @@ impl InvariantChecker {
         }
         observed.schedule.check(tables)?;
         allocations::check_unique(tables)?;
+        crate::applications::check_at_one_release(tables)?;
         let is_reachable = |node| tables.nodes.get(node).is_some_and(|node| node.status.state == NodeState::Ready);
         let running = tables.tasks.iter().filter(|task| {
             task.status.state == TaskState::Running

@@ -8,6 +8,7 @@
 //! Read [`run`] first, then [`faults`] and [`checks`].
 
 mod allocations;
+mod applications;
 mod availability;
 mod checks;
 mod clients;

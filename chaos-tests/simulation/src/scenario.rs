@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use crate::clients::Clients;
 use crate::cluster::Cluster;
-use crate::{Summary, allocations, distance, faults, removal, schedule, services};
+use crate::{Summary, allocations, applications, distance, faults, removal, schedule, services};
 
 const CLIENTS: usize = 4;
 /// Duration of the phase with faults.
@@ -18,6 +18,8 @@ const FAULTS_DURATION: Duration = Duration::from_secs(15);
 const RESTARTS_DURATION: Duration = Duration::from_secs(6);
 /// One in this many runs has the phase with restarts. It makes a run much longer.
 const RUNS_PER_RESTART_PHASE: u32 = 4;
+/// One in this many runs deploys releases of an application.
+const RUNS_PER_APPLICATION: u32 = 10;
 /// One in this many runs removes a node.
 const RUNS_PER_REMOVAL: u32 = 6;
 /// One in this many runs has hosts that are far apart.
@@ -49,6 +51,9 @@ pub(crate) async fn run() -> Result<Summary, String> {
     let history = clients.stop().await;
     faults::end(&cluster);
     cluster.recover().await?;
+    if rand::random_ratio(1, RUNS_PER_APPLICATION) {
+        faults += applications::run(&cluster).await?;
+    }
     if cluster.hosts.len() > 1 && rand::random_ratio(1, RUNS_PER_REMOVAL) {
         faults += removal::run(&cluster).await?;
     }

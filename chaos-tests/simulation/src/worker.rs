@@ -259,6 +259,11 @@ async fn run_task(
                 report(TaskState::Starting);
                 simulate_work().await;
                 containers.start(id);
+                if task.spec.container.image == crate::applications::BAD_IMAGE {
+                    containers.exit(id, 1);
+                    observed = report(TaskState::Failed);
+                    continue;
+                }
                 observed = report(TaskState::Running);
             }
             TaskStep::Watch => {

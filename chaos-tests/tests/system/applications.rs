@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use skep_chaos_tests::{Host, LIMIT, TestCluster, program, require_root, wait_for, wait_until};
+use skep_chaos_tests::{Host, LIMIT, TestCluster, program, require_root, wait_until};
 
 /// A Compose file with a web server that depends on a database and a migration. The server serves
 /// the file `page` from the directory of the Compose file.
@@ -61,13 +61,7 @@ fn application_is_built_deployed_updated_and_removed() {
     let output = up(host, &file);
     assert_eq!(output.matches("Building image shop-web").count(), 1, "{output}");
     assert!(output.contains(&format!("http://{}:8080", host.addr())) && !output.contains("debug"), "{output}");
-    // A node may learn of new tasks after `up` has returned. Until then, it returns no page.
-    let page = |host: &Host| {
-        wait_for("the node returns a page", LIMIT, || {
-            let text = host.curl("http://127.0.0.1:8080/page");
-            if text.is_empty() { Err(host.log()) } else { Ok(text) }
-        })
-    };
+    let page = |host: &Host| host.curl("http://127.0.0.1:8080/page");
     let pages = || cluster.hosts().map(page).collect::<Vec<_>>();
     assert_eq!(pages(), ["one"; 3]);
 
@@ -127,7 +121,7 @@ fn rebuilt_image_is_deployed_and_keeps_the_data_of_its_volumes() {
     let up = ["up", "-f", file.to_str().unwrap(), "--scale", "other=2"];
     host.ok(&up);
     let again = host.ok(&up);
-    assert!(again.contains("Service shop_other is up to date"), "{again}");
+    assert!(again.contains("No changes since release 3"), "{again}");
     assert!(host.ok(&["service", "ls"]).contains("2/2"));
     host.ok(&["down", "-f", file.to_str().unwrap(), "--volumes"]);
     assert_eq!(host.ok(&["volume", "ls", "-q"]), "");
@@ -150,14 +144,14 @@ fn failures_are_explained_and_waiting_can_be_interrupted() {
     write(host, r#"services: {web: {image: busybox, restart: "no", command: sh -c "echo no database; exit 3"}}"#);
     let failed = host.fails(&["up", "-f", file.to_str().unwrap()]);
     assert!(failed.contains("web failed: task: non-zero exit (3)\n    no database\n"), "{failed}");
-    assert!(failed.contains("skep: service shop_web failed"), "{failed}");
+    assert!(failed.contains("skep: release 1 of shop failed: service shop_web failed"), "{failed}");
 
     write(
         host,
         "services: {web: {image: busybox, command: sleep 1000, stop_grace_period: 0s, healthcheck: {test: test -e /ready}}}",
     );
     let output = interrupt_up(host, &file);
-    assert!(output.contains("The application continues to start in the background"), "{output}");
+    assert!(output.contains("The cluster continues with release 2"), "{output}");
     assert!(host.ok(&["service", "ls"]).contains("shop_web"));
 }
 

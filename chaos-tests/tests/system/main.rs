@@ -47,6 +47,7 @@ mod published_ports;
 mod races;
 mod readiness;
 mod registries;
+mod releases;
 mod requests;
 mod returning_nodes;
 mod runtimes;

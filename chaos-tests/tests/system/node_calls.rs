@@ -57,6 +57,16 @@ fn commands_run_on_another_node_through_a_manager() {
         assert_eq!(run(format!("client exec -i {id} head -n 1 <dump")), "0\n");
         run(format!("client cp dump {id}:/dump && client cp {id}:/dump copy && cmp dump copy && rm copy"));
     }
+
+    // A dump that is cut off must not look complete.
+    std::thread::scope(|scope| {
+        let dump = scope.spawn(|| manager.run(&["exec", &id, "sh", "-c", "echo row; touch /begun; sleep 99"]));
+        wait_until("the dump has begun", LIMIT, || (worker.run(&["exec", &id, "ls", "/begun"]).success, String::new()));
+        worker.kill_daemon();
+        worker.start_daemon();
+        let dump = dump.join().unwrap();
+        assert!(!dump.success && dump.stderr.contains("the output is incomplete"), "{dump:?}");
+    });
     worker.stop_daemon();
     assert!(manager.fails(&["logs", &id]).contains("cannot reach node n2"));
 }

@@ -54,7 +54,9 @@ fn cluster_version_rises_with_the_last_node_and_then_excludes_older_binaries() {
     let too_old = "too old for the cluster: the cluster has version 101, and the node supports up to 100";
     assert!(late.fails(&join).contains(too_old));
     restart(worker, "100");
-    wait_until("the worker says why it cannot connect", LIMIT, || (worker.log().contains(too_old), worker.log()));
+    wait_until("the worker says why it cannot connect", LIMIT, || {
+        (worker.run(&["status"]).stdout.contains(too_old), worker.log())
+    });
     restart(manager, "100");
     wait_until("the manager says why it does not run", LIMIT, || {
         let nodes = manager.run(&["node", "ls"]);

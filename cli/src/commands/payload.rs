@@ -1,16 +1,28 @@
 //! `skep secret …` and `skep config …`, which have the same subcommands.
 
-use std::io::Read as _;
+use std::collections::BTreeSet;
+use std::path::Path;
 
+use anyhow::Context as _;
 use serde::Serialize;
 use skep_api_types::CreatedObject;
+use skep_api_types::application::{Application, RotateRequest};
 use skep_api_types::payload::{Payload, PayloadSpec};
+use skep_api_types::service::Service;
+use skep_compose::host::FileReader as _;
+use skep_compose::scope::NAMESPACE_LABEL;
 use skep_model::SecretBytes;
 use skep_model::container::Driver;
+use tokio::signal::unix::{SignalKind, signal};
 
-use crate::client::Client;
+use crate::client::{Client, escape};
+use crate::commands::releases::{RolloutArgs, application_path, origin};
 use crate::commands::values::to_map;
-use crate::output::{CollectedErrors, FormatArg, ListArgs, ago, print_line};
+use crate::converge::release::{self, WaitOutcome};
+use crate::converge::{self, WaitArgs};
+use crate::local_files::LocalFiles;
+use crate::names::current_application;
+use crate::output::{CollectedErrors, FormatArg, ListArgs, ago, print_line, print_warning};
 
 #[derive(clap::Subcommand)]
 pub(crate) enum SecretCommand {
@@ -20,6 +32,8 @@ pub(crate) enum SecretCommand {
     Ls(ListArgs),
     /// Display detailed information on one or more secrets, without their content
     Inspect(InspectArgs),
+    /// Replace the value of a secret, and update the services that use it
+    Rotate(RotateArgs),
     /// Remove one or more secrets
     Rm(RemoveArgs),
 }
@@ -63,7 +77,21 @@ pub(crate) struct InspectArgs {
 }
 
 #[derive(clap::Args)]
+pub(crate) struct RotateArgs {
+    /// Do not wait until the services use the new value
+    #[arg(short, long)]
+    detach: bool,
+    /// Name of the secret
+    name: String,
+    /// File with the new value, or - for standard input
+    file: String,
+}
+
+#[derive(clap::Args)]
 pub(crate) struct RemoveArgs {
+    /// Remove it even if a rollback to an earlier release would need it
+    #[arg(short, long)]
+    force: bool,
     /// Names or IDs of the secrets or configs to remove
     #[arg(required = true)]
     names: Vec<String>,
@@ -74,6 +102,7 @@ pub(crate) async fn run_secret(client: &Client, command: SecretCommand) -> anyho
         SecretCommand::Create(args) => create(client, "secrets", args).await,
         SecretCommand::Ls(args) => list(client, "secrets", &args).await,
         SecretCommand::Inspect(args) => inspect(client, "secrets", args).await,
+        SecretCommand::Rotate(args) => rotate(client, args).await,
         SecretCommand::Rm(args) => remove(client, "secrets", args).await,
     }
 }
@@ -87,17 +116,63 @@ pub(crate) async fn run_config(client: &Client, command: ConfigCommand) -> anyho
     }
 }
 
-async fn create(client: &Client, kind: &str, args: CreateArgs) -> anyhow::Result<()> {
-    let mut bytes = Vec::new();
-    if args.file == "-" {
-        std::io::stdin().read_to_end(&mut bytes)?;
-    } else {
-        bytes = std::fs::read(&args.file).map_err(|error| anyhow::anyhow!("cannot read {}: {error}", args.file))?;
+fn read_content(file: &str) -> anyhow::Result<SecretBytes> {
+    let bytes = LocalFiles.read(Path::new(file)).with_context(|| format!("cannot read {file}"))?;
+    Ok(SecretBytes::new(bytes))
+}
+
+async fn rotate(client: &Client, RotateArgs { detach, name, file }: RotateArgs) -> anyhow::Result<()> {
+    let mut interrupts = signal(SignalKind::interrupt())?;
+    let secret: Payload = match (client.find(&format!("/secrets/{}", escape(&name))).await?, current_application()) {
+        (Some(secret), _) => secret,
+        (None, application) => {
+            let full = application.map_or_else(|| name.clone(), |application| format!("{application}_{name}"));
+            client.get(&format!("/secrets/{}", escape(&full))).await?
+        }
+    };
+    let (name, request) = (&secret.spec.name, RotateRequest { data: read_content(&file)?, origin: origin(None) });
+    let users: Vec<String> = client.post_json(&format!("/skep/v1/secrets/{}/rotate", secret.id), &request).await?;
+    let updated =
+        if users.is_empty() { "No service uses it.".to_owned() } else { format!("Updating {}.", users.join(", ")) };
+    print_line(&format!("Secret {name} has a new value. {updated}"))?;
+    if let Some(application) = secret.spec.labels.get(NAMESPACE_LABEL) {
+        print_warning(format!(
+            "the Compose file of {application} sets this secret: update its source before you deploy again"
+        ));
     }
+    let mut watched = BTreeSet::new();
+    for user in users.iter().filter(|_| !detach) {
+        let service: Service = client.get(&format!("/services/{user}")).await?;
+        let stack = service.spec.labels.get(NAMESPACE_LABEL).cloned().unwrap_or_else(|| user.clone());
+        match client.find::<Application>(&application_path(&stack)).await? {
+            Some(_) if !watched.insert(stack.clone()) => {}
+            Some(Application { releases, .. }) => {
+                let number = releases.last().map_or(0, |release| release.number);
+                if release::wait(client, &stack, number, &RolloutArgs::default(), &mut interrupts).await?
+                    == WaitOutcome::Detached
+                {
+                    return Ok(());
+                }
+            }
+            None if service.spec.mode.is_job() => {}
+            None => {
+                let options = WaitArgs::default();
+                tokio::select! {
+                    waited = converge::wait(client, user, &options) => waited?,
+                    _ = interrupts.recv() => return Ok(()),
+                }
+            }
+        }
+    }
+    Ok(())
+}
+
+async fn create(client: &Client, kind: &str, args: CreateArgs) -> anyhow::Result<()> {
+    let data = read_content(&args.file)?;
     let request = PayloadSpec {
         name: args.name,
         labels: to_map(&args.labels),
-        data: SecretBytes::new(bytes),
+        data,
         templating: args.template_driver.as_deref().map(Driver::named),
     };
     let created: CreatedObject = client.post_json(&format!("/{kind}/create"), &request).await?;
@@ -138,7 +213,7 @@ async fn inspect(client: &Client, kind: &str, args: InspectArgs) -> anyhow::Resu
 async fn remove(client: &Client, kind: &str, args: RemoveArgs) -> anyhow::Result<()> {
     let mut failures = CollectedErrors::default();
     for name in args.names {
-        if failures.record(client.delete(&format!("/{kind}/{name}")).await).is_some() {
+        if failures.record(client.delete(&format!("/{kind}/{name}?force={}", args.force)).await).is_some() {
             print_line(&name)?;
         }
     }

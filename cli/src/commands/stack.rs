@@ -23,6 +23,7 @@ use skep_compose::small_files::BindMountContext;
 
 use self::deploy::DeployOptions;
 use self::images::ResolveImagePolicy;
+use super::releases::application_path;
 use super::service as services;
 use super::service::{TaskListArgs, print_tasks};
 use crate::client::{Client, is_not_found};
@@ -180,8 +181,8 @@ async fn deploy_stack(client: &Client, args: DeployArgs) -> anyhow::Result<()> {
     distribute_files(&mut project, &BindMountContext { is_only_node, ..BindMountContext::default() })?;
     let waiter = StackConvergenceWaiter::open(client, &label(stack), &format!("{stack}_")).await?;
     let (prune, with_registry_auth) = (args.prune, args.with_registry_auth);
-    let options = DeployOptions { prune, with_registry_auth, removes_registry_auth: false };
-    images::prepare(client, &mut project, args.resolve_image).await?;
+    let options = DeployOptions { prune, with_registry_auth };
+    images::prepare(client, &mut project, args.resolve_image, &BTreeMap::new()).await?;
     deploy::deploy(client, &project, options).await?;
     if args.wait.detach {
         return Ok(());
@@ -262,13 +263,18 @@ pub(super) async fn remove(client: &Client, stack: &str, detach: bool) -> anyhow
     // List the tasks first: the API no longer finds them by stack once the services are removed.
     let tasks: Vec<Task> = list_stack_objects(client, "tasks", stack).await?;
     let needed_secrets = secrets_of_volumes(client).await?;
+    // This removes all services of an application at once, and ends its rollout.
+    let had_releases = match client.delete(&application_path(stack)).await {
+        Err(error) if is_not_found(&error) => false,
+        removed => removed.map(|()| true)?,
+    };
     for service in &services {
         remove_object(client, "service", &service.id, &service.spec.name).await?;
     }
     if !detach {
         wait_until_removed(client, stack, &tasks).await?;
     }
-    let mut found_any = !services.is_empty();
+    let mut found_any = had_releases || !services.is_empty();
     for kind in ["secret", "config"] {
         for Payload { id, spec, .. } in list_stack_objects(client, &format!("{kind}s"), stack).await? {
             found_any = true;

@@ -144,6 +144,9 @@ fn problems(nodes: &[Node], services: &[Service], tasks: &[Task]) -> Vec<String>
                 description.hostname
             ));
         }
+        if let Some(skep_api_types::node::Removal::Failed { reason }) = &node.removal {
+            problems.push(format!("the removal of node {} has failed: {reason}", description.hostname));
+        }
         if !node.is_ready() || !status.message.is_empty() {
             let message = if status.message.is_empty() { String::new() } else { format!(": {}", status.message) };
             problems.push(format!("node {} is {}{message}", description.hostname, status.state));

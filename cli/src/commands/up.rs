@@ -1,40 +1,35 @@
-//! `skep up` and `skep down`: an application from a Compose file, as with `docker compose`.
+//! `skep up`, `skep plan` and `skep down`: an application from a Compose file, as with `docker compose`.
 
 mod addresses;
 mod builds;
 mod directories;
+mod request;
 mod volumes;
 mod watch;
 
-use std::collections::BTreeSet;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use skep_api_types::node::Node;
+use skep_api_types::application::{Changes, DeployRequest};
 use skep_api_types::system::Info;
-use skep_compose::preflight;
 use skep_compose::project::ComposeProject;
 use skep_compose::scope::{ComposeConversionSettings, DefaultRestartCondition};
 use skep_compose::service::PullPolicy;
-use skep_compose::small_files::BindMountContext;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use watch::WatchedFiles;
 
 use super::init::create_cluster;
-use super::stack::deploy::{DeployOptions, deploy, writable_binds};
-use super::stack::images::{self, ResolveImagePolicy};
-use super::stack::payloads::remove_unused;
-use super::stack::{ComposeProjectArgs, check_name, label, load_files, remove};
+use super::releases::{RolloutArgs, application_path, print_changes, short_name};
+use super::stack::{ComposeProjectArgs, check_name, load_files, remove};
 use crate::client::Client;
-use crate::commands::stack::services;
-use crate::converge::WaitArgs;
-use crate::converge::stack::StackConvergenceWaiter;
-use crate::local_files::{LocalFiles, distribute_files, open_sources};
-use crate::output::{print_error, print_line};
+use crate::converge::release::{self, WaitOutcome};
+use crate::local_files::{LocalFiles, open_sources};
+use crate::output::{print_error, print_line, print_warning};
 
 const DOWN_BY_NAME_HINT: &str = "hint: 'skep down -p NAME' needs no Compose file. 'skep stack ls' lists the names.";
 
+/// The options of `skep up` that `skep plan` has, too.
 #[derive(clap::Args)]
-pub(crate) struct UpArgs {
+pub(crate) struct DeployArgs {
     /// Services to deploy, with those that they depend on [default: all]
     #[arg(value_name = "SERVICE")]
     services: Vec<String>,
@@ -43,7 +38,7 @@ pub(crate) struct UpArgs {
     scale: Vec<String>,
     #[command(flatten)]
     select: ProjectSelectionArgs,
-    /// Rebuild images even if they already exist
+    /// Build images even if their files and arguments have not changed
     #[arg(long)]
     build: bool,
     /// When to pull images [default: each service's pull_policy, or missing]
@@ -56,11 +51,20 @@ pub(crate) struct UpArgs {
     /// Remove services that are no longer in the Compose files
     #[arg(long)]
     remove_orphans: bool,
+}
+
+#[derive(clap::Args)]
+pub(crate) struct UpArgs {
+    #[command(flatten)]
+    deploy: DeployArgs,
+    /// Replace a release that is still being deployed
+    #[arg(long)]
+    force: bool,
     /// Build and deploy again whenever files of the project change
     #[arg(short, long, conflicts_with = "detach")]
     watch: bool,
     #[command(flatten)]
-    wait: WaitArgs,
+    rollout: RolloutArgs,
 }
 
 /// The pull policies that `--pull` accepts.
@@ -108,6 +112,8 @@ struct ProjectSelectionArgs {
 /// A parsed Compose project, and the files to watch for changes.
 struct WatchedProject {
     project: ComposeProject,
+    /// The directory of the project.
+    dir: PathBuf,
     /// The files that `--watch` monitors.
     watched: WatchedFiles,
 }
@@ -124,29 +130,27 @@ impl ProjectSelectionArgs {
         };
         let project = ComposeProject::read(&name, &sources, &settings, &loaded)?;
         let watched = WatchedFiles::new(&loaded, &project);
-        Ok(WatchedProject { project, watched })
+        Ok(WatchedProject { project, dir: sources.dir, watched })
     }
 }
 
-pub(crate) async fn up(client: &Client, mut args: UpArgs) -> anyhow::Result<()> {
+pub(crate) async fn up(client: &Client, args: UpArgs) -> anyhow::Result<()> {
     let mut interrupts = signal(SignalKind::interrupt())?;
-    let mut app = args.select.read()?;
+    let mut app = args.deploy.select.read()?;
     loop {
-        match run(client, &args, app.project, &mut interrupts).await {
+        match run(client, &args, app.project, &app.dir, &mut interrupts).await {
             Err(error) if args.watch => print_error(&error),
             result if !args.watch => return result.map(drop),
-            Ok(DeployOutcome::Detached) => return Ok(()),
-            Ok(DeployOutcome::Running) | Err(_) => {}
+            Ok(WaitOutcome::Detached) => return Ok(()),
+            Ok(WaitOutcome::Succeeded) | Err(_) => {}
         }
-        // Rebuild images on each change. The build cache provides the unchanged layers.
-        args.build = true;
         app = loop {
             print_line("Watching for changes. Press Ctrl-C to stop watching; the application keeps running.")?;
             tokio::select! {
                 () = app.watched.changed() => print_line("The files have changed.")?,
                 _ = interrupts.recv() => return Ok(()),
             }
-            match args.select.read() {
+            match args.deploy.select.read() {
                 Ok(app) => break app,
                 Err(error) => print_error(&error),
             }
@@ -154,83 +158,71 @@ pub(crate) async fn up(client: &Client, mut args: UpArgs) -> anyhow::Result<()> 
     }
 }
 
-/// The result of deploying an application.
-enum DeployOutcome {
-    /// All services run.
-    Running,
-    /// The user passed `--detach` or pressed Ctrl-C, so services may still be starting.
-    Detached,
-}
-
 /// Builds and deploys the application, and waits until it runs.
 async fn run(
     client: &Client,
     args: &UpArgs,
     mut project: ComposeProject,
+    dir: &Path,
     interrupts: &mut Signal,
-) -> anyhow::Result<DeployOutcome> {
+) -> anyhow::Result<WaitOutcome> {
+    apply_options(&mut project, &args.deploy)?;
+    let (name, options) = (project.name.clone(), args.rollout.options(Some(dir))?);
+    let local_node = ensure_cluster(client).await?;
+    let request = tokio::select! {
+        request = request::prepare(client, &args.deploy, project, local_node, false) => request?,
+        _ = interrupts.recv() => anyhow::bail!("interrupted: nothing was deployed"),
+    };
+    let request = DeployRequest { force: args.force, options, ..request };
+    let changes: Changes = client.post_json(&format!("{}/deploy", application_path(&name)), &request).await?;
+    changes.warnings.iter().for_each(print_warning);
+    let number = changes.release;
+    if changes.is_new {
+        print_line(&format!("Deploying release {number} of {name}"))?;
+        print_changes(&name, &changes)?;
+    } else {
+        print_line(&format!("No changes since release {number} of {name}"))?;
+    }
+    let outcome = release::wait(client, &name, number, &args.rollout, interrupts).await?;
+    if outcome == WaitOutcome::Succeeded {
+        addresses::print(client, &name).await?;
+    }
+    Ok(outcome)
+}
+
+/// Prints what `skep up` would change. Fails if a task would not get a node.
+pub(crate) async fn plan(client: &Client, args: DeployArgs) -> anyhow::Result<()> {
+    let mut project = args.select.read()?.project;
+    apply_options(&mut project, &args)?;
+    let (name, info) = (project.name.clone(), client.get::<Info>("/info").await?);
+    if info.swarm.local_node_state == "inactive" {
+        let keys: Vec<&str> = project.services.iter().map(|service| service.key.as_str()).collect();
+        return print_line(&format!("'skep up' would create a cluster of one, and start {}.", keys.join(", ")));
+    }
+    let request = request::prepare(client, &args, project, info.swarm.node_id, true).await?;
+    let changes: Changes = client.post_json(&format!("{}/plan", application_path(&name)), &request).await?;
+    changes.warnings.iter().for_each(print_warning);
+    if !print_changes(&name, &changes)? {
+        print_line(&format!("No changes: {name} runs what is in this directory."))?;
+    }
+    let blocked = changes.services.iter().filter(|service| !service.problem.is_empty());
+    let blocked: Vec<&str> = blocked.map(|service| short_name(&name, &service.name)).collect();
+    anyhow::ensure!(blocked.is_empty(), "not all tasks can start: {}", blocked.join(", "));
+    Ok(())
+}
+
+/// Applies the options that select and change services.
+fn apply_options(project: &mut ComposeProject, args: &DeployArgs) -> anyhow::Result<()> {
     anyhow::ensure!(!project.services.is_empty(), "no service is enabled: select some with --profile");
     project.select(&args.services)?;
     project.scale(&args.scale)?;
-    apply_pull_policy(&mut project, args);
-    project
-        .services
-        .iter()
-        .filter_map(|service| service.build.as_ref())
-        .try_for_each(|build| build.check_context(&LocalFiles))?;
-    let name = project.name.clone();
-    let local_node = ensure_cluster(client).await?;
-    let nodes: Vec<Node> = client.get("/nodes").await?;
-    preflight::check_platforms(&project, &nodes)?;
-    let is_local = client.socket().is_some();
-    let is_only_node = is_local && nodes.len() == 1;
-    let previous_writable_binds = services(client, &name).await?.iter().flat_map(writable_binds).collect();
-    directories::upload(client, &mut project, false).await?;
-    distribute_files(
-        &mut project,
-        &BindMountContext { is_only_node, local_node: is_local.then_some(local_node), previous_writable_binds },
-    )?;
-    let waiter = StackConvergenceWaiter::open(client, &label(&name), &format!("{name}_")).await?;
-    let prepare_images = async {
-        volumes::check_external(client, &project).await?;
-        build_images(client, &project).await?;
-        images::prepare(client, &mut project, ResolveImagePolicy::Missing).await
-    };
-    tokio::select! {
-        prepared = prepare_images => prepared?,
-        _ = interrupts.recv() => anyhow::bail!("interrupted: nothing was deployed"),
-    }
-    let options = DeployOptions {
-        prune: args.remove_orphans,
-        with_registry_auth: args.with_registry_auth,
-        removes_registry_auth: true,
-    };
-    tokio::select! {
-        orphans = deploy(client, &project, options) => for service in orphans? {
-            eprintln!("warning: service {service} is no longer in the Compose files: --remove-orphans removes it");
-        },
-        _ = interrupts.recv() => anyhow::bail!("interrupted: run 'skep up' again to finish the deployment"),
-    }
-    let hint = format!("See 'skep stack ps {name}' for its progress.");
-    if args.wait.detach {
-        print_line(&format!("The application is starting in the background. {hint}"))?;
-        return Ok(DeployOutcome::Detached);
-    }
-    let services = project.service_names();
-    tokio::select! {
-        waited = waiter.wait(client, &services, &args.wait) => waited?,
-        _ = interrupts.recv() => {
-            print_line(&format!("\nStopped waiting. The application continues to start in the background. {hint}"))?;
-            return Ok(DeployOutcome::Detached);
-        }
-    }
-    remove_unused(client, &name).await?;
-    addresses::print(client, &name).await?;
-    Ok(DeployOutcome::Running)
+    apply_pull_policy(project, args);
+    let mut builds = project.services.iter().filter_map(|service| service.build.as_ref());
+    builds.try_for_each(|build| build.check_context(&LocalFiles))
 }
 
 /// Applies `--pull`. An image that is built on request is not replaced by the registry's.
-fn apply_pull_policy(project: &mut ComposeProject, args: &UpArgs) {
+fn apply_pull_policy(project: &mut ComposeProject, args: &DeployArgs) {
     for service in &mut project.services {
         let is_built = service.build.is_some() && (args.build || service.pull_policy == PullPolicy::Build);
         service.pull_policy =
@@ -247,23 +239,6 @@ async fn ensure_cluster(client: &Client) -> anyhow::Result<String> {
         info = client.get("/info").await?;
     }
     Ok(info.swarm.node_id)
-}
-
-/// Builds the project's missing images, and those with the pull policy `build`.
-async fn build_images(client: &Client, project: &ComposeProject) -> anyhow::Result<()> {
-    let mut seen = BTreeSet::new();
-    for service in &project.services {
-        let image = &service.image;
-        if service.build.is_none() || !seen.insert(image) {
-            continue;
-        }
-        if service.pull_policy != PullPolicy::Build && client.exists(&format!("/images/{image}/json")).await? {
-            print_line(&format!("Using the existing image {image}. To build it again, add --build."))?;
-            continue;
-        }
-        builds::build(client, project, service).await?;
-    }
-    Ok(())
 }
 
 pub(crate) async fn down(client: &Client, mut args: DownArgs) -> anyhow::Result<()> {

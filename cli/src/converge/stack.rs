@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::IsTerminal as _;
 use std::time::{Duration, Instant};
 
+use console::style;
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 use serde::de::DeserializeOwned;
 use skep_api_types::service::Service;
@@ -78,7 +79,7 @@ impl StackConvergenceWaiter {
         let timeout = options.timeout.as_deref().map(duration).transpose()?;
         let timeout = timeout.map(|timeout| Duration::from_nanos(timeout.unsigned_abs()));
         let start = Instant::now();
-        let mut display = ProgressDisplay::new(options, services.iter().map(|name| self.short_name(name)))?;
+        let mut display = ProgressDisplay::new(options.quiet, services.iter().map(|name| self.short_name(name)))?;
         let mut all: BTreeMap<&str, ServiceProgress> =
             services.iter().map(|name| (name.as_str(), ServiceProgress::default())).collect();
         loop {
@@ -194,7 +195,7 @@ fn describe(is_done: bool, observed: &ObservedServiceState) -> String {
 
 /// Shows the state of each service: on a terminal with one line per service, otherwise with one
 /// line per change.
-struct ProgressDisplay {
+pub(super) struct ProgressDisplay {
     is_quiet: bool,
     name_len: usize,
     bars: Option<MultiProgress>,
@@ -202,8 +203,8 @@ struct ProgressDisplay {
 }
 
 impl ProgressDisplay {
-    fn new<'a>(options: &WaitArgs, services: impl Iterator<Item = &'a str>) -> anyhow::Result<Self> {
-        let bars = (!options.quiet && std::io::stderr().is_terminal()).then(MultiProgress::new);
+    pub(super) fn new<'a>(is_quiet: bool, services: impl Iterator<Item = &'a str>) -> anyhow::Result<Self> {
+        let bars = (!is_quiet && std::io::stderr().is_terminal()).then(MultiProgress::new);
         let style = ProgressStyle::with_template("{spinner} {wide_msg}")?.tick_chars("⠋⠙⠹⠸⠼⠴⠦⠧⠇⠏✔");
         let row = |name: &str| {
             let bar = bars.as_ref().map_or_else(ProgressBar::hidden, |bars| bars.add(ProgressBar::new_spinner()));
@@ -212,10 +213,10 @@ impl ProgressDisplay {
         };
         let rows: BTreeMap<_, _> = services.map(row).collect();
         let name_len = rows.keys().map(|name| name.chars().count()).max().unwrap_or(0);
-        Ok(Self { is_quiet: options.quiet, name_len, bars, rows })
+        Ok(Self { is_quiet, name_len, bars, rows })
     }
 
-    fn show(&mut self, service: &str, state: &str) {
+    pub(super) fn show(&mut self, service: &str, state: &str) {
         let name_len = self.name_len;
         let Some((bar, last)) = self.rows.get_mut(service) else { return };
         bar.tick();
@@ -224,9 +225,18 @@ impl ProgressDisplay {
         }
         state.clone_into(last);
         let text = format!("{service:name_len$}  {state}");
+        let styled = match state {
+            "running" | "finished" | "scheduled" => style(state).green(),
+            "failed" => style(state).red(),
+            _ => style(state).yellow(),
+        };
+        let message = format!("{service:name_len$}  {}", styled.for_stderr());
+        if bar.is_finished() {
+            bar.reset();
+        }
         match state {
-            "running" | "finished" => bar.finish_with_message(text.clone()),
-            _ => bar.set_message(text.clone()),
+            "running" | "finished" | "scheduled" | "stopped" => bar.finish_with_message(message),
+            _ => bar.set_message(message),
         }
         if self.bars.is_none() && !self.is_quiet {
             // Progress output is best effort.
@@ -235,7 +245,7 @@ impl ProgressDisplay {
     }
 
     /// Prints the last lines of a task's log.
-    async fn print_log(&self, client: &Client, task: &str) {
+    pub(super) async fn print_log(&self, client: &Client, task: &str) {
         let path = format!("/tasks/{task}/logs?stdout=1&stderr=1&tail={LOG_LINES}");
         let print = |text: String, _| {
             self.print(&format!("    {}", text.trim_end()));
@@ -246,7 +256,7 @@ impl ProgressDisplay {
     }
 
     /// Prints a message above the progress lines.
-    fn print(&self, text: &str) {
+    pub(super) fn print(&self, text: &str) {
         match &self.bars {
             _ if self.is_quiet => {}
             // Ignore errors: printing only fails if the terminal was closed.

@@ -67,6 +67,8 @@ pub struct ComposeService {
     pub image: String,
     pub pull_policy: PullPolicy,
     pub build: Option<BuildSection>,
+    /// Whether the file sets `deploy.update_config.order`.
+    pub has_update_order: bool,
     /// The service spec without secrets, configs and dependencies. Networks have names instead of
     /// IDs.
     pub spec: ServiceSpec,
@@ -173,6 +175,7 @@ pub(crate) fn read(scope: &ComposeContext<'_>, key: &str, field: &YamlField<'_>)
         image,
         pull_policy,
         build,
+        has_update_order: has_update_order(field),
         spec,
         secrets,
         configs,
@@ -199,6 +202,10 @@ fn skip_unsupported(scope: &ComposeContext<'_>, keys: &mut YamlMapReader<'_>) ->
         return Err(field.error_here("not supported: use a job, and depend on it with service_completed_successfully"));
     }
     Ok(())
+}
+
+fn has_update_order(service: &YamlField<'_>) -> bool {
+    ["deploy", "update_config", "order"].into_iter().try_fold(service.node, |node, key| node.map()?.get(key)).is_some()
 }
 
 /// Sets the restart policy from `restart`, unless `deploy` contains one. A service becomes a job if

@@ -183,8 +183,9 @@ impl ActiveNode {
         &self.bulk
     }
 
-    pub fn is_refused(&self) -> bool {
-        self.rejection_reason.lock().expect("no thread panics while holding the lock").is_some()
+    /// Returns the reason why the managers have refused this node: it was removed, or is too old.
+    pub fn rejection_reason(&self) -> Option<String> {
+        self.rejection_reason.lock().expect("no thread panics while holding the lock").clone()
     }
 
     fn change_state(&self, change: impl FnOnce(&mut NodeStateFile)) {

@@ -380,9 +380,9 @@ impl Swarm {
     pub async fn node(&self) -> Result<Arc<ActiveNode>, SwarmError> {
         let active = self.active.read().await.clone();
         match active {
-            Some(node) if node.is_refused() => Err(SwarmError::Refused(
-                "this node was removed from its swarm: use \"skep swarm leave\" and join again".into(),
-            )),
+            Some(node) if let Some(reason) = node.rejection_reason() => Err(SwarmError::Refused(format!(
+                "the managers refuse this node: {reason}. If it was removed, use \"skep swarm leave\" and join again"
+            ))),
             Some(node) => Ok(node),
             None => Err(self.inactive().map_or(SwarmError::NotMember, SwarmError::from)),
         }

@@ -109,7 +109,9 @@ fn check_names(application: &str, spec: &ApplicationSpec) -> Result<(), ControlE
             return Err(ControlError::invalid(format!("invalid service name {name:?}: must be set and unique")));
         }
         if service.labels.get(NAMESPACE_LABEL).is_none_or(|label| label != application) {
-            return Err(ControlError::invalid(format!("service {name} needs the label {NAMESPACE_LABEL}={application}")));
+            return Err(ControlError::invalid(format!(
+                "service {name} needs the label {NAMESPACE_LABEL}={application}"
+            )));
         }
     }
     Ok(())
@@ -163,7 +165,8 @@ pub(super) fn check_no_rollout(tables: &Tables, application: &Application, advic
     let current = release(tables, application, application.current);
     let Some(other) = current.filter(|current| current.state == ReleaseState::Deploying) else { return Ok(()) };
     let (user, number, name) = (&other.origin.user, other.number, &application.name);
-    let message = format!("another deployment is in progress: {user} is deploying release {number} of {name}; {advice}");
+    let message =
+        format!("another deployment is in progress: {user} is deploying release {number} of {name}; {advice}");
     Err(ControlError::new(ControlErrorKind::Conflict, message))
 }
 
@@ -208,7 +211,8 @@ pub(super) fn return_to(
     let mut changed = services::apply(draft, &application.name, spec, &removed, Direction::Back)?;
     services::stop_unfinished_jobs(draft, &application.name)?;
     // A service may be returning by itself, because its failure action is `rollback`.
-    let is_updating = |service: &&Arc<Service>| service.update_status.as_ref().is_some_and(|it| it.state.is_in_progress());
+    let is_updating =
+        |service: &&Arc<Service>| service.update_status.as_ref().is_some_and(|it| it.state.is_in_progress());
     changed.extend(services_of(draft.tables(), &application.name).filter(is_updating).map(|it| it.spec.name.clone()));
     changed.retain(|name| spec.service(name).is_some_and(|service| !service.spec.mode.is_job()));
     Ok(changed)

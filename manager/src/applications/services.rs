@@ -163,7 +163,8 @@ pub(super) fn snapshot(tables: &Tables, application: &str, known: &[&Application
             }
         }
         let mut earlier = known.iter().filter_map(|known| known.service(&spec.name));
-        let built = earlier.find(|built| built.spec.task_template.container.image == spec.task_template.container.image);
+        let built =
+            earlier.find(|built| built.spec.task_template.container.image == spec.task_template.container.image);
         let build_digest = built.map(|built| built.build_digest.clone()).unwrap_or_default();
         snapshot.services.push(ApplicationService { spec, build_digest });
     }

@@ -3,7 +3,8 @@
 use skep_model::secret::PayloadError;
 use skep_model::service::UpdateState;
 use skep_model::{
-    Config, ConfigId, ConfigSpec, Meta, ObjectKey, Release, Secret, SecretId, SecretSpec, Service, ServiceSpec, TaskSpec,
+    Config, ConfigId, ConfigSpec, Meta, ObjectKey, Release, Secret, SecretId, SecretSpec, Service, ServiceSpec,
+    TaskSpec,
 };
 use skep_raft_store::{Tables, Transaction};
 
@@ -50,7 +51,12 @@ pub(super) fn update_secret(
     Ok(Outcome::Done)
 }
 
-pub(crate) fn remove_secret(tables: &Tables, tx: &mut Transaction, id: SecretId, force: bool) -> Result<Outcome, ControlError> {
+pub(crate) fn remove_secret(
+    tables: &Tables,
+    tx: &mut Transaction,
+    id: SecretId,
+    force: bool,
+) -> Result<Outcome, ControlError> {
     let secret = tables.secrets.get(id).ok_or_else(|| ControlError::not_found("secret", id))?;
     let uses = |spec: &TaskSpec| spec.container.secrets.iter().any(|reference| reference.secret_id == id);
     check_unused(tables, "secret", &secret.spec.name, uses)?;
@@ -89,7 +95,12 @@ pub(super) fn update_config(
     Ok(Outcome::Done)
 }
 
-pub(crate) fn remove_config(tables: &Tables, tx: &mut Transaction, id: ConfigId, force: bool) -> Result<Outcome, ControlError> {
+pub(crate) fn remove_config(
+    tables: &Tables,
+    tx: &mut Transaction,
+    id: ConfigId,
+    force: bool,
+) -> Result<Outcome, ControlError> {
     let config = tables.configs.get(id).ok_or_else(|| ControlError::not_found("config", id))?;
     let uses = |spec: &TaskSpec| spec.container.configs.iter().any(|reference| reference.config_id == id);
     check_unused(tables, "config", &config.spec.name, uses)?;
@@ -139,7 +150,12 @@ fn check_unused(tables: &Tables, kind: &str, name: &str, uses: impl Fn(&TaskSpec
 }
 
 /// Fails if `uses` is true for a service in any release of an application.
-fn check_releases(tables: &Tables, kind: &str, name: &str, uses: impl Fn(&TaskSpec) -> bool) -> Result<(), ControlError> {
+fn check_releases(
+    tables: &Tables,
+    kind: &str,
+    name: &str,
+    uses: impl Fn(&TaskSpec) -> bool,
+) -> Result<(), ControlError> {
     let needs = |release: &Release| release.spec.services.iter().any(|service| uses(&service.spec.task_template));
     let Some((application, release)) = protected_releases(tables).filter(|(_, release)| needs(release)).last() else {
         return Ok(());

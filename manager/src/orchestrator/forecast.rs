@@ -65,7 +65,9 @@ pub(crate) fn forecast(
 /// Returns the states that workers would report for the tasks of `services`, and for stopping tasks.
 fn report_states(tables: &Tables, services: &BTreeSet<ServiceId>, now: Timestamp) -> Transaction {
     let mut transaction = Transaction::new(now);
-    for task in tables.tasks.iter().filter(|task| (TaskState::Assigned..=TaskState::Running).contains(&task.status.state)) {
+    for task in
+        tables.tasks.iter().filter(|task| (TaskState::Assigned..=TaskState::Running).contains(&task.status.state))
+    {
         let state = match task.desired_state {
             desired if !desired.is_wanted() => TaskState::Shutdown,
             desired if services.contains(&task.service_id) => desired,

@@ -98,8 +98,15 @@ pub(crate) fn assess(tables: &Tables, service: &Arc<Service>, now: Timestamp, si
         }
     }
     let started = current().filter(is_recent).filter(|task| task.is_runnable()).filter_map(|task| task.running_since);
-    let stable_at = started.max().filter(|_| !plan.is_job()).and_then(|at| now.end_of_wait(at, monitor_period(service)));
-    ServiceProgress { readiness, detail, failed, stable_at, last_progress: first_runs.into_values().max().unwrap_or_default() }
+    let stable_at =
+        started.max().filter(|_| !plan.is_job()).and_then(|at| now.end_of_wait(at, monitor_period(service)));
+    ServiceProgress {
+        readiness,
+        detail,
+        failed,
+        stable_at,
+        last_progress: first_runs.into_values().max().unwrap_or_default(),
+    }
 }
 
 fn count_slots(plan: &ServicePlan, cluster: &ClusterSnapshot<'_>, may_finish: bool) -> SlotCounts {

@@ -9,8 +9,8 @@ use skep_model::task::Slot;
 use super::room::Room;
 use super::service_plan::ServicePlan;
 use super::{
-    ClusterSnapshot, NextWakeup, StoreOperation, TaskIdGenerator, colocation, dependencies, one_off, reaper, restart, schedule,
-    updater,
+    ClusterSnapshot, NextWakeup, StoreOperation, TaskIdGenerator, colocation, dependencies, one_off, reaper, restart,
+    schedule, updater,
 };
 
 /// Adds all changes that the service and its tasks need to `plan`.

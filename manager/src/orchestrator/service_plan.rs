@@ -132,6 +132,10 @@ impl ServicePlan {
                 _ if violates_constraints || drained || cluster.must_evict_tasks(node_id) => {
                     change.advance_desired_state(TaskState::Shutdown);
                 }
+                // The node has returned.
+                _ if change.task.status.state == TaskState::Running && !change.task.status.error.is_empty() => {
+                    change.modify(|task| task.status.error.clear());
+                }
                 _ => {}
             }
         }

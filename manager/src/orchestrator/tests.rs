@@ -21,9 +21,9 @@ use skep_model::{
 use skep_raft_store::Action;
 
 use super::{Plan, plan};
-pub(super) use world::World;
+pub(crate) use world::World;
 
-pub(super) fn replicated(replicas: u64) -> ServiceSpec {
+pub(crate) fn replicated(replicas: u64) -> ServiceSpec {
     ServiceSpec { name: "web".into(), mode: ServiceMode::Replicated { replicas }, ..ServiceSpec::default() }
 }
 

@@ -181,7 +181,7 @@ impl AttachOptions {
         attachment: AttachedStreams,
     ) -> CloseReason {
         let (from_client, mut to_client) = tokio::io::split(client);
-        let AttachedStreams { mut output, input } = attachment;
+        let AttachedStreams { mut output, mut input } = attachment;
         for frame in &self.before {
             if to_client.write_all(frame).await.is_err() {
                 return CloseReason::Disconnected;
@@ -217,15 +217,20 @@ impl AttachOptions {
                 }
             }
         };
-        tokio::select! {
+        let end = tokio::select! {
             end = outgoing => end,
-            end = self.forward_input(from_client, input) => end,
+            end = self.forward_input(from_client, &mut input) => end,
+        };
+        if end == CloseReason::Disconnected && self.stdin && self.closes_stdin && !self.tty {
+            // Without the end of its input, a client of a database would keep its locks.
+            drop(tokio::time::timeout(KEEPALIVE_INTERVAL, input.end()).await);
         }
+        end
     }
 
     /// Forwards the client's input to the process. Only returns when the connection is no longer
     /// needed.
-    async fn forward_input(&self, mut client: impl AsyncRead + Unpin, mut input: InputWriter) -> CloseReason {
+    async fn forward_input(&self, mut client: impl AsyncRead + Unpin, input: &mut InputWriter) -> CloseReason {
         let mut keys = DetachKeys::new(&self.detach_keys);
         let mut buffer = vec![0; INPUT_LEN];
         loop {

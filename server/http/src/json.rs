@@ -128,6 +128,13 @@ pub(super) fn parse_service(body: &[u8]) -> Result<ServiceSpec, ApiError> {
     if template.networks.is_empty() {
         template.networks = networks;
     }
+    normalize_service(&mut spec)?;
+    Ok(spec)
+}
+
+/// Gives settings with several spellings a single one, and checks templates and the seccomp profile.
+pub(super) fn normalize_service(spec: &mut ServiceSpec) -> Result<(), ApiError> {
+    let template = Arc::make_mut(&mut spec.task_template);
     for network in &mut template.networks {
         if let Some(name) = predefined_name(&network.target) {
             name.clone_into(&mut network.target);
@@ -138,10 +145,10 @@ pub(super) fn parse_service(body: &[u8]) -> Result<ServiceSpec, ApiError> {
         // default explicitly would change the spec and replace all tasks.
         template.runtime.clear();
     }
-    check_seccomp_profile(&spec).map_err(ApiError::bad_request)?;
+    check_seccomp_profile(spec).map_err(ApiError::bad_request)?;
     let sample = TemplateContext::sample(&spec.name, &spec.labels);
     spec.task_template.container.expanded(&sample).map_err(ApiError::bad_request)?;
-    Ok(spec)
+    Ok(())
 }
 
 /// Returns an error if the spec has an invalid seccomp profile.

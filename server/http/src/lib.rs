@@ -2,6 +2,7 @@
 
 #![warn(clippy::disallowed_methods)]
 
+mod applications;
 pub(crate) mod build;
 mod containers;
 mod disk;
@@ -116,6 +117,12 @@ fn system_router() -> Router<Arc<DaemonState>> {
 /// Returns the routes that Docker does not have.
 fn skep_router() -> Router<Arc<DaemonState>> {
     Router::new()
+        .route("/skep/v1/applications/{name}", get(applications::inspect).delete(applications::remove))
+        .route("/skep/v1/applications/{name}/deploy", post(applications::deploy))
+        .route("/skep/v1/applications/{name}/diff", get(applications::diff))
+        .route("/skep/v1/applications/{name}/plan", post(applications::plan))
+        .route("/skep/v1/applications/{name}/rollback", post(applications::roll_back))
+        .route("/skep/v1/secrets/{id}/rotate", post(payloads::rotate_secret))
         .route("/skep/v1/build", post(build::inputs::build))
         .route("/skep/v1/build/agents", post(build::agents::offer))
         .route("/skep/v1/containers/{id}/connect", post(containers::connect::connect))

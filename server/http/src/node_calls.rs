@@ -1,7 +1,7 @@
 //! Calls from this manager to the API of other nodes, and the forwarding of clients' requests.
 
 use std::collections::VecDeque;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use axum::body::Body;
@@ -20,7 +20,7 @@ use skep_model::{Node, NodeId, Task, with_causes};
 use skep_raft_store::Tables;
 use tokio::io::AsyncWriteExt as _;
 use tokio_util::codec::{FramedRead, LinesCodec};
-use tokio_util::io::StreamReader;
+use tokio_util::io::{ReaderStream, StreamReader};
 
 use crate::state::DaemonState;
 use crate::{ApiError, RequestedVersion, State};
@@ -30,6 +30,7 @@ use crate::{ApiError, RequestedVersion, State};
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The longest JSON value that this daemon reads from a node, in bytes.
 const JSON_LEN_MAX: usize = 256 << 10;
+const RELAY_BUFFER_LEN: usize = 64 << 10;
 /// Maximum number of execs whose node this manager remembers. It forgets the oldest first.
 const EXECS_MAX: usize = 16_384;
 /// The shortest prefix of a container's id that finds it on another node. A shorter one, such as
@@ -105,7 +106,18 @@ pub(crate) fn json_lines<T: DeserializeOwned>(body: Body) -> impl Stream<Item = 
 }
 
 /// Passes a client's request on to `path` on a node, and the node's response back.
-async fn forward(state: &DaemonState, node: &Node, path: &str, mut request: Request) -> Result<Response, ApiError> {
+async fn forward(
+    state: &Arc<DaemonState>,
+    node: &Node,
+    path: &str,
+    mut request: Request,
+) -> Result<Response, ApiError> {
+    let exec = path.split('/').skip_while(|part| *part != "exec").nth(1).filter(|id| is_container_id(id));
+    // Clients ask for the exit code once the output has ended, and take a missing one as 0.
+    if exec.is_some_and(|id| state.interrupted_execs.node_of(id).is_some()) {
+        let name = node.display_name();
+        return Err(ApiError::unavailable(format!("lost the connection to node {name}: the output is incomplete")));
+    }
     *request.uri_mut() = path.parse().map_err(ApiError::bad_request)?;
     // These are meant for a proxy in front of this manager.
     for name in [header::AUTHORIZATION, header::PROXY_AUTHORIZATION, header::COOKIE] {
@@ -114,7 +126,9 @@ async fn forward(state: &DaemonState, node: &Node, path: &str, mut request: Requ
     let client = hyper::upgrade::on(&mut request);
     let mut response = restrict(send(state, node, request).await?)?;
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
-        let relaying = relay(client, hyper::upgrade::on(&mut response));
+        let (daemon, exec, node) = (state.clone(), exec.map(str::to_owned), node.id);
+        let on_loss = move || exec.into_iter().for_each(|id| daemon.interrupted_execs.add(id, node));
+        let relaying = relay(client, hyper::upgrade::on(&mut response), on_loss);
         tokio::spawn(state.stop.clone().run_until_cancelled_owned(relaying));
     }
     Ok(response)
@@ -142,19 +156,29 @@ fn restrict(mut response: Response) -> Result<Response, ApiError> {
     Ok(response)
 }
 
-/// Copies data between two upgraded connections until the node's output ends.
-async fn relay(client: OnUpgrade, node: OnUpgrade) {
+/// Copies data between two upgraded connections until the node's output ends. Calls `on_loss` if
+/// it ends because the connection to the node has failed.
+async fn relay(client: OnUpgrade, node: OnUpgrade, on_loss: impl FnOnce()) {
     let (Ok(client), Ok(node)) = tokio::join!(client, node) else { return };
     let (mut from_client, mut to_client) = tokio::io::split(TokioIo::new(client));
-    let (mut from_node, mut to_node) = tokio::io::split(TokioIo::new(node));
+    let (from_node, mut to_node) = tokio::io::split(TokioIo::new(node));
     // Ignore errors: a process may stop reading, and still have output.
     let input = async {
         drop(tokio::io::copy(&mut from_client, &mut to_node).await);
         drop(to_node.shutdown().await);
         std::future::pending().await
     };
+    let output = async {
+        let mut chunks = ReaderStream::with_capacity(from_node, RELAY_BUFFER_LEN);
+        while let Some(chunk) = chunks.next().await {
+            let Ok(chunk) = chunk else { return on_loss() };
+            if to_client.write_all(&chunk).await.is_err() {
+                return;
+            }
+        }
+    };
     tokio::select! {
-        _ = tokio::io::copy(&mut from_node, &mut to_client) => drop(to_client.shutdown().await),
+        () = output => drop(to_client.shutdown().await),
         () = input => {}
     }
 }

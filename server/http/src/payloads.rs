@@ -5,6 +5,7 @@ use axum::extract::Path;
 use axum::http::StatusCode;
 use serde::Deserialize;
 use skep_api_types::CreatedObject;
+use skep_api_types::application::RotateRequest;
 use skep_api_types::payload::Payload;
 use skep_manager::control::{Command, ControlError, ControlErrorKind};
 use skep_model::object::Record;
@@ -15,7 +16,7 @@ use super::json::{JsonBody, parse};
 use super::nodes::VersionQuery;
 use super::query::Query;
 use super::services::created;
-use super::{ApiError, State};
+use super::{ApiError, ForceQuery, State};
 use crate::filters::Filters;
 
 #[derive(Deserialize)]
@@ -120,10 +121,14 @@ pub(super) async fn inspect_secret(state: State, Path(id): Path<String>) -> Resu
     Ok(Json(Payload::from(&**find(&tables.secrets, &id)?)))
 }
 
-pub(super) async fn remove_secret(state: State, Path(id): Path<String>) -> Result<StatusCode, ApiError> {
+pub(super) async fn remove_secret(
+    state: State,
+    Path(id): Path<String>,
+    Query(query): Query<ForceQuery>,
+) -> Result<StatusCode, ApiError> {
     let manager = state.swarm.manager().await?;
     let id = find(&manager.read().await?.secrets, &id)?.id;
-    manager.execute(Command::RemoveSecret { id }).await?;
+    manager.execute(Command::RemoveSecret { id, force: query.is_on() }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -137,6 +142,22 @@ pub(super) async fn update_secret(
     let id = find(&manager.read().await?.secrets, &id)?.id;
     let changed = manager.execute(Command::UpdateSecret { id, version: query.version, spec: parse(&body)? }).await;
     changed.map(drop).map_err(|error| docker_error(error, "secret", ""))
+}
+
+/// Creates the next version of a secret. Returns the names of the services that now use it.
+pub(super) async fn rotate_secret(
+    state: State,
+    Path(id): Path<String>,
+    body: JsonBody,
+) -> Result<Json<Vec<String>>, ApiError> {
+    let RotateRequest { data, origin } = parse(&body)?;
+    let manager = state.swarm.manager().await?;
+    let id = find(&manager.read().await?.secrets, &id)?.id;
+    let new = created(manager.execute(Command::RotateSecret { id, data, origin }).await?).parse().ok();
+    let tables = manager.read().await?;
+    let specs = tables.services.iter().filter(|service| !service.removed).map(|service| &service.spec);
+    let users = specs.filter(|spec| spec.task_template.container.secrets.iter().any(|it| Some(it.secret_id) == new));
+    Ok(Json(users.map(|spec| spec.name.clone()).collect()))
 }
 
 pub(super) async fn list_configs(state: State, Query(query): Query<ListQuery>) -> Result<Json<Vec<Payload>>, ApiError> {
@@ -156,10 +177,14 @@ pub(super) async fn inspect_config(state: State, Path(id): Path<String>) -> Resu
     Ok(Json(Payload::from(&**find(&tables.configs, &id)?)))
 }
 
-pub(super) async fn remove_config(state: State, Path(id): Path<String>) -> Result<StatusCode, ApiError> {
+pub(super) async fn remove_config(
+    state: State,
+    Path(id): Path<String>,
+    Query(query): Query<ForceQuery>,
+) -> Result<StatusCode, ApiError> {
     let manager = state.swarm.manager().await?;
     let id = find(&manager.read().await?.configs, &id)?.id;
-    manager.execute(Command::RemoveConfig { id }).await?;
+    manager.execute(Command::RemoveConfig { id, force: query.is_on() }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

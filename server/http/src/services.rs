@@ -166,10 +166,11 @@ fn read_spec(body: &JsonBody) -> Result<ServiceSpec, ApiError> {
     Ok(spec)
 }
 
-/// Returns an error if a program on this host listens on a port that the service newly publishes.
-fn check_ports(state: &State, spec: &ServiceSpec, before: Option<&ServiceSpec>) -> Result<(), ApiError> {
+/// Returns an error if a program on this host listens on a port that the service publishes,
+/// unless a spec in `before` has already published it.
+pub(super) fn check_ports(state: &State, spec: &ServiceSpec, before: &[&ServiceSpec]) -> Result<(), ApiError> {
     let is_new = |port: &&PortConfig| {
-        let mut existing = before.into_iter().flat_map(ServiceSpec::ingress_ports);
+        let mut existing = before.iter().flat_map(|spec| spec.ingress_ports());
         port.published_port != 0 && !existing.any(|old| old.published_port == port.published_port)
     };
     for port in spec.ingress_ports().filter(is_new) {
@@ -207,7 +208,7 @@ pub(super) async fn create(
 ) -> Result<(axum::http::StatusCode, Json<api::CreateResponse>), ApiError> {
     let mut spec = read_spec(&body)?;
     set_registry_auth(&mut spec, registry_auth(&headers)?);
-    check_ports(&state, &spec, None)?;
+    check_ports(&state, &spec, &[])?;
     let mut warnings = Vec::from_iter(pin_image(&state, &mut spec).await?);
     warnings.extend(warnings::for_spec(&state, &spec, None));
     let outcome = state.swarm.manager().await?.execute(Command::CreateService { spec }).await?;
@@ -338,7 +339,7 @@ pub(super) async fn update(
             let inherited = auth_source.map(|source| inherited_auth(source, &spec)).unwrap_or_default();
             let auth = if provided.is_empty() { inherited } else { provided };
             set_registry_auth(&mut spec, auth);
-            check_ports(&state, &spec, Some(&before.spec))?;
+            check_ports(&state, &spec, &[&before.spec])?;
             // Only add a digest if the update changes the image.
             if spec.task_template.container.image != before.spec.task_template.container.image {
                 warnings.extend(pin_image(&state, &mut spec).await?);

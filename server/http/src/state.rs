@@ -28,6 +28,8 @@ pub struct DaemonState {
     pub(crate) build_agents: OfferedAgents,
     pub(crate) image_warnings: PendingImageWarnings,
     pub(crate) remote_execs: RemoteExecs,
+    /// The execs on other nodes whose output was cut off.
+    pub(crate) interrupted_execs: RemoteExecs,
 }
 
 impl std::fmt::Debug for DaemonState {
@@ -64,6 +66,7 @@ impl DaemonState {
             build_agents: OfferedAgents::default(),
             image_warnings: PendingImageWarnings::default(),
             remote_execs: RemoteExecs::default(),
+            interrupted_execs: RemoteExecs::default(),
             id,
             engine,
             swarm,

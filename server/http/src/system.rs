@@ -266,7 +266,7 @@ async fn swarm_info(daemon: &DaemonState) -> SwarmInfo {
         return SwarmInfo { local_node_state: state.to_owned(), error, ..SwarmInfo::default() };
     };
     let managers = node.state().managers;
-    let refused = node.is_refused().then(|| "the node was removed from its swarm".to_owned());
+    let refused = node.rejection_reason();
     let error = refused.or_else(|| node.manager_failure());
     let info = SwarmInfo {
         node_id: node.id().to_string(),

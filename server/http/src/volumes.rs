@@ -1,6 +1,6 @@
 //! Endpoints for volumes: those of this host and those of the swarm.
 
-mod cluster;
+pub(crate) mod cluster;
 mod nodes;
 
 use axum::extract::Path;

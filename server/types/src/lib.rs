@@ -4,6 +4,7 @@
 //! [`json::read`] to deserialize them, because Docker clients and daemons may send `null` instead
 //! of omitting a field.
 
+pub mod application;
 pub mod build;
 pub mod commands;
 pub mod container;

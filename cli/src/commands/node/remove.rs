@@ -37,7 +37,7 @@ pub(super) async fn run(client: &Client, args: NodeRemoveArgs) -> anyhow::Result
     if node.is_manager() && node.is_ready() {
         print_line(&format!("{name} is now a worker."))?;
     }
-    print_line(&format!("Removed {name} from the cluster. Its volumes and images stay on the host."))?;
+    print_line(&format!("Removed {name} from the cluster. Its named volumes and its images stay on the host."))?;
     if node.is_manager() {
         eprintln!("{}", super::FORMER_MANAGER_HINT);
     }

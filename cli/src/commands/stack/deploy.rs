@@ -28,8 +28,6 @@ pub(in crate::commands) struct DeployOptions {
     pub(in crate::commands) prune: bool,
     /// Whether nodes get the user's credentials for registries.
     pub(in crate::commands) with_registry_auth: bool,
-    /// Whether services lose the credentials of earlier deployments if they get no new ones.
-    pub(in crate::commands) removes_registry_auth: bool,
 }
 
 /// Returns the service name and the target path for each writable bind mount of a service.
@@ -39,26 +37,19 @@ pub(in crate::commands) fn writable_binds(service: &StoredService) -> impl Itera
     writable.map(|mount| (service.spec.name.clone(), mount.target.clone()))
 }
 
-/// Creates or updates everything that belongs to a stack. Does not wait for tasks. Returns the
-/// names of services that are no longer in the files and were not removed.
+/// Creates or updates everything that belongs to a stack. Does not wait for tasks.
 pub(in crate::commands) async fn deploy(
     client: &Client,
     project: &ComposeProject,
     options: DeployOptions,
-) -> anyhow::Result<Vec<String>> {
+) -> anyhow::Result<()> {
     project.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
     let all_services: Vec<StoredService> = client.get("/services").await?;
     preflight::check_ports(project, &all_services, options.prune)?;
     let existing = services(client, &project.name).await?;
-    let mut orphans = Vec::new();
-    for service in existing.iter().filter(|service| !project.contains(&service.spec.name)) {
-        let name = &service.spec.name;
-        if options.prune {
-            print_line(&format!("Removing service {name}"))?;
-            client.delete(&format!("/services/{}", service.id)).await?;
-        } else {
-            orphans.push(name.clone());
-        }
+    for service in existing.iter().filter(|service| options.prune && !project.contains(&service.spec.name)) {
+        print_line(&format!("Removing service {}", service.spec.name))?;
+        client.delete(&format!("/services/{}", service.id)).await?;
     }
     let ids = StackObjectIds::create(client, project).await?;
     for volume in &project.volumes {
@@ -68,7 +59,7 @@ pub(in crate::commands) async fn deploy(
         let existing = existing.iter().find(|existing| existing.spec.name == service.name());
         deploy_service(client, options, &ids, service, existing).await?;
     }
-    Ok(orphans)
+    Ok(())
 }
 
 /// The IDs of the networks, secrets and configs that services use, by name in the Compose project.
@@ -189,10 +180,6 @@ async fn deploy_service(
         task.runtime.clone_from(&existing.spec.task_template.runtime);
         let auth = match auth {
             Some(header) => RegistryAuthUpdate::Set(header),
-            None if options.removes_registry_auth && existing.has_registry_auth => {
-                print_line(&format!("Removing the registry credentials that an earlier deployment gave to {name}"))?;
-                RegistryAuthUpdate::Remove
-            }
             None => RegistryAuthUpdate::Keep,
         };
         // An unchanged spec is still sent to run a job again, to change credentials, or to resume

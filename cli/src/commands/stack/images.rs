@@ -3,6 +3,8 @@
 //! The images are pulled on the node that the client is connected to. Other nodes fetch them from
 //! there, so they do not need the user's credentials.
 
+use std::collections::BTreeMap;
+
 use anyhow::Context as _;
 use skep_api_types::image::{Image, LocalImageUse};
 use skep_api_types::service::Service as StoredService;
@@ -31,11 +33,13 @@ pub(in crate::commands) enum ResolveImagePolicy {
 }
 
 /// Sets the image of each service, with a digest if possible, and names its anonymous volumes.
-/// `default` applies to services without a `pull_policy`.
+/// `default` applies to services without a `pull_policy`. `pinned` has the images that are already
+/// chosen, by their names in the Compose files.
 pub(in crate::commands) async fn prepare(
     client: &Client,
     project: &mut ComposeProject,
     default: ResolveImagePolicy,
+    pinned: &BTreeMap<String, String>,
 ) -> anyhow::Result<()> {
     let deployed = services(client, &project.name).await?;
     let dependencies = project.services.iter().flat_map(|service| &service.spec.depends_on);
@@ -50,7 +54,11 @@ pub(in crate::commands) async fn prepare(
         let taken: Vec<String> = mounts.map(|mount| mount.source.clone()).collect();
         let service = &mut project.services[index];
         let existing = deployed.iter().find(|existing| existing.spec.name == service.name());
-        let (name, image) = choose(client, default, service, existing).await?;
+        let (name, image) = match pinned.get(&service.image) {
+            Some(name) if name.contains("@sha256:") => (name.clone(), find(client, name).await?),
+            Some(name) => (name.clone(), None),
+            None => choose(client, default, service, existing).await?,
+        };
         service.task_mut().container.image = name;
         if must_be_healthy.contains(&service.spec.name)
             && image.as_ref().is_some_and(|image| !has_health_check(service, image))

@@ -9,6 +9,7 @@ use skep_model::TaskState;
 use skep_model::port::{PortConfig, Protocol, PublishMode};
 
 use crate::client::Client;
+use crate::commands::releases::short_name;
 use crate::commands::stack::services;
 use crate::output::{print_aligned, socket};
 
@@ -20,8 +21,7 @@ pub(super) async fn print(client: &Client, stack: &str) -> anyhow::Result<()> {
     let info: Info = client.get("/info").await?;
     let mut rows = Vec::new();
     for service in services(client, stack).await? {
-        let name = &service.spec.name;
-        let short = name.strip_prefix(stack).and_then(|name| name.strip_prefix('_')).unwrap_or(name);
+        let short = short_name(stack, &service.spec.name);
         for port in service.endpoint.ports.iter().filter(|port| port.protocol == Protocol::Tcp) {
             let hosts = match port.publish_mode {
                 PublishMode::Ingress => BTreeSet::from([info.swarm.node_addr.clone()]),

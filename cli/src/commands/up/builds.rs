@@ -26,7 +26,6 @@ struct BuildCommandLine {
 /// digits. It is the same for two checkouts on different machines.
 ///
 /// Returns `None` if the service has no `build`, or if a context is remote.
-#[allow(dead_code, reason = "used once releases record the inputs of their images")]
 pub(super) fn input_digest(service: &ComposeService) -> anyhow::Result<Option<String>> {
     let Some(section) = &service.build else { return Ok(None) };
     let digest = digest(&service.image, section).with_context(|| format!("cannot build service {}", service.key))?;

@@ -213,6 +213,13 @@ pub(crate) async fn create(state: State, body: JsonBody) -> Result<(StatusCode, 
         let id = state.engine.networks().create(spec)?;
         return Ok((StatusCode::CREATED, Json(CreateResponse { id, warning: String::new() })));
     }
+    let spec = overlay_spec(&state, body)?;
+    let outcome = state.swarm.manager().await?.execute(Command::CreateNetwork { spec }).await?;
+    Ok((StatusCode::CREATED, Json(CreateResponse { id: created(outcome), warning: String::new() })))
+}
+
+/// Converts a request to the spec of a swarm network, with the daemon's default options.
+pub(crate) fn overlay_spec(state: &State, body: NetworkCreate) -> Result<NetworkSpec, ApiError> {
     if body.enable_ipv4 == Some(false) {
         return Err(ApiError::unsupported(
             "swarm networks without IPv4 are not supported: remove EnableIPv4=false, and add IPv6 with --ipv6",
@@ -220,6 +227,5 @@ pub(crate) async fn create(state: State, body: JsonBody) -> Result<(StatusCode, 
     }
     let mut spec = spec(body)?;
     state.config.networks.add_default_options("overlay", &mut spec.driver.options);
-    let outcome = state.swarm.manager().await?.execute(Command::CreateNetwork { spec }).await?;
-    Ok((StatusCode::CREATED, Json(CreateResponse { id: created(outcome), warning: String::new() })))
+    Ok(spec)
 }

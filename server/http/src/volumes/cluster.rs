@@ -55,11 +55,9 @@ pub(super) async fn list(state: &State, filters: &Filters) -> Vec<api::Volume> {
     tables.volumes.iter().filter(wanted).map(|volume| describe(volume)).collect()
 }
 
-pub(super) async fn create(
-    state: &State,
-    body: api::VolumeCreate,
-    mut cluster: ClusterVolumeSpec,
-) -> Result<api::Volume, ApiError> {
+/// Converts a request to the spec of a cluster volume.
+pub(crate) fn spec(body: api::VolumeCreate) -> VolumeSpec {
+    let mut cluster = body.cluster_volume_spec.unwrap_or_default();
     // Treat empty values as unset, because clients send fields such as `CapacityRange` even if they
     // are empty.
     cluster.capacity_range = cluster.capacity_range.filter(|range| *range != Default::default());
@@ -67,7 +65,15 @@ pub(super) async fn create(
         .accessibility_requirements
         .filter(|wanted| !wanted.requisite.is_empty() || !wanted.preferred.is_empty());
     let driver = Driver { name: body.driver, options: body.driver_opts };
-    let spec = VolumeSpec { name: body.name, labels: body.labels, driver, cluster };
+    VolumeSpec { name: body.name, labels: body.labels, driver, cluster }
+}
+
+pub(super) async fn create(
+    state: &State,
+    body: api::VolumeCreate,
+    cluster: ClusterVolumeSpec,
+) -> Result<api::Volume, ApiError> {
+    let spec = spec(api::VolumeCreate { cluster_volume_spec: Some(cluster), ..body });
     let manager = state.swarm.manager().await?;
     let Outcome::Created(id) = manager.execute(Command::CreateVolume { spec }).await? else {
         return Ok(api::Volume::default());

@@ -1,0 +1,222 @@
+//! `skep releases` and `skep rollback`, and the output of changes between releases.
+
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use anyhow::Context as _;
+use console::style;
+use serde::Serialize;
+use skep_api_types::application::{
+    Application, Changes, FieldChange, Release, RollbackRequest, RolloutOptions, ServiceAction, ServiceChange,
+};
+use skep_model::application::{Origin, ReleaseReason, ReleaseState};
+use skep_model::units::Nanos;
+use tokio::signal::unix::{SignalKind, signal};
+
+use super::values::duration;
+use crate::client::{Client, escape};
+use crate::converge::release::{self, WaitOutcome};
+use crate::names::current_application;
+use crate::output::{ListArgs, ago, print_line};
+
+/// The option that selects an application.
+#[derive(clap::Args)]
+pub(crate) struct ApplicationArg {
+    /// Name of the application [default: that of the Compose file in this directory]
+    #[arg(short, long, value_name = "NAME")]
+    project_name: Option<String>,
+}
+
+impl ApplicationArg {
+    fn name(self) -> anyhow::Result<String> {
+        let name = self.project_name.or_else(current_application);
+        name.context("there is no Compose file in this directory: name the application with -p NAME")
+    }
+}
+
+/// Options of commands that create a release.
+#[derive(Clone, Debug, Default, clap::Args)]
+pub(crate) struct RolloutArgs {
+    /// Do not wait; the cluster still completes the release, or rolls it back
+    #[arg(short, long, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false", value_name = "BOOL", hide_default_value = true, hide_possible_values = true)]
+    pub(crate) detach: bool,
+    /// Suppress progress output
+    #[arg(short, long)]
+    pub(crate) quiet: bool,
+    /// Fail the release if no task becomes ready for this long [default: 5m]
+    #[arg(long, value_name = "TIME")]
+    timeout: Option<String>,
+    /// Keep the state of a failed release, for debugging
+    #[arg(long)]
+    no_rollback: bool,
+}
+
+impl RolloutArgs {
+    /// Returns the options for the request. `dir` is the directory whose Git commit is recorded.
+    pub(crate) fn options(&self, dir: Option<&Path>) -> anyhow::Result<RolloutOptions> {
+        let timeout = self.timeout.as_deref().map(duration).transpose()?.map(Nanos);
+        anyhow::ensure!(timeout.is_none_or(|timeout| timeout.0 > 0), "invalid --timeout: must be positive");
+        Ok(RolloutOptions { origin: origin(dir), timeout, no_rollback: self.no_rollback })
+    }
+}
+
+/// Returns the user, and the Git commit of `dir` if there is one.
+pub(crate) fn origin(dir: Option<&Path>) -> Origin {
+    let from_environment = ["SUDO_USER", "USER"].iter().find_map(|name| std::env::var(name).ok());
+    let from_system = || Some(nix::unistd::User::from_uid(nix::unistd::getuid()).ok()??.name);
+    let user = from_environment.or_else(from_system).unwrap_or_else(|| "unknown".to_owned());
+    let host = nix::unistd::gethostname().unwrap_or_default();
+    let describe = |dir: &Path| {
+        let arguments = ["describe", "--always", "--dirty", "--abbrev=12", "--exclude=*"];
+        let output = Command::new("git").args(arguments).current_dir(dir).stderr(Stdio::null()).output().ok()?;
+        output.status.success().then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
+    };
+    Origin { user: format!("{user}@{}", host.to_string_lossy()), commit: dir.and_then(describe).unwrap_or_default() }
+}
+
+pub(crate) fn application_path(name: &str) -> String {
+    format!("/skep/v1/applications/{}", escape(name))
+}
+
+#[derive(clap::Args)]
+pub(crate) struct ReleasesArgs {
+    #[command(flatten)]
+    application: ApplicationArg,
+    /// Show the differences between two releases
+    #[arg(long, num_args = 2, value_names = ["FROM", "TO"])]
+    diff: Vec<u64>,
+    /// Format output: table, json, or a Go template such as '{{.Number}} {{.Status}}'
+    #[arg(long, value_name = "FORMAT", conflicts_with = "diff")]
+    format: Option<String>,
+}
+
+/// A table row of `skep releases`.
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct ReleaseRow {
+    number: u64,
+    status: &'static str,
+    created: String,
+    user: String,
+    commit: String,
+    description: String,
+}
+
+pub(crate) async fn list(client: &Client, args: ReleasesArgs) -> anyhow::Result<()> {
+    let name = args.application.name()?;
+    if let [from, to] = args.diff[..] {
+        let changes: Changes = client.get(&format!("{}/diff?from={from}&to={to}", application_path(&name))).await?;
+        if !print_changes(&name, &changes)? {
+            print_line(&format!("Releases {from} and {to} have the same services."))?;
+        }
+        return Ok(());
+    }
+    let application: Application = client.get(&application_path(&name)).await?;
+    let row = |release: &Release| ReleaseRow {
+        number: release.number,
+        status: match release.state {
+            ReleaseState::Deploying => "deploying",
+            ReleaseState::Succeeded if release.number != application.current => "succeeded",
+            ReleaseState::Succeeded if application.is_rolling_out => "restoring",
+            ReleaseState::Succeeded => "current",
+            ReleaseState::Failed(_) if release.number == application.current => "current, failed",
+            ReleaseState::Failed(_) => "failed",
+            ReleaseState::Replaced => "replaced",
+        },
+        created: ago(release.created_at),
+        user: release.origin.user.clone(),
+        commit: release.origin.commit.clone(),
+        description: match (&release.state, &release.reason) {
+            (ReleaseState::Failed(failure), _) => failure.cause.clone(),
+            (_, ReleaseReason::Deployment) => String::new(),
+            (_, ReleaseReason::Rollback(number)) => format!("rollback to release {number}"),
+            (_, ReleaseReason::SecretRotation(secret)) => format!("rotation of secret {secret}"),
+        },
+    };
+    let columns = [
+        ("Number", "RELEASE"),
+        ("Status", "STATUS"),
+        ("Created", "CREATED"),
+        ("User", "USER"),
+        ("Commit", "COMMIT"),
+        ("Description", "DESCRIPTION"),
+    ];
+    ListArgs::with_format(args.format).print(&columns, &application.releases.iter().rev().map(row).collect::<Vec<_>>())
+}
+
+#[derive(clap::Args)]
+pub(crate) struct RollbackArgs {
+    /// Number of the release [default: the last successful one before the current one]
+    #[arg(value_name = "NUMBER")]
+    release: Option<u64>,
+    #[command(flatten)]
+    application: ApplicationArg,
+    #[command(flatten)]
+    rollout: RolloutArgs,
+}
+
+pub(crate) async fn roll_back(client: &Client, args: RollbackArgs) -> anyhow::Result<()> {
+    let mut interrupts = signal(SignalKind::interrupt())?;
+    let name = args.application.name()?;
+    let request = RollbackRequest { to: args.release, options: args.rollout.options(None)? };
+    let changes: Changes = client.post_json(&format!("{}/rollback", application_path(&name)), &request).await?;
+    let application: Application = client.get(&application_path(&name)).await?;
+    let number = changes.release;
+    if let Some(ReleaseReason::Rollback(to)) = application.release(number).map(|release| &release.reason) {
+        print_line(&format!("Rolling {name} back to release {to}, as release {number}."))?;
+    }
+    print_line("Volumes keep their current data, and jobs such as migrations do not run again.")?;
+    print_changes(&name, &changes)?;
+    if release::wait(client, &name, number, &args.rollout, &mut interrupts).await? == WaitOutcome::Succeeded {
+        print_line(&format!("Release {number} of {name} is running."))?;
+    }
+    Ok(())
+}
+
+/// Returns the name of a service in its Compose file.
+pub(crate) fn short_name<'a>(application: &str, service: &'a str) -> &'a str {
+    service.strip_prefix(application).and_then(|name| name.strip_prefix('_')).unwrap_or(service)
+}
+
+/// Prints the services that change, with their settings and tasks. Returns whether there are any.
+pub(crate) fn print_changes(application: &str, changes: &Changes) -> anyhow::Result<bool> {
+    let mut has_printed = false;
+    for service in &changes.services {
+        let (name, tasks) = (short_name(application, &service.name), describe_tasks(service));
+        let title = match service.action {
+            ServiceAction::Keep if tasks.is_empty() && service.problem.is_empty() => continue,
+            ServiceAction::Keep => style(format!("  {name}")),
+            ServiceAction::Create => style(format!("+ {name}")).green(),
+            ServiceAction::Update => style(format!("~ {name}")).yellow(),
+            ServiceAction::Remove => style(format!("- {name}")).red(),
+        };
+        has_printed = true;
+        print_line(&format!("{}{}", title.bold(), if tasks.is_empty() { tasks } else { format!(": {tasks}") }))?;
+        for FieldChange { field, before, after } in &service.fields {
+            let change = match (before, after) {
+                (Some(before), Some(after)) if before == after => "changed".to_owned(),
+                (Some(before), Some(after)) => format!("{} → {}", style(before).red(), style(after).green()),
+                (None, after) => format!("{} (added)", style(after.as_deref().unwrap_or_default()).green()),
+                (Some(before), None) => format!("{} (removed)", style(before).red()),
+            };
+            print_line(&format!("    {field}: {change}"))?;
+        }
+        if !service.problem.is_empty() {
+            print_line(&format!("    {} {}", style("cannot start:").red().bold(), service.problem))?;
+        }
+    }
+    Ok(has_printed)
+}
+
+/// Describes the tasks that stop and start, for example "replaces 2 tasks on n1, n2".
+fn describe_tasks(ServiceChange { stopped_tasks, new_tasks, .. }: &ServiceChange) -> String {
+    let tasks = |count: u64| if count == 1 { "1 task".to_owned() } else { format!("{count} tasks") };
+    let nodes = new_tasks.keys().map(String::as_str).collect::<Vec<_>>().join(", ");
+    match (*stopped_tasks, new_tasks.values().sum()) {
+        (0, 0) => String::new(),
+        (stopped, 0) => format!("stops {}", tasks(stopped)),
+        (0, new) => format!("starts {} on {nodes}", tasks(new)),
+        (stopped, new) if stopped == new => format!("restarts {} on {nodes}", tasks(new)),
+        (stopped, new) => format!("stops {}, starts {new} on {nodes}", tasks(stopped)),
+    }
+}

@@ -1,0 +1,133 @@
+//! Shows the progress of a release until the cluster has ended it. The client decides nothing.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, bail};
+use skep_api_types::application::{Application, ServiceState};
+use skep_model::application::{ReleaseFailure, ReleaseState};
+use tokio::signal::unix::Signal;
+
+use super::stack::ProgressDisplay;
+use crate::client::Client;
+use crate::commands::releases::{RolloutArgs, application_path, short_name};
+use crate::output::print_line;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How long requests may fail, for example during an election or a restart of the daemon.
+const OUTAGE_MAX: Duration = Duration::from_secs(60);
+
+/// The way in which [`wait`] has ended, if the release did not fail.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum WaitOutcome {
+    Succeeded,
+    /// The user passed `--detach` or pressed Ctrl-C.
+    Detached,
+}
+
+/// Waits until release `number` has succeeded. If it fails, waits for the rollback, and returns the
+/// cause as an error.
+pub(crate) async fn wait(
+    client: &Client,
+    name: &str,
+    number: u64,
+    args: &RolloutArgs,
+    interrupts: &mut Signal,
+) -> anyhow::Result<WaitOutcome> {
+    if !args.detach {
+        tokio::select! {
+            ended = watch(client, name, number, args.quiet) => return ended.map(|()| WaitOutcome::Succeeded),
+            _ = interrupts.recv() => print_line("\nStopped waiting.")?,
+        }
+    }
+    print_line(&format!("The cluster continues with release {number}. 'skep releases -p {name}' shows the result."))?;
+    Ok(WaitOutcome::Detached)
+}
+
+async fn watch(client: &Client, name: &str, number: u64, is_quiet: bool) -> anyhow::Result<()> {
+    let mut application = fetch(client, name).await?;
+    let mut display = ProgressDisplay::new(is_quiet, application.services.iter().map(|it| short_name(name, &it.name)))?;
+    // The ids of failed tasks, and the names of services whose log was printed.
+    let (mut reported, mut logged) = (BTreeSet::new(), BTreeSet::new());
+    let mut is_rollback_shown = false;
+    loop {
+        let state = application.release(number).map_or(&ReleaseState::Replaced, |release| &release.state);
+        let is_deploying = *state == ReleaseState::Deploying;
+        for service in &application.services {
+            let short = short_name(name, &service.name);
+            for task in service.failed_tasks.iter().filter(|task| is_deploying && reported.insert(task.id.clone())) {
+                let error = if task.error.is_empty() { "it has exited with code 0" } else { &task.error };
+                display.print(&format!("{short} failed: {error}"));
+                if logged.insert(service.name.clone()) {
+                    display.print_log(client, &task.id).await;
+                }
+            }
+            let text = match service.state {
+                ServiceState::Starting => service.detail.as_str(),
+                ServiceState::Running => "running",
+                ServiceState::Finished => "finished",
+                ServiceState::Scheduled => "scheduled",
+                ServiceState::Stopped => "stopped",
+                ServiceState::Failed => "failed",
+            };
+            if !matches!(state, ReleaseState::Failed(_)) || is_rollback_shown {
+                display.show(short, text);
+            }
+        }
+        match state {
+            ReleaseState::Deploying => {}
+            ReleaseState::Succeeded => return Ok(()),
+            ReleaseState::Replaced => {
+                bail!("release {number} of {name} was replaced by a later one: see 'skep releases'")
+            }
+            ReleaseState::Failed(failure) => {
+                let is_rolling_back = application.is_rolling_out && application.current < number;
+                if !std::mem::replace(&mut is_rollback_shown, true) {
+                    if let Some(task) =
+                        failure.task.filter(|_| !logged.iter().any(|it| failure.cause.contains(&format!(" {it} "))))
+                    {
+                        display.print(&failure.cause);
+                        display.print_log(client, &task.to_string()).await;
+                    }
+                    if is_rolling_back {
+                        display.print(&format!(
+                            "Release {number} has failed. Returning to release {}.",
+                            application.current
+                        ));
+                    }
+                }
+                if !is_rolling_back {
+                    bail!(describe_failure(&application, number, failure));
+                }
+            }
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+        application = fetch(client, name).await?;
+    }
+}
+
+async fn fetch(client: &Client, name: &str) -> anyhow::Result<Application> {
+    let start = Instant::now();
+    loop {
+        match client.find(&application_path(name)).await {
+            Ok(found) => return found.with_context(|| format!("application {name} was removed")),
+            Err(_) if start.elapsed() < OUTAGE_MAX => tokio::time::sleep(POLL_INTERVAL).await,
+            Err(error) => return Err(error.context("the result is unknown: check 'skep releases' on another manager")),
+        }
+    }
+}
+
+fn describe_failure(application: &Application, number: u64, failure: &ReleaseFailure) -> String {
+    let Application { name, current, releases, .. } = application;
+    let has_good_release = releases.iter().any(|release| release.state == ReleaseState::Succeeded);
+    let state = if !failure.rollback_error.is_empty() {
+        format!("The rollback has failed, too: {}", failure.rollback_error)
+    } else if *current < number {
+        format!("{name} runs release {current} again. Volumes keep their current data.")
+    } else if has_good_release {
+        "The services stay as they are. 'skep rollback' returns to the last good release.".to_owned()
+    } else {
+        "There is no earlier release to return to. Fix the cause, and run 'skep up' again.".to_owned()
+    };
+    format!("release {number} of {name} failed: {}\n{state}", failure.cause)
+}

@@ -1,0 +1,293 @@
+//! Deploys applications in a cluster with simulated workers. The tests control the time.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use skep_model::anonymous_volumes::NAMESPACE_LABEL;
+use skep_model::application::{ApplicationService, ApplicationSpec, Origin, ReleaseState};
+use skep_model::container::{FileTarget, SecretReference};
+use skep_model::port::PortConfig;
+use skep_model::resources::Resources;
+use skep_model::service::{Dependency, DependencyCondition, UpdateConfig, UpdateOrder};
+use skep_model::task::{NetworkAttachmentConfig, RestartCondition, RestartPolicy};
+use skep_model::units::ByteSize;
+use skep_model::{NetworkSpec, SecretBytes, SecretId, SecretSpec, ServiceMode, ServiceSpec, TaskState};
+use skep_raft_store::Action;
+
+use super::*;
+use crate::control::{Command, ControlError, Outcome, RequestId, change, network};
+use crate::orchestrator::tests::{World, replicated};
+use crate::quorum::Quorum;
+
+/// Returns a cluster of two nodes. Tasks with the image `bad` fail, and those of jobs complete.
+fn cluster() -> World {
+    let mut world = World::new(2, replicated(0));
+    let cluster = crate::fixtures::cluster();
+    let ingress = network::build_network(&[], &cluster, NetworkSpec::ingress()).unwrap();
+    world.write(vec![Action::Create(cluster.into()), Action::Create(ingress.into())]);
+    world.outcome = |task| match (task.spec.container.image.as_str(), task.job_iteration) {
+        ("bad", _) => TaskState::Failed,
+        (_, Some(_)) => TaskState::Complete,
+        (_, None) => TaskState::Running,
+    };
+    world
+}
+
+fn service(name: &str, image: &str) -> ServiceSpec {
+    let labels = [(NAMESPACE_LABEL.to_owned(), "shop".to_owned())].into();
+    let mut spec = ServiceSpec { name: name.into(), labels, ..ServiceSpec::default() };
+    let task = Arc::make_mut(&mut spec.task_template);
+    task.container.image = image.into();
+    task.networks.push(NetworkAttachmentConfig { target: "shop".into(), ..NetworkAttachmentConfig::default() });
+    spec
+}
+
+fn job(name: &str, image: &str) -> ServiceSpec {
+    let mode = ServiceMode::ReplicatedJob { max_concurrent: 1, total_completions: 1 };
+    let mut spec = ServiceSpec { mode, ..service(name, image) };
+    let policy = RestartPolicy { condition: RestartCondition::None, ..RestartPolicy::default() };
+    Arc::make_mut(&mut spec.task_template).restart_policy = Some(policy);
+    spec
+}
+
+fn with_secret(mut spec: ServiceSpec) -> ServiceSpec {
+    let file = FileTarget { name: "key".into(), ..FileTarget::default() };
+    let reference = SecretReference { file, secret_id: SecretId::from_u128(0), secret_name: "key".into() };
+    Arc::make_mut(&mut spec.task_template).container.secrets.push(reference);
+    spec
+}
+
+fn secret(value: &str) -> Vec<SecretSpec> {
+    let (labels, data) = (service("", "").labels, SecretBytes::new(value.into()));
+    vec![SecretSpec { name: "key".into(), labels, data, ..SecretSpec::default() }]
+}
+
+fn deployment(world: &World, services: Vec<ServiceSpec>) -> Deployment {
+    let services = services.into_iter().map(|spec| ApplicationService { spec, build_digest: String::new() }).collect();
+    let mut network = NetworkSpec { name: "shop".into(), ..NetworkSpec::default() };
+    network.driver.name = "overlay".into();
+    let spec = ApplicationSpec { services, networks: vec![network], volumes: Vec::new() };
+    let based_on = world.tables.releases.iter().map(|release| release.number).max().unwrap_or(0);
+    Deployment { application: "shop".into(), spec, based_on, ..Deployment::default() }
+}
+
+fn execute(world: &mut World, command: Command) -> Result<Outcome, ControlError> {
+    let (transaction, outcome) = change(&world.tables, &Quorum::default(), RequestId::random(), command, world.now)?;
+    world.write(transaction.actions);
+    Ok(outcome)
+}
+
+fn submit(world: &mut World, deployment: Deployment) -> Result<Outcome, ControlError> {
+    execute(world, Command::Deploy { deployment: Box::new(deployment) })
+}
+
+/// Lets time pass until the rollout has ended.
+fn finish(world: &mut World) {
+    for _ in 0..1000 {
+        world.pass(Duration::from_secs(1));
+        world.write(rollout::plan(&world.tables, u64::MAX, world.now).0.actions);
+        if world.tables.applications.iter().all(|application| application.rollout.is_none()) {
+            return world.pass(Duration::ZERO);
+        }
+    }
+    panic!("the rollout does not end: {:#?}", world.tables.applications);
+}
+
+fn up(world: &mut World, services: Vec<ServiceSpec>) -> Outcome {
+    let outcome = submit(world, deployment(world, services)).unwrap();
+    finish(world);
+    outcome
+}
+
+fn roll_back(world: &mut World, to: Option<u64>) {
+    execute(world, Command::RollBackApplication { name: "shop".into(), to, options: RolloutOptions::default() })
+        .unwrap();
+    finish(world);
+}
+
+/// Describes the current release, the state of each release, and the running tasks.
+fn state(world: &World) -> String {
+    let application = world.tables.applications.by_name("shop").unwrap();
+    let states = releases(&world.tables, application).into_iter().map(|release| match &release.state {
+        ReleaseState::Failed(failure) => format!("({}{})", failure.cause, failure.rollback_error),
+        other => format!("{other:?}"),
+    });
+    let tasks = world.tables.tasks.iter().filter(|task| task.is_runnable() && task.status.state == TaskState::Running);
+    let mut tasks: Vec<_> = tasks.map(|task| format!("{}:{}", task.service_name, task.spec.container.image)).collect();
+    tasks.sort();
+    format!("at {}; {}; {}", application.current, states.collect::<Vec<_>>().join(" "), tasks.join(" "))
+}
+
+#[test]
+fn unchanged_application_gets_no_release_and_rollback_repeats_no_job() {
+    let mut world = cluster();
+    let version = |image: &str| vec![job("migrate", image), service("api", image), service("db", "pg")];
+    up(&mut world, version("1"));
+    assert_eq!(up(&mut world, version("1")), Outcome::Done);
+    up(&mut world, [version("2"), vec![service("new", "2")]].concat());
+    assert_eq!(state(&world), "at 2; Succeeded Succeeded; api:2 db:pg new:2");
+    let task_ids = |world: &World, name| {
+        let tasks = world.tables.tasks_of_service(world.tables.services.by_name(name).unwrap().id);
+        tasks.map(|task| task.id).collect::<Vec<_>>()
+    };
+    let (runs, databases) = (task_ids(&world, "migrate"), task_ids(&world, "db"));
+    roll_back(&mut world, None);
+    assert_eq!(state(&world), "at 3; Succeeded Succeeded Succeeded; api:1 db:pg");
+    assert_eq!((task_ids(&world, "migrate"), databases.len()), (runs, 1));
+    assert_eq!(up(&mut world, version("1")), Outcome::Done);
+}
+
+#[test]
+fn failed_release_returns_all_services_to_the_last_good_one() {
+    let mut world = cluster();
+    up(&mut world, vec![service("api", "1"), service("worker", "1")]);
+    up(&mut world, vec![service("api", "bad"), service("worker", "2"), service("new", "2")]);
+    assert_eq!(state(&world), "at 1; Succeeded (service api failed: ); api:1 worker:1");
+
+    let mut kept = deployment(&world, vec![service("api", "bad"), service("worker", "3")]);
+    kept.options.no_rollback = true;
+    submit(&mut world, kept).unwrap();
+    finish(&mut world);
+    assert!(state(&world).starts_with("at 3;") && state(&world).ends_with("; worker:3"), "{}", state(&world));
+    roll_back(&mut world, None);
+    assert!(state(&world).ends_with("Succeeded; api:1 worker:1"), "{}", state(&world));
+}
+
+#[test]
+fn failed_migration_keeps_the_old_version_and_runs_again_with_the_next_deployment() {
+    let mut world = cluster();
+    let version = |migration: &str, image: &str| {
+        let condition = DependencyCondition::ServiceCompletedSuccessfully;
+        let depends_on = vec![Dependency { service: "migrate".into(), condition, optional: false }];
+        vec![job("migrate", migration), ServiceSpec { depends_on, ..service("api", image) }]
+    };
+    up(&mut world, version("1", "1"));
+    up(&mut world, version("bad", "2"));
+    assert_eq!(state(&world), "at 1; Succeeded (service migrate failed: ); api:1");
+    assert!(world.tables.tasks.iter().all(|task| task.spec.container.image != "2"));
+    up(&mut world, version("3", "3"));
+    assert!(state(&world).ends_with("Succeeded; api:3"), "{}", state(&world));
+}
+
+#[test]
+fn task_without_a_node_is_predicted_and_fails_the_release_after_the_timeout() {
+    let mut world = cluster();
+    up(&mut world, vec![service("api", "1"), service("db", "pg")]);
+    let mut nowhere = service("api", "2");
+    Arc::make_mut(&mut nowhere.task_template).placement.constraints.push("node.labels.gpu==1".into());
+    let services = vec![nowhere, service("db", "pg2")];
+    let forecast = preview(&world.tables, deployment(&world, services.clone()), world.now).unwrap().forecast();
+    assert!(forecast["api"].problem.contains("constraint") && forecast["db"].problem.is_empty(), "{forecast:?}");
+    assert_eq!((forecast["db"].stopped, forecast["db"].started.values().sum::<u64>()), (1, 1));
+    up(&mut world, services);
+    let state = state(&world);
+    assert!(
+        state.contains("api is not ready after 300s: no suitable node") && state.ends_with("api:1 db:pg"),
+        "{state}"
+    );
+}
+
+#[test]
+fn one_of_two_simultaneous_deployments_is_refused() {
+    let mut world = cluster();
+    let [first, second, same] = ["1", "2", "1"].map(|image| deployment(&world, vec![service("api", image)]));
+    submit(&mut world, first).unwrap();
+    assert!(submit(&mut world, second.clone()).unwrap_err().message.contains("another deployment is in progress"));
+    assert_eq!(submit(&mut world, same), Ok(Outcome::Done));
+    finish(&mut world);
+    assert!(submit(&mut world, second.clone()).unwrap_err().message.contains("release 1 of shop in the meantime"));
+    submit(&mut world, Deployment { force: true, ..second }).unwrap();
+}
+
+#[test]
+fn deployment_is_checked_as_a_whole_and_may_swap_ports() {
+    let mut world = cluster();
+    let published = |name: &str, published_port| {
+        let mut spec = service(name, "1");
+        let port = PortConfig { target_port: 80, published_port, ..PortConfig::default() };
+        spec.endpoint_spec.get_or_insert_default().ports.push(port);
+        spec
+    };
+    let clash = deployment(&world, vec![published("a", 80), published("b", 80)]);
+    assert!(submit(&mut world, clash).unwrap_err().message.contains("cannot deploy service b: port '80'"));
+    let foreign = deployment(&world, vec![service("web", "1")]);
+    assert!(submit(&mut world, foreign).unwrap_err().message.contains("outside of application shop"));
+    up(&mut world, vec![published("a", 80), published("b", 81)]);
+    up(&mut world, vec![published("a", 81), published("b", 80)]);
+    let port = |name| world.tables.services.by_name(name).unwrap().endpoint.ports[0].published_port;
+    assert_eq!((port("a"), port("b")), (81, 80));
+}
+
+#[test]
+fn last_ten_releases_keep_their_secrets_and_images() {
+    let mut world = cluster();
+    for version in 1..=12 {
+        let services = vec![with_secret(service("api", &format!("api@sha256:{version}")))];
+        let deployment = Deployment { secrets: secret(&version.to_string()), ..deployment(&world, services) };
+        submit(&mut world, deployment).unwrap();
+        finish(&mut world);
+    }
+    let tables = &world.tables;
+    assert_eq!([tables.releases.len(), tables.secrets.len(), crate::service_images(tables).len()], [10; 3]);
+    let id = tables.secrets.by_name("key.3").unwrap().id;
+    let refused = execute(&mut world, Command::RemoveSecret { id, force: false }).unwrap_err();
+    assert!(refused.message.contains("rollback to release 3"), "{refused}");
+    roll_back(&mut world, Some(3));
+    let used = world.tables.services.by_name("api").unwrap().spec.task_template.container.secrets[0].secret_id;
+    assert_eq!(world.tables.secrets.get(used).unwrap().spec.data.expose(), b"3");
+}
+
+#[test]
+fn rotation_restarts_each_user_of_a_secret_once() {
+    let mut world = cluster();
+    let services = vec![with_secret(service("api", "1")), with_secret(job("migrate", "1")), service("db", "pg")];
+    let deployment = Deployment { secrets: secret("old"), ..deployment(&world, services) };
+    submit(&mut world, deployment).unwrap();
+    finish(&mut world);
+    let (id, data) = (world.tables.secrets.by_name("key").unwrap().id, SecretBytes::new(b"new".to_vec()));
+    execute(&mut world, Command::RotateSecret { id, data, origin: Origin::default() }).unwrap();
+    finish(&mut world);
+    assert_eq!((state(&world).as_str(), world.tables.tasks.len()), ("at 2; Succeeded Succeeded; api:1 db:pg", 4));
+    let new = world.tables.secrets.by_name("key").unwrap();
+    let uses_new =
+        |name| world.tables.services.by_name(name).unwrap().spec.task_template.container.secrets[0].secret_id == new.id;
+    assert!(new.spec.data.expose() == b"new" && uses_new("api") && uses_new("migrate"));
+}
+
+#[test]
+fn default_start_first_update_stops_first_if_both_tasks_do_not_fit() {
+    let mut world = cluster();
+    world.node(1, |node| node.description.resources.memory_bytes = ByteSize(1 << 30));
+    world.node(2, |node| node.description.resources.memory_bytes = ByteSize(1 << 20));
+    for image in ["1", "2"] {
+        let config = UpdateConfig { order: UpdateOrder::StartFirst, stop_first_if_full: true, ..UpdateConfig::ABSENT };
+        let mut spec = ServiceSpec { update_config: Some(config), ..service("api", image) };
+        let reservations = Resources { memory_bytes: ByteSize(1 << 30), ..Resources::default() };
+        Arc::make_mut(&mut spec.task_template).resources.reservations = Some(reservations);
+        up(&mut world, vec![spec]);
+    }
+    assert_eq!(state(&world), "at 2; Succeeded Succeeded; api:2");
+}
+
+#[test]
+fn release_waits_until_all_nodes_route_to_its_tasks() {
+    let mut world = cluster();
+    let deployment = deployment(&world, vec![service("api", "1")]);
+    submit(&mut world, deployment).unwrap();
+    world.pass(Duration::from_secs(6));
+    assert!(rollout::plan(&world.tables, 0, world.now).0.is_empty());
+    assert!(!rollout::plan(&world.tables, world.tables.index, world.now).0.is_empty());
+}
+
+#[test]
+fn global_service_is_ready_again_after_its_node_has_returned() {
+    let mut world = cluster();
+    let global = || vec![ServiceSpec { mode: ServiceMode::Global, ..service("agent", "1") }];
+    up(&mut world, global());
+    world.node(2, |node| node.status.state = skep_model::NodeState::Down);
+    world.pass(Duration::from_secs(60));
+    assert!(world.tables.tasks.iter().any(|task| task.status.error.contains("is down")));
+    world.node(2, |node| node.status.state = skep_model::NodeState::Ready);
+    world.pass(Duration::from_secs(1));
+    assert_eq!(up(&mut world, global()), Outcome::Done);
+}

@@ -1,0 +1,236 @@
+//! Endpoints for applications and their releases.
+
+mod differences;
+
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use axum::Json;
+use axum::extract::Path;
+use serde::Deserialize;
+use skep_api_types::application as api;
+use skep_api_types::payload::PayloadSpec;
+use skep_images::credentials::Credentials;
+use skep_manager::applications::{self, Deployment, Preview, Readiness, RolloutOptions};
+use skep_manager::control::{Command, Outcome};
+use skep_model::application::{ApplicationService, ApplicationSpec};
+use skep_model::{Application, ConfigSpec, NetworkSpec, Release, SecretSpec, ServiceSpec, Timestamp};
+use skep_raft_store::Tables;
+
+use crate::json::{JsonBody, normalize_service, parse};
+use crate::query::Query;
+use crate::{ApiError, State, networks, services, volumes};
+
+/// The label with the name of a service's image in its Compose file.
+const IMAGE_LABEL: &str = "com.docker.stack.image";
+
+fn now() -> Timestamp {
+    Timestamp::from_system(SystemTime::now())
+}
+
+fn find<'a>(tables: &'a Tables, name: &str) -> Result<&'a Arc<Application>, ApiError> {
+    let not_found = || ApiError::not_found(format!("application {name} has no releases: 'skep up' creates the first"));
+    tables.applications.by_name(name).ok_or_else(not_found)
+}
+
+pub(super) async fn inspect(state: State, Path(name): Path<String>) -> Result<Json<api::Application>, ApiError> {
+    let tables = state.swarm.manager().await?.read().await?;
+    let application = find(&tables, &name)?;
+    let mut services = Vec::new();
+    for (service, progress) in applications::progress(&tables, application, now()) {
+        let state = match progress.readiness {
+            Readiness::Starting => api::ServiceState::Starting,
+            Readiness::Running => api::ServiceState::Running,
+            Readiness::Finished => api::ServiceState::Finished,
+            Readiness::Scheduled => api::ServiceState::Scheduled,
+            Readiness::Stopped => api::ServiceState::Stopped,
+            Readiness::Failed => api::ServiceState::Failed,
+        };
+        let failed = progress.failed.iter();
+        let failed = failed.map(|task| api::FailedTask { id: task.id.to_string(), error: task.status.error.clone() });
+        let (name, failed_tasks) = (service.spec.name.clone(), failed.collect());
+        services.push(api::ServiceStatus { name, state, detail: progress.detail, failed_tasks });
+    }
+    services.sort_by(|a, b| a.name.cmp(&b.name));
+    Ok(Json(api::Application {
+        name: application.name.clone(),
+        current: application.current,
+        is_rolling_out: application.rollout.is_some(),
+        releases: applications::releases(&tables, application).into_iter().map(|found| describe(found)).collect(),
+        services,
+    }))
+}
+
+fn describe(release: &Release) -> api::Release {
+    let image = |service: &ApplicationService| api::ReleaseImage {
+        name: service.spec.labels.get(IMAGE_LABEL).cloned().unwrap_or_default(),
+        pinned: service.spec.task_template.container.image.clone(),
+        build_digest: service.build_digest.clone(),
+    };
+    api::Release {
+        number: release.number,
+        created_at: release.meta.created_at,
+        origin: release.origin.clone(),
+        reason: release.reason.clone(),
+        state: release.state.clone(),
+        images: release.spec.services.iter().map(image).collect(),
+    }
+}
+
+fn options(api::RolloutOptions { origin, timeout, no_rollback }: api::RolloutOptions) -> RolloutOptions {
+    RolloutOptions { origin, timeout, no_rollback }
+}
+
+/// Converts a request, and checks it against this host: its networks, and the ports of its programs.
+fn read_deployment(state: &State, tables: &Tables, name: String, body: &JsonBody) -> Result<Deployment, ApiError> {
+    let request: api::DeployRequest = parse(body)?;
+    let running: Vec<&ServiceSpec> = applications::services_of(tables, &name).map(|service| &service.spec).collect();
+    let mut spec = ApplicationSpec::default();
+    for api::ServiceRequest { spec: mut service, build_digest, registry_auth } in request.services {
+        Credentials::from_header(registry_auth.expose()).map_err(ApiError::bad_request)?;
+        normalize_service(&mut service)?;
+        service.name_anonymous_volumes(&[]).map_err(ApiError::bad_request)?;
+        services::check_ports(state, &service, &running)?;
+        Arc::make_mut(&mut service.task_template).container.registry_auth = registry_auth;
+        spec.services.push(ApplicationService { spec: service, build_digest });
+    }
+    for network in request.networks {
+        if state.engine.networks().list().iter().any(|local| local.name == network.name)
+            && tables.networks.by_name(&network.name).is_none()
+        {
+            return Err(ApiError::conflict(format!("network with name {} already exists on this host", network.name)));
+        }
+        spec.networks.push(networks::create::overlay_spec(state, network)?);
+    }
+    spec.volumes = request.volumes.into_iter().map(volumes::cluster::spec).collect();
+    let secret =
+        |PayloadSpec { name, labels, data, templating }| SecretSpec { name, labels, data, templating, driver: None };
+    let config = |PayloadSpec { name, labels, data, templating }| ConfigSpec { name, labels, data, templating };
+    Ok(Deployment {
+        application: name,
+        spec,
+        secrets: request.secrets.into_iter().map(secret).collect(),
+        configs: request.configs.into_iter().map(config).collect(),
+        removed: request.removed,
+        based_on: request.based_on,
+        force: request.force,
+        options: options(request.options),
+    })
+}
+
+/// Checks a deployment, and describes its changes.
+fn preview(tables: &Tables, deployment: &Deployment) -> Result<(Preview, api::Changes), ApiError> {
+    let preview = applications::preview(tables, deployment.clone(), now())?;
+    let mut warnings = Vec::new();
+    for wanted in &deployment.spec.networks {
+        let differs = |found: &NetworkSpec| NetworkSpec { labels: wanted.labels.clone(), ..found.clone() } != *wanted;
+        if tables.networks.by_name(&wanted.name).is_some_and(|found| differs(&found.spec)) {
+            warnings.push(format!("network {} exists with other settings: 'skep down' removes it", wanted.name));
+        }
+    }
+    for service in &preview.after.services {
+        let before = preview.before.service(&service.spec.name).map(|before| &before.spec.task_template.container);
+        for secret in &service.spec.task_template.container.secrets {
+            let is_used = before.is_none_or(|before| before.secrets.iter().any(|it| it.secret_id == secret.secret_id));
+            if !is_used && tables.secrets.get(secret.secret_id).is_some_and(|it| it.spec.name != secret.secret_name) {
+                let name = &secret.secret_name;
+                warnings
+                    .push(format!("secret {name} returns to an earlier value: if it was rotated, update its source"));
+            }
+        }
+        warnings.extend(service.spec.warnings());
+    }
+    warnings.sort();
+    warnings.dedup();
+    let services = differences::compare(&preview.before, &preview.after);
+    let changes = api::Changes { release: 0, is_new: preview.is_needed, services, warnings };
+    Ok((preview, changes))
+}
+
+pub(super) async fn plan(
+    state: State,
+    Path(name): Path<String>,
+    body: JsonBody,
+) -> Result<Json<api::Changes>, ApiError> {
+    let tables = state.swarm.manager().await?.read().await?;
+    let mut deployment = read_deployment(&state, &tables, name, &body)?;
+    // A plan is also useful while another release is being deployed.
+    deployment.force = tables.applications.by_name(&deployment.application).is_some_and(|it| it.rollout.is_some());
+    let (preview, mut changes) = preview(&tables, &deployment)?;
+    let mut forecasts = tokio::task::spawn_blocking(move || preview.forecast()).await.map_err(ApiError::internal)?;
+    for service in &mut changes.services {
+        if let Some(forecast) = forecasts.remove(&service.name) {
+            (service.stopped_tasks, service.new_tasks) = (forecast.stopped, forecast.started);
+            service.problem = forecast.problem;
+        }
+    }
+    Ok(Json(changes))
+}
+
+pub(super) async fn deploy(
+    state: State,
+    Path(name): Path<String>,
+    body: JsonBody,
+) -> Result<Json<api::Changes>, ApiError> {
+    let manager = state.swarm.manager().await?;
+    let tables = manager.read().await?;
+    let deployment = Box::new(read_deployment(&state, &tables, name.clone(), &body)?);
+    let (_, changes) = preview(&tables, &deployment)?;
+    let outcome = if changes.is_new { manager.execute(Command::Deploy { deployment }).await? } else { Outcome::Done };
+    let tables = manager.read().await?;
+    let created = created_release(&tables, outcome);
+    let release = created.map_or_else(|| find(&tables, &name).map(|found| found.current), |new| Ok(new.number))?;
+    Ok(Json(api::Changes { release, is_new: created.is_some(), ..changes }))
+}
+
+fn created_release(tables: &Tables, outcome: Outcome) -> Option<&Arc<Release>> {
+    tables.releases.get(services::created(outcome).parse().ok()?)
+}
+
+pub(super) async fn roll_back(
+    state: State,
+    Path(name): Path<String>,
+    body: JsonBody,
+) -> Result<Json<api::Changes>, ApiError> {
+    let request: api::RollbackRequest = parse(&body)?;
+    let manager = state.swarm.manager().await?;
+    let tables = manager.read().await?;
+    let application = find(&tables, &name)?;
+    let before = applications::release(&tables, application, application.current).map(|found| found.spec.clone());
+    let command =
+        Command::RollBackApplication { name: name.clone(), to: request.to, options: options(request.options) };
+    let outcome = manager.execute(command).await?;
+    let tables = manager.read().await?;
+    let removed = || ApiError::conflict(format!("application {name} was removed in the meantime"));
+    let release = created_release(&tables, outcome).ok_or_else(removed)?;
+    let services = differences::compare(&before.unwrap_or_default(), &release.spec);
+    Ok(Json(api::Changes { release: release.number, is_new: true, services, warnings: Vec::new() }))
+}
+
+#[derive(Deserialize)]
+pub(super) struct DiffQuery {
+    from: u64,
+    to: u64,
+}
+
+pub(super) async fn diff(
+    state: State,
+    Path(name): Path<String>,
+    Query(DiffQuery { from, to }): Query<DiffQuery>,
+) -> Result<Json<api::Changes>, ApiError> {
+    let tables = state.swarm.manager().await?.read().await?;
+    let application = find(&tables, &name)?;
+    let spec = |number| {
+        let found = applications::release(&tables, application, number).map(|release| &release.spec);
+        found.ok_or_else(|| ApiError::not_found(format!("application {name} has no release {number}")))
+    };
+    let services = differences::compare(spec(from)?, spec(to)?);
+    Ok(Json(api::Changes { release: to, services, ..api::Changes::default() }))
+}
+
+pub(super) async fn remove(state: State, Path(name): Path<String>) -> Result<(), ApiError> {
+    let manager = state.swarm.manager().await?;
+    find(&*manager.read().await?, &name)?;
+    manager.execute(Command::RemoveApplication { name }).await?;
+    Ok(())
+}

@@ -1,0 +1,197 @@
+//! Compares two specs of an application, and describes the differences in the terms of Compose files.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use serde_json::Value;
+use skep_api_types::application::{FieldChange, ServiceAction, ServiceChange};
+use skep_model::application::ApplicationSpec;
+use skep_model::container::{ContainerSpec, MountKind};
+use skep_model::{ServiceMode, ServiceSpec};
+
+use super::IMAGE_LABEL;
+
+/// The text in place of a value that may be a password.
+const HIDDEN: &str = "(hidden)";
+/// Parts of the names of variables whose values are not shown.
+const SENSITIVE_WORDS: [&str; 9] = ["PASS", "PWD", "SECRET", "TOKEN", "KEY", "CREDENTIAL", "AUTH", "SALT", "DSN"];
+/// Number of characters that are shown of a digest or an id.
+const SHORT_LEN: usize = 12;
+/// Names of the Engine API, each with its name in Compose files. Other names are converted to snake case.
+const COMPOSE_NAMES: [(&str, &str); 9] = [
+    ("task_template.container_spec.args", "command"),
+    ("task_template.container_spec.command", "entrypoint"),
+    ("task_template.container_spec.dir", "working_dir"),
+    ("task_template.container_spec.hosts", "extra_hosts"),
+    ("task_template.container_spec.", ""),
+    ("task_template.log_driver", "logging"),
+    ("task_template.", "deploy."),
+    ("labels", "deploy.labels"),
+    ("endpoint_spec.mode", "deploy.endpoint_mode"),
+];
+
+/// The value of a setting, and the text that is shown for it.
+#[derive(PartialEq)]
+struct Setting {
+    value: String,
+    shown: String,
+}
+
+type Settings = BTreeMap<String, Setting>;
+
+/// Returns the change of each service that is in either spec, sorted by name.
+pub(super) fn compare(before: &ApplicationSpec, after: &ApplicationSpec) -> Vec<ServiceChange> {
+    let names: BTreeSet<&String> = before.services.iter().chain(&after.services).map(|it| &it.spec.name).collect();
+    let change = |name: &String| {
+        let (action, fields) = match (before.service(name), after.service(name)) {
+            (Some(old), Some(new)) if old.spec == new.spec => (ServiceAction::Keep, Vec::new()),
+            (Some(old), Some(new)) => (ServiceAction::Update, fields(&settings(&old.spec), &settings(&new.spec))),
+            (None, _) => (ServiceAction::Create, Vec::new()),
+            (_, None) => (ServiceAction::Remove, Vec::new()),
+        };
+        ServiceChange { name: name.clone(), action, fields, ..ServiceChange::default() }
+    };
+    names.into_iter().map(change).collect()
+}
+
+fn fields(before: &Settings, after: &Settings) -> Vec<FieldChange> {
+    let names: BTreeSet<&String> = before.keys().chain(after.keys()).collect();
+    let changed = names.into_iter().filter(|&name| before.get(name) != after.get(name));
+    let shown = |settings: &Settings, name: &String| settings.get(name).map(|setting| setting.shown.clone());
+    changed
+        .map(|name| FieldChange { field: name.clone(), before: shown(before, name), after: shown(after, name) })
+        .collect()
+}
+
+fn add(settings: &mut Settings, name: String, value: String) {
+    let shown = shorten_digest(&hide_url_password(&value));
+    settings.insert(name, Setting { value, shown });
+}
+
+/// Lists all settings of a service. The common ones get a short form, and the rest is converted from
+/// JSON, so that no setting is ever missing.
+fn settings(spec: &ServiceSpec) -> Settings {
+    let (mut all, mut rest) = (Settings::new(), spec.clone());
+    rest.labels.remove(IMAGE_LABEL);
+    match std::mem::take(&mut rest.mode) {
+        ServiceMode::Replicated { replicas } => add(&mut all, "deploy.replicas".into(), replicas.to_string()),
+        ServiceMode::ReplicatedJob { max_concurrent, total_completions } => {
+            add(&mut all, "deploy.mode".into(), format!("job, {total_completions} runs, {max_concurrent} at a time"));
+        }
+        other => add(&mut all, "deploy.mode".into(), other.as_str().to_owned()),
+    }
+    for port in std::mem::take(&mut rest.endpoint_spec.get_or_insert_default().ports) {
+        let host = port.host_ip.map(|ip| format!("{ip}:")).unwrap_or_default();
+        let name = format!("ports.{host}{}:{}/{}", port.published_port, port.target_port, port.protocol.as_str());
+        add(&mut all, name, format!("{:?}", port.publish_mode).to_lowercase());
+    }
+    let task = Arc::make_mut(&mut rest.task_template);
+    for network in std::mem::take(&mut task.networks) {
+        let options = network.driver_opts.iter().map(|(name, value)| format!("{name}={value}"));
+        let words: Vec<String> = network.aliases.iter().cloned().chain(options).collect();
+        add(&mut all, format!("networks.{}", network.target), words.join(", "));
+    }
+    take_container_settings(&mut all, &mut task.container);
+    flatten(&mut all, "", &serde_json::to_value(&rest).unwrap_or_default());
+    all
+}
+
+fn take_container_settings(all: &mut Settings, container: &mut ContainerSpec) {
+    for variable in std::mem::take(&mut container.env) {
+        let (name, value) = variable.split_once('=').unwrap_or((&variable, ""));
+        let is_sensitive = SENSITIVE_WORDS.iter().any(|word| name.to_uppercase().contains(word));
+        let shown = if is_sensitive { HIDDEN.to_owned() } else { hide_url_password(value) };
+        all.insert(format!("environment.{name}"), Setting { value: value.to_owned(), shown });
+    }
+    let secrets = std::mem::take(&mut container.secrets).into_iter();
+    let secrets = secrets.map(|it| ("secrets", it.file, it.secret_id.to_string()));
+    let configs = std::mem::take(&mut container.configs).into_iter();
+    for (kind, file, id) in secrets.chain(configs.map(|it| ("configs", it.file, it.config_id.to_string()))) {
+        let is_default = (file.uid.as_str(), file.gid.as_str()) == ("0", "0") && file.mode == 0o444;
+        let owner = if is_default { String::new() } else { format!(" ({}:{}, {:o})", file.uid, file.gid, file.mode) };
+        add(all, format!("{kind}.{}", file.name), format!("version {}{owner}", &id[..SHORT_LEN]));
+    }
+    for mount in std::mem::take(&mut container.mounts) {
+        let source = if mount.kind == MountKind::Tmpfs { "tmpfs" } else { &mount.source };
+        let shown = format!("{}{}", shorten_digest(source), if mount.read_only { ":ro" } else { "" });
+        all.insert(format!("volumes.{}", mount.target), Setting { value: format!("{mount:?}"), shown });
+    }
+}
+
+/// Adds each value below `value` with its path. A list counts as one value.
+fn flatten(all: &mut Settings, path: &str, value: &Value) {
+    let Value::Object(members) = value else {
+        let renamed = COMPOSE_NAMES.iter().find_map(|(api, name)| Some(format!("{name}{}", path.strip_prefix(api)?)));
+        let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+        return add(all, renamed.unwrap_or_else(|| path.to_owned()), text);
+    };
+    // The keys of these maps are the user's.
+    let is_map = ["labels", "options", "sysctls"].iter().any(|name| path.ends_with(name));
+    for (key, member) in members {
+        let key = if is_map { key.clone() } else { snake_case(key) };
+        flatten(all, &if path.is_empty() { key } else { format!("{path}.{key}") }, member);
+    }
+}
+
+fn snake_case(name: &str) -> String {
+    let mut converted = String::new();
+    let mut previous = 'A';
+    for letter in name.chars() {
+        converted.extend((letter.is_uppercase() && previous.is_lowercase()).then_some('_'));
+        converted.push(letter.to_ascii_lowercase());
+        previous = letter;
+    }
+    converted
+}
+
+/// Hides the password in a text such as `postgres://user:password@db`.
+fn hide_url_password(text: &str) -> String {
+    let hidden = text.split_once("://").and_then(|(scheme, rest)| {
+        let (credentials, host) = rest.rsplit_once('@')?;
+        let user = credentials.split_once(':').map_or("", |(user, _)| user);
+        Some(format!("{scheme}://{user}:{HIDDEN}@{host}"))
+    });
+    hidden.unwrap_or_else(|| text.to_owned())
+}
+
+fn shorten_digest(text: &str) -> String {
+    match text.split_once("@sha256:") {
+        Some((name, hex)) if hex.len() == 64 => format!("{name}@{}", hex.get(..SHORT_LEN).unwrap_or(hex)),
+        Some(_) | None => text.to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use skep_model::application::ApplicationService;
+
+    use super::*;
+
+    #[test]
+    fn differences_have_the_names_of_compose_and_show_no_passwords() {
+        let spec = |container: &str, rest: &str| {
+            let json = format!(r#"{{"Name":"web","TaskTemplate":{{"ContainerSpec":{{{container}}}}}{rest}}}"#);
+            let service =
+                ApplicationService { spec: serde_json::from_str(&json).unwrap(), build_digest: String::new() };
+            ApplicationSpec { services: vec![service], ..ApplicationSpec::default() }
+        };
+        let before = spec(r#""Image":"web:1","Env":["DB_PASSWORD=old","URL=pg://me:old@db","SAME=1"]"#, "");
+        let after = spec(
+            r#""Image":"web:2","Env":["DB_PASSWORD=new","URL=pg://me:new@db2","SAME=1"],"Args":["a"],"ReadOnly":true"#,
+            r#","Mode":{"Replicated":{"Replicas":3}}"#,
+        );
+        let fields = compare(&before, &after).remove(0).fields.into_iter();
+        let lines =
+            fields.map(|it| format!("{}: {} -> {}", it.field, it.before.unwrap_or_default(), it.after.unwrap()));
+        let expected = [
+            r#"command:  -> ["a"]"#,
+            "deploy.replicas: 1 -> 3",
+            "environment.DB_PASSWORD: (hidden) -> (hidden)",
+            "environment.URL: pg://me:(hidden)@db -> pg://me:(hidden)@db2",
+            "image: web:1 -> web:2",
+            "read_only:  -> true",
+        ];
+        assert_eq!(lines.collect::<Vec<_>>(), expected);
+        assert_eq!(compare(&after, &after)[0].action, ServiceAction::Keep);
+    }
+}

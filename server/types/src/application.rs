@@ -1,0 +1,198 @@
+//! Applications and their releases, below `/skep/v1/applications`.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use skep_model::application::{Origin, ReleaseReason, ReleaseState};
+use skep_model::units::Nanos;
+use skep_model::{SecretBytes, ServiceSpec, Timestamp};
+
+use crate::network::NetworkCreate;
+use crate::payload::PayloadSpec;
+use crate::volume::VolumeCreate;
+
+/// The request for `POST /skep/v1/applications/{name}/deploy` and `…/plan`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct DeployRequest {
+    /// The services to create or update. Other services of the application stay as they are.
+    pub services: Vec<ServiceRequest>,
+    /// The names of the services to remove.
+    pub removed: Vec<String>,
+    /// The objects that belong to the application. Those that are missing here must already exist.
+    pub networks: Vec<NetworkCreate>,
+    pub volumes: Vec<VolumeCreate>,
+    pub secrets: Vec<PayloadSpec>,
+    pub configs: Vec<PayloadSpec>,
+    /// The number of the newest release that the client knows, or 0. If there is a newer one, the
+    /// response has status 409.
+    pub based_on: u64,
+    /// Whether to deploy even if there is a newer or an unfinished release.
+    pub force: bool,
+    pub options: RolloutOptions,
+}
+
+/// A service of a deployment.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct ServiceRequest {
+    /// Refers to networks, secrets and configs by name. The IDs of secrets and configs are ignored.
+    pub spec: ServiceSpec,
+    /// The digest of the files and options from which the image was built. Empty if it was not.
+    pub build_digest: String,
+    /// Credentials for the nodes, in the format of the header `X-Registry-Auth`.
+    pub registry_auth: SecretBytes,
+}
+
+/// The settings of a new release.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct RolloutOptions {
+    pub origin: Origin,
+    /// The release fails if it makes no progress for this long. Default: 5 minutes.
+    pub timeout: Option<Nanos>,
+    /// Whether the services stay as they are if the release fails.
+    pub no_rollback: bool,
+}
+
+/// The request for `POST /skep/v1/applications/{name}/rollback`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct RollbackRequest {
+    /// The number of the release. Default: the last successful one before the current one.
+    pub to: Option<u64>,
+    pub options: RolloutOptions,
+}
+
+/// The request for `POST /skep/v1/secrets/{id}/rotate`. The response is a list of service names.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct RotateRequest {
+    pub data: SecretBytes,
+    pub origin: Origin,
+}
+
+/// The response to a deployment, a plan or a rollback, and the difference between two releases.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Changes {
+    /// The number of the release that has the requested spec. 0 in a plan.
+    pub release: u64,
+    /// Whether a new release was created, or would be.
+    pub is_new: bool,
+    /// All services of the application, sorted by name.
+    pub services: Vec<ServiceChange>,
+    pub warnings: Vec<String>,
+}
+
+/// The change of one service.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct ServiceChange {
+    pub name: String,
+    pub action: ServiceAction,
+    pub fields: Vec<FieldChange>,
+    /// Number of running tasks that will stop. Only set in a plan, like the next two fields.
+    pub stopped_tasks: u64,
+    /// Number of new tasks, by the host name of their node.
+    pub new_tasks: BTreeMap<String, u64>,
+    /// The reason why a task will not get a node. Empty if all tasks fit.
+    pub problem: String,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum ServiceAction {
+    #[default]
+    Keep,
+    Create,
+    Update,
+    Remove,
+}
+
+/// A setting that differs. Values never contain secrets or passwords.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct FieldChange {
+    /// The name of the setting, such as `environment.DEBUG`.
+    pub field: String,
+    /// `None` if the setting is new.
+    pub before: Option<String>,
+    pub after: Option<String>,
+}
+
+/// The response to `GET /skep/v1/applications/{name}`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Application {
+    pub name: String,
+    /// The number of the release that the services run, or are being updated to.
+    pub current: u64,
+    /// Whether the cluster is still updating the services.
+    pub is_rolling_out: bool,
+    /// The releases that are kept, oldest first.
+    pub releases: Vec<Release>,
+    pub services: Vec<ServiceStatus>,
+}
+
+/// A release, without its spec.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Release {
+    pub number: u64,
+    pub created_at: Timestamp,
+    pub origin: Origin,
+    pub reason: ReleaseReason,
+    pub state: ReleaseState,
+    pub images: Vec<ReleaseImage>,
+}
+
+/// The image of a service in a release.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct ReleaseImage {
+    /// The name in the Compose file.
+    pub name: String,
+    /// The name with its digest.
+    pub pinned: String,
+    pub build_digest: String,
+}
+
+/// The progress of a service.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct ServiceStatus {
+    pub name: String,
+    pub state: ServiceState,
+    /// Describes what a starting service is doing, or why a service has failed.
+    pub detail: String,
+    /// The tasks that have failed during the rollout, oldest first.
+    pub failed_tasks: Vec<FailedTask>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum ServiceState {
+    #[default]
+    Starting,
+    Running,
+    Finished,
+    Scheduled,
+    Stopped,
+    Failed,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct FailedTask {
+    #[serde(rename = "ID")]
+    pub id: String,
+    pub error: String,
+}
+
+impl Application {
+    #[must_use]
+    pub fn release(&self, number: u64) -> Option<&Release> {
+        self.releases.iter().find(|release| release.number == number)
+    }
+}
