@@ -229,7 +229,6 @@ pub(crate) async fn execute(
 }
 
 /// Returns the transaction for a command, and its outcome.
-#[expect(clippy::too_many_lines, reason = "a flat table of all commands")]
 pub(crate) fn change(
     tables: &Tables,
     quorum: &Quorum,

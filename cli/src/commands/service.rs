@@ -372,7 +372,6 @@ pub(super) enum RegistryAuthUpdate {
     Keep,
     /// This value of the `X-Registry-Auth` header.
     Set(String),
-    Remove,
 }
 
 pub(super) async fn post_update(
@@ -384,7 +383,6 @@ pub(super) async fn post_update(
     let (auth, query) = match auth {
         RegistryAuthUpdate::Keep => (None, ""),
         RegistryAuthUpdate::Set(header) => (Some(header), ""),
-        RegistryAuthUpdate::Remove => (None, "&registryAuthFrom=none"),
     };
     let schedule = if found.spec.schedule.is_some() && spec.schedule.is_none() { "&removeSchedule=1" } else { "" };
     let path = format!("/services/{}/update?version={}{query}{schedule}", found.id, found.version.index);

@@ -89,8 +89,8 @@ fn resolve<T: Versioned>(draft: &mut Draft<'_>, name: &str, declared: Option<T>)
     let is_version = |other: &&Arc<T>| {
         is_own(other) && other.unique_name().is_some_and(|version| version_number(version, name).is_some())
     };
-    let mut versions = newest.into_iter().chain(table.iter().filter(is_version));
-    if let Some(same) = versions.find(|version| version.has_content_of(&new)) {
+    let same = newest.into_iter().chain(table.iter().filter(is_version)).find(|version| version.has_content_of(&new));
+    if let Some(same) = same {
         return Ok(same.id());
     }
     let id = new.id();

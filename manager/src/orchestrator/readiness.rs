@@ -122,7 +122,7 @@ fn count_slots(plan: &ServicePlan, cluster: &ClusterSnapshot<'_>, may_finish: bo
         let tasks = slots.remove(&slot).unwrap_or_default();
         let (old, new): (Vec<&Task>, Vec<&Task>) = tasks.iter().partition(|task| plan.is_dirty(task));
         counts.outdated += usize::from(old.iter().any(|task| task.is_runnable()));
-        let Some(task) = new.iter().rfind(|task| task.is_runnable()).or(new.last()) else { continue };
+        let Some(task) = new.iter().rfind(|task| task.is_runnable()).or_else(|| new.last()) else { continue };
         let is_final = || !may_restart(plan, cluster, task, tasks.iter().copied(), &mut NextWakeup::default());
         match task.status.state {
             // A running task with an error is on a node that is down.
