@@ -11,6 +11,7 @@ mod converge;
 mod credentials;
 mod endpoint;
 mod file_tree;
+mod help;
 #[cfg(feature = "daemon")]
 mod host;
 mod local_files;
@@ -30,7 +31,7 @@ use clap::builder::BoolishValueParser;
 use clap::error::ErrorKind;
 use clap::{CommandFactory as _, FromArgMatches as _, Parser};
 
-/// Container engine and swarm manager compatible with the Docker Engine API
+/// Run applications on one host or on a cluster, with the Docker Engine API
 #[derive(Parser)]
 #[command(
     name = "skep",
@@ -74,16 +75,16 @@ enum Command {
     // The last occurrence of an option wins, so that scripts can append their own options.
     #[cfg(feature = "daemon")]
     Daemon(Box<skep_config::DaemonArgs>),
-    /// Manage the swarm
+    /// Manage the cluster, as with 'docker swarm'
     #[command(subcommand)]
     Swarm(commands::swarm::SwarmCommand),
-    /// Manage swarm nodes
+    /// Manage nodes
     #[command(subcommand)]
     Node(commands::node::NodeCommand),
-    /// Manage swarm services
+    /// Manage services
     #[command(subcommand)]
     Service(commands::service::ServiceCommand),
-    /// Build and deploy the application of a Compose file; creates a cluster if this host is in none
+    /// Build and deploy the application of a Compose file
     Up(commands::up::UpArgs),
     /// Show what 'skep up' would change, and whether the tasks fit
     Plan(commands::up::DeployArgs),
@@ -95,16 +96,16 @@ enum Command {
     Down(commands::up::DownArgs),
     /// Make a port of a service or container reachable on this machine
     PortForward(commands::port_forward::PortForwardArgs),
-    /// Manage swarm stacks
+    /// Manage stacks, as with 'docker stack'
     #[command(subcommand)]
     Stack(commands::stack::StackCommand),
     /// Manage networks
     #[command(subcommand)]
     Network(commands::network::NetworkCommand),
-    /// Manage swarm secrets
+    /// Manage secrets
     #[command(subcommand)]
     Secret(commands::payload::SecretCommand),
-    /// Manage swarm configs
+    /// Manage configs
     #[command(subcommand)]
     Config(commands::payload::ConfigCommand),
     /// Manage volumes
@@ -204,7 +205,7 @@ fn main() -> ExitCode {
         Some(code) => return code,
         None => host::expand_daemon_alias(args),
     };
-    let mut command = Cli::command();
+    let mut command = help::with_groups(Cli::command());
     if Path::new(&args[0]).file_name().is_some_and(|name| name == "docker") {
         // Scripts parse the output of `docker --version`, so use its format.
         command = command.name("Docker").version(concat!("version ", env!("CARGO_PKG_VERSION"), ", build skep"));
