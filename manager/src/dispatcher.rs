@@ -435,7 +435,9 @@ impl Dispatcher {
                 if sent.unapplied.is_some_and(|unapplied| unapplied <= applied.revision) {
                     sent.unapplied = None;
                 }
-                self.applied_revisions.record(id, session, applied.revision);
+                // Commits after the last message have changed nothing for this node.
+                let revision = if sent.unapplied.is_none() { sent.objects.revision() } else { applied.revision };
+                self.applied_revisions.record(id, session, revision);
                 if applied.digests.is_empty() {
                     return Ok(());
                 }

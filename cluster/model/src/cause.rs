@@ -2,6 +2,9 @@
 
 use std::error::Error;
 
+/// Messages of the HTTP library that only wrap the real cause.
+const WRAPPERS: [&str; 3] = ["client error (Connect)", "client error (SendRequest)", "tcp connect error"];
+
 /// Returns the messages of the error and its causes, joined by colons. Omits repeated messages.
 #[must_use]
 pub fn with_causes(error: &dyn Error) -> String {
@@ -9,7 +12,8 @@ pub fn with_causes(error: &dyn Error) -> String {
     let mut source = error.source();
     while let Some(cause) = source {
         let message = cause.to_string();
-        if !text.contains(&message) {
+        let is_wrapper = cause.source().is_some() && WRAPPERS.contains(&message.as_str());
+        if !is_wrapper && !text.contains(&message) {
             text = format!("{text}: {message}");
         }
         source = cause.source();
@@ -34,5 +38,7 @@ mod tests {
         let layer = |text, cause: Option<Layer>| Layer { text, cause: cause.map(Box::new) };
         let error = layer("a failed", Some(layer("b failed", Some(layer("a failed", None)))));
         assert_eq!(with_causes(&error), "a failed: b failed");
+        let error = layer("a failed", Some(layer("tcp connect error", Some(layer("refused", None)))));
+        assert_eq!(with_causes(&error), "a failed: refused");
     }
 }

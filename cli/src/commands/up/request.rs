@@ -205,7 +205,13 @@ async fn choose_existing(
     let is_pulled = service.pull_policy == PullPolicy::Always;
     if let Some(used) = current.find(|image| image.name == service.image && image.pinned.contains('@') && !is_pulled) {
         let first = application.releases.iter().find(|it| it.images.iter().any(|image| image.pinned == used.pinned));
-        if local.as_ref().zip(first).is_none_or(|(local, first)| local.metadata.last_tag_time <= first.created_at) {
+        let is_newer =
+            local.as_ref().zip(first).is_some_and(|(local, first)| local.metadata.last_tag_time > first.created_at);
+        // If the image is the local one, resolving its tag also warns that it is not the registry's.
+        let digest = used.pinned.rsplit('@').next().unwrap_or_default();
+        let is_local =
+            local.as_ref().is_some_and(|it| matches!(&it.repo_digests[..], [only] if only.ends_with(digest)));
+        if !is_newer && !is_local {
             return Ok(Some(used.pinned.clone()));
         }
     }
