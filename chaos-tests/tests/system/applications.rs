@@ -216,12 +216,13 @@ fn sidecar_shares_a_node_and_gets_the_files_of_the_project() {
         std::fs::create_dir(file.with_file_name(dir)).unwrap();
     }
     let change = |name: &str, text: &str| std::fs::write(file.with_file_name(name), text).unwrap();
+    change("token", "t");
     change("Dockerfile", "FROM base\nRUN echo no compiler; false");
     let failed = host.run(&["up", "-f", file.to_str().unwrap()]);
     assert!(!failed.success && failed.stdout.contains("\n    no compiler"), "{}{}", failed.stdout, failed.stderr);
 
     let large = "x".repeat(1_500_000);
-    for (name, text) in [("Dockerfile", SIDECAR_IMAGE), ("token", "t"), ("extra/page", "p"), ("static/large", &large)] {
+    for (name, text) in [("Dockerfile", SIDECAR_IMAGE), ("extra/page", "p"), ("static/large", &large)] {
         change(name, text);
     }
     let output = up(host, &file);

@@ -161,7 +161,7 @@ fn restrict(mut response: Response) -> Result<Response, ApiError> {
 async fn relay(client: OnUpgrade, node: OnUpgrade, on_loss: impl FnOnce()) {
     let (Ok(client), Ok(node)) = tokio::join!(client, node) else { return };
     let (mut from_client, mut to_client) = tokio::io::split(TokioIo::new(client));
-    let (from_node, mut to_node) = tokio::io::split(TokioIo::new(node));
+    let (mut from_node, mut to_node) = tokio::io::split(TokioIo::new(node));
     // Ignore errors: a process may stop reading, and still have output.
     let input = async {
         drop(tokio::io::copy(&mut from_client, &mut to_node).await);
@@ -169,7 +169,7 @@ async fn relay(client: OnUpgrade, node: OnUpgrade, on_loss: impl FnOnce()) {
         std::future::pending().await
     };
     let output = async {
-        let mut chunks = ReaderStream::with_capacity(from_node, RELAY_BUFFER_LEN);
+        let mut chunks = ReaderStream::with_capacity(&mut from_node, RELAY_BUFFER_LEN);
         while let Some(chunk) = chunks.next().await {
             let Ok(chunk) = chunk else { return on_loss() };
             if to_client.write_all(&chunk).await.is_err() {
@@ -178,9 +178,11 @@ async fn relay(client: OnUpgrade, node: OnUpgrade, on_loss: impl FnOnce()) {
         }
     };
     tokio::select! {
-        () = output => drop(to_client.shutdown().await),
+        () = output => {}
         () = input => {}
     }
+    drop((from_node, to_node));
+    crate::hijack::close(from_client, to_client).await;
 }
 
 /// Handles `/skep/v1/nodes/{id}/proxy/PATH` by sending the request to `/PATH` on that node.
