@@ -1,7 +1,8 @@
 //! Output of the client: tables, JSON and Go templates.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write as _;
+use std::sync::Mutex;
 
 use serde::Serialize;
 use serde_json::Value;
@@ -296,13 +297,14 @@ pub(crate) fn ago(then: Timestamp) -> String {
 pub(crate) fn age(then: u64) -> String {
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).map_or(0, |since| since.as_secs());
     let seconds = now.saturating_sub(then);
-    match seconds {
-        0..=59 => format!("{seconds} seconds ago"),
-        60..=3599 => format!("{} minutes ago", seconds / 60),
-        3600..=172_799 => format!("{} hours ago", seconds / 3600),
-        172_800..=63_071_999 => format!("{} days ago", seconds / 86_400),
-        _ => format!("{} years ago", seconds / 31_536_000),
-    }
+    let (count, unit) = match seconds {
+        0..=59 => (seconds, "second"),
+        60..=3599 => (seconds / 60, "minute"),
+        3600..=172_799 => (seconds / 3600, "hour"),
+        172_800..=63_071_999 => (seconds / 86_400, "day"),
+        _ => (seconds / 31_536_000, "year"),
+    };
+    format!("{count} {unit}{} ago", if count == 1 { "" } else { "s" })
 }
 
 /// Prints an error and its causes to standard error.
@@ -310,8 +312,12 @@ pub(crate) fn print_error(error: &anyhow::Error) {
     eprintln!("{} {}", console::style("skep:").red().bold().for_stderr(), format_error(error));
 }
 
+/// Prints a warning to standard error, unless this process has printed it before.
 pub(crate) fn print_warning(text: impl std::fmt::Display) {
-    eprintln!("{} {text}", console::style("warning:").yellow().bold().for_stderr());
+    static PRINTED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+    if PRINTED.lock().expect("no thread panics while holding the lock").insert(text.to_string()) {
+        eprintln!("{} {text}", console::style("warning:").yellow().bold().for_stderr());
+    }
 }
 
 /// Joins an error and its causes with colons. Omits a cause that the preceding message already ends

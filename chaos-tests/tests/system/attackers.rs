@@ -263,7 +263,11 @@ fn node_cannot_announce_the_tunnel_key_of_another_node() {
     cluster.host(3).stop_daemon();
     let announce = |identity: &NodeIdentity| {
         let data_path = DataPath { keys: vec![[7; 32]], addr: String::new(), port: 4789 };
-        let description = NodeDescription { data_path: Some(data_path), ..NodeDescription::default() };
+        let description = NodeDescription {
+            data_path: Some(data_path),
+            cluster_version: skep_model::ClusterVersion::LATEST,
+            ..NodeDescription::default()
+        };
         let hello = Hello { description: encoding::encode(&description), bulk_port: 7946 };
         run_on(cluster.host(3), first_response(Some(identity.clone()), worker_message::Kind::Hello(hello)))
     };
@@ -352,7 +356,11 @@ fn with_length(message: &[u8]) -> Vec<u8> {
 async fn open_session(worker: &NodeIdentity) -> impl session::Connection + use<> {
     let channels = Channels::new(TlsIdentity::new(worker.clone()).unwrap());
     let mut connection = channels.session(MANAGER).await.unwrap();
-    let description = NodeDescription { hostname: "n2".into(), ..NodeDescription::default() };
+    let description = NodeDescription {
+        hostname: "n2".into(),
+        cluster_version: skep_model::ClusterVersion::LATEST,
+        ..NodeDescription::default()
+    };
     let hello = Hello { description: encoding::encode(&description), bulk_port: 7946 };
     connection.write_all(&session_frame(worker_message::Kind::Hello(hello))).await.unwrap();
     connection

@@ -38,7 +38,7 @@ async fn report_wrong_state(identity: NodeIdentity, manager: &str) {
     let channels = Channels::new(TlsIdentity::new(identity).unwrap());
     let connection = channels.session(&format!("{manager}:2377")).await.unwrap();
     let (mut from_manager, mut to_manager) = session::split::<_, ManagerMessage>(connection);
-    let description = encoding::encode(&skep_model::NodeDescription::default());
+    let description = encoding::encode(&skep_model::node::testing::node(1).description);
     let hello = worker_message::Kind::Hello(Hello { description, bulk_port: 1 });
     to_manager.send(&WorkerMessage { kind: Some(hello) }).await.unwrap();
     // Waits up to `limit` for network objects. Sends heartbeats meanwhile, so that the node is not

@@ -392,9 +392,11 @@ impl ComposeContext<'_> {
     ) -> anyhow::Result<SecretOrConfigSection> {
         let (mut names, mut objects) = (BTreeMap::new(), Vec::new());
         for (key, field) in entries {
+            let has_source =
+                field.node.map().is_some_and(|keys| ["file", "environment"].iter().any(|key| keys.get(*key).is_some()));
             let object = match self.payload(key, field) {
                 // As in Compose, the file or variable may be missing if no enabled service uses it.
-                Err(error) if !used.contains(*key) => {
+                Err(error) if has_source && !used.contains(*key) => {
                     self.warnings.borrow_mut().push(format!("{error:#} (no service uses it)"));
                     continue;
                 }

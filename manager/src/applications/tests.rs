@@ -165,6 +165,14 @@ fn failed_migration_keeps_the_old_version_and_runs_again_with_the_next_deploymen
     up(&mut world, version("bad", "2"));
     assert_eq!(state(&world), "at 1; Succeeded (service migrate failed: ); api:1");
     assert!(world.tables.tasks.iter().all(|task| task.spec.container.image != "2"));
+    // The stopped migration does not block an update of the old version.
+    let api = world.tables.services.by_name("api").unwrap().clone();
+    let mut spec = api.spec.clone();
+    Arc::make_mut(&mut spec.task_template).container.image = "fix".into();
+    let change = crate::control::ServiceChange::Spec(Box::new(spec));
+    execute(&mut world, Command::UpdateService { id: api.id, version: api.meta.version, change }).unwrap();
+    world.pass(Duration::from_secs(60));
+    assert!(state(&world).ends_with("api:fix"), "{}", state(&world));
     up(&mut world, version("3", "3"));
     assert!(state(&world).ends_with("Succeeded; api:3"), "{}", state(&world));
 }

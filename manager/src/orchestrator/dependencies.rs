@@ -19,7 +19,12 @@ pub(super) fn waiting_reason(tables: &Tables, service: &Service) -> Option<Strin
     if !service.awaits_dependencies {
         return None;
     }
-    service.spec.depends_on.iter().find_map(|dependency| unmet(tables, dependency))
+    // A rollback stops a failed migration. That must not block later changes of the old version.
+    let is_skipped = |dependency: &&Dependency| {
+        let other = tables.services.by_name(&dependency.service);
+        other.is_some_and(|job| job.spec.mode.is_job() && job.stopped && job.meta.version <= service.meta.spec_version)
+    };
+    service.spec.depends_on.iter().filter(|it| !is_skipped(it)).find_map(|dependency| unmet(tables, dependency))
 }
 
 /// Returns whether any stored task of the service has reached RUNNING. Always returns `false` for

@@ -7,7 +7,7 @@ use std::time::Duration;
 use skep_model::port::Protocol;
 use skep_model::service::{UpdateConfig, UpdateState};
 use skep_model::task::{RestartCondition, Slot};
-use skep_model::{Service, Task, TaskState, Timestamp};
+use skep_model::{Service, ServiceSpec, Task, TaskState, Timestamp};
 use skep_raft_store::Tables;
 
 use super::restart::may_restart;
@@ -187,6 +187,12 @@ fn is_paused(service: &Service) -> bool {
     service.update_status.as_ref().is_some_and(|update| update.state.is_paused())
 }
 
+/// Returns whether the spec defines a health check. That of the image is unknown to managers.
+pub(super) fn has_health_check(spec: &ServiceSpec) -> bool {
+    let check = spec.task_template.container.healthcheck.as_ref();
+    check.and_then(|check| check.test.first()).is_some_and(|kind| kind != "NONE")
+}
+
 /// Returns the time for which a new task must run before its service counts as stable.
 fn monitor_period(service: &Service) -> Duration {
     // An update monitors its tasks itself.
@@ -195,8 +201,6 @@ fn monitor_period(service: &Service) -> Duration {
     }
     let spec = &service.spec;
     let period = spec.update_config.as_ref().and_then(|config| config.monitor).unwrap_or(UpdateConfig::MONITOR_DEFAULT);
-    let check = spec.task_template.container.healthcheck.as_ref().and_then(|check| check.test.first());
-    let is_checked =
-        check.is_some_and(|kind| kind != "NONE") || spec.ingress_ports().any(|port| port.protocol == Protocol::Tcp);
+    let is_checked = has_health_check(spec) || spec.ingress_ports().any(|port| port.protocol == Protocol::Tcp);
     if is_checked { period.duration().min(CHECKED_MONITOR_PERIOD) } else { period.duration() }
 }

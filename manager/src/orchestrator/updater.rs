@@ -15,6 +15,7 @@ use skep_model::task::{RestartCondition, Slot};
 use skep_model::{Service, Task, TaskState, Timestamp};
 
 use super::local_volumes::{allows_fresh_volumes, uses_local_volumes};
+use super::readiness::has_health_check;
 use super::restart::{assign_global_task, may_restart};
 use super::room::Room;
 use super::service_plan::ServicePlan;
@@ -440,7 +441,9 @@ fn replace_tasks(
     order: UpdateOrder,
     ids: TaskIdGenerator<'_>,
 ) {
-    let live = plan.changes.iter().filter(|change| change.is_live() && order == UpdateOrder::StartFirst);
+    // Without a health check, the ports of the old task are the only sign that the new one is ready.
+    let awaits_ports = order == UpdateOrder::StartFirst && !has_health_check(&plan.service.spec);
+    let live = plan.changes.iter().filter(|change| change.is_live() && awaits_ports);
     let mut listening: BTreeMap<Slot, Vec<u16>> =
         live.map(|change| (change.task.slot, change.task.status.listening_ports.clone())).collect();
     let mut to_stop: BTreeSet<Slot> = batch.ready.iter().copied().collect();

@@ -97,7 +97,11 @@ async fn join(token: &str) -> Arc<TlsIdentity> {
 async fn connect(number: u32, tls: Arc<TlsIdentity>) -> Session {
     let connection = Channels::new(tls).session(MANAGER).await.expect("a connection");
     let (from_manager, mut to_manager) = session::split(connection);
-    let description = NodeDescription { hostname: format!("simulated{number}"), ..NodeDescription::default() };
+    let description = NodeDescription {
+        hostname: format!("simulated{number}"),
+        cluster_version: skep_model::ClusterVersion::LATEST,
+        ..NodeDescription::default()
+    };
     let hello = Hello { description: encoding::encode(&description), bulk_port: 7946 };
     send(&mut to_manager, worker_message::Kind::Hello(hello)).await;
     (from_manager, to_manager)

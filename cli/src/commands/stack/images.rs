@@ -18,7 +18,7 @@ use super::services;
 use crate::client::Client;
 use crate::commands::image::{pull_for_run, with_default_tag};
 use crate::commands::service::{resolve_digest, with_digest};
-use crate::output::print_line;
+use crate::output::{print_line, print_warning};
 
 /// The policy for resolving an image's name to its current digest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -136,7 +136,7 @@ async fn pin_local_image(client: &Client, service: &ComposeService, tag: &str) -
     let (name, warning) = resolve_digest(client, tag, LocalImageUse::Any).await?;
     // A service with a `build` section expects a local image.
     if let Some(warning) = warning.filter(|_| service.build.is_none() || service.pull_policy == PullPolicy::Always) {
-        eprintln!("warning: {warning}");
+        print_warning(warning);
     }
     Ok(name)
 }
@@ -153,7 +153,7 @@ async fn pull(client: &Client, image: &str) -> anyhow::Result<()> {
 /// Pulls an image. A failure is only a warning, because other nodes may have the image.
 async fn pull_or_warn(client: &Client, image: &str) -> anyhow::Result<()> {
     if let Err(error) = pull(client, image).await {
-        eprintln!("warning: {error:#}");
+        print_warning(format!("{error:#}"));
     }
     Ok(())
 }

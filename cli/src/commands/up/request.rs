@@ -1,7 +1,7 @@
 //! Turns a Compose project into the one request that deploys it.
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use skep_api_types::application::{Application, DeployRequest, ReleaseImage, ServiceRequest};
@@ -14,7 +14,7 @@ use skep_compose::service::{ComposeService, PullPolicy};
 use skep_compose::small_files::BindMountContext;
 use skep_model::container::{ConfigReference, Mount, MountKind, SecretReference};
 use skep_model::service::{UpdateConfig, UpdateOrder};
-use skep_model::{ConfigId, SecretBytes, SecretId, ServiceSpec};
+use skep_model::{ConfigId, SecretBytes, SecretId, ServiceSpec, TaskSpec};
 
 use super::{DeployArgs, builds, directories, volumes};
 use crate::client::Client;
@@ -25,7 +25,7 @@ use crate::commands::stack::deploy::writable_binds;
 use crate::commands::stack::images::{self, ResolveImagePolicy};
 use crate::commands::stack::services;
 use crate::credentials::DockerCliConfig;
-use crate::local_files::{LocalFiles, distribute_files};
+use crate::local_files::LocalFiles;
 use crate::output::{print_line, print_warning};
 
 /// The start of the constraint that keeps a service on the node with its files.
@@ -99,8 +99,8 @@ fn requests<T: Clone>(objects: &[StackObject<T>]) -> Vec<T> {
     objects.iter().filter_map(|object| object.request.clone()).collect()
 }
 
-/// Distributes the bind-mounted files. A service that needs the files of one node stays there, even if
-/// this deployment comes from another host: it would find an empty directory here.
+/// Distributes the bind-mounted files. A service that needs the files of one node keeps them, even if
+/// this deployment comes from another host or checkout: it would find an empty directory here.
 fn place_files(
     project: &mut ComposeProject,
     context: &BindMountContext,
@@ -109,42 +109,73 @@ fn place_files(
 ) -> anyhow::Result<()> {
     let own: Vec<_> = project.services.iter().map(|it| it.spec.task_template.placement.constraints.clone()).collect();
     let warnings_len = project.warnings.len();
-    match is_dry_run {
-        true => drop(project.distribute_files(&LocalFiles, context)?),
-        false => distribute_files(project, context)?,
-    }
+    let missing = project.distribute_files(&LocalFiles, context)?;
     for (service, own) in project.services.iter_mut().zip(own) {
         let Some(before) = running.iter().find(|other| other.spec.name == service.name()) else { continue };
-        let before = &before.spec.task_template;
-        let pins = before.placement.constraints.iter().filter(|constraint| !own.contains(constraint));
-        let Some(node) = pins.filter_map(|constraint| constraint.strip_prefix(NODE_CONSTRAINT)).next() else {
+        let Some(node) = keep_files(service.task_mut(), own, &before.spec.task_template, context, nodes) else {
             continue;
         };
-        let node = nodes.iter().find(|known| known.id == node && Some(&known.id) != context.local_node.as_ref());
-        let earlier = |mount: &Mount| {
-            let mut binds = before.container.mounts.iter().filter(|old| old.kind == MountKind::Bind);
-            binds.find(|old| mount.kind == MountKind::Bind && old.target == mount.target)
-        };
-        let is_moved = own.iter().any(|constraint| !before.placement.constraints.contains(constraint));
-        let Some(node) = node.filter(|_| !is_moved && service.mounts().iter().any(|it| earlier(it).is_some())) else {
-            continue;
-        };
-        let task = service.task_mut();
-        task.placement.constraints = [own, vec![format!("{NODE_CONSTRAINT}{}", node.id)]].concat();
-        for mount in &mut task.container.mounts {
-            // The project may be in another directory on that node.
-            if let Some(old) =
-                earlier(mount).filter(|old| Path::new(&old.source).file_name() == Path::new(&mount.source).file_name())
-            {
-                mount.source.clone_from(&old.source);
-            }
-        }
         let (key, host) = (&service.key, &node.description.hostname);
         let added = project.warnings.split_off(warnings_len);
         project.warnings.extend(added.into_iter().filter(|warning| !warning.contains(&format!("service {key} "))));
-        project.warnings.push(format!("service {key} stays on node {host}, and uses the files of that node"));
+        project.warnings.push(format!("service {key} keeps the files that it uses on node {host}"));
+    }
+    let is_used =
+        |dir: &&PathBuf| project.services.iter().flat_map(|it| it.mounts()).any(|it| Path::new(&it.source) == *dir);
+    for dir in missing.iter().filter(is_used) {
+        if nodes.len() > 1 {
+            let dir = dir.display();
+            print_warning(format!(
+                "{dir} starts empty on this node: any files of an earlier deployment stay on their node"
+            ));
+        }
+        if !is_dry_run {
+            // Ignore errors: the task will report the missing directory.
+            drop(std::fs::create_dir_all(dir));
+        }
     }
     Ok(())
+}
+
+/// Gives `task` the node and the bind sources of the running version `before`, if its own would
+/// differ. `own` are the constraints in the Compose file. Returns the node if anything has changed.
+fn keep_files<'a>(
+    task: &mut TaskSpec,
+    own: Vec<String>,
+    before: &TaskSpec,
+    context: &BindMountContext,
+    nodes: &'a [Node],
+) -> Option<&'a Node> {
+    let mut pins = before.placement.constraints.iter().filter(|constraint| !own.contains(constraint));
+    let pinned = pins.find_map(|constraint| constraint.strip_prefix(NODE_CONSTRAINT))?;
+    let node = nodes.iter().find(|known| known.id == pinned)?;
+    let is_bind = |mount: &&Mount| mount.kind == MountKind::Bind;
+    let is_moved = own.iter().any(|constraint| !before.placement.constraints.contains(constraint));
+    if is_moved || ![&*task, before].iter().all(|spec| spec.container.mounts.iter().any(|mount| is_bind(&mount))) {
+        return None;
+    }
+    let is_local = context.local_node.as_ref() == Some(&node.id);
+    let has_files = |dir: &str| std::fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some());
+    let mut has_changed = !is_local;
+    let targets: Vec<String> = task.container.mounts.iter().map(|mount| mount.target.clone()).collect();
+    for mount in task.container.mounts.iter_mut().filter(|mount| mount.kind == MountKind::Bind) {
+        // The same directory of another checkout has the same last component.
+        let has_same_name = |old: &&Mount| Path::new(&old.source).file_name() == Path::new(&mount.source).file_name();
+        let candidates: Vec<&Mount> = before.container.mounts.iter().filter(is_bind).filter(has_same_name).collect();
+        let old = match candidates[..] {
+            // The target may have changed, but a further mount is another directory.
+            [only] if !targets.contains(&only.target) => Some(only),
+            _ => candidates.into_iter().find(|old| old.target == mount.target),
+        };
+        if let Some(old) = old.filter(|old| !is_local || (has_files(&old.source) && !has_files(&mount.source))) {
+            mount.source.clone_from(&old.source);
+            has_changed = true;
+        }
+    }
+    if !is_local {
+        task.placement.constraints = [own, vec![format!("{NODE_CONSTRAINT}{pinned}")]].concat();
+    }
+    has_changed.then_some(node)
 }
 
 /// Maps from the name of an image in the Compose files.
@@ -260,6 +291,33 @@ fn can_run_twice(spec: &ServiceSpec) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn service_keeps_its_data_directory_when_deployed_from_elsewhere() {
+        let dir = tempfile::tempdir().unwrap();
+        let [first, second] = ["first/data", "second/data"].map(|path| dir.path().join(path).display().to_string());
+        std::fs::create_dir_all(format!("{first}/rows")).unwrap();
+        let task = |node: &str, source: &str, target: &str| {
+            let mut task = TaskSpec::default();
+            task.placement.constraints.push(format!("{NODE_CONSTRAINT}{node}"));
+            let (kind, source, target) = (MountKind::Bind, source.into(), target.into());
+            task.container.mounts.push(Mount { kind, source, target, ..Mount::default() });
+            task
+        };
+        let nodes = ["n1", "n2"].map(|id| Node { id: id.into(), ..Node::default() });
+        // Columns: the client's node, the new source and target, the expected source.
+        for (node, source, target, expected) in [
+            ("n2", second.as_str(), "/v", first.as_str()),
+            ("n2", &second, "/w", &first),
+            ("n1", &second, "/v", &first),
+            ("n1", "/other", "/v", "/other"),
+        ] {
+            let context = BindMountContext { local_node: Some(node.into()), ..BindMountContext::default() };
+            let mut new = task(node, source, target);
+            keep_files(&mut new, Vec::new(), &task("n1", &first, "/v"), &context, &nodes);
+            assert_eq!(new, task("n1", expected, target), "from {node}: {source}:{target}");
+        }
+    }
 
     #[test]
     fn only_services_without_shared_data_or_ports_run_twice() {
