@@ -66,6 +66,7 @@ impl NetworkState {
 #[derive(Clone)]
 struct Listener {
     manager: Manager,
+    routes: tonic::service::Routes,
     killed: CancellationToken,
 }
 
@@ -88,7 +89,8 @@ impl Network {
 
     /// Lets a manager listen at `addr` until its process is killed.
     pub(crate) fn listen(&self, addr: SocketAddr, manager: Manager, killed: CancellationToken) {
-        self.links().listeners.insert(addr.to_string(), Listener { manager, killed });
+        let routes = manager.routes().prepare();
+        self.links().listeners.insert(addr.to_string(), Listener { manager, routes, killed });
     }
 
     pub(crate) fn close(&self, addr: SocketAddr) {
@@ -150,7 +152,7 @@ impl Endpoint {
         let (to, listener) = connected.map_err(|error| tonic::ConnectError(error.into()))?;
         request.extensions_mut().insert(self.peer());
         // The manager completes the request even if the caller has exited.
-        let response = tokio::spawn(listener.manager.routes().oneshot(request));
+        let response = tokio::spawn(listener.routes.oneshot(request));
         let lost = || io::Error::from(io::ErrorKind::ConnectionReset);
         let response = tokio::select! {
             response = response => response?,
