@@ -296,7 +296,6 @@ pub(super) async fn remove(state: State, Path(id): Path<String>) -> Result<(), A
 pub(super) struct UpdateQuery {
     rollback: String,
     /// Which spec to take the credentials from if the request has none: `spec` or `previous-spec`.
-    /// Skep also accepts `none`, which removes the credentials.
     registry_auth_from: String,
     /// Whether a spec without a schedule removes that of the job. By default, it is kept, because
     /// Docker's clients leave out the fields that they do not know.
@@ -324,9 +323,8 @@ pub(super) async fn update(
             }
             let provided = registry_auth(&headers)?;
             let auth_source = match (query.registry_auth_from.as_str(), &before.previous_spec) {
-                ("" | "spec", _) => Some(&before.spec),
-                ("none", _) => None,
-                ("previous-spec", Some(previous)) => Some(previous),
+                ("" | "spec", _) => &before.spec,
+                ("previous-spec", Some(previous)) => previous,
                 ("previous-spec", None) => {
                     return Err(ApiError::bad_request("service has no previous spec to take credentials from"));
                 }
@@ -336,7 +334,7 @@ pub(super) async fn update(
                     )));
                 }
             };
-            let inherited = auth_source.map(|source| inherited_auth(source, &spec)).unwrap_or_default();
+            let inherited = inherited_auth(auth_source, &spec);
             let auth = if provided.is_empty() { inherited } else { provided };
             set_registry_auth(&mut spec, auth);
             check_ports(&state, &spec, &[&before.spec])?;
