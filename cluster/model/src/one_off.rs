@@ -12,9 +12,9 @@ use crate::{ServiceId, Timestamp};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Extensible, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct OneOffSpec {
-    /// The command. Empty for that of the service.
+    /// The command. If empty, the service's command is used.
     pub args: Vec<String>,
-    /// The entrypoint. Empty for that of the service.
+    /// The entrypoint. If empty, the service's entrypoint is used.
     pub entrypoint: Vec<String>,
     /// Further variables, as `NAME=VALUE`.
     pub env: Vec<String>,

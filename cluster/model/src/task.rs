@@ -144,7 +144,7 @@ pub struct TaskSpec {
 }
 
 impl TaskSpec {
-    /// Returns all images that a task needs: that of its container, then those that it mounts.
+    /// Returns all images that a task needs: its container's image, then the mounted images.
     pub fn images(&self) -> impl Iterator<Item = &str> {
         let mounts = self.container.mounts.iter().filter(|mount| mount.kind == MountKind::Image);
         std::iter::once(self.container.image.as_str()).chain(mounts.map(|mount| mount.source.as_str()))

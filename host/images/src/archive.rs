@@ -209,8 +209,8 @@ fn load_from(store: &ImageStore, dir: &Path, platforms: &[Platform]) -> io::Resu
         let images = images.collect::<io::Result<Vec<_>>>()?;
         let (pinned, tags): (Vec<&String>, Vec<&String>) = names.iter().partition(|name| name.contains('@'));
         let full_names: BTreeSet<String> = tags.iter().filter_map(|tag| super::normalize(tag)).collect();
-        // A name with a digest is no tag. The store computes the digest itself, so an archive cannot
-        // claim that of another image.
+        // A name with a digest is not a tag. The store computes the digest itself, so an archive cannot
+        // claim another image's digest.
         for name in pinned.iter().filter(|_| !images.is_empty()) {
             store.assign_digest(&images, &super::repository(name))?;
         }

@@ -126,7 +126,7 @@ fn is_up(tables: &Tables, name: &str, now: Timestamp) -> bool {
     service.is_some_and(|service| readiness_of(tables, service, now).is_up())
 }
 
-/// Starts the services of `spec` that would not run by themselves: those that are stopped, have
+/// Starts the services of `spec` that are stopped, have
 /// failed for good, or have a paused update. If `is_new_version`, also runs all jobs again. Adds the
 /// services to `changed`.
 fn restart_stalled(
@@ -199,7 +199,7 @@ pub(crate) fn roll_back(
     Ok(draft.finish())
 }
 
-/// Changes the services back to an earlier spec. Returns the names of those that must become ready.
+/// Changes the services back to an earlier spec. Returns the names of the services that must become ready.
 pub(super) fn return_to(
     draft: &mut Draft<'_>,
     application: &Application,

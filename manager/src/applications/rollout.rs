@@ -45,7 +45,7 @@ pub(crate) fn plan(tables: &Tables, routed: u64, now: Timestamp) -> (Transaction
     (draft.finish(), wakeup)
 }
 
-/// The way in which a rollout has ended.
+/// The result of a rollout.
 enum RolloutResult {
     Succeeded,
     Failed(ReleaseFailure),
@@ -53,7 +53,7 @@ enum RolloutResult {
     Cancelled(String),
 }
 
-/// Returns the result of a rollout, or `None` if it goes on.
+/// Returns the result of a rollout, or `None` if it has not ended.
 fn result(
     tables: &Tables,
     application: &Application,

@@ -80,8 +80,8 @@ fn attachments(
     networks.into_iter().map(attach).collect()
 }
 
-/// The position of a network among those of a task. DNS answers from the first network that has a
-/// name, so an application finds its own `db` before that of another application.
+/// The sort key for a task's networks. DNS answers from the first network that has a name, so an
+/// application finds its own `db` before another application's `db`.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum NetworkRank {
     Ingress,

@@ -187,7 +187,7 @@ fn is_paused(service: &Service) -> bool {
     service.update_status.as_ref().is_some_and(|update| update.state.is_paused())
 }
 
-/// Returns whether the spec defines a health check. That of the image is unknown to managers.
+/// Returns whether the spec defines a health check. Managers do not know the image's check.
 pub(super) fn has_health_check(spec: &ServiceSpec) -> bool {
     let check = spec.task_template.container.healthcheck.as_ref();
     check.and_then(|check| check.test.first()).is_some_and(|kind| kind != "NONE")

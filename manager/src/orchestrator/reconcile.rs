@@ -50,7 +50,7 @@ pub(super) fn reconcile_service(
             restart::start_replacements(plan, cluster, wakeup);
         }
     }
-    // A scheduled job has a history of its own.
+    // Scheduled jobs limit their history in `schedule::reconcile`.
     if plan.service.removed || plan.service.spec.schedule.is_none() {
         reaper::reap(plan, cluster);
     }

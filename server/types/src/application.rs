@@ -19,7 +19,7 @@ pub struct DeployRequest {
     pub services: Vec<ServiceRequest>,
     /// The names of the services to remove.
     pub removed: Vec<String>,
-    /// The objects that belong to the application. Those that are missing here must already exist.
+    /// The objects that belong to the application. Any other object must already exist.
     pub networks: Vec<NetworkCreate>,
     pub volumes: Vec<VolumeCreate>,
     pub secrets: Vec<PayloadSpec>,

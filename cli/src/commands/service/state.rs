@@ -12,7 +12,7 @@ use crate::converge::{self, WaitArgs};
 use crate::names::{Names, full_name};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Time after which the client stops waiting for the tasks. The cluster goes on.
+/// Time after which the client stops waiting for the tasks. The cluster still stops or starts them.
 const START_TIMEOUT: &str = "5m";
 
 /// Stops a service, and waits until its containers have ended.

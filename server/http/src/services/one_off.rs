@@ -87,8 +87,8 @@ fn describe(tables: &Tables, id: ServiceId) -> Option<OneOffStatus> {
     })
 }
 
-/// Returns whether a task got as far as starting its program. A short program
-/// may fail before its task is reported as running, so only the step that has failed tells.
+/// Returns whether a task has started its program. A short program may fail before the task is
+/// reported as running, so this checks in which step the task failed.
 fn has_run(status: &TaskStatus) -> bool {
     matches!(status.state, TaskState::Running | TaskState::Complete | TaskState::Failed) && status.message != "starting"
 }
