@@ -3,6 +3,7 @@
 //! - [`deployment`] turns the commands of clients into releases.
 //! - [`services`] changes the services of an application to match a spec.
 //! - [`rollout`] decides when a release has succeeded or failed.
+//! - [`removal`] removes an application with its networks, secrets and configs.
 //! - [`preview`] predicts the effect of a deployment.
 //!
 //! All of them are pure functions of the cluster state.
@@ -10,6 +11,7 @@
 pub(crate) mod deployment;
 mod draft;
 mod preview;
+pub(crate) mod removal;
 pub(crate) mod rollout;
 pub(crate) mod secrets;
 mod services;

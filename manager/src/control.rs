@@ -300,7 +300,7 @@ pub(crate) fn change(
         Command::RollBackApplication { name, to, options } => {
             deployment::roll_back(tables, release, &name, to, &options, now).map(|all| created(tx, all))
         }
-        Command::RemoveApplication { name } => deployment::remove(tables, tx, &name),
+        Command::RemoveApplication { name } => crate::applications::removal::start(tables, tx, &name),
         Command::RotateSecret { id, data, origin } => {
             secrets::rotate(tables, (id, SecretId::from_u128(new)), data, &origin, now).map(|all| created(tx, all))
         }

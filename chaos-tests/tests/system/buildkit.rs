@@ -493,6 +493,13 @@ fn steps_reach_the_client_s_ssh_agent() {
     let socket = format!("default={}", agent.display());
     let printed = fixture.docker(&["build", "--ssh", &socket, "."]);
     assert!(printed.contains("a key (ED25519)"), "{printed}");
+    // `skep up` offers the agent that a Compose file names.
+    fixture.write("Dockerfile", "FROM busybox\nCOPY . /\nRUN --mount=type=ssh /usr/bin/ssh-add -l >/keys\n");
+    fixture.write(".dockerignore", "agent");
+    fixture.write("compose.yaml", "services: {job: {image: keys, build: {context: ., ssh: [default=./agent]}}}");
+    let host = fixture.cluster.host(1);
+    host.ok(&["up", "--detach", "-f", fixture.context.join("compose.yaml").to_str().unwrap()]);
+    assert!(host.ok(&["run", "--rm", "keys", "cat", "/keys"]).contains("a key (ED25519)"));
     fixture.write("Dockerfile", "FROM busybox\nRUN --mount=type=ssh,required true\n");
     fixture.fails(&["build", "."], "SSH agent default: not found");
 }

@@ -90,6 +90,10 @@ fn containers_start_with_the_requested_directory_command_and_hosts() {
     assert_eq!(run(host, &["entered"]).trim(), "entered image");
     assert_eq!(run(host, &["--entrypoint", "", "entered", "echo", "plain"]).trim(), "plain");
     assert!(host.docker_fails(&["run", "--rm", "--entrypoint", "", "entered"]).contains("no command specified"));
+    let request = serde_json::json!({"Image": "entered", "Entrypoint": [], "Cmd": ["echo", "plain"]});
+    host.api().post("/containers/create?name=plain", &request).unwrap();
+    assert_eq!(host.ok(&["start", "--attach", "plain"]), "plain\n");
+    host.ok(&["rm", "plain"]);
     let env = run(host, &["-e", "COLOUR", "-e", "HOSTNAME", "--entrypoint", "env", "entered"]);
     assert!(!env.contains("COLOUR") && !env.contains("HOSTNAME"), "{env}");
     // `/etc/hosts` contains the container's host name. Containers that share a network namespace

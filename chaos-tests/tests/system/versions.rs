@@ -2,19 +2,23 @@
 
 use skep_chaos_tests::{Host, LIMIT, TestCluster, require_root, wait_until};
 
-/// The stored state of a single-node cluster at cluster version 1. Every later build must open it,
-/// so never replace it. `stored/README.md` lists its objects.
-const STORED_CLUSTER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/system/stored/cluster-1.tar.gz");
+/// Starts a host with the stored state of a single-node cluster at the given cluster version. Every
+/// later build must open these files, so never replace them. `stored/README.md` lists their objects.
+fn start_stored(cluster: &TestCluster, version: u32) -> &Host {
+    let archive = format!("{}/tests/system/stored/cluster-{version}.tar.gz", env!("CARGO_MANIFEST_DIR"));
+    let host = cluster.host(1);
+    std::fs::create_dir_all(host.data()).unwrap();
+    assert!(host.exec("tar", &["-xf", &archive, "-C", host.data().to_str().unwrap()]).success);
+    host.start_daemon();
+    host.import_busybox();
+    host
+}
 
 #[test]
 fn cluster_of_the_first_release_starts_with_all_its_objects() {
     require_root!();
     let cluster = TestCluster::new(1);
-    let host = cluster.host(1);
-    std::fs::create_dir_all(host.data()).unwrap();
-    assert!(host.exec("tar", &["-xf", STORED_CLUSTER, "-C", host.data().to_str().unwrap()]).success);
-    host.start_daemon();
-    host.import_busybox();
+    let host = start_stored(&cluster, 1);
     host.await_replicas("shop", "1/1");
     let task = host.ok(&["ps", "-q"]);
     assert_eq!(host.ok(&["exec", task.trim(), "cat", "/run/secrets/password", "/settings"]), "honey\nbees=3\n");
@@ -22,6 +26,20 @@ fn cluster_of_the_first_release_starts_with_all_its_objects() {
     assert!(host.ok(&["network", "ls"]).contains("backend"));
     host.ok(&["service", "rollback", "-d", "shop"]);
     assert_eq!(host.ok(&["service", "inspect", "-f", "{{.Spec.Labels.release}}", "shop"]), "1\n");
+}
+
+#[test]
+fn application_of_cluster_version_2_can_be_rolled_back() {
+    require_root!();
+    let cluster = TestCluster::new(1);
+    let host = start_stored(&cluster, 2);
+    host.await_replicas("shop_web", "1/1");
+    let format = "{{(index .Spec.TaskTemplate.ContainerSpec.Secrets 0).SecretID}}";
+    let used = || host.ok(&["service", "inspect", "-f", format, "shop_web"]);
+    let id = |secret: &str| host.ok(&["secret", "inspect", "-f", "{{.ID}}", secret]);
+    assert_eq!(used(), id("shop_word"));
+    host.ok(&["rollback", "-p", "shop"]);
+    assert_eq!(used(), id("shop_word.1"));
 }
 
 #[test]

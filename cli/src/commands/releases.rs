@@ -112,14 +112,16 @@ pub(crate) async fn list(client: &Client, args: ReleasesArgs) -> anyhow::Result<
         return Ok(());
     }
     let application: Application = client.get(&application_path(&name)).await?;
+    // After `docker stack rm`, the releases still exist, but none of them runs.
+    let current = (!application.services.is_empty()).then_some(application.current);
     let row = |release: &Release| ReleaseRow {
         number: release.number,
         status: match release.state {
             ReleaseState::Deploying => "deploying",
-            ReleaseState::Succeeded if release.number != application.current => "succeeded",
+            ReleaseState::Succeeded if Some(release.number) != current => "succeeded",
             ReleaseState::Succeeded if application.is_rolling_out => "restoring",
             ReleaseState::Succeeded => "current",
-            ReleaseState::Failed(_) if release.number == application.current => "current, failed",
+            ReleaseState::Failed(_) if Some(release.number) == current => "current, failed",
             ReleaseState::Failed(_) => "failed",
             ReleaseState::Replaced => "replaced",
         },

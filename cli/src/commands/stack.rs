@@ -263,8 +263,9 @@ pub(super) async fn remove(client: &Client, stack: &str, detach: bool) -> anyhow
     // List the tasks first: the API no longer finds them by stack once the services are removed.
     let tasks: Vec<Task> = list_stack_objects(client, "tasks", stack).await?;
     let needed_secrets = secrets_of_volumes(client).await?;
-    // This removes all services of an application at once, and ends its rollout.
-    let had_releases = match client.delete(&application_path(stack)).await {
+    let objects = other_objects(client, stack).await?;
+    // The leader removes an application by itself. A stack without releases has to be removed here.
+    let is_application = match client.delete(&application_path(stack)).await {
         Err(error) if is_not_found(&error) => false,
         removed => removed.map(|()| true)?,
     };
@@ -272,23 +273,31 @@ pub(super) async fn remove(client: &Client, stack: &str, detach: bool) -> anyhow
         remove_object(client, "service", &service.id, &service.spec.name).await?;
     }
     if !detach {
-        wait_until_removed(client, stack, &tasks).await?;
+        let tasks = tasks.iter().map(|task| format!("/tasks/{}", task.id));
+        wait_until_removed(client, stack, tasks.chain(is_application.then(|| application_path(stack)))).await?;
+    } else if is_application {
+        return Ok(true);
     }
-    let mut found_any = had_releases || !services.is_empty();
-    for kind in ["secret", "config"] {
-        for Payload { id, spec, .. } in list_stack_objects(client, &format!("{kind}s"), stack).await? {
-            found_any = true;
-            match needed_secrets.get(&id) {
-                Some(volume) => print_line(&format!("Keeping {kind} {}, which volume {volume} needs", spec.name))?,
-                None => remove_object(client, kind, &id, &spec.name).await?,
-            }
+    // For an application, this only reports the objects that the leader had to keep.
+    for (kind, id, name) in &objects {
+        match needed_secrets.get(id) {
+            Some(volume) => print_line(&format!("Keeping {kind} {name}, which volume {volume} needs"))?,
+            None => remove_object(client, kind, id, name).await?,
         }
     }
-    for Network { id, name, .. } in list_stack_objects(client, "networks", stack).await? {
-        found_any = true;
-        remove_object(client, "network", &id, &name).await?;
+    Ok(is_application || !services.is_empty() || !objects.is_empty())
+}
+
+/// Returns the kind, ID and name of each secret, config and network of a stack.
+async fn other_objects(client: &Client, stack: &str) -> anyhow::Result<Vec<(&'static str, String, String)>> {
+    let mut objects = Vec::new();
+    for kind in ["secret", "config"] {
+        let payloads: Vec<Payload> = list_stack_objects(client, &format!("{kind}s"), stack).await?;
+        objects.extend(payloads.into_iter().map(|payload| (kind, payload.id, payload.spec.name)));
     }
-    Ok(found_any)
+    let networks: Vec<Network> = list_stack_objects(client, "networks", stack).await?;
+    objects.extend(networks.into_iter().map(|network| ("network", network.id, network.name)));
+    Ok(objects)
 }
 
 async fn remove_object(client: &Client, kind: &str, id: &str, name: &str) -> anyhow::Result<()> {
@@ -312,11 +321,11 @@ async fn secrets_of_volumes(client: &Client) -> anyhow::Result<BTreeMap<String, 
     Ok(needed_secrets)
 }
 
-/// Waits until all given tasks are removed.
-async fn wait_until_removed(client: &Client, stack: &str, tasks: &[Task]) -> anyhow::Result<()> {
+/// Waits until the objects with these API paths are removed.
+async fn wait_until_removed(client: &Client, stack: &str, paths: impl Iterator<Item = String>) -> anyhow::Result<()> {
     let deadline = Instant::now() + REMOVAL_TIMEOUT;
-    for Task { id, .. } in tasks {
-        while client.exists(&format!("/tasks/{id}")).await? {
+    for path in paths {
+        while client.exists(&path).await? {
             anyhow::ensure!(
                 Instant::now() < deadline,
                 "timed out after {REMOVAL_TIMEOUT:?} waiting for the tasks of stack {stack} to stop: check 'skep node ls' and try again"

@@ -39,6 +39,10 @@ pub struct Application {
     pub current: u64,
     /// `None` once the services have reached the current release, or the cluster has given up.
     pub rollout: Option<Rollout>,
+    /// Whether the application is being removed. It has no releases then, and is deleted with its
+    /// networks, secrets and configs once its tasks have stopped.
+    #[added]
+    pub removed: bool,
 }
 
 /// The update of an application's services to its current release.

@@ -1,4 +1,4 @@
-//! The commands that create a release or remove an application. Each is one transaction.
+//! The commands that create a release. Each is one transaction.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use skep_raft_store::{Tables, Transaction};
 use super::draft::Draft;
 use super::services::{self, Direction};
 use super::{release, releases, secrets, services_of};
-use crate::control::{ControlError, ControlErrorKind, Outcome, service};
+use crate::control::{ControlError, ControlErrorKind};
 use crate::orchestrator::readiness::{self, Readiness};
 
 /// A request to deploy an application.
@@ -126,9 +126,8 @@ fn is_up(tables: &Tables, name: &str, now: Timestamp) -> bool {
     service.is_some_and(|service| readiness_of(tables, service, now).is_up())
 }
 
-/// Starts the services of `spec` that are stopped, have
-/// failed for good, or have a paused update. If `is_new_version`, also runs all jobs again. Adds the
-/// services to `changed`.
+/// Starts the services of `spec` that are stopped, have failed for good, or have a paused update.
+/// If `is_new_version`, also runs all jobs again. Adds the services to `changed`.
 fn restart_stalled(
     draft: &mut Draft<'_>,
     spec: &ApplicationSpec,
@@ -254,7 +253,8 @@ pub(super) fn start_release(
     let (meta, origin, state) = (Meta::default(), options.origin.clone(), ReleaseState::Deploying);
     draft.put(Release { id, meta, application, number, spec: Arc::new(spec), origin, reason, state })?;
     let needed = rollout.fallback.as_ref().map(|fallback| fallback.release);
-    draft.put(Application { id: application, meta, name: name.to_owned(), current: number, rollout: Some(rollout) })?;
+    let (rollout, removed) = (Some(rollout), false);
+    draft.put(Application { id: application, meta, name: name.to_owned(), current: number, rollout, removed })?;
 
     let last_good = earlier.iter().rfind(|release| release.state == ReleaseState::Succeeded).map(|good| good.number);
     let old = &earlier[..earlier.len().saturating_sub(RELEASES_MAX - 1)];
@@ -279,17 +279,4 @@ fn fallback(tables: &Tables, application: &Application) -> Option<Fallback> {
         false => good.spec.clone(),
     };
     Some(Fallback { release: good.number, spec })
-}
-
-/// Removes an application with its releases and services.
-pub(crate) fn remove(tables: &Tables, transaction: &mut Transaction, name: &str) -> Result<Outcome, ControlError> {
-    let application = tables.applications.by_name(name).ok_or_else(|| ControlError::not_found("application", name))?;
-    for found in services_of(tables, &application.name) {
-        service::remove(tables, transaction, found.id)?;
-    }
-    for release in releases(tables, application) {
-        transaction.delete(ObjectKey::Release(release.id), release.meta.version);
-    }
-    transaction.delete(ObjectKey::Application(application.id), application.meta.version);
-    Ok(Outcome::Done)
 }

@@ -11,7 +11,7 @@ use skep_raft_store::{Tables, Transaction};
 
 use super::deployment::return_to;
 use super::draft::Draft;
-use super::{release, services_of};
+use super::{release, removal, services_of};
 use crate::control::ControlError;
 use crate::orchestrator::NextWakeup;
 use crate::orchestrator::readiness::{self, Readiness, ServiceProgress};
@@ -29,11 +29,16 @@ pub fn progress(tables: &Tables, application: &Application, now: Timestamp) -> V
     services_of(tables, &application.name).map(|service| (service.clone(), assess(service))).collect()
 }
 
-/// Takes the next step of each rollout. All connected nodes have applied the state of the overlay
-/// networks up to the log index `routed`.
+/// Takes the next step of each rollout and removal. All connected nodes have applied the state of the
+/// overlay networks up to the log index `routed`.
 pub(crate) fn plan(tables: &Tables, routed: u64, now: Timestamp) -> (Transaction, NextWakeup) {
     let (mut draft, mut wakeup) = (Draft::new(tables, now), NextWakeup::default());
     for application in tables.applications.iter() {
+        if application.removed
+            && let Err(error) = removal::finish(&mut draft, application)
+        {
+            tracing::error!(application.name, error = with_causes(&error), "cannot remove an application");
+        }
         let Some(rollout) = &application.rollout else { continue };
         let Some(result) = result(tables, application, rollout, (routed, now), &mut wakeup) else { continue };
         let mut attempt = draft.clone();

@@ -299,3 +299,16 @@ fn global_service_is_ready_again_after_its_node_has_returned() {
     world.pass(Duration::from_secs(1));
     assert_eq!(up(&mut world, global()), Outcome::Done);
 }
+
+#[test]
+fn leader_removes_the_networks_and_secrets_of_a_removed_application() {
+    let mut world = cluster();
+    let deployment = Deployment { secrets: secret("1"), ..deployment(&world, vec![with_secret(service("api", "1"))]) };
+    submit(&mut world, deployment).unwrap();
+    finish(&mut world);
+    execute(&mut world, Command::RemoveApplication { name: "shop".into() }).unwrap();
+    assert!(rollout::plan(&world.tables, u64::MAX, world.now).0.is_empty(), "the task has not stopped yet");
+    finish(&mut world);
+    let tables = &world.tables;
+    assert!(tables.applications.is_empty() && tables.secrets.is_empty() && tables.networks.by_name("shop").is_none());
+}

@@ -67,7 +67,7 @@ pub(crate) fn build_network(
     Ok(Network { id: NetworkId::random(), meta: Meta::default(), spec, subnet, gateway, v6, cursor: 0 })
 }
 
-pub(super) fn remove(tables: &Tables, tx: &mut Transaction, id: NetworkId) -> Result<Outcome, ControlError> {
+pub(crate) fn remove(tables: &Tables, tx: &mut Transaction, id: NetworkId) -> Result<Outcome, ControlError> {
     let network = tables.networks.get(id).ok_or_else(|| ControlError::not_found("network", id))?;
     let name = &network.spec.name;
     let uses = |service: &&Arc<skep_model::Service>| {

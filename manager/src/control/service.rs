@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use skep_model::constraint::Constraint;
-use skep_model::container::Privileges;
+use skep_model::container::{MountKind, Privileges};
 use skep_model::service::{Endpoint, UpdateState};
 use skep_model::spec_error::ServiceSpecError;
 use skep_model::task::Slot;
@@ -138,16 +138,34 @@ fn check_volumes(tables: &Tables, service: Option<&Arc<Service>>, spec: &Service
             first.filter(|_| refusals.all(|refusal| refusal.is_some()))
         };
         if let Some((node, constraint)) = refusal {
-            return Err(ControlError::invalid(format!(
-                "volume {volume:?} is on node {}, which the constraint {constraint:?} excludes: remove the constraint, or set \
-                 the service's label {}=true to start with an empty volume",
-                node.display_name(),
-                local_volumes::FRESH_VOLUMES_LABEL
-            )));
+            return Err(excluded_volume(tables, spec, (volume, node), constraint));
         }
     }
     // In the other cases, the scheduler decides, and a task that has to wait shows the reason.
     unclear.filter(|_| service.is_none() && !has_known_copy).map_or(Ok(()), |reason| Err(ControlError::invalid(reason)))
+}
+
+/// Returns the error for a volume on a node that `constraint` excludes.
+fn excluded_volume(
+    tables: &Tables,
+    spec: &ServiceSpec,
+    (volume, node): (&str, &Node),
+    constraint: &str,
+) -> ControlError {
+    // `skep up` adds such a constraint for bind mounts, so the user's files do not have it.
+    let pinned = constraint.strip_prefix("node.id==").and_then(|id| tables.nodes.get(id.parse().ok()?));
+    let bind = spec.task_template.container.mounts.iter().find(|mount| mount.kind == MountKind::Bind);
+    let (host, label) = (node.display_name(), local_volumes::FRESH_VOLUMES_LABEL);
+    let conflict = match pinned.zip(bind) {
+        Some((pinned, bind)) => {
+            let (source, other) = (&bind.source, pinned.display_name());
+            format!("but the bind mount {source} is on node {other}: deploy on {host}, make the bind mount read-only")
+        }
+        None => format!("which the constraint {constraint:?} excludes: remove the constraint"),
+    };
+    ControlError::invalid(format!(
+        "volume {volume:?} is on node {host}, {conflict}, or set the service's label {label}=true to start with an empty volume"
+    ))
 }
 
 pub(crate) fn update(

@@ -1,6 +1,7 @@
 //! Turns a Compose project into the one request that deploys it.
 
 use std::collections::BTreeMap;
+use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -110,8 +111,13 @@ fn place_files(
     let own: Vec<_> = project.services.iter().map(|it| it.spec.task_template.placement.constraints.clone()).collect();
     let warnings_len = project.warnings.len();
     let missing = project.distribute_files(&LocalFiles, context)?;
+    let orphans: Vec<&Service> = running.iter().filter(|other| !project.contains(&other.spec.name)).collect();
     for (service, own) in project.services.iter_mut().zip(own) {
-        let Some(before) = running.iter().find(|other| other.spec.name == service.name()) else { continue };
+        // A renamed service is recognized by its data directory.
+        let renamed =
+            || orphans.iter().copied().find(|old| shares_data(&old.spec.task_template, &service.spec.task_template));
+        let before = running.iter().find(|other| other.spec.name == service.name());
+        let Some(before) = before.or_else(renamed) else { continue };
         let Some(node) = keep_files(service.task_mut(), own, &before.spec.task_template, context, nodes) else {
             continue;
         };
@@ -135,6 +141,17 @@ fn place_files(
         }
     }
     Ok(())
+}
+
+/// Returns whether two tasks write to bind mounts with the same target and the same directory name.
+fn shares_data(one: &TaskSpec, other: &TaskSpec) -> bool {
+    let keys = |task: &TaskSpec| -> Vec<_> {
+        let writable = task.container.mounts.iter().filter(|mount| mount.kind == MountKind::Bind && !mount.read_only);
+        writable
+            .map(|mount| (mount.target.clone(), Path::new(&mount.source).file_name().map(OsStr::to_owned)))
+            .collect()
+    };
+    keys(one).iter().any(|key| keys(other).contains(key))
 }
 
 /// Gives `task` the node and the bind sources of the running version `before`, if its own would
@@ -317,6 +334,8 @@ mod tests {
             keep_files(&mut new, Vec::new(), &task("n1", &first, "/v"), &context, &nodes);
             assert_eq!(new, task("n1", expected, target), "from {node}: {source}:{target}");
         }
+        assert!(shares_data(&task("n1", &first, "/v"), &task("n2", &second, "/v")));
+        assert!(!shares_data(&task("n1", &first, "/v"), &task("n2", &second, "/w")));
     }
 
     #[test]
