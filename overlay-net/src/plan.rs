@@ -561,6 +561,9 @@ fn host_rules(input: &DataPlaneInputs<'_>, family: Family) -> Table {
     for PortConfig { protocol: kind, published_port, host_ip, .. } in ports {
         let [protocol, port] = [protocol(*kind), Value::Port(*published_port)];
         match host_ip {
+            Some(address) if family == Family::V4 && address.is_unspecified() => {
+                rules.insert("published", [protocol, port]);
+            }
             Some(address) if family == Family::V4 => {
                 rules.insert("published_at", [IpAddr::V4(*address).into(), protocol, port]);
             }

@@ -119,15 +119,15 @@ struct WatchedProject {
 }
 
 impl ProjectSelectionArgs {
-    fn read(&self) -> anyhow::Result<WatchedProject> {
+    /// Reads the project. `services` are enabled even if their profiles are not.
+    fn read(&self, services: &[String]) -> anyhow::Result<WatchedProject> {
         let sources = open_sources(&self.file, &self.project.env_file)?.with_project_name(self.project_name.clone());
         let loaded = load_files(&sources, true)?;
         let name = sources.project_name(self.project_name.clone(), Some(&loaded))?;
         check_name(&name)?;
-        let settings = ComposeConversionSettings {
-            default_restart: DefaultRestartCondition::OnFailure,
-            profiles: self.project.profiles(&sources),
-        };
+        let mut profiles = self.project.profiles(&sources);
+        loaded.enable_services(services, &mut profiles)?;
+        let settings = ComposeConversionSettings { default_restart: DefaultRestartCondition::OnFailure, profiles };
         let project = ComposeProject::read(&name, &sources, &settings, &loaded)?;
         let watched = WatchedFiles::new(&loaded, &project);
         Ok(WatchedProject { project, dir: sources.dir, watched })
@@ -136,7 +136,7 @@ impl ProjectSelectionArgs {
 
 pub(crate) async fn up(client: &Client, args: UpArgs) -> anyhow::Result<()> {
     let mut interrupts = signal(SignalKind::interrupt())?;
-    let mut app = args.deploy.select.read()?;
+    let mut app = args.deploy.select.read(&args.deploy.services)?;
     loop {
         match run(client, &args, app.project, &app.dir, &mut interrupts).await {
             Err(error) if args.watch => print_error(&error),
@@ -150,7 +150,7 @@ pub(crate) async fn up(client: &Client, args: UpArgs) -> anyhow::Result<()> {
                 () = app.watched.changed() => print_line("The files have changed.")?,
                 _ = interrupts.recv() => return Ok(()),
             }
-            match args.deploy.select.read() {
+            match args.deploy.select.read(&args.deploy.services) {
                 Ok(app) => break app,
                 Err(error) => print_error(&error),
             }
@@ -192,7 +192,7 @@ async fn run(
 
 /// Prints what `skep up` would change. Fails if a task would not get a node.
 pub(crate) async fn plan(client: &Client, args: DeployArgs) -> anyhow::Result<()> {
-    let mut project = args.select.read()?.project;
+    let mut project = args.select.read(&args.services)?.project;
     apply_options(&mut project, &args)?;
     let (name, info) = (project.name.clone(), client.get::<Info>("/info").await?);
     if info.swarm.local_node_state == "inactive" {
@@ -247,7 +247,7 @@ pub(crate) async fn down(client: &Client, mut args: DownArgs) -> anyhow::Result<
         Some(name) => (name.clone(), None),
         None => {
             let WatchedProject { project, .. } =
-                args.select.read().map_err(|error| anyhow::anyhow!("{error:#}\n{DOWN_BY_NAME_HINT}"))?;
+                args.select.read(&[]).map_err(|error| anyhow::anyhow!("{error:#}\n{DOWN_BY_NAME_HINT}"))?;
             (project.name.clone(), Some(project))
         }
     };

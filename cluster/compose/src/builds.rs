@@ -16,6 +16,10 @@ pub struct BuildSection {
     pub options: Vec<String>,
     /// A directory, or a URL that the daemon downloads.
     pub context: PathBuf,
+    /// The directories in `additional_contexts`.
+    pub additional_dirs: Vec<PathBuf>,
+    /// The path of the Dockerfile, if the section names one.
+    pub dockerfile: Option<PathBuf>,
     /// The text of `dockerfile_inline`.
     pub dockerfile_inline: Option<String>,
     pub secrets: Vec<BuildSecret>,
@@ -55,7 +59,9 @@ pub(crate) fn read(
     let mut options = Vec::new();
     let mut add = |name: &str, value: String| options.extend([format!("--{name}"), value]);
     let dockerfile_inline = keys.text("dockerfile_inline")?;
-    if let Some(file) = keys.text("dockerfile")?.filter(|file| !file.is_empty()) {
+    let file = keys.text("dockerfile")?;
+    let dockerfile = file.as_ref().map(|file| context.join(file));
+    if let Some(file) = file {
         if dockerfile_inline.is_some() {
             return Err(field.error_here("dockerfile and dockerfile_inline cannot be combined: remove one of them"));
         }
@@ -83,9 +89,10 @@ pub(crate) fn read(
     if let Some(field) = keys.take("extra_hosts") {
         crate::container::hosts(&field)?.into_iter().for_each(|(name, ip)| add("add-host", format!("{name}:{ip}")));
     }
-    let mut bases = Vec::new();
+    let (mut bases, mut additional_dirs) = (Vec::new(), Vec::new());
     for (name, source, field) in keys.take("additional_contexts").map_or(Ok(Vec::new()), |field| pairs(&field))? {
         let source = additional_context(scope, &field, &source, users, &mut bases)?;
+        additional_dirs.extend(Some(PathBuf::from(&source)).filter(|dir| dir.is_absolute()));
         add("build-context", format!("{name}={source}"));
     }
     for (id, path, field) in keys.take("ssh").map_or(Ok(Vec::new()), |field| pairs(&field))? {
@@ -103,7 +110,7 @@ pub(crate) fn read(
         }
     }
     keys.finish()?;
-    Ok(BuildSection { options, context, dockerfile_inline, secrets, bases, ..section })
+    Ok(BuildSection { options, context, additional_dirs, dockerfile, dockerfile_inline, secrets, bases, ..section })
 }
 
 /// Returns the names and values of a map or of a list of `NAME[=VALUE]`. Each comes with its own

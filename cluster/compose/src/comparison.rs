@@ -22,13 +22,45 @@ refuses them before anything changes. `make compare-compose` generates this tabl
 | --- | --- | --- |
 ";
 
+const DIFFERENCES_HEAD: &str = "
+## Files that Skep reads differently
+
+`++` separates a file from its override file.
+
+| example | difference |
+| --- | --- |
+";
+
+/// The refusals that no file can show without a host and a cluster.
+const CLUSTER_REFUSALS: &str = "
+## Refusals that depend on the host or the cluster
+
+`skep plan` reports these without changing anything.
+
+| key | refused if |
+| --- | --- |
+| `build` | the context or the Dockerfile does not exist |
+| `configs`, `networks`, `secrets`, `volumes` | an `external` object does not exist |
+| `deploy.placement` | the constraints exclude the node that has the service's volume |
+| `networks` | a network of one host has the same name |
+| `networks` | `host`, `bridge` or `none` is combined with other networks or with `ports` |
+| `networks.*.ipam` | the subnet overlaps with another network, or is not between /8 and /29 |
+| `networks.*.ipam` | the gateway, the range or a reserved address is outside of the subnet |
+| `networks.*.ipv4_address` | the address is in use or outside of the subnet |
+| `platform` | no node has this platform |
+| `ports` | another service, a container or a program on the manager uses the port |
+| `security_opt` | the seccomp profile is invalid |
+| `volumes` | a bind-mounted file of the project is missing; Compose would create a directory |
+| `volumes` | the source of a bind mount in the long syntax is missing |
+";
+
 #[derive(Default)]
 struct Case {
     title: String,
     files: Vec<(String, String)>,
     words: Vec<String>,
-    /// Whether the case is marked as a known difference.
-    differs: bool,
+    /// The description of a known difference.
+    difference: Option<String>,
     answer: String,
 }
 
@@ -47,7 +79,7 @@ fn parse(text: &str) -> Vec<Case> {
             }
             ("$", words) => case.words = words.split(' ').map(str::to_owned).collect(),
             ("--", name) => case.files.push((name.to_owned(), String::new())),
-            ("!!", _) => case.differs = true,
+            ("!!", text) => case.difference = Some(text.to_owned()),
             ("=>", answer) => cases.push(Case { answer: answer.to_owned(), ..std::mem::take(&mut case) }),
             _ => {
                 if case.files.is_empty() {
@@ -142,31 +174,36 @@ fn compare(case: &Case) -> Result<Vec<String>, String> {
     Ok(project.warnings.iter().filter_map(|warning| row("warning", warning)).collect())
 }
 
-/// Checks the cases in `files`, and returns the rows for the table of limitations.
-fn check(files: impl Iterator<Item = PathBuf>) -> BTreeSet<String> {
-    let (mut rows, mut failures) = (BTreeSet::new(), String::new());
+/// Checks the cases in `files`, and returns the page of limitations.
+fn check(files: impl Iterator<Item = PathBuf>) -> String {
+    let (mut rows, mut differences, mut failures) = (BTreeSet::new(), BTreeSet::new(), String::new());
     for case in files.flat_map(|file| parse(&fs::read_to_string(file).unwrap())) {
-        match (compare(&case), case.differs) {
-            (Ok(own), false) => rows.extend(own),
-            (Err(_), true) => {}
-            (Ok(_), true) => failures += &format!("* {}: no longer differs\n", case.title),
-            (Err(difference), false) => failures += &format!("* {}: {difference}\n", case.title),
+        match (compare(&case), &case.difference) {
+            (Ok(own), None) => rows.extend(own),
+            (Err(_), Some(difference)) => {
+                let is_yaml = case.title.contains(": ");
+                let example = if is_yaml { format!("`{}`", case.title) } else { case.title.clone() };
+                differences.insert(format!("| {example} | {difference} |\n"));
+            }
+            (Ok(_), Some(_)) => failures += &format!("* {}: no longer differs\n", case.title),
+            (Err(difference), None) => failures += &format!("* {}: {difference}\n", case.title),
         }
     }
     assert!(failures.is_empty(), "{failures}");
-    rows
+    [TABLE_HEAD, &String::from_iter(rows), CLUSTER_REFUSALS, DIFFERENCES_HEAD, &String::from_iter(differences)].concat()
 }
 
 #[test]
 fn files_mean_what_they_mean_to_compose() {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR"));
     let files = fs::read_dir(dir.join("tests/cases")).unwrap().map(|entry| entry.unwrap().path());
-    let rows = check(files.filter(|file| file.extension().is_some_and(|extension| extension == "txt")));
-    let table = TABLE_HEAD.to_owned() + &String::from_iter(rows);
+    let table = check(files.filter(|file| file.extension().is_some_and(|extension| extension == "txt")));
     let path = dir.join("../../docs/compose-limitations.md");
     if env::var_os("SKEP_UPDATE_DOCS").is_some() {
         fs::write(&path, &table).unwrap();
     }
     assert_eq!(fs::read_to_string(path).unwrap(), table, "set SKEP_UPDATE_DOCS=1 to update the table");
-    check(env::var_os("SKEP_GENERATED_CASES").map(PathBuf::from).into_iter());
+    if let Some(file) = env::var_os("SKEP_GENERATED_CASES") {
+        println!("{}", check(std::iter::once(file.into())));
+    }
 }

@@ -278,8 +278,8 @@ fn privileges(scope: &ComposeContext<'_>, field: &YamlField<'_>) -> anyhow::Resu
     for field in field.items()? {
         let text = field.text()?;
         match text.split_once(['=', ':']).unwrap_or((&text, "")) {
-            ("no-new-privileges", "" | "true") => privileges.no_new_privileges = Some(true),
-            ("no-new-privileges", "false") => privileges.no_new_privileges = Some(false),
+            ("no-new-privileges", "" | "1" | "true" | "True" | "TRUE") => privileges.no_new_privileges = Some(true),
+            ("no-new-privileges", "0" | "false" | "False" | "FALSE") => privileges.no_new_privileges = Some(false),
             ("seccomp", mode) => {
                 let (mode, profile) = match mode {
                     "unconfined" => (SeccompMode::Unconfined, String::new()),

@@ -41,6 +41,22 @@ pub struct MergedComposeFiles {
 }
 
 impl MergedComposeFiles {
+    /// Adds the profiles of the named services to `profiles`, unless these services are already
+    /// enabled. Naming a service on the command line has this effect in Compose.
+    pub fn enable_services(&self, names: &[String], profiles: &mut Vec<String>) -> anyhow::Result<()> {
+        let Some(services) = (YamlField { path: String::new(), node: &self.content }).keys()?.take("services") else {
+            return Ok(());
+        };
+        let given = profiles.clone();
+        for (_, service) in services.entries()?.into_iter().filter(|(key, _)| names.iter().any(|name| name == key)) {
+            let own = service.keys()?.texts("profiles")?;
+            if !own.iter().any(|profile| given.contains(profile)) {
+                profiles.extend(own);
+            }
+        }
+        Ok(())
+    }
+
     pub fn to_yaml(&self) -> anyhow::Result<String> {
         Ok(serde_saphyr::to_string(&self.content)?.trim_end().to_owned())
     }
@@ -258,6 +274,10 @@ impl ComposeReader<'_> {
         }
         let mut base = self.extended(found, &base, chain)?;
         settle(&["services", name], &mut base);
+        if let Some(build) = base.map_mut().and_then(|map| map.get_mut("build")).filter(|build| build.map().is_some()) {
+            // The default context is the directory of the extending file.
+            *build = extends.with_kind(build.kind.clone());
+        }
         Ok(merge(&["services", name], base, service))
     }
 

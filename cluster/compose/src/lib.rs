@@ -18,6 +18,7 @@ mod merge;
 pub mod values;
 
 // The project and its top-level sections.
+mod cluster_limits;
 mod cluster_volume;
 pub mod project;
 pub mod scope;

@@ -123,6 +123,11 @@ fn short_form(field: &YamlField<'_>) -> anyhow::Result<Mount> {
         [drive, path, ..] if drive.len() == 1 && path.starts_with('\\') => {
             return Err(field.error_here("Windows paths are not supported"));
         }
+        [drive, _, target, ..]
+            if drive.len() == 1 && drive.starts_with(char::is_alphabetic) && target.starts_with('/') =>
+        {
+            return Err(field.error_here("Windows paths are not supported"));
+        }
         _ if parts.contains(&"") => {
             return Err(field.error_here(format_args!("invalid volume {text:?}: empty section between colons")));
         }

@@ -19,9 +19,12 @@ pub(crate) enum NetworkMode {
 }
 
 /// Reads `network_mode`. Returns `None` if the service uses the networks of the cluster.
-pub(crate) fn mode(keys: &mut YamlMapReader<'_>) -> anyhow::Result<Option<NetworkMode>> {
+pub(crate) fn mode(scope: &ComposeContext<'_>, keys: &mut YamlMapReader<'_>) -> anyhow::Result<Option<NetworkMode>> {
     let Some(field) = keys.take("network_mode") else { return Ok(None) };
     let text = field.text()?;
+    if let Some(name) = text.strip_prefix("container:") {
+        return Ok(Some(NetworkMode::Service(scope.service_of_container(&field, name)?)));
+    }
     match (text.as_str(), text.strip_prefix("service:")) {
         (_, Some(service)) => Ok(Some(NetworkMode::Service(service.to_owned()))),
         ("host", _) => Ok(Some(NetworkMode::Host)),
@@ -35,6 +38,7 @@ pub(crate) fn mode(keys: &mut YamlMapReader<'_>) -> anyhow::Result<Option<Networ
 pub(crate) fn attachments(
     scope: &ComposeContext<'_>,
     service: &str,
+    hostname: &str,
     keys: &mut YamlMapReader<'_>,
     mode: Option<&NetworkMode>,
 ) -> anyhow::Result<Vec<NetworkAttachmentConfig>> {
@@ -44,10 +48,14 @@ pub(crate) fn attachments(
     if let Some(field) = &container_name {
         scope.warn(field, "only used as a DNS alias: the names of task containers are generated");
     }
-    // As with `docker compose`, `container_name` and the aliases in `links` are DNS names of the
-    // service.
+    // As with `docker compose`, `container_name`, `hostname` and the aliases in `links` are DNS names
+    // of the service.
     let names = container_alias.into_iter().chain(scope.links.get(service).into_iter().flatten().cloned());
-    let names: Vec<String> = names.filter(|name| name != service).collect();
+    let mut names: Vec<String> = names.filter(|name| name != service).collect();
+    let is_new = !hostname.is_empty() && hostname != service && names.iter().all(|name| name != hostname);
+    if is_new && scope.settings.follows_compose() && !hostname.contains("{{") {
+        names.push(hostname.to_owned());
+    }
     if let Some(mode) = mode {
         let is_empty = |field: &YamlField<'_>| field.pairs().is_ok_and(|names| names.is_empty());
         if let Some(field) = field.filter(|field| !is_empty(field)) {
@@ -56,7 +64,9 @@ pub(crate) fn attachments(
         let target = match mode {
             NetworkMode::Host => "host",
             NetworkMode::None => "none",
-            NetworkMode::Service(key) => return Ok(vec![NetworkAttachmentConfig::of_service(&scope.scoped_name(key))]),
+            NetworkMode::Service(key) => {
+                return Ok(vec![NetworkAttachmentConfig::of_service(&scope.service_name(key))]);
+            }
         };
         return Ok(vec![NetworkAttachmentConfig { target: target.to_owned(), ..NetworkAttachmentConfig::default() }]);
     }
@@ -101,9 +111,7 @@ fn attachment(scope: &ComposeContext<'_>, key: &str, field: &YamlField<'_>) -> a
         // automatically.
         driver_opts.extend(keys.text("ipv4_address")?.map(|address| (ADDRESS_OPTION.to_owned(), address)));
         if let Some(fixed) = keys.take("ipv6_address") {
-            return Err(fixed.error_here(
-                "cannot set the IPv6 address of a service, which is derived from its IPv4 address: remove this key",
-            ));
+            scope.warn(&fixed, "has no effect: the IPv6 address of a service is derived from its IPv4 address");
         }
         for key in ["gw_priority", "interface_name", "link_local_ips", "mac_address", "priority"] {
             if let Some(field) = keys.take(key) {

@@ -1,6 +1,6 @@
 //! The published ports of a service.
 
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::ops::RangeInclusive;
 
 use skep_model::port::{PortConfig, Protocol, PublishMode};
@@ -8,8 +8,6 @@ use skep_model::port::{PortConfig, Protocol, PublishMode};
 use crate::document::{YamlField, YamlMapReader};
 use crate::networks::NetworkMode;
 use crate::scope::ComposeContext;
-
-const ONE_PUBLISHED_PORT: &str = "the published port must be one number, which all replicas share";
 
 pub(crate) fn read(
     scope: &ComposeContext<'_>,
@@ -26,7 +24,9 @@ pub(crate) fn read(
         (port.host_ip.filter(|ip| !ip.is_unspecified()), port.published_port, port.target_port, port.protocol)
     };
     for field in field.items()? {
-        for port in if field.node.map().is_some() { vec![long_form(&field)?] } else { short_form(&field)? } {
+        for port in
+            if field.node.map().is_some() { vec![long_form(scope, &field)?] } else { short_form(scope, &field)? }
+        {
             // A later entry replaces an earlier one for the same port.
             match ports.iter_mut().find(|known| identity(known) == identity(&port)) {
                 Some(known) => *known = port,
@@ -39,7 +39,7 @@ pub(crate) fn read(
 }
 
 /// Converts a port that is written as a map.
-fn long_form(field: &YamlField<'_>) -> anyhow::Result<PortConfig> {
+fn long_form(scope: &ComposeContext<'_>, field: &YamlField<'_>) -> anyhow::Result<PortConfig> {
     let mut keys = field.keys()?;
     let target_port = keys.number("target")?.ok_or_else(|| field.error_here("target is missing"))?;
     let protocol = keys.take("protocol").map(|field| protocol(&field, &field.text()?)).transpose()?;
@@ -48,14 +48,15 @@ fn long_form(field: &YamlField<'_>) -> anyhow::Result<PortConfig> {
         "host" => Ok(PublishMode::Host),
         other => Err(field.error_here(format_args!("invalid mode {other:?}: use ingress or host"))),
     });
+    let published = keys.text("published")?.map(|text| {
+        range(&text).ok_or_else(|| field.error_here(format_args!("invalid published port {text:?}: use a number")))
+    });
     let port = PortConfig {
         target_port,
         protocol: protocol.unwrap_or_default(),
         publish_mode: publish_mode.transpose()?.unwrap_or_default(),
-        published_port: keys
-            .text("published")?
-            .map_or(Ok(0), |text| text.parse().map_err(|_| field.error_here(ONE_PUBLISHED_PORT)))?,
-        host_ip: keys.take("host_ip").map(|field| host_ip(&field, &field.text()?)).transpose()?,
+        published_port: published.transpose()?.map_or(0, |range| first_port(scope, field, &range)),
+        host_ip: keys.take("host_ip").map(|field| host_ip(scope, &field, &field.text()?)).transpose()?.flatten(),
         ..PortConfig::default()
     };
     // Ignore keys that only document the port.
@@ -66,7 +67,7 @@ fn long_form(field: &YamlField<'_>) -> anyhow::Result<PortConfig> {
 }
 
 /// Converts a port such as `8080:80`. A port range results in several ports.
-fn short_form(field: &YamlField<'_>) -> anyhow::Result<Vec<PortConfig>> {
+fn short_form(scope: &ComposeContext<'_>, field: &YamlField<'_>) -> anyhow::Result<Vec<PortConfig>> {
     let text = field.text()?;
     let invalid = || {
         field.error_here(format_args!("invalid port {text:?}: use a value such as 80, 8080:80 or 8080-8081:80-81/udp"))
@@ -77,18 +78,20 @@ fn short_form(field: &YamlField<'_>) -> anyhow::Result<Vec<PortConfig>> {
     let targets = range(parts.next().unwrap_or_default()).ok_or_else(invalid)?;
     let published = parts.next().filter(|published| !published.is_empty());
     let published = published.map(|text| range(text).ok_or_else(invalid)).transpose()?;
-    if targets.len() == 1 && published.as_ref().is_some_and(|published| published.len() > 1) {
-        return Err(field.error_here(ONE_PUBLISHED_PORT));
-    }
-    if published.as_ref().is_some_and(|published| published.len() != targets.len()) {
-        return Err(field.error_here(format_args!("invalid port {text:?}: both ranges must have the same length")));
-    }
+    let first = match published {
+        None => 0,
+        Some(published) if targets.len() == 1 => first_port(scope, field, &published),
+        Some(published) if published.len() == targets.len() => *published.start(),
+        Some(_) => {
+            return Err(field.error_here(format_args!("invalid port {text:?}: both ranges must have the same length")));
+        }
+    };
     let host_ip = parts
         .next()
         .filter(|address| !address.is_empty())
-        .map(|address| host_ip(field, address.trim_matches(['[', ']'])))
-        .transpose()?;
-    let first = published.map_or(0, |published| *published.start());
+        .map(|address| host_ip(scope, field, address.trim_matches(['[', ']'])))
+        .transpose()?
+        .flatten();
     let port = |(index, target_port): (usize, u16)| PortConfig {
         target_port,
         protocol,
@@ -108,8 +111,30 @@ fn protocol(field: &YamlField<'_>, text: &str) -> anyhow::Result<Protocol> {
     }
 }
 
-fn host_ip(field: &YamlField<'_>, text: &str) -> anyhow::Result<Ipv4Addr> {
-    text.parse().map_err(|_| field.error_here(format_args!("invalid host address {text:?}: use an IPv4 address")))
+/// Chooses the published port for one target. Compose takes a range to give each replica its own port.
+fn first_port(scope: &ComposeContext<'_>, field: &YamlField<'_>, published: &RangeInclusive<u16>) -> u16 {
+    if published.len() > 1 {
+        scope.warn(field, "only the first port of the range is published: all replicas share it");
+    }
+    *published.start()
+}
+
+/// Parses the address on which a port is published. `None` means all IPv4 and IPv6 addresses.
+fn host_ip(scope: &ComposeContext<'_>, field: &YamlField<'_>, text: &str) -> anyhow::Result<Option<Ipv4Addr>> {
+    match text.parse().map_err(|_| field.error_here(format_args!("invalid host address {text:?}")))? {
+        IpAddr::V4(address) => Ok(Some(address)),
+        IpAddr::V6(address) if address.is_unspecified() => {
+            scope.warn(field, "a port on [::] is published on all IPv4 addresses, too");
+            Ok(None)
+        }
+        IpAddr::V6(address) if address.is_loopback() => {
+            scope.warn(field, "a port on [::1] is published on 127.0.0.1 instead");
+            Ok(Some(Ipv4Addr::LOCALHOST))
+        }
+        IpAddr::V6(_) => {
+            Err(field.error_here("cannot publish a port on a single IPv6 address: use an IPv4 address or [::]"))
+        }
+    }
 }
 
 /// Parses `80` or `80-82`.

@@ -9,9 +9,11 @@ use skep_api_types::network::{Ipam, IpamConfig, NetworkCreate};
 use skep_api_types::payload::PayloadSpec;
 use skep_api_types::volume::VolumeCreate;
 use skep_model::container::{Driver, MountKind, VolumeOptions};
+use skep_model::name::scoped_service_name;
 use skep_model::{SecretBytes, ServiceMode};
 
 use crate::builds::BuildSection;
+use crate::cluster_limits::{self, check_all, check_config, check_network, check_secret};
 use crate::document::{YamlField, YamlMapReader};
 use crate::files::{ComposeSources, MergedComposeFiles};
 use crate::scope::{ComposeContext, ComposeConversionSettings, DEFAULT_NETWORK, DeclaredVolume};
@@ -19,7 +21,8 @@ use crate::service::{self, ComposeService};
 use crate::{cluster_volume, dependencies, start_order};
 
 /// The name of the overlay network driver.
-const OVERLAY: &str = "overlay";
+pub(crate) const OVERLAY: &str = "overlay";
+
 /// The definition of a stack.
 #[derive(Debug, Default)]
 pub struct ComposeProject {
@@ -86,18 +89,18 @@ impl ComposeProject {
             warnings: RefCell::default(),
             files: RefCell::default(),
         };
-        for (key, field) in entries(&mut keys, "networks")? {
-            let network = scope.network(key, &field)?;
-            scope.networks.insert(key.to_owned(), network.name.clone());
+        let [networks, secrets, configs] = ["networks", "secrets", "configs"].map(|key| entries(&mut keys, key));
+        let (networks, secrets, configs) = (networks?, secrets?, configs?);
+        for (key, field) in &networks {
+            let network = scope.network(key, field)?;
+            scope.networks.insert((*key).to_owned(), network.name.clone());
             project.networks.push(network);
         }
         let services = project.enabled(settings, services)?;
-        (scope.secrets, project.secrets) =
-            scope.payloads(&entries(&mut keys, "secrets")?, &referenced(&services, "secrets"))?;
+        (scope.secrets, project.secrets) = scope.payloads(&secrets, &referenced(&services, "secrets"))?;
         let value = |secret: &StackObject<PayloadSpec>| Some((secret.name.clone(), secret.request.clone()?.data));
         scope.secret_values = project.secrets.iter().filter_map(value).collect();
-        (scope.configs, project.configs) =
-            scope.payloads(&entries(&mut keys, "configs")?, &referenced(&services, "configs"))?;
+        (scope.configs, project.configs) = scope.payloads(&configs, &referenced(&services, "configs"))?;
         for (key, field) in entries(&mut keys, "volumes")? {
             let volume = scope.volume(key, &field)?;
             scope.volumes.insert(key.to_owned(), volume);
@@ -116,10 +119,14 @@ impl ComposeProject {
         start_order::resolve(&scope, &mut project.services, &project.disabled)?;
         project.volumes = scope.cluster_volumes(&project.services);
         project.external_volumes = scope.external_volumes(&project.services);
+        check_names(stack, &services)?;
         check_ports(&services, &project.services)?;
         project.share_between_services();
         project.remove_build_secrets();
         project.select_networks(&scope, is_named);
+        check_all(&project.networks, &networks, &scope.networks, check_network)?;
+        check_all(&project.secrets, &secrets, &scope.secrets, check_secret)?;
+        check_all(&project.configs, &configs, &scope.configs, check_config)?;
         (project.warnings, project.files) = (scope.warnings.into_inner(), scope.files.into_inner());
         Ok(project)
     }
@@ -237,9 +244,22 @@ impl ComposeProject {
 
     /// Returns whether the Compose files define a service. `name` includes the prefix of the stack.
     pub fn contains(&self, name: &str) -> bool {
-        let key = name.strip_prefix(&format!("{}_", self.name));
-        key.is_some_and(|key| self.disabled.contains_key(key) || self.services.iter().any(|own| own.key == key))
+        let mut keys = self.disabled.keys().chain(self.services.iter().map(|service| &service.key));
+        keys.any(|key| scoped_service_name(&self.name, key) == name)
     }
+}
+
+/// Returns an error if two services would get the same name in the cluster, which ignores case.
+fn check_names(stack: &str, services: &[(&str, YamlField<'_>)]) -> anyhow::Result<()> {
+    let mut keys = BTreeMap::new();
+    for (key, field) in services {
+        if let Some(other) = keys.insert(scoped_service_name(stack, key).to_lowercase(), key) {
+            return Err(
+                field.error_here(format_args!("gets the same name in the cluster as service {other}: rename one"))
+            );
+        }
+    }
+    Ok(())
 }
 
 /// Returns an error if two services publish the same port in the routing mesh.
@@ -326,6 +346,7 @@ impl ComposeContext<'_> {
             keys.finish()?;
         }
         keys.finish()?;
+        cluster_limits::skip_ipv6_settings(self, field, &mut request);
         Ok(StackObject { name, request: Some(request) })
     }
 
@@ -400,6 +421,7 @@ impl ComposeContext<'_> {
                     self.warnings.borrow_mut().push(format!("{error:#} (no service uses it)"));
                     continue;
                 }
+                Ok(StackObject { request: Some(spec), .. }) if spec.data.is_empty() && !used.contains(*key) => continue,
                 object => object?,
             };
             names.insert((*key).to_owned(), object.name.clone());
@@ -413,10 +435,17 @@ impl ComposeContext<'_> {
         let mut keys = field.keys()?;
         let (name, is_external) = self.name_of(key, &mut keys)?;
         if is_external {
+            for key in ["file", "environment", "content", "labels", "driver", "driver_opts", "template_driver"] {
+                keys.ignore(key);
+            }
             keys.finish()?;
             return Ok(StackObject { name, request: None });
         }
-        let (file, variable, content) = (keys.take("file"), keys.take("environment"), keys.text("content")?);
+        if let Some(driver) = keys.take("driver").or_else(|| keys.take("driver_opts")) {
+            return Err(driver.error_here("secret drivers are not supported: use file, environment or external"));
+        }
+        let content = keys.take("content").map(|field| field.text()).transpose()?;
+        let (file, variable) = (keys.take("file"), keys.take("environment"));
         let data = match (file, variable, content) {
             (Some(file), None, None) => {
                 let path = file.file_path()?;

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use skep_api_types::volume::VolumeCreate;
 use skep_model::SecretBytes;
 use skep_model::container::VolumeOptions;
+use skep_model::name::scoped_service_name;
 
 pub use skep_model::anonymous_volumes::NAMESPACE_LABEL;
 
@@ -91,6 +92,23 @@ impl ComposeContext<'_> {
     /// Prefixes an object's name with the name of the stack.
     pub(crate) fn scoped_name(&self, name: &str) -> String {
         format!("{}_{name}", self.stack)
+    }
+
+    /// Returns the name in the cluster of the service with this key.
+    pub(crate) fn service_name(&self, key: &str) -> String {
+        scoped_service_name(self.stack, key)
+    }
+
+    /// Returns the key of the service whose `container_name` is `name`.
+    pub(crate) fn service_of_container(&self, field: &YamlField<'_>, name: &str) -> anyhow::Result<String> {
+        for (key, service) in &self.services {
+            if service.keys()?.text("container_name")?.is_some_and(|own| own == name) {
+                return Ok((*key).to_owned());
+            }
+        }
+        Err(field.error_here(format_args!(
+            "no service has the container_name {name:?}: only services of the same application can be shared"
+        )))
     }
 
     /// Returns the name of a service's built image if the file does not name it.

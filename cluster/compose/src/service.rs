@@ -12,7 +12,7 @@ use skep_model::{ServiceSpec, TaskSpec};
 
 use crate::builds::{self, BuildSection};
 use crate::dependencies::{self, ServiceDependency};
-use crate::document::{YamlField, YamlMapReader};
+use crate::document::{YamlField, YamlMapReader, YamlValue};
 use crate::mounts::LocalBindMount;
 use crate::scope::{ComposeContext, DefaultRestartCondition};
 use crate::sharing::{self, VolumesFrom};
@@ -129,6 +129,7 @@ impl ComposeService {
 pub(crate) fn read(scope: &ComposeContext<'_>, key: &str, field: &YamlField<'_>) -> anyhow::Result<ComposeService> {
     let mut keys = field.keys()?;
     skip_unsupported(scope, &mut keys)?;
+    skip_float_sizes(scope, field, &mut keys)?;
     let image = keys.text("image")?.filter(|image| !image.is_empty());
     let build = keys.take("build").map(|field| builds::read(scope, &field, image.is_some(), &[key])).transpose()?;
     let image = match (image, &build) {
@@ -136,8 +137,8 @@ pub(crate) fn read(scope: &ComposeContext<'_>, key: &str, field: &YamlField<'_>)
         (None, Some(_)) => scope.default_image(key),
         (None, None) => return Err(field.error_here("image is missing: set 'image' or 'build'")),
     };
-    let mode = networks::mode(&mut keys)?;
-    let mut spec = ServiceSpec { name: scope.scoped_name(key), ..ServiceSpec::default() };
+    let mode = networks::mode(scope, &mut keys)?;
+    let mut spec = ServiceSpec { name: scope.service_name(key), ..ServiceSpec::default() };
     let mut task = TaskSpec { container: container::read(scope, &mut keys)?, ..TaskSpec::default() };
     let mut labels = BTreeMap::new();
     let deploy = keys.take("deploy");
@@ -147,11 +148,14 @@ pub(crate) fn read(scope: &ComposeContext<'_>, key: &str, field: &YamlField<'_>)
     scheduling::apply_service_keys(&mut spec, &mut task, &mut keys)?;
     schedule::apply(&mut spec, &mut keys)?;
     set_restart_policy(scope, key, &mut spec, &mut task, &mut keys)?;
+    if let Some(deploy) = deploy.filter(|_| spec.mode.is_job()) {
+        skip_update_config(scope, &deploy, &mut spec)?;
+    }
     labels.insert(IMAGE_LABEL.to_owned(), image.clone());
     spec.labels = scope.with_stack_label(labels);
     let endpoint = spec.endpoint_spec.get_or_insert_with(EndpointSpec::default);
     endpoint.ports = ports::read(scope, &mut keys, mode.as_ref())?;
-    task.networks = networks::attachments(scope, key, &mut keys, mode.as_ref())?;
+    task.networks = networks::attachments(scope, key, &task.container.hostname, &mut keys, mode.as_ref())?;
     task.log_driver = keys.take("logging").map(|field| log_driver(&field)).transpose()?;
     let (local_binds, mounts) = crate::mounts::read(scope, &mut keys)?;
     // A mount at `/dev/shm` takes precedence over `shm_size`.
@@ -200,6 +204,36 @@ fn skip_unsupported(scope: &ComposeContext<'_>, keys: &mut YamlMapReader<'_>) ->
     }
     if let Some(field) = keys.take("pre_start") {
         return Err(field.error_here("not supported: use a job, and depend on it with service_completed_successfully"));
+    }
+    Ok(())
+}
+
+/// Warns about sizes that YAML reads as floating-point numbers, such as `1e9`. Compose ignores them.
+fn skip_float_sizes(
+    scope: &ComposeContext<'_>,
+    service: &YamlField<'_>,
+    keys: &mut YamlMapReader<'_>,
+) -> anyhow::Result<()> {
+    for (key, field) in service.entries()? {
+        let is_float = matches!(&field.node.kind, YamlValue::Scalar(value) if value.is_f64());
+        if is_float && ["mem_limit", "mem_reservation", "memswap_limit", "shm_size"].contains(&key) {
+            scope.warn(&field, "has no effect, as in docker compose: use a whole number, or a size such as 1g");
+            keys.ignore(key);
+        }
+    }
+    Ok(())
+}
+
+/// Removes the update and rollback settings of a job, with a warning.
+fn skip_update_config(
+    scope: &ComposeContext<'_>,
+    deploy: &YamlField<'_>,
+    spec: &mut ServiceSpec,
+) -> anyhow::Result<()> {
+    (spec.update_config, spec.rollback_config) = (None, None);
+    let mut keys = deploy.keys()?;
+    for field in ["update_config", "rollback_config"].into_iter().filter_map(|key| keys.take(key)) {
+        scope.warn(&field, "has no effect on a job: an update runs the job again");
     }
     Ok(())
 }

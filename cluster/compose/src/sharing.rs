@@ -31,17 +31,18 @@ pub(crate) fn volumes_from(
     let mut all = Vec::new();
     for field in keys.items("volumes_from")? {
         let text = field.text()?;
-        let (service, mode) = text.split_once(':').unwrap_or((&text, "rw"));
-        if service == "container" {
-            return Err(field.error_here("the volumes of a container are not supported: name a service"));
-        }
-        task.colocated_with.push(scope.scoped_name(service));
-        all.push(VolumesFrom { service: service.to_owned(), is_read_only: mode.split(',').any(|mode| mode == "ro") });
+        let container = text.strip_prefix("container:");
+        let source = container.unwrap_or(&text);
+        let (name, mode) = source.split_once(':').unwrap_or((source, "rw"));
+        let service = if container.is_some() { scope.service_of_container(&field, name)? } else { name.to_owned() };
+        task.colocated_with.push(scope.service_name(&service));
+        all.push(VolumesFrom { service, is_read_only: mode.split(',').any(|mode| mode == "ro") });
     }
     Ok(all)
 }
 
-/// Makes a service depend on its owners, as Compose does.
+/// Makes a service depend on its owners, and on the services in keys such as `pid: service:NAME`, as
+/// Compose does.
 pub(crate) fn add_dependencies(
     depends_on: &mut Vec<ServiceDependency>,
     volumes_from: &[VolumesFrom],
@@ -49,7 +50,9 @@ pub(crate) fn add_dependencies(
     field: &YamlField<'_>,
 ) {
     let network_owner = if let Some(NetworkMode::Service(key)) = mode { Some(key) } else { None };
-    for owner in volumes_from.iter().map(|from| &from.service).chain(network_owner) {
+    let service_in = |key| Some(field.keys().ok()?.text(key).ok()??.strip_prefix("service:")?.to_owned());
+    let others: Vec<String> = ["ipc", "pid", "uts"].into_iter().filter_map(service_in).collect();
+    for owner in volumes_from.iter().map(|from| &from.service).chain(network_owner).chain(&others) {
         match depends_on.iter_mut().find(|dependency| dependency.service == *owner) {
             Some(dependency) => dependency.is_required = true,
             None => depends_on.push(ServiceDependency {

@@ -33,7 +33,7 @@ pub(crate) fn resolve(
             }
         }
         let to_spec = |dependency: &ServiceDependency| Dependency {
-            service: scope.scoped_name(&dependency.service),
+            service: scope.service_name(&dependency.service),
             condition: dependency.condition,
             optional: !dependency.is_required,
         };

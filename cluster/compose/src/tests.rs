@@ -46,7 +46,7 @@ fn check(key: &str, pointer: &str, want: &Value) {
 #[test]
 fn invalid_names_and_port_conflicts_are_rejected_before_deployment() {
     for (services, want) in [
-        ("{web.api: {image: a}}", "compose.yaml:1: services.web.api: "),
+        ("{web_: {image: a}}", "compose.yaml:1: services.web_: "),
         ("{a: {image: a, ports: ['80:80']}, b: {image: a, ports: ['80:81']}}", "port 80 is also published by service"),
     ] {
         let refused = read(&format!("services: {services}"), &[]).unwrap_err();
@@ -119,7 +119,7 @@ fn keys_without_effect_are_reported_with_the_reason() {
     }
     for (key, want) in [
         ("network_mode: 'service:vpn'", "there is no service \"vpn\""),
-        ("volumes_from: ['container:db']", "name a service"),
+        ("volumes_from: ['container:db']", "no service has the container_name \"db\""),
         ("platform: amd46", "unknown operating system or architecture"),
         ("colour: red", "unknown key \"colour\": correct or remove it"),
         ("replicas: 2", "(did you mean deploy.replicas?)"),
@@ -141,6 +141,54 @@ fn links_and_container_names_become_aliases() {
     let project = read(text, &[]).unwrap();
     assert_eq!(spec(&project, "db")["TaskTemplate"]["Networks"][0]["Aliases"], json!(["shop-db", "database", "db"]));
     assert_eq!(spec(&project, "web")["DependsOn"].as_array().unwrap().len(), 2);
+}
+
+#[test]
+fn service_with_a_dot_keeps_its_dns_names() {
+    let text = "services: {app.test: {image: a, hostname: box}, web: {image: a, depends_on: [app.test]}}";
+    let project = read(text, &[]).unwrap();
+    let app = spec(&project, "app.test");
+    assert_eq!(app["Name"], "shop_app-test");
+    assert_eq!(app["TaskTemplate"]["Networks"][0]["Aliases"], json!(["box", "app.test"]));
+    assert_eq!(spec(&project, "web")["DependsOn"][0]["Service"], "shop_app-test");
+    assert!(project.contains("shop_app-test"));
+}
+
+#[test]
+fn container_name_refers_to_its_service() {
+    let text = "services:
+  app: {image: a, network_mode: 'container:tunnel', volumes_from: ['container:tunnel:ro']}
+  vpn: {image: a, container_name: tunnel, volumes: ['/etc/vpn:/keys']}";
+    let project = read(text, &[]).unwrap();
+    let app = &project.services[1].spec.task_template;
+    assert_eq!(Vec::from_iter(app.owners()), ["shop_vpn", "shop_vpn"]);
+    assert!(app.container.mounts[0].read_only);
+}
+
+#[test]
+fn port_ranges_and_ipv6_addresses_become_one_port() {
+    for (ports, want) in [
+        ("'8000-8010:80'", (None, 8000)),
+        ("{target: 80, published: 8000-8010}", (None, 8000)),
+        ("'0.0.0.0:81:80', '[::]:81:80'", (None, 81)),
+        ("'127.0.0.1:81:80', '[::1]:81:80'", (Some([127, 0, 0, 1].into()), 81)),
+    ] {
+        let project = read(&format!("services: {{web: {{image: a, ports: [{ports}]}}}}"), &[]).unwrap();
+        let got = project.services[0].spec.ingress_ports().map(|port| (port.host_ip, port.published_port));
+        assert_eq!(Vec::from_iter(got), [want], "{ports}");
+    }
+}
+
+#[test]
+fn naming_a_service_enables_its_profiles() {
+    let text =
+        "services: {web: {image: a}, debug: {image: a, profiles: [dev, test]}, job: {image: a, profiles: [ops]}}";
+    let sources = ComposeSources::open(ComposeHost::with_files(&[("compose.yaml", text)]), &[], &[]).unwrap();
+    for (name, given, want) in [("web", "x", "x"), ("debug", "x", "x dev test"), ("debug", "dev", "dev")] {
+        let mut profiles = vec![given.to_owned()];
+        sources.load(true).unwrap().enable_services(&[name.to_owned()], &mut profiles).unwrap();
+        assert_eq!(profiles.join(" "), want);
+    }
 }
 
 #[test]

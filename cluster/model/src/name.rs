@@ -28,6 +28,13 @@ pub fn check_service_name(name: &str) -> Result<(), NameError> {
     )
 }
 
+/// Returns the name in the cluster of the service that a Compose file calls `key`. Dots become
+/// hyphens, because the name must be a DNS label: `laravel.test` becomes `shop_laravel-test`.
+#[must_use]
+pub fn scoped_service_name(application: &str, key: &str) -> String {
+    format!("{application}_{}", key.replace('.', "-"))
+}
+
 /// Checks the name of a network: `[a-zA-Z0-9-_.]`, up to 63 characters, with a letter or digit at
 /// both ends.
 pub fn check_network_name(name: &str) -> Result<(), NameError> {

@@ -8,6 +8,7 @@ use axum::Json;
 use serde::Deserialize;
 use skep_api_types::commands::{Resolution, ResolvedService, TaskContainer};
 use skep_model::anonymous_volumes::NAMESPACE_LABEL;
+use skep_model::name::scoped_service_name;
 use skep_model::task::Slot;
 use skep_model::{NodeState, Service, Task, TaskState};
 use skep_raft_store::Tables;
@@ -59,7 +60,7 @@ pub(super) async fn task_containers(state: State) -> Json<Vec<TaskContainer>> {
 
 /// Splits `web.2` into the name of a service and the number of a replica.
 pub(crate) fn split_replica(name: &str) -> (&str, Option<u64>) {
-    let split = name.split_once('.').and_then(|(service, number)| Some((service, Some(number.parse().ok()?))));
+    let split = name.rsplit_once('.').and_then(|(service, number)| Some((service, Some(number.parse().ok()?))));
     split.unwrap_or((name, None))
 }
 
@@ -75,7 +76,7 @@ fn short_name(service: &Service) -> Option<&str> {
 
 /// Finds a service of `application` by its short name, or else any service by its full name.
 fn find<'a>(tables: &'a Tables, application: &str, name: &str) -> Option<&'a Arc<Service>> {
-    let own = tables.services.by_name(&format!("{application}_{name}"));
+    let own = tables.services.by_name(&scoped_service_name(application, name));
     own.filter(|service| application_of(service) == Some(application)).or_else(|| tables.services.by_name(name))
 }
 
@@ -113,6 +114,7 @@ mod tests {
             ("web", ("web", None)),
             ("shop_web.2", ("shop_web", Some(2))),
             ("web.2.abc", ("web.2.abc", None)),
+            ("laravel.test.2", ("laravel.test", Some(2))),
             ("example.com", ("example.com", None)),
         ] {
             assert_eq!(split_replica(name), want);

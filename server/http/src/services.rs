@@ -375,9 +375,13 @@ fn check_published(protocol: Protocol, port: u16) -> Result<(), String> {
         Protocol::Udp => UdpSocket::bind(any).map(drop),
         Protocol::Sctp => Ok(()),
     };
+    // Finding the owner reads the open files of all processes, which is too slow for a range of ports.
+    if !is_in_use(&bound) {
+        return Ok(());
+    }
     let name = protocol.as_str();
     // Ignore `skep-forward`, which is Skep's own proxy for the published ports of containers.
-    match port_owner(name, port).filter(|owner| is_in_use(&bound) && !owner.starts_with("skep-forward")) {
+    match port_owner(name, port).filter(|owner| !owner.starts_with("skep-forward")) {
         Some(owner) => {
             Err(format!("port {port}/{name} is used by {owner} on this host: choose another published port"))
         }

@@ -6,6 +6,7 @@ use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use skep_compose::builds::BuildSection;
 use skep_compose::files::MergedComposeFiles;
 use skep_compose::project::ComposeProject;
 use skep_dockerfile::ignore::read_patterns;
@@ -28,23 +29,30 @@ pub(super) struct WatchedFiles {
 
 impl WatchedFiles {
     pub(super) fn new(loaded: &MergedComposeFiles, project: &ComposeProject) -> Self {
-        let mut paths: BTreeSet<PathBuf> = loaded.files.iter().chain(&project.files).cloned().collect();
-        let mut excluded = BTreeSet::new();
+        let paths = loaded.files.iter().chain(&project.files).cloned().collect();
+        let mut watched = Self { paths, excluded: BTreeSet::new(), last_fingerprint: 0 };
         for service in &project.services {
             let binds = service.mounts().iter().filter(|mount| mount.kind == MountKind::Bind && !mount.read_only);
-            excluded.extend(binds.map(|mount| PathBuf::from(&mount.source)).filter(|source| !source.is_file()));
+            watched.excluded.extend(binds.map(|mount| PathBuf::from(&mount.source)).filter(|source| !source.is_file()));
             if let Some(build) = &service.build {
-                let context = &build.context;
-                excluded.insert(context.join(".git"));
-                // Only literal paths in `.dockerignore` are excluded. Files that match wildcards
-                // cause an unnecessary but harmless build.
-                excluded.extend(ignored_paths(context).unwrap_or_default());
-                paths.insert(context.clone());
+                watched.watch_build(build);
             }
         }
-        let mut watched = Self { paths, excluded, last_fingerprint: 0 };
         watched.last_fingerprint = watched.fingerprint();
         watched
+    }
+
+    /// Adds the Dockerfile and all contexts of a build and of the builds that it needs.
+    fn watch_build(&mut self, build: &BuildSection) {
+        for context in std::iter::once(&build.context).chain(&build.additional_dirs) {
+            self.excluded.insert(context.join(".git"));
+            // Only literal paths in `.dockerignore` are excluded. Files that match wildcards cause
+            // an unnecessary but harmless build.
+            self.excluded.extend(ignored_paths(context).unwrap_or_default());
+            self.paths.insert(context.clone());
+        }
+        self.paths.insert(build.dockerfile.clone().unwrap_or_else(|| build.context.join("Dockerfile")));
+        build.bases.iter().for_each(|(_, base)| self.watch_build(base));
     }
 
     /// Waits until the files have changed since the last deployment, and have been stable for one
@@ -70,7 +78,8 @@ impl WatchedFiles {
     }
 
     fn add(&self, path: &Path, hasher: &mut DefaultHasher) {
-        if self.excluded.contains(path) {
+        // `.dockerignore` often lists the Dockerfile and the Compose file, which still matter.
+        if self.excluded.contains(path) && !(self.paths.contains(path) && path.is_file()) {
             return;
         }
         path.hash(hasher);
@@ -116,6 +125,28 @@ mod tests {
         assert_ne!(after, before);
         write("src/b", "");
         assert_ne!(watched.fingerprint(), after);
+    }
+
+    #[test]
+    fn all_inputs_of_a_build_are_watched() {
+        let dir = tempfile::tempdir().unwrap();
+        let write = |name: &str, text: &str| fs::write(dir.path().join(name), text).unwrap();
+        for name in ["app", "assets", "base"] {
+            fs::create_dir(dir.path().join(name)).unwrap();
+        }
+        write("base/.dockerignore", "Dockerfile");
+        let [mut base, mut build] = [BuildSection::default(), BuildSection::default()];
+        (base.context, build.context) = (dir.path().join("base"), dir.path().join("app"));
+        build.dockerfile = Some(dir.path().join("app/../app.Dockerfile"));
+        build.additional_dirs.push(dir.path().join("assets"));
+        build.bases.push(("base".to_owned(), base));
+        let mut watched = WatchedFiles { paths: BTreeSet::new(), excluded: BTreeSet::new(), last_fingerprint: 0 };
+        watched.watch_build(&build);
+        for name in ["app.Dockerfile", "assets/logo", "base/main.c", "base/Dockerfile"] {
+            let before = watched.fingerprint();
+            write(name, "x");
+            assert_ne!(watched.fingerprint(), before, "{name}");
+        }
     }
 
     #[test]
