@@ -69,7 +69,7 @@ fn published_port_uses_the_requested_address_and_belongs_to_one_service() {
     let cluster = TestCluster::swarm(2, 1);
     let (first, second) = (cluster.host(1), cluster.host(2));
     first.ok(&["service", "create", "-d", "--name", "local", "--publish", "127.0.0.1:8080:8000", "skep/whoami"]);
-    first.ok(&["service", "create", "-d", "--name", "any", "--publish", "8000", "skep/whoami"]);
+    first.ok(&["service", "create", "-d", "--name", "any", "-p", "8000", "-p", "0.0.0.0:8081:8000", "skep/whoami"]);
     first.await_replicas("local", "1/1");
     first.await_replicas("any", "1/1");
     wait_until("the port responds on the loopback address", LIMIT, || {
@@ -84,6 +84,10 @@ fn published_port_uses_the_requested_address_and_belongs_to_one_service() {
     assert!((30_000..=32_767).contains(&number), "{port}");
     wait_until("the automatically assigned port responds", LIMIT, || {
         let answer = first.curl(&format!("http://{}:{number}/", second.addr()));
+        (answer.contains("Hostname:"), answer)
+    });
+    wait_until("the port on 0.0.0.0 responds", LIMIT, || {
+        let answer = first.curl(&format!("http://{}:8081/", second.addr()));
         (answer.contains("Hostname:"), answer)
     });
     let taken = format!("{number}:80");

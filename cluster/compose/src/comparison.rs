@@ -48,7 +48,7 @@ const CLUSTER_REFUSALS: &str = "
 | `networks.*.ipam` | the gateway, the range or a reserved address is outside of the subnet |
 | `networks.*.ipv4_address` | the address is in use or outside of the subnet |
 | `platform` | no node has this platform |
-| `ports` | another service, a container or a program on the manager uses the port |
+| `ports` | another service, a container, a program on the manager or the cluster uses the port |
 | `security_opt` | the seccomp profile is invalid |
 | `volumes` | a bind-mounted file of the project is missing; Compose would create a directory |
 | `volumes` | the source of a bind mount in the long syntax is missing |

@@ -78,11 +78,18 @@ impl YamlNode {
         text: &str,
         environment: &ComposeEnvironment,
     ) -> anyhow::Result<Vec<Self>> {
-        // For compatibility with Compose, parse numbers with a leading zero as octal and `yes` as a
-        // string.
-        let options = serde_saphyr::options! { legacy_octal_numbers: true, strict_booleans: true };
-        let parsed = serde_saphyr::from_multiple_with_options::<Self>(text, options);
-        let mut documents = parsed.map_err(|error| anyhow::anyhow!("cannot parse {file}: {error}"))?;
+        let mut text = text.to_owned();
+        let mut documents = loop {
+            let error = match serde_saphyr::from_multiple_with_options::<Self>(&text, parser_options()) {
+                Ok(documents) => break documents,
+                Err(error) => error,
+            };
+            // YAML requires a space before a comment, but Compose does not.
+            match error.location().and_then(|at| attached_comment(&text, at.line(), at.column())) {
+                Some(index) => text.insert(index, ' '),
+                None => anyhow::bail!("cannot parse {file}: {error}"),
+            }
+        };
         let file = Rc::new(SourceFile { name: file.to_owned(), dir: dir.to_owned(), environment: environment.clone() });
         documents.iter_mut().for_each(|node| node.set_file(&file));
         Ok(documents)
@@ -145,6 +152,25 @@ impl YamlNode {
             YamlValue::Scalar(_) | YamlValue::List(_) => None,
         }
     }
+}
+
+fn parser_options() -> serde_saphyr::Options {
+    serde_saphyr::options! {
+        // As in Compose, numbers with a leading zero are octal, and `yes` is a string.
+        legacy_octal_numbers: true,
+        strict_booleans: true,
+        // Large files use a few anchors in every service. The limits on the total size still apply.
+        budget: serde_saphyr::budget! { enforce_alias_anchor_ratio: false },
+    }
+}
+
+/// Returns the index of the character at `line` and `column`, which count from 1, if it is a `#`
+/// directly after a closing quote or bracket.
+fn attached_comment(text: &str, line: u64, column: u64) -> Option<usize> {
+    let [line, column] = [line, column].map(|number| usize::try_from(number).ok()?.checked_sub(1));
+    let start: usize = text.split_inclusive('\n').take(line?).map(str::len).sum();
+    let index = start + text[start..].char_indices().nth(column?)?.0;
+    (text[index..].starts_with('#') && text[..index].ends_with(['"', '\'', ']', '}'])).then_some(index)
 }
 
 impl<'de> Deserialize<'de> for YamlNode {

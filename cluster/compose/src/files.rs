@@ -9,7 +9,7 @@ use crate::document::{YamlField, YamlNode, YamlValue, clean};
 use crate::environment::ComposeEnvironment;
 use crate::host::{ComposeHost, FileReader};
 use crate::interpolation::interpolate;
-use crate::merge::{merge, settle};
+use crate::merge::{merge, remove_inherited, settle};
 
 /// The default names of a Compose file, in order of preference.
 const FILE_NAMES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
@@ -273,6 +273,7 @@ impl ComposeReader<'_> {
             return Err(field.error_here(format_args!("service {base:?} extends itself")));
         }
         let mut base = self.extended(found, &base, chain)?;
+        remove_inherited(&mut service, &base);
         settle(&["services", name], &mut base);
         if let Some(build) = base.map_mut().and_then(|map| map.get_mut("build")).filter(|build| build.map().is_some()) {
             // The default context is the directory of the extending file.

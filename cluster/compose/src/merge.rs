@@ -54,6 +54,23 @@ pub(crate) fn merge(path: &[&str], base: YamlNode, over: YamlNode) -> YamlNode {
     }
 }
 
+/// Removes the devices and volumes that a service repeats from the service that it extends. In
+/// Compose, these do not replace another entry with the same target.
+pub(crate) fn remove_inherited(service: &mut YamlNode, base: &YamlNode) {
+    for key in ["devices", "volumes"] {
+        let earlier = base.map().and_then(|map| map.get(key)).filter(|node| node.merging != YamlMergeMode::Remove);
+        let own =
+            service.map_mut().and_then(|map| map.get_mut(key)).filter(|node| node.merging == YamlMergeMode::Merge);
+        if let (Some(YamlValue::List(earlier)), Some(YamlValue::List(own))) =
+            (earlier.map(|node| &node.kind), own.map(|node| &mut node.kind))
+        {
+            own.retain(|node| {
+                !earlier.iter().any(|known| known.dir() == node.dir() && as_text(known) == as_text(node))
+            });
+        }
+    }
+}
+
 /// Removes the values with the tag `!reset`, and list entries that a later entry replaces.
 pub(crate) fn settle(path: &[&str], node: &mut YamlNode) {
     node.merging = YamlMergeMode::Merge;

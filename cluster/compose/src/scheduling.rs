@@ -29,7 +29,7 @@ pub(crate) fn apply_deploy(
     spec.mode = mode(keys.take("mode").as_ref(), keys.take("replicas").as_ref())?;
     if let Some(field) = keys.take("endpoint_mode") {
         let mode = match field.text()?.as_str() {
-            "vip" => EndpointMode::Vip,
+            "" | "vip" => EndpointMode::Vip,
             "dnsrr" => EndpointMode::Dnsrr,
             other => return Err(field.error_here(format_args!("invalid endpoint mode {other:?}: use vip or dnsrr"))),
         };
@@ -128,7 +128,8 @@ fn apply_swap(resources: &mut ResourceRequirements, keys: &mut YamlMapReader<'_>
 
 /// Converts `mode` and `replicas`.
 fn mode(mode: Option<&YamlField<'_>>, replicas: Option<&YamlField<'_>>) -> anyhow::Result<ServiceMode> {
-    let name = mode.map(YamlField::text).transpose()?.unwrap_or_else(|| "replicated".to_owned());
+    let name = mode.map(YamlField::text).transpose()?.filter(|name| !name.is_empty());
+    let name = name.unwrap_or_else(|| "replicated".to_owned());
     let count = replicas.map(|field| field.number::<u64>()).transpose()?;
     match (name.as_str(), replicas) {
         ("replicated", _) => Ok(ServiceMode::Replicated { replicas: count.unwrap_or(1) }),

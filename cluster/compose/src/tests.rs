@@ -155,6 +155,13 @@ fn service_with_a_dot_keeps_its_dns_names() {
 }
 
 #[test]
+fn one_anchor_can_serve_hundreds_of_services() {
+    let services = String::from_iter((0..200).map(|number| format!("  s{number}: *base\n")));
+    let project = read(&format!("x-base: &base {{image: a}}\nservices:\n{services}"), &[]).unwrap();
+    assert_eq!(project.services.len(), 200);
+}
+
+#[test]
 fn container_name_refers_to_its_service() {
     let text = "services:
   app: {image: a, network_mode: 'container:tunnel', volumes_from: ['container:tunnel:ro']}

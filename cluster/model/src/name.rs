@@ -1,5 +1,7 @@
 //! Validation of object names.
 
+use sha2::{Digest as _, Sha256};
+
 /// The reason why a name is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NameError {
@@ -29,10 +31,18 @@ pub fn check_service_name(name: &str) -> Result<(), NameError> {
 }
 
 /// Returns the name in the cluster of the service that a Compose file calls `key`. Dots become
-/// hyphens, because the name must be a DNS label: `laravel.test` becomes `shop_laravel-test`.
+/// hyphens, because the name must be a DNS label: `laravel.test` becomes `shop_laravel-test`. If the
+/// name is too long, a hash replaces its end.
 #[must_use]
 pub fn scoped_service_name(application: &str, key: &str) -> String {
-    format!("{application}_{}", key.replace('.', "-"))
+    let name = format!("{application}_{}", key.replace('.', "-"));
+    let suffix: String = Sha256::digest(key)[..4].iter().map(|byte| format!("{byte:02x}")).collect();
+    match name.get(..SERVICE_NAME_CHARS_MAX - suffix.len() - 1) {
+        Some(start) if name.len() > SERVICE_NAME_CHARS_MAX && start.len() > application.len() => {
+            format!("{start}-{suffix}")
+        }
+        Some(_) | None => name,
+    }
 }
 
 /// Checks the name of a network: `[a-zA-Z0-9-_.]`, up to 63 characters, with a letter or digit at
@@ -94,6 +104,14 @@ mod tests {
         for bad in ["", "-web", "web-", "a.b", "ü", "a b", &long] {
             assert!(check_service_name(bad).is_err(), "{bad}");
         }
+    }
+
+    #[test]
+    fn compose_keys_become_valid_service_names() {
+        assert_eq!(scoped_service_name("shop", "app.test"), "shop_app-test");
+        let [a, b] = ["a", "b"].map(|end| scoped_service_name("shop", &("x".repeat(70) + end)));
+        assert_eq!(check_service_name(&a), Ok(()));
+        assert_ne!(a, b);
     }
 
     #[test]

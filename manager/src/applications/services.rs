@@ -51,7 +51,11 @@ pub(super) fn apply(
         }
     }
     let mut changed = BTreeSet::new();
-    for ApplicationService { spec, .. } in &spec.services {
+    // Services with fixed addresses come first, so that no other service gets these by chance.
+    let is_fixed =
+        |spec: &ServiceSpec| spec.task_template.networks.iter().any(|it| matches!(it.address(), Ok(Some(_))));
+    let (fixed, others): (Vec<_>, Vec<_>) = spec.services.iter().partition(|service| is_fixed(&service.spec));
+    for ApplicationService { spec, .. } in fixed.into_iter().chain(others) {
         let name = &spec.name;
         let is_changed = apply_one(draft, application, spec.clone(), direction)
             .map_err(|error| ControlError::new(error.reason, format!("cannot deploy service {name}: {error}")))?;

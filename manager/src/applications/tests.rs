@@ -227,6 +227,17 @@ fn deployment_is_checked_as_a_whole_and_may_swap_ports() {
 }
 
 #[test]
+fn fixed_address_is_not_given_to_an_earlier_service() {
+    let mut world = cluster();
+    let mut dns = service("dns", "a");
+    let network = &mut Arc::make_mut(&mut dns.task_template).networks[0];
+    network.driver_opts.insert(skep_model::task::ADDRESS_OPTION.into(), "172.20.0.2".into());
+    let mut deployment = deployment(&world, vec![service("api", "a"), dns]);
+    deployment.spec.networks[0].ipam.subnet = Some("172.20.0.0/24".parse().unwrap());
+    submit(&mut world, deployment).unwrap();
+}
+
+#[test]
 fn last_ten_releases_keep_their_secrets_and_images() {
     let mut world = cluster();
     for version in 1..=12 {
