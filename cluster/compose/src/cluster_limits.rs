@@ -3,8 +3,6 @@
 //! The managers check the same. Checking here adds the file and line to the error, and reports it
 //! before any image is built.
 
-use std::collections::BTreeMap;
-
 use anyhow::ensure;
 use skep_api_types::network::{IpamConfig, NetworkCreate};
 use skep_api_types::payload::PayloadSpec;
@@ -12,25 +10,7 @@ use skep_model::name::check_network_name;
 use skep_model::{ConfigSpec, SecretSpec};
 
 use crate::document::YamlField;
-use crate::project::{OVERLAY, StackObject};
-use crate::scope::{ComposeContext, PREDEFINED_NETWORKS};
-
-/// Checks the objects that a deployment creates. `entries` is their section of the file, and `names`
-/// maps its keys to names in the cluster.
-pub(crate) fn check_all<T>(
-    objects: &[StackObject<T>],
-    entries: &[(&str, YamlField<'_>)],
-    names: &BTreeMap<String, String>,
-    check: fn(&T) -> anyhow::Result<()>,
-) -> anyhow::Result<()> {
-    for (key, field) in entries {
-        let object = objects.iter().find(|object| names.get(*key) == Some(&object.name));
-        if let Some(request) = object.and_then(|object| object.request.as_ref()) {
-            field.with_location(check(request))?;
-        }
-    }
-    Ok(())
-}
+use crate::scope::{ComposeContext, OVERLAY, PREDEFINED_NETWORKS};
 
 pub(crate) fn check_network(network: &NetworkCreate) -> anyhow::Result<()> {
     let NetworkCreate { name, driver, ipam, .. } = network;

@@ -41,6 +41,7 @@ const CLUSTER_REFUSALS: &str = "
 | --- | --- |
 | `build` | the context or the Dockerfile does not exist |
 | `configs`, `networks`, `secrets`, `volumes` | an `external` object does not exist |
+| `configs`, `secrets` | the file or the variable of an object that a service uses is missing |
 | `deploy.placement` | the constraints exclude the node that has the service's volume |
 | `networks` | a network of one host has the same name |
 | `networks` | `host`, `bridge` or `none` is combined with other networks or with `ports` |

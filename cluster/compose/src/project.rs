@@ -13,15 +13,12 @@ use skep_model::name::scoped_service_name;
 use skep_model::{SecretBytes, ServiceMode};
 
 use crate::builds::BuildSection;
-use crate::cluster_limits::{self, check_all, check_config, check_network, check_secret};
+use crate::cluster_limits::{self, check_config, check_network, check_secret};
 use crate::document::{YamlField, YamlMapReader};
 use crate::files::{ComposeSources, MergedComposeFiles};
-use crate::scope::{ComposeContext, ComposeConversionSettings, DEFAULT_NETWORK, DeclaredVolume};
+use crate::scope::{ComposeContext, ComposeConversionSettings, DEFAULT_NETWORK, DeclaredVolume, OVERLAY};
 use crate::service::{self, ComposeService};
 use crate::{cluster_volume, dependencies, start_order};
-
-/// The name of the overlay network driver.
-pub(crate) const OVERLAY: &str = "overlay";
 
 /// The definition of a stack.
 #[derive(Debug, Default)]
@@ -247,6 +244,23 @@ impl ComposeProject {
         let mut keys = self.disabled.keys().chain(self.services.iter().map(|service| &service.key));
         keys.any(|key| scoped_service_name(&self.name, key) == name)
     }
+}
+
+/// Checks the objects that a deployment creates. `entries` is their section of the file, and `names`
+/// maps its keys to names in the cluster.
+fn check_all<T>(
+    objects: &[StackObject<T>],
+    entries: &[(&str, YamlField<'_>)],
+    names: &BTreeMap<String, String>,
+    check: fn(&T) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    for (key, field) in entries {
+        let object = objects.iter().find(|object| names.get(*key) == Some(&object.name));
+        if let Some(request) = object.and_then(|object| object.request.as_ref()) {
+            field.with_location(check(request))?;
+        }
+    }
+    Ok(())
 }
 
 /// Returns an error if two services would get the same name in the cluster, which ignores case.

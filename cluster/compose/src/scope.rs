@@ -18,6 +18,8 @@ use crate::host::FileReader;
 
 /// The network for services without a `networks` key.
 pub(crate) const DEFAULT_NETWORK: &str = "default";
+/// The name of the overlay network driver.
+pub(crate) const OVERLAY: &str = "overlay";
 /// Networks that exist on every node and are not created.
 pub const PREDEFINED_NETWORKS: [&str; 3] = ["host", "bridge", "none"];
 
