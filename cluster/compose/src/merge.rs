@@ -96,7 +96,9 @@ pub(crate) fn settle(path: &[&str], node: &mut YamlNode) {
 fn identity(path: &[&str], node: &YamlNode) -> Option<String> {
     let ["services", _, key] = path else { return None };
     let text = as_text(node);
-    let part = |index| text.split(':').nth(index).map(str::to_owned);
+    // The colon in a Windows path such as `C:\data` does not end the source.
+    let drives = usize::from(text.get(1..3) == Some(":\\"));
+    let part = |index: usize| text.split(':').nth(index + drives).map(str::to_owned);
     let target = match *key {
         "volumes" | "devices" if node.map().is_some() => member(node, "target")?,
         "volumes" | "devices" => part(1).or_else(|| part(0))?,

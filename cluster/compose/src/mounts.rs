@@ -34,7 +34,7 @@ pub(crate) fn read(
         let mut mount = if field.node.map().is_some() { long_form(scope, &field)? } else { short_form(&field)? };
         mount.target = clean(Path::new(&mount.target)).display().to_string();
         match mount.kind {
-            MountKind::Bind if mount.source.contains(":\\") => {
+            MountKind::Bind if mount.source.contains(":\\") || mount.source.get(1..3) == Some(":/") => {
                 return Err(field.error_here("Windows paths are not supported"));
             }
             MountKind::Bind if mount.source.is_empty() => return Err(field.error_here("source is missing")),

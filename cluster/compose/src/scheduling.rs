@@ -110,7 +110,8 @@ pub(crate) fn apply_service_keys(
 /// Converts `memswap_limit` and `mem_swappiness`. In Compose files, the limit is the sum of memory
 /// and swap; in the service spec, it is only the swap.
 fn apply_swap(resources: &mut ResourceRequirements, keys: &mut YamlMapReader<'_>) -> anyhow::Result<()> {
-    resources.memory_swappiness = keys.number("mem_swappiness")?;
+    // Compose treats 0 like a missing value.
+    resources.memory_swappiness = keys.number("mem_swappiness")?.filter(|percent| *percent != 0);
     let Some(field) = keys.take("memswap_limit") else { return Ok(()) };
     let memory = resources.limits.as_ref().map(|limits| limits.memory_bytes.0).filter(|&bytes| bytes > 0);
     if field.bytes()?.is_zero() {
