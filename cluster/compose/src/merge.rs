@@ -54,6 +54,23 @@ pub(crate) fn merge(path: &[&str], base: YamlNode, over: YamlNode) -> YamlNode {
     }
 }
 
+/// Removes the devices and volumes that a service repeats from the service that it extends. In
+/// Compose, these do not replace another entry with the same target.
+pub(crate) fn remove_inherited(service: &mut YamlNode, base: &YamlNode) {
+    for key in ["devices", "volumes"] {
+        let earlier = base.map().and_then(|map| map.get(key)).filter(|node| node.merging != YamlMergeMode::Remove);
+        let own =
+            service.map_mut().and_then(|map| map.get_mut(key)).filter(|node| node.merging == YamlMergeMode::Merge);
+        if let (Some(YamlValue::List(earlier)), Some(YamlValue::List(own))) =
+            (earlier.map(|node| &node.kind), own.map(|node| &mut node.kind))
+        {
+            own.retain(|node| {
+                !earlier.iter().any(|known| known.dir() == node.dir() && as_text(known) == as_text(node))
+            });
+        }
+    }
+}
+
 /// Removes the values with the tag `!reset`, and list entries that a later entry replaces.
 pub(crate) fn settle(path: &[&str], node: &mut YamlNode) {
     node.merging = YamlMergeMode::Merge;
@@ -79,7 +96,9 @@ pub(crate) fn settle(path: &[&str], node: &mut YamlNode) {
 fn identity(path: &[&str], node: &YamlNode) -> Option<String> {
     let ["services", _, key] = path else { return None };
     let text = as_text(node);
-    let part = |index| text.split(':').nth(index).map(str::to_owned);
+    // The colon in a Windows path such as `C:\data` does not end the source.
+    let drives = usize::from(text.get(1..3) == Some(":\\"));
+    let part = |index: usize| text.split(':').nth(index + drives).map(str::to_owned);
     let target = match *key {
         "volumes" | "devices" if node.map().is_some() => member(node, "target")?,
         "volumes" | "devices" => part(1).or_else(|| part(0))?,

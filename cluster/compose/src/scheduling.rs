@@ -29,7 +29,7 @@ pub(crate) fn apply_deploy(
     spec.mode = mode(keys.take("mode").as_ref(), keys.take("replicas").as_ref())?;
     if let Some(field) = keys.take("endpoint_mode") {
         let mode = match field.text()?.as_str() {
-            "vip" => EndpointMode::Vip,
+            "" | "vip" => EndpointMode::Vip,
             "dnsrr" => EndpointMode::Dnsrr,
             other => return Err(field.error_here(format_args!("invalid endpoint mode {other:?}: use vip or dnsrr"))),
         };
@@ -110,7 +110,8 @@ pub(crate) fn apply_service_keys(
 /// Converts `memswap_limit` and `mem_swappiness`. In Compose files, the limit is the sum of memory
 /// and swap; in the service spec, it is only the swap.
 fn apply_swap(resources: &mut ResourceRequirements, keys: &mut YamlMapReader<'_>) -> anyhow::Result<()> {
-    resources.memory_swappiness = keys.number("mem_swappiness")?;
+    // Compose treats 0 like a missing value.
+    resources.memory_swappiness = keys.number("mem_swappiness")?.filter(|percent| *percent != 0);
     let Some(field) = keys.take("memswap_limit") else { return Ok(()) };
     let memory = resources.limits.as_ref().map(|limits| limits.memory_bytes.0).filter(|&bytes| bytes > 0);
     if field.bytes()?.is_zero() {
@@ -128,7 +129,8 @@ fn apply_swap(resources: &mut ResourceRequirements, keys: &mut YamlMapReader<'_>
 
 /// Converts `mode` and `replicas`.
 fn mode(mode: Option<&YamlField<'_>>, replicas: Option<&YamlField<'_>>) -> anyhow::Result<ServiceMode> {
-    let name = mode.map(YamlField::text).transpose()?.unwrap_or_else(|| "replicated".to_owned());
+    let name = mode.map(YamlField::text).transpose()?.filter(|name| !name.is_empty());
+    let name = name.unwrap_or_else(|| "replicated".to_owned());
     let count = replicas.map(|field| field.number::<u64>()).transpose()?;
     match (name.as_str(), replicas) {
         ("replicated", _) => Ok(ServiceMode::Replicated { replicas: count.unwrap_or(1) }),
