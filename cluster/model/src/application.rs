@@ -100,6 +100,7 @@ pub struct ApplicationService {
 
 /// The author of a release, as reported by the client.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Extensible, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Origin {
     /// `USER@HOST`.
@@ -110,6 +111,7 @@ pub struct Origin {
 
 /// The command that created a release.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Extensible, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub enum ReleaseReason {
     #[default]
     Deployment,
@@ -121,6 +123,7 @@ pub enum ReleaseReason {
 
 /// The result of a release's rollout.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Extensible, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub enum ReleaseState {
     #[default]
     Deploying,
@@ -132,10 +135,12 @@ pub enum ReleaseState {
 
 /// The reason why a release failed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Extensible, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ReleaseFailure {
     pub cause: String,
     /// The task whose log may explain the failure.
+    #[cfg_attr(feature = "schema", schemars(with = "Option<String>"))]
     pub task: Option<TaskId>,
     /// The reason why the return to the last good release failed, too. Empty if it did not.
     pub rollback_error: String,

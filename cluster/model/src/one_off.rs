@@ -10,6 +10,7 @@ use crate::{ServiceId, Timestamp};
 
 /// The differences between a one-off container and the tasks of its service.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Extensible, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "PascalCase", default)]
 pub struct OneOffSpec {
     /// The command. If empty, the service's command is used.

@@ -97,6 +97,7 @@ pub struct JobRun {
 
 /// The state of a [`JobRun`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Extensible, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum RunState {
     #[default]

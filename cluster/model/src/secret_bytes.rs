@@ -11,6 +11,7 @@ use crate::encoding::{Decode, Encode, codec};
 
 /// The content of a secret, or a private key. Encoded as Base64 in JSON, as in the Engine API.
 #[derive(Clone, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(with = "String"))]
 pub struct SecretBytes(Zeroizing<Vec<u8>>);
 
 impl SecretBytes {

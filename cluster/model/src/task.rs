@@ -18,6 +18,7 @@ use crate::units::{ByteSize, NanoCpus, Nanos, is_zero};
 /// The state of a task. Its observed state and its desired state can only advance to later values
 /// in this list.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Extensible, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum TaskState {
     #[default]

@@ -9,6 +9,7 @@ use crate::encoding::{Decode, Encode};
 
 /// A point in time. Zero means "never" and is formatted as Go's zero time, as in Docker.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(with = "String"))]
 pub struct Timestamp(i64);
 
 const NEVER: &str = "0001-01-01T00:00:00Z";

@@ -208,6 +208,7 @@ pub(super) async fn roll_back(
 }
 
 #[derive(Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(super) struct DiffQuery {
     from: u64,
     to: u64,

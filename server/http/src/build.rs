@@ -37,6 +37,7 @@ use crate::filters::Filters;
 const QUEUED_LINES_MAX: usize = 256;
 
 #[derive(Deserialize, Default)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(default)]
 pub(super) struct BuildQuery {
     dockerfile: String,
@@ -67,7 +68,7 @@ pub(super) struct BuildQuery {
     squash: String,
     outputs: String,
     allow: String,
-    /// Only for `POST /skep/v1/build`.
+    /// Only for `POST /skep/v1/build`: the additional contexts and SSH agents, as `BuildInputs` in JSON.
     inputs: String,
 }
 

@@ -23,6 +23,7 @@ mod nodes;
 mod payloads;
 pub(crate) mod query;
 mod services;
+mod skep_routes;
 mod state;
 mod stream;
 mod swarm;
@@ -96,7 +97,7 @@ fn router() -> Router<Arc<DaemonState>> {
         .merge(containers_router())
         .merge(images_router())
         .merge(networks_router())
-        .merge(skep_router())
+        .merge(skep_routes::router())
         .route("/unsupported-api-version/{version}", any(system::unsupported_version))
         .fallback(unknown)
         .method_not_allowed_fallback(unknown)
@@ -112,34 +113,6 @@ fn system_router() -> Router<Arc<DaemonState>> {
         .route("/auth", post(images::auth))
         .route("/events", get(events::events))
         .route("/plugins", get(system::plugins))
-}
-
-/// Returns the routes that Docker does not have.
-fn skep_router() -> Router<Arc<DaemonState>> {
-    Router::new()
-        .route("/skep/v1/applications/{name}", get(applications::inspect).delete(applications::remove))
-        .route("/skep/v1/applications/{name}/deploy", post(applications::deploy))
-        .route("/skep/v1/applications/{name}/diff", get(applications::diff))
-        .route("/skep/v1/applications/{name}/plan", post(applications::plan))
-        .route("/skep/v1/applications/{name}/rollback", post(applications::roll_back))
-        .route("/skep/v1/secrets/{id}/rotate", post(payloads::rotate_secret))
-        .route("/skep/v1/build", post(build::inputs::build))
-        .route("/skep/v1/build/agents", post(build::agents::offer))
-        .route("/skep/v1/containers/{id}/connect", post(containers::connect::connect))
-        .route("/skep/v1/images/fetch", post(images::distribute::fetch))
-        .route("/skep/v1/logs", get(task_logs::merged::logs))
-        .route("/skep/v1/managers/balance", post(nodes::balance_managers))
-        .route("/skep/v1/networks/diagnose", get(networks::diagnose::diagnose))
-        .route("/skep/v1/nodes/{id}/proxy/{*path}", any(node_calls::proxy))
-        .route("/skep/v1/nodes/{id}/remove", post(nodes::start_removal))
-        .route("/skep/v1/one-offs/{id}/start", post(services::one_off::start))
-        .route("/skep/v1/resolve", get(names::resolve))
-        .route("/skep/v1/services/{id}/run", post(services::one_off::create))
-        .route("/skep/v1/services/{id}/runs", get(services::state::runs).post(services::state::trigger))
-        .route("/skep/v1/services/{id}/start", post(services::state::start))
-        .route("/skep/v1/services/{id}/stop", post(services::state::stop))
-        .route("/skep/v1/task-containers", get(names::task_containers))
-        .route("/skep/v1/tasks/{id}/container-log", get(task_logs::read_local))
 }
 
 fn swarm_router() -> Router<Arc<DaemonState>> {

@@ -2,8 +2,8 @@
 
 pub(crate) mod merged;
 
-use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use axum::body::Body;
@@ -31,6 +31,8 @@ use crate::{ApiError, State, node_calls, stream};
 const RETRY_DELAYS: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(5));
 /// How long a node may be unreachable before a client that follows its logs gets a warning.
 const WARNING_DELAY: Duration = Duration::from_secs(5);
+/// The time in which a client gets only one warning about an unreachable node, not one per task.
+const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Streams the log of a task's container on this node, with one [`LogLine`] in JSON per line.
 pub(super) async fn read_local(
@@ -38,7 +40,7 @@ pub(super) async fn read_local(
     Path(task): Path<String>,
     Query(params): Query<LogParams>,
 ) -> Result<Response, ApiError> {
-    let is_of_task = |labels: &std::collections::BTreeMap<_, _>| labels.get(TASK_ID_LABEL) == Some(&task);
+    let is_of_task = |labels: &BTreeMap<_, _>| labels.get(TASK_ID_LABEL) == Some(&task);
     let container = state.engine.containers().list().into_iter().find(|container| is_of_task(&container.config.labels));
     let container = container.ok_or_else(|| ApiError::not_found("the container was removed"))?;
     let lines = ReceiverStream::new(state.engine.containers().logs(&container.id, params.options()?)?);
@@ -59,7 +61,8 @@ pub(crate) fn collect(
     // headers.
     let raw = !tasks.is_empty() && tasks.iter().all(|task| task.spec.container.tty);
     let (lines, stream) = mpsc::channel(QUEUED_FRAMES_MAX);
-    let relay = TaskLogRelay { daemon: daemon.clone(), manager, options: params.options()?, lines };
+    let relay =
+        TaskLogRelay { daemon: daemon.clone(), manager, options: params.options()?, lines, warned: Arc::default() };
     let mut known = BTreeSet::new();
     for task in tasks.into_iter().filter(|task| task.status.state >= TaskState::Preparing) {
         known.insert(task.id);
@@ -116,6 +119,8 @@ struct TaskLogRelay {
     manager: Manager,
     options: LogReadOptions,
     lines: mpsc::Sender<RelayedLine>,
+    /// The time of the last warning about each unreachable node.
+    warned: Arc<Mutex<BTreeMap<NodeId, Instant>>>,
 }
 
 impl TaskLogRelay {
@@ -200,10 +205,17 @@ impl TaskLogReader {
                 }
                 let since = *self.failing_since.get_or_insert_with(Instant::now);
                 if since.elapsed() >= WARNING_DELAY && warned_about.replace(since) != Some(since) {
-                    self.warn("log stream interrupted", &format!("{error}; it continues when the node returns")).await;
+                    self.warn_about_node(
+                        "log stream interrupted",
+                        &format!("{error}; it continues when the node returns"),
+                    )
+                    .await;
                 }
+            } else if error.is_unavailable() {
+                return self.warn_about_node("incomplete log stream", &error.to_string()).await;
             } else if !error.is_not_found() || was_interrupted && self.position.is_some() {
-                return self.warn("incomplete log stream", &error.to_string()).await;
+                let name = self.task.slot_name();
+                return self.warn(&format!("incomplete log stream: task {name} on node {}: {error}", self.node)).await;
             } else if !may_retry || state >= Some(TaskState::Running) {
                 // The task has no container, and will not get one.
                 return;
@@ -240,7 +252,7 @@ impl TaskLogReader {
             tail.map(|lines| lines.max(1).to_string()).unwrap_or_default(),
         );
         let node = self.relay.manager.stale_view().nodes.get(self.node).cloned();
-        let node = node.ok_or_else(|| ApiError::conflict("the node left the swarm"))?;
+        let node = node.ok_or_else(|| ApiError::conflict("the node left the cluster"))?;
         let body = node_calls::call(&self.relay.daemon, &node, Method::GET, &path, Body::empty()).await?;
         self.failing_since = None;
         let (mut lines, mut read) = (node_calls::json_lines::<LogLine>(body), None);
@@ -262,8 +274,20 @@ impl TaskLogReader {
         self.relay.send(RelayedLine { task: self.task.clone(), details: self.details.clone(), line }).await;
     }
 
-    async fn warn(&self, problem: &str, reason: &str) {
-        let text = format!("warning: {problem}: task {} on node {}: {reason}\n", self.task.slot_name(), self.node);
+    /// Sends a warning that applies to all tasks of the node, unless another task has just sent one.
+    async fn warn_about_node(&self, problem: &str, reason: &str) {
+        {
+            let mut warned = self.relay.warned.lock().expect("no thread panics while holding the lock");
+            if warned.get(&self.node).is_some_and(|time| time.elapsed() < WARNING_INTERVAL) {
+                return;
+            }
+            warned.insert(self.node, Instant::now());
+        }
+        self.warn(&format!("{problem}: tasks on node {}: {reason}", self.node)).await;
+    }
+
+    async fn warn(&self, problem: &str) {
+        let text = format!("warning: {problem}\n");
         self.send(LogLine { text, stream: LogSource::Stderr, time: Timestamp::NEVER }).await;
     }
 }

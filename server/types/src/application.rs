@@ -13,16 +13,22 @@ use crate::volume::VolumeCreate;
 
 /// The request for `POST /skep/v1/applications/{name}/deploy` and `…/plan`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "PascalCase", default)]
 pub struct DeployRequest {
     /// The services to create or update. Other services of the application stay as they are.
     pub services: Vec<ServiceRequest>,
     /// The names of the services to remove.
     pub removed: Vec<String>,
-    /// The objects that belong to the application. Any other object must already exist.
+    /// The objects that belong to the application, each as in Docker's request to create it. Any
+    /// other object must already exist.
+    #[cfg_attr(feature = "schema", schemars(with = "Vec<crate::EngineApiObject>"))]
     pub networks: Vec<NetworkCreate>,
+    #[cfg_attr(feature = "schema", schemars(with = "Vec<crate::EngineApiObject>"))]
     pub volumes: Vec<VolumeCreate>,
+    #[cfg_attr(feature = "schema", schemars(with = "Vec<crate::EngineApiObject>"))]
     pub secrets: Vec<PayloadSpec>,
+    #[cfg_attr(feature = "schema", schemars(with = "Vec<crate::EngineApiObject>"))]
     pub configs: Vec<PayloadSpec>,
     /// The number of the newest release that the client knows, or 0. If there is a newer one, the
     /// response has status 409.
@@ -34,9 +40,12 @@ pub struct DeployRequest {
 
 /// A service of a deployment.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ServiceRequest {
-    /// Refers to networks, secrets and configs by name. The IDs of secrets and configs are ignored.
+    /// Docker's `ServiceSpec`. It refers to networks, secrets and configs by name. The IDs of secrets
+    /// and configs are ignored.
+    #[cfg_attr(feature = "schema", schemars(with = "crate::EngineApiObject"))]
     pub spec: ServiceSpec,
     /// The digest of the files and options from which the image was built. Empty if it was not.
     pub build_digest: String,
@@ -46,6 +55,7 @@ pub struct ServiceRequest {
 
 /// The settings of a new release.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "PascalCase", default)]
 pub struct RolloutOptions {
     pub origin: Origin,
@@ -57,6 +67,7 @@ pub struct RolloutOptions {
 
 /// The request for `POST /skep/v1/applications/{name}/rollback`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "PascalCase", default)]
 pub struct RollbackRequest {
     /// The number of the release. Default: the last successful one before the current one.
@@ -66,6 +77,7 @@ pub struct RollbackRequest {
 
 /// The request for `POST /skep/v1/secrets/{id}/rotate`. The response is a list of service names.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "PascalCase", default)]
 pub struct RotateRequest {
     pub data: SecretBytes,
@@ -74,6 +86,7 @@ pub struct RotateRequest {
 
 /// The response to a deployment, a plan or a rollback, and the difference between two releases.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Changes {
     /// The number of the release that has the requested spec. 0 in a plan.
@@ -87,6 +100,7 @@ pub struct Changes {
 
 /// The change of one service.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ServiceChange {
     pub name: String,
@@ -101,6 +115,7 @@ pub struct ServiceChange {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum ServiceAction {
     #[default]
@@ -112,6 +127,7 @@ pub enum ServiceAction {
 
 /// A setting that differs. Values never contain secrets or passwords.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "PascalCase", default)]
 pub struct FieldChange {
     /// The name of the setting, such as `environment.DEBUG`.
@@ -123,6 +139,7 @@ pub struct FieldChange {
 
 /// The response to `GET /skep/v1/applications/{name}`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Application {
     pub name: String,
@@ -137,6 +154,7 @@ pub struct Application {
 
 /// A release, without its spec.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Release {
     pub number: u64,
@@ -149,6 +167,7 @@ pub struct Release {
 
 /// The image of a service in a release.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ReleaseImage {
     /// The name in the Compose file.
@@ -160,6 +179,7 @@ pub struct ReleaseImage {
 
 /// The progress of a service.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ServiceStatus {
     pub name: String,
@@ -171,6 +191,7 @@ pub struct ServiceStatus {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum ServiceState {
     #[default]
@@ -183,6 +204,7 @@ pub enum ServiceState {
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "PascalCase", default)]
 pub struct FailedTask {
     #[serde(rename = "ID")]

@@ -41,6 +41,7 @@ pub enum AdditionalContext {
 /// The connection is upgraded. The daemon then sends requests of the SSH agent protocol, one at a
 /// time, and the client answers them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "PascalCase", default)]
 pub struct AgentConnection {
     /// A unique text that the client chooses, and repeats in [`BuildInputs::agents`].
@@ -52,6 +53,7 @@ pub const AGENT_MESSAGE_LEN_MAX: u32 = 256 << 10;
 
 /// An event of a build step, in the response of `POST /skep/v1/build`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct StepEvent {
     /// The number of the step, starting at 1.
     pub number: usize,
@@ -60,6 +62,7 @@ pub struct StepEvent {
 
 /// The state of a build step.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum StepState {
     /// The step has begun. `total` is the number of steps in the build.

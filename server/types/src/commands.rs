@@ -7,6 +7,7 @@ use skep_model::{TaskState, Timestamp};
 
 /// The meaning of a name such as `web`, `shop_web` or `web.2`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Resolution {
     /// `None` if the name belongs to a container, or to nothing.
@@ -17,6 +18,7 @@ pub struct Resolution {
 
 /// A service, or one of its replicas.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ResolvedService {
     #[serde(rename = "ID")]
@@ -30,6 +32,7 @@ pub struct ResolvedService {
 
 /// The running container of a task.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "PascalCase", default)]
 pub struct TaskContainer {
     #[serde(rename = "ID")]
@@ -42,6 +45,7 @@ pub struct TaskContainer {
 
 /// A line in the merged logs of several tasks.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "PascalCase", default)]
 pub struct TaskLogLine {
     pub service: String,
@@ -59,6 +63,7 @@ pub struct TaskLogLine {
 
 /// The state of a one-off container.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "PascalCase", default)]
 pub struct OneOffStatus {
     /// The ID of its temporary job.
@@ -76,6 +81,7 @@ pub struct OneOffStatus {
 
 /// One run of a scheduled job.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "PascalCase", default)]
 pub struct JobRun {
     pub number: u64,

@@ -30,6 +30,10 @@ use serde::{Deserialize, Serialize, Serializer};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Empty {}
 
+/// The schema of an object that Docker's API specification describes, such as a `ServiceSpec`.
+#[cfg(feature = "schema")]
+type EngineApiObject = serde_json::Map<String, serde_json::Value>;
+
 /// The response to a request that creates a container, an exec, an image or a network.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
@@ -50,6 +54,7 @@ pub struct CreatedObject {
 
 /// An error response.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default)]
 pub struct ErrorMessage {
     pub message: String,

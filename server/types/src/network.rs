@@ -215,6 +215,7 @@ pub struct PruneResponse {
 
 /// A result of the network check. Not part of Docker's API.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Finding {
     pub subject: String,

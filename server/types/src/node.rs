@@ -38,6 +38,7 @@ pub enum Removal {
 
 /// The body of `POST /skep/v1/nodes/{id}/remove`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "PascalCase")]
 pub struct RemovalRequest {
     /// Whether to remove the node even if its volumes have data, or its tasks do not stop.

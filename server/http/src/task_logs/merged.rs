@@ -27,6 +27,7 @@ const READ_AHEAD_MAX: usize = 16;
 
 /// The tasks whose logs a client wants: those of an application, or of some services.
 #[derive(Default, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(default)]
 pub(crate) struct Selection {
     application: String,
@@ -71,7 +72,13 @@ pub(crate) async fn logs(
     };
     tasks.retain(|task| task.status.state >= TaskState::Preparing);
     let (lines, stream) = mpsc::channel(QUEUED_FRAMES_MAX);
-    let relay = TaskLogRelay { daemon: state.0, manager: manager.clone(), options: params.options()?, lines };
+    let relay = TaskLogRelay {
+        daemon: state.0,
+        manager: manager.clone(),
+        options: params.options()?,
+        lines,
+        warned: Arc::default(),
+    };
     let has_details = is_on(&selection.details);
     tokio::spawn(async move {
         let positions = tokio::select! {

@@ -1,0 +1,95 @@
+//! The routes that Docker does not have, below `/skep/v1`.
+//!
+//! One table defines both the router and `docs/openapi.json`. After a change, run
+//! `SKEP_UPDATE_DOCS=1 cargo test -p skep-http openapi`.
+
+#[cfg(test)]
+mod openapi;
+
+use std::sync::Arc;
+
+use axum::Router;
+#[cfg(test)]
+use skep_api_types as api;
+
+use crate::{
+    DaemonState, applications, build, containers, images, names, networks, node_calls, nodes, payloads, services,
+    task_logs,
+};
+
+const PREFIX: &str = "/skep/v1";
+
+/// Defines `router`, and `operations` for the OpenAPI document. A row has a summary, a method, a
+/// path, a handler, and in brackets the methods of `openapi::Operation` that describe its data.
+macro_rules! routes {
+    ($(#[doc = $summary:literal] $method:ident $path:literal => $handler:path [$($part:ident $(: $data:ty)?),*];)*) => {
+        pub(crate) fn router() -> Router<Arc<DaemonState>> {
+            Router::new()$(.route(&format!("{PREFIX}{}", $path), axum::routing::$method($handler)))*
+        }
+
+        #[cfg(test)]
+        fn operations(document: &mut openapi::Document) {
+            $(document.operation(stringify!($method), $path, $summary)$(.$part$(::<$data>)?())*.add();)*
+        }
+    };
+}
+
+routes! {
+    /// Returns an application with its releases and the progress of its services.
+    get "/applications/{name}" => applications::inspect [returns: api::application::Application];
+    /// Removes an application.
+    delete "/applications/{name}" => applications::remove [];
+    /// Creates a release, unless nothing has changed. The cluster then rolls it out.
+    post "/applications/{name}/deploy" => applications::deploy
+        [body: api::application::DeployRequest, returns: api::application::Changes];
+    /// Compares two releases.
+    get "/applications/{name}/diff" => applications::diff
+        [query: applications::DiffQuery, returns: api::application::Changes];
+    /// Returns the changes that a deployment would make, and whether its tasks fit.
+    post "/applications/{name}/plan" => applications::plan
+        [body: api::application::DeployRequest, returns: api::application::Changes];
+    /// Creates a release with the spec of an earlier one.
+    post "/applications/{name}/rollback" => applications::roll_back
+        [body: api::application::RollbackRequest, returns: api::application::Changes];
+    /// Builds an image, with additional contexts and SSH agents.
+    post "/build" => build::inputs::build [query: build::BuildQuery, archive, streams: api::progress::Progress];
+    /// Offers an SSH agent to a build.
+    post "/build/agents" => build::agents::offer [body: api::build::AgentConnection, upgrades];
+    /// Connects to a TCP port of a container.
+    post "/containers/{id}/connect" => containers::connect::connect [query: containers::connect::ConnectQuery, upgrades];
+    /// Makes this node fetch an image from other nodes.
+    post "/images/fetch" => images::distribute::fetch [internal];
+    /// Streams the merged logs of an application, or of some services.
+    get "/logs" => task_logs::merged::logs
+        [query: crate::logs::LogParams, query: task_logs::merged::Selection, streams: api::commands::TaskLogLine];
+    /// Promotes or demotes nodes to keep an odd number of managers.
+    post "/managers/balance" => nodes::balance_managers [];
+    /// Checks the networks of this node, and optionally one network or service.
+    get "/networks/diagnose" => networks::diagnose::diagnose
+        [query: networks::diagnose::DiagnoseQuery, returns: Vec<api::network::Finding>];
+    /// Sends the request to `/{path}` on another node, and returns that node's response.
+    any "/nodes/{id}/proxy/{*path}" => node_calls::proxy [];
+    /// Drains a node, and then removes it from the cluster.
+    post "/nodes/{id}/remove" => nodes::start_removal [body: api::node::RemovalRequest];
+    /// Starts a one-off container after the client has attached to it.
+    post "/one-offs/{id}/start" => services::one_off::start [];
+    /// Finds the service and the containers for a name such as `web` or `web.2`.
+    get "/resolve" => names::resolve [query: names::ResolveQuery, returns: api::commands::Resolution];
+    /// Creates the next version of a secret, and returns the names of the services that use it.
+    post "/secrets/{id}/rotate" => payloads::rotate_secret [body: api::application::RotateRequest, returns: Vec<String>];
+    /// Creates a one-off container, which is removed when the client disconnects.
+    post "/services/{id}/run" => services::one_off::create
+        [body: skep_model::one_off::OneOffSpec, streams: api::commands::OneOffStatus];
+    /// Lists the latest runs of a scheduled job, oldest first.
+    get "/services/{id}/runs" => services::state::runs [returns: Vec<api::commands::JobRun>];
+    /// Starts a run of a scheduled job, and returns its number.
+    post "/services/{id}/runs" => services::state::trigger [returns: api::commands::JobRun];
+    /// Starts a service that is stopped, or whose tasks have all ended.
+    post "/services/{id}/start" => services::state::start [];
+    /// Stops all tasks of a service.
+    post "/services/{id}/stop" => services::state::stop [];
+    /// Lists the running containers of all tasks.
+    get "/task-containers" => names::task_containers [returns: Vec<api::commands::TaskContainer>];
+    /// Streams the log of a task's container on this node.
+    get "/tasks/{id}/container-log" => task_logs::read_local [internal];
+}
