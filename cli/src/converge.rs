@@ -17,7 +17,7 @@ use skep_model::{ServiceMode, TaskSpec, TaskState};
 
 use crate::client::Client;
 use crate::commands::values::duration;
-use crate::output::{Filters, print_line};
+use crate::output::{Filters, Tone, print_line, print_note};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Time without active tasks after which an incomplete service or job is considered failed.
@@ -58,22 +58,24 @@ pub(crate) async fn wait(client: &Client, service: &str, options: &WaitArgs) -> 
     let start = Instant::now();
     let is_hidden = options.quiet || !std::io::stderr().is_terminal();
     let bar = if is_hidden { ProgressBar::hidden() } else { ProgressBar::new(1) };
-    bar.set_style(ProgressStyle::with_template("{bar:30} {pos}/{len} running and up to date {wide_msg}")?);
+    bar.set_style(ProgressStyle::with_template("{bar:30} {pos}/{len} running and up to date")?);
     let mut stable_since: Option<Instant> = None;
-    // Treat existing task failures as reported, so that only new failures are printed.
-    let mut reported = observe(client, service, options).await?.failures;
-    reported.retain(|_| !options.is_new);
+    let report = |text: &str| match bar.is_hidden() {
+        _ if options.quiet => {}
+        true => print_note(text),
+        false => bar.println(text),
+    };
+    // Only print new failures, and each cause only for the first task that has it.
+    let mut earlier = observe(client, service, options).await?.failures;
+    earlier.retain(|_| !options.is_new);
+    let mut reported = BTreeSet::new();
     let mut last = String::new();
     loop {
         let observed = observe(client, service, options).await?;
-        for failure in observed.failures {
-            if reported.insert(failure.clone()) {
-                last.clone_from(&failure);
-                match bar.is_hidden() {
-                    _ if options.quiet => {}
-                    true => eprintln!("{failure}"),
-                    false => bar.println(failure),
-                }
+        for failure in observed.failures.iter().filter(|failure| !earlier.contains(failure)) {
+            if reported.insert(failure.cause.clone()) {
+                last = failure.to_string();
+                report(&Tone::Bad.paint(&last).for_stderr().to_string());
             }
         }
         if let Some(failure) = observed.failure {
@@ -82,10 +84,9 @@ pub(crate) async fn wait(client: &Client, service: &str, options: &WaitArgs) -> 
         }
         bar.set_length(observed.desired);
         bar.set_position(observed.running);
-        bar.set_message(observed.waiting_reason.clone());
         if !observed.waiting_reason.is_empty() && observed.waiting_reason != last {
-            if bar.is_hidden() && !options.quiet {
-                eprintln!("{}", observed.waiting_reason);
+            if reported.insert(observed.waiting_reason.clone()) {
+                report(&observed.waiting_reason);
             }
             last = observed.waiting_reason;
         }
@@ -136,12 +137,25 @@ struct ObservedServiceState {
     incomplete_reason: String,
     /// Why a task is not running, for example because no node is suitable; may be empty.
     waiting_reason: String,
-    /// Failed tasks of the current spec, each with its error.
-    failures: BTreeSet<String>,
-    /// The IDs of the tasks in `failures`.
-    failed_ids: BTreeSet<String>,
+    /// The failed tasks of the current spec, ordered by name.
+    failures: BTreeSet<TaskFailure>,
     /// The error message if the update was paused or rolled back.
     failure: Option<String>,
+}
+
+/// A task that has failed.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct TaskFailure {
+    /// The service and the slot, such as `web.2`.
+    name: String,
+    cause: String,
+    id: String,
+}
+
+impl std::fmt::Display for TaskFailure {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}: {}", self.name, self.cause)
+    }
 }
 
 async fn observe(client: &Client, service: &str, options: &WaitArgs) -> anyhow::Result<ObservedServiceState> {
@@ -220,7 +234,6 @@ fn assess(name: &str, service: &Service, tasks: &[&Task], options: &WaitArgs) ->
             .cloned()
             .unwrap_or_default(),
         failures: describe(service, &failed),
-        failed_ids: failed.iter().map(|task| task.id.clone()).collect(),
         failure,
     }
 }
@@ -249,8 +262,13 @@ fn has_failed(task: &&Task) -> bool {
     matches!(task.status.state, TaskState::Failed | TaskState::Rejected)
 }
 
-fn describe(service: &Service, failed: &[&Task]) -> BTreeSet<String> {
-    failed.iter().map(|task| format!("{}.{}: {}", service.spec.name, task.slot, task.status.error)).collect()
+fn describe(service: &Service, failed: &[&Task]) -> BTreeSet<TaskFailure> {
+    let failure = |task: &&Task| TaskFailure {
+        name: format!("{}.{}", service.spec.name, task.slot),
+        cause: task.status.error.clone(),
+        id: task.id.clone(),
+    };
+    failed.iter().map(failure).collect()
 }
 
 /// Returns whether the restart policy allows another attempt for the failed tasks.
@@ -289,7 +307,6 @@ fn observe_job(name: &str, service: &Service, tasks: &[&Task]) -> ObservedServic
         incomplete_reason: if is_complete { String::new() } else { incomplete_reason },
         waiting_reason: waiting_reason.cloned().unwrap_or_default(),
         failures: describe(service, &failed),
-        failed_ids: failed.iter().map(|task| task.id.clone()).collect(),
         failure: None,
     }
 }

@@ -264,6 +264,9 @@ fn allow_flag_values(command: clap::Command) -> clap::Command {
 
 fn run_client(target: &client::ConnectionArgs, command: Command) -> anyhow::Result<ExitCode> {
     let client = client::Client::new(target)?;
+    if matches!(command, Command::Up(_) | Command::Rollback(_) | Command::Down(_)) {
+        output::continue_without_reader();
+    }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let code = runtime.block_on(dispatch(&client, command));
     // Do not wait for blocking threads: a read of standard input may never return.
@@ -322,8 +325,9 @@ async fn dispatch(client: &client::Client, command: Command) -> anyhow::Result<E
         Command::Info(format) => commands::info::info(client, format).await,
         Command::Version(format) => commands::info::version(client, format).await,
         Command::Completion { shell } => {
-            clap_complete::generate(shell, &mut Cli::command(), "skep", &mut std::io::stdout());
-            Ok(())
+            let mut script = Vec::new();
+            clap_complete::generate(shell, &mut Cli::command(), "skep", &mut script);
+            output::print_text(&String::from_utf8_lossy(&script))
         }
     };
     done.map(|()| ExitCode::SUCCESS)

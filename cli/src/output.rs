@@ -1,14 +1,23 @@
-//! Output of the client: tables, JSON and Go templates.
+//! Output of the client: tables, JSON and Go templates, colours, warnings and errors.
+
+mod table;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
 use std::io::Write as _;
-use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, MutexGuard};
 
+use console::StyledObject;
 use serde::Serialize;
 use serde_json::Value;
 use skep_model::Timestamp;
 
 use crate::client::escape;
+use table::Table;
+
+/// Whether the command goes on after its standard output was closed.
+static CONTINUES_WITHOUT_READER: AtomicBool = AtomicBool::new(false);
 
 /// Options of all commands that list objects.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -244,20 +253,114 @@ fn outline(value: &Value, depth: usize) -> Vec<String> {
     members.flat_map(|(name, value)| member(name, value)).collect()
 }
 
-/// Prints one line. Exits with code 0 if standard output was closed, as in `skep ps | head`.
-pub(crate) fn print_line(text: &str) -> anyhow::Result<()> {
-    lines(std::iter::once(text.to_owned()))
+/// The meaning of a text, which selects its colour.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Tone {
+    Plain,
+    Good,
+    /// Something is changing, or needs attention.
+    Busy,
+    Bad,
 }
 
-fn lines(texts: impl Iterator<Item = String>) -> anyhow::Result<()> {
-    let mut out = std::io::stdout().lock();
-    for text in texts {
-        match writeln!(out, "{text}") {
-            Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => std::process::exit(0),
-            other => other?,
+impl Tone {
+    /// Returns the tone of a state such as `Ready`, `Exited (1) 2 minutes ago` or `2/3`.
+    pub(crate) fn of_state(state: &str) -> Self {
+        let state = state.to_lowercase();
+        let words: Vec<&str> = state.split([' ', ',', ':', '(', ')']).filter(|word| !word.is_empty()).collect();
+        let has = |known: &str| known.split(' ').any(|word| words.contains(&word));
+        if let Some((running, desired)) = words.first().and_then(|word| word.split_once('/')) {
+            return match running {
+                _ if has("stopped scheduled completed") => Self::Plain,
+                _ if running == desired => Self::Good,
+                "0" => Self::Bad,
+                _ => Self::Busy,
+            };
+        }
+        let has_crashed = matches!(words[..], ["exited", code, ..] if code != "0");
+        if has_crashed || has("dead disconnected down error failed orphaned rejected unhealthy unreachable") {
+            Self::Bad
+        } else if has("accepted assigned deploying drain new pause paused pending preparing")
+            || has("restarting restoring starting unknown warn warning")
+        {
+            Self::Busy
+        } else if has("active current finished leader ok pass reachable ready running scheduled succeeded up") {
+            Self::Good
+        } else {
+            Self::Plain
         }
     }
-    Ok(())
+
+    /// Colours a text if standard output is a terminal and `NO_COLOR` is not set. For standard
+    /// error, call `for_stderr` on the result.
+    pub(crate) fn paint<T>(self, text: T) -> StyledObject<T> {
+        let text = console::style(text);
+        match self {
+            Self::Plain => text,
+            Self::Good => text.green(),
+            Self::Busy => text.yellow(),
+            Self::Bad => text.red(),
+        }
+    }
+}
+
+/// Returns the number of columns of standard output, or `None` if it is not a terminal.
+pub(crate) fn terminal_width() -> Option<usize> {
+    console::Term::stdout().size_checked().map(|(_, columns)| columns.into())
+}
+
+/// Breaks a text between words into lines of at most `width` characters. A longer word gets its own
+/// line.
+pub(crate) fn wrap(text: &str, width: usize) -> Vec<String> {
+    if text.chars().count() <= width {
+        return vec![text.to_owned()];
+    }
+    let mut lines: Vec<String> = Vec::new();
+    for word in text.split_whitespace() {
+        match lines.last_mut() {
+            Some(line) if line.chars().count() + word.chars().count() < width => line.extend([" ", word]),
+            Some(_) | None => lines.push(word.to_owned()),
+        }
+    }
+    lines
+}
+
+/// Wraps a text that follows `mark`, and indents its further lines by the length of the mark.
+fn hang(mark: &str, text: &str, width: usize) -> impl Iterator<Item = String> {
+    let indent = mark.chars().count();
+    let marks = std::iter::once(mark).chain(std::iter::repeat(""));
+    marks.zip(wrap(text, width.saturating_sub(indent))).map(move |(mark, line)| format!("{mark:indent$}{line}"))
+}
+
+/// Makes the command discard its output if nobody reads it, instead of exiting. This way,
+/// `skep up | head -1` completes the deployment, and its exit code tells the result.
+pub(crate) fn continue_without_reader() {
+    CONTINUES_WITHOUT_READER.store(true, Ordering::Relaxed);
+}
+
+/// Prints a text as it is. If standard output was closed, as in `skep ps | head`, exits with code 0
+/// unless [`continue_without_reader`] was called.
+pub(crate) fn print_text(text: &str) -> anyhow::Result<()> {
+    let mut out = std::io::stdout().lock();
+    match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
+        Err(error) if error.kind() != std::io::ErrorKind::BrokenPipe => Err(error.into()),
+        Err(_) if !CONTINUES_WITHOUT_READER.load(Ordering::Relaxed) => std::process::exit(0),
+        Ok(()) | Err(_) => Ok(()),
+    }
+}
+
+/// Prints one line, with [`print_text`].
+pub(crate) fn print_line(text: &str) -> anyhow::Result<()> {
+    print_text(&format!("{text}\n"))
+}
+
+/// Prints an item of a list. On a terminal, it wraps between words.
+pub(crate) fn print_item(text: &str) -> anyhow::Result<()> {
+    lines(hang("- ", text, terminal_width().unwrap_or(usize::MAX)))
+}
+
+fn lines(mut texts: impl Iterator<Item = String>) -> anyhow::Result<()> {
+    texts.try_for_each(|text| print_line(&text))
 }
 
 fn cell(value: &Value) -> String {
@@ -274,15 +377,14 @@ fn print_table(columns: &[(&str, &str)], rows: &[Value]) -> anyhow::Result<()> {
     print_aligned(&std::iter::once(head).chain(body).collect::<Vec<_>>())
 }
 
-/// Prints a table with aligned columns.
-pub(crate) fn print_aligned(table: &[Vec<String>]) -> anyhow::Result<()> {
-    let cell_len = |row: &Vec<String>, column: usize| row.get(column).map_or(0, |cell| cell.chars().count());
-    let width = |column: usize| table.iter().map(|row| cell_len(row, column)).max().unwrap_or(0);
-    let widths: Vec<usize> = (0..table.iter().map(Vec::len).max().unwrap_or(0)).map(width).collect();
-    lines(table.iter().map(|row| {
-        let cells = row.iter().zip(&widths).map(|(cell, width)| format!("{cell:<width$}"));
-        cells.collect::<Vec<_>>().join("   ").trim_end().to_owned()
-    }))
+/// Prints a table with aligned columns. Its first row has the titles.
+pub(crate) fn print_aligned(rows: &[Vec<String>]) -> anyhow::Result<()> {
+    lines(Table::with_header(rows).render(terminal_width()).into_iter())
+}
+
+/// Prints a table without titles, whose rows begin with a result such as `ok` or `warning`.
+pub(crate) fn print_findings(rows: &[Vec<String>]) -> anyhow::Result<()> {
+    lines(Table::of_states(rows).render(terminal_width()).into_iter())
 }
 
 /// Formats a time relative to now: "3 minutes ago".
@@ -307,17 +409,31 @@ pub(crate) fn age(then: u64) -> String {
     format!("{count} {unit}{} ago", if count == 1 { "" } else { "s" })
 }
 
+/// Prints a line to standard error. Unlike `eprintln!`, it does not panic if that was closed.
+pub(crate) fn print_note(text: impl Display) {
+    drop(writeln!(std::io::stderr(), "{text}"));
+}
+
 /// Prints an error and its causes to standard error.
 pub(crate) fn print_error(error: &anyhow::Error) {
-    eprintln!("{} {}", console::style("skep:").red().bold().for_stderr(), format_error(error));
+    print_note(format!("{} {}", Tone::Bad.paint("skep:").bold().for_stderr(), format_error(error)));
 }
 
 /// Prints a warning to standard error, unless this process has printed it before.
-pub(crate) fn print_warning(text: impl std::fmt::Display) {
-    static PRINTED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
-    if PRINTED.lock().expect("no thread panics while holding the lock").insert(text.to_string()) {
-        eprintln!("{} {text}", console::style("warning:").yellow().bold().for_stderr());
+pub(crate) fn print_warning(text: impl Display) {
+    if printed_warnings().insert(text.to_string()) {
+        print_note(format!("{} {text}", Tone::Busy.paint("warning:").bold().for_stderr()));
     }
+}
+
+/// Returns whether an earlier warning has mentioned `cause`.
+pub(crate) fn has_warned_about(cause: &str) -> bool {
+    printed_warnings().iter().any(|warning| warning.contains(cause))
+}
+
+fn printed_warnings() -> MutexGuard<'static, BTreeSet<String>> {
+    static PRINTED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+    PRINTED.lock().expect("no thread panics while holding the lock")
 }
 
 /// Joins an error and its causes with colons. Omits a cause that the preceding message already ends
@@ -341,10 +457,12 @@ pub(crate) struct CollectedErrors(Vec<String>);
 
 impl CollectedErrors {
     pub(crate) fn record<T>(&mut self, result: anyhow::Result<T>) -> Option<T> {
-        result.map_err(|error| self.0.push(format_error(&error))).ok()
+        let text = result.as_ref().err().map(format_error).filter(|text| !self.0.contains(text));
+        self.0.extend(text);
+        result.ok()
     }
 
-    /// Returns an error that contains all recorded errors, if there are any.
+    /// Returns an error that contains each distinct recorded error, if there are any.
     pub(crate) fn finish(self) -> anyhow::Result<()> {
         anyhow::ensure!(self.0.is_empty(), "{}", self.0.join("\n"));
         Ok(())
@@ -368,6 +486,27 @@ mod tests {
         let mut names = ["web.10", "web.2", "b", "web", "web.2.x", "7"];
         names.sort_by_key(|name| natural_key(name));
         assert_eq!(names, ["7", "b", "web", "web.2", "web.2.x", "web.10"]);
+    }
+
+    #[test]
+    fn states_have_the_colour_of_their_meaning() {
+        for (tone, states) in [
+            (Tone::Good, ["Ready", "Up 6 seconds (healthy)", "Running 2 minutes ago", "7/7"]),
+            (Tone::Busy, ["ready (drain)", "Up 1 second (health: starting)", "deploying", "2/7"]),
+            (Tone::Bad, ["current, failed", "Up 1 hour (unhealthy)", "Exited (3) 1 second ago", "0/7"]),
+            (Tone::Plain, ["", "Shutdown 1 second ago", "Exited (0) 1 second ago", "0/1 (stopped)"]),
+        ] {
+            assert_eq!(states.map(Tone::of_state), [tone; 4], "{states:?}");
+        }
+    }
+
+    #[test]
+    fn same_error_of_several_arguments_is_reported_once() {
+        let mut errors = CollectedErrors::default();
+        for text in ["the daemon is down", "no such service", "the daemon is down"] {
+            errors.record::<()>(Err(anyhow::anyhow!(text)));
+        }
+        assert_eq!(errors.finish().unwrap_err().to_string(), "the daemon is down\nno such service");
     }
 
     #[test]

@@ -1,7 +1,5 @@
 //! Reads the JSON progress messages that the daemon streams during pulls, pushes and builds.
 
-use std::io::Write as _;
-
 use anyhow::Context as _;
 use http_body_util::BodyExt as _;
 use hyper::Response;
@@ -10,7 +8,7 @@ use serde::de::DeserializeOwned;
 use skep_api_types::json;
 use skep_api_types::progress::Progress;
 
-use crate::output::print_line;
+use crate::output::{print_line, print_text};
 
 /// Passes every progress message of a response to `each`. Fails if a message reports an error.
 pub(crate) async fn for_each_message(
@@ -49,8 +47,7 @@ pub(crate) async fn for_each_object<T: DeserializeOwned>(
 
 pub(crate) fn print_message(step: &Progress) -> anyhow::Result<()> {
     if !step.stream.is_empty() {
-        std::io::stdout().write_all(step.stream.as_bytes())?;
-        std::io::stdout().flush()?;
+        print_text(&step.stream)?;
     } else if let Some(text) = status_text(step) {
         print_line(&text)?;
     }

@@ -119,7 +119,9 @@ fn rebuilt_image_is_deployed_and_keeps_the_data_of_its_volumes() {
     assert_eq!(host.curl("http://127.0.0.1:8081/starts"), "one\ntwo\n", "the volume is still the same");
     assert!(host.ok(&["logs", "store"]).contains("shop_store.1"), "the log of a service has the names of its tasks");
     let up = ["up", "-f", file.to_str().unwrap(), "--scale", "other=2"];
-    host.ok(&up);
+    // Nobody reads the output, but the deployment is completed.
+    let line = format!("set -o pipefail; {} -H {} {} 2>&1 | true", program().display(), host.socket(), up.join(" "));
+    assert!(host.exec("bash", &["-c", &line]).success);
     let again = host.ok(&up);
     assert!(again.contains("No changes since release 3"), "{again}");
     assert!(host.ok(&["service", "ls"]).contains("2/2"));
@@ -145,6 +147,11 @@ fn failures_are_explained_and_waiting_can_be_interrupted() {
     let failed = host.fails(&["up", "-f", file.to_str().unwrap()]);
     assert!(failed.contains("web failed: task: non-zero exit (3)\n    no database\n"), "{failed}");
     assert!(failed.contains("skep: release 1 of shop failed: service shop_web failed"), "{failed}");
+
+    let skep = format!("{} -H {}", program().display(), host.socket());
+    let line = format!("stty rows 24 cols 60; TERM=xterm env -u NO_COLOR {skep} releases -p shop");
+    let shown = host.exec("script", &["-qec", &line, "/dev/null"]).stdout;
+    assert!(shown.contains("\x1b[31m") && shown.contains("\n[1] service shop_web failed"), "{shown}");
 
     write(
         host,

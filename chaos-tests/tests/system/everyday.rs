@@ -92,4 +92,7 @@ fn team_works_with_an_application_by_name() {
         (history.matches("succeeded").count() >= 2, history)
     });
     assert_eq!(host.ok(&["service", "history", "tick", "--logs", "2"]), "tock\n");
+    assert!(host.fails(&["service", "update", "--restart-condition", "any", "tick"]).contains("each run must end"));
+    host.ok(&["service", "update", "--detach", "--schedule-rm", "tick"]);
+    assert!(host.fails(&["service", "history", "tick"]).contains("has no schedule"));
 }

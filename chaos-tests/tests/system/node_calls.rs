@@ -34,6 +34,7 @@ fn commands_run_on_another_node_through_a_manager() {
     assert!(manager.fails(&["--node", "n2", "volume", "rm", "cache"]).contains("cache"));
     assert!(manager.fails(&["--node", "n9", "ps"]).contains("node n9 not found"));
     assert!(manager.fails(&["--node", "n2", "uninstall"]).contains("cannot be used with --node"));
+    assert!(manager.fails(&["rm", &id]).contains("use 'skep --node n2'"));
     assert!(worker.fails(&["--node", "n1", "ps"]).contains("not a swarm manager"));
 
     // The containers of tasks need no option, so Docker's client reaches them too.

@@ -17,7 +17,7 @@ use skep_model::NodeRole;
 
 use super::values::name_of;
 use crate::client::Client;
-use crate::output::{print_aligned, print_line};
+use crate::output::{print_findings, print_line};
 
 #[derive(clap::Args)]
 pub(crate) struct AuditArgs {
@@ -54,7 +54,7 @@ struct AuditedHostState {
     containers: Vec<Container>,
     images: Vec<Image>,
     networks: Vec<Network>,
-    /// The state of the swarm, or `None` unless this host is a manager.
+    /// The state of the cluster, or `None` unless this host is a manager.
     cluster: Option<AuditedSwarmState>,
     /// Details of the daemon's files, or `None` if the daemon runs on another host.
     files: Option<DaemonFilePermissions>,
@@ -104,7 +104,7 @@ pub(crate) async fn run(client: &Client, args: &AuditArgs) -> anyhow::Result<boo
                 [result, finding.id, finding.title, detail].map(str::to_owned).to_vec()
             })
             .collect();
-        print_aligned(&rows)?;
+        print_findings(&rows)?;
         let count =
             |wanted: &str| findings.iter().filter(|finding| finding.verdict.result_and_detail().0 == wanted).count();
         print_line(&format!("\n{} passed, {} warnings, {} skipped", count("PASS"), count("WARN"), count("SKIP")))?;
@@ -516,7 +516,7 @@ fn cluster(state: &AuditedHostState, findings: &mut Vec<AuditFinding>) {
         ("7.9", "Ensure that management and data plane traffic are separated"),
     ];
     let Some(cluster) = &state.cluster else {
-        let reason = "this host is not a swarm manager";
+        let reason = "this host is not a manager";
         findings.extend(TITLES.map(|(id, title)| AuditFinding { id, title, verdict: AuditResult::Skip(reason) }));
         return;
     };

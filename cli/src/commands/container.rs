@@ -21,7 +21,7 @@ use super::stats::StatsArgs;
 use super::system::PsArgs;
 use crate::client::{Client, escape, is_not_found, read_json};
 use crate::names::{Names, Target};
-use crate::output::{CollectedErrors, print_error, print_line, socket};
+use crate::output::{CollectedErrors, print_error, print_line, print_note, print_warning, socket};
 use crate::streams::{AttachedStreams, exit_code, forward_signals};
 
 /// The exit code of `skep run` if the container was not started. Docker uses the same.
@@ -281,13 +281,13 @@ async fn create_container(client: &Client, args: &ContainerCreateArgs) -> anyhow
     let created: CreateResponse = match client.post_json(&path, &body).await {
         // A 404 response to a create request means that the image is missing.
         Err(error) if is_not_found(&error) && args.pull != "never" => {
-            eprintln!("Unable to find image '{}' locally", args.line.name);
+            print_note(format!("Unable to find image '{}' locally", args.line.name));
             fetch().await?;
             client.post_json(&path, &body).await?
         }
         other => other?,
     };
-    created.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
+    created.warnings.iter().for_each(print_warning);
     if let Some(file) = &args.cidfile {
         std::fs::write(file, &created.id).with_context(|| format!("cannot write {}", file.display()))?;
     }
@@ -466,7 +466,7 @@ async fn update(client: &Client, args: &ContainerUpdateArgs) -> anyhow::Result<E
     for name in &args.names.containers {
         match client.post_json(&format!("/containers/{}/update", escape(name)), &changes).await {
             Ok(UpdateResponse { warnings }) => {
-                warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
+                warnings.iter().for_each(print_warning);
                 print_line(name)?;
             }
             Err(error) => {
@@ -520,7 +520,7 @@ async fn rm(client: &Client, args: &RmArgs) -> anyhow::Result<ExitCode> {
         // With --force, a container that does not exist is no error, so that scripts can be repeated.
         let is_missing = args.force && removed.as_ref().is_err_and(is_not_found);
         if is_missing {
-            eprintln!("No such container: {name}");
+            print_note(format!("No such container: {name}"));
         } else if failures.record(removed).is_some() {
             print_line(name)?;
         }

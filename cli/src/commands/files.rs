@@ -15,7 +15,7 @@ use skep_api_types::container::{FilesystemChange, PathStat};
 
 use crate::client::{Client, escape, read_json};
 use crate::names::Names;
-use crate::output::print_line;
+use crate::output::{print_line, print_note};
 use crate::pipes::{Body, read_body_with, streamed_body};
 
 /// The directory bit of Go's `fs.FileMode`.
@@ -124,7 +124,7 @@ async fn copy_out(client: &Client, args: &CopyArgs, name: &str, path: &str, targ
     })
     .await?;
     if !args.quiet {
-        eprintln!("Copied {name}:{path} to {target}");
+        print_note(format!("Copied {name}:{path} to {target}"));
     }
     Ok(())
 }
@@ -186,7 +186,7 @@ async fn copy_in(client: &Client, args: &CopyArgs, source: &str, name: &str, pat
     let query = format!("{}&noOverwriteDirNonDir=true&copyUIDGID={}", archive_path(name, &dir), args.archive);
     client.send_request(request, &query, archive).await?;
     if !args.quiet {
-        eprintln!("Copied {source} to {name}:{path}");
+        print_note(format!("Copied {source} to {name}:{path}"));
     }
     Ok(())
 }

@@ -16,7 +16,7 @@ use super::inspect::{InspectArgs, inspect};
 use super::prune::{self, PruneAllArgs};
 use crate::client::{Client, escape, read_json};
 use crate::credentials::DockerCliConfig;
-use crate::output::{CollectedErrors, ListArgs, age, print_line, short_id};
+use crate::output::{CollectedErrors, ListArgs, age, print_line, print_note, short_id};
 use crate::pipes::{Body, full_body, streamed_body};
 use crate::progress::{for_each_message, print_message, status_text};
 
@@ -376,7 +376,7 @@ pub(crate) async fn pull_for_run(client: &Client, image: &str, platform: &str, q
     let path = pull_path(image, platform);
     let response = client.post_with_auth(&path, DockerCliConfig::header_for_image(image)?, &Empty {}).await?;
     for_each_message(response, |step| {
-        status_text(step).filter(|_| !quiet).into_iter().for_each(|text| eprintln!("{text}"));
+        status_text(step).filter(|_| !quiet).into_iter().for_each(print_note);
         Ok(())
     })
     .await

@@ -5,7 +5,7 @@ use skep_api_types::system::{Info, SwarmInfo, VersionInfo};
 
 use super::stats::bytes;
 use crate::client::Client;
-use crate::output::{FormatArg, print_line};
+use crate::output::{FormatArg, print_line, print_note};
 
 /// Returns the output lines of `skep info`.
 fn describe(info: &Info) -> Vec<String> {
@@ -80,7 +80,7 @@ pub(crate) async fn info(client: &Client, format: FormatArg) -> anyhow::Result<(
     print_line(&format!("Client:\n Version: {}\n\nServer:", env!("CARGO_PKG_VERSION")))?;
     let info: Info = client.get("/info").await?;
     describe(&info).iter().try_for_each(|text| print_line(&format!(" {text}")))?;
-    info.warnings.iter().for_each(|warning| eprintln!("{warning}"));
+    info.warnings.iter().for_each(print_note);
     Ok(())
 }
 

@@ -1,6 +1,6 @@
 //! `skep logs`, and the options and output of all commands that show logs.
 
-use std::io::{IsTerminal as _, Write as _};
+use std::io::Write as _;
 
 use anyhow::Context as _;
 use http_body_util::BodyExt as _;
@@ -11,6 +11,7 @@ use skep_api_types::container::Container;
 use crate::client::{Client, escape};
 use crate::commands::values::duration;
 use crate::names::{Names, Target, full_name};
+use crate::output::print_note;
 use crate::progress::for_each_object;
 
 /// The ANSI codes of the colours of services. Red is left out, because it looks like an error.
@@ -88,12 +89,11 @@ pub(crate) async fn logs(client: &Client, args: LogsArgs) -> anyhow::Result<()> 
         format!("services={}", escape(&services.join(",")))
     };
     let response = client.send(Method::GET, &format!("/skep/v1/logs?{selection}&{query}")).await?;
-    let is_set = |name| std::env::var_os(name).is_some_and(|value| !value.is_empty());
-    let has_colours = std::io::stdout().is_terminal() && !is_set("NO_COLOR");
+    let has_colours = console::colors_enabled();
     let mut format = LineFormat { has_colours, has_times: args.options.timestamps, ..LineFormat::default() };
     let printed = for_each_object(response, |line: TaskLogLine| {
         if line.is_warning {
-            eprint!("{}", line.text);
+            print_note(line.text.trim_end());
             return Ok(());
         }
         Ok(std::io::stdout().write_all(format.apply(&line).as_bytes())?)

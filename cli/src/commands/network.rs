@@ -94,7 +94,7 @@ pub(crate) enum NetworkCommand {
 
 #[derive(clap::Args)]
 pub(crate) struct NetworkCreateArgs {
-    /// Driver to manage the network: bridge (one host) or overlay (whole swarm) [default: bridge]
+    /// Driver to manage the network: bridge (one host) or overlay (whole cluster) [default: bridge]
     #[arg(short, long)]
     driver: Option<String>,
     /// Subnet in CIDR format, such as 10.5.0.0/24; one IPv4 and one IPv6 subnet are possible
@@ -107,7 +107,7 @@ pub(crate) struct NetworkCreateArgs {
     /// Allocate container IP addresses from a sub-range of the subnet
     #[arg(long, value_name = "CIDR")]
     ip_range: Option<String>,
-    /// Reserve an address that is used by a device outside the swarm (repeatable)
+    /// Reserve an address that is used by a device outside the cluster (repeatable)
     #[arg(long = "aux-address", value_name = "NAME=IP")]
     aux_addresses: Vec<String>,
     /// Set a driver specific option, such as encrypted=false or com.docker.network.driver.mtu=1400
@@ -123,7 +123,7 @@ pub(crate) struct NetworkCreateArgs {
     /// Restrict external access to the network
     #[arg(long)]
     internal: bool,
-    /// Create the swarm's routing-mesh network, which receives traffic to published ports
+    /// Create the cluster's routing-mesh network, which receives traffic to published ports
     #[arg(long)]
     ingress: bool,
     /// Enable IPv6 address assignment, from a random subnet if none is given

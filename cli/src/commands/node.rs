@@ -14,7 +14,7 @@ use skep_model::{NodeRole, NodeSpec};
 use super::service::{TaskListArgs, print_tasks};
 use super::values::{parse_enum, replace, to_map};
 use crate::client::Client;
-use crate::output::{CollectedErrors, FormatArg, ListArgs, capitalize, print_line};
+use crate::output::{CollectedErrors, FormatArg, ListArgs, capitalize, print_line, print_note};
 
 #[derive(clap::Subcommand)]
 pub(crate) enum NodeCommand {
@@ -22,7 +22,7 @@ pub(crate) enum NodeCommand {
     Add(add::NodeAddArgs),
     /// Drain a node and remove it from the cluster
     Remove(remove::NodeRemoveArgs),
-    /// List nodes in the swarm
+    /// List nodes in the cluster
     Ls(ListArgs),
     /// Display detailed information on one or more nodes
     Inspect {
@@ -59,21 +59,21 @@ pub(crate) enum NodeCommand {
         /// Name or ID of the node
         node: String,
     },
-    /// Promote one or more nodes to manager in the swarm
+    /// Promote one or more nodes to manager in the cluster
     Promote {
         /// Names or IDs of the nodes
         #[arg(required = true)]
         nodes: Vec<String>,
     },
-    /// Demote one or more nodes from manager in the swarm
+    /// Demote one or more nodes from manager in the cluster
     Demote {
         /// Names or IDs of the nodes
         #[arg(required = true)]
         nodes: Vec<String>,
     },
-    /// Remove one or more nodes from the swarm
+    /// Remove one or more nodes from the cluster
     Rm {
-        /// Force remove a node from the swarm, even if it is not down
+        /// Force remove a node from the cluster, even if it is not down
         #[arg(short, long)]
         force: bool,
         /// Names or IDs of the nodes
@@ -83,7 +83,7 @@ pub(crate) enum NodeCommand {
 }
 
 /// The security hint that is printed after a manager is demoted.
-const FORMER_MANAGER_HINT: &str = "hint: a former manager knows the swarm's CA key and join tokens. If you no longer trust \
+const FORMER_MANAGER_HINT: &str = "hint: a former manager knows the cluster's CA key and join tokens. If you no longer trust \
                                    it, remove it and then run 'skep swarm ca --rotate' to replace them.";
 
 pub(crate) async fn run(client: &Client, command: NodeCommand) -> anyhow::Result<()> {
@@ -118,7 +118,7 @@ pub(crate) async fn run(client: &Client, command: NodeCommand) -> anyhow::Result
             })
             .await?;
             if role == Some(NodeRole::Worker) {
-                eprintln!("{FORMER_MANAGER_HINT}");
+                print_note(FORMER_MANAGER_HINT);
             }
             print_line(&node)
         }
@@ -225,7 +225,7 @@ async fn set_role(client: &Client, nodes: Vec<String>, role: NodeRole) -> anyhow
         print_line(&format!("Node {node} {done}."))?;
     }
     if role == NodeRole::Worker {
-        eprintln!("{FORMER_MANAGER_HINT}");
+        print_note(FORMER_MANAGER_HINT);
     }
     Ok(())
 }

@@ -4,7 +4,6 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use anyhow::Context as _;
-use console::style;
 use serde::Serialize;
 use skep_api_types::application::{
     Application, Changes, FieldChange, Release, RollbackRequest, RolloutOptions, ServiceAction, ServiceChange,
@@ -17,7 +16,7 @@ use super::values::duration;
 use crate::client::{Client, escape};
 use crate::converge::release::{self, WaitOutcome};
 use crate::names::current_application;
-use crate::output::{ListArgs, ago, print_line};
+use crate::output::{ListArgs, Tone, ago, print_line};
 
 /// The option that selects an application.
 #[derive(clap::Args)]
@@ -185,24 +184,24 @@ pub(crate) fn print_changes(application: &str, changes: &Changes) -> anyhow::Res
         let (name, tasks) = (short_name(application, &service.name), describe_tasks(service));
         let title = match service.action {
             ServiceAction::Keep if tasks.is_empty() && service.problem.is_empty() => continue,
-            ServiceAction::Keep => style(format!("  {name}")),
-            ServiceAction::Create => style(format!("+ {name}")).green(),
-            ServiceAction::Update => style(format!("~ {name}")).yellow(),
-            ServiceAction::Remove => style(format!("- {name}")).red(),
+            ServiceAction::Keep => Tone::Plain.paint(format!("  {name}")),
+            ServiceAction::Create => Tone::Good.paint(format!("+ {name}")),
+            ServiceAction::Update => Tone::Busy.paint(format!("~ {name}")),
+            ServiceAction::Remove => Tone::Bad.paint(format!("- {name}")),
         };
         has_printed = true;
         print_line(&format!("{}{}", title.bold(), if tasks.is_empty() { tasks } else { format!(": {tasks}") }))?;
         for FieldChange { field, before, after } in &service.fields {
             let change = match (before, after) {
                 (Some(before), Some(after)) if before == after => "changed".to_owned(),
-                (Some(before), Some(after)) => format!("{} → {}", style(before).red(), style(after).green()),
-                (None, after) => format!("{} (added)", style(after.as_deref().unwrap_or_default()).green()),
-                (Some(before), None) => format!("{} (removed)", style(before).red()),
+                (Some(before), Some(after)) => format!("{} → {}", Tone::Bad.paint(before), Tone::Good.paint(after)),
+                (None, after) => format!("{} (added)", Tone::Good.paint(after.as_deref().unwrap_or_default())),
+                (Some(before), None) => format!("{} (removed)", Tone::Bad.paint(before)),
             };
             print_line(&format!("    {field}: {change}"))?;
         }
         if !service.problem.is_empty() {
-            print_line(&format!("    {} {}", style("cannot start:").red().bold(), service.problem))?;
+            print_line(&format!("    {} {}", Tone::Bad.paint("cannot start:").bold(), service.problem))?;
         }
     }
     Ok(has_printed)

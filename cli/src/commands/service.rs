@@ -22,7 +22,10 @@ use spec::ServiceCreateArgs;
 
 use crate::client::{Client, read_json};
 use crate::converge::{self, WaitArgs};
-use crate::output::{CollectedErrors, Filters, FormatArg, ListArgs, ago, natural_key, print_line, short_id};
+use crate::output::{
+    CollectedErrors, Filters, FormatArg, ListArgs, ago, natural_key, print_line, print_warning, short_id,
+    terminal_width,
+};
 pub(super) use spec::{resolve_digest, with_digest};
 use update::{ServiceUpdateArgs, update};
 
@@ -169,7 +172,7 @@ async fn create(client: &Client, mut args: ServiceCreateArgs) -> anyhow::Result<
     }
     let auth = args.spec.registry_auth(&args.line.name)?;
     let created: CreateResponse = read_json(client.post_with_auth("/services/create", auth, &spec).await?).await?;
-    created.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
+    created.warnings.iter().for_each(print_warning);
     if !args.spec.wait.quiet {
         print_line(&created.id)?;
     }
@@ -266,10 +269,10 @@ struct TaskRow {
 
 impl TaskRow {
     fn new(task: &Task, name: String, node: String, no_trunc: bool) -> Self {
-        /// Maximum number of characters of a task's error that the table shows.
+        /// Maximum number of characters of a task's error that scripts get. A terminal shows all.
         const ERROR_LEN_MAX: usize = 60;
         let (status, image) = (&task.status, &task.spec.container.image);
-        let is_long = status.error.chars().count() > ERROR_LEN_MAX;
+        let is_long = status.error.chars().count() > ERROR_LEN_MAX && terminal_width().is_none();
         let ports = status.port_status.ports.iter();
         let ports =
             ports.map(|port| format!("*:{}->{}/{}", port.published_port, port.target_port, port.protocol.as_str()));
@@ -387,7 +390,7 @@ pub(super) async fn post_update(
     let schedule = if found.spec.schedule.is_some() && spec.schedule.is_none() { "&removeSchedule=1" } else { "" };
     let path = format!("/services/{}/update?version={}{query}{schedule}", found.id, found.version.index);
     let updated: UpdateResponse = read_json(client.post_with_auth(&path, auth, spec).await?).await?;
-    updated.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
+    updated.warnings.iter().for_each(print_warning);
     Ok(())
 }
 

@@ -30,7 +30,7 @@ use crate::client::{Client, is_not_found};
 use crate::converge::WaitArgs;
 use crate::converge::stack::StackConvergenceWaiter;
 use crate::local_files::{distribute_files, open_sources};
-use crate::output::{Filters, ListArgs, print_line};
+use crate::output::{Filters, ListArgs, print_line, print_note};
 
 /// Interval for checking whether the tasks of a removed stack still exist.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -108,7 +108,7 @@ pub(crate) struct DeployArgs {
     /// Prune services that are no longer referenced
     #[arg(long)]
     prune: bool,
-    /// Send registry authentication details to swarm agents
+    /// Send registry authentication details to the nodes
     #[arg(long)]
     with_registry_auth: bool,
     /// Query the registry to resolve image digests; "changed" only resolves changed image names
@@ -156,7 +156,7 @@ impl ComposeProjectArgs {
 pub(super) fn load_files(sources: &ComposeSources, interpolates: bool) -> anyhow::Result<MergedComposeFiles> {
     let loaded = sources.load(interpolates)?;
     for name in &loaded.unset_variables {
-        eprintln!("variable {name} is not set: using an empty string");
+        print_note(format!("variable {name} is not set: using an empty string"));
     }
     Ok(loaded)
 }

@@ -11,7 +11,7 @@ use skep_api_types::stats::Stats;
 
 use crate::client::{Client, escape, is_not_found};
 use crate::names::{Names, Target};
-use crate::output::{ListArgs, short_id};
+use crate::output::{ListArgs, print_note, short_id};
 
 #[derive(clap::Args)]
 pub(crate) struct StatsArgs {
@@ -68,7 +68,7 @@ pub(crate) async fn stats(client: &Client, args: &StatsArgs) -> anyhow::Result<(
             columns.push(("Node", "NODE"));
         }
         args.list.print(&columns, &rows)?;
-        warnings.iter().for_each(|warning| eprintln!("{warning}"));
+        warnings.iter().for_each(print_note);
         if args.no_stream {
             return Ok(());
         }

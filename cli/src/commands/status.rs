@@ -15,7 +15,7 @@ use skep_model::{Availability, TaskState, Timestamp};
 use super::service::schedule::format_time;
 use super::swarm::ca::blocked_rotation;
 use crate::client::Client;
-use crate::output::{ago, print_aligned, print_line};
+use crate::output::{Tone, ago, print_aligned, print_item, print_line};
 
 /// How long a volume that was lost with its node counts as a problem.
 const LOSS_REPORT_TIME: Duration = Duration::from_secs(7 * 24 * 60 * 60);
@@ -60,9 +60,9 @@ pub(crate) async fn run(client: &Client) -> anyhow::Result<()> {
     problems.extend(blocked_rotation(&swarm, &nodes));
     problems.extend(swarm.lost_volumes.iter().filter_map(describe_loss));
     if !problems.is_empty() {
-        print_line("\nProblems:")?;
+        print_line(&format!("\n{}", Tone::Bad.paint("Problems:").bold()))?;
     }
-    problems.iter().try_for_each(|problem| print_line(&format!("- {problem}")))
+    problems.iter().try_for_each(|problem| print_item(problem))
 }
 
 /// Prints the daemon's explanation and the managers' addresses when this manager has no leader.

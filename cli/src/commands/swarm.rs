@@ -11,14 +11,14 @@ use skep_model::cluster::OverlayEncryption;
 
 use super::values::{fields, nanos};
 use crate::client::Client;
-use crate::output::{FormatArg, print_line};
+use crate::output::{FormatArg, print_line, print_note, print_warning};
 
 /// Maximum number of bytes to read from standard input for an unlock key.
 const KEY_LEN_MAX: u64 = 1024;
 
 #[derive(clap::Subcommand)]
 pub(crate) enum SwarmCommand {
-    /// Initialize a swarm
+    /// Initialize a cluster
     Init {
         /// Advertised address: IP[:PORT] or INTERFACE[:PORT] [default: detected]
         #[arg(long, value_name = "ADDR")]
@@ -46,9 +46,9 @@ pub(crate) enum SwarmCommand {
         #[command(flatten)]
         settings: SwarmSettingsArgs,
     },
-    /// Join a swarm as a worker or manager, depending on the token
+    /// Join a cluster as a worker or manager, depending on the token
     Join {
-        /// Token for entry into the swarm
+        /// Token for entry into the cluster
         #[arg(long)]
         token: String,
         /// Advertised address: IP[:PORT] or INTERFACE[:PORT] [default: detected]
@@ -62,17 +62,17 @@ pub(crate) enum SwarmCommand {
         availability: String,
         #[command(flatten)]
         data_path: DataPathAddrArg,
-        /// Address of a manager in the swarm
+        /// Address of a manager in the cluster
         #[arg(value_name = "HOST:PORT")]
         manager: String,
     },
-    /// Leave the swarm
+    /// Leave the cluster
     Leave {
-        /// Force this node to leave the swarm, even if it is a manager
+        /// Force this node to leave the cluster, even if it is a manager
         #[arg(short, long)]
         force: bool,
     },
-    /// Update the swarm
+    /// Update the cluster
     Update(SwarmSettingsArgs),
     /// Manage join tokens
     JoinToken {
@@ -99,7 +99,7 @@ pub(crate) enum SwarmCommand {
         #[arg(short, long)]
         quiet: bool,
     },
-    /// Display detailed information on the swarm
+    /// Display detailed information on the cluster
     Inspect(FormatArg),
 }
 
@@ -234,8 +234,8 @@ pub(crate) async fn run(client: &Client, command: SwarmCommand) -> anyhow::Resul
     }
 }
 
-/// Creates or recovers a swarm. Warns if a recovery lost changes, or found no data and created an
-/// empty swarm. The Engine API reports both as a success.
+/// Creates or recovers a cluster. Warns if a recovery lost changes, or found no data and created an
+/// empty cluster. The Engine API reports both as a success.
 async fn init(client: &Client, request: &InitRequest) -> anyhow::Result<()> {
     let before_recovery: Option<Info> = if request.force_new_cluster { Some(client.get("/info").await?) } else { None };
     let node: String = client.post_json("/swarm/init", request).await?;
@@ -244,18 +244,18 @@ async fn init(client: &Client, request: &InitRequest) -> anyhow::Result<()> {
     let Some(before) = before_recovery else { return Ok(()) };
     let after: Info = client.get("/info").await?;
     let new_warnings = after.warnings.iter().filter(|warning| !before.warnings.contains(warning));
-    new_warnings.for_each(|warning| eprintln!("{warning}"));
+    new_warnings.for_each(print_note);
     // An inactive node can still have data, if a backup was restored while the daemon was running.
-    // A recovered swarm keeps its time of creation.
+    // A recovered cluster keeps its time of creation.
     if before.swarm.local_node_state == "inactive" {
         let Swarm { created_at, .. } = client.get("/swarm").await?;
         if created_at >= before.system_time {
-            eprintln!(
-                "warning: nothing was recovered: the new swarm is empty, because {}/swarm contained no manager's \
+            print_warning(format!(
+                "nothing was recovered: the new cluster is empty, because {}/swarm contained no manager's \
                  data. To restore a backup, run 'skep swarm leave --force', unpack the backup so that \
                  state.json is directly in that directory, and repeat this command.",
                 before.docker_root_dir
-            );
+            ));
         }
     }
     Ok(())
@@ -315,7 +315,7 @@ async fn show_unlock_key(client: &Client, quiet: bool) -> anyhow::Result<()> {
         return print_line(&key);
     }
     print_line(&format!(
-        "To unlock a swarm manager after it restarts, run 'skep swarm unlock' and provide the following key:\n\n    \
+        "To unlock a manager after it restarts, run 'skep swarm unlock' and provide the following key:\n\n    \
          {key}\n\nStore this key in a password manager: without it, you cannot restart the managers.\n"
     ))
 }

@@ -18,7 +18,7 @@ use super::stats::bytes;
 use crate::client::{Client, escape};
 use crate::commands::logs::to_timestamp;
 use crate::credentials::{DockerCliConfig, registry_key};
-use crate::output::{Filters, FormatArg, ListArgs, age, print_aligned, print_line, short_id, socket};
+use crate::output::{Filters, FormatArg, ListArgs, age, print_aligned, print_line, print_note, short_id, socket};
 use crate::progress::for_each_object;
 
 /// `skep system …`
@@ -345,8 +345,8 @@ pub(crate) async fn login(client: &Client, args: LoginArgs) -> anyhow::Result<()
     let response: AuthResponse = client.post_json("/auth", &auth).await?;
     auth.identitytoken = response.identity_token;
     if DockerCliConfig::load()?.store(&registry, &auth)? {
-        eprintln!(
-            "WARNING! Your credentials are stored unencrypted in config.json. Configure a credential helper to remove this warning."
+        print_note(
+            "WARNING! Your credentials are stored unencrypted in config.json. Configure a credential helper to remove this warning.",
         );
     }
     print_line(if response.status.is_empty() { "Login Succeeded" } else { &response.status })

@@ -95,7 +95,7 @@ pub(crate) struct ClusterVolumeArgs {
     /// Maximum size of the volume, such as 20g
     #[arg(long, value_name = "SIZE", help_heading = "Cluster volume options")]
     limit_bytes: Option<String>,
-    /// Swarm secret passed to the CSI driver under the given key (repeatable)
+    /// Secret passed to the CSI driver under the given key (repeatable)
     #[arg(long = "secret", value_name = "KEY=SECRET", help_heading = "Cluster volume options")]
     secrets: Vec<String>,
     /// Topology that the volume must be accessible from (repeatable)

@@ -57,9 +57,9 @@ async fn watch(client: &Client, name: &str, number: u64, is_quiet: bool) -> anyh
             let short = short_name(name, &service.name);
             for task in service.failed_tasks.iter().filter(|task| is_deploying && reported.insert(task.id.clone())) {
                 let error = if task.error.is_empty() { "it has exited with code 0" } else { &task.error };
-                display.print(&format!("{short} failed: {error}"));
+                display.print_failure(short, error);
                 if logged.insert(service.name.clone()) {
-                    display.print_log(client, &task.id).await;
+                    display.print_log(client, &task.id, None).await;
                 }
             }
             let text = match service.state {
@@ -86,8 +86,9 @@ async fn watch(client: &Client, name: &str, number: u64, is_quiet: bool) -> anyh
                     if let Some(task) =
                         failure.task.filter(|_| !logged.iter().any(|it| failure.cause.contains(&format!(" {it} "))))
                     {
-                        display.print(&failure.cause);
-                        display.print_log(client, &task.to_string()).await;
+                        display
+                            .print_log(client, &task.to_string(), Some("The log of the failed task ends with:"))
+                            .await;
                     }
                     if is_rolling_back {
                         display.print(&format!(

@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::IsTerminal as _;
 use std::time::{Duration, Instant};
 
-use console::style;
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 use serde::de::DeserializeOwned;
 use skep_api_types::service::Service;
@@ -16,7 +15,7 @@ use super::{ObservedServiceState, WaitArgs, assess};
 use crate::client::Client;
 use crate::commands::logs::for_each_frame;
 use crate::commands::values::duration;
-use crate::output::{Filters, print_line};
+use crate::output::{Filters, Tone, print_line, print_note, wrap};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Number of task failures after which the client stops waiting for a service without running
@@ -97,7 +96,7 @@ impl StackConvergenceWaiter {
                 let failed = self.update(progress, &service_tasks, &observed);
                 display.show(self.short_name(name), &progress.state);
                 for task in &failed {
-                    display.print(&format!("{} failed: {}", self.short_name(name), task.status.error));
+                    display.print_failure(self.short_name(name), &task.status.error);
                 }
                 let timeout_error = (has_timed_out && !progress.is_done)
                     .then(|| format!("service {name} is not ready: {}", progress.state));
@@ -109,7 +108,7 @@ impl StackConvergenceWaiter {
                     task.filter(|task| !progress.has_shown_log && task.status.state != TaskState::Rejected)
                 {
                     progress.has_shown_log = true;
-                    display.print_log(client, &task.id).await;
+                    display.print_log(client, &task.id, None).await;
                 }
                 if let Some(reason) = reason {
                     anyhow::bail!("{reason}");
@@ -129,7 +128,8 @@ impl StackConvergenceWaiter {
         tasks: &[&'a Task],
         observed: &ObservedServiceState,
     ) -> Vec<&'a Task> {
-        let is_new = |id: &String| observed.failed_ids.contains(id) && !self.old_task_ids.contains(id);
+        let is_new =
+            |id: &String| observed.failures.iter().any(|task| task.id == *id) && !self.old_task_ids.contains(id);
         let mut is_first = |id: &String| is_new(id) && progress.failures.insert(id.clone());
         let failed = tasks.iter().filter(|task| is_first(&task.id)).copied().collect();
         let is_unchanged = || {
@@ -165,7 +165,7 @@ fn has_readiness_check(service: &Service) -> bool {
 /// Returns an error message if a service has failed.
 fn failure(name: &str, progress: &ServiceProgress, observed: &ObservedServiceState) -> Option<String> {
     let keeps_failing = progress.failures.len() >= FAILURES_MAX && observed.running == 0;
-    let last = observed.failures.last().map(String::as_str).unwrap_or_default();
+    let last = observed.failures.last().map(ToString::to_string).unwrap_or_default();
     match &observed.failure {
         Some(reason) => Some(reason.clone()),
         None if progress.has_given_up => Some(format!("service {name} failed: {last}")),
@@ -200,12 +200,14 @@ pub(super) struct ProgressDisplay {
     name_len: usize,
     bars: Option<MultiProgress>,
     rows: BTreeMap<String, (ProgressBar, String)>,
+    /// The failures that were printed.
+    failures: BTreeSet<String>,
 }
 
 impl ProgressDisplay {
     pub(super) fn new<'a>(is_quiet: bool, services: impl Iterator<Item = &'a str>) -> anyhow::Result<Self> {
         let bars = (!is_quiet && std::io::stderr().is_terminal()).then(MultiProgress::new);
-        let style = ProgressStyle::with_template("{spinner} {wide_msg}")?.tick_chars("⠋⠙⠹⠸⠼⠴⠦⠧⠇⠏✔");
+        let style = ProgressStyle::with_template("{spinner} {msg}")?.tick_chars("⠋⠙⠹⠸⠼⠴⠦⠧⠇⠏✔");
         let row = |name: &str| {
             let bar = bars.as_ref().map_or_else(ProgressBar::hidden, |bars| bars.add(ProgressBar::new_spinner()));
             bar.set_style(style.clone());
@@ -213,7 +215,7 @@ impl ProgressDisplay {
         };
         let rows: BTreeMap<_, _> = services.map(row).collect();
         let name_len = rows.keys().map(|name| name.chars().count()).max().unwrap_or(0);
-        Ok(Self { is_quiet, name_len, bars, rows })
+        Ok(Self { is_quiet, name_len, bars, rows, failures: BTreeSet::new() })
     }
 
     pub(super) fn show(&mut self, service: &str, state: &str) {
@@ -225,12 +227,16 @@ impl ProgressDisplay {
         }
         state.clone_into(last);
         let text = format!("{service:name_len$}  {state}");
-        let styled = match state {
-            "running" | "finished" | "scheduled" => style(state).green(),
-            "failed" => style(state).red(),
-            _ => style(state).yellow(),
+        // Any other text says what the service is waiting for.
+        let tone = match state {
+            "running" | "finished" | "scheduled" | "stopped" | "failed" => Tone::of_state(state),
+            _ => Tone::Busy,
         };
-        let message = format!("{service:name_len$}  {}", styled.for_stderr());
+        // The spinner takes two columns, and the name is followed by two spaces.
+        let indent = name_len + 4;
+        let width = usize::from(console::Term::stderr().size().1).saturating_sub(indent);
+        let lines: Vec<_> = wrap(state, width).iter().map(|line| tone.paint(line).for_stderr().to_string()).collect();
+        let message = format!("{service:name_len$}  {}", lines.join(&format!("\n{}", " ".repeat(indent))));
         if bar.is_finished() {
             bar.reset();
         }
@@ -244,10 +250,21 @@ impl ProgressDisplay {
         }
     }
 
-    /// Prints the last lines of a task's log.
-    pub(super) async fn print_log(&self, client: &Client, task: &str) {
+    /// Prints why a task has failed, unless another task of the service has failed in the same way.
+    pub(super) fn print_failure(&mut self, service: &str, cause: &str) {
+        let text = format!("{service} {} {cause}", Tone::Bad.paint("failed:").for_stderr());
+        if self.failures.insert(text.clone()) {
+            self.print(&text);
+        }
+    }
+
+    /// Prints the last lines of a task's log. `heading` is only printed if there are any.
+    pub(super) async fn print_log(&self, client: &Client, task: &str, mut heading: Option<&str>) {
         let path = format!("/tasks/{task}/logs?stdout=1&stderr=1&tail={LOG_LINES}");
         let print = |text: String, _| {
+            if let Some(heading) = heading.take() {
+                self.print(heading);
+            }
             self.print(&format!("    {}", text.trim_end()));
             Ok(())
         };
@@ -261,7 +278,7 @@ impl ProgressDisplay {
             _ if self.is_quiet => {}
             // Ignore errors: printing only fails if the terminal was closed.
             Some(bars) => drop(bars.println(text)),
-            None => eprintln!("{text}"),
+            None => print_note(text),
         }
     }
 }

@@ -10,7 +10,7 @@ use skep_config::Roots;
 use skep_daemon::{Finding, Severity, check_host};
 
 use self::files::InstallLayout;
-use crate::output::{print_aligned, print_line};
+use crate::output::{print_findings, print_line, print_note};
 
 #[derive(clap::Args)]
 pub(crate) struct SetupArgs {
@@ -40,7 +40,7 @@ pub(crate) fn check() -> anyhow::Result<bool> {
         };
         vec![mark.to_owned(), finding.subject.to_owned(), finding.text.clone()]
     };
-    print_aligned(&findings.iter().map(row).collect::<Vec<_>>())?;
+    print_findings(&findings.iter().map(row).collect::<Vec<_>>())?;
     Ok(findings.iter().all(|finding| finding.severity != Severity::Error))
 }
 
@@ -55,7 +55,7 @@ pub(crate) fn run(args: &SetupArgs, command: clap::Command) -> anyhow::Result<()
     let errors: Vec<Finding> =
         run_host_checks()?.into_iter().filter(|finding| finding.severity == Severity::Error).collect();
     for Finding { subject, text, .. } in &errors {
-        eprintln!("{subject}: {text}");
+        print_note(format!("{subject}: {text}"));
     }
     ensure!(errors.is_empty() || args.force, "this host cannot run Skep yet; nothing was changed");
     if args.as_docker {

@@ -2,8 +2,8 @@
 
 use std::error::Error;
 
-/// Messages of the HTTP library that only wrap the real cause.
-const WRAPPERS: [&str; 3] = ["client error (Connect)", "client error (SendRequest)", "tcp connect error"];
+/// The beginnings of messages of the HTTP libraries that only wrap the real cause.
+const WRAPPERS: [&str; 3] = ["client error (", "error sending request", "tcp connect error"];
 
 /// Returns the messages of the error and its causes, joined by colons. Omits repeated messages.
 #[must_use]
@@ -12,7 +12,7 @@ pub fn with_causes(error: &dyn Error) -> String {
     let mut source = error.source();
     while let Some(cause) = source {
         let message = cause.to_string();
-        let is_wrapper = cause.source().is_some() && WRAPPERS.contains(&message.as_str());
+        let is_wrapper = cause.source().is_some() && WRAPPERS.iter().any(|start| message.starts_with(start));
         if !is_wrapper && !text.contains(&message) {
             text = format!("{text}: {message}");
         }

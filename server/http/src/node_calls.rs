@@ -39,6 +39,8 @@ const ID_PREFIX_LEN_MIN: usize = 12;
 /// The operations that also work for the containers of tasks on other nodes.
 const FORWARDED_OPERATIONS: [&str; 12] =
     ["archive", "attach", "connect", "exec", "json", "kill", "logs", "resize", "restart", "stats", "top", "wait"];
+/// The operations that only the node of a task's container performs. Removal has no name.
+const LOCAL_OPERATIONS: [&str; 9] = ["", "changes", "export", "pause", "rename", "start", "stop", "unpause", "update"];
 /// The headers of a node's response that reach the client.
 const RESPONSE_HEADERS: [&str; 8] = [
     "builder-version",
@@ -248,24 +250,34 @@ pub(super) async fn forward_for_tasks(state: State, request: Request, next: Next
     forwarded.await.into_response()
 }
 
-/// Returns the other node that must handle a request for `path`, if any.
+/// Returns the other node that must handle a request for `path`, if any. If the operation is not
+/// forwarded, returns an error that names the node.
 async fn find_node(state: &DaemonState, path: &str) -> Result<Option<Node>, ApiError> {
     let mut parts = path.strip_prefix("/skep/v1").unwrap_or(path).split('/').skip(1);
-    let (container, exec_node) = match (parts.next(), parts.next(), parts.next()) {
-        (Some("containers"), Some(name), Some(operation))
-            if FORWARDED_OPERATIONS.contains(&operation)
+    let (kind, name, operation) = (parts.next(), parts.next(), parts.next().unwrap_or_default());
+    let is_forwarded = FORWARDED_OPERATIONS.contains(&operation);
+    let (container, exec_node) = match (kind, name) {
+        (Some("containers"), Some(name))
+            if (is_forwarded || LOCAL_OPERATIONS.contains(&operation))
                 && name.len() >= ID_PREFIX_LEN_MIN
                 && matches!(state.engine.containers().inspect(name), Err(EngineError::NoContainer(_))) =>
         {
             (Some(name), None)
         }
-        (Some("exec"), Some(id), _) if state.engine.execs().get(id).is_err() => (None, state.remote_execs.node_of(id)),
+        (Some("exec"), Some(id)) if state.engine.execs().get(id).is_err() => (None, state.remote_execs.node_of(id)),
         _ => return Ok(None),
     };
     let Ok(manager) = state.swarm.manager().await else { return Ok(None) };
     let tables = manager.stale_view();
     let id = container.map_or(Ok(exec_node), |name| node_of_container(&tables, name))?;
-    Ok(id.filter(|id| *id != manager.node()).and_then(|id| tables.nodes.get(id)).map(|node| Node::clone(node)))
+    let node = id.filter(|id| *id != manager.node()).and_then(|id| tables.nodes.get(id));
+    if let (Some(name), Some(node), false) = (container, node, is_forwarded) {
+        let host = &node.description.hostname;
+        // Tools match on the beginning of this text.
+        let text = format!("No such container: {name}: its task is on node {host}, so use 'skep --node {host}'");
+        return Err(ApiError::not_found(text));
+    }
+    Ok(node.map(|node| Node::clone(node)))
 }
 
 /// Returns the node of the task whose container has this name, id or prefix of an id.

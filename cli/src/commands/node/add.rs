@@ -12,7 +12,7 @@ use skep_model::NodeRole;
 use super::install::{SkepBinary, install};
 use super::roles;
 use crate::client::Client;
-use crate::output::print_line;
+use crate::output::{print_line, print_warning};
 use crate::remote::{RootShell, line_as_input};
 
 /// Maximum difference between the clocks of two hosts. A host whose clock is behind would reject
@@ -93,7 +93,7 @@ pub(super) async fn run(client: &Client, args: NodeAddArgs) -> anyhow::Result<()
     } else if !args.worker {
         roles::balance(client).await?;
     } else if node.is_manager() {
-        eprintln!("warning: {name} is still a manager: 'skep node demote {name}' makes it a worker");
+        print_warning(format!("{name} is still a manager: 'skep node demote {name}' makes it a worker"));
     }
     Ok(())
 }

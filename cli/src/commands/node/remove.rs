@@ -9,7 +9,7 @@ use skep_model::units::Nanos;
 use super::roles;
 use crate::client::{Client, escape};
 use crate::commands::values::duration;
-use crate::output::print_line;
+use crate::output::{print_line, print_note};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long to wait for the steps that follow the drain.
@@ -39,7 +39,7 @@ pub(super) async fn run(client: &Client, args: NodeRemoveArgs) -> anyhow::Result
     }
     print_line(&format!("Removed {name} from the cluster. Its named volumes and its images stay on the host."))?;
     if node.is_manager() {
-        eprintln!("{}", super::FORMER_MANAGER_HINT);
+        print_note(super::FORMER_MANAGER_HINT);
     }
     roles::show_changes(client, &before).await
 }

@@ -8,7 +8,7 @@ use skep_model::node::AUTO_PROMOTE_LABEL;
 use skep_model::{Availability, NodeRole};
 
 use crate::client::Client;
-use crate::output::print_line;
+use crate::output::{print_line, print_note};
 
 const ROLE_CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -44,11 +44,11 @@ pub(super) async fn show_changes(client: &Client, before: &[Node]) -> anyhow::Re
     let workers: Vec<&Node> = nodes.iter().filter(is_available).collect();
     if total < 3 && total + workers.len() >= 3 {
         let unmarked = workers.iter().filter(|node| !node.spec.allows_auto_promotion());
-        eprintln!(
+        print_note(format!(
             "hint: these workers are not promoted automatically: {}. 'skep node promote NODE' gives a node the \
              cluster's keys and all secrets.",
             unmarked.map(|node| node.description.hostname.as_str()).collect::<Vec<_>>().join(", ")
-        );
+        ));
     }
     match total.saturating_sub(1) / 2 {
         _ if total.is_multiple_of(2) => print_line(&format!(

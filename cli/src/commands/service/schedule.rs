@@ -15,7 +15,7 @@ use crate::client::{Client, read_json};
 use crate::commands::logs::print_frames;
 use crate::commands::values::replace;
 use crate::names::Names;
-use crate::output::{ListArgs, print_error, print_line};
+use crate::output::{ListArgs, print_error, print_line, print_note};
 use crate::streams::exit_code;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -136,7 +136,7 @@ pub(super) async fn trigger(client: &Client, args: TriggerArgs) -> anyhow::Resul
     if args.detach {
         return print_line(&number.to_string()).map(|()| ExitCode::SUCCESS);
     }
-    eprintln!("Started run {number} of {}. It continues if you press Ctrl-C.", service.name);
+    print_note(format!("Started run {number} of {}. It continues if you press Ctrl-C.", service.name));
     let mut reported = String::new();
     let run = loop {
         let run = find_run(client, &service.id, number).await?;
@@ -144,7 +144,7 @@ pub(super) async fn trigger(client: &Client, args: TriggerArgs) -> anyhow::Resul
             break run;
         }
         if !run.error.is_empty() && run.error != reported {
-            eprintln!("{}", run.error);
+            print_note(&run.error);
             reported = run.error;
         }
         tokio::time::sleep(POLL_INTERVAL).await;

@@ -25,6 +25,7 @@ use crate::commands::values::{
 };
 use crate::converge::WaitArgs;
 use crate::credentials::DockerCliConfig;
+use crate::output::{has_warned_about, print_warning};
 use crate::pipes::full_body;
 
 #[derive(clap::Args)]
@@ -206,7 +207,7 @@ pub(crate) struct ServiceSpecArgs {
     /// Do not query the registry to resolve image digest
     #[arg(long)]
     pub(super) no_resolve_image: bool,
-    /// Send registry authentication details to swarm agents
+    /// Send registry authentication details to the nodes
     #[arg(long)]
     pub(super) with_registry_auth: bool,
 }
@@ -309,6 +310,10 @@ impl ServiceSpecArgs {
     pub(super) async fn apply(&self, client: &Client, spec: &mut ServiceSpec) -> anyhow::Result<()> {
         self.apply_mode(&mut spec.mode)?;
         self.schedule.apply(spec)?;
+        anyhow::ensure!(
+            spec.schedule.is_none() || self.restart_condition.as_deref() != Some("any"),
+            "a scheduled job cannot have --restart-condition any, because each run must end: use none or on-failure"
+        );
         spec.labels.extend(to_map(&self.label));
         self.apply_update_options(spec)?;
         // Always send an endpoint spec: Traefik ignores the VIPs of services without an endpoint
@@ -487,11 +492,14 @@ pub(crate) async fn with_digest(client: &Client, image: &str, local: LocalImageU
     let image = with_default_tag(image);
     match resolve_digest(client, &image, local).await {
         Ok((pinned, warning)) => {
-            warning.iter().for_each(|warning| eprintln!("warning: {warning}"));
+            warning.iter().for_each(print_warning);
             pinned
         }
         Err(error) => {
-            eprintln!("cannot resolve the digest of image {image}: nodes may run different versions of it ({error})");
+            let cause = if has_warned_about(&error.to_string()) { String::new() } else { format!(" ({error})") };
+            print_warning(format!(
+                "cannot resolve the digest of image {image}: nodes may run different versions of it{cause}"
+            ));
             image
         }
     }

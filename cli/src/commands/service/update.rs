@@ -80,6 +80,9 @@ pub(crate) struct ServiceUpdateArgs {
     /// Remove a published port by its target port (repeatable)
     #[arg(long, value_name = "PORT[/PROTOCOL]")]
     publish_rm: Vec<String>,
+    /// Remove the schedule; like any other job, the service then runs now and after each update
+    #[arg(long, conflicts_with = "schedule")]
+    schedule_rm: bool,
     /// Command to run, with its arguments
     #[arg(long, value_name = "COMMAND")]
     args: Option<String>,
@@ -121,6 +124,9 @@ impl ServiceUpdateArgs {
                 let target = format!("{}/{}", port.target_port, port.protocol.as_str());
                 !self.publish_rm.iter().any(|removed| *removed == target || format!("{removed}/tcp") == target)
             });
+        }
+        if self.schedule_rm {
+            spec.schedule = None;
         }
         spec.labels.retain(|key, _| !self.label_rm.contains(key));
         let TaskSpec { placement, resources, container, .. } = Arc::make_mut(&mut spec.task_template);

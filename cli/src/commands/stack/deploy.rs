@@ -19,7 +19,7 @@ use crate::client::{Client, escape, read_json};
 use crate::commands::service::{RegistryAuthUpdate, post_update};
 use crate::commands::stack::services;
 use crate::credentials::DockerCliConfig;
-use crate::output::print_line;
+use crate::output::{print_line, print_warning};
 
 /// Options for creating and updating the services of a stack.
 #[derive(Clone, Copy, Debug)]
@@ -43,7 +43,7 @@ pub(in crate::commands) async fn deploy(
     project: &ComposeProject,
     options: DeployOptions,
 ) -> anyhow::Result<()> {
-    project.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
+    project.warnings.iter().for_each(print_warning);
     let all_services: Vec<StoredService> = client.get("/services").await?;
     preflight::check_ports(project, &all_services, options.prune)?;
     let existing = services(client, &project.name).await?;
@@ -113,10 +113,10 @@ async fn ensure_network(client: &Client, network: &StackObject<NetworkCreate>) -
     if let Some(found) = client.find::<Network>(&format!("/networks/{}?scope=swarm", escape(name))).await? {
         let changed = network.request.iter().flat_map(|request| changed_settings(&found, request)).collect::<Vec<_>>();
         if !changed.is_empty() {
-            eprintln!(
-                "warning: network {name} exists with other settings ({}): remove the stack first to change them",
+            print_warning(format!(
+                "network {name} exists with other settings ({}): remove the stack first to change them",
                 changed.join(", ")
-            );
+            ));
         }
         return Ok(found.id);
     }
@@ -201,6 +201,6 @@ async fn deploy_service(
     print_line(&format!("Creating service {name}"))?;
     let created: service::CreateResponse =
         read_json(client.post_with_auth("/services/create", auth, &spec).await?).await?;
-    created.warnings.iter().for_each(|warning| eprintln!("warning: service {name}: {warning}"));
+    created.warnings.iter().for_each(|warning| print_warning(format!("service {name}: {warning}")));
     Ok(())
 }

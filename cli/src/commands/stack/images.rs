@@ -63,10 +63,10 @@ pub(in crate::commands) async fn prepare(
         if must_be_healthy.contains(&service.spec.name)
             && image.as_ref().is_some_and(|image| !has_health_check(service, image))
         {
-            eprintln!(
-                "warning: service {} has no health check: service_healthy only waits until it runs",
+            print_warning(format!(
+                "service {} has no health check: service_healthy only waits until it runs",
                 service.name()
-            );
+            ));
         }
         // A job that only uses the tools of a database image must not be tied to a node.
         if !service.spec.mode.is_job() || provides_volumes {

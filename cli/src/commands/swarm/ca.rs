@@ -10,13 +10,13 @@ use skep_api_types::swarm::Swarm;
 
 use crate::client::Client;
 use crate::commands::values::nanos;
-use crate::output::print_line;
+use crate::output::{print_line, print_note};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Clone, Debug, Default, clap::Args)]
 pub(crate) struct CaArgs {
-    /// Rotate the swarm CA and renew all node certificates
+    /// Rotate the cluster CA and renew all node certificates
     #[arg(long)]
     rotate: bool,
     /// Path to the PEM-formatted root CA certificate of the new CA [default:
@@ -76,7 +76,7 @@ async fn wait(client: &Client, quiet: bool) -> anyhow::Result<()> {
         bar.set_position((nodes.len() - progress.pending) as u64);
         bar.set_message(progress.blocked_by.clone());
         if !progress.blocked_by.is_empty() && progress.blocked_by != reported && bar.is_hidden() && !quiet {
-            eprintln!("{}", progress.blocked_by);
+            print_note(&progress.blocked_by);
         }
         reported = progress.blocked_by;
         if progress.pending == 0 && !progress.in_progress {

@@ -23,8 +23,8 @@ pub(crate) enum RegistryError {
     UnknownCa { host: String },
     #[error("the registry did not respond within {0:?}")]
     Timeout(Duration),
-    #[error(transparent)]
-    Connection(reqwest::Error),
+    #[error("the request to {} failed", .0.url().map_or("the registry", |url| url.authority()))]
+    Connection(#[source] reqwest::Error),
     /// A setting or a response is invalid.
     #[error("{0}")]
     Invalid(String),
