@@ -62,7 +62,7 @@ pub fn check(
     manager_list: ManagerList<'_>,
     now: SystemTime,
 ) -> Result<PeerIdentity, Status> {
-    let peer = peer.ok_or_else(|| Status::unauthenticated("a node certificate is needed: join the swarm first"))?;
+    let peer = peer.ok_or_else(|| Status::unauthenticated("a node certificate is needed: join the cluster first"))?;
     let node = peer.node();
     if !peer.is_valid_at(now) {
         return Err(Status::unauthenticated(format!(
@@ -76,10 +76,10 @@ pub fn check(
         && let Some(cluster) = tables.cluster()
     {
         if cluster.id != peer.subject.cluster {
-            return Err(Status::permission_denied(format!("node {node} belongs to another swarm")));
+            return Err(Status::permission_denied(format!("node {node} belongs to another cluster")));
         }
         if cluster.removed_nodes.contains(&node) {
-            return Err(Status::not_found(format!("node {node} was removed from the swarm")));
+            return Err(Status::not_found(format!("node {node} was removed from the cluster")));
         }
     }
     let is_allowed = match required {

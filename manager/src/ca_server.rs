@@ -36,7 +36,7 @@ pub(crate) fn decide(
         let node = tables
             .nodes
             .get(peer.node())
-            .ok_or_else(|| Status::permission_denied(format!("node {} is not known to the swarm", peer.node())))?;
+            .ok_or_else(|| Status::permission_denied(format!("node {} is not known to the cluster", peer.node())))?;
         // Invariant: the role is read from the cluster state, never from the request.
         let subject = Subject { node: node.id, role: node.spec.role, cluster: cluster.id };
         return Ok(CertificateDecision::Renew(subject));

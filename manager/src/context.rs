@@ -249,7 +249,7 @@ impl ManagerContext {
         };
         tracing::warn!(
             manager = addr,
-            "the swarm was recovered without this manager: it steps down and becomes a worker. Changes that the \
+            "the cluster was recovered without this manager: it steps down and becomes a worker. Changes that the \
              recovered manager has not received are lost"
         );
         self.recovered.get_or_init(|| addr);

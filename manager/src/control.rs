@@ -223,7 +223,7 @@ pub(crate) async fn execute(
 ) -> Result<Outcome, ControlError> {
     let outcome = quorum::update(store, |tables, quorum| change(tables, quorum, request, command.clone(), now)).await?;
     if let Command::RemoveNode { id, force } = command {
-        tracing::info!(node = %id, force, "removed a node from the swarm");
+        tracing::info!(node = %id, force, "removed a node from the cluster");
     }
     Ok(outcome)
 }

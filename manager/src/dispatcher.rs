@@ -369,7 +369,7 @@ impl Dispatcher {
             let node = tables
                 .nodes
                 .get(id)
-                .ok_or_else(|| Status::permission_denied(format!("node {id} was removed from the swarm")))?;
+                .ok_or_else(|| Status::permission_denied(format!("node {id} was removed from the cluster")))?;
             let now = change(node);
             let admitted = tables.cluster().map(|cluster| cluster.version.admit(now.description.cluster_version));
             admitted.transpose().map_err(|error| Status::permission_denied(error.to_string()))?;
@@ -544,7 +544,7 @@ fn address_of(node: &Node, addr: IpAddr) -> IpAddr {
 }
 
 fn removed(node: NodeId) -> Status {
-    Status::not_found(format!("node {node} was removed from the swarm"))
+    Status::not_found(format!("node {node} was removed from the cluster"))
 }
 
 /// Returns the error for an invalid node description. Also logs a warning, because only a faulty or

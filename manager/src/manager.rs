@@ -132,9 +132,9 @@ pub enum ManagerError {
     Tls(#[from] skep_pki::TlsError),
     #[error("cannot create directory {0}")]
     Dir(PathBuf, #[source] std::io::Error),
-    #[error("cannot create the swarm: {0}")]
+    #[error("cannot create the cluster: {0}")]
     Bootstrap(ControlError),
-    #[error("cannot join the managers of the swarm through {addr}: {reason}")]
+    #[error("cannot join the managers of the cluster through {addr}: {reason}")]
     Join { addr: String, reason: String },
 }
 

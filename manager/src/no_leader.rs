@@ -26,7 +26,7 @@ impl Contacts {
         let (answering, silent) = (answering.join(", "), silent.join(", "));
         match recovered {
             Some(addr) => format!(
-                "This node is no longer a manager: the swarm was recovered without it on {addr}. Run the command there."
+                "This node is no longer a manager: the cluster was recovered without it on {addr}. Run the command there."
             ),
             None if is_alone && silent.is_empty() => NO_LEADER.to_owned(),
             None if is_alone => format!(

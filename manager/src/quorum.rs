@@ -49,7 +49,7 @@ impl Quorum {
         let reason = match rest.len() {
             0 => format!("attempting to demote the last manager of the swarm (node {id}): promote another node first"),
             total if ready <= total / 2 => format!(
-                "without node {id} only {ready} of {total} managers would be reachable, and the swarm would lose its \
+                "without node {id} only {ready} of {total} managers would be reachable, and the cluster would lose its \
                  majority: restart the unreachable managers, or demote them first"
             ),
             _ => return Ok(()),

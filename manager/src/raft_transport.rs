@@ -179,9 +179,9 @@ impl RaftTransport {
                 let other = reply.get_ref().incarnation;
                 self.newest.send_modify(|newest| *newest = newest.clone().max((other, member.addr.clone())));
                 let reason = if other > incarnation {
-                    "the swarm was recovered without this manager"
+                    "the cluster was recovered without this manager"
                 } else {
-                    "it missed a recovery of the swarm: make that node leave and join again"
+                    "it missed a recovery of the cluster: make that node leave and join again"
                 };
                 Err(failure(reason.to_owned(), true))
             }
@@ -231,6 +231,8 @@ fn describe_status(status: &tonic::Status) -> String {
     let message = if status.message().is_empty() { status.code().description() } else { status.message() };
     let causes = std::iter::successors(std::error::Error::source(status), |&cause| cause.source());
     match causes.last().map(ToString::to_string) {
+        // This message of the HTTP library adds nothing to its cause.
+        Some(cause) if message == "tcp connect error" => cause,
         Some(cause) if !message.contains(&cause) => format!("{message}: {cause}"),
         _ => message.to_owned(),
     }
@@ -245,6 +247,6 @@ mod tests {
         let mut status = tonic::Status::unavailable("tcp connect error");
         assert_eq!(describe_status(&status), "tcp connect error");
         status.set_source(Arc::new(std::io::Error::other("no route to host")));
-        assert_eq!(describe_status(&status), "tcp connect error: no route to host");
+        assert_eq!(describe_status(&status), "no route to host");
     }
 }

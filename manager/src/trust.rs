@@ -16,7 +16,7 @@ pub(crate) async fn complete_ca_rotation(store: &Store) -> Result<(), UpdateErro
     let done = store.update(|tables| {
         let mut transaction = Transaction::new(Timestamp::from_system(SystemTime::now()));
         if let Some(cluster) = completed(tables) {
-            tracing::info!(root = %CaDigest::from_pem(&cluster.root_ca.certificate_pem), "rotated the root CA of the swarm");
+            tracing::info!(root = %CaDigest::from_pem(&cluster.root_ca.certificate_pem), "rotated the root CA of the cluster");
             transaction.update(cluster);
         }
         Ok((transaction, ()))

@@ -138,7 +138,7 @@ async fn call_driver(
         ControllerCall::ForceUnpublish(node) if shares_csi_node_id(volume, node) => {
             return Ok(CallOutcome::Blocked(format!(
                 "cannot detach the volume from node {node}, which is down: another node with the same CSI node ID \
-                 uses the volume; restart the node, or remove it from the swarm"
+                 uses the volume; restart the node, or remove it from the cluster"
             )));
         }
         _ => {}
@@ -166,7 +166,7 @@ async fn call_driver(
     {
         return Ok(CallOutcome::Blocked(format!(
             "cannot attach the volume to node {node}: node {other} reports the same CSI node ID; correct the ID, or \
-             remove one of the nodes from the swarm"
+             remove one of the nodes from the cluster"
         )));
     }
     let secrets = secrets(tables, volume);
@@ -180,7 +180,7 @@ async fn call_driver(
         ControllerCall::ForceUnpublish(node) if !driver.capabilities().await?.publishes => {
             Ok(CallOutcome::Blocked(format!(
                 "node {node} is down, and storage driver {} cannot detach the volume without it: restart the node, or remove \
-             it from the swarm",
+             it from the cluster",
                 driver.name()
             )))
         }

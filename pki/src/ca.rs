@@ -55,7 +55,7 @@ impl fmt::Debug for CaDigest {
 /// The error of an operation with the root CA.
 #[derive(Debug, thiserror::Error)]
 pub enum CaError {
-    #[error("the swarm's root certificate or key cannot be used")]
+    #[error("the cluster's root certificate or key cannot be used")]
     Root(#[source] rcgen::Error),
     #[error("the certificate request cannot be read or is not signed by its own key")]
     Request(#[source] rcgen::Error),

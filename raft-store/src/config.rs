@@ -39,7 +39,7 @@ pub enum OpenError {
     },
     #[error(
         "nothing can be recovered from {dir}: the database is missing or damaged ({cause}), and its backup cannot be read \
-         ({backup}). Restore a copy of the directory, join another manager after 'swarm leave --force', or create a new swarm"
+         ({backup}). Restore a copy of the directory, join another manager after 'swarm leave --force', or create a new cluster"
     )]
     Lost { dir: PathBuf, cause: std::io::Error, backup: std::io::Error },
     #[error("the disk of the replicated store in {dir} is full: free some space there")]

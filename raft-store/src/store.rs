@@ -52,7 +52,7 @@ pub enum ProposeError {
     /// effect.
     #[error("this manager is not the leader")]
     NotLeader { leader_addr: Option<String> },
-    #[error("the swarm did not commit the change within {0:?}: it may still take effect; check before you retry")]
+    #[error("the cluster did not commit the change within {0:?}: it may still take effect; check before you retry")]
     TimedOut(Duration),
     /// The transaction is too large: managers might be unable to decode its log entry. The proposal
     /// had no effect.

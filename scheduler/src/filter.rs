@@ -47,7 +47,7 @@ pub(crate) fn explain(rejections: impl Iterator<Item = FilterFailure>) -> String
         *counts.entry(rejection).or_default() += 1;
     }
     if counts.is_empty() {
-        return "no suitable node (the swarm has no nodes)".to_owned();
+        return "no suitable node (the cluster has no nodes)".to_owned();
     }
     let clauses: Vec<_> = counts.into_iter().map(|(rejection, count)| rejection.describe(count)).collect();
     format!("no suitable node ({})", clauses.join("; "))

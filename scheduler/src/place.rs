@@ -103,7 +103,7 @@ fn with_volumes(view: &ClusterView, group: &Group, reason: String) -> String {
 pub fn check_node(view: &ClusterView, node: NodeId, group: &Group) -> Result<(), String> {
     let filters = Filters::new(&view.volumes, group);
     match view.find(node) {
-        None => Err("no suitable node (the task's node left the swarm)".to_owned()),
+        None => Err("no suitable node (the task's node left the cluster)".to_owned()),
         Some(index) => {
             let replicas = view.replicas_on(index, group.requirements.service);
             let rejection = filters.rejection(view.node(index), u64::from(replicas));

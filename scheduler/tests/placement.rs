@@ -146,7 +146,7 @@ fn unsuitable_nodes_are_skipped_and_the_reason_is_reported() {
         "web*1 cpu=2",
         "1 wait: no suitable node (3 nodes not available for new tasks; insufficient resources on 1 node)",
     );
-    check("", "web*1", "1 wait: no suitable node (the swarm has no nodes)");
+    check("", "web*1", "1 wait: no suitable node (the cluster has no nodes)");
     check(
         "n1 zone=a; n2 zone=b",
         "web*2 on=node.labels.zone~c",

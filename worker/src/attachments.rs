@@ -53,13 +53,13 @@ impl NetworkAttachments {
             io::Error::new(
                 io::ErrorKind::TimedOut,
                 format!(
-                    "could not attach to network {network}: no manager of the swarm answered within {} s; \
+                    "could not attach to network {network}: no manager of the cluster answered within {} s; \
                      is there a leader?",
                     REPLY_TIMEOUT.as_secs()
                 ),
             )
         })?;
-        let answer = answered.map_err(|_| io::Error::other("this node is leaving its swarm"))?;
+        let answer = answered.map_err(|_| io::Error::other("this node is leaving its cluster"))?;
         let grant =
             answer.map_err(|reason| io::Error::other(format!("could not attach to network {network}: {reason}")))?;
         std::mem::forget(release_on_failure);

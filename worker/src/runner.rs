@@ -376,7 +376,7 @@ impl TaskRunner {
     }
 
     fn report_gone(&mut self, message: &str) {
-        let error = format!("No such container: {}: it was removed outside of the swarm", self.name());
+        let error = format!("No such container: {}: it was removed outside of the cluster", self.name());
         self.report_error(TaskState::Failed, message, error);
     }
 

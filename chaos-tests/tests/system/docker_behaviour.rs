@@ -64,7 +64,7 @@ fn links_make_containers_available_under_an_alias() {
     host.docker(&["swarm", "init", "--advertise-addr", host.addr()]);
     host.docker(&["network", "create", "-d", "overlay", "--attachable", "wide"]);
     let wide = ["run", "--rm", "--net", "wide", "--link", "late:store", "busybox", "true"];
-    assert!(host.docker_fails(&wide).contains("links in networks of the swarm are not supported"));
+    assert!(host.docker_fails(&wide).contains("links in networks of the cluster are not supported"));
     host.kill_daemon();
     host.start_daemon();
     wait_until("linked names resolve again", LIMIT, || {

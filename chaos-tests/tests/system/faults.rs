@@ -447,7 +447,7 @@ fn check_returning_managers_join_the_recovered_swarm(cluster: &TestCluster) {
     // The old managers step down although they have a leader, and become workers.
     await_roles(first, &["n1 Ready Leader", "n2 Ready", "n3 Ready", "n4 Ready"]);
     for host in [second, third] {
-        assert!(host.log().contains("the swarm was recovered without this manager: it steps down"));
+        assert!(host.log().contains("the cluster was recovered without this manager: it steps down"));
         host.fails(&["service", "update", "-d", "--label", "a=old", "web"]);
     }
     let label = first.ok(&["service", "inspect", "--format", "{{.Spec.Labels.a}}", "web"]);

@@ -258,7 +258,7 @@ fn invalid_and_rotated_join_tokens_are_rejected() {
     third.ok(&["swarm", "init", "--advertise-addr", third.addr()]);
     let other = third.ok(&["swarm", "join-token", "-q", "worker"]).trim().to_owned();
     let refused = second.fails(&["swarm", "join", "--token", &other, &target]);
-    assert!(refused.contains("another swarm"), "{refused}");
+    assert!(refused.contains("another cluster"), "{refused}");
 
     first.ok(&["swarm", "join-token", "--rotate", "worker"]);
     let refused = second.fails(&["swarm", "join", "--token", &token, &target]);
@@ -402,7 +402,7 @@ fn keys_on_disk(host: &Host) -> Vec<(String, bool)> {
 
 #[track_caller]
 fn await_keys(host: &Host, locked: bool) {
-    wait_until(&format!("the keys of {} follow the swarm's autolock setting", host.name()), LIMIT, || {
+    wait_until(&format!("the keys of {} follow the cluster's autolock setting", host.name()), LIMIT, || {
         let keys = keys_on_disk(host);
         let lock = keys.iter().any(|(name, _)| name.ends_with(".lock"));
         (lock == locked && keys.iter().all(|(_, is_locked)| *is_locked == locked), format!("{keys:?}"))

@@ -333,7 +333,7 @@ impl ActiveNode {
                 }
                 Some(AgentEvent::Removed) => self.removed.notify_one(),
                 Some(AgentEvent::Refused(reason)) => {
-                    tracing::error!(reason, "the swarm rejected this node");
+                    tracing::error!(reason, "the cluster rejected this node");
                     *self.rejection_reason.lock().expect("no thread panics while holding the lock") = Some(reason);
                 }
             }
@@ -505,7 +505,7 @@ impl ActiveNode {
             }
         };
         if tokio::time::timeout(READY_TIMEOUT, ready).await.is_err() {
-            tracing::warn!("the swarm was created, but this node's agent has not connected to its manager yet");
+            tracing::warn!("the cluster was created, but this node's agent has not connected to its manager yet");
         }
     }
 

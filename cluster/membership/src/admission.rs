@@ -39,7 +39,7 @@ pub(super) async fn join(
         }
         if tokio::time::Instant::now() >= deadline {
             return Err(SwarmError::Failed {
-                operation: "joining the swarm",
+                operation: "joining the cluster",
                 reason: format!("no manager accepted this node within {timeout:?}: {last}"),
             });
         }
@@ -73,7 +73,7 @@ async fn try_join(
     token_text: &str,
     availability: &str,
 ) -> Result<JoinResponse, JoinAttemptError> {
-    let fatal = |error: &dyn std::fmt::Display| JoinAttemptError::Fatal(failed("joining the swarm")(error));
+    let fatal = |error: &dyn std::fmt::Display| JoinAttemptError::Fatal(failed("joining the cluster")(error));
     let (config, seen) = pinned_client_config(&[b"h2"]).map_err(|error| fatal(&error))?;
     let mut client = NodeCaClient::new(channel(addr, Arc::new(config)));
     let root = call_with_timeout(client.get_root_certificate(RootCertificateRequest {})).await?;
@@ -83,8 +83,8 @@ async fn try_join(
     let trusted = seen.is_manager_of(&root_pem, token.ca_digest(), UnixTime::now()).map_err(|error| fatal(&error))?;
     if !trusted {
         return Err(JoinAttemptError::Fatal(SwarmError::Refused(format!(
-            "remote CA does not match fingerprint: the join token belongs to another swarm (token for CA {}, manager \
-             {addr} has CA {}): get the token with 'swarm join-token' on a manager of the intended swarm",
+            "remote CA does not match fingerprint: the join token belongs to another cluster (token for CA {}, manager \
+             {addr} has CA {}): get the token with 'swarm join-token' on a manager of the intended cluster",
             token.ca_digest(),
             CaDigest::from_pem(&root_pem)
         ))));

@@ -39,7 +39,7 @@ impl Swarm {
         let listen = listen_addr(&request.listen)?;
         let advertise = advertise_addr(&request.advertise, listen)?;
         let listen = match_address_family(listen, &advertise);
-        let to_error = failed("creating the swarm");
+        let to_error = failed("creating the cluster");
         let now = SystemTime::now();
         let (root, root_key) = RootAuthority::generate(now).map_err(|error| to_error(&error))?;
         let (node, cluster) = (NodeId::random(), ClusterId::random());

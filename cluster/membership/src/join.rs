@@ -49,7 +49,7 @@ impl Swarm {
         let (data_path_addr, _) = data_path(&request.data_path_addr, DATA_PATH_PORT)?;
         let bulk_addr = SocketAddr::new(listen.ip(), BULK_PORT);
         if let Err(error) = UdpSocket::bind(bulk_addr) {
-            return Err(failed("joining the swarm")(&format!("cannot listen on {bulk_addr}/udp: {error}")));
+            return Err(failed("joining the cluster")(&format!("cannot listen on {bulk_addr}/udp: {error}")));
         }
         let admitted = admission::join(&managers, &token, &request.token, &request.availability, JOIN_TIMEOUT).await?;
         let peer = &admitted.identity.peer;
@@ -67,8 +67,8 @@ impl Swarm {
         let started = self.start_joined_node(admitted.identity, state).await;
         if let Err(error) = started {
             self.delete_state();
-            return Err(failed("joining the swarm")(&format!(
-                "{error:#}; the swarm still lists this node: run {cleanup} on a manager"
+            return Err(failed("joining the cluster")(&format!(
+                "{error:#}; the cluster still lists this node: run {cleanup} on a manager"
             )));
         }
         Ok(())

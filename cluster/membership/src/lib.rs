@@ -208,7 +208,10 @@ impl Swarm {
             removed: removed.clone(),
         });
         if let Err(error) = NodeStateFile::finish_deletion(&swarm.config.dir) {
-            tracing::warn!(error = with_causes(&error), "cannot delete the data of the swarm that this node has left");
+            tracing::warn!(
+                error = with_causes(&error),
+                "cannot delete the data of the cluster that this node has left"
+            );
         }
         swarm.try_resume().await;
         tokio::spawn(leave_when_removed(Arc::downgrade(&swarm), removed));
@@ -319,7 +322,7 @@ impl Swarm {
         };
         let unlock_key: UnlockKey = key.parse().map_err(wrong)?;
         let lock = KeyLock::load(&self.lock_file(), &unlock_key).map_err(wrong)?;
-        let to_error = failed("unlocking the swarm");
+        let to_error = failed("unlocking the cluster");
         let state = NodeStateFile::load(&self.config.dir).map_err(|error| to_error(&format!("{error:#}")))?;
         let state = state.ok_or_else(|| to_error(&"the node's state file is missing"))?;
         let started = self.start_node(state, Some(AutolockKeys::new(lock, unlock_key.expose())), None).await;
@@ -486,7 +489,7 @@ impl Swarm {
 
     fn delete_state(&self) {
         if let Err(error) = NodeStateFile::delete_with_node_data(&self.config.dir) {
-            tracing::warn!(dir = %self.config.dir.display(), error = with_causes(&error), "cannot delete the node's swarm state");
+            tracing::warn!(dir = %self.config.dir.display(), error = with_causes(&error), "cannot delete the node's cluster state");
         }
     }
 
@@ -565,12 +568,12 @@ async fn leave_when_removed(swarm: Weak<Swarm>, removed: Arc<Notify>) {
         removed.notified().await;
         let Some(swarm) = swarm.upgrade() else { return };
         match swarm.leave_because(LeaveReason::Removed).await {
-            Ok(()) => tracing::info!("left the swarm, because another node removed this one"),
+            Ok(()) => tracing::info!("left the cluster, because another node removed this one"),
             // A user has already made this node leave the swarm.
             Err(SwarmError::NotMember) => {}
             Err(error) => tracing::warn!(
                 error = with_causes(&error),
-                "cannot leave the swarm, although this node was removed from it"
+                "cannot leave the cluster, although this node was removed from it"
             ),
         }
     }
@@ -581,7 +584,7 @@ fn leave_warning(manager: Option<&Manager>) -> String {
         0 => "The manager is not running, so it cannot inform the other nodes. Use `--force` to leave anyway.",
         1 => "Removing the last manager erases all current state of the swarm. Use `--force` to ignore this message.",
         2 => {
-            "Only 1 manager would remain, and the swarm could not tolerate its failure. Use `--force` to leave anyway."
+            "Only 1 manager would remain, and the cluster could not tolerate its failure. Use `--force` to leave anyway."
         }
         _ => "Demote the node first, or use `--force` to leave anyway.",
     };

@@ -22,13 +22,14 @@ impl Swarm {
     /// If this node is not in a swarm, logs a warning and creates a new one, like Docker.
     pub async fn recover(&self, request: InitRequest) -> Result<String, SwarmError> {
         let guard = self.membership_lock.lock().await;
-        let to_error = failed("recovering the swarm");
+        let to_error = failed("recovering the cluster");
         let active = self.active.read().await.clone();
         let state = match &active {
             _ if self.is_locked() => return Err(SwarmError::Locked),
             Some(node) if !node.is_manager() => {
                 return Err(SwarmError::Invalid(
-                    "this node is a worker and has no copy of the cluster state: recover the swarm on a manager".into(),
+                    "this node is a worker and has no copy of the cluster state: recover the cluster on a manager"
+                        .into(),
                 ));
             }
             Some(node) => Some(node.state()),
@@ -37,7 +38,7 @@ impl Swarm {
         };
         let Some(mut state) = state else {
             let dir = self.config.dir.display().to_string();
-            tracing::warn!(dir, "found no manager's data to recover: creating an empty swarm");
+            tracing::warn!(dir, "found no manager's data to recover: creating an empty cluster");
             drop(guard);
             return self.init(request).await;
         };
@@ -65,7 +66,7 @@ impl Swarm {
         let node = self.node().await?;
         let manager = self.manager().await?;
         node.await_ready(&manager).await;
-        tracing::warn!(node = %node.id(), "recovered the swarm with this node as its only manager");
+        tracing::warn!(node = %node.id(), "recovered the cluster with this node as its only manager");
         Ok(node.id().to_string())
     }
 }

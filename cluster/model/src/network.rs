@@ -143,7 +143,7 @@ impl NetworkSpec {
         check_network_name(&self.name)?;
         let unsupported = |what: &str, instead| NetworkSpecError::Unsupported { what: what.to_owned(), instead };
         if self.driver.name != "overlay" {
-            return Err(unsupported(&format!("network driver {:?} for a swarm", self.driver.name), ": use overlay"));
+            return Err(unsupported(&format!("network driver {:?} for a cluster", self.driver.name), ": use overlay"));
         }
         if !matches!(self.ipam.driver.as_str(), "" | "default") {
             return Err(unsupported(&format!("IPAM driver {:?}", self.ipam.driver), ": use default"));

@@ -108,7 +108,7 @@ fn check_same_key_has_same_subject(old: &IssuerInfo, new: &IssuerInfo) -> Result
         return Ok(());
     }
     Err(ControlError::invalid(
-        "the root certificate has the key of the swarm's CA, but another subject: keep the subject, or use a new key",
+        "the root certificate has the key of the cluster's CA, but another subject: keep the subject, or use a new key",
     ))
 }
 

@@ -99,7 +99,7 @@ pub(super) fn remove(tables: &Tables, tx: &mut Transaction, id: NodeId, force: b
         ));
     }
     if node.status.state == NodeState::Ready && !force {
-        return refuse(format!("node {id} is not down: make it leave the swarm first, or use --force"));
+        return refuse(format!("node {id} is not down: make it leave the cluster first, or use --force"));
     }
     check_volumes(tables, node, force)?;
     delete(tables, tx, node)?;

@@ -58,7 +58,7 @@ impl ServicePlan {
                     task.status = TaskStatus {
                         timestamp: cluster.now,
                         state: TaskState::Orphaned,
-                        message: "the task's node was removed from the swarm".into(),
+                        message: "the task's node was removed from the cluster".into(),
                         ..task.status.clone()
                     };
                 });

@@ -116,13 +116,13 @@ fn swarm(manager: &Manager, registry: &mut Registry) {
     let (tables, store) = (manager.stale_view(), manager.store());
     gauge(registry, "swarm_manager_leader", "Whether this manager is the leader", u64::from(manager.is_leader()));
     let nodes = tables.nodes.iter().map(|node| node.status.state.as_str());
-    by_state(registry, "swarm_manager_nodes", "Nodes of the swarm", nodes);
+    by_state(registry, "swarm_manager_nodes", "Nodes of the cluster", nodes);
     let tasks = tables.tasks.iter().map(|task| task.status.state.as_str());
-    by_state(registry, "swarm_manager_tasks", "Tasks of the swarm", tasks);
+    by_state(registry, "swarm_manager_tasks", "Tasks of the cluster", tasks);
     for (name, help, count) in [
-        ("swarm_manager_services", "Services of the swarm", tables.services.len()),
-        ("swarm_manager_secrets", "Secrets of the swarm", tables.secrets.len()),
-        ("swarm_manager_configs", "Configs of the swarm", tables.configs.len()),
+        ("swarm_manager_services", "Services of the cluster", tables.services.len()),
+        ("swarm_manager_secrets", "Secrets of the cluster", tables.secrets.len()),
+        ("swarm_manager_configs", "Configs of the cluster", tables.configs.len()),
         ("swarm_raft_members", "Managers in the Raft group", store.members().len()),
     ] {
         gauge(registry, name, help, count as u64);

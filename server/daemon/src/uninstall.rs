@@ -42,7 +42,7 @@ pub async fn uninstall(roots: &Roots, delete_data: bool, report_progress: &dyn F
     let count = cleanup.stop_containers().context("cannot stop the containers")?;
     report_progress(&format!("Stopped {count} containers."));
     cleanup.kill_helpers();
-    skep_overlay_net::remove(&roots.exec.join("overlay")).await.context("cannot remove the swarm's networks")?;
+    skep_overlay_net::remove(&roots.exec.join("overlay")).await.context("cannot remove the cluster's networks")?;
     cleanup.unmount().context("cannot unmount the containers' file systems")?;
     let bridges = cleanup.remove_networks().await.context("cannot remove the host's networks")?;
     cleanup.delete_runtime_files()?;

@@ -46,7 +46,7 @@ pub(super) fn describe(cluster: &Cluster) -> Swarm {
 
 pub(super) async fn inspect(state: State) -> Result<Json<Swarm>, ApiError> {
     let tables = state.swarm.manager().await?.read().await?;
-    let cluster = tables.cluster().ok_or_else(|| ApiError::not_found("the swarm is not initialized yet"))?;
+    let cluster = tables.cluster().ok_or_else(|| ApiError::not_found("the cluster is not initialized yet"))?;
     let tokens = &cluster.join_tokens;
     let join_tokens = Some(JoinTokens { worker: text(&tokens.worker), manager: text(&tokens.manager) });
     Ok(Json(Swarm { join_tokens, ..describe(cluster) }))
@@ -103,7 +103,7 @@ pub(super) async fn init(state: State, body: JsonBody) -> Result<Json<String>, A
 async fn apply_spec(state: &State, requested: SwarmSpec) -> Result<(), ApiError> {
     let manager = state.swarm.manager().await?;
     let tables = manager.read().await?;
-    let cluster = tables.cluster().ok_or_else(|| ApiError::internal("the swarm has no settings"))?;
+    let cluster = tables.cluster().ok_or_else(|| ApiError::internal("the cluster has no settings"))?;
     let root_key = requested.ca_config.root_key();
     let spec = requested.completed_by(&SwarmSpec::from(&cluster.spec)).applied_to(cluster.spec.clone());
     if spec == cluster.spec {

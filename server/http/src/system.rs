@@ -190,7 +190,7 @@ async fn recovery_warning(state: &DaemonState) -> Option<String> {
         }
     };
     Some(format!(
-        "WARNING: The swarm was recovered from a damaged database. {lost}. Check your services, secrets and configs."
+        "WARNING: The cluster was recovered from a damaged database. {lost}. Check your services, secrets and configs."
     ))
 }
 

@@ -330,7 +330,7 @@ impl Networks {
             }
         });
         if let Err(error) = self.update_provider(container, &net_config(container, &config)).await {
-            tracing::warn!(container = %container.id, error = with_causes(&error), "cannot rename a container in the swarm's networks: the old name stays in use there");
+            tracing::warn!(container = %container.id, error = with_causes(&error), "cannot rename a container in the cluster's networks: the old name stays in use there");
         }
     }
 
@@ -455,7 +455,7 @@ impl Networks {
         if let Some(provider) = self.local.provider()
             && let Err(error) = provider.leave(&container.id).await
         {
-            tracing::warn!(container = %container.id, error = with_causes(&error), "cannot disconnect a container from the swarm's networks");
+            tracing::warn!(container = %container.id, error = with_causes(&error), "cannot disconnect a container from the cluster's networks");
         }
         if let Err(error) = self.local.disconnect(&container.id).await {
             tracing::warn!(container = %container.id, error = with_causes(&error), "cannot disconnect a container from its local networks");
@@ -518,7 +518,7 @@ impl Networks {
     /// Returns the network provider, or an error if this host is not part of a swarm.
     fn provider(&self) -> io::Result<Arc<dyn NetworkProvider>> {
         self.local.provider().ok_or_else(|| {
-            io::Error::other("this host is not part of a swarm: join the swarm again, or disconnect the container from the swarm's networks")
+            io::Error::other("this host is not part of a cluster: join the cluster again, or disconnect the container from the cluster's networks")
         })
     }
 
@@ -530,7 +530,7 @@ impl Networks {
                 tracing::warn!(
                     container = container.id,
                     error = with_causes(&error),
-                    "cannot disconnect a container from the swarm's networks"
+                    "cannot disconnect a container from the cluster's networks"
                 );
             }
         }
@@ -544,7 +544,7 @@ impl Networks {
         if in_swarm.is_empty() {
             return Ok(());
         }
-        let operation = || disk_error(format!("disconnecting container {} from the swarm's networks", config.name));
+        let operation = || disk_error(format!("disconnecting container {} from the cluster's networks", config.name));
         for spec in &in_swarm {
             self.local.disconnect_from(&container.id, &spec.network).await.map_err(operation())?;
         }

@@ -55,7 +55,7 @@ fn spec(mut request: NetworkCreate) -> Result<NetworkSpec, ApiError> {
     let of_v6 = v6.clone().unwrap_or_default();
     if of_v6.range.is_some() || !of_v6.reserved.is_empty() {
         return Err(ApiError::unsupported(
-            "IPv6 ranges and reserved addresses are not supported in swarm networks: remove them, as IPv6 \
+            "IPv6 ranges and reserved addresses are not supported in cluster networks: remove them, as IPv6 \
                  addresses are derived from IPv4 addresses",
         ));
     }
@@ -202,7 +202,7 @@ pub(crate) async fn create(state: State, body: JsonBody) -> Result<(StatusCode, 
         }
         if !matches!(body.driver.as_str(), "" | "bridge" | "default" | MACVLAN) {
             return Err(ApiError::not_found(format!(
-                "could not resolve driver {} in registry: use bridge or macvlan, or overlay in a swarm: others are not \
+                "could not resolve driver {} in registry: use bridge or macvlan, or overlay in a cluster: others are not \
                  supported yet",
                 body.driver
             )));
@@ -222,7 +222,7 @@ pub(crate) async fn create(state: State, body: JsonBody) -> Result<(StatusCode, 
 pub(crate) fn overlay_spec(state: &State, body: NetworkCreate) -> Result<NetworkSpec, ApiError> {
     if body.enable_ipv4 == Some(false) {
         return Err(ApiError::unsupported(
-            "swarm networks without IPv4 are not supported: remove EnableIPv4=false, and add IPv6 with --ipv6",
+            "cluster networks without IPv4 are not supported: remove EnableIPv4=false, and add IPv6 with --ipv6",
         ));
     }
     let mut spec = spec(body)?;

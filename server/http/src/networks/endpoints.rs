@@ -42,7 +42,7 @@ impl AttachableNetwork {
     pub(crate) fn links(&self, texts: &[String]) -> Result<BTreeMap<String, String>, ApiError> {
         if !texts.is_empty() && matches!(self, Self::Swarm(_)) {
             return Err(ApiError::unsupported(
-                "links in networks of the swarm are not supported: use names and aliases",
+                "links in networks of the cluster are not supported: use names and aliases",
             ));
         }
         let link = |text: &String| {
@@ -86,7 +86,7 @@ pub(crate) fn endpoint_spec(
         .transpose()?;
     if address_v6.is_some() && matches!(network, AttachableNetwork::Swarm(_)) {
         return Err(ApiError::bad_request(
-            "cannot choose an IPv6 address in a swarm network, as it is derived from the IPv4 address: choose that \
+            "cannot choose an IPv6 address in a cluster network, as it is derived from the IPv4 address: choose that \
                  with --ip instead",
         ));
     }
@@ -102,11 +102,11 @@ pub(crate) fn endpoint_spec(
     }
     let mac = mac_address(&endpoint.mac_address)?;
     if mac.is_some() && matches!(network, AttachableNetwork::Swarm(_)) {
-        return Err(ApiError::unsupported("MAC addresses in networks of the swarm are not supported yet"));
+        return Err(ApiError::unsupported("MAC addresses in networks of the cluster are not supported yet"));
     }
     if endpoint.gw_priority != 0 && matches!(network, AttachableNetwork::Swarm(_)) {
         return Err(ApiError::unsupported(
-            "gateway priorities are not supported in swarm networks, as these have a separate default route",
+            "gateway priorities are not supported in cluster networks, as these have a separate default route",
         ));
     }
     let link_local = addresses.link_local_ips.iter().map(|text| link_local(text)).collect::<Result<_, _>>()?;
