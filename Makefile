@@ -1,5 +1,5 @@
 # `make help` lists the targets. On Debian and Ubuntu, they install what they need, including Rust.
-# With SKEP_BIN=FILE, `demo`, `install` and `try-readme` use that binary instead of building one.
+# With SKEP_BIN=FILE, `demo`, `install` and the `try-` targets use that binary instead of building one.
 
 export PATH := $(CURDIR)/target/tools/bin:$(PATH)
 TARGET = $$(rustc -vV | sed -n 's/^host: //p')
@@ -15,7 +15,7 @@ BINARY = target/$(PROFILE)/skep
 SEED ?= 1
 SECONDS ?= 60
 
-.PHONY: help build install packages dist try-readme demo test soak fuzz compare-compose grpc format dependencies lint bench clean
+.PHONY: help build install packages dist try-readme try-examples demo test soak fuzz compare-compose grpc format dependencies lint bench clean
 
 help: ## List the targets
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 18
@@ -43,6 +43,10 @@ dist: ## Build and sign a release: make dist SKEP_SIGNING_KEY=FILE RELEASE_URL=U
 try-readme: $(if $(SKEP_BIN),,build) ## Run the README's commands on fresh Debian hosts
 	@scripts/bootstrap try-readme
 	@scripts/as-root scripts/try-readme $(abspath $(or $(SKEP_BIN),$(BINARY)))
+
+try-examples: $(if $(SKEP_BIN),,build) ## Build and deploy all examples with real downloads (needs micromamba)
+	@scripts/bootstrap try-examples
+	@scripts/as-root scripts/try-examples $(abspath $(or $(SKEP_BIN),$(BINARY)))
 
 demo: ## Show three nodes, a service, an update and a lost leader on this machine
 ifndef SKEP_BIN

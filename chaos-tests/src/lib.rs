@@ -6,6 +6,7 @@
 
 mod api;
 mod distant_link;
+mod example;
 mod host;
 mod image;
 mod processes;
@@ -18,6 +19,7 @@ mod wait;
 
 pub use api::{ApiClient, ApiResponse};
 pub use distant_link::DistantLink;
+pub use example::Example;
 pub use host::{CommandOutput, Host, within_network_of};
 pub use requirements::{TestGuard, has_aes_instructions, has_docker, is_root, skip, start_test};
 pub use security_fixture::{SECRET, SecurityFixture};

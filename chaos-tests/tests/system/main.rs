@@ -23,6 +23,7 @@ mod demo;
 mod docker_behaviour;
 mod engine_edge_cases;
 mod everyday;
+mod examples;
 mod execs;
 mod faults;
 mod firewalls;

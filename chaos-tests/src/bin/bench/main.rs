@@ -3,6 +3,7 @@
 
 #![allow(clippy::print_stdout, reason = "a benchmark prints its results")]
 
+mod application;
 mod daemon;
 mod engine;
 mod image_sharing;
@@ -20,7 +21,7 @@ use skep_chaos_tests::{is_root, program};
 fn main() {
     assert!(is_root(), "the benchmark creates namespaces and containers and needs root");
     println!("binary: {}", program().display());
-    let benchmarks: [(&str, fn()); 16] = [
+    let benchmarks: [(&str, fn()); 17] = [
         ("one-node", swarm::one_node),
         ("leader-killed", swarm::leader_killed),
         ("leader-cut", swarm::leader_cut),
@@ -37,6 +38,7 @@ fn main() {
         ("engine", engine::engine),
         ("pull", engine::pull),
         ("image-sharing", image_sharing::image_sharing),
+        ("application", application::application),
     ];
     let only = std::env::args().nth(1);
     let names = benchmarks.map(|(name, _)| name);

@@ -1,0 +1,56 @@
+//! Deploys the applications in `examples/`.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use crate::{Host, program};
+
+/// A copy of one directory of `examples/` on a host.
+#[derive(Debug)]
+pub struct Example<'a> {
+    host: &'a Host,
+    dir: PathBuf,
+}
+
+impl<'a> Example<'a> {
+    /// Copies the example `name` to `host`.
+    #[must_use]
+    pub fn new(host: &'a Host, name: &str) -> Self {
+        let source = repository().join("examples").join(name);
+        let copied = Command::new("cp").arg("-R").arg(source).arg(host.dir()).status();
+        assert!(copied.is_ok_and(|status| status.success()), "cannot copy the example {name}");
+        Self { host, dir: host.dir().join(name) }
+    }
+
+    /// Creates or replaces a file of the copy.
+    pub fn write(&self, name: &str, text: &str) {
+        fs::write(self.dir.join(name), text).expect("the host's directory is writable");
+    }
+
+    /// Runs shell commands in the example's directory and returns their standard output. The
+    /// command `skep` uses the host's daemon. Panics if a command fails.
+    #[track_caller]
+    pub fn shell(&self, commands: &str) -> String {
+        let (dir, program, socket) = (self.dir.display(), program(), self.host.socket());
+        let skep = format!("skep() {{ timeout 300 '{}' -H {socket} \"$@\"; }}", program.display());
+        let ran = self.host.exec("sh", &["-ec", &format!("{skep}; cd {dir}; {commands}")]);
+        assert!(ran.success, "in {dir}: {commands}\n{}{}", ran.stdout, ran.stderr);
+        ran.stdout
+    }
+}
+
+impl Host {
+    /// Imports a substitute for the base image of the examples. It already has their packages, so
+    /// their builds need no network. The first call downloads the packages from Debian.
+    pub fn import_debian(&self) {
+        let output = Command::new(repository().join("scripts/debian-image")).arg("preinstalled").output();
+        let output = output.expect("the repository has the script");
+        assert!(output.status.success(), "cannot create the image: {}", String::from_utf8_lossy(&output.stderr));
+        self.ok(&["import", String::from_utf8_lossy(&output.stdout).trim(), "debian:bookworm-slim"]);
+    }
+}
+
+fn repository() -> &'static Path {
+    Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("this crate is in a workspace")
+}

@@ -1,0 +1,29 @@
+"""Accepts orders and lists them. After SIGTERM, Gunicorn completes the current requests."""
+
+import json
+import os
+
+from stores import query, queue
+
+
+def handle(request):
+    match request["REQUEST_METHOD"], request["PATH_INFO"]:
+        case "GET", "/":
+            return "200 OK", {"shop": os.environ["SHOP_NAME"], "visits": queue.incr("visits")}
+        case "GET", "/health":
+            return "200 OK", {}
+        case "GET", "/orders":
+            rows = query("SELECT id, item, status FROM orders ORDER BY id")
+            return "200 OK", [dict(zip(["id", "item", "status"], row)) for row in rows]
+        case "POST", "/orders":
+            item = request["wsgi.input"].read(200).decode()
+            [(order,)] = query("INSERT INTO orders (item) VALUES (%s) RETURNING id", item)
+            queue.lpush("orders", order)
+            return "201 Created", {"id": order}
+    return "404 Not Found", {"error": "not found"}
+
+
+def application(request, start_response):
+    status, body = handle(request)
+    start_response(status, [("Content-Type", "application/json")])
+    return [json.dumps(body).encode() + b"\n"]
