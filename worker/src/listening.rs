@@ -1,9 +1,12 @@
-//! Checks whether a container listens on its ports, using the kernel's socket tables.
+//! Checks whether a container listens on its ports and accepts connections, using the kernel's socket
+//! tables.
 
 use std::collections::BTreeSet;
 
 /// The state of a listening socket in `/proc/PID/net/tcp` (proc(5)).
 const LISTEN: &str = "0A";
+/// The state of a connection whose handshake is not complete.
+const SYN_RECEIVED: &str = "03";
 
 /// The first port that the kernel chooses for a socket, by default. Such ports change with each start.
 const EPHEMERAL_PORT_MIN: u16 = 32768;
@@ -20,9 +23,29 @@ pub(crate) fn reachable_ports(pid: i32) -> Vec<u16> {
     Vec::from_iter(reachable.map(|(port, _)| port).collect::<BTreeSet<_>>())
 }
 
+/// Returns whether the network namespace of process `pid` has TCP connections that no program has
+/// accepted yet.
+pub(crate) fn has_backlog(pid: i32) -> bool {
+    tables(pid).iter().any(|table| has_backlog_in(table))
+}
+
+fn has_backlog_in(table: &str) -> bool {
+    table.lines().skip(1).any(|line| {
+        let mut fields = line.split_whitespace().skip(3);
+        match (fields.next(), fields.next()) {
+            // The receive queue of a listening socket counts its waiting connections.
+            (Some(LISTEN), Some(queues)) => !queues.ends_with(":00000000"),
+            (state, _) => state == Some(SYN_RECEIVED),
+        }
+    })
+}
+
+fn tables(pid: i32) -> [String; 2] {
+    ["tcp", "tcp6"].map(|file| std::fs::read_to_string(format!("/proc/{pid}/net/{file}")).unwrap_or_default())
+}
+
 fn listeners(pid: i32) -> Vec<(u16, bool)> {
-    let read = |file: &str| std::fs::read_to_string(format!("/proc/{pid}/net/{file}")).unwrap_or_default();
-    ["tcp", "tcp6"].iter().flat_map(|file| listeners_in(&read(file))).collect()
+    tables(pid).iter().flat_map(|table| listeners_in(table)).collect()
 }
 
 /// Returns the port of each listening socket, and whether it is bound to a loopback address.
@@ -48,5 +71,18 @@ mod tests {
                      \x20  2: 0B00007F:0035 00000000:0000 0A 00000000:00000000\n\
                      \x20  1: 0100007F:0050 0200007F:9C40 01 00000000:00000000\n";
         assert_eq!(super::listeners_in(table), [(8000, false), (53, true)]);
+    }
+
+    #[test]
+    fn only_connections_that_are_not_accepted_count_as_backlog() {
+        for (socket, expected) in [
+            ("00000000:0000 0A 00000000:00000000", false),
+            ("00000000:0000 0A 00000000:00000003", true),
+            ("0200000A:9C40 03 00000000:00000000", true),
+            ("0200000A:9C40 01 00000000:00000050", false),
+        ] {
+            let table = format!("sl local_address rem_address st tx_queue rx_queue\n 0: 00000000:1F40 {socket}\n");
+            assert_eq!(super::has_backlog_in(&table), expected, "{socket}");
+        }
     }
 }

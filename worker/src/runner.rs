@@ -36,6 +36,8 @@ const OTHER_PORTS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time after which a task that does not listen on its ports yet is reported as started.
 const LISTEN_REPORT_DELAY: Duration = Duration::from_secs(2);
 const LISTEN_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// How long a task may take to accept its waiting connections before it is stopped anyway.
+const BACKLOG_TIMEOUT: Duration = Duration::from_secs(2);
 /// The message of a task that stopped itself. Such a task is replaced regardless of its restart
 /// policy, and does not count as a failure.
 const NETWORK_LOST: &str = "shutdown, because the task whose network it used has stopped";
@@ -408,7 +410,23 @@ impl TaskRunner {
         if output.is_empty() { output } else { format!(": {output}") }
     }
 
+    /// Waits until the task has accepted the connections that reached it before its endpoint was
+    /// withdrawn. Most servers close their listening socket when they get the stop signal, and the
+    /// kernel then resets the connections in its queue.
+    async fn await_empty_backlog(&self) {
+        if self.task.networks.is_empty() {
+            return;
+        }
+        let state = self.engine.containers().inspect(&self.name()).map(|container| container.state);
+        let Ok(ContainerState::Running(running)) = state else { return };
+        let deadline = Instant::now() + BACKLOG_TIMEOUT;
+        while listening::has_backlog(running.pid) && Instant::now() < deadline {
+            tokio::time::sleep(LISTEN_POLL_INTERVAL).await;
+        }
+    }
+
     async fn stop(&mut self, message: &str) {
+        self.await_empty_backlog().await;
         match self.engine.containers().retire(&self.name()).await {
             Ok(()) | Err(EngineError::NoContainer(_)) => self.report(TaskState::Shutdown, message),
             Err(error) => self.report_error(TaskState::Failed, "shutting down", with_causes(&error)),
