@@ -23,6 +23,8 @@ fn examples_are_deployed_and_work() {
 
 fn shop_ships_an_order(host: &Host) {
     let shop = Example::new(host, "shop");
+    // Ignore the settings of someone who has followed the README in this checkout.
+    shop.write(".env", "");
     shop.shell(&format!("{CREATE_PASSWORD}; skep up"));
     assert_eq!(host.curl("http://127.0.0.1:8080/"), "{\"shop\": \"Corner shop\", \"visits\": 1}\n");
     assert_eq!(shop.shell("curl -sS -m 60 -d tea http://127.0.0.1:8080/orders"), "{\"id\": 1}\n");
