@@ -2,6 +2,10 @@
 
 use std::fmt::Write as _;
 
+use crate::output::{terminal_width, wrap};
+
+/// The column in which the description of a command starts.
+const INDENT: usize = 16;
 /// The title of each group and its commands, most important first.
 const GROUPS: [(&str, &str); 7] = [
     ("Application", "up plan releases rollback down"),
@@ -16,6 +20,7 @@ const GROUPS: [(&str, &str); 7] = [
 /// Replaces the list of subcommands in the help of `command` with one list for each group.
 pub(crate) fn with_groups(command: clap::Command) -> clap::Command {
     let (header, literal) = (*command.get_styles().get_header(), *command.get_styles().get_literal());
+    let width = terminal_width().map_or(usize::MAX, |width| width.saturating_sub(INDENT));
     let mut lists = String::new();
     for (title, names) in GROUPS {
         // Writing to a string cannot fail.
@@ -23,7 +28,10 @@ pub(crate) fn with_groups(command: clap::Command) -> clap::Command {
         // A client without the feature `daemon` has fewer commands.
         for found in names.split(' ').filter_map(|name| command.find_subcommand(name)) {
             let about = found.get_about().map(ToString::to_string).unwrap_or_default();
-            let _ = writeln!(lists, "  {literal}{:<13}{literal:#} {about}", found.get_name());
+            let names = std::iter::once(found.get_name()).chain(std::iter::repeat(""));
+            for (name, line) in names.zip(wrap(&about, width)) {
+                let _ = writeln!(lists, "  {literal}{name:<13}{literal:#} {line}");
+            }
         }
         lists.push('\n');
     }

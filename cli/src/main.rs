@@ -31,6 +31,8 @@ use clap::builder::BoolishValueParser;
 use clap::error::ErrorKind;
 use clap::{CommandFactory as _, FromArgMatches as _, Parser};
 
+use converge::release::Interrupted;
+
 /// Run applications on one host or on a cluster, with the Docker Engine API
 #[derive(Parser)]
 #[command(
@@ -230,6 +232,7 @@ fn main() -> ExitCode {
     };
     match result {
         Ok(code) => code,
+        Err(error) if error.is::<Interrupted>() => ExitCode::from(Interrupted::EXIT_CODE),
         Err(error) => {
             output::print_error(&error);
             ExitCode::FAILURE

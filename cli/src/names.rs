@@ -66,6 +66,18 @@ impl<'a> Names<'a> {
         resolution.service.ok_or_else(|| anyhow::anyhow!("service {name} not found"))
     }
 
+    /// Replaces the short name of one of the application's services with its full name. Leaves any
+    /// other name or ID as it is.
+    pub(crate) async fn expand(&self, name: &mut String) {
+        // The request that uses the name reports any error.
+        if self.application.is_some()
+            && let Ok(service @ ResolvedService { replica: None, .. }) = self.service(name).await
+            && service.id != *name
+        {
+            *name = service.name;
+        }
+    }
+
     /// Returns the name of the container in which a command for `name` runs.
     pub(crate) async fn container(&self, name: &str) -> anyhow::Result<String> {
         self.resolve(name).await?.container()

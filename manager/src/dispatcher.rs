@@ -20,7 +20,7 @@ use std::time::{Duration, SystemTime};
 
 use skep_model::cluster::OrchestrationConfig;
 use skep_model::node::NodeStatus;
-use skep_model::{Node, NodeId, NodeState, Timestamp, VolumeId, encoding, with_causes};
+use skep_model::{Node, NodeId, NodeState, Task, Timestamp, VolumeId, encoding, with_causes};
 use skep_pki::IssuerInfo;
 use skep_raft_store::{Store, Tables, Transaction, UpdateError};
 use skep_rpc::grpc::{
@@ -480,7 +480,12 @@ impl Dispatcher {
         let node = tables.nodes.get(id).ok_or_else(|| removed(id))?;
         let lowest = *self.applied_revisions.lowest().borrow();
         let now = Timestamp::from_system(SystemTime::now());
-        for part in assigned.update(&tables, id, |task| applied_revisions::stop_delayed_until(task, lowest, now)) {
+        // The tasks of a removed service stop at once. A service that takes over their volumes only
+        // waits for them once the worker knows that they are stopping.
+        let is_removed = |task: &Task| tables.services.get(task.service_id).is_none_or(|service| service.removed);
+        let delay =
+            |task: &Task| applied_revisions::stop_delayed_until(task, lowest, now).filter(|_| !is_removed(task));
+        for part in assigned.update(&tables, id, delay) {
             send(to_worker, manager_message::Kind::Assignments(part)).await?;
         }
         let managers = Managers {

@@ -1,12 +1,14 @@
 //! Makes a new task wait for old containers that still hold something that it needs.
 //!
 //! The leader normally starts a replacement only after the old task has ended. It cannot do so for
-//! a node that was lost: when the node returns, it gets both instructions at once.
+//! a node that was lost: when the node returns, it gets both instructions at once. The same happens
+//! when a service is renamed.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 
 use skep_engine::{ContainerConfig, ContainerState, Engine, MountSource, NetworkMode};
+use skep_model::anonymous_volumes::NAMESPACE_LABEL;
 
 use crate::conversion::SERVICE_ID_LABEL;
 
@@ -45,6 +47,9 @@ const fn is_running(state: &ContainerState) -> bool {
 /// Returns whether two containers may need the same port of the host, or the same files.
 fn is_in_the_way(old: &ContainerConfig, new: &ContainerConfig) -> bool {
     let is_same_service = old.labels.get(SERVICE_ID_LABEL) == new.labels.get(SERVICE_ID_LABEL);
+    // A renamed service has the same files. Unrelated services may share a socket.
+    let [old_stack, new_stack] = [old, new].map(|config| config.labels.get(NAMESPACE_LABEL));
+    let is_same_application = is_same_service || (old_stack.is_some() && old_stack == new_stack);
     // The ports of a container in the host's network are unknown.
     let uses_host_network = [old, new].iter().any(|config| config.network == NetworkMode::Host);
     let shares_port = old.ports.iter().any(|old| {
@@ -55,7 +60,7 @@ fn is_in_the_way(old: &ContainerConfig, new: &ContainerConfig) -> bool {
         new.mounts.iter().any(|new| match (&old.source, &new.source) {
             (MountSource::Volume { name: old, .. }, MountSource::Volume { name: new, .. }) => old == new,
             (MountSource::Bind { path: old_path, .. }, MountSource::Bind { path: new_path, .. }) => {
-                is_same_service && !new.read_only && old_path == new_path
+                is_same_application && !new.read_only && old_path == new_path
             }
             _ => false,
         })

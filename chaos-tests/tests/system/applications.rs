@@ -173,7 +173,7 @@ fn interrupt_up(host: &Host, file: &Path) -> String {
         (text.lines().any(|line| line.starts_with("web  ")), text)
     });
     assert!(host.exec("kill", &["-INT", &client.id().to_string()]).success);
-    client.wait().unwrap();
+    assert_eq!(client.wait().unwrap().code(), Some(130));
     std::fs::read_to_string(&output).unwrap()
 }
 

@@ -50,6 +50,7 @@ fn team_works_with_an_application_by_name() {
     assert_eq!(shell(host, "$skep cp db:/data/page . && cat page"), "stored\n");
     assert!(host.ok(&["top", "shop_web.2"]).contains("sleep 999"));
     assert!(host.fails(&["stop", "db"]).contains("use the full name of a service: shop_db"));
+    assert!(shell(host, "$skep service ps web && $skep service scale -d web=2").contains("shop_web scaled to 2"));
     let logs = shell(host, "$skep logs");
     assert!(logs.lines().count() == 3 && logs.contains("shop_db.1@n2"), "{logs}");
     assert_eq!(shell(host, "$skep logs -n 2").lines().count(), 2);

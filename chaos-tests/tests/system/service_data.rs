@@ -150,3 +150,22 @@ fn host_that_leaves_and_joins_again_keeps_its_database() {
     await_starts(manager, 2);
     assert!(!manager.ok(&["status"]).contains("was lost"));
 }
+
+#[test]
+fn renamed_service_starts_after_the_old_one_has_stopped() {
+    require_root!();
+    let cluster = TestCluster::swarm(1, 1);
+    let host = cluster.host(1);
+    host.import_busybox();
+    let file = host.dir().join("compose.yaml");
+    let script = "trap 'sleep 2; echo end >>/v/log; exit' TERM; echo start >>/v/log; sleep 999 & wait";
+    for (mount, names) in [("data", ["a", "b"]), ("./data", ["c", "d"])] {
+        for name in names {
+            let settings = format!("volumes: ['{mount}:/v'], deploy: {{update_config: {{monitor: 200ms}}}}");
+            let service = format!(r#"{name}: {{image: busybox, command: [sh, -c, "{script}"], {settings}}}"#);
+            std::fs::write(&file, format!("services: {{{service}}}\nvolumes: {{data: {{}}}}")).unwrap();
+            host.ok(&["up", "-p", "shop", "-f", file.to_str().unwrap(), "--remove-orphans"]);
+        }
+        assert_eq!(host.ok(&["exec", &format!("shop_{}", names[1]), "cat", "/v/log"]), "start\nend\nstart\n");
+    }
+}

@@ -546,7 +546,7 @@ async fn top(client: &Client, container: &str, options: &str) -> anyhow::Result<
     let query = if options.is_empty() { String::new() } else { format!("?ps_args={}", escape(options)) };
     let container = Names::new(client).container(container).await?;
     let table: Processes = client.get(&format!("/containers/{}/top{query}", escape(&container))).await?;
-    std::iter::once(&table.titles).chain(&table.processes).try_for_each(|row| print_line(&row.join("\t")))
+    crate::output::print_aligned(&[vec![table.titles], table.processes].concat())
 }
 
 async fn port(client: &Client, container: &str, only: Option<&str>) -> anyhow::Result<()> {

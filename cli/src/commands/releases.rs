@@ -16,7 +16,7 @@ use super::values::duration;
 use crate::client::{Client, escape};
 use crate::converge::release::{self, WaitOutcome};
 use crate::names::current_application;
-use crate::output::{ListArgs, Tone, ago, print_line};
+use crate::output::{ListArgs, Tone, ago, print_line, print_warning};
 
 /// The option that selects an application.
 #[derive(clap::Args)]
@@ -165,6 +165,9 @@ pub(crate) async fn roll_back(client: &Client, args: RollbackArgs) -> anyhow::Re
     let number = changes.release;
     if let Some(ReleaseReason::Rollback(to)) = application.release(number).map(|release| &release.reason) {
         print_line(&format!("Rolling {name} back to release {to}, as release {number}."))?;
+        if application.release(*to).is_some_and(|target| matches!(target.state, ReleaseState::Failed(_))) {
+            print_warning(format!("release {to} failed when it was deployed"));
+        }
     }
     print_line("Volumes keep their current data, and jobs such as migrations do not run again.")?;
     print_changes(&name, &changes)?;

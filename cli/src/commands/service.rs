@@ -22,6 +22,7 @@ use spec::ServiceCreateArgs;
 
 use crate::client::{Client, read_json};
 use crate::converge::{self, WaitArgs};
+use crate::names::Names;
 use crate::output::{
     CollectedErrors, Filters, FormatArg, ListArgs, ago, natural_key, print_line, print_warning, short_id,
     terminal_width,
@@ -115,7 +116,28 @@ pub(crate) struct LogPrefixArgs {
     no_trunc: bool,
 }
 
-pub(crate) async fn run(client: &Client, command: ServiceCommand) -> anyhow::Result<ExitCode> {
+impl ServiceCommand {
+    /// Lets `web` mean `shop_web` in the directory of the application `shop`.
+    async fn expand_names(&mut self, client: &Client) {
+        let names = Names::new(client);
+        let arguments = match self {
+            Self::Ps { services, .. } | Self::Inspect { services, .. } | Self::Rm { services } => &mut services[..],
+            Self::Logs { service, .. } | Self::Rollback { service, .. } => std::slice::from_mut(service),
+            Self::Update(args) => std::slice::from_mut(&mut args.service),
+            Self::Scale { targets, .. } => &mut targets[..],
+            // These commands take no existing service, or resolve it themselves.
+            Self::Create(_) | Self::Ls(_) | Self::Run(_) | Self::Trigger(_) | Self::History(_) => &mut [],
+        };
+        for argument in arguments {
+            let replicas = argument.split_off(argument.find('=').unwrap_or(argument.len()));
+            names.expand(argument).await;
+            argument.push_str(&replicas);
+        }
+    }
+}
+
+pub(crate) async fn run(client: &Client, mut command: ServiceCommand) -> anyhow::Result<ExitCode> {
+    command.expand_names(client).await;
     let done = match command {
         ServiceCommand::Run(args) => return one_off::run(client, args).await,
         ServiceCommand::Trigger(args) => return schedule::trigger(client, args).await,

@@ -30,7 +30,7 @@ use crate::client::{Client, is_not_found};
 use crate::converge::WaitArgs;
 use crate::converge::stack::StackConvergenceWaiter;
 use crate::local_files::{distribute_files, open_sources};
-use crate::output::{Filters, ListArgs, print_line, print_note};
+use crate::output::{Filters, ListArgs, print_line, print_note, print_warning};
 
 /// Interval for checking whether the tasks of a removed stack still exist.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -282,7 +282,10 @@ pub(super) async fn remove(client: &Client, stack: &str, detach: bool) -> anyhow
     for (kind, id, name) in &objects {
         match needed_secrets.get(id) {
             Some(volume) => print_line(&format!("Keeping {kind} {name}, which volume {volume} needs"))?,
-            None => remove_object(client, kind, id, name).await?,
+            None => match remove_object(client, kind, id, name).await {
+                Err(error) if is_application => print_warning(format!("{kind} {name} was kept: {error}")),
+                removed => removed?,
+            },
         }
     }
     Ok(is_application || !services.is_empty() || !objects.is_empty())

@@ -21,7 +21,7 @@ use super::init::create_cluster;
 use super::releases::{RolloutArgs, application_path, print_changes, short_name};
 use super::stack::{ComposeProjectArgs, check_name, load_files, remove};
 use crate::client::Client;
-use crate::converge::release::{self, WaitOutcome};
+use crate::converge::release::{self, Interrupted, WaitOutcome};
 use crate::local_files::{LocalFiles, open_sources};
 use crate::output::{print_error, print_line, print_warning};
 
@@ -139,10 +139,9 @@ pub(crate) async fn up(client: &Client, args: UpArgs) -> anyhow::Result<()> {
     let mut app = args.deploy.select.read(&args.deploy.services)?;
     loop {
         match run(client, &args, app.project, &app.dir, &mut interrupts).await {
-            Err(error) if args.watch => print_error(&error),
-            result if !args.watch => return result.map(drop),
-            Ok(WaitOutcome::Detached) => return Ok(()),
-            Ok(WaitOutcome::Succeeded) | Err(_) => {}
+            Err(error) if args.watch && !error.is::<Interrupted>() => print_error(&error),
+            Ok(WaitOutcome::Succeeded) if args.watch => {}
+            result => return result.map(drop),
         }
         app = loop {
             print_line("Watching for changes. Press Ctrl-C to stop watching; the application keeps running.")?;

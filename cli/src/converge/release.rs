@@ -21,9 +21,26 @@ const OUTAGE_MAX: Duration = Duration::from_secs(60);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum WaitOutcome {
     Succeeded,
-    /// The user passed `--detach` or pressed Ctrl-C.
+    /// The user passed `--detach`.
     Detached,
 }
+
+/// The error after Ctrl-C. The result of the release is unknown, so a script must not continue.
+#[derive(Debug)]
+pub(crate) struct Interrupted;
+
+impl Interrupted {
+    /// The exit code that shells use for SIGINT.
+    pub(crate) const EXIT_CODE: u8 = 130;
+}
+
+impl std::fmt::Display for Interrupted {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("interrupted")
+    }
+}
+
+impl std::error::Error for Interrupted {}
 
 /// Waits until release `number` has succeeded. If it fails, waits for the rollback, and returns the
 /// cause as an error.
@@ -41,7 +58,7 @@ pub(crate) async fn wait(
         }
     }
     print_line(&format!("The cluster continues with release {number}. 'skep releases -p {name}' shows the result."))?;
-    Ok(WaitOutcome::Detached)
+    if args.detach { Ok(WaitOutcome::Detached) } else { Err(Interrupted.into()) }
 }
 
 async fn watch(client: &Client, name: &str, number: u64, is_quiet: bool) -> anyhow::Result<()> {
@@ -83,13 +100,7 @@ async fn watch(client: &Client, name: &str, number: u64, is_quiet: bool) -> anyh
             ReleaseState::Failed(failure) => {
                 let is_rolling_back = application.is_rolling_out && application.current < number;
                 if !std::mem::replace(&mut is_rollback_shown, true) {
-                    if let Some(task) =
-                        failure.task.filter(|_| !logged.iter().any(|it| failure.cause.contains(&format!(" {it} "))))
-                    {
-                        display
-                            .print_log(client, &task.to_string(), Some("The log of the failed task ends with:"))
-                            .await;
-                    }
+                    explain(client, &mut display, (&application, failure), &logged).await;
                     if is_rolling_back {
                         display.print(&format!(
                             "Release {number} has failed. Returning to release {}.",
@@ -104,6 +115,30 @@ async fn watch(client: &Client, name: &str, number: u64, is_quiet: bool) -> anyh
         }
         tokio::time::sleep(POLL_INTERVAL).await;
         application = fetch(client, name).await?;
+    }
+}
+
+/// Shows the service that has failed a release. Also prints its log, unless it is one of `logged`.
+async fn explain(
+    client: &Client,
+    display: &mut ProgressDisplay,
+    (application, failure): (&Application, &ReleaseFailure),
+    logged: &BTreeSet<String>,
+) {
+    let is_logged = logged.iter().any(|name| failure.cause.contains(&format!(" {name} ")));
+    let mut title = Some("The log of the failed task ends with:");
+    for name in application.services.iter().map(|service| &service.name) {
+        let Some(error) = failure.cause.strip_prefix(&format!("service {name} failed: ")) else { continue };
+        let short = short_name(&application.name, name);
+        // The release can fail between two requests, before the failed task was seen.
+        if !is_logged {
+            display.print_failure(short, error);
+            title = None;
+        }
+        display.show(short, "failed");
+    }
+    if let Some(task) = failure.task.filter(|_| !is_logged) {
+        display.print_log(client, &task.to_string(), title).await;
     }
 }
 

@@ -80,7 +80,7 @@ pub enum SwarmError {
     )]
     NotManager,
     #[error(
-        "This node is not a swarm manager. Use \"skep swarm init\" or \"skep swarm join\" to connect this node to swarm and try \
+        "This node is not a swarm manager. Use \"skep init\" to create a cluster, or \"skep join\" to join one, and try \
          again."
     )]
     NoSwarm,

@@ -87,7 +87,7 @@ pub(crate) struct ServiceUpdateArgs {
     #[arg(long, value_name = "COMMAND")]
     args: Option<String>,
     /// Name or ID of the service
-    service: String,
+    pub(super) service: String,
 }
 
 pub(super) async fn update(client: &Client, args: ServiceUpdateArgs) -> anyhow::Result<()> {
