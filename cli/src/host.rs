@@ -51,7 +51,7 @@ pub(crate) fn run_helper(args: &[OsString]) -> Option<ExitCode> {
     let path = |index: usize| args.get(index).map(Path::new);
     let number = |index: usize| text(index).and_then(|text| text.parse::<i32>().ok());
     // Helper processes and containers must not inherit the daemon's short scheduler time slice.
-    let is_helper = |name: &str| name.starts_with("shim") || name == "datapath" || name == "forward";
+    let is_helper = |name: &str| name.starts_with("shim") || ["datapath", "forward", "proxy"].contains(&name);
     if text(1).is_some_and(is_helper) {
         drop(skep_engine::reset_time_slice());
         // Helpers are executed through a file descriptor, so their default process name is the
@@ -69,6 +69,7 @@ pub(crate) fn run_helper(args: &[OsString]) -> Option<ExitCode> {
         "forward" => skep_local_net::forward_main(path(2)?),
         "hold-namespace" => skep_helper_process::hold_namespace_main(path(2)),
         "datapath" => skep_overlay_net::data_path_main(path(2)?),
+        "proxy" => skep_proxy::proxy_main(path(2)?, path(3)?),
         _ => return None,
     };
     Some(ExitCode::from(u8::try_from(code).unwrap_or(1)))

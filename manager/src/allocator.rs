@@ -261,9 +261,9 @@ pub(crate) fn endpoint(
     let requested = spec.endpoint_spec.clone().unwrap_or_default();
     let ports = ports(tables, id, &before.ports, &requested.ports)?;
     let mut addresses = AddressAllocator::read(tables, tables.tasks.iter().map(AsRef::as_ref));
-    if let Some(ingress) = ingress(tables).filter(|_| !ports.is_empty()) {
-        // Two concurrent transactions that publish the same port, in any mode, both write the
-        // ingress network. The store therefore rejects the second.
+    if let Some(ingress) = ingress(tables).filter(|_| !ports.is_empty() || !spec.routes.is_empty()) {
+        // Two concurrent transactions that claim the same port or route both write the ingress
+        // network. The store therefore rejects the second.
         addresses.touch(ingress);
     }
     let mut virtual_ips = Vec::new();

@@ -14,6 +14,7 @@ mod service_state;
 pub(crate) mod volume;
 
 use skep_model::application::Origin;
+use skep_model::certificate::RouteSettingsSpec;
 use skep_model::node::RemovalRequest;
 use skep_model::one_off::OneOffSpec;
 use skep_model::units::Nanos;
@@ -26,6 +27,7 @@ use skep_raft_store::{ProposeError, Store, Tables, Transaction, TransactionError
 
 use crate::applications::{Deployment, RolloutOptions, deployment, secrets};
 use crate::quorum::{self, Quorum};
+use crate::routes;
 
 pub use network::PREDEFINED as PREDEFINED_NETWORKS;
 pub(crate) use payload::check_rollback;
@@ -173,6 +175,11 @@ pub enum Command {
         id: ServiceId,
         is_attached: bool,
     },
+    /// `version` is that of the stored settings, or 0 if there are none yet.
+    UpdateRouteSettings {
+        version: u64,
+        spec: Box<RouteSettingsSpec>,
+    },
 }
 
 impl Command {
@@ -192,6 +199,7 @@ impl Command {
             | Self::AdmitNode { .. } => true,
             // These commands add little data, or delete data.
             Self::UpdateCluster { .. }
+            | Self::UpdateRouteSettings { .. }
             | Self::UpdateNode { .. }
             | Self::UpdateSecret { .. }
             | Self::UpdateConfig { .. }
@@ -253,13 +261,8 @@ pub(crate) fn change(
             root_key,
         } => {
             let (worker, manager, unlock_key) = (rotate_worker_token, rotate_manager_token, rotate_unlock_key);
-            cluster::update(
-                tables,
-                tx,
-                version,
-                spec,
-                &cluster::KeyRotation { worker, manager, unlock_key, root_key, now },
-            )
+            let rotation = cluster::KeyRotation { worker, manager, unlock_key, root_key, now };
+            cluster::update(tables, tx, version, spec, &rotation)
         }
         Command::CreateService { spec } => service::create(tables, tx, ServiceId::from_u128(new), spec),
         Command::UpdateService { id, version, change } => service::update(tables, tx, id, version, change),
@@ -304,8 +307,9 @@ pub(crate) fn change(
         Command::RotateSecret { id, data, origin } => {
             secrets::rotate(tables, (id, SecretId::from_u128(new)), data, &origin, now).map(|all| created(tx, all))
         }
+        Command::UpdateRouteSettings { version, spec } => routes::update_settings(tables, tx, version, *spec),
     }?;
-    Ok((transaction, outcome))
+    routes::check(tables, &transaction).map(|()| (transaction, outcome))
 }
 
 #[derive(Clone, Debug, PartialEq, Extensible)]

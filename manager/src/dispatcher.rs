@@ -11,6 +11,7 @@ mod fuzz;
 pub(crate) mod image_sources;
 mod network_objects;
 mod node_description;
+mod proxy_objects;
 mod statuses;
 
 use std::collections::BTreeMap;

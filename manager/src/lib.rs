@@ -27,6 +27,7 @@ mod orchestrator;
 mod quorum;
 mod raft_transport;
 mod roles;
+pub mod routes;
 mod rpc;
 mod session_server;
 mod snapshots;

@@ -34,6 +34,9 @@ impl PendingChanges {
 
     /// Records that a network object was added, or that it replaced `before`.
     pub(crate) fn record(&mut self, before: Option<&NetworkObject>, now: &NetworkObject) {
+        if matches!(now, NetworkObject::ProxySettings(_) | NetworkObject::Routes(_) | NetworkObject::Certificate(_)) {
+            return;
+        }
         let (Self::Backends(services), Some(NetworkObject::Task(before)), NetworkObject::Task(now)) =
             (&mut *self, before, now)
         else {

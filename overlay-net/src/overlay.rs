@@ -226,6 +226,21 @@ impl Overlay {
         is_applied.then(|| (applied, inputs.objects.values().collect()))
     }
 
+    /// Calls `read` with the objects that the managers have announced, and the nodes that do not answer.
+    pub fn with_objects<T>(
+        &self,
+        read: impl FnOnce(&BTreeMap<NetworkObjectKey, NetworkObject>, &BTreeSet<NodeId>) -> T,
+    ) -> T {
+        let inputs = self.inputs();
+        read(&inputs.objects, &inputs.silent_nodes.avoided)
+    }
+
+    /// Returns whether the overlay namespace exists, possibly from an earlier run of the daemon.
+    #[must_use]
+    pub fn exists(&self) -> bool {
+        Netns::open(&self.netns_path()).is_ok()
+    }
+
     /// Returns the networks that the managers have announced to this node.
     #[must_use]
     pub fn networks(&self) -> Vec<OverlayNetwork> {

@@ -317,6 +317,12 @@ fn overlay_rules(input: &DataPlaneInputs<'_>, backends: &Backends, family: Famil
         rules.map("peer_of", [Value::Mac(vxlan::mac(node))], Value::Mark(vxlan::mark(index)));
     }
     let ingress = input.networks().find(|network| network.ingress);
+    // Only this node's proxy may open connections within the ingress network.
+    for proxy in input.attachments().filter(|attachment| attachment.node == input.own && family == Family::V4) {
+        if ingress.is_some_and(|ingress| ingress.id == proxy.network) {
+            rules.insert("proxies", [IpAddr::V4(proxy.address).into()]);
+        }
+    }
     let own_tasks: Vec<&OverlayTask> = input.tasks().filter(|task| task.node == input.own).collect();
     for service in input.services() {
         for joined in &service.networks {

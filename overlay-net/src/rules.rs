@@ -145,6 +145,7 @@ fn declare_overlay_sets(family: Family) -> Table {
         table.declare_subnets(set, &[Source]);
     }
     table.declare("hairpin", &[Source, Destination], None);
+    table.declare("proxies", &[Source], None);
     table.declare("vips", &[Destination], None);
     table.declare("gateway_of", &[Source], Some(MapKind::Address));
     table.declare("peer_of", &[SourceMac], Some(MapKind::Mark));
@@ -210,6 +211,7 @@ pub(crate) fn overlay_table(family: Family) -> Table {
         vec![IsKnownConnection, Accept],
         vec![In(vec![Source, Destination], "same_network"), NotIn(destination(), "vips"), Accept],
         vec![from(UPLINK), IsTranslated, Accept],
+        vec![from(CONTAINERS), In(source(), "proxies"), In(destination(), "ingress_subnets"), Accept],
         accept_ingress(DEVICE),
         accept_ingress(VXLAN_DEVICE),
         // Only containers on this node may use the uplink. Another node could otherwise reach this

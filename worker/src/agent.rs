@@ -24,6 +24,7 @@ use crate::attachments::NetworkAttachments;
 use crate::conversion::TASK_ID_LABEL;
 use crate::images::{ImagePeerFinder, ImagePuller};
 use crate::networks::NetworkUpdateAssembler;
+use crate::proxy::ProxyStatus;
 use crate::reporter::TaskStatusReporter;
 use crate::runner::TaskRunner;
 use crate::stopping::StoppingContainers;
@@ -70,6 +71,7 @@ pub struct AgentConfig {
     pub managers: Vec<String>,
     pub engine: Arc<Engine>,
     pub overlay: Arc<Overlay>,
+    pub proxy: ProxyStatus,
     pub attachments: NetworkAttachments,
     pub volumes: ClusterVolumeMounter,
     pub connect: Arc<dyn ManagerConnector>,
@@ -388,6 +390,7 @@ struct NodeUpdates {
     local_volumes: watch::Receiver<()>,
     unreachable: watch::Receiver<BTreeSet<NodeId>>,
     firewall_problems: watch::Receiver<Vec<String>>,
+    proxy_problem: watch::Receiver<String>,
     held: watch::Receiver<u64>,
     compare: tokio::time::Interval,
     host_addresses: fn() -> Vec<std::net::IpAddr>,
@@ -399,8 +402,9 @@ struct NodeUpdates {
 impl NodeUpdates {
     fn new(config: &AgentConfig, reporter: TaskStatusReporter) -> Self {
         let (overlay, attachments) = (config.overlay.clone(), config.attachments.clone());
-        let (keys, held, compare) =
-            (overlay.public_keys(), overlay.applied_revision(), interval(DIGEST_INTERVAL_MILLIS));
+        let (keys, compare) = (overlay.public_keys(), interval(DIGEST_INTERVAL_MILLIS));
+        let ProxyStatus { applied_revision: mut held, problem: proxy_problem } = config.proxy.clone();
+        held.mark_unchanged();
         let (description, tls) = (config.description.clone(), config.tls.clone());
         let (volumes, drivers) = (config.volumes.clone(), config.volumes.drivers());
         let (engine, local_volumes) = (config.engine.clone(), config.engine.volumes().changes());
@@ -416,6 +420,7 @@ impl NodeUpdates {
             local_volumes,
             unreachable,
             firewall_problems,
+            proxy_problem,
             held,
             compare,
             host_addresses: config.host_addresses,
@@ -432,6 +437,7 @@ impl NodeUpdates {
         self.description.csi.clone_from(&self.drivers.borrow_and_update());
         self.description.unreachable.clone_from(&self.unreachable.borrow_and_update());
         self.description.firewall_problems.clone_from(&self.firewall_problems.borrow_and_update());
+        self.description.proxy_problem.clone_from(&self.proxy_problem.borrow_and_update());
         self.description.addresses = (self.host_addresses)();
         self.local_volumes.mark_unchanged();
         self.description.volumes = reported_volumes(self.engine.volumes().list());
@@ -452,11 +458,13 @@ impl NodeUpdates {
                     return worker_message::Kind::Description(self.description());
                 },
                 batch = self.reporter.next_batch() => return worker_message::Kind::Statuses(batch),
-                changed = self.held.changed() => if changed.is_ok() {
+                // Report a problem of the proxy before the revision, which ends a rollout.
+                Ok(()) = self.proxy_problem.changed() => return worker_message::Kind::Description(self.description()),
+                Ok(()) = self.held.changed() => {
                     let revision = *self.held.borrow_and_update();
                     return worker_message::Kind::NetworkObjectsApplied(NetworkObjectsApplied { revision, digests: Vec::new() });
                 },
-                _ = self.compare.tick() => if let Some((revision, digests)) = self.overlay.digests() {
+                _ = self.compare.tick() => if let Some((revision, digests)) = self.overlay.digests() && revision == *self.held.borrow() {
                     let digests = encoding::encode(&digests);
                     return worker_message::Kind::NetworkObjectsApplied(NetworkObjectsApplied { revision, digests });
                 },

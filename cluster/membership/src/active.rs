@@ -18,7 +18,7 @@ use skep_rpc::session::Connection;
 use skep_transport::BulkEndpoint;
 use skep_worker::{
     Agent, AgentConfig, AgentEvent, ClusterVolumeMounter, ConnectFuture, ManagerConnector, NetworkAttachments,
-    SwarmNetworks,
+    ProxySupervisor, ProxySupervisorConfig, SwarmNetworks,
 };
 use tokio::sync::{Notify, mpsc, watch};
 use tokio_util::sync::CancellationToken;
@@ -51,6 +51,7 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
 /// The state of a running member of a swarm.
 pub struct ActiveNode {
     dir: PathBuf,
+    proxy_dir: PathBuf,
     pub(super) certificates: PathBuf,
     pub(super) tls: Arc<TlsIdentity>,
     /// The keys that encrypt this manager's key files. `None` if autolock is off. The mutex is held
@@ -124,6 +125,7 @@ impl ActiveNode {
         let bulk = BulkEndpoint::listen(bulk_addr, tls.clone(), swarm.engine().clone(), swarm.config.calls.clone())?;
         Ok(Arc::new(Self {
             dir: swarm.config.dir.clone(),
+            proxy_dir: swarm.proxy_dir(),
             heartbeat: swarm.config.heartbeat,
             events: swarm.events.clone(),
             certificates: swarm.certificates(),
@@ -249,6 +251,14 @@ impl ActiveNode {
         let (events, from_agent) = mpsc::channel(EVENT_QUEUE_LEN);
         let attachments = NetworkAttachments::default();
         self.bulk.set_manager_addrs(self.state().managers);
+        let proxy = ProxySupervisor::new(ProxySupervisorConfig {
+            node: self.id(),
+            overlay: self.overlay.clone(),
+            program: self.engine.program().to_owned(),
+            run_dir: self.proxy_dir.clone(),
+            state_file: self.dir.join(super::state::ROUTES_FILE),
+            lock_file: self.certificates.join(super::LOCK_FILE),
+        });
         let config = AgentConfig {
             node: self.id(),
             description: self.description.clone(),
@@ -258,6 +268,7 @@ impl ActiveNode {
             managers: self.known_managers(),
             engine: self.engine.clone(),
             overlay: self.overlay.clone(),
+            proxy: proxy.status(),
             attachments: attachments.clone(),
             volumes: self.volumes.clone(),
             connect: Arc::new(SessionConnector(self.channels.clone())),
@@ -266,6 +277,7 @@ impl ActiveNode {
         let networks = SwarmNetworks { overlay: self.overlay.clone(), attachments };
         self.engine.networks().set_provider(Some(Arc::new(networks)));
         self.tasks.spawn(self.overlay.clone().run(self.stop.clone()));
+        self.tasks.spawn(proxy.run(self.stop.clone()));
         let peers = self.overlay.peers();
         self.tasks.spawn(cluster_ports::protect(self.engine.clone(), self.state(), peers, self.stop.clone()));
         self.tasks.spawn(Agent::new(config, events).run(self.stop.clone()));

@@ -370,9 +370,17 @@ impl Swarm {
         self.engine.networks().set_provider(None);
         self.engine.networks().leave_provided_networks().await;
         cluster_ports::release(&self.engine).await;
+        if let Err(error) = skep_worker::remove_proxy(&self.proxy_dir()).await {
+            tracing::warn!(error = with_causes(&error), "cannot remove the files of the proxy");
+        }
         if let Err(error) = overlay.close().await {
             tracing::warn!(error = with_causes(&error), "cannot remove all parts of the overlay networks");
         }
+    }
+
+    /// Returns the directory with the socket and the log of this node's proxy.
+    pub fn proxy_dir(&self) -> PathBuf {
+        self.config.run_dir.join("proxy")
     }
 
     pub(crate) fn certificates(&self) -> PathBuf {
@@ -526,6 +534,7 @@ impl Swarm {
             volumes: Vec::new(),
             unreachable: BTreeSet::new(),
             firewall_problems: Vec::new(),
+            proxy_problem: String::new(),
         }
     }
 

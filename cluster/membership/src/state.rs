@@ -8,6 +8,8 @@ use skep_model::NodeId;
 use skep_pki::NodeIdentity;
 
 const FILE: &str = "state.json";
+/// The file with the routes that this node serves, and their keys.
+pub(super) const ROUTES_FILE: &str = "routes";
 /// The name of [`FILE`] while the data of a node that has left is being deleted.
 const DELETING: &str = "deleting";
 /// The version of the file format. Newer formats are rejected.
@@ -110,7 +112,7 @@ impl NodeStateFile {
             skep_host_files::removal::remove_tree(dir.join(name))?;
         }
         skep_durable_file::remove_unfinished(dir)?;
-        for name in ["overlay.key", DELETING] {
+        for name in ["overlay.key", ROUTES_FILE, DELETING] {
             skep_durable_file::remove(&dir.join(name))?;
         }
         // This fails if the directory is not empty.

@@ -143,6 +143,10 @@ pub struct NodeDescription {
     /// The highest cluster version that the node supports.
     #[serde(skip)]
     pub cluster_version: ClusterVersion,
+    /// The reason why the node's proxy does not run although it should. Otherwise empty.
+    #[serde(skip)]
+    #[added]
+    pub proxy_problem: String,
 }
 
 /// A local volume of a node.

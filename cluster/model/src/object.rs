@@ -63,6 +63,15 @@ macro_rules! with_object_kinds {
             Release($crate::Release, $crate::ReleaseId) {
                 table: releases, since: 2, name: |_release| None, spec: |release| &release.spec,
             }
+            RouteSettings($crate::RouteSettings, $crate::RouteSettingsId) {
+                table: route_settings, since: 3, name: |_settings| None, spec: |settings| &settings.spec,
+            }
+            Certificate($crate::Certificate, $crate::CertificateId) {
+                table: certificates,
+                since: 3,
+                name: |certificate| Some(&certificate.host),
+                spec: |certificate| &certificate.challenge,
+            }
         }
     };
 }

@@ -9,10 +9,12 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use sha2::{Digest as _, Sha256};
 use skep_model_derive::Extensible;
 
+use crate::certificate::CertificateId;
 use crate::encoding;
 use crate::id::{AttachmentId, NetworkId, NodeId, ServiceId, TaskId};
 use crate::ipv6::OverlayIpv6;
 use crate::port::PortConfig;
+use crate::proxy::{ProxySettings, ServedCertificate, ServiceRoutes};
 use crate::subnet::Subnet;
 
 /// The key of a network object. A new object replaces the previous one with the same key.
@@ -23,6 +25,9 @@ pub enum NetworkObjectKey {
     Service(ServiceId),
     Task(TaskId),
     Attachment(AttachmentId),
+    ProxySettings,
+    Routes(ServiceId),
+    Certificate(CertificateId),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Extensible)]
@@ -32,6 +37,9 @@ pub enum NetworkObject {
     Service(OverlayService),
     Task(OverlayTask),
     Attachment(OverlayAttachment),
+    ProxySettings(ProxySettings),
+    Routes(ServiceRoutes),
+    Certificate(ServedCertificate),
 }
 
 impl NetworkObject {
@@ -43,16 +51,19 @@ impl NetworkObject {
             Self::Service(service) => NetworkObjectKey::Service(service.id),
             Self::Task(task) => NetworkObjectKey::Task(task.id),
             Self::Attachment(attachment) => NetworkObjectKey::Attachment(attachment.id),
+            Self::ProxySettings(_) => NetworkObjectKey::ProxySettings,
+            Self::Routes(routes) => NetworkObjectKey::Routes(routes.id),
+            Self::Certificate(certificate) => NetworkObjectKey::Certificate(certificate.id),
         }
     }
 }
 
 impl NetworkObject {
-    /// Returns the networks that the object belongs to. Peers belong to no specific network,
-    /// represented by `None`.
+    /// Returns the networks that the object belongs to. Peers and the objects of the
+    /// proxy belong to no specific network, represented by `None`.
     fn networks(&self) -> Vec<Option<NetworkId>> {
         match self {
-            Self::Peer(_) => vec![None],
+            Self::Peer(_) | Self::ProxySettings(_) | Self::Routes(_) | Self::Certificate(_) => vec![None],
             Self::Network(network) => vec![Some(network.id)],
             Self::Service(service) => service.networks.iter().map(|joined| Some(joined.network)).collect(),
             Self::Task(task) => task.addresses.iter().map(|&(network, _)| Some(network)).collect(),

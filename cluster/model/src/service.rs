@@ -1,6 +1,6 @@
 //! Services: the specs, their validation, and the stored objects.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -13,8 +13,9 @@ use crate::meta::Meta;
 use crate::mode::{JobStatus, ServiceMode};
 use crate::name::check_service_name;
 use crate::one_off::OneOff;
-use crate::port::{PortConfig, PublishMode};
+use crate::port::{PortConfig, Protocol, PublishMode};
 use crate::resources::Resources;
+use crate::route::Route;
 use crate::schedule::{Schedule, ScheduleStatus};
 use crate::spec_error::ServiceSpecError;
 use crate::spec_limits::check_size;
@@ -48,6 +49,10 @@ pub struct ServiceSpec {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[added]
     pub schedule: Option<Schedule>,
+    /// The host names and paths under which the cluster serves the service. Not part of Docker's API.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[added]
+    pub routes: Vec<Route>,
 }
 
 /// A service that another one waits for when it is created or updated.
@@ -333,6 +338,7 @@ impl ServiceSpec {
         check_devices(container)?;
         self.validate_addresses()?;
         self.validate_owners()?;
+        self.validate_routes()?;
         self.validate_ports()
     }
 
@@ -412,7 +418,7 @@ impl ServiceSpec {
 
     fn validate_ports(&self) -> Result<(), ServiceSpecError> {
         let Some(endpoint) = &self.endpoint_spec else { return Ok(()) };
-        let mut seen = std::collections::BTreeSet::new();
+        let mut seen = BTreeSet::new();
         for port in &endpoint.ports {
             if port.target_port == 0 {
                 return Err(out_of_range("target port", 0, "must be from 1 to 65535"));
@@ -446,6 +452,14 @@ impl ServiceSpec {
     /// Returns the ports that are published on every node.
     pub fn ingress_ports(&self) -> impl Iterator<Item = &PortConfig> {
         self.ports().filter(|port| port.publish_mode == PublishMode::Ingress)
+    }
+
+    /// Returns the ports of the tasks that are reached through the ingress network: by published
+    /// ports or by routes.
+    pub fn mesh_ports(&self) -> impl Iterator<Item = (Protocol, u16)> {
+        let routed: BTreeSet<u16> = self.routes.iter().map(|route| route.port).filter(|&port| port != 0).collect();
+        let published = self.ingress_ports().map(|port| (port.protocol, port.target_port));
+        published.chain(routed.into_iter().map(|port| (Protocol::Tcp, port)))
     }
 
     fn ports(&self) -> impl Iterator<Item = &PortConfig> {
@@ -499,7 +513,7 @@ fn check_files(container: &crate::container::ContainerSpec) -> Result<(), Servic
         .iter()
         .map(|r| ("secret", &r.secret_name, &r.file))
         .chain(container.configs.iter().map(|r| ("config", &r.config_name, &r.file)));
-    let mut targets = std::collections::BTreeSet::new();
+    let mut targets = BTreeSet::new();
     for (kind, name, file) in files {
         if file.name.is_empty() || file.name.split('/').any(|part| part == "..") {
             return Err(ServiceSpecError::Invalid(format!(
@@ -525,7 +539,7 @@ fn check_files(container: &crate::container::ContainerSpec) -> Result<(), Servic
 
 fn check_mounts(container: &crate::container::ContainerSpec) -> Result<(), ServiceSpecError> {
     use crate::container::MountKind;
-    let mut targets = std::collections::BTreeSet::new();
+    let mut targets = BTreeSet::new();
     for mount in &container.mounts {
         if !mount.target.starts_with('/') || mount.target.split('/').any(|part| part == "..") {
             return Err(ServiceSpecError::Invalid(format!(

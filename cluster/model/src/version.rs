@@ -61,7 +61,8 @@ impl ClusterVersion {
     ///
     /// 1. The first release.
     /// 2. Applications and their releases.
-    pub const LATEST: Self = Self(2);
+    /// 3. Routes and their certificates.
+    pub const LATEST: Self = Self(3);
 
     /// Returns an error if a binary that supports up to `supported` cannot be part of a cluster
     /// with this version.

@@ -26,7 +26,8 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The `skep` subcommands whose processes outlive the daemon.
-const HELPERS: [&str; 7] = ["shim", "shim-exec", "shim-watch", "forward", "datapath", "archive-in", "archive-out"];
+const HELPERS: [&str; 8] =
+    ["shim", "shim-exec", "shim-watch", "forward", "datapath", "proxy", "archive-in", "archive-out"];
 
 /// Uninstalls the engine with the given directories.
 #[derive(Debug)]

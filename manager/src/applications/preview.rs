@@ -29,6 +29,7 @@ pub struct Preview {
 pub fn preview(tables: &Tables, deployment: Deployment, now: Timestamp) -> Result<Preview, ControlError> {
     let application = deployment.application.clone();
     let transaction = deploy(tables, ReleaseId::random(), deployment, now)?;
+    crate::routes::check(tables, &transaction)?;
     let (is_needed, before) = (!transaction.is_empty(), services::snapshot(tables, &application, &[]));
     let mut tables = tables.clone();
     tables.apply_to_copy(transaction)?;

@@ -15,6 +15,7 @@ use super::{release, removal, services_of};
 use crate::control::ControlError;
 use crate::orchestrator::NextWakeup;
 use crate::orchestrator::readiness::{self, Readiness, ServiceProgress};
+use crate::routes;
 
 /// Maximum time to wait until all nodes route to the new tasks. A slow node does not fail a release.
 const ROUTING_TIMEOUT: Duration = Duration::from_secs(10);
@@ -91,12 +92,7 @@ fn result(
     }
     all.iter().filter_map(|(_, progress)| progress.stable_at).for_each(|at| wakeup.request(at));
     let Some((service, waiting)) = all.iter().find(|(_, progress)| !progress.readiness.is_up()) else {
-        let is_unrouted = |task: &Arc<Task>| {
-            !task.networks.is_empty()
-                && task.meta.version > routed
-                && now.end_of_wait(task.meta.updated_at, ROUTING_TIMEOUT).is_some()
-        };
-        let is_routed = !all.iter().any(|(service, _)| tables.tasks_of_service(service.id).any(is_unrouted));
+        let is_routed = all.iter().all(|(service, _)| is_routed(tables, service, routed, now));
         if !is_routed {
             wakeup.request(now.plus(ROUTING_POLL_INTERVAL));
         }
@@ -113,6 +109,14 @@ fn result(
     let cause = format!("service {} is not ready after {timeout:?}: {}", service.spec.name, waiting.detail);
     let newest = tables.tasks_of_service(service.id).max_by_key(|task| task.meta.created_at);
     Some(RolloutResult::Failed(failure(cause, waiting.failed.last().or(newest))))
+}
+
+/// Returns whether all nodes know the service's tasks and routes, or had enough time to learn them.
+fn is_routed(tables: &Tables, service: &Service, routed: u64, now: Timestamp) -> bool {
+    let tasks = tables.tasks_of_service(service.id).filter(|task| !task.networks.is_empty()).map(|task| task.meta);
+    let routes = routes::proxies(tables).map(|proxy| proxy.meta).chain([service.meta]);
+    let mut changes = tasks.chain(routes.filter(|_| !service.spec.routes.is_empty()));
+    changes.all(|meta| meta.version <= routed || now.end_of_wait(meta.updated_at, ROUTING_TIMEOUT).is_none())
 }
 
 const fn is_rollback(state: UpdateState) -> bool {

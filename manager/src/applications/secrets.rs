@@ -9,6 +9,7 @@ use std::sync::Arc;
 use skep_model::anonymous_volumes::NAMESPACE_LABEL;
 use skep_model::application::{ApplicationSpec, Origin, ReleaseReason};
 use skep_model::object::Record;
+use skep_model::route::Route;
 use skep_model::{
     Config, ConfigId, ConfigSpec, Meta, Object, ReleaseId, Secret, SecretBytes, SecretId, SecretSpec, Service,
     Timestamp,
@@ -119,6 +120,9 @@ pub(super) fn resolve_all(
         resolve(draft, name, declared.map(new))
     };
     for service in &mut spec.services {
+        for reference in service.spec.routes.iter_mut().flat_map(Route::secrets_mut) {
+            reference.id = Some(secret(draft, &reference.name)?);
+        }
         let container = &mut Arc::make_mut(&mut service.spec.task_template).container;
         for reference in &mut container.secrets {
             reference.secret_id = secret(draft, &reference.secret_name)?;
@@ -141,8 +145,9 @@ pub(super) fn resolve_all(
 pub(super) fn delete_unused(draft: &mut Draft<'_>, application: &str, deleted: &ApplicationSpec) {
     let is_own = |labels: &BTreeMap<String, String>| labels.get(NAMESPACE_LABEL).is_some_and(|own| own == application);
     // Ignore errors: they mean that a service, a volume or another release needs the object.
-    for container in deleted.services.iter().map(|service| &service.spec.task_template.container) {
-        for id in container.secrets.iter().map(|reference| reference.secret_id) {
+    for spec in deleted.services.iter().map(|service| &service.spec) {
+        let (container, of_routes) = (&spec.task_template.container, spec.route_secrets().filter_map(|it| it.id));
+        for id in container.secrets.iter().map(|reference| reference.secret_id).chain(of_routes) {
             if draft.tables().secrets.get(id).is_some_and(|secret| is_own(&secret.spec.labels)) {
                 drop(draft.change(|tables, tx| payload::remove_secret(tables, tx, id, false)));
             }
@@ -180,6 +185,12 @@ pub(crate) fn rotate(
             if reference.secret_id == id || reference.secret_name == *name {
                 reference.secret_id = new;
                 reference.secret_name.clone_from(name);
+            }
+        }
+        for reference in spec.routes.iter_mut().flat_map(Route::secrets_mut) {
+            if reference.id == Some(id) || reference.name == *name {
+                reference.id = Some(new);
+                reference.name.clone_from(name);
             }
         }
         if spec == before.spec {

@@ -72,13 +72,14 @@ pub(crate) fn remove(tables: &Tables, tx: &mut Transaction, id: NetworkId) -> Re
     let name = &network.spec.name;
     let uses = |service: &&Arc<skep_model::Service>| {
         service.endpoint.virtual_ips.iter().any(|vip| vip.network == id)
+            || (network.spec.ingress && !service.spec.routes.is_empty())
             || networks_of_service(tables, &service.spec).any(|wanted| wanted.id == id)
     };
     if let Some(service) = tables.services.iter().filter(|service| !service.removed).find(uses) {
         let user = &service.spec.name;
         let message = match network.spec.ingress {
             true => format!(
-                "ingress network cannot be removed because service {user} depends on it: remove the published ports of the service first"
+                "ingress network cannot be removed because service {user} depends on it: remove the published ports and routes of the service first"
             ),
             false => format!("network {name} is in use by service {user}: disconnect the service first"),
         };
@@ -116,7 +117,8 @@ pub(crate) fn remove(tables: &Tables, tx: &mut Transaction, id: NetworkId) -> Re
 /// Replaces the network names in a service spec with network ids, and checks that the service may
 /// join these networks.
 pub(crate) fn resolve(tables: &Tables, spec: &mut ServiceSpec) -> Result<(), ControlError> {
-    if spec.ingress_ports().next().is_some() && allocator::ingress(tables).is_none() {
+    let needs_ingress = spec.ingress_ports().next().is_some() || !spec.routes.is_empty();
+    if needs_ingress && allocator::ingress(tables).is_none() {
         return Err(ControlError::invalid(
             "cannot publish ports without an ingress network: create one with 'network create --ingress'",
         ));
@@ -135,10 +137,10 @@ pub(crate) fn resolve(tables: &Tables, spec: &mut ServiceSpec) -> Result<(), Con
     }
     let predefined = networks.iter().find(|wanted| PREDEFINED.contains(&wanted.target.as_str()));
     if let Some(predefined) = predefined
-        && (networks.len() > 1 || spec.ingress_ports().next().is_some())
+        && (networks.len() > 1 || needs_ingress)
     {
         return Err(ControlError::invalid(format!(
-            "network {} cannot be combined with other networks or with ports published through the routing mesh",
+            "network {} cannot be combined with other networks, routes, or ports published through the routing mesh",
             predefined.target
         )));
     }

@@ -60,7 +60,15 @@ pub(crate) fn remove_secret(
     let secret = tables.secrets.get(id).ok_or_else(|| ControlError::not_found("secret", id))?;
     let uses = |spec: &TaskSpec| spec.container.secrets.iter().any(|reference| reference.secret_id == id);
     check_unused(tables, "secret", &secret.spec.name, uses)?;
-    check_releases(tables, "secret", &secret.spec.name, |spec| !force && uses(spec))?;
+    let routes_use = |spec: &ServiceSpec| spec.route_secrets().any(|reference| reference.id == Some(id));
+    if let Some(service) = tables.services.iter().find(|service| !service.removed && routes_use(&service.spec)) {
+        let (secret, service) = (&secret.spec.name, &service.spec.name);
+        return Err(ControlError::invalid(format!(
+            "secret '{secret}' is in use by a route of service {service}: change the route first"
+        )));
+    }
+    let is_needed = |spec: &ServiceSpec| !force && (uses(&spec.task_template) || routes_use(spec));
+    check_releases(tables, "secret", &secret.spec.name, is_needed)?;
     if let Some(volume) = tables.volumes.iter().find(|volume| volume.secrets().any(|(_, secret)| secret == id)) {
         let (secret, volume) = (&secret.spec.name, &volume.spec.name);
         return Err(ControlError::invalid(format!(
@@ -104,7 +112,7 @@ pub(crate) fn remove_config(
     let config = tables.configs.get(id).ok_or_else(|| ControlError::not_found("config", id))?;
     let uses = |spec: &TaskSpec| spec.container.configs.iter().any(|reference| reference.config_id == id);
     check_unused(tables, "config", &config.spec.name, uses)?;
-    check_releases(tables, "config", &config.spec.name, |spec| !force && uses(spec))?;
+    check_releases(tables, "config", &config.spec.name, |spec| !force && uses(&spec.task_template))?;
     tx.delete(ObjectKey::Config(id), config.meta.version);
     Ok(Outcome::Done)
 }
@@ -154,9 +162,9 @@ fn check_releases(
     tables: &Tables,
     kind: &str,
     name: &str,
-    uses: impl Fn(&TaskSpec) -> bool,
+    uses: impl Fn(&ServiceSpec) -> bool,
 ) -> Result<(), ControlError> {
-    let needs = |release: &Release| release.spec.services.iter().any(|service| uses(&service.spec.task_template));
+    let needs = |release: &Release| release.spec.services.iter().any(|service| uses(&service.spec));
     let Some((application, release)) = protected_releases(tables).filter(|(_, release)| needs(release)).last() else {
         return Ok(());
     };
@@ -188,6 +196,10 @@ fn missing_reference<'a>(tables: &Tables, spec: &'a ServiceSpec) -> Option<(&'st
     let container = &spec.task_template.container;
     if let Some(secret) = container.secrets.iter().find(|secret| tables.secrets.get(secret.secret_id).is_none()) {
         return Some(("secret", &secret.secret_name, secret.secret_id.to_string()));
+    }
+    let mut of_routes = spec.route_secrets().filter_map(|secret| Some((&secret.name, secret.id?)));
+    if let Some((name, id)) = of_routes.find(|&(_, id)| tables.secrets.get(id).is_none()) {
+        return Some(("secret", name, id.to_string()));
     }
     let config = container.configs.iter().find(|config| tables.configs.get(config.config_id).is_none())?;
     Some(("config", &config.config_name, config.config_id.to_string()))

@@ -18,6 +18,7 @@ use super::{ControlError, ControlErrorKind, Outcome, ServiceChange, network, ser
 use crate::allocator::endpoint;
 use crate::orchestrator::volume_copies::{self, CopyChoice};
 use crate::orchestrator::{local_volumes, roll_back, start_rollback, start_update};
+use crate::routes;
 
 /// Length of a generated service name: the first characters of the service's id.
 const GENERATED_NAME_LEN: usize = 12;
@@ -48,6 +49,7 @@ pub(crate) fn create(
     }
     spec.validate()?;
     service_state::check_schedule(tables, &spec)?;
+    routes::resolve_secrets(tables, &mut spec)?;
     check_references(tables, &spec)?;
     network::resolve(tables, &mut spec)?;
     check_volumes(tables, None, &spec)?;
@@ -193,6 +195,7 @@ pub(crate) fn update(
         ServiceChange::Spec(mut spec) => {
             spec.validate()?;
             service_state::check_schedule(tables, &spec)?;
+            routes::resolve_secrets(tables, &mut spec)?;
             check_references(tables, &spec)?;
             check_unchangeable(&service.spec, &spec)?;
             network::resolve(tables, &mut spec)?;
@@ -248,19 +251,19 @@ fn replace_spec(service: &mut Service, mut spec: ServiceSpec, is_proven: bool, n
         service.spec = spec;
         return;
     }
-    let has_ingress_ports = |spec: &ServiceSpec| spec.ingress_ports().next().is_some();
+    let uses_ingress = |spec: &ServiceSpec| spec.mesh_ports().next().is_some();
     let replaces_tasks = *spec.task_template != *before.task_template
         || spec.host_ports().ne(before.host_ports())
-        || (has_ingress_ports(&spec) && !has_ingress_ports(&before));
+        || (uses_ingress(&spec) && !uses_ingress(&before));
     // Choose the spec that a later rollback restores. Normally, that is the spec being replaced.
     // But if the update to that spec never finished, the spec may be broken. In that case, take the
-    // task template and ports from the existing `previous_spec`, and all other settings, such as
+    // task template, ports and routes from the existing `previous_spec`, and all other settings, such as
     // the number of replicas, from the new spec.
     let is_doubtful = state == Some(UpdateState::Paused) || (state == Some(UpdateState::Updating) && !is_proven);
     let last_good = service.previous_spec.take().filter(|_| is_doubtful);
     service.previous_spec = Some(match last_good {
-        Some(ServiceSpec { task_template, endpoint_spec, .. }) => {
-            ServiceSpec { task_template, endpoint_spec, ..spec.clone() }
+        Some(ServiceSpec { task_template, endpoint_spec, routes, .. }) => {
+            ServiceSpec { task_template, endpoint_spec, routes, ..spec.clone() }
         }
         None => before.clone(),
     });

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::time::SystemTime;
 
 use skep_model::attachment::PER_NODE_MAX;
@@ -14,6 +15,7 @@ use skep_rpc::grpc::{AttachmentReply, AttachmentRequests};
 use tonic::Status;
 
 use crate::allocator::{self, AddressAllocator};
+use crate::routes::is_proxy;
 
 /// Stores the attachments that a node requests, and deletes the ones that it no longer needs.
 /// Returns one reply per request.
@@ -71,7 +73,8 @@ pub(super) fn plan(
 ) -> (Transaction, Vec<AttachResult>) {
     let mut tx = Transaction::new(now);
     let wanted: BTreeSet<AttachmentId> = requests.iter().map(|request| request.id).collect();
-    let of_node = || tables.attachments.iter().filter(|attachment| attachment.node == node);
+    let is_own = |attachment: &&Arc<NetworkAttachment>| attachment.node == node && !is_proxy(tables, attachment);
+    let of_node = || tables.attachments.iter().filter(is_own);
     let is_obsolete = |attachment: &NetworkAttachment| {
         released.contains(&attachment.id) || (complete && !wanted.contains(&attachment.id))
     };
@@ -81,7 +84,7 @@ pub(super) fn plan(
     let mut existing = of_node().filter(|attachment| !is_obsolete(attachment)).count();
     let mut addresses = AddressAllocator::read(tables, tables.tasks.iter().map(AsRef::as_ref));
     let answers = requests.iter().map(|request| {
-        if let Some(attachment) = tables.attachments.get(request.id).filter(|attachment| attachment.node == node) {
+        if let Some(attachment) = tables.attachments.get(request.id).filter(is_own) {
             let network = tables.networks.get(attachment.network).ok_or("the network was removed")?;
             request.validate()?;
             if attachment.names != request.names {

@@ -3,7 +3,7 @@
 //!
 //! Invariant: a node only receives the networks that it takes part in, the services, tasks and
 //! containers in these networks, and its peers. It needs the peers even without a network, to keep
-//! its containers away from their ports.
+//! its containers away from their ports. Only nodes with a proxy receive routes and their keys.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -22,7 +22,8 @@ use skep_model::{
 use skep_raft_store::{Change, Commit, Tables};
 use skep_rpc::grpc;
 
-use crate::allocator;
+use super::proxy_objects;
+use crate::{allocator, routes};
 
 /// Length of the short form of a container id.
 const SHORT_ID_LEN: usize = 12;
@@ -73,7 +74,11 @@ impl NetworkObjectChanges {
                     self.keys.insert(NetworkObjectKey::Task(id));
                 }
             }
-            (ObjectKey::Service(id), ..) => drop(self.keys.insert(NetworkObjectKey::Service(id))),
+            (ObjectKey::Service(id), ..) => {
+                self.keys.extend([NetworkObjectKey::Service(id), NetworkObjectKey::Routes(id)]);
+            }
+            (ObjectKey::Certificate(id), ..) => drop(self.keys.insert(NetworkObjectKey::Certificate(id))),
+            (ObjectKey::RouteSettings(_), ..) => drop(self.keys.insert(NetworkObjectKey::ProxySettings)),
             (ObjectKey::NetworkAttachment(id), ..) => drop(self.keys.insert(NetworkObjectKey::Attachment(id))),
             (ObjectKey::Node(id), before, after) => {
                 let is_down = |object: &Option<Object>| match object {
@@ -118,6 +123,7 @@ impl NetworkObjectChanges {
 pub(super) struct SentObjects {
     is_initialized: bool,
     networks: BTreeSet<NetworkId>,
+    has_proxy: bool,
     objects: BTreeMap<NetworkObjectKey, NetworkObject>,
     /// Digests of the network objects sent to the node. The leader compares them with the node's
     /// own digests to detect differences.
@@ -147,9 +153,11 @@ impl SentObjects {
         // The first message replaces everything that the node holds. It is sent even if it is
         // empty, as the node may have old objects from a session with another manager.
         let complete = !self.is_initialized;
-        let all = complete || changes.everything || ids != self.networks;
+        let has_proxy = routes::proxies(tables).any(|attachment| attachment.node == node);
+        let all = complete || changes.everything || ids != self.networks || has_proxy != self.has_proxy;
         let now: BTreeMap<NetworkObjectKey, Option<NetworkObject>> = if all {
-            let objects = all_objects(tables, networks, &ids);
+            let mut objects = all_objects(tables, networks, &ids);
+            objects.extend(proxy_objects::all(tables).filter(|_| has_proxy).map(|object| (object.key(), object)));
             let gone = self.objects.keys().filter(|key| !objects.contains_key(key)).map(|&key| (key, None));
             gone.collect::<Vec<_>>()
                 .into_iter()
@@ -159,10 +167,12 @@ impl SentObjects {
             let peers = changes.keys.iter().filter(|key| matches!(key, NetworkObjectKey::Peer(_)));
             peers.map(|&key| (key, object(tables, key, &ids))).collect()
         } else {
-            changes.all_keys(tables).into_iter().map(|key| (key, object(tables, key, &ids))).collect()
+            let for_proxy = |key| has_proxy.then(|| proxy_objects::get(tables, key)).flatten();
+            let keys = changes.all_keys(tables).into_iter();
+            keys.map(|key| (key, object(tables, key, &ids).or_else(|| for_proxy(key)))).collect()
         };
         self.is_initialized = true;
-        self.networks = ids;
+        (self.networks, self.has_proxy) = (ids, has_proxy);
         // A full update covers everything up to the log index of `tables`. A partial update covers
         // only the commits in `changes`, even if `tables` is newer.
         self.revision = self.revision.max(if all { tables.index } else { changes.index });
@@ -201,7 +211,7 @@ impl SentObjects {
         {
             Some((_, Some(NetworkObject::Network(network)))) => format!("network {}", network.name),
             Some((id, _)) => format!("network {id}"),
-            None => "the list of nodes".to_owned(),
+            None => "the nodes and routes".to_owned(),
         };
         ids.into_iter().map(name).collect()
     }
@@ -285,6 +295,7 @@ fn object(tables: &Tables, key: NetworkObjectKey, networks: &BTreeSet<NetworkId>
             let stored = tables.attachments.get(id).filter(|stored| networks.contains(&stored.network))?;
             Some(NetworkObject::Attachment(attachment_object(tables, stored)))
         }
+        NetworkObjectKey::ProxySettings | NetworkObjectKey::Routes(_) | NetworkObjectKey::Certificate(_) => None,
     }
 }
 
@@ -347,7 +358,8 @@ fn service_object(tables: &Tables, service: &Service, networks: &BTreeSet<Networ
         networks.contains(&network).then_some(joined)
     });
     let ports: Vec<PortConfig> = if service.removed { Vec::new() } else { ingress_ports(service) };
-    let ingress = (!ports.is_empty()).then(|| allocator::ingress(tables)).flatten();
+    let is_routed = !spec.routes.is_empty();
+    let ingress = allocator::ingress(tables).filter(|it| !ports.is_empty() || (is_routed && networks.contains(&it.id)));
     let ingress = ingress.map(|n| ServiceNetwork { network: n.id, vip: vip_in(n.id), aliases: Vec::new() });
     let joined: Vec<_> = named.chain(ingress).collect();
     let object = OverlayService { id: service.id, name: spec.name.clone(), networks: joined, ports };

@@ -1,20 +1,25 @@
 //! Allocates the network addresses that new tasks need before they can be assigned to a node. Also
 //! frees the addresses of standalone containers on removed nodes.
 
+use std::collections::BTreeSet;
+
 use skep_model::anonymous_volumes::NAMESPACE_LABEL;
 use skep_model::network::NetworkSpec;
+use skep_model::proxy::ATTACHMENT_NAME;
 use skep_model::task::{TaskAddress, TaskStatus};
-use skep_model::{ObjectKey, Task, TaskState};
+use skep_model::{AttachmentId, Meta, NetworkAttachment, NodeId, ObjectKey, Task, TaskState};
 use skep_raft_store::Transaction;
 
 use super::{ClusterSnapshot, StoreOperation, TaskChange};
 use crate::allocator::{self, AddressAllocator};
+use crate::routes;
 
 /// Gives each new task an address in each of its networks, and moves it to PENDING. If that fails,
-/// the task stays NEW, with the reason in its status.
+/// the task stays NEW, with the reason in its status. Also gives addresses to new proxies.
 pub(super) fn assign_addresses(cluster: &ClusterSnapshot<'_>, changes: &mut [TaskChange], tx: &mut Transaction) {
     let is_new = |change: &TaskChange| change.is_live() && change.task.status.state == TaskState::New;
-    if !changes.iter().any(is_new) {
+    let new_proxies = plan_proxies(cluster, tx);
+    if new_proxies.is_empty() && !changes.iter().any(is_new) {
         return;
     }
     let taken =
@@ -40,7 +45,28 @@ pub(super) fn assign_addresses(cluster: &ClusterSnapshot<'_>, changes: &mut [Tas
             Err(_) => {}
         }
     }
+    if let Some(ingress) = allocator::ingress(cluster.tables) {
+        for (node, address) in new_proxies.into_iter().map_while(|node| Some((node, addresses.allocate(ingress)?))) {
+            let (id, meta, container) = (AttachmentId::random(), Meta::default(), ATTACHMENT_NAME.to_owned());
+            tx.create(NetworkAttachment { id, meta, node, container, network: ingress.id, address, names: Vec::new() });
+        }
+    }
     addresses.write(cluster.tables, tx);
+}
+
+/// Frees the addresses of the proxies that should stop, and returns the nodes that need a proxy.
+/// Proxies get at most half of the ingress network, so that tasks can still start.
+fn plan_proxies(cluster: &ClusterSnapshot<'_>, tx: &mut Transaction) -> Vec<NodeId> {
+    let tables = cluster.tables;
+    let mut missing: BTreeSet<NodeId> = routes::selected_nodes(tables).into_iter().map(|node| node.id).collect();
+    let mut room = allocator::ingress(tables).map_or(0, |ingress| ingress.range().len() / 2);
+    for attachment in routes::proxies(tables).filter(|attachment| cluster.nodes.contains_key(&attachment.node)) {
+        match missing.remove(&attachment.node) {
+            true => room = room.saturating_sub(1),
+            false => tx.delete(ObjectKey::NetworkAttachment(attachment.id), attachment.meta.version),
+        }
+    }
+    missing.into_iter().take(usize::try_from(room).unwrap_or(usize::MAX)).collect()
 }
 
 /// Deletes the network attachments of removed nodes. The command that removes a node deletes most
@@ -105,7 +131,7 @@ impl NetworkRank {
 
 #[cfg(test)]
 mod tests {
-    use skep_model::{AttachmentId, Meta, NetworkAttachment, NetworkId, NodeId};
+    use skep_model::NetworkId;
     use skep_raft_store::Action;
 
     use super::{NAMESPACE_LABEL, NetworkRank, NetworkSpec};

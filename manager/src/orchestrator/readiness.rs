@@ -201,6 +201,6 @@ fn monitor_period(service: &Service) -> Duration {
     }
     let spec = &service.spec;
     let period = spec.update_config.as_ref().and_then(|config| config.monitor).unwrap_or(UpdateConfig::MONITOR_DEFAULT);
-    let is_checked = has_health_check(spec) || spec.ingress_ports().any(|port| port.protocol == Protocol::Tcp);
+    let is_checked = has_health_check(spec) || spec.mesh_ports().any(|(protocol, _)| protocol == Protocol::Tcp);
     if is_checked { period.duration().min(CHECKED_MONITOR_PERIOD) } else { period.duration() }
 }

@@ -303,7 +303,7 @@ impl ServicePlan {
             service_name: self.service.spec.name.clone(),
             ports: self.service.spec.host_ports().cloned().collect(),
             slot,
-            mesh_ports: spec.ingress_ports().map(|port| (port.protocol, port.target_port)).collect(),
+            mesh_ports: spec.mesh_ports().collect(),
             networks: Vec::new(),
             node_id: None,
             status: TaskStatus {
@@ -371,9 +371,9 @@ pub(super) fn is_dirty(service: &Service, task: &Task) -> bool {
     if let Some(job) = service.job_status {
         return task.job_iteration != Some(job.iteration);
     }
-    // When a service publishes its first ingress port, its tasks must be replaced to get an address
-    // in the ingress network. Later changes of ingress ports do not affect tasks.
-    if task.mesh_ports.is_empty() && service.spec.ingress_ports().next().is_some() {
+    // When a service gets its first ingress port or route, its tasks must be replaced to get an
+    // address in the ingress network. Later changes of these do not affect tasks.
+    if task.mesh_ports.is_empty() && service.spec.mesh_ports().next().is_some() {
         return true;
     }
     let wanted = &service.spec.task_template;

@@ -1,0 +1,88 @@
+//! Derives the proxy's configuration from the network objects of a node. This module performs no I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use skep_model::overlay::{NetworkObject, NetworkObjectKey, OverlayAttachment, OverlayService, OverlayTask};
+use skep_model::{Extensible, NetworkId, NodeId};
+use skep_proxy::{Backends, ProxyConfig};
+
+/// Everything that a node needs to serve routes.
+#[derive(Clone, Debug, PartialEq, Extensible)]
+pub(super) struct ProxyState {
+    pub(super) attachment: OverlayAttachment,
+    pub(super) config: ProxyConfig,
+    pub(super) backends: Backends,
+    /// The peers, and the objects of the ingress network.
+    network: Vec<NetworkObject>,
+}
+
+impl ProxyState {
+    /// Returns `None` if `node` serves no routes. Tasks on the nodes `avoided` only get requests if
+    /// their service has no others.
+    pub(super) fn new(
+        node: NodeId,
+        objects: &BTreeMap<NetworkObjectKey, NetworkObject>,
+        avoided: &BTreeSet<NodeId>,
+    ) -> Option<Self> {
+        let NetworkObject::ProxySettings(settings) = objects.get(&NetworkObjectKey::ProxySettings)? else {
+            return None;
+        };
+        let ingress = objects.values().find_map(|object| match object {
+            NetworkObject::Network(network) if network.ingress => Some(network.id),
+            _ => None,
+        })?;
+        let network: Vec<_> = objects.values().filter_map(|object| in_network(object, ingress)).collect();
+        let attachment = network.iter().find_map(|object| match object {
+            NetworkObject::Attachment(attachment) if attachment.node == node => Some(attachment.clone()),
+            _ => None,
+        })?;
+        let mut config = ProxyConfig { settings: settings.clone(), services: Vec::new(), certificates: Vec::new() };
+        for object in objects.values() {
+            match object {
+                NetworkObject::Routes(routes) => config.services.push(routes.clone()),
+                NetworkObject::Certificate(certificate) => config.certificates.push(certificate.clone()),
+                _ => {}
+            }
+        }
+        let (mut backends, mut silent) = (Backends::new(), Backends::new());
+        for object in &network {
+            if let NetworkObject::Task(task @ OverlayTask { serving: true, .. }) = object
+                && let Some(NetworkObject::Service(service)) = objects.get(&NetworkObjectKey::Service(task.service))
+            {
+                let backends = if avoided.contains(&task.node) { &mut silent } else { &mut backends };
+                backends.entry(service.name.clone()).or_default().extend(task.addresses.iter().map(|at| at.1));
+            }
+        }
+        silent.extend(backends);
+        Some(Self { attachment, config, backends: silent, network })
+    }
+
+    /// Returns the network objects with which `node` can serve after a reboot. Its own tasks have ended.
+    pub(super) fn after_reboot(&self, node: NodeId) -> Vec<NetworkObject> {
+        let ProxyConfig { settings, services, certificates } = self.config.clone();
+        let is_own_task = |object: &NetworkObject| matches!(object, NetworkObject::Task(task) if task.node == node);
+        let mut objects: Vec<_> = self.network.iter().filter(|object| !is_own_task(object)).cloned().collect();
+        objects.push(NetworkObject::ProxySettings(settings));
+        objects.extend(services.into_iter().map(NetworkObject::Routes));
+        objects.extend(certificates.into_iter().map(NetworkObject::Certificate));
+        objects
+    }
+}
+
+/// Returns the part of an object that is needed to take part in `network`, if any.
+fn in_network(object: &NetworkObject, network: NetworkId) -> Option<NetworkObject> {
+    match object {
+        NetworkObject::Peer(_) => Some(object.clone()),
+        NetworkObject::Network(found) => (found.id == network).then(|| object.clone()),
+        NetworkObject::Attachment(attachment) => (attachment.network == network).then(|| object.clone()),
+        NetworkObject::Service(service) => {
+            let joined = service.networks.iter().find(|joined| joined.network == network)?;
+            Some(NetworkObject::Service(OverlayService { networks: vec![joined.clone()], ..service.clone() }))
+        }
+        NetworkObject::Task(task) => {
+            let address = *task.addresses.iter().find(|(id, _)| *id == network)?;
+            Some(NetworkObject::Task(OverlayTask { addresses: vec![address], ..task.clone() }))
+        }
+        NetworkObject::ProxySettings(_) | NetworkObject::Routes(_) | NetworkObject::Certificate(_) => None,
+    }
+}
