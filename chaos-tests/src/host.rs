@@ -231,6 +231,17 @@ impl Host {
         }
     }
 
+    /// Ends everything that a reboot ends: processes, mounts, runtime files and the overlay networks.
+    /// The daemon must have stopped.
+    pub fn power_off(&self) {
+        processes::kill_by_path(self.dir());
+        processes::clear_cgroups(self.cgroup());
+        let dir = self.dir().display();
+        let unmount = format!("grep -o ' {dir}/[^ ]*' /proc/mounts | sort -r | xargs -r umount -l");
+        let ran = self.exec("sh", &["-ec", &format!("{unmount}; rm -r {dir}/run; ip link del skep-mesh || true")]);
+        assert!(ran.success, "cannot power off {}: {}", self.name(), ran.stderr);
+    }
+
     /// Waits until a daemon that cannot start has exited.
     pub fn wait_daemon_failed(&self) {
         wait_until("the daemon exits with an error", START_TIMEOUT, || (self.has_exited(), self.log()));

@@ -51,6 +51,7 @@ mod registries;
 mod releases;
 mod requests;
 mod returning_nodes;
+mod routes;
 mod runtimes;
 mod sdk;
 mod service_data;

@@ -323,3 +323,44 @@ fn leader_removes_the_networks_and_secrets_of_a_removed_application() {
     let tables = &world.tables;
     assert!(tables.applications.is_empty() && tables.secrets.is_empty() && tables.networks.by_name("shop").is_none());
 }
+
+fn with_route(spec: ServiceSpec, route: &str) -> ServiceSpec {
+    ServiceSpec { routes: vec![route.parse().unwrap()], ..spec }
+}
+
+#[test]
+fn routes_can_be_swapped_but_not_shared_and_return_with_a_rollback() {
+    let mut world = cluster();
+    let both = |a, b| vec![with_route(service("a", "1"), a), with_route(service("b", "1"), b)];
+    let shared = deployment(&world, both("shop.test:80", "shop.test:81"));
+    assert!(submit(&mut world, shared).unwrap_err().message.contains("both have the route shop.test"));
+    up(&mut world, both("shop.test:80", "shop.test/api:80"));
+    let tasks = world.tables.tasks.len();
+    up(&mut world, both("shop.test/api:80", "shop.test:80"));
+    let path = |world: &World| world.tables.services.by_name("a").unwrap().spec.routes[0].path.clone();
+    assert_eq!((path(&world).as_str(), world.tables.tasks.len()), ("/api", tasks));
+    roll_back(&mut world, None);
+    assert_eq!(path(&world), "");
+
+    let mut published = service("c", "1");
+    let port = PortConfig { target_port: 80, published_port: 443, ..PortConfig::default() };
+    published.endpoint_spec.get_or_insert_default().ports.push(port);
+    let published = deployment(&world, vec![published]);
+    assert!(submit(&mut world, published).unwrap_err().message.contains("publishes port 443, which routes"));
+}
+
+#[test]
+fn only_selected_nodes_have_a_proxy_and_only_while_a_route_exists() {
+    let mut world = cluster();
+    let proxies = |world: &World| crate::routes::proxies(&world.tables).count();
+    up(&mut world, vec![with_route(service("a", "1"), "shop.test:80")]);
+    assert_eq!(proxies(&world), 2);
+    world.node(1, |node| drop(node.spec.labels.insert("edge".into(), "1".into())));
+    let mut spec = Box::new(skep_model::certificate::RouteSettingsSpec::default());
+    spec.constraints.push("node.labels.edge==1".into());
+    execute(&mut world, Command::UpdateRouteSettings { version: 0, spec }).unwrap();
+    world.pass(Duration::ZERO);
+    assert_eq!(proxies(&world), 1);
+    up(&mut world, vec![service("a", "1")]);
+    assert_eq!(proxies(&world), 0);
+}

@@ -10,6 +10,7 @@ mod image_sharing;
 mod mesh;
 mod overlay;
 mod packet_paths;
+mod proxy;
 mod swarm;
 mod withdrawal;
 mod workers;
@@ -21,7 +22,7 @@ use skep_chaos_tests::{is_root, program};
 fn main() {
     assert!(is_root(), "the benchmark creates namespaces and containers and needs root");
     println!("binary: {}", program().display());
-    let benchmarks: [(&str, fn()); 17] = [
+    let benchmarks: [(&str, fn()); 18] = [
         ("one-node", swarm::one_node),
         ("leader-killed", swarm::leader_killed),
         ("leader-cut", swarm::leader_cut),
@@ -34,6 +35,7 @@ fn main() {
         ("overlay", overlay::overlay),
         ("packet-paths", packet_paths::packet_paths),
         ("mesh", mesh::mesh),
+        ("proxy", proxy::proxy),
         ("withdrawal", withdrawal::withdrawal),
         ("engine", engine::engine),
         ("pull", engine::pull),
