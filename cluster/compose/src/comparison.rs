@@ -53,6 +53,7 @@ const CLUSTER_REFUSALS: &str = "
 | `security_opt` | the seccomp profile is invalid |
 | `volumes` | a bind-mounted file of the project is missing; Compose would create a directory |
 | `volumes` | the source of a bind mount in the long syntax is missing |
+| `x-routes` | another service has the same host and path, or publishes port 80 or 443 |
 ";
 
 #[derive(Default)]

@@ -31,6 +31,7 @@ mod dependencies;
 mod mounts;
 mod networks;
 mod ports;
+pub mod routes;
 mod schedule;
 mod scheduling;
 pub mod service;

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use serde_json::Value;
+use skep_model::route::Route;
 
 use crate::document::{YamlMergeMode, YamlNode, YamlValue, clean};
 
@@ -30,6 +31,7 @@ pub(crate) fn merge(path: &[&str], base: YamlNode, over: YamlNode) -> YamlNode {
         }
         ["services", _, "build"] => (as_build(base), as_build(over)),
         ["services", _, "logging"] if is_other_driver(&base, &over) => return over,
+        ["services", _, "x-routes"] => return merge_routes(base, over),
         ["networks", _, "ipam", "config"] => return merge_pools(&base, over),
         _ => (base, over),
     };
@@ -127,6 +129,35 @@ fn merge_pools(base: &YamlNode, mut over: YamlNode) -> YamlNode {
         }
     }
     over
+}
+
+/// Merges each route of `over` into the route with the same host and path, or appends it. A short
+/// form therefore changes the port, but does not remove a password.
+fn merge_routes(base: YamlNode, over: YamlNode) -> YamlNode {
+    let (YamlValue::List(mut routes), YamlValue::List(later)) = (base.kind, &over.kind) else { return over };
+    let address = |node: &YamlNode| {
+        let node = as_long_route(node);
+        Some(Route::at(&(member(&node, "host")? + &member(&node, "path").unwrap_or_default())).address())
+    };
+    let earlier: Vec<_> = routes.iter().map(address).collect();
+    for route in later {
+        let own = address(route);
+        match earlier.iter().position(|known| own.is_some() && *known == own) {
+            Some(index) => routes[index] = merge(&[], as_long_route(&routes[index]), as_long_route(route)),
+            None => routes.push(route.clone()),
+        }
+    }
+    over.with_kind(YamlValue::List(routes))
+}
+
+/// Converts `HOST[/PATH]:PORT` to the long form. Other values are returned unchanged.
+fn as_long_route(node: &YamlNode) -> YamlNode {
+    let YamlValue::Scalar(Value::String(text)) = &node.kind else { return node.clone() };
+    let Some((address, port)) = text.rsplit_once(':') else { return node.clone() };
+    let Route { host, path, .. } = Route::at(address);
+    let members = [("host", host), ("path", path), ("port", port.to_owned())];
+    let members = members.map(|(key, value)| (key.to_owned(), node.with_kind(YamlValue::Scalar(value.into()))));
+    node.with_kind(YamlValue::Map(members.into()))
 }
 
 /// Applies the tags within `extra_hosts`, and converts both values to lists: a name can have

@@ -18,7 +18,7 @@ use crate::document::{YamlField, YamlMapReader};
 use crate::files::{ComposeSources, MergedComposeFiles};
 use crate::scope::{ComposeContext, ComposeConversionSettings, DEFAULT_NETWORK, DeclaredVolume, OVERLAY};
 use crate::service::{self, ComposeService};
-use crate::{cluster_volume, dependencies, start_order};
+use crate::{cluster_volume, dependencies, routes, start_order};
 
 /// The definition of a stack.
 #[derive(Debug, Default)]
@@ -94,7 +94,9 @@ impl ComposeProject {
             project.networks.push(network);
         }
         let services = project.enabled(settings, services)?;
-        (scope.secrets, project.secrets) = scope.payloads(&secrets, &referenced(&services, "secrets"))?;
+        let mut used_secrets = referenced(&services, "secrets");
+        used_secrets.extend(services.iter().flat_map(|(_, field)| routes::secret_keys(field)));
+        (scope.secrets, project.secrets) = scope.payloads(&secrets, &used_secrets)?;
         let value = |secret: &StackObject<PayloadSpec>| Some((secret.name.clone(), secret.request.clone()?.data));
         scope.secret_values = project.secrets.iter().filter_map(value).collect();
         (scope.configs, project.configs) = scope.payloads(&configs, &referenced(&services, "configs"))?;
@@ -149,8 +151,7 @@ impl ComposeProject {
     fn remove_build_secrets(&mut self) {
         self.secrets.retain(|StackObject { name, .. }| {
             let mut builds = self.services.iter().filter_map(|service| service.build.as_ref());
-            let mut mounts = self.services.iter().flat_map(|service| &service.secrets);
-            !builds.any(|build| build.uses_secret(name)) || mounts.any(|mount| mount.name == *name)
+            !builds.any(|build| build.uses_secret(name)) || self.services.iter().any(|it| it.uses_secret(name))
         });
     }
 

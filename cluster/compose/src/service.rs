@@ -16,7 +16,7 @@ use crate::document::{YamlField, YamlMapReader, YamlValue};
 use crate::mounts::LocalBindMount;
 use crate::scope::{ComposeContext, DefaultRestartCondition};
 use crate::sharing::{self, VolumesFrom};
-use crate::{container, networks, ports, schedule, scheduling};
+use crate::{container, networks, ports, routes, schedule, scheduling};
 
 /// Keys that have no effect in a cluster, each with the reason.
 const UNSUPPORTED_KEYS: [(&str, &str); 30] = [
@@ -121,6 +121,11 @@ impl ComposeService {
         is_global || !self.spec.task_template.placement.constraints.is_empty()
     }
 
+    /// Returns whether the service needs the secret with this name in the cluster.
+    pub(crate) fn uses_secret(&self, name: &str) -> bool {
+        self.secrets.iter().any(|mount| mount.name == name) || self.spec.route_secrets().any(|it| it.name == name)
+    }
+
     pub fn task_mut(&mut self) -> &mut TaskSpec {
         Arc::make_mut(&mut self.spec.task_template)
     }
@@ -155,6 +160,7 @@ pub(crate) fn read(scope: &ComposeContext<'_>, key: &str, field: &YamlField<'_>)
     spec.labels = scope.with_stack_label(labels);
     let endpoint = spec.endpoint_spec.get_or_insert_with(EndpointSpec::default);
     endpoint.ports = ports::read(scope, &mut keys, mode.as_ref())?;
+    spec.routes = routes::read(scope, &mut keys)?;
     task.networks = networks::attachments(scope, key, &task.container.hostname, &mut keys, mode.as_ref())?;
     task.log_driver = keys.take("logging").map(|field| log_driver(&field)).transpose()?;
     let (local_binds, mounts) = crate::mounts::read(scope, &mut keys)?;

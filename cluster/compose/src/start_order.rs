@@ -45,7 +45,14 @@ pub(crate) fn resolve(
         let is_ready = |service: &ComposeService| {
             service.depends_on.iter().all(|dependency| sorted.iter().any(|earlier| earlier.key == dependency.service))
         };
-        match services.iter().position(is_ready) {
+        // If possible, a service comes after the one that authenticates its requests, which
+        // `skep stack deploy` must create first.
+        let has_authenticators = |service: &ComposeService| {
+            let mut all = service.spec.routes.iter().filter_map(|route| route.forward_auth.as_ref());
+            all.all(|auth| auth.service == service.name() || services.iter().all(|it| it.name() != auth.service))
+        };
+        let preferred = services.iter().position(|service| is_ready(service) && has_authenticators(service));
+        match preferred.or_else(|| services.iter().position(is_ready)) {
             Some(index) => sorted.push(services.remove(index)),
             None => anyhow::bail!("{}", describe_cycle(services)),
         }

@@ -65,6 +65,57 @@ fn schedule_turns_a_service_into_a_job_that_is_not_restarted() {
 }
 
 #[test]
+fn routes_refer_to_secrets_and_services_of_the_project() {
+    let text = "
+services:
+  app:
+    image: a
+    x-routes:
+      - Shop.test/api/:8000
+      - {host: admin.test, port: 80, basic_auth: users, certificate: cdn, sticky: true, max_body: 1k,
+         allow: [10.0.0.0/8], forward_auth: {service: login, port: 9091}}
+  login: {image: a, x-routes: [login.test:9091]}
+secrets: {users: {content: 'ann:sesame'}, cdn: {external: true}}";
+    let project = read(text, &[]).unwrap();
+    let expected = json!([
+        {"Host": "shop.test", "Path": "/api", "Port": 8000},
+        {"Host": "admin.test", "Port": 80, "BasicAuth": {"Name": "shop_users"}, "Certificate": {"Name": "cdn"},
+            "StickyCookie": "skep_task", "MaxBody": 1024, "Allow": ["10.0.0.0/8"],
+            "ForwardAuth": {"Service": "shop_login", "Port": 9091, "Path": "", "Headers": []}},
+    ]);
+    assert_eq!(spec(&project, "app")["Routes"], expected);
+    assert_eq!(project.service_names(), ["shop_login", "shop_app"]);
+    assert!(project.secrets.len() == 2 && project.services[1].secrets.is_empty());
+}
+
+#[test]
+fn invalid_routes_are_refused_with_their_line() {
+    for (routes, want) in [
+        ("a.test", "x-routes[0]: invalid route"),
+        ("{host: a.test, port: 80, basic_aut: users}", "unknown key \"basic_aut\""),
+        ("{host: a.test, port: 80, basic_auth: ''}", "undefined secret"),
+        ("{host: a.test, port: 80, allow: [office]}", "invalid address"),
+        ("{host: a.test, path: api, port: 80}", "must start with /"),
+        ("{host: a.test, port: 80, forward_auth: {service: web}}", "service and port are required"),
+        ("a.test:80, a.test:81", "listed twice"),
+    ] {
+        let refused = read(&format!("services: {{web: {{image: a, x-routes: [{routes}]}}}}"), &[]).unwrap_err();
+        assert!(refused.contains("compose.yaml:1: ") && refused.contains(want), "{refused}");
+    }
+}
+
+#[test]
+fn override_file_keeps_the_options_of_a_route() {
+    let host = ComposeHost::with_files(&[
+        ("compose.yaml", "services: {web: {image: a, x-routes: [{host: a.test, port: 80, allow: [10.0.0.1]}]}}"),
+        ("compose.override.yaml", "services: {web: {x-routes: [a.test:81, a.test/b:82]}}"),
+    ]);
+    let expected =
+        json!([{"Host": "a.test", "Port": 81, "Allow": ["10.0.0.1/32"]}, {"Host": "a.test", "Path": "/b", "Port": 82}]);
+    assert_eq!(spec(&read_in(&host, &[]).unwrap(), "web")["Routes"], expected);
+}
+
+#[test]
 fn single_host_compose_keys_are_converted() {
     check("platform: linux/arm64/v8", "/Placement/Platforms", &json!([{"OS": "linux", "Architecture": "arm64"}]));
     check(
