@@ -1,7 +1,9 @@
 //! Replays the requests of tools written for Docker, and checks the responses that they rely on.
 
+use std::time::{SystemTime, UNIX_EPOCH};
+
 use serde_json::{Value, json};
-use skep_chaos_tests::{Host, LIMIT, TestCluster, program, require_root, wait_until};
+use skep_chaos_tests::{ApiClient, Host, LIMIT, TestCluster, program, require_root, wait_until};
 
 use crate::readiness::await_response;
 
@@ -61,6 +63,68 @@ fn traefik_finds_the_addresses_of_services_and_tasks() {
         let attachment = &task["NetworksAttachments"][0];
         assert_eq!(attachment["Network"]["ID"], front["Id"]);
         await_web_server(host, &attachment["Addresses"][0]);
+    }
+    check_read_only_socket(host);
+}
+
+/// Checks that the read-only socket has the addresses of the service `web`, but nothing confidential.
+fn check_read_only_socket(host: &Host) {
+    const PLANTED: &str = "planted-password";
+    let socket = host.dir().join("run/read-only.sock");
+    let (variable, script) = (format!("TOKEN={PLANTED}"), format!("sleep 600 # {PLANTED}"));
+    let mount = format!("type=bind,source={},target=/{PLANTED}", socket.display());
+    let check = format!("echo {PLANTED}");
+    let settings = ["-e", &variable, "--mount", &mount, "--health-cmd", &check, "busybox", "sh", "-c", &script];
+    host.import_busybox();
+    host.ok(&[&["run", "-d", "--name", "single", "--label", "shown=yes"][..], &settings].concat());
+    host.ok(&["exec", "single", "echo", PLANTED]);
+    host.ok(&[&["service", "create", "-d", "--name", "vault", "--constraint", "node.role==manager"][..], &settings]
+        .concat());
+    host.ok(&["service", "update", "-d", "--label-add", "shown=yes", "vault"]);
+    let vault_tasks = format!("/tasks?{}", filters(&[("service", "vault")]));
+    wait_until("the service has a task", LIMIT, || (get(host, &vault_tasks)[0].is_object(), String::new()));
+
+    let address = format!("unix://{}", socket.display());
+    let docker = |args: &str| {
+        let ran = host.exec("docker", &["-H", &address].into_iter().chain(args.split(' ')).collect::<Vec<_>>());
+        (ran.success, ran.stdout + &ran.stderr)
+    };
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
+    let events = format!("events --until {}.{:09}", now.as_secs(), now.subsec_nanos());
+    for (args, expected) in [
+        ("service ls", "vault"),
+        ("service inspect vault", "shown"),
+        ("service ps --no-trunc vault", "vault.1"),
+        ("ps --no-trunc", "single"),
+        ("container inspect single", "shown"),
+        ("network ls", "front"),
+        (&events, "container start"),
+    ] {
+        let (success, text) = docker(args);
+        assert!(success && text.contains(expected) && !text.contains(PLANTED), "docker {args}: {text}");
+    }
+    for args in ["service rm vault", "kill single", "logs single", "cp single:/etc -", "secret ls"] {
+        let (success, text) = docker(args);
+        assert!(!success && text.contains("not allowed on the read-only socket"), "docker {args}: {text}");
+    }
+    let mut api = ApiClient::connect(&socket).unwrap();
+    for path in ["/info", "/services", "/tasks", "/nodes", "/containers/json?all=1"] {
+        let answer = api.get(path).unwrap();
+        assert!(answer.status == 200 && !answer.body.to_string().contains(PLANTED), "{path}: {answer:?}");
+    }
+    for path in ["/swarm", "/skep/v1/nodes/n1/proxy/swarm", "/containers/json?size=1"] {
+        assert_eq!(api.get(path).unwrap().status, 403, "{path}");
+    }
+    let web_tasks = format!("/tasks?{}", filters(&[("service", "web")]));
+    for (path, pointer) in [
+        ("/services/web", "/Spec/Labels"),
+        ("/services/web", "/Spec/EndpointSpec/Mode"),
+        ("/services/web", "/Endpoint/VirtualIPs"),
+        (&web_tasks, "/0/NetworksAttachments/0/Addresses"),
+        ("/containers/single/json", "/NetworkSettings/Networks/bridge/IPAddress"),
+    ] {
+        let (restricted, complete) = (api.get(path).unwrap().body, get(host, path));
+        assert_eq!(restricted.pointer(pointer).unwrap(), complete.pointer(pointer).unwrap(), "{path} {pointer}");
     }
 }
 

@@ -400,14 +400,15 @@ fn containers_can_use_the_api_also_after_a_restart_of_the_daemon() {
     host.import_busybox();
     let own = format!("{}:/own.sock", host.socket().trim_start_matches("unix://"));
     let docker = "/var/run/docker.sock:/run/docker.sock:ro";
-    host.ok(&["run", "-d", "--name", "user", "-v", docker, "-v", &own, "busybox", "sleep", "1000"]);
+    let read_only = format!("{}/run/read-only.sock:/list.sock", host.dir().display());
+    host.ok(&["run", "-d", "--name", "user", "-v", docker, "-v", &own, "-v", &read_only, "busybox", "sleep", "1000"]);
     assert!(
         !host.exec("test", &["-e", "/run/docker.sock"]).success,
         "nothing is created at the path of Docker's socket"
     );
     let pid = host.running()[0].1;
     let check = || {
-        for path in ["run/docker.sock", "own.sock"] {
+        for path in ["run/docker.sock", "own.sock", "list.sock"] {
             let path = format!("/proc/{pid}/root/{path}");
             wait_until("the container can use the API", LIMIT, || {
                 let answer = ApiClient::connect(path.as_ref()).and_then(|mut api| api.get("/version"));

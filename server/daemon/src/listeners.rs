@@ -21,6 +21,12 @@ const LISTEN_FDS_START: usize = 3;
 pub(crate) enum Socket {
     Unix(UnixListener),
     Tcp(TcpListener),
+    /// The socket for proxies such as Traefik, which only lists and watches.
+    ReadOnly(UnixListener),
+}
+
+fn read_only_path(config: &DaemonConfig) -> PathBuf {
+    config.exec_root.join("read-only.sock")
 }
 
 /// Opens all sockets in the configuration. This must happen before the daemon starts other
@@ -34,13 +40,20 @@ pub(crate) async fn open(config: &DaemonConfig) -> anyhow::Result<Vec<Socket>> {
             Listener::Passed(_) => continue,
         });
     }
+    // This socket is the last, because containers that mount Docker's socket get the first.
+    match bind_unix(&read_only_path(config), config.group.as_deref()) {
+        Ok(listener) => sockets.push(Socket::ReadOnly(listener)),
+        Err(error) => tracing::warn!(error = format!("{error:#}"), "cannot create the read-only socket"),
+    }
     Ok(sockets)
 }
 
 /// Returns the paths of the Unix sockets.
 pub(crate) fn unix_paths(sockets: &[Socket]) -> Vec<PathBuf> {
     let path = |socket: &Socket| match socket {
-        Socket::Unix(listener) => listener.local_addr().ok()?.as_pathname().map(Path::to_owned),
+        Socket::Unix(listener) | Socket::ReadOnly(listener) => {
+            listener.local_addr().ok()?.as_pathname().map(Path::to_owned)
+        }
         Socket::Tcp(_) => None,
     };
     sockets.iter().filter_map(path).collect()
@@ -101,7 +114,7 @@ impl SocketFiles {
             Listener::Unix(path) => Some(path.clone()),
             Listener::Tcp(_) | Listener::Passed(_) => None,
         };
-        Self(config.listeners.iter().filter_map(path).collect())
+        Self(config.listeners.iter().filter_map(path).chain([read_only_path(config)]).collect())
     }
 }
 
@@ -147,9 +160,12 @@ impl axum::serve::Listener for ManagerCalls {
 
 fn serve_socket(daemon: &Arc<DaemonState>, socket: Socket, servers: &TaskTracker) -> anyhow::Result<()> {
     let stop = daemon.stop.clone().cancelled_owned();
-    let service = skep_http::service(daemon.clone());
+    let service = match socket {
+        Socket::Unix(_) | Socket::Tcp(_) => skep_http::service(daemon.clone()),
+        Socket::ReadOnly(_) => skep_http::read_only_service(daemon.clone()),
+    };
     match (socket, &daemon.config.tls) {
-        (Socket::Unix(listener), _) => {
+        (Socket::Unix(listener) | Socket::ReadOnly(listener), _) => {
             let server = axum::serve(listener, service).with_graceful_shutdown(stop);
             servers.spawn(async move { drop(server.await) });
         }

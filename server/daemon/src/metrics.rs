@@ -3,6 +3,8 @@
 //! Values are computed from the current state for each request, so there are no counters to
 //! maintain.
 
+mod routes;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -73,7 +75,9 @@ async fn render_metrics(State(daemon): State<Arc<DaemonState>>) -> impl IntoResp
     }
     if let Some(manager) = manager {
         swarm(&manager, &mut registry);
+        routes::register_certificates(&manager, &mut registry);
     }
+    routes::register_requests(&daemon.swarm.proxy_dir(), &mut registry).await;
     let mut text = String::new();
     encode(&mut text, &registry).expect("writing to a string does not fail");
     // Connections have a limited lifetime. On a reused one, it could end during a later response.

@@ -14,12 +14,12 @@ use skep_images::credentials::Credentials;
 use skep_manager::applications::{self, Deployment, Preview, Readiness, RolloutOptions};
 use skep_manager::control::{Command, Outcome};
 use skep_model::application::{ApplicationService, ApplicationSpec};
-use skep_model::{Application, ConfigSpec, NetworkSpec, Release, SecretSpec, ServiceSpec, Timestamp};
+use skep_model::{Application, ConfigSpec, NetworkSpec, NodeId, Release, SecretId, SecretSpec, ServiceSpec, Timestamp};
 use skep_raft_store::Tables;
 
 use crate::json::{JsonBody, normalize_service, parse};
 use crate::query::Query;
-use crate::{ApiError, State, networks, services, volumes};
+use crate::{ApiError, State, networks, routes, services, volumes};
 
 /// The label with the name of a service's image in its Compose file.
 const IMAGE_LABEL: &str = "com.docker.stack.image";
@@ -118,10 +118,16 @@ fn read_deployment(state: &State, tables: &Tables, name: String, body: &JsonBody
     })
 }
 
-/// Checks a deployment, and describes its changes.
-fn preview(tables: &Tables, deployment: &Deployment) -> Result<(Preview, api::Changes), ApiError> {
+/// Returns the version and the name of each secret that a service's tasks or routes use.
+fn used_secrets(spec: &ServiceSpec) -> impl Iterator<Item = (SecretId, &String)> {
+    let mounted = spec.task_template.container.secrets.iter().map(|secret| (secret.secret_id, &secret.secret_name));
+    mounted.chain(spec.route_secrets().filter_map(|secret| Some((secret.id?, &secret.name))))
+}
+
+/// Checks a deployment, and describes its changes. `node` is the ID of this node.
+fn preview(tables: &Tables, node: NodeId, deployment: &Deployment) -> Result<(Preview, api::Changes), ApiError> {
     let preview = applications::preview(tables, deployment.clone(), now())?;
-    let mut warnings = Vec::new();
+    let mut warnings = routes::port_warnings(tables, node, &deployment.spec);
     for wanted in &deployment.spec.networks {
         let differs = |found: &NetworkSpec| NetworkSpec { labels: wanted.labels.clone(), ..found.clone() } != *wanted;
         if tables.networks.by_name(&wanted.name).is_some_and(|found| differs(&found.spec)) {
@@ -129,11 +135,10 @@ fn preview(tables: &Tables, deployment: &Deployment) -> Result<(Preview, api::Ch
         }
     }
     for service in &preview.after.services {
-        let before = preview.before.service(&service.spec.name).map(|before| &before.spec.task_template.container);
-        for secret in &service.spec.task_template.container.secrets {
-            let is_used = before.is_none_or(|before| before.secrets.iter().any(|it| it.secret_id == secret.secret_id));
-            if !is_used && tables.secrets.get(secret.secret_id).is_some_and(|it| it.spec.name != secret.secret_name) {
-                let name = &secret.secret_name;
+        let before = preview.before.service(&service.spec.name);
+        for (id, name) in used_secrets(&service.spec) {
+            let is_used = before.is_none_or(|before| used_secrets(&before.spec).any(|(used, _)| used == id));
+            if !is_used && tables.secrets.get(id).is_some_and(|it| it.spec.name != *name) {
                 warnings
                     .push(format!("secret {name} returns to an earlier value: if it was rotated, update its source"));
             }
@@ -152,11 +157,12 @@ pub(super) async fn plan(
     Path(name): Path<String>,
     body: JsonBody,
 ) -> Result<Json<api::Changes>, ApiError> {
-    let tables = state.swarm.manager().await?.read().await?;
+    let manager = state.swarm.manager().await?;
+    let tables = manager.read().await?;
     let mut deployment = read_deployment(&state, &tables, name, &body)?;
     // A plan is also useful while another release is being deployed.
     deployment.force = tables.applications.by_name(&deployment.application).is_some_and(|it| it.rollout.is_some());
-    let (preview, mut changes) = preview(&tables, &deployment)?;
+    let (preview, mut changes) = preview(&tables, manager.node(), &deployment)?;
     let mut forecasts = tokio::task::spawn_blocking(move || preview.forecast()).await.map_err(ApiError::internal)?;
     for service in &mut changes.services {
         if let Some(forecast) = forecasts.remove(&service.name) {
@@ -175,7 +181,7 @@ pub(super) async fn deploy(
     let manager = state.swarm.manager().await?;
     let tables = manager.read().await?;
     let deployment = Box::new(read_deployment(&state, &tables, name.clone(), &body)?);
-    let (_, changes) = preview(&tables, &deployment)?;
+    let (_, changes) = preview(&tables, manager.node(), &deployment)?;
     let outcome = if changes.is_new { manager.execute(Command::Deploy { deployment }).await? } else { Outcome::Done };
     let tables = manager.read().await?;
     let created = created_release(&tables, outcome);

@@ -70,6 +70,16 @@ pub(super) async fn events(
     Query(query): Query<EventsQuery>,
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
+    subscribe(state, query, headers, Some).await
+}
+
+/// Streams events. `restrict` returns the part of each event that the client may see, if any.
+pub(super) async fn subscribe(
+    state: State,
+    query: EventsQuery,
+    headers: HeaderMap,
+    restrict: fn(Event) -> Option<Event>,
+) -> Result<Response, ApiError> {
     let known = [
         "type",
         "scope",
@@ -109,7 +119,8 @@ pub(super) async fn events(
         past.sort_by_key(|(at, _)| *at);
     }
     let (lines, stream) = mpsc::channel::<Event>(QUEUED_EVENTS_MAX);
-    let events = EventStream { past, local, commits, last_swarm_event, until, filters, stop: state.stop.clone() };
+    let stop = state.stop.clone();
+    let events = EventStream { past, local, commits, last_swarm_event, until, restrict, filters, stop };
     tokio::spawn(events.run(lines));
     let media_type = media_type(&headers);
     let separator = if media_type == JSON_SEQUENCE { "\x1e" } else { "" };
@@ -128,6 +139,7 @@ struct EventStream {
     /// to avoid duplicates.
     last_swarm_event: Timestamp,
     until: Option<Timestamp>,
+    restrict: fn(Event) -> Option<Event>,
     filters: Filters,
     stop: CancellationToken,
 }
@@ -170,7 +182,8 @@ impl EventStream {
 
     /// Sends the events that match the filters. Returns false if the client has disconnected.
     async fn send(&self, lines: &mpsc::Sender<Event>, events: Vec<Event>) -> bool {
-        for event in events.into_iter().filter(|event| matches_filters(event, &self.filters)) {
+        for event in events.into_iter().filter_map(self.restrict).filter(|event| matches_filters(event, &self.filters))
+        {
             if lines.send(event).await.is_err() {
                 return false;
             }

@@ -22,6 +22,8 @@ mod node_calls;
 mod nodes;
 mod payloads;
 pub(crate) mod query;
+mod read_only;
+mod routes;
 mod services;
 mod skep_routes;
 mod state;
@@ -87,6 +89,21 @@ pub fn service(daemon: Arc<DaemonState>) -> axum::routing::IntoMakeService<Unver
         .layer(from_fn(log_request))
         .layer(from_fn(stream::drain_request_body))
         .with_state(daemon);
+    accept_versions(router)
+}
+
+/// Returns the HTTP service for the read-only socket. It never forwards a request to another node.
+pub fn read_only_service(daemon: Arc<DaemonState>) -> axum::routing::IntoMakeService<UnversionedRouter> {
+    let router = read_only::router()
+        .layer(map_response(system::add_common_headers))
+        .layer(map_response(error::as_json))
+        .layer(from_fn(log_request))
+        .with_state(daemon);
+    accept_versions(router)
+}
+
+/// Makes `router` also serve paths that start with an API version.
+fn accept_versions(router: Router) -> axum::routing::IntoMakeService<UnversionedRouter> {
     let rewrite: fn(Request) -> Request = strip_version;
     axum::ServiceExt::<Request>::into_make_service(MapRequestLayer::new(rewrite).layer(router))
 }

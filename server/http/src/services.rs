@@ -71,7 +71,7 @@ fn describe(service: &Service) -> api::Service {
 }
 
 /// Returns the numbers of running and desired tasks, and for jobs also of completed tasks.
-fn status(service: &Service, tables: &Tables) -> api::ServiceStatus {
+pub(super) fn status(service: &Service, tables: &Tables) -> api::ServiceStatus {
     let iteration = service.job_status.map(|status| status.iteration);
     let tasks: Vec<_> = tables.tasks_of_service(service.id).filter(|task| task.job_iteration == iteration).collect();
     let count = |counts: &dyn Fn(&Task) -> bool| tasks.iter().filter(|task| counts(task)).count() as u64;
@@ -297,9 +297,21 @@ pub(super) struct UpdateQuery {
     rollback: String,
     /// Which spec to take the credentials from if the request has none: `spec` or `previous-spec`.
     registry_auth_from: String,
-    /// Whether a spec without a schedule removes that of the job. By default, it is kept, because
-    /// Docker's clients leave out the fields that they do not know.
-    remove_schedule: String,
+    /// The fields that are removed if the spec does not have them, separated by commas: `Routes` and
+    /// `Schedule`. Not part of Docker's API.
+    remove: String,
+}
+
+/// Copies the fields that only Skep has from `before`, unless `spec` has them or `removed` lists
+/// them. Docker's clients leave out the fields that they do not know.
+fn keep_own_fields(spec: &mut ServiceSpec, before: &ServiceSpec, removed: &str) {
+    let is_kept = |field: &str| !removed.split(',').any(|name| name == field);
+    if spec.schedule.is_none() && is_kept("Schedule") {
+        spec.schedule.clone_from(&before.schedule);
+    }
+    if spec.routes.is_empty() && is_kept("Routes") {
+        spec.routes.clone_from(&before.routes);
+    }
 }
 
 pub(super) async fn update(
@@ -318,9 +330,7 @@ pub(super) async fn update(
     let change = match query.rollback.as_str() {
         "" => {
             let mut spec = read_spec(&body)?;
-            if spec.schedule.is_none() && !parse_flag("removeSchedule", &query.remove_schedule)? {
-                spec.schedule.clone_from(&before.spec.schedule);
-            }
+            keep_own_fields(&mut spec, &before.spec, &query.remove);
             let provided = registry_auth(&headers)?;
             let auth_source = match (query.registry_auth_from.as_str(), &before.previous_spec) {
                 ("" | "spec", _) => &before.spec,
@@ -380,8 +390,10 @@ fn check_published(protocol: Protocol, port: u16) -> Result<(), String> {
         return Ok(());
     }
     let name = protocol.as_str();
-    // Ignore `skep-forward`, which is Skep's own proxy for the published ports of containers.
-    match port_owner(name, port).filter(|owner| !owner.starts_with("skep-forward")) {
+    // Ignore `skep-forward`, which serves the published ports of containers, and `skep-proxy`. The
+    // leader refuses a port that a route needs.
+    let is_own = |owner: &String| owner.starts_with("skep-forward") || owner.starts_with("skep-proxy");
+    match port_owner(name, port).filter(|owner| !is_own(owner)) {
         Some(owner) => {
             Err(format!("port {port}/{name} is used by {owner} on this host: choose another published port"))
         }
@@ -424,6 +436,16 @@ mod tests {
             assert_eq!(returned(&described).unwrap(), spec);
             insert_defaults(&mut described);
             assert!(returned(&described).is_ok());
+        }
+    }
+
+    #[test]
+    fn routes_are_kept_unless_the_client_removes_them() {
+        let before = ServiceSpec { routes: vec!["shop.test:80".parse().unwrap()], ..ServiceSpec::default() };
+        for (removed, count) in [("", 1), ("Schedule", 1), ("Routes,Schedule", 0)] {
+            let mut spec = ServiceSpec::default();
+            keep_own_fields(&mut spec, &before, removed);
+            assert_eq!(spec.routes.len(), count, "{removed}");
         }
     }
 

@@ -13,8 +13,8 @@ use axum::Router;
 use skep_api_types as api;
 
 use crate::{
-    DaemonState, applications, build, containers, images, names, networks, node_calls, nodes, payloads, services,
-    task_logs,
+    DaemonState, applications, build, containers, images, names, networks, node_calls, nodes, payloads, routes,
+    services, task_logs,
 };
 
 const PREFIX: &str = "/skep/v1";
@@ -75,6 +75,20 @@ routes! {
     post "/one-offs/{id}/start" => services::one_off::start [];
     /// Finds the service and the containers for a name such as `web` or `web.2`.
     get "/resolve" => names::resolve [query: names::ResolveQuery, returns: api::commands::Resolution];
+    /// Lists all routes with the state of their certificates, and the problems of the proxies.
+    get "/routes" => routes::list [returns: api::route::RouteList];
+    /// Returns the root certificate of the CA for private names.
+    get "/routes/ca" => routes::ca [returns: api::route::RouteCa];
+    /// Orders the certificate of a host again, without waiting for the next attempt.
+    post "/routes/certificates/{host}/retry" => routes::retry [];
+    /// Streams the requests that all nodes answer from now on.
+    get "/routes/logs" => routes::logs::follow [query: routes::logs::HostQuery, streams: api::route::RouteLogLine];
+    /// Streams the requests that this node answers from now on.
+    get "/routes/node-log" => routes::logs::read_local [internal];
+    /// Returns the cluster's settings for routes.
+    get "/routes/settings" => routes::settings [returns: api::route::RouteSettingsBody];
+    /// Replaces the cluster's settings for routes.
+    put "/routes/settings" => routes::update_settings [body: api::route::RouteSettingsBody];
     /// Creates the next version of a secret, and returns the names of the services that use it.
     post "/secrets/{id}/rotate" => payloads::rotate_secret [body: api::application::RotateRequest, returns: Vec<String>];
     /// Creates a one-off container, which is removed when the client disconnects.

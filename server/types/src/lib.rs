@@ -16,6 +16,7 @@ pub mod network;
 pub mod node;
 pub mod payload;
 pub mod progress;
+pub mod route;
 pub mod service;
 pub mod stats;
 pub mod swarm;

@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use serde_json::Value;
 use skep_api_types::application::{FieldChange, ServiceAction, ServiceChange};
-use skep_model::application::ApplicationSpec;
+use skep_model::application::{ApplicationService, ApplicationSpec};
 use skep_model::container::{ContainerSpec, MountKind};
+use skep_model::route::Route;
 use skep_model::{ServiceMode, ServiceSpec};
 
 use super::IMAGE_LABEL;
@@ -46,8 +47,8 @@ pub(super) fn compare(before: &ApplicationSpec, after: &ApplicationSpec) -> Vec<
         let (action, fields) = match (before.service(name), after.service(name)) {
             (Some(old), Some(new)) if old.spec == new.spec => (ServiceAction::Keep, Vec::new()),
             (Some(old), Some(new)) => (ServiceAction::Update, fields(&settings(&old.spec), &settings(&new.spec))),
-            (None, _) => (ServiceAction::Create, Vec::new()),
-            (_, None) => (ServiceAction::Remove, Vec::new()),
+            (None, new) => (ServiceAction::Create, fields(&Settings::new(), &route_settings(new))),
+            (old, None) => (ServiceAction::Remove, fields(&route_settings(old), &Settings::new())),
         };
         ServiceChange { name: name.clone(), action, fields, ..ServiceChange::default() }
     };
@@ -85,6 +86,9 @@ fn settings(spec: &ServiceSpec) -> Settings {
         let name = format!("ports.{host}{}:{}/{}", port.published_port, port.target_port, port.protocol.as_str());
         add(&mut all, name, format!("{:?}", port.publish_mode).to_lowercase());
     }
+    for route in std::mem::take(&mut rest.routes) {
+        add_route(&mut all, route);
+    }
     let task = Arc::make_mut(&mut rest.task_template);
     for network in std::mem::take(&mut task.networks) {
         let options = network.driver_opts.iter().map(|(name, value)| format!("{name}={value}"));
@@ -94,6 +98,40 @@ fn settings(spec: &ServiceSpec) -> Settings {
     take_container_settings(&mut all, &mut task.container);
     flatten(&mut all, "", &serde_json::to_value(&rest).unwrap_or_default());
     all
+}
+
+/// Lists the routes of a service. They are also shown if the whole service is created or removed.
+fn route_settings(service: Option<&ApplicationService>) -> Settings {
+    let mut all = Settings::new();
+    for route in service.into_iter().flat_map(|service| &service.spec.routes) {
+        add_route(&mut all, route.clone());
+    }
+    all
+}
+
+fn add_route(all: &mut Settings, mut route: Route) {
+    let name = format!("x-routes.{}", route.address());
+    let target = match std::mem::take(&mut route.port) {
+        0 => format!("redirect to {}", std::mem::take(&mut route.redirect)),
+        port => format!("port {port}"),
+    };
+    add(all, name.clone(), target);
+    for (key, secret) in [("basic_auth", route.basic_auth.take()), ("certificate", route.certificate.take())] {
+        let Some(secret) = secret else { continue };
+        let version = secret.id.map(|id| format!(", version {}", &id.to_string()[..SHORT_LEN])).unwrap_or_default();
+        add(all, format!("{name}.{key}"), format!("secret {}{version}", secret.name));
+    }
+    // Any header can be a credential.
+    for (key, headers) in
+        [("request_headers", &mut route.request_headers), ("response_headers", &mut route.response_headers)]
+    {
+        for (header, value) in std::mem::take(headers) {
+            all.insert(format!("{name}.{key}.{header}"), Setting { value, shown: HIDDEN.to_owned() });
+        }
+    }
+    route.path.clear();
+    flatten(all, &name, &serde_json::to_value(&route).unwrap_or_default());
+    all.remove(&format!("{name}.host"));
 }
 
 fn take_container_settings(all: &mut Settings, container: &mut ContainerSpec) {
@@ -163,8 +201,6 @@ fn shorten_digest(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use skep_model::application::ApplicationService;
-
     use super::*;
 
     #[test]
@@ -175,10 +211,14 @@ mod tests {
                 ApplicationService { spec: serde_json::from_str(&json).unwrap(), build_digest: String::new() };
             ApplicationSpec { services: vec![service], ..ApplicationSpec::default() }
         };
-        let before = spec(r#""Image":"web:1","Env":["DB_PASSWORD=old","URL=pg://me:old@db","SAME=1"]"#, "");
+        let before = spec(
+            r#""Image":"web:1","Env":["DB_PASSWORD=old","URL=pg://me:old@db","SAME=1"]"#,
+            r#","Routes":[{"Host":"a.test","Port":80}]"#,
+        );
         let after = spec(
             r#""Image":"web:2","Env":["DB_PASSWORD=new","URL=pg://me:new@db2","SAME=1"],"Args":["a"],"ReadOnly":true"#,
-            r#","Mode":{"Replicated":{"Replicas":3}}"#,
+            r#","Mode":{"Replicated":{"Replicas":3}},
+                "Routes":[{"Host":"a.test","Port":81,"Compress":true,"RequestHeaders":{"X-Id":"sesame"}}]"#,
         );
         let fields = compare(&before, &after).remove(0).fields.into_iter();
         let lines =
@@ -190,6 +230,9 @@ mod tests {
             "environment.URL: pg://me:(hidden)@db -> pg://me:(hidden)@db2",
             "image: web:1 -> web:2",
             "read_only:  -> true",
+            "x-routes.a.test: port 80 -> port 81",
+            "x-routes.a.test.compress:  -> true",
+            "x-routes.a.test.request_headers.X-Id:  -> (hidden)",
         ];
         assert_eq!(lines.collect::<Vec<_>>(), expected);
         assert_eq!(compare(&after, &after)[0].action, ServiceAction::Keep);

@@ -1,0 +1,129 @@
+//! Endpoints for routes, their certificates and their settings.
+
+pub(crate) mod logs;
+
+use std::net::{Ipv4Addr, TcpListener};
+use std::time::SystemTime;
+
+use axum::Json;
+use axum::extract::Path;
+use skep_api_types::route as api;
+use skep_host_net::port_use::{is_in_use, port_owner};
+use skep_manager::certificates::{self, CertificateState};
+use skep_manager::control::Command;
+use skep_manager::routes;
+use skep_model::application::ApplicationSpec;
+use skep_model::certificate::{AcmeSettings, RouteSettingsSpec};
+use skep_model::constraint::Constraint;
+use skep_model::route::{PROXY_PORTS, Route};
+use skep_model::{NodeId, SecretBytes, Timestamp};
+use skep_raft_store::Tables;
+
+use crate::json::{JsonBody, parse};
+use crate::{ApiError, State, services};
+
+/// Maximum number of characters that are shown of a node's problem.
+const PROBLEM_LEN_MAX: usize = 500;
+
+pub(crate) async fn list(state: State) -> Result<Json<api::RouteList>, ApiError> {
+    let tables = state.swarm.manager().await?.read().await?;
+    let now = Timestamp::from_system(SystemTime::now());
+    let mut list = api::RouteList::default();
+    for service in tables.services.iter().filter(|service| !service.removed && !service.spec.routes.is_empty()) {
+        let tasks = services::status(service, &tables);
+        for route in &service.spec.routes {
+            let certificate = certificates::status(&tables, route, now);
+            list.routes.push(api::RouteStatus {
+                host: route.host.clone(),
+                path: route.path.clone(),
+                service: service.spec.name.clone(),
+                healthy_tasks: tasks.running_tasks,
+                desired_tasks: tasks.desired_tasks,
+                certificate: match certificate.state {
+                    CertificateState::NotNeeded => api::RouteCertificateState::None,
+                    CertificateState::Pending => api::RouteCertificateState::Pending,
+                    CertificateState::Valid => api::RouteCertificateState::Valid,
+                    CertificateState::Failed => api::RouteCertificateState::Failed,
+                },
+                expires: certificate.not_after,
+                problem: certificate.problem,
+            });
+        }
+    }
+    list.routes.sort_by(|a, b| (&a.host, &a.path).cmp(&(&b.host, &b.path)));
+    for (id, problem) in routes::proxy_problems(&tables) {
+        let Some(node) = tables.nodes.get(id) else { continue };
+        let problem: String = problem.chars().take(PROBLEM_LEN_MAX).collect();
+        list.proxy_problems.push(format!("node {} cannot serve routes: {problem}", node.display_name()));
+    }
+    Ok(Json(list))
+}
+
+pub(crate) async fn ca(state: State) -> Result<Json<api::RouteCa>, ApiError> {
+    let tables = state.swarm.manager().await?.read().await?;
+    let missing = "the cluster has no CA for routes yet: it is created for the first private name, such as shop.test";
+    let certificate = certificates::root_pem(&tables).ok_or_else(|| ApiError::not_found(missing))?;
+    Ok(Json(api::RouteCa { certificate }))
+}
+
+pub(crate) async fn retry(state: State, Path(host): Path<String>) -> Result<(), ApiError> {
+    state.swarm.manager().await?.execute(Command::RetryCertificate { host: Route::at(&host).host }).await?;
+    Ok(())
+}
+
+pub(crate) async fn settings(state: State) -> Result<Json<api::RouteSettingsBody>, ApiError> {
+    let tables = state.swarm.manager().await?.read().await?;
+    let RouteSettingsSpec { constraints, trusted_proxies, acme } = routes::settings(&tables);
+    Ok(Json(api::RouteSettingsBody {
+        version: tables.route_settings.iter().next().map_or(0, |stored| stored.meta.version),
+        constraints,
+        trusted_proxies: trusted_proxies.iter().map(ToString::to_string).collect(),
+        acme_directory: acme.directory,
+        acme_ca: acme.ca_pem,
+        email: acme.email,
+        eab_key_id: acme.eab_key_id,
+        eab_key: SecretBytes::default(),
+        skip_dns_check: acme.skip_check,
+    }))
+}
+
+pub(crate) async fn update_settings(state: State, body: JsonBody) -> Result<(), ApiError> {
+    let request: api::RouteSettingsBody = parse(&body)?;
+    let manager = state.swarm.manager().await?;
+    let stored = routes::settings(&*manager.read().await?);
+    let keeps_key = request.eab_key.is_empty() && !request.eab_key_id.is_empty();
+    let trusted_proxies: Result<_, String> = request.trusted_proxies.iter().map(|text| text.parse()).collect();
+    let spec = RouteSettingsSpec {
+        constraints: request.constraints,
+        trusted_proxies: trusted_proxies.map_err(ApiError::bad_request)?,
+        acme: AcmeSettings {
+            directory: request.acme_directory,
+            email: request.email,
+            ca_pem: request.acme_ca,
+            eab_key_id: request.eab_key_id,
+            eab_key: if keeps_key { stored.acme.eab_key } else { request.eab_key },
+            skip_check: request.skip_dns_check,
+        },
+    };
+    manager.execute(Command::UpdateRouteSettings { version: request.version, spec: Box::new(spec) }).await?;
+    Ok(())
+}
+
+/// Returns a warning for each port of the proxy that another program on this node uses, if `spec`
+/// has the cluster's first routes. Once a route exists, each node reports such a conflict itself.
+pub(crate) fn port_warnings(tables: &Tables, own_id: NodeId, spec: &ApplicationSpec) -> Vec<String> {
+    let has_routes = spec.services.iter().any(|service| !service.spec.routes.is_empty());
+    let is_first = has_routes && routes::all(tables).next().is_none();
+    let Some(node) = tables.nodes.get(own_id).filter(|_| is_first) else { return Vec::new() };
+    let excludes_node = |text: &String| text.parse::<Constraint>().is_ok_and(|rule| !rule.is_satisfied_by(node));
+    if routes::settings(tables).constraints.iter().any(excludes_node) {
+        return Vec::new();
+    }
+    let warning = |port: u16| {
+        let is_used = is_in_use(&TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).map(drop));
+        // Skep itself may hold the port for a service that this release changes.
+        let owner = is_used.then(|| port_owner("tcp", port)).flatten().filter(|owner| !owner.starts_with("skep"))?;
+        Some(format!("node {} cannot serve routes while {owner} uses port {port}", node.display_name()))
+    };
+    PROXY_PORTS.into_iter().filter_map(warning).collect()
+}
