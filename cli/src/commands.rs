@@ -19,6 +19,7 @@ pub(crate) mod plugin;
 pub(crate) mod port_forward;
 pub(crate) mod prune;
 pub(crate) mod releases;
+pub(crate) mod route;
 pub(crate) mod run;
 pub(crate) mod service;
 pub(crate) mod stack;

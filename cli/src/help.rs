@@ -8,7 +8,7 @@ use crate::output::{terminal_width, wrap};
 const INDENT: usize = 16;
 /// The title of each group and its commands, most important first.
 const GROUPS: [(&str, &str); 7] = [
-    ("Application", "up plan releases rollback down"),
+    ("Application", "up plan releases rollback down route"),
     ("Everyday", "status logs exec cp port-forward stats top restart stop start"),
     ("Cluster", "init join node upgrade service secret config network volume stack swarm"),
     ("Container", "run ps create attach kill pause unpause update rm rename wait port diff export commit container"),

@@ -96,6 +96,9 @@ enum Command {
     Rollback(commands::releases::RollbackArgs),
     /// Remove the application of a Compose file
     Down(commands::up::DownArgs),
+    /// Manage domains and their certificates
+    #[command(subcommand)]
+    Route(commands::route::RouteCommand),
     /// Make a port of a service or container reachable on this machine
     PortForward(commands::port_forward::PortForwardArgs),
     /// Manage stacks, as with 'docker stack'
@@ -308,6 +311,7 @@ async fn dispatch(client: &client::Client, command: Command) -> anyhow::Result<E
         Command::Releases(args) => commands::releases::list(client, args).await,
         Command::Rollback(args) => commands::releases::roll_back(client, args).await,
         Command::Down(args) => commands::up::down(client, args).await,
+        Command::Route(command) => commands::route::run(client, command).await,
         Command::Stack(command) => commands::stack::run(client, command).await,
         Command::Network(command) => commands::network::run(client, command).await,
         Command::Secret(command) => commands::payload::run_secret(client, command).await,

@@ -284,7 +284,7 @@ impl Tone {
             || has("restarting restoring starting unknown warn warning")
         {
             Self::Busy
-        } else if has("active current finished leader ok pass reachable ready running scheduled succeeded up") {
+        } else if has("active current finished leader ok pass reachable ready running scheduled succeeded up valid") {
             Self::Good
         } else {
             Self::Plain
@@ -467,6 +467,13 @@ impl CollectedErrors {
         anyhow::ensure!(self.0.is_empty(), "{}", self.0.join("\n"));
         Ok(())
     }
+}
+
+/// Escapes the control characters in an untrusted text, so that it cannot control the terminal or
+/// start a new line.
+pub(crate) fn escape_controls(text: &str) -> String {
+    let escape = |c: char| if c.is_control() { c.escape_default().to_string() } else { c.to_string() };
+    text.chars().map(escape).collect()
 }
 
 pub(crate) fn capitalize(text: &str) -> String {

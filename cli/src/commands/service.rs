@@ -1,6 +1,7 @@
 //! `skep service …`
 
 mod one_off;
+mod routes;
 pub(super) mod schedule;
 mod spec;
 pub(super) mod state;
@@ -409,8 +410,8 @@ pub(super) async fn post_update(
         RegistryAuthUpdate::Keep => (None, ""),
         RegistryAuthUpdate::Set(header) => (Some(header), ""),
     };
-    let schedule = if found.spec.schedule.is_some() && spec.schedule.is_none() { "&removeSchedule=1" } else { "" };
-    let path = format!("/services/{}/update?version={}{query}{schedule}", found.id, found.version.index);
+    // By default, the daemon keeps the fields that Docker's clients leave out.
+    let path = format!("/services/{}/update?version={}{query}&remove=Routes,Schedule", found.id, found.version.index);
     let updated: UpdateResponse = read_json(client.post_with_auth(&path, auth, spec).await?).await?;
     updated.warnings.iter().for_each(print_warning);
     Ok(())

@@ -12,6 +12,7 @@ use skep_model::cluster::LostVolume;
 use skep_model::service::UpdateState;
 use skep_model::{Availability, TaskState, Timestamp};
 
+use super::route;
 use super::service::schedule::format_time;
 use super::swarm::ca::blocked_rotation;
 use crate::client::Client;
@@ -57,6 +58,9 @@ pub(crate) async fn run(client: &Client) -> anyhow::Result<()> {
     }
     let mut problems = problems(&nodes, &services, &tasks);
     let swarm: Swarm = client.get("/swarm").await?;
+    if services.iter().any(|service| !service.spec.routes.is_empty()) {
+        problems.extend(route::problems(&client.get(route::ROUTES_PATH).await?));
+    }
     problems.extend(blocked_rotation(&swarm, &nodes));
     problems.extend(swarm.lost_volumes.iter().filter_map(describe_loss));
     if !problems.is_empty() {

@@ -184,7 +184,7 @@ async fn run(
     }
     let outcome = release::wait(client, &name, number, &args.rollout, interrupts).await?;
     if outcome == WaitOutcome::Succeeded {
-        addresses::print(client, &name).await?;
+        addresses::print(client, &name, interrupts).await?;
     }
     Ok(outcome)
 }

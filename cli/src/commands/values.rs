@@ -26,7 +26,7 @@ pub(crate) fn to_map(pairs: &[String]) -> BTreeMap<String, String> {
     pairs.iter().map(|pair| key_and_value(pair)).collect()
 }
 
-fn key_and_value(pair: &str) -> (String, String) {
+pub(crate) fn key_and_value(pair: &str) -> (String, String) {
     let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
     (key.to_owned(), value.to_owned())
 }
@@ -75,7 +75,8 @@ pub(crate) fn fields(text: &str) -> BTreeMap<&str, &str> {
     pairs(text).collect()
 }
 
-fn pairs(text: &str) -> impl Iterator<Item = (&str, &str)> {
+/// Like [`fields`], but keeps the order and repeated keys.
+pub(crate) fn pairs(text: &str) -> impl Iterator<Item = (&str, &str)> {
     text.split(',').map(|part| part.split_once('=').unwrap_or((part, "true")))
 }
 

@@ -14,8 +14,8 @@ const INDENT: usize = 4;
 const WRAPPED_WIDTH_MIN: usize = 16;
 
 /// The titles of the columns that are coloured by their state.
-const STATE_TITLES: [&str; 7] =
-    ["AVAILABILITY", "CURRENT STATE", "MANAGER STATUS", "REPLICAS", "RUNNING", "STATE", "STATUS"];
+const STATE_TITLES: [&str; 8] =
+    ["AVAILABILITY", "CERTIFICATE", "CURRENT STATE", "MANAGER STATUS", "REPLICAS", "RUNNING", "STATE", "STATUS"];
 /// The titles of the columns that explain a state. Their texts can be long, and often repeat.
 const REASON_TITLES: [&str; 3] = ["DESCRIPTION", "ERROR", "PROBLEM"];
 

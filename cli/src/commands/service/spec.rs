@@ -15,6 +15,7 @@ use skep_model::task::{
 use skep_model::units::{ByteSize, NanoCpus};
 use skep_model::{ServiceMode, ServiceSpec, TaskSpec};
 
+use super::routes;
 use super::schedule::ScheduleArgs;
 use crate::client::{Client, escape, read_json};
 use crate::commands::command_line::CommandLine;
@@ -83,6 +84,10 @@ pub(crate) struct ServiceSpecArgs {
     /// target=PORT,published=PORT,protocol=tcp,mode=host (repeatable)
     #[arg(short, long = "publish", visible_alias = "publish-add", value_name = "PORT")]
     publish: Vec<String>,
+    /// Serve a domain over HTTPS, as HOST[/PATH]:PORT or host=HOST,port=PORT[,OPTION=VALUE]
+    /// (repeatable)
+    #[arg(long = "route", visible_alias = "route-add", value_name = "ROUTE")]
+    route: Vec<String>,
     /// Network attachment, as NAME or
     /// name=NAME[,alias=NAME][,ip=SERVICE_ADDRESS][,driver-opt=KEY=VALUE] (repeatable)
     #[arg(long = "network", visible_alias = "network-add", value_name = "NETWORK")]
@@ -315,6 +320,7 @@ impl ServiceSpecArgs {
             "a scheduled job cannot have --restart-condition any, because each run must end: use none or on-failure"
         );
         spec.labels.extend(to_map(&self.label));
+        routes::add(spec, &self.route)?;
         self.apply_update_options(spec)?;
         // Always send an endpoint spec: Traefik ignores the VIPs of services without an endpoint
         // mode.

@@ -7,7 +7,7 @@ use skep_model::container::ContainerSpec;
 use skep_model::{ServiceSpec, TaskSpec};
 
 use super::spec::{ServiceSpecArgs, find_network};
-use super::{RegistryAuthUpdate, post_update, roll_back};
+use super::{RegistryAuthUpdate, post_update, roll_back, routes};
 use crate::client::Client;
 use crate::commands::values::{name_of, words};
 use crate::converge::{self, WaitArgs};
@@ -80,6 +80,9 @@ pub(crate) struct ServiceUpdateArgs {
     /// Remove a published port by its target port (repeatable)
     #[arg(long, value_name = "PORT[/PROTOCOL]")]
     publish_rm: Vec<String>,
+    /// Remove a route (repeatable)
+    #[arg(long, value_name = "HOST[/PATH]")]
+    route_rm: Vec<String>,
     /// Remove the schedule; like any other job, the service then runs now and after each update
     #[arg(long, conflicts_with = "schedule")]
     schedule_rm: bool,
@@ -109,6 +112,7 @@ pub(super) async fn update(client: &Client, args: ServiceUpdateArgs) -> anyhow::
         }
         task.force_update += u64::from(args.force);
         args.apply_removals(&mut spec);
+        routes::remove(&mut spec, &args.route_rm)?;
         args.spec.apply(client, &mut spec).await?;
         let auth = args.spec.registry_auth(&spec.task_template.container.image)?;
         post_update(client, &found, &spec, auth.map_or(RegistryAuthUpdate::Keep, RegistryAuthUpdate::Set)).await?;

@@ -12,6 +12,7 @@ use skep_compose::scope::PREDEFINED_NETWORKS;
 use skep_compose::service::{ComposeService, PullPolicy};
 use skep_model::ServiceSpec;
 use skep_model::container::{ConfigReference, MountKind, SecretReference};
+use skep_model::route::{Route, RouteSecret};
 use skep_model::service::UpdateState;
 
 use super::payloads::{self, StoredSecretOrConfig};
@@ -99,6 +100,10 @@ impl StackObjectIds {
             let StoredSecretOrConfig { id, name } = &self.configs[&config.name];
             let (config_id, config_name) = (id.parse()?, name.clone());
             task.container.configs.push(ConfigReference { file: config.target.clone(), config_id, config_name });
+        }
+        for secret in spec.routes.iter_mut().flat_map(Route::secrets_mut) {
+            let StoredSecretOrConfig { id, name } = &self.secrets[&secret.name];
+            *secret = RouteSecret { name: name.clone(), id: Some(id.parse()?) };
         }
         Ok(spec)
     }

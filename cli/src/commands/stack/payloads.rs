@@ -103,7 +103,9 @@ pub(in crate::commands) async fn remove_unused(client: &Client, stack: &str) -> 
     let services = services(client, stack).await?;
     let specs = services.iter().flat_map(|service| [Some(&service.spec), service.previous_spec.as_ref()]).flatten();
     let mut used = BTreeSet::new();
-    for container in specs.map(|spec| &spec.task_template.container) {
+    for spec in specs {
+        let container = &spec.task_template.container;
+        used.extend(spec.route_secrets().filter_map(|secret| secret.id).map(|id| id.to_string()));
         used.extend(container.secrets.iter().map(|secret| secret.secret_id.to_string()));
         used.extend(container.configs.iter().map(|config| config.config_id.to_string()));
     }

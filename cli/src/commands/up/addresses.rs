@@ -1,27 +1,48 @@
 //! Prints the addresses at which an application can be reached.
 
 use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
 
 use skep_api_types::node::Node;
+use skep_api_types::route::{RouteCertificateState, RouteList};
 use skep_api_types::system::Info;
 use skep_api_types::task::Task;
 use skep_model::TaskState;
 use skep_model::port::{PortConfig, Protocol, PublishMode};
+use tokio::signal::unix::Signal;
 
 use crate::client::Client;
 use crate::commands::releases::short_name;
+use crate::commands::route::{self, ROUTES_PATH};
 use crate::commands::stack::services;
-use crate::output::{print_aligned, socket};
+use crate::output::{print_aligned, print_note, print_warning, socket};
 
 /// Ports of well-known programs that do not speak HTTP.
 const NON_HTTP_PORTS: [u16; 14] = [21, 22, 25, 53, 389, 1433, 1883, 3306, 5432, 5672, 6379, 9092, 11211, 27017];
 const HTTPS_PORTS: [u16; 2] = [443, 8443];
+/// Maximum time to wait for the first certificates of routes. The cluster goes on ordering them.
+const CERTIFICATE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time after which the user is told about the wait.
+const NOTE_DELAY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-pub(super) async fn print(client: &Client, stack: &str) -> anyhow::Result<()> {
+/// Prints the addresses of routes and published ports. First waits for the certificates of the
+/// routes, until the user presses Ctrl-C.
+pub(super) async fn print(client: &Client, stack: &str, interrupts: &mut Signal) -> anyhow::Result<()> {
     let info: Info = client.get("/info").await?;
+    let services = services(client, stack).await?;
+    let routed = services.iter().filter(|service| !service.spec.routes.is_empty());
+    let routed: Vec<&str> = routed.map(|service| service.spec.name.as_str()).collect();
+    if !routed.is_empty() {
+        tokio::select! {
+            waited = await_certificates(client, &routed) => waited?,
+            _ = interrupts.recv() => {}
+        }
+    }
     let mut rows = Vec::new();
-    for service in services(client, stack).await? {
+    for service in &services {
         let short = short_name(stack, &service.spec.name);
+        rows.extend(service.spec.routes.iter().map(|route| vec![short.to_owned(), route.url()]));
         for port in service.endpoint.ports.iter().filter(|port| port.protocol == Protocol::Tcp) {
             let hosts = match port.publish_mode {
                 PublishMode::Ingress => BTreeSet::from([info.swarm.node_addr.clone()]),
@@ -31,6 +52,35 @@ pub(super) async fn print(client: &Client, stack: &str) -> anyhow::Result<()> {
         }
     }
     print_aligned(&rows)
+}
+
+/// Waits until the routes of `services` have their certificates, or one of them has a problem. Prints
+/// the problems as warnings.
+async fn await_certificates(client: &Client, services: &[&str]) -> anyhow::Result<()> {
+    let (start, mut has_noted) = (Instant::now(), false);
+    loop {
+        let mut list: RouteList = client.get(ROUTES_PATH).await?;
+        list.routes.retain(|route| services.contains(&route.service.as_str()));
+        let problems = route::problems(&list);
+        let pending = list.routes.iter().filter(|route| route.certificate == RouteCertificateState::Pending);
+        let pending: BTreeSet<&str> = pending.map(|route| route.host.as_str()).collect();
+        let hosts = match pending.first() {
+            Some(host) if pending.len() == 1 => (*host).to_owned(),
+            Some(_) | None => format!("{} hosts", pending.len()),
+        };
+        if pending.is_empty() || !problems.is_empty() || start.elapsed() >= CERTIFICATE_TIMEOUT {
+            problems.iter().for_each(print_warning);
+            if !pending.is_empty() {
+                print_warning(format!("there is no certificate for {hosts} yet: 'skep route ls' shows the progress"));
+            }
+            return Ok(());
+        }
+        if !has_noted && start.elapsed() >= NOTE_DELAY {
+            print_note(format!("Waiting for the certificate of {hosts}"));
+            has_noted = true;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
 }
 
 /// Returns the addresses of the nodes that run a service.

@@ -1,0 +1,143 @@
+//! `skep route …`
+
+mod settings;
+
+use std::collections::BTreeSet;
+
+use hyper::Method;
+use serde::Serialize;
+use skep_api_types::route::{LoggedRequest, RouteCa, RouteCertificateState, RouteList, RouteLogLine, RouteStatus};
+
+use super::service::schedule::format_time;
+use crate::client::{Client, escape};
+use crate::output::{ListArgs, escape_controls, print_line, print_note, print_warning};
+use crate::progress::for_each_object;
+
+pub(crate) const ROUTES_PATH: &str = "/skep/v1/routes";
+
+#[derive(clap::Subcommand)]
+pub(crate) enum RouteCommand {
+    /// List routes, with their tasks and certificates
+    #[command(visible_alias = "list")]
+    Ls {
+        /// Format output: table, json, or a Go template such as '{{.Route}} {{.Certificate}}'
+        #[arg(long, value_name = "FORMAT")]
+        format: Option<String>,
+    },
+    /// Follow the requests that the nodes answer
+    Logs {
+        /// Only show the requests for this host name
+        host: Option<String>,
+    },
+    /// Print the root certificate for private names such as shop.test
+    Ca,
+    /// Order the certificate of a host again, without waiting for the next attempt
+    Retry {
+        /// Host name of a route
+        host: String,
+    },
+    /// Show or change the CA, the nodes that serve routes, and the trusted proxies
+    Settings(Box<settings::RouteSettingsArgs>),
+}
+
+pub(crate) async fn run(client: &Client, command: RouteCommand) -> anyhow::Result<()> {
+    match command {
+        RouteCommand::Ls { format } => list(client, format).await,
+        RouteCommand::Logs { host } => logs(client, &host.unwrap_or_default()).await,
+        RouteCommand::Ca => {
+            print_line(client.get::<RouteCa>(&format!("{ROUTES_PATH}/ca")).await?.certificate.trim_end())
+        }
+        RouteCommand::Retry { host } => {
+            client.post(&format!("{ROUTES_PATH}/certificates/{}/retry", escape(&host))).await?;
+            print_line(&format!("Ordering the certificate of {host} again. 'skep route ls' shows the result."))
+        }
+        RouteCommand::Settings(args) => settings::run(client, &args).await,
+    }
+}
+
+/// A table row of `skep route ls`.
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct RouteRow {
+    route: String,
+    service: String,
+    tasks: String,
+    certificate: RouteCertificateState,
+    expires: String,
+    problem: String,
+}
+
+impl From<RouteStatus> for RouteRow {
+    fn from(route: RouteStatus) -> Self {
+        Self {
+            route: format!("{}{}", route.host, route.path),
+            service: route.service,
+            tasks: format!("{}/{}", route.healthy_tasks, route.desired_tasks),
+            certificate: route.certificate,
+            expires: route.expires.map(format_time).unwrap_or_default(),
+            problem: escape_controls(&route.problem),
+        }
+    }
+}
+
+async fn list(client: &Client, format: Option<String>) -> anyhow::Result<()> {
+    let RouteList { routes, proxy_problems } = client.get(ROUTES_PATH).await?;
+    let columns = [
+        ("Route", "ROUTE"),
+        ("Service", "SERVICE"),
+        ("Tasks", "TASKS"),
+        ("Certificate", "CERTIFICATE"),
+        ("Expires", "EXPIRES"),
+        ("Problem", "PROBLEM"),
+    ];
+    ListArgs::with_format(format).print(&columns, &routes.into_iter().map(RouteRow::from).collect::<Vec<_>>())?;
+    proxy_problems.iter().for_each(|problem| print_warning(escape_controls(problem)));
+    Ok(())
+}
+
+/// Describes the problems of proxies and certificates, once for each node and host.
+pub(crate) fn problems(list: &RouteList) -> Vec<String> {
+    let failing = list.routes.iter().filter(|route| !route.problem.is_empty());
+    let certificates: BTreeSet<String> =
+        failing.map(|route| format!("certificate of {}: {}", route.host, route.problem)).collect();
+    list.proxy_problems.iter().chain(&certificates).map(|problem| escape_controls(problem)).collect()
+}
+
+async fn logs(client: &Client, host: &str) -> anyhow::Result<()> {
+    let response = client.send(Method::GET, &format!("{ROUTES_PATH}/logs?host={}", escape(host))).await?;
+    for_each_object(response, |line| match line {
+        RouteLogLine::Request(request) => print_line(&format_request(&request)),
+        RouteLogLine::Warning(text) => {
+            // Unlike `print_warning`, repeat the text if a node is lost again.
+            print_note(format!("warning: {}", escape_controls(&text)));
+            Ok(())
+        }
+    })
+    .await?;
+    anyhow::bail!("the log has ended, because the manager has stopped")
+}
+
+fn format_request(request: &LoggedRequest) -> String {
+    let LoggedRequest { time, node, client, method, host, path, status, latency, service } = request;
+    let (time, millis) = (format_time(*time), latency.duration().as_secs_f64() * 1000.0);
+    let service = if service.is_empty() { "-" } else { service };
+    escape_controls(&format!("{time} {node} {client} {method} {host}{path} {status} {millis:.1}ms {service}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use skep_api_types::json;
+
+    use super::*;
+
+    #[test]
+    fn text_from_clients_and_nodes_cannot_control_the_terminal() {
+        let line = br#"{"Request":{"Time":"2026-01-01T00:00:00Z","Node":"n1","Client":"10.0.0.9","Method":"GET",
+            "Host":"a.test","Path":"/\u001b[2J\n","Status":404,"Latency":1500000,"Service":""}}"#;
+        let RouteLogLine::Request(request) = json::read(line).unwrap() else { panic!("not a request") };
+        assert!(format_request(&request).ends_with(r" n1 10.0.0.9 GET a.test/\u{1b}[2J\n 404 1.5ms -"));
+        let list = br#"{"ProxyProblems":["n1:\r"],
+            "Routes":[{"Host":"a.test","Problem":"late"},{"Host":"a.test","Path":"/b","Problem":"late"}]}"#;
+        assert_eq!(problems(&json::read(list).unwrap()), [r"n1:\r", "certificate of a.test: late"]);
+    }
+}

@@ -1,0 +1,115 @@
+//! `skep route settings`
+
+use std::io::Read as _;
+
+use anyhow::Context as _;
+use skep_api_types::route::RouteSettingsBody;
+use skep_model::SecretBytes;
+
+use crate::client::Client;
+use crate::commands::values::replace;
+use crate::output::print_line;
+
+const SETTINGS_PATH: &str = "/skep/v1/routes/settings";
+
+#[derive(Default, PartialEq, clap::Args)]
+#[command(after_help = "Without options, prints the settings. An empty value, as in --email '', restores the default.")]
+pub(crate) struct RouteSettingsArgs {
+    /// Only serve routes on nodes that satisfy this constraint, such as node.labels.edge==true;
+    /// replaces the previous list (repeatable) [default: all nodes]
+    #[arg(long, value_name = "CONSTRAINT")]
+    constraint: Vec<String>,
+    /// Accept X-Forwarded-* headers and the PROXY protocol from this address or subnet; replaces the
+    /// previous list (repeatable)
+    #[arg(long, value_name = "SUBNET")]
+    trusted_proxy: Vec<String>,
+    /// Directory of the ACME server that issues certificates [default: Let's Encrypt]
+    #[arg(long, value_name = "URL")]
+    acme_directory: Option<String>,
+    /// File with the root certificates for the connection to the ACME server, in PEM format
+    #[arg(long, value_name = "FILE")]
+    acme_ca: Option<String>,
+    /// Contact address for the account at the CA
+    #[arg(long, value_name = "ADDRESS")]
+    email: Option<String>,
+    /// Key ID for external account binding
+    #[arg(long, value_name = "ID")]
+    eab_key_id: Option<String>,
+    /// File with the HMAC key for external account binding, or - for standard input
+    #[arg(long, value_name = "FILE")]
+    eab_key_file: Option<String>,
+    /// Order certificates without checking that their names lead to this cluster
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL", hide_possible_values = true)]
+    skip_dns_check: Option<bool>,
+}
+
+impl RouteSettingsArgs {
+    fn apply(&self, settings: &mut RouteSettingsBody) -> anyhow::Result<()> {
+        let list = |given: &[String]| {
+            (!given.is_empty()).then(|| given.iter().filter(|text| !text.is_empty()).cloned().collect())
+        };
+        replace(&mut settings.constraints, list(&self.constraint));
+        replace(&mut settings.trusted_proxies, list(&self.trusted_proxy));
+        replace(&mut settings.acme_directory, self.acme_directory.clone());
+        replace(&mut settings.acme_ca, self.acme_ca.as_deref().map(read_file).transpose()?);
+        replace(&mut settings.email, self.email.clone());
+        replace(&mut settings.eab_key_id, self.eab_key_id.clone());
+        replace(&mut settings.skip_dns_check, self.skip_dns_check);
+        if let Some(file) = &self.eab_key_file {
+            settings.eab_key = SecretBytes::new(read_file(file)?.trim().into());
+            anyhow::ensure!(
+                !settings.eab_key.is_empty() || settings.eab_key_id.is_empty(),
+                "the key for external account binding is empty: to remove the binding, use --eab-key-id ''"
+            );
+        }
+        Ok(())
+    }
+}
+
+/// Returns the text in a file, or that of standard input for `-`. An empty path has no text.
+fn read_file(path: &str) -> anyhow::Result<String> {
+    let mut text = String::new();
+    let read = match path {
+        "" => Ok(0),
+        "-" => std::io::stdin().read_to_string(&mut text),
+        path => std::fs::File::open(path).and_then(|mut file| file.read_to_string(&mut text)),
+    };
+    read.map(|_| text).with_context(|| format!("cannot read {path}"))
+}
+
+pub(super) async fn run(client: &Client, args: &RouteSettingsArgs) -> anyhow::Result<()> {
+    let mut settings: RouteSettingsBody = client.get(SETTINGS_PATH).await?;
+    if *args != RouteSettingsArgs::default() {
+        args.apply(&mut settings)?;
+        client.put(SETTINGS_PATH, &settings).await?;
+    }
+    let has_roots = !settings.acme_ca.is_empty();
+    for (title, value, default) in [
+        ("Nodes:", settings.constraints.join(", "), "all"),
+        ("Trusted proxies:", settings.trusted_proxies.join(", "), "none"),
+        ("ACME directory:", settings.acme_directory, "Let's Encrypt"),
+        ("ACME roots:", if has_roots { "the host's, and --acme-ca".into() } else { String::new() }, "the host's"),
+        ("Email:", settings.email, "none"),
+        ("EAB key ID:", settings.eab_key_id, "none"),
+        ("DNS check:", if settings.skip_dns_check { "off".into() } else { String::new() }, "on"),
+    ] {
+        print_line(&format!("{title:<17}{}", if value.is_empty() { default } else { &value }))?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::client::fake::parse_args;
+
+    #[test]
+    fn options_replace_or_clear_only_their_setting() {
+        let (constraints, email) = (vec!["node.role==manager".to_owned()], "ann@example.com".to_owned());
+        let mut settings = RouteSettingsBody { constraints, email, ..RouteSettingsBody::default() };
+        let args: RouteSettingsArgs = parse_args(&["settings", "--constraint", "", "--trusted-proxy", "10.0.0.0/8"]);
+        args.apply(&mut settings).unwrap();
+        assert!(settings.constraints.is_empty() && !settings.email.is_empty());
+        assert_eq!(settings.trusted_proxies, ["10.0.0.0/8"]);
+    }
+}
