@@ -18,6 +18,7 @@ use tokio_util::task::TaskTracker;
 use tonic::{Code, Status};
 
 use crate::authorization::{self, ManagerList, Permission};
+use crate::certificates::Acme;
 use crate::control::{self, Command, ControlError, Outcome, RequestId};
 use crate::dispatcher::Dispatcher;
 use crate::leader;
@@ -46,6 +47,7 @@ pub(crate) struct ManagerContext {
     pub(crate) channels: Channels,
     raft_transport: RaftTransport,
     drivers: Drivers,
+    acme: Arc<dyn Acme>,
     /// The address of a manager that has run a disaster recovery without this one.
     recovered: OnceLock<String>,
     dispatcher: Mutex<Option<Dispatcher>>,
@@ -60,12 +62,14 @@ impl ManagerContext {
         channels: Channels,
         raft_transport: RaftTransport,
         drivers: Drivers,
+        acme: Arc<dyn Acme>,
     ) -> Self {
         Self {
             store,
             tls,
             channels,
             drivers,
+            acme,
             raft_transport,
             recovered: OnceLock::new(),
             dispatcher: Mutex::default(),
@@ -290,8 +294,8 @@ impl ManagerContext {
                 let dispatcher = Dispatcher::new(self.store.clone(), is_restart, stop.clone());
                 *self.dispatcher.lock().expect("no thread panics while holding the lock") = Some(dispatcher.clone());
                 tracing::info!(term = term.term, "this manager became the leader");
-                let work =
-                    tokio::spawn(leader::lead(self.store.clone(), dispatcher, self.drivers.clone(), stop.clone()));
+                let (drivers, acme) = (self.drivers.clone(), self.acme.clone());
+                let work = tokio::spawn(leader::lead(self.store.clone(), dispatcher, drivers, acme, stop.clone()));
                 let over = leadership.wait_for(|now| !now.is_leader || now.term != term.term);
                 tokio::select! {
                     _ = over => {}

@@ -27,7 +27,7 @@ use skep_raft_store::{ProposeError, Store, Tables, Transaction, TransactionError
 
 use crate::applications::{Deployment, RolloutOptions, deployment, secrets};
 use crate::quorum::{self, Quorum};
-use crate::routes;
+use crate::{certificates, routes};
 
 pub use network::PREDEFINED as PREDEFINED_NETWORKS;
 pub(crate) use payload::check_rollback;
@@ -180,6 +180,10 @@ pub enum Command {
         version: u64,
         spec: Box<RouteSettingsSpec>,
     },
+    /// Ends the back-off after a failure to obtain a certificate, as far as the CA's rate limits allow.
+    RetryCertificate {
+        host: String,
+    },
 }
 
 impl Command {
@@ -200,6 +204,7 @@ impl Command {
             // These commands add little data, or delete data.
             Self::UpdateCluster { .. }
             | Self::UpdateRouteSettings { .. }
+            | Self::RetryCertificate { .. }
             | Self::UpdateNode { .. }
             | Self::UpdateSecret { .. }
             | Self::UpdateConfig { .. }
@@ -308,6 +313,7 @@ pub(crate) fn change(
             secrets::rotate(tables, (id, SecretId::from_u128(new)), data, &origin, now).map(|all| created(tx, all))
         }
         Command::UpdateRouteSettings { version, spec } => routes::update_settings(tables, tx, version, *spec),
+        Command::RetryCertificate { host } => certificates::retry(tables, tx, &host),
     }?;
     routes::check(tables, &transaction).map(|()| (transaction, outcome))
 }

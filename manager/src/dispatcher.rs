@@ -135,6 +135,11 @@ impl Dispatcher {
         *self.applied_revisions.lowest().borrow()
     }
 
+    /// Returns the log index up to which one node has applied that state, or 0 if it has no session.
+    pub(crate) fn applied_revision(&self, node: NodeId) -> u64 {
+        self.applied_revisions.of_node(node)
+    }
+
     fn deadlines(&self) -> std::sync::MutexGuard<'_, BTreeMap<NodeId, Deadline>> {
         self.deadlines.lock().expect("no thread panics while holding the lock")
     }

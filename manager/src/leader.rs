@@ -1,5 +1,6 @@
 //! The work that only the leader does, from its election until it loses leadership.
 
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use skep_csi::Drivers;
@@ -9,6 +10,7 @@ use tokio::sync::broadcast;
 use tokio_util::sync::CancellationToken;
 
 use crate::applications::rollout;
+use crate::certificates::{self, Acme};
 use crate::control::ControlError;
 use crate::dispatcher::Dispatcher;
 use crate::entry_limits::{ACTIONS_PER_ENTRY_MAX, ENTRY_LEN_MAX};
@@ -25,7 +27,13 @@ const DEBOUNCE: Duration = Duration::from_millis(10);
 const IDLE_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// Runs the leader's background work until the `stop` token is cancelled.
-pub(crate) async fn lead(store: Store, dispatcher: Dispatcher, drivers: Drivers, stop: CancellationToken) {
+pub(crate) async fn lead(
+    store: Store,
+    dispatcher: Dispatcher,
+    drivers: Drivers,
+    acme: Arc<dyn Acme>,
+    stop: CancellationToken,
+) {
     tokio::select! {
         () = stop.cancelled() => {}
         () = orchestrate(&store) => {}
@@ -33,6 +41,7 @@ pub(crate) async fn lead(store: Store, dispatcher: Dispatcher, drivers: Drivers,
         () = reconcile_nodes(&store) => {}
         () = watch_rollouts(&store, &dispatcher) => {}
         () = volumes::reconcile(&store, &drivers) => {}
+        () = certificates::reconcile(&store, &dispatcher, acme) => {}
     }
 }
 

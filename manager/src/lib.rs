@@ -8,6 +8,7 @@
 
 pub mod applications;
 pub mod authorization;
+pub mod certificates;
 pub mod control;
 
 mod allocator;

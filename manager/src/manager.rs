@@ -28,6 +28,7 @@ use tonic::{Code, Status};
 
 use crate::authorization::Permission;
 use crate::ca_server;
+use crate::certificates::{Acme, AcmeClient};
 use crate::context::{LEADER_POLL_INTERVAL, LEADER_TIMEOUT, ManagerContext, ReadError};
 use crate::control::{self, Command, ControlError, Outcome};
 use crate::forwarding::FORWARD_TIMEOUT;
@@ -220,26 +221,33 @@ impl Manager {
             store.shutdown().await;
             return Err(error.into());
         }
-        let manager = Self::run(config, store, channels, raft_transport);
+        let manager = Self::run(config, store, channels, raft_transport, Arc::new(AcmeClient::default()));
         manager.listen(listener)?;
         Ok(manager)
     }
 
-    /// Starts a manager in a simulation, which provides its disk and its connections.
+    /// Starts a manager in a simulation, which provides its disk, its connections and a CA.
     pub async fn simulate(
         config: ManagerConfig,
         key: DataKey,
         disk: Arc<dyn Disk>,
         network: Arc<dyn Network>,
+        acme: Arc<dyn Acme>,
     ) -> Result<Self, ManagerError> {
         let channels = Channels::on(network, config.tls.clone());
         let raft_transport = RaftTransport::new(channels.clone(), config.bulk.clone());
         let store = Store::open_on(config.store(key), disk, Arc::new(raft_transport.clone())).await?;
-        Ok(Self::run(config, store, channels, raft_transport))
+        Ok(Self::run(config, store, channels, raft_transport, acme))
     }
 
-    fn run(config: ManagerConfig, store: Store, channels: Channels, raft_transport: RaftTransport) -> Self {
-        let context = Arc::new(ManagerContext::new(store, config.tls, channels, raft_transport, config.drivers));
+    fn run(
+        config: ManagerConfig,
+        store: Store,
+        channels: Channels,
+        raft_transport: RaftTransport,
+        acme: Arc<dyn Acme>,
+    ) -> Self {
+        let context = Arc::new(ManagerContext::new(store, config.tls, channels, raft_transport, config.drivers, acme));
         context.tasks.spawn(context.clone().follow_leadership());
         context.tasks.spawn(snapshots::take_snapshots(context.store.clone(), context.stop.clone()));
         context.tasks.spawn(snapshots::write_backups(context.store.clone(), context.stop.clone()));

@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use skep_model::certificate::{RouteSettings, RouteSettingsId, RouteSettingsSpec};
+use skep_model::certificate::{RouteSettings, RouteSettingsSpec};
 use skep_model::constraint::Constraint;
 use skep_model::port::{Protocol, PublishMode};
 use skep_model::route::{self, PROXY_PORTS, Route, parse_users};
-use skep_model::{Meta, NetworkAttachment, Node, NodeId, Object, Service, ServiceSpec};
+use skep_model::{NetworkAttachment, Node, NodeId, Object, Service, ServiceSpec};
+use skep_pki::server_certificate;
 use skep_raft_store::{Action, Tables, Transaction};
 
 use crate::control::{ControlError, ControlErrorKind, Outcome};
@@ -74,7 +75,7 @@ pub(crate) fn update_settings(
         return Err(ControlError::invalid("no node satisfies these constraints, so none would serve routes"));
     }
     let acme = &spec.acme;
-    if !acme.directory.is_empty() && !acme.directory.starts_with("https://") {
+    if !acme.directory_url().starts_with("https://") || acme.directory_url().parse::<http::Uri>().is_err() {
         return Err(ControlError::invalid(format!(
             "invalid ACME directory {:?}: must be an https URL",
             acme.directory
@@ -85,10 +86,13 @@ pub(crate) fn update_settings(
     }
     match tables.route_settings.iter().next() {
         Some(stored) => {
-            ControlError::check_version("route settings", version, &stored.meta)?;
+            // The leader may have created the object for an account or a CA since the client's read.
+            if version != 0 || stored.spec != RouteSettingsSpec::default() {
+                ControlError::check_version("route settings", version, &stored.meta)?;
+            }
             tx.update(RouteSettings { spec, ..RouteSettings::clone(stored) });
         }
-        None => tx.create(RouteSettings { id: RouteSettingsId::from_u128(1), meta: Meta::default(), spec }),
+        None => tx.create(RouteSettings { spec, ..RouteSettings::default() }),
     }
     Ok(Outcome::Done)
 }
@@ -182,6 +186,12 @@ fn check_references(tables: &Tables, route: &Route) -> Result<(), String> {
         && let Some(stored) = secret.id.and_then(|id| tables.secrets.get(id))
     {
         parse_users(stored.spec.data.expose()).map_err(|reason| format!("secret {}: {reason}", secret.name))?;
+    }
+    if let Some(secret) = &route.certificate
+        && let Some(stored) = secret.id.and_then(|id| tables.secrets.get(id))
+    {
+        let checked = server_certificate::check(stored.spec.data.expose(), &route.host);
+        checked.map_err(|reason| format!("secret {}: {reason}", secret.name))?;
     }
     let Some(name) = route.forward_auth.as_ref().map(|auth| &auth.service) else { return Ok(()) };
     match tables.services.by_name(name) {

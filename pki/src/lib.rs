@@ -5,6 +5,8 @@
 //! OU is the role, and the O is the cluster ID. TLS configurations use a renewed certificate
 //! without a restart.
 //!
+//! The certificates of routes are separate: see [`server_certificate`] and [`private_ca`].
+//!
 //! This crate opens no connections and does not read the clock: callers pass the current time.
 
 pub mod ca;
@@ -15,6 +17,8 @@ pub mod identity;
 pub mod identity_error;
 pub mod lock;
 pub mod peer;
+pub mod private_ca;
+pub mod server_certificate;
 pub mod tls;
 pub mod token;
 

@@ -64,7 +64,7 @@ const SIGNATURE_SCHEME: SignatureScheme = SignatureScheme::ECDSA_NISTP256_SHA256
 /// The error for TLS 1.2 handshakes, which no configuration allows.
 const NO_TLS12: rustls::Error = rustls::Error::PeerIncompatible(rustls::PeerIncompatible::Tls12NotOffered);
 
-fn provider() -> Arc<CryptoProvider> {
+pub(crate) fn provider() -> Arc<CryptoProvider> {
     #[allow(deprecated, reason = "the provider with post-quantum algorithms needs the C library AWS-LC")]
     Arc::new(rustls::crypto::ring::default_provider())
 }

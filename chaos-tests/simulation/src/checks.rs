@@ -43,6 +43,11 @@ impl InvariantChecker {
         self.observed().violation.clone()
     }
 
+    /// Returns the newest cluster state that any manager has applied.
+    pub(crate) fn tables(&self) -> Tables {
+        self.observed().tables.clone()
+    }
+
     /// Starts or stops checking that services stay available.
     pub(crate) fn require_availability(&self, is_required: bool) {
         self.observed().availability = is_required.then(AvailabilityChecker::default);

@@ -14,6 +14,7 @@ use skep_pki::{PendingIdentity, RootAuthority, Subject, TlsIdentity};
 use tokio::time::Instant;
 
 use crate::checks::{InvariantChecker, lost_exit_code, unmet_condition};
+use crate::fake_ca::FakeCa;
 use crate::host::Host;
 use crate::network::Network;
 
@@ -31,6 +32,7 @@ pub(crate) struct Cluster {
     pub(crate) hosts: Vec<Arc<Host>>,
     pub(crate) network: Network,
     pub(crate) checks: InvariantChecker,
+    pub(crate) ca: Arc<FakeCa>,
 }
 
 impl Cluster {
@@ -43,17 +45,19 @@ impl Cluster {
         let now = SystemTime::now();
         let (root, key_pem) = RootAuthority::generate(now).map_err(|error| error.to_string())?;
         let id = ClusterId::random();
+        let checks = InvariantChecker::default();
+        let ca = Arc::new(FakeCa::new(checks.clone()));
         let host = |number: u8| {
             let role = if number <= managers { NodeRole::Manager } else { NodeRole::Worker };
             let subject = Subject { node: NodeId::from_u128(number.into()), role, cluster: id };
             let addr = SocketAddr::from((Ipv4Addr::new(192, 168, 0, number), PORT));
-            Arc::new(Host::new(addr, number.into(), identity(&root, subject, now)))
+            Arc::new(Host::new(addr, number.into(), identity(&root, subject, now), ca.clone()))
         };
         let hosts: Vec<_> = (1..=managers + workers).map(host).collect();
         for host in &hosts {
             host.clock.jump(Duration::from_millis(rand::random_range(0..SKEW_MILLIS_MAX)), rand::random());
         }
-        let cluster = Self { hosts, network: Network::default(), checks: InvariantChecker::default() };
+        let cluster = Self { hosts, network: Network::default(), checks, ca };
         cluster.network.set_delay(Duration::from_millis(5));
         cluster.network.set_round_trip(round_trip);
         cluster.start_daemons();

@@ -16,6 +16,7 @@ use tokio_util::sync::CancellationToken;
 use crate::checks::InvariantChecker;
 use crate::containers::Containers;
 use crate::disk::Disk;
+use crate::fake_ca::FakeCa;
 use crate::network::{Endpoint, Network};
 use crate::thread::WallClock;
 use crate::worker::Worker;
@@ -33,6 +34,7 @@ pub(crate) struct Host {
     pub(crate) raft_id: u64,
     pub(crate) tls: Arc<TlsIdentity>,
     key: DataKey,
+    ca: Arc<FakeCa>,
     pub(crate) disk: Disk,
     pub(crate) containers: Containers,
     pub(crate) clock: WallClock,
@@ -49,7 +51,7 @@ struct Daemon {
 }
 
 impl Host {
-    pub(crate) fn new(addr: SocketAddr, raft_id: u64, tls: Arc<TlsIdentity>) -> Self {
+    pub(crate) fn new(addr: SocketAddr, raft_id: u64, tls: Arc<TlsIdentity>, ca: Arc<FakeCa>) -> Self {
         let key = DataKey::generate();
         Self {
             addr,
@@ -57,6 +59,7 @@ impl Host {
             role: Mutex::new(Some(tls.peer().role())),
             tls,
             key,
+            ca,
             disk: Disk::default(),
             containers: Containers::default(),
             clock: WallClock(usize::try_from(raft_id).expect("a cluster has few hosts")),
@@ -109,7 +112,14 @@ impl Host {
         if self.is_manager() {
             tokio::spawn(self.clone().supervise_manager(endpoint.clone(), started.clone(), checks.clone()));
         }
-        let worker = Worker::new(endpoint, self.containers.clone(), self.clock, checks.clone(), managers.to_vec());
+        let worker = Worker::new(
+            endpoint,
+            self.containers.clone(),
+            self.clock,
+            checks.clone(),
+            self.ca.clone(),
+            managers.to_vec(),
+        );
         tokio::spawn(async move { killed.run_until_cancelled(worker.run()).await });
         *daemon = Some(started);
     }
@@ -128,7 +138,7 @@ impl Host {
         while !daemon.killed.is_cancelled() {
             let network = Arc::new(endpoint.clone());
             let config = self.config(network.clone());
-            match Manager::simulate(config, self.key.clone(), self.disk.open(), network).await {
+            match Manager::simulate(config, self.key.clone(), self.disk.open(), network, self.ca.clone()).await {
                 Ok(manager) => {
                     endpoint.network.listen(self.addr, manager.clone(), daemon.killed.clone());
                     tokio::spawn(checks.clone().follow(manager.store().clone()));

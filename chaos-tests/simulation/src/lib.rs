@@ -10,12 +10,14 @@
 mod allocations;
 mod applications;
 mod availability;
+mod certificates;
 mod checks;
 mod clients;
 mod cluster;
 mod containers;
 mod disk;
 mod distance;
+mod fake_ca;
 mod faults;
 mod host;
 mod linearizability;

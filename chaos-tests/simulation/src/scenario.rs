@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use crate::clients::Clients;
 use crate::cluster::Cluster;
-use crate::{Summary, allocations, applications, distance, faults, removal, schedule, services};
+use crate::{Summary, allocations, applications, certificates, distance, faults, removal, schedule, services};
 
 const CLIENTS: usize = 4;
 /// Duration of the phase with faults.
@@ -26,6 +26,8 @@ const RUNS_PER_REMOVAL: u32 = 6;
 const RUNS_PER_DISTANT_RUN: u32 = 8;
 /// One in this many runs has a scheduled job.
 const RUNS_PER_SCHEDULED_JOB: u32 = 4;
+/// One in this many runs orders certificates. It does so first, while the clocks of all hosts agree.
+const RUNS_PER_CERTIFICATES: u32 = 16;
 const ROUND_TRIP_MILLIS: Range<u64> = 40..301;
 /// Duration of the phase in which distant managers must work without any error.
 const DISTANCE_DURATION: Duration = Duration::from_secs(8);
@@ -39,6 +41,7 @@ pub(crate) async fn run() -> Result<Summary, String> {
     if is_distant {
         distance::check_stable(&cluster, DISTANCE_DURATION).await?;
     }
+    let mut faults = if rand::random_ratio(1, RUNS_PER_CERTIFICATES) { certificates::run(&cluster).await? } else { 0 };
     let created = services::create(&cluster.first_manager().await?).await;
     created.map_err(|error| format!("cannot create the services: {error}"))?;
     if rand::random_ratio(1, RUNS_PER_SCHEDULED_JOB) {
@@ -47,7 +50,7 @@ pub(crate) async fn run() -> Result<Summary, String> {
     }
     let restarts = if rand::random_ratio(1, RUNS_PER_RESTART_PHASE) { restart_phase(&cluster).await? } else { 0 };
     let clients = Clients::start(&cluster, CLIENTS).await?;
-    let mut faults = restarts + faults::inject(&cluster, FAULTS_DURATION).await;
+    faults += restarts + faults::inject(&cluster, FAULTS_DURATION).await;
     let history = clients.stop().await;
     faults::end(&cluster);
     cluster.recover().await?;

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use skep_model::node::testing;
@@ -23,6 +24,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::checks::InvariantChecker;
 use crate::containers::{Container, Containers};
+use crate::fake_ca::FakeCa;
 use crate::network::Endpoint;
 use crate::thread::WallClock;
 
@@ -36,6 +38,7 @@ pub(crate) struct Worker {
     containers: Containers,
     clock: WallClock,
     checks: InvariantChecker,
+    ca: Arc<FakeCa>,
     managers: Vec<String>,
     reporter: TaskStatusReporter,
     runners: BTreeMap<TaskId, TaskRunnerHandle>,
@@ -56,6 +59,7 @@ impl Worker {
         containers: Containers,
         clock: WallClock,
         checks: InvariantChecker,
+        ca: Arc<FakeCa>,
         managers: Vec<String>,
     ) -> Self {
         Self {
@@ -63,6 +67,7 @@ impl Worker {
             containers,
             clock,
             checks,
+            ca,
             managers,
             reporter: TaskStatusReporter::default(),
             runners: BTreeMap::new(),
@@ -112,9 +117,11 @@ impl Worker {
                             self.managers = managers.addrs;
                             None
                         }
-                        Some(manager_message::Kind::NetworkObjects(objects)) => objects.last.then(|| {
-                            worker_message::Kind::NetworkObjectsApplied(NetworkObjectsApplied { revision: objects.revision, digests: Vec::new() })
-                        }),
+                        Some(manager_message::Kind::NetworkObjects(objects)) => {
+                            self.ca.record_challenges(self.endpoint.identity.node(), &objects.objects);
+                            let applied = NetworkObjectsApplied { revision: objects.revision, digests: Vec::new() };
+                            objects.last.then_some(worker_message::Kind::NetworkObjectsApplied(applied))
+                        }
                         Some(manager_message::Kind::Assignments(part)) => {
                             let released = VolumesReleased { ids: part.removed_volumes.clone() };
                             self.apply(part)?;

@@ -12,6 +12,7 @@ mod attacks;
 mod bridges;
 mod buildkit;
 mod builds;
+mod certificates;
 mod client;
 mod cluster_volumes;
 mod compatibility;

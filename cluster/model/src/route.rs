@@ -28,7 +28,7 @@ const ROUTES_MAX: usize = 1000;
 const HOST_LEN_MAX: usize = 253;
 const LABEL_LEN_MAX: usize = 63;
 /// Top-level domains for which no public CA issues certificates (RFC 2606, 6762 and 8375, ICANN).
-const PRIVATE_DOMAINS: [&str; 7] = ["internal", "localhost", "test", "invalid", "example", "local", "home.arpa"];
+pub const PRIVATE_DOMAINS: [&str; 7] = ["internal", "localhost", "test", "invalid", "example", "local", "home.arpa"];
 /// Headers that describe a connection or the length of a message. The proxy manages them itself.
 const RESERVED_HEADERS: [&str; 7] =
     ["connection", "content-length", "keep-alive", "te", "trailer", "transfer-encoding", "upgrade"];
@@ -232,6 +232,10 @@ impl Route {
         if is_wildcard && !self.http_only && self.certificate.is_none() && !is_private_name(&self.host) {
             return Err("a wildcard needs a certificate of your own, because HTTP-01 cannot validate it".into());
         }
+        // The cluster's CA is restricted to the private domains, so that trusting it is safe.
+        if !self.host.contains('.') && !self.http_only && self.certificate.is_none() && !is_private_name(&self.host) {
+            return Err(format!("no CA serves a name without a domain: use {}.internal, or http_only", self.host));
+        }
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~@+=,:".contains(&byte);
         let is_segment = |part: &str| !matches!(part, "" | "." | "..") && part.bytes().all(is_allowed);
         match self.path.strip_prefix('/') {
@@ -319,7 +323,7 @@ fn check_header_name(name: &str) -> Result<(), String> {
 pub fn is_private_name(host: &str) -> bool {
     let is_below =
         |domain: &&str| host.strip_suffix(*domain).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'));
-    !host.contains('.') || PRIVATE_DOMAINS.iter().any(is_below)
+    PRIVATE_DOMAINS.iter().any(is_below)
 }
 
 /// The password of a user of basic authentication.
@@ -399,6 +403,7 @@ mod tests {
             (":80", Err("DNS name")),
             ("bücher.example.com:80", Err("Punycode")),
             ("203.0.113.7:80", Err("http_only")),
+            ("shop:80", Err("shop.internal")),
             ("*.example.com:80", Err("certificate of your own")),
             ("example.com/api/*:80", Err("without wildcards")),
             ("example.com/a/../b:80", Err("without wildcards")),
@@ -438,7 +443,7 @@ mod tests {
 
     #[test]
     fn only_reserved_domains_are_private() {
-        assert!(["localhost", "db", "a.b.internal", "shop.test"].into_iter().all(is_private_name));
-        assert!(!["shop.example.com", "my.contest"].into_iter().any(is_private_name));
+        assert!(["localhost", "a.b.internal", "shop.test"].into_iter().all(is_private_name));
+        assert!(!["shop.example.com", "my.contest", "com"].into_iter().any(is_private_name));
     }
 }

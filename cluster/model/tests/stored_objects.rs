@@ -91,6 +91,7 @@ fn node() -> Node {
             volumes: Vec::new(),
             unreachable: BTreeSet::new(),
             firewall_problems: Vec::new(),
+            proxy_problem: String::new(),
             addresses: Vec::new(),
             data_path: Some(DataPath { keys: vec![[7; 32]], addr: "10.99.0.1".into(), port: 4789 }),
         },

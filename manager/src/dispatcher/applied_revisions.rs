@@ -65,6 +65,12 @@ impl AppliedRevisions {
         });
     }
 
+    /// Returns the latest revision that a node has applied, or 0 if it is not connected.
+    pub(super) fn of_node(&self, node: NodeId) -> u64 {
+        let nodes = self.0.nodes.lock().expect("no thread panics while holding the lock");
+        nodes.get(&node).map_or(0, |&(_, applied)| applied)
+    }
+
     /// Returns a receiver for the revision of the network state that the slowest connected node has
     /// applied. The value is `u64::MAX` if no node is connected.
     pub(super) fn lowest(&self) -> watch::Receiver<u64> {

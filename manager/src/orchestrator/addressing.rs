@@ -131,7 +131,7 @@ impl NetworkRank {
 
 #[cfg(test)]
 mod tests {
-    use skep_model::NetworkId;
+    use skep_model::{AttachmentId, Meta, NetworkAttachment, NetworkId, NodeId};
     use skep_raft_store::Action;
 
     use super::{NAMESPACE_LABEL, NetworkRank, NetworkSpec};

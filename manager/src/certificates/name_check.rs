@@ -1,0 +1,104 @@
+//! Checks that a name leads to this cluster before the CA tries it, because CAs limit failed validations.
+
+use std::collections::BTreeSet;
+use std::error::Error;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use futures::future::join_all;
+use reqwest::header::HOST;
+use reqwest::redirect::Policy;
+use skep_model::route::{CHALLENGE_PATH, CHECK_TOKEN};
+use skep_model::{ClusterId, with_causes};
+
+const HTTP_PORT: u16 = 80;
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(15);
+const HTTP_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum number of addresses that are tried. The others are ignored.
+const ADDRESSES_MAX: usize = 32;
+
+/// The result of a request to one address.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Answer {
+    ThisCluster,
+    /// Another server answered with this status.
+    Other(u16),
+    Silent,
+    /// The leader has no route to the address.
+    NoRoute,
+}
+
+/// Requests [`CHECK_TOKEN`] from every address of `host`. Returns an explanation unless all are proxies
+/// of this cluster.
+pub(super) async fn check(host: &str, cluster: ClusterId, nodes: &BTreeSet<IpAddr>) -> Result<(), String> {
+    let addresses: BTreeSet<IpAddr> =
+        match tokio::time::timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host((host, HTTP_PORT))).await {
+            Ok(Ok(found)) => found.map(|address| address.ip()).collect(),
+            Ok(Err(_)) => return Err(format!("{host} does not resolve: add a DNS record with the address of a node")),
+            Err(_) => return Err(format!("cannot resolve {host}: the leader's DNS server does not answer")),
+        };
+    let client = reqwest::Client::builder().no_proxy().tls_certs_only([]).redirect(Policy::none());
+    let client = client.timeout(HTTP_TIMEOUT).build().map_err(|error| with_causes(&error))?;
+    let asked = addresses.iter().take(ADDRESSES_MAX).map(|&address| ask(&client, host, address, cluster));
+    let answers = join_all(asked).await;
+    addresses.iter().zip(answers).try_for_each(|(&address, answer)| judge(host, address, answer, nodes))
+}
+
+async fn ask(client: &reqwest::Client, host: &str, address: IpAddr, cluster: ClusterId) -> Answer {
+    let url = format!("http://{}{CHALLENGE_PATH}{CHECK_TOKEN}", SocketAddr::new(address, HTTP_PORT));
+    let mut response = match client.get(url).header(HOST, host).send().await {
+        Ok(response) => response,
+        Err(error) => return if has_no_route(&error) { Answer::NoRoute } else { Answer::Silent },
+    };
+    let (expected, mut body) = (cluster.to_string(), Vec::new());
+    while body.len() <= expected.len()
+        && let Ok(Some(chunk)) = response.chunk().await
+    {
+        body.extend_from_slice(&chunk);
+    }
+    match response.status().is_success() && body.trim_ascii() == expected.as_bytes() {
+        true => Answer::ThisCluster,
+        false => Answer::Other(response.status().as_u16()),
+    }
+}
+
+fn has_no_route(error: &(dyn Error + 'static)) -> bool {
+    let causes = std::iter::successors(Some(error), |&error| error.source());
+    causes.filter_map(|cause| cause.downcast_ref::<io::Error>()).any(|cause| {
+        matches!(cause.kind(), io::ErrorKind::NetworkUnreachable | io::ErrorKind::AddrNotAvailable)
+            || cause.raw_os_error() == Some(nix::libc::EAFNOSUPPORT)
+    })
+}
+
+fn judge(host: &str, address: IpAddr, answer: Answer, nodes: &BTreeSet<IpAddr>) -> Result<(), String> {
+    let result = match answer {
+        Answer::ThisCluster => return Ok(()),
+        // The CA may reach an address family that the leader lacks.
+        Answer::NoRoute if address.is_ipv6() || !nodes.iter().any(IpAddr::is_ipv4) => return Ok(()),
+        Answer::NoRoute | Answer::Silent => "port 80 does not answer".to_owned(),
+        Answer::Other(status) => format!("another server answers on port 80 (status {status})"),
+    };
+    let owner = if nodes.contains(&address) { "a node" } else { "not a node" };
+    Err(format!("{host} resolves to {address}, which is {owner}; {result}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failed_check_says_what_is_wrong() {
+        let nodes = BTreeSet::from(["10.0.0.1".parse().unwrap()]);
+        for (address, answer, expected) in [
+            ("203.0.113.9", Answer::ThisCluster, None),
+            ("2001:db8::1", Answer::NoRoute, None),
+            ("2001:db8::1", Answer::Silent, Some("not a node; port 80 does not answer")),
+            ("203.0.113.9", Answer::NoRoute, Some("not a node; port 80 does not answer")),
+            ("10.0.0.1", Answer::Other(404), Some("a node; another server answers on port 80 (status 404)")),
+        ] {
+            let expected = expected.map(|end| format!("shop.example.com resolves to {address}, which is {end}"));
+            assert_eq!(judge("shop.example.com", address.parse().unwrap(), answer, &nodes).err(), expected);
+        }
+    }
+}
