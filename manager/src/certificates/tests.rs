@@ -26,6 +26,8 @@ use crate::{fixtures, orchestrator};
 const HOST: &str = "shop.example.com";
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
+type RequestFilter = fn(&Request) -> bool;
+
 /// A cluster of two nodes.
 struct World {
     tables: Tables,
@@ -101,7 +103,7 @@ impl World {
     }
 
     /// Answers like a CA whose certificates last 90 days, until a request satisfies `is_wanted`.
-    fn run_until(&mut self, is_wanted: fn(&Request) -> bool) -> Request {
+    fn run_until(&mut self, is_wanted: RequestFilter) -> Request {
         loop {
             let request = self.next_request();
             if is_wanted(&request) {
@@ -191,7 +193,7 @@ fn validation_waits_for_every_proxy_that_is_ready() {
 #[test]
 fn back_off_depends_on_the_failure_and_survives_down_and_up() {
     let limited = AcmeError::RateLimited { reason: "too many".into(), retry_after: 3 * HOUR };
-    let cases: [(fn(&Request) -> bool, _, _); 4] = [
+    let cases: [(RequestFilter, _, _); 4] = [
         (is_check, AcmeError::Temporary("wrong DNS".into()), [1, 4, 9, 16]),
         (is_completion, AcmeError::Temporary("no connection".into()), [1, 4, 9, 16]),
         (is_completion, AcmeError::Refused("invalid".into()), [60, 240, 960, 3840]),
