@@ -107,9 +107,15 @@ async fn wait_until_ended(cluster: &Cluster) -> Result<(), String> {
 }
 
 /// Checks that the services of each application are exactly those of its current release, and that
-/// no other release is being deployed.
+/// no other release is being deployed. An application that is being removed has no services.
 pub(crate) fn check_at_one_release(tables: &Tables) -> Result<(), String> {
     for application in tables.applications.iter() {
+        if application.removed {
+            match applications::services_of(tables, &application.name).next() {
+                Some(service) => return Err(format!("service {} outlives its application", service.spec.name)),
+                None => continue,
+            }
+        }
         let number = application.current;
         let current = applications::release(tables, application, number).ok_or("the current release is missing")?;
         let mut running: Vec<_> = applications::services_of(tables, &application.name).map(|it| &it.spec).collect();

@@ -64,7 +64,7 @@ fn secret(value: &str) -> Vec<SecretSpec> {
 
 fn deployment(world: &World, services: Vec<ServiceSpec>) -> Deployment {
     let services = services.into_iter().map(|spec| ApplicationService { spec, build_digest: String::new() }).collect();
-    let mut network = NetworkSpec { name: "shop".into(), ..NetworkSpec::default() };
+    let mut network = NetworkSpec { name: "shop".into(), labels: service("", "").labels, ..NetworkSpec::default() };
     network.driver.name = "overlay".into();
     let spec = ApplicationSpec { services, networks: vec![network], volumes: Vec::new() };
     let based_on = world.tables.releases.iter().map(|release| release.number).max().unwrap_or(0);
