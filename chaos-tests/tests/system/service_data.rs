@@ -163,7 +163,7 @@ fn renamed_service_starts_after_the_old_one_has_stopped() {
         for name in names {
             let settings = format!("volumes: ['{mount}:/v'], deploy: {{update_config: {{monitor: 200ms}}}}");
             let service = format!(r#"{name}: {{image: busybox, command: [sh, -c, "{script}"], {settings}}}"#);
-            std::fs::write(&file, format!("services: {{{service}}}\nvolumes: {{data: {{}}}}")).unwrap();
+            fs::write(&file, format!("services: {{{service}}}\nvolumes: {{data: {{}}}}")).unwrap();
             host.ok(&["up", "-p", "shop", "-f", file.to_str().unwrap(), "--remove-orphans"]);
         }
         assert_eq!(host.ok(&["exec", &format!("shop_{}", names[1]), "cat", "/v/log"]), "start\nend\nstart\n");
