@@ -1,0 +1,266 @@
+//! Serves a request whose route is known: checks access, forwards it, and adapts the response.
+
+use std::net::Ipv4Addr;
+use std::time::Duration;
+
+use http::header::{
+    CONTENT_LENGTH, COOKIE, EXPECT, HOST, LOCATION, SET_COOKIE, TE, TRAILER, TRANSFER_ENCODING, WWW_AUTHENTICATE,
+};
+use http::request::Parts;
+use http::uri::PathAndQuery;
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri, Version};
+use hyper::body::{Body as _, Incoming};
+use hyper::upgrade::OnUpgrade;
+use skep_model::route::Route;
+
+use crate::compression::{self, Encoder};
+use crate::origin::{self, Origin, Peer};
+use crate::pool::Endpoint;
+use crate::request_body::RequestBody;
+use crate::response_body::{ResponseBody, status_response};
+use crate::routing::{ActiveRoute, AuthService, RouteOptions};
+use crate::tasks::{Lease, Preference, TaskSet};
+use crate::upstream::Upstream;
+use crate::{headers, tunnel};
+
+const FORWARDED_METHOD: HeaderName = HeaderName::from_static("x-forwarded-method");
+const FORWARDED_URI: HeaderName = HeaderName::from_static("x-forwarded-uri");
+const FORWARDED_PREFIX: HeaderName = HeaderName::from_static("x-forwarded-prefix");
+
+/// A response, or the status of the proxy's error page.
+pub(crate) type Outcome = Result<Response<ResponseBody>, StatusCode>;
+
+/// The address that a request asks for.
+pub(crate) struct Target<'a> {
+    /// The host as the client wrote it, possibly with a port.
+    pub(crate) authority: &'a HeaderValue,
+    /// The name in `authority`, in lower case.
+    pub(crate) host: &'a str,
+    /// The normalized path, and the query.
+    pub(crate) path_and_query: PathAndQuery,
+}
+
+/// One request to a route.
+pub(crate) struct Exchange<'a> {
+    pub(crate) active: &'a ActiveRoute,
+    pub(crate) target: &'a Target<'a>,
+    pub(crate) peer: &'a Peer,
+    pub(crate) origin: Origin,
+    pub(crate) task_timeout: Duration,
+    pub(crate) thread: usize,
+}
+
+impl Exchange<'_> {
+    pub(crate) async fn respond(&self, head: &mut Parts, body: Incoming) -> Outcome {
+        let route = self.route();
+        if !route.http_only && !self.origin.is_https {
+            return redirect(format!("https://{}{}", self.target.host, self.target.path_and_query));
+        }
+        let options = self.active.options.as_ref().map_err(|_| StatusCode::SERVICE_UNAVAILABLE)?;
+        let mut response = self.serve(options, head, body).await.unwrap_or_else(status_response);
+        options.response_headers.apply(response.headers_mut());
+        Ok(response)
+    }
+
+    fn route(&self) -> &Route {
+        self.active.as_ref()
+    }
+
+    async fn serve(&self, options: &RouteOptions, head: &mut Parts, body: Incoming) -> Outcome {
+        let route = self.route();
+        if !route.allow.is_empty() && !origin::is_in(&route.allow, self.origin.address) {
+            return Err(StatusCode::FORBIDDEN);
+        }
+        let upgrade = headers::upgrade(&head.headers).filter(|_| body.is_end_stream());
+        let upgrade = upgrade.and_then(|protocol| Some((protocol, head.extensions.remove::<OnUpgrade>()?)));
+        let accepts_trailers = headers::has_item(&head.headers, &TE, "trailers");
+        self.clean_headers(&mut head.headers);
+        if let Some(users) = &options.users
+            && let Err(status) = Box::pin(users.check(&head.headers)).await
+        {
+            return if status == StatusCode::UNAUTHORIZED { self.ask_for_password() } else { Err(status) };
+        }
+        if let Some(service) = &options.auth_service
+            && let Some(refusal) = Box::pin(self.ask_auth_service(service, head)).await?
+        {
+            return Ok(refusal);
+        }
+        match route.redirect.as_str() {
+            "" => {}
+            url if url.contains("://") => return redirect(url.to_owned()),
+            host => return redirect(format!("{}://{host}{}", self.origin.scheme(), self.target.path_and_query)),
+        }
+        let is_grpc = head.version == Version::HTTP_2 && headers::is_grpc(&head.headers);
+        let may_compress = route.compress && head.method != Method::HEAD && compression::is_accepted(&head.headers);
+        let sticky = self.sticky_task(&head.headers);
+        let mut request = self.task_request(options, head, body, is_grpc)?;
+        if accepts_trailers {
+            request.headers_mut().insert(TE, HeaderValue::from_static("trailers"));
+        }
+        if let Some((protocol, _)) = &upgrade {
+            headers::set_upgrade(request.headers_mut(), protocol.clone());
+        }
+        let mut upstream = self.upstream(&self.active.tasks, Endpoint { port: route.port, is_http2: is_grpc }, sticky);
+        let (mut response, lease) = upstream.send(request).await?;
+        if !route.sticky_cookie.is_empty() && sticky != Some(lease.task.address) {
+            response.headers_mut().append(SET_COOKIE, self.sticky_cookie(&lease)?);
+        }
+        match upgrade {
+            Some((protocol, client)) if response.status() == StatusCode::SWITCHING_PROTOCOLS => {
+                self.start_tunnel(response, lease, &protocol, client)
+            }
+            Some(_) | None => self.client_response(response, lease, may_compress),
+        }
+    }
+
+    /// Removes the headers that applications must not get from a client, and adds the proxy's.
+    fn clean_headers(&self, headers: &mut HeaderMap) {
+        headers::remove_hop_by_hop(headers, origin::describes_origin);
+        // hyper answers `Expect` when the body is first read, and trailers are not forwarded.
+        headers.remove(EXPECT);
+        headers.remove(TRAILER);
+        // HTTP/2 clients send each cookie in a header of its own (RFC 9113, section 8.2.3).
+        headers::join(headers, COOKIE, "; ");
+        headers.insert(HOST, self.target.authority.clone());
+        self.origin.set_headers(headers, self.peer, self.target.authority);
+    }
+
+    fn ask_for_password(&self) -> Outcome {
+        let challenge = format!("Basic realm=\"{}\", charset=\"UTF-8\"", self.route().address());
+        let mut response = status_response(StatusCode::UNAUTHORIZED);
+        response.headers_mut().insert(WWW_AUTHENTICATE, header_value(challenge)?);
+        Ok(response)
+    }
+
+    /// Returns the service's response if it refuses the request. Otherwise, copies its headers into
+    /// the request.
+    async fn ask_auth_service(
+        &self,
+        service: &AuthService,
+        head: &mut Parts,
+    ) -> Result<Option<Response<ResponseBody>>, StatusCode> {
+        service.headers.iter().for_each(|name| headers::remove_all_spellings(&mut head.headers, name));
+        let mut check = Request::new(RequestBody::default());
+        *check.uri_mut() = service.uri.clone();
+        *check.headers_mut() = head.headers.clone();
+        check.headers_mut().remove(CONTENT_LENGTH);
+        check.headers_mut().insert(FORWARDED_METHOD, header_value(head.method.to_string())?);
+        check.headers_mut().insert(FORWARDED_URI, header_value(self.target.path_and_query.to_string())?);
+        // The service chooses its rules by host, so this must be the host that selected the route.
+        check.headers_mut().insert(origin::FORWARDED_HOST, self.target.authority.clone());
+        let mut upstream = self.upstream(&service.tasks, Endpoint { port: service.port, is_http2: false }, None);
+        let (response, lease) = upstream.send(check).await?;
+        if !response.status().is_success() {
+            return self.client_response(response, lease, false).map(Some);
+        }
+        for name in &service.headers {
+            for value in response.headers().get_all(name) {
+                head.headers.append(name, value.clone());
+            }
+        }
+        Ok(None)
+    }
+
+    fn upstream<'a>(&self, tasks: &'a TaskSet, endpoint: Endpoint, sticky: Option<Ipv4Addr>) -> Upstream<'a> {
+        let (preference, timeouts) = (Preference { sticky, failed: None }, self.active.timeouts);
+        Upstream { tasks, endpoint, preference, timeouts, task_timeout: self.task_timeout, thread: self.thread }
+    }
+
+    /// Builds the request for the task. Takes the headers out of `head`.
+    fn task_request(
+        &self,
+        options: &RouteOptions,
+        head: &mut Parts,
+        body: Incoming,
+        is_grpc: bool,
+    ) -> Result<Request<RequestBody>, StatusCode> {
+        let route = self.route();
+        let allowed_bytes = route.max_body.map_or(u64::MAX, |size| u64::try_from(size.0).unwrap_or(0));
+        if body.size_hint().lower() > allowed_bytes {
+            return Err(StatusCode::PAYLOAD_TOO_LARGE);
+        }
+        let mut headers = std::mem::take(&mut head.headers);
+        // The length comes from the parser that reads the body, so the task cannot see another one.
+        match body.size_hint().exact() {
+            Some(0) if !headers.contains_key(CONTENT_LENGTH) => None,
+            Some(len) => headers.insert(CONTENT_LENGTH, len.into()),
+            None if is_grpc || body.is_end_stream() => headers.remove(CONTENT_LENGTH),
+            None => headers.insert(TRANSFER_ENCODING, HeaderValue::from_static("chunked")),
+        };
+        let mut path_and_query = self.target.path_and_query.clone();
+        if route.strip_prefix {
+            let rest = &path_and_query.as_str()[route.path.len()..];
+            let rest = format!("/{}", rest.strip_prefix('/').unwrap_or(rest));
+            path_and_query = rest.try_into().map_err(|_| StatusCode::BAD_REQUEST)?;
+            headers.insert(FORWARDED_PREFIX, header_value(route.path.clone())?);
+        }
+        options.request_headers.apply(&mut headers);
+        // The client of a streaming call may be silent for long, like that of a WebSocket.
+        let idle_timeout = if is_grpc { self.active.timeouts.stream_idle } else { self.active.timeouts.client_idle };
+        let mut request = Request::new(RequestBody::new(body, allowed_bytes, idle_timeout));
+        *request.method_mut() = head.method.clone();
+        *request.uri_mut() = if is_grpc {
+            *request.version_mut() = Version::HTTP_2;
+            let authority = headers.remove(HOST).unwrap_or_else(|| self.target.authority.clone());
+            let uri = Uri::builder().scheme("http").authority(authority.as_bytes()).path_and_query(path_and_query);
+            uri.build().map_err(|_| StatusCode::BAD_REQUEST)?
+        } else {
+            path_and_query.into()
+        };
+        *request.headers_mut() = headers;
+        Ok(request)
+    }
+
+    fn sticky_task(&self, headers: &HeaderMap) -> Option<Ipv4Addr> {
+        let name = Some(&self.route().sticky_cookie).filter(|name| !name.is_empty())?;
+        headers::cookies(headers, name).find_map(|value| self.active.tasks.find_sticky(self.active.service_id, value))
+    }
+
+    fn sticky_cookie(&self, lease: &Lease) -> Result<HeaderValue, StatusCode> {
+        let Route { sticky_cookie: name, path, .. } = self.route();
+        let value = lease.task.sticky_value(self.active.service_id);
+        let path = if path.is_empty() { "/" } else { path };
+        let secure = if self.origin.is_https { "; Secure" } else { "" };
+        header_value(format!("{name}={value}; Path={path}; HttpOnly; SameSite=Lax{secure}"))
+    }
+
+    fn client_response(&self, response: Response<Incoming>, lease: Lease, may_compress: bool) -> Outcome {
+        let (mut head, body) = response.into_parts();
+        if head.status.is_informational() {
+            return Err(StatusCode::BAD_GATEWAY);
+        }
+        head.version = Version::HTTP_11;
+        headers::remove_hop_by_hop(&mut head.headers, |_| false);
+        let encoder = match self.route().compress {
+            true => Encoder::negotiate(may_compress, head.status, &mut head.headers),
+            false => None,
+        };
+        Ok(Response::from_parts(head, ResponseBody::from_task(body, lease, encoder, self.active.timeouts)))
+    }
+
+    fn start_tunnel(
+        &self,
+        mut response: Response<Incoming>,
+        lease: Lease,
+        requested: &HeaderValue,
+        client: OnUpgrade,
+    ) -> Outcome {
+        let is_requested = |protocol: &HeaderValue| protocol.as_bytes().eq_ignore_ascii_case(requested.as_bytes());
+        let protocol = headers::upgrade(response.headers()).filter(is_requested).ok_or(StatusCode::BAD_GATEWAY)?;
+        let task = hyper::upgrade::on(&mut response);
+        tokio::spawn(tunnel::run(client, task, lease, self.active.timeouts.stream_idle));
+        headers::remove_hop_by_hop(response.headers_mut(), |_| false);
+        headers::set_upgrade(response.headers_mut(), protocol);
+        Ok(response.map(|_| ResponseBody::default()))
+    }
+}
+
+fn redirect(location: String) -> Outcome {
+    let mut response = status_response(StatusCode::PERMANENT_REDIRECT);
+    response.headers_mut().insert(LOCATION, header_value(location)?);
+    Ok(response)
+}
+
+fn header_value(text: String) -> Result<HeaderValue, StatusCode> {
+    text.try_into().map_err(|_| StatusCode::BAD_REQUEST)
+}

@@ -1,0 +1,45 @@
+//! Fuzzes the parsers that see a client's bytes before or after hyper.
+
+use http::header::{ACCEPT_ENCODING, AUTHORIZATION, CONNECTION, COOKIE, UPGRADE};
+use http::{HeaderMap, HeaderName, HeaderValue};
+
+use crate::origin::{Origin, Peer};
+use crate::proxy_protocol::{self, Preamble};
+use crate::{basic_auth, compression, headers, path, route_table};
+
+#[test]
+fn fuzz_requests() {
+    bolero::check!().with_iterations(2_000).for_each(|input: &[u8]| {
+        if let Preamble::Complete { len, .. } = proxy_protocol::parse(input) {
+            assert!(len <= input.len());
+        }
+        let text = String::from_utf8_lossy(input);
+        check_path(&format!("/{text}"));
+        if let Some(name) = route_table::host_name(&text) {
+            assert!(!name.contains(['/', '@', ' ']));
+        }
+        if let Ok(value) = HeaderValue::from_bytes(input) {
+            check_headers(&value);
+        }
+    });
+}
+
+fn check_path(original: &str) {
+    let Some(normalized) = path::normalize(original) else { return };
+    assert_eq!(path::normalize(&normalized).as_ref(), Some(&normalized));
+    assert!(!normalized.contains("//") && !normalized.split('/').any(|segment| segment == "." || segment == ".."));
+    assert!(path::may_be_read_as_below(&normalized, "/admin") || !path::is_below(&normalized, "/admin"));
+}
+
+fn check_headers(value: &HeaderValue) {
+    let forwarded_for = HeaderName::from_static("x-forwarded-for");
+    let names = [ACCEPT_ENCODING, AUTHORIZATION, CONNECTION, COOKIE, UPGRADE, forwarded_for.clone()];
+    let mut map: HeaderMap = names.into_iter().map(|name| (name, value.clone())).collect();
+    let _ = (basic_auth::credentials(&map), compression::is_accepted(&map), headers::upgrade(&map));
+    let _ = headers::cookies(&map, "task").count();
+    let peer = Peer::new([10, 0, 0, 1].into());
+    let origin = Origin::new(&map, &peer, false, &["10.0.0.0/8".parse().unwrap()]);
+    headers::remove_hop_by_hop(&mut map, |_| false);
+    origin.set_headers(&mut map, &peer, value);
+    assert!(map[forwarded_for].as_bytes().ends_with(b"10.0.0.1"));
+}

@@ -1,0 +1,120 @@
+//! Connections to tasks, and the pool that keeps them for later requests.
+//!
+//! A connection carries one request at a time, even with HTTP/2. A task's limit on concurrent
+//! streams can therefore never make a call wait behind long ones.
+
+use std::io;
+use std::net::{Ipv4Addr, SocketAddrV4};
+use std::time::Duration;
+
+use http::{Request, Response};
+use hyper::body::Incoming;
+use hyper::client::conn::{TrySendError, http1, http2};
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use tokio::net::TcpStream;
+use tokio::time::Instant;
+use tokio_util::either::Either;
+
+use crate::request_body::RequestBody;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time after which an unused connection is closed.
+pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The maximum number of unused connections per task and thread. Further ones are closed.
+const IDLE_MAX: usize = 1024;
+/// The maximum size of a response's headers, and of the buffers of a connection.
+const BUFFER_LEN_MAX: usize = 128 << 10;
+const STREAM_WINDOW_BYTES: u32 = 512 << 10;
+
+/// The port of a task, and the protocol to speak there.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Endpoint {
+    pub(crate) port: u16,
+    pub(crate) is_http2: bool,
+}
+
+/// A connection to a task. Dropping it closes the connection once its response has ended.
+pub(crate) struct TaskConnection {
+    endpoint: Endpoint,
+    sender: Sender,
+}
+
+enum Sender {
+    Http1(http1::SendRequest<RequestBody>),
+    Http2(http2::SendRequest<RequestBody>),
+}
+
+impl TaskConnection {
+    pub(crate) async fn open(address: Ipv4Addr, endpoint: Endpoint) -> io::Result<Self> {
+        let connect = TcpStream::connect(SocketAddrV4::new(address, endpoint.port));
+        let stream = tokio::time::timeout(CONNECT_TIMEOUT, connect).await??;
+        stream.set_nodelay(true)?;
+        let stream = TokioIo::new(stream);
+        // Errors of a connection reach its request.
+        let sender = if endpoint.is_http2 {
+            let mut builder = http2::Builder::new(TokioExecutor::new());
+            builder.initial_stream_window_size(STREAM_WINDOW_BYTES);
+            let (sender, connection) = builder.handshake(stream).await.map_err(io::Error::other)?;
+            tokio::spawn(connection);
+            Sender::Http2(sender)
+        } else {
+            let mut builder = http1::Builder::new();
+            builder.max_buf_size(BUFFER_LEN_MAX);
+            let (sender, connection) = builder.handshake(stream).await.map_err(io::Error::other)?;
+            tokio::spawn(connection.with_upgrades());
+            Sender::Http1(sender)
+        };
+        Ok(Self { endpoint, sender })
+    }
+
+    /// Sends a request. The error contains the request if no part of it was sent.
+    pub(crate) fn send(
+        &mut self,
+        request: Request<RequestBody>,
+    ) -> impl Future<Output = Result<Response<Incoming>, TrySendError<Request<RequestBody>>>> {
+        match &mut self.sender {
+            Sender::Http1(sender) => Either::Left(sender.try_send_request(request)),
+            Sender::Http2(sender) => Either::Right(sender.try_send_request(request)),
+        }
+    }
+
+    fn is_ready(&self) -> bool {
+        match &self.sender {
+            Sender::Http1(sender) => sender.is_ready(),
+            Sender::Http2(sender) => sender.is_ready(),
+        }
+    }
+
+    fn is_closed(&self) -> bool {
+        match &self.sender {
+            Sender::Http1(sender) => sender.is_closed(),
+            Sender::Http2(sender) => sender.is_closed(),
+        }
+    }
+}
+
+/// The unused connections of one thread to one task, with the time of their last use. The latest
+/// is last.
+#[derive(Default)]
+pub(crate) struct Pool(Vec<(TaskConnection, Instant)>);
+
+impl Pool {
+    /// Returns a connection that has been unused for less than `idle_max`.
+    pub(crate) fn take(&mut self, endpoint: Endpoint, idle_max: Duration, now: Instant) -> Option<TaskConnection> {
+        while self.0.pop_if(|(connection, _)| connection.is_closed()).is_some() {}
+        let index =
+            self.0.iter().rposition(|(connection, _)| connection.endpoint == endpoint && connection.is_ready())?;
+        (now - self.0[index].1 < idle_max).then(|| self.0.remove(index).0)
+    }
+
+    pub(crate) fn put(&mut self, connection: TaskConnection, now: Instant) {
+        if self.0.len() < IDLE_MAX && !connection.is_closed() {
+            self.0.push((connection, now));
+        }
+    }
+
+    /// Closes the connections that have been unused for at least `idle_max`.
+    pub(crate) fn close_idle(&mut self, idle_max: Duration, now: Instant) {
+        self.0.retain(|(connection, since)| now - *since < idle_max && !connection.is_closed());
+    }
+}

@@ -1,0 +1,158 @@
+//! Validates a request, finds its route, and records its response.
+
+use std::borrow::Cow;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use http::header::{CONNECTION, HOST, TRANSFER_ENCODING};
+use http::request::Parts;
+use http::uri::PathAndQuery;
+use http::{HeaderValue, Method, Request, Response, StatusCode, Uri, Version};
+use hyper::body::{Body as _, Incoming};
+use skep_model::Timestamp;
+use skep_model::route::CHALLENGE_PATH;
+use tokio::time::Instant;
+
+use crate::activity::Activity;
+use crate::exchange::{Exchange, Outcome, Target};
+use crate::origin::{Origin, Peer};
+use crate::path;
+use crate::request_feed::{RequestRecord, printable};
+use crate::response_body::{ResponseBody, status_response, text_response};
+use crate::route_table::{Match, host_name};
+use crate::routing::{ActiveRoute, Routing};
+use crate::state::SharedState;
+
+/// The properties of a client's connection that its requests need.
+pub(crate) struct Client {
+    pub(crate) state: Arc<SharedState>,
+    /// The index of the thread that serves the connection.
+    pub(crate) thread: usize,
+    pub(crate) peer: Peer,
+    /// The name in the TLS handshake. `None` for plain HTTP.
+    pub(crate) tls_name: Option<String>,
+    pub(crate) activity: Activity,
+}
+
+impl Client {
+    pub(crate) async fn handle(
+        self: Arc<Self>,
+        request: Request<Incoming>,
+    ) -> Result<Response<ResponseBody>, Infallible> {
+        let started = Instant::now();
+        let (mut head, body) = request.into_parts();
+        let has_body = !body.is_end_stream();
+        let open_request = self.activity.begin_request(head.version, has_body);
+        let routing = self.state.routing.load_full();
+        let origin = Origin::new(&head.headers, &self.peer, self.tls_name.is_some(), &routing.trusted_proxies);
+        let authority = authority(&head);
+        let host = authority.as_ref().and_then(|authority| host_name(authority.to_str().ok()?));
+        let mut route = None;
+        let outcome = match (&authority, &host, normalized_target(&head.uri)) {
+            (Some(authority), Some(host), Some(path_and_query)) if has_plain_length(&head) => {
+                let target = Target { authority, host, path_and_query };
+                match self.find_route(&routing, &target) {
+                    _ if head.method == Method::CONNECT => Err(StatusCode::METHOD_NOT_ALLOWED),
+                    _ if let Some(answer) = answer_challenge(&routing, &target) => answer,
+                    Ok(active) => {
+                        route = Some(active);
+                        let (peer, thread, task_timeout) = (&self.peer, self.thread, self.state.timeouts.task);
+                        let exchange = Exchange { active, target: &target, peer, origin, task_timeout, thread };
+                        exchange.respond(&mut head, body).await
+                    }
+                    Err(status) => Err(status),
+                }
+            }
+            _ => Err(StatusCode::BAD_REQUEST),
+        };
+        let mut response = outcome.unwrap_or_else(status_response);
+        let (status, latency) = (response.status(), started.elapsed());
+        if let Some(route) = route {
+            route.counters.record(status, latency);
+        }
+        if self.state.feed.is_followed() {
+            let service = route.map(|route| route.service.clone()).unwrap_or_default();
+            let record = record(&head, host.as_deref().unwrap_or_default(), origin, status, latency);
+            self.state.feed.publish(RequestRecord { service, ..record });
+        }
+        let leaves_body_unread = has_body && !response.body().is_from_task();
+        let is_last = leaves_body_unread || self.state.is_draining();
+        if is_last && head.version != Version::HTTP_2 && status != StatusCode::SWITCHING_PROTOCOLS {
+            response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+        }
+        if head.method == Method::HEAD && !response.body().is_from_task() {
+            *response.body_mut() = ResponseBody::default();
+        }
+        response.body_mut().request = Some(open_request);
+        response.body().expect_read();
+        Ok(response)
+    }
+
+    fn find_route<'a>(&self, routing: &'a Routing, target: &Target<'_>) -> Result<&'a ActiveRoute, StatusCode> {
+        // Browsers use a connection for all names in its certificate. After a 421, they open a new one.
+        if let Some(tls_name) = self.tls_name.as_deref().filter(|&name| name != target.host) {
+            let certificates = routing.certificate(tls_name).zip(routing.certificate(target.host));
+            if !certificates.is_some_and(|(presented, needed)| Arc::ptr_eq(presented, needed)) {
+                return Err(StatusCode::MISDIRECTED_REQUEST);
+            }
+        }
+        match routing.routes.find(target.host, target.path_and_query.path()) {
+            Match::Route(route) if route.as_ref().http_only && self.tls_name.is_some() => Err(StatusCode::NOT_FOUND),
+            Match::Route(route) => Ok(route),
+            Match::Ambiguous => Err(StatusCode::BAD_REQUEST),
+            Match::None => Err(StatusCode::NOT_FOUND),
+        }
+    }
+}
+
+/// Returns the host and port that a request asks for, unless it names none or different ones.
+fn authority(head: &Parts) -> Option<HeaderValue> {
+    let mut headers = head.headers.get_all(HOST).iter();
+    match (head.uri.authority().map(http::uri::Authority::as_str), headers.next(), headers.next()) {
+        (None, Some(header), None) => Some(header.clone()),
+        (Some(in_uri), None, _) => in_uri.try_into().ok(),
+        (Some(in_uri), Some(header), None) => {
+            header.as_bytes().eq_ignore_ascii_case(in_uri.as_bytes()).then(|| header.clone())
+        }
+        (None, None, _) | (_, _, Some(_)) => None,
+    }
+}
+
+/// Returns whether the body has no transfer coding other than `chunked`.
+///
+/// hyper refuses conflicting `Content-Length` headers. If a request is also chunked, hyper drops
+/// the length and closes the connection after the response (RFC 9112, section 6.1).
+fn has_plain_length(head: &Parts) -> bool {
+    let mut codings = head.headers.get_all(TRANSFER_ENCODING).iter();
+    codings.next().is_none_or(|coding| coding.as_bytes().eq_ignore_ascii_case(b"chunked")) && codings.next().is_none()
+}
+
+fn normalized_target(uri: &Uri) -> Option<PathAndQuery> {
+    match (path::normalize(uri.path())?, uri.path_and_query()) {
+        (Cow::Borrowed(_), Some(original)) if original.as_str().starts_with('/') => Some(original.clone()),
+        (path, _) => match uri.query() {
+            Some(query) => format!("{path}?{query}").try_into().ok(),
+            None => path.into_owned().try_into().ok(),
+        },
+    }
+}
+
+/// Answers an HTTP-01 challenge. Unknown tokens may belong to the application.
+fn answer_challenge(routing: &Routing, target: &Target<'_>) -> Option<Outcome> {
+    let token = target.path_and_query.path().strip_prefix(CHALLENGE_PATH)?;
+    routing.challenges.get(token).map(|answer| Ok(text_response(StatusCode::OK, answer.clone())))
+}
+
+fn record(head: &Parts, host: &str, origin: Origin, status: StatusCode, latency: Duration) -> RequestRecord {
+    RequestRecord {
+        time: Timestamp::from_system(SystemTime::now()),
+        client: origin.address,
+        method: printable(head.method.as_str()),
+        host: printable(host),
+        path: printable(head.uri.path()),
+        status: status.as_u16(),
+        latency,
+        service: String::new(),
+    }
+}

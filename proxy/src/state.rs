@@ -1,0 +1,113 @@
+//! The state that all threads of the proxy share.
+
+use std::fmt;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use arc_swap::ArcSwap;
+use rustls::server::{ClientHello, ResolvesServerCert};
+use rustls::sign::CertifiedKey;
+use tokio_util::sync::CancellationToken;
+
+use crate::admission::Admission;
+use crate::config::{Backends, ProxyConfig};
+use crate::metrics::RouteMetrics;
+use crate::request_feed::RequestFeed;
+use crate::routing::{Routing, RoutingBuilder};
+use crate::timeout::ServerTimeouts;
+
+/// The time for which a change waits for the open requests to the tasks that it withdraws.
+const WITHDRAWAL_TIMEOUT: Duration = Duration::from_millis(1500);
+
+pub(crate) struct SharedState {
+    pub(crate) routing: ArcSwap<Routing>,
+    pub(crate) admission: Arc<Admission>,
+    pub(crate) feed: RequestFeed,
+    pub(crate) timeouts: ServerTimeouts,
+    builder: Mutex<RoutingBuilder>,
+    /// Cancelled once a successor has taken over.
+    drain: CancellationToken,
+    /// The state of `drain`, which requests can read without a lock.
+    is_draining: AtomicBool,
+}
+
+impl SharedState {
+    pub(crate) fn new(connections_max: usize, timeouts: ServerTimeouts) -> Arc<Self> {
+        Arc::new(Self {
+            routing: ArcSwap::from_pointee(Routing::empty()),
+            admission: Admission::new(connections_max),
+            feed: RequestFeed::new(),
+            timeouts,
+            builder: Mutex::default(),
+            drain: CancellationToken::new(),
+            is_draining: AtomicBool::new(false),
+        })
+    }
+
+    /// Applies the parts that are given, and waits for the requests to withdrawn tasks. Returns the
+    /// reasons why parts of `config` are unusable.
+    pub(crate) async fn apply(&self, config: Option<ProxyConfig>, backends: Option<Backends>) -> Vec<String> {
+        let (withdrawn, problems) = {
+            let mut builder = self.builder();
+            let problems = config.map(|config| {
+                let (routing, problems) = builder.build(config, &self.routing.load());
+                self.routing.store(Arc::new(routing));
+                problems
+            });
+            (backends.map(|backends| builder.set_backends(&backends)), problems)
+        };
+        let drained = async {
+            for task in withdrawn.iter().flatten() {
+                task.drained().await;
+            }
+        };
+        // Longer requests continue until their task stops.
+        let _ = tokio::time::timeout(WITHDRAWAL_TIMEOUT, drained).await;
+        problems.unwrap_or_default()
+    }
+
+    pub(crate) fn metrics(&self) -> Vec<RouteMetrics> {
+        let routing = self.routing.load();
+        let routes = routing.routes.iter();
+        let mut metrics: Vec<_> =
+            routes.map(|route| route.counters.read(route.as_ref().address(), route.service.clone())).collect();
+        metrics.sort_by(|a, b| a.route.cmp(&b.route));
+        metrics
+    }
+
+    pub(crate) fn close_idle_connections(&self) {
+        self.builder().close_idle_connections();
+    }
+
+    pub(crate) fn start_draining(&self) {
+        self.is_draining.store(true, Ordering::Relaxed);
+        self.drain.cancel();
+    }
+
+    pub(crate) fn is_draining(&self) -> bool {
+        self.is_draining.load(Ordering::Relaxed)
+    }
+
+    /// Waits until a successor has taken over.
+    pub(crate) async fn draining(&self) {
+        // Each poll locks the token. With a child of their own, connections share no lock.
+        self.drain.child_token().cancelled().await;
+    }
+
+    fn builder(&self) -> MutexGuard<'_, RoutingBuilder> {
+        self.builder.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl ResolvesServerCert for SharedState {
+    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        self.routing.load().certificate(hello.server_name()?.trim_end_matches('.')).cloned()
+    }
+}
+
+impl fmt::Debug for SharedState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SharedState").finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,156 @@
+//! The options of routes.
+
+use std::io::Write as _;
+
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use http::Request;
+use http_body_util::BodyExt as _;
+use skep_model::SecretBytes;
+use skep_model::route::{ForwardAuth, Route, RouteSecret};
+use skep_model::units::{ByteSize, Nanos};
+use tokio::io::AsyncWriteExt as _;
+
+use super::fixture::{ManualTask, TASK_1, TASK_2, TestProxy, check, full, plain, read_to_end, soon, start_echo, write};
+
+#[tokio::test]
+async fn routes_redirect_and_change_paths_and_headers() {
+    let port = start_echo((TASK_1, 0)).await;
+    let changes = |set: &str, remove: &str| [(set.into(), "yes".into()), (remove.into(), String::new())].into();
+    let (request_headers, response_headers) = (changes("X-In", "Accept"), changes("X-Out", "Task"));
+    let proxy = TestProxy::start([
+        Route { redirect: "a.test".into(), ..plain("www.a.test", 0) },
+        Route { redirect: "https://b.test/new".into(), ..plain("a.test/old", 0) },
+        Route { strip_prefix: true, request_headers, response_headers, ..plain("a.test/api", port) },
+    ])
+    .await;
+    check(&proxy.get("www.a.test/x?y", "").await, &["308 ", "location: http://a.test/x?y|"]);
+    check(&proxy.get("a.test/old/x", "").await, &["308 ", "location: https://b.test/new|"]);
+    check(&proxy.get("a.test/api?y", "").await, &[">GET /?y HTTP", ">x-forwarded-prefix: /api|"]);
+    let response = proxy.get("a.test/api/users", "Accept: */*|X_In: no|").await;
+    check(&response, &[">GET /users HTTP", ">x-in: yes|", "|x-out: yes|", "!accept", "!x_in", "!task:"]);
+}
+
+#[tokio::test]
+async fn basic_authentication_fails_closed() {
+    let port = start_echo((TASK_1, 0)).await;
+    let locked = |address| Route { basic_auth: Some(RouteSecret::default()), ..plain(address, port) };
+    let mut proxy = TestProxy::start([locked("a.test/admin"), locked("a.test/broken"), plain("a.test", port)]).await;
+    let hash = bcrypt::hash_with_salt("hashed", 4, [0; 16]).unwrap();
+    proxy.route(0).users = SecretBytes::new(format!("ann:plain\nbob:{hash}\n").into_bytes());
+    proxy.apply().await;
+    for (path, credentials, expected) in [
+        ("admin", "ann:plain", "200 OK"),
+        ("admin", "bob:hashed", "200 OK"),
+        ("admin", "bob:hashed", "200 OK"),
+        ("admin", "bob:plain", "401 "),
+        ("admin", "ann:hashed", "401 "),
+        ("admin", "eve:hashed", "401 "),
+        ("x/../%61dmin", "", "www-authenticate: Basic realm=\"a.test/admin\""),
+        ("ADMIN;x", "", "400 "),
+        ("broken", "ann:plain", "503 "),
+        ("open", "", "200 OK"),
+    ] {
+        let header = format!("Authorization: Basic {}|", BASE64_STANDARD.encode(credentials));
+        check(&proxy.get(&format!("a.test/{path}"), &header).await, &[expected]);
+    }
+}
+
+#[tokio::test]
+async fn authentication_service_decides_and_names_the_user() {
+    let auth = ManualTask::new().await;
+    let headers = vec!["Remote-User".into(), "Remote-Groups".into()];
+    let forward_auth = Some(ForwardAuth { service: "auth".into(), port: auth.port, path: "/check".into(), headers });
+    let mut proxy = TestProxy::start([Route { forward_auth, ..plain("a.test", start_echo((TASK_1, 0)).await) }]).await;
+    proxy.backends.insert("auth".into(), [TASK_1].into());
+    proxy.apply().await;
+    for (verdict, expected) in [
+        ("302 Found|Location: /login", &["302 ", "location: /login|", "!>POST"][..]),
+        ("200 OK|Remote-User: ann", &[">remote-user: ann|", ">data.", "!forged"]),
+    ] {
+        let head = "POST /a?b HTTP/1.1|Host: a.test|Connection: close|Cookie: c=d|Remote_Groups: forged|";
+        let mut client = proxy.send(&format!("{head}Remote-User: forged|Content-Length: 4||data")).await;
+        let (mut server, head) = auth.accept().await;
+        check(&head, &["GET /check ", "-method: POST|", "-uri: /a?b|", "cookie: c=d|", "!content-length"]);
+        write(&mut server, &format!("HTTP/1.1 {verdict}|Connection: close|Content-Length: 0||")).await;
+        check(&read_to_end(&mut client).await, expected);
+    }
+}
+
+#[tokio::test]
+async fn large_bodies_are_refused() {
+    let route = Route { max_body: Some(ByteSize(4)), ..plain("a.test", start_echo((TASK_1, 0)).await) };
+    let proxy = TestProxy::start([route]).await;
+    for (rest, expected) in [
+        ("Connection: close|Content-Length: 4||1234", ">1234."),
+        ("Content-Length: 5||", "413 "),
+        ("Transfer-Encoding: chunked||3|123|2|45|", "413 "),
+    ] {
+        check(&proxy.exchange(&format!("PUT / HTTP/1.1|Host: a.test|{rest}")).await, &[expected]);
+    }
+}
+
+#[tokio::test]
+async fn silent_clients_and_tasks_time_out() {
+    let task = ManualTask::new().await;
+    let short = Some(Nanos(100_000_000));
+    let impatient = Route { response_timeout: short, ..plain("b.test", task.port) };
+    let proxy = TestProxy::start([Route { idle_timeout: short, ..plain("a.test", task.port) }, impatient]).await;
+
+    let mut client = proxy.send("GET / HTTP/1.1|Host: a.test||").await;
+    let (mut server, _) = task.accept().await;
+    write(&mut server, "HTTP/1.1 200 OK|Content-Length: 9||part").await;
+    check(&read_to_end(&mut client).await, &["||part"]);
+
+    let mut client = proxy.send("GET / HTTP/1.1|Host: a.test|Connection: upgrade|Upgrade: websocket||").await;
+    let (mut server, _) = task.accept().await;
+    write(&mut server, "HTTP/1.1 101 OK|Connection: upgrade|Upgrade: websocket||").await;
+    check(&read_to_end(&mut client).await, &["101 "]);
+
+    let _not_reading = proxy.send("GET / HTTP/1.1|Host: a.test||").await;
+    let (mut server, _) = task.accept().await;
+    write(&mut server, "HTTP/1.1 200 OK||").await;
+    let data = vec![0; 1 << 16];
+    while soon(server.write_all(&data)).await.is_ok() {}
+
+    check(&proxy.exchange("PUT / HTTP/1.1|Host: a.test|Content-Length: 9||part").await, &["408 "]);
+    check(&proxy.get("b.test/", "").await, &["504 "]);
+}
+
+#[tokio::test]
+async fn sticky_cookie_keeps_a_client_with_its_task() {
+    let port = start_echo((TASK_1, 0)).await;
+    start_echo((TASK_2, port)).await;
+    let mut proxy = TestProxy::start([Route { sticky_cookie: "at".into(), ..plain("a.test", port) }]).await;
+    let first = proxy.get("a.test/", "Cookie: at=127.0.45.2|").await;
+    let cookie = first.split_once("set-cookie: ").unwrap().1.split_once("; Path=/; HttpOnly").unwrap().0;
+    let header = format!("Cookie: other=1; {cookie}|");
+    proxy.set_tasks([TASK_1, TASK_2]).await;
+    for _ in 0..3 {
+        check(&proxy.get("a.test/", &header).await, &["task: 127.0.45.1|", "!set-cookie"]);
+    }
+    proxy.set_tasks([TASK_2]).await;
+    check(&proxy.get("a.test/", &header).await, &["task: 127.0.45.2|", "set-cookie: at="]);
+}
+
+#[tokio::test]
+async fn compressed_response_arrives_piece_by_piece() {
+    let task = ManualTask::new().await;
+    let mut proxy = TestProxy::start([Route { port: task.port, compress: true, ..Route::at("a.test") }]).await;
+    proxy.issue("a.test").await;
+    let request = Request::get("https://a.test/").header("accept-encoding", "gzip").body(full("")).unwrap();
+    let response = proxy.connect_http2("a.test").await.send_request(request);
+    let (mut server, _) = task.accept().await;
+    write(&mut server, "HTTP/1.1 200 OK|Content-Type: text/html|ETag: \"1\"|Transfer-Encoding: chunked||3|one|").await;
+    let mut response = soon(response).await.unwrap();
+    let headers = ["content-encoding", "etag", "vary"].map(|name| response.headers()[name].clone());
+    assert_eq!(headers, ["gzip", "W/\"1\"", "Accept-Encoding"]);
+    let mut decoder = flate2::write::GzDecoder::new(Vec::new());
+    while decoder.get_ref() != b"one" {
+        decoder.write_all(soon(response.frame()).await.unwrap().unwrap().data_ref().unwrap()).unwrap();
+        decoder.flush().unwrap();
+    }
+    write(&mut server, "3|two|0||").await;
+    decoder.write_all(&soon(response.collect()).await.unwrap().to_bytes()).unwrap();
+    assert_eq!(decoder.finish().unwrap(), b"onetwo");
+}

@@ -1,0 +1,153 @@
+//! Sends a request to a task: waits for one, connects, and retries if that is safe.
+
+use std::pin::{Pin, pin};
+use std::time::Duration;
+
+use http::{Request, Response, StatusCode};
+use hyper::body::{Body as _, Incoming};
+use skep_model::with_causes;
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout};
+
+use crate::log;
+use crate::pool::{self, Endpoint, TaskConnection};
+use crate::request_body::{Progress, RequestBody};
+use crate::tasks::{Lease, Preference, TaskSet};
+use crate::timeout::RouteTimeouts;
+
+/// The maximum number of connections on which a request is tried. Then it gets status 502.
+const ATTEMPTS_MAX: usize = 3;
+/// The delay between attempts to connect while no task accepts connections.
+const RECONNECT_DELAY: Duration = Duration::from_millis(100);
+/// A request that cannot be repeated only uses a connection that was used this recently. Servers
+/// close idle connections after as little as 2 s, and a request that is sent at that moment fails.
+const RECENT_USE: Duration = Duration::from_secs(1);
+
+/// The destination of a request.
+pub(crate) struct Upstream<'a> {
+    pub(crate) tasks: &'a TaskSet,
+    pub(crate) endpoint: Endpoint,
+    pub(crate) preference: Preference,
+    pub(crate) timeouts: RouteTimeouts,
+    /// The time for which the request waits for a task. Then it gets status 503.
+    pub(crate) task_timeout: Duration,
+    /// The index of the current thread.
+    pub(crate) thread: usize,
+}
+
+impl Upstream<'_> {
+    /// Returns the task's response, or the status with which the proxy has to answer.
+    pub(crate) async fn send(
+        &mut self,
+        mut request: Request<RequestBody>,
+    ) -> Result<(Response<Incoming>, Lease), StatusCode> {
+        let mut progress = request.body().progress();
+        let is_repeatable = request.method().is_idempotent() && request.body().is_end_stream();
+        let mut idle_max = if is_repeatable { pool::IDLE_TIMEOUT } else { RECENT_USE };
+        for _ in 0..ATTEMPTS_MAX {
+            let (mut lease, mut connection) = match self.take_pooled(idle_max) {
+                Ok(pooled) => pooled,
+                Err(lease) => Box::pin(self.connect(lease, idle_max)).await?,
+            };
+            let copy = is_repeatable.then(|| copy_head(&request));
+            let result = self.await_response(pin!(connection.send(request)), progress.as_mut()).await?;
+            let mut error = match result {
+                Ok(response) => {
+                    lease.reuse_later(connection);
+                    return Ok((response, lease));
+                }
+                Err(error) => error,
+            };
+            if let Some(Progress::Failed(status)) = progress.as_ref().map(|progress| *progress.borrow()) {
+                return Err(status);
+            }
+            let copy = copy.filter(|_| !error.error().is_parse());
+            request = error.take_message().or(copy).ok_or(StatusCode::BAD_GATEWAY)?;
+            self.preference.failed = Some(lease.task.address);
+            // The other connections in the pool may be broken, too.
+            idle_max = Duration::ZERO;
+        }
+        Err(StatusCode::BAD_GATEWAY)
+    }
+
+    /// Chooses a task and takes a connection from its pool. The error has the task, if there is one.
+    fn take_pooled(&self, idle_max: Duration) -> Result<(Lease, TaskConnection), Option<Lease>> {
+        let now = Instant::now();
+        let lease = self.tasks.lease(self.preference, self.thread, now).ok_or(None)?;
+        match lease.take_pooled(self.endpoint, idle_max, now) {
+            Some(connection) => Ok((lease, connection)),
+            None => Err(Some(lease)),
+        }
+    }
+
+    /// Connects to the chosen task or, if that fails, to any other that appears in time.
+    async fn connect(
+        &self,
+        mut chosen: Option<Lease>,
+        idle_max: Duration,
+    ) -> Result<(Lease, TaskConnection), StatusCode> {
+        let deadline = Instant::now() + self.task_timeout;
+        loop {
+            let has_task = chosen.is_some();
+            if let Some(lease) = chosen {
+                let (task, port) = (&lease.task, self.endpoint.port);
+                let result = TaskConnection::open(task.address, self.endpoint).await;
+                if let Err(error) = &result
+                    && !task.is_avoided(Instant::now())
+                {
+                    log::write(format_args!("cannot connect to {}:{port}: {}", task.address, with_causes(error)));
+                }
+                task.set_reachable(result.is_ok());
+                if let Some(connection) = result.ok().filter(|_| !task.is_withdrawn()) {
+                    return Ok((lease, connection));
+                }
+            }
+            let time_left = deadline - Instant::now();
+            if time_left.is_zero() {
+                return Err(StatusCode::SERVICE_UNAVAILABLE);
+            }
+            self.tasks.wait_for_task(if has_task { RECONNECT_DELAY } else { time_left }).await;
+            match self.take_pooled(idle_max) {
+                Ok(pooled) => return Ok(pooled),
+                Err(lease) => chosen = lease,
+            }
+        }
+    }
+
+    /// Waits for the headers of a response. Its time-out only starts when the upload has ended.
+    async fn await_response<F: Future>(
+        &self,
+        mut response: Pin<&mut F>,
+        mut progress: Option<&mut watch::Receiver<Progress>>,
+    ) -> Result<F::Output, StatusCode> {
+        while let Some(upload) = &mut progress {
+            let state = *upload.borrow_and_update();
+            match state {
+                Progress::Sending => {}
+                Progress::Complete => break,
+                Progress::Failed(status) => return Err(status),
+            }
+            // If the client is the one that stalls, the body's own timer must fire first.
+            let stalled = self.timeouts.stream_idle + Duration::from_secs(1);
+            tokio::select! {
+                biased;
+                output = &mut response => return Ok(output),
+                changed = timeout(stalled, upload.changed()) => match changed {
+                    Ok(Ok(())) => {}
+                    Ok(Err(_)) => break,
+                    Err(_) => return Err(StatusCode::GATEWAY_TIMEOUT),
+                },
+            }
+        }
+        timeout(self.timeouts.response, response).await.map_err(|_| StatusCode::GATEWAY_TIMEOUT)
+    }
+}
+
+fn copy_head(request: &Request<RequestBody>) -> Request<RequestBody> {
+    let mut copy = Request::new(RequestBody::default());
+    *copy.method_mut() = request.method().clone();
+    *copy.uri_mut() = request.uri().clone();
+    *copy.version_mut() = request.version();
+    *copy.headers_mut() = request.headers().clone();
+    copy
+}
