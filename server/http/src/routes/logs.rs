@@ -96,7 +96,9 @@ impl RequestRelay {
             }
             tokio::select! {
                 () = self.lines.closed() => return,
-                Some(node) = readers.next() => _ = followed.remove(&node),
+                Some(node) = readers.next() => {
+                    followed.remove(&node);
+                }
                 changed = applied.changed() => if changed.is_err() { return },
             }
         }
