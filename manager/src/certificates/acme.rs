@@ -29,7 +29,8 @@ pub struct Login {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Request {
     /// Checks that `host` leads to this cluster, without the CA. `nodes` only serves to explain a failure.
-    Check { host: String, cluster: ClusterId, nodes: BTreeSet<IpAddr> },
+    /// The addresses `down` belong to nodes that are down, and need not answer if others do.
+    Check { host: String, cluster: ClusterId, nodes: BTreeSet<IpAddr>, down: BTreeSet<IpAddr> },
     /// Creates an account, or updates the contact address of the existing one.
     Register { settings: AcmeSettings, existing: Option<AcmeAccount> },
     /// Creates an order. `replaces` is the chain of the certificate that it renews.

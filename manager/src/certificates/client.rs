@@ -45,7 +45,7 @@ impl Acme for AcmeClient {
     fn send<'a>(&'a self, request: &'a Request) -> AcmeFuture<'a> {
         Box::pin(async move {
             match request {
-                Request::Check { host, cluster, nodes } => name_check::check(host, *cluster, nodes)
+                Request::Check { host, cluster, nodes, down } => name_check::check(host, *cluster, nodes, down)
                     .await
                     .map(|()| Reply::Checked)
                     .map_err(AcmeError::Temporary),

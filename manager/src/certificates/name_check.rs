@@ -30,8 +30,13 @@ enum Answer {
 }
 
 /// Requests [`CHECK_TOKEN`] from every address of `host`. Returns an explanation unless all are proxies
-/// of this cluster.
-pub(super) async fn check(host: &str, cluster: ClusterId, nodes: &BTreeSet<IpAddr>) -> Result<(), String> {
+/// of this cluster, or belong to nodes that are `down`.
+pub(super) async fn check(
+    host: &str,
+    cluster: ClusterId,
+    nodes: &BTreeSet<IpAddr>,
+    down: &BTreeSet<IpAddr>,
+) -> Result<(), String> {
     let addresses: BTreeSet<IpAddr> =
         match tokio::time::timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host((host, HTTP_PORT))).await {
             Ok(Ok(found)) => found.map(|address| address.ip()).collect(),
@@ -41,8 +46,17 @@ pub(super) async fn check(host: &str, cluster: ClusterId, nodes: &BTreeSet<IpAdd
     let client = reqwest::Client::builder().no_proxy().tls_certs_only([]).redirect(Policy::none());
     let client = client.timeout(HTTP_TIMEOUT).build().map_err(|error| with_causes(&error))?;
     let asked = addresses.iter().take(ADDRESSES_MAX).map(|&address| ask(&client, host, address, cluster));
-    let answers = join_all(asked).await;
-    addresses.iter().zip(answers).try_for_each(|(&address, answer)| judge(host, address, answer, nodes))
+    let answers = addresses.iter().copied().zip(join_all(asked).await).collect();
+    without_lost_nodes(answers, down).into_iter().try_for_each(|(address, answer)| judge(host, address, answer, nodes))
+}
+
+/// Leaves out the nodes that are down, if any other node answers. The CA may then try such a node and
+/// fail, but one lost node in round-robin DNS must not let a certificate expire.
+fn without_lost_nodes(mut answers: Vec<(IpAddr, Answer)>, down: &BTreeSet<IpAddr>) -> Vec<(IpAddr, Answer)> {
+    if answers.iter().any(|&(_, answer)| answer == Answer::ThisCluster) {
+        answers.retain(|(address, answer)| matches!(answer, Answer::Other(_)) || !down.contains(address));
+    }
+    answers
 }
 
 async fn ask(client: &reqwest::Client, host: &str, address: IpAddr, cluster: ClusterId) -> Answer {
@@ -86,6 +100,14 @@ fn judge(host: &str, address: IpAddr, answer: Answer, nodes: &BTreeSet<IpAddr>) 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn lost_node_only_fails_the_check_if_no_other_answers() {
+        let [up, down]: [IpAddr; 2] = ["10.0.0.1", "10.0.0.2"].map(|text| text.parse().unwrap());
+        let (answering, silent) = ((up, Answer::ThisCluster), (down, Answer::Silent));
+        assert_eq!(without_lost_nodes(vec![answering, silent], &[down].into()), [answering]);
+        assert_eq!(without_lost_nodes(vec![silent], &[down].into()), [silent]);
+    }
 
     #[test]
     fn failed_check_says_what_is_wrong() {

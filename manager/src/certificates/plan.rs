@@ -208,8 +208,9 @@ impl Planner<'_> {
             None if !self.is_confirmed(certificate) && self.waits_for_confirmation(routed_at, ROUTE_TIMEOUT) => {}
             None if self.settings.spec.acme.skip_check => certificate.attempt = Some(Attempt::Checked(self.now)),
             None => {
-                let (host, nodes) = (certificate.host.clone(), node_addresses(self.tables));
-                return Some(Request::Check { host, cluster: self.cluster, nodes });
+                let (host, nodes) = (certificate.host.clone(), node_addresses(self.tables, |_| true));
+                let down = node_addresses(self.tables, |node| node.status.state == NodeState::Down);
+                return Some(Request::Check { host, cluster: self.cluster, nodes, down });
             }
         }
         None
@@ -274,7 +275,7 @@ impl Planner<'_> {
     }
 }
 
-fn node_addresses(tables: &Tables) -> BTreeSet<IpAddr> {
-    let nodes = tables.nodes.iter();
+fn node_addresses(tables: &Tables, is_selected: fn(&Node) -> bool) -> BTreeSet<IpAddr> {
+    let nodes = tables.nodes.iter().filter(|node| is_selected(node));
     nodes.flat_map(|node| node.description.addresses.iter().copied().chain(node.status.addr.parse().ok())).collect()
 }
