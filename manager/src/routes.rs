@@ -1,17 +1,20 @@
 //! Checks the routes of services against each other, and chooses the nodes that serve them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use skep_model::certificate::{RouteSettings, RouteSettingsSpec};
 use skep_model::constraint::Constraint;
 use skep_model::port::{Protocol, PublishMode};
 use skep_model::route::{self, PROXY_PORTS, Route, parse_users};
-use skep_model::{NetworkAttachment, Node, NodeId, Object, Service, ServiceSpec};
+use skep_model::{NetworkAttachment, Node, NodeId, Object, Service, ServiceSpec, TaskState, Timestamp};
 use skep_pki::server_certificate;
 use skep_raft_store::{Action, Tables, Transaction};
 
 use crate::control::{ControlError, ControlErrorKind, Outcome};
+
+/// Workers only report the listening ports of tasks below this number.
+const REPORTED_PORTS_END: u16 = 32768;
 
 /// Returns the cluster's settings for routes.
 #[must_use]
@@ -59,6 +62,18 @@ pub fn proxy_problems(tables: &Tables) -> BTreeMap<NodeId, String> {
         };
     }
     problems
+}
+
+/// Explains why a route's port is probably wrong: the running tasks only listen on others.
+#[must_use]
+pub fn port_problem(tables: &Tables, service: &Service, route: &Route) -> Option<String> {
+    let running = tables.tasks_of_service(service.id).filter(|task| task.status.state == TaskState::Running);
+    let ports: BTreeSet<u16> = running.flat_map(|task| task.status.listening_ports.iter().copied()).collect();
+    let is_reported = (1..REPORTED_PORTS_END).contains(&route.port) && !ports.is_empty();
+    (is_reported && !ports.contains(&route.port)).then(|| {
+        let ports: Vec<String> = ports.iter().map(ToString::to_string).collect();
+        format!("the route has port {}, but the tasks were only seen listening on {}", route.port, ports.join(", "))
+    })
 }
 
 /// Replaces the cluster's settings for routes. `version` is that of the stored settings, or 0.
@@ -134,7 +149,7 @@ pub(crate) fn check(before: &Tables, transaction: &Transaction) -> Result<(), Co
         require_support(&after)?;
         for route in &service.spec.routes {
             check_unique(&after, service, route)?;
-            check_references(&after, route)
+            check_references(&after, route, transaction.at)
                 .map_err(|reason| ControlError::invalid(format!("invalid route {}: {reason}", route.address())))?;
         }
     }
@@ -181,7 +196,7 @@ fn check_unique(tables: &Tables, service: &Service, route: &Route) -> Result<(),
 }
 
 /// Checks the content of a route's secrets, and the service that authenticates its requests.
-fn check_references(tables: &Tables, route: &Route) -> Result<(), String> {
+fn check_references(tables: &Tables, route: &Route, now: Timestamp) -> Result<(), String> {
     if let Some(secret) = &route.basic_auth
         && let Some(stored) = secret.id.and_then(|id| tables.secrets.get(id))
     {
@@ -191,7 +206,10 @@ fn check_references(tables: &Tables, route: &Route) -> Result<(), String> {
         && let Some(stored) = secret.id.and_then(|id| tables.secrets.get(id))
     {
         let checked = server_certificate::check(stored.spec.data.expose(), &route.host);
-        checked.map_err(|reason| format!("secret {}: {reason}", secret.name))?;
+        let end = checked.map_err(|reason| format!("secret {}: {reason}", secret.name))?.not_after;
+        if end < now {
+            return Err(format!("secret {}: the certificate expired at {end}", secret.name));
+        }
     }
     let Some(name) = route.forward_auth.as_ref().map(|auth| &auth.service) else { return Ok(()) };
     match tables.services.by_name(name) {

@@ -30,7 +30,7 @@ const FIONBIO: i32 = libc::FIONBIO as i32;
 /// The system calls that are allowed with any arguments. Some exist on only one architecture.
 const SYSTEM_CALLS: &str = "\
     read readv write writev close fcntl ftruncate \
-    accept4 listen recvfrom recvmsg shutdown socketpair getsockname getpeername getsockopt setsockopt \
+    accept4 listen recvfrom recvmsg shutdown socketpair getsockname getpeername getsockopt \
     epoll_create1 epoll_ctl epoll_wait epoll_pwait epoll_pwait2 eventfd2 poll ppoll \
     brk madvise mremap munmap \
     futex rseq set_robust_list sched_getaffinity sched_yield getpid gettid exit exit_group \
@@ -45,6 +45,17 @@ pub(crate) fn raise_open_files() -> io::Result<u64> {
     let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
     setrlimit(Resource::RLIMIT_NOFILE, hard, hard)?;
     Ok(hard)
+}
+
+/// Closes the descriptors that the daemon has inherited and passed on. Call this before opening any.
+pub(crate) fn close_inherited_files() -> io::Result<()> {
+    let entries = std::fs::read_dir("/proc/self/fd")?.flatten();
+    let open: Vec<i32> = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect();
+    for descriptor in open.into_iter().filter(|&descriptor| descriptor > libc::STDERR_FILENO) {
+        // This fails for the descriptor of the directory, which is already closed.
+        let _ = nix::unistd::close(descriptor);
+    }
+    Ok(())
 }
 
 /// Confines this process. It must run as root, and have only one thread.
@@ -103,6 +114,9 @@ fn restrict_system_calls() -> Result<(), SeccompError> {
         // The sockets of clients belong to the host's network namespace, and could be connected
         // anew. They are IPv6 sockets if the kernel has IPv6, so only IPv4 addresses are allowed.
         ("connect", vec![equals(2, size_of::<libc::sockaddr_in>() as u64)]),
+        // Options of IPv6 could turn such a socket into one for IPv4.
+        ("setsockopt", vec![is(1, libc::SOL_SOCKET)]),
+        ("setsockopt", vec![is(1, libc::IPPROTO_TCP)]),
         ("sendto", vec![masked(3, libc::MSG_FASTOPEN, 0)]),
         ("sendmsg", vec![masked(2, libc::MSG_FASTOPEN, 0)]),
     ];

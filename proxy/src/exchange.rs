@@ -51,7 +51,8 @@ pub(crate) struct Exchange<'a> {
 }
 
 impl Exchange<'_> {
-    pub(crate) async fn respond(&self, head: &mut Parts, body: Incoming) -> Outcome {
+    /// Takes `body` if it sends the request to a task.
+    pub(crate) async fn respond(&self, head: &mut Parts, body: &mut Option<Incoming>) -> Outcome {
         let route = self.route();
         if !route.http_only && !self.origin.is_https {
             return redirect(format!("https://{}{}", self.target.host, self.target.path_and_query));
@@ -66,12 +67,12 @@ impl Exchange<'_> {
         self.active.as_ref()
     }
 
-    async fn serve(&self, options: &RouteOptions, head: &mut Parts, body: Incoming) -> Outcome {
+    async fn serve(&self, options: &RouteOptions, head: &mut Parts, body: &mut Option<Incoming>) -> Outcome {
         let route = self.route();
         if !route.allow.is_empty() && !origin::is_in(&route.allow, self.origin.address) {
             return Err(StatusCode::FORBIDDEN);
         }
-        let upgrade = headers::upgrade(&head.headers).filter(|_| body.is_end_stream());
+        let upgrade = headers::upgrade(&head.headers).filter(|_| body.as_ref().is_none_or(Incoming::is_end_stream));
         let upgrade = upgrade.and_then(|protocol| Some((protocol, head.extensions.remove::<OnUpgrade>()?)));
         let accepts_trailers = headers::has_item(&head.headers, &TE, "trailers");
         self.clean_headers(&mut head.headers);
@@ -147,7 +148,9 @@ impl Exchange<'_> {
         check.headers_mut().insert(FORWARDED_METHOD, header_value(head.method.to_string())?);
         check.headers_mut().insert(FORWARDED_URI, header_value(self.target.path_and_query.to_string())?);
         // The service chooses its rules by host, so this must be the host that selected the route.
-        check.headers_mut().insert(origin::FORWARDED_HOST, self.target.authority.clone());
+        let host = header_value(self.target.host.to_owned())?;
+        check.headers_mut().insert(HOST, host.clone());
+        check.headers_mut().insert(origin::FORWARDED_HOST, host);
         let mut upstream = self.upstream(&service.tasks, Endpoint { port: service.port, is_http2: false }, None);
         let (response, lease) = upstream.send(check).await?;
         if !response.status().is_success() {
@@ -171,14 +174,13 @@ impl Exchange<'_> {
         &self,
         options: &RouteOptions,
         head: &mut Parts,
-        body: Incoming,
+        body: &mut Option<Incoming>,
         is_grpc: bool,
     ) -> Result<Request<RequestBody>, StatusCode> {
         let route = self.route();
         let allowed_bytes = route.max_body.map_or(u64::MAX, |size| u64::try_from(size.0).unwrap_or(0));
-        if body.size_hint().lower() > allowed_bytes {
-            return Err(StatusCode::PAYLOAD_TOO_LARGE);
-        }
+        let body =
+            body.take_if(|body| body.size_hint().lower() <= allowed_bytes).ok_or(StatusCode::PAYLOAD_TOO_LARGE)?;
         let mut headers = std::mem::take(&mut head.headers);
         // The length comes from the parser that reads the body, so the task cannot see another one.
         match body.size_hint().exact() {

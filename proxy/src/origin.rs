@@ -84,10 +84,13 @@ impl Origin {
 
 /// Returns whether applications rely on a proxy to set this header.
 pub(crate) fn describes_origin(name: &str) -> bool {
-    let prefix = "x-forwarded-";
+    let has_prefix =
+        |prefix: &str| name.get(..prefix.len()).is_some_and(|start| headers::is_spelling_of(start, prefix));
+    // Some frameworks and authentication services take these for the request's real target.
+    let overrides = ["x-original-method", "x-original-uri", "x-original-url", "x-rewrite-url"];
     name == "forwarded"
-        || headers::is_spelling_of(name, "x-real-ip")
-        || name.get(..prefix.len()).is_some_and(|start| headers::is_spelling_of(start, prefix))
+        || has_prefix("x-forwarded-")
+        || ["x-real-ip"].into_iter().chain(overrides).any(|known| headers::is_spelling_of(name, known))
 }
 
 /// Parses an entry of `X-Forwarded-For`. Some load balancers add the port.

@@ -43,6 +43,7 @@ fn run(dir: &Path, netns: &Path) -> io::Result<()> {
     // Signals for the daemon's process group must not reach the proxy. This only fails if the
     // process already leads a group.
     let _ = nix::unistd::setsid();
+    confinement::close_inherited_files()?;
     // Each client also needs a connection to a task, or several with HTTP/2.
     let open_files = usize::try_from(confinement::raise_open_files()?).unwrap_or(usize::MAX);
     let state = SharedState::new(CONNECTIONS_MAX.min(open_files / 3), ServerTimeouts::DEFAULT);

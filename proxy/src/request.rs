@@ -2,6 +2,8 @@
 
 use std::borrow::Cow;
 use std::convert::Infallible;
+use std::future::poll_fn;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -23,6 +25,9 @@ use crate::response_body::{ResponseBody, status_response, text_response};
 use crate::route_table::{Match, host_name};
 use crate::routing::{ActiveRoute, Routing};
 use crate::state::SharedState;
+
+/// The time for which an HTTP/2 client may continue an upload that has already been answered.
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The properties of a client's connection that its requests need.
 pub(crate) struct Client {
@@ -48,7 +53,7 @@ impl Client {
         let origin = Origin::new(&head.headers, &self.peer, self.tls_name.is_some(), &routing.trusted_proxies);
         let authority = authority(&head);
         let host = authority.as_ref().and_then(|authority| host_name(authority.to_str().ok()?));
-        let mut route = None;
+        let (mut route, mut body) = (None, Some(body));
         let outcome = match (&authority, &host, normalized_target(&head.uri)) {
             (Some(authority), Some(host), Some(path_and_query)) if has_plain_length(&head) => {
                 let target = Target { authority, host, path_and_query };
@@ -59,13 +64,16 @@ impl Client {
                         route = Some(active);
                         let (peer, thread, task_timeout) = (&self.peer, self.thread, self.state.timeouts.task);
                         let exchange = Exchange { active, target: &target, peer, origin, task_timeout, thread };
-                        exchange.respond(&mut head, body).await
+                        exchange.respond(&mut head, &mut body).await
                     }
                     Err(status) => Err(status),
                 }
             }
             _ => Err(StatusCode::BAD_REQUEST),
         };
+        if let Some(body) = body.filter(|_| has_body && head.version == Version::HTTP_2) {
+            tokio::spawn(tokio::time::timeout(DISCARD_TIMEOUT, discard(body)));
+        }
         let mut response = outcome.unwrap_or_else(status_response);
         let (status, latency) = (response.status(), started.elapsed());
         if let Some(route) = route {
@@ -104,6 +112,12 @@ impl Client {
             Match::None => Err(StatusCode::NOT_FOUND),
         }
     }
+}
+
+/// Reads a body that is not needed. Dropping it at once would reset the stream, and some clients,
+/// such as curl 7, would then report an error instead of the response.
+async fn discard(mut body: Incoming) {
+    while let Some(Ok(_)) = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {}
 }
 
 /// Returns the host and port that a request asks for, unless it names none or different ones.

@@ -99,6 +99,7 @@ fn domain_is_served_on_every_node_through_updates_upgrades_and_reboots() {
     shop.0.hosts().for_each(|node| shop.check(node, &["https://shop.test/"], "VERSION=one"));
     check_options(&shop);
     check_conflicts(manager);
+    check_mistakes(manager);
 
     shop.under_load(|| {
         shop.up("two", "1");
@@ -147,6 +148,10 @@ fn check_options(shop: &Shop) {
     shop.check(worker, &["https://www.shop.test/a"], "location: https://shop.test/a");
     shop.check(worker, &["--path-as-is", "https://shop.test/a/../admin/"], "HTTP/2 401");
     shop.check(worker, &["-u", "ann:honey", "https://shop.test/admin/orders"], "Request: GET /orders");
+    fs::write(shop.path("upload"), vec![0; 2 << 20]).unwrap();
+    shop.check(worker, &["-T", &shop.path("upload"), "https://shop.test/admin/"], "HTTP/2 401");
+    let handshake = shop.get(worker, &["-v", "https://shop.test/"]);
+    assert_eq!(handshake.matches("Client hello").count(), 1, "the handshake takes one round trip: {handshake}");
     // A new password needs no new task.
     let admin = manager.ok(&["service", "ps", "-q", "shop_admin"]);
     fs::write(shop.path("users"), "ann:wax\n").unwrap();
@@ -167,6 +172,25 @@ fn check_options(shop: &Shop) {
     let status = fs::read_to_string(format!("/proc/{}/status", proxies(worker)[0])).unwrap();
     let is_confined = ["CapEff:\t0000000000000000", "NoNewPrivs:\t1", "Seccomp:\t2"].map(|line| status.contains(line));
     assert!(is_confined == [true; 3] && !status.contains("Uid:\t0"), "{status}");
+}
+
+fn check_mistakes(manager: &Host) {
+    let request = "faketime -f -9d openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 1 \
+                   -subj /CN=old.test -addext subjectAltName=DNS:old.test -keyout -";
+    let file = manager.dir().join("expired.pem");
+    fs::write(&file, manager.exec("sh", &["-c", request]).stdout).unwrap();
+    manager.ok(&["secret", "create", "expired", file.to_str().unwrap()]);
+    let add = |route: &str| manager.run(&["service", "update", "-d", "--route-add", route, "shop_admin"]);
+    let refused = add("host=old.test,port=8000,certificate=expired").stderr;
+    assert!(refused.contains("the certificate expired"), "{refused}");
+    assert!(add("wrong.test:9").success);
+    wait_until("the wrong port is explained", LIMIT, || {
+        let routes = manager.ok(&["route", "ls"]);
+        (routes.contains("port 9, but the tasks were only seen listening on 8000"), routes)
+    });
+    fs::write(&file, "bob:wax\n").unwrap();
+    let rotated = manager.ok(&["secret", "rotate", "shop_users", file.to_str().unwrap()]);
+    assert!(rotated.contains("Updating shop_admin"), "{rotated}");
 }
 
 fn check_conflicts(manager: &Host) {

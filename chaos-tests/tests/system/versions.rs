@@ -43,6 +43,22 @@ fn application_of_cluster_version_2_can_be_rolled_back() {
 }
 
 #[test]
+fn route_of_cluster_version_3_is_served() {
+    require_root!();
+    let cluster = TestCluster::new(1);
+    let host = start_stored(&cluster, 3);
+    host.await_replicas("web", "1/1");
+    let root = host.dir().join("root.pem").display().to_string();
+    std::fs::write(&root, host.ok(&["route", "ca"])).unwrap();
+    let request =
+        format!("curl -sS --noproxy '*' --cacert {root} --connect-to ::127.0.0.1: https://ann:honey@shop.test");
+    wait_until("the route answers", LIMIT, || {
+        let ran = host.exec("sh", &["-c", &request]);
+        (ran.stdout.contains("Hostname"), format!("{ran:?}"))
+    });
+}
+
+#[test]
 fn cluster_version_rises_with_the_last_node_and_then_excludes_older_binaries() {
     require_root!();
     let cluster = TestCluster::new(3);

@@ -68,10 +68,11 @@ async fn authentication_service_decides_and_names_the_user() {
         ("302 Found|Location: /login", &["302 ", "location: /login|", "!>POST"][..]),
         ("200 OK|Remote-User: ann", &[">remote-user: ann|", ">data.", "!forged"]),
     ] {
-        let head = "POST /a?b HTTP/1.1|Host: a.test|Connection: close|Cookie: c=d|Remote_Groups: forged|";
+        let head = "POST /a?b HTTP/1.1|Host: A.test.:99|X-Original-URL: /open|Connection: close|Cookie: c=d|Remote_Groups: forged|";
         let mut client = proxy.send(&format!("{head}Remote-User: forged|Content-Length: 4||data")).await;
         let (mut server, head) = auth.accept().await;
         check(&head, &["GET /check ", "-method: POST|", "-uri: /a?b|", "cookie: c=d|", "!content-length"]);
+        check(&head, &["x-forwarded-host: a.test|", "!:99", "!/open"]);
         write(&mut server, &format!("HTTP/1.1 {verdict}|Connection: close|Content-Length: 0||")).await;
         check(&read_to_end(&mut client).await, expected);
     }

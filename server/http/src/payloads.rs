@@ -156,7 +156,10 @@ pub(super) async fn rotate_secret(
     let new = created(manager.execute(Command::RotateSecret { id, data, origin }).await?).parse().ok();
     let tables = manager.read().await?;
     let specs = tables.services.iter().filter(|service| !service.removed).map(|service| &service.spec);
-    let users = specs.filter(|spec| spec.task_template.container.secrets.iter().any(|it| Some(it.secret_id) == new));
+    let users = specs.filter(|spec| {
+        let mounted = spec.task_template.container.secrets.iter().map(|secret| Some(secret.secret_id));
+        mounted.chain(spec.route_secrets().map(|secret| secret.id)).any(|id| id == new)
+    });
     Ok(Json(users.map(|spec| spec.name.clone()).collect()))
 }
 

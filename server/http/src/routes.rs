@@ -46,7 +46,10 @@ pub(crate) async fn list(state: State) -> Result<Json<api::RouteList>, ApiError>
                     CertificateState::Failed => api::RouteCertificateState::Failed,
                 },
                 expires: certificate.not_after,
-                problem: certificate.problem,
+                problem: match routes::port_problem(&tables, service, route) {
+                    Some(problem) if certificate.problem.is_empty() => problem,
+                    Some(_) | None => certificate.problem,
+                },
             });
         }
     }
