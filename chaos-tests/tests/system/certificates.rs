@@ -189,8 +189,14 @@ fn certificates_are_ordered_kept_and_renewed_on_three_nodes() {
     // Another CA replaces the certificate that is in use, and then renews it.
     short.select(first);
     let end = short.await_served(first, WRONG);
+    let url = format!("https://{WRONG}/");
     for node in cluster.hosts() {
-        wait_until("the certificate is renewed", LIMIT, || (short.await_served(node, WRONG) != end, routes(first)));
+        wait_until("the certificate is renewed, and no request fails", LIMIT, || {
+            let target = format!("--connect-to={}", node.addr());
+            let report = node.exec("h2load", &["-n", "40", "-c", "2", "--rps", "20", &target, &url]).stdout;
+            assert!(report.contains(" 40 2xx"), "{report}");
+            (short.await_served(node, WRONG) != end, routes(first))
+        });
     }
     assert!(!short.log().contains("http://site"), "an unused certificate was ordered again");
 }

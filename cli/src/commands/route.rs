@@ -75,7 +75,7 @@ impl From<RouteStatus> for RouteRow {
             tasks: format!("{}/{}", route.healthy_tasks, route.desired_tasks),
             certificate: route.certificate,
             expires: route.expires.map(format_time).unwrap_or_default(),
-            problem: escape_controls(&route.problem),
+            problem: escape_controls(if route.problem.is_empty() { &route.port_problem } else { &route.problem }),
         }
     }
 }

@@ -46,10 +46,8 @@ pub(crate) async fn list(state: State) -> Result<Json<api::RouteList>, ApiError>
                     CertificateState::Failed => api::RouteCertificateState::Failed,
                 },
                 expires: certificate.not_after,
-                problem: match routes::port_problem(&tables, service, route) {
-                    Some(problem) if certificate.problem.is_empty() => problem,
-                    Some(_) | None => certificate.problem,
-                },
+                problem: certificate.problem,
+                port_problem: routes::port_problem(&tables, service, route).unwrap_or_default(),
             });
         }
     }

@@ -34,6 +34,8 @@ pub struct RouteStatus {
     pub expires: Option<Timestamp>,
     /// The reason why the certificate is missing or not renewed. It can contain text from the CA.
     pub problem: String,
+    /// A hint that the tasks do not seem to listen on the route's port. Usually empty.
+    pub port_problem: String,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
