@@ -6,7 +6,7 @@ use std::sync::Arc;
 use ring::digest::{SHA256, digest};
 use rustls::ServerConfig;
 use rustls::crypto::CryptoProvider;
-use rustls::crypto::ring::{Ticketer, kx_group};
+use rustls::crypto::ring::Ticketer;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::{NoServerSessionStorage, ResolvesServerCert};
@@ -14,10 +14,7 @@ use rustls::sign::CertifiedKey;
 
 pub(crate) fn provider() -> CryptoProvider {
     #[allow(deprecated, reason = "the provider with post-quantum algorithms needs the C library AWS-LC")]
-    let default = rustls::crypto::ring::default_provider();
-    // rustls prefers P-384. Clients send a key for X25519, so that would cost each of them a further
-    // round trip, and more than double the processor time of a handshake.
-    CryptoProvider { kx_groups: vec![kx_group::X25519, kx_group::SECP256R1, kx_group::SECP384R1], ..default }
+    rustls::crypto::ring::default_provider()
 }
 
 /// Returns the configuration for TLS 1.2 and 1.3. Sessions are resumed by tickets, which need no

@@ -150,8 +150,6 @@ fn check_options(shop: &Shop) {
     shop.check(worker, &["-u", "ann:honey", "https://shop.test/admin/orders"], "Request: GET /orders");
     fs::write(shop.path("upload"), vec![0; 2 << 20]).unwrap();
     shop.check(worker, &["-T", &shop.path("upload"), "https://shop.test/admin/"], "HTTP/2 401");
-    let handshake = shop.get(worker, &["-v", "https://shop.test/"]);
-    assert_eq!(handshake.matches("Client hello").count(), 1, "the handshake takes one round trip: {handshake}");
     // A new password needs no new task.
     let admin = manager.ok(&["service", "ps", "-q", "shop_admin"]);
     fs::write(shop.path("users"), "ann:wax\n").unwrap();

@@ -9,10 +9,11 @@ use skep_chaos_tests::{Host, LIMIT, TestCluster, wait_until};
 use crate::kilobytes;
 
 /// The name, number of requests, number of connections and further options of each load.
-const LOADS: [(&str, u32, u32, &[&str]); 3] = [
+const LOADS: [(&str, u32, u32, &[&str]); 4] = [
     ("HTTP/1.1, kept alive", 100_000, 32, &["--h1"]),
     ("HTTP/2", 100_000, 8, &["-m", "4"]),
-    ("new connections", 4000, 4000, &["--h1", "-r", "8", "--rate-period", "20ms"]),
+    ("new connections, P-384", 3000, 3000, &["--h1", "--groups=P-384", "-r", "4", "--rate-period", "20ms"]),
+    ("new connections, X25519", 3000, 3000, &["--h1", "--groups=X25519", "-r", "4", "--rate-period", "20ms"]),
 ];
 const IDLE_CONNECTIONS: u32 = 900;
 /// The unit of the times in `/proc/PID/stat`, per second.
