@@ -16,7 +16,7 @@ use skep_model::Timestamp;
 use crate::client::escape;
 use table::Table;
 
-/// Whether the command goes on after its standard output was closed.
+/// Whether the command continues after its standard output was closed.
 static CONTINUES_WITHOUT_READER: AtomicBool = AtomicBool::new(false);
 
 /// Options of all commands that list objects.

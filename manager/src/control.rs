@@ -175,7 +175,7 @@ pub enum Command {
         id: ServiceId,
         is_attached: bool,
     },
-    /// `version` is that of the stored settings, or 0 if there are none yet.
+    /// `version` is the stored settings' version, or 0 if there are none yet.
     UpdateRouteSettings {
         version: u64,
         spec: Box<RouteSettingsSpec>,

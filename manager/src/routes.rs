@@ -76,7 +76,7 @@ pub fn port_problem(tables: &Tables, service: &Service, route: &Route) -> Option
     })
 }
 
-/// Replaces the cluster's settings for routes. `version` is that of the stored settings, or 0.
+/// Replaces the cluster's settings for routes. `version` is the stored settings' version, or 0.
 pub(crate) fn update_settings(
     tables: &Tables,
     tx: &mut Transaction,

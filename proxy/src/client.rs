@@ -21,7 +21,7 @@ use crate::peer_process::PeerProcess;
 use crate::request_feed::{RequestRecord, printable};
 
 const LOG_FILE: &str = "proxy.log";
-/// The time in which the proxy must start, or answer a command.
+/// Time-out for starting the proxy, and for each command.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum number of problems with a configuration that the daemon logs.
 const PROBLEMS_MAX: usize = 20;

@@ -120,7 +120,7 @@ impl Exchange<'_> {
         // hyper answers `Expect` when the body is first read, and trailers are not forwarded.
         headers.remove(EXPECT);
         headers.remove(TRAILER);
-        // HTTP/2 clients send each cookie in a header of its own (RFC 9113, section 8.2.3).
+        // HTTP/2 clients send each cookie in a separate header (RFC 9113, section 8.2.3).
         headers::join(headers, COOKIE, "; ");
         headers.insert(HOST, self.target.authority.clone());
         self.origin.set_headers(headers, self.peer, self.target.authority);
@@ -197,7 +197,7 @@ impl Exchange<'_> {
             headers.insert(FORWARDED_PREFIX, header_value(route.path.clone())?);
         }
         options.request_headers.apply(&mut headers);
-        // The client of a streaming call may be silent for long, like that of a WebSocket.
+        // The client of a streaming call may be silent for a long time, as with a WebSocket.
         let idle_timeout = if is_grpc { self.active.timeouts.stream_idle } else { self.active.timeouts.client_idle };
         let mut request = Request::new(RequestBody::new(body, allowed_bytes, idle_timeout));
         *request.method_mut() = head.method.clone();

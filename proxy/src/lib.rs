@@ -1,6 +1,6 @@
 //! The reverse proxy that serves routes over HTTP and HTTPS (ADR 49).
 //!
-//! It runs as a confined process of its own, which outlives the daemon. It never reads a file or
+//! It runs as a separate, confined process, which outlives the daemon. It never reads a file or
 //! talks to a manager: the daemon sends it routes, certificates and the addresses of tasks.
 //!
 //! The modules, in reading order:

@@ -23,7 +23,7 @@ use crate::message::HANDOVER;
 
 /// The number of connections that wait to be accepted. The kernel may lower it.
 pub(crate) const BACKLOG: i32 = 4096;
-/// The time in which a predecessor must answer.
+/// Time-out for a predecessor's answer.
 pub(crate) const HANDOVER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The listening sockets of a proxy. They are non-blocking.

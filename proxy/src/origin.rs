@@ -65,7 +65,7 @@ impl Origin {
         if self.is_https { "https" } else { "http" }
     }
 
-    /// Sets the `X-Forwarded-*` headers, and removes those of untrusted clients.
+    /// Sets the `X-Forwarded-*` headers, and removes any that untrusted clients have sent.
     pub(crate) fn set_headers(self, headers: &mut HeaderMap, peer: &Peer, host: &HeaderValue) {
         headers::remove_matching(headers, |name| {
             let is_standard_spelling = || name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');

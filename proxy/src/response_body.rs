@@ -63,7 +63,7 @@ impl ResponseBody {
         self.download.is_some()
     }
 
-    /// Starts the time within which the client has to read on.
+    /// Starts the time-out for the client's next read.
     pub(crate) fn expect_read(&self) {
         let timeouts = self.download.as_ref().map_or(RouteTimeouts::DEFAULT, |download| download.timeouts);
         expect_read_within(Some(timeouts.client_idle));

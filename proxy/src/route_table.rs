@@ -17,7 +17,7 @@ pub(crate) struct RouteTable<T> {
 /// The result of [`RouteTable::find`].
 pub(crate) enum Match<'a, T> {
     Route(&'a T),
-    /// The application could read the path as that of another route, which restricts access.
+    /// The application could mistake the path for another route that restricts access.
     Ambiguous,
     None,
 }

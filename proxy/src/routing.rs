@@ -1,4 +1,4 @@
-//! The configuration in the form in which requests use it.
+//! The configuration, prepared for serving requests.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;

@@ -81,7 +81,7 @@ impl Server {
     }
 }
 
-/// Tells the predecessor to drain, confirms the first configuration, and goes on to answer the daemon.
+/// Tells the predecessor to drain, confirms the first configuration, and then answers the daemon.
 async fn finish_start(
     state: Arc<SharedState>,
     mut daemon: Channel,

@@ -22,7 +22,7 @@ pub(crate) struct ServerTimeouts {
     pub(crate) keep_alive: Duration,
     /// Replaces the two previous limits once a successor has taken over.
     pub(crate) keep_alive_in_drain: Duration,
-    /// The time in which a connection may close in an orderly way.
+    /// Time-out for the graceful shutdown of a connection.
     pub(crate) close: Duration,
     /// The time for which open requests and streams may continue once a successor has taken over.
     pub(crate) drain: Duration,
@@ -104,7 +104,7 @@ tokio::task_local! {
     static READ_DEADLINE: Cell<Option<Instant>>;
 }
 
-/// Sets or clears the time within which the client must read on. See [`unless_client_stalls`].
+/// Sets or clears the time-out for the client's next read. See [`unless_client_stalls`].
 pub(crate) fn expect_read_within(timeout: Option<Duration>) {
     // A body may also be dropped outside of the future that sends it.
     let _ = READ_DEADLINE.try_with(|deadline| deadline.set(timeout.map(|timeout| Instant::now() + timeout)));

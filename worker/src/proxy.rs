@@ -23,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 
 use state::ProxyState;
 
-/// Interval at which the state is saved, and a proxy that cannot start is tried again.
+/// Interval for saving the state, and for checking that the proxy runs.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay before a proxy that could not start is started again.
 const RETRY_DELAY: Duration = Duration::from_secs(3);

@@ -178,7 +178,7 @@ pub struct AcmeSettings {
 }
 
 impl AcmeSettings {
-    /// Returns the URL of the directory, which is that of Let's Encrypt by default.
+    /// Returns the URL of the directory. The default is Let's Encrypt.
     #[must_use]
     pub fn directory_url(&self) -> &str {
         if self.directory.is_empty() { LETS_ENCRYPT } else { &self.directory }

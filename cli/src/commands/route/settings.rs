@@ -66,7 +66,7 @@ impl RouteSettingsArgs {
     }
 }
 
-/// Returns the text in a file, or that of standard input for `-`. An empty path has no text.
+/// Returns the text of a file, or reads standard input for `-`. An empty path has no text.
 fn read_file(path: &str) -> anyhow::Result<String> {
     let mut text = String::new();
     let read = match path {

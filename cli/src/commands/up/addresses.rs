@@ -20,7 +20,7 @@ use crate::output::{print_aligned, print_note, print_warning, socket};
 /// Ports of well-known programs that do not speak HTTP.
 const NON_HTTP_PORTS: [u16; 14] = [21, 22, 25, 53, 389, 1433, 1883, 3306, 5432, 5672, 6379, 9092, 11211, 27017];
 const HTTPS_PORTS: [u16; 2] = [443, 8443];
-/// Maximum time to wait for the first certificates of routes. The cluster goes on ordering them.
+/// Maximum time to wait for the first certificates of routes. The cluster keeps ordering them.
 const CERTIFICATE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time after which the user is told about the wait.
 const NOTE_DELAY: Duration = Duration::from_secs(1);

@@ -14,7 +14,7 @@ use skep_manager::{Manager, certificates, routes};
 use skep_model::{Timestamp, with_causes};
 use skep_proxy::{LATENCY_BOUNDS_MILLIS, RouteMetrics};
 
-/// Time in which the proxy must report its counters. Otherwise, the response only has the others.
+/// Time-out for reading the proxy's counters. Otherwise, the response only has the others.
 const PROXY_TIMEOUT: Duration = Duration::from_secs(2);
 const STATUS_CLASSES: [&str; 5] = ["1xx", "2xx", "3xx", "4xx", "5xx"];
 

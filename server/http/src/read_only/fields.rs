@@ -20,7 +20,7 @@ use skep_model::task::NetworkAttachmentConfig;
 use skep_model::{ServiceSpec, TaskSpec, TaskStatus};
 
 const EVENT_KINDS: [&str; 4] = ["container", "network", "node", "service"];
-/// The actions of events. Those of execs are missing, because they contain the command line.
+/// The actions of events. Exec events are left out, because they contain the command line.
 const EVENT_ACTIONS: &str =
     "connect create destroy die disconnect health_status kill pause remove rename restart start stop unpause update";
 const EVENT_ATTRIBUTES: [&str; 4] = ["container", "image", "name", "type"];
