@@ -1,6 +1,6 @@
 //! The sockets for the API: those created by the daemon, and those passed by systemd.
 
-use std::os::unix::fs::{FileTypeExt as _, PermissionsExt as _};
+use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -41,7 +41,7 @@ pub(crate) async fn open(config: &DaemonConfig) -> anyhow::Result<Vec<Socket>> {
         });
     }
     // This socket is the last, because containers that mount Docker's socket get the first.
-    match bind_unix(&read_only_path(config), config.group.as_deref()) {
+    match bind_read_only(config) {
         Ok(listener) => sockets.push(Socket::ReadOnly(listener)),
         Err(error) => tracing::warn!(error = format!("{error:#}"), "cannot create the read-only socket"),
     }
@@ -210,6 +210,16 @@ fn bind_unix(path: &Path, group: Option<&str>) -> anyhow::Result<UnixListener> {
         std::os::unix::fs::chown(path, None, Some(gid))?;
     }
     std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o660))?;
+    Ok(listener)
+}
+
+/// Creates the read-only socket for root and the API's group. Without such a group, only root has access.
+fn bind_read_only(config: &DaemonConfig) -> anyhow::Result<UnixListener> {
+    let path = read_only_path(config);
+    let listener = bind_unix(&path, config.group.as_deref())?;
+    if std::fs::metadata(&path)?.gid() == 0 {
+        std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600))?;
+    }
     Ok(listener)
 }
 
