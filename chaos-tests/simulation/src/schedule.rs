@@ -15,6 +15,8 @@ const NAME: &str = "report";
 const PERIOD: Duration = Duration::from_secs(3);
 /// A run that is later than this replaces the other missed runs. Only a clock that jumps causes that.
 const CATCH_UP_MAX: Duration = Duration::from_secs(60);
+/// If the clock is set back by more than this, the schedule continues at the new time, as in cron.
+const CLOCK_CORRECTION_MAX: Duration = Duration::from_secs(3 * 60 * 60);
 
 /// Creates the job. It has no tasks, because simulated containers do not end by themselves.
 pub(crate) async fn create(manager: &Manager) -> Result<(), ControlError> {
@@ -42,7 +44,9 @@ impl ScheduleChecker {
             }
             let Some(previous) = self.0.get(&(run.number - 1)) else { continue };
             let was_late = previous.started_at.since(due(previous)) > CATCH_UP_MAX;
-            if due(run) != due(previous).plus(PERIOD) && !(was_late && due(run) > previous.started_at) {
+            let has_caught_up = was_late && due(run) > previous.started_at;
+            let was_set_back = previous.started_at.since(due(run)) + PERIOD > CLOCK_CORRECTION_MAX;
+            if due(run) != due(previous).plus(PERIOD) && !has_caught_up && !was_set_back {
                 return Err(format!("a run was skipped or repeated: {run:?} follows {previous:?}"));
             }
         }
