@@ -57,17 +57,18 @@ impl Shop {
         let is_done = &AtomicBool::new(false);
         let client = |number: usize, options: &'static [&'static str]| {
             let target = format!("--connect-to={}", self.0.host(number).addr());
-            let common = ["-n", "120", "-c", "3", "--rps", "20", "-N", "20", &target, "https://shop.test/"];
+            let common = ["-n", "120", "-N", "20", &target, "https://shop.test/"];
             while !is_done.load(Ordering::Relaxed) {
                 let report = self.manager().exec("h2load", &[options, &common].concat()).stdout;
                 assert!(report.contains("120 succeeded") && report.contains(" 120 2xx"), "node {number}: {report}");
             }
         };
         std::thread::scope(|scope| {
+            // This node is upgraded. With `--rps`, h2load stops sending after a `Connection: close`.
             scope.spawn(|| client(2, &["--h1"]));
             // A proxy does not repeat a POST that it has sent.
-            scope.spawn(|| client(3, &["--h1", "-H", ":method: POST"]));
-            scope.spawn(|| client(1, &[]));
+            scope.spawn(|| client(3, &["--h1", "-c3", "--rps=20", "-H", ":method: POST"]));
+            scope.spawn(|| client(1, &["-c3", "--rps=20"]));
             let worked = scope.spawn(work).join();
             is_done.store(true, Ordering::Relaxed);
             worked.unwrap();
