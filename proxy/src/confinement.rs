@@ -111,10 +111,10 @@ fn restrict_system_calls() -> Result<(), SeccompError> {
         ("prctl", vec![is(0, libc::PR_SET_NAME)]),
         ("ioctl", vec![is(1, FIONBIO)]),
         ("socket", vec![is(0, libc::AF_INET), masked(1, 0xf, libc::SOCK_STREAM), is(2, 0)]),
-        // The sockets of clients belong to the host's network namespace, and could be connected
-        // anew. They are IPv6 sockets if the kernel has IPv6, so only IPv4 addresses are allowed.
+        // Client sockets belong to the host's network namespace, so an attacker could reconnect one to
+        // reach the host. They are IPv6 sockets if the kernel has IPv6. Allow only IPv4 addresses.
         ("connect", vec![equals(2, size_of::<libc::sockaddr_in>() as u64)]),
-        // Options of IPv6 could turn such a socket into one for IPv4.
+        // Refuse IPv6 options: `IPV6_ADDRFORM` would turn a client socket into an IPv4 socket.
         ("setsockopt", vec![is(1, libc::SOL_SOCKET)]),
         ("setsockopt", vec![is(1, libc::IPPROTO_TCP)]),
         ("sendto", vec![masked(3, libc::MSG_FASTOPEN, 0)]),

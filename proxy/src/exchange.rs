@@ -182,7 +182,7 @@ impl Exchange<'_> {
         let body =
             body.take_if(|body| body.size_hint().lower() <= allowed_bytes).ok_or(StatusCode::PAYLOAD_TOO_LARGE)?;
         let mut headers = std::mem::take(&mut head.headers);
-        // The length comes from the parser that reads the body, so the task cannot see another one.
+        // Use the length that hyper has parsed, not the client's header. This prevents request smuggling.
         match body.size_hint().exact() {
             Some(0) if !headers.contains_key(CONTENT_LENGTH) => None,
             Some(len) => headers.insert(CONTENT_LENGTH, len.into()),

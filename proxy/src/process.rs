@@ -30,7 +30,7 @@ pub fn proxy_main(dir: &Path, netns: &Path) -> i32 {
     let Err(error) = run(dir, netns) else { return 0 };
     let reason = with_causes(&error);
     log::write(format_args!("{reason}"));
-    // The daemon may be gone.
+    // Ignore errors: the daemon may have exited.
     drop(daemon_connection().and_then(|mut daemon| daemon.write_all(&frame(&Reply::Failed { reason }))));
     1
 }

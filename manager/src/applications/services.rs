@@ -51,7 +51,7 @@ pub(super) fn apply(
         }
     }
     let mut changed = BTreeSet::new();
-    // Services with fixed addresses come first, so that no other service gets these by chance.
+    // Create services with fixed addresses first. Otherwise, another service could get such an address.
     let is_fixed =
         |spec: &ServiceSpec| spec.task_template.networks.iter().any(|it| matches!(it.address(), Ok(Some(_))));
     let (fixed, others): (Vec<_>, Vec<_>) = spec.services.iter().partition(|service| is_fixed(&service.spec));
