@@ -1,0 +1,35 @@
+//! Backups in restic's format, in a directory, on another node, or in S3 (ADR 52).
+//!
+//! The daemon passes a [`Request`] to [`run`], which starts a helper process. Only that process
+//! uses `rustic_core`. This crate knows nothing of containers or of the cluster's store.
+//!
+//! - `job` and `helper`: the requests, and the process that carries them out.
+//! - `storage`: the places of a repository. `backend` adapts them to `rustic_core`.
+//! - `repository`: opens, lists and prunes a repository, and reads its data.
+//! - `archive`, `restore` and `verify`: the jobs that handle the files of volumes.
+//! - [`seal`]: encrypts the cluster's state with a key that workers never get.
+//!
+//! Nothing that is read is trusted: a container controls the files of its volume, and each node
+//! that has made a backup can add anything to the repository.
+
+#![warn(clippy::disallowed_methods)]
+
+mod archive;
+mod backend;
+mod frames;
+mod helper;
+mod job;
+mod outcome;
+mod repository;
+mod restore;
+pub mod seal;
+mod storage;
+#[cfg(test)]
+mod tests;
+mod verify;
+
+pub use helper::{helper_main, run};
+pub use job::{Job, Request};
+pub use outcome::{permanent, temporary};
+pub use restore::Destination;
+pub use storage::remote::serve;

@@ -1,0 +1,277 @@
+//! Opens, lists and prunes a repository, and reads its blobs.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+
+use bytes::Bytes;
+use rustic_core::repofile::{BlobType, SnapshotFile, SnapshotId, Tree};
+use rustic_core::{
+    BlobId, ConfigOptions, Credentials, FileType, Id, IndexedFullStatus, KeyOptions, Open, OpenStatus, PruneOptions,
+    RepositoryBackends, RepositoryOptions, RusticError, TreeId, jiff,
+};
+use sha2::{Digest as _, Sha256};
+use skep_model::backup::Backup;
+use skep_model::units::{ByteSize, Nanos};
+use skep_model::work::WorkError;
+use skep_model::{OperationId, SecretBytes, Timestamp};
+
+use crate::backend::{self, Backend, lock};
+use crate::outcome::{Result, Status, permanent};
+use crate::storage::{Kind, Storage};
+
+/// The number of files that are read from the repository at the same time.
+const READERS: usize = 6;
+/// The number of newest snapshots that are searched for the results of an earlier attempt.
+const SEARCHED_SNAPSHOTS_MAX: usize = 32;
+/// The maximum length of a tag's value. Snapshots with longer ones are not listed.
+const TAG_LEN_MAX: usize = 255;
+/// The size of packs in a new repository. It grows with the repository, up to the limit. Several
+/// packs are in memory at a time.
+const PACK_SIZE: &str = "16MiB";
+const PACK_SIZE_LIMIT: &str = "64MiB";
+/// The host name of all snapshots. It is fixed because volumes move, and restic groups by it.
+const HOST: &str = "skep";
+
+/// An open repository. `S` says which parts of the index are loaded.
+pub(crate) struct Repository<S> {
+    pub(crate) rustic: rustic_core::Repository<S>,
+    pub(crate) backend: Arc<Backend>,
+    pub(crate) status: Arc<Status>,
+}
+
+impl Repository<()> {
+    pub(crate) fn new(storage: Box<dyn Storage>, status: Arc<Status>) -> Result<Self> {
+        let backend = Arc::new(Backend::new(storage, status.clone()));
+        let options = RepositoryOptions::default().no_cache(true);
+        let rustic = rustic_core::Repository::new(&options, &RepositoryBackends::new(backend.clone(), None));
+        Ok(Self { rustic: rustic.map_err(explain(&status, "open the repository"))?, backend, status })
+    }
+
+    /// Opens the repository with the user's key. If `may_create` is set, creates it in an empty place.
+    pub(crate) fn open_with_key(self, key: &SecretBytes, may_create: bool) -> Result<Repository<OpenStatus>> {
+        let key = str::from_utf8(key.expose()).map_err(|_| permanent("the key must be text in UTF-8"))?;
+        let (storage, credentials) = (self.backend.storage(), Credentials::password(key));
+        if may_create {
+            storage.prepare()?;
+        }
+        if !may_create || !storage.list(Kind::Config)?.is_empty() {
+            return self.open(&credentials);
+        }
+        for kind in [Kind::Snapshot, Kind::Index, Kind::Pack] {
+            if !storage.list(kind)?.is_empty() {
+                return Err(permanent(format!("the repository in {} lacks its file \"config\"", storage.describe())));
+            }
+        }
+        // An interrupted attempt may have left a key file with the same password and another master key.
+        storage.list(Kind::Key)?.iter().try_for_each(|file| storage.remove(file.name))?;
+        let mut config = ConfigOptions::default();
+        config.set_datapack_size = PACK_SIZE.parse().ok();
+        config.set_datapack_size_limit = PACK_SIZE_LIMIT.parse().ok();
+        self.map("create the repository", |rustic| rustic.init(&credentials, &KeyOptions::default(), &config))
+    }
+
+    pub(crate) fn open_with_master_key(self, key: &SecretBytes) -> Result<Repository<OpenStatus>> {
+        let key = serde_json::from_slice(key.expose()).map_err(|_| permanent("the master key is invalid"))?;
+        self.open(&Credentials::Masterkey(key))
+    }
+
+    fn open(self, credentials: &Credentials) -> Result<Repository<OpenStatus>> {
+        let Self { rustic, backend, status } = self;
+        let place = backend.storage().describe();
+        if backend.storage().list(Kind::Config)?.is_empty() {
+            return Err(permanent(format!("there is no repository in {place}")));
+        }
+        match rustic.open(credentials) {
+            Ok(rustic) => Ok(Repository { rustic, backend, status }),
+            Err(error) if error.is_incorrect_password() => {
+                Err(permanent(format!("wrong key for the repository in {place}")))
+            }
+            Err(_) if status.check().is_ok() && matches!(credentials, Credentials::Masterkey(_)) => Err(permanent(
+                format!("the repository in {place} has another key now, or its file \"config\" is damaged"),
+            )),
+            Err(error) => Err(explain(&status, "open the repository")(error)),
+        }
+    }
+}
+
+impl<S> Repository<S> {
+    /// Takes the repository to its next state. `action` completes the message "cannot …".
+    pub(crate) fn map<T>(
+        self,
+        action: &str,
+        change: impl FnOnce(rustic_core::Repository<S>) -> rustic_core::RusticResult<rustic_core::Repository<T>>,
+    ) -> Result<Repository<T>> {
+        let rustic = change(self.rustic).map_err(explain(&self.status, action))?;
+        Ok(Repository { rustic, backend: self.backend, status: self.status })
+    }
+}
+
+/// The snapshots of a repository.
+#[derive(Default)]
+pub(crate) struct Snapshots {
+    /// The snapshots that Skep has made, oldest first.
+    pub(crate) own: Vec<(Backup, SnapshotFile)>,
+    /// The paths of the files that cannot be decoded.
+    pub(crate) damaged: Vec<String>,
+}
+
+impl Snapshots {
+    pub(crate) fn into_backups(self) -> Vec<Backup> {
+        self.own.into_iter().map(|(backup, _)| backup).collect()
+    }
+}
+
+impl<S: Open + Sync> Repository<S> {
+    pub(crate) fn master_key(&self) -> SecretBytes {
+        SecretBytes::new(serde_json::to_vec(&self.rustic.key()).expect("a key can be written as JSON"))
+    }
+
+    pub(crate) fn snapshot(&self, id: &str) -> Result<SnapshotFile> {
+        let id: Id = id.parse().map_err(|_| permanent(format!("invalid snapshot ID {id:?}")))?;
+        let file = self.rustic.get_file::<SnapshotFile>(&id.into());
+        Ok(SnapshotFile { id: id.into(), ..file.map_err(explain(&self.status, &format!("read backup {id}")))? })
+    }
+
+    /// Reads the `count` snapshots that were written last. A damaged one does not hide the others.
+    pub(crate) fn snapshots(&self, count: usize) -> Result<Snapshots> {
+        let mut files = self.backend.storage().list(Kind::Snapshot)?;
+        files.sort_by_key(|file| std::cmp::Reverse(file.modified));
+        files.truncate(count);
+        let snapshots = Mutex::new(Snapshots::default());
+        in_parallel(&files, |file| {
+            match self.snapshot(&hex::encode(file.name.id)) {
+                Ok(snapshot) => lock(&snapshots).own.extend(to_backup(&snapshot).map(|backup| (backup, snapshot))),
+                Err(_) => lock(&snapshots).damaged.push(file.name.path()),
+            }
+            self.status.check()
+        })?;
+        let mut snapshots = std::mem::take(&mut *lock(&snapshots));
+        snapshots.own.sort_by_key(|(backup, snapshot)| (backup.time, snapshot.id));
+        Ok(snapshots)
+    }
+
+    /// Returns the backups that an earlier attempt of an operation has made.
+    pub(crate) fn backups_of(&self, operation: OperationId) -> Result<Vec<Backup>> {
+        let mut snapshots = self.snapshots(SEARCHED_SNAPSHOTS_MAX)?;
+        snapshots.own.retain(|(_, snapshot)| snapshot.tags.contains(&format!("operation={operation}")));
+        Ok(snapshots.into_backups())
+    }
+
+    /// Deletes snapshots. Marks the data that no snapshot needs, and deletes the data that was marked
+    /// 23 hours ago, unless a backup that ran at the time has used it again.
+    pub(crate) fn prune(&self, snapshots: &[String]) -> Result<()> {
+        let failed = explain(&self.status, "prune the repository");
+        let ids: Vec<SnapshotId> = snapshots.iter().filter_map(|id| id.parse::<Id>().ok().map(Into::into)).collect();
+        self.rustic.delete_snapshots(&ids).map_err(&failed)?;
+        let options = PruneOptions::default();
+        self.rustic.prune(&options, self.rustic.prune_plan(&options).map_err(&failed)?).map_err(&failed)?;
+        self.status.check()
+    }
+}
+
+impl Repository<IndexedFullStatus> {
+    /// Returns a blob after checking its hash. Any node can add an index that points to other data.
+    pub(crate) fn blob(&self, kind: BlobType, id: Id) -> Result<Bytes> {
+        let content = self.rustic.get_blob_cached(&BlobId::from(id), kind).ok();
+        self.status.check()?;
+        content.filter(|content| hash(content) == id).ok_or_else(|| {
+            let entry = match kind {
+                BlobType::Tree => self.rustic.get_index_entry(&TreeId::from(id)),
+                BlobType::Data => self.rustic.get_index_entry(&rustic_core::DataId::from(id)),
+            };
+            let Ok(entry) = entry else { return missing_blob(id) };
+            let path = backend::name(FileType::Pack, &entry.pack).path();
+            permanent(format!("the repository's file {path} is damaged or missing"))
+        })
+    }
+
+    pub(crate) fn tree(&self, id: TreeId) -> Result<Tree> {
+        let content = self.blob(BlobType::Tree, *id)?;
+        serde_json::from_slice(&content).map_err(|error| permanent(format!("directory {id} is damaged: {error}")))
+    }
+}
+
+pub(crate) fn missing_blob(id: Id) -> WorkError {
+    permanent(format!("the repository is damaged: its index lacks blob {id}"))
+}
+
+pub(crate) fn hash(content: &[u8]) -> Id {
+    Id::new(Sha256::digest(content).into())
+}
+
+/// Returns a function that turns an error of `rustic_core` into the job's first error, or else into
+/// one line that starts with "cannot ACTION".
+pub(crate) fn explain(status: &Status, action: &str) -> impl Fn(Box<RusticError>) -> WorkError {
+    move |error| {
+        status.check().err().unwrap_or_else(|| {
+            // The innermost error is the most specific one.
+            let mut error = &*error;
+            while let Some(cause) = std::error::Error::source(error).and_then(|it| it.downcast_ref::<Box<_>>()) {
+                error = cause;
+            }
+            let text = error.display_log();
+            let text = text.trim_start_matches("Error: ").split(" (kind: ").next().unwrap_or_default();
+            permanent(format!("cannot {action}: {}", text.replace('\n', " ")))
+        })
+    }
+}
+
+/// Calls `work` for each item on several threads. Stops at the first error.
+pub(crate) fn in_parallel<T: Sync>(items: &[T], work: impl Fn(&T) -> Result<()> + Sync) -> Result<()> {
+    let next = AtomicUsize::new(0);
+    let run = || {
+        while let Some(item) = items.get(next.fetch_add(1, Ordering::Relaxed)) {
+            work(item).inspect_err(|_| next.store(items.len(), Ordering::Relaxed))?;
+        }
+        Ok(())
+    };
+    std::thread::scope(|scope| {
+        let threads: Vec<_> = (0..READERS.min(items.len())).map(|_| scope.spawn(run)).collect();
+        threads
+            .into_iter()
+            .try_for_each(|thread| thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+    })
+}
+
+/// Returns the directory that has the files of a backup in its snapshot.
+pub(crate) fn path_in_snapshot(backup: &Backup) -> String {
+    if backup.volume.is_empty() { "/cluster".to_owned() } else { format!("/volumes/{}", backup.volume) }
+}
+
+/// Returns a snapshot without files, from which [`to_backup`] can read the fields of `backup`.
+pub(crate) fn to_snapshot(backup: &Backup, operation: OperationId) -> SnapshotFile {
+    let time = jiff::Timestamp::from_nanosecond(backup.time.as_nanos().into()).unwrap_or_default();
+    let time = time.to_zoned(jiff::tz::TimeZone::UTC);
+    let mut snapshot = SnapshotFile { time, hostname: HOST.to_owned(), ..SnapshotFile::default() };
+    let tags = [
+        Some(format!("operation={operation}")),
+        Some(if backup.volume.is_empty() { "cluster".to_owned() } else { format!("volume={}", backup.volume) }),
+        (!backup.replica.is_empty()).then(|| format!("replica={}", backup.replica)),
+        (!backup.pause.is_zero()).then(|| format!("pause-ns={}", backup.pause.0)),
+        backup.is_manual.then(|| "manual".to_owned()),
+    ];
+    tags.into_iter().flatten().for_each(|tag| snapshot.tags.add(tag));
+    snapshot
+}
+
+/// Returns the record of a snapshot, or `None` if Skep has not made it.
+pub(crate) fn to_backup(snapshot: &SnapshotFile) -> Option<Backup> {
+    let tag = |prefix: &str| snapshot.tags.iter().find_map(|tag| tag.strip_prefix(prefix));
+    let [volume, replica] = ["volume=", "replica="].map(|prefix| tag(prefix).unwrap_or_default());
+    let is_valid = |text: &str| text.len() <= TAG_LEN_MAX && !text.contains(char::is_control);
+    if snapshot.hostname != HOST || volume.is_empty() != snapshot.tags.contains("cluster") {
+        return None;
+    }
+    let summary = snapshot.summary.as_ref().filter(|_| is_valid(volume) && is_valid(replica))?;
+    let size = |bytes: u64| ByteSize(bytes.try_into().unwrap_or(i64::MAX));
+    Some(Backup {
+        snapshot: snapshot.id.to_hex().as_str().to_owned(),
+        volume: volume.to_owned(),
+        replica: replica.to_owned(),
+        time: Timestamp::from_nanos(snapshot.time.timestamp().as_nanosecond().try_into().ok()?),
+        size: size(summary.total_bytes_processed),
+        added: size(summary.data_added_packed),
+        pause: Nanos(tag("pause-ns=").and_then(|text| text.parse().ok()).unwrap_or(0).max(0)),
+        is_manual: snapshot.tags.contains("manual"),
+    })
+}
